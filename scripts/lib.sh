@@ -55,11 +55,20 @@ need_rocksdb() {
   export ROCKSDB_LIB_DIR=$dir ROCKSDB_STATIC=1
 }
 
-docker_answers() { docker version >/dev/null 2>&1; }
+# The engine and its client. Debian packs them apart since 13.
+need_engine() {
+  need dockerd:docker.io
+  need docker:docker-cli
+}
+
+# Also as root, because few others may use its socket. A subshell, because as_root ends the shell
+# where there is no sudo, and nobody would read why.
+docker_answers() { docker version >/dev/null 2>&1 || (as_root docker version) >/dev/null 2>&1; }
 
 # Docker Engine, started here only where no init system does it.
 need_docker() {
-  need dockerd:docker.io iptables:iptables
+  need_engine
+  need iptables:iptables
   if docker_answers; then return; fi
   if [ -d /run/systemd/system ]; then
     step "Starting Docker"
@@ -70,6 +79,6 @@ need_docker() {
   fi
   local tries
   for tries in $(seq 100); do docker_answers && return; sleep 0.3; done
-  tail -5 /tmp/dockerd.log >&2 || true
+  as_root tail -5 /tmp/dockerd.log >&2 || true
   fail "Docker does not answer"
 }

@@ -7,6 +7,7 @@
 
 mod agent;
 mod etcd;
+mod places;
 
 use std::net::{IpAddr, Ipv4Addr, UdpSocket};
 use std::path::{Path, PathBuf};
@@ -20,6 +21,7 @@ use crate::stdx::cidr::Cidr;
 
 pub use agent::Agent;
 pub use etcd::EtcdListen;
+pub use places::Places;
 
 /// Where the configuration file lies unless `--config` says otherwise.
 pub const FILE: &str = "/etc/clusterd/config.yaml";
@@ -273,22 +275,33 @@ fn routed_address(to: (&str, u16)) -> Option<IpAddr> {
     (!ip.is_unspecified()).then_some(ip)
 }
 
-/// The arguments that a configuration file stands for, to be put before those of the command line.
-///
-/// `allowed` are the long names of the command's flags: an unknown key is refused with its name.
-pub fn file_arguments(path: &Path, allowed: &[String]) -> Result<Vec<String>, Error> {
+/// The configuration file that is read where no argument names one.
+pub fn usual_file() -> Option<PathBuf> {
+    let named = std::env::var_os("CLUSTERD_CONFIG").map(PathBuf::from);
+    named.or_else(|| Some(PathBuf::from(FILE)).filter(|path| path.exists()))
+}
+
+/// What a configuration file says, by the names of the flags.
+fn read_file(path: &Path) -> Result<Map<String, Value>, Error> {
     let text = std::fs::read_to_string(path)
         .map_err(|source| Error::Read { path: path.to_owned(), source })?;
     let fault = |what: String| Error::File { path: path.to_owned(), what };
     let parsed: Value =
         serde_yaml::from_str(&text).map_err(|error| fault(format!("no valid YAML: {error}")))?;
-    let map = match parsed {
-        Value::Null => Map::new(),
-        Value::Object(map) => map,
-        _ => return Err(fault("must be a map of flag names to values".to_owned())),
-    };
+    match parsed {
+        Value::Null => Ok(Map::new()),
+        Value::Object(map) => Ok(map),
+        _ => Err(fault("must be a map of flag names to values".to_owned())),
+    }
+}
+
+/// The arguments that a configuration file stands for, to be put before those of the command line.
+///
+/// `allowed` are the long names of the command's flags: an unknown key is refused with its name.
+pub fn file_arguments(path: &Path, allowed: &[String]) -> Result<Vec<String>, Error> {
+    let fault = |what: String| Error::File { path: path.to_owned(), what };
     let mut arguments = Vec::new();
-    for (key, value) in map {
+    for (key, value) in read_file(path)? {
         if !allowed.contains(&key) {
             return Err(fault(format!("unknown key {key:?}")));
         }

@@ -63,6 +63,8 @@ pub struct Change<'a> {
     pub expires_at_ms: Option<u64>,
     /// The leadership that it belongs to, if to one: refused in any other.
     pub term: Option<u64>,
+    /// It may wait a moment to share another write's sync.
+    pub patient: bool,
     /// Other keys.
     pub companions: Vec<Companion>,
 }
@@ -134,6 +136,7 @@ impl Data {
         let mut txn = Txn::new(SPACE)
             .when(Compare::ModRevision { key: change.key.clone(), equals: change.expected });
         txn.term = change.term;
+        txn.patient = change.patient;
         txn = match change.value {
             None => txn.then(Op::delete(change.key.clone())),
             Some(value) => {

@@ -224,6 +224,13 @@ pub trait Strategy: Send + Sync {
         None
     }
 
+    /// Whether an update may wait a moment to share another write's sync: for what is written all
+    /// the time and that nobody waits for. Creates never do, and no event: recorders write theirs
+    /// one after the other, and whatever stands behind one that waits would come late.
+    fn has_patient_updates(&self) -> bool {
+        false
+    }
+
     /// Converts a stored object to `to` (and back): for kinds with several versions.
     fn convert(&self, object: Value, _to: &Gvk) -> Result<Value> {
         Ok(object)

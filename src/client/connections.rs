@@ -10,9 +10,15 @@
 //!   `Retry-After`, as client-go reads it).
 //! - A write whose answer is lost is an error that says so (504). What happened is for its sender to
 //!   find out: loops look at the present state and write again, `ctl` tells its user.
+//!
+//! And no answer counts of a master that the cluster has left behind. After a restore, or when one
+//! master had to go on alone, the old ones may come back and serve what they know, with the same keys.
+//! A node that believed them would stop its pods. They are known by their revisions, which the cluster
+//! leapt away from when it went on.
 
 use std::os::fd::AsFd;
-use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Once};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -41,6 +47,15 @@ const READ_PAUSE: Duration = Duration::from_secs(1);
 const WELL_PAUSE: Duration = Duration::from_secs(5);
 /// … and how long it may take to say so.
 const WELL_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The header in which an API server says which revision it has come to.
+pub const REVISION: &str = "clusterd-revision";
+/// Masters of one cluster are never so many revisions apart. One that went on is at least twice as many
+/// beyond what it left.
+const LEFT_BEHIND_REVISIONS: u64 = 500_000_000;
+/// What is said of one that was left.
+const LEFT_BEHIND: &str = "the cluster went on without this master, by a restore or by `clusterd \
+                           member recover`; if this one counts, restart the process that asks";
 
 type Answer = Response<Incoming>;
 
@@ -109,13 +124,19 @@ pub(super) struct Connections {
     tls: RwLock<(TlsConnector, u64)>,
     /// Connections that wait for their next request.
     idle: Mutex<Vec<Line>>,
+    /// The newest revision of which a server has told.
+    newest: AtomicU64,
+    /// Done when the log says that a master was left behind.
+    warned: Once,
     tasks: Tasks,
 }
 
 impl Connections {
     /// Connects with the first request; `headers` go with each.
     pub fn new(servers: Servers, headers: HeaderMap, tls: TlsConnector, tasks: Tasks) -> Self {
-        Self { servers, headers, tls: RwLock::new((tls, 0)), idle: Mutex::default(), tasks }
+        let (tls, idle) = (RwLock::new((tls, 0)), Mutex::default());
+        let (newest, warned) = (AtomicU64::new(0), Once::new());
+        Self { servers, headers, tls, idle, newest, warned, tasks }
     }
 
     /// New connections are made with `tls` from now on. Those that stand end with the request that
@@ -140,7 +161,13 @@ impl Connections {
     async fn read(self: &Arc<Self>, request: &Request<Full<Bytes>>) -> Result<Answer> {
         let asked = in_turn(self.servers.all(), READ_PAUSE, |server| async move {
             let answer = self.ask(&server, request).await.map_err(Failed::Silent)?;
-            if is_unable(&answer) { Err(Failed::Unable(answer)) } else { Ok((server, answer)) }
+            match is_unable(&answer) {
+                true => Err(Failed::Unable(answer)),
+                false if self.is_left_behind(&server, &answer) => {
+                    Err(Failed::Silent(at(&server, LEFT_BEHIND)))
+                }
+                false => Ok((server, answer)),
+            }
         });
         match asked.await {
             Ok((server, answer)) => {
@@ -192,6 +219,11 @@ impl Connections {
             let _minder = server.mind();
             let sending = line.sender.try_send_request(self.signed(&server, request));
             match self.while_well(&server, sending).await {
+                // It may have been carried out there, and surely was not in this cluster.
+                Ok(answer) if !is_unable(&answer) && self.is_left_behind(&server, &answer) => {
+                    self.servers.defer(&server);
+                    failures.push(Failed::Silent(at(&server, LEFT_BEHIND)));
+                }
                 Ok(answer) => {
                     self.keep(line);
                     if !is_unable(&answer) {
@@ -232,6 +264,19 @@ impl Connections {
         }
     }
 
+    /// Whether an answer is of a master that the cluster has left behind.
+    fn is_left_behind(&self, server: &Server, answer: &Answer) -> bool {
+        let told = answer.headers().get(REVISION).and_then(|told| told.to_str().ok());
+        let Some(revision) = told.and_then(|told| told.parse::<u64>().ok()) else { return false };
+        let newest = self.newest.fetch_max(revision, Ordering::Relaxed);
+        let is_left = newest.saturating_sub(revision) > LEFT_BEHIND_REVISIONS;
+        if is_left {
+            // Once: it says so with each answer. Who waits for a master tells nobody why.
+            self.warned.call_once(|| tracing::warn!("{}", at(server, LEFT_BEHIND)));
+        }
+        is_left
+    }
+
     /// This one has done its work and is asked first from now on. Those that were passed over are
     /// looked after beside it.
     fn prefer(self: &Arc<Self>, server: &Arc<Server>) {
@@ -268,7 +313,8 @@ impl Connections {
             line.sender.send_request(self.signed(server, &request)).await.ok()
         };
         let answer = tokio::time::timeout(WELL_TIMEOUT, asked).await;
-        answer.ok().flatten().is_some_and(|answer| answer.status().is_success())
+        let answer = answer.ok().flatten().filter(|answer| answer.status().is_success());
+        answer.is_some_and(|answer| !self.is_left_behind(server, &answer))
     }
 
     /// The request as it goes to one server: it says who asks.

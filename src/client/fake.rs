@@ -6,6 +6,7 @@
 //! them and knows few kinds (`rules.rs`); it neither authorizes, validates nor collects garbage.
 
 pub mod cable;
+mod moment;
 mod rules;
 #[cfg(test)]
 mod tests;

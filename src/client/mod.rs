@@ -19,6 +19,8 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use futures::stream::BoxStream;
 
+pub use connections::REVISION;
+
 use crate::object::status::Result;
 use crate::object::{Gvr, Value};
 

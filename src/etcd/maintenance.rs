@@ -24,7 +24,7 @@ use super::rpc::{
     HealthCheckResponse, KeyValue, LeaseRecord, SnapshotResponse, StatusRequest, StatusResponse,
 };
 use super::{Etcd, SPACE, VERSION, bolt, signed, status as refusal};
-use crate::store::{Entry, KeyRange, Lease, View};
+use crate::store::{Alarm, Entry, KeyRange, Lease, View};
 
 /// Bytes of one message of a snapshot.
 const BLOB_BYTES: usize = 64 * 1024;
@@ -40,8 +40,8 @@ pub(super) async fn status(etcd: Arc<Etcd>, _: StatusRequest) -> Result<StatusRe
     if leadership.leader_id.is_none() {
         errors.push(refusal::NO_LEADER.to_owned());
     }
-    if stats.disk_full {
-        errors.push(format!("memberID:{} alarm:NOSPACE ", etcd.store.member_id()));
+    for (member, alarm) in etcd.store.alarms() {
+        errors.push(format!("memberID:{member} alarm:{} ", alarm.as_str()));
     }
     Ok(StatusResponse {
         header: etcd.current_header(),
@@ -87,18 +87,29 @@ pub(super) async fn defragment(
     Ok(DefragmentResponse { header: etcd.current_header() })
 }
 
-/// The only alarm is a disk that is nearly full. It ends by itself, so nobody can silence it.
+fn shown((member_id, alarm): (u64, Alarm)) -> AlarmMember {
+    let alarm = match alarm {
+        Alarm::NoSpace => AlarmType::Nospace,
+        Alarm::Corrupt => AlarmType::Corrupt,
+    };
+    AlarmMember { member_id, alarm: alarm as i32 }
+}
+
+/// Alarms begin and end by themselves, so nobody can raise or silence one.
 pub(super) async fn alarm(etcd: Arc<Etcd>, request: AlarmRequest) -> Result<AlarmResponse, Status> {
     if request.action() == Action::Activate {
         return Err(Status::unimplemented("clusterd's etcd endpoint: alarms are not set by hand"));
     }
-    let (member_id, alarm) = (etcd.store.member_id(), AlarmType::Nospace as i32);
-    let raised = etcd.store.stats().disk_full.then_some(AlarmMember { member_id, alarm });
-    if request.action() == Action::Deactivate && raised.is_some() {
-        let why = "clusterd's etcd endpoint: the alarm ends by itself once the disk has room";
+    let asked =
+        |one: &AlarmMember| request.alarm() == AlarmType::None || request.alarm() == one.alarm();
+    let alarms: Vec<AlarmMember> =
+        etcd.store.alarms().into_iter().map(shown).filter(asked).collect();
+    if request.action() == Action::Deactivate && !alarms.is_empty() {
+        let why = "clusterd's etcd endpoint: an alarm ends by itself, once the disk has room or \
+                   the members' states are the same";
         return Err(Status::unimplemented(why));
     }
-    Ok(AlarmResponse { header: etcd.current_header(), alarms: raised.into_iter().collect() })
+    Ok(AlarmResponse { header: etcd.current_header(), alarms })
 }
 
 /// The same on every member that is as far.
@@ -246,4 +257,49 @@ fn buckets(view: &View, mut leases: Vec<Lease>) -> [bolt::Bucket; 3] {
         item: Box::new(move |at| (compacted[at].as_bytes().to_vec(), revision_key(revision, 0))),
     };
     [key, lease, meta]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::etcd::Options;
+    use crate::stdx::tasks::Tasks;
+    use crate::store::{Config, Error, Op, Store, Txn};
+
+    #[test]
+    fn alarms_have_the_names_that_etcd_gives_them() {
+        for alarm in Alarm::ALL {
+            assert_eq!(shown((7, alarm)).alarm().as_str_name(), alarm.as_str());
+        }
+    }
+
+    #[tokio::test]
+    async fn a_raised_alarm_is_listed_and_nobody_can_silence_it() {
+        let (dir, tasks) = (tempfile::tempdir().unwrap(), Tasks::new());
+        let full = Config { disk_free_bytes_min: u64::MAX / 2, ..Config::new(dir.path()) };
+        let store = Store::open(full, &tasks).await.unwrap();
+        let refused = store.txn(Txn::new(SPACE).then(Op::put("a", "1"))).await;
+        assert!(matches!(refused, Err(Error::DiskFull { .. })), "{refused:?}");
+        let (name, url) = (String::new(), String::new());
+        let etcd = Arc::new(Etcd {
+            options: Options { name, url, dir: dir.path().to_owned() },
+            cluster_id: 1,
+            leadership: store.leadership(),
+            stop: tasks.stop_token(),
+            tasks: tasks.clone(),
+            store,
+        });
+        let ask = async |action: Action, kind: AlarmType| {
+            let (action, kind) = (action as i32, kind as i32);
+            alarm(etcd.clone(), AlarmRequest { action, member_id: 0, alarm: kind }).await
+        };
+        let raised = [shown((1, Alarm::NoSpace))];
+        assert_eq!(ask(Action::Get, AlarmType::None).await.unwrap().alarms, raised);
+        assert!(ask(Action::Get, AlarmType::Corrupt).await.unwrap().alarms.is_empty());
+        assert!(ask(Action::Deactivate, AlarmType::Nospace).await.is_err());
+        assert!(ask(Action::Activate, AlarmType::Corrupt).await.is_err());
+        let about = status(etcd, StatusRequest {}).await.unwrap();
+        assert_eq!(about.errors, ["memberID:1 alarm:NOSPACE "]);
+        tasks.shutdown().await;
+    }
 }

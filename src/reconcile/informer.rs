@@ -48,6 +48,37 @@ impl<'a, T> Notice<'a, T> {
     }
 }
 
+/// An object and how new that is.
+///
+/// Why not by the object's own revision: a cluster that was restored has older objects under later
+/// revisions, and who compared those would hold on to what is no more.
+#[derive(Debug)]
+pub struct Seen<T> {
+    /// The object.
+    pub object: Arc<T>,
+    /// It was so at this revision of the cluster.
+    pub at: u64,
+}
+
+impl<T> Clone for Seen<T> {
+    fn clone(&self) -> Self {
+        Self { object: self.object.clone(), at: self.at }
+    }
+}
+
+impl<T: Object> Seen<T> {
+    /// As a change of the object itself shows it: an event of a watch, the answer to a write.
+    pub fn changed(object: Arc<T>) -> Self {
+        Self { at: object.revision(), object }
+    }
+
+    /// Whether it comes from a list that is later than `known`. If the object was gone by then, it is
+    /// back: the cluster was restored.
+    pub fn is_listed_after(&self, known: u64) -> bool {
+        self.at > known && self.at > self.object.revision()
+    }
+}
+
 type Callback<T> = Box<dyn Fn(Notice<'_, T>) + Send + Sync>;
 /// What an index puts objects under. Always a `static`: which one it is says which index is meant,
 /// so that two components that share an informer never read each other's by accident.
@@ -87,7 +118,7 @@ struct Index<T> {
 }
 
 struct Contents<T> {
-    objects: BTreeMap<ObjectKey, Arc<T>>,
+    objects: BTreeMap<ObjectKey, Seen<T>>,
     /// By the uid of each owner; every informer has it.
     owned: Index<T>,
     indexes: HashMap<usize, Index<T>>,
@@ -178,20 +209,30 @@ impl<T: Object> Informer<T> {
 
     /// The object of this key.
     pub fn at(&self, key: &ObjectKey) -> Option<Arc<T>> {
+        self.seen_at(key).map(|seen| seen.object)
+    }
+
+    /// The object of this key, and how new that is.
+    pub fn seen_at(&self, key: &ObjectKey) -> Option<Seen<T>> {
         self.inner.contents.read().objects.get(key).cloned()
+    }
+
+    /// All objects, and how new each of them is.
+    pub fn seen(&self) -> Vec<Seen<T>> {
+        self.inner.contents.read().objects.values().cloned().collect()
     }
 
     /// The objects of a namespace, or all for "", in order of namespace and name.
     pub fn list(&self, namespace: &str) -> Vec<Arc<T>> {
         let contents = self.inner.contents.read();
         if namespace.is_empty() {
-            return contents.objects.values().cloned().collect();
+            return contents.objects.values().map(|seen| seen.object.clone()).collect();
         }
         let start = ObjectKey::new(namespace, "");
         let range = contents.objects.range(start..);
         range
             .take_while(|(key, _)| key.namespace == namespace)
-            .map(|(_, object)| object.clone())
+            .map(|(_, seen)| seen.object.clone())
             .collect()
     }
 
@@ -217,8 +258,8 @@ impl<T: Object> Informer<T> {
             return;
         }
         let mut index = Index { of: by.0, keys: HashMap::new() };
-        for (key, object) in &contents.objects {
-            index.insert(key, object);
+        for (key, seen) in &contents.objects {
+            index.insert(key, &seen.object);
         }
         contents.indexes.insert(by.id(), index);
     }
@@ -262,7 +303,7 @@ impl<T: Object> Informer<T> {
         self.inner.progress.subscribe()
     }
 
-    fn decode(bytes: &[u8]) -> Option<(ObjectKey, u64, Arc<T>)> {
+    fn decode(bytes: &[u8]) -> Option<(ObjectKey, Arc<T>)> {
         let mut object: T = match serde_json::from_slice(bytes) {
             Ok(object) => object,
             Err(error) => {
@@ -271,9 +312,7 @@ impl<T: Object> Informer<T> {
             }
         };
         object.metadata_mut().managed_fields = None;
-        let revision = object.metadata().resource_version.as_deref().unwrap_or("");
-        let revision = revision.parse().unwrap_or(0);
-        Some((object.key(), revision, Arc::new(object)))
+        Some((object.key(), Arc::new(object)))
     }
 
     fn notify(&self, old: Option<&Arc<T>>, new: Option<&Arc<T>>) {
@@ -316,14 +355,16 @@ impl<T> Index<T> {
 impl<T> Contents<T> {
     fn under(&self, index: &Index<T>, value: &str) -> Vec<Arc<T>> {
         let keys = index.keys.get(value).into_iter().flatten();
-        keys.filter_map(|key| self.objects.get(key).cloned()).collect()
+        keys.filter_map(|key| Some(self.objects.get(key)?.object.clone())).collect()
     }
 
-    fn put(&mut self, key: ObjectKey, object: Option<Arc<T>>) -> Option<Arc<T>> {
-        let old = match &object {
-            Some(object) => self.objects.insert(key.clone(), object.clone()),
+    fn put(&mut self, key: ObjectKey, seen: Option<Seen<T>>) -> Option<Arc<T>> {
+        let object = seen.as_ref().map(|seen| seen.object.clone());
+        let old = match seen {
+            Some(seen) => self.objects.insert(key.clone(), seen),
             None => self.objects.remove(&key),
         };
+        let old = old.map(|seen| seen.object);
         for index in self.indexes.values_mut().chain([&mut self.owned]) {
             if let Some(old) = &old {
                 index.remove(&key, old);
@@ -340,9 +381,10 @@ impl<T: Object> Sink for Informer<T> {
     fn replace(&self, items: Vec<Bytes>, revision: u64) {
         let mut missing: BTreeSet<ObjectKey> = self.keys().into_iter().collect();
         for bytes in items {
-            let Some((key, _, object)) = Self::decode(&bytes) else { continue };
+            let Some((key, object)) = Self::decode(&bytes) else { continue };
             missing.remove(&key);
-            let old = self.inner.contents.write().put(key, Some(object.clone()));
+            let seen = Seen { object: object.clone(), at: revision };
+            let old = self.inner.contents.write().put(key, Some(seen));
             let unchanged = old.as_ref().is_some_and(|old| {
                 let (old, new) = (old.metadata(), object.metadata());
                 old.uid == new.uid && old.resource_version == new.resource_version
@@ -359,18 +401,19 @@ impl<T: Object> Sink for Informer<T> {
     }
 
     fn upsert(&self, object: Bytes) {
-        let Some((key, revision, object)) = Self::decode(&object) else { return };
-        let old = self.inner.contents.write().put(key, Some(object.clone()));
+        let Some((key, object)) = Self::decode(&object) else { return };
+        let seen = Seen::changed(object.clone());
+        let old = self.inner.contents.write().put(key, Some(seen));
         self.notify(old.as_ref(), Some(&object));
-        self.advance(revision);
+        self.advance(object.revision());
     }
 
     fn remove(&self, object: Bytes) {
-        let Some((key, revision, object)) = Self::decode(&object) else { return };
+        let Some((key, object)) = Self::decode(&object) else { return };
         self.inner.contents.write().put(key, None);
         // The last state: what was set just before the end (a deletion time) may be news.
         self.notify(Some(&object), None);
-        self.advance(revision);
+        self.advance(object.revision());
     }
 
     fn progress(&self, revision: u64) {
@@ -535,6 +578,29 @@ mod tests {
         let seen = seen.lock().clone();
         let told: Vec<_> = seen.iter().map(|(name, new)| (name.as_str(), *new)).collect();
         assert_eq!(told, [("a/one", true), ("b/two", true), ("a/one", false), ("b/two", true)]);
+        tasks.shutdown().await;
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_older_object_in_a_later_list_is_news() {
+        let server = FakeServer::new(SystemClock::shared());
+        let (client, tasks) = (server.client(), Tasks::new());
+        let first = create(&client, "a", "one").await;
+        let before = server.moment();
+        let maps = Informers::new(client.clone(), &tasks).of::<ConfigMap>();
+        maps.synced().await;
+        let one = Target::object(&ConfigMap::gvr(), "a", "one");
+        let body = json!({"data": {"since": "then"}});
+        client.patch(&one, PatchKind::Merge, body, &WriteOptions::default()).await.unwrap();
+        maps.reached(server.revision()).await;
+        let changed = maps.seen_at(&ObjectKey::new("a", "one")).unwrap();
+        assert_eq!(changed.at, server.revision());
+        assert!(!changed.is_listed_after(first));
+        server.restore(&before);
+        maps.reached(server.revision()).await;
+        let restored = maps.seen_at(&ObjectKey::new("a", "one")).unwrap();
+        assert_eq!((restored.object.revision(), restored.at), (first, server.revision()));
+        assert!(restored.is_listed_after(changed.at));
         tasks.shutdown().await;
     }
 }

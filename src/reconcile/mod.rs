@@ -26,7 +26,7 @@ use crate::object::{Gvr, Value};
 
 pub use change::{Change, Executor};
 pub use driver::{Action, Controller};
-pub use informer::{Informer, Informers, Notice};
+pub use informer::{Informer, Informers, Notice, Seen};
 pub use queue::Queue;
 pub use recorder::{EventType, Recorder};
 
@@ -59,6 +59,13 @@ pub trait Object:
     /// `metadata.uid`, or "".
     fn uid(&self) -> &str {
         self.metadata().uid.as_deref().unwrap_or("")
+    }
+
+    /// `metadata.resourceVersion` as a number, or 0: when it last changed. How new a copy is says
+    /// [`Seen::at`].
+    fn revision(&self) -> u64 {
+        let version = self.metadata().resource_version.as_deref();
+        version.and_then(|text| text.parse().ok()).unwrap_or(0)
     }
 
     /// Namespace and name.

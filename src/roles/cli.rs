@@ -39,7 +39,7 @@ pub enum Command {
     Ctl(Box<ctl::Ctl>),
     /// Say what this host lacks, how to mend it, and what clusterd has made on it
     Check(CheckOptions),
-    /// Remove everything that clusterd has made on this host
+    /// Remove everything that clusterd has made on this host; snapshots only if they are asked for
     Uninstall(UninstallOptions),
     /// Print the completion script of a shell
     Completion {
@@ -100,6 +100,9 @@ pub struct UninstallOptions {
     /// Where things lie.
     #[command(flatten)]
     pub host: HostOptions,
+    /// Remove the snapshots in the data directory, too: they may be the only copies of a cluster
+    #[arg(long)]
+    pub snapshots: bool,
     /// Do not ask
     #[arg(long, short)]
     pub yes: bool,

@@ -14,16 +14,17 @@ use tokio::sync::watch;
 use super::agent::tunnel;
 use super::apiservers::Known;
 use super::streams::Nodes;
-use super::{node, snapshot, token};
+use super::{alarms, node, snapshot, token};
 use crate::api::authz::rbac::aggregation;
 use crate::api::bootstrap;
 use crate::api::objects::SharedObjects;
 use crate::client::SharedClient;
 use crate::config::Server;
 use crate::controllers::{self, ClientFor, ControllerContext};
-use crate::reconcile::Informers;
+use crate::reconcile::{Informers, Recorder};
 use crate::stdx::clock::SharedClock;
 use crate::stdx::tasks::Tasks;
+use crate::store::Store;
 use crate::{runtime, scheduler};
 
 /// Makes a client that acts as the user of this name, in a leader's term or in none.
@@ -42,6 +43,8 @@ pub struct Around {
     pub informers: Informers,
     /// The objects, as the API server's own parts read them.
     pub objects: SharedObjects,
+    /// What they lie in: its alarms are told from here.
+    pub store: Store,
     /// Time.
     pub clock: SharedClock,
     /// Where the node makes itself known for logs and exec.
@@ -82,7 +85,7 @@ pub enum Placement {
 type Start = for<'a> fn(&'a Around, &'a Tasks) -> BoxFuture<'a, anyhow::Result<()>>;
 
 /// All components.
-const ALL: [(&str, Placement, Start); 8] = [
+const ALL: [(&str, Placement, Start); 9] = [
     ("default objects", Placement::Leader, |around, _| Box::pin(default_objects(around))),
     ("join token", Placement::Leader, |around, tasks| Box::pin(join_token(around, tasks))),
     ("aggregated roles", Placement::Leader, |around, tasks| Box::pin(roles(around, tasks))),
@@ -92,6 +95,7 @@ const ALL: [(&str, Placement, Start); 8] = [
     ("copy of the join token", Placement::ControlPlane, |around, tasks| {
         Box::pin(token::keep(&around.informers, &around.options.data_dir, &around.pin, tasks))
     }),
+    ("alarms", Placement::ControlPlane, |around, tasks| Box::pin(alarms(around, tasks))),
     ("node", Placement::Node, |around, tasks| Box::pin(node(around, tasks))),
 ];
 
@@ -170,6 +174,15 @@ async fn snapshots(around: &Around, tasks: &Tasks) -> anyhow::Result<()> {
     if let Some((source, plan)) = &around.snapshots {
         snapshot::start(source.clone(), plan.clone(), around.term.unwrap_or_default(), tasks);
     }
+    Ok(())
+}
+
+/// Each master speaks for itself.
+async fn alarms(around: &Around, tasks: &Tasks) -> anyhow::Result<()> {
+    let (store, name) = (&around.store, around.options.node_name()?);
+    let client = around.client(&bootstrap::apiserver_user().name);
+    let recorder = Recorder::new(client, around.clock.clone(), tasks, "clusterd", &name);
+    alarms::report(store.watch_consistency(), store.member_id(), &name, recorder, tasks);
     Ok(())
 }
 

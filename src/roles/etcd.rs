@@ -76,3 +76,53 @@ fn judge(pki: &pki::Pki, clock: &SharedClock) -> anyhow::Result<Judge> {
         }
     }))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::api::pki::request::SigningRequest;
+    use crate::api::pki::{Leaf, Pki, tests::temporary};
+    use rcgen::{CertificateParams, DistinguishedName, DnType, KeyPair};
+    use rustls::pki_types::CertificateDer;
+    use rustls::pki_types::pem::PemObject;
+    use std::time::Duration;
+
+    fn der(pem: &str) -> CertificateDer<'static> {
+        CertificateDer::from_pem_slice(pem.as_bytes()).unwrap()
+    }
+
+    /// What the cluster signs for a tool that asks for an organization.
+    fn tool(pki: &Pki, clock: &SharedClock, organization: &str) -> CertificateDer<'static> {
+        let mut params = CertificateParams::default();
+        params.distinguished_name = DistinguishedName::new();
+        params.distinguished_name.push(DnType::OrganizationName, organization);
+        params.distinguished_name.push(DnType::CommonName, "tool");
+        let request = params.serialize_request(&KeyPair::generate().unwrap()).unwrap();
+        let request = SigningRequest::parse(request.pem().unwrap().as_bytes()).unwrap();
+        let usages = ["digital signature", "client auth"].map(str::to_owned);
+        let hour = Duration::from_secs(3600);
+        der(&pki.ca().sign(&request, &usages, hour, clock.now()).unwrap())
+    }
+
+    #[test]
+    fn of_the_clusters_certificates_only_those_of_two_groups_come_in() {
+        let (_dir, clock, pki) = temporary();
+        let (_other, _, foreign) = temporary();
+        let clock: SharedClock = clock;
+        let judge = judge(&pki, &clock).unwrap();
+        let leaf = |pki: &Pki, leaf| der(&pki.identity(leaf).unwrap().certificate_pem);
+        for good in [leaf(&pki, Leaf::Admin), tool(&pki, &clock, "clusterd:etcd")] {
+            assert_eq!(judge(&[good]), Ok(()));
+        }
+        let groups = "is in none of the groups system:masters, clusterd:etcd";
+        for (shown, why) in [
+            (vec![leaf(&pki, Leaf::Node)], format!("system:node:node {groups}")),
+            (vec![tool(&pki, &clock, "clusterd:etc")], format!("tool {groups}")),
+            (vec![leaf(&foreign, Leaf::Admin)], "x509: ".to_owned()),
+            (Vec::new(), "show a certificate".to_owned()),
+        ] {
+            let refused = judge(&shown).unwrap_err();
+            assert!(refused.starts_with(&why), "{refused}");
+        }
+    }
+}

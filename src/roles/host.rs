@@ -1,13 +1,15 @@
 //! `clusterd check`: what this host lacks and how to mend it, and what of ours is on it.
 //! `clusterd uninstall`: removes all of that.
 //!
-//! Why both read one list: what is shown and what is removed must be the same things.
+//! Why both read one list: what is shown and what is removed must be the same things. Why snapshots
+//! stay unless they are asked for: the cluster may go on elsewhere, or be restored from them.
 
 use std::io::{BufRead, IsTerminal, Write};
 use std::net::{Ipv4Addr, TcpListener};
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{FlockOperation, Mode, OFlags};
+use rustix::mount::UnmountFlags;
 
 use super::cli::{CheckOptions, HostOptions, UninstallOptions};
 use super::{EXIT_FAILURE, agent, snapshot};
@@ -63,7 +65,7 @@ pub async fn check(check: CheckOptions) -> anyhow::Result<i32> {
         };
         text.push_str(&format!("{mark}  {what:<10}  {said}\n"));
     }
-    let made = Inventory::find(&options).await;
+    let made = Inventory::find(&options, true).await;
     let state = running.map(|role| format!("; {} runs", role.shown())).unwrap_or_default();
     match made.lines.is_empty() && made.unknown.is_empty() {
         true => text.push_str("\nNothing of clusterd is on this host.\n"),
@@ -253,11 +255,14 @@ struct Inventory {
     lines: Vec<String>,
     /// What could not be looked at.
     unknown: Vec<String>,
+    /// The folder of snapshots that nobody has asked for.
+    kept: Option<PathBuf>,
 }
 
 impl Inventory {
-    async fn find(options: &HostOptions) -> Self {
-        let mut found = Self::default();
+    /// Looks; `snapshots` says whether they belong to what is asked for.
+    async fn find(options: &HostOptions, snapshots: bool) -> Self {
+        let (folder, mut found) = (snapshot::folder_in(&options.data_dir), Self::default());
         let made = match DockerEngine::new(&options.docker_host) {
             Ok(engine) => Made::find(&engine, &options.node_name).await,
             Err(error) => Err(error),
@@ -268,8 +273,12 @@ impl Inventory {
         }
         match leftovers::mounts_below(&options.data_dir) {
             Ok(mounts) => {
-                let mounts = mounts.iter().map(|mount| format!("mount {}", mount.display()));
-                found.lines.extend(mounts);
+                let kept = folder.as_ref().filter(|_| !snapshots);
+                let kept = kept.and_then(|dir| dir.canonicalize().ok());
+                let is_kept =
+                    |mount: &&PathBuf| kept.as_ref().is_some_and(|dir| mount.starts_with(dir));
+                let mounts = mounts.iter().filter(|mount| !is_kept(mount));
+                found.lines.extend(mounts.map(|mount| format!("mount {}", mount.display())));
             }
             Err(error) => found.unknown.push(format!("mounts: {error}")),
         }
@@ -278,6 +287,10 @@ impl Inventory {
             Err(error) => found.unknown.push(format!("network: {error:#}")),
         }
         found.lines.extend(data_line(&options.data_dir));
+        match snapshots {
+            true => found.lines.extend(folder.map(|dir| format!("snapshots in {}", dir.display()))),
+            false => found.kept = folder,
+        }
         if options.write_kubeconfig.exists() {
             found.lines.push(format!("file {}", options.write_kubeconfig.display()));
         }
@@ -289,16 +302,35 @@ impl Inventory {
         let unknown = self.unknown.iter().map(|line| format!("  cannot look at {line}\n"));
         known.chain(unknown).collect()
     }
+
+    /// What stays, for people.
+    fn rest(&self) -> String {
+        let told = |dir: &PathBuf| {
+            format!("The snapshots in {} stay; --snapshots removes them, too.\n", dir.display())
+        };
+        self.kept.as_ref().map(told).unwrap_or_default()
+    }
+}
+
+/// What lies in a data directory beside its snapshots.
+fn beside_snapshots(dir: &Path) -> std::io::Result<Vec<PathBuf>> {
+    let entries = std::fs::read_dir(dir)?.map(|entry| entry.map(|entry| entry.path()));
+    let mut paths = entries.collect::<std::io::Result<Vec<PathBuf>>>()?;
+    let snapshots = snapshot::folder_in(dir);
+    paths.retain(|path| Some(path) != snapshots.as_ref());
+    Ok(paths)
 }
 
 /// The line for the data directory. What a disk is mounted on is the user's, and ours what is in it.
 fn data_line(dir: &Path) -> Option<String> {
     let mounted = leftovers::is_mount_point(dir).unwrap_or_default();
-    let is_empty = || std::fs::read_dir(dir).is_ok_and(|mut entries| entries.next().is_none());
-    match (dir.exists(), mounted) {
+    let but = snapshot::folder_in(dir).map(|_| " but its snapshots");
+    let is_empty = || beside_snapshots(dir).is_ok_and(|paths| paths.is_empty());
+    match (dir.exists(), mounted || but.is_some()) {
         (false, _) => None,
         (true, false) => Some(format!("directory {}", dir.display())),
-        (true, true) => (!is_empty()).then(|| format!("everything in {}", dir.display())),
+        (true, true) => (!is_empty())
+            .then(|| format!("everything in {}{}", dir.display(), but.unwrap_or_default())),
     }
 }
 
@@ -309,18 +341,18 @@ pub async fn uninstall(options: UninstallOptions) -> anyhow::Result<i32> {
         anyhow::bail!("{} runs on {}: stop it first", role.shown(), host.data_dir.display());
     }
     refuse_system_directory(&host.data_dir)?;
-    let before = Inventory::find(host).await;
+    let before = Inventory::find(host, options.snapshots).await;
     if before.lines.is_empty() && before.unknown.is_empty() {
-        println!("Nothing of clusterd is on this host.");
+        print!("Nothing of clusterd is on this host.\n{}", before.rest());
         return Ok(0);
     }
-    println!("To be removed:\n{}", before.text());
+    println!("To be removed:\n{}{}", before.text(), before.rest());
     if !options.yes && !agreed()? {
         eprintln!("nothing was removed");
         return Ok(EXIT_FAILURE);
     }
-    remove(host).await;
-    let after = Inventory::find(host).await;
+    remove(host, options.snapshots).await;
+    let after = Inventory::find(host, options.snapshots).await;
     if after.lines.is_empty() && after.unknown.is_empty() {
         println!("Removed.");
         return Ok(0);
@@ -330,7 +362,7 @@ pub async fn uninstall(options: UninstallOptions) -> anyhow::Result<i32> {
 }
 
 /// Removes as much as it can; each failure is told, and what is left is listed afterwards.
-async fn remove(host: &HostOptions) {
+async fn remove(host: &HostOptions, snapshots: bool) {
     let engine = match DockerEngine::new(&host.docker_host) {
         Ok(engine) => Made::find(&engine, &host.node_name).await.map(|made| (engine, made)),
         Err(error) => Err(error),
@@ -343,7 +375,7 @@ async fn remove(host: &HostOptions) {
         }
         Err(error) => eprintln!("containers and images: {error}"),
     }
-    tell("data", remove_data(&host.data_dir));
+    tell("data", remove_data(&host.data_dir, snapshots));
     if let Err(error) = net::uninstall() {
         eprintln!("network: {error:#}");
     }
@@ -356,13 +388,28 @@ async fn remove(host: &HostOptions) {
     }
 }
 
-/// Removes the data directory, and the link if that is what its name is. Nothing that is mounted below
-/// is touched: it may be the user's.
-fn remove_data(dir: &Path) -> std::io::Result<()> {
+/// Removes the data directory, and the link if that is what its name is. Snapshots in it stay
+/// unless they are asked for. Nothing that is mounted below is touched: it may be the user's.
+fn remove_data(dir: &Path, snapshots: bool) -> std::io::Result<()> {
+    if !snapshots && snapshot::folder_in(dir).is_some() {
+        return beside_snapshots(dir)?.iter().try_for_each(|path| remove_entry(path));
+    }
     leftovers::remove(dir)?;
     match dir.is_symlink() {
         true => std::fs::remove_file(dir),
         false => Ok(()),
+    }
+}
+
+/// Removes a file or a folder of the data directory.
+fn remove_entry(path: &Path) -> std::io::Result<()> {
+    let kind = path.symlink_metadata()?.file_type();
+    while !kind.is_symlink() && leftovers::is_mount_point(path)? {
+        rustix::mount::unmount(path, UnmountFlags::DETACH | UnmountFlags::NOFOLLOW)?;
+    }
+    match kind.is_dir() {
+        true => leftovers::remove(path),
+        false => std::fs::remove_file(path),
     }
 }
 
@@ -384,7 +431,7 @@ fn refuse_system_directory(data: &Path) -> anyhow::Result<()> {
         .iter()
         .chain(&[agent::DIRECTORY, snapshot::RESTORING])
         .any(|name| real.join(name).exists());
-    let empty = std::fs::read_dir(&real)?.next().is_none();
+    let empty = beside_snapshots(&real)?.is_empty();
     anyhow::ensure!(
         real.components().count() > 2 && (ours || empty),
         "{} is no data directory of clusterd",
@@ -427,9 +474,29 @@ mod tests {
         std::fs::write(real.join("pki/ca.key"), "secret").unwrap();
         std::os::unix::fs::symlink(&real, &link).unwrap();
         assert!(data_line(&link).unwrap().starts_with("directory "));
-        remove_data(&link).unwrap();
+        remove_data(&link, false).unwrap();
         assert!(!real.exists() && !link.is_symlink());
         assert_eq!(data_line(&link), None);
+    }
+
+    #[test]
+    fn snapshots_outlive_their_master_unless_they_are_asked_for() {
+        let dir = tempfile::tempdir().unwrap();
+        let data = dir.path().join("data");
+        let snapshot = data.join("snapshots/clusterd-01234567-20270115T080000Z-r7.snapshot");
+        for (folder, file) in [("pki", data.join("pki/ca.key")), ("snapshots", snapshot.clone())] {
+            std::fs::create_dir_all(data.join(folder)).unwrap();
+            std::fs::write(file, "secret").unwrap();
+        }
+        std::fs::write(data.join("cluster-id"), "").unwrap();
+        assert!(data_line(&data).unwrap().ends_with("but its snapshots"));
+        remove_data(&data, false).unwrap();
+        assert!(snapshot.exists());
+        assert_eq!(std::fs::read_dir(&data).unwrap().count(), 1, "more than snapshots is left");
+        assert_eq!(data_line(&data), None);
+        refuse_system_directory(&data).unwrap();
+        remove_data(&data, true).unwrap();
+        assert!(!data.exists());
     }
 
     #[test]
@@ -443,7 +510,7 @@ mod tests {
             return;
         }
         let before = data_line(&disk);
-        let removed = remove_data(&disk);
+        let removed = remove_data(&disk, false);
         let after = data_line(&disk);
         rustix::mount::unmount(&disk, rustix::mount::UnmountFlags::DETACH).unwrap();
         removed.unwrap();

@@ -4,6 +4,7 @@
 //! which code the process ends with (0 clean, 1 failure, 2 usage, 64 bad configuration).
 
 mod agent;
+mod alarms;
 mod apiservers;
 mod cli;
 mod components;
@@ -140,12 +141,7 @@ fn with_file(arguments: Vec<OsString>) -> Result<Vec<OsString>, config::Error> {
         return Ok(arguments);
     }
     let given = cli::config_argument(&arguments).map(std::path::PathBuf::from);
-    let named = given.or_else(|| std::env::var_os("CLUSTERD_CONFIG").map(Into::into));
-    let path = match named {
-        Some(path) => path,
-        None if std::path::Path::new(config::FILE).exists() => config::FILE.into(),
-        None => return Ok(arguments),
-    };
+    let Some(path) = given.or_else(config::usual_file) else { return Ok(arguments) };
     let allowed = cli::flag_names(role);
     let mut merged: Vec<OsString> = arguments[..2].to_vec();
     let from_file = config::file_arguments(&path, &allowed)?;

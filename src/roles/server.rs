@@ -22,7 +22,7 @@ use super::masters::peers::{Own, Peers};
 use super::masters::{self, door, part};
 use super::streams::Nodes;
 use super::tunnel::{self, Tunnels};
-use super::{apiservers, components, encryption, etcd, leader, node, snapshot, token};
+use super::{alarms, apiservers, components, encryption, etcd, leader, node, snapshot, token};
 use crate::api::authn::Authentication;
 use crate::api::authn::x509::Certificates;
 use crate::api::authz::{Authorization, Authorizer};
@@ -147,9 +147,9 @@ async fn start(options: Server, groups: &Groups) -> anyhow::Result<Running> {
     let protocols: Vec<Arc<dyn Protocol>> = vec![tunnels, peers.clone()];
     server::serve(&api, Listener { socket, tls: Arc::new(tls(pki)?), protocols });
     if let Some(url) = options.join.as_ref().filter(|_| !home.joining) {
-        peers.look_at(url);
+        peers.look_at(url).await?;
     }
-    part::take(store, &home, peers.record()).await?;
+    part::take(store, &home, peers).await?;
     encryption::follow(store, &id_text(home.member), &peers.record().name, tasks);
     part::check_settings(options, &master.objects, store)?;
     let kubelet = kubelet.map(|socket| kubelet_listener(socket, pki, &master.clock)).transpose()?;
@@ -182,14 +182,17 @@ async fn start(options: Server, groups: &Groups) -> anyhow::Result<Running> {
 async fn open(mut options: Server, groups: &Groups) -> anyhow::Result<(Master, Home)> {
     make_dir(&options.data_dir)?;
     snapshot::check_whole(&options.data_dir)?;
+    options.tls_san.extend(snapshot::restored_names(&options.data_dir)?);
     let clock = SystemClock::shared();
     let record =
         Record { name: options.node_name()?, url: advertised(&options), ..Record::default() };
     let home = Home::open(&mut options, &record).await?;
     let book = Arc::new(Book::open(&options.data_dir)?);
-    let own = Own { id: home.member, cluster: home.cluster.clone(), record };
+    let (cluster, former) = (home.cluster.clone(), home.former.clone());
+    let own = Own { id: home.member, cluster, former, record };
     let peers = Peers::new(own, book, &groups.peers);
     let store = open_store(&options, &home, &peers, &groups.storage).await?;
+    home.begun()?;
     // Behind the store's lock: another process must not have its certificates renewed under it.
     let pki = Arc::new(open_pki(&options, home.member, &clock)?);
     peers.start(&store, &pki);
@@ -247,6 +250,7 @@ fn around(
         term: None,
         informers: Informers::new(admin, tasks),
         objects: master.objects.clone(),
+        store: master.store.clone(),
         clock: clock.clone(),
         nodes: master.nodes.clone(),
         kubelet,
@@ -273,6 +277,7 @@ fn source(master: &Master) -> snapshot::Source {
         store: master.store.clone(),
         pki: master.pki.clone(),
         settings: node::Cluster::of(&master.options).to_data(),
+        tls_san: master.options.tls_san.clone(),
         config: master.options.config.clone().or_else(usual),
         clock: master.clock.clone(),
     }
@@ -319,8 +324,9 @@ fn advice(error: &store::Error) -> &'static str {
             "; put back the cluster-id file that belongs to it, or choose another --data-dir"
         }
         store::Error::Corrupt(_) => {
-            "; where other masters run, remove this one (`clusterd member remove`) and let it join \
-             anew with an empty data directory; a single master needs `clusterd snapshot restore`"
+            "; where other masters run, remove this one (`clusterd member remove`), move `store` in \
+             its data directory away and let it join anew; on a single master `clusterd member \
+             recover` says what is left, and `clusterd snapshot restore` brings back the last copy"
         }
         _ => "",
     }
@@ -408,7 +414,7 @@ fn build_api(master: &Master, tasks: &Tasks) -> anyhow::Result<Arc<Api>> {
         endpoints: endpoints.map(|(path, endpoint)| (path.to_owned(), endpoint)).into(),
         nodes: Some(master.nodes.clone()),
         checks: vec![Arc::new(StoreCheck(store.clone()))],
-        metrics: Vec::new(),
+        metrics: vec![Arc::new(alarms::Figures(store.clone()))],
         clock: clock.clone(),
         tasks: tasks.clone(),
     }))
@@ -500,4 +506,39 @@ fn announce(options: &Server, began: std::time::Instant) {
         token.display()
     );
     notify_init("READY=1");
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::api::pki::tests::temporary;
+    use crate::roles::masters::join::Admission;
+
+    #[tokio::test]
+    async fn who_moves_its_store_away_before_it_takes_part_asks_anew_to_be_let_in() {
+        let ((_far, _, keys), dir) = (temporary(), tempfile::tempdir().unwrap());
+        let (data, usual) = (dir.path(), Server::usual().unwrap());
+        let admission = Admission {
+            cluster_id: "theirs".to_owned(),
+            keys: keys.shared().unwrap(),
+            settings: node::Cluster::of(&usual).to_data(),
+            members: std::collections::BTreeMap::new(),
+        };
+        let admission = serde_json::to_string(&admission).unwrap();
+        std::fs::write(data.join("joining.json"), admission).unwrap();
+        let options = Server {
+            data_dir: data.to_owned(),
+            join: Some("https://192.0.2.1:6443".to_owned()),
+            token_file: Some(data.join("token")),
+            ..usual
+        };
+        let groups = Groups::default();
+        let (_, home) = open(options.clone(), &groups).await.unwrap();
+        assert!(home.joining);
+        groups.shutdown().await;
+
+        std::fs::rename(data.join("store"), data.join("old")).unwrap();
+        let refused = open(options, &Groups::default()).await.err().unwrap().to_string();
+        assert!(refused.contains("--token-file"), "{refused}");
+    }
 }

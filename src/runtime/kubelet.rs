@@ -184,8 +184,8 @@ async fn follow_engine(
 struct Kubelet {
     host: SharedHost,
     roster: Roster,
-    /// What each worker was last told: uid to revision.
-    known: BTreeMap<String, String>,
+    /// How new the pod was that each worker was last told of, by uid.
+    known: BTreeMap<String, u64>,
     /// Containers by pod uid as first listed, until their workers exist.
     containers: Option<BTreeMap<String, Vec<Container>>>,
     /// Orphans may be left: no master could say whether their pods are gone.
@@ -234,35 +234,41 @@ impl Kubelet {
     /// Tells workers what the API has, starts missing ones, lets ended ones go.
     fn compare(&mut self) {
         let Some(containers) = &mut self.containers else { return };
-        let pods = self.host.pods.list("");
+        let pods = self.host.pods.seen();
         let mut roster = self.roster.lock();
-        let present: BTreeSet<&str> = pods.iter().map(|pod| pod.uid()).collect();
+        let present: BTreeSet<&str> = pods.iter().map(|pod| pod.object.uid()).collect();
         for (uid, mailbox) in roster.iter() {
             if !present.contains(uid.as_str()) && self.known.remove(uid).is_some() {
                 mailbox.send(Event::Gone);
             }
         }
-        roster.retain(|uid, mailbox| !mailbox.is_closed() || present.contains(uid.as_str()));
+        roster.retain(|uid, mailbox| {
+            let stays = !mailbox.is_closed() || present.contains(uid.as_str());
+            if !stays {
+                // They are gone with it, should a restored cluster have the pod again.
+                containers.remove(uid);
+            }
+            stays
+        });
         for pod in &pods {
-            let uid = pod.uid().to_owned();
-            let revision = pod.metadata.resource_version.clone().unwrap_or_default();
-            let told = self.known.insert(uid.clone(), revision.clone());
+            let uid = pod.object.uid().to_owned();
+            let told = self.known.insert(uid.clone(), pod.at);
+            // What is over here lives again only in a cluster that was restored.
+            let is_back = !pod.object.is_deleting() && pod.is_listed_after(told.unwrap_or(0));
             match roster.get(&uid) {
-                Some(mailbox) if mailbox.has_left() => {}
-                Some(mailbox) if !mailbox.is_closed() => {
-                    if told.as_ref() != Some(&revision) {
+                Some(mailbox) if mailbox.has_left() && !is_back => {}
+                Some(mailbox) if !mailbox.has_left() && !mailbox.is_closed() => {
+                    if told != Some(pod.at) {
                         mailbox.send(Event::Pod(pod.clone()));
                     }
                 }
-                _ => {
-                    // A worker that died has taken what was first listed; the next one asks anew.
-                    let own = match told {
-                        None => Some(containers.remove(&uid).unwrap_or_default()),
-                        Some(_) => None,
-                    };
+                former => {
+                    // A former worker has taken what was first listed; the next one asks anew.
+                    let is_first = former.is_none();
+                    let own = is_first.then(|| containers.remove(&uid).unwrap_or_default());
                     let (mailbox, worker) = Worker::new(self.host.clone(), pod.clone(), own);
                     roster.insert(uid, mailbox);
-                    let name = format!("pod worker {}", pod.name());
+                    let name = format!("pod worker {}", pod.object.name());
                     self.host.tasks.spawn_once(name, worker.run());
                 }
             }

@@ -360,6 +360,50 @@ async fn a_failed_liveness_probe_restarts_and_a_sandbox_that_died_is_made_anew()
     node.shutdown().await;
 }
 
+/// A restored cluster has its pods as they once were, whatever nodes have said since.
+#[tokio::test(start_paused = true)]
+async fn a_restored_cluster_is_told_anew_how_its_pods_are() {
+    let rig = Rig::at(TokioClock::from("2026-01-01T00:00:00Z".parse().unwrap()));
+    let mut spec = one("main");
+    spec["restartPolicy"] = json!("Never");
+    rig.create("job", spec).await;
+    let waiting = rig.server.moment();
+    let node = rig.node();
+    let before = rig.until("job", |pod| phase(pod) == "Running").await;
+    let running = rig.server.moment();
+    rig.server.restore(&waiting);
+    let after = rig.until("job", |pod| phase(pod) == "Running").await;
+    assert_eq!(first(&after)["containerID"], first(&before)["containerID"]);
+    assert_eq!(after["status"]["podIP"], before["status"]["podIP"]);
+    rig.engine.exit(&rig.engine.running("k8s_main_").unwrap(), 0);
+    rig.until("job", |pod| phase(pod) == "Succeeded").await;
+    rig.server.restore(&running);
+    let ended = rig.until("job", |pod| phase(pod) == "Succeeded").await;
+    assert_eq!(first(&ended)["containerID"], first(&before)["containerID"]);
+    node.shutdown().await;
+}
+
+#[tokio::test]
+async fn a_pod_that_was_over_here_runs_again_in_a_restored_cluster() {
+    let rig = Rig::new();
+    let node = rig.node();
+    rig.create("web", one("main")).await;
+    // So that the pod stays in the API when the node is done with it.
+    let target = Target::object(&core::Pod::gvr(), "default", "web");
+    let held = json!({"metadata": {"finalizers": ["example.com/held"]}});
+    rig.client.patch(&target, PatchKind::Merge, held, &WriteOptions::default()).await.unwrap();
+    let old = rig.until("web", |pod| first(pod)["ready"] == true).await;
+    let before = rig.server.moment();
+    rig.delete("web", None).await;
+    rig.until_host(|rig| std::fs::read_dir(rig.dir.path().join("pods")).unwrap().next().is_none())
+        .await;
+    assert!(rig.engine.containers().is_empty());
+    rig.server.restore(&before);
+    let is_new = |pod: &Value| first(pod)["containerID"] != first(&old)["containerID"];
+    rig.until("web", |pod| first(pod)["ready"] == true && is_new(pod)).await;
+    node.shutdown().await;
+}
+
 /// A client may know of a container's end before the node's own report has come back to it.
 #[tokio::test]
 async fn a_log_is_there_though_the_pods_status_does_not_tell_of_its_container() {

@@ -30,7 +30,7 @@ use super::status::Waiting;
 use super::volumes::Volumes;
 use super::{SharedHost, admission, assemble, labels};
 use crate::object::Value;
-use crate::reconcile::{EventType, Object};
+use crate::reconcile::{EventType, Object, Seen};
 
 pub use event::{Done, Event, NotStarted, Ready};
 
@@ -74,6 +74,8 @@ pub struct Worker {
     mailbox: Mailbox,
     events: mpsc::Receiver<Event>,
     model: Arc<Model>,
+    /// The revision of the cluster at which the pod was as in the model.
+    seen: u64,
     gone: bool,
     first_seen: Timestamp,
     sandbox: Option<Container>,
@@ -97,7 +99,7 @@ pub struct Worker {
     writing: bool,
     deleting: bool,
     write_held: Option<Timestamp>,
-    said: Option<(Option<String>, Value)>,
+    said: Option<(u64, Value)>,
     starts: CancellationToken,
     grace: i64,
     ended: bool,
@@ -110,12 +112,12 @@ impl Worker {
     /// them: it then does nothing before the engine has told.
     pub fn new(
         host: SharedHost,
-        pod: Arc<core::Pod>,
+        pod: Seen<core::Pod>,
         containers: Option<Vec<Container>>,
     ) -> (Mailbox, Self) {
         let (sender, events) = mpsc::channel(EVENTS_MAX);
         let mailbox = Mailbox { sender, overflow: Arc::default(), left: Arc::default() };
-        let model = Arc::new(Model::new(pod));
+        let model = Arc::new(Model::new(pod.object));
         let first_seen = host.clock.now();
         let grace = model.grace_seconds();
         // Containers had a sandbox, also when the engine has forgotten both.
@@ -125,6 +127,7 @@ impl Worker {
             mailbox: mailbox.clone(),
             events,
             model,
+            seen: pod.at,
             gone: false,
             first_seen,
             sandbox: None,
@@ -225,9 +228,8 @@ impl Worker {
         if !self.mailbox.overflow.swap(false, Ordering::SeqCst) {
             return;
         }
-        let pod = &self.model.pod;
-        let (namespace, name, uid) = (pod.namespace(), pod.name(), pod.uid().to_owned());
-        match self.host.pods.get(namespace, name).filter(|pod| pod.uid() == uid) {
+        let (key, uid) = (self.model.pod.key(), self.model.pod.uid().to_owned());
+        match self.host.pods.seen_at(&key).filter(|pod| pod.object.uid() == uid) {
             Some(pod) => self.take(Event::Pod(pod)).await,
             None => self.take(Event::Gone).await,
         }
@@ -289,16 +291,15 @@ impl Worker {
         }
     }
 
-    fn take_pod(&mut self, pod: Arc<core::Pod>) {
-        let revision = |pod: &core::Pod| -> u64 {
-            let text = pod.metadata.resource_version.as_deref().unwrap_or("");
-            text.parse().unwrap_or(u64::MAX)
-        };
-        if revision(&pod) < revision(&self.model.pod) {
+    fn take_pod(&mut self, pod: Seen<core::Pod>) {
+        // The informer may be behind what was written here.
+        if pod.at < self.seen {
             return;
         }
+        self.gone &= !pod.is_listed_after(self.seen);
+        self.seen = pod.at;
         let before = self.model.clone();
-        self.model = Arc::new(Model::new(pod));
+        self.model = Arc::new(Model::new(pod.object));
         if before.pod.spec != self.model.pod.spec {
             self.hold_sources();
             self.held.clear();
@@ -314,6 +315,9 @@ impl Worker {
             }
             self.starts.cancel();
             self.hurry();
+        } else if self.end().is_none() && self.starts.is_cancelled() {
+            // It was ending, and the cluster was restored to before that.
+            (self.starts, self.grace) = (CancellationToken::new(), self.model.grace_seconds());
         }
     }
 

@@ -1,4 +1,4 @@
-//! Going on alone, after a majority of the voters is gone for good.
+//! Going on alone, after a majority of the voters is gone for good, or after a single one's log is.
 //!
 //! Why a new cluster id: the others may not be as gone as they seem. Messages carry the id, so the
 //! old group's members and this one can no longer talk to each other, and there is no way in which
@@ -6,23 +6,27 @@
 
 use std::fs::File;
 use std::path::Path;
-use std::sync::Arc;
 use std::sync::mpsc::channel;
 
 use super::apply::{Applier, Work};
 use super::config::Config;
 use super::copy::leap;
+use super::damage;
 use super::disk::{Batch, Disk};
 use super::error::Error;
 use super::machine::Applied;
 use super::raft::ConfState;
-use super::raft::storage::{Identity, add_identity, encode_members, last_entry, read_identity};
+use super::raft::storage::{
+    FIRST_CUT, Identity, add_head, add_identity, add_members, add_session, encode_members,
+    last_entry, read_identity,
+};
 use super::rows;
 use super::start::{self, Recovery};
 use super::txn::Keyspace;
+use super::unwritten::Unwritten;
 use crate::stdx::ids;
 
-/// How far a member's log reaches: the later term has it, and in the same term the higher index.
+/// How far a member has come: the later term has it, and in the same term the higher index.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Position {
     /// The term of its last entry.
@@ -34,8 +38,17 @@ pub struct Position {
 /// Looks how far the stopped member whose store is in `dir` has come, and changes nothing.
 pub fn look_alone(dir: &Path) -> Result<Position, Error> {
     let _lock = lock(dir)?;
-    let (index, term) = last_entry(&Disk::open(dir)?)?;
+    let (index, term) = last_entry(&Disk::open_damaged(dir)?)?;
     Ok(Position { term, index })
+}
+
+/// The same for one whose log cannot be read: how far its state on the disk has come. Unless the
+/// member was stopped in order, that is its last flush: minutes ago where much is written, days where
+/// little is.
+pub fn look_without_log(dir: &Path) -> Result<Position, Error> {
+    let _lock = lock(dir)?;
+    let state = damage::own_state(&Disk::open_damaged(dir)?)?;
+    Ok(Position { term: state.term, index: state.index })
 }
 
 fn nothing(dir: &Path) -> Error {
@@ -50,16 +63,25 @@ fn lock(dir: &Path) -> Result<File, Error> {
     }
 }
 
+/// Whose store it is.
+fn owner(dir: &Path) -> Result<u64, Error> {
+    let disk = Disk::open_damaged(dir)?;
+    match read_identity(&disk)? {
+        Some(identity) => Ok(identity.node_id),
+        None if disk.flushed_index()? > 0 => Err(Error::Corrupt("the log is missing".to_owned())),
+        None => Err(nothing(dir)),
+    }
+}
+
 /// Makes the member whose store is in `dir` the only voter of a group with a new cluster id, which
 /// is returned. No process may use the directory. Everything in its log is kept, for any of it may
 /// have been acknowledged; writes that only the lost members knew of are lost. If it fails halfway,
 /// it can be run again.
 pub fn recover_alone(dir: &Path) -> Result<String, Error> {
     let _lock = lock(dir)?;
-    let disk = Arc::new(Disk::open(dir)?);
-    let Identity { node_id, .. } = read_identity(&disk)?.ok_or_else(|| nothing(dir))?;
+    let node_id = owner(dir)?;
     let config = Config { node_id, ..Config::new(dir) };
-    let Recovery { disk, mut log, shared, state, .. } = start::recover(&config, disk, 0)?;
+    let Recovery { disk, mut log, shared, state, .. } = start::open(&config, 0)?;
     if state.index == 0 {
         let text = format!("{} has no state of its own: recover another member", dir.display());
         return Err(Error::Invalid(text));
@@ -71,7 +93,8 @@ pub fn recover_alone(dir: &Path) -> Result<String, Error> {
     disk.write_log(batch, true)?;
 
     let (inputs, _unheard) = channel();
-    let mut applier = Applier { disk: disk.clone(), shared, inputs, state };
+    let unwritten = Unwritten::default();
+    let mut applier = Applier { disk: disk.clone(), shared, inputs, state, unwritten };
     loop {
         let entries = log.behind(applier.state.index)?;
         if entries.is_empty() {
@@ -79,6 +102,7 @@ pub fn recover_alone(dir: &Path) -> Result<String, Error> {
         }
         applier.take(Work::Entries(entries))?;
     }
+    applier.write(true)?;
     let members = ConfState { voters: vec![node_id], ..ConfState::default() };
     let mut state = applier.state;
     state.members = encode_members(&members).into();
@@ -94,4 +118,32 @@ pub fn recover_alone(dir: &Path) -> Result<String, Error> {
     disk.flush_state()?;
     log.restart_behind((state.index, state.term), members)?;
     Ok(cluster_id)
+}
+
+/// The same for member `node_id`, whose log cannot be read, from where [`look_without_log`] says. The
+/// log is set aside.
+pub fn recover_without_log(dir: &Path, node_id: u64) -> Result<String, Error> {
+    let Position { term, index } = look_without_log(dir)?;
+    if index <= FIRST_CUT.0 {
+        let text = "without its log it holds what it began with, and nothing else";
+        return Err(Error::Invalid(format!("{}: {text}: restore a snapshot", dir.display())));
+    }
+    let in_use = lock(dir)?;
+    // Until there is another one, a start finds that the log is missing, and this can be run again.
+    damage::set_log_aside(dir)?;
+    let config = Config { node_id, ..Config::new(dir) };
+    let disk = damage::open(&config)?;
+    // The log counted the runs, too. What one with a lower number writes would pass for a repeat.
+    let settled = damage::own_state(&disk)?.settled;
+    let session = settled.get(&node_id).map_or(0, |last| last.session);
+    let members = ConfState { voters: vec![node_id], ..ConfState::default() };
+    let mut batch = Batch::default();
+    // Never again in the old group, where this member has forgotten what it promised.
+    add_identity(&disk, &mut batch, &Identity { cluster_id: ids::uid(), node_id });
+    add_head(&disk, &mut batch, (index, term));
+    add_members(&disk, &mut batch, &members, index);
+    add_session(&disk, &mut batch, session);
+    disk.write_log(batch, true)?;
+    drop((disk, in_use));
+    recover_alone(dir)
 }

@@ -1,7 +1,8 @@
 //! The apply thread: committed log entries in, published states, replies and rows out.
 //!
-//! Why replies go out before the rows are written: an entry is committed when its log rows are
-//! synced; rows of the state only save the next start from reading a longer log.
+//! Why replies go out before the rows are written, and mostly minutes before (`unwritten`): an entry is
+//! committed when its log rows are synced; rows of the state only save the next start from reading a
+//! longer log.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -17,7 +18,8 @@ use super::raft::Input;
 use super::raft::storage::{decode_members, plain_members};
 use super::rows;
 use super::shared::Shared;
-use super::txn::{Event, TxnReply};
+use super::txn::TxnReply;
+use super::unwritten::Unwritten;
 
 /// Most entries applied before a state is published.
 const ENTRIES_PER_PUBLISH_MAX: usize = 256;
@@ -44,6 +46,8 @@ pub(super) enum Work {
     Entries(Vec<Committed>),
     /// Replace the state by a snapshot's and tell when that is on disk.
     Install { state: Box<State>, done: Sender<()> },
+    /// Write rows of what was applied first: the log gets too long.
+    Write,
     /// Write what is left and end.
     Stop,
 }
@@ -54,6 +58,7 @@ pub(super) struct Applier {
     pub(super) shared: Arc<Shared>,
     pub(super) inputs: Sender<Input>,
     pub(super) state: State,
+    pub(super) unwritten: Unwritten,
 }
 
 type Replies = Vec<(u64, Vec<Result<TxnReply, Error>>)>;
@@ -68,6 +73,7 @@ impl Applier {
         }
         // Where the log has failed, the Raft thread says so.
         let _ = self.disk.vouch_for_log();
+        self.write(true)?;
         self.disk.flush_state()
     }
 
@@ -80,7 +86,9 @@ impl Applier {
                     self.entries(entries)?;
                     entries = rest;
                 }
+                self.write(false)?;
             }
+            Work::Write => drop(self.write_some(true)?),
             Work::Install { state, done } => {
                 self.install(*state)?;
                 let _ = done.send(());
@@ -126,13 +134,26 @@ impl Applier {
             self.tell_members()?;
             let _ = self.inputs.send(Input::Applied);
         }
-        // Those who were just answered go first: where there is one core, they would wait for the rows.
-        std::thread::yield_now();
-        let weight = |event: &Event| event.weight() + event.entry.weight();
-        let bytes = applied.events.iter().map(|(_, _, event)| weight(event)).sum();
+        self.unwritten.add(&self.state, applied);
+        Ok(())
+    }
+
+    /// Writes rows: of what history has let go of, or of everything.
+    pub(super) fn write(&mut self, all: bool) -> Result<(), Error> {
+        while self.write_some(all)? {}
+        Ok(())
+    }
+
+    /// The same for as much as is written at once; false where nothing is left.
+    fn write_some(&mut self, all: bool) -> Result<bool, Error> {
+        let taken = self.unwritten.take(&self.state, all);
+        let Some((after, applied)) = taken else { return Ok(false) };
+        let bytes = applied.events.iter().map(|(_, _, event)| event.entry.weight()).sum();
         let mut batch = Batch::with_capacity(bytes);
-        rows::changed(&self.state, &applied, |row| self.disk.add(&mut batch, row));
-        self.disk.write_state(batch)
+        rows::changed(&after, &applied, |row| self.disk.add(&mut batch, row));
+        self.disk.write_state(batch)?;
+        self.shared.counters.written_index.store(after.index, Ordering::Relaxed);
+        Ok(true)
     }
 
     fn publish(&self, applied: &Applied) {
@@ -193,6 +214,8 @@ impl Applier {
             self.disk.write_state(std::mem::take(&mut batch))?;
         }
         self.disk.flush_state()?;
+        self.unwritten.clear();
+        self.shared.counters.written_index.store(self.state.index, Ordering::Relaxed);
         self.shared.state.store(Arc::new(self.state.clone()));
         self.shared.forget_old_views();
         self.shared.expiry.load(&self.state);

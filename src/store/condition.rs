@@ -124,11 +124,11 @@ pub(super) fn foresee(
                     return Err(Error::NoKey);
                 }
             }
-            Op::Look { at: Some(revision) } => space.reaches(*revision)?,
+            Op::Look { at: Some(revision) } => space.judge(*revision)?,
             Op::Compact { revision } => {
-                space.reaches(*revision)?;
-                if *revision == space.compacted {
-                    let (requested, oldest) = (*revision, space.compacted);
+                space.judge(*revision)?;
+                if *revision == space.judged {
+                    let (requested, oldest) = (*revision, space.judged);
                     return Err(Error::Compacted { requested, oldest });
                 }
             }

@@ -21,8 +21,9 @@ const HEARTBEAT_TICKS: usize = 2;
 const CHECK_TICKS: u64 = 6_000;
 /// Most bytes of history per keyspace; at it, older history is dropped (watchers get a 410).
 const HISTORY_BYTES_MAX: usize = 32 * 1024 * 1024;
-/// Bytes of log beyond which its flushed part is cut.
-const LOG_BYTES_MAX: u64 = 8 * 1024 * 1024;
+/// Bytes of log beyond which its flushed part is cut: room for all history, which costs no rows as long
+/// as the log holds it.
+const LOG_BYTES_MAX: u64 = 32 * 1024 * 1024;
 /// Entries of log beyond which its flushed part is cut.
 const LOG_ENTRIES_MAX: u64 = 20_000;
 /// Bytes after which a piece of the state for another member ends: what the leader's thread encodes

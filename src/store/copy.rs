@@ -27,8 +27,8 @@ pub(super) fn leap(space: &mut Space, clock: &SharedClock) -> Result<(), Error> 
     let least = space.revision.checked_add(REVISIONS_SKIPPED);
     let least = least.ok_or_else(|| Error::Corrupt("a revision".to_owned()))?;
     space.revision = least.max(u64::try_from(clock.now().as_microsecond()).unwrap_or(0));
-    space.compacted = space.revision;
-    (space.history, space.history_bytes) = (OrdMap::new(), 0);
+    // Nothing happened at that revision: who reads at it may watch from it on. etcd's clients do.
+    space.begin_history(space.revision - 1);
     Ok(())
 }
 
@@ -44,8 +44,7 @@ impl Store {
     pub fn export(&self) -> Export {
         let mut state = State::clone(&self.shared.state.load_full());
         for space in &mut state.spaces {
-            (space.history, space.history_bytes) = (OrdMap::new(), 0);
-            space.compacted = space.revision;
+            space.begin_history(space.revision);
         }
         // Of requests that only the old group's members could repeat.
         (state.requests, state.requests_by_order) = (OrdMap::new(), OrdMap::new());
@@ -153,6 +152,7 @@ mod tests {
         assert_eq!(view.get(b"pods/000").unwrap().value, "<2>");
         assert_eq!(store.view(Keyspace::Internal).count(&KeyRange::all(), None), 1);
         assert!(view.revision() > seen + REVISIONS_SKIPPED / 2);
+        assert_eq!(store.oldest_revision(SPACE), view.revision() - 1);
         // However much was written since, a copy that is made later is further on.
         let clock = SystemClock::shared();
         let mut space = State::default().space(SPACE).clone();

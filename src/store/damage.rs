@@ -1,8 +1,10 @@
 //! A member whose disk holds something else than was written there: what it can get back from its
-//! peers, and what it cannot.
+//! peers, what it can do without, and what is lost.
 //!
 //! *The state* is only what the log made of earlier states, so a member with a sound log asks the
 //! leader for another and keeps its id: its votes and everything it acknowledged stand in the log.
+//! *History* is a part of the state that nobody needs to go on. A member that has no peers to ask
+//! begins it anew: who watches from before lists again.
 //! *The log* is another matter. With it a member may have forgotten an entry that counted as stored,
 //! or a vote; going on under its id, it could help to decide otherwise. It must not start. The safe
 //! way is to be a new member: [`set_aside`], join under a new id, and remove the old one. The group's
@@ -11,22 +13,34 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use super::config::Config;
 use super::disk::{Batch, Disk, JOURNAL_DIR, OLD_LOG_DIR, STATE_DIR};
 use super::error::Error;
-use super::machine::State;
+use super::machine::{Applied, State};
 use super::raft::storage::{add_wish_for_state, awaits_state, known_members, read_identity};
-use super::rows::Loader;
+use super::rows::{self, Loader};
 
 /// Opens the directory; a state that cannot even be opened is set aside where others have it.
-pub(super) fn open(dir: &Path) -> Result<Disk, Error> {
+pub(super) fn open(config: &Config) -> Result<Disk, Error> {
+    let dir = &config.dir;
     let text = match Disk::open(dir) {
         Err(Error::Corrupt(text)) => text,
         other => return other,
     };
+    let corrupt = |_: Error| Error::Corrupt(text.clone());
+    if let Ok(disk) = Disk::open_damaged(dir) {
+        let has_peers = has_peers(config, &disk).map_err(corrupt)?;
+        // Closes it.
+        drop(disk);
+        return match has_peers {
+            true => open_without_state(dir),
+            false => open_without_history(dir).map_err(corrupt),
+        };
+    }
     let failed = |error: std::io::Error| Error::Disk(format!("{}: {error}", dir.display()));
     let (state, aside) = (dir.join(STATE_DIR), free_name(dir)?);
     fs::rename(&state, &aside).map_err(failed)?;
-    let without = Disk::open(dir).and_then(|disk| match has_peers(&disk)? {
+    let without = Disk::open(dir).and_then(|disk| match has_peers(config, &disk)? {
         true => Ok(disk),
         false => Err(Error::Corrupt(text.clone())),
     });
@@ -37,7 +51,7 @@ pub(super) fn open(dir: &Path) -> Result<Disk, Error> {
         }
         fs::rename(&aside, &state).map_err(failed)?;
     }
-    without.map_err(|_| Error::Corrupt(text))
+    without.map_err(corrupt)
 }
 
 /// Opens the directory without its state, which cannot be read and is set aside: another one written
@@ -48,16 +62,56 @@ pub(super) fn open_without_state(dir: &Path) -> Result<Disk, Error> {
     Disk::open(dir)
 }
 
-/// The state on disk; an empty one at entry 0 where the leader has to send it. Says whether that is
-/// because there are rows that cannot be read.
-pub(super) fn load_state(disk: &Disk) -> Result<(State, bool), Error> {
+/// Opens the directory with a new history, which begins where the state stands: the old one cannot be
+/// read. Its files go, as merging them with others would fail too.
+pub(super) fn open_without_history(dir: &Path) -> Result<Disk, Error> {
+    let disk = Disk::open_damaged(dir)?;
+    let state = without_history(&disk)?;
+    // Before the rows go: history must not seem to reach back to where it has a gap.
+    let mut batch = Batch::default();
+    rows::changed(&state, &Applied::default(), |row| disk.add(&mut batch, row));
+    disk.write_state(batch)?;
+    disk.flush_state()?;
+    drop(disk);
+    Disk::drop_history(dir)?;
+    tracing::error!(index = state.index, "history was damaged: it begins anew");
+    Disk::open(dir)
+}
+
+/// The state but for its history.
+fn without_history(disk: &Disk) -> Result<State, Error> {
     let mut loader = Loader::default();
-    let read = disk.load(&mut loader);
+    disk.load(false, &mut loader)?;
+    let mut state = finish(loader)?;
+    for space in &mut state.spaces {
+        space.compacted = space.revision;
+    }
+    Ok(state)
+}
+
+fn finish(loader: Loader) -> Result<State, Error> {
+    let missing = || Error::Corrupt("the state has no position".to_owned());
+    loader.finish()?.ok_or_else(missing)
+}
+
+/// The state on disk for who has nobody to ask, without its history where only that cannot be read.
+/// Sound rows that do not fit each other are refused: some may be missing.
+pub(super) fn own_state(disk: &Disk) -> Result<State, Error> {
+    let mut loader = Loader::default();
+    match disk.load(true, &mut loader) {
+        Err(Error::Corrupt(_)) => without_history(disk),
+        read => read.and_then(|()| finish(loader)),
+    }
+}
+
+/// The state on disk; an empty one at entry 0 where the leader has to send it. Says whether there are
+/// rows that cannot be read.
+pub(super) fn load_state(config: &Config, disk: &Disk) -> Result<(State, bool), Error> {
+    let mut loader = Loader::default();
+    let read = disk.load(true, &mut loader);
     // Sound rows that make no state are what an installation leaves that was cut off.
     let unreadable = matches!(read, Err(Error::Corrupt(_)));
-    let missing = || Error::Corrupt("the state has no position".to_owned());
-    let loaded = read.and_then(|()| loader.finish()).and_then(|state| state.ok_or_else(missing));
-    let damage = match loaded {
+    let damage = match read.and_then(|()| finish(loader)) {
         Ok(state) => return Ok((state, false)),
         Err(Error::Corrupt(text)) => text,
         Err(error) => return Err(error),
@@ -65,8 +119,9 @@ pub(super) fn load_state(disk: &Disk) -> Result<(State, bool), Error> {
     if awaits_state(disk)? {
         return Ok((State::default(), unreadable));
     }
-    if !has_peers(disk)? {
-        return Err(Error::Corrupt(damage));
+    if !has_peers(config, disk)? {
+        let state = own_state(disk).map_err(|_| Error::Corrupt(damage))?;
+        return Ok((state, true));
     }
     tracing::error!("the state is damaged, the leader will send it anew: {damage}");
     let mut batch = Batch::default();
@@ -75,11 +130,13 @@ pub(super) fn load_state(disk: &Disk) -> Result<(State, bool), Error> {
     Ok((State::default(), unreadable))
 }
 
-/// Whether another member can lead, and so send its state: one without a vote cannot.
-fn has_peers(disk: &Disk) -> Result<bool, Error> {
+/// Whether another member can lead, and so send its state: one without a vote cannot. Who goes on alone
+/// has no way to others.
+fn has_peers(config: &Config, disk: &Disk) -> Result<bool, Error> {
     let Some(identity) = read_identity(disk)? else { return Ok(false) };
     let members = known_members(disk)?;
-    Ok(members.voters.iter().chain(&members.outgoing).any(|id| *id != identity.node_id))
+    let mut voters = members.voters.iter().chain(&members.outgoing);
+    Ok(config.transport.is_some() && voters.any(|id| *id != identity.node_id))
 }
 
 fn free_name(dir: &Path) -> Result<PathBuf, Error> {
@@ -91,11 +148,19 @@ fn free_name(dir: &Path) -> Result<PathBuf, Error> {
 /// Moves a store that cannot be opened out of the way, within `dir`, and says where to: what was
 /// there can join anew, with another member id. No process may use the directory.
 pub fn set_aside(dir: &Path) -> Result<PathBuf, Error> {
-    let failed = |error: std::io::Error| Error::Disk(format!("{}: {error}", dir.display()));
     let _lock = super::start::lock(dir)?;
+    move_aside(dir, &[JOURNAL_DIR, STATE_DIR, OLD_LOG_DIR])
+}
+
+/// The same with the log alone, for who holds the directory's lock.
+pub(super) fn set_log_aside(dir: &Path) -> Result<(), Error> {
+    move_aside(dir, &[JOURNAL_DIR, OLD_LOG_DIR]).map(drop)
+}
+
+fn move_aside(dir: &Path, parts: &[&str]) -> Result<PathBuf, Error> {
+    let failed = |error: std::io::Error| Error::Disk(format!("{}: {error}", dir.display()));
     let aside = free_name(dir)?;
     fs::create_dir(&aside).map_err(failed)?;
-    let parts = [JOURNAL_DIR, STATE_DIR, OLD_LOG_DIR];
     for part in parts.iter().filter(|part| dir.join(part).exists()) {
         fs::rename(dir.join(part), aside.join(part)).map_err(failed)?;
     }

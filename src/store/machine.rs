@@ -36,6 +36,9 @@ pub(super) struct Space {
     pub(super) revision: u64,
     /// History up to and including this revision is gone.
     pub(super) compacted: u64,
+    /// The same as transactions are judged by: what every member knew at this log entry. Only while a
+    /// start applies the log again it is less, for some history is not there any more.
+    pub(super) judged: u64,
     /// What exists now.
     pub(super) map: OrdMap<Bytes, Arc<Entry>>,
     /// What happened after `compacted`.
@@ -105,6 +108,17 @@ pub(super) struct Applied {
     pub(super) leases: Vec<(i64, Option<Lease>)>,
 }
 
+impl Applied {
+    /// Adds what came after it. Nobody waits for the outcomes any more.
+    pub(super) fn append(&mut self, next: Self) {
+        self.events.extend(next.events);
+        self.compacted.extend(next.compacted);
+        self.requests.extend(next.requests);
+        self.settled.extend(next.settled);
+        self.leases.extend(next.leases);
+    }
+}
+
 impl Settled {
     /// Notes that a group is applied; false where it had been before, or was given up.
     fn settle(&mut self, origin: &Origin) -> bool {
@@ -136,6 +150,7 @@ impl Space {
         Self {
             revision: FIRST_REVISION,
             compacted: FIRST_REVISION,
+            judged: FIRST_REVISION,
             map: OrdMap::new(),
             history: OrdMap::new(),
             history_bytes: 0,
@@ -150,6 +165,7 @@ impl Space {
     /// Drops history up to and including `revision`; false if it was gone already.
     fn compact(&mut self, revision: u64) -> bool {
         let revision = revision.min(self.revision);
+        self.judged = self.judged.max(revision);
         if revision <= self.compacted {
             return false;
         }
@@ -165,9 +181,24 @@ impl Space {
         true
     }
 
+    /// Begins history anew behind a revision, for everyone.
+    pub(super) fn begin_history(&mut self, revision: u64) {
+        (self.history, self.history_bytes) = (OrdMap::new(), 0);
+        (self.compacted, self.judged) = (revision, revision);
+    }
+
     /// Refuses a revision that does not exist yet, or that history no longer reaches.
     pub(super) fn reaches(&self, requested: u64) -> Result<(), Error> {
-        let (oldest, current) = (self.compacted, self.revision);
+        self.is_within(requested, self.compacted)
+    }
+
+    /// The same for a transaction: all members must come to the same answer, whenever they ask.
+    pub(super) fn judge(&self, requested: u64) -> Result<(), Error> {
+        self.is_within(requested, self.judged)
+    }
+
+    fn is_within(&self, requested: u64, oldest: u64) -> Result<(), Error> {
+        let current = self.revision;
         match requested {
             _ if requested > current => Err(Error::Future { requested, current }),
             _ if requested < oldest => Err(Error::Compacted { requested, oldest }),
@@ -221,6 +252,18 @@ impl State {
 
     pub(super) fn space_mut(&mut self, keyspace: Keyspace) -> &mut Space {
         &mut self.spaces[keyspace.index()]
+    }
+
+    /// Where it stands, without keys, history, requests and leases.
+    pub(super) fn outline(&self) -> Self {
+        let spaces = self.spaces.each_ref().map(|space| Space {
+            revision: space.revision,
+            compacted: space.compacted,
+            judged: space.judged,
+            ..Space::new()
+        });
+        let (members, settled) = (self.members.clone(), self.settled.clone());
+        Self { index: self.index, term: self.term, members, settled, spaces, ..Self::default() }
     }
 
     fn remember_request(&mut self, id: u128, reply: &TxnReply, applied: &mut Applied) {

@@ -9,6 +9,7 @@ use tokio::sync::oneshot;
 
 use super::error::Error;
 use super::raft::Input;
+use super::raft::storage::{decode_members, plain_members};
 use super::{Leadership, Store};
 
 /// How many intervals between two questions to the leader an answer may take.
@@ -62,8 +63,9 @@ pub struct Consistency {
     pub id: u64,
     /// The log entry after which its state was last compared.
     pub index: u64,
-    /// Whether it was the same as that of more than half of the members; `None` while too few have
-    /// answered. All are `false` where there is no such majority.
+    /// Whether it was the same as that of more than half of the members; `None` while nobody can
+    /// say, and of one that has fallen silent since. Where members differ and no state has such a
+    /// majority, it is `false` of each that was compared.
     pub agrees: Option<bool>,
 }
 
@@ -99,9 +101,11 @@ impl Store {
         self.shared.member
     }
 
-    /// The group's members, as applied here.
+    /// The group's members, as applied here: no older than any view that was taken before.
     pub fn members(&self) -> Members {
-        self.shared.members.borrow().clone()
+        let state = self.shared.state.load();
+        // Nothing becomes the state whose members cannot be read.
+        plain_members(&decode_members(&state.members).unwrap_or_default())
     }
 
     /// The same, now and as it changes.
@@ -114,9 +118,14 @@ impl Store {
         self.shared.progress.lock().clone()
     }
 
-    /// What the last comparison of all members' states found. Only the leader that made it knows.
+    /// What the last comparison of the members' states found, as far as this member has heard.
     pub fn consistency(&self) -> Vec<Consistency> {
-        self.shared.consistency.lock().clone()
+        self.shared.consistency.borrow().clone()
+    }
+
+    /// The same, now and as it changes.
+    pub fn watch_consistency(&self) -> tokio::sync::watch::Receiver<Vec<Consistency>> {
+        self.shared.consistency.subscribe()
     }
 
     /// Adds a member that follows and does not vote. A member already is fine.

@@ -16,8 +16,9 @@
 //! | `view`, `hub` | reading and watching the published state |
 //! | `raft`, `apply`, `shared` | the two threads and what they share with the handles |
 //! | `damage` | what a member with a damaged disk gets back from its peers |
-//! | `alone` | going on after a majority is gone for good |
+//! | `alone` | going on after a majority, or the only log, is gone for good |
 //! | `members` | who belongs to the group, and changing that |
+//! | `unwritten` | what is applied and has no rows on the disk yet |
 //! | `disk`, `space`, `retention` | rows on disk, the free-space watermark, how long history stays |
 //! | `vault`, `encryption` | the keys that encrypt values on the disk, and their rotation |
 //! | `copy` | the whole store out of a running one and into an empty directory |
@@ -30,8 +31,9 @@
 //! - disk nearly full: another member leads. Where none has room either, writes are refused with
 //!   [`Error::DiskFull`] (deletes pass), reads go on.
 //! - a torn end of the log is forgotten (it was never acknowledged).
-//! - a flipped bit in the state: the leader sends it anew. In the log, or without peers:
-//!   [`Error::Corrupt`], and the store does not start (`damage` says why, and what to do).
+//! - a flipped bit in the state, or a sector that cannot be read: the leader sends it anew. Without
+//!   peers the store goes on if only history is damaged. All else, and whatever is in the log, is
+//!   [`Error::Corrupt`], and the store does not start (`damage` says why, `alone` what can be done).
 //! - members that hold different states are found by a hash, and the odd one out gets it anew.
 //! - the leader lost: what was under way, on any member, goes to the next one and is applied once.
 //! - a snapshot half installed: the member starts without a state and asks the leader for another.
@@ -64,6 +66,7 @@ mod shared;
 mod space;
 mod start;
 mod txn;
+mod unwritten;
 mod vault;
 mod view;
 
@@ -84,7 +87,7 @@ use tokio::sync::{Semaphore, oneshot, watch};
 
 use crate::stdx::tasks::Tasks;
 
-pub use alone::{Position, look_alone, recover_alone};
+pub use alone::{Position, look_alone, look_without_log, recover_alone, recover_without_log};
 pub use condition::{Field, Nested, Relation};
 pub use config::Config;
 pub use copy::{Export, Import};
@@ -93,7 +96,7 @@ pub use error::Error;
 pub use hub::Watcher;
 pub use lease::{Lease, LeaseOp};
 pub use members::{Consistency, Members, Progress};
-pub use shared::{Leadership, Stats};
+pub use shared::{Alarm, Leadership, Stats};
 pub use txn::{
     Compare, Entry, Event, EventKind, KEY_BYTES_MAX, KeyRange, Keyspace, Op, OpResult, Slot,
     TXN_BYTES_MAX, TXN_OPERATIONS_MAX, Txn, TxnReply, VALUE_BYTES_MAX,
@@ -284,6 +287,11 @@ impl Store {
     /// The oldest revision that can be read ([`Store::view_at`]) or watched from.
     pub fn oldest_revision(&self, keyspace: Keyspace) -> u64 {
         self.shared.state.load().space(keyspace).compacted
+    }
+
+    /// The alarms that are raised, each with its member: everyone's state, and this one's disk.
+    pub fn alarms(&self) -> Vec<(u64, Alarm)> {
+        self.shared.alarms()
     }
 
     /// Figures for metrics.

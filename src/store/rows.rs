@@ -4,7 +4,7 @@
 //! change's "before" or what exists now, so each value is written once; loading walks history
 //! backwards and puts them together again.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::ops::Bound;
 use std::sync::Arc;
 
@@ -174,6 +174,10 @@ fn position_row(state: &State) -> Row {
             writer.number(space.compacted);
         }
         writer.bytes(&state.members);
+        // Mostly the same, and then members of earlier versions can read the row, and hash it alike.
+        if state.spaces.iter().any(|space| space.judged != space.compacted) {
+            state.spaces.iter().for_each(|space| writer.number(space.judged));
+        }
     });
     Row::Put(Table::Meta, POSITION_KEY.to_vec(), value)
 }
@@ -183,10 +187,17 @@ pub(super) fn position_index(row: &[u8]) -> Result<u64, Error> {
     Reader(unseal(row)?).number()
 }
 
-/// The rows that change with `applied`; `state` is the one after it.
+/// The rows that change with `applied`; `state` is the one after it. Each once: what was replaced
+/// since, or is history no more, has none.
 pub(super) fn changed(state: &State, applied: &Applied, mut emit: impl FnMut(Row)) {
-    for (keyspace, place, event) in &applied.events {
-        emit(event_row(*keyspace, *place, event));
+    let mut newer = HashSet::with_capacity(applied.events.len());
+    for (keyspace, place, event) in applied.events.iter().rev() {
+        if place.0 > state.space(*keyspace).compacted {
+            emit(event_row(*keyspace, *place, event));
+        }
+        if !newer.insert((*keyspace, &event.entry.key)) {
+            continue;
+        }
         match event.kind {
             EventKind::Put => emit(entry_row(*keyspace, &event.entry)),
             EventKind::Delete => {
@@ -194,9 +205,10 @@ pub(super) fn changed(state: &State, applied: &Applied, mut emit: impl FnMut(Row
             }
         }
     }
-    for (keyspace, revision) in &applied.compacted {
-        let from = history_key(*keyspace, (0, 0));
-        emit(Row::DeleteRange(Table::History, from, history_key(*keyspace, (revision + 1, 0))));
+    let compacted: BTreeMap<Keyspace, u64> = applied.compacted.iter().copied().collect();
+    for (keyspace, revision) in compacted {
+        let from = history_key(keyspace, (0, 0));
+        emit(Row::DeleteRange(Table::History, from, history_key(keyspace, (revision + 1, 0))));
     }
     for (id, requested) in &applied.requests {
         emit(match requested {
@@ -390,6 +402,9 @@ impl Loader {
             space.compacted = reader.number()?;
         }
         self.state.members = reader.bytes()?;
+        for space in &mut self.state.spaces {
+            space.judged = if reader.0.is_empty() { space.compacted } else { reader.number()? };
+        }
         self.positioned = true;
         Ok(())
     }

@@ -67,6 +67,28 @@ pub struct Stats {
     pub disk_full: bool,
 }
 
+/// What a person must look at, in etcd's words. Each ends by itself, once its reason has.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum Alarm {
+    /// The disk is nearly full: writes are refused, or left to members that have room.
+    NoSpace,
+    /// When the members' states were last compared, this one's was another.
+    Corrupt,
+}
+
+impl Alarm {
+    /// All that there are.
+    pub const ALL: [Self; 2] = [Self::NoSpace, Self::Corrupt];
+
+    /// As etcd's tools print it.
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::NoSpace => "NOSPACE",
+            Self::Corrupt => "CORRUPT",
+        }
+    }
+}
+
 /// Who waits for a transaction.
 pub(super) struct Waiter {
     pub(super) reply: oneshot::Sender<Result<TxnReply, Error>>,
@@ -129,7 +151,8 @@ pub(super) struct Shared {
     pub(super) members: watch::Sender<Members>,
     /// What the leader knows of the members.
     pub(super) progress: Mutex<Vec<Progress>>,
-    pub(super) consistency: Mutex<Vec<Consistency>>,
+    /// What is known of the members' states.
+    pub(super) consistency: watch::Sender<Vec<Consistency>>,
     pub(super) hub: Hub,
     /// By number.
     pub(super) waiting: Mutex<BTreeMap<u64, Group>>,
@@ -148,6 +171,8 @@ pub(super) struct Shared {
 
 #[derive(Default)]
 pub(super) struct Counters {
+    /// The last log entry whose effects are among the state's rows, flushed or not.
+    pub(super) written_index: AtomicU64,
     pub(super) flushed_index: AtomicU64,
     pub(super) log_first_index: AtomicU64,
     pub(super) log_bytes: AtomicU64,
@@ -166,6 +191,7 @@ impl Shared {
         lessor.load(&state.leases);
         let hub = Hub::default();
         hub.publish(&state, std::iter::empty());
+        let counters = Counters { written_index: state.index.into(), ..Counters::default() };
         Self {
             member,
             session,
@@ -174,7 +200,7 @@ impl Shared {
             cluster_id,
             members: watch::Sender::new(members),
             progress: Mutex::new(Vec::new()),
-            consistency: Mutex::new(Vec::new()),
+            consistency: watch::Sender::default(),
             applied: watch::Sender::new(state.index),
             state: ArcSwap::from_pointee(state),
             leadership: watch::Sender::new(Leadership::default()),
@@ -183,7 +209,7 @@ impl Shared {
             expiry,
             lessor,
             alone: AtomicBool::new(false),
-            counters: Counters::default(),
+            counters,
             disk: OnceLock::new(),
             encryption: watch::Sender::new(None),
             old_views: Mutex::new(VecDeque::new()),
@@ -216,6 +242,13 @@ impl Shared {
 
     pub(super) fn is_disk_full(&self) -> bool {
         self.counters.disk_full.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn alarms(&self) -> Vec<(u64, Alarm)> {
+        let full = self.is_disk_full().then_some((self.member, Alarm::NoSpace));
+        let compared = self.consistency.borrow();
+        let odd = compared.iter().filter(|member| member.agrees == Some(false));
+        full.into_iter().chain(odd.map(|member| (member.id, Alarm::Corrupt))).collect()
     }
 
     pub(super) fn stats(&self) -> Stats {

@@ -29,6 +29,7 @@ use super::raft::storage::{
 use super::raft::{ConfState, Helpers, Input};
 use super::rows;
 use super::shared::{Leadership, Run, Shared};
+use super::unwritten::Unwritten;
 use crate::stdx::ids;
 use crate::stdx::tasks::{Policy, Tasks};
 
@@ -128,6 +129,7 @@ impl Thread {
             shared: shared.clone(),
             inputs: self.inputs.clone(),
             state,
+            unwritten: Unwritten::default(),
         };
         let apply = spawn_thread("store-apply", &self.tasks, move || applier.run(&from_work))?;
         let parts = Parts {
@@ -156,20 +158,30 @@ impl Thread {
     fn open(&self) -> Result<(File, Recovery), Error> {
         let config = &self.config;
         let lock = prepare(config)?;
-        let began = Instant::now();
-        let disk = Arc::new(damage::open(&config.dir)?);
-        let opened = began.elapsed();
-        let salt = rand::rng().random();
-        let mut recovery = recover(config, disk, salt)?;
-        if recovery.unreadable {
-            // Closes it.
-            drop(recovery);
-            recovery = recover(config, Arc::new(damage::open_without_state(&config.dir)?), salt)?;
-        }
-        let took = began.elapsed();
-        tracing::info!(index = recovery.state.index, ?opened, ?took, "store recovered");
-        Ok((lock, recovery))
+        Ok((lock, open(config, rand::rng().random())?))
     }
+}
+
+/// Opens and reads a directory that no other process uses. What is damaged and can be replaced, or done
+/// without, gets new files.
+pub(super) fn open(config: &Config, salt: u64) -> Result<Recovery, Error> {
+    let began = Instant::now();
+    let disk = Arc::new(damage::open(config)?);
+    let opened = began.elapsed();
+    let mut recovery = recover(config, disk, salt)?;
+    if recovery.unreadable {
+        let is_there = recovery.state.index > 0;
+        // Closes it.
+        drop(recovery);
+        let disk = match is_there {
+            true => damage::open_without_history(&config.dir)?,
+            false => damage::open_without_state(&config.dir)?,
+        };
+        recovery = recover(config, Arc::new(disk), salt)?;
+    }
+    let took = began.elapsed();
+    tracing::info!(index = recovery.state.index, ?opened, ?took, "store recovered");
+    Ok(recovery)
 }
 
 /// Makes the directory and locks it.
@@ -204,7 +216,7 @@ pub(super) struct Recovery {
     pub(super) log: LogStore,
     pub(super) shared: Arc<Shared>,
     pub(super) state: State,
-    /// The state's rows could not be read.
+    /// There are rows of the state that cannot be read.
     pub(super) unreadable: bool,
 }
 
@@ -220,7 +232,7 @@ pub(super) fn recover(config: &Config, disk: Arc<Disk>, salt: u64) -> Result<Rec
         None if config.joining => join_group(config, &disk)?,
         None => found_group(config, &disk, State::default())?,
     };
-    let (state, unreadable) = damage::load_state(&disk)?;
+    let (state, unreadable) = damage::load_state(config, &disk)?;
     let members = plain_members(&decode_members(&state.members)?);
     let Identity { cluster_id, node_id: member } = identity;
     let run = Run { member, session: next_session(&disk)?, salt, cluster_id };
@@ -332,7 +344,7 @@ fn found_group(config: &Config, disk: &Disk, contents: State) -> Result<Identity
     let mut batch = Batch::default();
     add_identity(disk, &mut batch, &identity);
     add_head(disk, &mut batch, FIRST_CUT);
-    add_members(disk, &mut batch, &members);
+    add_members(disk, &mut batch, &members, FIRST_CUT.0);
     disk.write_log(batch, true)?;
     Ok(identity)
 }

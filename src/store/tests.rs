@@ -442,6 +442,76 @@ async fn a_flipped_bit_in_a_stored_row_is_refused_by_name() {
     tasks.shutdown().await;
 }
 
+#[tokio::test]
+async fn damage_in_history_alone_costs_a_single_master_nothing_else() {
+    // Where only a reader finds it, and where the table cannot even be opened.
+    let places: [fn(usize) -> usize; 2] = [|length| length / 2, |length| length - 1];
+    for place in places {
+        let dir = tempfile::tempdir().unwrap();
+        let running = open(config(dir.path())).await;
+        for _ in 0..50 {
+            running.put("a", &"x".repeat(10_000)).await;
+        }
+        let last = running.put("b", "1").await;
+        running.close().await;
+        let files = std::fs::read_dir(dir.path().join("state")).unwrap();
+        let tables = files
+            .map(|file| file.unwrap().path())
+            .filter(|path| path.extension().is_some_and(|ending| ending == "sst"));
+        // All but the newest value of a key is history.
+        let history = tables.max_by_key(|path| path.metadata().unwrap().len()).unwrap();
+        let mut bytes = std::fs::read(&history).unwrap();
+        let at = place(bytes.len());
+        bytes[at] ^= 1;
+        std::fs::write(&history, bytes).unwrap();
+        for more in 1..=2 {
+            let running = open(config(dir.path())).await;
+            let store = &running.store;
+            assert!(!history.exists());
+            assert_eq!(store.view(SPACE).count(&KeyRange::all(), None), 2);
+            assert_eq!(store.oldest_revision(SPACE), last);
+            assert_eq!(running.put("b", "2").await, last + more);
+            let mut watcher = store.watch(SPACE, KeyRange::all(), last).unwrap();
+            assert_eq!(until(&mut watcher, last + more).await.len() as u64, more);
+            running.close().await;
+        }
+    }
+}
+
+#[tokio::test]
+async fn without_its_log_a_master_goes_on_from_its_state_as_another_cluster() {
+    let dir = tempfile::tempdir().unwrap();
+    let running = open(config(dir.path())).await;
+    let cluster = running.store.cluster_id().to_owned();
+    running.put("a", "1").await;
+    let young = crashed(dir.path());
+    running.close().await;
+    // Runs are counted in the log.
+    for _ in 0..3 {
+        let running = open(config(dir.path())).await;
+        running.put("a", "1").await;
+        running.close().await;
+    }
+    // As far as a run comes that is cut off in the middle.
+    std::fs::remove_dir_all(dir.path().join("journal")).unwrap();
+    assert!(matches!(look_alone(dir.path()), Err(Error::Corrupt(_))));
+    assert!(matches!(recover_alone(dir.path()), Err(Error::Corrupt(_))));
+    let id = recover_without_log(dir.path(), 1).unwrap();
+    assert_ne!(id, cluster);
+    let running = open(Config { cluster_id: id, ..config(dir.path()) }).await;
+    assert_eq!(running.store.view(SPACE).get(b"a").unwrap().value, "1");
+    running.put("a", "2").await;
+    running.close().await;
+
+    // Of one that has only just begun nothing would be left.
+    std::fs::write(young.path().join("lock"), "").unwrap();
+    let refused = recover_without_log(young.path(), 1).unwrap_err().to_string();
+    assert!(refused.contains("what it began with"), "{refused}");
+    let running = open(config(young.path())).await;
+    assert!(running.store.view(SPACE).get(b"a").is_some());
+    running.close().await;
+}
+
 /// Moves the closed store's state ahead of its log, as a snapshot's installation does first.
 fn install_ahead(dir: &std::path::Path, announce: bool) {
     let disk = Arc::new(disk::Disk::open(dir).unwrap());

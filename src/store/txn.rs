@@ -290,8 +290,8 @@ impl Txn {
         self
     }
 
-    /// Marks a write that nobody waits for with impatience (a lease's renewal, an event): it goes
-    /// into the log with the next other write, or at the next tick.
+    /// Marks a write that nobody waits for with impatience (a lease's renewal): it goes into the
+    /// log with the next other write, or at the next tick.
     #[must_use]
     pub fn patient(mut self) -> Self {
         self.patient = true;

@@ -1,6 +1,6 @@
 //! The API server over HTTPS: what clients rely on, whatever the kind.
 
-use clusterd::client::{Client, ListOptions, Target, WriteOptions};
+use clusterd::client::{Client, ListOptions, REVISION, Target, WriteOptions};
 use clusterd::object::{Gvr, Value};
 use futures::{SinkExt, StreamExt};
 use http::{Method, Request};
@@ -56,6 +56,8 @@ async fn an_object_has_a_life() {
     assert_eq!(made.code, 201);
     assert!(!made.value["metadata"]["uid"].as_str().unwrap().is_empty());
     assert!(made.headers.contains_key("audit-id"));
+    // By it clients know masters that the cluster has left behind.
+    assert!(made.headers.contains_key(REVISION));
     let again = server.post(MAPS, map("m")).await;
     assert_eq!(
         (again.code.as_u16(), message(&again.value)),

@@ -4,6 +4,9 @@
 //! `scripts/chaos` runs many rounds of it; here a few run with every change. A round's faults come
 //! from a seed, which is printed: `CHAOS_SEED` repeats them (the moments at which they meet the
 //! masters are the machine's).
+//!
+//! How long clients had to wait is printed. Only the script has it judged: there somebody waits for
+//! the answer, while here other work may hold everything up.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -11,6 +14,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use clusterd::client::kubeconfig;
+use clusterd::store::Config;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use rustix::process::Signal;
@@ -25,6 +29,21 @@ const FAULT: Duration = Duration::from_secs(5);
 /// The size of the disk that runs full: the store refuses writes with less than 256 MiB free.
 const DISK_MIB: u64 = 700;
 const FAULTS: [&str; 4] = ["kill", "pause", "deafen", "fill"];
+/// The longest time for which `kubectl` may get no answer from a master whose leader was killed, or
+/// which was killed itself.
+const SILENCE_MAX: Duration = Duration::from_secs(2);
+
+/// The longest time after a fault until the cluster takes writes: two election timeouts.
+fn writable_max() -> Duration {
+    let usual = Config::new("");
+    2 * usual.tick * usual.election_ticks as u32
+}
+
+/// Fails for what took too long, if times are judged.
+fn judge_times(late: &[String]) {
+    let judged = std::env::var_os("CHAOS_JUDGE_TIMES").is_some();
+    assert!(!judged || late.is_empty(), "these took too long: {late:#?}");
+}
 
 fn setting(name: &str) -> Option<u64> {
     std::env::var(name).ok().map(|text| text.parse().expect("a number"))
@@ -126,6 +145,7 @@ fn nothing_that_was_acknowledged_is_lost_whatever_befalls_a_master() {
     let work = lan.client.start(move || workload::run(&accesses, &theirs));
     let written = |at: usize| shared.written[at].load(Ordering::SeqCst);
     eventually("all write", || (0..3).all(|at| written(at) > 10).then_some(()));
+    let mut late = Vec::new();
     for round in 0..rounds {
         let fault = match rounds > FAULTS.len() as u64 {
             true => FAULTS[random.random_range(0..FAULTS.len())],
@@ -139,8 +159,18 @@ fn nothing_that_was_acknowledged_is_lost_whatever_befalls_a_master() {
         suffer(&mut lan, at, fault, disk.as_ref());
         let healed = Instant::now();
         let before: Vec<usize> = (0..3).map(written).collect();
-        eventually("all write again", || (0..3).all(|at| written(at) > before[at]).then_some(()));
-        println!("{round}: {fault} m{}, writable after {:?}", at + 1, healed.elapsed());
+        let writes = |at: usize| written(at) > before[at];
+        // Those that were spared: whoever waits at the other one also waits for TCP's next attempt.
+        let spared = || (0..3).filter(|other| *other != at).all(writes);
+        eventually("the others write", || spared().then_some(()));
+        let writable = healed.elapsed();
+        eventually("all write again", || (0..3).all(writes).then_some(()));
+        let all = healed.elapsed();
+        let told = format!("{round}: {fault} m{}, writable after {writable:?}", at + 1);
+        println!("{told}, through each master after {all:?}");
+        if writable > writable_max() {
+            late.push(told);
+        }
     }
     shared.finish();
     let faults = work.join();
@@ -149,6 +179,7 @@ fn nothing_that_was_acknowledged_is_lost_whatever_befalls_a_master() {
     }
     drop(disk);
     assert!(faults.is_empty(), "CHAOS_SEED={seed}: {faults:#?}");
+    judge_times(&late);
 }
 
 /// What `scripts/chaos cluster` runs: a whole cluster whose leading master is killed again and again,
@@ -207,13 +238,19 @@ fn a_cluster_whose_leader_is_killed_again_and_again_serves_on_every_master() {
     }
     shared.finish();
     let faults = work.join().unwrap();
+    let mut late = Vec::new();
     for (at, thread) in asking.into_iter().enumerate() {
         let (asked, longest) = thread.join().unwrap();
-        println!("host{}: asked {asked} times, silent for at most {longest:?}", at + 1);
+        let told = format!("host{}: asked {asked} times, silent for at most {longest:?}", at + 1);
+        println!("{told}");
+        if longest > SILENCE_MAX {
+            late.push(told);
+        }
     }
     script("down");
     assert!(kills > 0, "no leader was killed");
     assert!(faults.is_empty(), "{faults:#?}");
+    judge_times(&late);
 }
 
 /// Asks one master with `kubectl`, or our own if there is none; gives how often, and the longest time

@@ -20,6 +20,7 @@ use crate::support::skipped;
 
 mod identity;
 mod masters;
+mod restore;
 
 const CLUSTERD: &str = env!("CARGO_BIN_EXE_clusterd");
 /// How long anything may take before it counts as never; generous, for a loaded machine.
@@ -94,10 +95,13 @@ impl Machine {
         self.process = Some(self.space.run(move || command.spawn().unwrap()));
     }
 
+    fn signal(&self, signal: Signal) {
+        kill_process(Pid::from_child(self.process.as_ref().unwrap()), signal).unwrap();
+    }
+
     fn end(&mut self, signal: Signal) {
-        let mut process = self.process.take().unwrap();
-        kill_process(Pid::from_child(&process), signal).unwrap();
-        process.wait().unwrap();
+        self.signal(signal);
+        self.process.take().unwrap().wait().unwrap();
     }
 
     fn start_server(&mut self) {
@@ -185,11 +189,19 @@ fn eventually<T>(what: &str, look: impl FnMut() -> Option<T>) -> T {
     within(PATIENCE, what, look)
 }
 
+/// Whether pods can run here; a word where they cannot.
+fn has_engine() -> bool {
+    let answer = Command::new("docker").arg("version").output();
+    let answers = answer.is_ok_and(|output| output.status.success());
+    if !answers {
+        skipped("no Docker Engine answers");
+    }
+    answers
+}
+
 /// A master without a node and a machine beside it, with a cable between them.
 fn pair(test: &str) -> Option<(Machine, Machine)> {
-    let answer = Command::new("docker").arg("version").output();
-    if !answer.is_ok_and(|output| output.status.success()) {
-        skipped("no Docker Engine answers");
+    if !has_engine() {
         return None;
     }
     let (master, agent) = (Machine::new(test, "master")?, Machine::new(test, "agent")?);

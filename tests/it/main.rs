@@ -15,6 +15,7 @@ mod runtime;
 mod scenario;
 mod schema_gen;
 mod schema_upstream;
+mod scripts;
 mod snapshot;
 mod store;
 mod streams;

@@ -3,7 +3,7 @@
 use clusterd::object::meta;
 use rustix::process::Signal;
 
-use crate::support::lan::{Lan, eventually};
+use crate::support::lan::{Lan, Master, eventually};
 use crate::support::wait::text;
 
 /// The roles in `member list`, by name.
@@ -180,14 +180,27 @@ fn one_master_goes_on_alone_and_the_lost_ones_cannot_come_back_by_themselves() {
     assert_eq!(roles(&lan.masters[0].must("member list")), voters(&["m1"]));
 
     // The two others are a majority of the old three; together they would be a second cluster.
-    // That is what --others-are-gone is about. One alone can do nothing, and is told why.
-    lan.masters[1].start("");
-    eventually("it is told", || {
-        let log = std::fs::read_to_string(lan.masters[1].path("log")).unwrap();
-        log.contains("went on without the").then_some(())
-    });
-    lan.masters[1].end(Signal::TERM);
-    std::fs::remove_dir_all(lan.masters[1].path("data")).unwrap();
+    // They are told before they can be one.
+    lan.masters[1..].iter_mut().for_each(|master| master.start(""));
+    for master in &mut lan.masters[1..] {
+        assert_eq!(master.ended(), Some(1));
+        let log = std::fs::read_to_string(master.path("log")).unwrap();
+        assert!(log.contains("gone on from this one"), "{log}");
+    }
+    let refused = |master: &mut Master, more: &str, why: &str| {
+        std::fs::remove_file(master.path("log")).unwrap();
+        master.start(more);
+        assert_eq!(master.ended(), Some(1));
+        let log = std::fs::read_to_string(master.path("log")).unwrap();
+        assert!(log.contains(why), "{log}");
+    };
+    let join = format!("--join {}", lan.masters[0].url());
+    refused(&mut lan.masters[1], &join, "is a master of another cluster");
+    // Without the old store it founds nothing by itself, and is let in as a new member.
+    let data = lan.masters[1].path("data");
+    std::fs::rename(data.join("store"), data.join("old")).unwrap();
+    refused(&mut lan.masters[1], "", "its store is missing");
     lan.join(1);
     lan.masters[1].must("ctl get namespace before");
+    assert_eq!(roles(&lan.masters[0].must("member list")), voters(&["m1", "m2"]));
 }

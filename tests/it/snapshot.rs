@@ -12,16 +12,15 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use clusterd::client::http::Http;
 use clusterd::client::kubeconfig;
 use clusterd::object::{Value, meta};
-use clusterd::stdx::tasks::Tasks;
-use http_body_util::Full;
 use rustix::process::{Pid, Signal, kill_process};
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject;
 use serde_json::json;
 
-use super::support::wait::{text, within};
-use crate::support::skipped;
+use crate::support::wait::{text, within};
+use crate::support::{self, skipped};
 
 const CLUSTERD: &str = env!("CARGO_BIN_EXE_clusterd");
 /// How long anything may take before it counts as never; generous, for a loaded machine.
@@ -81,12 +80,7 @@ impl Host {
     /// Creates something as the administrator; gives the answer.
     fn post(&self, path: &str, body: Value) -> Value {
         let access = kubeconfig::load(&self.path("kubeconfig"), None).unwrap();
-        let http = Http::new(&access, "test", Tasks::new()).unwrap();
-        let body = Full::new(serde_json::to_vec(&body).unwrap().into());
-        let request = http::Request::post(path).header("content-type", "application/json");
-        let runtime = tokio::runtime::Runtime::new().unwrap();
-        let answer = runtime.block_on(http.call(request.body(body).unwrap())).unwrap();
-        serde_json::from_slice(&answer).unwrap()
+        support::post(&access, path, &body)
     }
 
     /// Starts a server on a data directory; `kubeconfig` is written there.
@@ -129,7 +123,9 @@ impl Drop for Host {
 #[test]
 fn a_restored_cluster_is_the_old_one_to_its_clients_and_another_to_its_masters() {
     let mut host = Host::new();
-    host.start("data", "kubeconfig", "--service-cidr 10.77.0.0/16 --cluster-dns 10.77.0.10");
+    let flags =
+        "--service-cidr 10.77.0.0/16 --cluster-dns 10.77.0.10 --tls-san cluster.example.org";
+    host.start("data", "kubeconfig", flags);
     let word = json!({"metadata": {"name": "pass"}, "stringData": {"word": "open-sesame"}});
     host.post("/api/v1/namespaces/default/secrets", word);
     let account = json!({"metadata": {"name": "robot"}});
@@ -153,7 +149,8 @@ fn a_restored_cluster_is_the_old_one_to_its_clients_and_another_to_its_masters()
         "subjects": [{"apiGroup": "rbac.authorization.k8s.io", "kind": "User", "name": "watcher"}],
     });
     host.post("/apis/rbac.authorization.k8s.io/v1/clusterrolebindings", binding);
-    host.must("ctl get --raw /metrics --as watcher");
+    let figures = host.must("ctl get --raw /metrics --as watcher");
+    assert!(figures.contains("\netcd_debugging_server_alarms{"), "{figures}");
     let refused = text(&host.run("ctl get --raw /clusterd/v1/snapshot --as watcher"));
     assert!(refused.contains("only members of system:masters"), "{refused}");
 
@@ -185,6 +182,11 @@ fn a_restored_cluster_is_the_old_one_to_its_clients_and_another_to_its_masters()
     // The settings come with it: no flag is repeated.
     host.start("new", "kubeconfig.new", "");
 
+    // Nor is the name that clients know: the new certificate has it.
+    let certificate = CertificateDer::from_pem_file(host.path("new/pki/apiserver.crt")).unwrap();
+    let name = b"cluster.example.org";
+    assert!(certificate.windows(name.len()).any(|part| part == name));
+
     // The old administrator, on his old kubeconfig.
     let after = host.json("ctl get secret pass -o json");
     assert_eq!(after, before);
@@ -210,6 +212,12 @@ fn a_restored_cluster_is_the_old_one_to_its_clients_and_another_to_its_masters()
     // The old master is another cluster's now.
     let id = |data: &str| std::fs::read_to_string(host.path(data).join("cluster-id")).unwrap();
     assert_ne!(id("data"), id("new"));
+    // A snapshot is named after its masters' cluster, so that neither prunes the other's.
+    let next = host.must("snapshot save");
+    for (name, data) in [(plain, "data"), (next.trim(), "new")] {
+        let fits = name.contains(&id(data)[..8]) && name.ends_with("-manual.snapshot");
+        assert!(fits, "{name} of {}", id(data));
+    }
     host.stop();
 }
 
@@ -235,6 +243,21 @@ fn the_leader_takes_snapshots_by_itself_and_keeps_the_newest() {
     let left = names();
     assert!((2..=3).contains(&left.len()), "{left:?}");
     assert!(host.must(&format!("snapshot inspect {place}/{}", left[0])).contains("yes"));
+
+    // What the server's configuration file says, nobody has to repeat.
+    let config = format!("data-dir: {}\nsnapshot-dir: {place}\n", host.text("new"));
+    std::fs::write(host.path("config.yaml"), config).unwrap();
+    let told = |line: &str| {
+        let mut command = host.command(line);
+        command.env("CLUSTERD_CONFIG", host.path("config.yaml"));
+        let output = command.env_remove("CLUSTERD_SNAPSHOT_DIR").output().unwrap();
+        assert!(output.status.success(), "{line}: {}", text(&output));
+        text(&output)
+    };
+    let listed = told("snapshot ls");
+    assert!(listed.contains(&left[0]) && listed.contains(&place), "{listed}");
+    told(&format!("snapshot restore {}", left[0]));
+    assert!(host.path("new/store").exists());
 }
 
 /// A server that speaks S3 on loopback.

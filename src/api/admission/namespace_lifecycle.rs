@@ -1,4 +1,8 @@
 //! NamespaceLifecycle: nothing new in a namespace that is missing or ending; some never end.
+//!
+//! Why judged in both steps: the first spares the other plug-ins a vain object. The second is part
+//! of each attempt to store one, and the attempt fails if the Namespace has changed since: what
+//! came into one that has ended, nobody would ever remove.
 
 use async_trait::async_trait;
 
@@ -19,15 +23,8 @@ impl NamespaceLifecycle {
     pub(super) fn new(objects: SharedObjects) -> Self {
         Self { objects }
     }
-}
 
-#[async_trait]
-impl Plugin for NamespaceLifecycle {
-    fn name(&self) -> &'static str {
-        "NamespaceLifecycle"
-    }
-
-    async fn admit(&self, request: &mut Request) -> Result<()> {
+    fn judge(&self, request: &Request) -> Result<()> {
         let namespace = request.attributes.namespace.as_str();
         let gvr = request.attributes.gvr.as_ref();
         let is = |group: &str, resource: &str| {
@@ -69,6 +66,21 @@ impl Plugin for NamespaceLifecycle {
     }
 }
 
+#[async_trait]
+impl Plugin for NamespaceLifecycle {
+    fn name(&self) -> &'static str {
+        "NamespaceLifecycle"
+    }
+
+    async fn admit(&self, request: &mut Request) -> Result<()> {
+        self.judge(request)
+    }
+
+    async fn validate(&self, request: &Request) -> Result<()> {
+        self.judge(request)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -89,7 +101,9 @@ mod tests {
         let refused = async |namespace: &str, operation: Operation| {
             let mut request = request("pods", "", namespace, pod());
             request.operation = operation;
-            plugin.admit(&mut request).await.err()
+            let refusal = plugin.admit(&mut request).await.err();
+            assert_eq!(plugin.validate(&request).await.err(), refusal);
+            refusal
         };
         assert_eq!(refused("live", Operation::Create).await, None);
         assert_eq!(refused("ending", Operation::Update).await, None);

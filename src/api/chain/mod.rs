@@ -35,6 +35,7 @@ use super::handlers;
 use super::query::Query;
 use super::router::{self, Route};
 use super::server::Api;
+use crate::client::REVISION;
 use crate::object::status::{Result, Status};
 use crate::stdx::ids;
 use crate::stdx::limits::REQUEST_TIMEOUT;
@@ -93,6 +94,7 @@ pub async fn handle(api: Arc<Api>, peer: Arc<Peer>, request: Request<Body>) -> R
     if let Ok(id) = HeaderValue::from_str(&id) {
         headers.insert("audit-id", id);
     }
+    headers.insert(REVISION, HeaderValue::from(api.data.cached().revision()));
     let cache = HeaderValue::from_static("no-cache, private");
     headers.entry(header::CACHE_CONTROL).or_insert(cache);
     reply

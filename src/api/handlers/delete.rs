@@ -108,6 +108,7 @@ async fn mark(
         value: Some(&stored),
         expires_at_ms: entry.expires_at_ms,
         term: call.request.term,
+        patient: false,
         companions: Vec::new(),
     };
     Ok(match call.api.data.commit(change).await? {

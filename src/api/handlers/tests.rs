@@ -11,11 +11,14 @@ use futures::StreamExt;
 use parking_lot::Mutex;
 use serde_json::json;
 
+use crate::api::admission;
 use crate::api::authn::{Authenticator, Credentials};
+use crate::api::authz::rbac::Rbac;
 use crate::api::authz::{Authorizer, Decision};
 use crate::api::context::Attributes;
 use crate::api::data::Data;
 use crate::api::local::LocalClient;
+use crate::api::objects::{SharedObjects, StoreObjects};
 use crate::api::server::{Api, Parts};
 use crate::api::{resources, storage};
 use crate::client::{
@@ -46,13 +49,18 @@ impl Authorizer for Open {
 
 /// A client of an API server on this store.
 fn client(store: &Store, tasks: &Tasks) -> LocalClient {
+    let objects: SharedObjects = Arc::new(StoreObjects::new(store.clone()));
+    let authorizer: Arc<dyn Authorizer> = Arc::new(Open);
+    let rbac = Arc::new(Rbac::load(&objects));
+    let mut plugins = admission::plugins(&objects, &authorizer, &rbac);
+    plugins.retain(|plugin| plugin.name() == "NamespaceLifecycle");
     let api = Api::new(Parts {
         data: Data::new(store.clone()),
         kinds: resources::all(),
         virtuals: Vec::new(),
         authenticator: Arc::new(Open),
-        authorizers: vec![Arc::new(Open)],
-        admission: Vec::new(),
+        authorizers: vec![authorizer],
+        admission: plugins,
         create_only: HashMap::new(),
         post_only: HashMap::new(),
         documents: HashMap::new(),
@@ -64,6 +72,15 @@ fn client(store: &Store, tasks: &Tasks) -> LocalClient {
         tasks: tasks.clone(),
     });
     LocalClient::new(api, User::default(), "test")
+}
+
+/// Makes the namespace that the tests' objects are in.
+async fn make_namespace(client: &LocalClient) -> Target {
+    let namespaces = Gvr::new("", "v1", "namespaces");
+    let object = json!({"metadata": {"name": "a"}});
+    let all = Target::all(&namespaces, "");
+    client.create(&all, object, &WriteOptions::default()).await.unwrap();
+    Target::object(&namespaces, "", "a")
 }
 
 #[tokio::test]
@@ -158,21 +175,50 @@ impl Ways {
     }
 }
 
+/// Three masters, one of which can be held back.
+struct Masters {
+    ways: Arc<Ways>,
+    /// A client of the one that leads.
+    ahead: LocalClient,
+    /// A client of the one that can be held back.
+    behind: LocalClient,
+    late: u64,
+    /// The namespace that is there.
+    namespace: Target,
+    tasks: [Tasks; 3],
+    _dir: tempfile::TempDir,
+}
+
+impl Masters {
+    async fn start() -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        let ways = Arc::new(Ways::default());
+        let tasks = [Tasks::new(), Tasks::new(), Tasks::new()];
+        for (id, tasks) in (1..).zip(&tasks) {
+            ways.open(dir.path(), id, tasks).await;
+        }
+        let masters = ways.masters.lock().clone();
+        let mut leadership = masters[&1].leadership();
+        let known = leadership.wait_for(|known| known.leader_id.is_some()).await.unwrap().leader_id;
+        let late = if known == Some(1) { 2 } else { 1 };
+        let ahead = client(&masters[&known.unwrap()], &tasks[0]);
+        let behind = client(&masters[&late], &tasks[0]);
+        let namespace = make_namespace(&ahead).await;
+        behind.get(&namespace).await.unwrap();
+        Self { ways, ahead, behind, late, namespace, tasks, _dir: dir }
+    }
+
+    async fn stop(self) {
+        futures::future::join_all(self.tasks.iter().map(Tasks::shutdown)).await;
+        self.ways.masters.lock().clear();
+    }
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_master_that_is_behind_neither_skips_a_write_nor_refuses_it_for_that() {
-    let dir = tempfile::tempdir().unwrap();
-    let ways = Arc::new(Ways::default());
-    let tasks = [Tasks::new(), Tasks::new(), Tasks::new()];
-    for (id, tasks) in (1..).zip(&tasks) {
-        ways.open(dir.path(), id, tasks).await;
-    }
-    let masters = ways.masters.lock().clone();
-    let mut leadership = masters[&1].leadership();
-    let leader = leadership.wait_for(|known| known.leader_id.is_some()).await.unwrap().leader_id;
-    let late = if leader == Some(1) { 2 } else { 1 };
-    let ahead = client(&masters[&leader.unwrap()], &tasks[0]);
-    let behind = client(&masters[&late], &tasks[0]);
-
+    let masters = Masters::start().await;
+    let Masters { ways, ahead, behind, .. } = &masters;
+    let late = masters.late;
     let map = Target::object(&Gvr::new("", "v1", "configmaps"), "a", "m");
     let object = |text: &str| json!({"metadata": {"name": "m"}, "data": {"a": text}});
     let options = WriteOptions::default();
@@ -194,9 +240,64 @@ async fn a_master_that_is_behind_neither_skips_a_write_nor_refuses_it_for_that()
     let patched = behind.patch(&map, PatchKind::Json, patch, &options);
     let (patched, ()) = tokio::join!(patched, ways.release());
     assert_eq!(patched.unwrap()["data"]["a"], "4");
+    masters.stop().await;
+}
 
-    futures::future::join_all(tasks.iter().map(Tasks::shutdown)).await;
-    ways.masters.lock().clear();
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_master_that_is_behind_puts_nothing_into_a_namespace_that_has_ended() {
+    let masters = Masters::start().await;
+    let Masters { ways, ahead, behind, namespace, .. } = &masters;
+    let options = WriteOptions::default();
+    let map = |name: &str| Target::object(&Gvr::new("", "v1", "configmaps"), "a", name);
+    let object = |name: &str| json!({"metadata": {"name": name}});
+
+    // One that has only changed is as good as before.
+    ways.hold(masters.late);
+    let label = json!({"metadata": {"labels": {"is": "new"}}});
+    ahead.patch(namespace, PatchKind::Merge, label, &options).await.unwrap();
+    let (first, second) = (map("first"), map("second"));
+    let (made, ()) = tokio::join!(behind.create(&first, object("first"), &options), ways.release());
+    made.unwrap();
+
+    ways.hold(masters.late);
+    ahead.delete(&first, &DeleteOptions::default()).await.unwrap();
+    let mut ending = ahead.delete(namespace, &DeleteOptions::default()).await.unwrap();
+    ending["spec"]["finalizers"] = json!([]);
+    ahead.update(&namespace.clone().sub("finalize"), ending, &options).await.unwrap();
+    let (made, ()) =
+        tokio::join!(behind.create(&second, object("second"), &options), ways.release());
+    assert_eq!(made.unwrap_err().message, "namespaces \"a\" not found");
+    assert!(ahead.get(&second).await.unwrap_err().is_not_found());
+    masters.stop().await;
+}
+
+#[tokio::test]
+async fn a_renewal_shares_the_sync_of_another_write_and_an_event_waits_for_none() {
+    let dir = tempfile::tempdir().unwrap();
+    let tasks = Tasks::new();
+    // No tick ends the wait.
+    let config = Config { tick: Duration::from_secs(3_600), ..Config::new(dir.path()) };
+    let store = Store::open(config, &tasks).await.unwrap();
+    let client = client(&store, &tasks);
+    make_namespace(&client).await;
+    let options = WriteOptions::default();
+    let lease = Target::object(&Gvr::new("coordination.k8s.io", "v1", "leases"), "a", "l");
+    let event = Target::object(&Gvr::new("", "v1", "events"), "a", "e");
+    let held = json!({"metadata": {"name": "l"}, "spec": {"holderIdentity": "n"}});
+    client.create(&lease, held, &options).await.unwrap();
+    let seen = json!({"metadata": {"name": "e"}, "involvedObject": {"namespace": "a"}});
+    client.create(&event, seen, &options).await.unwrap();
+
+    let before = store.stats().syncs;
+    let renewed = json!({"spec": {"renewTime": "2026-01-01T00:00:00.000000Z"}});
+    let mut renewal = client.patch(&lease, PatchKind::Merge, renewed, &options);
+    assert!(futures::poll!(&mut renewal).is_pending());
+    let repeated = client.patch(&event, PatchKind::Merge, json!({"count": 2}), &options);
+    let (renewal, repeated) = tokio::join!(renewal, repeated);
+    assert_eq!(renewal.unwrap()["spec"]["holderIdentity"], "n");
+    assert_eq!(repeated.unwrap()["count"], 2);
+    assert_eq!(store.stats().syncs, before + 1);
+    tasks.shutdown().await;
 }
 
 #[tokio::test]
@@ -205,6 +306,7 @@ async fn what_a_typed_client_read_and_sends_back_changes_no_template() {
     let tasks = Tasks::new();
     let store = Store::open(Config::new(dir.path()), &tasks).await.unwrap();
     let client = client(&store, &tasks);
+    make_namespace(&client).await;
     let web = Target::object(&Gvr::new("apps", "v1", "deployments"), "a", "web");
     let labels = json!({"app": "web"});
     let object = json!({"metadata": {"name": "web"}, "spec": {"selector": {"matchLabels": labels},

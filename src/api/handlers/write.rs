@@ -16,7 +16,7 @@ use crate::api::data::{Change, Moment, Outcome};
 use crate::api::metadata;
 use crate::api::quota;
 use crate::api::server::Call;
-use crate::api::storage::Companion;
+use crate::api::storage::{self, Companion, CompanionChange, Lookup};
 use crate::client::WriteOptions;
 use crate::object::status::{FieldError, Result, Status};
 use crate::object::{Value, meta};
@@ -121,6 +121,7 @@ async fn create_once(
         let write = call.write();
         let moment = Moment(view.clone());
         let mut companions = kind.strategy.companions(&write, Some(&mut attempt), None, &moment)?;
+        companions.extend(same_namespace(call, &moment));
         let mut errors = metadata::validate_create(kind, &attempt);
         errors.extend(kind.strategy.validate_create(&write, &attempt));
         refuse(call, &name, &errors)?;
@@ -140,6 +141,7 @@ async fn create_once(
             value: Some(&stored),
             expires_at_ms,
             term: call.request.term,
+            patient: false,
             companions,
         };
         match call.api.data.commit(change).await? {
@@ -153,6 +155,16 @@ async fn create_once(
     }
     let why = "what it needs was taken by other requests meanwhile; please try again";
     Err(Status::conflict(&kind.gvr(), &name, why))
+}
+
+/// The Namespace of a new object, which must stay as it is until the object is stored. Plug-ins
+/// judge it after `moment`, and it may have ended since, or where this member does not see it yet.
+fn same_namespace(call: &Call, moment: &Moment) -> Option<Companion> {
+    call.kind.namespaced.then(|| {
+        let key = storage::key("namespaces", "", "", &call.attributes.namespace);
+        let expected = moment.get(&key).map_or(0, |(_, revision)| revision);
+        Companion { key, expected, change: CompanionChange::Keep }
+    })
 }
 
 /// The write as the namespace's quotas see it.
@@ -379,6 +391,7 @@ async fn store(
         value: Some(&stored),
         expires_at_ms: expiry(call, &stored),
         term: call.request.term,
+        patient: call.kind.strategy.has_patient_updates(),
         companions,
     };
     Ok(match call.api.data.commit(change).await? {
@@ -442,7 +455,8 @@ pub async fn remove(call: &Call, key: &Bytes, expected: u64, old: &Value) -> Res
     let mut companions = call.kind.strategy.companions(&call.write(), None, Some(old), &view)?;
     companions.extend(quotas(call, key, None, Some(old)).companions(&view)?);
     let term = call.request.term;
-    let change = Change { key, expected, value: None, expires_at_ms: None, term, companions };
+    let (value, expires_at_ms, patient) = (None, None, false);
+    let change = Change { key, expected, value, expires_at_ms, term, patient, companions };
     call.api.data.commit(change).await
 }
 
@@ -472,6 +486,7 @@ pub async fn rewrite(
             value: Some(&stored),
             expires_at_ms: present.expires_at_ms,
             term: call.request.term,
+            patient: false,
             companions: Vec::new(),
         };
         match call.api.data.commit(change).await? {

@@ -31,6 +31,8 @@ pub(super) struct Declared {
     pub(super) unconditional: bool,
     /// Does a PUT create it?
     pub(super) create_on_update: bool,
+    /// May an update wait a moment to share another write's sync?
+    pub(super) patient_updates: bool,
     /// The status of a new object.
     pub(super) new_status: fn() -> Option<Value>,
     /// Table columns after Name, and their cells.
@@ -51,6 +53,7 @@ impl Declared {
         generation: false,
         unconditional: true,
         create_on_update: false,
+        patient_updates: false,
         new_status: || None,
         columns: &[AGE],
         cells: &[Cell::Age],
@@ -80,6 +83,10 @@ impl Strategy for Declared {
 
     fn allows_create_on_update(&self) -> bool {
         self.create_on_update
+    }
+
+    fn has_patient_updates(&self) -> bool {
+        self.patient_updates
     }
 
     fn validate_create(&self, _write: &Write<'_>, object: &Value) -> Vec<FieldError> {

@@ -24,6 +24,8 @@ const PATIENCE: Duration = Duration::from_secs(60);
 #[derive(Clone, Copy, Default)]
 enum Does {
     Answer(u16),
+    /// Answers, and says which revision it has come to.
+    Reach(u64),
     /// Answers when the test opens the gate, and at once when it is asked whether it is well.
     Wait,
     /// The same, and does not even greet who connects: its process is stopped.
@@ -87,6 +89,7 @@ fn answer(does: Does) -> std::io::Result<Response<Body>> {
     let (code, body) = match does {
         Does::HangUp => return Err(std::io::Error::other("gone")),
         Does::Answer(code) => (code, Full::default().boxed()),
+        Does::Reach(_) => (200, Full::default().boxed()),
         Does::Wait | Does::Stop => (200, Full::default().boxed()),
         Does::Refuse => (503, Full::default().boxed()),
         Does::Stream => {
@@ -97,6 +100,9 @@ fn answer(does: Does) -> std::io::Result<Response<Body>> {
     let mut response = Response::builder().status(code);
     if matches!(does, Does::Refuse) {
         response = response.header(header::RETRY_AFTER, 1);
+    }
+    if let Does::Reach(revision) = does {
+        response = response.header(REVISION, revision);
     }
     Ok(response.body(body).unwrap())
 }
@@ -198,6 +204,33 @@ async fn a_write_is_repeated_only_when_it_was_surely_not_carried_out() {
     first.does(Does::Refuse);
     assert_eq!(ask(&client(), Method::POST).await.unwrap(), 503);
     assert_eq!(second.asked(), 3);
+    tasks.stop_token().cancel();
+}
+
+#[tokio::test]
+async fn a_master_that_the_cluster_left_behind_is_believed_no_more() {
+    let (tasks, authority) = (Tasks::new(), Authority::new());
+    let old = Master::start(&authority, Does::Reach(1_000), &tasks).await;
+    let new = Master::start(&authority, Does::Refuse, &tasks).await;
+    let http = authority.client(&[&old, &new], &tasks);
+    assert_eq!(ask(&http, Method::GET).await.unwrap(), 200, "there is no other yet");
+    old.does(Does::Refuse);
+    new.does(Does::Reach(1_001 + LEFT_BEHIND_REVISIONS));
+    assert_eq!(ask(&http, Method::GET).await.unwrap(), 200);
+
+    old.does(Does::Reach(1_000));
+    new.does(Does::Refuse);
+    for method in [Method::GET, Method::POST] {
+        assert_eq!(ask(&http, method).await.unwrap(), 503, "better nobody than the old one");
+    }
+    new.does(Does::HangUp);
+    let told = ask(&http, Method::GET).await.unwrap_err().message;
+    assert!(told.contains("if this one counts, restart the process that asks"), "{told}");
+    new.does(Does::Reach(2_000 + LEFT_BEHIND_REVISIONS));
+    for method in [Method::POST, Method::GET] {
+        assert_eq!(ask(&http, method).await.unwrap(), 200);
+        assert_eq!(http.servers().all()[0].url, new.url);
+    }
     tasks.stop_token().cancel();
 }
 

@@ -190,10 +190,34 @@ pub async fn pass_on(store: &Store, id: u64, url: &str) -> Result<(), store::Err
     store.txn(writing(id, &moved).when(unchanged)).await.map(drop)
 }
 
-/// Marks the records of those who are no members any more.
-pub async fn prune(store: &Store) -> Result<(), store::Error> {
+/// Marks the records of those who are no members any more, whenever this master leads: who has removed
+/// one, or has gone on without all others, may have ended before it could.
+pub fn keep_pruned(store: &Store, tasks: &Tasks) {
+    let store = store.clone();
+    tasks.spawn_loop("records of removed masters", RESTART, move || {
+        let store = store.clone();
+        async move {
+            let (mut members, mut leadership) = (store.watch_members(), store.leadership());
+            loop {
+                members.mark_unchanged();
+                let leads = leadership.borrow_and_update().is_self;
+                if leads {
+                    prune(&store).await?;
+                }
+                tokio::select! {
+                    changed = members.changed() => changed?,
+                    changed = leadership.changed() => changed?,
+                }
+            }
+        }
+    });
+}
+
+async fn prune(store: &Store) -> Result<(), store::Error> {
+    // In this order: whoever has a record was made a member before.
+    let known = records(store);
     let members = all_of(&store.members());
-    for (id, record) in records(store) {
+    for (id, record) in known {
         if !record.removed && !members.contains(&id) {
             put(store, id, &Record { removed: true, ..record }).await?;
         }

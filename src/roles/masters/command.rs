@@ -1,8 +1,9 @@
 //! `clusterd member`: lists, promotes and removes masters; and the way back when most are lost.
 
 use std::io::Write;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
+use anyhow::Context as _;
 use bytes::Bytes;
 use clap::{Args, Subcommand};
 use http::{Method, Request, header};
@@ -41,9 +42,9 @@ enum Verb {
         /// Its name or number, as `list` shows them
         member: String,
     },
-    /// On a master that is stopped, when most of the others are lost for ever: say how far this one
-    /// got, and with --others-are-gone go on with it alone. What only the others had is lost with
-    /// them, and none of them can come back but by joining
+    /// On a master that is stopped, when most of the others are lost for ever or its own log is damaged:
+    /// say how far this one got, and with --others-are-gone go on with it alone. What only the others
+    /// had is lost with them, and none of them can come back but by joining
     Recover(Recover),
 }
 
@@ -56,7 +57,23 @@ struct Recover {
     /// clusters
     #[arg(long)]
     others_are_gone: bool,
+    /// If its log cannot be read, go on from its state as it was written last. After a stop in order
+    /// nothing is missing there; after a crash everything since the last flush is: minutes where much is
+    /// written, days where little is
+    #[arg(long, requires = "others_are_gone")]
+    without_log: bool,
 }
+
+/// How to go on, with a sound log …
+const FURTHEST: &str = "\
+    Run the same on each of the other masters that are left. Go on with the one that has the \
+    highest term, and among several with that term the highest index: run this there again with \
+    --others-are-gone, while all others are off.";
+/// … and with a damaged one.
+const ONLY_STATE: &str = "\
+    Where other masters run, remove this one and let it join anew. If there is none with a sound \
+    log, run this again with --others-are-gone --without-log: what came after that index is lost \
+    then. Look if a snapshot is newer.";
 
 /// Runs one verb.
 pub async fn run(options: Member) -> anyhow::Result<i32> {
@@ -85,23 +102,43 @@ pub async fn run(options: Member) -> anyhow::Result<i32> {
 /// Gives what there is to say.
 fn recover(options: &Recover) -> anyhow::Result<String> {
     let dir = options.data_dir.join(STORE);
-    let store::Position { term, index } = store::look_alone(&dir)?;
-    let reached = format!("This master got as far as term {term}, index {index}.");
+    let (mut reached, next) = match store::look_alone(&dir) {
+        Err(store::Error::Corrupt(damage)) => {
+            (format!("Its log cannot be read: {damage}.\n{}", state_reached(&dir)?), ONLY_STATE)
+        }
+        found => {
+            let store::Position { term, index } = found?;
+            (format!("This master got as far as term {term}, index {index}."), FURTHEST)
+        }
+    };
     if !options.others_are_gone {
-        return Ok(format!(
-            "{reached} Nothing was changed.\n\
-             Run the same on each of the other masters that are left. Go on with the one that has \
-             the highest term, and among several with that term the highest index: run this there \
-             again with --others-are-gone, while all others are off."
-        ));
+        return Ok(format!("{reached} Nothing was changed.\n{next}"));
     }
-    let id = store::recover_alone(&dir)?;
+    home::leave_cluster(&options.data_dir)?;
+    let id = match store::recover_alone(&dir) {
+        Err(store::Error::Corrupt(_)) if options.without_log => {
+            reached = state_reached(&dir)?;
+            store::recover_without_log(&dir, home::member_id(&options.data_dir)?)?
+        }
+        Err(damage @ store::Error::Corrupt(_)) => {
+            anyhow::bail!("{damage}; see --without-log, or restore a snapshot");
+        }
+        done => done?,
+    };
     home::rename_cluster(&options.data_dir, &id)?;
     Ok(format!(
         "{reached}\n\
-         It goes on alone, as cluster {id}. Start it; then on each of the others empty the data \
-         directory and join again: clusterd server --join URL --token-file FILE"
+         It goes on alone, as cluster {id}. Start it; then on each of the others move `store` in \
+         the data directory away and join again: clusterd server --join URL --token-file FILE"
     ))
+}
+
+/// How far a master got without its log.
+fn state_reached(dir: &Path) -> anyhow::Result<String> {
+    let found = store::look_without_log(dir);
+    let found = found.context("the state cannot be read either: restore a snapshot")?;
+    let store::Position { term, index } = found;
+    Ok(format!("Its state on the disk got as far as term {term}, index {index}."))
 }
 
 /// The answer for people.
@@ -133,21 +170,60 @@ fn table(answer: &Value) -> anyhow::Result<String> {
 mod tests {
     use super::*;
 
+    /// A data directory whose store has been open.
+    async fn stopped() -> tempfile::TempDir {
+        let (dir, tasks) = (tempfile::tempdir().unwrap(), Tasks::new());
+        open(dir.path(), &tasks).await;
+        tasks.shutdown().await;
+        dir
+    }
+
+    async fn open(dir: &Path, tasks: &Tasks) {
+        let config = store::Config { ballast_bytes: 0, ..store::Config::new(dir.join(STORE)) };
+        drop(store::Store::open(config, tasks).await.unwrap());
+    }
+
+    #[tokio::test]
+    async fn a_damaged_log_is_left_behind_only_where_that_is_asked_for() {
+        let dir = stopped().await;
+        let mut files = std::fs::read_dir(dir.path().join(STORE).join("journal")).unwrap();
+        let log = files.next().unwrap().unwrap().path();
+        let mut bytes = std::fs::read(&log).unwrap();
+        bytes[100] ^= 1;
+        std::fs::write(log, bytes).unwrap();
+        let run = |others_are_gone, without_log| {
+            recover(&Recover { data_dir: dir.path().to_owned(), others_are_gone, without_log })
+        };
+        let looked = run(false, false).unwrap();
+        assert!(looked.contains("cannot be read") && looked.contains("--without-log"), "{looked}");
+        let refused = run(true, false).unwrap_err().to_string();
+        assert!(refused.contains("is damaged") && refused.contains("--without-log"), "{refused}");
+        assert!(!dir.path().join("cluster-id").exists());
+        let told = run(true, true).unwrap();
+        let reached = looked.lines().nth(1).and_then(|line| line.split_once(". ")).unwrap().0;
+        assert!(told.contains(reached) && told.contains("goes on alone"), "{told}");
+        let tasks = Tasks::new();
+        open(dir.path(), &tasks).await;
+        tasks.shutdown().await;
+    }
+
     #[tokio::test]
     async fn only_who_says_that_the_others_are_gone_changes_anything() {
-        let (dir, tasks) = (tempfile::tempdir().unwrap(), Tasks::new());
-        let config = store::Config::new(dir.path().join(STORE));
-        drop(store::Store::open(config, &tasks).await.unwrap());
-        tasks.shutdown().await;
+        let dir = stopped().await;
         let run = |others_are_gone| {
-            recover(&Recover { data_dir: dir.path().to_owned(), others_are_gone }).unwrap()
+            let data_dir = dir.path().to_owned();
+            recover(&Recover { data_dir, others_are_gone, without_log: false }).unwrap()
         };
         let renamed = || dir.path().join("cluster-id").exists();
         let looked = run(false);
         assert!(looked.contains("term") && looked.contains("--others-are-gone"), "{looked}");
         assert_eq!(run(false), looked);
         assert!(!renamed());
+        // It had not quite joined, and the next start would do so.
+        let joining = dir.path().join("joining.json");
+        std::fs::write(&joining, "{}").unwrap();
         assert!(run(true).contains("goes on alone") && renamed());
+        assert!(!joining.exists());
     }
 
     #[test]

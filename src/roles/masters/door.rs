@@ -29,7 +29,7 @@ use crate::controllers::IDENTITY_KEY;
 use crate::object::status::{Result, Status};
 use crate::object::{Value, meta};
 use crate::stdx::tasks::Tasks;
-use crate::store::Store;
+use crate::store::{Keyspace, Store};
 
 /// Where one becomes a master.
 pub const JOIN: &str = "/clusterd/v1/join";
@@ -91,6 +91,8 @@ impl Endpoint for Door {
         let id = id.ok_or_else(|| Status::bad_request("the id is no member's number"))?;
         let record = Record { removed: false, ..application.record };
         let masters = &*self.0;
+        // What is checked must be true now, and not only as far as this master has heard.
+        masters.store.linearizable_view(Keyspace::Internal).await.map_err(failure)?;
         masters.check(id, &record)?;
         masters.store.add_learner(id).await.map_err(failure)?;
         // Behind it: a record without a member would be taken for a removed one's.
@@ -125,6 +127,15 @@ impl Masters {
         let known = book::records(&self.store);
         if known.get(&id).is_some_and(|known| known.removed) {
             return Err(refused("this master was removed: empty its data directory first"));
+        }
+        let members = self.store.members();
+        if members.contains(id) && !members.learners.contains(&id) {
+            // One that was let in before and never got here has no vote yet.
+            let id = id_text(id);
+            return Err(refused(format!(
+                "master {id} votes already, and has lost what it promised with its store: remove it \
+                 first (clusterd member remove {id}), and empty its data directory"
+            )));
         }
         book::check_name(&self.store, id, &record.name).map_err(refused)?;
         let node = self.objects.get("nodes", "", "", &record.name);
@@ -200,7 +211,7 @@ impl Masters {
         if question.method == Method::DELETE {
             let id = member("member")?;
             if id == self.store.member_id() && self.store.members().voters.len() > 1 {
-                // Who is gone cannot write down that he is.
+                // Who is gone cannot say who is left.
                 let leader = self.hand_over().await?;
                 return self.ask_leader(leader, question).await;
             }
@@ -210,7 +221,6 @@ impl Masters {
                 status
             };
             self.store.remove(id).await.map_err(failure).map_err(named)?;
-            book::prune(&self.store).await.map_err(failure)?;
         } else {
             self.store.promote(member("promote")?).await.map_err(failure)?;
         }
@@ -299,22 +309,42 @@ mod tests {
     use crate::api::pki::tests::temporary;
     use crate::store::Config;
 
+    fn masters(store: &Store, pki: Pki) -> Masters {
+        Masters {
+            store: store.clone(),
+            pki: Arc::new(pki),
+            objects: Arc::new(StoreObjects::new(store.clone())),
+            settings: Value::Null,
+            own: record("a"),
+        }
+    }
+
+    fn record(name: &str) -> Record {
+        let url = "https://192.0.2.1:6443".to_owned();
+        Record { name: name.to_owned(), url, ..Record::default() }
+    }
+
+    #[tokio::test]
+    async fn who_has_a_vote_is_not_let_in_again_and_who_never_arrived_is() {
+        let ((dir, _, pki), tasks) = (temporary(), Tasks::new());
+        let store = Store::open(Config::new(dir.path().join("store")), &tasks).await.unwrap();
+        store.add_learner(8).await.unwrap();
+        let masters = masters(&store, pki);
+        masters.check(8, &record("b")).unwrap();
+        let refused = masters.check(1, &record("a")).unwrap_err().message;
+        assert!(refused.contains("member remove"), "{refused}");
+        tasks.shutdown().await;
+    }
+
     #[tokio::test]
     async fn a_name_that_two_masters_have_means_neither() {
         let ((dir, _, pki), tasks) = (temporary(), Tasks::new());
         let store = Store::open(Config::new(dir.path().join("store")), &tasks).await.unwrap();
         for (id, name) in [(1, "a"), (8, "b"), (9, "b")] {
             store.add_learner(id).await.unwrap();
-            let record = Record { name: name.to_owned(), ..Record::default() };
-            book::put(&store, id, &record).await.unwrap();
+            book::put(&store, id, &record(name)).await.unwrap();
         }
-        let masters = Masters {
-            store: store.clone(),
-            pki: Arc::new(pki),
-            objects: Arc::new(StoreObjects::new(store)),
-            settings: Value::Null,
-            own: Record::default(),
-        };
+        let masters = masters(&store, pki);
         assert_eq!(masters.find("a").unwrap(), 1);
         assert_eq!(masters.find(&id_text(8)).unwrap(), 8);
         assert_eq!(masters.find("c").unwrap_err().code, 404);

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use super::book::{self, Record};
 use super::home::Home;
+use super::peers::Peers;
 use crate::api::objects::SharedObjects;
 use crate::config::Server;
 use crate::roles::node;
@@ -18,9 +19,9 @@ const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(3);
 const RETRY: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(1));
 
 /// Waits until this master is one of the cluster's, with a vote, and writes down where it is.
-pub async fn take(store: &Store, home: &Home, own: &Record) -> anyhow::Result<()> {
+pub async fn take(store: &Store, home: &Home, peers: &Peers) -> anyhow::Result<()> {
     let mut failures = 0;
-    while let Err(error) = attempt(store, home.member, own).await {
+    while let Err(error) = attempt(store, home.member, peers.record()).await {
         // What is not the store's trouble does not pass by itself.
         let error = error.downcast::<Error>()?;
         anyhow::ensure!(!matches!(error, Error::Closed), error);
@@ -30,11 +31,8 @@ pub async fn take(store: &Store, home: &Home, own: &Record) -> anyhow::Result<()
         }
         tokio::time::sleep(RETRY.delay(failures)).await;
     }
-    if store.members().ids().all(|id| id == home.member) {
-        // Those that were lost before it went on alone are not to be called any more.
-        book::prune(store).await?;
-    }
-    home.arrived()
+    peers.arrived();
+    Ok(())
 }
 
 async fn attempt(store: &Store, id: u64, own: &Record) -> anyhow::Result<()> {

@@ -50,11 +50,18 @@ const RETRY: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_se
 const QUEUE_MESSAGES_MAX: usize = 4096;
 /// Bytes that wait for one peer, or one message however large.
 const QUEUE_BYTES_MAX: usize = 16 * 1024 * 1024;
+/// How long a master that starts waits to hear one of its own cluster that serves, when another
+/// cluster says that it went on from this one. Shorter than an election: two that start must not
+/// hold one meanwhile.
+const OWN_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// What masters tell each other first.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 struct Greeting {
     cluster: String,
+    /// It takes part already: its cluster lives.
+    #[serde(default)]
+    serves: bool,
     #[serde(flatten)]
     record: Record,
 }
@@ -66,8 +73,25 @@ enum Welcome {
     Greeting(Greeting),
     /// You were a member once.
     Removed,
+    /// I belong to this other cluster, which may have gone on from yours.
+    Foreign {
+        cluster: String,
+        went_on: bool,
+    },
     /// Why not.
     Refused(String),
+}
+
+/// Why masters of two clusters with the same keys have nothing to say to each other.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "it belongs to cluster {theirs}, this one to {own}: one of them went on without the other \
+     (`clusterd member recover`, `clusterd snapshot restore`) and counts; on the other move \
+     `store` in the data directory away and join again"
+)]
+struct Foreign {
+    theirs: String,
+    own: String,
 }
 
 /// Who this master is.
@@ -76,6 +100,8 @@ pub struct Own {
     pub id: u64,
     /// The cluster's id.
     pub cluster: String,
+    /// The ids of those that it went on from.
+    pub former: BTreeSet<String>,
     /// Its name and address.
     pub record: Record,
 }
@@ -95,6 +121,10 @@ pub struct Peers {
     links: RwLock<HashMap<u64, Arc<Link>>>,
     reached: watch::Sender<BTreeSet<u64>>,
     started: OnceLock<(Store, Arc<Pki>)>,
+    /// This master takes part: what it says is the cluster's word.
+    arrived: AtomicBool,
+    /// Another master of this cluster does.
+    lives: AtomicBool,
     tasks: Tasks,
 }
 
@@ -125,13 +155,25 @@ impl Peers {
             links: RwLock::default(),
             reached: watch::Sender::default(),
             started: OnceLock::new(),
+            arrived: AtomicBool::new(false),
+            lives: AtomicBool::new(false),
             tasks: tasks.clone(),
         })
+    }
+
+    /// This master takes part from now on.
+    pub fn arrived(&self) {
+        self.arrived.store(true, Ordering::Release);
     }
 
     /// This master's own name and address.
     pub fn record(&self) -> &Record {
         &self.own.record
+    }
+
+    fn greeting(&self) -> Greeting {
+        let serves = self.arrived.load(Ordering::Acquire);
+        Greeting { cluster: self.own.cluster.clone(), serves, record: self.own.record.clone() }
     }
 
     /// From now on the members are connected, as they come and go.
@@ -140,6 +182,7 @@ impl Peers {
             return;
         }
         self.book.follow(store, &self.tasks);
+        book::keep_pruned(store, &self.tasks);
         let (this, store) = (self.clone(), store.clone());
         self.tasks.spawn_loop("connections to masters", RESTART, move || {
             let (this, mut members) = (this.clone(), store.watch_members());
@@ -215,7 +258,7 @@ impl Peers {
     async fn keep(&self, id: u64, link: &Link, queue: &mut mpsc::Receiver<Vec<u8>>) {
         let mut known = self.book.watch();
         let mut failures = 0;
-        let mut was_up = false;
+        let (mut was_up, mut was_foreign) = (false, false);
         loop {
             let record = known.borrow_and_update().get(&id).cloned();
             let connected = match &record {
@@ -247,11 +290,14 @@ impl Peers {
                             store.has_ended(id);
                         }
                     }
-                    match failures {
-                        0 => {
+                    let is_foreign = error.is::<Foreign>();
+                    let is_news = failures == 0 || (is_foreign && !was_foreign);
+                    was_foreign = is_foreign;
+                    match is_news {
+                        true => {
                             tracing::warn!(master = %self.name(id), "not reached, trying on: {error:#}")
                         }
-                        _ => tracing::debug!(master = %self.name(id), "not reached: {error:#}"),
+                        false => tracing::debug!(master = %self.name(id), "not reached: {error:#}"),
                     }
                 }
             }
@@ -271,7 +317,8 @@ impl Peers {
         name.unwrap_or_else(|| id_text(id))
     }
 
-    /// Connects and greets; `id` is who must answer, or `None` for any master.
+    /// Connects and greets; `id` is who must answer, or `None` for any master. Another one is heard first,
+    /// all the same: it may say that the cluster went on, with new numbers.
     async fn call(
         &self,
         to: &Record,
@@ -285,26 +332,32 @@ impl Peers {
         let identity = Some(pki.identity(Leaf::Member)?);
         let config = Pinned { ca_pem: pki.ca().pem().to_owned(), identity };
         let config = pki::client_config(&config, &[ALPN])?;
-        let name = id.map_or_else(|| member::ANY.to_owned(), member::host);
         let greeted = async {
             let connector = TlsConnector::from(Arc::new(config));
-            let mut stream = connector.connect(ServerName::try_from(name)?, tcp).await?;
+            let mut stream = connector.connect(ServerName::try_from(member::ANY)?, tcp).await?;
             let shown = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
             let other = shown.and_then(member::of_certificate);
-            let other = other.filter(|other| id.is_none_or(|id| id == *other));
-            let other = other.context("who answers is not that master")?;
-            let greeting =
-                Greeting { cluster: self.own.cluster.clone(), record: self.own.record.clone() };
-            wire::write(&mut stream, &serde_json::to_vec(&greeting)?).await?;
+            let other = other.context("who answers is no master")?;
+            wire::write(&mut stream, &serde_json::to_vec(&self.greeting())?).await?;
             let answer = wire::read(&mut stream, &AtomicBool::default()).await?;
             match serde_json::from_slice(&answer)? {
                 Welcome::Refused(why) => anyhow::bail!(why),
+                Welcome::Foreign { cluster, went_on } => {
+                    let told = Foreign { theirs: cluster, own: self.own.cluster.clone() };
+                    if went_on && !self.arrived.load(Ordering::Acquire) {
+                        self.give_way(&to.url, &told).await;
+                    }
+                    anyhow::bail!(told)
+                }
                 Welcome::Removed => {
                     self.retire();
                     anyhow::bail!("this master was removed")
                 }
                 Welcome::Greeting(greeting) => {
+                    self.lives.fetch_or(greeting.serves, Ordering::AcqRel);
                     anyhow::ensure!(self.book.meet(other, greeting.record), "it was removed");
+                    let is_it = id.is_none_or(|id| id == other);
+                    anyhow::ensure!(is_it, "who answers is not that master");
                     Ok((stream, other))
                 }
             }
@@ -312,19 +365,42 @@ impl Peers {
         timeout(GREET_TIMEOUT, greeted).await.context("the greeting takes too long")?
     }
 
+    /// Another cluster went on from this one, says the master at `url`, and this one only starts. It
+    /// ends: two that have lost the others could serve what they know as a second cluster. But not
+    /// where its own still lives: then the other is a mistake, or a copy to practise on.
+    async fn give_way(&self, url: &str, told: &Foreign) {
+        tokio::time::sleep(OWN_TIMEOUT).await;
+        if !self.lives.load(Ordering::Acquire) {
+            self.tasks.fail(format!(
+                "{url} is a master of another cluster, which has gone on from this one: {told}. If \
+                 this one counts after all, stop that one first"
+            ));
+        }
+    }
+
     /// The cluster goes on without this master.
     fn retire(&self) {
         self.tasks.fail(
-            "this master was removed from the cluster: `clusterd uninstall` it, or empty its data \
-             directory and join again"
+            "this master was removed from the cluster: `clusterd uninstall` it, or move `store` in \
+             its data directory away and join again"
                 .to_owned(),
         );
     }
 
-    /// Finds the others again by an address at which one of them answers, for a master that has been
-    /// away while they all moved.
-    pub fn look_at(self: &Arc<Self>, url: &str) {
+    /// Finds the others again by an address at which one of them answers, for a master that has
+    /// been away while they all moved. Who answers at once must be of this cluster. Later that is
+    /// no reason to end: this master may serve, and the other be an old one started by mistake.
+    pub async fn look_at(self: &Arc<Self>, url: &str) -> anyhow::Result<()> {
         let place = Record { url: url.to_owned(), ..Record::default() };
+        match self.call(&place, None).await {
+            // Its greeting told where it is; that is all there was to learn.
+            Ok(_) => return Ok(()),
+            Err(error) if error.is::<Foreign>() => anyhow::bail!(
+                "--join {url} is a master of another cluster: {error}. If this one counts, start \
+                 it without --join"
+            ),
+            Err(error) => tracing::debug!("{url}: {error:#}"),
+        }
         let this = self.clone();
         self.tasks.spawn_loop("looking for masters", RESTART, move || {
             let (this, place) = (this.clone(), place.clone());
@@ -332,20 +408,20 @@ impl Peers {
                 let mut reached = this.reached.subscribe();
                 let mut failures = 0;
                 loop {
-                    match this.call(&place, None).await {
-                        // Its greeting told where it is; that is all there was to learn.
-                        Ok(_) => std::future::pending().await,
-                        Err(error) => tracing::debug!("{}: {error:#}", place.url),
-                    }
                     failures += 1;
                     let found =
                         async { reached.wait_for(|reached| !reached.is_empty()).await.map(drop) };
                     if tokio::time::timeout(RETRY.delay(failures), found).await.is_ok() {
                         return std::future::pending().await;
                     }
+                    match this.call(&place, None).await {
+                        Ok(_) => std::future::pending().await,
+                        Err(error) => tracing::debug!("{}: {error:#}", place.url),
+                    }
                 }
             }
         });
+        Ok(())
     }
 
     /// The addresses of the masters that take part and are reached from here, this one's among them,
@@ -394,19 +470,14 @@ impl Peers {
             Ok(greeting) => greeting,
             Err(error) => return Welcome::Refused(format!("no greeting of a master: {error}")),
         };
-        let (own, theirs) = (&self.own.cluster, &greeting.cluster);
-        if own != theirs {
-            return Welcome::Refused(format!(
-                "it belongs to cluster {theirs}, this one to {own}: one of them went on without the \
-                 other (`clusterd member recover`) and counts; on the other empty the data \
-                 directory and join again"
-            ));
+        if self.own.cluster != greeting.cluster {
+            let went_on = self.own.former.contains(&greeting.cluster);
+            return Welcome::Foreign { cluster: self.own.cluster.clone(), went_on };
         }
         if !self.book.meet(id, greeting.record.clone()) {
             return Welcome::Removed;
         }
-        let (cluster, record) = (self.own.cluster.clone(), self.own.record.clone());
-        Welcome::Greeting(Greeting { cluster, record })
+        Welcome::Greeting(self.greeting())
     }
 
     /// Sees to it that the store knows the address that a master has told this one. When all have
@@ -453,6 +524,9 @@ impl Protocol for Peers {
             match welcome {
                 Welcome::Greeting(_) => Ok(greeting?.record),
                 Welcome::Removed => Err(std::io::Error::other("it was removed from the cluster")),
+                Welcome::Foreign { cluster: own, .. } => {
+                    Err(std::io::Error::other(Foreign { theirs: greeting?.cluster, own }))
+                }
                 Welcome::Refused(why) => Err(std::io::Error::other(why)),
             }
         };
@@ -524,7 +598,8 @@ mod tests {
                 keys.install(&dir.join("pki")).unwrap();
                 book.learn([(number, friend.record.clone())].into());
             }
-            let own = Own { id, cluster: "c".to_owned(), record: record.clone() };
+            let former = BTreeSet::from(["former".to_owned()]);
+            let own = Own { id, cluster: "c".to_owned(), former, record: record.clone() };
             let peers = Peers::new(own, book, &tasks);
             let config = Config {
                 node_id: id,
@@ -601,12 +676,82 @@ mod tests {
         assert_eq!(view.get(b"k").unwrap().value, "v");
 
         first.store.remove(2).await.unwrap();
-        book::prune(&first.store).await.unwrap();
         let told = second.tasks.stop_token();
         timeout(PATIENCE, told.cancelled()).await.expect("it is told");
         assert!(second.tasks.failure().unwrap().contains("was removed"));
         first.tasks.shutdown().await;
         second.tasks.shutdown().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn who_is_started_to_join_another_cluster_than_its_own_is_refused() {
+        let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
+        let (first, tasks) = (Master::start(dirs[0].path(), 1, None).await, Tasks::new());
+        let look = async |cluster: &str| {
+            let record = first.record.clone();
+            let own = Own { id: 1, cluster: cluster.to_owned(), former: BTreeSet::new(), record };
+            let book = Arc::new(Book::open(dirs[1].path()).unwrap());
+            let peers = Peers::new(own, book, &tasks);
+            peers.start(&first.store, &first.pki);
+            peers.look_at(&first.record.url).await
+        };
+        look("c").await.unwrap();
+        let refused = look("d").await.unwrap_err().to_string();
+        assert!(refused.contains("cluster c, this one to d"), "{refused}");
+        tasks.shutdown().await;
+        first.tasks.shutdown().await;
+    }
+
+    /// A master of the cluster that the first one went on from, with the first one's store and keys.
+    fn left_behind(
+        first: &Master,
+        (id, record): (u64, &Record),
+        dir: &Path,
+        tasks: &Tasks,
+    ) -> Arc<Peers> {
+        let (cluster, former) = ("former".to_owned(), BTreeSet::new());
+        let own = Own { id, cluster, former, record: record.clone() };
+        let peers = Peers::new(own, Arc::new(Book::open(dir).unwrap()), tasks);
+        peers.start(&first.store, &first.pki);
+        peers
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn who_starts_after_the_cluster_went_on_without_it_ends_and_who_serves_does_not() {
+        let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
+        let first = Master::start(dirs[0].path(), 1, None).await;
+        for serves in [true, false] {
+            let tasks = Tasks::new();
+            let peers = left_behind(&first, (2, &first.record), dirs[1].path(), &tasks);
+            if serves {
+                peers.arrived();
+            }
+            // After a restore the master at that address has another number.
+            let told = peers.call(&first.record, Some(7)).await.err().unwrap();
+            assert!(told.is::<Foreign>(), "{told}");
+            assert_eq!(tasks.failure().is_none(), serves);
+            tasks.shutdown().await;
+        }
+        first.tasks.shutdown().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn who_starts_where_its_cluster_lives_goes_on_beside_a_copy_of_it() {
+        let dirs = [(); 3].map(|()| tempfile::tempdir().unwrap());
+        let (first, tasks) = (Master::start(dirs[0].path(), 1, None).await, Tasks::new());
+        let socket = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = format!("https://{}", socket.local_addr().unwrap());
+        let record = Record { url, ..first.record.clone() };
+        let serving = left_behind(&first, (3, &record), dirs[1].path(), &tasks);
+        serving.arrived();
+        answer(socket, serving, &first.pki, &tasks);
+        let starting = left_behind(&first, (2, &first.record), dirs[2].path(), &tasks);
+        starting.call(&record, None).await.unwrap();
+        let told = starting.call(&first.record, None).await.err().unwrap();
+        assert!(told.is::<Foreign>(), "{told}");
+        assert_eq!(tasks.failure(), None);
+        tasks.shutdown().await;
+        first.tasks.shutdown().await;
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -12,13 +12,12 @@ use http::Request;
 use http_body_util::{BodyExt, Full, Limited};
 
 use super::bucket::reader;
-use super::format::{Passphrase, Reader, Writer};
+use super::format::{Header, Passphrase, Reader, Writer};
 use super::place::{Name, Place, open_file};
 use super::{restore, source};
 use crate::api::kind::human_duration;
 use crate::client::http::{Http, failure};
-use crate::config;
-use crate::object::time;
+use crate::config::Places;
 use crate::roles::ctl::Global;
 use crate::stdx::limits::REQUEST_BODY_BYTES_MAX;
 use crate::stdx::tasks::Tasks;
@@ -29,7 +28,7 @@ pub struct Snapshot {
     #[command(flatten)]
     global: Global,
     /// Where snapshots are kept: a directory, or s3://BUCKET/PREFIX?endpoint=URL&region=NAME
-    /// [default: /var/lib/clusterd/snapshots]
+    /// [default: as this machine's configuration file says, else snapshots in its data directory]
     #[arg(long, global = true, value_name = "PLACE", env = "CLUSTERD_SNAPSHOT_DIR")]
     dir: Option<String>,
     #[command(subcommand)]
@@ -54,7 +53,7 @@ enum Verb {
         /// Its name as `ls` shows it, or a file
         snapshot: String,
     },
-    /// Delete all but the newest snapshots of each cluster
+    /// Delete all but the newest snapshots of each cluster, also of those taken with `save`
     Prune {
         /// How many stay
         #[arg(long, value_name = "N")]
@@ -70,9 +69,10 @@ enum Verb {
     Restore {
         /// Its name as `ls` shows it, or a file
         snapshot: String,
-        /// The directory, which holds no cluster yet
-        #[arg(long, value_name = "DIR", env = "CLUSTERD_DATA_DIR", default_value = config::DATA_DIR)]
-        data_dir: PathBuf,
+        /// The directory, which holds no cluster yet [default: as this machine's configuration file
+        /// says, else /var/lib/clusterd]
+        #[arg(long, value_name = "DIR", env = "CLUSTERD_DATA_DIR")]
+        data_dir: Option<PathBuf>,
         /// File with the snapshot's passphrase
         #[arg(long, value_name = "FILE")]
         passphrase_file: Option<PathBuf>,
@@ -81,8 +81,13 @@ enum Verb {
 
 /// Runs one verb.
 pub async fn run(options: Snapshot) -> anyhow::Result<i32> {
-    let usual = || format!("{}/{}", config::DATA_DIR, super::FOLDER);
-    let place = Place::parse(&options.dir.unwrap_or_else(usual))?;
+    let place = match options.dir {
+        Some(place) => Place::parse(&place)?,
+        None => {
+            let Places { data_dir, snapshot_dir } = Places::find()?;
+            Place::parse(&super::address(snapshot_dir, &data_dir))?
+        }
+    };
     match options.verb {
         Verb::Save { passphrase_file, stale } => {
             save(&options.global, &place, passphrase_file.as_deref(), stale).await
@@ -110,6 +115,8 @@ pub async fn run(options: Snapshot) -> anyhow::Result<i32> {
         }
         Verb::Restore { snapshot, data_dir, passphrase_file } => {
             let input = open(&place, &snapshot).await?;
+            // A server that is then started finds it there.
+            let data_dir = data_dir.map_or_else(|| Places::find().map(|here| here.data_dir), Ok)?;
             restored(input, data_dir, passphrase_file.as_deref()).await
         }
     }?;
@@ -158,8 +165,7 @@ async fn save(
     let input = reader(answer);
     let mut reader = tokio::task::spawn_blocking(move || Reader::open(input)).await??;
     let header = reader.header().clone();
-    let taken_at = time::parse(&header.taken_at).context("the snapshot has no time")?;
-    let name = Name::new(&header.cluster, taken_at, header.revision);
+    let name = Name { manual: true, ..Name::of(&header)? };
     let copy = move |out: &mut dyn Write| {
         let mut writer = Writer::begin(out, &header, passphrase.as_ref())?;
         while let Some(packed) = reader.packed()? {
@@ -174,6 +180,7 @@ async fn save(
 }
 
 async fn list(place: &Place) -> anyhow::Result<()> {
+    eprintln!("snapshots in {place}:");
     let now = jiff::Timestamp::now().as_second();
     let mut table = tabwriter::TabWriter::new(Vec::new()).padding(3);
     writeln!(table, "NAME\tREVISION\tSIZE\tAGE")?;
@@ -202,6 +209,10 @@ async fn inspect(input: Box<dyn Read + Send>) -> anyhow::Result<()> {
     });
     let (header, checked) = looked.await??;
     println!("cluster:     {}", header.cluster);
+    if let Some(id) = &header.cluster_id {
+        println!("cluster id:  {id}");
+    }
+    println!("masters at:  {}", names(&header));
     println!("taken at:    {}", header.taken_at);
     println!("version:     {}", header.version);
     println!("revision:    {}", header.revision);
@@ -213,6 +224,12 @@ async fn inspect(input: Box<dyn Read + Send>) -> anyhow::Result<()> {
     let size = checked?;
     println!("whole:       yes, {} of content", bytes(size));
     Ok(())
+}
+
+/// Names and addresses of the masters.
+fn names(header: &Header) -> String {
+    let names: Vec<&str> = header.names.iter().map(String::as_str).collect();
+    if names.is_empty() { "unknown".to_owned() } else { names.join(", ") }
 }
 
 async fn restored(
@@ -227,9 +244,11 @@ async fn restored(
     let (data, taken_at) = (data.display(), &header.taken_at);
     println!(
         "The cluster of {taken_at} is restored. Start it:\n  clusterd server --data-dir {data}\n\
-         Keep the old masters off, or empty their data directories: they are another cluster now, \
-         and join this one like new ones. Agents come back by themselves if this master has an \
-         address that they know."
+         Keep the old masters off: they are another cluster now. Move `store` in their data \
+         directories away, and they join this one like new ones.\n\
+         Agents and clients come back by themselves if a name or address that they know leads \
+         here. The old masters had: {}",
+        names(&header)
     );
     if let Some(path) = old_config {
         println!("The old master's configuration file is {}, for reference.", path.display());

@@ -6,7 +6,7 @@
 //! holds more than one of them. Why the sum over what is written, not over what it means: a copy
 //! can be checked without the passphrase.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read, Write};
 use std::num::NonZeroU32;
 
@@ -42,6 +42,12 @@ const SUM_BYTES: usize = 32;
 pub struct Header {
     /// The hash of the cluster's CA, which a restored cluster keeps.
     pub cluster: String,
+    /// The cluster's id, which a restored one does not keep. Earlier versions did not tell it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cluster_id: Option<String>,
+    /// Names and addresses under which clients know the cluster's masters.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub names: BTreeSet<String>,
     /// When.
     pub taken_at: String,
     /// The version of clusterd that took it.
@@ -319,6 +325,8 @@ mod tests {
     fn header() -> Header {
         Header {
             cluster: "ab".repeat(32),
+            cluster_id: Some("5f0c9a3c-1be0".to_owned()),
+            names: BTreeSet::from(["cluster.example.org".to_owned()]),
             taken_at: "2026-01-01T00:00:00Z".to_owned(),
             version: "1".to_owned(),
             revision: 7,
@@ -363,6 +371,15 @@ mod tests {
             assert!(read(&bad, None).is_err(), "flipped in byte {at}");
         }
         assert!(read(&[&bytes[..], b"x"].concat(), None).is_err());
+    }
+
+    #[test]
+    fn what_an_earlier_version_wrote_is_read() {
+        let old = r#"{"cluster":"ab","takenAt":"2026-01-01T00:00:00Z","version":"1","revision":7,
+            "objects":{"pods":3}}"#;
+        let read: Header = serde_json::from_str(old).unwrap();
+        let names = BTreeSet::new();
+        assert_eq!(read, Header { cluster: "ab".to_owned(), cluster_id: None, names, ..header() });
     }
 
     #[test]

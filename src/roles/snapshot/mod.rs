@@ -23,9 +23,17 @@ mod schedule;
 mod source;
 mod web;
 
-pub use restore::{RESTORING, check_whole};
+use std::path::Path;
+
+pub use place::folder_in;
+pub use restore::{RESTORING, check_whole, restored_names};
 pub use schedule::{Plan, start};
 pub use source::{PATH, Source};
 
 /// The folder for snapshots in a data directory.
 const FOLDER: &str = "snapshots";
+
+/// Where a master keeps its snapshots: the place that it was told, or its data directory.
+fn address(told: Option<String>, data: &Path) -> String {
+    told.unwrap_or_else(|| data.join(FOLDER).display().to_string())
+}

@@ -1,8 +1,9 @@
 //! Where snapshots are kept: a directory, or a bucket that speaks S3.
 //!
 //! Why names that say whose, when and how far: a list needs no file to be opened, and several
-//! clusters can share a bucket without one pruning the other's. Why by revisions and not by times: a
-//! clock may have been wrong for a while, revisions only grow, and a restore moves them far on.
+//! clusters can share a bucket without one pruning the other's. Why the cluster's id and not its CA:
+//! a restored copy keeps the CA, and may be no more than a rehearsal. Why by revisions and not by
+//! times: a clock may have been wrong for a while, and the revisions of one cluster only grow.
 
 use std::fmt;
 use std::io::{self, BufWriter, Read, Write};
@@ -15,14 +16,18 @@ use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
 
 use super::bucket::Bucket;
+use super::format::Header;
 use crate::api::pki::make_dir;
+use crate::object::time;
 use crate::stdx::files::{Fresh, sweep};
 
 const PREFIX: &str = "clusterd-";
 const SUFFIX: &str = ".snapshot";
 /// As in 20261231T235959Z.
 const TIME: &str = "%Y%m%dT%H%M%SZ";
-/// Digits of the cluster's hash that a name carries.
+/// Behind the revision of one that somebody has asked for.
+const MANUAL: &str = "manual";
+/// Digits of the cluster's id that a name carries.
 const CLUSTER_DIGITS: usize = 8;
 const MIB: u64 = 1024 * 1024;
 /// Free bytes that a snapshot leaves to others. The store may lie beside it, which refuses writes below
@@ -36,22 +41,32 @@ const LEFTOVER_AGE: Duration = Duration::from_secs(24 * 3600);
 /// What a snapshot's name says. Sorted: the clusters, each oldest first.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Name {
-    /// The first digits of the hash of the cluster's CA.
+    /// The first digits of the cluster's id. Earlier versions took those of its CA's hash: to a
+    /// cluster such snapshots are another's, and none of them goes by itself.
     pub cluster: String,
     /// The newest revision in it.
     pub revision: u64,
     /// When it was taken.
     pub taken_at: Timestamp,
+    /// Somebody has asked for it, so it stays until somebody removes it.
+    pub manual: bool,
 }
 
 impl Name {
+    /// The name of the snapshot that says this of itself, taken by a master on its own.
+    pub fn of(header: &Header) -> anyhow::Result<Self> {
+        let cluster = header.cluster_id.as_ref().unwrap_or(&header.cluster);
+        let taken_at = time::parse(&header.taken_at).context("the snapshot has no time")?;
+        Ok(Self::new(cluster, taken_at, header.revision))
+    }
+
     /// The name of a cluster's snapshot.
     pub fn new(cluster: &str, taken_at: Timestamp, revision: u64) -> Self {
         let cluster = cluster.chars().take(CLUSTER_DIGITS).collect();
-        Self { cluster, revision, taken_at }
+        Self { cluster, revision, taken_at, manual: false }
     }
 
-    /// Whether it is a snapshot of the cluster whose CA has this hash.
+    /// Whether it is a snapshot of the cluster with this id.
     pub fn is_of(&self, cluster: &str) -> bool {
         cluster.starts_with(&self.cluster)
     }
@@ -65,6 +80,7 @@ impl Name {
             cluster: cluster.to_owned(),
             taken_at: taken_at.timestamp(),
             revision: revision.strip_prefix('r')?.parse().ok()?,
+            manual: parts.next() == Some(MANUAL),
         };
         // Whatever else would be read the same way is not what we write.
         (name.to_string() == text).then_some(name)
@@ -74,7 +90,11 @@ impl Name {
 impl fmt::Display for Name {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         let time = self.taken_at.strftime(TIME);
-        write!(out, "{PREFIX}{}-{time}-r{}{SUFFIX}", self.cluster, self.revision)
+        write!(out, "{PREFIX}{}-{time}-r{}", self.cluster, self.revision)?;
+        if self.manual {
+            write!(out, "-{MANUAL}")?;
+        }
+        out.write_str(SUFFIX)
     }
 }
 
@@ -142,11 +162,13 @@ impl Place {
         }
     }
 
-    /// Deletes all but the newest `keep` of each cluster. After a snapshot was taken: only of its
-    /// cluster, and never itself. Gives the names of what is gone.
+    /// Deletes all but the newest `keep` of each cluster. After a master took one on its own: only
+    /// of its cluster, never itself, and none that somebody has asked for. Gives the names of what
+    /// is gone.
     pub async fn prune(&self, keep: usize, taken: Option<&Name>) -> anyhow::Result<Vec<Name>> {
         let names = self.list().await?.into_iter().map(|(name, _)| name);
-        let concerned = |name: &Name| taken.is_none_or(|taken| taken.cluster == name.cluster);
+        let concerned =
+            |name: &Name| taken.is_none_or(|taken| taken.cluster == name.cluster && !name.manual);
         let names: Vec<Name> = names.filter(concerned).collect();
         let mut gone = Vec::new();
         for group in names.chunk_by(|left, right| left.cluster == right.cluster) {
@@ -220,6 +242,13 @@ pub fn open_file(path: &Path) -> anyhow::Result<Box<dyn Read + Send>> {
     Ok(Box::new(std::io::BufReader::new(file)))
 }
 
+/// The folder for snapshots in a data directory, if there are any; also if nobody can tell.
+pub fn folder_in(data: &Path) -> Option<PathBuf> {
+    let dir = data.join(super::FOLDER);
+    let is_ours = |(name, _): &(String, u64)| Name::parse(name).is_some();
+    files(&dir).ok().is_none_or(|files| files.iter().any(is_ours)).then_some(dir)
+}
+
 fn files(dir: &Path) -> anyhow::Result<Vec<(String, u64)>> {
     let entries = match std::fs::read_dir(dir) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Vec::new()),
@@ -249,7 +278,12 @@ mod tests {
         assert_eq!(text, "clusterd-01234567-20270115T080000Z-r7.snapshot");
         assert_eq!(Name::parse(&text), Some(name.clone()));
         assert!(name.is_of("0123456789abcdef") && !name.is_of("11234567"));
+        let manual = Name { manual: true, ..name };
+        let text = manual.to_string();
+        assert_eq!(text, "clusterd-01234567-20270115T080000Z-r7-manual.snapshot");
+        assert_eq!(Name::parse(&text), Some(manual));
         for other in [
+            "clusterd-01234567-20270115T080000Z-r7-automatic.snapshot",
             "clusterd-01234567-20270115T080000Z-r7.snapshot.new",
             "clusterd-01234567-20270115T080000Z-r07.snapshot",
             "clusterd-01234567-20271315T080000Z-r7.snapshot",
@@ -289,6 +323,19 @@ mod tests {
         let mut text = String::new();
         place.open(&left[0].0).await.unwrap().read_to_string(&mut text).unwrap();
         assert_eq!(text, "12345");
+    }
+
+    #[tokio::test]
+    async fn a_master_removes_none_that_somebody_has_asked_for() {
+        let dir = tempfile::tempdir().unwrap();
+        let place = Place::Directory(dir.path().to_owned());
+        let manual = Name { manual: true, ..name("aaaaaaaa", 0) };
+        let (old, new) = (name("aaaaaaaa", 1), name("aaaaaaaa", 2));
+        for name in [&manual, &old, &new] {
+            place.save(name, Box::new(|_| Ok(()))).await.unwrap();
+        }
+        assert_eq!(place.prune(1, Some(&new)).await.unwrap(), [old]);
+        assert_eq!(place.prune(1, None).await.unwrap(), [manual]);
     }
 
     #[tokio::test]

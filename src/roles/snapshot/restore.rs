@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, bail, ensure};
 
 use super::format::{Header, Part, Passphrase, Reader};
-use crate::api::pki::{Shared, make_dir, write_secret};
+use crate::api::pki::{Shared, make_dir, read_secret, write_secret};
 use crate::object::Value;
 use crate::roles::masters::home::{self, STORE};
 use crate::roles::{encryption, host};
@@ -28,6 +28,8 @@ pub const SETTINGS: &str = "settings.json";
 pub const CONFIG: &str = "config.yaml";
 /// Where that is put: it may name things of another machine, so nobody reads it by itself.
 const OLD_CONFIG: &str = "restored-config.yaml";
+/// The file with the names and addresses of the old masters, one a line.
+const OLD_NAMES: &str = "restored-names";
 /// Where everything is built.
 pub const RESTORING: &str = "restoring";
 /// What that is called as soon as it is whole.
@@ -60,6 +62,13 @@ pub fn check_whole(data: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Names and addresses of the old masters, if a cluster was restored here. This one's certificate
+/// is to have them as well: whoever leads one of them to this machine wants its clients back.
+pub fn restored_names(data: &Path) -> anyhow::Result<Vec<String>> {
+    let text = read_secret(&data.join(OLD_NAMES))?.unwrap_or_default();
+    Ok(text.lines().map(str::to_owned).collect())
+}
+
 /// Reads a snapshot and makes `data` the first master's directory; blocks. Gives the snapshot's
 /// header and where its configuration file was put.
 pub fn restore(
@@ -69,6 +78,8 @@ pub fn restore(
 ) -> anyhow::Result<(Header, Option<PathBuf>)> {
     ensure!(!host::is_running(data)?, "a server runs on {}: stop it first", data.display());
     let store = data.join(STORE);
+    // An empty folder is no cluster. Where a disk is mounted it stays, and is refused.
+    let _ = std::fs::remove_dir(&store);
     ensure!(
         !store.exists(),
         "{} holds a cluster already; nothing was changed. Choose another --data-dir, or move {} \
@@ -89,7 +100,7 @@ pub fn restore(
     let (aside, ready) = (data.join(RESTORING), data.join(RESTORED));
     clear(&ready)?;
     clear(&aside)?;
-    let built = build(&aside, import, &settings, files.config.as_deref())
+    let built = build(data, &aside, import, &settings, reader.header(), files.config.as_deref())
         // Refuses the keys of another cluster, and writes none before it has looked at all.
         .and_then(|()| Ok(keys.install(&data.join("pki"))?));
     if built.is_err() {
@@ -101,15 +112,20 @@ pub fn restore(
     Ok((reader.header().clone(), files.config.map(|_| data.join(OLD_CONFIG))))
 }
 
-/// Makes a folder with everything that a first master's directory has, but the keys.
+/// Makes a folder with everything that a first master's directory has, but the keys, for `data`.
 fn build(
+    data: &Path,
     aside: &Path,
     import: Import,
     settings: &Value,
+    header: &Header,
     old_config: Option<&str>,
 ) -> anyhow::Result<()> {
     make_dir(aside)?;
-    let (node_id, cluster_id) = home::found(aside, settings)?;
+    let old = header.cluster_id.as_deref();
+    let (node_id, cluster_id) = home::found(aside, data, settings, old)?;
+    let names: String = header.names.iter().map(|name| format!("{name}\n")).collect();
+    write_secret(&aside.join(OLD_NAMES), &names)?;
     if let Some(text) = old_config {
         write_secret(&aside.join(OLD_CONFIG), text)?;
     }
@@ -186,6 +202,7 @@ mod tests {
     use super::*;
     use crate::api::pki::tests::temporary;
     use crate::config::Server;
+    use crate::roles::masters::book::{self, Record};
     use crate::roles::node;
     use crate::stdx::tasks::Tasks;
     use crate::store::Store;
@@ -197,7 +214,14 @@ mod tests {
         let config = store::Config { ballast_bytes: 0, ..store::Config::new(dir.path().join("s")) };
         let store = Store::open(config, &tasks).await.unwrap();
         let settings = node::Cluster::of(&Server::usual().unwrap()).to_data();
-        let source = Source { store, pki: Arc::new(pki), settings, config: None, clock };
+        let master = Record {
+            name: "m1".to_owned(),
+            url: "https://192.0.2.1:6443".to_owned(),
+            ..Record::default()
+        };
+        book::put(&store, store.member_id(), &master).await.unwrap();
+        let (pki, tls_san) = (Arc::new(pki), vec!["cluster.example.org".to_owned()]);
+        let source = Source { store, pki, settings, tls_san, config: None, clock };
         let mut bytes = Vec::<u8>::new();
         source.take(false).await.unwrap().write(&mut bytes, None).unwrap();
         tasks.shutdown().await;
@@ -231,6 +255,8 @@ mod tests {
         for name in old {
             std::fs::write(data.join(name), "old").unwrap();
         }
+        // As a disk that is not mounted leaves it.
+        std::fs::create_dir(data.join(STORE)).unwrap();
         let refused = restore(input(hollow(&whole)), None, data).unwrap_err();
         assert!(refused.to_string().contains("not whole"), "{refused}");
         assert!(old.into_iter().all(|name| read(name).as_deref() == Some("old")));
@@ -240,7 +266,10 @@ mod tests {
         let new = old.map(read);
         assert!(new[..3].iter().all(|text| text.as_deref().is_some_and(|text| text != "old")));
         assert_eq!(new[3], None);
+        let former = read("former-cluster-ids").unwrap();
+        assert!(former.lines().any(|id| id == "old"), "{former}");
         assert!(data.join("pki/ca.key").exists() && data.join(STORE).exists());
+        assert_eq!(restored_names(data).unwrap(), ["192.0.2.1", "cluster.example.org", "m1"]);
         let again = restore(input(whole), None, data).unwrap_err();
         assert!(again.to_string().contains("holds a cluster already"), "{again}");
     }

@@ -1,10 +1,12 @@
 //! Snapshots by themselves, on the master that leads.
 //!
 //! Why the time of the last one stands in the store: whoever leads next goes on from it, so a change
-//! of leaders or a restart neither doubles a snapshot nor skips one. Why the place stands beside it, and
-//! the first one there is taken at once: a place that does not work is told when it is set, not at
-//! night. Why the place is looked at as well: a store whose disk is full takes no note, and a snapshot
-//! at each restart would push out all that are older.
+//! of leaders or a restart neither doubles a snapshot nor skips one. Why the place stands beside it,
+//! and the first one there is taken at once: a place that does not work is told when it is set, not
+//! at night. Why the master stands there too, if the place is a directory: it is one on each machine,
+//! and a new leader's may be empty. Why the place is looked at as well: that directory may be one
+//! that all share; and a store whose disk is full takes no note, so that a snapshot at each restart
+//! would push out all that are older.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -16,6 +18,7 @@ use jiff::tz::TimeZone;
 use super::command::passphrase;
 use super::place::Place;
 use super::source::Source;
+use crate::api::pki::member::id_text;
 use crate::config::Server;
 use crate::object::schedule::Schedule;
 use crate::object::time;
@@ -51,8 +54,7 @@ impl Plan {
     /// Reads the flags; `None`: no snapshots by itself. What is wrong is told before anything starts.
     pub fn of(options: &Server) -> anyhow::Result<Option<Self>> {
         let Some(schedule) = options.snapshot_times()? else { return Ok(None) };
-        let usual = || options.data_dir.join(super::FOLDER).display().to_string();
-        let address = options.snapshot_dir.clone().unwrap_or_else(usual);
+        let address = super::address(options.snapshot_dir.clone(), &options.data_dir);
         let place = Place::parse(&address).context("--snapshot-dir")?;
         let passphrase_file = options.snapshot_passphrase_file.clone();
         passphrase(passphrase_file.as_deref()).context("--snapshot-passphrase-file")?;
@@ -73,7 +75,7 @@ async fn follow(source: &Source, plan: &Plan, term: u64) -> anyhow::Result<()> {
     let (mut seen, mut failures) = (None, 0);
     loop {
         let now = source.clock.now();
-        let last = newest(noted(&source.store, &plan.address).into_iter().chain(seen), now);
+        let last = newest(noted(&source.store, plan).into_iter().chain(seen), now);
         match wait(last, &plan.schedule, now) {
             Some(Duration::ZERO) => match renew(source, plan, term).await {
                 Ok(taken_at) => (seen, failures) = (Some(taken_at), 0),
@@ -91,16 +93,25 @@ async fn follow(source: &Source, plan: &Plan, term: u64) -> anyhow::Result<()> {
     }
 }
 
-/// When the last snapshot went to `address`, as far as the store knows.
-fn noted(store: &Store, address: &str) -> Option<Timestamp> {
-    let entry = store.view(Keyspace::Internal).get(LAST.as_bytes())?;
-    read_note(std::str::from_utf8(&entry.value).ok()?, address)
+/// The plan's place as a note names it. The cluster belongs to it: the note may have come with a
+/// restore, and what the original has put there is not ours.
+fn place_of(store: &Store, plan: &Plan) -> String {
+    let shared = format!("{} {}", store.cluster_id(), plan.address);
+    match plan.place {
+        Place::Directory(_) => format!("{} {shared}", id_text(store.member_id())),
+        Place::Bucket(_) => shared,
+    }
 }
 
-fn read_note(note: &str, address: &str) -> Option<Timestamp> {
-    // Earlier versions wrote no place: it is taken for the same.
-    let (taken_at, place) = note.split_once(' ').unwrap_or((note, address));
-    time::parse(taken_at).filter(|_| place == address)
+/// When the last snapshot went to the plan's place, as far as the store knows.
+fn noted(store: &Store, plan: &Plan) -> Option<Timestamp> {
+    let entry = store.view(Keyspace::Internal).get(LAST.as_bytes())?;
+    read_note(std::str::from_utf8(&entry.value).ok()?, &place_of(store, plan))
+}
+
+fn read_note(note: &str, place: &str) -> Option<Timestamp> {
+    let (taken_at, at) = note.split_once(' ')?;
+    time::parse(taken_at).filter(|_| at == place)
 }
 
 /// The last of these times. One that lies in the future is of a clock that was wrong.
@@ -118,17 +129,20 @@ fn wait(last: Option<Timestamp>, schedule: &Schedule, now: Timestamp) -> Option<
 /// Takes a snapshot, unless the place has one that the store does not know of and that will do. Says
 /// when it was taken.
 async fn renew(source: &Source, plan: &Plan, term: u64) -> anyhow::Result<Timestamp> {
-    let (cluster, now) = (source.cluster(), source.clock.now());
+    let (cluster, now) = (source.store.cluster_id(), source.clock.now());
     // Who may write there and not list still gets snapshots.
     let there = plan.place.list().await.unwrap_or_else(|error| {
         let place = &plan.place;
         tracing::warn!(%place, "a snapshot is taken without a look at those there: {error:#}");
         Vec::new()
     });
-    let there = there.into_iter().map(|(name, _)| name).filter(|name| name.is_of(&cluster));
-    let there = there.map(|name| name.taken_at);
-    match newest(there, now) {
-        Some(last) if wait(Some(last), &plan.schedule, now) != Some(Duration::ZERO) => Ok(last),
+    let there = there.into_iter().map(|(name, _)| name);
+    let there = there.filter(|name| name.is_of(cluster) && !name.manual);
+    match newest(there.map(|name| name.taken_at), now) {
+        Some(last) if wait(Some(last), &plan.schedule, now) != Some(Duration::ZERO) => {
+            tracing::info!(place = %plan.place, "the snapshot of {last} will do for now");
+            Ok(last)
+        }
         _ => take(source, plan, term).await,
     }
 }
@@ -138,7 +152,7 @@ async fn take(source: &Source, plan: &Plan, term: u64) -> anyhow::Result<Timesta
     let (name, passphrase) = (taken.name.clone(), passphrase(plan.passphrase_file.as_deref())?);
     let write = move |out: &mut dyn std::io::Write| taken.write(out, passphrase.as_ref());
     plan.place.save(&name, Box::new(write)).await?;
-    let note = format!("{} {}", time::seconds(name.taken_at), plan.address);
+    let note = format!("{} {}", time::seconds(name.taken_at), place_of(&source.store, plan));
     let txn = Txn::new(Keyspace::Internal).then(Op::put(LAST, note)).in_term(term);
     // From here on there is a snapshot, and another attempt would only double it.
     if let Err(error) = source.store.txn(txn).await {
@@ -197,7 +211,7 @@ mod tests {
         let note = format!("{time} s3://backups/a b");
         assert_eq!(read_note(&note, "s3://backups/a b"), Some(at(time)));
         assert_eq!(read_note(&note, "s3://bakcups/a b"), None);
-        assert_eq!(read_note(time, "s3://backups/a b"), Some(at(time)));
+        assert_eq!(read_note(time, "s3://backups/a b"), None);
     }
 
     /// A master and its plan to keep one snapshot every 12 hours. Its store takes writes, or has no
@@ -216,7 +230,8 @@ mod tests {
         };
         let store = Store::open(config, tasks).await.unwrap();
         let settings = serde_json::json!({});
-        let source = Source { store, pki: Arc::new(pki), settings, config: None, clock };
+        let (pki, tls_san) = (Arc::new(pki), Vec::new());
+        let source = Source { store, pki, settings, tls_san, config: None, clock };
         let address = dir.join("kept").display().to_string();
         let plan = Plan {
             schedule: Schedule::parse("@every 12h").unwrap(),
@@ -234,7 +249,7 @@ mod tests {
         let (source, plan) = master(dir.path(), clock.clone(), pki, false, &tasks).await;
         let term = source.store.leadership().borrow().term;
         let first = renew(&source, &plan, term).await.unwrap();
-        assert_eq!(noted(&source.store, &plan.address), None);
+        assert_eq!(noted(&source.store, &plan), None);
         clock.advance(Duration::from_secs(3600));
         assert_eq!(renew(&source, &plan, term).await.unwrap(), first);
         clock.advance(Duration::from_secs(12 * 3600));
@@ -277,7 +292,7 @@ mod tests {
         assert!(plan.place.list().await.is_err());
         let term = source.store.leadership().borrow().term;
         let taken_at = renew(&source, &plan, term).await.unwrap();
-        assert_eq!(noted(&source.store, &plan.address), Some(taken_at));
+        assert_eq!(noted(&source.store, &plan), Some(taken_at));
         tasks.shutdown().await;
     }
 
@@ -287,8 +302,57 @@ mod tests {
         let (source, plan) = master(dir.path(), clock, pki, true, &tasks).await;
         let term = source.store.leadership().borrow().term;
         let taken_at = renew(&source, &plan, term).await.unwrap();
-        assert_eq!(noted(&source.store, &plan.address), Some(taken_at));
-        assert_eq!(noted(&source.store, "elsewhere"), None);
+        assert_eq!(noted(&source.store, &plan), Some(taken_at));
+        let elsewhere = Plan { address: "elsewhere".to_owned(), ..plan };
+        assert_eq!(noted(&source.store, &elsewhere), None);
+        tasks.shutdown().await;
+    }
+
+    /// The store of another master, with what the first one has noted.
+    async fn another(dir: &Path, first: &Store, cluster: &str, tasks: &Tasks) -> Store {
+        let config = store::Config {
+            node_id: first.member_id() + 1,
+            cluster_id: cluster.to_owned(),
+            disk_free_bytes_min: 0,
+            ballast_bytes: 0,
+            ..store::Config::new(dir.join("another"))
+        };
+        let store = Store::open(config, tasks).await.unwrap();
+        let note = first.view(Keyspace::Internal).get(LAST.as_bytes()).unwrap().value.clone();
+        store.txn(Txn::new(Keyspace::Internal).then(Op::put(LAST, note))).await.unwrap();
+        store
+    }
+
+    #[tokio::test]
+    async fn a_directory_is_each_masters_own_and_a_bucket_is_everybodys() {
+        let ((dir, clock, pki), tasks) = (temporary(), Tasks::new());
+        let (source, mut plan) = master(dir.path(), clock, pki, true, &tasks).await;
+        let (first, cluster) = (&source.store, source.store.cluster_id());
+        let term = first.leadership().borrow().term;
+        renew(&source, &plan, term).await.unwrap();
+        let second = another(dir.path(), first, cluster, &tasks).await;
+        assert!(noted(first, &plan).is_some());
+        assert_eq!(noted(&second, &plan), None);
+        plan.place = Place::parse("s3://keep").unwrap();
+        assert_eq!(place_of(first, &plan), place_of(&second, &plan));
+        tasks.shutdown().await;
+    }
+
+    #[tokio::test]
+    async fn a_restored_copy_and_the_original_leave_each_others_snapshots_alone() {
+        let ((dir, clock, pki), tasks) = (temporary(), Tasks::new());
+        let (original, plan) = master(dir.path(), clock.clone(), pki, true, &tasks).await;
+        let term = |source: &Source| source.store.leadership().borrow().term;
+        let first = renew(&original, &plan, term(&original)).await.unwrap();
+        // It has the keys, the settings and the place; its id is its own.
+        let store = another(dir.path(), &original.store, "copy", &tasks).await;
+        let copy = Source { store, ..original.clone() };
+        assert_eq!(noted(&copy.store, &plan), None);
+        clock.advance(Duration::from_secs(3600));
+        let second = renew(&copy, &plan, term(&copy)).await.unwrap();
+        assert!(second > first, "what the original has there is no snapshot of the copy");
+        let left = plan.place.list().await.unwrap();
+        assert_eq!(left.len(), 2, "{left:?}");
         tasks.shutdown().await;
     }
 }

@@ -4,7 +4,7 @@
 //! Why these and not the whole data directory: leaf certificates, member numbers and disk keys are
 //! one machine's; a restored cluster makes its own.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -29,6 +29,7 @@ use crate::api::server::git_version;
 use crate::api::server::own::{Endpoint, Question};
 use crate::object::status::{Result, Status};
 use crate::object::{Value, time};
+use crate::roles::masters::book;
 use crate::stdx::clock::SharedClock;
 use crate::store::{Error, Export, KeyRange, Keyspace, Store};
 
@@ -49,6 +50,8 @@ pub struct Source {
     pub pki: Arc<Pki>,
     /// What is the same on all machines of the cluster.
     pub settings: Value,
+    /// What this master's certificate names beside what it finds by itself.
+    pub tls_san: Vec<String>,
     /// The configuration file, if there is one; kept for reference.
     pub config: Option<PathBuf>,
     /// Time.
@@ -65,9 +68,14 @@ pub struct Taken {
 }
 
 impl Source {
-    /// The hash of the cluster's CA.
-    pub fn cluster(&self) -> String {
-        pin_of(self.pki.ca().certificate())
+    /// Names and addresses under which clients may know one of the masters.
+    fn names(&self) -> BTreeSet<String> {
+        let mut names: BTreeSet<String> = self.tls_san.iter().cloned().collect();
+        for master in book::records(&self.store).into_values().filter(|master| !master.removed) {
+            names.extend(master.place().map(|(host, _)| host));
+            names.insert(master.name);
+        }
+        names
     }
 
     /// Takes the moment that is now. It holds every write acknowledged before, unless `stale`: then
@@ -99,17 +107,17 @@ impl Source {
             let resource = String::from_utf8_lossy(resource).into_owned();
             *objects.entry(resource).or_insert(0) += 1;
         }
-        let cluster = self.cluster();
-        let name = Name::new(&cluster, now, view.revision());
         let header = Header {
-            cluster,
+            cluster: pin_of(self.pki.ca().certificate()),
+            cluster_id: Some(self.store.cluster_id().to_owned()),
+            names: self.names(),
             taken_at: time::seconds(now),
             version: git_version(),
             revision: view.revision(),
             objects,
             passphrase: None,
         };
-        Ok(Taken { name, header, files, export })
+        Ok(Taken { name: Name::of(&header)?, header, files, export })
     }
 }
 

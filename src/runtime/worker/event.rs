@@ -1,12 +1,12 @@
 //! Everything that can happen to a pod, as one closed type.
 
 use std::net::IpAddr;
-use std::sync::Arc;
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1 as core;
 
 use crate::object::Status;
+use crate::reconcile::Seen;
 use crate::runtime::engine::{Container, EngineEvent};
 use crate::runtime::probes::ProbeKind;
 use crate::runtime::status::Waiting;
@@ -15,8 +15,8 @@ use crate::runtime::volumes::Volumes;
 /// Everything that can happen to a pod.
 #[derive(Debug)]
 pub enum Event {
-    /// The API has a newer pod.
-    Pod(Arc<core::Pod>),
+    /// The pod as the API has it.
+    Pod(Seen<core::Pod>),
     /// The API has the pod no more.
     Gone,
     /// All containers were listed, because something may have been missed.

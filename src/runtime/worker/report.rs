@@ -3,7 +3,7 @@
 use super::{Done, WRITE_RETRY, Worker, ops};
 use crate::client::{DeleteOptions, PatchKind, Target, WriteOptions};
 use crate::object::{Gvr, Status};
-use crate::reconcile::Object;
+use crate::reconcile::{Object, Seen};
 use crate::runtime::plan;
 use crate::runtime::status::{self, Facts};
 use k8s_openapi::api::core::v1 as core;
@@ -56,7 +56,7 @@ impl Worker {
         let uid = self.model.pod.uid();
         let Some(patch) = status::patch(uid, &old, &new) else { return true };
         // The server made nothing of these words before; saying them again would not end.
-        let said = (self.model.pod.metadata.resource_version.clone(), patch.clone());
+        let said = (self.seen, patch.clone());
         if self.said.as_ref() == Some(&said) {
             return true;
         }
@@ -80,7 +80,7 @@ impl Worker {
     pub(super) fn written(&mut self, result: Result<Box<core::Pod>, Status>) {
         self.writing = false;
         match result {
-            Ok(pod) => self.take_pod(Arc::new(*pod)),
+            Ok(pod) => self.take_pod(Seen::changed(Arc::new(*pod))),
             Err(status) if status.is_not_found() => self.gone = true,
             Err(status) => {
                 tracing::debug!(pod = %self.model.long_name(), "status not written: {status}");

@@ -1,5 +1,6 @@
 //! What a worker concludes from what it is told. It does not run here: nothing is carried out.
 
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use serde_json::json;
 
 use super::*;
@@ -21,7 +22,7 @@ fn running() -> Container {
 
 fn worker(rig: &Rig, tasks: &Tasks) -> Worker {
     let pod = model(json!({"containers": [{"name": "main"}]})).pod;
-    Worker::new(rig.host(tasks), pod, Some(vec![running()])).1
+    Worker::new(rig.host(tasks), Seen::changed(pod), Some(vec![running()])).1
 }
 
 #[tokio::test]
@@ -46,5 +47,23 @@ async fn a_container_that_runs_after_all_waits_for_nothing() {
     worker.busy.clear();
     worker.observe(vec![running()]);
     assert!(worker.waiting.is_empty());
+    tasks.shutdown().await;
+}
+
+#[tokio::test]
+async fn a_pod_that_was_ending_lives_on_when_the_cluster_is_restored() {
+    let (rig, tasks) = (Rig::new(), Tasks::new());
+    let mut worker = worker(&rig, &tasks);
+    let alive = worker.model.pod.clone();
+    let mut ending = (*alive).clone();
+    ending.metadata.deletion_timestamp = Some(Time(Timestamp::UNIX_EPOCH));
+    ending.metadata.deletion_grace_period_seconds = Some(1);
+    worker.take(Event::Pod(Seen { object: Arc::new(ending), at: 7 })).await;
+    worker.take(Event::Gone).await;
+    worker.take(Event::Pod(Seen { object: alive.clone(), at: 6 })).await;
+    assert_eq!((worker.end(), worker.grace), (Some(End::Deleted), 1), "that was older");
+    worker.take(Event::Pod(Seen { object: alive, at: 8 })).await;
+    assert_eq!((worker.end(), worker.grace), (None, 30));
+    assert!(!worker.starts.is_cancelled());
     tasks.shutdown().await;
 }

@@ -20,6 +20,7 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use parking_lot::Mutex;
+use rustix::io::Errno;
 
 use super::{Change, TakeSome};
 use crate::store::codec::{Reader, Writer};
@@ -260,7 +261,7 @@ impl Journal {
     pub(super) fn row(&self, key: &[u8]) -> Result<Option<Vec<u8>>, Error> {
         let inner = self.0.lock();
         let value = inner.rows.get(key).map(|spot| inner.value(spot)).transpose();
-        value.map_err(|error| inner.error(&error))
+        value.map_err(|error| inner.unread(&error))
     }
 
     /// Rows from a key on, in the order of keys, until `row` has enough.
@@ -315,6 +316,14 @@ impl Inner {
         Error::Disk(format!("{}: {error}", self.dir.display()))
     }
 
+    /// The same for what was read: a sector that cannot be is damaged.
+    fn unread(&self, error: &io::Error) -> Error {
+        match Errno::from_io_error(error) {
+            Some(Errno::IO) => Error::Corrupt(format!("{}: {error}", self.dir.display())),
+            _ => self.error(error),
+        }
+    }
+
     /// Lets nothing be written after a failure.
     fn guarded<T>(&mut self, work: impl FnOnce(&mut Self) -> io::Result<T>) -> Result<T, Error> {
         if self.failed {
@@ -327,7 +336,7 @@ impl Inner {
 
     /// Reads the records of a file that belong together.
     fn examine(&mut self, mut segment: Segment, files: &mut Files) -> Result<(), Error> {
-        let bytes = fs::read(&segment.path).map_err(|error| self.error(&error))?;
+        let bytes = fs::read(&segment.path).map_err(|error| self.unread(&error))?;
         let mut found = records(&bytes);
         let generation = found.iter().map(|(_, head)| head.generation).max().unwrap_or(0);
         found.retain(|(_, head)| head.generation == generation);
@@ -392,7 +401,7 @@ impl Inner {
         let segment = &self.segments[&generation];
         let mut bytes = vec![0; segment.end as usize];
         let read = segment.file.read_exact_at(&mut bytes, 0);
-        read.map(|()| bytes).map_err(|error| self.error(&error))
+        read.map(|()| bytes).map_err(|error| self.unread(&error))
     }
 
     fn value(&self, spot: &Spot) -> io::Result<Vec<u8>> {

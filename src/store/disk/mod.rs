@@ -2,8 +2,9 @@
 //!
 //! Two parts. The *log*'s rows are appended to files of our own with a sync (`journal`). The *state*'s
 //! rows go to a database and reach the disk when memory is flushed, all tables together, so the state
-//! on disk is always the state after *one* log entry, named by its position row; the log may be cut
-//! below that entry and nowhere else ([`Disk::flushed_index`]).
+//! on disk is always the state after *one* log entry, named by its position row, if perhaps with less
+//! history than there was then; the log may be cut below that entry and nowhere else
+//! ([`Disk::flushed_index`]).
 //!
 //! Why a face over two engines: `rocks` is the real one, `memory` its twin for the simulation, which
 //! forgets what was not synced, tears, flips, fills up and fails as a seed says. Both get and give
@@ -22,6 +23,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
+use rocks::Rocks;
 pub(super) use rocks::{JOURNAL_DIR, OLD_LOG_DIR, STATE_DIR};
 
 use super::error::Error;
@@ -123,7 +125,20 @@ pub(super) struct Disk {
 impl Disk {
     /// Opens or makes log and state in `dir`.
     pub(super) fn open(dir: &Path) -> Result<Self, Error> {
-        let engine = rocks::Rocks::open(dir)?;
+        Self::over(dir, Rocks::open(dir)?)
+    }
+
+    /// The same where files are damaged: whoever needs them is told. For reading what is sound.
+    pub(super) fn open_damaged(dir: &Path) -> Result<Self, Error> {
+        Self::over(dir, Rocks::open_damaged(dir)?)
+    }
+
+    /// Removes history with its files, whatever they are like. Nobody may have the directory open.
+    pub(super) fn drop_history(dir: &Path) -> Result<(), Error> {
+        Rocks::open_damaged(dir)?.drop_table(Table::History)
+    }
+
+    fn over(dir: &Path, engine: Rocks) -> Result<Self, Error> {
         let vault = match Vault::read(dir)? {
             Some(vault) => vault,
             None => Vault::make(dir, has_clear_rows(dir, &engine)?)?,
@@ -229,9 +244,10 @@ impl Disk {
         self.engine.flush_state(false)
     }
 
-    /// Reads every row of the state.
-    pub(super) fn load(&self, loader: &mut Loader) -> Result<(), Error> {
-        TABLES.into_iter().try_for_each(|table| {
+    /// Reads every row of the state, with those of history or without.
+    pub(super) fn load(&self, history: bool, loader: &mut Loader) -> Result<(), Error> {
+        let mut tables = TABLES.into_iter().filter(|table| history || *table != Table::History);
+        tables.try_for_each(|table| {
             self.scan(Place::State(table), &mut |key, value| loader.row(table, key, value))
         })
     }

@@ -36,10 +36,16 @@ pub(in crate::store) const STATE_DIR: &str = "state";
 /// Where the log was a database once.
 pub(in crate::store) const OLD_LOG_DIR: &str = "log";
 
+/// What the system says of a sector that it cannot read, and of a file that is not there.
+const LOST: [&str; 3] = ["Input/output error", "I/O error", "No such file or directory"];
+/// In RocksDB's words for what it did when it did not write.
+const READING: &str = "read";
+
 /// The log's files and the state's database.
 pub(super) struct Rocks {
     dir: PathBuf,
-    log: Journal,
+    /// Or what is wrong with it.
+    log: Result<Journal, Error>,
     state: DB,
     cache: Cache,
 }
@@ -59,6 +65,19 @@ fn failed(error: rocksdb::Error) -> Error {
     let damaged = error.kind() == ErrorKind::Corruption;
     let text = error.into_string();
     if damaged { Error::Corrupt(text) } else { Error::Disk(text) }
+}
+
+/// The same for what was read. A sector that cannot be read is damage like a flipped bit, and so is a
+/// file that is missing: a flipped bit in its name led there.
+fn unread(error: rocksdb::Error) -> Error {
+    match failed(error) {
+        Error::Disk(text) if is_lost(&text) => Error::Corrupt(text),
+        other => other,
+    }
+}
+
+fn is_lost(text: &str) -> bool {
+    text.contains(READING) && LOST.iter().any(|lost| text.contains(lost))
 }
 
 fn table_name(table: Table) -> &'static str {
@@ -121,7 +140,7 @@ fn open(
     DB::open_cf_descriptors(options, dir, families).map_err(|error| {
         let text = error.to_string();
         let locked = text.contains("lock hold by") || text.contains("While lock file");
-        if locked { Error::Locked(dir.to_owned()) } else { failed(error) }
+        if locked { Error::Locked(dir.to_owned()) } else { unread(error) }
     })
 }
 
@@ -130,6 +149,12 @@ fn bulk() -> ReadOptions {
     let mut options = ReadOptions::default();
     options.fill_cache(false);
     options
+}
+
+fn open_log(dir: &Path) -> Result<Journal, Error> {
+    let log = Journal::open(&dir.join(JOURNAL_DIR))?;
+    adopt(&dir.join(OLD_LOG_DIR), &log)?;
+    Ok(log)
 }
 
 /// Takes over a log from before there was a journal, in one write, and removes it.
@@ -141,7 +166,7 @@ fn adopt(old: &Path, log: &Journal) -> Result<(), Error> {
         let database = open(old, &options(), Vec::new())?;
         let mut changes = journal::Changes::default();
         for row in database.iterator(IteratorMode::Start) {
-            let (key, value) = row.map_err(failed)?;
+            let (key, value) = row.map_err(unread)?;
             changes.add(&Change::Put(&key, &value));
         }
         log.write(changes, true)?;
@@ -156,16 +181,38 @@ fn adopt(old: &Path, log: &Journal) -> Result<(), Error> {
 impl Rocks {
     /// Opens or makes what is in `dir`. The database first: its lock keeps other processes out.
     pub(super) fn open(dir: &Path) -> Result<Self, Error> {
+        let rocks = Self::with(dir, true)?;
+        rocks.log()?;
+        Ok(rocks)
+    }
+
+    /// The same where files are damaged: who reads them is told, and they are not merged with others.
+    pub(super) fn open_damaged(dir: &Path) -> Result<Self, Error> {
+        Self::with(dir, false)
+    }
+
+    fn with(dir: &Path, sound: bool) -> Result<Self, Error> {
         let cache = Cache::new_lru_cache(BLOCK_CACHE_BYTES);
         let mut state = options();
         state.set_atomic_flush(true);
         state.set_db_write_buffer_size(MEMTABLES_BYTES_MAX);
-        let families = TABLES
-            .map(|table| ColumnFamilyDescriptor::new(table_name(table), family_options(&cache)));
+        state.set_paranoid_checks(sound);
+        let families = TABLES.map(|table| {
+            let mut options = family_options(&cache);
+            options.set_disable_auto_compactions(!sound);
+            ColumnFamilyDescriptor::new(table_name(table), options)
+        });
         let state = open(&dir.join(STATE_DIR), &state, families.into())?;
-        let log = Journal::open(&dir.join(JOURNAL_DIR))?;
-        adopt(&dir.join(OLD_LOG_DIR), &log)?;
-        Ok(Self { dir: dir.to_owned(), log, state, cache })
+        Ok(Self { dir: dir.to_owned(), log: open_log(dir), state, cache })
+    }
+
+    /// Removes a table with its files, whatever they are like; the next opening makes it anew.
+    pub(super) fn drop_table(mut self, table: Table) -> Result<(), Error> {
+        self.state.drop_cf(table_name(table)).map_err(failed)
+    }
+
+    fn log(&self) -> Result<&Journal, Error> {
+        self.log.as_ref().map_err(Clone::clone)
     }
 
     fn family(&self, table: Table) -> &ColumnFamily {
@@ -186,7 +233,7 @@ impl Engine for Rocks {
     }
 
     fn write_log(&self, batch: Batch, sync: bool) -> Result<(), Error> {
-        self.log.write(batch.journal, sync)
+        self.log()?.write(batch.journal, sync)
     }
 
     fn write_state(&self, batch: Batch) -> Result<(), Error> {
@@ -196,17 +243,17 @@ impl Engine for Rocks {
     }
 
     fn vouch_for_log(&self) -> Result<(), Error> {
-        self.log.vouch()
+        self.log()?.vouch()
     }
 
     fn log_row(&self, key: &[u8]) -> Result<Option<Vec<u8>>, Error> {
-        self.log.row(key)
+        self.log()?.row(key)
     }
 
     fn flushed_meta(&self, key: &[u8]) -> Result<Option<Vec<u8>>, Error> {
         let mut options = ReadOptions::default();
         options.set_read_tier(ReadTier::Persisted);
-        self.state.get_cf_opt(self.family(Table::Meta), key, &options).map_err(failed)
+        self.state.get_cf_opt(self.family(Table::Meta), key, &options).map_err(unread)
     }
 
     fn flush_state(&self, wait: bool) -> Result<bool, Error> {
@@ -218,10 +265,10 @@ impl Engine for Rocks {
     }
 
     fn scan(&self, place: Place, from: &[u8], row: TakeSome) -> Result<(), Error> {
-        let Place::State(table) = place else { return self.log.scan(from, row) };
+        let Place::State(table) = place else { return self.log()?.scan(from, row) };
         let from = IteratorMode::From(from, Direction::Forward);
         for found in self.state.iterator_cf_opt(self.family(table), bulk(), from) {
-            let (key, value) = found.map_err(failed)?;
+            let (key, value) = found.map_err(unread)?;
             if !row(&key, &value)? {
                 break;
             }
@@ -230,7 +277,7 @@ impl Engine for Rocks {
     }
 
     fn compact(&self, place: Place) -> Result<(), Error> {
-        let Place::State(table) = place else { return self.log.renew() };
+        let Place::State(table) = place else { return self.log()?.renew() };
         let mut options = CompactOptions::default();
         options.set_exclusive_manual_compaction(false);
         options.set_bottommost_level_compaction(BottommostLevelCompaction::Force);
@@ -245,12 +292,36 @@ impl Engine for Rocks {
         let state =
             TABLES.map(|table| self.state.property_int_value_cf(self.family(table), MEMTABLES));
         let state = state.into_iter().filter_map(|size| size.ok().flatten()).sum::<u64>();
-        state + self.cache.get_usage() as u64 + self.log.memory_bytes()
+        let log = self.log.as_ref().map_or(0, Journal::memory_bytes);
+        state + self.cache.get_usage() as u64 + log
     }
 
     fn free_bytes(&self) -> Result<u64, Error> {
         let found = rustix::fs::statvfs(&self.dir)
             .map_err(|error| Error::Disk(format!("{}: {error}", self.dir.display())))?;
         Ok(found.f_bavail.saturating_mul(found.f_frsize))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_what_was_read_is_damage() {
+        for text in [
+            "IO error: While pread offset 0 len 53: /d/state/000012.sst: Input/output error",
+            "IO error: No such file or directory: While opening a file for sequentially reading: \
+             /d/state/MANIFEST-000004: No such file or directory",
+        ] {
+            assert!(is_lost(text), "{text}");
+        }
+        for text in [
+            "IO error: While fdatasync: /d/state/000012.sst: Input/output error",
+            "IO error: No space left on device: While appending to file: /d/state/000012.sst: \
+             No space left on device",
+        ] {
+            assert!(!is_lost(text), "{text}");
+        }
     }
 }

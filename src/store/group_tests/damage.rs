@@ -49,15 +49,6 @@ async fn assert_follows(store: &Store, leader: &Store) {
     assert_same(leader, store).await;
 }
 
-async fn eventually(what: &str, holds: impl Fn() -> bool) {
-    let wait = async {
-        while !holds() {
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
-    };
-    tokio::time::timeout(PATIENCE, wait).await.expect(what);
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_that_holds_something_else_is_found_and_gets_the_state_anew() {
     let dir = tempfile::tempdir().unwrap();
@@ -75,7 +66,8 @@ async fn a_member_that_holds_something_else_is_found_and_gets_the_state_anew() {
         let found = (1..=3).flat_map(|id| group.member(id).consistency()).collect::<Vec<_>>();
         let last = found.iter().map(|found| found.index).max();
         let newest = found.iter().filter(|found| Some(found.index) == last);
-        newest.filter(|found| found.agrees == Some(true)).count() == 3
+        // Each of three says so of each.
+        newest.filter(|found| found.agrees == Some(true)).count() == 9
     };
     eventually("all agree", all_agree).await;
     group.end().await;
@@ -93,20 +85,38 @@ async fn a_flipped_bit_in_a_members_state_is_mended_by_the_leader() {
     group.end().await;
 }
 
+fn flip(file: &Path, byte: impl FnOnce(usize) -> usize) {
+    let mut bytes = std::fs::read(file).unwrap();
+    let byte = byte(bytes.len());
+    bytes[byte] ^= 1;
+    std::fs::write(file, bytes).unwrap();
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_state_that_cannot_even_be_opened_is_set_aside_and_sent_anew() {
     let dir = tempfile::tempdir().unwrap();
     let (group, leader, hurt) = one_stopped(dir.path()).await;
     let home = dir.path().join(hurt.to_string());
-    let files = std::fs::read_dir(home.join("state")).unwrap().map(|file| file.unwrap().path());
-    let manifest = |path: &PathBuf| path.to_string_lossy().contains("MANIFEST");
-    let manifest = files.into_iter().find(manifest).unwrap();
-    let mut bytes = std::fs::read(&manifest).unwrap();
-    bytes[20] ^= 1;
-    std::fs::write(&manifest, bytes).unwrap();
-    let store = group.open(hurt).await;
-    assert!(home.join("damaged-1").is_dir());
-    assert_follows(&store, &leader).await;
+    let damages: [fn(&Path, &Path); 3] = [
+        |manifest, _| flip(manifest, |_| 20),
+        // The last digit of the other's name, before the line's end.
+        |_, current| flip(current, |length| length - 2),
+        // What reading a bad sector is like: at its beginning no process has memory.
+        |manifest, _| {
+            std::fs::remove_file(manifest).unwrap();
+            std::os::unix::fs::symlink("/proc/self/mem", manifest).unwrap();
+        },
+    ];
+    for (before, damage) in damages.into_iter().enumerate() {
+        let state = home.join("state");
+        let current = state.join("CURRENT");
+        let manifest = std::fs::read_to_string(&current).unwrap();
+        damage(&state.join(manifest.trim()), &current);
+        let store = group.open(hurt).await;
+        assert!(home.join(format!("damaged-{}", before + 1)).is_dir());
+        assert_follows(&store, &leader).await;
+        group.stop(hurt).await;
+    }
     group.end().await;
 }
 

@@ -2,6 +2,7 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use ::raft::eraftpb::MessageType;
 use prost::Message as _;
 
 use super::super::raft::ConfState;
@@ -243,6 +244,7 @@ async fn a_member_recovered_alone_keeps_its_data_and_never_meets_the_old_group()
     let stale = store.watch(SPACE, KeyRange::all(), revision + 1000).map(drop);
     assert!(matches!(stale, Err(Error::Compacted { .. })), "{stale:?}");
     let now = store.view(SPACE).revision();
+    assert_eq!(store.oldest_revision(SPACE), now - 1);
     assert_eq!(put(&store, "a", "2").await, now + 1);
     let old = Wire::NoPiece { index: 1 }.encode(leader.shared.mark, survivor);
     assert!(matches!(store.deliver(id, &old), Err(Error::Invalid(_))));
@@ -269,5 +271,35 @@ async fn a_dead_leader_is_followed_at_once_where_its_machine_tells() {
     [2, 3].into_iter().for_each(|other| group.member(other).has_ended(1));
     let (_, new) = group.leader(&[2, 3]).await;
     put(&new, "a", "2").await;
+    group.end().await;
+}
+
+/// Nothing but heartbeats reaches it, or the leader might give it the state first.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_member_that_lost_its_log_does_not_go_on_as_the_same() {
+    let dir = tempfile::tempdir().unwrap();
+    let group = patient_followers(dir.path()).await;
+    group.stop(2).await;
+    let home = dir.path().join("2");
+    std::fs::remove_dir_all(&home).unwrap();
+    group.lose(|_, to, wire| match wire {
+        Wire::Raft(message) => to != 2 || message.get_msg_type() == MessageType::MsgHeartbeat,
+        _ => true,
+    });
+    let empty = Config {
+        node_id: 2,
+        cluster_id: "group".to_owned(),
+        joining: true,
+        transport: Some(Arc::new(Wires { from: 2, network: group.network.clone() })),
+        ballast_bytes: 0,
+        ..Config::new(&home)
+    };
+    let tasks = Tasks::new();
+    let store = Store::open(empty, &tasks).await.unwrap();
+    group.network.members.lock().insert(2, store);
+    let stop = tasks.stop_token();
+    tokio::time::timeout(PATIENCE, stop.cancelled()).await.expect("it ends");
+    assert!(tasks.failure().unwrap().contains("join anew"));
+    tasks.shutdown().await;
     group.end().await;
 }

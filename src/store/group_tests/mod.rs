@@ -3,6 +3,7 @@
 //! Why beside the simulation: here the real threads, disks and clocks run. The network is a table of
 //! handles; a cut member reaches nobody, and a test may hold back or lose what it likes.
 
+mod consistency;
 mod damage;
 mod members;
 mod reads;
@@ -161,6 +162,15 @@ async fn put(store: &Store, key: &str, value: &str) -> u64 {
 
 fn value(view: &View, key: &str) -> String {
     String::from_utf8(view.get(key.as_bytes()).expect(key).value.to_vec()).unwrap()
+}
+
+async fn eventually(what: &str, holds: impl Fn() -> bool) {
+    let wait = async {
+        while !holds() {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    };
+    tokio::time::timeout(PATIENCE, wait).await.expect(what);
 }
 
 /// Every row of a state.

@@ -5,9 +5,14 @@
 //! by joint consensus, which raft-rs leaves by itself; a leader that ends between the two halves
 //! leaves that to the next one. A leader never removes itself: raft-rs 0.7 goes on leading a group
 //! that it is no part of, so another one leads first.
+//!
+//! A member that has lost its log is another one, and must join as such: it has forgotten what it
+//! acknowledged, and for whom it has voted.
 
 use ::raft::ProgressState;
-use ::raft::eraftpb::{ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2};
+use ::raft::eraftpb::{
+    ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2, Message, MessageType,
+};
 use tokio::sync::oneshot;
 
 use super::node::{Node, raft_error};
@@ -22,7 +27,6 @@ const VOTER_BEHIND_MAX: u64 = 500;
 
 /// Since when a voter's removal is asked for, in ticks.
 pub(super) struct Removal {
-    id: u64,
     first: u64,
     last: u64,
 }
@@ -131,13 +135,12 @@ impl Node {
             return Some(Objection::Refusal(format!("{id} is the last voter")));
         }
         let patience = self.config.election_ticks as u64;
-        let removal = match self.removal.take() {
-            Some(asked) if asked.id == id && self.ticks - asked.last <= patience => asked,
-            _ => {
-                self.raw.ping();
-                Removal { id, first: self.ticks, last: self.ticks }
-            }
-        };
+        let now = self.ticks;
+        self.removals.retain(|_, asked| now - asked.last <= patience);
+        let removal = self.removals.remove(&id).unwrap_or_else(|| {
+            self.raw.ping();
+            Removal { first: now, last: now }
+        });
         // What came within the next tick may have been under way when the question came.
         let has_answered = |voter: &u64| {
             *voter == own || self.heard.get(voter).is_some_and(|tick| *tick > removal.first + 1)
@@ -147,8 +150,8 @@ impl Node {
         if active >= needed {
             return None;
         }
-        if self.ticks - removal.first <= patience {
-            self.removal = Some(Removal { last: self.ticks, ..removal });
+        if now - removal.first <= patience {
+            self.removals.insert(id, Removal { last: now, ..removal });
             return Some(Objection::Unheard);
         }
         Some(Objection::Refusal(format!(
@@ -179,6 +182,22 @@ impl Node {
             self.raw.transfer_leader(target);
         }
         Ok(Step::Taken)
+    }
+
+    /// Whether a message is not for this member because its log may be lost: one without any gives
+    /// no vote. Who surely has lost entries must end.
+    pub(super) fn has_forgotten(&self, message: &Message) -> Result<bool, Error> {
+        let last = self.raw.raft.raft_log.last_index();
+        match message.get_msg_type() {
+            MessageType::MsgRequestVote | MessageType::MsgRequestPreVote => Ok(last == 0),
+            // A leader speaks of no more than was acknowledged here. raft-rs would panic.
+            MessageType::MsgHeartbeat if message.commit > last => Err(Error::Corrupt(format!(
+                "log entry {} was here once, and now the log ends at {last}; remove this member, \
+                 and let it join anew with an empty data directory",
+                message.commit
+            ))),
+            _ => Ok(false),
+        }
     }
 
     /// The next voter by number that was heard of, going round.

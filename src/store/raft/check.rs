@@ -1,11 +1,13 @@
 //! Whether all members hold the same: each hashes its state as it is after the same log entry.
 //!
 //! Why a log entry: it names a moment that every member comes by. The state at that moment never
-//! changes, so the hash is computed beside everything else. The leader compares; where more than
-//! half of the members agree, one that does not gets the state anew. A leader that is the odd one
-//! out hands over first. Without such a majority nobody can say who is right: that is only shown.
+//! changes, so the hash is computed beside everything else. Everyone hears every hash: any member
+//! can tell of a difference, and whoever leads next knows of it. The leader acts. Where more than
+//! half of the members agree, one that does not gets the state anew; a leader that is the odd one
+//! out hands over first. Without such a majority nobody can say who is right: that is only shown,
+//! until one that was away is back and decides it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use sha2::{Digest, Sha256};
@@ -39,10 +41,20 @@ pub(super) struct Checks {
     began: u64,
     /// A hash is being computed here.
     running: bool,
-    /// By member, as the leader knows it.
+    /// By member, as heard here.
     found: BTreeMap<u64, Found>,
     /// This member is the odd one out: it wants the state anew.
     pub(super) distrusted: bool,
+    /// Where the log ended at the start. Before that, this member may have less history than it had
+    /// when it came by for the first time (`unwritten`).
+    started_at: u64,
+}
+
+impl Checks {
+    /// For a member whose log ended there at its start.
+    pub(super) fn new(started_at: u64) -> Self {
+        Self { started_at, ..Self::default() }
+    }
 }
 
 fn hash(state: &State) -> Result<Hash, Error> {
@@ -65,8 +77,16 @@ fn hash(state: &State) -> Result<Hash, Error> {
 impl Node {
     /// Puts the entry into the log at which everyone looks, when it is time.
     pub(super) fn begin_check(&mut self) -> Result<(), Error> {
-        let due = self.ticks - self.checks.began >= self.config.check_ticks;
-        if !due || !self.takes_writes() || self.members().ids().count() < 2 {
+        if self.ticks - self.checks.began < self.config.check_ticks {
+            return Ok(());
+        }
+        if self.compared().len() < 2 {
+            // There is nobody left to differ from.
+            self.checks.found.clear();
+            self.tell_consistency();
+            return Ok(());
+        }
+        if !self.takes_writes() {
             return Ok(());
         }
         self.checks.began = self.ticks;
@@ -80,6 +100,9 @@ impl Node {
     pub(super) fn check(&mut self, state: Arc<State>) -> Result<(), Error> {
         // Whoever leads next begins a whole interval later.
         self.checks.began = self.ticks;
+        if state.index < self.checks.started_at {
+            return Ok(());
+        }
         if std::mem::replace(&mut self.checks.running, true) {
             return Ok(());
         }
@@ -90,59 +113,64 @@ impl Node {
         self.helpers.start("store-check", Box::new(job))
     }
 
-    /// This member's hash is there: for the leader.
+    /// This member's hash is there: for everyone.
     pub(super) fn hashed(&mut self, index: u64, hash: Result<Hash, Error>) -> Result<(), Error> {
         self.checks.running = false;
-        let hash = hash?;
-        match self.leader() {
-            Some(leader) if leader == self.config.node_id => self.compare(leader, index, hash),
-            Some(leader) => {
-                self.tell(leader, &Wire::Hash { index, hash });
-                Ok(())
-            }
-            None => Ok(()),
+        let (own, hash) = (self.config.node_id, hash?);
+        for id in self.compared().into_iter().filter(|id| *id != own) {
+            self.tell(id, &Wire::Hash { index, hash });
         }
+        self.compare(own, index, hash)
     }
 
-    /// The leader hears a member's hash.
+    /// Whose states should be the same.
+    fn compared(&self) -> BTreeSet<u64> {
+        self.members().ids().collect()
+    }
+
+    /// Hears a member's hash: says of everyone what can be known by now, and the leader mends.
     pub(super) fn compare(&mut self, id: u64, index: u64, hash: Hash) -> Result<(), Error> {
-        let mut members: Vec<u64> = self.members().ids().collect();
-        members.sort_unstable();
-        members.dedup();
-        if !self.is_leader() || !members.contains(&id) {
-            return Ok(());
-        }
+        let members = self.compared();
         let found = &mut self.checks.found;
         found.retain(|id, _| members.contains(id));
-        found.insert(id, Found { index, hash, agrees: None });
+        // Who was held up or started anew may speak of an entry that the others have left behind.
+        let is_late = found.values().any(|known| known.index > index);
+        if is_late || !members.contains(&id) {
+            return Ok(());
+        }
+        let before = found.get(&id).and_then(|known| known.agrees);
+        found.insert(id, Found { index, hash, agrees: before });
         let here: Vec<Hash> =
-            found.values().filter(|found| found.index == index).map(|found| found.hash).collect();
+            found.values().filter(|known| known.index == index).map(|known| known.hash).collect();
         let count = |hash: &Hash| here.iter().filter(|other| *other == hash).count();
         let right = here.iter().find(|hash| count(hash) * 2 > members.len());
+        let differ = here.iter().any(|other| *other != hash);
         let mut odd = Vec::new();
-        for (id, found) in found.iter_mut().filter(|(_, found)| found.index == index) {
-            found.agrees = match right {
-                Some(right) => Some(found.hash == *right),
-                // Everyone has spoken, and nobody can say who is right.
-                None if here.len() == members.len() => Some(false),
-                None => None,
+        for (id, known) in found.iter_mut() {
+            let verdict = match right {
+                Some(right) => Some(known.hash == *right),
+                // Nobody can say who is right, or not yet.
+                None => differ.then_some(false),
             };
-            if found.agrees == Some(false) {
+            let verdict = verdict.filter(|_| known.index == index);
+            if verdict == Some(false) {
                 odd.push(*id);
             }
+            // Who was the same and is silent now may be so no more; who was not stays known for it.
+            known.agrees = verdict.or(known.agrees.filter(|same| !same));
         }
         let certain = right.is_some();
         self.tell_consistency();
+        if !self.is_leader() || odd.is_empty() {
+            return Ok(());
+        }
+        if !certain {
+            tracing::error!(index, members = ?odd, "states differ: nobody can say who is right");
+            return Ok(());
+        }
         for id in odd {
-            tracing::error!(
-                member = id,
-                index,
-                certain,
-                "a member's state differs from the others'"
-            );
-            if certain {
-                self.mend(id)?;
-            }
+            tracing::error!(member = id, index, "a member's state differs from the others'");
+            self.mend(id)?;
         }
         Ok(())
     }
@@ -171,6 +199,11 @@ impl Node {
             index: found.index,
             agrees: found.agrees,
         });
-        *self.shared.consistency.lock() = shown.collect();
+        let shown: Vec<Consistency> = shown.collect();
+        self.shared.consistency.send_if_modified(|known| {
+            let changed = *known != shown;
+            *known = shown;
+            changed
+        });
     }
 }

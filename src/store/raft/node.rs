@@ -71,8 +71,8 @@ pub(in crate::store) struct Node {
     /// Questions to the leader about members, by number.
     pub(super) questions: HashMap<u64, oneshot::Sender<Step>>,
     pub(super) next_question: u64,
-    /// The voter that is to be removed.
-    pub(super) removal: Option<Removal>,
+    /// The voters that are to be removed, by their ids.
+    pub(super) removals: HashMap<u64, Removal>,
     /// The state that a leader is sending.
     pub(super) incoming: Option<Incoming>,
     /// States that have come, until Raft says whether it wants them.
@@ -94,6 +94,8 @@ pub(in crate::store) struct Node {
     leaving: Option<u64>,
     /// Transactions applied when calm was last looked for.
     pub(super) calm_txns: u64,
+    /// Rows that were asked for have moved the written index to this or beyond.
+    pub(super) write_asked: u64,
     /// A flush that was asked for has moved the flushed index to this or beyond once it is done.
     pub(super) flush_asked: u64,
 }
@@ -119,7 +121,7 @@ impl Node {
         let Parts { config, disk, log, shared, work, inputs, helpers } = parts;
         let applied = match shared.state.load().index {
             // There is no state: what was committed will be in the one that the leader sends.
-            0 => log.hard.commit,
+            0 => log.passed,
             index => index,
         };
         let raft = ::raft::Config {
@@ -135,6 +137,7 @@ impl Node {
             max_committed_size_per_ready: COMMITTED_BYTES_MAX,
             ..::raft::Config::default()
         };
+        let checks = Checks::new(log.last());
         let raw = RawNode::new(&raft, log, &logger::logger()).map_err(raft_error)?;
         let place = (config.dir.as_path(), disk.clone());
         let (least, ballast) = (config.disk_free_bytes_min, config.ballast_bytes);
@@ -157,18 +160,19 @@ impl Node {
             reads: Reads::default(),
             questions: HashMap::new(),
             next_question: 0,
-            removal: None,
+            removals: HashMap::new(),
             incoming: None,
             received: Vec::new(),
             ticks: 0,
             heard: HashMap::new(),
             led: (0, 0),
-            checks: Checks::default(),
+            checks,
             pace: Pace::default(),
             election: ((u64::MAX, 0), 0),
             way: Way::default(),
             leaving: None,
             calm_txns: 0,
+            write_asked: 0,
             flush_asked: 0,
         };
         if node.is_sole_voter() {
@@ -256,7 +260,9 @@ impl Node {
             Wire::Raft(message) if message.get_msg_type() == MessageType::MsgSnapshot => {
                 self.take_offer(message);
             }
+            Wire::Raft(message) if self.has_forgotten(&message)? => {}
             Wire::Raft(message) if self.lacks_room_for(&message) => {}
+            Wire::Raft(message) if self.cannot_take_over(&message) => {}
             Wire::Raft(message) => self.step(*message),
             Wire::Write(write) => self.take_write(from, write)?,
             Wire::Refused { session, group, attempt, why } => {
@@ -304,14 +310,6 @@ impl Node {
     }
 
     pub(super) fn step(&mut self, message: Message) {
-        let last = self.raw.raft.raft_log.last_index();
-        if message.get_msg_type() == MessageType::MsgHeartbeat && message.commit > last {
-            // raft-rs would panic.
-            let (known, from) = (message.commit, message.from);
-            let advice = "its data was lost: it must join again, with another member id";
-            tracing::error!(from, known, last, "this member was known to hold more; {advice}");
-            return;
-        }
         if let Err(error) = self.raw.step(message) {
             tracing::debug!("a peer's message was refused: {error}");
         }
@@ -332,7 +330,7 @@ impl Node {
             while self.raw.has_ready() {
                 self.on_ready()?;
             }
-            let applied = self.shared.state.load().index;
+            let applied = self.done();
             if applied != 0 {
                 self.raw.advance_apply_to(applied);
             }
@@ -354,6 +352,7 @@ impl Node {
             return Ok(());
         }
         self.followed = now;
+        self.reads.ask_anew();
         self.submit_again(true)
     }
 
@@ -467,8 +466,7 @@ impl Node {
     fn hand_on(&mut self, entries: Vec<Entry>) -> Result<(), Error> {
         let Some(last) = entries.last().map(|entry| entry.index) else { return Ok(()) };
         if self.awaits_state() {
-            // They will be in the state that the leader sends.
-            return Ok(());
+            return self.pass_by(&entries);
         }
         let mut committed = Vec::with_capacity(entries.len());
         for entry in entries {
@@ -480,7 +478,7 @@ impl Node {
     }
 
     /// Lets Raft know of new members; the encoded result goes into the state.
-    fn change_members(&mut self, entry: &Entry) -> Result<Option<bytes::Bytes>, Error> {
+    pub(super) fn change_members(&mut self, entry: &Entry) -> Result<Option<bytes::Bytes>, Error> {
         let unreadable = |error: prost::DecodeError| Error::Corrupt(error.to_string());
         let change = match entry.get_entry_type() {
             EntryType::EntryNormal => return Ok(None),
@@ -510,7 +508,7 @@ impl Node {
             }
         };
         let encoded = encode_members(&members);
-        self.raw.mut_store().set_members(members)?;
+        self.raw.mut_store().set_members(members, entry.index)?;
         Ok(Some(encoded.into()))
     }
 
@@ -532,7 +530,7 @@ impl Node {
         self.ask_reads_again();
         self.submit_again(false)?;
         self.tend_snapshots();
-        self.ask_for_state();
+        self.ask_for_state()?;
         self.make_way()?;
         self.compact()?;
         self.begin_check()?;

@@ -3,7 +3,7 @@
 //! Why a context for one question only (member, run, term, counter): raft-rs knows questions by
 //! these bytes, and a late answer to an earlier one must not confirm a later read.
 
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 
 use tokio::sync::oneshot;
 
@@ -26,8 +26,16 @@ pub(super) struct Reads {
     /// Those of this round.
     pub(super) new: Waiters,
     /// Those that were asked for, by counter.
-    asked: HashMap<u64, Question>,
+    asked: BTreeMap<u64, Question>,
     next: u64,
+}
+
+impl Reads {
+    /// There is another leader, who knows nothing of what was asked before.
+    pub(super) fn ask_anew(&mut self) {
+        let asked = std::mem::take(&mut self.asked);
+        self.new.extend(asked.into_values().flat_map(|question| question.waiters));
+    }
 }
 
 impl Node {

@@ -10,8 +10,8 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::mpsc::channel;
 
-use ::raft::eraftpb::{Message, Snapshot};
-use ::raft::{ProgressState, SnapshotStatus};
+use ::raft::eraftpb::{Entry, Message, MessageType, Snapshot};
+use ::raft::{INVALID_INDEX, ProgressState, SnapshotStatus};
 
 use super::node::Node;
 use super::storage::{decode_members, plain_members};
@@ -273,16 +273,63 @@ impl Node {
 
     /// This member has no state of its own yet, lost it, or holds another than everyone: the leader
     /// must send one. A log that is not empty would hide that from the leader.
-    pub(super) fn ask_for_state(&mut self) {
+    pub(super) fn ask_for_state(&mut self) -> Result<(), Error> {
+        if self.awaits_state() && self.is_leader() {
+            return self.lead_to_state();
+        }
         let wanted = self.awaits_state() || self.checks.distrusted;
         if wanted && self.raw.store().last() > 0 && self.incoming.is_none() {
             // Refused until an entry of the leader's term is here; the next tick asks again.
             let _ = self.raw.request_snapshot();
         }
+        Ok(())
+    }
+
+    /// Who leads without a state has what the others lack of the log, and nothing else to give: when one
+    /// that has a state holds the log too, that one leads.
+    fn lead_to_state(&mut self) -> Result<(), Error> {
+        let (own, members) = (self.config.node_id, self.members());
+        let able = |id: &u64| {
+            let progress = self.raw.raft.prs().get(*id)?;
+            // Who lacks a state has asked for one.
+            let has_state = progress.pending_request_snapshot == INVALID_INDEX;
+            (progress.recent_active && has_state).then_some((progress.matched, *id))
+        };
+        let next = members.voters.iter().filter(|id| **id != own).filter_map(able).max();
+        match next.filter(|_| self.raw.raft.lead_transferee.is_none()) {
+            Some((_, id)) => self.hand_over(&members, Some(id)).map(drop),
+            None => Ok(()),
+        }
     }
 
     pub(super) fn awaits_state(&self) -> bool {
         self.shared.state.load().index == 0
+    }
+
+    /// Whether it is a leader's wish that this member take over, which has no state: only who has the
+    /// longest log leads without one.
+    pub(super) fn cannot_take_over(&self, message: &Message) -> bool {
+        message.get_msg_type() == MessageType::MsgTimeoutNow && self.awaits_state()
+    }
+
+    /// Committed entries that will be in the state which the leader sends. Who the members are must be
+    /// known before, for this one may have to vote and lead.
+    pub(super) fn pass_by(&mut self, entries: &[Entry]) -> Result<(), Error> {
+        // Changes of unknown members would make wrong ones.
+        if !self.members().voters.is_empty() {
+            entries.iter().try_for_each(|entry| self.change_members(entry).map(drop))?;
+        }
+        let store = self.raw.mut_store();
+        store.passed = entries.last().map_or(store.passed, |entry| entry.index);
+        Ok(())
+    }
+
+    /// The last entry that needs nothing more to be done here.
+    pub(super) fn done(&self) -> u64 {
+        match self.shared.state.load().index {
+            0 => self.raw.store().passed,
+            index => index,
+        }
     }
 }
 

@@ -2,9 +2,9 @@
 //!
 //! Rows of the log: `e` + index -> entry, `h` -> hard state, `t` -> the last entry that was cut
 //! off, `i` -> whose directory this is, `n` -> how often it was opened, `s` -> the snapshot that is
-//! being installed, `m` -> the members, for a member whose state is damaged. Why a cache: what was
-//! just appended is read again at once, when it is committed; older entries come from disk (a
-//! follower that is behind).
+//! being installed, `m` -> the members and as of which entry, for a member whose state is damaged: it
+//! votes and leads by them until it has another. Why a cache: what was just appended is read again at
+//! once, when it is committed; older entries come from disk (a follower that is behind).
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -47,6 +47,10 @@ pub(in crate::store) struct LogStore {
     disk: Arc<Disk>,
     pub(super) hard: HardState,
     pub(super) members: ConfState,
+    /// What was known to be committed at the start: a state from before may lack some history.
+    whole_from: u64,
+    /// Without a state: the last committed entry that `members` take into account.
+    pub(super) passed: u64,
     /// Index and term of the last entry that was cut off.
     cut: (u64, u64),
     /// Bytes of each entry's row, from the first on.
@@ -132,16 +136,27 @@ pub(in crate::store) fn add_head(disk: &Disk, batch: &mut Batch, cut: (u64, u64)
     disk.add_log(batch, HARD_STATE_KEY, &encode(&hard));
 }
 
-/// Adds the members that the log knows of. The state's own are what counts; these say whether there
-/// is anyone to ask when it is lost.
-pub(in crate::store) fn add_members(disk: &Disk, batch: &mut Batch, members: &ConfState) {
-    disk.add_log(batch, MEMBERS_KEY, &seal(|writer| writer.bytes(&encode_members(members))));
+/// Adds the members as of entry `at`. The state's own are what counts; these are for when it is lost.
+pub(in crate::store) fn add_members(disk: &Disk, batch: &mut Batch, members: &ConfState, at: u64) {
+    let row = seal(|writer| {
+        writer.bytes(&encode_members(members));
+        writer.number(at);
+    });
+    disk.add_log(batch, MEMBERS_KEY, &row);
 }
 
 /// The members that the log knows of.
 pub(in crate::store) fn known_members(disk: &Disk) -> Result<Members, Error> {
-    let Some(row) = disk.log_row(MEMBERS_KEY)? else { return Ok(Members::default()) };
-    Ok(plain_members(&decode_members(Reader(unseal(&row)?).slice()?)?))
+    Ok(plain_members(&members_row(disk)?.0))
+}
+
+/// The same, and as of which entry: older versions did not write that.
+fn members_row(disk: &Disk) -> Result<(ConfState, Option<u64>), Error> {
+    let Some(row) = disk.log_row(MEMBERS_KEY)? else { return Ok((ConfState::default(), None)) };
+    let mut reader = Reader(unseal(&row)?);
+    let members = decode_members(reader.slice()?)?;
+    let at = if reader.0.is_empty() { None } else { Some(reader.number()?) };
+    Ok((members, at))
 }
 
 /// Notes that a snapshot has to become the state before anything else: [`awaits_state`].
@@ -156,9 +171,14 @@ pub(in crate::store) fn next_session(disk: &Disk) -> Result<u64, Error> {
         None => 1,
     };
     let mut batch = Batch::default();
-    disk.add_log(&mut batch, SESSION_KEY, &seal(|writer| writer.number(session)));
+    add_session(disk, &mut batch, session);
     disk.write_log(batch, true)?;
     Ok(session)
+}
+
+/// Adds how often the directory was opened.
+pub(in crate::store) fn add_session(disk: &Disk, batch: &mut Batch, session: u64) {
+    disk.add_log(batch, SESSION_KEY, &seal(|writer| writer.number(session)));
 }
 
 /// Whether the state on disk may be missing or half there: this member has never had one, or the
@@ -232,8 +252,10 @@ impl LogStore {
         hard.commit = hard.commit.max(applied.0);
         let mut log = Self {
             disk,
+            whole_from: hard.commit,
             hard,
             members,
+            passed: 0,
             cut,
             sizes,
             bytes,
@@ -245,14 +267,17 @@ impl LogStore {
         // for the same place may have been announced once and never have come.
         let within = (log.cut.0..=last).contains(&applied.0);
         if applied.0 == 0 {
+            log.go_without_state()?;
             return Ok(log);
         }
         if within && log.term_at(applied.0)? == applied.1 {
+            let mut batch = Batch::default();
             if installing.is_some() {
-                let mut batch = Batch::default();
                 log.disk.cut_log(&mut batch, INSTALL_KEY, b"t");
-                log.disk.write_log(batch, false)?;
             }
+            // A power cut may have taken the row that was written with the last change.
+            add_members(&log.disk, &mut batch, &log.members, applied.0);
+            log.disk.write_log(batch, false)?;
             return Ok(log);
         }
         if installing == Some(applied) {
@@ -269,11 +294,29 @@ impl LogStore {
         )))
     }
 
+    /// Takes the members from the log, where there is no state: a member without them cannot lead, and
+    /// its log may be the only one that holds all that counts as stored. What was committed since they
+    /// were written down is passed by once more, for their changes. Without that entry they may be
+    /// outdated, and are left out.
+    fn go_without_state(&mut self) -> Result<(), Error> {
+        self.hard.commit = self.hard.commit.max(self.cut.0);
+        self.passed = self.hard.commit;
+        let (members, Some(at)) = members_row(&self.disk)? else { return Ok(()) };
+        let (passed, last) = (at.max(self.cut.0), self.last());
+        if passed > last {
+            let text = format!("the log ends at entry {last}, and {passed} had been committed");
+            return Err(Error::Corrupt(text));
+        }
+        (self.members, self.passed) = (members, passed);
+        self.hard.commit = self.hard.commit.max(passed);
+        Ok(())
+    }
+
     pub(super) fn first(&self) -> u64 {
         self.cut.0 + 1
     }
 
-    pub(super) fn last(&self) -> u64 {
+    pub(in crate::store) fn last(&self) -> u64 {
         self.cut.0 + self.sizes.len() as u64
     }
 
@@ -368,7 +411,7 @@ impl LogStore {
         self.disk.cut_log(&mut batch, &entry_key(0), &entry_key(u64::MAX));
         self.disk.cut_log(&mut batch, INSTALL_KEY, b"t");
         add_position(&self.disk, &mut batch, CUT_KEY, (index, term));
-        add_members(&self.disk, &mut batch, &members);
+        add_members(&self.disk, &mut batch, &members, index);
         self.cut = (index, term);
         self.members = members;
         self.hard.commit = self.hard.commit.max(index);
@@ -389,10 +432,10 @@ impl LogStore {
         (index + 1..=last).map(|index| Ok(for_state(self.entry(index)?, None))).collect()
     }
 
-    /// Takes over the members after a change.
-    pub(super) fn set_members(&mut self, members: ConfState) -> Result<(), Error> {
+    /// Takes over the members after a change, which entry `at` made.
+    pub(super) fn set_members(&mut self, members: ConfState, at: u64) -> Result<(), Error> {
         let mut batch = Batch::default();
-        add_members(&self.disk, &mut batch, &members);
+        add_members(&self.disk, &mut batch, &members, at);
         self.members = members;
         self.disk.write_log(batch, false)
     }
@@ -484,7 +527,7 @@ impl Storage for LogStore {
     }
 
     fn snapshot(&self, request_index: u64, to: u64) -> ::raft::Result<Snapshot> {
-        let needed = request_index.max(self.cut.0);
+        let needed = request_index.max(self.cut.0).max(self.whole_from);
         // Where the applied state is not there yet, raft-rs asks again.
         let unavailable = ::raft::Error::Store(StorageError::SnapshotTemporarilyUnavailable);
         self.offers.borrow_mut().offer(to, needed).map_err(unreadable)?.ok_or(unavailable)

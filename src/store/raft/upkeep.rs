@@ -6,13 +6,14 @@
 use std::sync::atomic::Ordering;
 
 use super::node::Node;
+use crate::store::apply::Work;
 use crate::store::error::Error;
 
 /// Entries that stay in the log below the flushed index, for followers a little behind.
 const LOG_TAIL_ENTRIES: u64 = 1_000;
 /// How many times longer the log may grow while a member is being given the state: it goes on from
 /// there.
-const HELD_FACTOR: u64 = 16;
+const HELD_FACTOR: u64 = 4;
 /// Ticks between looks at the figures while the log is short.
 const LOOK_TICKS: u64 = 10;
 /// How often to look whether traffic is low.
@@ -67,15 +68,32 @@ impl Node {
         // flush, and no other until it is done, or small files pile up faster than they merge.
         let far =
             entries > self.config.log_entries_max || store.bytes() > self.config.log_bytes_max * 2;
+        if far {
+            self.shorten(flushed, entries)?;
+        }
+        if keep_from > self.raw.store().first() {
+            self.raw.mut_store().cut(keep_from - 1)?;
+        }
+        Ok(())
+    }
+
+    /// Where most of a long log is not flushed yet: asks for its rows, then for their flush.
+    fn shorten(&mut self, flushed: u64, entries: u64) -> Result<(), Error> {
         // What is not applied yet cannot be flushed: a flush for it would change nothing, and the
         // next one would wait for it for ever.
-        let unflushed = self.shared.state.load().index.saturating_sub(flushed);
-        let due = far && unflushed > entries / 2 && flushed >= self.flush_asked;
-        if due && self.disk.start_state_flush()? {
-            self.flush_asked = flushed + 1;
+        let applied = self.shared.state.load().index;
+        let written = self.shared.counters.written_index.load(Ordering::Relaxed);
+        let unflushed = applied.saturating_sub(flushed);
+        if unflushed <= entries / 2 {
+            return Ok(());
         }
-        if keep_from > store.first() {
-            self.raw.mut_store().cut(keep_from - 1)?;
+        if applied.saturating_sub(written) > unflushed / 2 {
+            if written >= self.write_asked {
+                self.write_asked = written + 1;
+                self.work.send(Work::Write).map_err(|_| Error::Closed)?;
+            }
+        } else if flushed >= self.flush_asked && self.disk.start_state_flush()? {
+            self.flush_asked = flushed + 1;
         }
         Ok(())
     }

@@ -65,7 +65,7 @@ pub(in crate::store) enum Wire {
     Reach { question: u64, goal: Goal },
     /// The answer.
     Step { question: u64, step: Step },
-    /// To the leader: the state's hash at an entry.
+    /// To everyone: the state's hash at an entry.
     Hash { index: u64, hash: Hash },
     /// To a member whose hash is another than everyone's.
     Distrust,

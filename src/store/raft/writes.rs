@@ -51,9 +51,9 @@ struct Due {
 }
 
 impl Node {
-    /// Whether this member takes transactions into its log.
+    /// Whether this member takes transactions into its log, and changes of members.
     pub(super) fn takes_writes(&self) -> bool {
-        self.is_leader() && self.raw.raft.lead_transferee.is_none()
+        self.is_leader() && self.raw.raft.lead_transferee.is_none() && !self.awaits_state()
     }
 
     /// Makes groups of this round's transactions.

@@ -16,6 +16,10 @@ use crate::store::{Config, Error, Op, Txn};
 /// Ten election timeouts in milliseconds.
 const LONG_MS: u64 = 20_000;
 const HOUR_MS: i64 = 3_600_000;
+/// How long a process waits for a processor that is taken: longer than a member waits for a leader.
+const STARVED_MS: u64 = 2_500;
+/// How long it runs then: a few heartbeats.
+const AWAKE_MS: u64 = 500;
 /// Free bytes that are too few for more, and enough for what others decide.
 const SCANT: u64 = 200_000_000;
 
@@ -90,7 +94,7 @@ fn a_crash_while_a_snapshot_comes_in_never_mixes_two_states() {
         let last = world.store(behind).expect("it runs").stats().applied_index;
         while world.store(leader).expect("it runs").stats().log_first_index <= last + 1 {
             world.put(leader, &format!("k{}", round % 5), "more");
-            world.member(leader).medium.begin_flush();
+            world.begin_flush(leader);
         }
         let fault = if round % 2 == 0 { Fault::Lost } else { Fault::Kept };
         world.member(behind).medium.fail_sync(round / 2, fault);
@@ -113,7 +117,7 @@ fn a_snapshot_that_never_came_never_takes_the_log_along() {
     world.leader();
     world.put(1, "a", "flushed");
     let state = world.store(1).expect("it runs").shared.state.load_full();
-    world.member(1).medium.begin_flush();
+    world.begin_flush(1);
     world.member(1).medium.end_flush();
     let revision = world.put(1, "b", "in the log");
     world.cut_power(1);
@@ -230,6 +234,27 @@ fn a_leader_with_a_slow_disk_never_holds_the_group_up() {
     world.put(leader, "b", "v");
 }
 
+/// Where the processor is taken all the time, each member stands still again and again. They must
+/// learn that this is no failure, or one leader follows the other for ever.
+#[test]
+fn members_that_starve_never_unseat_one_leader_after_the_other() {
+    let mut world = members(3, |_| {});
+    let starve = |world: &mut World| {
+        for id in 1..=3 {
+            world.freeze(id, STARVED_MS);
+            world.run(STARVED_MS + AWAKE_MS, |_| false);
+        }
+    };
+    (0..4).for_each(|_| starve(&mut world));
+    let leader = world.leader();
+    let before = term(&world, leader);
+    for _ in 0..4 {
+        starve(&mut world);
+        world.put(leader, "a", "v");
+    }
+    assert_eq!((world.leader(), term(&world, leader)), (leader, before));
+}
+
 /// A flipped bit is found when the member starts. What the log made it gets anew from its peers; a
 /// log that it cannot trust may lack what it promised, so it does not start.
 #[test]
@@ -243,7 +268,7 @@ fn a_flipped_bit_never_gets_into_an_answer() {
         }
         let bad = world.others(leader)[0];
         world.everyone_is_equal();
-        world.member(bad).medium.begin_flush();
+        world.begin_flush(bad);
         world.member(bad).medium.end_flush();
         world.cut_power(bad);
         assert!(world.member(bad).medium.flip(place, |choices| choices * number / 4), "{place:?}");
@@ -259,6 +284,35 @@ fn a_flipped_bit_never_gets_into_an_answer() {
         assert_eq!(world.read(bad).expect("a read").revision(), revision);
         world.everyone_is_equal();
     }
+}
+
+/// A member alone has the last entries, and finds its state damaged. Others need its vote and must not get
+/// it, as what it has may count as stored: it leads until one of them has that too.
+#[test]
+fn the_longest_log_without_a_state_never_holds_the_group_up() {
+    let mut world = members(3, |_| {});
+    let longest = world.leader();
+    let [other, gone] = world.others(longest)[..] else { panic!("three members") };
+    world.put(longest, "a", "v");
+    world.everyone_is_equal();
+    world.begin_flush(longest);
+    world.member(longest).medium.end_flush();
+    world.cut_off(longest);
+    let store = world.store(longest).expect("it runs").clone();
+    let txn = Txn::new(SPACE).then(Op::put("b", "v"));
+    world.call(longest, async move { drop(store.txn(txn).await) });
+    world.run(300, |_| false);
+    world.cut_power(gone);
+    world.cut_power(longest);
+    // Not the position, which comes first: here nobody opens new files for a damaged state.
+    let last = |choices| choices - 1;
+    assert!(world.member(longest).medium.flip(Place::State(Table::Meta), last));
+    world.network.cut.clear();
+    world.start(longest);
+    assert_eq!(world.leader(), other);
+    assert!(world.read(other).expect("a read").get(b"b").is_some());
+    world.start(gone);
+    world.everyone_is_equal();
 }
 
 /// A client that never heard sends again, under the same id, perhaps to another leader.

@@ -142,7 +142,7 @@ impl Fault {
                 Fault::Once
             }
             Kind::Flush => {
-                world.member(id).medium.begin_flush();
+                world.begin_flush(id);
                 Fault::Once
             }
         };

@@ -23,6 +23,7 @@ use crate::store::error::Error;
 use crate::store::raft::node::{Node, Parts};
 use crate::store::raft::{Helpers, Input, Transport};
 use crate::store::start::{Recovery, recover};
+use crate::store::unwritten::Unwritten;
 use crate::store::{Config, Store};
 
 /// Wall time at the beginning of every run, in milliseconds.
@@ -83,6 +84,8 @@ struct Desk {
     work: Receiver<Work>,
     next: Option<Work>,
     truth: Rc<RefCell<Truth>>,
+    /// Where the log ended at the start: until then the state may lack some history.
+    whole_from: u64,
 }
 
 impl Desk {
@@ -102,7 +105,9 @@ impl Desk {
             self.truth.borrow_mut().committed(entries);
         }
         self.applier.take(work)?;
-        self.truth.borrow_mut().applied(&self.applier.state);
+        if self.applier.state.index >= self.whole_from {
+            self.truth.borrow_mut().applied(&self.applier.state);
+        }
         Ok(true)
     }
 }
@@ -155,9 +160,16 @@ impl Process {
         let (to_raft, inputs) = channel();
         let (to_apply, work) = channel();
         let store = Store::over(shared.clone(), to_raft.clone(), &config);
-        let applier =
-            Applier { disk: disk.clone(), shared: shared.clone(), inputs: to_raft.clone(), state };
-        let desk = Rc::new(RefCell::new(Desk { applier, work, next: None, truth }));
+        let applier = Applier {
+            disk: disk.clone(),
+            shared: shared.clone(),
+            inputs: to_raft.clone(),
+            state,
+            unwritten: Unwritten::default(),
+        };
+        let whole_from = log.last();
+        let desk = Desk { applier, work, next: None, truth, whole_from };
+        let desk = Rc::new(RefCell::new(desk));
         let jobs = Jobs::default();
         let helpers = Box::new(InTurn { desk: desk.clone(), jobs: jobs.clone() });
         let parts = Parts { config, disk, log, shared, work: to_apply, inputs: to_raft, helpers };
@@ -176,6 +188,11 @@ impl Process {
     /// Whether the apply thread has something to do.
     pub(super) fn work_waits(&self) -> bool {
         self.desk.borrow_mut().waits()
+    }
+
+    /// Writes the rows of everything applied, as a long log makes it do.
+    pub(super) fn write(&self) -> Result<(), Error> {
+        self.desk.borrow_mut().applier.write(true)
     }
 
     /// Whether something waits for a thread of its own.

@@ -17,6 +17,7 @@
 //! | `client`, `watching` | who uses the store, and what they must have been told |
 //! | `truth`, `linear` | what really happened; whether a history can have an order |
 //! | `others`, `corners`, `scene` | a test for each fault that stores have had, and its words |
+//! | `losses` | members that are gone for good, or come back with nothing |
 //!
 //! `cargo test --lib store::sim` runs [`SEEDS`] of them. More: `SIM_SEEDS=10000`. A failure names its
 //! seed, and `SIM_SEED=n cargo test --lib store::sim::seeds -- --nocapture` runs that one again, step
@@ -27,6 +28,7 @@ mod client;
 mod corners;
 mod faults;
 mod linear;
+mod losses;
 mod member;
 mod others;
 mod scene;

@@ -59,7 +59,7 @@ fn a_crash_under_load_never_leaves_another_revision() {
         for number in 0..8 {
             world.put(leader, ["a", "b"][number % 2], "more");
             // Some rows are flushed with their position, the rest is in the log.
-            world.member(1 + round % 3).medium.begin_flush();
+            world.begin_flush(1 + round % 3);
         }
         world.kill(1 + round % 3, round % 2 == 0);
         world.start(1 + round % 3);
@@ -112,7 +112,7 @@ fn leave_behind(world: &mut World, leader: u64, behind: u64) {
     let last = world.store(behind).expect("it runs").stats().applied_index;
     while world.store(leader).expect("it runs").stats().log_first_index <= last + 1 {
         world.put(leader, "filler", "more");
-        world.member(leader).medium.begin_flush();
+        world.begin_flush(leader);
     }
     world.network.cut.clear();
     world.everyone_is_equal();
@@ -251,7 +251,7 @@ fn a_crash_after_history_has_gone_never_takes_the_revision_back() {
         world.store(1).is_some_and(|store| store.oldest_revision(SPACE) == revision)
     };
     assert!(world.run(10_000, gone), "history stays");
-    world.member(1).medium.begin_flush();
+    world.begin_flush(1);
     world.member(1).medium.end_flush();
     world.cut_power(1);
     world.start(1);

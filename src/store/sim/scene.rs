@@ -83,6 +83,15 @@ impl World {
         (followers * 2 > self.members.len()).then_some(*id)
     }
 
+    /// Begins to flush everything that a member has applied.
+    pub(super) fn begin_flush(&self, id: u64) {
+        let member = self.member(id);
+        if let Some(process) = &member.process {
+            process.write().expect("a process that runs can write");
+        }
+        member.medium.begin_flush();
+    }
+
     /// Cuts every way from and to a member.
     pub(super) fn cut_off(&mut self, id: u64) {
         let others: Vec<u64> = self.members.keys().copied().filter(|other| *other != id).collect();

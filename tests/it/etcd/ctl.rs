@@ -7,9 +7,11 @@ use std::process::{Child, Command, Output, Stdio};
 
 use clusterd::etcd::rpc::TxnRequest;
 use clusterd::etcd::rpc::request_op::Request;
+use tokio::io::{AsyncBufReadExt, BufReader};
 
 use super::Running;
-use crate::support::skipped;
+use crate::support::lan::Lan;
+use crate::support::{skipped, wait};
 
 fn installed(program: &str) -> bool {
     let found = Command::new(program).arg("--help").output().is_ok();
@@ -19,10 +21,15 @@ fn installed(program: &str) -> bool {
     found
 }
 
-/// Runs `etcdctl` against an endpoint, on a thread that may wait.
-async fn run(endpoint: &str, arguments: &[&str], input: &str) -> Output {
+fn etcdctl(endpoint: &str, arguments: &[&str]) -> Command {
     let mut command = Command::new("etcdctl");
     command.env("ETCDCTL_API", "3").arg("--endpoints").arg(endpoint).args(arguments);
+    command
+}
+
+/// Runs `etcdctl` against an endpoint, on a thread that may wait.
+async fn run(endpoint: &str, arguments: &[&str], input: &str) -> Output {
+    let mut command = etcdctl(endpoint, arguments);
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let input = input.to_owned();
     let work = move || {
@@ -75,6 +82,74 @@ async fn etcdctl_finds_an_etcd() {
     assert_eq!(ctl(&["compact", "6"], "").await, "compacted revision 6");
     let gone = run(&url, &["get", "--rev=3", "a"], "").await;
     assert!(String::from_utf8_lossy(&gone.stderr).contains("required revision has been compacted"));
+    etcd.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn etcdctl_watches_what_was_and_what_comes() {
+    if !installed("etcdctl") {
+        return;
+    }
+    let etcd = Running::start().await;
+    let from = format!("--rev={}", etcd.put("w/a", "1").await);
+    let watch = ["watch", "--prefix", &from, "w/"];
+    let mut watch = tokio::process::Command::from(etcdctl(&etcd.address.to_string(), &watch));
+    watch.stdin(Stdio::null()).stdout(Stdio::piped()).kill_on_drop(true);
+    let mut watch = watch.spawn().unwrap();
+    let mut lines = BufReader::new(watch.stdout.take().unwrap()).lines();
+    let mut next = async || {
+        let mut event = Vec::new();
+        for _ in ["kind", "key", "value"] {
+            event.push(lines.next_line().await.unwrap().expect("the watch goes on"));
+        }
+        event
+    };
+    assert_eq!(next().await, ["PUT", "w/a", "1"]);
+    etcd.put("v", "another").await;
+    etcd.put("w/b", "2").await;
+    assert_eq!(next().await, ["PUT", "w/b", "2"]);
+    etcd.delete("w/a", "").await;
+    assert_eq!(next().await, ["DELETE", "w/a", ""]);
+    watch.kill().await.unwrap();
+    etcd.stop().await;
+}
+
+#[test]
+fn over_the_network_it_opens_to_certificates_of_the_right_group() {
+    if !installed("etcdctl") {
+        return;
+    }
+    let Some(mut lan) = Lan::new(1) else { return };
+    let master = &mut lan.masters[0];
+    let url = format!("https://{}:2379", master.address);
+    master.start(&format!("--etcd-listen {url}"));
+    master.ready();
+    let file = |name: &str| master.path("data/pki").join(name).display().to_string();
+    let authority = file("ca.crt");
+    let put = |shown: &[&str]| {
+        let words = [shown, &["--cacert", &authority, "put", "a", "1"]].concat();
+        let mut command = etcdctl(&url, &words);
+        wait::text(&master.space.run(move || command.stdin(Stdio::null()).output().unwrap()))
+    };
+    let as_who = |leaf: &str| {
+        let [certificate, key] = ["crt", "key"].map(|end| file(&format!("{leaf}.{end}")));
+        put(&["--cert", &certificate, "--key", &key])
+    };
+    assert_eq!(as_who("admin").trim(), "OK");
+    let node = as_who("kubelet");
+    assert!(node.contains("system:node:m1 is in none of the groups"), "{node}");
+    let nobody = put(&[]);
+    assert!(nobody.contains("show a certificate that the cluster has signed"), "{nobody}");
+}
+
+/// What `scripts/chaos perf` runs. It judges by the time that writes take.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "takes a minute: scripts/chaos perf"]
+async fn etcds_own_checker_is_content() {
+    let etcd = Running::start().await;
+    let output = run(&etcd.address.to_string(), &["check", "perf"], "").await;
+    println!("{}", wait::text(&output));
+    assert!(output.status.success(), "it is not");
     etcd.stop().await;
 }
 

@@ -3,6 +3,7 @@
 mod client;
 mod concurrency;
 mod ctl;
+mod restored;
 
 use std::collections::HashMap;
 use std::net::SocketAddr;

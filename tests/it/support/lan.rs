@@ -232,11 +232,21 @@ impl Lan {
     /// Has the machine at `at` join the first one's cluster; waits until it is ready.
     pub fn join(&mut self, at: usize) {
         let token = self.masters[0].must("token create --master");
+        self.join_with(at, &token);
+    }
+
+    /// The same with a token that was made before.
+    pub fn join_with(&mut self, at: usize, token: &str) {
         let (url, joining) = (self.masters[0].url(), &mut self.masters[at]);
         std::fs::write(joining.path("token"), token).unwrap();
         let token = joining.path("token").display().to_string();
         joining.start(&format!("--join {url} --token-file {token}"));
         joining.ready();
+    }
+
+    /// Gives a machine that is no master a place on the link.
+    pub fn plug(&self, space: &Namespace, place: usize) {
+        plug(&self.switch, space, place);
     }
 
     /// The place of the master that leads, as one that answers has it.

@@ -14,6 +14,8 @@ pub(in super::super) const LEASE: Declared = Declared {
     ],
     create_on_update: true,
     unconditional: false,
+    // Renewals, which come from each node every ten seconds.
+    patient_updates: true,
     columns: &[col("Holder"), AGE],
     cells: &[Cell::Text(&["spec", "holderIdentity"]), Cell::Age],
     ..Declared::NONE

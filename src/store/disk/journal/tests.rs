@@ -300,3 +300,13 @@ fn nothing_is_written_after_a_write_that_failed() {
     }
     assert_eq!(rows(&journal).len(), 1);
 }
+
+#[test]
+fn a_sector_that_cannot_be_read_is_damage() {
+    let dir = tempfile::tempdir().unwrap();
+    drop(Journal::open(dir.path()).unwrap());
+    // At its beginning no process has memory.
+    std::os::unix::fs::symlink("/proc/self/mem", dir.path().join("00000001.rows")).unwrap();
+    let text = refusal(dir.path());
+    assert!(text.contains("os error 5"), "{text}");
+}

@@ -1,0 +1,59 @@
+//! The endpoint over a store that was made from a copy.
+//!
+//! Why by revisions: a client's first read tells it one, at which it reads and watches later.
+
+use clusterd::etcd::rpc;
+use clusterd::etcd::rpc::request_op::Request;
+use clusterd::stdx::tasks::Tasks;
+use clusterd::store::{Config, Import, Store};
+
+use super::{Running, op, put, range, watch};
+
+/// Another endpoint, whose store holds what this one's does.
+async fn restore(etcd: Running) -> Running {
+    let (mut export, mut import) = (etcd.store.export(), Import::default());
+    while let Some(part) = export.part(1024).unwrap() {
+        import.part(&part).unwrap();
+    }
+    etcd.stop().await;
+    let (dir, storage) = (tempfile::tempdir().unwrap(), Tasks::new());
+    let config = Config { ballast_bytes: 0, ..Config::new(dir.path().join("store")) };
+    import.found(&config, &[]).unwrap();
+    let store = Store::open(config, &storage).await.unwrap();
+    Running::over(store, storage, dir).await
+}
+
+#[tokio::test]
+async fn clients_go_on_from_the_first_revision_that_they_see() {
+    let etcd = Running::start().await;
+    etcd.put("a", "1").await;
+    let etcd = restore(etcd).await;
+
+    // As etcd's transactional memory does it: all reads at the revision of the first, then a write.
+    let first = etcd.range(range("a", "")).await.unwrap();
+    let known = first.header.unwrap().revision;
+    let at = |key: &str| {
+        let past = rpc::RangeRequest { revision: known, serializable: true, ..range(key, "") };
+        rpc::TxnRequest { success: vec![op(Request::Range(past))], ..Default::default() }
+    };
+    assert!(etcd.txn(at("b")).await.unwrap().succeeded);
+    let write = vec![op(Request::Put(put("a", "2"))), op(Request::Put(put("b", "1")))];
+    let unchanged = rpc::Compare {
+        result: rpc::compare::Result::Equal as i32,
+        target: rpc::compare::Target::Mod as i32,
+        key: first.kvs[0].key.clone(),
+        wanted: Some(rpc::compare::Wanted::ModRevision(first.kvs[0].mod_revision)),
+        ..Default::default()
+    };
+    let write = rpc::TxnRequest { compare: vec![unchanged], success: write, ..Default::default() };
+    let written = etcd.txn(write).await.unwrap();
+    assert_eq!((written.succeeded, written.header.unwrap().revision), (true, known + 1));
+
+    let hash = rpc::HashKvRequest { revision: known };
+    let hash: rpc::HashKvResponse = etcd.client.call("Maintenance/HashKV", hash).await.unwrap();
+    assert_eq!((hash.hash_revision, hash.compact_revision), (known, known));
+    let mut watches = etcd.watches().await;
+    watches.create(rpc::WatchCreateRequest { start_revision: known, ..watch("a", "") }).await;
+    assert_eq!(watches.events(0).await, [format!("{} Put a 2", known + 1)]);
+    etcd.stop().await;
+}
