@@ -86,6 +86,8 @@ struct Ratios {
     per_cpu: Vec<f64>,
     null: Vec<f64>,
     syncs: Vec<f64>,
+    null_rate: Vec<f64>,
+    sync_ms: Vec<f64>,
 }
 
 /// Every row of one member.
@@ -118,6 +120,8 @@ pub async fn run(own: &Side, etcd: &Side, null: SocketAddr, dir: &Path) -> anyho
                 ratios.per_cpu.push(ours.per_cpu / theirs.per_cpu);
                 ratios.null.push(ours.rate / limit);
                 ratios.syncs.push(ours.p50 / sync);
+                ratios.null_rate.push(limit);
+                ratios.sync_ms.push(sync);
             }
         }
         let spread = meter::spread;
@@ -126,8 +130,10 @@ pub async fn run(own: &Side, etcd: &Side, null: SocketAddr, dir: &Path) -> anyho
         println!("RESULT {name}: to etcd, rate {}", spread(&ratios.rate, 2));
         println!("RESULT {name}: to etcd, p99 {}", spread(&ratios.p99, 2));
         println!("RESULT {name}: to etcd, per CPU-second {}", spread(&ratios.per_cpu, 2));
+        println!("RESULT {name}: limit, the null server {}/s", spread(&ratios.null_rate, 0));
         println!("RESULT {name}: to the null server, rate {}", spread(&ratios.null, 2));
         if clients == 1 {
+            println!("RESULT {name}: limit, a bare sync {} ms", spread(&ratios.sync_ms, 3));
             println!("RESULT {name}: to a bare sync, time {}", spread(&ratios.syncs, 2));
         }
     }

@@ -119,9 +119,10 @@ pub async fn run(
     }
     let began = Instant::now();
     let end = began + round;
-    let all = wires
-        .into_iter()
-        .map(|(wire, at, width)| connection(wire, work, at * KEYS / clients.max(1), width, end));
+    // Far apart: connections that write the same keys in a row would let a store skip most of its work.
+    let apart = KEYS / wires.len();
+    let all =
+        wires.into_iter().map(|(wire, at, width)| connection(wire, work, at * apart, width, end));
     let times: Vec<Duration> = try_join_all(all).await?.into_iter().flatten().collect();
     Ok(Figures { per_second: times.len() as f64 / began.elapsed().as_secs_f64(), times })
 }

@@ -6,10 +6,11 @@
 //! `compare CLUSTERD PID ETCD PID NULL DIR` (addresses and process ids), `watch CLUSTERD ETCD`,
 //! `row ADDRESS PID put|get|stale CLIENTS` (one figure, for a look), `fill ADDRESS COUNT BYTES`,
 //! `start ADDRESS PROGRAM ARGUMENTS…`, `members ADDRESS=PID…` (one group), `failover ADDRESS=PID…`,
-//! `null ADDRESS`.
+//! `medians FILE`, `null ADDRESS`.
 
 mod compare;
 mod load;
+mod medians;
 mod members;
 #[path = "../api/meter.rs"]
 #[allow(dead_code)] // shared with the other load generator
@@ -48,6 +49,7 @@ async fn run(arguments: Vec<String>) -> anyhow::Result<()> {
         }
         ["members", ref members @ ..] => members::writes(&members::parse(members)?).await,
         ["failover", ref members @ ..] => members::failover(&members::parse(members)?).await,
+        ["medians", file] => medians::run(file.as_ref()),
         ["null", address] => null::serve(address.parse()?).await,
         // What `cargo test --benches` and `cargo bench` without a command do: nothing to measure.
         _ => {

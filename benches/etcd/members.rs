@@ -14,9 +14,11 @@ use crate::meter;
 
 const CLIENTS: usize = 500;
 const ROUND: Duration = Duration::from_secs(4);
-/// How long one attempt to write may take, and the pause behind a refusal.
-const ATTEMPT: Duration = Duration::from_secs(1);
-const PAUSE: Duration = Duration::from_millis(5);
+/// Between two attempts to write. None waits for the one before: etcd sits on a write that went to
+/// the dead leader, and the figure would be this client's timeout.
+const PAUSE: Duration = Duration::from_millis(20);
+/// Attempts after which no leader will come any more.
+const ATTEMPTS_MAX: u32 = 500;
 
 /// An address and a process.
 pub type Member = (SocketAddr, u32);
@@ -34,13 +36,10 @@ pub fn parse(members: &[&str]) -> anyhow::Result<Vec<Member>> {
 pub async fn writes(members: &[Member]) -> anyhow::Result<()> {
     let addresses: Vec<SocketAddr> = members.iter().map(|member| member.0).collect();
     let mut figures = load::run(&addresses, Work::Put(1024), CLIENTS, ROUND).await?;
-    println!(
-        "{:.0} writes/s, p99 {:.2} ms, {:.0} MB resident each",
-        figures.per_second,
-        meter::percentile(&mut figures.times, 0.99),
-        members.iter().map(|member| meter::resident_mb(member.1)).sum::<f64>()
-            / members.len() as f64,
-    );
+    let resident = members.iter().map(|member| meter::resident_mb(member.1)).sum::<f64>();
+    println!("{:.0} three members, writes/s", figures.per_second);
+    println!("{:.2} three members, p99 in ms", meter::percentile(&mut figures.times, 0.99));
+    println!("{:.0} three members, MB resident each", resident / members.len() as f64);
     Ok(())
 }
 
@@ -61,19 +60,13 @@ pub async fn failover(members: &[Member]) -> anyhow::Result<()> {
     let pid = Pid::from_raw(i32::try_from(leader)?).context("a process id")?;
     kill_process(pid, Signal::KILL)?;
     let put = rpc::PutRequest { key: "failover".into(), value: "x".into(), ..Default::default() };
-    let mut writers: FuturesUnordered<_> = left
-        .iter()
-        .map(|address| async {
-            loop {
-                let attempt = load::once(*address, "KV/Put", &put);
-                if let Ok(Ok(Some(_))) = tokio::time::timeout(ATTEMPT, attempt).await {
-                    return;
-                }
-                tokio::time::sleep(PAUSE).await;
-            }
-        })
-        .collect();
-    writers.next().await;
-    println!("{:.3} s from the leader's end to the next write", began.elapsed().as_secs_f64());
+    let attempt = async |number: u32| {
+        tokio::time::sleep(PAUSE * number).await;
+        let answer = load::once(left[number as usize % left.len()], "KV/Put", &put).await;
+        matches!(answer, Ok(Some(_)))
+    };
+    let attempts: FuturesUnordered<_> = (0..ATTEMPTS_MAX).map(attempt).collect();
+    anyhow::ensure!(attempts.any(std::future::ready).await, "nobody takes a write");
+    println!("{} leader killed, ms to the next write", began.elapsed().as_millis());
     Ok(())
 }

@@ -5,11 +5,12 @@ use std::net::SocketAddr;
 
 use bytes::Bytes;
 use clusterd::stdx::accept::accept;
+use clusterd::stdx::streams::Streams;
 use clusterd::stdx::tasks::Tasks;
 use http::HeaderMap;
 use http_body_util::{BodyExt, Full};
 use hyper::service::service_fn;
-use hyper_util::rt::{TokioExecutor, TokioIo};
+use hyper_util::rt::TokioIo;
 
 /// An empty message as gRPC frames it.
 const NOTHING: &[u8] = &[0; 5];
@@ -36,8 +37,11 @@ pub async fn serve(address: SocketAddr) -> anyhow::Result<()> {
     let tasks = Tasks::new();
     let socket = tokio::net::TcpListener::bind(address).await?;
     accept("null server", socket, &tasks, |stream, _| async move {
-        let builder = hyper::server::conn::http2::Builder::new(TokioExecutor::new());
-        let _ = builder.serve_connection(TokioIo::new(stream), service_fn(answer)).await;
+        // As the endpoint does, which would beat a server with a task for each call.
+        let streams = Streams::default();
+        let builder = hyper::server::conn::http2::Builder::new(streams.clone());
+        let running = builder.serve_connection(TokioIo::new(stream), service_fn(answer));
+        let _ = streams.run(running).await;
     });
     tasks.stop_token().cancelled().await;
     Ok(())

@@ -32,7 +32,8 @@ pub async fn run(address: SocketAddr, program: &str, arguments: &[&str]) -> anyh
         tokio::time::sleep(PAUSE).await;
     }
     let (took, resident) = (began.elapsed(), meter::resident_mb(child.id()));
-    println!("{:.3} s to the first read, {resident:.0} MB resident", took.as_secs_f64());
+    println!("{} cold start, ms to the first read", took.as_millis());
+    println!("{resident:.0} cold start, MB resident");
     let pid = Pid::from_raw(i32::try_from(child.id())?).context("a process id")?;
     kill_process(pid, Signal::TERM)?;
     child.wait()?;
