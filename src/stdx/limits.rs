@@ -35,6 +35,9 @@ pub const WATCH_BOOKMARK_INTERVAL: Duration = Duration::from_secs(60);
 pub const HISTORY_AGE_MAX: Duration = Duration::from_secs(5 * 60);
 /// How long an ordinary request may take; longer is a 504.
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long a request waits for a master that is starting; then it gets 503. Refused at once, client-go
+/// would pause for as long, however soon the master is ready.
+pub const START_WAIT: Duration = Duration::from_secs(1);
 /// The UDP port on which nodes send each other their pods' packets.
 pub const TUNNEL_PORT: u16 = 8472;
 /// Ports on which every node has to answer by itself, whatever its settings: logins and the tunnel. No

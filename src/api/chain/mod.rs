@@ -117,7 +117,7 @@ async fn answer(
     let Asked { query, route, long } = asked;
     let (mut parts, body) = request.into_parts();
     let path = parts.uri.path();
-    if api.is_held() && !identity::is_open(path) {
+    if api.is_held() && !identity::is_open(path) && !api.is_released_soon().await {
         return Err(Status::unavailable("this master is still starting; ask another one"));
     }
     let user = identity::identify(api, peer, &parts.headers, path).await?;

@@ -20,7 +20,7 @@ use crate::api::data::Data;
 use crate::api::local::LocalClient;
 use crate::api::objects::{SharedObjects, StoreObjects};
 use crate::api::server::{Api, Parts};
-use crate::api::{resources, storage};
+use crate::api::{body, chain, resources, storage};
 use crate::client::{
     Client, DeleteOptions, ListOptions, PatchKind, Target, User, WatchEvent, WriteOptions,
 };
@@ -49,12 +49,16 @@ impl Authorizer for Open {
 
 /// A client of an API server on this store.
 fn client(store: &Store, tasks: &Tasks) -> LocalClient {
+    LocalClient::new(api(store, tasks), User::default(), "test")
+}
+
+fn api(store: &Store, tasks: &Tasks) -> Arc<Api> {
     let objects: SharedObjects = Arc::new(StoreObjects::new(store.clone()));
     let authorizer: Arc<dyn Authorizer> = Arc::new(Open);
     let rbac = Arc::new(Rbac::load(&objects));
     let mut plugins = admission::plugins(&objects, &authorizer, &rbac);
     plugins.retain(|plugin| plugin.name() == "NamespaceLifecycle");
-    let api = Api::new(Parts {
+    Api::new(Parts {
         data: Data::new(store.clone()),
         kinds: resources::all(),
         virtuals: Vec::new(),
@@ -70,8 +74,7 @@ fn client(store: &Store, tasks: &Tasks) -> LocalClient {
         metrics: Vec::new(),
         clock: SystemClock::shared(),
         tasks: tasks.clone(),
-    });
-    LocalClient::new(api, User::default(), "test")
+    })
 }
 
 /// Makes the namespace that the tests' objects are in.
@@ -269,6 +272,26 @@ async fn a_master_that_is_behind_puts_nothing_into_a_namespace_that_has_ended() 
     assert_eq!(made.unwrap_err().message, "namespaces \"a\" not found");
     assert!(ahead.get(&second).await.unwrap_err().is_not_found());
     masters.stop().await;
+}
+
+#[tokio::test]
+async fn a_master_that_starts_lets_a_request_wait_a_moment_before_it_refuses() {
+    let (dir, tasks) = (tempfile::tempdir().unwrap(), Tasks::new());
+    let store = Store::open(Config::new(dir.path()), &tasks).await.unwrap();
+    let api = api(&store, &tasks);
+    let peer = Arc::new(chain::Peer { address: None, certificates: Vec::new() });
+    let ask = async || {
+        let request = http::Request::get("/api/v1/pods").body(body::full("")).unwrap();
+        chain::handle(api.clone(), peer.clone(), request).await.status()
+    };
+    let usual = ask().await;
+    api.hold();
+    assert_eq!(ask().await, 503);
+    let mut waiting = Box::pin(ask());
+    assert!(futures::poll!(&mut waiting).is_pending());
+    api.release();
+    assert_eq!(waiting.await, usual);
+    tasks.shutdown().await;
 }
 
 #[tokio::test]

@@ -13,6 +13,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use arc_swap::ArcSwap;
 use async_trait::async_trait;
+use tokio::sync::watch;
 
 pub use listen::{Listener, Protocol, connection, serve};
 pub use plain::{git_version, plain, version};
@@ -34,6 +35,7 @@ use super::resources::Virtual;
 use crate::client::node::SharedNodeStreams;
 use crate::object::{Gvr, Status};
 use crate::stdx::clock::SharedClock;
+use crate::stdx::limits::START_WAIT;
 use crate::stdx::tasks::Tasks;
 
 /// Says whether a part of the process is well, for `/readyz` and `/livez`.
@@ -124,7 +126,7 @@ pub struct Api {
     pub(super) discovery: Discovery,
     pub(super) openapi: OpenApi,
     draining: AtomicBool,
-    held: AtomicBool,
+    held: watch::Sender<bool>,
 }
 
 impl Api {
@@ -151,19 +153,19 @@ impl Api {
             discovery: Discovery::default(),
             openapi: OpenApi::default(),
             draining: AtomicBool::new(false),
-            held: AtomicBool::new(false),
+            held: watch::Sender::new(false),
         })
     }
 
     /// Until [`Api::release`], the network is told only about health. For a master that is not
     /// part of its cluster yet: an empty state must not be taken for the cluster's.
     pub fn hold(&self) {
-        self.held.store(true, Ordering::Release);
+        self.held.send_replace(true);
     }
 
     /// From now on requests are answered.
     pub fn release(&self) {
-        self.held.store(false, Ordering::Release);
+        self.held.send_replace(false);
     }
 
     pub(super) fn endpoint_at(&self, path: &str) -> Option<Arc<dyn Endpoint>> {
@@ -171,7 +173,13 @@ impl Api {
     }
 
     pub(super) fn is_held(&self) -> bool {
-        self.held.load(Ordering::Acquire)
+        *self.held.borrow()
+    }
+
+    /// Whether the start that is under way ends within [`START_WAIT`].
+    pub(super) async fn is_released_soon(&self) -> bool {
+        let mut held = self.held.subscribe();
+        tokio::time::timeout(START_WAIT, held.wait_for(|held| !held)).await.is_ok()
     }
 
     /// From now on `/readyz` says no, so that clients go elsewhere before connections end.

@@ -21,7 +21,7 @@ use parking_lot::RwLock;
 use rustls::pki_types::ServerName;
 use serde::{Deserialize, Serialize};
 use tokio::net::TcpStream;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
@@ -111,6 +111,8 @@ struct Link {
     queue: mpsc::Sender<Vec<u8>>,
     queued: AtomicUsize,
     up: AtomicBool,
+    /// The peer has called, and can do nothing until it is called back.
+    has_called: Notify,
     stop: CancellationToken,
 }
 
@@ -235,6 +237,7 @@ impl Peers {
             queue,
             queued: AtomicUsize::new(0),
             up: AtomicBool::new(false),
+            has_called: Notify::new(),
             stop: self.tasks.stop_token().child_token(),
         });
         let (this, made) = (self.clone(), link.clone());
@@ -261,6 +264,7 @@ impl Peers {
         let (mut was_up, mut was_foreign) = (false, false);
         loop {
             let record = known.borrow_and_update().get(&id).cloned();
+            let called = link.has_called.notified();
             let connected = match &record {
                 Some(record) => self.call(record, Some(id)).await,
                 None => Err(anyhow::anyhow!("its address is not known yet")),
@@ -306,6 +310,7 @@ impl Peers {
             let moved = known.wait_for(|known| known.get(&id) != record.as_ref());
             tokio::select! {
                 () = pause => {}
+                () = called, if !was_up => {}
                 _ = moved => {}
             }
         }
@@ -536,6 +541,9 @@ impl Protocol for Peers {
                 return tracing::warn!(%from, master = %self.name(id), "refused: {error}");
             }
         };
+        if let Some(link) = self.links.read().get(&id) {
+            link.has_called.notify_waiters();
+        }
         let deliver = |message: &[u8]| {
             store.deliver(id, message).or_else(|error| match error {
                 crate::store::Error::Closed => Err(std::io::Error::other(error)),
