@@ -23,6 +23,7 @@ mod token;
 mod tunnel;
 
 use std::ffi::OsString;
+use std::io::IsTerminal;
 
 use clap::{CommandFactory, FromArgMatches};
 use tracing_subscriber::EnvFilter;
@@ -129,7 +130,9 @@ fn start_logging(format: LogFormat, verbose: u8) {
         .unwrap_or_else(|_| EnvFilter::new(format!("warn,clusterd={level}")));
     let logs = tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr);
     match format {
-        LogFormat::Text => logs.init(),
+        LogFormat::Text if std::io::stderr().is_terminal() => logs.init(),
+        // In a file or a journal, colours are noise that no search gets past.
+        LogFormat::Text => logs.with_ansi(false).init(),
         LogFormat::Json => logs.json().init(),
     }
 }
