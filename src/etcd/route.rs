@@ -30,11 +30,22 @@ pub(super) async fn answer(etcd: &Arc<Etcd>, request: Request<Incoming>) -> Resp
         return Status::unavailable(status::NO_LEADER).into_http();
     }
     match uri.path() {
-        "/etcdserverpb.KV/Range" => unary(etcd, request, kv::range).await,
-        "/etcdserverpb.KV/Put" => unary(etcd, request, kv::put).await,
-        "/etcdserverpb.KV/DeleteRange" => unary(etcd, request, kv::delete_range).await,
-        "/etcdserverpb.KV/Txn" => unary(etcd, request, txn::txn).await,
-        "/etcdserverpb.KV/Compact" => unary(etcd, request, kv::compact).await,
+        "/etcdserverpb.KV/Range" => unary(etcd, request.into_body(), kv::range).await,
+        "/etcdserverpb.KV/Put" => unary(etcd, request.into_body(), kv::put).await,
+        "/etcdserverpb.KV/DeleteRange" => unary(etcd, request.into_body(), kv::delete_range).await,
+        "/etcdserverpb.KV/Txn" => unary(etcd, request.into_body(), txn::txn).await,
+        // Boxed, so that a put's future does not hold room for what is seldom asked.
+        path => Box::pin(streams(etcd, path, request, wants_leader)).await,
+    }
+}
+
+async fn streams(
+    etcd: &Arc<Etcd>,
+    path: &str,
+    request: Request<Incoming>,
+    wants_leader: bool,
+) -> Response<Body> {
+    match path {
         "/etcdserverpb.Watch/Watch" => {
             let watch = |requests: tonic::Request<Streaming<_>>| {
                 let end = etcd.end(wants_leader);
@@ -66,35 +77,33 @@ pub(super) async fn answer(etcd: &Arc<Etcd>, request: Request<Incoming>) -> Resp
             };
             grpc().server_streaming(service_fn(observe), request).await
         }
-        // Boxed, so that a put's future does not hold room for what is seldom asked.
-        path => Box::pin(seldom(etcd, path, request)).await,
+        path => seldom(etcd, path, request.into_body()).await,
     }
 }
 
-async fn seldom(etcd: &Arc<Etcd>, path: &str, request: Request<Incoming>) -> Response<Body> {
+async fn seldom(etcd: &Arc<Etcd>, path: &str, body: Incoming) -> Response<Body> {
     match path {
-        "/etcdserverpb.Lease/LeaseGrant" => unary(etcd, request, lease::grant).await,
-        "/etcdserverpb.Lease/LeaseRevoke" => unary(etcd, request, lease::revoke).await,
-        "/etcdserverpb.Lease/LeaseTimeToLive" => unary(etcd, request, lease::time_to_live).await,
-        "/etcdserverpb.Lease/LeaseLeases" => unary(etcd, request, lease::leases).await,
+        "/etcdserverpb.KV/Compact" => unary(etcd, body, kv::compact).await,
+        "/etcdserverpb.Lease/LeaseGrant" => unary(etcd, body, lease::grant).await,
+        "/etcdserverpb.Lease/LeaseRevoke" => unary(etcd, body, lease::revoke).await,
+        "/etcdserverpb.Lease/LeaseTimeToLive" => unary(etcd, body, lease::time_to_live).await,
+        "/etcdserverpb.Lease/LeaseLeases" => unary(etcd, body, lease::leases).await,
         // Names from before 3.3.
-        "/etcdserverpb.KV/LeaseRevoke" => unary(etcd, request, lease::revoke).await,
-        "/etcdserverpb.Cluster/MemberList" => unary(etcd, request, cluster::members).await,
-        "/etcdserverpb.Maintenance/MoveLeader" => unary(etcd, request, cluster::move_leader).await,
-        "/etcdserverpb.Maintenance/Status" => unary(etcd, request, maintenance::status).await,
-        "/etcdserverpb.Maintenance/Hash" => unary(etcd, request, maintenance::hash).await,
-        "/etcdserverpb.Maintenance/HashKV" => unary(etcd, request, maintenance::hash_kv).await,
-        "/etcdserverpb.Maintenance/Alarm" => unary(etcd, request, maintenance::alarm).await,
-        "/etcdserverpb.Maintenance/Defragment" => {
-            unary(etcd, request, maintenance::defragment).await
-        }
-        "/v3lockpb.Lock/Lock" => unary(etcd, request, concurrency::lock).await,
-        "/v3lockpb.Lock/Unlock" => unary(etcd, request, concurrency::unlock).await,
-        "/v3electionpb.Election/Campaign" => unary(etcd, request, concurrency::campaign).await,
-        "/v3electionpb.Election/Proclaim" => unary(etcd, request, concurrency::proclaim).await,
-        "/v3electionpb.Election/Leader" => unary(etcd, request, concurrency::leader).await,
-        "/v3electionpb.Election/Resign" => unary(etcd, request, concurrency::resign).await,
-        "/grpc.health.v1.Health/Check" => unary(etcd, request, maintenance::health).await,
+        "/etcdserverpb.KV/LeaseRevoke" => unary(etcd, body, lease::revoke).await,
+        "/etcdserverpb.Cluster/MemberList" => unary(etcd, body, cluster::members).await,
+        "/etcdserverpb.Maintenance/MoveLeader" => unary(etcd, body, cluster::move_leader).await,
+        "/etcdserverpb.Maintenance/Status" => unary(etcd, body, maintenance::status).await,
+        "/etcdserverpb.Maintenance/Hash" => unary(etcd, body, maintenance::hash).await,
+        "/etcdserverpb.Maintenance/HashKV" => unary(etcd, body, maintenance::hash_kv).await,
+        "/etcdserverpb.Maintenance/Alarm" => unary(etcd, body, maintenance::alarm).await,
+        "/etcdserverpb.Maintenance/Defragment" => unary(etcd, body, maintenance::defragment).await,
+        "/v3lockpb.Lock/Lock" => unary(etcd, body, concurrency::lock).await,
+        "/v3lockpb.Lock/Unlock" => unary(etcd, body, concurrency::unlock).await,
+        "/v3electionpb.Election/Campaign" => unary(etcd, body, concurrency::campaign).await,
+        "/v3electionpb.Election/Proclaim" => unary(etcd, body, concurrency::proclaim).await,
+        "/v3electionpb.Election/Leader" => unary(etcd, body, concurrency::leader).await,
+        "/v3electionpb.Election/Resign" => unary(etcd, body, concurrency::resign).await,
+        "/grpc.health.v1.Health/Check" => unary(etcd, body, maintenance::health).await,
         // What an etcd without users says: clients that were given a user's name then go on without.
         "/etcdserverpb.Auth/Authenticate" => {
             Status::failed_precondition(status::AUTH_OFF).into_http()
@@ -133,7 +142,7 @@ where
 /// One message in, one out. By hand, for these are the calls that come by the ten thousand.
 async fn unary<Q, A, F>(
     etcd: &Arc<Etcd>,
-    request: Request<Incoming>,
+    body: Incoming,
     work: fn(Arc<Etcd>, Q) -> F,
 ) -> Response<Body>
 where
@@ -141,8 +150,7 @@ where
     A: Message,
     F: Future<Output = Result<A, Status>> + Send,
 {
-    let answer =
-        async { work(etcd.clone(), codec::only_message(request.into_body()).await?).await };
+    let answer = async { work(etcd.clone(), codec::only_message(body).await?).await };
     answer.await.map_or_else(Status::into_http, |answer| codec::only_answer(&answer))
 }
 

@@ -73,6 +73,9 @@ impl Applier {
         }
         // Where the log has failed, the Raft thread says so.
         let _ = self.disk.vouch_for_log();
+        if self.shared.is_disk_cramped() {
+            return Ok(());
+        }
         self.write(true)?;
         self.disk.flush_state()
     }
@@ -86,7 +89,9 @@ impl Applier {
                     self.entries(entries)?;
                     entries = rest;
                 }
-                self.write(false)?;
+                if !self.shared.is_disk_cramped() {
+                    self.write(false)?;
+                }
             }
             Work::Write => drop(self.write_some(true)?),
             Work::Install { state, done } => {
@@ -158,8 +163,8 @@ impl Applier {
 
     fn publish(&self, applied: &Applied) {
         self.shared.state.store(Arc::new(self.state.clone()));
-        if !applied.compacted.is_empty() {
-            self.shared.forget_old_views();
+        for (keyspace, revision) in &applied.compacted {
+            self.shared.forget_views_before(*keyspace, *revision);
         }
         for (keyspace, _, event) in &applied.events {
             self.shared.expiry.follow(*keyspace, event);

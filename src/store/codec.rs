@@ -16,6 +16,8 @@ pub(super) const FORMAT_SEALED: u8 = 2;
 const KEY_NONE: u8 = 0;
 /// Room that a row begins with: all but its value fits.
 const ROW_BYTES: usize = 128;
+/// Room behind a value, for a checksum, a few numbers or the log's hard state.
+const SPARE_BYTES: usize = 192;
 /// Bytes that the envelope adds.
 const ENVELOPE_BYTES: usize = 6;
 
@@ -69,8 +71,17 @@ impl Writer {
     }
 
     pub(super) fn bytes(&mut self, bytes: &[u8]) {
+        self.reserve(bytes.len());
         self.number(bytes.len() as u64);
         self.0.extend_from_slice(bytes);
+    }
+
+    /// Makes room for so many bytes. A buffer that grows for them gets some more: the few that follow
+    /// a long value would have all of it copied again.
+    pub(super) fn reserve(&mut self, bytes: usize) {
+        if self.0.capacity() - self.0.len() < bytes {
+            self.0.reserve(bytes + SPARE_BYTES);
+        }
     }
 
     /// An optional number: 0 is none, else the number plus one.

@@ -488,6 +488,8 @@ impl Run<'_> {
             }
         };
         let prev = self.space.map.get(&key).cloned();
+        // All states of a key share its bytes.
+        let key = prev.as_ref().map_or(key, |prev| prev.key.clone());
         let entry = Arc::new(Entry {
             create_revision: prev.as_ref().map_or(revision, |prev| prev.create_revision),
             mod_revision: revision,

@@ -164,14 +164,19 @@ impl Store {
         }
         let permits = ((bytes.len() / PERMIT_BYTES) as u32 + 1).min(self.budget_max);
         let deadline = tokio::time::Instant::now() + self.txn_timeout;
-        let permit = self.budget.clone().acquire_many_owned(permits);
-        let permit = match tokio::time::timeout_at(deadline, permit).await {
-            Ok(permit) => permit.map_err(|_| Error::Closed)?,
-            Err(_) => return Err(Error::Timeout),
+        let (only_deletes, patient) = (txn.only_deletes(), txn.patient);
+        // It may hold a buffer of the network, which could be used again meanwhile.
+        drop(txn);
+        let permit = match self.budget.clone().try_acquire_many_owned(permits) {
+            Ok(permit) => permit,
+            Err(_) => {
+                let permit = self.budget.clone().acquire_many_owned(permits);
+                let permit = tokio::time::timeout_at(deadline, permit).await;
+                permit.map_err(|_| Error::Timeout)?.map_err(|_| Error::Closed)?
+            }
         };
         let (reply, answer) = oneshot::channel();
         let waiter = Waiter { reply, _permit: permit };
-        let (only_deletes, patient) = (txn.only_deletes(), txn.patient);
         let proposal = Proposal { bytes, only_deletes, patient, waiter };
         self.inputs.send(Input::Propose(proposal)).map_err(|_| Error::Closed)?;
         match tokio::time::timeout_at(deadline, answer).await {

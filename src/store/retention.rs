@@ -12,6 +12,8 @@ use super::txn::Keyspace;
 
 /// Samples over the whole age: history is let go in steps of a thirtieth of it.
 const SAMPLES: u32 = 30;
+/// How far below its bound a heavy history is cut at most: writes wait while that much is freed.
+const STEP_BYTES_MAX: usize = 512 * 1024;
 
 /// Decides what to drop.
 pub(super) struct Retention {
@@ -77,7 +79,8 @@ impl Retention {
         let mut revision = self.aged[keyspace.index()].saturating_sub(kept);
         // A proposal under way will free bytes that are still counted here.
         if space.history_bytes > self.bytes_max && gone == space.compacted && gone < last {
-            revision = revision.max(heavy_until(space, self.bytes_max / 4 * 3).min(last));
+            let bytes = self.bytes_max - (self.bytes_max / 4).min(STEP_BYTES_MAX);
+            revision = revision.max(heavy_until(space, bytes).min(last));
         }
         (revision > gone).then_some(revision)
     }

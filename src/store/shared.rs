@@ -180,6 +180,7 @@ pub(super) struct Counters {
     pub(super) txns: AtomicU64,
     pub(super) disk_memory_bytes: AtomicU64,
     pub(super) disk_full: AtomicBool,
+    pub(super) disk_cramped: AtomicBool,
 }
 
 impl Shared {
@@ -236,12 +237,23 @@ impl Shared {
     }
 
     /// History was dropped: what it kept alive goes too.
+    pub(super) fn forget_views_before(&self, keyspace: Keyspace, revision: u64) {
+        self.old_views.lock().retain(|(of, view)| *of != keyspace || view.revision >= revision);
+    }
+
+    /// The state was replaced, and may have been wrong.
     pub(super) fn forget_old_views(&self) {
         self.old_views.lock().clear();
     }
 
     pub(super) fn is_disk_full(&self) -> bool {
         self.counters.disk_full.load(Ordering::Relaxed)
+    }
+
+    /// Whether half of the reserve is gone too. The state's rows wait then: they and the merges that they
+    /// set off can be more than the ballast, and the log holds all that they say.
+    pub(super) fn is_disk_cramped(&self) -> bool {
+        self.counters.disk_cramped.load(Ordering::Relaxed)
     }
 
     pub(super) fn alarms(&self) -> Vec<(u64, Alarm)> {

@@ -218,6 +218,9 @@ async fn old_revisions_read_as_they_were_and_later_ones_are_waited_for() {
     let (waited, revision) = tokio::join!(wait, running.put("k", "v"));
     assert_eq!(revision, 22);
     waited.unwrap();
+    store.txn(Txn::new(SPACE).then(Op::Compact { revision: 11 })).await.unwrap();
+    let again = store.view_at(SPACE, 11).unwrap();
+    assert!(again.map.ptr_eq(&old.map), "nor when older history has gone");
     let never = store.wait_applied(SPACE, 23, Duration::from_millis(1)).await;
     assert!(matches!(never, Err(Error::Future { requested: 23, current: 22 })));
     running.close().await;

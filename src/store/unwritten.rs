@@ -15,7 +15,8 @@ use super::txn::Keyspace;
 const PART_BYTES: usize = if cfg!(test) { 4 * 1024 } else { 512 * 1024 };
 /// Bytes of changes that are written at once: readers of the log wait meanwhile.
 const WRITE_BYTES_MAX: usize = 4 * 1024 * 1024;
-/// Bytes of changes that wait at most: beyond them the oldest become rows, whatever history holds.
+/// Bytes of changes that wait at most: beyond them the oldest become rows, whatever history holds. A
+/// cramped disk takes no rows, and no changes but removals.
 const WAITING_BYTES_MAX: usize = 32 * 1024 * 1024;
 
 /// Changes of successive log entries.

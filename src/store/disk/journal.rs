@@ -117,7 +117,6 @@ impl Changes {
             Change::Delete(key) => (DELETE, key, None),
             Change::DeleteRange(from, to) => (DELETE_RANGE, from, Some(to)),
         };
-        writer.0.reserve(key.len() + more.map_or(0, |more| more.len()) + ALIGNMENT);
         writer.byte(tag);
         writer.bytes(key);
         more.into_iter().for_each(|more| writer.bytes(more));

@@ -175,6 +175,8 @@ impl Node {
             write_asked: 0,
             flush_asked: 0,
         };
+        // Before the log is applied again, which may write rows.
+        node.low();
         if node.is_sole_voter() {
             // Nobody else can lead: no need to wait for a timeout.
             node.raw.campaign().map_err(raft_error)?;
@@ -302,10 +304,10 @@ impl Node {
                 && !entry.data.is_empty()
                 && !command.is_ok_and(|command| command.only_deletes())
         };
-        let least = self.space.needed() / 2;
         // Questions of readers travel in entries, too.
         message.get_msg_type() == MessageType::MsgAppend
-            && self.low().is_some_and(|free| free < least)
+            && self.low().is_some()
+            && self.shared.is_disk_cramped()
             && message.entries.iter().any(grows)
     }
 
@@ -452,12 +454,13 @@ impl Node {
     fn send(&mut self, messages: Vec<Message>) {
         for message in messages {
             let to = message.to;
-            let is_offer = message.get_msg_type() == MessageType::MsgSnapshot;
+            let kind = message.get_msg_type();
             if self.tell(to, &Wire::Raft(Box::new(message))) {
                 continue;
             }
             self.raw.report_unreachable(to);
-            if is_offer {
+            self.reads.unsent |= kind == MessageType::MsgReadIndex;
+            if kind == MessageType::MsgSnapshot {
                 self.raw.report_snapshot(to, SnapshotStatus::Failure);
             }
         }

@@ -28,6 +28,8 @@ pub(super) struct Reads {
     /// Those that were asked for, by counter.
     asked: BTreeMap<u64, Question>,
     next: u64,
+    /// A question could not be sent, as when the leader is heard before it is reached.
+    pub(super) unsent: bool,
 }
 
 impl Reads {
@@ -65,9 +67,10 @@ impl Node {
     /// message dropped): after an election timeout its readers ask anew, in a context of its own.
     pub(super) fn ask_reads_again(&mut self) {
         let (now, patience) = (self.ticks, self.config.election_ticks as u64);
+        let unsent = std::mem::take(&mut self.reads.unsent);
         let Reads { new, asked, .. } = &mut self.reads;
         asked.retain(|_, question| {
-            let lost = now - question.asked_tick > patience;
+            let lost = unsent || now - question.asked_tick > patience;
             if lost {
                 new.append(&mut question.waiters);
             }

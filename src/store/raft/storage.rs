@@ -82,7 +82,7 @@ fn decode<T: Message + Default>(row: &[u8]) -> Result<T, Error> {
 
 fn encode(message: &impl Message) -> Vec<u8> {
     seal(|writer| {
-        writer.0.reserve(message.encoded_len());
+        writer.reserve(message.encoded_len());
         // A vector has room for everything.
         let _ = message.encode(&mut writer.0);
     })

@@ -32,7 +32,7 @@ impl Node {
         let txns = self.shared.counters.txns.load(Ordering::Relaxed);
         let calm = txns - self.calm_txns < CALM_TXNS_MAX;
         self.calm_txns = txns;
-        if calm && self.disk.memory_bytes() > CALM_MEMORY_BYTES {
+        if calm && !self.shared.is_disk_cramped() && self.disk.memory_bytes() > CALM_MEMORY_BYTES {
             self.disk.start_state_flush()?;
         }
         Ok(())
@@ -68,7 +68,7 @@ impl Node {
         // flush, and no other until it is done, or small files pile up faster than they merge.
         let far =
             entries > self.config.log_entries_max || store.bytes() > self.config.log_bytes_max * 2;
-        if far {
+        if far && !self.shared.is_disk_cramped() {
             self.shorten(flushed, entries)?;
         }
         if keep_from > self.raw.store().first() {

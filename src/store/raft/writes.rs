@@ -105,6 +105,8 @@ impl Node {
     pub(super) fn low(&mut self) -> Option<u64> {
         let low = self.space.low();
         self.shared.counters.disk_full.store(low.is_some(), Ordering::Relaxed);
+        let cramped = low.is_some_and(|free| free < self.space.needed() / 2);
+        self.shared.counters.disk_cramped.store(cramped, Ordering::Relaxed);
         low
     }
 

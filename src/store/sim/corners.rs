@@ -1,14 +1,17 @@
 //! Corners of Raft and of disks, one test each: what never happens.
 //!
-//! Each has been an outage somewhere, and each test has been seen to fail with its fault planted by
-//! hand.
+//! Each has been an outage somewhere. `scripts/mutants` plants the faults and sees the tests fail.
 
+use std::cell::Cell;
+use std::rc::Rc;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use super::scene::{SPACE, members};
 use super::world::{ROOMY, World};
 use crate::store::disk::Place;
 use crate::store::disk::memory::Fault;
+use crate::store::raft::storage::known_members;
 use crate::store::rows::Table;
 use crate::store::start::recover;
 use crate::store::{Config, Error, Op, Txn};
@@ -81,6 +84,24 @@ fn a_leader_that_stood_still_never_answers_from_its_past() {
     assert_eq!(world.read(old).expect("a read").revision(), revision);
 }
 
+/// A member that starts may hear the leader a moment before its own connection stands.
+#[test]
+fn a_read_that_could_not_be_sent_never_waits_for_an_election_timeout() {
+    let mut world = members(3, |config| config.read_timeout = 8 * config.tick);
+    let leader = world.leader();
+    world.everyone_is_equal();
+    let follower = world.others(leader)[0];
+    let process = world.member(follower).process.as_ref().expect("it runs");
+    let (store, outbox) = (process.store.clone(), process.outbox.clone());
+    outbox.refusing.lock().push(leader);
+    let answered = Rc::new(Cell::new(false));
+    let answer = answered.clone();
+    world.call(follower, async move { answer.set(store.linearizable_view(SPACE).await.is_ok()) });
+    assert!(!world.run(100, |_| answered.get()));
+    outbox.refusing.lock().clear();
+    assert!(world.run(LONG_MS, |_| answered.get()));
+}
+
 /// A snapshot replaces state and log, which are two databases: a crash between any two writes of
 /// that leaves one of both states, and the member goes on.
 #[test]
@@ -90,12 +111,7 @@ fn a_crash_while_a_snapshot_comes_in_never_mixes_two_states() {
     for round in 0..12 {
         let leader = world.leader();
         let behind = world.others(leader)[0];
-        world.cut_off(behind);
-        let last = world.store(behind).expect("it runs").stats().applied_index;
-        while world.store(leader).expect("it runs").stats().log_first_index <= last + 1 {
-            world.put(leader, &format!("k{}", round % 5), "more");
-            world.begin_flush(leader);
-        }
+        world.leave_behind(leader, behind);
         let fault = if round % 2 == 0 { Fault::Lost } else { Fault::Kept };
         world.member(behind).medium.fail_sync(round / 2, fault);
         world.network.cut.clear();
@@ -157,6 +173,41 @@ fn a_full_disk_never_stops_reads_and_heals_by_itself() {
     world.run(1_000, |_| false);
     assert_eq!(world.put(full, "b", "1"), 5);
     assert!((1..=3).all(|id| world.member(id).run == 1), "a member was started again");
+}
+
+/// Rows become due by time alone, when nobody writes any more; a flush without room ends the process.
+#[test]
+fn rows_that_wait_never_go_to_a_full_disk() {
+    let mut world = members(1, |config| config.history_age_max = 50 * config.tick);
+    world.leader();
+    let store = world.store(1).expect("it runs").clone();
+    let written = || store.shared.counters.written_index.load(Ordering::Relaxed);
+    let revision = (0..5).map(|_| world.put(1, "a", "v")).max();
+    world.member(1).medium.set_free(1_000_000);
+    let before = written();
+    world.run(LONG_MS, |_| false);
+    assert_eq!((Some(store.oldest_revision(SPACE)), written()), (revision, before));
+    world.member(1).medium.set_free(ROOMY);
+    world.run(1_000, |_| false);
+    world.put(1, "a", "v");
+    assert!(world.run(LONG_MS, |_| written() > before));
+}
+
+/// A whole state is the largest write that a member makes: it waits until there is room.
+#[test]
+fn a_snapshot_never_goes_to_a_full_disk() {
+    let mut world = members(3, |config| config.log_entries_max = 10);
+    let leader = world.leader();
+    let full = world.others(leader)[0];
+    world.member(full).medium.set_free(SCANT);
+    world.leave_behind(leader, full);
+    let revision = |world: &World| world.store(full).expect("it runs").view(SPACE).revision();
+    let before = revision(&world);
+    world.network.cut.clear();
+    world.run(LONG_MS, |_| false);
+    assert_eq!(revision(&world), before);
+    world.member(full).medium.set_free(ROOMY);
+    world.everyone_is_equal();
 }
 
 /// What a failed sync wrote may be gone though a second one succeeds, so there is no second one.
@@ -260,7 +311,9 @@ fn members_that_starve_never_unseat_one_leader_after_the_other() {
 #[test]
 fn a_flipped_bit_never_gets_into_an_answer() {
     let tables = [Table::State, Table::History, Table::Meta].map(Place::State);
-    for (number, place) in [Place::Log].into_iter().chain(tables).enumerate() {
+    let places = [Place::Log].into_iter().chain(tables);
+    // All over a row: in some of its bytes a flip is noticed without any checksum.
+    for (place, number) in places.flat_map(|place| (0..16).map(move |number| (place, number))) {
         let mut world = members(3, |_| {});
         let leader = world.leader();
         for _ in 0..10 {
@@ -271,12 +324,14 @@ fn a_flipped_bit_never_gets_into_an_answer() {
         world.begin_flush(bad);
         world.member(bad).medium.end_flush();
         world.cut_power(bad);
-        assert!(world.member(bad).medium.flip(place, |choices| choices * number / 4), "{place:?}");
+        assert!(world.member(bad).medium.flip(place, |choices| choices * number / 16), "{place:?}");
+        // The one row of the log that a start writes anew, from the state, without reading it.
+        let hit_members = known_members(&world.member(bad).medium.open()).is_err();
         let started = world.try_start(bad);
         // The others go on in any case.
         let leader = world.leader();
         let revision = world.put(leader, "a", "v");
-        if place == Place::Log {
+        if place == Place::Log && !hit_members {
             assert!(matches!(started, Err(Error::Corrupt(_))), "{started:?}");
             continue;
         }

@@ -1,7 +1,7 @@
 //! Faults that etcd has had, one test each: what never happens here.
 //!
-//! The numbers are etcd's issues (its robustness tests keep the list). Each test has been seen to fail
-//! with the fault planted by hand.
+//! The numbers are etcd's issues (its robustness tests keep the list). `scripts/mutants` plants the
+//! faults and sees the tests fail.
 
 use std::sync::Arc;
 use std::sync::mpsc::channel;
@@ -98,24 +98,14 @@ fn a_member_made_from_a_snapshot_never_judges_an_entry_otherwise() {
     };
     world.txn(leader, once("first")).expect("a write");
     let behind = world.others(leader)[0];
-    leave_behind(&mut world, leader, behind);
+    world.leave_behind(leader, behind);
+    world.network.cut.clear();
+    world.everyone_is_equal();
     let again = world.txn(leader, once("second")).expect("an answer");
     assert!(again.repeated && again.results.is_empty());
     world.everyone_is_equal();
     let view = world.store(behind).expect("it runs").view(SPACE);
     assert_eq!(view.get(b"once").expect("written").value, "first");
-}
-
-/// Writes until a member needs a snapshot, and lets it have it.
-fn leave_behind(world: &mut World, leader: u64, behind: u64) {
-    world.cut_off(behind);
-    let last = world.store(behind).expect("it runs").stats().applied_index;
-    while world.store(leader).expect("it runs").stats().log_first_index <= last + 1 {
-        world.put(leader, "filler", "more");
-        world.begin_flush(leader);
-    }
-    world.network.cut.clear();
-    world.everyone_is_equal();
 }
 
 /// etcd 14685: a crash while a member tidied its files lost data.

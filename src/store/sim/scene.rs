@@ -98,6 +98,16 @@ impl World {
         self.network.cut.extend(others.iter().flat_map(|other| [(id, *other), (*other, id)]));
     }
 
+    /// Cuts a member off, and writes until it needs a snapshot.
+    pub(super) fn leave_behind(&mut self, leader: u64, behind: u64) {
+        self.cut_off(behind);
+        let last = self.store(behind).expect("it runs").stats().applied_index;
+        while self.store(leader).expect("it runs").stats().log_first_index <= last + 1 {
+            self.put(leader, &format!("k{}", last % 5), "more");
+            self.begin_flush(leader);
+        }
+    }
+
     /// The members but one.
     pub(super) fn others(&self, id: u64) -> Vec<u64> {
         self.members.keys().copied().filter(|other| *other != id).collect()
