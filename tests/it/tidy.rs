@@ -198,3 +198,23 @@ fn lines_fit_a_screen() {
     }
     report(faults);
 }
+
+/// `scripts/mutants` takes minutes, so few would notice that its list has fallen behind the code.
+#[test]
+fn every_mutant_has_its_place_and_its_test() {
+    let list = fs::read_to_string(root().join("tests/mutants.txt")).unwrap();
+    let lines = list.lines().filter(|line| !line.is_empty() && !line.starts_with('#'));
+    let (sources, mut faults) = (sources(), Vec::new());
+    for mutant in lines.collect::<Vec<_>>().chunks(4) {
+        let [test, file, old, _] = mutant else { panic!("{mutant:?} lacks a line") };
+        let old = old.strip_prefix("- ").expect(old);
+        let found = fs::read_to_string(root().join(file)).expect(file).matches(old).count();
+        if found != 1 {
+            faults.push(format!("{file} has {old:?} {found} times"));
+        }
+        if !sources.iter().any(|(_, text)| text.contains(&format!("fn {test}("))) {
+            faults.push(format!("there is no test {test}"));
+        }
+    }
+    report(faults);
+}
