@@ -14,15 +14,17 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use clusterd::client::kubeconfig;
+use clusterd::object::meta;
 use clusterd::store::Config;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use rustix::process::Signal;
+use serde_json::json;
 
 use crate::net::namespace::command;
-use crate::support::lan::{Lan, eventually};
-use crate::support::skipped;
+use crate::support::lan::{CLUSTERD, Lan, eventually};
 use crate::support::workload::{self, Shared};
+use crate::support::{post, skipped};
 
 /// How long a fault lasts: some election timeouts.
 const FAULT: Duration = Duration::from_secs(5);
@@ -33,10 +35,9 @@ const FAULTS: [&str; 4] = ["kill", "pause", "deafen", "fill"];
 /// which was killed itself.
 const SILENCE_MAX: Duration = Duration::from_secs(2);
 
-/// The longest time after a fault until the cluster takes writes: two election timeouts.
-fn writable_max() -> Duration {
+fn election_timeout() -> Duration {
     let usual = Config::new("");
-    2 * usual.tick * usual.election_ticks as u32
+    usual.tick * usual.election_ticks as u32
 }
 
 /// Fails for what took too long, if times are judged.
@@ -96,14 +97,44 @@ impl Drop for Disk {
     }
 }
 
-/// What befalls a master and passes.
-fn suffer(lan: &mut Lan, at: usize, fault: &str, disk: Option<&Disk>) {
+/// A node that is only an object, with room for a pod of each round.
+fn add_node(lan: &Lan, pods: u64) {
+    let room = json!({"cpu": "1", "memory": "1Gi", "pods": pods.to_string()});
+    let node =
+        json!({"metadata": {"name": "n"}, "status": {"capacity": room, "allocatable": room}});
+    let access = lan.masters[0].access();
+    lan.client.run(move || post(&access, "/api/v1/nodes", &node));
+    let account = || lan.masters[0].run("ctl get serviceaccount default").status.success();
+    eventually("pods have an account", || account().then_some(()));
+}
+
+/// Makes a pod through a master; how long it was without a node. It is stored as soon as somebody
+/// leads, so after a leader's death this is what the next one's scheduler takes to begin.
+fn schedule(lan: &Lan, at: usize) -> Duration {
+    let pod = json!({"metadata": {"generateName": "p"}, "spec": {
+        "containers": [{"name": "c", "image": "i"}], "tolerations": [{"operator": "Exists"}]}});
+    let access = lan.masters[at].access();
+    // Not from the client's place, whose one thread runs the workload.
+    let made =
+        lan.masters[at].space.run(move || post(&access, "/api/v1/namespaces/default/pods", &pod));
+    let stored = Instant::now();
+    lan.masters[at]
+        .must(&format!("ctl wait --for=condition=PodScheduled pod/{}", meta::name(&made)));
+    stored.elapsed()
+}
+
+/// What befalls a master and passes; adds to `late` what took too long meanwhile.
+fn suffer(lan: &mut Lan, at: usize, fault: &str, disk: Option<&Disk>, late: &mut Vec<String>) {
     let master = &mut lan.masters[at];
     match fault {
         "kill" => {
             master.end(Signal::KILL);
+            let waited = schedule(lan, (at + 1) % 3);
+            let told = format!("without m{}, a pod got its node after {waited:?}", at + 1);
+            println!("{told}");
+            late.extend((waited > election_timeout()).then_some(told));
             last(FAULT / 2);
-            master.start("");
+            lan.masters[at].start("");
         }
         "pause" => {
             master.signal(Signal::STOP);
@@ -138,6 +169,7 @@ fn nothing_that_was_acknowledged_is_lost_whatever_befalls_a_master() {
     lan.masters[0].ready();
     lan.join(1);
     lan.join(2);
+    add_node(&lan, rounds);
 
     let shared = Shared::new(3);
     let accesses: Vec<_> = lan.masters.iter().map(|master| master.access()).collect();
@@ -156,7 +188,7 @@ fn nothing_that_was_acknowledged_is_lost_whatever_befalls_a_master() {
             _ if random.random_bool(0.7) => lan.leader(),
             _ => random.random_range(0..3),
         };
-        suffer(&mut lan, at, fault, disk.as_ref());
+        suffer(&mut lan, at, fault, disk.as_ref(), &mut late);
         let healed = Instant::now();
         let before: Vec<usize> = (0..3).map(written).collect();
         let writes = |at: usize| written(at) > before[at];
@@ -168,7 +200,7 @@ fn nothing_that_was_acknowledged_is_lost_whatever_befalls_a_master() {
         let all = healed.elapsed();
         let told = format!("{round}: {fault} m{}, writable after {writable:?}", at + 1);
         println!("{told}, through each master after {all:?}");
-        if writable > writable_max() {
+        if writable > 2 * election_timeout() {
             late.push(told);
         }
     }
@@ -188,14 +220,11 @@ fn nothing_that_was_acknowledged_is_lost_whatever_befalls_a_master() {
 #[ignore = "takes minutes: scripts/chaos cluster"]
 fn a_cluster_whose_leader_is_killed_again_and_again_serves_on_every_master() {
     let seconds = setting("CHAOS_SECONDS").unwrap_or(300);
-    // How long a master is silent depends on how fast it starts: the script names a release one.
-    let executable = std::env::var("CLUSTERD_BIN");
-    let executable = executable.unwrap_or_else(|_| env!("CARGO_BIN_EXE_clusterd").to_owned());
     let script = |line: &str| {
         let script = concat!(env!("CARGO_MANIFEST_DIR"), "/scripts/dev-cluster");
         let output = Command::new(script)
             .args(["--name", "chaos"])
-            .env("CLUSTERD_BIN", &executable)
+            .env("CLUSTERD_BIN", &*CLUSTERD)
             .args(line.split_whitespace())
             .stdin(Stdio::null())
             .output()
@@ -217,13 +246,8 @@ fn a_cluster_whose_leader_is_killed_again_and_again_serves_on_every_master() {
     let theirs = shared.clone();
     let work = std::thread::spawn(move || workload::run(&accesses, &theirs));
     let over = Instant::now() + Duration::from_secs(seconds);
-    let asking: Vec<_> = files
-        .into_iter()
-        .map(|file| {
-            let executable = executable.clone();
-            std::thread::spawn(move || ask(&executable, &file, over))
-        })
-        .collect();
+    let asking: Vec<_> =
+        files.into_iter().map(|file| std::thread::spawn(move || ask(&file, over))).collect();
     let mut kills = 0;
     while Instant::now() < over {
         let next = Instant::now() + Duration::from_secs(10);
@@ -255,13 +279,13 @@ fn a_cluster_whose_leader_is_killed_again_and_again_serves_on_every_master() {
 
 /// Asks one master with `kubectl`, or our own if there is none; gives how often, and the longest time
 /// without an answer.
-fn ask(executable: &str, kubeconfig: &Path, over: Instant) -> (usize, Duration) {
+fn ask(kubeconfig: &Path, over: Instant) -> (usize, Duration) {
     let kubectl = Command::new("kubectl").arg("version").arg("--client").output().is_ok();
     let (mut asked, mut longest, mut last) = (0, Duration::ZERO, Instant::now());
     while Instant::now() < over {
         let mut command = match kubectl {
             true => Command::new("kubectl"),
-            false => Command::new(executable),
+            false => Command::new(&*CLUSTERD),
         };
         if !kubectl {
             command.arg("ctl");

@@ -6,6 +6,7 @@
 use std::fs::File;
 use std::path::PathBuf;
 use std::process::{Child, Command, Output, Stdio};
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use clusterd::client::kubeconfig::{self, Access, MASTERS};
@@ -15,7 +16,10 @@ use rustix::process::{Pid, Signal, kill_process};
 use super::wait::{show_end, text, within};
 use crate::net::namespace::{Namespace, command};
 
-const CLUSTERD: &str = env!("CARGO_BIN_EXE_clusterd");
+/// The executable. Where times are judged, `scripts/chaos` names a release one.
+pub static CLUSTERD: LazyLock<String> = LazyLock::new(|| {
+    std::env::var("CLUSTERD_BIN").unwrap_or_else(|_| env!("CARGO_BIN_EXE_clusterd").to_owned())
+});
 /// How long anything may take before it counts as never; generous, for a loaded machine.
 pub const PATIENCE: Duration = Duration::from_secs(180);
 /// The same for one command, which `timeout` ends.
@@ -68,7 +72,7 @@ impl Master {
 
     /// Runs the executable to its end.
     pub fn run(&self, line: &str) -> Output {
-        let words = [COMMAND_SECONDS, CLUSTERD].into_iter().chain(line.split_whitespace());
+        let words = [COMMAND_SECONDS, &CLUSTERD].into_iter().chain(line.split_whitespace());
         let mut command = self.command("timeout", &words.collect::<Vec<_>>());
         // Of this master alone: `ctl` would go on with another one, and hide what is wrong here.
         if let Ok(text) = std::fs::read_to_string(self.path("kubeconfig")) {
@@ -108,7 +112,8 @@ impl Master {
     pub fn start(&mut self, more: &str) {
         let log = File::options().create(true).append(true).open(self.path("log")).unwrap();
         let arguments = self.arguments(more);
-        let mut command = self.command(CLUSTERD, &arguments.split_whitespace().collect::<Vec<_>>());
+        let mut command =
+            self.command(&CLUSTERD, &arguments.split_whitespace().collect::<Vec<_>>());
         command.stdout(log.try_clone().unwrap()).stderr(log);
         self.process = Some(self.space.run(move || command.spawn().unwrap()));
     }

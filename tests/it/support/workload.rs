@@ -108,6 +108,8 @@ pub fn run(accesses: &[Access], shared: &Arc<Shared>) -> Vec<String> {
             lists.push(until_ok(|| list(http)).await.1);
         }
         judge(shared, &lists, &seen);
+        // Their idle connections would be waited for.
+        drop(clients);
         tasks.shutdown().await;
     });
     std::mem::take(&mut *shared.faults.lock())
