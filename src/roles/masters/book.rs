@@ -122,7 +122,8 @@ impl Book {
                     let changed = events?;
                     book.learn(changed.iter().filter_map(|event| decode(&event.entry)).collect());
                 }
-                anyhow::bail!("the store has stopped")
+                // The store has stopped, and these tasks are the next to.
+                std::future::pending().await
             }
         });
     }
