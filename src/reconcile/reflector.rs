@@ -11,6 +11,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::StreamExt;
 use parking_lot::Mutex;
+use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -143,7 +144,7 @@ impl Session {
             match event? {
                 WatchEvent::Added(bytes) | WatchEvent::Modified(bytes) => items.push(bytes),
                 WatchEvent::Bookmark { resource_version, initial_events_end: true } => {
-                    self.sink.replace(items, resource_version);
+                    self.replace(items, resource_version);
                     return Ok(watch);
                 }
                 // While the present state is sent there is nothing to delete or to resume from.
@@ -160,10 +161,20 @@ impl Session {
             let page = self.client.list(&self.scope.target, &options).await?;
             items.extend(page.items);
             if page.continue_token.is_empty() {
-                self.sink.replace(items, page.resource_version);
+                self.replace(items, page.resource_version);
                 return Ok(());
             }
             options.continue_token = page.continue_token;
+        }
+    }
+
+    /// Decoding many objects can take a second. The tasks that would wait behind it, a new leader's
+    /// scheduler among them, move to another thread first.
+    fn replace(&self, items: Vec<Bytes>, revision: u64) {
+        let can_move = Handle::current().runtime_flavor() == RuntimeFlavor::MultiThread;
+        match can_move && items.len() as u64 > PAGE_OBJECTS {
+            true => tokio::task::block_in_place(|| self.sink.replace(items, revision)),
+            false => self.sink.replace(items, revision),
         }
     }
 

@@ -47,8 +47,11 @@ pub async fn watch(call: &Call, options: &ListOptions) -> Result<Watch> {
     let mut ready = VecDeque::new();
     let after = if from_state {
         let view = list::view(call, version).await?;
-        let present = view.range(&filter.range, None).filter_map(|entry| filter.pick(&entry));
-        ready.extend(present.map(|bytes| Ok(WatchEvent::Added(bytes))));
+        for entry in view.range(&filter.range, None) {
+            ready.extend(filter.pick(&entry).map(|bytes| Ok(WatchEvent::Added(bytes))));
+            // A selector may have to read each of very many objects: others get their turn.
+            tokio::task::coop::consume_budget().await;
+        }
         if options.send_initial_events && options.allow_bookmarks {
             let resource_version = view.revision();
             let end = WatchEvent::Bookmark { resource_version, initial_events_end: true };

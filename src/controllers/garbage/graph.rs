@@ -251,13 +251,13 @@ impl Graph {
         wake
     }
 
-    /// What should be looked at of a resource when nothing has been yet: objects that end in a way
+    /// What should be looked at when nothing has been yet: objects that end in a way
     /// of their own, owners that were named but not seen, and objects with an owner that went while
     /// nobody listened. (`watch` comes after all feeds have synced, so the latter two are few.)
-    pub fn pending(&self, gvr: &Gvr) -> Vec<Uid> {
+    pub fn pending(&self) -> Vec<Uid> {
         let mut pending = Vec::new();
-        for uid in self.of_resource(gvr) {
-            let node = &self.nodes[&uid];
+        let real = self.nodes.iter().filter(|(_, node)| matches!(node.place, Place::Real { .. }));
+        for (uid, node) in real {
             for edge in &node.owners {
                 match self.nodes.get(&edge.owner).map(|owner| &owner.place) {
                     Some(Place::Real { .. }) => {}
@@ -266,9 +266,10 @@ impl Graph {
                 }
             }
             if node.foreground || node.orphans {
-                pending.push(uid);
+                pending.push(uid.clone());
             }
         }
+        pending.sort_unstable();
         pending
     }
 
@@ -318,11 +319,11 @@ mod tests {
         let (mut graph, gvr) = (Graph::default(), Arc::new(Gvr::new("", "v1", "pods")));
         graph.upsert(&gvr, &seen("owner", &[], json!({})));
         graph.upsert(&gvr, &seen("a", &[("owner", true)], json!({})));
-        assert!(graph.pending(&gvr).is_empty());
+        assert!(graph.pending().is_empty());
         graph.remove("owner");
-        assert_eq!(texts(graph.pending(&gvr)), ["a"]);
+        assert_eq!(texts(graph.pending()), ["a"]);
         graph.upsert(&gvr, &seen("b", &[("unseen", true)], json!({})));
-        assert_eq!(texts(graph.pending(&gvr)), ["a", "unseen"]);
+        assert_eq!(texts(graph.pending()), ["a", "unseen"]);
     }
 
     #[test]

@@ -81,7 +81,9 @@ impl Feed {
 
 impl Sink for Feed {
     fn replace(&self, items: Vec<Bytes>, revision: u64) {
-        let mut gone = self.shared.graph.lock().of_resource(&self.gvr);
+        // Before the first list nothing can have gone, and each kind would look through all objects.
+        let known = || self.shared.graph.lock().of_resource(&self.gvr);
+        let mut gone = (self.revision() > 0).then(known).unwrap_or_default();
         for bytes in items {
             if let Some(seen) = self.decode(&bytes) {
                 gone.remove(seen.metadata.uid.as_str());
@@ -467,11 +469,8 @@ impl Controller for GarbageCollector {
     fn watch(&self, queue: &Queue<ObjectKey>) -> Vec<Subscription> {
         *self.shared.queue.lock() = Some(queue.clone());
         // What was noticed before there was a queue: everything is looked at once.
-        let feeds: Vec<Gvr> = self.feeds.lock().keys().cloned().collect();
-        for gvr in feeds {
-            let uids = self.shared.graph.lock().pending(&gvr);
-            self.shared.wake(uids);
-        }
+        let uids = self.shared.graph.lock().pending();
+        self.shared.wake(uids);
         Vec::new()
     }
 
