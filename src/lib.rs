@@ -94,6 +94,8 @@
 //!
 //! - The Raft log lies in files of our own (`store::disk::journal`), the state in RocksDB: rows that live
 //!   for seconds need no database, and a sync that stores no file length is the faster one.
+//! - The state's rows are not written with each entry, but once history has let go of them or the log is
+//!   long (`store::unwritten`): many are of no use by then, and a start applies the log again.
 //! - The dev profile compiles our code at opt-level 0: on two cores that is what a build costs.
 //! - Bodies may nest 120 levels: what is stored must be readable by every JSON reader we use.
 //! - Links and routes go through `rtnetlink`; nf_tables and conntrack messages through a small
