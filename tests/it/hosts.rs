@@ -52,7 +52,7 @@ impl Cluster {
         }
         let machine = Namespace::new()?;
         machine.run(|| command("ip link set lo up"));
-        let name = format!("it-{}", std::process::id());
+        let name = format!("hosts-{}", std::process::id());
         Some(Self { name, dir: tempfile::tempdir().unwrap(), machine, spaces: BTreeSet::new() })
     }
 
