@@ -25,8 +25,21 @@ fn row_key(prefix: &str, id: u64) -> String {
     format!("{prefix}{id:016x}")
 }
 
-/// Tells the other members where this endpoint is, if that is news.
+/// Tells the other members where this endpoint is, if that is news. It waits for a majority: a master
+/// that starts during an election must not end over it.
 pub(super) async fn announce(store: &Store, options: &Options) -> Result<(), Error> {
+    loop {
+        match write_row(store, options).await {
+            // The store has done the waiting, and the same row twice does no harm.
+            Err(error @ (Error::Timeout | Error::Unknown)) => {
+                tracing::info!("the etcd endpoint waits for the other masters: {error}");
+            }
+            done => return done,
+        }
+    }
+}
+
+async fn write_row(store: &Store, options: &Options) -> Result<(), Error> {
     let key = Bytes::from(row_key(ENDPOINTS, store.member_id()));
     let row = Bytes::from(json!({"name": options.name, "url": options.url}).to_string());
     // Read first: a nearly full disk refuses what could write, and must not keep a master from starting.

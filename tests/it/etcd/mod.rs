@@ -502,7 +502,8 @@ impl Transport for Pair {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_without_a_leader_says_so_to_who_asks_and_shows_what_it_has() {
     let (dir, members) = (tempfile::tempdir().unwrap(), Arc::new(Mutex::new(HashMap::new())));
-    let mut storage = Vec::new();
+    let (mut storage, read_timeout) = (Vec::new(), Duration::from_millis(300));
+    let mut stores = HashMap::new();
     for from in [1, 2] {
         let tasks = Tasks::new();
         let config = Config {
@@ -511,17 +512,20 @@ async fn a_member_without_a_leader_says_so_to_who_asks_and_shows_what_it_has() {
             voters: vec![1, 2],
             transport: Some(Arc::new(Pair { from, members: members.clone() })),
             ballast_bytes: 0,
-            tick: Duration::from_millis(20),
-            read_timeout: Duration::from_millis(300),
+            read_timeout,
             ..Config::new(dir.path().join(from.to_string()))
         };
-        let store = Store::open(config, &tasks).await.unwrap();
-        members.lock().unwrap().insert(from, store);
+        stores.insert(from, Store::open(config, &tasks).await.unwrap());
         storage.push(tasks);
     }
-    let store = members.lock().unwrap()[&1].clone();
+    let store = stores[&1].clone();
     let (other, own) = (storage.pop().unwrap(), storage.pop().unwrap());
-    let mut etcd = Running::over(store.clone(), own, dir).await;
+    // The endpoint starts without a majority, and for longer than a read waits.
+    let connect = async {
+        tokio::time::sleep(2 * read_timeout).await;
+        *members.lock().unwrap() = stores;
+    };
+    let (mut etcd, ()) = tokio::join!(Running::over(store.clone(), own, dir), connect);
     etcd.put("a", "1").await;
     let mut patient = etcd.watches().await;
     patient.create(watch("a", "")).await;
