@@ -10,6 +10,7 @@
 pub mod change;
 pub mod driver;
 pub mod informer;
+pub mod local_path;
 pub mod predicates;
 pub mod queue;
 pub mod recorder;

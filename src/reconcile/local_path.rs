@@ -1,0 +1,28 @@
+//! What the built-in `local-path` provisioner and the nodes agree on.
+//!
+//! The provisioner creates a PersistentVolume with a CSI source of [`DRIVER`]; the node creates the
+//! storage at the first mount. Deletion is requested and confirmed in an annotation of the Node,
+//! so nodes need no right to write PersistentVolumes.
+
+/// The provisioner in StorageClasses, and the CSI driver in PersistentVolumes.
+pub const DRIVER: &str = "local-path.clusterd.io";
+/// The volume attribute that names the Node with the data.
+pub const NODE_ATTRIBUTE: &str = "node";
+/// Class parameter and volume attribute: if `true`, the volume cannot grow beyond its capacity.
+pub const ENFORCE_SIZE: &str = "enforceSize";
+/// Followed by a volume handle, the Node annotation that tracks the deletion of that volume.
+pub const DELETE_PREFIX: &str = "delete.local-path.clusterd.io/";
+/// The annotation's value as the provisioner writes it.
+pub const DELETE_REQUESTED: &str = "requested";
+/// The annotation's value once the node has removed the data.
+pub const DELETE_DONE: &str = "done";
+/// Followed by the error, the annotation's value while the node retries.
+pub const DELETE_FAILED: &str = "failed: ";
+
+/// Whether `handle` is a DNS label, and so safe as a file name and in an annotation key.
+pub fn is_handle(handle: &str) -> bool {
+    let allowed = |c: u8| c.is_ascii_lowercase() || c.is_ascii_digit() || c == b'-';
+    (1..=63).contains(&handle.len())
+        && handle.bytes().all(allowed)
+        && handle.trim_matches('-') == handle
+}
