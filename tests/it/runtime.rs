@@ -32,11 +32,7 @@ impl Rig {
         if let Ok(filter) = std::env::var("RUST_LOG") {
             tracing_subscriber::fmt().with_env_filter(filter).try_init().ok();
         }
-        let engine = Arc::new(DockerEngine::new(DOCKER).ok()?);
-        if engine.info().await.is_err() {
-            eprintln!("no Docker engine at {DOCKER}: nothing is tested");
-            return None;
-        }
+        let engine = crate::support::docker(DOCKER).await?;
         carried::provide_sample(engine.as_ref(), carried::SAMPLE_IMAGES[0].0).await.unwrap();
         let client = FakeServer::new(SystemClock::shared()).client();
         let name = format!("{name}-{}", std::process::id());

@@ -63,8 +63,8 @@ fn say(line: String) {
     let _ = out.flush();
 }
 
-/// Not a test by itself: the child of the one below.
 #[test]
+#[ignore = "the child process of the tests below"]
 fn writer_child() {
     let Ok(dir) = std::env::var(DIR_VARIABLE) else { return };
     let number = |name: &str| std::env::var(name).unwrap().parse::<u64>().unwrap();
@@ -204,7 +204,7 @@ async fn look(dir: &Path) -> (BTreeMap<String, String>, u64) {
 
 fn start(mut command: Command, dir: &Path, round: u64, watched: u64) -> Killed {
     command
-        .args(["store::writer_child", "--exact", "--nocapture"])
+        .args(["store::writer_child", "--exact", "--ignored", "--nocapture"])
         .env(DIR_VARIABLE, dir)
         .env(ROUND_VARIABLE, round.to_string())
         .env(AFTER_VARIABLE, watched.to_string())

@@ -66,11 +66,7 @@ impl House {
         if let Ok(filter) = std::env::var("RUST_LOG") {
             tracing_subscriber::fmt().with_env_filter(filter).try_init().ok();
         }
-        let engine = Arc::new(DockerEngine::new(DOCKER).ok()?);
-        if engine.info().await.is_err() {
-            eprintln!("no Docker engine at {DOCKER}: nothing is tested");
-            return None;
-        }
+        let engine = crate::support::docker(DOCKER).await?;
         carried::provide_sample(engine.as_ref(), carried::SAMPLE_IMAGES[0].0).await.unwrap();
         let late = Arc::new(Late::default());
         let server = Server::with_nodes(late.clone(), Tasks::new()).await;

@@ -11,15 +11,7 @@ use tokio::io::{AsyncBufReadExt, BufReader};
 
 use super::Running;
 use crate::support::lan::Lan;
-use crate::support::{skipped, wait};
-
-fn installed(program: &str) -> bool {
-    let found = Command::new(program).arg("--help").output().is_ok();
-    if !found {
-        skipped(&format!("{program} is not installed"));
-    }
-    found
-}
+use crate::support::{installed, wait};
 
 fn etcdctl(endpoint: &str, arguments: &[&str]) -> Command {
     let mut command = Command::new("etcdctl");

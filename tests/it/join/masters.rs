@@ -18,7 +18,7 @@ fn a_dead_address_in_front_costs_nobody_the_cluster() {
     let elsewhere = read().replace("https://127.0.0.1:6443", NOBODY);
     std::fs::write(agent.path("kubeconfig"), elsewhere).unwrap();
     assert!(agent.ctl("get namespaces").contains("kube-system"));
-    if master.run_program("kubectl", &["version", "--client"]).status.success() {
+    if crate::support::installed("kubectl") {
         let listed = master.run_program("kubectl", &["get", "namespaces"]);
         assert!(text(&listed).contains("kube-system"), "{}", text(&listed));
     }
