@@ -5,7 +5,7 @@
 use jiff::Timestamp;
 
 use crate::api::kind::{Column, age, human_duration};
-use crate::object::selector::Selector;
+use crate::object::selector::{Operator, Selector};
 use crate::object::{Map, Value, meta};
 
 /// A text that is always shown.
@@ -36,6 +36,9 @@ pub(super) const fn name_column(priority: i32) -> Column {
 /// Age, the last of most.
 pub(super) const AGE: Column = col("Age");
 
+/// The creation time, for kinds without columns of their own.
+pub(super) const CREATED_AT: Column = Column { kind: "date", ..col("Created At") };
+
 /// How a cell is found.
 #[derive(Clone, Copy)]
 pub(super) enum Cell {
@@ -53,6 +56,11 @@ pub(super) enum Cell {
     Age,
     /// Computed.
     Made(fn(&Value) -> Value),
+}
+
+impl Cell {
+    /// The cell of [`CREATED_AT`].
+    pub(super) const CREATED_AT: Self = Self::Text(&["metadata", "creationTimestamp"]);
 }
 
 /// The cells of an object.
@@ -148,9 +156,23 @@ pub(super) fn selector(object: &Value, path: &[&str]) -> Value {
     let value = meta::at(object, path).unwrap_or(&Value::Null);
     match Selector::from_label_selector(value) {
         Ok(selector) if selector.nothing || selector.is_everything() => "<none>".into(),
-        Ok(mut selector) => {
-            selector.requirements.sort_by(|a, b| a.key.cmp(&b.key));
-            selector.to_string().into()
+        Ok(selector) => {
+            // Expressions keep their set notation, even with one value.
+            let labels = count(value, &["matchLabels"]);
+            let mut requirements: Vec<_> = selector.requirements.iter().enumerate().collect();
+            requirements.sort_by(|a, b| a.1.key.cmp(&b.1.key));
+            let shown = requirements.into_iter().map(|(at, requirement)| {
+                let key = &requirement.key;
+                let values = Vec::from_iter(requirement.values.iter().cloned()).join(",");
+                match requirement.operator {
+                    Operator::In if at < labels => format!("{key}={values}"),
+                    Operator::In => format!("{key} in ({values})"),
+                    Operator::NotIn => format!("{key} notin ({values})"),
+                    Operator::DoesNotExist => format!("!{key}"),
+                    _ => key.clone(),
+                }
+            });
+            Vec::from_iter(shown).join(",").into()
         }
         Err(_) => "<error>".into(),
     }

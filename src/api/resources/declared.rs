@@ -25,6 +25,8 @@ pub(super) struct Declared {
     pub(super) immutable: &'static [&'static str],
     /// The defaults that depend on nothing else.
     pub(super) defaults: fn(&mut Value),
+    /// Warnings about a new object, or a changed one with its predecessor.
+    pub(super) warnings: fn(&Value, Option<&Value>) -> Vec<String>,
     /// Does `metadata.generation` count its changes?
     pub(super) generation: bool,
     /// May an update come without a resourceVersion?
@@ -50,6 +52,7 @@ impl Declared {
         status_rules: &[],
         immutable: &[],
         defaults: |_| {},
+        warnings: |_, _| Vec::new(),
         generation: false,
         unconditional: true,
         create_on_update: false,
@@ -100,6 +103,10 @@ impl Strategy for Declared {
         let mut out = check(new, self.rules);
         check_immutable(new, old, self.immutable, &mut out);
         out
+    }
+
+    fn warnings(&self, new: &Value, old: Option<&Value>) -> Vec<String> {
+        (self.warnings)(new, old)
     }
 
     fn check_name(&self, name: &str) -> Option<String> {

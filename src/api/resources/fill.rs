@@ -1,20 +1,23 @@
 //! Writing defaults into an object: a value goes in only where there is none. And reading fields by
 //! dotted paths.
 //!
-//! Why "empty counts as none" for texts and zero for numbers: Go's structs cannot tell `""` from a
-//! missing text, and upstream's defaults fill both.
+//! Zero values that Go cannot tell from unset ones are dropped before (`object::schema::zeros`). An
+//! empty string that is still there was set explicitly, and validation must see it.
 
 use crate::object::{Map, Value, meta};
 
-/// Sets a member that is missing, null or an empty text.
+/// Sets a member that is missing or null.
 pub(super) fn fill(map: &mut Map, name: &str, value: impl Into<Value>) {
-    match map.get_mut(name) {
-        Some(Value::Null) => {}
-        Some(Value::String(text)) if text.is_empty() => {}
-        Some(_) => return,
-        None => {}
+    if map.get(name).is_none_or(Value::is_null) {
+        map.insert(name.to_owned(), value.into());
     }
-    map.insert(name.to_owned(), value.into());
+}
+
+/// As [`fill`], for a field without `omitempty`, which is `""` or 0 when it is not set.
+pub(super) fn fill_zero(map: &mut Map, name: &str, value: impl Into<Value>) {
+    if map.get(name).is_none_or(|old| old.is_null() || old == "" || old == 0) {
+        map.insert(name.to_owned(), value.into());
+    }
 }
 
 /// The items of a member that is a list.

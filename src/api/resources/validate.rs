@@ -3,6 +3,8 @@
 //!
 //! Why functions over [`Field`]: the same fault has the same text whatever the kind.
 
+use std::collections::HashSet;
+
 use super::field::{Errors, Field};
 use super::names::{self, Format};
 use crate::object::quantity::Quantity;
@@ -31,6 +33,43 @@ pub(super) fn optional_format(field: &Field, check: Format, out: &mut Errors) {
     if !field.text().is_empty() {
         format(field, check, out);
     }
+}
+
+/// As [`format`], for a field that is a pointer upstream: it may be unset, but not empty.
+pub(super) fn format_if_set(field: &Field, check: Format, out: &mut Errors) {
+    if field.is_set() {
+        format(field, check, out);
+    }
+}
+
+/// A string that must be one of a list; the empty one is reported as unsupported.
+pub(super) fn supported(field: &Field, allowed: &[&str], out: &mut Errors) {
+    if !allowed.contains(&field.text()) {
+        out.push(FieldError::not_supported(field.path(), field.text(), allowed));
+    }
+}
+
+/// No two items of a list have the same string in `member`.
+pub(super) fn unique(list: &Field, member: &str, out: &mut Errors) {
+    let mut seen = HashSet::new();
+    for item in list.items() {
+        let key = item.get(member);
+        if !seen.insert(key.text()) {
+            out.push(key.duplicate());
+        }
+    }
+}
+
+/// The strings that the items of a list have in `member`.
+pub(super) fn values_of<'v>(list: &Field<'_, 'v>, member: &str) -> HashSet<&'v str> {
+    list.items().map(|item| item.get(member).text()).collect()
+}
+
+/// A LabelSelector, unless it is invalid.
+pub(super) fn parse_selector(field: &Field) -> Option<Selector> {
+    let mut errors = Errors::new();
+    label_selector(field, &mut errors);
+    Selector::from_label_selector(field.value()).ok().filter(|_| errors.is_empty())
 }
 
 /// A text that must be there, of a certain format.
@@ -134,6 +173,19 @@ pub(super) fn annotations(field: &Field, out: &mut Errors) {
     }
 }
 
+/// The metadata of a claim template: labels and annotations only.
+pub(super) fn template_metadata(metadata: &Field, out: &mut Errors) {
+    for (name, _) in metadata.entries() {
+        let field = metadata.get(name);
+        match name {
+            "labels" => labels(&field, out),
+            "annotations" => annotations(&field, out),
+            _ if field.is_empty() => {}
+            _ => out.push(field.forbidden("cannot be set")),
+        }
+    }
+}
+
 /// A `metav1.LabelSelector`.
 pub(super) fn label_selector(field: &Field, out: &mut Errors) {
     labels(&field.get("matchLabels"), out);
@@ -167,7 +219,7 @@ pub(super) fn selects_everything(selector: &Field) -> bool {
 
 /// The labels of a template must match the selector that is to find its pods.
 pub(super) fn selector_matches(selector: &Field, template: &Field, out: &mut Errors) {
-    let Ok(parsed) = Selector::from_label_selector(selector.value()) else { return };
+    let Some(parsed) = parse_selector(selector) else { return };
     template_matches(&parsed, template, out);
 }
 

@@ -9,7 +9,7 @@ use serde_json::json;
 use super::super::columns::{AGE, col, containers, int, labels, number, selector, wide};
 use super::super::field::{Errors, Field};
 use super::super::fill::{child_mut, fill, map_mut};
-use super::super::podspec::{self, workload};
+use super::super::podspec::{self, warnings, workload};
 use super::super::validate;
 use crate::api::kind::{Column, Strategy, Write, age};
 use crate::object::status::FieldError;
@@ -33,6 +33,10 @@ const ANNOTATION: &str = "deprecated.daemonset.template.generation";
 
 impl Strategy for DaemonSet {
     fn default(&self, object: &mut Value) {
+        // Set here so that the creator owns it; the real value is set when the write is prepared.
+        if meta::uid(object).is_empty() {
+            meta::set(object, &["metadata", "annotations", ANNOTATION], "1");
+        }
         workload::default_template(object, &["spec", "template", "spec"]);
         let Some(spec) = child_mut(object, &["spec"]) else { return };
         fill(spec, "revisionHistoryLimit", 10);
@@ -85,6 +89,13 @@ impl Strategy for DaemonSet {
         validate::immutable_at(new, old, &["spec", "selector"], &mut out);
         validate_spec(&root.get("spec"), &mut out);
         out
+    }
+
+    fn warnings(&self, new: &Value, old: Option<&Value>) -> Vec<String> {
+        if old.is_some_and(|old| old["spec"]["template"] == new["spec"]["template"]) {
+            return Vec::new();
+        }
+        warnings::workload(new, old, &["spec", "template"])
     }
 
     fn columns(&self) -> &'static [Column] {

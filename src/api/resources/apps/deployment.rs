@@ -8,7 +8,7 @@ use serde_json::json;
 use super::super::columns::{AGE, col, containers, number, selector, wide};
 use super::super::field::{Errors, Field};
 use super::super::fill::{child_mut, fill, map_mut};
-use super::super::podspec::workload;
+use super::super::podspec::{warnings, workload};
 use super::super::validate;
 use crate::api::kind::{Column, Strategy, Write, age};
 use crate::object::Value;
@@ -60,6 +60,10 @@ impl Strategy for Deployment {
         validate_spec(&root.get("spec"), &mut out);
         validate::immutable_at(new, old, &["spec", "selector"], &mut out);
         out
+    }
+
+    fn warnings(&self, new: &Value, old: Option<&Value>) -> Vec<String> {
+        warnings::workload(new, old, &["spec", "template"])
     }
 
     fn columns(&self) -> &'static [Column] {

@@ -8,7 +8,7 @@ use serde_json::json;
 use super::super::columns::{AGE, containers, int, number, selector, wide};
 use super::super::field::{Errors, Field};
 use super::super::fill::{child_mut, fill};
-use super::super::podspec::workload;
+use super::super::podspec::{warnings, workload};
 use super::super::validate;
 use crate::api::kind::{Column, Strategy, Write, age};
 use crate::object::Value;
@@ -69,6 +69,10 @@ impl Strategy for ReplicaSet {
 
     fn selectable_fields(&self, object: &Value) -> Vec<(&'static str, String)> {
         vec![("status.replicas", number(object, &["status", "replicas"]).to_string())]
+    }
+
+    fn warnings(&self, new: &Value, old: Option<&Value>) -> Vec<String> {
+        warnings::workload(new, old, &["spec", "template"])
     }
 
     fn columns(&self) -> &'static [Column] {

@@ -2,6 +2,8 @@
 //!
 //! Why so little of it may change: identity and storage of its pods hang on the rest.
 
+use std::collections::BTreeSet;
+
 use jiff::Timestamp;
 use serde_json::json;
 
@@ -9,7 +11,7 @@ use super::super::columns::{AGE, col, containers, list, number, wide};
 use super::super::core::persistentvolumeclaim;
 use super::super::field::{Errors, Field};
 use super::super::fill::{child_mut, fill, list_mut, map_mut};
-use super::super::podspec::{self, workload};
+use super::super::podspec::{self, warnings, workload};
 use super::super::{names, validate};
 use crate::api::kind::{Column, Strategy, Write, age};
 use crate::object::status::FieldError;
@@ -46,8 +48,8 @@ impl Strategy for StatefulSet {
         }
         for claim in list_mut(spec, "volumeClaimTemplates") {
             if let Some(map) = claim.as_object_mut() {
-                fill(map, "apiVersion", "v1");
-                fill(map, "kind", "PersistentVolumeClaim");
+                map.insert("apiVersion".to_owned(), "v1".into());
+                map.insert("kind".to_owned(), "PersistentVolumeClaim".into());
                 persistentvolumeclaim::default_claim(claim);
             }
         }
@@ -100,6 +102,10 @@ impl Strategy for StatefulSet {
         names::first(names::dns_label, name)
     }
 
+    fn warnings(&self, new: &Value, old: Option<&Value>) -> Vec<String> {
+        warnings::workload(new, old, &["spec", "template"])
+    }
+
     fn columns(&self) -> &'static [Column] {
         const COLUMNS: &[Column] = &[col("Ready"), AGE, wide("Containers"), wide("Images")];
         COLUMNS
@@ -143,8 +149,13 @@ fn validate_spec(spec: &Field, out: &mut Errors) {
     workload::selector(spec, "statefulset", out);
     let with_claims = template_with_claims(spec.value());
     let whole = spec.named("template", &with_claims);
-    validate::selector_matches(&spec.get("selector"), &whole, out);
-    podspec::template(&whole, out);
+    match validate::parse_selector(&spec.get("selector")) {
+        Some(selector) => {
+            validate::template_matches(&selector, &whole, out);
+            podspec::template(&whole, out);
+        }
+        None => out.push(spec.get("selector").invalid("")),
+    }
     workload::runs_for_good(&whole, "StatefulSet", out);
 }
 
@@ -157,7 +168,7 @@ fn template_with_claims(spec: &Value) -> Value {
     if claims.is_empty() {
         return template;
     }
-    let names: Vec<&str> =
+    let names: BTreeSet<&str> =
         claims.iter().map(|claim| meta::text(claim, &["metadata", "name"])).collect();
     let mut volumes: Vec<Value> = names
         .iter()

@@ -159,6 +159,9 @@ pub(super) fn to_v1(mut object: Value) -> Value {
     for path in [["status", "currentMetrics"], ["status", "conditions"]] {
         meta::remove(&mut object, &path);
     }
+    if status.is_object() && status.get("currentReplicas").is_none() {
+        meta::set(&mut object, &["status", "currentReplicas"], 0);
+    }
     if let Some(percent) = percent {
         meta::set(&mut object, &["spec", "targetCPUUtilizationPercentage"], percent);
     }

@@ -65,7 +65,10 @@ impl Strategy for HorizontalPodAutoscaler {
     }
 
     fn prepare_create(&self, _write: &Write<'_>, object: &mut Value) {
-        object["status"] = json!({ "currentReplicas": 0, "desiredReplicas": 0 });
+        object["status"] = match is_v1(object) {
+            true => json!({ "currentReplicas": 0, "desiredReplicas": 0 }),
+            false => json!({ "currentMetrics": null, "desiredReplicas": 0 }),
+        };
     }
 
     fn counts_generation(&self) -> bool {
@@ -147,7 +150,14 @@ fn check(spec: &Field, out: &mut Errors) {
         let why = "must be greater than or equal to `minReplicas`";
         out.push(max.invalid_as(max.int().unwrap_or(0), why));
     }
-    reference(&spec.get("scaleTargetRef"), out);
+    let target = spec.get("scaleTargetRef");
+    reference(&target, out);
+    let version = target.get("apiVersion");
+    if version.text().find('/').unwrap_or(0) == 0
+        && target.get("kind").text() != "ReplicationController"
+    {
+        out.push(version.invalid_as(version.text(), "apiVersion must specify API group"));
+    }
     spec.get("metrics").items().for_each(|one| metric(&one, out));
     for direction in ["scaleUp", "scaleDown"] {
         let rules = spec.get("behavior");
@@ -159,6 +169,10 @@ fn check(spec: &Field, out: &mut Errors) {
 }
 
 fn reference(target: &Field, out: &mut Errors) {
+    let version = target.get("apiVersion");
+    if version.text().matches('/').count() > 1 {
+        out.push(version.invalid(format!("unexpected GroupVersion string: {}", version.text())));
+    }
     for name in ["kind", "name"] {
         validate::required_format(&target.get(name), names::path_segment, out);
     }

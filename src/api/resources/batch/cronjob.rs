@@ -9,7 +9,7 @@ use serde_json::json;
 use super::super::columns::{AGE, boolean, col, containers, count, int, selector, since, wide};
 use super::super::field::{Errors, Field};
 use super::super::fill::{child_mut, fill};
-use super::super::podspec::workload;
+use super::super::podspec::{warnings, workload};
 use super::super::validate;
 use super::job::{check_template_spec, default_failure_policy};
 use crate::api::kind::{Column, Strategy, Write, age};
@@ -57,6 +57,10 @@ impl Strategy for CronJob {
             check(new, Some(old), &mut out);
         }
         out
+    }
+
+    fn warnings(&self, new: &Value, old: Option<&Value>) -> Vec<String> {
+        warnings::workload(new, old, &["spec", "jobTemplate", "spec", "template"])
     }
 
     fn columns(&self) -> &'static [Column] {

@@ -11,8 +11,8 @@ use serde_json::json;
 
 use super::super::columns::{AGE, col, condition, containers, number, selector, since, wide};
 use super::super::field::Errors;
-use super::super::fill::{child_mut, fill, list_mut};
-use super::super::podspec::workload;
+use super::super::fill::{child_mut, fill, fill_zero, list_mut};
+use super::super::podspec::{warnings, workload};
 use crate::api::kind::{Column, Strategy, Write, age, human_duration};
 use crate::client::Propagation;
 use crate::object::status::FieldError;
@@ -51,7 +51,7 @@ pub(super) fn default_failure_policy(spec: &mut Map) {
     };
     for rule in list_mut(policy, "rules").filter_map(Value::as_object_mut) {
         for pattern in list_mut(rule, "onPodConditions").filter_map(Value::as_object_mut) {
-            fill(pattern, "status", "True");
+            fill_zero(pattern, "status", "True");
         }
     }
 }
@@ -77,9 +77,14 @@ impl Strategy for Job {
         }
         let (name, uid) = (meta::name(object).to_owned(), meta::uid(object).to_owned());
         let labels = ["spec", "template", "metadata", "labels"];
+        // A Job without labels of its own has its template's, including the generated ones.
+        let inherits = meta::labels(object).is_none();
         for (keys, value) in [(NAME_LABELS, &name), (UID_LABELS, &uid)] {
             for key in keys {
                 insert(object, &labels, key, value);
+                if inherits {
+                    insert(object, &["metadata", "labels"], key, value);
+                }
             }
         }
         insert(object, &["spec", "selector", "matchLabels"], UID_LABELS[1], &uid);
@@ -115,6 +120,10 @@ impl Strategy for Job {
 
     fn selectable_fields(&self, object: &Value) -> Vec<(&'static str, String)> {
         vec![("status.successful", number(object, &["status", "succeeded"]).to_string())]
+    }
+
+    fn warnings(&self, new: &Value, old: Option<&Value>) -> Vec<String> {
+        warnings::workload(new, old, &["spec", "template"])
     }
 
     fn columns(&self) -> &'static [Column] {

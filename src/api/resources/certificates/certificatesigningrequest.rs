@@ -3,15 +3,18 @@
 //! Why its spec never changes: it is what somebody approved. Why who asks is written into it here:
 //! signers trust those fields, so no client may choose them.
 
+use std::collections::{HashMap, HashSet};
+
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use jiff::Timestamp;
 use serde_json::json;
+use x509_parser::prelude::{FromDer, Pem, X509CertificationRequest};
 
 use super::super::columns::{AGE, col, list, number, or};
 use super::super::field::{Errors, Field};
-use super::super::fill::child_mut;
-use super::super::validate;
+use super::super::fill::{child_mut, list_mut};
+use super::super::{names, validate};
 use crate::api::kind::{Column, Strategy, Write, age, human_duration};
 use crate::object::status::FieldError;
 use crate::object::{Value, meta, time};
@@ -44,6 +47,7 @@ const USAGES: &[&str] = &[
     "signing",
     "timestamping",
 ];
+const DECISIONS: [&str; 2] = ["Approved", "Denied"];
 const SECONDS_MIN: i64 = 600;
 
 impl Strategy for CertificateSigningRequest {
@@ -70,23 +74,20 @@ impl Strategy for CertificateSigningRequest {
             meta::set(new, &[part], old.get(part).cloned().unwrap_or_default());
         }
         if write.subresource == "approval" {
-            if let Some(conditions) = conditions {
-                meta::set(new, &["status", "conditions"], conditions);
+            match conditions {
+                Some(list) => meta::set(new, &["status", "conditions"], list),
+                None => drop(meta::remove(new, &["status", "conditions"])),
             }
             stamp(new, old, write.now);
         }
     }
 
     fn prepare_status(&self, write: &Write<'_>, new: &mut Value, old: &Value) {
-        // Approval is written by its own subresource alone.
-        let decides = |one: &Value| matches!(meta::text(one, &["type"]), "Approved" | "Denied");
-        let conditions = list(new, &["status", "conditions"]).iter();
-        let mut kept: Vec<Value> = conditions.filter(|one| !decides(one)).cloned().collect();
-        kept.extend(
-            list(old, &["status", "conditions"]).iter().filter(|one| decides(one)).cloned(),
-        );
-        if !kept.is_empty() {
-            meta::set(new, &["status", "conditions"], kept);
+        // Only `/approval` writes these. Edits are undone in place; validation refuses the rest.
+        for kind in DECISIONS {
+            let Some(status) = child_mut(new, &["status"]) else { continue };
+            let sent = list_mut(status, "conditions").filter(|one| one["type"] == kind);
+            sent.zip(conditions_of(old, kind)).for_each(|(sent, stored)| sent.clone_from(stored));
         }
         stamp(new, old, write.now);
     }
@@ -101,7 +102,7 @@ impl Strategy for CertificateSigningRequest {
         out
     }
 
-    fn validate_update(&self, _write: &Write<'_>, new: &Value, _old: &Value) -> Vec<FieldError> {
+    fn validate_update(&self, write: &Write<'_>, new: &Value, old: &Value) -> Vec<FieldError> {
         let mut out = Errors::new();
         let root = Field::root(new);
         let status = root.get("status");
@@ -118,6 +119,30 @@ impl Strategy for CertificateSigningRequest {
         let has = |kind: &str| conditions.items().any(|one| one.get("type").text() == kind);
         if has("Approved") && has("Denied") {
             out.push(conditions.invalid("Approved and Denied conditions are mutually exclusive"));
+        }
+        validate::unique(&conditions, "type", &mut out);
+        for kind in DECISIONS.into_iter().chain(["Failed"]) {
+            let (now, before) =
+                (conditions_of(new, kind).count(), conditions_of(old, kind).count());
+            let may_add = kind == "Failed" || write.subresource == "approval";
+            if now < before || (now > before && !may_add) {
+                let verb = if now < before { "remove" } else { "add" };
+                out.push(
+                    conditions
+                        .forbidden(format!("updates may not {verb} a condition of type {kind:?}")),
+                );
+            }
+        }
+        let certificate = status.get("certificate");
+        match meta::text(old, &["status", "certificate"]) {
+            stored if stored == certificate.text() => {}
+            "" => {
+                if let Err(why) = check_certificate(certificate.text()) {
+                    out.push(certificate.invalid_as("<certificate data>", why));
+                }
+            }
+            _ => out
+                .push(certificate.forbidden("updates may not modify existing certificate content")),
         }
         out
     }
@@ -175,17 +200,16 @@ fn state(object: &Value) -> String {
 /// Gives conditions without times the time of now, or of the same condition before.
 fn stamp(new: &mut Value, old: &Value, now: Timestamp) {
     let now = Value::from(time::seconds(now));
+    let key = |one: &Value| ["type", "status"].map(|name| meta::text(one, &[name]).to_owned());
+    let stored: HashMap<_, _> =
+        list(old, &["status", "conditions"]).iter().map(|one| (key(one), one)).collect();
     let Some(status) = child_mut(new, &["status"]) else { return };
-    for condition in super::super::fill::list_mut(status, "conditions") {
+    for condition in list_mut(status, "conditions") {
         if meta::text(condition, &["lastUpdateTime"]).is_empty() {
             meta::set(condition, &["lastUpdateTime"], now.clone());
         }
         if meta::text(condition, &["lastTransitionTime"]).is_empty() {
-            let same = |one: &&Value| {
-                one.get("type") == condition.get("type")
-                    && one.get("status") == condition.get("status")
-            };
-            let before = list(old, &["status", "conditions"]).iter().find(same);
+            let before = stored.get(&key(condition));
             let before = before.and_then(|one| one.get("lastTransitionTime")).cloned();
             meta::set(condition, &["lastTransitionTime"], before.unwrap_or_else(|| now.clone()));
         }
@@ -196,14 +220,14 @@ fn check(object: &Value, out: &mut Errors) {
     let root = Field::root(object);
     let spec = root.get("spec");
     let (request, usages) = (spec.get("request"), spec.get("usages"));
-    if !is_request(request.text()) {
-        let why = "PEM block type must be CERTIFICATE REQUEST";
+    if let Err(why) = check_request(request.text()) {
         out.push(request.invalid_omitting_value(why));
     }
     validate::required(&usages, out);
-    for (at, usage) in usages.items().enumerate() {
+    let mut seen = HashSet::new();
+    for usage in usages.items() {
         validate::optional_one_of(&usage, USAGES, out);
-        if usages.items().take(at).any(|other| other.text() == usage.text()) {
+        if !seen.insert(usage.text()) {
             out.push(usage.duplicate());
         }
     }
@@ -217,6 +241,8 @@ fn check(object: &Value, out: &mut Errors) {
         out.push(signer.invalid(
             "must be a fully qualified domain and path of the form 'example.com/signer-name'",
         ));
+    } else {
+        signer_name(&signer, out);
     }
     let seconds = spec.get("expirationSeconds");
     if seconds.int().is_some_and(|seconds| seconds < SECONDS_MIN) {
@@ -225,14 +251,58 @@ fn check(object: &Value, out: &mut Errors) {
     }
 }
 
-/// Whether base64 text holds a PEM certificate request that can be read.
-fn is_request(encoded: &str) -> bool {
-    use x509_parser::prelude::FromDer;
-    let Ok(bytes) = STANDARD.decode(encoded) else { return false };
-    let Ok((_, pem)) = x509_parser::pem::parse_x509_pem(&bytes) else { return false };
-    pem.label == "CERTIFICATE REQUEST"
-        && x509_parser::certification_request::X509CertificationRequest::from_der(&pem.contents)
-            .is_ok()
+/// The domain and the path of a signer's name.
+fn signer_name(signer: &Field, out: &mut Errors) {
+    const DOMAIN_MAX: usize = 253;
+    const NAME_MAX: usize = 571;
+    let (domain, path) = signer.text().split_once('/').unwrap_or_default();
+    for (text, max) in [(domain, DOMAIN_MAX), (signer.text(), NAME_MAX)] {
+        if text.len() > max {
+            out.push(signer.too_long(max));
+        }
+    }
+    for (text, format) in
+        [(domain, names::dns_label as names::Format), (path, names::dns_subdomain)]
+    {
+        let invalid = text.split('.').find_map(|label| Some((label, names::first(format, label)?)));
+        if let Some((label, why)) = invalid {
+            out.push(signer.invalid_as(text, format!("validating label {label:?}: {why}")));
+        }
+    }
+    if !domain.contains('.') {
+        let why = "should be a domain with at least two segments separated by dots";
+        out.push(signer.invalid_as(domain, why));
+    }
+}
+
+fn conditions_of<'a>(object: &'a Value, kind: &'a str) -> impl Iterator<Item = &'a Value> {
+    list(object, &["status", "conditions"]).iter().filter(move |one| one["type"] == kind)
+}
+
+/// Checks base64 text that should hold a PEM certificate request. The signer verifies its signature.
+fn check_request(encoded: &str) -> Result<(), String> {
+    let bytes = STANDARD.decode(encoded).unwrap_or_default();
+    let block = Pem::iter_from_buffer(&bytes).next().and_then(Result::ok);
+    let block = block.filter(|block| block.label == "CERTIFICATE REQUEST");
+    let block = block.ok_or("PEM block type must be CERTIFICATE REQUEST")?;
+    X509CertificationRequest::from_der(&block.contents).map(drop).map_err(|error| error.to_string())
+}
+
+/// Checks base64 text that should hold PEM certificates.
+fn check_certificate(encoded: &str) -> Result<(), String> {
+    let bytes = STANDARD.decode(encoded).unwrap_or_default();
+    let mut result = Err("must contain at least one CERTIFICATE PEM block".to_owned());
+    for block in Pem::iter_from_buffer(&bytes).map_while(Result::ok) {
+        if block.label != "CERTIFICATE" {
+            return Err(format!(
+                "only CERTIFICATE PEM blocks are allowed, found {:?}",
+                block.label
+            ));
+        }
+        block.parse_x509().map_err(|error| error.to_string())?;
+        result = Ok(());
+    }
+    result
 }
 
 #[cfg(test)]

@@ -16,11 +16,14 @@ use crate::object::{Value, meta};
 
 /// How many addresses the table shows.
 const SHOWN_MAX: usize = 3;
+const DEPRECATED: &str =
+    "v1 Endpoints is deprecated in v1.33+; use discovery.k8s.io/v1 EndpointSlice";
 
 /// The Endpoints' strategy.
 pub(in super::super) const ENDPOINTS: Declared = Declared {
     defaults,
     rules: &[("subsets[]", Rule::Check(subset))],
+    warnings: |_, _| vec![DEPRECATED.to_owned()],
     create_on_update: true,
     columns: &[col("Endpoints"), AGE],
     cells: &[Cell::Made(|object| shown(object).into()), Cell::Age],
@@ -48,7 +51,7 @@ fn subset(subset: &Field, out: &mut Errors) {
         let ip = address.get("ip");
         validate::format(&ip, names::ip, out);
         validate::optional_format(&address.get("hostname"), names::dns_label, out);
-        validate::optional_format(&address.get("nodeName"), names::dns_subdomain, out);
+        validate::format_if_set(&address.get("nodeName"), names::dns_subdomain, out);
         endpoint_ip(&ip, out);
     });
     let ports = subset.get("ports");
@@ -61,7 +64,7 @@ fn subset(subset: &Field, out: &mut Errors) {
         }
         validate::port_number(&port.get("port"), out);
         validate::protocol(&port.get("protocol"), out);
-        validate::optional_format(&port.get("appProtocol"), names::qualified_name, out);
+        validate::format_if_set(&port.get("appProtocol"), names::qualified_name, out);
     }
 }
 

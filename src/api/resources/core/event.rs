@@ -145,10 +145,20 @@ impl Strategy for Event {
                 check_series(&new, &mut out);
             }
             for name in IMMUTABLE {
-                validate::immutable_at(&new, &old, &[name], &mut out);
+                let shown =
+                    if *name == "reportingComponent" { "reportingController" } else { name };
+                validate::immutable(
+                    &Field::root(&new).named(shown, &new[*name]),
+                    &Field::root(&old[*name]),
+                    &mut out,
+                );
             }
         }
         out
+    }
+
+    fn check_name(&self, name: &str) -> Option<String> {
+        names::first(if self.new_names { names::dns_subdomain } else { names::path_segment }, name)
     }
 
     fn selectable_names(&self) -> &'static [&'static str] {

@@ -4,11 +4,11 @@
 
 use serde_json::json;
 
-use super::super::columns::{AGE, Cell};
+use super::super::columns::{CREATED_AT, Cell};
 use super::super::declared::Declared;
 use super::super::field::{Errors, Field};
 use super::super::fill::{child_mut, list_mut, map_mut};
-use super::super::podspec::resources::resource_name;
+use super::super::podspec::resources::{container_resource_name, may_overcommit, resource_name};
 use super::super::rules::Rule;
 use super::super::{names, validate};
 use crate::object::quantity::Quantity;
@@ -19,8 +19,8 @@ pub(in super::super) const LIMIT_RANGE: Declared = Declared {
     defaults,
     rules: &[("spec", Rule::Check(check))],
     create_on_update: true,
-    columns: &[AGE],
-    cells: &[Cell::Age],
+    columns: &[CREATED_AT],
+    cells: &[Cell::CREATED_AT],
     ..Declared::NONE
 };
 
@@ -63,7 +63,9 @@ fn defaults(object: &mut Value) {
 
 fn copy(limit: &mut Map, from: &str, to: &str) {
     let source = limit.get(from).and_then(Value::as_object).cloned().unwrap_or_default();
-    if let Some(target) = map_mut(limit, to) {
+    if !source.is_empty()
+        && let Some(target) = map_mut(limit, to)
+    {
         for (name, amount) in source {
             target.entry(name).or_insert(amount);
         }
@@ -71,7 +73,7 @@ fn copy(limit: &mut Map, from: &str, to: &str) {
 }
 
 fn check(spec: &Field, out: &mut Errors) {
-    let mut seen: Vec<String> = Vec::new();
+    validate::unique(&spec.get("limits"), "type", out);
     for limit in spec.get("limits").items() {
         let kind = limit.get("type");
         let before = out.len();
@@ -80,10 +82,7 @@ fn check(spec: &Field, out: &mut Errors) {
         if out.len() == before && !kind.text().contains('/') && !known {
             out.push(kind.invalid("must be a standard limit type or fully qualified"));
         }
-        if seen.iter().any(|other| other == kind.text()) {
-            out.push(kind.duplicate());
-        }
-        seen.push(kind.text().to_owned());
+
         one(&limit, kind.text(), out);
     }
 }
@@ -98,7 +97,11 @@ fn one(limit: &Field, kind: &str, out: &mut Errors) {
             continue;
         }
         for (name, amount) in side_is.entries() {
-            resource_name(name, &amount, out);
+            if matches!(kind, "Pod" | "Container") {
+                container_resource_name(name, &amount, out);
+            } else {
+                resource_name(name, &amount, out);
+            }
         }
     }
     let has = |side: &str| limit.get(side).key("storage").is_set();
@@ -121,10 +124,34 @@ fn one(limit: &Field, kind: &str, out: &mut Errors) {
             }
         }
     }
-    for (_, ratio) in limit.get("maxLimitRequestRatio").entries() {
-        let amount = validate::quantity(ratio.value());
-        if let Some(amount) = amount.filter(|amount| *amount < Quantity::from_units(1)) {
-            out.push(ratio.invalid(format!("ratio {amount} is less than 1")));
+    ratios(limit, out);
+}
+
+fn ratios(limit: &Field, out: &mut Errors) {
+    let amount = |side: &str, name: &str| validate::quantity(limit.get(side).key(name).value());
+    for (name, field) in limit.get("maxLimitRequestRatio").entries() {
+        let Some(ratio) = validate::quantity(field.value()) else { continue };
+        if ratio < Quantity::from_units(1) {
+            out.push(field.invalid(format!("ratio {ratio} is less than 1")));
+        }
+        if let (Some(min), Some(max)) = (amount("min", name), amount("max", name)) {
+            let most = max.millis() as f64 / min.millis() as f64;
+            if ratio.millis() as f64 / 1000.0 > most {
+                out.push(
+                    field.invalid(format!("ratio {ratio} is greater than max/min = {most:.6}")),
+                );
+            }
+        }
+    }
+    for (name, field) in limit.get("defaultRequest").entries() {
+        if let (Some(default), Some(request)) =
+            (amount("default", name), validate::quantity(field.value()))
+            && default != request
+            && !may_overcommit(name)
+        {
+            out.push(field.invalid(format!(
+                "default value {default} must equal to defaultRequest value {request} in {name}"
+            )));
         }
     }
 }

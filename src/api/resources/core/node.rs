@@ -27,15 +27,17 @@ impl Strategy for Node {
         {
             meta::set(object, &status, capacity);
         }
-        // The single CIDR is the first of the list.
+        // The single CIDR is the first of the list, and wins if they differ.
         let first = list(object, &["spec", "podCIDRs"]).first().cloned();
         let one = meta::text(object, &["spec", "podCIDR"]).to_owned();
         match first {
-            Some(first) => meta::set(object, &["spec", "podCIDR"], first),
-            None if !one.is_empty() => {
-                meta::set(object, &["spec", "podCIDRs"], vec![Value::from(one)]);
+            Some(first) if one.is_empty() || first == one => {
+                meta::set(object, &["spec", "podCIDR"], first)
             }
-            None => {}
+            _ if !one.is_empty() => {
+                meta::set(object, &["spec", "podCIDRs"], vec![Value::from(one)])
+            }
+            _ => {}
         }
     }
 
@@ -57,10 +59,14 @@ impl Strategy for Node {
         let root = Field::root(new);
         let status = root.get("status");
         let addresses = status.get("addresses");
-        for (at, address) in addresses.items().enumerate() {
-            if addresses.items().take(at).any(|other| other.value() == address.value()) {
+        let mut seen = BTreeSet::new();
+        for address in addresses.items() {
+            if !seen.insert((address.get("type").text(), address.get("address").text())) {
                 out.push(address.duplicate());
             }
+        }
+        if root.get("spec").get("externalID").text() != meta::text(old, &["spec", "externalID"]) {
+            out.push(FieldError::forbidden("spec.externalID", "may not be updated"));
         }
         for (name, path) in [("podCIDR", "podCIDRs"), ("providerID", "providerID")] {
             let at = ["spec", path];
@@ -85,6 +91,15 @@ impl Strategy for Node {
             return Ok(Vec::new());
         }
         pod_ranges::companions(new.as_deref(), old, view)
+    }
+
+    fn warnings(&self, new: &Value, _old: Option<&Value>) -> Vec<String> {
+        let removed = [
+            ("configSource", "the feature is removed"),
+            ("externalID", "this field is deprecated, and is unused by Kubernetes"),
+        ];
+        let set = removed.iter().filter(|(name, _)| meta::at(new, &["spec", name]).is_some());
+        set.map(|(name, why)| format!("spec.{name}: {why}")).collect()
     }
 
     fn selectable_names(&self) -> &'static [&'static str] {

@@ -12,10 +12,10 @@ use serde_json::json;
 use super::super::columns::list;
 use super::super::field::{Errors, Field};
 use super::super::fill::{child_mut, list_mut};
-use super::super::{names, podspec};
+use super::super::podspec;
 use crate::api::kind::{Column, Strategy, Write};
 use crate::object::status::FieldError;
-use crate::object::{Map, Value, meta};
+use crate::object::{Map, Value, meta, time};
 
 /// The Pod's strategy.
 pub(in super::super) struct Pod;
@@ -25,13 +25,14 @@ impl Strategy for Pod {
         if let Some(spec) = object.get_mut("spec") {
             podspec::defaults::spec(spec);
             podspec::defaults::pod_only(spec);
+            if spec["terminationGracePeriodSeconds"].as_i64().is_some_and(|seconds| seconds < 0) {
+                spec["terminationGracePeriodSeconds"] = 1.into();
+            }
         }
     }
 
-    fn prepare_create(&self, _write: &Write<'_>, object: &mut Value) {
-        if let Some(spec) = object.get_mut("spec") {
-            podspec::defaults::probe_zeros(spec);
-        }
+    fn prepare_create(&self, write: &Write<'_>, object: &mut Value) {
+        podspec::profiles::copy_apparmor(object);
         let mut status = json!({ "phase": "Pending" });
         if let Some(spec) = object.get("spec") {
             status["qosClass"] = podspec::resources::quality_of_service(spec).into();
@@ -41,6 +42,8 @@ impl Strategy for Pod {
                 "type": "PodScheduled",
                 "status": "False",
                 "reason": "SchedulingGated",
+                "lastProbeTime": null,
+                "lastTransitionTime": time::seconds(write.now),
                 "message": "Scheduling is blocked due to non-empty scheduling gates",
             }]);
         }
@@ -68,6 +71,11 @@ impl Strategy for Pod {
         if !ephemeral.is_empty() {
             out.push(ephemeral.forbidden("cannot be set on create"));
         }
+        podspec::profiles::check_fields_match(
+            &root.get("metadata").get("annotations"),
+            &spec,
+            &mut out,
+        );
         let node = spec.get("nodeName");
         if !node.text().is_empty() && !spec.get("schedulingGates").is_empty() {
             let why = "cannot be set until all schedulingGates have been cleared";
@@ -86,15 +94,7 @@ impl Strategy for Pod {
     }
 
     fn warnings(&self, new: &Value, old: Option<&Value>) -> Vec<String> {
-        let faults = names::dns_label(meta::name(new));
-        if old.is_some() || faults.is_empty() {
-            return Vec::new();
-        }
-        vec![format!(
-            "metadata.name: this is used in the Pod's hostname, which can result in surprising \
-             behavior; a DNS label is recommended: [{}]",
-            faults.join(" ")
-        )]
+        if old.is_some() { Vec::new() } else { podspec::warnings::pod(new) }
     }
 
     fn grace_seconds(&self, object: &Value, asked: Option<i64>) -> Option<i64> {
@@ -222,19 +222,6 @@ mod tests {
         let pod = simple();
         assert_eq!(pod["status"], json!({"phase": "Pending", "qosClass": "BestEffort"}));
         assert_eq!(errors_of_create(&Pod, &pod), Vec::<String>::new());
-    }
-
-    #[test]
-    fn zeros_in_the_probes_of_a_new_pod_mean_that_nothing_was_set() {
-        let zeros = json!({"httpGet": {"port": 80}, "timeoutSeconds": 5, "periodSeconds": 0,
-            "successThreshold": 0, "failureThreshold": 0});
-        let container = json!({"name": "a", "image": "b:1", "livenessProbe": zeros});
-        let made = created(&Pod, pod(json!({ "containers": [container] })));
-        assert_eq!(
-            made["spec"]["containers"][0]["livenessProbe"],
-            json!({"httpGet": {"port": 80, "path": "/", "scheme": "HTTP"}, "timeoutSeconds": 5,
-                "periodSeconds": 10, "successThreshold": 1, "failureThreshold": 3})
-        );
     }
 
     #[test]

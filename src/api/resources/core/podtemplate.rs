@@ -13,6 +13,7 @@ const COLUMNS: &[Column] = &[col("Containers"), col("Images"), col("Pod Labels")
 pub(in super::super) const POD_TEMPLATE: Declared = Declared {
     defaults: |object| workload::default_template(object, &["template", "spec"]),
     rules: &[("template", Rule::Check(podspec::template))],
+    warnings: |new, old| podspec::warnings::workload(new, old, &["template"]),
     generation: true,
     columns: COLUMNS,
     cells: &[

@@ -9,7 +9,7 @@ use super::super::apps::replicaset::{COLUMNS, COUNTERS, cells};
 use super::super::columns::{labels, number};
 use super::super::field::{Errors, Field};
 use super::super::fill::{child_mut, fill};
-use super::super::podspec::{self, workload};
+use super::super::podspec::{self, warnings, workload};
 use super::super::validate;
 use crate::api::kind::{Column, Strategy, Write};
 use crate::client::Propagation;
@@ -69,6 +69,10 @@ impl Strategy for ReplicationController {
 
     fn selectable_fields(&self, object: &Value) -> Vec<(&'static str, String)> {
         vec![("status.replicas", number(object, &["status", "replicas"]).to_string())]
+    }
+
+    fn warnings(&self, new: &Value, old: Option<&Value>) -> Vec<String> {
+        warnings::workload(new, old, &["spec", "template"])
     }
 
     fn columns(&self) -> &'static [Column] {

@@ -1,11 +1,13 @@
 //! ResourceQuota.
 
+use std::collections::HashSet;
+
 use serde_json::json;
 
 use super::super::columns::{AGE, Cell, col};
 use super::super::declared::Declared;
 use super::super::field::{Errors, Field};
-use super::super::podspec::resources::resource_name;
+use super::super::podspec::resources::{is_standard, resource_name};
 use super::super::rules::Rule;
 use super::super::validate;
 use super::persistentvolumeclaim::amount;
@@ -14,6 +16,8 @@ use crate::object::{Value, meta};
 /// The ResourceQuota's strategy.
 pub(in super::super) const RESOURCE_QUOTA: Declared = Declared {
     rules: &[("spec", Rule::Check(check))],
+    status_rules: &[("status.hard", Rule::Check(amounts)), ("status.used", Rule::Check(amounts))],
+    warnings,
     immutable: &["spec.scopes"],
     new_status: || Some(json!({})),
     columns: &[col("Request"), col("Limit"), AGE],
@@ -50,25 +54,61 @@ fn used(object: &Value, limits: bool) -> Value {
     shown.join(", ").into()
 }
 
-fn check(spec: &Field, out: &mut Errors) {
-    for (name, amount) in spec.get("hard").entries() {
+fn warnings(new: &Value, old: Option<&Value>) -> Vec<String> {
+    let hard =
+        |name: String| validate::quantity(&new["spec"]["hard"][&name]).map(|amount| (name, amount));
+    let above_limit = |resource: &str| {
+        let (request, low) =
+            hard(format!("requests.{resource}")).or_else(|| hard(resource.to_owned()))?;
+        let (limit, high) = hard(format!("limits.{resource}"))?;
+        (old.is_none() && low > high).then(|| {
+            format!("ResourceQuota {request} ({low}) should be less than {limit} ({high})")
+        })
+    };
+    ["cpu", "memory", "ephemeral-storage"].into_iter().filter_map(above_limit).collect()
+}
+
+fn amounts(list: &Field, out: &mut Errors) {
+    for (name, amount) in list.entries() {
         resource_name(name, &amount, out);
+        if name == "storage" {
+            out.push(amount.invalid_as(name, "must be a standard resource for quota"));
+        }
         validate::resource_amount(name, &amount, out);
     }
-    let scopes = spec.get("scopes");
-    for scope in scopes.items() {
-        if !SCOPES.contains(&scope.text()) {
-            out.push(scopes.invalid("unsupported scope"));
+}
+
+/// Scopes must not exclude each other, and must apply to every standard resource of the quota.
+fn scopes_fit(field: &Field, scopes: &HashSet<&str>, hard: &Field, out: &mut Errors) {
+    let applies = |scope: &str, resource: &str| match scope {
+        "BestEffort" => resource == "pods",
+        "VolumeAttributesClass" => {
+            matches!(resource, "persistentvolumeclaims" | "requests.storage")
+        }
+        _ => matches!(resource.rsplit('.').next(), Some("pods" | "cpu" | "memory")),
+    };
+    for scope in SCOPES.iter().filter(|scope| scopes.contains(**scope)) {
+        if hard.entries().any(|(name, _)| is_standard(name) && !applies(scope, name)) {
+            out.push(field.invalid("unsupported scope applied to resource"));
         }
     }
-    let has = |name: &str| scopes.items().any(|scope| scope.text() == name);
     for (one, other) in [("BestEffort", "NotBestEffort"), ("Terminating", "NotTerminating")] {
-        if has(one) && has(other) {
-            out.push(scopes.invalid("conflicting scopes"));
+        if scopes.contains(one) && scopes.contains(other) {
+            out.push(field.invalid("conflicting scopes"));
         }
     }
+}
+
+fn check(spec: &Field, out: &mut Errors) {
+    let (hard, scopes) = (spec.get("hard"), spec.get("scopes"));
+    amounts(&hard, out);
+    if scopes.items().any(|scope| !SCOPES.contains(&scope.text())) {
+        out.push(scopes.invalid("unsupported scope"));
+    }
+    scopes_fit(&scopes, &scopes.items().map(|scope| scope.text()).collect(), &hard, out);
     let selector = spec.get("scopeSelector");
     let needs = selector.get("matchExpressions");
+    scopes_fit(&needs, &validate::values_of(&needs, "scopeName"), &hard, out);
     for need in needs.items() {
         // Upstream's paths leave the index out.
         let scope = needs.named("scopeName", need.get("scopeName").value());
@@ -76,6 +116,8 @@ fn check(spec: &Field, out: &mut Errors) {
         let values = needs.named("values", need.get("values").value());
         if !SCOPES.contains(&scope.text()) {
             out.push(scope.invalid_as(scope.text(), "unsupported scope"));
+        } else if !scope.text().ends_with("Class") && operator.text() != "Exists" {
+            out.push(operator.invalid(format!("must be 'Exists' when scope is {}", scope.text())));
         }
         match operator.text() {
             "In" | "NotIn" if values.is_empty() => out.push(values.required(

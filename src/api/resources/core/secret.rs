@@ -57,6 +57,22 @@ impl Strategy for Secret {
         out
     }
 
+    fn warnings(&self, new: &Value, _old: Option<&Value>) -> Vec<String> {
+        if meta::text(new, &["type"]) != "kubernetes.io/tls" {
+            return Vec::new();
+        }
+        let has_pem = |key: &str| {
+            let bytes = STANDARD.decode(meta::text(new, &["data", key])).unwrap_or_default();
+            String::from_utf8_lossy(&bytes).contains("-----BEGIN ")
+        };
+        let missing = [("tls.crt", "certificate"), ("tls.key", "key")]
+            .into_iter()
+            .find(|(key, _)| !has_pem(key));
+        Vec::from_iter(
+            missing.map(|(_, what)| format!("tls: failed to find any PEM data in {what} input")),
+        )
+    }
+
     fn selectable_names(&self) -> &'static [&'static str] {
         &["type"]
     }

@@ -5,6 +5,8 @@
 
 mod spec;
 
+use std::collections::HashSet;
+
 use jiff::Timestamp;
 use serde_json::json;
 
@@ -96,6 +98,9 @@ impl Strategy for Service {
 
     fn prepare_update(&self, _write: &Write<'_>, new: &mut Value, old: &Value) {
         allocate::prepare_update(new, old);
+        if text(old, "type") == "LoadBalancer" && text(new, "type") != "LoadBalancer" {
+            meta::set(new, &["status", "loadBalancer"], json!({}));
+        }
     }
 
     fn companions(
@@ -134,6 +139,13 @@ impl Strategy for Service {
             spec::check(new, Some(old), &mut out);
         }
         out
+    }
+
+    fn warnings(&self, new: &Value, old: Option<&Value>) -> Vec<String> {
+        if old.is_some_and(|old| old["spec"] == new["spec"] && old["status"] != new["status"]) {
+            return Vec::new();
+        }
+        warnings(new)
     }
 
     fn check_name(&self, name: &str) -> Option<String> {
@@ -176,6 +188,42 @@ impl Strategy for Service {
     }
 }
 
+fn warnings(service: &Value) -> Vec<String> {
+    let has = |name: &str| !Field::root(value(service, name)).is_empty();
+    let headless = text(service, "type") == "ClusterIP" && text(service, "clusterIP") == "None";
+    let alias = text(service, "type") == "ExternalName";
+    let rules = [
+        (
+            meta::at(service, &["metadata", "annotations", spec::HINTS]).is_some(),
+            "annotation service.kubernetes.io/topology-aware-hints is deprecated, please use \
+             service.kubernetes.io/topology-mode instead",
+        ),
+        (headless && has("loadBalancerIP"), "spec.loadBalancerIP is ignored for headless services"),
+        (headless && has("externalIPs"), "spec.externalIPs is ignored for headless services"),
+        (
+            headless && text(service, "sessionAffinity") != "None",
+            "spec.SessionAffinity is ignored for headless services",
+        ),
+        (
+            !headless && !alias && has("externalIPs"),
+            "spec.externalIPs is deprecated and may no longer be implemented in some clusters",
+        ),
+        (
+            alias && has("externalIPs"),
+            "spec.externalIPs is ignored when spec.type is \"ExternalName\"",
+        ),
+        (
+            !alias && has("externalName"),
+            "spec.externalName is ignored when spec.type is not \"ExternalName\"",
+        ),
+        (
+            text(service, "trafficDistribution") == "PreferClose",
+            "spec.trafficDistribution: \"PreferClose\" is deprecated; use \"PreferSameZone\"",
+        ),
+    ];
+    rules.into_iter().filter(|(applies, _)| *applies).map(|(_, text)| text.to_owned()).collect()
+}
+
 fn default_port(port: &mut Map) {
     fill(port, "protocol", "TCP");
     let number = port.get("port").cloned();
@@ -196,7 +244,7 @@ fn load_balancer_status(new: &Value, old: &Value, out: &mut Errors) {
         out.push(ingress.forbidden("may only be used when `spec.type` is 'LoadBalancer'"));
         return;
     }
-    let before: Vec<&str> = list(old, &["status", "loadBalancer", "ingress"])
+    let before: HashSet<&str> = list(old, &["status", "loadBalancer", "ingress"])
         .iter()
         .map(|one| meta::text(one, &["ip"]))
         .collect();

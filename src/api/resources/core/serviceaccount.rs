@@ -1,8 +1,29 @@
 //! ServiceAccount.
 
-use super::super::columns::{AGE, Cell};
 use super::super::declared::Declared;
+use super::super::fill::list_mut;
+use crate::object::{Value, meta};
 
 /// The ServiceAccount's strategy.
 pub(in super::super) const SERVICE_ACCOUNT: Declared =
-    Declared { columns: &[AGE], cells: &[Cell::Age], ..Declared::NONE };
+    Declared { defaults, warnings, ..Declared::NONE };
+
+/// Of a reference to a Secret only the name is stored.
+fn defaults(object: &mut Value) {
+    let Some(map) = object.as_object_mut() else { return };
+    for secret in list_mut(map, "secrets").filter_map(Value::as_object_mut) {
+        secret.retain(|member, _| member == "name");
+    }
+}
+
+fn warnings(new: &Value, old: Option<&Value>) -> Vec<String> {
+    const KEY: &str = "kubernetes.io/enforce-mountable-secrets";
+    let has = |object: &Value| meta::at(object, &["metadata", "annotations", KEY]).is_some();
+    if !has(new) || old.is_some_and(has) {
+        return Vec::new();
+    }
+    vec![format!(
+        "metadata.annotations[{KEY}]: deprecated in v1.32+; prefer separate namespaces to isolate \
+         access to mounted secrets"
+    )]
+}

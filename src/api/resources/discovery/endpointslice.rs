@@ -30,6 +30,12 @@ pub(in super::super) const ENDPOINT_SLICE: Declared = Declared {
         ("", Rule::Check(endpoints)),
     ],
     immutable: &["addressType"],
+    warnings: |new, old| {
+        let deprecated = old.is_none() && new["addressType"] == "FQDN";
+        Vec::from_iter(
+            deprecated.then(|| "spec.addressType: FQDN endpoints are deprecated".to_owned()),
+        )
+    },
     generation: true,
     columns: &[col("AddressType"), col("Ports"), col("Endpoints"), AGE],
     cells: &[
@@ -75,16 +81,13 @@ fn ports(list: &Field, out: &mut Errors) {
     if list.len() > PORTS_MAX {
         out.push(list.too_many(PORTS_MAX));
     }
-    let mut seen: Vec<String> = Vec::new();
+    validate::unique(list, "name", out);
     for port in list.items() {
         let name = port.get("name");
         validate::optional_format(&name, names::dns_label, out);
-        if seen.iter().any(|other| other == name.text()) {
-            out.push(name.duplicate());
-        }
-        seen.push(name.text().to_owned());
-        validate::protocol(&port.get("protocol"), out);
-        validate::optional_format(&port.get("appProtocol"), names::qualified_name, out);
+
+        validate::supported(&port.get("protocol"), validate::PROTOCOLS, out);
+        validate::format_if_set(&port.get("appProtocol"), names::qualified_name, out);
     }
 }
 
@@ -104,21 +107,21 @@ fn endpoints(root: &Field, out: &mut Errors) {
             out.push(addresses.too_many(ADDRESSES_MAX));
         }
         addresses.items().for_each(|address| check_address(&addresses, &address, family, out));
-        validate::optional_format(&endpoint.get("nodeName"), names::dns_subdomain, out);
+        validate::format_if_set(&endpoint.get("nodeName"), names::dns_subdomain, out);
         validate::labels(&endpoint.get("deprecatedTopology"), out);
         let host = endpoint.get("hostname");
         if host.is_set() {
             validate::format(&host, names::dns_label, out);
         }
         let hints = endpoint.get("hints");
-        for (list, format) in [
-            ("forZones", names::qualified_name as names::Format),
-            ("forNodes", names::dns_subdomain),
-        ] {
+        for (list, format) in
+            [("forZones", names::label_value as names::Format), ("forNodes", names::dns_subdomain)]
+        {
             let list = hints.get(list);
             if list.len() > HINTS_MAX {
                 out.push(list.too_many(HINTS_MAX));
             }
+            validate::unique(&list, "name", out);
             list.items().for_each(|hint| validate::format(&hint.get("name"), format, out));
         }
     }
@@ -132,6 +135,9 @@ fn check_address(list: &Field, address: &Field, family: &str, out: &mut Errors) 
             let why = "should be a domain with at least two segments separated by dots";
             out.push(address.invalid(why));
         }
+        return;
+    }
+    if !matches!(family, "IPv4" | "IPv6") {
         return;
     }
     let before = out.len();

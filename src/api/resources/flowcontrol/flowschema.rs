@@ -5,7 +5,7 @@ use serde_json::json;
 use super::super::columns::{AGE, Cell, col, condition, number, or};
 use super::super::declared::Declared;
 use super::super::field::{Errors, Field};
-use super::super::fill::{child_mut, fill};
+use super::super::fill::{child_mut, fill_zero};
 use super::super::rules::Rule;
 use super::super::{names, validate};
 
@@ -13,13 +13,14 @@ use super::super::{names, validate};
 pub(in super::super) const FLOW_SCHEMA: Declared = Declared {
     defaults: |object| {
         if let Some(spec) = child_mut(object, &["spec"]) {
-            fill(spec, "matchingPrecedence", 1000);
+            fill_zero(spec, "matchingPrecedence", 1000);
         }
     },
     rules: &[
         ("spec.matchingPrecedence", Rule::Range(1, 10_000)),
         ("spec.priorityLevelConfiguration.name", Rule::Is(names::dns_subdomain)),
         ("spec.distinguisherMethod.type", Rule::MayBeOneOf(&["ByNamespace", "ByUser"])),
+        ("", Rule::Check(first_precedence)),
         ("spec.rules[]", Rule::Check(rule)),
     ],
     generation: true,
@@ -41,35 +42,108 @@ pub(in super::super) const FLOW_SCHEMA: Declared = Declared {
     ..Declared::NONE
 };
 
+const VERBS: &[&str] =
+    &["create", "delete", "deletecollection", "get", "list", "patch", "proxy", "update", "watch"];
+
 fn rule(rule: &Field, out: &mut Errors) {
     let (subjects, resources) = (rule.get("subjects"), rule.get("resourceRules"));
     let others = rule.get("nonResourceRules");
     if subjects.is_empty() {
         out.push(subjects.required("subjects must contain at least one value"));
     }
-    subjects.items().for_each(|subject| {
-        let kinds = ["Group", "ServiceAccount", "User"];
-        validate::one_of(&subject.get("kind"), &kinds, out);
-    });
+    subjects.items().for_each(|one| subject(&one, out));
     if resources.is_empty() && others.is_empty() {
         out.push(
             rule.required("at least one of resourceRules and nonResourceRules has to be non-empty"),
         );
     }
-    for one in resources.items() {
-        for name in ["verbs", "apiGroups", "resources"] {
-            validate::required(&one.get(name), out);
+    for one in resources.items().chain(others.items()) {
+        let verbs = one.get("verbs");
+        if is_explicit(&verbs, "verbs", out)
+            && verbs.items().any(|verb| !VERBS.contains(&verb.text()))
+        {
+            out.push(verbs.not_supported(VERBS));
         }
-        let cluster = one.get("clusterScope").flag();
+    }
+    for one in resources.items() {
+        is_explicit(&one.get("apiGroups"), "api groups", out);
+        is_explicit(&one.get("resources"), "resources", out);
         let namespaces = one.get("namespaces");
-        if !cluster && namespaces.is_empty() {
-            let why =
-                "resource rules that are not cluster scoped must supply at least one namespace";
-            out.push(namespaces.required(why));
+        if namespaces.is_empty() {
+            if !one.get("clusterScope").flag() {
+                out.push(namespaces.required(
+                    "resource rules that are not cluster scoped must supply at least one namespace",
+                ));
+            }
+        } else if is_explicit(&namespaces, "namespaces", out) {
+            namespaces.items().for_each(|name| validate::format(&name, names::dns_label, out));
         }
     }
     for one in others.items() {
-        validate::required(&one.get("verbs"), out);
-        validate::required(&one.get("nonResourceURLs"), out);
+        let urls = one.get("nonResourceURLs");
+        if is_explicit(&urls, "non-resource URLs", out) {
+            urls.items().for_each(|url| validate::format(&url, url_path, out));
+        }
+    }
+}
+
+fn first_precedence(root: &Field, out: &mut Errors) {
+    let spec = root.get("spec");
+    let precedence = spec.get("matchingPrecedence");
+    if precedence.int() == Some(1) && root.get("metadata").get("name").text() != "exempt" {
+        out.push(
+            precedence.invalid("only the schema named 'exempt' may have matchingPrecedence 1"),
+        );
+    }
+}
+
+/// Checks a required list in which `*` must stand alone; returns whether it has no `*`.
+fn is_explicit(list: &Field, what: &str, out: &mut Errors) -> bool {
+    validate::required(list, out);
+    let wildcard = list.items().any(|item| item.text() == "*");
+    if wildcard && list.len() > 1 {
+        out.push(list.invalid(format!("if '*' is present, must not specify other {what}")));
+    }
+    !wildcard
+}
+
+fn url_path(path: &str) -> Vec<String> {
+    let rules = [
+        (!path.starts_with('/'), "must start with slash"),
+        (path.contains(' '), "must not contain white-space"),
+        (path.contains("//"), "must not contain double slash"),
+        (
+            path.strip_suffix("/*").unwrap_or(path).contains('*'),
+            "wildcard can only do suffix matching",
+        ),
+    ];
+    Vec::from_iter(rules.into_iter().find(|(broken, _)| *broken).map(|(_, why)| why.to_owned()))
+}
+
+fn subject(subject: &Field, out: &mut Errors) {
+    const KINDS: [&str; 3] = ["Group", "ServiceAccount", "User"];
+    let given = subject.get("kind");
+    if !KINDS.contains(&given.text()) {
+        return out.push(given.not_supported(&KINDS));
+    }
+    for (kind, member) in KINDS.into_iter().zip(["group", "serviceAccount", "user"]) {
+        let field = subject.get(member);
+        let name = field.get("name");
+        match (given.text() == kind, field.is_set()) {
+            (false, false) => {}
+            (false, true) => out.push(
+                field.forbidden(format!("{member} is forbidden when subject kind is not '{kind}'")),
+            ),
+            (true, false) => out.push(
+                field.required(&format!("{member} is required when subject kind is '{kind}'")),
+            ),
+            (true, true) if kind == "ServiceAccount" => {
+                if name.text() != "*" {
+                    validate::required_format(&name, names::dns_subdomain, out);
+                }
+                validate::required_format(&field.get("namespace"), names::dns_label, out);
+            }
+            (true, true) => validate::required(&name, out),
+        }
     }
 }

@@ -5,17 +5,25 @@ use serde_json::json;
 use super::super::columns::{AGE, Cell, col};
 use super::super::declared::Declared;
 use super::super::field::{Errors, Field};
-use super::super::fill::{child_mut, fill};
+use super::super::fill::{child_mut, fill, fill_zero};
 use super::super::rules::Rule;
 use super::super::validate;
-use crate::object::Value;
+use crate::object::{Value, meta};
 
+const HASH_BITS_MAX: f64 = 60.0;
 const QUEUES_MAX: i64 = 10_000_000;
 
 /// The PriorityLevelConfiguration's strategy.
 pub(in super::super) const PRIORITY_LEVEL_CONFIGURATION: Declared = Declared {
     defaults,
-    rules: &[("spec.type", Rule::OneOf(&["Exempt", "Limited"])), ("spec", Rule::Check(check))],
+    rules: &[
+        ("spec.type", Rule::MayBeOneOf(&["Exempt", "Limited"])),
+        ("", Rule::Check(exempt_name)),
+        ("spec", Rule::Check(check)),
+        ("spec.limited.borrowingLimitPercent", Rule::NonNegative),
+        ("spec.exempt.nominalConcurrencyShares", Rule::NonNegative),
+        ("spec.exempt.lendablePercent", Rule::Range(0, 100)),
+    ],
     generation: true,
     new_status: || Some(json!({})),
     columns: &[
@@ -28,10 +36,10 @@ pub(in super::super) const PRIORITY_LEVEL_CONFIGURATION: Declared = Declared {
     ],
     cells: &[
         Cell::Text(&["spec", "type"]),
-        Cell::Or(&["spec", "limited", "nominalConcurrencyShares"], "<none>"),
-        Cell::Or(&["spec", "limited", "limitResponse", "queuing", "queues"], "<none>"),
-        Cell::Or(&["spec", "limited", "limitResponse", "queuing", "handSize"], "<none>"),
-        Cell::Or(&["spec", "limited", "limitResponse", "queuing", "queueLengthLimit"], "<none>"),
+        Cell::Made(|object| limit(object, &["nominalConcurrencyShares"])),
+        Cell::Made(|object| limit(object, &["limitResponse", "queuing", "queues"])),
+        Cell::Made(|object| limit(object, &["limitResponse", "queuing", "handSize"])),
+        Cell::Made(|object| limit(object, &["limitResponse", "queuing", "queueLengthLimit"])),
         Cell::Age,
     ],
     ..Declared::NONE
@@ -47,9 +55,9 @@ fn defaults(object: &mut Value) {
         fill(exempt, "lendablePercent", 0);
     }
     if let Some(queuing) = child_mut(object, &["spec", "limited", "limitResponse", "queuing"]) {
-        fill(queuing, "handSize", 8);
-        fill(queuing, "queues", 64);
-        fill(queuing, "queueLengthLimit", 50);
+        fill_zero(queuing, "handSize", 8);
+        fill_zero(queuing, "queues", 64);
+        fill_zero(queuing, "queueLengthLimit", 50);
     }
 }
 
@@ -81,7 +89,7 @@ fn limits(limited: &Field, out: &mut Errors) {
     validate::in_range(&limited.get("lendablePercent"), 0, 100, out);
     let response = limited.get("limitResponse");
     let (kind, queuing) = (response.get("type"), response.get("queuing"));
-    validate::one_of(&kind, &["Queue", "Reject"], out);
+    validate::supported(&kind, &["Queue", "Reject"], out);
     match kind.text() {
         "Reject" if queuing.is_set() => {
             out.push(queuing.forbidden("must be nil if limited.limitResponse.type is not Limited"));
@@ -102,11 +110,30 @@ fn limits(limited: &Field, out: &mut Errors) {
             if queues.int().unwrap_or(0) > QUEUES_MAX {
                 out.push(queues.invalid(format!("must not be greater than {QUEUES_MAX}")));
             }
-            if hand.int().unwrap_or(0) > queues.int().unwrap_or(0) {
+            if hand.int().unwrap_or(0) > queues.int().unwrap_or(0).max(0) {
                 let count = queues.int().unwrap_or(0);
                 out.push(hand.invalid(format!("should not be greater than queues ({count})")));
+            } else if let (Some(queues @ 1..), Some(size)) = (queues.int(), hand.int())
+                && (queues as f64).log2() * size as f64 > HASH_BITS_MAX
+            {
+                out.push(hand.invalid(format!(
+                    "required entropy bits of deckSize {queues} and handSize {size} should not be \
+                     greater than {HASH_BITS_MAX}"
+                )));
             }
         }
         _ => {}
+    }
+}
+
+fn limit(object: &Value, path: &[&str]) -> Value {
+    meta::at(&object["spec"]["limited"], path).cloned().unwrap_or_else(|| "<none>".into())
+}
+
+fn exempt_name(root: &Field, out: &mut Errors) {
+    let spec = root.get("spec");
+    let kind = spec.get("type");
+    if (meta::name(root.value()) == "exempt") != (kind.text() == "Exempt") {
+        out.push(kind.invalid("must be 'Exempt' if and only if `name` is 'exempt'"));
     }
 }

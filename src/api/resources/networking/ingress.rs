@@ -23,13 +23,17 @@ pub(in super::super) const INGRESS: Declared = Declared {
         ("spec.rules[]", Rule::Check(rule)),
         ("spec.tls[].hosts[]", Rule::Check(host)),
         ("spec.tls[].secretName", Rule::MayBe(names::dns_subdomain)),
-        ("spec.ingressClassName", Rule::MayBe(names::dns_subdomain)),
+        (
+            "spec.ingressClassName",
+            Rule::Check(|name, out| validate::format_if_set(name, names::dns_subdomain, out)),
+        ),
         ("", Rule::Check(class_annotation)),
     ],
     status_rules: &[
         ("status.loadBalancer.ingress[].ip", Rule::MayBe(names::ip)),
         ("status.loadBalancer.ingress[].hostname", Rule::MayBe(names::dns_subdomain)),
     ],
+    warnings,
     generation: true,
     new_status: || Some(json!({ "loadBalancer": {} })),
     columns: &[col("Class"), col("Hosts"), col("Address"), col("Ports"), AGE],
@@ -49,6 +53,14 @@ pub(in super::super) const INGRESS: Declared = Declared {
 const CLASS: &str = "kubernetes.io/ingress.class";
 const PATH_TYPES: &[&str] = &["Exact", "ImplementationSpecific", "Prefix"];
 const SHOWN_MAX: usize = 3;
+
+fn warnings(new: &Value, old: Option<&Value>) -> Vec<String> {
+    let annotated = meta::at(new, &["metadata", "annotations", CLASS]).is_some();
+    if old.is_some() || !annotated || new["spec"]["ingressClassName"].is_string() {
+        return Vec::new();
+    }
+    vec![format!("annotation {CLASS:?} is deprecated, please use 'spec.ingressClassName' instead")]
+}
 
 fn class_annotation(root: &Field, out: &mut Errors) {
     // Only a new Ingress is told: older ones may have both.
@@ -102,7 +114,7 @@ fn path(item: &Field, out: &mut Errors) {
     let (path, kind) = (item.get("path"), item.get("pathType"));
     let text = path.text();
     match kind.text() {
-        "" => {
+        _ if !kind.is_set() => {
             out.push(kind.required("pathType must be specified"));
             return;
         }
@@ -138,7 +150,7 @@ fn backend(backend: &Field, out: &mut Errors) {
             out.push(backend.invalid_as("", "cannot set both resource and service backends"));
         }
         (true, false) => {
-            validate::optional_format(&resource.get("apiGroup"), names::dns_subdomain, out);
+            validate::format_if_set(&resource.get("apiGroup"), names::dns_subdomain, out);
             for name in ["kind", "name"] {
                 validate::required_format(&resource.get(name), names::path_segment, out);
             }

@@ -62,7 +62,7 @@ fn check(spec: &Field, out: &mut Errors) {
     if !parameters.is_set() {
         return;
     }
-    validate::optional_format(&parameters.get("apiGroup"), names::dns_subdomain, out);
+    validate::format_if_set(&parameters.get("apiGroup"), names::dns_subdomain, out);
     for name in ["kind", "name"] {
         validate::required_format(&parameters.get(name), names::path_segment, out);
     }

@@ -46,6 +46,7 @@ fn defaults(object: &mut Value) {
 fn types(list: &Field, out: &mut Errors) {
     if list.len() > 2 {
         out.push(list.invalid("may not specify more than two policyTypes"));
+        return;
     }
     list.items().for_each(|one| {
         validate::optional_one_of(&one, &["Ingress", "Egress"], out);

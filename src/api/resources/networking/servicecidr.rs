@@ -74,6 +74,7 @@ fn check(cidrs: &Field, out: &mut Errors) {
     }
     if cidrs.len() > 2 {
         out.push(cidrs.invalid("may only hold up to 2 values"));
+        return;
     }
     cidrs.items().for_each(|cidr| validate::format(&cidr, names::cidr, out));
     let families: BTreeSet<bool> = cidrs

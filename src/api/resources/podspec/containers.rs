@@ -2,16 +2,18 @@
 //!
 //! Why one common check: the three differ in what they may not have, not in what they are.
 
+use std::collections::HashSet;
+
 use super::super::field::{Errors, Field};
 use super::super::{names, validate};
-use super::volumes::Volume;
+use super::volumes::Volumes;
 use super::{env, probes, resources, security};
 use crate::object::status::FieldError;
 
 /// What of the pod a container's check needs.
 pub(super) struct Context<'a, 'v> {
-    pub(super) volumes: &'a [Volume<'v>],
-    pub(super) claims: &'a [&'v str],
+    pub(super) volumes: &'a Volumes<'v>,
+    pub(super) claims: &'a HashSet<&'v str>,
     pub(super) grace: Option<i64>,
     pub(super) host_users: bool,
     pub(super) restart_policy: &'v str,
@@ -35,14 +37,13 @@ fn regular(spec: &Field, context: &Context, out: &mut Errors) {
         out.push(list.required(""));
         return;
     }
-    let mut seen: Vec<&str> = Vec::new();
+    let mut seen = HashSet::new();
     for container in list.items() {
         common(&container, context, out);
         let name = container.get("name");
-        if seen.contains(&name.text()) {
+        if !seen.insert(name.text()) {
             out.push(name.duplicate());
         }
-        seen.push(name.text());
         probes::all(&container, context.grace, &os, out);
         restart_policy(&container, out);
     }
@@ -52,16 +53,15 @@ fn regular(spec: &Field, context: &Context, out: &mut Errors) {
 fn init(spec: &Field, context: &Context, out: &mut Errors) {
     let (list, os) = (spec.get("initContainers"), spec.get("os"));
     let regular = spec.get("containers");
-    let mut seen: Vec<String> =
-        regular.items().map(|other| other.get("name").text().to_owned()).collect();
+    let mut seen = validate::values_of(&regular, "name");
     for (at, container) in list.items().enumerate() {
         common(&container, context, out);
         restart_policy(&container, out);
         let name = container.get("name");
-        if seen.iter().any(|other| other == name.text()) {
+        if seen.contains(name.text()) {
             out.push(name.duplicate());
         } else if !name.text().is_empty() {
-            seen.push(name.text().to_owned());
+            seen.insert(name.text());
         }
         host_ports(&list, at..at + 1, out);
         if container.get("restartPolicy").text() == "Always" {
@@ -94,21 +94,19 @@ const NOT_EPHEMERAL: &[&str] = &[
 ];
 
 fn ephemeral(spec: &Field, context: &Context, out: &mut Errors) {
-    let name_of = |container: Field| container.get("name").text().to_owned();
-    let (regular, init) = (spec.get("containers"), spec.get("initContainers"));
-    let others: Vec<String> =
-        regular.items().map(name_of).chain(init.items().map(name_of)).collect();
+    let mut others = validate::values_of(&spec.get("containers"), "name");
+    others.extend(validate::values_of(&spec.get("initContainers"), "name"));
     let mut seen = others.clone();
     for container in spec.get("ephemeralContainers").items() {
         common(&container, context, out);
         image_is_trimmed(&container, out);
         let (name, target) = (container.get("name"), container.get("targetContainerName"));
-        if seen.iter().any(|other| other == name.text()) {
+        if seen.contains(name.text()) {
             out.push(name.duplicate());
         } else {
-            seen.push(name.text().to_owned());
+            seen.insert(name.text());
         }
-        if !target.text().is_empty() && !others.iter().any(|other| other == target.text()) {
+        if !target.text().is_empty() && !others.contains(target.text()) {
             out.push(FieldError::not_found(target.path(), target.text()));
         }
         for name in NOT_EPHEMERAL {
@@ -161,7 +159,7 @@ pub(super) fn pull_policy(field: &Field, out: &mut Errors) {
 }
 
 fn ports(list: &Field, out: &mut Errors) {
-    let mut seen: Vec<&str> = Vec::new();
+    let mut seen = HashSet::new();
     for port in list.items() {
         let (name, number) = (port.get("name"), port.get("containerPort"));
         if !name.text().is_empty() {
@@ -170,7 +168,7 @@ fn ports(list: &Field, out: &mut Errors) {
             if out.len() == before && seen.contains(&name.text()) {
                 out.push(name.duplicate());
             }
-            seen.push(name.text());
+            seen.insert(name.text());
         }
         match number.int() {
             None | Some(0) => out.push(number.required("")),
@@ -186,42 +184,42 @@ fn ports(list: &Field, out: &mut Errors) {
 
 /// Two containers cannot both have a port of the host.
 fn host_ports(list: &Field, range: std::ops::Range<usize>, out: &mut Errors) {
-    let mut seen: Vec<String> = Vec::new();
-    for container in list.items().take(range.end).skip(range.start) {
+    let mut seen = HashSet::new();
+    for container in range.map(|at| list.index(at)) {
         for port in container.get("ports").items() {
             let host = port.get("hostPort");
             let Some(number) = host.int().filter(|number| *number != 0) else { continue };
             let (protocol, ip) = (port.get("protocol").text(), port.get("hostIP").text());
             let key = format!("{protocol}/{ip}/{number}");
-            if seen.contains(&key) {
-                out.push(FieldError::duplicate(host.path(), key.clone()));
+            if !seen.insert(key.clone()) {
+                out.push(FieldError::duplicate(host.path(), key));
             }
-            seen.push(key);
         }
     }
 }
 
-fn mounts(container: &Field, volumes: &[Volume], out: &mut Errors) {
+fn mounts(container: &Field, volumes: &Volumes, out: &mut Errors) {
     let (list, devices) = (container.get("volumeMounts"), container.get("volumeDevices"));
+    let [device_names, device_paths] =
+        ["name", "devicePath"].map(|member| validate::values_of(&devices, member));
     let privileged = container.get("securityContext").get("privileged").flag();
-    let mut seen: Vec<&str> = Vec::new();
+    let mut seen = HashSet::new();
     for mount in list.items() {
         let (name, path) = (mount.get("name"), mount.get("mountPath"));
         if name.text().is_empty() {
             out.push(name.required(""));
         }
-        if !volumes.iter().any(|volume| volume.name == name.text()) {
+        if !volumes.contains_key(name.text()) {
             out.push(FieldError::not_found(name.path(), name.text()));
         }
         validate::required(&path, out);
-        if seen.contains(&path.text()) {
+        if !seen.insert(path.text()) {
             out.push(path.invalid("must be unique"));
         }
-        seen.push(path.text());
-        if devices.items().any(|device| device.get("name").text() == name.text()) {
+        if device_names.contains(name.text()) {
             out.push(name.invalid("must not already exist in volumeDevices"));
         }
-        if devices.items().any(|device| device.get("devicePath").text() == path.text()) {
+        if device_paths.contains(path.text()) {
             out.push(path.invalid("must not already exist as a path in volumeDevices"));
         }
         // Upstream leaves the index out of these three paths.
@@ -259,16 +257,18 @@ fn propagation(list: &Field, mount: &Field, privileged: bool, out: &mut Errors) 
     }
 }
 
-fn devices(container: &Field, volumes: &[Volume], out: &mut Errors) {
+fn devices(container: &Field, volumes: &Volumes, out: &mut Errors) {
     let mounts = container.get("volumeMounts");
-    let (mut names, mut paths): (Vec<&str>, Vec<&str>) = (Vec::new(), Vec::new());
+    let [mount_names, mount_paths] =
+        ["name", "mountPath"].map(|member| validate::values_of(&mounts, member));
+    let (mut names, mut paths) = (HashSet::new(), HashSet::new());
     for device in container.get("volumeDevices").items() {
         let (name, path) = (device.get("name"), device.get("devicePath"));
         validate::required(&name, out);
         if names.contains(&name.text()) {
             out.push(name.invalid("must be unique"));
         }
-        match volumes.iter().find(|volume| volume.name == name.text()) {
+        match volumes.get(name.text()) {
             None => out.push(FieldError::not_found(name.path(), name.text())),
             Some(volume) if !volume.claim => out.push(name.invalid(
                 "can only use volume source type of PersistentVolumeClaim or Ephemeral for block \
@@ -283,25 +283,24 @@ fn devices(container: &Field, volumes: &[Volume], out: &mut Errors) {
         if path.text().split('/').any(|part| part == "..") {
             out.push(path.invalid("can not contain backsteps ('..')"));
         }
-        if mounts.items().any(|mount| mount.get("name").text() == name.text()) {
+        if mount_names.contains(name.text()) {
             out.push(name.invalid("must not already exist in volumeMounts"));
         }
-        if mounts.items().any(|mount| mount.get("mountPath").text() == path.text()) {
+        if mount_paths.contains(path.text()) {
             out.push(path.invalid("must not already exist as a path in volumeMounts"));
         }
-        names.push(name.text());
-        paths.push(path.text());
+        names.insert(name.text());
+        paths.insert(path.text());
     }
 }
 
 fn resize_policy(list: &Field, pod_restart_policy: &str, out: &mut Errors) {
-    let mut seen: Vec<&str> = Vec::new();
+    let mut seen = HashSet::new();
     for item in list.items() {
         let (resource, policy) = (item.get("resourceName"), item.get("restartPolicy"));
-        if seen.contains(&resource.text()) {
+        if !seen.insert(resource.text()) {
             out.push(FieldError::duplicate(item.path(), resource.text()));
         }
-        seen.push(resource.text());
         // Upstream names the list, not the item's member.
         let shown = list.named("", resource.value());
         validate::one_of(&shown, &["cpu", "memory"], out);

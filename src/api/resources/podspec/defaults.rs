@@ -12,13 +12,6 @@ use crate::object::{Map, Value};
 const FILE_MODE: i64 = 0o644;
 /// The probes of a container.
 const PROBES: [&str; 3] = ["livenessProbe", "readinessProbe", "startupProbe"];
-/// Their numbers for which 0 means "not set", and what they are then.
-const PROBE_NUMBERS: [(&str, i64); 4] = [
-    ("timeoutSeconds", 1),
-    ("periodSeconds", 10),
-    ("successThreshold", 1),
-    ("failureThreshold", 3),
-];
 
 /// Defaults of any PodSpec, given as the value of `spec`.
 pub(in super::super) fn spec(spec: &mut Value) {
@@ -76,24 +69,6 @@ pub(in super::super) fn pod_only(spec: &mut Value) {
     }
 }
 
-/// Replaces the zeros in a new Pod's probes. A template keeps its own: to change them in one that is
-/// stored would replace its pods.
-pub(in super::super) fn probe_zeros(spec: &mut Value) {
-    let Some(map) = spec.as_object_mut() else { return };
-    for list in ["containers", "initContainers"] {
-        for container in list_mut(map, list) {
-            for name in PROBES {
-                let Some(probe) = container.get_mut(name) else { continue };
-                for (number, usual) in PROBE_NUMBERS {
-                    if let Some(value) = probe.get_mut(number).filter(|it| it.as_i64() == Some(0)) {
-                        *value = usual.into();
-                    }
-                }
-            }
-        }
-    }
-}
-
 fn requests_from_limits(container: &mut Value) {
     let Some(resources) = container.get_mut("resources").and_then(Value::as_object_mut) else {
         return;
@@ -136,9 +111,6 @@ fn default_container(container: &mut Map) {
     }
     for probe in PROBES {
         if let Some(probe) = container.get_mut(probe).and_then(Value::as_object_mut) {
-            for (number, usual) in PROBE_NUMBERS {
-                fill(probe, number, usual);
-            }
             default_handler(probe);
         }
     }
@@ -222,11 +194,26 @@ fn has_latest_tag(image: &str) -> bool {
         Some((name, digest)) => (name, Some(digest)),
         None => (image, None),
     };
-    let last = name.rsplit('/').next().unwrap_or(name);
-    match last.split_once(':') {
-        Some((_, tag)) => tag == "latest",
-        None => digest.is_none() && !name.is_empty(),
-    }
+    let (name, tag) = match name.rsplit_once(':') {
+        Some((name, tag)) if !tag.contains('/') => (name, Some(tag)),
+        _ => (name, None),
+    };
+    tag.map_or(digest.is_none(), |tag| tag == "latest") && is_repository(name)
+}
+
+/// Whether an image's name can be parsed. If not, upstream finds no tag in it.
+fn is_repository(name: &str) -> bool {
+    const NAME_MAX: usize = 255;
+    let (host, path) = name.split_once('/').unwrap_or(("", name));
+    let alnum = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
+    let is_component = |part: &str| {
+        part.starts_with(alnum)
+            && part.ends_with(alnum)
+            && part.chars().all(|c| alnum(c) || "._-".contains(c))
+    };
+    path.len() <= NAME_MAX
+        && host.chars().all(|c| c.is_ascii_alphanumeric() || "._-:[]".contains(c))
+        && path.split('/').all(is_component)
 }
 
 #[cfg(test)]

@@ -8,12 +8,18 @@ mod containers;
 pub(super) mod defaults;
 mod env;
 mod probes;
+pub(super) mod profiles;
 pub(super) mod resources;
 pub(super) mod scheduling;
 mod security;
+pub(super) mod sources;
 mod spec;
 mod volumes;
+pub(super) mod warnings;
+mod windows;
 pub(super) mod workload;
+
+use super::field::Field;
 
 pub(super) use spec::{pod_annotations, pod_only, template, validate};
 
@@ -22,4 +28,11 @@ pub(super) use spec::{pod_annotations, pod_only, template, validate};
 pub(super) enum Owner {
     Pod,
     Template,
+}
+
+/// Calls `visit` with each init, regular and ephemeral container of a PodSpec.
+fn each_container<'v>(spec: &Field<'_, 'v>, mut visit: impl FnMut(&Field<'_, 'v>)) {
+    for list in ["initContainers", "containers", "ephemeralContainers"] {
+        spec.get(list).items().for_each(|container| visit(&container));
+    }
 }

@@ -29,7 +29,7 @@ pub(super) fn all(container: &Field, grace: Option<i64>, os: &Field, out: &mut E
         probe(&field, out);
         let successes = field.get("successThreshold");
         if name != "readinessProbe" {
-            // Templates may say 0; their pods are made with 1.
+            // Templates stored by earlier releases may say 0; their pods get 1.
             if !matches!(successes.int(), Some(0 | 1)) {
                 out.push(successes.invalid("must be 1"));
             }

@@ -2,12 +2,13 @@
 //!
 //! Why together: the three read the same two maps with the same idea of what a resource is.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 
 use super::super::field::{Errors, Field};
 use super::super::fill::map_mut;
 use super::super::{names, validate};
 use crate::object::quantity::Quantity;
+use crate::object::status::FieldError;
 use crate::object::{Map, Value};
 
 const HUGE_PAGES: &str = "hugepages-";
@@ -19,19 +20,29 @@ fn is_pod_level(name: &str) -> bool {
 }
 
 /// Requests below limits make sense only for Kubernetes' own resources without huge pages.
-fn may_overcommit(name: &str) -> bool {
+pub(in super::super) fn may_overcommit(name: &str) -> bool {
     validate::is_native_resource(name) && !name.starts_with(HUGE_PAGES)
 }
 
 /// A container's `resources`.
-pub(super) fn container(field: &Field, claims: &[&str], out: &mut Errors) {
+pub(super) fn container(field: &Field, claims: &HashSet<&str>, out: &mut Errors) {
     requirements(field, container_resource_name, out);
+    let (mut used, mut requests) = (HashSet::new(), HashSet::new());
     for claim in field.get("claims").items() {
-        let name = claim.get("name");
-        if name.text().is_empty() {
-            out.push(name.required(""));
-        } else if !claims.contains(&name.text()) {
-            out.push(crate::object::status::FieldError::not_found(name.path(), name.text()));
+        let (name, request) = (claim.get("name").text(), claim.get("request"));
+        if name.is_empty() {
+            out.push(claim.required(""));
+            continue;
+        }
+        validate::optional_format(&request, names::dns_label, out);
+        // A claim is used either as a whole or by distinct requests.
+        let overlaps = !used.insert(name) && (request.is_empty() || requests.contains(&(name, "")));
+        if !requests.insert((name, request.text())) || overlaps {
+            out.push(FieldError::duplicate(claim.path(), name));
+        }
+        if !claims.contains(name) {
+            let detail = "must be one of the names in pod.spec.resourceClaims".to_owned();
+            out.push(FieldError { detail, ..FieldError::not_found(claim.path(), name) });
         }
     }
 }
@@ -59,29 +70,21 @@ pub(super) fn pod_level(spec: &Field, out: &mut Errors) {
             ));
         }
     }
-    for list in ["containers", "initContainers"] {
-        let list = spec.get(list);
-        for container in list.items() {
-            let resources = container.get("resources");
-            let own = resources.get("limits");
-            for (name, amount) in own.entries() {
-                let limit = validate::quantity(limits.key(name).value());
-                let amount_is = validate::quantity(amount.value());
-                if let (Some(limit), Some(is)) = (limit, amount_is)
-                    && is > limit
-                {
-                    out.push(own.invalid_as(
-                        is.to_string(),
-                        format!("must be less than or equal to pod limits of {limit}"),
-                    ));
-                }
+    for container in field.named("containers", spec.get("containers").value()).items() {
+        for (name, amount) in container.get("resources").get("limits").entries() {
+            let limit = validate::quantity(limits.key(name).value());
+            if let (Some(limit), Some(own)) = (limit, validate::quantity(amount.value()))
+                && own > limit
+            {
+                let why = format!("must be less than or equal to pod limits of {limit}");
+                out.push(container.key(name).get("limits").invalid_as(own.to_string(), why));
             }
         }
     }
 }
 
 /// Limits for `overhead`, given as the map itself.
-pub(super) fn overhead(field: &Field, out: &mut Errors) {
+pub(in super::super) fn overhead(field: &Field, out: &mut Errors) {
     let limits = field.named("limits", field.value());
     for (name, amount) in limits.entries() {
         container_resource_name(name, &amount, out);
@@ -161,7 +164,8 @@ pub(in super::super) fn resource_name(name: &str, field: &Field, out: &mut Error
     good
 }
 
-fn is_standard(name: &str) -> bool {
+/// Whether Kubernetes defines a resource name that has no domain.
+pub(in super::super) fn is_standard(name: &str) -> bool {
     name.starts_with(HUGE_PAGES)
         || name.starts_with("requests.hugepages-")
         || matches!(
@@ -189,7 +193,8 @@ fn is_standard(name: &str) -> bool {
         )
 }
 
-fn container_resource_name(name: &str, field: &Field, out: &mut Errors) {
+/// The name of a resource that a container can request.
+pub(in super::super) fn container_resource_name(name: &str, field: &Field, out: &mut Errors) {
     resource_name(name, field, out);
     if !name.contains('/') {
         let known = matches!(name, "cpu" | "memory" | "ephemeral-storage");
@@ -205,7 +210,7 @@ fn pod_resource_name(name: &str, field: &Field, out: &mut Errors) {
     if resource_name(name, field, out) && !is_pod_level(name) {
         let allowed = ["cpu", "hugepages-", "memory"];
         let path = field.path();
-        out.push(crate::object::status::FieldError::not_supported(path, name, &allowed));
+        out.push(FieldError::not_supported(path, name, &allowed));
     }
 }
 
@@ -359,7 +364,7 @@ mod tests {
             "limits": {"cpu": "1", "x": "1"}, "requests": {"cpu": "2", "a.b/c": "1"},
         }});
         let (root, mut out) = (Field::root(&object), Errors::new());
-        container(&root.get("resources"), &[], &mut out);
+        container(&root.get("resources"), &HashSet::new(), &mut out);
         let texts: Vec<String> = out.iter().map(ToString::to_string).collect();
         for text in [
             "resources.requests: Invalid value: \"2\": must be less than or equal to cpu limit \

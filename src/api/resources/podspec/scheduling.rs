@@ -2,6 +2,8 @@
 //!
 //! Why the node's taints too: a taint's and a toleration's effect are one list.
 
+use std::collections::{HashMap, HashSet};
+
 use super::super::field::{Errors, Field};
 use super::super::{names, validate};
 use crate::object::status::FieldError;
@@ -114,12 +116,29 @@ fn label_keys(of: &Field, out: &mut Errors) {
         }
         if !selector.is_set() {
             out.push(keys.forbidden("must not be specified when labelSelector is not set"));
+            continue;
         }
         keys.items().for_each(|key| validate::format(&key, names::qualified_name, out));
     }
-    let mismatched = of.get("mismatchLabelKeys");
+    let matched: HashMap<&str, usize> =
+        of.get("matchLabelKeys").items().map(|key| key.text()).zip(0..).collect();
+    // A Pod's keys were merged into its selector already, so one occurrence is expected.
+    let mut seen: HashSet<&str> =
+        selector.get("matchLabels").entries().map(|(key, _)| key).collect();
+    for expression in selector.get("matchExpressions").items() {
+        let key = expression.get("key").text();
+        if !seen.insert(key)
+            && let Some(at) = matched.get(key)
+        {
+            out.push(
+                of.index(*at).invalid_as(key, "exists in both matchLabelKeys and labelSelector"),
+            );
+        }
+    }
+    let mismatched: HashSet<&str> =
+        of.get("mismatchLabelKeys").items().map(|key| key.text()).collect();
     for key in of.get("matchLabelKeys").items() {
-        if mismatched.items().any(|other| other.text() == key.text()) {
+        if mismatched.contains(key.text()) {
             out.push(key.invalid("exists in both matchLabelKeys and mismatchLabelKeys"));
         }
     }
@@ -165,7 +184,7 @@ pub(in super::super) fn tolerations(list: &Field, out: &mut Errors) {
 
 /// A node's `taints`.
 pub(in super::super) fn taints(list: &Field, out: &mut Errors) {
-    let mut seen: Vec<(&str, &str)> = Vec::new();
+    let mut seen = HashSet::new();
     for taint in list.items() {
         let (key, value, effect) = (taint.get("key"), taint.get("value"), taint.get("effect"));
         validate::format(&key, names::qualified_name, out);
@@ -175,12 +194,11 @@ pub(in super::super) fn taints(list: &Field, out: &mut Errors) {
         }
         validate::one_of(&effect, EFFECTS, out);
         let pair = (effect.text(), key.text());
-        if seen.contains(&pair) {
+        if !seen.insert(pair) {
             let mut fault: FieldError = taint.duplicate();
             "taints must be unique by key and effect pair".clone_into(&mut fault.detail);
             out.push(fault);
         }
-        seen.push(pair);
     }
 }
 
@@ -190,6 +208,7 @@ pub(super) fn spread(list: &Field, out: &mut Errors) {
         let key = constraint.get("topologyKey").text().to_owned();
         (key, constraint.get("whenUnsatisfiable").text().to_owned())
     };
+    let last: HashMap<_, usize> = list.items().map(|one| pair(&one)).zip(0..).collect();
     for (at, constraint) in list.items().enumerate() {
         let (skew, key) = (constraint.get("maxSkew"), constraint.get("topologyKey"));
         let action = constraint.get("whenUnsatisfiable");
@@ -208,7 +227,7 @@ pub(super) fn spread(list: &Field, out: &mut Errors) {
             out.push(shown);
         }
         let own = pair(&constraint);
-        if list.items().skip(at + 1).any(|other| pair(&other) == own) {
+        if last.get(&own) != Some(&at) {
             let path = constraint.get("{topologyKey, whenUnsatisfiable}").path();
             out.push(FieldError::duplicate(path, format!("{{{}, {}}}", own.0, own.1)));
         }
@@ -234,16 +253,15 @@ pub(super) fn spread(list: &Field, out: &mut Errors) {
 
 /// The pod's `schedulingGates`.
 pub(super) fn gates(list: &Field, out: &mut Errors) {
-    let mut seen: Vec<&str> = Vec::new();
+    let mut seen = HashSet::new();
     for gate in list.items() {
         let name = gate.get("name").text().to_owned();
         for fault in names::qualified_name(&name) {
             out.push(gate.invalid_as(name.as_str(), fault));
         }
         let text = gate.value().get("name").and_then(|name| name.as_str()).unwrap_or("");
-        if seen.contains(&text) {
+        if !seen.insert(text) {
             out.push(FieldError::duplicate(gate.path(), name));
         }
-        seen.push(text);
     }
 }

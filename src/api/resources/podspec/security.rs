@@ -3,6 +3,8 @@
 //! Why here what the node refuses later: a user learns of a contradiction when writing, not from a
 //! pod that never starts.
 
+use std::collections::HashSet;
+
 use super::super::field::{Errors, Field};
 use super::super::validate;
 
@@ -34,10 +36,11 @@ pub(super) fn pod(spec: &Field, out: &mut Errors) {
     }
     seccomp(&field.get("seccompProfile"), out);
     apparmor(&field.get("appArmorProfile"), out);
+    super::windows::options(&field.get("windowsOptions"), out);
 }
 
 fn sysctls(spec: &Field, list: &Field, out: &mut Errors) {
-    let mut seen: Vec<&str> = Vec::new();
+    let mut seen = HashSet::new();
     let segment = |part: &str| {
         let bytes = part.as_bytes();
         let alnum = |byte: &u8| byte.is_ascii_lowercase() || byte.is_ascii_digit();
@@ -66,7 +69,7 @@ fn sysctls(spec: &Field, list: &Field, out: &mut Errors) {
         if spec.get("hostIPC").flag() && ipc {
             out.push(name.invalid("may not be specified when 'hostIPC' is true"));
         }
-        seen.push(text);
+        seen.insert(text);
     }
 }
 
@@ -98,6 +101,7 @@ pub(super) fn container(field: &Field, host_users: bool, out: &mut Errors) {
         }
     }
     apparmor(&field.get("appArmorProfile"), out);
+    super::windows::options(&field.get("windowsOptions"), out);
 }
 
 fn profile_type(field: &Field, required: &str, out: &mut Errors) {
@@ -127,14 +131,15 @@ fn seccomp(field: &Field, out: &mut Errors) {
     }
 }
 
-fn apparmor(field: &Field, out: &mut Errors) {
+/// An `appArmorProfile`.
+pub(super) fn apparmor(field: &Field, out: &mut Errors) {
     if !field.is_set() {
         return;
     }
     profile_type(field, "type is required when appArmorProfile is set", out);
     let profile = field.get("localhostProfile");
     if field.get("type").text() != "Localhost" {
-        if profile.is_set() {
+        if profile.is_set() && PROFILE_TYPES.contains(&field.get("type").text()) {
             out.push(profile.invalid("can only be set when AppArmor type is Localhost"));
         }
         return;

@@ -2,10 +2,12 @@
 //!
 //! Why in upstream's order: a client that shows only the first fault shows the same one.
 
+use std::collections::{HashMap, HashSet};
+
 use super::super::field::{Errors, Field};
 use super::super::{names, validate};
 use super::containers::{self, Context};
-use super::{Owner, resources, scheduling, security, volumes};
+use super::{Owner, each_container, profiles, resources, scheduling, security, volumes, windows};
 use crate::object::status::FieldError;
 
 const NAMESERVERS_MAX: usize = 3;
@@ -64,25 +66,26 @@ pub(in super::super) fn validate(spec: &Field, pod: Option<&str>, out: &mut Erro
     );
     resources::overhead(&spec.get("overhead"), out);
     operating_system(spec, out);
-    env_files(spec, &["containers", "initContainers", "ephemeralContainers"], out);
+    windows::host_process(spec, out);
+    env_files(spec, out);
 }
 
 fn names_of_others(spec: &Field, out: &mut Errors) {
-    for name in ["serviceAccountName", "nodeName", "priorityClassName", "runtimeClassName"] {
+    for name in ["serviceAccountName", "nodeName", "priorityClassName"] {
         validate::optional_format(&spec.get(name), names::dns_subdomain, out);
     }
+    validate::format_if_set(&spec.get("runtimeClassName"), names::dns_subdomain, out);
 }
 
 /// `resourceClaims`; gives their names.
-fn claims<'v>(spec: &Field<'_, 'v>, out: &mut Errors) -> Vec<&'v str> {
-    let mut seen: Vec<&'v str> = Vec::new();
+fn claims<'v>(spec: &Field<'_, 'v>, out: &mut Errors) -> HashSet<&'v str> {
+    let mut seen = HashSet::new();
     for claim in spec.get("resourceClaims").items() {
         let name = claim.get("name");
-        if seen.contains(&name.text()) {
-            out.push(name.duplicate());
-        } else {
+        if name.is_empty() || seen.insert(name.text()) {
             validate::required_format(&name, names::dns_label, out);
-            seen.push(name.text());
+        } else {
+            out.push(name.duplicate());
         }
         let (direct, template) =
             (claim.get("resourceClaimName"), claim.get("resourceClaimTemplateName"));
@@ -98,8 +101,8 @@ fn claims<'v>(spec: &Field<'_, 'v>, out: &mut Errors) -> Vec<&'v str> {
             }
             _ => {}
         }
-        validate::optional_format(&direct, names::dns_subdomain, out);
-        validate::optional_format(&template, names::dns_subdomain, out);
+        validate::format_if_set(&direct, names::dns_subdomain, out);
+        validate::format_if_set(&template, names::dns_subdomain, out);
     }
     seen
 }
@@ -219,38 +222,29 @@ fn operating_system(spec: &Field, out: &mut Errors) {
             out.push(FieldError::not_supported(os.path(), other, &["linux", "windows"]));
         }
     }
-    if name.text() == "linux" {
-        let security = spec.get("securityContext");
-        let options = security.get("windowsOptions");
-        if options.is_set() {
-            out.push(options.forbidden("windows options cannot be set for a linux pod"));
-        }
-    }
+    windows::fields_of_other_os(spec, name.text(), out);
 }
 
 /// A variable read from a file needs an emptyDir that holds the file.
-fn env_files(spec: &Field, lists: &[&str], out: &mut Errors) {
+fn env_files(spec: &Field, out: &mut Errors) {
     let volumes = spec.get("volumes");
-    for list in lists {
-        for container in spec.get(list).items() {
-            for variable in container.get("env").items() {
-                let source = variable.get("valueFrom");
-                let reference = source.get("fileKeyRef");
-                if !reference.is_set() {
-                    continue;
-                }
-                let name = reference.get("volumeName");
-                let volume = volumes.items().find(|it| it.get("name").text() == name.text());
-                match volume {
-                    None => out.push(FieldError::not_found(name.path(), name.text())),
-                    Some(volume) if !volume.get("emptyDir").is_set() => {
-                        out.push(name.invalid("referenced volume must be of type emptyDir"));
-                    }
-                    Some(_) => {}
-                }
+    let is_empty_dir: HashMap<&str, bool> =
+        volumes.items().map(|one| (one.get("name").text(), one.get("emptyDir").is_set())).collect();
+    each_container(spec, |container| {
+        for variable in container.get("env").items() {
+            let source = variable.get("valueFrom");
+            let reference = source.get("fileKeyRef");
+            if !reference.is_set() {
+                continue;
+            }
+            let name = reference.get("volumeName");
+            match is_empty_dir.get(name.text()) {
+                None => out.push(FieldError::not_found(name.path(), name.text())),
+                Some(false) => out.push(name.invalid("referenced volume must be of type emptyDir")),
+                Some(true) => {}
             }
         }
-    }
+    });
 }
 
 /// What only a Pod's own spec is held to.
@@ -291,6 +285,7 @@ pub(in super::super) fn pod_annotations(annotations: &Field, spec: &Field, out: 
     if cost.is_set() && !(plain(cost.text()) && cost.text().parse::<i32>().is_ok()) {
         out.push(cost.invalid("must be a 32bit integer"));
     }
+    profiles::check_annotations(annotations, spec, out);
 }
 
 /// A pod template.
@@ -304,6 +299,7 @@ pub(in super::super) fn template(template: &Field, out: &mut Errors) {
     let spec = template.get("spec");
     pod_annotations(&annotations, &spec, out);
     validate(&spec, None, out);
+    profiles::check_fields_match(&annotations, &spec, out);
     let ephemeral = spec.get("ephemeralContainers");
     if !ephemeral.is_empty() {
         out.push(ephemeral.forbidden("ephemeral containers not allowed in pod template"));

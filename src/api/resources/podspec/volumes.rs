@@ -1,61 +1,21 @@
 //! A pod's volumes: exactly one source each, and what each source needs.
 //!
-//! Why a table for the sources: most only have fields that must be there; the few with rules of
-//! their own are functions.
+//! Sources that describe storage are checked in [`super::sources`].
 
+use std::collections::{HashMap, HashSet};
+
+use super::super::core::persistentvolumeclaim;
 use super::super::field::{Errors, Field};
 use super::super::{names, validate};
 use super::Owner;
 use super::env::{Place, field_reference, resource_reference};
+use super::sources::{self, SOURCES};
 
-/// The sources in upstream's order, with the fields that each must have.
-const SOURCES: &[(&str, &[&str])] = &[
-    ("emptyDir", &[]),
-    ("hostPath", &["path"]),
-    ("gitRepo", &["repository"]),
-    ("gcePersistentDisk", &["pdName"]),
-    ("awsElasticBlockStore", &["volumeID"]),
-    ("secret", &["secretName"]),
-    ("nfs", &["server", "path"]),
-    ("iscsi", &["targetPortal", "iqn"]),
-    ("glusterfs", &["endpoints", "path"]),
-    ("flocker", &[]),
-    ("persistentVolumeClaim", &["claimName"]),
-    ("rbd", &["monitors", "image"]),
-    ("cinder", &["volumeID"]),
-    ("cephfs", &["monitors"]),
-    ("quobyte", &["registry", "volume"]),
-    ("downwardAPI", &[]),
-    ("fc", &[]),
-    ("flexVolume", &["driver"]),
-    ("configMap", &["name"]),
-    ("azureFile", &["secretName", "shareName"]),
-    ("vsphereVolume", &["volumePath"]),
-    ("photonPersistentDisk", &["pdID"]),
-    ("portworxVolume", &["volumeID"]),
-    ("azureDisk", &["diskName", "diskURI"]),
-    ("storageos", &["volumeName"]),
-    ("projected", &[]),
-    ("scaleIO", &["gateway", "system", "volumeName"]),
-    ("csi", &["driver"]),
-    ("ephemeral", &["volumeClaimTemplate"]),
-    ("image", &[]),
-];
+/// The valid volumes by name.
+pub(super) type Volumes<'v> = HashMap<&'v str, Volume>;
 
-const HOST_PATH_TYPES: &[&str] = &[
-    "",
-    "BlockDevice",
-    "CharDevice",
-    "Directory",
-    "DirectoryOrCreate",
-    "File",
-    "FileOrCreate",
-    "Socket",
-];
-
-/// A volume that passed, by name.
-pub(super) struct Volume<'v> {
-    pub(super) name: &'v str,
+/// A valid volume.
+pub(super) struct Volume {
     /// Backed by a PersistentVolumeClaim, so a block device may be made of it.
     pub(super) claim: bool,
 }
@@ -66,35 +26,39 @@ pub(super) fn all<'v>(
     pod: Option<&str>,
     owner: Owner,
     out: &mut Errors,
-) -> Vec<Volume<'v>> {
-    let mut good: Vec<Volume<'v>> = Vec::new();
+) -> Volumes<'v> {
+    let mut good = Volumes::new();
+    let ephemeral = list.items().filter(|volume| volume.get("ephemeral").is_set());
+    let ephemeral: HashSet<&str> = ephemeral.map(|volume| volume.get("name").text()).collect();
     for volume in list.items() {
         let before = out.len();
         source(&volume, pod, owner, out);
         let name = volume.get("name");
         validate::required_format(&name, names::dns_label, out);
-        if good.iter().any(|other| other.name == name.text()) {
+        if good.contains_key(name.text()) {
             out.push(name.duplicate());
         }
         if out.len() == before {
             let claim =
                 volume.get("persistentVolumeClaim").is_set() || volume.get("ephemeral").is_set();
-            good.push(Volume { name: name.text(), claim });
+            good.insert(name.text(), Volume { claim });
         }
-        claim_is_not_made_here(list, &volume, pod, out);
+        claim_is_not_made_here(&ephemeral, &volume, pod, out);
     }
     good
 }
 
-fn claim_is_not_made_here(list: &Field, volume: &Field, pod: Option<&str>, out: &mut Errors) {
+fn claim_is_not_made_here(
+    ephemeral: &HashSet<&str>,
+    volume: &Field,
+    pod: Option<&str>,
+    out: &mut Errors,
+) {
     let Some(pod) = pod.filter(|pod| !pod.is_empty()) else { return };
     let claim = volume.get("persistentVolumeClaim");
     let claim = claim.get("claimName");
-    let made = list.items().any(|other| {
-        other.get("ephemeral").is_set()
-            && format!("{pod}-{}", other.get("name").text()) == claim.text()
-    });
-    if made && claim.is_set() {
+    let suffix = claim.text().strip_prefix(pod).and_then(|rest| rest.strip_prefix('-'));
+    if suffix.is_some_and(|volume| ephemeral.contains(volume)) {
         let why = "must not reference a PVC that gets created for an ephemeral volume";
         out.push(claim.invalid(why));
     }
@@ -102,7 +66,7 @@ fn claim_is_not_made_here(list: &Field, volume: &Field, pod: Option<&str>, out: 
 
 fn source(volume: &Field, pod: Option<&str>, owner: Owner, out: &mut Errors) {
     let mut found = false;
-    for (name, required) in SOURCES {
+    for (name, _) in SOURCES {
         let source = volume.get(name);
         if !source.is_set() {
             continue;
@@ -112,22 +76,22 @@ fn source(volume: &Field, pod: Option<&str>, owner: Owner, out: &mut Errors) {
             continue;
         }
         found = true;
-        for field in *required {
-            validate::required(&source.get(field), out);
-        }
+        sources::check(name, &source, out);
         match *name {
             "emptyDir" => empty_dir(&source, out),
-            "hostPath" if !source.get("path").is_empty() => {
-                validate::no_backsteps(&source.get("path"), out);
-                validate::optional_one_of(&source.get("type"), HOST_PATH_TYPES, out);
-            }
+
             "secret" | "configMap" => {
                 validate::file_mode(&source.get("defaultMode"), out);
                 source.get("items").items().for_each(|item| key_to_path(&item, out));
             }
-            "nfs" if !source.get("path").text().starts_with('/') => {
-                let path = source.get("path");
-                out.push(path.invalid_as(path.text(), "must be an absolute path"));
+            "iscsi" if source.get("initiatorName").is_set() => {
+                let name = volume.get("name");
+                if name.text().len() + 1 + source.get("targetPortal").text().len() > 64 {
+                    out.push(name.invalid(
+                        "Total length of <volume name>:<iscsi.targetPortal> must be under 64 \
+                         characters if iscsi.initiatorName is specified.",
+                    ));
+                }
             }
             "downwardAPI" => {
                 validate::file_mode(&source.get("defaultMode"), out);
@@ -138,6 +102,7 @@ fn source(volume: &Field, pod: Option<&str>, owner: Owner, out: &mut Errors) {
             }
             "projected" => projected(&source, out),
             "ephemeral" => {
+                claim_template(&source.get("volumeClaimTemplate"), out);
                 let (pod, name) = (pod.unwrap_or(""), volume.get("name"));
                 if !pod.is_empty() && !name.text().is_empty() {
                     let claim = format!("{pod}-{}", name.text());
@@ -158,6 +123,14 @@ fn source(volume: &Field, pod: Option<&str>, owner: Owner, out: &mut Errors) {
     if !found {
         out.push(volume.required("must specify a volume type"));
     }
+}
+
+fn claim_template(template: &Field, out: &mut Errors) {
+    if !template.is_set() {
+        return;
+    }
+    validate::template_metadata(&template.get("metadata"), out);
+    persistentvolumeclaim::validate_spec(&template.get("spec"), out);
 }
 
 fn empty_dir(source: &Field, out: &mut Errors) {
@@ -194,7 +167,7 @@ fn downward_file(file: &Field, out: &mut Errors) {
 
 fn projected(projected: &Field, out: &mut Errors) {
     validate::file_mode(&projected.get("defaultMode"), out);
-    let mut paths: Vec<String> = Vec::new();
+    let mut paths = HashSet::new();
     for source in projected.get("sources").items() {
         let mut count = 0;
         for (name, _) in source.entries() {
@@ -234,16 +207,14 @@ fn claim_path(
     projected: &Field,
     path: &str,
     shown: &str,
-    paths: &mut Vec<String>,
+    paths: &mut HashSet<String>,
     out: &mut Errors,
 ) {
     if path.is_empty() {
         return;
     }
-    if paths.iter().any(|other| other == path) {
+    if !paths.insert(path.to_owned()) {
         out.push(projected.invalid_as(shown, "conflicting duplicate paths"));
-    } else {
-        paths.push(path.to_owned());
     }
 }
 

@@ -5,7 +5,6 @@
 use super::super::field::{Errors, Field};
 use super::super::validate;
 use super::template as check_template;
-use crate::object::selector::Selector;
 use crate::object::{Value, meta};
 
 /// Defaults of the template at `spec.template`.
@@ -31,9 +30,9 @@ pub(in super::super) fn selector(spec: &Field, kind: &str, out: &mut Errors) {
 /// The template of pods that are to run for good, found again by the spec's selector.
 pub(in super::super) fn template(spec: &Field, kind: &str, out: &mut Errors) {
     let (selector, template) = (spec.get("selector"), spec.get("template"));
-    match Selector::from_label_selector(selector.value()) {
-        Ok(selector) => validate::template_matches(&selector, &template, out),
-        Err(_) => {
+    match validate::parse_selector(&selector) {
+        Some(selector) => validate::template_matches(&selector, &template, out),
+        None => {
             out.push(selector.invalid("invalid label selector"));
             return;
         }

@@ -6,10 +6,11 @@ use super::super::columns::{AGE, Cell, col, int};
 use super::super::declared::Declared;
 use super::super::field::{Errors, Field};
 use super::super::rules::Rule;
-use super::super::validate;
+use super::super::{names, validate};
 
 /// The PodDisruptionBudget's strategy.
 pub(in super::super) const POD_DISRUPTION_BUDGET: Declared = Declared {
+    name: names::path_segment,
     rules: &[
         ("spec", Rule::Check(check)),
         ("spec.selector", Rule::Selector),

@@ -4,7 +4,8 @@ use jiff::Timestamp;
 
 use super::super::columns::{AGE, col, list, wide};
 use super::super::field::{Errors, Field};
-use super::super::fill::{child_mut, fill, list_mut};
+use super::super::fill::{child_mut, fill, fill_zero, list_mut};
+use super::super::validate::supported;
 use super::super::{names, validate};
 use crate::api::kind::{Column, Strategy, Write, age};
 use crate::object::status::FieldError;
@@ -21,7 +22,7 @@ const GROUP: &str = "rbac.authorization.k8s.io";
 impl Strategy for Binding {
     fn default(&self, object: &mut Value) {
         if let Some(reference) = child_mut(object, &["roleRef"]) {
-            fill(reference, "apiGroup", GROUP);
+            fill_zero(reference, "apiGroup", GROUP);
         }
         let Some(map) = object.as_object_mut() else { return };
         for subject in list_mut(map, "subjects").filter_map(Value::as_object_mut) {
@@ -120,12 +121,6 @@ fn check(root: &Field, namespaced: bool, out: &mut Errors) {
             "User" | "Group" => supported(&group, &[GROUP], out),
             _ => supported(&subject.get("kind"), &["ServiceAccount", "User", "Group"], out),
         }
-    }
-}
-
-fn supported(field: &Field, allowed: &[&str], out: &mut Errors) {
-    if !allowed.contains(&field.text()) {
-        out.push(FieldError::not_supported(field.path(), field.text(), allowed));
     }
 }
 

@@ -1,20 +1,19 @@
 //! Role and ClusterRole: the same rules, in a namespace or over all of them.
 
-use super::super::columns::{Cell, col};
+use super::super::columns::{CREATED_AT, Cell};
 use super::super::declared::Declared;
 use super::super::field::{Errors, Field};
 use super::super::names;
 use super::super::rules::Rule;
 use super::super::validate;
-use crate::object::meta;
 
 /// The Role's strategy.
 pub(in super::super) const ROLE: Declared = Declared {
     name: names::path_segment,
     rules: &[("rules[]", Rule::Check(|rule, out| policy_rule(rule, true, out)))],
     create_on_update: true,
-    columns: &[col("Created At")],
-    cells: &[Cell::Made(|object| meta::text(object, &["metadata", "creationTimestamp"]).into())],
+    columns: &[CREATED_AT],
+    cells: &[Cell::CREATED_AT],
     ..Declared::NONE
 };
 

@@ -15,7 +15,7 @@ pub(in super::super) const RESOURCE_CLAIM: Declared = Declared {
             super::default_claim(spec);
         }
     },
-    rules: &[("spec", Rule::Check(super::check_claim))],
+    rules: &[("spec", Rule::Check(super::devices::claim))],
     immutable: &["spec"],
     new_status: || Some(json!({})),
     columns: &[col("State"), AGE],

@@ -3,6 +3,7 @@
 use super::super::declared::Declared;
 use super::super::fill::child_mut;
 use super::super::rules::Rule;
+use super::super::validate;
 
 /// The ResourceClaimTemplate's strategy.
 pub(in super::super) const RESOURCE_CLAIM_TEMPLATE: Declared = Declared {
@@ -11,7 +12,10 @@ pub(in super::super) const RESOURCE_CLAIM_TEMPLATE: Declared = Declared {
             super::default_claim(spec);
         }
     },
-    rules: &[("spec.spec", Rule::Check(super::check_claim))],
+    rules: &[
+        ("spec.spec", Rule::Check(super::devices::claim)),
+        ("spec.metadata", Rule::Check(validate::template_metadata)),
+    ],
     immutable: &["spec"],
     ..Declared::NONE
 };

@@ -3,14 +3,16 @@
 use super::super::columns::{AGE, Cell, col};
 use super::super::declared::Declared;
 use super::super::field::{Errors, Field};
-use super::super::names;
+use super::super::podspec::{scheduling, sources};
 use super::super::rules::Rule;
+use super::super::{names, validate};
 
 /// The ResourceSlice's strategy.
 pub(in super::super) const RESOURCE_SLICE: Declared = Declared {
     rules: &[
-        ("spec.driver", Rule::Is(names::dns_subdomain)),
-        ("spec.pool.name", Rule::Required),
+        ("spec.driver", Rule::Check(sources::driver_name)),
+        ("spec.pool", Rule::Check(pool)),
+        ("spec.devices", Rule::Check(super::devices::published)),
         ("spec", Rule::Check(reach)),
     ],
     immutable: &["spec.nodeName", "spec.driver", "spec.pool.name"],
@@ -29,14 +31,45 @@ pub(in super::super) const RESOURCE_SLICE: Declared = Declared {
 fn reach(spec: &Field, out: &mut Errors) {
     const TEXT: &str = "exactly one of `nodeName`, `nodeSelector`, `allNodes`, \
                         `perDeviceNodeSelection` is required";
+    validate::format_if_set(&spec.get("nodeName"), names::dns_subdomain, out);
+    let selector = spec.get("nodeSelector");
+    if selector.is_set() {
+        scheduling::node_selector(&selector, out);
+        let terms = selector.get("nodeSelectorTerms");
+        if terms.len() != 1 {
+            out.push(terms.invalid("must have exactly one node selector term"));
+        }
+    }
+    for flag in [spec.get("allNodes"), spec.get("perDeviceNodeSelection")] {
+        if flag.is_set() && !flag.flag() {
+            out.push(flag.invalid("must be either unset or set to true"));
+        }
+    }
     let ways = ["nodeName", "nodeSelector", "allNodes", "perDeviceNodeSelection"];
     let set = |name: &&str| {
         let field = spec.get(name);
-        field.is_set() && field.value() != &serde_json::Value::Bool(false)
+        field.is_set() && field.value() != "" && field.value() != &serde_json::Value::Bool(false)
     };
     match ways.iter().filter(|way| set(way)).count() {
         0 => out.push(spec.required(TEXT)),
         1 => {}
         _ => out.push(spec.invalid_omitting_value(format!("{TEXT}, but multiple fields are set"))),
     }
+}
+
+fn pool(pool: &Field, out: &mut Errors) {
+    const NAME_MAX: usize = 253;
+    let (name, count) = (pool.get("name"), pool.get("resourceSliceCount"));
+    if name.text().len() > NAME_MAX {
+        out.push(name.too_long(NAME_MAX));
+    }
+    validate::required_format(
+        &name,
+        |name| name.split('/').flat_map(names::dns_subdomain).take(1).collect(),
+        out,
+    );
+    if count.int().unwrap_or(0) <= 0 {
+        out.push(count.invalid(validate::NOT_POSITIVE));
+    }
+    validate::non_negative(&pool.get("generation"), out);
 }

@@ -4,7 +4,7 @@
 
 use jiff::Timestamp;
 
-use super::super::columns::{AGE, boolean, int, number, wide};
+use super::super::columns::{AGE, boolean, col, int, number};
 use super::super::field::{Errors, Field};
 use super::super::fill::fill;
 use super::super::validate;
@@ -70,7 +70,7 @@ impl Strategy for PriorityClass {
 
     fn columns(&self) -> &'static [Column] {
         const COLUMNS: &[Column] =
-            &[int("Value"), boolean("Global-Default"), AGE, wide("PreemptionPolicy")];
+            &[int("Value"), boolean("Global-Default"), AGE, col("PreemptionPolicy")];
         COLUMNS
     }
 

@@ -2,6 +2,8 @@
 //!
 //! Why so many bounds: the status of an indexed Job lists indexes, and must fit into an object.
 
+use std::collections::HashSet;
+
 use super::super::super::field::{Errors, Field};
 use super::super::super::{names, podspec, validate};
 use super::{NAME_LABELS, UID_LABELS};
@@ -30,10 +32,10 @@ pub(super) fn check(job: &Value, prefixed: bool, out: &mut Errors) {
     let selector = spec.get("selector");
     if selector.is_set() {
         validate::label_selector(&selector, out);
-        validate::selector_matches(&selector, &spec.get("template"), out);
     } else {
         out.push(selector.required(""));
     }
+    validate::selector_matches(&selector, &spec.get("template"), out);
     let completions = spec.get("completions").int().unwrap_or(0);
     if spec.get("completionMode").text() == "Indexed" && completions > 0 {
         let host = format!("{}-{}", meta::name(job), completions - 1);
@@ -177,7 +179,7 @@ fn failure_policy(spec: &Field, out: &mut Errors) {
     if rules.len() > FAILURE_RULES_MAX {
         out.push(rules.too_many(FAILURE_RULES_MAX));
     }
-    for rule in rules.items() {
+    for rule in rules.items().take(FAILURE_RULES_MAX) {
         let (action, codes) = (rule.get("action"), rule.get("onExitCodes"));
         let conditions = rule.get("onPodConditions");
         if action.text().is_empty() {
@@ -235,11 +237,12 @@ fn exit_codes(spec: &Field, codes: &Field, out: &mut Errors) {
         out.push(values.too_many(EXIT_CODES_MAX));
     }
     let numbers: Vec<i64> = values.items().filter_map(|value| value.int()).collect();
+    let mut seen = HashSet::new();
     for (at, number) in numbers.iter().enumerate() {
         if operator.text() == "In" && *number == 0 {
             out.push(values.index(at).invalid("must not be 0 for the In operator"));
         }
-        if numbers[..at].contains(number) {
+        if !seen.insert(number) {
             out.push(values.index(at).duplicate());
         }
     }

@@ -3,7 +3,7 @@
 //! Why the old spec is put back before comparing: upstream tells the user what may change and shows
 //! the rest as a diff.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 
 use super::super::super::columns::list;
 use super::super::super::diff::unified;
@@ -75,11 +75,13 @@ fn deadline(spec: &Field, old_spec: &Field, out: &mut Errors) -> bool {
 fn tolerations(new: &Field, old: &Field, out: &mut Errors) {
     let without_seconds = |toleration: Field| {
         let mut value = toleration.value().clone();
-        meta::remove(&mut value, &["tolerationSeconds"]);
-        value
+        if let Some(map) = value.as_object_mut() {
+            map.retain(|name, value| name != "tolerationSeconds" && value != "");
+        }
+        value.to_string()
     };
-    let kept: Vec<Value> = new.items().map(without_seconds).collect();
-    if old.items().map(without_seconds).any(|old| !kept.iter().any(|new| checks::same(new, &old))) {
+    let kept: HashSet<String> = new.items().map(without_seconds).collect();
+    if old.items().map(without_seconds).any(|old| !kept.contains(&old)) {
         let why = "existing toleration can not be modified except its tolerationSeconds";
         out.push(new.forbidden(why));
     }
@@ -87,9 +89,10 @@ fn tolerations(new: &Field, old: &Field, out: &mut Errors) {
 
 fn gates(spec: &Field, old_spec: &Field, out: &mut Errors) {
     let (new, old) = (spec.get("schedulingGates"), old_spec.get("schedulingGates"));
+    let old = checks::values_of(&old, "name");
     for gate in new.items() {
         let name = gate.get("name");
-        if !old.items().any(|old| old.get("name").text() == name.text()) {
+        if !old.contains(name.text()) {
             let text = name.text();
             out.push(name.forbidden(format!(
                 "only deletion is allowed, but found new scheduling gate '{text}'"
@@ -220,9 +223,10 @@ pub(super) fn validate_ephemeral(new: &Value, old: &Value) -> Errors {
     if meta::annotations(old).is_some_and(|annotations| annotations.contains_key(MIRROR)) {
         return vec![root.forbidden("static pods do not support ephemeral containers")];
     }
+    let by_name: HashMap<_, _> = field.items().map(|one| (one.get("name").text(), one)).collect();
     for before in list(old, &["spec", "ephemeralContainers"]) {
         let name = meta::text(before, &["name"]);
-        match field.items().find(|container| container.get("name").text() == name) {
+        match by_name.get(name) {
             None => {
                 out.push(field.forbidden(format!(
                     "existing ephemeral containers {name:?} may not be removed\n"
@@ -412,9 +416,10 @@ pub(super) fn validate_status(new: &Value, old: &Value) -> Errors {
     }
     for ips in ["podIPs", "hostIPs"] {
         let (ips, old_ips) = (status.get(ips), old_status.get(ips));
+        let old_ips = checks::values_of(&old_ips, "ip");
         for ip in ips.items() {
             let text = ip.get("ip").text().to_owned();
-            if !old_ips.items().any(|old| old.get("ip").text() == text) {
+            if !old_ips.contains(text.as_str()) {
                 names::ip(&text).into_iter().for_each(|fault| {
                     out.push(ip.invalid_as(text.as_str(), fault));
                 });
@@ -446,6 +451,8 @@ fn ended_stay_ended(status: &Field, old_status: &Field, pod: &Value, out: &mut E
         return;
     }
     let statuses = status.get("containerStatuses");
+    let by_name: HashMap<_, _> =
+        statuses.items().map(|one| (one.get("name").text(), one)).collect();
     for (at, old) in old_status.get("containerStatuses").items().enumerate() {
         let state = old.get("state");
         let ended = state.get("terminated");
@@ -454,7 +461,7 @@ fn ended_stay_ended(status: &Field, old_status: &Field, pod: &Value, out: &mut E
             continue;
         }
         let name = old.get("name").text();
-        let now = statuses.items().find(|now| now.get("name").text() == name);
+        let now = by_name.get(name);
         if now.is_some_and(|now| !now.get("state").get("terminated").is_set()) {
             let item = statuses.index(at);
             let why = "may not be transitioned to non-terminated state";

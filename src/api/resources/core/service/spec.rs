@@ -2,6 +2,8 @@
 //!
 //! Why apart: the rules hang on the type, and each speaks of another field.
 
+use std::collections::HashSet;
+
 use super::super::super::field::{Errors, Field};
 use super::super::super::{names, validate};
 use super::super::endpoints::endpoint_ip;
@@ -17,7 +19,7 @@ const DISTRIBUTIONS: &[&str] = &["PreferClose", "PreferSameNode", "PreferSameZon
 const BALANCER_ONLY: &str = "may only be used when `type` is 'LoadBalancer'";
 /// A day, the longest that client affinity lasts.
 const AFFINITY_SECONDS_MAX: i64 = 86_400;
-const HINTS: &str = "service.kubernetes.io/topology-aware-hints";
+pub(super) const HINTS: &str = "service.kubernetes.io/topology-aware-hints";
 const MODE: &str = "service.kubernetes.io/topology-mode";
 const SOURCE_RANGES: &str = "service.beta.kubernetes.io/load-balancer-source-ranges";
 
@@ -87,7 +89,7 @@ fn by_type(spec: &Field, service: &Value, out: &mut Errors) {
 }
 
 fn each_port(ports: &Field, out: &mut Errors) {
-    let mut seen: Vec<&str> = Vec::new();
+    let mut seen = HashSet::new();
     for port in ports.items() {
         let name = port.get("name");
         if ports.len() > 1 {
@@ -98,7 +100,7 @@ fn each_port(ports: &Field, out: &mut Errors) {
         if !name.text().is_empty() && seen.contains(&name.text()) {
             out.push(name.duplicate());
         }
-        seen.push(name.text());
+        seen.insert(name.text());
         validate::port_number(&port.get("port"), out);
         validate::protocol(&port.get("protocol"), out);
         validate::port_number_or_name(&port.get("targetPort"), out);
@@ -147,7 +149,8 @@ fn cluster_ips(spec: &Field, service: &Value, old: Option<&Value>, out: &mut Err
         if !FAMILIES.contains(&family.text()) {
             out.push(family.not_supported(FAMILIES));
         }
-        if families.items().take(at).any(|other| other.text() == family.text()) {
+        if families.items().take(at.min(FAMILIES.len())).any(|other| other.text() == family.text())
+        {
             out.push(family.duplicate());
         }
     }
@@ -188,9 +191,10 @@ fn cluster_ips(spec: &Field, service: &Value, old: Option<&Value>, out: &mut Err
 
 fn external_ips(list: &Field, old: Option<&Value>, out: &mut Errors) {
     let known = old.map_or(&Value::Null, |old| value(old, "externalIPs"));
+    let known: HashSet<&str> = items(known).iter().filter_map(Value::as_str).collect();
     for ip in list.items() {
         let before = out.len();
-        if !known.as_array().is_some_and(|known| known.contains(ip.value())) {
+        if !known.contains(ip.text()) {
             validate::format(&ip, names::ip, out);
         }
         if out.len() == before {
@@ -201,25 +205,23 @@ fn external_ips(list: &Field, old: Option<&Value>, out: &mut Errors) {
 
 fn port_conflicts(spec: &Field, out: &mut Errors) {
     let ports = spec.get("ports");
-    let (mut nodes, mut seen): (Vec<(&str, i64)>, Vec<(&str, i64)>) = (Vec::new(), Vec::new());
+    let (mut nodes, mut seen) = (HashSet::new(), HashSet::new());
     for port in ports.items() {
         let (protocol, node) = (port.get("protocol").text(), port.get("nodePort"));
         let Some(number) = node.int().filter(|number| *number != 0) else { continue };
         if spec.get("type").text() == "ClusterIP" {
             out.push(node.forbidden("may not be used when `type` is 'ClusterIP'"));
         }
-        if nodes.contains(&(protocol, number)) {
+        if !nodes.insert((protocol, number)) {
             out.push(node.duplicate());
         }
-        nodes.push((protocol, number));
     }
     for port in ports.items() {
         let (protocol, number) = (port.get("protocol").text(), port.get("port").int().unwrap_or(0));
-        if seen.contains(&(protocol, number)) {
+        if !seen.insert((protocol, number)) {
             let shown = serde_json::json!({ "protocol": protocol, "port": number });
             out.push(FieldError::duplicate(port.path(), shown));
         }
-        seen.push((protocol, number));
     }
 }
 
@@ -287,7 +289,9 @@ fn traffic(spec: &Field, service: &Value, out: &mut Errors) {
             "may only be set when `type` is 'LoadBalancer' and `externalTrafficPolicy` is 'Local'";
         out.push(health.invalid(why));
     }
-    if !internal.is_set() && spec.get("type").text() != "ExternalName" {
+    if !internal.is_set()
+        && matches!(spec.get("type").text(), "ClusterIP" | "NodePort" | "LoadBalancer")
+    {
         out.push(internal.required(""));
     }
     validate::optional_one_of(&internal, POLICIES, out);

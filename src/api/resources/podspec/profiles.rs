@@ -1,0 +1,165 @@
+//! The deprecated AppArmor and seccomp annotations.
+//!
+//! Nodes read only the fields. An AppArmor annotation is copied to its field when a Pod is created;
+//! a seccomp annotation has no effect, as upstream.
+
+use std::collections::HashSet;
+
+use serde_json::json;
+
+use super::super::field::{Errors, Field};
+use super::super::fill::{child_mut, list_mut};
+use super::super::validate;
+use super::{Owner, each_container, security};
+use crate::object::{Value, meta};
+
+const APPARMOR: &str = "container.apparmor.security.beta.kubernetes.io/";
+const SECCOMP: &str = "container.seccomp.security.alpha.kubernetes.io/";
+const POD_SECCOMP: &str = "seccomp.security.alpha.kubernetes.io/pod";
+
+/// The field value that an annotation stands for.
+fn profile(annotation: &str) -> Option<Value> {
+    Some(match annotation {
+        "unconfined" => json!({"type": "Unconfined"}),
+        "runtime/default" => json!({"type": "RuntimeDefault"}),
+        other => {
+            json!({"type": "Localhost", "localhostProfile": other.strip_prefix("localhost/")?})
+        }
+    })
+}
+
+fn seccomp_profile(annotation: &str) -> Option<Value> {
+    profile(if annotation == "docker/default" { "runtime/default" } else { annotation })
+}
+
+/// Copies a new Pod's AppArmor annotations to the containers that have no profile.
+pub(in super::super) fn copy_apparmor(pod: &mut Value) {
+    const FIELD: &[&str] = &["securityContext", "appArmorProfile"];
+    let annotations =
+        meta::annotations(pod).filter(|all| all.keys().any(|key| key.starts_with(APPARMOR)));
+    let Some(annotations) = annotations.cloned() else { return };
+    if meta::text(pod, &["spec", "os", "name"]) == "windows" {
+        return;
+    }
+    let inherited = meta::at(&pod["spec"], FIELD).cloned();
+    let Some(spec) = child_mut(pod, &["spec"]) else { return };
+    for list in ["initContainers", "containers"] {
+        for container in list_mut(spec, list) {
+            let key = format!("{APPARMOR}{}", meta::text(container, &["name"]));
+            let Some(wanted) = annotations.get(&key).and_then(|text| profile(text.as_str()?))
+            else {
+                continue;
+            };
+            let mut errors = Errors::new();
+            security::apparmor(&Field::root(&wanted), &mut errors);
+            if errors.is_empty()
+                && meta::at(container, FIELD).is_none()
+                && inherited.as_ref() != Some(&wanted)
+            {
+                meta::set(container, FIELD, wanted);
+            }
+        }
+    }
+}
+
+/// Checks the annotations' values and the containers they name.
+pub(super) fn check_annotations(annotations: &Field, spec: &Field, out: &mut Errors) {
+    if annotations.is_empty() {
+        return;
+    }
+    let mut containers = HashSet::new();
+    each_container(spec, |container| {
+        containers.insert(container.get("name").text());
+    });
+    for (key, value) in annotations.entries() {
+        if let Some(container) = key.strip_prefix(APPARMOR) {
+            if !containers.contains(container) {
+                out.push(value.invalid_as(container, "container not found"));
+            }
+            if !value.is_empty() && profile(value.text()).is_none() {
+                out.push(
+                    value.invalid(format!("invalid AppArmor profile name: {:?}", value.text())),
+                );
+            }
+        } else if key == POD_SECCOMP || key.starts_with(SECCOMP) {
+            match seccomp_profile(value.text()) {
+                Some(profile) => validate::descending_path(
+                    &annotations.named(key, &profile["localhostProfile"]),
+                    out,
+                ),
+                None => out.push(annotations.get(key).invalid("must be a valid seccomp profile")),
+            }
+        }
+    }
+}
+
+/// Where an annotation and a field are both given, they must name the same profile.
+pub(in super::super) fn check_fields_match(annotations: &Field, spec: &Field, out: &mut Errors) {
+    if annotations.is_empty() {
+        return;
+    }
+    let mut compare = |what: &str, key: &str, field: &Field| {
+        let annotation = annotations.key(key);
+        if !annotation.is_set()
+            || !matches!(field.get("type").text(), "Unconfined" | "RuntimeDefault" | "Localhost")
+        {
+            return;
+        }
+        let wanted = seccomp_profile(annotation.text()).unwrap_or_default();
+        let parts = [("type", "type"), ("localhostProfile", "profile")];
+        if let Some((name, part)) =
+            parts.into_iter().find(|(name, _)| wanted[*name] != field.value()[*name])
+        {
+            out.push(
+                field
+                    .get(name)
+                    .forbidden(format!("{what} {part} in annotation and field must match")),
+            );
+        }
+    };
+    let pod = spec.get("securityContext");
+    compare("seccomp", POD_SECCOMP, &pod.get("seccompProfile"));
+    each_container(spec, |container| {
+        let (name, context) = (container.get("name").text(), container.get("securityContext"));
+        compare("seccomp", &format!("{SECCOMP}{name}"), &context.get("seccompProfile"));
+        let own = context.get("appArmorProfile");
+        let effective = if own.is_set() { own.value() } else { pod.get("appArmorProfile").value() };
+        compare(
+            "apparmor",
+            &format!("{APPARMOR}{name}"),
+            &context.named("appArmorProfile", effective),
+        );
+    });
+}
+
+/// Warns of annotations that should be fields.
+pub(super) fn warnings(annotations: &Field, spec: &Field, owner: Owner, out: &mut Vec<String>) {
+    const NO_EFFECT: &str = "non-functional in v1.27+; use the \"seccompProfile\" field instead";
+    const DEPRECATED: &str = "deprecated since v1.30; use the \"appArmorProfile\" field instead";
+    if annotations.is_empty() {
+        return;
+    }
+    let mut warn = |key: &str, text: &str| {
+        let annotation = annotations.key(key);
+        if annotation.is_set() {
+            out.push(format!("{}: {text}", annotation.path()));
+        }
+    };
+    let pod = spec.get("securityContext");
+    if !pod.get("seccompProfile").is_set() {
+        warn(POD_SECCOMP, NO_EFFECT);
+    }
+    each_container(spec, |container| {
+        let (name, context) = (container.get("name").text(), container.get("securityContext"));
+        if !context.get("seccompProfile").is_set() {
+            warn(&format!("{SECCOMP}{name}"), NO_EFFECT);
+        }
+        let key = format!("{APPARMOR}{name}");
+        let inherited = profile(annotations.key(&key).text()).as_ref()
+            == Some(pod.get("appArmorProfile").value());
+        // A Pod's field may be the copy of its annotation.
+        if !inherited && (owner == Owner::Pod || !context.get("appArmorProfile").is_set()) {
+            warn(&key, DEPRECATED);
+        }
+    });
+}

@@ -1,0 +1,213 @@
+//! Validation of the volume sources that describe storage. PersistentVolumes share many of them.
+
+use super::super::field::{Errors, Field};
+use super::super::{names, validate};
+
+/// The sources in upstream's order, with the fields that each must have.
+pub(super) const SOURCES: &[(&str, &[&str])] = &[
+    ("emptyDir", &[]),
+    ("hostPath", &["path"]),
+    ("gitRepo", &["repository"]),
+    ("gcePersistentDisk", &["pdName"]),
+    ("awsElasticBlockStore", &["volumeID"]),
+    ("secret", &["secretName"]),
+    ("nfs", &["server", "path"]),
+    ("iscsi", &["targetPortal", "iqn"]),
+    ("glusterfs", &["endpoints", "path"]),
+    ("flocker", &[]),
+    ("persistentVolumeClaim", &["claimName"]),
+    ("rbd", &["monitors", "image"]),
+    ("cinder", &["volumeID"]),
+    ("cephfs", &["monitors"]),
+    ("quobyte", &["registry", "volume"]),
+    ("downwardAPI", &[]),
+    ("fc", &[]),
+    ("flexVolume", &["driver"]),
+    ("configMap", &["name"]),
+    ("azureFile", &["secretName", "shareName"]),
+    ("vsphereVolume", &["volumePath"]),
+    ("photonPersistentDisk", &["pdID"]),
+    ("portworxVolume", &["volumeID"]),
+    ("azureDisk", &["diskName", "diskURI"]),
+    ("storageos", &["volumeName"]),
+    ("projected", &[]),
+    ("scaleIO", &["gateway", "system", "volumeName"]),
+    ("csi", &[]),
+    ("ephemeral", &["volumeClaimTemplate"]),
+    ("image", &[]),
+];
+
+const HOST_PATH_TYPES: &[&str] = &[
+    "",
+    "BlockDevice",
+    "CharDevice",
+    "Directory",
+    "DirectoryOrCreate",
+    "File",
+    "FileOrCreate",
+    "Socket",
+];
+
+/// Checks the source that a volume has under the field `name`.
+pub(in super::super) fn check(name: &str, source: &Field, out: &mut Errors) {
+    let required =
+        SOURCES.iter().filter(|(known, _)| *known == name).flat_map(|(_, fields)| *fields);
+    required.for_each(|field| validate::required(&source.get(field), out));
+    let path = source.get("path");
+    match name {
+        "hostPath" if !path.is_empty() => {
+            validate::no_backsteps(&path, out);
+            validate::optional_one_of(&source.get("type"), HOST_PATH_TYPES, out);
+        }
+        "nfs" if !path.text().starts_with('/') => {
+            out.push(path.invalid_as(path.text(), "must be an absolute path"))
+        }
+        "gitRepo" => validate::descending_path(&source.get("directory"), out),
+        "gcePersistentDisk" | "awsElasticBlockStore" => {
+            validate::in_range(&source.get("partition"), 0, 255, out)
+        }
+        "iscsi" => iscsi(source, out),
+        "fc" => fibre_channel(source, out),
+        "flocker" => flocker(source, out),
+        "quobyte" => quobyte(source, out),
+        "flexVolume" => flex_options(source, out),
+        "azureDisk" => azure_disk(source, out),
+        "cinder" => secret_reference(&source.get("secretRef"), out),
+        "storageos" => {
+            for name in ["volumeName", "volumeNamespace"] {
+                validate::optional_format(&source.get(name), names::dns_label, out);
+            }
+            secret_reference(&source.get("secretRef"), out);
+        }
+        "csi" => {
+            driver_name(&source.get("driver"), out);
+            let secret = source.get("nodePublishSecretRef");
+            secret_reference(&secret, out);
+            let name = source.named("name", secret.get("name").value());
+            validate::optional_format(&name, names::dns_subdomain, out);
+        }
+        _ => {}
+    }
+}
+
+fn secret_reference(reference: &Field, out: &mut Errors) {
+    if reference.is_set() {
+        validate::required(&reference.get("name"), out);
+    }
+}
+
+/// The name of a CSI or device driver.
+pub(in super::super) fn driver_name(field: &Field, out: &mut Errors) {
+    const BYTES_MAX: usize = 63;
+    if field.text().len() > BYTES_MAX {
+        out.push(field.too_long(BYTES_MAX));
+    }
+    validate::required_format(field, |name| names::dns_subdomain(&name.to_lowercase()), out);
+}
+
+/// An iSCSI source, apart from its required fields.
+pub(in super::super) fn iscsi(source: &Field, out: &mut Errors) {
+    validate::optional_format(&source.get("iqn"), iscsi_name, out);
+    validate::in_range(&source.get("lun"), 0, 255, out);
+    let secret = source.get("secretRef");
+    if (source.get("chapAuthDiscovery").flag() || source.get("chapAuthSession").flag())
+        && !secret.is_set()
+    {
+        out.push(secret.required(""));
+    }
+    let initiator = source.named("initiatorname", source.get("initiatorName").value());
+    validate::format_if_set(&initiator, iscsi_name, out);
+}
+
+fn iscsi_name(text: &str) -> Vec<String> {
+    let is_id = |length: usize| {
+        text.len() == 4 + length && text.bytes().skip(4).all(|byte| byte.is_ascii_alphanumeric())
+    };
+    let valid = match text.get(..3) {
+        Some("iqn") => is_iqn(text),
+        Some("eui") => is_id(16),
+        Some("naa") => is_id(32),
+        _ => return vec!["must be valid format starting with iqn, eui, or naa".to_owned()],
+    };
+    Vec::from_iter((!valid).then(|| "must be valid format".to_owned()))
+}
+
+/// As in `iqn.2001-04.com.example:disk`.
+fn is_iqn(text: &str) -> bool {
+    const START: &str = "iqn.0000-00.";
+    let Some((start, rest)) = text.split_at_checked(START.len()) else { return false };
+    let (authority, name) = rest.split_once(':').unwrap_or_default();
+    start.replace(|c: char| c.is_ascii_digit(), "0") == START
+        && !authority.is_empty()
+        && authority.chars().all(|c| c.is_ascii_alphanumeric() || "-.".contains(c))
+        && !name.is_empty()
+        && !name.contains(|c: char| c.is_ascii_whitespace() || ",;*&$|".contains(c))
+}
+
+fn fibre_channel(source: &Field, out: &mut Errors) {
+    let (targets, ids, lun) = (source.get("targetWWNs"), source.get("wwids"), source.get("lun"));
+    if targets.is_empty() {
+        if ids.is_empty() {
+            out.push(targets.required("must specify either targetWWNs or wwids, but not both"));
+        }
+        return;
+    }
+    if !ids.is_empty() {
+        out.push(targets.invalid("targetWWNs and wwids can not be specified simultaneously"));
+    }
+    if !lun.is_set() {
+        out.push(lun.required("lun is required if targetWWNs is specified"));
+    }
+    validate::in_range(&lun, 0, 255, out);
+}
+
+fn flocker(source: &Field, out: &mut Errors) {
+    let name = source.get("datasetName");
+    match (name.is_empty(), source.get("datasetUUID").is_empty()) {
+        (true, true) => out.push(source.required("one of datasetName and datasetUUID is required")),
+        (false, false) => {
+            let why = "datasetName and datasetUUID can not be specified simultaneously";
+            out.push(source.invalid_as("resource", why));
+        }
+        _ => {}
+    }
+    if name.text().contains('/') {
+        out.push(name.invalid("must not contain '/'"));
+    }
+}
+
+fn quobyte(source: &Field, out: &mut Errors) {
+    let (registry, tenant) = (source.get("registry"), source.get("tenant"));
+    if tenant.text().len() > 64 {
+        out.push(tenant.required("must be a UUID and may not exceed a length of 64 characters"));
+    } else if !registry.is_empty() && !registry.text().split(',').all(|pair| pair.contains(':')) {
+        out.push(
+            registry.invalid("must be a host:port pair or multiple pairs separated by commas"),
+        );
+    }
+}
+
+/// The `options` of a FlexVolume source.
+pub(in super::super) fn flex_options(source: &Field, out: &mut Errors) {
+    for (key, option) in source.get("options").entries() {
+        let domain = format!(".{}", key.split('/').next().unwrap_or(key).to_lowercase());
+        if domain.ends_with(".kubernetes.io") || domain.ends_with(".k8s.io") {
+            out.push(option.invalid_as(key, "kubernetes.io and k8s.io namespaces are reserved"));
+        }
+    }
+}
+
+fn azure_disk(source: &Field, out: &mut Errors) {
+    const MANAGED: &str = "/subscriptions/{sub-id}/resourcegroups/{group-name}/providers/\
+                           microsoft.compute/disks/{disk-id}";
+    const BLOB: &str =
+        "https://{account-name}.blob.core.windows.net/{container-name}/{disk-name}.vhd";
+    let (kind, uri) = (source.get("kind"), source.get("diskURI"));
+    validate::optional_one_of(&source.get("cachingMode"), &["None", "ReadOnly", "ReadWrite"], out);
+    validate::optional_one_of(&kind, &["Dedicated", "Managed", "Shared"], out);
+    let (start, form) =
+        if kind.text() == "Managed" { ("/subscriptions/", MANAGED) } else { ("https://", BLOB) };
+    if !uri.text().starts_with(start) {
+        out.push(uri.not_supported(&[form]));
+    }
+}

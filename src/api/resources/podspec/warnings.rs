@@ -1,0 +1,332 @@
+//! Warnings about pods and pod templates that are valid but probably not what their author meant.
+
+use std::collections::{BTreeMap, HashMap, HashSet};
+
+use super::super::field::Field;
+use super::super::{names, validate};
+use super::{Owner, each_container, profiles};
+use crate::object::{Value, meta};
+
+/// Warnings are response headers, and clients limit the number and size of those.
+const WARNINGS_MAX: usize = 50;
+const WARNING_CHARACTERS_MAX: usize = 1024;
+const REQUIRED: &str = "requiredDuringSchedulingIgnoredDuringExecution";
+const PREFERRED: &str = "preferredDuringSchedulingIgnoredDuringExecution";
+
+/// Warnings about a new Pod.
+pub(in super::super) fn pod(pod: &Value) -> Vec<String> {
+    let mut out = Vec::from_iter(name(pod, "the Pod's hostname"));
+    template(&Field::root(pod), Owner::Pod, &mut out);
+    bounded(out)
+}
+
+/// Warnings about a workload whose pod template is at `path`, if it is new or its spec changed.
+pub(in super::super) fn workload(new: &Value, old: Option<&Value>, path: &[&str]) -> Vec<String> {
+    let mut out = Vec::new();
+    match old {
+        Some(old) if meta::generation(old) == meta::generation(new) => return out,
+        None if !matches!(meta::text(new, &["kind"]), "DaemonSet" | "PodTemplate") => {
+            out.extend(name(new, "Pod names and hostnames"))
+        }
+        _ => {}
+    }
+    let root = Field::root(new);
+    template(
+        &root.named(&path.join("."), meta::at(new, path).unwrap_or(&Value::Null)),
+        Owner::Template,
+        &mut out,
+    );
+    for one in root.get("spec").get("volumeClaimTemplates").items() {
+        claim(&one.named("", one.get("spec").value()), &mut out);
+    }
+    bounded(out)
+}
+
+fn bounded(all: Vec<String>) -> Vec<String> {
+    all.iter()
+        .take(WARNINGS_MAX)
+        .map(|text| text.chars().take(WARNING_CHARACTERS_MAX).collect())
+        .collect()
+}
+
+fn warn(field: &Field, text: &str, out: &mut Vec<String>) {
+    if out.len() < WARNINGS_MAX {
+        out.push(format!("{}: {text}", field.path()));
+    }
+}
+
+fn name(object: &Value, used_in: &str) -> Option<String> {
+    let errors = names::dns_label(meta::name(object)).join(" ");
+    (!errors.is_empty()).then(|| {
+        format!(
+            "metadata.name: this is used in {used_in}, which can result in surprising behavior; a \
+             DNS label is recommended: [{errors}]"
+        )
+    })
+}
+
+fn template(template: &Field, owner: Owner, out: &mut Vec<String>) {
+    let (metadata, spec) = (template.get("metadata"), template.get("spec"));
+    let annotations = metadata.get("annotations");
+    scheduling(&spec, out);
+    for (key, annotation) in annotations.entries() {
+        let (version, field) = match key {
+            "scheduler.alpha.kubernetes.io/critical-pod" => (16, "priorityClassName"),
+            "security.alpha.kubernetes.io/sysctls"
+            | "security.alpha.kubernetes.io/unsafe-sysctls" => (11, "sysctls"),
+            _ => continue,
+        };
+        let text = format!("non-functional in v1.{version}+; use the {field:?} field instead");
+        warn(&annotation, &text, out);
+    }
+    for volume in spec.get("volumes").items() {
+        removed_plugins(&volume, out);
+        claim(&volume.get("ephemeral").get("volumeClaimTemplate").get("spec"), out);
+        overlapping_paths(&volume, out);
+    }
+    for (list, member) in [("hostAliases", "ip"), ("imagePullSecrets", "name")] {
+        let mut seen = HashSet::new();
+        for item in spec.get(list).items() {
+            let key = item.get(member);
+            if !seen.insert(key.text()) {
+                warn(&key, &format!("duplicate {member} {:?}", key.text()), out);
+            }
+            if key.is_empty() {
+                warn(&key, &format!("invalid empty {member} \"\""), out);
+            }
+        }
+    }
+    fractional_bytes(&spec.get("overhead"), out);
+    profiles::warnings(&annotations, &spec, owner, out);
+    each_container(&spec, |container| {
+        resources(container, out);
+        hidden_variables(container, out);
+    });
+    ports(&spec, out);
+    let grace = spec.get("terminationGracePeriodSeconds");
+    if grace.int().is_some_and(|seconds| seconds < 0) {
+        warn(&grace, "must be >= 0; negative values are invalid and will be treated as 1", out);
+    }
+}
+
+/// What to use instead of a deprecated node label.
+pub(in super::super) fn deprecated_label(key: &str) -> Option<String> {
+    let (version, instead) = match key {
+        "beta.kubernetes.io/arch" => (14, "\"kubernetes.io/arch\""),
+        "beta.kubernetes.io/os" => (14, "\"kubernetes.io/os\""),
+        "beta.kubernetes.io/instance-type" => (17, "\"node.kubernetes.io/instance-type\""),
+        "failure-domain.beta.kubernetes.io/region" => (17, "\"topology.kubernetes.io/region\""),
+        "failure-domain.beta.kubernetes.io/zone" => (17, "\"topology.kubernetes.io/zone\""),
+        "scheduler.alpha.kubernetes.io/preferAvoidPods" => (22, "Taints and Tolerations"),
+        "app.kubernetes.io/created-by" => return Some("deprecated since v1.9".to_owned()),
+        "node-role.kubernetes.io/master" => {
+            return Some("use \"node-role.kubernetes.io/control-plane\" instead".to_owned());
+        }
+        _ => return None,
+    };
+    Some(format!("deprecated since v1.{version}; use {instead} instead"))
+}
+
+fn label_key(key: &Field, out: &mut Vec<String>) {
+    if let Some(text) = deprecated_label(key.text()) {
+        warn(key, &format!("{} is {text}", key.text()), out);
+    }
+}
+
+/// Warns of deprecated labels and invalid values in a NodeSelectorTerm.
+pub(in super::super) fn node_selector_term(term: &Field, out: &mut Vec<String>) {
+    for expression in term.get("matchExpressions").items() {
+        label_key(&expression.get("key"), out);
+        for value in expression.get("values").items() {
+            for why in names::label_value(value.text()) {
+                warn(&value, &format!("{} is invalid, {why}", value.text()), out);
+            }
+        }
+    }
+}
+
+fn scheduling(spec: &Field, out: &mut Vec<String>) {
+    let null_selector = |term: &Field, out: &mut Vec<String>| {
+        let selector = term.get("labelSelector");
+        if !selector.is_set() {
+            warn(&selector, "a null labelSelector results in matching no pod", out);
+        }
+    };
+    for (key, label) in spec.get("nodeSelector").entries() {
+        if let Some(text) = deprecated_label(key) {
+            warn(&label, &text, out);
+        }
+    }
+    let affinity = spec.get("affinity");
+    let node = affinity.get("nodeAffinity");
+    node.get(REQUIRED)
+        .get("nodeSelectorTerms")
+        .items()
+        .for_each(|term| node_selector_term(&term, out));
+    node.get(PREFERRED).items().for_each(|term| node_selector_term(&term.get("preference"), out));
+    for constraint in spec.get("topologySpreadConstraints").items() {
+        label_key(&constraint.get("topologyKey"), out);
+        null_selector(&constraint, out);
+    }
+    for kind in [affinity.get("podAffinity"), affinity.get("podAntiAffinity")] {
+        kind.get(REQUIRED).items().for_each(|term| null_selector(&term, out));
+        kind.get(PREFERRED)
+            .items()
+            .for_each(|term| null_selector(&term.get("podAffinityTerm"), out));
+    }
+}
+
+fn removed_plugins(volume: &Field, out: &mut Vec<String>) {
+    for (name, _) in volume.entries() {
+        let text = match name {
+            "photonPersistentDisk" => "v1.11, non-functional in v1.16+",
+            "gitRepo" => "v1.11, and disabled by default in v1.33+",
+            "scaleIO" => "v1.16, non-functional in v1.22+",
+            "flocker" | "storageos" | "quobyte" => "v1.22, non-functional in v1.25+",
+            "glusterfs" => "v1.25, non-functional in v1.26+",
+            "cephfs" | "rbd" => "v1.28, non-functional in v1.31+",
+            _ => continue,
+        };
+        let shown = if name == "storageos" { "storageOS" } else { name };
+        warn(&volume.get(shown), &format!("deprecated in {text}"), out);
+    }
+}
+
+/// Warnings about the spec of a PersistentVolumeClaim.
+pub(in super::super) fn claim(spec: &Field, out: &mut Vec<String>) {
+    resources(spec, out);
+}
+
+fn resources(owner: &Field, out: &mut Vec<String>) {
+    for side in ["limits", "requests"] {
+        fractional_bytes(&owner.get("resources").get(side), out);
+    }
+}
+
+fn fractional_bytes(amounts: &Field, out: &mut Vec<String>) {
+    for field in ["memory", "ephemeral-storage", "storage"].map(|name| amounts.key(name)) {
+        if let Some(amount) = validate::quantity(field.value()).filter(|amount| !amount.is_whole())
+        {
+            let text = format!("fractional byte value \"{amount}\" is invalid, must be an integer");
+            warn(&field, &text, out);
+        }
+    }
+}
+
+fn hidden_variables(container: &Field, out: &mut Vec<String>) {
+    let mut seen = HashSet::new();
+    for variable in container.get("env").items() {
+        let (name, value) = (variable.get("name").text(), variable.get("value").text());
+        if seen.insert(name) {
+            continue;
+        }
+        // Extending the earlier value, as in `$(PATH):/opt`, is deliberate.
+        let reference = format!("$({name})");
+        if value == reference || !value.contains(&reference) {
+            let text = format!(
+                "hides previous definition of {name:?}, which may be dropped when using apply"
+            );
+            warn(&variable, &text, out);
+        }
+    }
+}
+
+fn ports(spec: &Field, out: &mut Vec<String>) {
+    let mut by_number: HashMap<_, Vec<(String, &str, i64)>> = HashMap::new();
+    let mut by_name = HashMap::new();
+    each_container(spec, |container| {
+        for port in container.get("ports").items() {
+            let [name, protocol, ip] =
+                ["name", "protocol", "hostIP"].map(|member| port.get(member).text());
+            let [number, host] =
+                ["containerPort", "hostPort"].map(|member| port.get(member).int().unwrap_or(0));
+            if !ip.is_empty() && host == 0 {
+                let text = format!(
+                    "hostIP set without hostPort: {{Name:{name} HostPort:0 ContainerPort:{number} \
+                     Protocol:{protocol} HostIP:{ip}}}"
+                );
+                warn(&port, &text, out);
+            }
+            let earlier = by_number.entry((number, protocol)).or_default();
+            for (path, other_ip, other_host) in
+                earlier.iter().take(WARNINGS_MAX.saturating_sub(out.len()))
+            {
+                let how = match (host == *other_host, ip == *other_ip) {
+                    (true, true) => "duplicate",
+                    _ if host == 0 || *other_host == 0 => "overlapping",
+                    (true, _) if ip.is_empty() || other_ip.is_empty() => "dangerously ambiguous",
+                    _ => continue,
+                };
+                warn(&port, &format!("{how} port definition with {path}"), out);
+            }
+            earlier.push((port.path(), ip, host));
+            if let Some(first) = by_name.get(name) {
+                let text = format!(
+                    "duplicate port name {name:?} with {first}, services and probes that select \
+                     ports by name will use {first}"
+                );
+                warn(&port, &text, out);
+            } else if !name.is_empty() {
+                by_name.insert(name, port.path());
+            }
+        }
+    });
+}
+
+/// A source of files, as warnings name it.
+fn describe(kind: &str, source: &Field) -> String {
+    let name =
+        source.get(if source.get("secretName").is_set() { "secretName" } else { "name" }).text();
+    match kind {
+        "configMap" => format!("ConfigMap {name:?}"),
+        "secret" => format!("Secret {name:?}"),
+        "clusterTrustBundle" => format!("ClusterTrustBundle {name:?}"),
+        "serviceAccountToken" => "ServiceAccountToken".to_owned(),
+        "projected" => "Projected".to_owned(),
+        _ => "DownwardAPI".to_owned(),
+    }
+}
+
+/// Warns of a file whose path is another's, or is below another's.
+fn overlapping_paths(volume: &Field, out: &mut Vec<String>) {
+    let name = volume.get("name").text();
+    for (kind, source) in volume.entries() {
+        let mut files: Vec<_> =
+            source.get("items").items().map(|item| (item.get("path").text(), None)).collect();
+        for projection in source.get("sources").items() {
+            if projection.is_empty() && out.len() < WARNINGS_MAX {
+                out.push(format!("volume {name:?} (Projected) has no sources provided"));
+            }
+            for (kind, part) in projection.entries() {
+                let origin = Some((kind, part.value()));
+                files.push((part.get("path").text(), origin));
+                files.extend(
+                    part.get("items").items().map(|item| (item.get("path").text(), origin)),
+                );
+            }
+        }
+        let show = |at: usize| {
+            let (path, origin) = files[at];
+            let origin =
+                origin.map(|(kind, part)| format!(" ({})", describe(kind, &Field::root(part))));
+            format!("{:?}{}", path.trim_end_matches('/'), origin.unwrap_or_default())
+        };
+        // Sorted with a trailing slash, a directory is next to what is below it.
+        let mut seen: BTreeMap<String, usize> = BTreeMap::new();
+        for (at, (path, _)) in files.iter().enumerate().filter(|(_, file)| !file.0.is_empty()) {
+            let key = format!("{}/", path.trim_end_matches('/'));
+            let above =
+                seen.range(..key.clone()).next_back().filter(|(other, _)| key.starts_with(*other));
+            let below = seen.range(key.clone()..).take_while(|(other, _)| other.starts_with(&key));
+            for (_, other) in
+                above.into_iter().chain(below).take(WARNINGS_MAX.saturating_sub(out.len()))
+            {
+                let (what, this, other) = (describe(kind, &source), show(at), show(*other));
+                out.push(format!(
+                    "volume {name:?} ({what}): overlapping paths: {this} with {other}"
+                ));
+            }
+            seen.insert(key, at);
+        }
+    }
+}

@@ -1,0 +1,100 @@
+//! Validation of `windowsOptions`, and of the fields that `spec.os` rules out.
+
+use super::super::field::{Errors, Field};
+use super::super::{names, validate};
+use super::each_container;
+
+/// Fields of a pod's or container's security context that only Linux has.
+const LINUX_ONLY: &[&str] = &[
+    "allowPrivilegeEscalation",
+    "appArmorProfile",
+    "capabilities",
+    "fsGroup",
+    "fsGroupChangePolicy",
+    "privileged",
+    "procMount",
+    "readOnlyRootFilesystem",
+    "runAsGroup",
+    "runAsUser",
+    "seLinuxChangePolicy",
+    "seLinuxOptions",
+    "seccompProfile",
+    "supplementalGroups",
+    "supplementalGroupsPolicy",
+    "sysctls",
+];
+const CREDENTIAL_BYTES_MAX: usize = 64 * 1024;
+
+/// Refuses the fields that do not apply to the operating system `os`.
+pub(super) fn fields_of_other_os(spec: &Field, os: &str, out: &mut Errors) {
+    let (fields, why) = match os {
+        "linux" => (&["windowsOptions"][..], "windows options cannot be set for a linux pod"),
+        "windows" => (LINUX_ONLY, "cannot be set for a windows pod"),
+        _ => return,
+    };
+    let mut forbid = |owner: &Field, fields: &[&str]| {
+        let set = fields.iter().map(|name| owner.get(name)).filter(Field::is_set);
+        out.extend(set.map(|field| field.forbidden(why)));
+    };
+    if os == "windows" {
+        forbid(spec, &["hostUsers", "hostPID", "hostIPC", "shareProcessNamespace", "resources"]);
+    }
+    forbid(&spec.get("securityContext"), fields);
+    each_container(spec, |container| forbid(&container.get("securityContext"), fields));
+}
+
+/// The `windowsOptions` of a security context.
+pub(super) fn options(field: &Field, out: &mut Errors) {
+    validate::format_if_set(&field.get("gmsaCredentialSpecName"), names::dns_subdomain, out);
+    let credential = field.get("gmsaCredentialSpec");
+    if credential.is_set() && credential.is_empty() {
+        out.push(credential.invalid("gmsaCredentialSpec cannot be an empty string"));
+    } else if credential.text().len() > CREDENTIAL_BYTES_MAX {
+        out.push(credential.invalid_omitting_value("gmsaCredentialSpec size must be under 64 KiB"));
+    }
+    validate::format_if_set(&field.get("runAsUserName"), user_name, out);
+}
+
+fn user_name(text: &str) -> Vec<String> {
+    let (domain, user) = text.split_once('\\').unwrap_or(("", text));
+    let has_reserved = user.contains(|c| r#""/:;|=,+*?<>@[]"#.contains(c));
+    let rules = [
+        (text.is_empty(), " cannot be an empty string"),
+        (text.contains(char::is_control), " cannot contain control characters"),
+        (user.contains('\\'), " cannot contain more than one backslash"),
+        (domain.len() >= 256, "'s Domain length must be under 256 characters"),
+        (user.is_empty(), "'s User cannot be empty"),
+        (user.len() > 104, "'s User length must not be longer than 104 characters"),
+        (user.chars().all(|c| ". ".contains(c)), "'s User cannot contain only periods or spaces"),
+        (has_reserved, r#"'s User cannot contain the following characters: "/\:;|=,+*?<>@[]"#),
+    ];
+    let broken = rules.iter().find(|(broken, _)| *broken);
+    Vec::from_iter(broken.map(|(_, why)| format!("runAsUserName{why}")))
+}
+
+/// Either all containers are host processes, on the host's network, or none is.
+pub(super) fn host_process(spec: &Field, out: &mut Errors) {
+    let of_pod =
+        spec.get("securityContext").get("windowsOptions").get("hostProcess").value().as_bool();
+    let (mut any, mut all) = (false, true);
+    each_container(spec, |container| {
+        let context = container.get("securityContext");
+        let options = context.get("windowsOptions");
+        let field = options.get("hostProcess");
+        let own = field.value().as_bool().or(of_pod).unwrap_or(false);
+        if of_pod == Some(!own) {
+            let why = "pod hostProcess value must be identical if both are specified";
+            out.push(field.invalid(format!("{why}, was {}", !own)));
+        }
+        (any, all) = (any || own, all && own);
+    });
+    if any && !all {
+        let why = "If pod contains any hostProcess containers then all containers must be \
+                   HostProcess containers";
+        out.push(spec.invalid_as("", why));
+    }
+    if any && !spec.get("hostNetwork").flag() {
+        let why = "hostNetwork must be true if pod contains any hostProcess containers";
+        out.push(spec.get("hostNetwork").invalid_as(false, why));
+    }
+}

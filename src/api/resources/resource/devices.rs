@@ -1,0 +1,206 @@
+//! Validation of device requests, device classes and the devices that drivers publish.
+
+use std::collections::HashSet;
+
+use super::super::field::{Errors, Field};
+use super::super::podspec::sources::driver_name;
+use super::super::{names, validate};
+use crate::object::Value;
+use crate::object::status::FieldError;
+
+/// Requests, constraints, configurations and selectors in one list; attributes of one device.
+const ITEMS_MAX: usize = 32;
+const SUBREQUESTS_MAX: usize = 8;
+const DEVICES_MAX: usize = 128;
+/// An expression, or opaque parameters.
+const BYTES_MAX: usize = 10 * 1024;
+const IDENTIFIER_BYTES_MAX: usize = 32;
+const ATTRIBUTE_BYTES_MAX: usize = 64;
+
+type Check<'a> = &'a dyn Fn(&Field, &mut Errors);
+
+fn each(list: &Field, max: usize, check: Check, out: &mut Errors) {
+    if list.len() > max {
+        return out.push(list.too_many(max));
+    }
+    list.items().for_each(|item| check(&item, out));
+}
+
+/// As [`each`], for strings or named items that must be distinct.
+fn each_distinct(list: &Field, max: usize, check: Check, out: &mut Errors) {
+    each(list, max, check, out);
+    let mut seen = HashSet::new();
+    for item in list.items().take(max) {
+        let name = item.value().as_str().unwrap_or(item.get("name").text());
+        if item.value().is_object() {
+            validate::format(&item.get("name"), names::dns_label, out);
+        }
+        if !seen.insert(name) {
+            out.push(FieldError::duplicate(item.path(), name));
+        }
+    }
+}
+
+/// A claim's spec, also inside a template.
+pub(super) fn claim(spec: &Field, out: &mut Errors) {
+    let devices = spec.get("devices");
+    let requests = devices.get("requests");
+    each_distinct(&requests, ITEMS_MAX, &request, out);
+    let mut known = HashSet::new();
+    for request in requests.items() {
+        let name = request.get("name").text();
+        known.insert((name, None));
+        known.extend(
+            request
+                .get("firstAvailable")
+                .items()
+                .take(SUBREQUESTS_MAX)
+                .map(|sub| (name, Some(sub.get("name").text()))),
+        );
+    }
+    let reference = |field: &Field, out: &mut Errors| {
+        let key = field
+            .text()
+            .split_once('/')
+            .map_or((field.text(), None), |(name, sub)| (name, Some(sub)));
+        if !known.contains(&key) {
+            out.push(field.invalid(
+                "must be the name of a request in the claim or the name of a request and a \
+                 subrequest separated by '/'",
+            ));
+        }
+    };
+    for (list, check) in [("constraints", &constraint as Check), ("config", &configuration)] {
+        let check = |item: &Field, out: &mut Errors| {
+            each_distinct(&item.get("requests"), ITEMS_MAX, &reference, out);
+            check(item, out);
+        };
+        each(&devices.get(list), ITEMS_MAX, &check, out);
+    }
+}
+
+/// A DeviceClass's spec.
+pub(super) fn class(spec: &Field, out: &mut Errors) {
+    each(&spec.get("selectors"), ITEMS_MAX, &selector, out);
+    each(&spec.get("config"), ITEMS_MAX, &configuration, out);
+    let resource = spec.get("extendedResourceName");
+    if resource.is_set() && !validate::is_extended_resource(resource.text()) {
+        out.push(resource.invalid("must be a valid extended resource name"));
+    }
+}
+
+/// A ResourceSlice's devices.
+pub(super) fn published(devices: &Field, out: &mut Errors) {
+    each_distinct(devices, DEVICES_MAX, &device, out);
+}
+
+fn request(request: &Field, out: &mut Errors) {
+    const ONE: &str = "exactly one of `exactly` or `firstAvailable` is required";
+    let (exactly, first) = (request.get("exactly"), request.get("firstAvailable"));
+    match (exactly.is_set(), !first.is_empty()) {
+        (true, true) => {
+            out.push(request.invalid_omitting_value(format!("{ONE}, but multiple fields are set")))
+        }
+        (false, false) => out.push(request.required(ONE)),
+        (true, false) => exact_request(&exactly, out),
+        (false, true) => each_distinct(&first, SUBREQUESTS_MAX, &exact_request, out),
+    }
+}
+
+fn exact_request(request: &Field, out: &mut Errors) {
+    let (mode, count) = (request.get("allocationMode"), request.get("count"));
+    validate::required_format(&request.get("deviceClassName"), names::dns_subdomain, out);
+    each(&request.get("selectors"), ITEMS_MAX, &selector, out);
+    match (mode.text(), count.int().unwrap_or(0)) {
+        ("All", 0) | ("ExactCount", 1..) => {}
+        ("All", _) => out.push(count.invalid("must not be specified when allocationMode is 'All'")),
+        ("ExactCount", _) => out.push(count.invalid(validate::NOT_POSITIVE)),
+        _ => out.push(mode.not_supported(&["All", "ExactCount"])),
+    }
+}
+
+fn selector(selector: &Field, out: &mut Errors) {
+    let cel = selector.get("cel");
+    let expression = cel.get("expression");
+    if !cel.is_set() {
+        out.push(cel.required(""));
+    } else if expression.text().len() > BYTES_MAX {
+        out.push(expression.too_long(BYTES_MAX));
+    }
+}
+
+fn constraint(constraint: &Field, out: &mut Errors) {
+    let attributes = [constraint.get("matchAttribute"), constraint.get("distinctAttribute")];
+    let Some(attribute) = attributes.into_iter().find(Field::is_set) else {
+        let why = "exactly one of \"matchAttribute\" or \"distinctAttribute\" is required";
+        return out.push(constraint.required(why));
+    };
+    attribute_name(&attribute, attribute.text(), out);
+    if !attribute.text().contains('/') {
+        let why = "a fully qualified name must be a domain and a name separated by a slash";
+        out.push(attribute.invalid(why));
+    }
+}
+
+fn configuration(config: &Field, out: &mut Errors) {
+    let opaque = config.get("opaque");
+    if !opaque.is_set() {
+        return out.push(opaque.required(""));
+    }
+    driver_name(&opaque.get("driver"), out);
+    let parameters = opaque.get("parameters");
+    match parameters.value() {
+        Value::Null => out.push(parameters.required("")),
+        value if value.to_string().len() > BYTES_MAX => out.push(parameters.too_long(BYTES_MAX)),
+        Value::Object(_) => {}
+        _ => out.push(parameters.invalid_omitting_value("must be a valid JSON object")),
+    }
+}
+
+/// A C identifier with an optional domain, reported at `field`.
+fn attribute_name(field: &Field, name: &str, out: &mut Errors) {
+    let identifier = match name.split_once('/') {
+        Some((domain, identifier)) => {
+            driver_name(&field.named("", &domain.into()), out);
+            identifier
+        }
+        None => name,
+    };
+    if identifier.len() > IDENTIFIER_BYTES_MAX {
+        out.push(field.too_long(IDENTIFIER_BYTES_MAX));
+    }
+    if !identifier.starts_with(|c: char| !c.is_ascii_digit())
+        || !identifier.chars().all(|c| c.is_ascii_alphanumeric() || c == '_')
+    {
+        let why = "a valid C identifier must start with alphabetic character or '_', followed by a \
+                   string of alphanumeric characters or '_'";
+        out.push(field.invalid_as(identifier, why));
+    }
+}
+
+fn device(device: &Field, out: &mut Errors) {
+    let (attributes, capacity) = (device.get("attributes"), device.get("capacity"));
+    let count = attributes.len() + capacity.len();
+    if count > ITEMS_MAX {
+        let why =
+            format!("the total number of attributes and capacities must not exceed {ITEMS_MAX}");
+        out.push(device.invalid_as(count, why));
+    }
+    for map in [&attributes, &capacity] {
+        map.entries().for_each(|(name, _)| attribute_name(map, name, out));
+    }
+    for (_, attribute) in attributes.entries() {
+        if attribute.len() != 1 {
+            out.push(attribute.invalid("exactly one value must be specified"));
+        }
+        let version = attribute.get("version");
+        if version.is_set() && semver::Version::parse(version.text()).is_err() {
+            out.push(version.invalid("must be a string compatible with semver.org spec 2.0.0"));
+        }
+        for value in [attribute.get("string"), version] {
+            if value.text().len() > ATTRIBUTE_BYTES_MAX {
+                out.push(value.too_long(ATTRIBUTE_BYTES_MAX));
+            }
+        }
+    }
+}
