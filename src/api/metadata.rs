@@ -3,7 +3,7 @@
 //!
 //! Why apart from kinds: clients and controllers rely on these rules for every object alike.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashSet};
 
 use super::kind::Kind;
 use crate::object::selector::{is_label_value, is_qualified_name};
@@ -34,6 +34,14 @@ pub fn validate_create(kind: &Kind, object: &Value) -> Vec<FieldError> {
     } else if let Some(fault) = path_fault(name).or_else(|| kind.strategy.check_name(name)) {
         errors.push(FieldError::invalid("metadata.name", name, fault));
     }
+    let prefix = meta::text(object, &["metadata", "generateName"]);
+    // A prefix may end with a dash.
+    let completed = prefix.strip_suffix('-').map(|stem| format!("{stem}a"));
+    if !prefix.is_empty()
+        && let Some(fault) = kind.strategy.check_name(completed.as_deref().unwrap_or(prefix))
+    {
+        errors.push(FieldError::invalid("metadata.generateName", prefix, fault));
+    }
     let namespace = meta::namespace(object);
     if kind.namespaced {
         if namespace.is_empty() {
@@ -45,8 +53,35 @@ pub fn validate_create(kind: &Kind, object: &Value) -> Vec<FieldError> {
         errors.push(FieldError::forbidden("metadata.namespace", "not allowed on this type"));
     }
     common(object, &mut errors);
+    validate_finalizers(kind, object, &mut errors);
+    errors
+}
+
+/// Checks `metadata.finalizers`, on create and on update.
+pub(crate) fn validate_finalizers(kind: &Kind, object: &Value, errors: &mut Vec<FieldError>) {
+    let needs_domain = matches!(
+        kind.gvk.group.as_str(),
+        "" | "apps"
+            | "autoscaling"
+            | "batch"
+            | "certificates.k8s.io"
+            | "discovery.k8s.io"
+            | "flowcontrol.apiserver.k8s.io"
+            | "networking.k8s.io"
+            | "rbac.authorization.k8s.io"
+            | "resource.k8s.io"
+            | "scheduling.k8s.io"
+            | "storage.k8s.io"
+    ) && kind.gvk.kind != "Event";
     let finalizers = meta::finalizers(object);
-    for finalizer in &finalizers {
+    for (at, finalizer) in finalizers.iter().enumerate() {
+        if needs_domain
+            && !finalizer.contains('/')
+            && !["kubernetes", ORPHAN, FOREGROUND].contains(finalizer)
+        {
+            let why = "name is neither a standard finalizer name nor is it fully qualified";
+            errors.push(FieldError::invalid(format!("metadata.finalizers[{at}]"), *finalizer, why));
+        }
         if !is_qualified_name(finalizer) {
             errors.push(FieldError::invalid("metadata.finalizers", *finalizer, QUALIFIED_NAME));
         }
@@ -55,7 +90,6 @@ pub fn validate_create(kind: &Kind, object: &Value) -> Vec<FieldError> {
         let why = format!("finalizer {ORPHAN} and {FOREGROUND} cannot be both set");
         errors.push(FieldError::invalid("metadata.finalizers", as_list(&finalizers), why));
     }
-    errors
 }
 
 const DNS_LABEL: &str = "a lowercase RFC 1123 label must consist of lower case alphanumeric \
@@ -168,6 +202,8 @@ fn owner_references(object: &Value, errors: &mut Vec<FieldError>) {
                     );
                     let all = meta::at(object, &["metadata", "ownerReferences"]);
                     errors.push(FieldError::invalid(PATH, all.cloned().unwrap_or_default(), why));
+                    // The error quotes the whole list, so it is reported once.
+                    return;
                 }
             }
         }
@@ -178,16 +214,16 @@ fn owner_references(object: &Value, errors: &mut Vec<FieldError>) {
 pub fn dedup_owners(object: &mut Value) -> Vec<String> {
     let list = object.get_mut("metadata").and_then(|metadata| metadata.get_mut("ownerReferences"));
     let Some(list) = list.and_then(Value::as_array_mut) else { return Vec::new() };
-    let mut kept: Vec<Value> = Vec::with_capacity(list.len());
-    let mut repeated = Vec::new();
-    for owner in list.drain(..) {
-        if kept.contains(&owner) {
-            repeated.push(owner["uid"].as_str().unwrap_or("").to_owned());
-        } else {
-            kept.push(owner);
-        }
+    let (mut seen, mut repeated) = (HashSet::new(), Vec::new());
+    if list.len() > 1 {
+        list.retain(|owner| {
+            let is_new = seen.insert(owner.to_string());
+            if !is_new {
+                repeated.push(meta::text(owner, &["uid"]).to_owned());
+            }
+            is_new
+        });
     }
-    *list = kept;
     repeated
 }
 

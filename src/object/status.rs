@@ -76,6 +76,9 @@ fn is_zero(number: &u32) -> bool {
     *number == 0
 }
 
+/// Validation errors that one response reports; the message counts the rest.
+const CAUSES_MAX: usize = 100;
+
 /// The result of anything that may be refused.
 pub type Result<T> = std::result::Result<T, Status>;
 
@@ -199,6 +202,7 @@ impl Status {
 
     /// 422: one or more fields are wrong. `kind` is the kind's name, as in "Pod".
     pub fn invalid(group: &str, kind: &str, name: &str, errors: &[FieldError]) -> Self {
+        let (errors, omitted) = errors.split_at(errors.len().min(CAUSES_MAX));
         let shown = match errors {
             [one] => one.to_string(),
             many => {
@@ -208,6 +212,9 @@ impl Status {
                     if !texts.contains(&text) {
                         texts.push(text);
                     }
+                }
+                if !omitted.is_empty() {
+                    texts.push(format!("and {} more errors", omitted.len()));
                 }
                 match texts.as_slice() {
                     [one] => one.clone(),

@@ -85,7 +85,7 @@ impl Plugin for CertificateApproval {
     }
 }
 
-/// Setting a certificate needs the right to sign for the signer.
+/// Setting a certificate or a condition needs the right to sign for the signer.
 pub(super) struct CertificateSigning(pub(super) Arc<dyn Authorizer>);
 
 #[async_trait]
@@ -100,8 +100,8 @@ impl Plugin for CertificateSigning {
         else {
             return Ok(());
         };
-        let certificate = ["status", "certificate"];
-        if meta::at(old, &certificate) == meta::at(new, &certificate) {
+        let unchanged = |name| meta::at(old, &["status", name]) == meta::at(new, &["status", name]);
+        if unchanged("certificate") && unchanged("conditions") {
             return Ok(());
         }
         let signer = meta::text(old, &["spec", "signerName"]);
@@ -192,6 +192,10 @@ pub(super) mod tests {
             let mut status = update(REQUESTS, GROUP, "", signed.clone(), csr.clone());
             status.attributes.subresource = "status".to_owned();
             let plugin = CertificateSigning(Arc::new(Only(right)));
+            assert_eq!(plugin.validate(&status).await.is_ok(), may_sign, "{right}");
+            let mut failed = csr.clone();
+            failed["status"] = json!({"conditions": [{"type": "Failed", "status": "True"}]});
+            status.object = Some(failed);
             assert_eq!(plugin.validate(&status).await.is_ok(), may_sign, "{right}");
         }
     }

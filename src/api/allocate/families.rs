@@ -171,7 +171,7 @@ fn check_fields(new: &Spec) -> Vec<FieldError> {
             let allowed = ["IPv4", "IPv6"];
             errors.push(FieldError::not_supported(field.as_str(), family.as_str(), &allowed));
         }
-        if new.families[..at].contains(family) {
+        if new.families[..at.min(2)].contains(family) {
             errors.push(FieldError::duplicate(field, family.as_str()));
         }
     }

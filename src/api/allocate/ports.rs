@@ -29,7 +29,9 @@ fn holder(owner: &Owner) -> Value {
 /// The ports that one write takes.
 struct Claims<'a> {
     view: &'a dyn Lookup,
-    held: Vec<i64>,
+    held: BTreeSet<i64>,
+    /// The health check port that the Service keeps, or 0.
+    health_port: i64,
     taken: BTreeSet<i64>,
 }
 
@@ -76,7 +78,12 @@ pub(super) fn allocate(
     changes: &mut Vec<Companion>,
 ) -> Result<()> {
     let held = old.map(Spec::node_ports).unwrap_or_default();
-    let mut claims = Claims { view, held: held.clone(), taken: BTreeSet::new() };
+    let health_port = old.filter(|_| new.needs_health_port()).map_or(0, |old| old.health_port);
+    let shared = old.is_some_and(|old| old.ports.iter().any(|port| port.node_port == health_port));
+    // Earlier releases let a port take the same number.
+    let health_port = if shared { 0 } else { health_port };
+    let mut claims =
+        Claims { view, held: held.iter().copied().collect(), health_port, taken: BTreeSet::new() };
     let every_port = new.needs_node_ports();
     if new.is_on_nodes() {
         let ports = &mut new.ports;
@@ -86,7 +93,8 @@ pub(super) fn allocate(
         }
     }
     let had_health_port = old.is_some_and(Spec::needs_health_port);
-    if new.needs_health_port() && !had_health_port {
+    // Validation reports a number that is no port at all.
+    if new.needs_health_port() && !had_health_port && (0..=65_535).contains(&new.health_port) {
         let number = new.health_port;
         let result = match number {
             0 => claims.next().map_err(|why| {
@@ -100,7 +108,8 @@ pub(super) fn allocate(
     }
     changes.extend(claims.taken.iter().map(|port| taken(key(*port), holder(owner))));
     let kept = if new.is_on_nodes() { new.node_ports() } else { Vec::new() };
-    let gone: Vec<i64> = held.into_iter().filter(|port| !kept.contains(port)).collect();
+    let gone: Vec<i64> =
+        held.into_iter().filter(|port| kept.binary_search(port).is_err()).collect();
     release(owner, &gone, view, changes);
     Ok(())
 }
@@ -122,25 +131,26 @@ fn fill_new(
     claims: &mut Claims<'_>,
 ) -> Result<()> {
     let mut by_port: HashMap<i64, i64> = HashMap::new();
-    for at in 0..ports.len() {
-        let (port, asked) = (ports[at].port, ports[at].node_port);
+    let named = ports.iter().rev().filter(|port| port.node_port != 0);
+    let first_named: HashMap<i64, i64> = named.map(|port| (port.port, port.node_port)).collect();
+    for (at, entry) in ports.iter_mut().enumerate() {
+        let (port, asked) = (entry.port, entry.node_port);
         if asked == 0 && !every_port {
             continue;
         }
         match by_port.get(&port) {
             None => {
-                let of_same = |other: &&Port| other.port == port && other.node_port != 0;
-                let number = match ports.iter().find(of_same).map(|other| other.node_port) {
+                let number = match first_named.get(&port).copied() {
                     Some(number) => {
                         claims.named(number).map_err(|why| wrong(owner, at, number, why))?;
                         number
                     }
                     None => claims.next().map_err(full)?,
                 };
-                ports[at].node_port = number;
+                entry.node_port = number;
                 by_port.insert(port, number);
             }
-            Some(number) if asked == 0 => ports[at].node_port = *number,
+            Some(number) if asked == 0 => entry.node_port = *number,
             Some(number) if *number != asked => {
                 claims.named(asked).map_err(|why| wrong(owner, at, asked, why))?;
             }
@@ -157,19 +167,21 @@ fn fill_changed(
     every_port: bool,
     claims: &mut Claims<'_>,
 ) -> Result<()> {
-    for at in 0..ports.len() {
-        let asked = ports[at].node_port;
+    let mut seen = BTreeSet::new();
+    for (at, entry) in ports.iter_mut().enumerate() {
+        let asked = entry.node_port;
         if asked == 0 && !every_port {
             continue;
         }
         if asked == 0 {
-            ports[at].node_port = claims.next().map_err(full)?;
-        } else if !claims.held.contains(&asked) && !claims.taken.contains(&asked) {
+            entry.node_port = claims.next().map_err(full)?;
+        } else if asked == claims.health_port
+            || (!claims.held.contains(&asked) && !claims.taken.contains(&asked))
+        {
             claims.named(asked).map_err(|why| wrong(owner, at, asked, why))?;
         }
-        let (number, protocol) = (ports[at].node_port, ports[at].protocol.clone());
-        let same = |other: &Port| other.node_port == number && other.protocol == protocol;
-        if ports[..at].iter().any(same) {
+        let (number, protocol) = (entry.node_port, entry.protocol.clone());
+        if !seen.insert((number, protocol.clone())) {
             return Err(Status::internal(format!("duplicate nodePort: {{{protocol} {number}}}")));
         }
     }

@@ -1,5 +1,7 @@
 //! The part of a Service's spec that allocation is about, as plain values.
 
+use std::collections::{HashMap, HashSet};
+
 use crate::object::{Map, Value, meta};
 
 /// What `clusterIP` says when there is to be no address.
@@ -95,6 +97,12 @@ impl Spec {
             ("loadBalancerClass", text(&self.balancer_class)),
             ("healthCheckNodePort", (self.health_port != 0).then(|| self.health_port.into())),
         ] {
+            // These are pointers upstream: an empty string is left for validation to refuse.
+            if matches!(field, "ipFamilyPolicy" | "loadBalancerClass")
+                && spec.get(field).is_some_and(|given| given == "")
+            {
+                continue;
+            }
             match value {
                 Some(value) => spec.insert(field.to_owned(), value),
                 None => spec.remove(field),
@@ -171,19 +179,12 @@ impl Spec {
             }
         }
         if old.needs_node_ports() && self.needs_node_ports() {
-            let uses = |spec: &Self, number: i64| {
-                number != 0 && spec.ports.iter().any(|port| port.node_port == number)
-            };
-            let kept: Vec<i64> = old
-                .ports
-                .iter()
-                .map(|port| port.node_port)
-                .filter(|number| uses(self, *number))
-                .collect();
+            let kept: HashSet<i64> = self.ports.iter().map(|port| port.node_port).collect();
+            // Of several ports of one name the last counts, as in upstream's map.
+            let by_name: HashMap<&str, i64> =
+                old.ports.iter().map(|port| (port.name.as_str(), port.node_port)).collect();
             for port in self.ports.iter_mut().filter(|port| port.node_port == 0) {
-                // Of several ports of one name the last counts, as in upstream's map.
-                let before = old.ports.iter().rev().find(|before| before.name == port.name);
-                let number = before.map_or(0, |before| before.node_port);
+                let number = by_name.get(port.name.as_str()).copied().unwrap_or(0);
                 if !kept.contains(&number) {
                     port.node_port = number;
                 }
@@ -228,7 +229,7 @@ impl Spec {
             }
         }
         if old.is_on_nodes() && !self.is_on_nodes() {
-            let numbers: Vec<i64> = old.ports.iter().map(|port| port.node_port).collect();
+            let numbers: HashSet<i64> = old.ports.iter().map(|port| port.node_port).collect();
             let all_old = |port: &Port| port.node_port == 0 || numbers.contains(&port.node_port);
             if self.ports.iter().all(all_old) {
                 self.ports.iter_mut().for_each(|port| port.node_port = 0);

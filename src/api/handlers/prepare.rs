@@ -4,30 +4,80 @@
 //! Why pure functions of old and new: they are the rules that clients trip over, and tests can call
 //! them without a store.
 
+use std::collections::{HashMap, HashSet};
+
 use crate::api::kind::Kind;
+use crate::api::metadata;
 use crate::api::server::Call;
-use crate::object::status::{Result, Status};
+use crate::object::schema::zeros;
+use crate::object::status::{FieldError, Result, Status};
 use crate::object::{Map, Value, meta, schema, time};
 use crate::stdx::ids;
 
 /// Fills in the schema table's defaults and the strategy's.
 pub fn defaults(call: &Call, object: &mut Value) {
     if let Some(root) = schema::builtin().root(&call.kind.gvk) {
-        root.default(object);
+        root.normalize(object);
     }
     call.kind.strategy.default(object);
 }
 
-/// [`defaults`] of a changed object, whose zeros first become those of the stored one: clients that
-/// cannot tell `false` from nothing leave it out of what they send back.
+/// [`defaults`] of a changed object. Values that did not change keep the form they are stored in.
 pub fn defaults_of_changed(call: &Call, new: &mut Value, old: &Value) {
-    // A status is written as it is: its writer compares it with what is stored.
-    if call.attributes.subresource != "status"
-        && let Some(root) = schema::builtin().root(&call.kind.gvk)
-    {
-        root.keep_zeros(new, old);
+    let Some(root) = schema::builtin().root(&call.kind.gvk) else { return defaults(call, new) };
+    // A status keeps its zero values: its writer compares it with what is stored.
+    if call.attributes.subresource == "status" {
+        root.default(new);
+        return call.kind.strategy.default(new);
     }
+    let status = meta::remove(new, &["status"]);
     defaults(call, new);
+    replace(new, "status", status);
+    if new.get("spec").is_some_and(|spec| Some(spec) == old.get("spec")) {
+        return;
+    }
+    let is_content =
+        |(name, _): &(&String, &Value)| !matches!(name.as_str(), "metadata" | "status");
+    let content = old.as_object().into_iter().flatten().filter(is_content);
+    let mut normalized: Value =
+        content.map(|(name, value)| (name.clone(), value.clone())).collect();
+    defaults(call, &mut normalized);
+    replace(&mut normalized, "metadata", None);
+    replace(&mut normalized, "status", None);
+    zeros::restore_unchanged(new, &normalized, old);
+}
+
+/// The validation errors of an update, without those that the stored object has already. An object
+/// that an earlier release accepted can then still be scaled, labelled and finalized.
+pub(crate) fn validate_update(call: &Call, new: &Value, old: &Value) -> Vec<FieldError> {
+    let errors_of = |object: &Value, with_strategy: bool| {
+        let mut errors = metadata::validate_update(object, old);
+        metadata::validate_finalizers(&call.kind, object, &mut errors);
+        if with_strategy {
+            errors.extend(call.kind.strategy.validate_update(&call.write(), object, old));
+        }
+        errors
+    };
+    let mut errors = errors_of(new, true);
+    if !errors.is_empty() {
+        // Custom resources have ratcheting rules of their own.
+        let stored = errors_of(old, is_builtin(&call.kind));
+        let stored: HashSet<String> = stored.iter().map(ratchet_key).collect();
+        errors.retain(|error| !stored.contains(&ratchet_key(error)));
+    }
+    errors
+}
+
+/// Removing one finalizer moves the others, so their errors are compared by value alone.
+fn ratchet_key(error: &FieldError) -> String {
+    match error.field.starts_with("metadata.finalizers[") {
+        true => error.value.to_string(),
+        false => error.to_string(),
+    }
+}
+
+fn is_builtin(kind: &Kind) -> bool {
+    schema::builtin().root(&kind.gvk).is_some()
 }
 
 /// Drops what clients may not set on a new object.
@@ -113,6 +163,9 @@ fn keep_unwritable(kind: &Kind, subresource: &str, new: &mut Value, old: &Value)
             let [status, metadata] = written;
             replace(new, "status", status);
             replace(new, "metadata", metadata);
+            for field in metadata_closed_to_status(kind) {
+                put_back(new, old, &["metadata", field]);
+            }
         }
         "finalize" => {
             let written = meta::at(new, &["spec", "finalizers"]).cloned();
@@ -129,19 +182,41 @@ fn keep_unwritable(kind: &Kind, subresource: &str, new: &mut Value, old: &Value)
             let conditions = meta::at(new, &["status", "conditions"]).cloned();
             new.clone_from(old);
             replace(new, "metadata", metadata);
-            if let Some(conditions) = conditions {
-                meta::set(new, &["status", "conditions"], conditions);
+            match conditions {
+                Some(list) => meta::set(new, &["status", "conditions"], list),
+                None => drop(meta::remove(new, &["status", "conditions"])),
             }
         }
         "ephemeralcontainers" => {
             let written = meta::at(new, &["spec", "ephemeralContainers"]).cloned();
             new.clone_from(old);
-            if let Some(list) = written {
-                meta::set(new, &["spec", "ephemeralContainers"], list);
+            match written {
+                Some(list) => meta::set(new, &["spec", "ephemeralContainers"], list),
+                None => drop(meta::remove(new, &["spec", "ephemeralContainers"])),
             }
         }
         "resize" => resize(new, old),
         _ => {}
+    }
+}
+
+/// The metadata that `/status` cannot write. Upstream's older kinds allow it, and their controllers
+/// rely on that.
+fn metadata_closed_to_status(kind: &Kind) -> &'static [&'static str] {
+    const ALL: &[&str] =
+        &["labels", "annotations", "finalizers", "ownerReferences", "generateName"];
+    match kind.gvk.kind.as_str() {
+        _ if !is_builtin(kind) => ALL,
+        "APIService"
+        | "FlowSchema"
+        | "PriorityLevelConfiguration"
+        | "ResourceClaim"
+        | "ServiceCIDR"
+        | "ValidatingAdmissionPolicy"
+        | "VolumeAttachment" => ALL,
+        "Deployment" => &["labels"],
+        "Pod" => &["ownerReferences"],
+        _ => &[],
     }
 }
 
@@ -151,12 +226,13 @@ fn resize(new: &mut Value, old: &Value) {
     for list in ["containers", "initContainers"] {
         let by_name = |container: &Value| meta::text(container, &["name"]).to_owned();
         let asked = meta::at(&wanted, &["spec", list]).and_then(Value::as_array);
+        let asked: HashMap<_, _> =
+            asked.into_iter().flatten().map(|one| (by_name(one), one)).collect();
         let Some(have) = meta::at_mut(new, &["spec"]).and_then(|spec| spec.get_mut(list)) else {
             continue;
         };
         for container in have.as_array_mut().into_iter().flatten() {
-            let name = by_name(container);
-            let asked = asked.into_iter().flatten().find(|one| by_name(one) == name);
+            let asked = asked.get(&by_name(container));
             for field in ["resources", "resizePolicy"] {
                 if let Some(asked) = asked.and_then(|asked| asked.get(field)) {
                     container[field] = asked.clone();
@@ -234,6 +310,9 @@ pub fn vanishes(call: &Call, new: &Value, old: &Value) -> bool {
         && grace.unwrap_or(0) == 0
         && call.kind.strategy.may_vanish(new)
 }
+
+#[cfg(test)]
+mod write_tests;
 
 #[cfg(test)]
 mod tests {

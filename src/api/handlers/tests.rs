@@ -48,7 +48,7 @@ impl Authorizer for Open {
 }
 
 /// A client of an API server on this store.
-fn client(store: &Store, tasks: &Tasks) -> LocalClient {
+pub(super) fn client(store: &Store, tasks: &Tasks) -> LocalClient {
     LocalClient::new(api(store, tasks), User::default(), "test")
 }
 
@@ -78,7 +78,7 @@ fn api(store: &Store, tasks: &Tasks) -> Arc<Api> {
 }
 
 /// Makes the namespace that the tests' objects are in.
-async fn make_namespace(client: &LocalClient) -> Target {
+pub(super) async fn make_namespace(client: &LocalClient) -> Target {
     let namespaces = Gvr::new("", "v1", "namespaces");
     let object = json!({"metadata": {"name": "a"}});
     let all = Target::all(&namespaces, "");

@@ -352,9 +352,7 @@ async fn judge(
     let write = call.write();
     let view = Moment(call.api.data.cached());
     let mut companions = kind.strategy.companions(&write, Some(&mut new), Some(&old), &view)?;
-    let mut errors = metadata::validate_update(&new, &old);
-    errors.extend(kind.strategy.validate_update(&write, &new, &old));
-    refuse(call, name, &errors)?;
+    refuse(call, name, &prepare::validate_update(call, &new, &old))?;
     for text in kind.strategy.warnings(&new, Some(&old)) {
         call.warn(text);
     }

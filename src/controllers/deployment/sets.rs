@@ -9,6 +9,7 @@ use k8s_openapi::api::core::v1::PodTemplateSpec;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 use super::scale::max_surge;
+use crate::object::schema;
 use crate::reconcile::Object;
 use crate::stdx::ids;
 
@@ -60,7 +61,23 @@ fn without_hash(template: &PodTemplateSpec) -> PodTemplateSpec {
 pub fn is_of_template(set: &ReplicaSet, deployment: &Deployment) -> bool {
     let theirs = set.spec.as_ref().and_then(|spec| spec.template.as_ref());
     let ours = deployment.spec.as_ref().map(|spec| &spec.template);
-    matches!((theirs, ours), (Some(a), Some(b)) if without_hash(a) == without_hash(b))
+    theirs.zip(ours).is_some_and(|(a, b)| is_same_template(&without_hash(a), &without_hash(b)))
+}
+
+/// A template stored by an earlier release can hold zero values, such as `hostPID: false`, that the
+/// API server drops from a new ReplicaSet.
+fn is_same_template(a: &PodTemplateSpec, b: &PodTemplateSpec) -> bool {
+    fn images(template: &PodTemplateSpec) -> impl Iterator<Item = &Option<String>> {
+        template.spec.iter().flat_map(|spec| &spec.containers).map(|container| &container.image)
+    }
+    let normalized = |template: &PodTemplateSpec| {
+        let mut value = serde_json::to_value(template).unwrap_or_default();
+        if let Some(root) = schema::builtin().root_by_name("core.v1.PodTemplateSpec") {
+            root.normalize(&mut value);
+        }
+        value
+    };
+    a == b || (images(a).eq(images(b)) && normalized(a) == normalized(b))
 }
 
 /// The set of the Deployment's template; the oldest where there are several.
@@ -179,4 +196,19 @@ pub fn annotate_scale(deployment: &Deployment, set: &mut ReplicaSet) -> bool {
 /// A number in one of a set's annotations.
 pub fn annotated_number(set: &ReplicaSet, key: &str) -> Option<i32> {
     set.annotation(key)?.parse().ok().filter(|number| *number >= 0)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    #[test]
+    fn zero_values_do_not_tell_templates_apart() {
+        let template = |spec| serde_json::from_value(json!({ "spec": spec })).unwrap();
+        let plain = template(json!({}));
+        assert!(is_same_template(&plain, &template(json!({"hostPID": false}))));
+        assert!(!is_same_template(&plain, &template(json!({"hostPID": true}))));
+        assert!(!is_same_template(&plain, &template(json!({"hostUsers": false}))));
+    }
 }

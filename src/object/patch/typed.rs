@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::LazyLock;
 
 use super::fields::{Set, field, item, key, show_step};
+use crate::object::schema::zeros::written_zero;
 use crate::object::schema::{Field, List, ListKind, Root, Schemas, Struct, Type};
 use crate::object::{Map, Value};
 
@@ -534,7 +535,7 @@ impl<'s> Walk<'s> {
 
 /// What Go writes where a field of a present struct is not set: embedded structs are empty rather
 /// than absent, and so nobody gets to own them by being the first to set something in them.
-fn always_there(kind: Kind, name: &str) -> Option<&'static Value> {
+fn always_there<'s>(kind: Kind<'s>, name: &str) -> Option<&'s Value> {
     static EMPTY: LazyLock<Value> = LazyLock::new(|| Value::Object(Map::new()));
     static NULL: Value = Value::Null;
     let Kind::Struct(of) = kind else { return None };
@@ -542,7 +543,9 @@ fn always_there(kind: Kind, name: &str) -> Option<&'static Value> {
     match &field.ty {
         Type::List(_) if field.required => Some(&NULL),
         Type::Struct(_) if field.default.as_deref() == Some(&EMPTY) => Some(&EMPTY),
-        _ => None,
+        // Types of custom resources have no name and no Go struct.
+        _ if of.name.is_empty() => None,
+        _ => written_zero(of.go_name(), field),
     }
 }
 

@@ -11,6 +11,7 @@ mod shape;
 mod table;
 mod wire;
 mod yaml_out;
+pub(crate) mod zeros;
 
 use std::borrow::Cow;
 use std::collections::HashMap;

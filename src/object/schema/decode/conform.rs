@@ -226,6 +226,7 @@ impl<'s> Conform<'s> {
                 None if field.nullable => {
                     map.insert(name.into_owned(), Value::Null);
                 }
+                None if nulls.contains(&field.name.as_ref()) => {}
                 None => nulls.push(&field.name),
             }
         }

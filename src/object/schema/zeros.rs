@@ -1,0 +1,206 @@
+//! Zero values of built-in kinds, as Go serializes them.
+//!
+//! Upstream decodes a request into a struct and encodes it again. That drops the zero values of
+//! `omitempty` fields and adds those of the other fields. Diff tools and field ownership depend on it.
+
+use std::sync::LazyLock;
+
+use super::{Field, Root, Schemas, Struct, Type};
+use crate::object::{Map, Value};
+
+impl Root<'_> {
+    /// Applies the table's defaults, drops the zero values that Go omits and adds those it writes.
+    pub(crate) fn normalize(&self, value: &mut Value) {
+        normalize(self.schemas, &Type::Struct(self.id), value);
+    }
+}
+
+fn normalize(schemas: &Schemas, ty: &Type, value: &mut Value) {
+    match (ty, value) {
+        (Type::Struct(id) | Type::SchemaOr(_, id), Value::Object(map)) => {
+            normalize_struct(schemas, schemas.get(*id), map);
+        }
+        (Type::SchemaOr(..), Value::Array(items)) => {
+            items.iter_mut().for_each(|item| normalize(schemas, ty, item));
+        }
+        (Type::List(list), Value::Array(items)) => {
+            items.iter_mut().for_each(|item| normalize(schemas, &list.item, item));
+        }
+        (Type::Map(map), Value::Object(items)) => {
+            items.values_mut().for_each(|item| normalize(schemas, &map.item, item));
+        }
+        _ => {}
+    }
+}
+
+fn normalize_struct(schemas: &Schemas, of: &Struct, map: &mut Map) {
+    let owner = of.go_name();
+    for field in &of.fields {
+        let name = field.name.as_ref();
+        match map.get_mut(name) {
+            Some(value) if !is_zero(owner, field, value) => {
+                normalize(schemas, &field.ty, value);
+                continue;
+            }
+            Some(_) => drop(map.remove(name)),
+            None => {}
+        }
+        if let Some(mut value) =
+            default(owner, field).or_else(|| written_zero(owner, field).cloned())
+        {
+            normalize(schemas, &field.ty, &mut value);
+            map.insert(name.to_owned(), value);
+        }
+    }
+}
+
+/// The table does not mark a pointer that is required.
+fn is_pointer(owner: &str, field: &Field) -> bool {
+    field.pointer
+        || matches!(
+            (owner, field.name.as_ref()),
+            (_, "sideEffects")
+                | ("CapacityRequestPolicyRange", "min")
+                | ("HTTPIngressPath", "pathType")
+        )
+}
+
+fn is_zero(owner: &str, field: &Field, value: &Value) -> bool {
+    match (&field.ty, value) {
+        (_, Value::Null) => true,
+        (Type::List(_), Value::Array(items)) => items.is_empty() && !field.required,
+        (Type::Map(_), Value::Object(items)) => items.is_empty() && !field.required,
+        _ => field.is_unset(value) && !is_pointer(owner, field),
+    }
+}
+
+/// The default that replaces a zero value. Those of probes are here, and not in the Pod strategy,
+/// because controllers need them to compare pod templates.
+fn default(owner: &str, field: &Field) -> Option<Value> {
+    match (owner, field.name.as_ref()) {
+        ("Probe", "timeoutSeconds" | "successThreshold") => Some(1.into()),
+        ("Probe", "periodSeconds") => Some(10.into()),
+        ("Probe", "failureThreshold") => Some(3.into()),
+        _ => field.default.as_deref().filter(|default| !field.is_unset(default)).cloned(),
+    }
+}
+
+/// What Go writes for a field of the struct `owner` that is not set; `None` if it omits the field.
+pub(crate) fn written_zero<'a>(owner: &str, field: &'a Field) -> Option<&'a Value> {
+    static NULL: Value = Value::Null;
+    static NUMBER: LazyLock<Value> = LazyLock::new(|| 0.into());
+    static QUANTITY: LazyLock<Value> = LazyLock::new(|| "0".into());
+    match (owner, field.name.as_ref()) {
+        // These are `omitempty`, although OpenAPI gives them a zero default.
+        ("ScaleSpec", "replicas")
+        | ("ReplicationControllerSpec", "minReadySeconds")
+        | ("LocalObjectReference", "name")
+        | ("ObjectMeta", _) => None,
+        (_, "name") if field.holder == "LocalObjectReference" => None,
+        // Lists and pointers without `omitempty` that may be unset in a valid object.
+        ("Role" | "ClusterRole" | "PodFailurePolicy", "rules")
+        | ("EndpointSlice", "endpoints" | "ports")
+        | ("ProjectedVolumeSource", "sources")
+        | ("ResourcePolicyRule", "namespaces")
+        | ("DeviceClaim", "requests")
+        | ("LimitRangeSpec", "limits")
+        | ("CSINodeSpec", "drivers")
+        | ("CSINodeDriver", "topologyKeys")
+        | ("AzureFilePersistentVolumeSource", "secretNamespace")
+        | ("ScaleIOVolumeSource" | "ScaleIOPersistentVolumeSource", "secretRef")
+        | ("TypedLocalObjectReference" | "TypedObjectReference", "apiGroup") => Some(&NULL),
+        _ if is_pointer(owner, field) => None,
+        _ => match field.ty {
+            Type::Time | Type::MicroTime => Some(&NULL),
+            Type::Quantity => Some(&QUANTITY),
+            Type::IntOrString => Some(&NUMBER),
+            _ => field.default.as_deref().filter(|default| field.is_unset(default)),
+        },
+    }
+}
+
+/// Restores the stored form of every part of `new` that is unchanged. `new` and `normalized` are the
+/// new and the stored value after normalization and defaulting.
+///
+/// Earlier releases stored `hostPID: false` as it was sent. Dropping it in an unrelated update would
+/// change a pod template or an immutable field.
+pub(crate) fn restore_unchanged(new: &mut Value, normalized: &Value, stored: &Value) {
+    match (new, normalized, stored) {
+        (Value::Object(new), Value::Object(normalized), Value::Object(stored)) => {
+            for (name, value) in stored {
+                match (new.get_mut(name), normalized.get(name)) {
+                    (Some(new), Some(normalized)) => restore_unchanged(new, normalized, value),
+                    (None, None) => drop(new.insert(name.clone(), value.clone())),
+                    _ => {}
+                }
+            }
+            new.retain(|name, value| {
+                stored.contains_key(name) || normalized.get(name) != Some(value)
+            });
+        }
+        (Value::Array(new), Value::Array(normalized), Value::Array(stored)) => {
+            for ((new, normalized), stored) in new.iter_mut().zip(normalized).zip(stored) {
+                restore_unchanged(new, normalized, stored);
+            }
+        }
+        (new, normalized, stored) if new == normalized && new != stored => new.clone_from(stored),
+        _ => {}
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    fn normalized(name: &str, mut value: Value) -> Value {
+        super::super::builtin().root_by_name(name).unwrap().normalize(&mut value);
+        value
+    }
+
+    #[test]
+    fn zero_values_are_serialized_as_in_go() {
+        for (name, given, expected) in [
+            (
+                "core.v1.PodSpec",
+                json!({"hostPID": false, "hostUsers": false}),
+                json!({"hostUsers": false}),
+            ),
+            ("core.v1.EnvVar", json!({"name": "a", "value": ""}), json!({"name": "a"})),
+            ("core.v1.HTTPHeader", json!({"name": "a"}), json!({"name": "a", "value": ""})),
+            ("core.v1.SecretEnvSource", json!({"name": ""}), json!({})),
+            ("core.v1.ResourceFieldSelector", json!({}), json!({"resource": "", "divisor": "0"})),
+            (
+                "core.v1.ContainerPort",
+                json!({"protocol": ""}),
+                json!({"containerPort": 0, "protocol": "TCP"}),
+            ),
+            ("rbac.v1.Role", json!({"rules": []}), json!({"metadata": {}, "rules": null})),
+            (
+                "core.v1.Probe",
+                json!({"timeoutSeconds": 5, "periodSeconds": 0}),
+                json!({"timeoutSeconds": 5, "periodSeconds": 10, "successThreshold": 1,
+                    "failureThreshold": 3}),
+            ),
+            (
+                "apiextensions.v1.JSONSchemaProps",
+                json!({"default": 0, "minimum": 0, "additionalProperties": false, "nullable": false}),
+                json!({"default": 0, "minimum": 0, "additionalProperties": false}),
+            ),
+        ] {
+            assert_eq!(normalized(name, given), expected, "{name}");
+            assert_eq!(normalized(name, expected.clone()), expected, "{name}");
+        }
+    }
+
+    #[test]
+    fn only_changed_values_lose_their_stored_form() {
+        let stored = json!({"name": "a", "tty": false, "stdin": false,
+            "livenessProbe": {"periodSeconds": 0}});
+        let before = normalized("core.v1.Container", stored.clone());
+        let (mut new, mut expected) = (before.clone(), stored.clone());
+        (new["tty"], expected["tty"]) = (json!(true), json!(true));
+        restore_unchanged(&mut new, &before, &stored);
+        assert_eq!(new, expected);
+    }
+}
