@@ -14,6 +14,7 @@ pub mod schedule;
 pub mod schema;
 pub mod selector;
 pub mod status;
+pub(crate) mod structural;
 pub mod time;
 
 /// Any JSON value; maps are sorted by key.

@@ -1,17 +1,29 @@
-//! CustomResourceDefinition.
+//! CustomResourceDefinition: defaults and validation. `api::custom` serves what it defines.
 //!
-//! Schemas are stored unread: custom resources are not served yet (the write says so in a warning).
+//! Errors name the same fields as upstream's, which are those of its internal type: a schema that
+//! all versions share is `spec.validation`.
+
+mod keywords;
+mod rules;
+mod spec;
+mod structure;
+#[cfg(test)]
+mod tests;
 
 use jiff::Timestamp;
 use serde_json::json;
 
-use super::super::columns::{col, list};
+use super::super::columns::{col, condition, list};
 use super::super::field::{Errors, Field};
 use super::super::fill::{child_mut, fill, map_mut};
-use super::super::{names, validate};
+use super::super::validate;
 use crate::api::kind::{Column, Strategy, Write};
 use crate::object::status::FieldError;
-use crate::object::{Value, meta};
+use crate::object::{Value, meta, time};
+
+/// Keeps a definition until its objects are deleted.
+const CLEANUP_FINALIZER: &str = "customresourcecleanup.apiextensions.k8s.io";
+const APPROVAL_ANNOTATION: &str = "api-approved.kubernetes.io";
 
 /// The CustomResourceDefinition's strategy.
 pub(in super::super) struct CustomResourceDefinition;
@@ -28,6 +40,12 @@ impl Strategy for CustomResourceDefinition {
         let Some(spec) = child_mut(object, &["spec"]) else { return };
         if let Some(conversion) = map_mut(spec, "conversion") {
             fill(conversion, "strategy", "None");
+            let webhook = conversion.get_mut("webhook");
+            if let Some(service) =
+                webhook.and_then(|at| child_mut(at, &["clientConfig", "service"]))
+            {
+                fill(service, "port", 443);
+            }
         }
         if let Some(names) = spec.get_mut("names").and_then(Value::as_object_mut)
             && !kind.is_empty()
@@ -40,7 +58,7 @@ impl Strategy for CustomResourceDefinition {
     fn prepare_create(&self, _write: &Write<'_>, object: &mut Value) {
         let stored: Vec<&str> = storage_version(object).into_iter().collect();
         let status = json!({
-            "conditions": [],
+            "conditions": null,
             "acceptedNames": { "plural": "", "kind": "" },
             "storedVersions": stored,
         });
@@ -58,29 +76,75 @@ impl Strategy for CustomResourceDefinition {
         }
     }
 
+    fn prepare_delete(&self, write: &Write<'_>, object: &mut Value) {
+        if !condition(object, "Terminating").is_empty() {
+            return;
+        }
+        let mut finalizers = list(object, &["metadata", "finalizers"]).to_vec();
+        if !finalizers.iter().any(|name| name == CLEANUP_FINALIZER) {
+            finalizers.push(CLEANUP_FINALIZER.into());
+        }
+        meta::set(object, &["metadata", "finalizers"], finalizers);
+        let mut conditions = list(object, &["status", "conditions"]).to_vec();
+        conditions.push(json!({
+            "type": "Terminating",
+            "status": "True",
+            "reason": "InstanceDeletionPending",
+            "message": "CustomResourceDefinition marked for deletion; CustomResource deletion will begin soon",
+            "lastTransitionTime": time::seconds(write.now),
+        }));
+        meta::set(object, &["status", "conditions"], conditions);
+    }
+
+    fn allows_unconditional_update(&self) -> bool {
+        false
+    }
+
     fn validate_create(&self, _write: &Write<'_>, object: &Value) -> Vec<FieldError> {
         let mut out = Errors::new();
-        check(object, &mut out);
+        let plural = meta::text(object, &["spec", "names", "plural"]);
+        let name = meta::name(object);
+        if !name.is_empty()
+            && name != format!("{plural}.{}", meta::text(object, &["spec", "group"]))
+        {
+            let why = "must be spec.names.plural+\".\"+spec.group";
+            out.push(FieldError::invalid("metadata.name", name, why));
+        }
+        spec::check(object, &mut out);
+        out.extend(approval_error(object));
         out
     }
 
     fn validate_update(&self, write: &Write<'_>, new: &Value, old: &Value) -> Vec<FieldError> {
         let mut out = Errors::new();
         if write.subresource == "status" {
+            spec::check_names(&Field::root(new).get("status").get("acceptedNames"), &mut out);
             return out;
         }
-        check(new, &mut out);
-        for path in [["spec", "group"], ["spec", "scope"]] {
-            validate::immutable_at(new, old, &path, &mut out);
+        // A stored definition may be invalid, and its finalizers must still be removable.
+        if new["spec"] != old["spec"] {
+            spec::check(new, &mut out);
         }
-        for name in ["plural", "kind"] {
-            validate::immutable_at(new, old, &["spec", "names", name], &mut out);
+        if approval_error(old).is_none() {
+            out.extend(approval_error(new));
         }
+        if condition(old, "Established") == "True" {
+            validate::immutable_at(new, old, &["spec", "scope"], &mut out);
+            validate::immutable_at(new, old, &["spec", "names", "kind"], &mut out);
+        }
+        validate::immutable_at(new, old, &["spec", "group"], &mut out);
+        validate::immutable_at(new, old, &["spec", "names", "plural"], &mut out);
         out
     }
 
+    fn warnings(&self, new: &Value, old: Option<&Value>) -> Vec<String> {
+        let known = old.map(keywords::unrecognized_formats).unwrap_or_default();
+        let formats = keywords::unrecognized_formats(new);
+        formats.difference(&known).map(|name| format!("unrecognized format {name:?}")).collect()
+    }
+
     fn columns(&self) -> &'static [Column] {
-        const COLUMNS: &[Column] = &[col("Created At")];
+        const COLUMNS: &[Column] = &[Column { kind: "date", ..col("Created At") }];
         COLUMNS
     }
 
@@ -89,62 +153,23 @@ impl Strategy for CustomResourceDefinition {
     }
 }
 
-fn check(object: &Value, out: &mut Errors) {
-    let root = Field::root(object);
-    let spec = root.get("spec");
-    let (group, own) = (spec.get("group"), spec.get("names"));
-    let expected = format!("{}.{}", own.get("plural").text(), group.text());
-    if meta::name(object) != expected {
-        let why = "must be spec.names.plural+\".\"+spec.group";
-        out.push(FieldError::invalid("metadata.name", meta::name(object), why));
+/// Groups of the Kubernetes project need a link to their API review.
+fn approval_error(object: &Value) -> Option<FieldError> {
+    let group = format!(".{}", meta::text(object, &["spec", "group"]));
+    let approval = meta::text(object, &["metadata", "annotations", APPROVAL_ANNOTATION]);
+    if !(group.ends_with(".k8s.io") || group.ends_with(".kubernetes.io"))
+        || approval.starts_with("unapproved")
+        || url::Url::parse(approval).is_ok_and(|url| url.has_host())
+    {
+        return None;
     }
-    validate::required_format(&group, names::dns_subdomain, out);
-    if !group.text().is_empty() && !group.text().contains('.') {
-        out.push(group.invalid("should be a domain with at least one dot"));
-    }
-    validate::one_of(&spec.get("scope"), &["Cluster", "Namespaced"], out);
-    for name in ["plural", "singular"] {
-        validate::required_format(&own.get(name), names::dns_1035_label, out);
-    }
-    for name in ["kind", "listKind"] {
-        let field = own.get(name);
-        validate::required(&field, out);
-        for fault in names::dns_1035_label(&field.text().to_lowercase()) {
-            if !field.text().is_empty() {
-                out.push(
-                    field.invalid(format!(
-                        "may have mixed case, but should otherwise match: {fault}"
-                    )),
-                );
-            }
-        }
-    }
-    if !own.get("kind").text().is_empty() && own.get("kind").text() == own.get("listKind").text() {
-        let kind = own.get("listKind");
-        out.push(kind.invalid("kind and listKind may not be the same"));
-    }
-    versions(&spec, out);
-}
-
-fn versions(spec: &Field, out: &mut Errors) {
-    let list = spec.get("versions");
-    let mut stored = 0;
-    for (at, version) in list.items().enumerate() {
-        let name = version.get("name");
-        validate::format(&name, names::dns_1035_label, out);
-        if list.items().take(at).any(|other| other.get("name").text() == name.text()) {
-            out.push(list.invalid("must contain unique version names"));
-        }
-        stored += usize::from(version.get("storage").flag());
-        let schema = version.get("schema");
-        if !schema.get("openAPIV3Schema").is_set() {
-            out.push(schema.get("openAPIV3Schema").required("schemas are required"));
-        }
-    }
-    if list.is_empty() {
-        out.push(list.required("must have exactly one version marked as storage version"));
-    } else if stored != 1 {
-        let why = "must have exactly one version marked as storage version";
-        out.push(list.invalid(why));
-    }
+    let field = format!("metadata.annotations[{APPROVAL_ANNOTATION}]");
+    let why = format!(
+        "protected groups must have approval annotation {APPROVAL_ANNOTATION:?} with either a URL \
+         or a reason starting with \"unapproved\""
+    );
+    Some(match approval {
+        "" => FieldError::required(field, why),
+        _ => FieldError::invalid(field, approval, why),
+    })
 }

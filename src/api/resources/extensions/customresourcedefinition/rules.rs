@@ -1,0 +1,158 @@
+//! Validates the parts of a schema that are evaluated: CEL rules and default values.
+
+use crate::api::resources::field::{Errors, Field};
+use crate::object::Value;
+use crate::object::cel::{self, Expected};
+use crate::object::structural::{Schema, path};
+
+/// Limits of the estimated cost for the largest possible object.
+const RULE_COST_MAX: u64 = 10_000_000;
+const SCHEMA_COST_MAX: u64 = 100_000_000;
+
+const REASONS: [&str; 4] =
+    ["FieldValueDuplicate", "FieldValueForbidden", "FieldValueInvalid", "FieldValueRequired"];
+
+/// Checks a rule without compiling it.
+pub(super) fn check_fields(rule: &Field, node: &Value, out: &mut Errors) {
+    let (expression, message) = (rule.get("rule"), rule.get("message"));
+    let is_blank = |field: &Field| field.text().trim().is_empty();
+    let has_lines = |field: &Field| field.text().trim().contains(['\n', '\r']);
+    if is_blank(&expression) {
+        out.push(expression.required("rule is not specified"));
+    } else if !message.is_empty() && is_blank(&message) {
+        out.push(message.invalid("must be non-empty if specified"));
+    } else if has_lines(&message) {
+        out.push(message.invalid("must not contain line breaks"));
+    } else if has_lines(&expression) && message.is_empty() {
+        out.push(message.required("message must be specified if rule contains line breaks"));
+    }
+    let reason = rule.get("reason");
+    if reason.is_set() && !REASONS.contains(&reason.text()) {
+        out.push(reason.not_supported(&REASONS));
+    }
+    if let Err(why) = path::resolve(rule.get("fieldPath").text(), node) {
+        out.push(rule.get("fieldPath").invalid(format!("must be a valid path: {why}")));
+    }
+}
+
+pub(super) fn check_defaults(root: &Field, out: &mut Errors) {
+    visit_defaults(root, &Schema::compile(root.value()), true, &mut { cel::COST_BUDGET }, out);
+}
+
+/// `prunes` is false in embedded metadata, whose fields the schema need not declare.
+fn visit_defaults(node: &Field, schema: &Schema, prunes: bool, budget: &mut u64, out: &mut Errors) {
+    let default = node.get("default");
+    if default.is_set() {
+        if prunes && !schema.prune(&mut default.value().clone()).is_empty() {
+            out.push(default.invalid("must not have unknown fields"));
+        }
+        for mut error in schema.validate_default(default.value(), budget) {
+            error.field = match error.field.as_str() {
+                path::ROOT_FIELD => default.path(),
+                below => default.get(below).path(),
+            };
+            out.push(error);
+        }
+    }
+    if !schema.has_defaults() {
+        return;
+    }
+    if let Some(items) = schema.items() {
+        visit_defaults(&node.get("items"), items, prunes, budget, out);
+    }
+    for (name, property) in node.get("properties").entries() {
+        let is_metadata = name == "metadata" && node.get("x-kubernetes-embedded-resource").flag();
+        if let Some(member) = schema.member(name) {
+            visit_defaults(&property, member, prunes && !is_metadata, budget, out);
+        }
+    }
+}
+
+/// Compiles every rule and checks its estimated cost.
+pub(super) fn check_expressions(root: &Field, out: &mut Errors) {
+    let mut compiler = Compiler { total_cost: 0, out };
+    compiler.visit(root, None, Position { is_root: true, count: Some(1), has_old_value: true });
+    let what = "x-kubernetes-validations estimated rule cost total for entire OpenAPIv3 schema";
+    compiler.check_cost(root, what, compiler.total_cost, SCHEMA_COST_MAX);
+}
+
+#[derive(Clone, Copy)]
+struct Position {
+    is_root: bool,
+    /// How often the node can occur in one object, if the schema bounds it.
+    count: Option<u64>,
+    /// False below a list whose items have no keys.
+    has_old_value: bool,
+}
+
+struct Compiler<'a> {
+    total_cost: u64,
+    out: &'a mut Errors,
+}
+
+impl Compiler<'_> {
+    fn visit(&mut self, node: &Field, mut self_type: Option<cel::Type>, at: Position) {
+        if !node.value().is_object() {
+            return;
+        }
+        for rule in node.get("x-kubernetes-validations").items() {
+            self_type = self_type.or_else(|| cel::Type::from_schema(node.value(), at.is_root));
+            match &self_type {
+                Some(self_type) => self.compile(&rule, self_type, at),
+                None => self.out.push(rule.forbidden("a schema without a type cannot have rules")),
+            }
+        }
+        let at = Position { is_root: false, ..at };
+        for (name, property) in node.get("properties").entries() {
+            self.visit(&property, self_type.as_ref().and_then(|of| of.property(name)), at);
+        }
+        let is_keyed = node.get("x-kubernetes-list-type").text() == "map";
+        for (child, bound, is_keyed) in
+            [("items", "maxItems", is_keyed), ("additionalProperties", "maxProperties", true)]
+        {
+            let bound = node.get(bound).int().map(|bound| bound.max(0).unsigned_abs());
+            let count = at.count.zip(bound).map(|(count, bound)| count.saturating_mul(bound));
+            let at = Position { count, has_old_value: at.has_old_value && is_keyed, ..at };
+            self.visit(&node.get(child), self_type.as_ref().and_then(cel::Type::element), at);
+        }
+    }
+
+    fn compile(&mut self, rule: &Field, self_type: &cel::Type, at: Position) {
+        let optional = rule.get("optionalOldSelf");
+        let count = at.count.unwrap_or_else(|| self_type.max_cardinality());
+        for (name, expected, count) in
+            [("rule", Expected::Bool, count), ("messageExpression", Expected::String, 1)]
+        {
+            let field = rule.get(name);
+            if field.is_empty() {
+                continue;
+            }
+            let program =
+                match cel::compile_rule(field.text(), self_type, optional.flag(), expected) {
+                    Ok(program) => program,
+                    Err(why) => return self.out.push(field.invalid(why)),
+                };
+            let cost = program.estimated_cost().saturating_mul(count);
+            self.total_cost = self.total_cost.saturating_add(cost);
+            self.check_cost(&field, &format!("estimated {name} cost"), cost, RULE_COST_MAX);
+            if name == "rule" && program.uses_old_self() && !at.has_old_value {
+                let why = "oldSelf cannot be used on the uncorrelatable portion of the schema";
+                self.out.push(field.invalid(why));
+            } else if name == "rule" && !program.uses_old_self() && optional.is_set() {
+                self.out.push(optional.invalid("may not be set if oldSelf is not used in rule"));
+            }
+        }
+    }
+
+    fn check_cost(&mut self, field: &Field, what: &str, cost: u64, limit: u64) {
+        let factor = match cost as f64 / limit as f64 {
+            ..=1.0 => return,
+            factor @ ..=100.0 => format!("{factor:.2}x"),
+            _ => "more than 100x".to_owned(),
+        };
+        self.out.push(field.forbidden(format!(
+            "{what} exceeds budget by factor of {factor} (try simplifying the rule, or adding \
+             maxItems, maxProperties, and maxLength where arrays, maps, and strings are declared)"
+        )));
+    }
+}

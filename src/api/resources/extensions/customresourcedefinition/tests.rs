@@ -1,0 +1,75 @@
+//! Validation of definitions.
+
+use super::*;
+use crate::api::resources::testing::{created, errors_of_create, errors_of_update};
+
+fn definition(spec: &Value) -> Value {
+    let schema = json!({"openAPIV3Schema": {"type": "object", "properties": {"spec": spec}}});
+    let object = json!({"metadata": {"name": "things.example.org"}, "spec": {
+        "group": "example.org", "scope": "Cluster", "names": {"plural": "things", "kind": "Thing"},
+        "versions": [{"name": "v1", "served": true, "storage": true, "schema": schema}],
+    }});
+    created(&CustomResourceDefinition, object)
+}
+
+#[test]
+fn a_generated_schema_is_accepted() {
+    let object = definition(&json!({"type": "object", "default": {}, "properties": {
+        "port": {"x-kubernetes-int-or-string": true,
+                 "anyOf": [{"type": "integer"}, {"type": "string"}]},
+        "name": {"type": "string", "format": "custom",
+                 "x-kubernetes-validations": [{"rule": "self == oldSelf"}]},
+    }}));
+    assert_eq!(errors_of_create(&CustomResourceDefinition, &object), [""; 0]);
+    let warnings = CustomResourceDefinition.warnings(&object, None);
+    assert_eq!(warnings, ["unrecognized format \"custom\""]);
+}
+
+#[test]
+fn an_invalid_schema_is_rejected_at_its_keyword() {
+    let rule = |rule: &str| json!({"type": "string", "x-kubernetes-validations": [{"rule": rule}]});
+    let cases = json!([
+        [{}, "type: Required value"],
+        [{"type": "No Such!"}, "type: Unsupported value"],
+        [{"type": "array"}, "items: Required value"],
+        [{"type": "string", "pattern": "("}, "pattern: Invalid value"],
+        [{"type": "string", "$ref": "#/a"}, "$ref: Forbidden"],
+        [{"type": "string", "default": 1}, "default: Invalid value"],
+        [{"type": "object", "default": {"a": 1}}, "default: Invalid value"],
+        [{"type": "string", "oneOf": [{"type": "string"}]}, "oneOf[0].type: Forbidden"],
+        [{"type": "array", "x-kubernetes-list-type": "map", "items": {"type": "object"}},
+         "x-kubernetes-list-map-keys: Required value"],
+        [rule("self > 1"), "x-kubernetes-validations[0].rule: Invalid value"],
+        [{"type": "array", "maxItems": 2, "items": rule("self == oldSelf")},
+         "items.x-kubernetes-validations[0].rule: Invalid value"],
+        [{"type": "array", "items": rule("self.contains('a')")},
+         "items.x-kubernetes-validations[0].rule: Forbidden: estimated rule cost"],
+    ]);
+    for case in cases.as_array().unwrap() {
+        let errors = errors_of_create(&CustomResourceDefinition, &definition(&case[0]));
+        let end = case[1].as_str().unwrap();
+        let expected = format!("spec.validation.openAPIV3Schema.properties[spec].{end}");
+        assert!(errors.first().is_some_and(|one| one.starts_with(&expected)), "{case}: {errors:?}");
+    }
+}
+
+#[test]
+fn an_invalid_stored_definition_can_be_labelled_or_corrected() {
+    let old = definition(&json!({"type": "No Such!"}));
+    let errors = |new: &Value| errors_of_update(&CustomResourceDefinition, "", new, &old).len();
+    let mut labelled = old.clone();
+    labelled["metadata"]["labels"] = json!({"a": "b"});
+    assert_eq!(errors(&labelled), 0);
+    assert_eq!(errors(&definition(&json!({"type": "object"}))), 0);
+    assert_eq!(errors(&definition(&json!({"type": "Other"}))), 1);
+}
+
+#[test]
+fn a_stored_version_cannot_be_removed() {
+    let old = definition(&json!({"type": "object"}));
+    let mut new = old.clone();
+    new["spec"]["versions"][0]["name"] = json!("v2");
+    new["status"]["storedVersions"] = json!(["v1", "v2"]);
+    let errors = errors_of_update(&CustomResourceDefinition, "", &new, &old);
+    assert!(errors.concat().starts_with("status.storedVersions[0]: Invalid value: \"v1\""));
+}

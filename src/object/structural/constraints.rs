@@ -1,0 +1,246 @@
+//! OpenAPI's value constraints: bounds, patterns, formats, enums and the logical operators.
+
+use std::collections::HashSet;
+use std::sync::OnceLock;
+
+use regex::Regex;
+
+use super::path::{Path, ROOT_FIELD};
+use super::{Schema, formats, list, names, validate};
+use crate::object::status::FieldError;
+use crate::object::{Value, cel, meta};
+
+/// The constraints of one schema node.
+pub(super) struct Constraints(Box<[Constraint]>);
+
+enum Constraint {
+    Required(Box<[Box<str>]>),
+    Enum(HashSet<Value>),
+    Pattern(Box<str>, OnceLock<Result<Regex, String>>),
+    Format(Box<str>, formats::Check),
+    Int32,
+    Minimum {
+        bound: f64,
+        exclusive: bool,
+    },
+    Maximum {
+        bound: f64,
+        exclusive: bool,
+    },
+    MultipleOf(f64),
+    MinSize(Unit, usize),
+    MaxSize(Unit, usize),
+    /// `additionalProperties: false`, which is allowed only without `properties`.
+    NoProperties,
+    AllOf(Box<[Schema]>),
+    AnyOf(Box<[Schema]>),
+    OneOf(Box<[Schema]>),
+    Not(Box<Schema>),
+}
+
+#[derive(Clone, Copy)]
+enum Unit {
+    Characters,
+    Items,
+    Properties,
+}
+
+impl Unit {
+    fn count(self, value: &Value) -> Option<usize> {
+        match self {
+            Self::Characters => value.as_str().map(|text| text.chars().count()),
+            Self::Items => value.as_array().map(Vec::len),
+            Self::Properties => value.as_object().map(|map| map.len()),
+        }
+    }
+}
+
+impl Constraints {
+    pub(super) fn compile(source: &Value) -> Option<Box<Self>> {
+        let keywords = source.as_object()?.keys();
+        let all: Box<[_]> = keywords.filter_map(|word| Constraint::compile(source, word)).collect();
+        (!all.is_empty()).then(|| Box::new(Self(all)))
+    }
+
+    pub(super) fn check(&self, value: &Value, path: &Path<'_>, errors: &mut Vec<FieldError>) {
+        for constraint in &self.0 {
+            let error = constraint.check(value, path, errors);
+            errors.extend(error);
+        }
+    }
+}
+
+impl Constraint {
+    fn compile(source: &Value, keyword: &str) -> Option<Self> {
+        let value = &source[keyword];
+        let size = || validate::as_integer(value).map(|size| size.try_into().unwrap_or(0));
+        let items = Some(list(source, keyword)).filter(|items| !items.is_empty());
+        let schemas = || Some(items?.iter().map(|one| Schema::node(one, false, None)).collect());
+        let exclusive = |keyword: &str| source[keyword] == true;
+        Some(match keyword {
+            "required" => Self::Required(names(source, keyword)),
+            "enum" => {
+                let canonical = |one: &Value| validate::as_integer(one).map(Value::from);
+                let values = items?.iter().map(|one| canonical(one).unwrap_or_else(|| one.clone()));
+                Self::Enum(values.collect())
+            }
+            "pattern" => Self::Pattern(value.as_str()?.into(), OnceLock::new()),
+            "format" => match (meta::text(source, &["type"]), value.as_str()?) {
+                ("integer", "int32") => Self::Int32,
+                ("" | "string", name) => Self::Format(name.into(), formats::find(name)?),
+                _ => return None,
+            },
+            "minimum" => {
+                Self::Minimum { bound: value.as_f64()?, exclusive: exclusive("exclusiveMinimum") }
+            }
+            "maximum" => {
+                Self::Maximum { bound: value.as_f64()?, exclusive: exclusive("exclusiveMaximum") }
+            }
+            "multipleOf" => Self::MultipleOf(value.as_f64()?),
+            "minLength" => Self::MinSize(Unit::Characters, size()?),
+            "maxLength" => Self::MaxSize(Unit::Characters, size()?),
+            "minItems" => Self::MinSize(Unit::Items, size()?),
+            "maxItems" => Self::MaxSize(Unit::Items, size()?),
+            "minProperties" => Self::MinSize(Unit::Properties, size()?),
+            "maxProperties" => Self::MaxSize(Unit::Properties, size()?),
+            "additionalProperties" if *value == false && source["properties"].is_null() => {
+                Self::NoProperties
+            }
+            "allOf" => Self::AllOf(schemas()?),
+            "anyOf" => Self::AnyOf(schemas()?),
+            "oneOf" => Self::OneOf(schemas()?),
+            "not" if value.is_object() => Self::Not(Box::new(Schema::node(value, false, None))),
+            _ => return None,
+        })
+    }
+
+    /// Returns the error about the value itself; errors about its parts go to `errors`.
+    fn check(
+        &self,
+        value: &Value,
+        path: &Path<'_>,
+        errors: &mut Vec<FieldError>,
+    ) -> Option<FieldError> {
+        match self {
+            Self::Required(names) => {
+                let map = value.as_object()?;
+                for name in names.iter().filter(|name| !map.contains_key(&***name)) {
+                    errors.push(FieldError::required(Path::Field(path, name).field(), ""));
+                }
+                None
+            }
+            Self::Enum(allowed) => (!allowed.contains(value)).then(|| {
+                let text = |one: &Value| one.as_str().map_or_else(|| one.to_string(), Into::into);
+                let texts: Vec<String> = allowed.iter().map(text).collect();
+                let texts: Vec<&str> = texts.iter().map(String::as_str).collect();
+                FieldError::not_supported(path.field(), value.clone(), &texts)
+            }),
+            Self::Format(name, is_valid) => (!is_valid(value.as_str()?)).then(|| {
+                let detail = format!("{path} in body must be of type {name}: {value}");
+                FieldError::type_invalid(path.field(), value.clone(), detail)
+            }),
+            Self::MaxSize(unit, max) => {
+                let count = unit.count(value).filter(|count| count > max)?;
+                Some(match unit {
+                    Unit::Characters => FieldError::too_long(path.field(), *max),
+                    _ => FieldError::too_many(path.field(), count, *max),
+                })
+            }
+            Self::NoProperties => {
+                let name = value.as_object()?.keys().next()?;
+                let detail = format!("{path}.{name} in body is a forbidden property");
+                Some(FieldError::invalid(path.field(), name.as_str(), detail))
+            }
+            Self::AllOf(_) | Self::AnyOf(_) | Self::OneOf(_) | Self::Not(_) => {
+                let detail = self.check_operator(value, path, errors)?;
+                Some(FieldError::invalid(ROOT_FIELD, "", format!("\"{path}\" must {detail}")))
+            }
+            _ => {
+                let detail = format!("{path} in body should {}", self.unmet_bound(value)?);
+                let count = Unit::Items.count(value).or(Unit::Properties.count(value));
+                let shown = count.map_or_else(|| value.clone(), Value::from);
+                Some(FieldError::invalid(path.field(), shown, detail))
+            }
+        }
+    }
+
+    /// What the value "should" do, if it does not.
+    fn unmet_bound(&self, value: &Value) -> Option<String> {
+        let or_equal = |exclusive: bool| if exclusive { "" } else { "or equal to " };
+        match *self {
+            Self::Pattern(ref pattern, ref compiled) => {
+                let text = value.as_str()?;
+                match compiled.get_or_init(|| cel::go_regex(pattern)) {
+                    Ok(regex) => (!regex.is_match(text)).then(|| format!("match '{pattern}'")),
+                    Err(error) => Some(format!("match '{pattern}', which is invalid: {error}")),
+                }
+            }
+            Self::Int32 => {
+                i32::try_from(value.as_i64()?).is_err().then(|| "fit format int32".to_owned())
+            }
+            Self::Minimum { bound, exclusive } => {
+                let number = value.as_f64()?;
+                (number < bound || (exclusive && number == bound))
+                    .then(|| format!("be greater than {}{bound}", or_equal(exclusive)))
+            }
+            Self::Maximum { bound, exclusive } => {
+                let number = value.as_f64()?;
+                (number > bound || (exclusive && number == bound))
+                    .then(|| format!("be less than {}{bound}", or_equal(exclusive)))
+            }
+            Self::MultipleOf(factor) => {
+                let quotient = value.as_f64()? / factor;
+                let whole = (quotient - quotient.round()).abs() <= quotient.abs() * 1e-15;
+                (factor <= 0.0 || !whole).then(|| format!("be a multiple of {factor}"))
+            }
+            Self::MinSize(unit, min) => (unit.count(value)? < min).then(|| match unit {
+                Unit::Characters => format!("be at least {min} chars long"),
+                Unit::Items => format!("have at least {min} items"),
+                Unit::Properties => format!("have at least {min} properties"),
+            }),
+            _ => None,
+        }
+    }
+
+    /// What the value "must" do, if it does not. Also reports the nearest alternative's errors.
+    fn check_operator(
+        &self,
+        value: &Value,
+        path: &Path<'_>,
+        errors: &mut Vec<FieldError>,
+    ) -> Option<String> {
+        let check = |schema: &Schema| {
+            let mut errors = Vec::new();
+            validate::value(schema, value, None, path, &mut errors);
+            errors
+        };
+        match self {
+            Self::Not(schema) => {
+                check(schema).is_empty().then(|| "not validate the schema (not)".to_owned())
+            }
+            Self::AllOf(all) => {
+                let before = errors.len();
+                all.iter().for_each(|schema| validate::value(schema, value, None, path, errors));
+                (errors.len() > before).then(|| "validate all the schemas (allOf)".to_owned())
+            }
+            Self::AnyOf(all) => {
+                let nearest = all.iter().map(check).min_by_key(Vec::len);
+                errors.extend(nearest.filter(|errors| !errors.is_empty())?);
+                Some("validate at least one schema (anyOf)".to_owned())
+            }
+            Self::OneOf(all) => {
+                let mut valid = 0;
+                let results = all.iter().map(check);
+                let results = results.inspect(|errors| valid += usize::from(errors.is_empty()));
+                errors.extend(results.min_by_key(Vec::len)?);
+                let found = match valid {
+                    1 => return None,
+                    0 => "none valid".to_owned(),
+                    _ => format!("{valid} valid alternatives"),
+                };
+                Some(format!("validate one and only one schema (oneOf). Found {found}"))
+            }
+            _ => None,
+        }
+    }
+}

@@ -1,0 +1,81 @@
+//! Field paths: those that errors report, and those that a definition uses to name a field.
+
+use std::fmt;
+
+use crate::object::Value;
+
+/// The position of a value. It lives on the stack and becomes text only for an error.
+pub(super) enum Path<'a> {
+    Root,
+    Field(&'a Path<'a>, &'a str),
+    Key(&'a Path<'a>, &'a str),
+    Index(&'a Path<'a>, usize),
+}
+
+/// What upstream reports as the field of an error about the whole object.
+pub(crate) const ROOT_FIELD: &str = "<nil>";
+
+impl Path<'_> {
+    /// The path as the field of an error.
+    pub(super) fn field(&self) -> String {
+        if matches!(self, Self::Root) { ROOT_FIELD.to_owned() } else { self.to_string() }
+    }
+}
+
+impl fmt::Display for Path<'_> {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Root => Ok(()),
+            Self::Field(Self::Root, name) => out.write_str(name),
+            Self::Field(parent, name) => write!(out, "{parent}.{name}"),
+            Self::Key(parent, key) => write!(out, "{parent}[{key}]"),
+            Self::Index(parent, index) => write!(out, "{parent}[{index}]"),
+        }
+    }
+}
+
+/// Resolves a path such as `.spec.labels['a.b']` in a schema. Returns the path as errors show it,
+/// and the schema of its field.
+pub(crate) fn resolve<'a>(
+    mut path: &str,
+    mut schema: &'a Value,
+) -> Result<(String, &'a Value), &'static str> {
+    let mut shown = String::new();
+    while !path.is_empty() {
+        let name;
+        (name, path) = next_segment(path)?;
+        if let Some(property) = schema["properties"].get(&name) {
+            if !shown.is_empty() {
+                shown.push('.');
+            }
+            shown.push_str(&name);
+            schema = property;
+        } else if schema["additionalProperties"].is_object() {
+            shown.extend(["[", name.as_str(), "]"]);
+            schema = &schema["additionalProperties"];
+        } else {
+            return Err("does not refer to a valid field");
+        }
+    }
+    Ok((shown, schema))
+}
+
+fn next_segment(path: &str) -> Result<(String, &str), &'static str> {
+    if let Some(rest) = path.strip_prefix('.') {
+        let (name, rest) = rest.split_at(rest.find(['.', '[', ']']).unwrap_or(rest.len()));
+        return if name.is_empty() {
+            Err("expected a field name")
+        } else {
+            Ok((name.into(), rest))
+        };
+    }
+    let mut characters = path.strip_prefix("['").ok_or("expected [ or .")?.chars();
+    let mut name = String::new();
+    loop {
+        match characters.next().ok_or("unexpected end of JSON path")? {
+            '\\' => name.extend(characters.next()),
+            '\'' => return Ok((name, characters.as_str().strip_prefix(']').ok_or("expected ]")?)),
+            other => name.push(other),
+        }
+    }
+}

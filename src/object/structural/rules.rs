@@ -1,0 +1,190 @@
+//! Evaluates `x-kubernetes-validations`, the CEL rules of a schema.
+
+use std::ops::ControlFlow;
+use std::sync::OnceLock;
+
+use super::Schema;
+use super::path::{self, Path, ROOT_FIELD};
+use super::validate::{ERRORS_MAX, OldItems};
+use crate::object::cel::{self, EvalError, Expected, Program};
+use crate::object::status::{Fault, FieldError};
+use crate::object::{Value, meta};
+
+/// A longer result of a `messageExpression` is replaced by the static message.
+const MESSAGE_BYTES_MAX: usize = 5 * 1024;
+
+pub(super) struct Rule {
+    expression: Box<str>,
+    message: Box<str>,
+    message_expression: Box<str>,
+    reason: Fault,
+    /// The field that an error names, relative to the rule's node.
+    field_path: Box<str>,
+    optional_old_self: bool,
+    self_type: Option<cel::Type>,
+    program: OnceLock<Result<Box<Program>, String>>,
+    message_program: OnceLock<Option<Box<Program>>>,
+}
+
+impl Rule {
+    pub(super) fn new(source: &Value, node: &Value, self_type: Option<cel::Type>) -> Self {
+        let text = |name| meta::text(source, &[name]).trim();
+        let field_path = path::resolve(text("fieldPath"), node).map(|(shown, _)| shown);
+        Self {
+            expression: text("rule").into(),
+            message: text("message").into(),
+            message_expression: text("messageExpression").into(),
+            reason: match text("reason") {
+                "FieldValueForbidden" => Fault::Forbidden,
+                "FieldValueRequired" => Fault::Required,
+                "FieldValueDuplicate" => Fault::Duplicate,
+                _ => Fault::Invalid,
+            },
+            field_path: field_path.unwrap_or_default().into(),
+            optional_old_self: source["optionalOldSelf"] == true,
+            self_type,
+            program: OnceLock::new(),
+            message_program: OnceLock::new(),
+        }
+    }
+
+    fn compile(&self, expression: &str, expected: Expected) -> Result<Box<Program>, String> {
+        let self_type = self.self_type.as_ref().ok_or("the schema does not support rules")?;
+        cel::compile_rule(expression, self_type, self.optional_old_self, expected).map(Box::new)
+    }
+
+    /// The error for a value that the rule rejects.
+    fn failure(&self, at: Values<'_>, path: &Path<'_>, budget: &mut u64) -> FieldError {
+        let compile = || self.compile(&self.message_expression, Expected::String).ok();
+        let program = self.message_program.get_or_init(compile).as_ref();
+        let computed = program.and_then(|one| one.eval_message(at.new, at.old, budget).ok());
+        let is_usable =
+            |text: &&str| (1..=MESSAGE_BYTES_MAX).contains(&text.len()) && !text.contains('\n');
+        let detail = match computed.as_deref().map(str::trim).filter(is_usable) {
+            _ if self.reason == Fault::Duplicate => String::new(),
+            Some(message) => message.to_owned(),
+            None if self.message.is_empty() => format!("failed rule: {}", self.expression),
+            None => self.message.to_string(),
+        };
+        let field = match &*self.field_path {
+            "" => path.field(),
+            relative => Path::Field(path, relative).field(),
+        };
+        if self.reason == Fault::Invalid && (at.new.is_object() || at.new.is_array()) {
+            return FieldError::invalid_omitting_value(field, detail);
+        }
+        FieldError { field, fault: self.reason, value: at.new.clone(), detail }
+    }
+
+    fn describe(&self, error: &EvalError) -> String {
+        let rule = if self.message.is_empty() { &self.expression } else { &self.message };
+        match error {
+            EvalError::Budget => error.to_string(),
+            EvalError::CostLimit => format!(
+                "'{error}': no further validation rules will be run due to call cost exceeds \
+                 limit for rule: {rule}"
+            ),
+            EvalError::Failed(_) => format!("{error} evaluating rule: {rule}"),
+        }
+    }
+}
+
+/// Adds the errors of all rules, unless `errors` shows that the object lacks the types and sizes
+/// that the rules were checked against.
+pub(super) fn validate(
+    schema: &Schema,
+    new: &Value,
+    old: Option<&Value>,
+    budget: &mut u64,
+    errors: &mut Vec<FieldError>,
+) {
+    use Fault::{NotSupported, Required, TooLong, TooMany, TypeInvalid};
+    let blocks = |fault| matches!(fault, NotSupported | Required | TooLong | TooMany | TypeInvalid);
+    if errors.iter().any(|error| blocks(error.fault)) {
+        let detail = "some validation rules were not checked because the object was invalid; \
+                      correct the existing errors to complete validation";
+        errors.push(FieldError::invalid(ROOT_FIELD, Value::Null, detail));
+        return;
+    }
+    let values = Values { new, old, unchanged: old == Some(new) };
+    let _ = Evaluation { budget, errors }.visit(schema, values, &Path::Root);
+}
+
+#[derive(Clone, Copy)]
+struct Values<'a> {
+    new: &'a Value,
+    old: Option<&'a Value>,
+    /// The value or one of its ancestors is the same as before.
+    unchanged: bool,
+}
+
+impl<'a> Values<'a> {
+    fn child(self, new: &'a Value, old: Option<&'a Value>) -> Self {
+        let old = old.filter(|old| !old.is_null());
+        Self { new, old, unchanged: self.unchanged || old == Some(new) }
+    }
+}
+
+struct Evaluation<'a> {
+    budget: &'a mut u64,
+    errors: &'a mut Vec<FieldError>,
+}
+
+impl Evaluation<'_> {
+    /// Breaks at a cost limit.
+    fn visit(&mut self, schema: &Schema, at: Values<'_>, path: &Path<'_>) -> ControlFlow<()> {
+        if at.new.is_null() || self.errors.len() >= ERRORS_MAX {
+            return ControlFlow::Continue(());
+        }
+        for rule in &schema.rules {
+            self.evaluate(rule, schema, at, path)?;
+        }
+        for (name, new) in at.new.as_object().into_iter().flatten() {
+            let Some(member) = schema.member(name).filter(|one| one.has_rules) else { continue };
+            let is_map = schema.properties.is_empty();
+            let path = if is_map { Path::Key(path, name) } else { Path::Field(path, name) };
+            self.visit(member, at.child(new, at.old.and_then(|old| old.get(name))), &path)?;
+        }
+        if let Some(item) = schema.items().filter(|item| item.has_rules) {
+            let old_items = OldItems::new(schema, at.old);
+            for (index, new) in at.new.as_array().into_iter().flatten().enumerate() {
+                self.visit(item, at.child(new, old_items.find(new)), &Path::Index(path, index))?;
+            }
+        }
+        ControlFlow::Continue(())
+    }
+
+    fn evaluate(
+        &mut self,
+        rule: &Rule,
+        schema: &Schema,
+        at: Values<'_>,
+        path: &Path<'_>,
+    ) -> ControlFlow<()> {
+        let invalid = |detail| FieldError::invalid(path.field(), schema.type_name, detail);
+        let compile = || rule.compile(&rule.expression, Expected::Bool);
+        let program = match rule.program.get_or_init(compile) {
+            Ok(program) => program,
+            Err(error) => {
+                self.errors.push(invalid(format!("rule compile error: {error}")));
+                return ControlFlow::Continue(());
+            }
+        };
+        // Transition rules are never ratcheted.
+        let applies = match program.uses_old_self() {
+            true => at.old.is_some() || rule.optional_old_self,
+            false => !at.unchanged,
+        };
+        match applies.then(|| program.eval_rule(at.new, at.old, self.budget)) {
+            None | Some(Ok(true)) => {}
+            Some(Ok(false)) => self.errors.push(rule.failure(at, path, self.budget)),
+            Some(Err(error)) => {
+                self.errors.push(invalid(rule.describe(&error)));
+                if !matches!(error, EvalError::Failed(_)) {
+                    return ControlFlow::Break(());
+                }
+            }
+        }
+        ControlFlow::Continue(())
+    }
+}

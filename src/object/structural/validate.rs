@@ -1,0 +1,166 @@
+//! Walks an object with its schema: types, list uniqueness, embedded resources and ratcheting.
+
+use std::collections::HashMap;
+
+use super::path::Path;
+use super::{ListType, Schema, normalize};
+use crate::object::selector::{is_dns_label, is_label_value, is_qualified_name};
+use crate::object::status::FieldError;
+use crate::object::{Value, meta};
+
+/// Validation stops at this many errors.
+pub(super) const ERRORS_MAX: usize = 1000;
+
+pub(super) fn value(
+    schema: &Schema,
+    new: &Value,
+    old: Option<&Value>,
+    path: &Path<'_>,
+    errors: &mut Vec<FieldError>,
+) {
+    if errors.len() >= ERRORS_MAX || old == Some(new) || (new.is_null() && schema.nullable) {
+        return;
+    }
+    check_type(schema.type_name, new, path, errors);
+    if let Some(constraints) = &schema.constraints {
+        constraints.check(new, path, errors);
+    }
+    match new {
+        Value::Object(map) => {
+            for (name, member) in map {
+                if let Some(schema) = schema.member(name) {
+                    let old = old.and_then(|old| old.get(name));
+                    value(schema, member, old, &Path::Field(path, name), errors);
+                }
+            }
+            if schema.is_embedded {
+                check_embedded(new, path, errors);
+            }
+        }
+        Value::Array(items) => {
+            let Some(item_schema) = schema.items() else { return };
+            let old_items = OldItems::new(schema, old);
+            for (index, item) in items.iter().enumerate() {
+                value(item_schema, item, old_items.find(item), &Path::Index(path, index), errors);
+            }
+            let found = duplicates(schema, new);
+            if !found.is_empty() && old.is_none_or(|old| duplicates(schema, old).is_empty()) {
+                let error = |(at, key)| FieldError::duplicate(Path::Index(path, at).field(), key);
+                errors.extend(found.into_iter().map(error));
+            }
+        }
+        _ => {}
+    }
+}
+
+/// An integer, or a float that represents one exactly.
+pub(super) fn as_integer(value: &Value) -> Option<i64> {
+    const EXACT_MAX: f64 = (1_u64 << 53) as f64;
+    let exact = |float: &f64| float.fract() == 0.0 && float.abs() < EXACT_MAX;
+    value.as_i64().or_else(|| value.as_f64().filter(exact).map(|float| float as i64))
+}
+
+fn check_type(expected: &str, value: &Value, path: &Path<'_>, errors: &mut Vec<FieldError>) {
+    let actual = match value {
+        Value::Null => "null",
+        Value::Bool(_) => "boolean",
+        Value::Number(_) if expected != "number" && as_integer(value).is_some() => "integer",
+        Value::Number(_) => "number",
+        Value::String(_) => "string",
+        Value::Array(_) => "array",
+        Value::Object(_) => "object",
+    };
+    if expected != actual && !expected.is_empty() && !expected.contains(actual) {
+        let detail = format!("{path} in body must be of type {expected}: {actual:?}");
+        errors.push(FieldError::type_invalid(path.field(), actual, detail));
+    }
+}
+
+fn key_of<'a>(keys: &[Box<str>], item: &'a Value) -> Vec<&'a Value> {
+    keys.iter().map(|key| &item[&**key]).collect()
+}
+
+/// The index and the key of each item that is the second with its key.
+fn duplicates(schema: &Schema, list: &Value) -> Vec<(usize, Value)> {
+    let keys = match &schema.list_type {
+        ListType::Atomic => return Vec::new(),
+        ListType::Set => None,
+        ListType::Map(keys) => Some(keys),
+    };
+    let (mut counts, mut found) = (HashMap::new(), Vec::new());
+    for (index, item) in list.as_array().into_iter().flatten().enumerate() {
+        let key = keys.map_or_else(|| vec![item], |keys| key_of(keys, item));
+        let count: &mut usize = counts.entry(key).or_default();
+        *count += 1;
+        if *count == 2 && found.len() < ERRORS_MAX {
+            let field = |key: &str| Some((key.to_owned(), item.get(key)?.clone()));
+            let shown = keys.map(|keys| keys.iter().filter_map(|key| field(key)).collect());
+            found.push((index, shown.unwrap_or_else(|| item.clone())));
+        }
+    }
+    found
+}
+
+/// The old items of a list, by key. Only the items of a map list have an old value.
+#[derive(Default)]
+pub(super) struct OldItems<'a> {
+    keys: &'a [Box<str>],
+    by_key: HashMap<Vec<&'a Value>, &'a Value>,
+}
+
+impl<'a> OldItems<'a> {
+    pub(super) fn new(schema: &'a Schema, old: Option<&'a Value>) -> Self {
+        let (ListType::Map(keys), Some(Value::Array(items))) = (&schema.list_type, old) else {
+            return Self::default();
+        };
+        Self { keys, by_key: items.iter().rev().map(|item| (key_of(keys, item), item)).collect() }
+    }
+
+    pub(super) fn find(&self, item: &'a Value) -> Option<&'a Value> {
+        self.by_key.get(&key_of(self.keys, item)).copied()
+    }
+}
+
+fn check_embedded(object: &Value, path: &Path<'_>, errors: &mut Vec<FieldError>) {
+    let field = |name| Path::Field(path, name).field();
+    for name in ["apiVersion", "kind"] {
+        let Some(value) = object.get(name) else {
+            errors.push(FieldError::required(field(name), ""));
+            continue;
+        };
+        let detail = match value.as_str() {
+            None => "must be a string",
+            Some("") => "must not be empty",
+            Some(kind) if name == "kind" && !is_dns_label(&kind.to_lowercase()) => {
+                "may have mixed case, but should otherwise be a DNS label"
+            }
+            Some(version) if version.matches('/').count() > 1 => "unexpected GroupVersion string",
+            Some(_) => continue,
+        };
+        errors.push(FieldError::invalid(field(name), value.clone(), detail));
+    }
+    let Some(metadata) = object.get("metadata").filter(|one| !one.is_null()) else { return };
+    if let Err(detail) = normalize::decode_metadata(metadata) {
+        errors.push(FieldError::invalid(field("metadata"), metadata.clone(), detail));
+        return;
+    }
+    let mut require = |valid: bool, name, text: &str, detail: &str| {
+        if !valid && errors.len() < ERRORS_MAX {
+            errors.push(FieldError::invalid(field(name), text, detail));
+        }
+    };
+    let (name, namespace) = (meta::name(object), meta::namespace(object));
+    let valid = !name.contains(['/', '%']) && name != "." && name != "..";
+    require(valid, "metadata.name", name, "may not be '.' or '..', or contain '/' or '%'");
+    let valid = namespace.is_empty() || is_dns_label(namespace);
+    require(valid, "metadata.namespace", namespace, "must be a lowercase RFC 1123 label");
+    for (key, value) in meta::labels(object).into_iter().flatten() {
+        let value = value.as_str().unwrap_or("");
+        require(is_qualified_name(key), "metadata.labels", key, "must be a qualified name");
+        require(is_label_value(value), "metadata.labels", value, "must be a valid label value");
+    }
+    for (key, _) in meta::annotations(object).into_iter().flatten() {
+        let valid = is_qualified_name(&key.to_lowercase());
+        require(valid, "metadata.annotations", key, "must be a qualified name");
+    }
+}
