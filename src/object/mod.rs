@@ -5,6 +5,7 @@
 //! code of its own. Nothing in this folder does IO, reads a clock or knows the store. Maps are
 //! ordered by key, so equal objects have equal bytes.
 
+pub(crate) mod cel;
 pub mod gvk;
 pub mod jsonpath;
 pub mod meta;

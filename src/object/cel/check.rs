@@ -1,0 +1,339 @@
+//! The type checker: turns a syntax tree into a typed tree, or reports errors in cel-go's words.
+
+use ::cel::common::ast::{
+    CallExpr, EntryExpr, Expr, IdedEntryExpr, IdedExpr, ListExpr, LiteralValue, SourceInfo,
+};
+
+use super::library::{self, Function};
+use super::parse::{ISSUES_MAX, issue_at, too_deep};
+use super::tree::{Entry, Node, Op, Pattern, Selection};
+use super::{DEPTH_MAX, Env, Expression, Type, go_regex};
+use crate::object::Value;
+
+pub(super) const VARIABLES: &str = "kubernetes.variables";
+const TYPE_NAMES: &str = "bool int uint double string bytes list map null_type type optional_type \
+                          google.protobuf.Duration google.protobuf.Timestamp net.IP net.CIDR";
+
+pub(super) struct Checker<'a> {
+    env: Env<'a>,
+    pub locals: Vec<(&'a str, Type)>,
+    /// Node ids and messages.
+    issues: Vec<(u64, String)>,
+    used: u32,
+    depth: usize,
+    /// Inside a call of `format`, where literals may mix types.
+    in_format: bool,
+}
+
+pub(super) fn check(
+    ast: &IdedExpr,
+    positions: &SourceInfo,
+    env: Env,
+) -> Result<Expression, String> {
+    let mut checker = Checker {
+        env,
+        locals: Vec::new(),
+        issues: Vec::new(),
+        used: 0,
+        depth: 0,
+        in_format: false,
+    };
+    let root = checker.node(ast);
+    if checker.issues.is_empty() {
+        return Ok(Expression { root, used: checker.used });
+    }
+    let offset = |id: u64| positions.offset_for(id).map_or(0, |(start, _)| start as usize);
+    checker.issues.sort_by_key(|(id, _)| offset(*id));
+    let issues =
+        checker.issues.iter().map(|(id, why)| issue_at(&positions.source, offset(*id), why));
+    Err(issues.collect::<Vec<_>>().join("\n"))
+}
+
+impl<'a> Checker<'a> {
+    pub(super) fn error(&mut self, id: u64, message: impl Into<String>) -> Node {
+        if self.issues.len() < ISSUES_MAX {
+            self.issues.push((id, message.into()));
+        }
+        Node::ERROR
+    }
+
+    fn undeclared(&mut self, id: u64, name: &str) -> Node {
+        self.error(id, format!("undeclared reference to '{name}' (in container '')"))
+    }
+
+    pub(super) fn mismatch(&mut self, id: u64, expected: &Type, found: &Type) {
+        self.error(id, format!("expected type '{expected}' but found '{found}'"));
+    }
+
+    pub(super) fn node(&mut self, ast: &'a IdedExpr) -> Node {
+        if self.depth > DEPTH_MAX {
+            return self.error(ast.id, too_deep());
+        }
+        if let Some(node) = self.name(ast) {
+            return node;
+        }
+        self.depth += 1;
+        let node = match &ast.expr {
+            Expr::Literal(value) => literal(value),
+            Expr::Ident(name) => self.undeclared(ast.id, name),
+            Expr::Select(it) => self.select(ast.id, &it.operand, &it.field, Selection::Value),
+            Expr::Call(call) => match self.expand(ast.id, call) {
+                Some(node) => node,
+                None => self.call(ast.id, call),
+            },
+            Expr::List(list) => self.list(list),
+            Expr::Map(map) => self.map(&map.entries),
+            Expr::Struct(object) => self.object(ast.id, &object.type_name, &object.entries),
+            Expr::Comprehension(_) | Expr::Unspecified => self.error(ast.id, "Syntax error"),
+        };
+        self.depth -= 1;
+        node
+    }
+
+    /// The variable or type that an identifier or a dotted name refers to.
+    fn name(&mut self, ast: &IdedExpr) -> Option<Node> {
+        let name = dotted(ast, 3)?;
+        let mut locals = self.locals.iter().rev().enumerate();
+        if let Some((at, (_, ty))) = locals.find(|(_, local)| local.0 == name) {
+            return Some(Node { op: Op::Local(at), ty: ty.clone() });
+        }
+        let name = name.trim_start_matches('.');
+        if let Some(at) = self.env.globals.iter().position(|global| global.0 == name) {
+            self.used |= 1 << at;
+            return Some(Node { op: Op::Global(at), ty: self.env.globals[at].1.clone()? });
+        }
+        if name == "variables" && self.env.variables.is_some() {
+            return Some(Node { op: Op::Variables, ty: Type::Opaque(VARIABLES) });
+        }
+        (TYPE_NAMES.split(' ').any(|known| known == name) || self.patch_type(name).is_some())
+            .then(|| Node { op: Op::TypeName(name.into()), ty: Type::Opaque("type") })
+    }
+
+    fn patch_type(&self, name: &str) -> Option<Type> {
+        if !self.env.patch_types {
+            return None;
+        }
+        if name == "JSONPatch" {
+            let mut fields = ["op", "path", "from"].map(|field| (field, Type::STRING)).to_vec();
+            fields.push(("value", Type::DYN));
+            return Some(Type::object(name, fields));
+        }
+        is_apply_type(name).then(|| Type::object(name, Vec::new()))
+    }
+
+    pub(super) fn select(
+        &mut self,
+        id: u64,
+        of: &'a IdedExpr,
+        field: &str,
+        how: Selection,
+    ) -> Node {
+        let of = self.node(of);
+        let (ty, optional) = match &of.ty {
+            Type::Optional(inner) => (self.field_type(id, inner, field), true),
+            ty => (self.field_type(id, ty, field), how == Selection::Optional),
+        };
+        let ty = match how {
+            Selection::Presence => Type::Bool,
+            _ if optional => ty.optional(),
+            _ => ty,
+        };
+        Node { op: Op::Select(Box::new(of), field.into(), how), ty }
+    }
+
+    fn field_type(&mut self, id: u64, of: &Type, field: &str) -> Type {
+        let found = match of {
+            Type::Map(map) => Some(map.value.clone()),
+            Type::Object(object) if is_apply_type(&object.name) => Some(Type::DYN),
+            Type::Object(object) => object.field(field).map(|(_, ty)| ty.clone()),
+            Type::Opaque(VARIABLES) => (self.env.variables.and_then(|all| all.get(field)))
+                .map(|variable| variable.as_ref().map_or(Type::DYN, |it| erased(&it.root.ty))),
+            _ if of.is_unknown() => Some(Type::DYN),
+            _ => return self.error(id, format!("type '{of}' does not support field selection")).ty,
+        };
+        found.unwrap_or_else(|| self.error(id, format!("undefined field '{field}'")).ty)
+    }
+
+    /// The function, and the receiver unless that is a namespace, as in `sets.contains(..)`.
+    fn function(&self, call: &'a CallExpr) -> (Option<&'static Function>, Option<&'a IdedExpr>) {
+        let target = call.target.as_deref();
+        let namespaced = (target.and_then(|target| dotted(target, 1)))
+            .filter(|namespace| self.env.patch_types || namespace != "jsonpatch")
+            .and_then(|namespace| library::find(&format!("{namespace}.{}", call.func_name)));
+        match namespaced {
+            Some(function) => (Some(function), None),
+            None => (library::find(call.func_name.trim_start_matches('.')), target),
+        }
+    }
+
+    fn call(&mut self, id: u64, call: &'a CallExpr) -> Node {
+        let (function, receiver) = self.function(call);
+        let outer = self.in_format;
+        self.in_format |= call.func_name == "format";
+        let (mut args, mut ids) = (Vec::new(), Vec::new());
+        for arg in receiver.into_iter().chain(&call.args) {
+            args.push(self.node(arg));
+            ids.push(arg.id);
+        }
+        self.in_format = outer;
+        let Some(function) = function else { return self.undeclared(id, &call.func_name) };
+        self.check_literals(function.name, &mut args, &ids);
+        self.overload(id, function, receiver.is_some(), args, &ids)
+    }
+
+    fn overload(
+        &mut self,
+        id: u64,
+        function: &'static Function,
+        member: bool,
+        mut args: Vec<Node>,
+        ids: &[u64],
+    ) -> Node {
+        if let Some((ty, ambiguous)) = library::signature::resolve(function, member, &args) {
+            if function.name == "sum" {
+                // The sum of an empty list depends on the static type.
+                args.push(Node { op: Op::Constant(ty.to_string().into()), ty: Type::STRING });
+            }
+            return Node { op: Op::Call { function, args: args.into(), ambiguous }, ty };
+        }
+        if matches!(function.name, "_&&_" | "_||_") {
+            args.iter().zip(ids).for_each(|(arg, id)| self.expect(*id, &Type::Bool, &arg.ty));
+            return Node::ERROR;
+        }
+        let mut types: Vec<String> = args.iter().map(|arg| arg.ty.to_string()).collect();
+        let receiver = if member { types.remove(0) + "." } else { String::new() };
+        let (name, types) = (function.name, types.join(", "));
+        self.error(
+            id,
+            format!("found no matching overload for '{name}' applied to '{receiver}({types})'"),
+        )
+    }
+
+    pub(super) fn expect(&mut self, id: u64, expected: &Type, found: &Type) {
+        if expected.join(found).is_none() {
+            self.mismatch(id, expected, found);
+        }
+    }
+
+    /// Reports literal arguments that would fail in every evaluation.
+    fn check_literals(&mut self, function: &str, args: &mut [Node], ids: &[u64]) {
+        let at = usize::from(matches!(function, "matches" | "find" | "findAll"));
+        let Some(text) = args.get(at).and_then(|arg| arg.constant()?.as_str()) else { return };
+        let valid = match function {
+            "duration" => library::time::duration(text).is_some(),
+            "timestamp" => library::time::timestamp(text).is_some(),
+            "matches" | "find" | "findAll" => {
+                let valid = go_regex(text).is_ok();
+                let pattern = Pattern { source: text.to_owned(), compiled: Default::default() };
+                args[at].op = Op::Pattern(Box::new(pattern));
+                valid
+            }
+            _ => true,
+        };
+        if !valid {
+            self.error(ids[at], format!("invalid {function} argument"));
+        }
+    }
+
+    /// Checks a literal's entry, whose type must be `common`, the type of the entries before it.
+    fn entry(&mut self, ast: &'a IdedExpr, optional: bool, common: &mut Type) -> Entry {
+        let value = self.node(ast);
+        let ty = if optional { self.unwrapped(ast.id, &value.ty) } else { value.ty.clone() };
+        if self.in_format || common.is(&ty) {
+            *common = common.join(&ty).unwrap_or(Type::DYN);
+        } else {
+            self.mismatch(ast.id, common, &ty);
+            *common = Type::Error;
+        }
+        Entry { value, optional }
+    }
+
+    /// The type inside an optional.
+    pub(super) fn unwrapped(&mut self, id: u64, ty: &Type) -> Type {
+        if let Type::Optional(inner) = ty {
+            return (**inner).clone();
+        }
+        self.expect(id, &ty.clone().optional(), ty);
+        Type::DYN
+    }
+
+    fn list(&mut self, list: &'a ListExpr) -> Node {
+        let (mut item, mut entries) = (Type::Free, Vec::new());
+        for (at, ast) in list.elements.iter().enumerate() {
+            entries.push(self.entry(
+                ast,
+                list.optional_indices.binary_search(&at).is_ok(),
+                &mut item,
+            ));
+        }
+        let scalar = |entry: &Entry| entry.value.constant().filter(|it| !it.is_array()).cloned();
+        let op = match entries.iter().map(scalar).collect() {
+            Some(constants) => Op::Constant(Value::Array(constants)),
+            None => Op::List(entries.into()),
+        };
+        Node { op, ty: item.list() }
+    }
+
+    fn map(&mut self, written: &'a [IdedEntryExpr]) -> Node {
+        let (mut keys, mut values, mut entries) = (Type::Free, Type::Free, Vec::new());
+        for entry in written {
+            let EntryExpr::MapEntry(entry) = &entry.expr else { continue };
+            let key = self.entry(&entry.key, false, &mut keys).value;
+            entries.push((key, self.entry(&entry.value, entry.optional, &mut values)));
+        }
+        Node { op: Op::Map(entries.into()), ty: Type::map(keys, values) }
+    }
+
+    fn object(&mut self, id: u64, name: &str, written: &'a [IdedEntryExpr]) -> Node {
+        let Some(ty) = self.patch_type(name) else { return self.undeclared(id, name) };
+        let mut entries = Vec::new();
+        for entry in written {
+            let EntryExpr::StructField(field) = &entry.expr else { continue };
+            let (name, mut found) = (field.field.as_str(), Type::Free);
+            let value = self.entry(&field.value, field.optional, &mut found);
+            let expected = self.field_type(entry.id, &ty, name);
+            if expected.join(&found).is_none() {
+                self.error(entry.id, format!("expected type of field '{name}' is '{expected}' but provided type is '{found}'"));
+            }
+            entries.push((Node { op: Op::Constant(name.into()), ty: Type::STRING }, value));
+        }
+        Node { op: Op::Map(entries.into()), ty }
+    }
+}
+
+/// `Object` and `Object.spec` are the types of an apply configuration; they have every field.
+pub(super) fn is_apply_type(name: &str) -> bool {
+    name.split('.').next() == Some("Object")
+}
+
+/// The type of a policy's variable: upstream keeps only scalars, lists and maps.
+fn erased(ty: &Type) -> Type {
+    match ty {
+        Type::List(list) => erased(&list.item).list(),
+        Type::Map(map) => Type::map(erased(&map.key), erased(&map.value)),
+        Type::Object(_) | Type::Optional(_) | Type::Opaque(_) | Type::Free => Type::DYN,
+        _ => ty.clone(),
+    }
+}
+
+/// `a.b.c` as text, if it has at most `parts` parts.
+fn dotted(ast: &IdedExpr, parts: usize) -> Option<String> {
+    match &ast.expr {
+        Expr::Ident(name) => Some(name.clone()),
+        Expr::Select(it) if parts > 1 => Some(dotted(&it.operand, parts - 1)? + "." + &it.field),
+        _ => None,
+    }
+}
+
+fn literal(value: &LiteralValue) -> Node {
+    let (op, ty) = match value {
+        LiteralValue::Null => (Op::Constant(Value::Null), Type::Null),
+        LiteralValue::Boolean(it) => (Op::Constant((*it.inner()).into()), Type::Bool),
+        LiteralValue::Int(it) => (Op::Constant((*it.inner()).into()), Type::Int),
+        LiteralValue::Double(it) => (Op::Constant((*it.inner()).into()), Type::Double),
+        LiteralValue::String(it) => (Op::Constant(it.inner().into()), Type::STRING),
+        LiteralValue::UInt(it) => (Op::Uint(*it.inner()), Type::Uint),
+        LiteralValue::Bytes(it) => (Op::Bytes(it.inner().into()), Type::BYTES),
+    };
+    Node { op, ty }
+}

@@ -1,0 +1,217 @@
+//! Equality and order of values, and the semantics of set and map lists.
+
+use std::cmp::Ordering;
+use std::collections::BTreeMap;
+
+use super::meter::Meter;
+use super::value::{Key, Text};
+use super::{Result, Type, Val, failed, no_overload};
+
+/// The order of two scalars. Numbers compare across their types.
+fn partial_order(a: &Val, b: &Val) -> Option<Ordering> {
+    Some(match (a, b) {
+        (Val::Str(a), Val::Str(b)) => (**a).cmp(b),
+        (Val::Int(a), Val::Int(b)) | (Val::Duration(a), Val::Duration(b)) => a.cmp(b),
+        (Val::Bool(a), Val::Bool(b)) => a.cmp(b),
+        (Val::Uint(a), Val::Uint(b)) => a.cmp(b),
+        (Val::Bytes(a), Val::Bytes(b)) => a.cmp(b),
+        (Val::Timestamp(a), Val::Timestamp(b)) => a.cmp(b),
+        (Val::Int(a), Val::Uint(b)) => i128::from(*a).cmp(&i128::from(*b)),
+        (Val::Uint(a), Val::Int(b)) => i128::from(*a).cmp(&i128::from(*b)),
+        _ => number(a)?.partial_cmp(&number(b)?)?,
+    })
+}
+
+pub(super) fn number(value: &Val) -> Option<f64> {
+    match value {
+        Val::Int(number) => Some(*number as f64),
+        Val::Uint(number) => Some(*number as f64),
+        Val::Double(number) => Some(*number),
+        _ => None,
+    }
+}
+
+pub(super) fn order(a: &Val, b: &Val) -> Result<Ordering> {
+    partial_order(a, b).ok_or_else(|| match number(a).and(number(b)) {
+        Some(_) => failed("NaN values cannot be ordered"),
+        None => no_overload(),
+    })
+}
+
+impl<'a> Key<'a> {
+    /// Fails for a value that has no order.
+    pub(super) fn new(value: Val<'a>) -> Result<Self> {
+        match partial_order(&value, &value) {
+            Some(_) => Ok(Self(value)),
+            None => Err(failed(format!("unsupported key type: {}", value.type_name()))),
+        }
+    }
+}
+
+impl Ord for Key<'_> {
+    fn cmp(&self, other: &Self) -> Ordering {
+        fn class<'a>(value: &Val<'a>) -> &'a str {
+            if number(value).is_some_and(|it| !it.is_nan()) { "" } else { value.type_name() }
+        }
+        partial_order(&self.0, &other.0).unwrap_or_else(|| class(&self.0).cmp(class(&other.0)))
+    }
+}
+
+impl PartialOrd for Key<'_> {
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+impl PartialEq for Key<'_> {
+    fn eq(&self, other: &Self) -> bool {
+        self.cmp(other).is_eq()
+    }
+}
+
+impl Eq for Key<'_> {}
+
+pub(super) fn equal<'a>(a: &Val<'a>, b: &Val<'a>, meter: &mut Meter) -> Result<bool> {
+    meter.bytes(8 + a.weight().min(b.weight()) / 8)?;
+    Ok(match (a, b) {
+        (Val::Str(a), Val::Str(b)) => **a == **b,
+        (Val::Null, Val::Null) | (Val::Optional(None), Val::Optional(None)) => true,
+        (Val::Optional(Some(a)), Val::Optional(Some(b))) => equal(a, b, meter)?,
+        (Val::Type(a), Val::Type(b)) => a == b,
+        (Val::Format(a), Val::Format(b)) => a == b,
+        (Val::Quantity(a), Val::Quantity(b)) => a == b,
+        (Val::Semver(a), Val::Semver(b)) => a.cmp_precedence(b).is_eq(),
+        (Val::Ip(a), Val::Ip(b)) => a == b,
+        (Val::Cidr(a), Val::Cidr(b)) => a == b,
+        (Val::Url(a), Val::Url(b)) => a == b,
+        _ if a.weight() != b.weight() => false,
+        _ if a.is_list() && b.is_list() => equal_lists(a, b, meter)?,
+        _ if a.is_map() && a.type_name() == b.type_name() => equal_maps(a, b, meter)?,
+        _ => partial_order(a, b) == Some(Ordering::Equal),
+    })
+}
+
+/// Both kinds of map iterate in the order of their keys.
+fn equal_maps<'a>(a: &Val<'a>, b: &Val<'a>, meter: &mut Meter) -> Result<bool> {
+    for (a, b) in a.entries()?.zip(b.entries()?) {
+        let (a, b) = (a?, b?);
+        if !equal(&a.0, &b.0, meter)? || !equal(&a.1, &b.1, meter)? {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
+fn equal_lists<'a>(a: &Val<'a>, b: &Val<'a>, meter: &mut Meter) -> Result<bool> {
+    let index = list_keys(a).map(|(_, keys)| Index::new(a, keys, meter)).transpose()?;
+    for (at, item) in b.items()?.enumerate() {
+        let item = item?;
+        let at = match &index {
+            Some(index) => index.positions.get(&index.identity(&item, meter)?).copied(),
+            None => Some(at),
+        };
+        let Some(at) = at else { return Ok(false) };
+        if !equal(&a.item(at)?, &item, meter)? {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
+pub(super) fn contains<'a>(list: &Val<'a>, wanted: &Val<'a>, meter: &mut Meter) -> Result<bool> {
+    for item in list.items()? {
+        if equal(&item?, wanted, meter)? {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// The type and key fields of a set or map list.
+fn list_keys<'a>(list: &Val<'a>) -> Option<(&'a Type, &'a [String])> {
+    let ty: &'a Type = match list {
+        Val::JsonList(_, ty) => ty,
+        Val::List(list) => list.ty,
+        _ => return None,
+    };
+    let Type::List(declared) = ty else { return None };
+    Some((ty, declared.keys.as_deref()?))
+}
+
+/// The positions in a set or map list, by the items' identities.
+struct Index<'a> {
+    keys: &'a [String],
+    positions: BTreeMap<Vec<Key<'a>>, usize>,
+}
+
+impl<'a> Index<'a> {
+    fn new(list: &Val<'a>, keys: &'a [String], meter: &mut Meter) -> Result<Self> {
+        let mut index = Self { keys, positions: BTreeMap::new() };
+        for (at, item) in list.items()?.enumerate() {
+            let identity = index.identity(&item?, meter)?;
+            index.positions.insert(identity, at);
+        }
+        Ok(index)
+    }
+
+    fn identity(&self, item: &Val<'a>, meter: &mut Meter) -> Result<Vec<Key<'a>>> {
+        let mut parts = Vec::new();
+        if self.keys.is_empty() {
+            scalars(item.clone(), &mut parts, meter)?;
+        }
+        for key in self.keys {
+            let value = item.get(&Val::Str(Text::Borrowed(key)))?;
+            scalars(value.unwrap_or(Val::Null), &mut parts, meter)?;
+        }
+        Ok(parts)
+    }
+}
+
+/// Appends the sizes, keys and scalars that make up `value`.
+fn scalars<'a>(value: Val<'a>, into: &mut Vec<Key<'a>>, meter: &mut Meter) -> Result<()> {
+    meter.values(1 + value.weight() / 64)?;
+    if !value.is_list() && !value.is_map() {
+        into.push(Key(value));
+        return Ok(());
+    }
+    into.push(Key(Val::Uint(value.weight() as u64)));
+    value.entries()?.try_for_each(|entry| {
+        let (key, value) = entry?;
+        into.push(Key(key));
+        scalars(value, into, meter)
+    })
+}
+
+/// `a + b`: a union if `a` is a set, a merge if it is a map list.
+pub(super) fn concatenate<'a>(a: &Val<'a>, b: &Val<'a>, meter: &mut Meter) -> Result<Val<'a>> {
+    meter.values(a.weight() + b.weight())?;
+    let Some((ty, keys)) = list_keys(a) else {
+        return Val::list(a.items()?.chain(b.items()?).collect::<Result<_>>()?);
+    };
+    let mut index = Index::new(a, keys, meter)?;
+    let mut items: Vec<Val> = a.items()?.collect::<Result<_>>()?;
+    for item in b.items()? {
+        let item = item?;
+        let identity = index.identity(&item, meter)?;
+        let at = *index.positions.entry(identity).or_insert(items.len());
+        match items.get_mut(at) {
+            Some(place) => *place = item,
+            None => items.push(item),
+        }
+    }
+    Val::list_of(items, ty)
+}
+
+/// The second values, in the order of the first.
+pub(super) fn sorted<'a>(mut pairs: Vec<(Val<'a>, Val<'a>)>) -> Result<Val<'a>> {
+    for (key, _) in &pairs {
+        if partial_order(key, key).is_none() {
+            return Err(failed("list elements must be comparable"));
+        }
+        if key.type_name() != pairs[0].0.type_name() {
+            return Err(failed("list elements must have the same type"));
+        }
+    }
+    pairs.sort_by(|a, b| partial_order(&a.0, &b.0).unwrap_or(Ordering::Equal));
+    Val::list(pairs.into_iter().map(|(_, item)| item).collect())
+}

@@ -1,0 +1,96 @@
+//! CEL's operators and functions, and Kubernetes' additions. Each has one entry in a table.
+
+pub(super) mod authorizer;
+pub(super) mod convert;
+mod formats;
+mod lists;
+mod network;
+mod operators;
+mod optionals;
+mod printf;
+mod quantity;
+pub(super) mod regex;
+pub(super) mod signature;
+mod strings;
+pub(super) mod time;
+pub(super) mod url;
+mod version;
+
+use super::meter::{Cost, Meter};
+use super::{Result, Val, compare, failed, no_overload};
+
+const UNIT: Cost = Cost::Fixed(1);
+
+static LIBRARIES: &[&[Function]] = &[
+    operators::FUNCTIONS,
+    convert::FUNCTIONS,
+    optionals::FUNCTIONS,
+    strings::FUNCTIONS,
+    regex::FUNCTIONS,
+    lists::FUNCTIONS,
+    time::FUNCTIONS,
+    quantity::FUNCTIONS,
+    version::FUNCTIONS,
+    network::FUNCTIONS,
+    url::FUNCTIONS,
+    formats::FUNCTIONS,
+    authorizer::FUNCTIONS,
+];
+
+/// A function with all its overloads.
+#[derive(Debug)]
+pub(super) struct Function {
+    pub name: &'static str,
+    /// In the notation of [`signature`].
+    pub signatures: &'static str,
+    pub cost: Cost,
+    pub body: Body,
+}
+
+/// Gets as many arguments as one of the signatures has, but of any type.
+type Strict = for<'a> fn(&[Val<'a>], &mut Meter) -> Result<Val<'a>>;
+
+/// How a function is evaluated. The interpreter implements all but the first.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Body {
+    Strict(Strict),
+    /// `&&` or `||`, with the value that decides it.
+    Logic(bool),
+    Conditional,
+    /// `or` and `orValue`.
+    Or {
+        unwrap: bool,
+    },
+    Authorize,
+}
+
+const fn function(
+    name: &'static str,
+    signatures: &'static str,
+    cost: Cost,
+    body: Strict,
+) -> Function {
+    special(name, signatures, cost, Body::Strict(body))
+}
+
+const fn special(name: &'static str, signatures: &'static str, cost: Cost, body: Body) -> Function {
+    Function { name, signatures, cost, body }
+}
+
+pub(super) fn all() -> impl Iterator<Item = &'static Function> {
+    LIBRARIES.iter().copied().flatten()
+}
+
+pub(super) fn find(name: &str) -> Option<&'static Function> {
+    all().find(|function| function.name == name)
+}
+
+/// An optional count such as that of `split`; a negative one means no limit.
+fn limit(arg: Option<&Val>) -> Result<usize> {
+    Ok(usize::try_from(arg.map_or(Ok(-1), Val::int)?).unwrap_or(usize::MAX))
+}
+
+fn string_list<'a>(parts: &mut dyn Iterator<Item = &str>, meter: &mut Meter) -> Result<Val<'a>> {
+    let parts = parts.map(|part| meter.bytes(48 + part.len()).map(|()| Val::string(part)));
+    Val::list(parts.collect::<Result<_>>()?)
+}

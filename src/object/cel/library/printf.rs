@@ -1,0 +1,108 @@
+//! `'...'.format([...])` and `strings.quote`.
+
+use super::{Meter, Result, Val, compare, convert, failed};
+
+const PRECISION_MAX: usize = 100;
+
+pub(super) fn format<'a>(args: &[Val<'a>], meter: &mut Meter) -> Result<Val<'a>> {
+    let (mut rest, mut values) = (args[0].text()?, args[1].items()?);
+    let mut out = String::new();
+    while let Some((plain, clause)) = rest.split_once('%') {
+        out.push_str(plain);
+        let (precision, verb, after) = parse_clause(clause)
+            .ok_or_else(|| failed(format!("could not parse formatting clause: %{clause:.5}")))?;
+        rest = after;
+        if verb == '%' {
+            out.push('%');
+            continue;
+        }
+        let missing = || failed(format!("index {} out of range", args[1].weight()));
+        let text = render(&values.next().ok_or_else(missing)??, verb, precision, meter)?;
+        meter.bytes(text.len())?;
+        out.push_str(&text);
+    }
+    Ok(Val::string(out + rest))
+}
+
+/// The precision, the verb and the text after them.
+fn parse_clause(clause: &str) -> Option<(usize, char, &str)> {
+    let (digits, rest) = match clause.strip_prefix('.') {
+        Some(rest) => rest.split_at(rest.find(|c: char| !c.is_ascii_digit())?),
+        None => ("6", clause),
+    };
+    let verb = rest.chars().next().filter(|verb| "%sdfebxXo".contains(*verb))?;
+    Some((digits.parse().ok().filter(|digits| *digits <= PRECISION_MAX)?, verb, &rest[1..]))
+}
+
+fn render(value: &Val, verb: char, precision: usize, meter: &mut Meter) -> Result<String> {
+    let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
+    Ok(match (verb, value, compare::number(value)) {
+        ('s', ..) => display(value, false, meter)?,
+        ('X', ..) => render(value, 'x', precision, meter)?.to_ascii_uppercase(),
+        ('f', _, Some(number)) => grouped(format!("{number:.precision$}")),
+        ('e', _, Some(number)) => convert::go_exponent(format!("{number:.precision$e}")),
+        (_, Val::Int(number), _) => {
+            let digits = render(&Val::Uint(number.unsigned_abs()), verb, precision, meter)?;
+            if *number < 0 { format!("-{digits}") } else { digits }
+        }
+        ('d', Val::Uint(number), _) => number.to_string(),
+        ('b', Val::Uint(number), _) => format!("{number:b}"),
+        ('o', Val::Uint(number), _) => format!("{number:o}"),
+        ('x', Val::Uint(number), _) => format!("{number:x}"),
+        ('b', Val::Bool(value), _) => u8::from(*value).to_string(),
+        ('x', Val::Str(text), _) => meter.values(text.len()).map(|()| hex(text.as_bytes()))?,
+        ('x', Val::Bytes(bytes), _) => meter.values(bytes.len()).map(|()| hex(bytes))?,
+        _ => {
+            let ty = value.type_name();
+            return Err(failed(format!("error during formatting: %{verb} cannot format {ty}")));
+        }
+    })
+}
+
+/// Adds thousands separators: upstream formats for the locale en-US.
+fn grouped(mut number: String) -> String {
+    let mut at = number.find('.').unwrap_or(number.len());
+    while at > 3 + usize::from(number.starts_with('-')) {
+        at -= 3;
+        number.insert(at, ',');
+    }
+    number
+}
+
+/// `%s`. Values inside a list or map are written as literals.
+fn display(value: &Val, nested: bool, meter: &mut Meter) -> Result<String> {
+    let text = match value {
+        Val::Null => "null".to_owned(),
+        Val::Type(name) => (*name).to_owned(),
+        Val::Str(text) if nested => quote(text),
+        Val::Double(number) if nested => format!("{number:.6}"),
+        Val::Bytes(_) if nested => format!("b{}", quote(&convert::string(value)?)),
+        Val::Duration(_) if nested => format!("duration({:?})", convert::string(value)?),
+        Val::Timestamp(_) if nested => format!("timestamp({:?})", convert::string(value)?),
+        _ if value.is_list() => {
+            let items = value.items()?.map(|item| display(&item?, true, meter));
+            format!("[{}]", items.collect::<Result<Vec<_>>>()?.join(", "))
+        }
+        _ if value.is_map() => {
+            let entries = value.entries()?.map(|entry| {
+                let (key, value) = entry?;
+                Ok(format!("{}:{}", display(&key, true, meter)?, display(&value, true, meter)?))
+            });
+            format!("{{{}}}", entries.collect::<Result<Vec<_>>>()?.join(", "))
+        }
+        _ => convert::string(value)?,
+    };
+    meter.bytes(64 + text.len())?;
+    Ok(text)
+}
+
+pub(super) fn quote(text: &str) -> String {
+    let mut quoted = String::from('"');
+    for character in text.chars() {
+        match "\x07\x08\x0c\n\r\t\x0b\\\"".find(character) {
+            Some(at) => quoted.extend(['\\', char::from(b"abfnrtv\\\""[at])]),
+            None => quoted.push(character),
+        }
+    }
+    quoted + "\""
+}

@@ -1,0 +1,160 @@
+//! Regular expressions in Go's syntax.
+
+use ::regex::{Regex, RegexBuilder};
+
+use super::{Cost, Function, Meter, Result, Val, failed, function, limit, string_list};
+
+const PATTERN_BYTES_MAX: usize = 100_000;
+const FIND_ALL: &str = ".string string > [string]; .string string int > [string]";
+
+pub(super) const FUNCTIONS: &[Function] = &[
+    function("matches", ".string string > bool; string string > bool", Cost::Regex, |a, meter| {
+        Ok(compiled(&a[1], meter)?.is_match(a[0].text()?).into())
+    }),
+    function("find", ".string string > string", Cost::Regex, |a, meter| {
+        Ok(Val::string(compiled(&a[1], meter)?.find(a[0].text()?).map_or("", |it| it.as_str())))
+    }),
+    function("findAll", FIND_ALL, Cost::Regex, |a, meter| {
+        let found = compiled(&a[1], meter)?.find_iter(a[0].text()?).take(limit(a.get(2))?);
+        let found: Vec<&str> = found.map(|it| it.as_str()).collect();
+        string_list(&mut found.into_iter(), meter)
+    }),
+];
+
+fn compiled<'m>(pattern: &'m Val, meter: &'m mut Meter) -> Result<&'m Regex> {
+    if let Val::Pattern(literal) = pattern {
+        return literal.compiled.get_or_init(|| go_regex(&literal.source)).as_ref().map_err(failed);
+    }
+    let source = pattern.text()?;
+    let entry = match meter.regex.take().filter(|(last, _)| last == source) {
+        Some(entry) => entry,
+        None => (source.to_owned(), metered(source, meter)?),
+    };
+    Ok(&meter.regex.insert(entry).1)
+}
+
+/// Compiles with a growing size limit, so that the work charged follows the automaton's size.
+fn metered(source: &str, meter: &mut Meter) -> Result<Regex> {
+    meter.bytes(100 * source.len())?;
+    for size in [8 << 10, 256 << 10] {
+        meter.bytes(size)?;
+        if let Ok(regex) = build(source, size) {
+            return Ok(regex);
+        }
+    }
+    meter.bytes(10 << 20)?;
+    go_regex(source).map_err(failed)
+}
+
+/// Compiles a pattern with the meaning that it has in Go.
+pub(crate) fn go_regex(pattern: &str) -> Result<Regex, String> {
+    build(pattern, 32 << 20)
+}
+
+fn build(pattern: &str, size_limit: usize) -> Result<Regex, String> {
+    if pattern.len() > PATTERN_BYTES_MAX {
+        return Err(format!("error parsing regexp: longer than {PATTERN_BYTES_MAX} bytes"));
+    }
+    RegexBuilder::new(&translate(pattern)).octal(true).size_limit(size_limit).build().map_err(
+        |error| {
+            let error = error.to_string();
+            let why = error.lines().last().unwrap_or("").trim_start_matches("error: ");
+            format!("error parsing regexp: {why}: `{pattern}`")
+        },
+    )
+}
+
+/// Go's classes are ASCII, and it reads as literals several characters that Rust reserves.
+fn translate(mut rest: &str) -> String {
+    let mut out = String::with_capacity(rest.len());
+    while let Some(character) = take(&mut rest) {
+        match character {
+            '\\' => _ = escape(&mut rest, &mut out),
+            '[' => class(&mut rest, &mut out),
+            '{' if !is_repetition(rest) => out.push_str("\\{"),
+            _ => out.push(character),
+        }
+    }
+    out
+}
+
+fn take(rest: &mut &str) -> Option<char> {
+    let character = rest.chars().next()?;
+    *rest = &rest[character.len_utf8()..];
+    Some(character)
+}
+
+fn is_repetition(rest: &str) -> bool {
+    let digit = |character: char| character.is_ascii_digit();
+    let after = rest.trim_start_matches(digit);
+    let after = after.strip_prefix(',').unwrap_or(after).trim_start_matches(digit);
+    rest.starts_with(digit) && after.starts_with('}')
+}
+
+/// Translates what follows a backslash. Returns whether it is a single character.
+fn escape(rest: &mut &str, out: &mut String) -> bool {
+    let Some(character) = take(rest) else {
+        out.push('\\');
+        return false;
+    };
+    match character {
+        'd' => out.push_str("[0-9]"),
+        'D' => out.push_str("[^0-9]"),
+        'w' => out.push_str("[0-9A-Za-z_]"),
+        'W' => out.push_str("[^0-9A-Za-z_]"),
+        's' => out.push_str("[\\t\\n\\f\\r ]"),
+        'S' => out.push_str("[^\\t\\n\\f\\r ]"),
+        'b' => out.push_str("(?-u:\\b)"),
+        '<' | '>' => out.push(character),
+        'Q' => {
+            let (literal, after) = rest.split_once("\\E").unwrap_or((rest, ""));
+            out.push_str(&::regex::escape(literal));
+            *rest = after;
+        }
+        'p' | 'P' | 'x' => {
+            let end = match rest.starts_with('{') {
+                true => rest.find('}').map_or(rest.len(), |at| at + 1),
+                false => 1 + usize::from(character == 'x'),
+            };
+            let (name, after) = rest.split_at_checked(end).unwrap_or(("", rest));
+            let negated = if character == 'p' { 'P' } else { 'p' };
+            out.extend(['\\', if name.starts_with("{^") { negated } else { character }]);
+            out.push_str(&name.replace('^', ""));
+            *rest = after;
+        }
+        _ => out.extend(['\\', character]),
+    }
+    !"dDwWsSpP".contains(character)
+}
+
+/// Translates what follows `[`.
+fn class(rest: &mut &str, out: &mut String) {
+    out.push('[');
+    if rest.starts_with('^') {
+        out.extend(take(rest));
+    }
+    loop {
+        let name = rest
+            .strip_prefix("[:")
+            .map(|name| name.trim_start_matches(|c: char| c == '^' || c.is_ascii_lowercase()));
+        if let Some(after) = name.and_then(|after| after.strip_prefix(":]")) {
+            out.push_str(&rest[..rest.len() - after.len()]);
+            *rest = after;
+        } else if class_member(rest, out) && rest.starts_with('-') && !rest.starts_with("-]") {
+            out.extend(take(rest));
+            class_member(rest, out);
+        }
+        if rest.is_empty() || rest.starts_with(']') {
+            return out.extend(take(rest));
+        }
+    }
+}
+
+fn class_member(rest: &mut &str, out: &mut String) -> bool {
+    match take(rest) {
+        Some('\\') => return escape(rest, out),
+        Some(character @ ('[' | ']' | '&' | '~' | '-' | '^')) => out.extend(['\\', character]),
+        character => out.extend(character),
+    }
+    true
+}

@@ -1,0 +1,118 @@
+//! Cost accounting during evaluation, in upstream's units.
+
+use super::{CALL_COST_LIMIT, EvalError, Result, Val};
+
+/// Bytes of work that count as one unit of cost.
+pub(super) const WORK_PER_COST: u64 = 100;
+
+/// What an evaluation has used.
+#[derive(Default)]
+pub(crate) struct Meter {
+    /// Upstream's cost of the current expression.
+    pub(super) cost: u64,
+    /// Bytes allocated or compared. Upstream charges little for some large operations (nested
+    /// equality, list concatenation, `replace`), so cost alone bounds neither time nor memory.
+    pub(super) work: u64,
+    /// The last computed regular expression, which a loop tends to use again.
+    pub(super) regex: Option<(String, regex::Regex)>,
+}
+
+impl Meter {
+    pub(super) fn charge(&mut self, cost: u64) -> Result<()> {
+        self.cost = self.cost.saturating_add(cost);
+        if self.cost > CALL_COST_LIMIT { Err(EvalError::CostLimit) } else { Ok(()) }
+    }
+
+    pub(super) fn bytes(&mut self, bytes: usize) -> Result<()> {
+        self.work = self.work.saturating_add(bytes as u64);
+        if self.work > CALL_COST_LIMIT * WORK_PER_COST { Err(EvalError::CostLimit) } else { Ok(()) }
+    }
+
+    /// Accounts for `count` values that are about to be stored.
+    pub(super) fn values(&mut self, count: usize) -> Result<()> {
+        self.bytes(count.saturating_mul(size_of::<Val>()))
+    }
+
+    /// Accounts for a call before it runs.
+    pub(super) fn call(&mut self, cost: Cost, args: &[Val], ambiguous: bool) -> Result<()> {
+        let size = |at: usize| args.get(at).map_or(0, Val::weight) as u64;
+        let is_text = matches!(args.first(), Some(Val::Str(_) | Val::Bytes(_)));
+        if is_text {
+            self.bytes(size(0) as usize / 8)?;
+        }
+        self.charge(match cost {
+            // cel-go charges by overload, and 1 where the checker could not choose one.
+            Cost::Add | Cost::Order | Cost::In | Cost::Convert if ambiguous => 1,
+            Cost::Add if !is_text => 1,
+            Cost::In if !args[1].is_list() => 1,
+            Cost::Search if is_text => size(0) / 10,
+            _ => cost.of(size(0), size(1)),
+        })
+    }
+}
+
+/// How the cost of a function depends on the sizes of its first two arguments.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(super) enum Cost {
+    Fixed(u64),
+    /// Reads its first argument.
+    Scan,
+    /// Reads its first argument and writes as much.
+    Rewrite,
+    /// Reads its second argument.
+    Affix,
+    /// Between string and bytes.
+    Convert,
+    Add,
+    Equal,
+    Order,
+    In,
+    Contains,
+    Regex,
+    /// One pass over a list or string.
+    Search,
+    Join,
+    /// Builds a list.
+    Build,
+    Sort,
+    /// Compares each pair of items so many times.
+    Sets(u64),
+    Network,
+    Validate,
+    Selector,
+}
+
+impl Cost {
+    pub(super) fn of(self, first: u64, second: u64) -> u64 {
+        match self {
+            Self::Fixed(cost) => cost,
+            Self::Scan | Self::Convert | Self::Join => traversal(first),
+            Self::Rewrite => first.div_ceil(5),
+            Self::Affix => traversal(second),
+            Self::Add => traversal(first.saturating_add(second)),
+            Self::Equal | Self::Order => traversal(first.min(second)),
+            Self::In => second,
+            Self::Contains => traversal(first).saturating_mul(traversal(second)),
+            Self::Regex => regex_cost(first, second),
+            Self::Search => first,
+            // The items are charged when their number is known.
+            Self::Build => 11,
+            Self::Sort => first.saturating_mul(first).saturating_mul(2).saturating_add(11),
+            Self::Sets(times) => {
+                first.saturating_mul(second).saturating_mul(times).saturating_add(1)
+            }
+            Self::Network => 4 + traversal(second),
+            Self::Validate => regex_cost(second, 30),
+            Self::Selector => second.saturating_mul(25).saturating_add(10),
+        }
+    }
+}
+
+/// The cost of reading a string.
+pub(super) fn traversal(size: u64) -> u64 {
+    size.div_ceil(10)
+}
+
+pub(super) fn regex_cost(text: u64, pattern: u64) -> u64 {
+    traversal(text.saturating_add(1)).saturating_mul(pattern.div_ceil(4))
+}

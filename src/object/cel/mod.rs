@@ -1,0 +1,197 @@
+//! The Common Expression Language as Kubernetes has it, for CRD rules and admission.
+//!
+//! `parse` reads the text, `check` turns it into a typed `tree`, `estimate` bounds its cost and
+//! `eval` runs it. Every function, with its signatures and cost, is one entry in `library`.
+//!
+//! The parser is the `cel` crate's. The rest is ours because that crate has no type checker and no
+//! cost accounting, and Kubernetes' API depends on both: a wrong field name fails when the rule is
+//! stored, and an expensive rule is stopped. `kube-cel` adds the libraries to that interpreter, but
+//! converts each object before evaluation; `value` borrows the JSON instead.
+
+mod check;
+mod compare;
+mod estimate;
+mod eval;
+mod library;
+mod macros;
+mod meter;
+mod parse;
+#[cfg(test)]
+mod tests;
+mod tree;
+mod types;
+mod value;
+
+use std::collections::BTreeMap;
+
+pub(crate) use eval::Evaluator;
+pub(crate) use library::authorizer::{AUTHORIZER, Access, RESOURCE_CHECK, Verdict};
+pub(crate) use library::regex::go_regex;
+pub(crate) use types::{Type, is_identifier};
+pub(crate) use value::Val;
+
+use super::Value;
+
+/// The most that one evaluation of one expression may cost.
+pub(crate) const CALL_COST_LIMIT: u64 = 1_000_000;
+/// The most that all rules of an object, or all expressions of a policy binding, may cost.
+pub(crate) const COST_BUDGET: u64 = 10_000_000;
+/// The deepest nesting of an expression.
+const DEPTH_MAX: usize = 250;
+
+/// Why an evaluation has no result.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum EvalError {
+    /// The expression passed [`CALL_COST_LIMIT`].
+    #[error("operation cancelled: actual cost limit exceeded")]
+    CostLimit,
+    /// The budget that it shares with other expressions is used up.
+    #[error(
+        "validation failed due to running out of cost budget, no further validation rules will be run"
+    )]
+    Budget,
+    /// An error value, such as a missing key. Only these can be absorbed by `&&` and `||`.
+    #[error("{0}")]
+    Failed(String),
+}
+
+type Result<T, E = EvalError> = std::result::Result<T, E>;
+
+fn failed(message: impl Into<String>) -> EvalError {
+    EvalError::Failed(message.into())
+}
+
+fn no_overload() -> EvalError {
+    failed("no such overload")
+}
+
+/// The fields of `variables`, each compiled or with its compile error.
+pub(crate) type Variables = BTreeMap<String, Result<Expression, String>>;
+
+/// What an expression may refer to.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Env<'a> {
+    /// Names and types, in the order of the values given to [`Evaluator::new`]. A name without a
+    /// type keeps its position but is not declared.
+    pub globals: &'a [(&'a str, Option<Type>)],
+    /// Declares `variables`.
+    pub variables: Option<&'a Variables>,
+    /// Declares `Object`, `JSONPatch` and `jsonpatch.escapeKey`.
+    pub patch_types: bool,
+}
+
+/// A parsed and type-checked expression.
+#[derive(Debug)]
+pub(crate) struct Expression {
+    root: tree::Node,
+    /// One bit for each global that it reads.
+    used: u32,
+}
+
+impl Expression {
+    /// The error lists each problem with its position, as cel-go does.
+    pub(crate) fn compile(source: &str, env: Env) -> Result<Self, String> {
+        let (ast, positions) = parse::parse(source)?;
+        check::check(&ast, &positions, env)
+    }
+
+    /// The type of the result.
+    pub(crate) fn result_type(&self) -> &Type {
+        &self.root.ty
+    }
+
+    /// Whether it reads the global at this position.
+    pub(crate) fn uses(&self, global: usize) -> bool {
+        self.used & (1 << global) != 0
+    }
+}
+
+/// The part of a CRD's validation rule that is compiled.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Expected {
+    /// `rule`.
+    Bool,
+    /// `messageExpression`.
+    String,
+}
+
+/// An expression over `self` and `oldSelf`.
+#[derive(Debug)]
+pub(crate) struct Program {
+    expression: Expression,
+    self_type: Type,
+    optional_old_self: bool,
+}
+
+/// Compiles one expression of `x-kubernetes-validations`.
+pub(crate) fn compile_rule(
+    source: &str,
+    self_type: &Type,
+    optional_old_self: bool,
+    expected: Expected,
+) -> Result<Program, String> {
+    let old = if optional_old_self { self_type.clone().optional() } else { self_type.clone() };
+    let globals = [("self", Some(self_type.clone())), ("oldSelf", Some(old))];
+    let (prefix, wanted, mismatch) = match expected {
+        Expected::Bool => ("", Type::Bool, "cel expression must evaluate to a bool"),
+        Expected::String => {
+            ("messageExpression ", Type::STRING, "messageExpression must evaluate to a string")
+        }
+    };
+    let expression = Expression::compile(source, Env { globals: &globals, ..Env::default() })
+        .map_err(|issues| format!("{prefix}compilation failed: {issues}"))?;
+    if !expression.result_type().is(&wanted) {
+        return Err(mismatch.to_owned());
+    }
+    Ok(Program { expression, self_type: self_type.clone(), optional_old_self })
+}
+
+impl Program {
+    /// Whether it is a transition rule.
+    pub(crate) fn uses_old_self(&self) -> bool {
+        self.expression.uses(1)
+    }
+
+    /// Upstream's estimate of one evaluation on the largest value that the schema allows.
+    pub(crate) fn estimated_cost(&self) -> u64 {
+        estimate::cost(&self.expression.root, &self.self_type)
+    }
+
+    /// Evaluates a rule and subtracts its cost from `budget`.
+    pub(crate) fn eval_rule(
+        &self,
+        this: &Value,
+        old: Option<&Value>,
+        budget: &mut u64,
+    ) -> Result<bool> {
+        Ok(matches!(self.eval(this, old, budget)?, Val::Bool(true)))
+    }
+
+    /// Evaluates a message and subtracts its cost from `budget`.
+    pub(crate) fn eval_message(
+        &self,
+        this: &Value,
+        old: Option<&Value>,
+        budget: &mut u64,
+    ) -> Result<String> {
+        self.eval(this, old, budget)?.text().map(str::to_owned)
+    }
+
+    fn eval<'a>(
+        &'a self,
+        this: &'a Value,
+        old: Option<&'a Value>,
+        budget: &mut u64,
+    ) -> Result<Val<'a>> {
+        let old = old.filter(|old| self.uses_old_self() && !old.is_null());
+        let old = match old.map(|old| Val::typed(old, &self.self_type)).transpose()? {
+            old if self.optional_old_self => Val::optional(old)?,
+            None if self.uses_old_self() => return Err(failed("no such attribute(s): oldSelf")),
+            old => old.unwrap_or(Val::Null),
+        };
+        let mut evaluator = Evaluator::new(vec![Val::typed(this, &self.self_type)?, old], *budget);
+        let result = evaluator.run(&self.expression);
+        *budget = evaluator.budget;
+        result
+    }
+}

@@ -1,0 +1,117 @@
+//! Parsing within limits, and compile errors in cel-go's format.
+
+use ::cel::common::ast::{IdedExpr, SourceInfo};
+use ::cel::parser::pratt_parser::{Lexer, TokenKind};
+
+use super::DEPTH_MAX;
+
+const CODE_POINTS_MAX: usize = 100_000;
+/// Longer source lines are not quoted in errors.
+const SNIPPET_MAX: usize = 16_384;
+/// The most problems reported for one expression.
+pub(super) const ISSUES_MAX: usize = 20;
+
+/// The syntax tree, with macros left as calls.
+///
+/// Of the crate's two parsers, only the generated one returns positions.
+pub(super) fn parse(source: &str) -> Result<(IdedExpr, SourceInfo), String> {
+    let size = source.chars().count();
+    if size > CODE_POINTS_MAX {
+        return Err(format!(
+            "ERROR: <input>:-1:0: expression code point size exceeds limit: size: {size}, limit {CODE_POINTS_MAX}"
+        ));
+    }
+    check_tokens(source)?;
+    let parser = ::cel::Env::default().parser().max_recursion_depth(DEPTH_MAX as u16);
+    parser.parse_with_source_info(source).map_err(|failure| {
+        let issues = failure.errors.iter().take(ISSUES_MAX).map(|error| {
+            issue(source, error.pos.0.max(1) as usize, error.pos.1.max(1) as usize, &error.msg)
+        });
+        issues.collect::<Vec<_>>().join("\n")
+    })
+}
+
+/// The nesting inside one pair of brackets.
+#[derive(Default)]
+struct Level {
+    /// Operators in the current term: each is one level of the tree.
+    operators: usize,
+    /// Field selections in the current operand.
+    selections: usize,
+    conditionals: usize,
+    /// The deepest operand of the current term.
+    operand: usize,
+    /// The deepest brackets of the current operand.
+    inner: usize,
+    deepest: usize,
+}
+
+/// Rejects deep nesting before a tree exists: the parser builds `1 + 1 + ...` in a loop, but
+/// the result is dropped recursively.
+fn check_tokens(source: &str) -> Result<(), String> {
+    use TokenKind::*;
+    let (mut lexer, mut outer, mut level) = (Lexer::new(source), Vec::new(), Level::default());
+    let mut previous = TokComma;
+    loop {
+        let token = lexer.lex();
+        match token.kind {
+            TokEnd => return Ok(()),
+            // A short text cannot nest deeply, and the parser has upstream's wording.
+            TokError if source.len() < DEPTH_MAX / 2 => return Ok(()),
+            TokError => {
+                let why = lexer.get_error().map_or("invalid token", |error| &error.message);
+                return Err(issue_at(source, token.start, &format!("Syntax error: {why}")));
+            }
+            TokWhitespace | TokComment => continue,
+            TokLeftParen | TokLeftBracket | TokLeftBrace => {
+                level.selections += usize::from(token.kind == TokLeftBracket);
+                outer.push(std::mem::take(&mut level));
+            }
+            TokRightParen | TokRightBracket | TokRightBrace => {
+                if let Some(parent) = outer.pop() {
+                    level = Level { inner: parent.inner.max(level.deepest + 1), ..parent };
+                }
+            }
+            TokComma => level = Level { deepest: level.deepest, ..Level::default() },
+            TokQuestion if previous == TokDot => {}
+            TokQuestion | TokColon | TokLogicalAnd | TokLogicalOr => {
+                let conditionals = level.conditionals + usize::from(token.kind == TokQuestion);
+                level = Level { conditionals, deepest: level.deepest, ..Level::default() };
+            }
+            TokDot => level.selections += 1,
+            TokNull | TokFalse | TokTrue | TokReservedWord | TokInt | TokUint | TokFloat
+            | TokString | TokBytes | TokIdent => {}
+            _ => (level.operators, level.selections, level.inner) = (level.operators + 1, 0, 0),
+        }
+        previous = token.kind;
+        level.operand = level.operand.max(level.selections + level.inner);
+        level.deepest = level.deepest.max(level.conditionals + level.operators + level.operand);
+        if level.deepest + outer.len() > DEPTH_MAX {
+            return Err(issue_at(source, token.start, &too_deep()));
+        }
+    }
+}
+
+pub(super) fn too_deep() -> String {
+    format!("expression recursion limit exceeded: {DEPTH_MAX}")
+}
+
+/// One problem at a byte offset.
+pub(super) fn issue_at(source: &str, offset: usize, message: &str) -> String {
+    let before = source.char_indices().take_while(|(at, _)| *at < offset);
+    let (line, column) = before.fold((1, 1), |(line, column), (_, character)| match character {
+        '\n' => (line + 1, 1),
+        _ => (line, column + 1),
+    });
+    issue(source, line, column, message)
+}
+
+fn issue(source: &str, line: usize, column: usize, message: &str) -> String {
+    let head = format!("ERROR: <input>:{line}:{column}: {message}");
+    match source.lines().nth(line - 1).filter(|text| text.len() <= SNIPPET_MAX) {
+        Some(text) => {
+            format!("{head}\n | {}\n | {}^", text.replace('\t', " "), ".".repeat(column - 1))
+        }
+        None => head,
+    }
+}

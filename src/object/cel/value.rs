@@ -1,0 +1,339 @@
+//! Values during evaluation. Input is borrowed, and converted one scalar at a time as it is read.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::rc::Rc;
+
+use base64::Engine;
+use base64::engine::general_purpose::{STANDARD, URL_SAFE};
+use jiff::civil::DateTime;
+
+use super::check::{VARIABLES, is_apply_type};
+use super::library::{self, time};
+use super::meter::Meter;
+use super::tree::Pattern;
+use super::types::DYN;
+use super::{Access, Result, Type, Verdict, failed, no_overload};
+use crate::object::quantity::Quantity;
+use crate::object::{Map, Value};
+
+/// The deepest nesting of computed lists, maps and optionals.
+const NESTING_MAX: u8 = 100;
+
+/// A CEL value; cheap to clone.
+#[derive(Clone, Debug)]
+pub(crate) enum Val<'a> {
+    Null,
+    Bool(bool),
+    Int(i64),
+    Uint(u64),
+    Double(f64),
+    Str(Text<'a>),
+    Bytes(Rc<[u8]>),
+    /// Nanoseconds.
+    Duration(i64),
+    /// In UTC. `jiff::Timestamp` ends a day before CEL's range does.
+    Timestamp(DateTime),
+    /// A list of the input, with its type.
+    JsonList(&'a [Value], &'a Type),
+    /// A map or object of the input, with its type.
+    JsonMap(&'a Map, &'a Type),
+    List(Rc<Computed<'a, Vec<Val<'a>>>>),
+    Map(Rc<Computed<'a, BTreeMap<Key<'a>, Val<'a>>>>),
+    Optional(Option<Rc<Val<'a>>>),
+    Type(&'a str),
+    Pattern(&'a Pattern),
+    Variables,
+    Quantity(Rc<Quantity>),
+    Semver(Rc<semver::Version>),
+    Ip(IpAddr),
+    Cidr(ipnet::IpNet),
+    Url(Rc<library::url::Url>),
+    Format(&'static str),
+    /// The authorizer, or a check that is being built from it.
+    Access(Rc<Access>),
+    Verdict(Rc<Verdict>),
+}
+
+/// A collection that the expression built.
+#[derive(Debug)]
+pub(crate) struct Computed<'a, T> {
+    pub content: T,
+    /// Tells a set from a list, and an object from a map.
+    pub ty: &'a Type,
+    depth: u8,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) enum Text<'a> {
+    Borrowed(&'a str),
+    Shared(Rc<str>),
+}
+
+impl std::ops::Deref for Text<'_> {
+    type Target = str;
+
+    fn deref(&self) -> &str {
+        match self {
+            Self::Borrowed(text) => text,
+            Self::Shared(text) => text,
+        }
+    }
+}
+
+/// A map's key, ordered as `compare` defines.
+#[derive(Clone, Debug)]
+pub(crate) struct Key<'a>(pub Val<'a>);
+
+impl From<bool> for Val<'_> {
+    fn from(value: bool) -> Self {
+        Self::Bool(value)
+    }
+}
+
+fn nested(deepest: Option<u8>) -> Result<u8> {
+    match deepest.unwrap_or(0) {
+        NESTING_MAX.. => {
+            Err(failed(format!("value is nested more than {NESTING_MAX} levels deep")))
+        }
+        depth => Ok(depth + 1),
+    }
+}
+
+impl<'a> Val<'a> {
+    /// JSON without a schema.
+    pub(crate) fn json(value: &'a Value) -> Self {
+        match value {
+            Value::Null => Self::Null,
+            Value::Bool(value) => Self::Bool(*value),
+            Value::Number(number) => match number.as_i64() {
+                Some(whole) => Self::Int(whole),
+                None => Self::Double(number.as_f64().unwrap_or(f64::NAN)),
+            },
+            Value::String(text) => Self::Str(Text::Borrowed(text)),
+            Value::Array(items) => Self::JsonList(items, &DYN),
+            Value::Object(map) => Self::JsonMap(map, &DYN),
+        }
+    }
+
+    /// JSON as its schema declares it.
+    pub(super) fn typed(value: &'a Value, ty: &'a Type) -> Result<Self> {
+        let invalid = |what: &str, text: &str| failed(format!("Invalid {what} {text:.100}"));
+        Ok(match (Self::json(value), ty) {
+            (Self::JsonList(items, _), _) => Self::JsonList(items, ty),
+            (Self::JsonMap(map, _), _) => Self::JsonMap(map, ty),
+            (Self::Int(whole), Type::Double) => Self::Double(whole as f64),
+            (Self::Double(number), Type::Int) if number.fract() == 0.0 => Self::Int(number as i64),
+            (Self::Str(text), Type::Duration) => Self::Duration(
+                time::schema_duration(&text).ok_or_else(|| invalid("duration", &text))?,
+            ),
+            (Self::Str(text), Type::Timestamp { .. }) => {
+                let time = time::timestamp(&text).or_else(|| text.parse().ok());
+                Self::Timestamp(time.ok_or_else(|| invalid("date-time formatted string", &text))?)
+            }
+            (Self::Str(text), Type::Bytes(_)) => {
+                let bytes = STANDARD.decode(&*text).or_else(|_| URL_SAFE.decode(&*text));
+                Self::Bytes(bytes.map_err(|_| invalid("byte formatted string", &text))?.into())
+            }
+            (value, _) => value,
+        })
+    }
+
+    pub(super) fn string(text: impl Into<Rc<str>>) -> Self {
+        Self::Str(Text::Shared(text.into()))
+    }
+
+    pub(super) fn list(items: Vec<Self>) -> Result<Self> {
+        Self::list_of(items, &DYN)
+    }
+
+    pub(super) fn list_of(content: Vec<Self>, ty: &'a Type) -> Result<Self> {
+        let depth = nested(content.iter().map(Self::depth).max())?;
+        Ok(Self::List(Rc::new(Computed { content, ty, depth })))
+    }
+
+    pub(super) fn map(content: BTreeMap<Key<'a>, Self>, ty: &'a Type) -> Result<Self> {
+        let depth = nested(content.values().map(Self::depth).max())?;
+        Ok(Self::Map(Rc::new(Computed { content, ty, depth })))
+    }
+
+    pub(super) fn optional(value: Option<Self>) -> Result<Self> {
+        nested(value.as_ref().map(Self::depth))?;
+        Ok(Self::Optional(value.map(Rc::new)))
+    }
+
+    fn depth(&self) -> u8 {
+        match self {
+            Self::List(list) => list.depth,
+            Self::Map(map) => map.depth,
+            Self::Optional(Some(inner)) => inner.depth() + 1,
+            _ => 0,
+        }
+    }
+
+    pub(crate) fn text(&self) -> Result<&str> {
+        let Self::Str(text) = self else { return Err(no_overload()) };
+        Ok(text)
+    }
+
+    pub(super) fn int(&self) -> Result<i64> {
+        let Self::Int(number) = self else { return Err(no_overload()) };
+        Ok(*number)
+    }
+
+    pub(super) fn bool(&self) -> Result<bool> {
+        let Self::Bool(value) = self else { return Err(no_overload()) };
+        Ok(*value)
+    }
+
+    /// The content of an optional.
+    pub(super) fn option(&self) -> Result<Option<Self>> {
+        let Self::Optional(inner) = self else { return Err(no_overload()) };
+        Ok(inner.as_deref().cloned())
+    }
+
+    pub(super) fn is_list(&self) -> bool {
+        matches!(self, Self::List(_) | Self::JsonList(..))
+    }
+
+    pub(super) fn is_map(&self) -> bool {
+        matches!(self, Self::Map(_) | Self::JsonMap(..))
+    }
+
+    /// The number of items, entries or bytes; 1 for a scalar.
+    pub(super) fn weight(&self) -> usize {
+        match self {
+            Self::Str(text) => text.len(),
+            Self::Pattern(pattern) => pattern.source.len(),
+            Self::Bytes(bytes) => bytes.len(),
+            Self::JsonList(items, _) => items.len(),
+            Self::JsonMap(map, _) => map.len(),
+            Self::List(list) => list.content.len(),
+            Self::Map(map) => map.content.len(),
+            _ => 1,
+        }
+    }
+
+    /// The item of a list at a position below its length.
+    pub(super) fn item(&self, at: usize) -> Result<Self> {
+        match self {
+            Self::JsonList(items, ty) => Self::typed(&items[at], ty.child("")),
+            Self::List(list) => Ok(list.content[at].clone()),
+            _ => Err(no_overload()),
+        }
+    }
+
+    pub(super) fn items(
+        &self,
+    ) -> Result<impl DoubleEndedIterator<Item = Result<Self>> + ExactSizeIterator> {
+        if !self.is_list() {
+            return Err(no_overload());
+        }
+        Ok((0..self.weight()).map(|at| self.item(at)))
+    }
+
+    /// The keys and values of a map, or the positions and items of a list.
+    pub(super) fn entries(&self) -> Result<Box<dyn Iterator<Item = Result<(Self, Self)>> + '_>> {
+        Ok(match self {
+            &Self::JsonMap(map, ty) => Box::new(map.iter().map(move |(key, value)| {
+                Ok((Self::Str(Text::Borrowed(key)), Self::typed(value, ty.child(key))?))
+            })),
+            Self::Map(map) => {
+                Box::new(map.content.iter().map(|(key, value)| Ok((key.0.clone(), value.clone()))))
+            }
+            _ => Box::new(self.items()?.zip(0..).map(|(item, at)| Ok((Self::Int(at), item?)))),
+        })
+    }
+
+    /// The value of a map or object for `key`. An object's null field is absent.
+    pub(super) fn get(&self, key: &Self) -> Result<Option<Self>> {
+        let found = match (self, key) {
+            (Self::Map(map), _) => return Ok(map.content.get(&Key(key.clone())).cloned()),
+            (&Self::JsonMap(map, Type::Object(object)), Self::Str(name)) => (object.field(name))
+                .and_then(|(name, ty)| Some((map.get(name).filter(|it| !it.is_null())?, ty))),
+            (&Self::JsonMap(map, ty), Self::Str(name)) => map.get(&**name).zip(Some(ty.child(""))),
+            _ => None,
+        };
+        found.map(|(value, ty)| Self::typed(value, ty)).transpose()
+    }
+
+    /// The result of `type(value)`.
+    pub(crate) fn type_name(&self) -> &'a str {
+        match self {
+            Self::Null => "null_type",
+            Self::Bool(_) => "bool",
+            Self::Int(_) => "int",
+            Self::Uint(_) => "uint",
+            Self::Double(_) => "double",
+            Self::Str(_) | Self::Pattern(_) => "string",
+            Self::Bytes(_) => "bytes",
+            Self::Duration(_) => "google.protobuf.Duration",
+            Self::Timestamp(_) => "google.protobuf.Timestamp",
+            Self::JsonList(..) | Self::List(_) => "list",
+            Self::JsonMap(..) => "map",
+            Self::Map(map) => match map.ty {
+                Type::Object(object) => &object.name,
+                _ => "map",
+            },
+            Self::Optional(_) => "optional_type",
+            Self::Type(_) => "type",
+            Self::Variables => VARIABLES,
+            Self::Quantity(_) => "kubernetes.Quantity",
+            Self::Semver(_) => "kubernetes.Semver",
+            Self::Ip(_) => "net.IP",
+            Self::Cidr(_) => "net.CIDR",
+            Self::Url(_) => "kubernetes.URL",
+            Self::Format(_) => "kubernetes.NamedFormat",
+            Self::Access(_) => super::AUTHORIZER,
+            Self::Verdict(_) => "kubernetes.authorization.Decision",
+        }
+    }
+
+    /// The JSON of a patch. The name of each nested `Object` type must be the path to it.
+    pub(crate) fn to_json(&self) -> Result<Value> {
+        self.export(None, &mut Meter::default())
+    }
+
+    fn export(&self, path: Option<&str>, meter: &mut Meter) -> Result<Value> {
+        // JSON takes several times the memory of a value.
+        meter.bytes(256 + 8 * self.weight() + path.map_or(0, str::len))?;
+        Ok(match self {
+            Self::Null => Value::Null,
+            Self::Bool(value) => (*value).into(),
+            Self::Int(number) => (*number).into(),
+            Self::Uint(number) => (*number).into(),
+            Self::Double(number) if *number == (*number as i64) as f64 => (*number as i64).into(),
+            Self::Double(number) if number.is_finite() => (*number).into(),
+            Self::Bytes(bytes) => STANDARD.encode(bytes).into(),
+            Self::Quantity(quantity) => quantity.to_string().into(),
+            Self::Optional(Some(inner)) => inner.export(path, meter)?,
+            _ if self.is_list() => {
+                self.items()?.map(|item| item?.export(path, meter)).collect::<Result<_>>()?
+            }
+            _ if self.is_map() => Value::Object(self.export_map(path, meter)?),
+            _ => library::convert::string(self)
+                .map_err(|_| {
+                    failed(format!("a value of type {} has no JSON form", self.type_name()))
+                })?
+                .into(),
+        })
+    }
+
+    fn export_map(&self, path: Option<&str>, meter: &mut Meter) -> Result<Map> {
+        let object = Some(self.type_name()).filter(|name| is_apply_type(name));
+        if let Some((name, path)) = object.zip(path).filter(|(name, path)| name != path) {
+            return Err(failed(format!(
+                "type mismatch: unexpected type name {name:?}, expected {path:?}, which matches field name path from root Object type"
+            )));
+        }
+        let mut map = Map::new();
+        for entry in self.entries()? {
+            let (key, value) = entry?;
+            let key = key.text().map_err(|_| failed("map keys in a patch must be strings"))?;
+            meter.bytes(8 * key.len())?;
+            let inner = object.map(|name| format!("{name}.{key}"));
+            map.insert(key.to_owned(), value.export(inner.as_deref().or(path), meter)?);
+        }
+        Ok(map)
+    }
+}
