@@ -3,14 +3,17 @@
 //! Why a trait of defaults: most kinds need none of these; generic handlers call them at fixed
 //! points of the one write path (upstream's `rest.RESTCreateStrategy` and its kin).
 
+use std::any::Any;
 use std::sync::Arc;
 use std::time::Duration;
 
 use jiff::Timestamp;
 
 use super::context::RequestContext;
+use super::custom;
 use super::storage::{Companion, Lookup};
 use crate::client::{Propagation, User};
+use crate::object::schema::{self, Root};
 use crate::object::status::{FieldError, Result};
 use crate::object::{Gvk, Gvr, Value, meta};
 
@@ -86,6 +89,24 @@ impl Kind {
     pub fn gvr(&self) -> Gvr {
         Gvr::new(self.gvk.group.clone(), self.gvk.version.clone(), self.resource.clone())
     }
+
+    /// What its CustomResourceDefinition says of this version; `None` for a built-in kind.
+    pub(crate) fn custom(&self) -> Option<&custom::Version> {
+        self.strategy.as_any()?.downcast_ref()
+    }
+
+    /// The type by which its objects are merged.
+    pub(crate) fn root(&self) -> Option<Root<'_>> {
+        match self.custom() {
+            Some(version) => version.root(),
+            None => schema::builtin().root(&self.gvk),
+        }
+    }
+
+    /// The kind of its lists.
+    pub(crate) fn list_kind(&self) -> String {
+        self.custom().map_or_else(|| format!("{}List", self.gvk.kind), |it| it.list_kind.clone())
+    }
 }
 
 /// What a strategy may know of the request.
@@ -104,8 +125,13 @@ pub struct Write<'a> {
 
 /// What a kind brings of its own. Every method has the meaning that suits most kinds.
 pub trait Strategy: Send + Sync {
-    /// Defaults that the schema table cannot express. Called on writes and on reads of old objects;
-    /// must be idempotent.
+    /// The strategy itself, for the one of custom resources.
+    #[doc(hidden)]
+    fn as_any(&self) -> Option<&dyn Any> {
+        None
+    }
+
+    /// Defaults that the schema table cannot express. Called on writes; must be idempotent.
     fn default(&self, _object: &mut Value) {}
 
     /// Called before a create is admitted: drop what clients may not set.

@@ -14,12 +14,11 @@ use super::data;
 use super::handlers::{create, delete, deletecollection, get, list, patch, scale, update, watch};
 use super::kind::Subresource;
 use super::server::{Api, Call};
-use super::{body, chain::identity, metrics, subresources, virtuals};
+use super::{body, chain::identity, custom, metrics, subresources, virtuals};
 use crate::client::{
     Client, DeleteOptions, List, ListOptions, PatchKind, Target, User, Watch, WriteOptions,
 };
 use crate::object::Value;
-use crate::object::schema::{self, decode};
 use crate::object::status::{Result, Status};
 use crate::stdx::ids;
 
@@ -83,7 +82,7 @@ impl LocalClient {
             attributes.label_selector.clone_from(&options.label_selector);
         }
         authorize(&self.api, &attributes).await?;
-        let kind = self.api.registry.load().resource(&target.gvr).cloned();
+        let kind = custom::find(&self.api, &target.gvr).await;
         let kind = kind.ok_or_else(Status::no_such_path)?;
         let name = attributes.subresource.as_str();
         if !name.is_empty() && kind.subresource(name).is_none() {
@@ -113,15 +112,13 @@ impl LocalClient {
 }
 
 /// A component's object is checked against its type like anybody's.
-fn conform(call: &Call, body: Value, options: &WriteOptions) -> Result<Value> {
-    let Some(root) = schema::builtin().root(&call.kind.gvk) else { return Ok(body) };
-    let how = super::handlers::validation_of(&options.field_validation);
-    let mut value = decode::value(body, root, how).map_err(Status::bad_request)?.value;
-    if let Some(map) = value.as_object_mut() {
-        map.insert("apiVersion".to_owned(), call.kind.gvk.api_version().into());
-        map.insert("kind".to_owned(), call.kind.gvk.kind.clone().into());
+fn conform(call: &Call, mut body: Value, options: &WriteOptions) -> Result<Value> {
+    if body.is_null() || body.is_object() {
+        body["apiVersion"] = call.kind.gvk.api_version().into();
+        body["kind"] = call.kind.gvk.kind.clone().into();
     }
-    Ok(value)
+    let how = super::handlers::validation_of(&options.field_validation);
+    Ok(super::handlers::check(&call.kind, body, how).map_err(Status::bad_request)?.value)
 }
 
 #[async_trait]
@@ -156,7 +153,7 @@ impl Client for LocalClient {
     }
 
     async fn create(&self, target: &Target, body: Value, options: &WriteOptions) -> Result<Value> {
-        if self.api.registry.load().resource(&target.gvr).is_none() {
+        if custom::find(&self.api, &target.gvr).await.is_none() {
             let attributes = self.attributes(target, "create");
             authorize(&self.api, &attributes).await?;
             let request = self.request();

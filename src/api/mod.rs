@@ -16,6 +16,7 @@
 //! | [`router`], [`query`], [`negotiate`] | path, query and media types into typed wishes |
 //! | [`handlers`] | one file a verb; `write` is the one write path |
 //! | [`registry`], [`resources`], [`kind`] | which kinds are served, and what each brings |
+//! | `custom` | the kinds that CustomResourceDefinitions add |
 //! | [`virtuals`], [`hooks`] | kinds that are computed and never stored |
 //! | [`metrics`] | what nodes and pods use, asked of the nodes |
 //! | [`subresources`] | binding, eviction, logs, exec, proxies |
@@ -32,6 +33,7 @@ pub mod body;
 pub mod bootstrap;
 pub mod chain;
 pub mod context;
+pub(crate) mod custom;
 pub mod data;
 pub mod discovery;
 pub mod handlers;

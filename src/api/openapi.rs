@@ -18,6 +18,7 @@ use sha2::{Digest, Sha256};
 
 use super::body::{self, Reply};
 use super::chain::Incoming;
+use super::custom::openapi::{self as custom, Style};
 use super::kind::Subresource;
 use super::negotiate;
 use super::registry::Registry;
@@ -27,16 +28,13 @@ use crate::object::schema::openapi::{self, Resource};
 use crate::object::status::{Result, Status};
 use crate::object::{GroupVersion, Gvk, Value};
 
-/// The documents of one registry, made when first asked for.
+/// The documents, made when first asked for.
 #[derive(Default)]
 pub struct OpenApi {
-    made: Mutex<Made>,
-}
-
-#[derive(Default)]
-struct Made {
-    of: Option<Arc<Registry>>,
-    documents: HashMap<String, Bytes>,
+    /// By name: its hash and its compressed bytes.
+    made: Mutex<HashMap<String, (String, Bytes)>>,
+    /// One request works at a time: a document takes tens of megabytes while it is made.
+    working: Arc<tokio::sync::Mutex<()>>,
 }
 
 /// The key of the v2 document among those of v3.
@@ -48,6 +46,16 @@ struct Line {
     kind: Gvk,
     namespaced: bool,
     verbs: Vec<String>,
+}
+
+/// [`answer`] on a thread that may block.
+pub(super) async fn serve(api: Arc<Api>, incoming: Incoming) -> Result<Reply> {
+    let turn = api.openapi.working.clone().lock_owned().await;
+    let work = move || {
+        let _turn = turn;
+        answer(&api, &incoming).unwrap_or_else(|| Err(Status::no_such_path()))
+    };
+    tokio::task::spawn_blocking(work).await.map_err(Status::internal)?
 }
 
 /// Answers what is an OpenAPI path; `None` for others.
@@ -116,11 +124,14 @@ fn index(api: &Api, registry: &Registry) -> Value {
 /// Changes with what is served and with the program, without making the document.
 fn hash(api: &Api, registry: &Registry, version: Option<&GroupVersion>) -> String {
     let mut hasher = Sha256::new();
-    hasher.update(concat!(env!("CARGO_PKG_VERSION"), " 1.36 "));
+    hasher.update(concat!(env!("CARGO_PKG_VERSION"), " 1.36 r2 "));
     hasher.update(option_env!("CLUSTERD_COMMIT").unwrap_or(""));
     let mut add = |version: &GroupVersion| {
         for line in lines(api, registry, version) {
             hasher.update(format!("{version} {} {} {:?};", line.path, line.kind, line.verbs));
+        }
+        for kind in registry.in_version(&version.group, &version.version) {
+            hasher.update(kind.custom().map_or("", |custom| custom.identity()));
         }
     };
     match version {
@@ -205,24 +216,35 @@ fn make(api: &Api, registry: &Registry, name: &str) -> Value {
     let release = release["gitVersion"].as_str().unwrap_or("");
     if let Some(version) = version_of(name) {
         let lines = lines(api, registry, &version);
-        return with_resources(&lines, |served| {
+        let mut document = with_resources(&lines, |served| {
             openapi::v3_document(&version.group, &version.version, release, served)
         });
+        for kind in registry.in_version(&version.group, &version.version) {
+            custom::complete_paths(&mut document["paths"], kind);
+            custom::add_schemas(&mut document["components"]["schemas"], kind, Style::V3);
+        }
+        return document;
     }
-    let mut paths = serde_json::Map::new();
+    let (mut paths, mut definitions) = (serde_json::Map::new(), openapi::v2_definitions());
     for version in versions(api, registry) {
         let prefix = format!("/{}", name_of(&version));
         let lines = lines(api, registry, &version);
-        let found = with_resources(&lines, |served| openapi::paths(&prefix, served));
+        let mut found = with_resources(&lines, |served| openapi::paths(&prefix, served));
+        for kind in registry.in_version(&version.group, &version.version) {
+            custom::complete_paths(&mut found, kind);
+            custom::add_schemas(&mut definitions, kind, Style::V2);
+        }
         if let Value::Object(found) = found {
-            paths.extend(found);
+            paths.extend(found.into_iter().map(|(path, item)| (path, openapi::v2_path(item))));
         }
     }
-    json!({"swagger": "2.0", "info": {"title": "Kubernetes", "version": release},
-        "paths": paths, "definitions": openapi::v2_definitions(),
+    let mut document = json!({"swagger": "2.0", "info": {"title": "Kubernetes", "version": release},
         "securityDefinitions": {"BearerToken": {"type": "apiKey", "in": "header",
             "name": "authorization", "description": "Bearer Token authentication"}},
-        "security": [{"BearerToken": []}]})
+        "security": [{"BearerToken": []}]});
+    document["paths"] = paths.into();
+    document["definitions"] = definitions;
+    document
 }
 
 fn document(
@@ -240,7 +262,7 @@ fn document(
         *reply.status_mut() = StatusCode::NOT_MODIFIED;
         reply
     } else {
-        let zipped = zipped(api, registry, name)?;
+        let zipped = zipped(api, registry, name, hash)?;
         let asked = headers.get(header::ACCEPT_ENCODING).and_then(|value| value.to_str().ok());
         if asked.is_some_and(|text| text.contains("gzip")) {
             let mut reply = body::reply(StatusCode::OK, "application/json", zipped);
@@ -263,24 +285,17 @@ fn document(
     Ok(reply)
 }
 
-fn zipped(api: &Api, registry: &Arc<Registry>, name: &str) -> Result<Bytes> {
-    {
-        let mut made = api.openapi.made.lock();
-        if !made.of.as_ref().is_some_and(|of| Arc::ptr_eq(of, registry)) {
-            *made = Made { of: Some(registry.clone()), documents: HashMap::new() };
-        }
-        if let Some(found) = made.documents.get(name) {
-            return Ok(found.clone());
-        }
+fn zipped(api: &Api, registry: &Registry, name: &str, hash: &str) -> Result<Bytes> {
+    if let Some((_, bytes)) = api.openapi.made.lock().get(name).filter(|(of, _)| of == hash) {
+        return Ok(bytes.clone());
     }
-    // Made without the lock: two clients at once make it twice, which harms nobody.
     let value = make(api, registry, name);
     let mut encoder = GzEncoder::new(Vec::new(), Compression::default());
     encoder.write_all(&body::to_bytes(&value)).map_err(Status::internal)?;
-    let bytes = Bytes::from(encoder.finish().map_err(Status::internal)?);
+    let bytes = Bytes::from(encoder.finish().map_err(Status::internal)?.into_boxed_slice());
     let mut made = api.openapi.made.lock();
-    if made.of.as_ref().is_some_and(|of| Arc::ptr_eq(of, registry)) {
-        made.documents.insert(name.to_owned(), bytes.clone());
-    }
+    let served = versions(api, registry);
+    made.retain(|name, _| version_of(name).is_none_or(|version| served.contains(&version)));
+    made.insert(name.to_owned(), (hash.to_owned(), bytes.clone()));
     Ok(bytes)
 }

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use super::context::Attributes;
+use super::custom::Definitions;
 use super::kind::{Kind, Subresource};
 use crate::object::status::{Result, Status};
 use crate::object::{GroupVersion, Gvk, Gvr};
@@ -18,14 +19,33 @@ pub struct Registry {
     by_kind: HashMap<Gvk, Arc<Kind>>,
     /// Sorted by resource within a group and version.
     groups: BTreeMap<(String, String), Vec<Arc<Kind>>>,
+    /// The stored CustomResourceDefinitions, served or not.
+    pub(super) definitions: Definitions,
+    /// Held while a successor is made, and passed on to it.
+    pub(super) swap_lock: Arc<parking_lot::Mutex<()>>,
 }
 
 impl Registry {
     /// A registry of these kinds.
     pub fn new(kinds: impl IntoIterator<Item = Kind>) -> Self {
+        Self::of(kinds.into_iter().map(Arc::new).collect())
+    }
+
+    /// The same built-in kinds with the kinds of these definitions.
+    pub(super) fn with_definitions(&self, definitions: Definitions) -> Self {
+        let custom = definitions.values().flat_map(|definition| definition.served());
+        let kinds = Self::of(self.built_in().chain(custom).cloned().collect());
+        Self { definitions, swap_lock: self.swap_lock.clone(), ..kinds }
+    }
+
+    /// Every kind that is not custom.
+    pub(super) fn built_in(&self) -> impl Iterator<Item = &Arc<Kind>> {
+        self.all().filter(|kind| kind.custom().is_none())
+    }
+
+    fn of(kinds: Vec<Arc<Kind>>) -> Self {
         let mut this = Self::default();
         for kind in kinds {
-            let kind = Arc::new(kind);
             this.by_resource.insert(kind.gvr(), kind.clone());
             this.by_kind.insert(kind.gvk.clone(), kind.clone());
             let at = (kind.gvk.group.clone(), kind.gvk.version.clone());
@@ -112,7 +132,7 @@ const GROUP_ORDER: [&str; 23] = [
 ];
 
 /// GA before beta before alpha, then the higher number (apimachinery `CompareKubeAwareVersionStrings`).
-fn version_rank(version: &str) -> (u8, u32, u32) {
+pub(super) fn version_rank(version: &str) -> (u8, u32, u32) {
     let Some(rest) = version.strip_prefix('v') else { return (0, 0, 0) };
     let digits = rest.find(|c: char| !c.is_ascii_digit()).unwrap_or(rest.len());
     let major = rest[..digits].parse().unwrap_or(0);

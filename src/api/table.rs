@@ -50,6 +50,9 @@ fn has_own_name(kind: &Kind) -> bool {
 pub fn columns(kind: &Kind) -> Value {
     let name = json!({"name": "Name", "type": "string", "format": "name", "description": NAME_IS,
         "priority": 0});
+    if let Some(version) = kind.custom() {
+        return std::iter::once(name).chain(version.columns.definitions()).collect();
+    }
     let name = (!has_own_name(kind)).then_some(name);
     let rest = kind.strategy.columns().iter().map(|column| {
         json!({"name": column.name, "type": column.kind, "format": column.format,

@@ -71,7 +71,8 @@ impl Remains {
             return;
         }
         self.objects.insert(gvr.clone(), left.len());
-        let held = left.iter().any(|object| !meta::finalizers(object).is_empty());
+        // An object that is being deleted waits for a finalizer or for its node: that is no error.
+        let held = left.iter().any(|it| meta::is_deleting(it) || !meta::finalizers(it).is_empty());
         for finalizer in left.iter().flat_map(meta::finalizers) {
             *self.finalizers.entry(finalizer.to_owned()).or_default() += 1;
         }
@@ -184,9 +185,12 @@ impl Namespaces {
         let live = pods.iter().filter(|pod| !pods::is_terminal(pod));
         let graces = live.filter_map(|pod| pod.spec.as_ref()?.termination_grace_period_seconds);
         let grace = graces.max().unwrap_or(0);
+        if self.seconds_deleting(namespace) >= grace { 0 } else { grace }
+    }
+
+    fn seconds_deleting(&self, namespace: &Namespace) -> i64 {
         let since = namespace.metadata.deletion_timestamp.as_ref().map(|time| time.0);
-        let passed = since.map_or(0, |since| self.clock.now().duration_since(since).as_secs());
-        if passed >= grace { 0 } else { grace }
+        since.map_or(0, |since| self.clock.now().duration_since(since).as_secs().max(0))
     }
 
     async fn empty(&self, pass: &Pass, namespace: &Namespace) -> Remains {
@@ -219,8 +223,10 @@ async fn delete_all(pass: &Pass, gvr: &Gvr, namespace: &str) -> Result<Vec<Value
     }
     let options =
         DeleteOptions { propagation: Some(Propagation::Background), ..DeleteOptions::default() };
-    pass.client().delete_collection(&target, &options, &ListOptions::default()).await?;
-    list(pass, &target).await
+    match pass.client().delete_collection(&target, &options, &ListOptions::default()).await {
+        Err(status) if !status.is_not_found() => Err(status),
+        _ => list(pass, &target).await,
+    }
 }
 
 async fn list(pass: &Pass, target: &Target) -> Result<Vec<Value>> {
@@ -304,7 +310,9 @@ impl Controller for Namespaces {
             return Err(Status::internal(remains.errors.join(", ")));
         }
         if remains.estimate > 0 {
-            return Ok(Action::After(delay::of_seconds(remains.estimate / 2 + 1)));
+            // Most finalizers are done within a moment, so the first checks come early.
+            let seconds = remains.estimate.min(self.seconds_deleting(&namespace)) / 2 + 1;
+            return Ok(Action::After(delay::of_seconds(seconds)));
         }
         if let Some(finalizers) = changed.spec.as_mut().and_then(|spec| spec.finalizers.as_mut()) {
             finalizers.retain(|name| name != FINALIZER);
@@ -324,6 +332,14 @@ mod tests {
 
     use super::*;
     use serde_json::json;
+
+    #[test]
+    fn a_pod_that_outlasts_its_grace_period_is_no_error() {
+        let pod = json!({"metadata": {"deletionTimestamp": "2026-01-01T00:00:00Z"}});
+        let mut remains = Remains::default();
+        remains.add(&Pod::gvr(), &[pod], 0);
+        assert_eq!((remains.errors.len(), remains.estimate), (0, FINALIZERS_SECONDS));
+    }
 
     #[test]
     fn what_remains_is_told_in_upstreams_words() {

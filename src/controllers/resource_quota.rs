@@ -30,6 +30,8 @@ use crate::stdx::clock::SharedClock;
 const PERIOD: Duration = Duration::from_secs(5 * 60);
 /// When the second count comes.
 const SECOND_LOOK: Duration = Duration::from_secs(1);
+/// The delay after a resource could not be listed.
+const RECOUNT: Duration = Duration::from_secs(30);
 
 type Hard = BTreeMap<String, ApiQuantity>;
 
@@ -66,8 +68,15 @@ impl Quotas {
         })
     }
 
-    /// What is used now of each amount that the quota names.
-    async fn count(&self, pass: &Pass, quota: &ResourceQuota) -> Result<Amounts> {
+    /// What is used now of each amount that the quota names, and whether all could be counted. A
+    /// resource that cannot be listed keeps its amounts from `before`.
+    async fn count(
+        &self,
+        pass: &Pass,
+        quota: &ResourceQuota,
+        before: &Amounts,
+    ) -> Result<(Amounts, bool)> {
+        let mut complete = true;
         let names = hard(quota);
         let mut used: Amounts = names.keys().map(|name| (name.clone(), Quantity::ZERO)).collect();
         let as_value = quota.to_value();
@@ -78,7 +87,20 @@ impl Quotas {
                 continue;
             }
             let target = Target::all(&gvr, quota.namespace());
-            let list = pass.client().list(&target, &ListOptions::default()).await?;
+            let list = match pass.client().list(&target, &ListOptions::default()).await {
+                Ok(list) => list,
+                Err(status) if group.is_empty() => return Err(status),
+                Err(status) => {
+                    if !status.is_not_found() {
+                        tracing::warn!(quota = %quota.key(), "cannot count {gvr}: {status}");
+                    }
+                    used.retain(|name, _| !concerns(group, resource, name));
+                    let known = before.iter().filter(|(name, _)| concerns(group, resource, name));
+                    used.extend(known.map(|(name, amount)| (name.clone(), *amount)));
+                    complete = false;
+                    continue;
+                }
+            };
             for bytes in list.items {
                 let object: Value = serde_json::from_slice(&bytes).map_err(Status::internal)?;
                 if !in_scope(&as_value, group, resource, &object) {
@@ -91,7 +113,7 @@ impl Quotas {
                 }
             }
         }
-        Ok(used)
+        Ok((used, complete))
     }
 }
 
@@ -134,7 +156,6 @@ impl Controller for Quotas {
         if told && self.is_counted(key, &quota) {
             return Ok(Action::Await);
         }
-        let used = self.count(pass, &quota).await?;
         let before = quota.status.as_ref().and_then(|status| status.used.as_ref());
         let before: Amounts = before
             .into_iter()
@@ -143,7 +164,11 @@ impl Controller for Quotas {
                 (name.clone(), Quantity::parse(&amount.0).unwrap_or(Quantity::ZERO))
             })
             .collect();
+        let (used, complete) = self.count(pass, &quota, &before).await?;
         if told && before == used {
+            if !complete {
+                return Ok(Action::After(RECOUNT));
+            }
             let entry = (quota.uid().to_owned(), hard(&quota), self.clock.monotonic());
             self.counted.lock().insert(key.clone(), entry);
             return Ok(Action::Await);

@@ -25,6 +25,9 @@ const PAGE_OBJECTS: u64 = 500;
 /// A watch that stood this long was a good one: when it breaks, the next is begun at once.
 const GOOD_AFTER: Duration = Duration::from_secs(1);
 
+/// The delay before a resource that is not served is requested again.
+const NOT_SERVED_RETRY: Duration = Duration::from_secs(1);
+
 /// Takes what a reflector reads.
 pub trait Sink: Send + Sync + 'static {
     /// The whole collection as it was at `revision`.
@@ -37,6 +40,10 @@ pub trait Sink: Send + Sync + 'static {
     fn progress(&self, revision: u64);
     /// The revision up to which everything was given to this sink; 0 for none.
     fn revision(&self) -> u64;
+    /// Whether the resource may cease to be served, so that a 404 is expected and not logged.
+    fn may_be_removed(&self) -> bool {
+        false
+    }
 }
 
 /// What a reflector follows.
@@ -104,6 +111,9 @@ impl Session {
             match end {
                 Ok(()) => fresh = false,
                 Err(status) if status.is_expired() && !fresh => fresh = true,
+                Err(status) if status.is_not_found() && self.sink.may_be_removed() => {
+                    stop.run_until_cancelled(tokio::time::sleep(NOT_SERVED_RETRY)).await;
+                }
                 Err(status) => return Err(status),
             }
         }

@@ -4,6 +4,7 @@ mod api;
 mod chaos;
 mod cluster;
 mod controllers;
+mod custom;
 mod e2e;
 mod etcd;
 mod host;

@@ -1,38 +1,88 @@
 //! Stored bytes into the version that was asked for, and back.
 //!
-//! Why so little: in the storage version, which is nearly always, bytes pass untouched.
+//! In the storage version, which is nearly always, bytes pass untouched. Custom resources may need a
+//! conversion webhook; its failure fails the request.
 
 use bytes::Bytes;
 
 use crate::api::body::to_bytes;
 use crate::api::data;
 use crate::api::kind::Kind;
+use crate::api::server::{Api, Call};
+use crate::api::storage::Companion;
 use crate::object::status::Result;
 use crate::object::{Value, meta};
 use crate::store::Entry;
 
-/// An entry's bytes in `kind`'s version.
-pub fn bytes(kind: &Kind, stored: &Bytes) -> Result<Bytes> {
+/// The stored bytes of a built-in kind in `kind`'s version.
+pub(super) fn built_in_bytes(kind: &Kind, stored: &Bytes) -> Result<Bytes> {
     if kind.is_stored() {
         return Ok(stored.clone());
     }
-    Ok(to_bytes(&value(kind, stored)?).into())
+    Ok(to_bytes(&built_in_value(kind, stored)?).into())
 }
 
-/// Stored bytes as a value in `kind`'s version.
-pub fn value(kind: &Kind, stored: &[u8]) -> Result<Value> {
+/// The same as a value.
+pub(super) fn built_in_value(kind: &Kind, stored: &[u8]) -> Result<Value> {
     let value = data::decode(stored)?;
     if kind.is_stored() { Ok(value) } else { kind.strategy.convert(value, &kind.gvk) }
 }
 
-/// A value in `kind`'s version as it is stored.
-pub fn stored(kind: &Kind, value: Value) -> Result<Value> {
+/// An entry's bytes in the call's version.
+pub(super) async fn bytes(call: &Call, entry: &Entry) -> Result<Bytes> {
+    let Some(version) = call.kind.custom() else { return built_in_bytes(&call.kind, &entry.value) };
+    let stored = vec![(entry.value.clone(), entry.mod_revision)];
+    Ok(version.read(&call.api, stored).await?.pop().unwrap_or_default())
+}
+
+/// An entry as a value in the call's version.
+pub(super) async fn value(call: &Call, entry: &Entry) -> Result<Value> {
+    match call.kind.custom() {
+        Some(_) => data::decode(&bytes(call, entry).await?),
+        None => built_in_value(&call.kind, &entry.value),
+    }
+}
+
+/// A value in the call's version as it is stored. Adds the conditions that this form depends on.
+pub(super) async fn stored(
+    call: &Call,
+    mut value: Value,
+    companions: &mut Vec<Companion>,
+) -> Result<Value> {
+    let kind = &call.kind;
+    if let Some(version) = kind.custom() {
+        let creates = call.attributes.verb == "create";
+        companions.push(version.prepare_storage(call, &mut value, creates).await?);
+        return Ok(value);
+    }
     if kind.is_stored() { Ok(value) } else { kind.strategy.convert(value, &kind.storage_version) }
 }
 
-/// What was written: the value that was given to the store and the entry that came of it.
-pub fn written(kind: &Kind, mut value: Value, entry: &Entry) -> Result<(Value, Bytes)> {
-    meta::set(&mut value, &["metadata", "resourceVersion"], entry.mod_revision.to_string());
-    let bytes = if kind.is_stored() { entry.value.clone() } else { to_bytes(&value).into() };
-    Ok((value, bytes))
+/// What was written, in the call's version: from the result of [`stored`] and the entry that came of it.
+pub(super) async fn written(
+    call: &Call,
+    mut stored: Value,
+    entry: &Entry,
+) -> Result<(Value, Bytes)> {
+    let bytes = bytes(call, entry).await?;
+    if bytes != entry.value {
+        return Ok((data::decode(&bytes)?, bytes));
+    }
+    meta::set(&mut stored, &["metadata", "resourceVersion"], entry.mod_revision.to_string());
+    Ok((stored, bytes))
+}
+
+/// An object of one served version of a resource in another.
+pub(crate) async fn to_version(api: &Api, object: Value, from: &Kind, to: &Kind) -> Result<Value> {
+    if from.gvk == to.gvk {
+        return Ok(object);
+    }
+    if let Some(version) = to.custom() {
+        return version.convert_from(api, object).await;
+    }
+    let stored = match from.is_stored() {
+        true => object,
+        false => from.strategy.convert(object, &from.storage_version)?,
+    };
+    if to.is_stored() { Ok(stored) } else { to.strategy.convert(stored, &to.gvk) }
 }

@@ -1,7 +1,7 @@
 //! POST of a new object.
 
 use super::write::{self, Written};
-use super::{fields, prepare, warn_inert};
+use super::{fields, prepare};
 use crate::api::metadata;
 use crate::api::server::Call;
 use crate::client::WriteOptions;
@@ -16,7 +16,6 @@ pub async fn create(call: &Call, mut body: Value, options: &WriteOptions) -> Res
     if !repeated.is_empty() {
         call.warn(write::repeated_owners(&repeated, ""));
     }
-    warn_inert(call, &call.kind);
     let track = fields::update(call, options);
     write::create(call, &body, options, &track).await
 }

@@ -12,6 +12,7 @@ use super::admit::Admission;
 use super::convert;
 use super::write::{self, Written};
 use crate::api::admission::Operation;
+use crate::api::custom;
 use crate::api::data::{self, Change, Outcome};
 use crate::api::metadata::{FOREGROUND, ORPHAN};
 use crate::api::server::Call;
@@ -31,12 +32,21 @@ pub enum Deleted {
 
 /// Deletes the object that `call` names.
 pub async fn delete(call: &Call, options: &DeleteOptions) -> Result<Deleted> {
+    attempts(call, options, true).await
+}
+
+/// For the objects of a deleted CustomResourceDefinition: their webhooks are often removed with it.
+pub(crate) async fn without_admission(call: &Call) -> Result<Deleted> {
+    attempts(call, &DeleteOptions::default(), false).await
+}
+
+async fn attempts(call: &Call, options: &DeleteOptions, admit: bool) -> Result<Deleted> {
     let name = call.attributes.name.as_str();
     let key = call.key(name);
     let mut entry = call.api.data.fresh().await?.get(&key);
     for _ in 0..PATCH_ATTEMPTS_MAX {
         let present = entry.ok_or_else(|| Status::not_found(&call.kind.gvr(), name))?;
-        match delete_once(call, options, &key, &present).await? {
+        match delete_once(call, options, &key, &present, admit).await? {
             Ok(deleted) => return Ok(deleted),
             Err(now) => entry = now,
         }
@@ -51,14 +61,16 @@ async fn delete_once(
     options: &DeleteOptions,
     key: &Bytes,
     entry: &Arc<Entry>,
+    admit: bool,
 ) -> Result<std::result::Result<Deleted, Again>> {
-    let kind = &call.kind;
-    let old = Arc::new(convert::value(kind, &entry.value)?);
+    let old = Arc::new(convert::value(call, entry).await?);
     check_preconditions(call, options, &old)?;
     let name = call.attributes.name.as_str();
-    Admission::new(call, Operation::Delete, name, Some(old.clone()), options.dry_run)
-        .without_object()
-        .await?;
+    if admit {
+        Admission::new(call, Operation::Delete, name, Some(old.clone()), options.dry_run)
+            .without_object()
+            .await?;
+    }
     let plan = match data::is_unreadable(&old) {
         // Nobody who would have to finish it sees it.
         true => Plan::Remove,
@@ -81,7 +93,7 @@ async fn delete_once(
             })
         }
         Plan::Pending => {
-            let bytes = convert::bytes(kind, &entry.value)?;
+            let bytes = convert::bytes(call, entry).await?;
             let value = (*old).clone();
             Ok(Ok(Deleted::Ending(Box::new(Written { value, bytes, created: false }))))
         }
@@ -101,7 +113,8 @@ async fn mark(
         let written = Written { value: marked, bytes, created: false };
         return Ok(Ok(Deleted::Ending(Box::new(written))));
     }
-    let stored = convert::stored(&call.kind, marked.clone())?;
+    let mut companions = Vec::new();
+    let stored = convert::stored(call, marked, &mut companions).await?;
     let change = Change {
         key,
         expected: entry.mod_revision,
@@ -109,11 +122,11 @@ async fn mark(
         expires_at_ms: entry.expires_at_ms,
         term: call.request.term,
         patient: false,
-        companions: Vec::new(),
+        companions,
     };
     Ok(match call.api.data.commit(change).await? {
         Outcome::Stored(entry) => {
-            let (value, bytes) = convert::written(&call.kind, marked, &entry)?;
+            let (value, bytes) = convert::written(call, stored, &entry).await?;
             Ok(Deleted::Ending(Box::new(Written { value, bytes, created: false })))
         }
         Outcome::Conflict(now) => Err(now),
@@ -171,7 +184,9 @@ fn plan(call: &Call, options: &DeleteOptions, old: &Value) -> Plan {
             meta::set(&mut object, &["metadata", "finalizers"], finalizers.clone());
         }
     }
-    let waits = !finalizers.is_empty() || !strategy.may_vanish(&object);
+    // A definition gets its cleanup finalizer from `prepare_delete`.
+    let cleans_up = custom::is_definition(&call.kind) && !meta::is_deleting(old);
+    let waits = cleans_up || !finalizers.is_empty() || !strategy.may_vanish(&object);
     if !graceful && !waits {
         return Plan::Remove;
     }

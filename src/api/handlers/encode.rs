@@ -147,7 +147,7 @@ pub fn page(call: &Call, query: &Query, wish: &Wish, page: Page) -> Result<Reply
     let gvk = &call.kind.gvk;
     match &wish.shape {
         Shape::Whole if wish.format == Format::Json && !wish.pretty => {
-            let head = json!({"kind": list_kind(gvk), "apiVersion": gvk.api_version(),
+            let head = json!({"kind": call.kind.list_kind(), "apiVersion": gvk.api_version(),
                 "metadata": metadata});
             let mut head = body::to_bytes(&head);
             head.pop();
@@ -159,9 +159,9 @@ pub fn page(call: &Call, query: &Query, wish: &Wish, page: Page) -> Result<Reply
         Shape::Whole => {
             let items = page.items.iter().map(|bytes| data::decode(bytes));
             let items: Vec<Value> = items.collect::<Result<_>>()?;
-            let list = json!({"kind": list_kind(gvk), "apiVersion": gvk.api_version(),
+            let list = json!({"kind": call.kind.list_kind(), "apiVersion": gvk.api_version(),
                 "metadata": metadata, "items": items});
-            let gvk = Gvk { kind: list_kind(gvk), ..gvk.clone() };
+            let gvk = Gvk { kind: call.kind.list_kind(), ..gvk.clone() };
             write(wish, StatusCode::OK, &gvk, list)
         }
         Shape::Metadata(version) => {
@@ -180,10 +180,6 @@ pub fn page(call: &Call, query: &Query, wish: &Wish, page: Page) -> Result<Reply
             write(wish, StatusCode::OK, &table_gvk(version), table)
         }
     }
-}
-
-fn list_kind(gvk: &Gvk) -> String {
-    format!("{}List", gvk.kind)
 }
 
 /// A watch: one JSON document a line.

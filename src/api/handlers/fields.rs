@@ -7,8 +7,9 @@ use super::write::{self, Rules, Written};
 use crate::api::server::Call;
 use crate::client::WriteOptions;
 use crate::object::patch::apply::{self, Manager};
+use crate::object::schema::decode::Validation;
 use crate::object::status::{Result, Status};
-use crate::object::{Value, schema};
+use crate::object::{Value, meta};
 
 /// Longest name taken from a user agent, in bytes (upstream's `prefixFromUserAgent`).
 const AGENT_BYTES_MAX: usize = 128;
@@ -23,6 +24,7 @@ fn manager(call: &Call, options: &WriteOptions) -> Manager {
     let splits = call.kind.has_status() && call.kind.strategy.splits_status();
     let reset = match call.attributes.subresource.as_str() {
         "" | "scale" if splits => vec![vec!["status"]],
+        "status" if call.kind.custom().is_some() => vec![vec!["metadata"], vec!["spec"]],
         "status" => vec![vec!["spec"]],
         _ => Vec::new(),
     };
@@ -41,7 +43,7 @@ pub fn update<'a>(
     options: &'a WriteOptions,
 ) -> impl Fn(Option<&Value>, Value) -> Result<Value> + Send + Sync + 'a {
     move |old, mut new| {
-        if let Some(root) = schema::builtin().root(&call.kind.gvk) {
+        if let Some(root) = call.kind.root() {
             apply::track(root, old, &mut new, &manager(call, options));
         }
         Ok(new)
@@ -50,10 +52,21 @@ pub fn update<'a>(
 
 /// Server-side apply: creates what is missing.
 pub async fn apply(call: &Call, config: &Value, options: &WriteOptions) -> Result<Written> {
-    let root = schema::builtin().root(&call.kind.gvk).ok_or_else(Status::no_such_path)?;
+    let root = call.kind.root().ok_or_else(Status::no_such_path)?;
     let who = manager(call, options);
     let track = |_: Option<&Value>, new: Value| Ok(new);
     let create = call.attributes.subresource.is_empty();
     let rules = Rules { create, track: &track, options };
-    write::update(call, &rules, &|old| apply::apply(root, old, config, &who, options.force)).await
+    let next = |old: Option<&Value>| {
+        let object = apply::apply(root, old, config, &who, options.force)?;
+        if meta::name(&object).is_empty() {
+            return Err(Status::bad_request(format!(
+                "the name of the object ({} based on URL) was undeterminable: name must be provided",
+                call.attributes.name
+            )));
+        }
+        let Some(version) = call.kind.custom() else { return Ok(object) };
+        Ok(version.conform(object, Validation::Ignore).map_err(Status::bad_request)?.value)
+    };
+    write::update(call, &rules, &next).await
 }

@@ -11,15 +11,19 @@ use bytes::Bytes;
 use serde::Deserialize;
 
 use super::convert;
+use crate::api::custom::{self, conversion::Stored};
 use crate::api::data;
 use crate::api::kind::Kind;
-use crate::api::server::Call;
+use crate::api::server::{Api, Call};
 use crate::api::storage;
 use crate::client::ListOptions;
 use crate::object::selector::{FieldRequirement, Selector, parse_fields};
 use crate::object::status::{Result, Status};
 use crate::object::{Value, meta};
 use crate::store::{Entry, KeyRange};
+
+/// Entries that are converted and matched together.
+const BATCH_OBJECTS: usize = 512;
 
 /// The range of keys to look at, and what must hold of an object.
 #[derive(Clone)]
@@ -74,29 +78,69 @@ impl Filter {
         self.labels.is_everything() && self.fields.is_empty()
     }
 
-    /// An entry's bytes in the version asked for, if it is meant.
-    pub fn pick(&self, entry: &Entry) -> Option<Bytes> {
-        if !self.matches(entry) {
-            return None;
-        }
-        convert::bytes(&self.kind, &entry.value)
-            .inspect_err(|status| left_out(entry, &status.message))
-            .ok()
+    /// How many entries to give to [`Filter::pick`] at once, if `wanted` more objects are needed.
+    pub fn batch(&self, wanted: usize) -> usize {
+        // Each batch of custom objects may cost a call of a webhook.
+        let is_sparse = self.kind.custom().is_some() && !self.is_everything();
+        if is_sparse { BATCH_OBJECTS } else { wanted.min(BATCH_OBJECTS) }
     }
 
-    /// Whether an entry is meant. One that cannot be read is not: it would end everybody's lists and
-    /// watches.
-    pub fn matches(&self, entry: &Entry) -> bool {
+    /// For each entry its bytes in the version asked for, if it is meant.
+    pub async fn pick(&self, api: &Api, entries: &[Arc<Entry>]) -> Result<Vec<Option<Bytes>>> {
+        if let Some(version) = self.kind.custom() {
+            let stored = entries.iter().map(|it| (it.value.clone(), it.mod_revision)).collect();
+            return self.pick_custom(api, version, stored).await;
+        }
+        let mut picked = Vec::with_capacity(entries.len());
+        for entry in entries {
+            let bytes = || convert::built_in_bytes(&self.kind, &entry.value);
+            picked.push(self.matches(entry).then(bytes).transpose()?);
+            if !self.is_everything() {
+                // A selector may have to read each of very many objects: others get their turn.
+                tokio::task::coop::consume_budget().await;
+            }
+        }
+        Ok(picked)
+    }
+
+    /// The same for custom objects, which selectors see converted.
+    pub(super) async fn pick_custom(
+        &self,
+        api: &Api,
+        version: &custom::Version,
+        stored: Vec<Stored>,
+    ) -> Result<Vec<Option<Bytes>>> {
+        let mut picked = Vec::with_capacity(stored.len());
+        for bytes in version.read(api, stored).await? {
+            let matches = match self.matches_undecoded(&bytes) {
+                Some(matches) => matches,
+                None => self.matches_value(&data::decode(&bytes)?),
+            };
+            picked.push(matches.then_some(bytes));
+            tokio::task::coop::consume_budget().await;
+        }
+        Ok(picked)
+    }
+
+    /// `None` if the whole object must be decoded to tell.
+    fn matches_undecoded(&self, bytes: &[u8]) -> Option<bool> {
         if self.is_everything() {
-            return true;
+            return Some(true);
         }
-        if self.fields.is_empty()
-            && let Ok(object) = serde_json::from_slice::<Labelled<'_>>(&entry.value)
-        {
-            let labels = object.metadata.labels;
-            return self.labels.matches_by(|key| labels.get(key).map(Cow::as_ref));
+        if !self.fields.is_empty() {
+            return None;
         }
-        match convert::value(&self.kind, &entry.value) {
+        let labels = serde_json::from_slice::<Labelled<'_>>(bytes).ok()?.metadata.labels;
+        Some(self.labels.matches_by(|key| labels.get(key).map(Cow::as_ref)))
+    }
+
+    /// Whether an entry of a built-in kind is meant. One that cannot be read is not: it would end
+    /// everybody's lists and watches.
+    pub fn matches(&self, entry: &Entry) -> bool {
+        if let Some(matches) = self.matches_undecoded(&entry.value) {
+            return matches;
+        }
+        match convert::built_in_value(&self.kind, &entry.value) {
             Ok(object) if !self.matches_value(&object) => false,
             Ok(object) if data::is_unreadable(&object) => {
                 left_out(entry, "it nests too deep for clients");
@@ -122,6 +166,9 @@ impl Filter {
             let value = match need.field.as_str() {
                 "metadata.name" => meta::name(object),
                 "metadata.namespace" => meta::namespace(object),
+                field if self.kind.custom().is_some() => {
+                    return (custom::Version::select(object, field) == need.value) != need.negated;
+                }
                 field => special.iter().find(|(name, _)| *name == field).map_or("", |(_, v)| v),
             };
             (value == need.value) != need.negated
@@ -130,7 +177,7 @@ impl Filter {
 }
 
 /// Tells of an entry that clients do not get to see.
-pub fn left_out(entry: &Entry, why: &str) {
+fn left_out(entry: &Entry, why: &str) {
     tracing::error!(key = ?entry.key, "left out of a list or watch: {why}; delete the object");
 }
 
@@ -157,7 +204,10 @@ fn check_fields(kind: &Kind, fields: &[FieldRequirement]) -> Result<()> {
         if matches!(field, "metadata.name" | "metadata.namespace") || special.contains(&field) {
             continue;
         }
-        return Err(Status::bad_request(if special.is_empty() {
+        if kind.custom().is_some_and(|version| version.selectable.contains(&one.field)) {
+            continue;
+        }
+        return Err(Status::bad_request(if special.is_empty() && kind.custom().is_none() {
             format!(
                 "{field:?} is not a known field selector: only \"metadata.name\", \
                  \"metadata.namespace\""

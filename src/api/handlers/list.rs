@@ -48,7 +48,7 @@ pub async fn list(call: &Call, options: &ListOptions) -> Result<Page> {
         "" => (first_view(call, options).await?, None),
         token => next_view(call, options, token, &filter).await?,
     };
-    let limit = usize::try_from(options.limit).unwrap_or(usize::MAX);
+    let limit = usize::try_from(options.limit).ok().filter(|it| *it > 0).unwrap_or(usize::MAX);
     let mut page = Page {
         revision: view.revision(),
         continue_token: String::new(),
@@ -56,20 +56,29 @@ pub async fn list(call: &Call, options: &ListOptions) -> Result<Page> {
         items: Vec::new(),
     };
     let mut last: Option<Bytes> = None;
-    for entry in view.range(&filter.range, after.as_deref()) {
-        let Some(bytes) = filter.pick(&entry) else { continue };
-        if limit > 0 && page.items.len() == limit {
-            let last = last.take().unwrap_or_default();
-            if filter.is_everything() {
-                page.remaining = Some(view.count(&filter.range, Some(&last)) as u64);
-            }
-            page.continue_token = token(page.revision as i64, &filter, &last);
-            break;
+    let mut entries = view.range(&filter.range, after.as_deref());
+    loop {
+        // One more than the page holds tells whether another page follows.
+        let wanted = (limit - page.items.len()).saturating_add(1);
+        let batch: Vec<_> = entries.by_ref().take(filter.batch(wanted)).collect();
+        if batch.is_empty() {
+            return Ok(page);
         }
-        page.items.push(bytes);
-        last = Some(entry.key.clone());
+        let picked = filter.pick(&call.api, &batch).await?;
+        for (entry, bytes) in batch.iter().zip(picked) {
+            let Some(bytes) = bytes else { continue };
+            if page.items.len() == limit {
+                let last = last.unwrap_or_default();
+                if filter.is_everything() {
+                    page.remaining = Some(view.count(&filter.range, Some(&last)) as u64);
+                }
+                page.continue_token = token(page.revision as i64, &filter, &last);
+                return Ok(page);
+            }
+            page.items.push(bytes);
+            last = Some(entry.key.clone());
+        }
     }
-    Ok(page)
 }
 
 /// A state as new as a `resourceVersion` asks.

@@ -4,7 +4,8 @@
 //! ([`super::local`]) without HTTP.
 
 pub mod admit;
-mod convert;
+mod apply_body;
+pub(crate) mod convert;
 pub mod create;
 pub mod delete;
 pub mod deletecollection;
@@ -32,7 +33,7 @@ use super::kind::{Kind, Subresource};
 use super::negotiate::{self, Format, Shape, Wish};
 use super::query::Query;
 use super::server::{Api, Call, own};
-use super::{discovery, openapi, subresources, virtuals};
+use super::{custom, discovery, openapi, subresources, virtuals};
 use crate::client::PatchKind;
 use crate::object::schema::decode::{self, Validation};
 use crate::object::schema::{self, Root};
@@ -42,14 +43,21 @@ use crate::stdx::limits::REQUEST_BODY_BYTES_MAX;
 
 /// What objects can be written in.
 const FORMATS: &[Format] = &[Format::Json, Format::Yaml, Format::Protobuf];
+/// Custom resources have no protobuf encoding.
+const TEXT_FORMATS: &[Format] = &[Format::Json, Format::Yaml];
 
 /// Answers an authorized request.
 pub async fn handle(api: &Arc<Api>, incoming: Incoming) -> Result<Reply> {
     let Some(gvr) = &incoming.attributes.gvr else {
-        if let Some(reply) = discovery::answer(api, &incoming) {
-            return reply;
+        let path = incoming.attributes.path.as_str();
+        let is_openapi = path.starts_with("/openapi/");
+        if is_openapi || path.starts_with("/apis") {
+            custom::catch_up(api).await;
         }
-        if let Some(reply) = openapi::answer(api, &incoming) {
+        if is_openapi {
+            return openapi::serve(api.clone(), incoming).await;
+        }
+        if let Some(reply) = discovery::answer(api, &incoming) {
             return reply;
         }
         if let Some(endpoint) = api.endpoint_at(&incoming.attributes.path) {
@@ -57,12 +65,14 @@ pub async fn handle(api: &Arc<Api>, incoming: Incoming) -> Result<Reply> {
         }
         return Ok(super::server::plain(api, incoming.parts).await);
     };
-    let kind = api.registry.load().resource(gvr).cloned();
-    let Some(kind) = kind else {
+    let Some(kind) = custom::find(api, gvr).await else {
         return virtuals::handle(api, incoming).await;
     };
     let Incoming { parts, body, query, route, attributes, context } = incoming;
     let call = Call::new(api.clone(), kind, attributes, context)?;
+    if let Some(text) = call.kind.custom().and_then(|version| version.deprecation.as_ref()) {
+        call.warn(text);
+    }
     let mut request = Request { parts, body: Some(body), query, rest: route.rest };
     let mut reply = match dispatch(&call, &mut request).await {
         Ok(reply) => reply,
@@ -122,7 +132,7 @@ async fn verb(call: &Call, request: &mut Request) -> Result<Reply> {
     if !allowed || !fits {
         return Err(Status::method_not_supported(&call.kind.gvr(), verb));
     }
-    let wish = request.wish(FORMATS)?;
+    let wish = request.wish(if call.kind.custom().is_some() { TEXT_FORMATS } else { FORMATS })?;
     match verb {
         "get" => {
             let bytes = get::get(call, request.query.get("resourceVersion")).await?;
@@ -223,7 +233,13 @@ impl Request {
     pub async fn object_of(&mut self, call: &Call, gvk: &Gvk, validation: &str) -> Result<Value> {
         let format = negotiate::content(&self.parts.headers)?;
         let bytes = self.bytes().await?;
-        let (value, warnings) = decode_body(&bytes, format, gvk, validation)?;
+        let (value, warnings) = match call.kind.custom().filter(|_| *gvk == call.kind.gvk) {
+            Some(version) => {
+                let decoded = version.decode(&bytes, format, validation_of(validation))?;
+                (decoded.value, decoded.warnings)
+            }
+            None => decode_body(&bytes, format, gvk, validation)?,
+        };
         for text in warnings {
             call.warn(text);
         }
@@ -291,6 +307,29 @@ pub fn decode_body(
     Ok((value, decoded.warnings))
 }
 
+/// Checks and prunes an object that was made in this process. The error is the bare text.
+pub(crate) fn check(
+    kind: &Kind,
+    value: Value,
+    how: Validation,
+) -> std::result::Result<decode::Decoded, String> {
+    match (kind.custom(), schema::builtin().root(&kind.gvk)) {
+        (Some(version), _) => version.conform(value, how),
+        (None, Some(root)) => decode::value(value, root, how),
+        (None, None) => Ok(decode::Decoded { value, warnings: Vec::new() }),
+    }
+}
+
+/// [`check`] without warnings, then the defaults: for what admission made of an object.
+pub(crate) fn conform(kind: &Kind, object: Value) -> std::result::Result<Value, String> {
+    let mut object = check(kind, object, Validation::Ignore)?.value;
+    if let Some(root) = schema::builtin().root(&kind.gvk) {
+        root.default(&mut object);
+    }
+    kind.strategy.default(&mut object);
+    Ok(object)
+}
+
 fn wrong_kind(said: &Gvk, expected: &Gvk) -> Status {
     let (have, want) = (said.api_version(), expected.api_version());
     if have == want {
@@ -330,7 +369,7 @@ pub fn is_whole(wish: &Wish) -> bool {
     wish.shape == Shape::Whole
 }
 
-/// Whether nothing of this kind has an effect yet, told to who creates one.
+/// Whether nothing of this kind has an effect yet, told to who writes one.
 pub fn warn_inert(call: &Call, kind: &Kind) {
     if let Some(why) = kind.inert {
         call.warn(format!("{}: {why}", kind.gvr().group_resource()));

@@ -4,8 +4,7 @@
 //! between.
 
 use super::write::{self, Rules, Written};
-use super::{decode_body, fields, validation_of};
-use crate::api::negotiate::Format;
+use super::{apply_body, check, fields, validation_of};
 use crate::api::server::Call;
 use crate::client::{PatchKind, WriteOptions};
 use crate::object::schema::decode::{self, Validation};
@@ -21,10 +20,7 @@ pub fn read(call: &Call, kind: PatchKind, bytes: &[u8], options: &WriteOptions) 
             let error = FieldError::required("fieldManager", why);
             return Err(Status::invalid("meta.k8s.io", "PatchOptions", "", &[error]));
         }
-        let validation = options.field_validation.as_str();
-        let (value, warnings) = decode_body(bytes, Format::Yaml, &call.kind.gvk, validation)?;
-        warnings.into_iter().for_each(|text| call.warn(text));
-        return Ok(value);
+        return apply_body::read(call, bytes, validation_of(&options.field_validation));
     }
     if options.force {
         let error = FieldError::forbidden("force", "may not be specified for non-apply patch");
@@ -73,6 +69,7 @@ pub fn changed(
             return Err(crate::api::negotiate::unsupported(&[
                 PatchKind::Json.content_type(),
                 PatchKind::Merge.content_type(),
+                PatchKind::Apply.content_type(),
             ]));
         }
         _ => patch::merge::apply(old, body),
@@ -87,9 +84,12 @@ fn checked(
     body: &Value,
     options: &WriteOptions,
 ) -> Result<Value> {
-    let Some(root) = root else { return Ok(new) };
     let how = validation_of(&options.field_validation);
-    let decoded = decode::value(new, root, how).map_err(|why| {
+    let decoded = match root {
+        Some(root) => decode::value(new, root, how),
+        None => check(&call.kind, new, how),
+    };
+    let decoded = decoded.map_err(|why| {
         let error = FieldError::invalid("patch", patch::go_print(body), why);
         Status::invalid("", "", "", &[error])
     })?;

@@ -21,19 +21,21 @@ pub fn gvk() -> Gvk {
     Gvk::new("autoscaling", "v1", "Scale")
 }
 
-type Path = &'static [&'static str];
-
-fn paths(call: &Call) -> Result<(Path, Path, Path)> {
-    match call.kind.subresource("scale") {
-        Some(Subresource::Scale { spec, status, selector }) => Ok((spec, status, selector)),
+/// Where desired replicas, observed replicas and the selector are.
+fn paths(call: &Call) -> Result<[Vec<&str>; 3]> {
+    match (call.kind.subresource("scale"), call.kind.custom()) {
+        (Some(_), Some(version)) => Ok(version.scale_paths()),
+        (Some(Subresource::Scale { spec, status, selector }), None) => {
+            Ok([spec.to_vec(), status.to_vec(), selector.to_vec()])
+        }
         _ => Err(Status::no_such_path()),
     }
 }
 
 /// The object's scale.
 pub fn of(call: &Call, object: &Value) -> Result<Value> {
-    let (spec, status, selector) = paths(call)?;
-    let number = |path| meta::at(object, path).and_then(Value::as_i64).unwrap_or(0);
+    let [spec, status, selector] = &paths(call)?;
+    let number = |path: &[&str]| meta::at(object, path).and_then(Value::as_i64).unwrap_or(0);
     let mut metadata = json!({});
     for field in ["name", "namespace", "uid", "resourceVersion", "creationTimestamp"] {
         if let Some(value) = meta::at(object, &["metadata", field]) {
@@ -74,19 +76,16 @@ pub async fn write(
     options: &WriteOptions,
     next: &(dyn Fn(&Value) -> Result<Value> + Send + Sync),
 ) -> Result<Value> {
-    let (spec, _, _) = paths(call)?;
     let track = fields::update(call, options);
     let rules = Rules { create: false, track: &track, options };
     let scaled = |old: Option<&Value>| {
         let old = old.ok_or_else(|| Status::not_found(&call.kind.gvr(), &call.attributes.name))?;
         let scale = next(&of(call, old)?)?;
-        check(call, &scale)?;
         let mut new = old.clone();
-        let replicas = meta::at(&scale, &["spec", "replicas"]).and_then(Value::as_i64);
-        meta::set(&mut new, spec, replicas.unwrap_or(0));
+        set_replicas(call, &mut new, &scale)?;
         for field in ["resourceVersion", "uid"] {
             let given = meta::text(&scale, &["metadata", field]);
-            if !given.is_empty() || field == "resourceVersion" {
+            if !given.is_empty() {
                 meta::set(&mut new, &["metadata", field], given);
             }
         }
@@ -94,6 +93,15 @@ pub async fn write(
     };
     let written: Written = write::update(call, &rules, &scaled).await?;
     of(call, &written.value)
+}
+
+/// Validates a Scale and writes its replicas into the object.
+pub(super) fn set_replicas(call: &Call, object: &mut Value, scale: &Value) -> Result<()> {
+    check(call, scale)?;
+    let [spec, _, _] = &paths(call)?;
+    let replicas = meta::at(scale, &["spec", "replicas"]).and_then(Value::as_i64);
+    meta::set(object, spec, replicas.unwrap_or(0));
+    Ok(())
 }
 
 fn check(call: &Call, scale: &Value) -> Result<()> {

@@ -8,15 +8,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::StreamExt;
+use futures::{FutureExt, StreamExt};
 use rand::Rng;
 use tokio::time::{Instant, Interval, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
 
-use super::filter::{self, Filter};
+use super::filter::Filter;
 use super::{convert, list};
+use crate::api::custom;
 use crate::api::kind::Kind;
-use crate::api::server::Call;
+use crate::api::server::{Api, Call};
 use crate::client::{ListOptions, Watch, WatchEvent};
 use crate::object::status::{Result, Status};
 use crate::stdx::limits::{WATCH_BOOKMARK_INTERVAL, WATCH_TIMEOUT_MIN};
@@ -26,6 +27,7 @@ use crate::store::{Entry, Event, EventKind, Watcher};
 const LAST_BOOKMARK_BEFORE_END: Duration = Duration::from_secs(2);
 
 struct Following {
+    api: Arc<Api>,
     kind: Arc<Kind>,
     filter: Filter,
     watcher: Watcher,
@@ -36,6 +38,8 @@ struct Following {
     last_bookmark: Option<Instant>,
     end: Instant,
     stop: CancellationToken,
+    /// Of a custom resource: cancelled when its definition changes.
+    replaced: Option<CancellationToken>,
     ended: bool,
 }
 
@@ -47,10 +51,10 @@ pub async fn watch(call: &Call, options: &ListOptions) -> Result<Watch> {
     let mut ready = VecDeque::new();
     let after = if from_state {
         let view = list::view(call, version).await?;
-        for entry in view.range(&filter.range, None) {
-            ready.extend(filter.pick(&entry).map(|bytes| Ok(WatchEvent::Added(bytes))));
-            // A selector may have to read each of very many objects: others get their turn.
-            tokio::task::coop::consume_budget().await;
+        let entries: Vec<_> = view.range(&filter.range, None).collect();
+        for batch in entries.chunks(filter.batch(usize::MAX)) {
+            let picked = filter.pick(&call.api, batch).await?;
+            ready.extend(picked.into_iter().flatten().map(|bytes| Ok(WatchEvent::Added(bytes))));
         }
         if options.send_initial_events && options.allow_bookmarks {
             let resource_version = view.revision();
@@ -75,6 +79,7 @@ pub async fn watch(call: &Call, options: &ListOptions) -> Result<Watch> {
     });
     let last_bookmark = bookmarks.as_ref().and_then(|_| end.checked_sub(LAST_BOOKMARK_BEFORE_END));
     let following = Following {
+        api: call.api.clone(),
         kind: call.kind.clone(),
         filter,
         watcher,
@@ -84,6 +89,7 @@ pub async fn watch(call: &Call, options: &ListOptions) -> Result<Watch> {
         last_bookmark,
         end,
         stop: call.api.tasks.stop_token(),
+        replaced: call.kind.custom().map(custom::Version::replaced),
         ended: false,
     };
     Ok(futures::stream::unfold(following, |mut this| async move {
@@ -115,12 +121,19 @@ impl Following {
                     None => std::future::pending().await,
                 }
             };
+            let replaced = async {
+                match &self.replaced {
+                    Some(token) => token.cancelled().await,
+                    None => std::future::pending().await,
+                }
+            };
             tokio::select! {
                 biased;
                 () = self.stop.cancelled() => self.ended = true,
                 () = tokio::time::sleep_until(self.end) => self.ended = true,
+                () = replaced => Box::pin(self.finish()).await,
                 events = self.watcher.next() => match events {
-                    Some(Ok(events)) => self.take(events),
+                    Some(Ok(events)) => self.take(events).await,
                     Some(Err(error)) => {
                         self.ready.push_back(Err(crate::api::data::failure(error)));
                     }
@@ -144,13 +157,27 @@ impl Following {
         }
     }
 
-    fn take(&mut self, events: Vec<Event>) {
-        for event in events {
-            self.told = self.told.max(event.revision);
-            match self.seen(&event) {
-                Ok(None) => {}
-                Ok(Some(event)) => self.ready.push_back(Ok(event)),
-                Err(status) => filter::left_out(&event.entry, &status.message),
+    /// Ends after what has happened so far, such as the deletions before a definition was removed.
+    async fn finish(&mut self) {
+        let last = self.api.data.cached().revision();
+        while !self.ended && self.told < last {
+            let Some(Some(Ok(events))) = self.watcher.next().now_or_never() else { break };
+            self.take(events).await;
+        }
+        self.ended = true;
+    }
+
+    async fn take(&mut self, events: Vec<Event>) {
+        self.told = events.iter().map(|event| event.revision).fold(self.told, u64::max);
+        let seen = match self.kind.custom() {
+            Some(version) => Box::pin(seen_custom(&self.api, version, &self.filter, &events)).await,
+            None => events.iter().filter_map(|event| self.seen(event).transpose()).collect(),
+        };
+        match seen {
+            Ok(seen) => self.ready.extend(seen.into_iter().map(Ok)),
+            Err(status) => {
+                self.ready.push_back(Err(status));
+                self.ended = true;
             }
         }
     }
@@ -178,8 +205,41 @@ impl Following {
     }
 
     fn bytes(&self, stored: &Bytes) -> Result<Bytes> {
-        convert::bytes(&self.kind, stored)
+        convert::built_in_bytes(&self.kind, stored)
     }
+}
+
+/// [`Following::seen`] for custom objects, which are converted together.
+async fn seen_custom(
+    api: &Api,
+    version: &custom::Version,
+    filter: &Filter,
+    events: &[Event],
+) -> Result<Vec<WatchEvent>> {
+    let mut stored = Vec::new();
+    for event in events {
+        let needs_old = event.kind == EventKind::Put && !filter.is_everything();
+        for entry in event.prev.iter().filter(|_| needs_old).chain([&event.entry]) {
+            let bytes = match entry.mod_revision == event.revision {
+                true => entry.value.clone(),
+                false => entry.value_at_revision(event.revision),
+            };
+            stored.push((bytes, entry.mod_revision));
+        }
+    }
+    let mut picked = filter.pick_custom(api, version, stored).await?.into_iter();
+    let mut next = || picked.next().flatten();
+    let seen = events.iter().filter_map(|event| match (event.kind, &event.prev) {
+        (EventKind::Delete, _) => next().map(WatchEvent::Deleted),
+        (EventKind::Put, None) => next().map(WatchEvent::Added),
+        (EventKind::Put, Some(_)) if filter.is_everything() => next().map(WatchEvent::Modified),
+        (EventKind::Put, Some(_)) => match (next(), next()) {
+            (None, new) => new.map(WatchEvent::Added),
+            (Some(_), Some(new)) => Some(WatchEvent::Modified(new)),
+            (Some(old), None) => Some(WatchEvent::Deleted(old)),
+        },
+    });
+    Ok(seen.collect())
 }
 
 /// A watch that only says why it is over (a revision that is too old is told inside the stream).

@@ -10,9 +10,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::admit::Admission;
-use super::{convert, prepare};
+use super::{convert, prepare, warn_inert};
 use crate::api::admission::Operation;
-use crate::api::data::{Change, Moment, Outcome};
+use crate::api::data::{self, Change, Moment, Outcome};
 use crate::api::metadata;
 use crate::api::quota;
 use crate::api::server::Call;
@@ -59,6 +59,10 @@ pub async fn create(
     options: &WriteOptions,
     track: Track<'_>,
 ) -> Result<Written> {
+    warn_inert(call, &call.kind);
+    if let Some(version) = call.kind.custom() {
+        version.check_writable(call, true)?;
+    }
     let start = meta::text(body, &["metadata", "generateName"]);
     let generated = meta::name(body).is_empty() && !start.is_empty();
     let mut attempts = if generated { GENERATED_NAMES_MAX } else { 1 };
@@ -133,7 +137,7 @@ async fn create_once(
                 None => Ok(Written::unstored(attempt, true)),
             };
         }
-        let stored = convert::stored(kind, attempt.clone())?;
+        let stored = convert::stored(call, attempt, &mut companions).await?;
         let expires_at_ms = expiry(call, &stored);
         let change = Change {
             key: &key,
@@ -146,7 +150,7 @@ async fn create_once(
         };
         match call.api.data.commit(change).await? {
             Outcome::Stored(entry) => {
-                let (value, bytes) = convert::written(kind, attempt, &entry)?;
+                let (value, bytes) = convert::written(call, stored, &entry).await?;
                 return Ok(Written { value, bytes, created: true });
             }
             Outcome::Conflict(Some(entry)) => return Err(exists(call, &name, &entry)),
@@ -182,7 +186,7 @@ fn quotas<'a>(
 
 fn exists(call: &Call, name: &str, entry: &Entry) -> Status {
     let mut status = Status::already_exists(&call.kind.gvr(), name);
-    if convert::value(&call.kind, &entry.value).is_ok_and(|old| meta::is_deleting(&old)) {
+    if data::decode(&entry.value).is_ok_and(|old| meta::is_deleting(&old)) {
         status.message = format!("object is being deleted: {}", status.message);
     }
     status
@@ -244,6 +248,9 @@ pub type Next<'a> = &'a (dyn Fn(Option<&Value>) -> Result<Value> + Send + Sync);
 pub async fn update(call: &Call, rules: &Rules<'_>, next: Next<'_>) -> Result<Written> {
     let name = call.attributes.name.as_str();
     let key = call.key(name);
+    if call.attributes.subresource.is_empty() {
+        warn_inert(call, &call.kind);
+    }
     let mut entry = call.api.data.cached().get(&key);
     if entry.is_none() {
         entry = call.api.data.fresh().await?.get(&key);
@@ -336,7 +343,7 @@ async fn judge(
 ) -> Result<Verdict> {
     let (kind, name) = (&call.kind, call.attributes.name.as_str());
     let dry_run = rules.options.dry_run;
-    let old = Arc::new(convert::value(kind, &entry.value)?);
+    let old = Arc::new(convert::value(call, entry).await?);
     let mut new = next(Some(&old))?;
     prepare::place(call, &mut new)?;
     check_preconditions(call, &mut new, &old)?;
@@ -365,8 +372,9 @@ async fn judge(
         });
     }
     companions.extend(quotas(call, key, Some(&new), Some(&old)).companions(&view)?);
-    if new == *old && companions.is_empty() {
-        let bytes = convert::bytes(kind, &entry.value)?;
+    let migrates = || kind.custom().map_or(Ok(false), |version| version.needs_migration(entry));
+    if new == *old && companions.is_empty() && !migrates()? {
+        let bytes = convert::bytes(call, entry).await?;
         return Ok(Verdict::Nothing(Written { value: new, bytes, created: false }));
     }
     Ok(match dry_run {
@@ -380,9 +388,9 @@ async fn store(
     key: &Bytes,
     entry: &Arc<Entry>,
     new: Value,
-    companions: Vec<Companion>,
+    mut companions: Vec<Companion>,
 ) -> Result<Step> {
-    let stored = convert::stored(&call.kind, new.clone())?;
+    let stored = convert::stored(call, new, &mut companions).await?;
     let change = Change {
         key,
         expected: entry.mod_revision,
@@ -394,7 +402,7 @@ async fn store(
     };
     Ok(match call.api.data.commit(change).await? {
         Outcome::Stored(entry) => {
-            let (value, bytes) = convert::written(&call.kind, new, &entry)?;
+            let (value, bytes) = convert::written(call, stored, &entry).await?;
             Step::Done(Written { value, bytes, created: false })
         }
         Outcome::Conflict(now) => Step::Again(now),
@@ -471,13 +479,14 @@ pub async fn rewrite(
     let mut entry = call.api.data.fresh().await?.get(&key);
     for _ in 0..PATCH_ATTEMPTS_MAX {
         let present = entry.ok_or_else(|| Status::not_found(&kind.gvr(), name))?;
-        let old = convert::value(kind, &present.value)?;
+        let old = convert::value(call, &present).await?;
         let mut new = old.clone();
         change(&mut new)?;
         if dry_run || new == old {
             return Ok(new);
         }
-        let stored = convert::stored(kind, new.clone())?;
+        let mut companions = Vec::new();
+        let stored = convert::stored(call, new, &mut companions).await?;
         let change = Change {
             key: &key,
             expected: present.mod_revision,
@@ -485,10 +494,10 @@ pub async fn rewrite(
             expires_at_ms: present.expires_at_ms,
             term: call.request.term,
             patient: false,
-            companions: Vec::new(),
+            companions,
         };
         match call.api.data.commit(change).await? {
-            Outcome::Stored(entry) => return Ok(convert::written(kind, new, &entry)?.0),
+            Outcome::Stored(entry) => return Ok(convert::written(call, stored, &entry).await?.0),
             Outcome::Conflict(now) => entry = now,
             Outcome::Taken | Outcome::Removed(_) => entry = Some(present),
         }

@@ -65,7 +65,6 @@ const STORAGE: &str = "storage.k8s.io";
 // Why objects of a kind have no effect yet; the client reads it as a warning.
 const NO_WEBHOOKS: &str = "admission webhooks are not called yet";
 const NO_POLICIES: &str = "admission policies are not evaluated yet";
-const NO_CRD: &str = "custom resources are not served yet";
 const NO_AGGREGATION: &str = "aggregated API servers are not reached yet";
 const NO_HPA: &str = "the autoscaler is not built yet: nothing will be scaled";
 const NO_INGRESS: &str = "the ingress controller is not built yet: nothing will be routed";
@@ -247,8 +246,7 @@ fn extensions_and_access() -> Vec<Row> {
         .short("crd,crds")
         .cluster()
         .category("api-extensions")
-        .sub(STATUS)
-        .inert(NO_CRD),
+        .sub(STATUS),
         Row::new("apiregistration.k8s.io", "v1", "APIService", "apiservices", || {
             Arc::new(extensions::apiservice::API_SERVICE)
         })

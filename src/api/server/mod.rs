@@ -132,7 +132,7 @@ pub struct Api {
 impl Api {
     /// Puts the parts together.
     pub fn new(parts: Parts) -> Arc<Self> {
-        Arc::new(Self {
+        let api = Arc::new(Self {
             data: parts.data,
             registry: ArcSwap::from_pointee(Registry::new(parts.kinds)),
             clock: parts.clock,
@@ -154,7 +154,9 @@ impl Api {
             openapi: OpenApi::default(),
             draining: AtomicBool::new(false),
             held: watch::Sender::new(false),
-        })
+        });
+        super::custom::start(&api);
+        api
     }
 
     /// Until [`Api::release`], the network is told only about health. For a master that is not

@@ -5,20 +5,20 @@
 //! an object reads it and its owners from the API, by name and uid, and each write is bound to the
 //! uid and revision that were read (upstream's `garbagecollector.go`).
 
+mod feeds;
 mod graph;
 #[cfg(test)]
 mod tests;
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use async_trait::async_trait;
-use bytes::Bytes;
 use parking_lot::Mutex;
 use serde_json::json;
-use tokio::sync::watch;
+use tokio::time::Instant;
 
 use super::{Kinds, ServedKind};
 use crate::client::{DeleteOptions, PatchKind, Propagation, SharedClient, Target};
@@ -26,12 +26,12 @@ use crate::object::status::Result;
 use crate::object::{GroupVersion, Gvr, Status, Value, meta};
 use crate::reconcile::change::Pass;
 use crate::reconcile::driver::{Action, Controller};
-use crate::reconcile::informer::{Followed, Progress, Subscription};
+use crate::reconcile::informer::{Followed, Subscription};
 use crate::reconcile::queue::Queue;
-use crate::reconcile::reflector::{self, Scope, Sink};
 use crate::reconcile::{Change, ObjectKey};
 use crate::stdx::tasks::Tasks;
-use graph::{FOREGROUND, Graph, Node, ORPHAN, Place, Seen, Uid};
+use feeds::{Feeds, is_extension, unversioned};
+use graph::{FOREGROUND, Graph, Node, ORPHAN, Place, Uid};
 
 /// How often new and vanished kinds are looked for (upstream's figure).
 const KINDS_PERIOD: Duration = Duration::from_secs(30);
@@ -39,21 +39,47 @@ const KINDS_PERIOD: Duration = Duration::from_secs(30);
 const KINDS_KEY: &str = "kinds";
 /// Objects worked at once (upstream's `--concurrent-gc-syncs`).
 const WORKERS: usize = 20;
+/// How long a worker waits for an object of a custom or aggregated resource.
+const EXTENSION_READ_MAX: Duration = Duration::from_secs(5);
+/// Deleted owners that are remembered, at least.
+const DELETED_OWNERS: usize = 4096;
 
-/// Feeds the objects of one resource into the graph.
-struct Feed {
-    gvr: Arc<Gvr>,
-    shared: Arc<Shared>,
-    progress: watch::Sender<Progress>,
+/// Owners of custom and aggregated kinds that were seen being deleted. The API cannot confirm that once
+/// their kind is removed too.
+#[derive(Default)]
+struct Deleted {
+    recent: HashSet<Uid>,
+    older: HashSet<Uid>,
 }
 
+impl Deleted {
+    fn insert(&mut self, uid: &str) {
+        if self.recent.len() >= DELETED_OWNERS {
+            self.older = std::mem::take(&mut self.recent);
+        }
+        self.recent.insert(uid.into());
+    }
+
+    fn contains(&self, uid: &str) -> bool {
+        self.recent.contains(uid) || self.older.contains(uid)
+    }
+}
+
+#[derive(Default)]
 struct Shared {
     graph: Mutex<Graph>,
+    deleted: Mutex<Deleted>,
     /// Set while the controller runs.
     queue: Mutex<Option<Queue<ObjectKey>>>,
 }
 
 impl Shared {
+    fn kinds_changed(&self) {
+        if let Some(queue) = &*self.queue.lock() {
+            queue.add(ObjectKey::new(KINDS_KEY, KINDS_KEY));
+        }
+    }
+
     fn wake(&self, uids: Vec<Uid>) {
         if let Some(queue) = &*self.queue.lock() {
             for uid in uids {
@@ -63,93 +89,23 @@ impl Shared {
     }
 }
 
-impl Feed {
-    fn decode(&self, bytes: &[u8]) -> Option<Seen> {
-        match serde_json::from_slice(bytes) {
-            Ok(seen) => Some(seen),
-            Err(error) => {
-                tracing::error!(gvr = %self.gvr, "an object can't be decoded: {error}");
-                None
-            }
-        }
-    }
+/// The served kinds by [`unversioned`] resource.
+type Served = HashMap<Gvr, ServedKind>;
 
-    fn advance(&self, revision: u64) {
-        self.progress.send_modify(|it| it.revision = it.revision.max(revision));
-    }
-}
-
-impl Sink for Feed {
-    fn replace(&self, items: Vec<Bytes>, revision: u64) {
-        // Before the first list nothing can have gone, and each kind would look through all objects.
-        let known = || self.shared.graph.lock().of_resource(&self.gvr);
-        let mut gone = (self.revision() > 0).then(known).unwrap_or_default();
-        for bytes in items {
-            if let Some(seen) = self.decode(&bytes) {
-                gone.remove(seen.metadata.uid.as_str());
-                let woken = self.shared.graph.lock().upsert(&self.gvr, &seen.metadata);
-                self.shared.wake(woken);
-            }
-        }
-        for uid in gone {
-            let woken = self.shared.graph.lock().remove(&uid);
-            self.shared.wake(woken);
-        }
-        self.progress.send_replace(Progress { synced: true, revision });
-    }
-
-    fn upsert(&self, object: Bytes) {
-        if let Some(seen) = self.decode(&object) {
-            let woken = self.shared.graph.lock().upsert(&self.gvr, &seen.metadata);
-            self.shared.wake(woken);
-            self.advance(seen.metadata.resource_version.parse().unwrap_or(0));
-        }
-    }
-
-    fn remove(&self, object: Bytes) {
-        if let Some(seen) = self.decode(&object) {
-            let woken = self.shared.graph.lock().remove(&seen.metadata.uid);
-            self.shared.wake(woken);
-            self.advance(seen.metadata.resource_version.parse().unwrap_or(0));
-        }
-    }
-
-    fn progress(&self, revision: u64) {
-        self.advance(revision);
-    }
-
-    fn revision(&self) -> u64 {
-        let progress = *self.progress.borrow();
-        if progress.synced { progress.revision } else { 0 }
-    }
-}
-
-#[async_trait]
-impl Followed for Feed {
-    fn progress(&self) -> Progress {
-        *self.progress.borrow()
-    }
-    async fn synced(&self) {
-        let _ = self.progress.subscribe().wait_for(|it| it.synced).await;
-    }
-    async fn reached(&self, revision: u64) {
-        let _ = self.progress.subscribe().wait_for(|it| it.revision >= revision).await;
-    }
-    async fn gone(&self, _key: &ObjectKey, uid: &str) {
-        let absent = |_: &Progress| self.shared.graph.lock().get(uid).is_none_or(|it| it.deleting);
-        let _ = self.progress.subscribe().wait_for(absent).await;
-    }
+/// Nothing can be known about an object for now, least of all that it is gone.
+fn no_match(text: String) -> Status {
+    Status::failure(503, "NoMatch", text)
 }
 
 /// The controller.
 pub struct GarbageCollector {
     shared: Arc<Shared>,
-    client: SharedClient,
     kinds: Kinds,
     /// What `kinds` said last: it is asked about for each owner of each object.
-    served: ArcSwap<Vec<ServedKind>>,
-    tasks: Tasks,
-    feeds: Mutex<HashMap<Gvr, (Arc<Feed>, Tasks)>>,
+    served: ArcSwap<Served>,
+    feeds: Mutex<Feeds>,
+    /// Resources whose read timed out, and when: they must not occupy all workers.
+    unresponsive: Mutex<HashMap<Gvr, Instant>>,
 }
 
 /// What an object's owners mean for it.
@@ -166,58 +122,42 @@ struct Owners {
 impl GarbageCollector {
     /// Over all `kinds`, which it watches through `client`, under `tasks`.
     pub fn new(client: SharedClient, kinds: Kinds, tasks: &Tasks) -> Self {
-        let shared = Arc::new(Shared { graph: Mutex::default(), queue: Mutex::new(None) });
-        let (served, tasks) = (ArcSwap::default(), tasks.child());
-        let collector = Self { shared, client, kinds, served, tasks, feeds: Mutex::default() };
+        let shared = Arc::new(Shared::default());
+        let feeds = Mutex::new(Feeds::new(shared.clone(), client, tasks.child()));
+        let (served, unresponsive) = (ArcSwap::default(), Mutex::default());
+        let collector = Self { shared, kinds, served, feeds, unresponsive };
         collector.follow_kinds();
         collector
     }
 
-    fn ask_kinds(&self) -> Arc<Vec<ServedKind>> {
-        let kinds = Arc::new((self.kinds)());
-        self.served.store(kinds.clone());
-        kinds
-    }
-
-    /// Starts feeds of new kinds; the feeds of vanished ones are returned, to be stopped.
-    fn follow_kinds(&self) -> Vec<(Gvr, Tasks)> {
-        let served = self.ask_kinds();
-        // Events own nothing and are owned by nothing: not worth following.
-        let wanted: Vec<&ServedKind> =
-            served.iter().filter(|kind| kind.deletable && kind.gvr.resource != "events").collect();
+    /// Asks for the kinds again; returns when to do that next.
+    fn follow_kinds(&self) -> Duration {
         let mut feeds = self.feeds.lock();
-        for kind in &wanted {
-            if feeds.contains_key(&kind.gvr) {
-                continue;
-            }
-            let feed = Arc::new(Feed {
-                gvr: Arc::new(kind.gvr.clone()),
-                shared: self.shared.clone(),
-                progress: watch::channel(Progress::default()).0,
-            });
-            let group = self.tasks.child();
-            let scope = Scope::all(Target::all(&kind.gvr, ""));
-            reflector::start(&group, self.client.clone(), scope, feed.clone());
-            feeds.insert(kind.gvr.clone(), (feed, group));
-        }
-        let vanished: Vec<Gvr> = feeds
-            .keys()
-            .filter(|gvr| !wanted.iter().any(|kind| kind.gvr == **gvr))
-            .cloned()
-            .collect();
-        vanished
-            .into_iter()
-            .filter_map(|gvr| feeds.remove(&gvr).map(|(_, group)| (gvr, group)))
-            .collect()
+        let kinds = (self.kinds)();
+        let served = kinds.iter().map(|kind| (unversioned(&kind.gvr), kind.clone()));
+        self.served.store(Arc::new(served.collect()));
+        if feeds.follow(kinds.iter()) { feeds::LINGER } else { KINDS_PERIOD }
     }
 
-    async fn refresh_kinds(&self) {
-        for (gvr, group) in self.follow_kinds() {
-            group.shutdown().await;
-            let gone = self.shared.graph.lock().of_resource(&gvr);
-            for uid in gone {
-                let woken = self.shared.graph.lock().remove(&uid);
-                self.shared.wake(woken);
+    /// Reads an object. A 404 means that the object is gone, never that its resource is not served.
+    async fn get(&self, pass: &Pass, target: &Target) -> Result<Value> {
+        let gvr = &target.gvr;
+        if self.served.load().get(&unversioned(gvr)).is_some_and(|kind| !is_extension(kind)) {
+            return pass.client().get(target).await;
+        }
+        self.unresponsive.lock().retain(|_, since| since.elapsed() < KINDS_PERIOD);
+        if self.unresponsive.lock().contains_key(gvr) {
+            return Err(no_match(format!("{gvr} does not respond")));
+        }
+        let names_nothing = |it: &Status| it.details.as_ref().is_none_or(|it| it.name.is_empty());
+        match tokio::time::timeout(EXTENSION_READ_MAX, pass.client().get(target)).await {
+            Ok(Err(status)) if status.is_not_found() && names_nothing(&status) => {
+                Err(no_match(format!("{gvr} is not served")))
+            }
+            Ok(read) => read,
+            Err(_) => {
+                self.unresponsive.lock().insert(gvr.clone(), Instant::now());
+                Err(Status::timeout(format!("{gvr} does not respond")))
             }
         }
     }
@@ -232,15 +172,12 @@ impl GarbageCollector {
         namespace: &str,
     ) -> Result<Option<Target>> {
         let group = GroupVersion::parse(api_version).unwrap_or_else(|| GroupVersion::new("", ""));
-        let find = |kinds: &[ServedKind]| {
-            let matches = |it: &&ServedKind| it.gvr.group == group.group && it.kind == kind;
-            let exact = kinds.iter().filter(matches).find(|it| it.gvr.version == group.version);
-            exact.or_else(|| kinds.iter().find(matches)).cloned()
-        };
-        let served = find(&self.served.load()).or_else(|| find(&self.ask_kinds()));
+        let matches = |it: &ServedKind| it.gvr.group == group.group && it.kind == kind;
+        let known = self.served.load().values().find(|it| matches(it)).cloned();
+        let served = known.or_else(|| (self.kinds)().into_iter().find(matches));
         let Some(served) = served else {
             let text = format!("no matches for kind {kind:?} in version {api_version:?}");
-            return Err(Status::failure(404, "NoMatch", text));
+            return Err(no_match(text));
         };
         Ok(match (served.namespaced, namespace) {
             (true, "") => None,
@@ -251,7 +188,10 @@ impl GarbageCollector {
 
     fn target_of(&self, node: &Node) -> Result<Option<Target>> {
         match &node.place {
-            Place::Real { gvr, namespace, name } => Ok(Some(Target::object(gvr, namespace, name))),
+            Place::Real { gvr, namespace, name } => match self.served.load().get(&**gvr) {
+                Some(kind) => Ok(Some(Target::object(&kind.gvr, namespace, name))),
+                None => Err(no_match(format!("{} is not served", gvr.group_resource()))),
+            },
             Place::Virtual { api_version, kind, name, namespace } => {
                 self.resolve(api_version, kind, name, namespace)
             }
@@ -264,13 +204,21 @@ impl GarbageCollector {
             let text = |field: &str| meta::text(reference, &[field]);
             let uid = text("uid").to_owned();
             let namespace = meta::namespace(object);
-            let target = self.resolve(text("apiVersion"), text("kind"), text("name"), namespace)?;
+            let is_deleted = self.shared.deleted.lock().contains(&uid);
+            let target =
+                match self.resolve(text("apiVersion"), text("kind"), text("name"), namespace) {
+                    Ok(Some(_)) | Err(_) if is_deleted => {
+                        owners.dangling.push(uid);
+                        continue;
+                    }
+                    target => target?,
+                };
             let Some(target) = target else {
                 // It is invalid, and its dependent must not be deleted for that.
                 owners.solid.push(uid);
                 continue;
             };
-            match pass.client().get(&target).await {
+            match self.get(pass, &target).await {
                 Err(status) if status.is_not_found() => owners.dangling.push(uid),
                 Err(status) => return Err(status),
                 Ok(owner) if meta::uid(&owner) != uid => owners.dangling.push(uid),
@@ -302,7 +250,7 @@ impl GarbageCollector {
             return Ok(());
         }
         let Some(target) = self.target_of(&node)? else { return Ok(()) };
-        let object = match pass.client().get(&target).await {
+        let object = match self.get(pass, &target).await {
             Ok(object) if meta::uid(&object) == uid => object,
             Ok(_) => return self.absent(uid),
             Err(status) if status.is_not_found() => return self.absent(uid),
@@ -328,7 +276,7 @@ impl GarbageCollector {
         if waits && dependents.iter().any(|(_, dependent)| dependent.foreground) {
             // A circle of waiting objects would wait for ever.
             unblock(pass, &target, &object).await?;
-            let object = pass.client().get(&target).await?;
+            let object = self.get(pass, &target).await?;
             return delete(pass, &target, &object, Propagation::Foreground).await;
         }
         let finalizers = meta::finalizers(&object);
@@ -363,7 +311,7 @@ impl GarbageCollector {
         let dependents = self.shared.graph.lock().dependents(uid);
         for (dependent_uid, dependent) in dependents {
             let Some(target) = self.target_of(&dependent)? else { continue };
-            let object = match pass.client().get(&target).await {
+            let object = match self.get(pass, &target).await {
                 Err(status) if status.is_not_found() => continue,
                 other => other?,
             };
@@ -372,7 +320,7 @@ impl GarbageCollector {
             }
         }
         let Some(target) = self.target_of(node)? else { return Ok(()) };
-        match pass.client().get(&target).await {
+        match self.get(pass, &target).await {
             Ok(object) if meta::uid(&object) == uid => {
                 remove_finalizer(pass, &target, &object, ORPHAN).await
             }
@@ -459,7 +407,7 @@ impl Controller for GarbageCollector {
     }
 
     fn reads(&self) -> Vec<Arc<dyn Followed>> {
-        self.feeds.lock().values().map(|(feed, _)| feed.clone() as Arc<dyn Followed>).collect()
+        self.feeds.lock().all()
     }
 
     fn keys(&self) -> Vec<ObjectKey> {
@@ -476,8 +424,7 @@ impl Controller for GarbageCollector {
 
     async fn reconcile(&self, key: &ObjectKey, pass: &Pass) -> Result<Action> {
         if key.namespace == KINDS_KEY {
-            self.refresh_kinds().await;
-            return Ok(Action::After(KINDS_PERIOD));
+            return Ok(Action::After(self.follow_kinds()));
         }
         match self.collect(pass, &key.name).await {
             // An owner of a kind that is not served (yet): nothing is known about it.

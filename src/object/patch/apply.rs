@@ -170,6 +170,9 @@ fn checked(root: Root, config: &Value, who: &Manager) -> Result<Value, Status> {
             ),
         ));
     }
+    if root.is_custom() {
+        return Ok(config.clone());
+    }
     let decoded = decode::value(config.clone(), root, decode::Validation::Ignore);
     decoded.map(|decoded| decoded.value).map_err(Status::bad_request)
 }

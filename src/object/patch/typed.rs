@@ -23,6 +23,20 @@ pub enum Kind<'s> {
     Map(&'s Type),
     /// By the items of a set or a keyed list.
     List(&'s List),
+    /// Not declared by a custom resource: maps merge by their keys, anything else is one value.
+    Deduced,
+}
+
+impl Kind<'_> {
+    /// How these values merge.
+    fn given(self, values: &[Option<&Value>]) -> Self {
+        static ANY: Type = Type::Any;
+        match self {
+            Self::Deduced if values.iter().flatten().all(|it| it.is_object()) => Self::Map(&ANY),
+            Self::Deduced => Self::Leaf,
+            kind => kind,
+        }
+    }
 }
 
 /// The walks, for one set of types.
@@ -30,6 +44,8 @@ pub enum Kind<'s> {
 pub struct Walk<'s> {
     schemas: &'s Schemas,
     root: Kind<'s>,
+    /// How values without a type merge.
+    untyped: Kind<'s>,
 }
 
 /// What changed from one value to another.
@@ -58,7 +74,8 @@ impl Delta {
 impl<'s> Walk<'s> {
     /// Walks over objects of a root's type.
     pub fn new(root: Root<'s>) -> Self {
-        Self { schemas: root.schemas, root: Kind::Struct(root.get()) }
+        let untyped = if root.is_custom() { Kind::Deduced } else { Kind::Leaf };
+        Self { schemas: root.schemas, root: Kind::Struct(root.get()), untyped }
     }
 
     fn kind(&self, ty: &'s Type, atomic: Option<bool>) -> Kind<'s> {
@@ -69,6 +86,7 @@ impl<'s> Walk<'s> {
             }
             Type::Map(map) if !atomic.unwrap_or(map.atomic) => Kind::Map(&map.item),
             Type::List(list) if list.kind != ListKind::Atomic => Kind::List(list),
+            Type::Any => self.untyped,
             _ => Kind::Leaf,
         }
     }
@@ -82,7 +100,7 @@ impl<'s> Walk<'s> {
         match kind {
             Kind::Struct(of) => match of.field(name) {
                 Some(field) => (self.of_field(field), true),
-                None => (Kind::Leaf, false),
+                None => (self.untyped, false),
             },
             Kind::Map(item) => (self.kind(item, None), false),
             _ => (Kind::Leaf, false),
@@ -156,6 +174,7 @@ impl<'s> Walk<'s> {
 
     /// Whether the value is a field itself, and the fields below it.
     fn collect(&self, value: &Value, kind: Kind<'s>) -> (bool, Set) {
+        let kind = kind.given(&[Some(value)]);
         let mut set = Set::default();
         match (kind, value) {
             (Kind::Leaf, _) => return (true, set),
@@ -193,6 +212,7 @@ impl<'s> Walk<'s> {
         if old.is_some() && old == new {
             return out;
         }
+        let kind = kind.given(&[old, new]);
         if matches!(kind, Kind::Leaf) || (is_bare(old) && is_bare(new)) {
             let place = if new.is_none() { &mut out.removed } else { &mut out.set };
             place.0 = true;
@@ -275,6 +295,7 @@ impl<'s> Walk<'s> {
     }
 
     fn join(&self, live: Option<&Value>, config: Option<&Value>, kind: Kind<'s>) -> Option<Value> {
+        let kind = kind.given(&[live, config]);
         if matches!(kind, Kind::Leaf) || (is_bare(live) && is_bare(config)) {
             return config.or(live).cloned();
         }
@@ -368,6 +389,7 @@ impl<'s> Walk<'s> {
     }
 
     fn cut(&self, value: &Value, gone: &Set, kind: Kind<'s>) -> Value {
+        let kind = kind.given(&[Some(value)]);
         match (kind, value) {
             (Kind::Struct(_) | Kind::Map(_), Value::Object(map)) => {
                 let mut out = Map::new();
@@ -429,7 +451,7 @@ impl<'s> Walk<'s> {
         let colon = |at: &str| if at.is_empty() { String::new() } else { format!("{at}: ") };
         let length = at.len();
         match (kind, value) {
-            (_, Value::Null) | (Kind::Leaf, _) => {}
+            (_, Value::Null) | (Kind::Leaf | Kind::Deduced, _) => {}
             (Kind::Struct(_) | Kind::Map(_), Value::Object(map)) => {
                 for (name, value) in map {
                     at.push_str(&show_step(&field(name)));

@@ -3,6 +3,7 @@
 //! Why: one table drives decoding, pruning, defaulting, the patches, protobuf and OpenAPI, for
 //! built-in kinds and custom resources by the same code. No kind has plumbing of its own.
 
+pub(crate) mod custom;
 pub mod decode;
 mod docs;
 pub mod encode;

@@ -11,11 +11,16 @@ use serde_json::json;
 
 use super::docs::{self, Docs};
 use super::{Field, ListKind, Schemas, Struct, Type, builtin};
-use crate::object::{Gvk, Map, Value};
+use crate::object::{Gvk, Map, Value, meta};
 
 /// Types that every group's document names.
-const COMMON: [&str; 4] =
-    ["meta.v1.Status", "meta.v1.APIResourceList", "meta.v1.DeleteOptions", "meta.v1.WatchEvent"];
+const COMMON: [&str; 5] = [
+    "meta.v1.ObjectMeta",
+    "meta.v1.Status",
+    "meta.v1.APIResourceList",
+    "meta.v1.DeleteOptions",
+    "meta.v1.WatchEvent",
+];
 
 const STATUS: &str = "io.k8s.apimachinery.pkg.apis.meta.v1.Status";
 const PATCH: &str = "io.k8s.apimachinery.pkg.apis.meta.v1.Patch";
@@ -59,6 +64,8 @@ pub fn v3_schemas<'g>(group: &str, version: &str, served: impl Iterator<Item = &
     let shown = |gvk: &Gvk| (gvk.group == group && gvk.version == version) || served.contains(&gvk);
     let kinds: Vec<&Gvk> = schemas.kinds().filter(|gvk| shown(gvk)).collect();
     let mut groups: Vec<String> = kinds.iter().map(|gvk| gvk.api_version()).collect();
+    // Never empty, which would mean all groups.
+    groups.push(format!("{group}/{version}"));
     groups.sort();
     groups.dedup();
     let writer = Writer { schemas, docs: docs::of(&groups), style: Style::V3 };
@@ -183,6 +190,43 @@ fn operation(resource: &Resource, verb: &str, method: &str) -> Value {
         out["requestBody"] = json!({"content": content, "required": true});
     }
     out
+}
+
+/// One item of [`paths`] in the form of OpenAPI v2.
+pub(crate) fn v2_path(mut item: Value) -> Value {
+    fn inline_schemas(holder: &mut Value) {
+        let parameters = holder.get_mut("parameters").and_then(Value::as_array_mut);
+        for parameter in parameters.into_iter().flatten().filter_map(Value::as_object_mut) {
+            if let Some(Value::Object(schema)) = parameter.remove("schema") {
+                parameter.extend(schema);
+            }
+        }
+    }
+    /// The media types of a `content` map, and the schema that they share.
+    fn split(content: &Value) -> (Value, Value) {
+        let entries = || content.as_object().into_iter().flatten();
+        let target = entries().find_map(|(_, media)| media["schema"]["$ref"].as_str());
+        let target = target.map(|it| it.replacen("components/schemas", "definitions", 1));
+        let schema = target.map_or_else(|| json!({}), |target| json!({ "$ref": target }));
+        (entries().map(|(name, _)| name.as_str()).collect(), schema)
+    }
+    inline_schemas(&mut item);
+    for operation in item.as_object_mut().into_iter().flat_map(Map::values_mut) {
+        inline_schemas(operation);
+        if let Some(content) = meta::remove(operation, &["responses", "200", "content"]) {
+            (operation["produces"], operation["responses"]["200"]["schema"]) = split(&content);
+        }
+        if let Some(body) = meta::remove(operation, &["requestBody"]) {
+            let (types, schema) = split(&body["content"]);
+            operation["consumes"] = types;
+            if let Some(list) = operation["parameters"].as_array_mut() {
+                list.push(
+                    json!({"name": "body", "in": "body", "required": true, "schema": schema}),
+                );
+            }
+        }
+    }
+    item
 }
 
 const PATCH_TYPES: [&str; 4] = [

@@ -22,6 +22,9 @@ use crate::stdx::limits::BODY_DEPTH_MAX;
 /// Deepest nesting of a stored object that is read at all.
 const STORED_DEPTH_MAX: usize = 2 * BODY_DEPTH_MAX;
 
+/// Duplicate keys that are reported for one body without a type.
+const DUPLICATES_MAX: usize = 100;
+
 /// What to do about unknown and duplicate fields (`?fieldValidation=`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Validation {
@@ -172,6 +175,9 @@ fn free_form(node: Node, how: Validation) -> Result<Decoded, String> {
     }
     let mut strict = Vec::new();
     let value = conform::untyped(node, &mut |path, name| {
+        if strict.len() >= DUPLICATES_MAX {
+            return;
+        }
         let dot = if path.is_empty() { "" } else { "." };
         let text = format!("duplicate field {:?}", format!("{}{dot}{name}", path.concat()));
         if how != Validation::Ignore && !strict.contains(&text) {

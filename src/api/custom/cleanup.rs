@@ -1,0 +1,121 @@
+//! The cleanup finalizer: deletes the objects of a deleted definition, then releases it.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::future::join_all;
+
+use super::Definition;
+use super::conditions::Cause;
+use super::controller::Leader;
+use crate::api::handlers::{delete, write};
+use crate::api::kind::Kind;
+use crate::api::{data, storage};
+use crate::object::status::Result;
+use crate::object::{Value, meta};
+use crate::stdx::backoff::Backoff;
+use crate::store::{Entry, KeyRange};
+
+const FINALIZER: &str = "customresourcecleanup.apiextensions.k8s.io";
+/// Deletes in flight for one definition.
+const DELETES_AT_ONCE: usize = 16;
+/// Between passes while objects wait for their own finalizers or cannot be deleted.
+const RECHECK: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(5));
+
+pub(super) fn is_due(definition: &Definition) -> bool {
+    let finalizers = &definition.summary.metadata.finalizers;
+    definition.is_terminating() && finalizers.iter().any(|name| name == FINALIZER)
+}
+
+/// Works on the definition at `key` until it is released, and returns the key.
+pub(super) async fn finalize(leader: &Leader, key: Bytes) -> Bytes {
+    let due = || super::current(&leader.api, &key).filter(|definition| is_due(definition));
+    let mut passes = 0_u32;
+    while let Some(definition) = due() {
+        match pass(leader, &key, &definition).await {
+            Err(error) if !error.is_conflict() && !error.is_not_found() => {
+                let name = &definition.summary.metadata.name;
+                tracing::warn!(name, "cannot finalize a CustomResourceDefinition: {error}");
+            }
+            _ => {}
+        }
+        passes = passes.saturating_add(1);
+        tokio::time::sleep(RECHECK.delay(passes)).await;
+    }
+    key
+}
+
+async fn pass(leader: &Leader, key: &Bytes, definition: &Definition) -> Result<()> {
+    let Some(kind) = definition.kinds.iter().find(|kind| kind.is_stored()) else {
+        let cause = ("NeverEstablished", "resource was never established".to_owned());
+        return release(leader, key, definition, cause).await;
+    };
+    let cause = match delete_objects(leader, kind).await {
+        Ok(0) => {
+            let cause = ("InstanceDeletionCompleted", "removed all instances".to_owned());
+            return release(leader, key, definition, cause).await;
+        }
+        Ok(_) => {
+            ("InstanceDeletionInProgress", "CustomResource deletion is in progress".to_owned())
+        }
+        Err(error) => {
+            ("InstanceDeletionFailed", format!("could not issue all deletes: {}", error.message))
+        }
+    };
+    let mut status = definition.summary.status.clone();
+    // By reason only: an error text may differ on each attempt.
+    if status.conditions.iter().flatten().any(|condition| condition["reason"] == cause.0) {
+        return Ok(());
+    }
+    status.set("Terminating", true, cause, leader.api.clock.now());
+    leader.write_status(definition, &status).await
+}
+
+/// Returns how many objects remain. None can be added: creates are conditional on the definition.
+async fn delete_objects(leader: &Leader, kind: &Arc<Kind>) -> Result<usize> {
+    let keys = KeyRange::prefix(storage::prefix(&kind.storage.0, &kind.storage.1));
+    let mut entries: Vec<Arc<Entry>> = leader.api.data.cached().range(&keys, None).collect();
+    // A force-removed definition with the other scope may have left objects that no path reaches.
+    entries.retain(|entry| {
+        storage::names(&entry.key).is_some_and(|(space, _)| space.is_empty() != kind.namespaced)
+    });
+    for chunk in entries.chunks(DELETES_AT_ONCE) {
+        let deletes: Vec<_> =
+            chunk.iter().map(|entry| delete_object(leader, kind, entry)).collect();
+        join_all(deletes).await.into_iter().collect::<Result<()>>()?;
+        tokio::task::yield_now().await;
+    }
+    let view = leader.api.data.cached();
+    Ok(entries.iter().filter(|entry| view.get(&entry.key).is_some()).count())
+}
+
+async fn delete_object(leader: &Leader, kind: &Arc<Kind>, entry: &Entry) -> Result<()> {
+    let object = data::decode(&entry.value)?;
+    if meta::is_deleting(&object) && !meta::finalizers(&object).is_empty() {
+        return Ok(());
+    }
+    let call =
+        leader.call(kind.clone(), "delete", meta::namespace(&object), meta::name(&object))?;
+    match delete::without_admission(&call).await {
+        Err(status) if !status.is_not_found() => Err(status),
+        _ => Ok(()),
+    }
+}
+
+async fn release(leader: &Leader, key: &Bytes, definition: &Definition, why: Cause) -> Result<()> {
+    let mut finalizers = definition.summary.metadata.finalizers.clone();
+    finalizers.retain(|name| name != FINALIZER);
+    if finalizers.is_empty() {
+        let Some(entry) = leader.api.data.cached().get(key) else { return Ok(()) };
+        let (call, old) = (leader.call_on(definition, "delete")?, data::decode(&entry.value)?);
+        return write::remove(&call, key, definition.revision, &old).await.map(drop);
+    }
+    let mut status = definition.summary.status.clone();
+    status.set("Terminating", false, why, leader.api.clock.now());
+    let change = |object: &mut Value| {
+        meta::set(object, &["metadata", "finalizers"], finalizers.clone());
+        meta::set(object, &["status", "conditions"], status.conditions.clone());
+    };
+    leader.change(definition, &change).await
+}

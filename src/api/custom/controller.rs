@@ -1,0 +1,185 @@
+//! Follows the definitions on every master. The leader also writes their status and finalizes them.
+//!
+//! This is part of the API server because it works on the registry's summaries: an informer would keep
+//! every schema decoded.
+
+use std::collections::HashSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use serde_json::json;
+
+use super::definition::{DefinitionStatus, Names};
+use super::{Definition, cleanup, conditions, refresh};
+use crate::api::bootstrap;
+use crate::api::context::{Attributes, RequestContext};
+use crate::api::handlers::write;
+use crate::api::kind::Kind;
+use crate::api::server::{Api, Call};
+use crate::object::status::{Result, Status};
+use crate::object::{Gvr, Value, meta};
+use crate::stdx::ids;
+use crate::stdx::tasks::RESTART;
+
+/// The delay after a status could not be written.
+const RETRY: Duration = Duration::from_secs(5);
+
+/// Starts the task of this master.
+pub(crate) fn start(api: &Arc<Api>) {
+    let shared = api.clone();
+    api.tasks.spawn_loop("custom resource definitions", RESTART, move || run(shared.clone()));
+}
+
+async fn run(api: Arc<Api>) -> anyhow::Result<()> {
+    let mut leadership = api.data.store().leadership();
+    loop {
+        let now = *leadership.borrow_and_update();
+        let leader = now.is_self.then(|| Leader { api: api.clone(), term: now.term });
+        tokio::select! {
+            followed = follow(&api, leader.as_ref()) => followed?,
+            changed = leadership.changed() => changed?,
+        }
+    }
+}
+
+/// Returns when the watch has fallen behind and must start again.
+async fn follow(api: &Api, leader: Option<&Leader>) -> Result<()> {
+    let mut watcher = api.data.watch(super::all_keys(), 0)?;
+    let (mut finalizing, mut running) = (HashSet::new(), FuturesUnordered::new());
+    loop {
+        let mut failed = false;
+        if let Some(leader) = leader {
+            failed = !leader.update_statuses().await;
+        }
+        for (key, definition) in &refresh(api).definitions {
+            if let Some(leader) = leader
+                && cleanup::is_due(definition)
+                && finalizing.insert(key.clone())
+            {
+                running.push(cleanup::finalize(leader, key.clone()));
+            }
+        }
+        tokio::select! {
+            events = watcher.next() => match events {
+                Some(Ok(_)) => {}
+                Some(Err(_)) => return Ok(()),
+                None => return Err(Status::unavailable("the store has stopped")),
+            },
+            Some(key) = running.next() => {
+                finalizing.remove(&key);
+            }
+            () = tokio::time::sleep(RETRY), if failed => {}
+        }
+    }
+}
+
+/// Writes as the API server, in one term of leadership.
+pub(super) struct Leader {
+    pub api: Arc<Api>,
+    term: u64,
+}
+
+impl Leader {
+    /// One definition at a time and oldest first, so that no name is given twice. False if a write
+    /// failed.
+    async fn update_statuses(&self) -> bool {
+        let mut registry = refresh(&self.api);
+        let mut all: Vec<_> = registry.definitions.values().cloned().collect();
+        all.sort_by_key(|definition| definition.created);
+        let mut complete = true;
+        for definition in all {
+            let own = &definition.summary;
+            let mut others: Vec<&Names> = Vec::new();
+            if own.spec.names != own.status.accepted_names {
+                for other in registry.definitions.values().map(|other| &other.summary) {
+                    if other.spec.group == own.spec.group && other.metadata.uid != own.metadata.uid
+                    {
+                        others.push(&other.status.accepted_names);
+                    }
+                }
+            }
+            let status = conditions::plan(&definition, &others, self.api.clock.now());
+            if status == own.status {
+                continue;
+            }
+            match self.write_status(&definition, &status).await {
+                Err(error) if !error.is_conflict() && !error.is_not_found() => {
+                    let name = &own.metadata.name;
+                    tracing::warn!(name, "cannot update a CustomResourceDefinition: {error}");
+                    complete = false;
+                    // A write that timed out may have been stored.
+                    if self.api.data.fresh().await.is_err() {
+                        break;
+                    }
+                }
+                _ => {}
+            }
+            registry = refresh(&self.api);
+        }
+        complete
+    }
+
+    pub(super) async fn write_status(
+        &self,
+        definition: &Definition,
+        status: &DefinitionStatus,
+    ) -> Result<()> {
+        let change = |object: &mut Value| {
+            meta::set(object, &["status", "acceptedNames"], json!(status.accepted_names));
+            meta::set(object, &["status", "conditions"], json!(status.conditions));
+        };
+        self.change(definition, &change).await
+    }
+
+    /// Changes exactly this revision of a definition. It is not validated, because an invalid one from
+    /// an older release must get its status too.
+    pub(super) async fn change(
+        &self,
+        definition: &Definition,
+        change: &(dyn Fn(&mut Value) + Send + Sync),
+    ) -> Result<()> {
+        let call = self.call_on(definition, "update")?;
+        let name = &call.attributes.name;
+        let checked = |object: &mut Value| {
+            if meta::resource_version(object) != definition.revision.to_string() {
+                return Err(Status::stale(&call.kind.gvr(), name));
+            }
+            change(object);
+            Ok(())
+        };
+        write::rewrite(&call, name, false, &checked).await.map(drop)
+    }
+
+    /// A request for the definition itself.
+    pub(super) fn call_on(&self, definition: &Definition, verb: &str) -> Result<Call> {
+        let gvr = Gvr::new(super::GROUP, "v1", super::RESOURCE);
+        let kind = self.api.registry.load().resource(&gvr).cloned();
+        let kind = kind.ok_or_else(Status::no_such_path)?;
+        self.call(kind, verb, "", &definition.summary.metadata.name)
+    }
+
+    pub(super) fn call(
+        &self,
+        kind: Arc<Kind>,
+        verb: &str,
+        namespace: &str,
+        name: &str,
+    ) -> Result<Call> {
+        let attributes = Attributes {
+            user: Arc::new(bootstrap::apiserver_user()),
+            verb: verb.to_owned(),
+            gvr: Some(kind.gvr()),
+            subresource: String::new(),
+            namespace: namespace.to_owned(),
+            name: name.to_owned(),
+            path: String::new(),
+            field_selector: String::new(),
+            label_selector: String::new(),
+        };
+        let request =
+            RequestContext { id: ids::uid(), term: Some(self.term), ..Default::default() };
+        Call::new(self.api.clone(), kind, attributes, request)
+    }
+}

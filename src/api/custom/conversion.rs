@@ -1,0 +1,127 @@
+//! Custom objects between the store and the requested version.
+//!
+//! Each write is conditional on the revision of the definition that pruned and defaulted it. An object
+//! that is newer than its definition is therefore served as stored; only older ones are decoded.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::definition::Spec;
+use super::{Definition, Version};
+use crate::api::body::to_bytes;
+use crate::api::data;
+use crate::api::server::{Api, Call};
+use crate::api::storage::{Companion, CompanionChange};
+use crate::object::status::{Result, Status};
+use crate::object::{Value, meta};
+use crate::store::Entry;
+
+/// Stored bytes after which a batch is converted.
+const BATCH_BYTES: usize = 2 * 1024 * 1024;
+
+/// An object's stored bytes and the revision that wrote them.
+pub(crate) type Stored = (Bytes, u64);
+
+/// Whether the bytes are in `api_version` and need no pruning or defaults.
+fn is_current(spec: &Spec, bytes: &[u8], revision: u64, api_version: &str) -> bool {
+    let rest = bytes.strip_prefix(b"{\"apiVersion\":\"");
+    let rest = rest.and_then(|rest| rest.strip_prefix(api_version.as_bytes()));
+    revision > spec.since && rest.is_some_and(|rest| rest.starts_with(b"\""))
+}
+
+fn load(spec: &Spec, bytes: &[u8]) -> Result<Value> {
+    let mut object = data::decode(bytes)?;
+    spec.prune(&mut object);
+    spec.apply_defaults(&mut object);
+    Ok(object)
+}
+
+/// Converts the objects that are in another version, with at most one call of the webhook.
+async fn convert(api: &Api, spec: &Spec, objects: &mut [Value], to: &str) -> Result<()> {
+    let mut others: Vec<&mut Value> =
+        objects.iter_mut().filter(|object| object["apiVersion"] != to).collect();
+    if let Some(webhook) = spec.webhook.as_ref().filter(|_| !others.is_empty()) {
+        webhook.convert(api, &mut others, to).await?;
+    }
+    for object in others {
+        meta::set(object, &["apiVersion"], to);
+        spec.prune(object);
+    }
+    Ok(())
+}
+
+impl Version {
+    /// Stored objects in this version, in order. If one cannot be converted, none is returned.
+    pub(crate) async fn read(&self, api: &Api, stored: Vec<Stored>) -> Result<Vec<Bytes>> {
+        let count = stored.len();
+        let mut out = Vec::with_capacity(count);
+        let (mut places, mut batch, mut size) = (Vec::new(), Vec::new(), 0);
+        for (bytes, revision) in stored {
+            if !is_current(&self.spec, &bytes, revision, &self.api_version) {
+                places.push(out.len());
+                batch.push(load(&self.spec, &bytes)?);
+                size += bytes.len();
+                tokio::task::coop::consume_budget().await;
+            }
+            out.push(bytes);
+            if size >= BATCH_BYTES || (size > 0 && out.len() == count) {
+                Box::pin(convert(api, &self.spec, &mut batch, &self.api_version)).await?;
+                for (place, object) in places.drain(..).zip(batch.drain(..)) {
+                    out[place] = to_bytes(&object).into();
+                }
+                size = 0;
+            }
+        }
+        Ok(out)
+    }
+
+    /// An object of any version in this one.
+    pub(crate) async fn convert_from(&self, api: &Api, mut object: Value) -> Result<Value> {
+        let objects = std::slice::from_mut(&mut object);
+        Box::pin(convert(api, &self.spec, objects, &self.api_version)).await?;
+        Ok(object)
+    }
+
+    /// Whether an update that changes nothing must still be stored: that is how clients migrate
+    /// objects to a new storage version.
+    pub(crate) fn needs_migration(&self, entry: &Entry) -> Result<bool> {
+        let spec = &self.spec;
+        if is_current(spec, &entry.value, entry.mod_revision, &spec.storage) {
+            return Ok(false);
+        }
+        let stored = data::decode(&entry.value)?;
+        Ok(stored["apiVersion"] != spec.storage || stored != load(spec, &entry.value)?)
+    }
+
+    /// The definition as it is now, unless it forbids the write.
+    pub(crate) fn check_writable(&self, call: &Call, creates: bool) -> Result<Arc<Definition>> {
+        let definition = super::current(&call.api, &self.spec.key)
+            .filter(|definition| definition.summary.metadata.uid == self.spec.uid)
+            .ok_or_else(Status::no_such_path)?;
+        if creates && definition.is_terminating() {
+            let why = "create not allowed while custom resource definition is terminating";
+            return Err(Status::forbidden(&call.kind.gvr(), &call.attributes.name, why));
+        }
+        Ok(definition)
+    }
+
+    /// Makes `object` what is stored, and returns the condition that its definition is unchanged.
+    pub(crate) async fn prepare_storage(
+        &self,
+        call: &Call,
+        object: &mut Value,
+        creates: bool,
+    ) -> Result<Companion> {
+        let definition = self.check_writable(call, creates)?;
+        let spec = definition.spec.as_ref().ok_or_else(Status::no_such_path)?;
+        if object["apiVersion"] != spec.storage {
+            Box::pin(convert(&call.api, spec, std::slice::from_mut(object), &spec.storage)).await?;
+        } else if !Arc::ptr_eq(spec, &self.spec) {
+            spec.prune(object);
+        }
+        spec.apply_defaults(object);
+        let (key, expected) = (spec.key.clone(), definition.revision);
+        Ok(Companion { key, expected, change: CompanionChange::Keep })
+    }
+}

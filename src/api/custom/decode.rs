@@ -1,0 +1,81 @@
+//! From a request body to a pruned custom object, with `fieldValidation`.
+
+use super::Version;
+use crate::api::negotiate::{self, Format};
+use crate::object::schema::decode::{self, Decoded, Validation};
+use crate::object::status::{Result, Status};
+use crate::object::{Value, meta, schema};
+
+/// Unknown and duplicate fields that are reported for one object.
+const FINDINGS_MAX: usize = 100;
+
+/// Collects what `Strict` would refuse, so that all of it is reported together.
+fn lenient(how: Validation) -> Validation {
+    if how == Validation::Strict { Validation::Warn } else { how }
+}
+
+impl Version {
+    /// Decodes the body of a create or update.
+    pub(crate) fn decode(&self, body: &[u8], format: Format, how: Validation) -> Result<Decoded> {
+        let decoded = match format {
+            Format::Json => decode::json(body, None, lenient(how))?,
+            Format::Yaml => decode::yaml(body, None, lenient(how))?,
+            Format::Protobuf => {
+                let supported = [Format::Json.content_type(), Format::Yaml.content_type()];
+                return Err(negotiate::unsupported(&supported));
+            }
+        };
+        let (kind, version) = (&self.gvk.kind, &self.gvk.version);
+        if meta::text(&decoded.value, &["kind"]).is_empty() {
+            return Err(Status::bad_request(format!(
+                "the object provided is unrecognized (must be of type {kind}): Object 'Kind' is \
+                 missing"
+            )));
+        }
+        let (given, expected) = (meta::text(&decoded.value, &["apiVersion"]), &self.api_version);
+        if given != expected {
+            return Err(Status::bad_request(format!(
+                "the API version in the data ({given}) does not match the expected API version \
+                 ({expected})"
+            )));
+        }
+        self.prune(decoded, how).map_err(|why| {
+            let text =
+                format!("{kind} in version {version:?} cannot be handled as a {kind}: {why}");
+            Status::bad_request(text)
+        })
+    }
+
+    /// Checks the metadata of an object that a patch or a component made, and prunes the rest.
+    pub(crate) fn conform(&self, value: Value, how: Validation) -> Conformed {
+        self.prune(Decoded { value, warnings: Vec::new() }, how)
+    }
+
+    fn prune(&self, decoded: Decoded, how: Validation) -> Conformed {
+        let Decoded { mut value, mut warnings } = decoded;
+        if !value.is_object() {
+            return Err(format!("expected an object, got {}", decode::json_word(&value)));
+        }
+        if let Some(metadata) = value.get_mut("metadata")
+            && let Some(root) = schema::builtin().root_by_name(schema::custom::OBJECT_META)
+        {
+            let checked = decode::value(metadata.take(), root, lenient(how))?;
+            *metadata = checked.value;
+            root.default(metadata);
+            let findings = checked.warnings.iter();
+            warnings.extend(findings.map(|text| text.replacen('"', "\"metadata.", 1)));
+        }
+        let unknown = self.spec.prune(&mut value);
+        let unknown = unknown.iter().take(FINDINGS_MAX.saturating_sub(warnings.len()));
+        if how != Validation::Ignore {
+            warnings.extend(unknown.map(|path| format!("unknown field {path:?}")));
+        }
+        if how == Validation::Strict && !warnings.is_empty() {
+            return Err(format!("strict decoding error: {}", warnings.join(", ")));
+        }
+        Ok(Decoded { value, warnings })
+    }
+}
+
+/// The error is the bare text, as that of [`decode::value`].
+type Conformed = std::result::Result<Decoded, String>;

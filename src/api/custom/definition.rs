@@ -1,0 +1,239 @@
+//! What is kept of a stored CustomResourceDefinition: everything but its schemas.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, OnceLock};
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+use tokio_util::sync::CancellationToken;
+
+use super::columns::PrinterColumn;
+use super::version;
+use super::webhook::Webhook;
+use crate::api::data;
+use crate::api::kind::Kind;
+use crate::api::server::Api;
+use crate::object::structural::Schema;
+use crate::object::{Value, meta};
+use crate::store::Entry;
+
+/// `spec.names` or `status.acceptedNames`.
+#[derive(Clone, Debug, Default, PartialEq, Deserialize, Serialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(super) struct Names {
+    pub plural: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub singular: String,
+    pub kind: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub list_kind: String,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub short_names: Vec<String>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub categories: Vec<String>,
+}
+
+/// The fields of a definition that the server reads.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Summary {
+    pub metadata: Metadata,
+    pub spec: DeclaredSpec,
+    pub status: DefinitionStatus,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(super) struct Metadata {
+    pub name: String,
+    pub uid: String,
+    pub generation: i64,
+    pub deletion_timestamp: Option<String>,
+    pub finalizers: Vec<String>,
+    pub annotations: Annotations,
+}
+
+#[derive(Default, Deserialize)]
+pub(super) struct Annotations {
+    #[serde(rename = "api-approved.kubernetes.io")]
+    pub approval: Option<String>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(super) struct DeclaredSpec {
+    pub group: String,
+    pub scope: String,
+    pub names: Names,
+    pub versions: Vec<DeclaredVersion>,
+    conversion: Value,
+    preserve_unknown_fields: bool,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(super) struct DeclaredVersion {
+    pub name: String,
+    pub served: bool,
+    pub storage: bool,
+    pub deprecated: bool,
+    pub deprecation_warning: Option<String>,
+    pub subresources: Value,
+    pub additional_printer_columns: Vec<PrinterColumn>,
+    pub selectable_fields: Vec<Value>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(super) struct DefinitionStatus {
+    pub accepted_names: Names,
+    pub conditions: Option<Vec<Value>>,
+}
+
+impl DefinitionStatus {
+    pub(super) fn is_established(&self) -> bool {
+        let mut conditions = self.conditions.iter().flatten();
+        conditions.any(|one| one["type"] == "Established" && one["status"] == "True")
+    }
+}
+
+/// One revision of a definition.
+pub(crate) struct Definition {
+    pub(super) revision: u64,
+    pub(super) created: u64,
+    pub(super) summary: Summary,
+    /// A built-in resource has its name or kind: it is never served, and owns no objects.
+    pub(super) shadowed: bool,
+    /// `None` until it is established.
+    pub(super) spec: Option<Arc<Spec>>,
+    /// One for each of `spec.versions`, served or not; none until it is established.
+    pub(super) kinds: Vec<Arc<Kind>>,
+}
+
+impl Definition {
+    /// Reads an entry. What `before` compiled is kept if only metadata or conditions changed.
+    pub(super) fn read(api: &Api, entry: &Entry, before: Option<&Self>) -> Self {
+        let summary: Summary = serde_json::from_slice(&entry.value).unwrap_or_else(|error| {
+            tracing::error!(key = ?entry.key, "cannot read a CustomResourceDefinition: {error}");
+            Summary::default()
+        });
+        let (revision, created) = (entry.mod_revision, entry.create_revision);
+        let shadowed = is_shadowed(api, &summary.spec);
+        let mut this = Self { revision, created, summary, shadowed, spec: None, kinds: Vec::new() };
+        if shadowed || !this.summary.status.is_established() {
+            return this;
+        }
+        let identity = this.identity();
+        if let Some(before) = before
+            && let Some(spec) = before.spec.as_ref().filter(|spec| spec.identity == identity)
+        {
+            spec.source.lock().clone_from(&entry.value);
+            (this.spec, this.kinds) = (Some(spec.clone()), before.kinds.clone());
+        } else if let Some(spec) = Spec::new(&this.summary, entry, identity) {
+            let spec = Arc::new(spec);
+            this.kinds = version::kinds(&this.summary, &spec);
+            this.spec = Some(spec);
+        }
+        this
+    }
+
+    fn identity(&self) -> String {
+        let Summary { metadata, status, .. } = &self.summary;
+        // A delete raises the generation without changing the spec.
+        let generation = metadata.generation - i64::from(self.is_terminating());
+        format!("{} {generation} {}", metadata.uid, json!(status.accepted_names))
+    }
+
+    /// The kinds of its served versions.
+    pub(crate) fn served(&self) -> impl Iterator<Item = &Arc<Kind>> {
+        let versions = self.kinds.iter().zip(&self.summary.spec.versions);
+        versions.filter(|(_, version)| version.served).map(|(kind, _)| kind)
+    }
+
+    pub(super) fn is_terminating(&self) -> bool {
+        self.summary.metadata.deletion_timestamp.is_some()
+    }
+}
+
+fn is_shadowed(api: &Api, spec: &DeclaredSpec) -> bool {
+    let DeclaredSpec { group, names, .. } = spec;
+    let registry = api.registry.load();
+    let mut neighbours = registry.built_in().filter(|kind| kind.gvk.group == *group);
+    neighbours.any(|kind| kind.resource == names.plural || kind.gvk.kind == names.kind)
+        || super::is_computed(api, group, &names.plural)
+}
+
+/// One generation of an established definition, shared by its versions.
+pub(super) struct Spec {
+    /// The definition's key in the store.
+    pub key: Bytes,
+    pub uid: String,
+    /// Changes with anything that changes how objects are served.
+    pub identity: String,
+    /// Objects written after this revision were pruned and defaulted with these schemas.
+    pub since: u64,
+    /// The `apiVersion` in which objects are stored.
+    pub storage: String,
+    pub webhook: Option<Webhook>,
+    /// Cancelled when the definition changes or is removed.
+    pub replaced: CancellationToken,
+    /// `spec.preserveUnknownFields`, which only definitions from older releases have.
+    pub preserves_unknown_fields: bool,
+    /// The stored definition; shares its memory with the store.
+    source: Mutex<Bytes>,
+    /// By `apiVersion`.
+    schemas: BTreeMap<String, OnceLock<Schema>>,
+}
+
+impl Spec {
+    fn new(summary: &Summary, entry: &Entry, identity: String) -> Option<Self> {
+        let spec = &summary.spec;
+        let api_version = |version: &DeclaredVersion| format!("{}/{}", spec.group, version.name);
+        Some(Self {
+            key: Bytes::copy_from_slice(&entry.key),
+            uid: summary.metadata.uid.clone(),
+            identity,
+            since: entry.mod_revision,
+            storage: api_version(spec.versions.iter().find(|version| version.storage)?),
+            webhook: Webhook::of(&spec.conversion),
+            replaced: CancellationToken::new(),
+            preserves_unknown_fields: spec.preserve_unknown_fields,
+            source: Mutex::new(entry.value.clone()),
+            schemas: spec.versions.iter().map(|one| (api_version(one), OnceLock::new())).collect(),
+        })
+    }
+
+    /// Decodes the `openAPIV3Schema` of a version.
+    pub(super) fn open_api(&self, api_version: &str) -> Value {
+        let name = api_version.rsplit('/').next().unwrap_or("");
+        let source = self.source.lock().clone();
+        let mut definition = data::decode(&source).unwrap_or_default();
+        let versions = definition.pointer_mut("/spec/versions").and_then(Value::as_array_mut);
+        let version = versions.into_iter().flatten().find(|version| version["name"] == name);
+        let schema = version.and_then(|it| meta::remove(it, &["schema", "openAPIV3Schema"]));
+        schema.unwrap_or_else(|| json!({"x-kubernetes-preserve-unknown-fields": true}))
+    }
+
+    /// The schema of a version, compiled on first use; `None` if there is no such version.
+    pub(super) fn schema(&self, api_version: &str) -> Option<&Schema> {
+        let compiled = self.schemas.get(api_version)?;
+        Some(compiled.get_or_init(|| Schema::compile(&self.open_api(api_version))))
+    }
+
+    /// Drops the fields that the object's own version does not declare, and returns their paths.
+    pub(super) fn prune(&self, object: &mut Value) -> Vec<String> {
+        let schema = self.schema(meta::text(object, &["apiVersion"]));
+        let schema = schema.filter(|_| !self.preserves_unknown_fields);
+        schema.map(|schema| schema.prune(object)).unwrap_or_default()
+    }
+
+    /// Fills in the defaults of the object's own version.
+    pub(super) fn apply_defaults(&self, object: &mut Value) {
+        let schema = self.schema(meta::text(object, &["apiVersion"]));
+        if let Some(schema) = schema.filter(|schema| schema.has_defaults()) {
+            schema.apply_defaults(object);
+        }
+    }
+}

@@ -1,0 +1,125 @@
+//! Custom resources: the kinds that CustomResourceDefinitions add to the registry.
+//!
+//! A request compares the registry with the definitions that this master has applied, so a kind is
+//! served from the moment that its `Established` condition can be read. Schemas stay in the stored
+//! bytes of their definition until an object needs them.
+
+mod cleanup;
+mod columns;
+mod conditions;
+mod controller;
+pub(crate) mod conversion;
+mod decode;
+mod definition;
+pub(crate) mod openapi;
+mod version;
+mod webhook;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+pub(crate) use controller::start;
+pub(crate) use definition::Definition;
+pub(crate) use version::Version;
+
+use super::kind::Kind;
+use super::registry::Registry;
+use super::server::Api;
+use super::storage;
+use crate::object::Gvr;
+use crate::store::KeyRange;
+
+const GROUP: &str = "apiextensions.k8s.io";
+const RESOURCE: &str = "customresourcedefinitions";
+
+/// The stored definitions by key.
+pub(crate) type Definitions = BTreeMap<Bytes, Arc<Definition>>;
+
+fn all_keys() -> KeyRange {
+    KeyRange::prefix(storage::prefix(RESOURCE, GROUP))
+}
+
+/// Whether `kind` is CustomResourceDefinition itself.
+pub(crate) fn is_definition(kind: &Kind) -> bool {
+    kind.resource == RESOURCE && kind.gvk.group == GROUP
+}
+
+/// Brings the registry up to date with the definitions that this master has applied.
+pub(crate) fn refresh(api: &Api) -> Arc<Registry> {
+    let lock = api.registry.load().swap_lock.clone();
+    let _swapping = lock.lock();
+    let (old, view, keys) = (api.registry.load_full(), api.data.cached(), all_keys());
+    let stored = view.range(&keys, None).map(|entry| entry.mod_revision);
+    if stored.eq(old.definitions.values().map(|known| known.revision)) {
+        return old;
+    }
+    let mut definitions = Definitions::new();
+    for entry in view.range(&keys, None) {
+        let definition = match old.definitions.get(&entry.key) {
+            Some(known) if known.revision == entry.mod_revision => known.clone(),
+            known => Arc::new(Definition::read(api, &entry, known.map(Arc::as_ref))),
+        };
+        // A copy: the entry's key may share its buffer with the value.
+        definitions.insert(Bytes::copy_from_slice(&entry.key), definition);
+    }
+    let new = Arc::new(old.with_definitions(definitions));
+    api.registry.store(new.clone());
+    for (key, before) in &old.definitions {
+        let Some(spec) = &before.spec else { continue };
+        let after = new.definitions.get(key).and_then(|after| after.spec.as_ref());
+        if !after.is_some_and(|after| Arc::ptr_eq(after, spec)) {
+            spec.replaced.cancel();
+        }
+    }
+    new
+}
+
+/// [`refresh`], including definitions that another master acknowledged a moment ago.
+pub(crate) async fn catch_up(api: &Api) -> Arc<Registry> {
+    api.data.has_moved_on(0).await;
+    refresh(api)
+}
+
+/// The definition at `key`, as this master has applied it.
+fn current(api: &Api, key: &[u8]) -> Option<Arc<Definition>> {
+    let revision = api.data.cached().get(key)?.mod_revision;
+    let known = api.registry.load().definitions.get(key).cloned();
+    known
+        .filter(|known| known.revision == revision)
+        .or_else(|| refresh(api).definitions.get(key).cloned())
+}
+
+/// The stored kind of a resource, built-in or custom.
+pub(crate) async fn find(api: &Api, gvr: &Gvr) -> Option<Arc<Kind>> {
+    let known = api.registry.load().resource(gvr).cloned();
+    let Some(known) = known else {
+        if !gvr.group.contains('.') || is_computed(api, &gvr.group, &gvr.resource) {
+            return None;
+        }
+        let applied = refresh(api).resource(gvr).cloned();
+        return match applied {
+            Some(kind) => Some(kind),
+            None => catch_up(api).await.resource(gvr).cloned(),
+        };
+    };
+    let Some(version) = known.custom() else { return Some(known) };
+    let definition = current(api, &version.spec.key)?;
+    definition.served().find(|kind| kind.gvk.version == gvr.version).cloned()
+}
+
+fn is_computed(api: &Api, group: &str, resource: &str) -> bool {
+    group == super::metrics::GROUP
+        || api.virtuals.iter().any(|one| one.gvk.0 == group && one.resource == resource)
+}
+
+/// All stored kinds for controllers. A custom resource appears once, in its storage version if that
+/// is served, because reading that version needs no conversion webhook.
+pub(crate) fn kinds_for_controllers(api: &Api) -> Vec<Arc<Kind>> {
+    let registry = refresh(api);
+    let custom = registry.definitions.values().filter_map(|definition| {
+        definition.served().find(|kind| kind.is_stored()).or_else(|| definition.served().next())
+    });
+    registry.built_in().chain(custom).cloned().collect()
+}

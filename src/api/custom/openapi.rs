@@ -1,0 +1,203 @@
+//! Publishes custom resources in the OpenAPI documents.
+//!
+//! Only the keywords of structural schemas are published: one `$ref` or unknown type, which an older
+//! release accepted, would make clients reject the whole document.
+
+use serde_json::json;
+
+use super::Version;
+use crate::api::kind::Kind;
+use crate::client::PatchKind;
+use crate::object::{Gvk, Map, Value, meta};
+
+const META: &str = "io.k8s.apimachinery.pkg.apis.meta.v1";
+const KINDS: &str = "x-kubernetes-group-version-kind";
+const PRESERVE: &str = "x-kubernetes-preserve-unknown-fields";
+const CONVENTIONS: &str = "More info: https://git.k8s.io/community/contributors/devel/sig-architecture/api-conventions.md";
+const TYPES: [&str; 6] = ["array", "boolean", "integer", "number", "object", "string"];
+/// Keywords that hold no schema and are the same in both versions of OpenAPI.
+const PLAIN: &str = "description title format pattern enum required maximum minimum multipleOf \
+    exclusiveMaximum exclusiveMinimum maxLength minLength maxItems minItems uniqueItems \
+    maxProperties minProperties";
+
+/// The version of OpenAPI.
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum Style {
+    V2,
+    V3,
+}
+
+/// As in `com.example.stable.v1.CronTab`.
+fn model_name(gvk: &Gvk, kind: &str) -> String {
+    let parts: Vec<&str> = gvk.group.rsplit('.').chain([gvk.version.as_str(), kind]).collect();
+    parts.join(".")
+}
+
+fn reference(style: Style, name: &str) -> Value {
+    let place = if style == Style::V2 { "definitions" } else { "components/schemas" };
+    json!({"$ref": format!("#/{place}/{name}")})
+}
+
+/// Adds bodies to the v3 operations on a custom kind, and removes the strategic merge patch.
+pub(crate) fn complete_paths(paths: &mut Value, kind: &Kind) {
+    let (Some(version), Some(paths)) = (kind.custom(), paths.as_object_mut()) else { return };
+    let gvk = &kind.gvk;
+    let body = |name: &str| json!({"application/json": {"schema": reference(Style::V3, &model_name(gvk, name))}});
+    for operation in paths.values_mut().filter_map(Value::as_object_mut).flat_map(Map::values_mut) {
+        if operation[KINDS]["kind"] != gvk.kind || operation[KINDS]["group"] != gvk.group {
+            continue;
+        }
+        let mut response = &gvk.kind;
+        match meta::text(operation, &["x-kubernetes-action"]) {
+            "delete" | "deletecollection" => continue,
+            "list" => response = &version.list_kind,
+            "post" | "put" => operation["requestBody"]["content"] = body(&gvk.kind),
+            _ => {
+                let strategic = PatchKind::Strategic.content_type();
+                meta::remove(operation, &["requestBody", "content", strategic]);
+            }
+        }
+        operation["responses"]["200"]["content"] = body(response);
+    }
+}
+
+/// Adds the schemas of a custom kind and its list to a document's, which hold the common types.
+pub(crate) fn add_schemas(schemas: &mut Value, kind: &Kind, style: Style) {
+    let Some(version) = kind.custom() else { return };
+    let type_meta = schemas[format!("{META}.Status")]["properties"].clone();
+    let writer = Writer { style, type_meta };
+    let (gvk, list_kind) = (&kind.gvk, &version.list_kind);
+    let items = json!({"type": "array", "items": reference(style, &model_name(gvk, &gvk.kind)),
+        "description": format!("List of {}. {CONVENTIONS}", kind.resource)});
+    let mut list = json!({"type": "object", "required": ["items"], "properties": {"items": items},
+        "description": format!("{list_kind} is a list of {}", gvk.kind)});
+    writer.add_metadata(&mut list, "ListMeta");
+    for (name, mut schema) in [(&gvk.kind, writer.root(version)), (list_kind, list)] {
+        schema[KINDS] = json!([{"group": gvk.group, "version": gvk.version, "kind": name}]);
+        if !version.selectable.is_empty() {
+            let fields = version.selectable.iter().map(|path| json!({ "fieldPath": path }));
+            schema["x-kubernetes-selectable-fields"] = fields.collect();
+        }
+        if let Some(schemas) = schemas.as_object_mut() {
+            schemas.entry(model_name(gvk, name)).or_insert(schema);
+        }
+    }
+}
+
+struct Writer {
+    style: Style,
+    /// Has the schemas of `apiVersion` and `kind`.
+    type_meta: Value,
+}
+
+impl Writer {
+    fn root(&self, version: &Version) -> Value {
+        let declared = version.spec.open_api(&version.api_version);
+        let is_open = declared[PRESERVE] == true || version.spec.preserves_unknown_fields;
+        if self.style == Style::V2 && is_open {
+            // With any property declared, clients of v2 refuse all others.
+            return json!({"type": "object"});
+        }
+        let mut schema = self.schema(declared);
+        schema["type"] = "object".into();
+        self.add_metadata(&mut schema, "ObjectMeta");
+        schema
+    }
+
+    fn add_metadata(&self, schema: &mut Value, model: &str) {
+        let mut metadata = reference(self.style, &format!("{META}.{model}"));
+        if self.style == Style::V3 {
+            metadata = json!({ "allOf": [metadata] });
+        }
+        metadata["description"] = match model {
+            "ListMeta" => format!("Standard list metadata. {CONVENTIONS}#types-kinds").into(),
+            _ => format!("Standard object's metadata. {CONVENTIONS}#metadata").into(),
+        };
+        schema["properties"]["metadata"] = metadata;
+        for name in ["apiVersion", "kind"] {
+            schema["properties"][name] = self.type_meta[name].clone();
+        }
+    }
+
+    fn schema(&self, mut declared: Value) -> Value {
+        let is_v3 = self.style == Style::V3;
+        if !is_v3 {
+            loosen_for_v2(&mut declared);
+        }
+        let mut out = json!({});
+        let Value::Object(keywords) = declared else { return out };
+        for (name, value) in keywords {
+            let value = match (name.as_str(), value) {
+                ("additionalProperties", value @ Value::Bool(_)) => value,
+                ("default", value) if is_v3 => value,
+                (_, Value::Bool(false)) => continue,
+                ("type", Value::String(name)) if TYPES.contains(&name.as_str()) => name.into(),
+                ("properties", Value::Object(properties)) => {
+                    properties.into_iter().map(|(name, one)| (name, self.schema(one))).collect()
+                }
+                ("items" | "additionalProperties", value) => self.schema(value),
+                ("not", value) if is_v3 => self.schema(value),
+                ("allOf" | "anyOf" | "oneOf", Value::Array(all)) if is_v3 => {
+                    all.into_iter().map(|one| self.schema(one)).collect()
+                }
+                ("nullable", value) if is_v3 => value,
+                (name, value) if name.starts_with("x-kubernetes-") => value,
+                (name, value) if PLAIN.split(' ').any(|plain| plain == name) => value,
+                _ => continue,
+            };
+            out[name] = value;
+        }
+        if out["type"] == "array" && out["items"].is_null() {
+            meta::remove(&mut out, &["type"]);
+        }
+        if is_v3 && out["x-kubernetes-int-or-string"] == true && out["anyOf"].is_null() {
+            out["anyOf"] = json!([{"type": "integer"}, {"type": "string"}]);
+        }
+        if out["x-kubernetes-embedded-resource"] == true && (is_v3 || out[PRESERVE] != true) {
+            self.add_metadata(&mut out, "ObjectMeta");
+            let mut required = out["required"].as_array().cloned().unwrap_or_default();
+            required.retain(|name| name != "kind" && name != "apiVersion");
+            required.extend(["kind", "apiVersion"].map(Value::from));
+            out["required"] = required.into();
+        }
+        out
+    }
+}
+
+/// Removes what would make a client of v2, which knows neither `nullable` nor preserved fields, refuse
+/// a valid object.
+fn loosen_for_v2(schema: &mut Value) {
+    let (nullable, preserves) = (schema["nullable"] == true, schema[PRESERVE] == true);
+    if nullable || preserves {
+        meta::remove(schema, &["items"]);
+        meta::remove(schema, &["properties"]);
+    }
+    if nullable || (preserves && schema["type"] == "object") {
+        meta::remove(schema, &["type"]);
+    }
+    if let Some(Value::Array(mut required)) = meta::remove(schema, &["required"]) {
+        required.retain(|it| schema["properties"][it.as_str().unwrap_or("")]["nullable"] != true);
+        if !required.is_empty() && schema["additionalProperties"]["nullable"] != true {
+            schema["required"] = required.into();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_would_break_clients_is_not_published() {
+        let declared = json!({"type": "object", "required": ["a", "d"], "properties": {
+            "a": {"type": "No Such!", "$ref": "#/nowhere", "description": "text"},
+            "b": {"type": "array"},
+            "c": {"type": "array", "items": [{"type": "string"}]},
+            "d": {"type": "boolean", "nullable": true, "default": false}}});
+        let publish = |style| Writer { style, type_meta: Value::Null }.schema(declared.clone());
+        let v2 = json!({"type": "object", "required": ["a"], "properties": {
+            "a": {"description": "text"}, "b": {}, "c": {"type": "array", "items": {}}, "d": {}}});
+        assert_eq!(publish(Style::V2), v2);
+        assert_eq!(publish(Style::V3)["properties"]["d"], declared["properties"]["d"]);
+    }
+}

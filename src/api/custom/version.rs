@@ -1,0 +1,237 @@
+//! The strategy of one version of a custom resource.
+
+use std::any::Any;
+use std::sync::{Arc, OnceLock};
+
+use jiff::Timestamp;
+use tokio_util::sync::CancellationToken;
+
+use super::columns::Columns;
+use super::definition::{DeclaredSpec, DeclaredVersion, Spec, Summary};
+use crate::api::kind::{Kind, Strategy, Subresource, Write};
+use crate::api::metadata::{FOREGROUND, ORPHAN};
+use crate::api::registry::version_rank;
+use crate::object::schema::{self, Root, Schemas};
+use crate::object::status::FieldError;
+use crate::object::{Gvk, Value, jsonpath, meta};
+
+/// In the order of upstream's discovery.
+const VERBS: [&str; 8] =
+    ["delete", "deletecollection", "get", "list", "patch", "create", "update", "watch"];
+
+/// One version of a custom resource.
+pub(crate) struct Version {
+    pub(super) spec: Arc<Spec>,
+    pub(super) gvk: Gvk,
+    pub(super) api_version: String,
+    pub(crate) list_kind: String,
+    /// The warning for each request to a deprecated version.
+    pub(crate) deprecation: Option<String>,
+    pub(crate) columns: Columns,
+    /// The names that field selectors may use, as in `spec.color`.
+    pub(crate) selectable: Vec<String>,
+    /// The JSON paths of desired replicas, observed replicas and the selector; "" where unset.
+    scale: [String; 3],
+    has_status: bool,
+    merge_types: OnceLock<Schemas>,
+}
+
+/// A kind for each version of a definition.
+pub(super) fn kinds(summary: &Summary, spec: &Arc<Spec>) -> Vec<Arc<Kind>> {
+    let DeclaredSpec { group, names, versions, scope, .. } = &summary.spec;
+    let accepted = &summary.status.accepted_names;
+    let storage = spec.storage.rsplit('/').next().unwrap_or("");
+    let kind = |declared: &DeclaredVersion| {
+        let version = Version::new(summary, declared, spec.clone());
+        let mut subresources = Vec::new();
+        if version.has_status {
+            subresources.push(Subresource::Status);
+        }
+        if !version.scale[0].is_empty() {
+            // The handler takes the paths from `Version::scale_paths`.
+            subresources.push(Subresource::Scale { spec: &[], status: &[], selector: &[] });
+        }
+        Arc::new(Kind {
+            gvk: version.gvk.clone(),
+            resource: names.plural.clone(),
+            singular: accepted.singular.clone(),
+            short_names: accepted.short_names.clone(),
+            categories: accepted.categories.clone(),
+            namespaced: scope == "Namespaced",
+            verbs: VERBS.map(str::to_owned).to_vec(),
+            subresources,
+            storage: (names.plural.clone(), group.clone()),
+            storage_version: Gvk::new(group, storage, &names.kind),
+            strategy: Arc::new(version),
+            inert: None,
+        })
+    };
+    versions.iter().map(kind).collect()
+}
+
+fn deprecation(spec: &DeclaredSpec, version: &DeclaredVersion) -> String {
+    if let Some(text) = &version.deprecation_warning {
+        return text.clone();
+    }
+    let name = |one: &DeclaredVersion| format!("{}/{} {}", spec.group, one.name, spec.names.kind);
+    let usable = spec.versions.iter().filter(|one| one.served && !one.deprecated);
+    let best = usable.max_by_key(|one| version_rank(&one.name));
+    match best.filter(|best| version_rank(&best.name) > version_rank(&version.name)) {
+        Some(best) => format!("{} is deprecated; use {}", name(version), name(best)),
+        None => format!("{} is deprecated", name(version)),
+    }
+}
+
+fn steps(path: &str) -> Vec<&str> {
+    path.trim_start_matches('.').split('.').collect()
+}
+
+impl Version {
+    fn new(summary: &Summary, declared: &DeclaredVersion, spec: Arc<Spec>) -> Self {
+        let gvk = Gvk::new(&summary.spec.group, &declared.name, &summary.spec.names.kind);
+        let selectable = declared.selectable_fields.iter().map(|it| meta::text(it, &["jsonPath"]));
+        let list_kind = match summary.status.accepted_names.list_kind.as_str() {
+            "" => &summary.spec.names.list_kind,
+            accepted => accepted,
+        };
+        Self {
+            spec,
+            api_version: gvk.api_version(),
+            gvk,
+            list_kind: list_kind.to_owned(),
+            deprecation: declared.deprecated.then(|| deprecation(&summary.spec, declared)),
+            columns: Columns::new(&declared.additional_printer_columns),
+            selectable: selectable.map(|path| path.trim_start_matches('.').to_owned()).collect(),
+            scale: ["specReplicasPath", "statusReplicasPath", "labelSelectorPath"]
+                .map(|name| meta::text(&declared.subresources, &["scale", name]).to_owned()),
+            has_status: declared.subresources["status"].is_object(),
+            merge_types: OnceLock::new(),
+        }
+    }
+
+    /// The types for server-side apply, compiled on first use.
+    pub(crate) fn root(&self) -> Option<Root<'_>> {
+        let compile = || {
+            let open_api = self.spec.open_api(&self.api_version);
+            schema::custom::merge_types(&self.gvk, &open_api, self.spec.preserves_unknown_fields)
+        };
+        self.merge_types.get_or_init(compile).root(&self.gvk)
+    }
+
+    /// Changes whenever the published schema may have changed.
+    pub(crate) fn identity(&self) -> &str {
+        &self.spec.identity
+    }
+
+    /// Cancelled when the definition changes or is removed.
+    pub(crate) fn replaced(&self) -> CancellationToken {
+        self.spec.replaced.clone()
+    }
+
+    /// Where desired replicas, observed replicas and the selector are.
+    pub(crate) fn scale_paths(&self) -> [Vec<&str>; 3] {
+        self.scale.each_ref().map(|path| steps(path))
+    }
+
+    /// The value of a selectable field; "" if it is absent.
+    pub(crate) fn select(object: &Value, field: &str) -> String {
+        let value = meta::at(object, &steps(field)).filter(|value| !value.is_null());
+        value.map(jsonpath::shown).unwrap_or_default()
+    }
+
+    fn validate(&self, new: &Value, old: Option<&Value>) -> Vec<FieldError> {
+        let mut errors = Vec::new();
+        for (field, expected) in [("kind", &self.gvk.kind), ("apiVersion", &self.api_version)] {
+            let given = meta::text(new, &[field]);
+            if given != expected {
+                errors.push(FieldError::invalid(field, given, format!("must be {expected}")));
+            }
+        }
+        if let Some(schema) = self.spec.schema(&self.api_version).filter(|_| errors.is_empty()) {
+            errors = schema.validate(new, old);
+            self.validate_scale(new, old, &mut errors);
+        }
+        errors
+    }
+
+    fn validate_scale(&self, new: &Value, old: Option<&Value>, errors: &mut Vec<FieldError>) {
+        for (path, is_count) in self.scale.iter().zip([true, true, false]) {
+            let steps = steps(path);
+            let Some(value) = meta::at(new, &steps).filter(|_| !path.is_empty()) else { continue };
+            if old.and_then(|old| meta::at(old, &steps)) == Some(value) {
+                continue;
+            }
+            let why = match (is_count, value.as_i64()) {
+                (true, None | Some(..0)) => "should be a non-negative integer",
+                (true, Some(2_147_483_648..)) => "should be less than or equal to 2147483647",
+                (false, _) if !value.is_string() => "should be a string",
+                _ => continue,
+            };
+            errors.push(FieldError::invalid(path, value.clone(), why));
+        }
+    }
+}
+
+impl Strategy for Version {
+    fn as_any(&self) -> Option<&dyn Any> {
+        Some(self)
+    }
+
+    fn default(&self, object: &mut Value) {
+        self.spec.apply_defaults(object);
+    }
+
+    fn prepare_create(&self, _write: &Write<'_>, object: &mut Value) {
+        if self.has_status {
+            meta::remove(object, &["status"]);
+        }
+    }
+
+    fn prepare_update(&self, _write: &Write<'_>, new: &mut Value, old: &Value) {
+        // Without the subresource, `status` counts like any other field.
+        if !self.has_status && new.get("status") != old.get("status") {
+            meta::set(new, &["metadata", "generation"], meta::generation(old) + 1);
+        }
+    }
+
+    fn prepare_status(&self, _write: &Write<'_>, new: &mut Value, old: &Value) {
+        const MANAGED: [&str; 2] = ["metadata", "managedFields"];
+        let managed = meta::remove(new, &MANAGED);
+        meta::set(new, &["metadata"], old["metadata"].clone());
+        match managed {
+            Some(managed) => meta::set(new, &MANAGED, managed),
+            None => drop(meta::remove(new, &MANAGED)),
+        }
+    }
+
+    fn allows_unconditional_update(&self) -> bool {
+        false
+    }
+
+    fn validate_create(&self, _write: &Write<'_>, object: &Value) -> Vec<FieldError> {
+        self.validate(object, None)
+    }
+
+    fn validate_update(&self, _write: &Write<'_>, new: &Value, old: &Value) -> Vec<FieldError> {
+        self.validate(new, Some(old))
+    }
+
+    fn warnings(&self, new: &Value, old: Option<&Value>) -> Vec<String> {
+        const WARNINGS_MAX: usize = 10;
+        let mut known: std::collections::HashSet<&str> = ["kubernetes", ORPHAN, FOREGROUND].into();
+        known.extend(old.into_iter().flat_map(meta::finalizers));
+        let added = meta::finalizers(new).into_iter().filter(|name| !known.contains(name));
+        let warning = |name: &str| {
+            let path = if name.contains('.') { " including a path (/)" } else { "" };
+            format!(
+                "metadata.finalizers: {name:?}: prefer a domain-qualified finalizer name{path} to \
+                 avoid accidental conflicts with other finalizer writers"
+            )
+        };
+        added.filter(|name| !name.contains('/')).take(WARNINGS_MAX).map(warning).collect()
+    }
+
+    fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {
+        self.columns.cells(object, now)
+    }
+}

@@ -1,0 +1,79 @@
+//! Reads the body of a server-side apply.
+//!
+//! Unknown fields stay in it whatever `fieldValidation` says: the merge refuses them, as upstream does.
+
+use std::collections::HashSet;
+
+use crate::api::server::Call;
+use crate::object::schema::decode::{self, Decoded, Validation};
+use crate::object::status::{Result, Status};
+use crate::object::{Value, meta, schema};
+
+/// The applied configuration.
+pub(super) fn read(call: &Call, bytes: &[u8], how: Validation) -> Result<Value> {
+    let Decoded { value, warnings: duplicates } = decode::json(bytes, None, Validation::Warn)
+        .or_else(|_| decode::yaml(bytes, None, Validation::Warn))
+        .map_err(|error| Status::bad_request(format!("error decoding YAML: {}", error.message)))?;
+    if how != Validation::Ignore && !duplicates.is_empty() {
+        let duplicates = with_lines(&String::from_utf8_lossy(bytes), duplicates);
+        if how == Validation::Strict {
+            return Err(Status::bad_request(format!(
+                "error strict decoding YAML: error converting YAML to JSON: yaml: unmarshal \
+                 errors:\n  {}",
+                duplicates.join("\n  ")
+            )));
+        }
+        duplicates.into_iter().for_each(|text| call.warn(text));
+    }
+    let root = schema::builtin().root(&call.kind.gvk);
+    if root.is_none() || meta::gvk(&value).as_ref() != Some(&call.kind.gvk) {
+        return Ok(value);
+    }
+    // YAML 1.1 scalars such as `yes` and `0644` are resolved by the type of their field.
+    let typed = decode::json(bytes, root, Validation::Warn)
+        .or_else(|_| decode::yaml(bytes, root, Validation::Warn));
+    let is_whole = |typed: &Decoded| typed.warnings.iter().all(|it| it.starts_with("duplicate"));
+    Ok(typed.ok().filter(is_whole).map_or(value, |typed| typed.value))
+}
+
+/// The parser's findings of duplicate keys with line numbers, which it does not report. They are
+/// returned unchanged unless the indentation shows exactly as many.
+fn with_lines(text: &str, findings: Vec<String>) -> Vec<String> {
+    let mut maps: Vec<(usize, HashSet<&str>)> = Vec::new();
+    let mut found = Vec::new();
+    for (line, number) in text.lines().zip(1..) {
+        let content = line.trim_start_matches([' ', '-']);
+        let Some((key, _)) = content.split_once(':').filter(|_| !content.starts_with('#')) else {
+            continue;
+        };
+        let column = line.len() - content.len();
+        // A dash starts a new map in the same column.
+        let outer = line.len() - line.trim_start_matches(' ').len();
+        maps.truncate(maps.partition_point(|(indent, _)| *indent <= outer));
+        if maps.last().is_none_or(|(indent, _)| *indent < column) {
+            maps.push((column, HashSet::new()));
+        }
+        let key = key.trim_matches(['"', '\'']);
+        if maps.last_mut().is_some_and(|(_, keys)| !keys.insert(key)) {
+            let finding = findings.get(found.len());
+            if !finding.is_some_and(|finding| finding.trim_end_matches('"').ends_with(key)) {
+                return findings;
+            }
+            found.push(format!("line {number}: key {key:?} already set in map"));
+        }
+    }
+    if found.len() == findings.len() { found } else { findings }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn duplicate_keys_get_their_lines_in_block_style_only() {
+        let findings = || vec![r#"duplicate field "spec.a""#.to_owned()];
+        let block = "spec:\n  a: 1\n  list:\n  - a: 1\n  - a: 2\n  a: 2\n";
+        assert_eq!(with_lines(block, findings()), [r#"line 6: key "a" already set in map"#]);
+        assert_eq!(with_lines("spec: {a: 1, a: 2}", findings()), findings());
+    }
+}

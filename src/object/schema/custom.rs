@@ -1,0 +1,137 @@
+//! The types by which server-side apply merges a custom resource, from its OpenAPI schema.
+
+use std::collections::BTreeMap;
+
+use super::{Field, List, ListKind, MapOf, Root, Schemas, Struct, Type, builtin};
+use crate::object::{Gvk, Value, meta};
+
+/// The full name of ObjectMeta.
+pub(crate) const OBJECT_META: &str = "io.k8s.apimachinery.pkg.apis.meta.v1.ObjectMeta";
+const PRESERVE: &str = "x-kubernetes-preserve-unknown-fields";
+
+impl Root<'_> {
+    /// Whether this is the type of a custom resource.
+    pub(crate) fn is_custom(&self) -> bool {
+        self.get().name.is_empty()
+    }
+}
+
+/// The types of one version. Whatever is not structural may hold any value.
+pub(crate) fn merge_types(gvk: &Gvk, open_api: &Value, preserve: bool) -> Schemas {
+    let mut builder = Builder { structs: Vec::new(), metadata: Type::Any };
+    if let Some(root) = builtin().root_by_name(OBJECT_META) {
+        let mut metadata = Type::Struct(root.id);
+        builder.import(&mut metadata);
+        builder.metadata = metadata;
+    }
+    let root = builder.object(open_api, preserve || open_api[PRESERVE] == true, true);
+    builder.add(Struct { kinds: vec![gvk.clone()], ..root });
+    builder.structs.shrink_to_fit();
+    Schemas::new(builder.structs)
+}
+
+struct Builder {
+    structs: Vec<Struct>,
+    metadata: Type,
+}
+
+impl Builder {
+    fn add(&mut self, one: Struct) -> Type {
+        self.structs.push(one);
+        Type::Struct(self.structs.len() as u32 - 1)
+    }
+
+    /// Copies the built-in structs that `ty` names, and renumbers it.
+    fn import(&mut self, ty: &mut Type) {
+        match ty {
+            Type::Struct(id) => {
+                let mut copy = builtin().get(*id).clone();
+                copy.fields.iter_mut().for_each(|field| self.import(&mut field.ty));
+                *ty = self.add(copy);
+            }
+            Type::List(list) => self.import(&mut list.item),
+            Type::Map(map) => self.import(&mut map.item),
+            _ => {}
+        }
+    }
+
+    fn ty(&mut self, schema: &Value, preserve: bool) -> Type {
+        let preserve = preserve || schema[PRESERVE] == true;
+        let embedded = schema["x-kubernetes-embedded-resource"] == true;
+        match meta::text(schema, &["type"]) {
+            _ if schema["x-kubernetes-int-or-string"] == true => Type::IntOrString,
+            "boolean" => Type::Bool,
+            "integer" => Type::Int64,
+            "number" => Type::Double,
+            "string" => Type::String(""),
+            "array" => {
+                let item = self.ty(&schema["items"], preserve);
+                Type::List(Box::new(List { item, kind: list_kind(schema) }))
+            }
+            "object" if schema["additionalProperties"].is_object() && !embedded => {
+                let item = self.ty(&schema["additionalProperties"], preserve);
+                Type::Map(Box::new(MapOf { item, atomic: is_atomic(schema) }))
+            }
+            "object" => {
+                let object = self.object(schema, preserve, embedded);
+                self.add(object)
+            }
+            _ => Type::Any,
+        }
+    }
+
+    fn object(&mut self, schema: &Value, preserve: bool, embedded: bool) -> Struct {
+        let mut fields = BTreeMap::new();
+        for (name, property) in schema["properties"].as_object().into_iter().flatten() {
+            let mut one = field(name, self.ty(property, preserve));
+            // Merging needs the defaults of list keys only, which are scalars.
+            let default = property.get("default").filter(|it| !it.is_object() && !it.is_array());
+            one.default = default.cloned().map(Box::new);
+            one.nullable = property["nullable"] == true;
+            fields.insert(name.as_str(), one);
+        }
+        if embedded {
+            fields.extend(["apiVersion", "kind"].map(|name| (name, field(name, Type::String("")))));
+            fields.insert("metadata", field("metadata", self.metadata.clone()));
+        }
+        Struct {
+            preserve: preserve || fields.is_empty() || schema["additionalProperties"] == true,
+            fields: fields.into_values().collect(),
+            atomic: is_atomic(schema),
+            embedded,
+            ..Struct::default()
+        }
+    }
+}
+
+fn is_atomic(schema: &Value) -> bool {
+    schema["x-kubernetes-map-type"] == "atomic"
+}
+
+fn list_kind(schema: &Value) -> ListKind {
+    let keys = schema["x-kubernetes-list-map-keys"].as_array();
+    let has_scalars = !matches!(meta::text(schema, &["items", "type"]), "object" | "array");
+    match (meta::text(schema, &["x-kubernetes-list-type"]), keys) {
+        ("set", _) if has_scalars => ListKind::Set,
+        ("map", Some(keys)) => {
+            let names = keys.iter().filter_map(Value::as_str);
+            ListKind::Map(names.map(|name| name.to_owned().into()).collect())
+        }
+        _ => ListKind::Atomic,
+    }
+}
+
+fn field(name: &str, ty: Type) -> Field {
+    Field {
+        name: name.to_owned().into(),
+        ty,
+        required: false,
+        pointer: true,
+        nullable: false,
+        atomic: None,
+        default: None,
+        strategy: None,
+        numbers: [0; 3],
+        holder: "",
+    }
+}
