@@ -69,6 +69,7 @@ async fn apply(
     let mut object = found.object.clone();
     // What a `get -o yaml` left in the file is no one's to apply.
     meta::remove(&mut object, &["metadata", "managedFields"]);
+    super::declared::wait_until_served(session, found.kind).await;
     let target = session.target(found.kind, &found.namespace, &found.name);
     session.http.patch(&target, PatchKind::Apply, object, options).await
 }

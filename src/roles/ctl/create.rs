@@ -100,6 +100,7 @@ impl Create {
 
     async fn create(&self, session: &Session, file: &str, mut object: Value) -> anyhow::Result<()> {
         let kind = session.kind_of(&object).await?;
+        super::declared::wait_until_served(session, kind).await;
         let namespace = match meta::namespace(&object) {
             "" => session.namespace.clone(),
             namespace => namespace.to_owned(),

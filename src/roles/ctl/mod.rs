@@ -16,6 +16,7 @@ mod config;
 mod cordon;
 mod cp;
 mod create;
+mod declared;
 mod delete;
 mod describe;
 mod diff;

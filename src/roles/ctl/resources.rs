@@ -4,6 +4,7 @@
 
 use clap::Args;
 
+use super::declared;
 use super::files::{self, Files};
 use super::kinds::Kind;
 use super::session::Session;
@@ -173,7 +174,12 @@ impl Choice {
 /// The objects of files, with the namespace that they will be in.
 pub async fn from_files<'s>(session: &'s Session, files: &Files) -> anyhow::Result<Vec<Found<'s>>> {
     let mut found = Vec::new();
-    for (file, object) in files::read(files).await? {
+    let objects = files::read(files).await?;
+    let kinds: Vec<Kind> = objects.iter().flat_map(|(_, object)| declared::kinds(object)).collect();
+    if !kinds.is_empty() {
+        session.discover_with(kinds).await?;
+    }
+    for (file, object) in objects {
         let kind = session.kind_of(&object).await.map_err(|error| {
             let (name, namespace) = (meta::name(&object), meta::namespace(&object));
             anyhow::anyhow!(
@@ -198,6 +204,8 @@ pub async fn from_files<'s>(session: &'s Session, files: &Files) -> anyhow::Resu
         }
         found.push(one);
     }
+    // After their definitions.
+    found.sort_by_key(|one| declared::is_new(one.kind));
     Ok(found)
 }
 

@@ -123,6 +123,17 @@ impl Session {
         Ok(all)
     }
 
+    /// Runs discovery, unless it has run, and adds the `declared` kinds that are not served.
+    pub(super) async fn discover_with(&self, mut declared: Vec<Kind>) -> Result<()> {
+        let discover = || async move {
+            let mut all = kinds::discover(self).await?;
+            declared.retain(|new| all.iter().all(|served| served.gvr != new.gvr));
+            all.append(&mut declared);
+            Ok(all)
+        };
+        self.kinds.get_or_try_init(discover).await.map(drop)
+    }
+
     /// The kind that a word on the command line means.
     pub async fn kind(&self, word: &str) -> anyhow::Result<&Kind> {
         let all = self.kinds().await?;
