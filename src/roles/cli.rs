@@ -103,6 +103,9 @@ pub struct UninstallOptions {
     /// Remove the snapshots in the data directory, too: they may be the only copies of a cluster
     #[arg(long)]
     pub snapshots: bool,
+    /// Remove the data of local-path volumes, too
+    #[arg(long)]
+    pub volumes: bool,
     /// Do not ask
     #[arg(long, short)]
     pub yes: bool,

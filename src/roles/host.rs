@@ -2,7 +2,8 @@
 //! `clusterd uninstall`: removes all of that.
 //!
 //! Why both read one list: what is shown and what is removed must be the same things. Why snapshots
-//! stay unless they are asked for: the cluster may go on elsewhere, or be restored from them.
+//! stay unless they are asked for: the cluster may go on elsewhere, or be restored from them. The data
+//! of `local-path` volumes stays in the same way.
 
 use std::io::{BufRead, IsTerminal, Write};
 use std::net::{Ipv4Addr, TcpListener};
@@ -14,9 +15,11 @@ use rustix::mount::UnmountFlags;
 use super::cli::{CheckOptions, HostOptions, UninstallOptions};
 use super::{EXIT_FAILURE, agent, snapshot};
 use crate::net;
+use crate::runtime::csi::kubelet_dir;
 use crate::runtime::docker::DockerEngine;
 use crate::runtime::engine::Engine;
 use crate::runtime::leftovers::{self, Made};
+use crate::runtime::volumes::STORAGE;
 use crate::store::encryption_of;
 
 /// Free bytes below which a data directory is too small: the store's own reserve and some images'
@@ -65,7 +68,7 @@ pub async fn check(check: CheckOptions) -> anyhow::Result<i32> {
         };
         text.push_str(&format!("{mark}  {what:<10}  {said}\n"));
     }
-    let made = Inventory::find(&options, true).await;
+    let made = Inventory::find(&options, &[]).await;
     let state = running.map(|role| format!("; {} runs", role.shown())).unwrap_or_default();
     match made.lines.is_empty() && made.unknown.is_empty() {
         true => text.push_str("\nNothing of clusterd is on this host.\n"),
@@ -255,14 +258,25 @@ struct Inventory {
     lines: Vec<String>,
     /// What could not be looked at.
     unknown: Vec<String>,
-    /// The folder of snapshots that nobody has asked for.
-    kept: Option<PathBuf>,
+    /// What stays, for people.
+    rest: String,
+}
+
+/// The directories of the user's data in `dir`, each with the name of the flag that removes it.
+fn user_data(dir: &Path) -> Vec<(&'static str, PathBuf)> {
+    let storage = dir.join(STORAGE);
+    let has_volumes = match std::fs::read_dir(&storage) {
+        Ok(mut entries) => entries.next().is_some(),
+        Err(_) => storage.symlink_metadata().is_ok(),
+    };
+    let snapshots = snapshot::folder_in(dir).map(|dir| ("snapshots", dir));
+    snapshots.into_iter().chain(has_volumes.then_some(("volumes", storage))).collect()
 }
 
 impl Inventory {
-    /// Looks; `snapshots` says whether they belong to what is asked for.
-    async fn find(options: &HostOptions, snapshots: bool) -> Self {
-        let (folder, mut found) = (snapshot::folder_in(&options.data_dir), Self::default());
+    /// Looks; the directories in `kept` are not asked for.
+    async fn find(options: &HostOptions, kept: &[PathBuf]) -> Self {
+        let mut found = Self::default();
         let made = match DockerEngine::new(&options.docker_host) {
             Ok(engine) => Made::find(&engine, &options.node_name).await,
             Err(error) => Err(error),
@@ -273,10 +287,8 @@ impl Inventory {
         }
         match leftovers::mounts_below(&options.data_dir) {
             Ok(mounts) => {
-                let kept = folder.as_ref().filter(|_| !snapshots);
-                let kept = kept.and_then(|dir| dir.canonicalize().ok());
-                let is_kept =
-                    |mount: &&PathBuf| kept.as_ref().is_some_and(|dir| mount.starts_with(dir));
+                let kept: Vec<PathBuf> = kept.iter().flat_map(|dir| dir.canonicalize()).collect();
+                let is_kept = |mount: &&PathBuf| kept.iter().any(|dir| mount.starts_with(dir));
                 let mounts = mounts.iter().filter(|mount| !is_kept(mount));
                 found.lines.extend(mounts.map(|mount| format!("mount {}", mount.display())));
             }
@@ -287,9 +299,15 @@ impl Inventory {
             Err(error) => found.unknown.push(format!("network: {error:#}")),
         }
         found.lines.extend(data_line(&options.data_dir));
-        match snapshots {
-            true => found.lines.extend(folder.map(|dir| format!("snapshots in {}", dir.display()))),
-            false => found.kept = folder,
+        for (what, dir) in user_data(&options.data_dir) {
+            let line = format!("{what} in {}", dir.display());
+            match kept.contains(&dir) {
+                true => found.rest += &format!("The {line} stay; --{what} removes them, too.\n"),
+                false => found.lines.push(line),
+            }
+        }
+        if kubelet_dir::is_mounted(&options.data_dir.join("node")) {
+            found.lines.push(format!("mount {}", kubelet_dir::PATH));
         }
         if options.write_kubeconfig.exists() {
             found.lines.push(format!("file {}", options.write_kubeconfig.display()));
@@ -302,30 +320,28 @@ impl Inventory {
         let unknown = self.unknown.iter().map(|line| format!("  cannot look at {line}\n"));
         known.chain(unknown).collect()
     }
-
-    /// What stays, for people.
-    fn rest(&self) -> String {
-        let told = |dir: &PathBuf| {
-            format!("The snapshots in {} stay; --snapshots removes them, too.\n", dir.display())
-        };
-        self.kept.as_ref().map(told).unwrap_or_default()
-    }
 }
 
-/// What lies in a data directory beside its snapshots.
-fn beside_snapshots(dir: &Path) -> std::io::Result<Vec<PathBuf>> {
+/// What lies in a directory beside `kept`.
+fn beside(dir: &Path, kept: &[PathBuf]) -> std::io::Result<Vec<PathBuf>> {
     let entries = std::fs::read_dir(dir)?.map(|entry| entry.map(|entry| entry.path()));
     let mut paths = entries.collect::<std::io::Result<Vec<PathBuf>>>()?;
-    let snapshots = snapshot::folder_in(dir);
-    paths.retain(|path| Some(path) != snapshots.as_ref());
+    paths.retain(|path| !kept.contains(path));
     Ok(paths)
+}
+
+/// The user's data that `uninstall` leaves with these flags.
+fn kept(dir: &Path, snapshots: bool, volumes: bool) -> Vec<PathBuf> {
+    let asked = |what: &str| if what == "snapshots" { snapshots } else { volumes };
+    user_data(dir).into_iter().filter(|(what, _)| !asked(what)).map(|(_, dir)| dir).collect()
 }
 
 /// The line for the data directory. What a disk is mounted on is the user's, and ours what is in it.
 fn data_line(dir: &Path) -> Option<String> {
     let mounted = leftovers::is_mount_point(dir).unwrap_or_default();
-    let but = snapshot::folder_in(dir).map(|_| " but its snapshots");
-    let is_empty = || beside_snapshots(dir).is_ok_and(|paths| paths.is_empty());
+    let (names, kept): (Vec<&str>, Vec<PathBuf>) = user_data(dir).into_iter().unzip();
+    let but = (!names.is_empty()).then(|| format!(" but its {}", names.join(" and ")));
+    let is_empty = || beside(dir, &kept).is_ok_and(|paths| paths.is_empty());
     match (dir.exists(), mounted || but.is_some()) {
         (false, _) => None,
         (true, false) => Some(format!("directory {}", dir.display())),
@@ -341,18 +357,19 @@ pub async fn uninstall(options: UninstallOptions) -> anyhow::Result<i32> {
         anyhow::bail!("{} runs on {}: stop it first", role.shown(), host.data_dir.display());
     }
     refuse_system_directory(&host.data_dir)?;
-    let before = Inventory::find(host, options.snapshots).await;
+    let kept = kept(&host.data_dir, options.snapshots, options.volumes);
+    let before = Inventory::find(host, &kept).await;
     if before.lines.is_empty() && before.unknown.is_empty() {
-        print!("Nothing of clusterd is on this host.\n{}", before.rest());
+        print!("Nothing of clusterd is on this host.\n{}", before.rest);
         return Ok(0);
     }
-    println!("To be removed:\n{}{}", before.text(), before.rest());
+    println!("To be removed:\n{}{}", before.text(), before.rest);
     if !options.yes && !agreed()? {
         eprintln!("nothing was removed");
         return Ok(EXIT_FAILURE);
     }
-    remove(host, options.snapshots).await;
-    let after = Inventory::find(host, options.snapshots).await;
+    remove(host, &kept).await;
+    let after = Inventory::find(host, &kept).await;
     if after.lines.is_empty() && after.unknown.is_empty() {
         println!("Removed.");
         return Ok(0);
@@ -362,7 +379,7 @@ pub async fn uninstall(options: UninstallOptions) -> anyhow::Result<i32> {
 }
 
 /// Removes as much as it can; each failure is told, and what is left is listed afterwards.
-async fn remove(host: &HostOptions, snapshots: bool) {
+async fn remove(host: &HostOptions, kept: &[PathBuf]) {
     let engine = match DockerEngine::new(&host.docker_host) {
         Ok(engine) => Made::find(&engine, &host.node_name).await.map(|made| (engine, made)),
         Err(error) => Err(error),
@@ -375,7 +392,8 @@ async fn remove(host: &HostOptions, snapshots: bool) {
         }
         Err(error) => eprintln!("containers and images: {error}"),
     }
-    tell("data", remove_data(&host.data_dir, snapshots));
+    tell(kubelet_dir::PATH, kubelet_dir::remove(&host.data_dir.join("node")));
+    tell("data", remove_data(&host.data_dir, kept));
     if let Err(error) = net::uninstall() {
         eprintln!("network: {error:#}");
     }
@@ -388,11 +406,11 @@ async fn remove(host: &HostOptions, snapshots: bool) {
     }
 }
 
-/// Removes the data directory, and the link if that is what its name is. Snapshots in it stay
-/// unless they are asked for. Nothing that is mounted below is touched: it may be the user's.
-fn remove_data(dir: &Path, snapshots: bool) -> std::io::Result<()> {
-    if !snapshots && snapshot::folder_in(dir).is_some() {
-        return beside_snapshots(dir)?.iter().try_for_each(|path| remove_entry(path));
+/// Removes the data directory, and the link if that is what its name is. The directories in
+/// `kept` stay. Nothing that is mounted below is touched: it may be the user's.
+fn remove_data(dir: &Path, kept: &[PathBuf]) -> std::io::Result<()> {
+    if !kept.is_empty() {
+        return beside(dir, kept)?.iter().try_for_each(|path| remove_entry(path));
     }
     leftovers::remove(dir)?;
     match dir.is_symlink() {
@@ -431,7 +449,10 @@ fn refuse_system_directory(data: &Path) -> anyhow::Result<()> {
         .iter()
         .chain(&[agent::DIRECTORY, snapshot::RESTORING])
         .any(|name| real.join(name).exists());
-    let empty = beside_snapshots(&real)?.is_empty();
+    // What an earlier `uninstall` has left. Anyone may have a directory called "storage".
+    let mut entries = std::fs::read_dir(real.join(STORAGE)).into_iter().flatten().flatten();
+    let has_volumes = entries.any(|entry| entry.file_name().to_string_lossy().starts_with("pvc-"));
+    let empty = beside(&real, &kept(&real, false, !has_volumes))?.is_empty();
     anyhow::ensure!(
         real.components().count() > 2 && (ours || empty),
         "{} is no data directory of clusterd",
@@ -474,7 +495,7 @@ mod tests {
         std::fs::write(real.join("pki/ca.key"), "secret").unwrap();
         std::os::unix::fs::symlink(&real, &link).unwrap();
         assert!(data_line(&link).unwrap().starts_with("directory "));
-        remove_data(&link, false).unwrap();
+        remove_data(&link, &[]).unwrap();
         assert!(!real.exists() && !link.is_symlink());
         assert_eq!(data_line(&link), None);
     }
@@ -490,12 +511,30 @@ mod tests {
         }
         std::fs::write(data.join("cluster-id"), "").unwrap();
         assert!(data_line(&data).unwrap().ends_with("but its snapshots"));
-        remove_data(&data, false).unwrap();
+        remove_data(&data, &kept(&data, false, true)).unwrap();
         assert!(snapshot.exists());
         assert_eq!(std::fs::read_dir(&data).unwrap().count(), 1, "more than snapshots is left");
         assert_eq!(data_line(&data), None);
         refuse_system_directory(&data).unwrap();
-        remove_data(&data, true).unwrap();
+        remove_data(&data, &kept(&data, true, false)).unwrap();
+        assert!(!data.exists());
+    }
+
+    #[test]
+    fn volumes_stay_without_their_flag() {
+        let dir = tempfile::tempdir().unwrap();
+        let data = dir.path().join("data");
+        std::fs::create_dir_all(data.join("storage/photos")).unwrap();
+        assert!(refuse_system_directory(&data).is_err());
+        for name in ["storage/pvc-1", "node/pods"] {
+            std::fs::create_dir_all(data.join(name)).unwrap();
+        }
+        assert!(data_line(&data).unwrap().ends_with("but its volumes"));
+        remove_data(&data, &kept(&data, true, false)).unwrap();
+        assert!(data.join("storage/pvc-1").exists() && !data.join("node").exists());
+        assert_eq!(data_line(&data), None);
+        refuse_system_directory(&data).unwrap();
+        remove_data(&data, &kept(&data, false, true)).unwrap();
         assert!(!data.exists());
     }
 
@@ -510,7 +549,7 @@ mod tests {
             return;
         }
         let before = data_line(&disk);
-        let removed = remove_data(&disk, false);
+        let removed = remove_data(&disk, &[]);
         let after = data_line(&disk);
         rustix::mount::unmount(&disk, rustix::mount::UnmountFlags::DETACH).unwrap();
         removed.unwrap();

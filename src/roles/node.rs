@@ -166,6 +166,7 @@ pub async fn start(plan: Plan, tasks: &Tasks) -> anyhow::Result<Started> {
     if let Some(listener) = plan.kubelet {
         node.listen(listener);
     }
+    node.set_storage_dir(plan.data_dir.join(runtime::volumes::STORAGE));
     node.start();
     Ok(Started { streams, network })
 }

@@ -34,7 +34,6 @@ pub fn unsupported(model: &Model) -> Option<String> {
     }
     spec.volumes.iter().flatten().find_map(unsupported_volume).or_else(|| {
         let of = |unit: &Unit| {
-            let devices = unit.spec.volume_devices.as_ref().is_some_and(|all| !all.is_empty());
             let claims = unit.spec.resources.as_ref().and_then(|own| own.claims.as_ref());
             let signal = unit.spec.lifecycle.as_ref().and_then(|own| own.stop_signal.as_ref());
             let mut ports = unit.spec.ports.iter().flatten();
@@ -42,7 +41,6 @@ pub fn unsupported(model: &Model) -> Option<String> {
             let own_network = !spec.host_network.unwrap_or(false);
             let ipv6 = |ip: &str| own_network && ip.parse::<std::net::Ipv6Addr>().is_ok();
             let fields = [
-                ("volumeDevices", devices),
                 ("resources.claims", claims.is_some()),
                 ("lifecycle.stopSignal", signal.is_some()),
                 ("ports.hostIP", ports.any(|port| port.host_ip.as_deref().is_some_and(ipv6))),
@@ -74,7 +72,8 @@ fn unsupported_volume(volume: &k8s_openapi::api::core::v1::Volume) -> Option<Str
         || volume.projected.is_some()
         || volume.downward_api.is_some()
         || volume.empty_dir.is_some()
-        || volume.host_path.is_some();
+        || volume.host_path.is_some()
+        || super::volumes::manager::is_managed(volume);
     if known {
         return None;
     }
@@ -271,11 +270,11 @@ fn mounts(
                 target
             }
         };
-        let content = is_content(model, &mount.name);
+        let read_only = host.volumes().is_read_only(model, &mount.name);
         mounts.push(Mount {
             source: source.display().to_string(),
             target: absolute(&mount.mount_path),
-            read_only: content || mount.read_only == Some(true),
+            read_only: read_only || mount.read_only == Some(true),
             propagation: match mount.mount_propagation.as_deref() {
                 Some("HostToContainer") => Propagation::FromHost,
                 Some("Bidirectional") => Propagation::Both,
@@ -289,14 +288,6 @@ fn mounts(
 
 fn absolute(path: &str) -> String {
     if path.starts_with('/') { path.to_owned() } else { format!("/{path}") }
-}
-
-/// ConfigMaps, secrets, projected and downward volumes are shown read-only.
-fn is_content(model: &Model, name: &str) -> bool {
-    let mut volumes = model.spec().volumes.iter().flatten();
-    volumes.any(|volume| {
-        volume.name == *name && volume.host_path.is_none() && volume.empty_dir.is_none()
-    })
 }
 
 /// In a subPathExpr an unknown variable is an error, not text.

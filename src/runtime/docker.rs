@@ -22,8 +22,8 @@ use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::sync::OnceCell;
 
 use super::engine::{
-    Container, ContainerSpec, Credentials, Engine, EngineError, EngineEvent, EngineInfo, ExecSpec,
-    Image, LogQuery, Output, OutputStream, Resources, Result, Session, Usage,
+    Container, ContainerSpec, Credentials, Device, Engine, EngineError, EngineEvent, EngineInfo,
+    ExecSpec, Image, LogQuery, Output, OutputStream, Resources, Result, Session, Usage,
 };
 use crate::stdx::backoff::Backoff;
 
@@ -160,9 +160,19 @@ impl Engine for DockerEngine {
     }
 
     async fn create(&self, spec: &ContainerSpec) -> Result<String> {
+        self.create_with_devices(spec, &[]).await
+    }
+
+    async fn create_with_devices(
+        &self,
+        spec: &ContainerSpec,
+        devices: &[Device],
+    ) -> Result<String> {
         let options = query::CreateContainerOptionsBuilder::default().name(&spec.name).build();
         let client = self.client().await?;
-        let body = convert::create_body(spec);
+        let mut body = convert::create_body(spec);
+        body.host_config.get_or_insert_default().devices =
+            Some(devices.iter().map(convert::device).collect());
         let made = client.create_container(Some(options), body).await.map_err(convert::error)?;
         for warning in made.warnings {
             tracing::debug!(container = %spec.name, "engine: {warning}");

@@ -93,6 +93,17 @@ pub struct Mount {
     pub propagation: Propagation,
 }
 
+/// A block device of the host that a container may use.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Device {
+    /// On the host.
+    pub source: String,
+    /// In the container.
+    pub target: String,
+    /// No writes.
+    pub read_only: bool,
+}
+
 /// What a container may use; 0 is "no limit of our own".
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Resources {
@@ -352,6 +363,17 @@ pub trait Engine: Send + Sync + 'static {
     async fn inspect(&self, id: &str) -> Result<Container>;
     /// Makes a container, without starting it.
     async fn create(&self, spec: &ContainerSpec) -> Result<String>;
+    /// Like [`Engine::create`], with block devices.
+    async fn create_with_devices(
+        &self,
+        spec: &ContainerSpec,
+        devices: &[Device],
+    ) -> Result<String> {
+        match devices {
+            [] => self.create(spec).await,
+            _ => Err(EngineError::Failed("this engine does not support volumeDevices".to_owned())),
+        }
+    }
     /// Starts it.
     async fn start(&self, id: &str) -> Result<()>;
     /// Sends its stop signal, and a kill when the grace is over. Returns when it has ended.

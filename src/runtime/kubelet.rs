@@ -125,6 +125,7 @@ impl Node {
         });
         node::start(&self.host, health);
         let tasks = self.host.tasks.clone();
+        volumes::manager::start(&self.host);
         let kubelet = Kubelet {
             host: self.host,
             roster: self.roster,
@@ -359,6 +360,10 @@ impl Belongings {
             }
         }
         for uid in &self.folders {
+            if let Err(error) = volumes::manager::release(host, uid).await {
+                tracing::warn!(pod = %uid, "it is gone, but its volumes are still mounted: {error}");
+                continue;
+            }
             let dir = host.config.pod_dir(uid);
             let cleaned = tokio::task::spawn_blocking(move || volumes::clean(&dir)).await;
             if let Ok(Err(error)) = cleaned {

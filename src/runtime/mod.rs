@@ -13,6 +13,7 @@
 pub mod admission;
 pub mod assemble;
 pub mod carried;
+pub(crate) mod csi;
 pub mod docker;
 pub mod engine;
 pub mod env;

@@ -52,12 +52,14 @@ pub struct Sources {
     tasks: Tasks,
     on_change: OnChange,
     followed: Mutex<BTreeMap<Key, Followee>>,
+    /// The claims that pods name, and their mounts.
+    pub(super) volumes: super::volumes::manager::Manager,
 }
 
 impl Sources {
     /// Nothing followed yet.
     pub fn new(client: SharedClient, tasks: Tasks, on_change: OnChange) -> Self {
-        Self { client, tasks, on_change, followed: Mutex::default() }
+        Self { client, tasks, on_change, followed: Mutex::default(), volumes: Default::default() }
     }
 
     /// From now on `uid` needs exactly these objects.

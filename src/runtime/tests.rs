@@ -22,6 +22,9 @@ use crate::reconcile::{Informers, Object};
 use crate::stdx::clock::{SharedClock, SystemClock, TokioClock};
 use crate::stdx::tasks::Tasks;
 
+mod mock_driver;
+mod volumes;
+
 /// What a node needs, in memory.
 pub(super) struct Rig {
     clock: SharedClock,
@@ -30,6 +33,13 @@ pub(super) struct Rig {
     engine: Arc<FakeEngine>,
     network: Arc<FakeNetwork>,
     dir: tempfile::TempDir,
+}
+
+impl Drop for Rig {
+    fn drop(&mut self) {
+        // Pods that still exist have mounts.
+        super::leftovers::remove(self.dir.path()).ok();
+    }
 }
 
 impl Rig {
@@ -324,14 +334,11 @@ async fn what_the_node_cannot_honour_fails_the_pod_with_the_fields_name() {
     let rig = Rig::new();
     let node = rig.node();
     let mut spec = one("main");
-    spec["volumes"] = json!([{"name": "v", "persistentVolumeClaim": {"claimName": "c"}}]);
+    spec["volumes"] = json!([{"name": "v", "gitRepo": {"repository": "r"}}]);
     rig.create("web", spec).await;
     let pod = rig.until("web", |pod| phase(pod) == "Failed").await;
     let message = meta::text(&pod, &["status", "message"]);
-    assert!(
-        message.contains("spec.volumes[v].persistentVolumeClaim is not supported"),
-        "{message}"
-    );
+    assert!(message.contains("spec.volumes[v].gitRepo is not supported"), "{message}");
     assert!(rig.engine.containers().is_empty());
     node.shutdown().await;
 }

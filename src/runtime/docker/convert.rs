@@ -10,8 +10,8 @@ use bollard::models;
 use jiff::Timestamp;
 
 use crate::runtime::engine::{
-    Container, ContainerSpec, EngineError, EngineEvent, EngineInfo, EventKind, Image, Mount,
-    Namespace, Propagation, Resources, Result, Security, State, Usage,
+    Container, ContainerSpec, Device, EngineError, EngineEvent, EngineInfo, EventKind, Image,
+    Mount, Namespace, Propagation, Resources, Result, Security, State, Usage,
 };
 
 /// The engine's text without the client library's frame around it.
@@ -188,6 +188,14 @@ fn mount(mount: &Mount) -> models::Mount {
             ..Default::default()
         }),
         ..Default::default()
+    }
+}
+
+pub(super) fn device(device: &Device) -> models::DeviceMapping {
+    models::DeviceMapping {
+        path_on_host: Some(device.source.clone()),
+        path_in_container: Some(device.target.clone()),
+        cgroup_permissions: Some(if device.read_only { "r" } else { "rwm" }.to_owned()),
     }
 }
 

@@ -8,6 +8,7 @@ pub mod cgroup;
 pub mod machine;
 pub mod metrics;
 pub mod sample;
+pub(crate) mod volumes;
 
 use std::collections::BTreeMap;
 
@@ -86,7 +87,11 @@ pub async fn summary(host: &SharedHost, brief: bool) -> Value {
     let rated = host.stats.rated(host).await;
     let now = time::seconds(rated.sample.at);
     let pods = by_pod(&rated.sample.containers);
-    let pods: Vec<Value> = pods.values().map(|all| pod(&rated, all, brief, &now)).collect();
+    let mut pods: Vec<Value> = pods.values().map(|all| pod(&rated, all, brief, &now)).collect();
+    if !brief {
+        let measured = volumes::collect(host).await;
+        pods.iter_mut().for_each(|pod| volumes::add_to_summary(pod, &measured));
+    }
     json!({"node": node(host, &rated, brief, &now), "pods": pods,
         "window": rated.window.as_secs_f64()})
 }

@@ -110,6 +110,18 @@ pub fn empty_dir(
     fs::set_permissions(path, fs::Permissions::from_mode(mode)).map_err(text)
 }
 
+/// Mounts a tmpfs for secret data, unless the directory has files: then it is a tmpfs already, or an
+/// earlier release wrote it to disk and running containers would not see a new mount.
+pub(super) fn keep_in_memory(path: &Path, group: Option<i64>) -> Result<(), String> {
+    let has_files = fs::read_dir(path).is_ok_and(|mut entries| entries.next().is_some());
+    // A node runs as root; other callers of the library cannot mount.
+    if has_files || !rustix::process::geteuid().is_root() {
+        return Ok(());
+    }
+    let source = core::EmptyDirVolumeSource { medium: Some("Memory".to_owned()), size_limit: None };
+    empty_dir(path, &source, group).map_err(|error| format!("cannot mount a tmpfs: {error}"))
+}
+
 /// Mounts what is at `sub` below `volume` on `target` and returns `target`. A missing folder is
 /// made, as upstream does.
 pub fn sub_path(volume: &Path, sub: &str, target: &Path) -> Result<(), String> {
@@ -178,7 +190,7 @@ fn unmount(path: &Path) -> std::io::Result<()> {
 }
 
 /// Where something is mounted, as this process sees it.
-fn mount_points() -> std::io::Result<Vec<PathBuf>> {
+pub(crate) fn mount_points() -> std::io::Result<Vec<PathBuf>> {
     let table = fs::read("/proc/self/mountinfo")?;
     let lines = table.split(|byte| *byte == b'\n');
     let points = lines.filter_map(|line| line.split(|byte| *byte == b' ').nth(4));
@@ -199,7 +211,7 @@ fn unescaped(text: &[u8]) -> PathBuf {
 }
 
 /// A folder by the name that the kernel's table has for it, without links; `None`: it is not there.
-fn resolved(dir: &Path) -> std::io::Result<Option<PathBuf>> {
+pub(super) fn resolved(dir: &Path) -> std::io::Result<Option<PathBuf>> {
     match dir.canonicalize() {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
         found => found.map(Some),

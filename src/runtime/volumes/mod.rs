@@ -2,11 +2,21 @@
 //!
 //! Why content apart from placing: which files a configMap, secret, projected or downward volume
 //! shows is a pure function (`content`), how they appear at once is one writer (`atomic`), and what
-//! needs the kernel (`host`: tmpfs, host paths, subpaths) is apart from both.
+//! needs the kernel (`host`: tmpfs, host paths, subpaths) is apart from both. Claims, NFS and CSI
+//! volumes may wait for other systems, and belong to the async `manager`.
 
 pub mod atomic;
+mod builtin;
 pub mod content;
+mod expand;
 pub mod host;
+mod local_path;
+pub(crate) mod manager;
+mod mounter;
+pub(crate) mod record;
+pub(crate) mod resolve;
+pub(crate) mod system;
+pub(crate) mod tree;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -15,6 +25,9 @@ use k8s_openapi::api::core::v1 as core;
 
 use super::env::Snapshot;
 use super::pods::Model;
+
+/// The directory of `local-path` volumes, in the data directory.
+pub(crate) const STORAGE: &str = "storage";
 
 /// The prepared volumes of a pod, by name.
 pub type Volumes = BTreeMap<String, PathBuf>;
@@ -49,7 +62,7 @@ fn folder(pod_dir: &Path, volume: &core::Volume) -> PathBuf {
 }
 
 /// Prepares or refreshes all volumes of a pod. It blocks on the disk; nothing of what is there and
-/// right is touched, so it can be called again at any time.
+/// right is touched, so it can be called again at any time. Claims, NFS and CSI volumes are left out.
 pub fn prepare(
     pod_dir: &Path,
     model: &Model,
@@ -57,7 +70,7 @@ pub fn prepare(
     tokens: &Tokens,
 ) -> Result<Volumes, VolumeError> {
     let mut volumes = Volumes::new();
-    for volume in model.spec().volumes.iter().flatten() {
+    for volume in model.spec().volumes.iter().flatten().filter(|one| !manager::is_managed(one)) {
         let fail = |reason: String| VolumeError { volume: volume.name.clone(), reason };
         let path = prepare_one(pod_dir, model, volume, snapshot, tokens).map_err(fail)?;
         volumes.insert(volume.name.clone(), path);
@@ -82,6 +95,9 @@ fn prepare_one(
         return Ok(path);
     }
     let files = content::files(model, volume, snapshot, tokens)?;
+    if volume.secret.is_some() || volume.projected.is_some() {
+        host::keep_in_memory(&path, group)?;
+    }
     let owner = atomic::Owner { user: content::token_user(model), group };
     atomic::write(&path, &files, &owner).map_err(|error| error.to_string())?;
     Ok(path)

@@ -219,10 +219,12 @@ impl Start {
     }
 
     async fn create(&self, spec: &ContainerSpec) -> Result<String, EngineError> {
-        match self.host.engine.create(spec).await {
+        let devices = self.host.volumes().devices(&self.model, &self.unit);
+        let devices = devices.map_err(EngineError::Failed)?;
+        match self.host.engine.create_with_devices(spec, &devices).await {
             Err(EngineError::Conflict(_)) => {
                 remove_named(&self.host, &self.model, self.unit.name(), self.attempt).await?;
-                self.host.engine.create(spec).await
+                self.host.engine.create_with_devices(spec, &devices).await
             }
             other => other,
         }
@@ -402,6 +404,9 @@ async fn teardown(host: &Host, model: &Model, sandbox: Option<Container>) -> Res
     if let Some(sandbox) = sandbox {
         host.engine.remove(&sandbox.id).await.map_err(|error| error.to_string())?;
     }
+    volumes::manager::release(host, uid).await.inspect_err(|error| {
+        host.pod_event(model, EventType::Warning, "FailedUnMount", error.clone());
+    })?;
     let pod_dir = host.config.pod_dir(uid);
     let clean = move || {
         // Last words stay as long as their containers.

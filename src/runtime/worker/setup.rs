@@ -13,6 +13,7 @@ use super::{RETRY, Ready};
 use crate::client::{Target, WriteOptions};
 use crate::object::{Gvr, meta, time};
 use crate::reconcile::{EventType, Object};
+use crate::runtime::csi::kubelet_dir;
 use crate::runtime::engine::{Container, EngineError, State};
 use crate::runtime::env::Snapshot;
 use crate::runtime::pods::Model;
@@ -38,13 +39,15 @@ pub(super) async fn snapshot(
 
 /// Volumes, sandbox and network of a pod; everything that is there already is kept.
 pub(super) async fn setup(
-    host: &Host,
+    host: &SharedHost,
     model: &Model,
     attempt: u32,
     existing: Option<Container>,
     stop: &CancellationToken,
 ) -> Result<Ready, String> {
     let pod_dir = host.config.pod_dir(model.pod.uid());
+    // First, so that a pod that waits for storage holds no sandbox and no address.
+    let managed = volumes::manager::prepare(host, model, stop).await?;
     let mounts = async {
         let prepared = prepare_volumes(host, model, &[]).await;
         prepared.inspect_err(|error| {
@@ -62,7 +65,8 @@ pub(super) async fn setup(
         })
     };
     let (mounts, sandbox) = tokio::join!(mounts, sandbox);
-    let (volumes, renew) = mounts?;
+    let (mut volumes, renew) = mounts?;
+    volumes.extend(managed);
     let (sandbox, addresses) = sandbox?;
     let text = |error: std::io::Error| format!("cannot write the pod's files: {error}");
     write_files(host, model, &pod_dir, &addresses).await.map_err(text)?;
@@ -173,10 +177,13 @@ async fn prepare_volumes(
     let pod_dir = host.config.pod_dir(model.pod.uid());
     let snapshot = snapshot(host, model, addresses).await?;
     let (tokens, renew) = tokens(host, model).await?;
-    let model = model.clone();
-    let prepare = move || volumes::prepare(&pod_dir, &model, &snapshot, &tokens);
+    let (model, node_dir) = (model.clone(), host.config.data_dir.clone());
+    let prepare = move || {
+        kubelet_dir::provide(&node_dir, &model).map_err(|error| format!("{error:#}"))?;
+        volumes::prepare(&pod_dir, &model, &snapshot, &tokens).map_err(|error| error.to_string())
+    };
     let prepared = tokio::task::spawn_blocking(prepare).await.map_err(|error| error.to_string())?;
-    Ok((prepared.map_err(|error| error.to_string())?, renew))
+    Ok((prepared?, renew))
 }
 
 /// Volumes again, because something that they show has changed.

@@ -1,0 +1,124 @@
+//! Unary gRPC calls over a Unix socket. Each call has its own connection, so a driver may restart
+//! at any time and an idle node holds nothing open.
+
+use std::os::fd::AsRawFd;
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Context, Result, anyhow, ensure};
+use bytes::Bytes;
+use http::{HeaderMap, Request};
+use http_body_util::{BodyExt, Full, Limited};
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use prost::Message;
+use rustix::fs::{Mode, OFlags};
+use tokio::net::UnixStream;
+
+/// The largest response (gRPC's default).
+const RESPONSE_BYTES_MAX: usize = 4 << 20;
+/// The names of gRPC's status codes, by number.
+const CODES: [&str; 17] = [
+    "OK",
+    "Canceled",
+    "Unknown",
+    "InvalidArgument",
+    "DeadlineExceeded",
+    "NotFound",
+    "AlreadyExists",
+    "PermissionDenied",
+    "ResourceExhausted",
+    "FailedPrecondition",
+    "Aborted",
+    "OutOfRange",
+    "Unimplemented",
+    "Internal",
+    "Unavailable",
+    "DataLoss",
+    "Unauthenticated",
+];
+
+/// An error status from the server.
+#[derive(Debug, thiserror::Error)]
+#[error("rpc error: code = {code} desc = {message}")]
+pub(crate) struct RpcError {
+    pub code: &'static str,
+    message: String,
+}
+
+impl RpcError {
+    /// Whether the operation is known not to be running any more.
+    pub fn is_final(&self) -> bool {
+        !["Canceled", "DeadlineExceeded", "Unavailable", "ResourceExhausted", "Aborted"]
+            .contains(&self.code)
+    }
+
+    /// Whether the same request can never succeed.
+    pub fn is_infeasible(&self) -> bool {
+        ["InvalidArgument", "OutOfRange", "NotFound"].contains(&self.code)
+    }
+}
+
+/// A message with gRPC's prefix: not compressed, and its length.
+pub(crate) fn frame(message: &impl Message) -> Bytes {
+    let bytes = message.encode_to_vec();
+    [&[0][..], &(bytes.len() as u32).to_be_bytes(), &bytes].concat().into()
+}
+
+/// Calls `method`, such as `csi.v1.Node/NodeGetInfo`.
+pub(super) async fn call<R: Message + Default>(
+    socket: &Path,
+    method: &str,
+    request: &impl Message,
+    timeout: Duration,
+) -> Result<R> {
+    let request = Request::post(format!("http://localhost/{method}"))
+        .header("content-type", "application/grpc")
+        .header("te", "trailers")
+        .header("grpc-timeout", format!("{}S", timeout.as_secs()))
+        .body(Full::new(frame(request)))?;
+    let response = tokio::time::timeout(timeout, Box::pin(exchange(socket, request))).await;
+    let bytes = response.map_err(|_| anyhow!("{method} got no response in {timeout:?}"))??;
+    R::decode(bytes).with_context(|| format!("invalid response to {method}"))
+}
+
+/// Connects by descriptor: the path may be longer than a socket address.
+async fn connect(socket: &Path) -> std::io::Result<UnixStream> {
+    let file = rustix::fs::open(socket, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
+    UnixStream::connect(format!("/proc/self/fd/{}", file.as_raw_fd())).await
+}
+
+async fn exchange(socket: &Path, request: Request<Full<Bytes>>) -> Result<Bytes> {
+    let stream = connect(socket).await;
+    let stream = stream.with_context(|| format!("cannot connect to {}", socket.display()))?;
+    let (mut sender, connection) =
+        hyper::client::conn::http2::handshake(TokioExecutor::new(), TokioIo::new(stream)).await?;
+    let mut response = std::pin::pin!(sender.send_request(request));
+    let mut connection = std::pin::pin!(connection);
+    let response = tokio::select! {
+        response = &mut response => response?,
+        closed = &mut connection => {
+            closed?;
+            response.await?
+        }
+    };
+    let (head, body) = response.into_parts();
+    let body = Limited::new(body, RESPONSE_BYTES_MAX).collect().await;
+    let body = body.map_err(|error| anyhow!("cannot read the response: {error}"))?;
+    check_status(body.trailers().unwrap_or(&head.headers))?;
+    let bytes = body.to_bytes();
+    let whole = matches!(&bytes[..], [0, a, b, c, d, rest @ ..]
+        if u32::from_be_bytes([*a, *b, *c, *d]) as usize == rest.len());
+    ensure!(whole, "the response is not one uncompressed gRPC message");
+    Ok(bytes.slice(5..))
+}
+
+fn check_status(headers: &HeaderMap) -> Result<()> {
+    let code = headers.get("grpc-status").and_then(|code| code.to_str().ok()?.parse().ok());
+    let code: usize = code.context("the response has no gRPC status")?;
+    if code == 0 {
+        return Ok(());
+    }
+    let message = headers.get("grpc-message").map(|text| text.as_bytes()).unwrap_or_default();
+    let message = percent_encoding::percent_decode(message).decode_utf8_lossy().into_owned();
+    Err(RpcError { code: CODES.get(code).unwrap_or(&"Unknown"), message }.into())
+}

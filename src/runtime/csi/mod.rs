@@ -1,0 +1,21 @@
+//! The node's side of the Container Storage Interface.
+//!
+//! [`registry`] finds drivers by their sockets, [`node_status`] reports them and the volumes in use
+//! to the API, [`Volume`] makes the calls for one volume, and [`kubelet_dir`] provides the paths that
+//! drivers' manifests expect.
+
+pub(crate) mod grpc;
+pub(crate) mod kubelet_dir;
+pub(crate) mod messages;
+pub(crate) mod node_status;
+pub(crate) mod registry;
+mod volume;
+
+use sha2::{Digest, Sha256};
+
+pub(crate) use volume::{NotAttached, Volume};
+
+/// The SHA-256 of the joined parts, from which upstream derives names and paths.
+pub(crate) fn digest(parts: &[&str]) -> String {
+    Sha256::digest(parts.concat()).iter().map(|byte| format!("{byte:02x}")).collect()
+}

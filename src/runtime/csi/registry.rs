@@ -1,0 +1,236 @@
+//! Plugin registration: a driver is registered while its socket is in `plugins_registry`.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::os::unix::fs::{FileTypeExt, MetadataExt};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use k8s_openapi::api::storage::v1 as storage;
+use parking_lot::Mutex;
+use prost::Message;
+use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
+use tokio::io::Interest;
+use tokio::io::unix::AsyncFd;
+use tokio::sync::watch;
+
+use super::messages::{Capabilities, NodeInfo, PluginInfo, RegistrationStatus};
+use super::{grpc, kubelet_dir, node_status};
+use crate::reconcile::informer::{Followed, Subscription};
+use crate::reconcile::{Informer, Object, local_path};
+use crate::runtime::volumes::manager::RETRY;
+use crate::runtime::{Host, SharedHost};
+use crate::stdx::tasks::RESTART;
+
+/// How long a call to a driver may take (upstream's).
+const CALL_TIMEOUT: Duration = Duration::from_secs(120);
+/// How long a registrar, or the first list of CSIDrivers, may take.
+const SHORT_TIMEOUT: Duration = Duration::from_secs(10);
+/// Sockets that are looked at.
+const SOCKETS_MAX: usize = 256;
+
+/// A registration socket. One that is replaced under the same name is another one.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct Socket {
+    created: (i64, i64),
+    inode: u64,
+    path: PathBuf,
+}
+
+/// A registered driver.
+#[derive(Clone, Default, PartialEq)]
+pub(super) struct Driver {
+    pub name: String,
+    pub info: NodeInfo,
+    pub capabilities: Vec<i32>,
+    pub endpoint: PathBuf,
+}
+
+impl Driver {
+    pub async fn call<R: Message + Default>(
+        &self,
+        method: &str,
+        request: &impl Message,
+    ) -> Result<R> {
+        grpc::call(&self.endpoint, &format!("csi.v1.Node/{method}"), request, CALL_TIMEOUT).await
+    }
+}
+
+/// The drivers of a node.
+#[derive(Default)]
+pub(crate) struct Drivers {
+    registered: Mutex<BTreeMap<Socket, Arc<Driver>>>,
+    /// A driver or a CSIDriver object has changed.
+    changed: watch::Sender<()>,
+    /// The sockets that were there at the start have been tried.
+    scanned: watch::Sender<bool>,
+    objects: OnceLock<(Informer<storage::CSIDriver>, Subscription)>,
+    pub(super) reported: Mutex<node_status::Reported>,
+}
+
+impl Drivers {
+    pub fn subscribe(&self) -> watch::Receiver<()> {
+        self.changed.subscribe()
+    }
+
+    /// By name; the newest socket wins.
+    pub(super) fn all(&self) -> BTreeMap<String, Arc<Driver>> {
+        self.registered.lock().values().map(|one| (one.name.clone(), one.clone())).collect()
+    }
+
+    pub(super) async fn get(&self, name: &str) -> Result<Arc<Driver>> {
+        if !self.all().contains_key(name) {
+            self.scanned.subscribe().wait_for(|done| *done).await.map(drop)?;
+        }
+        self.all().remove(name).with_context(|| {
+            format!("driver name {name} not found in the list of registered CSI drivers")
+        })
+    }
+}
+
+/// The CSIDriver objects, watched from their first use.
+fn objects(host: &Host) -> &Informer<storage::CSIDriver> {
+    let drivers = &host.volumes().drivers;
+    let start = || {
+        let objects: Informer<storage::CSIDriver> =
+            Informer::start(&host.tasks, host.client.clone(), "", "", "");
+        let changed = drivers.changed.clone();
+        let subscription = objects.subscribe(move |_| changed.send_replace(()));
+        (objects, subscription)
+    };
+    &drivers.objects.get_or_init(start).0
+}
+
+/// The spec of a CSIDriver; empty if there is no such object.
+pub(crate) async fn spec(host: &Host, name: &str) -> Result<storage::CSIDriverSpec> {
+    let synced = tokio::time::timeout(SHORT_TIMEOUT, objects(host).synced()).await;
+    synced.context("cannot list CSIDriver objects")?;
+    Ok(objects(host).get("", name).map(|object| object.spec.clone()).unwrap_or_default())
+}
+
+pub(crate) fn start(host: &SharedHost) {
+    let shared = host.clone();
+    host.tasks.spawn_loop("CSI plugin registration", RESTART, move || {
+        let host = shared.clone();
+        async move {
+            let ended = watch_sockets(&host).await;
+            host.volumes().drivers.scanned.send_replace(true);
+            ended
+        }
+    });
+}
+
+async fn watch_sockets(host: &Host) -> Result<()> {
+    let (dir, drivers) =
+        (host.config.data_dir.join(kubelet_dir::REGISTRY), &host.volumes().drivers);
+    let events = inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK);
+    let events = AsyncFd::new(events.context("raise the sysctl fs.inotify.max_user_instances")?)?;
+    fs::create_dir_all(&dir)?;
+    fs::create_dir_all(host.config.data_dir.join(kubelet_dir::PLUGINS))?;
+    inotify::add_watch(&events, &dir, WatchFlags::CREATE | WatchFlags::DELETE | WatchFlags::MOVE)?;
+    let (mut changed, mut failures) = (drivers.subscribe(), 0);
+    loop {
+        let found = sockets(&dir)?;
+        let before = drivers.registered.lock().len();
+        drivers.registered.lock().retain(|socket, _| found.contains(socket));
+        if drivers.registered.lock().len() != before {
+            host.volumes().changed.send_replace(());
+        }
+        let results = futures::future::join_all(found.iter().map(|one| sync(host, one))).await;
+        drivers.scanned.send_replace(true);
+        failures = if results.iter().any(Result::is_err) { failures + 1 } else { 0 };
+        for (socket, result) in found.iter().zip(&results) {
+            // A new socket may not listen yet, and an old one is dead until its pod restarts.
+            if let (Err(error), 7) = (result, failures) {
+                tracing::warn!("cannot register the plugin {}: {error:#}", socket.path.display());
+            }
+        }
+        let retry = Some(RETRY.delay(failures));
+        let delay = results.into_iter().filter_map(|result| result.unwrap_or(retry)).min();
+        let read = events
+            .async_io(Interest::READABLE, |events| Ok(rustix::io::read(events, &mut [0u8; 4096])?));
+        tokio::select! {
+            read = read => failures = read.map(|_| 0)?,
+            _ = changed.changed() => {}
+            () = tokio::time::sleep(delay.unwrap_or_default()), if delay.is_some() => {}
+        }
+    }
+}
+
+fn sockets(dir: &Path) -> Result<BTreeSet<Socket>> {
+    let socket = |entry: fs::DirEntry| {
+        let found = entry.metadata().ok().filter(|found| found.file_type().is_socket())?;
+        let created = (found.mtime(), found.mtime_nsec());
+        let hidden = entry.file_name().to_string_lossy().starts_with('.');
+        (!hidden).then(|| Socket { created, inode: found.ino(), path: entry.path() })
+    };
+    Ok(fs::read_dir(dir)?.flatten().filter_map(socket).take(SOCKETS_MAX).collect())
+}
+
+/// Registers a socket, or refreshes its driver's volume limit; returns when to refresh next.
+async fn sync(host: &Host, socket: &Socket) -> Result<Option<Duration>> {
+    let period = |driver: &Driver| {
+        let object = objects(host).get("", &driver.name)?;
+        let seconds = object.spec.node_allocatable_update_period_seconds?;
+        Some(Duration::from_secs(seconds.clamp(10, 86_400).unsigned_abs()))
+    };
+    let drivers = &host.volumes().drivers;
+    let known = drivers.registered.lock().get(socket).cloned();
+    let driver = Arc::new(match &known {
+        None => register(host, &socket.path).await?,
+        Some(known) if period(known).is_none() => return Ok(None),
+        Some(known) => Driver { info: known.call("NodeGetInfo", &()).await?, ..(**known).clone() },
+    });
+    drivers.registered.lock().insert(socket.clone(), driver.clone());
+    host.volumes().changed.send_replace(());
+    if known.is_none() {
+        tracing::info!(driver = %driver.name, "CSI driver registered");
+        drivers.changed.send_replace(());
+    }
+    Ok(period(&driver))
+}
+
+async fn register(host: &Host, socket: &Path) -> Result<Driver> {
+    let method = "pluginregistration.Registration/GetInfo";
+    let plugin: PluginInfo = grpc::call(socket, method, &(), SHORT_TIMEOUT).await?;
+    let driver = probe(host, socket, plugin).await;
+    let error = driver.as_ref().err().map(|error| format!("{error:#}")).unwrap_or_default();
+    let status = RegistrationStatus { plugin_registered: driver.is_ok(), error };
+    let method = "pluginregistration.Registration/NotifyRegistrationStatus";
+    let notified: Result<()> = grpc::call(socket, method, &status, SHORT_TIMEOUT).await;
+    driver.and_then(|driver| notified.map(|()| driver))
+}
+
+async fn probe(host: &Host, socket: &Path, plugin: PluginInfo) -> Result<Driver> {
+    let PluginInfo { kind, name, endpoint, supported_versions: versions } = plugin;
+    ensure!(kind == "CSIPlugin", "plugin type {kind:?} is not supported");
+    // The name becomes part of a path.
+    let valid = name.len() <= 63 && name.to_ascii_lowercase().split('.').all(local_path::is_handle);
+    ensure!(valid && name != local_path::DRIVER, "invalid driver name {name:?}");
+    ensure!(
+        versions.iter().any(|one| one.trim_start_matches('v').split('.').next() == Some("1")),
+        "driver {name} supports CSI {versions:?}, but version 1 is required"
+    );
+    let endpoint = match endpoint.trim_start_matches("unix://") {
+        "" => socket.to_owned(),
+        path => PathBuf::from(path),
+    };
+    let mut driver = Driver { name, endpoint, ..Driver::default() };
+    driver.info = driver.call("NodeGetInfo", &()).await?;
+    ensure!(!driver.info.node_id.is_empty(), "NodeGetInfo returned no node ID");
+    let node = host.nodes.get("", &host.config.name).unwrap_or_default();
+    for (key, value) in &driver.info.topology.clone().unwrap_or_default().segments {
+        let label = node.label(key).unwrap_or(value);
+        ensure!(
+            label == value,
+            "detected topology value collision: driver reported {key:?}:{value:?} but existing \
+             label is {key:?}:{label:?}"
+        );
+    }
+    let all: Capabilities = driver.call("NodeGetCapabilities", &()).await?;
+    driver.capabilities =
+        all.capabilities.into_iter().filter_map(|one| Some(one.rpc?.value)).collect();
+    Ok(driver)
+}

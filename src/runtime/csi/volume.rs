@@ -1,0 +1,390 @@
+//! The calls to a driver for one volume of one pod: stage, publish, expand, stats, and their reverse.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use anyhow::{Context, Result, bail, ensure};
+use k8s_openapi::api::core::v1 as core;
+use k8s_openapi::api::storage::v1::{CSIDriverSpec, VolumeAttachment};
+use prost::Message;
+use serde_json::json;
+
+use super::grpc::RpcError;
+use super::messages::{self, AccessMode, VolumeCapability};
+use super::registry::{self, Driver};
+use super::{digest, kubelet_dir, node_status};
+use crate::client::{Target, WriteOptions};
+use crate::object::{Gvr, Status};
+use crate::reconcile::Object;
+use crate::runtime::Host;
+use crate::runtime::pods::Model;
+use crate::runtime::stats::machine::Disk;
+use crate::runtime::volumes::record::{Record, State};
+use crate::runtime::volumes::resolve::fetch;
+use crate::runtime::volumes::{system, tree};
+
+type Texts = BTreeMap<String, String>;
+
+/// The volume's attachment has not finished yet.
+#[derive(Debug, thiserror::Error)]
+#[error("VolumeAttachment {0} is not attached yet: check the driver's attacher")]
+pub(crate) struct NotAttached(String);
+
+/// A volume and its driver. The caller holds the volume's lock for all but [`Volume::stats`].
+pub(crate) struct Volume<'a> {
+    host: &'a Host,
+    record: Record,
+    source: &'a core::CSIPersistentVolumeSource,
+    driver: Arc<Driver>,
+}
+
+impl<'a> Volume<'a> {
+    /// Fails if the driver is not registered.
+    pub async fn new(
+        host: &'a Host,
+        record: &Record,
+        source: &'a core::CSIPersistentVolumeSource,
+    ) -> Result<Self> {
+        let driver = host.volumes().drivers.get(&source.driver).await?;
+        Ok(Self { host, record: record.clone(), source, driver })
+    }
+
+    fn supports(&self, capability: i32) -> bool {
+        self.driver.capabilities.contains(&capability)
+    }
+
+    fn is_inline(&self) -> bool {
+        self.record.claim.is_none()
+    }
+
+    fn on_host(&self, path: &Path) -> PathBuf {
+        self.host.config.data_dir.join(path)
+    }
+
+    /// A path as the driver sees it. Its endpoint shows which directory it was configured with.
+    fn for_driver(&self, path: &Path) -> String {
+        let own = &self.host.config.data_dir;
+        let standard = !self.driver.endpoint.starts_with(own) && kubelet_dir::shows(own);
+        let root = if standard { Path::new(kubelet_dir::PATH) } else { own };
+        root.join(path).display().to_string()
+    }
+
+    fn staging(&self) -> PathBuf {
+        Path::new("plugins/kubernetes.io/csi").join(match self.record.block {
+            true => format!("volumeDevices/staging/{}", self.record.name),
+            false => {
+                let volume = digest(&[&self.source.volume_handle]);
+                format!("{}/{volume}/globalmount", self.driver.name)
+            }
+        })
+    }
+
+    fn staging_path(&self) -> String {
+        if self.record.state.staged { self.for_driver(&self.staging()) } else { String::new() }
+    }
+
+    fn capability(&self, model: Option<&Model>) -> Option<VolumeCapability> {
+        let precise = self.supports(messages::SINGLE_NODE_MULTI_WRITER);
+        let mode = match self.record.access_modes.first().map(String::as_str) {
+            Some("ReadOnlyMany") => AccessMode::MultiNodeReaderOnly,
+            Some("ReadWriteMany") => AccessMode::MultiNodeMultiWriter,
+            Some("ReadWriteOncePod") if precise => AccessMode::SingleNodeSingleWriter,
+            _ if precise => AccessMode::SingleNodeMultiWriter,
+            _ => AccessMode::SingleNodeWriter,
+        };
+        let group = model.and_then(|model| model.spec().security_context.as_ref()?.fs_group);
+        let group = group.filter(|_| self.supports(messages::VOLUME_MOUNT_GROUP));
+        Some(VolumeCapability {
+            block: self.record.block.then_some(()),
+            mount: (!self.record.block).then(|| messages::MountVolume {
+                fs_type: self.source.fs_type.clone().unwrap_or_default(),
+                mount_flags: self.record.options.clone(),
+                volume_mount_group: group.map(|group| group.to_string()).unwrap_or_default(),
+            }),
+            access_mode: Some(messages::Enumerated { value: mode as i32 }),
+        })
+    }
+
+    async fn secrets(&self, reference: &Option<core::SecretReference>) -> Result<Texts> {
+        let Some(reference) = reference.clone() else { return Ok(Texts::new()) };
+        let namespace = reference.namespace.unwrap_or_default();
+        let name = reference.name.unwrap_or_default();
+        let secret: core::Secret = fetch(self.host, &namespace, &name)
+            .await
+            .with_context(|| format!("failed to fetch the Secret {namespace}/{name}"))?;
+        let mut texts = Texts::new();
+        for (key, value) in secret.data.unwrap_or_default() {
+            let Ok(value) = String::from_utf8(value.0) else {
+                bail!("key {key} of the Secret {namespace}/{name} must be UTF-8 text");
+            };
+            texts.insert(key, value);
+        }
+        Ok(texts)
+    }
+
+    async fn save(&self) -> Result<()> {
+        self.host.volumes().records.put(&self.host.config, &self.record).await
+    }
+
+    /// Checks the attachment, stages and publishes; returns the updated record.
+    pub async fn mount(mut self, model: &Model) -> Result<Record> {
+        let spec = registry::spec(self.host, &self.driver.name).await?;
+        let mode = if self.is_inline() { "Ephemeral" } else { "Persistent" };
+        let modes = spec.volume_lifecycle_modes.clone().filter(|modes| !modes.is_empty());
+        let modes = modes.unwrap_or_else(|| vec!["Persistent".to_owned()]);
+        ensure!(
+            modes.iter().any(|one| one == mode),
+            "volume mode {mode:?} not supported by driver {} (only supports {modes:?})",
+            self.driver.name
+        );
+        self.record.state.in_use = !self.is_inline() && spec.attach_required != Some(false);
+        if self.record.state.in_use {
+            self.attachment().await?;
+            self.save().await?;
+            node_status::report_in_use(self.host).await?;
+        }
+        // Read again: only now can the controller no longer detach it.
+        let context = self.attachment().await?;
+        if !self.is_inline() && self.supports(messages::STAGE_UNSTAGE_VOLUME) {
+            self.stage(model, &context).await?;
+        }
+        self.publish(model, &spec, context).await?;
+        Ok(self.record)
+    }
+
+    /// Publishes again, with fresh secrets and tokens.
+    pub async fn republish(mut self, model: &Model) -> Result<()> {
+        let spec = registry::spec(self.host, &self.driver.name).await?;
+        let context = self.attachment().await?;
+        self.publish(model, &spec, context).await
+    }
+
+    /// The publish context of the volume's attachment, if it needs one.
+    async fn attachment(&self) -> Result<Texts> {
+        if !self.record.state.in_use {
+            return Ok(Texts::new());
+        }
+        let id = digest(&[&self.source.volume_handle, &self.driver.name, &self.host.config.name]);
+        let name = format!("csi-{id}");
+        // The Node authorizer responds with 403 while the object does not exist.
+        let is_missing = |status: &Status| [403, 404].contains(&status.code);
+        let found: VolumeAttachment = match fetch(self.host, "", &name).await {
+            Err(error) if error.downcast_ref().is_some_and(is_missing) => bail!(NotAttached(name)),
+            found => found.with_context(|| format!("cannot read VolumeAttachment {name}"))?,
+        };
+        let status = found.status.clone().filter(|_| !found.is_deleting()).unwrap_or_default();
+        if status.attached {
+            return Ok(status.attachment_metadata.unwrap_or_default());
+        }
+        match status.attach_error.and_then(|error| error.message) {
+            Some(message) => bail!("VolumeAttachment {name} failed: {message}"),
+            None => bail!(NotAttached(name)),
+        }
+    }
+
+    /// Makes a call that must be undone later unless it has definitely failed.
+    async fn call_recorded(
+        &mut self,
+        method: &'static str,
+        request: &impl Message,
+        flag: fn(&mut State) -> &mut bool,
+    ) -> Result<()> {
+        let before = std::mem::replace(flag(&mut self.record.state), true);
+        self.save().await?;
+        let Err(error) = self.driver.call::<()>(method, request).await else { return Ok(()) };
+        let never_sent = error.is::<std::io::Error>();
+        if never_sent || error.downcast_ref().is_some_and(RpcError::is_final) {
+            *flag(&mut self.record.state) = before;
+            self.save().await?;
+        }
+        Err(error.context(method))
+    }
+
+    async fn stage(&mut self, model: &Model, context: &Texts) -> Result<()> {
+        for other in self.host.volumes().records.sharing(&self.record) {
+            if other.state.staged && system::is_mounted(&self.on_host(&other.target())).await? {
+                self.record.state.staged = true;
+                return self.save().await;
+            }
+        }
+        let request = messages::Stage {
+            volume_id: self.source.volume_handle.clone(),
+            publish_context: context.clone(),
+            staging_path: self.for_driver(&self.staging()),
+            capability: self.capability(Some(model)),
+            secrets: self.secrets(&self.source.node_stage_secret_ref).await?,
+            volume_context: self.source.volume_attributes.clone().unwrap_or_default(),
+        };
+        create_dir(&self.on_host(&self.staging())).await?;
+        self.call_recorded("NodeStageVolume", &request, |state| &mut state.staged).await
+    }
+
+    async fn publish(&mut self, model: &Model, spec: &CSIDriverSpec, context: Texts) -> Result<()> {
+        let mut request = messages::Publish {
+            volume_id: self.source.volume_handle.clone(),
+            publish_context: context,
+            staging_path: self.staging_path(),
+            target_path: self.for_driver(&self.record.target()),
+            capability: self.capability(Some(model)),
+            read_only: self.record.read_only,
+            secrets: self.secrets(&self.source.node_publish_secret_ref).await?,
+            volume_context: self.source.volume_attributes.clone().unwrap_or_default(),
+        };
+        if spec.pod_info_on_mount == Some(true) {
+            request.volume_context.extend(pod_info(model, self.is_inline()));
+        }
+        let tokens = tokens(self.host, model, spec).await?;
+        match spec.service_account_token_in_secrets {
+            Some(true) => request.secrets.extend(tokens),
+            _ => request.volume_context.extend(tokens),
+        }
+        let target = self.on_host(&self.record.target());
+        // The target itself is the driver's to create.
+        create_dir(target.parent().unwrap_or(&target)).await?;
+        self.call_recorded("NodePublishVolume", &request, |state| &mut state.published).await?;
+        if self.needs_fs_group(spec) {
+            tree::apply_fs_group(model, &target).await?;
+        }
+        Ok(())
+    }
+
+    fn needs_fs_group(&self, spec: &CSIDriverSpec) -> bool {
+        let record = &self.record;
+        if record.block || record.read_only || self.supports(messages::VOLUME_MOUNT_GROUP) {
+            return false;
+        }
+        match spec.fs_group_policy.as_deref() {
+            Some("None") => false,
+            Some("File") => true,
+            _ => {
+                self.source.fs_type.as_deref().is_some_and(|kind| !kind.is_empty())
+                    && (record.has_mode("ReadWriteOnce") || record.has_mode("ReadWriteOncePod"))
+            }
+        }
+    }
+
+    /// Unpublishes, and unstages if no other pod uses the volume.
+    pub async fn unmount(self) -> Result<()> {
+        let others = self.host.volumes().records.sharing(&self.record);
+        if self.record.state.published {
+            self.undo("NodeUnpublishVolume", &self.record.target()).await?;
+        }
+        if self.record.state.staged && !others.iter().any(|other| other.state.staged) {
+            self.undo("NodeUnstageVolume", &self.staging()).await?;
+        }
+        Ok(())
+    }
+
+    fn at(&self, path: &Path) -> messages::VolumeAt {
+        let volume_id = self.source.volume_handle.clone();
+        messages::VolumeAt { volume_id, path: self.for_driver(path) }
+    }
+
+    async fn undo(&self, method: &'static str, path: &Path) -> Result<()> {
+        match self.driver.call::<()>(method, &self.at(path)).await {
+            Err(error) if error.downcast_ref().is_some_and(|e: &RpcError| e.code == "NotFound") => {
+            }
+            done => done.context(method)?,
+        }
+        let path = self.on_host(path);
+        ensure!(!system::is_mounted(&path).await?, "{path:?} is still mounted after {method}");
+        // Only a block volume's mount point and empty directories; most drivers remove the former.
+        tokio::fs::remove_file(&path).await.ok();
+        let is_shared = |dir: &Path| dir.ends_with("volumeDevices/staging");
+        for dir in [path.as_path(), path.parent().unwrap_or(&path)] {
+            if !is_shared(dir) {
+                tokio::fs::remove_dir(dir).await.ok();
+            }
+        }
+        Ok(())
+    }
+
+    /// Grows a published volume; a driver without that capability has nothing to do on the node.
+    pub async fn expand(self, required_bytes: i64) -> Result<()> {
+        if !self.supports(messages::EXPAND_VOLUME) {
+            return Ok(());
+        }
+        let request = messages::Expand {
+            volume_id: self.source.volume_handle.clone(),
+            path: self.for_driver(&self.record.target()),
+            capacity: Some(messages::CapacityRange { required_bytes }),
+            staging_path: self.staging_path(),
+            capability: self.capability(None),
+            secrets: self.secrets(&self.source.node_expand_secret_ref).await?,
+        };
+        self.driver.call("NodeExpandVolume", &request).await
+    }
+
+    /// The volume's usage, if the driver reports it.
+    pub async fn stats(self) -> Result<Option<Disk>> {
+        if !self.supports(messages::GET_VOLUME_STATS) {
+            return Ok(None);
+        }
+        let request = self.at(&self.record.target());
+        let stats: messages::Stats = self.driver.call("NodeGetVolumeStats", &request).await?;
+        let of = |unit| stats.usage.iter().find(|usage| usage.unit == unit);
+        let inodes = of(messages::INODES).cloned().unwrap_or_default();
+        let count = |number: i64| u64::try_from(number).unwrap_or(0);
+        Ok(of(messages::BYTES).map(|bytes| Disk {
+            capacity: count(bytes.total),
+            available: count(bytes.available),
+            used: count(bytes.used),
+            inodes: count(inodes.total),
+            inodes_free: count(inodes.available),
+        }))
+    }
+}
+
+async fn create_dir(path: &Path) -> Result<()> {
+    match tokio::fs::DirBuilder::new().recursive(true).mode(0o750).create(path).await {
+        // A broken mount, which the driver repairs.
+        Err(error) if error.kind() == std::io::ErrorKind::AlreadyExists => Ok(()),
+        done => done.with_context(|| format!("cannot create {}", path.display())),
+    }
+}
+
+fn account(model: &Model) -> &str {
+    model
+        .spec()
+        .service_account_name
+        .as_deref()
+        .filter(|name| !name.is_empty())
+        .unwrap_or("default")
+}
+
+fn pod_info(model: &Model, inline: bool) -> [(String, String); 5] {
+    let info = [
+        ("pod.name", model.pod.name()),
+        ("pod.namespace", model.pod.namespace()),
+        ("pod.uid", model.pod.uid()),
+        ("serviceAccount.name", account(model)),
+        ("ephemeral", if inline { "true" } else { "false" }),
+    ];
+    info.map(|(key, value)| (format!("csi.storage.k8s.io/{key}"), value.to_owned()))
+}
+
+/// The key and value that carry the driver's `tokenRequests`, if it has any.
+async fn tokens(
+    host: &Host,
+    model: &Model,
+    spec: &CSIDriverSpec,
+) -> Result<Option<(String, String)>> {
+    let (pod, accounts) = (&model.pod, Gvr::new("", "v1", "serviceaccounts"));
+    let target = Target::object(&accounts, pod.namespace(), account(model)).sub("token");
+    let mut tokens = BTreeMap::new();
+    for wanted in spec.token_requests.as_deref().unwrap_or_default() {
+        let audience = Some(&wanted.audience).filter(|audience| !audience.is_empty());
+        let body = json!({"apiVersion": "authentication.k8s.io/v1", "kind": "TokenRequest", "spec": {
+            "audiences": audience.as_slice(),
+            "expirationSeconds": wanted.expiration_seconds.unwrap_or(3600),
+            "boundObjectRef":
+                {"apiVersion": "v1", "kind": "Pod", "name": pod.name(), "uid": pod.uid()},
+        }});
+        let response = host.client.create(&target, body, &WriteOptions::default()).await;
+        tokens
+            .insert(&wanted.audience, response.context("failed to fetch token")?["status"].clone());
+    }
+    let key = "csi.storage.k8s.io/serviceAccount.tokens".to_owned();
+    Ok((!tokens.is_empty()).then(|| (key, json!(tokens).to_string())))
+}

@@ -1,0 +1,157 @@
+//! The usage of persistent and inline volumes, for `/stats/summary` and `/metrics`.
+//!
+//! A request starts the measurements that are due and waits briefly for them. A large directory or a
+//! dead server therefore delays no scrape, and has at most one measurement in progress.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Write;
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use jiff::Timestamp;
+use parking_lot::Mutex;
+use serde_json::{Value, json};
+use tokio::sync::{Semaphore, oneshot};
+
+use super::machine::{self, Disk};
+use crate::object::time;
+use crate::reconcile::Object;
+use crate::runtime::volumes::record::{Record, Source};
+use crate::runtime::volumes::{system, tree};
+use crate::runtime::{Host, SharedHost, csi};
+
+/// How long a measurement is reused (upstream's period).
+const AGE_MAX: Duration = Duration::from_secs(60);
+/// How long a request waits for new measurements.
+const WAIT: Duration = Duration::from_secs(1);
+/// Directories that are walked at once.
+static WALKS: Semaphore = Semaphore::const_new(2);
+
+/// The last measurements, by volume id.
+#[derive(Default)]
+pub(crate) struct Cache(Mutex<BTreeMap<String, Entry>>);
+
+#[derive(Default)]
+struct Entry {
+    usage: Option<(Disk, Timestamp)>,
+    /// On the monotonic clock.
+    expires: Duration,
+    running: bool,
+}
+
+/// One volume of one pod.
+pub(super) struct Measured {
+    record: Record,
+    namespace: String,
+    usage: Disk,
+    at: Timestamp,
+}
+
+pub(super) async fn collect(host: &SharedHost) -> Vec<Measured> {
+    let records = host.volumes().records.filter(|record| record.state.path.is_some());
+    let ids: BTreeSet<String> = records.iter().map(Record::id).collect();
+    host.volumes().usage.0.lock().retain(|id, entry| entry.running || ids.contains(id));
+    let started: Vec<_> = records.iter().filter_map(|record| refresh(host, record)).collect();
+    tokio::time::timeout(WAIT, futures::future::join_all(started)).await.ok();
+    let (pods, cache) = (host.pods.list(""), host.volumes().usage.0.lock());
+    let measured = |record: Record| {
+        let (usage, at) = cache.get(&record.id())?.usage?;
+        let namespace = pods.iter().find(|pod| pod.uid() == record.pod)?.namespace().to_owned();
+        Some(Measured { record, namespace, usage, at })
+    };
+    records.into_iter().filter_map(measured).collect()
+}
+
+/// Starts a measurement if one is due; the result signals its end.
+fn refresh(host: &SharedHost, record: &Record) -> Option<oneshot::Receiver<()>> {
+    let mut cache = host.volumes().usage.0.lock();
+    let entry = cache.entry(record.id()).or_default();
+    if entry.running || entry.expires > host.clock.monotonic() {
+        return None;
+    }
+    entry.running = true;
+    drop(cache);
+    let (done, ended) = oneshot::channel();
+    let (tasks, host, record) = (&host.tasks, host.clone(), record.clone());
+    let stop = tasks.stop_token();
+    tasks.spawn_once("volume usage", async move {
+        let Some(usage) = stop.run_until_cancelled(measure(&host, &record)).await else { return };
+        let usage = usage.unwrap_or_else(|error| {
+            tracing::debug!(volume = %record.name, "cannot measure usage: {error:#}");
+            None
+        });
+        let usage = usage.map(|usage| (usage, host.clock.now()));
+        let entry = Entry { usage, expires: host.clock.monotonic() + AGE_MAX, running: false };
+        host.volumes().usage.0.lock().insert(record.id(), entry);
+        done.send(()).ok();
+    });
+    Some(ended)
+}
+
+async fn measure(host: &Host, record: &Record) -> Result<Option<Disk>> {
+    let path = record.state.path.clone().context("not mounted")?;
+    match &record.source {
+        Source::Csi(source) => csi::Volume::new(host, record, source).await?.stats().await,
+        Source::LocalPath { enforce_size: false, .. } => {
+            let (_permit, capacity) = (WALKS.acquire().await?, u64::try_from(record.capacity)?);
+            system::blocking(move || {
+                let (used, inodes) = tree::usage(&path)?;
+                Ok(machine::disk(&path).map(|disk| Disk {
+                    capacity,
+                    available: capacity.saturating_sub(used).min(disk.available),
+                    used,
+                    inodes: inodes.saturating_add(disk.inodes_free),
+                    inodes_free: disk.inodes_free,
+                }))
+            })
+            .await
+        }
+        Source::HostPath(_) => Ok(None),
+        _ if record.block => Ok(None),
+        _ => system::blocking(move || Ok(machine::disk(&path))).await,
+    }
+}
+
+/// Adds `volume` to a pod's entry in the summary.
+pub(super) fn add_to_summary(pod: &mut Value, all: &[Measured]) {
+    let entry = |one: &Measured| {
+        let mut entry = super::disk(one.usage, &time::seconds(one.at));
+        entry["name"] = json!(one.record.volume);
+        if let Some(claim) = &one.record.claim {
+            entry["pvcRef"] = json!({"name": claim, "namespace": one.namespace});
+        }
+        entry
+    };
+    let own = all.iter().filter(|one| pod["podRef"]["uid"] == one.record.pod);
+    let own: Vec<Value> = own.map(entry).collect();
+    if !own.is_empty() {
+        pod["volume"] = own.into();
+    }
+}
+
+const GAUGES: [(&str, &str, fn(&Disk) -> u64); 6] = [
+    ("available_bytes", "Number of available bytes in", |disk| disk.available),
+    ("capacity_bytes", "Capacity in bytes of", |disk| disk.capacity),
+    ("inodes", "Maximum number of inodes in", |disk| disk.inodes),
+    ("inodes_free", "Number of free inodes in", |disk| disk.inodes_free),
+    ("inodes_used", "Number of used inodes in", |disk| {
+        disk.inodes.saturating_sub(disk.inodes_free)
+    }),
+    ("used_bytes", "Number of used bytes in", |disk| disk.used),
+];
+
+/// `kubelet_volume_stats_*`, with one series per claim.
+pub(crate) async fn metrics(host: &SharedHost) -> String {
+    let series = |one: Measured| Some(((one.namespace, one.record.claim?), one.usage));
+    let claims: BTreeMap<_, _> = collect(host).await.into_iter().filter_map(series).collect();
+    let mut text = String::new();
+    for (name, help, value) in GAUGES.iter().filter(|_| !claims.is_empty()) {
+        let name = format!("kubelet_volume_stats_{name}");
+        writeln!(text, "# HELP {name} [ALPHA] {help} the volume\n# TYPE {name} gauge").ok();
+        for ((namespace, claim), usage) in &claims {
+            let labels = format!("namespace={namespace:?},persistentvolumeclaim={claim:?}");
+            writeln!(text, "{name}{{{labels}}} {}", value(usage)).ok();
+        }
+    }
+    text
+}

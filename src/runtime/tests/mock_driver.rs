@@ -1,0 +1,112 @@
+//! A CSI driver and its registrar on one Unix socket. It records calls and mounts nothing.
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use http::{HeaderMap, Request, Response};
+use http_body_util::combinators::BoxBody;
+use http_body_util::{BodyExt, Empty, Full};
+use hyper::body::Incoming;
+use hyper::server::conn::http2;
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use parking_lot::Mutex;
+use prost::Message;
+
+use crate::runtime::csi::grpc::frame;
+use crate::runtime::csi::messages::*;
+use crate::stdx::tasks::Tasks;
+
+pub(super) const NAME: &str = "mock.example.com";
+
+pub(super) struct MockDriver {
+    pub socket: PathBuf,
+    /// The gRPC status code with which a method fails.
+    pub failures: Mutex<BTreeMap<&'static str, u16>>,
+    calls: Mutex<Vec<(String, Bytes)>>,
+}
+
+impl MockDriver {
+    /// Serves until the test's runtime ends.
+    pub fn start(node_dir: &Path) -> Arc<Self> {
+        let socket = node_dir.join("plugins_registry/mock.sock");
+        std::fs::create_dir_all(socket.parent().unwrap()).unwrap();
+        let listener = tokio::net::UnixListener::bind(&socket).unwrap();
+        let driver = Arc::new(Self { socket, failures: Mutex::default(), calls: Mutex::default() });
+        let (shared, tasks) = (driver.clone(), Tasks::new());
+        tasks.clone().spawn_once("mock driver", async move {
+            while let Ok((stream, _)) = listener.accept().await {
+                let driver = shared.clone();
+                let service = service_fn(move |request| driver.clone().respond(request));
+                let server = http2::Builder::new(TokioExecutor::new());
+                let connection = server.serve_connection(TokioIo::new(stream), service);
+                tasks.spawn_once("mock call", async move { drop(connection.await) });
+            }
+        });
+        driver
+    }
+
+    /// The requests for one method so far.
+    pub fn requests<M: Message + Default>(&self, method: &str) -> Vec<M> {
+        let calls = self.calls.lock();
+        let own = calls.iter().filter(|(name, _)| name == method);
+        own.map(|(_, bytes)| M::decode(bytes.clone()).unwrap()).collect()
+    }
+
+    /// The calls of stage, publish, unpublish and unstage.
+    pub fn counts(&self) -> [usize; 4] {
+        ["Stage", "Publish", "Unpublish", "Unstage"]
+            .map(|verb| self.requests::<()>(&format!("Node{verb}Volume")).len())
+    }
+
+    async fn respond(
+        self: Arc<Self>,
+        request: Request<Incoming>,
+    ) -> Result<Response<BoxBody<Bytes, Infallible>>, hyper::Error> {
+        let method = request.uri().path().rsplit('/').next().unwrap().to_owned();
+        let bytes = request.into_body().collect().await?.to_bytes().slice(5..);
+        self.calls.lock().push((method.clone(), bytes));
+        if let Some(code) = self.failures.lock().get(method.as_str()) {
+            let head = Response::builder().header("grpc-status", *code);
+            return Ok(head
+                .header("grpc-message", "100%25 full")
+                .body(Empty::new().boxed())
+                .unwrap());
+        }
+        let mut trailers = HeaderMap::new();
+        trailers.insert("grpc-status", 0.into());
+        let body =
+            Full::new(response(&method)).with_trailers(std::future::ready(Some(Ok(trailers))));
+        Ok(Response::new(body.boxed()))
+    }
+}
+
+fn response(method: &str) -> Bytes {
+    match method {
+        "GetInfo" => frame(&PluginInfo {
+            kind: "CSIPlugin".into(),
+            name: NAME.into(),
+            endpoint: String::new(),
+            supported_versions: vec!["1.0.0".into()],
+        }),
+        "NodeGetInfo" => frame(&NodeInfo {
+            node_id: "id-1".into(),
+            max_volumes: 7,
+            topology: Some(Topology {
+                segments: [("example.com/rack".into(), "r1".into())].into(),
+            }),
+        }),
+        "NodeGetCapabilities" => {
+            let all = [STAGE_UNSTAGE_VOLUME, GET_VOLUME_STATS, EXPAND_VOLUME, VOLUME_MOUNT_GROUP];
+            let all = all.map(|value| Capability { rpc: Some(Enumerated { value }) });
+            frame(&Capabilities { capabilities: all.into() })
+        }
+        "NodeGetVolumeStats" => frame(&Stats {
+            usage: vec![Usage { available: 70, total: 100, used: 30, unit: BYTES }],
+        }),
+        _ => frame(&()),
+    }
+}

@@ -1,0 +1,320 @@
+//! Persistent volumes on a node with the in-memory engine and a mock CSI driver.
+
+use super::mock_driver::{MockDriver, NAME};
+use super::*;
+use crate::reconcile::local_path::{DELETE_PREFIX, DRIVER};
+use crate::runtime::csi::{digest, messages};
+use crate::runtime::engine::Mount;
+use crate::runtime::stats;
+
+const CLAIMS: &str = "persistentvolumeclaims";
+
+fn gvr(resource: &str) -> Gvr {
+    let is_storage = resource.starts_with("csi") || resource == "volumeattachments";
+    Gvr::new(if is_storage { "storage.k8s.io" } else { "" }, "v1", resource)
+}
+
+/// A pod that mounts this volume on /data.
+fn using(mut volume: Value) -> Value {
+    volume["name"] = json!("v");
+    let mut spec = one("main");
+    spec["volumes"] = json!([volume]);
+    spec["containers"][0]["volumeMounts"] = json!([{"name": "v", "mountPath": "/data"}]);
+    spec
+}
+
+fn claiming() -> Value {
+    using(json!({"persistentVolumeClaim": {"claimName": "web-v"}}))
+}
+
+fn local_path(handle: &str, node: &str) -> Value {
+    json!({"csi": {"driver": DRIVER, "volumeHandle": handle, "volumeAttributes": {"node": node}}})
+}
+
+impl Rig {
+    /// The first object of a resource, or null.
+    fn only(&self, resource: &str) -> Value {
+        self.server.all(&gvr(resource)).into_iter().next().unwrap_or_default()
+    }
+
+    fn set(&self, resource: &str, path: &[&str], value: Value) {
+        let mut object = self.only(resource);
+        meta::set(&mut object, path, value);
+        self.server.put(&gvr(resource), object);
+    }
+
+    /// The claim `web-v`, bound to the volume `pv` with this spec.
+    fn bind(&self, mut spec: Value) {
+        let claim = json!({"metadata": {"name": "web-v", "namespace": "default"},
+            "spec": {"volumeName": "pv"},
+            "status": {"phase": "Bound", "capacity": {"storage": "1Mi"}}});
+        spec["claimRef"] = json!({"uid": meta::uid(&self.server.put(&gvr(CLAIMS), claim))});
+        self.server
+            .put(&gvr("persistentvolumes"), json!({"metadata": {"name": "pv"}, "spec": spec}));
+    }
+
+    /// The mock driver with this CSIDriver spec, and a claim of it.
+    fn driver(&self, spec: Value) -> Arc<MockDriver> {
+        self.server.put(&gvr("csidrivers"), json!({"metadata": {"name": NAME}, "spec": spec}));
+        let secret = json!({"name": "login", "namespace": "default"});
+        self.server.put(&gvr("secrets"), json!({"metadata": secret, "data": {"key": "c2VzYW1l"}}));
+        self.bind(json!({"mountOptions": ["noatime"], "accessModes": ["ReadWriteMany"],
+            "csi": {"driver": NAME, "volumeHandle": "h1", "nodeStageSecretRef": secret}}));
+        MockDriver::start(self.dir.path())
+    }
+
+    async fn until_event(&self, text: &str) {
+        self.until_host(|rig| rig.events().iter().any(|event| event.contains(text))).await;
+    }
+
+    /// Waits until the pod runs; returns its mount on /data.
+    async fn data_mount(&self, name: &str) -> Mount {
+        let pod = self.until(name, |pod| phase(pod) == "Running").await;
+        let specs = self.engine.containers().into_values().map(|(spec, _)| spec);
+        let own = specs.filter(|spec| spec.labels[labels::POD_UID] == meta::uid(&pod));
+        own.flat_map(|spec| spec.mounts).find(|mount| mount.target == "/data").unwrap()
+    }
+
+    async fn remove_pod(&self, name: &str) {
+        self.delete(name, Some(30)).await;
+        let is_other = |pod: &Value| meta::name(pod) != name;
+        self.until_host(|rig| rig.server.all(&gvr("pods")).iter().all(is_other)).await;
+    }
+
+    fn started(&self) -> SharedHost {
+        let node = self.build(&Tasks::new(), self.client.clone());
+        let host = node.host.clone();
+        node.start();
+        host
+    }
+}
+
+/// The value of one of the claim's `kubelet_volume_stats_` metrics.
+async fn gauge(host: &SharedHost, name: &str) -> u64 {
+    let series = format!("_{name}{{namespace=\"default\",persistentvolumeclaim=\"web-v\"}} ");
+    for _ in 0..2000 {
+        if let [_, rest] =
+            stats::volumes::metrics(host).await.split(&series).collect::<Vec<_>>()[..]
+        {
+            return rest.lines().next().unwrap().parse().unwrap();
+        }
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+    panic!("there is not exactly one {series}");
+}
+
+#[tokio::test]
+async fn a_local_path_volume_outlives_its_pod_until_its_deletion_is_requested() {
+    let rig = Rig::new();
+    let host = rig.started();
+    rig.create("web", claiming()).await;
+    rig.until_event("FailedMount: MountVolume.SetUp failed for volume \"v\"").await;
+    assert_eq!((phase(&rig.only("pods")), rig.engine.containers().len()), ("Pending", 0));
+    rig.bind(local_path("pvc-1", "n1"));
+    let (mount, dir) = (rig.data_mount("web").await, rig.dir.path().join("storage/pvc-1"));
+    assert_eq!((mount.source.as_str(), mount.read_only), (dir.to_str().unwrap(), false));
+    std::fs::write(dir.join("rows"), "1").unwrap();
+    assert_eq!(gauge(&host, "capacity_bytes").await, 1 << 20);
+    assert_eq!(gauge(&host, "inodes_used").await, 2);
+    rig.remove_pod("web").await;
+    assert_eq!(stats::volumes::metrics(&host).await, "");
+
+    let source = json!({"persistentVolumeClaim": {"claimName": "web-v", "readOnly": true}});
+    rig.create("reader", using(source)).await;
+    assert!(rig.data_mount("reader").await.read_only);
+    let key = format!("{DELETE_PREFIX}pvc-1");
+    let path = ["metadata", "annotations", &key];
+    rig.set("nodes", &path, json!("requested"));
+    rig.until_host(|rig| meta::text(&rig.only("nodes"), &path).contains("still uses")).await;
+    assert!(dir.join("rows").exists());
+    rig.remove_pod("reader").await;
+    rig.until_host(|rig| meta::text(&rig.only("nodes"), &path) == "done").await;
+    assert!(!dir.exists());
+}
+
+#[tokio::test]
+async fn a_pod_with_an_unusable_volume_waits_and_can_be_deleted() {
+    let terms = json!([{"matchExpressions": [{"key": "disk", "operator": "Exists"}]}]);
+    let local = json!({"path": "/no/such/disk"});
+    let elsewhere =
+        json!({"local": local, "nodeAffinity": {"required": {"nodeSelectorTerms": terms}}});
+    for (pod, volume, error) in [
+        (claiming(), local_path("../pods", "n1"), "must be a DNS label"),
+        (claiming(), local_path("pvc-1", "n2"), "is on node \"n2\""),
+        (claiming(), json!({"local": local}), "does not exist"),
+        (claiming(), elsewhere, "NodeAffinity check failed"),
+        (claiming(), json!({"local": local, "volumeMode": "Block"}), "specified in volumeMounts"),
+        (claiming(), json!({"fc": {}}), "type is not supported"),
+        (
+            claiming(),
+            json!({"csi": {"driver": "x", "volumeHandle": "h"}}),
+            "registered CSI drivers",
+        ),
+        (using(json!({"ephemeral": {}})), local_path("pvc-1", "n1"), "pod is not owner"),
+    ] {
+        let rig = Rig::new();
+        rig.bind(volume);
+        let node = rig.node();
+        rig.create("web", pod).await;
+        rig.until_event(error).await;
+        assert_eq!(phase(&rig.only("pods")), "Pending", "{error}");
+        rig.remove_pod("web").await;
+        node.shutdown().await;
+    }
+}
+
+#[tokio::test]
+async fn a_read_write_once_pod_volume_goes_to_one_pod_at_a_time() {
+    let (rig, data) = (Rig::new(), tempfile::tempdir().unwrap());
+    rig.bind(json!({"hostPath": {"path": data.path()}, "accessModes": ["ReadWriteOncePod"]}));
+    let _node = rig.node();
+    rig.create("first", claiming()).await;
+    let mount = rig.data_mount("first").await;
+    rig.create("second", claiming()).await;
+    rig.until_event("already in use by another pod").await;
+    rig.remove_pod("first").await;
+    assert_eq!(rig.data_mount("second").await, mount);
+}
+
+#[tokio::test]
+async fn after_a_host_restart_a_volume_needs_no_api_object_and_is_never_replaced_by_an_empty_one() {
+    let rig = Rig::new();
+    rig.bind(local_path("pvc-1", "n1"));
+    let node = rig.node();
+    rig.create("web", claiming()).await;
+    let (dir, away) = (rig.data_mount("web").await.source, rig.dir.path().join("away"));
+    node.shutdown().await;
+    rig.engine.containers().values().for_each(|(_, one)| rig.engine.exit(&one.id, 255));
+    rig.set("persistentvolumes", &["spec"], json!({}));
+    std::fs::rename(&dir, &away).unwrap();
+    let _node = rig.node();
+    rig.until_event("is missing: restore it").await;
+    std::fs::rename(&away, &dir).unwrap();
+    rig.until("web", |pod| first(pod)["restartCount"] == 1).await;
+}
+
+#[tokio::test]
+async fn a_driver_is_in_the_csi_node_while_its_socket_exists() {
+    let rig = Rig::new();
+    let _node = rig.node();
+    rig.until_host(|rig| rig.dir.path().join("plugins_registry").exists()).await;
+    let driver = MockDriver::start(rig.dir.path());
+    let entries = json!([{"name": NAME, "nodeID": "id-1", "topologyKeys": ["example.com/rack"],
+        "allocatable": {"count": 7}}]);
+    rig.until_host(|rig| rig.only("csinodes")["spec"]["drivers"] == entries).await;
+    assert_eq!(rig.only("nodes")["metadata"]["labels"]["example.com/rack"], "r1");
+    let told = driver.requests::<messages::RegistrationStatus>("NotifyRegistrationStatus");
+    assert!(matches!(&told[..], [one] if one.plugin_registered));
+    std::fs::remove_file(&driver.socket).unwrap();
+    rig.until_host(|rig| rig.only("csinodes")["spec"]["drivers"][0].is_null()).await;
+}
+
+#[tokio::test]
+async fn a_csi_volume_is_mounted_after_its_attachment_and_unstaged_after_its_last_pod() {
+    let rig = Rig::new();
+    let (driver, host) = (rig.driver(json!({"podInfoOnMount": true})), rig.started());
+    let attachment = json!({"metadata": {"name": format!("csi-{}", digest(&["h1", NAME, "n1"]))},
+        "spec": {"attacher": NAME, "nodeName": "n1", "source": {}},
+        "status": {"attached": false, "attachError": {"message": "no free slot"}}});
+    rig.server.put(&gvr("volumeattachments"), attachment);
+    let mut spec = claiming();
+    spec["securityContext"] = json!({"fsGroup": 2000});
+    rig.create("a", spec).await;
+    rig.until_event("no free slot").await;
+    assert_eq!(driver.counts(), [0; 4]);
+    let status = json!({"attached": true, "attachmentMetadata": {"lun": "3"}});
+    rig.set("volumeattachments", &["status"], status);
+    let mount = rig.data_mount("a").await;
+    let stage: messages::Stage = driver.requests("NodeStageVolume").remove(0);
+    let publish: messages::Publish = driver.requests("NodePublishVolume").remove(0);
+    assert_eq!([&stage.secrets["key"], &stage.publish_context["lun"]], ["sesame", "3"]);
+    assert_eq!((&publish.target_path, &publish.staging_path), (&mount.source, &stage.staging_path));
+    assert_eq!(publish.volume_context["csi.storage.k8s.io/pod.name"], "a");
+    let capability = publish.capability.unwrap();
+    let options = capability.mount.unwrap();
+    assert_eq!([&options.mount_flags[0], &options.volume_mount_group], ["noatime", "2000"]);
+    assert_eq!(capability.access_mode.unwrap().value, 5);
+
+    rig.create("b", claiming()).await;
+    rig.data_mount("b").await;
+    assert_eq!(gauge(&host, "used_bytes").await, 30);
+    rig.remove_pod("a").await;
+    assert_eq!(driver.counts()[1..], [2, 1, 0]);
+    let in_use = |rig: &Rig| rig.only("nodes")["status"]["volumesInUse"].clone();
+    assert_eq!(in_use(&rig), json!([format!("kubernetes.io/csi/{NAME}^h1")]));
+
+    // The last pod is deleted while the node is down.
+    host.tasks.shutdown().await;
+    rig.delete("b", Some(0)).await;
+    let _node = rig.node();
+    rig.until_host(|rig| in_use(rig).is_null()).await;
+    assert_eq!(driver.counts()[1..], [2, 2, 1]);
+}
+
+#[tokio::test]
+async fn a_failed_publish_is_undone_only_if_it_may_have_had_an_effect() {
+    for (code, name, unpublished) in [(13, "Internal", 0), (4, "DeadlineExceeded", 1)] {
+        let rig = Rig::new();
+        let (driver, node) = (rig.driver(json!({"attachRequired": false})), rig.node());
+        driver.failures.lock().insert("NodePublishVolume", code);
+        rig.create("web", claiming()).await;
+        rig.until_event(&format!("rpc error: code = {name} desc = 100% full")).await;
+        rig.remove_pod("web").await;
+        assert_eq!(driver.counts()[2..], [unpublished, 1], "{name}");
+        node.shutdown().await;
+    }
+}
+
+#[tokio::test]
+async fn a_pod_and_its_files_stay_while_its_volume_cannot_be_unpublished() {
+    let rig = Rig::new();
+    let (driver, _node) = (rig.driver(json!({"attachRequired": false})), rig.node());
+    rig.create("web", claiming()).await;
+    let rows = std::path::Path::new(&rig.data_mount("web").await.source).join("rows");
+    std::fs::create_dir_all(&rows).unwrap();
+    driver.failures.lock().insert("NodeUnpublishVolume", 13);
+    rig.delete("web", None).await;
+    rig.until_event("FailedUnMount").await;
+    assert!(rows.exists() && !rig.only("pods").is_null());
+    assert_eq!(driver.counts()[3], 0);
+}
+
+#[tokio::test]
+async fn an_expansion_reports_its_error_and_then_its_result_in_the_claim() {
+    let rig = Rig::new();
+    let (driver, _node) = (rig.driver(json!({"attachRequired": false})), rig.node());
+    rig.create("web", claiming()).await;
+    rig.data_mount("web").await;
+    driver.failures.lock().insert("NodeExpandVolume", 13);
+    rig.set("persistentvolumes", &["spec", "capacity"], json!({"storage": "2Mi"}));
+    let step = ["status", "allocatedResourceStatuses", "storage"];
+    rig.set(CLAIMS, &step, json!("NodeResizePending"));
+    let status = |rig: &Rig| rig.only(CLAIMS)["status"].clone();
+    rig.until_host(|rig| status(rig)["conditions"][0]["type"] == "NodeResizeError").await;
+    driver.failures.lock().clear();
+    rig.until_host(|rig| status(rig)["capacity"]["storage"] == "2Mi").await;
+    assert!(
+        status(&rig)["conditions"][0].is_null() && meta::at(&rig.only(CLAIMS), &step).is_none()
+    );
+    let request: messages::Expand = driver.requests("NodeExpandVolume").remove(0);
+    assert_eq!(request.capacity.unwrap().required_bytes, 2 << 20);
+}
+
+#[tokio::test]
+async fn an_inline_volume_needs_the_ephemeral_mode_and_is_republished_with_new_secrets() {
+    let rig = Rig::new();
+    let (driver, _node) = (rig.driver(json!({})), rig.node());
+    let source =
+        json!({"driver": NAME, "readOnly": true, "nodePublishSecretRef": {"name": "login"}});
+    rig.create("web", using(json!({"csi": source}))).await;
+    rig.until_event("volume mode \"Ephemeral\" not supported").await;
+    rig.set("csidrivers", &["spec", "volumeLifecycleModes"], json!(["Ephemeral"]));
+    assert!(rig.data_mount("web").await.read_only);
+    rig.set("secrets", &["data", "key"], json!("bmV3"));
+    rig.set("csidrivers", &["spec", "requiresRepublish"], json!(true));
+    rig.until_host(|_| driver.counts()[1] >= 2).await;
+    let sent = driver.requests::<messages::Publish>("NodePublishVolume");
+    assert_eq!([&sent[0].secrets["key"], &sent[1].secrets["key"]], ["sesame", "new"]);
+    rig.remove_pod("web").await;
+    assert!(matches!(driver.counts(), [0, _, 1, 0]));
+}

@@ -1,0 +1,110 @@
+//! Mounts the volume types that need no driver: `local` and `nfs`.
+
+use std::os::unix::fs::FileTypeExt;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result, ensure};
+use k8s_openapi::api::core::v1 as core;
+
+use super::record::Record;
+use super::system::{self, program, run};
+
+fn options(record: &Record, more: Option<&str>) -> Vec<String> {
+    record.options.iter().map(String::as_str).chain(more).map(str::to_owned).collect()
+}
+
+/// A directory of the host. It needs a mount of its own only for mount options.
+pub(super) async fn directory(record: &Record, dir: PathBuf, target: PathBuf) -> Result<PathBuf> {
+    if record.options.is_empty() {
+        return Ok(dir);
+    }
+    system::mount("none", &dir, &target, &options(record, Some("bind"))).await?;
+    Ok(target)
+}
+
+/// A `local` volume: a directory, a raw block device, or a file system on a block device.
+pub(super) async fn local(
+    record: &Record,
+    source: &core::LocalVolumeSource,
+    target: PathBuf,
+) -> Result<PathBuf> {
+    let path = tokio::fs::canonicalize(&source.path).await;
+    let path = path.with_context(|| format!("path {:?} does not exist", source.path))?;
+    let kind = tokio::fs::metadata(&path).await?.file_type();
+    if record.block {
+        ensure!(kind.is_block_device(), "path {path:?} is not a block device");
+        return Ok(path);
+    }
+    if kind.is_dir() {
+        return directory(record, path, target).await;
+    }
+    ensure!(kind.is_block_device(), "path {path:?} is neither a directory nor a block device");
+    if system::is_mounted(&target).await? {
+        return Ok(target);
+    }
+    let wanted = source.fs_type.as_deref().filter(|kind| !kind.is_empty());
+    if is_blank(&path).await? {
+        ensure!(!record.read_only, "cannot mount the unformatted device {path:?} read-only");
+        let kind = wanted.unwrap_or("ext4");
+        ensure!(kind.bytes().all(|c| c.is_ascii_alphanumeric()), "invalid fsType {kind:?}");
+        run(program(&format!("mkfs.{kind}")).arg(&path), &[0]).await?;
+    }
+    // Containers get it read-only; the kernel refuses to mount one device both ways.
+    system::mount(wanted.unwrap_or("auto"), &path, &target, &record.options).await?;
+    Ok(target)
+}
+
+/// Whether a device has neither a file system nor a partition table.
+async fn is_blank(device: &Path) -> Result<bool> {
+    use tokio::io::AsyncReadExt;
+    // blkid exits with 2 for an unreadable device, too.
+    let read = async { tokio::fs::File::open(device).await?.read_u64().await };
+    read.await.with_context(|| format!("cannot read {device:?}"))?;
+    let output = run(program("blkid").arg("-p").arg(device), &[0, 2]).await?;
+    Ok(output.status.code() == Some(2) && output.stderr.is_empty())
+}
+
+/// An NFS export, through the host's `mount.nfs`.
+pub(super) async fn nfs(
+    record: &Record,
+    source: &core::NFSVolumeSource,
+    target: PathBuf,
+) -> Result<PathBuf> {
+    let options = options(record, record.read_only.then_some("ro"));
+    let mounted = system::mount("nfs", Path::new(&export(source)?), &target, &options).await;
+    match Path::new("/sbin/mount.nfs").exists() {
+        true => mounted?,
+        false => mounted.context("mount.nfs is missing: install nfs-common or nfs-utils")?,
+    }
+    Ok(target)
+}
+
+/// `server:/path`. `mount` passes it on to its helper without `--`, so it must not be an option.
+fn export(source: &core::NFSVolumeSource) -> Result<String> {
+    let (server, path) = (&source.server, &source.path);
+    let allowed = |c: char| c.is_ascii_alphanumeric() || ".-_:[]%".contains(c);
+    ensure!(
+        !server.is_empty() && !server.starts_with('-') && server.chars().all(allowed),
+        "nfs.server {server:?} must be a host name or an IP address"
+    );
+    Ok(match server.parse::<std::net::Ipv6Addr>() {
+        Ok(_) => format!("[{server}]:{path}"),
+        Err(_) => format!("{server}:{path}"),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_nfs_server_is_a_name_or_an_address() {
+        let of = |server: &str| {
+            let (server, path) = (server.to_owned(), "/a b".to_owned());
+            export(&core::NFSVolumeSource { server, path, read_only: None }).ok()
+        };
+        assert_eq!(of("nas.example").as_deref(), Some("nas.example:/a b"));
+        assert_eq!(of("fd00::1").as_deref(), Some("[fd00::1]:/a b"));
+        assert_eq!([of("-v"), of(""), of("/dev/sda"), of("a,b")], [None, None, None, None]);
+    }
+}

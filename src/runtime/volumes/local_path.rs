@@ -1,0 +1,214 @@
+//! The node's side of the built-in `local-path` class: creates, grows and deletes its volumes.
+//!
+//! A volume is the directory `HANDLE` in the storage directory or, with an enforced size, an ext4
+//! file system in the file `HANDLE.img`. [`crate::reconcile::local_path`] has the protocol.
+
+use std::fs;
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result, ensure};
+use rustix::fs::FallocateFlags;
+use serde_json::json;
+
+use super::manager::write_options;
+use super::record::{Record, csi_id};
+use super::system::{self, blocking, program, run};
+use crate::client::PatchKind;
+use crate::reconcile::Object;
+use crate::reconcile::local_path::{DELETE_DONE, DELETE_FAILED, DELETE_PREFIX, DRIVER, is_handle};
+use crate::runtime::Host;
+
+/// The smallest ext4 file system with a journal.
+const IMAGE_BYTES_MIN: u64 = 8 << 20;
+
+/// The files of one volume.
+pub(super) struct Volume {
+    storage: PathBuf,
+    directory: PathBuf,
+    image: PathBuf,
+    /// The image while it is being formatted.
+    partial: PathBuf,
+    /// Exists while the file system may be smaller than the image.
+    resizing: PathBuf,
+    mount_point: PathBuf,
+}
+
+impl Volume {
+    pub fn new(host: &Host, handle: &str) -> Self {
+        let storage = host.volumes().storage_dir(&host.config);
+        let directory = storage.join(handle);
+        Self {
+            image: directory.with_extension("img"),
+            partial: directory.with_extension("partial"),
+            resizing: directory.with_extension("resizing"),
+            mount_point: host.config.data_dir.join("local-path").join(handle),
+            directory,
+            storage,
+        }
+    }
+
+    /// Fails if a volume that the pod has used is gone, as when its disk is not mounted yet. An empty
+    /// replacement would look like data loss to the application.
+    async fn prepare(&self, record: &Record, data: &Path) -> Result<()> {
+        ensure!(
+            record.state.path.is_none() || tokio::fs::try_exists(data).await?,
+            "{} is missing: restore it, or delete the pod to start with an empty volume",
+            data.display()
+        );
+        let storage = self.storage.clone();
+        blocking(|| Ok(fs::DirBuilder::new().recursive(true).mode(0o700).create(storage)?)).await
+    }
+
+    /// The volume as a plain directory.
+    pub async fn directory(&self, record: &Record) -> Result<PathBuf> {
+        self.prepare(record, &self.directory).await?;
+        open_directory(self.directory.clone()).await
+    }
+
+    /// The volume as a file system. Pods get a subdirectory: databases refuse `lost+found`.
+    pub async fn mount(&self, record: &Record) -> Result<PathBuf> {
+        self.prepare(record, &self.image).await?;
+        if !tokio::fs::try_exists(&self.image).await? {
+            let formatted = self.format(record.capacity).await;
+            tokio::fs::remove_file(&self.partial).await.ok();
+            formatted?;
+        }
+        // An online resize has failed. If this one does too, the claim's status will report it.
+        if tokio::fs::try_exists(&self.resizing).await?
+            && let Err(error) = self.grow(record.capacity).await
+        {
+            tracing::debug!(volume = %record.name, "resize before the mount: {error:#}");
+        }
+        let options = [&["loop".to_owned()], record.options.as_slice()].concat();
+        system::mount("ext4", &self.image, &self.mount_point, &options).await?;
+        open_directory(self.mount_point.join("data")).await
+    }
+
+    pub async fn unmount(&self) -> Result<()> {
+        system::unmount(&self.mount_point).await
+    }
+
+    async fn format(&self, bytes: i64) -> Result<()> {
+        reserve(&self.partial, bytes).await?;
+        let arguments = ["-qF", "-m0", "-b4096", "-i16384", "-Enodiscard"];
+        run(program("mkfs.ext4").args(arguments).arg(&self.partial), &[0]).await?;
+        tokio::fs::rename(&self.partial, &self.image).await?;
+        Ok(tokio::fs::File::open(&self.storage).await?.sync_all().await?)
+    }
+
+    /// Grows the file system to at least `bytes`, mounted or not.
+    pub async fn grow(&self, bytes: i64) -> Result<()> {
+        let fits = tokio::fs::metadata(&self.image).await?.len() >= image_bytes(bytes);
+        if fits && !tokio::fs::try_exists(&self.resizing).await? {
+            return Ok(());
+        }
+        tokio::fs::File::create(&self.resizing).await?.sync_all().await?;
+        reserve(&self.image, bytes).await?;
+        // The loop device also shows a mount that only another mount namespace still has.
+        let list = ["--noheadings", "--output", "NAME", "--associated"];
+        let devices = run(program("losetup").args(list).arg(&self.image), &[0]).await?.stdout;
+        if let Some(device) = String::from_utf8(devices)?.split_whitespace().next() {
+            run(program("losetup").args(["--set-capacity", device]), &[0]).await?;
+            run(program("resize2fs").arg(device), &[0])
+                .await
+                .context("online resize failed; recreate the pod to resize offline")?;
+        } else {
+            run(program("e2fsck").args(["-f", "-p"]).arg(&self.image), &[0, 1]).await?;
+            run(program("resize2fs").arg(&self.image), &[0]).await?;
+            // resize2fs truncates the file if it leaves a last, tiny block group unused.
+            reserve(&self.image, bytes).await?;
+        }
+        Ok(tokio::fs::remove_file(&self.resizing).await?)
+    }
+
+    async fn delete(self) -> Result<()> {
+        self.unmount().await?;
+        blocking(move || {
+            let (dir, shown) = (&self.directory, self.directory.display());
+            ensure!(!super::host::is_mount_point(dir)?, "{shown} is a mount point: unmount it");
+            super::clean(dir)?;
+            let files = [&self.image, &self.partial, &self.resizing];
+            files.into_iter().try_for_each(|file| system::remove_file(file))
+        })
+        .await
+    }
+}
+
+/// Creates a directory that every user may write to, unless it exists.
+async fn open_directory(path: PathBuf) -> Result<PathBuf> {
+    blocking(move || {
+        if !path.try_exists()? {
+            // Under another name first: a crash must not leave it with the wrong mode.
+            let new = path.with_extension("new");
+            fs::create_dir_all(&new).with_context(|| format!("cannot create {new:?}"))?;
+            fs::set_permissions(&new, fs::Permissions::from_mode(0o777))?;
+            fs::rename(&new, &path)?;
+        }
+        Ok(path)
+    })
+    .await
+}
+
+fn image_bytes(capacity: i64) -> u64 {
+    u64::try_from(capacity).unwrap_or(0).max(IMAGE_BYTES_MIN).next_multiple_of(1 << 20)
+}
+
+/// Extends a file with allocated blocks, so that a full host disk causes no I/O errors in it.
+async fn reserve(path: &Path, capacity: i64) -> Result<()> {
+    let (path, bytes) = (path.to_owned(), image_bytes(capacity));
+    blocking(move || {
+        let mut options = fs::File::options();
+        let file = options.write(true).create(true).truncate(false).mode(0o600).open(&path)?;
+        let (have, disk) = (file.metadata()?.len(), rustix::fs::fstatvfs(&file)?);
+        if bytes <= have {
+            return Ok(());
+        }
+        ensure!(
+            bytes - have <= disk.f_bavail * disk.f_frsize,
+            "not enough free disk space for {}: {} MiB are needed",
+            path.display(),
+            (bytes - have) >> 20
+        );
+        match rustix::fs::fallocate(&file, FallocateFlags::empty(), have, bytes - have) {
+            Err(rustix::io::Errno::OPNOTSUPP) => file.set_len(bytes)?,
+            done => done.with_context(|| format!("cannot allocate {}", path.display()))?,
+        }
+        Ok(file.sync_all()?)
+    })
+    .await
+}
+
+/// Deletes the volumes that the Node's annotations name, and writes each result there.
+pub(super) async fn delete_requested(host: &Host) -> Result<()> {
+    let Some(node) = host.nodes.get("", &host.config.name) else { return Ok(()) };
+    let mut result = Ok(());
+    for (key, old) in node.metadata.annotations.iter().flatten() {
+        let Some(handle) = key.strip_prefix(DELETE_PREFIX).filter(|_| old != DELETE_DONE) else {
+            continue;
+        };
+        let deleted = delete(host, handle).await;
+        let new = match &deleted {
+            Ok(()) => DELETE_DONE.to_owned(),
+            Err(error) => format!("{DELETE_FAILED}{error:#}"),
+        };
+        result = result.and(deleted);
+        if new != *old {
+            // The test keeps a stale cache from adding an annotation that was removed.
+            let path = format!("/metadata/annotations/{}", key.replace('/', "~1"));
+            let patch = json!([{"op": "test", "path": path, "value": old},
+                {"op": "replace", "path": path, "value": new}]);
+            host.client.patch(&node.target(), PatchKind::Json, patch, &write_options()).await?;
+        }
+    }
+    result
+}
+
+async fn delete(host: &Host, handle: &str) -> Result<()> {
+    ensure!(is_handle(handle), "{handle:?} is not a volume handle");
+    let id = csi_id(DRIVER, handle);
+    let _lock = host.volumes().lock(&id).await;
+    let users = host.volumes().records.filter(|record| record.id() == id);
+    ensure!(users.is_empty(), "a pod on the node still uses the volume");
+    Volume::new(host, handle).delete().await
+}

@@ -1,0 +1,215 @@
+//! The node's volume manager: claims, generic ephemeral volumes, inline NFS and inline CSI volumes.
+//!
+//! Each pod with such volumes has one task ([`super::mounter`]) from [`prepare`] to [`release`].
+//! Operations on the same storage take turns; a slow volume delays only the pods that use it.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::{Arc, OnceLock, Weak};
+use std::time::Duration;
+
+use anyhow::Result;
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use k8s_openapi::api::core::v1 as core;
+use parking_lot::Mutex;
+use tokio::sync::{OwnedMutexGuard, watch};
+use tokio_util::sync::CancellationToken;
+
+use super::record::Records;
+use super::{Volumes, local_path, mounter, resolve};
+use crate::client::WriteOptions;
+use crate::reconcile::Object;
+use crate::runtime::engine::Device;
+use crate::runtime::pods::{Model, Unit};
+use crate::runtime::{Host, Node, NodeConfig, SharedHost, csi, stats};
+use crate::stdx::backoff::Backoff;
+use crate::stdx::tasks::RESTART;
+
+/// Delays after a failed operation (upstream's).
+pub(crate) const RETRY: Backoff =
+    Backoff::new(Duration::from_millis(500), Duration::from_secs(120));
+
+/// The state of all volumes of a node.
+#[derive(Default)]
+pub(crate) struct Manager {
+    pub records: Records,
+    pub drivers: csi::registry::Drivers,
+    pub usage: stats::volumes::Cache,
+    /// Wakes the loops that maintain the Node and CSINode objects.
+    pub changed: watch::Sender<()>,
+    pods: Mutex<BTreeMap<String, PodTask>>,
+    locks: Mutex<BTreeMap<String, Weak<tokio::sync::Mutex<()>>>>,
+    storage_dir: OnceLock<PathBuf>,
+}
+
+#[derive(Clone)]
+struct PodTask {
+    stop: CancellationToken,
+    /// Set once all volumes are mounted; closed when the task has ended.
+    mounted: watch::Receiver<Option<Volumes>>,
+}
+
+impl Host {
+    pub(crate) fn volumes(&self) -> &Manager {
+        &self.sources.volumes
+    }
+}
+
+impl Node {
+    /// Sets where `local-path` volumes are stored. Call it before [`Node::start`].
+    pub(crate) fn set_storage_dir(&self, dir: PathBuf) {
+        self.host.volumes().storage_dir.get_or_init(|| dir);
+    }
+}
+
+/// Whether the manager provides this volume.
+pub(crate) fn is_managed(volume: &core::Volume) -> bool {
+    volume.persistent_volume_claim.is_some()
+        || volume.ephemeral.is_some()
+        || volume.nfs.is_some()
+        || volume.csi.is_some()
+}
+
+pub(crate) fn write_options() -> WriteOptions {
+    WriteOptions { field_manager: "kubelet".to_owned(), ..WriteOptions::default() }
+}
+
+impl Manager {
+    pub fn storage_dir(&self, config: &NodeConfig) -> PathBuf {
+        self.storage_dir.get_or_init(|| config.data_dir.join(super::STORAGE)).clone()
+    }
+
+    /// Takes the lock of this name.
+    pub async fn lock(&self, name: &str) -> OwnedMutexGuard<()> {
+        let lock = {
+            let mut locks = self.locks.lock();
+            locks.retain(|_, lock| lock.strong_count() > 0);
+            let lock = locks.get(name).and_then(Weak::upgrade).unwrap_or_default();
+            locks.insert(name.to_owned(), Arc::downgrade(&lock));
+            lock
+        };
+        lock.lock_owned().await
+    }
+
+    /// Whether containers get this volume read-only, whatever their mounts say.
+    pub fn is_read_only(&self, model: &Model, name: &str) -> bool {
+        model.spec().volumes.iter().flatten().filter(|one| one.name == name).any(
+            |volume| match self.records.get(model.pod.uid(), name) {
+                Some(record) => record.read_only || resolve::claims_read_only(volume),
+                None => volume.host_path.is_none() && volume.empty_dir.is_none(),
+            },
+        )
+    }
+
+    /// A container's `volumeDevices`.
+    pub fn devices(&self, model: &Model, unit: &Unit) -> Result<Vec<Device>, String> {
+        let device = |wanted: &core::VolumeDevice| {
+            let name = &wanted.name;
+            let record = self.records.get(model.pod.uid(), name).filter(|record| record.block);
+            let path = record.and_then(|record| record.state.path);
+            let path = path.ok_or_else(|| format!("volume {name:?} is not a block volume"))?;
+            Ok(Device {
+                source: path.display().to_string(),
+                target: wanted.device_path.clone(),
+                read_only: self.is_read_only(model, name),
+            })
+        };
+        unit.spec.volume_devices.iter().flatten().map(device).collect()
+    }
+}
+
+/// Loads the state and starts the node-wide tasks. Call it before any pod worker runs.
+pub(crate) fn start(host: &SharedHost) {
+    host.volumes().records.load(&host.config);
+    csi::registry::start(host);
+    start_loop(host, "local-path deletion", |host| local_path::delete_requested(host).boxed());
+    start_loop(host, "CSI node status", |host| csi::node_status::sync(host).boxed());
+}
+
+/// Runs `sync` when the Node object or the manager's state changes, and with backoff after errors.
+fn start_loop(host: &SharedHost, name: &'static str, sync: fn(&Host) -> BoxFuture<'_, Result<()>>) {
+    let shared = host.clone();
+    host.tasks.spawn_loop(name, RESTART, move || {
+        let host = shared.clone();
+        async move {
+            let (wake, own) = (host.volumes().changed.clone(), host.config.name.clone());
+            let mut changed = wake.subscribe();
+            let _subscription = host.nodes.subscribe(move |notice| {
+                if notice.new.is_some_and(|node| node.name() == own) {
+                    wake.send_replace(());
+                }
+            });
+            let mut failures = 0;
+            loop {
+                changed.mark_unchanged();
+                let error = sync(&host).await.err();
+                failures = if error.is_some() { failures + 1 } else { 0 };
+                // Once per outage, and not for a conflict that a retry resolves.
+                if let Some(error) = error.filter(|_| failures == 5) {
+                    tracing::warn!("{name}: {error:#}");
+                }
+                tokio::select! {
+                    woken = changed.changed() => woken?,
+                    () = tokio::time::sleep(RETRY.delay(failures)), if failures > 0 => {}
+                }
+            }
+        }
+    });
+}
+
+/// Waits until the pod's managed volumes are mounted, or until `stop`.
+pub(crate) async fn prepare(
+    host: &SharedHost,
+    model: &Model,
+    stop: &CancellationToken,
+) -> Result<Volumes, String> {
+    if !model.spec().volumes.iter().flatten().any(is_managed) {
+        return Ok(Volumes::new());
+    }
+    let mut task = {
+        let mut pods = host.volumes().pods.lock();
+        pods.retain(|_, task| task.mounted.has_changed().is_ok());
+        pods.entry(model.pod.uid().to_owned()).or_insert_with(|| spawn(host, model)).clone()
+    };
+    let mounted = async { task.mounted.wait_for(Option::is_some).await.ok()?.clone() };
+    let mounted = stop.run_until_cancelled(mounted).await.flatten();
+    mounted.ok_or_else(|| "stopped waiting for the pod's volumes".to_owned())
+}
+
+fn spawn(host: &SharedHost, model: &Model) -> PodTask {
+    let (sender, mounted) = watch::channel(None);
+    let (tasks, shutdown) = (host.tasks.child(), host.tasks.stop_token());
+    let stop = tasks.stop_token();
+    let run = mounter::run(host.clone(), model.clone(), tasks, sender);
+    host.tasks.spawn_once(format!("volumes {}", model.pod.name()), async move {
+        shutdown.run_until_cancelled(run).await;
+    });
+    PodTask { stop, mounted }
+}
+
+/// Unmounts a pod's subpaths and managed volumes. Its directory must stay until this succeeds.
+pub(crate) async fn release(host: &Host, uid: &str) -> Result<(), String> {
+    let manager = host.volumes();
+    let _lock = manager.lock(&format!("pod/{uid}")).await;
+    let task = manager.pods.lock().remove(uid);
+    if let Some(mut task) = task {
+        // An operation in progress runs to its end, or its mount could outlive the unmount.
+        task.stop.cancel();
+        while task.mounted.changed().await.is_ok() {}
+    }
+    let records = manager.records.of_pod(uid);
+    if !records.is_empty() {
+        let subpaths = host.config.pod_dir(uid).join("volume-subpaths");
+        let cleaned = super::system::blocking(move || Ok(super::clean(&subpaths)?)).await;
+        cleaned.map_err(|error| format!("{error:#}"))?;
+    }
+    let mut result = Ok(());
+    for record in records {
+        if let Err(error) = mounter::unmount(host, &record).await {
+            let name = &record.name;
+            result = Err(format!("UnmountVolume.TearDown failed for volume {name:?} : {error:#}"));
+        }
+    }
+    result
+}

@@ -1,0 +1,228 @@
+//! One pod's volume task: mounts with backoff, then expands and republishes while the pod runs.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Result, anyhow, ensure};
+use k8s_openapi::api::core::v1 as core;
+use tokio::sync::{Notify, watch};
+use tokio::time::Instant;
+
+use super::local_path::Volume;
+use super::manager::{RETRY, is_managed};
+use super::record::{Record, Source};
+use super::{Volumes, builtin, expand, resolve, system, tree};
+use crate::reconcile::informer::Subscription;
+use crate::reconcile::{EventType, Informer, Object};
+use crate::runtime::pods::Model;
+use crate::runtime::{Host, SharedHost, csi};
+use crate::stdx::tasks::Tasks;
+
+/// How long an attachment may take before the wait counts as a failure.
+const ATTACH_PATIENCE: Duration = Duration::from_secs(60);
+/// How often a driver with `requiresRepublish` is called (upstream's pod sync period).
+const REPUBLISH: Duration = Duration::from_secs(60);
+
+struct Mounter {
+    host: SharedHost,
+    model: Model,
+    /// By claim name.
+    claims: BTreeMap<String, (Informer<core::PersistentVolumeClaim>, Subscription)>,
+    mounted: Volumes,
+    started: Instant,
+    /// Passes in a row with an error.
+    failures: u32,
+}
+
+/// Runs until `tasks` are stopped; sends the paths once all volumes are mounted.
+pub(super) async fn run(
+    host: SharedHost,
+    model: Model,
+    tasks: Tasks,
+    sender: watch::Sender<Option<Volumes>>,
+) {
+    let (stop, wake) = (tasks.stop_token(), Arc::new(Notify::new()));
+    let _stop_watches = stop.clone().drop_guard();
+    let volumes = model.spec().volumes.iter().flatten().filter(|volume| is_managed(volume));
+    let volumes: Vec<core::Volume> = volumes.cloned().collect();
+    let mut claims = BTreeMap::new();
+    for name in volumes.iter().filter_map(|volume| resolve::claim_name(&model, volume)) {
+        let (field, wake) = (format!("metadata.name={name}"), wake.clone());
+        claims.entry(name).or_insert_with(|| {
+            let claim: Informer<core::PersistentVolumeClaim> =
+                Informer::start(&tasks, host.client.clone(), model.pod.namespace(), "", &field);
+            let subscription = claim.subscribe(move |_| wake.notify_one());
+            (claim, subscription)
+        });
+    }
+    let mut drivers = host.volumes().drivers.subscribe();
+    let (mounted, started) = (Volumes::new(), Instant::now());
+    let mut mounter = Mounter { host, model, claims, mounted, started, failures: 0 };
+    while !stop.is_cancelled() {
+        let delay = mounter.pass(&volumes).await;
+        if mounter.mounted.len() == volumes.len() {
+            sender.send_replace(Some(mounter.mounted.clone()));
+        }
+        tokio::select! {
+            () = stop.cancelled() => {}
+            () = wake.notified() => {}
+            _ = drivers.changed() => {}
+            () = tokio::time::sleep(delay.unwrap_or_default()), if delay.is_some() => {}
+        }
+    }
+}
+
+impl Mounter {
+    /// Does what is due for each volume; returns the time until the next pass.
+    async fn pass(&mut self, volumes: &[core::Volume]) -> Option<Duration> {
+        let (mut delays, mut failed) = (Vec::new(), false);
+        for volume in volumes {
+            let mounted = self.sync_mount(volume).await;
+            let waited = self.started.elapsed();
+            match mounted {
+                Ok(delay) => delays.extend(delay),
+                // A node may not watch a VolumeAttachment before it exists.
+                Err(error) if error.is::<csi::NotAttached>() && waited < ATTACH_PATIENCE => {
+                    delays.push(Duration::from_millis(100) + waited / 8);
+                }
+                Err(error) => {
+                    self.report("FailedMount", "SetUp", volume, &error);
+                    failed = true;
+                }
+            }
+            if let Err(error) = self.sync_size(volume).await {
+                self.report("VolumeResizeFailed", "NodeExpandVolume", volume, &error);
+                failed = true;
+            }
+        }
+        self.failures = if failed { self.failures + 1 } else { 0 };
+        delays.into_iter().chain(failed.then(|| RETRY.delay(self.failures))).min()
+    }
+
+    fn record(&self, volume: &core::Volume) -> Option<Record> {
+        self.host.volumes().records.get(self.model.pod.uid(), &volume.name)
+    }
+
+    async fn sync_mount(&mut self, volume: &core::Volume) -> Result<Option<Duration>> {
+        let (host, model) = (&self.host, &self.model);
+        let is_new = !self.mounted.contains_key(&volume.name);
+        if is_new {
+            self.mounted.insert(volume.name.clone(), mount(host, model, volume).await?);
+        }
+        let Some(record) = self.record(volume) else { return Ok(None) };
+        let Source::Csi(source) = &record.source else { return Ok(None) };
+        if csi::registry::spec(host, &source.driver).await?.requires_republish != Some(true) {
+            return Ok(None);
+        }
+        if !is_new {
+            let _lock = host.volumes().lock(&record.id()).await;
+            csi::Volume::new(host, &record, source).await?.republish(model).await?;
+        }
+        Ok(Some(REPUBLISH))
+    }
+
+    async fn sync_size(&self, volume: &core::Volume) -> Result<()> {
+        let record = self.record(volume).filter(|record| !record.read_only);
+        let Some(record) = record.filter(|_| self.mounted.contains_key(&volume.name)) else {
+            return Ok(());
+        };
+        let cached = |name: &String| self.claims.get(name)?.0.get(self.model.pod.namespace(), name);
+        let Some(claim) = record.claim.as_ref().and_then(cached) else { return Ok(()) };
+        expand::sync(&self.host, &self.model, record, &claim).await
+    }
+
+    fn report(&self, reason: &str, step: &str, volume: &core::Volume, error: &anyhow::Error) {
+        let name = self.record(volume).map_or_else(|| volume.name.clone(), |record| record.name);
+        let message = format!("MountVolume.{step} failed for volume {name:?} : {error:#}");
+        self.host.pod_event(&self.model, EventType::Warning, reason, message);
+    }
+}
+
+/// What to mount. Until the first success the API decides, so that a corrected PersistentVolume
+/// takes effect; from then on the record does.
+async fn desired(host: &Host, model: &Model, volume: &core::Volume) -> Result<Record> {
+    let known = host.volumes().records.get(model.pod.uid(), &volume.name);
+    if let Some(known) = known.as_ref().filter(|known| known.state.path.is_some()) {
+        return Ok(known.clone());
+    }
+    let mut record = resolve::resolve(host, model, volume).await?;
+    match known {
+        Some(known) if known.id() == record.id() && known.target() == record.target() => {
+            record.state = known.state;
+        }
+        Some(known) => unmount(host, &known).await?,
+        None => {}
+    }
+    let others = host.volumes().records.of_pod(&record.pod);
+    ensure!(
+        others.iter().all(|one| one.target() != record.target() || one.id() == record.id()),
+        "an inline volume and a PV of this pod are both named {:?}: rename one",
+        record.name
+    );
+    Ok(record)
+}
+
+/// Mounts a volume, or finds it mounted; returns the path for containers.
+async fn mount(host: &Host, model: &Model, volume: &core::Volume) -> Result<PathBuf> {
+    let (mut record, records) = (desired(host, model, volume).await?, &host.volumes().records);
+    let _lock = host.volumes().lock(&record.id()).await;
+    let others = records.sharing(&record);
+    ensure!(
+        !record.has_mode("ReadWriteOncePod") || others.iter().all(|one| one.pod == record.pod),
+        "volume uses the ReadWriteOncePod access mode and is already in use by another pod"
+    );
+    records.put(&host.config, &record).await?;
+    let target = host.config.data_dir.join(record.target());
+    let path = match record.source.clone() {
+        Source::HostPath(source) => {
+            let check = move || super::host::host_path(&source).map_err(|error| anyhow!(error));
+            builtin::directory(&record, system::blocking(check).await?, target).await?
+        }
+        Source::Local(source) => builtin::local(&record, &source, target).await?,
+        Source::Nfs(source) => builtin::nfs(&record, &source, target).await?,
+        Source::LocalPath { handle, enforce_size: true } => {
+            Volume::new(host, &handle).mount(&record).await?
+        }
+        Source::LocalPath { handle, enforce_size: false } => {
+            let dir = Volume::new(host, &handle).directory(&record).await?;
+            builtin::directory(&record, dir, target).await?
+        }
+        Source::Csi(source) => {
+            // A mount that outlived the previous process needs neither its driver nor a master.
+            if record.state.path.is_none() || !system::is_mounted(&target).await? {
+                record = csi::Volume::new(host, &record, &source).await?.mount(model).await?;
+            }
+            target
+        }
+    };
+    // As upstream, only the first pod sets the group: files do not change under a running one.
+    let is_first = others.iter().chain([&record]).all(|one| one.state.path.is_none());
+    let is_local = matches!(record.source, Source::Local(_) | Source::LocalPath { .. });
+    if is_first && is_local && !record.block && !record.read_only {
+        tree::apply_fs_group(model, &path).await?;
+    }
+    record.state.path = Some(path.clone());
+    records.put(&host.config, &record).await?;
+    Ok(path)
+}
+
+/// Undoes a complete or partial mount and removes its record. It deletes no data.
+pub(super) async fn unmount(host: &Host, record: &Record) -> Result<()> {
+    let manager = host.volumes();
+    let _lock = manager.lock(&record.id()).await;
+    match &record.source {
+        Source::Csi(_) if !record.state.staged && !record.state.published => {}
+        Source::Csi(source) => csi::Volume::new(host, record, source).await?.unmount().await?,
+        Source::LocalPath { handle, enforce_size: true } => {
+            if manager.records.sharing(record).is_empty() {
+                Volume::new(host, handle).unmount().await?;
+            }
+        }
+        _ => system::unmount(&host.config.data_dir.join(record.target())).await?,
+    }
+    manager.records.remove(&host.config, record).await;
+    manager.changed.send_replace(());
+    Ok(())
+}

@@ -1,0 +1,180 @@
+//! What the node remembers about each mounted volume, in `pods/UID/mounts.json`.
+//!
+//! A record is written before the mount and removed after the unmount. It holds all that either
+//! needs, so both work after a restart, without a master, and when the pod object is gone. It never
+//! holds the content of a Secret.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::io::{ErrorKind, Write};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result};
+use k8s_openapi::api::core::v1 as core;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+
+use super::system::blocking;
+use crate::reconcile::local_path::DRIVER;
+use crate::runtime::NodeConfig;
+
+const FILE: &str = "mounts.json";
+
+/// Where a volume's data is.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Source {
+    HostPath(core::HostPathVolumeSource),
+    Local(core::LocalVolumeSource),
+    Nfs(core::NFSVolumeSource),
+    LocalPath { handle: String, enforce_size: bool },
+    Csi(core::CSIPersistentVolumeSource),
+}
+
+/// One volume of one pod.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Record {
+    /// The pod's uid.
+    pub pod: String,
+    /// The name in the pod's `spec.volumes`.
+    pub volume: String,
+    /// The PersistentVolume's name; for an inline volume the same as `volume`.
+    pub name: String,
+    /// The claim's name; `None` for an inline volume.
+    pub claim: Option<String>,
+    pub source: Source,
+    pub block: bool,
+    pub read_only: bool,
+    pub options: Vec<String>,
+    pub access_modes: Vec<String>,
+    /// The size in bytes that this node has last provided.
+    pub capacity: i64,
+    pub state: State,
+}
+
+/// How far a mount has come. A CSI call counts as made until it has definitely failed.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct State {
+    /// It belongs in the Node's `status.volumesInUse`.
+    pub in_use: bool,
+    pub staged: bool,
+    pub published: bool,
+    /// What containers mount; set once the first mount has succeeded.
+    pub path: Option<PathBuf>,
+}
+
+/// The name of a CSI volume in the Node's status.
+pub(crate) fn csi_id(driver: &str, handle: &str) -> String {
+    format!("kubernetes.io/csi/{driver}^{handle}")
+}
+
+impl Record {
+    /// The same for all pods that use the same storage.
+    pub fn id(&self) -> String {
+        match (&self.source, &self.claim) {
+            (Source::Csi(source), _) => csi_id(&source.driver, &source.volume_handle),
+            (Source::LocalPath { handle, .. }, _) => csi_id(DRIVER, handle),
+            (_, Some(_)) => format!("pv/{}", self.name),
+            (_, None) => format!("inline/{}/{}", self.pod, self.name),
+        }
+    }
+
+    /// Upstream's mount point for this pod, relative to the node's directory.
+    pub fn target(&self) -> PathBuf {
+        let (pod, name) = (&self.pod, &self.name);
+        PathBuf::from(match self.source {
+            Source::Csi(_) if self.block => {
+                format!("plugins/kubernetes.io/csi/volumeDevices/publish/{name}/{pod}")
+            }
+            Source::Csi(_) => format!("pods/{pod}/volumes/kubernetes.io~csi/{name}/mount"),
+            Source::Nfs(_) => format!("pods/{pod}/volumes/kubernetes.io~nfs/{name}"),
+            _ => format!("pods/{pod}/volumes/kubernetes.io~local-volume/{name}"),
+        })
+    }
+
+    pub fn has_mode(&self, mode: &str) -> bool {
+        self.access_modes.iter().any(|own| own == mode)
+    }
+}
+
+/// All records, by pod uid. Only one task at a time changes those of a pod.
+#[derive(Default)]
+pub(crate) struct Records(Mutex<BTreeMap<String, Vec<Record>>>);
+
+impl Records {
+    /// Reads what the previous process left.
+    pub fn load(&self, config: &NodeConfig) {
+        for entry in fs::read_dir(config.data_dir.join("pods")).into_iter().flatten().flatten() {
+            let file = entry.path().join(FILE);
+            let uid = entry.file_name().to_string_lossy().into_owned();
+            match fs::read(&file).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?)) {
+                Ok(records) => drop(self.0.lock().insert(uid, records)),
+                Err(error) if error.kind() == ErrorKind::NotFound => {}
+                Err(error) => tracing::warn!("cannot read {}: {error}", file.display()),
+            }
+        }
+    }
+
+    pub fn of_pod(&self, uid: &str) -> Vec<Record> {
+        self.0.lock().get(uid).cloned().unwrap_or_default()
+    }
+
+    pub fn get(&self, uid: &str, volume: &str) -> Option<Record> {
+        self.0.lock().get(uid)?.iter().find(|one| one.volume == volume).cloned()
+    }
+
+    pub fn filter(&self, wanted: impl Fn(&Record) -> bool) -> Vec<Record> {
+        self.0.lock().values().flatten().filter(|one| wanted(one)).cloned().collect()
+    }
+
+    /// The other records of the same storage.
+    pub fn sharing(&self, record: &Record) -> Vec<Record> {
+        let id = record.id();
+        self.filter(|one| (one.pod != record.pod || one.volume != record.volume) && one.id() == id)
+    }
+
+    /// Stores a record durably, if it has changed.
+    pub async fn put(&self, config: &NodeConfig, record: &Record) -> Result<()> {
+        let mut records = self.of_pod(&record.pod);
+        if records.contains(record) {
+            return Ok(());
+        }
+        records.retain(|one| one.volume != record.volume);
+        records.push(record.clone());
+        let (dir, copy) = (config.pod_dir(&record.pod), records.clone());
+        blocking(move || write(&dir, &copy)).await.context("cannot save the mount's state")?;
+        self.0.lock().insert(record.pod.clone(), records);
+        Ok(())
+    }
+
+    /// Removes a record. A full disk does not stop this: a stale record only repeats an unmount.
+    pub async fn remove(&self, config: &NodeConfig, record: &Record) {
+        let mut records = self.of_pod(&record.pod);
+        records.retain(|one| one.volume != record.volume);
+        let (dir, copy) = (config.pod_dir(&record.pod), records.clone());
+        if let Err(error) = blocking(move || write(&dir, &copy)).await {
+            tracing::warn!(pod = %record.pod, "cannot save the state of its mounts: {error:#}");
+        }
+        match records.is_empty() {
+            true => self.0.lock().remove(&record.pod),
+            false => self.0.lock().insert(record.pod.clone(), records),
+        };
+    }
+}
+
+fn write(dir: &Path, records: &[Record]) -> Result<()> {
+    let path = dir.join(FILE);
+    if records.is_empty() {
+        return super::system::remove_file(&path);
+    }
+    fs::create_dir_all(dir)?;
+    let new = path.with_extension("new");
+    let mut options = fs::File::options();
+    let mut file = options.write(true).create(true).truncate(true).mode(0o600).open(&new)?;
+    file.write_all(&serde_json::to_vec(records)?)?;
+    file.sync_all()?;
+    fs::rename(&new, &path)?;
+    Ok(fs::File::open(dir)?.sync_all()?)
+}

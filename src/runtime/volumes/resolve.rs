@@ -1,0 +1,168 @@
+//! From a pod's volume to what must be mounted: follows the claim to its PersistentVolume.
+
+use std::collections::BTreeMap;
+
+use anyhow::{Context, Result, bail, ensure};
+use k8s_openapi::api::core::v1 as core;
+use k8s_openapi::apimachinery::pkg::api::resource;
+
+use super::record::{Record, Source, State};
+use crate::client::Target;
+use crate::object::quantity::Quantity;
+use crate::reconcile::{Object, local_path, predicates};
+use crate::runtime::pods::Model;
+use crate::runtime::{Host, csi};
+
+/// Reads one object from a master.
+pub(crate) async fn fetch<T: Object>(host: &Host, namespace: &str, name: &str) -> Result<T> {
+    Ok(T::from_value(host.client.get(&Target::object(&T::gvr(), namespace, name)).await?)?)
+}
+
+/// The bytes of `storage` in a resource list, or 0.
+pub(super) fn storage(list: Option<&BTreeMap<String, resource::Quantity>>) -> i64 {
+    let text = list.and_then(|list| list.get("storage"));
+    text.and_then(|text| Quantity::parse(&text.0).ok()).map_or(0, |size| size.units())
+}
+
+/// The claim behind a pod's volume.
+pub(super) fn claim_name(model: &Model, volume: &core::Volume) -> Option<String> {
+    let named = volume.persistent_volume_claim.as_ref().map(|source| source.claim_name.clone());
+    named.or_else(|| {
+        volume.ephemeral.as_ref().map(|_| format!("{}-{}", model.pod.name(), volume.name))
+    })
+}
+
+/// Whether the pod asks for this claim read-only.
+pub(super) fn claims_read_only(volume: &core::Volume) -> bool {
+    volume.persistent_volume_claim.as_ref().is_some_and(|source| source.read_only == Some(true))
+}
+
+/// The record of a volume that is not mounted yet.
+pub(super) async fn resolve(host: &Host, model: &Model, volume: &core::Volume) -> Result<Record> {
+    let record = match claim_name(model, volume) {
+        Some(claim) => from_claim(host, model, volume, &claim)
+            .await
+            .with_context(|| format!("error processing PVC {}/{claim}", model.pod.namespace()))?,
+        None => new_record(model, volume, inline(model, volume)?),
+    };
+    let name = &volume.name;
+    for unit in &model.units {
+        ensure!(
+            !record.block || unit.spec.volume_mounts.iter().flatten().all(|one| one.name != *name),
+            "volume {name} has volumeMode Block, but is specified in volumeMounts"
+        );
+        ensure!(
+            record.block || unit.spec.volume_devices.iter().flatten().all(|one| one.name != *name),
+            "volume {name} has volumeMode Filesystem, but is specified in volumeDevices"
+        );
+    }
+    Ok(record)
+}
+
+fn new_record(model: &Model, volume: &core::Volume, source: Source) -> Record {
+    let read_only = match &source {
+        Source::Nfs(source) => source.read_only,
+        Source::Csi(source) => source.read_only,
+        _ => None,
+    };
+    Record {
+        pod: model.pod.uid().to_owned(),
+        volume: volume.name.clone(),
+        name: volume.name.clone(),
+        claim: None,
+        source,
+        block: false,
+        read_only: read_only == Some(true),
+        options: Vec::new(),
+        access_modes: vec!["ReadWriteOnce".to_owned()],
+        capacity: 0,
+        state: State::default(),
+    }
+}
+
+fn inline(model: &Model, volume: &core::Volume) -> Result<Source> {
+    if let Some(source) = &volume.nfs {
+        return Ok(Source::Nfs(source.clone()));
+    }
+    let source = volume.csi.clone().context("the volume has no source")?;
+    let secret = source.node_publish_secret_ref.map(|secret| core::SecretReference {
+        name: Some(secret.name),
+        namespace: Some(model.pod.namespace().to_owned()),
+    });
+    Ok(Source::Csi(core::CSIPersistentVolumeSource {
+        volume_handle: format!("csi-{}", csi::digest(&[model.pod.uid(), &volume.name])),
+        driver: source.driver,
+        fs_type: source.fs_type,
+        read_only: source.read_only,
+        volume_attributes: source.volume_attributes,
+        node_publish_secret_ref: secret,
+        ..Default::default()
+    }))
+}
+
+async fn from_claim(
+    host: &Host,
+    model: &Model,
+    volume: &core::Volume,
+    name: &str,
+) -> Result<Record> {
+    let (pod, namespace) = (&model.pod, model.pod.namespace());
+    let claim: core::PersistentVolumeClaim =
+        fetch(host, namespace, name).await.context("failed to fetch PVC from API server")?;
+    ensure!(!claim.is_deleting(), "PVC is being deleted");
+    ensure!(
+        volume.ephemeral.is_none() || claim.controller().is_some_and(|of| of.uid == pod.uid()),
+        "PVC {namespace}/{name} was not created for pod {namespace}/{} (pod is not owner)",
+        pod.name()
+    );
+    let status = claim.status.clone().unwrap_or_default();
+    let bound = claim.spec.as_ref().and_then(|spec| spec.volume_name.clone()).unwrap_or_default();
+    ensure!(status.phase.as_deref() == Some("Bound") && !bound.is_empty(), "PVC is not bound");
+    let found: core::PersistentVolume = fetch(host, "", &bound)
+        .await
+        .with_context(|| format!("failed to fetch PV {bound} from API server"))?;
+    let spec = found.spec.unwrap_or_default();
+    let owner = spec.claim_ref.as_ref().and_then(|claim| claim.uid.as_deref());
+    ensure!(owner == Some(claim.uid()), "PV {bound} is not bound to this claim");
+    if let Some(required) = spec.node_affinity.as_ref().and_then(|all| all.required.as_ref()) {
+        let node = host.nodes.get("", &host.config.name).context("the Node is not registered")?;
+        ensure!(
+            required.node_selector_terms.iter().any(|term| predicates::term_matches(term, &node)),
+            "NodeAffinity check failed for volume {bound:?} : no matching NodeSelectorTerms"
+        );
+    }
+    let mut record = new_record(model, volume, source(host, &spec)?);
+    // A pod that names a claim twice gets one mount, which is writable if either use is.
+    let uses = model.spec().volumes.iter().flatten();
+    let mut uses = uses.filter(|one| claim_name(model, one).as_deref() == Some(name));
+    record.read_only |= uses.all(claims_read_only);
+    record.block = spec.volume_mode.as_deref() == Some("Block");
+    ensure!(
+        !record.block || matches!(record.source, Source::Local(_) | Source::Csi(_)),
+        "PV {bound}: volumeMode Block needs a local volume or a CSI driver"
+    );
+    record.capacity = storage(status.capacity.as_ref().or(spec.capacity.as_ref()));
+    record.options = spec.mount_options.unwrap_or_default();
+    record.access_modes = spec.access_modes.unwrap_or_default();
+    (record.name, record.claim) = (bound, Some(name.to_owned()));
+    Ok(record)
+}
+
+fn source(host: &Host, spec: &core::PersistentVolumeSpec) -> Result<Source> {
+    if let Some(source) = spec.csi.as_ref().filter(|source| source.driver == local_path::DRIVER) {
+        let attribute = |key: &str| source.volume_attributes.as_ref()?.get(key).cloned();
+        let handle = source.volume_handle.clone();
+        ensure!(local_path::is_handle(&handle), "volumeHandle {handle:?} must be a DNS label");
+        let node = attribute(local_path::NODE_ATTRIBUTE).unwrap_or_default();
+        ensure!(node == host.config.name, "the volume's data is on node {node:?}");
+        let enforce_size = attribute(local_path::ENFORCE_SIZE).as_deref() == Some("true");
+        return Ok(Source::LocalPath { handle, enforce_size });
+    }
+    Ok(match (&spec.csi, &spec.local, &spec.host_path, &spec.nfs) {
+        (Some(source), ..) => Source::Csi(source.clone()),
+        (_, Some(source), ..) => Source::Local(source.clone()),
+        (_, _, Some(source), _) => Source::HostPath(source.clone()),
+        (.., Some(source)) => Source::Nfs(source.clone()),
+        _ => bail!("the PV's type is not supported: use csi, local, hostPath or nfs"),
+    })
+}

@@ -1,0 +1,156 @@
+//! Walks the files of a volume: to apply `fsGroup`, and to measure usage.
+//!
+//! Containers may change the tree meanwhile, so each entry is opened relative to its directory and
+//! then used by descriptor. Symbolic links are not followed and other mounts are not entered.
+
+use std::collections::HashSet;
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
+use std::path::Path;
+
+use anyhow::{Context, Result, ensure};
+use rustix::fs::{AtFlags, Dir, FileType, Gid, Mode, OFlags, ResolveFlags, Stat};
+use rustix::io::Errno;
+
+use super::system::blocking;
+use crate::runtime::pods::Model;
+
+/// Levels of directories; each one takes a file descriptor.
+const DEPTH_MAX: usize = 256;
+/// Files with several hard links that are remembered in order to count them once.
+const LINKS_MAX: usize = 100_000;
+
+/// Visits every entry, a directory after its content and so `root` last.
+fn walk(root: &Path, visit: &mut dyn FnMut(BorrowedFd<'_>, &Stat) -> Result<()>) -> Result<()> {
+    let listing = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
+    let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+    let mut open = vec![Dir::new(rustix::fs::open(root, listing, Mode::empty())?)?];
+    while let Some(dir) = open.last_mut() {
+        let Some(entry) = dir.read().transpose()? else {
+            visit(dir.fd()?, &dir.stat()?)?;
+            open.pop();
+            continue;
+        };
+        let name = entry.file_name();
+        if matches!(name.to_bytes(), b"." | b"..") {
+            continue;
+        }
+        let resolve = ResolveFlags::NO_XDEV;
+        let file = match rustix::fs::openat2(dir.fd()?, name, flags, Mode::empty(), resolve) {
+            Err(Errno::NOENT | Errno::XDEV) => continue,
+            file => file?,
+        };
+        let stat = rustix::fs::fstat(&file)?;
+        if FileType::from_raw_mode(stat.st_mode) == FileType::Directory {
+            ensure!(open.len() < DEPTH_MAX, "directories nest deeper than {DEPTH_MAX} levels");
+            open.push(Dir::new(rustix::fs::openat(&file, ".", listing, Mode::empty())?)?);
+        } else {
+            visit(file.as_fd(), &stat)?;
+        }
+    }
+    Ok(())
+}
+
+/// The bytes and inodes that a directory takes.
+pub(crate) fn usage(root: &Path) -> Result<(u64, u64)> {
+    let (mut bytes, mut inodes, mut linked) = (0, 0, HashSet::new());
+    walk(root, &mut |_, stat| {
+        if linked.contains(&stat.st_ino) {
+            return Ok(());
+        }
+        let is_file = FileType::from_raw_mode(stat.st_mode) == FileType::RegularFile;
+        if is_file && stat.st_nlink > 1 && linked.len() < LINKS_MAX {
+            linked.insert(stat.st_ino);
+        }
+        bytes += stat.st_blocks as u64 * 512;
+        inodes += 1;
+        Ok(())
+    })?;
+    Ok((bytes, inodes))
+}
+
+/// Gives the pod's `fsGroup`, if it has one, access to all files below `root`.
+pub(crate) async fn apply_fs_group(model: &Model, root: &Path) -> Result<()> {
+    let Some(context) = &model.spec().security_context else { return Ok(()) };
+    let Some(group) = context.fs_group else { return Ok(()) };
+    let trust_root = context.fs_group_change_policy.as_deref() == Some("OnRootMismatch");
+    let root = root.to_owned();
+    let change = move || set_group(&root, u32::try_from(i32::try_from(group)?)?, trust_root);
+    blocking(change).await.context("applyFSGroup failed")
+}
+
+fn set_group(root: &Path, group: u32, trust_root: bool) -> Result<()> {
+    let mask = |stat: &Stat| match FileType::from_raw_mode(stat.st_mode) {
+        FileType::Directory => 0o2770,
+        FileType::Symlink => 0,
+        _ => 0o660,
+    };
+    let is_set = |stat: &Stat| stat.st_gid == group && stat.st_mode & mask(stat) == mask(stat);
+    if trust_root && is_set(&rustix::fs::stat(root)?) {
+        return Ok(());
+    }
+    let change = |file: BorrowedFd<'_>, stat: &Stat| {
+        rustix::fs::chownat(file, "", None, Some(Gid::from_raw(group)), AtFlags::EMPTY_PATH)?;
+        if mask(stat) == 0 {
+            return Ok(());
+        }
+        let mode = Mode::from_raw_mode(stat.st_mode & 0o7777 | mask(stat));
+        rustix::fs::chmod(format!("/proc/self/fd/{}", file.as_raw_fd()), mode)
+    };
+    let mut refused = None;
+    walk(root, &mut |file, stat| {
+        if !is_set(stat) {
+            refused = change(file, stat).err().or(refused);
+        }
+        Ok(())
+    })?;
+    // As upstream, the pod still starts: NFS with root_squash, for one, refuses every change.
+    if let Some(error) = refused {
+        tracing::warn!("fsGroup was not applied to all files in {}: {error}", root.display());
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+    use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
+
+    use super::*;
+
+    #[test]
+    fn fs_group_follows_its_policy_and_no_symbolic_link() {
+        let dir = tempfile::tempdir().unwrap();
+        let (root, outside) = (dir.path().join("volume"), dir.path().join("outside"));
+        let file = root.join("a/file");
+        fs::create_dir_all(root.join("a")).unwrap();
+        let private = |path: &Path| {
+            fs::write(path, "").unwrap();
+            fs::set_permissions(path, fs::Permissions::from_mode(0o400)).unwrap();
+        };
+        private(&file);
+        private(&outside);
+        symlink(&outside, root.join("link")).unwrap();
+        let own = rustix::process::getegid().as_raw();
+        let group = if rustix::process::geteuid().is_root() { 2000 } else { own };
+        let state = |path: &Path| path.metadata().map(|m| (m.gid(), m.mode() & 0o7770)).unwrap();
+        set_group(&root, group, true).unwrap();
+        assert_eq!([state(&root), state(&root.join("a"))], [(group, 0o2770); 2]);
+        assert_eq!((state(&file), state(&outside)), ((group, 0o660), (own, 0o400)));
+        private(&file);
+        set_group(&root, group, true).unwrap();
+        assert_eq!(state(&file).1, 0o400, "OnRootMismatch looks at the root only");
+        set_group(&root, group, false).unwrap();
+        assert_eq!(state(&file).1, 0o660);
+    }
+
+    #[test]
+    fn usage_counts_hard_links_once_and_no_holes() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = |name| dir.path().join(name);
+        fs::write(path("a"), (0..1 << 16).map(|_| rand::random()).collect::<Vec<u8>>()).unwrap();
+        fs::hard_link(path("a"), path("b")).unwrap();
+        fs::File::create(path("sparse")).unwrap().set_len(1 << 30).unwrap();
+        let (bytes, inodes) = usage(dir.path()).unwrap();
+        assert_eq!((bytes >> 16, inodes), (1, 3));
+    }
+}
