@@ -13,6 +13,7 @@ mod disruption;
 mod endpoint_mirrors;
 mod endpoint_slices;
 mod endpoints;
+mod failure_backoff;
 mod garbage;
 mod job;
 mod job_ttl;

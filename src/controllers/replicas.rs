@@ -15,6 +15,7 @@ use k8s_openapi::api::core::v1::{
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
 use super::claim::{claim, selector_of};
+use super::failure_backoff::{self, FailureBackoff};
 use super::pods::{self, is_active, until_available};
 use crate::object::selector::Selector;
 use crate::object::status::Result;
@@ -232,13 +233,19 @@ fn count<T: Replicated>(
 pub struct Replicas<T: Replicated> {
     sets: Informer<T>,
     pods: Informer<Pod>,
+    backoff: FailureBackoff,
     clock: SharedClock,
 }
 
 impl<T: Replicated> Replicas<T> {
     /// Over shared informers.
     pub fn new(informers: &Informers, clock: SharedClock) -> Self {
-        Self { sets: informers.of(), pods: informers.of(), clock }
+        Self {
+            sets: informers.of(),
+            pods: informers.of(),
+            backoff: FailureBackoff::new(clock.clone()),
+            clock,
+        }
     }
 
     /// The pods of all sets that have the same managing owner as this one.
@@ -251,11 +258,12 @@ impl<T: Replicated> Replicas<T> {
         uids.flat_map(|uid| self.pods.owned_by(uid)).collect()
     }
 
-    async fn manage(&self, pass: &Pass, set: &T, active: &[Arc<Pod>]) -> Result<()> {
+    async fn manage(&self, pass: &Pass, set: &T, active: &[Arc<Pod>], delayed: bool) -> Result<()> {
         let now = self.clock.now();
         let related = self.related(set);
         match plan(set.replicas(), active.to_vec(), &related, now) {
             Plan::Enough => Ok(()),
+            Plan::Create(_) if delayed => Ok(()),
             Plan::Create(number) => {
                 let Some(template) = set.template() else { return Ok(()) };
                 let pod = pods::from_template(template, set);
@@ -285,6 +293,7 @@ impl<T: Replicated> Controller for Replicas<T> {
     }
 
     fn watch(&self, queue: &Queue<ObjectKey>) -> Vec<Subscription> {
+        let failures = self.backoff.watch(&self.pods, T::KIND, failure_backoff::failure);
         let own = queue.clone();
         let sets = self.sets.subscribe(move |notice| {
             own.add(notice.newest().map(|set| set.key()).unwrap_or_default());
@@ -308,7 +317,7 @@ impl<T: Replicated> Controller for Replicas<T> {
                 }
             }
         });
-        vec![sets, pods]
+        vec![failures, sets, pods]
     }
 
     async fn reconcile(&self, key: &ObjectKey, pass: &Pass) -> Result<Action> {
@@ -316,9 +325,10 @@ impl<T: Replicated> Controller for Replicas<T> {
         let mut candidates = self.pods.list(&key.namespace);
         candidates.retain(|pod| is_active(pod));
         let active = claim(pass, &*set, &set.selector(), candidates, None).await?;
+        let delay = self.backoff.wait(pass, &*set);
         let managed = match set.is_deleting() {
             true => Ok(()),
-            false => self.manage(pass, &*set, &active).await,
+            false => self.manage(pass, &*set, &active, delay.is_some()).await,
         };
         let now = self.clock.now();
         let failure = managed.as_ref().err().map(|status| status.message.clone());
@@ -330,11 +340,17 @@ impl<T: Replicated> Controller for Replicas<T> {
                 other => other?,
             };
         }
+        if !set.is_deleting() {
+            let failed = failure_backoff::surplus(&self.pods, set.uid());
+            let deletions =
+                failed.iter().take(BURST_PODS).map(|pod| Change::delete(&**pod)).collect();
+            pass.apply_each(deletions).await.into_iter().try_for_each(|done| done.map(drop))?;
+        }
         managed?;
         let waits = active.iter().filter_map(|pod| {
             until_available(pod, set.min_ready_seconds(), now).filter(|wait| !wait.is_zero())
         });
-        Ok(waits.min().map_or(Action::Await, Action::After))
+        Ok(waits.chain(delay).min().map_or(Action::Await, Action::After))
     }
 }
 

@@ -20,6 +20,7 @@ use k8s_openapi::api::core::v1::Pod;
 use serde_json::json;
 
 use super::claim::{claim, selector_of, with_finalizer};
+use super::failure_backoff::{self, FailureBackoff};
 use super::pods;
 use crate::object::status::Result;
 use crate::reconcile::change::Pass;
@@ -40,13 +41,20 @@ const MANAGED_BY_US: &str = "kubernetes.io/job-controller";
 pub struct Jobs {
     jobs: Informer<Job>,
     pods: Informer<Pod>,
+    /// For evicted pods only: they are deleted, so the backoff of the plan cannot count them.
+    evictions: FailureBackoff,
     clock: SharedClock,
 }
 
 impl Jobs {
     /// Over shared informers.
     pub fn new(informers: &Informers, clock: SharedClock) -> Self {
-        Self { jobs: informers.of(), pods: informers.of(), clock }
+        Self {
+            jobs: informers.of(),
+            pods: informers.of(),
+            evictions: FailureBackoff::new(clock.clone()),
+            clock,
+        }
     }
 
     /// Pods that say they are of this Job and that nobody will count any more: of a Job that is
@@ -129,6 +137,7 @@ impl Controller for Jobs {
     }
 
     fn watch(&self, queue: &Queue<ObjectKey>) -> Vec<Subscription> {
+        let evictions = self.evictions.watch(&self.pods, "Job", failure_backoff::eviction);
         let own = queue.clone();
         let jobs = self.jobs.subscribe(move |notice| {
             own.add(notice.newest().map(|job| job.key()).unwrap_or_default());
@@ -149,7 +158,7 @@ impl Controller for Jobs {
                 }
             }
         });
-        vec![jobs, pods]
+        vec![evictions, jobs, pods]
     }
 
     async fn reconcile(&self, key: &ObjectKey, pass: &Pass) -> Result<Action> {
@@ -171,8 +180,13 @@ impl Controller for Jobs {
         let candidates = self.pods.list(&key.namespace);
         let selector = selector_of(selector);
         let pods = claim(pass, &*job, &selector, candidates, Some(FINALIZER)).await?;
-        let plan = plan::plan(&job, spec, &pods, self.clock.now());
-        let again = plan.again;
+        let mut plan = plan::plan(&job, spec, &pods, self.clock.now());
+        let delay = self.evictions.wait(pass, &*job);
+        if delay.is_some() {
+            plan.status.active = some(plan.status.active.unwrap_or(0) - number(plan.create.len()));
+            plan.create.clear();
+        }
+        let again = plan.again.into_iter().chain(delay).min();
         self.carry_out(pass, &job, plan).await?;
         Ok(again.map_or(Action::Await, Action::After))
     }

@@ -17,6 +17,7 @@ use k8s_openapi::api::apps::v1::{ControllerRevision, StatefulSet, StatefulSetSpe
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 
 use super::claim::{claim, selector_of};
+use super::failure_backoff::{self, FailureBackoff};
 use super::{pods, revisions};
 use crate::object::Status;
 use crate::object::status::Result;
@@ -38,6 +39,7 @@ pub struct StatefulSets {
     revisions: Informer<ControllerRevision>,
     pods: Informer<Pod>,
     claims: Informer<PersistentVolumeClaim>,
+    backoff: FailureBackoff,
     clock: SharedClock,
 }
 
@@ -72,6 +74,7 @@ impl StatefulSets {
             revisions: informers.of(),
             pods: informers.of(),
             claims: informers.of(),
+            backoff: FailureBackoff::new(clock.clone()),
             clock,
         }
     }
@@ -255,6 +258,7 @@ impl Controller for StatefulSets {
     }
 
     fn watch(&self, queue: &Queue<ObjectKey>) -> Vec<Subscription> {
+        let failures = self.backoff.watch(&self.pods, "StatefulSet", failure_backoff::failure);
         let own = queue.clone();
         let sets = self.sets.subscribe(move |notice| {
             own.add(notice.newest().map(|set| set.key()).unwrap_or_default());
@@ -271,7 +275,7 @@ impl Controller for StatefulSets {
                 all.list(gone.namespace()).iter().for_each(|set| queue.add(set.key()));
             }
         });
-        vec![sets, pods, claims]
+        vec![failures, sets, pods, claims]
     }
 
     async fn reconcile(&self, key: &ObjectKey, pass: &Pass) -> Result<Action> {
@@ -302,7 +306,8 @@ impl Controller for StatefulSets {
             (stateful.plan(&own), stateful.status(&own))
         };
         let mut done = Ok(());
-        for step in steps {
+        let delay = self.backoff.wait(pass, &*set);
+        for step in steps.into_iter().filter(|step| delay.is_none() || !step.replaces()) {
             done = self.take(pass, &set, step).await;
             if done.is_err() {
                 break;
@@ -326,7 +331,7 @@ impl Controller for StatefulSets {
         revisions::truncate(pass, &old, limit, |_| false).await?;
         let seconds = spec.min_ready_seconds.unwrap_or(0);
         let waits = own.iter().filter_map(|pod| pods::until_available(pod, seconds, now));
-        let next = waits.filter(|wait| !wait.is_zero()).min();
+        let next = waits.filter(|wait| !wait.is_zero()).chain(delay).min();
         Ok(next.map_or(Action::Await, Action::After))
     }
 }

@@ -36,6 +36,13 @@ pub enum Step {
     Amend(Arc<Pod>),
 }
 
+impl Step {
+    /// Whether it is part of replacing a failed pod, which stays visible during a backoff.
+    pub fn replaces(&self) -> bool {
+        matches!(self, Self::Create(_)) || matches!(self, Self::Delete(pod) if is_terminal(pod))
+    }
+}
+
 /// A set with all that a plan needs.
 pub struct Stateful<'a> {
     /// The set.
