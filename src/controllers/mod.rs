@@ -34,6 +34,7 @@ mod service_pods;
 mod statefulset;
 mod taint_eviction;
 mod token_cleaner;
+mod volumes;
 
 use std::sync::Arc;
 
@@ -140,13 +141,17 @@ const MIRRORING: &str = "endpointslicemirroring-controller";
 /// All controllers. To add one: its file, its `mod` line and its line here. What some need to run
 /// besides their loop runs under `tasks`.
 pub fn all(context: &ControllerContext, tasks: &Tasks) -> Vec<Entry> {
+    entries(context, true, tasks)
+}
+
+fn entries(context: &ControllerContext, local_storage: bool, tasks: &Tasks) -> Vec<Entry> {
     let (reads, clock) = (&context.informers, || context.clock.clone());
     let (kinds, root_ca) = (|| context.kinds.clone(), context.root_ca.clone());
     let sign = context.sign.clone();
     let collector = (context.client_for)(&format!("{ACCOUNTS}{COLLECTOR}"));
     let kubernetes = KubernetesService::new(context.servers.clone(), tasks);
     let kubernetes = Arc::new(kubernetes) as Arc<dyn Controller>;
-    vec![
+    let mut all = vec![
         Entry { user: API_SERVER.to_owned(), component: "apiserver", controller: kubernetes },
         entry("namespace-controller", "", Namespaces::new(reads, kinds(), clock())),
         entry("service-account-controller", "", service_account::default_accounts(reads)),
@@ -176,12 +181,19 @@ pub fn all(context: &ControllerContext, tasks: &Tasks) -> Vec<Entry> {
         entry("certificate-controller", "", certificates::Signer::new(reads, sign, clock())),
         entry("certificate-controller", "", certificates::Cleaner::new(reads, clock())),
         entry("token-cleaner", "", TokenCleaner::new(reads, clock())),
-    ]
+    ];
+    all.extend(volumes::all(context, local_storage));
+    all
 }
 
 /// Starts all controllers under `tasks`; stopping these stops them (leadership is the caller's).
 pub fn run(context: &ControllerContext, tasks: &Tasks) {
-    for Entry { user, component, controller } in all(context, tasks) {
+    run_with(context, true, tasks);
+}
+
+/// As [`run`], with or without the built-in provisioner.
+pub(crate) fn run_with(context: &ControllerContext, local_storage: bool, tasks: &Tasks) {
+    for Entry { user, component, controller } in entries(context, local_storage, tasks) {
         let client = (context.client_for)(&user);
         let recorder = Recorder::new(client.clone(), context.clock.clone(), tasks, component, "");
         driver::start(

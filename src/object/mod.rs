@@ -16,6 +16,7 @@ pub mod schema;
 pub mod selector;
 pub mod status;
 pub(crate) mod structural;
+pub(crate) mod storage_class;
 pub mod time;
 
 /// Any JSON value; maps are sorted by key.

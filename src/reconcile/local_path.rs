@@ -5,11 +5,11 @@
 //! so nodes need no right to write PersistentVolumes.
 
 /// The provisioner in StorageClasses, and the CSI driver in PersistentVolumes.
-pub const DRIVER: &str = "local-path.clusterd.io";
+pub const DRIVER: &str = crate::object::storage_class::PROVISIONER;
 /// The volume attribute that names the Node with the data.
 pub const NODE_ATTRIBUTE: &str = "node";
 /// Class parameter and volume attribute: if `true`, the volume cannot grow beyond its capacity.
-pub const ENFORCE_SIZE: &str = "enforceSize";
+pub const ENFORCE_SIZE: &str = crate::object::storage_class::ENFORCE_SIZE;
 /// Followed by a volume handle, the Node annotation that tracks the deletion of that volume.
 pub const DELETE_PREFIX: &str = "delete.local-path.clusterd.io/";
 /// The annotation's value as the provisioner writes it.

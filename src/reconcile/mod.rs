@@ -15,6 +15,7 @@ pub mod predicates;
 pub mod queue;
 pub mod recorder;
 pub mod reflector;
+pub(crate) mod storage;
 
 use std::fmt;
 

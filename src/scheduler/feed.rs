@@ -65,12 +65,17 @@ impl Scheduler {
         self.on::<PodDisruptionBudget>(&mut all, |this, notice| {
             this.learn(notice, budget_changed);
         });
+        self.follow_storage(&mut all);
         self.on::<Node>(&mut all, Self::node_changed);
         self.on::<Pod>(&mut all, Self::pod_changed);
         all
     }
 
-    fn on<T: Object>(self: &Arc<Self>, all: &mut Following, change: fn(&Self, Notice<'_, T>)) {
+    pub(super) fn on<T: Object>(
+        self: &Arc<Self>,
+        all: &mut Following,
+        change: fn(&Self, Notice<'_, T>),
+    ) {
         let (informer, this) = (self.context.informers.of::<T>(), self.clone());
         all._subscriptions.push(informer.subscribe(move |notice| change(&this, notice)));
         all.informers.push(Arc::new(informer));
@@ -130,6 +135,7 @@ impl Scheduler {
         let was_nominated = state.cluster.nominated.node_of(&info.uid).is_some();
         state.cluster.nominated.remove(&info.uid);
         let gone = state.cluster.remove_pod(&info.uid);
+        self.volumes.notify(&info.uid);
         // Room that was kept for a pod is free with its end, too.
         let gone = gone.as_deref().or(was_nominated.then_some(info));
         if gone.is_some() {

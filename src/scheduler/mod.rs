@@ -36,4 +36,5 @@ pub mod run;
 #[cfg(test)]
 mod testing;
 pub mod trial;
+mod volumes;
 mod writes;

@@ -21,6 +21,7 @@ use super::framework::{ClusterEvent, EventKind, Plugin};
 use super::plugins;
 use super::pod::PodInfo;
 use super::queue::Queue;
+use super::volumes::Volumes;
 use crate::client::SharedClient;
 use crate::reconcile::informer::Informers;
 use crate::reconcile::recorder::Recorder;
@@ -58,15 +59,27 @@ pub(super) struct Scheduler {
     pub(super) state: Mutex<State>,
     pub(super) wake: Notify,
     pub(super) recorder: Recorder,
+    pub(super) volumes: Arc<Volumes>,
+}
+
+/// What a decision leads to.
+enum Work {
+    /// Writes, which count towards [`WRITES_MAX`].
+    Write(BoxFuture<'static, ()>),
+    /// A wait for volumes. It may take minutes and must not hold up other pods; the room on the
+    /// nodes bounds their number.
+    Wait(BoxFuture<'static, ()>),
 }
 
 /// Runs the scheduler until `tasks` stop.
 pub fn start(context: Context, tasks: &Tasks) {
     let recorder = Recorder::new(context.client.clone(), context.clock.clone(), tasks, NAME, "");
     tasks.spawn("scheduler", RESTART, move |stop| {
+        let volumes = Volumes::new(&context.informers);
         let scheduler = Arc::new(Scheduler {
             context: context.clone(),
-            plugins: plugins::all(),
+            plugins: plugins::all().into_iter().chain(volumes.plugins()).collect(),
+            volumes,
             state: Mutex::new(State { cluster: Cluster::default(), queue: Queue::default() }),
             wake: Notify::new(),
             recorder: recorder.clone(),
@@ -84,19 +97,24 @@ impl Scheduler {
         // Deciding before the first full picture would overfill nodes.
         following.synced().await;
         let mut writes: FuturesUnordered<BoxFuture<'static, ()>> = FuturesUnordered::new();
+        let mut waits = FuturesUnordered::new();
         let mut tie_break = 0_u64;
         loop {
             let mut decided = 0;
             while writes.len() < WRITES_MAX && decided < DECISIONS_AT_ONCE {
                 tie_break = tie_break.wrapping_add(1);
                 let Some(work) = self.clone().step(tie_break) else { break };
-                writes.push(work);
+                match work {
+                    Work::Write(write) => writes.push(write),
+                    Work::Wait(wait) => waits.push(wait),
+                }
                 decided += 1;
             }
             let timer = self.time_to_wait(writes.len() < WRITES_MAX);
             tokio::select! {
                 () = stop.cancelled() => return,
                 Some(()) = writes.next(), if !writes.is_empty() => {}
+                Some(()) = waits.next(), if !waits.is_empty() => {}
                 () = self.wake.notified() => {}
                 () = tokio::time::sleep(timer) => {}
             }
@@ -111,22 +129,32 @@ impl Scheduler {
     }
 
     /// One decision; what it leads to is the future.
-    fn step(self: Arc<Self>, tie_break: u64) -> Option<BoxFuture<'static, ()>> {
+    fn step(self: Arc<Self>, tie_break: u64) -> Option<Work> {
         let now = self.context.clock.monotonic();
         let mut state = self.state.lock();
         let pod = state.queue.pop(now)?;
-        match schedule(&pod, &mut state.cluster, &self.plugins, tie_break) {
+        let refused = self.volumes.pre_filter(&pod, &state.cluster);
+        match refused
+            .unwrap_or_else(|| schedule(&pod, &mut state.cluster, &self.plugins, tie_break))
+        {
             Decision::Bind(node) => {
                 state.cluster.nominated.remove(&pod.uid);
                 state.cluster.add_pod(pod.clone(), &node);
                 drop(state);
-                Some(Box::pin(async move { self.bind(pod, node).await }))
+                Some(match self.volumes.reserve(&pod, &node) {
+                    Some(reserved) => {
+                        Work::Wait(Box::pin(
+                            async move { self.bind_with_volumes(pod, &reserved).await },
+                        ))
+                    }
+                    None => Work::Write(Box::pin(async move { self.bind(pod, node).await })),
+                })
             }
             Decision::Unschedulable(why) => {
                 state.queue.refused(&pod.uid, why.refused_by.clone(), self.wakes(&why), now);
                 let displaced = state.nominate(&pod, &why, now);
                 drop(state);
-                Some(Box::pin(async move { self.refuse(pod, why, displaced).await }))
+                Some(Work::Write(Box::pin(async move { self.refuse(pod, why, displaced).await })))
             }
         }
     }

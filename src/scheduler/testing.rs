@@ -55,9 +55,11 @@ pub fn made(pod: Value) -> Arc<PodInfo> {
 pub(super) fn idle(tasks: &Tasks) -> Scheduler {
     let clock = SystemClock::shared();
     let client = FakeServer::new(clock.clone()).client();
+    let informers = Informers::new(client.clone(), tasks);
     Scheduler {
+        volumes: super::volumes::Volumes::new(&informers),
         recorder: Recorder::new(client.clone(), clock.clone(), tasks, NAME, ""),
-        context: Context { informers: Informers::new(client.clone(), tasks), client, clock },
+        context: Context { informers, client, clock },
         plugins: plugins::all(),
         state: Mutex::new(State { cluster: Cluster::default(), queue: Queue::default() }),
         wake: Notify::new(),

@@ -57,13 +57,18 @@ impl Scheduler {
 
     fn bind_failed(&self, pod: &PodInfo, node: &str, status: &Status) {
         tracing::warn!(pod = ?pod.key, node, "binding failed: {status}");
+        self.forget_assumed(pod, status.is_not_found());
+    }
+
+    /// Frees the room of a pod that was not bound, and queues it again unless it is deleted.
+    pub(super) fn forget_assumed(&self, pod: &PodInfo, is_deleted: bool) {
         let now = self.context.clock.monotonic();
         let mut state = self.state.lock();
         // The informer may have shown it bound by someone else meanwhile: then that counts.
         let counted = state.cluster.table.counted(&pod.uid);
         let is_assumed = counted.is_some_and(|counted| counted.node().is_empty());
         let gone = if is_assumed { state.cluster.remove_pod(&pod.uid) } else { None };
-        if status.is_not_found() {
+        if is_deleted {
             state.queue.remove(&pod.uid);
         } else {
             state.queue.failed(&pod.uid, now);

@@ -5,6 +5,8 @@
 //! script runs in a network namespace of its own, so that what is left there can be compared to the
 //! letter, whatever else the machine does.
 
+mod storage;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};

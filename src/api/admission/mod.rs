@@ -14,6 +14,7 @@ mod priority;
 mod runtime_class;
 mod service_account;
 mod storage_class;
+mod storage_protection;
 mod toleration_seconds;
 
 use std::sync::Arc;
@@ -108,6 +109,8 @@ pub fn plugins(
         Arc::new(priority::Priority::new(objects())),
         Arc::new(toleration_seconds::DefaultTolerationSeconds),
         Arc::new(storage_class::DefaultStorageClass::new(objects())),
+        Arc::new(storage_protection::InUseProtection),
+        Arc::new(storage_protection::ClaimResize(objects())),
         Arc::new(runtime_class::RuntimeClass::new(objects())),
         Arc::new(certificates::CertificateApproval(authorizer.clone())),
         Arc::new(certificates::CertificateSigning(authorizer.clone())),

@@ -2,14 +2,13 @@
 
 use async_trait::async_trait;
 
-use super::{Operation, Plugin, Request, default_class};
+use super::{Operation, Plugin, Request};
 use crate::api::objects::SharedObjects;
-use crate::object::meta;
 use crate::object::status::Result;
+use crate::object::{meta, storage_class};
 
-const IS_DEFAULT: &str = "storageclass.kubernetes.io/is-default-class";
 /// The annotation that named the class before the field did.
-const OLD_CLASS: &str = "volume.beta.kubernetes.io/storage-class";
+pub(super) const OLD_CLASS: &str = "volume.beta.kubernetes.io/storage-class";
 
 /// The plug-in.
 pub(super) struct DefaultStorageClass {
@@ -39,8 +38,8 @@ impl Plugin for DefaultStorageClass {
             return Ok(());
         }
         let classes = self.objects.list("storageclasses", "storage.k8s.io", "");
-        if let Some(class) = default_class(classes, IS_DEFAULT) {
-            meta::set(claim, &path, meta::name(&class));
+        if let Some(class) = storage_class::default_of(classes.iter().map(|class| &**class)) {
+            meta::set(claim, &path, class);
         }
         Ok(())
     }
@@ -51,6 +50,7 @@ mod tests {
     use super::*;
     use crate::api::admission::tests::request;
     use crate::api::objects::MemoryObjects;
+    use crate::object::storage_class::IS_DEFAULT;
     use serde_json::json;
     use std::sync::Arc;
 

@@ -70,7 +70,6 @@ const NO_HPA: &str = "the autoscaler is not built yet: nothing will be scaled";
 const NO_INGRESS: &str = "the ingress controller is not built yet: nothing will be routed";
 const NO_NETPOL: &str = "network policies are not enforced yet";
 const NO_CIDR: &str = "further service ranges are not used yet";
-const NO_VOLUMES: &str = "persistent volumes are not bound or mounted yet";
 const NO_FAIRNESS: &str = "priority and fairness is not built yet";
 const NO_RUNTIME: &str = "runtime classes are not honoured yet";
 const NO_DRA: &str = "dynamic resource allocation is not built yet";
@@ -106,15 +105,13 @@ fn core_group() -> Vec<Row> {
             Arc::new(core::persistentvolumeclaim::PersistentVolumeClaim)
         })
         .short("pvc")
-        .sub(STATUS)
-        .inert(NO_VOLUMES),
+        .sub(STATUS),
         row("PersistentVolume", "persistentvolumes", || {
             Arc::new(core::persistentvolume::PersistentVolume)
         })
         .short("pv")
         .cluster()
-        .sub(STATUS)
-        .inert(NO_VOLUMES),
+        .sub(STATUS),
         row("Pod", "pods", || Arc::new(core::pod::Pod)).short("po").category("all").sub(POD),
         row("PodTemplate", "podtemplates", || Arc::new(core::podtemplate::POD_TEMPLATE)),
         row("ReplicationController", "replicationcontrollers", || {
@@ -327,9 +324,7 @@ fn networking_and_discovery() -> Vec<Row> {
 fn scheduling_and_storage() -> Vec<Row> {
     let dra =
         |kind, resource, strategy| Row::new(RESOURCE, "v1", kind, resource, strategy).inert(NO_DRA);
-    let storage = |kind, resource, strategy| {
-        Row::new(STORAGE, "v1", kind, resource, strategy).inert(NO_VOLUMES)
-    };
+    let storage = |kind, resource, strategy| Row::new(STORAGE, "v1", kind, resource, strategy);
     vec![
         Row::new("node.k8s.io", "v1", "RuntimeClass", "runtimeclasses", || {
             Arc::new(node::runtimeclass::RUNTIME_CLASS)

@@ -7,7 +7,9 @@
 //! ReplicaSet as `<n>`, n counting templates in order of appearance.
 
 mod node;
+mod rejected;
 mod show;
+mod volumes;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -45,6 +47,12 @@ const KINDS: &[(&str, &str, &str, &str, bool)] = &[
     ("coordination.k8s.io", "v1", "leases", "Lease", true),
     ("batch", "v1", "jobs", "Job", true),
     ("discovery.k8s.io", "v1", "endpointslices", "EndpointSlice", true),
+    ("", "v1", "persistentvolumes", "PersistentVolume", false),
+    ("storage.k8s.io", "v1", "storageclasses", "StorageClass", false),
+    ("storage.k8s.io", "v1", "csidrivers", "CSIDriver", false),
+    ("storage.k8s.io", "v1", "csinodes", "CSINode", false),
+    ("storage.k8s.io", "v1", "csistoragecapacities", "CSIStorageCapacity", true),
+    ("storage.k8s.io", "v1", "volumeattachments", "VolumeAttachment", false),
 ];
 
 /// A cluster in a test.
@@ -129,11 +137,44 @@ impl World {
             }
             ["get", resource] => return self.get(resource),
             ["events"] => return self.names.events(&self.server.all(&gvr("events"))),
+            ["events", kind] => {
+                let mut events = self.server.all(&gvr("events"));
+                events.retain(|event| event["involvedObject"]["kind"] == *kind);
+                return self.names.events(&events);
+            }
             _ => panic!("no such command: {line}"),
         };
         // What the command set off, but nothing that takes time.
         self.advance(Duration::from_millis(100)).await;
         answer
+    }
+
+    /// Runs commands without input, separated by semicolons.
+    async fn run(&mut self, lines: &str) {
+        for line in lines.split(';') {
+            assert_eq!(self.command(line, "").await, "", "{line}");
+        }
+    }
+
+    /// Creates or patches an object.
+    async fn add(&mut self, kind: &str, name: &str, mut object: Value) {
+        object["apiVersion"] = gvr(resource_of(kind)).group_version().to_string().into();
+        object["kind"] = kind.into();
+        object["metadata"]["name"] = name.into();
+        let answer = self.command("apply", &object.to_string()).await;
+        assert!(answer.ends_with(" created\n") || answer.ends_with(" configured\n"), "{answer}");
+    }
+
+    /// The value at a JSON pointer; null if it or the object is missing.
+    fn field(&self, resource: &str, name: &str, pointer: &str) -> Value {
+        let object = self.server.all(&gvr(resource)).into_iter().find(|it| meta::name(it) == name);
+        object.and_then(|object| object.pointer(pointer).cloned()).unwrap_or_default()
+    }
+
+    #[track_caller]
+    fn assert_event(&self, part: &str) {
+        let events = self.names.events(&self.server.all(&gvr("events")));
+        assert!(events.contains(part), "no {part:?} in:\n{events}");
     }
 
     fn get(&mut self, resource: &str) -> String {

@@ -1,6 +1,7 @@
 //! Nodes that pretend: they take each pod, and let it run, finish or fail as its image says.
 //!
 //! Why so simple: scenarios are about controllers. The image decides: `bad…` is never pulled,
+//! `rejected…` fails without having run,
 //! `done…` succeeds and `fail…` fails after a second, `sick…` runs and is never ready, all others run
 //! and become ready after one. A pod goes to the emptiest node that its spec and the node's taints
 //! allow. A node that is stopped is silent: its pods stay as they are.
@@ -187,6 +188,9 @@ impl Nodes {
         let is_ready = conditions.into_iter().any(|it| it.type_ == "Ready" && it.status == "True");
         match phase.as_str() {
             "Pending" if is(&["bad"]) => None,
+            "Pending" if is(&["rejected"]) => {
+                Some(json!({"phase": "Failed", "reason": "OutOfcpu"}))
+            }
             "Pending" => {
                 let next = self.inner.addresses.fetch_add(1, Ordering::Relaxed) + 1;
                 let ip = Ipv4Addr::from(next).to_string();

@@ -58,7 +58,8 @@ impl NodeAuthorizer {
                 }
                 ("", "persistentvolumeclaims") => {
                     return self.get(node, what, |graph| {
-                        graph.needs(node, Needs::Claim, &what.namespace, &what.name)
+                        !what.namespace.is_empty()
+                            && graph.needs(node, Needs::Claim, &what.namespace, &what.name)
                     });
                 }
                 ("", "persistentvolumes") => {
@@ -110,7 +111,11 @@ impl NodeAuthorizer {
     }
 
     fn get(&self, node: &str, what: &Attributes, holds: impl Fn(&Graph) -> bool) -> Answer {
-        if what.verb != "get" {
+        // Unlike upstream, a node may watch one storage object by name instead of polling it.
+        let is_storage = what.gvr.as_ref().is_some_and(|gvr| gvr.group != "resource.k8s.io");
+        let follows =
+            is_storage && matches!(what.verb.as_str(), "list" | "watch") && !what.name.is_empty();
+        if what.verb != "get" && !follows {
             return refuse("can only get individual resources of this type");
         }
         if !what.subresource.is_empty() {

@@ -1,0 +1,271 @@
+//! Creates and deletes the VolumeAttachments of CSI volumes, and lists them in the Nodes' status.
+//!
+//! The key is the volume's driver and handle, so that one pass sees all nodes that want it, even
+//! through several PersistentVolumes.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod};
+use k8s_openapi::api::storage::v1::VolumeAttachment;
+use serde_json::json;
+use sha2::{Digest, Sha256};
+
+use super::{Loop, Plan, State, Triggers, normal, warning};
+use crate::client::{PatchKind, Target};
+use crate::controllers::pods::{is_terminal, node_name};
+use crate::reconcile::informer::IndexBy;
+use crate::reconcile::storage::{Bindable, claim_key, claim_uid, claims_of, csi, uses};
+use crate::reconcile::{Change, Notice, Object, ObjectKey, local_path};
+use crate::stdx::ids;
+
+/// How long a node that is not ready may keep a volume that no pod needs (upstream's value).
+const UNMOUNT_WAIT_MAX: Duration = Duration::from_secs(6 * 60);
+const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service";
+const PLUGIN: &str = "kubernetes.io/csi/";
+
+pub(super) const ATTACHMENTS: Loop = Loop {
+    name: "attachdetach-controller",
+    account: "attachdetach-controller",
+    keys: all_keys,
+    watch,
+    plan,
+};
+
+pub(super) const NODE_STATUS: Loop = Loop {
+    name: "attachdetach-status-controller",
+    account: "attachdetach-controller",
+    keys: |state| state.nodes.keys(),
+    watch: |on| {
+        on.state.attachments.add_index(&BY_VOLUME);
+        on.object(|state| &state.attachments, |_, attachment| vec![node_key(attachment)]);
+        on.object(
+            |state| &state.volumes,
+            |state, volume| {
+                state
+                    .attachments
+                    .by(&BY_VOLUME, volume.name())
+                    .iter()
+                    .map(|it| node_key(it))
+                    .collect()
+            },
+        );
+        on.object(
+            |state| &state.nodes,
+            |state, node| {
+                state.attachments_on(node.name()).iter().take(1).map(|it| node_key(it)).collect()
+            },
+        );
+    },
+    plan: plan_status,
+};
+
+static BY_UNIQUE_NAME: IndexBy<PersistentVolume> =
+    IndexBy(|volume| Vec::from_iter(unique_name(volume)));
+static BY_VOLUME: IndexBy<VolumeAttachment> =
+    IndexBy(|attachment| Vec::from_iter(attachment.spec.source.persistent_volume_name.clone()));
+
+/// The volume's name in `volumesInUse` and `volumesAttached`.
+fn unique_name(volume: &PersistentVolume) -> Option<String> {
+    let source = csi(volume).filter(|source| source.driver != local_path::DRIVER)?;
+    Some(format!("{PLUGIN}{}^{}", source.driver, source.volume_handle))
+}
+
+fn key_of(volume: &PersistentVolume) -> Option<ObjectKey> {
+    Some(ObjectKey::new("", unique_name(volume)?))
+}
+
+fn node_key(attachment: &VolumeAttachment) -> ObjectKey {
+    ObjectKey::new("", &attachment.spec.node_name)
+}
+
+fn all_keys(state: &State) -> Vec<ObjectKey> {
+    state.volumes.list("").iter().filter_map(|volume| key_of(volume)).collect()
+}
+
+fn of_claim(state: &State, claim: &PersistentVolumeClaim) -> Vec<ObjectKey> {
+    Vec::from_iter(state.volume_of(claim).and_then(|volume| key_of(&volume)))
+}
+
+fn of_attachment(state: &State, attachment: &VolumeAttachment) -> Option<ObjectKey> {
+    key_of(&*state.attached_volume(attachment)?)
+}
+
+fn attachment_changed(state: &State, notice: Notice<'_, VolumeAttachment>) -> Vec<ObjectKey> {
+    if let (Some(gone), None) = (notice.old, notice.new) {
+        state.unneeded_since.lock().remove(gone.uid());
+    }
+    Vec::from_iter(notice.newest().and_then(|attachment| of_attachment(state, attachment)))
+}
+
+fn watch(on: &mut Triggers) {
+    on.state.volumes.add_index(&BY_UNIQUE_NAME);
+    on.state.attachments.add_index(&BY_VOLUME);
+    on.object(|state| &state.volumes, |_, volume| Vec::from_iter(key_of(volume)));
+    on.object(|state| &state.claims, of_claim);
+    on.object(|state| &state.drivers, |state, _| all_keys(state));
+    on.notice(|state| &state.attachments, attachment_changed);
+    on.object(
+        |state| &state.pods,
+        |state, pod| {
+            let claims = claims_of(pod).into_iter().filter_map(|(key, _)| state.claims.at(&key));
+            claims.flat_map(|claim| of_claim(state, &claim)).collect()
+        },
+    );
+    on.object(
+        |state| &state.nodes,
+        |state, node| {
+            state
+                .attachments_on(node.name())
+                .iter()
+                .filter_map(|it| of_attachment(state, it))
+                .collect()
+        },
+    );
+}
+
+/// Whether an attachment is named as this controller names them. Others are left alone.
+fn is_managed(attachment: &VolumeAttachment) -> bool {
+    attachment.name().strip_prefix("csi-").is_some_and(|hash| hash.len() == 64)
+}
+
+/// The pods that need a volume on their node.
+fn consumers(state: &State, volume: &PersistentVolume) -> Vec<Arc<Pod>> {
+    let claim = claim_key(volume).and_then(|key| state.claims.at(&key));
+    let claim = claim.filter(|claim| claim.uid() == claim_uid(volume) && volume.phase() == "Bound");
+    let Some(claim) = claim else { return Vec::new() };
+    let mut pods = state.pods_naming(&claim.key());
+    pods.retain(|pod| !node_name(pod).is_empty() && !is_terminal(pod) && uses(pod, &claim));
+    pods
+}
+
+fn plan(state: &State, key: &ObjectKey) -> Option<Plan> {
+    let volumes = state.volumes.by(&BY_UNIQUE_NAME, &key.name);
+    let present = volumes.iter().flat_map(|volume| state.attachments.by(&BY_VOLUME, volume.name()));
+    let present: BTreeMap<String, Arc<VolumeAttachment>> =
+        present.filter(|it| is_managed(it)).map(|it| (it.spec.node_name.clone(), it)).collect();
+    let driver = state.drivers.get("", &csi(volumes.first()?)?.driver);
+    let live = present.values().filter(|attachment| !attachment.is_deleting());
+    if driver.is_some_and(|driver| driver.spec.attach_required == Some(false)) {
+        return Some(Plan::of(live.map(|attachment| Change::delete(&**attachment))));
+    }
+    let (mut plan, mut wanted) = (Plan::default(), BTreeSet::new());
+    let mut occupied: BTreeSet<String> = present.keys().cloned().collect();
+    for volume in &volumes {
+        for pod in consumers(state, volume) {
+            let (node, name) = (node_name(&pod), volume.name());
+            wanted.insert(node.to_owned());
+            let fault = if occupied.contains(node) {
+                let status = present.get(node).and_then(|it| it.status.as_ref());
+                let error = status.and_then(|it| it.attach_error.as_ref()?.message.as_ref());
+                error.map(|error| {
+                    format!("AttachVolume.Attach failed for volume {name:?} : {error}")
+                })
+            } else if occupied.is_empty() || volume.is_multi_node() {
+                occupied.insert(node.to_owned());
+                plan.changes.extend(attach(volume, node));
+                None
+            } else {
+                Some(format!(
+                    "Multi-Attach error for volume {name:?} Volume is already exclusively \
+                     attached to one node and can't be attached to another"
+                ))
+            };
+            plan.changes.extend(fault.map(|fault| warning(&*pod, "FailedAttachVolume", &fault)));
+        }
+    }
+    for attachment in live {
+        if wanted.contains(&attachment.spec.node_name) {
+            state.unneeded_since.lock().remove(attachment.uid());
+        } else {
+            detach(state, attachment, &key.name, &mut plan);
+        }
+    }
+    Some(plan)
+}
+
+fn attach(volume: &PersistentVolume, node: &str) -> Option<Change> {
+    let source = csi(volume)?;
+    let object = json!({
+        "apiVersion": "storage.k8s.io/v1",
+        "kind": "VolumeAttachment",
+        "metadata": {"name": name_on(&unique_name(volume)?, node)?},
+        "spec": {"attacher": source.driver, "nodeName": node,
+            "source": {"persistentVolumeName": volume.name()}},
+    });
+    Some(Change::Create { target: Target::all(&VolumeAttachment::gvr(), ""), object })
+}
+
+/// Whether the node reports the volume as mounted and has not been declared out of service.
+fn is_mounted(node: &Node, volume: &str) -> bool {
+    let mut in_use = node.status.iter().flat_map(|status| status.volumes_in_use.iter().flatten());
+    let mut taints = node.spec.iter().flat_map(|spec| spec.taints.iter().flatten());
+    in_use.any(|name| name == volume) && !taints.any(|taint| taint.key == OUT_OF_SERVICE)
+}
+
+fn detach(state: &State, attachment: &VolumeAttachment, volume: &str, plan: &mut Plan) {
+    if let Some(node) = state.nodes.at(&node_key(attachment)).filter(|it| is_mounted(it, volume)) {
+        let now = state.clock.monotonic();
+        let since = *state.unneeded_since.lock().entry(attachment.uid().to_owned()).or_insert(now);
+        let mut conditions = node.status.iter().flat_map(|it| it.conditions.iter().flatten());
+        if conditions.any(|it| it.type_ == "Ready" && it.status == "True") {
+            return;
+        }
+        let left = (since + UNMOUNT_WAIT_MAX).saturating_sub(now);
+        if !left.is_zero() {
+            return plan.again_within(left);
+        }
+    }
+    plan.changes.push(Change::delete(attachment));
+}
+
+fn plan_status(state: &State, key: &ObjectKey) -> Option<Plan> {
+    let (mut plan, mut attached) = (Plan::default(), BTreeMap::new());
+    let node = state.nodes.at(key);
+    let status = node.as_ref().and_then(|node| node.status.as_ref());
+    let in_use = status.and_then(|it| it.volumes_in_use.as_deref()).unwrap_or_default();
+    for attachment in state.attachments_on(&key.name) {
+        if !is_managed(&attachment) || attachment.is_deleting() {
+            continue;
+        }
+        match state.attached_volume(&attachment) {
+            Some(volume) if attachment.status.as_ref().is_some_and(|it| it.attached) => {
+                attached.extend(unique_name(&volume).map(|name| (name, volume)));
+            }
+            // Its PersistentVolume is gone, so no other pass will find it.
+            None if !in_use
+                .iter()
+                .any(|it| name_on(it, &key.name).as_deref() == Some(attachment.name())) =>
+            {
+                plan.changes.push(Change::delete(&*attachment));
+            }
+            _ => {}
+        }
+    }
+    let listed = status.and_then(|it| it.volumes_attached.as_deref()).unwrap_or_default();
+    let listed: BTreeSet<&String> = listed.iter().map(|it| &it.name).collect();
+    if let Some(node) = node.as_ref().filter(|_| !listed.iter().copied().eq(attached.keys())) {
+        let list: Vec<_> =
+            attached.keys().map(|name| json!({"name": name, "devicePath": ""})).collect();
+        let body = json!({"status": {"volumesAttached": (!list.is_empty()).then_some(list)}});
+        plan.changes.push(Change::Patch {
+            target: node.target().sub("status"),
+            kind: PatchKind::Merge,
+            body,
+        });
+        for (_, volume) in attached.iter().filter(|(name, _)| !listed.contains(name)) {
+            let message = format!("AttachVolume.Attach succeeded for volume {:?}", volume.name());
+            let pods =
+                consumers(state, volume).into_iter().filter(|pod| node_name(pod) == key.name);
+            plan.changes.extend(pods.map(|pod| normal(&*pod, "SuccessfulAttachVolume", &message)));
+        }
+    }
+    Some(plan)
+}
+
+/// The name of the attachment of a volume, given by its unique name, to a node.
+fn name_on(volume: &str, node: &str) -> Option<String> {
+    let (driver, handle) = volume.strip_prefix(PLUGIN)?.split_once('^')?;
+    Some(format!("csi-{}", ids::hex(&Sha256::digest(format!("{handle}{driver}{node}")))))
+}

@@ -1,0 +1,142 @@
+//! Has nodes delete the data of released local-path volumes, then deletes the volumes.
+//!
+//! The key is the node. Its annotations are made to match the volumes that are to go, so a request
+//! that a node has not seen yet is withdrawn when the policy changes to `Retain`.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use k8s_openapi::api::core::v1::{Node, PersistentVolume};
+use serde_json::{Map, Value, json};
+
+use super::local_provision::{ACCOUNT, FINALIZER, node_of};
+use super::phases::policy;
+use super::{Loop, Plan, State, set_finalizer, warning};
+use crate::reconcile::informer::IndexBy;
+use crate::reconcile::local_path::{
+    DELETE_DONE, DELETE_FAILED, DELETE_PREFIX, DELETE_REQUESTED, is_handle,
+};
+use crate::reconcile::storage::{Bindable, claim_key, claim_uid, csi, volume_name};
+use crate::reconcile::{Change, Notice, Object, ObjectKey};
+
+/// Requests in one Node at a time.
+const REQUESTS_MAX: usize = 32;
+/// How long a released volume waits for a deleted Node to register again.
+const NODE_WAIT: Duration = Duration::from_secs(5 * 60);
+
+pub(super) const LOOP: Loop = Loop {
+    name: "local-path-deleter",
+    account: ACCOUNT,
+    keys: |state| {
+        state.volumes.list("").iter().flat_map(|volume| node_key(state, volume)).collect()
+    },
+    watch: |on| {
+        on.state.volumes.add_index(&BY_NODE);
+        on.object(|state| &state.volumes, node_key);
+        on.notice(|state| &state.nodes, node_changed);
+    },
+    plan,
+};
+
+static BY_NODE: IndexBy<PersistentVolume> =
+    IndexBy(|volume| Vec::from_iter(node_of(volume).map(str::to_owned)));
+
+fn node_key(_: &State, volume: &PersistentVolume) -> Vec<ObjectKey> {
+    Vec::from_iter(node_of(volume).map(|node| ObjectKey::new("", node)))
+}
+
+fn node_changed(_: &State, notice: Notice<'_, Node>) -> Vec<ObjectKey> {
+    let changed = notice.old.map(|node| requests(node)) != notice.new.map(|node| requests(node));
+    Vec::from_iter(notice.newest().filter(|_| changed).map(|node| node.key()))
+}
+
+/// The state of each request, by volume handle.
+fn requests(node: &Node) -> BTreeMap<&str, &str> {
+    let all = node.metadata.annotations.iter().flatten();
+    all.filter_map(|(key, value)| Some((key.strip_prefix(DELETE_PREFIX)?, value.as_str())))
+        .collect()
+}
+
+fn handle(volume: &PersistentVolume) -> &str {
+    csi(volume).map_or("", |source| &source.volume_handle)
+}
+
+/// Whether the data goes when the volume is released.
+fn deletes_data(volume: &PersistentVolume) -> bool {
+    policy(volume) == "Delete" && !claim_uid(volume).is_empty()
+}
+
+/// Whether it is released. The phase alone lags when an administrator assigns another claim.
+fn is_released(state: &State, volume: &PersistentVolume) -> bool {
+    let claim = claim_key(volume).and_then(|key| state.claims.at(&key));
+    let wanted = claim.is_some_and(|claim| {
+        claim.uid() == claim_uid(volume) && ["", volume.name()].contains(&volume_name(&claim))
+    });
+    volume.phase() == "Released" && !wanted
+}
+
+/// The next step in removing the object.
+fn remove(volume: &PersistentVolume) -> Option<Change> {
+    if volume.is_deleting() {
+        set_finalizer(volume, FINALIZER, false)
+    } else {
+        Some(Change::delete(volume))
+    }
+}
+
+fn plan(state: &State, key: &ObjectKey) -> Option<Plan> {
+    let volumes = state.volumes.by(&BY_NODE, &key.name);
+    let (released, kept): (Vec<&PersistentVolume>, Vec<_>) =
+        volumes.iter().map(|it| &**it).partition(|it| deletes_data(it) && is_released(state, it));
+    let retained = kept.iter().filter(|it| it.is_deleting() && !deletes_data(it));
+    let mut plan = Plan::of(retained.filter_map(|volume| remove(volume)));
+    let Some(node) = state.nodes.at(key) else {
+        released.iter().for_each(|volume| abandon(state, volume, &key.name, &mut plan));
+        return Some(plan);
+    };
+    let kept: BTreeSet<&str> = kept.iter().map(|volume| handle(volume)).collect();
+    let (requests, mut open, mut patch) = (requests(&node), BTreeSet::new(), Map::new());
+    for volume in released {
+        let handle = handle(volume);
+        // Another volume refers to the same data, or no node can have any.
+        if kept.contains(handle) || !is_handle(handle) {
+            plan.changes.extend(remove(volume));
+            continue;
+        }
+        open.insert(handle);
+        match requests.get(handle).copied() {
+            Some(DELETE_DONE) => plan.changes.extend(remove(volume)),
+            Some(answer) => {
+                let error = answer.strip_prefix(DELETE_FAILED);
+                plan.changes
+                    .extend(error.map(|error| warning(volume, "VolumeFailedDelete", error)));
+            }
+            None if requests.len() + patch.len() < REQUESTS_MAX => {
+                patch.insert(format!("{DELETE_PREFIX}{handle}"), DELETE_REQUESTED.into());
+            }
+            None => {}
+        }
+    }
+    let closed = requests.keys().filter(|handle| !open.contains(*handle));
+    patch.extend(closed.map(|handle| (format!("{DELETE_PREFIX}{handle}"), Value::Null)));
+    if !patch.is_empty() {
+        plan.changes.insert(0, Change::merge(&*node, json!({"metadata": {"annotations": patch}})));
+    }
+    Some(plan)
+}
+
+/// Deletes a volume whose Node no longer exists, after [`NODE_WAIT`].
+fn abandon(state: &State, volume: &PersistentVolume, node: &str, plan: &mut Plan) {
+    let since =
+        volume.status.as_ref().and_then(|status| status.last_phase_transition_time.as_ref());
+    let waited =
+        since.map_or(NODE_WAIT, |since| state.clock.now().duration_since(since.0).unsigned_abs());
+    if waited < NODE_WAIT {
+        return plan.again_within(NODE_WAIT - waited);
+    }
+    plan.changes.extend(remove(volume));
+    if !volume.is_deleting() {
+        let message = format!("node {node} no longer exists: the data stays on its disk");
+        plan.changes.push(warning(volume, "VolumeAbandoned", &message));
+    }
+}

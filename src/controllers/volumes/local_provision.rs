@@ -1,0 +1,126 @@
+//! Creates the PersistentVolumes of the built-in provisioner; see [`crate::reconcile::local_path`].
+
+use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
+use k8s_openapi::api::storage::v1::StorageClass;
+use serde_json::json;
+
+use super::{Loop, PROVISIONED_BY, PROVISIONER, Plan, State, normal, own_key, warning};
+use crate::client::Target;
+use crate::reconcile::change::reference_to;
+use crate::reconcile::local_path::{DRIVER, ENFORCE_SIZE, NODE_ATTRIBUTE};
+use crate::reconcile::storage::{Bindable, SELECTED_NODE, csi, request, volume_name};
+use crate::reconcile::{Change, Object, ObjectKey};
+
+/// The provisioner's service account.
+pub(super) const ACCOUNT: &str = "clusterd-local-path";
+/// Keeps a volume until its reclaim policy is carried out, also if it is deleted before its claim.
+pub(super) const FINALIZER: &str = "local-path.clusterd.io/reclaim";
+const HOSTNAME: &str = "kubernetes.io/hostname";
+
+pub(super) const LOOP: Loop = Loop {
+    name: "local-path-provisioner",
+    account: ACCOUNT,
+    keys: |state| state.claims.keys(),
+    watch: |on| {
+        on.object(|state| &state.claims, own_key);
+        on.object(|state| &state.classes, |state, _| state.claims.keys());
+    },
+    plan,
+};
+
+/// An attribute of a local-path volume.
+pub(super) fn attribute<'a>(volume: &'a PersistentVolume, name: &str) -> Option<&'a str> {
+    let source = csi(volume).filter(|source| source.driver == DRIVER)?;
+    source.volume_attributes.as_ref()?.get(name).map(String::as_str)
+}
+
+/// The node of a local-path volume.
+pub(super) fn node_of(volume: &PersistentVolume) -> Option<&str> {
+    attribute(volume, NODE_ATTRIBUTE).filter(|node| !node.is_empty())
+}
+
+fn plan(state: &State, key: &ObjectKey) -> Option<Plan> {
+    let claim = &*state.claims.at(key).filter(|it| it.annotation(PROVISIONER) == Some(DRIVER))?;
+    let name = format!("pvc-{}", claim.uid());
+    if claim.is_deleting()
+        || !volume_name(claim).is_empty()
+        || state.volumes.get("", &name).is_some()
+    {
+        return None;
+    }
+    let class = state.classes.get("", claim.class()).filter(|class| class.provisioner == DRIVER)?;
+    let failed = format!("failed to provision volume with StorageClass {:?}", class.name());
+    let disabled = (!state.local_storage).then_some("the server runs with --disable local-storage");
+    if let Some(fault) = disabled.or(unsupported(claim)) {
+        return Some(Plan::of([warning(
+            claim,
+            "ProvisioningFailed",
+            &format!("{failed}: {fault}"),
+        )]));
+    }
+    let Some(node) = state.nodes.get("", claim.annotation(SELECTED_NODE)?) else {
+        // The scheduler then selects another node.
+        let body = json!({"metadata": {"annotations": {SELECTED_NODE: null}}});
+        return Some(Plan::of([Change::merge_exact(claim, body)]));
+    };
+    let message = format!("Successfully provisioned volume {name}");
+    let changes =
+        [create(&name, claim, &class, &node), normal(claim, "ProvisioningSucceeded", &message)];
+    Some(Plan {
+        on_failure: Some(warning(claim, "ProvisioningFailed", &failed)),
+        ..Plan::of(changes)
+    })
+}
+
+fn unsupported(claim: &PersistentVolumeClaim) -> Option<&'static str> {
+    let spec = claim.spec.as_ref()?;
+    let selects = spec.selector.as_ref().is_some_and(|selector| *selector != Default::default());
+    let faults = [
+        (claim.is_multi_node(), "the volume is on one node: use ReadWriteOnce or ReadWriteOncePod"),
+        (claim.is_block(), "volumeMode Block is not supported: use Filesystem"),
+        (selects, "a claim with a selector can only bind to an existing volume"),
+        (
+            spec.data_source.is_some() || spec.data_source_ref.is_some(),
+            "data sources are not supported",
+        ),
+        (!claim.attributes_class().is_empty(), "volumeAttributesClassName is not supported"),
+    ];
+    faults.into_iter().find_map(|(holds, fault)| holds.then_some(fault))
+}
+
+fn create(name: &str, claim: &PersistentVolumeClaim, class: &StorageClass, node: &Node) -> Change {
+    let mut attributes = json!({NODE_ATTRIBUTE: node.name()});
+    if class
+        .parameters
+        .as_ref()
+        .and_then(|all| all.get(ENFORCE_SIZE))
+        .is_some_and(|it| it == "true")
+    {
+        attributes[ENFORCE_SIZE] = "true".into();
+    }
+    // Tools expect the label, but only the name is certain to be unique.
+    let (list, key) = match node.label(HOSTNAME) == Some(node.name()) {
+        true => ("matchExpressions", HOSTNAME),
+        false => ("matchFields", "metadata.name"),
+    };
+    let term = json!({list: [{"key": key, "operator": "In", "values": [node.name()]}]});
+    let mut object = json!({
+        "apiVersion": "v1",
+        "kind": "PersistentVolume",
+        "metadata": {"name": name, "annotations": {PROVISIONED_BY: DRIVER},
+            "finalizers": [FINALIZER]},
+        "spec": {
+            "accessModes": claim.modes(),
+            "capacity": {"storage": request(claim).to_string()},
+            "claimRef": reference_to(claim),
+            "csi": {"driver": DRIVER, "volumeHandle": name, "volumeAttributes": attributes},
+            "nodeAffinity": {"required": {"nodeSelectorTerms": [term]}},
+            "persistentVolumeReclaimPolicy": class.reclaim_policy.as_deref().unwrap_or("Delete"),
+            "storageClassName": class.name(),
+        },
+    });
+    if let Some(options) = &class.mount_options {
+        object["spec"]["mountOptions"] = json!(options);
+    }
+    Change::Create { target: Target::all(&PersistentVolume::gvr(), ""), object }
+}

@@ -1,0 +1,269 @@
+//! The controllers of persistent storage.
+//!
+//! Each is a [`Loop`] whose plan is a function of the caches. A plan writes an object at most
+//! once; that write queues the key again, and the next pass takes the next step.
+
+mod attach;
+mod bind;
+mod ephemeral;
+mod expand;
+mod local_class;
+mod local_delete;
+mod local_provision;
+mod phases;
+mod protection;
+
+use std::collections::HashMap;
+use std::ops::Deref;
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
+use k8s_openapi::api::storage::v1::VolumeAttributesClass;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use parking_lot::Mutex;
+
+use super::{ControllerContext, Entry, entry};
+use crate::client::{ListOptions, Target};
+use crate::object::status::Result;
+use crate::object::{Value, meta, storage_class};
+use crate::reconcile::change::Pass;
+use crate::reconcile::informer::{Followed, Subscription};
+use crate::reconcile::storage::Caches;
+use crate::reconcile::{
+    Action, Change, Controller, EventType, Informer, Notice, Object, ObjectKey, Queue,
+};
+use crate::stdx::clock::SharedClock;
+
+/// On a claim: the provisioner that is asked for a volume.
+const PROVISIONER: &str = "volume.kubernetes.io/storage-provisioner";
+/// On a volume: the provisioner that created it and will delete it.
+const PROVISIONED_BY: &str = "pv.kubernetes.io/provisioned-by";
+/// When to plan again after a [`Guard`] has found a cache out of date.
+const STALE_RETRY: Duration = Duration::from_secs(1);
+
+/// What plans read.
+struct State {
+    caches: Caches,
+    attributes_classes: Informer<VolumeAttributesClass>,
+    clock: SharedClock,
+    /// Whether the built-in provisioner is enabled.
+    local_storage: bool,
+    /// Since when no pod needs an attachment, by its uid. Losing it delays a forced detach.
+    unneeded_since: Mutex<HashMap<String, Duration>>,
+}
+
+impl Deref for State {
+    type Target = Caches;
+    fn deref(&self) -> &Caches {
+        &self.caches
+    }
+}
+
+impl State {
+    fn default_class(&self) -> Option<String> {
+        let classes: Vec<Value> = self.classes.list("").iter().map(|it| it.to_value()).collect();
+        storage_class::default_of(classes.iter()).map(str::to_owned)
+    }
+}
+
+/// What the API must confirm before a step that may cost data: one cache can lag behind another.
+enum Guard {
+    /// The object of this uid ("" for any) does not exist.
+    Gone(Target, String),
+    /// No scheduled pod uses the claim.
+    Unused(Arc<PersistentVolumeClaim>),
+}
+
+impl Guard {
+    async fn holds(&self, pass: &Pass) -> Result<bool> {
+        match self {
+            Self::Gone(target, uid) => match pass.client().get(target).await {
+                Err(status) if status.is_not_found() => Ok(true),
+                found => Ok(meta::uid(&found?) != uid && !uid.is_empty()),
+            },
+            Self::Unused(claim) => {
+                let target = Target::all(&Pod::gvr(), claim.namespace());
+                let pods = pass.client().list(&target, &ListOptions::default()).await?;
+                Ok(!pods.items.iter().any(|pod| protection::json_holds(pod, claim)))
+            }
+        }
+    }
+}
+
+/// The result of planning one key.
+#[derive(Default)]
+struct Plan {
+    guard: Option<Guard>,
+    /// Applied in order, up to the first failure.
+    changes: Vec<Change>,
+    /// An event to record if a write fails; the error is appended to its message.
+    on_failure: Option<Change>,
+    again: Option<Duration>,
+}
+
+impl Plan {
+    fn of(changes: impl IntoIterator<Item = Change>) -> Self {
+        Self { changes: changes.into_iter().collect(), ..Self::default() }
+    }
+
+    fn guarded(self, guard: Guard) -> Self {
+        Self { guard: Some(guard), ..self }
+    }
+
+    fn again_within(&mut self, delay: Duration) {
+        self.again = Some(self.again.map_or(delay, |known| known.min(delay)));
+    }
+}
+
+/// One controller.
+struct Loop {
+    name: &'static str,
+    /// Its service account.
+    account: &'static str,
+    keys: fn(&State) -> Vec<ObjectKey>,
+    /// Adds the indexes that it needs and subscribes to changes.
+    watch: fn(&mut Triggers),
+    /// `None`: nothing to do.
+    plan: fn(&State, &ObjectKey) -> Option<Plan>,
+}
+
+/// The subscriptions of one controller.
+struct Triggers {
+    state: Arc<State>,
+    queue: Queue<ObjectKey>,
+    subscriptions: Vec<Subscription>,
+}
+
+impl Triggers {
+    /// Queues the keys that a change concerns.
+    fn notice<T: Object>(
+        &mut self,
+        informer: fn(&State) -> &Informer<T>,
+        keys: fn(&State, Notice<'_, T>) -> Vec<ObjectKey>,
+    ) {
+        let (state, queue) = (self.state.clone(), self.queue.clone());
+        self.subscriptions.push(informer(&self.state).subscribe(move |notice| {
+            keys(&state, notice).into_iter().for_each(|key| queue.add(key));
+        }));
+    }
+
+    /// Queues the keys that an object concerns, before or after its change.
+    fn object<T: Object>(
+        &mut self,
+        informer: fn(&State) -> &Informer<T>,
+        keys: fn(&State, &T) -> Vec<ObjectKey>,
+    ) {
+        let (state, queue) = (self.state.clone(), self.queue.clone());
+        self.subscriptions.push(informer(&self.state).subscribe(move |notice| {
+            let mut keys: Vec<_> = notice.both().flat_map(|object| keys(&state, object)).collect();
+            keys.dedup();
+            keys.into_iter().for_each(|key| queue.add(key));
+        }));
+    }
+}
+
+struct Running(Loop, Arc<State>);
+
+#[async_trait]
+impl Controller for Running {
+    fn name(&self) -> &'static str {
+        self.0.name
+    }
+
+    fn reads(&self) -> Vec<Arc<dyn Followed>> {
+        let mut all = self.1.all();
+        all.push(Arc::new(self.1.attributes_classes.clone()));
+        all
+    }
+
+    fn keys(&self) -> Vec<ObjectKey> {
+        (self.0.keys)(&self.1)
+    }
+
+    fn watch(&self, queue: &Queue<ObjectKey>) -> Vec<Subscription> {
+        let mut triggers =
+            Triggers { state: self.1.clone(), queue: queue.clone(), subscriptions: Vec::new() };
+        (self.0.watch)(&mut triggers);
+        triggers.subscriptions
+    }
+
+    async fn reconcile(&self, key: &ObjectKey, pass: &Pass) -> Result<Action> {
+        let Some(plan) = (self.0.plan)(&self.1, key) else { return Ok(Action::Await) };
+        if let Some(guard) = &plan.guard
+            && !guard.holds(pass).await?
+        {
+            return Ok(Action::After(STALE_RETRY));
+        }
+        match pass.apply_all(plan.changes).await {
+            Ok(()) => Ok(plan.again.map_or(Action::Await, Action::After)),
+            Err(status) if status.is_not_found() => Ok(Action::After(STALE_RETRY)),
+            Err(status) => {
+                if let Some(Change::Event { regarding, kind, reason, message }) = plan.on_failure {
+                    let message = format!("{message}: {status}");
+                    pass.apply(Change::Event { regarding, kind, reason, message }).await?;
+                }
+                Err(status)
+            }
+        }
+    }
+}
+
+/// All volume controllers.
+pub(super) fn all(context: &ControllerContext, local_storage: bool) -> Vec<Entry> {
+    let state = Arc::new(State {
+        caches: Caches::new(&context.informers),
+        attributes_classes: context.informers.of(),
+        clock: context.clock.clone(),
+        local_storage,
+        unneeded_since: Mutex::default(),
+    });
+    let loops = [
+        bind::LOOP,
+        phases::LOOP,
+        protection::CLAIMS,
+        protection::VOLUMES,
+        protection::ATTRIBUTES_CLASSES,
+        ephemeral::LOOP,
+        attach::ATTACHMENTS,
+        attach::NODE_STATUS,
+        expand::LOOP,
+        local_class::LOOP,
+        local_provision::LOOP,
+        local_delete::LOOP,
+    ];
+    loops.into_iter().map(|it| entry(it.account, it.name, Running(it, state.clone()))).collect()
+}
+
+fn own_key<T: Object>(_: &State, object: &T) -> Vec<ObjectKey> {
+    vec![object.key()]
+}
+
+fn keys_of<T: Object>(objects: &[Arc<T>]) -> Vec<ObjectKey> {
+    objects.iter().map(|object| object.key()).collect()
+}
+
+fn normal<T: Object>(object: &T, reason: &str, message: &str) -> Change {
+    Change::event(object, EventType::Normal, reason, message)
+}
+
+fn warning<T: Object>(object: &T, reason: &str, message: &str) -> Change {
+    Change::event(object, EventType::Warning, reason, message)
+}
+
+fn annotate(metadata: &mut ObjectMeta, key: &str, value: &str) {
+    metadata.annotations.get_or_insert_default().insert(key.to_owned(), value.to_owned());
+}
+
+/// The update that adds or removes a finalizer, if one is needed.
+fn set_finalizer<T: Object>(object: &T, finalizer: &str, present: bool) -> Option<Change> {
+    if object.metadata().finalizers.iter().flatten().any(|it| it == finalizer) == present {
+        return None;
+    }
+    let mut changed = object.clone();
+    let finalizers = changed.metadata_mut().finalizers.get_or_insert_default();
+    finalizers.retain(|it| it != finalizer);
+    finalizers.extend(present.then(|| finalizer.to_owned()));
+    Some(Change::update(&changed))
+}

@@ -1,0 +1,98 @@
+//! Finalizers that keep claims, volumes and attributes classes while they are in use.
+//!
+//! Admission adds them to new objects; these controllers add them to older ones and remove them.
+
+use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
+
+use super::{Guard, Loop, Plan, State, own_key, set_finalizer};
+use crate::controllers::pods::node_name;
+use crate::reconcile::storage::{Bindable, claims_of, uses};
+use crate::reconcile::{Object, ObjectKey};
+
+pub(super) const CLAIMS: Loop = Loop {
+    name: "pvc-protection-controller",
+    account: "pvc-protection-controller",
+    keys: |state| state.claims.keys(),
+    watch: |on| {
+        on.object(|state| &state.claims, own_key);
+        on.object(
+            |state| &state.pods,
+            |_, pod| claims_of(pod).into_iter().map(|(key, _)| key).collect(),
+        );
+    },
+    plan: plan_claim,
+};
+
+pub(super) const VOLUMES: Loop = Loop {
+    name: "pv-protection-controller",
+    account: "pv-protection-controller",
+    keys: |state| state.volumes.keys(),
+    watch: |on| on.object(|state| &state.volumes, own_key),
+    plan: |state, key| {
+        let volume = &*state.volumes.at(key)?;
+        protect(volume, "kubernetes.io/pv-protection", &|| volume.phase() == "Bound")
+    },
+};
+
+pub(super) const ATTRIBUTES_CLASSES: Loop = Loop {
+    name: "volumeattributesclass-protection-controller",
+    account: "volumeattributesclass-protection-controller",
+    keys: |state| state.attributes_classes.keys(),
+    watch: |on| {
+        on.object(|state| &state.attributes_classes, own_key);
+        on.object(|state| &state.claims, |_, claim| named(&attributes_classes(claim)));
+        on.object(|state| &state.volumes, |_, volume| named(&[volume.attributes_class()]));
+    },
+    plan: |state, key| {
+        let name = key.name.as_str();
+        protect(&*state.attributes_classes.at(key)?, "kubernetes.io/vac-protection", &|| {
+            state.volumes.list("").iter().any(|volume| volume.attributes_class() == name)
+                || state
+                    .claims
+                    .list("")
+                    .iter()
+                    .any(|claim| attributes_classes(claim).contains(&name))
+        })
+    },
+};
+
+fn protect<T: Object>(object: &T, finalizer: &str, in_use: &dyn Fn() -> bool) -> Option<Plan> {
+    let change = set_finalizer(object, finalizer, !object.is_deleting())?;
+    (!object.is_deleting() || !in_use()).then(|| Plan::of([change]))
+}
+
+fn plan_claim(state: &State, key: &ObjectKey) -> Option<Plan> {
+    let claim = state.claims.at(key)?;
+    let in_use = || state.pods_naming(key).iter().any(|pod| holds(pod, &claim));
+    let plan = protect(&*claim, "kubernetes.io/pvc-protection", &in_use)?;
+    Some(if claim.is_deleting() { plan.guarded(Guard::Unused(claim)) } else { plan })
+}
+
+/// Whether a pod keeps a claim from being deleted.
+fn holds(pod: &Pod, claim: &PersistentVolumeClaim) -> bool {
+    // In a foreground deletion the stopped pod waits for the claims that it owns.
+    let owners = claim.metadata.owner_references.as_deref().unwrap_or_default();
+    let stopped = pod.is_deleting() && pod.metadata.deletion_grace_period_seconds == Some(0);
+    let waits = stopped && owners.iter().any(|owner| owner.uid == pod.uid());
+    !node_name(pod).is_empty() && !waits && uses(pod, claim)
+}
+
+/// [`holds`] for a pod in JSON, which is decoded only if it mentions the claim or owns it.
+pub(super) fn json_holds(pod: &[u8], claim: &PersistentVolumeClaim) -> bool {
+    let text = std::str::from_utf8(pod).unwrap_or("");
+    (text.contains(claim.name()) || claim.controller().is_some_and(|it| text.contains(&it.uid)))
+        && serde_json::from_slice::<Pod>(pod).is_ok_and(|pod| holds(&pod, claim))
+}
+
+/// The requested, current and target attributes class of a claim.
+fn attributes_classes(claim: &PersistentVolumeClaim) -> [&str; 3] {
+    let status = claim.status.as_ref();
+    let current = status.and_then(|it| it.current_volume_attributes_class_name.as_deref());
+    let modifying = status.and_then(|it| it.modify_volume_status.as_ref());
+    let target = modifying.and_then(|it| it.target_volume_attributes_class_name.as_deref());
+    [claim.attributes_class(), current.unwrap_or(""), target.unwrap_or("")]
+}
+
+fn named(names: &[&str]) -> Vec<ObjectKey> {
+    names.iter().filter(|name| !name.is_empty()).map(|name| ObjectKey::new("", *name)).collect()
+}

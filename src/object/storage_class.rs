@@ -1,0 +1,35 @@
+//! Which StorageClass is the default, for admission and for the binder.
+
+use std::cmp::Reverse;
+
+use super::{Value, meta};
+
+/// The name of the class that every cluster starts with.
+pub(crate) const BUILT_IN: &str = "local-path";
+/// The provisioner of that class.
+pub(crate) const PROVISIONER: &str = "local-path.clusterd.io";
+/// The only parameter of that provisioner.
+pub(crate) const ENFORCE_SIZE: &str = "enforceSize";
+/// Marks a default class.
+pub(crate) const IS_DEFAULT: &str = "storageclass.kubernetes.io/is-default-class";
+const BETA_IS_DEFAULT: &str = "storageclass.beta.kubernetes.io/is-default-class";
+
+/// Whether this is the built-in class, and not a user's class of the same name.
+pub(crate) fn is_built_in(class: &Value) -> bool {
+    meta::name(class) == BUILT_IN && class["provisioner"] == PROVISIONER
+}
+
+/// Whether a class is marked as a default.
+pub(crate) fn is_default(class: &Value) -> bool {
+    let marked = |key: &str| meta::text(class, &["metadata", "annotations", key]) == "true";
+    marked(IS_DEFAULT) || marked(BETA_IS_DEFAULT)
+}
+
+/// The name of the newest default class. The built-in one counts only if there is no other.
+pub(crate) fn default_of<'a>(classes: impl Iterator<Item = &'a Value>) -> Option<&'a str> {
+    let ranked = classes.filter(|class| is_default(class)).map(|class| {
+        let created = meta::text(class, &["metadata", "creationTimestamp"]);
+        (is_built_in(class), Reverse(created), meta::name(class))
+    });
+    ranked.min().map(|(_, _, name)| name)
+}

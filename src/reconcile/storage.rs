@@ -1,0 +1,307 @@
+//! Claims and volumes as both the scheduler and the volume controllers see them.
+//!
+//! The scheduler selects volumes that the binder must then accept, so they share the matching
+//! rules, the annotations and the indexes.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use k8s_openapi::api::core::v1::{
+    CSIPersistentVolumeSource, Node, ObjectReference, PersistentVolume, PersistentVolumeClaim, Pod,
+};
+use k8s_openapi::api::storage::v1::{CSIDriver, StorageClass, VolumeAttachment};
+
+use super::change::reference_to;
+use super::informer::{Followed, IndexBy, Informer, Informers};
+use super::{Object, ObjectKey};
+use crate::object::quantity::Quantity;
+use crate::object::selector::Selector;
+
+/// On a claim: the node for which its volume is to be provisioned.
+pub(crate) const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
+/// On a claim: the binder has bound it.
+pub(crate) const BIND_COMPLETED: &str = "pv.kubernetes.io/bind-completed";
+/// On a claim or volume: its counterpart was not chosen by the user.
+pub(crate) const BOUND_BY_CONTROLLER: &str = "pv.kubernetes.io/bound-by-controller";
+/// The deprecated form of `spec.storageClassName`, which takes precedence.
+pub(crate) const BETA_CLASS: &str = "volume.beta.kubernetes.io/storage-class";
+/// The provisioner of classes that only have static volumes.
+pub(crate) const NO_PROVISIONER: &str = "kubernetes.io/no-provisioner";
+
+/// Fields that claims and volumes have in common.
+pub(crate) trait Bindable {
+    /// `status.phase`.
+    fn phase(&self) -> &str;
+    /// The StorageClass, or "".
+    fn class(&self) -> &str;
+    /// The VolumeAttributesClass, or "".
+    fn attributes_class(&self) -> &str;
+    /// `spec.accessModes`.
+    fn modes(&self) -> &[String];
+    /// Whether it is a raw block device.
+    fn is_block(&self) -> bool;
+
+    /// Whether several nodes may mount it at once.
+    fn is_multi_node(&self) -> bool {
+        self.modes().iter().any(|mode| mode.ends_with("Many"))
+    }
+}
+
+macro_rules! bindable {
+    ($kind:ty) => {
+        impl Bindable for $kind {
+            fn phase(&self) -> &str {
+                self.status.as_ref().and_then(|it| it.phase.as_deref()).unwrap_or("Pending")
+            }
+            fn class(&self) -> &str {
+                let field = self.spec.as_ref().and_then(|it| it.storage_class_name.as_deref());
+                self.annotation(BETA_CLASS).or(field).unwrap_or("")
+            }
+            fn attributes_class(&self) -> &str {
+                let spec = self.spec.as_ref();
+                spec.and_then(|it| it.volume_attributes_class_name.as_deref()).unwrap_or("")
+            }
+            fn modes(&self) -> &[String] {
+                self.spec.as_ref().and_then(|it| it.access_modes.as_deref()).unwrap_or_default()
+            }
+            fn is_block(&self) -> bool {
+                self.spec.as_ref().and_then(|it| it.volume_mode.as_deref()) == Some("Block")
+            }
+        }
+    };
+}
+bindable!(PersistentVolume);
+bindable!(PersistentVolumeClaim);
+
+/// A size from the API; zero if there is none.
+pub(crate) fn size(
+    given: Option<&k8s_openapi::apimachinery::pkg::api::resource::Quantity>,
+) -> Quantity {
+    given.and_then(|given| Quantity::parse(&given.0).ok()).unwrap_or(Quantity::ZERO)
+}
+
+/// The size that a claim requests.
+pub(crate) fn request(claim: &PersistentVolumeClaim) -> Quantity {
+    let resources = claim.spec.as_ref().and_then(|spec| spec.resources.as_ref());
+    size(resources.and_then(|resources| resources.requests.as_ref()?.get("storage")))
+}
+
+/// The size of a volume.
+pub(crate) fn capacity(volume: &PersistentVolume) -> Quantity {
+    size(volume.spec.as_ref().and_then(|spec| spec.capacity.as_ref()?.get("storage")))
+}
+
+/// `spec.volumeName`, or "".
+pub(crate) fn volume_name(claim: &PersistentVolumeClaim) -> &str {
+    claim.spec.as_ref().and_then(|spec| spec.volume_name.as_deref()).unwrap_or("")
+}
+
+/// `spec.csi`.
+pub(crate) fn csi(volume: &PersistentVolume) -> Option<&CSIPersistentVolumeSource> {
+    volume.spec.as_ref()?.csi.as_ref()
+}
+
+fn claim_ref(volume: &PersistentVolume) -> Option<&ObjectReference> {
+    volume.spec.as_ref()?.claim_ref.as_ref()
+}
+
+/// The claim that a volume is bound to or reserved for.
+pub(crate) fn claim_key(volume: &PersistentVolume) -> Option<ObjectKey> {
+    let ObjectReference { namespace, name, .. } = claim_ref(volume)?;
+    Some(ObjectKey::new(namespace.as_deref().unwrap_or(""), name.as_deref().unwrap_or("")))
+}
+
+/// The uid of that claim; "" while the volume is free or only reserved by name.
+pub(crate) fn claim_uid(volume: &PersistentVolume) -> &str {
+    claim_ref(volume).and_then(|claim| claim.uid.as_deref()).unwrap_or("")
+}
+
+/// Whether the volume is bound to or reserved for this claim.
+pub(crate) fn is_for(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> bool {
+    claim_key(volume) == Some(claim.key()) && ["", claim.uid()].contains(&claim_uid(volume))
+}
+
+/// The volume with its half of the binding set.
+pub(crate) fn bound_to(
+    volume: &PersistentVolume,
+    claim: &PersistentVolumeClaim,
+) -> PersistentVolume {
+    let mut bound = volume.clone();
+    if claim_ref(volume).is_none() {
+        let annotations = bound.metadata.annotations.get_or_insert_default();
+        annotations.insert(BOUND_BY_CONTROLLER.to_owned(), "yes".to_owned());
+    }
+    bound.spec.get_or_insert_default().claim_ref = Some(reference_to(claim));
+    bound
+}
+
+/// Why a volume cannot serve a claim. One that is reserved for it may be of another class.
+pub(crate) fn mismatch(
+    volume: &PersistentVolume,
+    claim: &PersistentVolumeClaim,
+) -> Option<&'static str> {
+    let faults = [
+        (volume.is_deleting(), "the volume is marked for deletion"),
+        (capacity(volume) < request(claim), "requested PV is too small"),
+        (
+            volume.class() != claim.class() && !is_for(volume, claim),
+            "storageClassName does not match",
+        ),
+        (
+            volume.attributes_class() != claim.attributes_class(),
+            "volumeAttributesClassName does not match",
+        ),
+        (volume.is_block() != claim.is_block(), "incompatible volumeMode"),
+        (
+            claim.modes().iter().any(|mode| !volume.modes().contains(mode)),
+            "incompatible accessMode",
+        ),
+    ];
+    faults.into_iter().find_map(|(holds, fault)| holds.then_some(fault))
+}
+
+/// Whether claims of a class are bound only once a pod is scheduled.
+pub(crate) fn waits_for_consumer(class: &StorageClass) -> bool {
+    class.volume_binding_mode.as_deref() == Some("WaitForFirstConsumer")
+}
+
+/// The claims of a pod, each with whether it belongs to a generic ephemeral volume.
+pub(crate) fn claims_of(pod: &Pod) -> BTreeSet<(ObjectKey, bool)> {
+    let mut claims = BTreeSet::new();
+    for volume in pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten()) {
+        if let Some(source) = &volume.persistent_volume_claim {
+            claims.insert((ObjectKey::new(pod.namespace(), &source.claim_name), false));
+        } else if volume.ephemeral.is_some() {
+            let name = format!("{}-{}", pod.name(), volume.name);
+            claims.insert((ObjectKey::new(pod.namespace(), name), true));
+        }
+    }
+    claims
+}
+
+/// Fails unless the claim of an ephemeral volume was created for this pod.
+pub(crate) fn check_owner(claim: &PersistentVolumeClaim, pod: &Pod) -> Result<(), String> {
+    if claim.controller().is_some_and(|owner| owner.uid == pod.uid()) {
+        return Ok(());
+    }
+    Err(format!("PVC {} was not created for pod {} (pod is not owner)", claim.key(), pod.key()))
+}
+
+/// Whether a pod names this claim and may use it.
+pub(crate) fn uses(pod: &Pod, claim: &PersistentVolumeClaim) -> bool {
+    let claims = claims_of(pod);
+    claims.contains(&(claim.key(), false))
+        || (claims.contains(&(claim.key(), true)) && check_owner(claim, pod).is_ok())
+}
+
+static PODS_BY_CLAIM: IndexBy<Pod> =
+    IndexBy(|pod| claims_of(pod).iter().map(|(key, _)| key.to_string()).collect());
+static VOLUMES_BY_CLAIM: IndexBy<PersistentVolume> =
+    IndexBy(|volume| claim_key(volume).iter().map(ObjectKey::to_string).collect());
+static FREE_BY_CLASS: IndexBy<PersistentVolume> = IndexBy(|volume| {
+    let free = claim_ref(volume).is_none() && volume.phase() == "Available";
+    Vec::from_iter(free.then(|| volume.class().to_owned()))
+});
+static ATTACHMENTS_BY_NODE: IndexBy<VolumeAttachment> =
+    IndexBy(|attachment| vec![attachment.spec.node_name.clone()]);
+
+/// The shared informers that concern storage.
+#[derive(Clone)]
+pub(crate) struct Caches {
+    pub(crate) claims: Informer<PersistentVolumeClaim>,
+    pub(crate) volumes: Informer<PersistentVolume>,
+    pub(crate) classes: Informer<StorageClass>,
+    pub(crate) drivers: Informer<CSIDriver>,
+    pub(crate) attachments: Informer<VolumeAttachment>,
+    pub(crate) pods: Informer<Pod>,
+    pub(crate) nodes: Informer<Node>,
+}
+
+impl Caches {
+    pub(crate) fn new(informers: &Informers) -> Self {
+        let caches = Self {
+            claims: informers.of(),
+            volumes: informers.of(),
+            classes: informers.of(),
+            drivers: informers.of(),
+            attachments: informers.of(),
+            pods: informers.of(),
+            nodes: informers.of(),
+        };
+        caches.pods.add_index(&PODS_BY_CLAIM);
+        caches.volumes.add_index(&VOLUMES_BY_CLAIM);
+        caches.volumes.add_index(&FREE_BY_CLASS);
+        caches.attachments.add_index(&ATTACHMENTS_BY_NODE);
+        caches
+    }
+
+    /// All of them, to wait until they have synced.
+    pub(crate) fn all(&self) -> Vec<Arc<dyn Followed>> {
+        vec![
+            Arc::new(self.claims.clone()),
+            Arc::new(self.volumes.clone()),
+            Arc::new(self.classes.clone()),
+            Arc::new(self.drivers.clone()),
+            Arc::new(self.attachments.clone()),
+            Arc::new(self.pods.clone()),
+            Arc::new(self.nodes.clone()),
+        ]
+    }
+
+    /// The pods that name a claim.
+    pub(crate) fn pods_naming(&self, claim: &ObjectKey) -> Vec<Arc<Pod>> {
+        self.pods.by(&PODS_BY_CLAIM, &claim.to_string())
+    }
+
+    /// The volumes that name a claim, whatever its uid.
+    pub(crate) fn volumes_naming(&self, claim: &ObjectKey) -> Vec<Arc<PersistentVolume>> {
+        self.volumes.by(&VOLUMES_BY_CLAIM, &claim.to_string())
+    }
+
+    /// The attachments of a node.
+    pub(crate) fn attachments_on(&self, node: &str) -> Vec<Arc<VolumeAttachment>> {
+        self.attachments.by(&ATTACHMENTS_BY_NODE, node)
+    }
+
+    /// The volume of an attachment.
+    pub(crate) fn attached_volume(
+        &self,
+        attachment: &VolumeAttachment,
+    ) -> Option<Arc<PersistentVolume>> {
+        self.volumes.get("", attachment.spec.source.persistent_volume_name.as_ref()?)
+    }
+
+    /// The volume of a claim, if each names the other.
+    pub(crate) fn volume_of(&self, claim: &PersistentVolumeClaim) -> Option<Arc<PersistentVolume>> {
+        self.volumes.get("", volume_name(claim)).filter(|volume| claim_uid(volume) == claim.uid())
+    }
+
+    /// A suitable volume that is reserved for the claim; one that has its uid comes first.
+    pub(crate) fn reserved_for(
+        &self,
+        claim: &PersistentVolumeClaim,
+    ) -> Option<Arc<PersistentVolume>> {
+        let mut volumes = self.volumes_naming(&claim.key());
+        volumes.retain(|volume| is_for(volume, claim) && mismatch(volume, claim).is_none());
+        volumes.into_iter().min_by_key(|volume| claim_uid(volume).is_empty())
+    }
+
+    /// The available volumes that suit a claim: fewest access modes first, then smallest.
+    pub(crate) fn available_for(
+        &self,
+        claim: &PersistentVolumeClaim,
+    ) -> Vec<Arc<PersistentVolume>> {
+        let selector = match claim.spec.as_ref().and_then(|spec| spec.selector.as_ref()) {
+            Some(selector) => Selector::from_label_selector(&serde_json::json!(selector))
+                .unwrap_or_else(|_| Selector::nothing()),
+            None => Selector::everything(),
+        };
+        let mut volumes = self.volumes.by(&FREE_BY_CLASS, claim.class());
+        volumes.retain(|volume| {
+            selector.matches_labels(volume.metadata.labels.as_ref())
+                && mismatch(volume, claim).is_none()
+        });
+        volumes.sort_by_cached_key(|volume| (volume.modes().len(), capacity(volume)));
+        volumes
+    }
+}

@@ -1,0 +1,174 @@
+//! Starts the binding or provisioning of a pod's claims, and binds the pod once they are bound.
+//!
+//! The pod keeps its room on the node meanwhile. If a provisioner gives up by removing the selected
+//! node from a claim, the pod is scheduled anew.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde_json::json;
+use tokio::sync::Notify;
+
+use super::needs::{Choice, reaches};
+use super::{BINDING, Volumes};
+use crate::client::{PatchKind, WriteOptions};
+use crate::object::meta;
+use crate::object::status::Result as ApiResult;
+use crate::reconcile::change::reference_to;
+use crate::reconcile::storage::{SELECTED_NODE, bound_to, claim_uid, claims_of};
+use crate::reconcile::{EventType, Object};
+use crate::scheduler::pod::PodInfo;
+use crate::scheduler::run::Scheduler;
+
+/// How long a pod waits for its volumes before it is scheduled anew (upstream's default).
+const BIND_TIMEOUT: Duration = Duration::from_secs(600);
+/// After this time an event says what the pod waits for. Its node is checked as often.
+const CHECK_PERIOD: Duration = Duration::from_secs(10);
+
+/// The volumes chosen for an assumed pod.
+pub(in crate::scheduler) struct Reservation {
+    pub(super) node: String,
+    pub(super) choices: Vec<Choice>,
+    changed: Notify,
+}
+
+impl Volumes {
+    /// Chooses the volumes of a pod on its node; `None` if it has no claims.
+    pub(in crate::scheduler) fn reserve(
+        &self,
+        pod: &PodInfo,
+        node: &str,
+    ) -> Option<Arc<Reservation>> {
+        if claims_of(&pod.pod).is_empty() {
+            return None;
+        }
+        // If the caches have changed since the filters ran, `pending` finds the fault.
+        let choices = self
+            .caches
+            .nodes
+            .get("", node)
+            .and_then(|node| self.needs(&pod.pod).ok()?.choose(&node).ok());
+        let choices = choices.unwrap_or_default();
+        let reservation =
+            Arc::new(Reservation { node: node.to_owned(), choices, changed: Notify::new() });
+        self.reservations.lock().insert(pod.uid.clone(), reservation.clone());
+        Some(reservation)
+    }
+
+    /// Makes a pod that waits for volumes look again.
+    pub(in crate::scheduler) fn notify(&self, pod: &str) {
+        if let Some(reservation) = self.reservations.lock().get(pod) {
+            reservation.changed.notify_one();
+        }
+    }
+
+    /// A claim that is not bound yet. `written` has the revision of each choice's write.
+    fn pending(
+        &self,
+        pod: &PodInfo,
+        reservation: &Reservation,
+        written: &[u64],
+    ) -> Result<Option<String>, String> {
+        let node = self.caches.nodes.get("", &reservation.node).ok_or("the node was deleted")?;
+        let claims = self.claims(&pod.pod)?;
+        claims.bound.iter().try_for_each(|volume| reaches(&node, volume))?;
+        for (claim, _) in &claims.unbound {
+            let mut choices = reservation.choices.iter().zip(written);
+            let under_way = match choices.find(|((chosen, _), _)| chosen.uid() == claim.uid()) {
+                Some(((_, Some(volume)), written)) => (self.caches.volumes.at(&volume.key()))
+                    .is_some_and(|it| it.revision() < *written || claim_uid(&it) == claim.uid()),
+                Some(((_, None), written)) => {
+                    claim.revision() < *written
+                        || claim.annotation(SELECTED_NODE) == Some(node.name())
+                }
+                None => false,
+            };
+            if !under_way {
+                return Err(format!("provisioning failed for PVC {:?}", claim.name()));
+            }
+        }
+        Ok(claims.unbound.first().map(|(claim, _)| claim.name().to_owned()))
+    }
+}
+
+impl Scheduler {
+    /// Binds the claims of an assumed pod, then the pod.
+    pub(in crate::scheduler) async fn bind_with_volumes(
+        &self,
+        pod: Arc<PodInfo>,
+        reservation: &Reservation,
+    ) {
+        let bound = self.bind_claims(&pod, reservation).await;
+        self.volumes.reservations.lock().remove(&pod.uid);
+        let Err(fault) = bound else {
+            let _permit = self.volumes.writes.acquire().await;
+            return self.bind(pod, reservation.node.clone()).await;
+        };
+        if self.is_assumed(&pod) {
+            let message = format!("running PreBind plugin {BINDING:?}: binding volumes: {fault}");
+            self.recorder.event(
+                &reference_to(&*pod.pod),
+                EventType::Warning,
+                "FailedScheduling",
+                message,
+            );
+        }
+        self.forget_assumed(&pod, false);
+        self.retry_refused(BINDING);
+    }
+
+    fn is_assumed(&self, pod: &PodInfo) -> bool {
+        self.state.lock().cluster.table.counted(&pod.uid).is_some_and(|it| it.node().is_empty())
+    }
+
+    async fn bind_claims(&self, pod: &PodInfo, reservation: &Reservation) -> Result<(), String> {
+        let (node, mut written) = (&reservation.node, Vec::new());
+        for choice in &reservation.choices {
+            written.push(self.write_choice(choice, node).await.map_err(|status| status.message)?);
+        }
+        let (start, mut reported) = (self.context.clock.monotonic(), false);
+        while self.is_assumed(pod) {
+            let Some(claim) = self.volumes.pending(pod, reservation, &written)? else {
+                return Ok(());
+            };
+            let waited = self.context.clock.monotonic().saturating_sub(start);
+            if waited >= BIND_TIMEOUT {
+                return Err(format!("timed out waiting for persistentvolumeclaim {claim:?}"));
+            }
+            if waited >= CHECK_PERIOD && !std::mem::replace(&mut reported, true) {
+                let message = format!(
+                    "persistentvolumeclaim {claim:?} has no volume on node {node} yet: see the \
+                     events of the claim"
+                );
+                self.recorder.event(
+                    &reference_to(&*pod.pod),
+                    EventType::Normal,
+                    "WaitingForVolume",
+                    message,
+                );
+            }
+            let _ = tokio::time::timeout(CHECK_PERIOD, reservation.changed.notified()).await;
+        }
+        Err("the pod no longer waits for a node".to_owned())
+    }
+
+    /// Reserves the volume, or selects the node for the provisioner. Returns the new revision.
+    async fn write_choice(&self, (claim, volume): &Choice, node: &str) -> ApiResult<u64> {
+        let _permit = self.volumes.writes.acquire().await;
+        let (client, options) = (&self.context.client, WriteOptions::default());
+        let written = match volume {
+            Some(volume) if claim_uid(volume) == claim.uid() => return Ok(0),
+            Some(volume) => {
+                client
+                    .update(&volume.target(), bound_to(volume, claim).to_value(), &options)
+                    .await?
+            }
+            None => {
+                let body =
+                    json!({"metadata": {"uid": claim.uid(), "annotations": {SELECTED_NODE: node}}});
+                client.patch(&claim.target(), PatchKind::Merge, body, &options).await?
+            }
+        };
+        Ok(meta::resource_version(&written).parse().unwrap_or(0))
+    }
+}

@@ -1,0 +1,139 @@
+//! Limits that depend on other pods: ReadWriteOncePod, and a CSI driver's volumes per node.
+
+use std::collections::{BTreeSet, HashMap};
+use std::sync::Arc;
+
+use k8s_openapi::api::core::v1::PersistentVolume;
+
+use super::Volumes;
+use crate::reconcile::storage::{Bindable, claims_of, csi};
+use crate::reconcile::{Object, ObjectKey, local_path};
+use crate::scheduler::cluster::Cluster;
+use crate::scheduler::framework::{Refusal, Span};
+use crate::scheduler::pod::PodInfo;
+
+/// A pod's ReadWriteOncePod claims, and how often other pods use them.
+struct Exclusive {
+    claims: BTreeSet<ObjectKey>,
+    uses: i64,
+}
+
+pub(super) fn exclusive(
+    volumes: &Arc<Volumes>,
+    pod: &PodInfo,
+    cluster: &Cluster,
+) -> Option<Box<dyn Span>> {
+    let caches = &volumes.caches;
+    let claims = claims_of(&pod.pod).into_iter().filter_map(|(key, _)| caches.claims.at(&key));
+    let claims: BTreeSet<_> = claims
+        .filter(|claim| claim.modes().iter().any(|mode| mode == "ReadWriteOncePod"))
+        .map(|claim| claim.key())
+        .collect();
+    if claims.is_empty() {
+        return None;
+    }
+    let users = claims.iter().flat_map(|claim| caches.pods_naming(claim));
+    let uses = users.map(|user| i64::from(cluster.table.counted(user.uid()).is_some())).sum();
+    Some(Box::new(Exclusive { claims, uses }))
+}
+
+impl Span for Exclusive {
+    fn filter(&self, _: &Cluster, _: usize) -> Result<(), Refusal> {
+        if self.uses <= 0 {
+            return Ok(());
+        }
+        Err(Refusal::resolvable(
+            "node(s) unavailable due to PersistentVolumeClaim with ReadWriteOncePod access mode \
+             already in-use by another pod",
+        ))
+    }
+
+    fn shift(&mut self, _: &Cluster, _: usize, other: &PodInfo, sign: i64) {
+        for (claim, _) in claims_of(&other.pod) {
+            self.uses += sign * i64::from(self.claims.contains(&claim));
+        }
+    }
+}
+
+/// A driver, and a volume handle or the uid of a claim that has no volume yet.
+type VolumeId = (String, String);
+
+fn id_of(volume: &PersistentVolume) -> Option<VolumeId> {
+    csi(volume).map(|source| (source.driver.clone(), source.volume_handle.clone()))
+}
+
+impl Volumes {
+    fn csi_volumes(&self, pod: &PodInfo) -> BTreeSet<VolumeId> {
+        let ids = claims_of(&pod.pod).into_iter().filter_map(|(key, _)| {
+            let claim = self.caches.claims.at(&key)?;
+            if let Some(volume) = self.caches.volume_of(&claim) {
+                return id_of(&volume);
+            }
+            let class = self.caches.classes.get("", claim.class())?;
+            Some((class.provisioner.clone(), claim.uid().to_owned()))
+        });
+        ids.filter(|(driver, _)| driver != local_path::DRIVER).collect()
+    }
+}
+
+/// A pod's CSI volumes.
+struct Counted {
+    volumes: Arc<Volumes>,
+    own: BTreeSet<VolumeId>,
+    /// By row: users that preemption and nomination have added or removed.
+    shifted: HashMap<usize, HashMap<VolumeId, i64>>,
+}
+
+pub(super) fn counted(volumes: &Arc<Volumes>, pod: &PodInfo, _: &Cluster) -> Option<Box<dyn Span>> {
+    let own = volumes.csi_volumes(pod);
+    if own.is_empty() {
+        return None;
+    }
+    Some(Box::new(Counted { volumes: volumes.clone(), own, shifted: HashMap::new() }))
+}
+
+impl Counted {
+    /// The volumes that take a slot on a node.
+    fn in_use(&self, cluster: &Cluster, row: usize) -> BTreeSet<VolumeId> {
+        let (node, caches) = (cluster.table.row(row), &self.volumes.caches);
+        let mut users: HashMap<VolumeId, i64> = HashMap::new();
+        for id in node.pods().flat_map(|pod| self.volumes.csi_volumes(pod)) {
+            *users.entry(id).or_default() += 1;
+        }
+        let attachments = caches.attachments_on(node.name());
+        for id in attachments.iter().filter_map(|it| id_of(&*caches.attached_volume(it)?)) {
+            users.entry(id).or_insert(1);
+        }
+        for (id, change) in self.shifted.get(&row).into_iter().flatten() {
+            *users.entry(id.clone()).or_default() += change;
+        }
+        users.into_iter().filter_map(|(id, users)| (users > 0).then_some(id)).collect()
+    }
+}
+
+impl Span for Counted {
+    fn filter(&self, cluster: &Cluster, row: usize) -> Result<(), Refusal> {
+        let Some(node) = self.volumes.csi_nodes.get("", cluster.table.row(row).name()) else {
+            return Ok(());
+        };
+        for driver in &node.spec.drivers {
+            let of_driver = |id: &&VolumeId| id.0 == driver.name;
+            let limit = driver.allocatable.as_ref().and_then(|it| usize::try_from(it.count?).ok());
+            let Some(limit) = limit.filter(|_| self.own.iter().any(|id| of_driver(&id))) else {
+                continue;
+            };
+            let in_use = self.in_use(cluster, row);
+            let new = self.own.difference(&in_use).filter(of_driver).count();
+            if new > 0 && new + in_use.iter().filter(of_driver).count() > limit {
+                return Err(Refusal::resolvable("node(s) exceed max volume count"));
+            }
+        }
+        Ok(())
+    }
+
+    fn shift(&mut self, _: &Cluster, row: usize, other: &PodInfo, sign: i64) {
+        for id in self.volumes.csi_volumes(other) {
+            *self.shifted.entry(row).or_default().entry(id).or_default() += sign;
+        }
+    }
+}

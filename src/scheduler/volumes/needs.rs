@@ -1,0 +1,221 @@
+//! What a pod's claims require of a node: bound volumes must be reachable from it, and each other
+//! claim needs an available volume there or a class that can provision one.
+
+use std::collections::HashSet;
+use std::sync::Arc;
+
+use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod};
+use k8s_openapi::api::storage::v1::StorageClass;
+
+use super::Volumes;
+use crate::object::selector::Selector;
+use crate::reconcile::Object;
+use crate::reconcile::predicates::term_matches;
+use crate::reconcile::storage::{
+    Bindable, NO_PROVISIONER, SELECTED_NODE, check_owner, claims_of, request, size, volume_name,
+    waits_for_consumer,
+};
+use crate::scheduler::cluster::Cluster;
+use crate::scheduler::cluster::podset::selector_of;
+use crate::scheduler::framework::{Refusal, Span};
+use crate::scheduler::pod::PodInfo;
+
+const NO_VOLUME: &str = "node(s) didn't find available persistent volumes to bind";
+/// Labels that tie a volume to zones or regions, each with its current name.
+const ZONE_LABELS: [(&str, &str); 4] = [
+    ("topology.kubernetes.io/zone", "topology.kubernetes.io/zone"),
+    ("topology.kubernetes.io/region", "topology.kubernetes.io/region"),
+    ("failure-domain.beta.kubernetes.io/zone", "topology.kubernetes.io/zone"),
+    ("failure-domain.beta.kubernetes.io/region", "topology.kubernetes.io/region"),
+];
+
+/// An unbound claim and the volume chosen for it; none if one is to be provisioned.
+pub(super) type Choice = (Arc<PersistentVolumeClaim>, Option<Arc<PersistentVolume>>);
+
+/// The claims of a pod.
+#[derive(Default)]
+pub(super) struct Claims {
+    pub(super) bound: Vec<Arc<PersistentVolume>>,
+    pub(super) unbound: Vec<(Arc<PersistentVolumeClaim>, Arc<StorageClass>)>,
+}
+
+/// The ways in which an unbound claim can get a volume.
+struct Options {
+    claim: Arc<PersistentVolumeClaim>,
+    /// Existing volumes, the best first.
+    volumes: Vec<Arc<PersistentVolume>>,
+    /// The class, if it may provision one.
+    class: Option<Arc<StorageClass>>,
+    /// The node for which provisioning has begun.
+    selected: Option<String>,
+    /// Topologies with enough capacity, if the driver reports capacity.
+    room: Option<Vec<Selector>>,
+}
+
+/// A pod's claims, prepared for comparison with nodes.
+pub(super) struct Needs {
+    bound: Vec<Arc<PersistentVolume>>,
+    unbound: Vec<Options>,
+}
+
+impl Volumes {
+    /// The claims of a pod, or why no node can take it.
+    pub(super) fn claims(&self, pod: &Pod) -> Result<Claims, String> {
+        let mut claims = Claims::default();
+        for (key, ephemeral) in claims_of(pod) {
+            let named = format!("persistentvolumeclaim {:?}", key.name);
+            let claim = self.caches.claims.at(&key).ok_or_else(|| match ephemeral {
+                true => format!("waiting for ephemeral volume controller to create the {named}"),
+                false => format!("{named} not found"),
+            })?;
+            if claim.is_deleting() {
+                return Err(format!("{named} is being deleted"));
+            }
+            if ephemeral {
+                check_owner(&claim, pod)?;
+            }
+            let (name, volume) = (volume_name(&claim), self.caches.volume_of(&claim));
+            if claim.phase() != "Pending" {
+                let lost = || format!("{named} bound to non-existent persistentvolume {name:?}");
+                claims.bound.push(volume.ok_or_else(lost)?);
+                continue;
+            }
+            let class = self.caches.classes.get("", claim.class());
+            match class.filter(|it| waits_for_consumer(it) && (name.is_empty() || volume.is_some()))
+            {
+                Some(class) => claims.unbound.push((claim, class)),
+                None => return Err("pod has unbound immediate PersistentVolumeClaims".to_owned()),
+            }
+        }
+        Ok(claims)
+    }
+
+    pub(super) fn needs(&self, pod: &Pod) -> Result<Needs, String> {
+        let Claims { bound, mut unbound } = self.claims(pod)?;
+        unbound.sort_by_cached_key(|(claim, _)| request(claim));
+        let unbound =
+            unbound.into_iter().map(|(claim, class)| self.options(claim, class)).collect();
+        Ok(Needs { bound, unbound })
+    }
+
+    fn options(&self, claim: Arc<PersistentVolumeClaim>, class: Arc<StorageClass>) -> Options {
+        let mut reserved =
+            self.caches.volume_of(&claim).or_else(|| self.caches.reserved_for(&claim));
+        let selected = claim.annotation(SELECTED_NODE);
+        // A node that was deleted must not hold the claim for ever.
+        let mut selected = selected.filter(|node| self.caches.nodes.get("", node).is_some());
+        let (reservations, mut taken) = (self.reservations.lock(), HashSet::new());
+        for reservation in reservations.values() {
+            for (other, volume) in &reservation.choices {
+                match (other.uid() == claim.uid(), volume) {
+                    (true, Some(volume)) => reserved = reserved.or(Some(volume.clone())),
+                    (true, None) => selected = Some(reservation.node.as_str()),
+                    (false, volume) => taken.extend(volume.as_ref().map(|it| it.name())),
+                }
+            }
+        }
+        let provisions = reserved.is_none() && class.provisioner != NO_PROVISIONER;
+        let mut volumes = Vec::from_iter(reserved);
+        let mut room = None;
+        if volumes.is_empty() && selected.is_none() {
+            volumes = self.caches.available_for(&claim);
+            volumes.retain(|volume| !taken.contains(volume.name()));
+            room = self.room(&claim, &class);
+        }
+        let selected = selected.map(str::to_owned);
+        Options { claim, volumes, class: provisions.then_some(class), selected, room }
+    }
+
+    fn room(&self, claim: &PersistentVolumeClaim, class: &StorageClass) -> Option<Vec<Selector>> {
+        let driver = self.caches.drivers.get("", &class.provisioner)?;
+        if driver.spec.storage_capacity != Some(true) {
+            return None;
+        }
+        let (wanted, mut capacities) = (request(claim), self.capacities.list(""));
+        capacities.retain(|it| {
+            it.storage_class_name == class.name()
+                && size(it.maximum_volume_size.as_ref().or(it.capacity.as_ref())) >= wanted
+        });
+        let topologies = capacities.iter().filter_map(|it| it.node_topology.as_ref());
+        Some(topologies.map(|topology| selector_of(Some(topology))).collect())
+    }
+}
+
+/// Whether a node can reach a volume.
+pub(super) fn reaches(node: &Node, volume: &PersistentVolume) -> Result<(), &'static str> {
+    let required = volume.spec.as_ref().and_then(|it| it.node_affinity.as_ref()?.required.as_ref());
+    if required
+        .is_some_and(|it| !it.node_selector_terms.iter().any(|term| term_matches(term, node)))
+    {
+        return Err("node(s) didn't match PersistentVolume's node affinity");
+    }
+    let elsewhere = ZONE_LABELS.iter().any(|(key, current)| {
+        volume.label(key).is_some_and(|zones| {
+            !zones.split("__").any(|zone| node.label(key).or(node.label(current)) == Some(zone))
+        })
+    });
+    // A node without any such label is in a cluster of one zone.
+    if elsewhere && ZONE_LABELS.iter().any(|(key, _)| node.label(key).is_some()) {
+        return Err("node(s) had no available volume zone");
+    }
+    Ok(())
+}
+
+impl Options {
+    fn can_provision(&self, node: &Node) -> Result<(), &'static str> {
+        let terms =
+            self.class.as_ref().ok_or(NO_VOLUME)?.allowed_topologies.as_deref().unwrap_or_default();
+        let allowed = terms.is_empty()
+            || terms.iter().filter_map(|term| term.match_label_expressions.as_ref()).any(|all| {
+                all.iter().all(|it| {
+                    it.values.iter().any(|value| node.label(&it.key) == Some(value.as_str()))
+                })
+            });
+        if !allowed || self.selected.as_ref().is_some_and(|selected| selected != node.name()) {
+            return Err(NO_VOLUME);
+        }
+        let labels = node.metadata.labels.as_ref();
+        if self.room.as_ref().is_some_and(|room| !room.iter().any(|it| it.matches_labels(labels))) {
+            return Err("node(s) did not have enough free storage");
+        }
+        Ok(())
+    }
+}
+
+impl Needs {
+    /// How the unbound claims are served on a node, or why the pod cannot run there.
+    pub(super) fn choose(&self, node: &Node) -> Result<Vec<Choice>, &'static str> {
+        self.bound.iter().try_for_each(|volume| reaches(node, volume))?;
+        let (mut choices, mut taken) = (Vec::new(), HashSet::new());
+        for options in &self.unbound {
+            let volume = options
+                .volumes
+                .iter()
+                .find(|it| reaches(node, it).is_ok() && !taken.contains(it.name()));
+            if let Some(volume) = volume {
+                taken.insert(volume.name());
+            } else {
+                options.can_provision(node)?;
+            }
+            choices.push((options.claim.clone(), volume.cloned()));
+        }
+        Ok(choices)
+    }
+}
+
+pub(super) fn span(volumes: &Arc<Volumes>, pod: &PodInfo, _: &Cluster) -> Option<Box<dyn Span>> {
+    let needs = volumes.needs(&pod.pod).ok()?;
+    if needs.bound.is_empty() && needs.unbound.is_empty() {
+        return None;
+    }
+    Some(Box::new(needs))
+}
+
+impl Span for Needs {
+    fn filter(&self, cluster: &Cluster, row: usize) -> Result<(), Refusal> {
+        let node = cluster.table.row(row).node().ok_or(NO_VOLUME);
+        node.and_then(|node| self.choose(node)).map(drop).map_err(Refusal::unresolvable)
+    }
+
+    fn shift(&mut self, _: &Cluster, _: usize, _: &PodInfo, _: i64) {}
+}

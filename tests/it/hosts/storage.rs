@@ -1,0 +1,77 @@
+//! A StatefulSet on local-path volumes, on two real hosts.
+
+use super::{Cluster, eventually, host_of};
+
+const SET: &str = "apiVersion: apps/v1
+kind: StatefulSet
+metadata: {name: db}
+spec:
+  replicas: 2
+  selector: {matchLabels: {app: db}}
+  persistentVolumeClaimRetentionPolicy: {whenScaled: Retain, whenDeleted: Delete}
+  template:
+    metadata: {labels: {app: db}}
+    spec:
+      terminationGracePeriodSeconds: 1
+      affinity:
+        podAntiAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+          - {topologyKey: kubernetes.io/hostname, labelSelector: {matchLabels: {app: db}}}
+      containers:
+      - {name: db, image: 'clusterd/sample:v1', volumeMounts: [{name: data, mountPath: /data}]}
+  volumeClaimTemplates:
+  - metadata: {name: data}
+    spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 16Mi}}}
+";
+const PODS: [&str; 2] = ["db-0", "db-1"];
+
+/// Runs a shell command in `/data` as the pod's container sees it. The image has no shell.
+fn in_volume(cluster: &Cluster, pod: &str, command: &str) -> String {
+    let pod = cluster.json(&format!("get pod {pod}"));
+    let id = pod["status"]["containerStatuses"][0]["containerID"].as_str().unwrap();
+    let (host, id) = (host_of(&pod), id.trim_start_matches("docker://"));
+    let pid = cluster.must(&["exec", host, "docker", "inspect", "-f", "{{.State.Pid}}", id]);
+    let script = format!("cd /proc/{}/root/data && {command}", pid.trim());
+    cluster.must(&["exec", host, "sh", "-c", &script])
+}
+
+fn wait_for_count(cluster: &Cluster, resource: &str, count: usize) {
+    eventually(&format!("{count} {resource}"), || {
+        (cluster.json(&format!("get {resource}"))["items"].as_array()?.len() == count).then_some(())
+    });
+}
+
+fn volumes_on(cluster: &Cluster, host: &str) -> usize {
+    std::fs::read_dir(cluster.path(&format!("hosts/{host}/data/storage"))).unwrap().count()
+}
+
+#[test]
+fn local_path_data_outlives_pods_and_goes_with_its_claim() {
+    let Some(mut cluster) = Cluster::new() else { return };
+    cluster.name = format!("storage-{}", std::process::id());
+    let manifest = cluster.dir.path().join("db.yaml");
+    std::fs::write(&manifest, SET).unwrap();
+    std::fs::write(cluster.dir.path().join("config.yaml"), "").unwrap();
+    cluster.must(&["2"]);
+    cluster.ctl(&format!("apply -f {}", manifest.display()));
+    cluster.ctl("rollout status statefulset/db");
+    for pod in PODS {
+        in_volume(&cluster, pod, &format!("printf {pod} > row"));
+    }
+    cluster.ctl("scale statefulset/db --replicas 0");
+    wait_for_count(&cluster, "pods", 0);
+    cluster.ctl("scale statefulset/db --replicas 2");
+    cluster.ctl("rollout status statefulset/db");
+    assert_eq!(PODS.map(|pod| in_volume(&cluster, pod, "cat row")), PODS);
+
+    // The volume of a node that is down waits for that node.
+    cluster.ctl("scale statefulset/db --replicas 0");
+    wait_for_count(&cluster, "pods", 0);
+    cluster.must(&["kill", "host2"]);
+    cluster.ctl("delete statefulset db");
+    wait_for_count(&cluster, "persistentvolumes", 1);
+    assert_eq!(["host1", "host2"].map(|host| volumes_on(&cluster, host)), [0, 1]);
+    cluster.must(&["start", "host2"]);
+    wait_for_count(&cluster, "persistentvolumes", 0);
+    assert_eq!(volumes_on(&cluster, "host2"), 0);
+}
