@@ -24,7 +24,7 @@ pub struct Cli {
 #[derive(Debug, Subcommand)]
 pub enum Command {
     /// Run a master: store, API server, scheduler, controllers, and a node of its own
-    Server(Box<Server>),
+    Server(Box<ServerOptions>),
     /// Run a node whose masters are elsewhere
     Agent(Box<Agent>),
     /// Look after the tokens with which machines join
@@ -81,6 +81,17 @@ pub struct HostOptions {
     /// Only the containers of the node of this name, where an engine serves several
     #[arg(long, value_name = "NAME", default_value = "", hide_default_value = true)]
     pub node_name: String,
+}
+
+/// The flags of `clusterd server`.
+#[derive(Args, Clone, Debug)]
+pub struct ServerOptions {
+    /// The master and its node.
+    #[command(flatten)]
+    pub options: Server,
+    /// Built-in features to turn off; give every master the same list
+    #[arg(long, value_name = "FEATURE", value_enum, value_delimiter = ',')]
+    pub disable: Vec<super::components::Feature>,
 }
 
 /// What to look at.

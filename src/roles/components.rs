@@ -30,11 +30,20 @@ use crate::{runtime, scheduler};
 /// Makes a client that acts as the user of this name, in a leader's term or in none.
 pub type Clients = Arc<dyn Fn(&str, Option<u64>) -> SharedClient + Send + Sync>;
 
+/// A built-in feature that `--disable` turns off.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub enum Feature {
+    /// The StorageClass local-path and its provisioner
+    LocalStorage,
+}
+
 /// What components are made from.
 #[derive(Clone)]
 pub struct Around {
     /// The configuration.
     pub options: Server,
+    /// Features that are turned off.
+    pub disabled: Vec<Feature>,
     /// The way to the API.
     pub clients: Clients,
     /// The leadership in whose name they write.
@@ -156,7 +165,7 @@ async fn controllers(around: &Around, tasks: &Tasks) -> anyhow::Result<()> {
         cluster_cidr: around.options.cluster_cidr,
         sign: around.sign.clone(),
     };
-    controllers::run(&context, tasks);
+    controllers::run_with(&context, !around.disabled.contains(&Feature::LocalStorage), tasks);
     Ok(())
 }
 

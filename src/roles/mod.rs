@@ -51,12 +51,13 @@ pub fn main(arguments: Vec<OsString>) -> i32 {
         }
     };
     match cli.command {
-        Command::Server(options) => {
+        Command::Server(flags) => {
+            let cli::ServerOptions { options, disable } = *flags;
             if let Err(error) = options.validate() {
                 return bad_config(&error);
             }
             start_logging(options.log_format, options.verbose);
-            run(server::run(*options), 0)
+            run(server::run(options, disable), 0)
         }
         Command::Agent(options) => {
             if let Err(error) = options.validate() {

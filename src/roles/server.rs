@@ -78,11 +78,11 @@ impl Groups {
 }
 
 /// Runs until a signal or a fatal failure; a second signal forces.
-pub async fn run(options: Server) -> anyhow::Result<i32> {
+pub async fn run(options: Server, disabled: Vec<components::Feature>) -> anyhow::Result<i32> {
     let groups = Groups::default();
     let mut signals = Signals::new()?;
     let master = tokio::select! {
-        started = start(options, &groups) => started.map(Some),
+        started = start(options, disabled, &groups) => started.map(Some),
         () = signals.next() => Ok(None),
         () = groups.failed() => Ok(None),
     };
@@ -127,7 +127,11 @@ struct Running {
     store: Store,
 }
 
-async fn start(options: Server, groups: &Groups) -> anyhow::Result<Running> {
+async fn start(
+    options: Server,
+    disabled: Vec<components::Feature>,
+    groups: &Groups,
+) -> anyhow::Result<Running> {
     let began = std::time::Instant::now();
     let tasks = &groups.components;
     let plan = snapshot::Plan::of(&options)?;
@@ -155,7 +159,7 @@ async fn start(options: Server, groups: &Groups) -> anyhow::Result<Running> {
     let kubelet = kubelet.map(|socket| kubelet_listener(socket, pki, &master.clock)).transpose()?;
     let admin = clients(&api)(&bootstrap::apiserver_user().name, None);
     let slice = apiservers::slice(admin, tasks);
-    let around = around(&master, &api, (kubelet, plan), &slice, tasks)?;
+    let around = around(&master, &api, (kubelet, plan), disabled, &slice, tasks)?;
     let leading = around.clone();
     let lead: leader::Start = Arc::new(move |term, group| {
         let around = leading.in_term(term);
@@ -238,6 +242,7 @@ fn around(
     master: &Master,
     api: &Arc<Api>,
     (kubelet, plan): (Option<runtime::listener::Listener>, Option<snapshot::Plan>),
+    disabled: Vec<components::Feature>,
     slice: &Informer<EndpointSlice>,
     tasks: &Tasks,
 ) -> anyhow::Result<components::Around> {
@@ -248,6 +253,7 @@ fn around(
         options: options.clone(),
         clients,
         term: None,
+        disabled,
         informers: Informers::new(admin, tasks),
         objects: master.objects.clone(),
         store: master.store.clone(),
