@@ -15,8 +15,8 @@ pub mod schedule;
 pub mod schema;
 pub mod selector;
 pub mod status;
-pub(crate) mod structural;
 pub(crate) mod storage_class;
+pub(crate) mod structural;
 pub mod time;
 
 /// Any JSON value; maps are sorted by key.

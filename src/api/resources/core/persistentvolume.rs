@@ -2,58 +2,43 @@
 //!
 //! Why its source is fixed: data may lie there already.
 
+pub(in super::super) mod spec;
+
 use jiff::Timestamp;
 use serde_json::json;
 
 use super::super::columns::{AGE, col, texts, wide};
 use super::super::diff::unified;
 use super::super::field::{Errors, Field};
-use super::super::fill::{child_mut, fill};
-use super::super::podspec::scheduling;
-use super::super::{names, validate};
-use super::persistentvolumeclaim::{
-    VOLUME_MODES, access_modes, amount, class, or_unset, phase, short_modes,
-};
+use super::super::fill::{child_mut, fill, map_mut};
+use super::super::podspec::warnings;
+use super::super::validate;
+use super::persistentvolumeclaim::{amount, class, class_warning, or_unset, phase, short_modes};
 use crate::api::kind::{Column, Strategy, Write, age};
-use crate::object::quantity::Quantity;
 use crate::object::status::FieldError;
-use crate::object::{Value, meta};
+use crate::object::{Value, meta, time};
+use spec::SOURCES;
 
 /// The PersistentVolume's strategy.
 pub(in super::super) struct PersistentVolume;
 
-const RECLAIM: &[&str] = &["Delete", "Recycle", "Retain"];
-/// The sources a volume may have; one of them.
-const SOURCES: &[&str] = &[
-    "hostPath",
-    "gcePersistentDisk",
-    "awsElasticBlockStore",
-    "glusterfs",
-    "flocker",
-    "nfs",
-    "rbd",
-    "quobyte",
-    "cephfs",
-    "iscsi",
-    "cinder",
-    "fc",
-    "flexVolume",
-    "azureFile",
-    "vsphereVolume",
-    "photonPersistentDisk",
-    "portworxVolume",
-    "azureDisk",
-    "scaleIO",
-    "local",
-    "storageos",
-    "csi",
+/// The sources that nodes mount.
+const MOUNTED: [&str; 4] = ["csi", "hostPath", "local", "nfs"];
+/// Deprecated node labels and their successors.
+const BETA_LABELS: [(&str, &str); 5] = [
+    ("beta.kubernetes.io/arch", "kubernetes.io/arch"),
+    ("beta.kubernetes.io/instance-type", "node.kubernetes.io/instance-type"),
+    ("beta.kubernetes.io/os", "kubernetes.io/os"),
+    ("failure-domain.beta.kubernetes.io/region", "topology.kubernetes.io/region"),
+    ("failure-domain.beta.kubernetes.io/zone", "topology.kubernetes.io/zone"),
 ];
+const TRANSITION: &str = "lastPhaseTransitionTime";
 
 impl Strategy for PersistentVolume {
     fn default(&self, object: &mut Value) {
-        if let Some(spec) = child_mut(object, &["spec"]) {
+        if let Some(spec) = object.as_object_mut().and_then(|it| map_mut(it, "spec")) {
             fill(spec, "persistentVolumeReclaimPolicy", "Retain");
-            fill(spec, "volumeMode", "Filesystem");
+            spec.entry("volumeMode").or_insert("Filesystem".into());
         }
         if let Some(path) = child_mut(object, &["spec", "hostPath"]) {
             path.entry("type").or_insert_with(|| "".into());
@@ -63,42 +48,68 @@ impl Strategy for PersistentVolume {
         }
     }
 
-    fn prepare_create(&self, _write: &Write<'_>, object: &mut Value) {
-        object["status"] = json!({ "phase": "Pending" });
+    fn prepare_create(&self, write: &Write<'_>, object: &mut Value) {
+        object["status"] = json!({"phase": "Pending", TRANSITION: time::seconds(write.now)});
+    }
+
+    fn prepare_status(&self, write: &Write<'_>, new: &mut Value, old: &Value) {
+        let (given, before) = (&new["status"][TRANSITION], &old["status"][TRANSITION]);
+        if !given.is_null() && given != before {
+            return;
+        }
+        if new["status"]["phase"] != old["status"]["phase"] {
+            meta::set(new, &["status", TRANSITION], time::seconds(write.now));
+        } else if !before.is_null() {
+            meta::set(new, &["status", TRANSITION], before.clone());
+        }
     }
 
     fn counts_generation(&self) -> bool {
         false
     }
 
+    fn returns_deleted(&self) -> bool {
+        true
+    }
+
     fn validate_create(&self, _write: &Write<'_>, object: &Value) -> Vec<FieldError> {
         let mut out = Errors::new();
-        check(&Field::root(object).get("spec"), &mut out);
+        spec::check(meta::name(object), &Field::root(object).get("spec"), &mut out);
         out
     }
 
     fn validate_update(&self, write: &Write<'_>, new: &Value, old: &Value) -> Vec<FieldError> {
-        let mut out = Errors::new();
         if write.subresource == "status" {
-            return out;
+            return Errors::new();
         }
-        check(&Field::root(new).get("spec"), &mut out);
-        let source = |object: &Value| -> Value {
-            let spec = object.get("spec").and_then(Value::as_object).into_iter().flatten();
-            let own = spec.filter(|(name, _)| SOURCES.contains(&name.as_str()));
-            own.map(|(name, value)| (name.clone(), value.clone())).collect()
-        };
-        let (now, before) = (source(new), source(old));
-        if !validate::same(&now, &before) {
-            let diff = unified(&before, &now);
-            out.push(FieldError::forbidden(
-                "spec.persistentvolumesource",
-                format!("spec.persistentvolumesource is immutable after creation\n{diff}"),
+        let mut out = self.validate_create(write, new);
+        check_immutable(&new["spec"], &old["spec"], &mut out);
+        out
+    }
+
+    fn warnings(&self, new: &Value, _old: Option<&Value>) -> Vec<String> {
+        const OPTIONS: &str = "volume.beta.kubernetes.io/mount-options";
+        let mut out = Vec::from_iter(class_warning(new));
+        if new["metadata"]["annotations"][OPTIONS].is_string() {
+            out.push(format!(
+                "metadata.annotations[{OPTIONS}]: deprecated since v1.31; use \"mountOptions\" \
+                 attribute instead"
             ));
         }
-        let mode = |object: &Value| meta::text(object, &["spec", "volumeMode"]).to_owned();
-        if mode(new) != mode(old) {
-            out.push(FieldError::invalid("volumeMode", mode(new), validate::IMMUTABLE));
+        if new["spec"]["persistentVolumeReclaimPolicy"] == "Recycle" {
+            let text = "spec.persistentVolumeReclaimPolicy: Recycle is deprecated and has no \
+                        effect: a released volume becomes Failed and keeps its data";
+            out.push(text.to_owned());
+        }
+        let (root, terms) =
+            (Field::root(new), &new["spec"]["nodeAffinity"]["required"]["nodeSelectorTerms"]);
+        for term in root.named("spec.nodeAffinity.required.nodeSelectorTerms", terms).items() {
+            warnings::node_selector_term(&term, &mut out);
+        }
+        for name in
+            SOURCES.iter().filter(|it| !MOUNTED.contains(it) && new["spec"][**it].is_object())
+        {
+            out.push(format!("spec.{name}: has no effect: nodes need a CSI driver for this type"));
         }
         out
     }
@@ -142,64 +153,48 @@ impl Strategy for PersistentVolume {
     }
 }
 
-fn check(spec: &Field, out: &mut Errors) {
-    let (modes, capacity) = (spec.get("accessModes"), spec.get("capacity"));
-    validate::required(&modes, out);
-    access_modes(&modes, out);
-    validate::required(&capacity, out);
-    if capacity.len() > 1 || !capacity.key("storage").is_set() {
-        out.push(capacity.not_supported(&["storage"]));
+fn check_immutable(new: &Value, old: &Value, out: &mut Errors) {
+    let source = |spec: &Value| -> Value {
+        SOURCES.iter().filter_map(|name| Some((*name, spec.get(name)?.clone()))).collect()
+    };
+    let (mut now, before) = (source(new), source(old));
+    let secret = ["csi", "controllerExpandSecretRef"];
+    if meta::at(old, &secret).is_none() {
+        meta::remove(&mut now, &secret);
     }
-    for (_, size) in capacity.entries() {
-        if let Some(size_is) = validate::quantity(size.value()).filter(|it| *it <= Quantity::ZERO) {
-            out.push(size.invalid_as(size_is.to_string(), validate::NOT_POSITIVE));
-        }
+    if !validate::same(&now, &before) {
+        let diff = unified(&before, &now);
+        out.push(FieldError::forbidden(
+            "spec.persistentvolumesource",
+            format!("spec.persistentvolumesource is immutable after creation\n{diff}"),
+        ));
     }
-    validate::optional_one_of(&spec.get("persistentVolumeReclaimPolicy"), RECLAIM, out);
-    let affinity = spec.get("nodeAffinity");
-    if affinity.is_set() {
-        let required = affinity.get("required");
-        if required.is_set() {
-            scheduling::node_selector(&required, out);
-        } else {
-            out.push(required.required("must specify required node constraints"));
-        }
+    validate::immutable_at(new, old, &["volumeMode"], out);
+    if !old["nodeAffinity"].is_null() && !same_affinity(&new["nodeAffinity"], &old["nodeAffinity"])
+    {
+        let why = "field is immutable, except for updating from beta label to GA";
+        out.push(FieldError::invalid("nodeAffinity", new["nodeAffinity"].clone(), why));
     }
-    source(spec, out);
-    validate::optional_format(&spec.get("storageClassName"), names::dns_subdomain, out);
-    validate::optional_one_of(&spec.get("volumeMode"), VOLUME_MODES, out);
+    if new["volumeAttributesClassName"].is_null() && !old["volumeAttributesClassName"].is_null() {
+        let why = "update from non-nil value to nil is forbidden";
+        out.push(FieldError::forbidden("spec.volumeAttributesClassName", why));
+    }
 }
 
-fn source(spec: &Field, out: &mut Errors) {
-    let mut found = false;
-    for name in SOURCES {
-        let source = spec.get(name);
-        if !source.is_set() {
-            continue;
+/// Equal, except that a beta label may have become its successor.
+fn same_affinity(new: &Value, old: &Value) -> bool {
+    match (new, old) {
+        (Value::Object(now), Value::Object(before)) => {
+            now.keys().chain(before.keys()).all(|name| {
+                let (new, old) = (&new[name], &old[name]);
+                let promoted =
+                    name == "key" && BETA_LABELS.iter().any(|(beta, ga)| old == beta && new == ga);
+                promoted || same_affinity(new, old)
+            })
         }
-        if found {
-            out.push(source.forbidden("may not specify more than 1 volume type"));
+        (Value::Array(new), Value::Array(old)) => {
+            new.len() == old.len() && new.iter().zip(old).all(|(new, old)| same_affinity(new, old))
         }
-        found = true;
-    }
-    if !found {
-        out.push(spec.required("must specify a volume type"));
-    }
-    let (host, local) = (spec.get("hostPath"), spec.get("local"));
-    for directory in [&host, &local].into_iter().filter(|source| source.is_set()) {
-        validate::required(&directory.get("path"), out);
-        validate::no_backsteps(&directory.get("path"), out);
-    }
-    let recycled = spec.get("persistentVolumeReclaimPolicy");
-    if host.get("path").text() == "/" && recycled.text() == "Recycle" {
-        out.push(recycled.forbidden("may not be 'recycle' for a hostPath mount of '/'"));
-    }
-    if local.is_set() && !spec.get("nodeAffinity").is_set() {
-        out.push(spec.get("nodeAffinity").required("Local volume requires node affinity"));
-    }
-    let csi = spec.get("csi");
-    if csi.is_set() {
-        validate::required(&csi.get("driver"), out);
-        validate::required(&csi.get("volumeHandle"), out);
+        _ => validate::same(new, old),
     }
 }

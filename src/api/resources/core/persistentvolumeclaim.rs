@@ -9,7 +9,8 @@ use serde_json::json;
 use super::super::columns::{AGE, col, texts, wide};
 use super::super::diff::unified;
 use super::super::field::{Errors, Field};
-use super::super::fill::{child_mut, fill};
+use super::super::fill::map_mut;
+use super::super::podspec::warnings;
 use super::super::{names, validate};
 use crate::api::kind::{Column, Strategy, Write, age};
 use crate::object::quantity::Quantity;
@@ -29,8 +30,8 @@ pub(super) const CLASS_ANNOTATION: &str = "volume.beta.kubernetes.io/storage-cla
 
 /// Defaults of a claim, also inside a StatefulSet.
 pub(in super::super) fn default_claim(claim: &mut Value) {
-    if let Some(spec) = child_mut(claim, &["spec"]) {
-        fill(spec, "volumeMode", "Filesystem");
+    if let Some(spec) = claim.as_object_mut().and_then(|it| map_mut(it, "spec")) {
+        spec.entry("volumeMode").or_insert("Filesystem".into());
     }
     if meta::text(claim, &["status", "phase"]).is_empty() {
         meta::set(claim, &["status", "phase"], "Pending");
@@ -40,26 +41,15 @@ pub(in super::super) fn default_claim(claim: &mut Value) {
 impl Strategy for PersistentVolumeClaim {
     fn default(&self, object: &mut Value) {
         default_claim(object);
-        // A data source and its newer reference say the same.
-        let source = meta::at(object, &["spec", "dataSource"]).cloned();
-        let reference = meta::at(object, &["spec", "dataSourceRef"]).cloned();
-        match (source, reference) {
-            (Some(source), None) => meta::set(object, &["spec", "dataSourceRef"], source),
-            (None, Some(reference)) if meta::text(&reference, &["namespace"]).is_empty() => {
-                let group = meta::text(&reference, &["apiGroup"]);
-                let kind = meta::text(&reference, &["kind"]);
-                let known = (group.is_empty() && kind == "PersistentVolumeClaim")
-                    || (group == "snapshot.storage.k8s.io" && kind == "VolumeSnapshot");
-                if known {
-                    meta::set(object, &["spec", "dataSource"], reference);
-                }
-            }
-            _ => {}
-        }
     }
 
     fn prepare_create(&self, _write: &Write<'_>, object: &mut Value) {
         object["status"] = json!({ "phase": "Pending" });
+        prepare_data_sources(object, &Value::Null);
+    }
+
+    fn prepare_update(&self, _write: &Write<'_>, new: &mut Value, old: &Value) {
+        prepare_data_sources(new, old);
     }
 
     fn counts_generation(&self) -> bool {
@@ -76,15 +66,25 @@ impl Strategy for PersistentVolumeClaim {
         let mut out = Errors::new();
         let root = Field::root(new);
         if write.subresource == "status" {
-            let status = root.get("status");
-            for (_, amount) in status.get("capacity").entries() {
-                basic_amount(&amount, &mut out);
-            }
+            validate_status(&root.get("status"), &mut out);
             return out;
         }
         validate_spec(&root.get("spec"), &mut out);
-        spec_stays(new, old, &mut out);
+        let mut old = old.clone();
+        mirror_data_sources(&mut old);
+        spec_stays(new, &old, &mut out);
+        classes_stay(new, &old, &mut out);
         out
+    }
+
+    fn warnings(&self, new: &Value, _old: Option<&Value>) -> Vec<String> {
+        let mut out = Vec::from_iter(class_warning(new));
+        warnings::claim(&Field::root(new).get("spec"), &mut out);
+        out
+    }
+
+    fn returns_deleted(&self) -> bool {
+        true
     }
 
     fn columns(&self) -> &'static [Column] {
@@ -120,6 +120,98 @@ impl Strategy for PersistentVolumeClaim {
             age(object, now).into(),
             or_unset(object, "volumeMode").into(),
         ]
+    }
+}
+
+/// The warning about the deprecated class annotation.
+pub(super) fn class_warning(object: &Value) -> Option<String> {
+    meta::annotations(object)?.get(CLASS_ANNOTATION)?;
+    Some(format!(
+        "metadata.annotations[{CLASS_ANNOTATION}]: deprecated since v1.8; use \
+         \"storageClassName\" attribute instead"
+    ))
+}
+
+/// Drops what upstream drops of a data source that the stored claim does not have already: a
+/// reference to another namespace (an alpha feature), and a `dataSource` of an unknown kind.
+fn prepare_data_sources(claim: &mut Value, old: &Value) {
+    if old["spec"]["dataSource"].is_null() && old["spec"]["dataSourceRef"].is_null() {
+        if !meta::text(claim, &["spec", "dataSourceRef", "namespace"]).is_empty() {
+            meta::remove(claim, &["spec", "dataSourceRef"]);
+        }
+        let text = |name| meta::text(claim, &["spec", "dataSource", name]);
+        let known = matches!(
+            (text("apiGroup"), text("kind")),
+            ("", "PersistentVolumeClaim") | ("snapshot.storage.k8s.io", "VolumeSnapshot")
+        );
+        if !known && claim["spec"]["dataSourceRef"].is_null() {
+            meta::remove(claim, &["spec", "dataSource"]);
+        }
+    }
+    mirror_data_sources(claim);
+}
+
+/// Makes `dataSource` and `dataSourceRef` agree where only one is given.
+fn mirror_data_sources(claim: &mut Value) {
+    let given = |name| meta::at(claim, &["spec", name]).cloned();
+    match (given("dataSource"), given("dataSourceRef")) {
+        (Some(source), None) => meta::set(claim, &["spec", "dataSourceRef"], source),
+        (None, Some(mut reference)) if meta::text(&reference, &["namespace"]).is_empty() => {
+            meta::remove(&mut reference, &["namespace"]);
+            meta::set(claim, &["spec", "dataSource"], reference);
+        }
+        _ => {}
+    }
+}
+
+fn validate_status(status: &Field, out: &mut Errors) {
+    const RESIZE_STATES: &[&str] = &[
+        "ControllerResizeInProgress",
+        "ControllerResizeInfeasible",
+        "NodeResizeInProgress",
+        "NodeResizeInfeasible",
+        "NodeResizePending",
+    ];
+    let (states, allocated) =
+        (status.get("allocatedResourceStatuses"), status.get("allocatedResources"));
+    status
+        .get("capacity")
+        .entries()
+        .chain(allocated.entries())
+        .for_each(|(_, amount)| basic_amount(&amount, out));
+    for (name, _) in states.entries().filter(|(_, state)| !RESIZE_STATES.contains(&state.text())) {
+        out.push(FieldError::not_supported(states.path(), name, RESIZE_STATES));
+    }
+    for map in [states, allocated] {
+        for (name, _) in map.entries() {
+            let faults = names::qualified_name(name);
+            if faults.is_empty() && name != "storage" && validate::is_native_resource(name) {
+                out.push(FieldError::not_supported(map.path(), name, &["storage"]));
+            }
+            out.extend(faults.into_iter().map(|fault| map.invalid_as(name, fault)));
+        }
+    }
+}
+
+/// The class annotation may only move into the spec, and an applied attributes class cannot be unset.
+fn classes_stay(new: &Value, old: &Value, out: &mut Errors) {
+    let path = ["metadata", "annotations", CLASS_ANNOTATION];
+    let (now, before) = (meta::text(new, &path), meta::text(old, &path));
+    let moved = now.is_empty()
+        && old["spec"]["storageClassName"].is_null()
+        && new["spec"]["storageClassName"] == before;
+    if now != before && !moved {
+        out.push(FieldError::invalid(path.join("."), now, validate::IMMUTABLE));
+    }
+    let path = ["spec", "volumeAttributesClassName"];
+    let applied = old["status"]["currentVolumeAttributesClassName"].is_string();
+    if applied && meta::text(new, &path).is_empty() && meta::at(new, &path) != meta::at(old, &path)
+    {
+        let to = if meta::at(new, &path).is_some() { "empty string" } else { "nil" };
+        let why = format!(
+            "update to {to} is forbidden when status.currentVolumeAttributesClassName is not nil"
+        );
+        out.push(FieldError::forbidden(path.join("."), why));
     }
 }
 
@@ -160,7 +252,8 @@ pub(super) fn short_modes(modes: &[&str]) -> String {
     short.collect::<Vec<_>>().join(",")
 }
 
-fn basic_amount(field: &Field, out: &mut Errors) {
+/// A quantity that may not be negative.
+pub(super) fn basic_amount(field: &Field, out: &mut Errors) {
     if let Some(amount) = validate::quantity(field.value()).filter(Quantity::is_negative) {
         out.push(field.invalid_as(amount.units(), "must be a valid resource quantity"));
     }

@@ -1,23 +1,30 @@
 //! CSIDriver.
 
+use std::collections::HashSet;
+
 use serde_json::json;
 
 use super::super::columns::{AGE, Cell, boolean, col, list, texts};
 use super::super::declared::Declared;
 use super::super::field::{Errors, Field};
-use super::super::fill::{child_mut, fill};
+use super::super::fill::{fill, map_mut};
 use super::super::rules::Rule;
+use super::super::validate;
+use super::strategy::StorageKind;
 use crate::object::{Value, meta};
 
 /// The CSIDriver's strategy.
-pub(in super::super) const CSI_DRIVER: Declared = Declared {
+pub(in super::super) const CSI_DRIVER: StorageKind = StorageKind { update, declared: DECLARED };
+
+const DECLARED: Declared = Declared {
     defaults,
+    warnings,
     rules: &[
         ("spec.fsGroupPolicy", Rule::MayBeOneOf(&["File", "None", "ReadWriteOnceWithFSType"])),
         ("spec.tokenRequests", Rule::Check(tokens)),
-        ("spec.volumeLifecycleModes[]", Rule::OneOf(&["Ephemeral", "Persistent"])),
+        ("spec", Rule::Check(spec)),
     ],
-    immutable: &["spec.attachRequired", "spec.volumeLifecycleModes"],
+    immutable: &["spec.volumeLifecycleModes"],
     generation: true,
     unconditional: false,
     columns: &[
@@ -52,23 +59,26 @@ fn or_unset(texts: &[&str]) -> Value {
 }
 
 fn defaults(object: &mut Value) {
-    let Some(spec) = child_mut(object, &["spec"]) else { return };
+    let Some(spec) = object.as_object_mut().and_then(|it| map_mut(it, "spec")) else { return };
     fill(spec, "attachRequired", true);
     fill(spec, "podInfoOnMount", false);
     fill(spec, "storageCapacity", false);
-    fill(spec, "fsGroupPolicy", "ReadWriteOnceWithFSType");
+    spec.entry("fsGroupPolicy").or_insert("ReadWriteOnceWithFSType".into());
+    spec.retain(|name, value| name != "volumeLifecycleModes" || *value != json!([]));
     fill(spec, "volumeLifecycleModes", json!(["Persistent"]));
     fill(spec, "requiresRepublish", false);
     fill(spec, "seLinuxMount", false);
+    // An alpha field, which upstream drops by default.
+    spec.remove("preventPodSchedulingIfMissing");
 }
 
 fn tokens(list: &Field, out: &mut Errors) {
-    for (at, request) in list.items().enumerate() {
+    let mut seen = HashSet::new();
+    for request in list.items() {
         let (audience, seconds) = (request.get("audience"), request.get("expirationSeconds"));
-        let twice =
-            list.items().take(at).any(|other| other.get("audience").text() == audience.text());
-        if twice {
+        if !seen.insert(audience.text()) {
             out.push(audience.duplicate());
+            continue;
         }
         if seconds.int().is_some_and(|seconds| seconds < 600) {
             out.push(seconds.invalid("may not specify a duration less than 10 minutes"));
@@ -77,4 +87,38 @@ fn tokens(list: &Field, out: &mut Errors) {
             out.push(seconds.invalid("may not specify a duration larger than 2^32 seconds"));
         }
     }
+}
+
+fn spec(spec: &Field, out: &mut Errors) {
+    const MODES: &[&str] = &["Persistent", "Ephemeral"];
+    let modes = spec.get("volumeLifecycleModes");
+    for mode in modes.items().filter(|mode| !MODES.contains(&mode.text())) {
+        out.push(modes.named("", mode.value()).not_supported(MODES));
+    }
+    let period = spec.get("nodeAllocatableUpdatePeriodSeconds");
+    if period.int().is_some_and(|seconds| seconds < 10) {
+        out.push(period.invalid("must be greater than or equal to 10 seconds"));
+    }
+    let in_secrets = spec.get("serviceAccountTokenInSecrets");
+    if in_secrets.is_set() && spec.get("tokenRequests").is_empty() {
+        let why = "serviceAccountTokenInSecrets is set but no tokenRequests are specified";
+        out.push(in_secrets.invalid(why));
+    }
+}
+
+fn update(new: &Field, old: &Field, out: &mut Errors) {
+    let (new, old) = (new.get("spec"), old.get("spec"));
+    // The path is misspelled upstream.
+    let attach = new.named("attachedRequired", new.get("attachRequired").value());
+    if old.get("attachRequired").is_set() {
+        validate::immutable(&attach, &old.get("attachRequired"), out);
+    }
+}
+
+fn warnings(driver: &Value, _old: Option<&Value>) -> Vec<String> {
+    let unset = driver["spec"]["serviceAccountTokenInSecrets"].is_null()
+        && !list(driver, &["spec", "tokenRequests"]).is_empty();
+    let text = "spec.serviceAccountTokenInSecrets is unset; if supported by this CSI driver, set \
+                to true to prevent possible logging of tokens in volume attributes";
+    Vec::from_iter(unset.then(|| text.to_owned()))
 }

@@ -1,15 +1,20 @@
 //! CSINode.
 
+use std::collections::{HashMap, HashSet};
+
 use super::super::columns::{AGE, Cell, int};
 use super::super::declared::Declared;
 use super::super::field::{Errors, Field};
 use super::super::rules::Rule;
 use super::super::{names, validate};
+use super::strategy::StorageKind;
 
 const NODE_ID_BYTES_MAX: usize = 256;
 
 /// The CSINode's strategy.
-pub(in super::super) const CSI_NODE: Declared = Declared {
+pub(in super::super) const CSI_NODE: StorageKind = StorageKind { update, declared: DECLARED };
+
+const DECLARED: Declared = Declared {
     rules: &[("spec.drivers", Rule::Check(drivers))],
     unconditional: false,
     columns: &[int("Drivers"), AGE],
@@ -18,10 +23,11 @@ pub(in super::super) const CSI_NODE: Declared = Declared {
 };
 
 fn drivers(list: &Field, out: &mut Errors) {
-    for (at, driver) in list.items().enumerate() {
+    let mut seen = HashSet::new();
+    for driver in list.items() {
         let (name, id) = (driver.get("name"), driver.get("nodeID"));
-        validate::required_format(&name, names::dns_subdomain, out);
-        if list.items().take(at).any(|other| other.get("name").text() == name.text()) {
+        super::driver_name(&name, out);
+        if !seen.insert(name.text()) {
             out.push(name.duplicate());
         }
         validate::required(&id, out);
@@ -30,6 +36,28 @@ fn drivers(list: &Field, out: &mut Errors) {
         }
         validate::non_negative(&driver.get("allocatable").get("count"), out);
         let keys = driver.get("topologyKeys");
-        keys.items().for_each(|key| validate::format(&key, names::qualified_name, out));
+        let mut seen = HashSet::new();
+        // Upstream reports these at the driver.
+        for key in keys.items().map(|key| driver.named("", key.value())) {
+            validate::required(&key, out);
+            if !seen.insert(key.text()) {
+                out.push(key.duplicate());
+            }
+            validate::format(&key, names::qualified_name, out);
+        }
+    }
+}
+
+/// Of a registered driver only `allocatable` may change.
+fn update(new: &Field, old: &Field, out: &mut Errors) {
+    let (new, old) = (new.get("spec"), old.get("spec"));
+    let (new, old) = (new.get("drivers"), old.get("drivers"));
+    let known: HashMap<_, _> = old.items().map(|it| (it.get("name").text(), it.value())).collect();
+    for driver in new.items() {
+        let Some(before) = known.get(driver.get("name").text()) else { continue };
+        let same = |name: &str| validate::same(driver.get(name).value(), &before[name]);
+        if !same("nodeID") || !same("topologyKeys") {
+            out.push(new.invalid_as(driver.value().clone(), validate::IMMUTABLE));
+        }
     }
 }

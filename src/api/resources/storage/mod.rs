@@ -4,11 +4,15 @@ pub(super) mod csidriver;
 pub(super) mod csinode;
 pub(super) mod csistoragecapacity;
 pub(super) mod storageclass;
+pub(super) mod strategy;
+#[cfg(test)]
+mod tests;
 pub(super) mod volumeattachment;
 pub(super) mod volumeattributesclass;
 
 use super::field::{Errors, Field};
 use super::names;
+use super::podspec::sources::driver_name;
 
 /// Bytes of all of a class's parameters.
 const PARAMETER_BYTES_MAX: usize = 256 * 1024;
@@ -28,7 +32,7 @@ fn provisioner(field: &Field, out: &mut Errors) {
 
 fn parameters(field: &Field, out: &mut Errors) {
     if field.len() > PARAMETERS_MAX {
-        out.push(field.too_long(PARAMETERS_MAX));
+        return out.push(field.too_long(PARAMETERS_MAX));
     }
     let mut bytes = 0;
     for (key, value) in field.entries() {
@@ -40,4 +44,9 @@ fn parameters(field: &Field, out: &mut Errors) {
     if bytes > PARAMETER_BYTES_MAX {
         out.push(field.too_long(PARAMETER_BYTES_MAX));
     }
+}
+
+/// The name of another object; an empty one is invalid rather than missing.
+fn object_name(field: &Field, out: &mut Errors) {
+    super::validate::format(field, names::dns_subdomain, out);
 }

@@ -3,18 +3,27 @@
 use serde_json::json;
 
 use super::super::columns::{AGE, Cell, boolean, col};
+use super::super::core::persistentvolume::spec::check_inline;
 use super::super::declared::Declared;
 use super::super::field::{Errors, Field};
-use super::super::names;
 use super::super::rules::Rule;
+use super::super::validate;
+use super::strategy::StorageKind;
+
+const METADATA_BYTES_MAX: usize = 256 * 1024;
+const MESSAGE_BYTES_MAX: usize = 1024;
 
 /// The VolumeAttachment's strategy.
-pub(in super::super) const VOLUME_ATTACHMENT: Declared = Declared {
+pub(in super::super) const VOLUME_ATTACHMENT: StorageKind =
+    StorageKind { declared: DECLARED, update: |_, _, _| {} };
+
+const DECLARED: Declared = Declared {
     rules: &[
-        ("spec.attacher", Rule::Is(names::dns_subdomain)),
+        ("spec.attacher", Rule::Check(super::driver_name)),
         ("spec.source", Rule::Check(source)),
-        ("spec.nodeName", Rule::Is(names::dns_subdomain)),
+        ("spec.nodeName", Rule::Check(super::object_name)),
     ],
+    status_rules: &[("status", Rule::Check(status))],
     immutable: &["spec"],
     unconditional: false,
     new_status: || Some(json!({ "attached": false })),
@@ -38,6 +47,24 @@ fn source(source: &Field, out: &mut Errors) {
         (false, true) if name.text().is_empty() => {
             out.push(name.required("must specify non empty persistentVolumeName"));
         }
+        (true, false) => check_inline(&inline, out),
         _ => {}
+    }
+    if name.is_set() {
+        super::object_name(&name, out);
+    }
+}
+
+fn status(status: &Field, out: &mut Errors) {
+    let metadata = status.get("attachmentMetadata");
+    let bytes: usize = metadata.entries().map(|(key, value)| key.len() + value.text().len()).sum();
+    if bytes > METADATA_BYTES_MAX {
+        out.push(metadata.too_long(METADATA_BYTES_MAX));
+    }
+    for error in [status.get("attachError"), status.get("detachError")] {
+        if error.get("message").text().len() > MESSAGE_BYTES_MAX {
+            out.push(error.get("message").too_long(MESSAGE_BYTES_MAX));
+        }
+        validate::in_range(&error.get("errorCode"), 0, i32::MAX.into(), out);
     }
 }

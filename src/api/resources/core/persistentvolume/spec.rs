@@ -1,0 +1,179 @@
+//! Validation of a PersistentVolume's spec, also inline in a VolumeAttachment.
+
+use crate::api::resources::core::persistentvolumeclaim::{
+    VOLUME_MODES, access_modes, basic_amount,
+};
+use crate::api::resources::field::{Errors, Field};
+use crate::api::resources::podspec::{scheduling, sources};
+use crate::api::resources::{names, validate};
+use crate::object::quantity::Quantity;
+
+const RECLAIM: &[&str] = &["Delete", "Recycle", "Retain"];
+/// The sources a volume may have; one of them.
+pub(super) const SOURCES: &[&str] = &[
+    "hostPath",
+    "gcePersistentDisk",
+    "awsElasticBlockStore",
+    "glusterfs",
+    "flocker",
+    "nfs",
+    "rbd",
+    "quobyte",
+    "cephfs",
+    "iscsi",
+    "cinder",
+    "fc",
+    "flexVolume",
+    "azureFile",
+    "vsphereVolume",
+    "photonPersistentDisk",
+    "portworxVolume",
+    "azureDisk",
+    "scaleIO",
+    "local",
+    "storageos",
+    "csi",
+];
+const CSI_SECRETS: [&str; 4] = [
+    "controllerPublishSecretRef",
+    "controllerExpandSecretRef",
+    "nodePublishSecretRef",
+    "nodeExpandSecretRef",
+];
+
+/// The spec of the PersistentVolume `name`.
+pub(super) fn check(name: &str, spec: &Field, out: &mut Errors) {
+    let (modes, capacity) = (spec.get("accessModes"), spec.get("capacity"));
+    validate::required(&modes, out);
+    access_modes(&modes, out);
+    validate::required(&capacity, out);
+    if capacity.len() > 1 || !capacity.key("storage").is_set() {
+        out.push(capacity.not_supported(&["storage"]));
+    }
+    for (_, size) in capacity.entries() {
+        basic_amount(&size, out);
+        if let Some(amount) = validate::quantity(size.value()).filter(|it| *it <= Quantity::ZERO) {
+            out.push(size.invalid_as(amount.to_string(), validate::NOT_POSITIVE));
+        }
+    }
+    let (policy, affinity) = (spec.get("persistentVolumeReclaimPolicy"), spec.get("nodeAffinity"));
+    validate::optional_one_of(&policy, RECLAIM, out);
+    let required = affinity.get("required");
+    if required.is_set() {
+        scheduling::node_selector(&required, out);
+    } else if affinity.is_set() {
+        out.push(required.required("must specify required node constraints"));
+    }
+    one_source(name, spec, out);
+    let path = std::path::Path::new(spec.get("hostPath").get("path").text());
+    if path.has_root() && path.parent().is_none() && policy.text() == "Recycle" {
+        out.push(policy.forbidden("may not be 'recycle' for a hostPath mount of '/'"));
+    }
+    validate::optional_format(&spec.get("storageClassName"), names::dns_subdomain, out);
+    validate::optional_one_of(&spec.get("volumeMode"), VOLUME_MODES, out);
+    let class = spec.get("volumeAttributesClassName");
+    validate::optional_format(&class, names::dns_subdomain, out);
+    if class.is_set() && class.is_empty() {
+        out.push(class.required("an empty string is disallowed"));
+    }
+    if class.is_set() && !spec.get("csi").is_set() {
+        out.push(
+            spec.get("csi").required("has to be specified when using volumeAttributesClassName"),
+        );
+    }
+}
+
+/// The `inlineVolumeSpec` of a VolumeAttachment.
+pub(in crate::api::resources) fn check_inline(spec: &Field, out: &mut Errors) {
+    const CONTEXT: &str = "in the context of inline volumes";
+    let given = ["claimRef", "nodeAffinity"].into_iter().filter(|name| spec.get(name).is_set());
+    let filled =
+        ["capacity", "storageClassName"].into_iter().filter(|name| !spec.get(name).is_empty());
+    for name in given.chain(filled) {
+        out.push(spec.get(name).forbidden(format!("may not be specified {CONTEXT}")));
+    }
+    if !spec.get("csi").is_set() {
+        out.push(spec.get("csi").required(&format!("has to be specified {CONTEXT}")));
+    }
+    validate::required(&spec.get("accessModes"), out);
+    access_modes(&spec.get("accessModes"), out);
+    let (policy, mode) = (spec.get("persistentVolumeReclaimPolicy"), spec.get("volumeMode"));
+    if !matches!(policy.text(), "" | "Retain") {
+        out.push(policy.forbidden(format!("may only be Retain {CONTEXT}")));
+    }
+    one_source("", spec, out);
+    if mode.is_set() && mode.text() != "Filesystem" {
+        out.push(
+            mode.forbidden(format!("may not specify volumeMode other than Filesystem {CONTEXT}")),
+        );
+    }
+}
+
+fn one_source(volume: &str, spec: &Field, out: &mut Errors) {
+    let mut given = SOURCES.iter().copied().filter(|name| spec.get(name).is_set());
+    match given.next() {
+        Some(name) => source(volume, name, spec, out),
+        None => out.push(spec.required("must specify a volume type")),
+    }
+    for name in given {
+        let shown = if name == "cephfs" { "cephFS" } else { name };
+        out.push(spec.get(shown).forbidden("may not specify more than 1 volume type"));
+    }
+}
+
+fn source(volume: &str, name: &str, spec: &Field, out: &mut Errors) {
+    let source = spec.get(name);
+    match name {
+        "csi" => {
+            sources::driver_name(&source.get("driver"), out);
+            validate::required(&source.get("volumeHandle"), out);
+            for secret in CSI_SECRETS.iter().map(|name| source.get(name)).filter(Field::is_set) {
+                validate::required_format(&secret.get("name"), names::dns_subdomain, out);
+                validate::required_format(&secret.get("namespace"), names::dns_label, out);
+            }
+        }
+        // Upstream reports it under this path.
+        "gcePersistentDisk" => {
+            sources::check(name, &spec.named("persistentDisk", source.value()), out)
+        }
+        "local" => {
+            validate::required(&source.get("path"), out);
+            validate::no_backsteps(&source.get("path"), out);
+            if !spec.get("nodeAffinity").is_set() {
+                out.push(spec.get("nodeAffinity").required("Local volume requires node affinity"));
+            }
+        }
+        _ => {
+            sources::check(name, &source, out);
+            beyond_pods(volume, name, &source, out);
+        }
+    }
+}
+
+/// What a source must satisfy in a PersistentVolume but not in a pod.
+fn beyond_pods(volume: &str, name: &str, source: &Field, out: &mut Errors) {
+    let secret = source.get("secretRef");
+    match name {
+        "cinder" | "storageos" if secret.is_set() => {
+            validate::required(&secret.get("namespace"), out)
+        }
+        "azureFile" if source.get("secretNamespace").is_set() => {
+            validate::required(&source.get("secretNamespace"), out)
+        }
+        "glusterfs" if source.get("endpointsNamespace").is_set() => {
+            validate::format(&source.get("endpointsNamespace"), names::dns_label, out);
+        }
+        "iscsi" => {
+            let portal = source.get("targetPortal").text();
+            if source.get("initiatorName").is_set() && volume.len() + 1 + portal.len() > 64 {
+                let why = "Total length of <volume name>:<iscsi.targetPortal> must be under 64 \
+                           characters if iscsi.initiatorName is specified.";
+                out.push(source.get("targetportal").invalid_as(portal, why));
+            }
+            if secret.is_set() {
+                validate::required(&secret.get("name"), out);
+            }
+        }
+        _ => {}
+    }
+}

@@ -1,0 +1,78 @@
+//! Validation of the storage kinds, volumes and claims.
+
+use serde_json::{Value, json};
+
+use super::super::core::persistentvolume::PersistentVolume;
+use super::super::core::persistentvolumeclaim::PersistentVolumeClaim;
+use super::super::testing::{created, errors_of_create, errors_of_update};
+use super::csinode::CSI_NODE;
+use super::storageclass::STORAGE_CLASS;
+use crate::object::storage_class::PROVISIONER;
+
+fn fields(errors: Vec<String>) -> String {
+    errors.iter().filter_map(|error| error.split(':').next()).collect::<Vec<_>>().join(" ")
+}
+
+fn volume(driver: &str, label: &str) -> Value {
+    let term = json!({"matchExpressions": [{"key": label, "operator": "Exists"}]});
+    let spec = json!({"accessModes": ["ReadWriteOnce"], "capacity": {"storage": "1Gi"},
+        "csi": {"driver": driver, "volumeHandle": "h"},
+        "nodeAffinity": {"required": {"nodeSelectorTerms": [term]}}});
+    created(&PersistentVolume, json!({"spec": spec}))
+}
+
+#[test]
+fn a_volume_names_a_valid_driver() {
+    assert_eq!(fields(errors_of_create(&PersistentVolume, &volume("Example.com", "a"))), "");
+    assert_eq!(fields(errors_of_create(&PersistentVolume, &volume("a b", "a"))), "spec.csi.driver");
+}
+
+#[test]
+fn node_affinity_may_only_move_from_beta_labels() {
+    let (beta, ga) = (volume("d", "beta.kubernetes.io/os"), volume("d", "kubernetes.io/os"));
+    assert_eq!(fields(errors_of_update(&PersistentVolume, "", &ga, &beta)), "");
+    assert_eq!(fields(errors_of_update(&PersistentVolume, "", &beta, &ga)), "nodeAffinity");
+}
+
+#[test]
+fn data_sources_are_mirrored_and_unknown_ones_dropped() {
+    let source = json!({"apiGroup": "example.com", "kind": "Backup", "name": "b"});
+    let claim = |field: &str| created(&PersistentVolumeClaim, json!({"spec": {field: source}}));
+    assert_eq!(claim("dataSourceRef")["spec"]["dataSource"], source);
+    assert_eq!(claim("dataSource")["spec"], json!({"volumeMode": "Filesystem"}));
+}
+
+#[test]
+fn only_the_built_in_class_can_be_replaced_in_place() {
+    let class = |name: &str, by: &str| {
+        let class = json!({"metadata": {"name": name}, "provisioner": by,
+            "volumeBindingMode": "WaitForFirstConsumer"});
+        created(&STORAGE_CLASS, class)
+    };
+    let change = |name, from, to| {
+        fields(errors_of_update(&STORAGE_CLASS, "", &class(name, to), &class(name, from)))
+    };
+    assert_eq!(change("local-path", PROVISIONER, "rancher.io/local-path"), "");
+    assert_eq!(change("local-path", "rancher.io/local-path", PROVISIONER), "provisioner");
+    assert_eq!(change("other", PROVISIONER, "rancher.io/local-path"), "provisioner");
+}
+
+#[test]
+fn a_local_path_class_is_refused_with_options_that_would_have_no_effect() {
+    let class = json!({"provisioner": PROVISIONER, "mountOptions": ["noatime"],
+        "parameters": {"enforceSize": "yes", "path": "/x"}});
+    assert_eq!(
+        fields(errors_of_create(&STORAGE_CLASS, &created(&STORAGE_CLASS, class))),
+        "parameters[enforceSize] parameters[path] mountOptions volumeBindingMode"
+    );
+}
+
+#[test]
+fn of_a_registered_driver_only_the_limit_may_change() {
+    let node = |id: &str, count: u8| json!({"spec": {"drivers": [{"name": "d", "nodeID": id, "allocatable": {"count": count}}]}});
+    assert_eq!(fields(errors_of_update(&CSI_NODE, "", &node("a", 2), &node("a", 1))), "");
+    assert_eq!(
+        fields(errors_of_update(&CSI_NODE, "", &node("b", 1), &node("a", 1))),
+        "spec.drivers"
+    );
+}
