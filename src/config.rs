@@ -283,7 +283,8 @@ pub fn usual_file() -> Option<PathBuf> {
 
 /// What a configuration file says, by the names of the flags.
 fn read_file(path: &Path) -> Result<Map<String, Value>, Error> {
-    let text = std::fs::read_to_string(path)
+    let text = std::fs::File::open(path)
+        .and_then(crate::stdx::text::read)
         .map_err(|source| Error::Read { path: path.to_owned(), source })?;
     let fault = |what: String| Error::File { path: path.to_owned(), what };
     let parsed: Value =

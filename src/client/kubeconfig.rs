@@ -79,7 +79,7 @@ pub fn load(path: &Path, context: Option<&str>) -> Result<Access, Error> {
         ("", "") => None,
         ("", file) => {
             let file = base.join(file);
-            let read = std::fs::read_to_string(&file);
+            let read = std::fs::File::open(&file).and_then(crate::stdx::text::read);
             Some(read.map_err(|error| Error::Read(file, error))?.trim().to_owned())
         }
         (token, _) => Some(token.to_owned()),

@@ -14,3 +14,4 @@ pub mod seal;
 pub mod spdy;
 pub mod streams;
 pub mod tasks;
+pub(crate) mod text;

@@ -268,6 +268,7 @@ impl<'a> Root<'a> {
     }
 }
 
+
 #[cfg(test)]
 #[path = "tests.rs"]
 mod beside_others;

@@ -240,10 +240,10 @@ impl Identity {
 pub fn read_token(file: Option<&Path>) -> anyhow::Result<Option<String>> {
     match file {
         Some(path) if path == Path::new("-") => {
-            Ok(Some(std::io::read_to_string(std::io::stdin())?))
+            Ok(Some(crate::stdx::text::read(std::io::stdin())?))
         }
         Some(path) => {
-            let read = std::fs::read_to_string(path);
+            let read = std::fs::File::open(path).and_then(crate::stdx::text::read);
             Ok(Some(read.with_context(|| format!("cannot read --token-file {}", path.display()))?))
         }
         None => Ok(std::env::var("CLUSTERD_TOKEN").ok().filter(|text| !text.is_empty())),

@@ -51,7 +51,8 @@ impl Patch {
     pub async fn run(&self, session: &Session) -> anyhow::Result<i32> {
         let text = match (&self.patch, &self.patch_file) {
             (Some(text), _) => text.clone(),
-            (None, Some(path)) => std::fs::read_to_string(path)
+            (None, Some(path)) => std::fs::File::open(path)
+                .and_then(crate::stdx::text::read)
                 .map_err(|error| anyhow::anyhow!("unable to read patch file: {error}"))?,
             (None, None) => anyhow::bail!(
                 "must specify --patch or --patch-file containing the contents of the patch"
