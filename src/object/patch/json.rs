@@ -8,6 +8,40 @@ use crate::object::schema::decode::{depth, json_word};
 use crate::object::{Map, Status, Value};
 use crate::stdx::limits::{BODY_DEPTH_MAX, JSON_PATCH_COPY_BYTES_MAX, JSON_PATCH_OPERATIONS_MAX};
 
+/// Values that the copies of one patch may add. The byte limit does not bound memory: a map of ten
+/// bytes takes over 600.
+const COPIED_VALUES_MAX: usize = 50_000;
+/// Values that one patch may move. The depth of each is checked again.
+const MOVED_VALUES_MAX: usize = 5_000_000;
+
+/// What the operations have cost so far.
+#[derive(Default)]
+struct Cost {
+    copied_bytes: usize,
+    copied_values: usize,
+    moved_values: usize,
+}
+
+fn count_values(value: &Value) -> usize {
+    1 + match value {
+        Value::Object(map) => map.values().map(count_values).sum::<usize>(),
+        Value::Array(items) => items.iter().map(count_values).sum(),
+        _ => 0,
+    }
+}
+
+/// Adds the values in `value` to `total`, which may not exceed `limit`.
+fn charge(total: &mut usize, value: &Value, limit: usize, kind: &str) -> Result<(), String> {
+    *total += count_values(value);
+    if *total > limit {
+        return Err(format!(
+            "Unable to complete the {kind}, the accumulated size is {total} values, exceeding the \
+             limit {limit}"
+        ));
+    }
+    Ok(())
+}
+
 /// Applies the operations in order; the first that fails refuses the whole patch.
 pub fn apply(current: &Value, ops: &Value) -> Result<Value, Status> {
     let Value::Array(ops) = ops else {
@@ -23,7 +57,7 @@ pub fn apply(current: &Value, ops: &Value) -> Result<Value, Status> {
         )));
     }
     let mut document = current.clone();
-    let mut copied = 0;
+    let mut cost = Cost::default();
     for op in ops {
         let Value::Object(op) = op else {
             let what = json_word(op);
@@ -31,7 +65,7 @@ pub fn apply(current: &Value, ops: &Value) -> Result<Value, Status> {
                 "json: cannot unmarshal {what} into Go value of type jsonpatch.Operation"
             )));
         };
-        one(&mut document, op, &mut copied).map_err(unprocessable)?;
+        one(&mut document, op, &mut cost).map_err(unprocessable)?;
     }
     Ok(document)
 }
@@ -49,7 +83,7 @@ pub fn unknown_fields(ops: &Value) -> Vec<String> {
     all
 }
 
-fn one(document: &mut Value, op: &Map, copied: &mut usize) -> Result<(), String> {
+fn one(document: &mut Value, op: &Map, cost: &mut Cost) -> Result<(), String> {
     let kind = op.get("op").and_then(Value::as_str).unwrap_or("unknown");
     let text = |name: &str, missing: &str| match op.get(name) {
         Some(Value::String(text)) => Ok(text.as_str()),
@@ -64,6 +98,7 @@ fn one(document: &mut Value, op: &Map, copied: &mut usize) -> Result<(), String>
         "replace" => replace(document, path()?, value()),
         "move" => {
             let value = take(document, from()?, kind)?;
+            charge(&mut cost.moved_values, &value, MOVED_VALUES_MAX, kind)?;
             add(document, path()?, value, kind)
         }
         "copy" => {
@@ -74,7 +109,9 @@ fn one(document: &mut Value, op: &Map, copied: &mut usize) -> Result<(), String>
                 ),
                 Some(error) => format!("error in copy for from: '{from}': {error}"),
             })?;
-            let value = value.cloned().unwrap_or_default();
+            let value = value.unwrap_or(&Value::Null);
+            charge(&mut cost.copied_values, value, COPIED_VALUES_MAX, kind)?;
+            let (value, copied) = (value.clone(), &mut cost.copied_bytes);
             *copied += value.to_string().len();
             if *copied > JSON_PATCH_COPY_BYTES_MAX {
                 return Err(format!(
@@ -242,6 +279,13 @@ mod tests {
         let status = apply(&json!({"a": {"b": [1, 2, 3]}}), &ops).unwrap_err();
         assert_eq!((status.code, status.reason.as_str()), (422, "Invalid"));
         status.details.unwrap().causes[0].message.clone()
+    }
+
+    #[test]
+    fn copies_of_small_maps_are_limited_by_their_number() {
+        let copy = |n| json!({"op": "copy", "from": "/data", "path": format!("/data/{n}")});
+        let error = apply(&json!({"data": {"a": "b"}}), &(0..40).map(copy).collect()).unwrap_err();
+        assert!(format!("{error:?}").contains("65534 values, exceeding the limit"), "{error:?}");
     }
 
     #[test]

@@ -8,6 +8,7 @@ mod protobuf;
 mod scalars;
 mod scan;
 mod yaml;
+mod yaml_guard;
 
 use std::borrow::Cow;
 

@@ -10,23 +10,55 @@ use std::fmt;
 
 use serde::de::{self, DeserializeSeed, Deserializer, MapAccess, SeqAccess, Visitor};
 
-use super::scan::Node;
+use super::scan::{self, Node};
+use super::yaml_guard;
 use crate::stdx::limits::{BODY_DEPTH_MAX, REQUEST_BODY_BYTES_MAX, YAML_ALIAS_NODES_MAX};
+use crate::stdx::text::to_utf8;
 
 /// Bytes of text that one document may always expand to. A longer one, which is a file and no body, may
 /// expand to twice its length, because some escapes are shorter than what they stand for.
 const TEXT_BYTES_MIN: usize = 2 * REQUEST_BODY_BYTES_MAX;
 
+/// Tokens of a request body that is not JSON. The parser buffers about 100 bytes for each.
+const BODY_TOKENS_MAX: usize = 500_000;
+
 /// The first document.
-pub(super) fn parse(text: &[u8]) -> Result<Node<'static>, String> {
+pub(super) fn parse(text: &[u8]) -> Result<Node<'_>, String> {
+    // Clients send server-side apply as JSON, which needs a fraction of the time and memory.
+    if let Ok(mut node) = scan::json(text) {
+        resolve_as_yaml(&mut node);
+        return Ok(node);
+    }
+    let text = &*to_utf8(text);
+    yaml_guard::check(text, BODY_TOKENS_MAX)?;
     match serde_yaml::Deserializer::from_slice(text).next() {
-        Some(document) => read(document, &Budget::of(text)),
+        Some(document) => {
+            let budget = Budget::of(text);
+            read(document, &Budget { nodes: budget.nodes.min(BODY_TOKENS_MAX), ..budget })
+        }
         None => Ok(Node::Null),
+    }
+}
+
+/// Gives the scalars of a JSON text the form that the YAML parser gives them.
+fn resolve_as_yaml(node: &mut Node<'_>) {
+    match node {
+        Node::String(text) => *node = Node::Plain(std::mem::take(text)),
+        Node::Number(text) if text.contains(['.', 'e', 'E']) => {
+            if let Ok(number) = text.parse::<f64>() {
+                *text = number.to_string().into();
+            }
+        }
+        Node::Array(items) => items.iter_mut().for_each(resolve_as_yaml),
+        Node::Object(fields) => fields.iter_mut().for_each(|(_, value)| resolve_as_yaml(value)),
+        _ => {}
     }
 }
 
 /// Every document.
 pub(super) fn parse_all(text: &[u8]) -> Result<Vec<Node<'static>>, String> {
+    let text = &*to_utf8(text);
+    yaml_guard::check(text, usize::MAX)?;
     let budget = Budget::of(text);
     serde_yaml::Deserializer::from_slice(text).map(|document| read(document, &budget)).collect()
 }

@@ -1,0 +1,266 @@
+//! Checks the limits of a YAML text in one linear pass, before the parser sees it.
+//!
+//! libyaml takes quadratic time in the depth of flow collections, and serde_yaml buffers all events of
+//! a document before a visitor can refuse any. Brackets count only outside scalars and comments, so
+//! this follows libyaml's tokenizer exactly on valid input. Syntax errors are left to the parser.
+
+use crate::stdx::limits::BODY_DEPTH_MAX;
+
+/// Bytes of the `%` directives of one document. The parser copies a `%TAG` prefix into each use.
+const DIRECTIVE_BYTES_MAX: usize = 256;
+
+/// Refuses a text that nests too deep or has more than `tokens_max` tokens.
+pub(super) fn check(text: &[u8], tokens_max: usize) -> Result<(), String> {
+    let mut scanner = Scanner { rest: text, key_allowed: true, ..Scanner::default() };
+    let mut tokens = 0;
+    while let Some(first) = scanner.skip_to_token() {
+        let (line, column) = (scanner.line + 1, scanner.column + 1);
+        scanner.token(first);
+        tokens += 1;
+        let problem = if scanner.flow_depth + scanner.indents.len() > BODY_DEPTH_MAX {
+            format!("exceeded max depth of {BODY_DEPTH_MAX}")
+        } else if tokens > tokens_max {
+            format!("more than {tokens_max} tokens (send a document this large as JSON)")
+        } else if scanner.directive_bytes > DIRECTIVE_BYTES_MAX {
+            format!("more than {DIRECTIVE_BYTES_MAX} bytes of % directives")
+        } else {
+            continue;
+        };
+        return Err(format!("{problem} at line {line} column {column}"));
+    }
+    Ok(())
+}
+
+#[derive(Default)]
+struct Scanner<'a> {
+    rest: &'a [u8],
+    line: usize,
+    /// In characters.
+    column: usize,
+    flow_depth: usize,
+    /// The column of each open block collection.
+    indents: Vec<usize>,
+    /// Whether an implicit key may start at the next token.
+    key_allowed: bool,
+    /// Line and column of what a `:` would make a block mapping's key.
+    key: Option<(usize, usize)>,
+    directive_bytes: usize,
+}
+
+/// The length of the line break that `text` starts with, or 0.
+fn line_break(text: &[u8]) -> usize {
+    match text {
+        [b'\r', b'\n', ..] | [0xc2, 0x85, ..] => 2,
+        [b'\r' | b'\n', ..] => 1,
+        [0xe2, 0x80, 0xa8 | 0xa9, ..] => 3,
+        _ => 0,
+    }
+}
+
+/// Whether `text` is empty or starts with white space.
+fn is_blank(text: &[u8]) -> bool {
+    matches!(text, [] | [b' ' | b'\t', ..]) || line_break(text) > 0
+}
+
+impl Scanner<'_> {
+    /// Consumes one byte or one line break.
+    fn advance(&mut self) {
+        match (line_break(self.rest), self.rest) {
+            (_, []) => {}
+            (0, [byte, rest @ ..]) => {
+                self.column += usize::from(byte & 0xc0 != 0x80);
+                self.rest = rest;
+            }
+            (length, rest) => {
+                (self.rest, self.line, self.column) = (&rest[length..], self.line + 1, 0);
+            }
+        }
+    }
+
+    /// Consumes input until `stop`, which never sees an empty slice, is true.
+    fn skip_until(&mut self, stop: impl Fn(&[u8]) -> bool) {
+        while !self.rest.is_empty() && !stop(self.rest) {
+            self.advance();
+        }
+    }
+
+    fn skip_to_line_end(&mut self) {
+        self.skip_until(|rest| line_break(rest) > 0);
+    }
+
+    fn skip_to_token(&mut self) -> Option<u8> {
+        loop {
+            match self.rest {
+                [0xef, 0xbb, 0xbf, rest @ ..] if self.column == 0 => {
+                    (self.rest, self.column) = (rest, 1);
+                }
+                [b' ' | b'\t', ..] => self.advance(),
+                [b'#', ..] => self.skip_to_line_end(),
+                rest if line_break(rest) > 0 => {
+                    self.advance();
+                    self.key_allowed = true;
+                }
+                rest => return rest.first().copied(),
+            }
+        }
+    }
+
+    fn at_document_marker(&self) -> bool {
+        self.column == 0
+            && (self.rest.starts_with(b"---") || self.rest.starts_with(b"..."))
+            && is_blank(&self.rest[3..])
+    }
+
+    /// The first column that is inside the innermost block collection.
+    fn inner_column(&self) -> usize {
+        self.indents.last().map_or(0, |indent| indent + 1)
+    }
+
+    fn token(&mut self, first: u8) {
+        let in_flow = self.flow_depth > 0;
+        while !in_flow && self.indents.last().is_some_and(|indent| *indent > self.column) {
+            self.indents.pop();
+        }
+        if self.at_document_marker() {
+            self.indents.clear();
+            (self.rest, self.column) = (&self.rest[3..], 3);
+            (self.key_allowed, self.directive_bytes) = (false, 0);
+            return;
+        }
+        match first {
+            b'%' if self.column == 0 => {
+                let before = self.rest.len();
+                self.skip_to_line_end();
+                self.directive_bytes += before - self.rest.len();
+            }
+            b']' | b'}' => {
+                self.flow_depth = self.flow_depth.saturating_sub(1);
+                self.key_allowed = false;
+                self.advance();
+            }
+            b',' => self.advance(),
+            b'?' | b':' if in_flow => self.advance(),
+            b'-' | b'?' | b':' if is_blank(&self.rest[1..]) => self.block_indicator(first),
+            b'|' | b'>' if !in_flow => self.block_scalar(),
+            _ => self.node(first),
+        }
+    }
+
+    fn block_indicator(&mut self, indicator: u8) {
+        if self.flow_depth == 0 {
+            let key = self.key.take().filter(|(line, _)| indicator == b':' && *line == self.line);
+            let column = key.map_or(self.column, |(_, column)| column);
+            if column >= self.inner_column() {
+                self.indents.push(column);
+            }
+            self.key_allowed = key.is_none();
+        }
+        self.advance();
+    }
+
+    /// A token that can start an implicit key.
+    fn node(&mut self, first: u8) {
+        if std::mem::take(&mut self.key_allowed) && self.flow_depth == 0 {
+            self.key = Some((self.line, self.column));
+        }
+        self.advance();
+        match first {
+            b'[' | b'{' => self.flow_depth += 1,
+            b'*' | b'&' => self.skip_until(|rest| {
+                !(rest[0].is_ascii_alphanumeric() || matches!(rest[0], b'_' | b'-'))
+            }),
+            b'!' => {
+                if self.rest.starts_with(b"<") {
+                    self.skip_until(|rest| rest[0] == b'>');
+                }
+                self.skip_until(|rest| is_blank(rest) || rest[0] == b',');
+            }
+            b'"' | b'\'' => self.quoted_scalar(first),
+            _ => self.plain_scalar(),
+        }
+    }
+
+    fn quoted_scalar(&mut self, quote: u8) {
+        while let Some(&byte) = self.rest.first() {
+            let is_escape =
+                matches!((quote, self.rest), (b'"', [b'\\', ..]) | (b'\'', [b'\'', b'\'', ..]));
+            self.advance();
+            if is_escape {
+                self.advance();
+            } else if byte == quote {
+                return;
+            }
+        }
+    }
+
+    fn plain_scalar(&mut self) {
+        let in_flow = self.flow_depth > 0;
+        let ends = |rest: &[u8]| match rest {
+            [] => true,
+            [b':', after @ ..] => is_blank(after),
+            [b',' | b'[' | b']' | b'{' | b'}', ..] => in_flow,
+            _ => false,
+        };
+        loop {
+            self.skip_until(|rest| is_blank(rest) || ends(rest));
+            let line = self.line;
+            self.skip_until(|rest| !is_blank(rest));
+            self.key_allowed = self.line > line;
+            let dedented = !in_flow && self.column < self.inner_column();
+            let comment = self.rest.starts_with(b"#");
+            if ends(self.rest) || dedented || comment || self.at_document_marker() {
+                return;
+            }
+        }
+    }
+
+    fn block_scalar(&mut self) {
+        (self.key, self.key_allowed) = (None, true);
+        let mut indent = match self.rest {
+            [_, digit @ b'1'..=b'9', ..] | [_, b'+' | b'-', digit @ b'1'..=b'9', ..] => {
+                Some(self.indents.last().unwrap_or(&0) + usize::from(digit - b'0'))
+            }
+            _ => None,
+        };
+        // Without an indicator, the first line with content and the empty ones before it decide.
+        let mut detected = self.inner_column().max(1);
+        while !self.rest.is_empty() {
+            self.skip_to_line_end();
+            self.advance();
+            while self.rest.starts_with(b" ") && indent.is_none_or(|indent| self.column < indent) {
+                self.advance();
+            }
+            detected = detected.max(self.column);
+            if line_break(self.rest) == 0 && self.column != *indent.get_or_insert(detected) {
+                return;
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn brackets_count_only_outside_scalars_and_comments() {
+        let passes =
+            |text: &str| check(text.replace('@', &"[".repeat(200)).as_bytes(), 999).is_ok();
+        for text in ["a: '@'", "a: \"\\\"@\"", "a: b@", "a: b\n @", "# @", "- a: |\n   @\n\n   @"] {
+            assert!(passes(text), "{text}");
+        }
+        for text in ["a: @", "a: it's\nb: @", "a: '\\'\nb: @", "- a: |\n  b: @", "#\u{85}@"] {
+            assert!(!passes(text), "{text}");
+        }
+    }
+
+    #[test]
+    fn each_limit_is_reported_with_its_position() {
+        let error = |text: String| check(text.as_bytes(), 200).unwrap_err();
+        let deep = format!("x: {}", "[".repeat(300_000));
+        assert_eq!(error(deep), "exceeded max depth of 120 at line 1 column 123");
+        assert_eq!(error("- ".repeat(999)), "exceeded max depth of 120 at line 1 column 241");
+        assert!(error("- a\n".repeat(999)).ends_with("as JSON) at line 101 column 1"));
+        assert!(error(format!("%TAG ! {}", "a".repeat(999))).contains("% directives"));
+    }
+}
