@@ -304,7 +304,7 @@ impl<T: Object> Informer<T> {
     }
 
     fn decode(bytes: &[u8]) -> Option<(ObjectKey, Arc<T>)> {
-        let mut object: T = match serde_json::from_slice(bytes) {
+        let mut object = match T::from_json(bytes) {
             Ok(object) => object,
             Err(error) => {
                 tracing::error!(kind = T::KIND, "an object can't be decoded: {error}");

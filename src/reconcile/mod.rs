@@ -16,6 +16,7 @@ pub mod queue;
 pub mod recorder;
 pub mod reflector;
 pub(crate) mod storage;
+mod zero_values;
 
 use std::fmt;
 
@@ -24,7 +25,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::client::Target;
-use crate::object::{Gvr, Value};
+use crate::object::{Gvk, Gvr, Value};
 
 pub use change::{Change, Executor};
 pub use driver::{Action, Controller};
@@ -108,7 +109,16 @@ pub trait Object:
 
     /// Reads the untyped form.
     fn from_value(value: Value) -> serde_json::Result<Self> {
-        serde_json::from_value(value)
+        Self::from_json(&serde_json::to_vec(&value)?)
+    }
+
+    /// Reads JSON as the API serves it.
+    fn from_json(bytes: &[u8]) -> serde_json::Result<Self> {
+        serde_json::from_slice(bytes).or_else(|_| {
+            let mut value = serde_json::from_slice(bytes)?;
+            zero_values::fill(&Gvk::new(Self::GROUP, Self::VERSION, Self::KIND), &mut value);
+            serde_json::from_slice(&serde_json::to_vec(&value)?)
+        })
     }
 
     /// A reference that makes this object the managing owner of another.

@@ -1,0 +1,100 @@
+//! Makes every object that the API accepts readable as a `k8s_openapi` type.
+//!
+//! Go reads a missing required time and a `null` list as zero values, and upstream accepts both.
+//! `k8s_openapi` refuses them, so they are spelled out before typed decoding.
+
+use crate::object::schema::{self, Schemas, Type};
+use crate::object::{Gvk, Value};
+
+/// Go's zero `time.Time`.
+const ZERO_TIME: &str = "0001-01-01T00:00:00Z";
+
+/// Adds the zero values that typed decoding needs to an object of a built-in kind.
+pub(super) fn fill(gvk: &Gvk, object: &mut Value) {
+    if let Some(root) = schema::builtin().root(gvk) {
+        fill_value(root.schemas, &Type::Struct(root.id), object);
+    }
+}
+
+fn fill_value(schemas: &Schemas, ty: &Type, value: &mut Value) {
+    match (ty, value) {
+        (Type::Struct(id), Value::Object(map)) => {
+            for field in &schemas.get(*id).fields {
+                match map.get_mut(field.name.as_ref()).filter(|value| !value.is_null()) {
+                    Some(value) => fill_value(schemas, &field.ty, value),
+                    None if field.required && matches!(field.ty, Type::Time | Type::MicroTime) => {
+                        map.insert(field.name.to_string(), ZERO_TIME.into());
+                    }
+                    None => {}
+                }
+            }
+        }
+        (Type::List(list), Value::Array(items)) => {
+            items.iter_mut().for_each(|item| fill_value(schemas, &list.item, item));
+        }
+        (Type::Map(map), Value::Object(entries)) => {
+            entries.values_mut().for_each(|item| fill_value(schemas, &map.item, item));
+        }
+        (Type::List(_), value @ Value::Null) => *value = Value::Array(Vec::new()),
+        (Type::Time | Type::MicroTime, value @ Value::Null) => *value = ZERO_TIME.into(),
+        _ => {}
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use k8s_openapi::api::{apps, batch, certificates, core, discovery, events, policy, storage};
+    use serde_json::json;
+
+    use super::*;
+    use crate::object::schema::decode::{self, Validation};
+    use crate::reconcile::Object;
+
+    /// Every struct, list and map of a type, with `null` for each scalar and as an extra item.
+    fn skeleton(ty: &Type) -> Value {
+        match ty {
+            Type::Struct(id) => {
+                let fields = schema::builtin().get(*id).fields.iter();
+                fields.map(|field| (field.name.to_string(), skeleton(&field.ty))).collect()
+            }
+            Type::List(list) => json!([null, skeleton(&list.item)]),
+            Type::Map(map) => json!({"a": null, "b": skeleton(&map.item)}),
+            _ => Value::Null,
+        }
+    }
+
+    fn assert_readable<T: Object>() {
+        let root = schema::builtin().root(&Gvk::new(T::GROUP, T::VERSION, T::KIND)).unwrap();
+        let body = skeleton(&Type::Struct(root.id)).to_string();
+        let stored = decode::json(body.as_bytes(), Some(root), Validation::Strict).unwrap().value;
+        let read = T::from_json(stored.to_string().as_bytes());
+        assert!(read.is_ok(), "{}: {read:?}", T::KIND);
+    }
+
+    #[test]
+    fn objects_with_every_scalar_missing_are_readable() {
+        assert_readable::<core::v1::Service>();
+        assert_readable::<core::v1::Pod>();
+        assert_readable::<core::v1::Node>();
+        assert_readable::<core::v1::Secret>();
+        assert_readable::<core::v1::Namespace>();
+        assert_readable::<core::v1::PersistentVolume>();
+        assert_readable::<core::v1::ResourceQuota>();
+        assert_readable::<apps::v1::Deployment>();
+        assert_readable::<apps::v1::StatefulSet>();
+        assert_readable::<apps::v1::ControllerRevision>();
+        assert_readable::<batch::v1::CronJob>();
+        assert_readable::<certificates::v1::CertificateSigningRequest>();
+        assert_readable::<discovery::v1::EndpointSlice>();
+        assert_readable::<events::v1::Event>();
+        assert_readable::<policy::v1::PodDisruptionBudget>();
+        assert_readable::<storage::v1::VolumeAttachment>();
+    }
+
+    #[test]
+    fn a_condition_without_a_time_gets_the_zero_time() {
+        let service = json!({"status": {"conditions": [{"type": "A"}]}});
+        let read = core::v1::Service::from_value(service).unwrap().to_value();
+        assert_eq!(read["status"]["conditions"][0]["lastTransitionTime"], ZERO_TIME);
+    }
+}
