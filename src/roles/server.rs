@@ -185,6 +185,8 @@ async fn start(
 /// Opens what lies in the data directory, after joining a cluster if that is asked for.
 async fn open(mut options: Server, groups: &Groups) -> anyhow::Result<(Master, Home)> {
     make_dir(&options.data_dir)?;
+    crate::stdx::format::check(&options.data_dir)?;
+    crate::stdx::format::check(&options.data_dir.join(masters::home::STORE))?;
     snapshot::check_whole(&options.data_dir)?;
     options.tls_san.extend(snapshot::restored_names(&options.data_dir)?);
     let clock = SystemClock::shared();
@@ -401,7 +403,8 @@ fn build_api(master: &Master, tasks: &Tasks) -> anyhow::Result<Arc<Api>> {
         own: master.peers.record().clone(),
     });
     let join: Arc<dyn Endpoint> = Arc::new(door::Door(masters.clone()));
-    let endpoints: [(&str, Arc<dyn Endpoint>); 4] = [
+    let endpoints: [(&str, Arc<dyn Endpoint>); 5] = [
+        (masters::version::PATH, Arc::new(masters::version::Versions(store.clone()))),
         (door::JOIN, join),
         (door::MEMBERS, Arc::new(door::Members(masters))),
         (snapshot::PATH, Arc::new(source(master))),

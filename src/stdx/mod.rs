@@ -8,6 +8,7 @@ pub mod backoff;
 pub mod cidr;
 pub mod clock;
 pub mod files;
+pub(crate) mod format;
 pub mod ids;
 pub mod limits;
 pub mod seal;

@@ -20,6 +20,7 @@ use super::rows;
 use super::shared::Shared;
 use super::txn::TxnReply;
 use super::unwritten::Unwritten;
+use super::version;
 
 /// Most entries applied before a state is published.
 const ENTRIES_PER_PUBLISH_MAX: usize = 256;
@@ -108,6 +109,7 @@ impl Applier {
         let mut replies: Replies = Vec::new();
         let before = (self.state.term, self.state.members.clone());
         for entry in entries {
+            let cluster_version = version::of(&self.state);
             let mut command = match entry.data.is_empty() {
                 true => None,
                 false => Some(command::decode(&entry.data)?),
@@ -119,6 +121,10 @@ impl Applier {
                 command.txns.clear();
             }
             machine::apply(&mut self.state, (entry.index, entry.term), command, &mut applied);
+            if version::of(&self.state) != cluster_version {
+                version::check(&self.state, self.shared.supported_version.load(Ordering::Relaxed))?;
+                self.disk.mark_version(version::of(&self.state))?;
+            }
             if let Some(members) = entry.members {
                 self.state.members = members;
             }
@@ -207,6 +213,7 @@ impl Applier {
     }
 
     fn install(&mut self, state: State) -> Result<(), Error> {
+        self.disk.mark_version(version::of(&state))?;
         self.state = state;
         // In pieces: the position comes last, and a start without it asks for the state again.
         let mut batch = Batch::default();

@@ -44,7 +44,7 @@ pub(super) fn unseal(bytes: &[u8]) -> Result<&[u8], Error> {
     }
     match body[..2] {
         [FORMAT_PLAIN, KEY_NONE] => Ok(&body[2..]),
-        [format, key] => Err(corrupt(&format!("a row of unknown format {format}, key {key}"))),
+        [format, key] => Err(Error::UnsupportedVersion(format!("a row of format {format}.{key}"))),
         _ => Err(corrupt("a row is too short")),
     }
 }

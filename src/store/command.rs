@@ -89,7 +89,7 @@ pub(super) fn decode(bytes: &[u8]) -> Result<Command, Error> {
     let mut reader = Reader(bytes);
     let version = reader.byte()?;
     if version != VERSION {
-        return Err(Error::Corrupt(format!("a log entry of unknown version {version}")));
+        return Err(Error::unknown_tag("a log entry of version", version));
     }
     let compact = (0..reader.count()?)
         .map(|_| Ok((keyspace(&mut reader)?, reader.number()?)))
@@ -137,7 +137,7 @@ fn branches(reader: &mut Reader, depth: usize) -> Result<Nested, Error> {
 
 fn keyspace(reader: &mut Reader) -> Result<Keyspace, Error> {
     let byte = reader.byte()?;
-    Keyspace::from_byte(byte).ok_or_else(|| Error::Corrupt(format!("unknown keyspace {byte}")))
+    Keyspace::from_byte(byte).ok_or_else(|| Error::unknown_tag("a log entry for keyspace", byte))
 }
 
 fn txn(reader: &mut Reader) -> Result<Txn, Error> {
@@ -217,7 +217,7 @@ fn field(reader: &mut Reader) -> Result<Field, Error> {
         2 => Ok(Field::ModRevision(number)),
         3 => Ok(Field::Version(number)),
         4 => Ok(Field::Lease(number)),
-        _ => Err(Error::Corrupt(format!("unknown field {tag}"))),
+        _ => Err(Error::unknown_tag("a log entry with field", tag)),
     }
 }
 
@@ -228,17 +228,17 @@ fn compare(reader: &mut Reader) -> Result<Compare, Error> {
     }
     if tag == 6 {
         let range = range(reader)?;
-        let relation = Relation::from_byte(reader.byte()?);
-        let relation = relation.ok_or_else(|| Error::Corrupt("unknown relation".to_owned()))?;
+        let byte = reader.byte()?;
+        let relation = Relation::from_byte(byte)
+            .ok_or_else(|| Error::unknown_tag("a log entry with relation", byte))?;
         return Ok(Compare::Each { range, field: field(reader)?, relation });
     }
-    let key = reader.bytes()?;
     match tag {
-        1 => Ok(Compare::ModRevision { key, equals: reader.number()? }),
-        2 => Ok(Compare::CreateRevision { key, equals: reader.number()? }),
-        3 => Ok(Compare::Version { key, equals: reader.number()? }),
-        4 => Ok(Compare::Value { key, equals: reader.bytes()? }),
-        _ => Err(Error::Corrupt(format!("unknown compare {tag}"))),
+        1 => Ok(Compare::ModRevision { key: reader.bytes()?, equals: reader.number()? }),
+        2 => Ok(Compare::CreateRevision { key: reader.bytes()?, equals: reader.number()? }),
+        3 => Ok(Compare::Version { key: reader.bytes()?, equals: reader.number()? }),
+        4 => Ok(Compare::Value { key: reader.bytes()?, equals: reader.bytes()? }),
+        _ => Err(Error::unknown_tag("a log entry with comparison", tag)),
     }
 }
 
@@ -332,7 +332,7 @@ fn op(reader: &mut Reader, depth: usize) -> Result<Op, Error> {
         7 => Ok(Op::Nested(Box::new(branches(reader, depth + 1)?))),
         8 => Ok(Op::Compact { revision: reader.number()? }),
         tag @ 9..=11 => lease(tag, reader),
-        tag => Err(Error::Corrupt(format!("unknown operation {tag}"))),
+        tag => Err(Error::unknown_tag("a log entry with operation", tag)),
     }
 }
 

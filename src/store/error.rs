@@ -96,4 +96,14 @@ pub enum Error {
     /// The disk refused.
     #[error("store disk: {0}")]
     Disk(String),
+    /// The described data is intact, but only a newer release can read it.
+    #[error("{}", crate::stdx::format::newer_release(.0))]
+    UnsupportedVersion(String),
+}
+
+impl Error {
+    /// For a tag that this release does not know, in data whose checksum is correct.
+    pub(super) fn unknown_tag(what: &str, tag: u8) -> Self {
+        Self::UnsupportedVersion(format!("{what} {tag}"))
+    }
 }

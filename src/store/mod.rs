@@ -21,6 +21,7 @@
 //! | `unwritten` | what is applied and has no rows on the disk yet |
 //! | `disk`, `space`, `retention` | rows on disk, the free-space watermark, how long history stays |
 //! | `vault`, `encryption` | the keys that encrypt values on the disk, and their rotation |
+//! | `version` | the cluster version, which gates new encodings |
 //! | `copy` | the whole store out of a running one and into an empty directory |
 //!
 //! # What failures do
@@ -34,6 +35,7 @@
 //! - a flipped bit in the state, or a sector that cannot be read: the leader sends it anew. Without
 //!   peers the store goes on if only history is damaged. All else, and whatever is in the log, is
 //!   [`Error::Corrupt`], and the store does not start (`damage` says why, `alone` what can be done).
+//! - data of a newer release is [`Error::UnsupportedVersion`]: nothing is repaired or discarded.
 //! - members that hold different states are found by a hash, and the odd one out gets it anew.
 //! - the leader lost: what was under way, on any member, goes to the next one and is applied once.
 //! - a snapshot half installed: the member starts without a state and asks the leader for another.
@@ -68,6 +70,7 @@ mod start;
 mod txn;
 mod unwritten;
 mod vault;
+mod version;
 mod view;
 
 #[cfg(test)]
@@ -158,6 +161,7 @@ impl Store {
     /// other error it has not.
     pub async fn txn(&self, txn: Txn) -> Result<TxnReply, Error> {
         txn.check().map_err(Error::Invalid)?;
+        self.require_version(version::required(&txn.compares, &txn.success, &txn.failure))?;
         let bytes = command::encode_txn(&txn);
         if bytes.len() > TXN_BYTES_MAX {
             return Err(Error::Invalid(format!("transaction of {} bytes", bytes.len())));

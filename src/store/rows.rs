@@ -15,6 +15,8 @@ use super::error::Error;
 use super::lease::Lease;
 use super::machine::{Applied, Place, Requested, Settled, State};
 use super::txn::{Entry, Event, EventKind, Keyspace, Slot};
+use super::version;
+use crate::stdx::format;
 
 /// Which column family a row lives in.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, PartialOrd, Ord)]
@@ -344,7 +346,7 @@ impl Loader {
                 1 => Table::State,
                 2 => Table::History,
                 3 => Table::Meta,
-                other => return Err(Error::Corrupt(format!("unknown table {other}"))),
+                other => return Err(Error::unknown_tag("a row of table", other)),
             };
             let key = reader.slice()?;
             self.row(table, key, reader.slice()?)?;
@@ -364,6 +366,9 @@ impl Loader {
                 self.state.leases.attach(entry.lease, &entry.key);
                 let map = &mut self.state.space_mut(keyspace).map;
                 map.insert(entry.key.clone(), Arc::new(entry));
+                if keyspace == Keyspace::Internal {
+                    version::check(&self.state, format::SUPPORTED)?;
+                }
             }
             Table::History => {
                 let mut row = Reader(key);
@@ -389,9 +394,9 @@ impl Loader {
                 let (ttl, renewed) = (reader.number()?, reader.number()?);
                 self.state.leases.put(Lease { id: lease_id(key)?, ttl, renewed });
             }
-            Table::Meta => return Err(Error::Corrupt("an unknown meta row".to_owned())),
+            Table::Meta => return Err(Error::UnsupportedVersion("a metadata row".to_owned())),
         }
-        reader.end()
+        reader.end().map_err(|_| Error::UnsupportedVersion("a row with more fields".to_owned()))
     }
 
     fn position(&mut self, reader: &mut Reader) -> Result<(), Error> {
@@ -441,7 +446,7 @@ impl Loader {
 
 fn keyspace_of(row: &mut Reader) -> Result<Keyspace, Error> {
     let byte = row.byte()?;
-    Keyspace::from_byte(byte).ok_or_else(|| Error::Corrupt(format!("unknown keyspace {byte}")))
+    Keyspace::from_byte(byte).ok_or_else(|| Error::unknown_tag("a row of keyspace", byte))
 }
 
 fn place_of(row: &[u8]) -> Result<Place, Error> {

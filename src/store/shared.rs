@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{OnceLock, Weak};
 
 use arc_swap::ArcSwap;
@@ -139,6 +139,8 @@ pub(super) struct Run {
 
 /// What all parts share.
 pub(super) struct Shared {
+    /// The newest cluster version that this member supports. Tests raise it to act as a later release.
+    pub(super) supported_version: AtomicU32,
     pub(super) member: u64,
     pub(super) session: u64,
     pub(super) salt: u64,
@@ -209,6 +211,7 @@ impl Shared {
             waiting: Mutex::new(BTreeMap::new()),
             expiry,
             lessor,
+            supported_version: AtomicU32::new(crate::stdx::format::SUPPORTED),
             alone: AtomicBool::new(false),
             counters,
             disk: OnceLock::new(),

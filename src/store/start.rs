@@ -30,8 +30,9 @@ use super::raft::{ConfState, Helpers, Input};
 use super::rows;
 use super::shared::{Leadership, Run, Shared};
 use super::unwritten::Unwritten;
-use crate::stdx::ids;
+use super::version;
 use crate::stdx::tasks::{Policy, Tasks};
+use crate::stdx::{format, ids};
 
 /// The file whose lock says that a process uses the directory.
 pub(super) const LOCK_FILE: &str = "lock";
@@ -271,6 +272,9 @@ impl Drop for End {
 
 pub(super) fn lock(dir: &Path) -> Result<File, Error> {
     let failed = |error: std::io::Error| Error::Disk(format!("{}: {error}", dir.display()));
+    if let Some(what) = format::unsupported(dir).map_err(failed)? {
+        return Err(Error::UnsupportedVersion(what));
+    }
     let file = File::options()
         .create(true)
         .truncate(false)
@@ -330,6 +334,7 @@ fn found_group(config: &Config, disk: &Disk, contents: State) -> Result<Identity
     let members = ConfState { voters, ..ConfState::default() };
     let (index, term) = FIRST_CUT;
     let state = State { index, term, members: encode_members(&members).into(), ..contents };
+    disk.mark_version(version::of(&state))?;
     // The identity comes last: without it, the next start does all of this again.
     let mut batch = Batch::default();
     disk.add_clear(&mut batch);

@@ -77,6 +77,7 @@ async fn start(options: &Agent, tasks: &Tasks) -> anyhow::Result<()> {
     let began = std::time::Instant::now();
     let clock = SystemClock::shared();
     let name = options.node_name()?;
+    crate::stdx::format::check(&options.data_dir)?;
     let directory = options.data_dir.join(DIRECTORY);
     let files = Files::open(directory.clone())?;
     hold_lock(&directory)?;

@@ -12,6 +12,7 @@ use serde_json::json;
 
 use super::door::MEMBERS;
 use super::home::{self, STORE};
+use super::version;
 use crate::client::http::Http;
 use crate::config;
 use crate::object::{Value, meta};
@@ -41,6 +42,13 @@ enum Verb {
     Remove {
         /// Its name or number, as `list` shows them
         member: String,
+    },
+    /// Show the cluster version and the newest version that each master supports
+    Version {
+        /// Raise the cluster version to the newest that all masters support. This enables new data
+        /// formats and cannot be undone: older releases can no longer run a master
+        #[arg(long)]
+        raise: bool,
     },
     /// On a master that is stopped, when most of the others are lost for ever or its own log is damaged:
     /// say how far this one got, and with --others-are-gone go on with it alone. What only the others
@@ -82,25 +90,29 @@ pub async fn run(options: Member) -> anyhow::Result<i32> {
             println!("{}", self::recover(recover)?);
             return Ok(0);
         }
+        Verb::Version { raise } => (Method::POST, json!({"raise": raise})),
         Verb::List => (Method::GET, Value::Null),
         Verb::Promote { member } => (Method::POST, json!({"promote": member})),
         Verb::Remove { member } => (Method::DELETE, json!({"member": member})),
     };
+    let is_version = matches!(options.verb, Verb::Version { .. });
     let agent = concat!("clusterd-member/", env!("CARGO_PKG_VERSION"));
     let http = Http::new(&options.global.access()?, agent, Tasks::new())?;
     let body = if body.is_null() { Bytes::new() } else { serde_json::to_vec(&body)?.into() };
     let request = Request::builder()
         .method(method)
-        .uri(MEMBERS)
+        .uri(if is_version { version::PATH } else { MEMBERS })
         .header(header::CONTENT_TYPE, "application/json")
         .body(Full::new(body))?;
     let answer: Value = serde_json::from_slice(&http.call(request).await?)?;
-    std::io::stdout().write_all(table(&answer)?.as_bytes())?;
+    let text = if is_version { version::table(&answer)? } else { table(&answer)? };
+    std::io::stdout().write_all(text.as_bytes())?;
     Ok(0)
 }
 
 /// Gives what there is to say.
 fn recover(options: &Recover) -> anyhow::Result<String> {
+    crate::stdx::format::check(&options.data_dir)?;
     let dir = options.data_dir.join(STORE);
     let (mut reached, next) = match store::look_alone(&dir) {
         Err(store::Error::Corrupt(damage)) => {

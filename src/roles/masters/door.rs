@@ -28,6 +28,7 @@ use crate::client::kubeconfig::Access;
 use crate::controllers::IDENTITY_KEY;
 use crate::object::status::{Result, Status};
 use crate::object::{Value, meta};
+use crate::stdx::format;
 use crate::stdx::tasks::Tasks;
 use crate::store::{Keyspace, Store};
 
@@ -85,6 +86,7 @@ impl Endpoint for Door {
         if !question.user.groups.iter().any(|group| group == GROUP) {
             return Err(refused(NO_TOKEN_FOR_MASTERS));
         }
+        let supports = question.body["supports"].as_u64().and_then(|n| u32::try_from(n).ok());
         let application = serde_json::from_value::<Application>(question.body);
         let application = application.map_err(|error| Status::bad_request(error.to_string()))?;
         let id = parse_id(&application.id);
@@ -94,6 +96,7 @@ impl Endpoint for Door {
         // What is checked must be true now, and not only as far as this master has heard.
         masters.store.linearizable_view(Keyspace::Internal).await.map_err(failure)?;
         masters.check(id, &record)?;
+        masters.store.admit_version(supports.unwrap_or(format::INITIAL)).map_err(refused)?;
         masters.store.add_learner(id).await.map_err(failure)?;
         // Behind it: a record without a member would be taken for a removed one's.
         book::put(&masters.store, id, &record).await.map_err(failure)?;

@@ -61,6 +61,8 @@ pub async fn apply(
     record: &Record,
 ) -> anyhow::Result<Admission> {
     let application = Application { id: id_text(id), record: record.clone() };
+    let mut application = serde_json::to_value(application)?;
+    application["supports"] = crate::stdx::format::SUPPORTED.into();
     let body = Bytes::from(serde_json::to_vec(&application)?);
     let servers = [server.to_owned()];
     let answer = ask(&servers, token, async |http| {

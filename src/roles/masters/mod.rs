@@ -8,6 +8,7 @@
 //! | [`book`] | names and addresses, in the store, in a file, and as the masters tell them |
 //! | [`part`] | waiting for a vote at the start, handing over the lead at the end |
 //! | [`peers`], [`wire`] | the connections on which the store's messages travel |
+//! | `version` | showing and raising the cluster version |
 //! | [`command`] | `clusterd member` |
 //!
 //! Why a master is known by a number and not by its address: addresses change, and two masters that
@@ -21,4 +22,5 @@ pub mod home;
 pub mod join;
 pub mod part;
 pub mod peers;
+pub(crate) mod version;
 mod wire;

@@ -35,6 +35,7 @@ use crate::api::server::Protocol;
 use crate::client::User;
 use crate::client::node::Connection;
 use crate::stdx::backoff::Backoff;
+use crate::stdx::format;
 use crate::stdx::tasks::{RESTART, Tasks};
 use crate::store::{Store, Transport};
 
@@ -62,6 +63,8 @@ struct Greeting {
     /// It takes part already: its cluster lives.
     #[serde(default)]
     serves: bool,
+    /// The newest cluster version that its release supports.
+    supports: Option<u32>,
     #[serde(flatten)]
     record: Record,
 }
@@ -175,7 +178,14 @@ impl Peers {
 
     fn greeting(&self) -> Greeting {
         let serves = self.arrived.load(Ordering::Acquire);
-        Greeting { cluster: self.own.cluster.clone(), serves, record: self.own.record.clone() }
+        let (cluster, record) = (self.own.cluster.clone(), self.own.record.clone());
+        Greeting { cluster, serves, supports: Some(format::SUPPORTED), record }
+    }
+
+    /// Refuses a peer whose release could not read the cluster's data.
+    fn check_version(&self, peer: &Greeting) -> Result<(), String> {
+        let supports = peer.supports.unwrap_or(format::INITIAL);
+        self.started.get().map_or(Ok(()), |(store, _)| store.admit_version(supports))
     }
 
     /// From now on the members are connected, as they come and go.
@@ -185,6 +195,7 @@ impl Peers {
         }
         self.book.follow(store, &self.tasks);
         book::keep_pruned(store, &self.tasks);
+        store.spawn_version_reporter(&self.tasks);
         let (this, store) = (self.clone(), store.clone());
         self.tasks.spawn_loop("connections to masters", RESTART, move || {
             let (this, mut members) = (this.clone(), store.watch_members());
@@ -359,6 +370,7 @@ impl Peers {
                     anyhow::bail!("this master was removed")
                 }
                 Welcome::Greeting(greeting) => {
+                    self.check_version(&greeting).map_err(anyhow::Error::msg)?;
                     self.lives.fetch_or(greeting.serves, Ordering::AcqRel);
                     anyhow::ensure!(self.book.meet(other, greeting.record), "it was removed");
                     let is_it = id.is_none_or(|id| id == other);
@@ -481,6 +493,9 @@ impl Peers {
         }
         if !self.book.meet(id, greeting.record.clone()) {
             return Welcome::Removed;
+        }
+        if let Err(why) = self.check_version(greeting) {
+            return Welcome::Refused(why);
         }
         Welcome::Greeting(self.greeting())
     }

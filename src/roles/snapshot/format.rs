@@ -18,6 +18,7 @@ use ring::pbkdf2;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
+use crate::stdx::format::newer_release;
 use crate::stdx::ids;
 use crate::stdx::seal::{Key, SALT_BYTES, Secret, random};
 
@@ -216,7 +217,10 @@ impl<R: Read> Reader<R> {
     pub fn open(mut input: R) -> anyhow::Result<Self> {
         let mut first = vec![0; FIRST_LINE.len()];
         let known = input.read_exact(&mut first).is_ok() && first == FIRST_LINE.as_bytes();
-        ensure!(known, "this is no snapshot of clusterd, or one of a later version");
+        let format = first.strip_prefix(b"clusterd snapshot, format ");
+        let is_newer = matches!(format, Some([b'2'..=b'9', b'\n'] | [b'1'..=b'9', b'0'..=b'9']));
+        ensure!(!is_newer, newer_release("the snapshot"));
+        ensure!(known, "this is no snapshot of clusterd");
         let mut line = Vec::new();
         let mut byte = [0];
         while byte != *b"\n" {
@@ -304,8 +308,14 @@ impl<R: Read> Reader<R> {
                 ensure!(self.written()?.is_none(), "parts follow the snapshot's last");
                 Ok(None)
             }
-            _ => Err(unknown()),
+            _ => Err(self.unless_damaged(anyhow::anyhow!(newer_release("a part of the snapshot")))),
         }
+    }
+
+    /// Reads to the end and returns `error` if the checksum is correct, otherwise the damage.
+    pub(super) fn unless_damaged(&mut self, error: anyhow::Error) -> anyhow::Error {
+        let mut rest = std::iter::from_fn(|| self.written().transpose());
+        rest.find_map(Result::err).unwrap_or(error)
     }
 
     /// Reads to the end without looking into the parts; how many bytes they take.

@@ -18,6 +18,7 @@ use crate::api::pki::{Shared, make_dir, read_secret, write_secret};
 use crate::object::Value;
 use crate::roles::masters::home::{self, STORE};
 use crate::roles::{encryption, host};
+use crate::stdx::format;
 use crate::store::{self, Import, KeyRange, Keyspace};
 
 /// The file with the authorities and the key of tokens.
@@ -76,6 +77,7 @@ pub fn restore(
     passphrase: Option<&Passphrase>,
     data: &Path,
 ) -> anyhow::Result<(Header, Option<PathBuf>)> {
+    format::check(data)?;
     ensure!(!host::is_running(data)?, "a server runs on {}: stop it first", data.display());
     let store = data.join(STORE);
     // An empty folder is no cluster. Where a disk is mounted it stays, and is refused.
@@ -180,13 +182,16 @@ fn read(reader: &mut Reader<Box<dyn Read + Send>>) -> anyhow::Result<(Import, Fi
     let (mut import, mut files) = (Import::default(), Files::default());
     while let Some(part) = reader.part()? {
         match part {
-            Part::Store(rows) => import.part(&rows)?,
+            Part::Store(rows) => {
+                import.part(&rows).map_err(|error| reader.unless_damaged(error.into()))?
+            }
             Part::File(name, text) => match name.as_str() {
                 KEYS => files.keys = Some(serde_json::from_str(&text)?),
                 SETTINGS => files.settings = Some(serde_json::from_str(&text)?),
                 CONFIG => files.config = Some(text),
                 other => {
-                    bail!("the snapshot holds a file {other:?} that this version does not know")
+                    let error = format::newer_release(&format!("the snapshot's file {other:?}"));
+                    return Err(reader.unless_damaged(anyhow::anyhow!(error)));
                 }
             },
             Part::End => {}

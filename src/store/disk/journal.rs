@@ -428,7 +428,7 @@ impl Inner {
                     let gone = self.rows.range::<[u8], _>(range).map(|(key, _)| key.clone());
                     gone.collect::<Vec<_>>().iter().for_each(|key| self.place(key, None));
                 }
-                tag => return Err(Error::Corrupt(format!("an unknown change {tag} in the log"))),
+                tag => return Err(Error::unknown_tag("a log record of type", tag)),
             }
         }
         Ok(())

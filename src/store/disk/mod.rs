@@ -18,7 +18,7 @@ mod renewal;
 mod rocks;
 
 use std::borrow::Cow;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use parking_lot::Mutex;
@@ -29,6 +29,7 @@ pub(super) use rocks::{JOURNAL_DIR, OLD_LOG_DIR, STATE_DIR};
 use super::error::Error;
 use super::rows::{Loader, POSITION_KEY, Row, Table, position_index};
 use super::vault::{self, Session, Vault};
+use crate::stdx::format;
 
 const TABLES: [Table; 3] = [Table::State, Table::History, Table::Meta];
 
@@ -120,6 +121,8 @@ pub(super) struct Disk {
     vault: Option<Vault>,
     /// Held while rows are written, for [`renewal`]: one for the log, one for the state.
     writing: [Mutex<()>; 2],
+    /// `None` in the simulation.
+    dir: Option<PathBuf>,
 }
 
 impl Disk {
@@ -143,11 +146,18 @@ impl Disk {
             Some(vault) => vault,
             None => Vault::make(dir, has_clear_rows(dir, &engine)?)?,
         };
-        Ok(Self::on(Box::new(engine), Some(vault)))
+        Ok(Self { dir: Some(dir.to_owned()), ..Self::on(Box::new(engine), Some(vault)) })
     }
 
     fn on(engine: Box<dyn Engine>, vault: Option<Vault>) -> Self {
-        Self { engine, vault, writing: Default::default() }
+        Self { engine, vault, writing: Default::default(), dir: None }
+    }
+
+    /// Keeps releases that do not support `version` from opening the directory.
+    pub(super) fn mark_version(&self, version: u32) -> Result<(), Error> {
+        let Some(dir) = &self.dir else { return Ok(()) };
+        format::mark(dir, version)
+            .map_err(|error| Error::Disk(format!("{}: {error}", dir.display())))
     }
 
     /// Adds a row. Here, and in [`Self::open_row`], a value is changed for its stay on the disk.

@@ -8,6 +8,7 @@ mod damage;
 mod members;
 mod reads;
 mod snapshots;
+mod versions;
 mod writes;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -271,7 +271,7 @@ impl Node {
                 self.take_refusal((session, group, attempt), why);
             }
             Wire::AskPiece { index, cursor } => self.give_piece(from, index, cursor),
-            Wire::Piece(piece) => self.take_piece(from, piece),
+            Wire::Piece(piece) => self.take_piece(from, piece)?,
             Wire::NoPiece { index } => self.lose_offer(from, index),
             Wire::Reach { question, goal } => self.reach_for(from, question, goal)?,
             Wire::Step { question, step } => {

@@ -180,18 +180,21 @@ impl Node {
     }
 
     /// Rows that were asked for.
-    pub(super) fn take_piece(&mut self, from: u64, piece: Piece) {
+    pub(super) fn take_piece(&mut self, from: u64, piece: Piece) -> Result<(), Error> {
         let now = self.ticks;
-        let Some(incoming) = &mut self.incoming else { return };
+        let Some(incoming) = &mut self.incoming else { return Ok(()) };
         let asked = (incoming.offer.from, incoming.index(), &incoming.cursor);
         if asked != (from, piece.index, &piece.cursor) {
-            return;
+            return Ok(());
         }
         incoming.came = now;
         if let Err(error) = incoming.loader.rows(&piece.rows) {
+            if matches!(error, Error::UnsupportedVersion(_)) {
+                return Err(error);
+            }
             tracing::error!(from, "the state that is offered cannot be read: {error}");
             self.incoming = None;
-            return;
+            return Ok(());
         }
         match piece.next {
             Some(next) => {
@@ -200,6 +203,7 @@ impl Node {
             }
             None => self.take_state(),
         }
+        Ok(())
     }
 
     /// The leader no longer holds what it offered; it will offer again.

@@ -1,0 +1,67 @@
+//! The endpoint and the output of `clusterd member version`.
+
+use std::io::Write;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use http::Method;
+use serde_json::json;
+
+use super::book;
+use crate::api::data::failure;
+use crate::api::pki::member::id_text;
+use crate::api::server::own::{Endpoint, Question};
+use crate::object::status::{Result, Status};
+use crate::object::{Value, meta};
+use crate::store::Store;
+
+/// A POST polls the masters; with `{"raise": true}` it also raises the cluster version.
+pub(crate) const PATH: &str = "/clusterd/v1/version";
+/// How long a master may take to report.
+const POLL_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Serves [`PATH`].
+pub(crate) struct Versions(pub(crate) Store);
+
+#[async_trait]
+impl Endpoint for Versions {
+    async fn answer(&self, request: Question) -> Result<Value> {
+        if request.method != Method::POST {
+            return Err(request.unknown_method());
+        }
+        let store = &self.0;
+        let reports = store.poll_versions(POLL_TIMEOUT).await.map_err(failure)?;
+        let records = book::records(store);
+        let name = |id: &u64| records.get(id).map_or(id_text(*id), |record| record.name.clone());
+        if request.body["raise"] == true {
+            let missing = reports.iter().filter(|(_, version)| version.is_none());
+            let missing: Vec<String> = missing.map(|(id, _)| name(id)).collect();
+            if !missing.is_empty() {
+                let message = format!(
+                    "the cluster version is unchanged: no report from {}. Start, upgrade or \
+                     remove these masters",
+                    missing.join(", ")
+                );
+                return Err(Status::failure(409, "Conflict", message));
+            }
+            store.raise_cluster_version(&reports).await.map_err(failure)?;
+        }
+        let members: Vec<Value> = reports
+            .iter()
+            .map(|(id, version)| json!({"name": name(id), "id": id_text(*id), "supports": version}))
+            .collect();
+        Ok(json!({"clusterVersion": store.cluster_version(), "members": members}))
+    }
+}
+
+/// Formats the endpoint's response.
+pub(super) fn table(response: &Value) -> anyhow::Result<String> {
+    let mut table = tabwriter::TabWriter::new(Vec::new()).padding(3);
+    writeln!(table, "Cluster version: {}\nNAME\tID\tSUPPORTS", response["clusterVersion"])?;
+    for member in response["members"].as_array().into_iter().flatten() {
+        let (name, id) = (meta::text(member, &["name"]), meta::text(member, &["id"]));
+        let supports = member["supports"].as_u64().map(|version| version.to_string());
+        writeln!(table, "{name}\t{id}\t{}", supports.as_deref().unwrap_or("unknown"))?;
+    }
+    Ok(String::from_utf8(table.into_inner()?)?)
+}

@@ -1,0 +1,58 @@
+//! The version of clusterd's data formats, and the file that marks a directory with it.
+//!
+//! A release writes the marker before it first uses a new format in a directory. Every release reads
+//! the marker before it opens anything else there. A directory without one has version 1.
+
+use std::io::{self, ErrorKind};
+use std::path::Path;
+
+use super::files;
+
+/// The version of data and of peers that state none.
+pub(crate) const INITIAL: u32 = 1;
+/// The newest version that this release reads and writes.
+pub(crate) const SUPPORTED: u32 = 1;
+/// The marker's name. It holds the version as a decimal number.
+pub(crate) const MARKER: &str = "format-version";
+
+/// The error message for data, described by `what`, that only a newer release can read.
+pub(crate) fn newer_release(what: &str) -> String {
+    format!(
+        "{what} was written by a newer release of clusterd; this release supports format version \
+         {SUPPORTED}. The data is not damaged, do not remove it: run the newer release"
+    )
+}
+
+/// Describes `dir` for [`newer_release`] if its marker names an unsupported version.
+pub(crate) fn unsupported(dir: &Path) -> io::Result<Option<String>> {
+    let version = read(dir)?;
+    Ok((version > SUPPORTED).then(|| format!("{} (format version {version})", dir.display())))
+}
+
+/// Refuses a directory that a newer release has marked.
+pub(crate) fn check(dir: &Path) -> io::Result<()> {
+    match unsupported(dir)? {
+        Some(what) => Err(io::Error::new(ErrorKind::Unsupported, newer_release(&what))),
+        None => Ok(()),
+    }
+}
+
+/// Durably raises the version of a directory. It is never lowered.
+pub(crate) fn mark(dir: &Path, version: u32) -> io::Result<()> {
+    if version <= read(dir)? {
+        return Ok(());
+    }
+    files::replace(&dir.join(MARKER), format!("{version}\n").as_bytes())
+}
+
+fn read(dir: &Path) -> io::Result<u32> {
+    let path = dir.join(MARKER);
+    let failed = |why: &str| io::Error::other(format!("cannot read {}: {why}", path.display()));
+    match std::fs::read_to_string(&path) {
+        Ok(text) => text.trim().parse().map_err(|_| failed("expected a version number")),
+        Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => {
+            Ok(INITIAL)
+        }
+        Err(error) => Err(failed(&error.to_string())),
+    }
+}

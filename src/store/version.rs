@@ -1,0 +1,159 @@
+//! The cluster version: the newest format that members may put in the log, in rows and in snapshots.
+//!
+//! It is an ordinary key, so releases that do not know it replicate and hash it like any other. It
+//! rises only on request, after every member has confirmed support in a fresh poll: an earlier report
+//! may come from a member that has been rolled back since.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use super::machine::State;
+use super::{Compare, Entry, Error, KeyRange, Keyspace, Op, Store, Txn};
+use crate::stdx::format::INITIAL;
+use crate::stdx::tasks::{RESTART, Tasks};
+
+const SPACE: Keyspace = Keyspace::Internal;
+/// Holds the cluster version; absent at the initial one.
+pub(super) const CLUSTER_KEY: &str = "version/cluster";
+/// A write to this key makes each member report the newest version that it supports.
+const POLL_KEY: &str = "version/poll";
+const REPORT_PREFIX: &str = "version/members/";
+
+/// The newest version that each member supports; `None` for a member that did not report.
+pub(crate) type Reports = BTreeMap<u64, Option<u32>>;
+
+fn number(entry: &Entry) -> Option<u32> {
+    std::str::from_utf8(&entry.value).ok()?.parse().ok()
+}
+
+fn report_key(member: u64) -> String {
+    format!("{REPORT_PREFIX}{member:016x}")
+}
+
+/// The cluster version of a state.
+pub(super) fn of(state: &State) -> u32 {
+    let entry = state.space(SPACE).map.get(CLUSTER_KEY.as_bytes());
+    entry.map_or(INITIAL, |entry| number(entry).unwrap_or(u32::MAX))
+}
+
+/// Refuses a state whose cluster version is above `supported`.
+pub(super) fn check(state: &State, supported: u32) -> Result<(), Error> {
+    match of(state) {
+        version if version <= supported => Ok(()),
+        version => Err(Error::UnsupportedVersion(format!("data of cluster version {version}"))),
+    }
+}
+
+/// The cluster version that the encoding of a transaction needs. The matches are exhaustive so that
+/// a new operation or comparison has to name its version.
+pub(super) fn required(compares: &[Compare], success: &[Op], failure: &[Op]) -> u32 {
+    let compares = compares.iter().map(|compare| match compare {
+        Compare::ModRevision { .. }
+        | Compare::CreateRevision { .. }
+        | Compare::Version { .. }
+        | Compare::Value { .. }
+        | Compare::RangeEmpty { .. }
+        | Compare::Each { .. } => INITIAL,
+    });
+    let ops = success.iter().chain(failure).map(|op| match op {
+        Op::Nested(inner) => required(&inner.compares, &inner.success, &inner.failure),
+        Op::Put { .. }
+        | Op::Delete { .. }
+        | Op::DeleteRange { .. }
+        | Op::Get { .. }
+        | Op::PutLeased { .. }
+        | Op::Look { .. }
+        | Op::Compact { .. }
+        | Op::Lease(_) => INITIAL,
+    });
+    compares.chain(ops).max().unwrap_or(INITIAL)
+}
+
+impl Store {
+    /// The cluster version as applied on this member.
+    pub(crate) fn cluster_version(&self) -> u32 {
+        of(&self.shared.state.load())
+    }
+
+    /// The gate for an encoding that was introduced in `version`.
+    pub(crate) fn require_version(&self, version: u32) -> Result<(), Error> {
+        if version == INITIAL || version <= self.cluster_version() {
+            return Ok(());
+        }
+        Err(Error::Invalid(format!(
+            "it needs cluster version {version}: upgrade all masters, then run `clusterd member \
+             version --raise`"
+        )))
+    }
+
+    /// Refuses a member whose release supports versions up to `supported` only.
+    pub(crate) fn admit_version(&self, supported: u32) -> Result<(), String> {
+        let version = self.cluster_version();
+        if supported >= version {
+            return Ok(());
+        }
+        Err(format!(
+            "the cluster's data was written by a newer release (cluster version {version}): a \
+             master that supports version {supported} must be upgraded first"
+        ))
+    }
+
+    /// Starts the task that responds to polls. It writes nothing between polls.
+    pub(crate) fn spawn_version_reporter(&self, tasks: &Tasks) {
+        let store = self.clone();
+        tasks.spawn_loop("version reporter", RESTART, move || {
+            let store = store.clone();
+            async move {
+                let mut polls = store.watch(SPACE, KeyRange::prefix(POLL_KEY), 0)?;
+                store.report_version().await?;
+                while let Some(events) = polls.next().await {
+                    events?;
+                    store.report_version().await?;
+                }
+                // The store has stopped; this task is stopped next.
+                std::future::pending().await
+            }
+        });
+    }
+
+    async fn report_version(&self) -> Result<(), Error> {
+        let (view, key) = (self.view(SPACE), report_key(self.member_id()));
+        let revision = |key: &str| view.get(key.as_bytes()).map(|entry| entry.mod_revision);
+        if revision(POLL_KEY) > revision(&key) {
+            let supported = self.shared.supported_version.load(Ordering::Relaxed);
+            self.txn(Txn::new(SPACE).then(Op::put(key, supported.to_string()))).await?;
+        }
+        Ok(())
+    }
+
+    /// Asks all members, learners included, and waits up to `timeout` for their reports.
+    pub(crate) async fn poll_versions(&self, timeout: Duration) -> Result<Reports, Error> {
+        let clear = Op::DeleteRange { range: KeyRange::prefix(REPORT_PREFIX) };
+        self.txn(Txn::new(SPACE).then(clear).then(Op::put(POLL_KEY, ""))).await?;
+        let reports = || -> Reports {
+            let view = self.view(SPACE);
+            let report = |id| view.get(report_key(id).as_bytes()).and_then(|entry| number(&entry));
+            self.members().ids().map(|id| (id, report(id))).collect()
+        };
+        let mut applied = self.shared.applied.subscribe();
+        let complete = applied.wait_for(|_| reports().values().all(Option::is_some));
+        // After a timeout the result shows who is missing.
+        drop(tokio::time::timeout(timeout, complete).await);
+        Ok(reports())
+    }
+
+    /// Raises the cluster version to the newest one that all members have reported.
+    pub(crate) async fn raise_cluster_version(&self, reports: &Reports) -> Result<(), Error> {
+        let current = self.linearizable_view(SPACE).await?.get(CLUSTER_KEY.as_bytes());
+        let supported = |id| reports.get(&id).copied().flatten().unwrap_or(INITIAL);
+        let target = self.members().ids().map(supported).min().unwrap_or(INITIAL);
+        if target > self.cluster_version() {
+            let equals = current.map_or(0, |entry| entry.mod_revision);
+            let unchanged = Compare::ModRevision { key: CLUSTER_KEY.into(), equals };
+            let raise = Op::put(CLUSTER_KEY, target.to_string());
+            self.txn(Txn::new(SPACE).when(unchanged).then(raise)).await?;
+        }
+        Ok(())
+    }
+}
