@@ -11,9 +11,11 @@ use http::{HeaderValue, Response, StatusCode, header};
 use http_body::Frame;
 use http_body_util::{BodyExt, Full, Limited, StreamBody};
 
+use super::negotiate::Format;
 use crate::client::node::NodeBody;
-use crate::object::Value;
+use crate::object::schema::encode;
 use crate::object::status::{Result, Status};
+use crate::object::{Gvk, Value};
 
 /// The body of every request and answer.
 pub type Body = NodeBody;
@@ -78,7 +80,11 @@ pub fn joined(head: Vec<u8>, items: Vec<Bytes>, tail: &'static [u8]) -> Body {
 /// is refused: some clients (curl on HTTP/2) lose an answer that comes while they still send.
 pub async fn read(mut body: Body, limit: usize) -> Result<Bytes> {
     match Limited::new(&mut body, limit).collect().await {
-        Ok(all) => Ok(all.to_bytes()),
+        Ok(all) => {
+            let bytes = all.to_bytes();
+            super::offload::if_large(bytes.len()).await;
+            Ok(bytes)
+        }
         Err(error) if error.is::<http_body_util::LengthLimitError>() => {
             let mut spare = Limited::new(body, limit);
             while let Some(Ok(_)) = spare.frame().await {}
@@ -114,7 +120,23 @@ pub fn failure(status: &Status) -> Reply {
     if wait > 0 {
         reply.headers_mut().insert(header::RETRY_AFTER, HeaderValue::from(wait));
     }
+    reply.extensions_mut().insert(Failure(status.clone()));
     reply
+}
+
+/// Marks a response that [`failure`] made.
+#[derive(Clone)]
+struct Failure(Status);
+
+/// Encodes a response of [`failure`] as protobuf. Other responses stay as they are.
+pub(crate) fn failure_to_protobuf(reply: &mut Reply) {
+    if let Some(Failure(status)) = reply.extensions_mut().remove::<Failure>()
+        && let Some(bytes) = encode::builtin(&Gvk::new("", "v1", "Status"), &status.to_value())
+    {
+        *reply.body_mut() = full(bytes);
+        let content_type = HeaderValue::from_static(Format::Protobuf.content_type());
+        reply.headers_mut().insert(header::CONTENT_TYPE, content_type);
+    }
 }
 
 #[cfg(test)]

@@ -44,6 +44,7 @@ pub mod metadata;
 pub mod metrics;
 pub mod negotiate;
 pub mod objects;
+mod offload;
 pub mod openapi;
 pub mod pki;
 pub mod query;

@@ -119,7 +119,8 @@ pub fn accepted_in(
     for clause in clauses(headers) {
         let Some(shape) = shape(&clause).filter(&has_shape) else { continue };
         for format in served.iter().copied() {
-            if !matches(&clause, format) {
+            let has_no_encoding = format == Format::Protobuf && matches!(shape, Shape::Table(_));
+            if has_no_encoding || !matches(&clause, format) {
                 continue;
             }
             let pretty = pretty || clause.param("pretty") == "1";
@@ -132,6 +133,13 @@ pub fn accepted_in(
         }
     }
     fallback.ok_or_else(|| not_acceptable(served))
+}
+
+/// Whether the client accepts protobuf and not JSON.
+pub(crate) fn needs_protobuf(headers: &HeaderMap) -> bool {
+    let clauses = clauses(headers);
+    let accepts = |format| clauses.iter().any(|clause| matches(clause, format));
+    accepts(Format::Protobuf) && !accepts(Format::Json)
 }
 
 /// 406 in upstream's words.

@@ -75,6 +75,7 @@ pub async fn handle(api: Arc<Api>, peer: Arc<Peer>, request: Request<Body>) -> R
     let route = router::route(request.method(), path, query.flag("watch"), named.as_deref());
     let long = is_long_running(&route, &query);
     let asked = Asked { query, route: route.clone(), long };
+    let needs_protobuf = super::negotiate::needs_protobuf(request.headers());
     let start = api.clock.monotonic();
     let answer = AssertUnwindSafe(answer(&api, &peer, request, asked, &id)).catch_unwind().await;
     let mut reply = match answer {
@@ -86,6 +87,9 @@ pub async fn handle(api: Arc<Api>, peer: Arc<Peer>, request: Request<Body>) -> R
             body::reply(StatusCode::INTERNAL_SERVER_ERROR, "text/plain; charset=utf-8", text)
         }
     };
+    if needs_protobuf {
+        body::failure_to_protobuf(&mut reply);
+    }
     let took = (!long).then(|| api.clock.monotonic().saturating_sub(start));
     let known = route.gvr.as_ref().filter(|gvr| api.is_served(gvr));
     let known = known.map(|_| figures::subresource(&api.registry.load(), &route));
@@ -151,7 +155,8 @@ async fn answer(
     };
     let limit = deadline(&query)?;
     let incoming = Incoming { parts, body, query, route, attributes, context };
-    let handled = handlers::handle(api, incoming);
+    let handler = std::pin::pin!(handlers::handle(api, incoming));
+    let handled = super::offload::run(handler);
     let reply = if long {
         handled.await
     } else {

@@ -17,7 +17,7 @@ use crate::api::query::Query;
 use crate::api::server::Call;
 use crate::api::table::{self, Include};
 use crate::client::{Watch, WatchEvent};
-use crate::object::schema::{self, encode};
+use crate::object::schema::encode;
 use crate::object::status::{Result, Status};
 use crate::object::{Gvk, Value, meta};
 
@@ -67,7 +67,7 @@ pub fn deleted(call: &Call, query: &Query, wish: &Wish, deleted: Deleted) -> Res
         Deleted::Gone(last) => {
             let name = meta::name(&last);
             let status = Status::deleted(&call.kind.gvr(), name, meta::uid(&last));
-            write_plain(wish, StatusCode::OK, status.to_value())
+            write(wish, StatusCode::OK, &status_gvk(), status.to_value())
         }
     }
 }
@@ -105,6 +105,23 @@ fn partial_gvk(version: &str) -> Gvk {
     Gvk::new("meta.k8s.io", version, "PartialObjectMetadata")
 }
 
+fn status_gvk() -> Gvk {
+    Gvk::new("", "v1", "Status")
+}
+
+/// The kind of the objects that the client receives.
+fn shaped_gvk(gvk: &Gvk, shape: &Shape) -> Gvk {
+    match shape {
+        Shape::Whole => gvk.clone(),
+        Shape::Metadata(version) => partial_gvk(version),
+        Shape::Table(version) => table_gvk(version),
+    }
+}
+
+fn no_protobuf() -> Status {
+    not_acceptable(&[Format::Json, Format::Yaml])
+}
+
 fn table_gvk(version: &str) -> Gvk {
     Gvk::new("meta.k8s.io", version, "Table")
 }
@@ -113,9 +130,7 @@ fn write(wish: &Wish, code: StatusCode, gvk: &Gvk, value: Value) -> Result<Reply
     if wish.format != Format::Protobuf {
         return write_plain(wish, code, value);
     }
-    let root = schema::builtin().root(gvk);
-    let root = root.ok_or_else(|| not_acceptable(&[Format::Json, Format::Yaml]))?;
-    let bytes = encode::protobuf(gvk, &value, root);
+    let bytes = encode::builtin(gvk, &value).ok_or_else(no_protobuf)?;
     Ok(body::reply(code, Format::Protobuf.content_type(), bytes))
 }
 
@@ -130,8 +145,6 @@ fn write_plain(wish: &Wish, code: StatusCode, value: Value) -> Result<Reply> {
         }
         _ => body::to_bytes(&value),
     };
-    let content_type =
-        if wish.format == Format::Protobuf { Format::Json.content_type() } else { content_type };
     Ok(body::reply(code, content_type, bytes))
 }
 
@@ -143,6 +156,9 @@ pub fn page(call: &Call, query: &Query, wish: &Wish, page: Page) -> Result<Reply
     }
     if let Some(count) = page.remaining {
         metadata["remainingItemCount"] = count.into();
+    }
+    if wish.format == Format::Protobuf {
+        return protobuf_page(&shaped_gvk(&call.kind.gvk, &wish.shape), &metadata, &page.items);
     }
     let gvk = &call.kind.gvk;
     match &wish.shape {
@@ -183,10 +199,24 @@ pub fn page(call: &Call, query: &Query, wish: &Wish, page: Page) -> Result<Reply
 }
 
 /// A watch: one JSON document a line.
+fn protobuf_page(item: &Gvk, metadata: &Value, items: &[Bytes]) -> Result<Reply> {
+    let mut decoded = Ok(());
+    let mut items =
+        items.iter().map_while(|bytes| data::decode(bytes).map_err(|e| decoded = Err(e)).ok());
+    let bytes = encode::builtin_list(item, metadata, &mut items).ok_or_else(no_protobuf)?;
+    decoded.map(|()| body::reply(StatusCode::OK, Format::Protobuf.content_type(), bytes))
+}
+
+/// A watch: one JSON document a line, or protobuf frames.
 pub fn watch(call: &Call, query: &Query, wish: &Wish, events: Watch) -> Result<Reply> {
-    if wish.format != Format::Json {
-        return Err(not_acceptable(&[Format::Json]));
-    }
+    let (format, gvk) = (wish.format, shaped_gvk(&call.kind.gvk, &wish.shape));
+    let content_type = match format {
+        Format::Json => "application/json",
+        Format::Protobuf if encode::builtin(&gvk, &Value::Null).is_some() => {
+            "application/vnd.kubernetes.protobuf;stream=watch"
+        }
+        _ => return Err(not_acceptable(&[Format::Json])),
+    };
     let include = Include::parse(query.get("includeObject"))?;
     let (kind, clock, shape) = (call.kind.clone(), call.api.clock.clone(), wish.shape.clone());
     let mut first = true;
@@ -215,24 +245,30 @@ pub fn watch(call: &Call, query: &Query, wish: &Wish, events: Watch) -> Result<R
                     ("BOOKMARK", body::to_bytes(&mark).into())
                 }
             };
-            Ok(frame(name, &object))
+            frame(format, name, &gvk, &object)
         });
-        Ok(line.unwrap_or_else(|status| frame("ERROR", &body::to_bytes(&status.to_value()))))
+        line.or_else(|status| {
+            frame(format, "ERROR", &status_gvk(), &body::to_bytes(&status.to_value()))
+        })
+        .map_err(|status| std::io::Error::other(status.message))
     });
     let mut reply = Reply::new(body::stream(lines));
-    let json = HeaderValue::from_static("application/json");
-    reply.headers_mut().insert(header::CONTENT_TYPE, json);
+    reply.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(content_type));
     Ok(reply)
 }
 
-fn frame(name: &str, object: &[u8]) -> Bytes {
+fn frame(format: Format, name: &str, gvk: &Gvk, object: &[u8]) -> Result<Bytes> {
+    if format == Format::Protobuf {
+        let object = encode::builtin(gvk, &data::decode(object)?).ok_or_else(no_protobuf)?;
+        return Ok(encode::watch_frame(name, &object).into());
+    }
     let mut line = Vec::with_capacity(object.len() + 40);
     line.extend_from_slice(b"{\"type\":\"");
     line.extend_from_slice(name.as_bytes());
     line.extend_from_slice(b"\",\"object\":");
     line.extend_from_slice(object);
     line.extend_from_slice(b"}\n");
-    line.into()
+    Ok(line.into())
 }
 
 fn bookmark(gvk: &Gvk, shape: &Shape, revision: u64, initial_events_end: bool) -> Value {

@@ -11,19 +11,76 @@ use super::wire::{MAGIC, put_bytes, put_fixed64, put_number};
 use super::{Field, Or, Root, Schemas, Struct, Type, yaml_out};
 use crate::object::{Gvk, Map, Value, time};
 
+pub(crate) use super::openapi_protobuf::openapi_v2;
+
+const META_GROUP: &str = "meta.k8s.io";
+
 /// The object as protobuf in its envelope. What does not fit its type is left out.
 pub fn protobuf(gvk: &Gvk, value: &Value, root: Root) -> Vec<u8> {
-    let mut kind = Vec::new();
-    put_bytes(&mut kind, 1, gvk.api_version().as_bytes());
-    put_bytes(&mut kind, 2, gvk.kind.as_bytes());
+    envelope(gvk, &message(value, root))
+}
+
+/// The same for a built-in kind or `PartialObjectMetadata`; `None` for other kinds.
+pub(crate) fn builtin(gvk: &Gvk, value: &Value) -> Option<Vec<u8>> {
+    Some(envelope(gvk, &builtin_message(gvk, value)?))
+}
+
+/// A list of objects of the kind `item`, which are encoded one at a time.
+pub(crate) fn builtin_list(
+    item: &Gvk,
+    metadata: &Value,
+    items: &mut dyn Iterator<Item = Value>,
+) -> Option<Vec<u8>> {
+    builtin_message(item, &Value::Null)?;
+    let is_swapped = item.group == META_GROUP && item.version == "v1beta1";
+    let (metadata_number, items_number) = if is_swapped { (2, 1) } else { (1, 2) };
+    let list_meta = super::builtin().root_by_name("meta.v1.ListMeta")?;
+    let mut raw = Vec::new();
+    put_bytes(&mut raw, metadata_number, &message(metadata, list_meta));
+    for value in items {
+        put_bytes(&mut raw, items_number, &builtin_message(item, &value)?);
+    }
+    Some(envelope(&Gvk { kind: format!("{}List", item.kind), ..item.clone() }, &raw))
+}
+
+/// One frame of a protobuf watch: a length and a `WatchEvent`. `object` has its envelope.
+pub(crate) fn watch_frame(event_type: &str, object: &[u8]) -> Vec<u8> {
+    let (mut frame, mut extension) = (vec![0; 4], Vec::new());
+    put_bytes(&mut extension, 1, object);
+    put_bytes(&mut frame, 1, event_type.as_bytes());
+    put_bytes(&mut frame, 2, &extension);
+    let length = (frame.len() - 4) as u32;
+    frame[..4].copy_from_slice(&length.to_be_bytes());
+    frame
+}
+
+fn builtin_message(gvk: &Gvk, value: &Value) -> Option<Vec<u8>> {
+    let schemas = super::builtin();
+    if gvk.group != META_GROUP || gvk.kind != "PartialObjectMetadata" {
+        return Some(message(value, schemas.root(gvk)?));
+    }
+    let metadata = message(&value["metadata"], schemas.root_by_name("meta.v1.ObjectMeta")?);
+    let mut raw = Vec::new();
+    put_bytes(&mut raw, 1, &metadata);
+    Some(raw)
+}
+
+fn message(value: &Value, root: Root) -> Vec<u8> {
     let mut raw = Vec::new();
     if let Value::Object(map) = value {
         Writer { schemas: root.schemas }.message(root.get(), map, &mut raw);
     }
+    raw
+}
+
+fn envelope(gvk: &Gvk, raw: &[u8]) -> Vec<u8> {
+    let mut kind = Vec::new();
+    put_bytes(&mut kind, 1, gvk.api_version().as_bytes());
+    put_bytes(&mut kind, 2, gvk.kind.as_bytes());
     let mut out = Vec::with_capacity(raw.len() + kind.len() + 32);
     out.extend_from_slice(MAGIC);
     put_bytes(&mut out, 1, &kind);
-    put_bytes(&mut out, 2, &raw);
+    put_bytes(&mut out, 2, raw);
     // contentEncoding and contentType are always there, and empty.
     put_bytes(&mut out, 3, b"");
     put_bytes(&mut out, 4, b"");
@@ -152,8 +209,8 @@ fn word(ty: &Type, value: &Value) -> Vec<u8> {
     match (ty, value) {
         (Type::Time | Type::MicroTime, Value::String(text)) => {
             if let Some(at) = time::parse(text) {
-                put_number(&mut out, 1, at.as_second() as u64);
-                put_number(&mut out, 2, at.subsec_nanosecond() as u64);
+                put_number(&mut out, 1, at.as_nanosecond().div_euclid(1_000_000_000) as u64);
+                put_number(&mut out, 2, at.as_nanosecond().rem_euclid(1_000_000_000) as u64);
             }
         }
         (Type::Quantity, Value::String(text)) => put_bytes(&mut out, 1, text.as_bytes()),

@@ -8,6 +8,7 @@ pub mod decode;
 mod docs;
 pub mod encode;
 pub mod openapi;
+mod openapi_protobuf;
 mod shape;
 mod table;
 mod wire;

@@ -1,0 +1,81 @@
+//! Runs requests with large bodies off the async worker threads.
+//!
+//! Decoding, validating and merging a body of megabytes takes up to seconds. Once a handler has read
+//! such a body, the runtime's other tasks move to another thread each time the handler is polled.
+
+use std::cell::Cell;
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::sync::LazyLock;
+use std::task::Poll;
+
+use tokio::runtime::{Handle, RuntimeFlavor};
+use tokio::sync::Semaphore;
+
+/// Bodies up to this size are handled on the worker threads.
+const INLINE_BYTES_MAX: usize = 64 * 1024;
+
+/// Bounds the threads and the memory of large requests. A request that waits holds no permit.
+static THREADS: LazyLock<Semaphore> =
+    LazyLock::new(|| Semaphore::new(std::thread::available_parallelism().map_or(1, usize::from)));
+
+tokio::task_local! {
+    static LARGE: Cell<bool>;
+}
+
+/// Drives a request's handler.
+pub(crate) async fn run<T>(mut handler: Pin<&mut (dyn Future<Output = T> + Send + '_)>) -> T {
+    let driver = async {
+        loop {
+            let polled = if LARGE.with(Cell::get) {
+                let _permit = THREADS.acquire().await;
+                poll_fn(|context| {
+                    Poll::Ready(tokio::task::block_in_place(|| handler.as_mut().poll(context)))
+                })
+                .await
+            } else {
+                futures::poll!(handler.as_mut())
+            };
+            match polled {
+                Poll::Ready(output) => return output,
+                Poll::Pending => futures::pending!(),
+            }
+        }
+    };
+    LARGE.scope(Cell::new(false), driver).await
+}
+
+/// Moves the rest of the current request off the workers if it is about to process many bytes.
+pub(crate) async fn if_large(bytes: usize) {
+    if bytes > INLINE_BYTES_MAX
+        && Handle::current().runtime_flavor() == RuntimeFlavor::MultiThread
+        && LARGE.try_with(|large| large.set(true)).is_ok()
+    {
+        tokio::task::yield_now().await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+    use crate::api::body;
+    use crate::stdx::tasks::Tasks;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+    async fn other_tasks_run_while_a_large_body_is_processed() {
+        let tasks = Tasks::new();
+        let (done, result) = tokio::sync::oneshot::channel();
+        let others = tasks.clone();
+        let handler = async move {
+            body::read(body::full(vec![0; INLINE_BYTES_MAX + 1]), usize::MAX).await.unwrap();
+            let (ran, wait) = std::sync::mpsc::channel();
+            others.spawn_once("other", async move { ran.send(()).unwrap() });
+            // Blocks what was the only worker.
+            done.send(wait.recv_timeout(Duration::from_secs(60))).unwrap();
+        };
+        tasks.spawn_once("request", async move { run(std::pin::pin!(handler)).await });
+        assert_eq!(result.await.unwrap(), Ok(()));
+    }
+}

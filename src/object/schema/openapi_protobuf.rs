@@ -1,0 +1,208 @@
+//! Converts an OpenAPI v2 document to gnostic's `openapi.v2.Document`, the form that client-go reads.
+//!
+//! The tables give the field numbers of `OpenAPIv2.proto` for the keys that Kubernetes publishes.
+
+use super::wire::{put_bytes, put_fixed64, put_number};
+use crate::object::Value;
+use Form::{AdditionalProperties, Any, Double, Message, Named, Parameter, Plain, Schema, Wrapped};
+
+/// JSON key, field number and form. The key [`EXTENSIONS`] stands for all that start with it.
+type Fields = &'static [(&'static str, u16, Form)];
+
+const EXTENSIONS: &str = "x-";
+
+/// How a JSON value is written. Except for `Any` and `Wrapped`, an array repeats the field.
+enum Form {
+    /// A string, an integer or a boolean.
+    Plain,
+    Double,
+    /// YAML text inside a message.
+    Any,
+    Message(Fields),
+    /// A message with this single field.
+    Wrapped(u16, &'static Form),
+    /// A map, as a message that repeats name-value pairs in this field.
+    Named(u16, &'static Form),
+    Schema,
+    AdditionalProperties,
+    Parameter,
+}
+
+const DOCUMENT: Fields = &[
+    ("swagger", 1, Plain),
+    ("info", 2, Message(&[("title", 1, Plain), ("version", 2, Plain)])),
+    ("paths", 8, Named(2, &Message(PATH))),
+    ("definitions", 9, Named(1, &Schema)),
+    ("security", 12, Named(1, &Wrapped(1, &Plain))),
+    ("securityDefinitions", 13, Named(1, &Wrapped(2, &Message(API_KEY)))),
+];
+const API_KEY: Fields =
+    &[("type", 1, Plain), ("name", 2, Plain), ("in", 3, Plain), ("description", 4, Plain)];
+const PATH: Fields = &[
+    ("get", 2, Message(OPERATION)),
+    ("put", 3, Message(OPERATION)),
+    ("post", 4, Message(OPERATION)),
+    ("delete", 5, Message(OPERATION)),
+    ("options", 6, Message(OPERATION)),
+    ("head", 7, Message(OPERATION)),
+    ("patch", 8, Message(OPERATION)),
+    ("parameters", 9, Parameter),
+];
+const OPERATION: Fields = &[
+    ("tags", 1, Plain),
+    ("description", 3, Plain),
+    ("operationId", 5, Plain),
+    ("produces", 6, Plain),
+    ("consumes", 7, Plain),
+    ("parameters", 8, Parameter),
+    ("responses", 9, Named(1, &Wrapped(1, &Message(RESPONSE)))),
+    ("schemes", 10, Plain),
+    (EXTENSIONS, 13, Any),
+];
+const RESPONSE: Fields = &[("description", 1, Plain), ("schema", 2, Wrapped(1, &Schema))];
+const BODY_PARAMETER: Form = Message(&[
+    ("description", 1, Plain),
+    ("name", 2, Plain),
+    ("in", 3, Plain),
+    ("required", 4, Plain),
+    ("schema", 5, Schema),
+]);
+const QUERY_PARAMETER: Form = Message(&[
+    ("required", 1, Plain),
+    ("in", 2, Plain),
+    ("description", 3, Plain),
+    ("name", 4, Plain),
+    ("type", 6, Plain),
+    ("uniqueItems", 20, Plain),
+]);
+const PATH_PARAMETER: Form = Message(&[
+    ("required", 1, Plain),
+    ("in", 2, Plain),
+    ("description", 3, Plain),
+    ("name", 4, Plain),
+    ("type", 5, Plain),
+    ("uniqueItems", 19, Plain),
+]);
+const SCHEMA: Fields = &[
+    ("$ref", 1, Plain),
+    ("format", 2, Plain),
+    ("title", 3, Plain),
+    ("description", 4, Plain),
+    ("default", 5, Any),
+    ("multipleOf", 6, Double),
+    ("maximum", 7, Double),
+    ("exclusiveMaximum", 8, Plain),
+    ("minimum", 9, Double),
+    ("exclusiveMinimum", 10, Plain),
+    ("maxLength", 11, Plain),
+    ("minLength", 12, Plain),
+    ("pattern", 13, Plain),
+    ("maxItems", 14, Plain),
+    ("minItems", 15, Plain),
+    ("uniqueItems", 16, Plain),
+    ("maxProperties", 17, Plain),
+    ("minProperties", 18, Plain),
+    ("required", 19, Plain),
+    ("enum", 20, Any),
+    ("additionalProperties", 21, AdditionalProperties),
+    ("type", 22, Wrapped(1, &Plain)),
+    ("items", 23, Wrapped(1, &Schema)),
+    ("allOf", 24, Schema),
+    ("properties", 25, Named(1, &Schema)),
+    ("externalDocs", 29, Message(&[("description", 1, Plain), ("url", 2, Plain)])),
+    ("example", 30, Any),
+    (EXTENSIONS, 31, Any),
+];
+
+/// The document as protobuf.
+pub(crate) fn openapi_v2(document: &Value) -> Vec<u8> {
+    message(DOCUMENT, document)
+}
+
+fn message(fields: Fields, object: &Value) -> Vec<u8> {
+    let mut out = Vec::new();
+    for (key, value) in object.as_object().into_iter().flatten() {
+        let key_in_table = if key.starts_with(EXTENSIONS) { EXTENSIONS } else { key.as_str() };
+        match (fields.iter().find(|(name, ..)| *name == key_in_table), value) {
+            (Some((EXTENSIONS, number, form)), _) => put_named(&mut out, *number, key, form, value),
+            (Some(("enum", number, form)), Value::Array(items)) => {
+                items.iter().for_each(|item| put(&mut out, *number, form, item));
+            }
+            (Some((_, number, form)), _) => put(&mut out, *number, form, value),
+            (None, _) => {}
+        }
+    }
+    out
+}
+
+fn put_named(out: &mut Vec<u8>, number: u16, name: &str, form: &Form, value: &Value) {
+    let mut pair = Vec::new();
+    put_bytes(&mut pair, 1, name.as_bytes());
+    put(&mut pair, 2, form, value);
+    put_bytes(out, number, &pair);
+}
+
+fn put(out: &mut Vec<u8>, number: u16, form: &Form, value: &Value) {
+    let mut inner = Vec::new();
+    match (form, value) {
+        (Any, _) => put_bytes(&mut inner, 2, super::encode::yaml(value).as_bytes()),
+        (Wrapped(field, form), _) => put(&mut inner, *field, form, value),
+        (_, Value::Array(items)) => {
+            return items.iter().for_each(|item| put(out, number, form, item));
+        }
+        (Plain, Value::String(text)) => return put_bytes(out, number, text.as_bytes()),
+        (Plain, Value::Bool(flag)) => return put_number(out, number, u64::from(*flag)),
+        (Plain, Value::Number(n)) => {
+            return put_number(out, number, n.as_i64().unwrap_or(0) as u64);
+        }
+        (Double, Value::Number(n)) => {
+            return put_fixed64(out, number, n.as_f64().unwrap_or(0.0).to_bits());
+        }
+        (Message(fields), _) => inner = message(fields, value),
+        (Schema, _) => inner = message(SCHEMA, value),
+        (Named(field, form), Value::Object(map)) => {
+            map.iter().for_each(|(name, value)| put_named(&mut inner, *field, name, form, value));
+        }
+        (AdditionalProperties, Value::Bool(_)) => put(&mut inner, 2, &Plain, value),
+        (AdditionalProperties, _) => put(&mut inner, 1, &Schema, value),
+        (Parameter, _) => {
+            let form = match value["in"].as_str() {
+                Some("body") => Wrapped(1, &BODY_PARAMETER),
+                Some("path") => Wrapped(2, &Wrapped(4, &PATH_PARAMETER)),
+                _ => Wrapped(2, &Wrapped(3, &QUERY_PARAMETER)),
+            };
+            put(&mut inner, 1, &form, value);
+        }
+        (Plain | Double | Named(..), _) => return,
+    }
+    put_bytes(out, number, &inner);
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::object::schema::wire;
+
+    /// Follows the first field of each number.
+    fn at<'a>(message: &'a [u8], path: &[u16]) -> &'a [u8] {
+        path.iter().fold(message, |bytes, wanted| {
+            let found = wire::Fields(bytes).flatten().find(|(number, _)| number == wanted);
+            found.unwrap().1.bytes().unwrap()
+        })
+    }
+
+    #[test]
+    fn what_kubectl_reads_is_at_gnostics_field_numbers() {
+        let bytes = openapi_v2(&json!({
+            "paths": {"/a": {"patch": {"parameters": [{"in": "query", "name": "dryRun"}]}}},
+            "definitions": {"A": {"x-kinds": [{"kind": "A"}], "properties": {
+                "b": {"type": "array", "items": {"enum": ["c", "d"]}}}}}}));
+        assert_eq!(at(&bytes, &[8, 2, 2, 8, 8, 1, 2, 3, 4]), b"dryRun");
+        let schema = at(&bytes, &[9, 1, 2]);
+        assert_eq!(at(schema, &[31, 2, 2]), b"- kind: A\n");
+        assert_eq!(at(schema, &[25, 1, 2, 22, 1]), b"array");
+        assert_eq!(at(schema, &[25, 1, 2, 23, 1, 20, 2]), b"c\n");
+    }
+}
