@@ -3,7 +3,44 @@
 //! Why our own reading: `-o jsonpath`, custom columns and printer columns of custom resources are
 //! templates around paths, a dialect that general JSONPath libraries refuse or read differently.
 
+use std::cell::{Cell, OnceCell};
+
 use super::Value;
+
+/// How deep ranges may nest.
+const RANGE_DEPTH_MAX: usize = 32;
+/// Values that an evaluation may visit: this many, and [`VISITS_PER_VALUE`] for each in the document.
+/// Unions, ranges and `..` multiply, so a short path could otherwise exhaust the memory.
+const VISITS_MIN: usize = 10_000;
+const VISITS_PER_VALUE: usize = 32;
+
+/// Counts the visits of one evaluation.
+struct Budget<'v> {
+    root: &'v Value,
+    spent: Cell<usize>,
+    /// Computed only for the few evaluations that exceed [`VISITS_MIN`].
+    limit: OnceCell<usize>,
+}
+
+impl<'v> Budget<'v> {
+    fn new(root: &'v Value) -> Self {
+        Self { root, spent: Cell::new(0), limit: OnceCell::new() }
+    }
+
+    fn spend(&self, visits: usize) -> Result<(), String> {
+        let spent = self.spent.get() + visits;
+        self.spent.set(spent);
+        let limit = || VISITS_MIN + VISITS_PER_VALUE * count(self.root);
+        if spent > VISITS_MIN && spent > *self.limit.get_or_init(limit) {
+            return Err("the path visits too many values: use fewer unions and `..`".to_owned());
+        }
+        Ok(())
+    }
+}
+
+fn count(value: &Value) -> usize {
+    1 + children(value).into_iter().map(count).sum::<usize>()
+}
 
 /// A template: text, paths in braces, and ranges over them.
 #[derive(Clone, Debug, PartialEq)]
@@ -59,40 +96,40 @@ impl Template {
     /// Reads a template.
     pub fn parse(text: &str) -> Result<Self, String> {
         let mut reader = Reader { text, at: 0 };
-        let parts = reader.parts(false)?;
+        let parts = reader.parts(0)?;
         Ok(Self { parts })
     }
 
     /// The text that the template makes of a value. What is missing prints nothing.
     pub fn print(&self, root: &Value) -> Result<String, String> {
         let mut out = String::new();
-        print(&self.parts, root, &mut out)?;
+        print(&self.parts, root, &mut out, &Budget::new(root))?;
         Ok(out)
     }
 
     /// All values that the paths find.
     pub fn find<'v>(&'v self, root: &'v Value) -> Result<Vec<&'v Value>, String> {
-        let mut found = Vec::new();
+        let (mut found, budget) = (Vec::new(), Budget::new(root));
         for part in &self.parts {
             if let Part::Path(steps) | Part::Range(steps, _) = part {
-                found.extend(walk(steps, vec![root])?);
+                found.extend(walk(steps, vec![root], &budget)?);
             }
         }
         Ok(found)
     }
 }
 
-fn print(parts: &[Part], at: &Value, out: &mut String) -> Result<(), String> {
+fn print(parts: &[Part], at: &Value, out: &mut String, budget: &Budget) -> Result<(), String> {
     for part in parts {
         match part {
             Part::Text(text) => out.push_str(text),
             Part::Path(steps) => {
-                let found = walk(steps, vec![at])?.into_iter().map(shown);
+                let found = walk(steps, vec![at], budget)?.into_iter().map(shown);
                 out.push_str(&found.collect::<Vec<_>>().join(" "));
             }
             Part::Range(steps, inner) => {
-                for one in walk(steps, vec![at])? {
-                    print(inner, one, out)?;
+                for one in walk(steps, vec![at], budget)? {
+                    print(inner, one, out, budget)?;
                 }
             }
         }
@@ -124,10 +161,21 @@ fn deep<'v>(value: &'v Value, found: &mut Vec<&'v Value>) {
     }
 }
 
-fn walk<'v>(steps: &'v [Step], from: Vec<&'v Value>) -> Result<Vec<&'v Value>, String> {
+fn walk<'v>(
+    steps: &'v [Step],
+    from: Vec<&'v Value>,
+    budget: &Budget,
+) -> Result<Vec<&'v Value>, String> {
     let mut now = from;
     for step in steps {
         let mut next = Vec::new();
+        for value in &now {
+            budget.spend(match step {
+                Step::Deep => count(value),
+                Step::All | Step::Slice(..) | Step::Filter(..) => 1 + children(value).len(),
+                _ => 1,
+            })?;
+        }
         match step {
             Step::Field(name) => next.extend(now.iter().filter_map(|value| value.get(name))),
             Step::All => next.extend(now.iter().flat_map(|value| children(value))),
@@ -135,7 +183,7 @@ fn walk<'v>(steps: &'v [Step], from: Vec<&'v Value>) -> Result<Vec<&'v Value>, S
             Step::Literal(value) => next.push(value),
             Step::Union(ways) => {
                 for way in ways {
-                    next.extend(walk(way, now.clone())?);
+                    next.extend(walk(way, now.clone(), budget)?);
                 }
             }
             Step::Index(_) | Step::Slice(..) => {
@@ -146,7 +194,7 @@ fn walk<'v>(steps: &'v [Step], from: Vec<&'v Value>) -> Result<Vec<&'v Value>, S
             Step::Filter(left, right) => {
                 for value in now.iter().filter(|value| !value.is_null()) {
                     for one in list(value)? {
-                        if passes(one, left, right.as_ref())? {
+                        if passes(one, left, right.as_ref(), budget)? {
                             next.push(one);
                         }
                     }
@@ -167,7 +215,9 @@ fn slice<'v>(step: &Step, list: &'v [Value]) -> Result<Vec<&'v Value>, String> {
     let length = i64::try_from(list.len()).unwrap_or(i64::MAX);
     let counted = |at: i64| if at < 0 { at + length } else { at };
     let (from, to, by) = match step {
-        Step::Index(at) => (counted(*at), counted(*at) + 1, 1),
+        Step::Index(at) => {
+            (counted(*at), counted(*at).checked_add(1).ok_or("array index too large")?, 1)
+        }
         Step::Slice(from, to, by) => {
             (counted(from.unwrap_or(0)), counted(to.unwrap_or(length)), by.unwrap_or(1))
         }
@@ -181,7 +231,7 @@ fn slice<'v>(step: &Step, list: &'v [Value]) -> Result<Vec<&'v Value>, String> {
         return Err(outside(from));
     }
     if !(0..=length).contains(&to) {
-        return Err(outside(to - 1));
+        return Err(outside(to.saturating_sub(1)));
     }
     if from > to {
         return Err(format!("starting index {from} is greater than ending index {to}"));
@@ -195,10 +245,11 @@ fn passes(
     one: &Value,
     left: &[Step],
     right: Option<&(Operator, Vec<Step>)>,
+    budget: &Budget,
 ) -> Result<bool, String> {
-    let lefts = walk(left, vec![one])?;
+    let lefts = walk(left, vec![one], budget)?;
     let Some((operator, right)) = right else { return Ok(!lefts.is_empty()) };
-    let rights = walk(right, vec![one])?;
+    let rights = walk(right, vec![one], budget)?;
     match (lefts.as_slice(), rights.as_slice()) {
         ([], _) | (_, []) => Ok(false),
         ([left], [right]) => compare(*operator, left, right),
@@ -259,7 +310,10 @@ impl<'t> Reader<'t> {
     }
 
     /// Text and actions, to the end or to the `{end}` of a range.
-    fn parts(&mut self, in_range: bool) -> Result<Vec<Part>, String> {
+    fn parts(&mut self, depth: usize) -> Result<Vec<Part>, String> {
+        if depth > RANGE_DEPTH_MAX {
+            return Err(format!("ranges nest deeper than {RANGE_DEPTH_MAX} levels"));
+        }
         let mut parts = Vec::new();
         loop {
             let text = self.rest();
@@ -278,7 +332,7 @@ impl<'t> Reader<'t> {
             };
             if keyword("end") {
                 self.until('}', "action")?;
-                return match in_range {
+                return match depth > 0 {
                     true => Ok(parts),
                     false => Err("not in range, nothing to end".to_owned()),
                 };
@@ -286,7 +340,7 @@ impl<'t> Reader<'t> {
             if keyword("range") {
                 self.at = self.text.len() - word.len() + "range".len();
                 let steps = self.steps()?;
-                parts.push(Part::Range(steps, self.parts(true)?));
+                parts.push(Part::Range(steps, self.parts(depth + 1)?));
             } else {
                 parts.push(Part::Path(self.steps()?));
             }
@@ -507,6 +561,16 @@ mod tests {
     fn wrong_templates_are_refused() {
         for wrong in ["{.a", "{end}", "{.items[x]}", "{.items[5]}", "{foo}", "{.kind[0]}", "{'a}"] {
             assert!(print(wrong).is_err(), "{wrong}");
+        }
+    }
+
+    #[test]
+    fn templates_that_would_exhaust_stack_or_memory_are_refused() {
+        assert!(print(&"{range .a}".repeat(100_000)).unwrap_err().contains("nest deeper"));
+        let nested = (0..60).fold(json!(1), |inner, _| json!([inner]));
+        for step in ["[0,0]", "..*"] {
+            let path = relaxed(&step.repeat(30)).unwrap();
+            assert!(path.find(&nested).unwrap_err().contains("too many values"));
         }
     }
 

@@ -6,6 +6,8 @@
 //! ordered by key, so equal objects have equal bytes.
 
 pub(crate) mod cel;
+#[cfg(test)]
+mod fuzz;
 pub mod gvk;
 pub mod jsonpath;
 pub mod meta;

@@ -228,6 +228,9 @@ fn requirement(part: &str) -> Result<Requirement, String> {
         let values = list.split(',').map(|value| value.trim().to_owned()).collect();
         let mut words = head.split_whitespace();
         let (key, operator) = (words.next().unwrap_or(""), words.next().unwrap_or(""));
+        if let Some(extra) = words.next() {
+            return Err(format!("unable to parse requirement: found '{extra}' expected: '('"));
+        }
         return match operator {
             "in" => made(key, Operator::In, values),
             "notin" => made(key, Operator::NotIn, values),
@@ -244,6 +247,12 @@ fn requirement(part: &str) -> Result<Requirement, String> {
         ("<", Operator::LessThan),
     ] {
         if let Some((key, value)) = part.split_once(sign) {
+            if matches!(sign, ">" | "<") && value.trim().parse::<i64>().is_err() {
+                return Err(format!(
+                    "unable to parse requirement: values[0]: Invalid value: {value:?}: for 'Gt', \
+                     'Lt' operators, the value must be an integer"
+                ));
+            }
             return made(key, operator, one(value));
         }
     }
@@ -347,7 +356,7 @@ pub fn parse_fields(text: &str) -> Result<Vec<FieldRequirement>, String> {
         };
         requirements.push(FieldRequirement {
             field: part[..at].to_owned(),
-            value: unescape(&part[at + sign.len()..]),
+            value: unescape(&part[at + sign.len()..])?,
             negated: sign == "!=",
         });
     }
@@ -372,16 +381,25 @@ fn split_unescaped(text: &str) -> Vec<&str> {
     parts
 }
 
-fn unescape(text: &str) -> String {
+fn unescape(text: &str) -> Result<String, String> {
     let mut result = String::with_capacity(text.len());
     let mut characters = text.chars();
     while let Some(character) = characters.next() {
         match character {
-            '\\' => result.extend(characters.next()),
+            '\\' => match characters.next() {
+                Some(escaped @ ('\\' | ',' | '=')) => result.push(escaped),
+                other => {
+                    let rest = String::from_iter(other);
+                    return Err(format!(
+                        "invalid field selector: invalid escape sequence: \\{rest}"
+                    ));
+                }
+            },
+            '=' => return Err("invalid field selector: unescaped character in value: 61".into()),
             other => result.push(other),
         }
     }
-    result
+    Ok(result)
 }
 
 #[cfg(test)]
@@ -403,7 +421,8 @@ mod tests {
         assert!(matches("n>3,n<5", json!({"n": "4"})));
         assert!(matches("", json!({})));
         assert!(matches("a=", json!({"a": ""})));
-        for wrong in ["a b", "a in x", "a in (x", "a=b,,c=d", "-a=b", "a=b c"] {
+        for wrong in ["a b", "a in x", "a in (x", "a=b,,c=d", "-a=b", "a=b c", "a in b (c)", "a>b"]
+        {
             assert!(Selector::parse(wrong).is_err(), "{wrong}");
         }
     }

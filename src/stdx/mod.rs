@@ -9,6 +9,8 @@ pub mod cidr;
 pub mod clock;
 pub mod files;
 pub(crate) mod format;
+#[cfg(test)]
+pub(crate) mod fuzz;
 pub mod ids;
 pub mod limits;
 pub mod seal;

@@ -5,6 +5,8 @@
 
 pub mod answer;
 pub mod forward;
+#[cfg(test)]
+mod fuzz;
 pub mod records;
 pub mod server;
 #[cfg(test)]

@@ -145,7 +145,8 @@ pub fn question(request: &[u8]) -> Result<Question, Unanswerable> {
     let end = HEADER + length + 4;
     let fixed = request.get(HEADER + length..end).ok_or(wrong)?;
     let name = request[HEADER..HEADER + length].to_ascii_lowercase();
-    let edns = edns(request, end, count(8) + count(10)).ok_or(wrong)?;
+    let records = count(8).checked_add(count(10)).ok_or(wrong)?;
+    let edns = edns(request, end, records).ok_or(wrong)?;
     Ok(Question {
         name: name.into(),
         kind: u16::from_be_bytes([fixed[0], fixed[1]]),

@@ -269,6 +269,8 @@ impl<'a> Root<'a> {
     }
 }
 
+#[cfg(test)]
+mod fuzz;
 
 #[cfg(test)]
 #[path = "tests.rs"]

@@ -403,4 +403,6 @@ async fn write<W: AsyncWrite + Unpin>(
 }
 
 #[cfg(test)]
+mod fuzz;
+#[cfg(test)]
 mod tests;

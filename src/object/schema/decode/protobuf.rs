@@ -11,6 +11,9 @@ use crate::object::schema::{Field, MapOf, Or, Root, Schemas, Struct, Type};
 use crate::object::{GroupVersion, Gvk, Map, Status, Value, time};
 use crate::stdx::limits::BODY_DEPTH_MAX;
 
+/// The earliest time that RFC 3339 can express.
+const YEAR_ZERO_SECONDS: i64 = -62_167_219_200;
+
 /// Decodes a protobuf object in its envelope. `root_of` says the type of the kind that the envelope
 /// names (empty texts where it names none).
 pub fn protobuf<'r>(
@@ -270,8 +273,11 @@ fn instant(ty: &Type, bytes: &[u8]) -> Result<Value, String> {
             _ => {}
         }
     }
-    if (seconds, nanos) == (0, 0) {
+    if bytes.is_empty() {
         return Ok(Value::Null);
+    }
+    if seconds < YEAR_ZERO_SECONDS || nanos < 0 {
+        return Err("a time is outside of the years 0 to 9999".to_owned());
     }
     let at = jiff::Timestamp::new(seconds, nanos).map_err(|error| error.to_string())?;
     Ok(Value::String(if *ty == Type::MicroTime { time::micros(at) } else { time::seconds(at) }))
