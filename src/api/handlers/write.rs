@@ -148,7 +148,7 @@ async fn create_once(
             patient: false,
             companions,
         };
-        match call.api.data.commit(change).await? {
+        match quotas(call, &key, Some(&stored), None).commit(&call.api.data, change).await? {
             Outcome::Stored(entry) => {
                 let (value, bytes) = convert::written(call, stored, &entry).await?;
                 return Ok(Written { value, bytes, created: true });
@@ -269,8 +269,8 @@ pub async fn update(call: &Call, rules: &Rules<'_>, next: Next<'_>) -> Result<Wr
             }
         };
         let step = match judge(call, rules, next, &key, &present).await {
-            Ok(Verdict::Store(new, companions)) => {
-                store(call, &key, &present, new, companions).await?
+            Ok(Verdict::Store(new, old, companions)) => {
+                store(call, &key, &present, new, &old, companions).await?
             }
             Ok(Verdict::Vanish(new, old)) => vanish(call, &key, &present, new, &old).await?,
             Ok(Verdict::Nothing(written)) => Step::Unwritten(Ok(written)),
@@ -316,8 +316,8 @@ async fn create_absent(call: &Call, rules: &Rules<'_>, next: Next<'_>) -> Result
 
 /// What an update comes to.
 enum Verdict {
-    /// The object becomes this, and other keys change with it.
-    Store(Value, Vec<Companion>),
+    /// The new object, the old one, and other keys that change with it.
+    Store(Value, Arc<Value>, Vec<Companion>),
     /// It goes: as it would be now, and as it was.
     Vanish(Value, Arc<Value>),
     /// Nothing changes, or it was only asked whether it may.
@@ -379,7 +379,7 @@ async fn judge(
     }
     Ok(match dry_run {
         true => Verdict::Nothing(Written::unstored(new, false)),
-        false => Verdict::Store(new, companions),
+        false => Verdict::Store(new, old, companions),
     })
 }
 
@@ -388,6 +388,7 @@ async fn store(
     key: &Bytes,
     entry: &Arc<Entry>,
     new: Value,
+    old: &Value,
     mut companions: Vec<Companion>,
 ) -> Result<Step> {
     let stored = convert::stored(call, new, &mut companions).await?;
@@ -400,7 +401,7 @@ async fn store(
         patient: call.kind.strategy.has_patient_updates(),
         companions,
     };
-    Ok(match call.api.data.commit(change).await? {
+    Ok(match quotas(call, key, Some(&stored), Some(old)).commit(&call.api.data, change).await? {
         Outcome::Stored(entry) => {
             let (value, bytes) = convert::written(call, stored, &entry).await?;
             Step::Done(Written { value, bytes, created: false })
@@ -463,7 +464,7 @@ pub async fn remove(call: &Call, key: &Bytes, expected: u64, old: &Value) -> Res
     let term = call.request.term;
     let (value, expires_at_ms, patient) = (None, None, false);
     let change = Change { key, expected, value, expires_at_ms, term, patient, companions };
-    call.api.data.commit(change).await
+    quotas(call, key, None, Some(old)).commit(&call.api.data, change).await
 }
 
 /// Changes a stored object directly: for steps of the server itself (a binding, an eviction's

@@ -5,6 +5,7 @@
 //! frees is free at once (upstream charges in admission and counts anew every five minutes). The
 //! quota controller fills in `status.hard` and the first count.
 
+mod commit;
 #[cfg(test)]
 mod tests;
 pub mod usage;

@@ -1,0 +1,52 @@
+//! Commits a write together with its quota charges, one write per namespace at a time.
+//!
+//! All writes under a quota update the same key, so of N concurrent transactions only one can
+//! succeed. They queue here, and each is charged against the usage that its predecessor left.
+
+use std::hash::{DefaultHasher, Hash, Hasher};
+
+use tokio::sync::Mutex;
+
+use super::Write;
+use crate::api::data::{Change, Data, Moment, Outcome};
+use crate::api::storage::{self, Companion};
+use crate::object::status::Result;
+
+/// Attempts against writers on other masters. Each failure means that one of theirs succeeded.
+const ATTEMPTS_MAX: usize = 100;
+
+/// Namespaces share these locks by hash. The transaction, not the lock, enforces the quota.
+static QUEUES: [Mutex<()>; 64] = [const { Mutex::const_new(()) }; 64];
+
+impl Write<'_> {
+    /// Commits `change`, whose companions include those of [`Self::companions`].
+    pub(crate) async fn commit(&self, data: &Data, mut change: Change<'_>) -> Result<Outcome> {
+        let prefix = storage::namespace_prefix("resourcequotas", "", self.namespace);
+        let is_charge = |companion: &Companion| companion.key.starts_with(prefix.as_bytes());
+        if !change.companions.iter().any(is_charge) {
+            return data.commit(change).await;
+        }
+        change.companions.retain(|companion| !is_charge(companion));
+        let mut hasher = DefaultHasher::new();
+        (data.store().member_id(), self.namespace).hash(&mut hasher);
+        let _turn = QUEUES[hasher.finish() as usize % QUEUES.len()].lock().await;
+        for _ in 0..ATTEMPTS_MAX {
+            let view = data.cached();
+            let revision = |key: &[u8]| view.get(key).map_or(0, |entry| entry.mod_revision);
+            if revision(change.key) != change.expected {
+                let current = data.fresh().await?.get(change.key);
+                return Ok(Outcome::Conflict(current));
+            }
+            if change.companions.iter().any(|other| revision(&other.key) != other.expected) {
+                break;
+            }
+            let mut companions = self.companions(&Moment(view))?;
+            companions.extend_from_slice(&change.companions);
+            match data.commit(Change { companions, ..change }).await? {
+                Outcome::Taken => {}
+                outcome => return Ok(outcome),
+            }
+        }
+        Ok(Outcome::Taken)
+    }
+}
