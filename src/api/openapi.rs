@@ -24,6 +24,7 @@ use super::negotiate;
 use super::registry::Registry;
 use super::resources::Virtual;
 use super::server::Api;
+use crate::object::schema::encode::openapi_v2;
 use crate::object::schema::openapi::{self, Resource};
 use crate::object::status::{Result, Status};
 use crate::object::{GroupVersion, Gvk, Value};
@@ -39,6 +40,9 @@ pub struct OpenApi {
 
 /// The key of the v2 document among those of v3.
 const V2: &str = "v2";
+/// The key of its protobuf form.
+const V2_PROTOBUF: &str = "v2 protobuf";
+const PROTOBUF_TYPE: &str = "application/com.github.proto-openapi.spec.v2.v1.0+protobuf";
 
 /// One line of a document's paths, with owned names.
 struct Line {
@@ -77,6 +81,9 @@ pub fn answer(api: &Api, incoming: &Incoming) -> Option<Result<Reply>> {
         }
         (name, hash)
     };
+    if name == V2 && prefers_protobuf(&incoming.parts.headers) {
+        return Some(document(api, &registry, V2_PROTOBUF, &format!("{hash}-pb"), incoming));
+    }
     if !accepts_json(&incoming.parts.headers) {
         return Some(Err(negotiate::not_acceptable(&[negotiate::Format::Json])));
     }
@@ -152,6 +159,13 @@ fn moved(incoming: &Incoming, name: &str, hash: &str) -> Option<Reply> {
     let to = format!("/openapi/v3/{name}?hash={hash}");
     reply.headers_mut().insert(header::LOCATION, HeaderValue::from_str(&to).ok()?);
     Some(reply)
+}
+
+/// client-go sends an older spelling of the type, with an `@`.
+fn prefers_protobuf(headers: &HeaderMap) -> bool {
+    negotiate::clauses(headers).first().is_some_and(|first| {
+        format!("{}/{}", first.kind, first.subtype.replace('@', ".")) == PROTOBUF_TYPE
+    })
 }
 
 fn accepts_json(headers: &HeaderMap) -> bool {
@@ -262,17 +276,18 @@ fn document(
         *reply.status_mut() = StatusCode::NOT_MODIFIED;
         reply
     } else {
+        let content_type = if name == V2_PROTOBUF { PROTOBUF_TYPE } else { "application/json" };
         let zipped = zipped(api, registry, name, hash)?;
         let asked = headers.get(header::ACCEPT_ENCODING).and_then(|value| value.to_str().ok());
         if asked.is_some_and(|text| text.contains("gzip")) {
-            let mut reply = body::reply(StatusCode::OK, "application/json", zipped);
+            let mut reply = body::reply(StatusCode::OK, content_type, zipped);
             let gzip = HeaderValue::from_static("gzip");
             reply.headers_mut().insert(header::CONTENT_ENCODING, gzip);
             reply
         } else {
             let mut plain = Vec::new();
             GzDecoder::new(&zipped[..]).read_to_end(&mut plain).map_err(Status::internal)?;
-            body::reply(StatusCode::OK, "application/json", plain)
+            body::reply(StatusCode::OK, content_type, plain)
         }
     };
     let headers = reply.headers_mut();
@@ -291,7 +306,8 @@ fn zipped(api: &Api, registry: &Registry, name: &str, hash: &str) -> Result<Byte
     }
     let value = make(api, registry, name);
     let mut encoder = GzEncoder::new(Vec::new(), Compression::default());
-    encoder.write_all(&body::to_bytes(&value)).map_err(Status::internal)?;
+    let plain = if name == V2_PROTOBUF { openapi_v2(&value) } else { body::to_bytes(&value) };
+    encoder.write_all(&plain).map_err(Status::internal)?;
     let bytes = Bytes::from(encoder.finish().map_err(Status::internal)?.into_boxed_slice());
     let mut made = api.openapi.made.lock();
     let served = versions(api, registry);
