@@ -23,15 +23,18 @@
 //! | [`data`], [`storage`], [`objects`] | the store as objects: keys, commits, read-only windows |
 //! | [`table`], [`discovery`], [`openapi`] | what clients print, find and explain |
 //! | [`authn`], [`authz`], [`admission`], [`pki`], [`bootstrap`] | who, may they, shall it be |
+//! | `backend`, `compiled` | HTTPS calls to webhooks and extension servers; their cached configuration |
 //! | [`local`] | `Client` without HTTP, by the same steps |
 
 pub mod admission;
 pub mod allocate;
 pub mod authn;
 pub mod authz;
+pub(crate) mod backend;
 pub mod body;
 pub mod bootstrap;
 pub mod chain;
+pub(crate) mod compiled;
 pub mod context;
 pub(crate) mod custom;
 pub mod data;

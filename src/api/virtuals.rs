@@ -8,6 +8,7 @@ use std::sync::Arc;
 use http::StatusCode;
 use serde_json::json;
 
+use super::admission::chain::admit_unstored;
 use super::body::{self, Reply};
 use super::chain::Incoming;
 use super::context::{Attributes, RequestContext};
@@ -50,8 +51,10 @@ pub async fn handle(api: &Arc<Api>, incoming: Incoming) -> Result<Reply> {
             let bytes = body::read(body, REQUEST_BODY_BYTES_MAX).await?;
             let format = negotiate::content(&parts.headers)?;
             let validation = options.field_validation.as_str();
-            let (object, warnings) = handlers::decode_body(&bytes, format, &gvk, validation)?;
-            let (gvk, it) = create(api, &attributes, &context, object, options.dry_run).await?;
+            let (object, mut warnings) = handlers::decode_body(&bytes, format, &gvk, validation)?;
+            let dry_run = options.dry_run;
+            let object = admit_unstored(api, &attributes, gvk, object, dry_run, &mut warnings).await?;
+            let (gvk, it) = create(api, &attributes, &context, object, dry_run).await?;
             let mut reply = encode::value(&query, &wish, StatusCode::CREATED, &gvk, it)?;
             handlers::add_warnings(&mut reply, &warnings);
             Ok(reply)

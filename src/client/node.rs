@@ -108,8 +108,15 @@ pub trait NodeStreams: Send + Sync + 'static {
     /// Connects to an address as the node `node` does: a pod of its own, above all. Without a way
     /// of its own to the node, this machine's network is the way.
     async fn connect(&self, _node: &str, to: SocketAddr) -> std::io::Result<Connection> {
-        Ok(Box::new(TcpStream::connect(to).await?))
+        connect_directly(to).await
     }
+}
+
+/// Connects from this machine.
+pub(crate) async fn connect_directly(to: SocketAddr) -> std::io::Result<Connection> {
+    let stream = TcpStream::connect(to).await?;
+    stream.set_nodelay(true)?;
+    Ok(Box::new(stream))
 }
 
 /// A shared way to the nodes.

@@ -11,11 +11,10 @@ use std::time::Duration;
 use async_trait::async_trait;
 use http::{Request, Response};
 use parking_lot::RwLock;
-use tokio::net::TcpStream;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use crate::client::node::{Connection, NodeBody, NodeStreams, SharedNodeStreams};
+use crate::client::node::{Connection, NodeBody, NodeStreams, SharedNodeStreams, connect_directly};
 use crate::object::status::{Details, Result, Status};
 
 /// A master that has just started is called by all its nodes within this time; until then a request
@@ -102,10 +101,10 @@ impl NodeStreams for Nodes {
     }
 
     async fn connect(&self, node: &str, to: SocketAddr) -> std::io::Result<Connection> {
-        match self.find(node) {
+        match self.reach(node).await {
             Some(streams) => streams.connect(node, to).await,
             // This machine may have a route of its own.
-            None => Ok(Box::new(TcpStream::connect(to).await?)),
+            None => connect_directly(to).await,
         }
     }
 }

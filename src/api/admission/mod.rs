@@ -4,18 +4,22 @@
 //! (`kubeapiserver/options/plugins.go`).
 
 mod certificates;
+pub(crate) mod chain;
 mod ingress_class;
 mod limit_ranger;
+pub(crate) mod matching;
 mod namespace_lifecycle;
 mod node_restriction;
 mod node_taint;
 mod pod_security;
 mod priority;
+pub(crate) mod review;
 mod runtime_class;
 mod service_account;
 mod storage_class;
 mod storage_protection;
 mod toleration_seconds;
+pub(crate) mod webhook;
 
 use std::sync::Arc;
 

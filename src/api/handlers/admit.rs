@@ -5,14 +5,18 @@
 
 use std::sync::Arc;
 
+use super::prepare;
+use crate::api::admission::chain::{self, Context, Options};
 use crate::api::admission::{Operation, Request};
 use crate::api::server::Call;
-use crate::object::Value;
+use crate::client::{DeleteOptions, WriteOptions};
+use crate::object::{Gvk, Value, meta};
 use crate::object::status::Result;
 
 /// The admission of one write.
 pub struct Admission<'a> {
     call: &'a Call,
+    context: Context<'a>,
     request: Request,
 }
 
@@ -39,44 +43,72 @@ impl<'a> Admission<'a> {
             dry_run,
             warnings: Vec::new(),
         };
-        Self { call, request }
+        Self { call, context: Context { api: &call.api, options: Options::Default }, request }
+    }
+
+    /// For a subresource whose body is of another kind than its parent.
+    pub(crate) fn of_kind(mut self, gvk: Gvk) -> Self {
+        self.request.gvk = gvk;
+        self
+    }
+
+    /// Shows the options of a create or update to webhooks and policies.
+    pub(crate) fn with_options(mut self, options: &'a WriteOptions) -> Self {
+        self.context.options = Options::Write(options);
+        self
+    }
+
+    /// Shows the options of a delete to webhooks and policies.
+    pub(crate) fn with_delete_options(mut self, options: &'a DeleteOptions) -> Self {
+        self.context.options = Options::Delete(options);
+        self
     }
 
     /// The object as the plug-ins want it.
     pub async fn mutate(&mut self, object: Value) -> Result<Value> {
         self.request.object = Some(object);
-        let admitted = async {
-            for plugin in &self.call.api.admission {
-                plugin.admit(&mut self.request).await?;
+        let patched = self.run_mutating().await?;
+        let mut object = self.request.object.take().unwrap_or_default();
+        if patched && self.request.gvk == self.call.kind.gvk {
+            // A patch may do no more than the client could have done.
+            prepare::place(self.call, &mut object)?;
+            if self.request.operation == Operation::Create {
+                prepare::wipe_system_fields(&mut object);
+                meta::name(&object).clone_into(&mut self.request.name);
             }
-            Ok(())
-        };
-        let result = admitted.await;
-        self.tell();
-        result.map(|()| self.request.object.take().unwrap_or_default())
+        }
+        Ok(object)
     }
 
     /// Whether no plug-in objects; hands the object back.
     pub async fn validate(&mut self, object: Value) -> Result<Value> {
         self.request.object = Some(object);
-        self.refuse().await?;
+        self.run_validating().await?;
         Ok(self.request.object.take().unwrap_or_default())
     }
 
-    /// Both steps for a delete or a connect, which bring no object.
+    /// Both steps for a delete, which brings no object.
     pub async fn without_object(&mut self) -> Result<()> {
-        for plugin in &self.call.api.admission {
-            plugin.admit(&mut self.request).await?;
+        // The delete that ends an eviction was admitted as the creation of an Eviction.
+        if self.request.is_sub("", "pods", "eviction") {
+            return Ok(());
         }
-        self.tell();
-        self.refuse().await
+        self.run_mutating().await?;
+        self.run_validating().await
     }
 
-    async fn refuse(&mut self) -> Result<()> {
-        for plugin in &self.call.api.admission {
-            plugin.validate(&self.request).await?;
-        }
-        Ok(())
+    async fn run_mutating(&mut self) -> Result<bool> {
+        let plugins = &self.call.api.admission;
+        let result = chain::mutate(&self.context, plugins, &mut self.request).await;
+        self.tell();
+        result
+    }
+
+    async fn run_validating(&mut self) -> Result<()> {
+        let plugins = &self.call.api.admission;
+        let result = chain::validate(&self.context, plugins, &mut self.request).await;
+        self.tell();
+        result
     }
 
     fn tell(&mut self) {

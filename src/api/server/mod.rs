@@ -20,8 +20,10 @@ pub use plain::{git_version, plain, version};
 
 use self::own::Endpoint;
 use super::admission::Plugin;
+use super::admission::webhook::Webhooks;
 use super::authn::Authenticator;
 use super::authz::Authorizer;
+use super::backend::Pool;
 use super::chain::figures::Figures;
 use super::chain::seats::Seats;
 use super::context::{Attributes, RequestContext};
@@ -121,6 +123,8 @@ pub struct Api {
     pub(super) nodes: Option<SharedNodeStreams>,
     pub(super) checks: Vec<Arc<dyn Check>>,
     pub(super) metrics: Vec<Arc<dyn Metrics>>,
+    pub(super) webhooks: Webhooks,
+    pub(super) backends: Pool,
     pub(super) seats: Seats,
     pub(super) figures: Figures,
     pub(super) discovery: Discovery,
@@ -148,6 +152,8 @@ impl Api {
             nodes: parts.nodes,
             checks: parts.checks,
             metrics: parts.metrics,
+            webhooks: Webhooks::default(),
+            backends: Pool::default(),
             seats: Seats::default(),
             figures: Figures::default(),
             discovery: Discovery::default(),

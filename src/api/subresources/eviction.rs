@@ -34,12 +34,14 @@ pub async fn evict(call: &Call, body: &Value, dry_run: bool) -> Result<Status> {
     if meta::name(body) != name {
         return Err(Status::bad_request("name in URL does not match name in Eviction object"));
     }
+    let dry_run = dry_run || Query::default().delete(body.get("deleteOptions"))?.dry_run;
+    let mut admission = Admission::new(call, Operation::Create, name, None, dry_run)
+        .of_kind(super::body_kind(call)?);
+    let body = admission.mutate(body.clone()).await?;
+    let body = admission.validate(body).await?;
     let mut options = Query::default().delete(body.get("deleteOptions"))?;
     options.dry_run |= dry_run;
     let free = options.resource_version.is_none();
-    let mut admission = Admission::new(call, Operation::Create, name, None, options.dry_run);
-    let object = admission.mutate(body.clone()).await?;
-    admission.validate(object).await?;
     let success = || Status { status: "Success".to_owned(), code: 201, ..Status::default() };
     let mut attempts = ATTEMPTS_MAX;
     let pod = loop {

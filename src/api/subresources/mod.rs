@@ -5,6 +5,7 @@
 //! `finalize`, `approval`, `ephemeralcontainers`, `resize`.
 
 pub mod binding;
+mod connect;
 pub mod eviction;
 mod proxy;
 mod rewrite;
@@ -12,6 +13,7 @@ mod streams;
 
 use http::StatusCode;
 
+use super::admission::chain::admit_unstored;
 use super::body::Reply;
 use super::data::Moment;
 use super::handlers::{Request, encode, get};
@@ -72,6 +74,11 @@ pub async fn post(call: &Call, body: Value, dry_run: bool) -> Result<Value> {
                 Status::failure(501, "NotImplemented", format!("nothing answers {resource}/{name}"))
             })?;
             let parent = super::data::decode(&get::get(call, "").await?)?;
+            let (gvk, mut warnings) = (body_kind(call)?, Vec::new());
+            let admitted =
+                admit_unstored(&call.api, &call.attributes, gvk, body, dry_run, &mut warnings).await;
+            warnings.into_iter().for_each(|text| call.warn(text));
+            let body = admitted?;
             let view = Moment(call.api.data.fresh().await?);
             let asked = Asked {
                 attributes: &call.attributes,

@@ -23,10 +23,8 @@ use tokio::net::TcpStream;
 
 use super::rewrite::{self, Place};
 use super::streams::to_node;
-use crate::api::admission::Operation;
 use crate::api::body::{self, Body, Reply};
 use crate::api::data;
-use crate::api::handlers::admit::Admission;
 use crate::api::handlers::{Request, get};
 use crate::api::server::Call;
 use crate::api::storage;
@@ -64,7 +62,7 @@ fn node_of(pod: &Value) -> String {
 /// Answers any method on `pods/proxy`, `services/proxy` and `nodes/proxy`.
 pub async fn handle(call: &Call, request: &mut Request) -> Result<Reply> {
     let name = call.attributes.name.clone();
-    Admission::new(call, Operation::Connect, &name, None, false).without_object().await?;
+    super::connect::admit(call, request).await?;
     if call.kind.resource == "nodes" {
         let (_, node, _) = split_id(&name, "node")?;
         data::decode(&get::get(&call.again(&node), "").await?)?;

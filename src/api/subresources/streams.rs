@@ -5,12 +5,10 @@
 
 use http::{Request as HttpRequest, Uri};
 
-use crate::api::admission::Operation;
 use crate::api::body::{self, Reply};
 use crate::api::chain::authorize::authorize;
 use crate::api::context::Attributes;
 use crate::api::data;
-use crate::api::handlers::admit::Admission;
 use crate::api::handlers::{Request, get};
 use crate::api::query::Query;
 use crate::api::server::Call;
@@ -24,8 +22,7 @@ pub async fn handle(call: &Call, request: &mut Request) -> Result<Reply> {
         // A WebSocket begins with a GET; that must not need less than the POST of old.
         let create = Attributes { verb: "create".to_owned(), ..call.attributes.clone() };
         authorize(&call.api, &create).await?;
-        let name = call.attributes.name.as_str();
-        Admission::new(call, Operation::Connect, name, None, false).without_object().await?;
+        super::connect::admit(call, request).await?;
     }
     let pod = data::decode(&get::get(call, "").await?)?;
     let (namespace, name) = (meta::namespace(&pod), meta::name(&pod));

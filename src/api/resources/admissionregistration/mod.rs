@@ -4,6 +4,8 @@ pub(super) mod policy;
 pub(super) mod policybinding;
 pub(super) mod webhook;
 
+use std::collections::HashSet;
+
 use serde_json::json;
 
 use super::field::{Errors, Field};
@@ -50,8 +52,35 @@ fn check_rule(rule: &Field, out: &mut Errors) {
         }
     }
     rule.get("apiVersions").items().for_each(|version| validate::required(&version, out));
-    let resources = rule.get("resources");
-    validate::required(&resources, out);
-    resources.items().for_each(|resource| validate::required(&resource, out));
+    check_resources(&rule.get("resources"), out);
     validate::optional_one_of(&rule.get("scope"), &["*", "Cluster", "Namespaced"], out);
+}
+
+/// A wildcard may not be followed by what it covers.
+fn check_resources(resources: &Field, out: &mut Errors) {
+    validate::required(resources, out);
+    let mut seen = HashSet::new();
+    let mut has_named_resource = false;
+    for item in resources.items() {
+        let text = item.text();
+        validate::required(&item, out);
+        if let Some((resource, subresource)) = text.split_once('/') {
+            for wildcard in [format!("{resource}/*"), format!("*/{subresource}")] {
+                if seen.contains(wildcard.as_str()) {
+                    let why = format!("if '{wildcard}' is present, must not specify {text}");
+                    out.push(item.invalid(why));
+                }
+            }
+        } else if !text.is_empty() {
+            has_named_resource = text != "*";
+        }
+        seen.insert(text);
+    }
+    if resources.len() > 1 && seen.contains("*/*") {
+        out.push(resources.invalid("if '*/*' is present, must not specify other resources"));
+    }
+    if has_named_resource && seen.contains("*") {
+        let why = "if '*' is present, must not specify other resources without subresources";
+        out.push(resources.invalid(why));
+    }
 }

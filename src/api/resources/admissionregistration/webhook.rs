@@ -1,5 +1,7 @@
 //! MutatingWebhookConfiguration and ValidatingWebhookConfiguration.
 
+use std::collections::HashSet;
+
 use super::super::columns::{AGE, Cell, int};
 use super::super::declared::Declared;
 use super::super::field::{Errors, Field};
@@ -41,7 +43,8 @@ fn defaults(object: &mut Value, mutating: bool) {
 }
 
 fn webhooks(list: &Field, out: &mut Errors) {
-    for (at, hook) in list.items().enumerate() {
+    let mut seen = HashSet::new();
+    for hook in list.items() {
         let name = hook.get("name");
         full_name(&name, out);
         hook.get("rules").items().for_each(|rule| check_rule(&rule, out));
@@ -60,7 +63,7 @@ fn webhooks(list: &Field, out: &mut Errors) {
         validate::optional_one_of(&hook.get("reinvocationPolicy"), &policies, out);
         client(&hook.get("clientConfig"), out);
         versions(&hook.get("admissionReviewVersions"), out);
-        if list.items().take(at).any(|other| other.get("name").text() == name.text()) {
+        if !name.is_empty() && !seen.insert(name.text()) {
             out.push(name.duplicate());
         }
     }
@@ -83,25 +86,59 @@ fn client(client: &Field, out: &mut Errors) {
     if url.is_set() == service.is_set() {
         out.push(client.required("exactly one of url or service is required"));
     } else if url.is_set() {
-        if !url.text().starts_with("https://") {
-            out.push(url.invalid(
-                "'https' is the only allowed URL scheme; desired format: https://host[/path]",
-            ));
-        }
+        check_url(&url, out);
     } else {
-        for (name, what) in
-            [("name", "service name is required"), ("namespace", "service namespace is required")]
-        {
-            let field = service.get(name);
-            if field.text().is_empty() {
-                out.push(field.required(what));
-            }
-        }
+        validate::required(&service.get("name"), out);
+        validate::required(&service.get("namespace"), out);
         if let Some(fault) = names::port_number(service.get("port").int().unwrap_or(443)) {
             let port = service.get("port");
             out.push(port.invalid(format!("port is not valid: {fault}")));
         }
+        check_path(&service.get("path"), out);
     }
+}
+
+fn check_url(url: &Field, out: &mut Errors) {
+    const FORM: &str = "; desired format: https://host[/path]";
+    let (rest, fragment) = url.text().split_once('#').unwrap_or((url.text(), ""));
+    let (rest, query) = rest.split_once('?').unwrap_or((rest, ""));
+    let (scheme, rest) = rest.split_once(':').unwrap_or(("", rest));
+    let authority = rest.strip_prefix("//").and_then(|rest| rest.split('/').next()).unwrap_or("");
+    if !scheme.eq_ignore_ascii_case("https") {
+        out.push(url.invalid_as(scheme, format!("'https' is the only allowed URL scheme{FORM}")));
+    }
+    if authority.is_empty() {
+        out.push(url.invalid_as("", format!("host must be specified{FORM}")));
+    } else if let Err(error) = url::Url::parse(url.text()) {
+        out.push(url.required(&format!("url must be a valid URL: {error}{FORM}")));
+    }
+    if authority.contains('@') {
+        out.push(url.invalid_omitting_value("user information is not permitted in the URL"));
+    }
+    for (part, what) in [(fragment, "fragments"), (query, "query parameters")] {
+        if !part.is_empty() {
+            out.push(url.invalid_as(part, format!("{what} are not permitted in the URL")));
+        }
+    }
+}
+
+fn check_path(path: &Field, out: &mut Errors) {
+    /// Each error quotes the whole path, so their number is limited.
+    const ERRORS_MAX: usize = 16;
+    if matches!(path.text(), "" | "/") {
+        return;
+    }
+    let mut rest = path.text().chars();
+    if rest.next() != Some('/') {
+        out.push(path.invalid("must start with a '/'"));
+    }
+    let rest = rest.as_str();
+    let segments = rest.strip_suffix('/').unwrap_or(rest).split('/').enumerate();
+    let faults = segments.flat_map(|(at, segment)| match segment {
+        "" => vec![format!("segment[{at}] may not be empty")],
+        _ => names::dns_subdomain(segment).iter().map(|it| format!("segment[{at}]: {it}")).collect(),
+    });
+    out.extend(faults.take(ERRORS_MAX).map(|fault| path.invalid(fault)));
 }
 
 fn versions(list: &Field, out: &mut Errors) {
@@ -109,10 +146,12 @@ fn versions(list: &Field, out: &mut Errors) {
         out.push(list.required("must specify one of v1, v1beta1"));
         return;
     }
-    for (at, version) in list.items().enumerate() {
-        validate::format(&version, names::dns_1035_label, out);
-        if list.items().take(at).any(|other| other.text() == version.text()) {
-            out.push(version.duplicate());
+    let mut seen = HashSet::new();
+    for version in list.items() {
+        if seen.insert(version.text()) {
+            validate::format(&version, names::dns_1035_label, out);
+        } else {
+            out.push(version.invalid("duplicate version"));
         }
     }
     if !list.items().any(|version| matches!(version.text(), "v1" | "v1beta1")) {
@@ -125,6 +164,29 @@ mod tests {
     use super::*;
     use crate::api::resources::testing::{created, errors_of_create};
     use serde_json::json;
+
+    #[test]
+    fn urls_paths_and_wildcards_are_validated() {
+        let path = |path| json!({"service": {"name": "s", "namespace": "n", "path": path}});
+        let url = |url| json!({ "url": url });
+        for (client, resources, expected) in [
+            (url("https:///a"), ["a", "b"], "host must be specified"),
+            (url("https://a:b/"), ["a", "b"], "must be a valid URL"),
+            (url("https://u@a"), ["a", "b"], "user information"),
+            (url("https://a?b"), ["a", "b"], "query parameters"),
+            (path("ab"), ["a", "b"], "must start with a '/'"),
+            (path("/a//b"), ["a", "b"], "segment[1] may not be empty"),
+            (path("/a/"), ["a/*", "a/b"], "if 'a/*' is present"),
+            (path("/"), ["*", "a"], "if '*' is present"),
+        ] {
+            let rule = json!({"operations": ["*"], "apiGroups": [""], "apiVersions": ["*"],
+                "resources": resources});
+            let hook = json!({"name": "a.b.c", "sideEffects": "None", "rules": [rule],
+                "admissionReviewVersions": ["v1"], "clientConfig": client});
+            let errors = errors_of_create(&VALIDATING, &json!({"webhooks": [hook]}));
+            assert!(errors.len() == 1 && errors[0].contains(expected), "{errors:?}");
+        }
+    }
 
     #[test]
     fn a_webhook_says_where_it_is_and_what_it_does() {

@@ -1,0 +1,139 @@
+//! The order of admission: built-in plug-ins, then policies, then webhooks, in each of two phases.
+//!
+//! The mutating phase runs a second time if a policy or webhook changed the object, so that an
+//! injected container also gets its token volume and default limits.
+
+use std::collections::HashSet;
+use std::sync::Arc;
+
+use super::{Operation, Plugin, Request, webhook};
+use crate::api::bootstrap::apiserver_user;
+use crate::api::context::Attributes;
+use crate::api::server::Api;
+use crate::client::{DeleteOptions, WriteOptions};
+use crate::object::status::Result;
+use crate::object::{Gvk, Value, meta};
+
+/// What policies and webhooks need besides the request.
+pub(crate) struct Context<'a> {
+    pub(crate) api: &'a Arc<Api>,
+    pub(crate) options: Options<'a>,
+}
+
+/// The options of the request under admission.
+#[derive(Clone, Copy)]
+pub(crate) enum Options<'a> {
+    /// None besides the dry-run flag.
+    Default,
+    Write(&'a WriteOptions),
+    Delete(&'a DeleteOptions),
+}
+
+/// Tracks which mutating policies and webhooks run again in the second pass.
+#[derive(Default)]
+pub(crate) struct Reinvocation {
+    second_pass: bool,
+    changed: bool,
+    /// Those with `IfNeeded` that have seen the current object.
+    current: Vec<String>,
+    /// Those with `IfNeeded` after which the object changed.
+    outdated: HashSet<String>,
+}
+
+impl Reinvocation {
+    /// Whether the policy or webhook `id` runs in this pass.
+    pub(crate) fn should_call(&self, id: &str) -> bool {
+        !self.second_pass || self.outdated.contains(id)
+    }
+
+    /// Records an invocation, and whether it changed the object.
+    pub(crate) fn record(&mut self, id: &str, if_needed: bool, changed: bool) {
+        if changed {
+            self.record_change();
+        }
+        if if_needed {
+            self.current.push(id.to_owned());
+        }
+    }
+
+    fn record_change(&mut self) {
+        self.changed = true;
+        self.outdated.extend(self.current.drain(..));
+    }
+}
+
+/// The server's own in-process writes skip policies and webhooks. A master must be able to write
+/// its default objects and start while a webhook is down, or nobody could remove that webhook.
+fn is_internal(request: &Request) -> bool {
+    request.attributes.path.is_empty() && request.attributes.user.name == apiserver_user().name
+}
+
+/// The mutating phase. Returns whether a policy or webhook changed the object.
+pub(crate) async fn mutate(
+    cx: &Context<'_>,
+    plugins: &[Arc<dyn Plugin>],
+    request: &mut Request,
+) -> Result<bool> {
+    let mut state = Reinvocation::default();
+    loop {
+        let before = state.second_pass.then(|| request.object.clone());
+        for plugin in plugins {
+            plugin.admit(request).await?;
+        }
+        if is_internal(request) {
+            return Ok(false);
+        }
+        if before.is_some_and(|before| before != request.object) {
+            state.record_change();
+        }
+        webhook::mutate(cx, request, &mut state).await?;
+        if state.second_pass || !state.changed {
+            return Ok(state.changed);
+        }
+        state.second_pass = true;
+    }
+}
+
+/// The validating phase.
+pub(crate) async fn validate(
+    cx: &Context<'_>,
+    plugins: &[Arc<dyn Plugin>],
+    request: &mut Request,
+) -> Result<()> {
+    for plugin in plugins {
+        plugin.validate(request).await?;
+    }
+    if is_internal(request) {
+        return Ok(());
+    }
+    webhook::validate(cx, request).await
+}
+
+/// Runs policies and webhooks on a posted object that is not stored, such as a TokenReview.
+pub(crate) async fn admit_unstored(
+    api: &Arc<Api>,
+    attributes: &Attributes,
+    gvk: Gvk,
+    object: Value,
+    dry_run: bool,
+    warnings: &mut Vec<String>,
+) -> Result<Value> {
+    let name = if attributes.name.is_empty() { meta::name(&object) } else { &attributes.name };
+    let mut request = Request {
+        name: name.to_owned(),
+        attributes: attributes.clone(),
+        operation: Operation::Create,
+        gvk,
+        object: Some(object),
+        old: None,
+        dry_run,
+        warnings: Vec::new(),
+    };
+    let cx = Context { api, options: Options::Default };
+    let result = match mutate(&cx, &[], &mut request).await {
+        Ok(_) => validate(&cx, &[], &mut request).await,
+        Err(status) => Err(status),
+    };
+    warnings.append(&mut request.warnings);
+    result.map(|()| request.object.unwrap_or_default())
+}

@@ -1,0 +1,210 @@
+//! Decides whether a webhook, policy or binding applies to a request: rules, selectors and
+//! `matchPolicy`.
+
+use std::sync::Arc;
+
+use super::chain::Context;
+use super::{Operation, Request, list, review};
+use crate::api::{data, storage};
+use crate::object::selector::Selector;
+use crate::object::status::{Result, Status};
+use crate::object::{Gvk, Gvr, Value, meta};
+
+/// The resource and kind that a rule matched: those of the request, or an equivalent version.
+#[derive(Clone, Debug)]
+pub(crate) struct Match {
+    pub(crate) gvr: Gvr,
+    pub(crate) gvk: Gvk,
+}
+
+/// Compiled match criteria.
+pub(crate) struct Matcher {
+    /// `None` matches every resource.
+    rules: Option<Vec<Rule>>,
+    excluded: Vec<Rule>,
+    equivalent: bool,
+    namespaces: std::result::Result<Selector, String>,
+    objects: std::result::Result<Selector, String>,
+}
+
+struct Rule {
+    operations: Vec<String>,
+    groups: Vec<String>,
+    versions: Vec<String>,
+    resources: Vec<String>,
+    names: Vec<String>,
+    scope: String,
+}
+
+fn is_namespaces(gvr: &Gvr) -> bool {
+    gvr.group.is_empty() && gvr.resource == "namespaces"
+}
+
+fn includes(patterns: &[String], text: &str) -> bool {
+    patterns.iter().any(|pattern| pattern == "*" || pattern == text)
+}
+
+impl Rule {
+    fn parse(rule: &Value) -> Self {
+        let texts = |field: &str| -> Vec<String> {
+            list(rule, &[field]).iter().map(|it| it.as_str().unwrap_or("").to_owned()).collect()
+        };
+        Self {
+            operations: texts("operations"),
+            groups: texts("apiGroups"),
+            versions: texts("apiVersions"),
+            resources: texts("resources"),
+            names: texts("resourceNames"),
+            scope: meta::text(rule, &["scope"]).to_owned(),
+        }
+    }
+
+    /// Checks everything but group and version, which differ between equivalent resources.
+    fn matches_resource(&self, request: &Request, gvr: &Gvr) -> bool {
+        let is_cluster_scoped = request.attributes.namespace.is_empty() || is_namespaces(gvr);
+        let in_scope = match self.scope.as_str() {
+            "Cluster" => is_cluster_scoped,
+            "Namespaced" => !is_cluster_scoped,
+            _ => true,
+        };
+        let is_resource = |pattern: &String| {
+            let (resource, subresource) = pattern.split_once('/').unwrap_or((pattern, ""));
+            (resource == "*" || resource == gvr.resource)
+                && (subresource == "*" || subresource == request.attributes.subresource)
+        };
+        in_scope
+            && includes(&self.operations, review::operation_name(request.operation))
+            && self.resources.iter().any(is_resource)
+            && (self.names.is_empty() || self.names.contains(&request.name))
+    }
+
+    fn matches_version(&self, group: &str, version: &str) -> bool {
+        includes(&self.groups, group) && includes(&self.versions, version)
+    }
+}
+
+impl Matcher {
+    /// The criteria of a webhook. Without rules it matches nothing.
+    pub(crate) fn of_webhook(webhook: &Value) -> Self {
+        let rules = list(webhook, &["rules"]).iter().map(Rule::parse).collect();
+        Self { rules: Some(rules), ..Self::of_constraints(webhook) }
+    }
+
+    /// A `matchConstraints` or `matchResources`. Without rules it matches every resource.
+    pub(crate) fn of_constraints(constraints: &Value) -> Self {
+        let rules = |field: &str| -> Vec<Rule> {
+            list(constraints, &[field]).iter().map(Rule::parse).collect()
+        };
+        let selector = |field: &str| match &constraints[field] {
+            Value::Null => Ok(Selector::everything()),
+            selector => Selector::from_label_selector(selector),
+        };
+        Self {
+            rules: Some(rules("resourceRules")).filter(|rules| !rules.is_empty()),
+            excluded: rules("excludeResourceRules"),
+            equivalent: constraints["matchPolicy"] != "Exact",
+            namespaces: selector("namespaceSelector"),
+            objects: selector("objectSelector"),
+        }
+    }
+
+    /// The version in which the request matches, if it does.
+    pub(crate) async fn matches(
+        &self,
+        cx: &Context<'_>,
+        request: &Request,
+    ) -> Result<Option<Match>> {
+        let Some(gvr) = &request.attributes.gvr else { return Ok(None) };
+        let found = match &self.rules {
+            Some(rules) => self.find(rules, cx, request, gvr),
+            None => Some(Match { gvr: gvr.clone(), gvk: request.gvk.clone() }),
+        };
+        let matches = found.is_some()
+            && self.find(&self.excluded, cx, request, gvr).is_none()
+            && self.selects_object(request)?
+            && self.selects_namespace(cx, request).await?;
+        Ok(found.filter(|_| matches))
+    }
+
+    fn find(&self, rules: &[Rule], cx: &Context<'_>, request: &Request, gvr: &Gvr) -> Option<Match> {
+        let mut rules = rules.iter().filter(|rule| rule.matches_resource(request, gvr));
+        if rules.clone().any(|rule| rule.matches_version(&gvr.group, &gvr.version)) {
+            return Some(Match { gvr: gvr.clone(), gvk: request.gvk.clone() });
+        }
+        if !self.equivalent {
+            return None;
+        }
+        let subresource = request.attributes.subresource.as_str();
+        rules.find_map(|rule| {
+            let registry = cx.api.registry.load();
+            let own = registry.resource(gvr)?;
+            let other = registry.all().find(|kind| {
+                kind.storage == own.storage
+                    && rule.matches_version(&kind.gvk.group, &kind.gvk.version)
+                    && (subresource.is_empty() || kind.subresource(subresource).is_some())
+            })?;
+            // A Scale is the same kind in every version of its parent.
+            let gvk = if request.gvk == own.gvk { &other.gvk } else { &request.gvk };
+            Some(Match { gvr: other.gvr(), gvk: gvk.clone() })
+        })
+    }
+
+    fn selects_object(&self, request: &Request) -> Result<bool> {
+        let selector = self.objects.as_ref().map_err(Status::internal)?;
+        // The options of a CONNECT cannot have labels, so they match no selector.
+        let new = request.object.as_ref().filter(|_| request.operation != Operation::Connect);
+        let mut objects = new.into_iter().chain(request.old.as_deref());
+        Ok(selector.is_everything() || objects.any(|it| selector.matches(meta::labels(it))))
+    }
+
+    async fn selects_namespace(&self, cx: &Context<'_>, request: &Request) -> Result<bool> {
+        let selector = self.namespaces.as_ref().map_err(Status::internal)?;
+        if let Some(object) = request.object.as_ref().filter(|_| request.is("", "namespaces")) {
+            return Ok(selector.matches(meta::labels(object)));
+        }
+        let name = &request.attributes.namespace;
+        if name.is_empty() || selector.is_everything() {
+            return Ok(true);
+        }
+        let namespace = namespace(cx, name).await?;
+        Ok(selector.matches(meta::labels(&namespace)))
+    }
+}
+
+/// A Namespace, including one that was just created through another master.
+pub(crate) async fn namespace(cx: &Context<'_>, name: &str) -> Result<Arc<Value>> {
+    let key = storage::key("namespaces", "", "", name);
+    let mut entry = cx.api.data.cached().get(&key);
+    if entry.is_none() {
+        entry = Box::pin(cx.api.data.fresh()).await?.get(&key);
+    }
+    let entry = entry.ok_or_else(|| Status::not_found(&Gvr::new("", "v1", "namespaces"), name))?;
+    data::decode(&entry.value).map(Arc::new)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    #[test]
+    fn rules_match_resources_subresources_and_scopes() {
+        for (pattern, scope, resource, subresource, expected) in [
+            ("*", "*", "pods", "", true),
+            ("*", "*", "pods", "status", false),
+            ("*/*", "*", "pods", "", true),
+            ("pods/*", "*", "pods", "exec", true),
+            ("pods/*", "*", "secrets", "", false),
+            ("*/scale", "*", "pods", "", false),
+            ("*", "Cluster", "pods", "", false),
+            ("*", "Cluster", "namespaces", "", true),
+            ("*", "Namespaced", "namespaces", "", false),
+        ] {
+            let rule = json!({"operations": ["CREATE"], "resources": [pattern], "scope": scope});
+            let mut request = super::super::tests::request(resource, "", "a", json!({}));
+            request.attributes.subresource = subresource.to_owned();
+            let found = Rule::parse(&rule).matches_resource(&request, &Gvr::new("", "v1", resource));
+            assert_eq!(found, expected, "{pattern} {scope} {resource}/{subresource}");
+        }
+    }
+}

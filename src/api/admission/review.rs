@@ -1,0 +1,176 @@
+//! A request as webhooks and policies see it: the AdmissionRequest, and the objects in the version
+//! that a rule matched.
+
+use std::borrow::Cow;
+use std::sync::Arc;
+
+use serde_json::json;
+
+use super::chain::{Context, Options};
+use super::matching::Match;
+use super::{Operation, Request};
+use crate::api::kind::Kind;
+use crate::client::User;
+use crate::client::http::delete_body;
+use crate::object::schema::{self, decode};
+use crate::object::status::{Result, Status};
+use crate::object::{Gvk, Gvr, Value, meta};
+use crate::stdx::limits::BODY_DEPTH_MAX;
+
+/// The new and the old object in the matched version; null where there is none.
+pub(crate) struct Versioned<'a> {
+    pub(crate) object: Cow<'a, Value>,
+    pub(crate) old: Cow<'a, Value>,
+}
+
+pub(super) fn operation_name(operation: Operation) -> &'static str {
+    match operation {
+        Operation::Create => "CREATE",
+        Operation::Update => "UPDATE",
+        Operation::Delete => "DELETE",
+        Operation::Connect => "CONNECT",
+    }
+}
+
+/// Converts the request's objects to the matched version.
+pub(crate) async fn versioned<'a>(
+    cx: &Context<'_>,
+    request: &'a Request,
+    to: &Match,
+) -> Result<Versioned<'a>> {
+    let object = in_version(cx, request.object.as_ref(), &request.gvk, &to.gvk).await?;
+    let old = in_version(cx, request.old.as_deref(), &request.gvk, &to.gvk).await?;
+    Ok(Versioned { object, old })
+}
+
+async fn in_version<'a>(
+    cx: &Context<'_>,
+    object: Option<&'a Value>,
+    from: &Gvk,
+    to: &Gvk,
+) -> Result<Cow<'a, Value>> {
+    match object {
+        None => Ok(Cow::Owned(Value::Null)),
+        Some(object) if from == to && object.get("kind").is_some() => Ok(Cow::Borrowed(object)),
+        Some(object) => convert(cx, object.clone(), from, to).await.map(Cow::Owned),
+    }
+}
+
+fn served(cx: &Context<'_>, gvk: &Gvk) -> Option<Arc<Kind>> {
+    cx.api.registry.load().kind(gvk).cloned()
+}
+
+async fn convert(cx: &Context<'_>, mut object: Value, from: &Gvk, to: &Gvk) -> Result<Value> {
+    if from != to {
+        let (from, to) = served(cx, from).zip(served(cx, to)).ok_or_else(Status::no_such_path)?;
+        if !from.is_stored() {
+            object = from.strategy.convert(object, &from.storage_version)?;
+        }
+        if !to.is_stored() {
+            object = to.strategy.convert(object, &to.gvk)?;
+        }
+    }
+    meta::set(&mut object, &["apiVersion"], to.api_version());
+    meta::set(&mut object, &["kind"], to.kind.as_str());
+    Ok(object)
+}
+
+/// Replaces the request's object by `patched`, which is in the matched version, after pruning and
+/// defaulting it. Returns whether the object changed.
+pub(crate) async fn replace_object(
+    cx: &Context<'_>,
+    request: &mut Request,
+    at: &Match,
+    patched: Value,
+) -> Result<bool> {
+    let patched = conform(cx, &at.gvk, patched).map_err(Status::internal)?;
+    let object = Some(convert(cx, patched, &at.gvk, &request.gvk).await?);
+    let changed = object != request.object;
+    request.object = object;
+    Ok(changed)
+}
+
+fn conform(cx: &Context<'_>, gvk: &Gvk, mut object: Value) -> std::result::Result<Value, String> {
+    if !object.is_object() || meta::gvk(&object).is_some_and(|patched| patched != *gvk) {
+        return Err(format!("the patched object is not a {} of {}", gvk.kind, gvk.api_version()));
+    }
+    let managed_fields = meta::remove(&mut object, &["metadata", "managedFields"]);
+    let managed_depth = managed_fields.as_ref().map_or(0, decode::depth);
+    // An entry of managedFields describes a field three levels deeper than the field is.
+    if decode::depth(&object).max(managed_depth.saturating_sub(3)) > BODY_DEPTH_MAX {
+        return Err(format!("the patched object is nested deeper than {BODY_DEPTH_MAX} levels"));
+    }
+    if let Some(managed_fields) = managed_fields {
+        meta::set(&mut object, &["metadata", "managedFields"], managed_fields);
+    }
+    if let Some(root) = schema::builtin().root(gvk) {
+        object = decode::value(object, root, decode::Validation::Ignore)?.value;
+        root.default(&mut object);
+    }
+    if let Some(kind) = served(cx, gvk) {
+        kind.strategy.default(&mut object);
+    }
+    Ok(object)
+}
+
+/// The AdmissionRequest without `uid`, `object` and `oldObject`.
+pub(crate) fn admission_request(cx: &Context<'_>, request: &Request, at: &Match) -> Value {
+    let kind = |it: &Gvk| json!({"group": it.group, "version": it.version, "kind": it.kind});
+    let resource =
+        |it: &Gvr| json!({"group": it.group, "version": it.version, "resource": it.resource});
+    let attributes = &request.attributes;
+    let mut value = json!({
+        "kind": kind(&at.gvk),
+        "resource": resource(&at.gvr),
+        "requestKind": kind(&request.gvk),
+        "requestResource": attributes.gvr.as_ref().map(resource),
+        "operation": operation_name(request.operation),
+        "userInfo": user_info(&attributes.user),
+        "dryRun": request.dry_run,
+        "options": options(cx.options, request),
+    });
+    set_unless_empty(&mut value, "subResource", &attributes.subresource);
+    set_unless_empty(&mut value, "requestSubResource", &attributes.subresource);
+    set_unless_empty(&mut value, "name", &request.name);
+    set_unless_empty(&mut value, "namespace", &attributes.namespace);
+    value
+}
+
+fn set_unless_empty(object: &mut Value, field: &str, text: &str) {
+    if !text.is_empty() {
+        object[field] = text.into();
+    }
+}
+
+fn user_info(user: &User) -> Value {
+    let mut info = json!({"username": user.name, "groups": user.groups});
+    set_unless_empty(&mut info, "uid", &user.uid);
+    if !user.extra.is_empty() {
+        info["extra"] = json!(user.extra);
+    }
+    info
+}
+
+fn options(options: Options<'_>, request: &Request) -> Value {
+    let kind = match request.operation {
+        Operation::Create => "CreateOptions",
+        Operation::Update => "UpdateOptions",
+        Operation::Delete => "DeleteOptions",
+        Operation::Connect => return Value::Null,
+    };
+    let mut value = json!({});
+    match options {
+        Options::Default => {}
+        Options::Delete(options) => value = delete_body(options),
+        Options::Write(options) => {
+            set_unless_empty(&mut value, "fieldManager", &options.field_manager);
+            set_unless_empty(&mut value, "fieldValidation", &options.field_validation);
+        }
+    }
+    value["apiVersion"] = "meta.k8s.io/v1".into();
+    value["kind"] = kind.into();
+    if request.dry_run {
+        value["dryRun"] = json!(["All"]);
+    }
+    value
+}

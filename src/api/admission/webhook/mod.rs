@@ -1,0 +1,241 @@
+//! Calls admission webhooks: mutating ones in order, validating ones concurrently.
+
+mod response;
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use futures::future::join_all;
+use serde::Serialize;
+
+use self::response::Response;
+use super::chain::{Context, Reinvocation};
+use super::matching::{Match, Matcher};
+use super::review::{self, Versioned};
+use super::{Request, list};
+use crate::api::backend::{self, ClientConfig};
+use crate::api::compiled::Compiled;
+use crate::object::status::{Result, Status};
+use crate::object::{Value, meta, patch};
+use crate::stdx::ids;
+
+const GROUP: &str = "admissionregistration.k8s.io";
+const DEFAULT_TIMEOUT_SECONDS: u64 = 10;
+/// Validating webhooks that one request calls at the same time.
+const CONCURRENT_CALLS_MAX: usize = 64;
+
+/// The webhook configurations of the cluster.
+#[derive(Default)]
+pub(crate) struct Webhooks {
+    mutating: Compiled<Vec<Webhook>>,
+    validating: Compiled<Vec<Webhook>>,
+}
+
+struct Webhook {
+    name: String,
+    /// Unique among all webhooks and policies.
+    id: String,
+    mutating: bool,
+    matcher: Matcher,
+    client: ClientConfig,
+    /// The `apiVersion` of its AdmissionReviews.
+    review_version: &'static str,
+    timeout: Duration,
+    ignore_failure: bool,
+    reinvoke: bool,
+    /// Whether the last call failed. Only the first failure in a row is logged.
+    failing: AtomicBool,
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct AdmissionReview<'a> {
+    kind: &'static str,
+    api_version: &'static str,
+    request: AdmissionRequest<'a>,
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct AdmissionRequest<'a> {
+    uid: &'a str,
+    #[serde(flatten)]
+    attributes: Value,
+    object: &'a Value,
+    old_object: &'a Value,
+}
+
+/// The configurations that may apply to `request`. None applies to admission configuration itself,
+/// so that a broken webhook can always be removed.
+fn configured(cx: &Context<'_>, request: &Request, mutating: bool) -> Arc<[Arc<Vec<Webhook>>]> {
+    if request.gvk.group == GROUP {
+        return Arc::default();
+    }
+    let (cache, resource) = match mutating {
+        true => (&cx.api.webhooks.mutating, "mutatingwebhookconfigurations"),
+        false => (&cx.api.webhooks.validating, "validatingwebhookconfigurations"),
+    };
+    cache.get(&cx.api.data.cached(), resource, GROUP, &|configuration| {
+        let compile = |webhook| Webhook::compile(meta::name(configuration), webhook, mutating);
+        list(configuration, &["webhooks"]).iter().map(compile).collect()
+    })
+}
+
+/// One pass over the mutating webhooks.
+pub(super) async fn mutate(
+    cx: &Context<'_>,
+    request: &mut Request,
+    state: &mut Reinvocation,
+) -> Result<()> {
+    let configurations = configured(cx, request, true);
+    for configuration in configurations.iter() {
+        for webhook in configuration.iter() {
+            if state.should_call(&webhook.id)
+                && let Some(at) = webhook.matcher.matches(cx, request).await?
+                && let Some(changed) = Box::pin(webhook.mutate(cx, request, &at)).await?
+            {
+                state.record(&webhook.id, webhook.reinvoke, changed);
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Calls the validating webhooks. Of several denials, the first in configuration order is returned.
+pub(super) async fn validate(cx: &Context<'_>, request: &mut Request) -> Result<()> {
+    let configurations = configured(cx, request, false);
+    let mut calls = Vec::new();
+    for configuration in configurations.iter() {
+        for webhook in configuration.iter() {
+            if let Some(at) = webhook.matcher.matches(cx, request).await?
+                && let Some(objects) = Box::pin(webhook.select(cx, request, &at)).await?
+            {
+                calls.push((webhook, at, objects));
+            }
+        }
+    }
+    let mut responses = Vec::new();
+    for batch in calls.chunks(CONCURRENT_CALLS_MAX) {
+        let mut running = Vec::new();
+        for (webhook, at, objects) in batch {
+            running.push(webhook.call(cx, request, at, objects));
+        }
+        responses.extend(join_all(running).await);
+    }
+    drop(calls);
+    let mut denial = None;
+    for response in responses {
+        request.warnings.extend(response.warnings);
+        denial = denial.or(response.denial);
+    }
+    denial.map_or(Ok(()), Err)
+}
+
+impl Webhook {
+    fn compile(configuration: &str, webhook: &Value, mutating: bool) -> Self {
+        let name = meta::text(webhook, &["name"]);
+        let review_version =
+            list(webhook, &["admissionReviewVersions"]).iter().find_map(|it| match it.as_str()? {
+                "v1" => Some(response::V1),
+                "v1beta1" => Some(response::V1BETA1),
+                _ => None,
+            });
+        let timeout = webhook["timeoutSeconds"].as_u64().unwrap_or(DEFAULT_TIMEOUT_SECONDS);
+        Self {
+            name: name.to_owned(),
+            id: format!("webhook:{configuration}/{name}"),
+            mutating,
+            matcher: Matcher::of_webhook(webhook),
+            client: ClientConfig::parse(&webhook["clientConfig"]),
+            review_version: review_version.unwrap_or(response::V1),
+            timeout: Duration::from_secs(timeout),
+            ignore_failure: webhook["failurePolicy"] == "Ignore",
+            reinvoke: webhook["reinvocationPolicy"] == "IfNeeded",
+            failing: AtomicBool::new(false),
+        }
+    }
+
+    /// The objects to send, unless a match condition excludes the request.
+    async fn select<'a>(
+        &self,
+        cx: &Context<'_>,
+        request: &'a Request,
+        at: &Match,
+    ) -> Result<Option<Versioned<'a>>> {
+        let objects = review::versioned(cx, request, at).await?;
+        Ok(Some(objects))
+    }
+
+    /// Returns whether the object changed, or `None` if the webhook was not called.
+    async fn mutate(
+        &self,
+        cx: &Context<'_>,
+        request: &mut Request,
+        at: &Match,
+    ) -> Result<Option<bool>> {
+        let Some(objects) = self.select(cx, request, at).await? else { return Ok(None) };
+        let response = self.call(cx, request, at, &objects).await;
+        let patched = response.patch.map(|patch| self.apply(&objects.object, &patch));
+        drop(objects);
+        request.warnings.extend(response.warnings);
+        if let Some(denial) = response.denial {
+            return Err(denial);
+        }
+        let Some(patched) = patched.transpose()? else { return Ok(Some(false)) };
+        review::replace_object(cx, request, at, patched).await.map(Some).map_err(|mut status| {
+            status.message += &format!(" (after the patch of admission webhook {:?})", self.name);
+            status
+        })
+    }
+
+    fn apply(&self, object: &Value, patch: &Value) -> Result<Value> {
+        let name = &self.name;
+        if object.is_null() {
+            return Err(Status::internal(format!(
+                "admission webhook {name:?} attempted to modify the object, which is not supported \
+                 for this operation"
+            )));
+        }
+        patch::json::apply(object, patch).map_err(|why| {
+            Status::internal(format!("cannot apply the patch of admission webhook {name:?}: {why}"))
+        })
+    }
+
+    /// Calls the webhook and applies its failure policy. Validation allows only `sideEffects` that
+    /// are safe in a dry run, so a dry run calls it too.
+    async fn call(
+        &self,
+        cx: &Context<'_>,
+        request: &Request,
+        at: &Match,
+        objects: &Versioned<'_>,
+    ) -> Response {
+        let uid = ids::uid();
+        let review = AdmissionReview {
+            kind: "AdmissionReview",
+            api_version: self.review_version,
+            request: AdmissionRequest {
+                uid: &uid,
+                attributes: review::admission_request(cx, request, at),
+                object: &objects.object,
+                old_object: &objects.old,
+            },
+        };
+        let body = serde_json::to_vec(&review).unwrap_or_default();
+        let result = match backend::post(cx.api, &self.client, body, self.timeout).await {
+            Ok(review) => Response::parse(self, &uid, review)
+                .map_err(|why| format!("received invalid webhook response: {why}")),
+            Err(why) => Err(format!("failed to call webhook: {why}")),
+        };
+        let was_failing = self.failing.swap(result.is_err(), Ordering::Relaxed);
+        result.unwrap_or_else(|why| {
+            let message = format!("failed calling webhook {:?}: {why}", self.name);
+            if !was_failing {
+                tracing::warn!(ignored = self.ignore_failure, "{message}");
+            }
+            let denial = (!self.ignore_failure).then(|| Status::internal(message));
+            Response { denial, ..Response::default() }
+        })
+    }
+}

@@ -1,0 +1,197 @@
+//! HTTPS requests from the API server to webhooks and aggregated API servers.
+//!
+//! A Service is reached at one of its ready endpoints, through the tunnel of that endpoint's node,
+//! so a master needs neither the pod network nor Service rules.
+
+mod pool;
+mod resolve;
+mod tls;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use http::{HeaderValue, Request, Uri, header};
+
+pub(crate) use self::pool::Pool;
+pub(crate) use self::resolve::{Service, Unresolved};
+use self::resolve::Destination;
+use self::tls::Settings;
+use super::body::{self, Body, Reply};
+use super::server::Api;
+use crate::client::http::escape;
+use crate::object::{Value, meta};
+
+/// Largest response that is read whole, in bytes.
+pub(crate) const RESPONSE_BYTES_MAX: usize = 64 * 1024 * 1024;
+/// Characters of an error response that are quoted in an error.
+const QUOTED_CHARS_MAX: usize = 512;
+/// Endpoints that are tried for one request while connecting fails.
+const ENDPOINTS_TRIED_MAX: usize = 3;
+const HTTPS_PORT: u16 = 443;
+
+/// Where a backend is, and how its certificate is verified.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(crate) struct ClientConfig {
+    address: Address,
+    /// The `Host` header.
+    authority: String,
+    path: String,
+    tls: Arc<Settings>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+enum Address {
+    Host(String, u16),
+    Service(Service),
+    /// Stored without validation by an earlier release; the reason.
+    Invalid(String),
+}
+
+impl ClientConfig {
+    /// Reads a webhook's `clientConfig`. An invalid one fails each request.
+    pub(crate) fn parse(config: &Value) -> Self {
+        Self::read(config, false)
+    }
+
+    /// Reads an APIService's `spec`. Its connections present the front-proxy certificate.
+    pub(crate) fn of_api_service(spec: &Value) -> Self {
+        Self::read(spec, true)
+    }
+
+    fn read(config: &Value, front_proxy: bool) -> Self {
+        let (address, server_name, authority, path) = if config["service"].is_object() {
+            let service = Service::parse(&config["service"]);
+            let host = format!("{}.{}.svc", service.name, service.namespace);
+            let authority = format!("{host}:{}", service.port);
+            let path = meta::text(config, &["service", "path"]).trim_start_matches('/');
+            let segments: Vec<String> = path.split('/').map(escape).collect();
+            (Address::Service(service), host, authority, format!("/{}", segments.join("/")))
+        } else {
+            match url::Url::parse(meta::text(config, &["url"])) {
+                Ok(url) if url.scheme() == "https" => {
+                    let host = url.host_str().unwrap_or("").trim_matches(['[', ']']).to_owned();
+                    let address = Address::Host(host.clone(), url.port().unwrap_or(HTTPS_PORT));
+                    let authority = &url[url::Position::BeforeHost..url::Position::AfterPort];
+                    (address, host, authority.to_owned(), url.path().to_owned())
+                }
+                _ => {
+                    let why = "clientConfig needs a service or a url like https://host[/path]";
+                    (Address::Invalid(why.to_owned()), String::new(), String::new(), "/".to_owned())
+                }
+            }
+        };
+        let tls = Settings {
+            server_name,
+            ca_bundle: meta::text(config, &["caBundle"]).to_owned(),
+            insecure: front_proxy && config["insecureSkipTLSVerify"] == true,
+            front_proxy,
+        };
+        Self { address, authority, path, tls: Arc::new(tls) }
+    }
+
+    /// The Service, unless the backend is named by URL.
+    pub(crate) fn service(&self) -> Option<&Service> {
+        match &self.address {
+            Address::Service(service) => Some(service),
+            _ => None,
+        }
+    }
+
+    /// The URL of `path` on the backend, for error messages.
+    pub(crate) fn url(&self, path: &str) -> String {
+        format!("https://{}{path}", self.authority)
+    }
+
+    fn destinations(&self, api: &Api) -> Result<Vec<Destination>, String> {
+        match &self.address {
+            Address::Host(host, port) => Ok(vec![Destination::Host(host.clone(), *port)]),
+            Address::Service(service) => {
+                service.resolve(&api.data.cached()).map_err(|why| why.message(service))
+            }
+            Address::Invalid(why) => Err(why.clone()),
+        }
+    }
+}
+
+/// Sends a request whose URI is a path and query. The caller sets the deadline and reads the body.
+pub(crate) async fn send(
+    api: &Api,
+    config: &ClientConfig,
+    mut request: Request<Body>,
+) -> Result<Reply, String> {
+    let destinations = config.destinations(api)?;
+    let host = HeaderValue::from_str(&config.authority).map_err(|error| error.to_string())?;
+    request.headers_mut().insert(header::HOST, host);
+    let mut failure = String::new();
+    for destination in destinations.into_iter().take(ENDPOINTS_TRIED_MAX) {
+        let key = pool::Key { destination, tls: config.tls.clone() };
+        match api.backends.send(api, key, request).await {
+            Ok(response) => return Ok(response),
+            Err(pool::Failure { why, unsent: Some(unsent) }) => (failure, request) = (why, unsent),
+            Err(pool::Failure { why, unsent: None }) => return Err(why),
+        }
+    }
+    Err(failure)
+}
+
+/// Posts JSON to a webhook and returns the JSON of a successful response.
+pub(crate) async fn post(
+    api: &Api,
+    config: &ClientConfig,
+    body: Vec<u8>,
+    timeout: Duration,
+) -> Result<Value, String> {
+    let path = format!("{}?timeout={}s", config.path, timeout.as_secs());
+    let exchange = Box::pin(async {
+        let uri: Uri = path.parse().map_err(|error| format!("invalid path: {error}"))?;
+        let request = Request::post(uri)
+            .header(header::CONTENT_TYPE, "application/json")
+            .header(header::ACCEPT, "application/json, */*")
+            .header(header::USER_AGENT, "kube-apiserver-admission")
+            .body(body::full(body))
+            .map_err(|error| error.to_string())?;
+        read_json(send(api, config, request).await?).await
+    });
+    let result = tokio::time::timeout(timeout, exchange).await;
+    let result = result.unwrap_or_else(|_| Err("context deadline exceeded".to_owned()));
+    result.map_err(|why| format!("Post {:?}: {why}", config.url(&path)))
+}
+
+/// The JSON body of a successful response.
+pub(crate) async fn read_json(response: Reply) -> Result<Value, String> {
+    let code = response.status();
+    let bytes = body::read(response.into_body(), RESPONSE_BYTES_MAX).await.map_err(|status| {
+        match status.code {
+            413 => format!("the response is larger than {RESPONSE_BYTES_MAX} bytes"),
+            _ => status.message,
+        }
+    })?;
+    if !code.is_success() {
+        let text: String = String::from_utf8_lossy(&bytes).chars().take(QUOTED_CHARS_MAX).collect();
+        return Err(format!("the server responded with {code}: {:?}", text.trim()));
+    }
+    serde_json::from_slice(&bytes).map_err(|error| format!("the response is not JSON: {error}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    #[test]
+    fn a_client_config_gives_the_url_and_the_certificate_name() {
+        let service = |path| json!({"service": {"namespace": "n", "name": "s", "path": path}});
+        for (config, url, name) in [
+            (json!({"url": "https://a.test"}), "https://a.test/", "a.test"),
+            (json!({"url": "https://u:p@[::1]:8443/x/"}), "https://[::1]:8443/x/", "::1"),
+            (service(""), "https://s.n.svc:443/", "s.n.svc"),
+            (service("/a b/c?d"), "https://s.n.svc:443/a%20b/c%3Fd", "s.n.svc"),
+        ] {
+            let config = ClientConfig::parse(&config);
+            assert_eq!((&*config.url(&config.path), &*config.tls.server_name), (url, name));
+        }
+        for config in [json!({"url": "http://a.test"}), json!({"url": "https://"}), Value::Null] {
+            assert!(matches!(ClientConfig::parse(&config).address, Address::Invalid(_)));
+        }
+    }
+}

@@ -1,0 +1,174 @@
+//! Keep-alive connections to backends.
+//!
+//! Connections are pooled per endpoint, so none is reused after its pod has left the Service.
+//! HTTP/1.1 serves all requests, including upgrades.
+
+use std::collections::HashMap;
+use std::error::Error as _;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use http::Request;
+use http_body_util::BodyExt;
+use hyper::client::conn::http1::{self, SendRequest};
+use hyper_util::rt::TokioIo;
+use parking_lot::Mutex;
+use tokio::net::TcpStream;
+use tokio::time::Instant;
+
+use super::resolve::Destination;
+use super::tls::Settings;
+use crate::api::body::{Body, Reply};
+use crate::api::pki::Pki;
+use crate::api::server::Api;
+use crate::client::node::Connection;
+use crate::stdx::tasks::Tasks;
+
+/// An unused connection is closed after one to two of these; Go servers usually allow 90 s.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(40);
+/// Connections kept per endpoint; beyond it the oldest is closed after its response.
+const POOLED_MAX: usize = 32;
+/// How long connecting and the TLS handshake may take.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Requests with equal keys may share a connection.
+#[derive(PartialEq, Eq, Hash)]
+pub(super) struct Key {
+    pub(super) destination: Destination,
+    pub(super) tls: Arc<Settings>,
+}
+
+/// A failed request.
+pub(super) struct Failure {
+    pub(super) why: String,
+    /// The request, if none of it was sent.
+    pub(super) unsent: Option<Request<Body>>,
+}
+
+/// The connections of one API server.
+#[derive(Default)]
+pub(crate) struct Pool {
+    state: Arc<Mutex<State>>,
+    pki: OnceLock<Arc<Pki>>,
+}
+
+#[derive(Default)]
+struct State {
+    /// With the time of the last request. A response body may still be in transit.
+    connections: HashMap<Key, Vec<(SendRequest<Body>, Instant)>>,
+    /// Whether the task that closes idle connections runs.
+    expiring: bool,
+}
+
+impl Pool {
+    /// Sets the source of the front-proxy client certificate.
+    pub(crate) fn set_pki(&self, pki: Arc<Pki>) {
+        self.pki.get_or_init(|| pki);
+    }
+
+    pub(super) async fn send(
+        &self,
+        api: &Api,
+        key: Key,
+        mut request: Request<Body>,
+    ) -> Result<Reply, Failure> {
+        loop {
+            let (mut sender, reused) = match self.take(&key) {
+                Some(sender) => (sender, true),
+                None => match Box::pin(self.connect(api, &key)).await {
+                    Ok(sender) => (sender, false),
+                    Err(why) => return Err(Failure { why, unsent: Some(request) }),
+                },
+            };
+            let mut error = match sender.try_send_request(request).await {
+                Ok(response) => {
+                    self.put(key, sender, &api.tasks);
+                    return Ok(response.map(|it| it.map_err(std::io::Error::other).boxed_unsync()));
+                }
+                Err(error) => error,
+            };
+            match error.take_message() {
+                // The backend had closed this connection while it was idle.
+                Some(unsent) if reused => request = unsent,
+                unsent => {
+                    let error = error.into_error();
+                    let why = error.source().map_or_else(|| error.to_string(), ToString::to_string);
+                    return Err(Failure { why, unsent });
+                }
+            }
+        }
+    }
+
+    fn take(&self, key: &Key) -> Option<SendRequest<Body>> {
+        let mut state = self.state.lock();
+        let pooled = state.connections.get_mut(key)?;
+        pooled.retain(|(sender, _)| !sender.is_closed());
+        let newest = pooled.iter().rposition(|(sender, _)| sender.is_ready())?;
+        Some(pooled.remove(newest).0)
+    }
+
+    fn put(&self, key: Key, sender: SendRequest<Body>, tasks: &Tasks) {
+        let mut state = self.state.lock();
+        let pooled = state.connections.entry(key).or_default();
+        if pooled.len() >= POOLED_MAX {
+            pooled.remove(0);
+        }
+        pooled.push((sender, Instant::now()));
+        if !std::mem::replace(&mut state.expiring, true) {
+            let (state, stop) = (self.state.clone(), tasks.stop_token());
+            tasks.spawn_once("backend connection expiry", async move {
+                stop.run_until_cancelled(expire(&state)).await;
+            });
+        }
+    }
+
+    async fn connect(&self, api: &Api, key: &Key) -> Result<SendRequest<Body>, String> {
+        let (connector, name) = key.tls.connector(self.pki.get().map(Arc::as_ref))?;
+        let opening = async {
+            let stream = dial(api, &key.destination).await?;
+            connector.connect(name, stream).await.map_err(|error| super::tls::describe(&error))
+        };
+        let opened = tokio::time::timeout(CONNECT_TIMEOUT, opening).await;
+        let stream = opened.map_err(|_| "dial tcp: i/o timeout".to_owned())??;
+        let handshake = http1::handshake(TokioIo::new(stream)).await;
+        let (sender, connection) = handshake.map_err(|error| error.to_string())?;
+        let stop = api.tasks.stop_token();
+        api.tasks.spawn_once("backend connection", async move {
+            if let Some(Err(error)) = stop.run_until_cancelled(connection.with_upgrades()).await {
+                tracing::debug!("backend connection: {error}");
+            }
+        });
+        Ok(sender)
+    }
+}
+
+/// Closes idle connections until the pool is empty.
+async fn expire(state: &Mutex<State>) {
+    loop {
+        tokio::time::sleep(IDLE_TIMEOUT).await;
+        let mut state = state.lock();
+        state.connections.retain(|_, pooled| {
+            pooled.retain(|(_, used)| used.elapsed() < IDLE_TIMEOUT);
+            !pooled.is_empty()
+        });
+        if state.connections.is_empty() {
+            state.expiring = false;
+            return;
+        }
+    }
+}
+
+async fn dial(api: &Api, destination: &Destination) -> Result<Connection, String> {
+    let (host, port) = match (destination, &api.nodes) {
+        (Destination::Endpoint(address, node), Some(nodes)) if !node.is_empty() => {
+            let stream = nodes.connect(node, *address).await;
+            return stream.map_err(|error| format!("dial tcp {address} on node {node}: {error}"));
+        }
+        (Destination::Endpoint(address, _), _) => (address.ip().to_string(), address.port()),
+        (Destination::Host(host, port), _) => (host.clone(), *port),
+    };
+    let failed = |error| format!("dial tcp {host}:{port}: {error}");
+    let stream = TcpStream::connect((host.as_str(), port)).await.map_err(failed)?;
+    stream.set_nodelay(true).map_err(failed)?;
+    Ok(Box::new(stream))
+}

@@ -1,0 +1,131 @@
+//! Resolves a Service reference to its ready endpoints.
+
+use std::net::SocketAddr;
+
+use rand::seq::SliceRandom;
+
+use crate::api::{data, storage};
+use crate::object::{Value, meta};
+use crate::store::{KeyRange, View};
+
+const SERVICE_LABEL: &str = "kubernetes.io/service-name";
+
+/// A port of a Service.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(crate) struct Service {
+    pub(crate) namespace: String,
+    pub(crate) name: String,
+    pub(crate) port: u16,
+}
+
+/// What a connection is made to.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(crate) enum Destination {
+    /// A host name or address, reached from the master.
+    Host(String, u16),
+    /// An endpoint, reached from its node ("" if it has none).
+    Endpoint(SocketAddr, String),
+}
+
+/// Why a Service has no destination.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Unresolved {
+    /// It does not exist.
+    Service,
+    /// It has no such port.
+    Port,
+    /// It has no EndpointSlice.
+    Slices,
+    /// No endpoint is ready for the port of this name.
+    Endpoints(String),
+}
+
+impl Unresolved {
+    pub(super) fn message(&self, service: &Service) -> String {
+        let Service { name, port, .. } = service;
+        match self {
+            Self::Service => format!("service {name:?} not found"),
+            Self::Port => format!("no service port {port} found for service {name:?}"),
+            Self::Slices | Self::Endpoints(_) => {
+                format!("no endpoints available for service {name:?}")
+            }
+        }
+    }
+}
+
+fn items(list: &Value) -> impl Iterator<Item = &Value> {
+    list.as_array().into_iter().flatten()
+}
+
+fn port_number(port: &Value) -> Option<u16> {
+    u16::try_from(port["port"].as_u64()?).ok()
+}
+
+impl Service {
+    pub(super) fn parse(reference: &Value) -> Self {
+        Self {
+            namespace: meta::text(reference, &["namespace"]).to_owned(),
+            name: meta::text(reference, &["name"]).to_owned(),
+            port: port_number(reference).unwrap_or(super::HTTPS_PORT),
+        }
+    }
+
+    /// At least one destination, in random order.
+    pub(crate) fn resolve(&self, view: &View) -> Result<Vec<Destination>, Unresolved> {
+        let entry = view.get(&storage::key("services", "", &self.namespace, &self.name));
+        let service = entry.and_then(|entry| data::decode(&entry.value).ok());
+        let spec = &service.as_ref().ok_or(Unresolved::Service)?["spec"];
+        if spec["type"] == "ExternalName" {
+            let host = meta::text(spec, &["externalName"]).to_owned();
+            return Ok(vec![Destination::Host(host, self.port)]);
+        }
+        let port = items(&spec["ports"])
+            .find(|port| port_number(port) == Some(self.port) && port["protocol"] == "TCP");
+        let port_name = meta::text(port.ok_or(Unresolved::Port)?, &["name"]);
+        let slices = self.slices(view);
+        if slices.is_empty() {
+            return Err(Unresolved::Slices);
+        }
+        let mut found = endpoints(&slices, port_name, &|conditions| conditions["ready"] != false);
+        if found.is_empty() {
+            // As the Service proxy does during a rollout.
+            found = endpoints(&slices, port_name, &|conditions| {
+                conditions["serving"] == true && conditions["terminating"] == true
+            });
+        }
+        found.shuffle(&mut rand::rng());
+        if found.is_empty() { Err(Unresolved::Endpoints(port_name.to_owned())) } else { Ok(found) }
+    }
+
+    fn slices(&self, view: &View) -> Vec<Value> {
+        let prefix =
+            storage::namespace_prefix("endpointslices", "discovery.k8s.io", &self.namespace);
+        // Searching the stored JSON first avoids decoding the slices of other Services.
+        let quoted = format!("\"{}\"", self.name);
+        view.range(&KeyRange::prefix(prefix), None)
+            .filter(|entry| std::str::from_utf8(&entry.value).is_ok_and(|it| it.contains(&quoted)))
+            .filter_map(|entry| data::decode(&entry.value).ok())
+            .filter(|slice| meta::text(slice, &["metadata", "labels", SERVICE_LABEL]) == self.name)
+            .collect()
+    }
+}
+
+fn endpoints(
+    slices: &[Value],
+    port_name: &str,
+    usable: &dyn Fn(&Value) -> bool,
+) -> Vec<Destination> {
+    let mut found = Vec::new();
+    // Validation does not keep loopback addresses out of FQDN slices.
+    for slice in slices.iter().filter(|slice| slice["addressType"] != "FQDN") {
+        let port = items(&slice["ports"]).find(|port| meta::text(port, &["name"]) == port_name);
+        let Some(port) = port.and_then(port_number) else { continue };
+        for endpoint in items(&slice["endpoints"]).filter(|it| usable(&it["conditions"])) {
+            if let Some(ip) = endpoint["addresses"][0].as_str().and_then(|ip| ip.parse().ok()) {
+                let node = meta::text(endpoint, &["nodeName"]).to_owned();
+                found.push(Destination::Endpoint(SocketAddr::new(ip, port), node));
+            }
+        }
+    }
+    found
+}

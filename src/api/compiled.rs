@@ -1,0 +1,68 @@
+//! The objects of one resource, compiled once per revision.
+//!
+//! Each lookup compares revisions with the applied state. That needs no task, and a configuration
+//! applies to the first request after its write.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use arc_swap::ArcSwap;
+use bytes::Bytes;
+use parking_lot::Mutex;
+
+use super::{data, storage};
+use crate::object::Value;
+use crate::store::{KeyRange, View};
+
+/// A cache of what a compile function makes of each object.
+pub(crate) struct Compiled<T> {
+    current: ArcSwap<Snapshot<T>>,
+    /// Held while compiling, so that concurrent requests do not repeat the work.
+    compiling: Mutex<()>,
+}
+
+struct Snapshot<T> {
+    /// The key and revision of each item.
+    sources: Vec<(Bytes, u64)>,
+    items: Arc<[Arc<T>]>,
+}
+
+impl<T> Default for Compiled<T> {
+    fn default() -> Self {
+        let empty = Snapshot { sources: Vec::new(), items: Vec::new().into() };
+        Self { current: ArcSwap::from_pointee(empty), compiling: Mutex::default() }
+    }
+}
+
+impl<T> Compiled<T> {
+    /// The compiled objects of `view`, sorted by name.
+    pub(crate) fn get(
+        &self,
+        view: &View,
+        resource: &str,
+        group: &str,
+        compile: &dyn Fn(&Value) -> T,
+    ) -> Arc<[Arc<T>]> {
+        let range = KeyRange::prefix(storage::prefix(resource, group));
+        let current = self.current.load();
+        let revisions = view.range(&range, None).map(|entry| entry.mod_revision);
+        if revisions.eq(current.sources.iter().map(|(_, revision)| *revision)) {
+            return current.items.clone();
+        }
+        let _compiling = self.compiling.lock();
+        let previous = self.current.load_full();
+        let known: HashMap<_, _> = previous.sources.iter().zip(previous.items.iter()).collect();
+        let (mut sources, mut items) = (Vec::new(), Vec::new());
+        for entry in view.range(&range, None) {
+            let source = (entry.key.clone(), entry.mod_revision);
+            items.push(match known.get(&source) {
+                Some(item) => Arc::clone(item),
+                None => Arc::new(compile(&data::decode(&entry.value).unwrap_or_default())),
+            });
+            sources.push(source);
+        }
+        let items: Arc<[Arc<T>]> = items.into();
+        self.current.store(Arc::new(Snapshot { sources, items: items.clone() }));
+        items
+    }
+}
