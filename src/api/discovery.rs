@@ -11,6 +11,7 @@ use parking_lot::Mutex;
 use serde_json::json;
 use sha2::{Digest, Sha256};
 
+use super::aggregation::Snapshot;
 use super::body::{self, Reply};
 use super::chain::Incoming;
 use super::kind::{Kind, Subresource};
@@ -22,10 +23,10 @@ use crate::object::schema::encode;
 use crate::object::status::{Result, Status};
 use crate::object::{GroupVersion, Gvk, Value};
 
-/// The aggregated documents, made once a registry.
+/// The aggregated documents, made again when the registry or an APIService changes.
 #[derive(Default)]
 pub struct Discovery {
-    made: Mutex<Option<(Arc<Registry>, Arc<Aggregated>)>>,
+    made: Mutex<Option<(Arc<Registry>, Snapshot, Arc<Aggregated>)>>,
 }
 
 /// A document and its ETag.
@@ -50,7 +51,7 @@ pub fn answer(api: &Api, incoming: &Incoming) -> Option<Result<Reply>> {
         return None;
     }
     let registry = api.registry.load_full();
-    let all = All { registry: &registry, virtuals: &api.virtuals };
+    let all = All { registry: &registry, virtuals: &api.virtuals, remote: Snapshot::of(api) };
     let plain = match parts.as_slice() {
         ["api"] | ["apis"] => {
             let named = parts[0] == "apis";
@@ -108,15 +109,16 @@ fn aggregated(
 ) -> Reply {
     let documents = {
         let mut made = api.discovery.made.lock();
+        let remote = Snapshot::of(api);
         match &*made {
-            Some((of, documents)) if Arc::ptr_eq(of, registry) => documents.clone(),
+            Some((of, with, documents)) if Arc::ptr_eq(of, registry) && with.is_same(&remote) => documents.clone(),
             _ => {
-                let all = All { registry, virtuals: &api.virtuals };
+                let all = All { registry, virtuals: &api.virtuals, remote };
                 let documents = Arc::new(Aggregated {
                     core: all.aggregated(false),
                     named: all.aggregated(true),
                 });
-                *made = Some((registry.clone(), documents.clone()));
+                *made = Some((registry.clone(), all.remote, documents.clone()));
                 documents
             }
         }
@@ -154,6 +156,7 @@ fn core_versions() -> Value {
 struct All<'a> {
     registry: &'a Registry,
     virtuals: &'a [Virtual],
+    remote: Snapshot,
 }
 
 impl All<'_> {
@@ -169,6 +172,7 @@ impl All<'_> {
             }
         }
         groups.sort_by_key(|(group, _)| super::registry::group_rank(group));
+        self.remote.merge_groups(&mut groups);
         groups
     }
 
@@ -222,8 +226,10 @@ impl All<'_> {
                 let versions: Vec<Value> = versions
                     .iter()
                     .map(|version| {
-                        json!({"version": version, "freshness": "Current",
-                            "resources": self.aggregated_resources(&group, version)})
+                        self.remote.version_entry(&group, version).unwrap_or_else(|| {
+                            json!({"version": version, "freshness": "Current",
+                                "resources": self.aggregated_resources(&group, version)})
+                        })
                     })
                     .collect();
                 json!({"metadata": {"name": group, "creationTimestamp": null},
@@ -363,7 +369,7 @@ mod tests {
     #[test]
     fn every_kind_is_announced_where_it_is_routed() {
         let registry = Registry::new(crate::api::resources::all());
-        let all = All { registry: &registry, virtuals: crate::api::resources::VIRTUAL };
+        let all = All { registry: &registry, virtuals: crate::api::resources::VIRTUAL, remote: Snapshot::default() };
         for kind in registry.all() {
             let list = all.resource_list(&kind.gvk.group, &kind.gvk.version).unwrap();
             let names: Vec<&str> = list["resources"]

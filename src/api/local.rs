@@ -45,7 +45,7 @@ impl LocalClient {
         Self { term: Some(term), ..self }
     }
 
-    fn attributes(&self, target: &Target, verb: &str) -> Attributes {
+    pub(crate) fn attributes(&self, target: &Target, verb: &str) -> Attributes {
         let namespace = target.namespace.clone().unwrap_or_default();
         let own = target.gvr.resource == "namespaces" && target.gvr.group.is_empty();
         Attributes {

@@ -24,9 +24,11 @@
 //! | [`table`], [`discovery`], [`openapi`] | what clients print, find and explain |
 //! | [`authn`], [`authz`], [`admission`], [`pki`], [`bootstrap`] | who, may they, shall it be |
 //! | `backend`, `compiled` | HTTPS calls to webhooks and extension servers; their cached configuration |
+//! | `aggregation` | APIServices: proxying, availability, merged discovery |
 //! | [`local`] | `Client` without HTTP, by the same steps |
 
 pub mod admission;
+pub(crate) mod aggregation;
 pub mod allocate;
 pub mod authn;
 pub mod authz;

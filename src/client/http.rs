@@ -234,7 +234,7 @@ pub fn list_path(target: &Target, options: &ListOptions, watch: bool) -> String 
     with_query(path(target), &parameters)
 }
 
-fn write_path(path: String, options: &WriteOptions) -> String {
+pub(crate) fn write_path(path: String, options: &WriteOptions) -> String {
     let parameters = [
         ("dryRun", if options.dry_run { "All" } else { "" }),
         ("fieldManager", options.field_manager.as_str()),
@@ -382,7 +382,7 @@ impl Http {
     }
 }
 
-fn event(line: &[u8]) -> Result<WatchEvent> {
+pub(crate) fn event(line: &[u8]) -> Result<WatchEvent> {
     let mut event: Value = serde_json::from_slice(line).map_err(Status::internal)?;
     let object = event["object"].take();
     let bytes = || serde_json::to_vec(&object).map(Bytes::from).map_err(Status::internal);

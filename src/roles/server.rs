@@ -32,7 +32,7 @@ use crate::api::objects::{SharedObjects, StoreObjects};
 use crate::api::pki::member::id_text;
 use crate::api::server::own::Endpoint;
 use crate::api::server::{Api, Check, Listener, Parts, Protocol};
-use crate::api::{admission, bootstrap, pki, resources, reviews, server};
+use crate::api::{admission, aggregation, bootstrap, pki, resources, reviews, server};
 use crate::client::{SharedClient, User};
 use crate::config::{self, Server};
 use crate::controllers::{Kinds, ServedKind, Sign};
@@ -145,6 +145,7 @@ async fn start(
     let Master { options, store, pki, peers, .. } = &master;
     let api = build_api(&master, tasks)?;
     pki.spawn_renewal(tasks);
+    aggregation::start(&api, pki.clone());
     // The port is open before this master is whole: the others reach it there, and it may need them.
     api.hold();
     let tunnels = Arc::new(Tunnels::new(master.nodes.clone(), tasks.clone()));
@@ -459,10 +460,11 @@ fn clients(api: &Arc<Api>) -> components::Clients {
         }
         let agent = name.rsplit(':').next().unwrap_or(name).to_owned();
         let client = LocalClient::new(api.clone(), user, agent);
-        Arc::new(match term {
+        let client = match term {
             Some(term) => client.in_term(term),
             None => client,
-        }) as SharedClient
+        };
+        Arc::new(aggregation::RoutingClient::new(api.clone(), client)) as SharedClient
     })
 }
 
@@ -497,8 +499,20 @@ fn served_kinds(api: &Arc<Api>) -> Kinds {
                 deletable: can("list") && can("watch") && can("delete"),
             });
         }
+        kinds.extend(aggregated_kinds(&api));
         kinds
     })
+}
+
+fn aggregated_kinds(api: &Api) -> Vec<ServedKind> {
+    let snapshot = aggregation::Snapshot::of(api);
+    let kinds = snapshot.resources().into_iter().map(|(gvr, resource)| ServedKind {
+        gvr,
+        kind: resource.kind.clone(),
+        namespaced: resource.namespaced,
+        deletable: ["list", "watch", "delete"].iter().all(|verb| resource.supports(verb)),
+    });
+    kinds.collect()
 }
 
 fn announce(options: &Server, began: std::time::Instant) {

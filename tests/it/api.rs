@@ -354,7 +354,7 @@ async fn who_asks_decides_and_health_needs_nobody() {
          \"\" in the namespace \"default\""
     );
     assert_eq!(read(server.send("unknown", get(MAPS)).await).await.code, 401);
-    assert_eq!(read(server.send("", get(MAPS)).await).await.code, 401);
+    assert_eq!(read(server.send("", get(MAPS)).await).await.code, 403);
     let health = server.get("/readyz?verbose").await;
     assert!(health.text.ends_with("readyz check passed\n"), "{}", health.text);
     let impersonated = Request::builder().uri(MAPS).header("impersonate-user", "nobody");

@@ -1,7 +1,7 @@
 //! The step that turns a connection's certificate or a request's token into a user.
 //!
-//! Why anonymous only for health and version: everything else is for somebody; a missing or bad
-//! credential must read 401, not 403.
+//! An invalid credential is a 401. A request without one is `system:anonymous`, whom the default
+//! roles allow only health and version.
 
 use http::{HeaderMap, HeaderValue, header};
 
@@ -20,11 +20,11 @@ pub const AUTHENTICATED: &str = "system:authenticated";
 
 /// What a WebSocket's subprotocol begins with when it carries a token.
 const TOKEN_PROTOCOL: &str = "base64url.bearer.authorization.k8s.io.";
-/// Paths (and what lies below them) that need no credentials.
+/// Paths (and what lies below them) that are served while the master is starting.
 const OPEN_PATHS: [&str; 4] = ["/healthz", "/livez", "/readyz", "/version"];
 
 /// Who sends this request?
-pub async fn identify(api: &Api, peer: &Peer, headers: &HeaderMap, path: &str) -> Result<User> {
+pub async fn identify(api: &Api, peer: &Peer, headers: &HeaderMap, _path: &str) -> Result<User> {
     let credentials =
         Credentials { certificates: peer.certificates.clone(), bearer: bearer(headers) };
     let shown = credentials.bearer.is_some() || !credentials.certificates.is_empty();
@@ -41,9 +41,6 @@ pub async fn identify(api: &Api, peer: &Peer, headers: &HeaderMap, path: &str) -
         let mut user = found?.ok_or_else(Status::unauthorized)?;
         add_group(&mut user, AUTHENTICATED);
         return Ok(user);
-    }
-    if !is_open(path) {
-        return Err(Status::unauthorized());
     }
     Ok(User {
         name: ANONYMOUS.to_owned(),

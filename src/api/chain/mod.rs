@@ -4,12 +4,12 @@
 //! 2. a net: a panic below becomes a 500 and a line in the log; every answer is counted
 //!    ([`figures`]);
 //! 3. the reading of method, path and query ([`super::router`]);
-//! 4. identity ([`identity`]): certificate or token, else anonymous, else 401;
+//! 4. identity ([`identity`]): certificate or token (401 if invalid), else anonymous;
 //! 5. impersonation ([`impersonate`]), itself authorized;
 //! 6. a seat ([`seats`]), unless the request is long-running;
 //! 7. authorization ([`authorize`](mod@authorize));
 //! 8. a deadline, unless the request is long-running;
-//! 9. the handler of the verb ([`super::handlers`]).
+//! 9. an extension API server, or the handler of the verb ([`super::handlers`]).
 //!
 //! Why one function that calls them in a row: the order is the security of the server, so it must
 //! be readable in one place.
@@ -31,7 +31,7 @@ use rustls::pki_types::CertificateDer;
 
 use super::body::{self, Body, Reply};
 use super::context::{Attributes, RequestContext};
-use super::handlers;
+use super::aggregation;
 use super::query::Query;
 use super::router::{self, Route};
 use super::server::Api;
@@ -155,7 +155,7 @@ async fn answer(
     };
     let limit = deadline(&query)?;
     let incoming = Incoming { parts, body, query, route, attributes, context };
-    let handler = std::pin::pin!(handlers::handle(api, incoming));
+    let handler = std::pin::pin!(aggregation::handle(api, incoming));
     let handled = super::offload::run(handler);
     let reply = if long {
         handled.await

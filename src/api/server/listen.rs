@@ -20,6 +20,7 @@ use tokio::net::TcpListener;
 use tokio_rustls::TlsAcceptor;
 
 use super::Api;
+use super::unread::Unread;
 use crate::api::authn::Credentials;
 use crate::api::chain::{self, Peer};
 use crate::client::User;
@@ -30,7 +31,10 @@ use crate::stdx::accept::{self, accept, speak};
 const HEADER_READ_TIMEOUT: Duration = Duration::from_secs(30);
 /// Header fields of one request; more is a 431.
 const HEADERS_MAX: usize = 256;
-/// Bytes of the head of one request, also decoded from HPACK; more is a 431.
+/// Bytes of the head of an HTTP/1 request, as upstream; more is a 431. The `http` crate limits the
+/// URL to 64 KiB. A longer one must still be read, or the client gets a reset instead of the 414.
+const HTTP1_HEAD_BYTES_MAX: usize = 1024 * 1024;
+/// Bytes of the head of an HTTP/2 request, decoded from HPACK; more is a 431.
 const HEADER_BYTES_MAX: u32 = 64 * 1024;
 /// Streams of one HTTP/2 connection (upstream's `--http2-max-streams-per-connection`).
 const STREAMS_MAX: u32 = 250;
@@ -106,8 +110,13 @@ pub async fn connection(
     let service = service_fn(move |request: http::Request<hyper::body::Incoming>| {
         let (api, peer) = (api.clone(), peer.clone());
         async move {
-            let request = request.map(|body| body.map_err(std::io::Error::other).boxed_unsync());
-            Ok::<_, std::convert::Infallible>(chain::handle(api, peer, request).await)
+            let mut request = request.map(|body| body.map_err(std::io::Error::other).boxed_unsync());
+            let unread = Unread::track(&mut request);
+            let mut reply = chain::handle(api, peer, request).await;
+            if let Some(unread) = unread {
+                unread.finish(&mut reply).await;
+            }
+            Ok::<_, std::convert::Infallible>(reply)
         }
     });
     let builder = builder();
@@ -124,7 +133,7 @@ fn builder() -> auto::Builder<TokioExecutor> {
         .timer(TokioTimer::new())
         .header_read_timeout(HEADER_READ_TIMEOUT)
         .max_headers(HEADERS_MAX)
-        .max_buf_size(HEADER_BYTES_MAX as usize)
+        .max_buf_size(HTTP1_HEAD_BYTES_MAX)
         .keep_alive(true);
     builder
         .http2()

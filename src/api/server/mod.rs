@@ -6,6 +6,7 @@
 mod listen;
 pub mod own;
 mod plain;
+mod unread;
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -21,6 +22,7 @@ pub use plain::{git_version, plain, version};
 use self::own::Endpoint;
 use super::admission::Plugin;
 use super::admission::webhook::Webhooks;
+use super::aggregation::Aggregator;
 use super::authn::Authenticator;
 use super::authz::Authorizer;
 use super::backend::Pool;
@@ -124,6 +126,7 @@ pub struct Api {
     pub(super) checks: Vec<Arc<dyn Check>>,
     pub(super) metrics: Vec<Arc<dyn Metrics>>,
     pub(super) webhooks: Webhooks,
+    pub(super) aggregator: Aggregator,
     pub(super) backends: Pool,
     pub(super) seats: Seats,
     pub(super) figures: Figures,
@@ -153,6 +156,7 @@ impl Api {
             checks: parts.checks,
             metrics: parts.metrics,
             webhooks: Webhooks::default(),
+            aggregator: Aggregator::default(),
             backends: Pool::default(),
             seats: Seats::default(),
             figures: Figures::default(),

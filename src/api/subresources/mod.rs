@@ -7,7 +7,7 @@
 pub mod binding;
 mod connect;
 pub mod eviction;
-mod proxy;
+pub(crate) mod proxy;
 mod rewrite;
 mod streams;
 

@@ -26,7 +26,7 @@ use super::streams::to_node;
 use crate::api::body::{self, Body, Reply};
 use crate::api::data;
 use crate::api::handlers::{Request, get};
-use crate::api::server::Call;
+use crate::api::server::{Api, Call};
 use crate::api::storage;
 use crate::client::node::Connection;
 use crate::object::status::{Result, Status};
@@ -37,7 +37,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Largest page whose links are rewritten, in bytes; a larger one is a 502.
 const PAGE_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// Headers that belong to one connection and are not passed on.
-const HOP_BY_HOP: [&str; 7] = [
+pub(crate) const HOP_BY_HOP: [&str; 7] = [
     "keep-alive",
     "proxy-authenticate",
     "proxy-authorization",
@@ -233,7 +233,7 @@ async fn forward(call: &Call, request: &mut Request, target: &Target) -> Result<
     if answer.status() == StatusCode::SWITCHING_PROTOCOLS {
         let server = answer.extensions_mut().remove::<OnUpgrade>();
         if let (Some(client), Some(server)) = (client, server) {
-            join(call, client, server);
+            join(&call.api, client, server);
         }
         return Ok(answer.map(|_| body::full("")));
     }
@@ -302,9 +302,9 @@ async fn send(
 }
 
 /// Passes bytes both ways until one side ends.
-fn join(call: &Call, client: OnUpgrade, server: OnUpgrade) {
-    let stop = call.api.tasks.stop_token();
-    call.api.tasks.spawn_once("api proxy stream", async move {
+pub(crate) fn join(api: &Api, client: OnUpgrade, server: OnUpgrade) {
+    let stop = api.tasks.stop_token();
+    api.tasks.spawn_once("api proxy stream", async move {
         let (Ok(client), Ok(server)) = tokio::join!(client, server) else { return };
         let (mut client, mut server) = (TokioIo::new(client), TokioIo::new(server));
         tokio::select! {

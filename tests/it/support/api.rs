@@ -42,7 +42,7 @@ impl Authenticator for ByToken {
 impl Authorizer for ByToken {
     async fn authorize(&self, what: &Attributes) -> Decision {
         match what.user.name.as_str() {
-            "nobody" => Decision::NoOpinion(String::new()),
+            "nobody" | "system:anonymous" => Decision::NoOpinion(String::new()),
             _ => Decision::Allow(String::new()),
         }
     }

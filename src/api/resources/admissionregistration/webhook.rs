@@ -81,7 +81,7 @@ fn full_name(name: &Field, out: &mut Errors) {
     }
 }
 
-fn client(client: &Field, out: &mut Errors) {
+pub(in crate::api::resources) fn client(client: &Field, out: &mut Errors) {
     let (url, service) = (client.get("url"), client.get("service"));
     if url.is_set() == service.is_set() {
         out.push(client.required("exactly one of url or service is required"));
@@ -141,7 +141,7 @@ fn check_path(path: &Field, out: &mut Errors) {
     out.extend(faults.take(ERRORS_MAX).map(|fault| path.invalid(fault)));
 }
 
-fn versions(list: &Field, out: &mut Errors) {
+pub(in crate::api::resources) fn versions(list: &Field, out: &mut Errors) {
     if list.is_empty() {
         out.push(list.required("must specify one of v1, v1beta1"));
         return;

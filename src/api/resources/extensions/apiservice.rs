@@ -1,29 +1,85 @@
 //! APIService.
 
+use jiff::Timestamp;
 use serde_json::json;
 
-use super::super::columns::{AGE, Cell, col, condition};
-use super::super::declared::Declared;
+use super::super::columns::{AGE, Cell, cells, col, condition};
 use super::super::field::{Errors, Field};
 use super::super::fill::{child_mut, fill};
-use super::super::rules::Rule;
 use super::super::{names, validate};
+use crate::api::aggregation::{built_in_priority, local_condition};
+use crate::api::kind::{Column, Strategy, Write};
 use crate::object::status::FieldError;
-use crate::object::{Value, meta};
+use crate::object::{Value, meta, time};
 
 /// The APIService's strategy.
-pub(in super::super) const API_SERVICE: Declared = Declared {
-    defaults: |object| {
+pub(in super::super) const API_SERVICE: ApiService = ApiService;
+
+pub(in super::super) struct ApiService;
+
+impl Strategy for ApiService {
+    fn default(&self, object: &mut Value) {
         if let Some(service) = child_mut(object, &["spec", "service"]) {
             fill(service, "port", 443);
         }
-    },
-    rules: &[("", Rule::Check(check))],
-    new_status: || Some(json!({})),
-    columns: &[col("Service"), col("Available"), AGE],
-    cells: &[Cell::Made(service), Cell::Made(available), Cell::Age],
-    ..Declared::NONE
-};
+    }
+
+    fn prepare_create(&self, write: &Write<'_>, object: &mut Value) {
+        meta::set(object, &["status"], json!({}));
+        if !object["spec"]["service"].is_object() {
+            let mut available = local_condition();
+            available["lastTransitionTime"] = time::seconds(write.now).into();
+            meta::set(object, &["status", "conditions"], vec![available]);
+        }
+    }
+
+    fn counts_generation(&self) -> bool {
+        false
+    }
+
+    fn allows_unconditional_update(&self) -> bool {
+        false
+    }
+
+    fn validate_create(&self, _write: &Write<'_>, object: &Value) -> Errors {
+        let mut out = Errors::new();
+        check(&Field::root(object), &mut out);
+        out
+    }
+
+    fn validate_update(&self, write: &Write<'_>, new: &Value, _old: &Value) -> Errors {
+        if write.subresource != "status" {
+            return self.validate_create(write, new);
+        }
+        let mut out = Errors::new();
+        for condition in Field::root(new).get("status").get("conditions").items() {
+            validate::one_of(&condition.get("status"), &["True", "False", "Unknown"], &mut out);
+        }
+        out
+    }
+
+    fn check_name(&self, name: &str) -> Option<String> {
+        names::first(names::path_segment, name)
+    }
+
+    fn warnings(&self, new: &Value, _old: Option<&Value>) -> Vec<String> {
+        let text = |field| meta::text(new, &["spec", field]);
+        let is_built_in = built_in_priority(text("group"), text("version")).is_some();
+        match is_built_in && new["spec"]["service"].is_object() {
+            true => vec!["spec.service has no effect: a built-in API cannot be replaced".into()],
+            false => Vec::new(),
+        }
+    }
+
+    fn columns(&self) -> &'static [Column] {
+        const COLUMNS: &[Column] = &[col("Service"), col("Available"), AGE];
+        COLUMNS
+    }
+
+    fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {
+        cells(object, &[Cell::Made(service), Cell::Made(available), Cell::Age], now)
+    }
+}
 
 fn service(object: &Value) -> Value {
     match meta::at(object, &["spec", "service"]).filter(|service| service.is_object()) {
@@ -61,8 +117,11 @@ fn check(root: &Field, out: &mut Errors) {
         let why = format!("must be `spec.version+\".\"+spec.group`: {expected:?}");
         out.push(FieldError::invalid("metadata.name", name, why));
     }
+    if group.is_empty() && version.text() != "v1" {
+        out.push(group.required("only v1 may have an empty group and it better be legacy kube"));
+    }
     validate::optional_format(&group, names::dns_subdomain, out);
-    validate::required_format(&version, names::dns_1035_label, out);
+    validate::format(&version, names::dns_1035_label, out);
     for (priority, max) in [("groupPriorityMinimum", 20_000), ("versionPriority", 1000)] {
         let field = spec.get(priority);
         let number = field.int().unwrap_or(0);

@@ -1,0 +1,212 @@
+//! An in-process client that also reaches aggregated APIs, so that garbage collection, namespace
+//! deletion and quota treat their objects like any others.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use futures::StreamExt;
+use http::{Method, Request, header};
+use http_body_util::BodyExt;
+use tokio_util::codec::{FramedRead, LinesCodec};
+use tokio_util::io::StreamReader;
+
+use super::{ApiService, proxy};
+use crate::api::backend::RESPONSE_BYTES_MAX;
+use crate::api::body::{self, Body};
+use crate::api::chain::authorize::authorize;
+use crate::api::context::Attributes;
+use crate::api::data;
+use crate::api::local::LocalClient;
+use crate::api::server::Api;
+use crate::client::http::{delete_body, event, failure, list_path, object_path, write_path};
+use crate::client::{
+    Client, DeleteOptions, List, ListOptions, PatchKind, Target, Watch, WriteOptions,
+};
+use crate::object::status::{Result, Status};
+use crate::object::{Value, meta};
+
+/// How long a controller waits for a backend.
+const TIMEOUT: Duration = Duration::from_secs(15);
+/// A watch is renewed this often, which also ends one whose backend has silently gone.
+const WATCH_LIFETIME: Duration = Duration::from_secs(10 * 60);
+const JSON: &str = "application/json";
+
+/// Sends each request to this server or to the extension API server of its group and version.
+pub(crate) struct RoutingClient {
+    api: Arc<Api>,
+    local: LocalClient,
+}
+
+/// A request to an aggregated API.
+struct Remote<'a> {
+    api: &'a Api,
+    service: Arc<ApiService>,
+    attributes: Attributes,
+}
+
+/// A request body and its content type.
+type Content = Option<(&'static str, Value)>;
+
+impl RoutingClient {
+    /// Acts as the user of `local`.
+    pub(crate) fn new(api: Arc<Api>, local: LocalClient) -> Self {
+        Self { api, local }
+    }
+
+    fn remote(&self, target: &Target, verb: &str) -> Option<Remote<'_>> {
+        let service = super::remote(&self.api, &target.gvr.group, &target.gvr.version)?;
+        Some(Remote { api: &self.api, service, attributes: self.local.attributes(target, verb) })
+    }
+}
+
+impl Remote<'_> {
+    /// The body of a successful response.
+    async fn open(&self, method: Method, path: String, content: Content) -> Result<Body> {
+        authorize(self.api, &self.attributes).await?;
+        let request = Request::builder().method(method).uri(path).header(header::ACCEPT, JSON);
+        let request = match content {
+            Some((kind, value)) => {
+                request.header(header::CONTENT_TYPE, kind).body(body::full(body::to_bytes(&value)))
+            }
+            None => request.body(body::full("")),
+        };
+        let request = request.map_err(Status::internal)?;
+        let response = proxy::send(self.api, &self.service, &self.attributes.user, request).await?;
+        let (code, body) = (response.status(), response.into_body());
+        if code.is_success() {
+            return Ok(body);
+        }
+        Err(failure(code.as_u16(), &body::read(body, RESPONSE_BYTES_MAX).await?))
+    }
+
+    async fn call(&self, method: Method, path: String, content: Content) -> Result<Value> {
+        let exchange = Box::pin(async {
+            let body = self.open(method, path, content).await?;
+            data::decode(&body::read(body, RESPONSE_BYTES_MAX).await?)
+        });
+        tokio::time::timeout(TIMEOUT, exchange).await.map_err(|_| self.timed_out())?
+    }
+
+    fn timed_out(&self) -> Status {
+        let name = self.service.name();
+        Status::timeout(format!("APIService {name} did not respond within {TIMEOUT:?}"))
+    }
+}
+
+#[async_trait]
+impl Client for RoutingClient {
+    async fn get(&self, target: &Target) -> Result<Value> {
+        let Some(remote) = self.remote(target, "get") else { return self.local.get(target).await };
+        remote.call(Method::GET, object_path(target)?, None).await
+    }
+
+    async fn list(&self, target: &Target, options: &ListOptions) -> Result<List> {
+        let Some(remote) = self.remote(target, "list") else {
+            return self.local.list(target, options).await;
+        };
+        let mut list = remote.call(Method::GET, list_path(target, options, false), None).await?;
+        let mut items = meta::remove(&mut list, &["items"]).unwrap_or_default();
+        let kind = meta::text(&list, &["kind"]).strip_suffix("List").unwrap_or("");
+        let items = items.as_array_mut().into_iter().flatten().map(|item| {
+            // Go servers leave these out of list items.
+            if item["kind"].is_null() {
+                meta::set(item, &["kind"], kind);
+                meta::set(item, &["apiVersion"], remote.service.version.to_string());
+            }
+            body::to_bytes(item).into()
+        });
+        Ok(List {
+            items: items.collect(),
+            resource_version: meta::resource_version(&list).parse().unwrap_or(0),
+            continue_token: meta::text(&list, &["metadata", "continue"]).to_owned(),
+        })
+    }
+
+    async fn watch(&self, target: &Target, options: &ListOptions) -> Result<Watch> {
+        let Some(remote) = self.remote(target, "watch") else {
+            return self.local.watch(target, options).await;
+        };
+        if options.send_initial_events {
+            // Some backends ignore it and never send the closing bookmark. The caller lists instead.
+            return Err(Status::bad_request("sendInitialEvents is not used with aggregated APIs"));
+        }
+        let opening = Box::pin(remote.open(Method::GET, list_path(target, options, true), None));
+        let body = tokio::time::timeout(TIMEOUT, opening).await.map_err(|_| remote.timed_out())??;
+        let codec = LinesCodec::new_with_max_length(RESPONSE_BYTES_MAX);
+        let lines = FramedRead::new(StreamReader::new(body.into_data_stream()), codec);
+        let events = lines.map(|line| match line.map_err(Status::internal)? {
+            line if line.starts_with('{') => event(line.as_bytes()),
+            _ => Err(Status::internal("a watch event is not a JSON object")),
+        });
+        Ok(events.take_until(tokio::time::sleep(WATCH_LIFETIME)).boxed())
+    }
+
+    async fn create(&self, target: &Target, body: Value, options: &WriteOptions) -> Result<Value> {
+        let Some(remote) = self.remote(target, "create") else {
+            return self.local.create(target, body, options).await;
+        };
+        let path = if target.subresource.is_empty() {
+            let collection = Target { name: String::new(), ..target.clone() };
+            list_path(&collection, &ListOptions::default(), false)
+        } else {
+            object_path(target)?
+        };
+        remote.call(Method::POST, write_path(path, options), Some((JSON, body))).await
+    }
+
+    async fn update(&self, target: &Target, body: Value, options: &WriteOptions) -> Result<Value> {
+        let Some(remote) = self.remote(target, "update") else {
+            return self.local.update(target, body, options).await;
+        };
+        let path = write_path(object_path(target)?, options);
+        remote.call(Method::PUT, path, Some((JSON, body))).await
+    }
+
+    async fn patch(
+        &self,
+        target: &Target,
+        kind: PatchKind,
+        body: Value,
+        options: &WriteOptions,
+    ) -> Result<Value> {
+        let Some(remote) = self.remote(target, "patch") else {
+            return self.local.patch(target, kind, body, options).await;
+        };
+        let path = write_path(object_path(target)?, options);
+        remote.call(Method::PATCH, path, Some((kind.content_type(), body))).await
+    }
+
+    async fn delete(&self, target: &Target, options: &DeleteOptions) -> Result<Value> {
+        let Some(remote) = self.remote(target, "delete") else {
+            return self.local.delete(target, options).await;
+        };
+        remote.call(Method::DELETE, object_path(target)?, Some((JSON, delete_body(options)))).await
+    }
+
+    async fn delete_collection(
+        &self,
+        target: &Target,
+        options: &DeleteOptions,
+        which: &ListOptions,
+    ) -> Result<()> {
+        let Some(remote) = self.remote(target, "deletecollection") else {
+            return self.local.delete_collection(target, options, which).await;
+        };
+        let path = list_path(target, which, false);
+        match remote.call(Method::DELETE, path, Some((JSON, delete_body(options)))).await {
+            // The resource has no deletecollection verb.
+            Err(status) if matches!(status.code, 404 | 405) => {}
+            other => return other.map(drop),
+        }
+        for item in self.list(target, which).await?.items {
+            let object = data::decode(&item)?;
+            let one = Target::object(&target.gvr, meta::namespace(&object), meta::name(&object));
+            match self.delete(&one, options).await {
+                Err(status) if !status.is_not_found() => return Err(status),
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+}

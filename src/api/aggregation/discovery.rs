@@ -1,0 +1,186 @@
+//! The part of discovery and of the OpenAPI index that comes from extension API servers.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::sync::Arc;
+
+use http::StatusCode;
+use serde::Deserialize;
+use serde_json::json;
+
+use super::local::{CUSTOM_PRIORITY, built_in_priority};
+use super::{ApiService, OPENAPI};
+use crate::api::backend;
+use crate::api::body::{self, Reply};
+use crate::api::registry::version_rank;
+use crate::api::server::Api;
+use crate::object::status::{Result, Status};
+use crate::object::{GroupVersion, Gvr, Value};
+
+/// What a backend last reported.
+#[derive(Clone, Debug, PartialEq)]
+pub(super) struct Discovered {
+    pub(super) resources: Vec<Resource>,
+    /// The query (`?hash=…` or "") of its OpenAPI v3 document, if it has one.
+    pub(super) openapi_query: Option<String>,
+    /// Whether the latest check succeeded.
+    pub(super) current: bool,
+}
+
+/// An entry of an APIResourceList.
+#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(crate) struct Resource {
+    name: String,
+    singular_name: String,
+    pub(crate) namespaced: bool,
+    group: String,
+    version: String,
+    pub(crate) kind: String,
+    verbs: Option<Vec<String>>,
+    short_names: Option<Vec<String>>,
+    categories: Option<Vec<String>>,
+}
+
+impl Resource {
+    /// Whether it has this verb.
+    pub(crate) fn supports(&self, verb: &str) -> bool {
+        self.verbs.iter().flatten().any(|one| one == verb)
+    }
+}
+
+/// The APIServices and their resources at one moment.
+#[derive(Clone, Default)]
+pub(crate) struct Snapshot {
+    services: Arc<[Arc<ApiService>]>,
+    discovered: Arc<BTreeMap<GroupVersion, Arc<Discovered>>>,
+}
+
+impl Snapshot {
+    /// The current state.
+    pub(crate) fn of(api: &Api) -> Self {
+        Self { services: super::services(api), discovered: api.aggregator.discovered.load_full() }
+    }
+
+    /// Whether nothing has changed between the two.
+    pub(crate) fn is_same(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.services, &other.services)
+            && Arc::ptr_eq(&self.discovered, &other.discovered)
+    }
+
+    fn remote(&self) -> impl Iterator<Item = &Arc<ApiService>> {
+        self.services.iter().filter(|service| service.backend.is_some())
+    }
+
+    fn current(&self, service: &ApiService) -> Option<&Arc<Discovered>> {
+        self.discovered.get(&service.version).filter(|it| it.current && service.available)
+    }
+
+    /// Adds the aggregated groups and versions to `groups`, and sorts both by priority.
+    pub(crate) fn merge_groups(&self, groups: &mut Vec<(String, Vec<String>)>) {
+        for GroupVersion { group, version } in self.remote().map(|service| &service.version) {
+            match groups.iter_mut().find(|(name, _)| name == group) {
+                Some((_, versions)) if versions.contains(version) => {}
+                Some((_, versions)) => versions.push(version.clone()),
+                None => groups.push((group.clone(), vec![version.clone()])),
+            }
+        }
+        let stored = self.services.iter();
+        let stored: HashMap<_, _> =
+            stored.map(|it| (&it.version, (it.group_priority, it.version_priority))).collect();
+        let priority = |group: &str, version: &str| {
+            let stored = || stored.get(&GroupVersion::new(group, version)).copied();
+            built_in_priority(group, version).or_else(stored).unwrap_or(CUSTOM_PRIORITY)
+        };
+        for (group, versions) in groups.iter_mut() {
+            versions.sort_by_cached_key(|it| Reverse((priority(group, it).1, version_rank(it))));
+        }
+        groups.sort_by_cached_key(|(group, versions)| {
+            Reverse(versions.iter().map(|version| priority(group, version).0).max())
+        });
+    }
+
+    /// The entry of an aggregated version in an APIGroupDiscoveryList; `None` for a local one.
+    pub(crate) fn version_entry(&self, group: &str, version: &str) -> Option<Value> {
+        let wanted = GroupVersion::new(group, version);
+        let service = self.remote().find(|service| service.version == wanted)?;
+        Some(match self.current(service) {
+            Some(found) => json!({"version": version, "freshness": "Current",
+                "resources": nested(&wanted, &found.resources)}),
+            None => json!({"version": version, "freshness": "Stale"}),
+        })
+    }
+
+    /// Each aggregated resource in its preferred version. Those of a backend that has become
+    /// unavailable stay, so that a namespace is not removed while it may have objects there.
+    pub(crate) fn resources(&self) -> Vec<(Gvr, &Resource)> {
+        let mut services: Vec<_> = self.remote().collect();
+        services.sort_by_key(|it| {
+            Reverse((it.available, it.version_priority, version_rank(&it.version.version)))
+        });
+        let (mut seen, mut all) = (HashSet::new(), Vec::new());
+        for service in services {
+            let Some(discovered) = self.discovered.get(&service.version) else { continue };
+            let GroupVersion { group, version } = &service.version;
+            for resource in &discovered.resources {
+                if !resource.name.contains('/') && seen.insert((group, &resource.name)) {
+                    all.push((Gvr::new(group, version, &resource.name), resource));
+                }
+            }
+        }
+        all
+    }
+
+    /// Adds the backends' documents to this server's response to `/openapi/v3`.
+    pub(super) async fn merge_openapi_index(&self, reply: Reply) -> Result<Reply> {
+        if reply.status() != StatusCode::OK || self.remote().count() == 0 {
+            return Ok(reply);
+        }
+        let mut index = backend::read_json(reply).await.map_err(Status::internal)?;
+        for service in self.remote() {
+            let name = format!("apis/{}", service.version);
+            crate::object::meta::remove(&mut index, &["paths", &name]);
+            if let Some(query) = self.current(service).and_then(|it| it.openapi_query.as_ref()) {
+                let url = format!("{OPENAPI}/{name}{query}");
+                index["paths"][name] = json!({ "serverRelativeURL": url });
+            }
+        }
+        Ok(body::json(StatusCode::OK, &index))
+    }
+}
+
+/// Converts the flat list to `apidiscovery.k8s.io`, where subresources are inside their resource.
+fn nested(served: &GroupVersion, resources: &[Resource]) -> Vec<Value> {
+    let mut all: BTreeMap<&str, Value> = BTreeMap::new();
+    for one in resources {
+        let (name, subresource) = one.name.split_once('/').unwrap_or((&one.name, ""));
+        let kind = match one.version.as_str() {
+            "" => json!({"group": served.group, "version": served.version, "kind": one.kind}),
+            version => json!({"group": one.group, "version": version, "kind": one.kind}),
+        };
+        let verbs = json!(one.verbs.as_deref().unwrap_or_default());
+        // Custom metrics APIs list subresources without their parent, whose kind then stays empty.
+        let entry = all.entry(name).or_insert_with(|| {
+            json!({"resource": name, "singularResource": "", "verbs": [],
+                "responseKind": {"group": "", "version": "", "kind": ""},
+                "scope": if one.namespaced { "Namespaced" } else { "Cluster" }})
+        });
+        if !subresource.is_empty() {
+            let item = json!({"subresource": subresource, "responseKind": kind, "verbs": verbs});
+            match &mut entry["subresources"] {
+                Value::Array(list) => list.push(item),
+                absent => *absent = json!([item]),
+            }
+            continue;
+        }
+        entry["responseKind"] = kind;
+        entry["verbs"] = verbs;
+        entry["singularResource"] = one.singular_name.as_str().into();
+        for (field, names) in [("shortNames", &one.short_names), ("categories", &one.categories)] {
+            if let Some(names) = names {
+                entry[field] = json!(names);
+            }
+        }
+    }
+    all.into_values().collect()
+}

@@ -1,0 +1,172 @@
+//! Keeps one local APIService for each built-in and custom group and version, and writes the
+//! Available condition.
+//!
+//! The built-in `metrics.k8s.io` has no APIService, so that metrics-server can create its own.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use futures::{StreamExt, stream};
+use serde_json::json;
+
+use super::{ApiService, GROUP, RESOURCE, name_of};
+use crate::api::bootstrap::apiserver_user;
+use crate::api::local::LocalClient;
+use crate::api::server::Api;
+use crate::api::{data, metrics, storage};
+use crate::client::{Client, DeleteOptions, Target, WriteOptions};
+use crate::object::status::Result;
+use crate::object::{GroupVersion, Gvr, Value, meta, time};
+
+/// The label of registered APIServices: "onstart" for built-in APIs, "true" for custom ones.
+pub(super) const AUTOMANAGED: &str = "kube-aggregator.kubernetes.io/automanaged";
+/// The group and version priority of custom resources.
+pub(super) const CUSTOM_PRIORITY: (i64, i64) = (1000, 100);
+/// APIServices that are created at the same time; they share the store's commits.
+const CONCURRENT_WRITES_MAX: usize = 32;
+
+/// The group and version priority of a built-in API; `None` for any other.
+pub(crate) fn built_in_priority(group: &str, version: &str) -> Option<(i64, i64)> {
+    Some(match (group, version) {
+        ("", _) => (18000, 1),
+        (GROUP, "v1") => (18000, 15),
+        ("apps", "v1") => (17800, 15),
+        ("events.k8s.io", "v1") => (17750, 15),
+        ("authentication.k8s.io", "v1") => (17700, 15),
+        ("authorization.k8s.io", "v1") => (17600, 15),
+        ("autoscaling", "v1") => (17500, 15),
+        ("autoscaling", "v2") => (17500, 30),
+        ("batch", "v1") => (17400, 15),
+        ("certificates.k8s.io", "v1") => (17300, 15),
+        ("networking.k8s.io", "v1") => (17200, 15),
+        ("policy", "v1") => (17100, 15),
+        ("rbac.authorization.k8s.io", "v1") => (17000, 15),
+        ("storage.k8s.io", "v1") => (16800, 15),
+        ("admissionregistration.k8s.io" | "apiextensions.k8s.io", "v1") => (16700, 15),
+        ("scheduling.k8s.io", "v1") => (16600, 15),
+        ("coordination.k8s.io", "v1") => (16500, 15),
+        ("node.k8s.io", "v1") => (16300, 15),
+        ("discovery.k8s.io", "v1") => (16200, 15),
+        ("resource.k8s.io", "v1") => (16200, 21),
+        ("flowcontrol.apiserver.k8s.io", "v1") => (16100, 21),
+        _ => return None,
+    })
+}
+
+/// An Available condition without its time.
+pub(super) fn condition(available: bool, reason: &str, message: &str) -> Value {
+    json!({"type": "Available", "status": if available { "True" } else { "False" },
+        "reason": reason, "message": message})
+}
+
+/// The Available condition of a local APIService, without its time.
+pub(crate) fn local_condition() -> Value {
+    condition(true, "Local", "Local APIServices are always available")
+}
+
+/// A client for the current term, if this master is the leader.
+fn leader_client(api: &Arc<Api>) -> Option<LocalClient> {
+    let leadership = api.data.store().leadership();
+    let now = leadership.borrow();
+    let client = || LocalClient::new(api.clone(), apiserver_user(), "kube-apiserver");
+    now.is_self.then(|| client().in_term(now.term))
+}
+
+fn target(name: &str) -> Target {
+    Target::object(&Gvr::new(GROUP, "v1", RESOURCE), "", name)
+}
+
+/// Losing a race is no failure: the other write triggers another pass.
+fn ignore_race(result: Result<Value>) -> Result<()> {
+    match result {
+        Err(status) if !matches!(status.code, 404 | 409) => Err(status),
+        _ => Ok(()),
+    }
+}
+
+/// On the leader, creates missing local APIServices and deletes those of removed custom resources.
+pub(super) async fn register(api: &Arc<Api>, services: &[Arc<ApiService>]) -> Result<()> {
+    let Some(client) = leader_client(api) else { return Ok(()) };
+    let mut missing = served_versions(api);
+    for service in services {
+        let is_served = missing.remove(&service.version);
+        if service.backend.is_some() {
+            continue;
+        }
+        if service.automanaged && !is_served {
+            let options = DeleteOptions { uid: Some(service.uid.clone()), ..Default::default() };
+            ignore_race(client.delete(&target(&service.name()), &options).await)?;
+        } else if !service.available || service.reason != "Local" {
+            set_condition(api, service, &local_condition()).await?;
+        }
+    }
+    let (collection, options) = (target(""), WriteOptions::default());
+    let mut creates = Vec::new();
+    for version in &missing {
+        creates.push(client.create(&collection, local_service(version), &options));
+    }
+    let creates = stream::iter(creates).buffer_unordered(CONCURRENT_WRITES_MAX).boxed();
+    creates.collect::<Vec<_>>().await.into_iter().try_for_each(ignore_race)
+}
+
+fn served_versions(api: &Api) -> BTreeSet<GroupVersion> {
+    let virtuals = api.virtuals.iter().map(|one| GroupVersion::new(one.gvk.0, one.gvk.1));
+    let virtuals = virtuals.filter(|version| version.group != metrics::GROUP);
+    api.registry.load().versions().chain(virtuals).filter(|it| it.group != GROUP).collect()
+}
+
+fn local_service(GroupVersion { group, version }: &GroupVersion) -> Value {
+    let built_in = built_in_priority(group, version);
+    let (group_priority, version_priority) = built_in.unwrap_or(CUSTOM_PRIORITY);
+    let mut service = json!({
+        "metadata": {"name": name_of(group, version),
+            "labels": {AUTOMANAGED: if built_in.is_some() { "onstart" } else { "true" }}},
+        "spec": {"version": version, "groupPriorityMinimum": group_priority,
+            "versionPriority": version_priority},
+    });
+    if !group.is_empty() {
+        service["spec"]["group"] = group.as_str().into();
+    }
+    service
+}
+
+/// On the leader, writes the Available condition if it differs. Other conditions are kept.
+pub(super) async fn set_condition(
+    api: &Arc<Api>,
+    service: &ApiService,
+    wanted: &Value,
+) -> Result<()> {
+    let name = service.name();
+    let entry = api.data.cached().get(&storage::key(RESOURCE, GROUP, "", &name));
+    let Some((client, entry)) = leader_client(api).zip(entry) else { return Ok(()) };
+    let mut object = data::decode(&entry.value)?;
+    if ApiService::parse(&object).backend != service.backend {
+        return Ok(());
+    }
+    let mut conditions = object["status"]["conditions"].as_array().cloned().unwrap_or_default();
+    let position = conditions.iter().position(|it| it["type"] == "Available");
+    let old = position.map(|at| conditions.remove(at)).unwrap_or_default();
+    if ["status", "reason", "message"].iter().all(|field| old[field] == wanted[field]) {
+        return Ok(());
+    }
+    let mut new = wanted.clone();
+    new["lastTransitionTime"] = match old["status"] == new["status"] {
+        true => old["lastTransitionTime"].clone(),
+        false => time::seconds(api.clock.now()).into(),
+    };
+    conditions.insert(position.unwrap_or(0), new);
+    meta::set(&mut object, &["status", "conditions"], conditions);
+    ignore_race(client.update(&target(&name).sub("status"), object, &WriteOptions::default()).await)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_built_in_version_has_a_priority() {
+        for kind in crate::api::resources::all() {
+            assert!(built_in_priority(&kind.gvk.group, &kind.gvk.version).is_some(), "{}", kind.gvk);
+        }
+    }
+}

@@ -1,0 +1,121 @@
+//! API aggregation: an APIService hands a group and version to an extension API server.
+//!
+//! Requests are routed by the stored APIService objects. Discovery is served from what each master's
+//! monitor last fetched, so it never waits for a backend.
+
+mod client;
+mod discovery;
+mod local;
+mod monitor;
+mod proxy;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use arc_swap::ArcSwap;
+
+pub(crate) use self::client::RoutingClient;
+use self::discovery::Discovered;
+pub(crate) use self::discovery::Snapshot;
+pub(crate) use self::local::{built_in_priority, local_condition};
+pub(crate) use self::monitor::start;
+use super::backend::ClientConfig;
+use super::body::Reply;
+use super::chain::Incoming;
+use super::compiled::Compiled;
+use super::server::Api;
+use super::{handlers, storage};
+use crate::object::status::Result;
+use crate::object::{GroupVersion, Value, meta};
+
+const GROUP: &str = "apiregistration.k8s.io";
+const RESOURCE: &str = "apiservices";
+const OPENAPI: &str = "/openapi/v3";
+
+/// The aggregation state of one master.
+#[derive(Default)]
+pub(crate) struct Aggregator {
+    services: Compiled<ApiService>,
+    discovered: ArcSwap<BTreeMap<GroupVersion, Arc<Discovered>>>,
+}
+
+/// The fields of an APIService that are used.
+struct ApiService {
+    version: GroupVersion,
+    uid: String,
+    /// `None` if this server serves the API itself.
+    backend: Option<ClientConfig>,
+    group_priority: i64,
+    version_priority: i64,
+    /// Its Available condition is True.
+    available: bool,
+    /// The reason of that condition.
+    reason: String,
+    /// It was registered for a CustomResourceDefinition.
+    automanaged: bool,
+}
+
+impl ApiService {
+    fn parse(object: &Value) -> Self {
+        let spec = &object["spec"];
+        let (group, version) = (meta::text(spec, &["group"]), meta::text(spec, &["version"]));
+        let is_remote = spec["service"].is_object() && built_in_priority(group, version).is_none();
+        let mut conditions = object["status"]["conditions"].as_array().into_iter().flatten();
+        let condition = conditions.find(|it| it["type"] == "Available").unwrap_or(&Value::Null);
+        Self {
+            version: GroupVersion::new(group, version),
+            uid: meta::uid(object).to_owned(),
+            backend: is_remote.then(|| ClientConfig::of_api_service(spec)),
+            group_priority: spec["groupPriorityMinimum"].as_i64().unwrap_or(0),
+            version_priority: spec["versionPriority"].as_i64().unwrap_or(0),
+            available: condition["status"] == "True",
+            reason: meta::text(condition, &["reason"]).to_owned(),
+            automanaged: object["metadata"]["labels"][local::AUTOMANAGED] == "true",
+        }
+    }
+
+    fn name(&self) -> String {
+        name_of(&self.version.group, &self.version.version)
+    }
+}
+
+fn name_of(group: &str, version: &str) -> String {
+    format!("{version}.{group}")
+}
+
+fn services(api: &Api) -> Arc<[Arc<ApiService>]> {
+    api.aggregator.services.get(&api.data.cached(), RESOURCE, GROUP, &ApiService::parse)
+}
+
+/// The APIService that sends this group and version to a backend, if there is one.
+fn remote(api: &Api, group: &str, version: &str) -> Option<Arc<ApiService>> {
+    if built_in_priority(group, version).is_some() {
+        return None;
+    }
+    // Every request for a custom resource comes here, and should cost no more than one lookup.
+    let entry = api.data.cached().get(&storage::key(RESOURCE, GROUP, "", &name_of(group, version)))?;
+    if !std::str::from_utf8(&entry.value).ok()?.contains("\"service\"") {
+        return None;
+    }
+    let version = GroupVersion::new(group, version);
+    services(api).iter().find(|it| it.version == version && it.backend.is_some()).cloned()
+}
+
+/// Passes an authorized request to its extension API server, or else to this server's handlers.
+pub(crate) async fn handle(api: &Arc<Api>, incoming: Incoming) -> Result<Reply> {
+    let path = incoming.parts.uri.path().trim_end_matches('/');
+    let is_openapi_index = path == OPENAPI;
+    let service = match &incoming.attributes.gvr {
+        Some(gvr) => remote(api, &gvr.group, &gvr.version),
+        None => {
+            let named = path.strip_prefix(OPENAPI).unwrap_or(path).strip_prefix("/apis/");
+            let named = named.and_then(|rest| rest.split_once('/'));
+            named.and_then(|(group, version)| remote(api, group, version))
+        }
+    };
+    if let Some(service) = service {
+        return Box::pin(proxy::forward(api, &service, incoming)).await;
+    }
+    let reply = handlers::handle(api, incoming).await?;
+    if is_openapi_index { Snapshot::of(api).merge_openapi_index(reply).await } else { Ok(reply) }
+}

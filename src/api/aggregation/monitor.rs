@@ -1,0 +1,219 @@
+//! Checks each extension API server and fetches its discovery document.
+//!
+//! Every master runs one task per remote APIService, so a backend that hangs delays no other. Only
+//! the leader writes the result to the Available condition.
+
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::stream::{self, BoxStream};
+use futures::StreamExt;
+use http::{Request, header};
+use tokio::time::Instant;
+use tokio_stream::wrappers::WatchStream;
+use tokio_util::sync::DropGuard;
+
+use super::discovery::Discovered;
+use super::local::{self, condition};
+use super::{ApiService, GROUP, OPENAPI, RESOURCE, proxy};
+use crate::api::backend::{self, ClientConfig, Service, Unresolved};
+use crate::api::pki::Pki;
+use crate::api::server::Api;
+use crate::api::{authn, body, storage};
+use crate::client::User;
+use crate::object::{GroupVersion, Value, meta};
+use crate::stdx::backoff::Backoff;
+use crate::stdx::tasks::RESTART;
+use crate::store::{self, KeyRange};
+
+/// How often an available backend is checked.
+const CHECK_INTERVAL: Duration = Duration::from_secs(30);
+/// How soon an unavailable one is checked again.
+const RETRY: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(10));
+/// How long one request of a check may take.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
+/// Failed requests in a row that make an available backend unavailable.
+const FAILURE_THRESHOLD: u32 = 2;
+/// Pending changes that are handled by one pass.
+const CHANGES_PER_PASS_MAX: usize = 1024;
+
+/// Starts aggregation on this master. `pki` has the front-proxy client certificate.
+pub(crate) fn start(api: &Arc<Api>, pki: Arc<Pki>) {
+    api.backends.set_pki(pki);
+    let shared = api.clone();
+    api.tasks.spawn_loop("APIService monitors", RESTART, move || supervise(shared.clone()));
+    let shared = api.clone();
+    api.tasks.spawn_loop("APIService registration", RESTART, move || register(shared.clone()));
+}
+
+/// Yields when the leader or a key with one of these prefixes has changed.
+fn changes(api: &Api, prefixes: Vec<String>) -> anyhow::Result<BoxStream<'static, ()>> {
+    let leadership = WatchStream::from_changes(api.data.store().leadership());
+    let mut all = vec![leadership.map(drop).boxed()];
+    for prefix in prefixes {
+        let range = KeyRange::prefix(prefix);
+        let state = (api.data.watch(range.clone(), 0)?, api.data.clone(), range);
+        let events = stream::unfold(state, |(mut watcher, data, range)| async move {
+            match watcher.next().await? {
+                Ok(_) => {}
+                Err(store::Error::Compacted { .. }) => watcher = data.watch(range.clone(), 0).ok()?,
+                Err(_) => return None,
+            }
+            Some(((), (watcher, data, range)))
+        });
+        all.push(events.boxed());
+    }
+    Ok(stream::select_all(all).ready_chunks(CHANGES_PER_PASS_MAX).map(drop).boxed())
+}
+
+async fn register(api: Arc<Api>) -> anyhow::Result<()> {
+    let definitions = storage::prefix("customresourcedefinitions", "apiextensions.k8s.io");
+    let mut changes = changes(&api, vec![storage::prefix(RESOURCE, GROUP), definitions])?;
+    loop {
+        local::register(&api, &super::services(&api)).await?;
+        let Some(()) = changes.next().await else { return Ok(()) };
+    }
+}
+
+/// Keeps one monitor running for each remote APIService.
+async fn supervise(api: Arc<Api>) -> anyhow::Result<()> {
+    let mut changes = changes(&api, vec![storage::prefix(RESOURCE, GROUP)])?;
+    let mut running: HashMap<(GroupVersion, ClientConfig), DropGuard> = HashMap::new();
+    loop {
+        let mut obsolete = std::mem::take(&mut running);
+        for service in super::services(&api).iter() {
+            let Some(backend) = &service.backend else { continue };
+            let key = (service.version.clone(), backend.clone());
+            let guard = obsolete.remove(&key).unwrap_or_else(|| {
+                let (tasks, api, service) = (api.tasks.child(), api.clone(), service.clone());
+                let name = format!("APIService {}", service.name());
+                tasks.spawn_loop(name, RESTART, move || monitor(api.clone(), service.clone()));
+                tasks.stop_token().drop_guard()
+            });
+            running.insert(key, guard);
+        }
+        for (version, _) in obsolete.into_keys() {
+            if running.keys().all(|(kept, _)| *kept != version) {
+                publish(&api, &version, None);
+            }
+        }
+        let Some(()) = changes.next().await else { return Ok(()) };
+    }
+}
+
+/// Checks one backend periodically, and whenever its endpoints change.
+async fn monitor(api: Arc<Api>, service: Arc<ApiService>) -> anyhow::Result<()> {
+    let Some(backend) = &service.backend else { return Ok(()) };
+    let Some(reference) = backend.service() else { return Ok(()) };
+    let prefixes = vec![
+        storage::namespace_prefix(RESOURCE, GROUP, "") + &service.name(),
+        storage::namespace_prefix("services", "", &reference.namespace) + &reference.name,
+        storage::namespace_prefix("endpointslices", "discovery.k8s.io", &reference.namespace),
+    ];
+    let mut changes = changes(&api, prefixes)?;
+    let resolve = || reference.resolve(&api.data.cached()).map(HashSet::<_>::from_iter);
+    let (mut failures, mut status) = (0_u32, Value::Null);
+    loop {
+        let endpoints = resolve();
+        let result = match &endpoints {
+            Ok(_) => fetch(&api, backend, &service.version).await,
+            Err(why) => Err(unresolved(reference, why)),
+        };
+        failures = if result.is_ok() { 0 } else { failures.saturating_add(1) };
+        match result {
+            Ok(discovered) => {
+                publish(&api, &service.version, Some(discovered));
+                status = condition(true, "Passed", "all checks passed");
+            }
+            Err(_) if endpoints.is_ok() && failures < FAILURE_THRESHOLD => {}
+            // The text of an error may differ each time, which must not cause a write each time.
+            Err(failed) if failed["reason"] == status["reason"] && failures > FAILURE_THRESHOLD => {}
+            Err(failed) => {
+                let last = api.aggregator.discovered.load().get(&service.version).cloned();
+                let stale = last.map(|last| Discovered { current: false, ..(*last).clone() });
+                publish(&api, &service.version, stale);
+                status = failed;
+            }
+        }
+        let due = Instant::now() + if failures == 0 { CHECK_INTERVAL } else { RETRY.delay(failures) };
+        loop {
+            if !status.is_null() {
+                local::set_condition(&api, &service, &status).await?;
+            }
+            match tokio::time::timeout_at(due, changes.next()).await {
+                Ok(None) => return Ok(()),
+                Ok(Some(())) if resolve() != endpoints => failures = 0,
+                Ok(Some(())) if Instant::now() < due => continue,
+                _ => {}
+            }
+            break;
+        }
+    }
+}
+
+fn publish(api: &Api, version: &GroupVersion, discovered: Option<Discovered>) {
+    let (all, discovered) = (&api.aggregator.discovered, discovered.map(Arc::new));
+    if all.load().get(version) != discovered.as_ref() {
+        all.rcu(|all| {
+            let mut all = BTreeMap::clone(all);
+            all.remove(version);
+            all.extend(discovered.clone().map(|it| (version.clone(), it)));
+            all
+        });
+    }
+}
+
+fn unresolved(reference: &Service, why: &Unresolved) -> Value {
+    let service = format!("service/{} in {:?}", reference.name, reference.namespace);
+    let (reason, message) = match why {
+        Unresolved::Service => ("ServiceNotFound", format!("{service} is not present")),
+        Unresolved::Port => {
+            ("ServicePortError", format!("{service} is not listening on port {}", reference.port))
+        }
+        Unresolved::Slices => {
+            ("EndpointsNotFound", format!("cannot find endpointslices for {service}"))
+        }
+        Unresolved::Endpoints(port) => (
+            "MissingEndpoints",
+            format!("endpointslices for {service} have no addresses with port name {port:?}"),
+        ),
+    };
+    condition(false, reason, &message)
+}
+
+/// The backend's resources, or the condition that says why it did not list them.
+async fn fetch(
+    api: &Api,
+    backend: &ClientConfig,
+    version: &GroupVersion,
+) -> Result<Discovered, Value> {
+    let path = format!("/apis/{version}");
+    let failed = |why: String| {
+        let message = format!("failing or missing response from {}: {why}", backend.url(&path));
+        condition(false, "FailedDiscoveryCheck", &message)
+    };
+    let mut list = get(api, backend, &path).await.map_err(failed)?;
+    let resources = meta::remove(&mut list, &["resources"]).unwrap_or_default();
+    let resources: Option<Vec<_>> = serde_json::from_value(resources)
+        .map_err(|error| failed(format!("invalid APIResourceList: {error}")))?;
+    // Serving OpenAPI is optional.
+    let index = get(api, backend, OPENAPI).await.unwrap_or_default();
+    let url = index["paths"][&path[1..]]["serverRelativeURL"].as_str();
+    let openapi_query = url.map(|url| url.find('?').map_or("", |at| &url[at..]).to_owned());
+    Ok(Discovered { resources: resources.unwrap_or_default(), openapi_query, current: true })
+}
+
+async fn get(api: &Api, backend: &ClientConfig, path: &str) -> Result<Value, String> {
+    let user = User {
+        name: "system:kube-aggregator".to_owned(),
+        groups: vec![authn::MASTERS.to_owned()],
+        ..User::default()
+    };
+    let request = Request::get(path).header(header::ACCEPT, "application/json");
+    let mut request = request.body(body::full("")).map_err(|error| error.to_string())?;
+    proxy::set_identity(request.headers_mut(), &user).map_err(|status| status.message)?;
+    let exchange = async { backend::read_json(backend::send(api, backend, request).await?).await };
+    let result = tokio::time::timeout(CHECK_TIMEOUT, exchange).await;
+    result.unwrap_or_else(|_| Err(format!("no response within {CHECK_TIMEOUT:?}")))
+}
