@@ -9,6 +9,7 @@ use serde_json::json;
 use super::chain::{Context, Options};
 use super::matching::Match;
 use super::{Operation, Request};
+use crate::api::handlers;
 use crate::api::kind::Kind;
 use crate::client::User;
 use crate::client::http::delete_body;
@@ -63,12 +64,7 @@ fn served(cx: &Context<'_>, gvk: &Gvk) -> Option<Arc<Kind>> {
 async fn convert(cx: &Context<'_>, mut object: Value, from: &Gvk, to: &Gvk) -> Result<Value> {
     if from != to {
         let (from, to) = served(cx, from).zip(served(cx, to)).ok_or_else(Status::no_such_path)?;
-        if !from.is_stored() {
-            object = from.strategy.convert(object, &from.storage_version)?;
-        }
-        if !to.is_stored() {
-            object = to.strategy.convert(object, &to.gvk)?;
-        }
+        object = Box::pin(handlers::convert::to_version(cx.api, object, &from, &to)).await?;
     }
     meta::set(&mut object, &["apiVersion"], to.api_version());
     meta::set(&mut object, &["kind"], to.kind.as_str());
@@ -103,12 +99,12 @@ fn conform(cx: &Context<'_>, gvk: &Gvk, mut object: Value) -> std::result::Resul
     if let Some(managed_fields) = managed_fields {
         meta::set(&mut object, &["metadata", "managedFields"], managed_fields);
     }
+    if let Some(kind) = served(cx, gvk) {
+        return handlers::conform(&kind, object);
+    }
     if let Some(root) = schema::builtin().root(gvk) {
         object = decode::value(object, root, decode::Validation::Ignore)?.value;
         root.default(&mut object);
-    }
-    if let Some(kind) = served(cx, gvk) {
-        kind.strategy.default(&mut object);
     }
     Ok(object)
 }

@@ -13,7 +13,7 @@ use super::{ApiService, GROUP, RESOURCE, name_of};
 use crate::api::bootstrap::apiserver_user;
 use crate::api::local::LocalClient;
 use crate::api::server::Api;
-use crate::api::{data, metrics, storage};
+use crate::api::{custom, data, metrics, storage};
 use crate::client::{Client, DeleteOptions, Target, WriteOptions};
 use crate::object::status::Result;
 use crate::object::{GroupVersion, Gvr, Value, meta, time};
@@ -112,7 +112,7 @@ pub(super) async fn register(api: &Arc<Api>, services: &[Arc<ApiService>]) -> Re
 fn served_versions(api: &Api) -> BTreeSet<GroupVersion> {
     let virtuals = api.virtuals.iter().map(|one| GroupVersion::new(one.gvk.0, one.gvk.1));
     let virtuals = virtuals.filter(|version| version.group != metrics::GROUP);
-    api.registry.load().versions().chain(virtuals).filter(|it| it.group != GROUP).collect()
+    custom::refresh(api).versions().chain(virtuals).filter(|it| it.group != GROUP).collect()
 }
 
 fn local_service(GroupVersion { group, version }: &GroupVersion) -> Value {

@@ -134,8 +134,13 @@ impl Pool {
         let (sender, connection) = handshake.map_err(|error| error.to_string())?;
         let stop = api.tasks.stop_token();
         api.tasks.spawn_once("backend connection", async move {
-            if let Some(Err(error)) = stop.run_until_cancelled(connection.with_upgrades()).await {
-                tracing::debug!("backend connection: {error}");
+            tokio::select! {
+                end = connection.with_upgrades() => {
+                    if let Err(error) = end {
+                        tracing::debug!("backend connection: {error}");
+                    }
+                }
+                () = stop.cancelled() => {}
             }
         });
         Ok(sender)

@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use super::prepare;
+use super::{prepare, scale};
 use crate::api::admission::chain::{self, Context, Options};
 use crate::api::admission::{Operation, Request};
 use crate::api::server::Call;
@@ -66,9 +66,15 @@ impl<'a> Admission<'a> {
 
     /// The object as the plug-ins want it.
     pub async fn mutate(&mut self, object: Value) -> Result<Value> {
-        self.request.object = Some(object);
+        let scaled = self.present(object)?;
         let patched = self.run_mutating().await?;
         let mut object = self.request.object.take().unwrap_or_default();
+        if let Some(mut scaled) = scaled {
+            if patched {
+                scale::set_replicas(self.call, &mut scaled, &object)?;
+            }
+            return Ok(scaled);
+        }
         if patched && self.request.gvk == self.call.kind.gvk {
             // A patch may do no more than the client could have done.
             prepare::place(self.call, &mut object)?;
@@ -82,9 +88,25 @@ impl<'a> Admission<'a> {
 
     /// Whether no plug-in objects; hands the object back.
     pub async fn validate(&mut self, object: Value) -> Result<Value> {
-        self.request.object = Some(object);
+        let scaled = self.present(object)?;
         self.run_validating().await?;
-        Ok(self.request.object.take().unwrap_or_default())
+        Ok(scaled.or(self.request.object.take()).unwrap_or_default())
+    }
+
+    /// Puts `object` into the request. A write to `/scale` is admitted as a Scale instead, and the
+    /// scaled object is returned.
+    fn present(&mut self, object: Value) -> Result<Option<Value>> {
+        let (call, request) = (self.call, &mut self.request);
+        if call.attributes.subresource != "scale" {
+            request.object = Some(object);
+            return Ok(None);
+        }
+        if request.gvk != scale::gvk() {
+            request.gvk = scale::gvk();
+            request.old = request.old.take().map(|old| scale::of(call, &old)).transpose()?.map(Arc::new);
+        }
+        request.object = Some(scale::of(call, &object)?);
+        Ok(Some(object))
     }
 
     /// Both steps for a delete, which brings no object.

@@ -68,6 +68,7 @@ async fn delete_once(
     let name = call.attributes.name.as_str();
     if admit {
         Admission::new(call, Operation::Delete, name, Some(old.clone()), options.dry_run)
+            .with_delete_options(options)
             .without_object()
             .await?;
     }

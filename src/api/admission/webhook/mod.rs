@@ -12,6 +12,7 @@ use serde::Serialize;
 use self::response::Response;
 use super::chain::{Context, Reinvocation};
 use super::matching::{Match, Matcher};
+use super::policy::conditions::MatchConditions;
 use super::review::{self, Versioned};
 use super::{Request, list};
 use crate::api::backend::{self, ClientConfig};
@@ -38,6 +39,7 @@ struct Webhook {
     id: String,
     mutating: bool,
     matcher: Matcher,
+    conditions: MatchConditions,
     client: ClientConfig,
     /// The `apiVersion` of its AdmissionReviews.
     review_version: &'static str,
@@ -147,6 +149,7 @@ impl Webhook {
             id: format!("webhook:{configuration}/{name}"),
             mutating,
             matcher: Matcher::of_webhook(webhook),
+            conditions: MatchConditions::compile(&webhook["matchConditions"]),
             client: ClientConfig::parse(&webhook["clientConfig"]),
             review_version: review_version.unwrap_or(response::V1),
             timeout: Duration::from_secs(timeout),
@@ -164,7 +167,14 @@ impl Webhook {
         at: &Match,
     ) -> Result<Option<Versioned<'a>>> {
         let objects = review::versioned(cx, request, at).await?;
-        Ok(Some(objects))
+        if self.conditions.is_empty() {
+            return Ok(Some(objects));
+        }
+        match self.conditions.evaluate(cx, request, at, &objects).await {
+            Ok(matches) => Ok(matches.then_some(objects)),
+            Err(_) if self.ignore_failure => Ok(None),
+            Err(why) => Err(request.forbidden(why)),
+        }
     }
 
     /// Returns whether the object changed, or `None` if the webhook was not called.

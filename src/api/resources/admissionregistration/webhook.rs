@@ -62,6 +62,7 @@ fn webhooks(list: &Field, out: &mut Errors) {
         let policies = ["IfNeeded", "Never"];
         validate::optional_one_of(&hook.get("reinvocationPolicy"), &policies, out);
         client(&hook.get("clientConfig"), out);
+        super::policy::check_match_conditions(&hook.get("matchConditions"), false, out);
         versions(&hook.get("admissionReviewVersions"), out);
         if !name.is_empty() && !seen.insert(name.text()) {
             out.push(name.duplicate());
