@@ -7,6 +7,7 @@ mod controllers;
 mod custom;
 mod e2e;
 mod etcd;
+mod extensions;
 mod host;
 mod hosts;
 mod join;

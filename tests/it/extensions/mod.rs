@@ -1,0 +1,149 @@
+//! Admission webhooks and aggregated APIs: a real master without a node, and backends on loopback.
+
+mod aggregation;
+mod backend;
+mod connections;
+mod webhooks;
+
+use std::fs::File;
+use std::path::PathBuf;
+use std::process::{Child, Command};
+use std::time::{Duration, Instant};
+
+use clusterd::client::http::Http;
+use clusterd::client::kubeconfig::{self, Access};
+use clusterd::object::Value;
+use clusterd::stdx::tasks::Tasks;
+use http::{Request, Response};
+use http_body_util::{BodyExt, Full};
+use hyper::body::Incoming;
+
+use crate::support::api::Answer;
+use crate::support::wait::{PAUSE, show_end};
+
+const PATIENCE: Duration = Duration::from_secs(180);
+const MAPS: &str = "/api/v1/namespaces/default/configmaps";
+
+async fn eventually(what: &str, mut holds: impl AsyncFnMut() -> bool) {
+    let deadline = Instant::now() + PATIENCE;
+    while !holds().await {
+        assert!(Instant::now() < deadline, "timed out waiting until {what}");
+        tokio::time::sleep(PAUSE).await;
+    }
+}
+
+/// `clusterd server --disable-agent`, and the administrator's client.
+struct Master {
+    process: Option<Child>,
+    client: Option<Http>,
+    dir: tempfile::TempDir,
+}
+
+impl Master {
+    async fn start() -> Self {
+        let mut master = Self { process: None, client: None, dir: tempfile::tempdir().unwrap() };
+        master.restart().await;
+        let account = "/api/v1/namespaces/default/serviceaccounts/default";
+        master.wait_for_code(account, 200).await;
+        master
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.dir.path().join(name)
+    }
+
+    fn access(&self) -> Access {
+        kubeconfig::load(&self.path("kubeconfig"), None).unwrap()
+    }
+
+    fn kill(&mut self) {
+        if let Some(mut process) = self.process.take() {
+            process.kill().unwrap();
+            process.wait().unwrap();
+        }
+    }
+
+    async fn restart(&mut self) {
+        self.kill();
+        let kubeconfig = self.path("kubeconfig");
+        let _ = std::fs::remove_file(&kubeconfig);
+        let port = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+        let line = format!(
+            "server --disable-agent --bind-address 127.0.0.1 --node-ip 127.0.0.1 --node-name m \
+             --https-port {port}"
+        );
+        let mut command = Command::new(env!("CARGO_BIN_EXE_clusterd"));
+        command.args(line.split(' ')).arg("--data-dir").arg(self.path("data"));
+        command.arg("--write-kubeconfig").arg(&kubeconfig);
+        command.stderr(File::create(self.path("log")).unwrap());
+        let process = self.process.insert(command.spawn().unwrap());
+        eventually("the server is ready", async || {
+            assert_eq!(process.try_wait().unwrap(), None, "the server exited");
+            kubeconfig.exists()
+        })
+        .await;
+        self.client = Some(Http::new(&self.access(), "test", Tasks::new()).unwrap());
+    }
+
+    /// Sends `line`, a method and a path. A null body is none.
+    async fn open(&self, line: &str, headers: &[(&str, &str)], body: Value) -> Response<Incoming> {
+        let (method, path) = line.split_once(' ').unwrap();
+        let kind = if method == "PATCH" { "merge-patch+json" } else { "json" };
+        let mut request = Request::builder().method(method).uri(path);
+        request = request.header("content-type", format!("application/{kind}"));
+        for (name, value) in headers {
+            request = request.header(*name, *value);
+        }
+        let body = if body.is_null() { String::new() } else { body.to_string() };
+        let request = request.body(Full::new(body.into())).unwrap();
+        self.client.as_ref().unwrap().send(request).await.unwrap()
+    }
+
+    async fn send(&self, method: &str, path: &str, body: Value) -> Answer {
+        read(self.open(&format!("{method} {path}"), &[], body).await).await
+    }
+
+    async fn get_with(&self, path: &str, headers: &[(&str, &str)]) -> Answer {
+        read(self.open(&format!("GET {path}"), headers, Value::Null).await).await
+    }
+
+    async fn get(&self, path: &str) -> Answer {
+        self.get_with(path, &[]).await
+    }
+
+    /// A request that must succeed.
+    async fn must(&self, method: &str, path: &str, body: Value) -> Value {
+        let response = self.send(method, path, body).await;
+        assert!(response.code.is_success(), "{method} {path}: {}", response.text);
+        response.value
+    }
+
+    async fn wait_for_code(&self, path: &str, code: u16) {
+        let what = format!("{path} returns {code}");
+        eventually(&what, async || self.get(path).await.code == code).await;
+    }
+}
+
+impl Drop for Master {
+    fn drop(&mut self) {
+        show_end("server", &self.path("log"));
+        self.kill();
+    }
+}
+
+async fn read(response: Response<Incoming>) -> Answer {
+    let (parts, body) = response.into_parts();
+    let bytes = body.collect().await.unwrap().to_bytes();
+    Answer {
+        code: parts.status,
+        headers: parts.headers,
+        value: serde_json::from_slice(&bytes).unwrap_or_default(),
+        text: String::from_utf8_lossy(&bytes).into_owned(),
+    }
+}
+
+#[track_caller]
+fn assert_fails(response: &Answer, code: u16, text: &str) {
+    let message = response.value["message"].as_str().unwrap_or("");
+    assert!(response.code == code && message.contains(text), "{}", response.text);
+}
