@@ -111,7 +111,9 @@ fn aggregated(
         let mut made = api.discovery.made.lock();
         let remote = Snapshot::of(api);
         match &*made {
-            Some((of, with, documents)) if Arc::ptr_eq(of, registry) && with.is_same(&remote) => documents.clone(),
+            Some((of, with, documents)) if Arc::ptr_eq(of, registry) && with.is_same(&remote) => {
+                documents.clone()
+            }
             _ => {
                 let all = All { registry, virtuals: &api.virtuals, remote };
                 let documents = Arc::new(Aggregated {
@@ -369,7 +371,11 @@ mod tests {
     #[test]
     fn every_kind_is_announced_where_it_is_routed() {
         let registry = Registry::new(crate::api::resources::all());
-        let all = All { registry: &registry, virtuals: crate::api::resources::VIRTUAL, remote: Snapshot::default() };
+        let all = All {
+            registry: &registry,
+            virtuals: crate::api::resources::VIRTUAL,
+            remote: Snapshot::default(),
+        };
         for kind in registry.all() {
             let list = all.resource_list(&kind.gvk.group, &kind.gvk.version).unwrap();
             let names: Vec<&str> = list["resources"]

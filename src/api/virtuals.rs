@@ -53,7 +53,8 @@ pub async fn handle(api: &Arc<Api>, incoming: Incoming) -> Result<Reply> {
             let validation = options.field_validation.as_str();
             let (object, mut warnings) = handlers::decode_body(&bytes, format, &gvk, validation)?;
             let dry_run = options.dry_run;
-            let object = admit_unstored(api, &attributes, gvk, object, dry_run, &mut warnings).await?;
+            let object =
+                admit_unstored(api, &attributes, gvk, object, dry_run, &mut warnings).await?;
             let (gvk, it) = create(api, &attributes, &context, object, dry_run).await?;
             let mut reply = encode::value(&query, &wish, StatusCode::CREATED, &gvk, it)?;
             handlers::add_warnings(&mut reply, &warnings);

@@ -126,7 +126,13 @@ impl Matcher {
         Ok(found.filter(|_| matches))
     }
 
-    fn find(&self, rules: &[Rule], cx: &Context<'_>, request: &Request, gvr: &Gvr) -> Option<Match> {
+    fn find(
+        &self,
+        rules: &[Rule],
+        cx: &Context<'_>,
+        request: &Request,
+        gvr: &Gvr,
+    ) -> Option<Match> {
         let mut rules = rules.iter().filter(|rule| rule.matches_resource(request, gvr));
         if rules.clone().any(|rule| rule.matches_version(&gvr.group, &gvr.version)) {
             return Some(Match { gvr: gvr.clone(), gvk: request.gvk.clone() });
@@ -203,7 +209,8 @@ mod tests {
             let rule = json!({"operations": ["CREATE"], "resources": [pattern], "scope": scope});
             let mut request = super::super::tests::request(resource, "", "a", json!({}));
             request.attributes.subresource = subresource.to_owned();
-            let found = Rule::parse(&rule).matches_resource(&request, &Gvr::new("", "v1", resource));
+            let found =
+                Rule::parse(&rule).matches_resource(&request, &Gvr::new("", "v1", resource));
             assert_eq!(found, expected, "{pattern} {scope} {resource}/{subresource}");
         }
     }

@@ -132,7 +132,8 @@ impl Client for RoutingClient {
             return Err(Status::bad_request("sendInitialEvents is not used with aggregated APIs"));
         }
         let opening = Box::pin(remote.open(Method::GET, list_path(target, options, true), None));
-        let body = tokio::time::timeout(TIMEOUT, opening).await.map_err(|_| remote.timed_out())??;
+        let body =
+            tokio::time::timeout(TIMEOUT, opening).await.map_err(|_| remote.timed_out())??;
         let codec = LinesCodec::new_with_max_length(RESPONSE_BYTES_MAX);
         let lines = FramedRead::new(StreamReader::new(body.into_data_stream()), codec);
         let events = lines.map(|line| match line.map_err(Status::internal)? {

@@ -166,7 +166,11 @@ mod tests {
     #[test]
     fn every_built_in_version_has_a_priority() {
         for kind in crate::api::resources::all() {
-            assert!(built_in_priority(&kind.gvk.group, &kind.gvk.version).is_some(), "{}", kind.gvk);
+            assert!(
+                built_in_priority(&kind.gvk.group, &kind.gvk.version).is_some(),
+                "{}",
+                kind.gvk
+            );
         }
     }
 }

@@ -93,7 +93,8 @@ fn remote(api: &Api, group: &str, version: &str) -> Option<Arc<ApiService>> {
         return None;
     }
     // Every request for a custom resource comes here, and should cost no more than one lookup.
-    let entry = api.data.cached().get(&storage::key(RESOURCE, GROUP, "", &name_of(group, version)))?;
+    let entry =
+        api.data.cached().get(&storage::key(RESOURCE, GROUP, "", &name_of(group, version)))?;
     if !std::str::from_utf8(&entry.value).ok()?.contains("\"service\"") {
         return None;
     }

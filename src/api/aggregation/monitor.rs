@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::stream::{self, BoxStream};
 use futures::StreamExt;
+use futures::stream::{self, BoxStream};
 use http::{Request, header};
 use tokio::time::Instant;
 use tokio_stream::wrappers::WatchStream;
@@ -57,7 +57,9 @@ fn changes(api: &Api, prefixes: Vec<String>) -> anyhow::Result<BoxStream<'static
         let events = stream::unfold(state, |(mut watcher, data, range)| async move {
             match watcher.next().await? {
                 Ok(_) => {}
-                Err(store::Error::Compacted { .. }) => watcher = data.watch(range.clone(), 0).ok()?,
+                Err(store::Error::Compacted { .. }) => {
+                    watcher = data.watch(range.clone(), 0).ok()?
+                }
                 Err(_) => return None,
             }
             Some(((), (watcher, data, range)))
@@ -128,7 +130,8 @@ async fn monitor(api: Arc<Api>, service: Arc<ApiService>) -> anyhow::Result<()> 
             }
             Err(_) if endpoints.is_ok() && failures < FAILURE_THRESHOLD => {}
             // The text of an error may differ each time, which must not cause a write each time.
-            Err(failed) if failed["reason"] == status["reason"] && failures > FAILURE_THRESHOLD => {}
+            Err(failed) if failed["reason"] == status["reason"] && failures > FAILURE_THRESHOLD => {
+            }
             Err(failed) => {
                 let last = api.aggregator.discovered.load().get(&service.version).cloned();
                 let stale = last.map(|last| Discovered { current: false, ..(*last).clone() });
@@ -136,7 +139,8 @@ async fn monitor(api: Arc<Api>, service: Arc<ApiService>) -> anyhow::Result<()> 
                 status = failed;
             }
         }
-        let due = Instant::now() + if failures == 0 { CHECK_INTERVAL } else { RETRY.delay(failures) };
+        let due =
+            Instant::now() + if failures == 0 { CHECK_INTERVAL } else { RETRY.delay(failures) };
         loop {
             if !status.is_null() {
                 local::set_condition(&api, &service, &status).await?;

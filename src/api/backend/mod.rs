@@ -13,8 +13,8 @@ use std::time::Duration;
 use http::{HeaderValue, Request, Uri, header};
 
 pub(crate) use self::pool::Pool;
-pub(crate) use self::resolve::{Service, Unresolved};
 use self::resolve::Destination;
+pub(crate) use self::resolve::{Service, Unresolved};
 use self::tls::Settings;
 use super::body::{self, Body, Reply};
 use super::server::Api;
@@ -160,12 +160,13 @@ pub(crate) async fn post(
 /// The JSON body of a successful response.
 pub(crate) async fn read_json(response: Reply) -> Result<Value, String> {
     let code = response.status();
-    let bytes = body::read(response.into_body(), RESPONSE_BYTES_MAX).await.map_err(|status| {
-        match status.code {
-            413 => format!("the response is larger than {RESPONSE_BYTES_MAX} bytes"),
-            _ => status.message,
-        }
-    })?;
+    let bytes =
+        body::read(response.into_body(), RESPONSE_BYTES_MAX).await.map_err(
+            |status| match status.code {
+                413 => format!("the response is larger than {RESPONSE_BYTES_MAX} bytes"),
+                _ => status.message,
+            },
+        )?;
     if !code.is_success() {
         let text: String = String::from_utf8_lossy(&bytes).chars().take(QUOTED_CHARS_MAX).collect();
         return Err(format!("the server responded with {code}: {:?}", text.trim()));

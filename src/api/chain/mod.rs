@@ -29,9 +29,9 @@ use futures::FutureExt;
 use http::{HeaderValue, Request, StatusCode, header};
 use rustls::pki_types::CertificateDer;
 
+use super::aggregation;
 use super::body::{self, Body, Reply};
 use super::context::{Attributes, RequestContext};
-use super::aggregation;
 use super::query::Query;
 use super::router::{self, Route};
 use super::server::Api;

@@ -10,8 +10,8 @@ use crate::api::admission::chain::{self, Context, Options};
 use crate::api::admission::{Operation, Request};
 use crate::api::server::Call;
 use crate::client::{DeleteOptions, WriteOptions};
-use crate::object::{Gvk, Value, meta};
 use crate::object::status::Result;
+use crate::object::{Gvk, Value, meta};
 
 /// The admission of one write.
 pub struct Admission<'a> {
@@ -103,7 +103,8 @@ impl<'a> Admission<'a> {
         }
         if request.gvk != scale::gvk() {
             request.gvk = scale::gvk();
-            request.old = request.old.take().map(|old| scale::of(call, &old)).transpose()?.map(Arc::new);
+            request.old =
+                request.old.take().map(|old| scale::of(call, &old)).transpose()?.map(Arc::new);
         }
         request.object = Some(scale::of(call, &object)?);
         Ok(Some(object))

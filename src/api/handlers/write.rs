@@ -106,7 +106,8 @@ async fn create_once(
     prepare::defaults(call, &mut object);
     let object = track(None, object)?;
     let name = meta::name(&object).to_owned();
-    let mut admission = Admission::new(call, Operation::Create, &name, None, options.dry_run).with_options(options);
+    let mut admission =
+        Admission::new(call, Operation::Create, &name, None, options.dry_run).with_options(options);
     let mut object = admission.mutate(object).await?;
     let name = meta::name(&object).to_owned();
     dedup_owners(call, &mut object, "after mutating admission");
@@ -352,7 +353,8 @@ async fn judge(
     prepare::defaults_of_changed(call, &mut new, &old);
     dedup_owners(call, &mut new, "");
     let new = (rules.track)(Some(&old), new)?;
-    let mut admission = Admission::new(call, Operation::Update, name, Some(old.clone()), dry_run).with_options(rules.options);
+    let mut admission = Admission::new(call, Operation::Update, name, Some(old.clone()), dry_run)
+        .with_options(rules.options);
     let mut new = admission.mutate(new).await?;
     dedup_owners(call, &mut new, "after mutating admission");
     prepare::defaults_of_changed(call, &mut new, &old);

@@ -63,9 +63,6 @@ const RESOURCE: &str = "resource.k8s.io";
 const STORAGE: &str = "storage.k8s.io";
 
 // Why objects of a kind have no effect yet; the client reads it as a warning.
-const NO_WEBHOOKS: &str = "admission webhooks are not called yet";
-const NO_POLICIES: &str = "admission policies are not evaluated yet";
-const NO_AGGREGATION: &str = "aggregated API servers are not reached yet";
 const NO_HPA: &str = "the autoscaler is not built yet: nothing will be scaled";
 const NO_INGRESS: &str = "the ingress controller is not built yet: nothing will be routed";
 const NO_NETPOL: &str = "network policies are not enforced yet";
@@ -189,44 +186,29 @@ fn workloads() -> Vec<Row> {
 }
 
 fn admission() -> Vec<Row> {
-    let admission = |kind, resource, why, strategy| {
-        Row::new(ADMISSION, "v1", kind, resource, strategy)
-            .cluster()
-            .category("api-extensions")
-            .inert(why)
+    let admission = |kind, resource, strategy| {
+        Row::new(ADMISSION, "v1", kind, resource, strategy).cluster().category("api-extensions")
     };
     vec![
-        admission("MutatingAdmissionPolicy", "mutatingadmissionpolicies", NO_POLICIES, || {
+        admission("MutatingAdmissionPolicy", "mutatingadmissionpolicies", || {
             Arc::new(admissionregistration::policy::MUTATING)
         }),
-        admission(
-            "MutatingAdmissionPolicyBinding",
-            "mutatingadmissionpolicybindings",
-            NO_POLICIES,
-            || Arc::new(admissionregistration::policybinding::MUTATING),
-        ),
-        admission(
-            "MutatingWebhookConfiguration",
-            "mutatingwebhookconfigurations",
-            NO_WEBHOOKS,
-            || Arc::new(admissionregistration::webhook::MUTATING),
-        ),
-        admission("ValidatingAdmissionPolicy", "validatingadmissionpolicies", NO_POLICIES, || {
+        admission("MutatingAdmissionPolicyBinding", "mutatingadmissionpolicybindings", || {
+            Arc::new(admissionregistration::policybinding::MUTATING)
+        }),
+        admission("MutatingWebhookConfiguration", "mutatingwebhookconfigurations", || {
+            Arc::new(admissionregistration::webhook::MUTATING)
+        }),
+        admission("ValidatingAdmissionPolicy", "validatingadmissionpolicies", || {
             Arc::new(admissionregistration::policy::VALIDATING)
         })
         .sub(STATUS),
-        admission(
-            "ValidatingAdmissionPolicyBinding",
-            "validatingadmissionpolicybindings",
-            NO_POLICIES,
-            || Arc::new(admissionregistration::policybinding::VALIDATING),
-        ),
-        admission(
-            "ValidatingWebhookConfiguration",
-            "validatingwebhookconfigurations",
-            NO_WEBHOOKS,
-            || Arc::new(admissionregistration::webhook::VALIDATING),
-        ),
+        admission("ValidatingAdmissionPolicyBinding", "validatingadmissionpolicybindings", || {
+            Arc::new(admissionregistration::policybinding::VALIDATING)
+        }),
+        admission("ValidatingWebhookConfiguration", "validatingwebhookconfigurations", || {
+            Arc::new(admissionregistration::webhook::VALIDATING)
+        }),
     ]
 }
 
@@ -249,8 +231,7 @@ fn extensions_and_access() -> Vec<Row> {
         })
         .cluster()
         .category("api-extensions")
-        .sub(STATUS)
-        .inert(NO_AGGREGATION),
+        .sub(STATUS),
         Row::new(
             "certificates.k8s.io",
             "v1",

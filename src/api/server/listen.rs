@@ -110,7 +110,8 @@ pub async fn connection(
     let service = service_fn(move |request: http::Request<hyper::body::Incoming>| {
         let (api, peer) = (api.clone(), peer.clone());
         async move {
-            let mut request = request.map(|body| body.map_err(std::io::Error::other).boxed_unsync());
+            let mut request =
+                request.map(|body| body.map_err(std::io::Error::other).boxed_unsync());
             let unread = Unread::track(&mut request);
             let mut reply = chain::handle(api, peer, request).await;
             if let Some(unread) = unread {

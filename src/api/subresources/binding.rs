@@ -42,7 +42,8 @@ pub async fn bind(call: &Call, body: &Value, dry_run: bool) -> Result<Status> {
     if meta::name(body) != name {
         return Err(Status::bad_request("name in URL does not match name in Binding object"));
     }
-    let mut admission = Admission::new(call, Operation::Create, name, None, dry_run).of_kind(super::body_kind(call)?);
+    let mut admission = Admission::new(call, Operation::Create, name, None, dry_run)
+        .of_kind(super::body_kind(call)?);
     let body = admission.mutate(body.clone()).await?;
     check(&body)?;
     let body = admission.validate(body).await?;

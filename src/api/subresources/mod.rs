@@ -76,7 +76,8 @@ pub async fn post(call: &Call, body: Value, dry_run: bool) -> Result<Value> {
             let parent = super::data::decode(&get::get(call, "").await?)?;
             let (gvk, mut warnings) = (body_kind(call)?, Vec::new());
             let admitted =
-                admit_unstored(&call.api, &call.attributes, gvk, body, dry_run, &mut warnings).await;
+                admit_unstored(&call.api, &call.attributes, gvk, body, dry_run, &mut warnings)
+                    .await;
             warnings.into_iter().for_each(|text| call.warn(text));
             let body = admitted?;
             let view = Moment(call.api.data.fresh().await?);

@@ -168,7 +168,8 @@ async fn the_backend_sees_the_authenticated_user_and_no_other() {
     let published = master.get(path).await.value["data"].take();
     let ca = published["requestheader-client-ca-file"].as_str().unwrap();
     let (_, ca) = x509_parser::pem::parse_x509_pem(ca.as_bytes()).unwrap();
-    let (_, leaf) = x509_parser::parse_x509_certificate(seen.certificate.as_ref().unwrap()).unwrap();
+    let (_, leaf) =
+        x509_parser::parse_x509_certificate(seen.certificate.as_ref().unwrap()).unwrap();
     leaf.verify_signature(Some(ca.parse_x509().unwrap().public_key())).unwrap();
     let name = clusterd::api::pki::common_name(leaf.subject());
     assert_eq!(published["requestheader-allowed-names"], json!([name]).to_string());

@@ -86,8 +86,9 @@ impl Backend {
         let connection = stream.peer_addr().unwrap().port();
         let Ok(stream) = tls.accept(stream).await else { return };
         let certificate = stream.get_ref().1.peer_certificates().map(|chain| chain[0].clone());
-        let service =
-            service_fn(move |request| self.clone().handle(request, connection, certificate.clone()));
+        let service = service_fn(move |request| {
+            self.clone().handle(request, connection, certificate.clone())
+        });
         let serving = http1::Builder::new().serve_connection(TokioIo::new(stream), service);
         let _ = serving.with_upgrades().await;
     }

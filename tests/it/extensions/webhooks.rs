@@ -162,14 +162,25 @@ async fn every_operation_is_reviewed_with_its_own_kind() {
             json!(["ls"]),
         ),
         ("GET pods/p/proxy/a", Value::Null, "CONNECT PodProxyOptions", "/object/path", json!("/a")),
-        ("POST serviceaccounts/default/token", json!({}), "CREATE TokenRequest", "/oldObject", Value::Null),
+        (
+            "POST serviceaccounts/default/token",
+            json!({}),
+            "CREATE TokenRequest",
+            "/oldObject",
+            Value::Null,
+        ),
     ] {
         let (method, path) = line.split_once(' ').unwrap();
         let denied = master.send(method, &format!("/api/v1/namespaces/default/{path}"), body).await;
-        assert_fails(&denied, 422, "admission webhook \"deny.example.test\" denied the request: no");
+        assert_fails(
+            &denied,
+            422,
+            "admission webhook \"deny.example.test\" denied the request: no",
+        );
         assert!(denied.headers.values().any(|value| value == "299 - \"careful\""), "{line}");
         let [seen] = &backend.take()[..] else { panic!("{line}: not exactly one call") };
-        let (request, (operation, kind)) = (&seen.body["request"], expected.split_once(' ').unwrap());
+        let (request, (operation, kind)) =
+            (&seen.body["request"], expected.split_once(' ').unwrap());
         assert_eq!([&request["operation"], &request["kind"]["kind"]], [operation, kind]);
         assert_eq!(request.pointer(pointer), Some(&value), "{line}");
         assert_eq!(seen.body["apiVersion"], "admission.k8s.io/v1beta1");
@@ -211,9 +222,7 @@ async fn scales_and_equivalent_versions_are_patched_in_the_webhooks_kind() {
 #[tokio::test]
 async fn selectors_conditions_and_the_failure_policy_decide() {
     let (master, backend) = (Master::start().await, Backend::start(respond).await);
-    let namespace = |name: &str| {
-        json!({"namespaceSelector": {"matchLabels": {"kubernetes.io/metadata.name": name}}})
-    };
+    let namespace = |name: &str| json!({"namespaceSelector": {"matchLabels": {"kubernetes.io/metadata.name": name}}});
     let when = |text: &str| json!({"matchConditions": [{"name": "c", "expression": text}]});
     let mut untrusted = webhook(&backend, "allow", &["configmaps"], Value::Null);
     untrusted["clientConfig"]["caBundle"] = Backend::start(respond).await.ca_bundle.as_str().into();
@@ -285,9 +294,7 @@ async fn a_service_is_reached_through_its_node_on_one_connection() {
         "spec": {"clusterIP": "None", "ports": [{"name": "https", "port": 443}]}});
     assert_eq!(server.post("/api/v1/namespaces/default/services", service).await.code, 201);
     let slices = "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices";
-    let endpoint = |ip: &str, ready: bool| {
-        json!({"addresses": [ip], "nodeName": "n1", "conditions": {"ready": ready}})
-    };
+    let endpoint = |ip: &str, ready: bool| json!({"addresses": [ip], "nodeName": "n1", "conditions": {"ready": ready}});
     let slice = json!({"addressType": "IPv4",
         "metadata": {"name": "s", "labels": {"kubernetes.io/service-name": "backend"}},
         "ports": [{"name": "metrics", "port": 80}, {"name": "https", "port": 8443}],

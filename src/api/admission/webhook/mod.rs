@@ -137,12 +137,13 @@ pub(super) async fn validate(cx: &Context<'_>, request: &mut Request) -> Result<
 impl Webhook {
     fn compile(configuration: &str, webhook: &Value, mutating: bool) -> Self {
         let name = meta::text(webhook, &["name"]);
-        let review_version =
-            list(webhook, &["admissionReviewVersions"]).iter().find_map(|it| match it.as_str()? {
+        let review_version = list(webhook, &["admissionReviewVersions"]).iter().find_map(|it| {
+            match it.as_str()? {
                 "v1" => Some(response::V1),
                 "v1beta1" => Some(response::V1BETA1),
                 _ => None,
-            });
+            }
+        });
         let timeout = webhook["timeoutSeconds"].as_u64().unwrap_or(DEFAULT_TIMEOUT_SECONDS);
         Self {
             name: name.to_owned(),

@@ -148,7 +148,8 @@ mod tests {
 
     #[test]
     fn a_denial_never_has_a_success_code() {
-        let response = json!({"uid": "u", "status": {"code": 200, "reason": "no", "message": null}});
+        let response =
+            json!({"uid": "u", "status": {"code": 200, "reason": "no", "message": null}});
         let denial = parse("v1", false, response).unwrap().denial.unwrap();
         assert_eq!(denial.code, 400);
         assert_eq!(denial.message, "admission webhook \"w\" denied the request: no");

@@ -137,7 +137,9 @@ fn check_path(path: &Field, out: &mut Errors) {
     let segments = rest.strip_suffix('/').unwrap_or(rest).split('/').enumerate();
     let faults = segments.flat_map(|(at, segment)| match segment {
         "" => vec![format!("segment[{at}] may not be empty")],
-        _ => names::dns_subdomain(segment).iter().map(|it| format!("segment[{at}]: {it}")).collect(),
+        _ => {
+            names::dns_subdomain(segment).iter().map(|it| format!("segment[{at}]: {it}")).collect()
+        }
     });
     out.extend(faults.take(ERRORS_MAX).map(|fault| path.invalid(fault)));
 }
