@@ -13,6 +13,7 @@ mod hosts;
 mod join;
 mod masters;
 mod net;
+mod policies;
 mod runtime;
 mod scenario;
 mod schema_gen;

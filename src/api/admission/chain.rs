@@ -6,7 +6,7 @@
 use std::collections::HashSet;
 use std::sync::Arc;
 
-use super::{Operation, Plugin, Request, webhook};
+use super::{Operation, Plugin, Request, policy, webhook};
 use crate::api::bootstrap::apiserver_user;
 use crate::api::context::Attributes;
 use crate::api::server::Api;
@@ -86,6 +86,7 @@ pub(crate) async fn mutate(
         if before.is_some_and(|before| before != request.object) {
             state.record_change();
         }
+        policy::mutate(cx, request, &mut state).await?;
         webhook::mutate(cx, request, &mut state).await?;
         if state.second_pass || !state.changed {
             return Ok(state.changed);
@@ -106,6 +107,7 @@ pub(crate) async fn validate(
     if is_internal(request) {
         return Ok(());
     }
+    policy::validate(cx, request).await?;
     webhook::validate(cx, request).await
 }
 

@@ -12,6 +12,7 @@ mod namespace_lifecycle;
 mod node_restriction;
 mod node_taint;
 mod pod_security;
+pub(crate) mod policy;
 mod priority;
 pub(crate) mod review;
 mod runtime_class;

@@ -126,6 +126,7 @@ pub struct Api {
     pub(super) checks: Vec<Arc<dyn Check>>,
     pub(super) metrics: Vec<Arc<dyn Metrics>>,
     pub(super) webhooks: Webhooks,
+    pub(super) policies: super::admission::policy::Policies,
     pub(super) aggregator: Aggregator,
     pub(super) backends: Pool,
     pub(super) seats: Seats,
@@ -156,6 +157,7 @@ impl Api {
             checks: parts.checks,
             metrics: parts.metrics,
             webhooks: Webhooks::default(),
+            policies: Default::default(),
             aggregator: Aggregator::default(),
             backends: Pool::default(),
             seats: Seats::default(),
@@ -166,6 +168,7 @@ impl Api {
             held: watch::Sender::new(false),
         });
         super::custom::start(&api);
+        super::admission::policy::status::start(&api);
         api
     }
 

@@ -5,6 +5,7 @@
 //! checked afterwards, by `schema::decode::value`.
 
 pub mod apply;
+pub(crate) mod configuration;
 pub mod fields;
 pub mod json;
 pub mod managed;

@@ -1,6 +1,6 @@
 //! ValidatingAdmissionPolicy and MutatingAdmissionPolicy.
-//!
-//! Expressions are stored unread: no evaluator of CEL is built yet (a write's warning says so).
+
+use std::collections::HashSet;
 
 use serde_json::json;
 
@@ -9,19 +9,29 @@ use super::super::declared::Declared;
 use super::super::field::{Errors, Field};
 use super::super::fill::{child_mut, fill};
 use super::super::rules::Rule;
-use super::super::validate;
+use super::super::{names, validate};
 use super::{check_match, check_rule, default_match};
-use crate::object::{Value, meta};
+use crate::api::admission::policy::compile::{Compiler, Role};
+use crate::object::jsonpath::Template;
+use crate::object::{Value, cel, meta};
+
+const MATCH_CONDITIONS_MAX: usize = 64;
+const AUDIT_ANNOTATIONS_MAX: usize = 20;
+const AUDIT_EXPRESSION_BYTES_MAX: usize = 5 * 1024;
 
 /// The strategy of a ValidatingAdmissionPolicy.
 pub(in super::super) const VALIDATING: Declared = Declared {
     defaults,
-    rules: &[
-        ("spec", Rule::Check(common)),
-        ("spec", Rule::Check(validations)),
-        ("spec.validations[].expression", Rule::Required),
-        ("spec.auditAnnotations[].key", Rule::Required),
-        ("spec.auditAnnotations[].valueExpression", Rule::Required),
+    rules: &[("", Rule::Check(validating))],
+    status_rules: &[
+        ("status.typeChecking.expressionWarnings[].warning", Rule::Required),
+        ("status.typeChecking.expressionWarnings[].fieldRef", Rule::Check(field_ref)),
+        ("status.conditions", Rule::Check(|list, out| unique(list, "type", out))),
+        ("status.conditions[].type", Rule::Is(names::qualified_name)),
+        ("status.conditions[].status", Rule::OneOf(&["False", "True", "Unknown"])),
+        ("status.conditions[].observedGeneration", Rule::NonNegative),
+        ("status.conditions[].lastTransitionTime", Rule::Required),
+        ("status.conditions[].reason", Rule::Required),
     ],
     generation: true,
     unconditional: false,
@@ -34,9 +44,7 @@ pub(in super::super) const VALIDATING: Declared = Declared {
 /// The strategy of a MutatingAdmissionPolicy.
 pub(in super::super) const MUTATING: Declared = Declared {
     rules: &[
-        ("spec", Rule::Check(common)),
-        ("spec.mutations", Rule::Required),
-        ("spec.mutations[].patchType", Rule::OneOf(&["ApplyConfiguration", "JSONPatch"])),
+        ("spec", Rule::Check(mutating)),
         ("spec.reinvocationPolicy", Rule::OneOf(&["IfNeeded", "Never"])),
     ],
     new_status: || None,
@@ -63,27 +71,246 @@ fn param_kind(object: &Value) -> Value {
     }
 }
 
-fn common(spec: &Field, out: &mut Errors) {
-    validate::one_of(&spec.get("failurePolicy"), &["Fail", "Ignore"], out);
-    let parameter = spec.get("paramKind");
-    if parameter.is_set() {
-        validate::required(&parameter.get("apiVersion"), out);
-        validate::required(&parameter.get("kind"), out);
+fn validating(policy: &Field, out: &mut Errors) {
+    let spec = policy.get("spec");
+    check_scope(&spec, out);
+    let mut compiler = check_declarations(&spec, out);
+    let (validations, annotations) = (spec.get("validations"), spec.get("auditAnnotations"));
+    if validations.is_empty() && annotations.is_empty() {
+        let why = "validations or auditAnnotations must contain at least one item";
+        out.extend([validations.required(why), annotations.required(why)]);
     }
-    let constraints = spec.get("matchConstraints");
-    if !constraints.is_set() {
-        out.push(constraints.required(""));
-        return;
+    validations.items().for_each(|validation| check_validation(&validation, &mut compiler, out));
+    if annotations.len() > AUDIT_ANNOTATIONS_MAX {
+        out.push(
+            annotations.invalid(format!(
+                "must not have more than {AUDIT_ANNOTATIONS_MAX} auditAnnotations"
+            )),
+        );
     }
-    check_match(&constraints, out);
-    let rules = constraints.get("resourceRules");
-    validate::required(&rules, out);
-    rules.items().for_each(|rule| check_rule(&rule, out));
+    for annotation in annotations.items() {
+        let (key, value) = (annotation.get("key"), annotation.get("valueExpression"));
+        let full = format!("{}/{}", meta::name(policy.value()), key.text());
+        out.extend(names::qualified_name(&full).into_iter().map(|why| key.invalid_as(&*full, why)));
+        if value.text().trim().len() > AUDIT_EXPRESSION_BYTES_MAX {
+            out.push(value.required(&format!(
+                "must not exceed {AUDIT_EXPRESSION_BYTES_MAX} bytes in length"
+            )));
+        } else {
+            check_expression(
+                &value,
+                &mut compiler,
+                Role::AuditValue,
+                "valueExpression is not specified",
+                out,
+            );
+        }
+    }
+    unique(&annotations, "key", out);
 }
 
-fn validations(spec: &Field, out: &mut Errors) {
-    if spec.get("validations").is_empty() && spec.get("auditAnnotations").is_empty() {
-        let why = "validations or auditAnnotations must be specified";
-        out.push(spec.get("validations").required(&format!("{why}: at least one is required")));
+fn mutating(spec: &Field, out: &mut Errors) {
+    check_scope(spec, out);
+    check_mutable_operations(&spec.get("matchConstraints"), out);
+    let mut compiler = check_declarations(spec, out);
+    let mutations = spec.get("mutations");
+    if mutations.is_empty() {
+        out.push(mutations.required("mutations must contain at least one item"));
+    }
+    for mutation in mutations.items() {
+        let patch_type = mutation.get("patchType");
+        validate::one_of(&patch_type, &["ApplyConfiguration", "JSONPatch"], out);
+        let (own, other, role) = match patch_type.text() {
+            "JSONPatch" => ("jsonPatch", "applyConfiguration", Role::JsonPatch),
+            "ApplyConfiguration" => ("applyConfiguration", "jsonPatch", Role::ApplyConfiguration),
+            _ => continue,
+        };
+        let (own, when) = (mutation.get(own), format!("when patchType is {}", patch_type.text()));
+        if own.is_set() {
+            check_expression(&own.get("expression"), &mut compiler, role, "", out);
+        } else {
+            out.push(own.required(&format!("must be specified {when}")));
+        }
+        if mutation.get(other).is_set() {
+            out.push(
+                mutation
+                    .get(other)
+                    .invalid_as(format!("{{{other}}}"), format!("must not be specified {when}")),
+            );
+        }
+    }
+}
+
+/// The failure policy, the parameter's kind and what the policy matches.
+fn check_scope(spec: &Field, out: &mut Errors) {
+    if !["Fail", "Ignore"].contains(&spec.get("failurePolicy").text()) {
+        out.push(spec.get("failurePolicy").not_supported(&["Fail", "Ignore"]));
+    }
+    if spec.get("paramKind").is_set() {
+        check_param_kind(&spec.get("paramKind"), out);
+    }
+    let constraints = spec.get("matchConstraints");
+    if constraints.is_set() {
+        check_match_resources(&constraints, out);
+        validate::required(&constraints.get("resourceRules"), out);
+    } else {
+        out.push(constraints.required(""));
+    }
+}
+
+fn check_param_kind(param_kind: &Field, out: &mut Errors) {
+    let (api_version, kind) = (param_kind.get("apiVersion"), param_kind.get("kind"));
+    let text = api_version.text();
+    let (group, version) = text.split_once('/').unwrap_or(("", text));
+    if text.is_empty() {
+        out.push(api_version.required(""));
+    } else if version.contains('/') {
+        out.push(api_version.invalid(format!("unexpected GroupVersion string: {text}")));
+    } else {
+        for (part, errors) in
+            [(group, names::dns_subdomain(group)), (version, names::dns_1035_label(version))]
+        {
+            if !part.is_empty() && !errors.is_empty() {
+                out.push(api_version.invalid_as(part, errors.join(",")));
+            }
+        }
+        if version.is_empty() {
+            out.push(api_version.invalid("version must be specified"));
+        }
+    }
+    let errors = names::dns_1035_label(&kind.text().to_lowercase()).join(",");
+    if kind.text().is_empty() {
+        out.push(kind.required(""));
+    } else if !errors.is_empty() {
+        out.push(
+            kind.invalid(format!("may have mixed case, but should otherwise match: {errors}")),
+        );
+    }
+}
+
+/// A policy's `matchConstraints` or a binding's `matchResources`.
+pub(super) fn check_match_resources(resources: &Field, out: &mut Errors) {
+    if !resources.is_set() {
+        return;
+    }
+    check_match(resources, out);
+    for list in ["resourceRules", "excludeResourceRules"] {
+        for rule in resources.get(list).items() {
+            let mut seen = HashSet::new();
+            for name in rule.get("resourceNames").items() {
+                validate::optional_format(&name, names::path_segment, out);
+                if !seen.insert(name.text()) {
+                    out.push(name.duplicate());
+                }
+            }
+            check_rule(&rule, out);
+        }
+    }
+}
+
+/// A DELETE has no object to mutate.
+pub(super) fn check_mutable_operations(resources: &Field, out: &mut Errors) {
+    const OPERATIONS: &[&str] = &["*", "CONNECT", "CREATE", "UPDATE"];
+    let rules = resources.get("resourceRules");
+    for rule in rules.items() {
+        for operation in rule.get("operations").items() {
+            if !OPERATIONS.contains(&operation.text()) {
+                out.push(rules.named("operations", operation.value()).not_supported(OPERATIONS));
+            }
+        }
+    }
+}
+
+/// The `matchConditions` of a policy or webhook.
+pub(super) fn check_match_conditions(list: &Field, has_params: bool, out: &mut Errors) {
+    if list.len() > MATCH_CONDITIONS_MAX {
+        return out.push(list.too_many(MATCH_CONDITIONS_MAX));
+    }
+    let mut compiler = Compiler::new(has_params);
+    for condition in list.items() {
+        check_expression(&condition.get("expression"), &mut compiler, Role::Condition, "", out);
+        validate::required_format(&condition.get("name"), names::qualified_name, out);
+    }
+    unique(list, "name", out);
+}
+
+/// Checks match conditions and variables. The compiler that it returns knows the variables.
+fn check_declarations(spec: &Field, out: &mut Errors) -> Compiler {
+    let has_params = spec.get("paramKind").is_set();
+    check_match_conditions(&spec.get("matchConditions"), has_params, out);
+    let mut compiler = Compiler::new(has_params);
+    for variable in spec.get("variables").items() {
+        let (name, expression) = (variable.get("name"), variable.get("expression"));
+        if name.text().trim().is_empty() {
+            out.push(name.required("name is not specified"));
+        } else if !cel::is_identifier(name.text()) {
+            out.push(name.invalid("must be a valid CEL identifier"));
+        }
+        if expression.text().trim().is_empty() {
+            out.push(expression.required("expression is not specified"));
+        } else if let Some(why) = compiler.declare(name.text(), expression.text()) {
+            out.push(expression.invalid(why));
+        }
+    }
+    compiler
+}
+
+fn check_validation(validation: &Field, compiler: &mut Compiler, out: &mut Errors) {
+    const REASONS: &[&str] = &["Forbidden", "Invalid", "RequestEntityTooLarge"];
+    check_expression(
+        &validation.get("expression"),
+        compiler,
+        Role::Condition,
+        "expression is not specified",
+        out,
+    );
+    let (computed, message) = (validation.get("messageExpression"), validation.get("message"));
+    if !computed.text().trim().is_empty() {
+        check_expression(&computed, compiler, Role::Message, "", out);
+    }
+    for field in [&computed, &message] {
+        if !field.text().is_empty() && field.text().trim().is_empty() {
+            out.push(field.invalid("must be non-empty if specified"));
+        }
+    }
+    if message.text().trim().contains(['\n', '\r']) {
+        out.push(message.invalid("must not contain line breaks"));
+    }
+    let reason = validation.get("reason");
+    if reason.is_set() && !REASONS.contains(&reason.text()) {
+        out.push(reason.not_supported(REASONS));
+    }
+}
+
+fn check_expression(
+    field: &Field,
+    compiler: &mut Compiler,
+    role: Role,
+    if_missing: &str,
+    out: &mut Errors,
+) {
+    if field.text().trim().is_empty() {
+        out.push(field.required(if_missing));
+    } else if let Err(why) = compiler.compile(field.text(), role) {
+        out.push(field.invalid(why));
+    }
+}
+
+fn unique(list: &Field, key: &str, out: &mut Errors) {
+    let mut seen = HashSet::new();
+    for item in list.items() {
+        let key = item.get(key);
+        if !key.text().is_empty() && !seen.insert(key.text()) {
+            out.push(key.duplicate());
+        }
+    }
+}
+
+fn field_ref(field: &Field, out: &mut Errors) {
+    let path = field.text().trim();
+    if path.is_empty() {
+        out.push(field.required(""));
+    } else if let Err(why) = Template::parse(&format!("{{.{}}}", path.trim_start_matches('.'))) {
+        out.push(field.invalid(format!("invalid JSONPath: {why}")));
     }
 }

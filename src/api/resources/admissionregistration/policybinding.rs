@@ -5,8 +5,9 @@ use super::super::declared::Declared;
 use super::super::field::{Errors, Field};
 use super::super::fill::child_mut;
 use super::super::rules::Rule;
-use super::super::validate;
-use super::{check_match, default_match};
+use super::super::{names, validate};
+use super::default_match;
+use super::policy::{check_match_resources, check_mutable_operations};
 use crate::object::{Value, meta};
 
 /// The strategy of a ValidatingAdmissionPolicyBinding.
@@ -17,9 +18,9 @@ pub(in super::super) const VALIDATING: Declared = Declared {
         }
     },
     rules: &[
-        ("spec.policyName", Rule::Required),
-        ("spec.matchResources", Rule::Check(check_match)),
+        ("spec.policyName", Rule::Is(names::dns_subdomain)),
         ("spec.paramRef", Rule::Check(parameter)),
+        ("spec.matchResources", Rule::Check(check_match_resources)),
         ("spec", Rule::Check(actions)),
     ],
     generation: true,
@@ -32,9 +33,10 @@ pub(in super::super) const VALIDATING: Declared = Declared {
 /// The strategy of a MutatingAdmissionPolicyBinding.
 pub(in super::super) const MUTATING: Declared = Declared {
     rules: &[
-        ("spec.policyName", Rule::Required),
-        ("spec.matchResources", Rule::Check(check_match)),
+        ("spec.policyName", Rule::Is(names::dns_subdomain)),
         ("spec.paramRef", Rule::Check(parameter)),
+        ("spec.matchResources", Rule::Check(check_match_resources)),
+        ("spec.matchResources", Rule::Check(check_mutable_operations)),
     ],
     ..VALIDATING
 };
@@ -54,24 +56,31 @@ fn parameter(reference: &Field, out: &mut Errors) {
         return;
     }
     let (name, selector) = (reference.get("name"), reference.get("selector"));
+    validate::optional_format(&name, names::path_segment, out);
     if !name.text().is_empty() && selector.is_set() {
-        out.push(name.forbidden("name and selector are mutually exclusive"));
+        out.extend(
+            [&name, &selector].map(|it| it.forbidden("name and selector are mutually exclusive")),
+        );
     } else if name.text().is_empty() && !selector.is_set() {
         out.push(reference.required("one of name or selector must be specified"));
     }
     validate::label_selector(&selector, out);
     let action = reference.get("parameterNotFoundAction");
-    validate::one_of(&action, &["Allow", "Deny"], out);
+    validate::one_of(&action, &["Deny", "Allow"], out);
 }
 
 fn actions(spec: &Field, out: &mut Errors) {
+    const ACTIONS: &[&str] = &["Audit", "Deny", "Warn"];
     let list = spec.get("validationActions");
     if list.is_empty() {
         out.push(list.required("at least one validation action is required"));
     }
-    for (at, action) in list.items().enumerate() {
-        validate::optional_one_of(&action, &["Audit", "Deny", "Warn"], out);
-        if list.items().take(at).any(|other| other.text() == action.text()) {
+    let mut seen = std::collections::HashSet::new();
+    for action in list.items() {
+        if !ACTIONS.contains(&action.text()) {
+            out.push(action.not_supported(ACTIONS));
+        }
+        if !seen.insert(action.text()) {
             out.push(action.duplicate());
         }
     }

@@ -1,0 +1,130 @@
+//! Authorization: the checks that expressions make, and who may refer to which parameters.
+
+use std::sync::Arc;
+
+use super::{GROUP, MUTATING, VALIDATING, params};
+use crate::api::admission::Request;
+use crate::api::authn::service_account;
+use crate::api::authz::Decision;
+use crate::api::context::Attributes;
+use crate::api::server::Api;
+use crate::api::{data, storage};
+use crate::client::User;
+use crate::object::cel::{Access, Verdict};
+use crate::object::selector::{Selector, parse_fields};
+use crate::object::status::{FieldError, Result};
+use crate::object::{Gvr, Status, Value, meta};
+
+pub(super) async fn decide(api: &Api, user: &Arc<User>, access: &Access) -> Verdict {
+    let Access {
+        service_account,
+        verb,
+        path,
+        group,
+        resource,
+        subresource,
+        namespace,
+        name,
+        field_selector,
+        label_selector,
+    } = access.clone();
+    let attributes = Attributes {
+        user: service_account.map_or_else(
+            || user.clone(),
+            |(namespace, name)| service_account::user(&namespace, &name, "").into(),
+        ),
+        gvr: path.is_empty().then(|| Gvr::new(group, "*", resource)),
+        verb,
+        subresource,
+        namespace,
+        name,
+        path,
+        // An invalid selector does not narrow the request.
+        field_selector: Some(field_selector)
+            .filter(|it| parse_fields(it).is_ok())
+            .unwrap_or_default(),
+        label_selector: Some(label_selector)
+            .filter(|it| Selector::parse(it).is_ok())
+            .unwrap_or_default(),
+    };
+    let mut reasons = Vec::new();
+    for authorizer in &api.authorizers {
+        match authorizer.authorize(&attributes).await {
+            Decision::Allow(reason) => return Verdict { allowed: true, reason },
+            Decision::Deny(reason) => return Verdict { allowed: false, reason },
+            Decision::NoOpinion(reason) => reasons.extend(Some(reason).filter(|it| !it.is_empty())),
+        }
+    }
+    Verdict { allowed: false, reason: reasons.join("\n") }
+}
+
+/// A policy can copy its parameter into a message, so whoever names a parameter in a policy or
+/// binding must be allowed to read it.
+pub(super) async fn check_param_access(api: &Api, request: &Request) -> Result<()> {
+    let Some(spec) = request.object.as_ref().map(|object| &object["spec"]) else { return Ok(()) };
+    let changed =
+        |field: &str| request.old.as_ref().is_none_or(|old| old["spec"][field] != spec[field]);
+    for resources in [VALIDATING, MUTATING] {
+        if request.is(GROUP, resources.policies)
+            && spec["paramKind"].is_object()
+            && changed("paramKind")
+        {
+            let access = read_access(api, spec, "*", "*");
+            let text = |field| meta::text(spec, &["paramKind", field]);
+            let why = format!(
+                "must have \"get\" permission on all objects of the referenced paramKind (kind={}, apiVersion={})",
+                text("kind"),
+                text("apiVersion")
+            );
+            return require(api, request, &access, "spec.paramKind", &why).await;
+        }
+        if request.is(GROUP, resources.bindings)
+            && spec["paramRef"].is_object()
+            && (changed("paramRef") || changed("policyName"))
+        {
+            let key =
+                storage::key(resources.policies, GROUP, "", meta::text(spec, &["policyName"]));
+            let entry = api.data.fresh().await?.get(&key);
+            let policy = entry.map_or(Ok(Value::Null), |entry| data::decode(&entry.value))?;
+            let text = |field| meta::text(spec, &["paramRef", field]);
+            let access = read_access(api, &policy["spec"], text("namespace"), text("name"));
+            let target = match access.resource.as_str() {
+                "*" => {
+                    "for all resources, which is required while the policy or its paramKind is unknown"
+                }
+                _ => "on the object referenced by paramRef",
+            };
+            let why = format!("does not have {:?} permission {target}", access.verb);
+            return require(api, request, &access, "spec.paramRef", &why).await;
+        }
+    }
+    Ok(())
+}
+
+/// What is unknown of the policy's parameter kind is `*`.
+fn read_access(api: &Api, policy_spec: &Value, namespace: &str, name: &str) -> Access {
+    let kind = params::kind(api, policy_spec).ok().flatten();
+    Access {
+        verb: if name.is_empty() { "list" } else { "get" }.to_owned(),
+        group: meta::gvk(&policy_spec["paramKind"]).map_or("*".to_owned(), |gvk| gvk.group),
+        resource: kind.map_or("*".to_owned(), |kind| kind.resource.clone()),
+        namespace: namespace.to_owned(),
+        name: name.to_owned(),
+        ..Access::default()
+    }
+}
+
+async fn require(
+    api: &Api,
+    request: &Request,
+    access: &Access,
+    field: &str,
+    why: &str,
+) -> Result<()> {
+    let user = &request.attributes.user;
+    if decide(api, user, access).await.allowed {
+        return Ok(());
+    }
+    let error = FieldError::forbidden(field, format!("user {:?} {why}", user.name));
+    Err(Status::invalid(GROUP, &request.gvk.kind, &request.name, &[error]))
+}

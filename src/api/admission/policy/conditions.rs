@@ -1,0 +1,73 @@
+//! The `matchConditions` of policies and webhooks.
+
+use super::compile::{Compiler, Program, Role};
+use super::evaluate::{Input, Scope};
+use crate::api::admission::chain::Context;
+use crate::api::admission::matching::Match;
+use crate::api::admission::review::Versioned;
+use crate::api::admission::{Request, list};
+use crate::object::cel::{EvalError, Evaluator, Val};
+use crate::object::{Value, meta};
+
+/// The most that one list of conditions may cost.
+const BUDGET: u64 = 2_500_000;
+
+/// Compiled conditions. One that does not compile fails when it is evaluated.
+pub(crate) struct MatchConditions {
+    programs: Vec<Program>,
+    uses_request: bool,
+}
+
+impl MatchConditions {
+    /// A webhook's list, or null.
+    pub(crate) fn compile(conditions: &Value) -> Self {
+        Self::with(&mut Compiler::new(false), conditions)
+    }
+
+    pub(super) fn with(compiler: &mut Compiler, conditions: &Value) -> Self {
+        let programs = (list(conditions, &[]).iter())
+            .map(|it| compiler.program(meta::text(it, &["expression"]), Role::Condition))
+            .collect();
+        Self { programs, uses_request: compiler.uses_request }
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.programs.is_empty()
+    }
+
+    /// False if any condition is false; otherwise an error if any failed.
+    pub(crate) async fn evaluate(
+        &self,
+        cx: &Context<'_>,
+        request: &Request,
+        at: &Match,
+        objects: &Versioned<'_>,
+    ) -> Result<bool, String> {
+        let input = Input { cx, request, at, objects, param: None, namespace: None };
+        self.hold(&input, Scope { variables: None, uses_request: self.uses_request }).await
+    }
+
+    pub(super) async fn hold(&self, input: &Input<'_>, scope: Scope<'_>) -> Result<bool, String> {
+        if self.is_empty() {
+            return Ok(true);
+        }
+        input.evaluate(scope, BUDGET, self, Self::run).await
+    }
+
+    fn run<'e>(&'e self, evaluator: &mut Evaluator<'e>) -> Result<bool, String> {
+        let mut errors = Vec::new();
+        for program in &self.programs {
+            match program.run(evaluator) {
+                Ok(Val::Bool(false)) => return Ok(false),
+                Ok(_) => {}
+                Err(EvalError::Failed(why)) => errors.push(why),
+                Err(error) => return Err(error.to_string()),
+            }
+        }
+        match errors.len() {
+            0 => Ok(true),
+            1 => Err(errors.remove(0)),
+            _ => Err(format!("[{}]", errors.join(", "))),
+        }
+    }
+}

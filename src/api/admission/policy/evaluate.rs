@@ -1,0 +1,110 @@
+//! Evaluates admission expressions on a request.
+
+use std::cell::OnceCell;
+
+use super::access;
+use super::compile::{Compiler, Program};
+use crate::api::admission::Request;
+use crate::api::admission::chain::Context;
+use crate::api::admission::matching::Match;
+use crate::api::admission::review::{self, Versioned};
+use crate::object::Value;
+use crate::object::cel::{Access, EvalError, Evaluator, Val, Variables, Verdict};
+
+static NULL: Value = Value::Null;
+
+/// The values of the expressions' variables.
+pub(super) struct Input<'a> {
+    pub cx: &'a Context<'a>,
+    pub request: &'a Request,
+    pub at: &'a Match,
+    pub objects: &'a Versioned<'a>,
+    pub param: Option<&'a Value>,
+    pub namespace: Option<&'a Value>,
+}
+
+/// What expressions need from the compiler that made them.
+#[derive(Clone, Copy)]
+pub(super) struct Scope<'a> {
+    pub variables: Option<&'a Variables>,
+    pub uses_request: bool,
+}
+
+impl Compiler {
+    pub(super) fn scope(&self) -> Scope<'_> {
+        Scope { variables: Some(&self.variables), uses_request: self.uses_request }
+    }
+}
+
+impl Input<'_> {
+    /// Calls `run`, which has no side effects, with `subject` and an evaluator.
+    ///
+    /// Authorizers are asynchronous and the interpreter is not. When an expression makes a new
+    /// authorization check, the check is decided and `run` starts over. The cost of a check keeps
+    /// the number of rounds small.
+    pub(super) async fn evaluate<S, T>(
+        &self,
+        scope: Scope<'_>,
+        budget: u64,
+        subject: &S,
+        run: for<'e> fn(&'e S, &mut Evaluator<'e>) -> T,
+    ) -> T {
+        let request =
+            scope.uses_request.then(|| review::admission_request(self.cx, self.request, self.at));
+        let mut decided: Vec<(Access, Verdict)> = Vec::new();
+        loop {
+            let undecided = {
+                let undecided = OnceCell::new();
+                let authorize = |access: Access| match decided.iter().find(|it| it.0 == access) {
+                    Some((_, verdict)) => verdict.clone(),
+                    None => {
+                        undecided.get_or_init(|| access);
+                        Verdict::default()
+                    }
+                };
+                let mut evaluator = Evaluator::new(self.globals(request.as_ref()), budget);
+                evaluator.variables = scope.variables;
+                evaluator.authorize = Some(&authorize);
+                let result = run(subject, &mut evaluator);
+                let Some(access) = undecided.get() else { return result };
+                access.clone()
+            };
+            let verdict =
+                access::decide(self.cx.api, &self.request.attributes.user, &undecided).await;
+            decided.push((undecided, verdict));
+        }
+    }
+
+    /// In the order in which the compiler declares them.
+    fn globals<'e>(&'e self, request: Option<&'e Value>) -> Vec<Val<'e>> {
+        let own = Access {
+            group: self.at.gvr.group.clone(),
+            resource: self.at.gvr.resource.clone(),
+            subresource: self.request.attributes.subresource.clone(),
+            namespace: self.request.attributes.namespace.clone(),
+            name: self.request.name.clone(),
+            ..Access::default()
+        };
+        let json = [
+            Some(&*self.objects.object),
+            Some(&*self.objects.old),
+            self.param,
+            request,
+            self.namespace,
+        ];
+        let json = json.into_iter().map(|value| Val::json(value.unwrap_or(&NULL)));
+        json.chain([Access::default(), own].map(|access| Val::Access(access.into()))).collect()
+    }
+}
+
+impl Program {
+    /// Every error but [`EvalError::Budget`] names the expression.
+    pub(super) fn run<'e>(&'e self, evaluator: &mut Evaluator<'e>) -> Result<Val<'e>, EvalError> {
+        let why = match self.compiled.as_ref().map(|expression| evaluator.run(expression)) {
+            Ok(result @ (Ok(_) | Err(EvalError::Budget))) => return result,
+            Ok(Err(error)) => format!("expression '{}' resulted in error: {error}", self.source),
+            Err(error) => format!("compilation error: {error}"),
+        };
+        Err(EvalError::Failed(why))
+    }
+}

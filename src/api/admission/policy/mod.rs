@@ -1,0 +1,267 @@
+//! ValidatingAdmissionPolicy and MutatingAdmissionPolicy: which policy runs on a request, with
+//! which binding and parameter.
+//!
+//! A policy is compiled when it first matches a request. A stored policy that does not compile
+//! fails like any other, so its `failurePolicy` decides.
+
+mod access;
+pub(crate) mod compile;
+pub(crate) mod conditions;
+mod evaluate;
+mod mutating;
+mod params;
+pub(crate) mod status;
+mod typecheck;
+mod validating;
+
+use std::sync::{Arc, OnceLock};
+
+pub(crate) use mutating::mutate;
+pub(crate) use validating::validate;
+
+use self::compile::{Compiler, Program, Role};
+use self::conditions::MatchConditions;
+use super::chain::Context;
+use super::matching::{self, Match, Matcher};
+use super::{Request, list};
+use crate::api::compiled::Compiled;
+use crate::object::cel::Type;
+use crate::object::status::{Cause, Result};
+use crate::object::{Status, Value, meta};
+
+const GROUP: &str = "admissionregistration.k8s.io";
+const VALIDATING: Resources = Resources {
+    policies: "validatingadmissionpolicies",
+    bindings: "validatingadmissionpolicybindings",
+};
+const MUTATING: Resources = Resources {
+    policies: "mutatingadmissionpolicies",
+    bindings: "mutatingadmissionpolicybindings",
+};
+
+#[derive(Clone, Copy)]
+struct Resources {
+    policies: &'static str,
+    bindings: &'static str,
+}
+
+/// The stored policies and bindings of one API server.
+#[derive(Default)]
+pub(crate) struct Policies {
+    validating: Phase,
+    mutating: Phase,
+}
+
+#[derive(Default)]
+struct Phase {
+    policies: Compiled<Policy>,
+    bindings: Compiled<Binding>,
+}
+
+struct Policy {
+    name: String,
+    spec: Value,
+    matcher: Matcher,
+    programs: OnceLock<Programs>,
+}
+
+/// A policy's expressions, in the order of its spec.
+struct Programs {
+    compiler: Compiler,
+    conditions: MatchConditions,
+    /// Each with its `messageExpression`.
+    validations: Vec<(Program, Option<Program>)>,
+    audit_annotations: Vec<Program>,
+    mutations: Vec<Program>,
+}
+
+struct Binding {
+    name: String,
+    policy: String,
+    spec: Value,
+    matcher: Matcher,
+    params: params::Cache,
+}
+
+/// One evaluation of a policy.
+struct Invocation {
+    policy: Arc<Policy>,
+    binding: Arc<Binding>,
+    at: Match,
+    /// Null if there is none.
+    param: Arc<Value>,
+}
+
+/// Why a policy rejects a request.
+struct Denial {
+    policy: String,
+    binding: Option<String>,
+    message: String,
+    /// The status reason; empty for the phase's default.
+    reason: String,
+}
+
+impl Policy {
+    fn new(object: &Value) -> Self {
+        let spec = object["spec"].clone();
+        let matcher = Matcher::of_constraints(&spec["matchConstraints"]);
+        Self { name: meta::name(object).to_owned(), spec, matcher, programs: OnceLock::new() }
+    }
+
+    fn ignores_failures(&self) -> bool {
+        self.spec["failurePolicy"] == "Ignore"
+    }
+
+    /// Applies the failure policy to an error.
+    fn fail(&self, binding: Option<&Binding>, message: String, reason: &str) -> Option<Denial> {
+        if self.ignores_failures() {
+            tracing::debug!(policy = self.name, "ignored a failed admission policy");
+            return None;
+        }
+        Some(self.deny(binding, message, reason))
+    }
+
+    fn deny(&self, binding: Option<&Binding>, message: String, reason: &str) -> Denial {
+        let binding = binding.map(|binding| binding.name.clone());
+        Denial { policy: self.name.clone(), binding, message, reason: reason.to_owned() }
+    }
+
+    fn programs(&self) -> &Programs {
+        self.programs.get_or_init(|| Programs::new(&self.spec))
+    }
+}
+
+impl Programs {
+    fn new(spec: &Value) -> Self {
+        let mut compiler = Compiler::of_policy(spec, Type::DYN, Type::DYN);
+        let conditions = MatchConditions::with(&mut compiler, &spec["matchConditions"]);
+        let mut compile =
+            |of: &Value, path: &[&str], role| compiler.program(meta::text(of, path), role);
+        let validations = list(spec, &["validations"]).iter().map(|it| {
+            let message =
+                it.get("messageExpression").map(|source| compile(source, &[], Role::Message));
+            (compile(it, &["expression"], Role::Condition), message)
+        });
+        let validations = validations.collect();
+        let audit_annotations = (list(spec, &["auditAnnotations"]).iter())
+            .map(|it| compile(it, &["valueExpression"], Role::AuditValue))
+            .collect();
+        let mutations =
+            list(spec, &["mutations"]).iter().map(|it| match it["patchType"].as_str() {
+                Some("JSONPatch") => compile(it, &["jsonPatch", "expression"], Role::JsonPatch),
+                _ => compile(it, &["applyConfiguration", "expression"], Role::ApplyConfiguration),
+            });
+        let mutations = mutations.collect();
+        Self { compiler, conditions, validations, audit_annotations, mutations }
+    }
+
+    /// `namespaceObject`, if an expression reads it.
+    async fn namespace(&self, cx: &Context<'_>, request: &Request) -> Result<Option<Arc<Value>>> {
+        let name = &request.attributes.namespace;
+        let is_namespace = request.gvk.group.is_empty() && request.gvk.kind == "Namespace";
+        if !self.compiler.uses_namespace || name.is_empty() || is_namespace {
+            return Ok(None);
+        }
+        matching::namespace(cx, name).await.map(Some)
+    }
+}
+
+impl Binding {
+    fn new(object: &Value) -> Self {
+        Self {
+            name: meta::name(object).to_owned(),
+            policy: meta::text(object, &["spec", "policyName"]).to_owned(),
+            spec: object["spec"].clone(),
+            matcher: Matcher::of_constraints(&object["spec"]["matchResources"]),
+            params: params::Cache::default(),
+        }
+    }
+
+    /// The parameters to run `policy` with; none if this binding does not match.
+    async fn params(
+        &self,
+        cx: &Context<'_>,
+        request: &Request,
+        policy: &Policy,
+    ) -> std::result::Result<Vec<Arc<Value>>, String> {
+        match self.matcher.matches(cx, request).await.map_err(|status| status.message)? {
+            Some(_) => params::collect(cx.api, policy, self, &request.attributes.namespace).await,
+            None => Ok(Vec::new()),
+        }
+    }
+}
+
+/// No policy can stop anyone from removing it, or from asking who they are and what they may do.
+fn is_exempt(request: &Request) -> bool {
+    request.attributes.gvr.as_ref().is_none_or(|gvr| match gvr.group.as_str() {
+        GROUP => [VALIDATING, MUTATING]
+            .iter()
+            .any(|it| gvr.resource == it.policies || gvr.resource == it.bindings),
+        "authentication.k8s.io" | "authorization.k8s.io" => gvr.resource.ends_with("reviews"),
+        _ => false,
+    })
+}
+
+impl Phase {
+    /// The invocations for a request, by the names of policy, binding and parameter; and the
+    /// first policy or binding that fails before it can run.
+    async fn select(
+        &self,
+        resources: Resources,
+        cx: &Context<'_>,
+        request: &Request,
+    ) -> (Vec<Invocation>, Option<Denial>) {
+        let view = cx.api.data.cached();
+        let bindings = self.bindings.get(&view, resources.bindings, GROUP, &Binding::new);
+        let (mut invocations, mut denial) = (Vec::new(), None);
+        if bindings.is_empty() || is_exempt(request) {
+            return (invocations, denial);
+        }
+        for policy in self.policies.get(&view, resources.policies, GROUP, &Policy::new).iter() {
+            let Some(at) = Box::pin(policy.matcher.matches(cx, request)).await.transpose() else {
+                continue;
+            };
+            let at = (at.map_err(|status| status.message))
+                .and_then(|at| params::kind(cx.api, &policy.spec).map(|_| at));
+            for binding in bindings.iter() {
+                let failure = match &at {
+                    _ if binding.policy != policy.name => continue,
+                    Err(why) => policy.fail(None, format!("failed to configure policy: {why}"), ""),
+                    Ok(at) => match Box::pin(binding.params(cx, request, policy)).await {
+                        Err(why) => policy.fail(
+                            Some(binding),
+                            format!("failed to configure binding: {why}"),
+                            "",
+                        ),
+                        Ok(params) => {
+                            invocations.extend(params.into_iter().map(|param| Invocation {
+                                policy: policy.clone(),
+                                binding: binding.clone(),
+                                at: at.clone(),
+                                param,
+                            }));
+                            None
+                        }
+                    },
+                };
+                denial = denial.or(failure);
+            }
+        }
+        (invocations, denial)
+    }
+}
+
+impl Denial {
+    fn text(&self, subject: &str) -> String {
+        let binding = self.binding.as_ref().map(|name| format!(" with binding '{name}'"));
+        let (policy, binding) = (&self.policy, binding.unwrap_or_default());
+        format!("{subject} '{policy}'{binding} denied request: {}", self.message)
+    }
+}
+
+/// 403 with `message` as its cause too, which is what kubectl prints for the reason `Invalid`.
+fn forbidden(request: &Request, message: String) -> Status {
+    let mut status = request.forbidden(&message);
+    status.details.get_or_insert_default().causes.push(Cause { message, ..Cause::default() });
+    status
+}

@@ -1,0 +1,131 @@
+//! Runs MutatingAdmissionPolicies.
+
+use super::compile::{Program, Role};
+use super::evaluate::Input;
+use super::{Denial, Invocation, MUTATING, forbidden};
+use crate::api::admission::chain::{Context, Reinvocation};
+use crate::api::admission::{Request, review};
+use crate::object::cel::{COST_BUDGET, Evaluator};
+use crate::object::patch::{configuration, json};
+use crate::object::schema::{self, decode};
+use crate::object::{Gvk, Status, Value, meta};
+
+/// The mutating phase.
+pub(crate) async fn mutate(
+    cx: &Context<'_>,
+    request: &mut Request,
+    state: &mut Reinvocation,
+) -> Result<(), Status> {
+    if request.object.is_none() {
+        return Ok(());
+    }
+    let (invocations, denial) = cx.api.policies.mutating.select(MUTATING, cx, request).await;
+    reject(request, denial)?;
+    let mut any_changed = false;
+    for invocation in &invocations {
+        let Invocation { policy, binding, param, .. } = invocation;
+        let id = format!("policy {}/{}/{}", policy.name, binding.name, meta::name(param));
+        if state.should_call(&id)
+            && let Some(changed) = Box::pin(invoke(cx, request, invocation)).await?
+        {
+            state.record(&id, policy.spec["reinvocationPolicy"] == "IfNeeded", changed);
+            any_changed |= changed;
+        }
+        tokio::task::coop::consume_budget().await;
+    }
+    // As upstream: unlike a webhook, a policy is also reinvoked after its own change.
+    state.record("", false, any_changed);
+    Ok(())
+}
+
+fn reject(request: &Request, denial: Option<Denial>) -> Result<(), Status> {
+    let Some(denial) = denial else { return Ok(()) };
+    let message = denial.text("policy");
+    let status = forbidden(request, message.clone());
+    let reason = if denial.reason.is_empty() { status.reason.clone() } else { denial.reason };
+    Err(Status { message, reason, ..status })
+}
+
+/// Applies the mutations in order. Returns whether the object changed, if the conditions hold.
+async fn invoke(
+    cx: &Context<'_>,
+    request: &mut Request,
+    invocation: &Invocation,
+) -> Result<Option<bool>, Status> {
+    let Invocation { policy, binding, at, param } = invocation;
+    let programs = policy.programs();
+    let scope = programs.compiler.scope();
+    let namespace = programs.namespace(cx, request).await?;
+    let fail = |request: &Request, why| reject(request, policy.fail(Some(binding), why, "Invalid"));
+    let mut changed = false;
+    for (index, mutation) in programs.mutations.iter().enumerate() {
+        let objects = match review::versioned(cx, request, at).await {
+            Ok(objects) => objects,
+            Err(status) => return fail(request, status.message).map(|()| Some(changed)),
+        };
+        let input = Input {
+            cx,
+            request,
+            at,
+            objects: &objects,
+            param: Some(param),
+            namespace: namespace.as_deref(),
+        };
+        if index == 0 {
+            match programs.conditions.hold(&input, scope).await {
+                Ok(true) => {}
+                Ok(false) => return Ok(None),
+                Err(why) => return fail(request, why).map(|()| None),
+            }
+        }
+        let patch = input.evaluate(scope, COST_BUDGET, mutation, run).await;
+        let patched = patch.and_then(|patch| match mutation.role {
+            Role::JsonPatch => json_patch(&objects.object, &patch),
+            _ => apply(cx, &at.gvk, &objects.object, &patch),
+        });
+        let unchanged = patched.as_ref().is_ok_and(|patched| *patched == *objects.object);
+        drop(objects);
+        match patched.and_then(|patched| {
+            if unchanged { Ok(None) } else { checked(&at.gvk, patched).map(Some) }
+        }) {
+            Ok(None) => {}
+            Ok(Some(patched)) => match review::replace_object(cx, request, at, patched).await {
+                Ok(differs) => changed |= differs,
+                Err(status) => fail(request, status.message)?,
+            },
+            Err(why) => fail(request, why)?,
+        }
+    }
+    Ok(Some(changed))
+}
+
+fn run<'e>(mutation: &'e Program, evaluator: &mut Evaluator<'e>) -> Result<Value, String> {
+    mutation.run(evaluator).and_then(|patch| patch.to_json()).map_err(|error| error.to_string())
+}
+
+/// A failed `test` operation leaves the object as it is.
+fn json_patch(object: &Value, operations: &Value) -> Result<Value, String> {
+    json::apply(object, operations).or_else(|status| {
+        let cause = status.details.and_then(|mut details| details.causes.pop());
+        match cause.map_or(status.message, |cause| cause.message) {
+            why if why.starts_with("testing value") => Ok(object.clone()),
+            why => Err(format!("JSON Patch: {why}")),
+        }
+    })
+}
+
+fn apply(cx: &Context<'_>, gvk: &Gvk, object: &Value, patch: &Value) -> Result<Value, String> {
+    let registry = cx.api.registry.load();
+    let root = schema::builtin().root(gvk).or_else(|| registry.kind(gvk)?.root());
+    let root =
+        root.ok_or_else(|| format!("{} has no schema to merge by: use a JSONPatch", gvk.kind))?;
+    configuration::merge(root, object, patch).map_err(|why| format!("error applying patch: {why}"))
+}
+
+/// A misspelled field of a built-in kind is an error, not something to prune.
+fn checked(gvk: &Gvk, patched: Value) -> Result<Value, String> {
+    match schema::builtin().root(gvk) {
+        Some(root) => Ok(decode::value(patched, root, decode::Validation::Strict)?.value),
+        None => Ok(patched),
+    }
+}

@@ -1,0 +1,131 @@
+//! Finds the parameter objects of a binding.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Weak};
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+
+use super::{Binding, Policy};
+use crate::api::kind::Kind;
+use crate::api::server::Api;
+use crate::api::{custom, data, storage};
+use crate::object::selector::Selector;
+use crate::object::{Status, Value, meta};
+use crate::store::{Entry, KeyRange};
+
+/// A binding's cache is emptied when this many bytes of JSON have been added to it.
+const CACHED_BYTES_MAX: usize = 4 << 20;
+
+/// The parameters that one binding has read, so that each revision is decoded and converted once.
+#[derive(Default)]
+pub(super) struct Cache(Mutex<Decoded>);
+
+#[derive(Default)]
+struct Decoded {
+    kind: Weak<Kind>,
+    /// By key: the revision, and the object if the binding selects it.
+    objects: HashMap<Bytes, (u64, Option<Arc<Value>>)>,
+    bytes: usize,
+}
+
+/// The served kind that a policy's `paramKind` names.
+pub(super) fn kind(api: &Api, policy_spec: &Value) -> Result<Option<Arc<Kind>>, String> {
+    let Some(named) = policy_spec.get("paramKind").filter(|it| it.is_object()) else {
+        return Ok(None);
+    };
+    let kind = meta::gvk(named).and_then(|gvk| {
+        let known = api.registry.load().kind(&gvk).cloned();
+        known.or_else(|| custom::refresh(api).kind(&gvk).cloned())
+    });
+    kind.map(Some).ok_or_else(|| {
+        let (version, kind) = (meta::text(named, &["apiVersion"]), meta::text(named, &["kind"]));
+        format!("failed to find resource referenced by paramKind: '{version}, Kind={kind}'")
+    })
+}
+
+/// The parameters for a request in `namespace`; one null if policy or binding names none.
+pub(super) async fn collect(
+    api: &Api,
+    policy: &Policy,
+    binding: &Binding,
+    namespace: &str,
+) -> Result<Vec<Arc<Value>>, String> {
+    let reference = &binding.spec["paramRef"];
+    let Some(kind) = kind(api, &policy.spec)?.filter(|_| reference.is_object()) else {
+        return Ok(vec![Arc::default()]);
+    };
+    let namespace = match (kind.namespaced, meta::text(reference, &["namespace"]), namespace) {
+        (false, "", _) => "",
+        (false, ..) => return Err("paramRef.namespace must not be provided for a cluster-scoped `paramKind`".into()),
+        (true, "", "") => return Err("cannot use namespaced paramRef in policy binding that matches cluster-scoped resources".into()),
+        (true, "", namespace) | (true, namespace, _) => namespace,
+    };
+    let name = meta::text(reference, &["name"]);
+    let selector = match name {
+        "" => Selector::from_label_selector(&reference["selector"])?,
+        _ => Selector::everything(),
+    };
+    let mut params = Vec::new();
+    for entry in candidates(api, &kind, namespace, name) {
+        let param = binding.params.read(api, &kind, &entry, &selector).await;
+        params.extend(param.map_err(|status| status.message)?);
+    }
+    if params.is_empty() && reference["parameterNotFoundAction"] == "Deny" {
+        return Err("no params found for policy binding with `Deny` parameterNotFoundAction".into());
+    }
+    Ok(params)
+}
+
+fn candidates(api: &Api, kind: &Kind, namespace: &str, name: &str) -> Vec<Arc<Entry>> {
+    let (view, (resource, group)) = (api.data.cached(), &kind.storage);
+    let range = KeyRange::prefix(match (namespace, name) {
+        ("", "") => storage::prefix(resource, group),
+        (_, "") => storage::namespace_prefix(resource, group, namespace),
+        _ => {
+            return view.get(&storage::key(resource, group, namespace, name)).into_iter().collect();
+        }
+    });
+    view.range(&range, None).collect()
+}
+
+impl Cache {
+    async fn read(
+        &self,
+        api: &Api,
+        kind: &Arc<Kind>,
+        entry: &Entry,
+        selector: &Selector,
+    ) -> Result<Option<Arc<Value>>, Status> {
+        if let Some((revision, param)) = self.of(kind).objects.get(&entry.key)
+            && *revision == entry.mod_revision
+        {
+            return Ok(param.clone());
+        }
+        let object = match kind.custom() {
+            Some(version) => {
+                let mut read =
+                    version.read(api, vec![(entry.value.clone(), entry.mod_revision)]).await?;
+                data::decode(&read.pop().unwrap_or_default())?
+            }
+            None if kind.is_stored() => data::decode(&entry.value)?,
+            None => kind.strategy.convert(data::decode(&entry.value)?, &kind.gvk)?,
+        };
+        let param = selector.matches(meta::labels(&object)).then(|| Arc::new(object));
+        let mut decoded = self.of(kind);
+        decoded.bytes += entry.key.len() + param.as_ref().map_or(0, |_| entry.value.len());
+        decoded
+            .objects
+            .insert(Bytes::copy_from_slice(&entry.key), (entry.mod_revision, param.clone()));
+        Ok(param)
+    }
+
+    /// The cache, emptied if it is full or holds objects of another kind or schema.
+    fn of(&self, kind: &Arc<Kind>) -> parking_lot::MutexGuard<'_, Decoded> {
+        let mut decoded = self.0.lock();
+        if decoded.bytes > CACHED_BYTES_MAX || decoded.kind.as_ptr() != Arc::as_ptr(kind) {
+            *decoded = Decoded { kind: Arc::downgrade(kind), ..Decoded::default() };
+        }
+        decoded
+    }
+}

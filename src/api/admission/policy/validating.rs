@@ -1,0 +1,185 @@
+//! Runs ValidatingAdmissionPolicies and takes their bindings' actions.
+
+use super::compile::Program;
+use super::evaluate::Input;
+use super::{Denial, GROUP, Invocation, Policy, VALIDATING, access, forbidden};
+use crate::api::admission::chain::Context;
+use crate::api::admission::{Request, list, review};
+use crate::object::cel::{COST_BUDGET, EvalError, Evaluator, Val};
+use crate::object::status::Result;
+use crate::object::{Value, meta};
+
+const MESSAGE_BYTES_MAX: usize = 5 * 1024;
+const AUDIT_VALUE_MAX: usize = 10 * 1024;
+
+/// The result of one invocation.
+#[derive(Default)]
+struct Outcome {
+    /// The message and status reason of each failed validation. The binding's actions apply.
+    violations: Vec<(String, String)>,
+    /// Audit annotations, as keys and values.
+    annotations: Vec<(String, String)>,
+    /// An error that denies whatever the actions are, unless the policy ignores failures.
+    failure: Option<String>,
+}
+
+/// The validating phase. Every policy runs, so that a denied request gets its warnings too.
+pub(crate) async fn validate(cx: &Context<'_>, request: &mut Request) -> Result<()> {
+    if request.gvk.group == GROUP {
+        Box::pin(access::check_param_access(cx.api, request)).await?;
+    }
+    let (invocations, mut denial) =
+        cx.api.policies.validating.select(VALIDATING, cx, request).await;
+    for invocation in &invocations {
+        let outcome = Box::pin(invoke(cx, request, invocation)).await?;
+        denial = denial.or(act(request, invocation, outcome));
+        tokio::task::coop::consume_budget().await;
+    }
+    let Some(denial) = denial else { return Ok(()) };
+    let mut status = forbidden(request, denial.text("ValidatingAdmissionPolicy"));
+    (status.code, status.reason) = match denial.reason.as_str() {
+        "Forbidden" => (403, denial.reason),
+        "RequestEntityTooLarge" => (413, denial.reason),
+        _ => (422, "Invalid".to_owned()),
+    };
+    Err(status)
+}
+
+async fn invoke(cx: &Context<'_>, request: &Request, invocation: &Invocation) -> Result<Outcome> {
+    let Invocation { policy, at, param, .. } = invocation;
+    let programs = policy.programs();
+    let objects = match review::versioned(cx, request, at).await {
+        Ok(objects) => objects,
+        Err(status) => {
+            let why = format!(
+                "failed to configure binding: failed to convert object version: {}",
+                status.message
+            );
+            return Ok(Outcome { failure: Some(why), ..Outcome::default() });
+        }
+    };
+    let namespace = programs.namespace(cx, request).await?;
+    let input = Input {
+        cx,
+        request,
+        at,
+        objects: &objects,
+        param: Some(param),
+        namespace: namespace.as_deref(),
+    };
+    let (scope, mut outcome) = (programs.compiler.scope(), Outcome::default());
+    match programs.conditions.hold(&input, scope).await {
+        Ok(true) => outcome = input.evaluate(scope, COST_BUDGET, &**policy, run).await,
+        Ok(false) => {}
+        Err(why) => outcome.error(policy, why),
+    }
+    Ok(outcome)
+}
+
+impl Outcome {
+    fn error(&mut self, policy: &Policy, why: String) {
+        self.violations.extend(policy.fail(None, why, "").map(|it| (it.message, it.reason)));
+    }
+}
+
+fn run<'e>(policy: &'e Policy, evaluator: &mut Evaluator<'e>) -> Outcome {
+    let (programs, mut outcome) = (policy.programs(), Outcome::default());
+    for ((test, text), spec) in
+        programs.validations.iter().zip(list(&policy.spec, &["validations"]))
+    {
+        match test.run(evaluator) {
+            Ok(Val::Bool(true)) => {}
+            Ok(_) => {
+                let reason = meta::text(spec, &["reason"]).to_owned();
+                outcome.violations.push((message(spec, text.as_ref(), evaluator), reason));
+            }
+            Err(EvalError::Failed(why)) => outcome.error(policy, why),
+            Err(error) => {
+                outcome.error(policy, error.to_string());
+                return outcome;
+            }
+        }
+    }
+    evaluator.budget = COST_BUDGET;
+    for (program, spec) in
+        programs.audit_annotations.iter().zip(list(&policy.spec, &["auditAnnotations"]))
+    {
+        match program.run(evaluator) {
+            Ok(Val::Str(value)) if !value.trim().is_empty() => {
+                let value = value.trim().chars().take(AUDIT_VALUE_MAX).collect();
+                outcome.annotations.push((meta::text(spec, &["key"]).to_owned(), value));
+            }
+            Ok(_) => {}
+            Err(EvalError::Failed(why)) => outcome.failure = outcome.failure.or(Some(why)),
+            Err(error) => {
+                outcome.error(policy, error.to_string());
+                break;
+            }
+        }
+    }
+    outcome
+}
+
+/// The result of `messageExpression` if it is one short line, else `message`, else the expression.
+fn message<'e>(
+    validation: &Value,
+    program: Option<&'e Program>,
+    evaluator: &mut Evaluator<'e>,
+) -> String {
+    if let Some(Ok(Val::Str(text))) = program.map(|program| program.run(evaluator))
+        && (1..=MESSAGE_BYTES_MAX).contains(&text.trim().len())
+        && !text.trim().contains('\n')
+    {
+        return text.trim().to_owned();
+    }
+    match meta::text(validation, &["message"]).trim() {
+        "" => format!("failed expression: {}", meta::text(validation, &["expression"]).trim()),
+        message => message.to_owned(),
+    }
+}
+
+fn act(request: &mut Request, invocation: &Invocation, outcome: Outcome) -> Option<Denial> {
+    let Invocation { policy, binding, .. } = invocation;
+    let takes =
+        |action: &str| list(&binding.spec, &["validationActions"]).iter().any(|it| it == action);
+    let mut denial = None;
+    for (message, reason) in outcome.violations {
+        if takes("Audit") {
+            audit(request, invocation, "validation_failure", &message);
+        }
+        if takes("Warn") {
+            request.warnings.push(format!(
+                "Validation failed for ValidatingAdmissionPolicy '{}' with binding '{}': {}",
+                policy.name,
+                binding.name,
+                message.replace(char::is_control, " ")
+            ));
+        }
+        if takes("Deny") && denial.is_none() {
+            denial = Some(policy.deny(Some(binding), message, &reason));
+        }
+    }
+    for (key, value) in &outcome.annotations {
+        audit(request, invocation, key, value);
+    }
+    denial.or_else(|| policy.fail(Some(binding), outcome.failure?, ""))
+}
+
+/// There is no audit log, so audit annotations go to the server's log.
+fn audit(request: &Request, invocation: &Invocation, key: &str, value: &str) {
+    // An evaluation error can quote the object.
+    let secret = request.is("", "secrets") || invocation.param["kind"] == "Secret";
+    tracing::info!(
+        policy = invocation.policy.name,
+        binding = invocation.binding.name,
+        user = request.attributes.user.name,
+        verb = request.attributes.verb,
+        kind = request.gvk.kind,
+        namespace = request.attributes.namespace,
+        name = request.name,
+        dry_run = request.dry_run,
+        key,
+        value = if secret { "(omitted for a Secret)" } else { value },
+        "admission policy audit"
+    );
+}
