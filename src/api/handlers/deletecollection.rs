@@ -11,6 +11,8 @@ use crate::object::status::Result;
 
 /// Deletes in flight at once (upstream's `--delete-collection-workers`); the rest wait.
 const AT_ONCE: usize = 8;
+/// Warnings in one response; further ones are dropped.
+const WARNINGS_MAX: usize = 16;
 
 /// Deletes what matches; the objects as they were.
 pub async fn delete(call: &Call, options: &DeleteOptions, which: &ListOptions) -> Result<Page> {
@@ -23,7 +25,11 @@ pub async fn delete(call: &Call, options: &DeleteOptions, which: &ListOptions) -
             if kind.namespaced {
                 meta::namespace(&object).clone_into(&mut one.attributes.namespace);
             }
-            match delete::delete(&one, options).await {
+            let deleted = delete::delete(&one, options).await;
+            // Webhooks may warn about each object.
+            let room = WARNINGS_MAX.saturating_sub(call.warnings.lock().len());
+            one.warnings.into_inner().into_iter().take(room).for_each(|text| call.warn(text));
+            match deleted {
                 Ok(_) => Ok(()),
                 Err(status) if status.is_not_found() => Ok(()),
                 Err(status) => Err(status),
