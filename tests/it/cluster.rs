@@ -3,6 +3,8 @@
 //! Why by the script: what people try things out with is then itself tried with every change. The
 //! test takes its time from states; what it made goes also when it fails.
 
+mod volumes;
+
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
@@ -33,14 +35,14 @@ fn output(command: &mut Command) -> Result<String, String> {
 
 impl Cluster {
     /// `None`, and a word why, where no hosts can be made.
-    fn new(hosts: usize) -> Option<Self> {
+    fn named(name: &str, hosts: usize) -> Option<Self> {
         let can = "command -v dockerd socat && unshare --net --mount --pid --fork true";
         let path = std::env::var("PATH").unwrap_or_default() + ":/usr/sbin:/sbin";
         if output(Command::new("sh").args(["-c", can]).env("PATH", path)).is_err() {
             skipped("hosts need root, dockerd and socat");
             return None;
         }
-        let name = format!("it-{}", std::process::id());
+        let name = format!("it-{name}-{}", std::process::id());
         let dir = Path::new("/var/lib/clusterd-dev").join(&name);
         let cluster = Self { name, dir };
         cluster.script(&[&hosts.to_string()]);
@@ -104,7 +106,7 @@ fn pod(name: &str, host: &str) -> Value {
 
 #[test]
 fn pods_of_two_hosts_reach_each_other_and_a_cut_host_comes_back() {
-    let Some(cluster) = Cluster::new(2) else { return };
+    let Some(cluster) = Cluster::named("network", 2) else { return };
     let nodes = cluster.ctl("get nodes -o jsonpath={.items[*].metadata.name}");
     assert_eq!(nodes, "host1 host2");
 

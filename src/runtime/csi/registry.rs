@@ -12,8 +12,7 @@ use k8s_openapi::api::storage::v1 as storage;
 use parking_lot::Mutex;
 use prost::Message;
 use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
-use tokio::io::Interest;
-use tokio::io::unix::AsyncFd;
+use tokio::net::unix::pipe;
 use tokio::sync::watch;
 
 use super::messages::{Capabilities, NodeInfo, PluginInfo, RegistrationStatus};
@@ -126,10 +125,12 @@ async fn watch_sockets(host: &Host) -> Result<()> {
     let (dir, drivers) =
         (host.config.data_dir.join(kubelet_dir::REGISTRY), &host.volumes().drivers);
     let events = inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK);
-    let events = AsyncFd::new(events.context("raise the sysctl fs.inotify.max_user_instances")?)?;
+    let events = events.context("raise the sysctl fs.inotify.max_user_instances")?;
     fs::create_dir_all(&dir)?;
     fs::create_dir_all(host.config.data_dir.join(kubelet_dir::PLUGINS))?;
     inotify::add_watch(&events, &dir, WatchFlags::CREATE | WatchFlags::DELETE | WatchFlags::MOVE)?;
+    // Read like a pipe; any event means another scan.
+    let (events, mut buffer) = (pipe::Receiver::from_owned_fd_unchecked(events)?, [0; 1024]);
     let (mut changed, mut failures) = (drivers.subscribe(), 0);
     loop {
         let found = sockets(&dir)?;
@@ -149,10 +150,12 @@ async fn watch_sockets(host: &Host) -> Result<()> {
         }
         let retry = Some(RETRY.delay(failures));
         let delay = results.into_iter().filter_map(|result| result.unwrap_or(retry)).min();
-        let read = events
-            .async_io(Interest::READABLE, |events| Ok(rustix::io::read(events, &mut [0u8; 4096])?));
         tokio::select! {
-            read = read => failures = read.map(|_| 0)?,
+            ready = events.readable() => {
+                ready?;
+                while events.try_read(&mut buffer).is_ok() {}
+                failures = 0;
+            }
             _ = changed.changed() => {}
             () = tokio::time::sleep(delay.unwrap_or_default()), if delay.is_some() => {}
         }

@@ -1,0 +1,146 @@
+//! Persistent volumes with the real kernel and engine: mounts, loop devices, restarts, `uninstall`.
+
+use std::time::{Duration, Instant};
+
+use super::*;
+
+impl Cluster {
+    /// Runs a shell script on the agent's host, in its data directory.
+    fn on_agent(&self, script: &str) -> String {
+        let script = format!("cd \"$CLUSTERD_DATA_DIR\"; {script}");
+        self.script(&["exec", "host2", "sh", "-ec", &script]).trim().to_owned()
+    }
+
+    /// Runs a shell script in the pod's container, without the API.
+    fn in_pod(&self, script: &str) -> Result<String, String> {
+        let exec = r#"docker exec "$(docker ps -q -f name=k8s_main_db)" /bin/sh -ec "$0""#;
+        output(self.command().args(["exec", "host2", "sh", "-c", exec, script]))
+    }
+
+    fn claim(&self, name: &str, class: &str, mode: &str) {
+        self.apply(&json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim",
+            "metadata": {"name": name, "namespace": "default"},
+            "spec": {"accessModes": ["ReadWriteOnce"], "storageClassName": class,
+                "volumeMode": mode, "resources": {"requests": {"storage": "16Mi"}}}}));
+    }
+
+    /// A claim of a `local` volume on a new, blank loop device.
+    fn disk(&self, name: &str, mode: &str) -> std::fs::File {
+        let device =
+            self.on_agent(&format!("truncate -s 16M ../{name}; losetup -f --show ../{name}"));
+        // Detaching an open device takes effect when it is closed.
+        let open = std::fs::File::open(&device).unwrap();
+        self.on_agent(&format!("losetup -d {device}"));
+        let term = json!({"key": "kubernetes.io/hostname", "operator": "In", "values": ["host2"]});
+        self.apply(&json!({"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": name},
+            "spec": {"accessModes": ["ReadWriteOnce"], "storageClassName": name, "volumeMode": mode,
+                "capacity": {"storage": "16Mi"}, "local": {"path": device},
+                "nodeAffinity": {"required": {"nodeSelectorTerms": [{"matchExpressions": [term]}]}}}}));
+        self.claim(name, name, mode);
+        open
+    }
+
+    /// Starts a pod with all four claims and the host's programs.
+    fn start_db(&self) {
+        let (mut volumes, mut mounts) = (Vec::new(), Vec::new());
+        for name in ["bin", "lib", "lib64", "usr"] {
+            let path = format!("/{name}");
+            if Path::new(&path).exists() {
+                volumes.push(json!({"name": name, "hostPath": {"path": path}}));
+                mounts.push(json!({"name": name, "mountPath": path, "readOnly": true}));
+            }
+        }
+        for name in ["plain", "sized", "disk", "raw"] {
+            volumes.push(json!({"name": name, "persistentVolumeClaim": {"claimName": name}}));
+        }
+        let pods = json!({"path": "/var/lib/kubelet/pods", "type": "Directory"});
+        volumes.push(json!({"name": "pods", "hostPath": pods}));
+        mounts.extend([
+            json!({"name": "plain", "mountPath": "/plain", "subPath": "sub"}),
+            json!({"name": "sized", "mountPath": "/sized"}),
+            json!({"name": "disk", "mountPath": "/disk"}),
+            json!({"name": "pods", "mountPath": "/pods", "mountPropagation": "HostToContainer"}),
+        ]);
+        self.apply(&json!({"apiVersion": "v1", "kind": "Pod",
+            "metadata": {"name": "db", "namespace": "default"},
+            "spec": {"volumes": volumes, "securityContext": {"runAsUser": 0, "fsGroup": 2000},
+                "terminationGracePeriodSeconds": 1,
+                "containers": [{"name": "main", "image": "clusterd/sample:v1", "volumeMounts": mounts,
+                    "volumeDevices": [{"name": "raw", "devicePath": "/dev/raw"}]}]}}));
+        self.ctl(&format!("wait pod/db --for=condition=Ready --timeout={PATIENCE}"));
+    }
+}
+
+fn until(what: &str, holds: impl Fn() -> bool) {
+    let deadline = Instant::now() + Duration::from_secs(180);
+    while !holds() {
+        assert!(Instant::now() < deadline, "timed out: {what}");
+        #[allow(clippy::disallowed_methods, reason = "polls other processes")]
+        std::thread::sleep(Duration::from_millis(500));
+    }
+}
+
+#[test]
+fn volume_data_survives_expansion_a_restart_without_a_master_and_uninstall() {
+    const READ: &str = "cat /plain/f /sized/f /disk/f; head -c1 /dev/raw";
+    const FILL: &str = "head -c 20M /dev/zero >/sized/big";
+    if !Path::new("/dev/loop-control").exists() {
+        return skipped("volumes need loop devices");
+    }
+    let Some(cluster) = Cluster::named("volumes", 2) else { return };
+    cluster.apply(&json!({"apiVersion": "storage.k8s.io/v1", "kind": "StorageClass",
+        "metadata": {"name": "sized"}, "provisioner": "local-path.clusterd.io",
+        "parameters": {"enforceSize": "true"}, "mountOptions": ["noatime"],
+        "allowVolumeExpansion": true, "volumeBindingMode": "WaitForFirstConsumer"}));
+    cluster.claim("plain", "local-path", "Filesystem");
+    cluster.claim("sized", "sized", "Filesystem");
+    let _devices = [cluster.disk("disk", "Filesystem"), cluster.disk("raw", "Block")];
+    cluster.start_db();
+    let run = |script: &str| cluster.in_pod(script).unwrap();
+    assert_eq!(run("ls -A /plain; ls -A /sized"), "");
+    run(
+        "printf a >/plain/f; printf b >/sized/f; printf c >/disk/f; test -b /dev/raw; printf d >/dev/raw",
+    );
+    assert_eq!(run("stat -c %g /plain/f /sized/f /disk/f"), "2000\n".repeat(3));
+    assert_eq!(run("stat -f -c %T /var/run/secrets/kubernetes.io/serviceaccount"), "tmpfs\n");
+    assert_eq!(run("cat /pods/*/volumes/*/disk/f"), "c");
+    assert!(run("grep ' /sized ' /proc/mounts").contains("noatime"));
+    assert!(cluster.in_pod(FILL).unwrap_err().contains("No space left"));
+
+    // Where the kernel refuses an online resize, the next mount completes it.
+    cluster.ctl(r#"patch pvc sized -p {"spec":{"resources":{"requests":{"storage":"64Mi"}}}}"#);
+    let status = || {
+        cluster
+            .ctl("get pvc sized -o jsonpath={.status.capacity.storage}{.status.conditions[*].type}")
+    };
+    until("the node tries to resize", || {
+        status() == "64Mi" || status().contains("NodeResizeError")
+    });
+    cluster.ctl("delete pod db");
+    assert_eq!(cluster.on_agent("grep -c \"$PWD/node/\" /proc/mounts || true"), "0");
+    cluster.start_db();
+    until("the claim has its new size", || status() == "64Mi");
+    run(FILL);
+    assert_eq!(run(READ), "abcd");
+
+    // As after a host restart: no process, container or mount is left.
+    cluster.script(&["kill", "host1"]);
+    until("the agent has stored the pod", || {
+        !cluster.on_agent("grep -rl \"$(ls node/pods)\" agent/*/watch-* || true").is_empty()
+    });
+    cluster.script(&["kill", "host2"]);
+    cluster.on_agent(
+        "docker kill $(docker ps -q); umount $(findmnt -rno TARGET | grep \"$PWD/node/\"); \
+         umount /var/lib/kubelet",
+    );
+    cluster.script(&["start", "host2"]);
+    until("the pod runs again", || cluster.in_pod(READ).as_deref() == Ok("abcd"));
+
+    cluster.script(&["kill", "host2"]);
+    assert!(cluster.on_agent("clusterd uninstall --yes").contains("--volumes removes them"));
+    assert_eq!(cluster.on_agent("ls; ls /var/lib/kubelet"), "storage");
+    let read =
+        "cat storage/*/sub/f; debugfs -R 'cat data/f' storage/*.img; debugfs -R 'cat f' ../disk";
+    assert_eq!(cluster.on_agent(read), "abc");
+    cluster.on_agent("clusterd uninstall --yes --volumes; test ! -e \"$CLUSTERD_DATA_DIR\"");
+}
