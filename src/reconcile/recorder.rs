@@ -2,7 +2,7 @@
 //!
 //! Why so much care for a message: an Event is what a user reads first when something is wrong, and
 //! a crash loop must not fill the store. The rules and figures are client-go's
-//! `tools/record/events_cache.go`.
+//! `tools/record/events_cache.go`, except that each reason has its own rate limit.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -25,9 +25,9 @@ const REMEMBERED_KEYS_MAX: usize = 4_096;
 const SIMILAR_EVENTS_MAX: usize = 10;
 /// How long messages count as similar.
 const SIMILAR_WINDOW: SignedDuration = SignedDuration::from_mins(10);
-/// Events about one object that may come at once.
+/// Events of one reason about one object that may come at once.
 const BURST_EVENTS: f64 = 25.0;
-/// Seconds after which one more event about an object may come.
+/// Seconds after which one more such event may come.
 const REFILL_SECONDS: f64 = 300.0;
 
 /// The two types of Event.
@@ -184,11 +184,13 @@ impl Correlator {
         let about = identity(&draft.regarding);
         let alike: SimilarKey =
             (about.clone(), draft.kind.as_str().to_owned(), draft.reason.clone());
+        // Limited per container and reason, so that frequent events cannot starve a rare warning.
+        let path = draft.regarding.field_path.as_deref().unwrap_or("");
+        let bucket = format!("{about}\0{path}\0{}", draft.reason);
         let combined = self.combines(&alike, &draft.message, now);
         let (message, detail) = if combined {
             (format!("(combined from similar events): {}", draft.message), String::new())
         } else {
-            let path = draft.regarding.field_path.clone().unwrap_or_default();
             (draft.message.clone(), format!("{path}\0{}", draft.message))
         };
         self.stamp = now.as_nanosecond().max(self.stamp + 1);
@@ -197,7 +199,7 @@ impl Correlator {
         let standing = self.standing.entry((alike, detail), fresh);
         standing.count = standing.count.saturating_add(1);
         let (name, count, first) = (standing.name.clone(), standing.count, standing.first);
-        if !self.may_pass(about, now) {
+        if !self.may_pass(bucket, now) {
             return None;
         }
         let mut event = Event {
