@@ -349,6 +349,7 @@ impl Engine for DockerEngine {
 
     async fn pull(&self, name: &str, credentials: Option<&Credentials>) -> Result<()> {
         let client = self.patient(LONG_TIMEOUT).await?;
+        let client = client.with_request_modifier(convert::url_safe_auth);
         let options = query::CreateImageOptionsBuilder::default().from_image(name).build();
         let credentials = credentials.map(|known| DockerCredentials {
             username: Some(known.username.clone()),

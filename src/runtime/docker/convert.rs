@@ -38,6 +38,18 @@ pub(super) fn error(error: Error) -> EngineError {
     }
 }
 
+/// Converts `X-Registry-Auth` to base64url. bollard writes standard base64; Docker silently ignores
+/// credentials with a `+` or `/` in that encoding.
+pub(super) fn url_safe_auth<B>(mut request: http::Request<B>) -> http::Request<B> {
+    if let Some(value) = request.headers_mut().get_mut("x-registry-auth")
+        && let Ok(text) = value.to_str()
+        && let Ok(converted) = text.replace('+', "-").replace('/', "_").parse()
+    {
+        *value = converted;
+    }
+    request
+}
+
 pub(super) fn info(info: models::SystemInfo) -> EngineInfo {
     let options = info.security_options.unwrap_or_default();
     let has = |name: &str| options.iter().any(|option| option.contains(&format!("name={name}")));
@@ -174,19 +186,17 @@ fn namespace(namespace: &Namespace, own: &str, shared: &str) -> Option<String> {
 fn mount(mount: &Mount) -> models::Mount {
     use models::MountBindOptionsPropagationEnum as Mode;
     let propagation = match mount.propagation {
-        Propagation::Private => Mode::RPRIVATE,
-        Propagation::FromHost => Mode::RSLAVE,
-        Propagation::Both => Mode::RSHARED,
+        // Docker chooses rprivate, but rslave above or below its data root, where it refuses rprivate.
+        Propagation::Private => None,
+        Propagation::FromHost => Some(Mode::RSLAVE),
+        Propagation::Both => Some(Mode::RSHARED),
     };
     models::Mount {
         source: Some(mount.source.clone()),
         target: Some(mount.target.clone()),
         typ: Some(models::MountType::BIND),
         read_only: Some(mount.read_only),
-        bind_options: Some(models::MountBindOptions {
-            propagation: Some(propagation),
-            ..Default::default()
-        }),
+        bind_options: Some(models::MountBindOptions { propagation, ..Default::default() }),
         ..Default::default()
     }
 }
@@ -281,6 +291,19 @@ pub(super) fn create_body(spec: &ContainerSpec) -> models::ContainerCreateBody {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn docker_can_decode_any_registry_password() {
+        use base64::Engine;
+        use base64::engine::general_purpose::{STANDARD, URL_SAFE};
+        let credentials = r#"{"password":"Ab18Q~x~y~z???>>>äöü"}"#;
+        assert!(URL_SAFE.decode(STANDARD.encode(credentials)).is_err());
+        let request =
+            http::Request::post("/").header("X-Registry-Auth", STANDARD.encode(credentials));
+        let request = url_safe_auth(request.body(()).unwrap());
+        let decoded = URL_SAFE.decode(&request.headers()["x-registry-auth"]).unwrap();
+        assert_eq!(decoded, credentials.as_bytes());
+    }
 
     #[test]
     fn nothing_of_a_spec_is_dropped() {
