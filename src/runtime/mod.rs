@@ -26,6 +26,7 @@ pub mod kubelet;
 pub mod leftovers;
 pub mod listener;
 pub mod logs;
+mod metrics;
 pub mod node;
 pub mod plan;
 pub mod pods;

@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use bytes::Bytes;
-use http_body_util::{BodyExt, Full};
+use http_body_util::{BodyExt, Full, Limited};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use k8s_openapi::api::core::v1 as core;
 
@@ -17,6 +17,8 @@ use crate::reconcile::EventType;
 
 /// How often a probe that can't be run at all is tried at once (upstream's).
 const ATTEMPTS: usize = 3;
+/// The longest gRPC health response that is read.
+const GRPC_BYTES_MAX: usize = 10 * 1024;
 
 /// Which of the three.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -42,7 +44,7 @@ impl ProbeKind {
         }
     }
 
-    fn title(self) -> &'static str {
+    pub(super) fn title(self) -> &'static str {
         match self {
             Self::Startup => "Startup",
             Self::Readiness => "Readiness",
@@ -131,6 +133,7 @@ pub async fn watch(
             }
             outcome = once(&host, &probe, &subject, timeout).await;
         }
+        host.stats.probes.record(&subject, kind, &outcome);
         let title = kind.title();
         let message = match &outcome {
             Outcome::Success => None,
@@ -268,7 +271,8 @@ async fn grpc(host: &str, port: u16, service: &str) -> Outcome {
                 .map_err(|error| error.to_string())?;
         let response = sender.send_request(request).await.map_err(|error| error.to_string())?;
         let early = response.headers().get("grpc-status").cloned();
-        let body = response.into_body().collect().await.map_err(|error| error.to_string())?;
+        let body = Limited::new(response.into_body(), GRPC_BYTES_MAX);
+        let body = body.collect().await.map_err(|error| error.to_string())?;
         let late = body.trailers().and_then(|trailers| trailers.get("grpc-status").cloned());
         let code = early.or(late).and_then(|code| code.to_str().ok().map(str::to_owned));
         match code.as_deref() {

@@ -15,7 +15,7 @@ use serde_json::json;
 use super::pods::Model;
 use super::streaming::upgrade::{self, Upgrade};
 use super::streaming::{self, Verb, websocket};
-use super::{SharedHost, logs, stats};
+use super::{SharedHost, logs, metrics, stats};
 use crate::client::node::{NodeBody, NodeStreams, full_body};
 use crate::object::status::{Result, Status};
 use crate::reconcile::Object;
@@ -146,8 +146,9 @@ pub async fn answer(host: &SharedHost, request: Request<NodeBody>) -> Result<Res
         ["metrics", "resource"] => Ok(text(METRICS, stats::metrics::resource(host).await)),
         ["metrics", "cadvisor"] => Ok(text(METRICS, stats::metrics::cadvisor(host).await)),
         ["metrics"] => {
-            Ok(text(METRICS, stats::volumes::metrics(host).await + &stats::metrics::own(host)))
+            Ok(text(METRICS, stats::volumes::metrics(host).await + &stats::metrics::own(host) + &metrics::kubelet(host)))
         }
+        ["metrics", "probes"] => Ok(text(METRICS, metrics::probes(host))),
         _ => Err(Status::no_such_path()),
     }
 }

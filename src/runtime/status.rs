@@ -21,6 +21,9 @@ use super::pods::{Kind, Model, Unit};
 const OWN_CONDITIONS: [&str; 5] =
     ["PodReadyToStartContainers", "Initialized", "Ready", "ContainersReady", "PodScheduled"];
 
+/// The start of `status.message` of a pod that the node has not admitted.
+pub(super) const REJECTED: &str = "Pod was rejected: ";
+
 /// Why a container waits.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Waiting {
@@ -98,6 +101,11 @@ pub fn status(facts: &Facts<'_>) -> core::PodStatus {
     let conditions = conditions(facts, &status, &phase, &old);
     status.conditions = Some(conditions);
     status.phase = Some(phase);
+    let rejected = status.message.as_deref().is_some_and(|text| text.starts_with(REJECTED));
+    if rejected && !facts.model.units.iter().any(|unit| facts.model.was_made(unit.name())) {
+        // As upstream. A waiting container would hide the pod's reason in the STATUS column.
+        (status.init_container_statuses, status.container_statuses) = (None, None);
+    }
     status
 }
 

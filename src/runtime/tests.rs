@@ -1,5 +1,7 @@
 //! The node on the engine in memory: whole stories of pods, with time that waits for no one.
 
+mod steady;
+
 use std::sync::Arc;
 use std::time::Duration;
 

@@ -7,6 +7,7 @@
 mod event;
 mod intake;
 mod ops;
+mod probing;
 mod report;
 mod setup;
 
@@ -19,14 +20,14 @@ use std::time::Duration;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1 as core;
 use tokio::sync::mpsc;
-use tokio_util::sync::CancellationToken;
+use tokio_util::sync::{CancellationToken, DropGuard};
 
-use super::engine::{Container, State};
-use super::plan::{self, End, Failed, Health, Plan, Restarts, Sandbox, Step, View};
-use super::pods::{Model, Unit};
-use super::probes::{self, ProbeKind};
+use super::engine::Container;
+use super::plan::{self, End, Health, Plan, Restarts, Sandbox, Step, View};
+use super::pods::Model;
+use super::probes::ProbeKind;
 use super::sources;
-use super::status::Waiting;
+use super::status::{REJECTED, Waiting};
 use super::volumes::Volumes;
 use super::{SharedHost, admission, assemble, labels};
 use crate::object::Value;
@@ -86,7 +87,7 @@ pub struct Worker {
     renew: Option<Timestamp>,
     attempts: BTreeMap<String, Vec<Container>>,
     health: BTreeMap<String, Health>,
-    probing: BTreeMap<(String, ProbeKind), CancellationToken>,
+    probing: BTreeMap<(String, ProbeKind), DropGuard>,
     waiting: BTreeMap<String, Waiting>,
     restarts: BTreeMap<String, Restarts>,
     held: BTreeMap<String, Timestamp>,
@@ -201,7 +202,6 @@ impl Worker {
             }
             self.catch_up().await;
         }
-        self.probing.values().for_each(CancellationToken::cancel);
         self.starts.cancel();
     }
 
@@ -258,7 +258,7 @@ impl Worker {
         if let Some((reason, message)) = refusal {
             let model = &self.model;
             self.host.pod_event(model, EventType::Warning, &reason, message.clone());
-            let message = format!("Pod was rejected: {message}");
+            let message = format!("{REJECTED}{message}");
             self.failure = Some((reason, message));
         }
     }
@@ -337,20 +337,6 @@ impl Worker {
         }
     }
 
-    fn take_probe(&mut self, id: &str, kind: ProbeKind, good: bool) {
-        let Some(health) = self.health.get_mut(id) else { return };
-        match (kind, good) {
-            (ProbeKind::Startup, true) => health.started = true,
-            (ProbeKind::Startup, false) => health.failed = Some(Failed::Startup),
-            (ProbeKind::Readiness, good) => health.ready = good,
-            (ProbeKind::Liveness, true) => {}
-            (ProbeKind::Liveness, false) => health.failed = Some(Failed::Liveness),
-        }
-        if kind != ProbeKind::Readiness {
-            self.probing.remove(&(id.to_owned(), kind));
-        }
-    }
-
     fn end(&self) -> Option<End> {
         if self.gone || self.model.pod.is_deleting() {
             return Some(End::Deleted);
@@ -373,6 +359,7 @@ impl Worker {
         let deadline = self.check_deadline();
         let now = self.host.clock.now();
         self.held.retain(|_, until| *until > now);
+        self.write_held.take_if(|until| *until <= now);
         let view = View {
             model: &self.model,
             sandbox: self.sandbox_state(),
@@ -399,7 +386,7 @@ impl Worker {
         // The engine could not say what there is.
         let unsure = self.mailbox.overflow.load(Ordering::SeqCst).then(|| now + RETRY);
         let times = [wake, deadline, self.renew, self.write_held, unsure];
-        times.into_iter().flatten().filter(|time| *time > now || self.write_held.is_some()).min()
+        times.into_iter().flatten().filter(|time| *time > now).min()
     }
 
     /// `activeDeadlineSeconds`.
@@ -454,65 +441,6 @@ impl Worker {
             let message = format!("Back-off restarting failed container {name} in pod {pod}");
             self.host.unit_event(&self.model, unit, EventType::Warning, "BackOff", message);
         }
-    }
-
-    /// Starts the probes that containers should have and don't.
-    fn probe(&mut self) {
-        if self.end().is_some() {
-            let quiet = |kind: ProbeKind| kind != ProbeKind::Readiness;
-            for ((_, kind), stop) in &self.probing {
-                if quiet(*kind) {
-                    stop.cancel();
-                }
-            }
-            self.probing.retain(|(_, kind), _| !quiet(*kind));
-            return;
-        }
-        for unit in self.model.units.clone() {
-            if !assemble::has_life(unit.kind) || self.busy.contains(unit.name()) {
-                continue;
-            }
-            let Some(container) = plan::newest(&self.attempts, unit.name()).cloned() else {
-                continue;
-            };
-            let Some(health) = self.health.get(&container.id).copied() else { continue };
-            if health.failed.is_some() || self.sandbox_id.is_none() {
-                continue;
-            }
-            for kind in ProbeKind::ALL {
-                let due = (kind == ProbeKind::Startup) != health.started;
-                let key = (container.id.clone(), kind);
-                if due && kind.of(&unit).is_some() && !self.probing.contains_key(&key) {
-                    self.start_probe(&unit, &container, kind);
-                }
-            }
-        }
-    }
-
-    fn start_probe(&mut self, unit: &Unit, container: &Container, kind: ProbeKind) {
-        let State::Running { started_at, .. } = container.state else { return };
-        let age = self.host.clock.now().duration_since(started_at);
-        let subject = probes::Subject {
-            model: self.model.clone(),
-            unit: unit.clone(),
-            id: container.id.clone(),
-            address: self.address(),
-            age: age.try_into().unwrap_or(Duration::ZERO),
-        };
-        let stop = CancellationToken::new();
-        self.probing.insert((container.id.clone(), kind), stop.clone());
-        let (mailbox, id) = (self.mailbox.clone(), container.id.clone());
-        let tell = move |good| {
-            mailbox.send(Event::Probe { id: id.clone(), kind, good });
-            kind == ProbeKind::Readiness || (kind == ProbeKind::Liveness && good)
-        };
-        let watch = probes::watch(self.host.clone(), kind, subject, tell);
-        self.spawn_detached(async move {
-            tokio::select! {
-                () = watch => {}
-                () = stop.cancelled() => {}
-            }
-        });
     }
 
     /// The address at which probes and hooks find the pod.

@@ -75,6 +75,8 @@ pub struct Rated {
 /// Takes samples and remembers the last one.
 #[derive(Default)]
 pub struct Sampler {
+    /// The counters behind `/metrics/probes`.
+    pub(crate) probes: crate::runtime::metrics::ProbeCounts,
     known: parking_lot::Mutex<HashMap<String, Known>>,
     /// Whoever asks while another measures gets the same answer.
     last: tokio::sync::Mutex<Option<Arc<Rated>>>,

@@ -57,13 +57,7 @@ impl Worker {
             }
         }
         self.health.retain(|id, _| live.contains(id));
-        self.probing.retain(|(id, _), stop| {
-            let stays = live.contains(id);
-            if !stays {
-                stop.cancel();
-            }
-            stays
-        });
+        self.probing.retain(|(id, _), _| live.contains(id));
         for (unit, container) in ended {
             if !self.words.contains_key(&container.id) {
                 // Only once; the text follows.

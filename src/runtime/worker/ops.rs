@@ -157,6 +157,11 @@ impl Start {
         for id in &self.remove {
             self.host.engine.remove(id).await.ok();
         }
+        if let Some(old) = self.attempt.checked_sub(KEPT_ATTEMPTS as u32) {
+            let pod_dir = self.host.config.pod_dir(self.model.pod.uid());
+            let file = assemble::termination_file(&pod_dir, self.unit.name(), old);
+            tokio::fs::remove_file(file).await.ok();
+        }
         let prepare = async {
             let snapshot = self.snapshot().await.map_err(|error| self.config_error(error))?;
             let image =

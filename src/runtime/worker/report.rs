@@ -131,6 +131,7 @@ impl Worker {
         let uid = self.model.pod.uid().to_owned();
         self.host.sources.release(&uid);
         self.host.images.forget(&uid);
+        self.host.stats.probes.forget(&uid);
         self.spawn_detached(ops::forget(self.host.clone(), uid));
         self.mailbox.left.store(true, std::sync::atomic::Ordering::SeqCst);
         self.ended = true;

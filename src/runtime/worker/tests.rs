@@ -4,6 +4,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use serde_json::json;
 
 use super::*;
+use crate::runtime::engine::State;
 use crate::runtime::pods::tests::model;
 use crate::runtime::tests::Rig;
 use crate::stdx::tasks::Tasks;
@@ -65,5 +66,16 @@ async fn a_pod_that_was_ending_lives_on_when_the_cluster_is_restored() {
     worker.take(Event::Pod(Seen { object: alive, at: 8 })).await;
     assert_eq!((worker.end(), worker.grace), (None, 30));
     assert!(!worker.starts.is_cancelled());
+    tasks.shutdown().await;
+}
+
+#[tokio::test]
+async fn a_retry_time_that_has_passed_does_not_make_the_worker_spin() {
+    let (rig, tasks) = (Rig::new(), Tasks::new());
+    let mut worker = worker(&rig, &tasks);
+    worker.busy.insert("main".to_owned());
+    (worker.write_held, worker.renew) = (Some(Timestamp::UNIX_EPOCH), Some(Timestamp::UNIX_EPOCH));
+    worker.take(Event::Gone).await;
+    assert_eq!(worker.step(), None);
     tasks.shutdown().await;
 }

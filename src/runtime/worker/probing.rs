@@ -1,0 +1,91 @@
+//! The probers of a pod: at most one task for each container and kind of probe.
+//!
+//! The worker holds a guard for each prober, and dropping the guard ends the task. So a prober that
+//! the worker has forgotten cannot keep running.
+
+use std::time::Duration;
+
+use tokio::sync::watch;
+use tokio_util::sync::{CancellationToken, DropGuard};
+
+use super::{Event, Worker};
+use crate::runtime::assemble;
+use crate::runtime::engine::State;
+use crate::runtime::plan::{self, Failed};
+use crate::runtime::probes::{self, ProbeKind, Subject};
+
+impl Worker {
+    /// Records a changed probe result. The prober stays registered until its container ends.
+    pub(super) fn take_probe(&mut self, id: &str, kind: ProbeKind, good: bool) {
+        let Some(health) = self.health.get_mut(id) else { return };
+        match (kind, good) {
+            (ProbeKind::Startup, true) => health.started = true,
+            (ProbeKind::Startup, false) => health.failed = Some(Failed::Startup),
+            (ProbeKind::Readiness, good) => health.ready = good,
+            (ProbeKind::Liveness, true) => {}
+            (ProbeKind::Liveness, false) => health.failed = Some(Failed::Liveness),
+        }
+    }
+
+    /// Starts the probers that are missing. A terminating pod keeps only its readiness probers.
+    pub(super) fn probe(&mut self) {
+        if self.end().is_some() {
+            self.probing.retain(|(_, kind), _| *kind == ProbeKind::Readiness);
+            return;
+        }
+        for unit in &self.model.units {
+            if !assemble::has_life(unit.kind) || self.busy.contains(unit.name()) {
+                continue;
+            }
+            let Some(container) = plan::newest(&self.attempts, unit.name()) else { continue };
+            let State::Running { started_at, .. } = container.state else { continue };
+            let Some(health) = self.health.get(&container.id) else { continue };
+            if health.failed.is_some() || self.sandbox_id.is_none() {
+                continue;
+            }
+            for kind in ProbeKind::ALL {
+                let due = (kind == ProbeKind::Startup) != health.started;
+                let key = (container.id.clone(), kind);
+                if !due || kind.of(unit).is_none() || self.probing.contains_key(&key) {
+                    continue;
+                }
+                let age = self.host.clock.now().duration_since(started_at);
+                let subject = Subject {
+                    model: self.model.clone(),
+                    unit: unit.clone(),
+                    id: container.id.clone(),
+                    address: self.address(),
+                    age: age.try_into().unwrap_or(Duration::ZERO),
+                };
+                let guard = self.start_prober(kind, subject);
+                self.probing.insert(key, guard);
+            }
+        }
+    }
+
+    fn start_prober(&self, kind: ProbeKind, subject: Subject) -> DropGuard {
+        let (events, id) = (self.mailbox.sender.clone(), subject.id.clone());
+        let (publish, mut results) = watch::channel(false);
+        let prober = probes::watch(self.host.clone(), kind, subject, move |good| {
+            publish.send_replace(good);
+            kind == ProbeKind::Readiness || (kind == ProbeKind::Liveness && good)
+        });
+        // A result is reported only once, so it waits for room in a full mailbox.
+        let deliver = async move {
+            while results.changed().await.is_ok() {
+                let good = *results.borrow_and_update();
+                events.send(Event::Probe { id: id.clone(), kind, good }).await.ok();
+            }
+        };
+        let stop = CancellationToken::new();
+        let guard = stop.clone().drop_guard();
+        self.spawn_detached(async move {
+            tokio::select! {
+                biased;
+                () = stop.cancelled() => {}
+                _ = futures::future::join(prober, deliver) => {}
+            }
+        });
+        guard
+    }
+}
