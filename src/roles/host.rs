@@ -20,6 +20,7 @@ use crate::runtime::docker::DockerEngine;
 use crate::runtime::engine::Engine;
 use crate::runtime::leftovers::{self, Made};
 use crate::runtime::volumes::STORAGE;
+use crate::runtime::log_links::LogLinks;
 use crate::store::encryption_of;
 
 /// Free bytes below which a data directory is too small: the store's own reserve and some images'
@@ -294,6 +295,7 @@ impl Inventory {
             }
             Err(error) => found.unknown.push(format!("mounts: {error}")),
         }
+        found.lines.extend(LogLinks::of(&options.data_dir).describe());
         match net::inventory() {
             Ok(lines) => found.lines.extend(lines),
             Err(error) => found.unknown.push(format!("network: {error:#}")),
@@ -380,6 +382,7 @@ pub async fn uninstall(options: UninstallOptions) -> anyhow::Result<i32> {
 
 /// Removes as much as it can; each failure is told, and what is left is listed afterwards.
 async fn remove(host: &HostOptions, kept: &[PathBuf]) {
+    tell("log links", LogLinks::of(&host.data_dir).remove_all());
     let engine = match DockerEngine::new(&host.docker_host) {
         Ok(engine) => Made::find(&engine, &host.node_name).await.map(|made| (engine, made)),
         Err(error) => Err(error),

@@ -167,7 +167,7 @@ pub async fn start(plan: Plan, tasks: &Tasks) -> anyhow::Result<Started> {
         node.listen(listener);
     }
     node.set_storage_dir(plan.data_dir.join(runtime::volumes::STORAGE));
-    node.start();
+    node.with_log_links(runtime::log_links::LogLinks::of(&plan.data_dir)).start();
     Ok(Started { streams, network })
 }
 

@@ -283,6 +283,7 @@ fn mounts(
         });
     }
     own_files(unit, parts, &pod_dir, &mut mounts)?;
+    super::nested_mounts::prepare(model, parts.volumes, &mounts)?;
     Ok(mounts)
 }
 

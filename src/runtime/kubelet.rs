@@ -18,6 +18,7 @@ use tokio::sync::{mpsc, watch};
 use super::engine::{Container, EngineEvent, SharedEngine};
 use super::images::Images;
 use super::listener::{self, Listener};
+use super::log_links::LogLinks;
 use super::sources::Sources;
 use super::turns::Turns;
 use super::worker::{Event, Mailbox, Worker};
@@ -54,6 +55,7 @@ type Roster = Arc<Mutex<BTreeMap<String, Mailbox>>>;
 pub struct Node {
     pub(super) host: SharedHost,
     roster: Roster,
+    log_links: Option<LogLinks>,
 }
 
 impl Node {
@@ -100,7 +102,7 @@ impl Node {
             recorder,
             machine,
         };
-        Ok(Self { host: Arc::new(host), roster })
+        Ok(Self { host: Arc::new(host), roster, log_links: None })
     }
 
     /// The way to this node's logs, exec and the like.
@@ -113,15 +115,21 @@ impl Node {
         listener::serve(&self.host, listener);
     }
 
+    /// Also maintains links to the containers' log files.
+    pub(crate) fn with_log_links(self, links: LogLinks) -> Self {
+        Self { log_links: Some(links), ..self }
+    }
+
     /// Starts the node's tasks; they stop with the supervisor that it was built under.
     pub fn start(self) {
         let (tasks, host) = (self.host.tasks.clone(), self.host.clone());
         let (up, health) = watch::channel(Err("the container engine has not answered yet".into()));
         let (sender, from_engine) = mpsc::channel(ENGINE_EVENTS_MAX);
-        let up = Arc::new(up);
+        let (up, links) = (Arc::new(up), self.log_links);
         tasks.spawn_loop("container engine", ENGINE_RETRY, move || {
             let (host, up, sender) = (host.clone(), up.clone(), sender.clone());
-            async move { follow_engine(&host, &up, &sender).await }
+            let links = links.clone();
+            async move { follow_engine(&host, &up, &sender, links.as_ref()).await }
         });
         node::start(&self.host, health);
         let tasks = self.host.tasks.clone();
@@ -150,7 +158,11 @@ async fn follow_engine(
     host: &Host,
     up: &watch::Sender<Result<(), String>>,
     sender: &mpsc::Sender<FromEngine>,
+    links: Option<&LogLinks>,
 ) -> anyhow::Result<()> {
+    let forward = |message| async move {
+        anyhow::Ok(sender.send(link_logs(host, links, message).await?).await?)
+    };
     let result = async {
         let info = host.engine.info().await?;
         *host.engine_info.write() = info;
@@ -158,18 +170,18 @@ async fn follow_engine(
         let name = &host.config.name;
         let mut events = host.engine.events(labels::NODE, name).await?;
         // After the stream stands: nothing can happen in between unseen.
-        sender.send(FromEngine::Listed(host.engine.list(labels::NODE, name).await?)).await?;
+        forward(FromEngine::Listed(host.engine.list(labels::NODE, name).await?)).await?;
         let _ = up.send_if_modified(|state| std::mem::replace(state, Ok(())).is_err());
         let mut relist = tokio::time::interval_at(tokio::time::Instant::now() + RELIST, RELIST);
         loop {
             tokio::select! {
                 event = events.next() => match event {
-                    Some(event) => sender.send(FromEngine::Event(event?)).await?,
+                    Some(event) => forward(FromEngine::Event(event?)).await?,
                     None => anyhow::bail!("the stream of events ended"),
                 },
                 _ = relist.tick() => {
                     let all = host.engine.list(labels::NODE, name).await?;
-                    sender.send(FromEngine::Listed(all)).await?;
+                    forward(FromEngine::Listed(all)).await?;
                 }
             }
         }
@@ -179,6 +191,24 @@ async fn follow_engine(
         let _ = up.send_replace(Err(format!("container runtime is down: {error:#}")));
     }
     end
+}
+
+/// Updates the log links for a message from the engine, and returns the message.
+async fn link_logs(
+    host: &Host,
+    links: Option<&LogLinks>,
+    message: FromEngine,
+) -> anyhow::Result<FromEngine> {
+    let Some(links) = links.cloned() else { return Ok(message) };
+    let docker = host.engine_info.read().root.clone();
+    let update = move || {
+        match &message {
+            FromEngine::Listed(all) => links.sync(Path::new(&docker), all),
+            FromEngine::Event(event) => links.apply(Path::new(&docker), event),
+        }
+        message
+    };
+    Ok(tokio::task::spawn_blocking(update).await?)
 }
 
 /// The loop's own state.

@@ -158,7 +158,8 @@ fn link_names(dir: &Path, files: &Files) -> io::Result<()> {
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
         let name = entry.file_name().to_string_lossy().into_owned();
-        if !name.starts_with("..") && !names.contains(&name) {
+        // What is not a link is the mount point of another volume.
+        if !name.starts_with("..") && !names.contains(&name) && entry.file_type()?.is_symlink() {
             fs::remove_file(entry.path())?;
         }
     }
