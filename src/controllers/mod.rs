@@ -67,6 +67,7 @@ pub struct ServedKind {
 /// The kinds that the API serves now, custom ones included; each resource in one version.
 pub type Kinds = Arc<dyn Fn() -> Vec<ServedKind> + Send + Sync>;
 
+pub(crate) use certificates::serving as kubelet_serving;
 pub use certificates::{IDENTITY_KEY, Sign};
 pub use kubernetes_service::ApiServers;
 

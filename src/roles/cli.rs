@@ -26,7 +26,7 @@ pub enum Command {
     /// Run a master: store, API server, scheduler, controllers, and a node of its own
     Server(Box<ServerOptions>),
     /// Run a node whose masters are elsewhere
-    Agent(Box<Agent>),
+    Agent(Box<AgentOptions>),
     /// Look after the tokens with which machines join
     Token(Box<token::Token>),
     /// Look after the masters of a cluster
@@ -46,6 +46,17 @@ pub enum Command {
         /// The shell
         shell: clap_complete::Shell,
     },
+}
+
+/// The flags of `clusterd agent`.
+#[derive(Args, Clone, Debug)]
+pub struct AgentOptions {
+    /// The node and its masters.
+    #[command(flatten)]
+    pub options: Agent,
+    /// Port on which collectors scrape this node's metrics; 0 opens none
+    #[arg(long, value_name = "PORT", default_value_t = config::KUBELET_PORT)]
+    pub kubelet_port: u16,
 }
 
 /// Where things of ours lie on this host.

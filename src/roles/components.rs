@@ -166,7 +166,22 @@ async fn controllers(around: &Around, tasks: &Tasks) -> anyhow::Result<()> {
         sign: around.sign.clone(),
     };
     controllers::run_with(&context, !around.disabled.contains(&Feature::LocalStorage), tasks);
+    controllers::kubelet_serving::start(&context, api_addresses(around), tasks);
     Ok(())
+}
+
+/// The addresses for which no agent gets a serving certificate.
+fn api_addresses(around: &Around) -> controllers::kubelet_serving::Reserved {
+    let (options, store) = (around.options.clone(), around.store.clone());
+    Box::new(move |ip| {
+        let masters = super::masters::book::records(&store);
+        options.service_cidr.contains(ip)
+            || options.cluster_cidr.contains(ip)
+            || options.tls_san.contains(&ip.to_string())
+            || options.node_ip() == ip
+            || options.advertise_address == Some(ip.into())
+            || masters.values().any(|master| !master.removed && master.ip() == Some(ip.into()))
+    })
 }
 
 async fn scheduler(around: &Around, tasks: &Tasks) -> anyhow::Result<()> {
@@ -217,6 +232,8 @@ async fn node(around: &Around, tasks: &Tasks) -> anyhow::Result<()> {
         informers: around.informers.clone(),
         clock: around.clock.clone(),
     };
+    let client = around.client(&bootstrap::apiserver_user().name);
+    super::control_plane_label::keep(name.clone(), around.informers.of(), client, tasks);
     let started = node::start(plan, tasks).await?;
     around.nodes.join(&name, started.streams.clone());
     let (credentials, masters) = (around.node_credentials.clone(), around.other_masters.clone());

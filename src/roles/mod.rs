@@ -8,6 +8,7 @@ mod alarms;
 mod apiservers;
 mod cli;
 mod components;
+mod control_plane_label;
 pub mod ctl;
 mod encryption;
 mod etcd;
@@ -60,11 +61,12 @@ pub fn main(arguments: Vec<OsString>) -> i32 {
             run(server::run(options, disable), 0)
         }
         Command::Agent(options) => {
+            let cli::AgentOptions { options, kubelet_port } = *options;
             if let Err(error) = options.validate() {
                 return bad_config(&error);
             }
             start_logging(options.log_format, options.verbose);
-            run(agent::run(*options), 0)
+            run(agent::run(options, kubelet_port), 0)
         }
         Command::Token(options) => run(token::run(*options), 2),
         Command::Member(options) => run(masters::command::run(*options), 2),

@@ -19,6 +19,7 @@ use super::support::wait::{show_end, text, within};
 use crate::support::skipped;
 
 mod identity;
+mod kubelet_port;
 mod masters;
 mod restore;
 
@@ -239,7 +240,7 @@ fn a_machine_joins_and_is_reached_though_nothing_listens_on_it() {
     let Some((mut master, mut agent)) = pair("reach") else { return };
     master.start_server();
     let token = new_token(&master, &agent);
-    agent.start_agent(&["--token-file", &token, "--node-label", "rack=4"]);
+    agent.start_agent(&["--token-file", &token, "--node-label", "rack=4", "--kubelet-port=0"]);
     let node = agent.node.clone();
     eventually("the node is there", || master.try_ctl(&format!("get node {node}")).ok());
     master.ctl(&format!("wait node/{node} --for=condition=Ready --timeout=120s"));

@@ -38,7 +38,14 @@ pub struct Certificates {
 impl Certificates {
     /// Believes what one authority signs.
     pub fn new(authority: &Authority, clock: SharedClock) -> Result<Self, String> {
-        let roots = authority.roots().map_err(|error| error.to_string())?;
+        Self::with_roots(authority.roots().map_err(|error| error.to_string())?, clock)
+    }
+
+    /// Trusts these CA certificates.
+    pub(crate) fn with_roots(
+        roots: rustls::RootCertStore,
+        clock: SharedClock,
+    ) -> Result<Self, String> {
         let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider())
             .build()
             .map_err(|error| error.to_string())?;

@@ -92,6 +92,13 @@ impl SigningRequest {
         }
     }
 
+    /// The IPv4 address that is requested, if it is the only alternative name.
+    pub(crate) fn sole_address(&self) -> Option<std::net::Ipv4Addr> {
+        // A sequence of one iPAddress: the bytes that would be signed.
+        let address = self.alternative_names.as_ref()?.strip_prefix(&[SEQUENCE, 6, 0x87, 4])?;
+        <[u8; 4]>::try_from(address).ok().map(Into::into)
+    }
+
     /// Names the key that the request is signed with.
     pub fn key_id(&self) -> String {
         key_id(&self.public_key)

@@ -117,7 +117,7 @@ async fn may(csr: &CertificateSigningRequest, subresource: &str, pass: &Pass) ->
 }
 
 /// Adds a decision to a request.
-async fn decide(
+pub(super) async fn decide(
     csr: &CertificateSigningRequest,
     kind: &str,
     reason: &str,

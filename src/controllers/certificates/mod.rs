@@ -6,6 +6,7 @@
 
 mod approve;
 mod clean;
+pub(crate) mod serving;
 mod sign;
 
 use k8s_openapi::api::certificates::v1::CertificateSigningRequest;

@@ -25,7 +25,7 @@ use crate::stdx::tasks::{RESTART, Tasks};
 use super::join;
 
 /// The certificate's age is looked at when it is due, and at least this often: clocks are set.
-const RENEWAL_CHECK_INTERVAL: Duration = Duration::from_secs(3600);
+pub(super) const RENEWAL_CHECK_INTERVAL: Duration = Duration::from_secs(3600);
 /// It is renewed when less than its life divided by this is left.
 const RENEW_BELOW_FRACTION: i64 = 3;
 /// What is said when that came too late.
@@ -110,14 +110,14 @@ pub fn user_of(node: &str) -> String {
 }
 
 /// What of a certificate counts here.
-struct Facts {
+pub(super) struct Facts {
     user: String,
     start: i64,
     end: i64,
 }
 
 impl Facts {
-    fn of(pem: &str) -> Option<Self> {
+    pub(super) fn of(pem: &str) -> Option<Self> {
         let der = CertificateDer::from_pem_slice(pem.as_bytes()).ok()?;
         let (_, parsed) = x509_parser::parse_x509_certificate(&der).ok()?;
         let user = pki::common_name(parsed.subject())?.to_owned();
@@ -127,7 +127,7 @@ impl Facts {
     }
 
     /// How long it need not be renewed; `None` when it is due.
-    fn until_renewal(&self, now: Timestamp) -> Option<Duration> {
+    pub(super) fn until_renewal(&self, now: Timestamp) -> Option<Duration> {
         let due = self.end - (self.end - self.start) / RENEW_BELOW_FRACTION;
         let left = u64::try_from(due - now.as_second()).ok()?;
         (left > 0).then(|| Duration::from_secs(left))

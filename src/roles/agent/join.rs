@@ -219,7 +219,7 @@ async fn compare_clocks(http: &Http) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn requests() -> Gvr {
+pub(super) fn requests() -> Gvr {
     Gvr::new("certificates.k8s.io", "v1", "certificatesigningrequests")
 }
 
@@ -239,8 +239,16 @@ pub async fn certificate(http: &Http, node: &str, key: &KeyPair) -> anyhow::Resu
     });
     let all = Target::all(&requests(), "");
     let made = http.create(&all, body, &WriteOptions::default()).await?;
-    let name = meta::name(&made).to_owned();
-    let waiting = decision(http, &name, meta::resource_version(&made).to_owned());
+    wait_for_certificate(http, meta::name(&made), meta::resource_version(&made).to_owned()).await
+}
+
+/// Waits until the request `name` is signed, watching from `revision`.
+pub(super) async fn wait_for_certificate(
+    http: &Http,
+    name: &str,
+    revision: String,
+) -> anyhow::Result<String> {
+    let waiting = decision(http, name, revision);
     tokio::pin!(waiting);
     tokio::select! {
         decided = &mut waiting => return decided,
@@ -285,7 +293,11 @@ fn verdict(request: &Value) -> Option<anyhow::Result<String>> {
     if let Some(condition) = against {
         let why = meta::text(condition, &["message"]);
         let why = if why.is_empty() { "an administrator denied it" } else { why };
-        return Some(Err(anyhow::anyhow!("this machine may not join: {why}")));
+        let what = match meta::text(request, &["spec", "signerName"]) {
+            crate::controllers::kubelet_serving::SIGNER => "no serving certificate was issued",
+            _ => "this machine may not join",
+        };
+        return Some(Err(anyhow::anyhow!("{what}: {why}")));
     }
     let certificate = meta::text(request, &["status", "certificate"]);
     if certificate.is_empty() {

@@ -6,6 +6,7 @@
 
 pub(super) mod identity;
 pub(super) mod join;
+mod kubelet_port;
 mod masters;
 pub mod tunnel;
 
@@ -46,12 +47,12 @@ const RETRY: Backoff =
     Backoff::new(std::time::Duration::from_millis(500), std::time::Duration::from_secs(15));
 
 /// Runs until a signal or a fatal failure; a second signal forces.
-pub async fn run(options: Agent) -> anyhow::Result<i32> {
+pub async fn run(options: Agent, kubelet_port: u16) -> anyhow::Result<i32> {
     let tasks = Tasks::new();
     let mut signals = Signals::new()?;
     let stop = tasks.stop_token();
     let end = tokio::select! {
-        started = start(&options, &tasks) => match started {
+        started = start(&options, kubelet_port, &tasks) => match started {
             Ok(()) => tokio::select! {
                 () = signals.next() => Ok(()),
                 () = stop.cancelled() => Ok(()),
@@ -73,7 +74,7 @@ pub async fn run(options: Agent) -> anyhow::Result<i32> {
     }
 }
 
-async fn start(options: &Agent, tasks: &Tasks) -> anyhow::Result<()> {
+async fn start(options: &Agent, port: u16, tasks: &Tasks) -> anyhow::Result<()> {
     let began = std::time::Instant::now();
     let clock = SystemClock::shared();
     let name = options.node_name()?;
@@ -92,16 +93,19 @@ async fn start(options: &Agent, tasks: &Tasks) -> anyhow::Result<()> {
     let kept = Kept::open(Arc::new(http.clone()), &directory.join(KEPT), tasks)?;
     let client: SharedClient = Arc::new(kept);
     let informers = Informers::new(client.clone(), tasks);
-    let masters = masters.follow(apiservers::follow(informers.of(), "", tasks), http, tasks);
+    let masters =
+        masters.follow(apiservers::follow(informers.of(), "", tasks), http.clone(), tasks);
     let cluster = cluster(&client, &directory, tasks).await?;
+    let (ip, ca_pem) = (options.node_ip(), identity.pinned().ca_pem);
+    let owner = kubelet_port::Owner { name: name.clone(), ip, ca_pem, http, clock: clock.clone() };
+    let kubelet = kubelet_port::open(port, owner, &directory, tasks).await;
     let plan = node::Plan {
         name: name.clone(),
-        ip: options.node_ip(),
+        ip,
         data_dir: options.data_dir.clone(),
         docker_host: options.docker_host.clone(),
-        // Masters come by the tunnel; nobody else has to reach an agent.
-        kubelet: None,
-        kubelet_port: 0,
+        kubelet_port: if kubelet.is_some() { port } else { 0 },
+        kubelet,
         labels: options.labels()?,
         annotations: [(IDENTITY_KEY.to_owned(), identity.key_id())].into(),
         taints: options.taints()?,
