@@ -19,8 +19,8 @@ use crate::runtime::csi::kubelet_dir;
 use crate::runtime::docker::DockerEngine;
 use crate::runtime::engine::Engine;
 use crate::runtime::leftovers::{self, Made};
-use crate::runtime::volumes::STORAGE;
 use crate::runtime::log_links::LogLinks;
+use crate::runtime::volumes::STORAGE;
 use crate::store::encryption_of;
 
 /// Free bytes below which a data directory is too small: the store's own reserve and some images'

@@ -145,9 +145,12 @@ pub async fn answer(host: &SharedHost, request: Request<NodeBody>) -> Result<Res
         }
         ["metrics", "resource"] => Ok(text(METRICS, stats::metrics::resource(host).await)),
         ["metrics", "cadvisor"] => Ok(text(METRICS, stats::metrics::cadvisor(host).await)),
-        ["metrics"] => {
-            Ok(text(METRICS, stats::volumes::metrics(host).await + &stats::metrics::own(host) + &metrics::kubelet(host)))
-        }
+        ["metrics"] => Ok(text(
+            METRICS,
+            stats::volumes::metrics(host).await
+                + &stats::metrics::own(host)
+                + &metrics::kubelet(host),
+        )),
         ["metrics", "probes"] => Ok(text(METRICS, metrics::probes(host))),
         _ => Err(Status::no_such_path()),
     }
