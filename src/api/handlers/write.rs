@@ -349,10 +349,18 @@ async fn judge(
     let mut new = next(Some(&old))?;
     prepare::place(call, &mut new)?;
     check_preconditions(call, &mut new, &old)?;
+    let is_node_status = kind.gvk.group.is_empty()
+        && kind.resource == "nodes"
+        && call.attributes.subresource == "status";
+    let sent_spec = new.get("spec").filter(|_| is_node_status).cloned();
     prepare::carry_over(call, &mut new, &old);
     prepare::defaults_of_changed(call, &mut new, &old);
     dedup_owners(call, &mut new, "");
-    let new = (rules.track)(Some(&old), new)?;
+    let mut new = (rules.track)(Some(&old), new)?;
+    if let Some(spec) = sent_spec {
+        // NodeRestriction refuses taints sent here. `prepare::update` restores the stored spec.
+        new["spec"] = spec;
+    }
     let mut admission = Admission::new(call, Operation::Update, name, Some(old.clone()), dry_run)
         .with_options(rules.options);
     let mut new = admission.mutate(new).await?;

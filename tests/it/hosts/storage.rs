@@ -1,6 +1,8 @@
-//! A StatefulSet on local-path volumes, on two real hosts.
+//! A StatefulSet on local-path volumes, on two real hosts, and what a real master permits.
 
 use super::{Cluster, eventually, host_of};
+use crate::support::lan::Lan;
+use crate::support::wait::text;
 
 const SET: &str = "apiVersion: apps/v1
 kind: StatefulSet
@@ -74,4 +76,33 @@ fn local_path_data_outlives_pods_and_goes_with_its_claim() {
     cluster.must(&["start", "host2"]);
     wait_for_count(&cluster, "persistentvolumes", 0);
     assert_eq!(volumes_on(&cluster, "host2"), 0);
+}
+
+#[test]
+fn disabling_local_storage_removes_the_class() {
+    let Some(mut lan) = Lan::start(1) else { return };
+    let master = &mut lan.masters[0];
+    eventually("the class", || master.json("get storageclasses")["items"].get(0).cloned());
+    master.end(rustix::process::Signal::TERM);
+    master.start("--disable local-storage");
+    master.ready();
+    eventually("no class", || {
+        master.json("get storageclasses")["items"][0].is_null().then_some(())
+    });
+}
+
+#[test]
+fn a_node_cannot_send_taints_with_its_status() {
+    let Some(lan) = Lan::start(1) else { return };
+    let (master, file) = (&lan.masters[0], lan.masters[0].path("node.yaml"));
+    std::fs::write(&file, "apiVersion: v1\nkind: Node\nmetadata: {name: one}").unwrap();
+    master.json(&format!("create -f {}", file.display()));
+    let patch = "ctl patch node one --subresource status --type merge";
+    let node = "--as system:node:one --as-group system:nodes";
+    master.must(&format!("{patch} {node} -p {}", r#"{"status":{"volumesInUse":["v"]}}"#));
+    let taints = r#"{"spec":{"taints":[{"key":"sent","effect":"NoSchedule"}]}}"#;
+    let refused = text(&master.run(&format!("{patch} {node} -p {taints}")));
+    assert!(refused.contains("is not allowed to modify taints"), "{refused}");
+    master.must(&format!("{patch} -p {taints}"));
+    assert!(!master.json("get node one")["spec"].to_string().contains("sent"));
 }
