@@ -140,7 +140,9 @@ impl Client for RoutingClient {
             line if line.starts_with('{') => event(line.as_bytes()),
             _ => Err(Status::internal("a watch event is not a JSON object")),
         });
-        Ok(events.take_until(tokio::time::sleep(WATCH_LIFETIME)).boxed())
+        // As an error, the end makes the caller back off from a backend that closes watches at once.
+        let end = futures::stream::iter([Err(Status::unavailable("the backend closed the watch"))]);
+        Ok(events.chain(end).take_until(tokio::time::sleep(WATCH_LIFETIME)).boxed())
     }
 
     async fn create(&self, target: &Target, body: Value, options: &WriteOptions) -> Result<Value> {
