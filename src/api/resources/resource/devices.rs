@@ -6,6 +6,7 @@ use super::super::field::{Errors, Field};
 use super::super::podspec::sources::driver_name;
 use super::super::{names, validate};
 use crate::object::Value;
+use crate::object::cel::{Env, Expression, Type};
 use crate::object::status::FieldError;
 
 /// Requests, constraints, configurations and selectors in one list; attributes of one device.
@@ -126,6 +127,15 @@ fn selector(selector: &Field, out: &mut Errors) {
         out.push(cel.required(""));
     } else if expression.text().len() > BYTES_MAX {
         out.push(expression.too_long(BYTES_MAX));
+    } else {
+        let globals = [("device", Some(Type::Dyn(0)))];
+        match Expression::compile(expression.text(), Env { globals: &globals, ..Env::default() }) {
+            Ok(compiled) if matches!(compiled.result_type(), Type::Bool | Type::Dyn(_)) => {}
+            Ok(_) => out.push(expression.invalid("must evaluate to bool or the unknown type")),
+            // Only device selectors have this macro, and our compiler does not know it.
+            Err(_) if expression.text().contains("cel.bind(") => {}
+            Err(why) => out.push(expression.invalid(format!("compilation failed: {why}"))),
+        }
     }
 }
 
