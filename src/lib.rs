@@ -15,7 +15,7 @@
 //! | layer | folder | what it is |
 //! |---|---|---|
 //! | L0 | [`stdx`] | clock, task supervisor, back-off, limits, ids, address ranges, SPDY: cluster-blind |
-//! | L1 | [`object`] | objects as pure values: meta, selectors, Status, schema table, patches |
+//! | L1 | [`object`] | objects as pure values: meta, selectors, Status, schemas, patches, CEL |
 //! | L2 | [`store`] | revisioned key-value store on Raft and RocksDB: bytes and revisions only |
 //! | L2 | [`client`] | the `Client` trait through which components meet; over HTTPS; kept on disk; a fake |
 //! | L3 | [`api`] | the API server: chain, router, a handler a verb, a small strategy a kind |
@@ -23,7 +23,7 @@
 //! | L4 | [`reconcile`] | informers, work queue, controller driver, change executor, events |
 //! | L5 | [`controllers`] | one file or folder each and one line in a list |
 //! | L5 | [`scheduler`] | queue, node table, pure cycle, plug-ins, preemption |
-//! | L5 | [`runtime`] | the node: pod workers over a container engine (Docker), exec and its kin, figures |
+//! | L5 | [`runtime`] | the node: pod workers over a container engine (Docker), volumes and CSI, exec, metrics |
 //! | L5 | [`net`] | the node's links, the way to other nodes, Service rules in nftables, DNS |
 //! | L6 | [`roles`] [`config`] | the command line and what runs where: server, agent, `clusterd ctl` |
 //!
@@ -72,6 +72,16 @@
 //!   nothing above them needs to know.
 //! - **No node**: `controllers::node_lifecycle` marks and taints the silent one at a bounded pace,
 //!   `controllers::taint_eviction` deletes its pods, and their owners make others.
+//!
+//! # Extensions and volumes
+//!
+//! - **Custom resources**: `api::custom` turns stored definitions into kinds of the same registry, on
+//!   every master. `object::structural` prunes, defaults and validates them; `object::cel` runs their rules.
+//! - **Admission**: built-in plug-ins, then policies, then webhooks (`api::admission`). Webhooks and
+//!   aggregated APIs (`api::aggregation`) are called through `api::backend`.
+//! - **Volumes**: controllers bind, provision and attach, the scheduler selects the node, and
+//!   `runtime::volumes` mounts, through `runtime::csi` for CSI drivers.
+//! - **Formats**: a new encoding must wait for the cluster version (`store::version`, docs/upgrades.md).
 //!
 //! # Adding things
 //!
