@@ -27,27 +27,27 @@ const CLUSTERD: &str = env!("CARGO_BIN_EXE_clusterd");
 const PATIENCE: Duration = Duration::from_secs(120);
 
 /// A folder with data directories, and the server that runs on one of them.
-struct Host {
+pub struct Host {
     dir: tempfile::TempDir,
     ports: [u16; 2],
     server: Option<Child>,
 }
 
-fn eventually<T>(what: &str, look: impl FnMut() -> Option<T>) -> T {
+pub fn eventually<T>(what: &str, look: impl FnMut() -> Option<T>) -> T {
     within(PATIENCE, what, look)
 }
 
-fn free_port() -> u16 {
+pub fn free_port() -> u16 {
     TcpListener::bind(("127.0.0.1", 0)).unwrap().local_addr().unwrap().port()
 }
 
 impl Host {
-    fn new() -> Self {
+    pub fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
         Self { dir, ports: [free_port(), free_port()], server: None }
     }
 
-    fn path(&self, name: &str) -> PathBuf {
+    pub fn path(&self, name: &str) -> PathBuf {
         self.dir.path().join(name)
     }
 
@@ -63,28 +63,28 @@ impl Host {
         command
     }
 
-    fn run(&self, line: &str) -> Output {
+    pub fn run(&self, line: &str) -> Output {
         self.command(line).output().unwrap()
     }
 
-    fn must(&self, line: &str) -> String {
+    pub fn must(&self, line: &str) -> String {
         let output = self.run(line);
         assert!(output.status.success(), "{line}: {}", text(&output));
         String::from_utf8(output.stdout).unwrap()
     }
 
-    fn json(&self, line: &str) -> Value {
+    pub fn json(&self, line: &str) -> Value {
         serde_json::from_str(&self.must(line)).unwrap()
     }
 
     /// Creates something as the administrator; gives the answer.
-    fn post(&self, path: &str, body: Value) -> Value {
+    pub fn post(&self, path: &str, body: Value) -> Value {
         let access = kubeconfig::load(&self.path("kubeconfig"), None).unwrap();
         support::post(&access, path, &body)
     }
 
     /// Starts a server on a data directory; `kubeconfig` is written there.
-    fn start(&mut self, data: &str, kubeconfig: &str, more: &str) {
+    pub fn start(&mut self, data: &str, kubeconfig: &str, more: &str) {
         let log = File::options().create(true).append(true).open(self.path("log")).unwrap();
         let [port, kubelet] = self.ports;
         let line = format!(
@@ -104,7 +104,7 @@ impl Host {
         });
     }
 
-    fn stop(&mut self) {
+    pub fn stop(&mut self) {
         let mut server = self.server.take().unwrap();
         kill_process(Pid::from_child(&server), Signal::TERM).unwrap();
         assert!(server.wait().unwrap().success());
@@ -267,7 +267,7 @@ struct Moto {
 }
 
 impl Moto {
-    fn start() -> Option<Self> {
+    pub fn start() -> Option<Self> {
         let port = free_port();
         let process = Command::new("moto_server")
             .args(["-H", "127.0.0.1", "-p", &port.to_string()])

@@ -198,7 +198,6 @@ pub fn page(call: &Call, query: &Query, wish: &Wish, page: Page) -> Result<Reply
     }
 }
 
-/// A watch: one JSON document a line.
 fn protobuf_page(item: &Gvk, metadata: &Value, items: &[Bytes]) -> Result<Reply> {
     let mut decoded = Ok(());
     let mut items =

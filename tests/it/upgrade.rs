@@ -1,0 +1,96 @@
+//! The executable on data of the previous release, and on data of a newer one.
+
+use std::fs;
+
+use clusterd::object::Value;
+use clusterd::object::schema::decode::yaml_documents;
+use serde_json::json;
+
+use crate::snapshot::{Host, eventually};
+use crate::support::wait::text;
+
+const OBJECTS: &str = include_str!("../fixtures/upgrade/objects.yaml");
+const STORE: &[u8] = include_bytes!("../fixtures/upgrade/d591c38.tar.gz");
+
+fn host_with_old_data() -> Host {
+    let host = Host::new();
+    tar::Archive::new(flate2::read::GzDecoder::new(STORE)).unpack(host.path("")).unwrap();
+    host
+}
+
+/// Whether `stored` has all that `sent` has. Zero values may be left out.
+fn contains(stored: &Value, sent: &Value) -> bool {
+    match sent {
+        Value::Object(map) => map.iter().all(|(key, value)| contains(&stored[key], value)),
+        Value::Array(items) => items.iter().enumerate().all(|(i, item)| contains(&stored[i], item)),
+        _ => stored == sent || (stored.is_null() && (sent == "" || sent == false)),
+    }
+}
+
+#[test]
+fn data_of_the_previous_release_opens_whole_and_gets_the_new_features() {
+    let mut host = host_with_old_data();
+    host.start("data", "kubeconfig", "");
+    assert_eq!(host.json("ctl get configmap unflushed -o json")["data"]["a"], "b");
+    let mut invalid = Vec::new();
+    for sent in yaml_documents(OBJECTS.as_bytes()).unwrap() {
+        let name = sent["metadata"]["name"].as_str().unwrap();
+        let object = format!("{} {name}", sent["kind"].as_str().unwrap().to_lowercase());
+        let stored = host.json(&format!("ctl get {object} -o json"));
+        assert!(contains(&stored, &sent), "{stored}");
+        invalid.extend(name.starts_with("bad").then_some(object));
+    }
+    assert!(host.must("member version --raise").starts_with("Cluster version: 1\n"));
+
+    // The invalid objects do not keep the valid ones from working.
+    for line in ["ctl get widgets", "ctl get storageclass local-path"] {
+        eventually(line, || host.run(line).status.success().then_some(()));
+    }
+    let widget = json!({"apiVersion": "example.com/v1", "kind": "Widget",
+        "metadata": {"name": "w"}});
+    assert_eq!(host.post("/apis/example.com/v1/namespaces/default/widgets", widget)["size"], 3);
+    let refusal = text(&host.run("ctl create configmap refused"));
+    assert!(refusal.contains("the name is refused"), "{refusal}");
+    let openapi = host.json("ctl get --raw /openapi/v2");
+    assert!(openapi["definitions"]["com.example.v1.Widget"].is_object());
+
+    host.must("ctl scale deployment web --replicas 2");
+    let count = |kind| host.must(&format!("ctl get {kind} -o name")).lines().count();
+    eventually("a second pod", || (count("pods") >= 2).then_some(()));
+    assert_eq!(count("replicasets"), 1, "the upgrade started a rollout");
+
+    for object in invalid {
+        host.must(&format!("ctl delete {object} --wait=false"));
+        let get = format!("ctl get {object}");
+        eventually(&get, || text(&host.run(&get)).contains("not found").then_some(()));
+    }
+    host.stop();
+}
+
+#[test]
+fn data_of_a_newer_release_is_refused_and_left_unchanged() {
+    let port = crate::snapshot::free_port();
+    let server = format!("server --disable-agent --bind-address 127.0.0.1 --https-port {port}");
+    let agent = format!("agent --join https://127.0.0.1:{port}");
+    for (file, content, command) in [
+        ("data/store/format-version", "2\n", &*server),
+        ("data/store/format-version", "2\n", "member recover --others-are-gone"),
+        ("data/format-version", "2\n", &*server),
+        ("data/format-version", "2\n", &*agent),
+        ("backup", "clusterd snapshot, format 2\n", "snapshot restore ./backup"),
+    ] {
+        let host = host_with_old_data();
+        fs::write(host.path(file), content).unwrap();
+        let contents = || {
+            let mut archive = tar::Builder::new(Vec::new());
+            archive.append_dir_all(".", host.path("")).unwrap();
+            archive.into_inner().unwrap()
+        };
+        let before = contents();
+        let data = host.path(if file == "backup" { "new" } else { "data" });
+        let output = host.run(&format!("{command} --data-dir {}", data.display()));
+        assert!(text(&output).contains("written by a newer release"), "{}", text(&output));
+        assert_eq!(output.status.code(), Some(1));
+        assert!(contents() == before, "{command} changed the directory");
+    }
+}
