@@ -142,7 +142,13 @@ async fn every_operation_is_reviewed_with_its_own_kind() {
     let binding = json!({"metadata": {"name": "p"}, "target": {"name": "n"}});
     for (line, body, expected, pointer, value) in [
         ("POST pods?dryRun=All", pod(), "CREATE Pod", "/dryRun", json!(true)),
-        ("PATCH pods/p?fieldManager=m", pod(), "UPDATE Pod", "/options/fieldManager", json!("m")),
+        (
+            "PATCH pods/p?fieldManager=m",
+            json!({}),
+            "UPDATE Pod",
+            "/options/fieldManager",
+            json!("m"),
+        ),
         ("PATCH pods/p/status", pod(), "UPDATE Pod", "/subResource", json!("status")),
         ("DELETE pods", Value::Null, "DELETE Pod", "/oldObject/metadata/name", json!("p")),
         (
