@@ -11,6 +11,7 @@ mod fuzz;
 pub mod gvk;
 pub mod jsonpath;
 pub mod meta;
+pub(crate) mod names;
 pub mod patch;
 pub mod quantity;
 pub mod schedule;

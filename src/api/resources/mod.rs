@@ -21,7 +21,6 @@ mod field;
 mod fill;
 mod flowcontrol;
 mod list;
-mod names;
 mod networking;
 mod node;
 mod podspec;
@@ -39,7 +38,7 @@ use std::sync::Arc;
 
 use super::kind::{Kind, Strategy, Subresource};
 use super::metrics;
-use crate::object::Gvk;
+use crate::object::{Gvk, names};
 
 /// The verbs of a persisted resource, in discovery's order.
 const VERBS: &[&str] =

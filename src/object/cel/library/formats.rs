@@ -5,7 +5,7 @@ use base64::engine::general_purpose::STANDARD;
 
 use super::url::Url;
 use super::{Cost, Function, UNIT, Val, function, no_overload, time};
-use crate::object::selector::{is_dns_label, is_dns_subdomain, is_label_value, is_qualified_name};
+use crate::object::names;
 
 macro_rules! named {
     ($name:literal) => {
@@ -32,8 +32,8 @@ pub(super) const FUNCTIONS: &[Function] = &[
     }),
     function("validate", ".NamedFormat string > ?[string]", Cost::Validate, |a, _| {
         let Val::Format(format) = a[0] else { return Err(no_overload()) };
-        let errors = error(format, a[1].text()?).map(|error| Val::list(vec![Val::string(error)]));
-        Val::optional(errors.transpose()?)
+        let errors: Vec<Val> = errors(format, a[1].text()?).into_iter().map(Val::string).collect();
+Val::optional((!errors.is_empty()).then(|| Val::list(errors)).transpose()?)
     }),
 ];
 
@@ -42,32 +42,17 @@ fn by_name(wanted: &str) -> Option<&'static str> {
     names.find(|name| *name == wanted && wanted != "named")
 }
 
-fn error(format: &str, text: &str) -> Option<String> {
+fn errors(format: &str, text: &str) -> Vec<String> {
     if let Some(format) = format.strip_suffix("Prefix") {
         let stem = text.strip_suffix('-').filter(|stem| !stem.is_empty());
-        return error(format, &stem.map_or_else(|| text.to_owned(), |stem| format!("{stem}a")));
+        return errors(format, &stem.map_or_else(|| text.to_owned(), |stem| format!("{stem}a")));
     }
     let (valid, why) = match format {
-        "dns1123Label" => (
-            is_dns_label(text),
-            "a lowercase RFC 1123 label must consist of at most 63 lower case alphanumeric characters or '-', and must start and end with an alphanumeric character",
-        ),
-        "dns1123Subdomain" => (
-            is_dns_subdomain(text),
-            "a lowercase RFC 1123 subdomain must consist of at most 253 lower case alphanumeric characters, '-' or '.', and must start and end with an alphanumeric character",
-        ),
-        "dns1035Label" => (
-            is_dns_label(text) && text.starts_with(char::is_alphabetic),
-            "a DNS-1035 label must consist of at most 63 lower case alphanumeric characters or '-', start with an alphabetic character, and end with an alphanumeric character",
-        ),
-        "qualifiedName" => (
-            is_qualified_name(text),
-            "a qualified name must consist of at most 63 alphanumeric characters, '-', '_' or '.', and must start and end with an alphanumeric character, with an optional DNS subdomain prefix and '/'",
-        ),
-        "labelValue" => (
-            is_label_value(text),
-            "a valid label must be an empty string or consist of at most 63 alphanumeric characters, '-', '_' or '.', and must start and end with an alphanumeric character",
-        ),
+"dns1123Label" => return names::dns_label(text),
+"dns1123Subdomain" => return names::dns_subdomain(text),
+"dns1035Label" => return names::dns_1035_label(text),
+"qualifiedName" => return names::qualified_name(text),
+"labelValue" => return names::label_value(text),
         "uuid" => (
             text.len() <= 36 && uuid::Uuid::try_parse(text).is_ok(),
             "does not match the UUID format",
@@ -75,7 +60,7 @@ fn error(format: &str, text: &str) -> Option<String> {
         "byte" => (!text.is_empty() && STANDARD.decode(text).is_ok(), "invalid base64"),
         "date" => (text.len() == 10 && text.parse::<jiff::civil::Date>().is_ok(), "invalid date"),
         "datetime" => (time::timestamp(text).is_some(), "invalid datetime"),
-        _ => return Url::parse(text).err(),
+        _ => return Vec::from_iter(Url::parse(text).err()),
     };
-    (!valid).then(|| why.to_owned())
+    Vec::from_iter((!valid).then(|| why.to_owned()))
 }

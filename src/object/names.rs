@@ -9,7 +9,7 @@ use std::net::IpAddr;
 use crate::object::selector::{is_dns_label, is_dns_subdomain, is_label_value};
 
 /// A check of a text that lists its faults.
-pub(super) type Format = fn(&str) -> Vec<String>;
+pub(crate) type Format = fn(&str) -> Vec<String>;
 
 const LABEL_MAX: usize = 63;
 const SUBDOMAIN_MAX: usize = 253;
@@ -35,7 +35,7 @@ fn is_subdomain_shape(text: &str) -> bool {
 }
 
 /// RFC 1123 label.
-pub(super) fn dns_label(text: &str) -> Vec<String> {
+pub(crate) fn dns_label(text: &str) -> Vec<String> {
     if is_dns_label(text) {
         return Vec::new();
     }
@@ -57,7 +57,7 @@ pub(super) fn dns_label(text: &str) -> Vec<String> {
 }
 
 /// RFC 1123 subdomain.
-pub(super) fn dns_subdomain(text: &str) -> Vec<String> {
+pub(crate) fn dns_subdomain(text: &str) -> Vec<String> {
     subdomain_faults(text, "characters")
 }
 
@@ -82,7 +82,7 @@ fn subdomain_faults(text: &str, unit: &str) -> Vec<String> {
 }
 
 /// A subdomain whose labels may hold underscores (DNS search paths).
-pub(super) fn dns_subdomain_with_underscore(text: &str) -> Vec<String> {
+pub(crate) fn dns_subdomain_with_underscore(text: &str) -> Vec<String> {
     let part_is_good = |part: &str| {
         let part = part.strip_prefix('_').unwrap_or(part);
         is_label_shape(&part.replace('_', "-"))
@@ -104,7 +104,7 @@ pub(super) fn dns_subdomain_with_underscore(text: &str) -> Vec<String> {
 }
 
 /// RFC 1035 label: a letter first.
-pub(super) fn dns_1035_label(text: &str) -> Vec<String> {
+pub(crate) fn dns_1035_label(text: &str) -> Vec<String> {
     let mut faults = Vec::new();
     if text.len() > LABEL_MAX {
         faults.push(too_long(LABEL_MAX));
@@ -121,7 +121,7 @@ pub(super) fn dns_1035_label(text: &str) -> Vec<String> {
 }
 
 /// `*.` and a subdomain.
-pub(super) fn wildcard_subdomain(text: &str) -> Vec<String> {
+pub(crate) fn wildcard_subdomain(text: &str) -> Vec<String> {
     let mut faults = Vec::new();
     if text.len() > SUBDOMAIN_MAX {
         faults.push(too_long(SUBDOMAIN_MAX));
@@ -152,7 +152,7 @@ fn is_name_part(text: &str) -> bool {
 }
 
 /// A label's key: `[prefix/]name`.
-pub(super) fn qualified_name(text: &str) -> Vec<String> {
+pub(crate) fn qualified_name(text: &str) -> Vec<String> {
     let mut faults = Vec::new();
     let mut parts = text.split('/');
     let (first, second, third) = (parts.next().unwrap_or(""), parts.next(), parts.next());
@@ -184,7 +184,7 @@ pub(super) fn qualified_name(text: &str) -> Vec<String> {
 }
 
 /// A label's value.
-pub(super) fn label_value(text: &str) -> Vec<String> {
+pub(crate) fn label_value(text: &str) -> Vec<String> {
     if is_label_value(text) {
         return Vec::new();
     }
@@ -205,7 +205,7 @@ pub(super) fn label_value(text: &str) -> Vec<String> {
 }
 
 /// The name of a port.
-pub(super) fn port_name(text: &str) -> Vec<String> {
+pub(crate) fn port_name(text: &str) -> Vec<String> {
     let mut faults = Vec::new();
     let mut fault_if = |wrong: bool, fault: &str| {
         if wrong {
@@ -237,7 +237,7 @@ fn dot_faults(text: &str) -> Option<String> {
 }
 
 /// A key of a ConfigMap or Secret.
-pub(super) fn config_key(text: &str) -> Vec<String> {
+pub(crate) fn config_key(text: &str) -> Vec<String> {
     let mut faults = Vec::new();
     if text.len() > SUBDOMAIN_MAX {
         faults.push(too_long(SUBDOMAIN_MAX));
@@ -256,7 +256,7 @@ pub(super) fn config_key(text: &str) -> Vec<String> {
 }
 
 /// The name of an environment variable: any printable ASCII but `=`.
-pub(super) fn env_name(text: &str) -> Vec<String> {
+pub(crate) fn env_name(text: &str) -> Vec<String> {
     let mut faults = Vec::new();
     if text.is_empty() {
         faults.push("environment variable name must be non-empty".to_owned());
@@ -272,7 +272,7 @@ pub(super) fn env_name(text: &str) -> Vec<String> {
 }
 
 /// The name of an HTTP header.
-pub(super) fn header_name(text: &str) -> Vec<String> {
+pub(crate) fn header_name(text: &str) -> Vec<String> {
     let known = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-';
     if !text.is_empty() && text.bytes().all(known) {
         return Vec::new();
@@ -285,7 +285,7 @@ pub(super) fn header_name(text: &str) -> Vec<String> {
 }
 
 /// An IP address.
-pub(super) fn ip(text: &str) -> Vec<String> {
+pub(crate) fn ip(text: &str) -> Vec<String> {
     match text.parse::<IpAddr>() {
         Ok(IpAddr::V6(address)) if address.to_ipv4_mapped().is_some() => {
             vec!["must not be an IPv4-mapped IPv6 address".to_owned()]
@@ -309,7 +309,7 @@ fn without_leading_zeros(text: &str) -> String {
 }
 
 /// Network and prefix length of a CIDR.
-pub(super) fn parse_cidr(text: &str) -> Option<(IpAddr, u8)> {
+pub(crate) fn parse_cidr(text: &str) -> Option<(IpAddr, u8)> {
     let (address, length) = text.split_once('/')?;
     let address: IpAddr = address.parse().ok()?;
     let plain = !length.is_empty() && length.bytes().all(|byte| byte.is_ascii_digit());
@@ -318,7 +318,7 @@ pub(super) fn parse_cidr(text: &str) -> Option<(IpAddr, u8)> {
 }
 
 /// The address with the bits beyond the prefix cleared.
-pub(super) fn masked(address: IpAddr, length: u8) -> IpAddr {
+pub(crate) fn masked(address: IpAddr, length: u8) -> IpAddr {
     match address {
         IpAddr::V4(v4) => {
             let mask = u32::MAX.checked_shl(32 - u32::from(length)).unwrap_or(0);
@@ -332,7 +332,7 @@ pub(super) fn masked(address: IpAddr, length: u8) -> IpAddr {
 }
 
 /// A CIDR whose bits beyond the prefix are zero.
-pub(super) fn cidr(text: &str) -> Vec<String> {
+pub(crate) fn cidr(text: &str) -> Vec<String> {
     let Some((address, length)) = parse_cidr(text) else {
         return vec!["must be a valid CIDR value, (e.g. 10.9.8.0/24 or 2001:db8::/64)".to_owned()];
     };
@@ -344,12 +344,12 @@ pub(super) fn cidr(text: &str) -> Vec<String> {
 }
 
 /// A port's number.
-pub(super) fn port_number(port: i64) -> Option<&'static str> {
+pub(crate) fn port_number(port: i64) -> Option<&'static str> {
     (!(1..=65_535).contains(&port)).then_some("must be between 1 and 65535, inclusive")
 }
 
 /// A percentage, as in "25%".
-pub(super) fn percent(text: &str) -> Vec<String> {
+pub(crate) fn percent(text: &str) -> Vec<String> {
     let digits = text.strip_suffix('%').unwrap_or("");
     if !digits.is_empty() && digits.bytes().all(|byte| byte.is_ascii_digit()) {
         return Vec::new();
@@ -362,7 +362,7 @@ pub(super) fn percent(text: &str) -> Vec<String> {
 }
 
 /// A name that may stand as one segment of a URL's path (RBAC objects).
-pub(super) fn path_segment(text: &str) -> Vec<String> {
+pub(crate) fn path_segment(text: &str) -> Vec<String> {
     if text == "." || text == ".." {
         return vec![format!("may not be '{text}'")];
     }
@@ -374,7 +374,7 @@ pub(super) fn path_segment(text: &str) -> Vec<String> {
 }
 
 /// The first fault of a name.
-pub(super) fn first(format: Format, name: &str) -> Option<String> {
+pub(crate) fn first(format: Format, name: &str) -> Option<String> {
     format(name).into_iter().next()
 }
 
