@@ -3,7 +3,7 @@
 use clusterd::object::Value;
 use serde_json::json;
 
-use crate::support::api::{Answer, Server};
+use crate::support::api::{Answer, JSON, Server, read};
 
 const GROUP: &str = "/apis/admissionregistration.k8s.io/v1";
 const MAPS: &str = "/api/v1/namespaces/default/configmaps";
@@ -227,5 +227,82 @@ async fn invalid_expressions_are_rejected_and_type_errors_reported_in_the_status
         assert_eq!(warning["fieldRef"], "spec.validations[0].expression");
         assert!(warning["warning"].as_str().unwrap().contains("applied to '(int, string)'"));
     }
+    server.stop().await;
+}
+
+#[tokio::test]
+async fn parameters_and_authorization_checks_use_the_permissions_of_the_user() {
+    let server = Server::start().await;
+    let post = async |path: &str, body: Value| {
+        let request = http::Request::post(path).header(JSON.0, JSON.1);
+        read(server.send("no-secrets", request.body(body.to_string().into_bytes()).unwrap()).await)
+            .await
+    };
+    let check = "authorizer.group('').resource('secrets').check('get').allowed()";
+    for (name, kind, code, text) in
+        [("a", "ConfigMap", 201, ""), ("b", "Secret", 422, "permission")]
+    {
+        let policy = json!({
+            "paramKind": {"apiVersion": "v1", "kind": kind},
+            "matchConstraints": rules("configmaps"),
+            "validations": [{"expression": check}],
+        });
+        install(&server, name, policy.clone(), deny()).await;
+        let mut binding = deny();
+        binding["policyName"] = name.into();
+        binding["paramRef"] = json!({"name": "x", "parameterNotFoundAction": "Allow"});
+        for (resource, spec) in [("policies", policy), ("policybindings", binding)] {
+            let path = format!("{GROUP}/validatingadmission{resource}?dryRun=All");
+            expect(post(&path, named("own", spec)).await, code, text);
+        }
+    }
+    let map = json!({"metadata": {"name": "a"}});
+    expect(post(MAPS, map.clone()).await, 422, "failed expression");
+    expect(server.post(MAPS, map).await, 201, "");
+    server.stop().await;
+}
+
+#[tokio::test]
+async fn custom_resources_are_parameters_and_are_mutated_in_the_matched_version() {
+    use futures::StreamExt;
+    const DEFINITIONS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
+    let server = Server::start().await;
+    let texts = json!({"type": "object", "additionalProperties": {"type": "string"}});
+    let schema = json!({"openAPIV3Schema": {"type": "object", "properties": {"spec": texts}}});
+    let versions = ["v1", "v2"].map(
+        |name| json!({"name": name, "served": true, "storage": name == "v1", "schema": schema}),
+    );
+    let definition = json!({
+        "group": "a.io", "scope": "Cluster", "versions": versions,
+        "names": {"plural": "widgets", "kind": "Widget"},
+    });
+    expect(server.post(DEFINITIONS, named("widgets.a.io", definition)).await, 201, "");
+    let events = server.follow(&format!("{DEFINITIONS}?watch=1")).await;
+    assert!(
+        events.any(|(_, it)| async move { it.to_string().contains("InitialNamesAccepted") }).await
+    );
+    let create = async |name: &str| {
+        let mut widget = named(name, json!({"own": name}));
+        (widget["apiVersion"], widget["kind"]) = ("a.io/v1".into(), "Widget".into());
+        expect(server.post("/apis/a.io/v1/widgets", widget).await, 201, "").value
+    };
+    create("param").await;
+    let rule = json!({"apiGroups": ["a.io"], "apiVersions": ["v2"], "operations": ["*"], "resources": ["*"]});
+    let policy = json!({
+        "paramKind": {"apiVersion": "a.io/v2", "kind": "Widget"},
+        "matchConstraints": {"resourceRules": [rule]},
+        "reinvocationPolicy": "Never",
+        "mutations": [apply("Object{spec: {'object': object.apiVersion, 'param': params.apiVersion}}")],
+    });
+    install(
+        &server,
+        "p",
+        policy,
+        json!({"paramRef": {"name": "param", "parameterNotFoundAction": "Deny"}}),
+    )
+    .await;
+    let widget = create("a").await;
+    assert_eq!(widget["apiVersion"], "a.io/v1");
+    assert_eq!(widget["spec"], json!({"own": "a", "object": "a.io/v2", "param": "a.io/v2"}));
     server.stop().await;
 }

@@ -11,6 +11,8 @@ use super::{DEPTH_MAX, Env, Expression, Type, go_regex};
 use crate::object::Value;
 
 pub(super) const VARIABLES: &str = "kubernetes.variables";
+/// The years 1 to 9999.
+const UNIX_SECONDS: std::ops::Range<i64> = -62_135_596_800..253_402_300_800;
 const TYPE_NAMES: &str = "bool int uint double string bytes list map null_type type optional_type \
                           google.protobuf.Duration google.protobuf.Timestamp net.IP net.CIDR";
 
@@ -194,6 +196,8 @@ impl<'a> Checker<'a> {
                 // The sum of an empty list depends on the static type.
                 args.push(Node { op: Op::Constant(ty.to_string().into()), ty: Type::STRING });
             }
+            // cel-go knows the cost of `a.matches(b)`, but not that of `matches(a, b)`.
+            let ambiguous = ambiguous || (function.name == "matches" && !member);
             return Node { op: Op::Call { function, args: args.into(), ambiguous }, ty };
         }
         if matches!(function.name, "_&&_" | "_||_") {
@@ -217,6 +221,13 @@ impl<'a> Checker<'a> {
 
     /// Reports literal arguments that would fail in every evaluation.
     fn check_literals(&mut self, function: &str, args: &mut [Node], ids: &[u64]) {
+        if let [arg] = args
+            && let Some(number) = arg.constant().and_then(Value::as_i64)
+            && (function == "duration"
+                || (function == "timestamp" && !UNIX_SECONDS.contains(&number)))
+        {
+            self.error(ids[0], format!("invalid {function} argument"));
+        }
         let at = usize::from(matches!(function, "matches" | "find" | "findAll"));
         let Some(text) = args.get(at).and_then(|arg| arg.constant()?.as_str()) else { return };
         let valid = match function {

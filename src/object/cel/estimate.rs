@@ -139,6 +139,9 @@ impl<'a> Estimator<'a> {
                 let keys = collection(30, &self.nodes(&mut entries.iter().map(|it| &it.0)));
                 collection(keys.cost, &self.nodes(&mut entries.iter().map(|it| &it.1.value)))
             }
+            Op::Call { function, args, ambiguous: true } if function.cost == Cost::Regex => {
+                Estimate::new(collection(1, &self.nodes(&mut args.iter())).cost, None)
+            }
             Op::Call { function, args, .. } => {
                 let estimates = self.nodes(&mut args.iter());
                 self.call(function, args, &estimates)

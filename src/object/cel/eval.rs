@@ -53,6 +53,11 @@ impl<'a> Evaluator<'a> {
         left.map_or(Err(EvalError::Budget), |_| result)
     }
 
+    /// The bytes copied or compared so far.
+    pub(crate) fn work(&self) -> usize {
+        self.meter.work as usize
+    }
+
     fn eval(&mut self, node: &'a Node) -> Result<Val<'a>> {
         // The checker bounds one expression, but variables can refer to each other.
         if self.depth > DEPTH_MAX {
@@ -169,10 +174,11 @@ impl<'a> Evaluator<'a> {
     }
 
     fn or(&mut self, args: &'a [Node], unwrap: bool) -> Result<Val<'a>> {
-        let first = self.eval(&args[0])?;
-        match first.option()? {
-            Some(value) => Ok(if unwrap { value } else { first }),
-            None => self.eval(&args[1]),
+        match self.eval(&args[0])? {
+            Val::Optional(None) => self.eval(&args[1]),
+            Val::Optional(Some(value)) if unwrap => Ok((*value).clone()),
+            // As in cel-go, a value that is no optional passes through.
+            first => Ok(first),
         }
     }
 

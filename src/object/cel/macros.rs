@@ -11,7 +11,7 @@ fn loop_shape(name: &str, args: usize) -> Option<(LoopKind, usize)> {
     Some(match (name, args) {
         ("all", 2 | 3) => (LoopKind::All, args - 1),
         ("exists", 2 | 3) => (LoopKind::Exists, args - 1),
-        ("exists_one" | "existsOne", 2 | 3) => (LoopKind::ExistsOne, args - 1),
+        ("exists_one", 2 | 3) | ("existsOne", 3) => (LoopKind::ExistsOne, args - 1),
         ("map", 2 | 3) | ("filter", 2) => (LoopKind::List, 1),
         ("transformList", 3 | 4) => (LoopKind::List, 2),
         ("transformMap", 3 | 4) => (LoopKind::Map, 2),

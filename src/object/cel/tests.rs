@@ -112,6 +112,7 @@ fn rules_share_a_budget() {
 fn estimates_follow_the_schema() {
     for (source, expected) in [
         ("self.count > 1", 3),
+        ("matches(self.long, 'a')", 3),
         ("self.name.contains('a')", 6),
         ("self.long.contains('a')", 314_575),
         ("self.tags.all(t, t.matches('^[a-z]+$'))", 73),

@@ -43,6 +43,14 @@ impl Authorizer for ByToken {
     async fn authorize(&self, what: &Attributes) -> Decision {
         match what.user.name.as_str() {
             "nobody" | "system:anonymous" => Decision::NoOpinion(String::new()),
+            "no-secrets"
+                if what
+                    .gvr
+                    .as_ref()
+                    .is_some_and(|gvr| ["*", "secrets"].contains(&&*gvr.resource)) =>
+            {
+                Decision::NoOpinion(String::new())
+            }
             _ => Decision::Allow(String::new()),
         }
     }

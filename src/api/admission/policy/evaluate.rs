@@ -8,6 +8,7 @@ use crate::api::admission::Request;
 use crate::api::admission::chain::Context;
 use crate::api::admission::matching::Match;
 use crate::api::admission::review::{self, Versioned};
+use crate::api::offload;
 use crate::object::Value;
 use crate::object::cel::{Access, EvalError, Evaluator, Val, Variables, Verdict};
 
@@ -53,7 +54,7 @@ impl Input<'_> {
             scope.uses_request.then(|| review::admission_request(self.cx, self.request, self.at));
         let mut decided: Vec<(Access, Verdict)> = Vec::new();
         loop {
-            let undecided = {
+            let (result, undecided, work) = {
                 let undecided = OnceCell::new();
                 let authorize = |access: Access| match decided.iter().find(|it| it.0 == access) {
                     Some((_, verdict)) => verdict.clone(),
@@ -66,9 +67,11 @@ impl Input<'_> {
                 evaluator.variables = scope.variables;
                 evaluator.authorize = Some(&authorize);
                 let result = run(subject, &mut evaluator);
-                let Some(access) = undecided.get() else { return result };
-                access.clone()
+                (result, undecided.get().cloned(), evaluator.work())
             };
+            // After one expensive evaluation, the request's others leave the worker threads.
+            offload::if_large(work / 16).await;
+            let Some(undecided) = undecided else { return result };
             let verdict =
                 access::decide(self.cx.api, &self.request.attributes.user, &undecided).await;
             decided.push((undecided, verdict));

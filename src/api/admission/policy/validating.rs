@@ -183,3 +183,45 @@ fn audit(request: &Request, invocation: &Invocation, key: &str, value: &str) {
         "admission policy audit"
     );
 }
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn violations(spec: Value) -> Vec<(String, String)> {
+        let policy = Policy::new(&json!({"spec": spec}));
+        let mut evaluator = Evaluator::new(Vec::new(), COST_BUDGET);
+        evaluator.variables = policy.programs().compiler.scope().variables;
+        run(&policy, &mut evaluator).violations
+    }
+
+    /// Earlier releases stored expressions without compiling them.
+    #[test]
+    fn a_stored_policy_that_does_not_compile_follows_its_failure_policy() {
+        for (expression, text) in
+            [("1 +", "compilation error"), ("variables.a == 1", "fails to compile")]
+        {
+            let mut spec = json!({
+                "variables": [{"name": "a", "expression": "variables.a"}],
+                "validations": [{"expression": expression}],
+            });
+            assert!(violations(spec.clone())[0].0.contains(text));
+            spec["failurePolicy"] = "Ignore".into();
+            assert!(violations(spec).is_empty());
+        }
+    }
+
+    #[test]
+    fn a_cycle_of_variables_is_an_error() {
+        let found = violations(json!({
+            "variables": [
+                {"name": "a", "expression": "1"},
+                {"name": "a", "expression": "variables.a"},
+            ],
+            "validations": [{"expression": "variables.a == 1"}],
+        }));
+        assert!(found[0].0.contains("recursion limit exceeded"));
+    }
+}

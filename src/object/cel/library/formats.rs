@@ -33,7 +33,7 @@ pub(super) const FUNCTIONS: &[Function] = &[
     function("validate", ".NamedFormat string > ?[string]", Cost::Validate, |a, _| {
         let Val::Format(format) = a[0] else { return Err(no_overload()) };
         let errors: Vec<Val> = errors(format, a[1].text()?).into_iter().map(Val::string).collect();
-Val::optional((!errors.is_empty()).then(|| Val::list(errors)).transpose()?)
+        Val::optional((!errors.is_empty()).then(|| Val::list(errors)).transpose()?)
     }),
 ];
 
@@ -48,11 +48,11 @@ fn errors(format: &str, text: &str) -> Vec<String> {
         return errors(format, &stem.map_or_else(|| text.to_owned(), |stem| format!("{stem}a")));
     }
     let (valid, why) = match format {
-"dns1123Label" => return names::dns_label(text),
-"dns1123Subdomain" => return names::dns_subdomain(text),
-"dns1035Label" => return names::dns_1035_label(text),
-"qualifiedName" => return names::qualified_name(text),
-"labelValue" => return names::label_value(text),
+        "dns1123Label" => return names::dns_label(text),
+        "dns1123Subdomain" => return names::dns_subdomain(text),
+        "dns1035Label" => return names::dns_1035_label(text),
+        "qualifiedName" => return names::qualified_name(text),
+        "labelValue" => return names::label_value(text),
         "uuid" => (
             text.len() <= 36 && uuid::Uuid::try_parse(text).is_ok(),
             "does not match the UUID format",

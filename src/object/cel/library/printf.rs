@@ -40,7 +40,7 @@ fn render(value: &Val, verb: char, precision: usize, meter: &mut Meter) -> Resul
         ('s', ..) => display(value, false, meter)?,
         ('X', ..) => render(value, 'x', precision, meter)?.to_ascii_uppercase(),
         ('f', _, Some(number)) => grouped(format!("{number:.precision$}")),
-        ('e', _, Some(number)) => convert::go_exponent(format!("{number:.precision$e}")),
+        ('e', _, Some(number)) => scientific(number),
         (_, Val::Int(number), _) => {
             let digits = render(&Val::Uint(number.unsigned_abs()), verb, precision, meter)?;
             if *number < 0 { format!("-{digits}") } else { digits }
@@ -57,6 +57,14 @@ fn render(value: &Val, verb: char, precision: usize, meter: &mut Meter) -> Resul
             return Err(failed(format!("error during formatting: %{verb} cannot format {ty}")));
         }
     })
+}
+
+/// `3.140000×10⁰⁰`, whatever the precision, as upstream prints it.
+fn scientific(number: f64) -> String {
+    let text = convert::go_exponent(format!("{number:.6e}"));
+    let Some((digits, power)) = text.split_once('e') else { return text };
+    let raised = |character: char| "⁰¹²³⁴⁵⁶⁷⁸⁹⁻".chars().nth("0123456789-".find(character)?);
+    format!("{digits}×10{}", power.chars().filter_map(raised).collect::<String>())
 }
 
 /// Adds thousands separators: upstream formats for the locale en-US.
