@@ -1,6 +1,6 @@
 //! CSIStorageCapacity.
 
-use super::super::columns::{Cell, col};
+use super::super::columns::{CREATED_AT, Cell};
 use super::super::declared::Declared;
 use super::super::rules::Rule;
 
@@ -13,7 +13,7 @@ pub(in super::super) const CSI_STORAGE_CAPACITY: Declared = Declared {
     ],
     immutable: &["nodeTopology", "storageClassName"],
     unconditional: false,
-    columns: &[col("StorageClassName"), col("Capacity")],
-    cells: &[Cell::Text(&["storageClassName"]), Cell::Or(&["capacity"], "<unset>")],
+    columns: &[CREATED_AT],
+    cells: &[Cell::CREATED_AT],
     ..Declared::NONE
 };

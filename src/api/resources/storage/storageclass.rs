@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
-use super::super::columns::{AGE, Cell, boolean, col, name_column};
+use super::super::columns::{AGE, Cell, col, name_column};
 use super::super::declared::Declared;
 use super::super::field::{Errors, Field};
 use super::super::fill::fill;
@@ -44,7 +44,7 @@ const DECLARED: Declared = Declared {
         col("Provisioner"),
         col("ReclaimPolicy"),
         col("VolumeBindingMode"),
-        boolean("AllowVolumeExpansion"),
+        col("AllowVolumeExpansion"),
         AGE,
     ],
     cells: &[

@@ -5,7 +5,7 @@ use jiff::Timestamp;
 use super::super::declared::Declared;
 use super::super::field::{Errors, Field};
 use crate::api::kind::{Column, Strategy, Write};
-use crate::object::Value;
+use crate::object::{Value, meta};
 
 /// A storage kind.
 pub(in super::super) struct StorageKind {
@@ -24,7 +24,14 @@ impl Strategy for StorageKind {
     }
 
     fn counts_generation(&self) -> bool {
-        self.declared.counts_generation()
+        false
+    }
+
+    /// Upstream starts a CSIDriver without a generation, and counts changes from there.
+    fn prepare_update(&self, _write: &Write<'_>, new: &mut Value, old: &Value) {
+        if self.declared.generation && new["spec"] != old["spec"] {
+            meta::set(new, &["metadata", "generation"], meta::generation(old) + 1);
+        }
     }
 
     fn allows_unconditional_update(&self) -> bool {

@@ -9,6 +9,7 @@ use super::super::field::{Errors, Field};
 use super::super::rules::Rule;
 use super::super::validate;
 use super::strategy::StorageKind;
+use crate::api::kind::Column;
 
 const METADATA_BYTES_MAX: usize = 256 * 1024;
 const MESSAGE_BYTES_MAX: usize = 1024;
@@ -27,7 +28,13 @@ const DECLARED: Declared = Declared {
     immutable: &["spec"],
     unconditional: false,
     new_status: || Some(json!({ "attached": false })),
-    columns: &[col("Attacher"), col("PV"), col("Node"), boolean("Attached"), AGE],
+    columns: &[
+        Column { format: "name", ..col("Attacher") },
+        col("PV"),
+        col("Node"),
+        boolean("Attached"),
+        AGE,
+    ],
     cells: &[
         Cell::Text(&["spec", "attacher"]),
         Cell::Text(&["spec", "source", "persistentVolumeName"]),
