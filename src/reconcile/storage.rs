@@ -199,7 +199,8 @@ static PODS_BY_CLAIM: IndexBy<Pod> =
 static VOLUMES_BY_CLAIM: IndexBy<PersistentVolume> =
     IndexBy(|volume| claim_key(volume).iter().map(ObjectKey::to_string).collect());
 static FREE_BY_CLASS: IndexBy<PersistentVolume> = IndexBy(|volume| {
-    let free = claim_ref(volume).is_none() && volume.phase() == "Available";
+    // New volumes count too, or a claim would get the default class before they are `Available`.
+    let free = claim_ref(volume).is_none() && matches!(volume.phase(), "Available" | "Pending");
     Vec::from_iter(free.then(|| volume.class().to_owned()))
 });
 static ATTACHMENTS_BY_NODE: IndexBy<VolumeAttachment> =

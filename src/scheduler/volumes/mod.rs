@@ -149,8 +149,12 @@ impl Scheduler {
 
     fn retry_refused(&self, plugin: &'static str) {
         let now = self.context.clock.monotonic();
+        let queue = &mut self.state.lock().queue;
+        if queue.is_empty() {
+            return;
+        }
         // Every volume plug-in listens for node events, so that list has all of their pods.
-        self.state.lock().queue.happened(&[EventKind::Node], now, |_, by| by.contains(&plugin));
+        queue.happened(&[EventKind::Node], now, |_, by| by.contains(&plugin));
         self.wake.notify_one();
     }
 }

@@ -25,6 +25,17 @@ spec:
   - metadata: {name: data}
     spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 16Mi}}}
 ";
+/// A node with every permission (`ctl patch` reads the status first): only admission limits it.
+const NODE: &str = "apiVersion: v1
+kind: Node
+metadata: {name: one}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata: {name: one}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: cluster-admin}
+subjects: [{kind: User, name: 'system:node:one'}]
+";
 const PODS: [&str; 2] = ["db-0", "db-1"];
 
 /// Runs a shell command in `/data` as the pod's container sees it. The image has no shell.
@@ -95,8 +106,8 @@ fn disabling_local_storage_removes_the_class() {
 fn a_node_cannot_send_taints_with_its_status() {
     let Some(lan) = Lan::start(1) else { return };
     let (master, file) = (&lan.masters[0], lan.masters[0].path("node.yaml"));
-    std::fs::write(&file, "apiVersion: v1\nkind: Node\nmetadata: {name: one}").unwrap();
-    master.json(&format!("create -f {}", file.display()));
+    std::fs::write(&file, NODE).unwrap();
+    master.must(&format!("ctl create -f {}", file.display()));
     let patch = "ctl patch node one --subresource status --type merge";
     let node = "--as system:node:one --as-group system:nodes";
     master.must(&format!("{patch} {node} -p {}", r#"{"status":{"volumesInUse":["v"]}}"#));

@@ -277,6 +277,8 @@ async fn a_volume_moves_only_when_unmounted_or_its_node_has_failed() {
     world.command("status nodes x", mounted).await;
     world.assert_at_rest().await;
     world.user("second", "c", "y").await;
+    // Events of one virtual instant get the same name, so have this one recorded again.
+    world.command("patch pods second", "metadata: {labels: {a: b}}").await;
     world.assert_event("Multi-Attach error");
     world.run("delete pods first; advance 7m").await;
     assert_eq!(world.attached_to(), ["x"]);
