@@ -24,7 +24,7 @@ use crate::stdx::ids;
 /// How far clocks may differ (go-jose's default leeway), in seconds.
 const LEEWAY_SECONDS: i64 = 60;
 /// A TokenRequest's default life, in seconds.
-const DEFAULT_LIFE_SECONDS: i64 = 3600;
+pub(crate) const DEFAULT_LIFE_SECONDS: i64 = 3600;
 /// The shortest life that may be asked for, in seconds.
 const LIFE_SECONDS_MIN: i64 = 600;
 /// The longest life that may be asked for, in seconds.

@@ -14,6 +14,7 @@ mod streams;
 use http::StatusCode;
 
 use super::admission::chain::admit_unstored;
+use super::authn::service_account::DEFAULT_LIFE_SECONDS;
 use super::body::Reply;
 use super::data::Moment;
 use super::handlers::{Request, encode, get};
@@ -21,9 +22,8 @@ use super::hooks::Asked;
 use super::kind::Subresource;
 use super::negotiate::Format;
 use super::server::Call;
-use crate::object::Gvk;
-use crate::object::Value;
 use crate::object::status::{Result, Status};
+use crate::object::{Gvk, Value, meta};
 
 const FORMATS: &[Format] = &[Format::Json, Format::Yaml, Format::Protobuf];
 
@@ -49,7 +49,7 @@ async fn posted(call: &Call, request: &mut Request) -> Result<Reply> {
     let gvk = body_kind(call)?;
     let body = request.object_of(call, &gvk, &options.field_validation).await?;
     let answer = post(call, body, options.dry_run).await?;
-    let gvk = crate::object::meta::gvk(&answer).unwrap_or(gvk);
+    let gvk = meta::gvk(&answer).unwrap_or(gvk);
     encode::value(&request.query, &wish, StatusCode::CREATED, &gvk, answer)
 }
 
@@ -62,8 +62,24 @@ fn body_kind(call: &Call) -> Result<Gvk> {
     }
 }
 
+/// Fills in what webhooks and policies expect to find in a posted object.
+fn default(call: &Call, body: &mut Value) {
+    if meta::namespace(body).is_empty() {
+        meta::set(body, &["metadata", "namespace"], call.attributes.namespace.as_str());
+    }
+    if call.attributes.subresource == "token" {
+        if meta::name(body).is_empty() {
+            meta::set(body, &["metadata", "name"], call.attributes.name.as_str());
+        }
+        if body["spec"]["expirationSeconds"].is_null() {
+            meta::set(body, &["spec", "expirationSeconds"], DEFAULT_LIFE_SECONDS);
+        }
+    }
+}
+
 /// The same for components of this process.
-pub async fn post(call: &Call, body: Value, dry_run: bool) -> Result<Value> {
+pub async fn post(call: &Call, mut body: Value, dry_run: bool) -> Result<Value> {
+    default(call, &mut body);
     match call.attributes.subresource.as_str() {
         "binding" => Ok(binding::bind(call, &body, dry_run).await?.to_value()),
         "eviction" => Ok(eviction::evict(call, &body, dry_run).await?.to_value()),

@@ -158,7 +158,13 @@ async fn every_operation_is_reviewed_with_its_own_kind() {
             "/options/gracePeriodSeconds",
             json!(3),
         ),
-        ("POST pods/p/eviction", named.clone(), "CREATE Eviction", "/name", json!("p")),
+        (
+            "POST pods/p/eviction",
+            named.clone(),
+            "CREATE Eviction",
+            "/object/metadata/namespace",
+            json!("default"),
+        ),
         ("POST pods/p/binding", binding, "CREATE Binding", "/object/target/name", json!("n")),
         (
             "POST pods/p/exec?command=ls",
@@ -172,8 +178,8 @@ async fn every_operation_is_reviewed_with_its_own_kind() {
             "POST serviceaccounts/default/token",
             json!({}),
             "CREATE TokenRequest",
-            "/oldObject",
-            Value::Null,
+            "/object/spec/expirationSeconds",
+            json!(3600),
         ),
     ] {
         let (method, path) = line.split_once(' ').unwrap();
