@@ -26,6 +26,9 @@ use crate::stdx::clock::SharedClock;
 const FINALIZER: &str = "kubernetes";
 /// Seconds that objects with finalizers are given before the next look.
 const FINALIZERS_SECONDS: i64 = 15;
+/// Seconds before a deleted namespace is emptied, as upstream. `kubectl delete -f` goes on to the
+/// objects in it and fails if they are gone.
+const GRACE_SECONDS: i64 = 5;
 /// Objects listed at once.
 const PAGE_OBJECTS: u64 = 500;
 
@@ -291,6 +294,10 @@ impl Controller for Namespaces {
         let finalizers = namespace.spec.clone().unwrap_or_default().finalizers;
         if !namespace.is_deleting() || finalizers.is_none_or(|list| list.is_empty()) {
             return Ok(Action::Await);
+        }
+        let grace = GRACE_SECONDS - self.seconds_deleting(&namespace);
+        if grace > 0 {
+            return Ok(Action::After(delay::of_seconds(grace)));
         }
         let remains = self.empty(pass, &namespace).await;
         let mut changed = (*namespace).clone();
