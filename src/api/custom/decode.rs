@@ -62,6 +62,9 @@ impl Version {
             let checked = decode::value(metadata.take(), root, lenient(how))?;
             *metadata = checked.value;
             root.default(metadata);
+            if let Some(fields) = metadata.as_object_mut() {
+                fields.retain(|_, value| value.as_str() != Some(""));
+            }
             let findings = checked.warnings.iter();
             warnings.extend(findings.map(|text| text.replacen('"', "\"metadata.", 1)));
         }

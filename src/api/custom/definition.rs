@@ -233,7 +233,10 @@ impl Spec {
     pub(super) fn apply_defaults(&self, object: &mut Value) {
         let schema = self.schema(meta::text(object, &["apiVersion"]));
         if let Some(schema) = schema.filter(|schema| schema.has_defaults()) {
+            // An older release accepted defaults for metadata, which nothing would check afterwards.
+            let metadata = meta::remove(object, &["metadata"]);
             schema.apply_defaults(object);
+            meta::set(object, &["metadata"], metadata.unwrap_or_else(|| json!({})));
         }
     }
 }

@@ -72,6 +72,13 @@ pub(super) async fn written(
     Ok((stored, bytes))
 }
 
+/// What a write of `value` would return.
+pub(super) async fn dry_run(call: &Call, value: Value) -> Result<Value> {
+    let Some(version) = call.kind.custom() else { return Ok(value) };
+    let stored = stored(call, value, &mut Vec::new()).await?;
+    version.convert_from(&call.api, stored).await
+}
+
 /// An object of one served version of a resource in another.
 pub(crate) async fn to_version(api: &Api, object: Value, from: &Kind, to: &Kind) -> Result<Value> {
     if from.gvk == to.gvk {

@@ -345,3 +345,29 @@ async fn what_a_typed_client_read_and_sends_back_changes_no_template() {
     assert_eq!(changed["metadata"]["generation"], 1);
     tasks.shutdown().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_master_that_is_behind_serves_an_established_definition_even_an_invalid_one() {
+    let masters = Masters::start().await;
+    let Masters { ways, behind, late, .. } = &masters;
+    let metadata = json!({"type": "object", "properties": {"labels": {"default": 5}}});
+    let properties = json!({"metadata": metadata, "a": {"type": "No Such!"}, "b": {"default": 1}});
+    let version = json!({"name": "v1", "served": true, "storage": true,
+        "schema": {"openAPIV3Schema": {"type": "object", "properties": properties}}});
+    let definition = json!({"metadata": {"name": "things.a.b", "uid": "u"},
+        "spec": {"group": "a.b", "scope": "Cluster", "versions": [version],
+            "names": {"plural": "things", "kind": "Thing"}},
+        "status": {"conditions": [{"type": "Established", "status": "True"}]}});
+    let key = storage::key("customresourcedefinitions", "apiextensions.k8s.io", "", "things.a.b");
+    let other = ways.masters.lock()[&3].clone();
+    ways.hold(*late);
+    let put = Op::put(key, definition.to_string());
+    other.txn(Txn::new(Keyspace::Kubernetes).then(put)).await.unwrap();
+
+    let (all, options) =
+        (Target::all(&Gvr::new("a.b", "v1", "things"), ""), WriteOptions::default());
+    let create = behind.create(&all, json!({"metadata": {"name": "x"}}), &options);
+    let created = tokio::join!(create, ways.release()).0.unwrap();
+    assert_eq!((&created["b"], &created["metadata"]["labels"]), (&json!(1), &Value::Null));
+    masters.stop().await;
+}

@@ -136,7 +136,7 @@ async fn create_once(
         if options.dry_run {
             return match view.get(&key) {
                 Some(entry) => Err(exists(call, &name, &entry)),
-                None => Ok(Written::unstored(attempt, true)),
+                None => Ok(Written::unstored(convert::dry_run(call, attempt).await?, true)),
             };
         }
         let stored = convert::stored(call, attempt, &mut companions).await?;
@@ -389,7 +389,7 @@ async fn judge(
         return Ok(Verdict::Nothing(Written { value: new, bytes, created: false }));
     }
     Ok(match dry_run {
-        true => Verdict::Nothing(Written::unstored(new, false)),
+        true => Verdict::Nothing(Written::unstored(convert::dry_run(call, new).await?, false)),
         false => Verdict::Store(new, old, companions),
     })
 }

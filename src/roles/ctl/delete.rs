@@ -105,7 +105,10 @@ impl Delete {
         let ignore = self.ignore_not_found.unwrap_or(self.all);
         let mut code = 0;
         let mut deleted = Vec::new();
-        for found in self.find(session).await? {
+        let mut all = self.find(session).await?;
+        // Definitions go last: they take their objects with them.
+        all.sort_by_key(|found| found.kind.gvr.resource == "customresourcedefinitions");
+        for found in all {
             let target = session.target(found.kind, &found.namespace, &found.name);
             match session.http.delete(&target, &options).await {
                 Ok(answer) => {

@@ -263,3 +263,15 @@ async fn a_definition_cannot_take_over_or_delete_a_built_in_resource() {
     assert_eq!(ok(server.get(&format!("{leases}/a")).await), lease);
     server.stop().await;
 }
+
+#[tokio::test]
+async fn a_default_status_is_in_the_response_of_a_create_and_of_its_dry_run() {
+    let server = serve(definition()).await;
+    let path = "/spec/versions/0/schema/openAPIV3Schema/properties/status/default";
+    set(&server, &[(path, json!({"size": 7}))]).await;
+    for query in ["?dryRun=All", ""] {
+        let created = ok(server.post(&format!("{ALL}{query}"), widget("a", json!({}))).await);
+        assert_eq!(created["status"], json!({"size": 7}), "{query}");
+    }
+    server.stop().await;
+}
