@@ -53,3 +53,19 @@ spec:
       nodeName: host2
       nodeSelector: {missing: label}
       containers: [{name: main, image: "soak/workload:1"}]
+---
+apiVersion: v1
+kind: PersistentVolumeClaim
+metadata: {name: unbound}
+spec: {storageClassName: missing, accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Mi}}}
+---
+apiVersion: apps/v1
+kind: Deployment
+metadata: {name: unbound-claim}
+spec:
+  selector: {matchLabels: {app: unbound-claim}}
+  template:
+    metadata: {labels: {app: unbound-claim, expect: Pending}}
+    spec:
+      volumes: [{name: data, persistentVolumeClaim: {claimName: unbound}}]
+      containers: [{name: main, image: "soak/workload:1", volumeMounts: [{name: data, mountPath: /data}]}]

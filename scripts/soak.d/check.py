@@ -24,7 +24,13 @@ PODS_MAX = 40
 MEMORY_MB_MAX = 200
 # How much a gauge may grow from the first to the last third of the run. Each third counts with its
 # lowest sample: work in progress raises single samples, a leak raises all.
-GROWTH_MAX = {"tasks": 8, "descriptors": 6, "threads": 8, "memory MB": 16, "objects": 10}
+GROWTH_MAX = {
+    "tasks": 8,
+    "descriptors": 6,
+    "threads": 8,
+    "memory MB": 16,
+    "objects": 10,
+}
 # How much a counter may grow: (once, while backoffs are still short; per minute).
 RATE_MAX = {
     "stored writes": (400, 60),
@@ -62,12 +68,18 @@ def count_probes(pods: list[Any]) -> dict[str, Probes]:
     counts = {}
     for pod in pods:
         spec, address = pod["spec"], pod["status"].get("podIP")
-        if label(pod, "app") != "probed" or not address or "deletionTimestamp" in pod["metadata"]:
+        if (
+            label(pod, "app") != "probed"
+            or not address
+            or "deletionTimestamp" in pod["metadata"]
+        ):
             continue
         for container in spec["initContainers"] + spec["containers"]:
             if probe := container.get("livenessProbe"):
                 with contextlib.suppress(OSError):
-                    values = map(float, request(address, int(container["args"][1]), "/").split())
+                    values = map(
+                        float, request(address, int(container["args"][1]), "/").split()
+                    )
                     name = f"{spec['nodeName']}/{container['name']}"
                     counts[name] = Probes(probe["periodSeconds"], *values)
     return counts
@@ -79,17 +91,26 @@ def violations(cluster: Cluster) -> Iterator[str]:
     if len(pods) > PODS_MAX:
         yield f"{len(pods)} pods, limit {PODS_MAX}"
     for name, seen in count_probes(pods).items():
-        if seen.startup > 1 or max(seen.readiness, seen.liveness) > seen.uptime / seen.period + 2:
+        if (
+            seen.startup > 1
+            or max(seen.readiness, seen.liveness) > seen.uptime / seen.period + 2
+        ):
             yield f"{name} is probed too often: {seen}"
     for pod in (pod for pod in pods if not label(pod, "expect")):
         status = pod["status"]
-        containers = status.get("initContainerStatuses", []) + status.get("containerStatuses", [])
+        containers = status.get("initContainerStatuses", []) + status.get(
+            "containerStatuses", []
+        )
         if any(container["restartCount"] for container in containers):
             yield f"healthy pod {pod['metadata']['name']} was restarted"
     for host in HOSTS:
         if (memory := cluster.process(host)["memory MB"]) > MEMORY_MB_MAX:
             yield f"{host} uses {memory:.0f} MB, limit {MEMORY_MB_MAX}"
-        yield from (f"{host}: {line}" for line in cluster.log(host) if re.search(" ERROR |panicked", line))
+        yield from (
+            f"{host}: {line}"
+            for line in cluster.log(host)
+            if re.search(" ERROR |panicked", line)
+        )
 
 
 def require(problems: Iterator[str]) -> None:
@@ -119,7 +140,11 @@ def unready(cluster: Cluster, **replicas: int) -> Iterator[str]:
         for condition in pod["status"].get("conditions", [])
         if (condition["type"], condition["status"]) == ("Ready", "True")
     ]
-    yield from (f"{app} is not ready" for app, count in replicas.items() if ready.count(app) != count)
+    yield from (
+        f"{app} is not ready"
+        for app, count in replicas.items()
+        if ready.count(app) != count
+    )
 
 
 def wrong_statuses(cluster: Cluster, seen: set[str]) -> Iterator[str]:
@@ -156,13 +181,23 @@ def admission_problems(cluster: Cluster) -> Iterator[str]:
 def node_problems(cluster: Cluster) -> Iterator[str]:
     """Scrapes the kubelets as a collector does, verifying their certificates."""
     for host, address in HOSTS.items():
-        for path in ("/metrics/cadvisor", "/metrics/resource", "/metrics/probes", "/stats/summary"):
+        for path in (
+            "/metrics/cadvisor",
+            "/metrics/resource",
+            "/metrics/probes",
+            "/stats/summary",
+        ):
             if "probed-" not in request(address, KUBELET_PORT, path, cluster.tls):
                 yield f"{path} of {host} lacks the probed pod"
 
 
 def sample(cluster: Cluster) -> Sample:
-    lists = ["/api/v1/pods", "/api/v1/persistentvolumes", "/apis/batch/v1/jobs", WIDGETS]
+    lists = [
+        "/api/v1/pods",
+        "/api/v1/persistentvolumes",
+        "/apis/batch/v1/jobs",
+        WIDGETS,
+    ]
     lists += ["/apis/apps/v1/replicasets", "/apis/apps/v1/controllerrevisions"]
     lists += ["/apis/discovery.k8s.io/v1/endpointslices"]
     lists += ["/apis/certificates.k8s.io/v1/certificatesigningrequests"]
@@ -175,14 +210,20 @@ def sample(cluster: Cluster) -> Sample:
         ("cluster", "write requests"): sum(
             value
             for series, value in cluster.metrics("host1", 6443).items()
-            if re.match('apiserver_request_total.*verb="(POST|PUT|PATCH|DELETE)', series)
+            if re.match(
+                'apiserver_request_total.*verb="(POST|PUT|PATCH|DELETE)', series
+            )
             and not re.search("widgets|subjectaccessreviews", series)
         ),
     }
     for host in HOSTS:
-        values.update({(host, name): value for name, value in cluster.process(host).items()})
+        values.update(
+            {(host, name): value for name, value in cluster.process(host).items()}
+        )
         values[host, "tasks"] = cluster.metrics(host, KUBELET_PORT)["clusterd_tasks"]
-        values[host, "log warnings"] = sum(" WARN " in line for line in cluster.log(host))
+        values[host, "log warnings"] = sum(
+            " WARN " in line for line in cluster.log(host)
+        )
     return values
 
 
@@ -193,7 +234,11 @@ def growth_problems(samples: list[Sample], minutes: float) -> Iterator[str]:
     for where, name in samples[0]:
         values = [one[where, name] for one in samples]
         if name in GROWTH_MAX:
-            start, end, limit = min(values[:third]), min(values[-third:]), float(GROWTH_MAX[name])
+            start, end, limit = (
+                min(values[:third]),
+                min(values[-third:]),
+                float(GROWTH_MAX[name]),
+            )
         else:
             once, per_minute = RATE_MAX[name]
             start, end, limit = values[0], values[-1], once + per_minute * minutes
@@ -202,8 +247,14 @@ def growth_problems(samples: list[Sample], minutes: float) -> Iterator[str]:
             yield f"{where}: {name} grew by {end - start:.1f}, limit {limit:.1f}"
 
 
-def probe_problems(before: dict[str, Probes], after: dict[str, Probes]) -> Iterator[str]:
-    for name in (f"{host}/{handler}" for host in HOSTS for handler in ("http", "tcp", "grpc", "exec")):
+def probe_problems(
+    before: dict[str, Probes], after: dict[str, Probes]
+) -> Iterator[str]:
+    for name in (
+        f"{host}/{handler}"
+        for host in HOSTS
+        for handler in ("http", "tcp", "grpc", "exec")
+    ):
         if name not in before or name not in after:
             yield f"{name} does not report its counts"
             continue
@@ -225,12 +276,23 @@ def cron_problems(cluster: Cluster) -> Iterator[str]:
 
 
 def leftovers(cluster: Cluster) -> Iterator[str]:
-    for resource in ("namespaces?fieldSelector=metadata.name%3D" + NAMESPACE, "persistentvolumes"):
+    for resource in (
+        "namespaces?fieldSelector=metadata.name%3D" + NAMESPACE,
+        "persistentvolumes",
+    ):
         items = cluster.api(f"/api/v1/{resource}")["items"]
         yield from (f"{item['metadata']['name']} is left" for item in items)
-    for directory in ("docker/containers", "data/node/pods", "log/pods", "log/containers"):
+    for directory in (
+        "docker/containers",
+        "data/node/pods",
+        "log/pods",
+        "log/containers",
+    ):
         for host in HOSTS:
-            yield from (f"{path} is left" for path in (cluster.hosts / host / directory).iterdir())
+            yield from (
+                f"{path} is left"
+                for path in (cluster.hosts / host / directory).iterdir()
+            )
 
 
 def apply(cluster: Cluster, file: str, **values: str) -> None:
@@ -247,8 +309,13 @@ def set_up(cluster: Cluster) -> None:
     seen: set[str] = set()
     wait(cluster, "broken workloads", lambda: wrong_statuses(cluster, seen))
     wait(cluster, "volumes", lambda: unready(cluster, database=1, collector=1))
-    uid = cluster.api(f"/api/v1/namespaces/{NAMESPACE}/pods/collector")["metadata"]["uid"]
-    files = [f"/var/log/pods/{NAMESPACE}_collector_{uid}/main/0.log", "/config/nested/password"]
+    uid = cluster.api(f"/api/v1/namespaces/{NAMESPACE}/pods/collector")["metadata"][
+        "uid"
+    ]
+    files = [
+        f"/var/log/pods/{NAMESPACE}_collector_{uid}/main/0.log",
+        "/config/nested/password",
+    ]
     wait(cluster, "kubelet ports", lambda: node_problems(cluster))
     cluster.ctl("exec", "collector", "--", "/workload", "read", *files)
     wait(cluster, "custom resources and admission", lambda: admission_problems(cluster))
@@ -281,7 +348,10 @@ def main() -> int:
         for host in HOSTS:
             print(f"--- log of {host}", *cluster.log(host)[-15:], sep="\n")
         with contextlib.suppress(OSError):
-            print(*cluster.ctl("get", "pods", "-o", "wide").splitlines()[:PODS_MAX], sep="\n")
+            print(
+                *cluster.ctl("get", "pods", "-o", "wide").splitlines()[:PODS_MAX],
+                sep="\n",
+            )
         print(f"FAILED: {error}", file=sys.stderr)
         return 1
     print("==> Passed")

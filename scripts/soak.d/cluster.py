@@ -33,7 +33,9 @@ def request(
         if body is None:
             connection.request("GET", path)
         else:
-            connection.request("POST", path, json.dumps(body), {"Content-Type": "application/json"})
+            connection.request(
+                "POST", path, json.dumps(body), {"Content-Type": "application/json"}
+            )
         response = connection.getresponse()
         text = response.read().decode()
     finally:
@@ -50,7 +52,13 @@ class Webhook(http.server.BaseHTTPRequestHandler):
 
     def do_POST(self) -> None:
         review = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
-        patch = [{"op": "add", "path": "/metadata/annotations", "value": {"webhook": "called"}}]
+        patch = [
+            {
+                "op": "add",
+                "path": "/metadata/annotations",
+                "value": {"webhook": "called"},
+            }
+        ]
         review["response"] = {
             "uid": review.pop("request")["uid"],
             "allowed": True,
@@ -78,9 +86,22 @@ class Cluster:
 
     def ctl(self, *arguments: str, stdin: str = "") -> str:
         kubeconfig = str(self.hosts / "host1/kubeconfig.yaml")
-        command = [self.executable, "ctl", "--kubeconfig", kubeconfig, "-n", NAMESPACE, *arguments]
+        command = [
+            self.executable,
+            "ctl",
+            "--kubeconfig",
+            kubeconfig,
+            "-n",
+            NAMESPACE,
+            *arguments,
+        ]
         done = subprocess.run(
-            command, input=stdin, capture_output=True, text=True, timeout=TIMEOUT_SECONDS, check=False
+            command,
+            input=stdin,
+            capture_output=True,
+            text=True,
+            timeout=TIMEOUT_SECONDS,
+            check=False,
         )
         if done.returncode != 0:
             raise RequestError(f"ctl {' '.join(arguments)}: {done.stderr}")
@@ -95,14 +116,21 @@ class Cluster:
     def metrics(self, host: str, port: int, path: str = "/metrics") -> dict[str, float]:
         """Values by series, for metrics without timestamps."""
         lines = request(HOSTS[host], port, path, self.tls).splitlines()
-        pairs = (line.rsplit(" ", 1) for line in lines if line and not line.startswith("#"))
+        pairs = (
+            line.rsplit(" ", 1) for line in lines if line and not line.startswith("#")
+        )
         return {series: float(value) for series, value in pairs}
 
     def process(self, host: str) -> dict[str, float]:
         """What the kernel reports about clusterd on a host."""
-        init, pid = (int((self.hosts / host / name).read_text()) for name in ("pid", "clusterd.pid"))
+        init, pid = (
+            int((self.hosts / host / name).read_text())
+            for name in ("pid", "clusterd.pid")
+        )
         proc = Path(f"/proc/{init}/root/proc/{pid}")
-        status = dict(line.split(":", 1) for line in (proc / "status").read_text().splitlines())
+        status = dict(
+            line.split(":", 1) for line in (proc / "status").read_text().splitlines()
+        )
         user, system = (proc / "stat").read_text().rsplit(")", 1)[1].split()[11:13]
         return {
             "descriptors": len(os.listdir(proc / "fd")),
@@ -113,7 +141,11 @@ class Cluster:
         }
 
     def log(self, host: str) -> list[str]:
-        return (self.hosts / host / "clusterd.log").read_text(errors="replace").splitlines()
+        return (
+            (self.hosts / host / "clusterd.log")
+            .read_text(errors="replace")
+            .splitlines()
+        )
 
     def start_webhook(self) -> dict[str, str]:
         """Serves the webhook on loopback with the master's certificate; returns its settings."""
