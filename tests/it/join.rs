@@ -253,6 +253,17 @@ fn a_machine_joins_and_is_reached_though_nothing_listens_on_it() {
     assert!(master.ctl(&format!("logs {pod}")).contains("listening"));
     let page = master.ctl(&format!("exec {pod} -- /sample get http://sample.default"));
     assert!(pods.iter().any(|pod| page.contains(pod.as_str())), "{page}");
+    if crate::support::installed("kubectl") {
+        // client-go's SPDY executor, which operators use.
+        let exec = |url: &str| {
+            let spdy = "KUBECTL_REMOTE_COMMAND_WEBSOCKETS=false";
+            master.run_program("env", &[spdy, "kubectl", "exec", pod, "--", "/sample", "get", url])
+        };
+        let page = exec("127.0.0.1:8080");
+        assert!(page.status.success() && text(&page).contains(pod), "{}", text(&page));
+        let refused = text(&exec("127.0.0.1:1"));
+        assert!(refused.contains("refused") && refused.contains("exit code 1"), "{refused}");
+    }
     let missing = master.try_ctl(&format!("exec {pod} -c none -- /sample")).unwrap_err();
     assert!(missing.contains("container none is not valid for pod"), "{missing}");
     let proxied = master.ctl(&format!("get --raw /api/v1/namespaces/default/pods/{pod}/proxy/"));
