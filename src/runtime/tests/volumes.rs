@@ -243,12 +243,15 @@ async fn a_csi_volume_is_mounted_after_its_attachment_and_unstaged_after_its_las
     let in_use = |rig: &Rig| rig.only("nodes")["status"]["volumesInUse"].clone();
     assert_eq!(in_use(&rig), json!([format!("kubernetes.io/csi/{NAME}^h1")]));
 
-    // The last pod is deleted while the node is down.
+    // The last pod is deleted while the node is down, and the driver is not ready at first.
     host.tasks.shutdown().await;
     rig.delete("b", Some(0)).await;
+    driver.failures.lock().insert("NodeUnpublishVolume", 14);
     let _node = rig.node();
+    rig.until_host(|_| driver.counts()[2] > 1).await;
+    driver.failures.lock().clear();
     rig.until_host(|rig| in_use(rig).is_null()).await;
-    assert_eq!(driver.counts()[1..], [2, 2, 1]);
+    assert!(matches!(driver.counts(), [_, 2, 3.., 1]));
 }
 
 #[tokio::test]
@@ -316,5 +319,5 @@ async fn an_inline_volume_needs_the_ephemeral_mode_and_is_republished_with_new_s
     let sent = driver.requests::<messages::Publish>("NodePublishVolume");
     assert_eq!([&sent[0].secrets["key"], &sent[1].secrets["key"]], ["sesame", "new"]);
     rig.remove_pod("web").await;
-    assert!(matches!(driver.counts(), [0, _, 1, 0]));
+    assert_eq!(driver.counts(), [0, 2, 1, 0]);
 }

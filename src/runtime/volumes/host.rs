@@ -19,6 +19,8 @@ use k8s_openapi::api::core::v1 as core;
 use rustix::fs::{AtFlags, Dir, Mode, OFlags, ResolveFlags};
 use rustix::io::Errno;
 use rustix::mount::{MountFlags, UnmountFlags};
+use tokio::runtime::{Handle, RuntimeFlavor};
+use tokio::task::block_in_place;
 
 use crate::object::quantity::Quantity;
 use crate::stdx::ids;
@@ -125,6 +127,14 @@ pub(super) fn keep_in_memory(path: &Path, group: Option<i64>) -> Result<(), Stri
 /// Mounts what is at `sub` below `volume` on `target` and returns `target`. A missing folder is
 /// made, as upstream does.
 pub fn sub_path(volume: &Path, sub: &str, target: &Path) -> Result<(), String> {
+    // A network volume blocks while its server is down; other tasks move to another thread.
+    match Handle::try_current().map(|runtime| runtime.runtime_flavor()) {
+        Ok(RuntimeFlavor::MultiThread) => block_in_place(|| bind_sub_path(volume, sub, target)),
+        _ => bind_sub_path(volume, sub, target),
+    }
+}
+
+fn bind_sub_path(volume: &Path, sub: &str, target: &Path) -> Result<(), String> {
     let relative = Path::new(sub);
     let plain = |part| matches!(part, Component::Normal(_) | Component::CurDir);
     if relative.is_absolute() || !relative.components().all(plain) {

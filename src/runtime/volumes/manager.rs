@@ -3,7 +3,7 @@
 //! Each pod with such volumes has one task ([`super::mounter`]) from [`prepare`] to [`release`].
 //! Operations on the same storage take turns; a slow volume delays only the pods that use it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
@@ -36,9 +36,11 @@ pub(crate) struct Manager {
     pub records: Records,
     pub drivers: csi::registry::Drivers,
     pub usage: stats::volumes::Cache,
-    /// Wakes the loops that maintain the Node and CSINode objects.
+    /// Wakes the node-wide loops.
     pub changed: watch::Sender<()>,
     pods: Mutex<BTreeMap<String, PodTask>>,
+    /// The uids of pods whose last [`release`] has failed.
+    unreleased: Mutex<BTreeSet<String>>,
     locks: Mutex<BTreeMap<String, Weak<tokio::sync::Mutex<()>>>>,
     storage_dir: OnceLock<PathBuf>,
 }
@@ -124,6 +126,7 @@ pub(crate) fn start(host: &SharedHost) {
     host.volumes().records.load(&host.config);
     csi::registry::start(host);
     start_loop(host, "local-path deletion", |host| local_path::delete_requested(host).boxed());
+    start_loop(host, "orphaned volumes", |host| release_orphans(host).boxed());
     start_loop(host, "CSI node status", |host| csi::node_status::sync(host).boxed());
 }
 
@@ -168,6 +171,9 @@ pub(crate) async fn prepare(
         return Ok(Volumes::new());
     }
     let mut task = {
+        // A restored cluster may bring a deleted pod back.
+        let _lock = host.volumes().lock(model.pod.uid()).await;
+        host.volumes().unreleased.lock().remove(model.pod.uid());
         let mut pods = host.volumes().pods.lock();
         pods.retain(|_, task| task.mounted.has_changed().is_ok());
         pods.entry(model.pod.uid().to_owned()).or_insert_with(|| spawn(host, model)).clone()
@@ -191,7 +197,33 @@ fn spawn(host: &SharedHost, model: &Model) -> PodTask {
 /// Unmounts a pod's subpaths and managed volumes. Its directory must stay until this succeeds.
 pub(crate) async fn release(host: &Host, uid: &str) -> Result<(), String> {
     let manager = host.volumes();
-    let _lock = manager.lock(&format!("pod/{uid}")).await;
+    let _lock = manager.lock(uid).await;
+    unmount_all(host, uid).await.inspect_err(|_| {
+        if manager.unreleased.lock().insert(uid.to_owned()) {
+            manager.changed.send_replace(());
+        }
+    })
+}
+
+/// Retries for pods that no longer exist. After a host restart their driver registers later than
+/// they are found, and their replacements wait for the volumes.
+async fn release_orphans(host: &Host) -> Result<()> {
+    let manager = host.volumes();
+    let (uids, mut result) = (manager.unreleased.lock().clone(), Ok(()));
+    for uid in uids {
+        if host.pods.list("").iter().any(|pod| pod.uid() == uid) {
+            continue;
+        }
+        let _lock = manager.lock(&uid).await;
+        if manager.unreleased.lock().contains(&uid) {
+            result = result.and(unmount_all(host, &uid).await);
+        }
+    }
+    result.map_err(anyhow::Error::msg)
+}
+
+async fn unmount_all(host: &Host, uid: &str) -> Result<(), String> {
+    let manager = host.volumes();
     let task = manager.pods.lock().remove(uid);
     if let Some(mut task) = task {
         // An operation in progress runs to its end, or its mount could outlive the unmount.
@@ -210,6 +242,9 @@ pub(crate) async fn release(host: &Host, uid: &str) -> Result<(), String> {
             let name = &record.name;
             result = Err(format!("UnmountVolume.TearDown failed for volume {name:?} : {error:#}"));
         }
+    }
+    if result.is_ok() {
+        manager.unreleased.lock().remove(uid);
     }
     result
 }

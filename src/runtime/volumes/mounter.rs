@@ -31,6 +31,8 @@ struct Mounter {
     /// By claim name.
     claims: BTreeMap<String, (Informer<core::PersistentVolumeClaim>, Subscription)>,
     mounted: Volumes,
+    /// By volume name, when it is published again.
+    republish: BTreeMap<String, Instant>,
     started: Instant,
     /// Passes in a row with an error.
     failures: u32,
@@ -59,7 +61,8 @@ pub(super) async fn run(
     }
     let mut drivers = host.volumes().drivers.subscribe();
     let (mounted, started) = (Volumes::new(), Instant::now());
-    let mut mounter = Mounter { host, model, claims, mounted, started, failures: 0 };
+    let mut mounter =
+        Mounter { host, model, claims, mounted, republish: BTreeMap::new(), started, failures: 0 };
     while !stop.is_cancelled() {
         let delay = mounter.pass(&volumes).await;
         if mounter.mounted.len() == volumes.len() {
@@ -116,10 +119,14 @@ impl Mounter {
         if csi::registry::spec(host, &source.driver).await?.requires_republish != Some(true) {
             return Ok(None);
         }
+        if let Some(due) = self.republish.get(&volume.name).filter(|due| **due > Instant::now()) {
+            return Ok(Some(*due - Instant::now()));
+        }
         if !is_new {
             let _lock = host.volumes().lock(&record.id()).await;
             csi::Volume::new(host, &record, source).await?.republish(model).await?;
         }
+        self.republish.insert(volume.name.clone(), Instant::now() + REPUBLISH);
         Ok(Some(REPUBLISH))
     }
 
