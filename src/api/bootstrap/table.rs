@@ -151,9 +151,9 @@ mod tests {
     fn the_table_holds_upstreams_objects() {
         let objects = rbac_objects().unwrap();
         let count = |kind: &str| objects.iter().filter(|object| object["kind"] == kind).count();
-        // Upstream's, and the one that a metrics server brings along.
-        assert_eq!(count("ClusterRole"), 31 + 1 + 38);
-        assert_eq!(count("ClusterRoleBinding"), 12 + 38);
+        // Upstream's, the one that a metrics server brings along, and the local-path provisioner's.
+        assert_eq!(count("ClusterRole"), 31 + 1 + 38 + 1);
+        assert_eq!(count("ClusterRoleBinding"), 12 + 38 + 1);
         assert_eq!((count("Role"), count("RoleBinding")), (7, 7));
         let find = |kind: &str, name: &str| {
             objects.iter().find(|one| one["kind"] == kind && meta::name(one) == name).unwrap()
