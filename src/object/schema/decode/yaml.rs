@@ -31,6 +31,7 @@ pub(super) fn parse(text: &[u8]) -> Result<Node<'_>, String> {
     }
     let text = &*to_utf8(text);
     yaml_guard::check(text, BODY_TOKENS_MAX)?;
+    let text = &*yaml_guard::unique_anchors(text);
     match serde_yaml::Deserializer::from_slice(text).next() {
         Some(document) => {
             let budget = Budget::of(text);
@@ -59,6 +60,7 @@ fn resolve_as_yaml(node: &mut Node<'_>) {
 pub(super) fn parse_all(text: &[u8]) -> Result<Vec<Node<'static>>, String> {
     let text = &*to_utf8(text);
     yaml_guard::check(text, usize::MAX)?;
+    let text = &*yaml_guard::unique_anchors(text);
     let budget = Budget::of(text);
     serde_yaml::Deserializer::from_slice(text).map(|document| read(document, &budget)).collect()
 }

@@ -4,6 +4,9 @@
 //! a document before a visitor can refuse any. Brackets count only outside scalars and comments, so
 //! this follows libyaml's tokenizer exactly on valid input. Syntax errors are left to the parser.
 
+use std::borrow::Cow;
+use std::collections::HashMap;
+
 use crate::stdx::limits::BODY_DEPTH_MAX;
 
 /// Bytes of the `%` directives of one document. The parser copies a `%TAG` prefix into each use.
@@ -29,6 +32,41 @@ pub(super) fn check(text: &[u8], tokens_max: usize) -> Result<(), String> {
         return Err(format!("{problem} at line {line} column {column}"));
     }
     Ok(())
+}
+
+/// Gives each anchor its own name if any name is defined twice. serde_yaml 0.9 resolves an alias of a
+/// redefined anchor to the node of the next anchor in the text.
+pub(super) fn unique_anchors(text: &[u8]) -> Cow<'_, [u8]> {
+    if !(text.contains(&b'&') && text.contains(&b'*')) {
+        return Cow::Borrowed(text);
+    }
+    let mut scanner = Scanner { rest: text, key_allowed: true, ..Scanner::default() };
+    let mut numbers: HashMap<&[u8], usize> = HashMap::new();
+    let mut renamed: Vec<u8> = Vec::new();
+    let (mut copied, mut anchors) = (0, 0);
+    while let Some(first) = scanner.skip_to_token() {
+        let start = text.len() - scanner.rest.len() + 1;
+        scanner.token(first);
+        let end = text.len() - scanner.rest.len();
+        if !matches!(first, b'&' | b'*') || start == end {
+            continue;
+        }
+        let name = &text[start..end];
+        if first == b'&' {
+            anchors += 1;
+            numbers.insert(name, anchors);
+        }
+        // No anchor has the number 0, so an unknown alias stays an error.
+        let number = numbers.get(name).copied().unwrap_or(0);
+        renamed.extend_from_slice(&text[copied..start]);
+        renamed.extend_from_slice(number.to_string().as_bytes());
+        copied = end;
+    }
+    if anchors == numbers.len() {
+        return Cow::Borrowed(text);
+    }
+    renamed.extend_from_slice(&text[copied..]);
+    Cow::Owned(renamed)
 }
 
 #[derive(Default)]
@@ -241,6 +279,14 @@ impl Scanner<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_alias_refers_to_the_latest_anchor_of_its_name() {
+        let read = crate::object::schema::decode::yaml_documents;
+        let documents = read(b"[&x a, *x, &x b, *x, &y c, '*x']").unwrap();
+        assert_eq!(documents[0], serde_json::json!(["a", "a", "b", "b", "c", "*x"]));
+        assert!(read(b"[&x a, &x b, *1]").is_err());
+    }
 
     #[test]
     fn brackets_count_only_outside_scalars_and_comments() {
