@@ -38,6 +38,9 @@ pub(crate) const CALL_COST_LIMIT: u64 = 1_000_000;
 pub(crate) const COST_BUDGET: u64 = 10_000_000;
 /// The deepest nesting of an expression.
 const DEPTH_MAX: usize = 250;
+/// Without optimization the generated parser takes about 200 KB of stack per level, so it runs on
+/// a thread of its own. Only the pages that it touches take memory, and only until it returns.
+const COMPILE_STACK_BYTES: usize = DEPTH_MAX * 512 * 1024;
 
 /// Why an evaluation has no result.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -91,8 +94,18 @@ pub(crate) struct Expression {
 impl Expression {
     /// The error lists each problem with its position, as cel-go does.
     pub(crate) fn compile(source: &str, env: Env) -> Result<Self, String> {
-        let (ast, positions) = parse::parse(source)?;
-        check::check(&ast, &positions, env)
+        let compile = || -> Result<Self, String> {
+            let (ast, positions) = parse::parse(source)?;
+            check::check(&ast, &positions, env)
+        };
+        std::thread::scope(|scope| -> Result<Self, String> {
+            let thread = std::thread::Builder::new()
+                .name("cel-compile".to_owned())
+                .stack_size(COMPILE_STACK_BYTES)
+                .spawn_scoped(scope, compile)
+                .map_err(|error| format!("cannot start a thread for the compiler: {error}"))?;
+            thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+        })
     }
 
     /// The type of the result.

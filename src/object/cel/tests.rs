@@ -154,8 +154,8 @@ fn nesting_is_bounded() {
             let nest = |depth| {
                 eval(&format!("dyn({}{core}{}) != null", before.repeat(depth), after.repeat(depth)))
             };
-            let limit = (12..).step_by(6).find(|depth| nest(*depth) != Ok(true)).unwrap();
-            assert!(limit > 24, "{before}{after}: {:?}", nest(limit));
+            let limit = (45..).step_by(50).find(|depth| nest(*depth) != Ok(true)).unwrap();
+            assert!(limit > 95, "{before}{after}: {:?}", nest(limit));
             assert!(
                 nest(9000).unwrap_err().contains("recursion limit exceeded"),
                 "{before}{after}"
