@@ -35,8 +35,12 @@ pub fn validate_create(kind: &Kind, object: &Value) -> Vec<FieldError> {
         errors.push(FieldError::invalid("metadata.name", name, fault));
     }
     let prefix = meta::text(object, &["metadata", "generateName"]);
-    // A prefix may end with a dash.
-    let completed = prefix.strip_suffix('-').map(|stem| format!("{stem}a"));
+    // A prefix may be a name of full length and a dash, so the last two characters count as one.
+    let completed = prefix.strip_suffix('-').map(|stem| {
+        let mut stem = stem.to_owned();
+        stem.pop();
+        stem + "a"
+    });
     if !prefix.is_empty()
         && let Some(fault) = kind.strategy.check_name(completed.as_deref().unwrap_or(prefix))
     {
@@ -174,6 +178,7 @@ fn long_name(key: &str) -> Option<&'static str> {
 fn owner_references(object: &Value, errors: &mut Vec<FieldError>) {
     const PATH: &str = "metadata.ownerReferences";
     let mut controller: Option<String> = None;
+    let mut reported = false;
     for owner in meta::owners(object) {
         let text = |field: &str| owner.get(field).and_then(Value::as_str).unwrap_or("").to_owned();
         let mut check = |field: &str, wrong: bool, why: &str| {
@@ -191,7 +196,7 @@ fn owner_references(object: &Value, errors: &mut Vec<FieldError>) {
             let why = "/v1, Kind=Event is disallowed from being an owner";
             errors.push(FieldError::invalid(PATH, owner.clone(), why));
         }
-        if owner.get("controller") == Some(&Value::Bool(true)) {
+        if !reported && owner.get("controller") == Some(&Value::Bool(true)) {
             let this = format!("{}/{}", text("kind"), text("name"));
             match &controller {
                 None => controller = Some(this),
@@ -203,7 +208,7 @@ fn owner_references(object: &Value, errors: &mut Vec<FieldError>) {
                     let all = meta::at(object, &["metadata", "ownerReferences"]);
                     errors.push(FieldError::invalid(PATH, all.cloned().unwrap_or_default(), why));
                     // The error quotes the whole list, so it is reported once.
-                    return;
+                    reported = true;
                 }
             }
         }

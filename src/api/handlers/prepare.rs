@@ -131,6 +131,12 @@ pub fn place(call: &Call, object: &mut Value) -> Result<()> {
              empty",
         ));
     }
+    if name.is_empty() && at.verb == "patch" {
+        return Err(Status::bad_request(format!(
+            "the name of the object ({} based on URL) was undeterminable: name must be provided",
+            at.name
+        )));
+    }
     if name.is_empty() {
         meta::set(object, &["metadata", "name"], at.name.as_str());
     } else if name != at.name {

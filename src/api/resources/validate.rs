@@ -342,7 +342,7 @@ pub(super) fn at_most_100_percent(field: &Field, out: &mut Errors) {
 
 /// The number before the percent sign.
 pub(super) fn percent_of(field: &Field) -> Option<i64> {
-    field.text().strip_suffix('%')?.parse().ok()
+    field.text().strip_suffix('%')?.parse().ok().filter(|percent: &i64| *percent >= 0)
 }
 
 /// The number, absolute or percent; 0 where there is none.

@@ -563,7 +563,8 @@ fn always_there<'s>(kind: Kind<'s>, name: &str) -> Option<&'s Value> {
     let Kind::Struct(of) = kind else { return None };
     let field = of.field(name)?;
     match &field.ty {
-        Type::List(_) if field.required => Some(&NULL),
+        // `validationActions` is required, but `omitempty`.
+        Type::List(_) if field.required && field.name != "validationActions" => Some(&NULL),
         Type::Struct(_) if field.default.as_deref() == Some(&EMPTY) => Some(&EMPTY),
         // Types of custom resources have no name and no Go struct.
         _ if of.name.is_empty() => None,

@@ -68,6 +68,8 @@ fn is_pointer(owner: &str, field: &Field) -> bool {
 fn is_zero(owner: &str, field: &Field, value: &Value) -> bool {
     match (&field.ty, value) {
         (_, Value::Null) => true,
+        // Only a missing list gets the default policies; an empty one is invalid.
+        (Type::List(_), _) if owner == "HPAScalingRules" => false,
         (Type::List(_), Value::Array(items)) => items.is_empty() && !field.required,
         (Type::Map(_), Value::Object(items)) => items.is_empty() && !field.required,
         _ => field.is_unset(value) && !is_pointer(owner, field),

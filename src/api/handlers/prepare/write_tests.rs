@@ -250,6 +250,8 @@ async fn objects_of_an_earlier_release_keep_their_spec_and_stay_writable() {
         let finalizers = async |list: &[&str]| {
             server.patch(&target, "", json!({"metadata": {"finalizers": list}})).await
         };
+        let unnamed = server.patch(&target, "", json!({"metadata": {"name": null}})).await;
+        assert_eq!(unnamed.unwrap_err().code, 400);
         assert_eq!(finalizers(&["a", "b", "c"]).await.unwrap_err().code, 422);
         server.client.delete(&target, &DeleteOptions::default()).await.unwrap();
         assert_eq!(finalizers(&["b"]).await.unwrap()["spec"], before["spec"]);

@@ -103,7 +103,13 @@ impl Strategy for StatefulSet {
     }
 
     fn warnings(&self, new: &Value, old: Option<&Value>) -> Vec<String> {
-        warnings::workload(new, old, &["spec", "template"])
+        let mut out = warnings::workload(new, old, &["spec", "template"]);
+        if number(new, &["spec", "revisionHistoryLimit"]) < 0 {
+            let text = "spec.revisionHistoryLimit: a negative value retains all historical \
+                        revisions; a value >= 0 is recommended";
+            out.push(text.to_owned());
+        }
+        out
     }
 
     fn columns(&self) -> &'static [Column] {

@@ -199,6 +199,9 @@ pub(super) fn to_v2(mut object: Value) -> Value {
             "name": "cpu", "current": {"averageUtilization": used}}}));
     }
     meta::set(&mut object, &["spec", "metrics"], metrics);
+    if object["status"]["currentReplicas"] == 0 {
+        meta::remove(&mut object, &["status", "currentReplicas"]);
+    }
     if let Some(behavior) = behavior.filter(Value::is_object) {
         meta::set(&mut object, &["spec", "behavior"], behavior);
     }

@@ -158,6 +158,16 @@ fn check(spec: &Field, out: &mut Errors) {
     {
         out.push(version.invalid_as(version.text(), "apiVersion must specify API group"));
     }
+    let from_zero = spec
+        .get("metrics")
+        .items()
+        .any(|one| matches!(one.get("type").text(), "Object" | "External"));
+    if min.int() == Some(0) && !from_zero {
+        out.push(spec.get("metrics").forbidden(
+            "must specify at least one Object or External metric to support scaling to zero \
+             replicas",
+        ));
+    }
     spec.get("metrics").items().for_each(|one| metric(&one, out));
     for direction in ["scaleUp", "scaleDown"] {
         let rules = spec.get("behavior");
@@ -355,8 +365,9 @@ mod tests {
 
     #[test]
     fn both_versions_are_checked_alike() {
-        let spec = json!({"scaleTargetRef": {"kind": "Deployment", "name": "d"},
-                          "minReplicas": 5, "maxReplicas": 3});
+        let spec = json!({
+            "scaleTargetRef": {"apiVersion": "apps/v1", "kind": "Deployment", "name": "d"},
+            "minReplicas": 5, "maxReplicas": 3});
         for version in ["v1", "v2"] {
             let made = created(
                 &HorizontalPodAutoscaler,

@@ -242,6 +242,8 @@ mod tests {
             "livenessProbe": {"httpGet": {"port": 80}},
             "resources": {"limits": {"cpu": "1"}},
         }], "volumes": [{"name": "v"}, {"name": "s", "secret": {"secretName": "x"}}]});
+        let table = crate::object::schema::builtin();
+        table.root_by_name("core.v1.PodSpec").unwrap().normalize(&mut value);
         spec(&mut value);
         pod_only(&mut value);
         assert_eq!(

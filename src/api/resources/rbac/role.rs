@@ -56,5 +56,10 @@ fn aggregation(rule: &Field, out: &mut Errors) {
         let why = "at least one clusterRoleSelector required if aggregationRule is non-nil";
         out.push(selectors.required(why));
     }
-    selectors.items().for_each(|selector| validate::label_selector(&selector, out));
+    for selector in selectors.items() {
+        validate::label_selector(&selector, out);
+        if validate::parse_selector(&selector).is_none() {
+            out.push(selector.invalid("invalid label selector"));
+        }
+    }
 }

@@ -55,7 +55,9 @@ impl Strategy for PriorityClass {
             )));
         }
         let policies = ["PreemptLowerPriority", "Never"];
-        validate::optional_one_of(&root.get("preemptionPolicy"), &policies, &mut out);
+        if root.get("preemptionPolicy").is_set() {
+            validate::one_of(&root.get("preemptionPolicy"), &policies, &mut out);
+        }
         out
     }
 

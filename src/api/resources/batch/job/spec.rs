@@ -100,7 +100,7 @@ pub(in super::super) fn check_template_spec(spec: &Field, out: &mut Errors) {
     validate::optional_one_of(&mode, &["NonIndexed", "Indexed"], out);
     if mode.text() == "Indexed" {
         indexed(spec, out);
-    } else {
+    } else if !mode.is_set() || mode.text() == "NonIndexed" {
         for field in [&per_index, &failed].into_iter().filter(|field| field.is_set()) {
             out.push(field.invalid("requires indexed completion mode"));
         }
@@ -281,6 +281,7 @@ fn success_policy(spec: &Field, out: &mut Errors) {
             match index_count(indexes.text(), total) {
                 Ok(count) => listed = count,
                 Err(why) => {
+                    listed = 0;
                     out.push(indexes.invalid(format!("error parsing succeededIndexes: {why}")));
                 }
             }
