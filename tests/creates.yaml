@@ -159,6 +159,9 @@
   - spec.scopes Invalid
 - kind: ResourceQuota
   object: {spec: {hard: {cpu: "2", limits.cpu: "1"}}}
+  # This warning is from the source of 1.36; 1.34 does not have it.
+  warnings:
+  - ResourceQuota cpu (2) should be less than limits.cpu (1)
 - kind: LimitRange
   object: {spec: {limits: [{type: Pod, min: {cpu: "1"}, max: {cpu: "2"},
     maxLimitRequestRatio: {cpu: "3"}}]}}
