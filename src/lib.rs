@@ -23,7 +23,7 @@
 //! | L4 | [`reconcile`] | informers, work queue, controller driver, change executor, events |
 //! | L5 | [`controllers`] | one file or folder each and one line in a list |
 //! | L5 | [`scheduler`] | queue, node table, pure cycle, plug-ins, preemption |
-//! | L5 | [`runtime`] | the node: pod workers over a container engine (Docker), volumes and CSI, exec, metrics |
+//! | L5 | [`runtime`] | the node: pod workers over a container engine (Docker), volumes, exec, metrics |
 //! | L5 | [`net`] | the node's links, the way to other nodes, Service rules in nftables, DNS |
 //! | L6 | [`roles`] [`config`] | the command line and what runs where: server, agent, `clusterd ctl` |
 //!
