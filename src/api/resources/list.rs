@@ -64,7 +64,8 @@ const STORAGE: &str = "storage.k8s.io";
 
 // Why objects of a kind have no effect yet; the client reads it as a warning.
 const NO_HPA: &str = "the autoscaler is not built yet: nothing will be scaled";
-const NO_INGRESS: &str = "the ingress controller is not built yet: nothing will be routed";
+const NO_INGRESS: &str =
+    "there is no built-in ingress controller yet: only one that you install routes this";
 const NO_NETPOL: &str = "network policies are not enforced yet";
 const NO_CIDR: &str = "further service ranges are not used yet";
 const NO_FAIRNESS: &str = "priority and fairness is not built yet";
@@ -281,8 +282,7 @@ fn networking_and_discovery() -> Vec<Row> {
         .short("ev")
         .stored_in_core(),
         net("IngressClass", "ingressclasses", || Arc::new(networking::ingressclass::INGRESS_CLASS))
-            .cluster()
-            .inert(NO_INGRESS),
+            .cluster(),
         net("Ingress", "ingresses", || Arc::new(networking::ingress::INGRESS))
             .short("ing")
             .sub(STATUS)

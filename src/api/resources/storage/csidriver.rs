@@ -120,5 +120,7 @@ fn warnings(driver: &Value, _old: Option<&Value>) -> Vec<String> {
         && !list(driver, &["spec", "tokenRequests"]).is_empty();
     let text = "spec.serviceAccountTokenInSecrets is unset; if supported by this CSI driver, set \
                 to true to prevent possible logging of tokens in volume attributes";
-    Vec::from_iter(unset.then(|| text.to_owned()))
+    let selinux = "spec.seLinuxMount: nodes do not pass SELinux mount options yet";
+    let selinux = (driver["spec"]["seLinuxMount"] == true).then_some(selinux);
+    unset.then_some(text).into_iter().chain(selinux).map(str::to_owned).collect()
 }
