@@ -8,6 +8,8 @@
 //! stored, and an expensive rule is stopped. `kube-cel` adds the libraries to that interpreter, but
 //! converts each object before evaluation; `value` borrows the JSON instead.
 
+#![allow(clippy::mutable_key_type, reason = "the order of keys ignores the cache of a pattern")]
+
 mod check;
 mod compare;
 mod estimate;
