@@ -251,7 +251,7 @@ async fn a_csi_volume_is_mounted_after_its_attachment_and_unstaged_after_its_las
     rig.until_host(|_| driver.counts()[2] > 1).await;
     driver.failures.lock().clear();
     rig.until_host(|rig| in_use(rig).is_null()).await;
-    assert!(matches!(driver.counts(), [_, 2, 3.., 1]));
+    assert!(matches!(driver.counts(), [_, 2, (3..), 1]));
 }
 
 #[tokio::test]
