@@ -55,10 +55,12 @@ fn resource_matches(pattern: &str, resource: &str, subresource: &str) -> bool {
     if pattern == "*" {
         return true;
     }
-    match pattern.split_once('/') {
-        None => subresource.is_empty() && pattern == resource,
-        Some((head, tail)) => tail == subresource && (head == "*" || head == resource),
+    if subresource.is_empty() {
+        // An access review may name both parts in `resource`, as prometheus-operator does.
+        return pattern == resource;
     }
+    let parts = pattern.split_once('/');
+    parts.is_some_and(|(head, tail)| tail == subresource && (head == "*" || head == resource))
 }
 
 fn url_matches(pattern: &str, path: &str) -> bool {
@@ -196,6 +198,13 @@ pub fn missing(held: &[Rule], asked: &[Rule]) -> Vec<Rule> {
 mod tests {
     use super::*;
     use serde_json::json;
+
+    #[test]
+    fn a_review_may_name_the_subresource_in_the_resource() {
+        assert!(resource_matches("pods/status", "pods/status", ""));
+        assert!(!resource_matches("pods", "pods/status", ""));
+        assert!(!resource_matches("pods/", "pods", ""));
+    }
 
     fn rule(value: Value) -> Rule {
         Rule::deserialize(value).unwrap()
