@@ -64,7 +64,9 @@ fn check_tokens(source: &str) -> Result<(), String> {
             }
             TokWhitespace | TokComment => continue,
             TokLeftParen | TokLeftBracket | TokLeftBrace => {
-                level.selections += usize::from(token.kind == TokLeftBracket);
+                let literal =
+                    matches!(previous, TokComma | TokColon | TokLeftParen | TokLeftBracket);
+                level.selections += usize::from(token.kind == TokLeftBracket && !literal);
                 outer.push(std::mem::take(&mut level));
             }
             TokRightParen | TokRightBracket | TokRightBrace => {
