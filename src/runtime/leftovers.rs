@@ -59,7 +59,13 @@ impl Made {
             engine.remove(&container.id).await?;
         }
         for image in &self.images {
-            engine.remove_image(image).await?;
+            match engine.remove_image(image).await {
+                // A container that is not this node's uses it.
+                Err(super::engine::EngineError::Conflict(why)) => {
+                    tracing::warn!(image, "the image is in use and was not removed: {why}");
+                }
+                removed => removed?,
+            }
         }
         Ok(())
     }
