@@ -84,6 +84,10 @@ impl Rule {
                 "'{error}': no further validation rules will be run due to call cost exceeds \
                  limit for rule: {rule}"
             ),
+            EvalError::Failed(text) if text.starts_with("no such overload") => format!(
+                "'{error}': call arguments did not match a supported operator, function or macro \
+                 signature for rule: {rule}"
+            ),
             EvalError::Failed(_) => format!("{error} evaluating rule: {rule}"),
         }
     }

@@ -147,7 +147,8 @@ impl Compiler<'_> {
     fn check_cost(&mut self, field: &Field, what: &str, cost: u64, limit: u64) {
         let factor = match cost as f64 / limit as f64 {
             ..=1.0 => return,
-            factor @ ..=100.0 => format!("{factor:.2}x"),
+            factor @ ..1.5 => format!("{factor:.6}x"),
+            factor @ ..=100.0 => format!("{factor:.1}x"),
             _ => "more than 100x".to_owned(),
         };
         self.out.push(field.forbidden(format!(
