@@ -37,7 +37,7 @@ struct Streak {
     unreported: Option<String>,
 }
 
-/// Early failures by owner uid. After a restart the delays start anew.
+/// Early failures by owner uid. After a restart the delays are reset.
 #[derive(Clone)]
 pub(super) struct FailureBackoff {
     streaks: Arc<Mutex<HashMap<String, Streak>>>,

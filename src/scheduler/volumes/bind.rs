@@ -1,7 +1,7 @@
 //! Starts the binding or provisioning of a pod's claims, and binds the pod once they are bound.
 //!
 //! The pod keeps its room on the node meanwhile. If a provisioner gives up by removing the selected
-//! node from a claim, the pod is scheduled anew.
+//! node from a claim, the pod is rescheduled.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,7 +20,7 @@ use crate::reconcile::{EventType, Object};
 use crate::scheduler::pod::PodInfo;
 use crate::scheduler::run::Scheduler;
 
-/// How long a pod waits for its volumes before it is scheduled anew (upstream's default).
+/// How long a pod waits for its volumes before it is rescheduled (upstream's default).
 const BIND_TIMEOUT: Duration = Duration::from_secs(600);
 /// After this time an event says what the pod waits for. Its node is checked as often.
 const CHECK_PERIOD: Duration = Duration::from_secs(10);
