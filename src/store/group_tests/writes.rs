@@ -120,11 +120,17 @@ async fn where_no_member_has_room_all_hear_of_it_and_deletes_pass() {
     let group = Group::start(dir.path(), lack_room).await;
     for id in 1..=3 {
         let member = group.member(id);
-        let refused = member.txn(Txn::new(SPACE).then(Op::put("b", "1"))).await;
+        // A write that was resent after an election or a timeout has an unknown outcome.
+        let mut refused = Err(Error::Unknown);
+        for _ in 0..5 {
+            if matches!(refused, Err(Error::Unknown)) {
+                refused = member.txn(Txn::new(SPACE).then(Op::put("b", "1"))).await;
+            }
+        }
         assert!(matches!(refused, Err(Error::DiskFull { .. })), "{refused:?}");
         let deleted = member.txn(Txn::new(SPACE).then(Op::delete("a"))).await.unwrap();
         assert_eq!(deleted.results.len(), 1);
-        member.linearizable_view(SPACE).await.unwrap();
+        assert!(member.linearizable_view(SPACE).await.unwrap().get(b"b").is_none());
     }
     group.end().await;
 }
