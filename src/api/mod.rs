@@ -16,22 +16,29 @@
 //! | [`router`], [`query`], [`negotiate`] | path, query and media types into typed wishes |
 //! | [`handlers`] | one file a verb; `write` is the one write path |
 //! | [`registry`], [`resources`], [`kind`] | which kinds are served, and what each brings |
+//! | `custom` | the kinds that CustomResourceDefinitions add |
 //! | [`virtuals`], [`hooks`] | kinds that are computed and never stored |
 //! | [`metrics`] | what nodes and pods use, asked of the nodes |
 //! | [`subresources`] | binding, eviction, logs, exec, proxies |
 //! | [`data`], [`storage`], [`objects`] | the store as objects: keys, commits, read-only windows |
 //! | [`table`], [`discovery`], [`openapi`] | what clients print, find and explain |
 //! | [`authn`], [`authz`], [`admission`], [`pki`], [`bootstrap`] | who, may they, shall it be |
+//! | `backend`, `compiled` | HTTPS calls to webhooks and extension servers; their cached configuration |
+//! | `aggregation` | APIServices: proxying, availability, merged discovery |
 //! | [`local`] | `Client` without HTTP, by the same steps |
 
 pub mod admission;
+pub(crate) mod aggregation;
 pub mod allocate;
 pub mod authn;
 pub mod authz;
+pub(crate) mod backend;
 pub mod body;
 pub mod bootstrap;
 pub mod chain;
+pub(crate) mod compiled;
 pub mod context;
+pub(crate) mod custom;
 pub mod data;
 pub mod discovery;
 pub mod handlers;
@@ -42,6 +49,7 @@ pub mod metadata;
 pub mod metrics;
 pub mod negotiate;
 pub mod objects;
+mod offload;
 pub mod openapi;
 pub mod pki;
 pub mod query;

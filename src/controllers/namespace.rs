@@ -26,6 +26,9 @@ use crate::stdx::clock::SharedClock;
 const FINALIZER: &str = "kubernetes";
 /// Seconds that objects with finalizers are given before the next look.
 const FINALIZERS_SECONDS: i64 = 15;
+/// Seconds before a deleted namespace is emptied, as upstream. `kubectl delete -f` goes on to the
+/// objects in it and fails if they are gone.
+const GRACE_SECONDS: i64 = 5;
 /// Objects listed at once.
 const PAGE_OBJECTS: u64 = 500;
 
@@ -71,7 +74,8 @@ impl Remains {
             return;
         }
         self.objects.insert(gvr.clone(), left.len());
-        let held = left.iter().any(|object| !meta::finalizers(object).is_empty());
+        // An object that is being deleted waits for a finalizer or for its node: that is no error.
+        let held = left.iter().any(|it| meta::is_deleting(it) || !meta::finalizers(it).is_empty());
         for finalizer in left.iter().flat_map(meta::finalizers) {
             *self.finalizers.entry(finalizer.to_owned()).or_default() += 1;
         }
@@ -184,9 +188,12 @@ impl Namespaces {
         let live = pods.iter().filter(|pod| !pods::is_terminal(pod));
         let graces = live.filter_map(|pod| pod.spec.as_ref()?.termination_grace_period_seconds);
         let grace = graces.max().unwrap_or(0);
+        if self.seconds_deleting(namespace) >= grace { 0 } else { grace }
+    }
+
+    fn seconds_deleting(&self, namespace: &Namespace) -> i64 {
         let since = namespace.metadata.deletion_timestamp.as_ref().map(|time| time.0);
-        let passed = since.map_or(0, |since| self.clock.now().duration_since(since).as_secs());
-        if passed >= grace { 0 } else { grace }
+        since.map_or(0, |since| self.clock.now().duration_since(since).as_secs().max(0))
     }
 
     async fn empty(&self, pass: &Pass, namespace: &Namespace) -> Remains {
@@ -219,8 +226,10 @@ async fn delete_all(pass: &Pass, gvr: &Gvr, namespace: &str) -> Result<Vec<Value
     }
     let options =
         DeleteOptions { propagation: Some(Propagation::Background), ..DeleteOptions::default() };
-    pass.client().delete_collection(&target, &options, &ListOptions::default()).await?;
-    list(pass, &target).await
+    match pass.client().delete_collection(&target, &options, &ListOptions::default()).await {
+        Err(status) if !status.is_not_found() => Err(status),
+        _ => list(pass, &target).await,
+    }
 }
 
 async fn list(pass: &Pass, target: &Target) -> Result<Vec<Value>> {
@@ -286,6 +295,10 @@ impl Controller for Namespaces {
         if !namespace.is_deleting() || finalizers.is_none_or(|list| list.is_empty()) {
             return Ok(Action::Await);
         }
+        let grace = GRACE_SECONDS - self.seconds_deleting(&namespace);
+        if grace > 0 {
+            return Ok(Action::After(delay::of_seconds(grace)));
+        }
         let remains = self.empty(pass, &namespace).await;
         let mut changed = (*namespace).clone();
         let status = changed.status.get_or_insert_default();
@@ -304,7 +317,9 @@ impl Controller for Namespaces {
             return Err(Status::internal(remains.errors.join(", ")));
         }
         if remains.estimate > 0 {
-            return Ok(Action::After(delay::of_seconds(remains.estimate / 2 + 1)));
+            // Most finalizers are done within a moment, so the first checks come early.
+            let seconds = remains.estimate.min(self.seconds_deleting(&namespace)) / 2 + 1;
+            return Ok(Action::After(delay::of_seconds(seconds)));
         }
         if let Some(finalizers) = changed.spec.as_mut().and_then(|spec| spec.finalizers.as_mut()) {
             finalizers.retain(|name| name != FINALIZER);
@@ -324,6 +339,14 @@ mod tests {
 
     use super::*;
     use serde_json::json;
+
+    #[test]
+    fn a_pod_that_outlasts_its_grace_period_is_no_error() {
+        let pod = json!({"metadata": {"deletionTimestamp": "2026-01-01T00:00:00Z"}});
+        let mut remains = Remains::default();
+        remains.add(&Pod::gvr(), &[pod], 0);
+        assert_eq!((remains.errors.len(), remains.estimate), (0, FINALIZERS_SECONDS));
+    }
 
     #[test]
     fn what_remains_is_told_in_upstreams_words() {

@@ -5,15 +5,21 @@
 //! code of its own. Nothing in this folder does IO, reads a clock or knows the store. Maps are
 //! ordered by key, so equal objects have equal bytes.
 
+pub(crate) mod cel;
+#[cfg(test)]
+mod fuzz;
 pub mod gvk;
 pub mod jsonpath;
 pub mod meta;
+pub(crate) mod names;
 pub mod patch;
 pub mod quantity;
 pub mod schedule;
 pub mod schema;
 pub mod selector;
 pub mod status;
+pub(crate) mod storage_class;
+pub(crate) mod structural;
 pub mod time;
 
 /// Any JSON value; maps are sorted by key.

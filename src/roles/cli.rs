@@ -24,9 +24,9 @@ pub struct Cli {
 #[derive(Debug, Subcommand)]
 pub enum Command {
     /// Run a master: store, API server, scheduler, controllers, and a node of its own
-    Server(Box<Server>),
+    Server(Box<ServerOptions>),
     /// Run a node whose masters are elsewhere
-    Agent(Box<Agent>),
+    Agent(Box<AgentOptions>),
     /// Look after the tokens with which machines join
     Token(Box<token::Token>),
     /// Look after the masters of a cluster
@@ -46,6 +46,17 @@ pub enum Command {
         /// The shell
         shell: clap_complete::Shell,
     },
+}
+
+/// The flags of `clusterd agent`.
+#[derive(Args, Clone, Debug)]
+pub struct AgentOptions {
+    /// The node and its masters.
+    #[command(flatten)]
+    pub options: Agent,
+    /// Port on which collectors scrape this node's metrics; 0 opens none
+    #[arg(long, value_name = "PORT", default_value_t = config::KUBELET_PORT)]
+    pub kubelet_port: u16,
 }
 
 /// Where things of ours lie on this host.
@@ -83,6 +94,17 @@ pub struct HostOptions {
     pub node_name: String,
 }
 
+/// The flags of `clusterd server`.
+#[derive(Args, Clone, Debug)]
+pub struct ServerOptions {
+    /// The master and its node.
+    #[command(flatten)]
+    pub options: Server,
+    /// Built-in features to turn off; give every master the same list
+    #[arg(long, value_name = "FEATURE", value_enum, value_delimiter = ',')]
+    pub disable: Vec<super::components::Feature>,
+}
+
 /// What to look at.
 #[derive(Args, Clone, Debug)]
 pub struct CheckOptions {
@@ -103,6 +125,9 @@ pub struct UninstallOptions {
     /// Remove the snapshots in the data directory, too: they may be the only copies of a cluster
     #[arg(long)]
     pub snapshots: bool,
+    /// Remove the data of local-path volumes, too
+    #[arg(long)]
+    pub volumes: bool,
     /// Do not ask
     #[arg(long, short)]
     pub yes: bool,

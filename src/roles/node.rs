@@ -166,7 +166,8 @@ pub async fn start(plan: Plan, tasks: &Tasks) -> anyhow::Result<Started> {
     if let Some(listener) = plan.kubelet {
         node.listen(listener);
     }
-    node.start();
+    node.set_storage_dir(plan.data_dir.join(runtime::volumes::STORAGE));
+    node.with_log_links(runtime::log_links::LogLinks::of(&plan.data_dir)).start();
     Ok(Started { streams, network })
 }
 

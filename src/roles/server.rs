@@ -32,7 +32,7 @@ use crate::api::objects::{SharedObjects, StoreObjects};
 use crate::api::pki::member::id_text;
 use crate::api::server::own::Endpoint;
 use crate::api::server::{Api, Check, Listener, Parts, Protocol};
-use crate::api::{admission, bootstrap, pki, resources, reviews, server};
+use crate::api::{admission, aggregation, bootstrap, pki, resources, reviews, server};
 use crate::client::{SharedClient, User};
 use crate::config::{self, Server};
 use crate::controllers::{Kinds, ServedKind, Sign};
@@ -78,11 +78,11 @@ impl Groups {
 }
 
 /// Runs until a signal or a fatal failure; a second signal forces.
-pub async fn run(options: Server) -> anyhow::Result<i32> {
+pub async fn run(options: Server, disabled: Vec<components::Feature>) -> anyhow::Result<i32> {
     let groups = Groups::default();
     let mut signals = Signals::new()?;
     let master = tokio::select! {
-        started = start(options, &groups) => started.map(Some),
+        started = start(options, disabled, &groups) => started.map(Some),
         () = signals.next() => Ok(None),
         () = groups.failed() => Ok(None),
     };
@@ -127,7 +127,11 @@ struct Running {
     store: Store,
 }
 
-async fn start(options: Server, groups: &Groups) -> anyhow::Result<Running> {
+async fn start(
+    options: Server,
+    disabled: Vec<components::Feature>,
+    groups: &Groups,
+) -> anyhow::Result<Running> {
     let began = std::time::Instant::now();
     let tasks = &groups.components;
     let plan = snapshot::Plan::of(&options)?;
@@ -141,6 +145,7 @@ async fn start(options: Server, groups: &Groups) -> anyhow::Result<Running> {
     let Master { options, store, pki, peers, .. } = &master;
     let api = build_api(&master, tasks)?;
     pki.spawn_renewal(tasks);
+    aggregation::start(&api, pki.clone());
     // The port is open before this master is whole: the others reach it there, and it may need them.
     api.hold();
     let tunnels = Arc::new(Tunnels::new(master.nodes.clone(), tasks.clone()));
@@ -155,7 +160,7 @@ async fn start(options: Server, groups: &Groups) -> anyhow::Result<Running> {
     let kubelet = kubelet.map(|socket| kubelet_listener(socket, pki, &master.clock)).transpose()?;
     let admin = clients(&api)(&bootstrap::apiserver_user().name, None);
     let slice = apiservers::slice(admin, tasks);
-    let around = around(&master, &api, (kubelet, plan), &slice, tasks)?;
+    let around = around(&master, &api, (kubelet, plan), disabled, &slice, tasks)?;
     let leading = around.clone();
     let lead: leader::Start = Arc::new(move |term, group| {
         let around = leading.in_term(term);
@@ -181,6 +186,8 @@ async fn start(options: Server, groups: &Groups) -> anyhow::Result<Running> {
 /// Opens what lies in the data directory, after joining a cluster if that is asked for.
 async fn open(mut options: Server, groups: &Groups) -> anyhow::Result<(Master, Home)> {
     make_dir(&options.data_dir)?;
+    crate::stdx::format::check(&options.data_dir)?;
+    crate::stdx::format::check(&options.data_dir.join(masters::home::STORE))?;
     snapshot::check_whole(&options.data_dir)?;
     options.tls_san.extend(snapshot::restored_names(&options.data_dir)?);
     let clock = SystemClock::shared();
@@ -238,6 +245,7 @@ fn around(
     master: &Master,
     api: &Arc<Api>,
     (kubelet, plan): (Option<runtime::listener::Listener>, Option<snapshot::Plan>),
+    disabled: Vec<components::Feature>,
     slice: &Informer<EndpointSlice>,
     tasks: &Tasks,
 ) -> anyhow::Result<components::Around> {
@@ -248,6 +256,7 @@ fn around(
         options: options.clone(),
         clients,
         term: None,
+        disabled,
         informers: Informers::new(admin, tasks),
         objects: master.objects.clone(),
         store: master.store.clone(),
@@ -395,7 +404,8 @@ fn build_api(master: &Master, tasks: &Tasks) -> anyhow::Result<Arc<Api>> {
         own: master.peers.record().clone(),
     });
     let join: Arc<dyn Endpoint> = Arc::new(door::Door(masters.clone()));
-    let endpoints: [(&str, Arc<dyn Endpoint>); 4] = [
+    let endpoints: [(&str, Arc<dyn Endpoint>); 5] = [
+        (masters::version::PATH, Arc::new(masters::version::Versions(store.clone()))),
         (door::JOIN, join),
         (door::MEMBERS, Arc::new(door::Members(masters))),
         (snapshot::PATH, Arc::new(source(master))),
@@ -450,10 +460,11 @@ fn clients(api: &Arc<Api>) -> components::Clients {
         }
         let agent = name.rsplit(':').next().unwrap_or(name).to_owned();
         let client = LocalClient::new(api.clone(), user, agent);
-        Arc::new(match term {
+        let client = match term {
             Some(term) => client.in_term(term),
             None => client,
-        }) as SharedClient
+        };
+        Arc::new(aggregation::RoutingClient::new(api.clone(), client)) as SharedClient
     })
 }
 
@@ -476,10 +487,10 @@ fn signer(pki: Arc<pki::Pki>, clock: &SharedClock) -> Sign {
 fn served_kinds(api: &Arc<Api>) -> Kinds {
     let api = api.clone();
     Arc::new(move || {
-        let registry = api.registry.load();
+        let stored = crate::api::custom::kinds_for_controllers(&api);
         let mut seen = std::collections::HashSet::new();
         let mut kinds = Vec::new();
-        for kind in registry.all().filter(|kind| seen.insert(kind.storage.clone())) {
+        for kind in stored.iter().filter(|kind| seen.insert(kind.storage.clone())) {
             let can = |verb: &str| kind.verbs.iter().any(|one| one == verb);
             kinds.push(ServedKind {
                 gvr: kind.gvr(),
@@ -488,8 +499,20 @@ fn served_kinds(api: &Arc<Api>) -> Kinds {
                 deletable: can("list") && can("watch") && can("delete"),
             });
         }
+        kinds.extend(aggregated_kinds(&api));
         kinds
     })
+}
+
+fn aggregated_kinds(api: &Api) -> Vec<ServedKind> {
+    let snapshot = aggregation::Snapshot::of(api);
+    let kinds = snapshot.resources().into_iter().map(|(gvr, resource)| ServedKind {
+        gvr,
+        kind: resource.kind.clone(),
+        namespaced: resource.namespaced,
+        deletable: ["list", "watch", "delete"].iter().all(|verb| resource.supports(verb)),
+    });
+    kinds.collect()
 }
 
 fn announce(options: &Server, began: std::time::Instant) {

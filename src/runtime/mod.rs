@@ -13,6 +13,7 @@
 pub mod admission;
 pub mod assemble;
 pub mod carried;
+pub(crate) mod csi;
 pub mod docker;
 pub mod engine;
 pub mod env;
@@ -24,7 +25,10 @@ pub mod images;
 pub mod kubelet;
 pub mod leftovers;
 pub mod listener;
+pub(crate) mod log_links;
 pub mod logs;
+mod metrics;
+mod nested_mounts;
 pub mod node;
 pub mod plan;
 pub mod pods;

@@ -8,9 +8,13 @@ pub mod backoff;
 pub mod cidr;
 pub mod clock;
 pub mod files;
+pub(crate) mod format;
+#[cfg(test)]
+pub(crate) mod fuzz;
 pub mod ids;
 pub mod limits;
 pub mod seal;
 pub mod spdy;
 pub mod streams;
 pub mod tasks;
+pub(crate) mod text;

@@ -4,17 +4,23 @@
 //! (`kubeapiserver/options/plugins.go`).
 
 mod certificates;
+pub(crate) mod chain;
 mod ingress_class;
 mod limit_ranger;
+pub(crate) mod matching;
 mod namespace_lifecycle;
 mod node_restriction;
 mod node_taint;
 mod pod_security;
+pub(crate) mod policy;
 mod priority;
+pub(crate) mod review;
 mod runtime_class;
 mod service_account;
 mod storage_class;
+mod storage_protection;
 mod toleration_seconds;
+pub(crate) mod webhook;
 
 use std::sync::Arc;
 
@@ -108,6 +114,8 @@ pub fn plugins(
         Arc::new(priority::Priority::new(objects())),
         Arc::new(toleration_seconds::DefaultTolerationSeconds),
         Arc::new(storage_class::DefaultStorageClass::new(objects())),
+        Arc::new(storage_protection::InUseProtection),
+        Arc::new(storage_protection::ClaimResize(objects())),
         Arc::new(runtime_class::RuntimeClass::new(objects())),
         Arc::new(certificates::CertificateApproval(authorizer.clone())),
         Arc::new(certificates::CertificateSigning(authorizer.clone())),

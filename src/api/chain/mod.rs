@@ -4,12 +4,12 @@
 //! 2. a net: a panic below becomes a 500 and a line in the log; every answer is counted
 //!    ([`figures`]);
 //! 3. the reading of method, path and query ([`super::router`]);
-//! 4. identity ([`identity`]): certificate or token, else anonymous, else 401;
+//! 4. identity ([`identity`]): certificate or token (401 if invalid), else anonymous;
 //! 5. impersonation ([`impersonate`]), itself authorized;
 //! 6. a seat ([`seats`]), unless the request is long-running;
 //! 7. authorization ([`authorize`](mod@authorize));
 //! 8. a deadline, unless the request is long-running;
-//! 9. the handler of the verb ([`super::handlers`]).
+//! 9. an extension API server, or the handler of the verb ([`super::handlers`]).
 //!
 //! Why one function that calls them in a row: the order is the security of the server, so it must
 //! be readable in one place.
@@ -29,9 +29,9 @@ use futures::FutureExt;
 use http::{HeaderValue, Request, StatusCode, header};
 use rustls::pki_types::CertificateDer;
 
+use super::aggregation;
 use super::body::{self, Body, Reply};
 use super::context::{Attributes, RequestContext};
-use super::handlers;
 use super::query::Query;
 use super::router::{self, Route};
 use super::server::Api;
@@ -75,6 +75,7 @@ pub async fn handle(api: Arc<Api>, peer: Arc<Peer>, request: Request<Body>) -> R
     let route = router::route(request.method(), path, query.flag("watch"), named.as_deref());
     let long = is_long_running(&route, &query);
     let asked = Asked { query, route: route.clone(), long };
+    let needs_protobuf = super::negotiate::needs_protobuf(request.headers());
     let start = api.clock.monotonic();
     let answer = AssertUnwindSafe(answer(&api, &peer, request, asked, &id)).catch_unwind().await;
     let mut reply = match answer {
@@ -86,6 +87,9 @@ pub async fn handle(api: Arc<Api>, peer: Arc<Peer>, request: Request<Body>) -> R
             body::reply(StatusCode::INTERNAL_SERVER_ERROR, "text/plain; charset=utf-8", text)
         }
     };
+    if needs_protobuf {
+        body::failure_to_protobuf(&mut reply);
+    }
     let took = (!long).then(|| api.clock.monotonic().saturating_sub(start));
     let known = route.gvr.as_ref().filter(|gvr| api.is_served(gvr));
     let known = known.map(|_| figures::subresource(&api.registry.load(), &route));
@@ -151,7 +155,8 @@ async fn answer(
     };
     let limit = deadline(&query)?;
     let incoming = Incoming { parts, body, query, route, attributes, context };
-    let handled = handlers::handle(api, incoming);
+    let handler = std::pin::pin!(aggregation::handle(api, incoming));
+    let handled = super::offload::run(handler);
     let reply = if long {
         handled.await
     } else {

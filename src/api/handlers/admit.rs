@@ -5,14 +5,18 @@
 
 use std::sync::Arc;
 
+use super::{prepare, scale};
+use crate::api::admission::chain::{self, Context, Options};
 use crate::api::admission::{Operation, Request};
 use crate::api::server::Call;
-use crate::object::Value;
+use crate::client::{DeleteOptions, WriteOptions};
 use crate::object::status::Result;
+use crate::object::{Gvk, Value, meta};
 
 /// The admission of one write.
 pub struct Admission<'a> {
     call: &'a Call,
+    context: Context<'a>,
     request: Request,
 }
 
@@ -39,44 +43,95 @@ impl<'a> Admission<'a> {
             dry_run,
             warnings: Vec::new(),
         };
-        Self { call, request }
+        Self { call, context: Context { api: &call.api, options: Options::Default }, request }
+    }
+
+    /// For a subresource whose body is of another kind than its parent.
+    pub(crate) fn of_kind(mut self, gvk: Gvk) -> Self {
+        self.request.gvk = gvk;
+        self
+    }
+
+    /// Shows the options of a create or update to webhooks and policies.
+    pub(crate) fn with_options(mut self, options: &'a WriteOptions) -> Self {
+        self.context.options = Options::Write(options);
+        self
+    }
+
+    /// Shows the options of a delete to webhooks and policies.
+    pub(crate) fn with_delete_options(mut self, options: &'a DeleteOptions) -> Self {
+        self.context.options = Options::Delete(options);
+        self
     }
 
     /// The object as the plug-ins want it.
     pub async fn mutate(&mut self, object: Value) -> Result<Value> {
-        self.request.object = Some(object);
-        let admitted = async {
-            for plugin in &self.call.api.admission {
-                plugin.admit(&mut self.request).await?;
+        let scaled = self.present(object)?;
+        let patched = self.run_mutating().await?;
+        let mut object = self.request.object.take().unwrap_or_default();
+        if let Some(mut scaled) = scaled {
+            if patched {
+                scale::set_replicas(self.call, &mut scaled, &object)?;
             }
-            Ok(())
-        };
-        let result = admitted.await;
-        self.tell();
-        result.map(|()| self.request.object.take().unwrap_or_default())
+            return Ok(scaled);
+        }
+        if patched && self.request.gvk == self.call.kind.gvk {
+            // A patch may do no more than the client could have done.
+            prepare::place(self.call, &mut object)?;
+            if self.request.operation == Operation::Create {
+                prepare::wipe_system_fields(&mut object);
+                meta::name(&object).clone_into(&mut self.request.name);
+            }
+        }
+        Ok(object)
     }
 
     /// Whether no plug-in objects; hands the object back.
     pub async fn validate(&mut self, object: Value) -> Result<Value> {
-        self.request.object = Some(object);
-        self.refuse().await?;
-        Ok(self.request.object.take().unwrap_or_default())
+        let scaled = self.present(object)?;
+        self.run_validating().await?;
+        Ok(scaled.or(self.request.object.take()).unwrap_or_default())
     }
 
-    /// Both steps for a delete or a connect, which bring no object.
+    /// Puts `object` into the request. A write to `/scale` is admitted as a Scale instead, and the
+    /// scaled object is returned.
+    fn present(&mut self, object: Value) -> Result<Option<Value>> {
+        let (call, request) = (self.call, &mut self.request);
+        if call.attributes.subresource != "scale" {
+            request.object = Some(object);
+            return Ok(None);
+        }
+        if request.gvk != scale::gvk() {
+            request.gvk = scale::gvk();
+            request.old =
+                request.old.take().map(|old| scale::of(call, &old)).transpose()?.map(Arc::new);
+        }
+        request.object = Some(scale::of(call, &object)?);
+        Ok(Some(object))
+    }
+
+    /// Both steps for a delete, which brings no object.
     pub async fn without_object(&mut self) -> Result<()> {
-        for plugin in &self.call.api.admission {
-            plugin.admit(&mut self.request).await?;
+        // The delete that ends an eviction was admitted as the creation of an Eviction.
+        if self.request.is_sub("", "pods", "eviction") {
+            return Ok(());
         }
-        self.tell();
-        self.refuse().await
+        self.run_mutating().await?;
+        self.run_validating().await
     }
 
-    async fn refuse(&mut self) -> Result<()> {
-        for plugin in &self.call.api.admission {
-            plugin.validate(&self.request).await?;
-        }
-        Ok(())
+    async fn run_mutating(&mut self) -> Result<bool> {
+        let plugins = &self.call.api.admission;
+        let result = chain::mutate(&self.context, plugins, &mut self.request).await;
+        self.tell();
+        result
+    }
+
+    async fn run_validating(&mut self) -> Result<()> {
+        let plugins = &self.call.api.admission;
+        let result = chain::validate(&self.context, plugins, &mut self.request).await;
+        self.tell();
+        result
     }
 
     fn tell(&mut self) {

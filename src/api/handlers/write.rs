@@ -10,9 +10,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::admit::Admission;
-use super::{convert, prepare};
+use super::{convert, prepare, warn_inert};
 use crate::api::admission::Operation;
-use crate::api::data::{Change, Moment, Outcome};
+use crate::api::data::{self, Change, Moment, Outcome};
 use crate::api::metadata;
 use crate::api::quota;
 use crate::api::server::Call;
@@ -59,6 +59,10 @@ pub async fn create(
     options: &WriteOptions,
     track: Track<'_>,
 ) -> Result<Written> {
+    warn_inert(call, &call.kind);
+    if let Some(version) = call.kind.custom() {
+        version.check_writable(call, true)?;
+    }
     let start = meta::text(body, &["metadata", "generateName"]);
     let generated = meta::name(body).is_empty() && !start.is_empty();
     let mut attempts = if generated { GENERATED_NAMES_MAX } else { 1 };
@@ -102,8 +106,10 @@ async fn create_once(
     prepare::defaults(call, &mut object);
     let object = track(None, object)?;
     let name = meta::name(&object).to_owned();
-    let mut admission = Admission::new(call, Operation::Create, &name, None, options.dry_run);
+    let mut admission =
+        Admission::new(call, Operation::Create, &name, None, options.dry_run).with_options(options);
     let mut object = admission.mutate(object).await?;
+    let name = meta::name(&object).to_owned();
     dedup_owners(call, &mut object, "after mutating admission");
     prepare::defaults(call, &mut object);
     prepare::system_fields(call, &mut object);
@@ -130,10 +136,10 @@ async fn create_once(
         if options.dry_run {
             return match view.get(&key) {
                 Some(entry) => Err(exists(call, &name, &entry)),
-                None => Ok(Written::unstored(attempt, true)),
+                None => Ok(Written::unstored(convert::dry_run(call, attempt).await?, true)),
             };
         }
-        let stored = convert::stored(kind, attempt.clone())?;
+        let stored = convert::stored(call, attempt, &mut companions).await?;
         let expires_at_ms = expiry(call, &stored);
         let change = Change {
             key: &key,
@@ -144,9 +150,9 @@ async fn create_once(
             patient: false,
             companions,
         };
-        match call.api.data.commit(change).await? {
+        match quotas(call, &key, Some(&stored), None).commit(&call.api.data, change).await? {
             Outcome::Stored(entry) => {
-                let (value, bytes) = convert::written(kind, attempt, &entry)?;
+                let (value, bytes) = convert::written(call, stored, &entry).await?;
                 return Ok(Written { value, bytes, created: true });
             }
             Outcome::Conflict(Some(entry)) => return Err(exists(call, &name, &entry)),
@@ -182,7 +188,7 @@ fn quotas<'a>(
 
 fn exists(call: &Call, name: &str, entry: &Entry) -> Status {
     let mut status = Status::already_exists(&call.kind.gvr(), name);
-    if convert::value(&call.kind, &entry.value).is_ok_and(|old| meta::is_deleting(&old)) {
+    if data::decode(&entry.value).is_ok_and(|old| meta::is_deleting(&old)) {
         status.message = format!("object is being deleted: {}", status.message);
     }
     status
@@ -244,6 +250,9 @@ pub type Next<'a> = &'a (dyn Fn(Option<&Value>) -> Result<Value> + Send + Sync);
 pub async fn update(call: &Call, rules: &Rules<'_>, next: Next<'_>) -> Result<Written> {
     let name = call.attributes.name.as_str();
     let key = call.key(name);
+    if call.attributes.subresource.is_empty() {
+        warn_inert(call, &call.kind);
+    }
     let mut entry = call.api.data.cached().get(&key);
     if entry.is_none() {
         entry = call.api.data.fresh().await?.get(&key);
@@ -262,8 +271,8 @@ pub async fn update(call: &Call, rules: &Rules<'_>, next: Next<'_>) -> Result<Wr
             }
         };
         let step = match judge(call, rules, next, &key, &present).await {
-            Ok(Verdict::Store(new, companions)) => {
-                store(call, &key, &present, new, companions).await?
+            Ok(Verdict::Store(new, old, companions)) => {
+                store(call, &key, &present, new, &old, companions).await?
             }
             Ok(Verdict::Vanish(new, old)) => vanish(call, &key, &present, new, &old).await?,
             Ok(Verdict::Nothing(written)) => Step::Unwritten(Ok(written)),
@@ -309,8 +318,8 @@ async fn create_absent(call: &Call, rules: &Rules<'_>, next: Next<'_>) -> Result
 
 /// What an update comes to.
 enum Verdict {
-    /// The object becomes this, and other keys change with it.
-    Store(Value, Vec<Companion>),
+    /// The new object, the old one, and other keys that change with it.
+    Store(Value, Arc<Value>, Vec<Companion>),
     /// It goes: as it would be now, and as it was.
     Vanish(Value, Arc<Value>),
     /// Nothing changes, or it was only asked whether it may.
@@ -336,15 +345,24 @@ async fn judge(
 ) -> Result<Verdict> {
     let (kind, name) = (&call.kind, call.attributes.name.as_str());
     let dry_run = rules.options.dry_run;
-    let old = Arc::new(convert::value(kind, &entry.value)?);
+    let old = Arc::new(convert::value(call, entry).await?);
     let mut new = next(Some(&old))?;
     prepare::place(call, &mut new)?;
     check_preconditions(call, &mut new, &old)?;
+    let is_node_status = kind.gvk.group.is_empty()
+        && kind.resource == "nodes"
+        && call.attributes.subresource == "status";
+    let sent_spec = new.get("spec").filter(|_| is_node_status).cloned();
     prepare::carry_over(call, &mut new, &old);
     prepare::defaults_of_changed(call, &mut new, &old);
     dedup_owners(call, &mut new, "");
-    let new = (rules.track)(Some(&old), new)?;
-    let mut admission = Admission::new(call, Operation::Update, name, Some(old.clone()), dry_run);
+    let mut new = (rules.track)(Some(&old), new)?;
+    if let Some(spec) = sent_spec {
+        // NodeRestriction refuses taints sent here. `prepare::update` restores the stored spec.
+        new["spec"] = spec;
+    }
+    let mut admission = Admission::new(call, Operation::Update, name, Some(old.clone()), dry_run)
+        .with_options(rules.options);
     let mut new = admission.mutate(new).await?;
     dedup_owners(call, &mut new, "after mutating admission");
     prepare::defaults_of_changed(call, &mut new, &old);
@@ -352,9 +370,7 @@ async fn judge(
     let write = call.write();
     let view = Moment(call.api.data.cached());
     let mut companions = kind.strategy.companions(&write, Some(&mut new), Some(&old), &view)?;
-    let mut errors = metadata::validate_update(&new, &old);
-    errors.extend(kind.strategy.validate_update(&write, &new, &old));
-    refuse(call, name, &errors)?;
+    refuse(call, name, &prepare::validate_update(call, &new, &old))?;
     for text in kind.strategy.warnings(&new, Some(&old)) {
         call.warn(text);
     }
@@ -367,13 +383,14 @@ async fn judge(
         });
     }
     companions.extend(quotas(call, key, Some(&new), Some(&old)).companions(&view)?);
-    if new == *old && companions.is_empty() {
-        let bytes = convert::bytes(kind, &entry.value)?;
+    let migrates = || kind.custom().map_or(Ok(false), |version| version.needs_migration(entry));
+    if new == *old && companions.is_empty() && !migrates()? {
+        let bytes = convert::bytes(call, entry).await?;
         return Ok(Verdict::Nothing(Written { value: new, bytes, created: false }));
     }
     Ok(match dry_run {
-        true => Verdict::Nothing(Written::unstored(new, false)),
-        false => Verdict::Store(new, companions),
+        true => Verdict::Nothing(Written::unstored(convert::dry_run(call, new).await?, false)),
+        false => Verdict::Store(new, old, companions),
     })
 }
 
@@ -382,9 +399,10 @@ async fn store(
     key: &Bytes,
     entry: &Arc<Entry>,
     new: Value,
-    companions: Vec<Companion>,
+    old: &Value,
+    mut companions: Vec<Companion>,
 ) -> Result<Step> {
-    let stored = convert::stored(&call.kind, new.clone())?;
+    let stored = convert::stored(call, new, &mut companions).await?;
     let change = Change {
         key,
         expected: entry.mod_revision,
@@ -394,9 +412,9 @@ async fn store(
         patient: call.kind.strategy.has_patient_updates(),
         companions,
     };
-    Ok(match call.api.data.commit(change).await? {
+    Ok(match quotas(call, key, Some(&stored), Some(old)).commit(&call.api.data, change).await? {
         Outcome::Stored(entry) => {
-            let (value, bytes) = convert::written(&call.kind, new, &entry)?;
+            let (value, bytes) = convert::written(call, stored, &entry).await?;
             Step::Done(Written { value, bytes, created: false })
         }
         Outcome::Conflict(now) => Step::Again(now),
@@ -457,7 +475,7 @@ pub async fn remove(call: &Call, key: &Bytes, expected: u64, old: &Value) -> Res
     let term = call.request.term;
     let (value, expires_at_ms, patient) = (None, None, false);
     let change = Change { key, expected, value, expires_at_ms, term, patient, companions };
-    call.api.data.commit(change).await
+    quotas(call, key, None, Some(old)).commit(&call.api.data, change).await
 }
 
 /// Changes a stored object directly: for steps of the server itself (a binding, an eviction's
@@ -473,13 +491,14 @@ pub async fn rewrite(
     let mut entry = call.api.data.fresh().await?.get(&key);
     for _ in 0..PATCH_ATTEMPTS_MAX {
         let present = entry.ok_or_else(|| Status::not_found(&kind.gvr(), name))?;
-        let old = convert::value(kind, &present.value)?;
+        let old = convert::value(call, &present).await?;
         let mut new = old.clone();
         change(&mut new)?;
         if dry_run || new == old {
             return Ok(new);
         }
-        let stored = convert::stored(kind, new.clone())?;
+        let mut companions = Vec::new();
+        let stored = convert::stored(call, new, &mut companions).await?;
         let change = Change {
             key: &key,
             expected: present.mod_revision,
@@ -487,10 +506,10 @@ pub async fn rewrite(
             expires_at_ms: present.expires_at_ms,
             term: call.request.term,
             patient: false,
-            companions: Vec::new(),
+            companions,
         };
         match call.api.data.commit(change).await? {
-            Outcome::Stored(entry) => return Ok(convert::written(kind, new, &entry)?.0),
+            Outcome::Stored(entry) => return Ok(convert::written(call, stored, &entry).await?.0),
             Outcome::Conflict(now) => entry = now,
             Outcome::Taken | Outcome::Removed(_) => entry = Some(present),
         }

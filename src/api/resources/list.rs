@@ -63,15 +63,11 @@ const RESOURCE: &str = "resource.k8s.io";
 const STORAGE: &str = "storage.k8s.io";
 
 // Why objects of a kind have no effect yet; the client reads it as a warning.
-const NO_WEBHOOKS: &str = "admission webhooks are not called yet";
-const NO_POLICIES: &str = "admission policies are not evaluated yet";
-const NO_CRD: &str = "custom resources are not served yet";
-const NO_AGGREGATION: &str = "aggregated API servers are not reached yet";
 const NO_HPA: &str = "the autoscaler is not built yet: nothing will be scaled";
-const NO_INGRESS: &str = "the ingress controller is not built yet: nothing will be routed";
+const NO_INGRESS: &str =
+    "there is no built-in ingress controller yet: only one that you install routes this";
 const NO_NETPOL: &str = "network policies are not enforced yet";
 const NO_CIDR: &str = "further service ranges are not used yet";
-const NO_VOLUMES: &str = "persistent volumes are not bound or mounted yet";
 const NO_FAIRNESS: &str = "priority and fairness is not built yet";
 const NO_RUNTIME: &str = "runtime classes are not honoured yet";
 const NO_DRA: &str = "dynamic resource allocation is not built yet";
@@ -107,15 +103,13 @@ fn core_group() -> Vec<Row> {
             Arc::new(core::persistentvolumeclaim::PersistentVolumeClaim)
         })
         .short("pvc")
-        .sub(STATUS)
-        .inert(NO_VOLUMES),
+        .sub(STATUS),
         row("PersistentVolume", "persistentvolumes", || {
             Arc::new(core::persistentvolume::PersistentVolume)
         })
         .short("pv")
         .cluster()
-        .sub(STATUS)
-        .inert(NO_VOLUMES),
+        .sub(STATUS),
         row("Pod", "pods", || Arc::new(core::pod::Pod)).short("po").category("all").sub(POD),
         row("PodTemplate", "podtemplates", || Arc::new(core::podtemplate::POD_TEMPLATE)),
         row("ReplicationController", "replicationcontrollers", || {
@@ -193,44 +187,29 @@ fn workloads() -> Vec<Row> {
 }
 
 fn admission() -> Vec<Row> {
-    let admission = |kind, resource, why, strategy| {
-        Row::new(ADMISSION, "v1", kind, resource, strategy)
-            .cluster()
-            .category("api-extensions")
-            .inert(why)
+    let admission = |kind, resource, strategy| {
+        Row::new(ADMISSION, "v1", kind, resource, strategy).cluster().category("api-extensions")
     };
     vec![
-        admission("MutatingAdmissionPolicy", "mutatingadmissionpolicies", NO_POLICIES, || {
+        admission("MutatingAdmissionPolicy", "mutatingadmissionpolicies", || {
             Arc::new(admissionregistration::policy::MUTATING)
         }),
-        admission(
-            "MutatingAdmissionPolicyBinding",
-            "mutatingadmissionpolicybindings",
-            NO_POLICIES,
-            || Arc::new(admissionregistration::policybinding::MUTATING),
-        ),
-        admission(
-            "MutatingWebhookConfiguration",
-            "mutatingwebhookconfigurations",
-            NO_WEBHOOKS,
-            || Arc::new(admissionregistration::webhook::MUTATING),
-        ),
-        admission("ValidatingAdmissionPolicy", "validatingadmissionpolicies", NO_POLICIES, || {
+        admission("MutatingAdmissionPolicyBinding", "mutatingadmissionpolicybindings", || {
+            Arc::new(admissionregistration::policybinding::MUTATING)
+        }),
+        admission("MutatingWebhookConfiguration", "mutatingwebhookconfigurations", || {
+            Arc::new(admissionregistration::webhook::MUTATING)
+        }),
+        admission("ValidatingAdmissionPolicy", "validatingadmissionpolicies", || {
             Arc::new(admissionregistration::policy::VALIDATING)
         })
         .sub(STATUS),
-        admission(
-            "ValidatingAdmissionPolicyBinding",
-            "validatingadmissionpolicybindings",
-            NO_POLICIES,
-            || Arc::new(admissionregistration::policybinding::VALIDATING),
-        ),
-        admission(
-            "ValidatingWebhookConfiguration",
-            "validatingwebhookconfigurations",
-            NO_WEBHOOKS,
-            || Arc::new(admissionregistration::webhook::VALIDATING),
-        ),
+        admission("ValidatingAdmissionPolicyBinding", "validatingadmissionpolicybindings", || {
+            Arc::new(admissionregistration::policybinding::VALIDATING)
+        }),
+        admission("ValidatingWebhookConfiguration", "validatingwebhookconfigurations", || {
+            Arc::new(admissionregistration::webhook::VALIDATING)
+        }),
     ]
 }
 
@@ -247,15 +226,13 @@ fn extensions_and_access() -> Vec<Row> {
         .short("crd,crds")
         .cluster()
         .category("api-extensions")
-        .sub(STATUS)
-        .inert(NO_CRD),
+        .sub(STATUS),
         Row::new("apiregistration.k8s.io", "v1", "APIService", "apiservices", || {
             Arc::new(extensions::apiservice::API_SERVICE)
         })
         .cluster()
         .category("api-extensions")
-        .sub(STATUS)
-        .inert(NO_AGGREGATION),
+        .sub(STATUS),
         Row::new(
             "certificates.k8s.io",
             "v1",
@@ -305,8 +282,7 @@ fn networking_and_discovery() -> Vec<Row> {
         .short("ev")
         .stored_in_core(),
         net("IngressClass", "ingressclasses", || Arc::new(networking::ingressclass::INGRESS_CLASS))
-            .cluster()
-            .inert(NO_INGRESS),
+            .cluster(),
         net("Ingress", "ingresses", || Arc::new(networking::ingress::INGRESS))
             .short("ing")
             .sub(STATUS)
@@ -329,9 +305,7 @@ fn networking_and_discovery() -> Vec<Row> {
 fn scheduling_and_storage() -> Vec<Row> {
     let dra =
         |kind, resource, strategy| Row::new(RESOURCE, "v1", kind, resource, strategy).inert(NO_DRA);
-    let storage = |kind, resource, strategy| {
-        Row::new(STORAGE, "v1", kind, resource, strategy).inert(NO_VOLUMES)
-    };
+    let storage = |kind, resource, strategy| Row::new(STORAGE, "v1", kind, resource, strategy);
     vec![
         Row::new("node.k8s.io", "v1", "RuntimeClass", "runtimeclasses", || {
             Arc::new(node::runtimeclass::RUNTIME_CLASS)

@@ -6,6 +6,7 @@
 mod listen;
 pub mod own;
 mod plain;
+mod unread;
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -20,8 +21,11 @@ pub use plain::{git_version, plain, version};
 
 use self::own::Endpoint;
 use super::admission::Plugin;
+use super::admission::webhook::Webhooks;
+use super::aggregation::Aggregator;
 use super::authn::Authenticator;
 use super::authz::Authorizer;
+use super::backend::Pool;
 use super::chain::figures::Figures;
 use super::chain::seats::Seats;
 use super::context::{Attributes, RequestContext};
@@ -121,6 +125,10 @@ pub struct Api {
     pub(super) nodes: Option<SharedNodeStreams>,
     pub(super) checks: Vec<Arc<dyn Check>>,
     pub(super) metrics: Vec<Arc<dyn Metrics>>,
+    pub(super) webhooks: Webhooks,
+    pub(super) policies: super::admission::policy::Policies,
+    pub(super) aggregator: Aggregator,
+    pub(super) backends: Pool,
     pub(super) seats: Seats,
     pub(super) figures: Figures,
     pub(super) discovery: Discovery,
@@ -132,7 +140,7 @@ pub struct Api {
 impl Api {
     /// Puts the parts together.
     pub fn new(parts: Parts) -> Arc<Self> {
-        Arc::new(Self {
+        let api = Arc::new(Self {
             data: parts.data,
             registry: ArcSwap::from_pointee(Registry::new(parts.kinds)),
             clock: parts.clock,
@@ -148,13 +156,20 @@ impl Api {
             nodes: parts.nodes,
             checks: parts.checks,
             metrics: parts.metrics,
+            webhooks: Webhooks::default(),
+            policies: Default::default(),
+            aggregator: Aggregator::default(),
+            backends: Pool::default(),
             seats: Seats::default(),
             figures: Figures::default(),
             discovery: Discovery::default(),
             openapi: OpenApi::default(),
             draining: AtomicBool::new(false),
             held: watch::Sender::new(false),
-        })
+        });
+        super::custom::start(&api);
+        super::admission::policy::status::start(&api);
+        api
     }
 
     /// Until [`Api::release`], the network is told only about health. For a master that is not

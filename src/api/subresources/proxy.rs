@@ -23,12 +23,10 @@ use tokio::net::TcpStream;
 
 use super::rewrite::{self, Place};
 use super::streams::to_node;
-use crate::api::admission::Operation;
 use crate::api::body::{self, Body, Reply};
 use crate::api::data;
-use crate::api::handlers::admit::Admission;
 use crate::api::handlers::{Request, get};
-use crate::api::server::Call;
+use crate::api::server::{Api, Call};
 use crate::api::storage;
 use crate::client::node::Connection;
 use crate::object::status::{Result, Status};
@@ -39,7 +37,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Largest page whose links are rewritten, in bytes; a larger one is a 502.
 const PAGE_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// Headers that belong to one connection and are not passed on.
-const HOP_BY_HOP: [&str; 7] = [
+pub(crate) const HOP_BY_HOP: [&str; 7] = [
     "keep-alive",
     "proxy-authenticate",
     "proxy-authorization",
@@ -64,7 +62,7 @@ fn node_of(pod: &Value) -> String {
 /// Answers any method on `pods/proxy`, `services/proxy` and `nodes/proxy`.
 pub async fn handle(call: &Call, request: &mut Request) -> Result<Reply> {
     let name = call.attributes.name.clone();
-    Admission::new(call, Operation::Connect, &name, None, false).without_object().await?;
+    super::connect::admit(call, request).await?;
     if call.kind.resource == "nodes" {
         let (_, node, _) = split_id(&name, "node")?;
         data::decode(&get::get(&call.again(&node), "").await?)?;
@@ -235,7 +233,7 @@ async fn forward(call: &Call, request: &mut Request, target: &Target) -> Result<
     if answer.status() == StatusCode::SWITCHING_PROTOCOLS {
         let server = answer.extensions_mut().remove::<OnUpgrade>();
         if let (Some(client), Some(server)) = (client, server) {
-            join(call, client, server);
+            join(&call.api, client, server);
         }
         return Ok(answer.map(|_| body::full("")));
     }
@@ -304,9 +302,9 @@ async fn send(
 }
 
 /// Passes bytes both ways until one side ends.
-fn join(call: &Call, client: OnUpgrade, server: OnUpgrade) {
-    let stop = call.api.tasks.stop_token();
-    call.api.tasks.spawn_once("api proxy stream", async move {
+pub(crate) fn join(api: &Api, client: OnUpgrade, server: OnUpgrade) {
+    let stop = api.tasks.stop_token();
+    api.tasks.spawn_once("api proxy stream", async move {
         let (Ok(client), Ok(server)) = tokio::join!(client, server) else { return };
         let (mut client, mut server) = (TokioIo::new(client), TokioIo::new(server));
         tokio::select! {

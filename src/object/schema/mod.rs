@@ -3,14 +3,17 @@
 //! Why: one table drives decoding, pruning, defaulting, the patches, protobuf and OpenAPI, for
 //! built-in kinds and custom resources by the same code. No kind has plumbing of its own.
 
+pub(crate) mod custom;
 pub mod decode;
 mod docs;
 pub mod encode;
 pub mod openapi;
+mod openapi_protobuf;
 mod shape;
 mod table;
 mod wire;
 mod yaml_out;
+pub(crate) mod zeros;
 
 use std::borrow::Cow;
 use std::collections::HashMap;
@@ -265,6 +268,9 @@ impl<'a> Root<'a> {
         self.kind.map_or_else(|| self.get().go_name(), |kind| kind.kind.as_str())
     }
 }
+
+#[cfg(test)]
+mod fuzz;
 
 #[cfg(test)]
 #[path = "tests.rs"]

@@ -25,7 +25,7 @@ use crate::stdx::tasks::{RESTART, Tasks};
 use super::join;
 
 /// The certificate's age is looked at when it is due, and at least this often: clocks are set.
-const RENEWAL_CHECK_INTERVAL: Duration = Duration::from_secs(3600);
+pub(super) const RENEWAL_CHECK_INTERVAL: Duration = Duration::from_secs(3600);
 /// It is renewed when less than its life divided by this is left.
 const RENEW_BELOW_FRACTION: i64 = 3;
 /// What is said when that came too late.
@@ -110,14 +110,14 @@ pub fn user_of(node: &str) -> String {
 }
 
 /// What of a certificate counts here.
-struct Facts {
+pub(super) struct Facts {
     user: String,
     start: i64,
     end: i64,
 }
 
 impl Facts {
-    fn of(pem: &str) -> Option<Self> {
+    pub(super) fn of(pem: &str) -> Option<Self> {
         let der = CertificateDer::from_pem_slice(pem.as_bytes()).ok()?;
         let (_, parsed) = x509_parser::parse_x509_certificate(&der).ok()?;
         let user = pki::common_name(parsed.subject())?.to_owned();
@@ -127,7 +127,7 @@ impl Facts {
     }
 
     /// How long it need not be renewed; `None` when it is due.
-    fn until_renewal(&self, now: Timestamp) -> Option<Duration> {
+    pub(super) fn until_renewal(&self, now: Timestamp) -> Option<Duration> {
         let due = self.end - (self.end - self.start) / RENEW_BELOW_FRACTION;
         let left = u64::try_from(due - now.as_second()).ok()?;
         (left > 0).then(|| Duration::from_secs(left))
@@ -240,10 +240,10 @@ impl Identity {
 pub fn read_token(file: Option<&Path>) -> anyhow::Result<Option<String>> {
     match file {
         Some(path) if path == Path::new("-") => {
-            Ok(Some(std::io::read_to_string(std::io::stdin())?))
+            Ok(Some(crate::stdx::text::read(std::io::stdin())?))
         }
         Some(path) => {
-            let read = std::fs::read_to_string(path);
+            let read = std::fs::File::open(path).and_then(crate::stdx::text::read);
             Ok(Some(read.with_context(|| format!("cannot read --token-file {}", path.display()))?))
         }
         None => Ok(std::env::var("CLUSTERD_TOKEN").ok().filter(|text| !text.is_empty())),

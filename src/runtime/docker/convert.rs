@@ -10,8 +10,8 @@ use bollard::models;
 use jiff::Timestamp;
 
 use crate::runtime::engine::{
-    Container, ContainerSpec, EngineError, EngineEvent, EngineInfo, EventKind, Image, Mount,
-    Namespace, Propagation, Resources, Result, Security, State, Usage,
+    Container, ContainerSpec, Device, EngineError, EngineEvent, EngineInfo, EventKind, Image,
+    Mount, Namespace, Propagation, Resources, Result, Security, State, Usage,
 };
 
 /// The engine's text without the client library's frame around it.
@@ -36,6 +36,18 @@ pub(super) fn error(error: Error) -> EngineError {
         }
         other => EngineError::Failed(other.to_string()),
     }
+}
+
+/// Converts `X-Registry-Auth` to base64url. bollard writes standard base64; Docker silently ignores
+/// credentials with a `+` or `/` in that encoding.
+pub(super) fn url_safe_auth<B>(mut request: http::Request<B>) -> http::Request<B> {
+    if let Some(value) = request.headers_mut().get_mut("x-registry-auth")
+        && let Ok(text) = value.to_str()
+        && let Ok(converted) = text.replace('+', "-").replace('/', "_").parse()
+    {
+        *value = converted;
+    }
+    request
 }
 
 pub(super) fn info(info: models::SystemInfo) -> EngineInfo {
@@ -174,20 +186,26 @@ fn namespace(namespace: &Namespace, own: &str, shared: &str) -> Option<String> {
 fn mount(mount: &Mount) -> models::Mount {
     use models::MountBindOptionsPropagationEnum as Mode;
     let propagation = match mount.propagation {
-        Propagation::Private => Mode::RPRIVATE,
-        Propagation::FromHost => Mode::RSLAVE,
-        Propagation::Both => Mode::RSHARED,
+        // Docker chooses rprivate, but rslave above or below its data root, where it refuses rprivate.
+        Propagation::Private => None,
+        Propagation::FromHost => Some(Mode::RSLAVE),
+        Propagation::Both => Some(Mode::RSHARED),
     };
     models::Mount {
         source: Some(mount.source.clone()),
         target: Some(mount.target.clone()),
         typ: Some(models::MountType::BIND),
         read_only: Some(mount.read_only),
-        bind_options: Some(models::MountBindOptions {
-            propagation: Some(propagation),
-            ..Default::default()
-        }),
+        bind_options: Some(models::MountBindOptions { propagation, ..Default::default() }),
         ..Default::default()
+    }
+}
+
+pub(super) fn device(device: &Device) -> models::DeviceMapping {
+    models::DeviceMapping {
+        path_on_host: Some(device.source.clone()),
+        path_in_container: Some(device.target.clone()),
+        cgroup_permissions: Some(if device.read_only { "r" } else { "rwm" }.to_owned()),
     }
 }
 
@@ -273,6 +291,19 @@ pub(super) fn create_body(spec: &ContainerSpec) -> models::ContainerCreateBody {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn docker_can_decode_any_registry_password() {
+        use base64::Engine;
+        use base64::engine::general_purpose::{STANDARD, URL_SAFE};
+        let credentials = r#"{"password":"Ab18Q~x~y~z???>>>äöü"}"#;
+        assert!(URL_SAFE.decode(STANDARD.encode(credentials)).is_err());
+        let request =
+            http::Request::post("/").header("X-Registry-Auth", STANDARD.encode(credentials));
+        let request = url_safe_auth(request.body(()).unwrap());
+        let decoded = URL_SAFE.decode(&request.headers()["x-registry-auth"]).unwrap();
+        assert_eq!(decoded, credentials.as_bytes());
+    }
 
     #[test]
     fn nothing_of_a_spec_is_dropped() {

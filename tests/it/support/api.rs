@@ -42,7 +42,15 @@ impl Authenticator for ByToken {
 impl Authorizer for ByToken {
     async fn authorize(&self, what: &Attributes) -> Decision {
         match what.user.name.as_str() {
-            "nobody" => Decision::NoOpinion(String::new()),
+            "nobody" | "system:anonymous" => Decision::NoOpinion(String::new()),
+            "no-secrets"
+                if what
+                    .gvr
+                    .as_ref()
+                    .is_some_and(|gvr| ["*", "secrets"].contains(&&*gvr.resource)) =>
+            {
+                Decision::NoOpinion(String::new())
+            }
             _ => Decision::Allow(String::new()),
         }
     }

@@ -159,6 +159,9 @@ pub(super) fn to_v1(mut object: Value) -> Value {
     for path in [["status", "currentMetrics"], ["status", "conditions"]] {
         meta::remove(&mut object, &path);
     }
+    if status.is_object() && status.get("currentReplicas").is_none() {
+        meta::set(&mut object, &["status", "currentReplicas"], 0);
+    }
     if let Some(percent) = percent {
         meta::set(&mut object, &["spec", "targetCPUUtilizationPercentage"], percent);
     }
@@ -196,6 +199,9 @@ pub(super) fn to_v2(mut object: Value) -> Value {
             "name": "cpu", "current": {"averageUtilization": used}}}));
     }
     meta::set(&mut object, &["spec", "metrics"], metrics);
+    if object["status"]["currentReplicas"] == 0 {
+        meta::remove(&mut object, &["status", "currentReplicas"]);
+    }
     if let Some(behavior) = behavior.filter(Value::is_object) {
         meta::set(&mut object, &["spec", "behavior"], behavior);
     }

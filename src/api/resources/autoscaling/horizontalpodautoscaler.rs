@@ -65,7 +65,10 @@ impl Strategy for HorizontalPodAutoscaler {
     }
 
     fn prepare_create(&self, _write: &Write<'_>, object: &mut Value) {
-        object["status"] = json!({ "currentReplicas": 0, "desiredReplicas": 0 });
+        object["status"] = match is_v1(object) {
+            true => json!({ "currentReplicas": 0, "desiredReplicas": 0 }),
+            false => json!({ "currentMetrics": null, "desiredReplicas": 0 }),
+        };
     }
 
     fn counts_generation(&self) -> bool {
@@ -147,7 +150,24 @@ fn check(spec: &Field, out: &mut Errors) {
         let why = "must be greater than or equal to `minReplicas`";
         out.push(max.invalid_as(max.int().unwrap_or(0), why));
     }
-    reference(&spec.get("scaleTargetRef"), out);
+    let target = spec.get("scaleTargetRef");
+    reference(&target, out);
+    let version = target.get("apiVersion");
+    if version.text().find('/').unwrap_or(0) == 0
+        && target.get("kind").text() != "ReplicationController"
+    {
+        out.push(version.invalid_as(version.text(), "apiVersion must specify API group"));
+    }
+    let from_zero = spec
+        .get("metrics")
+        .items()
+        .any(|one| matches!(one.get("type").text(), "Object" | "External"));
+    if min.int() == Some(0) && !from_zero {
+        out.push(spec.get("metrics").forbidden(
+            "must specify at least one Object or External metric to support scaling to zero \
+             replicas",
+        ));
+    }
     spec.get("metrics").items().for_each(|one| metric(&one, out));
     for direction in ["scaleUp", "scaleDown"] {
         let rules = spec.get("behavior");
@@ -159,6 +179,10 @@ fn check(spec: &Field, out: &mut Errors) {
 }
 
 fn reference(target: &Field, out: &mut Errors) {
+    let version = target.get("apiVersion");
+    if version.text().matches('/').count() > 1 {
+        out.push(version.invalid(format!("unexpected GroupVersion string: {}", version.text())));
+    }
     for name in ["kind", "name"] {
         validate::required_format(&target.get(name), names::path_segment, out);
     }
@@ -341,8 +365,9 @@ mod tests {
 
     #[test]
     fn both_versions_are_checked_alike() {
-        let spec = json!({"scaleTargetRef": {"kind": "Deployment", "name": "d"},
-                          "minReplicas": 5, "maxReplicas": 3});
+        let spec = json!({
+            "scaleTargetRef": {"apiVersion": "apps/v1", "kind": "Deployment", "name": "d"},
+            "minReplicas": 5, "maxReplicas": 3});
         for version in ["v1", "v2"] {
             let made = created(
                 &HorizontalPodAutoscaler,

@@ -4,7 +4,7 @@
 
 use jiff::Timestamp;
 
-use super::super::columns::{AGE, boolean, int, number, wide};
+use super::super::columns::{AGE, boolean, col, int, number};
 use super::super::field::{Errors, Field};
 use super::super::fill::fill;
 use super::super::validate;
@@ -55,7 +55,9 @@ impl Strategy for PriorityClass {
             )));
         }
         let policies = ["PreemptLowerPriority", "Never"];
-        validate::optional_one_of(&root.get("preemptionPolicy"), &policies, &mut out);
+        if root.get("preemptionPolicy").is_set() {
+            validate::one_of(&root.get("preemptionPolicy"), &policies, &mut out);
+        }
         out
     }
 
@@ -70,7 +72,7 @@ impl Strategy for PriorityClass {
 
     fn columns(&self) -> &'static [Column] {
         const COLUMNS: &[Column] =
-            &[int("Value"), boolean("Global-Default"), AGE, wide("PreemptionPolicy")];
+            &[int("Value"), boolean("Global-Default"), AGE, col("PreemptionPolicy")];
         COLUMNS
     }
 

@@ -1,0 +1,66 @@
+//! Named string formats: `format.dns1123Label().validate(name)`.
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+
+use super::url::Url;
+use super::{Cost, Function, UNIT, Val, function, no_overload, time};
+use crate::object::names;
+
+macro_rules! named {
+    ($name:literal) => {
+        function(concat!("format.", $name), "> NamedFormat", UNIT, |_, _| Ok(Val::Format($name)))
+    };
+}
+
+pub(super) const FUNCTIONS: &[Function] = &[
+    named!("dns1123Label"),
+    named!("dns1123Subdomain"),
+    named!("dns1035Label"),
+    named!("dns1123LabelPrefix"),
+    named!("dns1123SubdomainPrefix"),
+    named!("dns1035LabelPrefix"),
+    named!("qualifiedName"),
+    named!("labelValue"),
+    named!("uri"),
+    named!("uuid"),
+    named!("byte"),
+    named!("date"),
+    named!("datetime"),
+    function("format.named", "string > ?NamedFormat", UNIT, |a, _| {
+        Val::optional(by_name(a[0].text()?).map(Val::Format))
+    }),
+    function("validate", ".NamedFormat string > ?[string]", Cost::Validate, |a, _| {
+        let Val::Format(format) = a[0] else { return Err(no_overload()) };
+        let errors: Vec<Val> = errors(format, a[1].text()?).into_iter().map(Val::string).collect();
+        Val::optional((!errors.is_empty()).then(|| Val::list(errors)).transpose()?)
+    }),
+];
+
+fn by_name(wanted: &str) -> Option<&'static str> {
+    let mut names = FUNCTIONS.iter().filter_map(|function| function.name.strip_prefix("format."));
+    names.find(|name| *name == wanted && wanted != "named")
+}
+
+fn errors(format: &str, text: &str) -> Vec<String> {
+    if let Some(format) = format.strip_suffix("Prefix") {
+        let stem = text.strip_suffix('-').filter(|stem| !stem.is_empty());
+        return errors(format, &stem.map_or_else(|| text.to_owned(), |stem| format!("{stem}a")));
+    }
+    let (valid, why) = match format {
+        "dns1123Label" => return names::dns_label(text),
+        "dns1123Subdomain" => return names::dns_subdomain(text),
+        "dns1035Label" => return names::dns_1035_label(text),
+        "qualifiedName" => return names::qualified_name(text),
+        "labelValue" => return names::label_value(text),
+        "uuid" => (
+            text.len() <= 36 && uuid::Uuid::try_parse(text).is_ok(),
+            "does not match the UUID format",
+        ),
+        "byte" => (!text.is_empty() && STANDARD.decode(text).is_ok(), "invalid base64"),
+        "date" => (text.len() == 10 && text.parse::<jiff::civil::Date>().is_ok(), "invalid date"),
+        "datetime" => (time::timestamp(text).is_some(), "invalid datetime"),
+        _ => return Vec::from_iter(Url::parse(text).err()),
+    };
+    Vec::from_iter((!valid).then(|| why.to_owned()))
+}
