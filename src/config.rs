@@ -28,7 +28,7 @@ pub const FILE: &str = "/etc/clusterd/config.yaml";
 /// Where data lies unless `--data-dir` says otherwise.
 pub const DATA_DIR: &str = "/var/lib/clusterd";
 /// Where the administrator's kubeconfig is written.
-pub const KUBECONFIG: &str = "/etc/clusterd/kubeconfig.yaml";
+pub const KUBECONFIG: &str = crate::client::kubeconfig::ADMIN_PATH;
 /// The kubelet's port.
 pub const KUBELET_PORT: u16 = 10_250;
 

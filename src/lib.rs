@@ -89,7 +89,7 @@
 //!   `apps/controllerrevision.rs`) and its row in `api/resources/list.rs`.
 //! - **A controller**: a file in `controllers/` (see `node_taints.rs`) and its line in `all`.
 //! - **A scheduler plug-in**: a file in `scheduler/plugins/` (see `node_name.rs`) and its line.
-//! - **A ctl verb**: a file in `roles/ctl/` and its line in `verbs!`.
+//! - **A ctl verb**: a file in `ctl/` and its line in `verbs!`.
 //!
 //! # What never happens (a test holds each as far as it can)
 //!
@@ -115,6 +115,7 @@ pub mod api;
 pub mod client;
 pub mod config;
 pub mod controllers;
+mod ctl;
 pub mod etcd;
 pub mod net;
 pub mod object;

@@ -15,6 +15,9 @@ use crate::object::Value;
 use crate::object::meta::{self, text};
 use crate::object::schema::decode::{self, Validation};
 
+/// Where a server writes the administrator's kubeconfig by default.
+pub(crate) const ADMIN_PATH: &str = "/etc/clusterd/kubeconfig.yaml";
+
 /// The extension of a cluster whose `servers` are the URLs of all its masters.
 pub const MASTERS: &str = "clusterd.io/masters";
 

@@ -14,9 +14,9 @@ use k8s_openapi::apimachinery::pkg::api::resource::Quantity as ApiQuantity;
 use parking_lot::Mutex;
 
 use super::{Kinds, ServedKind};
-use crate::api::quota::usage::{Amounts, concerns, in_scope, usage};
 use crate::client::{ListOptions, Target};
 use crate::object::quantity::Quantity;
+use crate::object::quota::{Amounts, concerns, in_scope, usage};
 use crate::object::status::Result;
 use crate::object::{Status, Value};
 use crate::reconcile::change::Pass;

@@ -6,6 +6,7 @@
 //! ordered by key, so equal objects have equal bytes.
 
 pub(crate) mod cel;
+pub(crate) mod csr;
 #[cfg(test)]
 mod fuzz;
 pub mod gvk;
@@ -14,6 +15,7 @@ pub mod meta;
 pub(crate) mod names;
 pub mod patch;
 pub mod quantity;
+pub mod quota;
 pub mod schedule;
 pub mod schema;
 pub mod selector;
@@ -21,6 +23,7 @@ pub mod status;
 pub(crate) mod storage_class;
 pub(crate) mod structural;
 pub mod time;
+pub(crate) mod version;
 
 /// Any JSON value; maps are sorted by key.
 pub type Value = serde_json::Value;

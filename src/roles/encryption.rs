@@ -14,11 +14,11 @@ use http_body_util::Full;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use super::ctl::Global;
 use crate::api::data::failure;
 use crate::api::pki::member::parse_id;
 use crate::api::server::own::{Endpoint, Question};
 use crate::client::http::Http;
+use crate::ctl::Global;
 use crate::object::status::{Result, Status};
 use crate::object::{Value, time};
 use crate::stdx::ids;

@@ -33,7 +33,7 @@ use crate::config::{self, LogFormat};
 use cli::{Cli, Command};
 
 /// The code of a failure.
-pub const EXIT_FAILURE: i32 = 1;
+pub const EXIT_FAILURE: i32 = crate::ctl::EXIT_FAILURE;
 /// The code of a configuration that cannot be used; nothing was started.
 pub const EXIT_BAD_CONFIG: i32 = 64;
 

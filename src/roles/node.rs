@@ -156,7 +156,7 @@ pub async fn start(plan: Plan, tasks: &Tasks) -> anyhow::Result<Started> {
         annotations: plan.annotations,
         taints: plan.taints,
         port: plan.kubelet_port,
-        version: crate::api::server::git_version(),
+        version: crate::object::version::git_version(),
     };
     let engine = Arc::new(runtime::docker::DockerEngine::new(&plan.docker_host)?);
     let pods = network.pods();

@@ -14,12 +14,15 @@ const LAYERS: &[&[&str]] = &[
     &["store", "client"],
     &["api", "etcd"],
     &["reconcile"],
-    &["controllers", "scheduler", "runtime", "net"],
+    &["controllers", "scheduler", "runtime", "net", "ctl", "membership", "backup"],
     &["config", "roles", "main", "lib"],
 ];
 
 /// Among the components only these may use the store (design: "store knows no kind").
-const STORE_USERS: &[&str] = &["store", "api", "etcd", "roles"];
+const STORE_USERS: &[&str] = &["store", "api", "etcd", "membership", "backup", "roles"];
+
+/// The only folders that may import `api`. Other components reach it through a `Client`.
+const API_USERS: &[&str] = &["api", "membership", "backup", "config", "roles"];
 
 /// (text, the only files that may hold it, what to use instead)
 const OWNED: &[(&str, &[&str], &str)] = &[
@@ -28,7 +31,11 @@ const OWNED: &[(&str, &[&str], &str)] = &[
     ("tonic::", &["etcd/"], "the etcd endpoint"),
     ("rtnetlink", &["net/"], "the PodNetwork trait"),
     ("warp::", &["api/server", "runtime/server"], "the route table"),
-    ("serde_yaml::", &["object/schema", "config.rs", "roles/"], "object::schema::decode::yaml"),
+    (
+        "serde_yaml::",
+        &["object/schema", "config.rs", "roles/", "ctl/"],
+        "object::schema::decode::yaml",
+    ),
     ("tokio::spawn(", &["stdx/tasks.rs"], "stdx::tasks::Tasks::spawn"),
     ("std::process::exit", &["main.rs"], "a returned error"),
     ("todo!(", &[], "the real thing"),
@@ -89,7 +96,8 @@ fn imports_go_downward_only() {
                 let Some(used_layer) = layer(used) else { continue };
                 let sibling = used_layer == own_layer && used != own && own_layer < 6;
                 let store = used == "store" && !STORE_USERS.contains(&own);
-                if used_layer > own_layer || sibling || store {
+                let api = used == "api" && !API_USERS.contains(&own);
+                if used_layer > own_layer || sibling || store || api {
                     faults.push(format!("{path}:{}: {own} may not use {used}", number + 1));
                 }
             }

@@ -27,8 +27,8 @@ use rcgen::{
 use rustls::RootCertStore;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
-use x509_parser::x509::X509Name;
 
+pub use crate::object::csr::common_name;
 pub use files::{make_dir, read as read_secret, write as write_secret};
 pub use kubeconfig::{Kubeconfig, write as write_kubeconfig};
 pub use leaf::{Identity, Leaf};
@@ -150,12 +150,6 @@ impl Authority {
         roots.add(self.certificate.clone())?;
         Ok(roots)
     }
-}
-
-/// Whom a subject names: its last common name, as Go reads it. Why one function: were one name read
-/// for approval and another for login, whoever may ask for the one would be the other.
-pub fn common_name<'a>(subject: &X509Name<'a>) -> Option<&'a str> {
-    subject.iter_common_name().filter_map(|name| name.as_str().ok()).last()
 }
 
 fn ca_params(common_name: &str, now: jiff::Timestamp) -> CertificateParams {

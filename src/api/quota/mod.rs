@@ -8,7 +8,6 @@
 mod commit;
 #[cfg(test)]
 mod tests;
-pub mod usage;
 
 use std::collections::BTreeSet;
 
@@ -16,9 +15,11 @@ use bytes::Bytes;
 
 use super::storage::{self, Companion, CompanionChange, Lookup};
 use crate::object::quantity::Quantity;
+#[doc(hidden)]
+pub use crate::object::quota as usage;
+use crate::object::quota::{Amounts, amounts, concerns, in_scope, usage};
 use crate::object::status::Result;
 use crate::object::{Gvr, Status, Value, meta};
-use usage::{Amounts, amounts, concerns, in_scope, usage};
 
 /// Kinds that no quota counts.
 const FREE: [&str; 1] = ["events"];

@@ -17,8 +17,7 @@ use crate::api::body::Reply;
 use crate::api::query::Query;
 use crate::object::Value;
 
-/// The minor version whose API and behaviour this is.
-pub const MINOR: &str = "36";
+pub use crate::object::version::{MINOR, git_version};
 
 /// Answers one of these routes, or 404.
 pub async fn plain(api: &Arc<Api>, parts: http::request::Parts) -> Reply {
@@ -82,11 +81,6 @@ fn json(value: &Value) -> Text {
     let kind = http::HeaderValue::from_static("application/json");
     reply.headers_mut().insert(http::header::CONTENT_TYPE, kind);
     reply
-}
-
-/// What clients compare themselves with.
-pub fn git_version() -> String {
-    format!("v1.{MINOR}.2+clusterd")
 }
 
 /// The answer of `/version`.

@@ -16,8 +16,8 @@ use k8s_openapi::api::core::v1::Node;
 use serde_json::{Value, json};
 
 use super::{KUBELET_CLIENT, NODE_PREFIX, has, is_issued, kubelet_client_fault, parse, usages};
-use crate::api::pki::request::SigningRequest;
 use crate::client::{Target, WriteOptions};
+use crate::object::csr::SigningRequest;
 use crate::object::status::Result;
 use crate::object::{Gvr, meta};
 use crate::reconcile::change::Pass;

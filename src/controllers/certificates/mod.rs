@@ -15,7 +15,7 @@ pub use approve::{Approver, IDENTITY_KEY};
 pub use clean::Cleaner;
 pub use sign::{Sign, Signer};
 
-use crate::api::pki::request::SigningRequest;
+use crate::object::csr::SigningRequest;
 
 /// The signer of nodes' client certificates.
 pub const KUBELET_CLIENT: &str = "kubernetes.io/kube-apiserver-client-kubelet";

@@ -12,7 +12,7 @@ use serde_json::json;
 
 use super::{KUBELET_CLIENT, NODE_PREFIX, has, has_usages, is_issued, kubelet_client_fault};
 use super::{parse, usages};
-use crate::api::pki::request::SigningRequest;
+use crate::object::csr::SigningRequest;
 use crate::object::status::Result;
 use crate::object::{Value, meta, time};
 use crate::reconcile::change::Pass;

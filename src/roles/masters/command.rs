@@ -15,8 +15,8 @@ use super::home::{self, STORE};
 use super::version;
 use crate::client::http::Http;
 use crate::config;
+use crate::ctl::Global;
 use crate::object::{Value, meta};
-use crate::roles::ctl::Global;
 use crate::stdx::tasks::Tasks;
 use crate::store;
 

@@ -18,7 +18,7 @@ use super::{restore, source};
 use crate::api::kind::human_duration;
 use crate::client::http::{Http, failure};
 use crate::config::Places;
-use crate::roles::ctl::Global;
+use crate::ctl::Global;
 use crate::stdx::limits::REQUEST_BODY_BYTES_MAX;
 use crate::stdx::tasks::Tasks;
 

@@ -14,8 +14,8 @@ use crate::api::kind::human_duration;
 use crate::api::pki::pin::pin_of;
 use crate::client::http::Http;
 use crate::client::{Client, DeleteOptions, ListOptions, Target, WriteOptions};
+use crate::ctl::{Global, duration};
 use crate::object::{Value, meta, time};
-use crate::roles::ctl::{Global, duration};
 use crate::roles::masters::door;
 use crate::stdx::tasks::Tasks;
 

@@ -4,9 +4,9 @@
 
 use super::page::{Page, items, number, or_none, plain, text, texts};
 use crate::client::ListOptions;
+use crate::ctl::output::pairs;
+use crate::ctl::session::Session;
 use crate::object::{Value, meta};
-use crate::roles::ctl::output::pairs;
-use crate::roles::ctl::session::Session;
 
 /// Endpoints of a port that are shown before "more", as kubectl has it.
 const ENDPOINTS_SHOWN: usize = 3;

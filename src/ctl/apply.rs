@@ -48,7 +48,7 @@ impl Apply {
             match apply(session, &found, &options).await {
                 Ok(_) => output::print(&format!("{} serverside-applied{note}\n", found.named()))?,
                 Err(status) => {
-                    code = super::super::EXIT_FAILURE;
+                    code = super::EXIT_FAILURE;
                     eprintln!("{}", refusal(&status));
                 }
             }

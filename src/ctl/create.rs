@@ -88,7 +88,7 @@ impl Create {
         let mut code = 0;
         for (file, object) in objects {
             if let Err(error) = self.create(session, &file, object).await {
-                code = super::super::EXIT_FAILURE;
+                code = super::EXIT_FAILURE;
                 match errors::text(&error) {
                     Some(text) => eprintln!("{text}"),
                     None => return Err(error),

@@ -5,9 +5,9 @@
 use super::page::{Page, items, number, plain, text, when};
 use super::pod;
 use crate::client::ListOptions;
+use crate::ctl::pods;
+use crate::ctl::session::Session;
 use crate::object::{Value, meta};
-use crate::roles::ctl::pods;
-use crate::roles::ctl::session::Session;
 
 const REVISION: &str = "deployment.kubernetes.io/revision";
 

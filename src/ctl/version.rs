@@ -19,7 +19,7 @@ pub struct Version {
 impl Version {
     /// Runs the verb.
     pub async fn run(&self, session: &Session) -> anyhow::Result<i32> {
-        let client = crate::api::server::git_version();
+        let client = crate::object::version::git_version();
         output::print(&format!("Client Version: {client}\n"))?;
         if !self.client {
             let server = session.json("/version", "application/json").await?;

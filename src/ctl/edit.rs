@@ -42,7 +42,7 @@ impl Edit {
         let all = !self.choice.has_names();
         for one in self.choice.find(session, &self.files, all, false).await? {
             if !self.edit(session, &one).await? {
-                return Ok(crate::roles::EXIT_FAILURE);
+                return Ok(crate::ctl::EXIT_FAILURE);
             }
         }
         Ok(0)

@@ -161,7 +161,7 @@ impl CanI {
                 false => output::print(&format!("no{}\n", why.concat()))?,
             }
         }
-        Ok(if allowed { 0 } else { crate::roles::EXIT_FAILURE })
+        Ok(if allowed { 0 } else { crate::ctl::EXIT_FAILURE })
     }
 
     async fn list(&self, session: &Session) -> anyhow::Result<i32> {

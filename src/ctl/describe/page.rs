@@ -7,7 +7,7 @@ use std::io::Write;
 use jiff::{Timestamp, tz::TimeZone};
 use tabwriter::TabWriter;
 
-use crate::api::kind::human_duration;
+use crate::object::time::human_duration;
 use crate::object::{Value, meta, time};
 
 /// Longest annotation that is shown on the line of its name, as kubectl has it.

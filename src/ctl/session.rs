@@ -15,7 +15,6 @@ use super::kinds::{self, Kind};
 use crate::client::http::{Http, list_path};
 use crate::client::kubeconfig::Access;
 use crate::client::{Client, ListOptions, Target, kubeconfig};
-use crate::config;
 use crate::object::status::{Result, Status};
 use crate::object::{Value, meta};
 use crate::stdx::tasks::Tasks;
@@ -72,7 +71,7 @@ pub fn kubeconfig_path(global: &Global) -> anyhow::Result<PathBuf> {
         return Ok(paths[0].clone());
     }
     let home = std::env::var_os("HOME").map(|home| PathBuf::from(home).join(".kube/config"));
-    let candidates = [Some(PathBuf::from(config::KUBECONFIG)), home];
+    let candidates = [Some(PathBuf::from(kubeconfig::ADMIN_PATH)), home];
     let mut candidates = candidates.into_iter().flatten();
     candidates.find(|path| path.exists()).ok_or_else(|| {
         anyhow::anyhow!("no kubeconfig: name one with --kubeconfig or set KUBECONFIG")

@@ -6,9 +6,9 @@ use std::collections::BTreeMap;
 
 use super::page::{Page, items, or_none, plain, since, text, texts, when};
 use crate::client::ListOptions;
+use crate::ctl::session::Session;
 use crate::object::quantity::Quantity;
 use crate::object::{Value, meta};
-use crate::roles::ctl::session::Session;
 
 const ROLE: &str = "node-role.kubernetes.io/";
 

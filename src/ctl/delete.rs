@@ -117,7 +117,7 @@ impl Delete {
                 }
                 Err(error) if ignore && error.is_not_found() => {}
                 Err(error) => {
-                    code = super::super::EXIT_FAILURE;
+                    code = super::EXIT_FAILURE;
                     eprintln!("{}", refusal(&found, error));
                 }
             }

@@ -171,11 +171,11 @@ impl Wait {
             match result {
                 Ok(Ok(())) => output::print(&format!("{} condition met\n", kind.named(&name)))?,
                 Ok(Err(error)) => {
-                    code = super::super::EXIT_FAILURE;
+                    code = super::EXIT_FAILURE;
                     eprintln!("{}", super::errors::text(&error).unwrap_or_default());
                 }
                 Err(_) => {
-                    code = super::super::EXIT_FAILURE;
+                    code = super::EXIT_FAILURE;
                     let what = format!("{}/{name}", kind.gvr.resource);
                     eprintln!("error: timed out waiting for the condition on {what}");
                 }

@@ -136,7 +136,7 @@ impl Get {
         let mut note = |error: Status| {
             if !(self.ignore_not_found && error.is_not_found()) {
                 eprintln!("{}", errors::of_status(&error, &error.message));
-                *code = super::super::EXIT_FAILURE;
+                *code = super::EXIT_FAILURE;
             }
         };
         match &wanted.names {

@@ -56,10 +56,12 @@ mod wait;
 
 use clap::{Args, Subcommand};
 
-use crate::config::LogFormat;
-pub(super) use follow::duration;
-pub(super) use session::Global;
+pub(crate) use follow::duration;
+pub(crate) use session::Global;
 use session::Session;
+
+/// The exit code of a failed command.
+pub(crate) const EXIT_FAILURE: i32 = 1;
 
 /// Options of every verb.
 #[derive(Args, Debug)]
@@ -68,6 +70,13 @@ pub struct Ctl {
     global: Global,
     #[command(subcommand)]
     verb: Verb,
+}
+
+impl Ctl {
+    /// How often `-v` was given.
+    pub(crate) fn verbosity(&self) -> u8 {
+        self.global.verbose
+    }
 }
 
 /// The verbs: the text of its help, its name, and its options with their `run`.
@@ -156,18 +165,15 @@ verbs! {
     Version(version::Version),
 }
 
-/// Runs one verb.
-pub async fn run(options: Ctl) -> anyhow::Result<i32> {
-    if options.global.verbose > 0 {
-        super::start_logging(LogFormat::Text, options.global.verbose);
-    }
+/// Runs one verb and returns the exit code.
+pub(crate) async fn run(options: Ctl) -> anyhow::Result<i32> {
     match dispatch(options.verb, &options.global).await {
         Ok(code) => Ok(code),
         Err(error) => {
             if let Some(text) = errors::text(&error) {
                 eprintln!("{text}");
             }
-            Ok(super::EXIT_FAILURE)
+            Ok(EXIT_FAILURE)
         }
     }
 }

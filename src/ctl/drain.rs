@@ -106,7 +106,7 @@ impl Drain {
                 None => eprintln!("{error}"),
             }
         }
-        Ok(crate::roles::EXIT_FAILURE)
+        Ok(crate::ctl::EXIT_FAILURE)
     }
 
     async fn empty(&self, session: &Session, node: &Found<'_>) -> anyhow::Result<()> {

@@ -234,8 +234,8 @@ impl Expose {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::ctl::kinds::Kind;
     use crate::object::Gvr;
-    use crate::roles::ctl::kinds::Kind;
     use clap::Parser;
 
     #[derive(Parser)]

@@ -122,6 +122,6 @@ pub fn report(code: &mut i32, result: anyhow::Result<()>) -> anyhow::Result<()> 
     let Err(error) = result else { return Ok(()) };
     let Some(text) = errors::text(&error) else { return Err(error) };
     eprintln!("{text}");
-    *code = crate::roles::EXIT_FAILURE;
+    *code = crate::ctl::EXIT_FAILURE;
     Ok(())
 }

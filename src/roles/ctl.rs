@@ -1,0 +1,12 @@
+//! `clusterd ctl`: sets up logging and runs the client.
+
+use crate::config::LogFormat;
+pub use crate::ctl::Ctl;
+
+/// Runs one verb and returns the exit code.
+pub async fn run(options: Ctl) -> anyhow::Result<i32> {
+    if options.verbosity() > 0 {
+        super::start_logging(LogFormat::Text, options.verbosity());
+    }
+    crate::ctl::run(options).await
+}
