@@ -95,25 +95,8 @@ fn decode(part: &str) -> String {
 
 /// Undoes percent encoding; in queries a plus sign is a space.
 pub fn percent_decode(text: &str, query: bool) -> String {
-    let bytes = text.as_bytes();
-    let mut out = Vec::with_capacity(bytes.len());
-    let mut at = 0;
-    while at < bytes.len() {
-        let hex = || text.get(at + 1..at + 3).and_then(|hex| u8::from_str_radix(hex, 16).ok());
-        match bytes[at] {
-            b'%' => match hex() {
-                Some(byte) => {
-                    out.push(byte);
-                    at += 2;
-                }
-                None => out.push(b'%'),
-            },
-            b'+' if query => out.push(b' '),
-            byte => out.push(byte),
-        }
-        at += 1;
-    }
-    String::from_utf8_lossy(&out).into_owned()
+    use crate::stdx::percent;
+    if query { percent::decode_query(text) } else { percent::decode(text) }
 }
 
 #[cfg(test)]

@@ -196,15 +196,7 @@ fn path(target: &Target) -> String {
 
 /// Percent-encodes what may not stand in a path segment or a query value.
 pub fn escape(text: &str) -> String {
-    let mut escaped = String::with_capacity(text.len());
-    for byte in text.bytes() {
-        if byte.is_ascii_alphanumeric() || b"-._~:".contains(&byte) {
-            escaped.push(byte as char);
-        } else {
-            escaped.push_str(&format!("%{byte:02X}"));
-        }
-    }
-    escaped
+    crate::stdx::percent::encode_segment(text)
 }
 
 /// A path with the parameters that have a value.

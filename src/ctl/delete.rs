@@ -10,10 +10,11 @@ use super::errors::InFile;
 use super::files::Files;
 use super::resources::{Choice, Found};
 use super::session::Session;
-use super::{follow, output, resources, wait};
+use super::{output, resources, wait};
 use crate::client::{Client, DeleteOptions, Propagation};
 use crate::object::status::Status;
 use crate::object::{Value, meta};
+use crate::stdx::duration;
 
 /// Delete objects
 #[derive(Args, Clone, Debug)]
@@ -43,7 +44,7 @@ pub struct Delete {
           default_missing_value = "true", require_equals = true)]
     wait: bool,
     /// Wait no longer than this; 0 for no limit
-    #[arg(long, default_value = "0s", value_parser = follow::duration)]
+    #[arg(long, default_value = "0s", value_parser = duration::parse_flag)]
     timeout: Duration,
     /// A missing object is no error
     #[arg(long, num_args = 0..=1, default_missing_value = "true", require_equals = true)]

@@ -15,13 +15,14 @@ use tokio::sync::watch;
 
 use super::change::{Change, DryRun};
 use super::cordon::{self, Nodes};
-use super::follow::{self, Follow, Seen};
+use super::follow::{Follow, Seen};
 use super::output;
 use super::resources::Found;
 use super::session::Session;
 use crate::client::{Client, DeleteOptions, ListOptions, Target, WriteOptions};
 use crate::object::status::Status;
 use crate::object::{Gvr, Value, meta};
+use crate::stdx::duration;
 
 /// How long to wait after a budget refused an eviction.
 const RETRY: Duration = Duration::from_secs(5);
@@ -44,7 +45,7 @@ pub struct Drain {
     #[arg(long, default_value_t = -1, allow_hyphen_values = true)]
     grace_period: i64,
     /// Give up after this long; 0 never does
-    #[arg(long, default_value = "0s", value_parser = follow::duration)]
+    #[arg(long, default_value = "0s", value_parser = duration::parse_flag)]
     timeout: Duration,
     /// Only pods with these labels
     #[arg(long, value_name = "LABELS", default_value = "", hide_default_value = true)]
@@ -247,7 +248,7 @@ impl Drain {
         let given_up = || {
             anyhow::anyhow!(
                 "error when evicting pods/{name:?} -n {namespace:?}: global timeout reached: {}",
-                follow::shown(limit)
+                duration::format(limit)
             )
         };
         let work = async {
@@ -302,7 +303,7 @@ impl Drain {
             self.say(pod)?;
             let sent = session.http.create(&target, body.clone(), &WriteOptions::default()).await;
             let Err(status) = sent else { return Ok(()) };
-            let retry = follow::shown(RETRY);
+            let retry = duration::format(RETRY);
             if status.is_not_found() {
                 return Ok(());
             } else if status.code == 429 {

@@ -164,49 +164,6 @@ fn identity(object: &Value) -> Value {
     json!({"apiVersion": object["apiVersion"], "kind": object["kind"], "metadata": metadata})
 }
 
-/// Writes a duration as Go does: "5s", "1m30s".
-pub fn shown(duration: Duration) -> String {
-    let (seconds, millis) = (duration.as_secs(), duration.subsec_millis());
-    let (hours, minutes) = (seconds / 3600, seconds / 60 % 60);
-    let mut text = String::new();
-    if hours > 0 {
-        text += &format!("{hours}h");
-    }
-    if seconds >= 60 {
-        text += &format!("{minutes}m");
-    }
-    match millis {
-        0 => text + &format!("{}s", seconds % 60),
-        _ => text + &format!("{}s", (seconds % 60) as f64 + f64::from(millis) / 1000.0),
-    }
-}
-
-/// Reads a duration as Go writes it ("1m30s"); a bare number counts seconds.
-pub fn duration(text: &str) -> Result<Duration, String> {
-    let wrong = || format!("invalid duration {text:?}: use a form like 90s, 5m or 1h30m");
-    if let Ok(seconds) = text.parse::<u64>() {
-        return Ok(Duration::from_secs(seconds));
-    }
-    let mut total = Duration::ZERO;
-    let mut rest = text;
-    while !rest.is_empty() {
-        let digits = rest.find(|c: char| !c.is_ascii_digit() && c != '.').ok_or_else(wrong)?;
-        let number: f64 = rest[..digits].parse().map_err(|_| wrong())?;
-        rest = &rest[digits..];
-        let end = rest.find(|c: char| c.is_ascii_digit()).unwrap_or(rest.len());
-        let unit = match &rest[..end] {
-            "h" => 3600.0,
-            "m" => 60.0,
-            "s" => 1.0,
-            "ms" => 0.001,
-            _ => return Err(wrong()),
-        };
-        rest = &rest[end..];
-        total += Duration::try_from_secs_f64(number * unit).map_err(|_| wrong())?;
-    }
-    if text.is_empty() { Err(wrong()) } else { Ok(total) }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -220,18 +177,5 @@ mod tests {
             borne += 1;
         }
         assert_eq!(borne, LOSSES_MAX);
-    }
-
-    #[test]
-    fn durations_are_gos() {
-        for text in ["5s", "1m30s", "2m0s", "1h0m0s", "1.5s"] {
-            assert_eq!(shown(duration(text).unwrap()), text);
-        }
-        assert_eq!(duration("1h30m"), Ok(Duration::from_secs(5400)));
-        assert_eq!(duration("1.5s"), Ok(Duration::from_millis(1500)));
-        assert_eq!(duration("120"), Ok(Duration::from_secs(120)));
-        for wrong in ["", "s", "1x", "5 m", "-1s"] {
-            assert!(duration(wrong).is_err(), "{wrong}");
-        }
     }
 }

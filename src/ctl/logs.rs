@@ -10,11 +10,12 @@ use futures::{StreamExt, TryStreamExt};
 use http::Request;
 use http_body_util::{BodyExt, Full, Limited};
 
+use super::output;
 use super::pods;
 use super::session::Session;
-use super::{follow, output};
 use crate::client::http::{failure, object_path, with_query};
 use crate::object::{Value, meta};
+use crate::stdx::duration;
 
 /// Streams read at once with `-f`, as kubectl limits them.
 const STREAMS_MAX: usize = 5;
@@ -45,7 +46,7 @@ pub struct Logs {
     #[arg(long, value_name = "LINES", allow_hyphen_values = true)]
     tail: Option<i64>,
     /// Only lines younger than this, as in 5s or 2h
-    #[arg(long, value_name = "DURATION", value_parser = follow::duration)]
+    #[arg(long, value_name = "DURATION", value_parser = duration::parse_flag)]
     since: Option<Duration>,
     /// Only lines after this time (RFC 3339)
     #[arg(long, value_name = "TIME", conflicts_with = "since")]

@@ -56,7 +56,6 @@ mod wait;
 
 use clap::{Args, Subcommand};
 
-pub(crate) use follow::duration;
 pub(crate) use session::Global;
 use session::Session;
 

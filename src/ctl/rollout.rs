@@ -11,12 +11,13 @@ use serde_json::json;
 
 use super::describe::page::{Page, or_none};
 use super::files::Files;
-use super::follow::{self, Follow, Seen};
+use super::follow::{Follow, Seen};
 use super::resources::{Choice, Found};
 use super::session::Session;
 use super::{describe, output, pods};
 use crate::client::{Client, ListOptions, PatchKind, WriteOptions};
 use crate::object::{Gvr, Map, Value, meta, time};
+use crate::stdx::duration;
 
 const REVISION: &str = "deployment.kubernetes.io/revision";
 const CHANGE_CAUSE: &str = "kubernetes.io/change-cause";
@@ -45,7 +46,7 @@ enum What {
         #[command(flatten)]
         of: Of,
         /// Give up after this long; 0 never does
-        #[arg(long, default_value = "0s", value_parser = follow::duration)]
+        #[arg(long, default_value = "0s", value_parser = duration::parse_flag)]
         timeout: Duration,
         /// Say how it stands and end
         #[arg(long, default_value_t = true, action = clap::ArgAction::Set, num_args = 0..=1,

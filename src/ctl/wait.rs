@@ -10,7 +10,7 @@ use clap::Args;
 use tokio::time::{Instant, timeout_at};
 
 use super::files::Files;
-use super::follow::{self, Follow, Seen};
+use super::follow::{Follow, Seen};
 use super::kinds::Kind;
 use super::output;
 use super::resources::{self, Choice, Found, Part};
@@ -18,6 +18,7 @@ use super::session::Session;
 use crate::object::jsonpath::{self, Template, relaxed};
 use crate::object::status::Status;
 use crate::object::{Value, meta};
+use crate::stdx::duration;
 
 /// How long is meant by "no limit" (a negative timeout): a week, as kubectl has it.
 const FOREVER: Duration = Duration::from_secs(7 * 24 * 3600);
@@ -45,8 +46,8 @@ pub struct Wait {
 
 fn limit(text: &str) -> Result<Duration, String> {
     match text.strip_prefix('-') {
-        Some(negative) => follow::duration(negative).map(|_| FOREVER),
-        None => follow::duration(text),
+        Some(negative) => duration::parse_flag(negative).map(|_| FOREVER),
+        None => duration::parse_flag(text),
     }
 }
 

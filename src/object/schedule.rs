@@ -28,9 +28,6 @@ const DESCRIPTORS: &[(&str, &str)] = &[
 ];
 /// Years that are searched for a date that may never come, as "30 February".
 const YEARS_MAX: i16 = 5;
-/// Units of Go's durations, with their nanoseconds.
-const UNITS: [(&str, f64); 7] =
-    [("ns", 1.0), ("us", 1e3), ("µs", 1e3), ("ms", 1e6), ("s", 1e9), ("m", 60e9), ("h", 3600e9)];
 
 /// The values of a field that match.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
@@ -142,25 +139,10 @@ fn is_day([_, _, of_month, _, of_week]: &[Field; 5], at: &Zoned) -> bool {
     if of_month.star || of_week.star { month && week } else { month || week }
 }
 
-/// A Go duration like "1h30m"; a negative one is no time.
+/// A Go duration. A negative one counts as zero.
 fn duration(text: &str) -> Option<Duration> {
-    let mut rest = text.strip_prefix(['+', '-']).unwrap_or(text);
-    if rest == "0" {
-        return Some(Duration::ZERO);
-    }
-    let mut nanoseconds = 0.0;
-    let mut found = false;
-    while !rest.is_empty() {
-        let digits = rest.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(rest.len());
-        let (number, tail) = rest.split_at(digits);
-        let units = UNITS.iter().filter_map(|(unit, size)| Some((tail.strip_prefix(unit)?, size)));
-        let (tail, size) = units.min_by_key(|(tail, _)| tail.len())?;
-        nanoseconds += number.parse::<f64>().ok()? * size;
-        (rest, found) = (tail, true);
-    }
-    let negative = text.starts_with('-');
-    let seconds = if negative { 0.0 } else { nanoseconds / 1e9 };
-    Duration::try_from_secs_f64(seconds).ok().filter(|_| found)
+    let nanos = crate::stdx::duration::parse_nanos(text)?;
+    Some(Duration::from_nanos(nanos.try_into().unwrap_or(0)))
 }
 
 fn range(part: &str, low: u32, high: u32, names: &[&str]) -> Result<Field, String> {

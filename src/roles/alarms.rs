@@ -15,6 +15,7 @@ use crate::api::pki::member::id_text;
 use crate::api::server::Metrics;
 use crate::reconcile::change::reference_to;
 use crate::reconcile::{EventType, Recorder};
+use crate::stdx::metrics::Family;
 use crate::stdx::tasks::{RESTART, Tasks};
 use crate::store::{Alarm, Consistency, Store};
 
@@ -33,17 +34,17 @@ impl Metrics for Figures {
         const NAME: &str = "etcd_debugging_server_alarms";
         const HELP: &str = "Whether a master's disk is nearly full (NOSPACE), or its state differs \
                             from the others' (CORRUPT).";
-        out.push_str(&format!("# HELP {NAME} {HELP}\n# TYPE {NAME} gauge\n"));
+        let mut family = Family::new(NAME, HELP);
         let (own, raised) = (self.0.member_id(), self.0.alarms());
         // This master's are there also while nothing is wrong: a rule about them can be tried.
         let mut shown = BTreeSet::from(Alarm::ALL.map(|alarm| (own, alarm)));
         shown.extend(raised.iter().copied());
         for (member, alarm) in shown {
             let value = u8::from(raised.contains(&(member, alarm)));
-            let labels =
-                format!("alarm_type=\"{}\",server_id=\"{}\"", alarm.as_str(), id_text(member));
-            out.push_str(&format!("{NAME}{{{labels}}} {value}\n"));
+            let labels = [("alarm_type", alarm.as_str()), ("server_id", &id_text(member))];
+            family.add(&labels, value.into());
         }
+        family.write(out);
     }
 }
 

@@ -2,13 +2,13 @@
 //! (`/metrics/probes`). Resource usage of pods is in [`super::stats`].
 
 use std::collections::BTreeMap;
-use std::fmt::{Display, Write};
 
 use parking_lot::Mutex;
 
 use super::probes::{Outcome, ProbeKind, Subject};
 use super::{Host, stats};
 use crate::reconcile::Object;
+use crate::stdx::metrics::Family;
 
 /// Clock ticks per second in `/proc`.
 const TICKS: f64 = 100.0;
@@ -39,59 +39,53 @@ impl ProbeCounts {
     }
 }
 
-/// Writes the header of a metric. Writing to a string cannot fail.
-fn header(out: &mut String, name: &str, help: &str) {
-    let kind = if name.ends_with("_total") { "counter" } else { "gauge" };
-    writeln!(out, "# HELP {name} {help}\n# TYPE {name} {kind}").ok();
-}
-
-/// Writes a metric with one series. `series` is its name, with labels if it has any.
-fn single(out: &mut String, series: &str, help: &str, value: impl Display) {
-    header(out, series.split('{').next().unwrap_or(series), help);
-    writeln!(out, "{series} {value}").ok();
-}
-
 /// `/metrics/probes`.
 pub(super) fn probes(host: &Host) -> String {
-    let mut out = String::new();
-    header(&mut out, "prober_probe_total", "Cumulative number of probes of a container by result.");
+    let help = "Cumulative number of probes of a container by result.";
+    let mut family = Family::new("prober_probe_total", help);
     let pods = host.pods.list("");
     let counts = host.stats.probes.0.lock();
     for pod in pods {
-        let (namespace, name, uid) = (pod.namespace(), pod.name(), pod.uid());
-        for ((container, kind, result), count) in counts.get(uid).into_iter().flatten() {
-            writeln!(
-                out,
-                "prober_probe_total{{container={container:?},namespace={namespace:?},\
-                 pod={name:?},pod_uid={uid:?},probe_type={:?},result={result:?}}} {count}",
-                kind.title()
-            )
-            .ok();
+        for ((container, kind, result), count) in counts.get(pod.uid()).into_iter().flatten() {
+            let labels = [
+                ("container", container.as_str()),
+                ("namespace", pod.namespace()),
+                ("pod", pod.name()),
+                ("pod_uid", pod.uid()),
+                ("probe_type", kind.title()),
+                ("result", result),
+            ];
+            family.add(&labels, *count as f64);
         }
     }
+    let mut out = String::new();
+    family.write(&mut out);
     out
 }
 
 /// The part of `/metrics` that describes the kubelet and its process.
 pub(super) fn kubelet(host: &Host) -> String {
     let mut out = String::new();
-    let series = format!("kubelet_node_name{{node={:?}}}", host.config.name);
-    single(&mut out, &series, "The node's name. The value is always 1.", 1);
-    let series = format!("kubernetes_build_info{{git_version={:?}}}", host.config.version);
-    single(&mut out, &series, "The Kubernetes version. The value is always 1.", 1);
+    let mut single = |name: &str, help: &str, labels: &[(&'static str, &str)], value: f64| {
+        Family::new(name, help).with(labels, value).write(&mut out);
+    };
+    let help = "The node's name. The value is always 1.";
+    single("kubelet_node_name", help, &[("node", &host.config.name)], 1.0);
+    let help = "The Kubernetes version. The value is always 1.";
+    single("kubernetes_build_info", help, &[("git_version", &host.config.version)], 1.0);
     let pods = host.pods.list("");
     let statuses = pods.iter().filter_map(|pod| pod.status.as_ref());
     let running = statuses
         .flat_map(|status| status.container_statuses.iter().chain(&status.init_container_statuses))
         .flatten()
         .filter(|status| status.state.as_ref().is_some_and(|state| state.running.is_some()));
-    let series = "kubelet_running_containers{container_state=\"running\"}";
-    single(&mut out, series, "Number of running containers.", running.count());
+    let (help, labels) = ("Number of running containers.", [("container_state", "running")]);
+    single("kubelet_running_containers", help, &labels, running.count() as f64);
     let tasks = tokio::runtime::Handle::current().metrics().num_alive_tasks();
-    single(&mut out, "clusterd_tasks", "Number of live async tasks in the process.", tasks);
+    single("clusterd_tasks", "Number of live async tasks in the process.", &[], tasks as f64);
     for (name, help, value) in process() {
         if let Some(value) = value {
-            single(&mut out, name, help, value);
+            single(name, help, &[], value);
         }
     }
     out

@@ -19,6 +19,7 @@ use super::{SharedHost, logs, metrics, stats};
 use crate::client::node::{NodeBody, NodeStreams, full_body};
 use crate::object::status::{Result, Status};
 use crate::reconcile::Object;
+use crate::stdx::percent;
 
 /// A request's query, names with all their values.
 #[derive(Clone, Debug, Default)]
@@ -32,7 +33,10 @@ impl Query {
         let mut values = BTreeMap::<String, Vec<String>>::new();
         for pair in text.split('&').filter(|pair| !pair.is_empty()) {
             let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
-            values.entry(decode(name)).or_default().push(decode(value));
+            values
+                .entry(percent::decode_query(name))
+                .or_default()
+                .push(percent::decode_query(value));
         }
         Self { values }
     }
@@ -51,26 +55,6 @@ impl Query {
     pub fn is_set(&self, name: &str) -> bool {
         matches!(self.get(name), Some("true" | "1"))
     }
-}
-
-/// Percent-decoding, with `+` for a space.
-fn decode(text: &str) -> String {
-    let bytes = text.as_bytes();
-    let (mut out, mut at) = (Vec::with_capacity(bytes.len()), 0);
-    while at < bytes.len() {
-        let hex = bytes.get(at + 1..at + 3).and_then(|hex| std::str::from_utf8(hex).ok());
-        let code = hex.and_then(|hex| u8::from_str_radix(hex, 16).ok());
-        match (bytes[at], code) {
-            (b'%', Some(code)) => {
-                out.push(code);
-                at += 2;
-            }
-            (b'+', _) => out.push(b' '),
-            (byte, _) => out.push(byte),
-        }
-        at += 1;
-    }
-    String::from_utf8_lossy(&out).into_owned()
 }
 
 /// This node, for an API server in the same process.
@@ -104,7 +88,7 @@ pub async fn answer(host: &SharedHost, request: Request<NodeBody>) -> Result<Res
         .path()
         .split('/')
         .skip(1)
-        .map(|part| decode(&part.replace('+', "%2B")))
+        .map(|part| percent::decode_query(&part.replace('+', "%2B")))
         .collect();
     let path: Vec<&str> = path.iter().map(String::as_str).collect();
     let query = Query::parse(request.uri().query().unwrap_or(""));

@@ -431,8 +431,10 @@ impl Worker {
 
     fn back_off(&mut self, name: &str, delay: Duration) {
         let pod = self.model.long_name();
-        let message =
-            format!("back-off {} restarting failed container={name} pod={pod}", go_duration(delay));
+        let message = format!(
+            "back-off {} restarting failed container={name} pod={pod}",
+            crate::stdx::duration::format(delay)
+        );
         let waiting = Waiting { reason: "CrashLoopBackOff".to_owned(), message };
         if self.waiting.insert(name.to_owned(), waiting.clone()) == Some(waiting) {
             return;
@@ -498,14 +500,6 @@ impl Drop for Guard {
         if self.armed {
             self.mailbox.send(Event::Done(Done::Lost(self.key.clone())));
         }
-    }
-}
-
-/// A duration as Go prints it: "10s", "2m40s", "5m0s".
-fn go_duration(duration: Duration) -> String {
-    match (duration.as_secs() / 60, duration.as_secs() % 60) {
-        (0, seconds) => format!("{seconds}s"),
-        (minutes, seconds) => format!("{minutes}m{seconds}s"),
     }
 }
 

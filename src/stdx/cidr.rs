@@ -1,95 +1,92 @@
-//! IPv4 ranges: parsing, membership, the n-th address.
-//!
-//! Why a type of our own: thirty lines; and the planners only need these three questions.
+//! IPv4 CIDR ranges: [`Ipv4Net`] without host bits, plus the indexing that allocators need.
 
 use std::fmt;
 use std::net::Ipv4Addr;
 use std::str::FromStr;
 
-/// A range of addresses, as in `10.42.0.0/16`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub struct Cidr {
-    base: u32,
-    length: u8,
-}
+use ipnet::Ipv4Net;
 
-/// A text that is no IPv4 range.
+/// An IPv4 range, such as `10.42.0.0/16`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub struct Cidr(Ipv4Net);
+
+/// The error for a string that is not an IPv4 CIDR.
 #[derive(Debug, thiserror::Error)]
 #[error("{0:?} is not an IPv4 range like 10.42.0.0/16")]
 pub struct NotACidr(String);
 
 impl Cidr {
-    /// The range of `length` leading bits around `address`.
+    /// The range with prefix `length` (at most 32) that contains `address`.
     pub fn new(address: Ipv4Addr, length: u8) -> Self {
-        let length = length.min(32);
-        Self { base: u32::from(address) & mask(length), length }
+        Self(Ipv4Net::new_assert(address, length.min(32)).trunc())
     }
 
-    /// The first address.
+    /// The network address.
     pub fn base(self) -> Ipv4Addr {
-        self.base.into()
+        self.0.addr()
     }
 
-    /// The number of leading bits.
+    /// The prefix length.
     pub fn length(self) -> u8 {
-        self.length
+        self.0.prefix_len()
     }
 
-    /// The mask as an address.
+    /// The netmask.
     pub fn mask(self) -> Ipv4Addr {
-        mask(self.length).into()
+        self.0.netmask()
     }
 
-    /// How many addresses there are.
+    /// The number of addresses, including the network and broadcast addresses.
     pub fn size(self) -> u64 {
-        1 << (32 - self.length)
+        1 << (32 - self.length())
     }
 
-    /// Whether `address` is one of them.
+    /// Whether `address` is in the range.
     pub fn contains(self, address: Ipv4Addr) -> bool {
-        u32::from(address) & mask(self.length) == self.base
+        self.0.contains(&address)
     }
 
-    /// Whether some address is in both.
+    /// Whether the ranges share an address.
     pub fn overlaps(self, other: Self) -> bool {
-        self.contains(other.base()) || other.contains(self.base())
+        self.0.contains(&other.0) || other.0.contains(&self.0)
     }
 
-    /// The address at `index`, counted from the first.
+    /// The address at offset `index` from the network address.
     pub fn nth(self, index: u64) -> Option<Ipv4Addr> {
-        (index < self.size()).then(|| (self.base + index as u32).into())
+        (index < self.size()).then(|| (u32::from(self.base()) + index as u32).into())
     }
 
-    /// The part number `index` of `length` leading bits, when there are that many.
+    /// Subnet number `index` with prefix `length`, if there are that many.
     pub fn part(self, length: u8, index: u32) -> Option<Self> {
-        let bits = u32::from(length.checked_sub(self.length)?);
-        let within = length <= 32 && u64::from(index) < 1 << bits;
-        within.then(|| Self { base: self.base + (index << (32 - u32::from(length))), length })
+        if !(self.length()..=32).contains(&length) {
+            return None;
+        }
+        self.nth(u64::from(index) << (32 - length)).map(|base| Self::new(base, length))
     }
 
-    /// The address's index.
+    /// The offset of `address` from the network address.
     pub fn index(self, address: Ipv4Addr) -> Option<u64> {
-        self.contains(address).then(|| u64::from(u32::from(address) - self.base))
+        self.contains(address).then(|| u64::from(u32::from(address) - u32::from(self.base())))
     }
-}
-
-fn mask(length: u8) -> u32 {
-    u32::MAX.checked_shl(32 - u32::from(length)).unwrap_or(0)
 }
 
 impl fmt::Display for Cidr {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(out, "{}/{}", self.base(), self.length)
+        self.0.fmt(out)
     }
 }
 
 impl FromStr for Cidr {
     type Err = NotACidr;
+
+    /// The address is parsed by `std`, because `ipnet` accepts octets with leading zeros, which other
+    /// programs read as octal.
     fn from_str(text: &str) -> Result<Self, NotACidr> {
-        let wrong = || NotACidr(text.to_owned());
-        let (address, length) = text.split_once('/').ok_or_else(wrong)?;
-        let length = length.parse().ok().filter(|length| *length <= 32).ok_or_else(wrong)?;
-        Ok(Self::new(address.parse().map_err(|_| wrong())?, length))
+        let parse = || {
+            let (address, length) = text.split_once('/')?;
+            Ipv4Net::new(address.parse().ok()?, length.parse().ok()?).ok()
+        };
+        parse().map(|net| Self(net.trunc())).ok_or_else(|| NotACidr(text.to_owned()))
     }
 }
 

@@ -7,12 +7,15 @@ pub mod accept;
 pub mod backoff;
 pub mod cidr;
 pub mod clock;
+pub(crate) mod duration;
 pub mod files;
 pub(crate) mod format;
 #[cfg(test)]
 pub(crate) mod fuzz;
 pub mod ids;
 pub mod limits;
+pub(crate) mod metrics;
+pub(crate) mod percent;
 pub mod seal;
 pub mod spdy;
 pub mod streams;

@@ -2,11 +2,13 @@
 //!
 //! Why counted here and not in handlers: every answer leaves through the chain, refusals too.
 
-use std::collections::BTreeMap;
-use std::fmt::Write;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use parking_lot::Mutex;
+use prometheus_client::encoding::EncodeLabelSet;
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::histogram::Histogram;
 
 use crate::api::kind::Subresource;
 use crate::api::registry::Registry;
@@ -18,39 +20,41 @@ const BUCKETS: [f64; 12] = [0.005, 0.025, 0.05, 0.1, 0.2, 0.4, 0.6, 1.0, 2.0, 5.
 /// Series of one figure; the requests beyond share the series of no resource.
 const SERIES_MAX: usize = 2_000;
 
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct Series {
-    verb: String,
     group: String,
-    version: String,
     resource: String,
-    subresource: &'static str,
     scope: &'static str,
+    subresource: &'static str,
+    verb: String,
+    version: String,
 }
 
-impl std::fmt::Display for Series {
-    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        // The debug form escapes what would end a label early.
-        write!(
-            out,
-            "group={:?},resource={:?},scope={:?},subresource={:?},verb={:?},version={:?}",
-            self.group, self.resource, self.scope, self.subresource, self.verb, self.version
-        )
-    }
-}
-
-#[derive(Default)]
-struct Durations {
-    counts: [u64; BUCKETS.len()],
-    sum: f64,
-    all: u64,
+#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct Code {
+    code: u16,
 }
 
 /// Counters of requests.
-#[derive(Default)]
 pub struct Figures {
-    totals: Mutex<BTreeMap<(Series, u16), u64>>,
-    durations: Mutex<BTreeMap<Series, Durations>>,
+    registry: prometheus_client::registry::Registry,
+    totals: Family<(Code, Series), Counter>,
+    durations: Family<Series, Histogram, fn() -> Histogram>,
+    series_created: AtomicUsize,
+}
+
+impl Default for Figures {
+    fn default() -> Self {
+        let mut registry = prometheus_client::registry::Registry::default();
+        let totals = Family::default();
+        let histogram: fn() -> Histogram = || Histogram::new(BUCKETS);
+        let durations = Family::new_with_constructor(histogram);
+        let help = "Number of requests, by verb, resource and response code";
+        registry.register("apiserver_request", help, totals.clone());
+        let help = "Latency of requests that are not long-running";
+        registry.register("apiserver_request_duration_seconds", help, durations.clone());
+        Self { registry, totals, durations, series_created: AtomicUsize::new(0) }
+    }
 }
 
 impl Figures {
@@ -63,22 +67,16 @@ impl Figures {
         code: u16,
         took: Option<Duration>,
     ) {
-        let mut series = series(route, known);
-        let mut totals = self.totals.lock();
-        if totals.len() >= SERIES_MAX && !totals.contains_key(&(series.clone(), code)) {
-            series = self::series(&Route { verb: route.verb.clone(), ..Route::default() }, None);
+        let mut labels = (Code { code }, series(route, known));
+        if self.totals.get(&labels).is_none()
+            && self.series_created.fetch_add(1, Ordering::Relaxed) >= SERIES_MAX
+        {
+            labels.1 = series(&Route { verb: route.verb.clone(), ..Route::default() }, None);
         }
-        *totals.entry((series.clone(), code)).or_default() += 1;
-        drop(totals);
-        let Some(took) = took else { return };
-        let seconds = took.as_secs_f64();
-        let mut durations = self.durations.lock();
-        let one = durations.entry(series).or_default();
-        for (count, _) in one.counts.iter_mut().zip(BUCKETS).filter(|(_, most)| seconds <= *most) {
-            *count += 1;
+        self.totals.get_or_create(&labels).inc();
+        if let Some(took) = took {
+            self.durations.get_or_create(&labels.1).observe(took.as_secs_f64());
         }
-        one.sum += seconds;
-        one.all += 1;
     }
 }
 
@@ -114,31 +112,7 @@ fn series(route: &Route, known: Option<&'static str>) -> Series {
 
 impl Metrics for Figures {
     fn write(&self, out: &mut String) {
-        // Writing to a text cannot fail.
-        let _ = self.write_all(out);
-    }
-}
-
-impl Figures {
-    fn write_all(&self, out: &mut String) -> std::fmt::Result {
-        const TOTAL: &str = "apiserver_request_total";
-        const TOOK: &str = "apiserver_request_duration_seconds";
-        writeln!(out, "# HELP {TOTAL} Requests answered, by verb, resource and code.")?;
-        writeln!(out, "# TYPE {TOTAL} counter")?;
-        for ((series, code), count) in &*self.totals.lock() {
-            writeln!(out, "{TOTAL}{{code=\"{code}\",{series}}} {count}")?;
-        }
-        writeln!(out, "# HELP {TOOK} How long requests took that are not long-running.")?;
-        writeln!(out, "# TYPE {TOOK} histogram")?;
-        for (series, one) in &*self.durations.lock() {
-            for (most, count) in BUCKETS.iter().zip(one.counts) {
-                writeln!(out, "{TOOK}_bucket{{{series},le=\"{most}\"}} {count}")?;
-            }
-            writeln!(out, "{TOOK}_bucket{{{series},le=\"+Inf\"}} {}", one.all)?;
-            writeln!(out, "{TOOK}_sum{{{series}}} {}", one.sum)?;
-            writeln!(out, "{TOOK}_count{{{series}}} {}", one.all)?;
-        }
-        Ok(())
+        crate::stdx::metrics::write(&self.registry, out);
     }
 }
 

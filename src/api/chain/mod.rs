@@ -184,38 +184,12 @@ fn is_long_running(route: &Route, query: &Query) -> bool {
 fn deadline(query: &Query) -> Result<Duration> {
     match query.get("timeout") {
         "" => Ok(REQUEST_TIMEOUT),
-        text => match go_duration(text) {
+        text => match crate::stdx::duration::parse(text) {
             Some(Duration::ZERO) => Ok(REQUEST_TIMEOUT),
             Some(wanted) => Ok(wanted.min(REQUEST_TIMEOUT)),
             None => Err(Status::bad_request("invalid timeout specified in the request URL")),
         },
     }
-}
-
-/// Go's `time.ParseDuration` for what clients send: a number and a unit, perhaps several.
-fn go_duration(text: &str) -> Option<Duration> {
-    let (mut rest, mut total) = (text, 0.0);
-    if rest == "0" {
-        return Some(Duration::ZERO);
-    }
-    while !rest.is_empty() {
-        let digits = rest.find(|c: char| !c.is_ascii_digit() && c != '.')?;
-        let number: f64 = rest[..digits].parse().ok()?;
-        rest = &rest[digits..];
-        let unit = rest.find(|c: char| c.is_ascii_digit()).unwrap_or(rest.len());
-        let seconds = match &rest[..unit] {
-            "ns" => 1e-9,
-            "us" | "µs" => 1e-6,
-            "ms" => 1e-3,
-            "s" => 1.0,
-            "m" => 60.0,
-            "h" => 3600.0,
-            _ => return None,
-        };
-        total += number * seconds;
-        rest = &rest[unit..];
-    }
-    Duration::try_from_secs_f64(total).ok()
 }
 
 #[cfg(test)]

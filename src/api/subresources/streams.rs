@@ -14,6 +14,7 @@ use crate::api::query::Query;
 use crate::api::server::Call;
 use crate::object::status::{FieldError, Result, Status};
 use crate::object::{Value, meta};
+use crate::stdx::percent;
 
 /// Answers GET and POST of `log`, `exec`, `attach` and `portforward`.
 pub async fn handle(call: &Call, request: &mut Request) -> Result<Reply> {
@@ -122,7 +123,7 @@ fn log_query(query: &Query) -> String {
     let given = LOG_PARAMETERS.iter().filter(|name| query.has(name)).map(|name| {
         let value = match (*name, query.get(name)) {
             ("follow" | "previous" | "timestamps", _) => query.flag(name).to_string(),
-            (_, value) => escape(value),
+            (_, value) => percent::encode(value),
         };
         format!("{name}={value}")
     });
@@ -168,22 +169,8 @@ fn stream_query(query: &Query) -> String {
         .filter(|(name, _)| query.flag(name))
         .map(|(_, node)| format!("{node}=1"))
         .collect();
-    parts.extend(query.all("command").map(|word| format!("command={}", escape(word))));
+    parts.extend(query.all("command").map(|word| format!("command={}", percent::encode(word))));
     parts.join("&")
-}
-
-/// Percent encoding for a query's value.
-fn escape(text: &str) -> String {
-    let mut out = String::with_capacity(text.len());
-    for byte in text.bytes() {
-        match byte {
-            b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'-' | b'_' | b'.' | b'~' => {
-                out.push(char::from(byte));
-            }
-            other => out.push_str(&format!("%{other:02X}")),
-        }
-    }
-    out
 }
 
 #[cfg(test)]

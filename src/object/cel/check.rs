@@ -231,7 +231,7 @@ impl<'a> Checker<'a> {
         let at = usize::from(matches!(function, "matches" | "find" | "findAll"));
         let Some(text) = args.get(at).and_then(|arg| arg.constant()?.as_str()) else { return };
         let valid = match function {
-            "duration" => library::time::duration(text).is_some(),
+            "duration" => crate::stdx::duration::parse_nanos(text).is_some(),
             "timestamp" => library::time::timestamp(text).is_some(),
             "matches" | "find" | "findAll" => {
                 let valid = go_regex(text).is_ok();

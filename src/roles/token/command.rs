@@ -14,9 +14,10 @@ use crate::api::kind::human_duration;
 use crate::api::pki::pin::pin_of;
 use crate::client::http::Http;
 use crate::client::{Client, DeleteOptions, ListOptions, Target, WriteOptions};
-use crate::ctl::{Global, duration};
+use crate::ctl::Global;
 use crate::object::{Value, meta, time};
 use crate::roles::masters::door;
+use crate::stdx::duration;
 use crate::stdx::tasks::Tasks;
 
 /// How long tokens are valid unless somebody says otherwise: for nodes, and for masters.
@@ -55,7 +56,7 @@ enum Verb {
 #[derive(Args, Debug)]
 struct Create {
     /// How long it is valid, as in 1h30m; 0 for ever [default: 24h; for masters 1h, at most 24h]
-    #[arg(long, value_name = "DURATION", value_parser = duration)]
+    #[arg(long, value_name = "DURATION", value_parser = duration::parse_flag)]
     ttl: Option<Duration>,
     /// For another master. Whoever has it gets the cluster's keys: guard it, and delete it when the
     /// master has joined

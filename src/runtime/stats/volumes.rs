@@ -4,7 +4,6 @@
 //! dead server therefore delays no scrape, and has at most one measurement in progress.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt::Write;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
@@ -19,6 +18,7 @@ use crate::reconcile::Object;
 use crate::runtime::volumes::record::{Record, Source};
 use crate::runtime::volumes::{system, tree};
 use crate::runtime::{Host, SharedHost, csi};
+use crate::stdx::metrics::Family;
 
 /// How long a measurement is reused (upstream's period).
 const AGE_MAX: Duration = Duration::from_secs(60);
@@ -146,12 +146,13 @@ pub(crate) async fn metrics(host: &SharedHost) -> String {
     let claims: BTreeMap<_, _> = collect(host).await.into_iter().filter_map(series).collect();
     let mut text = String::new();
     for (name, help, value) in GAUGES.iter().filter(|_| !claims.is_empty()) {
-        let name = format!("kubelet_volume_stats_{name}");
-        writeln!(text, "# HELP {name} [ALPHA] {help} the volume\n# TYPE {name} gauge").ok();
+        let help = format!("[ALPHA] {help} the volume");
+        let mut family = Family::new(format!("kubelet_volume_stats_{name}"), help);
         for ((namespace, claim), usage) in &claims {
-            let labels = format!("namespace={namespace:?},persistentvolumeclaim={claim:?}");
-            writeln!(text, "{name}{{{labels}}} {}", value(usage)).ok();
+            let labels = [("namespace", namespace.as_str()), ("persistentvolumeclaim", claim)];
+            family.add(&labels, value(usage) as f64);
         }
+        family.write(&mut text);
     }
     text
 }

@@ -6,6 +6,7 @@ use jiff::tz::{Offset, TimeZone};
 
 use super::convert::parsed;
 use super::{Function, Result, UNIT, Val, failed, function, no_overload};
+use crate::stdx::duration::{parse_nanos, split_while};
 
 const EPOCH: DateTime = date(1970, 1, 1).at(0, 0, 0, 0);
 const SECOND: i64 = 1_000_000_000;
@@ -29,7 +30,7 @@ const CLOCK: &str = ".timestamp > int; .timestamp string > int; .duration > int"
 pub(super) const FUNCTIONS: &[Function] = &[
     function("duration", DURATION, UNIT, |a, _| match &a[0] {
         Val::Duration(nanos) | Val::Int(nanos) => Ok(Val::Duration(*nanos)),
-        other => parsed(duration(other.text()?).map(Val::Duration), "google.protobuf.Duration"),
+        other => parsed(parse_nanos(other.text()?).map(Val::Duration), "google.protobuf.Duration"),
     }),
     function("timestamp", TIMESTAMP, UNIT, |a, _| match &a[0] {
         Val::Timestamp(_) => Ok(a[0].clone()),
@@ -106,44 +107,16 @@ pub(in super::super) fn timestamp(text: &str) -> Option<DateTime> {
     local.checked_sub(offset).ok().filter(|at| at.year() >= 1 && !text.contains(' '))
 }
 
-fn span(text: &str, within: impl Fn(char) -> bool) -> (&str, &str) {
-    text.split_at(text.find(|character| !within(character)).unwrap_or(text.len()))
-}
-
-/// Go's `time.ParseDuration`, in nanoseconds.
-pub(in super::super) fn duration(text: &str) -> Option<i64> {
-    let mut rest = text.strip_prefix(['+', '-']).unwrap_or(text);
-    if rest == "0" {
-        return Some(0);
-    }
-    let numeric = |character: char| character.is_ascii_digit() || character == '.';
-    let mut total: i128 = 0;
-    loop {
-        let (number, after) = span(rest, numeric);
-        let (name, after) = span(after, |character| !numeric(character));
-        let unit = UNITS.iter().find(|unit| unit.0.contains(&name))?.3;
-        number.parse::<f64>().ok()?;
-        let (whole, fraction) = span(number, |character| character != '.');
-        let whole: u64 = if whole.is_empty() { 0 } else { whole.parse().ok()? };
-        let fraction = (fraction.parse().unwrap_or(0.0) * unit as f64 + 1e-3) as i128;
-        total = total.checked_add(i128::from(whole) * i128::from(unit) + fraction)?;
-        rest = after;
-        if rest.is_empty() {
-            return i64::try_from(if text.starts_with('-') { -total } else { total }).ok();
-        }
-    }
-}
-
 /// The OpenAPI format `duration`: Go's syntax, or words as in `3 days`.
 pub(in super::super) fn schema_duration(text: &str) -> Option<i64> {
-    if let Some(nanos) = duration(text) {
+    if let Some(nanos) = parse_nanos(text) {
         return Some(nanos);
     }
     let text = text.to_lowercase();
     let (mut rest, mut total) = (text.as_str(), None);
     while let Some(start) = rest.find(|character: char| character.is_ascii_digit()) {
-        let (number, after) = span(&rest[start..], |character| character.is_ascii_digit());
-        let (name, after) = span(after.trim_start(), char::is_alphabetic);
+        let (number, after) = split_while(&rest[start..], |character| character.is_ascii_digit());
+        let (name, after) = split_while(after.trim_start(), char::is_alphabetic);
         rest = after;
         for (go, more, prefix, unit) in UNITS {
             if go.contains(&name) || more.contains(&name) || name.starts_with(prefix) {
