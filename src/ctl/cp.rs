@@ -8,14 +8,18 @@ use std::io::{self, Read, Write};
 use std::path::{Component, Path, PathBuf};
 
 use clap::Args;
+use indicatif::ProgressBar;
 use tokio_util::io::SyncIoBridge;
 
 use super::session::Session;
 use super::{pods, remote};
 use crate::object::Value;
+use crate::stdx::progress::{self, StderrWriter};
 
 /// Bytes between the archive and the connection.
 const BUFFER_BYTES: usize = 256 * 1024;
+/// Size of a tar header, and the unit to which file contents are padded.
+const TAR_BLOCK_BYTES: u64 = 512;
 
 /// Copy files and directories to and from containers; needs tar in the container
 #[derive(Args, Clone, Debug)]
@@ -133,14 +137,22 @@ impl Cp {
             (false, None) => (".", to.into()),
         };
         let (archive, input) = tokio::io::duplex(BUFFER_BYTES);
-        let archive = SyncIoBridge::new(archive);
+        let bar = progress::bytes("Uploading", archive_size(&from).ok());
+        let archive = bar.wrap_write(SyncIoBridge::new(archive));
         let packing = tokio::task::spawn_blocking(move || pack(&from, &name, archive));
-        let ends = remote::Ends { input: Some(Box::new(input)), ..remote::Ends::own(false, false) };
+        let ends = remote::Ends {
+            input: Some(Box::new(input)),
+            errors: Box::new(StderrWriter::new(&bar)),
+            ..remote::Ends::own(false, false)
+        };
         let mut command = vec!["tar", "-xmf", "-", "-C", directory];
         if self.no_preserve {
             command.splice(1..1, ["--no-same-permissions", "--no-same-owner"]);
         }
-        let code = container.run(&command, ends).await?;
+        let code = container.run(&command, ends).await;
+        // After a connection error the packing task may still hold a clone of the bar.
+        bar.finish_and_clear();
+        let code = code?;
         match packing.await? {
             // Its reader ended early, and has said why.
             Err(error) if code != 0 && error.kind() == io::ErrorKind::BrokenPipe => {}
@@ -152,15 +164,31 @@ impl Cp {
 
 async fn download(container: &Container<'_>, from: &str, to: PathBuf) -> anyhow::Result<i32> {
     let (output, archive) = tokio::io::duplex(BUFFER_BYTES);
-    let archive = SyncIoBridge::new(archive);
+    let bar = progress::bytes("Downloading", None);
+    let errors = Box::new(StderrWriter::new(&bar));
+    let archive = bar.wrap_read(SyncIoBridge::new(archive));
     let prefix = plain(from);
-    let unpacking = tokio::task::spawn_blocking(move || unpack(archive, &prefix, &to));
-    let ends = remote::Ends { output: Box::new(output), ..remote::Ends::own(false, false) };
+    let unpacking = tokio::task::spawn_blocking(move || unpack(archive, &prefix, &to, &bar));
+    let ends = remote::Ends { output: Box::new(output), errors, ..remote::Ends::own(false, false) };
     let code = container.run(&["tar", "cf", "-", from], ends).await;
     let unpacked = unpacking.await?;
     let code = code?;
     unpacked?;
     Ok(code)
+}
+
+/// Estimates the size of the tar archive of `path`. Long names and the trailer are not counted.
+fn archive_size(path: &Path) -> io::Result<u64> {
+    let metadata = fs::symlink_metadata(path)?;
+    let mut size = TAR_BLOCK_BYTES;
+    if metadata.is_dir() {
+        for entry in fs::read_dir(path)? {
+            size += archive_size(&entry?.path())?;
+        }
+    } else if metadata.is_file() {
+        size += metadata.len().next_multiple_of(TAR_BLOCK_BYTES);
+    }
+    Ok(size)
 }
 
 /// Writes `from` as `name`, with everything below it.
@@ -198,7 +226,7 @@ fn plain(path: &str) -> PathBuf {
 
 /// Puts what stands under `prefix` in the archive at `to`. Nothing is written outside of it, and no
 /// link is made that could lead a later file there.
-fn unpack(archive: impl Read, prefix: &Path, to: &Path) -> anyhow::Result<()> {
+fn unpack(archive: impl Read, prefix: &Path, to: &Path, bar: &ProgressBar) -> anyhow::Result<()> {
     let mut archive = tar::Archive::new(archive);
     for entry in archive.entries()? {
         let mut entry = entry?;
@@ -224,12 +252,13 @@ fn unpack(archive: impl Read, prefix: &Path, to: &Path) -> anyhow::Result<()> {
             io::copy(&mut entry, &mut file)?;
         } else {
             let target = target.display().to_string();
-            match entry.link_name()? {
+            let link = entry.link_name()?;
+            bar.suspend(|| match link {
                 Some(link) => {
                     eprintln!("warning: skipping symlink: {target:?} -> {:?}", link.display())
                 }
                 None => eprintln!("warning: skipping {target:?}: not a file, directory or link"),
-            }
+            });
         }
     }
     // What follows the end of the archive must be read, or its sender fails.
@@ -266,16 +295,17 @@ mod tests {
         let mut bytes = Vec::new();
         pack(&from, Path::new("tree"), &mut bytes).unwrap();
         let to = dir.path().join("to");
-        unpack(bytes.as_slice(), Path::new("tree"), &to).unwrap();
+        let bar = ProgressBar::hidden();
+        unpack(bytes.as_slice(), Path::new("tree"), &to, &bar).unwrap();
         assert_eq!(fs::read_to_string(to.join("a")).unwrap(), "one");
         assert!(to.join("empty").is_dir() && !to.join("link").exists());
-        let error = unpack(bytes.as_slice(), Path::new("other"), &to).unwrap_err();
+        let error = unpack(bytes.as_slice(), Path::new("other"), &to, &bar).unwrap_err();
         assert_eq!(error.to_string(), "tar contents corrupted");
         // A single file goes into a directory, or becomes the file that is named.
         let mut bytes = Vec::new();
         pack(&from.join("a"), Path::new("tmp/a"), &mut bytes).unwrap();
-        unpack(bytes.as_slice(), &plain("/tmp/./a"), &to.join("empty")).unwrap();
-        unpack(bytes.as_slice(), &plain("/tmp/a"), &to.join("b")).unwrap();
+        unpack(bytes.as_slice(), &plain("/tmp/./a"), &to.join("empty"), &bar).unwrap();
+        unpack(bytes.as_slice(), &plain("/tmp/a"), &to.join("b"), &bar).unwrap();
         assert!(to.join("empty/a").is_file() && to.join("b").is_file());
     }
 }

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use clap::Args;
 use futures::future::join_all;
+use indicatif::ProgressBar;
 use serde_json::json;
 use tokio::sync::watch;
 
@@ -22,7 +23,7 @@ use super::session::Session;
 use crate::client::{Client, DeleteOptions, ListOptions, Target, WriteOptions};
 use crate::object::status::Status;
 use crate::object::{Gvr, Value, meta};
-use crate::stdx::duration;
+use crate::stdx::{duration, progress};
 
 /// How long to wait after a budget refused an eviction.
 const RETRY: Duration = Duration::from_secs(5);
@@ -224,7 +225,8 @@ impl Drain {
 
     async fn evict_all(&self, session: &Session, node: &str, pods: &[Value]) -> anyhow::Result<()> {
         let (tell, told) = watch::channel(None);
-        let ends = pods.iter().map(|pod| self.end(session, pod, told.clone()));
+        let bar = progress::items(&format!("Draining {node}"), pods.len() as u64);
+        let ends = pods.iter().map(|pod| self.end(session, pod, told.clone(), &bar));
         let all = async {
             let faults = join_all(ends).await.into_iter().filter_map(Result::err);
             let faults: Vec<String> = faults.map(|error| error.to_string()).collect();
@@ -242,6 +244,7 @@ impl Drain {
         session: &Session,
         pod: &Value,
         mut present: watch::Receiver<Option<Present>>,
+        bar: &ProgressBar,
     ) -> anyhow::Result<()> {
         let (name, namespace) = (meta::name(pod), meta::namespace(pod));
         let limit = if self.timeout.is_zero() { Duration::MAX } else { self.timeout };
@@ -255,7 +258,7 @@ impl Drain {
             if self.disable_eviction {
                 self.delete(session, pod).await?;
             } else {
-                self.evict(session, pod).await?;
+                self.evict(session, pod, bar).await?;
             }
             if self.dry_run == DryRun::Server {
                 return Ok(());
@@ -266,7 +269,8 @@ impl Drain {
             };
             present.wait_for(gone).await.map(drop)?;
             let did = if self.disable_eviction { "deleted" } else { "evicted" };
-            output::print(&format!("pod/{name} {did}\n"))
+            bar.inc(1);
+            bar.suspend(|| output::print(&format!("pod/{name} {did}\n")))
         };
         within(limit, work).await.unwrap_or_else(|| Err(given_up()))
     }
@@ -287,7 +291,7 @@ impl Drain {
     }
 
     /// Evicts, as often as it takes.
-    async fn evict(&self, session: &Session, pod: &Value) -> anyhow::Result<()> {
+    async fn evict(&self, session: &Session, pod: &Value, bar: &ProgressBar) -> anyhow::Result<()> {
         let (name, namespace) = (meta::name(pod), meta::namespace(pod));
         let mut options = json!({});
         if self.grace_period >= 0 {
@@ -300,27 +304,31 @@ impl Drain {
             "metadata": {"name": name, "namespace": namespace}, "deleteOptions": options});
         let target = target(pod).sub("eviction");
         loop {
-            self.say(pod)?;
+            bar.suspend(|| self.say(pod))?;
             let sent = session.http.create(&target, body.clone(), &WriteOptions::default()).await;
             let Err(status) = sent else { return Ok(()) };
             let retry = duration::format(RETRY);
             if status.is_not_found() {
                 return Ok(());
             } else if status.code == 429 {
-                eprintln!(
-                    "error when evicting pods/{name:?} -n {namespace:?} (will retry after \
+                bar.suspend(|| {
+                    eprintln!(
+                        "error when evicting pods/{name:?} -n {namespace:?} (will retry after \
                      {retry}): {}",
-                    status.message
-                );
+                        status.message
+                    )
+                });
             } else if is_namespace_ending(&status) {
                 if meta::is_deleting(pod) {
                     return Ok(());
                 }
-                eprintln!(
-                    "error when evicting pod {name:?} from terminating namespace {namespace:?} \
+                bar.suspend(|| {
+                    eprintln!(
+                        "error when evicting pod {name:?} from terminating namespace {namespace:?} \
                      (will retry after {retry}): {}",
-                    status.message
-                );
+                        status.message
+                    )
+                });
             } else {
                 anyhow::bail!(
                     "error when evicting pods/{name:?} -n {namespace:?}: {}",

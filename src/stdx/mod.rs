@@ -16,6 +16,7 @@ pub mod ids;
 pub mod limits;
 pub(crate) mod metrics;
 pub(crate) mod percent;
+pub(crate) mod progress;
 pub mod seal;
 pub mod spdy;
 pub mod streams;
