@@ -7,7 +7,7 @@
 
 mod agent;
 mod etcd;
-mod places;
+mod paths;
 
 use std::net::{IpAddr, Ipv4Addr, UdpSocket};
 use std::path::{Path, PathBuf};
@@ -21,7 +21,7 @@ use crate::stdx::cidr::Cidr;
 
 pub use agent::Agent;
 pub use etcd::EtcdListen;
-pub use places::Places;
+pub use paths::Places;
 
 /// Where the configuration file lies unless `--config` says otherwise.
 pub const FILE: &str = "/etc/clusterd/config.yaml";

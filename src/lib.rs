@@ -112,11 +112,13 @@
 //!   writer of our own in `net::netlink`, which knows the expressions that no crate has.
 
 pub mod api;
+mod backup;
 pub mod client;
 pub mod config;
 pub mod controllers;
 mod ctl;
 pub mod etcd;
+mod membership;
 pub mod net;
 pub mod object;
 pub mod reconcile;

@@ -45,6 +45,7 @@ pub mod handlers;
 pub mod hooks;
 pub mod kind;
 pub mod local;
+pub(crate) mod masters;
 pub mod metadata;
 pub mod metrics;
 pub mod negotiate;

@@ -13,6 +13,7 @@ pub mod gvk;
 pub mod jsonpath;
 pub mod meta;
 pub(crate) mod names;
+pub(crate) mod node_identity;
 pub mod patch;
 pub mod quantity;
 pub mod quota;

@@ -7,7 +7,8 @@ use std::path::PathBuf;
 
 use clap::{Args, CommandFactory, Parser, Subcommand};
 
-use super::{ctl, encryption, masters, snapshot, token};
+use super::commands::{encryption, member, snapshot, token};
+use super::ctl;
 use crate::config::{self, Agent, Server};
 use crate::stdx::cidr::Cidr;
 
@@ -30,9 +31,9 @@ pub enum Command {
     /// Look after the tokens with which machines join
     Token(Box<token::Token>),
     /// Look after the masters of a cluster
-    Member(Box<masters::command::Member>),
+    Member(Box<member::Member>),
     /// Take, keep and restore copies of a whole cluster
-    Snapshot(Box<snapshot::command::Snapshot>),
+    Snapshot(Box<snapshot::Snapshot>),
     /// Look after the keys with which masters encrypt their data
     Encryption(Box<encryption::Command>),
     /// Talk to a cluster: get, describe, apply, logs, exec, rollout …
@@ -102,7 +103,7 @@ pub struct ServerOptions {
     pub options: Server,
     /// Built-in features to turn off; give every master the same list
     #[arg(long, value_name = "FEATURE", value_enum, value_delimiter = ',')]
-    pub disable: Vec<super::components::Feature>,
+    pub disable: Vec<super::server::components::Feature>,
 }
 
 /// What to look at.

@@ -4,24 +4,13 @@
 //! which code the process ends with (0 clean, 1 failure, 2 usage, 64 bad configuration).
 
 mod agent;
-mod alarms;
-mod apiservers;
 mod cli;
-mod components;
-mod control_plane_label;
+mod commands;
 pub mod ctl;
-mod encryption;
-mod etcd;
-mod host;
-mod leader;
-mod life;
-mod masters;
 mod node;
+mod process;
 mod server;
-mod snapshot;
-mod streams;
-mod token;
-mod tunnel;
+mod settings;
 
 use std::ffi::OsString;
 use std::io::IsTerminal;
@@ -31,6 +20,7 @@ use tracing_subscriber::EnvFilter;
 
 use crate::config::{self, LogFormat};
 use cli::{Cli, Command};
+use commands::{check, encryption, member, snapshot, token, uninstall};
 
 /// The code of a failure.
 pub const EXIT_FAILURE: i32 = crate::ctl::EXIT_FAILURE;
@@ -69,8 +59,8 @@ pub fn main(arguments: Vec<OsString>) -> i32 {
             run(agent::run(options, kubelet_port), 0)
         }
         Command::Token(options) => run(token::run(*options), 2),
-        Command::Member(options) => run(masters::command::run(*options), 2),
-        Command::Snapshot(options) => run(snapshot::command::run(*options), 2),
+        Command::Member(options) => run(member::run(*options), 2),
+        Command::Snapshot(options) => run(snapshot::run(*options), 2),
         Command::Encryption(options) => run(encryption::run(*options), 2),
         Command::Ctl(options) => run(ctl::run(*options), 2),
         Command::Completion { shell } => {
@@ -78,8 +68,8 @@ pub fn main(arguments: Vec<OsString>) -> i32 {
             clap_complete::generate(shell, &mut command, "clusterd", &mut std::io::stdout());
             0
         }
-        Command::Check(options) => run(host::check(options), 2),
-        Command::Uninstall(options) => run(host::uninstall(options), 2),
+        Command::Check(options) => run(check::check(options), 2),
+        Command::Uninstall(options) => run(uninstall::uninstall(options), 2),
     }
 }
 

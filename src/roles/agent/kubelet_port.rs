@@ -4,44 +4,24 @@
 //! waits for it: it runs without the port if that is taken, and serves a self-signed certificate, as
 //! upstream's kubelet does by default, until the cluster has signed one.
 
-use std::net::{IpAddr, Ipv4Addr};
-use std::path::{Path, PathBuf};
+use std::net::Ipv4Addr;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::Context as _;
-use base64::Engine;
-use rcgen::{CertificateParams, DnType, KeyPair, PublicKeyData};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
-use serde_json::json;
-use sha2::{Digest, Sha256};
 use tokio::net::TcpListener;
 
-use super::identity::{Facts, RENEWAL_CHECK_INTERVAL, user_of};
-use super::join;
 use crate::api::authn::x509::Certificates;
-use crate::api::pki::{self, SwapCertificate};
-use crate::client::http::Http;
-use crate::client::{Client, Target, WriteOptions};
-use crate::controllers::kubelet_serving::SIGNER;
-use crate::object::meta;
+use crate::api::pki;
+use crate::membership::agent::serving_certificate::{Owner, Serving};
 use crate::runtime::listener::Listener;
 use crate::stdx::backoff::Backoff;
-use crate::stdx::clock::SharedClock;
 use crate::stdx::tasks::{Policy, Tasks};
 
 const RETRY: Policy =
     Policy::Restart(Backoff::new(Duration::from_secs(2), Duration::from_secs(600)));
-
-/// The node that serves the port.
-pub(super) struct Owner {
-    pub(super) name: String,
-    pub(super) ip: IpAddr,
-    pub(super) ca_pem: String,
-    pub(super) http: Http,
-    pub(super) clock: SharedClock,
-}
 
 /// Opens the port and keeps its certificate current; `None` if `port` is 0 or cannot be opened.
 pub(super) async fn open(
@@ -81,98 +61,4 @@ async fn listen(
         tls: Arc::new(tls),
         certificates: Arc::new(move |chain| clients.authenticate(chain).map_err(|why| why.0)),
     })
-}
-
-/// The serving certificate.
-struct Serving {
-    owner: Owner,
-    key: KeyPair,
-    /// The name of the CertificateSigningRequest. It depends on all that the certificate depends on, so
-    /// a restart finds a pending request again.
-    request: String,
-    /// Holds that name on its first line, then the certificate that was issued.
-    file: PathBuf,
-    current: Arc<SwapCertificate>,
-}
-
-impl Serving {
-    fn load(owner: Owner, directory: &Path) -> anyhow::Result<Self> {
-        let path = directory.join("kubelet.key");
-        let key = match pki::read_secret(&path)?.and_then(|pem| KeyPair::from_pem(&pem).ok()) {
-            Some(key) => key,
-            None => {
-                let key = KeyPair::generate()?;
-                pki::write_secret(&path, &key.serialize_pem())?;
-                key
-            }
-        };
-        let digest = Sha256::new()
-            .chain_update(format!("{} {} {}", owner.name, owner.ip, owner.ca_pem))
-            .chain_update(key.subject_public_key_info());
-        let digest = format!("{:x}", digest.finalize());
-        let request = format!("kubelet-serving-{digest:.16}");
-        let file = directory.join("kubelet.crt");
-        let serving = Self { owner, key, request, file, current: Arc::default() };
-        match serving.stored() {
-            Some((pem, _)) => serving.serve(pem)?,
-            None => serving.serve(serving.params()?.self_signed(&serving.key)?.pem())?,
-        }
-        Ok(serving)
-    }
-
-    fn params(&self) -> anyhow::Result<CertificateParams> {
-        let mut params = CertificateParams::new([self.owner.ip.to_string()])?;
-        params.distinguished_name.push(DnType::OrganizationName, "system:nodes");
-        params.distinguished_name.push(DnType::CommonName, user_of(&self.owner.name));
-        Ok(params)
-    }
-
-    /// The stored certificate, unless it is damaged or for another name, address, key or cluster.
-    fn stored(&self) -> Option<(String, Facts)> {
-        let text = pki::read_secret(&self.file).ok()??;
-        let pem = text.strip_prefix(&self.request)?.trim_start();
-        Some((pem.to_owned(), Facts::of(pem)?))
-    }
-
-    fn serve(&self, certificate_pem: String) -> anyhow::Result<()> {
-        let identity = pki::Identity { certificate_pem, key_pem: self.key.serialize_pem() };
-        Ok(self.current.set(&identity)?)
-    }
-
-    /// Requests a certificate whenever there is none or it is in the last third of its life.
-    async fn renew(self: Arc<Self>) -> anyhow::Result<()> {
-        loop {
-            let now = self.owner.clock.now();
-            if self.stored().and_then(|(_, facts)| facts.until_renewal(now)).is_none() {
-                let pem = self.obtain().await.with_context(|| self.request.clone())?;
-                self.serve(pem.clone())?;
-                pki::write_secret(&self.file, &format!("{}\n{pem}", self.request))?;
-                tracing::info!("the kubelet port serves a certificate signed by the cluster CA");
-            }
-            tokio::time::sleep(RENEWAL_CHECK_INTERVAL).await;
-        }
-    }
-
-    async fn obtain(&self) -> anyhow::Result<String> {
-        let (http, name, requests) = (&self.owner.http, &self.request, join::requests());
-        let pem = self.params()?.serialize_request(&self.key)?.pem()?;
-        let body = json!({
-            "apiVersion": "certificates.k8s.io/v1",
-            "kind": "CertificateSigningRequest",
-            "metadata": {"name": name},
-            "spec": {
-                "request": base64::engine::general_purpose::STANDARD.encode(pem),
-                "signerName": SIGNER,
-                "usages": ["digital signature", "server auth"],
-            },
-        });
-        let created =
-            http.create(&Target::all(&requests, ""), body, &WriteOptions::default()).await;
-        let revision = match created {
-            // Without a revision the watch starts with the request as it is now.
-            Err(status) if status.is_already_exists() => String::new(),
-            created => meta::resource_version(&created?).to_owned(),
-        };
-        join::wait_for_certificate(http, name, revision).await
-    }
 }

@@ -1,0 +1,62 @@
+//! Puts the control-plane role label on a master's own Node.
+//!
+//! The master does it, because NodeRestriction forbids a kubelet to give itself a role.
+
+use k8s_openapi::api::core::v1::Node;
+use serde_json::json;
+use tokio::sync::watch;
+
+use crate::client::{PatchKind, SharedClient, Target, WriteOptions};
+use crate::reconcile::{Informer, Object};
+use crate::stdx::tasks::{RESTART, Tasks};
+
+/// Its value is empty, as with kubeadm.
+const LABEL: &str = "node-role.kubernetes.io/control-plane";
+
+/// Adds the label whenever the Node `name` lacks it. A value that an administrator has set stays.
+pub fn keep(name: String, nodes: Informer<Node>, client: SharedClient, tasks: &Tasks) {
+    tasks.spawn_loop("control-plane label", RESTART, move || {
+        run(name.clone(), nodes.clone(), client.clone())
+    });
+}
+
+async fn run(name: String, nodes: Informer<Node>, client: SharedClient) -> anyhow::Result<()> {
+    let target = Target::object(&Node::gvr(), "", &name);
+    let (notify, mut changes) = watch::channel(());
+    let own = name.clone();
+    let _subscription = nodes.subscribe(move |notice| {
+        if notice.new.is_some_and(|node| node.name() == own) {
+            notify.send_replace(());
+        }
+    });
+    loop {
+        if nodes.get("", &name).is_some_and(|node| node.label(LABEL).is_none()) {
+            let patch = json!({"metadata": {"labels": {LABEL: ""}}});
+            client.patch(&target, PatchKind::Merge, patch, &WriteOptions::default()).await?;
+        }
+        changes.changed().await?;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::client::fake::FakeServer;
+    use crate::reconcile::Informers;
+    use crate::stdx::clock::SystemClock;
+
+    #[tokio::test(start_paused = true)]
+    async fn an_existing_node_is_labelled_once_and_no_other() {
+        let (server, tasks) = (FakeServer::new(SystemClock::shared()), Tasks::new());
+        for name in ["agent", "master"] {
+            server.put(&Node::gvr(), json!({"metadata": {"name": name}}));
+        }
+        let before = server.revision();
+        let nodes: Informer<Node> = Informers::new(server.client(), &tasks).of();
+        keep("master".to_owned(), nodes.clone(), server.client(), &tasks);
+        tokio::time::sleep(std::time::Duration::from_secs(60)).await;
+        assert_eq!(nodes.get("", "master").unwrap().label(LABEL), Some(""));
+        assert_eq!(server.revision(), before + 1);
+        tasks.shutdown().await;
+    }
+}

@@ -1,0 +1,32 @@
+//! Cluster membership: how masters and agents join, find and reach each other.
+//!
+//! | module | purpose |
+//! |---|---|
+//! | [`token`] | join tokens |
+//! | [`agent`] | an agent's TLS bootstrap, certificate renewal and list of masters |
+//! | [`join`], [`member_state`] | a master's join request, and the identity in its data directory |
+//! | [`endpoints`] | the join, member and cluster version APIs |
+//! | [`addresses`], [`peers`] | the masters' addresses, and the Raft transport between them |
+//! | [`lifecycle`], [`leader`] | promotion to voter, leadership transfer, leader-only components |
+//! | [`discovery`], [`admin_kubeconfig`] | the list of API servers, for nodes and for clients |
+//! | [`tunnel`] | reverse tunnels through which masters reach nodes |
+//! | [`alarms`], [`encryption`], [`control_plane_label`] | per-master alarms, key rotation, node role |
+//!
+//! A master is identified by a member ID and not by its address, because addresses change and two
+//! masters may swap them. The ID is generated once and is part of the master's peer certificate.
+
+pub mod addresses;
+pub mod admin_kubeconfig;
+pub mod agent;
+pub mod alarms;
+pub mod control_plane_label;
+pub mod discovery;
+pub mod encryption;
+pub mod endpoints;
+pub mod join;
+pub mod leader;
+pub mod lifecycle;
+pub mod member_state;
+pub mod peers;
+pub mod token;
+pub mod tunnel;

@@ -1,0 +1,135 @@
+//! Assembles the API server and the in-process clients of it.
+
+use std::sync::Arc;
+
+use async_trait::async_trait;
+
+use super::{Master, advertised, components, source};
+use crate::api::authn::Authentication;
+use crate::api::authz::{Authorization, Authorizer};
+use crate::api::data::Data;
+use crate::api::local::LocalClient;
+use crate::api::server::own::Endpoint;
+use crate::api::server::{Api, Check, Parts};
+use crate::api::{admission, aggregation, bootstrap, resources, reviews};
+use crate::backup;
+use crate::client::{SharedClient, User};
+use crate::controllers::{Kinds, ServedKind};
+use crate::membership::endpoints::{join, members, version};
+use crate::membership::{alarms, encryption, endpoints};
+use crate::roles::settings;
+use crate::stdx::tasks::Tasks;
+use crate::store::{self, Store};
+
+pub(super) fn build_api(master: &Master, tasks: &Tasks) -> anyhow::Result<Arc<Api>> {
+    let Master { options, clock, store, objects, pki, .. } = master;
+    let node_rules = bootstrap::rules_of_default("system:node").map_err(anyhow::Error::msg)?;
+    let authentication =
+        Authentication::new(pki, &options.cluster_domain, objects.clone(), clock.clone());
+    let authentication = Arc::new(authentication.map_err(anyhow::Error::msg)?);
+    let authorization = Arc::new(Authorization::start(objects, node_rules, tasks));
+    let authorizer: Arc<dyn Authorizer> = authorization.clone();
+    let plugins = admission::plugins(objects, &authorizer, &authorization.rbac());
+    let masters = Arc::new(endpoints::Masters {
+        store: store.clone(),
+        pki: pki.clone(),
+        objects: objects.clone(),
+        settings: settings::Cluster::of(options).to_data(),
+        own: master.peers.record().clone(),
+    });
+    let join: Arc<dyn Endpoint> = Arc::new(join::Door(masters.clone()));
+    let endpoints: [(&str, Arc<dyn Endpoint>); 5] = [
+        (version::PATH, Arc::new(version::Versions(store.clone()))),
+        (join::JOIN, join),
+        (members::MEMBERS, Arc::new(members::Members(masters))),
+        (backup::PATH, Arc::new(source(master))),
+        (encryption::PATH, Arc::new(encryption::Door(store.clone()))),
+    ];
+    Ok(Api::new(Parts {
+        data: Data::new(store.clone()),
+        kinds: resources::all(),
+        virtuals: resources::VIRTUAL.to_vec(),
+        create_only: reviews::create_only(&authentication, &authorization),
+        post_only: reviews::post_only(&authentication, plugins.clone()),
+        authenticator: authentication.clone(),
+        authorizers: vec![Arc::new(join::Porter), authorizer],
+        admission: plugins,
+        documents: reviews::documents(&authentication, &advertised(options)),
+        endpoints: endpoints.map(|(path, endpoint)| (path.to_owned(), endpoint)).into(),
+        nodes: Some(master.nodes.clone()),
+        checks: vec![Arc::new(StoreCheck(store.clone()))],
+        metrics: vec![Arc::new(alarms::Figures(store.clone()))],
+        clock: clock.clone(),
+        tasks: tasks.clone(),
+    }))
+}
+
+/// The store can be written: it has a leader.
+struct StoreCheck(Store);
+
+#[async_trait]
+impl Check for StoreCheck {
+    fn name(&self) -> &'static str {
+        "store"
+    }
+
+    async fn check(&self) -> Result<(), String> {
+        let read = self.0.linearizable_view(store::Keyspace::Kubernetes).await;
+        read.map(drop).map_err(|error| error.to_string())
+    }
+}
+
+pub(super) fn clients(api: &Arc<Api>) -> components::Clients {
+    let api = api.clone();
+    Arc::new(move |name: &str, term: Option<u64>| {
+        let mut user = bootstrap::apiserver_user();
+        if name != user.name {
+            user = User { name: name.to_owned(), ..User::default() };
+        }
+        let account = name.strip_prefix("system:serviceaccount:");
+        if let Some((namespace, account)) = account.and_then(|rest| rest.split_once(':')) {
+            user = crate::api::authn::service_account::user(namespace, account, "");
+        } else if name.starts_with("system:node:") {
+            user.groups.push("system:nodes".to_owned());
+        }
+        let agent = name.rsplit(':').next().unwrap_or(name).to_owned();
+        let client = LocalClient::new(api.clone(), user, agent);
+        let client = match term {
+            Some(term) => client.in_term(term),
+            None => client,
+        };
+        Arc::new(aggregation::RoutingClient::new(api.clone(), client)) as SharedClient
+    })
+}
+
+/// Each stored resource once, in the version that comes first in discovery.
+pub(super) fn served_kinds(api: &Arc<Api>) -> Kinds {
+    let api = api.clone();
+    Arc::new(move || {
+        let stored = crate::api::custom::kinds_for_controllers(&api);
+        let mut seen = std::collections::HashSet::new();
+        let mut kinds = Vec::new();
+        for kind in stored.iter().filter(|kind| seen.insert(kind.storage.clone())) {
+            let can = |verb: &str| kind.verbs.iter().any(|one| one == verb);
+            kinds.push(ServedKind {
+                gvr: kind.gvr(),
+                kind: kind.gvk.kind.clone(),
+                namespaced: kind.namespaced,
+                deletable: can("list") && can("watch") && can("delete"),
+            });
+        }
+        kinds.extend(aggregated_kinds(&api));
+        kinds
+    })
+}
+
+fn aggregated_kinds(api: &Api) -> Vec<ServedKind> {
+    let snapshot = aggregation::Snapshot::of(api);
+    let kinds = snapshot.resources().into_iter().map(|(gvr, resource)| ServedKind {
+        gvr,
+        kind: resource.kind.clone(),
+        namespaced: resource.namespaced,
+        deletable: ["list", "watch", "delete"].iter().all(|verb| resource.supports(verb)),
+    });
+    kinds.collect()
+}
