@@ -1,9 +1,9 @@
-//! Flags, file and environment become one validated configuration.
+//! Merges flags, environment variables and the configuration file into one validated configuration.
 //!
-//! Why one place: `--https-port 6443`, `https-port: 6443` in the file and `CLUSTERD_HTTPS_PORT` must
-//! mean the same and be refused in the same words. A flag beats the environment, which beats the
-//! file, which beats the default. Secrets come from files, standard input or the environment, never
-//! from an argument: arguments are visible to every process of the machine.
+//! `--https-port 6443`, `https-port: 6443` in the file and `CLUSTERD_HTTPS_PORT` share one parser, so
+//! they have the same meaning and the same errors. The precedence is flag, environment, file, default.
+//! Secrets come from files, standard input or the environment, never from arguments, which are visible to
+//! every process on the machine.
 
 mod agent;
 mod etcd;
@@ -21,90 +21,94 @@ use crate::stdx::cidr::Cidr;
 
 pub use agent::Agent;
 pub use etcd::EtcdListen;
-pub use paths::Places;
+pub use paths::LocalPaths;
 
-/// Where the configuration file lies unless `--config` says otherwise.
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use self::{LocalPaths as Places, default_file as usual_file};
+
+/// The default configuration file.
 pub const FILE: &str = "/etc/clusterd/config.yaml";
-/// Where data lies unless `--data-dir` says otherwise.
+/// The default data directory.
 pub const DATA_DIR: &str = "/var/lib/clusterd";
-/// Where the administrator's kubeconfig is written.
+/// The default path of the administrator's kubeconfig.
 pub const KUBECONFIG: &str = crate::client::kubeconfig::ADMIN_PATH;
-/// The kubelet's port.
+/// The default port of the kubelet API.
 pub const KUBELET_PORT: u16 = 10_250;
 
-/// How log lines look.
+/// The format of log lines.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 pub enum LogFormat {
-    /// For people.
+    /// Human-readable text.
     #[default]
     Text,
-    /// For programs.
+    /// One JSON object per line.
     Json,
 }
 
-/// How Services reach their endpoints.
+/// The implementation of the Service proxy.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 pub enum ProxyMode {
-    /// Verdict and NAT maps of nftables.
+    /// nftables verdict and NAT maps.
     #[default]
     Nftables,
-    /// The kernel's virtual server; not built yet.
+    /// IPVS; not implemented yet.
     Ipvs,
 }
 
-/// What `clusterd server` is started with. Every flag is also a key of the configuration file.
+/// The configuration of `clusterd server`. Every flag is also a key of the configuration file.
 #[derive(Args, Clone, Debug)]
 pub struct Server {
-    /// Become another master of the cluster that answers here, as in https://10.0.0.1:6443. Needed
-    /// once; later it helps to find the other masters when they have all moved
+    /// Join the cluster at this URL as an additional master, such as https://10.0.0.1:6443. Required only
+    /// once; later it helps to find the other masters if all their addresses have changed
     #[arg(long, value_name = "URL", env = "CLUSTERD_JOIN")]
     pub join: Option<String>,
-    /// File that holds a token for masters, - for standard input; or set $CLUSTERD_TOKEN
+    /// File with a master join token, or - for standard input; alternatively set $CLUSTERD_TOKEN
     #[arg(long, value_name = "FILE", env = "CLUSTERD_TOKEN_FILE")]
     pub token_file: Option<PathBuf>,
-    /// Directory of all data: store, certificates, pod volumes
+    /// Data directory for the store, certificates and pod volumes
     #[arg(long, value_name = "DIR", env = "CLUSTERD_DATA_DIR", default_value = DATA_DIR)]
     pub data_dir: PathBuf,
-    /// Name of this node [default: the host's name]
+    /// Name of this node [default: the host name]
     #[arg(long, value_name = "NAME", env = "CLUSTERD_NODE_NAME")]
     pub node_name: Option<String>,
-    /// Address of this node [default: the address that the default route uses]
+    /// IP address of this node [default: the source address of the default route]
     #[arg(long, value_name = "IP", env = "CLUSTERD_NODE_IP")]
     pub node_ip: Option<IpAddr>,
     /// Address to listen on
     #[arg(long, value_name = "IP", env = "CLUSTERD_BIND_ADDRESS", default_value = "0.0.0.0")]
     pub bind_address: IpAddr,
-    /// Address that others reach this server at [default: the node's]
+    /// IP address at which other machines reach this server [default: the node's IP address]
     #[arg(long, value_name = "IP", env = "CLUSTERD_ADVERTISE_ADDRESS")]
     pub advertise_address: Option<IpAddr>,
-    /// Port of the API
+    /// Port of the API server
     #[arg(long, value_name = "PORT", env = "CLUSTERD_HTTPS_PORT", default_value_t = 6443)]
     pub https_port: u16,
-    /// Port of the node's own server (metrics, logs, exec), as the Node object names it
+    /// Port of the kubelet API (metrics, logs, exec), published in the Node object
     #[arg(long, value_name = "PORT", default_value_t = KUBELET_PORT)]
     pub kubelet_port: u16,
-    /// Another name or address to put into the server's certificate (may be repeated)
+    /// Additional host name or IP address for the serving certificate (may be repeated)
     #[arg(long, value_name = "NAME")]
     pub tls_san: Vec<String>,
-    /// Run no pods on this machine
+    /// Do not run pods on this machine
     #[arg(long)]
     pub disable_agent: bool,
     /// Where to write the administrator's kubeconfig
     #[arg(long, value_name = "PATH", env = "CLUSTERD_WRITE_KUBECONFIG", default_value = KUBECONFIG)]
     pub write_kubeconfig: PathBuf,
-    /// Range that pod addresses are taken from
+    /// CIDR range for pod IPs
     #[arg(long, value_name = "CIDR", default_value = "10.42.0.0/16")]
     pub cluster_cidr: Cidr,
-    /// Range that Service addresses are taken from
+    /// CIDR range for Service IPs
     #[arg(long, value_name = "CIDR", default_value = "10.43.0.0/16")]
     pub service_cidr: Cidr,
-    /// Address of the cluster's DNS, inside the Service range
+    /// IP address of the cluster DNS, within the Service CIDR
     #[arg(long, value_name = "IP", default_value = "10.43.0.10")]
     pub cluster_dns: Ipv4Addr,
-    /// Domain of the cluster's names
+    /// DNS domain of the cluster
     #[arg(long, value_name = "DOMAIN", default_value = "cluster.local")]
     pub cluster_domain: String,
-    /// The container engine
+    /// Address of the Docker daemon
     #[arg(
         long,
         value_name = "URL",
@@ -112,123 +116,136 @@ pub struct Server {
         default_value = "unix:///var/run/docker.sock"
     )]
     pub docker_host: String,
-    /// How Services reach their endpoints
+    /// Service proxy implementation
     #[arg(long, value_enum, default_value = "nftables")]
     pub proxy_mode: ProxyMode,
-    /// How packets go between nodes: in a tunnel, or straight where all are on one link
+    /// Pod network backend: a VXLAN overlay, or direct routes if all nodes share one link
     #[arg(long, value_enum, default_value = "vxlan")]
     pub pod_network: PodNetworkMode,
-    /// Take snapshots by itself: a cron expression in UTC, or the time between two, as in 6h
+    /// Take snapshots automatically: a cron expression in UTC, or an interval such as 6h
     #[arg(long, value_name = "CRON|TIME")]
     pub snapshot_schedule: Option<String>,
-    /// How many of them are kept
+    /// Number of automatic snapshots to keep
     #[arg(long, value_name = "N", default_value_t = 14)]
     pub snapshot_retention: usize,
-    /// Where they are kept: a directory, or s3://BUCKET/PREFIX?endpoint=URL&region=NAME
+    /// Snapshot location: a directory, or s3://BUCKET/PREFIX?endpoint=URL&region=NAME
     /// [default: snapshots in --data-dir]
     #[arg(long, value_name = "PLACE", env = "CLUSTERD_SNAPSHOT_DIR")]
     pub snapshot_dir: Option<String>,
-    /// File with a passphrase, without which they cannot be read
+    /// Encrypt automatic snapshots with the passphrase in this file
     #[arg(long, value_name = "FILE")]
     pub snapshot_passphrase_file: Option<PathBuf>,
-    /// Also speak etcd's v3 API here, on keys of its own: plain on loopback (127.0.0.1:2379), with
-    /// the cluster's certificates elsewhere or with https:// before it [default: not at all]
+    /// Serve the etcd v3 API on a separate keyspace at this address. Loopback (127.0.0.1:2379) uses plain
+    /// HTTP; other addresses and https:// require the cluster's certificates [default: disabled]
     #[arg(long, value_name = "[SCHEME://]IP:PORT")]
     pub etcd_listen: Option<EtcdListen>,
-    /// Configuration file: every flag by its name
+    /// YAML configuration file whose keys are flag names
     #[arg(long, value_name = "FILE", env = "CLUSTERD_CONFIG")]
     pub config: Option<PathBuf>,
-    /// How log lines look
+    /// Log format
     #[arg(long, value_enum, default_value = "text")]
     pub log_format: LogFormat,
-    /// Log more (twice: much more)
+    /// Increase log verbosity (-v debug, -vv trace)
     #[arg(short, action = clap::ArgAction::Count)]
     pub verbose: u8,
 }
 
-/// A configuration that cannot be used; the process ends with code 64.
+/// An invalid configuration; the process exits with code 64.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The file cannot be read.
     #[error("cannot read the configuration file {path}")]
     Read {
-        /// The file.
+        /// The path of the configuration file.
         path: PathBuf,
-        /// Why.
+        /// The I/O error.
         #[source]
         source: std::io::Error,
     },
-    /// The file is not what it should be.
+    /// The file has invalid syntax, an unknown key or an unsupported value.
     #[error("configuration file {path}: {what}")]
     File {
-        /// The file.
+        /// The path of the configuration file.
         path: PathBuf,
-        /// What is wrong, and where.
+        /// A description of the problem.
         what: String,
     },
-    /// A value does not go with another.
+    /// A value is invalid or conflicts with another.
     #[error("{0}")]
     Value(String),
 }
 
 impl Server {
-    /// What the flags say when nobody sets them.
-    pub fn usual() -> clap::error::Result<Self> {
+    /// Returns the configuration with no flags set: defaults and environment variables only.
+    pub fn defaults() -> clap::error::Result<Self> {
         let command = Self::augment_args(clap::Command::new("server"));
         Self::from_arg_matches(&command.try_get_matches_from(["server"])?)
     }
 
-    /// Checks what no single flag can: that the values go together.
+    #[doc(hidden)]
+    pub fn usual() -> clap::error::Result<Self> {
+        Self::defaults()
+    }
+
+    #[doc(hidden)]
+    pub fn snapshot_times(&self) -> Result<Option<Schedule>, Error> {
+        self.parsed_snapshot_schedule()
+    }
+
+    /// Checks the constraints that the flag parser cannot, such as those between flags.
     pub fn validate(&self) -> Result<(), Error> {
-        let wrong = |what: String| Err(Error::Value(what));
+        let invalid = |what: String| Err(Error::Value(what));
         if self.proxy_mode == ProxyMode::Ipvs {
-            return wrong("--proxy-mode ipvs: not built yet; use --proxy-mode nftables".to_owned());
+            return invalid(
+                "--proxy-mode ipvs: not implemented yet; use --proxy-mode nftables".to_owned(),
+            );
         }
         if !self.service_cidr.contains(self.cluster_dns) {
-            return wrong(format!(
-                "--cluster-dns {} lies outside --service-cidr {}",
+            return invalid(format!(
+                "--cluster-dns {} is outside --service-cidr {}",
                 self.cluster_dns, self.service_cidr
             ));
         }
         let (pods, services) = (self.cluster_cidr, self.service_cidr);
         if pods.overlaps(services) {
-            return wrong(format!("--cluster-cidr {pods} and --service-cidr {services} overlap"));
+            return invalid(format!("--cluster-cidr {pods} and --service-cidr {services} overlap"));
         }
         if !(8..=24).contains(&pods.length()) {
-            return wrong(format!(
+            return invalid(format!(
                 "--cluster-cidr {pods}: must be between /8 and /24, each node takes a /24 of it"
             ));
         }
         if !(8..=28).contains(&services.length()) {
-            return wrong(format!("--service-cidr {services} must be between /8 and /28"));
+            return invalid(format!("--service-cidr {services} must be between /8 and /28"));
         }
         if self.bind_address.is_ipv6() || self.node_ip.is_some_and(|ip| ip.is_ipv6()) {
-            return wrong("IPv6 addresses are not supported yet".to_owned());
+            return invalid("IPv6 addresses are not supported yet".to_owned());
         }
         if let Some(url) = self.join.as_ref().filter(|url| !is_master_url(url)) {
-            return wrong(format!("--join {url:?}: must look like https://HOST:6443"));
+            return invalid(format!("--join {url:?}: must look like https://HOST:6443"));
         }
-        self.snapshot_times()?;
+        self.parsed_snapshot_schedule()?;
         if self.snapshot_retention == 0 {
-            return wrong("--snapshot-retention 0 would delete each snapshot at once".to_owned());
+            return invalid("--snapshot-retention 0 would delete each snapshot at once".to_owned());
         }
         let name = self.node_name()?;
-        if let Some(fault) = crate::api::kind::dns_subdomain_fault(&name) {
-            return wrong(format!("--node-name {name:?}: {fault}"));
+        if let Some(problem) = crate::api::kind::dns_subdomain_fault(&name) {
+            return invalid(format!("--node-name {name:?}: {problem}"));
         }
         Ok(())
     }
 
-    /// When to take snapshots, if at all.
-    pub fn snapshot_times(&self) -> Result<Option<Schedule>, Error> {
+    /// Parses `--snapshot-schedule`. Returns `None` if automatic snapshots are disabled.
+    pub fn parsed_snapshot_schedule(&self) -> Result<Option<Schedule>, Error> {
         let Some(text) = &self.snapshot_schedule else { return Ok(None) };
-        let is_time = !text.starts_with('@') && !text.contains(' ');
-        let cron = if is_time { format!("@every {text}") } else { text.clone() };
-        let wrong = |fault: String| Error::Value(format!("--snapshot-schedule {text:?}: {fault}"));
-        Schedule::parse(&cron).map(Some).map_err(wrong)
+        let is_interval = !text.starts_with('@') && !text.contains(' ');
+        let cron = if is_interval { format!("@every {text}") } else { text.clone() };
+        let invalid =
+            |problem: String| Error::Value(format!("--snapshot-schedule {text:?}: {problem}"));
+        Schedule::parse(&cron).map(Some).map_err(invalid)
     }
 
-    /// The node's name: as given, or the host's in lower case.
+    /// Returns `--node-name`, or the host name in lower case.
     pub fn node_name(&self) -> Result<String, Error> {
         if let Some(name) = &self.node_name {
             return Ok(name.clone());
@@ -236,29 +253,31 @@ impl Server {
         host_name()
     }
 
-    /// The address of the Service `kubernetes`, the first of the range.
+    /// Returns the ClusterIP of the `kubernetes` Service, the first address of the Service CIDR.
     pub fn service_ip(&self) -> Ipv4Addr {
         self.service_cidr.nth(1).unwrap_or(self.service_cidr.base())
     }
 
-    /// The node's address: as given, or the one that packets to the master to join carry, or the one
-    /// that the default route uses, or loopback.
+    /// Returns `--node-ip`. Falls back to the source address of the route to `--join`, then to that of
+    /// the default route, then to loopback.
     pub fn node_ip(&self) -> IpAddr {
-        let towards = || {
+        let route_to_master = || {
             let master = self.join.as_ref()?.parse::<http::Uri>().ok()?;
             routed_address((master.host()?, master.port_u16().unwrap_or(443)))
         };
-        let outside = || routed_address(("192.0.2.1", 9));
-        self.node_ip.or_else(towards).or_else(outside).unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST))
+        let default_route = || routed_address(("192.0.2.1", 9));
+        self.node_ip
+            .or_else(route_to_master)
+            .or_else(default_route)
+            .unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST))
     }
 }
 
-/// Whether it says where a master answers.
 fn is_master_url(url: &str) -> bool {
     url.parse::<http::Uri>().is_ok_and(|uri| uri.scheme_str() == Some("https"))
 }
 
-/// The host's name in lower case.
+/// Returns the host name in lower case.
 fn host_name() -> Result<String, Error> {
     let name = rustix::system::uname().nodename().to_string_lossy().to_lowercase();
     if name.is_empty() {
@@ -267,7 +286,7 @@ fn host_name() -> Result<String, Error> {
     Ok(name)
 }
 
-/// The address that packets to `to` would carry. Connecting a UDP socket sends nothing.
+/// Returns the source address of the route to `to`. Connecting a UDP socket sends no packets.
 fn routed_address(to: (&str, u16)) -> Option<IpAddr> {
     let socket = UdpSocket::bind("0.0.0.0:0").ok()?;
     socket.connect(to).ok()?;
@@ -275,36 +294,37 @@ fn routed_address(to: (&str, u16)) -> Option<IpAddr> {
     (!ip.is_unspecified()).then_some(ip)
 }
 
-/// The configuration file that is read where no argument names one.
-pub fn usual_file() -> Option<PathBuf> {
+/// Returns the configuration file to read without `--config`: `$CLUSTERD_CONFIG`, or [`FILE`] if it
+/// exists.
+pub fn default_file() -> Option<PathBuf> {
     let named = std::env::var_os("CLUSTERD_CONFIG").map(PathBuf::from);
     named.or_else(|| Some(PathBuf::from(FILE)).filter(|path| path.exists()))
 }
 
-/// What a configuration file says, by the names of the flags.
+/// Parses a configuration file into a map from flag names to values.
 fn read_file(path: &Path) -> Result<Map<String, Value>, Error> {
     let text = std::fs::File::open(path)
         .and_then(crate::stdx::text::read)
         .map_err(|source| Error::Read { path: path.to_owned(), source })?;
-    let fault = |what: String| Error::File { path: path.to_owned(), what };
+    let problem = |what: String| Error::File { path: path.to_owned(), what };
     let parsed: Value =
-        serde_yaml::from_str(&text).map_err(|error| fault(format!("no valid YAML: {error}")))?;
+        serde_yaml::from_str(&text).map_err(|error| problem(format!("invalid YAML: {error}")))?;
     match parsed {
         Value::Null => Ok(Map::new()),
         Value::Object(map) => Ok(map),
-        _ => Err(fault("must be a map of flag names to values".to_owned())),
+        _ => Err(problem("must be a map of flag names to values".to_owned())),
     }
 }
 
-/// The arguments that a configuration file stands for, to be put before those of the command line.
+/// Converts a configuration file into arguments, to be inserted before those of the command line.
 ///
-/// `allowed` are the long names of the command's flags: an unknown key is refused with its name.
+/// `allowed` lists the command's long flags. Any other key is an error that names the key.
 pub fn file_arguments(path: &Path, allowed: &[String]) -> Result<Vec<String>, Error> {
-    let fault = |what: String| Error::File { path: path.to_owned(), what };
+    let problem = |what: String| Error::File { path: path.to_owned(), what };
     let mut arguments = Vec::new();
     for (key, value) in read_file(path)? {
         if !allowed.contains(&key) {
-            return Err(fault(format!("unknown key {key:?}")));
+            return Err(problem(format!("unknown key {key:?}")));
         }
         let values = match value {
             Value::Array(items) => items,
@@ -316,7 +336,7 @@ pub fn file_arguments(path: &Path, allowed: &[String]) -> Result<Vec<String>, Er
                 Value::Bool(false) | Value::Null => {}
                 Value::String(text) => arguments.push(format!("--{key}={text}")),
                 Value::Number(number) => arguments.push(format!("--{key}={number}")),
-                _ => return Err(fault(format!("{key}: must be a text, a number or a list"))),
+                _ => return Err(problem(format!("{key}: must be a string, a number or a list"))),
             }
         }
     }
@@ -329,24 +349,26 @@ mod tests {
     use clap::Parser;
 
     #[derive(Parser)]
-    struct Line {
+    struct TestCli {
         #[command(flatten)]
         server: Server,
     }
 
     fn parse(arguments: &[&str]) -> Server {
         let all = ["clusterd", "--node-name", "n"].iter().chain(arguments);
-        Line::try_parse_from(all).map_err(|error| error.to_string()).unwrap().server
+        TestCli::try_parse_from(all).map_err(|error| error.to_string()).unwrap().server
     }
 
     #[test]
-    fn values_must_go_together() {
+    fn invalid_and_conflicting_values_are_rejected() {
         assert!(parse(&[]).validate().is_ok());
-        for right in ["6h", "@daily", "0 3 * * *"] {
-            let server = parse(&["--snapshot-schedule", right]);
-            assert!(server.validate().is_ok() && server.snapshot_times().unwrap().is_some());
+        for valid in ["6h", "@daily", "0 3 * * *"] {
+            let server = parse(&["--snapshot-schedule", valid]);
+            assert!(
+                server.validate().is_ok() && server.parsed_snapshot_schedule().unwrap().is_some()
+            );
         }
-        for wrong in [
+        for invalid in [
             &["--cluster-dns", "10.44.0.10"][..],
             &["--cluster-cidr", "10.43.0.0/16"],
             &["--proxy-mode", "ipvs"],
@@ -355,12 +377,12 @@ mod tests {
             &["--node-name", "Not_A_Name"],
         ] {
             assert!(
-                Line::try_parse_from(["clusterd"].iter().chain(wrong))
+                TestCli::try_parse_from(["clusterd"].iter().chain(invalid))
                     .unwrap()
                     .server
                     .validate()
                     .is_err(),
-                "{wrong:?}"
+                "{invalid:?}"
             );
         }
     }

@@ -1,8 +1,8 @@
-//! The executable: argv to configuration to role; the only process exit.
+//! The executable's entry point, and the only place that exits the process.
 
 use tikv_jemallocator::Jemalloc;
 
-/// One allocator for Rust and for RocksDB's C++, which gives memory back.
+/// One allocator for Rust and RocksDB's C++. jemalloc returns freed memory to the operating system.
 #[global_allocator]
 static ALLOCATOR: Jemalloc = Jemalloc;
 

@@ -1,10 +1,9 @@
-//! What a snapshot looks like as a file.
+//! The snapshot file format.
 //!
-//! Two lines of text say what it is and hold the [`Header`]; then come parts, each with its length
-//! before it, compressed, and sealed if there is a passphrase; at the end stand a length of 0 and
-//! the SHA-256 of everything before. Why parts: none of those who write, send or read one ever
-//! holds more than one of them. Why the sum over what is written, not over what it means: a copy
-//! can be checked without the passphrase.
+//! A line with the format version and a line with the JSON [`Header`] are followed by length-prefixed
+//! parts. Each part is compressed, and encrypted if there is a passphrase. The file ends with a length of
+//! 0 and the SHA-256 of all preceding bytes. Readers and writers hold only one part in memory. The
+//! checksum covers the encrypted bytes, so a file can be verified without the passphrase.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read, Write};
@@ -24,86 +23,85 @@ use crate::stdx::ids;
 use crate::stdx::seal::{Key, SALT_BYTES, Secret, random};
 
 const FIRST_LINE: &str = "clusterd snapshot, format 1\n";
-/// Longest header in bytes.
 const HEADER_BYTES_MAX: u64 = 64 * 1024;
-/// Largest part in bytes, compressed or not; the store's are far smaller.
+/// Maximum size of a part, before and after compression. The store's parts are much smaller.
 const PART_BYTES_MAX: u64 = 64 * 1024 * 1024;
-/// A level at which one core compresses more than a hundred megabytes a second.
+/// At this level one core compresses more than 100 MB/s.
 const LEVEL: Compression = Compression::new(3);
-/// How often a passphrase is hashed: a guess costs as much.
+/// PBKDF2 iterations for new snapshots.
 const ROUNDS: u32 = 600_000;
-/// More rounds than anybody writes would keep a reader busy for an hour.
+/// Caps the iterations taken from a header, which could otherwise occupy a reader for an hour.
 const ROUNDS_MAX: u32 = 100 * ROUNDS;
-/// Keeps the keys of snapshots apart from others.
+/// Domain separation label for the key derivation.
 const PURPOSE: &str = "clusterd snapshot";
-const SUM_BYTES: usize = 32;
+const CHECKSUM_BYTES: usize = 32;
 
-/// What can be read of a snapshot without anything else.
+/// The snapshot's metadata, which is never encrypted.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Header {
-    /// The hash of the cluster's CA, which a restored cluster keeps.
+    /// The hash of the cluster CA. A restore preserves it.
     pub cluster: String,
-    /// The cluster's id, which a restored one does not keep. Earlier versions did not tell it.
+    /// The cluster ID, which a restore changes. Absent in snapshots of earlier releases.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cluster_id: Option<String>,
-    /// Names and addresses under which clients know the cluster's masters.
+    /// The host names and addresses by which clients reach the masters.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub names: BTreeSet<String>,
-    /// When.
+    /// RFC 3339 time.
     pub taken_at: String,
-    /// The version of clusterd that took it.
+    /// The version of clusterd that took the snapshot.
     pub version: String,
-    /// The newest revision in it.
+    /// The store revision.
     pub revision: u64,
-    /// How many objects of each resource.
+    /// Object counts by resource.
     pub objects: BTreeMap<String, u64>,
-    /// How the passphrase is hashed, if it needs one.
+    /// The key derivation parameters, if the snapshot is encrypted.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub passphrase: Option<Hashing>,
+    pub passphrase: Option<KeyDerivation>,
 }
 
-/// How a passphrase becomes a key.
+/// The parameters for deriving a key from a passphrase.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Hashing {
-    /// 16 bytes in hexadecimal digits.
+pub struct KeyDerivation {
+    /// 16 bytes, hex-encoded.
     salt: String,
-    /// PBKDF2 with HMAC-SHA-256.
+    /// Iterations of PBKDF2 with HMAC-SHA-256.
     rounds: u32,
 }
 
-/// A piece of the content.
+/// One record of a snapshot's content.
 #[derive(PartialEq, Eq, Debug)]
 pub enum Part {
-    /// A small file: its name and its text.
+    /// The name and content of a small file.
     File(String, String),
-    /// What the store exports.
+    /// A chunk of the store's export.
     Store(Vec<u8>),
-    /// Nothing is missing.
+    /// Marks the end of the content.
     End,
 }
 
-/// A passphrase; never shown.
+/// A passphrase. It does not implement `Debug`, so it cannot be logged.
 pub struct Passphrase(Vec<u8>);
 
 impl Passphrase {
-    /// What a file holds, without the end of its line.
+    /// Takes the content of a passphrase file, without the trailing newline.
     pub fn of_text(text: &str) -> anyhow::Result<Self> {
         let text = text.trim_end_matches(['\r', '\n']);
         ensure!(!text.is_empty(), "the passphrase is empty");
         Ok(Self(text.as_bytes().to_vec()))
     }
 
-    fn key(&self, hashing: &Hashing) -> anyhow::Result<Key> {
-        let salt = unhex(&hashing.salt).context("the passphrase's salt is damaged")?;
-        let rounds = NonZeroU32::new(hashing.rounds.min(ROUNDS_MAX)).unwrap_or(NonZeroU32::MIN);
+    fn key(&self, derivation: &KeyDerivation) -> anyhow::Result<Key> {
+        let salt = unhex(&derivation.salt).context("the snapshot's header has an invalid salt")?;
+        let rounds = NonZeroU32::new(derivation.rounds.min(ROUNDS_MAX)).unwrap_or(NonZeroU32::MIN);
         let mut secret = Secret::default();
         pbkdf2::derive(pbkdf2::PBKDF2_HMAC_SHA256, rounds, &salt, &self.0, &mut secret);
         Ok(Key::derive(&secret, &salt, PURPOSE))
     }
 }
 
-/// What a file with a passphrase holds.
+/// Reads a passphrase file, if one is given.
 pub fn passphrase(file: Option<&Path>) -> anyhow::Result<Option<Passphrase>> {
     let Some(file) = file else { return Ok(None) };
     let text = std::fs::read_to_string(file);
@@ -119,14 +117,14 @@ fn unhex(text: &str) -> Option<[u8; SALT_BYTES]> {
     (text.len() == 2 * SALT_BYTES).then_some(bytes)
 }
 
-/// The seal on the parts, and what it is bound to: the header, which so cannot be changed either.
-struct Lock {
+/// Encrypts the parts. The header's hash is the associated data, so the header is authenticated too.
+struct Cipher {
     key: Key,
     header: Vec<u8>,
     parts: u64,
 }
 
-impl Lock {
+impl Cipher {
     fn new(key: Key, header: &[u8]) -> Self {
         Self { key, header: Sha256::digest(header).to_vec(), parts: 0 }
     }
@@ -140,85 +138,86 @@ impl Lock {
 /// Writes a snapshot.
 pub struct Writer<W> {
     out: W,
-    sum: Sha256,
-    lock: Option<Lock>,
+    checksum: Sha256,
+    cipher: Option<Cipher>,
 }
 
 impl<W: Write> Writer<W> {
-    /// Writes the header, which says itself whether there is a passphrase.
+    /// Writes the header, with key derivation parameters if there is a passphrase.
     pub fn begin(out: W, header: &Header, passphrase: Option<&Passphrase>) -> anyhow::Result<Self> {
-        let hashing = || Hashing { salt: ids::hex(&random::<SALT_BYTES>()), rounds: ROUNDS };
-        let header = Header { passphrase: passphrase.map(|_| hashing()), ..header.clone() };
+        let derivation =
+            || KeyDerivation { salt: ids::hex(&random::<SALT_BYTES>()), rounds: ROUNDS };
+        let header = Header { passphrase: passphrase.map(|_| derivation()), ..header.clone() };
         let mut line = serde_json::to_vec(&header)?;
         line.push(b'\n');
-        let mut lock = None;
-        if let (Some(passphrase), Some(hashing)) = (passphrase, &header.passphrase) {
-            lock = Some(Lock::new(passphrase.key(hashing)?, &line));
+        let mut cipher = None;
+        if let (Some(passphrase), Some(derivation)) = (passphrase, &header.passphrase) {
+            cipher = Some(Cipher::new(passphrase.key(derivation)?, &line));
         }
-        let mut writer = Self { out, sum: Sha256::new(), lock };
+        let mut writer = Self { out, checksum: Sha256::new(), cipher };
         writer.write(FIRST_LINE.as_bytes())?;
         writer.write(&line)?;
         Ok(writer)
     }
 
     fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
-        self.sum.update(bytes);
+        self.checksum.update(bytes);
         self.out.write_all(bytes)
     }
 
-    /// Writes a part.
+    /// Compresses and writes a part.
     pub fn part(&mut self, part: &Part) -> anyhow::Result<()> {
-        let mut packed = DeflateEncoder::new(Vec::new(), LEVEL);
+        let mut compressed = DeflateEncoder::new(Vec::new(), LEVEL);
         match part {
             Part::File(name, text) => {
-                packed.write_all(b"f")?;
-                packed.write_all(name.as_bytes())?;
-                packed.write_all(b"\n")?;
-                packed.write_all(text.as_bytes())?;
+                compressed.write_all(b"f")?;
+                compressed.write_all(name.as_bytes())?;
+                compressed.write_all(b"\n")?;
+                compressed.write_all(text.as_bytes())?;
             }
             Part::Store(rows) => {
-                packed.write_all(b"s")?;
-                packed.write_all(rows)?;
+                compressed.write_all(b"s")?;
+                compressed.write_all(rows)?;
             }
-            Part::End => packed.write_all(b"e")?,
+            Part::End => compressed.write_all(b"e")?,
         }
-        self.packed(&packed.finish()?)
+        self.compressed(&compressed.finish()?)
     }
 
-    /// Writes a part as [`Reader::packed`] gives it.
-    pub fn packed(&mut self, packed: &[u8]) -> anyhow::Result<()> {
-        let mut sealed = Vec::new();
-        let written = match &mut self.lock {
-            None => packed,
-            Some(lock) => {
-                let number = lock.next();
-                lock.key.seal(number, &lock.header, packed, &mut sealed);
-                &sealed
+    /// Writes an already compressed part, as returned by [`Reader::compressed`].
+    pub fn compressed(&mut self, compressed: &[u8]) -> anyhow::Result<()> {
+        let mut encrypted = Vec::new();
+        let written = match &mut self.cipher {
+            None => compressed,
+            Some(cipher) => {
+                let number = cipher.next();
+                cipher.key.seal(number, &cipher.header, compressed, &mut encrypted);
+                &encrypted
             }
         };
-        let length = u32::try_from(written.len()).context("a part is too long")?;
+        let length = u32::try_from(written.len()).context("a snapshot part exceeds 4 GiB")?;
         self.write(&length.to_be_bytes())?;
         self.write(written)?;
         Ok(())
     }
 
-    /// Writes the sum; [`Part::End`] must have been the last part.
+    /// Writes the checksum. The last part must have been [`Part::End`].
     pub fn end(mut self) -> anyhow::Result<W> {
         self.write(&[0; 4])?;
-        let sum = self.sum.finalize();
-        self.out.write_all(&sum)?;
+        let checksum = self.checksum.finalize();
+        self.out.write_all(&checksum)?;
         self.out.flush()?;
         Ok(self.out)
     }
 }
 
-/// Reads a snapshot; everything wrong with it is an error, at the latest at its end.
+/// Reads a snapshot. Any corruption causes an error, at the latest when the end is reached.
 pub struct Reader<R> {
     input: R,
-    sum: Sha256,
+    checksum: Sha256,
     header: Header,
     line: Vec<u8>,
-    lock: Option<Lock>,
+    cipher: Option<Cipher>,
 }
 
 impl<R: Read> Reader<R> {
@@ -229,83 +228,85 @@ impl<R: Read> Reader<R> {
         let format = first.strip_prefix(b"clusterd snapshot, format ");
         let is_newer = matches!(format, Some([b'2'..=b'9', b'\n'] | [b'1'..=b'9', b'0'..=b'9']));
         ensure!(!is_newer, newer_release("the snapshot"));
-        ensure!(known, "this is no snapshot of clusterd");
+        ensure!(known, "not a clusterd snapshot");
         let mut line = Vec::new();
         let mut byte = [0];
         while byte != *b"\n" {
-            ensure!((line.len() as u64) < HEADER_BYTES_MAX, "the snapshot's header has no end");
-            input.read_exact(&mut byte).context("the snapshot ends in its header")?;
+            ensure!((line.len() as u64) < HEADER_BYTES_MAX, "the snapshot's header is too long");
+            input.read_exact(&mut byte).context("the snapshot's header is truncated")?;
             line.push(byte[0]);
         }
-        let header = serde_json::from_slice(&line).context("the snapshot's header is damaged")?;
-        let sum = Sha256::new().chain_update(first).chain_update(&line);
-        Ok(Self { input, sum, header, line, lock: None })
+        let header = serde_json::from_slice(&line).context("the snapshot's header is corrupt")?;
+        let checksum = Sha256::new().chain_update(first).chain_update(&line);
+        Ok(Self { input, checksum, header, line, cipher: None })
     }
 
-    /// What the snapshot says of itself.
     pub fn header(&self) -> &Header {
         &self.header
     }
 
-    /// Needed before the parts of one with a passphrase are read; harmless before others.
-    pub fn unlock(&mut self, passphrase: &Passphrase) -> anyhow::Result<()> {
-        if let Some(hashing) = &self.header.passphrase {
-            self.lock = Some(Lock::new(passphrase.key(hashing)?, &self.line));
+    /// Sets the passphrase, which is required to read encrypted parts. No effect on unencrypted
+    /// snapshots.
+    pub fn set_passphrase(&mut self, passphrase: &Passphrase) -> anyhow::Result<()> {
+        if let Some(derivation) = &self.header.passphrase {
+            self.cipher = Some(Cipher::new(passphrase.key(derivation)?, &self.line));
         }
         Ok(())
     }
 
-    /// The next part as it is written; `None` at the end, whose sum was right.
-    fn written(&mut self) -> anyhow::Result<Option<Vec<u8>>> {
-        const CUT: &str = "the snapshot is cut off";
+    /// Returns the next part as stored, or `None` at the end after verifying the checksum.
+    fn read_raw(&mut self) -> anyhow::Result<Option<Vec<u8>>> {
+        const TRUNCATED: &str = "the snapshot is truncated";
         let mut length = [0; 4];
-        self.input.read_exact(&mut length).context(CUT)?;
-        self.sum.update(length);
+        self.input.read_exact(&mut length).context(TRUNCATED)?;
+        self.checksum.update(length);
         let length = u64::from(u32::from_be_bytes(length));
         if length == 0 {
-            let mut sum = [0; SUM_BYTES];
-            self.input.read_exact(&mut sum).context(CUT)?;
-            let right = std::mem::take(&mut self.sum).finalize()[..] == sum;
-            ensure!(right, "the snapshot is damaged: its checksum does not match");
+            let mut checksum = [0; CHECKSUM_BYTES];
+            self.input.read_exact(&mut checksum).context(TRUNCATED)?;
+            let right = std::mem::take(&mut self.checksum).finalize()[..] == checksum;
+            ensure!(right, "the snapshot is corrupt: its checksum does not match");
             let more = self.input.read(&mut [0])?;
-            ensure!(more == 0, "something stands behind the snapshot's end");
+            ensure!(more == 0, "the snapshot has trailing data");
             return Ok(None);
         }
-        ensure!(length <= PART_BYTES_MAX, "the snapshot is damaged: a part of {length} bytes");
+        ensure!(
+            length <= PART_BYTES_MAX,
+            "the snapshot is corrupt: a part of {length} bytes exceeds the limit"
+        );
         let mut part = Vec::new();
         (&mut self.input).take(length).read_to_end(&mut part)?;
-        ensure!(part.len() as u64 == length, CUT);
-        self.sum.update(&part);
+        ensure!(part.len() as u64 == length, TRUNCATED);
+        self.checksum.update(&part);
         Ok(Some(part))
     }
 
-    /// The next part, out of its seal but compressed; `None` at the end.
-    pub fn packed(&mut self) -> anyhow::Result<Option<Vec<u8>>> {
-        let Some(part) = self.written()? else { return Ok(None) };
+    /// Returns the next part decrypted but still compressed, or `None` at the end.
+    pub fn compressed(&mut self) -> anyhow::Result<Option<Vec<u8>>> {
+        let Some(part) = self.read_raw()? else { return Ok(None) };
         if self.header.passphrase.is_none() {
             return Ok(Some(part));
         }
-        let lock = self.lock.as_mut();
-        let lock = lock.context("the snapshot needs its passphrase: --passphrase-file")?;
-        let number = lock.next();
-        let opened = lock.key.open(number, &lock.header, &part);
+        let cipher = self.cipher.as_mut();
+        let cipher = cipher.context("the snapshot is encrypted: use --passphrase-file")?;
+        let number = cipher.next();
+        let opened = cipher.key.open(number, &cipher.header, &part);
         opened.map(Some).context(
-            "the passphrase is another one, or the snapshot is damaged (`clusterd snapshot \
-             inspect` tells which)",
+            "wrong passphrase or corrupt snapshot (`clusterd snapshot inspect` verifies the \
+             checksum)",
         )
     }
 
-    /// The next part; `None` when nothing is missing.
+    /// Returns the next part, or `None` at the end of a complete snapshot.
     pub fn part(&mut self) -> anyhow::Result<Option<Part>> {
-        let packed = self.packed()?.context("the snapshot ends too early")?;
+        let compressed = self.compressed()?.context("the snapshot has no end marker")?;
         let mut plain = Vec::new();
-        DeflateDecoder::new(&packed[..])
+        DeflateDecoder::new(&compressed[..])
             .take(PART_BYTES_MAX + 1)
             .read_to_end(&mut plain)
-            .context("the snapshot is damaged: a part does not unpack")?;
+            .context("the snapshot is corrupt: failed to decompress a part")?;
         ensure!(plain.len() as u64 <= PART_BYTES_MAX, "a part of the snapshot is too long");
-        let unknown =
-            || anyhow::anyhow!("the snapshot holds something that this version does not know");
+        let unknown = || anyhow::anyhow!("the snapshot contains an invalid part");
         match plain.first().ok_or_else(unknown)? {
             b'f' => {
                 let text = String::from_utf8(plain.split_off(1))?;
@@ -314,23 +315,23 @@ impl<R: Read> Reader<R> {
             }
             b's' => Ok(Some(Part::Store(plain.split_off(1)))),
             b'e' => {
-                ensure!(self.written()?.is_none(), "parts follow the snapshot's last");
+                ensure!(self.read_raw()?.is_none(), "the snapshot has parts after its end marker");
                 Ok(None)
             }
-            _ => Err(self.unless_damaged(anyhow::anyhow!(newer_release("a part of the snapshot")))),
+            _ => Err(self.unless_corrupt(anyhow::anyhow!(newer_release("a part of the snapshot")))),
         }
     }
 
-    /// Reads to the end and returns `error` if the checksum is correct, otherwise the damage.
-    pub(super) fn unless_damaged(&mut self, error: anyhow::Error) -> anyhow::Error {
-        let mut rest = std::iter::from_fn(|| self.written().transpose());
+    /// Reads to the end. Returns the corruption error if there is one, otherwise `error`.
+    pub(super) fn unless_corrupt(&mut self, error: anyhow::Error) -> anyhow::Error {
+        let mut rest = std::iter::from_fn(|| self.read_raw().transpose());
         rest.find_map(Result::err).unwrap_or(error)
     }
 
-    /// Reads to the end without looking into the parts; how many bytes they take.
+    /// Verifies the checksum without decoding the parts, and returns their total size in bytes.
     pub fn verify(mut self) -> anyhow::Result<u64> {
         let mut bytes = 0;
-        while let Some(part) = self.written()? {
+        while let Some(part) = self.read_raw()? {
             bytes += part.len() as u64;
         }
         Ok(bytes)
@@ -368,7 +369,7 @@ mod tests {
     fn read(bytes: &[u8], passphrase: Option<&str>) -> anyhow::Result<Vec<Part>> {
         let mut reader = Reader::open(bytes)?;
         if let Some(text) = passphrase {
-            reader.unlock(&Passphrase::of_text(text)?)?;
+            reader.set_passphrase(&Passphrase::of_text(text)?)?;
         }
         let mut parts = Vec::new();
         while let Some(part) = reader.part()? {
@@ -378,7 +379,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_written_comes_back_and_no_flipped_bit_or_cut_is_accepted() {
+    fn round_trips_and_detects_every_bit_flip_and_truncation() {
         let bytes = written(None);
         assert!(bytes.len() < 2000, "not compressed: {}", bytes.len());
         assert_eq!(read(&bytes, None).unwrap(), parts());
@@ -393,7 +394,7 @@ mod tests {
     }
 
     #[test]
-    fn what_an_earlier_version_wrote_is_read() {
+    fn headers_of_earlier_releases_are_readable() {
         let old = r#"{"cluster":"ab","takenAt":"2026-01-01T00:00:00Z","version":"1","revision":7,
             "objects":{"pods":3}}"#;
         let read: Header = serde_json::from_str(old).unwrap();
@@ -402,7 +403,7 @@ mod tests {
     }
 
     #[test]
-    fn a_passphrase_hides_the_parts_and_guards_the_header() {
+    fn a_passphrase_encrypts_the_parts_and_authenticates_the_header() {
         let passphrase = Passphrase::of_text("open sesame\n").unwrap();
         let bytes = written(Some(&passphrase));
         assert_eq!(read(&bytes, Some("open sesame")).unwrap(), parts());
@@ -411,9 +412,9 @@ mod tests {
         let wrong = read(&bytes, Some("open barley")).unwrap_err().to_string();
         assert!(wrong.contains("passphrase"), "{wrong}");
         Reader::open(&bytes[..]).unwrap().verify().unwrap();
-        // Who changes the header can make the sum right, but not the seals.
+        // After tampering with the header, the checksum can be fixed up but decryption still fails.
         let at = bytes.windows(12).position(|text| text == b"\"revision\":7").unwrap();
-        let mut forged = bytes[..bytes.len() - SUM_BYTES].to_vec();
+        let mut forged = bytes[..bytes.len() - CHECKSUM_BYTES].to_vec();
         forged[at + 11] = b'8';
         forged.extend_from_slice(&Sha256::digest(&forged));
         Reader::open(&forged[..]).unwrap().verify().unwrap();
@@ -422,12 +423,12 @@ mod tests {
     }
 
     #[test]
-    fn a_snapshot_is_sealed_on_the_way_without_unpacking_it() {
+    fn a_snapshot_can_be_encrypted_without_decompressing_it() {
         let (plain, passphrase) = (written(None), Passphrase::of_text("p").unwrap());
         let mut reader = Reader::open(&plain[..]).unwrap();
         let mut writer = Writer::begin(Vec::new(), reader.header(), Some(&passphrase)).unwrap();
-        while let Some(packed) = reader.packed().unwrap() {
-            writer.packed(&packed).unwrap();
+        while let Some(compressed) = reader.compressed().unwrap() {
+            writer.compressed(&compressed).unwrap();
         }
         assert_eq!(read(&writer.end().unwrap(), Some("p")).unwrap(), parts());
     }

@@ -1,6 +1,6 @@
-//! Plain requests to a web server that is not ours: the system's authorities, or one from a file.
+//! A minimal HTTP client for external servers. It trusts the system's CAs or those in a file.
 //!
-//! Why not the API's client: that trusts the cluster's CA alone and shows who we are.
+//! The API client is unsuitable, because it trusts only the cluster CA and presents a client certificate.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -24,38 +24,36 @@ use crate::api::pki::provider;
 use crate::client::servers::keep_alive;
 use crate::stdx::tasks::Tasks;
 
-/// How long connecting may take.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
-/// How long a server may take to begin its answer, the request's body included.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(10 * 60);
+/// Timeout until the response headers arrive, including the upload of the request body.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 
-/// Sends requests, each on a connection of its own.
+/// Sends each request on a new connection.
 #[derive(Clone)]
-pub struct Web {
-    /// A PEM file with the authorities to believe, instead of the system's.
-    authorities: Option<PathBuf>,
+pub struct HttpClient {
+    /// A PEM file with CA certificates to trust instead of the system's.
+    ca_file: Option<PathBuf>,
     tasks: Tasks,
 }
 
 trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
-impl Web {
-    /// Each connection ends with its answer.
-    pub fn new(authorities: Option<PathBuf>) -> Self {
-        Self { authorities, tasks: Tasks::new() }
+impl HttpClient {
+    pub fn new(ca_file: Option<PathBuf>) -> Self {
+        Self { ca_file, tasks: Tasks::new() }
     }
 
-    /// Sends a request. An error names the server and never the rest of the URL, which may be
-    /// signed.
+    /// Sends a request. Errors contain only the server's address, because the rest of the URL may contain
+    /// a signature.
     pub async fn send(
         &self,
         method: Method,
         url: &str,
         body: Bytes,
     ) -> anyhow::Result<Response<Incoming>> {
-        let uri: Uri = url.parse().context("a URL that cannot be asked for")?;
-        let authority = uri.authority().context("a URL without a server")?.to_string();
+        let uri: Uri = url.parse().context("invalid URL")?;
+        let authority = uri.authority().context("the URL has no host")?.to_string();
         let path = uri.path_and_query().map_or("/", http::uri::PathAndQuery::as_str);
         let request = Request::builder()
             .method(method)
@@ -65,16 +63,16 @@ impl Web {
             .body(Full::new(body))?;
         let exchange = async {
             let (mut sender, connection) = http1::handshake(self.connect(&uri).await?).await?;
-            self.tasks.spawn_once("web connection", async move {
+            self.tasks.spawn_once("HTTP connection", async move {
                 if let Err(error) = connection.await {
-                    tracing::debug!("connection to a web server ended: {error}");
+                    tracing::debug!(%error, "HTTP connection failed");
                 }
             });
             anyhow::Ok(sender.send_request(request).await?)
         };
-        match tokio::time::timeout(ANSWER_TIMEOUT, exchange).await {
-            Ok(answer) => answer.with_context(|| format!("cannot reach {authority}")),
-            Err(_) => bail!("{authority} does not answer within {ANSWER_TIMEOUT:?}"),
+        match tokio::time::timeout(RESPONSE_TIMEOUT, exchange).await {
+            Ok(response) => response.with_context(|| format!("cannot reach {authority}")),
+            Err(_) => bail!("{authority} did not respond within {RESPONSE_TIMEOUT:?}"),
         }
     }
 
@@ -94,12 +92,12 @@ impl Web {
             anyhow::Ok(Box::new(stream) as Box<dyn Stream>)
         };
         let connected = tokio::time::timeout(CONNECT_TIMEOUT, connecting).await;
-        Ok(TokioIo::new(connected.context("connecting takes too long")??))
+        Ok(TokioIo::new(connected.context("connection timed out")??))
     }
 
     fn tls(&self) -> anyhow::Result<ClientConfig> {
         let mut roots = RootCertStore::empty();
-        match &self.authorities {
+        match &self.ca_file {
             Some(path) => {
                 let read = CertificateDer::pem_file_iter(path);
                 for one in read.with_context(|| format!("cannot read {}", path.display()))? {
@@ -111,7 +109,7 @@ impl Web {
                 let (added, _) = roots.add_parsable_certificates(found.certs);
                 if added == 0 {
                     bail!(
-                        "this system knows no authorities: install ca-certificates, or add ?ca=FILE"
+                        "no system CA certificates found: install ca-certificates, or add ?ca=FILE"
                     );
                 }
             }

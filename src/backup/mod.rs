@@ -1,17 +1,16 @@
-//! Snapshots of a cluster: taken from the running one, kept in a directory or a bucket, and made into
-//! a new first master when everything else is lost.
+//! Cluster snapshots: taken from a running master, stored in a directory or an S3 bucket, and restored as
+//! a new first master.
 //!
-//! | file | what it holds |
+//! | module | purpose |
 //! |---|---|
-//! | `source` | what a master puts into one, and the path at which it hands it out |
-//! | `format` | what one looks like |
-//! | `place`, `bucket`, `web`, `pieces` | where they are kept |
-//! | `schedule` | taking them by themselves |
-//! | `restore` | from a snapshot to a data directory |
-//! | `command` | `clusterd snapshot` |
+//! | `source` | collects a snapshot's content and serves it for download |
+//! | `format` | the file format |
+//! | `storage`, `s3`, `http_client`, `chunks` | directory and bucket storage |
+//! | `schedule` | automatic snapshots |
+//! | `restore` | builds a data directory from a snapshot |
 //!
-//! Why through the API server's port: whoever may take one is decided where everything is, and an
-//! operator needs nothing but a kubeconfig.
+//! Snapshots are downloaded through the API port, so the usual authentication and authorization apply and
+//! an operator needs only a kubeconfig.
 
 pub mod s3;
 
@@ -25,15 +24,15 @@ pub mod storage;
 
 use std::path::Path;
 
-pub use restore::{RESTORING, check_whole, restored_names};
-pub use schedule::{Plan, start};
+pub use restore::{RESTORING, finish_pending_restore, restored_names};
+pub use schedule::{ScheduleConfig, start};
 pub use source::{PATH, Source};
-pub use storage::folder_in;
+pub use storage::non_empty_dir_in;
 
-/// The folder for snapshots in a data directory.
-const FOLDER: &str = "snapshots";
+/// The default snapshot directory within the data directory.
+const DEFAULT_DIR: &str = "snapshots";
 
-/// Where a master keeps its snapshots: the place that it was told, or its data directory.
-pub fn address(told: Option<String>, data: &Path) -> String {
-    told.unwrap_or_else(|| data.join(FOLDER).display().to_string())
+/// Returns the configured snapshot location, or the default in the data directory.
+pub fn location(configured: Option<String>, data: &Path) -> String {
+    configured.unwrap_or_else(|| data.join(DEFAULT_DIR).display().to_string())
 }

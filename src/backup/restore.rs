@@ -1,12 +1,12 @@
-//! From a snapshot to the data directory of a new first master.
+//! Restores a snapshot into the data directory of a new first master.
 //!
-//! Why a new group under the old keys: to everybody outside it is the same cluster (authorities,
-//! tokens, objects), so agents and clients go on; to the old masters it is another one, so none of
-//! them can mix its past into it.
+//! The result is a new Raft group with the old keys. Agents and clients see the same cluster (CAs,
+//! tokens, objects) and keep working. The old masters see another cluster ID, so they cannot replicate
+//! their old log into it.
 //!
-//! Why a folder aside, and one rename when nothing is missing: a restore that was cut off before has
-//! changed nothing and is simply done again, and one that was cut off later is finished by the next
-//! start. Neither can be taken for an empty cluster.
+//! The restore is built in a staging directory and committed by one rename. If it is interrupted before
+//! the rename, nothing has changed and it can be repeated; after the rename, the next start completes it.
+//! Neither state can be mistaken for an empty cluster.
 
 use std::io::Read;
 use std::path::{Path, PathBuf};
@@ -21,22 +21,23 @@ use crate::object::Value;
 use crate::stdx::format;
 use crate::store::{self, Import, KeyRange, Keyspace};
 
-/// The file with the authorities and the key of tokens.
+/// The snapshot file with the CAs and the service account signing key.
 pub const KEYS: &str = "keys.json";
-/// The file with what is the same on all machines.
+/// The snapshot file with the cluster settings.
 pub const SETTINGS: &str = "settings.json";
 /// The configuration file of the master that took the snapshot.
 pub const CONFIG: &str = "config.yaml";
-/// Where that is put: it may name things of another machine, so nobody reads it by itself.
+/// Where that file is restored. It is never loaded automatically, because it may refer to another
+/// machine.
 const OLD_CONFIG: &str = "restored-config.yaml";
-/// The file with the names and addresses of the old masters, one a line.
+/// The names and addresses of the old masters, one per line.
 const OLD_NAMES: &str = "restored-names";
-/// Where everything is built.
+/// The staging directory.
 pub const RESTORING: &str = "restoring";
-/// What that is called as soon as it is whole.
+/// The name of the staging directory once it is complete.
 const RESTORED: &str = "restored";
 
-/// What a snapshot holds beside the store.
+/// The content of a snapshot other than the store.
 #[derive(Default)]
 struct Files {
     keys: Option<Shared>,
@@ -44,34 +45,34 @@ struct Files {
     config: Option<String>,
 }
 
-/// Before a start: finishes a restore that lacked only its last steps, and refuses a directory whose
-/// restore was cut off earlier.
-pub fn check_whole(data: &Path) -> anyhow::Result<()> {
-    settle(data)?;
-    let aside = data.join(RESTORING);
+/// Runs before startup. Completes a committed restore, and fails if a restore was interrupted before its
+/// commit.
+pub fn finish_pending_restore(data: &Path) -> anyhow::Result<()> {
+    install_committed(data)?;
+    let staging = data.join(RESTORING);
     if data.join(STORE).exists() {
-        // Somebody went back to the old store: a half of another has no use, but secrets.
-        return clear(&aside);
+        // The operator went back to the old store. Remove the partial restore, which contains secrets.
+        return remove_dir(&staging);
     }
     ensure!(
-        !aside.exists(),
-        "a restore into {} was cut off: run `clusterd snapshot restore` again, or remove {} and \
-         begin with an empty cluster",
+        !staging.exists(),
+        "a restore into {} was interrupted: run `clusterd snapshot restore` again, or remove {} to \
+         start with an empty cluster",
         data.display(),
-        aside.display()
+        staging.display()
     );
     Ok(())
 }
 
-/// Names and addresses of the old masters, if a cluster was restored here. This one's certificate
-/// is to have them as well: whoever leads one of them to this machine wants its clients back.
+/// Returns the names and addresses of the old masters if this cluster was restored. They are added to the
+/// serving certificate, so that clients keep working when one of them is pointed at this machine.
 pub fn restored_names(data: &Path) -> anyhow::Result<Vec<String>> {
     let text = read_secret(&data.join(OLD_NAMES))?.unwrap_or_default();
     Ok(text.lines().map(str::to_owned).collect())
 }
 
-/// Reads a snapshot and makes `data` the first master's directory; blocks. Gives the snapshot's
-/// header and where its configuration file was put.
+/// Restores a snapshot into `data`, on which no server or agent may be running. Blocks. Returns the
+/// snapshot's header and the path of its configuration file, if it has one.
 pub fn restore(
     input: Box<dyn Read + Send>,
     passphrase: Option<&Passphrase>,
@@ -81,18 +82,18 @@ pub fn restore(
     format::check(data)?;
 
     let store = data.join(STORE);
-    // An empty folder is no cluster. Where a disk is mounted it stays, and is refused.
+    // Remove an empty store directory. A mount point cannot be removed and is rejected below.
     let _ = std::fs::remove_dir(&store);
     ensure!(
         !store.exists(),
-        "{} holds a cluster already; nothing was changed. Choose another --data-dir, or move {} \
-         away if it is to be replaced",
+        "{} already contains a cluster; nothing was changed. Choose another --data-dir, or move {} \
+         away to replace it",
         data.display(),
         store.display()
     );
     let mut reader = Reader::open(input)?;
     if let Some(passphrase) = passphrase {
-        reader.unlock(passphrase)?;
+        reader.set_passphrase(passphrase)?;
     }
     let (import, files) = read(&mut reader)?;
     let (Some(keys), Some(settings)) = (files.keys, files.settings) else {
@@ -101,77 +102,77 @@ pub fn restore(
 
     validate_settings(&settings)?;
     make_dir(data)?;
-    let (aside, ready) = (data.join(RESTORING), data.join(RESTORED));
-    clear(&ready)?;
-    clear(&aside)?;
-    let built = build(data, &aside, import, &settings, reader.header(), files.config.as_deref())
-        // Refuses the keys of another cluster, and writes none before it has looked at all.
+    let (staging, committed) = (data.join(RESTORING), data.join(RESTORED));
+    remove_dir(&committed)?;
+    remove_dir(&staging)?;
+    let built = build(data, &staging, import, &settings, reader.header(), files.config.as_deref())
+        // This rejects a directory with another cluster's keys, and checks all keys before writing any.
         .and_then(|()| Ok(keys.install(&data.join("pki"))?));
     if built.is_err() {
-        clear(&aside)?;
+        remove_dir(&staging)?;
     }
     built?;
-    std::fs::rename(&aside, &ready).context("cannot put the restored cluster in its place")?;
-    settle(data)?;
+    std::fs::rename(&staging, &committed).context("failed to commit the restore")?;
+    install_committed(data)?;
     Ok((reader.header().clone(), files.config.map(|_| data.join(OLD_CONFIG))))
 }
 
-/// Makes a folder with everything that a first master's directory has, but the keys, for `data`.
+/// Builds the content of `data`, except the keys, in the staging directory `staging`.
 fn build(
     data: &Path,
-    aside: &Path,
+    staging: &Path,
     import: Import,
     settings: &Value,
     header: &Header,
     old_config: Option<&str>,
 ) -> anyhow::Result<()> {
-    make_dir(aside)?;
+    make_dir(staging)?;
     let old = header.cluster_id.as_deref();
-    let (node_id, cluster_id) = files::found(aside, data, settings, old)?;
+    let (node_id, cluster_id) = files::init_restored(staging, data, settings, old)?;
     let names: String = header.names.iter().map(|name| format!("{name}\n")).collect();
-    write_secret(&aside.join(OLD_NAMES), &names)?;
+    write_secret(&staging.join(OLD_NAMES), &names)?;
     if let Some(text) = old_config {
-        write_secret(&aside.join(OLD_CONFIG), text)?;
+        write_secret(&staging.join(OLD_CONFIG), text)?;
     }
-    let config = store::Config { node_id, cluster_id, ..store::Config::new(aside.join(STORE)) };
-    // These are about machines that are none of the new cluster's masters.
+    let config = store::Config { node_id, cluster_id, ..store::Config::new(staging.join(STORE)) };
+    // These keys describe the old masters, which are not members of the new cluster.
     let without = [records::PREFIX, ENCRYPTION_PREFIX]
         .map(|prefix| (Keyspace::Internal, KeyRange::prefix(prefix)));
     Ok(import.found(&config, &without)?)
 }
 
-/// Puts what was restored and is whole in its place; again and again if need be.
-fn settle(data: &Path) -> anyhow::Result<()> {
-    let ready = data.join(RESTORED);
-    if !ready.exists() {
+/// Moves a committed restore into the data directory. Idempotent.
+fn install_committed(data: &Path) -> anyhow::Result<()> {
+    let committed = data.join(RESTORED);
+    if !committed.exists() {
         return Ok(());
     }
-    let (new, store) = (ready.join(STORE), data.join(STORE));
+    let (new, store) = (committed.join(STORE), data.join(STORE));
     ensure!(
         !(new.exists() && store.exists()),
-        "{} holds a cluster and a restored one beside it: remove {} to stay with the first, or move \
-         {} away to get the other",
+        "{} contains both a cluster and a pending restore: remove {} to keep the cluster, or move \
+         {} away to use the restore",
         data.display(),
-        ready.display(),
+        committed.display(),
         store.display()
     );
-    files::forget_masters(data)?;
-    for entry in std::fs::read_dir(&ready)? {
+    files::remove_peer_state(data)?;
+    for entry in std::fs::read_dir(&committed)? {
         let name = entry?.file_name();
         if name != STORE {
-            std::fs::rename(ready.join(&name), data.join(&name))?;
+            std::fs::rename(committed.join(&name), data.join(&name))?;
         }
     }
-    // It comes last: a directory with a store is one that can be started.
+    // Move the store last: a directory with a store is considered ready to start.
     if new.exists() {
         std::fs::rename(&new, &store)?;
     }
     std::fs::File::open(data)?.sync_all()?;
-    clear(&ready)
+    remove_dir(&committed)
 }
 
-/// Removes a folder of ours, if it is there.
-fn clear(dir: &Path) -> anyhow::Result<()> {
+/// Removes a directory if it exists.
+fn remove_dir(dir: &Path) -> anyhow::Result<()> {
     match std::fs::remove_dir_all(dir) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
             Err(error).with_context(|| format!("cannot remove {}", dir.display()))
@@ -185,7 +186,7 @@ fn read(reader: &mut Reader<Box<dyn Read + Send>>) -> anyhow::Result<(Import, Fi
     while let Some(part) = reader.part()? {
         match part {
             Part::Store(rows) => {
-                import.part(&rows).map_err(|error| reader.unless_damaged(error.into()))?
+                import.part(&rows).map_err(|error| reader.unless_corrupt(error.into()))?
             }
             Part::File(name, text) => match name.as_str() {
                 KEYS => files.keys = Some(serde_json::from_str(&text)?),
@@ -193,7 +194,7 @@ fn read(reader: &mut Reader<Box<dyn Read + Send>>) -> anyhow::Result<(Import, Fi
                 CONFIG => files.config = Some(text),
                 other => {
                     let error = format::newer_release(&format!("the snapshot's file {other:?}"));
-                    return Err(reader.unless_damaged(anyhow::anyhow!(error)));
+                    return Err(reader.unless_corrupt(anyhow::anyhow!(error)));
                 }
             },
             Part::End => {}
@@ -207,22 +208,22 @@ mod tests {
     use super::super::format::Writer;
     use super::super::source::Source;
     use super::*;
-    use crate::api::masters::records::Record;
+    use crate::api::masters::records::MemberRecord;
     use crate::api::pki::tests::temporary;
     use crate::stdx::tasks::Tasks;
     use crate::store::Store;
     use std::sync::Arc;
 
-    /// A snapshot of an empty cluster.
+    /// Returns a snapshot of an empty cluster.
     async fn snapshot() -> Vec<u8> {
         let ((dir, clock, pki), tasks) = (temporary(), Tasks::new());
         let config = store::Config { ballast_bytes: 0, ..store::Config::new(dir.path().join("s")) };
         let store = Store::open(config, &tasks).await.unwrap();
         let settings = serde_json::json!({});
-        let master = Record {
+        let master = MemberRecord {
             name: "m1".to_owned(),
             url: "https://192.0.2.1:6443".to_owned(),
-            ..Record::default()
+            ..MemberRecord::default()
         };
         records::put(&store, store.member_id(), &master).await.unwrap();
         let (pki, tls_san) = (Arc::new(pki), vec!["cluster.example.org".to_owned()]);
@@ -233,9 +234,9 @@ mod tests {
         bytes
     }
 
-    /// The same without what the store holds, which shows only when the store is made.
-    fn hollow(whole: &[u8]) -> Vec<u8> {
-        let mut reader = Reader::open(whole).unwrap();
+    /// Removes the store's parts from a snapshot, which is only detected when the store is built.
+    fn without_store(complete: &[u8]) -> Vec<u8> {
+        let mut reader = Reader::open(complete).unwrap();
         let mut writer = Writer::begin(Vec::new(), reader.header(), None).unwrap();
         while let Some(part) = reader.part().unwrap() {
             if !matches!(part, Part::Store(_)) {
@@ -251,8 +252,8 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_restore_changes_all_or_nothing() {
-        let whole = snapshot().await;
+    async fn a_restore_is_atomic() {
+        let complete = snapshot().await;
         let dir = tempfile::tempdir().unwrap();
         let data = dir.path();
         let read = |name: &str| std::fs::read_to_string(data.join(name)).ok();
@@ -260,14 +261,19 @@ mod tests {
         for name in old {
             std::fs::write(data.join(name), "old").unwrap();
         }
-        // As a disk that is not mounted leaves it.
+        // An empty directory, as left by an unmounted disk.
         std::fs::create_dir(data.join(STORE)).unwrap();
-        let refused = restore(input(hollow(&whole)), None, data, |_| Ok(())).unwrap_err();
-        assert!(refused.to_string().contains("not whole"), "{refused}");
+        let rejected =
+            restore(input(without_store(&complete)), None, data, |_| Ok(())).unwrap_err();
+        assert!(rejected.to_string().contains("not whole"), "{rejected}");
         assert!(old.into_iter().all(|name| read(name).as_deref() == Some("old")));
-        assert_eq!(std::fs::read_dir(data).unwrap().count(), old.len(), "something is left");
+        assert_eq!(
+            std::fs::read_dir(data).unwrap().count(),
+            old.len(),
+            "the failed restore left files behind"
+        );
 
-        restore(input(whole.clone()), None, data, |_| Ok(())).unwrap();
+        restore(input(complete.clone()), None, data, |_| Ok(())).unwrap();
         let new = old.map(read);
         assert!(new[..3].iter().all(|text| text.as_deref().is_some_and(|text| text != "old")));
         assert_eq!(new[3], None);
@@ -275,27 +281,27 @@ mod tests {
         assert!(former.lines().any(|id| id == "old"), "{former}");
         assert!(data.join("pki/ca.key").exists() && data.join(STORE).exists());
         assert_eq!(restored_names(data).unwrap(), ["192.0.2.1", "cluster.example.org", "m1"]);
-        let again = restore(input(whole), None, data, |_| Ok(())).unwrap_err();
-        assert!(again.to_string().contains("holds a cluster already"), "{again}");
+        let again = restore(input(complete), None, data, |_| Ok(())).unwrap_err();
+        assert!(again.to_string().contains("already contains a cluster"), "{again}");
     }
 
     #[test]
-    fn a_start_finishes_what_was_whole_and_refuses_what_was_not() {
+    fn startup_completes_a_committed_restore_and_rejects_a_partial_one() {
         let dir = tempfile::tempdir().unwrap();
         let data = dir.path();
-        let (aside, ready) = (data.join(RESTORING), data.join(RESTORED));
-        std::fs::create_dir_all(aside.join(STORE)).unwrap();
-        assert!(check_whole(data).unwrap_err().to_string().contains("was cut off"));
-        std::fs::write(aside.join("cluster-id"), "new").unwrap();
-        std::fs::rename(&aside, &ready).unwrap();
-        check_whole(data).unwrap();
-        assert!(data.join(STORE).exists() && !ready.exists());
+        let (staging, committed) = (data.join(RESTORING), data.join(RESTORED));
+        std::fs::create_dir_all(staging.join(STORE)).unwrap();
+        assert!(finish_pending_restore(data).unwrap_err().to_string().contains("was interrupted"));
+        std::fs::write(staging.join("cluster-id"), "new").unwrap();
+        std::fs::rename(&staging, &committed).unwrap();
+        finish_pending_restore(data).unwrap();
+        assert!(data.join(STORE).exists() && !committed.exists());
         assert_eq!(std::fs::read_to_string(data.join("cluster-id")).unwrap(), "new");
-        // Back to an old store, after a restore that was given up.
-        std::fs::create_dir(&aside).unwrap();
-        check_whole(data).unwrap();
-        assert!(!aside.exists());
-        std::fs::create_dir_all(ready.join(STORE)).unwrap();
-        assert!(check_whole(data).unwrap_err().to_string().contains("beside it"));
+        // The operator abandoned a restore and went back to the old store.
+        std::fs::create_dir(&staging).unwrap();
+        finish_pending_restore(data).unwrap();
+        assert!(!staging.exists());
+        std::fs::create_dir_all(committed.join(STORE)).unwrap();
+        assert!(finish_pending_restore(data).unwrap_err().to_string().contains("pending restore"));
     }
 }

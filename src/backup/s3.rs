@@ -1,9 +1,9 @@
-//! A bucket that speaks S3: Amazon's, MinIO, Ceph and their kin.
+//! Snapshot storage in an S3-compatible bucket, such as Amazon S3, MinIO or Ceph.
 //!
-//! Why presigned URLs: the client crate only signs and reads, so each request is a plain one of
-//! hyper's. Why pieces: a snapshot has no known length, and no more than a few pieces of it are in
-//! memory; what fits into one is sent as it is. A failed upload leaves nothing but what the bucket's
-//! own rule for unfinished uploads removes.
+//! The S3 crate only signs URLs and parses responses, so requests are sent with hyper to presigned URLs.
+//! A snapshot's size is not known in advance, so it is sent as a multipart upload with only a few parts
+//! in memory; one that fits into a single part uses a plain PUT. A failed upload leaves at most an
+//! incomplete multipart upload, which the bucket's lifecycle rule can remove.
 
 use std::fmt;
 use std::io::{self, Read};
@@ -22,27 +22,27 @@ use rusty_s3::{Credentials, UrlStyle};
 use tokio::sync::mpsc;
 use tokio_util::io::{StreamReader, SyncIoBridge};
 
-use super::chunks::{self, Piece};
-use super::http_client::Web;
-use super::storage::Produce;
+use super::chunks::{self, Chunk};
+use super::http_client::HttpClient;
+use super::storage::Producer;
 use crate::api::query::Query;
 
-/// Bytes of a piece; S3 takes no smaller ones, and 10,000 of them.
-const PIECE_BYTES: usize = 5 * 1024 * 1024;
-/// How long a signature is good for: an exchange takes no longer.
-const SIGNED_FOR: Duration = Duration::from_secs(15 * 60);
-/// Largest answer that is not a snapshot.
-const ANSWER_BYTES_MAX: usize = 8 * 1024 * 1024;
+/// Size of an upload part. This is S3's minimum; an upload has at most 10,000 parts.
+const CHUNK_BYTES: usize = 5 * 1024 * 1024;
+/// Validity of a presigned URL, longer than any single request takes.
+const SIGNATURE_TTL: Duration = Duration::from_secs(15 * 60);
+/// Maximum size of a response other than a snapshot.
+const RESPONSE_BYTES_MAX: usize = 8 * 1024 * 1024;
 const REGION: &str = "us-east-1";
 
-/// A bucket and the prefix of our names in it.
+/// A bucket and the key prefix of the snapshots in it.
 #[derive(Clone)]
 pub struct Bucket {
     bucket: rusty_s3::Bucket,
     prefix: String,
-    /// A file with credentials, instead of the environment's.
+    /// A credentials file that overrides the environment.
     credentials: Option<String>,
-    web: Web,
+    http: HttpClient,
 }
 
 impl fmt::Display for Bucket {
@@ -51,11 +51,11 @@ impl fmt::Display for Bucket {
     }
 }
 
-fn variable(names: &[&str]) -> Option<String> {
+fn env_var(names: &[&str]) -> Option<String> {
     names.iter().filter_map(|name| std::env::var(name).ok()).find(|value| !value.is_empty())
 }
 
-/// What an ini file like ~/.aws/credentials says in its section "default".
+/// Parses the `[default]` section of an INI file such as ~/.aws/credentials.
 fn read_credentials(text: &str) -> Option<Credentials> {
     let mut default = true;
     let (mut key, mut secret, mut token) = (None, None, None);
@@ -80,24 +80,24 @@ fn read_credentials(text: &str) -> Option<Credentials> {
 }
 
 impl Bucket {
-    /// Reads `s3://BUCKET/PREFIX?endpoint=URL&region=NAME&credentials=FILE&ca=FILE`.
+    /// Parses `s3://BUCKET/PREFIX?endpoint=URL&region=NAME&credentials=FILE&ca=FILE`.
     pub fn parse(text: &str) -> anyhow::Result<Self> {
-        const SHAPE: &str = "a bucket looks like s3://NAME/PREFIX?endpoint=https://HOST:PORT";
+        const EXPECTED_FORMAT: &str = "expected s3://NAME/PREFIX?endpoint=https://HOST:PORT";
         let (rest, query) = text.split_once('?').unwrap_or((text, ""));
-        let rest = rest.strip_prefix("s3://").context(SHAPE)?;
+        let rest = rest.strip_prefix("s3://").context(EXPECTED_FORMAT)?;
         let (name, prefix) = rest.split_once('/').unwrap_or((rest, ""));
-        ensure!(!name.is_empty(), SHAPE);
+        ensure!(!name.is_empty(), EXPECTED_FORMAT);
         let query = Query::parse(query);
         for name in query.names() {
             let known = ["endpoint", "region", "credentials", "ca"].contains(&name);
-            ensure!(known, "unknown parameter {name:?} of a bucket; {SHAPE}");
+            ensure!(known, "unknown bucket URL parameter {name:?}; {EXPECTED_FORMAT}");
         }
         let given = |name: &str| Some(query.get(name).to_owned()).filter(|text| !text.is_empty());
-        let region = given("region").or_else(|| variable(&["AWS_REGION", "AWS_DEFAULT_REGION"]));
+        let region = given("region").or_else(|| env_var(&["AWS_REGION", "AWS_DEFAULT_REGION"]));
         let region = region.unwrap_or_else(|| REGION.to_owned());
         let endpoint =
-            given("endpoint").or_else(|| variable(&["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL"]));
-        // Only Amazon's own names are sure to resolve with the bucket in front.
+            given("endpoint").or_else(|| env_var(&["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL"]));
+        // Virtual-hosted-style names are only guaranteed to resolve for Amazon's endpoints.
         let (url, style) = match endpoint {
             Some(url) => (url, UrlStyle::Path),
             None => (format!("https://s3.{region}.amazonaws.com"), UrlStyle::VirtualHost),
@@ -109,22 +109,22 @@ impl Bucket {
         if !prefix.is_empty() {
             prefix.push('/');
         }
-        let web = Web::new(given("ca").map(Into::into));
-        Ok(Self { bucket, prefix, credentials: given("credentials"), web })
+        let http = HttpClient::new(given("ca").map(Into::into));
+        Ok(Self { bucket, prefix, credentials: given("credentials"), http })
     }
 
-    /// Read anew for each use: they may be exchanged while a master runs.
+    /// Reads the credentials on every use, because they may be rotated while a master runs.
     fn credentials(&self) -> anyhow::Result<Credentials> {
         let file = self.credentials.clone();
-        let Some(file) = file.or_else(|| variable(&["AWS_SHARED_CREDENTIALS_FILE"])) else {
+        let Some(file) = file.or_else(|| env_var(&["AWS_SHARED_CREDENTIALS_FILE"])) else {
             return Credentials::from_env().context(
                 "no credentials for the bucket: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, \
-                 or name a file with ?credentials=FILE",
+                 or specify a file with ?credentials=FILE",
             );
         };
         let text = std::fs::read_to_string(&file).with_context(|| format!("cannot read {file}"))?;
         read_credentials(&text).with_context(|| {
-            format!("{file} names no aws_access_key_id and aws_secret_access_key for [default]")
+            format!("{file} has no aws_access_key_id and aws_secret_access_key in [default]")
         })
     }
 
@@ -132,14 +132,14 @@ impl Bucket {
         format!("{}{name}", self.prefix)
     }
 
-    /// Sends a signed request; anything but success becomes an error in the bucket's words.
-    async fn ask<'a>(
+    /// Sends a signed request. A non-success status becomes an error with S3's code and message.
+    async fn send_action<'a>(
         &self,
         method: Method,
         action: impl S3Action<'a> + Send,
         body: impl Into<Bytes>,
     ) -> anyhow::Result<Response<Incoming>> {
-        self.send(method, action.sign(SIGNED_FOR).as_str(), body.into()).await
+        self.send(method, action.sign(SIGNATURE_TTL).as_str(), body.into()).await
     }
 
     async fn send(
@@ -148,21 +148,21 @@ impl Bucket {
         url: &str,
         body: Bytes,
     ) -> anyhow::Result<Response<Incoming>> {
-        let answer = self.web.send(method, url, body).await?;
-        let code = answer.status();
+        let response = self.http.send(method, url, body).await?;
+        let code = response.status();
         if code.is_success() {
-            return Ok(answer);
+            return Ok(response);
         }
-        let text = text(answer).await.unwrap_or_default();
+        let text = text(response).await.unwrap_or_default();
         let part = |name: &str| {
             let (_, rest) = text.split_once(&format!("<{name}>"))?;
             Some(rest.split_once('<')?.0.to_owned())
         };
-        let (what, why) = (part("Code"), part("Message"));
-        bail!("{self}: {code} {} {}", what.unwrap_or_default(), why.unwrap_or_default())
+        let (what, reason) = (part("Code"), part("Message"));
+        bail!("{self}: {code} {} {}", what.unwrap_or_default(), reason.unwrap_or_default())
     }
 
-    /// Names and sizes of what lies under the prefix.
+    /// Returns the names and sizes of the objects under the prefix.
     pub async fn list(&self) -> anyhow::Result<Vec<(String, u64)>> {
         let credentials = self.credentials()?;
         let (mut found, mut next) = (Vec::new(), None::<String>);
@@ -172,9 +172,9 @@ impl Bucket {
             if let Some(token) = next.take() {
                 action.with_continuation_token(token);
             }
-            let text = text(self.ask(Method::GET, action, "").await?).await?;
+            let text = text(self.send_action(Method::GET, action, "").await?).await?;
             let page = ListObjectsV2::parse_response(&text)
-                .map_err(|error| anyhow::anyhow!("{self} answers strangely: {error}"))?;
+                .map_err(|error| anyhow::anyhow!("invalid response from {self}: {error}"))?;
             found.extend(page.contents.into_iter().filter_map(|object| {
                 let name = object.key.strip_prefix(&self.prefix)?;
                 Some((name.to_owned(), object.size))
@@ -190,26 +190,26 @@ impl Bucket {
     pub async fn delete(&self, name: &str) -> anyhow::Result<()> {
         let (credentials, key) = (self.credentials()?, self.key(name));
         let action = self.bucket.delete_object(Some(&credentials), &key);
-        self.ask(Method::DELETE, action, "").await.map(drop)
+        self.send_action(Method::DELETE, action, "").await.map(drop)
     }
 
-    /// Opens an object; to be read where blocking is allowed.
+    /// Opens an object. Reading from the result blocks.
     pub async fn open(&self, name: &str) -> anyhow::Result<Box<dyn Read + Send>> {
         let (credentials, key) = (self.credentials()?, self.key(name));
         let action = self.bucket.get_object(Some(&credentials), &key);
-        Ok(Box::new(reader(self.ask(Method::GET, action, "").await?)))
+        Ok(Box::new(reader(self.send_action(Method::GET, action, "").await?)))
     }
 
-    /// Keeps what `produce` writes.
-    pub async fn save(&self, name: &str, produce: Produce) -> anyhow::Result<()> {
+    /// Uploads the output of `produce`.
+    pub async fn save(&self, name: &str, produce: Producer) -> anyhow::Result<()> {
         let (credentials, key) = (self.credentials()?, self.key(name));
-        let mut pieces = chunks::beside(produce, PIECE_BYTES);
-        let first = pieces.recv().await.context("nothing was written")??;
-        let Some(second) = pieces.recv().await else {
+        let mut chunks = chunks::spawn_producer(produce, CHUNK_BYTES);
+        let first = chunks.recv().await.context("the snapshot writer produced no output")??;
+        let Some(second) = chunks.recv().await else {
             let action = self.bucket.put_object(Some(&credentials), &key);
-            return self.ask(Method::PUT, action, first).await.map(drop);
+            return self.send_action(Method::PUT, action, first).await.map(drop);
         };
-        // The crate's own action asks with `uploads=1`; not every server takes a value there.
+        // The crate's action sends `uploads=1`, and some servers reject a value for that parameter.
         let url = sign(
             &Timestamp::now(),
             rusty_s3::Method::Post,
@@ -218,16 +218,16 @@ impl Bucket {
             credentials.secret(),
             credentials.token(),
             self.bucket.region(),
-            SIGNED_FOR.as_secs(),
+            SIGNATURE_TTL.as_secs(),
             std::iter::once(("uploads", "")),
             std::iter::empty(),
         );
-        let answer = self.send(Method::POST, url.as_str(), Bytes::new()).await?;
-        let answer = text(answer).await?;
-        let upload = CreateMultipartUpload::parse_response(&answer)
-            .map_err(|error| anyhow::anyhow!("{self} answers strangely: {error}"))?;
+        let response = self.send(Method::POST, url.as_str(), Bytes::new()).await?;
+        let response = text(response).await?;
+        let upload = CreateMultipartUpload::parse_response(&response)
+            .map_err(|error| anyhow::anyhow!("invalid response from {self}: {error}"))?;
         let upload = Upload { bucket: self, credentials, key, id: upload.upload_id().to_owned() };
-        let done = upload.run([Ok(first), second], pieces).await;
+        let done = upload.run([Ok(first), second], chunks).await;
         if done.is_err() {
             upload.abort().await;
         }
@@ -235,7 +235,7 @@ impl Bucket {
     }
 }
 
-/// An upload in pieces.
+/// A multipart upload.
 struct Upload<'a> {
     bucket: &'a Bucket,
     credentials: Credentials,
@@ -246,53 +246,55 @@ struct Upload<'a> {
 impl Upload<'_> {
     async fn run(
         &self,
-        first: [Piece; 2],
-        mut pieces: mpsc::Receiver<Piece>,
+        first: [Chunk; 2],
+        mut chunks: mpsc::Receiver<Chunk>,
     ) -> anyhow::Result<()> {
         let (to, credentials) = (self.bucket, Some(&self.credentials));
         let mut tags = Vec::new();
         let mut first = first.into_iter();
         loop {
-            let piece = match first.next() {
-                Some(piece) => Some(piece),
-                None => pieces.recv().await,
+            let chunk = match first.next() {
+                Some(chunk) => Some(chunk),
+                None => chunks.recv().await,
             };
-            let Some(piece) = piece.transpose()? else { break };
+            let Some(chunk) = chunk.transpose()? else { break };
             let number = u16::try_from(tags.len() + 1)?;
             let action = to.bucket.upload_part(credentials, &self.key, number, &self.id);
-            let answer = to.ask(Method::PUT, action, piece).await?;
-            let tag = answer.headers().get(http::header::ETAG);
-            let tag = tag.and_then(|tag| tag.to_str().ok()).context("a piece got no ETag")?;
+            let response = to.send_action(Method::PUT, action, chunk).await?;
+            let tag = response.headers().get(http::header::ETAG);
+            let tag = tag
+                .and_then(|tag| tag.to_str().ok())
+                .context("the response to an upload part has no ETag")?;
             tags.push(tag.to_owned());
         }
         let tags = || tags.iter().map(String::as_str);
         let multipart =
             || to.bucket.complete_multipart_upload(credentials, &self.key, &self.id, tags());
-        let answer = to.ask(Method::POST, multipart(), multipart().body()).await?;
-        // S3 begins with 200 before it knows.
-        let text = text(answer).await?;
-        ensure!(!text.contains("<Error>"), "{to} could not put the pieces together");
+        let response = to.send_action(Method::POST, multipart(), multipart().body()).await?;
+        // S3 may report an error in the body of a 200 response.
+        let text = text(response).await?;
+        ensure!(!text.contains("<Error>"), "{to} failed to complete the multipart upload");
         Ok(())
     }
 
     async fn abort(&self) {
         let (to, credentials) = (self.bucket, Some(&self.credentials));
         let action = to.bucket.abort_multipart_upload(credentials, &self.key, &self.id);
-        if let Err(error) = to.ask(Method::DELETE, action, "").await {
-            tracing::warn!("an unfinished upload is left: {error:#}");
+        if let Err(error) = to.send_action(Method::DELETE, action, "").await {
+            tracing::warn!("failed to abort the multipart upload: {error:#}");
         }
     }
 }
 
-async fn text(answer: Response<Incoming>) -> anyhow::Result<String> {
-    let body = Limited::new(answer.into_body(), ANSWER_BYTES_MAX).collect().await;
-    let body = body.map_err(|error| anyhow::anyhow!("the answer broke off: {error}"))?;
+async fn text(response: Response<Incoming>) -> anyhow::Result<String> {
+    let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX).collect().await;
+    let body = body.map_err(|error| anyhow::anyhow!("failed to read the response: {error}"))?;
     Ok(String::from_utf8_lossy(&body.to_bytes()).into_owned())
 }
 
-/// An answer's body, for those who may block.
-pub fn reader(answer: Response<Incoming>) -> impl Read + Send {
-    let body = answer.into_body().into_data_stream().map_err(io::Error::other);
+/// Returns a blocking reader for a response body.
+pub fn reader(response: Response<Incoming>) -> impl Read + Send {
+    let body = response.into_body().into_data_stream().map_err(io::Error::other);
     SyncIoBridge::new(StreamReader::new(Box::pin(body)))
 }
 
@@ -301,7 +303,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_bucket_is_named_by_a_url_whose_parameters_are_known() {
+    fn bucket_urls_are_parsed_and_invalid_ones_rejected() {
         let parse = Bucket::parse;
         let ours = parse("s3://keep/a/b/?endpoint=http://127.0.0.1:9000&region=here").unwrap();
         assert_eq!(ours.to_string(), "s3://keep/a/b");
@@ -313,7 +315,7 @@ mod tests {
     }
 
     #[test]
-    fn credentials_are_those_of_the_default_section() {
+    fn credentials_are_read_from_the_default_section() {
         let text = "[other]\naws_access_key_id = no\n[default]\naws_access_key_id = id\n\
                     aws_secret_access_key=secret\n[more]\naws_secret_access_key=no\n";
         let found = read_credentials(text).unwrap();

@@ -1,8 +1,8 @@
-//! What a master makes snapshots of: one moment of the store, and what the cluster's masters have in
-//! common beside it.
+//! Collects a snapshot's content: a point-in-time export of the store, and the keys and settings that all
+//! masters share.
 //!
-//! Why these and not the whole data directory: leaf certificates, member numbers and disk keys are
-//! one machine's; a restored cluster makes its own.
+//! Leaf certificates, member IDs and disk encryption keys are left out. They are specific to one machine,
+//! and a restored cluster generates its own.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
@@ -33,34 +33,29 @@ use crate::object::{Value, time};
 use crate::stdx::clock::SharedClock;
 use crate::store::{Error, Export, KeyRange, Keyspace, Store};
 
-/// Where a running cluster hands out its snapshot. A path beside the API's resources, so only who
-/// may do everything may ask.
+/// The download path. It is a non-resource URL that only cluster administrators may request.
 pub const PATH: &str = "/clusterd/v1/snapshot";
-/// Bytes of the store in one part, about.
+/// Approximate size of a part of the store's export.
 const PART_BYTES: usize = 1024 * 1024;
-/// Bytes that are handed to the connection at once.
-const PIECE_BYTES: usize = 64 * 1024;
+/// Chunk size of the response body.
+const CHUNK_BYTES: usize = 64 * 1024;
 
-/// A master's things.
+/// The state of a master from which snapshots are taken.
 #[derive(Clone)]
 pub struct Source {
-    /// The store.
     pub store: Store,
-    /// The authorities and the key of tokens.
     pub pki: Arc<Pki>,
-    /// What is the same on all machines of the cluster.
+    /// The cluster settings.
     pub settings: Value,
-    /// What this master's certificate names beside what it finds by itself.
+    /// The additional names in this master's serving certificate.
     pub tls_san: Vec<String>,
-    /// The configuration file, if there is one; kept for reference.
+    /// The configuration file, if any, which is included for reference.
     pub config: Option<PathBuf>,
-    /// Time.
     pub clock: SharedClock,
 }
 
-/// One moment, about to be written.
-pub struct Taken {
-    /// What it is called.
+/// A captured snapshot that has not been written yet.
+pub struct Snapshot {
     pub name: Name,
     header: Header,
     files: Vec<(&'static str, String)>,
@@ -68,24 +63,24 @@ pub struct Taken {
 }
 
 impl Source {
-    /// Names and addresses under which clients may know one of the masters.
+    /// Returns the names and addresses by which clients may reach the masters.
     fn names(&self) -> BTreeSet<String> {
         let mut names: BTreeSet<String> = self.tls_san.iter().cloned().collect();
         for master in records::list(&self.store).into_values().filter(|master| !master.removed) {
-            names.extend(master.place().map(|(host, _)| host));
+            names.extend(master.host_port().map(|(host, _)| host));
             names.insert(master.name);
         }
         names
     }
 
-    /// Takes the moment that is now. It holds every write acknowledged before, unless `stale`: then
-    /// it is what this master knows, also without a majority of the others.
-    pub async fn take(&self, stale: bool) -> anyhow::Result<Taken> {
+    /// Captures the current state, including every acknowledged write. With `stale`, it captures the
+    /// local state instead, which needs no quorum.
+    pub async fn take(&self, stale: bool) -> anyhow::Result<Snapshot> {
         if !stale {
             self.store
                 .linearizable_view(Keyspace::Kubernetes)
                 .await
-                .context("this master cannot say what the cluster's newest state is")?;
+                .context("failed to read the latest state of the cluster")?;
         }
         let (export, now) = (self.store.export(), self.clock.now());
         let now = Timestamp::from_second(now.as_second())?;
@@ -94,10 +89,12 @@ impl Source {
             (restore::SETTINGS, self.settings.to_string()),
         ];
         if let Some(path) = &self.config {
-            // For reference only: without it a snapshot is as good.
+            // The file is only for reference, so a snapshot without it is still complete.
             match std::fs::read_to_string(path) {
                 Ok(text) => files.push((restore::CONFIG, text)),
-                Err(error) => tracing::warn!("the snapshot is without {path:?}: {error}"),
+                Err(error) => {
+                    tracing::warn!(?path, %error, "failed to add the configuration file to the snapshot")
+                }
             }
         }
         let view = export.view(Keyspace::Kubernetes);
@@ -117,12 +114,12 @@ impl Source {
             objects,
             passphrase: None,
         };
-        Ok(Taken { name: Name::of(&header)?, header, files, export })
+        Ok(Snapshot { name: Name::of(&header)?, header, files, export })
     }
 }
 
-impl Taken {
-    /// Writes it; blocks.
+impl Snapshot {
+    /// Writes the snapshot. Blocks.
     pub fn write(
         mut self,
         out: &mut dyn Write,
@@ -142,28 +139,30 @@ impl Taken {
 
 #[async_trait]
 impl Endpoint for Source {
-    async fn answer(&self, question: Question) -> Result<Value> {
-        Err(question.unknown_method())
+    async fn answer(&self, request: Question) -> Result<Value> {
+        Err(request.unknown_method())
     }
 
-    async fn reply(&self, question: Question) -> Result<Reply> {
-        if question.method != Method::GET {
-            return Err(question.unknown_method());
+    async fn reply(&self, request: Question) -> Result<Reply> {
+        if request.method != Method::GET {
+            return Err(request.unknown_method());
         }
-        // It holds the cluster's keys: to read any path is not enough.
-        if !question.user.groups.iter().any(|group| group == MASTERS) {
-            let why = format!("a snapshot holds every secret: only members of {MASTERS} get one");
-            return Err(Status::failure(403, "Forbidden", why));
+        // A snapshot contains the cluster's keys, so permission to get non-resource URLs is not enough.
+        if !request.user.groups.iter().any(|group| group == MASTERS) {
+            let reason = format!(
+                "a snapshot contains all secrets: only members of {MASTERS} may download one"
+            );
+            return Err(Status::failure(403, "Forbidden", reason));
         }
-        let taken = self.take(question.query.flag("stale")).await;
+        let taken = self.take(request.query.flag("stale")).await;
         let taken = taken.map_err(|error| match error.downcast_ref::<Error>() {
             Some(known) => failure(known.clone()),
             None => Status::internal(format!("{error:#}")),
         })?;
-        tracing::info!(user = %question.user.name, "a snapshot is taken");
+        tracing::info!(user = %request.user.name, "serving a snapshot download");
         let write = move |out: &mut dyn Write| taken.write(out, None);
-        let pieces = ReceiverStream::new(chunks::beside(Box::new(write), PIECE_BYTES));
-        let mut reply = Reply::new(body::stream(pieces.map(|piece| piece.map(Bytes::from))));
+        let chunks = ReceiverStream::new(chunks::spawn_producer(Box::new(write), CHUNK_BYTES));
+        let mut reply = Reply::new(body::stream(chunks.map(|chunk| chunk.map(Bytes::from))));
         let kind = http::HeaderValue::from_static("application/octet-stream");
         reply.headers_mut().insert(http::header::CONTENT_TYPE, kind);
         Ok(reply)

@@ -1,9 +1,9 @@
-//! Where snapshots are kept: a directory, or a bucket that speaks S3.
+//! Snapshot storage: a directory or an S3 bucket.
 //!
-//! Why names that say whose, when and how far: a list needs no file to be opened, and several
-//! clusters can share a bucket without one pruning the other's. Why the cluster's id and not its CA:
-//! a restored copy keeps the CA, and may be no more than a rehearsal. Why by revisions and not by
-//! times: a clock may have been wrong for a while, and the revisions of one cluster only grow.
+//! A snapshot's name contains the cluster, time and revision, so listing opens no files and several
+//! clusters can share a bucket without pruning each other's snapshots. The name uses the cluster ID and
+//! not the CA hash, because a test restore has the same CA. Snapshots are ordered by revision and not by
+//! time, because a clock may have been wrong while revisions only increase.
 
 use std::fmt;
 use std::io::{self, BufWriter, Read, Write};
@@ -23,55 +23,55 @@ use crate::stdx::files::{Fresh, sweep};
 
 const PREFIX: &str = "clusterd-";
 const SUFFIX: &str = ".snapshot";
-/// As in 20261231T235959Z.
+/// For example 20261231T235959Z.
 const TIME: &str = "%Y%m%dT%H%M%SZ";
-/// Behind the revision of one that somebody has asked for.
+/// Follows the revision in the name of a manual snapshot.
 const MANUAL: &str = "manual";
-/// Digits of the cluster's id that a name carries.
+/// Length of the cluster ID prefix in a name.
 const CLUSTER_DIGITS: usize = 8;
 const MIB: u64 = 1024 * 1024;
-/// Free bytes that a snapshot leaves to others. The store may lie beside it, which refuses writes below
-/// 256 MiB.
+/// Free space that writing a snapshot must leave. The store may be on the same file system, and it
+/// rejects writes below 256 MiB.
 const FREE_BYTES_MIN: u64 = 320 * MIB;
-/// Bytes that are written at once, and before each look at the free space.
+/// Size of the write buffer. Free space is checked before each write.
 const WRITE_BYTES: usize = 1024 * 1024;
-/// How long a half-written snapshot is left alone; whoever still writes touches it all the time.
-const LEFTOVER_AGE: Duration = Duration::from_secs(24 * 3600);
+/// Age at which a partial snapshot file is deleted. An active writer keeps updating its modification
+/// time.
+const PARTIAL_FILE_MAX_AGE: Duration = Duration::from_secs(24 * 3600);
 
-/// What a snapshot's name says. Sorted: the clusters, each oldest first.
+/// A parsed snapshot name. Sorts by cluster, then oldest first.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Name {
-    /// The first digits of the cluster's id. Earlier versions took those of its CA's hash: to a
-    /// cluster such snapshots are another's, and none of them goes by itself.
+    /// A prefix of the cluster ID. Earlier releases used the CA hash; such snapshots count as another
+    /// cluster's and are never pruned automatically.
     pub cluster: String,
-    /// The newest revision in it.
     pub revision: u64,
-    /// When it was taken.
     pub taken_at: Timestamp,
-    /// Somebody has asked for it, so it stays until somebody removes it.
+    /// Taken with `snapshot save`, and therefore never pruned automatically.
     pub manual: bool,
 }
 
 impl Name {
-    /// The name of the snapshot that says this of itself, taken by a master on its own.
+    /// Returns the name of an automatic snapshot with this header.
     pub fn of(header: &Header) -> anyhow::Result<Self> {
         let cluster = header.cluster_id.as_ref().unwrap_or(&header.cluster);
-        let taken_at = time::parse(&header.taken_at).context("the snapshot has no time")?;
+        let taken_at =
+            time::parse(&header.taken_at).context("the snapshot's header has an invalid time")?;
         Ok(Self::new(cluster, taken_at, header.revision))
     }
 
-    /// The name of a cluster's snapshot.
+    /// Returns the name of an automatic snapshot.
     pub fn new(cluster: &str, taken_at: Timestamp, revision: u64) -> Self {
         let cluster = cluster.chars().take(CLUSTER_DIGITS).collect();
         Self { cluster, revision, taken_at, manual: false }
     }
 
-    /// Whether it is a snapshot of the cluster with this id.
+    /// Returns whether the snapshot belongs to the cluster with this ID.
     pub fn is_of(&self, cluster: &str) -> bool {
         cluster.starts_with(&self.cluster)
     }
 
-    /// Reads a file's name; `None` for what is not ours.
+    /// Parses a file name. Returns `None` if it is not a snapshot name.
     pub fn parse(text: &str) -> Option<Self> {
         let mut parts = text.strip_prefix(PREFIX)?.strip_suffix(SUFFIX)?.split('-');
         let (cluster, time, revision) = (parts.next()?, parts.next()?, parts.next()?);
@@ -82,7 +82,7 @@ impl Name {
             revision: revision.strip_prefix('r')?.parse().ok()?,
             manual: parts.next() == Some(MANUAL),
         };
-        // Whatever else would be read the same way is not what we write.
+        // Accept only the canonical spelling.
         (name.to_string() == text).then_some(name)
     }
 }
@@ -98,20 +98,19 @@ impl fmt::Display for Name {
     }
 }
 
-/// Writes a snapshot to whatever takes its bytes.
-pub type Produce = Box<dyn FnOnce(&mut dyn Write) -> anyhow::Result<()> + Send>;
+/// A function that writes a snapshot to the given writer.
+pub type Producer = Box<dyn FnOnce(&mut dyn Write) -> anyhow::Result<()> + Send>;
 
 /// A directory or a bucket.
 #[derive(Clone)]
-pub enum Place {
-    /// Readable by its owner alone.
+pub enum Storage {
+    /// A local directory, accessible only to its owner.
     Directory(PathBuf),
-    /// Over HTTP.
     Bucket(Bucket),
 }
 
-impl Place {
-    /// Reads `--dir`: a path, or `s3://BUCKET/PREFIX?endpoint=URL&region=NAME`.
+impl Storage {
+    /// Parses a path or `s3://BUCKET/PREFIX?endpoint=URL&region=NAME`.
     pub fn parse(text: &str) -> anyhow::Result<Self> {
         match text.starts_with("s3:") {
             true => Ok(Self::Bucket(Bucket::parse(text)?)),
@@ -119,7 +118,7 @@ impl Place {
         }
     }
 
-    /// The snapshots there, with their sizes in bytes, in order.
+    /// Returns the sorted snapshots with their sizes in bytes.
     pub async fn list(&self) -> anyhow::Result<Vec<(Name, u64)>> {
         let files = match self {
             Self::Directory(dir) => files(dir)?,
@@ -131,8 +130,8 @@ impl Place {
         Ok(found)
     }
 
-    /// Keeps what `produce` writes, whole or not at all.
-    pub async fn save(&self, name: &Name, produce: Produce) -> anyhow::Result<()> {
+    /// Stores the output of `produce` atomically.
+    pub async fn save(&self, name: &Name, produce: Producer) -> anyhow::Result<()> {
         match self {
             Self::Directory(dir) => {
                 let (dir, name) = (dir.clone(), name.to_string());
@@ -143,7 +142,7 @@ impl Place {
         }
     }
 
-    /// Opens a snapshot; to be read where blocking is allowed.
+    /// Opens a snapshot. Reading from the result blocks.
     pub async fn open(&self, name: &Name) -> anyhow::Result<Box<dyn Read + Send>> {
         match self {
             Self::Directory(dir) => open_file(&dir.join(name.to_string())),
@@ -162,28 +161,28 @@ impl Place {
         }
     }
 
-    /// Deletes all but the newest `keep` of each cluster. After a master took one on its own: only
-    /// of its cluster, never itself, and none that somebody has asked for. Gives the names of what
-    /// is gone.
+    /// Deletes all but the newest `keep` snapshots of each cluster and returns the deleted names. If
+    /// `taken`, a new automatic snapshot, is given, only automatic snapshots of its cluster are pruned
+    /// and it is never deleted itself.
     pub async fn prune(&self, keep: usize, taken: Option<&Name>) -> anyhow::Result<Vec<Name>> {
         let names = self.list().await?.into_iter().map(|(name, _)| name);
-        let concerned =
+        let is_candidate =
             |name: &Name| taken.is_none_or(|taken| taken.cluster == name.cluster && !name.manual);
-        let names: Vec<Name> = names.filter(concerned).collect();
-        let mut gone = Vec::new();
+        let names: Vec<Name> = names.filter(is_candidate).collect();
+        let mut deleted = Vec::new();
         for group in names.chunk_by(|left, right| left.cluster == right.cluster) {
             let old = &group[..group.len().saturating_sub(keep)];
-            // In a cluster where nothing changes, the clock alone says which is newer.
+            // At equal revisions the order depends on the clock, so the new snapshot may sort as old.
             for name in old.iter().filter(|name| taken != Some(*name)) {
                 self.delete(name).await?;
-                gone.push(name.clone());
+                deleted.push(name.clone());
             }
         }
-        Ok(gone)
+        Ok(deleted)
     }
 }
 
-impl fmt::Display for Place {
+impl fmt::Display for Storage {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Directory(dir) => write!(out, "{}", dir.display()),
@@ -192,38 +191,43 @@ impl fmt::Display for Place {
     }
 }
 
-/// Writes a snapshot as a file; blocks.
-fn write_file(dir: &Path, name: &str, free_bytes_min: u64, produce: Produce) -> anyhow::Result<()> {
+/// Writes a snapshot file. Blocks.
+fn write_file(
+    dir: &Path,
+    name: &str,
+    free_bytes_min: u64,
+    produce: Producer,
+) -> anyhow::Result<()> {
     make_dir(dir)?;
-    let is_ours = |name: &str| Name::parse(name).is_some();
-    if let Err(error) = sweep(dir, LEFTOVER_AGE, is_ours) {
-        tracing::warn!("half-written snapshots stay in {}: {error}", dir.display());
+    let is_snapshot = |name: &str| Name::parse(name).is_some();
+    if let Err(error) = sweep(dir, PARTIAL_FILE_MAX_AGE, is_snapshot) {
+        tracing::warn!(dir = %dir.display(), %error, "failed to remove partial snapshot files");
     }
     let path = dir.join(name);
     let failed = || format!("cannot write {path:?}");
     let file = Fresh::begin(&path).with_context(failed)?;
-    let file = Considerate { file, dir: dir.to_owned(), free_bytes_min };
+    let file = FreeSpaceGuard { file, dir: dir.to_owned(), free_bytes_min };
     let mut out = BufWriter::with_capacity(WRITE_BYTES, file);
     produce(&mut out).with_context(failed)?;
     let written = out.into_inner().map_err(io::IntoInnerError::into_error);
     written.and_then(|written| written.file.keep()).with_context(failed)
 }
 
-/// A file that grows for as long as it leaves room to others.
-struct Considerate {
+/// A file writer that fails when free space drops below a minimum.
+struct FreeSpaceGuard {
     file: Fresh,
     dir: PathBuf,
     free_bytes_min: u64,
 }
 
-impl Write for Considerate {
+impl Write for FreeSpaceGuard {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let disk = rustix::fs::statvfs(&self.dir)?;
         let free = disk.f_bavail * disk.f_frsize;
-        // Some file systems of the network count nothing.
+        // Some network file systems report zero blocks.
         if free < self.free_bytes_min && disk.f_blocks > 0 {
             return Err(io::Error::other(format!(
-                "{} MiB are free there and {} must stay free: make room, or keep snapshots elsewhere",
+                "only {} MiB are free and {} MiB must stay free: free up space, or store snapshots elsewhere",
                 free / MIB,
                 self.free_bytes_min / MIB
             )));
@@ -236,17 +240,17 @@ impl Write for Considerate {
     }
 }
 
-/// A snapshot that lies anywhere as a file.
+/// Opens a snapshot file at any path.
 pub fn open_file(path: &Path) -> anyhow::Result<Box<dyn Read + Send>> {
     let file = std::fs::File::open(path).with_context(|| format!("cannot read {path:?}"))?;
     Ok(Box::new(std::io::BufReader::new(file)))
 }
 
-/// The folder for snapshots in a data directory, if there are any; also if nobody can tell.
-pub fn folder_in(data: &Path) -> Option<PathBuf> {
-    let dir = data.join(super::FOLDER);
-    let is_ours = |(name, _): &(String, u64)| Name::parse(name).is_some();
-    files(&dir).ok().is_none_or(|files| files.iter().any(is_ours)).then_some(dir)
+/// Returns the snapshot directory in `data` if it contains snapshots or cannot be read.
+pub fn non_empty_dir_in(data: &Path) -> Option<PathBuf> {
+    let dir = data.join(super::DEFAULT_DIR);
+    let is_snapshot = |(name, _): &(String, u64)| Name::parse(name).is_some();
+    files(&dir).ok().is_none_or(|files| files.iter().any(is_snapshot)).then_some(dir)
 }
 
 fn files(dir: &Path) -> anyhow::Result<Vec<(String, u64)>> {
@@ -272,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_is_read_back_and_others_are_not_ours() {
+    fn names_round_trip_and_other_file_names_are_ignored() {
         let name = name("0123456789abcdef", 0);
         let text = name.to_string();
         assert_eq!(text, "clusterd-01234567-20270115T080000Z-r7.snapshot");
@@ -294,84 +298,84 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_directory_keeps_whole_snapshots_and_prunes_each_cluster_by_itself() {
+    async fn a_directory_saves_atomically_and_prunes_per_cluster() {
         let dir = tempfile::tempdir().unwrap();
-        let place = Place::Directory(dir.path().join("snapshots"));
-        assert_eq!(place.list().await.unwrap(), []);
-        let write = |text: &'static str| -> Produce {
+        let storage = Storage::Directory(dir.path().join("snapshots"));
+        assert_eq!(storage.list().await.unwrap(), []);
+        let write = |text: &'static str| -> Producer {
             Box::new(move |out| Ok(out.write_all(text.as_bytes())?))
         };
         for second in 0..3 {
-            place.save(&name("aaaaaaaa", second), write("12345")).await.unwrap();
+            storage.save(&name("aaaaaaaa", second), write("12345")).await.unwrap();
         }
-        place.save(&name("bbbbbbbb", 0), write("1")).await.unwrap();
-        let failing: Produce = Box::new(|out| {
+        storage.save(&name("bbbbbbbb", 0), write("1")).await.unwrap();
+        let failing: Producer = Box::new(|out| {
             out.write_all(b"half")?;
             anyhow::bail!("the master went away")
         });
-        assert!(place.save(&name("bbbbbbbb", 1), failing).await.is_err());
-        assert_eq!(place.list().await.unwrap().len(), 4);
+        assert!(storage.save(&name("bbbbbbbb", 1), failing).await.is_err());
+        assert_eq!(storage.list().await.unwrap().len(), 4);
         assert_eq!(std::fs::read_dir(dir.path().join("snapshots")).unwrap().count(), 4);
         let path = dir.path().join("snapshots").join(name("aaaaaaaa", 0).to_string());
         assert_eq!(std::fs::metadata(path).unwrap().permissions().mode() & 0o777, 0o600);
 
-        assert_eq!(place.prune(1, Some(&name("bbbbbbbb", 0))).await.unwrap(), []);
-        let gone = place.prune(1, None).await.unwrap();
-        assert_eq!(gone, [name("aaaaaaaa", 0), name("aaaaaaaa", 1)]);
-        let left = place.list().await.unwrap();
+        assert_eq!(storage.prune(1, Some(&name("bbbbbbbb", 0))).await.unwrap(), []);
+        let deleted = storage.prune(1, None).await.unwrap();
+        assert_eq!(deleted, [name("aaaaaaaa", 0), name("aaaaaaaa", 1)]);
+        let left = storage.list().await.unwrap();
         assert_eq!(left, [(name("aaaaaaaa", 2), 5), (name("bbbbbbbb", 0), 1)]);
         let mut text = String::new();
-        place.open(&left[0].0).await.unwrap().read_to_string(&mut text).unwrap();
+        storage.open(&left[0].0).await.unwrap().read_to_string(&mut text).unwrap();
         assert_eq!(text, "12345");
     }
 
     #[tokio::test]
-    async fn a_master_removes_none_that_somebody_has_asked_for() {
+    async fn automatic_pruning_skips_manual_snapshots() {
         let dir = tempfile::tempdir().unwrap();
-        let place = Place::Directory(dir.path().to_owned());
+        let storage = Storage::Directory(dir.path().to_owned());
         let manual = Name { manual: true, ..name("aaaaaaaa", 0) };
         let (old, new) = (name("aaaaaaaa", 1), name("aaaaaaaa", 2));
         for name in [&manual, &old, &new] {
-            place.save(name, Box::new(|_| Ok(()))).await.unwrap();
+            storage.save(name, Box::new(|_| Ok(()))).await.unwrap();
         }
-        assert_eq!(place.prune(1, Some(&new)).await.unwrap(), [old]);
-        assert_eq!(place.prune(1, None).await.unwrap(), [manual]);
+        assert_eq!(storage.prune(1, Some(&new)).await.unwrap(), [old]);
+        assert_eq!(storage.prune(1, None).await.unwrap(), [manual]);
     }
 
     #[tokio::test]
-    async fn a_clock_that_was_ahead_costs_no_later_snapshot() {
+    async fn pruning_orders_by_revision_and_not_by_time() {
         let dir = tempfile::tempdir().unwrap();
-        let place = Place::Directory(dir.path().to_owned());
+        let storage = Storage::Directory(dir.path().to_owned());
         let year = 365 * 86_400;
         let with = |revision: u64, second: i64| Name { revision, ..name("aaaaaaaa", second) };
         let (ahead, right, back) = (with(10, year), with(20, 0), with(5, 60));
         for name in [&ahead, &right] {
-            place.save(name, Box::new(|_| Ok(()))).await.unwrap();
+            storage.save(name, Box::new(|_| Ok(()))).await.unwrap();
         }
-        assert_eq!(place.prune(1, Some(&right)).await.unwrap(), [ahead]);
-        // Whatever its name says, what was just taken stays.
-        place.save(&back, Box::new(|_| Ok(()))).await.unwrap();
-        assert_eq!(place.prune(1, Some(&back)).await.unwrap(), []);
-        assert_eq!(place.prune(1, None).await.unwrap(), [back]);
+        assert_eq!(storage.prune(1, Some(&right)).await.unwrap(), [ahead]);
+        // The snapshot just taken is retained even if it sorts as the oldest.
+        storage.save(&back, Box::new(|_| Ok(()))).await.unwrap();
+        assert_eq!(storage.prune(1, Some(&back)).await.unwrap(), []);
+        assert_eq!(storage.prune(1, None).await.unwrap(), [back]);
     }
 
     #[test]
-    fn a_snapshot_leaves_room_and_what_a_killed_one_left_is_removed() {
+    fn saving_checks_free_space_and_removes_stale_partial_files() {
         let dir = tempfile::tempdir().unwrap();
         let file = |name: &Name| dir.path().join(name.to_string());
         let killed = dir.path().join(format!("{}.new", name("aaaaaaaa", 0)));
-        let long_ago = std::time::SystemTime::now() - LEFTOVER_AGE * 2;
+        let long_ago = std::time::SystemTime::now() - PARTIAL_FILE_MAX_AGE * 2;
         std::fs::File::create(&killed).unwrap().set_modified(long_ago).unwrap();
-        let (full, whole) = (name("aaaaaaaa", 1), name("aaaaaaaa", 2));
+        let (full, complete) = (name("aaaaaaaa", 1), name("aaaaaaaa", 2));
         let save = |name: &Name, free_bytes_min: u64| {
-            let produce: Produce = Box::new(|out| Ok(out.write_all(b"12345")?));
+            let produce: Producer = Box::new(|out| Ok(out.write_all(b"12345")?));
             write_file(dir.path(), &name.to_string(), free_bytes_min, produce)
         };
-        let refused = format!("{:#}", save(&full, u64::MAX).unwrap_err());
-        assert!(refused.contains("must stay free"), "{refused}");
+        let rejected = format!("{:#}", save(&full, u64::MAX).unwrap_err());
+        assert!(rejected.contains("must stay free"), "{rejected}");
         assert!(!killed.exists());
-        save(&whole, 0).unwrap();
-        assert!(!file(&full).exists() && file(&whole).exists());
+        save(&complete, 0).unwrap();
+        assert!(!file(&full).exists() && file(&complete).exists());
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 1);
     }
 }

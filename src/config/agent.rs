@@ -1,7 +1,6 @@
-//! What `clusterd agent` is started with.
+//! The configuration of `clusterd agent`.
 //!
-//! Why so few flags: what is the same on every node (ranges, DNS, domain) the agent learns from the
-//! master that it joins.
+//! It has few flags, because an agent reads the cluster settings (CIDRs, DNS, domain) from a master.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
@@ -18,24 +17,24 @@ use crate::object::selector::{is_label_value, is_qualified_name};
 /// The effects that a taint may have.
 const EFFECTS: [&str; 3] = ["NoSchedule", "PreferNoSchedule", "NoExecute"];
 
-/// What an agent is started with. Every flag is also a key of the configuration file.
+/// The configuration of `clusterd agent`. Every flag is also a key of the configuration file.
 #[derive(Args, Clone, Debug)]
 pub struct Agent {
-    /// Where a master answers, as in https://10.0.0.1:6443; several by commas or by repeating it. One
-    /// is enough: it names the others
+    /// URL of a master, such as https://10.0.0.1:6443 (comma-separated or repeated). One is enough: the
+    /// others are discovered
     #[arg(long, value_name = "URL", env = "CLUSTERD_JOIN", value_delimiter = ',', required = true)]
     pub join: Vec<String>,
-    /// File that holds the join token, - for standard input; or set $CLUSTERD_TOKEN. Needed once:
-    /// from then on the agent has a certificate of its own
+    /// File with the join token, or - for standard input; alternatively set $CLUSTERD_TOKEN. Required
+    /// only once: afterwards the agent uses its client certificate
     #[arg(long, value_name = "FILE", env = "CLUSTERD_TOKEN_FILE")]
     pub token_file: Option<PathBuf>,
-    /// Directory of all data: certificate, pod volumes
+    /// Data directory for certificates and pod volumes
     #[arg(long, value_name = "DIR", env = "CLUSTERD_DATA_DIR", default_value = DATA_DIR)]
     pub data_dir: PathBuf,
-    /// Name of this node [default: the host's name]
+    /// Name of this node [default: the host name]
     #[arg(long, value_name = "NAME", env = "CLUSTERD_NODE_NAME")]
     pub node_name: Option<String>,
-    /// Address of this node [default: the address that the route to the master uses]
+    /// IP address of this node [default: the source address of the route to the master]
     #[arg(long, value_name = "IP", env = "CLUSTERD_NODE_IP")]
     pub node_ip: Option<IpAddr>,
     /// Label for this node (may be repeated)
@@ -44,7 +43,7 @@ pub struct Agent {
     /// Taint to register this node with (may be repeated)
     #[arg(long, value_name = "KEY=VALUE:EFFECT")]
     pub node_taint: Vec<String>,
-    /// The container engine
+    /// Address of the Docker daemon
     #[arg(
         long,
         value_name = "URL",
@@ -52,92 +51,97 @@ pub struct Agent {
         default_value = "unix:///var/run/docker.sock"
     )]
     pub docker_host: String,
-    /// How Services reach their endpoints
+    /// Service proxy implementation
     #[arg(long, value_enum, default_value = "nftables")]
     pub proxy_mode: ProxyMode,
-    /// Configuration file: every flag by its name
+    /// YAML configuration file whose keys are flag names
     #[arg(long, value_name = "FILE", env = "CLUSTERD_CONFIG")]
     pub config: Option<PathBuf>,
-    /// How log lines look
+    /// Log format
     #[arg(long, value_enum, default_value = "text")]
     pub log_format: LogFormat,
-    /// Log more (twice: much more)
+    /// Increase log verbosity (-v debug, -vv trace)
     #[arg(short, action = clap::ArgAction::Count)]
     pub verbose: u8,
 }
 
 impl Agent {
-    /// Checks what no single flag can.
+    /// Checks the constraints that the flag parser cannot.
     pub fn validate(&self) -> Result<(), Error> {
-        let wrong = |what: String| Err(Error::Value(what));
+        let invalid = |what: String| Err(Error::Value(what));
         if self.proxy_mode == ProxyMode::Ipvs {
-            return wrong("--proxy-mode ipvs: not built yet; use --proxy-mode nftables".to_owned());
+            return invalid(
+                "--proxy-mode ipvs: not implemented yet; use --proxy-mode nftables".to_owned(),
+            );
         }
         if self.node_ip.is_some_and(|ip| ip.is_ipv6()) {
-            return wrong("IPv6 addresses are not supported yet".to_owned());
+            return invalid("IPv6 addresses are not supported yet".to_owned());
         }
         for url in &self.join {
-            if let Err(fault) = Server::parse(url, None) {
-                return wrong(format!("--join: {fault:#}"));
+            if let Err(problem) = Server::parse(url, None) {
+                return invalid(format!("--join: {problem:#}"));
             }
         }
         let name = self.node_name()?;
-        if let Some(fault) = crate::api::kind::dns_subdomain_fault(&name) {
-            return wrong(format!("--node-name {name:?}: {fault}"));
+        if let Some(problem) = crate::api::kind::dns_subdomain_fault(&name) {
+            return invalid(format!("--node-name {name:?}: {problem}"));
         }
         self.labels()?;
         self.taints()?;
         Ok(())
     }
 
-    /// The node's name: as given, or the host's in lower case.
+    /// Returns `--node-name`, or the host name in lower case.
     pub fn node_name(&self) -> Result<String, Error> {
         self.node_name.clone().map_or_else(host_name, Ok)
     }
 
-    /// The node's address: as given, or the one that packets to the master carry.
+    /// Returns `--node-ip`, or the source address of the route to a master, or loopback.
     pub fn node_ip(&self) -> IpAddr {
-        let towards = || {
+        let route_to_master = || {
             let mut masters = self.join.iter().filter_map(|url| Server::parse(url, None).ok());
             masters.find_map(|master| routed_address((&master.host, master.port)))
         };
-        self.node_ip.or_else(towards).unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST))
+        self.node_ip.or_else(route_to_master).unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST))
     }
 
-    /// The labels to register with.
+    /// Parses and validates `--node-label`.
     pub fn labels(&self) -> Result<BTreeMap<String, String>, Error> {
         let read = |text: &String| {
             let (key, value) = text.split_once('=').unwrap_or((text, ""));
-            let wrong = |why: &str| Error::Value(format!("--node-label {text:?}: {why}"));
+            let invalid = |reason: &str| Error::Value(format!("--node-label {text:?}: {reason}"));
             if !is_qualified_name(key) || !is_label_value(value) {
-                return Err(wrong("must look like key=value"));
+                return Err(invalid("must look like key=value"));
             }
             if is_forbidden_label(key) {
-                return Err(wrong("a node may not set this label on itself; ask an administrator"));
+                return Err(invalid(
+                    "a node may not set this label on itself; ask an administrator",
+                ));
             }
             Ok((key.to_owned(), value.to_owned()))
         };
         self.node_label.iter().map(read).collect()
     }
 
-    /// The taints to register with.
+    /// Parses and validates `--node-taint`.
     pub fn taints(&self) -> Result<Vec<Taint>, Error> {
         let read = |text: &String| {
             let (what, effect) = text.rsplit_once(':')?;
             let (key, value) = what.split_once('=').unwrap_or((what, ""));
-            let good = is_qualified_name(key) && is_label_value(value) && EFFECTS.contains(&effect);
-            good.then(|| Taint {
+            let is_valid =
+                is_qualified_name(key) && is_label_value(value) && EFFECTS.contains(&effect);
+            is_valid.then(|| Taint {
                 key: key.to_owned(),
                 value: (!value.is_empty()).then(|| value.to_owned()),
                 effect: effect.to_owned(),
                 time_added: None,
             })
         };
-        let or_fault = |text: &String| {
-            let why = format!("must look like key=value:effect, effect one of {EFFECTS:?}");
-            read(text).ok_or_else(|| Error::Value(format!("--node-taint {text:?}: {why}")))
+        let parse_taint = |text: &String| {
+            let reason = format!("must look like key=value:effect, effect one of {EFFECTS:?}");
+            read(text).ok_or_else(|| Error::Value(format!("--node-taint {text:?}: {reason}")))
         };
-        self.node_taint.iter().map(or_fault).collect()
+        self.node_taint.iter().map(parse_taint).collect()
     }
 }
 
@@ -147,42 +151,42 @@ mod tests {
     use clap::Parser;
 
     #[derive(Parser)]
-    struct Line {
+    struct TestCli {
         #[command(flatten)]
         agent: Agent,
     }
 
     fn parse(arguments: &[&str]) -> Agent {
         let all = ["clusterd", "--join=https://a:1", "--node-name=n"].iter().chain(arguments);
-        Line::try_parse_from(all).map_err(|error| error.to_string()).unwrap().agent
+        TestCli::try_parse_from(all).map_err(|error| error.to_string()).unwrap().agent
     }
 
     #[test]
-    fn masters_are_named_by_commas_or_one_by_one() {
+    fn join_accepts_commas_and_repetition() {
         let agent =
             parse(&["--join=https://b,https://c:7443", "--join", "https://[2001:db8::1]:1"]);
         agent.validate().unwrap();
         let all = ["https://a:1", "https://b", "https://c:7443", "https://[2001:db8::1]:1"];
         assert_eq!(agent.join, all);
-        let fault = parse(&["--join=b:6443"]).validate().unwrap_err().to_string();
-        assert!(fault.contains("--join") && fault.contains("https://HOST:6443"), "{fault}");
+        let problem = parse(&["--join=b:6443"]).validate().unwrap_err().to_string();
+        assert!(problem.contains("--join") && problem.contains("https://HOST:6443"), "{problem}");
     }
 
     #[test]
-    fn labels_and_taints_are_read_or_refused_by_name() {
+    fn labels_and_taints_are_parsed_and_errors_name_the_flag() {
         let agent = parse(&["--node-label=rack=4", "--node-taint=gpu:NoSchedule"]);
         agent.validate().unwrap();
         assert_eq!(agent.labels().unwrap()["rack"], "4");
         assert_eq!(agent.taints().unwrap()[0].key, "gpu");
-        for wrong in [
+        for invalid in [
             "--node-label=node-role.kubernetes.io/control-plane=",
             "--node-label=a b",
             "--node-taint=gpu",
             "--node-taint=gpu:Never",
             "--node-ip=::1",
         ] {
-            let fault = parse(&[wrong]).validate().unwrap_err().to_string();
-            assert!(wrong == "--node-ip=::1" || fault.contains("--node-"), "{fault}");
+            let problem = parse(&[invalid]).validate().unwrap_err().to_string();
+            assert!(invalid == "--node-ip=::1" || problem.contains("--node-"), "{problem}");
         }
     }
 }

@@ -1,7 +1,7 @@
-//! Where the etcd endpoint listens, and how.
+//! The address and TLS mode of the etcd endpoint.
 //!
-//! Why the address decides: without TLS whoever reaches the port may change every key, so a plain port
-//! is for this machine alone. Any other address is refused in words rather than opened.
+//! Without TLS, anyone who can reach the port can change every key, so plain HTTP is allowed only on
+//! loopback.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -10,9 +10,9 @@ use std::str::FromStr;
 /// The value of `--etcd-listen`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct EtcdListen {
-    /// Where.
+    /// The address to listen on.
     pub address: SocketAddr,
-    /// Whether clients must show a certificate of the cluster.
+    /// Whether to serve TLS and require a client certificate signed by the cluster CA.
     pub tls: bool,
 }
 
@@ -31,7 +31,7 @@ impl FromStr for EtcdListen {
         };
         if !tls && !address.ip().is_loopback() {
             return Err(format!(
-                "http on {address} would let everyone who reaches it change every key: use \
+                "http on {address} would let anyone who can reach it change every key: use \
                  https://{address}, or a loopback address"
             ));
         }

@@ -6,26 +6,25 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 
-use super::discovery::Known;
+use super::discovery::MasterUrls;
 use crate::api::pki::{self, Pki};
 use crate::client::kubeconfig;
 use crate::stdx::tasks::{RESTART, Tasks};
 
-/// How often the administrator's certificate is looked at; it is renewed months before its end.
+/// How often to check for a renewed administrator certificate. Renewal happens months before expiry.
 const KUBECONFIG_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// The administrator's kubeconfig on a master.
-pub struct Admin {
-    /// The file.
+pub struct AdminKubeconfig {
     pub path: PathBuf,
-    /// Where this master answers its own machine.
+    /// The URL at which local clients reach this master.
     pub url: String,
-    /// Makes the certificate.
+    /// Issues the client certificate.
     pub pki: Arc<Pki>,
 }
 
-impl Admin {
-    /// Writes the file; of other masters it says what it said before.
+impl AdminKubeconfig {
+    /// Writes the file, preserving its list of other masters.
     pub fn write(&self) -> anyhow::Result<()> {
         let before = kubeconfig::load(&self.path, None).map(|access| access.others);
         self.put(&self.pki.admin_kubeconfig(&self.url, &before.unwrap_or_default())?)
@@ -36,21 +35,21 @@ impl Admin {
             .with_context(|| format!("cannot write {}", self.path.display()))
     }
 
-    /// Writes it again whenever masters come or go, and when its certificate is renewed.
-    pub fn keep(self, known: Known, tasks: &Tasks) {
+    /// Rewrites the file whenever the set of masters changes or the certificate is renewed.
+    pub fn spawn_updater(self, known: MasterUrls, tasks: &Tasks) {
         let this = Arc::new(self);
         tasks.spawn("administrator's kubeconfig", RESTART, move |stop| {
             let (this, mut known) = (this.clone(), known.clone());
             async move {
-                let mut said = String::new();
+                let mut written = String::new();
                 loop {
                     let masters = known.borrow_and_update().clone();
                     let kubeconfig = this.pki.admin_kubeconfig(&this.url, &masters)?;
-                    // What somebody else writes there stays until there is news.
+                    // Manual edits are preserved until the generated content changes.
                     let text = kubeconfig.to_yaml();
-                    if !masters.is_empty() && text != said {
+                    if !masters.is_empty() && text != written {
                         this.put(&kubeconfig)?;
-                        said = text;
+                        written = text;
                     }
                     tokio::select! {
                         changed = known.changed() => changed?,

@@ -1,8 +1,8 @@
-//! The store's alarms, where they are seen: in `/metrics`, and as an Event about the master's Node.
+//! Exposes the store's alarms in `/metrics` and as Events on the master's Node.
 //!
-//! Why under etcd's name: what watches an etcd knows it, and `etcdctl alarm list` has the same
-//! words. Why an Event too: people without monitoring read those first. A full disk needs none, for
-//! each write that it refuses says so.
+//! The metric and alarm names are etcd's, so existing alert rules apply and they match `etcdctl alarm
+//! list`. The Event is for clusters without monitoring. A full disk gets no Event, because every rejected
+//! write already reports it.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -19,27 +19,26 @@ use crate::stdx::metrics::Family;
 use crate::stdx::tasks::{RESTART, Tasks};
 use crate::store::{Alarm, Consistency, Store};
 
-/// How long a comparison may take: until each master has spoken, one that is right may look as if
-/// it were not.
-const COMPARISON: Duration = Duration::from_secs(10);
+/// How long to wait for a consistency check to finish. Until all masters have reported, a correct one may
+/// appear to be inconsistent.
+const CONSISTENCY_CHECK_DELAY: Duration = Duration::from_secs(10);
 const REASON: &str = "StateDiffers";
-const MESSAGE: &str = "This master's copy of the cluster's state differs from the others': see \
-                       clusterd member list";
+const MESSAGE: &str = "This master's state is inconsistent with the other masters: see \
+    clusterd member list";
 
-/// The alarms in `/metrics`.
-pub struct Figures(pub Store);
+pub struct AlarmMetrics(pub Store);
 
-impl Metrics for Figures {
+impl Metrics for AlarmMetrics {
     fn write(&self, out: &mut String) {
         const NAME: &str = "etcd_debugging_server_alarms";
         const HELP: &str = "Whether a master's disk is nearly full (NOSPACE), or its state differs \
                             from the others' (CORRUPT).";
         let mut family = Family::new(NAME, HELP);
         let (own, raised) = (self.0.member_id(), self.0.alarms());
-        // This master's are there also while nothing is wrong: a rule about them can be tried.
-        let mut shown = BTreeSet::from(Alarm::ALL.map(|alarm| (own, alarm)));
-        shown.extend(raised.iter().copied());
-        for (member, alarm) in shown {
+        // Always export this master's series, also with value 0, so that alert rules can be tested.
+        let mut presented = BTreeSet::from(Alarm::ALL.map(|alarm| (own, alarm)));
+        presented.extend(raised.iter().copied());
+        for (member, alarm) in presented {
             let value = u8::from(raised.contains(&(member, alarm)));
             let labels = [("alarm_type", alarm.as_str()), ("server_id", &id_text(member))];
             family.add(&labels, value.into());
@@ -48,28 +47,28 @@ impl Metrics for Figures {
     }
 }
 
-/// Records an Event after each comparison that finds another state at this master, member `own`,
-/// than at most, or where nobody can say who is right.
+/// Records an Event after each consistency check in which this master (member `own`) differs from the
+/// majority, or in which there is no majority.
 pub fn report(
-    found: watch::Receiver<Vec<Consistency>>,
+    results: watch::Receiver<Vec<Consistency>>,
     own: u64,
     node: &str,
     recorder: Recorder,
     tasks: &Tasks,
 ) {
-    // Events about a Node carry its name as the uid, as the kubelet's do.
+    // Like the kubelet, use the Node's name as the UID of the involved object.
     let (name, uid) = (Some(node.to_owned()), Some(node.to_owned()));
     let metadata = ObjectMeta { name, uid, ..ObjectMeta::default() };
     let node = reference_to(&Node { metadata, ..Node::default() });
     tasks.spawn_loop("alarms", RESTART, move || {
-        let (mut found, node, recorder) = (found.clone(), node.clone(), recorder.clone());
+        let (mut results, node, recorder) = (results.clone(), node.clone(), recorder.clone());
         async move {
             loop {
-                found.changed().await?;
-                tokio::time::sleep(COMPARISON).await;
+                results.changed().await?;
+                tokio::time::sleep(CONSISTENCY_CHECK_DELAY).await;
                 let differs = |one: &Consistency| one.id == own && one.agrees == Some(false);
-                let is_other = found.borrow_and_update().iter().any(differs);
-                if is_other {
+                let is_inconsistent = results.borrow_and_update().iter().any(differs);
+                if is_inconsistent {
                     recorder.event(&node, EventType::Warning, REASON, MESSAGE);
                 }
             }
@@ -86,15 +85,15 @@ mod tests {
     use crate::store::{Config, Keyspace, Op, Txn};
 
     #[tokio::test]
-    async fn metrics_say_of_each_alarm_whether_it_is_raised() {
+    async fn metrics_report_each_alarm() {
         let (dir, tasks) = (tempfile::tempdir().unwrap(), Tasks::new());
         let full = Config { disk_free_bytes_min: u64::MAX / 2, ..Config::new(dir.path()) };
         let store = Store::open(full, &tasks).await.unwrap();
-        // The disk is looked at before a write.
-        let refused = store.txn(Txn::new(Keyspace::Internal).then(Op::put("a", "1"))).await;
-        assert!(refused.is_err());
+        // Free space is checked before a write.
+        let rejected = store.txn(Txn::new(Keyspace::Internal).then(Op::put("a", "1"))).await;
+        assert!(rejected.is_err());
         let mut text = String::new();
-        Figures(store).write(&mut text);
+        AlarmMetrics(store).write(&mut text);
         let name = "etcd_debugging_server_alarms";
         for (alarm, value) in [("NOSPACE", 1), ("CORRUPT", 0)] {
             let labels = format!("alarm_type=\"{alarm}\",server_id=\"0000000000000001\"");
@@ -105,24 +104,24 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_master_reports_another_state_and_not_what_only_looked_like_one() {
+    async fn only_a_lasting_mismatch_records_an_event() {
         let (server, tasks) = (FakeServer::new(SystemClock::shared()), Tasks::new());
         let recorder =
             Recorder::new(server.client(), SystemClock::shared(), &tasks, "clusterd", "m1");
-        let (tell, found) = watch::channel(Vec::new());
-        report(found, 1, "m1", recorder, &tasks);
+        let (sender, results) = watch::channel(Vec::new());
+        report(results, 1, "m1", recorder, &tasks);
         let events = || server.all(&Gvr::new("", "v1", "events"));
         let compared = |index: u64, same: bool| {
-            tell.send_replace(vec![Consistency { id: 1, index, agrees: Some(same) }]);
+            sender.send_replace(vec![Consistency { id: 1, index, agrees: Some(same) }]);
         };
-        // Two masters had spoken, then the third.
+        // A mismatch after two reports is resolved by the third.
         compared(5, false);
-        tokio::time::sleep(COMPARISON / 2).await;
+        tokio::time::sleep(CONSISTENCY_CHECK_DELAY / 2).await;
         compared(5, true);
-        tokio::time::sleep(COMPARISON * 2).await;
+        tokio::time::sleep(CONSISTENCY_CHECK_DELAY * 2).await;
         assert!(events().is_empty());
         compared(6, false);
-        tokio::time::sleep(COMPARISON * 2).await;
+        tokio::time::sleep(CONSISTENCY_CHECK_DELAY * 2).await;
         let events = events();
         assert_eq!(events[0]["reason"], REASON);
         assert_eq!(events[0]["involvedObject"]["name"], "m1");

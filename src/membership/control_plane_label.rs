@@ -13,8 +13,8 @@ use crate::stdx::tasks::{RESTART, Tasks};
 /// Its value is empty, as with kubeadm.
 const LABEL: &str = "node-role.kubernetes.io/control-plane";
 
-/// Adds the label whenever the Node `name` lacks it. A value that an administrator has set stays.
-pub fn keep(name: String, nodes: Informer<Node>, client: SharedClient, tasks: &Tasks) {
+/// Adds the label whenever the Node `name` lacks it. A value set by an administrator is preserved.
+pub fn spawn(name: String, nodes: Informer<Node>, client: SharedClient, tasks: &Tasks) {
     tasks.spawn_loop("control-plane label", RESTART, move || {
         run(name.clone(), nodes.clone(), client.clone())
     });
@@ -24,8 +24,8 @@ async fn run(name: String, nodes: Informer<Node>, client: SharedClient) -> anyho
     let target = Target::object(&Node::gvr(), "", &name);
     let (notify, mut changes) = watch::channel(());
     let own = name.clone();
-    let _subscription = nodes.subscribe(move |notice| {
-        if notice.new.is_some_and(|node| node.name() == own) {
+    let _subscription = nodes.subscribe(move |event| {
+        if event.new.is_some_and(|node| node.name() == own) {
             notify.send_replace(());
         }
     });
@@ -53,7 +53,7 @@ mod tests {
         }
         let before = server.revision();
         let nodes: Informer<Node> = Informers::new(server.client(), &tasks).of();
-        keep("master".to_owned(), nodes.clone(), server.client(), &tasks);
+        spawn("master".to_owned(), nodes.clone(), server.client(), &tasks);
         tokio::time::sleep(std::time::Duration::from_secs(60)).await;
         assert_eq!(nodes.get("", "master").unwrap().label(LABEL), Some(""));
         assert_eq!(server.revision(), before + 1);

@@ -1,8 +1,8 @@
-//! Where the cluster's masters are, as the EndpointSlice `default/kubernetes` says it.
+//! Discovers the masters from the EndpointSlice `default/kubernetes`.
 //!
-//! Why that object: the masters keep it complete for the Service `kubernetes`, and every node reads
-//! EndpointSlices anyway. Who is here follows: the agents' clients, the tunnels of all nodes, and the
-//! administrator's kubeconfig.
+//! The masters maintain that slice for the `kubernetes` Service, and every node watches EndpointSlices
+//! anyway. The result drives the agents' clients, the tunnels of all nodes and the administrator's
+//! kubeconfig.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -18,34 +18,34 @@ use crate::stdx::tasks::{RESTART, Tasks};
 pub const SLICE: (&str, &str) = ("default", "kubernetes");
 
 /// The masters' URLs, sorted; empty until they are known.
-pub type Known = watch::Receiver<Vec<String>>;
+pub type MasterUrls = watch::Receiver<Vec<String>>;
 
-/// A copy of the slice alone, for a master; nodes read all slices anyway.
-pub fn slice(client: SharedClient, tasks: &Tasks) -> Informer<EndpointSlice> {
+/// Starts an informer for only this slice. Masters use it; nodes already watch all slices.
+pub fn slice_informer(client: SharedClient, tasks: &Tasks) -> Informer<EndpointSlice> {
     let (namespace, name) = SLICE;
     Informer::start(tasks, client, namespace, "", &format!("metadata.name={name}"))
 }
 
-/// Follows the slice among those of `slices`; the master `own` is left out.
-pub fn follow(slices: Informer<EndpointSlice>, own: &str, tasks: &Tasks) -> Known {
-    let (tell, known) = watch::channel(Vec::new());
-    let (tell, own) = (Arc::new(tell), own.to_owned());
+/// Publishes the URLs in the slice whenever it changes, except `own`.
+pub fn watch_masters(slices: Informer<EndpointSlice>, own: &str, tasks: &Tasks) -> MasterUrls {
+    let (sender, known) = watch::channel(Vec::new());
+    let (sender, own) = (Arc::new(sender), own.to_owned());
     tasks.spawn("API servers", RESTART, move |stop| {
-        let (slices, tell, own) = (slices.clone(), tell.clone(), own.clone());
+        let (slices, sender, own) = (slices.clone(), sender.clone(), own.clone());
         async move {
-            let _subscription = slices.subscribe(move |notice| {
-                let Some(slice) = notice.new else { return };
+            let _subscription = slices.subscribe(move |event| {
+                let Some(slice) = event.new else { return };
                 if (slice.namespace(), slice.name()) != SLICE {
                     return;
                 }
                 let mut urls = urls(slice);
-                // That there is no master at all helps nobody to find one.
+                // Ignore an empty slice: the previous list is more useful than none.
                 if !urls.is_empty() {
                     urls.retain(|url| *url != own);
-                    tell.send_if_modified(|known| {
-                        let is_news = *known != urls;
+                    sender.send_if_modified(|known| {
+                        let changed = *known != urls;
                         *known = urls;
-                        is_news
+                        changed
                     });
                 }
             });
@@ -91,12 +91,12 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_slice_says_who_is_there_and_an_empty_one_says_nothing() {
+    async fn ready_endpoints_are_published_and_an_empty_slice_is_ignored() {
         let tasks = Tasks::new();
         let slices = Informer::detached();
         slices.upsert(slice("kubernetes", 1, &[("10.0.0.2", true), ("10.0.0.1", true)]));
-        let mut known = follow(slices.clone(), "", &tasks);
-        let mut others = follow(slices.clone(), "https://10.0.0.3:7443", &tasks);
+        let mut known = watch_masters(slices.clone(), "", &tasks);
+        let mut others = watch_masters(slices.clone(), "https://10.0.0.3:7443", &tasks);
         others.wait_for(|others| others.len() == 2).await.unwrap();
         let all = known.wait_for(|known| !known.is_empty()).await.unwrap().clone();
         assert_eq!(all, ["https://10.0.0.1:7443", "https://10.0.0.2:7443"]);

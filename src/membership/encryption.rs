@@ -1,8 +1,8 @@
-//! Encryption at rest across the masters, and `clusterd encryption`.
+//! Coordinates the rotation of encryption-at-rest keys across masters.
 //!
-//! Each master has keys of its own, which never leave it. Why a rotation is an order in the store
-//! and not a call to each: it reaches also the master that is off, when it comes back; and each says
-//! there how far it is, so that one answer tells of all.
+//! Each master has its own keys, which never leave it. A rotation request is written to the store instead
+//! of being sent to each master, so it also reaches a master that is offline. Masters report their
+//! progress in the store too, so any of them can return the status of all.
 
 use async_trait::async_trait;
 use http::Method;
@@ -18,60 +18,62 @@ use crate::stdx::ids;
 use crate::stdx::tasks::{RESTART, Tasks};
 use crate::store::{self, Encryption, KeyRange, Keyspace, Op, Store, Txn};
 
-/// Where masters are told to rotate, and say how they stand.
+/// The path of [`EncryptionEndpoint`].
 pub const PATH: &str = "/clusterd/v1/encryption";
-/// The last order to rotate: any text that was never there.
-const ORDER: &str = "encryption/order";
-/// Begins the masters' reports.
-const MASTERS: &str = "encryption/masters/";
+/// Key of the latest rotation request. The value is a unique ID.
+const REQUEST_KEY: &str = "encryption/order";
+/// Key prefix of the masters' reports.
+const REPORT_PREFIX: &str = "encryption/masters/";
 
-/// What a master reports.
+/// The encryption status of one master.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Report {
-    /// The name of its machine.
+    /// The master's node name.
     pub name: String,
-    /// The order that it has followed.
+    /// The ID of the last rotation request that it has executed.
     pub order: String,
-    /// The id of the key for new rows.
+    /// The ID of the key that encrypts new rows.
     pub key: String,
-    /// When that was made.
+    /// When that key was created (RFC 3339).
     pub since: String,
-    /// Whether no row needs an older one.
+    /// Whether all rows have been re-encrypted with that key.
     pub settled: bool,
 }
 
-fn text(store: &Store, key: &str) -> String {
+fn read_value(store: &Store, key: &str) -> String {
     let entry = store.view(Keyspace::Internal).get(key.as_bytes());
     entry.map(|entry| String::from_utf8_lossy(&entry.value).into_owned()).unwrap_or_default()
 }
 
-/// Follows orders to rotate, and reports, until `tasks` stop. `member` tells this master from the
-/// others, `name` is for people.
-pub fn follow(store: &Store, member: &str, name: &str, tasks: &Tasks) {
-    let (store, place, name) = (store.clone(), format!("{MASTERS}{member}"), name.to_owned());
+/// Executes rotation requests and reports this master's status until `tasks` stop. `member` is the
+/// master's member ID; `name` is only displayed.
+pub fn spawn_key_rotator(store: &Store, member: &str, name: &str, tasks: &Tasks) {
+    let (store, report_key, name) =
+        (store.clone(), format!("{REPORT_PREFIX}{member}"), name.to_owned());
     tasks.spawn_loop("encryption", RESTART, move || {
-        let (store, place, name) = (store.clone(), place.clone(), name.clone());
+        let (store, report_key, name) = (store.clone(), report_key.clone(), name.clone());
         async move {
-            // The watch first: an order that comes now is seen twice, not never.
-            let mut orders = store.watch(Keyspace::Internal, KeyRange::key(ORDER), 0)?;
+            // Watch before reading, so that a concurrent request is seen twice rather than missed.
+            let mut requests = store.watch(Keyspace::Internal, KeyRange::key(REQUEST_KEY), 0)?;
             let mut state = store.encryption();
             loop {
                 let now = state.wait_for(Option::is_some).await?.clone();
-                let known = serde_json::from_str::<Report>(&text(&store, &place)).ok();
-                let order = text(&store, ORDER);
-                // One that reports for the first time has a key younger than any order.
-                if known.as_ref().is_some_and(|known| known.order != order) {
-                    tracing::info!("the store gets a new key");
+                let previous =
+                    serde_json::from_str::<Report>(&read_value(&store, &report_key)).ok();
+                let order = read_value(&store, REQUEST_KEY);
+                // A master that has never reported has a key that is newer than any request.
+                if previous.as_ref().is_some_and(|previous| previous.order != order) {
+                    tracing::info!("rotating the encryption key");
                     store.rotate_key().await?;
                     let now = state.borrow_and_update().clone();
-                    report(&store, &place, &name, order, &now).await?;
+                    report(&store, &report_key, &name, order, &now).await?;
                     continue;
                 }
-                report(&store, &place, &name, order, &now).await?;
+                report(&store, &report_key, &name, order, &now).await?;
                 tokio::select! {
                     changed = state.changed() => changed?,
-                    event = orders.next() => {
+                    event = requests.next() => {
                         event.ok_or(store::Error::Closed)??;
                     }
                 }
@@ -80,10 +82,10 @@ pub fn follow(store: &Store, member: &str, name: &str, tasks: &Tasks) {
     });
 }
 
-/// Writes a report that says something new.
+/// Writes this master's report if it has changed.
 async fn report(
     store: &Store,
-    place: &str,
+    report_key: &str,
     name: &str,
     order: String,
     now: &Option<Encryption>,
@@ -97,39 +99,39 @@ async fn report(
         settled: now.is_settled(),
     };
     let new = serde_json::to_string(&report)?;
-    if text(store, place) != new {
-        store.txn(Txn::new(Keyspace::Internal).then(Op::put(place.to_owned(), new))).await?;
+    if read_value(store, report_key) != new {
+        store.txn(Txn::new(Keyspace::Internal).then(Op::put(report_key.to_owned(), new))).await?;
     }
     Ok(())
 }
 
-/// GET: how all masters stand. POST: they shall rotate.
-pub struct Door(pub Store);
+/// GET returns the status of all masters. POST requests a rotation first.
+pub struct EncryptionEndpoint(pub Store);
 
 #[async_trait]
-impl Endpoint for Door {
-    async fn answer(&self, question: Question) -> Result<Value> {
+impl Endpoint for EncryptionEndpoint {
+    async fn answer(&self, request: Question) -> Result<Value> {
         let store = &self.0;
-        match question.method {
+        match request.method {
             Method::GET => {}
             Method::POST => {
-                let order = Txn::new(Keyspace::Internal).then(Op::put(ORDER, ids::uid()));
+                let order = Txn::new(Keyspace::Internal).then(Op::put(REQUEST_KEY, ids::uid()));
                 store.txn(order).await.map_err(failure)?;
             }
-            _ => return Err(question.unknown_method()),
+            _ => return Err(request.unknown_method()),
         }
         let view = store.linearizable_view(Keyspace::Internal).await.map_err(failure)?;
-        let range = KeyRange::prefix(MASTERS);
+        let range = KeyRange::prefix(REPORT_PREFIX);
         let members = store.members();
         let is_member = |entry: &std::sync::Arc<store::Entry>| {
-            let id = std::str::from_utf8(&entry.key[MASTERS.len()..]).ok().and_then(parse_id);
+            let id = std::str::from_utf8(&entry.key[REPORT_PREFIX.len()..]).ok().and_then(parse_id);
             id.is_some_and(|id| members.contains(id))
         };
         let reports = view.range(&range, None).filter(is_member);
         let reports = reports.map(|entry| serde_json::from_slice(&entry.value));
         let reports: Vec<Report> =
             reports.collect::<std::result::Result<_, _>>().map_err(Status::internal)?;
-        Ok(json!({"order": text(store, ORDER), "masters": reports}))
+        Ok(json!({"order": read_value(store, REQUEST_KEY), "masters": reports}))
     }
 }
 
@@ -139,7 +141,7 @@ mod tests {
     use crate::api::pki::member::id_text;
     use std::sync::Arc;
 
-    fn question(method: Method) -> Question {
+    fn request(method: Method) -> Question {
         Question {
             method,
             user: Arc::default(),
@@ -150,22 +152,23 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_order_gives_every_master_a_new_key_once() {
+    async fn a_rotation_request_rotates_the_key_once() {
         let dir = tempfile::tempdir().unwrap();
         let tasks = Tasks::new();
         let config = store::Config { ballast_bytes: 0, ..store::Config::new(dir.path()) };
         let store = Store::open(config, &tasks).await.unwrap();
         let key = |store: &Store| store.encryption().borrow().as_ref().unwrap().key.clone();
         let first = key(&store);
-        follow(&store, &id_text(1), "alpha", &tasks);
+        spawn_key_rotator(&store, &id_text(1), "alpha", &tasks);
         let reported = async |wanted: &str| {
             let mut watcher =
-                store.watch(Keyspace::Internal, KeyRange::prefix(MASTERS), 0).unwrap();
+                store.watch(Keyspace::Internal, KeyRange::prefix(REPORT_PREFIX), 0).unwrap();
             loop {
-                let answer = Door(store.clone()).answer(question(Method::GET)).await.unwrap();
-                let mut text = answer["masters"].to_string();
-                let report = &answer["masters"][0];
-                if report["order"] == answer["order"] && report["settled"] == true {
+                let response =
+                    EncryptionEndpoint(store.clone()).answer(request(Method::GET)).await.unwrap();
+                let mut text = response["masters"].to_string();
+                let report = &response["masters"][0];
+                if report["order"] == response["order"] && report["settled"] == true {
                     text += " settled";
                 }
                 if text.contains(wanted) {
@@ -175,15 +178,15 @@ mod tests {
             }
         };
         assert!(reported(" settled").await.contains(&first));
-        Door(store.clone()).answer(question(Method::POST)).await.unwrap();
-        let order = text(&store, ORDER);
+        EncryptionEndpoint(store.clone()).answer(request(Method::POST)).await.unwrap();
+        let order = read_value(&store, REQUEST_KEY);
         store.encryption().wait_for(|now| now.as_ref().unwrap().key != first).await.unwrap();
         let second = key(&store);
         let settled = reported(&second).await;
         assert!(!settled.contains(&first));
         reported(" settled").await;
-        assert_eq!((key(&store), text(&store, ORDER)), (second, order));
-        assert!(Door(store.clone()).answer(question(Method::DELETE)).await.is_err());
+        assert_eq!((key(&store), read_value(&store, REQUEST_KEY)), (second, order));
+        assert!(EncryptionEndpoint(store.clone()).answer(request(Method::DELETE)).await.is_err());
         tasks.shutdown().await;
     }
 }

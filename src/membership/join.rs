@@ -1,9 +1,8 @@
-//! The way into a cluster that runs, from the new master's side.
+//! The client side of joining a cluster as a master.
 //!
-//! As for an agent the other side proves itself first (the token names the hash of its CA). Then it
-//! is told who comes, and answers with all that makes a master: the cluster's keys, its settings and
-//! where the others are. Why one answer that is kept whole until the end: a process that dies on the
-//! way goes on from it, and needs neither the token nor the master it asked again.
+//! As with agents, the server is authenticated first, by the CA hash in the token. The response contains
+//! everything that a master needs: the cluster's keys, settings and member addresses. It is persisted
+//! until the join has finished, so a restart needs neither the token nor the server again.
 
 use std::collections::BTreeMap;
 
@@ -14,58 +13,55 @@ use http_body_util::Full;
 use serde::{Deserialize, Serialize};
 
 use super::endpoints::join::JOIN;
-use crate::api::masters::records::{Record, Records};
+use crate::api::masters::records::{MemberRecord, MemberRecords};
 use crate::api::pki::Shared;
 use crate::api::pki::member::{id_text, parse_id};
-use crate::membership::agent::join::ask;
+use crate::membership::agent::join::with_token_client;
 use crate::membership::token::JoinToken;
 use crate::object::Value;
 
-/// Who wants to become a master.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Application {
-    /// The number it has given itself.
+pub struct JoinRequest {
+    /// The member ID that the new master has generated.
     pub id: String,
-    /// Its name and address.
     #[serde(flatten)]
-    pub record: Record,
+    pub record: MemberRecord,
 }
 
-/// What makes it one. A secret.
+/// Contains the cluster's private keys.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Admission {
-    /// The cluster's id.
+pub struct JoinResponse {
     pub cluster_id: String,
-    /// Its authorities and the key of its tokens.
+    /// The CAs and the service account signing key.
     pub keys: Shared,
-    /// What is the same on all its machines.
+    /// The cluster settings.
     pub settings: Value,
-    /// The masters that there are.
-    pub members: BTreeMap<String, Record>,
+    /// The current members by ID.
+    pub members: BTreeMap<String, MemberRecord>,
 }
 
-impl Admission {
-    /// The masters by their numbers.
-    pub fn records(&self) -> Records {
+impl JoinResponse {
+    /// Returns the members with parsed IDs.
+    pub fn records(&self) -> MemberRecords {
         let members = self.members.iter();
         members.filter_map(|(id, record)| Some((parse_id(id)?, record.clone()))).collect()
     }
 }
 
-/// Asks to be let in; waits for a master as long as none answers.
-pub async fn apply(
+/// Sends the join request, retrying while the server is unreachable.
+pub async fn request(
     server: &str,
     token: &JoinToken,
     id: u64,
-    record: &Record,
-) -> anyhow::Result<Admission> {
-    let application = Application { id: id_text(id), record: record.clone() };
-    let mut application = serde_json::to_value(application)?;
-    application["supports"] = crate::stdx::format::SUPPORTED.into();
-    let body = Bytes::from(serde_json::to_vec(&application)?);
+    record: &MemberRecord,
+) -> anyhow::Result<JoinResponse> {
+    let join_request = JoinRequest { id: id_text(id), record: record.clone() };
+    let mut join_request = serde_json::to_value(join_request)?;
+    join_request["supports"] = crate::stdx::format::SUPPORTED.into();
+    let body = Bytes::from(serde_json::to_vec(&join_request)?);
     let servers = [server.to_owned()];
-    let answer = ask(&servers, token, async |http| {
+    let response = with_token_client(&servers, token, async |http| {
         let request = Request::builder()
             .method(Method::POST)
             .uri(JOIN)
@@ -73,6 +69,6 @@ pub async fn apply(
             .body(Full::new(body.clone()))?;
         Ok(http.call(request).await?)
     });
-    let (answer, _) = answer.await?;
-    serde_json::from_slice(&answer).context("the master's answer")
+    let (response, _) = response.await?;
+    serde_json::from_slice(&response).context("invalid join response")
 }

@@ -1,9 +1,7 @@
-//! Runs what only the leader runs: starts it when this master has taken over, stops it when it leads
-//! no more.
+//! Starts the leader-only components when this master becomes leader, and stops them when it steps down.
 //!
-//! Why the store's own leadership and no lease: there is one truth about who leads, it is known in
-//! the same moment on all masters, and every write names the term that it belongs to. What a stopped
-//! component still has under way comes too late, and changes nothing.
+//! This uses Raft leadership instead of a Lease, so there is a single source of truth. Every write
+//! carries its term, so in-flight writes of a former leader are rejected.
 
 use std::sync::Arc;
 
@@ -13,16 +11,16 @@ use tokio::sync::watch;
 use crate::stdx::tasks::{RESTART, Tasks};
 use crate::store::Leadership;
 
-/// Starts the leader's components for a term, under these tasks.
+/// Starts the leader's components for a term, in the given task group.
 pub type Start = Arc<dyn Fn(u64, Tasks) -> BoxFuture<'static, anyhow::Result<()>> + Send + Sync>;
 
-/// The term in which this master leads, if it does.
+/// Returns the current term if this master is the leader.
 fn own_term(leadership: &Leadership) -> Option<u64> {
     leadership.is_self.then_some(leadership.term)
 }
 
-/// Follows the leadership for as long as `tasks` run.
-pub fn follow(leadership: watch::Receiver<Leadership>, tasks: &Tasks, start: Start) {
+/// Reacts to leadership changes until `tasks` stop.
+pub fn spawn(leadership: watch::Receiver<Leadership>, tasks: &Tasks, start: Start) {
     let parent = tasks.clone();
     tasks.spawn("leadership", RESTART, move |stop| {
         let (mut leadership, start, parent) = (leadership.clone(), start.clone(), parent.clone());
@@ -36,16 +34,16 @@ pub fn follow(leadership: watch::Receiver<Leadership>, tasks: &Tasks, start: Sta
                     }
                     continue;
                 };
-                tracing::info!(term, "this master leads");
+                tracing::info!(term, "became leader, starting controllers");
                 let group = parent.child();
-                let led = async {
+                let running = async {
                     start(term, group.clone()).await?;
                     std::future::pending::<anyhow::Result<()>>().await
                 };
                 let end = tokio::select! {
-                    end = led => end,
-                    over = leadership.wait_for(|now| own_term(now) != Some(term)) => {
-                        over.map(drop).map_err(Into::into)
+                    end = running => end,
+                    stepped_down = leadership.wait_for(|now| own_term(now) != Some(term)) => {
+                        stepped_down.map(drop).map_err(Into::into)
                     }
                     () = stop.cancelled() => Ok(()),
                 };
@@ -54,7 +52,7 @@ pub fn follow(leadership: watch::Receiver<Leadership>, tasks: &Tasks, start: Sta
                     return Ok(());
                 }
                 end?;
-                tracing::info!(term, "this master does not lead any more");
+                tracing::info!(term, "lost leadership, stopped controllers");
             }
         }
     });
@@ -66,43 +64,43 @@ mod tests {
     use tokio::sync::mpsc;
 
     #[tokio::test(start_paused = true)]
-    async fn components_live_for_one_term_of_this_master() {
+    async fn leader_components_restart_with_each_term() {
         let tasks = Tasks::new();
-        let (lead, leadership) = watch::channel(Leadership::default());
-        let (tell, mut told) = mpsc::unbounded_channel();
+        let (leadership_tx, leadership) = watch::channel(Leadership::default());
+        let (sender, mut events) = mpsc::unbounded_channel();
         let start: Start = Arc::new(move |term, group: Tasks| {
-            let tell = tell.clone();
+            let sender = sender.clone();
             Box::pin(async move {
-                tell.send((term, "starts")).unwrap();
-                anyhow::ensure!(term != 4, "not the first time");
+                sender.send((term, "starts")).unwrap();
+                anyhow::ensure!(term != 4, "simulated start failure");
                 group.spawn("component", RESTART, move |stop| {
-                    let tell = tell.clone();
+                    let sender = sender.clone();
                     async move {
                         stop.cancelled().await;
-                        tell.send((term, "ends")).unwrap();
+                        sender.send((term, "ends")).unwrap();
                         Ok(())
                     }
                 });
-                // It must not hinder the end that others of its group still start.
+                // A start that never finishes must not block the shutdown of its group.
                 if term == 3 { std::future::pending().await } else { Ok(()) }
             })
         });
-        follow(leadership, &tasks, start);
+        spawn(leadership, &tasks, start);
         let now = |term, is_self| Leadership { leader_id: Some(1), term, is_self };
         for (term, is_self) in [(1, false), (2, true)] {
-            lead.send(now(term, is_self)).unwrap();
+            leadership_tx.send(now(term, is_self)).unwrap();
         }
-        assert_eq!(told.recv().await, Some((2, "starts")));
-        lead.send(now(3, true)).unwrap();
-        assert_eq!(told.recv().await, Some((2, "ends")));
-        assert_eq!(told.recv().await, Some((3, "starts")));
-        lead.send(now(4, true)).unwrap();
-        assert_eq!(told.recv().await, Some((3, "ends")));
-        assert_eq!(told.recv().await, Some((4, "starts")));
-        assert_eq!(told.recv().await, Some((4, "starts")), "a failed start is tried again");
-        lead.send(now(5, true)).unwrap();
-        while told.recv().await != Some((5, "starts")) {}
+        assert_eq!(events.recv().await, Some((2, "starts")));
+        leadership_tx.send(now(3, true)).unwrap();
+        assert_eq!(events.recv().await, Some((2, "ends")));
+        assert_eq!(events.recv().await, Some((3, "starts")));
+        leadership_tx.send(now(4, true)).unwrap();
+        assert_eq!(events.recv().await, Some((3, "ends")));
+        assert_eq!(events.recv().await, Some((4, "starts")));
+        assert_eq!(events.recv().await, Some((4, "starts")), "a failed start is retried");
+        leadership_tx.send(now(5, true)).unwrap();
+        while events.recv().await != Some((5, "starts")) {}
         tasks.shutdown().await;
-        assert_eq!(told.recv().await, Some((5, "ends")));
+        assert_eq!(events.recv().await, Some((5, "ends")));
     }
 }

@@ -1,47 +1,39 @@
-//! What a data directory says about its master: which member it is, of which cluster.
+//! Determines at startup which member of which cluster a master is: it loads that from the data directory
+//! (see [`crate::api::masters::files`]), creates a cluster, or joins one.
 //!
-//! | file | what it says |
-//! |---|---|
-//! | `member-id` | this master's number among the cluster's, minted once |
-//! | `next-member-id` | the one that it asks for, after it has lost its store |
-//! | `cluster-id` | the cluster |
-//! | `former-cluster-ids` | those that it went on from, after a loss: their masters are told |
-//! | `joining.json` | what another master sent, until there is a store |
-//! | `cluster.json` | the settings of a cluster that was joined: they beat the flags' defaults |
+//! Each file is written before its content is used, so a restart after a crash at any step resumes from
+//! what is on disk.
 //!
-//! Why each is written before it is used: a process may end between any two steps, and the next one
-//! goes on from what it finds.
-//!
-//! Why a cluster's directory without a store founds nothing: agents would take the empty cluster
-//! for theirs, by its keys, and stop every pod.
+//! A directory that belongs to a cluster but has no store never starts a new cluster. Agents would trust
+//! the empty cluster, because its keys are the same, and stop every pod.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 
-use super::addresses::Book;
-use super::join::{self, Admission};
+use super::addresses::AddressBook;
+use super::join::{self, JoinResponse};
 use crate::api::masters::files::{
-    CLUSTER, JOINING, MEMBER, NEXT_MEMBER, SETTINGS, STORE, cluster_id, forget_masters, former,
-    has_store, if_there, member_id, number,
+    CLUSTER, JOINING, MEMBER, NEXT_MEMBER, SETTINGS, STORE, cluster_id, former_clusters, has_store,
+    ignore_not_found, member_id, read_or_generate_id, remove_peer_state,
 };
-use crate::api::masters::records::Record;
+use crate::api::masters::records::MemberRecord;
 use crate::api::pki::pin::pin_of;
 use crate::api::pki::{read_secret, write_secret};
 use crate::membership::agent::identity::read_token;
 use crate::membership::token::JoinToken;
 use crate::object::Value;
 
-/// Whose data directory it is.
-pub struct Home {
-    /// This master's number.
+/// The identity of a master, as recorded in its data directory.
+pub struct MemberState {
+    /// The Raft member ID.
     pub member: u64,
-    /// The cluster's id.
+    /// The cluster ID.
     pub cluster: String,
-    /// The ids of those that it went on from.
-    pub former: BTreeSet<String>,
-    /// It has been let in and has no store yet.
+    /// The IDs of the clusters that this one has superseded.
+    pub former_clusters: BTreeSet<String>,
+    /// The join was accepted, but the store has not been created yet.
     pub joining: bool,
     /// The settings of a cluster that was joined or restored.
     pub settings: Option<Value>,
@@ -57,101 +49,101 @@ pub struct Options {
     pub token_file: Option<PathBuf>,
 }
 
-impl Home {
-    /// Reads who this master is. The first time it founds a cluster, or, with `--join`, asks one to
-    /// let it in. The options take over the settings of a cluster that was joined.
-    pub async fn open(options: &Options, own: &Record) -> anyhow::Result<Self> {
+impl MemberState {
+    /// Loads the master's identity. On the first start it creates a cluster or, with `--join`, joins one.
+    pub async fn open(options: &Options, own: &MemberRecord) -> anyhow::Result<Self> {
         let dir = options.data_dir.clone();
         let has_store = has_store(&dir)?;
-        let begun = read_secret(&dir.join(JOINING))?;
+        let pending = read_secret(&dir.join(JOINING))?;
         let mut joining = pending.is_some();
-        if let Some(text) = begun {
+        if let Some(text) = pending {
             install(&dir, &serde_json::from_str(&text).context(JOINING)?)?;
         } else if let Some(url) = options.join.clone() {
             let token = read_token(options.token_file.as_deref());
             if has_store {
-                // The file of a token that has done its duty may be gone.
+                // The token file may have been deleted after the join.
                 let token = token.ok().flatten().and_then(|text| JoinToken::parse(&text).ok());
                 token.map_or(Ok(()), |token| check_cluster(&dir, &token))?;
             } else {
-                enter(&dir, &url, token, own).await?;
+                join_cluster(&dir, &url, token, own).await?;
                 joining = true;
             }
         } else if !has_store {
-            check_new(&dir)?;
+            check_store_not_lost(&dir)?;
         }
         let settings = read_secret(&dir.join(SETTINGS))?.map(|text| serde_json::from_str(&text));
         let settings = settings.transpose().context(SETTINGS)?;
-        let (member, cluster, former) = (member_id(&dir)?, cluster_id(&dir)?, former(&dir)?);
-        Ok(Self { member, cluster, former, joining, settings, dir })
+        let (member, cluster, former_clusters) =
+            (member_id(&dir)?, cluster_id(&dir)?, former_clusters(&dir)?);
+        Ok(Self { member, cluster, former_clusters, joining, settings, dir })
     }
 
-    /// The store is there, and knows by itself that it waits for the cluster's state. Whoever moves
-    /// it away from now on comes as a new master.
-    pub fn begun(&self) -> anyhow::Result<()> {
-        Ok(if_there(std::fs::remove_file(self.dir.join(JOINING)))?)
+    /// Removes the join response once the store exists; the store itself remembers that it awaits a
+    /// snapshot. If the store is lost after this, the master has to join as a new member.
+    pub fn finish_join(&self) -> anyhow::Result<()> {
+        Ok(ignore_not_found(std::fs::remove_file(self.dir.join(JOINING)))?)
     }
 }
 
-/// Before a cluster is founded: the directory must not be that of a master that has lost its store.
-/// Keys alone may be there; whoever brings a CA of their own puts it there first.
-fn check_new(dir: &Path) -> anyhow::Result<()> {
+/// Refuses to create a cluster in the directory of a master that has lost its store. A directory with
+/// only keys is accepted, so that users can provide their own CA.
+fn check_store_not_lost(dir: &Path) -> anyhow::Result<()> {
     anyhow::ensure!(
         !(dir.join(CLUSTER).exists() && dir.join("pki").exists()),
-        "{} belongs to a cluster, but its store is missing: {} is empty or not there. An empty \
-         cluster would stop all pods, so none is founded. Mount the disk or put the folder back; \
-         or restore a snapshot (`clusterd snapshot restore`); or join the other masters anew \
-         (--join URL --token-file FILE). For a new cluster `clusterd uninstall` this one first",
+        "{} belongs to a cluster, but its store is missing: {} is empty or absent. Refusing to \
+         create an empty cluster, which would stop all pods. Mount the disk or put the directory \
+         back, restore a snapshot (`clusterd snapshot restore`), or rejoin the other masters \
+         (--join URL --token-file FILE). To create a new cluster, run `clusterd uninstall` first",
         dir.display(),
         dir.join(STORE).display()
     );
     Ok(())
 }
 
-/// Asks the cluster behind `url` to let this master in; later starts need neither it nor the token.
-async fn enter(
+/// Joins the cluster at `url`. Later starts need neither the URL nor the token.
+async fn join_cluster(
     dir: &Path,
     url: &str,
     token: anyhow::Result<Option<String>>,
-    own: &Record,
+    own: &MemberRecord,
 ) -> anyhow::Result<()> {
     if dir.join(CLUSTER).exists() {
         let store = dir.join(STORE);
-        tracing::warn!("no store in {}: this master joins as a new one", store.display());
+        tracing::warn!(path = %store.display(), "store is missing, joining as a new member");
     }
     let token = token?.context(
-        "--join needs a token for masters, by --token-file or $CLUSTERD_TOKEN (make one on a \
+        "--join requires a master token in --token-file or $CLUSTERD_TOKEN (create one on a \
          master: clusterd token create --master)",
     )?;
     let token = JoinToken::parse(&token).map_err(anyhow::Error::msg)?;
     check_cluster(dir, &token)?;
-    let id = applicant(dir)?;
-    tracing::info!("joining {url} as master {}", own.name);
-    let admission = join::apply(url, &token, id, own).await?;
-    forget_masters(dir)?;
-    write_secret(&dir.join(JOINING), &serde_json::to_string(&admission)?)?;
-    install(dir, &admission)
+    let id = joining_member_id(dir)?;
+    tracing::info!(url, name = %own.name, "joining the cluster as a master");
+    let response = join::request(url, &token, id, own).await?;
+    remove_peer_state(dir)?;
+    write_secret(&dir.join(JOINING), &serde_json::to_string(&response)?)?;
+    install(dir, &response)
 }
 
-/// The number with which this master asks to be let in, the same at each start. Without its store
-/// a member has forgotten its votes, so it comes as another one. It keeps the old number until it
-/// is let in, as the store may come back.
-fn applicant(dir: &Path) -> anyhow::Result<u64> {
+/// Returns the member ID for the join request, which is stable across restarts. A member without its
+/// store has lost its Raft votes and must join under a new ID. The old ID is retained until the join
+/// succeeds, in case the store is put back.
+fn joining_member_id(dir: &Path) -> anyhow::Result<u64> {
     let was_member = dir.join(CLUSTER).exists();
-    number(&dir.join(if was_member { NEXT_MEMBER } else { MEMBER }), false)
+    read_or_generate_id(&dir.join(if was_member { NEXT_MEMBER } else { MEMBER }), false)
 }
 
-/// Puts what another master sent where it belongs; again and again if need be.
-fn install(dir: &Path, admission: &Admission) -> anyhow::Result<()> {
-    admission.keys.install(&dir.join("pki"))?;
-    if_there(std::fs::rename(dir.join(NEXT_MEMBER), dir.join(MEMBER)))?;
-    Book::open(dir)?.learn(admission.records());
-    write_secret(&dir.join(SETTINGS), &admission.settings.to_string())?;
-    write_secret(&dir.join(CLUSTER), &admission.cluster_id)?;
+/// Writes the join response's content to the data directory. Idempotent.
+fn install(dir: &Path, response: &JoinResponse) -> anyhow::Result<()> {
+    response.keys.install(&dir.join("pki"))?;
+    ignore_not_found(std::fs::rename(dir.join(NEXT_MEMBER), dir.join(MEMBER)))?;
+    AddressBook::open(dir)?.update(response.records());
+    write_secret(&dir.join(SETTINGS), &response.settings.to_string())?;
+    write_secret(&dir.join(CLUSTER), &response.cluster_id)?;
     Ok(())
 }
 
-/// With `--join` on a directory that has a cluster: it must be the one that the token is from.
+/// Checks that a directory with a CA belongs to the same cluster as the token.
 fn check_cluster(dir: &Path, token: &JoinToken) -> anyhow::Result<()> {
     let Some(pem) = read_secret(&dir.join("pki/ca.crt"))? else { return Ok(()) };
     use rustls::pki_types::{CertificateDer, pem::PemObject};
@@ -170,7 +162,7 @@ fn check_cluster(dir: &Path, token: &JoinToken) -> anyhow::Result<()> {
 mod tests {
     use super::*;
     use crate::api::masters::files::{
-        FIRST_MEMBER, found, go_on_from, leave_cluster, rename_cluster,
+        FIRST_MEMBER, add_former_cluster, init_restored, prepare_recovery, set_cluster_id,
     };
     use crate::api::pki::member::id_text;
     use crate::api::pki::tests::temporary;
@@ -180,103 +172,105 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_master_stays_who_it_is_and_an_old_one_is_the_first() {
+    async fn ids_are_stable_and_a_legacy_store_is_member_one() {
         let dir = tempfile::tempdir().unwrap();
-        let own = Record::default();
-        let first = Home::open(&options(dir.path()), &own).await.unwrap();
-        let again = Home::open(&options(dir.path()), &own).await.unwrap();
+        let own = MemberRecord::default();
+        let first = MemberState::open(&options(dir.path()), &own).await.unwrap();
+        let again = MemberState::open(&options(dir.path()), &own).await.unwrap();
         assert_eq!((first.member, &first.cluster), (again.member, &again.cluster));
         assert!(!first.joining);
         let old = tempfile::tempdir().unwrap();
         std::fs::create_dir_all(old.path().join(STORE).join("state")).unwrap();
-        let old = Home::open(&options(old.path()), &own).await.unwrap();
+        let old = MemberState::open(&options(old.path()), &own).await.unwrap();
         assert_eq!(old.member, FIRST_MEMBER);
     }
 
     #[tokio::test]
-    async fn what_another_master_sent_is_enough_to_go_on() {
+    async fn a_persisted_join_response_resumes_the_join() {
         let (_dir, _, pki) = temporary();
         let settings = serde_json::json!({"serviceCIDR": "10.99.0.0/16"});
-        let admission = Admission {
+        let response = JoinResponse {
             cluster_id: "theirs".to_owned(),
             keys: pki.shared().unwrap(),
             settings: settings.clone(),
-            members: [(id_text(1), Record::default())].into(),
+            members: [(id_text(1), MemberRecord::default())].into(),
         };
         let dir = tempfile::tempdir().unwrap();
-        let text = serde_json::to_string(&admission).unwrap();
+        let text = serde_json::to_string(&response).unwrap();
         write_secret(&dir.path().join(JOINING), &text).unwrap();
         write_secret(&dir.path().join(MEMBER), &id_text(5)).unwrap();
         write_secret(&dir.path().join(NEXT_MEMBER), &id_text(6)).unwrap();
-        let home = Home::open(&options(dir.path()), &Record::default()).await.unwrap();
-        assert_eq!((home.member, home.cluster.as_str(), home.joining), (6, "theirs", true));
-        assert_eq!(home.settings.as_ref(), Some(&settings));
-        assert_eq!(Book::open(dir.path()).unwrap().watch().borrow().len(), 1);
-        home.begun().unwrap();
+        let state =
+            MemberState::open(&options(dir.path()), &MemberRecord::default()).await.unwrap();
+        assert_eq!((state.member, state.cluster.as_str(), state.joining), (6, "theirs", true));
+        assert_eq!(state.settings.as_ref(), Some(&settings));
+        assert_eq!(AddressBook::open(dir.path()).unwrap().watch().borrow().len(), 1);
+        state.finish_join().unwrap();
         std::fs::create_dir_all(dir.path().join(STORE).join("state")).unwrap();
-        let restarted = Home::open(&options(dir.path()), &Record::default()).await.unwrap();
+        let restarted =
+            MemberState::open(&options(dir.path()), &MemberRecord::default()).await.unwrap();
         assert_eq!((restarted.joining, restarted.settings), (false, Some(settings)));
     }
 
     #[tokio::test]
-    async fn who_goes_on_in_another_cluster_knows_which_ones_it_left() {
+    async fn recovery_records_the_former_cluster_ids() {
         let dir = tempfile::tempdir().unwrap();
-        let own = Record::default();
-        let old = Home::open(&options(dir.path()), &own).await.unwrap();
-        assert!(old.former.is_empty());
+        let own = MemberRecord::default();
+        let old = MemberState::open(&options(dir.path()), &own).await.unwrap();
+        assert!(old.former_clusters.is_empty());
         for new in ["second", "third"] {
-            // As when the first attempt was cut off.
-            leave_cluster(dir.path()).unwrap();
-            leave_cluster(dir.path()).unwrap();
-            rename_cluster(dir.path(), new).unwrap();
+            // The second call simulates a retry after an interruption.
+            prepare_recovery(dir.path()).unwrap();
+            prepare_recovery(dir.path()).unwrap();
+            set_cluster_id(dir.path(), new).unwrap();
         }
-        let new = Home::open(&options(dir.path()), &own).await.unwrap();
+        let new = MemberState::open(&options(dir.path()), &own).await.unwrap();
         assert_eq!((new.member, new.cluster.as_str()), (old.member, "third"));
-        assert_eq!(new.former, BTreeSet::from([old.cluster, "second".to_owned()]));
+        assert_eq!(new.former_clusters, BTreeSet::from([old.cluster, "second".to_owned()]));
     }
 
     #[test]
-    fn a_restored_cluster_goes_on_from_all_that_its_directory_knows() {
+    fn a_restore_supersedes_every_cluster_recorded_in_the_directory() {
         let (data, dir) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-        go_on_from(data.path(), "first").unwrap();
-        rename_cluster(data.path(), "second").unwrap();
+        add_former_cluster(data.path(), "first").unwrap();
+        set_cluster_id(data.path(), "second").unwrap();
         let settings = serde_json::json!({});
-        // Older snapshots do not say whose they are.
-        found(dir.path(), data.path(), &settings, None).unwrap();
-        let told = ["first", "second"].map(str::to_owned);
-        assert_eq!(former(dir.path()).unwrap(), BTreeSet::from(told));
+        // Older snapshots have no cluster ID.
+        init_restored(dir.path(), data.path(), &settings, None).unwrap();
+        let expected = ["first", "second"].map(str::to_owned);
+        assert_eq!(former_clusters(dir.path()).unwrap(), BTreeSet::from(expected));
     }
 
     #[tokio::test]
-    async fn a_master_without_its_store_founds_no_second_cluster() {
+    async fn a_master_that_lost_its_store_does_not_create_a_cluster() {
         let (dir, _, _keys) = temporary();
-        let (data, own) = (dir.path(), Record::default());
-        // Keys alone are a CA that somebody brings along.
-        let first = Home::open(&options(data), &own).await.unwrap();
+        let (data, own) = (dir.path(), MemberRecord::default());
+        // A directory with only keys is a user-provided CA.
+        let first = MemberState::open(&options(data), &own).await.unwrap();
         for found in ["pki", STORE, "store/lost+found"] {
             std::fs::create_dir_all(data.join(found)).unwrap();
-            let refused = Home::open(&options(data), &own).await.err().unwrap();
-            assert!(refused.to_string().contains("its store is missing"), "{refused}");
+            let rejected = MemberState::open(&options(data), &own).await.err().unwrap();
+            assert!(rejected.to_string().contains("its store is missing"), "{rejected}");
         }
         std::fs::create_dir(data.join("store/state")).unwrap();
-        let again = Home::open(&options(data), &own).await.unwrap();
+        let again = MemberState::open(&options(data), &own).await.unwrap();
         assert_eq!((first.member, first.cluster), (again.member, again.cluster));
     }
 
     #[test]
-    fn who_has_lost_its_store_asks_to_be_let_in_as_another_member() {
+    fn a_master_that_lost_its_store_joins_with_a_new_id() {
         let dir = tempfile::tempdir().unwrap();
-        let new = applicant(dir.path()).unwrap();
+        let new = joining_member_id(dir.path()).unwrap();
         assert_eq!(new, member_id(dir.path()).unwrap());
         cluster_id(dir.path()).unwrap();
-        let next = applicant(dir.path()).unwrap();
+        let next = joining_member_id(dir.path()).unwrap();
         assert_ne!(next, new);
-        assert_eq!(next, applicant(dir.path()).unwrap(), "it may have been let in already");
-        assert_eq!(new, member_id(dir.path()).unwrap(), "its store may come back");
+        assert_eq!(next, joining_member_id(dir.path()).unwrap(), "the ID may already be a learner");
+        assert_eq!(new, member_id(dir.path()).unwrap(), "the store may be put back");
     }
 
     #[tokio::test]
-    async fn the_directory_of_another_cluster_is_left_alone() {
+    async fn a_token_of_another_cluster_is_rejected() {
         let (dir, _, _ours) = temporary();
         let (_foreign, _, foreign) = temporary();
         let token = JoinToken::generate(&pin_of(foreign.ca().certificate()));
@@ -285,7 +279,7 @@ mod tests {
         let mut options = options(dir.path());
         options.join = Some("https://192.0.2.1:6443".to_owned());
         options.token_file = Some(file);
-        let refused = Home::open(&options, &Record::default()).await.err().unwrap();
-        assert!(refused.to_string().contains("another cluster"), "{refused}");
+        let rejected = MemberState::open(&options, &MemberRecord::default()).await.err().unwrap();
+        assert!(rejected.to_string().contains("another cluster"), "{rejected}");
     }
 }

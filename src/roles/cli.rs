@@ -1,6 +1,4 @@
-//! The shape of the command line.
-//!
-//! Why clap's derive: help, usage errors (code 2) and completion come from the same table.
+//! The command-line definition. clap derives help, usage errors (exit code 2) and completion from it.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -16,35 +14,35 @@ use crate::stdx::cidr::Cidr;
 #[derive(Debug, Parser)]
 #[command(name = "clusterd", version, about, disable_help_subcommand = true)]
 pub struct Cli {
-    /// What to do.
+    /// The subcommand to run.
     #[command(subcommand)]
     pub command: Command,
 }
 
-/// What the executable can be.
+/// The top-level subcommands.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Run a master: store, API server, scheduler, controllers, and a node of its own
+    /// Run a master: store, API server, scheduler, controllers and a local node
     Server(Box<ServerOptions>),
-    /// Run a node whose masters are elsewhere
+    /// Run a worker node that connects to existing masters
     Agent(Box<AgentOptions>),
-    /// Look after the tokens with which machines join
+    /// Manage join tokens
     Token(Box<token::Token>),
-    /// Look after the masters of a cluster
+    /// Manage the masters of a cluster
     Member(Box<member::Member>),
-    /// Take, keep and restore copies of a whole cluster
+    /// Back up and restore a cluster
     Snapshot(Box<snapshot::Snapshot>),
-    /// Look after the keys with which masters encrypt their data
+    /// Manage the keys for encryption at rest
     Encryption(Box<encryption::Command>),
-    /// Talk to a cluster: get, describe, apply, logs, exec, rollout …
+    /// Manage cluster resources like kubectl: get, describe, apply, logs, exec, rollout …
     Ctl(Box<ctl::Ctl>),
-    /// Say what this host lacks, how to mend it, and what clusterd has made on it
+    /// Check this host's prerequisites and list what clusterd has created on it
     Check(CheckOptions),
-    /// Remove everything that clusterd has made on this host; snapshots only if they are asked for
+    /// Remove everything that clusterd has created on this host, except snapshots and volumes
     Uninstall(UninstallOptions),
-    /// Print the completion script of a shell
+    /// Print a shell completion script
     Completion {
-        /// The shell
+        /// Shell to generate the script for
         shell: clap_complete::Shell,
     },
 }
@@ -52,7 +50,7 @@ pub enum Command {
 /// The flags of `clusterd agent`.
 #[derive(Args, Clone, Debug)]
 pub struct AgentOptions {
-    /// The node and its masters.
+    /// The flags that are part of the public configuration type.
     #[command(flatten)]
     pub options: Agent,
     /// Port on which collectors scrape this node's metrics; 0 opens none
@@ -60,13 +58,13 @@ pub struct AgentOptions {
     pub kubelet_port: u16,
 }
 
-/// Where things of ours lie on this host.
+/// The flags shared by `check` and `uninstall`.
 #[derive(Args, Clone, Debug)]
 pub struct HostOptions {
-    /// Directory of all data
+    /// Data directory
     #[arg(long, value_name = "DIR", env = "CLUSTERD_DATA_DIR", default_value = config::DATA_DIR)]
     pub data_dir: PathBuf,
-    /// The container engine
+    /// Address of the Docker daemon
     #[arg(
         long,
         value_name = "URL",
@@ -74,23 +72,23 @@ pub struct HostOptions {
         default_value = "unix:///var/run/docker.sock"
     )]
     pub docker_host: String,
-    /// Port of the API
+    /// Port of the API server
     #[arg(long, value_name = "PORT", default_value_t = 6443)]
     pub https_port: u16,
-    /// Port that the Node object names for its kubelet
+    /// Port of the kubelet API
     #[arg(long, value_name = "PORT", default_value_t = config::KUBELET_PORT)]
     pub kubelet_port: u16,
-    /// Range that pod addresses are taken from
+    /// CIDR range for pod IPs
     #[arg(long, value_name = "CIDR", default_value = "10.42.0.0/16")]
     pub cluster_cidr: Cidr,
-    /// Range that Service addresses are taken from
+    /// CIDR range for Service IPs
     #[arg(long, value_name = "CIDR", default_value = "10.43.0.0/16")]
     pub service_cidr: Cidr,
-    /// The administrator's kubeconfig
+    /// Path of the administrator's kubeconfig
     #[arg(long, value_name = "PATH", env = "CLUSTERD_WRITE_KUBECONFIG",
           default_value = config::KUBECONFIG)]
     pub write_kubeconfig: PathBuf,
-    /// Only the containers of the node of this name, where an engine serves several
+    /// Consider only this node's containers, if several nodes share the Docker daemon
     #[arg(long, value_name = "NAME", default_value = "", hide_default_value = true)]
     pub node_name: String,
 }
@@ -98,43 +96,43 @@ pub struct HostOptions {
 /// The flags of `clusterd server`.
 #[derive(Args, Clone, Debug)]
 pub struct ServerOptions {
-    /// The master and its node.
+    /// The flags that are part of the public configuration type.
     #[command(flatten)]
     pub options: Server,
-    /// Built-in features to turn off; give every master the same list
+    /// Built-in features to disable; use the same list on every master
     #[arg(long, value_name = "FEATURE", value_enum, value_delimiter = ',')]
     pub disable: Vec<super::server::components::Feature>,
 }
 
-/// What to look at.
+/// The flags of `clusterd check`.
 #[derive(Args, Clone, Debug)]
 pub struct CheckOptions {
-    /// Where things lie.
+    /// Paths, ports and address ranges.
     #[command(flatten)]
     pub host: HostOptions,
-    /// This host is to be an agent: nothing has to listen on it
+    /// Check the prerequisites of an agent, which needs no listening ports
     #[arg(long)]
     pub agent: bool,
 }
 
-/// What to remove.
+/// The flags of `clusterd uninstall`.
 #[derive(Args, Clone, Debug)]
 pub struct UninstallOptions {
-    /// Where things lie.
+    /// Paths, ports and address ranges.
     #[command(flatten)]
     pub host: HostOptions,
-    /// Remove the snapshots in the data directory, too: they may be the only copies of a cluster
+    /// Also remove the snapshots in the data directory, which may be the cluster's only backups
     #[arg(long)]
     pub snapshots: bool,
-    /// Remove the data of local-path volumes, too
+    /// Also remove the data of local-path volumes
     #[arg(long)]
     pub volumes: bool,
-    /// Do not ask
+    /// Do not prompt for confirmation
     #[arg(long, short)]
     pub yes: bool,
 }
 
-/// The value of `--config` among raw arguments.
+/// Returns the value of `--config` in the unparsed arguments.
 pub fn config_argument(arguments: &[OsString]) -> Option<OsString> {
     let mut rest = arguments.iter();
     while let Some(argument) = rest.next() {
@@ -151,7 +149,7 @@ pub fn config_argument(arguments: &[OsString]) -> Option<OsString> {
     None
 }
 
-/// The long flags of a role, which a file may set.
+/// Returns the long flags of a subcommand that a configuration file may set.
 pub fn flag_names(role: &str) -> Vec<String> {
     let command = Cli::command();
     let role = command.find_subcommand(role);
@@ -160,7 +158,7 @@ pub fn flag_names(role: &str) -> Vec<String> {
     names.filter(|name| name != "config" && name != "help").collect()
 }
 
-/// What the file says, without the flags that the command line or the environment sets.
+/// Drops the file's flags that are also set on the command line or in the environment.
 pub fn without_overridden(role: &str, from_file: Vec<String>, given: &[OsString]) -> Vec<String> {
     let command = Cli::command();
     let role = command.find_subcommand(role);
@@ -189,12 +187,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_table_is_sound() {
+    fn the_clap_definition_is_valid() {
         Cli::command().debug_assert();
     }
 
     #[test]
-    fn the_command_line_beats_the_file() {
+    fn the_command_line_overrides_the_file() {
         let file = vec!["--https-port=1".to_owned(), "--tls-san=a".to_owned()];
         let given = [OsString::from("--https-port"), OsString::from("2")];
         assert_eq!(without_overridden("server", file, &given), ["--tls-san=a"]);

@@ -1,7 +1,7 @@
-//! The command line and what runs where.
+//! The command line, and the wiring of components into a server or an agent.
 //!
-//! Why errors end here: everything below returns them; this folder decides what a person reads and
-//! which code the process ends with (0 clean, 1 failure, 2 usage, 64 bad configuration).
+//! Lower layers return errors. This module prints them and chooses the exit code: 0 success, 1 failure, 2
+//! usage, 64 invalid configuration.
 
 mod agent;
 mod cli;
@@ -22,14 +22,14 @@ use crate::config::{self, LogFormat};
 use cli::{Cli, Command};
 use commands::{check, encryption, member, snapshot, token, uninstall};
 
-/// The code of a failure.
+/// Exit code of a runtime failure.
 pub const EXIT_FAILURE: i32 = crate::ctl::EXIT_FAILURE;
-/// The code of a configuration that cannot be used; nothing was started.
+/// Exit code of an invalid configuration; nothing was started.
 pub const EXIT_BAD_CONFIG: i32 = 64;
 
-/// Runs what the arguments ask for; gives the process's exit code.
+/// Runs the command that `arguments` select and returns the exit code.
 pub fn main(arguments: Vec<OsString>) -> i32 {
-    let arguments = match with_file(arguments) {
+    let arguments = match merge_config_file(arguments) {
         Ok(arguments) => arguments,
         Err(error) => return bad_config(&error),
     };
@@ -89,7 +89,7 @@ fn chain(error: &dyn std::error::Error) -> String {
     text
 }
 
-/// Runs a role on a runtime of `threads` (0: one for each processor, at least two).
+/// Runs a command on a runtime with `threads` workers (0: one per CPU, at least two).
 fn run(role: impl Future<Output = anyhow::Result<i32>>, threads: usize) -> i32 {
     let processors = std::thread::available_parallelism().map_or(2, usize::from);
     let threads = if threads == 0 { processors.max(2) } else { threads };
@@ -98,7 +98,7 @@ fn run(role: impl Future<Output = anyhow::Result<i32>>, threads: usize) -> i32 {
     let result = match runtime {
         Ok(runtime) => {
             let result = runtime.block_on(role);
-            // Blocking calls that never return must not keep the process.
+            // A blocking call that never returns must not delay the exit.
             runtime.shutdown_background();
             result
         }
@@ -124,25 +124,25 @@ fn start_logging(format: LogFormat, verbose: u8) {
     let logs = tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr);
     match format {
         LogFormat::Text if std::io::stderr().is_terminal() => logs.init(),
-        // In a file or a journal, colours are noise that no search gets past.
+        // ANSI colours break searches in log files and the journal.
         LogFormat::Text => logs.with_ansi(false).init(),
         LogFormat::Json => logs.json().init(),
     }
 }
 
-/// Puts what the configuration file says before the arguments, so that these win.
-fn with_file(arguments: Vec<OsString>) -> Result<Vec<OsString>, config::Error> {
+/// Inserts the configuration file's flags before the command-line arguments, which take precedence.
+fn merge_config_file(arguments: Vec<OsString>) -> Result<Vec<OsString>, config::Error> {
     let role = arguments.get(1).and_then(|role| role.to_str()).unwrap_or("");
     if !["server", "agent"].contains(&role) {
         return Ok(arguments);
     }
     let given = cli::config_argument(&arguments).map(std::path::PathBuf::from);
-    let Some(path) = given.or_else(config::usual_file) else { return Ok(arguments) };
+    let Some(path) = given.or_else(config::default_file) else { return Ok(arguments) };
     let allowed = cli::flag_names(role);
     let mut merged: Vec<OsString> = arguments[..2].to_vec();
     let from_file = config::file_arguments(&path, &allowed)?;
-    let kept = cli::without_overridden(role, from_file, &arguments[2..]);
-    merged.extend(kept.into_iter().map(OsString::from));
+    let cached = cli::without_overridden(role, from_file, &arguments[2..]);
+    merged.extend(cached.into_iter().map(OsString::from));
     merged.extend_from_slice(&arguments[2..]);
     Ok(merged)
 }

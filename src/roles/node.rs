@@ -1,7 +1,6 @@
-//! Starts the node of this machine: its network first, then the pods.
+//! Starts the local node: first the network, then the kubelet.
 //!
-//! Why one function for both roles: the node beside a master and the one of an agent are the same
-//! thing; they differ only in the way to the API, which is a client here.
+//! Servers and agents share this code. They differ only in the API client that they pass in.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -10,7 +9,7 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Taint;
 
-use super::settings::Cluster;
+use super::settings::ClusterSettings;
 use crate::client::SharedClient;
 use crate::client::node::SharedNodeStreams;
 use crate::reconcile::Informers;
@@ -18,85 +17,78 @@ use crate::stdx::clock::SharedClock;
 use crate::stdx::tasks::Tasks;
 use crate::{net, runtime};
 
-/// What one node is made from.
-pub struct Plan {
-    /// The Node object's name.
+/// The configuration and dependencies of a node.
+pub struct Options {
     pub name: String,
-    /// Its address.
     pub ip: IpAddr,
-    /// `DATA`; the node keeps its files in folders below it.
+    /// The node stores its files in subdirectories of this directory.
     pub data_dir: PathBuf,
-    /// The container engine.
     pub docker_host: String,
-    /// The port that the Node object names; 0 where nothing listens.
+    /// The port published in the Node object; 0 if the kubelet does not listen.
     pub kubelet_port: u16,
-    /// Labels to register with, beyond the well-known ones.
+    /// Labels to register in addition to the well-known ones.
     pub labels: BTreeMap<String, String>,
-    /// Annotations to register with.
     pub annotations: BTreeMap<String, String>,
-    /// Taints to register with.
     pub taints: Vec<Taint>,
-    /// What serves the kubelet's port, if anything.
+    /// The listener of the kubelet port, if it is enabled.
     pub kubelet: Option<runtime::listener::Listener>,
-    /// The cluster.
-    pub cluster: Cluster,
-    /// The API, as this node.
+    pub cluster: ClusterSettings,
+    /// A client with the node's identity.
     pub client: SharedClient,
-    /// The copies that its network reads.
     pub informers: Informers,
-    /// Time.
     pub clock: SharedClock,
 }
 
-/// A node that runs.
+/// A running node.
 pub struct Started {
-    /// The way to its logs, exec and the like.
+    /// Serves logs, exec, port-forward and metrics.
     pub streams: SharedNodeStreams,
     network: net::Network,
 }
 
 impl Started {
-    /// Waits until Services answer on this node.
+    /// Waits until the Service proxy has programmed its rules.
     pub async fn ready(&self) {
         self.network.ready().await;
     }
 }
 
-/// Starts the node: its network first, so that nothing of a pod ever leaves the host unguarded.
-pub async fn start(plan: Plan, tasks: &Tasks) -> anyhow::Result<Started> {
-    let cluster = plan.cluster;
+/// Starts the node. The network starts first, so that no pod runs before its rules are in place.
+pub async fn start(options: Options, tasks: &Tasks) -> anyhow::Result<Started> {
+    let cluster = options.cluster;
     let config = net::Config {
-        node_name: plan.name.clone(),
+        node_name: options.name.clone(),
         cluster_cidr: cluster.cluster_cidr,
         service_cidr: cluster.service_cidr,
         cluster_dns: cluster.cluster_dns,
         cluster_domain: cluster.cluster_domain.clone(),
-        directory: plan.data_dir.join("network"),
+        directory: options.data_dir.join("network"),
         resolv_conf: net::RESOLV_CONF.into(),
         pod_network: cluster.pod_network,
     };
-    let network = net::Network::build(config, &plan.informers, tasks, plan.clock.clone()).await?;
+    let network =
+        net::Network::build(config, &options.informers, tasks, options.clock.clone()).await?;
     let config = runtime::NodeConfig {
-        name: plan.name,
-        ip: plan.ip,
-        data_dir: plan.data_dir.join("node"),
+        name: options.name,
+        ip: options.ip,
+        data_dir: options.data_dir.join("node"),
         cluster_dns: Some(cluster.cluster_dns.into()),
         cluster_domain: cluster.cluster_domain,
-        labels: plan.labels,
-        annotations: plan.annotations,
-        taints: plan.taints,
-        port: plan.kubelet_port,
+        labels: options.labels,
+        annotations: options.annotations,
+        taints: options.taints,
+        port: options.kubelet_port,
         version: crate::object::version::git_version(),
     };
-    let engine = Arc::new(runtime::docker::DockerEngine::new(&plan.docker_host)?);
+    let engine = Arc::new(runtime::docker::DockerEngine::new(&options.docker_host)?);
     let pods = network.pods();
-    let (client, reads, clock) = (plan.client, &plan.informers, plan.clock);
-    let node = runtime::Node::build(config, client, reads, engine, pods, clock, tasks)?;
+    let (client, informers, clock) = (options.client, &options.informers, options.clock);
+    let node = runtime::Node::build(config, client, informers, engine, pods, clock, tasks)?;
     let streams = node.streams();
-    if let Some(listener) = plan.kubelet {
+    if let Some(listener) = options.kubelet {
         node.listen(listener);
     }
-    node.set_storage_dir(plan.data_dir.join(runtime::volumes::STORAGE));
-    node.with_log_links(runtime::log_links::LogLinks::of(&plan.data_dir)).start();
+    node.set_storage_dir(options.data_dir.join(runtime::volumes::STORAGE));
+    node.with_log_links(runtime::log_links::LogLinks::of(&options.data_dir)).start();
     Ok(Started { streams, network })
 }

@@ -1,21 +1,21 @@
-//! What a server and an agent share of a process's life: signals and the init system.
+//! Signal handling and systemd notification, shared by servers and agents.
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-/// The signals that end a process in order.
+/// The signals that start a graceful shutdown: SIGTERM and SIGINT.
 pub struct Signals {
     terminate: Signal,
     interrupt: Signal,
 }
 
 impl Signals {
-    /// From now on they no longer kill.
+    /// Installs the handlers, which replace the default action of terminating the process.
     pub fn new() -> std::io::Result<Self> {
         let terminate = signal(SignalKind::terminate())?;
         Ok(Self { terminate, interrupt: signal(SignalKind::interrupt())? })
     }
 
-    /// Waits for the next one.
+    /// Waits for the next signal.
     pub async fn next(&mut self) {
         tokio::select! {
             _ = self.terminate.recv() => {}
@@ -24,8 +24,8 @@ impl Signals {
     }
 }
 
-/// Tells systemd, when it started us (`sd_notify`: one datagram to the socket it names).
-pub fn notify_init(state: &str) {
+/// Sends `state` to systemd if `NOTIFY_SOCKET` is set, as `sd_notify` does.
+pub fn notify_systemd(state: &str) {
     use std::os::linux::net::SocketAddrExt;
     use std::os::unix::net::{SocketAddr, UnixDatagram};
     let Some(path) = std::env::var_os("NOTIFY_SOCKET") else { return };
@@ -37,6 +37,6 @@ pub fn notify_init(state: &str) {
     let sent = address
         .and_then(|address| UnixDatagram::unbound()?.send_to_addr(state.as_bytes(), &address));
     if let Err(error) = sent {
-        tracing::warn!("cannot notify the init system: {error}");
+        tracing::warn!(%error, "failed to notify systemd");
     }
 }

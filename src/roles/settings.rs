@@ -18,10 +18,10 @@ use crate::stdx::cidr::Cidr;
 use crate::stdx::tasks::Tasks;
 use crate::store::Store;
 
-/// The ConfigMap in kube-system from which agents learn what is the same on all nodes.
+/// The ConfigMap in kube-system from which agents read the cluster settings.
 pub const CONFIG_MAP: &str = "clusterd-node-config";
 
-/// The names in that ConfigMap and the flags that they stand for.
+/// The keys of that ConfigMap and the corresponding flags.
 pub const SETTINGS: [(&str, &str); 5] = [
     ("clusterCIDR", "cluster-cidr"),
     ("serviceCIDR", "service-cidr"),
@@ -30,23 +30,19 @@ pub const SETTINGS: [(&str, &str); 5] = [
     ("podNetwork", "pod-network"),
 ];
 
-/// What is the same on all nodes of a cluster.
+/// The settings that must be equal on all nodes.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Cluster {
-    /// Pods of the whole cluster.
+pub struct ClusterSettings {
     pub cluster_cidr: Cidr,
-    /// Services.
     pub service_cidr: Cidr,
-    /// Where DNS answers.
+    /// The ClusterIP of the cluster DNS.
     pub cluster_dns: Ipv4Addr,
-    /// As in "cluster.local".
+    /// For example "cluster.local".
     pub cluster_domain: String,
-    /// How pods of different nodes reach each other.
     pub pod_network: net::PodNetworkMode,
 }
 
-impl Cluster {
-    /// As the master's flags say.
+impl ClusterSettings {
     pub fn of(options: &Server) -> Self {
         Self {
             cluster_cidr: options.cluster_cidr,
@@ -57,7 +53,7 @@ impl Cluster {
         }
     }
 
-    /// As the data of the ConfigMap [`CONFIG_MAP`].
+    /// Returns the `data` of the ConfigMap [`CONFIG_MAP`].
     pub fn to_data(&self) -> Value {
         json!({
             "clusterCIDR": self.cluster_cidr.to_string(),
@@ -68,7 +64,7 @@ impl Cluster {
         })
     }
 
-    /// Reads that data.
+    /// Parses the output of [`Self::to_data`].
     pub fn read(data: &Value) -> anyhow::Result<Self> {
         let text = |name: &str| {
             let text = meta::text(data, &[name]);
@@ -86,14 +82,14 @@ impl Cluster {
 }
 
 /// Takes over the cluster's settings; a flag that says something else is refused.
-pub fn adopt(options: &mut Server, cluster: &Cluster) -> anyhow::Result<()> {
-    let (own, usual) = (Cluster::of(options).to_data(), Server::usual()?);
-    let (theirs, usual) = (cluster.to_data(), Cluster::of(&usual).to_data());
+pub fn adopt(options: &mut Server, cluster: &ClusterSettings) -> anyhow::Result<()> {
+    let (own, defaults) = (ClusterSettings::of(options).to_data(), Server::defaults()?);
+    let (theirs, defaults) = (cluster.to_data(), ClusterSettings::of(&defaults).to_data());
     for (name, flag) in SETTINGS {
         let (own, theirs) = (&own[name], &theirs[name]);
         anyhow::ensure!(
-            own == theirs || *own == usual[name],
-            "--{flag} is {own}, but the cluster has {theirs}: leave the flag away"
+            own == theirs || *own == defaults[name],
+            "--{flag} is {own}, but the cluster has {theirs}: remove the flag"
         );
     }
     options.cluster_cidr = cluster.cluster_cidr;
@@ -104,7 +100,8 @@ pub fn adopt(options: &mut Server, cluster: &Cluster) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Masters that disagree about the cluster would change it with each change of leadership.
+/// Fails if this master's settings differ from the other masters'. Otherwise they would change with every
+/// new leader.
 pub fn check_settings(
     options: &Server,
     objects: &SharedObjects,
@@ -112,7 +109,7 @@ pub fn check_settings(
 ) -> anyhow::Result<()> {
     let known = objects.get("configmaps", "", "kube-system", CONFIG_MAP);
     let Some(known) = known.filter(|_| store.members().voters.len() > 1) else { return Ok(()) };
-    let own = Cluster::of(options).to_data();
+    let own = ClusterSettings::of(options).to_data();
     for (name, flag) in SETTINGS {
         let (own, theirs) = (&own[name], &known["data"][name]);
         anyhow::ensure!(own == theirs, "--{flag} is {own}, but the other masters have {theirs}");
@@ -120,41 +117,42 @@ pub fn check_settings(
     Ok(())
 }
 
-/// Pauses between attempts while no master answers.
+/// Backoff while no master is reachable.
 const RETRY: Backoff =
     Backoff::new(std::time::Duration::from_millis(500), std::time::Duration::from_secs(15));
 
-/// What is the same on every node, as the master says it; as it said once, when none answers now.
+/// Returns the cluster settings for an agent. Cached settings are used at once and verified in the
+/// background, so the agent can start without a master.
 pub async fn for_agent(
     client: &SharedClient,
     directory: &Path,
     tasks: &Tasks,
-) -> anyhow::Result<Cluster> {
+) -> anyhow::Result<ClusterSettings> {
     let file = directory.join(CLUSTER);
-    let kept = pki::read_secret(&file)?.and_then(|text| serde_json::from_str(&text).ok());
-    let Some(kept) = kept else {
-        let data = ask_cluster(client).await?;
+    let cached = pki::read_secret(&file)?.and_then(|text| serde_json::from_str(&text).ok());
+    let Some(cached) = cached else {
+        let data = fetch(client).await?;
         pki::write_secret(&file, &data.to_string())?;
-        return Cluster::read(&data).context("the master's description of the cluster");
+        return ClusterSettings::read(&data).context("invalid cluster settings from the master");
     };
-    let cluster = Cluster::read(&kept)?;
+    let cluster = ClusterSettings::read(&cached)?;
     let client = client.clone();
     let (tasks, known) = (tasks.clone(), cluster.clone());
-    tasks.clone().spawn_once("cluster description", async move {
-        let asked = async {
-            let data = ask_cluster(&client).await?;
-            if Cluster::read(&data)? != known {
+    tasks.clone().spawn_once("cluster settings refresh", async move {
+        let refresh = async {
+            let data = fetch(&client).await?;
+            if ClusterSettings::read(&data)? != known {
                 pki::write_secret(&file, &data.to_string())?;
                 tasks.fail(
-                    "the cluster's address ranges or domain have changed: start again".into(),
+                    "the cluster's address ranges or domain have changed: restart the agent".into(),
                 );
             }
             anyhow::Ok(())
         };
         let stop = tasks.stop_token();
         tokio::select! {
-            end = asked => if let Err(error) = end {
-                tracing::warn!("the master does not say what the cluster is: {error:#}");
+            end = refresh => if let Err(error) = end {
+                tracing::warn!("failed to fetch the cluster settings: {error:#}");
             },
             () = stop.cancelled() => {}
         }
@@ -162,7 +160,7 @@ pub async fn for_agent(
     Ok(cluster)
 }
 
-async fn ask_cluster(client: &SharedClient) -> anyhow::Result<Value> {
+async fn fetch(client: &SharedClient) -> anyhow::Result<Value> {
     let config_maps = Gvr::new("", "v1", "configmaps");
     let target = Target::object(&config_maps, "kube-system", CONFIG_MAP);
     let mut failures = 0;
@@ -172,9 +170,9 @@ async fn ask_cluster(client: &SharedClient) -> anyhow::Result<Value> {
             Err(status) if status.code < 500 => anyhow::bail!(status),
             Err(status) => {
                 failures += 1;
-                let pause = RETRY.delay(failures);
-                tracing::warn!(?pause, "the master does not say what the cluster is: {status}");
-                tokio::time::sleep(pause).await;
+                let backoff = RETRY.delay(failures);
+                tracing::warn!(?backoff, "failed to fetch the cluster settings: {status}");
+                tokio::time::sleep(backoff).await;
             }
         }
     }
@@ -185,8 +183,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn agents_read_what_the_master_wrote() {
-        let cluster = Cluster {
+    fn settings_round_trip_through_the_config_map() {
+        let cluster = ClusterSettings {
             cluster_cidr: "10.42.0.0/16".parse().unwrap(),
             service_cidr: "10.43.0.0/16".parse().unwrap(),
             cluster_dns: "10.43.0.10".parse().unwrap(),
@@ -194,21 +192,21 @@ mod tests {
             pod_network: net::PodNetworkMode::HostGw,
         };
         let mut data = cluster.to_data();
-        assert_eq!(Cluster::read(&data).unwrap(), cluster);
+        assert_eq!(ClusterSettings::read(&data).unwrap(), cluster);
         data["clusterDNS"] = json!("nowhere");
-        assert!(Cluster::read(&data).is_err());
+        assert!(ClusterSettings::read(&data).is_err());
     }
 
     #[test]
     fn cluster_settings_override_defaults_but_not_explicit_flags() {
-        let mut options = Server::usual().unwrap();
-        let cluster = Cluster {
+        let mut options = Server::defaults().unwrap();
+        let cluster = ClusterSettings {
             service_cidr: "10.99.0.0/16".parse().unwrap(),
             cluster_dns: "10.99.0.10".parse().unwrap(),
-            ..Cluster::of(&options)
+            ..ClusterSettings::of(&options)
         };
         adopt(&mut options, &cluster).unwrap();
-        assert_eq!(Cluster::of(&options), cluster);
+        assert_eq!(ClusterSettings::of(&options), cluster);
         options.cluster_domain = "example.org".to_owned();
         let error = adopt(&mut options, &cluster).unwrap_err();
         assert!(error.to_string().contains("--cluster-domain"), "{error}");

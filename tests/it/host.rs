@@ -1,7 +1,7 @@
-//! `clusterd server`, `ctl`, `check` and `uninstall` as a person runs them, in a network namespace
-//! with a real Docker engine: the host is afterwards as it was before.
+//! Runs `clusterd server`, `ctl`, `check` and `uninstall` in a network namespace with a real Docker
+//! daemon, and checks that the host ends up unchanged.
 //!
-//! Why by processes: only the executable's own end shows what outlives it.
+//! The test uses real processes, because it checks what remains after they exit.
 
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
@@ -12,13 +12,13 @@ use crate::support::skipped;
 const BINARY: &str = env!("CARGO_BIN_EXE_clusterd");
 const LABEL: &str = "io.clusterd.node";
 
-/// A host with its own network and folder.
+/// A simulated host with its own network namespace and directory.
 struct Host {
     node: String,
     dir: PathBuf,
 }
 
-/// Stops the server whatever the test does.
+/// Kills the server on drop.
 struct Running(Child);
 
 impl Drop for Running {
@@ -50,7 +50,7 @@ impl Host {
         Running(child)
     }
 
-    /// `clusterd check` or `uninstall`.
+    /// Runs `clusterd check` or `uninstall`.
     fn on_host(&self, role: &str, more: &[&str]) -> Output {
         Command::new(BINARY)
             .args([role, "--node-name", &self.node, "--data-dir", &self.path("data")])
@@ -70,7 +70,7 @@ impl Host {
 
     fn must(&self, line: &str) -> String {
         let output = self.ctl(line);
-        assert!(output.status.success(), "ctl {line}: {}", told(&output));
+        assert!(output.status.success(), "ctl {line}: {}", output_text(&output));
         String::from_utf8(output.stdout).unwrap()
     }
 
@@ -78,14 +78,14 @@ impl Host {
         command(&format!("docker ps -aq --filter label={LABEL}={}", self.node))
     }
 
-    /// Everything that a node may change on a host.
+    /// Captures everything that a node may change on a host.
     fn state(&self) -> Vec<String> {
         let mounts = std::fs::read_to_string("/proc/self/mountinfo").unwrap();
         let ours = self.dir.display().to_string();
         let mounts = mounts.lines().filter(|line| line.contains(&ours));
         vec![
             command("ip -brief link"),
-            // The kernel's own IPv6 routes come when its probes for duplicates are over.
+            // IPv4 only: the kernel adds IPv6 routes asynchronously, after duplicate address detection.
             command("ip -4 route show table all"),
             command("ip rule"),
             command("nft list ruleset"),
@@ -100,21 +100,21 @@ impl Host {
     }
 }
 
-/// Control groups of these containers, given by the beginning of their ids.
-fn groups(containers: &str) -> Vec<String> {
-    // Groups of others come and go while it looks, so its exit code says nothing.
+/// Returns the cgroups of the containers with these ID prefixes.
+fn cgroups(containers: &str) -> Vec<String> {
+    // Ignore the exit code: unrelated cgroups may disappear during the search.
     let all = Command::new("find").args(["/sys/fs/cgroup", "-type", "d"]).output().unwrap();
     let all = String::from_utf8(all.stdout).unwrap();
     let ours = all.lines().filter(|path| containers.lines().any(|id| path.contains(id)));
     ours.map(str::to_owned).collect()
 }
 
-fn told(output: &Output) -> String {
+fn output_text(output: &Output) -> String {
     [&output.stdout[..], &output.stderr[..]].map(String::from_utf8_lossy).concat()
 }
 
-/// Whether a tool that the test needs answers.
-fn has(line: &str) -> bool {
+/// Returns whether the command succeeds.
+fn succeeds(line: &str) -> bool {
     let mut words = line.split_whitespace();
     let output = Command::new(words.next().unwrap()).args(words).output();
     output.is_ok_and(|output| output.status.success())
@@ -124,7 +124,7 @@ fn wait_until_ready(host: &Host) {
     let deadline = std::time::Instant::now() + std::time::Duration::from_secs(60);
     while !host.ctl("get --raw /readyz").status.success() {
         assert!(std::time::Instant::now() < deadline, "{}", log(&host.dir));
-        // A process that is starting has nothing to wait on but its answer.
+        // Polling is the only way to detect that the process is ready.
         std::thread::park_timeout(std::time::Duration::from_millis(100));
     }
 }
@@ -136,18 +136,18 @@ fn log(dir: &Path) -> String {
 #[test]
 fn uninstall_leaves_the_host_as_it_was() {
     let needed = ["docker info", "nft list tables", "iptables-save -t filter", "ip link"];
-    if let Some(missing) = needed.iter().find(|line| !has(line)) {
-        skipped(&format!("`{missing}` does not answer"));
+    if let Some(missing) = needed.iter().find(|line| !succeeds(line)) {
+        skipped(&format!("`{missing}` failed"));
         return;
     }
     let Some(namespace) = Namespace::new() else { return };
     let dir = tempfile::tempdir().unwrap();
     let host = Host { node: format!("host-{}", std::process::id()), dir: dir.path().to_owned() };
-    namespace.run(move || life(&host));
+    namespace.run(move || install_and_uninstall(&host));
 }
 
-/// From an empty host to a running cluster and back.
-fn life(host: &Host) {
+/// Takes an empty host to a running cluster and back.
+fn install_and_uninstall(host: &Host) {
     for line in [
         "ip link set lo up",
         "ip link add out type veth peer name far",
@@ -157,15 +157,15 @@ fn life(host: &Host) {
     ] {
         command(line);
     }
-    // The first look makes the kernel's empty chains appear.
+    // The first listing makes the kernel create its empty chains.
     host.state();
     let before = host.state();
     let server = host.server();
     wait_until_ready(host);
     host.must("wait node --all --for=condition=Ready --timeout=60s");
     host.must(&format!("apply -f {}/scripts/sample.yaml", env!("CARGO_MANIFEST_DIR")));
-    let told_rollout = host.must("rollout status deployment/sample --timeout=120s");
-    assert!(told_rollout.contains("successfully rolled out"), "{told_rollout}");
+    let rollout = host.must("rollout status deployment/sample --timeout=120s");
+    assert!(rollout.contains("successfully rolled out"), "{rollout}");
     let pod = host.must("get pods -l app=sample -o name");
     let pod = pod.lines().next().unwrap();
     let page = host.must(&format!("exec {pod} -- /sample get http://sample.default"));
@@ -174,22 +174,22 @@ fn life(host: &Host) {
     assert!(host.must(&format!("logs {pod}")).contains("listening"));
 
     let check = host.on_host("check", &[]);
-    let said = told(&check);
-    assert!(check.status.success() && said.contains("a server runs"), "{said}");
-    let refused = host.on_host("uninstall", &["--yes"]);
-    assert!(!refused.status.success() && told(&refused).contains("stop it first"));
+    let message = output_text(&check);
+    assert!(check.status.success() && message.contains("a server is running"), "{message}");
+    let rejected = host.on_host("uninstall", &["--yes"]);
+    assert!(!rejected.status.success() && output_text(&rejected).contains("stop it first"));
 
     let mut server = server;
     let id = rustix::process::Pid::from_raw(server.0.id() as i32).unwrap();
     rustix::process::kill_process(id, rustix::process::Signal::TERM).unwrap();
     assert!(server.0.wait().unwrap().success(), "{}", log(&host.dir));
     let containers = host.containers();
-    assert!(!groups(&containers).is_empty(), "the end of the server must not end containers");
+    assert!(!cgroups(&containers).is_empty(), "stopping the server must not stop containers");
 
     let done = host.on_host("uninstall", &["--yes"]);
-    assert!(done.status.success(), "{}", told(&done));
+    assert!(done.status.success(), "{}", output_text(&done));
     assert_eq!(host.state(), before);
-    assert_eq!(groups(&containers), Vec::<String>::new());
+    assert_eq!(cgroups(&containers), Vec::<String>::new());
     let again = host.on_host("uninstall", &["--yes"]);
-    assert!(again.status.success(), "{}", told(&again));
+    assert!(again.status.success(), "{}", output_text(&again));
 }

@@ -1,7 +1,7 @@
-//! A server and agents as processes, each in a network namespace of its own, joined by a cable: how
-//! machines join, are reached, go on without a master, and leave.
+//! A server and agents as processes, in network namespaces connected by a veth pair: joining, tunnels,
+//! running without a master, and uninstalling.
 //!
-//! Both use the machine's Docker engine; their containers are told apart by the node's name.
+//! All share the machine's Docker daemon. A label with the node name distinguishes their containers.
 
 use std::fs::File;
 use std::path::PathBuf;
@@ -24,28 +24,28 @@ mod masters;
 mod restore;
 
 const CLUSTERD: &str = env!("CARGO_BIN_EXE_clusterd");
-/// How long anything may take before it counts as never; generous, for a loaded machine.
-const PATIENCE: Duration = Duration::from_secs(120);
-/// The same for one command, which `timeout` ends.
+/// Timeout for any wait; generous, for a loaded machine.
+const TIMEOUT: Duration = Duration::from_secs(120);
+/// Timeout for one command, enforced with `timeout`.
 const COMMAND_SECONDS: &str = "150";
 const MASTER_IP: &str = "10.96.9.1";
 const AGENT_IP: &str = "10.96.9.2";
 
-/// A machine: a namespace, a folder, and the process on it.
+/// A simulated machine: a network namespace, a directory and a process.
 struct Machine {
     node: String,
     space: Namespace,
     dir: tempfile::TempDir,
     process: Option<Child>,
-    /// What an agent is told of the masters.
+    /// The agent's `--join` value.
     join: String,
-    /// A library that its processes load first.
+    /// A library for `LD_PRELOAD`.
     preload: Option<PathBuf>,
 }
 
 impl Machine {
-    /// Whether an agent's disk holds the sample's slice with so many ready endpoints.
-    fn keeps_endpoints(&self, count: usize) -> bool {
+    /// Returns whether the agent's persisted cache has an EndpointSlice with `count` ready endpoints.
+    fn has_cached_endpoints(&self, count: usize) -> bool {
         let kept = std::fs::read_dir(self.dir.path().join("data/agent/kept")).into_iter().flatten();
         let texts = kept.filter_map(|entry| std::fs::read_to_string(entry.ok()?.path()).ok());
         texts.into_iter().any(|text| {
@@ -67,7 +67,7 @@ impl Machine {
         self.dir.path().join(name)
     }
 
-    /// The executable with these arguments, apart from the machine's own configuration.
+    /// Builds a command that is isolated from the real machine's configuration.
     fn command(&self, program: &str, arguments: &[&str]) -> Command {
         let mut command = Command::new(program);
         command.args(arguments).env_remove("CLUSTERD_CONFIG").env_remove("CLUSTERD_TOKEN");
@@ -78,7 +78,7 @@ impl Machine {
         command
     }
 
-    /// Runs it to its end.
+    /// Runs clusterd to completion.
     fn run(&self, arguments: &[&str]) -> Output {
         self.run_program(CLUSTERD, arguments)
     }
@@ -141,7 +141,7 @@ impl Machine {
         self.start(&arguments);
     }
 
-    /// `clusterd ctl …`, which must succeed: what it prints.
+    /// Runs `clusterd ctl`, asserts success and returns its output.
     fn ctl(&self, line: &str) -> String {
         self.try_ctl(line).unwrap_or_else(|error| panic!("ctl {line}: {error}"))
     }
@@ -185,22 +185,22 @@ impl Drop for Machine {
     }
 }
 
-/// Looks again and again until there is an answer.
-fn eventually<T>(what: &str, look: impl FnMut() -> Option<T>) -> T {
-    within(PATIENCE, what, look)
+/// Polls until the function returns a value.
+fn eventually<T>(what: &str, poll: impl FnMut() -> Option<T>) -> T {
+    within(TIMEOUT, what, poll)
 }
 
-/// Whether pods can run here; a word where they cannot.
+/// Returns whether Docker is available, and reports the test as skipped if not.
 fn has_engine() -> bool {
-    let answer = Command::new("docker").arg("version").output();
-    let answers = answer.is_ok_and(|output| output.status.success());
-    if !answers {
-        skipped("no Docker Engine answers");
+    let response = Command::new("docker").arg("version").output();
+    let responds = response.is_ok_and(|output| output.status.success());
+    if !responds {
+        skipped("Docker is not available");
     }
-    answers
+    responds
 }
 
-/// A master without a node and a machine beside it, with a cable between them.
+/// Returns a master without a local node and a machine for an agent, connected by a veth pair.
 fn pair(test: &str) -> Option<(Machine, Machine)> {
     if !has_engine() {
         return None;
@@ -219,11 +219,11 @@ fn pair(test: &str) -> Option<(Machine, Machine)> {
     Some((master, agent))
 }
 
-/// The text of a new token, in a file of the agent's.
+/// Creates a token, writes it to a file on the agent and returns the path.
 fn new_token(master: &Machine, agent: &Machine) -> String {
-    let made = master.run(&["token", "create", "--ttl", "1h", "--description", "a test"]);
-    assert!(made.status.success(), "{}", text(&made));
-    let token = String::from_utf8(made.stdout).unwrap();
+    let created = master.run(&["token", "create", "--ttl", "1h", "--description", "a test"]);
+    assert!(created.status.success(), "{}", text(&created));
+    let token = String::from_utf8(created.stdout).unwrap();
     std::fs::write(agent.path("token"), &token).unwrap();
     agent.path("token").display().to_string()
 }
@@ -236,20 +236,20 @@ fn deploy_sample(master: &Machine) -> Vec<String> {
 }
 
 #[test]
-fn a_machine_joins_and_is_reached_though_nothing_listens_on_it() {
+fn an_agent_joins_and_is_reached_through_its_tunnel() {
     let Some((mut master, mut agent)) = pair("reach") else { return };
     master.start_server();
     let token = new_token(&master, &agent);
     agent.start_agent(&["--token-file", &token, "--node-label", "rack=4", "--kubelet-port=0"]);
     let node = agent.node.clone();
-    eventually("the node is there", || master.try_ctl(&format!("get node {node}")).ok());
+    eventually("the node is registered", || master.try_ctl(&format!("get node {node}")).ok());
     master.ctl(&format!("wait node/{node} --for=condition=Ready --timeout=120s"));
     let object = master.ctl_json(&format!("get node {node}"));
     assert_eq!(object["metadata"]["labels"]["rack"], "4");
     let pods = deploy_sample(&master);
     let pod = &pods[0];
 
-    // Through the tunnel: a stream, an upgrade, connections to pods, the node itself.
+    // Through the tunnel: logs, exec, proxying to pods, and the node's own API.
     assert!(master.ctl(&format!("logs {pod}")).contains("listening"));
     let page = master.ctl(&format!("exec {pod} -- /sample get http://sample.default"));
     assert!(pods.iter().any(|pod| page.contains(pod.as_str())), "{page}");
@@ -261,8 +261,8 @@ fn a_machine_joins_and_is_reached_though_nothing_listens_on_it() {
         };
         let page = exec("127.0.0.1:8080");
         assert!(page.status.success() && text(&page).contains(pod), "{}", text(&page));
-        let refused = text(&exec("127.0.0.1:1"));
-        assert!(refused.contains("refused") && refused.contains("exit code 1"), "{refused}");
+        let rejected = text(&exec("127.0.0.1:1"));
+        assert!(rejected.contains("refused") && rejected.contains("exit code 1"), "{rejected}");
     }
     let missing = master.try_ctl(&format!("exec {pod} -c none -- /sample")).unwrap_err();
     assert!(missing.contains("container none is not valid for pod"), "{missing}");
@@ -278,9 +278,9 @@ fn a_machine_joins_and_is_reached_though_nothing_listens_on_it() {
     let listed = text(&tokens);
     assert!(listed.contains("a test") && listed.contains("<forever>"), "{listed}");
 
-    // After its end nothing is left on the machine.
+    // `uninstall` leaves nothing on the machine.
     agent.end(Signal::TERM);
-    assert!(!agent.containers().is_empty(), "pods go on without the agent");
+    assert!(!agent.containers().is_empty(), "pods keep running without the agent");
     let data = agent.path("data").display().to_string();
     let gone = agent.run(&["uninstall", "--yes", "--node-name", &node, "--data-dir", &data]);
     assert!(gone.status.success(), "{}", text(&gone));
@@ -291,13 +291,13 @@ fn a_machine_joins_and_is_reached_though_nothing_listens_on_it() {
 }
 
 #[test]
-fn a_name_is_not_stolen_and_a_false_master_learns_nothing() {
+fn a_node_name_cannot_be_stolen_and_a_wrong_ca_gets_no_token() {
     let Some((mut master, mut agent)) = pair("steal") else { return };
     master.start_server();
     let token = new_token(&master, &agent);
     agent.start_agent(&["--token-file", &token]);
     let node = agent.node.clone();
-    eventually("the node is there", || master.try_ctl(&format!("get node {node}")).ok());
+    eventually("the node is registered", || master.try_ctl(&format!("get node {node}")).ok());
 
     let thief = agent.path("thief").display().to_string();
     let steal = |token: &str| {
@@ -308,30 +308,30 @@ fn a_name_is_not_stolen_and_a_false_master_learns_nothing() {
         let arguments: Vec<String> = arguments.into_iter().chain(more).collect();
         agent.run(&arguments.iter().map(String::as_str).collect::<Vec<_>>())
     };
-    let refused = steal(&token);
-    assert_eq!(refused.status.code(), Some(1));
-    assert!(text(&refused).contains("another machine holds its identity"), "{}", text(&refused));
+    let rejected = steal(&token);
+    assert_eq!(rejected.status.code(), Some(1));
+    assert!(text(&rejected).contains("another machine holds its identity"), "{}", text(&rejected));
 
-    // A token of another cluster: its hash is not this master's.
+    // A token of another cluster has a different CA hash.
     let foreign = std::fs::read_to_string(&token).unwrap();
     let foreign = format!("K10{}::{}", "0".repeat(64), foreign.split_once("::").unwrap().1);
     std::fs::write(agent.path("foreign"), foreign).unwrap();
-    let refused = steal(agent.path("foreign").to_str().unwrap());
-    assert!(text(&refused).contains("nothing was sent to it"), "{}", text(&refused));
+    let rejected = steal(agent.path("foreign").to_str().unwrap());
+    assert!(text(&rejected).contains("nothing was sent to it"), "{}", text(&rejected));
 
-    // With the Node object the name is free, and the door closes with the token.
+    // Deleting the Node frees its name, and deleting the token prevents further joins.
     agent.end(Signal::TERM);
     master.ctl(&format!("delete node {node}"));
-    let mut heir = Machine::new("steal", "heir").unwrap();
-    std::mem::swap(&mut heir.space, &mut agent.space);
-    heir.node.clone_from(&node);
-    heir.start_agent(&["--token-file", &token]);
+    let mut successor = Machine::new("steal", "heir").unwrap();
+    std::mem::swap(&mut successor.space, &mut agent.space);
+    successor.node.clone_from(&node);
+    successor.start_agent(&["--token-file", &token]);
     eventually("the name has a new owner", || master.try_ctl(&format!("get node {node}")).ok());
     let id = std::fs::read_to_string(&token).unwrap();
     let id = id.split_once("::").unwrap().1.split('.').next().unwrap().to_owned();
     let deleted = master.run(&["token", "delete", &id]);
     assert!(deleted.status.success(), "{}", text(&deleted));
-    let refused = heir.run(&[
+    let rejected = successor.run(&[
         "agent",
         "--join",
         &format!("https://{MASTER_IP}:6443"),
@@ -341,38 +341,38 @@ fn a_name_is_not_stolen_and_a_false_master_learns_nothing() {
         "--token-file",
         &token,
     ]);
-    assert!(text(&refused).contains("does not accept the token"), "{}", text(&refused));
+    assert!(text(&rejected).contains("does not accept the token"), "{}", text(&rejected));
 }
 
 #[test]
-fn a_node_goes_on_without_a_master_also_across_its_own_restart() {
+fn a_node_keeps_working_and_restarts_without_a_master() {
     let Some((mut master, mut agent)) = pair("alone") else { return };
     master.start_server();
     let token = new_token(&master, &agent);
     agent.start_agent(&["--token-file", &token]);
     let node = agent.node.clone();
-    eventually("the node is there", || master.try_ctl(&format!("get node {node}")).ok());
+    eventually("the node is registered", || master.try_ctl(&format!("get node {node}")).ok());
     let pods = deploy_sample(&master);
     let service = master.ctl_json("get service sample");
     let address = format!("{}:80", service["spec"]["clusterIP"].as_str().unwrap());
-    let answers = |agent: &Machine| {
+    let responds = |agent: &Machine| {
         let address = address.clone();
         agent.space.run(move || http_get(&address)).is_ok_and(|page| page.contains("200 OK"))
     };
-    eventually("the Service answers", || answers(&agent).then_some(()));
+    eventually("the Service answers", || responds(&agent).then_some(()));
     let before = agent.containers();
-    eventually("all endpoints are written down", || {
-        agent.keeps_endpoints(pods.len()).then_some(())
+    eventually("all endpoints are cached on disk", || {
+        agent.has_cached_endpoints(pods.len()).then_some(())
     });
 
-    // Somebody who asks all the time, from before the kill until the agent stands again.
-    let over = Arc::new(AtomicBool::new(false));
-    let (ended, asked) = (over.clone(), address.clone());
-    let steady = agent.space.run(move || {
+    // Send requests continuously, from before the kill until the agent has restarted.
+    let done = Arc::new(AtomicBool::new(false));
+    let (ended, result) = (done.clone(), address.clone());
+    let prober = agent.space.run(move || {
         std::thread::spawn(move || {
             let mut failures = Vec::new();
             while !ended.load(Ordering::SeqCst) {
-                failures.extend(http_get(&asked).err());
+                failures.extend(http_get(&result).err());
             }
             failures
         })
@@ -380,19 +380,19 @@ fn a_node_goes_on_without_a_master_also_across_its_own_restart() {
     master.end(Signal::KILL);
     agent.end(Signal::KILL);
     agent.start_agent(&[]);
-    // DNS is the agent's own: it answers only when the agent knows the cluster again.
+    // The agent serves DNS itself, so an answer proves that it has loaded its cache.
     let name = "sample.default.svc.cluster.local";
     eventually("the node's DNS answers", || {
-        let asked = agent.space.run(move || lookup(name));
-        asked.filter(|answer| *answer == address.split(':').next().unwrap())
+        let result = agent.space.run(move || lookup(name));
+        result.filter(|response| *response == address.split(':').next().unwrap())
     });
-    over.store(true, Ordering::SeqCst);
-    let failures = steady.join().unwrap();
+    done.store(true, Ordering::SeqCst);
+    let failures = prober.join().unwrap();
     assert!(failures.is_empty(), "{} failed: {:?}", failures.len(), failures.first());
-    assert!(answers(&agent));
+    assert!(responds(&agent));
     assert_eq!(agent.containers(), before, "no container was touched");
 
-    // One that crashes is started again, though nobody can be told.
+    // A crashed container is restarted even though its status cannot be reported.
     let label = format!("label=io.clusterd.node={}", agent.node);
     let sample = "label=io.kubernetes.container.name=sample";
     let running =
@@ -407,7 +407,7 @@ fn a_node_goes_on_without_a_master_also_across_its_own_restart() {
     let node = agent.node.clone();
     master.ctl("scale deployment/sample --replicas=4");
     master.ctl("rollout status deployment/sample --timeout=120s");
-    eventually("the restart is told", || {
+    eventually("the restart is reported", || {
         let pods = master.ctl_json("get pods -l app=sample");
         let pods = pods["items"].as_array().unwrap().iter();
         let restarts =
@@ -417,21 +417,21 @@ fn a_node_goes_on_without_a_master_also_across_its_own_restart() {
     assert!(master.ctl(&format!("get node {node}")).contains("Ready"));
 }
 
-/// Asks the cluster's DNS for an address, by hand: the test's own resolver knows nothing of it.
+/// Resolves a name with a raw query to the cluster DNS, which the system resolver does not use.
 fn lookup(name: &str) -> Option<String> {
     let socket = std::net::UdpSocket::bind("0.0.0.0:0").ok()?;
     socket.set_read_timeout(Some(Duration::from_secs(2))).ok()?;
-    let mut question = vec![0, 7, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0];
+    let mut request = vec![0, 7, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0];
     for label in name.split('.') {
-        question.push(label.len() as u8);
-        question.extend_from_slice(label.as_bytes());
+        request.push(label.len() as u8);
+        request.extend_from_slice(label.as_bytes());
     }
-    question.extend_from_slice(&[0, 0, 1, 0, 1]);
-    socket.send_to(&question, "10.43.0.10:53").ok()?;
-    let mut answer = [0; 512];
-    let length = socket.recv(&mut answer).ok()?;
-    // The address is the last thing of an answer with one record.
-    let has_answer = length > question.len() && answer[7] == 1;
-    let octets: [u8; 4] = answer[length.checked_sub(4)?..length].try_into().ok()?;
+    request.extend_from_slice(&[0, 0, 1, 0, 1]);
+    socket.send_to(&request, "10.43.0.10:53").ok()?;
+    let mut response = [0; 512];
+    let length = socket.recv(&mut response).ok()?;
+    // In a response with one A record, the address is the last four bytes.
+    let has_answer = length > request.len() && response[7] == 1;
+    let octets: [u8; 4] = response[length.checked_sub(4)?..length].try_into().ok()?;
     has_answer.then(|| std::net::Ipv4Addr::from(octets).to_string())
 }

@@ -1,4 +1,4 @@
-//! Several masters as processes: how they join, go on without one another, move and leave.
+//! Multi-master clusters as processes: joining, failover, address changes, removal and recovery.
 
 use clusterd::object::meta;
 use rustix::process::Signal;
@@ -6,7 +6,7 @@ use rustix::process::Signal;
 use crate::support::lan::{Lan, Master, eventually};
 use crate::support::wait::text;
 
-/// The roles in `member list`, by name.
+/// Returns the sorted (name, role) pairs in the output of `member list`.
 fn roles(listed: &str) -> Vec<(String, String)> {
     let words = |line: &str| {
         let mut words = line.split_whitespace().map(str::to_owned);
@@ -21,7 +21,7 @@ fn voters(names: &[&str]) -> Vec<(String, String)> {
     names.iter().map(|name| ((*name).to_owned(), "voter".to_owned())).collect()
 }
 
-/// The addresses behind the Service `kubernetes`.
+/// Returns the endpoint addresses of the `kubernetes` Service.
 fn endpoints(lan: &Lan, at: usize) -> Vec<String> {
     let slice = lan.masters[at].json("get endpointslice kubernetes");
     let endpoints = slice["endpoints"].as_array().unwrap().iter();
@@ -29,7 +29,7 @@ fn endpoints(lan: &Lan, at: usize) -> Vec<String> {
 }
 
 #[test]
-fn only_a_token_for_masters_lets_a_master_in() {
+fn joining_as_a_master_requires_a_master_token() {
     let Some(mut lan) = Lan::new(2) else { return };
     lan.masters[0].start("");
     lan.masters[0].ready();
@@ -41,17 +41,17 @@ fn only_a_token_for_masters_lets_a_master_in() {
         second.run(&second.arguments(&more))
     };
     let for_nodes = first.must("token create");
-    let refused = join(&for_nodes);
-    assert_eq!(refused.status.code(), Some(1));
-    assert!(text(&refused).contains("token create --master"), "{}", text(&refused));
+    let rejected = join(&for_nodes);
+    assert_eq!(rejected.status.code(), Some(1));
+    assert!(text(&rejected).contains("token create --master"), "{}", text(&rejected));
     assert!(!second.path("data/pki").exists(), "no key was sent");
 
-    // Not even the administrator gets them.
-    let asked = first.run("ctl get --raw /clusterd/v1/join");
-    assert!(!asked.status.success() && !text(&asked).contains("PRIVATE"), "{}", text(&asked));
+    // Not even an administrator can fetch the keys.
+    let result = first.run("ctl get --raw /clusterd/v1/join");
+    assert!(!result.status.success() && !text(&result).contains("PRIVATE"), "{}", text(&result));
 
-    let spent = first.must("token create --master");
-    let id = spent.split_once("::").unwrap().1.split('.').next().unwrap().to_owned();
+    let revoked = first.must("token create --master");
+    let id = revoked.split_once("::").unwrap().1.split('.').next().unwrap().to_owned();
     assert!(
         first
             .must("token list")
@@ -59,10 +59,10 @@ fn only_a_token_for_masters_lets_a_master_in() {
             .any(|line| { line.starts_with(&id) && line.contains("master") })
     );
     first.must(&format!("token delete {id}"));
-    let refused = join(&spent);
-    assert!(text(&refused).contains("does not accept the token"), "{}", text(&refused));
+    let rejected = join(&revoked);
+    assert!(text(&rejected).contains("does not accept the token"), "{}", text(&rejected));
 
-    // A name is taken once.
+    // Master names must be unique.
     let token = first.must("token create --master");
     std::fs::write(second.path("token"), token).unwrap();
     let arguments = second.arguments(&format!(
@@ -70,19 +70,19 @@ fn only_a_token_for_masters_lets_a_master_in() {
         first.url(),
         second.path("token").display()
     ));
-    let refused = second.run(&arguments.replace("--node-name m2", "--node-name m1"));
-    assert!(text(&refused).contains("has the name m1 already"), "{}", text(&refused));
+    let rejected = second.run(&arguments.replace("--node-name m2", "--node-name m1"));
+    assert!(text(&rejected).contains("already has the name m1"), "{}", text(&rejected));
 }
 
 #[test]
-fn three_masters_are_one_cluster_whoever_is_asked_and_whoever_dies() {
+fn three_masters_are_consistent_and_survive_the_leaders_death() {
     let Some(mut lan) = Lan::start(3) else { return };
     let listed = lan.masters[2].must("member list");
     assert_eq!(roles(&listed), voters(&["m1", "m2", "m3"]), "{listed}");
     let all = ["10.96.8.1", "10.96.8.2", "10.96.8.3"];
     eventually("all masters are endpoints", || (endpoints(&lan, 1) == all).then_some(()));
 
-    // What one has acknowledged every other one knows at once.
+    // A write acknowledged by one master is immediately visible on all others.
     for writer in 0..3 {
         let name = format!("from-{writer}");
         lan.masters[writer].must(&format!("ctl create namespace {name}"));
@@ -100,10 +100,10 @@ fn three_masters_are_one_cluster_whoever_is_asked_and_whoever_dies() {
     lan.masters[leader].end(Signal::KILL);
     let other = (leader + 1) % 3;
     eventually("another master writes", || {
-        let made = lan.masters[other].run("ctl create configmap after --from-literal=a=b");
-        (made.status.success() || text(&made).contains("already exists")).then_some(())
+        let created = lan.masters[other].run("ctl create configmap after --from-literal=a=b");
+        (created.status.success() || text(&created).contains("already exists")).then_some(())
     });
-    // The controllers have followed: a Deployment gets its pods.
+    // The controllers have failed over: a Deployment gets its pods.
     let deployment = "ctl create deployment web --image=none --replicas=2";
     lan.masters[other].must(deployment);
     eventually("the new leader's controllers work", || {
@@ -111,21 +111,25 @@ fn three_masters_are_one_cluster_whoever_is_asked_and_whoever_dies() {
         (pods["items"].as_array().unwrap().len() == 2).then_some(())
     });
     let left: Vec<&str> = (0..3).filter(|at| *at != leader).map(|at| all[at]).collect();
-    eventually("the dead one is no endpoint", || (endpoints(&lan, other) == left).then_some(()));
+    eventually("the dead master's endpoint is removed", || {
+        (endpoints(&lan, other) == left).then_some(())
+    });
 
     lan.masters[leader].start("");
     lan.masters[leader].ready();
     lan.masters[leader].must("ctl get configmap after");
-    eventually("it is one again", || (endpoints(&lan, leader) == all).then_some(()));
+    eventually("the restarted master is an endpoint again", || {
+        (endpoints(&lan, leader) == all).then_some(())
+    });
     for master in &mut lan.masters {
         assert_eq!(master.end(Signal::TERM), Some(0));
     }
 }
 
 #[test]
-fn a_master_moves_and_one_is_removed_and_comes_anew() {
+fn masters_can_change_address_be_removed_and_rejoin() {
     let Some(mut lan) = Lan::start(3) else { return };
-    // One that comes back with another address is found again by its number.
+    // A master that restarts with a new address is recognized by its member ID.
     lan.masters[1].end(Signal::TERM);
     lan.masters[1].move_to(22);
     lan.masters[1].start("");
@@ -135,13 +139,17 @@ fn a_master_moves_and_one_is_removed_and_comes_anew() {
     });
     lan.masters[2].end(Signal::KILL);
     eventually("the two write without the third", || {
-        let made = lan.masters[0].run("ctl create namespace two");
-        (made.status.success() || text(&made).contains("already exists")).then_some(())
+        let created = lan.masters[0].run("ctl create namespace two");
+        (created.status.success() || text(&created).contains("already exists")).then_some(())
     });
 
-    // Without the moved one the rest could not write; the dead one may go.
-    let refused = lan.masters[0].run("member remove m2");
-    assert!(text(&refused).contains("remove those that do not answer first"), "{}", text(&refused));
+    // Removing the live master would lose the quorum; removing the dead one is allowed.
+    let rejected = lan.masters[0].run("member remove m2");
+    assert!(
+        text(&rejected).contains("remove those that do not answer first"),
+        "{}",
+        text(&rejected)
+    );
     let listed = lan.masters[0].must("member remove m3");
     assert_eq!(roles(&listed), voters(&["m1", "m2"]), "{listed}");
     lan.masters[2].start("");
@@ -155,7 +163,7 @@ fn a_master_moves_and_one_is_removed_and_comes_anew() {
     assert_eq!(roles(&listed), voters(&["m1", "m2", "m3"]), "{listed}");
     lan.masters[2].must("ctl get namespace two");
 
-    // Also whoever leads can go; he ends by himself.
+    // The leader can be removed too, and then exits.
     let leader = lan.leader();
     let name = lan.masters[leader].name();
     lan.masters[(leader + 1) % 3].must(&format!("member remove {name}"));
@@ -164,42 +172,42 @@ fn a_master_moves_and_one_is_removed_and_comes_anew() {
 }
 
 #[test]
-fn one_master_goes_on_alone_and_the_lost_ones_cannot_come_back_by_themselves() {
+fn quorum_loss_recovery_fences_off_the_old_masters() {
     let Some(mut lan) = Lan::start(3) else { return };
     lan.masters[0].must("ctl create namespace before");
     for master in &mut lan.masters {
         master.end(Signal::KILL);
     }
     let data = lan.masters[0].path("data").display().to_string();
-    let looked = lan.masters[0].must(&format!("member recover --data-dir {data}"));
-    assert!(looked.contains("Nothing was changed"), "it must be said that the others are gone");
+    let report = lan.masters[0].must(&format!("member recover --data-dir {data}"));
+    assert!(report.contains("Nothing was changed"), "recovery must require --others-are-gone");
     lan.masters[0].must(&format!("member recover --others-are-gone --data-dir {data}"));
     lan.masters[0].start("");
     lan.masters[0].ready();
     lan.masters[0].must("ctl get namespace before");
     assert_eq!(roles(&lan.masters[0].must("member list")), voters(&["m1"]));
 
-    // The two others are a majority of the old three; together they would be a second cluster.
-    // They are told before they can be one.
+    // The other two are a quorum of the old cluster and could cause a split brain. They must exit before
+    // they elect a leader.
     lan.masters[1..].iter_mut().for_each(|master| master.start(""));
     for master in &mut lan.masters[1..] {
         assert_eq!(master.ended(), Some(1));
         let log = std::fs::read_to_string(master.path("log")).unwrap();
-        assert!(log.contains("gone on from this one"), "{log}");
+        assert!(log.contains("supersedes this one"), "{log}");
     }
-    let refused = |master: &mut Master, more: &str, why: &str| {
+    let rejected = |master: &mut Master, more: &str, reason: &str| {
         std::fs::remove_file(master.path("log")).unwrap();
         master.start(more);
         assert_eq!(master.ended(), Some(1));
         let log = std::fs::read_to_string(master.path("log")).unwrap();
-        assert!(log.contains(why), "{log}");
+        assert!(log.contains(reason), "{log}");
     };
     let join = format!("--join {}", lan.masters[0].url());
-    refused(&mut lan.masters[1], &join, "is a master of another cluster");
-    // Without the old store it founds nothing by itself, and is let in as a new member.
+    rejected(&mut lan.masters[1], &join, "is a master of another cluster");
+    // Without its old store it does not create a cluster, but it can join as a new member.
     let data = lan.masters[1].path("data");
     std::fs::rename(data.join("store"), data.join("old")).unwrap();
-    refused(&mut lan.masters[1], "", "its store is missing");
+    rejected(&mut lan.masters[1], "", "its store is missing");
     lan.join(1);
     lan.masters[1].must("ctl get namespace before");
     assert_eq!(roles(&lan.masters[0].must("member list")), voters(&["m1", "m2"]));

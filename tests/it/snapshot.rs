@@ -1,8 +1,7 @@
-//! Snapshots as an operator uses them: taken from a server that runs, kept in a directory or a
-//! bucket, and made into a server that its clients take for the old one.
+//! Snapshots end to end: taken from a running server, stored in a directory or a bucket, and restored as
+//! a server that existing clients accept.
 //!
-//! The bucket is one of moto, which PyPI ships (`pip install 'moto[server]'`); without it that test
-//! says so.
+//! The bucket is served by moto (`pip install 'moto[server]'`). That test is skipped without it.
 
 use std::fs::File;
 use std::net::{TcpListener, TcpStream};
@@ -23,18 +22,18 @@ use crate::support::wait::{text, within};
 use crate::support::{self, skipped};
 
 const CLUSTERD: &str = env!("CARGO_BIN_EXE_clusterd");
-/// How long anything may take before it counts as never; generous, for a loaded machine.
-const PATIENCE: Duration = Duration::from_secs(120);
+/// Timeout for any wait; generous, for a loaded machine.
+const TIMEOUT: Duration = Duration::from_secs(120);
 
-/// A folder with data directories, and the server that runs on one of them.
+/// A temporary directory with data directories, and the server that runs on one of them.
 pub struct Host {
     dir: tempfile::TempDir,
     ports: [u16; 2],
     server: Option<Child>,
 }
 
-pub fn eventually<T>(what: &str, look: impl FnMut() -> Option<T>) -> T {
-    within(PATIENCE, what, look)
+pub fn eventually<T>(what: &str, poll: impl FnMut() -> Option<T>) -> T {
+    within(TIMEOUT, what, poll)
 }
 
 pub fn free_port() -> u16 {
@@ -77,13 +76,13 @@ impl Host {
         serde_json::from_str(&self.must(line)).unwrap()
     }
 
-    /// Creates something as the administrator; gives the answer.
+    /// Creates an object as the administrator and returns the response.
     pub fn post(&self, path: &str, body: Value) -> Value {
         let access = kubeconfig::load(&self.path("kubeconfig"), None).unwrap();
         support::post(&access, path, &body)
     }
 
-    /// Starts a server on a data directory; `kubeconfig` is written there.
+    /// Starts a server on the data directory `data`, which writes its kubeconfig to `kubeconfig`.
     pub fn start(&mut self, data: &str, kubeconfig: &str, more: &str) {
         let log = File::options().create(true).append(true).open(self.path("log")).unwrap();
         let [port, kubelet] = self.ports;
@@ -121,13 +120,13 @@ impl Drop for Host {
 }
 
 #[test]
-fn a_restored_cluster_is_the_old_one_to_its_clients_and_another_to_its_masters() {
+fn a_restore_keeps_credentials_and_changes_the_cluster_id() {
     let mut host = Host::new();
     let flags =
         "--service-cidr 10.77.0.0/16 --cluster-dns 10.77.0.10 --tls-san cluster.example.org";
     host.start("data", "kubeconfig", flags);
-    let word = json!({"metadata": {"name": "pass"}, "stringData": {"word": "open-sesame"}});
-    host.post("/api/v1/namespaces/default/secrets", word);
+    let secret = json!({"metadata": {"name": "pass"}, "stringData": {"word": "open-sesame"}});
+    host.post("/api/v1/namespaces/default/secrets", secret);
     let account = json!({"metadata": {"name": "robot"}});
     host.post("/api/v1/namespaces/default/serviceaccounts", account);
     let binding = json!({
@@ -136,10 +135,10 @@ fn a_restored_cluster_is_the_old_one_to_its_clients_and_another_to_its_masters()
         "subjects": [{"kind": "ServiceAccount", "name": "robot", "namespace": "default"}],
     });
     host.post("/apis/rbac.authorization.k8s.io/v1/clusterrolebindings", binding);
-    let wish = json!({"spec": {"expirationSeconds": 3600}});
-    let token = host.post("/api/v1/namespaces/default/serviceaccounts/robot/token", wish);
+    let token_request = json!({"spec": {"expirationSeconds": 3600}});
+    let token = host.post("/api/v1/namespaces/default/serviceaccounts/robot/token", token_request);
     let token = meta::text(&token, &["status", "token"]).to_owned();
-    // Whoever may read every path still gets no keys.
+    // Permission to get every non-resource URL does not allow downloading a snapshot.
     let watcher = json!({"metadata": {"name": "watcher"},
         "rules": [{"verbs": ["get"], "nonResourceURLs": ["*"]}]});
     host.post("/apis/rbac.authorization.k8s.io/v1/clusterroles", watcher);
@@ -149,45 +148,45 @@ fn a_restored_cluster_is_the_old_one_to_its_clients_and_another_to_its_masters()
         "subjects": [{"apiGroup": "rbac.authorization.k8s.io", "kind": "User", "name": "watcher"}],
     });
     host.post("/apis/rbac.authorization.k8s.io/v1/clusterrolebindings", binding);
-    let figures = host.must("ctl get --raw /metrics --as watcher");
-    assert!(figures.contains("\netcd_debugging_server_alarms{"), "{figures}");
-    let refused = text(&host.run("ctl get --raw /clusterd/v1/snapshot --as watcher"));
-    assert!(refused.contains("only members of system:masters"), "{refused}");
+    let metrics = host.must("ctl get --raw /metrics --as watcher");
+    assert!(metrics.contains("\netcd_debugging_server_alarms{"), "{metrics}");
+    let rejected = text(&host.run("ctl get --raw /clusterd/v1/snapshot --as watcher"));
+    assert!(rejected.contains("only members of system:masters"), "{rejected}");
 
     let before = host.json("ctl get secret pass -o json");
     std::fs::write(host.path("phrase"), "correct horse\n").unwrap();
     let plain = host.must("snapshot save");
-    let sealed = host.must("snapshot save --dir sealed --passphrase-file phrase");
-    // What happens after it is lost, and its revision must not come back as something else.
+    let encrypted = host.must("snapshot save --dir sealed --passphrase-file phrase");
+    // A write after the snapshot is lost, and its revision must not be reused.
     host.must("ctl label secret pass late=yes");
     let late = host.json("ctl get secret pass -o json");
 
-    let (plain, sealed) = (plain.trim(), sealed.trim());
+    let (plain, encrypted) = (plain.trim(), encrypted.trim());
     assert!(host.must("snapshot ls").contains(plain));
-    let looked = host.must(&format!("snapshot inspect {plain}"));
-    assert!(looked.contains("secrets: ") && looked.contains("whole:       yes"), "{looked}");
-    let bytes = std::fs::read(host.path("sealed").join(sealed)).unwrap();
+    let report = host.must(&format!("snapshot inspect {plain}"));
+    assert!(report.contains("secrets: ") && report.contains("whole:       yes"), "{report}");
+    let bytes = std::fs::read(host.path("sealed").join(encrypted)).unwrap();
     std::fs::write(host.path("cut"), &bytes[..bytes.len() - 40]).unwrap();
-    assert!(text(&host.run("snapshot inspect cut")).contains("cut off"));
-    let refused = text(&host.run(&format!("snapshot restore {plain} --data-dir data")));
-    assert!(refused.contains("stop it first"), "{refused}");
+    assert!(text(&host.run("snapshot inspect cut")).contains("truncated"));
+    let rejected = text(&host.run(&format!("snapshot restore {plain} --data-dir data")));
+    assert!(rejected.contains("stop it first"), "{rejected}");
     host.stop();
-    let refused = text(&host.run(&format!("snapshot restore {plain} --data-dir data")));
-    assert!(refused.contains("holds a cluster already"), "{refused}");
+    let rejected = text(&host.run(&format!("snapshot restore {plain} --data-dir data")));
+    assert!(rejected.contains("already contains a cluster"), "{rejected}");
 
-    let restore = format!("snapshot restore sealed/{sealed} --data-dir new");
-    let refused = text(&host.run(&restore));
-    assert!(refused.contains("--passphrase-file"), "{refused}");
+    let restore = format!("snapshot restore sealed/{encrypted} --data-dir new");
+    let rejected = text(&host.run(&restore));
+    assert!(rejected.contains("--passphrase-file"), "{rejected}");
     host.must(&format!("{restore} --passphrase-file phrase"));
-    // The settings come with it: no flag is repeated.
+    // The cluster settings are restored, so no flag is repeated.
     host.start("new", "kubeconfig.new", "");
 
-    // Nor is the name that clients know: the new certificate has it.
+    // The new certificate also contains the old `--tls-san` name.
     let certificate = CertificateDer::from_pem_file(host.path("new/pki/apiserver.crt")).unwrap();
     let name = b"cluster.example.org";
     assert!(certificate.windows(name.len()).any(|part| part == name));
 
-    // The old administrator, on his old kubeconfig.
+    // The old administrator's kubeconfig still works.
     let after = host.json("ctl get secret pass -o json");
     assert_eq!(after, before);
     let service = host.json("ctl get service kubernetes -o json");
@@ -202,17 +201,17 @@ fn a_restored_cluster_is_the_old_one_to_its_clients_and_another_to_its_masters()
     let next = meta::resource_version(&host.json("ctl get secret pass -o json")).to_owned();
     let newest: u64 = meta::resource_version(&late).parse().unwrap();
     assert!(next.parse::<u64>().unwrap() > newest + 1_000_000);
-    // The old token.
+    // So does the old service account token.
     let config = std::fs::read_to_string(host.path("kubeconfig")).unwrap();
     let user = config.find("    client-certificate-data:").unwrap();
     let rest = config.find("contexts:").unwrap();
     let config = format!("{}    token: {}\n{}", &config[..user], token, &config[rest..]);
     std::fs::write(host.path("robot"), config).unwrap();
     host.must("ctl --kubeconfig robot get pods");
-    // The old master is another cluster's now.
+    // The restored cluster has a new cluster ID.
     let id = |data: &str| std::fs::read_to_string(host.path(data).join("cluster-id")).unwrap();
     assert_ne!(id("data"), id("new"));
-    // A snapshot is named after its masters' cluster, so that neither prunes the other's.
+    // Snapshot names contain the cluster ID, so neither cluster prunes the other's snapshots.
     let next = host.must("snapshot save");
     for (name, data) in [(plain, "data"), (next.trim(), "new")] {
         let fits = name.contains(&id(data)[..8]) && name.ends_with("-manual.snapshot");
@@ -222,16 +221,16 @@ fn a_restored_cluster_is_the_old_one_to_its_clients_and_another_to_its_masters()
 }
 
 #[test]
-fn the_leader_takes_snapshots_by_itself_and_keeps_the_newest() {
+fn scheduled_snapshots_are_taken_and_pruned() {
     let mut host = Host::new();
-    let place = host.text("auto");
+    let location = host.text("auto");
     host.start(
         "data",
         "kubeconfig",
-        &format!("--snapshot-schedule 1s --snapshot-retention 2 --snapshot-dir {place}"),
+        &format!("--snapshot-schedule 1s --snapshot-retention 2 --snapshot-dir {location}"),
     );
     let names = || {
-        let files = std::fs::read_dir(&place).into_iter().flatten();
+        let files = std::fs::read_dir(&location).into_iter().flatten();
         let names = files.map(|file| file.unwrap().file_name().into_string().unwrap());
         let mut names: Vec<String> = names.filter(|name| name.ends_with(".snapshot")).collect();
         names.sort();
@@ -242,25 +241,25 @@ fn the_leader_takes_snapshots_by_itself_and_keeps_the_newest() {
     host.stop();
     let left = names();
     assert!((2..=3).contains(&left.len()), "{left:?}");
-    assert!(host.must(&format!("snapshot inspect {place}/{}", left[0])).contains("yes"));
+    assert!(host.must(&format!("snapshot inspect {location}/{}", left[0])).contains("yes"));
 
-    // What the server's configuration file says, nobody has to repeat.
-    let config = format!("data-dir: {}\nsnapshot-dir: {place}\n", host.text("new"));
+    // The command takes its defaults from the server's configuration file.
+    let config = format!("data-dir: {}\nsnapshot-dir: {location}\n", host.text("new"));
     std::fs::write(host.path("config.yaml"), config).unwrap();
-    let told = |line: &str| {
+    let run_with_config = |line: &str| {
         let mut command = host.command(line);
         command.env("CLUSTERD_CONFIG", host.path("config.yaml"));
         let output = command.env_remove("CLUSTERD_SNAPSHOT_DIR").output().unwrap();
         assert!(output.status.success(), "{line}: {}", text(&output));
         text(&output)
     };
-    let listed = told("snapshot ls");
-    assert!(listed.contains(&left[0]) && listed.contains(&place), "{listed}");
-    told(&format!("snapshot restore {}", left[0]));
+    let listed = run_with_config("snapshot ls");
+    assert!(listed.contains(&left[0]) && listed.contains(&location), "{listed}");
+    run_with_config(&format!("snapshot restore {}", left[0]));
     assert!(host.path("new/store").exists());
 }
 
-/// A server that speaks S3 on loopback.
+/// An S3 mock server on loopback.
 struct Moto {
     process: Child,
     port: u16,
@@ -280,7 +279,7 @@ impl Moto {
         Some(moto)
     }
 
-    /// Makes a bucket: the one request that needs no signature there.
+    /// Creates a bucket. moto accepts this request without a signature.
     fn make_bucket(&self, name: &str) {
         use std::io::{Read, Write};
         let mut stream = TcpStream::connect(("127.0.0.1", self.port)).unwrap();
@@ -290,9 +289,9 @@ impl Moto {
             self.port
         );
         stream.write_all(request.as_bytes()).unwrap();
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).unwrap();
-        assert!(answer.contains(" 200 "), "{answer}");
+        let mut response = String::new();
+        stream.read_to_string(&mut response).unwrap();
+        assert!(response.contains(" 200 "), "{response}");
     }
 }
 
@@ -304,7 +303,7 @@ impl Drop for Moto {
 }
 
 #[test]
-fn a_bucket_keeps_snapshots_as_a_directory_does() {
+fn snapshots_can_be_stored_in_s3() {
     let Some(moto) = Moto::start() else {
         return skipped("no moto_server here (pip install 'moto[server]')");
     };
@@ -313,31 +312,31 @@ fn a_bucket_keeps_snapshots_as_a_directory_does() {
     let credentials = "[default]\naws_access_key_id = id\naws_secret_access_key = secret\n";
     std::fs::write(host.path("credentials"), credentials).unwrap();
     host.start("data", "kubeconfig", "");
-    // More than one piece of an upload, and nothing that compresses.
+    // Add enough incompressible data to require a multipart upload.
     for number in 0..8 {
         let noise: Vec<u8> = (0..700_000).map(|_| rand::random::<u8>()).collect();
         let data = json!({"noise": STANDARD.encode(noise)});
         let secret = json!({"metadata": {"name": format!("noise-{number}")}, "data": data});
         host.post("/api/v1/namespaces/default/secrets", secret);
     }
-    let place = format!(
+    let location = format!(
         "--dir s3://backups/a/b?endpoint=http://127.0.0.1:{}&credentials=credentials",
         moto.port
     );
-    let name = host.must(&format!("snapshot save {place}"));
+    let name = host.must(&format!("snapshot save {location}"));
     let name = name.trim();
-    let listed = host.must(&format!("snapshot ls {place}"));
+    let listed = host.must(&format!("snapshot ls {location}"));
     assert!(listed.contains(name) && listed.contains(" kB"), "{listed}");
-    let looked = host.must(&format!("snapshot inspect {name} {place}"));
-    assert!(looked.contains("whole:       yes"), "{looked}");
+    let report = host.must(&format!("snapshot inspect {name} {location}"));
+    assert!(report.contains("whole:       yes"), "{report}");
     let before = host.json("ctl get secret noise-7 -o json");
     host.stop();
-    host.must(&format!("snapshot restore {name} {place} --data-dir new"));
+    host.must(&format!("snapshot restore {name} {location} --data-dir new"));
     host.start("new", "kubeconfig.new", "");
     assert_eq!(host.json("ctl get secret noise-7 -o json"), before);
-    host.must(&format!("snapshot delete {name} {place}"));
-    assert!(!host.must(&format!("snapshot ls {place}")).contains(name));
-    let wrong = text(&host.run(&format!("snapshot ls {}", place.replace("backups", "nowhere"))));
+    host.must(&format!("snapshot delete {name} {location}"));
+    assert!(!host.must(&format!("snapshot ls {location}")).contains(name));
+    let wrong = text(&host.run(&format!("snapshot ls {}", location.replace("backups", "nowhere"))));
     assert!(wrong.contains("NoSuchBucket"), "{wrong}");
     host.stop();
 }

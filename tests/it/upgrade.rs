@@ -1,4 +1,4 @@
-//! The executable on data of the previous release, and on data of a newer one.
+//! Runs the executable on data written by the previous release and by a newer one.
 
 use std::fs;
 
@@ -18,7 +18,7 @@ fn host_with_old_data() -> Host {
     host
 }
 
-/// Whether `stored` has all that `sent` has. Zero values may be left out.
+/// Returns whether `stored` contains every field of `sent`. Zero values may be omitted.
 fn contains(stored: &Value, sent: &Value) -> bool {
     match sent {
         Value::Object(map) => map.iter().all(|(key, value)| contains(&stored[key], value)),
@@ -49,8 +49,8 @@ fn data_of_the_previous_release_opens_whole_and_gets_the_new_features() {
     let widget = json!({"apiVersion": "example.com/v1", "kind": "Widget",
         "metadata": {"name": "w"}});
     assert_eq!(host.post("/apis/example.com/v1/namespaces/default/widgets", widget)["size"], 3);
-    let refusal = text(&host.run("ctl create configmap refused"));
-    assert!(refusal.contains("the name is refused"), "{refusal}");
+    let rejection = text(&host.run("ctl create configmap refused"));
+    assert!(rejection.contains("the name is refused"), "{rejection}");
     let openapi = host.json("ctl get --raw /openapi/v2");
     assert!(openapi["definitions"]["com.example.v1.Widget"].is_object());
 

@@ -5,7 +5,7 @@
 //! | `member-id` | this master's member ID, generated once |
 //! | `next-member-id` | the ID that it requests when it rejoins after losing its store |
 //! | `cluster-id` | the cluster ID |
-//! | `former-cluster-ids` | clusters superseded by a recovery or restore; their masters are rejected |
+//! | `former_clusters-cluster-ids` | clusters superseded by a recovery or restore; their masters are rejected |
 //! | `joining.json` | the join response, until the store has been created |
 //! | `cluster.json` | the settings of a joined or restored cluster; they override flag defaults |
 //! | `members.json` | the last known addresses of the masters |
@@ -30,24 +30,23 @@ pub const JOINING: &str = "joining.json";
 pub const SETTINGS: &str = "cluster.json";
 /// The cached addresses of the masters.
 pub const ADDRESSES: &str = "members.json";
-/// The store's folder.
+/// The store's subdirectory.
 pub const STORE: &str = "store";
 
-/// What a disk holds that is otherwise empty.
+/// The only entry on a freshly formatted file system.
 const LOST_AND_FOUND: &str = "lost+found";
 
-/// The number of masters that are older than numbers.
+/// The member ID of a store that was created before member IDs existed.
 pub const FIRST_MEMBER: u64 = 1;
 
-/// What was done to a file that need not be there.
-pub fn if_there(done: std::io::Result<()>) -> std::io::Result<()> {
+pub fn ignore_not_found(done: std::io::Result<()>) -> std::io::Result<()> {
     match done {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
         other => other,
     }
 }
 
-/// Whether there is a store. An empty folder is none: it may be where a disk is to be mounted.
+/// Returns whether a store exists. An empty directory does not count: it may be an unused mount point.
 pub fn has_store(dir: &Path) -> anyhow::Result<bool> {
     let store = dir.join(STORE);
     let entries = match std::fs::read_dir(&store) {
@@ -62,18 +61,20 @@ pub fn has_store(dir: &Path) -> anyhow::Result<bool> {
     Ok(false)
 }
 
-/// This master's number, minted at the first call.
+/// Returns the member ID, generating it on the first call.
 pub fn member_id(dir: &Path) -> anyhow::Result<u64> {
-    number(&dir.join(MEMBER), has_store(dir)?)
+    read_or_generate_id(&dir.join(MEMBER), has_store(dir)?)
 }
 
-/// The number in a file, minted at the first call; `is_old`: for a master older than numbers.
-pub fn number(path: &Path, is_old: bool) -> anyhow::Result<u64> {
+/// Reads the member ID in `path`, generating it if the file is missing. `is_legacy` selects [`FIRST_MEMBER`]
+/// instead of a random ID.
+pub fn read_or_generate_id(path: &Path, is_legacy: bool) -> anyhow::Result<u64> {
     if let Some(text) = read_secret(path)? {
         let id = parse_id(text.trim());
-        return id.with_context(|| format!("{} holds no member's number", path.display()));
+        return id
+            .with_context(|| format!("{} does not contain a valid member ID", path.display()));
     }
-    let id = match is_old {
+    let id = match is_legacy {
         true => FIRST_MEMBER,
         false => rand::rng().random_range(1..=u64::MAX),
     };
@@ -81,7 +82,8 @@ pub fn number(path: &Path, is_old: bool) -> anyhow::Result<u64> {
     Ok(id)
 }
 
-/// The cluster's id, minted at the first start. The store keeps its own copy and refuses another.
+/// Returns the cluster ID, generating it on the first start. The store records it too and rejects a
+/// mismatch.
 pub fn cluster_id(dir: &Path) -> anyhow::Result<String> {
     let path = dir.join(CLUSTER);
     if let Some(text) = read_secret(&path)? {
@@ -92,57 +94,57 @@ pub fn cluster_id(dir: &Path) -> anyhow::Result<String> {
     Ok(id)
 }
 
-pub fn former(dir: &Path) -> anyhow::Result<BTreeSet<String>> {
+pub fn former_clusters(dir: &Path) -> anyhow::Result<BTreeSet<String>> {
     let text = read_secret(&dir.join(FORMER))?.unwrap_or_default();
     Ok(text.lines().map(str::to_owned).collect())
 }
 
-/// Notes from which cluster this master's next one goes on.
-pub fn go_on_from(dir: &Path, cluster: &str) -> anyhow::Result<()> {
-    let mut all = former(dir)?;
+/// Records `cluster` as superseded by this master's next cluster.
+pub fn add_former_cluster(dir: &Path, cluster: &str) -> anyhow::Result<()> {
+    let mut all = former_clusters(dir)?;
     all.insert(cluster.trim().to_owned());
     let lines: String = all.iter().map(|id| format!("{id}\n")).collect();
     Ok(write_secret(&dir.join(FORMER), &lines)?)
 }
 
-/// Says in a folder that is still empty who the first master of a restored cluster is, which has
-/// these settings. It goes on from cluster `old`, if the snapshot says whose it is, and from those
-/// that `data` knows, which it is for. Gives the master's number and the cluster's id.
-pub fn found(
+/// Writes the identity and settings of a restored cluster's first master to the empty directory `dir`.
+/// The new cluster supersedes `old` (the snapshot's cluster, if known) and every cluster recorded in the
+/// destination `data`. Returns the member ID and the cluster ID.
+pub fn init_restored(
     dir: &Path,
     data: &Path,
     settings: &Value,
     old: Option<&str>,
 ) -> anyhow::Result<(u64, String)> {
     write_secret(&dir.join(SETTINGS), &settings.to_string())?;
-    let (here, known) = (read_secret(&data.join(CLUSTER))?, former(data)?);
-    for id in known.iter().map(String::as_str).chain(here.as_deref()).chain(old) {
-        go_on_from(dir, id)?;
+    let (current, known) = (read_secret(&data.join(CLUSTER))?, former_clusters(data)?);
+    for id in known.iter().map(String::as_str).chain(current.as_deref()).chain(old) {
+        add_former_cluster(dir, id)?;
     }
     Ok((member_id(dir)?, cluster_id(dir)?))
 }
 
-/// Forgets the masters of before, for a master that is none of theirs any more.
-pub fn forget_masters(dir: &Path) -> anyhow::Result<()> {
+/// Removes the cached addresses and join response of the previous cluster.
+pub fn remove_peer_state(dir: &Path) -> anyhow::Result<()> {
     for old in [JOINING, ADDRESSES] {
-        if_there(std::fs::remove_file(dir.join(old)))?;
+        ignore_not_found(std::fs::remove_file(dir.join(old)))?;
     }
     Ok(())
 }
 
-/// Before the store becomes the only one of a new cluster. What was sent for joining the old one would
-/// take this master back there with its next start.
-pub fn leave_cluster(dir: &Path) -> anyhow::Result<()> {
+/// Prepares for quorum-loss recovery. It also discards an unfinished join, which would otherwise return
+/// this master to the old cluster at its next start.
+pub fn prepare_recovery(dir: &Path) -> anyhow::Result<()> {
     if let Some(old) = read_secret(&dir.join(CLUSTER))? {
-        go_on_from(dir, &old)?;
+        add_former_cluster(dir, &old)?;
     }
-    for begun in [JOINING, NEXT_MEMBER] {
-        if_there(std::fs::remove_file(dir.join(begun)))?;
+    for name in [JOINING, NEXT_MEMBER] {
+        ignore_not_found(std::fs::remove_file(dir.join(name)))?;
     }
     Ok(())
 }
 
-/// After the store has become the only one of a new cluster.
-pub fn rename_cluster(dir: &Path, id: &str) -> anyhow::Result<()> {
+/// Records the new cluster ID after quorum-loss recovery.
+pub fn set_cluster_id(dir: &Path, id: &str) -> anyhow::Result<()> {
     Ok(write_secret(&dir.join(CLUSTER), id)?)
 }

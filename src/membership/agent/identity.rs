@@ -1,7 +1,7 @@
-//! Who this machine is in the cluster: a key of its own, a certificate for it, the cluster's CA.
+//! An agent's identity: its private key, its client certificate and the cluster CA.
 //!
-//! Why the key stays the same for ever: the cluster knows the machine by it. With a token alone
-//! nobody gets the name of a node that lives, but this machine does, however long it was away (see
+//! The key is never rotated, because the cluster identifies the machine by it. A token alone cannot claim
+//! the name of an existing node, but the holder of the key can, however long it was offline (see
 //! `controllers::certificates`).
 
 use std::path::{Path, PathBuf};
@@ -24,31 +24,31 @@ use crate::stdx::tasks::{RESTART, Tasks};
 
 use super::join;
 
-/// The certificate's age is looked at when it is due, and at least this often: clocks are set.
+/// Maximum interval between expiry checks, in case the clock is adjusted.
 pub(super) const RENEWAL_CHECK_INTERVAL: Duration = Duration::from_secs(3600);
-/// It is renewed when less than its life divided by this is left.
+/// A certificate is renewed when less than 1/N of its lifetime remains.
 const RENEW_BELOW_FRACTION: i64 = 3;
-/// What is said when that came too late.
-const SHUT_OUT: &str = "the node's certificate has ended while no master could renew it: start \
-                        again with a join token, by --token-file or $CLUSTERD_TOKEN; pods go on";
+/// The fatal error for a certificate that expired before it could be renewed.
+const EXPIRED: &str = "the node's certificate expired before it could be renewed: restart the \
+    agent with a join token in --token-file or $CLUSTERD_TOKEN; pods keep running";
 
-/// The files of an identity, each readable by root alone.
+/// The files of an identity, readable only by their owner.
 #[derive(Clone, Debug)]
 pub struct Files {
     dir: PathBuf,
 }
 
-/// What the certificate on the disk is good for.
+/// The state of the stored certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Found {
-    /// It is this node's and valid.
-    Good,
-    /// There is none, or it cannot be used; why.
+pub enum CertificateState {
+    /// It is valid and belongs to this node.
+    Valid,
+    /// It is missing or unusable, for this reason.
     Unusable(String),
 }
 
 impl Files {
-    /// In `dir`, which is made.
+    /// Creates `dir` if necessary.
     pub fn open(dir: PathBuf) -> anyhow::Result<Self> {
         pki::make_dir(&dir)?;
         Ok(Self { dir })
@@ -62,7 +62,7 @@ impl Files {
         Ok(pki::read_secret(&self.path(name))?)
     }
 
-    /// The machine's key, made at the first call.
+    /// Returns the private key, generating it on the first call.
     pub fn key(&self) -> anyhow::Result<KeyPair> {
         let path = self.path("node.key");
         if let Some(pem) = self.read("node.key")? {
@@ -73,50 +73,54 @@ impl Files {
         Ok(key)
     }
 
-    /// Whether there is a valid certificate for `node`.
-    pub fn look(&self, node: &str, now: Timestamp) -> anyhow::Result<Found> {
-        let unusable = |why: String| Ok(Found::Unusable(why));
+    /// Checks for a valid certificate for `node`.
+    pub fn check_certificate(
+        &self,
+        node: &str,
+        now: Timestamp,
+    ) -> anyhow::Result<CertificateState> {
+        let unusable = |reason: String| Ok(CertificateState::Unusable(reason));
         let (Some(pem), Some(_)) = (self.read("node.crt")?, self.read("ca.crt")?) else {
             return unusable("this machine has not joined yet".to_owned());
         };
-        let Some(facts) = Facts::of(&pem) else {
-            return unusable("the certificate on the disk is damaged".to_owned());
+        let Some(info) = CertificateInfo::of(&pem) else {
+            return unusable("the stored certificate is corrupt".to_owned());
         };
-        if facts.user != user_of(node) {
-            return unusable(format!("the certificate on the disk is {}'s", facts.user));
+        if info.user != user_of(node) {
+            return unusable(format!("the stored certificate belongs to {}", info.user));
         }
-        if now.as_second() >= facts.end {
-            return unusable("the certificate on the disk has expired".to_owned());
+        if now.as_second() >= info.end {
+            return unusable("the stored certificate has expired".to_owned());
         }
-        Ok(Found::Good)
+        Ok(CertificateState::Valid)
     }
 
-    /// The CA of the cluster that this machine belongs or belonged to.
+    /// Returns the CA certificate of the cluster that this machine last joined.
     pub fn authority(&self) -> anyhow::Result<Option<String>> {
         self.read("ca.crt")
     }
 
-    /// Keeps a new certificate and its authority.
-    pub fn keep(&self, certificate_pem: &str, ca_pem: &str) -> anyhow::Result<()> {
+    /// Stores a new certificate and its CA.
+    pub fn store(&self, certificate_pem: &str, ca_pem: &str) -> anyhow::Result<()> {
         pki::write_secret(&self.path("ca.crt"), ca_pem)?;
         pki::write_secret(&self.path("node.crt"), certificate_pem)?;
         Ok(())
     }
 }
 
-/// The user that a node is.
+/// Returns the user name of a node.
 pub fn user_of(node: &str) -> String {
     format!("system:node:{node}")
 }
 
-/// What of a certificate counts here.
-pub(super) struct Facts {
+/// The subject and validity period of a certificate, in Unix seconds.
+pub(super) struct CertificateInfo {
     user: String,
     start: i64,
     end: i64,
 }
 
-impl Facts {
+impl CertificateInfo {
     pub(super) fn of(pem: &str) -> Option<Self> {
         let der = CertificateDer::from_pem_slice(pem.as_bytes()).ok()?;
         let (_, parsed) = x509_parser::parse_x509_certificate(&der).ok()?;
@@ -126,7 +130,7 @@ impl Facts {
         Some(Self { user, start, end })
     }
 
-    /// How long it need not be renewed; `None` when it is due.
+    /// Returns the time until renewal is due, or `None` if it is due now.
     pub(super) fn until_renewal(&self, now: Timestamp) -> Option<Duration> {
         let due = self.end - (self.end - self.start) / RENEW_BELOW_FRACTION;
         let left = u64::try_from(due - now.as_second()).ok()?;
@@ -134,7 +138,7 @@ impl Facts {
     }
 }
 
-/// A request for a certificate for `node`, in PEM.
+/// Returns a PEM certificate signing request for `node`.
 pub fn request(node: &str, key: &KeyPair) -> anyhow::Result<String> {
     let mut params = CertificateParams::default();
     params.distinguished_name = DistinguishedName::new();
@@ -143,7 +147,7 @@ pub fn request(node: &str, key: &KeyPair) -> anyhow::Result<String> {
     Ok(params.serialize_request(key)?.pem()?)
 }
 
-/// The identity in use; it is renewed while the agent runs.
+/// The identity in use. The certificate is renewed while the agent runs.
 pub struct Identity {
     files: Files,
     node: String,
@@ -153,7 +157,7 @@ pub struct Identity {
 }
 
 impl Identity {
-    /// Reads what [`Files::look`] found good.
+    /// Loads an identity that [`Files::check_certificate`] has reported as valid.
     pub fn load(files: &Files, node: &str) -> anyhow::Result<Arc<Self>> {
         let read = |name: &str| files.read(name)?.with_context(|| format!("{name} is missing"));
         let key = files.key()?;
@@ -168,12 +172,12 @@ impl Identity {
         }))
     }
 
-    /// Whom to believe and what to show.
+    /// Returns the CA and client certificate for TLS connections.
     pub fn pinned(&self) -> Pinned {
         Pinned { ca_pem: self.ca_pem.clone(), identity: Some(self.current.read().clone()) }
     }
 
-    /// The same for the API; it names no server.
+    /// Returns the credentials for an API client, without a server address.
     pub fn access(&self) -> Access {
         let current = self.current.read().clone();
         Access {
@@ -183,12 +187,13 @@ impl Identity {
         }
     }
 
-    /// What the Node object names the machine by.
+    /// Returns the key hash for the Node's identity annotation.
     pub fn key_id(&self) -> String {
         key_id(&self.key.subject_public_key_info())
     }
 
-    /// Renews the certificate in its last third, as the node itself; `http` shows the new one.
+    /// Renews the certificate in the last third of its lifetime, authenticating as the node, and switches
+    /// `http` to the new one.
     pub fn spawn_renewal(self: &Arc<Self>, http: Http, clock: SharedClock, tasks: &Tasks) {
         let (this, all) = (self.clone(), tasks.clone());
         tasks.spawn_loop("certificate renewal", RESTART, move || {
@@ -197,8 +202,8 @@ impl Identity {
                 loop {
                     match this.renew(&http, &clock).await {
                         Ok(next) => tokio::time::sleep(next).await,
-                        Err(error) if this.is_shut_out(&error, clock.now()) => {
-                            all.fail(SHUT_OUT.to_owned());
+                        Err(error) if this.is_expired(&error, clock.now()) => {
+                            all.fail(EXPIRED.to_owned());
                             return Ok(());
                         }
                         Err(error) => return Err(error),
@@ -208,35 +213,36 @@ impl Identity {
         });
     }
 
-    /// Renews the certificate if it is due; the answer is when to look again.
+    /// Renews the certificate if it is due. Returns the time until the next check.
     async fn renew(&self, http: &Http, clock: &SharedClock) -> anyhow::Result<Duration> {
-        if let Some(left) = self.facts()?.until_renewal(clock.now()) {
+        if let Some(left) = self.info()?.until_renewal(clock.now()) {
             return Ok(left.min(RENEWAL_CHECK_INTERVAL));
         }
         let pem = join::certificate(http, &self.node, &self.key).await?;
-        self.files.keep(&pem, &self.ca_pem)?;
+        self.files.store(&pem, &self.ca_pem)?;
         self.current.write().certificate_pem = pem;
         http.identify_as(&self.access())?;
-        tracing::info!("the node's certificate is renewed");
-        let left = self.facts()?.until_renewal(clock.now());
-        // One that is old as soon as it is made: somebody's clock is off, and haste mends nothing.
+        tracing::info!("renewed the node's client certificate");
+        let left = self.info()?.until_renewal(clock.now());
+        // If a new certificate is already due, a clock is wrong and retrying sooner would not help.
         Ok(left.unwrap_or(RENEWAL_CHECK_INTERVAL).min(RENEWAL_CHECK_INTERVAL))
     }
 
-    fn facts(&self) -> anyhow::Result<Facts> {
+    fn info(&self) -> anyhow::Result<CertificateInfo> {
         let current = self.current.read().certificate_pem.clone();
-        Facts::of(&current).context("the certificate is damaged")
+        CertificateInfo::of(&current).context("the node's certificate is corrupt")
     }
 
-    /// Whether no master knows this node any more because its certificate has ended.
-    fn is_shut_out(&self, error: &anyhow::Error, now: Timestamp) -> bool {
-        let is_refused = error.downcast_ref::<Status>().is_some_and(|status| status.code == 401);
-        is_refused && self.facts().is_ok_and(|facts| now.as_second() >= facts.end)
+    /// Returns whether the request was rejected because the certificate has expired.
+    fn is_expired(&self, error: &anyhow::Error, now: Timestamp) -> bool {
+        let is_unauthorized =
+            error.downcast_ref::<Status>().is_some_and(|status| status.code == 401);
+        is_unauthorized && self.info().is_ok_and(|info| now.as_second() >= info.end)
     }
 }
 
-/// Takes the token from where it may come from, a file, standard input or the environment, and
-/// from nowhere else: arguments are visible to every process of the machine.
+/// Reads the join token from a file, standard input or the environment. It is never accepted as an
+/// argument, because arguments are visible to every process on the machine.
 pub fn read_token(file: Option<&Path>) -> anyhow::Result<Option<String>> {
     match file {
         Some(path) if path == Path::new("-") => {
@@ -256,12 +262,12 @@ mod tests {
     use std::os::unix::fs::PermissionsExt;
 
     #[test]
-    fn a_certificate_counts_for_its_node_and_time_alone() {
+    fn a_certificate_is_valid_only_for_its_node_and_lifetime() {
         let dir = tempfile::tempdir().unwrap();
         let files = Files::open(dir.path().join("agent")).unwrap();
         let now = Timestamp::now();
-        let unusable = |found: Found| matches!(found, Found::Unusable(_));
-        assert!(unusable(files.look("a", now).unwrap()));
+        let unusable = |found: CertificateState| matches!(found, CertificateState::Unusable(_));
+        assert!(unusable(files.check_certificate("a", now).unwrap()));
         let key = files.key().unwrap();
         assert_eq!(files.key().unwrap().serialize_pem(), key.serialize_pem());
         let mode = std::fs::metadata(files.path("node.key")).unwrap().permissions().mode();
@@ -270,17 +276,17 @@ mod tests {
         params.distinguished_name.push(DnType::CommonName, user_of("a"));
         params.not_after = time::OffsetDateTime::now_utc() + time::Duration::hours(1);
         let pem = params.self_signed(&key).unwrap().pem();
-        files.keep(&pem, &pem).unwrap();
-        assert_eq!(files.look("a", now).unwrap(), Found::Good);
-        assert!(unusable(files.look("b", now).unwrap()));
+        files.store(&pem, &pem).unwrap();
+        assert_eq!(files.check_certificate("a", now).unwrap(), CertificateState::Valid);
+        assert!(unusable(files.check_certificate("b", now).unwrap()));
         let later = now + jiff::SignedDuration::from_hours(2);
-        assert!(unusable(files.look("a", later).unwrap()));
+        assert!(unusable(files.check_certificate("a", later).unwrap()));
     }
 
     #[test]
-    fn a_certificate_is_due_in_its_last_third() {
-        let facts = Facts { user: String::new(), start: 1000, end: 1300 };
-        let left = |now| facts.until_renewal(Timestamp::from_second(now).unwrap());
+    fn renewal_is_due_in_the_last_third_of_the_lifetime() {
+        let info = CertificateInfo { user: String::new(), start: 1000, end: 1300 };
+        let left = |now| info.until_renewal(Timestamp::from_second(now).unwrap());
         assert_eq!(left(1000), Some(Duration::from_secs(200)));
         assert_eq!(left(1199), Some(Duration::from_secs(1)));
         assert_eq!(left(1200), None);

@@ -1,8 +1,7 @@
-//! From a token to a certificate.
+//! TLS bootstrap: exchanges a join token for a client certificate.
 //!
-//! In this order: the master proves that it is the one the token means (its CA has the hash that
-//! the token begins with); only then is the token shown, to ask for a certificate and for nothing
-//! else; from then on the certificate is who we are.
+//! The master is authenticated first: its CA must match the hash in the token. Only then is the token
+//! sent, and only to request a certificate. The certificate authenticates all later requests.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,57 +28,55 @@ use crate::object::{Gvr, Status, Value, meta};
 use crate::stdx::backoff::Backoff;
 use crate::stdx::tasks::Tasks;
 
-/// How long a master may take to answer at all.
+/// Timeout for the TCP connect, and again for the TLS handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
-/// Another master of `--join` is asked, too, when one has not answered after this time.
-const NEXT_AFTER: Duration = Duration::from_secs(1);
-/// Pauses between attempts while no master answers.
+/// Delay after which the next `--join` address is tried in parallel.
+const FAILOVER_DELAY: Duration = Duration::from_secs(1);
+/// Backoff while no master is reachable.
 const RETRY: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(15));
-/// How far this machine's clock may be from the master's. Certificates are valid from five minutes
-/// before they are made.
+/// Maximum clock skew relative to the master. Certificates are backdated by five minutes.
 const CLOCK_SKEW_MAX_SECONDS: i64 = 4 * 60;
-/// After this time without a decision about a request we say what we wait for.
-const DECISION_PATIENCE: Duration = Duration::from_secs(10);
+/// How long a request may be pending before a hint about manual approval is logged.
+const APPROVAL_HINT_DELAY: Duration = Duration::from_secs(10);
 /// The user agent of requests made before the node runs.
 const AGENT: &str = concat!("clusterd-agent/", env!("CARGO_PKG_VERSION"));
 
-/// Why there is no certificate.
-enum Fault {
-    /// No master answers; trying again may help.
-    Away(anyhow::Error),
-    /// It will not work this way, however often.
-    Final(anyhow::Error),
+/// The error of one join attempt.
+enum JoinError {
+    /// No master is available; a retry may succeed.
+    Transient(anyhow::Error),
+    /// Retrying cannot help.
+    Permanent(anyhow::Error),
 }
 
-impl From<anyhow::Error> for Fault {
+impl From<anyhow::Error> for JoinError {
     fn from(error: anyhow::Error) -> Self {
-        Self::Final(error)
+        Self::Permanent(error)
     }
 }
 
-/// What a new member gets.
+/// The result of a successful bootstrap.
 pub struct Joined {
-    /// The certificate.
     pub certificate_pem: String,
-    /// The cluster's CA.
     pub ca_pem: String,
 }
 
-/// Gets a certificate for `node` from any of `servers`; waits as long as none answers.
+/// Obtains a certificate for `node` from any of `servers`, retrying while none is reachable.
 pub async fn join(
     servers: &[String],
     token: &JoinToken,
     node: &str,
     key: &KeyPair,
 ) -> anyhow::Result<Joined> {
-    let made = ask(servers, token, async |http| certificate(http, node, key).await).await?;
-    let (certificate_pem, ca_pem) = made;
+    let result =
+        with_token_client(servers, token, async |http| certificate(http, node, key).await).await?;
+    let (certificate_pem, ca_pem) = result;
     Ok(Joined { certificate_pem, ca_pem })
 }
 
-/// Asks a master, once it has proved itself, for what the token is good for; waits as long as none
-/// answers. Gives the cluster's CA along.
-pub async fn ask<T>(
+/// Authenticates a master by the token's CA hash, then calls `what` with a client that uses the token.
+/// Retries while no master is reachable. Returns the result and the cluster CA.
+pub async fn with_token_client<T>(
     servers: &[String],
     token: &JoinToken,
     what: impl AsyncFn(&Http) -> anyhow::Result<T>,
@@ -87,13 +84,13 @@ pub async fn ask<T>(
     let mut failures = 0;
     loop {
         match attempt(servers, token, &what).await {
-            Ok(answer) => return Ok(answer),
-            Err(Fault::Final(error)) => return Err(error),
-            Err(Fault::Away(error)) => {
+            Ok(response) => return Ok(response),
+            Err(JoinError::Permanent(error)) => return Err(error),
+            Err(JoinError::Transient(error)) => {
                 failures += 1;
-                let pause = RETRY.delay(failures);
-                tracing::warn!(?pause, "cannot join yet: {error:#}");
-                tokio::time::sleep(pause).await;
+                let backoff = RETRY.delay(failures);
+                tracing::warn!(?backoff, "failed to join the cluster, retrying: {error:#}");
+                tokio::time::sleep(backoff).await;
             }
         }
     }
@@ -103,11 +100,11 @@ async fn attempt<T>(
     servers: &[String],
     token: &JoinToken,
     what: &impl AsyncFn(&Http) -> anyhow::Result<T>,
-) -> Result<(T, String), Fault> {
-    let asked = in_turn(servers.to_vec(), NEXT_AFTER, |server| async move {
+) -> Result<(T, String), JoinError> {
+    let probing = in_turn(servers.to_vec(), FAILOVER_DELAY, |server| async move {
         find_authority(&server, &token.pin).await.map(|ca_pem| (server, ca_pem))
     });
-    let (server, ca_pem) = asked.await.map_err(worst)?;
+    let (server, ca_pem) = probing.await.map_err(combine_errors)?;
     let access = Access {
         server,
         others: servers.to_vec(),
@@ -117,102 +114,103 @@ async fn attempt<T>(
     };
     let tasks = Tasks::new();
     let http = Http::new(&access, AGENT, tasks.clone())?;
-    let made = async {
-        compare_clocks(&http).await?;
+    let result = async {
+        check_clock_skew(&http).await?;
         what(&http).await
     };
-    let made = made.await;
-    // Its idle connection would be waited for.
+    let result = result.await;
+    // Otherwise the shutdown would wait for the idle connection.
     drop(http);
     tasks.shutdown().await;
-    match made {
-        Ok(answer) => Ok((answer, ca_pem)),
+    match result {
+        Ok(response) => Ok((response, ca_pem)),
         Err(error) => Err(match error.downcast_ref::<Status>() {
-            Some(status) if status.code == 401 => Fault::Final(anyhow::anyhow!(
-                "the master does not accept the token: it has expired, was deleted, or was never \
-                 its own; make a new one with `clusterd token create`"
+            Some(status) if status.code == 401 => JoinError::Permanent(anyhow::anyhow!(
+                "the master does not accept the token: it has expired, was deleted, or belongs \
+                 to another cluster; create a new one with `clusterd token create`"
             )),
-            Some(status) if status.code >= 500 || status.code == 429 => Fault::Away(error),
-            _ => Fault::Final(error),
+            Some(status) if status.code >= 500 || status.code == 429 => JoinError::Transient(error),
+            _ => JoinError::Permanent(error),
         }),
     }
 }
 
-/// What is wrong when no master is the right one: what will not mend itself, if there is any.
-fn worst(faults: Vec<Fault>) -> Fault {
-    let mut away = Vec::new();
-    for fault in faults {
-        match fault {
-            Fault::Final(_) => return fault,
-            Fault::Away(error) => away.push(format!("{error:#}")),
+/// Combines the errors from all servers. A permanent error takes precedence.
+fn combine_errors(errors: Vec<JoinError>) -> JoinError {
+    let mut transient = Vec::new();
+    for error in errors {
+        match error {
+            JoinError::Permanent(_) => return error,
+            JoinError::Transient(error) => transient.push(format!("{error:#}")),
         }
     }
-    Fault::Away(anyhow::anyhow!(away.join("; ")))
+    JoinError::Transient(anyhow::anyhow!(transient.join("; ")))
 }
 
-/// The CA of the server, if it has this hash; nothing of ours was sent then.
-async fn find_authority(server: &str, pin: &str) -> Result<String, Fault> {
+/// Returns the server's CA certificate if it has the hash `pin`. Sends no credentials.
+async fn find_authority(server: &str, pin: &str) -> Result<String, JoinError> {
     let master = Server::parse(server, None).context("--join")?;
-    let away = |error: std::io::Error| Fault::Away(anyhow::anyhow!("{}: {error}", master.url));
+    let transient =
+        |error: std::io::Error| JoinError::Transient(anyhow::anyhow!("{}: {error}", master.url));
     let connecting = tokio::time::timeout(CONNECT_TIMEOUT, master.connect());
     let tcp = match connecting.await {
-        Ok(tcp) => tcp.map_err(away)?,
-        Err(late) => return Err(away(late.into())),
+        Ok(tcp) => tcp.map_err(transient)?,
+        Err(elapsed) => return Err(transient(elapsed.into())),
     };
     let authority = PinnedAuthority::new(pin);
-    let config = authority.client_config().context("TLS")?;
-    let shaking = TlsConnector::from(Arc::new(config)).connect(master.name.clone(), tcp);
-    match tokio::time::timeout(CONNECT_TIMEOUT, shaking).await {
+    let config = authority.client_config().context("failed to build the TLS configuration")?;
+    let handshake = TlsConnector::from(Arc::new(config)).connect(master.name.clone(), tcp);
+    match tokio::time::timeout(CONNECT_TIMEOUT, handshake).await {
         Ok(Ok(_)) => {}
-        Ok(Err(error)) => return Err(judge(server, error)),
-        Err(late) => return Err(away(late.into())),
+        Ok(Err(error)) => return Err(explain_tls_error(server, error)),
+        Err(elapsed) => return Err(transient(elapsed.into())),
     }
-    let found = authority.found().context("the master showed no certificate")?;
+    let found = authority.found().context("the master presented no certificate")?;
     Ok(pem("CERTIFICATE", &found))
 }
 
-/// What a handshake that failed means to a person.
-fn judge(server: &str, error: std::io::Error) -> Fault {
-    use rustls::CertificateError as Bad;
+/// Turns a TLS handshake error into an actionable message.
+fn explain_tls_error(server: &str, error: std::io::Error) -> JoinError {
+    use rustls::CertificateError as CertError;
     let tls = error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>());
-    let Some(rustls::Error::InvalidCertificate(why)) = tls else {
-        return Fault::Away(anyhow::anyhow!("{server}: {error}"));
+    let Some(rustls::Error::InvalidCertificate(reason)) = tls else {
+        return JoinError::Transient(anyhow::anyhow!("{server}: {error}"));
     };
     let now = Timestamp::now();
-    let text = match why {
-        Bad::UnknownIssuer => format!(
-            "{server} is not the cluster that the token is from (its CA has another hash); \
+    let text = match reason {
+        CertError::UnknownIssuer => format!(
+            "{server} does not belong to the token's cluster (the CA hash differs); \
              nothing was sent to it"
         ),
-        Bad::NotValidYet | Bad::NotValidYetContext { .. } => format!(
-            "this machine's clock is behind: it says {now}, when the certificate of {server} is \
-             not valid yet; set the clock (NTP) and start again"
+        CertError::NotValidYet | CertError::NotValidYetContext { .. } => format!(
+            "this machine's clock is behind: at {now} the certificate of {server} is not valid \
+             yet; set the clock (NTP) and restart"
         ),
-        Bad::Expired | Bad::ExpiredContext { .. } => format!(
-            "this machine's clock says {now}, when the certificate of {server} has ended; set the \
-             clock (NTP) and start again"
+        CertError::Expired | CertError::ExpiredContext { .. } => format!(
+            "the certificate of {server} has expired according to this machine's clock ({now}); \
+             set the clock (NTP) and restart"
         ),
-        Bad::NotValidForName | Bad::NotValidForNameContext { .. } => format!(
-            "the certificate of {server} does not name this address; start the server with \
+        CertError::NotValidForName | CertError::NotValidForNameContext { .. } => format!(
+            "the certificate of {server} is not valid for this address; start the server with \
              --tls-san, or join by another of its addresses"
         ),
         _ => format!("{server}: {error}"),
     };
-    Fault::Final(anyhow::anyhow!(text))
+    JoinError::Permanent(anyhow::anyhow!(text))
 }
 
-/// A wrong clock makes certificates useless in ways that nobody understands; so it is told here.
-async fn compare_clocks(http: &Http) -> anyhow::Result<()> {
+/// Fails early on clock skew, which would otherwise cause obscure certificate errors.
+async fn check_clock_skew(http: &Http) -> anyhow::Result<()> {
     let request = Request::builder().uri("/version").body(Full::default())?;
-    let answer = http.send(request).await?;
-    let date = answer.headers().get(header::DATE).and_then(|date| date.to_str().ok());
+    let response = http.send(request).await?;
+    let date = response.headers().get(header::DATE).and_then(|date| date.to_str().ok());
     let date = date.and_then(|date| jiff::fmt::rfc2822::parse(date).ok());
     let Some(masters) = date.map(|date| date.timestamp()) else { return Ok(()) };
     let ahead = Timestamp::now().as_second() - masters.as_second();
     anyhow::ensure!(
         ahead.abs() <= CLOCK_SKEW_MAX_SECONDS,
-        "this machine's clock is {} seconds {} the master's, which says {masters}: set the clocks \
-         (NTP) and start again",
+        "this machine's clock is {} seconds {} the master's ({masters}): synchronize the clocks \
+         (NTP) and restart",
         ahead.abs(),
         if ahead > 0 { "ahead of" } else { "behind" },
     );
@@ -223,7 +221,7 @@ pub(super) fn requests() -> Gvr {
     Gvr::new("certificates.k8s.io", "v1", "certificatesigningrequests")
 }
 
-/// Asks for a certificate for `node` and waits for it.
+/// Creates a CertificateSigningRequest for `node` and waits for the certificate.
 pub async fn certificate(http: &Http, node: &str, key: &KeyPair) -> anyhow::Result<String> {
     let request = identity::request(node, key)?;
     let request = base64::engine::general_purpose::STANDARD.encode(request);
@@ -238,8 +236,9 @@ pub async fn certificate(http: &Http, node: &str, key: &KeyPair) -> anyhow::Resu
         },
     });
     let all = Target::all(&requests(), "");
-    let made = http.create(&all, body, &WriteOptions::default()).await?;
-    wait_for_certificate(http, meta::name(&made), meta::resource_version(&made).to_owned()).await
+    let result = http.create(&all, body, &WriteOptions::default()).await?;
+    wait_for_certificate(http, meta::name(&result), meta::resource_version(&result).to_owned())
+        .await
 }
 
 /// Waits until the request `name` is signed, watching from `revision`.
@@ -248,18 +247,20 @@ pub(super) async fn wait_for_certificate(
     name: &str,
     revision: String,
 ) -> anyhow::Result<String> {
-    let waiting = decision(http, name, revision);
+    let waiting = watch_request(http, name, revision);
     tokio::pin!(waiting);
     tokio::select! {
         decided = &mut waiting => return decided,
-        () = tokio::time::sleep(DECISION_PATIENCE) => {}
+        () = tokio::time::sleep(APPROVAL_HINT_DELAY) => {}
     }
-    tracing::info!("waiting for a decision: kubectl certificate approve {name}");
+    tracing::info!(
+        "certificate request is pending; to approve it, run: kubectl certificate approve {name}"
+    );
     waiting.await
 }
 
-/// Follows a request until it has a certificate or will never have one.
-async fn decision(http: &Http, name: &str, mut revision: String) -> anyhow::Result<String> {
+/// Watches a request until it is issued, denied, failed or deleted.
+async fn watch_request(http: &Http, name: &str, mut revision: String) -> anyhow::Result<String> {
     let all = Target::all(&requests(), "");
     loop {
         let options = ListOptions {
@@ -277,32 +278,35 @@ async fn decision(http: &Http, name: &str, mut revision: String) -> anyhow::Resu
                 WatchEvent::Bookmark { .. } => continue,
             };
             meta::resource_version(&object).clone_into(&mut revision);
-            if let Some(end) = verdict(&object) {
+            if let Some(end) = outcome(&object) {
                 return end;
             }
         }
     }
 }
 
-fn verdict(request: &Value) -> Option<anyhow::Result<String>> {
+fn outcome(request: &Value) -> Option<anyhow::Result<String>> {
     let conditions = meta::at(request, &["status", "conditions"]).and_then(Value::as_array);
-    let against = conditions
+    let failure = conditions
         .into_iter()
         .flatten()
         .find(|one| matches!(meta::text(one, &["type"]), "Denied" | "Failed"));
-    if let Some(condition) = against {
-        let why = meta::text(condition, &["message"]);
-        let why = if why.is_empty() { "an administrator denied it" } else { why };
+    if let Some(condition) = failure {
+        let reason = meta::text(condition, &["message"]);
+        let reason = if reason.is_empty() { "an administrator denied it" } else { reason };
         let what = match meta::text(request, &["spec", "signerName"]) {
             crate::object::node_identity::SERVING_SIGNER => "no serving certificate was issued",
             _ => "this machine may not join",
         };
-        return Some(Err(anyhow::anyhow!("{what}: {why}")));
+        return Some(Err(anyhow::anyhow!("{what}: {reason}")));
     }
     let certificate = meta::text(request, &["status", "certificate"]);
     if certificate.is_empty() {
         return None;
     }
     let pem = base64::engine::general_purpose::STANDARD.decode(certificate);
-    Some(pem.context("the certificate").and_then(|pem| Ok(String::from_utf8(pem)?)))
+    Some(
+        pem.context("the issued certificate is not valid base64")
+            .and_then(|pem| Ok(String::from_utf8(pem)?)),
+    )
 }

@@ -1,8 +1,8 @@
-//! The masters that an agent knows: those it was started with, and those that the cluster names.
+//! An agent's list of masters: those in `--join` and those discovered from the cluster.
 //!
-//! Why on the disk, too: an agent that starts when the master of its `--join` is gone must find the
-//! others. What the cluster says is asked first; `--join` stays behind it for ever, so that a name
-//! there may lead to new masters when all the old ones are gone.
+//! The discovered list is persisted, so that an agent can start after the master in `--join` is gone.
+//! Discovered masters are tried first. `--join` remains as a fallback, so a DNS name in it can point to
+//! new masters after all old ones have been replaced.
 
 use std::collections::HashSet;
 use std::net::SocketAddr;
@@ -14,33 +14,32 @@ use tokio::sync::watch;
 use crate::api::pki;
 use crate::client::http::Http;
 use crate::client::servers::Server;
-use crate::membership::discovery::Known;
+use crate::membership::discovery::MasterUrls;
 use crate::stdx::tasks::{RESTART, Tasks};
 
-/// The file of the masters' URLs, one a line.
+/// The file with the discovered URLs, one per line.
 const FILE: &str = "masters";
 
-/// What is known of the masters.
 #[derive(Clone)]
-pub struct Masters {
+pub struct MasterList {
     file: PathBuf,
     join: Vec<String>,
 }
 
-impl Masters {
-    /// In an agent's `directory`; `join` as on the command line.
+impl MasterList {
+    /// `directory` is the agent's directory, and `join` the value of `--join`.
     pub fn open(directory: &Path, join: &[String]) -> anyhow::Result<Self> {
         let join: anyhow::Result<_> =
             join.iter().map(|url| Ok(Server::parse(url, None)?.url)).collect();
         Ok(Self { file: directory.join(FILE), join: join? })
     }
 
-    /// All that may answer. Those of the cluster come in any order, so that agents that start at
-    /// once do not all choose the same.
+    /// Returns all candidate URLs. The discovered ones are shuffled, so that agents that start together
+    /// do not all choose the same master.
     pub fn all(&self) -> anyhow::Result<Vec<String>> {
-        let kept = pki::read_secret(&self.file)?.unwrap_or_default();
-        let kept = kept.lines().filter(|url| Server::parse(url, None).is_ok());
-        Ok(self.with_join(kept.map(str::to_owned).collect()))
+        let stored = pki::read_secret(&self.file)?.unwrap_or_default();
+        let stored = stored.lines().filter(|url| Server::parse(url, None).is_ok());
+        Ok(self.with_join(stored.map(str::to_owned).collect()))
     }
 
     fn with_join(&self, mut masters: Vec<String>) -> Vec<String> {
@@ -49,28 +48,33 @@ impl Masters {
         masters
     }
 
-    /// Forgets what another cluster said.
-    pub fn forget(&self) -> std::io::Result<()> {
+    /// Deletes the persisted list, after joining another cluster.
+    pub fn clear(&self) -> std::io::Result<()> {
         super::remove(&self.file)
     }
 
-    /// Passes on what the cluster says: to `http`, to the disk, and to whoever keeps tunnels, who
-    /// needs each master once. Until the cluster has said anything, these are those of `--join`.
-    pub fn follow(self, known: Known, http: Http, tasks: &Tasks) -> watch::Receiver<Vec<String>> {
-        let (tell, tunnels) = watch::channel(self.join.clone());
-        let tell = std::sync::Arc::new(tell);
+    /// Applies each discovered list to `http` and persists it. Returns the tunnel targets, with each
+    /// master once; until the first discovery these are the `--join` addresses.
+    pub fn spawn_updater(
+        self,
+        known: MasterUrls,
+        http: Http,
+        tasks: &Tasks,
+    ) -> watch::Receiver<Vec<String>> {
+        let (sender, tunnels) = watch::channel(self.join.clone());
+        let sender = std::sync::Arc::new(sender);
         tasks.spawn_loop("masters", RESTART, move || {
             let (this, http) = (self.clone(), http.clone());
-            let (mut known, tell) = (known.clone(), tell.clone());
+            let (mut known, sender) = (known.clone(), sender.clone());
             async move {
                 loop {
                     let masters = known.borrow_and_update().clone();
                     if !masters.is_empty() {
                         let text = masters.join("\n") + "\n";
                         http.servers().replace(&this.with_join(masters.clone()))?;
-                        let others = others(&masters, &this.join).await;
-                        tracing::info!(masters = masters.join(" "), "the cluster's masters");
-                        tell.send_replace([masters, others].concat());
+                        let others = unlisted_join_urls(&masters, &this.join).await;
+                        tracing::info!(masters = masters.join(" "), "discovered masters");
+                        sender.send_replace([masters, others].concat());
                         if pki::read_secret(&this.file)?.as_ref() != Some(&text) {
                             pki::write_secret(&this.file, &text)?;
                         }
@@ -89,9 +93,9 @@ async fn addresses(url: &str) -> HashSet<SocketAddr> {
     found.into_iter().flatten().collect()
 }
 
-/// Those of `join` that lead to none of `masters`: a way through a router, say, where the addresses
-/// that masters know of themselves lead nowhere.
-async fn others(masters: &[String], join: &[String]) -> Vec<String> {
+/// Returns the `join` URLs that resolve to none of `masters`, such as a NAT address when the masters'
+/// advertised addresses are unreachable.
+async fn unlisted_join_urls(masters: &[String], join: &[String]) -> Vec<String> {
     let mut known = HashSet::new();
     for url in masters {
         known.extend(addresses(url).await);
@@ -116,37 +120,37 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_the_cluster_says_is_asked_kept_and_found_again() {
+    async fn discovered_masters_are_used_and_persisted() {
         let dir = tempfile::tempdir().unwrap();
         let join = urls(&["https://127.0.0.1:1", "https://localhost:2", "https://127.0.0.9:3"]);
-        let masters = Masters::open(dir.path(), &join).unwrap();
+        let masters = MasterList::open(dir.path(), &join).unwrap();
         assert_eq!(masters.all().unwrap(), join);
 
         let tasks = Tasks::new();
         let access = Access { server: join[0].clone(), ..Access::default() };
         let http = Http::new(&access, "test", tasks.clone()).unwrap();
-        let (tell, known) = watch::channel(Vec::new());
-        let mut tunnels = masters.clone().follow(known, http.clone(), &tasks);
+        let (sender, known) = watch::channel(Vec::new());
+        let mut tunnels = masters.clone().spawn_updater(known, http.clone(), &tasks);
         assert_eq!(*tunnels.borrow(), join);
-        let said = urls(&["https://127.0.0.1:1", "https://127.0.0.1:2"]);
-        tell.send_replace(said.clone());
+        let discovered = urls(&["https://127.0.0.1:1", "https://127.0.0.1:2"]);
+        sender.send_replace(discovered.clone());
         let named = tunnels.wait_for(|now| *now != join).await.unwrap().clone();
-        assert_eq!(named, [&said[..], &join[2..]].concat(), "localhost:2 is one of them");
-        let mut asked: Vec<String> =
+        assert_eq!(named, [&discovered[..], &join[2..]].concat(), "localhost:2 is one of them");
+        let mut probing: Vec<String> =
             http.servers().all().iter().map(|server| server.url.clone()).collect();
-        assert_eq!(asked.remove(0), join[0], "the one that was asked before");
-        assert_eq!(asked, [&said[1..], &join[1..]].concat());
+        assert_eq!(probing.remove(0), join[0], "the server in use stays first");
+        assert_eq!(probing, [&discovered[1..], &join[1..]].concat());
 
         let file = dir.path().join(FILE);
         while !file.exists() {
             tokio::task::yield_now().await;
         }
-        let new = Masters::open(dir.path(), &urls(&["https://new"])).unwrap();
+        let new = MasterList::open(dir.path(), &urls(&["https://new"])).unwrap();
         let mut again = new.all().unwrap();
         assert_eq!(again.pop().unwrap(), "https://new:443");
         again.sort();
-        assert_eq!(again, said);
-        masters.forget().unwrap();
+        assert_eq!(again, discovered);
+        masters.clear().unwrap();
         assert_eq!(masters.all().unwrap(), join);
         tasks.shutdown().await;
     }

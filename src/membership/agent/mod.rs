@@ -11,52 +11,52 @@ use std::sync::Arc;
 use anyhow::Context as _;
 use rustix::fs::{FlockOperation, Mode, OFlags};
 
-use self::identity::{Files, Found, Identity};
-use self::masters::Masters;
+use self::identity::{CertificateState, Files, Identity};
+use self::masters::MasterList;
 use super::token::JoinToken;
 use crate::stdx::clock::SharedClock;
 
-/// What of ours lies in `DATA`; a name that no master uses.
+/// The agent's subdirectory of the data directory. Masters do not use this name.
 pub const DIRECTORY: &str = "agent";
 
-/// The file whose lock says that an agent runs.
+/// The file that a running agent holds a lock on.
 const LOCK: &str = "lock";
 
-/// The folder of what the master said last, for a start without it.
-pub const KEPT: &str = "kept";
+/// The directory of the persisted watch cache, for starting without a master.
+pub const CACHE: &str = "kept";
 
-/// The file that says what is the same on all nodes.
+/// The file that caches the cluster settings.
 pub const CLUSTER: &str = "cluster.json";
 
-/// The identity that is there, or a new one for a token.
-pub async fn identify(
+/// Loads the stored identity, or obtains a new one with the join token.
+pub async fn load_or_bootstrap(
     servers: &[String],
     token_file: Option<&Path>,
     files: &Files,
-    masters: &Masters,
+    masters: &MasterList,
     directory: &Path,
     name: &str,
     clock: &SharedClock,
 ) -> anyhow::Result<Arc<Identity>> {
-    if let Found::Unusable(why) = files.look(name, clock.now())? {
+    if let CertificateState::Unusable(reason) = files.check_certificate(name, clock.now())? {
         let token = identity::read_token(token_file)?.with_context(|| {
             format!(
-                "{why}: a join token is needed, by --token-file or $CLUSTERD_TOKEN (make one with \
+                "{reason}: a join token is needed in --token-file or $CLUSTERD_TOKEN (create one with \
                  `clusterd token create` on a master)"
             )
         })?;
         let token = JoinToken::parse(&token).map_err(anyhow::Error::msg)?;
-        tracing::info!("{why}; joining {} as node {name}", servers.join(" "));
+        tracing::info!(node = name, servers = servers.join(","), %reason, "joining the cluster");
         let key = files.key()?;
         let joined = join::join(servers, &token, name, &key).await?;
         if files.authority()?.as_ref() != Some(&joined.ca_pem) {
-            // What is there is of another cluster.
-            masters.forget().context("cannot forget the masters of before")?;
-            for path in [directory.join(KEPT), directory.join(CLUSTER)] {
+            // The cached state belongs to another cluster.
+            masters.clear().context("cannot remove the previous cluster's list of masters")?;
+            for path in [directory.join(CACHE), directory.join(CLUSTER)] {
                 remove(&path).with_context(|| format!("cannot remove {}", path.display()))?;
             }
         }
-        files.keep(&joined.certificate_pem, &joined.ca_pem)?;
+        files.store(&joined.certificate_pem, &joined.ca_pem)?;
     }
     Identity::load(files, name)
 }
@@ -72,12 +72,12 @@ fn remove(path: &Path) -> std::io::Result<()> {
     }
 }
 
-/// Two agents on one directory would fight for the same pods.
-pub fn hold_lock(directory: &Path) -> anyhow::Result<()> {
+/// Locks the directory. Two agents on it would manage the same pods.
+pub fn lock_directory(directory: &Path) -> anyhow::Result<()> {
     let lock = open_lock(directory)?;
     rustix::fs::flock(&lock, FlockOperation::NonBlockingLockExclusive)
-        .with_context(|| format!("another agent runs on {}", directory.display()))?;
-    // Held until the process ends.
+        .with_context(|| format!("another agent is running on {}", directory.display()))?;
+    // Hold the lock until the process exits.
     std::mem::forget(lock);
     Ok(())
 }
@@ -87,7 +87,7 @@ fn open_lock(directory: &Path) -> rustix::io::Result<std::os::fd::OwnedFd> {
     rustix::fs::open(directory.join(LOCK), flags, Mode::RUSR | Mode::WUSR)
 }
 
-/// Whether an agent runs on the data directory `data`.
+/// Returns whether an agent is running on the data directory `data`.
 pub fn is_running(data: &Path) -> anyhow::Result<bool> {
     let directory = data.join(DIRECTORY);
     if !directory.exists() {

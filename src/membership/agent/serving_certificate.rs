@@ -10,7 +10,7 @@ use rcgen::{CertificateParams, DnType, KeyPair, PublicKeyData};
 use serde_json::json;
 use sha2::{Digest, Sha256};
 
-use super::identity::{Facts, RENEWAL_CHECK_INTERVAL, user_of};
+use super::identity::{CertificateInfo, RENEWAL_CHECK_INTERVAL, user_of};
 use super::join;
 use crate::api::pki::{self, SwapCertificate};
 use crate::client::http::Http;
@@ -29,18 +29,18 @@ pub struct Owner {
 }
 
 /// The serving certificate.
-pub struct Serving {
+pub struct ServingCertificate {
     owner: Owner,
     key: KeyPair,
-    /// The name of the CertificateSigningRequest. It depends on all that the certificate depends on, so
-    /// a restart finds a pending request again.
+    /// The name of the CertificateSigningRequest. It is derived from all inputs of the certificate, so a
+    /// restart finds a pending request again.
     request: String,
-    /// Holds that name on its first line, then the certificate that was issued.
+    /// Contains the request name on its first line, followed by the issued certificate.
     file: PathBuf,
     pub current: Arc<SwapCertificate>,
 }
 
-impl Serving {
+impl ServingCertificate {
     pub fn load(owner: Owner, directory: &Path) -> anyhow::Result<Self> {
         let path = directory.join("kubelet.key");
         let key = match pki::read_secret(&path)?.and_then(|pem| KeyPair::from_pem(&pem).ok()) {
@@ -72,11 +72,11 @@ impl Serving {
         Ok(params)
     }
 
-    /// The stored certificate, unless it is damaged or for another name, address, key or cluster.
-    fn stored(&self) -> Option<(String, Facts)> {
+    /// Returns the stored certificate, unless it is corrupt or for another name, address, key or cluster.
+    fn stored(&self) -> Option<(String, CertificateInfo)> {
         let text = pki::read_secret(&self.file).ok()??;
         let pem = text.strip_prefix(&self.request)?.trim_start();
-        Some((pem.to_owned(), Facts::of(pem)?))
+        Some((pem.to_owned(), CertificateInfo::of(pem)?))
     }
 
     fn serve(&self, certificate_pem: String) -> anyhow::Result<()> {
@@ -84,11 +84,11 @@ impl Serving {
         Ok(self.current.set(&identity)?)
     }
 
-    /// Requests a certificate whenever there is none or it is in the last third of its life.
+    /// Requests a certificate whenever there is none or it is in the last third of its lifetime.
     pub async fn renew(self: Arc<Self>) -> anyhow::Result<()> {
         loop {
             let now = self.owner.clock.now();
-            if self.stored().and_then(|(_, facts)| facts.until_renewal(now)).is_none() {
+            if self.stored().and_then(|(_, info)| info.until_renewal(now)).is_none() {
                 let pem = self.obtain().await.with_context(|| self.request.clone())?;
                 self.serve(pem.clone())?;
                 pki::write_secret(&self.file, &format!("{}\n{pem}", self.request))?;
@@ -114,7 +114,7 @@ impl Serving {
         let created =
             http.create(&Target::all(&requests, ""), body, &WriteOptions::default()).await;
         let revision = match created {
-            // Without a revision the watch starts with the request as it is now.
+            // Without a resource version, the watch starts with the current state of the request.
             Err(status) if status.is_already_exists() => String::new(),
             created => meta::resource_version(&created?).to_owned(),
         };

@@ -9,123 +9,125 @@ use async_trait::async_trait;
 use http::Method;
 use serde_json::json;
 
-use super::Masters;
+use super::EndpointState;
 use crate::api::authz::{Authorizer, Decision};
 use crate::api::context::Attributes;
 use crate::api::data::failure;
-use crate::api::masters::records::{self, Record};
+use crate::api::masters::records::{self, MemberRecord};
 use crate::api::pki::member::{id_text, parse_id};
 use crate::api::server::own::{Endpoint, Question};
 use crate::membership::addresses;
-use crate::membership::join::{Admission, Application};
+use crate::membership::join::{JoinRequest, JoinResponse};
 use crate::object::node_identity::IDENTITY_KEY;
 use crate::object::status::{Result, Status};
 use crate::object::{Value, meta};
 use crate::stdx::format;
 use crate::store::Keyspace;
 
-/// Where one becomes a master.
+/// The path of [`JoinEndpoint`].
 pub const JOIN: &str = "/clusterd/v1/join";
 
-/// The group of those who hold a token for masters.
+/// The group of users authenticated with a master token.
 pub const GROUP: &str = "system:bootstrappers:clusterd:masters";
 
-const NO_TOKEN_FOR_MASTERS: &str =
-    "this is no token for masters: make one with `clusterd token create --master`";
+const NOT_A_MASTER_TOKEN: &str =
+    "joining as a master requires a master token: create one with `clusterd token create --master`";
 
-/// Lets holders of a token for masters knock, and nobody else.
-pub struct Porter;
+/// Allows join requests that carry a master token and denies all other join requests.
+pub struct JoinAuthorizer;
 
 #[async_trait]
-impl Authorizer for Porter {
+impl Authorizer for JoinAuthorizer {
     async fn authorize(&self, what: &Attributes) -> Decision {
-        let is_known = what.user.groups.iter().any(|group| group == GROUP);
+        let has_master_token = what.user.groups.iter().any(|group| group == GROUP);
         match what.path == JOIN && what.verb == "post" {
-            true if is_known => Decision::Allow("a token for masters".to_owned()),
-            true => Decision::Deny(NO_TOKEN_FOR_MASTERS.to_owned()),
+            true if has_master_token => {
+                Decision::Allow("authenticated with a master token".to_owned())
+            }
+            true => Decision::Deny(NOT_A_MASTER_TOKEN.to_owned()),
             false => Decision::NoOpinion(String::new()),
         }
     }
 }
 
-/// Answers at [`JOIN`].
-pub struct Door(pub Arc<Masters>);
+/// Adds a master as a learner and returns the cluster's keys and settings.
+pub struct JoinEndpoint(pub Arc<EndpointState>);
 
 #[async_trait]
-impl Endpoint for Door {
-    async fn answer(&self, question: Question) -> Result<Value> {
-        if question.method != Method::POST {
-            return Err(question.unknown_method());
+impl Endpoint for JoinEndpoint {
+    async fn answer(&self, request: Question) -> Result<Value> {
+        if request.method != Method::POST {
+            return Err(request.unknown_method());
         }
-        if !question.user.groups.iter().any(|group| group == GROUP) {
-            return Err(refused(NO_TOKEN_FOR_MASTERS));
+        if !request.user.groups.iter().any(|group| group == GROUP) {
+            return Err(forbidden(NOT_A_MASTER_TOKEN));
         }
-        let supports = question.body["supports"].as_u64().and_then(|n| u32::try_from(n).ok());
-        let application = serde_json::from_value::<Application>(question.body);
-        let application = application.map_err(|error| Status::bad_request(error.to_string()))?;
-        let id = parse_id(&application.id);
-        let id = id.ok_or_else(|| Status::bad_request("the id is no member's number"))?;
-        let record = Record { removed: false, ..application.record };
+        let supports = request.body["supports"].as_u64().and_then(|n| u32::try_from(n).ok());
+        let join_request = serde_json::from_value::<JoinRequest>(request.body);
+        let join_request = join_request.map_err(|error| Status::bad_request(error.to_string()))?;
+        let id = parse_id(&join_request.id);
+        let id = id.ok_or_else(|| Status::bad_request("invalid member ID"))?;
+        let record = MemberRecord { removed: false, ..join_request.record };
         let masters = &*self.0;
-        // What is checked must be true now, and not only as far as this master has heard.
+        // The checks below must not run on stale state.
         masters.store.linearizable_view(Keyspace::Internal).await.map_err(failure)?;
         masters.check(id, &record)?;
-        masters.store.admit_version(supports.unwrap_or(format::INITIAL)).map_err(refused)?;
+        masters.store.admit_version(supports.unwrap_or(format::INITIAL)).map_err(forbidden)?;
         masters.store.add_learner(id).await.map_err(failure)?;
-        // Behind it: a record without a member would be taken for a removed one's.
+        // Write the record after adding the member; otherwise it would be marked as removed.
         records::put(&masters.store, id, &record).await.map_err(failure)?;
-        tracing::info!(master = %record.name, url = %record.url, from = ?question.source, "joins");
+        tracing::info!(master = %record.name, url = %record.url, from = ?request.source, "master joined as a learner");
         let members = records::list(&masters.store).into_iter();
-        let admission = Admission {
+        let join_response = JoinResponse {
             cluster_id: masters.store.cluster_id().to_owned(),
             keys: masters.pki.shared().map_err(Status::internal)?,
             settings: masters.settings.clone(),
             members: members.map(|(id, record)| (id_text(id), record)).collect(),
         };
-        serde_json::to_value(admission).map_err(Status::internal)
+        serde_json::to_value(join_response).map_err(Status::internal)
     }
 }
 
-fn refused(why: impl Into<String>) -> Status {
-    Status::failure(403, "Forbidden", why)
+fn forbidden(reason: impl Into<String>) -> Status {
+    Status::failure(403, "Forbidden", reason)
 }
 
-impl Masters {
-    /// Whether this master may come as who it says.
-    fn check(&self, id: u64, record: &Record) -> Result<()> {
-        let port = |record: &Record| record.place().map(|(_, port)| port);
+impl EndpointState {
+    /// Checks that a master may join with this ID, name and URL.
+    fn check(&self, id: u64, record: &MemberRecord) -> Result<()> {
+        let port = |record: &MemberRecord| record.host_port().map(|(_, port)| port);
         let own_port = port(&self.own);
         if port(record).is_none() || port(record) != own_port {
             return Err(Status::bad_request(format!(
-                "all masters of a cluster use the same port: start with --https-port {}",
+                "all masters of a cluster must use the same port: start with --https-port {}",
                 own_port.unwrap_or(6443)
             )));
         }
         let known = records::list(&self.store);
         if known.get(&id).is_some_and(|known| known.removed) {
-            return Err(refused("this master was removed: empty its data directory first"));
+            return Err(forbidden("this master was removed: empty its data directory first"));
         }
         let members = self.store.members();
         if members.contains(id) && !members.learners.contains(&id) {
-            // One that was let in before and never got here has no vote yet.
+            // A master that retries an interrupted join is still a learner and does not get here.
             let id = id_text(id);
-            return Err(refused(format!(
-                "master {id} votes already, and has lost what it promised with its store: remove it \
-                 first (clusterd member remove {id}), and empty its data directory"
+            return Err(forbidden(format!(
+                "master {id} is already a voter, but has lost its Raft state: remove it first \
+                 (clusterd member remove {id}) and empty its data directory"
             )));
         }
-        addresses::check_name(&self.store, id, &record.name).map_err(refused)?;
+        addresses::check_name(&self.store, id, &record.name).map_err(forbidden)?;
         let node = self.objects.get("nodes", "", "", &record.name);
-        let is_agents = node.as_ref().is_some_and(|node| {
+        let is_ready_agent = node.as_ref().is_some_and(|node| {
             let conditions = meta::at(node, &["status", "conditions"]).and_then(Value::as_array);
             let ready = json!("True");
             let is_ready = |one: &Value| one["type"] == "Ready" && one["status"] == ready;
             !meta::text(node, &["metadata", "annotations", IDENTITY_KEY]).is_empty()
                 && conditions.is_some_and(|all| all.iter().any(is_ready))
         });
-        if is_agents {
+        if is_ready_agent {
             let name = &record.name;
-            return Err(refused(format!("an agent runs as node {name}: stop it first")));
+            return Err(forbidden(format!("an agent is running as node {name}: stop it first")));
         }
         Ok(())
     }
@@ -140,14 +142,14 @@ mod tests {
     use crate::store::{Config, Store};
 
     #[tokio::test]
-    async fn who_has_a_vote_is_not_let_in_again_and_who_never_arrived_is() {
+    async fn a_learner_may_join_again_but_a_voter_may_not() {
         let ((dir, _, pki), tasks) = (temporary(), Tasks::new());
         let store = Store::open(Config::new(dir.path().join("store")), &tasks).await.unwrap();
         store.add_learner(8).await.unwrap();
         let masters = masters(&store, pki);
         masters.check(8, &record("b")).unwrap();
-        let refused = masters.check(1, &record("a")).unwrap_err().message;
-        assert!(refused.contains("member remove"), "{refused}");
+        let rejected = masters.check(1, &record("a")).unwrap_err().message;
+        assert!(rejected.contains("member remove"), "{rejected}");
         tasks.shutdown().await;
     }
 }

@@ -12,7 +12,7 @@ use http::{Method, Request, header};
 use http_body_util::Full;
 use serde_json::json;
 
-use super::Masters;
+use super::EndpointState;
 use crate::api::data::failure;
 use crate::api::masters::records;
 use crate::api::pki::Leaf;
@@ -20,22 +20,22 @@ use crate::api::pki::member::{id_text, parse_id};
 use crate::api::server::own::{Endpoint, Question};
 use crate::client::http::Http;
 use crate::client::kubeconfig::Access;
-use crate::membership::addresses::{self, all_of};
+use crate::membership::addresses::{self, member_ids};
 use crate::object::status::{Result, Status};
 use crate::object::{Value, meta};
 use crate::stdx::tasks::Tasks;
 
-/// Where the masters are listed, promoted and removed.
+/// The path of [`MembersEndpoint`].
 pub const MEMBERS: &str = "/clusterd/v1/members";
 
-/// How long the leader may take to answer for another master.
+/// Timeout for a request forwarded to the leader, and for a leadership transfer.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The parameter of a question that another master has passed on: it goes no further.
-const PASSED_ON: &str = "passed";
+/// The query parameter that marks a forwarded request, which is never forwarded again.
+const FORWARDED: &str = "passed";
 
-impl Masters {
-    /// The members as this master sees them.
+impl EndpointState {
+    /// Returns the member list as this master sees it.
     fn list(&self) -> Value {
         let (members, records) = (self.store.members(), records::list(&self.store));
         let leader = self.store.leadership().borrow().leader_id;
@@ -43,8 +43,8 @@ impl Masters {
         let row = |id: &u64| {
             let record = records.get(id).cloned().unwrap_or_default();
             let is_voter = members.voters.contains(id);
-            let leaves = !is_voter && members.outgoing.contains(id);
-            let role = match (is_voter, leaves) {
+            let is_leaving = !is_voter && members.outgoing.contains(id);
+            let role = match (is_voter, is_leaving) {
                 (true, _) => "voter",
                 (false, true) => "leaving",
                 (false, false) => "learner",
@@ -60,57 +60,57 @@ impl Masters {
             }
             row
         };
-        let rows: Vec<Value> = all_of(&members).iter().map(row).collect();
+        let rows: Vec<Value> = member_ids(&members).iter().map(row).collect();
         json!({"clusterId": self.store.cluster_id(), "asked": id_text(self.store.member_id()),
             "members": rows})
     }
 
-    /// The member of this name or number.
+    /// Resolves a name or ID to a member ID.
     fn find(&self, text: &str) -> Result<u64> {
         if let Some(id) = parse_id(text).filter(|id| self.store.members().contains(*id)) {
             return Ok(id);
         }
-        let named = addresses::named(&self.store, text);
-        match named[..] {
+        let matching = addresses::find_by_name(&self.store, text);
+        match matching[..] {
             [id] => Ok(id),
             [] => {
-                let why = format!("no master has the name or number {text:?}");
-                Err(Status::failure(404, "NotFound", why))
+                let reason = format!("no master has the name or ID {text:?}");
+                Err(Status::failure(404, "NotFound", reason))
             }
             _ => {
-                let numbers: Vec<String> = named.iter().copied().map(id_text).collect();
+                let ids: Vec<String> = matching.iter().copied().map(id_text).collect();
                 Err(Status::bad_request(format!(
-                    "{} masters have the name {text:?}: say which one by its number, {}",
-                    numbers.len(),
-                    numbers.join(" or ")
+                    "{} masters have the name {text:?}: specify one by its ID, {}",
+                    ids.len(),
+                    ids.join(" or ")
                 )))
             }
         }
     }
 
-    async fn change(&self, question: &Question) -> Result<Value> {
-        let member = |field: &str| self.find(meta::text(&question.body, &[field]));
-        if question.method == Method::DELETE {
+    async fn change(&self, request: &Question) -> Result<Value> {
+        let member = |field: &str| self.find(meta::text(&request.body, &[field]));
+        if request.method == Method::DELETE {
             let id = member("member")?;
             if id == self.store.member_id() && self.store.members().voters.len() > 1 {
-                // Who is gone cannot say who is left.
-                let leader = self.hand_over().await?;
-                return self.ask_leader(leader, question).await;
+                // A removed leader could not return the remaining members, so transfer leadership first.
+                let leader = self.transfer_leadership().await?;
+                return self.forward_to_leader(leader, request).await;
             }
-            let named = |mut status: Status| {
-                let name = meta::text(&question.body, &["member"]);
+            let with_name = |mut status: Status| {
+                let name = meta::text(&request.body, &["member"]);
                 status.message = status.message.replace(&id.to_string(), name);
                 status
             };
-            self.store.remove(id).await.map_err(failure).map_err(named)?;
+            self.store.remove(id).await.map_err(failure).map_err(with_name)?;
         } else {
             self.store.promote(member("promote")?).await.map_err(failure)?;
         }
         Ok(self.list())
     }
 
-    /// Lets another master lead; gives its number.
-    async fn hand_over(&self) -> Result<u64> {
+    /// Transfers leadership and returns the ID of the new leader.
+    async fn transfer_leadership(&self) -> Result<u64> {
         self.store.transfer_leadership(None).await.map_err(failure)?;
         let own = self.store.member_id();
         let other = |leader: Option<u64>| leader.filter(|id| *id != own);
@@ -118,18 +118,18 @@ impl Masters {
         let found = leadership.wait_for(|now| other(now.leader_id).is_some());
         let found = tokio::time::timeout(LEADER_TIMEOUT, found).await;
         let found = found.ok().and_then(|found| found.ok().and_then(|now| other(now.leader_id)));
-        found.ok_or_else(|| Status::unavailable("no other master has taken over; try again"))
+        found.ok_or_else(|| Status::unavailable("leadership transfer timed out; try again"))
     }
 
-    /// Passes a question on to the master that leads.
-    async fn ask_leader(&self, leader: u64, question: &Question) -> Result<Value> {
-        let unreached = |why: String| {
-            let text =
-                format!("the master that leads ({}) does not answer: {why}", id_text(leader));
+    /// Forwards a request to the leader.
+    async fn forward_to_leader(&self, leader: u64, request: &Question) -> Result<Value> {
+        let unreachable_leader = |reason: String| {
+            let text = format!("the leader ({}) is unreachable: {reason}", id_text(leader));
             Status::unavailable(text)
         };
         let record = records::list(&self.store).remove(&leader);
-        let record = record.ok_or_else(|| unreached("its address is unknown".to_owned()))?;
+        let record =
+            record.ok_or_else(|| unreachable_leader("its address is unknown".to_owned()))?;
         let identity = self.pki.identity(Leaf::Admin).map_err(Status::internal)?;
         let access = Access {
             server: record.url,
@@ -140,44 +140,44 @@ impl Masters {
         let tasks = Tasks::new();
         let agent = concat!("clusterd-master/", env!("CARGO_PKG_VERSION"));
         let http = Http::new(&access, agent, tasks.clone()).map_err(Status::internal)?;
-        let body = match &question.body {
+        let body = match &request.body {
             Value::Null => Bytes::new(),
             body => crate::api::body::to_bytes(body).into(),
         };
         let request = Request::builder()
-            .method(question.method.clone())
-            .uri(format!("{MEMBERS}?{PASSED_ON}=true"))
+            .method(request.method.clone())
+            .uri(format!("{MEMBERS}?{FORWARDED}=true"))
             .header(header::CONTENT_TYPE, "application/json")
             .body(Full::new(body))
             .map_err(Status::internal)?;
-        let answer = tokio::time::timeout(LEADER_TIMEOUT, http.call(request)).await;
-        // Its idle connection would be waited for.
+        let response = tokio::time::timeout(LEADER_TIMEOUT, http.call(request)).await;
+        // Otherwise the shutdown would wait for the idle connection.
         drop(http);
         tasks.shutdown().await;
-        let answer = answer.map_err(|late| unreached(late.to_string()))??;
-        serde_json::from_slice(&answer).map_err(Status::internal)
+        let response = response.map_err(|elapsed| unreachable_leader(elapsed.to_string()))??;
+        serde_json::from_slice(&response).map_err(Status::internal)
     }
 }
 
-/// Answers at [`MEMBERS`].
-pub struct Members(pub Arc<Masters>);
+/// GET lists the members, POST promotes one, and DELETE removes one.
+pub struct MembersEndpoint(pub Arc<EndpointState>);
 
 #[async_trait]
-impl Endpoint for Members {
-    async fn answer(&self, question: Question) -> Result<Value> {
+impl Endpoint for MembersEndpoint {
+    async fn answer(&self, request: Question) -> Result<Value> {
         let masters = &*self.0;
-        let reads = question.method == Method::GET;
-        if !reads && ![Method::POST, Method::DELETE].contains(&question.method) {
-            return Err(question.unknown_method());
+        let is_read = request.method == Method::GET;
+        if !is_read && ![Method::POST, Method::DELETE].contains(&request.method) {
+            return Err(request.unknown_method());
         }
         let leader = masters.store.leadership().borrow().leader_id;
         let leader = leader.filter(|id| *id != masters.store.member_id());
-        match leader.filter(|_| !question.query.flag(PASSED_ON)) {
-            None if reads => Ok(masters.list()),
-            None => masters.change(&question).await,
-            Some(leader) => match masters.ask_leader(leader, &question).await {
-                // Better what this one knows than nothing.
-                Err(status) if reads && status.code >= 500 => Ok(masters.list()),
+        match leader.filter(|_| !request.query.flag(FORWARDED)) {
+            None if is_read => Ok(masters.list()),
+            None => masters.change(&request).await,
+            Some(leader) => match masters.forward_to_leader(leader, &request).await {
+                // Fall back to the local view if the leader is unreachable.
+                Err(status) if is_read && status.code >= 500 => Ok(masters.list()),
                 other => other,
             },
         }
@@ -192,7 +192,7 @@ mod tests {
     use crate::store::{Config, Store};
 
     #[tokio::test]
-    async fn a_name_that_two_masters_have_means_neither() {
+    async fn an_ambiguous_name_is_rejected() {
         let ((dir, _, pki), tasks) = (temporary(), Tasks::new());
         let store = Store::open(Config::new(dir.path().join("store")), &tasks).await.unwrap();
         for (id, name) in [(1, "a"), (8, "b"), (9, "b")] {
@@ -203,8 +203,8 @@ mod tests {
         assert_eq!(masters.find("a").unwrap(), 1);
         assert_eq!(masters.find(&id_text(8)).unwrap(), 8);
         assert_eq!(masters.find("c").unwrap_err().code, 404);
-        let refused = masters.find("b").unwrap_err().message;
-        assert!(refused.contains(&id_text(8)) && refused.contains(&id_text(9)), "{refused}");
+        let rejected = masters.find("b").unwrap_err().message;
+        assert!(rejected.contains(&id_text(8)) && rejected.contains(&id_text(9)), "{rejected}");
         tasks.shutdown().await;
     }
 }

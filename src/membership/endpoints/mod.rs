@@ -6,24 +6,22 @@ pub mod version;
 
 use std::sync::Arc;
 
-use crate::api::masters::records::Record;
+use crate::api::masters::records::MemberRecord;
 use crate::api::objects::SharedObjects;
 use crate::api::pki::Pki;
 use crate::object::Value;
 use crate::store::Store;
 
-/// What both paths know.
-pub struct Masters {
-    /// The store, which knows who takes part.
+/// State shared by the join and member endpoints.
+pub struct EndpointState {
     pub store: Store,
-    /// The cluster's keys.
     pub pki: Arc<Pki>,
-    /// The Nodes, among others.
+    /// Used to look up Nodes.
     pub objects: SharedObjects,
-    /// What is the same on all machines.
+    /// The cluster settings to send to a joining master.
     pub settings: Value,
     /// This master's own record.
-    pub own: Record,
+    pub own: MemberRecord,
 }
 
 #[cfg(test)]
@@ -31,8 +29,8 @@ mod tests {
     use super::*;
     use crate::api::objects::StoreObjects;
 
-    pub(super) fn masters(store: &Store, pki: Pki) -> Masters {
-        Masters {
+    pub(super) fn masters(store: &Store, pki: Pki) -> EndpointState {
+        EndpointState {
             store: store.clone(),
             pki: Arc::new(pki),
             objects: Arc::new(StoreObjects::new(store.clone())),
@@ -41,8 +39,8 @@ mod tests {
         }
     }
 
-    pub(super) fn record(name: &str) -> Record {
+    pub(super) fn record(name: &str) -> MemberRecord {
         let url = "https://192.0.2.1:6443".to_owned();
-        Record { name: name.to_owned(), url, ..Record::default() }
+        MemberRecord { name: name.to_owned(), url, ..MemberRecord::default() }
     }
 }

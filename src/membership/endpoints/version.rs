@@ -20,10 +20,10 @@ pub(crate) const PATH: &str = "/clusterd/v1/version";
 const POLL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Serves [`PATH`].
-pub(crate) struct Versions(pub(crate) Store);
+pub(crate) struct VersionEndpoint(pub(crate) Store);
 
 #[async_trait]
-impl Endpoint for Versions {
+impl Endpoint for VersionEndpoint {
     async fn answer(&self, request: Question) -> Result<Value> {
         if request.method != Method::POST {
             return Err(request.unknown_method());

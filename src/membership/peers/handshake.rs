@@ -13,158 +13,175 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
 use super::{ALPN, Peers, wire};
-use crate::api::masters::records::Record;
+use crate::api::masters::records::MemberRecord;
 use crate::api::pki::member;
 use crate::api::pki::{self, Leaf, Pinned};
 use crate::stdx::format;
 
-/// How long a machine may take to accept a connection: it is near, or it is not there.
+/// TCP connect timeout. It is short because masters are expected to be close to each other.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How long the handshake and the greeting may take.
-const GREET_TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeout for the TLS and peer handshakes together.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long a master that starts waits to hear one of its own cluster that serves, when another
-/// cluster says that it went on from this one. Shorter than an election: two that start must not
-/// hold one meanwhile.
-const OWN_TIMEOUT: Duration = Duration::from_millis(500);
+/// How long a starting master waits for a serving member of its own cluster after a peer has reported
+/// that cluster as superseded. It is shorter than the election timeout, so that two starting masters
+/// cannot elect a leader in the meantime.
+const SUPERSEDED_GRACE: Duration = Duration::from_millis(500);
 
-/// What masters tell each other first.
+/// The handshake message that both sides send.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) struct Greeting {
+pub(super) struct Hello {
     pub(super) cluster: String,
-    /// It takes part already: its cluster lives.
-    #[serde(default)]
-    serves: bool,
-    /// The newest cluster version that its release supports.
+    /// The sender has finished startup, so its cluster is live.
+    #[serde(default, rename = "serves")]
+    is_serving: bool,
+    /// The newest cluster version that the sender supports.
     supports: Option<u32>,
     #[serde(flatten)]
-    pub(super) record: Record,
+    pub(super) record: MemberRecord,
 }
 
-/// The answer.
+/// The response to a [`Hello`].
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub(super) enum Welcome {
-    Greeting(Greeting),
-    /// You were a member once.
+pub(super) enum HelloResponse {
+    #[serde(rename = "greeting")]
+    Hello(Hello),
+    /// The caller was removed from the cluster.
     Removed,
-    /// I belong to this other cluster, which may have gone on from yours.
-    Foreign {
+    /// The responder belongs to another cluster, which may have superseded the caller's.
+    #[serde(rename = "foreign")]
+    ClusterMismatch {
         cluster: String,
-        went_on: bool,
+        #[serde(rename = "went_on")]
+        supersedes_caller: bool,
     },
-    /// Why not.
-    Refused(String),
+    /// The handshake was rejected for this reason.
+    #[serde(rename = "refused")]
+    Rejected(String),
 }
 
-/// Why masters of two clusters with the same keys have nothing to say to each other.
+/// The peer has the same keys but another cluster ID.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "it belongs to cluster {theirs}, this one to {own}: one of them went on without the other \
-     (`clusterd member recover`, `clusterd snapshot restore`) and counts; on the other move \
-     `store` in the data directory away and join again"
+    "the peer belongs to cluster {theirs}, this master to {own}: one of them was created by \
+     `clusterd member recover` or `clusterd snapshot restore` and supersedes the other. On the \
+     superseded master, move `store` out of the data directory and join again"
 )]
-pub(super) struct Foreign {
+pub(super) struct ClusterMismatch {
     pub(super) theirs: String,
     pub(super) own: String,
 }
 
 impl Peers {
-    fn greeting(&self) -> Greeting {
-        let serves = self.arrived.load(Ordering::Acquire);
+    fn hello(&self) -> Hello {
+        let is_serving = self.serving.load(Ordering::Acquire);
         let (cluster, record) = (self.own.cluster.clone(), self.own.record.clone());
-        Greeting { cluster, serves, supports: Some(format::SUPPORTED), record }
+        Hello { cluster, is_serving, supports: Some(format::SUPPORTED), record }
     }
 
-    /// Refuses a peer whose release could not read the cluster's data.
-    fn check_version(&self, peer: &Greeting) -> Result<(), String> {
+    /// Rejects a peer whose release could not read the cluster's data.
+    fn check_version(&self, peer: &Hello) -> Result<(), String> {
         let supports = peer.supports.unwrap_or(format::INITIAL);
         self.started.get().map_or(Ok(()), |(store, _)| store.admit_version(supports))
     }
 
-    /// Connects and greets; `id` is who must answer, or `None` for any master. Another one is heard first,
-    /// all the same: it may say that the cluster went on, with new numbers.
-    pub(super) async fn call(
+    /// Connects and performs the handshake. `id` is the expected member, or `None` for any. The ID is
+    /// checked last, because an unexpected peer may report that the cluster was superseded, which assigns
+    /// new IDs.
+    pub(super) async fn connect(
         &self,
-        to: &Record,
+        to: &MemberRecord,
         id: Option<u64>,
     ) -> anyhow::Result<(TlsStream<TcpStream>, u64)> {
-        let (_, pki) = self.started.get().context("not started")?;
-        let (host, port) = to.place().with_context(|| format!("{:?} is no URL", to.url))?;
+        let (_, pki) = self.started.get().context("peer transport is not started")?;
+        let (host, port) =
+            to.host_port().with_context(|| format!("invalid peer URL {:?}", to.url))?;
         let connecting = timeout(CONNECT_TIMEOUT, TcpStream::connect((&*host, port)));
-        let tcp = connecting.await.with_context(|| format!("{host}:{port} does not answer"))??;
+        let tcp = connecting
+            .await
+            .with_context(|| format!("timed out connecting to {host}:{port}"))??;
         tcp.set_nodelay(true)?;
         let identity = Some(pki.identity(Leaf::Member)?);
         let config = Pinned { ca_pem: pki.ca().pem().to_owned(), identity };
         let config = pki::client_config(&config, &[ALPN])?;
-        let greeted = async {
+        let handshake = async {
             let connector = TlsConnector::from(Arc::new(config));
             let mut stream = connector.connect(ServerName::try_from(member::ANY)?, tcp).await?;
-            let shown = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
-            let other = shown.and_then(member::of_certificate);
-            let other = other.context("who answers is no master")?;
-            wire::write(&mut stream, &serde_json::to_vec(&self.greeting())?).await?;
-            let answer = wire::read(&mut stream, &AtomicBool::default()).await?;
-            match serde_json::from_slice(&answer)? {
-                Welcome::Refused(why) => anyhow::bail!(why),
-                Welcome::Foreign { cluster, went_on } => {
-                    let told = Foreign { theirs: cluster, own: self.own.cluster.clone() };
-                    if went_on && !self.arrived.load(Ordering::Acquire) {
-                        self.give_way(&to.url, &told).await;
+            let presented = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
+            let other = presented.and_then(member::of_certificate);
+            let other = other.context("the server did not present a member certificate")?;
+            wire::write(&mut stream, &serde_json::to_vec(&self.hello())?).await?;
+            let response = wire::read(&mut stream, &AtomicBool::default()).await?;
+            match serde_json::from_slice(&response)? {
+                HelloResponse::Rejected(reason) => anyhow::bail!(reason),
+                HelloResponse::ClusterMismatch { cluster, supersedes_caller } => {
+                    let mismatch =
+                        ClusterMismatch { theirs: cluster, own: self.own.cluster.clone() };
+                    if supersedes_caller && !self.serving.load(Ordering::Acquire) {
+                        self.stop_if_superseded(&to.url, &mismatch).await;
                     }
-                    anyhow::bail!(told)
+                    anyhow::bail!(mismatch)
                 }
-                Welcome::Removed => {
-                    self.retire();
+                HelloResponse::Removed => {
+                    self.stop_as_removed();
                     anyhow::bail!("this master was removed")
                 }
-                Welcome::Greeting(greeting) => {
-                    self.check_version(&greeting).map_err(anyhow::Error::msg)?;
-                    self.lives.fetch_or(greeting.serves, Ordering::AcqRel);
-                    anyhow::ensure!(self.book.meet(other, greeting.record), "it was removed");
-                    let is_it = id.is_none_or(|id| id == other);
-                    anyhow::ensure!(is_it, "who answers is not that master");
+                HelloResponse::Hello(hello) => {
+                    self.check_version(&hello).map_err(anyhow::Error::msg)?;
+                    self.cluster_is_live.fetch_or(hello.is_serving, Ordering::AcqRel);
+                    anyhow::ensure!(
+                        self.book.update_from_peer(other, hello.record),
+                        "the peer was removed from the cluster"
+                    );
+                    let is_expected = id.is_none_or(|id| id == other);
+                    anyhow::ensure!(is_expected, "the peer has an unexpected member ID");
                     Ok((stream, other))
                 }
             }
         };
-        timeout(GREET_TIMEOUT, greeted).await.context("the greeting takes too long")?
+        timeout(HANDSHAKE_TIMEOUT, handshake).await.context("peer handshake timed out")?
     }
 
-    /// Another cluster went on from this one, says the master at `url`, and this one only starts. It
-    /// ends: two that have lost the others could serve what they know as a second cluster. But not
-    /// where its own still lives: then the other is a mistake, or a copy to practise on.
-    async fn give_way(&self, url: &str, told: &Foreign) {
-        tokio::time::sleep(OWN_TIMEOUT).await;
-        if !self.lives.load(Ordering::Acquire) {
+    /// Stops this starting master because the peer at `url` has superseded its cluster. Otherwise two old
+    /// masters could form a quorum and serve stale data. It continues if its own cluster is still live:
+    /// the other one is then a mistake or a test restore.
+    async fn stop_if_superseded(&self, url: &str, mismatch: &ClusterMismatch) {
+        tokio::time::sleep(SUPERSEDED_GRACE).await;
+        if !self.cluster_is_live.load(Ordering::Acquire) {
             self.tasks.fail(format!(
-                "{url} is a master of another cluster, which has gone on from this one: {told}. If \
-                 this one counts after all, stop that one first"
+                "{url} is a master of another cluster, which supersedes this one: {mismatch}. To \
+                 keep this cluster instead, stop that master first"
             ));
         }
     }
 
-    /// Answers a greeting; whom it refuses is told why.
-    pub(super) fn welcome(
+    /// Returns the response to a peer's handshake, including the reason for a rejection.
+    pub(super) fn respond(
         &self,
         id: u64,
-        greeting: Result<&Greeting, &serde_json::Error>,
-    ) -> Welcome {
-        let greeting = match greeting {
-            Ok(greeting) => greeting,
-            Err(error) => return Welcome::Refused(format!("no greeting of a master: {error}")),
+        hello: Result<&Hello, &serde_json::Error>,
+    ) -> HelloResponse {
+        let hello = match hello {
+            Ok(hello) => hello,
+            Err(error) => {
+                return HelloResponse::Rejected(format!("invalid peer handshake: {error}"));
+            }
         };
-        if self.own.cluster != greeting.cluster {
-            let went_on = self.own.former.contains(&greeting.cluster);
-            return Welcome::Foreign { cluster: self.own.cluster.clone(), went_on };
+        if self.own.cluster != hello.cluster {
+            let supersedes_caller = self.own.former_clusters.contains(&hello.cluster);
+            return HelloResponse::ClusterMismatch {
+                cluster: self.own.cluster.clone(),
+                supersedes_caller,
+            };
         }
-        if !self.book.meet(id, greeting.record.clone()) {
-            return Welcome::Removed;
+        if !self.book.update_from_peer(id, hello.record.clone()) {
+            return HelloResponse::Removed;
         }
-        if let Err(why) = self.check_version(greeting) {
-            return Welcome::Refused(why);
+        if let Err(reason) = self.check_version(hello) {
+            return HelloResponse::Rejected(reason);
         }
-        Welcome::Greeting(self.greeting())
+        HelloResponse::Hello(self.hello())
     }
 }

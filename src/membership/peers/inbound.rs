@@ -5,7 +5,7 @@ use std::sync::atomic::AtomicBool;
 
 use async_trait::async_trait;
 
-use super::handshake::{Foreign, Greeting, Welcome};
+use super::handshake::{ClusterMismatch, Hello, HelloResponse};
 use super::{ALPN, Peers, RETRY, wire};
 use crate::api::pki::member;
 use crate::api::server::Protocol;
@@ -15,17 +15,17 @@ use crate::membership::addresses;
 use crate::store::Store;
 
 impl Peers {
-    /// Sees to it that the store knows the address that a master has told this one. When all have
-    /// moved, the one that leads may look for it in vain, and only who reaches both can help.
-    async fn pass_on(&self, store: &Store, id: u64, url: &str) {
+    /// Writes a peer's announced address to the store, with retries. If all addresses have changed, the
+    /// leader may be unable to reach that peer until a master connected to both has done this.
+    async fn store_peer_url(&self, store: &Store, id: u64, url: &str) {
         let mut leadership = store.leadership();
         let mut failures = 0;
-        // Without a leader there is nobody to ask.
+        // The write needs a leader.
         while leadership.wait_for(|now| now.leader_id.is_some()).await.is_ok() {
-            match addresses::pass_on(store, id, url).await {
+            match addresses::store_url(store, id, url).await {
                 Ok(()) => return,
                 Err(error) => {
-                    tracing::debug!(master = %self.name(id), "its address is not written: {error}");
+                    tracing::debug!(master = %self.name(id), %error, "failed to store the peer's address");
                 }
             }
             failures += 1;
@@ -42,55 +42,57 @@ impl Protocol for Peers {
 
     async fn serve(&self, user: User, mut stream: Connection, from: SocketAddr) {
         let Some(id) = member::of_user(&user) else {
-            return tracing::warn!(%from, user = %user.name, "refused: it is no master");
+            return tracing::warn!(%from, user = %user.name, "rejected peer connection without a member certificate");
         };
         let Some((store, _)) = self.started.get() else { return };
-        let greeted = async {
-            let greeting = wire::read(&mut stream, &AtomicBool::default()).await?;
-            let greeting = serde_json::from_slice::<Greeting>(&greeting);
-            let welcome = self.welcome(id, greeting.as_ref());
-            wire::write(&mut stream, &serde_json::to_vec(&welcome)?).await?;
-            match welcome {
-                Welcome::Greeting(_) => Ok(greeting?.record),
-                Welcome::Removed => Err(std::io::Error::other("it was removed from the cluster")),
-                Welcome::Foreign { cluster: own, .. } => {
-                    Err(std::io::Error::other(Foreign { theirs: greeting?.cluster, own }))
+        let handshake = async {
+            let hello = wire::read(&mut stream, &AtomicBool::default()).await?;
+            let hello = serde_json::from_slice::<Hello>(&hello);
+            let response = self.respond(id, hello.as_ref());
+            wire::write(&mut stream, &serde_json::to_vec(&response)?).await?;
+            match response {
+                HelloResponse::Hello(_) => Ok(hello?.record),
+                HelloResponse::Removed => {
+                    Err(std::io::Error::other("the peer was removed from the cluster"))
                 }
-                Welcome::Refused(why) => Err(std::io::Error::other(why)),
+                HelloResponse::ClusterMismatch { cluster: own, .. } => {
+                    Err(std::io::Error::other(ClusterMismatch { theirs: hello?.cluster, own }))
+                }
+                HelloResponse::Rejected(reason) => Err(std::io::Error::other(reason)),
             }
         };
-        let record = match greeted.await {
+        let record = match handshake.await {
             Ok(record) => record,
             Err(error) => {
-                return tracing::warn!(%from, master = %self.name(id), "refused: {error}");
+                return tracing::warn!(%from, master = %self.name(id), %error, "rejected peer connection");
             }
         };
         if let Some(link) = self.links.read().get(&id) {
-            link.has_called.notify_waiters();
+            link.inbound_connected.notify_waiters();
         }
         let deliver = |message: &[u8]| {
             store.deliver(id, message).or_else(|error| match error {
                 crate::store::Error::Closed => Err(std::io::Error::other(error)),
-                // One message of a wrong kind; the next may be good.
+                // Drop the invalid message but keep the connection.
                 error => {
-                    tracing::warn!(master = %self.name(id), "a message is refused: {error}");
+                    tracing::warn!(master = %self.name(id), %error, "dropped invalid Raft message");
                     Ok(())
                 }
             })
         };
         let stop = self.tasks.stop_token();
         let mut known = self.book.watch();
-        // Only while it is connected: once it has moved on, what it said is no longer true.
-        let told = async {
-            self.pass_on(store, id, &record.url).await;
+        // Only while the peer is connected: afterwards its address may be outdated.
+        let store_url = async {
+            self.store_peer_url(store, id, &record.url).await;
             std::future::pending::<()>().await;
         };
         tokio::select! {
-            () = told => {}
-            end = wire::listen(stream, deliver) => {
-                tracing::debug!(master = %self.name(id), "hears no more: {end:?}");
+            () = store_url => {}
+            end = wire::receive_frames(stream, deliver) => {
+                tracing::debug!(master = %self.name(id), result = ?end, "inbound peer connection closed");
             }
-            // It calls again, and is told.
+            // The peer will reconnect and be rejected in the handshake.
             _ = known.wait_for(|all| all.get(&id).is_some_and(|one| one.removed)) => {}
             () = stop.cancelled() => {}
         }

@@ -1,13 +1,12 @@
-//! The masters' way to each other: the store's messages, over TLS on the API's port.
+//! The Raft transport between masters, over mutual TLS on the API port.
 //!
-//! Each master keeps a connection to every other one, shows its certificate for masters there and
-//! speaks; it hears the others on the connections that they opened. A name in the certificate says
-//! which master the other side is, so an address may change hands. A master that came back with
-//! another address says so in its greeting, is called back there, and whoever hears it tells the
-//! store.
+//! Each master opens a connection to every other master and sends on it; it receives on the connections
+//! that the others open. The member ID in the certificate identifies the peer, so addresses can be
+//! reassigned. A master announces its current address in the handshake, and the receiver connects to that
+//! address and stores it.
 //!
-//! Nothing here waits for a slow peer: its queue is bounded, and what does not fit is lost. The
-//! store sends again what matters.
+//! Sending never blocks on a slow peer. Each queue is bounded and drops what does not fit; Raft
+//! retransmits.
 
 mod handshake;
 mod inbound;
@@ -26,57 +25,56 @@ use parking_lot::RwLock;
 use tokio::sync::{Notify, mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
-use self::handshake::Foreign;
-use crate::api::masters::records::Record;
+use self::handshake::ClusterMismatch;
+use crate::api::masters::records::MemberRecord;
 use crate::api::pki::Pki;
 use crate::api::pki::member::id_text;
-use crate::membership::addresses::{self, Book};
+use crate::membership::addresses::{self, AddressBook};
 use crate::stdx::backoff::Backoff;
 use crate::stdx::tasks::{RESTART, Tasks};
 use crate::store::{Store, Transport};
 
-/// The protocol's name in the TLS handshake.
+/// The ALPN name of the peer protocol.
 pub const ALPN: &[u8] = b"clusterd-peer/1";
-/// Pauses between attempts. Short, as a cluster may be waiting for this one connection.
+/// Reconnect backoff. It is short because the quorum may depend on this connection.
 const RETRY: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(1));
-/// Messages that wait for one peer; more are dropped.
+/// Maximum number of queued messages per peer; more are dropped.
 const QUEUE_MESSAGES_MAX: usize = 4096;
-/// Bytes that wait for one peer, or one message however large.
+/// Maximum queued bytes per peer. A single larger message is still accepted.
 const QUEUE_BYTES_MAX: usize = 16 * 1024 * 1024;
 
-/// Who this master is.
-pub struct Own {
-    /// Its number.
+/// The identity of this master.
+pub struct LocalMember {
+    /// The member ID.
     pub id: u64,
-    /// The cluster's id.
+    /// The cluster ID.
     pub cluster: String,
-    /// The ids of those that it went on from.
-    pub former: BTreeSet<String>,
-    /// Its name and address.
-    pub record: Record,
+    /// The IDs of the clusters that this one has superseded.
+    pub former_clusters: BTreeSet<String>,
+    pub record: MemberRecord,
 }
 
-/// What waits for one peer.
+/// The outbound queue and connection state of one peer.
 struct Link {
     queue: mpsc::Sender<Vec<u8>>,
     queued: AtomicUsize,
     up: AtomicBool,
-    /// The peer has called, and can do nothing until it is called back.
-    has_called: Notify,
+    /// Notified when the peer connects to us. It cannot get responses until we connect back.
+    inbound_connected: Notify,
     stop: CancellationToken,
 }
 
-/// The connections of this master.
+/// This master's connections to all other masters.
 pub struct Peers {
-    own: Own,
-    book: Arc<Book>,
+    own: LocalMember,
+    book: Arc<AddressBook>,
     links: RwLock<HashMap<u64, Arc<Link>>>,
-    reached: watch::Sender<BTreeSet<u64>>,
+    connected_peers: watch::Sender<BTreeSet<u64>>,
     started: OnceLock<(Store, Arc<Pki>)>,
-    /// This master takes part: what it says is the cluster's word.
-    arrived: AtomicBool,
-    /// Another master of this cluster does.
-    lives: AtomicBool,
+    /// This master has finished startup and is a voter.
+    serving: AtomicBool,
+    /// Another master of this cluster is known to be serving.
+    cluster_is_live: AtomicBool,
     tasks: Tasks,
 }
 
@@ -88,8 +86,8 @@ impl Transport for Peers {
         };
         let size = message.len();
         let waiting = link.queued.fetch_add(size, Ordering::AcqRel);
-        let fits = waiting == 0 || waiting + size <= QUEUE_BYTES_MAX;
-        let sent = fits && link.queue.try_send(message).is_ok();
+        let has_capacity = waiting == 0 || waiting + size <= QUEUE_BYTES_MAX;
+        let sent = has_capacity && link.queue.try_send(message).is_ok();
         if !sent {
             link.queued.fetch_sub(size, Ordering::AcqRel);
         }
@@ -98,53 +96,54 @@ impl Transport for Peers {
 }
 
 impl Peers {
-    /// Connects to nobody before [`Peers::start`]. `tasks` must outlive the store's: it hands over
-    /// its leadership when it stops.
-    pub fn new(own: Own, book: Arc<Book>, tasks: &Tasks) -> Arc<Self> {
+    /// No connection is opened before [`Peers::start`]. `tasks` must outlive the store's tasks, because
+    /// the store transfers leadership when it shuts down.
+    pub fn new(own: LocalMember, book: Arc<AddressBook>, tasks: &Tasks) -> Arc<Self> {
         Arc::new(Self {
             own,
             book,
             links: RwLock::default(),
-            reached: watch::Sender::default(),
+            connected_peers: watch::Sender::default(),
             started: OnceLock::new(),
-            arrived: AtomicBool::new(false),
-            lives: AtomicBool::new(false),
+            serving: AtomicBool::new(false),
+            cluster_is_live: AtomicBool::new(false),
             tasks: tasks.clone(),
         })
     }
 
-    /// This master takes part from now on.
-    pub fn arrived(&self) {
-        self.arrived.store(true, Ordering::Release);
+    /// Records that this master has finished startup.
+    pub fn set_serving(&self) {
+        self.serving.store(true, Ordering::Release);
     }
 
-    /// This master's own name and address.
-    pub fn record(&self) -> &Record {
+    /// Returns this master's name and address.
+    pub fn record(&self) -> &MemberRecord {
         &self.own.record
     }
 
-    /// From now on the members are connected, as they come and go.
+    /// Starts maintaining a connection to each member as the membership changes.
     pub fn start(self: &Arc<Self>, store: &Store, pki: &Arc<Pki>) {
         if self.started.set((store.clone(), pki.clone())).is_err() {
             return;
         }
         self.book.follow(store, &self.tasks);
-        addresses::keep_pruned(store, &self.tasks);
+        addresses::spawn_record_pruner(store, &self.tasks);
         store.spawn_version_reporter(&self.tasks);
         let (this, store) = (self.clone(), store.clone());
-        self.tasks.spawn_loop("connections to masters", RESTART, move || {
+        self.tasks.spawn_loop("peer links", RESTART, move || {
             let (this, mut members) = (this.clone(), store.watch_members());
             async move {
                 let mut known = this.book.watch();
                 loop {
-                    let mut wanted = addresses::all_of(&members.borrow_and_update());
+                    let mut wanted = addresses::member_ids(&members.borrow_and_update());
                     wanted.remove(&this.own.id);
                     let records = known.borrow_and_update().clone();
                     if records.get(&this.own.id).is_some_and(|own| own.removed) {
-                        this.retire();
+                        this.stop_as_removed();
                     }
-                    // Also who is no member as far as this one has heard: it may have missed how the
-                    // other became one, and without it never hear of it.
+                    // Also connect to masters that have a record but are not in the local membership.
+                    // This master may have missed the change that added them, and may only learn of it
+                    // from them.
                     for (id, record) in records.into_iter().filter(|(id, _)| *id != this.own.id) {
                         if record.removed {
                             wanted.remove(&id);
@@ -152,7 +151,7 @@ impl Peers {
                             wanted.insert(id);
                         }
                     }
-                    this.adjust(&wanted);
+                    this.sync_links(&wanted);
                     tokio::select! {
                         changed = members.changed() => changed?,
                         changed = known.changed() => changed?,
@@ -162,15 +161,15 @@ impl Peers {
         });
     }
 
-    /// Opens and ends links so that there is one to each of `wanted`.
-    fn adjust(self: &Arc<Self>, wanted: &BTreeSet<u64>) {
+    /// Opens and closes links so that there is exactly one to each of `wanted`.
+    fn sync_links(self: &Arc<Self>, wanted: &BTreeSet<u64>) {
         let mut links = self.links.write();
         links.retain(|id, link| {
-            let stays = wanted.contains(id);
-            if !stays {
+            let is_wanted = wanted.contains(id);
+            if !is_wanted {
                 link.stop.cancel();
             }
-            stays
+            is_wanted
         });
         for id in wanted {
             links.entry(*id).or_insert_with(|| self.open(*id));
@@ -183,80 +182,85 @@ impl Peers {
             queue,
             queued: AtomicUsize::new(0),
             up: AtomicBool::new(false),
-            has_called: Notify::new(),
+            inbound_connected: Notify::new(),
             stop: self.tasks.stop_token().child_token(),
         });
-        let (this, made) = (self.clone(), link.clone());
+        let (this, task_link) = (self.clone(), link.clone());
         self.tasks.spawn_once(format!("connection to master {}", id_text(id)), async move {
-            let stop = made.stop.clone();
+            let stop = task_link.stop.clone();
             tokio::select! {
-                () = this.keep(id, &made, &mut waiting) => {}
+                () = this.run_link(id, &task_link, &mut waiting) => {}
                 () = stop.cancelled() => {}
             }
-            this.mark(id, &made, false);
+            this.set_connected(id, &task_link, false);
         });
         link
     }
 
-    fn mark(&self, id: u64, link: &Link, up: bool) {
+    fn set_connected(&self, id: u64, link: &Link, up: bool) {
         link.up.store(up, Ordering::Release);
-        self.reached.send_if_modified(|all| if up { all.insert(id) } else { all.remove(&id) });
+        self.connected_peers
+            .send_if_modified(|all| if up { all.insert(id) } else { all.remove(&id) });
     }
 
-    /// Keeps one peer connected, for ever.
-    async fn keep(&self, id: u64, link: &Link, queue: &mut mpsc::Receiver<Vec<u8>>) {
+    /// Connects to one peer and reconnects with backoff. Never returns.
+    async fn run_link(&self, id: u64, link: &Link, queue: &mut mpsc::Receiver<Vec<u8>>) {
         let mut known = self.book.watch();
         let mut failures = 0;
-        let (mut was_up, mut was_foreign) = (false, false);
+        let (mut was_connected, mut was_mismatch) = (false, false);
         loop {
             let record = known.borrow_and_update().get(&id).cloned();
-            let called = link.has_called.notified();
+            let peer_connected = link.inbound_connected.notified();
             let connected = match &record {
-                Some(record) => self.call(record, Some(id)).await,
-                None => Err(anyhow::anyhow!("its address is not known yet")),
+                Some(record) => self.connect(record, Some(id)).await,
+                None => Err(anyhow::anyhow!("peer address is not known yet")),
             };
             match connected {
                 Ok((stream, _)) => {
                     failures = 0;
-                    // What waited here when the last connection ended is old.
+                    // Discard stale messages from the previous connection.
                     while let Ok(old) = queue.try_recv() {
                         link.queued.fetch_sub(old.len(), Ordering::AcqRel);
                     }
-                    tracing::info!(master = %self.name(id), "connected");
-                    self.mark(id, link, true);
-                    let taken = |bytes: usize| {
+                    tracing::info!(master = %self.name(id), "connected to peer");
+                    self.set_connected(id, link, true);
+                    let on_dequeue = |bytes: usize| {
                         link.queued.fetch_sub(bytes, Ordering::AcqRel);
                     };
-                    let end = wire::speak(stream, queue, taken).await;
-                    self.mark(id, link, false);
-                    was_up = true;
-                    let why = end.err().map_or_else(|| "closed".to_owned(), |why| why.to_string());
-                    tracing::warn!(master = %self.name(id), "connection lost: {why}");
+                    let end = wire::send_frames(stream, queue, on_dequeue).await;
+                    self.set_connected(id, link, false);
+                    was_connected = true;
+                    let reason =
+                        end.err().map_or_else(|| "closed".to_owned(), |reason| reason.to_string());
+                    tracing::warn!(master = %self.name(id), %reason, "lost connection to peer");
                 }
                 Err(error) => {
-                    if std::mem::take(&mut was_up) && is_refusal(&error) {
-                        // Its machine is there, its process is not.
+                    if std::mem::take(&mut was_connected) && is_connection_refused(&error) {
+                        // The host is up but the process has exited; the store need not wait for a
+                        // timeout.
                         if let Some((store, _)) = self.started.get() {
                             store.has_ended(id);
                         }
                     }
-                    let is_foreign = error.is::<Foreign>();
-                    let is_news = failures == 0 || (is_foreign && !was_foreign);
-                    was_foreign = is_foreign;
-                    match is_news {
+                    let is_mismatch = error.is::<ClusterMismatch>();
+                    let is_first_failure = failures == 0 || (is_mismatch && !was_mismatch);
+                    was_mismatch = is_mismatch;
+                    match is_first_failure {
                         true => {
-                            tracing::warn!(master = %self.name(id), "not reached, trying on: {error:#}")
+                            tracing::warn!(master = %self.name(id), "peer is unreachable, retrying: {error:#}")
                         }
-                        false => tracing::debug!(master = %self.name(id), "not reached: {error:#}"),
+                        false => {
+                            tracing::debug!(master = %self.name(id), "peer is still unreachable: {error:#}")
+                        }
                     }
                 }
             }
             failures += 1;
-            let pause = tokio::time::sleep(RETRY.delay(failures));
+            let backoff = tokio::time::sleep(RETRY.delay(failures));
             let moved = known.wait_for(|known| known.get(&id) != record.as_ref());
             tokio::select! {
-                () = pause => {}
-                () = called, if !was_up => {}
+                () = backoff => {}
+                () = peer_connected, if !was_connected => {}
                 _ = moved => {}
             }
         }
@@ -268,45 +272,45 @@ impl Peers {
         name.unwrap_or_else(|| id_text(id))
     }
 
-    /// The cluster goes on without this master.
-    fn retire(&self) {
+    /// Stops this master because it was removed from the cluster.
+    fn stop_as_removed(&self) {
         self.tasks.fail(
-            "this master was removed from the cluster: `clusterd uninstall` it, or move `store` in \
-             its data directory away and join again"
+            "this master was removed from the cluster: run `clusterd uninstall`, or move `store` \
+             out of its data directory and join again"
                 .to_owned(),
         );
     }
 
-    /// Finds the others again by an address at which one of them answers, for a master that has
-    /// been away while they all moved. Who answers at once must be of this cluster. Later that is
-    /// no reason to end: this master may serve, and the other be an old one started by mistake.
-    pub async fn look_at(self: &Arc<Self>, url: &str) -> anyhow::Result<()> {
-        let place = Record { url: url.to_owned(), ..Record::default() };
-        match self.call(&place, None).await {
-            // Its greeting told where it is; that is all there was to learn.
+    /// Rediscovers the cluster through `url`, for a master that was offline while all others changed
+    /// their addresses. A cluster mismatch on the first attempt is fatal. On retries it is not: this
+    /// master may be serving by then, and the peer may be an old master that was started by mistake.
+    pub async fn rediscover(self: &Arc<Self>, url: &str) -> anyhow::Result<()> {
+        let target = MemberRecord { url: url.to_owned(), ..MemberRecord::default() };
+        match self.connect(&target, None).await {
+            // The handshake has recorded the peer's address, which is all that was needed.
             Ok(_) => return Ok(()),
-            Err(error) if error.is::<Foreign>() => anyhow::bail!(
-                "--join {url} is a master of another cluster: {error}. If this one counts, start \
-                 it without --join"
+            Err(error) if error.is::<ClusterMismatch>() => anyhow::bail!(
+                "--join {url} is a master of another cluster: {error}. To keep this cluster, \
+                 start without --join"
             ),
-            Err(error) => tracing::debug!("{url}: {error:#}"),
+            Err(error) => tracing::debug!(url, "failed to reach the --join address: {error:#}"),
         }
         let this = self.clone();
-        self.tasks.spawn_loop("looking for masters", RESTART, move || {
-            let (this, place) = (this.clone(), place.clone());
+        self.tasks.spawn_loop("master rediscovery", RESTART, move || {
+            let (this, target) = (this.clone(), target.clone());
             async move {
-                let mut reached = this.reached.subscribe();
+                let mut connected_peers = this.connected_peers.subscribe();
                 let mut failures = 0;
                 loop {
                     failures += 1;
                     let found =
-                        async { reached.wait_for(|reached| !reached.is_empty()).await.map(drop) };
+                        async { connected_peers.wait_for(|connected_peers| !connected_peers.is_empty()).await.map(drop) };
                     if tokio::time::timeout(RETRY.delay(failures), found).await.is_ok() {
                         return std::future::pending().await;
                     }
-                    match this.call(&place, None).await {
+                    match this.connect(&target, None).await {
                         Ok(_) => std::future::pending().await,
-                        Err(error) => tracing::debug!("{}: {error:#}", place.url),
+                        Err(error) => tracing::debug!(url = %target.url, "failed to reach the --join address: {error:#}"),
                     }
                 }
             }
@@ -314,38 +318,37 @@ impl Peers {
         Ok(())
     }
 
-    /// The addresses of the masters that take part and are reached from here, this one's among them,
-    /// now and as they change.
-    pub fn alive(&self, tasks: &Tasks) -> anyhow::Result<watch::Receiver<Vec<IpAddr>>> {
-        let (store, _) = self.started.get().context("not started")?;
+    /// Publishes the IP addresses of this master and of the voters that it is connected to.
+    pub fn watch_reachable(&self, tasks: &Tasks) -> anyhow::Result<watch::Receiver<Vec<IpAddr>>> {
+        let (store, _) = self.started.get().context("peer transport is not started")?;
         let (own, members) = (self.own.id, store.watch_members());
-        let (reached, known) = (self.reached.subscribe(), self.book.watch());
+        let (connected_peers, known) = (self.connected_peers.subscribe(), self.book.watch());
         let own_ip = self.own.record.ip();
-        let (told, addresses) = watch::channel(own_ip.into_iter().collect());
-        tasks.spawn_loop("masters alive", RESTART, move || {
-            let told = told.clone();
-            let (mut members, mut reached, mut known) =
-                (members.clone(), reached.clone(), known.clone());
+        let (sender, addresses) = watch::channel(own_ip.into_iter().collect());
+        tasks.spawn_loop("reachable masters", RESTART, move || {
+            let sender = sender.clone();
+            let (mut members, mut connected_peers, mut known) =
+                (members.clone(), connected_peers.clone(), known.clone());
             async move {
                 loop {
                     let voters = members.borrow_and_update().voters.clone();
                     let mut all: BTreeMap<u64, IpAddr> =
                         own_ip.map(|ip| (own, ip)).into_iter().collect();
                     {
-                        let (reached, known) =
-                            (reached.borrow_and_update(), known.borrow_and_update());
-                        let others = voters.iter().filter(|id| reached.contains(id));
+                        let (connected_peers, known) =
+                            (connected_peers.borrow_and_update(), known.borrow_and_update());
+                        let others = voters.iter().filter(|id| connected_peers.contains(id));
                         all.extend(others.filter_map(|id| Some((*id, known.get(id)?.ip()?))));
                     }
                     let all: Vec<IpAddr> = all.into_values().collect();
-                    told.send_if_modified(|before| {
+                    sender.send_if_modified(|before| {
                         let changed = *before != all;
                         *before = all;
                         changed
                     });
                     tokio::select! {
                         changed = members.changed() => changed?,
-                        changed = reached.changed() => changed?,
+                        changed = connected_peers.changed() => changed?,
                         changed = known.changed() => changed?,
                     }
                 }
@@ -355,8 +358,7 @@ impl Peers {
     }
 }
 
-/// Nobody listens there.
-fn is_refusal(error: &anyhow::Error) -> bool {
+fn is_connection_refused(error: &anyhow::Error) -> bool {
     let error = error.downcast_ref::<std::io::Error>();
     error.is_some_and(|error| error.kind() == std::io::ErrorKind::ConnectionRefused)
 }

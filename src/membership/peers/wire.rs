@@ -1,9 +1,9 @@
-//! What travels between two masters: frames with their length before them, and signs of life.
+//! The framing of the peer protocol: length-prefixed frames and heartbeats.
 //!
-//! One side speaks and the other listens; who wants to answer has a connection of his own. A frame
-//! of no length says only "I am here", and it is all that the listener ever sends: as long as it has
-//! heard something since it last said so. Why not leave this to TCP: a link that is cut in one
-//! direction looks well for minutes, and after it is whole again TCP would wait as long once more.
+//! A connection carries messages in one direction; responses use the peer's own connection. An empty
+//! frame is a heartbeat. The receiver sends only heartbeats, and only if it has received data since its
+//! previous one. TCP alone would take minutes to detect a one-way partition, and as long again to recover
+//! from it.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -15,20 +15,19 @@ use tokio::time::timeout;
 
 use crate::store::TXN_BYTES_MAX;
 
-/// Each side gives a sign of life this often.
-pub const SIGN_INTERVAL: Duration = Duration::from_millis(500);
-/// A connection without one for this long is dead.
-pub const SILENCE_MAX: Duration = Duration::from_secs(3);
-/// Largest frame in bytes: the largest transaction and what Raft puts around it.
+pub const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
+/// A connection that delivers no data for this long is closed.
+pub const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
+/// Maximum frame size: the largest transaction plus Raft overhead.
 const FRAME_BYTES_MAX: usize = 2 * TXN_BYTES_MAX;
-/// Bytes that are written, and read, at once.
-const PIECE_BYTES: usize = 64 * 1024;
+/// Size of read and write batches.
+const CHUNK_BYTES: usize = 64 * 1024;
 
-fn late(_: tokio::time::error::Elapsed) -> std::io::Error {
-    std::io::Error::new(std::io::ErrorKind::TimedOut, "the other master is silent")
+fn timed_out(_: tokio::time::error::Elapsed) -> std::io::Error {
+    std::io::Error::new(std::io::ErrorKind::TimedOut, "no heartbeat from the peer")
 }
 
-fn wrong(what: String) -> std::io::Error {
+fn invalid_data(what: String) -> std::io::Error {
     std::io::Error::new(std::io::ErrorKind::InvalidData, what)
 }
 
@@ -45,38 +44,39 @@ pub async fn write(to: &mut (impl AsyncWrite + Unpin), frame: &[u8]) -> std::io:
     to.flush().await
 }
 
-/// Reads one frame; `heard` is set with each piece of it.
+/// Reads one frame, setting `received` whenever data arrives.
 pub async fn read(
     from: &mut (impl AsyncRead + Unpin),
-    heard: &AtomicBool,
+    received: &AtomicBool,
 ) -> std::io::Result<Vec<u8>> {
-    let length = timeout(SILENCE_MAX, from.read_u32()).await.map_err(late)?? as usize;
-    heard.store(true, Ordering::Relaxed);
+    let length = timeout(IDLE_TIMEOUT, from.read_u32()).await.map_err(timed_out)?? as usize;
+    received.store(true, Ordering::Relaxed);
     if length > FRAME_BYTES_MAX {
-        return Err(wrong(format!("a message of {length} bytes")));
+        return Err(invalid_data(format!("frame of {length} bytes exceeds the limit")));
     }
-    let mut frame = Vec::with_capacity(length.min(PIECE_BYTES));
+    let mut frame = Vec::with_capacity(length.min(CHUNK_BYTES));
     while frame.len() < length {
-        let mut rest = (&mut *from).take((length - frame.len()).min(PIECE_BYTES) as u64);
-        if timeout(SILENCE_MAX, rest.read_buf(&mut frame)).await.map_err(late)?? == 0 {
+        let mut rest = (&mut *from).take((length - frame.len()).min(CHUNK_BYTES) as u64);
+        if timeout(IDLE_TIMEOUT, rest.read_buf(&mut frame)).await.map_err(timed_out)?? == 0 {
             return Err(std::io::ErrorKind::UnexpectedEof.into());
         }
-        heard.store(true, Ordering::Relaxed);
+        received.store(true, Ordering::Relaxed);
     }
     Ok(frame)
 }
 
-/// Sends what comes out of `queue` until either side ends; `taken` is told how many bytes left it.
-pub async fn speak(
+/// Sends the frames in `queue` until it or the connection is closed. Calls `on_dequeue` with the size of each
+/// dequeued frame.
+pub async fn send_frames(
     stream: impl AsyncRead + AsyncWrite,
     queue: &mut Receiver<Vec<u8>>,
-    taken: impl Fn(usize),
+    on_dequeue: impl Fn(usize),
 ) -> std::io::Result<()> {
-    let (mut ear, mut mouth) = tokio::io::split(stream);
-    let speak = async {
+    let (mut reader, mut writer) = tokio::io::split(stream);
+    let send_frames = async {
         let mut buffer = BytesMut::new();
         loop {
-            let mut next = match timeout(SIGN_INTERVAL, queue.recv()).await {
+            let mut next = match timeout(HEARTBEAT_INTERVAL, queue.recv()).await {
                 Ok(Some(frame)) => Some(frame),
                 Ok(None) => return Ok(()),
                 Err(_) => {
@@ -85,56 +85,56 @@ pub async fn speak(
                 }
             };
             while let Some(frame) = next {
-                taken(frame.len());
+                on_dequeue(frame.len());
                 append(&mut buffer, &frame);
-                next = if buffer.len() < PIECE_BYTES { queue.try_recv().ok() } else { None };
+                next = if buffer.len() < CHUNK_BYTES { queue.try_recv().ok() } else { None };
             }
-            mouth.write_all(&buffer).await?;
-            mouth.flush().await?;
+            writer.write_all(&buffer).await?;
+            writer.flush().await?;
             buffer.clear();
         }
     };
-    let listen = async {
-        let heard = AtomicBool::new(false);
+    let receive_frames = async {
+        let received = AtomicBool::new(false);
         loop {
-            if !read(&mut ear, &heard).await?.is_empty() {
-                return Err(wrong("an answer where none belongs".to_owned()));
+            if !read(&mut reader, &received).await?.is_empty() {
+                return Err(invalid_data("unexpected frame from the receiver".to_owned()));
             }
         }
     };
     tokio::select! {
-        end = speak => end,
-        end = listen => end,
+        end = send_frames => end,
+        end = receive_frames => end,
     }
 }
 
-/// Gives each frame that comes to `take`, until the connection ends or `take` says so.
-pub async fn listen(
+/// Passes each received frame to `on_frame` until that fails or the connection is closed.
+pub async fn receive_frames(
     stream: impl AsyncRead + AsyncWrite,
-    mut take: impl FnMut(&[u8]) -> std::io::Result<()>,
+    mut on_frame: impl FnMut(&[u8]) -> std::io::Result<()>,
 ) -> std::io::Result<()> {
-    let (mut ear, mut mouth) = tokio::io::split(stream);
-    let heard = AtomicBool::new(true);
-    let listen = async {
+    let (mut reader, mut writer) = tokio::io::split(stream);
+    let received = AtomicBool::new(true);
+    let receive_frames = async {
         loop {
-            let frame = read(&mut ear, &heard).await?;
+            let frame = read(&mut reader, &received).await?;
             if !frame.is_empty() {
-                take(&frame)?;
+                on_frame(&frame)?;
             }
         }
     };
-    let nod = async {
-        let mut ticks = tokio::time::interval(SIGN_INTERVAL);
+    let heartbeats = async {
+        let mut ticks = tokio::time::interval(HEARTBEAT_INTERVAL);
         loop {
             ticks.tick().await;
-            if heard.swap(false, Ordering::Relaxed) {
-                write(&mut mouth, &[]).await?;
+            if received.swap(false, Ordering::Relaxed) {
+                write(&mut writer, &[]).await?;
             }
         }
     };
     tokio::select! {
-        end = listen => end,
-        end = nod => end,
+        end = receive_frames => end,
+        end = heartbeats => end,
     }
 }
 
@@ -144,7 +144,7 @@ mod tests {
     use std::sync::atomic::AtomicUsize;
 
     #[tokio::test(start_paused = true)]
-    async fn frames_of_all_sizes_arrive_in_order_and_silence_ends_the_connection() {
+    async fn frames_arrive_in_order_and_missing_heartbeats_time_out() {
         let (near, far) = tokio::io::duplex(1024);
         let frames: Vec<Vec<u8>> =
             [1, 3, 200_000, 7].into_iter().map(|size| vec![size as u8; size]).collect();
@@ -152,37 +152,38 @@ mod tests {
         for frame in &frames {
             sender.try_send(frame.clone()).unwrap();
         }
-        let taken = AtomicUsize::new(0);
-        // Nothing to say for long: signs of life keep the connection.
+        let on_dequeue = AtomicUsize::new(0);
+        // Heartbeats keep an idle connection open.
         let quiet = async {
-            tokio::time::sleep(10 * SILENCE_MAX).await;
+            tokio::time::sleep(10 * IDLE_TIMEOUT).await;
             drop(sender);
         };
-        let mut heard = Vec::new();
-        let listening = listen(far, |frame| {
-            heard.push(frame.to_vec());
+        let mut received = Vec::new();
+        let receiving = receive_frames(far, |frame| {
+            received.push(frame.to_vec());
             Ok(())
         });
         let count = |bytes: usize| {
-            taken.fetch_add(bytes, Ordering::Relaxed);
+            on_dequeue.fetch_add(bytes, Ordering::Relaxed);
         };
-        let (spoken, listened, ()) = tokio::join!(speak(near, &mut queue, count), listening, quiet);
-        spoken.unwrap();
-        assert!(listened.is_err(), "the other side has gone");
-        assert!(heard == frames);
-        assert_eq!(taken.into_inner(), 200_011);
+        let (sent, receive_result, ()) =
+            tokio::join!(send_frames(near, &mut queue, count), receiving, quiet);
+        sent.unwrap();
+        assert!(receive_result.is_err(), "the sender has closed the connection");
+        assert!(received == frames);
+        assert_eq!(on_dequeue.into_inner(), 200_011);
 
         let (near, _far) = tokio::io::duplex(1024);
         let (_sender, mut queue) = tokio::sync::mpsc::channel(1);
-        let silent = speak(near, &mut queue, |_| {}).await;
+        let silent = send_frames(near, &mut queue, |_| {}).await;
         assert_eq!(silent.unwrap_err().kind(), std::io::ErrorKind::TimedOut);
     }
 
     #[tokio::test]
-    async fn a_length_beyond_reason_is_refused_before_it_is_read() {
+    async fn an_oversized_frame_is_rejected_before_it_is_read() {
         let (mut near, mut far) = tokio::io::duplex(1024);
         near.write_u32(u32::MAX).await.unwrap();
-        let refused = read(&mut far, &AtomicBool::new(false)).await.unwrap_err();
-        assert_eq!(refused.kind(), std::io::ErrorKind::InvalidData);
+        let rejected = read(&mut far, &AtomicBool::new(false)).await.unwrap_err();
+        assert_eq!(rejected.kind(), std::io::ErrorKind::InvalidData);
     }
 }

@@ -1,8 +1,8 @@
-//! Keeps the cluster's own token, and a copy of it in the file `DATA/token` of each master.
+//! Maintains the cluster's default join token and mirrors it to `DATA/token` on each master.
 //!
-//! Why the Secret decides and the file follows: `clusterd token rotate` works from anywhere and
-//! reaches all masters; and who deletes the Secret has shut the door, also for whoever read the
-//! file. Only the leader makes a token: two would be one too many.
+//! The Secret is the source of truth, so `clusterd token rotate` works remotely and reaches all masters,
+//! and deleting the Secret also revokes copies of the file. Only the leader creates the token, to avoid
+//! duplicates.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -19,43 +19,43 @@ use crate::reconcile::informer::Followed;
 use crate::reconcile::{Informer, Informers, Object};
 use crate::stdx::tasks::{RESTART, Tasks};
 
-/// The file's name in the data directory.
+/// The file name in the data directory.
 pub const FILE: &str = "token";
-/// The label of the cluster's own token.
+/// The label on the Secret of the default token.
 const LABEL: &str = "clusterd.io/join-token";
 
-/// What selects the cluster's own token.
+/// Returns list options that select the default token.
 pub fn selection() -> ListOptions {
     ListOptions { label_selector: format!("{LABEL}=cluster"), ..ListOptions::default() }
 }
 
-/// The Secret of the cluster's own token.
+/// Returns the Secret for `token` as the default token.
 pub fn secret(token: &JoinToken) -> Value {
     token.to_secret("the cluster's own join token", None, json!({LABEL: "cluster"}))
 }
 
-/// What is done whenever the token has changed.
+/// An action to run whenever the token changes.
 #[async_trait]
-trait Pass: Send + Sync + 'static {
-    async fn pass(&self, own: &Own) -> anyhow::Result<()>;
+trait Action: Send + Sync + 'static {
+    async fn sync(&self, default_token: &DefaultToken) -> anyhow::Result<()>;
 }
 
-/// The cluster's own token, as the API has it.
-struct Own {
-    copy: Informer<Secret>,
+/// The default token, read through an informer.
+struct DefaultToken {
+    informer: Informer<Secret>,
     pin: String,
 }
 
-impl Own {
-    async fn of(reads: &Informers, pin: &str) -> Self {
-        let copy = reads.selected::<Secret>(&selection().label_selector, "");
-        copy.synced().await;
-        Self { copy, pin: pin.to_owned() }
+impl DefaultToken {
+    async fn of(informers: &Informers, pin: &str) -> Self {
+        let informer = informers.selected::<Secret>(&selection().label_selector, "");
+        informer.synced().await;
+        Self { informer, pin: pin.to_owned() }
     }
 
-    /// The newest; of two that were made at once, all masters choose the same.
+    /// Returns the newest token. Ties are broken by name, so all masters choose the same one.
     fn token(&self) -> Option<JoinToken> {
-        let mut tokens = self.copy.list(NAMESPACE);
+        let mut tokens = self.informer.list(NAMESPACE);
         tokens.retain(|secret| !secret.is_deleting());
         tokens.sort_by_key(|secret| {
             let created = secret.metadata.creation_timestamp.as_ref().map(|time| time.0);
@@ -64,16 +64,16 @@ impl Own {
         JoinToken::of_secret(&tokens.last()?.to_value(), &self.pin)
     }
 
-    /// Makes a pass after each change, until `tasks` stop.
-    fn follow(self, name: &'static str, pass: impl Pass, tasks: &Tasks) {
-        let (this, pass) = (Arc::new(self), Arc::new(pass));
+    /// Runs `sync` now and after each change, until `tasks` stop.
+    fn spawn(self, name: &'static str, sync: impl Action, tasks: &Tasks) {
+        let (this, sync) = (Arc::new(self), Arc::new(sync));
         tasks.spawn_loop(name, RESTART, move || {
-            let (this, pass) = (this.clone(), pass.clone());
+            let (this, sync) = (this.clone(), sync.clone());
             async move {
-                let mut changes = this.copy.changes();
+                let mut changes = this.informer.changes();
                 loop {
                     changes.borrow_and_update();
-                    pass.pass(&this).await?;
+                    sync.sync(&this).await?;
                     changes.changed().await?;
                 }
             }
@@ -81,49 +81,52 @@ impl Own {
     }
 }
 
-/// Makes the token if there is none, now and later. `client` writes as the leader.
-pub async fn provide(
+/// Creates the token whenever none exists. `client` writes as the leader.
+pub async fn ensure_exists(
     client: SharedClient,
-    reads: &Informers,
+    informers: &Informers,
     pin: &str,
     tasks: &Tasks,
 ) -> anyhow::Result<()> {
-    struct Provider(SharedClient);
+    struct Creator(SharedClient);
 
     #[async_trait]
-    impl Pass for Provider {
-        async fn pass(&self, own: &Own) -> anyhow::Result<()> {
-            if own.token().is_some() {
+    impl Action for Creator {
+        async fn sync(&self, default_token: &DefaultToken) -> anyhow::Result<()> {
+            if default_token.token().is_some() {
                 return Ok(());
             }
-            let secret = secret(&JoinToken::generate(&own.pin));
+            let secret = secret(&JoinToken::generate(&default_token.pin));
             let target = Target::all(&secrets(), NAMESPACE);
-            let made = self.0.create(&target, secret, &WriteOptions::default()).await?;
-            // The next pass must see it, or it would make another.
-            own.copy.reached(meta::resource_version(&made).parse().unwrap_or(0)).await;
+            let created = self.0.create(&target, secret, &WriteOptions::default()).await?;
+            // Wait for the informer to see it, or the next sync would create another.
+            default_token
+                .informer
+                .reached(meta::resource_version(&created).parse().unwrap_or(0))
+                .await;
             Ok(())
         }
     }
 
-    let (own, provider) = (Own::of(reads, pin).await, Provider(client));
-    provider.pass(&own).await?;
-    own.follow("join token", provider, tasks);
+    let (default_token, creator) = (DefaultToken::of(informers, pin).await, Creator(client));
+    creator.sync(&default_token).await?;
+    default_token.spawn("join token", creator, tasks);
     Ok(())
 }
 
-/// Keeps a copy of the token in a file; returns when it is there.
-pub async fn keep(
-    reads: &Informers,
+/// Mirrors the token to a file. Returns once the file has been written.
+pub async fn mirror_to_file(
+    informers: &Informers,
     data_dir: &Path,
     pin: &str,
     tasks: &Tasks,
 ) -> anyhow::Result<()> {
-    struct Copy(PathBuf);
+    struct FileMirror(PathBuf);
 
     #[async_trait]
-    impl Pass for Copy {
-        async fn pass(&self, own: &Own) -> anyhow::Result<()> {
-            let Some(token) = own.token() else { return Ok(()) };
+    impl Action for FileMirror {
+        async fn sync(&self, default_token: &DefaultToken) -> anyhow::Result<()> {
+            let Some(token) = default_token.token() else { return Ok(()) };
             let text = format!("{}\n", token.reveal());
             if std::fs::read_to_string(&self.0).ok().as_deref() != Some(&text) {
                 write_secret(&self.0, &text)?;
@@ -132,10 +135,11 @@ pub async fn keep(
         }
     }
 
-    let (own, copy) = (Own::of(reads, pin).await, Copy(data_dir.join(FILE)));
-    let mut changes = own.copy.changes();
-    changes.wait_for(|_| own.token().is_some()).await?;
-    copy.pass(&own).await?;
-    own.follow("copy of the join token", copy, tasks);
+    let (default_token, mirror) =
+        (DefaultToken::of(informers, pin).await, FileMirror(data_dir.join(FILE)));
+    let mut changes = default_token.informer.changes();
+    changes.wait_for(|_| default_token.token().is_some()).await?;
+    mirror.sync(&default_token).await?;
+    default_token.spawn("join token file", mirror, tasks);
     Ok(())
 }

@@ -1,9 +1,8 @@
-//! Tokens with which machines join: their text, the command that looks after them, and the one
-//! that a cluster keeps for itself.
+//! Join tokens: their text format and their Secrets.
 //!
-//! Why the text begins with the CA's hash: a machine that joins knows nobody yet, and must not tell
-//! its secret to the first who answers. Behind it stands upstream's bootstrap token, which lives as
-//! a Secret in `kube-system` and works with kubeadm's and the kubelet's own ways, too.
+//! A token starts with the hash of the cluster CA, so a joining machine can authenticate the server
+//! before it sends the secret. The rest is an upstream bootstrap token, stored as a Secret in
+//! `kube-system`, which also works with kubeadm and kubelet TLS bootstrapping.
 
 pub mod cluster;
 
@@ -18,27 +17,26 @@ use serde_json::json;
 use crate::client::Target;
 use crate::object::{Gvr, Value, meta, time};
 
-/// What the text form begins with: "K1" for its version, "0" for a hash that follows.
+/// Token prefix: "K1" is the format version, and "0" means that a hash follows.
 const PREFIX: &str = "K10";
-/// Between the hash and the token.
+/// Separates the CA hash from the bootstrap token.
 const SEPARATOR: &str = "::";
-/// Digits of the hash.
+/// Length of the CA hash in hex digits.
 const PIN_LENGTH: usize = 64;
-/// Characters of a token's id, and of its secret (upstream's).
+/// Lengths of the token ID and secret, as upstream.
 const ID_LENGTH: usize = 6;
 const SECRET_LENGTH: usize = 16;
-/// The type of the Secrets.
 pub const SECRET_TYPE: &str = "bootstrap.kubernetes.io/token";
-/// What the Secrets' names begin with.
+/// Name prefix of the Secrets.
 const SECRET_PREFIX: &str = "bootstrap-token-";
 pub const NAMESPACE: &str = "kube-system";
 
-/// A token as it is handed on.
+/// A bootstrap token together with the hash of the cluster CA.
 #[derive(Clone, PartialEq, Eq)]
 pub struct JoinToken {
-    /// The hash of the cluster's CA.
+    /// The hash of the cluster CA.
     pub pin: String,
-    /// The public half.
+    /// The public token ID.
     pub id: String,
     secret: String,
 }
@@ -56,40 +54,40 @@ fn random(length: usize) -> String {
 }
 
 impl JoinToken {
-    /// A new token for the cluster whose CA has this hash.
+    /// Generates a token for the cluster whose CA has the hash `pin`.
     pub fn generate(pin: &str) -> Self {
         Self { pin: pin.to_owned(), id: random(ID_LENGTH), secret: random(SECRET_LENGTH) }
     }
 
-    /// Reads the text form. The error never repeats the text.
+    /// Parses the text format. The error never contains the input.
     pub fn parse(text: &str) -> Result<Self, &'static str> {
-        const SHAPE: &str = "no token of clusterd: it looks like K10<hash>::<id>.<secret>, as \
-                             `clusterd token create` prints it";
-        let rest = text.trim().strip_prefix(PREFIX).ok_or(SHAPE)?;
-        let (pin, token) = rest.split_once(SEPARATOR).ok_or(SHAPE)?;
-        let (id, secret) = token.split_once('.').ok_or(SHAPE)?;
-        let plain = |text: &str, length: usize| {
+        const INVALID: &str = "invalid join token: expected K10<hash>::<id>.<secret>, as printed \
+                               by `clusterd token create`";
+        let rest = text.trim().strip_prefix(PREFIX).ok_or(INVALID)?;
+        let (pin, token) = rest.split_once(SEPARATOR).ok_or(INVALID)?;
+        let (id, secret) = token.split_once('.').ok_or(INVALID)?;
+        let is_alphanumeric = |text: &str, length: usize| {
             let known = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit();
             text.len() == length && text.bytes().all(known)
         };
         let is_pin = pin.len() == PIN_LENGTH && pin.bytes().all(|byte| byte.is_ascii_hexdigit());
-        if !is_pin || !plain(id, ID_LENGTH) || !plain(secret, SECRET_LENGTH) {
-            return Err(SHAPE);
+        if !is_pin || !is_alphanumeric(id, ID_LENGTH) || !is_alphanumeric(secret, SECRET_LENGTH) {
+            return Err(INVALID);
         }
         Ok(Self { pin: pin.to_owned(), id: id.to_owned(), secret: secret.to_owned() })
     }
 
-    /// The form that is handed on; a secret.
+    /// Returns the full token text, including the secret.
     pub fn reveal(&self) -> String {
         format!("{PREFIX}{}{SEPARATOR}{}", self.pin, self.bearer())
     }
 
-    /// What the API server knows it by; a secret.
+    /// Returns the bearer token for the API server, including the secret.
     pub fn bearer(&self) -> String {
         format!("{}.{}", self.id, self.secret)
     }
 
-    /// The Secret that makes it valid, until `end` if it ends.
+    /// Returns the bootstrap token Secret, which expires at `end` if that is set.
     pub fn to_secret(&self, description: &str, end: Option<Timestamp>, labels: Value) -> Value {
         let mut data = json!({
             "token-id": self.id,
@@ -116,7 +114,7 @@ impl JoinToken {
         })
     }
 
-    /// The token that a Secret stands for.
+    /// Reads a token from its Secret.
     fn of_secret(secret: &Value, pin: &str) -> Option<Self> {
         let token = Self {
             pin: pin.to_owned(),
@@ -127,7 +125,7 @@ impl JoinToken {
     }
 }
 
-/// A field of a Secret, as text.
+/// Returns a decoded, non-empty field of a Secret.
 pub fn field(secret: &Value, name: &str) -> Option<String> {
     let bytes = STANDARD.decode(meta::text(secret, &["data", name])).ok()?;
     String::from_utf8(bytes).ok().filter(|text| !text.is_empty())
@@ -146,18 +144,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_text_form_is_read_back_and_errors_tell_no_secret() {
+    fn the_text_format_round_trips_and_errors_omit_the_secret() {
         let token = JoinToken::generate(&"ab".repeat(32));
         assert_eq!(JoinToken::parse(&format!("{}\n", token.reveal())).unwrap(), token);
         assert!(!format!("{token:?}").contains(&token.secret));
-        for wrong in ["", "abcdef.0123456789abcdef", "K10ab::abcdef.0123456789abcdef"] {
-            let error = JoinToken::parse(wrong).unwrap_err();
+        for invalid in ["", "abcdef.0123456789abcdef", "K10ab::abcdef.0123456789abcdef"] {
+            let error = JoinToken::parse(invalid).unwrap_err();
             assert!(!error.contains("0123456789abcdef"), "{error}");
         }
     }
 
     #[test]
-    fn a_secret_holds_the_whole_token() {
+    fn a_token_round_trips_through_its_secret() {
         let token = JoinToken::generate(&"ab".repeat(32));
         let mut secret = token.to_secret("for tests", None, json!({}));
         let data = secret["stringData"].as_object().unwrap().clone();

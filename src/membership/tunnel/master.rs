@@ -11,10 +11,10 @@ use hyper::client::conn::{http1, http2};
 use hyper::upgrade::{OnUpgrade, Upgraded};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 
-use super::registry::Nodes;
+use super::registry::NodeRegistry;
 use super::{
-    ALPN, CONNECTION_WINDOW_BYTES, KEEP_ALIVE_INTERVAL, KEEP_ALIVE_TIMEOUT, KUBELET, REFUSAL,
-    STREAM_WINDOW_BYTES, join,
+    ALPN, CONNECTION_WINDOW_BYTES, KEEP_ALIVE_INTERVAL, KEEP_ALIVE_TIMEOUT, KUBELET,
+    STATUS_MEDIA_TYPE, STREAM_WINDOW_BYTES, splice,
 };
 use crate::api::authz::node::node_of;
 use crate::api::server::Protocol;
@@ -24,18 +24,18 @@ use crate::client::node::{Connection, NodeBody, NodeStreams, full_body};
 use crate::object::status::{Result, Status};
 use crate::stdx::tasks::Tasks;
 
-/// Largest refusal that is read, in bytes.
-const REFUSAL_BYTES_MAX: usize = 1024 * 1024;
+/// Maximum size of an error body.
+const ERROR_BYTES_MAX: usize = 1024 * 1024;
 
-/// Takes the agents' connections.
+/// Accepts tunnel connections from nodes.
 pub struct Tunnels {
-    nodes: Arc<Nodes>,
+    nodes: Arc<NodeRegistry>,
     tasks: Tasks,
 }
 
 impl Tunnels {
-    /// Makes known to `nodes` who is connected.
-    pub fn new(nodes: Arc<Nodes>, tasks: Tasks) -> Self {
+    /// Connected nodes are registered in `nodes`.
+    pub fn new(nodes: Arc<NodeRegistry>, tasks: Tasks) -> Self {
         Self { nodes, tasks }
     }
 }
@@ -48,9 +48,9 @@ impl Protocol for Tunnels {
 
     async fn serve(&self, user: User, stream: Connection, from: SocketAddr) {
         let Some(node) = node_of(&user).filter(|name| !name.is_empty()) else {
-            return tracing::warn!(%from, user = %user.name, "a tunnel is refused: no node");
+            return tracing::warn!(%from, user = %user.name, "rejected tunnel without a node certificate");
         };
-        let shaken = http2::Builder::new(TokioExecutor::new())
+        let handshake = http2::Builder::new(TokioExecutor::new())
             .timer(TokioTimer::new())
             .keep_alive_interval(KEEP_ALIVE_INTERVAL)
             .keep_alive_timeout(KEEP_ALIVE_TIMEOUT)
@@ -59,37 +59,37 @@ impl Protocol for Tunnels {
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
             .handshake(TokioIo::new(stream))
             .await;
-        let (requests, connection) = match shaken {
-            Ok(shaken) => shaken,
-            Err(error) => return tracing::debug!(node, %from, "no tunnel: {error}"),
+        let (requests, connection) = match handshake {
+            Ok(handshake) => handshake,
+            Err(error) => return tracing::debug!(node, %from, %error, "tunnel handshake failed"),
         };
-        let remote = Arc::new(Remote { requests, tasks: self.tasks.clone() });
-        let ticket = self.nodes.join(node, remote);
-        tracing::info!(node, %from, "the node's tunnel stands");
+        let remote = Arc::new(TunnelledNode { requests, tasks: self.tasks.clone() });
+        let id = self.nodes.register(node, remote);
+        tracing::info!(node, %from, "tunnel from node established");
         let stop = self.tasks.stop_token();
         tokio::select! {
             end = connection => match end {
-                Ok(()) => tracing::info!(node, "the node's tunnel has ended"),
-                Err(error) => tracing::warn!(node, "the node's tunnel has ended: {error}"),
+                Ok(()) => tracing::info!(node, "tunnel from node closed"),
+                Err(error) => tracing::warn!(node, %error, "tunnel from node closed"),
             },
             () = stop.cancelled() => {}
         }
-        self.nodes.leave(node, ticket);
+        self.nodes.unregister(node, id);
     }
 }
 
-/// A node at the other end of a tunnel.
-struct Remote {
+/// A node reached through a tunnel.
+struct TunnelledNode {
     requests: http2::SendRequest<NodeBody>,
     tasks: Tasks,
 }
 
-fn gone(error: impl std::fmt::Display) -> Status {
+fn connection_failed(error: impl std::fmt::Display) -> Status {
     Status::unavailable(format!("the connection to the node failed: {error}"))
 }
 
-/// Headers that belong to one connection and mean nothing in HTTP/2.
-fn without_hops(headers: &mut HeaderMap) {
+/// Removes hop-by-hop headers, which HTTP/2 does not allow.
+fn remove_hop_by_hop_headers(headers: &mut HeaderMap) {
     for name in [header::CONNECTION, header::HOST, header::TRANSFER_ENCODING, header::UPGRADE] {
         headers.remove(name);
     }
@@ -98,41 +98,41 @@ fn without_hops(headers: &mut HeaderMap) {
     }
 }
 
-impl Remote {
+impl TunnelledNode {
     async fn open(&self, to: &str) -> std::result::Result<Upgraded, String> {
         let mut request = Request::new(full_body(""));
         *request.method_mut() = Method::CONNECT;
         *request.uri_mut() = to.parse().map_err(|error| format!("{to}: {error}"))?;
         let sent = self.requests.clone().send_request(request).await;
-        let mut answer = sent.map_err(|error| error.to_string())?;
-        if answer.status().is_success() {
-            return hyper::upgrade::on(&mut answer).await.map_err(|error| error.to_string());
+        let mut response = sent.map_err(|error| error.to_string())?;
+        if response.status().is_success() {
+            return hyper::upgrade::on(&mut response).await.map_err(|error| error.to_string());
         }
-        let body = Limited::new(answer.into_body(), REFUSAL_BYTES_MAX).collect().await;
+        let body = Limited::new(response.into_body(), ERROR_BYTES_MAX).collect().await;
         let text = body.map(|body| String::from_utf8_lossy(&body.to_bytes()).into_owned());
         Err(text.unwrap_or_else(|error| error.to_string()))
     }
 
-    async fn plain(&self, request: Request<NodeBody>) -> Result<Response<Incoming>> {
+    async fn send(&self, request: Request<NodeBody>) -> Result<Response<Incoming>> {
         let (mut parts, body) = request.into_parts();
-        without_hops(&mut parts.headers);
+        remove_hop_by_hop_headers(&mut parts.headers);
         let path = parts.uri.path_and_query().map_or("/", |path| path.as_str());
         let uri: Uri = format!("http://{KUBELET}{path}").parse().map_err(Status::internal)?;
         let mut outgoing = Request::new(body);
         *outgoing.method_mut() = parts.method;
         *outgoing.uri_mut() = uri;
         *outgoing.headers_mut() = parts.headers;
-        self.requests.clone().send_request(outgoing).await.map_err(gone)
+        self.requests.clone().send_request(outgoing).await.map_err(connection_failed)
     }
 
-    /// Speaks HTTP/1.1 through a stream of its own, so that the connection can be upgraded.
-    async fn upgrading(&self, mut request: Request<NodeBody>) -> Result<Response<Incoming>> {
+    /// Sends the request as HTTP/1.1 inside a CONNECT stream, so that it can be upgraded.
+    async fn send_upgrade(&self, mut request: Request<NodeBody>) -> Result<Response<Incoming>> {
         let client = request.extensions_mut().remove::<OnUpgrade>();
-        let stream = self.open(KUBELET).await.map_err(gone)?;
-        let (mut sender, connection) = http1::handshake(stream).await.map_err(gone)?;
+        let stream = self.open(KUBELET).await.map_err(connection_failed)?;
+        let (mut sender, connection) = http1::handshake(stream).await.map_err(connection_failed)?;
         self.tasks.spawn_once("node stream", async move {
             if let Err(error) = connection.with_upgrades().await {
-                tracing::debug!("stream to a node: {error}");
+                tracing::debug!(%error, "stream to node failed");
             }
         });
         let (parts, body) = request.into_parts();
@@ -142,34 +142,34 @@ impl Remote {
         *outgoing.headers_mut() = parts.headers;
         let host = header::HeaderValue::from_static(KUBELET);
         outgoing.headers_mut().insert(header::HOST, host);
-        let mut answer = sender.send_request(outgoing).await.map_err(gone)?;
-        if answer.status() == StatusCode::SWITCHING_PROTOCOLS
+        let mut response = sender.send_request(outgoing).await.map_err(connection_failed)?;
+        if response.status() == StatusCode::SWITCHING_PROTOCOLS
             && let Some(client) = client
         {
-            let node = hyper::upgrade::on(&mut answer);
+            let node = hyper::upgrade::on(&mut response);
             self.tasks.spawn_once("upgraded node stream", async move {
                 let (Ok(client), Ok(node)) = tokio::join!(client, node) else { return };
-                join(TokioIo::new(client), TokioIo::new(node)).await;
+                splice(TokioIo::new(client), TokioIo::new(node)).await;
             });
         }
-        Ok(answer)
+        Ok(response)
     }
 }
 
 #[async_trait]
-impl NodeStreams for Remote {
+impl NodeStreams for TunnelledNode {
     async fn call(&self, _node: &str, request: Request<NodeBody>) -> Result<Response<NodeBody>> {
-        let answer = match request.headers().contains_key(header::UPGRADE) {
-            true => self.upgrading(request).await?,
-            false => self.plain(request).await?,
+        let response = match request.headers().contains_key(header::UPGRADE) {
+            true => self.send_upgrade(request).await?,
+            false => self.send(request).await?,
         };
-        let kind = answer.headers().get(header::CONTENT_TYPE);
-        if kind.is_some_and(|kind| kind == REFUSAL) {
-            let code = answer.status().as_u16();
-            let body = Limited::new(answer.into_body(), REFUSAL_BYTES_MAX).collect().await;
-            return Err(failure(code, &body.map_err(gone)?.to_bytes()));
+        let kind = response.headers().get(header::CONTENT_TYPE);
+        if kind.is_some_and(|kind| kind == STATUS_MEDIA_TYPE) {
+            let code = response.status().as_u16();
+            let body = Limited::new(response.into_body(), ERROR_BYTES_MAX).collect().await;
+            return Err(failure(code, &body.map_err(connection_failed)?.to_bytes()));
         }
-        Ok(answer.map(|body| body.map_err(std::io::Error::other).boxed_unsync()))
+        Ok(response.map(|body| body.map_err(std::io::Error::other).boxed_unsync()))
     }
 
     async fn connect(&self, _node: &str, to: SocketAddr) -> std::io::Result<Connection> {

@@ -1,14 +1,13 @@
-//! The master's end of the agents' tunnels.
+//! Reverse tunnels from nodes to masters.
 //!
-//! An agent opens a TLS connection to the API's port, names this protocol and shows its
-//! certificate; then the roles turn round: the master speaks as HTTP/2 client, the agent answers as
-//! server. Why: a node needs no open port and no certificate of its own as a server, and works from
-//! behind any NAT. Whose node it is, the certificate says and nothing else.
+//! A node opens a TLS connection to the API port with this ALPN protocol and its client certificate. The
+//! roles are then reversed: the master is the HTTP/2 client and the node is the server. A node therefore
+//! needs no open port or serving certificate, and works behind NAT. Only the certificate determines which
+//! node a tunnel belongs to.
 //!
-//! A plain request is a stream. What upgrades (exec, port-forward) cannot be said in HTTP/2, so it
-//! travels as CONNECT to [`KUBELET`]: a stream of bytes on which the HTTP/1.1 request with its
-//! upgrade is spoken as ever. CONNECT to an address reaches what the node can reach, a pod above
-//! all. Flow control is HTTP/2's own: who does not read, slows only his own stream.
+//! An ordinary request is one stream. HTTP/2 has no upgrades, so exec and port-forward use a CONNECT to
+//! [`KUBELET`] and run HTTP/1.1 inside that stream. A CONNECT to an address opens a TCP connection from
+//! the node, usually to a pod. With HTTP/2 flow control, a slow reader stalls only its own stream.
 
 pub mod master;
 pub mod node;
@@ -16,27 +15,27 @@ pub mod registry;
 
 use std::time::Duration;
 
-/// The protocol's name in the TLS handshake.
+/// The ALPN name of the tunnel protocol.
 pub const ALPN: &[u8] = b"clusterd-node/1";
-/// What a CONNECT names to reach the node's streaming server.
+/// The CONNECT authority that selects the node's streaming server.
 pub const KUBELET: &str = "kubelet:10250";
-/// The media type of an answer that is a refusal of the node's own, and not what it streams.
-pub const REFUSAL: &str = "application/vnd.clusterd.status+json";
-/// Either side asks a silent connection for a sign of life this often …
+/// The media type of an error Status from the node, as opposed to streamed content.
+pub const STATUS_MEDIA_TYPE: &str = "application/vnd.clusterd.status+json";
+/// Interval of HTTP/2 pings on an idle connection, from both sides.
 pub const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(10);
-/// … and gives it up after this time without one.
+/// The connection is closed if a ping is not acknowledged within this time.
 pub const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(20);
-/// Bytes that a stream may be ahead of its reader.
+/// The HTTP/2 flow-control window of a stream.
 pub const STREAM_WINDOW_BYTES: u32 = 256 * 1024;
-/// Bytes that all streams together may be ahead: room for many that are not read, so that these
-/// do not stop the others.
+/// The HTTP/2 flow-control window of the connection. It is large, so that many stalled streams do not
+/// block the others.
 pub const CONNECTION_WINDOW_BYTES: u32 = 64 * 1024 * 1024;
-/// Passes bytes both ways until one side has ended.
-pub async fn join(
+/// Copies bytes in both directions until the streams close or fail.
+pub async fn splice(
     mut one: impl tokio::io::AsyncRead + tokio::io::AsyncWrite + Unpin,
     mut other: impl tokio::io::AsyncRead + tokio::io::AsyncWrite + Unpin,
 ) {
     if let Err(error) = tokio::io::copy_bidirectional(&mut one, &mut other).await {
-        tracing::debug!("a joined stream has ended: {error}");
+        tracing::debug!(%error, "proxied stream failed");
     }
 }

@@ -1,8 +1,8 @@
-//! The node's end of the tunnels: it opens a connection to each master and then answers on it.
+//! The node's end of the tunnels: it connects to each master and serves requests on that connection.
 //!
-//! Why to each: whichever master a `kubectl logs` or `exec` comes to, it reaches every node by itself.
-//! The node beside a master keeps tunnels to the other masters in the same way. The protocol is
-//! explained in [`crate::membership::tunnel`].
+//! There is a tunnel to every master, so whichever master receives a `kubectl logs` or `exec` can reach
+//! the node directly. A master's local node also has tunnels to the other masters. See [`super`] for the
+//! protocol.
 
 use std::collections::HashMap;
 use std::convert::Infallible;
@@ -25,25 +25,25 @@ use crate::api::pki::{self, Pinned};
 use crate::client::node::{ByteStream, NodeBody, SharedNodeStreams, full_body};
 use crate::client::servers::Server;
 use crate::membership::tunnel::{
-    ALPN, CONNECTION_WINDOW_BYTES, KEEP_ALIVE_INTERVAL, KEEP_ALIVE_TIMEOUT, KUBELET, REFUSAL,
-    STREAM_WINDOW_BYTES, join,
+    ALPN, CONNECTION_WINDOW_BYTES, KEEP_ALIVE_INTERVAL, KEEP_ALIVE_TIMEOUT, KUBELET,
+    STATUS_MEDIA_TYPE, STREAM_WINDOW_BYTES, splice,
 };
 use crate::object::Status;
 use crate::stdx::backoff::Backoff;
 use crate::stdx::tasks::{RESTART, Tasks};
 
-/// How soon a lost master is called again: soon, for until then it reaches no pod of this node.
+/// Reconnect backoff. It is short because the master cannot reach this node's pods in the meantime.
 const RECONNECT: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(3));
-/// A tunnel that stood this long was a good one: after its end the next is tried at once.
-const GOOD_AFTER: Duration = Duration::from_secs(10);
-/// How long connecting to a master may take; one that was dead and is back is found by the next try.
-const MASTER_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long connecting to a pod may take.
+/// The backoff is reset after a tunnel has been up for this long.
+const STABLE_AFTER: Duration = Duration::from_secs(10);
+/// Timeout for connecting to a master. A master that recovers later is reached by the next attempt.
+const MASTER_CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// Timeout for connecting to a pod.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
-/// Streams that masters may have open at once.
+/// Maximum number of concurrent streams per tunnel.
 const STREAMS_MAX: u32 = 1000;
 
-/// What answers on the tunnel.
+/// Handles the requests that arrive on a tunnel.
 #[derive(Clone)]
 struct Service {
     node: Arc<str>,
@@ -51,10 +51,10 @@ struct Service {
     tasks: Tasks,
 }
 
-/// Gives what a tunnel shows its master and whom it believes; asked anew for each connection.
+/// Returns the CA and client certificate. It is called for each connection, to pick up renewals.
 pub type Credentials = Arc<dyn Fn() -> anyhow::Result<Pinned> + Send + Sync>;
 
-/// Keeps a tunnel to each of `masters` for as long as the tasks run.
+/// Maintains a tunnel to each of `masters` until `tasks` stop.
 pub fn start(
     node: &str,
     streams: SharedNodeStreams,
@@ -68,17 +68,17 @@ pub fn start(
         let (service, credentials) = (service.clone(), credentials.clone());
         let (mut masters, parent) = (masters.clone(), parent.clone());
         async move {
-            let mut standing: HashMap<String, Tasks> = HashMap::new();
+            let mut active: HashMap<String, Tasks> = HashMap::new();
             loop {
                 let wanted = masters.borrow_and_update().clone();
                 for url in &wanted {
-                    standing.entry(url.clone()).or_insert_with(|| {
+                    active.entry(url.clone()).or_insert_with(|| {
                         let group = parent.child();
-                        keep(url, &service, &credentials, &group);
+                        spawn_tunnel(url, &service, &credentials, &group);
                         group
                     });
                 }
-                let gone: Vec<Tasks> = standing
+                let gone: Vec<Tasks> = active
                     .extract_if(|url, _| !wanted.contains(url))
                     .map(|(_, group)| group)
                     .collect();
@@ -90,7 +90,7 @@ pub fn start(
                     () = stop.cancelled() => break,
                 }
             }
-            for group in standing.into_values() {
+            for group in active.into_values() {
                 group.shutdown().await;
             }
             Ok(())
@@ -98,26 +98,32 @@ pub fn start(
     });
 }
 
-/// Keeps a tunnel to one master.
-fn keep(url: &str, service: &Service, credentials: &Credentials, tasks: &Tasks) {
+/// Maintains the tunnel to one master.
+fn spawn_tunnel(url: &str, service: &Service, credentials: &Credentials, tasks: &Tasks) {
     let (url, service, credentials) = (url.to_owned(), service.clone(), credentials.clone());
     tasks.spawn(format!("tunnel to {url}"), RESTART, move |stop| {
         let (url, service, credentials) = (url.clone(), service.clone(), credentials.clone());
         async move {
             let mut failures = 0;
             loop {
-                let mut stood = None;
+                let mut connected_at = None;
                 let end = tokio::select! {
-                    end = run(service.clone(), &url, &credentials, &mut stood) => end,
+                    end = run(service.clone(), &url, &credentials, &mut connected_at) => end,
                     () = stop.cancelled() => return Ok(()),
                 };
-                let why = end.err().unwrap_or_else(|| anyhow::anyhow!("the master closed it"));
-                let was_good = stood.is_some_and(|since: Instant| since.elapsed() > GOOD_AFTER);
-                failures = if was_good { 1 } else { failures + 1 };
-                // Once aloud: a master may be away for days.
+                let reason = end.err().unwrap_or_else(|| anyhow::anyhow!("closed by the master"));
+                let was_stable =
+                    connected_at.is_some_and(|since: Instant| since.elapsed() > STABLE_AFTER);
+                failures = if was_stable { 1 } else { failures + 1 };
+                // Warn only once per outage: a master may be down for days.
                 match failures {
-                    1 => tracing::warn!(master = url, "the tunnel has ended: {why:#}"),
-                    _ => tracing::debug!(master = url, "no tunnel: {why:#}"),
+                    1 => tracing::warn!(
+                        master = url,
+                        "tunnel to master is down, retrying: {reason:#}"
+                    ),
+                    _ => {
+                        tracing::debug!(master = url, "tunnel to master is still down: {reason:#}")
+                    }
                 }
                 tokio::select! {
                     () = tokio::time::sleep(RECONNECT.delay(failures)) => {}
@@ -128,24 +134,24 @@ fn keep(url: &str, service: &Service, credentials: &Credentials, tasks: &Tasks) 
     });
 }
 
-/// A tunnel from its begin to its end; `stood` says since when it could be used.
+/// Opens a tunnel and serves it until it closes. Sets `connected_at` when the connection is established.
 async fn run(
     service: Service,
     url: &str,
     credentials: &Credentials,
-    stood: &mut Option<Instant>,
+    connected_at: &mut Option<Instant>,
 ) -> anyhow::Result<()> {
-    let stream = tokio::time::timeout(MASTER_TIMEOUT, open(url, &credentials()?)).await??;
-    tracing::info!(master = url, "the tunnel stands");
-    *stood = Some(Instant::now());
+    let stream = tokio::time::timeout(MASTER_CONNECT_TIMEOUT, open(url, &credentials()?)).await??;
+    tracing::info!(master = url, "tunnel to master established");
+    *connected_at = Some(Instant::now());
     Ok(serve(service, stream).await?)
 }
 
-/// Answers on a connection until it ends.
+/// Serves HTTP/2 on the connection until it closes.
 async fn serve(service: Service, stream: impl ByteStream) -> hyper::Result<()> {
-    let answer = service_fn(move |request| {
+    let handler = service_fn(move |request| {
         let service = service.clone();
-        async move { Ok::<_, Infallible>(service.answer(request).await) }
+        async move { Ok::<_, Infallible>(service.handle(request).await) }
     });
     http2::Builder::new(TokioExecutor::new())
         .timer(TokioTimer::new())
@@ -154,7 +160,7 @@ async fn serve(service: Service, stream: impl ByteStream) -> hyper::Result<()> {
         .max_concurrent_streams(STREAMS_MAX)
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
-        .serve_connection(TokioIo::new(stream), answer)
+        .serve_connection(TokioIo::new(stream), handler)
         .await
 }
 
@@ -166,80 +172,89 @@ async fn open(url: &str, credentials: &Pinned) -> anyhow::Result<TlsStream<TcpSt
 }
 
 impl Service {
-    async fn answer(&self, request: Request<Incoming>) -> Response<NodeBody> {
+    async fn handle(&self, request: Request<Incoming>) -> Response<NodeBody> {
         if request.method() != Method::CONNECT {
             return self.call(request).await;
         }
         let to = request.uri().authority().map(ToString::to_string);
         match to.as_deref() {
-            Some(KUBELET) => self.converse(request),
+            Some(KUBELET) => self.serve_http1(request),
             Some(to) => match to.parse::<SocketAddr>() {
                 Ok(to) => self.dial(request, to).await,
-                Err(_) => plain(StatusCode::BAD_REQUEST, format!("{to} is no address")),
+                Err(_) => text_response(StatusCode::BAD_REQUEST, format!("invalid address {to}")),
             },
-            None => plain(StatusCode::BAD_REQUEST, "CONNECT to nowhere".to_owned()),
+            None => {
+                text_response(StatusCode::BAD_REQUEST, "CONNECT without an authority".to_owned())
+            }
         }
     }
 
-    /// One request to the node's streaming server.
+    /// Forwards a request to the node's streaming server.
     async fn call(&self, request: Request<Incoming>) -> Response<NodeBody> {
         let request = request.map(|body| body.map_err(std::io::Error::other).boxed_unsync());
         match self.streams.call(&self.node, request).await {
-            Ok(answer) => answer,
-            Err(status) => refusal(&status),
+            Ok(response) => response,
+            Err(status) => status_response(&status),
         }
     }
 
-    /// HTTP/1.1 on a stream of its own, for requests that upgrade.
-    fn converse(&self, mut request: Request<Incoming>) -> Response<NodeBody> {
+    /// Serves HTTP/1.1 inside a CONNECT stream, for requests that upgrade.
+    fn serve_http1(&self, mut request: Request<Incoming>) -> Response<NodeBody> {
         let service = self.clone();
         let upgrade = hyper::upgrade::on(&mut request);
         self.tasks.spawn_once("tunnelled request", async move {
             let Ok(stream) = upgrade.await else { return };
-            let answer = service_fn(move |request| {
+            let handler = service_fn(move |request| {
                 let service = service.clone();
                 async move { Ok::<_, Infallible>(service.call(request).await) }
             });
-            let connection = http1::Builder::new().serve_connection(stream, answer);
+            let connection = http1::Builder::new().serve_connection(stream, handler);
             if let Err(error) = connection.with_upgrades().await {
-                tracing::debug!("tunnelled request: {error}");
+                tracing::debug!(%error, "tunnelled request failed");
             }
         });
         Response::new(full_body(""))
     }
 
-    /// A connection to something that this node reaches.
+    /// Proxies a CONNECT stream to a TCP address that this node can reach.
     async fn dial(&self, mut request: Request<Incoming>, to: SocketAddr) -> Response<NodeBody> {
         let far = match tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(to)).await {
             Ok(Ok(far)) => far,
             Ok(Err(error)) => {
-                return plain(StatusCode::BAD_GATEWAY, format!("dial tcp {to}: {error}"));
+                return text_response(StatusCode::BAD_GATEWAY, format!("dial tcp {to}: {error}"));
             }
-            Err(_) => return plain(StatusCode::GATEWAY_TIMEOUT, format!("dial tcp {to}: timeout")),
+            Err(_) => {
+                return text_response(
+                    StatusCode::GATEWAY_TIMEOUT,
+                    format!("dial tcp {to}: timeout"),
+                );
+            }
         };
         let _ = far.set_nodelay(true);
         let upgrade = hyper::upgrade::on(&mut request);
         self.tasks.spawn_once("tunnelled connection", async move {
             if let Ok(near) = upgrade.await {
-                join(TokioIo::new(near), far).await;
+                splice(TokioIo::new(near), far).await;
             }
         });
         Response::new(full_body(""))
     }
 }
 
-fn plain(code: StatusCode, text: String) -> Response<NodeBody> {
+fn text_response(code: StatusCode, text: String) -> Response<NodeBody> {
     let mut response = Response::new(full_body(text));
     *response.status_mut() = code;
     response
 }
 
-/// A refusal that the master gives on as if it were its own.
-fn refusal(status: &Status) -> Response<NodeBody> {
+/// Encodes an error that the master returns to its client unchanged.
+fn status_response(status: &Status) -> Response<NodeBody> {
     let mut response = Response::new(full_body(status.to_value().to_string()));
     *response.status_mut() =
         StatusCode::from_u16(status.code).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
-    response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(REFUSAL));
+    response
+        .headers_mut()
+        .insert(header::CONTENT_TYPE, HeaderValue::from_static(STATUS_MEDIA_TYPE));
     response
 }
 
@@ -250,18 +265,18 @@ mod tests {
     use crate::client::User;
     use crate::client::node::NodeStreams;
     use crate::membership::tunnel::master::Tunnels;
-    use crate::membership::tunnel::registry::Nodes;
+    use crate::membership::tunnel::registry::NodeRegistry;
     use crate::object::status::Result;
     use async_trait::async_trait;
     use http_body_util::Empty;
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::TcpListener;
 
-    /// A node that tells what it was asked, refuses, or gives back what it hears.
-    struct Parrot(Tasks);
+    /// A node that echoes the request path or an upgraded stream, or returns an error.
+    struct EchoNode(Tasks);
 
     #[async_trait]
-    impl NodeStreams for Parrot {
+    impl NodeStreams for EchoNode {
         async fn call(
             &self,
             node: &str,
@@ -272,28 +287,29 @@ mod tests {
                 "/talk" => {
                     let upgrade = hyper::upgrade::on(&mut request);
                     self.0.spawn_once("parrot", async move {
-                        let (mut ear, mut mouth) =
+                        let (mut reader, mut writer) =
                             tokio::io::split(TokioIo::new(upgrade.await.unwrap()));
-                        tokio::io::copy(&mut ear, &mut mouth).await.unwrap();
-                        mouth.shutdown().await.unwrap();
+                        tokio::io::copy(&mut reader, &mut writer).await.unwrap();
+                        writer.shutdown().await.unwrap();
                     });
-                    let mut response = plain(StatusCode::SWITCHING_PROTOCOLS, String::new());
+                    let mut response =
+                        text_response(StatusCode::SWITCHING_PROTOCOLS, String::new());
                     response.headers_mut().insert("upgrade", HeaderValue::from_static("parrot"));
                     response
                         .headers_mut()
                         .insert("connection", HeaderValue::from_static("upgrade"));
                     Ok(response)
                 }
-                path => Ok(plain(StatusCode::OK, format!("{node} {path}"))),
+                path => Ok(text_response(StatusCode::OK, format!("{node} {path}"))),
             }
         }
     }
 
-    /// A master's view of a node behind a tunnel.
-    async fn tunnelled(tasks: &Tasks) -> Arc<Nodes> {
-        let nodes = Arc::new(Nodes::default());
+    /// Returns a master's registry with one node connected through a tunnel.
+    async fn tunnelled(tasks: &Tasks) -> Arc<NodeRegistry> {
+        let nodes = Arc::new(NodeRegistry::default());
         let (near, far) = tokio::io::duplex(64 * 1024);
-        let streams = Arc::new(Parrot(tasks.clone()));
+        let streams = Arc::new(EchoNode(tasks.clone()));
         let service = Service { node: "a".into(), streams, tasks: tasks.clone() };
         tasks.spawn_once("agent", async move { serve(service, far).await.unwrap_or_default() });
         let tunnels = Tunnels::new(nodes.clone(), tasks.clone());
@@ -307,20 +323,20 @@ mod tests {
         nodes
     }
 
-    fn ask(path: &str) -> Request<NodeBody> {
+    fn get(path: &str) -> Request<NodeBody> {
         Request::builder().uri(path).header("host", "master").body(full_body("")).unwrap()
     }
 
     #[tokio::test]
-    async fn requests_refusals_and_connections_go_through() {
+    async fn requests_errors_and_tcp_connections_are_forwarded() {
         let tasks = Tasks::new();
         let nodes = tunnelled(&tasks).await;
-        let answer = nodes.call("a", ask("/stats/summary")).await.unwrap();
-        let body = answer.into_body().collect().await.unwrap().to_bytes();
+        let response = nodes.call("a", get("/stats/summary")).await.unwrap();
+        let body = response.into_body().collect().await.unwrap().to_bytes();
         assert_eq!(body, "a /stats/summary");
-        let refused = nodes.call("a", ask("/refuse")).await.unwrap_err();
-        assert_eq!((refused.code, refused.message.as_str()), (400, "not like this"));
-        assert_eq!(nodes.call("b", ask("/")).await.unwrap_err().code, 503);
+        let rejected = nodes.call("a", get("/refuse")).await.unwrap_err();
+        assert_eq!((rejected.code, rejected.message.as_str()), (400, "not like this"));
+        assert_eq!(nodes.call("b", get("/")).await.unwrap_err().code, 503);
 
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let at = listener.local_addr().unwrap();
@@ -328,12 +344,12 @@ mod tests {
         let (mut far, _) = listener.accept().await.unwrap();
         near.write_all(b"ping").await.unwrap();
         near.shutdown().await.unwrap();
-        let mut heard = String::new();
-        far.read_to_string(&mut heard).await.unwrap();
-        assert_eq!(heard, "ping");
+        let mut received = String::new();
+        far.read_to_string(&mut received).await.unwrap();
+        assert_eq!(received, "ping");
         drop((far, listener));
-        let refused = nodes.connect("a", at).await.err().unwrap().to_string();
-        assert!(refused.contains("dial tcp") && refused.contains("refused"), "{refused}");
+        let rejected = nodes.connect("a", at).await.err().unwrap().to_string();
+        assert!(rejected.contains("dial tcp") && rejected.contains("refused"), "{rejected}");
         tasks.shutdown().await;
     }
 
@@ -343,13 +359,13 @@ mod tests {
         let nodes = tunnelled(&tasks).await;
         let (client, server) = tokio::io::duplex(64 * 1024);
         tasks.spawn_once("api", async move {
-            let pass = service_fn(move |request: Request<Incoming>| {
+            let forward = service_fn(move |request: Request<Incoming>| {
                 let nodes = nodes.clone();
                 let request =
                     request.map(|body| body.map_err(std::io::Error::other).boxed_unsync());
                 async move { Ok::<_, Infallible>(nodes.call("a", request).await.unwrap()) }
             });
-            let connection = http1::Builder::new().serve_connection(TokioIo::new(server), pass);
+            let connection = http1::Builder::new().serve_connection(TokioIo::new(server), forward);
             connection.with_upgrades().await.unwrap_or_default();
         });
         let (mut sender, connection) =
@@ -359,28 +375,28 @@ mod tests {
         });
         let request = Request::builder().uri("/talk").header("host", "master");
         let request = request.header("upgrade", "parrot").header("connection", "upgrade");
-        let answer = sender.send_request(request.body(Empty::<bytes::Bytes>::new()).unwrap());
-        let answer = answer.await.unwrap();
-        assert_eq!(answer.status(), StatusCode::SWITCHING_PROTOCOLS);
-        let stream = TokioIo::new(hyper::upgrade::on(answer).await.unwrap());
-        let (mut ear, mut mouth) = tokio::io::split(stream);
-        let said: Vec<u8> = (0..3 * STREAM_WINDOW_BYTES).map(|at| at as u8).collect();
-        let speak = async {
-            mouth.write_all(&said).await.unwrap();
-            mouth.shutdown().await.unwrap();
+        let response = sender.send_request(request.body(Empty::<bytes::Bytes>::new()).unwrap());
+        let response = response.await.unwrap();
+        assert_eq!(response.status(), StatusCode::SWITCHING_PROTOCOLS);
+        let stream = TokioIo::new(hyper::upgrade::on(response).await.unwrap());
+        let (mut reader, mut writer) = tokio::io::split(stream);
+        let sent: Vec<u8> = (0..3 * STREAM_WINDOW_BYTES).map(|at| at as u8).collect();
+        let send = async {
+            writer.write_all(&sent).await.unwrap();
+            writer.shutdown().await.unwrap();
         };
-        let mut heard = Vec::new();
-        let listen = async { ear.read_to_end(&mut heard).await.unwrap() };
-        tokio::join!(speak, listen);
-        assert!(heard == said, "{} of {} bytes came back", heard.len(), said.len());
+        let mut received = Vec::new();
+        let receive = async { reader.read_to_end(&mut received).await.unwrap() };
+        tokio::join!(send, receive);
+        assert!(received == sent, "{} of {} bytes came back", received.len(), sent.len());
         tasks.shutdown().await;
     }
 
-    /// A master at an address of its own: its URL, and the nodes that it reaches.
-    async fn master(tls: &tokio_rustls::TlsAcceptor, tasks: &Tasks) -> (String, Arc<Nodes>) {
+    /// Starts a master on loopback and returns its URL and node registry.
+    async fn master(tls: &tokio_rustls::TlsAcceptor, tasks: &Tasks) -> (String, Arc<NodeRegistry>) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("https://{}", listener.local_addr().unwrap());
-        let nodes = Arc::new(Nodes::default());
+        let nodes = Arc::new(NodeRegistry::default());
         let (tunnels, tls) = (Tunnels::new(nodes.clone(), tasks.clone()), tls.clone());
         tasks.spawn_once("master", async move {
             let groups = vec!["system:nodes".to_owned()];
@@ -395,7 +411,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn every_master_reaches_the_node_for_as_long_as_it_is_one() {
+    async fn tunnels_follow_the_list_of_masters() {
         let key = rcgen::KeyPair::generate().unwrap();
         let params = rcgen::CertificateParams::new(vec!["127.0.0.1".to_owned()]).unwrap();
         let certificate = params.self_signed(&key).unwrap();
@@ -412,21 +428,22 @@ mod tests {
         let tasks = Tasks::new();
         let (first, of_first) = master(&tls, &tasks).await;
         let (second, of_second) = master(&tls, &tasks).await;
-        let (tell, masters) = watch::channel(vec!["https://127.0.0.1:1".to_owned(), first.clone()]);
+        let (sender, masters) =
+            watch::channel(vec!["https://127.0.0.1:1".to_owned(), first.clone()]);
         let credentials: Credentials =
             Arc::new(move || Ok(Pinned { ca_pem: certificate.pem(), identity: None }));
-        start("a", Arc::new(Parrot(tasks.clone())), credentials, masters, &tasks);
-        let until = async |nodes: &Nodes, there: bool| {
+        start("a", Arc::new(EchoNode(tasks.clone())), credentials, masters, &tasks);
+        let until = async |nodes: &NodeRegistry, there: bool| {
             while nodes.has("a") != there {
                 tokio::task::yield_now().await;
             }
         };
         until(&of_first, true).await;
-        tell.send_replace(vec![first, second.clone()]);
+        sender.send_replace(vec![first, second.clone()]);
         until(&of_second, true).await;
-        let answer = of_first.call("a", ask("/x")).await.unwrap();
-        assert_eq!(answer.into_body().collect().await.unwrap().to_bytes(), "a /x");
-        tell.send_replace(vec![second]);
+        let response = of_first.call("a", get("/x")).await.unwrap();
+        assert_eq!(response.into_body().collect().await.unwrap().to_bytes(), "a /x");
+        sender.send_replace(vec![second]);
         until(&of_first, false).await;
         assert!(of_second.has("a"));
         tasks.stop_token().cancel();

@@ -1,7 +1,7 @@
-//! The way from the API server to the nodes' streaming servers, filled in as nodes appear.
+//! The registry through which the API server reaches the nodes' streaming servers.
 //!
-//! Why late: the API server is built before the node that is its client, and agents come and go; a
-//! node that is not here (yet) is a clear 503 and no panic.
+//! Nodes register at run time: the API server is built before the local node, and agents connect and
+//! disconnect. A request for an unregistered node fails with 503.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -17,74 +17,73 @@ use tokio::time::Instant;
 use crate::client::node::{Connection, NodeBody, NodeStreams, SharedNodeStreams, connect_directly};
 use crate::object::status::{Details, Result, Status};
 
-/// A master that has just started is called by all its nodes within this time; until then a request
-/// to one that has not called yet waits.
-const CALLS_WITHIN: Duration = Duration::from_secs(5);
+/// How long after startup requests wait for a node to connect. All nodes reconnect within this time.
+const STARTUP_GRACE: Duration = Duration::from_secs(5);
 
-/// Nodes by name.
+/// The connections to nodes, by node name.
 #[derive(Default)]
-pub struct Nodes {
-    /// The ways to each, the newest last.
-    known: RwLock<HashMap<String, Vec<(u64, SharedNodeStreams)>>>,
-    tickets: AtomicU64,
+pub struct NodeRegistry {
+    /// Each node's connections with their registration IDs, newest last.
+    connections_by_node: RwLock<HashMap<String, Vec<(u64, SharedNodeStreams)>>>,
+    next_id: AtomicU64,
     joined: Notify,
-    complete_at: Option<Instant>,
+    grace_deadline: Option<Instant>,
 }
 
-impl Nodes {
-    /// Of a master that starts now.
-    pub fn of_new_master() -> Self {
-        Self { complete_at: Some(Instant::now() + CALLS_WITHIN), ..Self::default() }
+impl NodeRegistry {
+    /// Returns a registry whose requests wait for nodes during [`STARTUP_GRACE`].
+    pub fn with_startup_grace() -> Self {
+        Self { grace_deadline: Some(Instant::now() + STARTUP_GRACE), ..Self::default() }
     }
 
-    /// From now on `node` is reached this way. The newest way wins: an older one may be dead and
-    /// nobody has noticed yet. The answer is what [`Nodes::leave`] wants.
-    pub fn join(&self, node: &str, streams: SharedNodeStreams) -> u64 {
-        let ticket = self.tickets.fetch_add(1, Ordering::Relaxed);
-        self.known.write().entry(node.to_owned()).or_default().push((ticket, streams));
+    /// Registers a connection to `node` and returns the ID for [`NodeRegistry::unregister`]. The newest connection is
+    /// used, because an older one may be dead without having timed out yet.
+    pub fn register(&self, node: &str, streams: SharedNodeStreams) -> u64 {
+        let id = self.next_id.fetch_add(1, Ordering::Relaxed);
+        self.connections_by_node.write().entry(node.to_owned()).or_default().push((id, streams));
         self.joined.notify_waiters();
-        ticket
+        id
     }
 
-    /// This way to `node` has ended; others stay.
-    pub fn leave(&self, node: &str, ticket: u64) {
-        let mut known = self.known.write();
-        if let Some(ways) = known.get_mut(node) {
-            ways.retain(|(current, _)| *current != ticket);
-            if ways.is_empty() {
-                known.remove(node);
+    /// Unregisters one connection to `node`.
+    pub fn unregister(&self, node: &str, id: u64) {
+        let mut connections_by_node = self.connections_by_node.write();
+        if let Some(connections) = connections_by_node.get_mut(node) {
+            connections.retain(|(current, _)| *current != id);
+            if connections.is_empty() {
+                connections_by_node.remove(node);
             }
         }
     }
 
-    /// Whether a way to `node` is known.
+    /// Returns whether `node` is connected.
     #[cfg(test)]
     pub fn has(&self, node: &str) -> bool {
         self.find(node).is_some()
     }
 
     fn find(&self, node: &str) -> Option<SharedNodeStreams> {
-        let known = self.known.read();
-        known.get(node)?.last().map(|(_, streams)| streams.clone())
+        let connections_by_node = self.connections_by_node.read();
+        connections_by_node.get(node)?.last().map(|(_, streams)| streams.clone())
     }
 
-    /// The way to `node`; waits for it while it may still be on its way here.
-    async fn reach(&self, node: &str) -> Option<SharedNodeStreams> {
+    /// Returns the connection to `node`, waiting for it during the startup grace period.
+    async fn wait_for(&self, node: &str) -> Option<SharedNodeStreams> {
         loop {
-            // Listening before looking: who joins in between is not missed.
+            // Subscribe before the lookup, so that a concurrent registration is not missed.
             let joined = self.joined.notified();
             let found = self.find(node);
-            let Some(complete_at) = self.complete_at.filter(|_| found.is_none()) else {
+            let Some(grace_deadline) = self.grace_deadline.filter(|_| found.is_none()) else {
                 return found;
             };
-            if tokio::time::timeout_at(complete_at, joined).await.is_err() {
+            if tokio::time::timeout_at(grace_deadline, joined).await.is_err() {
                 return self.find(node);
             }
         }
     }
 }
 
-/// Nothing was done: another master may have a way, or this one soon.
+/// Returns a retryable error: another master may have a tunnel, or this one may have one soon.
 fn not_connected(node: &str) -> Status {
     let mut status = Status::unavailable(format!("node {node:?} is not connected"));
     status.details = Some(Box::new(Details { retry_after_seconds: 1, ..Details::default() }));
@@ -92,18 +91,18 @@ fn not_connected(node: &str) -> Status {
 }
 
 #[async_trait]
-impl NodeStreams for Nodes {
+impl NodeStreams for NodeRegistry {
     async fn call(&self, node: &str, request: Request<NodeBody>) -> Result<Response<NodeBody>> {
-        match self.reach(node).await {
+        match self.wait_for(node).await {
             Some(streams) => streams.call(node, request).await,
             None => Err(not_connected(node)),
         }
     }
 
     async fn connect(&self, node: &str, to: SocketAddr) -> std::io::Result<Connection> {
-        match self.reach(node).await {
+        match self.wait_for(node).await {
             Some(streams) => streams.connect(node, to).await,
-            // This machine may have a route of its own.
+            // The master may have a direct route to the address.
             None => connect_directly(to).await,
         }
     }
@@ -125,34 +124,37 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_newest_way_wins_and_its_end_leaves_the_others() {
-        let nodes = Nodes::default();
-        let ways = ["first", "second", "third"].map(|way| nodes.join("a", Arc::new(Named(way))));
-        let ask = || async { nodes.call("a", Request::new(full_body(""))).await.unwrap_err() };
-        assert_eq!(ask().await.message, "third");
-        nodes.leave("a", ways[1]);
-        nodes.leave("a", ways[2]);
-        assert_eq!(ask().await.message, "first");
-        nodes.leave("a", ways[0]);
-        assert_eq!(ask().await.code, 503);
+    async fn the_newest_connection_is_used_with_fallback_to_older_ones() {
+        let nodes = NodeRegistry::default();
+        let connections =
+            ["first", "second", "third"].map(|name| nodes.register("a", Arc::new(Named(name))));
+        let call_node =
+            || async { nodes.call("a", Request::new(full_body(""))).await.unwrap_err() };
+        assert_eq!(call_node().await.message, "third");
+        nodes.unregister("a", connections[1]);
+        nodes.unregister("a", connections[2]);
+        assert_eq!(call_node().await.message, "first");
+        nodes.unregister("a", connections[0]);
+        assert_eq!(call_node().await.code, 503);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_new_master_waits_for_its_nodes_to_call() {
-        let nodes = Nodes::of_new_master();
-        let ask = || async { nodes.call("a", Request::new(full_body(""))).await.unwrap_err() };
+    async fn requests_wait_for_nodes_during_the_startup_grace_period() {
+        let nodes = NodeRegistry::with_startup_grace();
+        let call_node =
+            || async { nodes.call("a", Request::new(full_body(""))).await.unwrap_err() };
         let later = async {
-            tokio::time::sleep(CALLS_WITHIN / 2).await;
-            nodes.join("b", Arc::new(Named("another")));
-            nodes.join("a", Arc::new(Named("here")))
+            tokio::time::sleep(STARTUP_GRACE / 2).await;
+            nodes.register("b", Arc::new(Named("another")));
+            nodes.register("a", Arc::new(Named("here")))
         };
-        let (answer, ticket) = tokio::join!(ask(), later);
-        assert_eq!(answer.message, "here");
-        nodes.leave("a", ticket);
-        let refused = ask().await;
-        assert_eq!((refused.code, refused.details.unwrap().retry_after_seconds), (503, 1));
+        let (response, id) = tokio::join!(call_node(), later);
+        assert_eq!(response.message, "here");
+        nodes.unregister("a", id);
+        let rejected = call_node().await;
+        assert_eq!((rejected.code, rejected.details.unwrap().retry_after_seconds), (503, 1));
         let now = Instant::now();
-        ask().await;
-        assert_eq!(now, Instant::now(), "an old master waits for nobody");
+        call_node().await;
+        assert_eq!(now, Instant::now(), "no waiting after the grace period");
     }
 }

@@ -15,7 +15,7 @@ use tokio::net::TcpListener;
 
 use crate::api::authn::x509::Certificates;
 use crate::api::pki;
-use crate::membership::agent::serving_certificate::{Owner, Serving};
+use crate::membership::agent::serving_certificate::{Owner, ServingCertificate};
 use crate::runtime::listener::Listener;
 use crate::stdx::backoff::Backoff;
 use crate::stdx::tasks::{Policy, Tasks};
@@ -53,12 +53,12 @@ async fn listen(
     roots.add(CertificateDer::from_pem_slice(owner.ca_pem.as_bytes())?)?;
     let clients =
         Certificates::with_roots(roots, owner.clock.clone()).map_err(anyhow::Error::msg)?;
-    let serving = Arc::new(Serving::load(owner, directory)?);
+    let serving = Arc::new(ServingCertificate::load(owner, directory)?);
     let tls = pki::server_config(serving.current.clone(), &[], &[b"h2", b"http/1.1"])?;
     tasks.spawn_loop("kubelet serving certificate", RETRY, move || serving.clone().renew());
     Ok(Listener {
         socket: Arc::new(socket),
         tls: Arc::new(tls),
-        certificates: Arc::new(move |chain| clients.authenticate(chain).map_err(|why| why.0)),
+        certificates: Arc::new(move |chain| clients.authenticate(chain).map_err(|reason| reason.0)),
     })
 }

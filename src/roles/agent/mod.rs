@@ -1,8 +1,7 @@
-//! An agent: a node whose masters are elsewhere.
+//! `clusterd agent`: a node that connects to remote masters.
 //!
-//! Why it is so little: everything a node does is the same beside a master. What an agent adds is
-//! the way there: an identity ([`identity`], [`join`]), a client with that identity which knows all
-//! [`masters`], and a [`tunnel`] to each, on which they reach the node.
+//! The node itself is the same as on a server. An agent adds a client certificate, an HTTPS client that
+//! fails over between masters, and a tunnel to each master (see [`crate::membership`]).
 
 mod kubelet_port;
 
@@ -10,7 +9,7 @@ use std::sync::Arc;
 
 use anyhow::Context as _;
 
-use super::process::{Signals, notify_init};
+use super::process::{Signals, notify_systemd};
 use super::{node, settings};
 use crate::client::SharedClient;
 use crate::client::http::Http;
@@ -18,16 +17,16 @@ use crate::client::kept::Kept;
 use crate::client::kubeconfig::Access;
 use crate::config::Agent;
 use crate::membership::agent::identity::Files;
-use crate::membership::agent::masters::Masters;
+use crate::membership::agent::masters::MasterList;
 use crate::membership::agent::serving_certificate::Owner;
-use crate::membership::agent::{DIRECTORY, KEPT, hold_lock, identify};
+use crate::membership::agent::{CACHE, DIRECTORY, load_or_bootstrap, lock_directory};
 use crate::membership::{discovery, tunnel};
 use crate::object::node_identity::IDENTITY_KEY;
 use crate::reconcile::Informers;
 use crate::stdx::clock::SystemClock;
 use crate::stdx::tasks::Tasks;
 
-/// Runs until a signal or a fatal failure; a second signal forces.
+/// Runs until a signal or a fatal error. A second signal skips the graceful shutdown.
 pub async fn run(options: Agent, kubelet_port: u16) -> anyhow::Result<i32> {
     let tasks = Tasks::new();
     let mut signals = Signals::new()?;
@@ -43,12 +42,12 @@ pub async fn run(options: Agent, kubelet_port: u16) -> anyhow::Result<i32> {
         () = signals.next() => Ok(()),
         () = stop.cancelled() => Ok(()),
     };
-    notify_init("STOPPING=1");
+    notify_systemd("STOPPING=1");
     tokio::select! {
         () = tasks.shutdown() => {}
-        () = signals.next() => tracing::warn!("second signal: forced"),
+        () = signals.next() => tracing::warn!("received a second signal, exiting without graceful shutdown"),
     }
-    // A failure under the surface says more than what it led to.
+    // A task failure is the root cause of any error in `end`.
     match tasks.failure() {
         Some(reason) => anyhow::bail!(reason),
         None => end.map(|()| 0),
@@ -56,15 +55,15 @@ pub async fn run(options: Agent, kubelet_port: u16) -> anyhow::Result<i32> {
 }
 
 async fn start(options: &Agent, port: u16, tasks: &Tasks) -> anyhow::Result<()> {
-    let began = std::time::Instant::now();
+    let started_at = std::time::Instant::now();
     let clock = SystemClock::shared();
     let name = options.node_name()?;
     crate::stdx::format::check(&options.data_dir)?;
     let directory = options.data_dir.join(DIRECTORY);
     let files = Files::open(directory.clone())?;
-    hold_lock(&directory)?;
-    let masters = Masters::open(&directory, &options.join)?;
-    let identity = identify(
+    lock_directory(&directory)?;
+    let masters = MasterList::open(&directory, &options.join)?;
+    let identity = load_or_bootstrap(
         &options.join,
         options.token_file.as_deref(),
         &files,
@@ -76,19 +75,23 @@ async fn start(options: &Agent, port: u16, tasks: &Tasks) -> anyhow::Result<()> 
     .await?;
     let agent = concat!("clusterd-agent/", env!("CARGO_PKG_VERSION"));
     let mut urls = masters.all()?.into_iter();
-    let server = urls.next().context("--join names no master")?;
+    let server = urls.next().context("--join is empty")?;
     let access = Access { server, others: urls.collect(), ..identity.access() };
     let http = Http::new(&access, agent, tasks.clone())?;
     identity.spawn_renewal(http.clone(), clock.clone(), tasks);
-    let kept = Kept::open(Arc::new(http.clone()), &directory.join(KEPT), tasks)?;
-    let client: SharedClient = Arc::new(kept);
+    let cached = Kept::open(Arc::new(http.clone()), &directory.join(CACHE), tasks)?;
+    let client: SharedClient = Arc::new(cached);
     let informers = Informers::new(client.clone(), tasks);
-    let masters = masters.follow(discovery::follow(informers.of(), "", tasks), http.clone(), tasks);
+    let masters = masters.spawn_updater(
+        discovery::watch_masters(informers.of(), "", tasks),
+        http.clone(),
+        tasks,
+    );
     let cluster = settings::for_agent(&client, &directory, tasks).await?;
     let (ip, ca_pem) = (options.node_ip(), identity.pinned().ca_pem);
     let owner = Owner { name: name.clone(), ip, ca_pem, http, clock: clock.clone() };
     let kubelet = kubelet_port::open(port, owner, &directory, tasks).await;
-    let plan = node::Plan {
+    let node_options = node::Options {
         name: name.clone(),
         ip,
         data_dir: options.data_dir.clone(),
@@ -103,11 +106,11 @@ async fn start(options: &Agent, port: u16, tasks: &Tasks) -> anyhow::Result<()> 
         client,
         clock,
     };
-    let started = node::start(plan, tasks).await?;
+    let started = node::start(node_options, tasks).await?;
     let credentials: tunnel::node::Credentials = Arc::new(move || Ok(identity.pinned()));
     tunnel::node::start(&name, started.streams.clone(), credentials, masters, tasks);
     started.ready().await;
-    tracing::info!(node = %name, "ready after {:?}", began.elapsed());
-    notify_init("READY=1");
+    tracing::info!(node = %name, elapsed = ?started_at.elapsed(), "agent is ready");
+    notify_systemd("READY=1");
     Ok(())
 }

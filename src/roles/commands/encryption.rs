@@ -14,40 +14,40 @@ use crate::object::Value;
 use crate::object::status::Status;
 use crate::stdx::tasks::Tasks;
 
-/// Options of every verb.
+/// The arguments of `clusterd encryption`.
 #[derive(Args, Debug)]
 pub struct Command {
     #[command(flatten)]
     global: Global,
     #[command(subcommand)]
-    verb: Verb,
+    action: Action,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Subcommand)]
-enum Verb {
-    /// Say with which key each master encrypts its data, and whether older ones are still in use
+enum Action {
+    /// Show each master's current key and whether older keys are still in use
     Status,
-    /// Give each master a new key, and have everything written anew under it in the background
+    /// Generate a new key on each master and re-encrypt all data in the background
     Rotate,
 }
 
-/// Runs one verb.
+/// Runs the subcommand and returns the exit code.
 pub async fn run(options: Command) -> anyhow::Result<i32> {
     let agent = concat!("clusterd-encryption/", env!("CARGO_PKG_VERSION"));
     let http = Http::new(&options.global.access()?, agent, Tasks::new())?;
-    let method = if options.verb == Verb::Rotate { Method::POST } else { Method::GET };
+    let method = if options.action == Action::Rotate { Method::POST } else { Method::GET };
     let request = Request::builder().method(method).uri(PATH).body(Full::new(Bytes::new()))?;
-    let answer: Value = serde_json::from_slice(&http.call(request).await?)?;
-    std::io::stdout().write_all(table(&answer)?.as_bytes())?;
+    let response: Value = serde_json::from_slice(&http.call(request).await?)?;
+    std::io::stdout().write_all(table(&response)?.as_bytes())?;
     Ok(0)
 }
 
-fn table(answer: &Value) -> anyhow::Result<String> {
-    let masters: Vec<Report> = serde_json::from_value(answer["masters"].clone())?;
+fn table(response: &Value) -> anyhow::Result<String> {
+    let masters: Vec<Report> = serde_json::from_value(response["masters"].clone())?;
     let mut table = tabwriter::TabWriter::new(Vec::new()).padding(3);
     writeln!(table, "MASTER\tKEY\tSINCE\tSTATE")?;
     for report in masters {
-        let state = match (answer["order"] == *report.order, report.settled) {
+        let state = match (response["order"] == *report.order, report.settled) {
             (false, _) => "has to rotate",
             (true, false) => "writes older rows anew",
             (true, true) => "all data under this key",

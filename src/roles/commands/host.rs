@@ -6,7 +6,6 @@ use rustix::fs::{FlockOperation, Mode, OFlags};
 
 use crate::membership::agent;
 
-/// What a machine is to its cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Role {
     Server,
@@ -14,7 +13,7 @@ pub(super) enum Role {
 }
 
 impl Role {
-    /// What the machine was when `data` was last in use.
+    /// Returns the role that last used the data directory `data`.
     pub(super) fn of(data: &Path) -> Option<Self> {
         let has = |name: &str| data.join(name).exists();
         match (has("store"), has(agent::DIRECTORY)) {
@@ -24,7 +23,7 @@ impl Role {
         }
     }
 
-    pub(super) fn shown(self) -> &'static str {
+    pub(super) fn description(self) -> &'static str {
         match self {
             Self::Server => "a server",
             Self::Agent => "an agent",
@@ -32,12 +31,12 @@ impl Role {
     }
 }
 
-/// Whether a server or an agent runs on `data`.
+/// Returns whether a server or an agent is running on `data`.
 pub(super) fn is_running(data: &Path) -> anyhow::Result<bool> {
     Ok(running(data)?.is_some())
 }
 
-/// Who runs on `data`: a server holds the lock of its store, an agent its own.
+/// Returns the role that is running on `data`. A server holds the store's lock, and an agent its own.
 pub(super) fn running(data: &Path) -> anyhow::Result<Option<Role>> {
     if agent::is_running(data)? {
         return Ok(Some(Role::Agent));
@@ -47,7 +46,7 @@ pub(super) fn running(data: &Path) -> anyhow::Result<Option<Role>> {
         Err(rustix::io::Errno::NOENT | rustix::io::Errno::NOTDIR) => return Ok(None),
         lock => lock?,
     };
-    // The lock is the process's: closing the file gives it back.
+    // If the lock is acquired, closing the file releases it.
     match rustix::fs::fcntl_lock(&lock, FlockOperation::NonBlockingLockExclusive) {
         Ok(()) => Ok(None),
         Err(rustix::io::Errno::AGAIN | rustix::io::Errno::ACCESS) => Ok(Some(Role::Server)),
@@ -60,7 +59,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_machine_is_what_its_data_says() {
+    fn the_role_is_detected_from_the_data_directory() {
         let dir = tempfile::tempdir().unwrap();
         assert_eq!(Role::of(dir.path()), None);
         std::fs::create_dir(dir.path().join(agent::DIRECTORY)).unwrap();

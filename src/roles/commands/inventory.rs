@@ -12,44 +12,46 @@ use crate::runtime::log_links::LogLinks;
 use crate::runtime::volumes::STORAGE;
 use crate::{backup, net};
 
-/// What of ours this host has.
+/// What clusterd has created on this host, one line per item.
 #[derive(Default)]
 pub(super) struct Inventory {
     pub(super) lines: Vec<String>,
-    /// What could not be looked at.
+    /// Categories that could not be inspected, with the error.
     pub(super) unknown: Vec<String>,
-    /// What stays, for people.
-    pub(super) rest: String,
+    /// A message about the user data that is preserved.
+    pub(super) preserved_note: String,
 }
 
-/// The directories of the user's data in `dir`, each with the name of the flag that removes it.
+/// Returns the directories with user data in `dir`, each with the name of the flag that removes it.
 fn user_data(dir: &Path) -> Vec<(&'static str, PathBuf)> {
     let storage = dir.join(STORAGE);
     let has_volumes = match std::fs::read_dir(&storage) {
         Ok(mut entries) => entries.next().is_some(),
         Err(_) => storage.symlink_metadata().is_ok(),
     };
-    let snapshots = backup::folder_in(dir).map(|dir| ("snapshots", dir));
+    let snapshots = backup::non_empty_dir_in(dir).map(|dir| ("snapshots", dir));
     snapshots.into_iter().chain(has_volumes.then_some(("volumes", storage))).collect()
 }
 
 impl Inventory {
-    /// Looks; the directories in `kept` are not asked for.
-    pub(super) async fn find(options: &HostOptions, kept: &[PathBuf]) -> Self {
+    /// Inspects the host. The directories in `preserved` are reported as preserved.
+    pub(super) async fn find(options: &HostOptions, preserved: &[PathBuf]) -> Self {
         let mut found = Self::default();
-        let made = match DockerEngine::new(&options.docker_host) {
+        let resources = match DockerEngine::new(&options.docker_host) {
             Ok(engine) => Made::find(&engine, &options.node_name).await,
             Err(error) => Err(error),
         };
-        match made {
-            Ok(made) => found.lines.extend(made.lines()),
+        match resources {
+            Ok(resources) => found.lines.extend(resources.lines()),
             Err(error) => found.unknown.push(format!("containers and images: {error}")),
         }
         match leftovers::mounts_below(&options.data_dir) {
             Ok(mounts) => {
-                let kept: Vec<PathBuf> = kept.iter().flat_map(|dir| dir.canonicalize()).collect();
-                let is_kept = |mount: &&PathBuf| kept.iter().any(|dir| mount.starts_with(dir));
-                let mounts = mounts.iter().filter(|mount| !is_kept(mount));
+                let preserved: Vec<PathBuf> =
+                    preserved.iter().flat_map(|dir| dir.canonicalize()).collect();
+                let is_preserved =
+                    |mount: &&PathBuf| preserved.iter().any(|dir| mount.starts_with(dir));
+                let mounts = mounts.iter().filter(|mount| !is_preserved(mount));
                 found.lines.extend(mounts.map(|mount| format!("mount {}", mount.display())));
             }
             Err(error) => found.unknown.push(format!("mounts: {error}")),
@@ -62,8 +64,11 @@ impl Inventory {
         found.lines.extend(data_line(&options.data_dir));
         for (what, dir) in user_data(&options.data_dir) {
             let line = format!("{what} in {}", dir.display());
-            match kept.contains(&dir) {
-                true => found.rest += &format!("The {line} stay; --{what} removes them, too.\n"),
+            match preserved.contains(&dir) {
+                true => {
+                    found.preserved_note +=
+                        &format!("The {line} are kept; use --{what} to remove them.\n")
+                }
                 false => found.lines.push(line),
             }
         }
@@ -78,35 +83,35 @@ impl Inventory {
 
     pub(super) fn text(&self) -> String {
         let known = self.lines.iter().map(|line| format!("  {line}\n"));
-        let unknown = self.unknown.iter().map(|line| format!("  cannot look at {line}\n"));
+        let unknown = self.unknown.iter().map(|line| format!("  cannot inspect {line}\n"));
         known.chain(unknown).collect()
     }
 }
 
-/// What lies in a directory beside `kept`.
-pub(super) fn beside(dir: &Path, kept: &[PathBuf]) -> std::io::Result<Vec<PathBuf>> {
+/// Returns the entries of `dir`, except those in `preserved`.
+pub(super) fn entries_except(dir: &Path, preserved: &[PathBuf]) -> std::io::Result<Vec<PathBuf>> {
     let entries = std::fs::read_dir(dir)?.map(|entry| entry.map(|entry| entry.path()));
     let mut paths = entries.collect::<std::io::Result<Vec<PathBuf>>>()?;
-    paths.retain(|path| !kept.contains(path));
+    paths.retain(|path| !preserved.contains(path));
     Ok(paths)
 }
 
-/// The user's data that `uninstall` leaves with these flags.
-pub(super) fn kept(dir: &Path, snapshots: bool, volumes: bool) -> Vec<PathBuf> {
-    let asked = |what: &str| if what == "snapshots" { snapshots } else { volumes };
-    user_data(dir).into_iter().filter(|(what, _)| !asked(what)).map(|(_, dir)| dir).collect()
+/// Returns the user data directories that `uninstall` preserves with these flags.
+pub(super) fn preserved(dir: &Path, snapshots: bool, volumes: bool) -> Vec<PathBuf> {
+    let is_selected = |what: &str| if what == "snapshots" { snapshots } else { volumes };
+    user_data(dir).into_iter().filter(|(what, _)| !is_selected(what)).map(|(_, dir)| dir).collect()
 }
 
-/// The line for the data directory. What a disk is mounted on is the user's, and ours what is in it.
+/// Describes the data directory. A mount point belongs to the user, so only its content is listed.
 pub(super) fn data_line(dir: &Path) -> Option<String> {
     let mounted = leftovers::is_mount_point(dir).unwrap_or_default();
-    let (names, kept): (Vec<&str>, Vec<PathBuf>) = user_data(dir).into_iter().unzip();
-    let but = (!names.is_empty()).then(|| format!(" but its {}", names.join(" and ")));
-    let is_empty = || beside(dir, &kept).is_ok_and(|paths| paths.is_empty());
-    match (dir.exists(), mounted || but.is_some()) {
+    let (names, preserved): (Vec<&str>, Vec<PathBuf>) = user_data(dir).into_iter().unzip();
+    let except = (!names.is_empty()).then(|| format!(" except its {}", names.join(" and ")));
+    let is_empty = || entries_except(dir, &preserved).is_ok_and(|paths| paths.is_empty());
+    match (dir.exists(), mounted || except.is_some()) {
         (false, _) => None,
         (true, false) => Some(format!("directory {}", dir.display())),
         (true, true) => (!is_empty())
-            .then(|| format!("everything in {}{}", dir.display(), but.unwrap_or_default())),
+            .then(|| format!("everything in {}{}", dir.display(), except.unwrap_or_default())),
     }
 }

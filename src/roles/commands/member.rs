@@ -1,4 +1,4 @@
-//! `clusterd member`: lists, promotes and removes masters; and the way back when most are lost.
+//! `clusterd member`: lists, promotes and removes masters, and recovers from quorum loss.
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -19,27 +19,27 @@ use crate::object::{Value, meta};
 use crate::stdx::tasks::Tasks;
 use crate::{config, store};
 
-/// Options of every verb.
+/// The arguments of `clusterd member`.
 #[derive(Args, Debug)]
 pub struct Member {
     #[command(flatten)]
     global: Global,
     #[command(subcommand)]
-    verb: Verb,
+    action: Action,
 }
 
 #[derive(Debug, Subcommand)]
-enum Verb {
-    /// List the masters, who leads, and how far behind the others are
+enum Action {
+    /// List the masters with their Raft role and replication lag
     List,
-    /// Give a master that follows a vote; it asks for it by itself when it has caught up
+    /// Promote a learner to voter; a learner does this automatically once it has caught up
     Promote {
-        /// Its name or number, as `list` shows them
+        /// Name or ID of the master, as shown by `list`
         member: String,
     },
-    /// Remove a master for good, also a dead one
+    /// Permanently remove a master, even an unreachable one
     Remove {
-        /// Its name or number, as `list` shows them
+        /// Name or ID of the master, as shown by `list`
         member: String,
     },
     /// Show the cluster version and the newest version that each master supports
@@ -49,52 +49,51 @@ enum Verb {
         #[arg(long)]
         raise: bool,
     },
-    /// On a master that is stopped, when most of the others are lost for ever or its own log is damaged:
-    /// say how far this one got, and with --others-are-gone go on with it alone. What only the others
-    /// had is lost with them, and none of them can come back but by joining
+    /// Recover from permanent quorum loss or a corrupt Raft log. Run it on a stopped master to show its
+    /// log position; add --others-are-gone to make it the only member. Writes that only the other masters
+    /// had are lost, and those masters must rejoin
     Recover(Recover),
 }
 
 #[derive(Args, Debug)]
 struct Recover {
-    /// The master's directory of all data
+    /// The master's data directory
     #[arg(long, value_name = "DIR", env = "CLUSTERD_DATA_DIR", default_value = config::DATA_DIR)]
     data_dir: PathBuf,
-    /// Go on with this one. The others are off and stay off: two halves that both serve are two
-    /// clusters
+    /// Make this master the only member. The other masters must stay stopped, or the cluster splits in
+    /// two
     #[arg(long)]
     others_are_gone: bool,
-    /// If its log cannot be read, go on from its state as it was written last. After a stop in order
-    /// nothing is missing there; after a crash everything since the last flush is: minutes where much is
-    /// written, days where little is
+    /// If the Raft log is unreadable, recover from the last flushed state. After a graceful shutdown
+    /// nothing is lost. After a crash all writes since the last flush are lost: minutes on a busy
+    /// cluster, days on an idle one
     #[arg(long, requires = "others_are_gone")]
     without_log: bool,
 }
 
-/// How to go on, with a sound log …
-const FURTHEST: &str = "\
-    Run the same on each of the other masters that are left. Go on with the one that has the \
-    highest term, and among several with that term the highest index: run this there again with \
-    --others-are-gone, while all others are off.";
-/// … and with a damaged one.
-const ONLY_STATE: &str = "\
-    Where other masters run, remove this one and let it join anew. If there is none with a sound \
-    log, run this again with --others-are-gone --without-log: what came after that index is lost \
-    then. Look if a snapshot is newer.";
+/// The next steps if the log is intact.
+const NEXT_STEPS: &str = "\
+    Run this command on each remaining master. Choose the one with the highest term, and among \
+    those the highest index. With all others stopped, run it there again with --others-are-gone.";
+/// The next steps if the log is corrupt.
+const NEXT_STEPS_WITHOUT_LOG: &str = "\
+    If other masters are running, remove this one and join it again. If no master has an intact \
+    log, run this again with --others-are-gone --without-log; writes after that index are lost. \
+    Check first whether a snapshot is newer.";
 
-/// Runs one verb.
+/// Runs the subcommand and returns the exit code.
 pub async fn run(options: Member) -> anyhow::Result<i32> {
-    let (method, body) = match &options.verb {
-        Verb::Recover(recover) => {
+    let (method, body) = match &options.action {
+        Action::Recover(recover) => {
             println!("{}", self::recover(recover)?);
             return Ok(0);
         }
-        Verb::Version { raise } => (Method::POST, json!({"raise": raise})),
-        Verb::List => (Method::GET, Value::Null),
-        Verb::Promote { member } => (Method::POST, json!({"promote": member})),
-        Verb::Remove { member } => (Method::DELETE, json!({"member": member})),
+        Action::Version { raise } => (Method::POST, json!({"raise": raise})),
+        Action::List => (Method::GET, Value::Null),
+        Action::Promote { member } => (Method::POST, json!({"promote": member})),
+        Action::Remove { member } => (Method::DELETE, json!({"member": member})),
     };
-    let is_version = matches!(options.verb, Verb::Version { .. });
+    let is_version = matches!(options.action, Action::Version { .. });
     let agent = concat!("clusterd-member/", env!("CARGO_PKG_VERSION"));
     let http = Http::new(&options.global.access()?, agent, Tasks::new())?;
     let body = if body.is_null() { Bytes::new() } else { serde_json::to_vec(&body)?.into() };
@@ -103,60 +102,61 @@ pub async fn run(options: Member) -> anyhow::Result<i32> {
         .uri(if is_version { version::PATH } else { MEMBERS })
         .header(header::CONTENT_TYPE, "application/json")
         .body(Full::new(body))?;
-    let answer: Value = serde_json::from_slice(&http.call(request).await?)?;
-    let text = if is_version { version_table(&answer)? } else { table(&answer)? };
+    let response: Value = serde_json::from_slice(&http.call(request).await?)?;
+    let text = if is_version { version_table(&response)? } else { table(&response)? };
     std::io::stdout().write_all(text.as_bytes())?;
     Ok(0)
 }
 
-/// Gives what there is to say.
+/// Runs `member recover`.
 fn recover(options: &Recover) -> anyhow::Result<String> {
     crate::stdx::format::check(&options.data_dir)?;
     let dir = options.data_dir.join(STORE);
     let (mut reached, next) = match store::look_alone(&dir) {
-        Err(store::Error::Corrupt(damage)) => {
-            (format!("Its log cannot be read: {damage}.\n{}", state_reached(&dir)?), ONLY_STATE)
-        }
+        Err(store::Error::Corrupt(corruption)) => (
+            format!("The Raft log cannot be read: {corruption}.\n{}", state_reached(&dir)?),
+            NEXT_STEPS_WITHOUT_LOG,
+        ),
         found => {
             let store::Position { term, index } = found?;
-            (format!("This master got as far as term {term}, index {index}."), FURTHEST)
+            (format!("This master's log ends at term {term}, index {index}."), NEXT_STEPS)
         }
     };
     if !options.others_are_gone {
         return Ok(format!("{reached} Nothing was changed.\n{next}"));
     }
-    files::leave_cluster(&options.data_dir)?;
+    files::prepare_recovery(&options.data_dir)?;
     let id = match store::recover_alone(&dir) {
         Err(store::Error::Corrupt(_)) if options.without_log => {
             reached = state_reached(&dir)?;
             store::recover_without_log(&dir, files::member_id(&options.data_dir)?)?
         }
-        Err(damage @ store::Error::Corrupt(_)) => {
-            anyhow::bail!("{damage}; see --without-log, or restore a snapshot");
+        Err(corruption @ store::Error::Corrupt(_)) => {
+            anyhow::bail!("{corruption}; see --without-log, or restore a snapshot");
         }
         done => done?,
     };
-    files::rename_cluster(&options.data_dir, &id)?;
+    files::set_cluster_id(&options.data_dir, &id)?;
     Ok(format!(
         "{reached}\n\
-         It goes on alone, as cluster {id}. Start it; then on each of the others move `store` in \
-         the data directory away and join again: clusterd server --join URL --token-file FILE"
+         It is now the only member of cluster {id}. Start it; then on each other master, move \
+         `store` out of the data directory and join again: clusterd server --join URL --token-file FILE"
     ))
 }
 
-/// How far a master got without its log.
+/// Returns the position of the flushed state, ignoring the log.
 fn state_reached(dir: &Path) -> anyhow::Result<String> {
     let found = store::look_without_log(dir);
     let found = found.context("the state cannot be read either: restore a snapshot")?;
     let store::Position { term, index } = found;
-    Ok(format!("Its state on the disk got as far as term {term}, index {index}."))
+    Ok(format!("The flushed state is at term {term}, index {index}."))
 }
 
-/// The answer for people.
-fn table(answer: &Value) -> anyhow::Result<String> {
+/// Formats the member list.
+fn table(response: &Value) -> anyhow::Result<String> {
     let mut table = tabwriter::TabWriter::new(Vec::new()).padding(3);
     writeln!(table, "NAME\tID\tROLE\tSTATE\tBEHIND\tCOPY\tURL")?;
-    for member in answer["members"].as_array().into_iter().flatten() {
+    for member in response["members"].as_array().into_iter().flatten() {
         let text = |name: &str| meta::text(member, &[name]);
         let state = match (member["leader"].as_bool(), member["active"].as_bool()) {
             (Some(true), _) => "leads",
@@ -193,7 +193,7 @@ fn version_table(response: &Value) -> anyhow::Result<String> {
 mod tests {
     use super::*;
 
-    /// A data directory whose store has been open.
+    /// Returns the data directory of a stopped master.
     async fn stopped() -> tempfile::TempDir {
         let (dir, tasks) = (tempfile::tempdir().unwrap(), Tasks::new());
         open(dir.path(), &tasks).await;
@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_damaged_log_is_left_behind_only_where_that_is_asked_for() {
+    async fn a_corrupt_log_is_discarded_only_with_without_log() {
         let dir = stopped().await;
         let mut files = std::fs::read_dir(dir.path().join(STORE).join("journal")).unwrap();
         let log = files.next().unwrap().unwrap().path();
@@ -217,40 +217,49 @@ mod tests {
         let run = |others_are_gone, without_log| {
             recover(&Recover { data_dir: dir.path().to_owned(), others_are_gone, without_log })
         };
-        let looked = run(false, false).unwrap();
-        assert!(looked.contains("cannot be read") && looked.contains("--without-log"), "{looked}");
-        let refused = run(true, false).unwrap_err().to_string();
-        assert!(refused.contains("is damaged") && refused.contains("--without-log"), "{refused}");
+        let dry_run = run(false, false).unwrap();
+        assert!(
+            dry_run.contains("cannot be read") && dry_run.contains("--without-log"),
+            "{dry_run}"
+        );
+        let rejected = run(true, false).unwrap_err().to_string();
+        assert!(
+            rejected.contains("is damaged") && rejected.contains("--without-log"),
+            "{rejected}"
+        );
         assert!(!dir.path().join("cluster-id").exists());
-        let told = run(true, true).unwrap();
-        let reached = looked.lines().nth(1).and_then(|line| line.split_once(". ")).unwrap().0;
-        assert!(told.contains(reached) && told.contains("goes on alone"), "{told}");
+        let recovered = run(true, true).unwrap();
+        let reached = dry_run.lines().nth(1).and_then(|line| line.split_once(". ")).unwrap().0;
+        assert!(
+            recovered.contains(reached) && recovered.contains("the only member"),
+            "{recovered}"
+        );
         let tasks = Tasks::new();
         open(dir.path(), &tasks).await;
         tasks.shutdown().await;
     }
 
     #[tokio::test]
-    async fn only_who_says_that_the_others_are_gone_changes_anything() {
+    async fn recover_changes_nothing_without_others_are_gone() {
         let dir = stopped().await;
         let run = |others_are_gone| {
             let data_dir = dir.path().to_owned();
             recover(&Recover { data_dir, others_are_gone, without_log: false }).unwrap()
         };
         let renamed = || dir.path().join("cluster-id").exists();
-        let looked = run(false);
-        assert!(looked.contains("term") && looked.contains("--others-are-gone"), "{looked}");
-        assert_eq!(run(false), looked);
+        let dry_run = run(false);
+        assert!(dry_run.contains("term") && dry_run.contains("--others-are-gone"), "{dry_run}");
+        assert_eq!(run(false), dry_run);
         assert!(!renamed());
-        // It had not quite joined, and the next start would do so.
+        // An unfinished join would otherwise resume at the next start.
         let joining = dir.path().join("joining.json");
         std::fs::write(&joining, "{}").unwrap();
-        assert!(run(true).contains("goes on alone") && renamed());
+        assert!(run(true).contains("the only member") && renamed());
         assert!(!joining.exists());
     }
 
     #[test]
-    fn the_table_tells_who_leads_and_who_is_silent() {
+    fn the_table_shows_each_members_state() {
         let member = |name: &str, leader: bool, active: Option<bool>| {
             json!({"name": name, "id": "0000000000000001", "role": "voter", "leader": leader,
                 "active": active, "behind": 3, "url": "https://a:1"})

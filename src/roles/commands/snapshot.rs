@@ -1,7 +1,7 @@
-//! `clusterd snapshot`: takes, lists, looks at, prunes and deletes snapshots, and restores one.
+//! `clusterd snapshot`: saves, lists, inspects, prunes, deletes and restores snapshots.
 //!
-//! Why the passphrase is put on here and not by the master: it never leaves the machine on which it
-//! is typed. On the way a snapshot travels in TLS.
+//! The command encrypts a snapshot itself, so the passphrase never leaves this machine. TLS protects the
+//! download from the master.
 
 use std::io::{Read, Write};
 use std::path::{Path, PathBuf};
@@ -15,65 +15,65 @@ use super::host;
 use crate::api::kind::human_duration;
 use crate::backup::format::{Header, Reader, Writer, passphrase};
 use crate::backup::s3::reader;
-use crate::backup::storage::{Name, Place, open_file};
+use crate::backup::storage::{Name, Storage, open_file};
 use crate::backup::{self, restore};
 use crate::client::http::{Http, failure};
-use crate::config::Places;
+use crate::config::LocalPaths;
 use crate::ctl::Global;
 use crate::object::Value;
-use crate::roles::settings::Cluster;
+use crate::roles::settings::ClusterSettings;
 use crate::stdx::limits::REQUEST_BODY_BYTES_MAX;
 use crate::stdx::tasks::Tasks;
 
-/// Options of every verb.
+/// The arguments of `clusterd snapshot`.
 #[derive(Args, Debug)]
 pub struct Snapshot {
     #[command(flatten)]
     global: Global,
-    /// Where snapshots are kept: a directory, or s3://BUCKET/PREFIX?endpoint=URL&region=NAME
-    /// [default: as this machine's configuration file says, else snapshots in its data directory]
+    /// Snapshot location: a directory, or s3://BUCKET/PREFIX?endpoint=URL&region=NAME
+    /// [default: from this machine's configuration file, else DATA/snapshots]
     #[arg(long, global = true, value_name = "PLACE", env = "CLUSTERD_SNAPSHOT_DIR")]
     dir: Option<String>,
     #[command(subcommand)]
-    verb: Verb,
+    action: Action,
 }
 
 #[derive(Debug, Subcommand)]
-enum Verb {
+enum Action {
     /// Take a snapshot of the running cluster and print its name
     Save {
-        /// File with a passphrase, without which the snapshot cannot be read
+        /// Encrypt the snapshot with the passphrase in this file
         #[arg(long, value_name = "FILE")]
         passphrase_file: Option<PathBuf>,
-        /// Take what the master knows, also when most of the other masters are gone
+        /// Use the master's local state, which may be stale; works without a quorum
         #[arg(long)]
         stale: bool,
     },
-    /// List the snapshots that are there
+    /// List snapshots
     Ls,
-    /// Say what a snapshot holds, and whether it is whole
+    /// Show a snapshot's metadata and verify its checksum
     Inspect {
-        /// Its name as `ls` shows it, or a file
+        /// Snapshot name as shown by `ls`, or a file path
         snapshot: String,
     },
-    /// Delete all but the newest snapshots of each cluster, also of those taken with `save`
+    /// Delete all but the newest snapshots of each cluster, including manual ones
     Prune {
-        /// How many stay
+        /// Number of snapshots to keep per cluster
         #[arg(long, value_name = "N")]
         keep: usize,
     },
     /// Delete snapshots
     Delete {
-        /// Their names as `ls` shows them
+        /// Snapshot names as shown by `ls`
         #[arg(required = true, value_name = "SNAPSHOT")]
         snapshots: Vec<String>,
     },
-    /// Make a new first master's data directory of a snapshot; other masters then join it
+    /// Restore a snapshot into the data directory of a new first master, which other masters then join
     Restore {
-        /// Its name as `ls` shows it, or a file
+        /// Snapshot name as shown by `ls`, or a file path
         snapshot: String,
-        /// The directory, which holds no cluster yet [default: as this machine's configuration file
-        /// says, else /var/lib/clusterd]
+        /// Data directory, which must not contain a cluster [default: from this machine's configuration
+        /// file, else /var/lib/clusterd]
         #[arg(long, value_name = "DIR", env = "CLUSTERD_DATA_DIR")]
         data_dir: Option<PathBuf>,
         /// File with the snapshot's passphrase
@@ -82,67 +82,67 @@ enum Verb {
     },
 }
 
-/// Runs one verb.
+/// Runs the subcommand and returns the exit code.
 pub async fn run(options: Snapshot) -> anyhow::Result<i32> {
-    let place = match options.dir {
-        Some(place) => Place::parse(&place)?,
+    let storage = match options.dir {
+        Some(storage) => Storage::parse(&storage)?,
         None => {
-            let Places { data_dir, snapshot_dir } = Places::find()?;
-            Place::parse(&backup::address(snapshot_dir, &data_dir))?
+            let LocalPaths { data_dir, snapshot_dir } = LocalPaths::find()?;
+            Storage::parse(&backup::location(snapshot_dir, &data_dir))?
         }
     };
-    match options.verb {
-        Verb::Save { passphrase_file, stale } => {
-            save(&options.global, &place, passphrase_file.as_deref(), stale).await
+    match options.action {
+        Action::Save { passphrase_file, stale } => {
+            save(&options.global, &storage, passphrase_file.as_deref(), stale).await
         }
-        Verb::Ls => list(&place).await,
-        Verb::Inspect { snapshot } => inspect(open(&place, &snapshot).await?).await,
-        Verb::Prune { keep } => {
+        Action::Ls => list(&storage).await,
+        Action::Inspect { snapshot } => inspect(open(&storage, &snapshot).await?).await,
+        Action::Prune { keep } => {
             ensure!(
                 keep > 0,
                 "--keep 0 would delete every snapshot: use `clusterd snapshot delete`"
             );
-            for name in place.prune(keep, None).await? {
+            for name in storage.prune(keep, None).await? {
                 println!("deleted {name}");
             }
             Ok(())
         }
-        Verb::Delete { snapshots } => {
+        Action::Delete { snapshots } => {
             let names: Vec<Name> =
-                snapshots.iter().map(|text| named(text)).collect::<Result<_, _>>()?;
+                snapshots.iter().map(|text| parse_name(text)).collect::<Result<_, _>>()?;
             for name in names {
-                place.delete(&name).await?;
+                storage.delete(&name).await?;
                 println!("deleted {name}");
             }
             Ok(())
         }
-        Verb::Restore { snapshot, data_dir, passphrase_file } => {
-            let input = open(&place, &snapshot).await?;
-            // A server that is then started finds it there.
-            let data_dir = data_dir.map_or_else(|| Places::find().map(|here| here.data_dir), Ok)?;
-            restored(input, data_dir, passphrase_file.as_deref()).await
+        Action::Restore { snapshot, data_dir, passphrase_file } => {
+            let input = open(&storage, &snapshot).await?;
+            // Default to the directory that `clusterd server` would use.
+            let data_dir =
+                data_dir.map_or_else(|| LocalPaths::find().map(|here| here.data_dir), Ok)?;
+            restore_into(input, data_dir, passphrase_file.as_deref()).await
         }
     }?;
     Ok(0)
 }
 
-fn named(text: &str) -> anyhow::Result<Name> {
-    Name::parse(text).with_context(|| {
-        format!("{text:?} is no snapshot's name: `clusterd snapshot ls` shows them")
-    })
+fn parse_name(text: &str) -> anyhow::Result<Name> {
+    Name::parse(text)
+        .with_context(|| format!("{text:?} is not a snapshot name: see `clusterd snapshot ls`"))
 }
 
-/// What the argument of a verb that reads means: a name there, else a file.
-async fn open(place: &Place, text: &str) -> anyhow::Result<Box<dyn Read + Send>> {
+/// Opens the snapshot named `text` in the storage, or the file at that path if there is one.
+async fn open(storage: &Storage, text: &str) -> anyhow::Result<Box<dyn Read + Send>> {
     match Name::parse(text) {
-        Some(name) if !Path::new(text).exists() => place.open(&name).await,
+        Some(name) if !Path::new(text).exists() => storage.open(&name).await,
         _ => open_file(Path::new(text)),
     }
 }
 
 async fn save(
     global: &Global,
-    place: &Place,
+    storage: &Storage,
     passphrase_file: Option<&Path>,
     stale: bool,
 ) -> anyhow::Result<()> {
@@ -150,36 +150,36 @@ async fn save(
     let agent = concat!("clusterd-snapshot/", env!("CARGO_PKG_VERSION"));
     let http = Http::new(&global.access()?, agent, Tasks::new())?;
     let path = format!("{}{}", backup::PATH, if stale { "?stale=true" } else { "" });
-    let answer = http.send(Request::builder().uri(path).body(Full::default())?).await?;
-    let code = answer.status();
+    let response = http.send(Request::builder().uri(path).body(Full::default())?).await?;
+    let code = response.status();
     if !code.is_success() {
-        let body = Limited::new(answer.into_body(), REQUEST_BODY_BYTES_MAX).collect().await;
-        let body = body.map_err(|error| anyhow::anyhow!("the answer broke off: {error}"))?;
+        let body = Limited::new(response.into_body(), REQUEST_BODY_BYTES_MAX).collect().await;
+        let body = body.map_err(|error| anyhow::anyhow!("failed to read the response: {error}"))?;
         return Err(failure(code.as_u16(), &body.to_bytes()).into());
     }
-    let input = reader(answer);
+    let input = reader(response);
     let mut reader = tokio::task::spawn_blocking(move || Reader::open(input)).await??;
     let header = reader.header().clone();
     let name = Name { manual: true, ..Name::of(&header)? };
     let copy = move |out: &mut dyn Write| {
         let mut writer = Writer::begin(out, &header, passphrase.as_ref())?;
-        while let Some(packed) = reader.packed()? {
-            writer.packed(&packed)?;
+        while let Some(compressed) = reader.compressed()? {
+            writer.compressed(&compressed)?;
         }
         writer.end().map(drop)
     };
-    place.save(&name, Box::new(copy)).await?;
+    storage.save(&name, Box::new(copy)).await?;
     println!("{name}");
-    eprintln!("kept in {place}");
+    eprintln!("saved in {storage}");
     Ok(())
 }
 
-async fn list(place: &Place) -> anyhow::Result<()> {
-    eprintln!("snapshots in {place}:");
+async fn list(storage: &Storage) -> anyhow::Result<()> {
+    eprintln!("snapshots in {storage}:");
     let now = jiff::Timestamp::now().as_second();
     let mut table = tabwriter::TabWriter::new(Vec::new()).padding(3);
     writeln!(table, "NAME\tREVISION\tSIZE\tAGE")?;
-    for (name, size) in place.list().await? {
+    for (name, size) in storage.list().await? {
         let age = human_duration(now - name.taken_at.as_second());
         writeln!(table, "{name}\t{}\t{}\t{age}", name.revision, bytes(size))?;
     }
@@ -187,7 +187,7 @@ async fn list(place: &Place) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// A size as people read it.
+/// Formats a size for display.
 fn bytes(size: u64) -> String {
     match size {
         0..10_000 => format!("{size} B"),
@@ -197,12 +197,12 @@ fn bytes(size: u64) -> String {
 }
 
 async fn inspect(input: Box<dyn Read + Send>) -> anyhow::Result<()> {
-    let looked = tokio::task::spawn_blocking(move || {
+    let inspected = tokio::task::spawn_blocking(move || {
         let reader = Reader::open(input)?;
         let header = reader.header().clone();
         anyhow::Ok((header, reader.verify()))
     });
-    let (header, checked) = looked.await??;
+    let (header, checked) = inspected.await??;
     println!("cluster:     {}", header.cluster);
     if let Some(id) = &header.cluster_id {
         println!("cluster id:  {id}");
@@ -221,13 +221,13 @@ async fn inspect(input: Box<dyn Read + Send>) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Names and addresses of the masters.
+/// Formats the names and addresses of the masters.
 fn names(header: &Header) -> String {
     let names: Vec<&str> = header.names.iter().map(String::as_str).collect();
     if names.is_empty() { "unknown".to_owned() } else { names.join(", ") }
 }
 
-async fn restored(
+async fn restore_into(
     input: Box<dyn Read + Send>,
     data: PathBuf,
     passphrase_file: Option<&Path>,
@@ -235,8 +235,8 @@ async fn restored(
     let passphrase = passphrase(passphrase_file)?;
     let target = data.clone();
     crate::stdx::format::check(&data)?;
-    ensure!(!host::is_running(&data)?, "a server runs on {}: stop it first", data.display());
-    let validate = |settings: &Value| Cluster::read(settings).map(drop);
+    ensure!(!host::is_running(&data)?, "clusterd is running on {}: stop it first", data.display());
+    let validate = |settings: &Value| ClusterSettings::read(settings).map(drop);
     let work = move || restore::restore(input, passphrase.as_ref(), &target, validate);
     let (header, old_config) = tokio::task::spawn_blocking(work).await??;
     let (data, taken_at) = (data.display(), &header.taken_at);

@@ -1,4 +1,4 @@
-//! `clusterd token`: makes, lists, deletes and replaces the tokens with which machines join.
+//! `clusterd token`: creates, lists, deletes and rotates join tokens.
 
 use std::io::Write;
 use std::time::Duration;
@@ -22,94 +22,94 @@ use crate::object::{Value, meta, time};
 use crate::stdx::duration;
 use crate::stdx::tasks::Tasks;
 
-/// How long tokens are valid unless somebody says otherwise: for nodes, and for masters.
-const NODE_LIFE: Duration = Duration::from_secs(24 * 3600);
-const MASTER_LIFE: Duration = Duration::from_secs(3600);
-/// The longest for masters.
-const MASTER_LIFE_MAX: Duration = Duration::from_secs(24 * 3600);
-/// The field of a token's Secret that names more groups for its holder.
+/// Default lifetimes of node tokens and master tokens.
+const NODE_TTL: Duration = Duration::from_secs(24 * 3600);
+const MASTER_TTL: Duration = Duration::from_secs(3600);
+/// Maximum lifetime of a master token.
+const MASTER_TTL_MAX: Duration = Duration::from_secs(24 * 3600);
+/// The Secret field that lists additional groups of the token's user.
 const GROUPS: &str = "auth-extra-groups";
 
-/// Options of every verb.
+/// The arguments of `clusterd token`.
 #[derive(Args, Debug)]
 pub struct Token {
     #[command(flatten)]
     global: Global,
     #[command(subcommand)]
-    verb: Verb,
+    action: Action,
 }
 
 #[derive(Debug, Subcommand)]
-enum Verb {
-    /// Make a token and print it
+enum Action {
+    /// Create a token and print it
     Create(Create),
-    /// List the tokens that there are, without their secrets
+    /// List tokens, without their secrets
     List,
-    /// Delete tokens: nobody joins with them any more
+    /// Delete tokens, so that they can no longer be used to join
     Delete {
-        /// The tokens' ids, as `list` shows them
+        /// Token IDs, as shown by `list`
         #[arg(required = true, value_name = "ID")]
         ids: Vec<String>,
     },
-    /// Replace the cluster's own token, which masters keep in DATA/token
+    /// Replace the cluster's default token, which masters store in DATA/token
     Rotate,
 }
 
 #[derive(Args, Debug)]
 struct Create {
-    /// How long it is valid, as in 1h30m; 0 for ever [default: 24h; for masters 1h, at most 24h]
+    /// Lifetime, such as 1h30m; 0 never expires [default: 24h; with --master 1h, at most 24h]
     #[arg(long, value_name = "DURATION", value_parser = duration::parse_flag)]
     ttl: Option<Duration>,
-    /// For another master. Whoever has it gets the cluster's keys: guard it, and delete it when the
-    /// master has joined
+    /// Create a token for joining a master. It grants access to the cluster's private keys: keep it
+    /// secret and delete it after the join
     #[arg(long)]
     master: bool,
-    /// What it is for
+    /// Description of what the token is for
     #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
     description: String,
 }
 
 impl Create {
-    /// How long the token is valid; `None`: for ever.
-    fn life(&self) -> anyhow::Result<Option<Duration>> {
-        let usual = if self.master { MASTER_LIFE } else { NODE_LIFE };
-        let life = self.ttl.unwrap_or(usual);
+    /// Returns the lifetime, or `None` if the token never expires.
+    fn lifetime(&self) -> anyhow::Result<Option<Duration>> {
+        let default = if self.master { MASTER_TTL } else { NODE_TTL };
+        let lifetime = self.ttl.unwrap_or(default);
         anyhow::ensure!(
-            !self.master || (!life.is_zero() && life <= MASTER_LIFE_MAX),
-            "--ttl: a token for masters opens everything, so it is valid for 24h at most"
+            !self.master || (!lifetime.is_zero() && lifetime <= MASTER_TTL_MAX),
+            "--ttl: a master token grants full access to the cluster, so it must expire within 24h"
         );
-        Ok(Some(life).filter(|life| !life.is_zero()))
+        Ok(Some(lifetime).filter(|lifetime| !lifetime.is_zero()))
     }
 }
 
-/// The cluster, as its administrator.
-struct Cluster {
+/// An administrator's client and the hash of the cluster CA.
+struct TokenClient {
     http: Http,
     pin: String,
 }
 
-/// Runs one verb.
+/// Runs the subcommand and returns the exit code.
 pub async fn run(options: Token) -> anyhow::Result<i32> {
     let access = options.global.access()?;
     let authority = CertificateDer::from_pem_slice(&access.authority)
-        .map_err(|error| anyhow::anyhow!("the kubeconfig names no CA certificate: {error}"))?;
+        .map_err(|error| anyhow::anyhow!("the kubeconfig has no valid CA certificate: {error}"))?;
     let agent = concat!("clusterd-token/", env!("CARGO_PKG_VERSION"));
     let cluster =
-        Cluster { http: Http::new(&access, agent, Tasks::new())?, pin: pin_of(&authority) };
-    match options.verb {
-        Verb::Create(create) => cluster.create(&create).await,
-        Verb::List => cluster.list().await,
-        Verb::Delete { ids } => cluster.delete(&ids).await,
-        Verb::Rotate => cluster.rotate().await,
+        TokenClient { http: Http::new(&access, agent, Tasks::new())?, pin: pin_of(&authority) };
+    match options.action {
+        Action::Create(create) => cluster.create(&create).await,
+        Action::List => cluster.list().await,
+        Action::Delete { ids } => cluster.delete(&ids).await,
+        Action::Rotate => cluster.rotate().await,
     }?;
     Ok(0)
 }
 
-impl Cluster {
+impl TokenClient {
     async fn create(&self, create: &Create) -> anyhow::Result<()> {
         let token = JoinToken::generate(&self.pin);
-        let life = create.life()?;
-        let end = life.map(|life| Timestamp::now().checked_add(life)).transpose()?;
+        let lifetime = create.lifetime()?;
+        let end = lifetime.map(|lifetime| Timestamp::now().checked_add(lifetime)).transpose()?;
         let mut secret = token.to_secret(&create.description, end, json!({}));
         if create.master {
             secret["stringData"][GROUPS] = json!(join::GROUP);
@@ -141,7 +141,7 @@ impl Cluster {
 
     async fn delete(&self, ids: &[String]) -> anyhow::Result<()> {
         for id in ids {
-            // A whole token is taken too, and so is its API form.
+            // Also accept a full join token or a bearer token instead of an ID.
             let known = JoinToken::parse(id).map(|token| token.id);
             let id = known.unwrap_or_else(|_| id.split('.').next().unwrap_or(id).to_owned());
             match self.http.delete(&secret_of(&id), &DeleteOptions::default()).await {
@@ -153,7 +153,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// A new token first: at no time is there none.
+    /// Creates the new token before deleting the old ones, so that there is always a valid one.
     async fn rotate(&self) -> anyhow::Result<()> {
         let target = Target::all(&secrets(), NAMESPACE);
         let old = self.http.list(&target, &cluster::selection()).await?;
@@ -172,7 +172,7 @@ impl Cluster {
 fn row(secret: &Value, now: Timestamp) -> String {
     let text = |name: &str| field(secret, name).unwrap_or_default();
     let end = text("expiration");
-    let (left, end) = match time::parse(&end) {
+    let (ttl, end) = match time::parse(&end) {
         Some(at) if at > now => (human_duration(at.as_second() - now.as_second()), end),
         Some(_) => ("<expired>".to_owned(), end),
         None if end.is_empty() => ("<forever>".to_owned(), "<never>".to_owned()),
@@ -181,9 +181,9 @@ fn row(secret: &Value, now: Timestamp) -> String {
     let usages = ["authentication", "signing"];
     let usages =
         usages.into_iter().filter(|name| text(&format!("usage-bootstrap-{name}")) == "true");
-    let opens_all = text(GROUPS).split(',').any(|group| group == join::GROUP);
-    let usages = usages.chain(opens_all.then_some("master")).collect::<Vec<_>>().join(",");
-    format!("{}\t{left}\t{end}\t{usages}\t{}", text("token-id"), text("description"))
+    let is_master_token = text(GROUPS).split(',').any(|group| group == join::GROUP);
+    let usages = usages.chain(is_master_token.then_some("master")).collect::<Vec<_>>().join(",");
+    format!("{}\t{ttl}\t{end}\t{usages}\t{}", text("token-id"), text("description"))
 }
 
 #[cfg(test)]
@@ -193,7 +193,7 @@ mod tests {
     use base64::engine::general_purpose::STANDARD;
 
     #[test]
-    fn a_row_tells_how_long_and_no_secret() {
+    fn a_row_shows_the_ttl_but_not_the_secret() {
         let encode = |text: &str| STANDARD.encode(text);
         let secret = json!({"data": {"token-id": encode("abcdef"),
             "token-secret": encode("0123456789abcdef"), "description": encode("rack 4"),
@@ -208,15 +208,15 @@ mod tests {
     }
 
     #[test]
-    fn a_token_for_masters_does_not_live_long() {
+    fn a_master_token_expires_within_a_day() {
         let create = |ttl: Option<u64>, master: bool| Create {
             ttl: ttl.map(|hours| Duration::from_secs(hours * 3600)),
             master,
             description: String::new(),
         };
-        assert_eq!(create(Some(0), false).life().unwrap(), None);
-        assert_eq!(create(None, true).life().unwrap(), Some(MASTER_LIFE));
-        assert!(create(Some(0), true).life().is_err());
-        assert!(create(Some(25), true).life().is_err());
+        assert_eq!(create(Some(0), false).lifetime().unwrap(), None);
+        assert_eq!(create(None, true).lifetime().unwrap(), Some(MASTER_TTL));
+        assert!(create(Some(0), true).lifetime().is_err());
+        assert!(create(Some(25), true).lifetime().is_err());
     }
 }

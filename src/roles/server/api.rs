@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 
-use super::{Master, advertised, components, source};
+use super::{Master, advertised_url, components, source};
 use crate::api::authn::Authentication;
 use crate::api::authz::{Authorization, Authorizer};
 use crate::api::data::Data;
@@ -30,20 +30,20 @@ pub(super) fn build_api(master: &Master, tasks: &Tasks) -> anyhow::Result<Arc<Ap
     let authorization = Arc::new(Authorization::start(objects, node_rules, tasks));
     let authorizer: Arc<dyn Authorizer> = authorization.clone();
     let plugins = admission::plugins(objects, &authorizer, &authorization.rbac());
-    let masters = Arc::new(endpoints::Masters {
+    let masters = Arc::new(endpoints::EndpointState {
         store: store.clone(),
         pki: pki.clone(),
         objects: objects.clone(),
-        settings: settings::Cluster::of(options).to_data(),
+        settings: settings::ClusterSettings::of(options).to_data(),
         own: master.peers.record().clone(),
     });
-    let join: Arc<dyn Endpoint> = Arc::new(join::Door(masters.clone()));
+    let join: Arc<dyn Endpoint> = Arc::new(join::JoinEndpoint(masters.clone()));
     let endpoints: [(&str, Arc<dyn Endpoint>); 5] = [
-        (version::PATH, Arc::new(version::Versions(store.clone()))),
+        (version::PATH, Arc::new(version::VersionEndpoint(store.clone()))),
         (join::JOIN, join),
-        (members::MEMBERS, Arc::new(members::Members(masters))),
+        (members::MEMBERS, Arc::new(members::MembersEndpoint(masters))),
         (backup::PATH, Arc::new(source(master))),
-        (encryption::PATH, Arc::new(encryption::Door(store.clone()))),
+        (encryption::PATH, Arc::new(encryption::EncryptionEndpoint(store.clone()))),
     ];
     Ok(Api::new(Parts {
         data: Data::new(store.clone()),
@@ -52,19 +52,19 @@ pub(super) fn build_api(master: &Master, tasks: &Tasks) -> anyhow::Result<Arc<Ap
         create_only: reviews::create_only(&authentication, &authorization),
         post_only: reviews::post_only(&authentication, plugins.clone()),
         authenticator: authentication.clone(),
-        authorizers: vec![Arc::new(join::Porter), authorizer],
+        authorizers: vec![Arc::new(join::JoinAuthorizer), authorizer],
         admission: plugins,
-        documents: reviews::documents(&authentication, &advertised(options)),
+        documents: reviews::documents(&authentication, &advertised_url(options)),
         endpoints: endpoints.map(|(path, endpoint)| (path.to_owned(), endpoint)).into(),
         nodes: Some(master.nodes.clone()),
         checks: vec![Arc::new(StoreCheck(store.clone()))],
-        metrics: vec![Arc::new(alarms::Figures(store.clone()))],
+        metrics: vec![Arc::new(alarms::AlarmMetrics(store.clone()))],
         clock: clock.clone(),
         tasks: tasks.clone(),
     }))
 }
 
-/// The store can be written: it has a leader.
+/// Readiness check that passes while the store can serve linearizable reads, which needs a leader.
 struct StoreCheck(Store);
 
 #[async_trait]
@@ -102,7 +102,7 @@ pub(super) fn clients(api: &Arc<Api>) -> components::Clients {
     })
 }
 
-/// Each stored resource once, in the version that comes first in discovery.
+/// Lists each stored resource once, in the version that comes first in discovery.
 pub(super) fn served_kinds(api: &Arc<Api>) -> Kinds {
     let api = api.clone();
     Arc::new(move || {

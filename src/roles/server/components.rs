@@ -1,7 +1,6 @@
-//! What runs in a master's process beside the store and the API server, in order.
+//! The components that a master runs besides the store and the API server.
 //!
-//! Why one list: a component is started in one visible place or not at all; and where it runs is a
-//! word in its line.
+//! One list, [`ALL`], defines their start order and on which masters they run.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -18,8 +17,8 @@ use crate::api::objects::SharedObjects;
 use crate::client::SharedClient;
 use crate::config::Server;
 use crate::controllers::{self, ClientFor, ControllerContext};
-use crate::membership::discovery::Known;
-use crate::membership::tunnel::registry::Nodes;
+use crate::membership::discovery::MasterUrls;
+use crate::membership::tunnel::registry::NodeRegistry;
 use crate::membership::{alarms, control_plane_label, token, tunnel};
 use crate::reconcile::{Informers, Recorder};
 use crate::roles::{node, settings};
@@ -28,7 +27,7 @@ use crate::stdx::tasks::Tasks;
 use crate::store::Store;
 use crate::{backup, runtime, scheduler};
 
-/// Makes a client that acts as the user of this name, in a leader's term or in none.
+/// Creates a client for the named user. With a Raft term, its writes fail once that term has ended.
 pub type Clients = Arc<dyn Fn(&str, Option<u64>) -> SharedClient + Send + Sync>;
 
 /// A built-in feature that `--disable` turns off.
@@ -38,92 +37,87 @@ pub enum Feature {
     LocalStorage,
 }
 
-/// What components are made from.
+/// The dependencies of the components.
 #[derive(Clone)]
-pub struct Around {
-    /// The configuration.
+pub struct Dependencies {
     pub options: Server,
-    /// Features that are turned off.
     pub disabled: Vec<Feature>,
-    /// The way to the API.
     pub clients: Clients,
-    /// The leadership in whose name they write.
+    /// The Raft term that fences the writes of leader components.
     pub term: Option<u64>,
-    /// One copy of each kind in the process, read as the API server itself.
+    /// Informers shared by the whole process; they use the API server's identity.
     pub informers: Informers,
-    /// The objects, as the API server's own parts read them.
+    /// Direct read access to stored objects, as used inside the API server.
     pub objects: SharedObjects,
-    /// What they lie in: its alarms are told from here.
     pub store: Store,
-    /// Time.
     pub clock: SharedClock,
-    /// Where the node makes itself known for logs and exec.
-    pub nodes: Arc<Nodes>,
-    /// The other masters, to which this one's node keeps tunnels …
-    pub other_masters: Known,
-    /// … and who it is there.
+    /// The registry in which the local node registers for logs and exec.
+    pub nodes: Arc<NodeRegistry>,
+    /// The masters to which the local node maintains tunnels.
+    pub other_masters: MasterUrls,
+    /// The local node's credentials for those tunnels.
     pub node_credentials: tunnel::node::Credentials,
-    /// The kubelet's port, where this process has a node.
+    /// The kubelet's listener, unless `--disable-agent` is set.
     pub kubelet: Option<runtime::listener::Listener>,
-    /// The masters that are there.
+    /// The addresses of the reachable masters.
     pub masters: watch::Receiver<Vec<IpAddr>>,
-    /// What the default objects depend on.
+    /// Inputs for creating the default objects.
     pub defaults: bootstrap::Options,
-    /// True once this process has written them.
-    pub founded: Arc<watch::Sender<bool>>,
-    /// The hash of the cluster's CA, with which tokens begin.
+    /// Set once this process has created the default objects.
+    pub bootstrapped: Arc<watch::Sender<bool>>,
+    /// The hash of the cluster CA, which is part of every join token.
     pub pin: String,
-    /// Signs certificates with that CA.
+    /// Signs certificates with the cluster CA.
     pub sign: controllers::Sign,
     /// The kinds that the API serves.
     pub kinds: controllers::Kinds,
-    /// What snapshots are made of, and when and where, if they are taken by themselves.
-    pub snapshots: Option<(backup::Source, backup::Plan)>,
+    /// The source and schedule of automatic snapshots, if they are enabled.
+    pub snapshots: Option<(backup::Source, backup::ScheduleConfig)>,
 }
 
 /// Where a component runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Placement {
-    /// On the master that leads, and on no other.
+    /// Only on the Raft leader.
     Leader,
     /// On each master.
     ControlPlane,
-    /// On each master that runs pods, too.
+    /// On each master that also runs pods.
     Node,
 }
 
-type Start = for<'a> fn(&'a Around, &'a Tasks) -> BoxFuture<'a, anyhow::Result<()>>;
+type Start = for<'a> fn(&'a Dependencies, &'a Tasks) -> BoxFuture<'a, anyhow::Result<()>>;
 
-/// All components.
+/// All components, in start order.
 const ALL: [(&str, Placement, Start); 9] = [
-    ("default objects", Placement::Leader, |around, _| Box::pin(default_objects(around))),
-    ("join token", Placement::Leader, |around, tasks| Box::pin(join_token(around, tasks))),
-    ("aggregated roles", Placement::Leader, |around, tasks| Box::pin(roles(around, tasks))),
-    ("controllers", Placement::Leader, |around, tasks| Box::pin(controllers(around, tasks))),
-    ("scheduler", Placement::Leader, |around, tasks| Box::pin(scheduler(around, tasks))),
-    ("snapshots", Placement::Leader, |around, tasks| Box::pin(snapshots(around, tasks))),
-    ("copy of the join token", Placement::ControlPlane, |around, tasks| {
-        Box::pin(token::cluster::keep(
-            &around.informers,
-            &around.options.data_dir,
-            &around.pin,
+    ("default objects", Placement::Leader, |deps, _| Box::pin(default_objects(deps))),
+    ("join token", Placement::Leader, |deps, tasks| Box::pin(join_token(deps, tasks))),
+    ("aggregated roles", Placement::Leader, |deps, tasks| Box::pin(roles(deps, tasks))),
+    ("controllers", Placement::Leader, |deps, tasks| Box::pin(controllers(deps, tasks))),
+    ("scheduler", Placement::Leader, |deps, tasks| Box::pin(scheduler(deps, tasks))),
+    ("snapshots", Placement::Leader, |deps, tasks| Box::pin(snapshots(deps, tasks))),
+    ("join token file", Placement::ControlPlane, |deps, tasks| {
+        Box::pin(token::cluster::mirror_to_file(
+            &deps.informers,
+            &deps.options.data_dir,
+            &deps.pin,
             tasks,
         ))
     }),
-    ("alarms", Placement::ControlPlane, |around, tasks| Box::pin(alarms(around, tasks))),
-    ("node", Placement::Node, |around, tasks| Box::pin(node(around, tasks))),
+    ("alarms", Placement::ControlPlane, |deps, tasks| Box::pin(alarms(deps, tasks))),
+    ("node", Placement::Node, |deps, tasks| Box::pin(node(deps, tasks))),
 ];
 
-/// Starts what runs at a place, in order.
-pub async fn start(place: Placement, around: &Around, tasks: &Tasks) -> anyhow::Result<()> {
-    for (name, _, start) in ALL.iter().filter(|(_, at, _)| *at == place) {
-        start(around, tasks).await.with_context(|| format!("cannot start: {name}"))?;
+/// Starts the components with the given placement, in order.
+pub async fn start(placement: Placement, deps: &Dependencies, tasks: &Tasks) -> anyhow::Result<()> {
+    for (name, _, start) in ALL.iter().filter(|(_, at, _)| *at == placement) {
+        start(deps, tasks).await.with_context(|| format!("failed to start component {name:?}"))?;
     }
     Ok(())
 }
 
-impl Around {
-    /// The same for components that write as the leader of `term`.
+impl Dependencies {
+    /// Returns a copy whose clients write as the leader of `term`.
     pub fn in_term(&self, term: u64) -> Self {
         Self { term: Some(term), ..self.clone() }
     }
@@ -138,47 +132,47 @@ impl Around {
     }
 }
 
-async fn default_objects(around: &Around) -> anyhow::Result<()> {
-    let client = around.client(&bootstrap::apiserver_user().name);
-    bootstrap::run(&*client, &around.defaults).await?;
-    around.founded.send_replace(true);
+async fn default_objects(deps: &Dependencies) -> anyhow::Result<()> {
+    let client = deps.client(&bootstrap::apiserver_user().name);
+    bootstrap::run(&*client, &deps.defaults).await?;
+    deps.bootstrapped.send_replace(true);
     Ok(())
 }
 
-async fn join_token(around: &Around, tasks: &Tasks) -> anyhow::Result<()> {
-    let client = around.client(&bootstrap::apiserver_user().name);
-    token::cluster::provide(client, &around.informers, &around.pin, tasks).await
+async fn join_token(deps: &Dependencies, tasks: &Tasks) -> anyhow::Result<()> {
+    let client = deps.client(&bootstrap::apiserver_user().name);
+    token::cluster::ensure_exists(client, &deps.informers, &deps.pin, tasks).await
 }
 
-async fn roles(around: &Around, tasks: &Tasks) -> anyhow::Result<()> {
+async fn roles(deps: &Dependencies, tasks: &Tasks) -> anyhow::Result<()> {
     let user = "system:serviceaccount:kube-system:clusterrole-aggregation-controller";
-    aggregation::spawn(tasks, around.objects.clone(), around.client(user));
+    aggregation::spawn(tasks, deps.objects.clone(), deps.client(user));
     Ok(())
 }
 
-async fn controllers(around: &Around, tasks: &Tasks) -> anyhow::Result<()> {
+async fn controllers(deps: &Dependencies, tasks: &Tasks) -> anyhow::Result<()> {
     let context = ControllerContext {
-        informers: around.informers.clone(),
-        client_for: around.client_for(),
-        clock: around.clock.clone(),
-        kinds: around.kinds.clone(),
-        root_ca: around.defaults.ca_pem.clone(),
+        informers: deps.informers.clone(),
+        client_for: deps.client_for(),
+        clock: deps.clock.clone(),
+        kinds: deps.kinds.clone(),
+        root_ca: deps.defaults.ca_pem.clone(),
         servers: controllers::ApiServers {
-            service_ip: around.options.service_ip().into(),
-            addresses: around.masters.clone(),
-            port: around.options.https_port,
+            service_ip: deps.options.service_ip().into(),
+            addresses: deps.masters.clone(),
+            port: deps.options.https_port,
         },
-        cluster_cidr: around.options.cluster_cidr,
-        sign: around.sign.clone(),
+        cluster_cidr: deps.options.cluster_cidr,
+        sign: deps.sign.clone(),
     };
-    controllers::run_with(&context, !around.disabled.contains(&Feature::LocalStorage), tasks);
-    controllers::kubelet_serving::start(&context, api_addresses(around), tasks);
+    controllers::run_with(&context, !deps.disabled.contains(&Feature::LocalStorage), tasks);
+    controllers::kubelet_serving::start(&context, api_addresses(deps), tasks);
     Ok(())
 }
 
-/// The addresses for which no agent gets a serving certificate.
-fn api_addresses(around: &Around) -> controllers::kubelet_serving::Reserved {
-    let (options, store) = (around.options.clone(), around.store.clone());
+/// Returns a predicate for the addresses that an agent's serving certificate must not contain.
+fn api_addresses(deps: &Dependencies) -> controllers::kubelet_serving::Reserved {
+    let (options, store) = (deps.options.clone(), deps.store.clone());
     Box::new(move |ip| {
         let masters = records::list(&store);
         options.service_cidr.contains(ip)
@@ -190,40 +184,40 @@ fn api_addresses(around: &Around) -> controllers::kubelet_serving::Reserved {
     })
 }
 
-async fn scheduler(around: &Around, tasks: &Tasks) -> anyhow::Result<()> {
+async fn scheduler(deps: &Dependencies, tasks: &Tasks) -> anyhow::Result<()> {
     let context = scheduler::run::Context {
-        client: around.client(scheduler::run::USER),
-        informers: around.informers.clone(),
-        clock: around.clock.clone(),
+        client: deps.client(scheduler::run::USER),
+        informers: deps.informers.clone(),
+        clock: deps.clock.clone(),
     };
     scheduler::run::start(context, tasks);
     Ok(())
 }
 
-async fn snapshots(around: &Around, tasks: &Tasks) -> anyhow::Result<()> {
-    if let Some((source, plan)) = &around.snapshots {
-        backup::start(source.clone(), plan.clone(), around.term.unwrap_or_default(), tasks);
+async fn snapshots(deps: &Dependencies, tasks: &Tasks) -> anyhow::Result<()> {
+    if let Some((source, plan)) = &deps.snapshots {
+        backup::start(source.clone(), plan.clone(), deps.term.unwrap_or_default(), tasks);
     }
     Ok(())
 }
 
-/// Each master speaks for itself.
-async fn alarms(around: &Around, tasks: &Tasks) -> anyhow::Result<()> {
-    let (store, name) = (&around.store, around.options.node_name()?);
-    let client = around.client(&bootstrap::apiserver_user().name);
-    let recorder = Recorder::new(client, around.clock.clone(), tasks, "clusterd", &name);
+/// Each master reports its own alarms.
+async fn alarms(deps: &Dependencies, tasks: &Tasks) -> anyhow::Result<()> {
+    let (store, name) = (&deps.store, deps.options.node_name()?);
+    let client = deps.client(&bootstrap::apiserver_user().name);
+    let recorder = Recorder::new(client, deps.clock.clone(), tasks, "clusterd", &name);
     alarms::report(store.watch_consistency(), store.member_id(), &name, recorder, tasks);
     Ok(())
 }
 
-/// The node beside the master.
-async fn node(around: &Around, tasks: &Tasks) -> anyhow::Result<()> {
-    let options = &around.options;
+/// Starts the master's local node.
+async fn node(deps: &Dependencies, tasks: &Tasks) -> anyhow::Result<()> {
+    let options = &deps.options;
     if options.disable_agent {
         return Ok(());
     }
     let name = options.node_name()?;
-    let plan = node::Plan {
+    let plan = node::Options {
         name: name.clone(),
         ip: options.node_ip(),
         data_dir: options.data_dir.clone(),
@@ -232,19 +226,19 @@ async fn node(around: &Around, tasks: &Tasks) -> anyhow::Result<()> {
         labels: BTreeMap::new(),
         annotations: BTreeMap::new(),
         taints: Vec::new(),
-        kubelet: around.kubelet.clone(),
-        cluster: settings::Cluster::of(options),
-        client: around.client(&format!("system:node:{name}")),
-        informers: around.informers.clone(),
-        clock: around.clock.clone(),
+        kubelet: deps.kubelet.clone(),
+        cluster: settings::ClusterSettings::of(options),
+        client: deps.client(&format!("system:node:{name}")),
+        informers: deps.informers.clone(),
+        clock: deps.clock.clone(),
     };
-    let client = around.client(&bootstrap::apiserver_user().name);
-    control_plane_label::keep(name.clone(), around.informers.of(), client, tasks);
+    let client = deps.client(&bootstrap::apiserver_user().name);
+    control_plane_label::spawn(name.clone(), deps.informers.of(), client, tasks);
     let started = node::start(plan, tasks).await?;
-    around.nodes.join(&name, started.streams.clone());
-    let (credentials, masters) = (around.node_credentials.clone(), around.other_masters.clone());
+    deps.nodes.register(&name, started.streams.clone());
+    let (credentials, masters) = (deps.node_credentials.clone(), deps.other_masters.clone());
     tunnel::node::start(&name, started.streams.clone(), credentials, masters, tasks);
-    // Ready means that Services answer.
+    // The node is ready once Services work.
     started.ready().await;
     Ok(())
 }

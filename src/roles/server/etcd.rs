@@ -1,7 +1,7 @@
-//! Starts the etcd endpoint where `--etcd-listen` asks for it.
+//! Starts the etcd endpoint if `--etcd-listen` is set.
 //!
-//! Why not every certificate of the cluster will do: each node has one, and a node that was taken over
-//! must not read or change what administrators and tools keep here.
+//! Not every certificate of the cluster is accepted: each node has one, and a compromised node must not
+//! read or change what administrators and tools store here.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -17,20 +17,23 @@ use crate::stdx::clock::SharedClock;
 use crate::stdx::tasks::Tasks;
 use crate::store::Store;
 
-/// Groups whose certificates may use the endpoint: administrators, and tools that may do nothing else.
+/// The groups that may use the endpoint: administrators, and a group that grants nothing else.
 const GROUPS: [&str; 2] = ["system:masters", "clusterd:etcd"];
 
-/// An endpoint's open port.
+/// The bound socket of the endpoint.
 pub struct Socket {
     listen: EtcdListen,
     socket: TcpListener,
 }
 
-/// Binds the port, so that one in use fails before anything is started.
+/// Binds the port early, so that a conflict fails before any component starts.
 pub async fn listen(listen: Option<EtcdListen>) -> anyhow::Result<Option<Socket>> {
     let Some(listen) = listen else { return Ok(None) };
     let socket = TcpListener::bind(listen.address).await.with_context(|| {
-        format!("cannot listen on {}: stop what uses it, or change --etcd-listen", listen.address)
+        format!(
+            "cannot listen on {}: stop the process that uses the port, or change --etcd-listen",
+            listen.address
+        )
     })?;
     Ok(Some(Socket { listen, socket }))
 }
@@ -48,28 +51,28 @@ pub async fn start(
         false => None,
         true => Some(Tls {
             config: Arc::new(pki::server_config(pki.serving(), &[pki.ca()], &[b"h2"])?),
-            judge: judge(pki, clock)?,
+            judge: client_verifier(pki, clock)?,
         }),
     };
-    let mut shown = EtcdListen { address: socket.local_addr()?, ..listen };
-    if shown.address.ip().is_unspecified() {
+    let mut advertised = EtcdListen { address: socket.local_addr()?, ..listen };
+    if advertised.address.ip().is_unspecified() {
         let ip: IpAddr = options.advertise_address.unwrap_or_else(|| options.node_ip());
-        shown.address.set_ip(ip);
+        advertised.address.set_ip(ip);
     }
     let about = Options {
         name: options.node_name()?,
-        url: shown.to_string(),
+        url: advertised.to_string(),
         dir: options.data_dir.join("store"),
     };
-    tracing::info!("etcd endpoint on {shown}");
+    tracing::info!(url = %advertised, "serving the etcd API");
     etcd::serve(store.clone(), about, Listener { socket, tls }, tasks).await
 }
 
-fn judge(pki: &pki::Pki, clock: &SharedClock) -> anyhow::Result<Judge> {
+fn client_verifier(pki: &pki::Pki, clock: &SharedClock) -> anyhow::Result<Judge> {
     let certificates = Certificates::new(pki.ca(), clock.clone()).map_err(anyhow::Error::msg)?;
-    Ok(Arc::new(move |shown| {
-        let user = certificates.authenticate(shown).map_err(|refusal| refusal.0)?;
-        let user = user.ok_or("show a certificate that the cluster has signed")?;
+    Ok(Arc::new(move |presented| {
+        let user = certificates.authenticate(presented).map_err(|refusal| refusal.0)?;
+        let user = user.ok_or("a client certificate signed by the cluster CA is required")?;
         match user.groups.iter().any(|group| GROUPS.contains(&group.as_str())) {
             true => Ok(()),
             false => Err(format!("{} is in none of the groups {}", user.name, GROUPS.join(", "))),
@@ -91,7 +94,7 @@ mod tests {
         CertificateDer::from_pem_slice(pem.as_bytes()).unwrap()
     }
 
-    /// What the cluster signs for a tool that asks for an organization.
+    /// Issues a client certificate with the given organization.
     fn tool(pki: &Pki, clock: &SharedClock, organization: &str) -> CertificateDer<'static> {
         let mut params = CertificateParams::default();
         params.distinguished_name = DistinguishedName::new();
@@ -105,24 +108,24 @@ mod tests {
     }
 
     #[test]
-    fn of_the_clusters_certificates_only_those_of_two_groups_come_in() {
+    fn only_certificates_of_the_allowed_groups_are_accepted() {
         let (_dir, clock, pki) = temporary();
         let (_other, _, foreign) = temporary();
         let clock: SharedClock = clock;
-        let judge = judge(&pki, &clock).unwrap();
+        let verify = client_verifier(&pki, &clock).unwrap();
         let leaf = |pki: &Pki, leaf| der(&pki.identity(leaf).unwrap().certificate_pem);
         for good in [leaf(&pki, Leaf::Admin), tool(&pki, &clock, "clusterd:etcd")] {
-            assert_eq!(judge(&[good]), Ok(()));
+            assert_eq!(verify(&[good]), Ok(()));
         }
         let groups = "is in none of the groups system:masters, clusterd:etcd";
-        for (shown, why) in [
+        for (presented, reason) in [
             (vec![leaf(&pki, Leaf::Node)], format!("system:node:node {groups}")),
             (vec![tool(&pki, &clock, "clusterd:etc")], format!("tool {groups}")),
             (vec![leaf(&foreign, Leaf::Admin)], "x509: ".to_owned()),
-            (Vec::new(), "show a certificate".to_owned()),
+            (Vec::new(), "a client certificate".to_owned()),
         ] {
-            let refused = judge(&shown).unwrap_err();
-            assert!(refused.starts_with(&why), "{refused}");
+            let rejected = verify(&presented).unwrap_err();
+            assert!(rejected.starts_with(&reason), "{rejected}");
         }
     }
 }

@@ -1,7 +1,7 @@
-//! The master: store, API server, scheduler, controllers and a node of its own, in one process.
+//! `clusterd server`: store, API server, scheduler, controllers and a local node in one process.
 //!
-//! Why in this order: what may fail for a reason a person can mend (the port, the directory, keys)
-//! fails before anything is started, and `/readyz` says yes only when the default objects exist.
+//! Steps that can fail because of the configuration (ports, data directory, keys) run before any
+//! component starts. `/readyz` succeeds only after the default objects exist.
 
 mod api;
 pub(super) mod components;
@@ -26,30 +26,30 @@ use crate::api::pki::member::id_text;
 use crate::api::server::{Api, Listener, Protocol};
 use crate::api::{aggregation, bootstrap, pki, server};
 use crate::backup::format::passphrase;
-use crate::backup::storage::Place;
+use crate::backup::storage::Storage;
 use crate::config::{self, Server};
 use crate::controllers::Sign;
 use crate::membership::peers::Peers;
 use crate::membership::tunnel::master::Tunnels;
 use crate::membership::tunnel::node::Credentials;
-use crate::membership::tunnel::registry::Nodes;
+use crate::membership::tunnel::registry::NodeRegistry;
 use crate::membership::{admin_kubeconfig, discovery, encryption, leader, lifecycle, token};
 use crate::reconcile::{Informer, Informers};
-use crate::roles::process::{Signals, notify_init};
+use crate::roles::process::{Signals, notify_systemd};
 use crate::roles::settings;
 use crate::stdx::clock::SharedClock;
 use crate::stdx::tasks::Tasks;
 use crate::store::{self, Store};
 use crate::{backup, runtime};
 
-/// The groups of tasks, in the order in which they end.
+/// The task groups, in shutdown order.
 #[derive(Default)]
 struct Groups {
-    /// All that uses the store.
+    /// Everything that uses the store.
     components: Tasks,
-    /// The store: components that are still draining write through it.
+    /// The store. Components still write to it while they drain.
     storage: Tasks,
-    /// The connections to the other masters: the store says its last words on them.
+    /// The peer connections. The store still sends Raft messages while it shuts down.
     peers: Tasks,
 }
 
@@ -60,7 +60,7 @@ impl Groups {
         self.peers.shutdown().await;
     }
 
-    /// Waits until one of them has failed.
+    /// Waits until a task in any group has failed fatally.
     async fn failed(&self) {
         let wait = async |tasks: &Tasks| tasks.stop_token().cancelled().await;
         tokio::select! {
@@ -70,14 +70,14 @@ impl Groups {
         }
     }
 
-    /// Why; what lies deeper says more than what it led to.
+    /// Returns the root cause: a failure in a lower group explains those above it.
     fn failure(&self) -> Option<String> {
         let found = self.storage.failure().or_else(|| self.peers.failure());
         found.or_else(|| self.components.failure())
     }
 }
 
-/// Runs until a signal or a fatal failure; a second signal forces.
+/// Runs until a signal or a fatal error. A second signal skips the graceful shutdown.
 pub async fn run(options: Server, disabled: Vec<components::Feature>) -> anyhow::Result<i32> {
     let groups = Groups::default();
     let mut signals = Signals::new()?;
@@ -95,14 +95,14 @@ pub async fn run(options: Server, disabled: Vec<components::Feature>) -> anyhow:
                 () = groups.failed() => {}
             }
             master.api.begin_shutdown();
-            notify_init("STOPPING=1");
-            lifecycle::hand_over(&master.store).await;
+            notify_systemd("STOPPING=1");
+            lifecycle::transfer_leadership(&master.store).await;
             Ok(0)
         }
     };
     tokio::select! {
         () = groups.shutdown() => {}
-        () = signals.next() => tracing::warn!("second signal: forced"),
+        () = signals.next() => tracing::warn!("received a second signal, exiting without graceful shutdown"),
     }
     match groups.failure() {
         Some(reason) => anyhow::bail!(reason),
@@ -110,18 +110,18 @@ pub async fn run(options: Server, disabled: Vec<components::Feature>) -> anyhow:
     }
 }
 
-/// What the parts of a master share.
+/// State shared by the components of a master.
 struct Master {
     options: Server,
     clock: SharedClock,
     store: Store,
     objects: SharedObjects,
     pki: Arc<pki::Pki>,
-    nodes: Arc<Nodes>,
+    nodes: Arc<NodeRegistry>,
     peers: Arc<Peers>,
 }
 
-/// A master that runs.
+/// The handles that a graceful shutdown needs.
 struct Running {
     api: Arc<Api>,
     store: Store,
@@ -132,7 +132,7 @@ async fn start(
     disabled: Vec<components::Feature>,
     groups: &Groups,
 ) -> anyhow::Result<Running> {
-    let began = std::time::Instant::now();
+    let started_at = std::time::Instant::now();
     let tasks = &groups.components;
     let plan = snapshot_plan(&options)?;
     let socket = listen(&options, options.https_port, "--https-port").await?;
@@ -141,74 +141,77 @@ async fn start(
         false => Some(listen(&options, options.kubelet_port, "--kubelet-port").await?),
     };
     let etcd = etcd::listen(options.etcd_listen).await?;
-    let (master, home) = open(options, groups).await?;
+    let (master, state) = open(options, groups).await?;
     let Master { options, store, pki, peers, .. } = &master;
     let api = build_api(&master, tasks)?;
     pki.spawn_renewal(tasks);
     aggregation::start(&api, pki.clone());
-    // The port is open before this master is whole: the others reach it there, and it may need them.
+    // Listen before startup has finished: reaching a quorum may require peer connections.
     api.hold();
     let tunnels = Arc::new(Tunnels::new(master.nodes.clone(), tasks.clone()));
     let protocols: Vec<Arc<dyn Protocol>> = vec![tunnels, peers.clone()];
     server::serve(&api, Listener { socket, tls: Arc::new(tls(pki)?), protocols });
-    if let Some(url) = options.join.as_ref().filter(|_| !home.joining) {
-        peers.look_at(url).await?;
+    if let Some(url) = options.join.as_ref().filter(|_| !state.joining) {
+        peers.rediscover(url).await?;
     }
-    lifecycle::take(store, &home, peers).await?;
-    encryption::follow(store, &id_text(home.member), &peers.record().name, tasks);
+    lifecycle::become_voter(store, &state, peers).await?;
+    encryption::spawn_key_rotator(store, &id_text(state.member), &peers.record().name, tasks);
     settings::check_settings(options, &master.objects, store)?;
     let kubelet = kubelet.map(|socket| kubelet_listener(socket, pki, &master.clock)).transpose()?;
     let admin = clients(&api)(&bootstrap::apiserver_user().name, None);
-    let slice = discovery::slice(admin, tasks);
-    let around = around(&master, &api, (kubelet, plan), disabled, &slice, tasks)?;
-    let leading = around.clone();
-    let lead: leader::Start = Arc::new(move |term, group| {
-        let around = leading.in_term(term);
-        Box::pin(async move { components::start(Placement::Leader, &around, &group).await })
+    let slice = discovery::slice_informer(admin, tasks);
+    let deps = dependencies(&master, &api, (kubelet, plan), disabled, &slice, tasks)?;
+    let leader_deps = deps.clone();
+    let start_leader: leader::Start = Arc::new(move |term, group| {
+        let deps = leader_deps.in_term(term);
+        Box::pin(async move { components::start(Placement::Leader, &deps, &group).await })
     });
-    leader::follow(store.leadership(), tasks, lead);
+    leader::spawn(store.leadership(), tasks, start_leader);
     if let Some(socket) = etcd {
         etcd::start(options, store, pki, &master.clock, socket, tasks).await?;
     }
-    founded(store, &around.founded).await?;
+    wait_for_bootstrap(store, &deps.bootstrapped).await?;
     api.release();
-    let url = format!("https://{}:{}", reachable(options), options.https_port);
+    let url = format!("https://{}:{}", local_host(options), options.https_port);
     let path = options.write_kubeconfig.clone();
-    let kubeconfig = admin_kubeconfig::Admin { path, url, pki: pki.clone() };
+    let kubeconfig = admin_kubeconfig::AdminKubeconfig { path, url, pki: pki.clone() };
     kubeconfig.write()?;
-    kubeconfig.keep(discovery::follow(slice, "", tasks), tasks);
-    components::start(Placement::ControlPlane, &around, tasks).await?;
-    components::start(Placement::Node, &around, tasks).await?;
-    announce(options, began);
+    kubeconfig.spawn_updater(discovery::watch_masters(slice, "", tasks), tasks);
+    components::start(Placement::ControlPlane, &deps, tasks).await?;
+    components::start(Placement::Node, &deps, tasks).await?;
+    announce_ready(options, started_at);
     Ok(Running { api, store: store.clone() })
 }
 
-/// Waits until the cluster has its default objects: another master leads and has seen to it, or this
-/// one has.
-async fn founded(store: &Store, founded: &watch::Sender<bool>) -> anyhow::Result<()> {
+/// Waits until this master has created the default objects, or another master is the leader and therefore
+/// responsible for them.
+async fn wait_for_bootstrap(
+    store: &Store,
+    bootstrapped: &watch::Sender<bool>,
+) -> anyhow::Result<()> {
     let own = store.member_id();
-    let (mut leadership, mut founded) = (store.leadership(), founded.subscribe());
+    let (mut leadership, mut bootstrapped) = (store.leadership(), bootstrapped.subscribe());
     tokio::select! {
         known = leadership.wait_for(|now| now.leader_id.is_some_and(|id| id != own)) => {
             known.map(drop).map_err(Into::into)
         }
-        done = founded.wait_for(|done| *done) => done.map(drop).map_err(Into::into),
+        done = bootstrapped.wait_for(|done| *done) => done.map(drop).map_err(Into::into),
     }
 }
 
 /// What components are made from.
-fn around(
+fn dependencies(
     master: &Master,
     api: &Arc<Api>,
-    (kubelet, plan): (Option<runtime::listener::Listener>, Option<backup::Plan>),
+    (kubelet, plan): (Option<runtime::listener::Listener>, Option<backup::ScheduleConfig>),
     disabled: Vec<components::Feature>,
     slice: &Informer<EndpointSlice>,
     tasks: &Tasks,
-) -> anyhow::Result<components::Around> {
+) -> anyhow::Result<components::Dependencies> {
     let Master { options, clock, pki, .. } = master;
     let clients = clients(api);
     let admin = clients(&bootstrap::apiserver_user().name, None);
-    Ok(components::Around {
+    Ok(components::Dependencies {
         options: options.clone(),
         clients,
         term: None,
@@ -219,16 +222,16 @@ fn around(
         clock: clock.clone(),
         nodes: master.nodes.clone(),
         kubelet,
-        masters: master.peers.alive(tasks)?,
-        other_masters: discovery::follow(slice.clone(), &advertised(options), tasks),
+        masters: master.peers.watch_reachable(tasks)?,
+        other_masters: discovery::watch_masters(slice.clone(), &advertised_url(options), tasks),
         node_credentials: node_credentials(pki),
         defaults: bootstrap::Options {
             service_cidr: options.service_cidr.to_string(),
             ca_pem: pki.ca().pem().to_owned(),
             front_proxy_ca_pem: pki.front_proxy_ca().pem().to_owned(),
-            node_config: (settings::CONFIG_MAP, settings::Cluster::of(options).to_data()),
+            node_config: (settings::CONFIG_MAP, settings::ClusterSettings::of(options).to_data()),
         },
-        founded: Arc::default(),
+        bootstrapped: Arc::default(),
         pin: pki::pin::pin_of(pki.ca().certificate()),
         sign: signer(pki.clone(), clock),
         kinds: served_kinds(api),
@@ -237,36 +240,37 @@ fn around(
 }
 
 /// Builds the snapshot schedule from the flags, if there is one. Invalid values fail before startup.
-fn snapshot_plan(options: &Server) -> anyhow::Result<Option<backup::Plan>> {
-    let Some(schedule) = options.snapshot_times()? else { return Ok(None) };
-    let address = backup::address(options.snapshot_dir.clone(), &options.data_dir);
-    let place = Place::parse(&address).context("--snapshot-dir")?;
+fn snapshot_plan(options: &Server) -> anyhow::Result<Option<backup::ScheduleConfig>> {
+    let Some(schedule) = options.parsed_snapshot_schedule()? else { return Ok(None) };
+    let location = backup::location(options.snapshot_dir.clone(), &options.data_dir);
+    let storage = Storage::parse(&location).context("--snapshot-dir")?;
     let passphrase_file = options.snapshot_passphrase_file.clone();
     passphrase(passphrase_file.as_deref()).context("--snapshot-passphrase-file")?;
     let keep = options.snapshot_retention;
-    Ok(Some(backup::Plan { schedule, keep, place, address, passphrase_file }))
+    Ok(Some(backup::ScheduleConfig { schedule, keep, storage, location, passphrase_file }))
 }
 
 fn source(master: &Master) -> backup::Source {
-    let usual = || Some(PathBuf::from(config::FILE)).filter(|path| path.exists());
+    let default = || Some(PathBuf::from(config::FILE)).filter(|path| path.exists());
     backup::Source {
         store: master.store.clone(),
         pki: master.pki.clone(),
-        settings: settings::Cluster::of(&master.options).to_data(),
+        settings: settings::ClusterSettings::of(&master.options).to_data(),
         tls_san: master.options.tls_san.clone(),
-        config: master.options.config.clone().or_else(usual),
+        config: master.options.config.clone().or_else(default),
         clock: master.clock.clone(),
     }
 }
 
-/// The URL under which others reach this server.
-fn advertised(options: &Server) -> String {
+/// Returns the URL at which other machines reach this server.
+fn advertised_url(options: &Server) -> String {
     let ip = options.advertise_address.unwrap_or_else(|| options.node_ip());
     format!("https://{}", SocketAddr::new(ip, options.https_port))
 }
 
-/// The address in the administrator's kubeconfig: loopback works whatever the network does.
-fn reachable(options: &Server) -> String {
+/// Returns the host for the administrator's kubeconfig. Loopback is preferred because it survives network
+/// changes.
+fn local_host(options: &Server) -> String {
     if options.bind_address.is_unspecified() || options.bind_address.is_loopback() {
         "127.0.0.1".to_owned()
     } else {
@@ -274,7 +278,7 @@ fn reachable(options: &Server) -> String {
     }
 }
 
-/// What this machine's node shows other masters.
+/// Returns the credentials of the local node for its tunnels to other masters.
 fn node_credentials(pki: &Arc<pki::Pki>) -> Credentials {
     let pki = pki.clone();
     Arc::new(move || {
@@ -283,17 +287,17 @@ fn node_credentials(pki: &Arc<pki::Pki>) -> Credentials {
     })
 }
 
-/// Signs with the cluster's CA.
+/// Returns a function that signs certificate requests with the cluster CA.
 fn signer(pki: Arc<pki::Pki>, clock: &SharedClock) -> Sign {
     let clock = clock.clone();
     Arc::new(move |request, usages, life| pki.ca().sign(request, usages, life, clock.now()))
 }
 
-fn announce(options: &Server, began: std::time::Instant) {
-    let took = began.elapsed();
+fn announce_ready(options: &Server, started_at: std::time::Instant) {
+    let elapsed = started_at.elapsed();
     let path = options.write_kubeconfig.display();
-    tracing::info!("ready after {took:?}; administrator's kubeconfig: {path}");
-    let (url, token) = (advertised(options), options.data_dir.join(token::cluster::FILE));
+    tracing::info!(?elapsed, kubeconfig = %path, "server is ready");
+    let (url, token) = (advertised_url(options), options.data_dir.join(token::cluster::FILE));
     eprintln!(
         "clusterd is ready. Try:\n  export KUBECONFIG={path}\n  clusterd ctl get nodes\n\
          To add a machine, copy {} there and run:\n  \
@@ -302,5 +306,5 @@ fn announce(options: &Server, began: std::time::Instant) {
          clusterd server --join {url} --token-file FILE",
         token.display()
     );
-    notify_init("READY=1");
+    notify_systemd("READY=1");
 }

@@ -1,5 +1,4 @@
-//! What becomes of a machine's identity: renewed in time, ended, claimed by two, judged by a clock
-//! that is off; and the token that began it.
+//! Agent identities: certificate renewal and expiry, token rotation, name conflicts and clock skew.
 
 use std::path::Path;
 
@@ -10,7 +9,7 @@ use time::{Duration as Span, OffsetDateTime};
 
 use super::*;
 
-/// A certificate of the master's CA for the agent's own key, valid from `start` to `end`.
+/// Replaces the agent's certificate with one that is valid from `start` to `end`.
 fn issue(master: &Machine, agent: &Machine, start: OffsetDateTime, end: OffsetDateTime) {
     let read = |machine: &Machine, name: &str| std::fs::read_to_string(machine.path(name)).unwrap();
     let authority = KeyPair::from_pem(&read(master, "data/pki/ca.key")).unwrap();
@@ -26,8 +25,8 @@ fn issue(master: &Machine, agent: &Machine, start: OffsetDateTime, end: OffsetDa
     std::fs::write(agent.path("data/agent/node.crt"), certificate.pem()).unwrap();
 }
 
-/// When the agent's certificate ends.
-fn end_of(agent: &Machine) -> OffsetDateTime {
+/// Returns the expiry time of the agent's certificate.
+fn expiry_of(agent: &Machine) -> OffsetDateTime {
     let pem = std::fs::read(agent.path("data/agent/node.crt")).unwrap();
     let (_, pem) = x509_parser::pem::parse_x509_pem(&pem).unwrap();
     pem.parse_x509().unwrap().validity().not_after.to_datetime()
@@ -38,49 +37,53 @@ fn uid(master: &Machine, node: &str) -> String {
 }
 
 #[test]
-fn a_certificate_is_renewed_while_the_agent_runs_and_its_end_needs_a_token() {
+fn certificates_are_renewed_and_an_expired_one_needs_a_token() {
     let Some((mut master, mut agent)) = pair("renew") else { return };
     master.start_server();
     let token = new_token(&master, &agent);
     agent.start_agent(&["--token-file", &token]);
     let node = agent.node.clone();
-    eventually("the node is there", || master.try_ctl(&format!("get node {node}")).ok());
+    eventually("the node is registered", || master.try_ctl(&format!("get node {node}")).ok());
     let own = uid(&master, &node);
     let pods = deploy_sample(&master);
     agent.end(Signal::TERM);
 
-    // Due in ten seconds, and at its end in 45.
+    // Renewal is due in 10 seconds, and the certificate expires in 45.
     let now = OffsetDateTime::now_utc();
     let old = now + Span::seconds(45);
     issue(&master, &agent, now - Span::seconds(60), old);
     agent.start_agent(&[]);
-    eventually("it has a new one", || (end_of(&agent) > now + Span::days(100)).then_some(()));
-    eventually("the old one has ended", || (OffsetDateTime::now_utc() > old).then_some(()));
-    // New connections everywhere: on the old certificate none would be taken.
+    eventually("the certificate is renewed", || {
+        (expiry_of(&agent) > now + Span::days(100)).then_some(())
+    });
+    eventually("the old certificate has expired", || {
+        (OffsetDateTime::now_utc() > old).then_some(())
+    });
+    // Force new connections, which would fail with the old certificate.
     master.end(Signal::KILL);
     master.start_server();
-    eventually("the node is reached", || master.try_ctl(&format!("logs {}", pods[0])).ok());
+    eventually("the node is reachable", || master.try_ctl(&format!("logs {}", pods[0])).ok());
     let ready = "--for=condition=Ready --timeout=120s";
     master.ctl(&format!("wait node/{node} {ready}"));
     assert!(agent.process.as_mut().unwrap().try_wait().unwrap().is_none(), "it has run throughout");
 
-    // One that ended while the agent was off: a token is needed again, and the name is still its own.
+    // If the certificate expires while the agent is stopped, it needs a token again but keeps its Node.
     agent.end(Signal::TERM);
     let now = OffsetDateTime::now_utc();
     issue(&master, &agent, now - Span::days(2), now - Span::seconds(1));
     let arguments = agent.agent_arguments();
-    let refused = agent.run(&arguments.iter().map(String::as_str).collect::<Vec<_>>());
-    assert_eq!(refused.status.code(), Some(1));
-    let said = text(&refused);
-    assert!(said.contains("has expired: a join token is needed"), "{said}");
+    let rejected = agent.run(&arguments.iter().map(String::as_str).collect::<Vec<_>>());
+    assert_eq!(rejected.status.code(), Some(1));
+    let message = text(&rejected);
+    assert!(message.contains("has expired: a join token is needed"), "{message}");
     agent.start_agent(&["--token-file", &token]);
-    eventually("it has a new one", || (end_of(&agent) > now).then_some(()));
-    eventually("the node is reached", || master.try_ctl(&format!("logs {}", pods[0])).ok());
+    eventually("the certificate is renewed", || (expiry_of(&agent) > now).then_some(()));
+    eventually("the node is reachable", || master.try_ctl(&format!("logs {}", pods[0])).ok());
     assert_eq!(uid(&master, &node), own);
 }
 
 #[test]
-fn after_a_rotation_the_old_token_opens_nothing_and_the_new_one_lies_ready() {
+fn rotation_revokes_the_old_token_and_updates_the_token_file() {
     let Some((mut master, mut agent)) = pair("rotate") else { return };
     master.start_server();
     let own = master.path("data/token");
@@ -89,13 +92,13 @@ fn after_a_rotation_the_old_token_opens_nothing_and_the_new_one_lies_ready() {
     let file = agent.path("token").display().to_string();
     agent.start_agent(&["--token-file", &file]);
     let node = agent.node.clone();
-    eventually("the node is there", || master.try_ctl(&format!("get node {node}")).ok());
+    eventually("the node is registered", || master.try_ctl(&format!("get node {node}")).ok());
 
     let rotated = master.run(&["token", "rotate"]);
     assert!(rotated.status.success(), "{}", text(&rotated));
     let new = String::from_utf8(rotated.stdout).unwrap();
     assert_ne!(new, old);
-    eventually("the file follows", || {
+    eventually("the token file is updated", || {
         (std::fs::read_to_string(&own).unwrap() == new).then_some(())
     });
     let listed = text(&master.run(&["token", "list"]));
@@ -104,9 +107,9 @@ fn after_a_rotation_the_old_token_opens_nothing_and_the_new_one_lies_ready() {
     let (join, data) = (format!("https://{MASTER_IP}:6443"), agent.path("late"));
     let late = ["agent", "--join", &join, "--node-name=late", "--token-file", &file, "--data-dir"];
     let late = [&late[..], &[data.to_str().unwrap()]].concat();
-    let refused = text(&agent.run(&late));
-    assert!(refused.contains("does not accept the token"), "{refused}");
-    // Who is in stays in.
+    let rejected = text(&agent.run(&late));
+    assert!(rejected.contains("does not accept the token"), "{rejected}");
+    // A node that has already joined is unaffected.
     master.ctl(&format!("wait node/{node} --for=condition=Ready --timeout=120s"));
     agent.end(Signal::TERM);
     std::fs::write(agent.path("token"), &new).unwrap();
@@ -137,17 +140,17 @@ fn of_two_machines_that_claim_one_name_at_once_one_gets_it() {
     let [first, second] = rivals;
     let (name, winner) = if first.0 == loser { second } else { first };
     agent.process = Some(winner);
-    let said = std::fs::read_to_string(agent.path(&format!("{loser}.log"))).unwrap();
-    assert_eq!(code, Some(1), "{said}");
-    assert!(said.contains("another machine"), "{said}");
+    let message = std::fs::read_to_string(agent.path(&format!("{loser}.log"))).unwrap();
+    assert_eq!(code, Some(1), "{message}");
+    assert!(message.contains("another machine"), "{message}");
     let node = agent.node.clone();
     eventually("the name has its owner", || master.try_ctl(&format!("get node {node}")).ok());
     let log = agent.path(&format!("{name}.log"));
     assert!(agent.process.as_mut().unwrap().try_wait().unwrap().is_none(), "{log:?}");
 }
 
-/// A library that shifts what processes take for the time of day.
-fn shift(dir: &Path, seconds: i64) -> PathBuf {
+/// Builds an `LD_PRELOAD` library that shifts the wall clock by `seconds`.
+fn clock_shift_library(dir: &Path, seconds: i64) -> PathBuf {
     let source = dir.join("shift.c");
     let text = "#define _GNU_SOURCE\n#include <sys/syscall.h>\n#include <time.h>\n\
                 #include <unistd.h>\n\
@@ -163,7 +166,7 @@ fn shift(dir: &Path, seconds: i64) -> PathBuf {
 }
 
 #[test]
-fn a_wrong_clock_is_told_at_the_door_and_borne_behind_it() {
+fn clock_skew_fails_the_join_but_is_tolerated_afterwards() {
     let Some((mut master, mut agent)) = pair("clock") else { return };
     master.start_server();
     let token = new_token(&master, &agent);
@@ -171,20 +174,20 @@ fn a_wrong_clock_is_told_at_the_door_and_borne_behind_it() {
     let arguments = [agent.agent_arguments(), vec!["--token-file".to_owned(), token]].concat();
     let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
     for (seconds, words) in [(600, "ahead of the master's"), (-7200, "clock is behind")] {
-        agent.preload = Some(shift(agent.dir.path(), seconds));
-        let refused = agent.run(&arguments);
-        let said = text(&refused);
-        assert_eq!(refused.status.code(), Some(1), "{said}");
-        assert!(said.contains(words) && said.contains("(NTP)"), "{said}");
+        agent.preload = Some(clock_shift_library(agent.dir.path(), seconds));
+        let rejected = agent.run(&arguments);
+        let message = text(&rejected);
+        assert_eq!(rejected.status.code(), Some(1), "{message}");
+        assert!(message.contains(words) && message.contains("(NTP)"), "{message}");
         assert!(master.try_ctl(&format!("get node {node}")).is_err());
     }
     agent.preload = None;
     agent.start(&arguments);
-    eventually("the node is there", || master.try_ctl(&format!("get node {node}")).ok());
+    eventually("the node is registered", || master.try_ctl(&format!("get node {node}")).ok());
     agent.end(Signal::TERM);
 
-    // The clock jumps an hour ahead: the node says so in all its times, and works.
-    agent.preload = Some(shift(agent.dir.path(), 3600));
+    // After joining, the node works with a clock that is an hour ahead, and reports times by that clock.
+    agent.preload = Some(clock_shift_library(agent.dir.path(), 3600));
     agent.start_agent(&[]);
     let soon = jiff::Timestamp::now() + jiff::SignedDuration::from_mins(30);
     eventually("the node is ready by its own clock", || {

@@ -1,7 +1,7 @@
-//! All masters are lost for ever: of a snapshot another machine becomes the first one, and agents,
-//! pods and whoever holds a token or a certificate go on.
+//! Disaster recovery: all masters are lost, a snapshot is restored on another machine, and agents, pods,
+//! tokens and certificates keep working.
 //!
-//! The snapshot is older than what nodes know. Its pods must come to say what is true now.
+//! The snapshot is older than the nodes' state, so the pod statuses must converge after the restore.
 
 use clusterd::client::kubeconfig::Access;
 use serde_json::json;
@@ -10,18 +10,18 @@ use super::*;
 use crate::support::lan::{Lan, Master};
 use crate::support::post;
 
-/// The agent's place on the masters' link.
-const PLACE: usize = 100;
+/// The agent's host number on the masters' network.
+const AGENT_HOST: usize = 100;
 
-/// Waits until the API says this of a pod; gives the pod.
-fn becomes(master: &Master, name: &str, phase: &str) -> Value {
+/// Waits until the pod has this phase, and returns it.
+fn wait_for_phase(master: &Master, name: &str, phase: &str) -> Value {
     eventually(&format!("the pod {name} is {phase}"), || {
         let pod = master.json(&format!("get pod {name}"));
         (pod["status"]["phase"] == phase).then_some(pod)
     })
 }
 
-/// The container of this name that runs on the agent.
+/// Returns the ID of the agent's running container with this name.
 fn running(agent: &Machine, name: &str) -> String {
     let node = format!("label=io.clusterd.node={}", agent.node);
     let name = format!("label=io.kubernetes.container.name={name}");
@@ -29,51 +29,51 @@ fn running(agent: &Machine, name: &str) -> String {
     found.trim().to_owned()
 }
 
-/// Creates something from outside, as whoever `access` is for.
-fn ask(lan: &Lan, access: &Access, path: &'static str, body: Value) -> Value {
+/// Sends a POST request from the client namespace with the given credentials.
+fn post_as(lan: &Lan, access: &Access, path: &'static str, body: Value) -> Value {
     let access = access.clone();
     lan.client.run(move || post(&access, path, &body))
 }
 
-/// Whom the API takes the holder of `access` for.
+/// Returns the user name that `access` authenticates as.
 fn user(lan: &Lan, access: &Access) -> String {
     let path = "/apis/authentication.k8s.io/v1/selfsubjectreviews";
-    let review = ask(lan, access, path, json!({}));
+    let review = post_as(lan, access, path, json!({}));
     meta::text(&review, &["status", "userInfo", "username"]).to_owned()
 }
 
-/// A token of the account that pods have.
+/// Returns credentials with a token of the default service account.
 fn account(lan: &Lan, admin: &Access) -> Access {
     let path = "/api/v1/namespaces/default/serviceaccounts/default/token";
-    let made = ask(lan, admin, path, json!({"spec": {"expirationSeconds": 3600}}));
-    let token = meta::text(&made, &["status", "token"]).to_owned();
+    let created = post_as(lan, admin, path, json!({"spec": {"expirationSeconds": 3600}}));
+    let token = meta::text(&created, &["status", "token"]).to_owned();
     Access { identity: None, token: Some(token), ..admin.clone() }
 }
 
 #[test]
-fn a_snapshot_makes_a_new_first_master_and_the_agents_come_back_by_themselves() {
+fn agents_reconnect_to_a_master_restored_from_a_snapshot() {
     if !has_engine() {
         return;
     }
     let Some(mut lan) = Lan::start(3) else { return };
     let Some(mut agent) = Machine::new("restore", "agent") else { return };
-    lan.plug(&agent.space, PLACE);
+    lan.plug(&agent.space, AGENT_HOST);
     agent.join = lan.masters[0].url();
     let first = &lan.masters[0];
     std::fs::write(agent.path("token"), first.must("token create")).unwrap();
     let file = agent.path("token").display().to_string();
     agent.start_agent(&["--token-file", &file]);
-    eventually("the pods' account is there", || {
+    eventually("the default service account exists", || {
         first.run("ctl get serviceaccount default").status.success().then_some(())
     });
     first.must("ctl create configmap kept --from-literal=a=b");
     first.must("ctl run once --image=clusterd/sample:v1 --restart=Never");
-    becomes(first, "once", "Running");
+    wait_for_phase(first, "once", "Running");
     let for_masters = first.must("token create --master");
     let admin = first.access();
     let account = account(&lan, &admin);
 
-    // What the snapshot does not know: this pod starts, and the other one ends.
+    // After the snapshot, this pod starts and the other one fails.
     agent.signal(Signal::STOP);
     first.must("ctl run late --image=clusterd/sample:v1");
     eventually("the pod late has a node", || {
@@ -84,16 +84,16 @@ fn a_snapshot_makes_a_new_first_master_and_the_agents_come_back_by_themselves() 
     let dir = kept.path().display();
     let snapshot = lan.masters[2].must(&format!("snapshot save --dir {dir}"));
     agent.signal(Signal::CONT);
-    let late = becomes(first, "late", "Running");
+    let late = wait_for_phase(first, "late", "Running");
     let container = running(&agent, "late");
     command(&format!("docker kill {}", running(&agent, "once")));
-    becomes(first, "once", "Failed");
+    wait_for_phase(first, "once", "Failed");
     first.must("ctl create configmap lost --from-literal=a=b");
 
     for master in &mut lan.masters {
         master.end(Signal::KILL);
     }
-    // Another machine with the first one's address: nothing is on its disk.
+    // Simulate a new machine with the first master's address and an empty disk.
     let first = &mut lan.masters[0];
     first.dir = tempfile::tempdir().unwrap();
     let data = first.path("data").display().to_string();
@@ -107,15 +107,15 @@ fn a_snapshot_makes_a_new_first_master_and_the_agents_come_back_by_themselves() 
     first.must("ctl get configmap kept");
     let lost = text(&first.run("ctl get configmap lost"));
     assert!(lost.contains("not found"), "{lost}");
-    becomes(first, "once", "Failed");
-    let again = becomes(first, "late", "Running");
+    wait_for_phase(first, "once", "Failed");
+    let again = wait_for_phase(first, "late", "Running");
     assert_eq!(again["status"]["podIP"], late["status"]["podIP"]);
     assert_eq!(running(&agent, "late"), container, "no container was touched");
-    eventually("the agent is reached", || {
+    eventually("the agent is reachable", || {
         first.run("ctl logs late").status.success().then_some(())
     });
 
-    // An old master comes back as a new one, without its store. The token is from before, too.
+    // An old master rejoins as a new member without its store, using a token from before the snapshot.
     std::fs::remove_dir_all(lan.masters[1].path("data/store")).unwrap();
     lan.join_with(1, &for_masters);
     lan.masters[1].must("ctl get configmap kept");
