@@ -9,6 +9,7 @@
 //! | [`addresses`], [`peers`] | the masters' addresses, and the Raft transport between them |
 //! | [`lifecycle`], [`leader`] | promotion to voter, leadership transfer, leader-only components |
 //! | [`discovery`], [`admin_kubeconfig`] | the list of API servers, for nodes and for clients |
+//! | [`outage`] | log levels for reconnect loops |
 //! | [`tunnel`] | reverse tunnels through which masters reach nodes |
 //! | [`alarms`], [`encryption`], [`control_plane_label`] | per-master alarms, key rotation, node role |
 //!
@@ -27,6 +28,7 @@ pub mod join;
 pub mod leader;
 pub mod lifecycle;
 pub mod member_state;
+pub mod outage;
 pub mod peers;
 pub mod token;
 pub mod tunnel;

@@ -11,6 +11,7 @@ use crate::api::pki;
 use crate::client::{SharedClient, Target};
 use crate::config::Server;
 use crate::membership::agent::CLUSTER;
+use crate::membership::outage::Outage;
 use crate::net;
 use crate::object::{Gvr, Value, meta};
 use crate::stdx::backoff::Backoff;
@@ -163,16 +164,15 @@ pub async fn for_agent(
 async fn fetch(client: &SharedClient) -> anyhow::Result<Value> {
     let config_maps = Gvr::new("", "v1", "configmaps");
     let target = Target::object(&config_maps, "kube-system", CONFIG_MAP);
-    let mut failures = 0;
+    let (mut failures, mut outage) = (0, Outage::default());
     loop {
         match client.get(&target).await {
             Ok(mut object) => return Ok(object["data"].take()),
             Err(status) if status.code < 500 => anyhow::bail!(status),
             Err(status) => {
                 failures += 1;
-                let backoff = RETRY.delay(failures);
-                tracing::warn!(?backoff, "failed to fetch the cluster settings: {status}");
-                tokio::time::sleep(backoff).await;
+                outage.log("failed to fetch the cluster settings, retrying", "any", &status);
+                tokio::time::sleep(RETRY.delay(failures)).await;
             }
         }
     }

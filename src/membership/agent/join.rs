@@ -23,6 +23,7 @@ use crate::client::http::Http;
 use crate::client::kubeconfig::Access;
 use crate::client::servers::{Server, in_turn};
 use crate::client::{Client, ListOptions, Target, WatchEvent, WriteOptions};
+use crate::membership::outage::Outage;
 use crate::membership::token::JoinToken;
 use crate::object::{Gvr, Status, Value, meta};
 use crate::stdx::backoff::Backoff;
@@ -81,16 +82,15 @@ pub async fn with_token_client<T>(
     token: &JoinToken,
     what: impl AsyncFn(&Http) -> anyhow::Result<T>,
 ) -> anyhow::Result<(T, String)> {
-    let mut failures = 0;
+    let (mut failures, mut outage) = (0, Outage::default());
     loop {
         match attempt(servers, token, &what).await {
             Ok(response) => return Ok(response),
             Err(JoinError::Permanent(error)) => return Err(error),
             Err(JoinError::Transient(error)) => {
                 failures += 1;
-                let backoff = RETRY.delay(failures);
-                tracing::warn!(?backoff, "failed to join the cluster, retrying: {error:#}");
-                tokio::time::sleep(backoff).await;
+                outage.log("failed to join the cluster, retrying", &servers.join(","), &error);
+                tokio::time::sleep(RETRY.delay(failures)).await;
             }
         }
     }

@@ -185,3 +185,23 @@ impl Peers {
         HelloResponse::Hello(self.hello())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    #[test]
+    fn the_wire_format_matches_earlier_releases() {
+        let hello = json!({"cluster": "c", "serves": true, "supports": 1, "name": "m", "url": "u"});
+        for message in [
+            json!({"greeting": hello}),
+            json!("removed"),
+            json!({"foreign": {"cluster": "c", "went_on": true}}),
+            json!({"refused": "reason"}),
+        ] {
+            let parsed: HelloResponse = serde_json::from_value(message.clone()).unwrap();
+            assert_eq!(serde_json::to_value(parsed).unwrap(), message);
+        }
+    }
+}

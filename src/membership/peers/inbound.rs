@@ -14,6 +14,32 @@ use crate::client::node::Connection;
 use crate::membership::addresses;
 use crate::store::Store;
 
+/// Why an inbound handshake did not result in a connection.
+#[derive(Debug, thiserror::Error)]
+enum HandshakeError {
+    #[error(transparent)]
+    Io(#[from] std::io::Error),
+    #[error(transparent)]
+    Json(#[from] serde_json::Error),
+    #[error("the peer was removed from the cluster")]
+    Removed,
+    #[error(transparent)]
+    ClusterMismatch(#[from] ClusterMismatch),
+    #[error("{0}")]
+    Rejected(String),
+}
+
+impl HandshakeError {
+    fn log(&self, master: &str, from: SocketAddr) {
+        match self {
+            Self::Io(error) => tracing::debug!(%from, master, %error, "peer handshake failed"),
+            // This is how a removed master learns of its removal.
+            Self::Removed => tracing::info!(%from, master, "rejected a removed master"),
+            error => tracing::warn!(%from, master, %error, "rejected peer connection"),
+        }
+    }
+}
+
 impl Peers {
     /// Writes a peer's announced address to the store, with retries. If all addresses have changed, the
     /// leader may be unable to reach that peer until a master connected to both has done this.
@@ -52,20 +78,16 @@ impl Protocol for Peers {
             wire::write(&mut stream, &serde_json::to_vec(&response)?).await?;
             match response {
                 HelloResponse::Hello(_) => Ok(hello?.record),
-                HelloResponse::Removed => {
-                    Err(std::io::Error::other("the peer was removed from the cluster"))
-                }
+                HelloResponse::Removed => Err(HandshakeError::Removed),
                 HelloResponse::ClusterMismatch { cluster: own, .. } => {
-                    Err(std::io::Error::other(ClusterMismatch { theirs: hello?.cluster, own }))
+                    Err(ClusterMismatch { theirs: hello?.cluster, own }.into())
                 }
-                HelloResponse::Rejected(reason) => Err(std::io::Error::other(reason)),
+                HelloResponse::Rejected(reason) => Err(HandshakeError::Rejected(reason)),
             }
         };
         let record = match handshake.await {
             Ok(record) => record,
-            Err(error) => {
-                return tracing::warn!(%from, master = %self.name(id), %error, "rejected peer connection");
-            }
+            Err(error) => return error.log(&self.name(id), from),
         };
         if let Some(link) = self.links.read().get(&id) {
             link.inbound_connected.notify_waiters();

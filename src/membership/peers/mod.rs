@@ -30,6 +30,7 @@ use crate::api::masters::records::MemberRecord;
 use crate::api::pki::Pki;
 use crate::api::pki::member::id_text;
 use crate::membership::addresses::{self, AddressBook};
+use crate::membership::outage::Outage;
 use crate::stdx::backoff::Backoff;
 use crate::stdx::tasks::{RESTART, Tasks};
 use crate::store::{Store, Transport};
@@ -206,7 +207,7 @@ impl Peers {
     /// Connects to one peer and reconnects with backoff. Never returns.
     async fn run_link(&self, id: u64, link: &Link, queue: &mut mpsc::Receiver<Vec<u8>>) {
         let mut known = self.book.watch();
-        let mut failures = 0;
+        let (mut failures, mut outage) = (0, Outage::default());
         let (mut was_connected, mut was_mismatch) = (false, false);
         loop {
             let record = known.borrow_and_update().get(&id).cloned();
@@ -217,7 +218,7 @@ impl Peers {
             };
             match connected {
                 Ok((stream, _)) => {
-                    failures = 0;
+                    (failures, outage) = (0, Outage::default());
                     // Discard stale messages from the previous connection.
                     while let Ok(old) = queue.try_recv() {
                         link.queued.fetch_sub(old.len(), Ordering::AcqRel);
@@ -232,7 +233,7 @@ impl Peers {
                     was_connected = true;
                     let reason =
                         end.err().map_or_else(|| "closed".to_owned(), |reason| reason.to_string());
-                    tracing::warn!(master = %self.name(id), %reason, "lost connection to peer");
+                    tracing::info!(master = %self.name(id), %reason, "lost connection to peer");
                 }
                 Err(error) => {
                     if std::mem::take(&mut was_connected) && is_connection_refused(&error) {
@@ -243,16 +244,12 @@ impl Peers {
                         }
                     }
                     let is_mismatch = error.is::<ClusterMismatch>();
-                    let is_first_failure = failures == 0 || (is_mismatch && !was_mismatch);
-                    was_mismatch = is_mismatch;
-                    match is_first_failure {
-                        true => {
-                            tracing::warn!(master = %self.name(id), "peer is unreachable, retrying: {error:#}")
-                        }
-                        false => {
-                            tracing::debug!(master = %self.name(id), "peer is still unreachable: {error:#}")
-                        }
+                    if is_mismatch && !was_mismatch {
+                        tracing::warn!(master = %self.name(id), %error, "peer belongs to another cluster");
+                    } else {
+                        outage.log("peer is unreachable, retrying", &self.name(id), &error);
                     }
+                    was_mismatch = is_mismatch;
                 }
             }
             failures += 1;

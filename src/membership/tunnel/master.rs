@@ -70,7 +70,7 @@ impl Protocol for Tunnels {
         tokio::select! {
             end = connection => match end {
                 Ok(()) => tracing::info!(node, "tunnel from node closed"),
-                Err(error) => tracing::warn!(node, %error, "tunnel from node closed"),
+                Err(error) => tracing::info!(node, %error, "tunnel from node closed"),
             },
             () = stop.cancelled() => {}
         }

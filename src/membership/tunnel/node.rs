@@ -24,6 +24,7 @@ use tokio_rustls::client::TlsStream;
 use crate::api::pki::{self, Pinned};
 use crate::client::node::{ByteStream, NodeBody, SharedNodeStreams, full_body};
 use crate::client::servers::Server;
+use crate::membership::outage::Outage;
 use crate::membership::tunnel::{
     ALPN, CONNECTION_WINDOW_BYTES, KEEP_ALIVE_INTERVAL, KEEP_ALIVE_TIMEOUT, KUBELET,
     STATUS_MEDIA_TYPE, STREAM_WINDOW_BYTES, splice,
@@ -104,7 +105,7 @@ fn spawn_tunnel(url: &str, service: &Service, credentials: &Credentials, tasks: 
     tasks.spawn(format!("tunnel to {url}"), RESTART, move |stop| {
         let (url, service, credentials) = (url.clone(), service.clone(), credentials.clone());
         async move {
-            let mut failures = 0;
+            let (mut failures, mut outage) = (0, Outage::default());
             loop {
                 let mut connected_at = None;
                 let end = tokio::select! {
@@ -115,16 +116,10 @@ fn spawn_tunnel(url: &str, service: &Service, credentials: &Credentials, tasks: 
                 let was_stable =
                     connected_at.is_some_and(|since: Instant| since.elapsed() > STABLE_AFTER);
                 failures = if was_stable { 1 } else { failures + 1 };
-                // Warn only once per outage: a master may be down for days.
-                match failures {
-                    1 => tracing::warn!(
-                        master = url,
-                        "tunnel to master is down, retrying: {reason:#}"
-                    ),
-                    _ => {
-                        tracing::debug!(master = url, "tunnel to master is still down: {reason:#}")
-                    }
+                if was_stable {
+                    outage = Outage::default();
                 }
+                outage.log("tunnel to master is down, retrying", &url, &reason);
                 tokio::select! {
                     () = tokio::time::sleep(RECONNECT.delay(failures)) => {}
                     () = stop.cancelled() => return Ok(()),
