@@ -107,16 +107,23 @@ pub fn find_by_name(store: &Store, name: &str) -> Vec<u64> {
     named.map(|(id, _)| id).collect()
 }
 
-/// Fails if another master already has this name.
-pub fn check_name(store: &Store, id: u64, name: &str) -> Result<(), String> {
-    let Some(other) = find_by_name(store, name).into_iter().find(|other| *other != id) else {
-        return Ok(());
-    };
-    let other = id_text(other);
-    Err(format!(
-        "master {other} already has the name {name}: choose another --node-name, or remove that master \
-         first (clusterd member remove {other})"
-    ))
+/// Another master already has the requested node name.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "master {owner} already has the name {name}: choose another --node-name, or remove that master \
+     first (clusterd member remove {owner})"
+)]
+pub struct NameConflict {
+    name: String,
+    owner: String,
+}
+
+/// Fails if a master other than `id` has this name.
+pub fn check_name(store: &Store, id: u64, name: &str) -> Result<(), NameConflict> {
+    match find_by_name(store, name).into_iter().find(|other| *other != id) {
+        Some(other) => Err(NameConflict { name: name.to_owned(), owner: id_text(other) }),
+        None => Ok(()),
+    }
 }
 
 /// Stores the URL that a peer announced. The name is left alone: only its owner writes it, after checking

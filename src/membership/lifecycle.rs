@@ -15,13 +15,26 @@ const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
 /// has caught up or the quorum is back.
 const RETRY: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(1));
 
+/// The error of one attempt to become a voter.
+#[derive(Debug, thiserror::Error)]
+enum PromotionError {
+    #[error(transparent)]
+    Store(#[from] Error),
+    #[error(transparent)]
+    NameConflict(#[from] addresses::NameConflict),
+}
+
+impl PromotionError {
+    fn is_transient(&self) -> bool {
+        matches!(self, Self::Store(error) if !matches!(error, Error::Closed))
+    }
+}
+
 /// Waits until this master is a voter, then writes its record.
 pub async fn become_voter(store: &Store, state: &MemberState, peers: &Peers) -> anyhow::Result<()> {
     let mut failures = 0;
     while let Err(error) = try_become_voter(store, state.member, peers.record()).await {
-        // Only store errors are transient.
-        let error = error.downcast::<Error>()?;
-        anyhow::ensure!(!matches!(error, Error::Closed), error);
+        anyhow::ensure!(error.is_transient(), error);
         failures += 1;
         if failures == 1 {
             tracing::info!(reason = %error, "waiting for a quorum and for replication to catch up");
@@ -32,11 +45,15 @@ pub async fn become_voter(store: &Store, state: &MemberState, peers: &Peers) -> 
     Ok(())
 }
 
-async fn try_become_voter(store: &Store, id: u64, own: &MemberRecord) -> anyhow::Result<()> {
+async fn try_become_voter(
+    store: &Store,
+    id: u64,
+    own: &MemberRecord,
+) -> Result<(), PromotionError> {
     // A successful linearizable read proves that this master has caught up.
     store.linearizable_view(Keyspace::Internal).await?;
     // Two masters with the same name would run the same Node.
-    addresses::check_name(store, id, &own.name).map_err(anyhow::Error::msg)?;
+    addresses::check_name(store, id, &own.name)?;
     if !store.members().voters.contains(&id) {
         store.promote(id).await?;
     }
@@ -75,7 +92,7 @@ mod tests {
         }
         let rejected = try_become_voter(&store, 1, &named("m9")).await.unwrap_err();
         assert!(rejected.to_string().contains("--node-name"), "{rejected}");
-        assert!(!rejected.is::<Error>(), "a store error would be retried forever");
+        assert!(!rejected.is_transient(), "startup would retry forever");
         assert_eq!(records::list(&store)[&1].name, "m1");
         tasks.shutdown().await;
     }

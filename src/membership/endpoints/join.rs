@@ -116,7 +116,8 @@ impl EndpointState {
                  (clusterd member remove {id}) and empty its data directory"
             )));
         }
-        addresses::check_name(&self.store, id, &record.name).map_err(forbidden)?;
+        addresses::check_name(&self.store, id, &record.name)
+            .map_err(|conflict| forbidden(conflict.to_string()))?;
         let node = self.objects.get("nodes", "", "", &record.name);
         let is_ready_agent = node.as_ref().is_some_and(|node| {
             let conditions = meta::at(node, &["status", "conditions"]).and_then(Value::as_array);
