@@ -198,4 +198,18 @@ mod tests {
         assert_eq!(without_overridden("server", file, &given), ["--tls-san=a"]);
         assert!(flag_names("server").contains(&"cluster-dns".to_owned()));
     }
+
+    #[test]
+    fn administrative_commands_accept_an_output_format() {
+        for line in
+            ["member list", "member recover", "token create", "snapshot ls", "encryption status"]
+        {
+            let parse =
+                |format| Cli::try_parse_from(format!("clusterd {line} -o {format}").split(' '));
+            for format in ["json", "table", "text"] {
+                assert!(parse(format).is_ok(), "{line} -o {format}");
+            }
+            assert!(parse("xml").is_err(), "{line}");
+        }
+    }
 }

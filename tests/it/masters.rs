@@ -1,6 +1,6 @@
 //! Multi-master clusters as processes: joining, failover, address changes, removal and recovery.
 
-use clusterd::object::meta;
+use clusterd::object::{Value, meta};
 use rustix::process::Signal;
 
 use crate::support::lan::{Lan, Master, eventually};
@@ -19,6 +19,11 @@ fn roles(listed: &str) -> Vec<(String, String)> {
 
 fn voters(names: &[&str]) -> Vec<(String, String)> {
     names.iter().map(|name| ((*name).to_owned(), "voter".to_owned())).collect()
+}
+
+/// Runs a command with `-o json` and parses its output.
+fn json_output(master: &Master, line: &str) -> Value {
+    serde_json::from_str(&master.must(&format!("{line} -o json"))).unwrap()
 }
 
 /// Returns the endpoint addresses of the `kubernetes` Service.
@@ -62,6 +67,23 @@ fn joining_as_a_master_requires_a_master_token() {
     let rejected = join(&revoked);
     assert!(text(&rejected).contains("does not accept the token"), "{}", text(&rejected));
 
+    let created = json_output(first, "token create --master");
+    let (id, token) = (created["id"].as_str().unwrap(), created["token"].as_str().unwrap());
+    let listed = json_output(first, "token list");
+    let entry =
+        listed["tokens"].as_array().unwrap().iter().find(|entry| entry["id"] == id).unwrap();
+    assert!(
+        entry["usages"][2] == "master" && entry["expiresAt"] == created["expiresAt"],
+        "{entry}"
+    );
+    assert!(
+        !listed.to_string().contains(token.rsplit('.').next().unwrap()),
+        "the secret is listed"
+    );
+    assert_eq!(json_output(first, &format!("token delete {id}"))["deleted"][0], id);
+    let rotated = json_output(first, "token rotate");
+    assert!(rotated["token"].is_string() && rotated["expiresAt"].is_null());
+
     // Master names must be unique.
     let token = first.must("token create --master");
     std::fs::write(second.path("token"), token).unwrap();
@@ -79,6 +101,17 @@ fn three_masters_are_consistent_and_survive_the_leaders_death() {
     let Some(mut lan) = Lan::start(3) else { return };
     let listed = lan.masters[2].must("member list");
     assert_eq!(roles(&listed), voters(&["m1", "m2", "m3"]), "{listed}");
+    eventually("the JSON output shows one leader and two followers", || {
+        let listed = json_output(&lan.masters[2], "member list");
+        let members = listed["members"].as_array().unwrap();
+        let count = |state: &str| members.iter().filter(|member| member["state"] == state).count();
+        (count("leader") == 1 && count("follower") == 2).then_some(())
+    });
+    eventually("all masters report their encryption status", || {
+        let status = json_output(&lan.masters[2], "encryption status");
+        let masters = status["masters"].as_array().unwrap().iter();
+        (masters.filter(|master| master["state"] == "complete").count() == 3).then_some(())
+    });
     let all = ["10.96.8.1", "10.96.8.2", "10.96.8.3"];
     eventually("all masters are endpoints", || (endpoints(&lan, 1) == all).then_some(()));
 
@@ -181,6 +214,8 @@ fn quorum_loss_recovery_fences_off_the_old_masters() {
     let data = lan.masters[0].path("data").display().to_string();
     let report = lan.masters[0].must(&format!("member recover --data-dir {data}"));
     assert!(report.contains("Nothing was changed"), "recovery must require --others-are-gone");
+    let report = json_output(&lan.masters[0], &format!("member recover --data-dir {data}"));
+    assert!(report["recovered"] == false && report["index"].is_u64(), "{report}");
     lan.masters[0].must(&format!("member recover --others-are-gone --data-dir {data}"));
     lan.masters[0].start("");
     lan.masters[0].ready();

@@ -168,6 +168,10 @@ fn a_restore_keeps_credentials_and_changes_the_cluster_id() {
     let bytes = std::fs::read(host.path("sealed").join(encrypted)).unwrap();
     std::fs::write(host.path("cut"), &bytes[..bytes.len() - 40]).unwrap();
     assert!(text(&host.run("snapshot inspect cut")).contains("truncated"));
+    let truncated = host.run("snapshot inspect cut -o json");
+    let report: Value = serde_json::from_slice(&truncated.stdout).unwrap();
+    assert!(!truncated.status.success() && report["valid"] == false, "{report}");
+    check_json_output(&host);
     let rejected = text(&host.run(&format!("snapshot restore {plain} --data-dir data")));
     assert!(rejected.contains("stop it first"), "{rejected}");
     host.stop();
@@ -218,6 +222,23 @@ fn a_restore_keeps_credentials_and_changes_the_cluster_id() {
         assert!(fits, "{name} of {}", id(data));
     }
     host.stop();
+}
+
+/// Runs every `snapshot` subcommand with `-o json`, in a directory of its own.
+fn check_json_output(host: &Host) {
+    let run = |line: &str| host.json(&format!("snapshot {line} --dir json -o json"));
+    let saved = run("save");
+    let name = saved["name"].as_str().unwrap();
+    let size = std::fs::metadata(host.path("json").join(name)).unwrap().len();
+    let entry = json!({"name": name, "revision": saved["revision"], "sizeBytes": size,
+        "takenAt": saved["takenAt"], "manual": true});
+    assert_eq!(run("ls"), json!({"location": "json", "snapshots": [entry]}));
+    let report = run(&format!("inspect {name}"));
+    assert!(report["valid"] == true && report["objects"]["secrets"].is_u64(), "{report}");
+    let restored = run(&format!("restore {name} --data-dir from-json"));
+    assert_eq!(restored["revision"], saved["revision"]);
+    assert_eq!(run("prune --keep 1"), json!({"deleted": []}));
+    assert_eq!(run(&format!("delete {name}")), json!({"deleted": [name]}));
 }
 
 #[test]

@@ -41,6 +41,7 @@ fn data_of_the_previous_release_opens_whole_and_gets_the_new_features() {
         invalid.extend(name.starts_with("bad").then_some(object));
     }
     assert!(host.must("member version --raise").starts_with("Cluster version: 1\n"));
+    assert_eq!(host.json("member version -o json")["clusterVersion"], 1);
 
     // The invalid objects do not keep the valid ones from working.
     for line in ["ctl get widgets", "ctl get storageclass local-path"] {

@@ -7,18 +7,21 @@ use clap::{Args, Subcommand};
 use http::{Method, Request};
 use http_body_util::Full;
 
+use super::output::Output;
 use crate::client::http::Http;
 use crate::ctl::Global;
 use crate::membership::encryption::{PATH, Report};
 use crate::object::Value;
-use crate::object::status::Status;
 use crate::stdx::tasks::Tasks;
+use serde_json::json;
 
 /// The arguments of `clusterd encryption`.
 #[derive(Args, Debug)]
 pub struct Command {
     #[command(flatten)]
     global: Global,
+    #[command(flatten)]
+    output: Output,
     #[command(subcommand)]
     action: Action,
 }
@@ -38,7 +41,7 @@ pub async fn run(options: Command) -> anyhow::Result<i32> {
     let method = if options.action == Action::Rotate { Method::POST } else { Method::GET };
     let request = Request::builder().method(method).uri(PATH).body(Full::new(Bytes::new()))?;
     let response: Value = serde_json::from_slice(&http.call(request).await?)?;
-    std::io::stdout().write_all(table(&response)?.as_bytes())?;
+    options.output.print(&table(&response)?, &to_json(&response)?)?;
     Ok(0)
 }
 
@@ -55,4 +58,38 @@ fn table(response: &Value) -> anyhow::Result<String> {
         writeln!(table, "{}\t{}\t{}\t{state}", report.name, report.key, report.since)?;
     }
     Ok(String::from_utf8(table.into_inner()?)?)
+}
+
+fn to_json(response: &Value) -> anyhow::Result<Value> {
+    let reports: Vec<Report> = serde_json::from_value(response["masters"].clone())?;
+    let master = |report: Report| {
+        let state = match (response["order"] == *report.order, report.settled) {
+            (false, _) => "rotationPending",
+            (true, false) => "reencrypting",
+            (true, true) => "complete",
+        };
+        json!({"name": report.name, "keyId": report.key, "keyCreatedAt": report.since, "state": state})
+    };
+    Ok(json!({"masters": reports.into_iter().map(master).collect::<Value>()}))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn both_formats_show_the_rotation_state() {
+        let since = "2026-01-01T00:00:00Z";
+        for (order, settled, cell, state) in [
+            ("old", true, "has to rotate", "rotationPending"),
+            ("new", false, "writes older rows anew", "reencrypting"),
+            ("new", true, "all data under this key", "complete"),
+        ] {
+            let report = json!({"name": "m", "order": order, "key": "k", "since": since, "settled": settled});
+            let response = json!({"order": "new", "masters": [report]});
+            assert!(table(&response).unwrap().trim_end().ends_with(cell));
+            let master = json!({"name": "m", "keyId": "k", "keyCreatedAt": since, "state": state});
+            assert_eq!(to_json(&response).unwrap(), json!({"masters": [master]}));
+        }
+    }
 }

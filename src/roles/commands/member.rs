@@ -10,6 +10,7 @@ use http::{Method, Request, header};
 use http_body_util::Full;
 use serde_json::json;
 
+use super::output::Output;
 use crate::api::masters::files::{self, STORE};
 use crate::client::http::Http;
 use crate::ctl::Global;
@@ -24,6 +25,8 @@ use crate::{config, store};
 pub struct Member {
     #[command(flatten)]
     global: Global,
+    #[command(flatten)]
+    output: Output,
     #[command(subcommand)]
     action: Action,
 }
@@ -85,7 +88,8 @@ const NEXT_STEPS_WITHOUT_LOG: &str = "\
 pub async fn run(options: Member) -> anyhow::Result<i32> {
     let (method, body) = match &options.action {
         Action::Recover(recover) => {
-            println!("{}", self::recover(recover)?);
+            let recovery = self::recover(recover)?;
+            options.output.print(&recovery.text(), &recovery.json())?;
             return Ok(0);
         }
         Action::Version { raise } => (Method::POST, json!({"raise": raise})),
@@ -103,53 +107,119 @@ pub async fn run(options: Member) -> anyhow::Result<i32> {
         .header(header::CONTENT_TYPE, "application/json")
         .body(Full::new(body))?;
     let response: Value = serde_json::from_slice(&http.call(request).await?)?;
-    let text = if is_version { version_table(&response)? } else { table(&response)? };
-    std::io::stdout().write_all(text.as_bytes())?;
+    match is_version {
+        true => options.output.print(&version_table(&response)?, &version_json(&response))?,
+        false => options.output.print(&table(&response)?, &members_json(&response))?,
+    }
     Ok(0)
 }
 
-/// Runs `member recover`.
-fn recover(options: &Recover) -> anyhow::Result<String> {
+/// The result of `member recover`.
+#[derive(Debug)]
+struct Recovery {
+    /// The end of the log, or the position of the flushed state if the log is corrupt.
+    position: store::Position,
+    log_error: Option<String>,
+    /// The ID of the new cluster; `None` if nothing was changed.
+    cluster_id: Option<String>,
+}
+
+impl Recovery {
+    /// Reads the position of the flushed state, for a store whose log is corrupt.
+    fn without_log(dir: &Path, log_error: String) -> anyhow::Result<Self> {
+        let position = store::look_without_log(dir)
+            .context("the state cannot be read either: restore a snapshot")?;
+        Ok(Self { position, log_error: Some(log_error), cluster_id: None })
+    }
+
+    fn text(&self) -> String {
+        let position = format!("term {}, index {}", self.position.term, self.position.index);
+        let (summary, next_steps) = match &self.log_error {
+            Some(error) => (
+                format!(
+                    "The Raft log cannot be read: {error}.\nThe flushed state is at {position}."
+                ),
+                NEXT_STEPS_WITHOUT_LOG,
+            ),
+            None => (format!("This master's log ends at {position}."), NEXT_STEPS),
+        };
+        match &self.cluster_id {
+            None => format!("{summary} Nothing was changed.\n{next_steps}\n"),
+            Some(id) => format!(
+                "{summary}\n\
+                 It is now the only member of cluster {id}. Start it; then on each other master, \
+                 move `store` out of the data directory and join again: \
+                 clusterd server --join URL --token-file FILE\n"
+            ),
+        }
+    }
+
+    fn json(&self) -> Value {
+        json!({
+            "term": self.position.term,
+            "index": self.position.index,
+            "logError": self.log_error,
+            "recovered": self.cluster_id.is_some(),
+            "clusterId": self.cluster_id,
+        })
+    }
+}
+
+fn recover(options: &Recover) -> anyhow::Result<Recovery> {
     crate::stdx::format::check(&options.data_dir)?;
     let dir = options.data_dir.join(STORE);
-    let (mut reached, next) = match store::look_alone(&dir) {
-        Err(store::Error::Corrupt(corruption)) => (
-            format!("The Raft log cannot be read: {corruption}.\n{}", state_reached(&dir)?),
-            NEXT_STEPS_WITHOUT_LOG,
-        ),
-        found => {
-            let store::Position { term, index } = found?;
-            (format!("This master's log ends at term {term}, index {index}."), NEXT_STEPS)
-        }
+    let mut recovery = match store::look_alone(&dir) {
+        Err(store::Error::Corrupt(error)) => Recovery::without_log(&dir, error.to_string())?,
+        position => Recovery { position: position?, log_error: None, cluster_id: None },
     };
     if !options.others_are_gone {
-        return Ok(format!("{reached} Nothing was changed.\n{next}"));
+        return Ok(recovery);
     }
     files::prepare_recovery(&options.data_dir)?;
     let id = match store::recover_alone(&dir) {
-        Err(store::Error::Corrupt(_)) if options.without_log => {
-            reached = state_reached(&dir)?;
+        Err(store::Error::Corrupt(error)) if options.without_log => {
+            recovery = Recovery::without_log(&dir, error.to_string())?;
             store::recover_without_log(&dir, files::member_id(&options.data_dir)?)?
         }
-        Err(corruption @ store::Error::Corrupt(_)) => {
-            anyhow::bail!("{corruption}; see --without-log, or restore a snapshot");
+        Err(error @ store::Error::Corrupt(_)) => {
+            anyhow::bail!("{error}; see --without-log, or restore a snapshot");
         }
-        done => done?,
+        result => result?,
     };
     files::set_cluster_id(&options.data_dir, &id)?;
-    Ok(format!(
-        "{reached}\n\
-         It is now the only member of cluster {id}. Start it; then on each other master, move \
-         `store` out of the data directory and join again: clusterd server --join URL --token-file FILE"
-    ))
+    Ok(Recovery { cluster_id: Some(id), ..recovery })
 }
 
-/// Returns the position of the flushed state, ignoring the log.
-fn state_reached(dir: &Path) -> anyhow::Result<String> {
-    let found = store::look_without_log(dir);
-    let found = found.context("the state cannot be read either: restore a snapshot")?;
-    let store::Position { term, index } = found;
-    Ok(format!("The flushed state is at term {term}, index {index}."))
+fn members_json(response: &Value) -> Value {
+    let member = |member: &Value| {
+        let non_empty = |key: &str| member[key].as_str().filter(|text| !text.is_empty());
+        let state = match (member["leader"].as_bool(), member["active"].as_bool()) {
+            (Some(true), _) => Some("leader"),
+            (_, Some(true)) if member["role"] == "learner" => Some("learner"),
+            (_, Some(true)) => Some("follower"),
+            (_, Some(false)) => Some("unreachable"),
+            _ => None,
+        };
+        json!({
+            "name": non_empty("name"),
+            "id": member["id"],
+            "url": non_empty("url"),
+            "role": member["role"],
+            "state": state,
+            "lagEntries": member["behind"],
+            "consistent": member["consistent"],
+        })
+    };
+    let members: Vec<Value> =
+        response["members"].as_array().into_iter().flatten().map(member).collect();
+    json!({"clusterId": response["clusterId"], "members": members})
+}
+
+fn version_json(response: &Value) -> Value {
+    let member = |member: &Value| json!({"name": member["name"], "id": member["id"], "supportedVersion": member["supports"]});
+    let members: Vec<Value> =
+        response["members"].as_array().into_iter().flatten().map(member).collect();
+    json!({"clusterVersion": response["clusterVersion"], "members": members})
 }
 
 /// Formats the member list.
@@ -177,7 +247,7 @@ fn table(response: &Value) -> anyhow::Result<String> {
     Ok(String::from_utf8(table.into_inner()?)?)
 }
 
-/// Formats the endpoint's response.
+/// Formats the cluster version and the version that each master supports.
 fn version_table(response: &Value) -> anyhow::Result<String> {
     let mut table = tabwriter::TabWriter::new(Vec::new()).padding(3);
     writeln!(table, "Cluster version: {}\nNAME\tID\tSUPPORTS", response["clusterVersion"])?;
@@ -218,6 +288,8 @@ mod tests {
             recover(&Recover { data_dir: dir.path().to_owned(), others_are_gone, without_log })
         };
         let dry_run = run(false, false).unwrap();
+        assert!(dry_run.json()["logError"].is_string() && dry_run.json()["recovered"] == false);
+        let dry_run = dry_run.text();
         assert!(
             dry_run.contains("cannot be read") && dry_run.contains("--without-log"),
             "{dry_run}"
@@ -229,9 +301,12 @@ mod tests {
         );
         assert!(!dir.path().join("cluster-id").exists());
         let recovered = run(true, true).unwrap();
-        let reached = dry_run.lines().nth(1).and_then(|line| line.split_once(". ")).unwrap().0;
+        let id = std::fs::read_to_string(dir.path().join("cluster-id")).unwrap();
+        assert!(recovered.json()["recovered"] == true && recovered.json()["clusterId"] == id);
+        let recovered = recovered.text();
+        let position = dry_run.lines().nth(1).and_then(|line| line.split_once(". ")).unwrap().0;
         assert!(
-            recovered.contains(reached) && recovered.contains("the only member"),
+            recovered.contains(position) && recovered.contains("the only member"),
             "{recovered}"
         );
         let tasks = Tasks::new();
@@ -244,7 +319,7 @@ mod tests {
         let dir = stopped().await;
         let run = |others_are_gone| {
             let data_dir = dir.path().to_owned();
-            recover(&Recover { data_dir, others_are_gone, without_log: false }).unwrap()
+            recover(&Recover { data_dir, others_are_gone, without_log: false }).unwrap().text()
         };
         let renamed = || dir.path().join("cluster-id").exists();
         let dry_run = run(false);
@@ -273,5 +348,31 @@ mod tests {
         let states: Vec<&str> =
             text.lines().skip(1).filter_map(|line| line.split_whitespace().nth(3)).collect();
         assert_eq!(states, ["leads", "silent", "unknown"]);
+    }
+
+    #[test]
+    fn json_uses_raft_terms_and_null_for_unknown_values() {
+        let response = json!({"clusterId": "c", "members": [
+            {"role": "voter", "leader": true, "active": true, "behind": 0, "consistent": true},
+            {"role": "voter", "leader": false, "active": true, "behind": 3, "consistent": false},
+            {"role": "learner", "leader": false, "active": true},
+            {"role": "voter", "leader": false, "active": false},
+            {"id": "5", "name": "", "url": "", "role": "voter", "leader": false},
+        ]});
+        let output = members_json(&response);
+        let members = output["members"].as_array().unwrap();
+        let states: Value = members.iter().map(|member| member["state"].clone()).collect();
+        assert_eq!(states, json!(["leader", "follower", "learner", "unreachable", null]));
+        assert!(members[1]["lagEntries"] == 3 && members[1]["consistent"] == false);
+        let unknown = json!({"id": "5", "name": null, "url": null, "role": "voter", "state": null,
+            "lagEntries": null, "consistent": null});
+        assert_eq!(members[4], unknown);
+    }
+
+    #[test]
+    fn version_json_has_null_for_a_master_that_did_not_report() {
+        let response = json!({"clusterVersion": 1, "members": [{"name": "a", "id": "1"}]});
+        let member = json!({"name": "a", "id": "1", "supportedVersion": null});
+        assert_eq!(version_json(&response), json!({"clusterVersion": 1, "members": [member]}));
     }
 }

@@ -5,6 +5,7 @@ pub mod encryption;
 mod host;
 mod inventory;
 pub mod member;
+mod output;
 pub mod snapshot;
 pub mod token;
 pub mod uninstall;

@@ -12,6 +12,7 @@ use http::Request;
 use http_body_util::{BodyExt, Full, Limited};
 
 use super::host;
+use super::output::Output;
 use crate::api::kind::human_duration;
 use crate::backup::format::{Header, Reader, Writer, passphrase};
 use crate::backup::s3::reader;
@@ -21,9 +22,11 @@ use crate::client::http::{Http, failure};
 use crate::config::LocalPaths;
 use crate::ctl::Global;
 use crate::object::Value;
+use crate::object::time;
 use crate::roles::settings::ClusterSettings;
 use crate::stdx::limits::REQUEST_BODY_BYTES_MAX;
 use crate::stdx::tasks::Tasks;
+use serde_json::json;
 
 /// The arguments of `clusterd snapshot`.
 #[derive(Args, Debug)]
@@ -34,6 +37,8 @@ pub struct Snapshot {
     /// [default: from this machine's configuration file, else DATA/snapshots]
     #[arg(long, global = true, value_name = "PLACE", env = "CLUSTERD_SNAPSHOT_DIR")]
     dir: Option<String>,
+    #[command(flatten)]
+    output: Output,
     #[command(subcommand)]
     action: Action,
 }
@@ -91,37 +96,31 @@ pub async fn run(options: Snapshot) -> anyhow::Result<i32> {
             Storage::parse(&backup::location(snapshot_dir, &data_dir))?
         }
     };
+    let output = options.output;
     match options.action {
         Action::Save { passphrase_file, stale } => {
-            save(&options.global, &storage, passphrase_file.as_deref(), stale).await
+            save(&options.global, &storage, passphrase_file.as_deref(), stale, output).await
         }
-        Action::Ls => list(&storage).await,
-        Action::Inspect { snapshot } => inspect(open(&storage, &snapshot).await?).await,
+        Action::Ls => list(&storage, output).await,
+        Action::Inspect { snapshot } => inspect(open(&storage, &snapshot).await?, output).await,
         Action::Prune { keep } => {
             ensure!(
                 keep > 0,
                 "--keep 0 would delete every snapshot: use `clusterd snapshot delete`"
             );
-            for name in storage.prune(keep, None).await? {
-                println!("deleted {name}");
-            }
-            Ok(())
+            print_deleted(&storage.prune(keep, None).await?, output)
         }
         Action::Delete { snapshots } => {
             let names: Vec<Name> =
                 snapshots.iter().map(|text| parse_name(text)).collect::<Result<_, _>>()?;
-            for name in names {
-                storage.delete(&name).await?;
-                println!("deleted {name}");
-            }
-            Ok(())
+            delete(&storage, &names, output).await
         }
         Action::Restore { snapshot, data_dir, passphrase_file } => {
             let input = open(&storage, &snapshot).await?;
             // Default to the directory that `clusterd server` would use.
             let data_dir =
-                data_dir.map_or_else(|| LocalPaths::find().map(|here| here.data_dir), Ok)?;
-            restore_into(input, data_dir, passphrase_file.as_deref()).await
+                data_dir.map_or_else(|| LocalPaths::find().map(|paths| paths.data_dir), Ok)?;
+            restore_into(input, data_dir, passphrase_file.as_deref(), output).await
         }
     }?;
     Ok(0)
@@ -145,6 +144,7 @@ async fn save(
     storage: &Storage,
     passphrase_file: Option<&Path>,
     stale: bool,
+    output: Output,
 ) -> anyhow::Result<()> {
     let passphrase = passphrase(passphrase_file)?;
     let agent = concat!("clusterd-snapshot/", env!("CARGO_PKG_VERSION"));
@@ -161,6 +161,13 @@ async fn save(
     let mut reader = tokio::task::spawn_blocking(move || Reader::open(input)).await??;
     let header = reader.header().clone();
     let name = Name { manual: true, ..Name::of(&header)? };
+    let json = json!({
+        "name": name.to_string(),
+        "location": storage.to_string(),
+        "revision": name.revision,
+        "takenAt": header.taken_at,
+        "encrypted": passphrase.is_some(),
+    });
     let copy = move |out: &mut dyn Write| {
         let mut writer = Writer::begin(out, &header, passphrase.as_ref())?;
         while let Some(compressed) = reader.compressed()? {
@@ -169,22 +176,105 @@ async fn save(
         writer.end().map(drop)
     };
     storage.save(&name, Box::new(copy)).await?;
-    println!("{name}");
-    eprintln!("saved in {storage}");
+    output.print(&format!("{name}\n"), &json)?;
+    if !output.is_json() {
+        eprintln!("saved in {storage}");
+    }
     Ok(())
 }
 
-async fn list(storage: &Storage) -> anyhow::Result<()> {
-    eprintln!("snapshots in {storage}:");
+async fn list(storage: &Storage, output: Output) -> anyhow::Result<()> {
+    if !output.is_json() {
+        eprintln!("snapshots in {storage}:");
+    }
     let now = jiff::Timestamp::now().as_second();
     let mut table = tabwriter::TabWriter::new(Vec::new()).padding(3);
     writeln!(table, "NAME\tREVISION\tSIZE\tAGE")?;
+    let mut snapshots = Vec::new();
     for (name, size) in storage.list().await? {
         let age = human_duration(now - name.taken_at.as_second());
         writeln!(table, "{name}\t{}\t{}\t{age}", name.revision, bytes(size))?;
+        snapshots.push(entry_json(&name, size));
     }
-    std::io::stdout().write_all(&table.into_inner()?)?;
-    Ok(())
+    let json = json!({"location": storage.to_string(), "snapshots": snapshots});
+    Ok(output.print(&String::from_utf8(table.into_inner()?)?, &json)?)
+}
+
+fn entry_json(name: &Name, size: u64) -> Value {
+    json!({
+        "name": name.to_string(),
+        "revision": name.revision,
+        "sizeBytes": size,
+        "takenAt": time::seconds(name.taken_at),
+        "manual": name.manual,
+    })
+}
+
+/// Stops at the first error, after printing the snapshots that were deleted before it.
+async fn delete(storage: &Storage, names: &[Name], output: Output) -> anyhow::Result<()> {
+    for (count, name) in names.iter().enumerate() {
+        if let Err(error) = storage.delete(name).await {
+            print_deleted(&names[..count], output)?;
+            return Err(error);
+        }
+    }
+    print_deleted(names, output)
+}
+
+fn print_deleted(names: &[Name], output: Output) -> anyhow::Result<()> {
+    let text: String = names.iter().map(|name| format!("deleted {name}\n")).collect();
+    let names: Vec<String> = names.iter().map(Name::to_string).collect();
+    Ok(output.print(&text, &json!({"deleted": names}))?)
+}
+
+/// Prints the metadata even if the verification fails, and then returns that error.
+async fn inspect(input: Box<dyn Read + Send>, output: Output) -> anyhow::Result<()> {
+    let verify = tokio::task::spawn_blocking(move || {
+        let reader = Reader::open(input)?;
+        let header = reader.header().clone();
+        anyhow::Ok((header, reader.verify()))
+    });
+    let (header, verified) = verify.await??;
+    output.print(&inspect_text(&header, &verified)?, &inspect_json(&header, &verified))?;
+    verified.map(drop)
+}
+
+fn inspect_text(header: &Header, verified: &anyhow::Result<u64>) -> anyhow::Result<String> {
+    let mut text = Vec::new();
+    writeln!(text, "cluster:     {}", header.cluster)?;
+    if let Some(id) = &header.cluster_id {
+        writeln!(text, "cluster id:  {id}")?;
+    }
+    writeln!(text, "masters at:  {}", names(header))?;
+    writeln!(text, "taken at:    {}", header.taken_at)?;
+    writeln!(text, "version:     {}", header.version)?;
+    writeln!(text, "revision:    {}", header.revision)?;
+    writeln!(text, "passphrase:  {}", if header.passphrase.is_some() { "needed" } else { "none" })?;
+    writeln!(text, "objects:     {}", header.objects.values().sum::<u64>())?;
+    for (resource, count) in &header.objects {
+        writeln!(text, "  {resource}: {count}")?;
+    }
+    if let Ok(size) = verified {
+        writeln!(text, "whole:       yes, {} of content", bytes(*size))?;
+    }
+    Ok(String::from_utf8(text)?)
+}
+
+fn inspect_json(header: &Header, verified: &anyhow::Result<u64>) -> Value {
+    json!({
+        "caHash": header.cluster,
+        "clusterId": header.cluster_id,
+        "masterNames": header.names,
+        "takenAt": header.taken_at,
+        "version": header.version,
+        "revision": header.revision,
+        "encrypted": header.passphrase.is_some(),
+        "objectCount": header.objects.values().sum::<u64>(),
+        "objects": header.objects,
+        "valid": verified.is_ok(),
+        "contentBytes": verified.as_ref().ok(),
+        "error": verified.as_ref().err().map(|error| format!("{error:#}")),
+    })
 }
 
 /// Formats a size for display.
@@ -194,31 +284,6 @@ fn bytes(size: u64) -> String {
         10_000..10_000_000 => format!("{} kB", size / 1000),
         _ => format!("{} MB", size / 1_000_000),
     }
-}
-
-async fn inspect(input: Box<dyn Read + Send>) -> anyhow::Result<()> {
-    let inspected = tokio::task::spawn_blocking(move || {
-        let reader = Reader::open(input)?;
-        let header = reader.header().clone();
-        anyhow::Ok((header, reader.verify()))
-    });
-    let (header, checked) = inspected.await??;
-    println!("cluster:     {}", header.cluster);
-    if let Some(id) = &header.cluster_id {
-        println!("cluster id:  {id}");
-    }
-    println!("masters at:  {}", names(&header));
-    println!("taken at:    {}", header.taken_at);
-    println!("version:     {}", header.version);
-    println!("revision:    {}", header.revision);
-    println!("passphrase:  {}", if header.passphrase.is_some() { "needed" } else { "none" });
-    println!("objects:     {}", header.objects.values().sum::<u64>());
-    for (resource, count) in &header.objects {
-        println!("  {resource}: {count}");
-    }
-    let size = checked?;
-    println!("whole:       yes, {} of content", bytes(size));
-    Ok(())
 }
 
 /// Formats the names and addresses of the masters.
@@ -231,6 +296,7 @@ async fn restore_into(
     input: Box<dyn Read + Send>,
     data: PathBuf,
     passphrase_file: Option<&Path>,
+    output: Output,
 ) -> anyhow::Result<()> {
     let passphrase = passphrase(passphrase_file)?;
     let target = data.clone();
@@ -239,17 +305,54 @@ async fn restore_into(
     let validate = |settings: &Value| ClusterSettings::read(settings).map(drop);
     let work = move || restore::restore(input, passphrase.as_ref(), &target, validate);
     let (header, old_config) = tokio::task::spawn_blocking(work).await??;
-    let (data, taken_at) = (data.display(), &header.taken_at);
-    println!(
-        "The cluster of {taken_at} is restored. Start it:\n  clusterd server --data-dir {data}\n\
-         Keep the old masters off: they are another cluster now. Move `store` in their data \
-         directories away, and they join this one like new ones.\n\
-         Agents and clients come back by themselves if a name or address that they know leads \
-         here. The old masters had: {}",
+    let mut text = format!(
+        "Restored the snapshot taken at {}. Start the server:\n  clusterd server --data-dir {}\n\
+         Keep the old masters stopped: they belong to another cluster now. To reuse one, move \
+         `store` out of its data directory and join it again.\n\
+         Agents and clients reconnect automatically if a name or address that they know points to \
+         this machine. The old masters were: {}\n",
+        header.taken_at,
+        data.display(),
         names(&header)
     );
-    if let Some(path) = old_config {
-        println!("The old master's configuration file is {}, for reference.", path.display());
+    let old_config = old_config.map(|path| path.display().to_string());
+    if let Some(path) = &old_config {
+        text += &format!("The old master's configuration file is {path}, for reference.\n");
     }
-    Ok(())
+    let json = json!({
+        "dataDir": data.display().to_string(),
+        "takenAt": header.taken_at,
+        "revision": header.revision,
+        "masterNames": header.names,
+        "oldConfigFile": old_config,
+    });
+    Ok(output.print(&text, &json)?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_list_entry_has_exact_sizes_and_rfc_3339_times() {
+        let text = "clusterd-01234567-20270115T080000Z-r7-manual.snapshot";
+        let expected = json!({"name": text, "revision": 7, "sizeBytes": 12_345,
+            "takenAt": "2027-01-15T08:00:00Z", "manual": true});
+        assert_eq!(entry_json(&Name::parse(text).unwrap(), 12_345), expected);
+    }
+
+    #[test]
+    fn inspect_json_reports_metadata_and_the_verification_result() {
+        let header = json!({"cluster": "ab", "takenAt": "2026-01-01T00:00:00Z", "version": "1",
+            "revision": 7, "objects": {"pods": 3, "nodes": 1}});
+        let header: Header = serde_json::from_value(header).unwrap();
+        let expected = json!({"caHash": "ab", "clusterId": null, "masterNames": [],
+            "takenAt": "2026-01-01T00:00:00Z", "version": "1", "revision": 7, "encrypted": false,
+            "objectCount": 4, "objects": {"pods": 3, "nodes": 1}, "valid": true, "contentBytes": 9,
+            "error": null});
+        assert_eq!(inspect_json(&header, &Ok(9)), expected);
+        let corrupt = inspect_json(&header, &Err(anyhow::anyhow!("truncated")));
+        assert!(corrupt["valid"] == false && corrupt["error"] == "truncated", "{corrupt}");
+        assert!(corrupt["contentBytes"].is_null(), "{corrupt}");
+    }
 }

@@ -9,6 +9,7 @@ use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use serde_json::json;
 
+use super::output::Output;
 use crate::api::kind::human_duration;
 use crate::api::pki::pin::pin_of;
 use crate::client::http::Http;
@@ -35,6 +36,8 @@ const GROUPS: &str = "auth-extra-groups";
 pub struct Token {
     #[command(flatten)]
     global: Global,
+    #[command(flatten)]
+    output: Output,
     #[command(subcommand)]
     action: Action,
 }
@@ -86,6 +89,7 @@ impl Create {
 struct TokenClient {
     http: Http,
     pin: String,
+    output: Output,
 }
 
 /// Runs the subcommand and returns the exit code.
@@ -94,8 +98,11 @@ pub async fn run(options: Token) -> anyhow::Result<i32> {
     let authority = CertificateDer::from_pem_slice(&access.authority)
         .map_err(|error| anyhow::anyhow!("the kubeconfig has no valid CA certificate: {error}"))?;
     let agent = concat!("clusterd-token/", env!("CARGO_PKG_VERSION"));
-    let cluster =
-        TokenClient { http: Http::new(&access, agent, Tasks::new())?, pin: pin_of(&authority) };
+    let cluster = TokenClient {
+        http: Http::new(&access, agent, Tasks::new())?,
+        pin: pin_of(&authority),
+        output: options.output,
+    };
     match options.action {
         Action::Create(create) => cluster.create(&create).await,
         Action::List => cluster.list().await,
@@ -115,8 +122,12 @@ impl TokenClient {
             secret["stringData"][GROUPS] = json!(join::GROUP);
         }
         self.write(&secret).await?;
-        println!("{}", token.reveal());
-        Ok(())
+        self.print_token(&token, end)
+    }
+
+    fn print_token(&self, token: &JoinToken, expires_at: Option<Timestamp>) -> anyhow::Result<()> {
+        let json = json!({"token": token.reveal(), "id": token.id, "expiresAt": expires_at.map(time::seconds)});
+        Ok(self.output.print(&format!("{}\n", token.reveal()), &json)?)
     }
 
     async fn write(&self, secret: &Value) -> anyhow::Result<()> {
@@ -131,26 +142,41 @@ impl TokenClient {
         let list = self.http.list(&Target::all(&secrets(), NAMESPACE), &options).await?;
         let mut table = tabwriter::TabWriter::new(Vec::new()).padding(3);
         writeln!(table, "ID\tTTL\tEXPIRES\tUSAGES\tDESCRIPTION")?;
+        let (now, mut tokens) = (Timestamp::now(), Vec::new());
         for item in &list.items {
             let secret: Value = serde_json::from_slice(item)?;
-            writeln!(table, "{}", row(&secret, Timestamp::now()))?;
+            writeln!(table, "{}", row(&secret, now))?;
+            tokens.push(to_json(&secret, now));
         }
-        std::io::stdout().write_all(&table.into_inner()?)?;
-        Ok(())
+        Ok(self
+            .output
+            .print(&String::from_utf8(table.into_inner()?)?, &json!({"tokens": tokens}))?)
     }
 
+    /// Stops at the first error, after printing the tokens that were deleted before it.
     async fn delete(&self, ids: &[String]) -> anyhow::Result<()> {
-        for id in ids {
-            // Also accept a full join token or a bearer token instead of an ID.
-            let known = JoinToken::parse(id).map(|token| token.id);
-            let id = known.unwrap_or_else(|_| id.split('.').next().unwrap_or(id).to_owned());
-            match self.http.delete(&secret_of(&id), &DeleteOptions::default()).await {
-                Err(status) if status.is_not_found() => anyhow::bail!("no token has the id {id:?}"),
-                other => drop(other?),
+        let mut deleted = Vec::new();
+        let result = async {
+            for id in ids {
+                deleted.push(self.delete_one(id).await?);
             }
-            println!("token {id:?} deleted");
+            Ok(())
         }
-        Ok(())
+        .await;
+        let text: String = deleted.iter().map(|id| format!("token {id:?} deleted\n")).collect();
+        self.output.print(&text, &json!({"deleted": deleted}))?;
+        result
+    }
+
+    /// Deletes a token given as an ID, a bearer token or a full join token, and returns its ID.
+    async fn delete_one(&self, text: &str) -> anyhow::Result<String> {
+        let id = JoinToken::parse(text).map(|token| token.id);
+        let id = id.unwrap_or_else(|_| text.split('.').next().unwrap_or(text).to_owned());
+        match self.http.delete(&secret_of(&id), &DeleteOptions::default()).await {
+            Err(status) if status.is_not_found() => anyhow::bail!("no token has the id {id:?}"),
+            Err(status) => Err(status.into()),
+            Ok(_) => Ok(id),
+        }
     }
 
     /// Creates the new token before deleting the old ones, so that there is always a valid one.
@@ -164,8 +190,7 @@ impl TokenClient {
             let target = Target::object(&secrets(), NAMESPACE, meta::name(&secret));
             self.http.delete(&target, &DeleteOptions::default()).await?;
         }
-        println!("{}", token.reveal());
-        Ok(())
+        self.print_token(&token, None)
     }
 }
 
@@ -178,12 +203,34 @@ fn row(secret: &Value, now: Timestamp) -> String {
         None if end.is_empty() => ("<forever>".to_owned(), "<never>".to_owned()),
         None => ("<invalid>".to_owned(), end),
     };
-    let usages = ["authentication", "signing"];
-    let usages =
-        usages.into_iter().filter(|name| text(&format!("usage-bootstrap-{name}")) == "true");
-    let is_master_token = text(GROUPS).split(',').any(|group| group == join::GROUP);
-    let usages = usages.chain(is_master_token.then_some("master")).collect::<Vec<_>>().join(",");
+    let usages = usages(secret).join(",");
     format!("{}\t{ttl}\t{end}\t{usages}\t{}", text("token-id"), text("description"))
+}
+
+fn usages(secret: &Value) -> Vec<&'static str> {
+    let is_allowed = |usage: &&str| {
+        field(secret, &format!("usage-bootstrap-{usage}")).as_deref() == Some("true")
+    };
+    let groups = field(secret, GROUPS).unwrap_or_default();
+    let is_master_token = groups.split(',').any(|group| group == join::GROUP);
+    let usages = ["authentication", "signing"].into_iter().filter(is_allowed);
+    usages.chain(is_master_token.then_some("master")).collect()
+}
+
+/// Returns the same information as [`row`], and likewise omits the token's secret.
+fn to_json(secret: &Value, now: Timestamp) -> Value {
+    let expiration = field(secret, "expiration");
+    let expires_at = expiration.as_deref().and_then(time::parse);
+    // If the expiration cannot be parsed, it is unknown whether the token has expired.
+    let expired = if expiration.is_some() { expires_at.map(|at| at <= now) } else { Some(false) };
+    json!({
+        "id": field(secret, "token-id"),
+        "expiresAt": expires_at.map(time::seconds),
+        "ttlSeconds": expires_at.map(|at| (at.as_second() - now.as_second()).max(0)),
+        "expired": expired,
+        "usages": usages(secret),
+        "description": field(secret, "description"),
+    })
 }
 
 #[cfg(test)]
@@ -193,7 +240,7 @@ mod tests {
     use base64::engine::general_purpose::STANDARD;
 
     #[test]
-    fn a_row_shows_the_ttl_but_not_the_secret() {
+    fn both_formats_show_the_ttl_but_not_the_secret() {
         let encode = |text: &str| STANDARD.encode(text);
         let secret = json!({"data": {"token-id": encode("abcdef"),
             "token-secret": encode("0123456789abcdef"), "description": encode("rack 4"),
@@ -205,6 +252,13 @@ mod tests {
             "abcdef\t120m\t2026-01-01T02:00:00Z\tauthentication\track 4"
         );
         assert!(at("2026-01-01T03:00:00Z").contains("<expired>"));
+
+        let json_at = |text: &str| to_json(&secret, text.parse().unwrap());
+        let expected = json!({"id": "abcdef", "expiresAt": "2026-01-01T02:00:00Z", "ttlSeconds": 7200,
+            "expired": false, "usages": ["authentication"], "description": "rack 4"});
+        assert_eq!(json_at("2026-01-01T00:00:00Z"), expected);
+        let expired = json_at("2026-01-01T03:00:00Z");
+        assert!(expired["expired"] == true && expired["ttlSeconds"] == 0, "{expired}");
     }
 
     #[test]
@@ -218,5 +272,14 @@ mod tests {
         assert_eq!(create(None, true).lifetime().unwrap(), Some(MASTER_TTL));
         assert!(create(Some(0), true).lifetime().is_err());
         assert!(create(Some(25), true).lifetime().is_err());
+    }
+
+    #[test]
+    fn json_distinguishes_no_expiration_from_an_invalid_one() {
+        let forever = to_json(&json!({"data": {}}), Timestamp::UNIX_EPOCH);
+        assert!(forever["expiresAt"].is_null() && forever["expired"] == false, "{forever}");
+        let secret = json!({"data": {"expiration": STANDARD.encode("soon")}});
+        let invalid = to_json(&secret, Timestamp::UNIX_EPOCH);
+        assert!(invalid["expiresAt"].is_null() && invalid["expired"].is_null(), "{invalid}");
     }
 }
