@@ -24,7 +24,7 @@ use tokio_util::io::{StreamReader, SyncIoBridge};
 
 use super::chunks::{self, Chunk};
 use super::http_client::HttpClient;
-use super::storage::Producer;
+use super::storage::{Input, Producer};
 use crate::api::query::Query;
 
 /// Size of an upload part. This is S3's minimum; an upload has at most 10,000 parts.
@@ -194,10 +194,12 @@ impl Bucket {
     }
 
     /// Opens an object. Reading from the result blocks.
-    pub async fn open(&self, name: &str) -> anyhow::Result<Box<dyn Read + Send>> {
+    pub async fn open(&self, name: &str) -> anyhow::Result<Input> {
         let (credentials, key) = (self.credentials()?, self.key(name));
         let action = self.bucket.get_object(Some(&credentials), &key);
-        Ok(Box::new(reader(self.send_action(Method::GET, action, "").await?)))
+        let response = self.send_action(Method::GET, action, "").await?;
+        let size = http_body::Body::size_hint(response.body()).exact();
+        Ok(Input { reader: Box::new(reader(response)), size })
     }
 
     /// Uploads the output of `produce`.

@@ -101,6 +101,13 @@ impl fmt::Display for Name {
 /// A function that writes a snapshot to the given writer.
 pub type Producer = Box<dyn FnOnce(&mut dyn Write) -> anyhow::Result<()> + Send>;
 
+/// An opened snapshot.
+pub struct Input {
+    pub reader: Box<dyn Read + Send>,
+    /// The size in bytes, if it is known.
+    pub size: Option<u64>,
+}
+
 /// A directory or a bucket.
 #[derive(Clone)]
 pub enum Storage {
@@ -143,7 +150,7 @@ impl Storage {
     }
 
     /// Opens a snapshot. Reading from the result blocks.
-    pub async fn open(&self, name: &Name) -> anyhow::Result<Box<dyn Read + Send>> {
+    pub async fn open(&self, name: &Name) -> anyhow::Result<Input> {
         match self {
             Self::Directory(dir) => open_file(&dir.join(name.to_string())),
             Self::Bucket(bucket) => bucket.open(&name.to_string()).await,
@@ -241,9 +248,11 @@ impl Write for FreeSpaceGuard {
 }
 
 /// Opens a snapshot file at any path.
-pub fn open_file(path: &Path) -> anyhow::Result<Box<dyn Read + Send>> {
+pub fn open_file(path: &Path) -> anyhow::Result<Input> {
     let file = std::fs::File::open(path).with_context(|| format!("cannot read {path:?}"))?;
-    Ok(Box::new(std::io::BufReader::new(file)))
+    let metadata = file.metadata().ok().filter(std::fs::Metadata::is_file);
+    let size = metadata.map(|metadata| metadata.len());
+    Ok(Input { reader: Box::new(std::io::BufReader::new(file)), size })
 }
 
 /// Returns the snapshot directory in `data` if it contains snapshots or cannot be read.
@@ -325,7 +334,7 @@ mod tests {
         let left = storage.list().await.unwrap();
         assert_eq!(left, [(name("aaaaaaaa", 2), 5), (name("bbbbbbbb", 0), 1)]);
         let mut text = String::new();
-        storage.open(&left[0].0).await.unwrap().read_to_string(&mut text).unwrap();
+        storage.open(&left[0].0).await.unwrap().reader.read_to_string(&mut text).unwrap();
         assert_eq!(text, "12345");
     }
 

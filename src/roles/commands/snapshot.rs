@@ -3,7 +3,7 @@
 //! The command encrypts a snapshot itself, so the passphrase never leaves this machine. TLS protects the
 //! download from the master.
 
-use std::io::{Read, Write};
+use std::io::Write;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, ensure};
@@ -16,7 +16,7 @@ use super::output::Output;
 use crate::api::kind::human_duration;
 use crate::backup::format::{Header, Reader, Writer, passphrase};
 use crate::backup::s3::reader;
-use crate::backup::storage::{Name, Storage, open_file};
+use crate::backup::storage::{Input, Name, Storage, open_file};
 use crate::backup::{self, restore};
 use crate::client::http::{Http, failure};
 use crate::config::LocalPaths;
@@ -25,6 +25,7 @@ use crate::object::Value;
 use crate::object::time;
 use crate::roles::settings::ClusterSettings;
 use crate::stdx::limits::REQUEST_BODY_BYTES_MAX;
+use crate::stdx::progress;
 use crate::stdx::tasks::Tasks;
 use serde_json::json;
 
@@ -132,7 +133,7 @@ fn parse_name(text: &str) -> anyhow::Result<Name> {
 }
 
 /// Opens the snapshot named `text` in the storage, or the file at that path if there is one.
-async fn open(storage: &Storage, text: &str) -> anyhow::Result<Box<dyn Read + Send>> {
+async fn open(storage: &Storage, text: &str) -> anyhow::Result<Input> {
     match Name::parse(text) {
         Some(name) if !Path::new(text).exists() => storage.open(&name).await,
         _ => open_file(Path::new(text)),
@@ -157,7 +158,9 @@ async fn save(
         let body = body.map_err(|error| anyhow::anyhow!("failed to read the response: {error}"))?;
         return Err(failure(code.as_u16(), &body.to_bytes()).into());
     }
-    let input = reader(response);
+    // The download is streamed to the storage, so this bar also tracks an upload to S3.
+    let bar = progress::bytes("Saving snapshot", None);
+    let input = bar.wrap_read(reader(response));
     let mut reader = tokio::task::spawn_blocking(move || Reader::open(input)).await??;
     let header = reader.header().clone();
     let name = Name { manual: true, ..Name::of(&header)? };
@@ -176,6 +179,7 @@ async fn save(
         writer.end().map(drop)
     };
     storage.save(&name, Box::new(copy)).await?;
+    bar.finish_and_clear();
     output.print(&format!("{name}\n"), &json)?;
     if !output.is_json() {
         eprintln!("saved in {storage}");
@@ -228,13 +232,16 @@ fn print_deleted(names: &[Name], output: Output) -> anyhow::Result<()> {
 }
 
 /// Prints the metadata even if the verification fails, and then returns that error.
-async fn inspect(input: Box<dyn Read + Send>, output: Output) -> anyhow::Result<()> {
+async fn inspect(input: Input, output: Output) -> anyhow::Result<()> {
+    let bar = progress::bytes("Verifying snapshot", input.size);
+    let input = bar.wrap_read(input.reader);
     let verify = tokio::task::spawn_blocking(move || {
         let reader = Reader::open(input)?;
         let header = reader.header().clone();
         anyhow::Ok((header, reader.verify()))
     });
     let (header, verified) = verify.await??;
+    bar.finish_and_clear();
     output.print(&inspect_text(&header, &verified)?, &inspect_json(&header, &verified))?;
     verified.map(drop)
 }
@@ -293,7 +300,7 @@ fn names(header: &Header) -> String {
 }
 
 async fn restore_into(
-    input: Box<dyn Read + Send>,
+    input: Input,
     data: PathBuf,
     passphrase_file: Option<&Path>,
     output: Output,
@@ -303,8 +310,11 @@ async fn restore_into(
     crate::stdx::format::check(&data)?;
     ensure!(!host::is_running(&data)?, "clusterd is running on {}: stop it first", data.display());
     let validate = |settings: &Value| ClusterSettings::read(settings).map(drop);
+    let bar = progress::bytes("Restoring snapshot", input.size);
+    let input = Box::new(bar.wrap_read(input.reader));
     let work = move || restore::restore(input, passphrase.as_ref(), &target, validate);
     let (header, old_config) = tokio::task::spawn_blocking(work).await??;
+    bar.finish_and_clear();
     let mut text = format!(
         "Restored the snapshot taken at {}. Start the server:\n  clusterd server --data-dir {}\n\
          Keep the old masters stopped: they belong to another cluster now. To reuse one, move \
