@@ -264,8 +264,8 @@ impl<R: Read> Reader<R> {
         if length == 0 {
             let mut checksum = [0; CHECKSUM_BYTES];
             self.input.read_exact(&mut checksum).context(TRUNCATED)?;
-            let right = std::mem::take(&mut self.checksum).finalize()[..] == checksum;
-            ensure!(right, "the snapshot is corrupt: its checksum does not match");
+            let correct = std::mem::take(&mut self.checksum).finalize()[..] == checksum;
+            ensure!(correct, "the snapshot is corrupt: its checksum does not match");
             let more = self.input.read(&mut [0])?;
             ensure!(more == 0, "the snapshot has trailing data");
             return Ok(None);
@@ -409,8 +409,8 @@ mod tests {
         assert_eq!(read(&bytes, Some("open sesame")).unwrap(), parts());
         let missing = read(&bytes, None).unwrap_err().to_string();
         assert!(missing.contains("--passphrase-file"), "{missing}");
-        let wrong = read(&bytes, Some("open barley")).unwrap_err().to_string();
-        assert!(wrong.contains("passphrase"), "{wrong}");
+        let invalid = read(&bytes, Some("open barley")).unwrap_err().to_string();
+        assert!(invalid.contains("passphrase"), "{invalid}");
         Reader::open(&bytes[..]).unwrap().verify().unwrap();
         // After tampering with the header, the checksum can be fixed up but decryption still fails.
         let at = bytes.windows(12).position(|text| text == b"\"revision\":7").unwrap();

@@ -307,12 +307,12 @@ mod tests {
     #[test]
     fn bucket_urls_are_parsed_and_invalid_ones_rejected() {
         let parse = Bucket::parse;
-        let ours = parse("s3://keep/a/b/?endpoint=http://127.0.0.1:9000&region=here").unwrap();
-        assert_eq!(ours.to_string(), "s3://keep/a/b");
-        assert_eq!(ours.bucket.base_url().as_str(), "http://127.0.0.1:9000/keep/");
-        assert_eq!((ours.bucket.region(), &*ours.key("x")), ("here", "a/b/x"));
-        for wrong in ["s3:/keep", "s3://", "s3://keep?secret=1", "s3://keep?endpoint=ftp://x"] {
-            assert!(parse(wrong).is_err(), "{wrong}");
+        let bucket = parse("s3://keep/a/b/?endpoint=http://127.0.0.1:9000&region=here").unwrap();
+        assert_eq!(bucket.to_string(), "s3://keep/a/b");
+        assert_eq!(bucket.bucket.base_url().as_str(), "http://127.0.0.1:9000/keep/");
+        assert_eq!((bucket.bucket.region(), &*bucket.key("x")), ("here", "a/b/x"));
+        for invalid in ["s3:/keep", "s3://", "s3://keep?secret=1", "s3://keep?endpoint=ftp://x"] {
+            assert!(parse(invalid).is_err(), "{invalid}");
         }
     }
 

@@ -193,9 +193,9 @@ mod tests {
         assert_eq!(time_until_due(Some(at("2026-01-01T02:00:00Z")), &schedule, now), hours(0));
         let never = Schedule::parse("0 0 30 2 *").unwrap();
         assert_eq!(time_until_due(Some(now), &never, now), None);
-        let (before, wrong) = (at("2026-01-01T14:00:00Z"), at("2027-01-01T00:00:00Z"));
-        assert_eq!(newest([before, wrong], now), Some(before));
-        assert_eq!(newest([wrong], now), None);
+        let (before, invalid) = (at("2026-01-01T14:00:00Z"), at("2027-01-01T00:00:00Z"));
+        assert_eq!(newest([before, invalid], now), Some(before));
+        assert_eq!(newest([invalid], now), None);
     }
 
     #[test]

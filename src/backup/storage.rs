@@ -177,7 +177,7 @@ impl Storage {
             |name: &Name| taken.is_none_or(|taken| taken.cluster == name.cluster && !name.manual);
         let names: Vec<Name> = names.filter(is_candidate).collect();
         let mut deleted = Vec::new();
-        for group in names.chunk_by(|left, right| left.cluster == right.cluster) {
+        for group in names.chunk_by(|left, correct| left.cluster == correct.cluster) {
             let old = &group[..group.len().saturating_sub(keep)];
             // At equal revisions the order depends on the clock, so the new snapshot may sort as old.
             for name in old.iter().filter(|name| taken != Some(*name)) {
@@ -357,11 +357,11 @@ mod tests {
         let storage = Storage::Directory(dir.path().to_owned());
         let year = 365 * 86_400;
         let with = |revision: u64, second: i64| Name { revision, ..name("aaaaaaaa", second) };
-        let (ahead, right, back) = (with(10, year), with(20, 0), with(5, 60));
-        for name in [&ahead, &right] {
+        let (ahead, correct, back) = (with(10, year), with(20, 0), with(5, 60));
+        for name in [&ahead, &correct] {
             storage.save(name, Box::new(|_| Ok(()))).await.unwrap();
         }
-        assert_eq!(storage.prune(1, Some(&right)).await.unwrap(), [ahead]);
+        assert_eq!(storage.prune(1, Some(&correct)).await.unwrap(), [ahead]);
         // The snapshot just taken is retained even if it sorts as the oldest.
         storage.save(&back, Box::new(|_| Ok(()))).await.unwrap();
         assert_eq!(storage.prune(1, Some(&back)).await.unwrap(), []);

@@ -32,7 +32,8 @@ pub struct Report {
     /// The master's node name.
     pub name: String,
     /// The ID of the last rotation request that it has executed.
-    pub order: String,
+    #[serde(rename = "order")]
+    pub request_id: String,
     /// The ID of the key that encrypts new rows.
     pub key: String,
     /// When that key was created (RFC 3339).
@@ -61,16 +62,16 @@ pub fn spawn_key_rotator(store: &Store, member: &str, name: &str, tasks: &Tasks)
                 let now = state.wait_for(Option::is_some).await?.clone();
                 let previous =
                     serde_json::from_str::<Report>(&read_value(&store, &report_key)).ok();
-                let order = read_value(&store, REQUEST_KEY);
+                let request_id = read_value(&store, REQUEST_KEY);
                 // A master that has never reported has a key that is newer than any request.
-                if previous.as_ref().is_some_and(|previous| previous.order != order) {
+                if previous.as_ref().is_some_and(|previous| previous.request_id != request_id) {
                     tracing::info!("rotating the encryption key");
                     store.rotate_key().await?;
                     let now = state.borrow_and_update().clone();
-                    report(&store, &report_key, &name, order, &now).await?;
+                    report(&store, &report_key, &name, request_id, &now).await?;
                     continue;
                 }
-                report(&store, &report_key, &name, order, &now).await?;
+                report(&store, &report_key, &name, request_id, &now).await?;
                 tokio::select! {
                     changed = state.changed() => changed?,
                     event = requests.next() => {
@@ -87,13 +88,13 @@ async fn report(
     store: &Store,
     report_key: &str,
     name: &str,
-    order: String,
+    request_id: String,
     now: &Option<Encryption>,
 ) -> anyhow::Result<()> {
     let Some(now) = now else { return Ok(()) };
     let report = Report {
         name: name.to_owned(),
-        order,
+        request_id,
         key: now.key.clone(),
         since: time::seconds(now.since),
         settled: now.is_settled(),
@@ -115,8 +116,8 @@ impl Endpoint for EncryptionEndpoint {
         match request.method {
             Method::GET => {}
             Method::POST => {
-                let order = Txn::new(Keyspace::Internal).then(Op::put(REQUEST_KEY, ids::uid()));
-                store.txn(order).await.map_err(failure)?;
+                let txn = Txn::new(Keyspace::Internal).then(Op::put(REQUEST_KEY, ids::uid()));
+                store.txn(txn).await.map_err(failure)?;
             }
             _ => return Err(request.unknown_method()),
         }
@@ -179,13 +180,13 @@ mod tests {
         };
         assert!(reported(" settled").await.contains(&first));
         EncryptionEndpoint(store.clone()).answer(request(Method::POST)).await.unwrap();
-        let order = read_value(&store, REQUEST_KEY);
+        let request_id = read_value(&store, REQUEST_KEY);
         store.encryption().wait_for(|now| now.as_ref().unwrap().key != first).await.unwrap();
         let second = key(&store);
         let settled = reported(&second).await;
         assert!(!settled.contains(&first));
         reported(" settled").await;
-        assert_eq!((key(&store), read_value(&store, REQUEST_KEY)), (second, order));
+        assert_eq!((key(&store), read_value(&store, REQUEST_KEY)), (second, request_id));
         assert!(EncryptionEndpoint(store.clone()).answer(request(Method::DELETE)).await.is_err());
         tasks.shutdown().await;
     }

@@ -82,7 +82,7 @@ impl ClusterSettings {
     }
 }
 
-/// Takes over the cluster's settings; a flag that says something else is refused.
+/// Applies the cluster's settings to `options`. Fails if a flag has a different, non-default value.
 pub fn adopt(options: &mut Server, cluster: &ClusterSettings) -> anyhow::Result<()> {
     let (own, defaults) = (ClusterSettings::of(options).to_data(), Server::defaults()?);
     let (theirs, defaults) = (cluster.to_data(), ClusterSettings::of(&defaults).to_data());

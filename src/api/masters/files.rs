@@ -5,7 +5,7 @@
 //! | `member-id` | this master's member ID, generated once |
 //! | `next-member-id` | the ID that it requests when it rejoins after losing its store |
 //! | `cluster-id` | the cluster ID |
-//! | `former_clusters-cluster-ids` | clusters superseded by a recovery or restore; their masters are rejected |
+//! | `former-cluster-ids` | clusters superseded by a recovery or restore; their masters are rejected |
 //! | `joining.json` | the join response, until the store has been created |
 //! | `cluster.json` | the settings of a joined or restored cluster; they override flag defaults |
 //! | `members.json` | the last known addresses of the masters |

@@ -135,7 +135,11 @@ mod tests {
         let discovered = urls(&["https://127.0.0.1:1", "https://127.0.0.1:2"]);
         sender.send_replace(discovered.clone());
         let named = tunnels.wait_for(|now| *now != join).await.unwrap().clone();
-        assert_eq!(named, [&discovered[..], &join[2..]].concat(), "localhost:2 is one of them");
+        assert_eq!(
+            named,
+            [&discovered[..], &join[2..]].concat(),
+            "localhost:2 resolves to a known master"
+        );
         let mut probing: Vec<String> =
             http.servers().all().iter().map(|server| server.url.clone()).collect();
         assert_eq!(probing.remove(0), join[0], "the server in use stays first");

@@ -136,7 +136,6 @@ impl EndpointState {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use crate::api::pki::tests::temporary;
     use crate::membership::endpoints::tests::{masters, record};
     use crate::stdx::tasks::Tasks;

@@ -14,7 +14,7 @@ use crate::client::node::Connection;
 use crate::membership::addresses;
 use crate::store::Store;
 
-/// Why an inbound handshake did not result in a connection.
+/// The error of an inbound handshake.
 #[derive(Debug, thiserror::Error)]
 enum HandshakeError {
     #[error(transparent)]

@@ -301,7 +301,7 @@ impl Peers {
                 loop {
                     failures += 1;
                     let found =
-                        async { connected_peers.wait_for(|connected_peers| !connected_peers.is_empty()).await.map(drop) };
+                        async { connected_peers.wait_for(|ids| !ids.is_empty()).await.map(drop) };
                     if tokio::time::timeout(RETRY.delay(failures), found).await.is_ok() {
                         return std::future::pending().await;
                     }

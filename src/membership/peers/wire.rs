@@ -145,7 +145,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn frames_arrive_in_order_and_missing_heartbeats_time_out() {
-        let (near, far) = tokio::io::duplex(1024);
+        let (local, remote) = tokio::io::duplex(1024);
         let frames: Vec<Vec<u8>> =
             [1, 3, 200_000, 7].into_iter().map(|size| vec![size as u8; size]).collect();
         let (sender, mut queue) = tokio::sync::mpsc::channel(10);
@@ -154,12 +154,12 @@ mod tests {
         }
         let on_dequeue = AtomicUsize::new(0);
         // Heartbeats keep an idle connection open.
-        let quiet = async {
+        let idle = async {
             tokio::time::sleep(10 * IDLE_TIMEOUT).await;
             drop(sender);
         };
         let mut received = Vec::new();
-        let receiving = receive_frames(far, |frame| {
+        let receiving = receive_frames(remote, |frame| {
             received.push(frame.to_vec());
             Ok(())
         });
@@ -167,23 +167,23 @@ mod tests {
             on_dequeue.fetch_add(bytes, Ordering::Relaxed);
         };
         let (sent, receive_result, ()) =
-            tokio::join!(send_frames(near, &mut queue, count), receiving, quiet);
+            tokio::join!(send_frames(local, &mut queue, count), receiving, idle);
         sent.unwrap();
         assert!(receive_result.is_err(), "the sender has closed the connection");
         assert!(received == frames);
         assert_eq!(on_dequeue.into_inner(), 200_011);
 
-        let (near, _far) = tokio::io::duplex(1024);
+        let (local, _far) = tokio::io::duplex(1024);
         let (_sender, mut queue) = tokio::sync::mpsc::channel(1);
-        let silent = send_frames(near, &mut queue, |_| {}).await;
-        assert_eq!(silent.unwrap_err().kind(), std::io::ErrorKind::TimedOut);
+        let result = send_frames(local, &mut queue, |_| {}).await;
+        assert_eq!(result.unwrap_err().kind(), std::io::ErrorKind::TimedOut);
     }
 
     #[tokio::test]
     async fn an_oversized_frame_is_rejected_before_it_is_read() {
-        let (mut near, mut far) = tokio::io::duplex(1024);
-        near.write_u32(u32::MAX).await.unwrap();
-        let rejected = read(&mut far, &AtomicBool::new(false)).await.unwrap_err();
+        let (mut local, mut remote) = tokio::io::duplex(1024);
+        local.write_u32(u32::MAX).await.unwrap();
+        let rejected = read(&mut remote, &AtomicBool::new(false)).await.unwrap_err();
         assert_eq!(rejected.kind(), std::io::ErrorKind::InvalidData);
     }
 }

@@ -79,11 +79,11 @@ pub fn start(
                         group
                     });
                 }
-                let gone: Vec<Tasks> = active
+                let removed: Vec<Tasks> = active
                     .extract_if(|url, _| !wanted.contains(url))
                     .map(|(_, group)| group)
                     .collect();
-                for group in gone {
+                for group in removed {
                     group.shutdown().await;
                 }
                 tokio::select! {
@@ -213,8 +213,8 @@ impl Service {
 
     /// Proxies a CONNECT stream to a TCP address that this node can reach.
     async fn dial(&self, mut request: Request<Incoming>, to: SocketAddr) -> Response<NodeBody> {
-        let far = match tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(to)).await {
-            Ok(Ok(far)) => far,
+        let remote = match tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(to)).await {
+            Ok(Ok(remote)) => remote,
             Ok(Err(error)) => {
                 return text_response(StatusCode::BAD_GATEWAY, format!("dial tcp {to}: {error}"));
             }
@@ -225,11 +225,11 @@ impl Service {
                 );
             }
         };
-        let _ = far.set_nodelay(true);
+        let _ = remote.set_nodelay(true);
         let upgrade = hyper::upgrade::on(&mut request);
         self.tasks.spawn_once("tunnelled connection", async move {
-            if let Ok(near) = upgrade.await {
-                splice(TokioIo::new(near), far).await;
+            if let Ok(local) = upgrade.await {
+                splice(TokioIo::new(local), remote).await;
             }
         });
         Response::new(full_body(""))
@@ -303,15 +303,15 @@ mod tests {
     /// Returns a master's registry with one node connected through a tunnel.
     async fn tunnelled(tasks: &Tasks) -> Arc<NodeRegistry> {
         let nodes = Arc::new(NodeRegistry::default());
-        let (near, far) = tokio::io::duplex(64 * 1024);
+        let (local, remote) = tokio::io::duplex(64 * 1024);
         let streams = Arc::new(EchoNode(tasks.clone()));
         let service = Service { node: "a".into(), streams, tasks: tasks.clone() };
-        tasks.spawn_once("agent", async move { serve(service, far).await.unwrap_or_default() });
+        tasks.spawn_once("agent", async move { serve(service, remote).await.unwrap_or_default() });
         let tunnels = Tunnels::new(nodes.clone(), tasks.clone());
         let groups = vec!["system:nodes".to_owned()];
         let user = User { name: "system:node:a".to_owned(), groups, ..User::default() };
         let from = "192.0.2.1:1".parse().unwrap();
-        tasks.spawn_once("master", async move { tunnels.serve(user, Box::new(near), from).await });
+        tasks.spawn_once("master", async move { tunnels.serve(user, Box::new(local), from).await });
         while !nodes.has("a") {
             tokio::task::yield_now().await;
         }
@@ -335,14 +335,14 @@ mod tests {
 
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let at = listener.local_addr().unwrap();
-        let mut near = nodes.connect("a", at).await.unwrap();
-        let (mut far, _) = listener.accept().await.unwrap();
-        near.write_all(b"ping").await.unwrap();
-        near.shutdown().await.unwrap();
+        let mut local = nodes.connect("a", at).await.unwrap();
+        let (mut remote, _) = listener.accept().await.unwrap();
+        local.write_all(b"ping").await.unwrap();
+        local.shutdown().await.unwrap();
         let mut received = String::new();
-        far.read_to_string(&mut received).await.unwrap();
+        remote.read_to_string(&mut received).await.unwrap();
         assert_eq!(received, "ping");
-        drop((far, listener));
+        drop((remote, listener));
         let rejected = nodes.connect("a", at).await.err().unwrap().to_string();
         assert!(rejected.contains("dial tcp") && rejected.contains("refused"), "{rejected}");
         tasks.shutdown().await;

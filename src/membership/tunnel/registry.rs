@@ -36,8 +36,8 @@ impl NodeRegistry {
         Self { grace_deadline: Some(Instant::now() + STARTUP_GRACE), ..Self::default() }
     }
 
-    /// Registers a connection to `node` and returns the ID for [`NodeRegistry::unregister`]. The newest connection is
-    /// used, because an older one may be dead without having timed out yet.
+    /// Registers a connection to `node` and returns the ID for [`Self::unregister`]. The newest
+    /// connection is used, because an older one may be dead without having timed out yet.
     pub fn register(&self, node: &str, streams: SharedNodeStreams) -> u64 {
         let id = self.next_id.fetch_add(1, Ordering::Relaxed);
         self.connections_by_node.write().entry(node.to_owned()).or_default().push((id, streams));

@@ -50,7 +50,7 @@ fn table(response: &Value) -> anyhow::Result<String> {
     let mut table = tabwriter::TabWriter::new(Vec::new()).padding(3);
     writeln!(table, "MASTER\tKEY\tSINCE\tSTATE")?;
     for report in masters {
-        let state = match (response["order"] == *report.order, report.settled) {
+        let state = match (response["order"] == *report.request_id, report.settled) {
             (false, _) => "has to rotate",
             (true, false) => "writes older rows anew",
             (true, true) => "all data under this key",
@@ -63,7 +63,7 @@ fn table(response: &Value) -> anyhow::Result<String> {
 fn to_json(response: &Value) -> anyhow::Result<Value> {
     let reports: Vec<Report> = serde_json::from_value(response["masters"].clone())?;
     let master = |report: Report| {
-        let state = match (response["order"] == *report.order, report.settled) {
+        let state = match (response["order"] == *report.request_id, report.settled) {
             (false, _) => "rotationPending",
             (true, false) => "reencrypting",
             (true, true) => "complete",
@@ -80,12 +80,12 @@ mod tests {
     #[test]
     fn both_formats_show_the_rotation_state() {
         let since = "2026-01-01T00:00:00Z";
-        for (order, settled, cell, state) in [
+        for (request_id, settled, cell, state) in [
             ("old", true, "has to rotate", "rotationPending"),
             ("new", false, "writes older rows anew", "reencrypting"),
             ("new", true, "all data under this key", "complete"),
         ] {
-            let report = json!({"name": "m", "order": order, "key": "k", "since": since, "settled": settled});
+            let report = json!({"name": "m", "order": request_id, "key": "k", "since": since, "settled": settled});
             let response = json!({"order": "new", "masters": [report]});
             assert!(table(&response).unwrap().trim_end().ends_with(cell));
             let master = json!({"name": "m", "keyId": "k", "keyCreatedAt": since, "state": state});

@@ -83,8 +83,8 @@ async fn remove(host: &HostOptions, preserved: &[PathBuf]) {
     }
 }
 
-/// Removes the data directory, and `dir` itself if it is a symlink, except the directories in `preserved`. The
-/// content of mounts below it is not touched, because it may be the user's.
+/// Removes the data directory, and `dir` itself if it is a symlink, except the directories in
+/// `preserved`. The content of mounts below it is not touched, because it may be the user's.
 fn remove_data(dir: &Path, preserved: &[PathBuf]) -> std::io::Result<()> {
     if !preserved.is_empty() {
         return entries_except(dir, preserved)?.iter().try_for_each(|path| remove_entry(path));
@@ -191,7 +191,11 @@ mod tests {
         assert!(data_line(&data).unwrap().ends_with("except its snapshots"));
         remove_data(&data, &preserved(&data, false, true)).unwrap();
         assert!(snapshot.exists());
-        assert_eq!(std::fs::read_dir(&data).unwrap().count(), 1, "more than snapshots is left");
+        assert_eq!(
+            std::fs::read_dir(&data).unwrap().count(),
+            1,
+            "only the snapshots should remain"
+        );
         assert_eq!(data_line(&data), None);
         check_is_data_dir(&data).unwrap();
         remove_data(&data, &preserved(&data, true, false)).unwrap();

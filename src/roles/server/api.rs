@@ -107,9 +107,9 @@ pub(super) fn served_kinds(api: &Arc<Api>) -> Kinds {
     let api = api.clone();
     Arc::new(move || {
         let stored = crate::api::custom::kinds_for_controllers(&api);
-        let mut seen = std::collections::HashSet::new();
+        let mut visited = std::collections::HashSet::new();
         let mut kinds = Vec::new();
-        for kind in stored.iter().filter(|kind| seen.insert(kind.storage.clone())) {
+        for kind in stored.iter().filter(|kind| visited.insert(kind.storage.clone())) {
             let can = |verb: &str| kind.verbs.iter().any(|one| one == verb);
             kinds.push(ServedKind {
                 gvr: kind.gvr(),

@@ -59,13 +59,13 @@ pub async fn start(
         let ip: IpAddr = options.advertise_address.unwrap_or_else(|| options.node_ip());
         advertised.address.set_ip(ip);
     }
-    let about = Options {
+    let endpoint_options = Options {
         name: options.node_name()?,
         url: advertised.to_string(),
         dir: options.data_dir.join("store"),
     };
     tracing::info!(url = %advertised, "serving the etcd API");
-    etcd::serve(store.clone(), about, Listener { socket, tls }, tasks).await
+    etcd::serve(store.clone(), endpoint_options, Listener { socket, tls }, tasks).await
 }
 
 fn client_verifier(pki: &pki::Pki, clock: &SharedClock) -> anyhow::Result<Judge> {

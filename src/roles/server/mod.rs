@@ -39,7 +39,7 @@ use crate::roles::process::{Signals, notify_systemd};
 use crate::roles::settings;
 use crate::stdx::clock::SharedClock;
 use crate::stdx::tasks::Tasks;
-use crate::store::{self, Store};
+use crate::store::Store;
 use crate::{backup, runtime};
 
 /// The task groups, in shutdown order.

@@ -131,16 +131,16 @@ mod tests {
 
     #[tokio::test]
     async fn losing_the_store_during_a_join_requires_a_new_token() {
-        let ((_far, _, keys), dir) = (temporary(), tempfile::tempdir().unwrap());
+        let ((_keys_dir, _, keys), dir) = (temporary(), tempfile::tempdir().unwrap());
         let (data, default) = (dir.path(), Server::defaults().unwrap());
-        let admission = JoinResponse {
+        let response = JoinResponse {
             cluster_id: "theirs".to_owned(),
             keys: keys.shared().unwrap(),
             settings: settings::ClusterSettings::of(&default).to_data(),
             members: std::collections::BTreeMap::new(),
         };
-        let admission = serde_json::to_string(&admission).unwrap();
-        std::fs::write(data.join("joining.json"), admission).unwrap();
+        let response = serde_json::to_string(&response).unwrap();
+        std::fs::write(data.join("joining.json"), response).unwrap();
         let options = Server {
             data_dir: data.to_owned(),
             join: Some("https://192.0.2.1:6443".to_owned()),
