@@ -5,9 +5,9 @@
 //! is where they converge, and that needs a server that behaves. It keeps meta rules as upstream has
 //! them and knows few kinds (`rules.rs`); it neither authorizes, validates nor collects garbage.
 
-pub mod cable;
-mod moment;
+pub mod flaky;
 mod rules;
+mod snapshot;
 #[cfg(test)]
 mod tests;
 
@@ -597,3 +597,7 @@ fn propagation_finalizer(propagation: Propagation) -> Option<&'static str> {
         Propagation::Orphan => Some("orphan"),
     }
 }
+
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use flaky as cable;

@@ -7,10 +7,10 @@
 mod connections;
 pub mod fake;
 pub mod http;
-pub mod kept;
 pub mod kubeconfig;
 pub mod node;
 pub mod servers;
+pub mod watch_cache;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -226,3 +226,7 @@ pub struct User {
     /// More, as in `authentication.kubernetes.io/credential-id`.
     pub extra: BTreeMap<String, Vec<String>>,
 }
+
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use watch_cache as kept;

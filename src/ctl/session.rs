@@ -11,10 +11,10 @@ use http::{Request, header};
 use http_body_util::Full;
 use tokio::sync::OnceCell;
 
-use super::kinds::{self, Kind};
 use crate::client::http::{Http, list_path};
 use crate::client::kubeconfig::Access;
 use crate::client::{Client, ListOptions, Target, kubeconfig};
+use crate::ctl::resource::discovery::{self, Kind};
 use crate::object::status::{Result, Status};
 use crate::object::{Value, meta};
 use crate::stdx::tasks::Tasks;
@@ -118,14 +118,14 @@ impl Session {
 
     /// Everything the server serves.
     pub async fn kinds(&self) -> Result<&[Kind]> {
-        let all = self.kinds.get_or_try_init(|| kinds::discover(self)).await?;
+        let all = self.kinds.get_or_try_init(|| discovery::discover(self)).await?;
         Ok(all)
     }
 
     /// Runs discovery, unless it has run, and adds the `declared` kinds that are not served.
     pub(super) async fn discover_with(&self, mut declared: Vec<Kind>) -> Result<()> {
         let discover = || async move {
-            let mut all = kinds::discover(self).await?;
+            let mut all = discovery::discover(self).await?;
             declared.retain(|new| all.iter().all(|served| served.gvr != new.gvr));
             all.append(&mut declared);
             Ok(all)
@@ -136,7 +136,7 @@ impl Session {
     /// The kind that a word on the command line means.
     pub async fn kind(&self, word: &str) -> anyhow::Result<&Kind> {
         let all = self.kinds().await?;
-        kinds::find(all, word).ok_or_else(|| kinds::unknown(word))
+        discovery::find(all, word).ok_or_else(|| discovery::unknown(word))
     }
 
     /// The kind of an object from a file.

@@ -4,6 +4,7 @@
 //! replace time and watch tasks. Nothing here knows what a cluster is.
 
 pub mod accept;
+pub mod aead;
 pub mod backoff;
 pub mod cidr;
 pub mod clock;
@@ -12,13 +13,16 @@ pub mod files;
 pub(crate) mod format;
 #[cfg(test)]
 pub(crate) mod fuzz;
+pub mod http2;
 pub mod ids;
 pub mod limits;
 pub(crate) mod metrics;
 pub(crate) mod percent;
 pub(crate) mod progress;
-pub mod seal;
 pub mod spdy;
-pub mod streams;
 pub mod tasks;
 pub(crate) mod text;
+
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use {aead as seal, http2 as streams};

@@ -1,0 +1,243 @@
+//! `ctl config`: the kubeconfig and its contexts.
+//!
+//! Why without a session: a file whose present context is broken is just what this must mend.
+
+use std::io::Write;
+use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
+use std::path::Path;
+
+use clap::{Args, Subcommand};
+
+use crate::ctl::output::{self, Columns, Form};
+use crate::ctl::session::{Global, kubeconfig_path};
+use crate::object::schema::decode::{self, Validation};
+use crate::object::schema::encode;
+use crate::object::{Value, meta};
+
+/// Look at the kubeconfig, or choose a context
+#[derive(Args, Clone, Debug)]
+pub struct Config {
+    #[command(subcommand)]
+    what: What,
+}
+
+#[derive(Clone, Debug, Subcommand)]
+enum What {
+    /// Print the kubeconfig without its secrets
+    View {
+        /// With its secrets
+        #[arg(long)]
+        raw: bool,
+        /// Only what the present context uses
+        #[arg(long)]
+        minify: bool,
+        /// json or yaml
+        #[arg(long, short = 'o', value_name = "FORM", default_value = "yaml")]
+        output: Form,
+    },
+    /// List the contexts
+    GetContexts {
+        /// Only this one
+        name: Option<String>,
+        /// Leave the heading out
+        #[arg(long)]
+        no_headers: bool,
+        /// name: print names only
+        #[arg(long, short = 'o', value_name = "name", value_parser = ["name"])]
+        output: Option<String>,
+    },
+    /// Print the name of the present context
+    CurrentContext,
+    /// Use another context from now on
+    #[command(visible_alias = "use")]
+    UseContext {
+        /// Its name
+        name: String,
+    },
+}
+
+impl Config {
+    /// Runs the verb.
+    pub async fn run(&self, global: &Global) -> anyhow::Result<i32> {
+        let path = kubeconfig_path(global)?;
+        let body = std::fs::read(&path)
+            .map_err(|error| anyhow::anyhow!("cannot read {}: {error}", path.display()))?;
+        let read = decode::yaml(&body, None, Validation::Ignore);
+        let mut config =
+            read.map_err(|status| anyhow::anyhow!("{}: {}", path.display(), status.message))?.value;
+        let current = match &global.context {
+            Some(name) => name.clone(),
+            None => meta::text(&config, &["current-context"]).to_owned(),
+        };
+        match &self.what {
+            What::View { raw, minify, output } => {
+                if *minify {
+                    keep_only(&mut config, &current)?;
+                }
+                if !raw {
+                    hide_secrets(&mut config);
+                }
+                output::print(&match output {
+                    Form::Json => output::object(&config, Form::Json)?,
+                    _ => encode::yaml(&config),
+                })?;
+            }
+            What::GetContexts { name, no_headers, output } => {
+                let names_only = output.is_some();
+                output::print(&contexts(
+                    &config,
+                    &current,
+                    name.as_deref(),
+                    *no_headers,
+                    names_only,
+                )?)?;
+            }
+            What::CurrentContext => {
+                anyhow::ensure!(!current.is_empty(), "current-context is not set");
+                output::print(&format!("{current}\n"))?;
+            }
+            What::UseContext { name } => {
+                let known = entries(&config, "contexts").any(|(known, _)| known == name);
+                anyhow::ensure!(known, "no context exists with the name: {name:?}");
+                meta::set(&mut config, &["current-context"], name.as_str());
+                write(&path, &encode::yaml(&config))?;
+                output::print(&format!("Switched to context {name:?}.\n"))?;
+            }
+        }
+        Ok(0)
+    }
+}
+
+/// Names and entries of a list of the kubeconfig.
+fn entries<'a>(config: &'a Value, list: &str) -> impl Iterator<Item = (&'a str, &'a Value)> {
+    let list = config.get(list).and_then(Value::as_array).into_iter().flatten();
+    list.map(|entry| (meta::text(entry, &["name"]), entry))
+}
+
+fn contexts(
+    config: &Value,
+    current: &str,
+    only: Option<&str>,
+    no_headers: bool,
+    names_only: bool,
+) -> anyhow::Result<String> {
+    let mut all: Vec<(&str, &Value)> = entries(config, "contexts").collect();
+    all.sort_by_key(|(name, _)| *name);
+    if let Some(only) = only {
+        all.retain(|(name, _)| *name == only);
+        anyhow::ensure!(!all.is_empty(), "context {only} not found");
+    }
+    if names_only {
+        return Ok(all.iter().map(|(name, _)| format!("{name}\n")).collect());
+    }
+    let mut rows = Vec::new();
+    if !no_headers {
+        rows.push(
+            ["CURRENT", "NAME", "CLUSTER", "AUTHINFO", "NAMESPACE"].map(str::to_owned).into(),
+        );
+    }
+    for (name, entry) in all {
+        let text = |field| meta::text(entry, &["context", field]).to_owned();
+        let mark = if name == current { "*" } else { "" };
+        let before = [mark.to_owned(), name.to_owned()];
+        rows.push(
+            [
+                before[0].clone(),
+                before[1].clone(),
+                text("cluster"),
+                text("user"),
+                text("namespace"),
+            ]
+            .into(),
+        );
+    }
+    Ok(Columns::default().lines(&rows))
+}
+
+fn keep_only(config: &mut Value, context: &str) -> anyhow::Result<()> {
+    let found = entries(config, "contexts").find(|(name, _)| *name == context);
+    let (_, found) = found.ok_or_else(|| anyhow::anyhow!("cannot locate context {context}"))?;
+    let text = |field| meta::text(found, &["context", field]).to_owned();
+    let kept =
+        [("contexts", context.to_owned()), ("clusters", text("cluster")), ("users", text("user"))];
+    for (list, name) in kept {
+        if let Some(Value::Array(list)) = config.get_mut(list) {
+            list.retain(|entry| meta::text(entry, &["name"]) == name);
+        }
+    }
+    Ok(())
+}
+
+/// Certificates are long and keys are secret: kubectl shows neither.
+fn hide_secrets(config: &mut Value) {
+    const HIDDEN: [(&str, &str, &str, &str); 6] = [
+        ("clusters", "cluster", "certificate-authority-data", "DATA+OMITTED"),
+        ("users", "user", "client-certificate-data", "DATA+OMITTED"),
+        ("users", "user", "client-key-data", "DATA+OMITTED"),
+        ("users", "user", "token", "REDACTED"),
+        ("users", "user", "password", "REDACTED"),
+        ("users", "user", "auth-provider", "REDACTED"),
+    ];
+    for (list, entry, field, instead) in HIDDEN {
+        let list = config.get_mut(list).and_then(Value::as_array_mut).into_iter().flatten();
+        for value in list.filter_map(|one| one.get_mut(entry)?.get_mut(field)) {
+            *value = instead.into();
+        }
+    }
+}
+
+/// Replaces the file at once, with the rights that it has: it holds keys.
+fn write(path: &Path, text: &str) -> anyhow::Result<()> {
+    // A link stays a link.
+    let path = std::fs::canonicalize(path)?;
+    let mode = std::fs::metadata(&path)?.permissions().mode();
+    let fresh = path.with_extension("new");
+    let mut options = std::fs::OpenOptions::new();
+    let mut file = options.write(true).create(true).truncate(true).mode(mode).open(&fresh)?;
+    file.write_all(text.as_bytes())?;
+    file.sync_all()?;
+    std::fs::rename(&fresh, &path)?;
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    fn config() -> Value {
+        let context = |name: &str| json!({"name": name, "context": {"cluster": name, "user": "u"}});
+        json!({"current-context": "b", "contexts": [context("b"), context("a")],
+            "clusters": [{"name": "a", "cluster": {}}, {"name": "b", "cluster": {}}],
+            "users": [{"name": "u", "user": {"token": "secret", "client-key-data": "secret"}}]})
+    }
+
+    #[test]
+    fn contexts_are_listed_by_name() {
+        let text = contexts(&config(), "b", None, false, false).unwrap();
+        let expected = "CURRENT   NAME   CLUSTER   AUTHINFO   NAMESPACE\n          a      a         \
+                        u          \n*         b      b         u          \n";
+        assert_eq!(text, expected);
+        assert!(contexts(&config(), "b", Some("c"), false, false).is_err());
+    }
+
+    #[test]
+    fn secrets_are_not_shown() {
+        let mut config = config();
+        hide_secrets(&mut config);
+        assert!(!config.to_string().contains("secret"), "{config}");
+        keep_only(&mut config, "a").unwrap();
+        assert_eq!(config["clusters"], json!([{"name": "a", "cluster": {}}]));
+    }
+
+    #[test]
+    fn the_file_keeps_its_rights() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("config");
+        std::fs::write(&path, "a").unwrap();
+        std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o600)).unwrap();
+        write(&path, "b").unwrap();
+        assert_eq!(std::fs::read_to_string(&path).unwrap(), "b");
+        assert_eq!(std::fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
+    }
+}

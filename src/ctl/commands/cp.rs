@@ -1,0 +1,320 @@
+//! `ctl cp`: files and directories to and from a container, by the `tar` in it.
+//!
+//! Why streamed: an archive is never held, so a copy of any size needs a few buffers here, and the
+//! slower side sets the pace.
+
+use std::fs;
+use std::io::{self, Read, Write};
+use std::path::{Component, Path, PathBuf};
+
+use clap::Args;
+use indicatif::ProgressBar;
+use tokio_util::io::SyncIoBridge;
+
+use crate::ctl::resource::pods;
+use crate::ctl::session::Session;
+use crate::ctl::streaming::remote_command;
+use crate::object::Value;
+use crate::stdx::progress::{self, StderrWriter};
+
+/// Bytes between the archive and the connection.
+const BUFFER_BYTES: usize = 256 * 1024;
+/// Size of a tar header, and the unit to which file contents are padded.
+const TAR_BLOCK_BYTES: u64 = 512;
+
+/// Copy files and directories to and from containers; needs tar in the container
+#[derive(Args, Clone, Debug)]
+pub struct Cp {
+    /// A path here, or [NAMESPACE/]POD:PATH
+    #[arg(value_name = "FROM")]
+    from: String,
+    /// A path here, or [NAMESPACE/]POD:PATH
+    #[arg(value_name = "TO")]
+    to: String,
+    /// The container
+    #[arg(long, short = 'c', value_name = "NAME", default_value = "", hide_default_value = true)]
+    container: String,
+    /// Leave owner and permissions to the container
+    #[arg(long)]
+    no_preserve: bool,
+}
+
+/// One side of a copy.
+#[derive(Debug, PartialEq)]
+enum Place {
+    Here(PathBuf),
+    There { namespace: Option<String>, pod: String, path: String },
+}
+
+fn place(text: &str) -> anyhow::Result<Place> {
+    let Some((pod, path)) = text.split_once(':') else { return Ok(Place::Here(text.into())) };
+    let (namespace, pod) = match pod.split_once('/') {
+        Some((namespace, pod)) => (Some(namespace.to_owned()), pod),
+        None => (None, pod),
+    };
+    anyhow::ensure!(
+        !pod.is_empty() && !pod.contains('/'),
+        "filespec must match the canonical format: [[namespace/]pod:]file/path"
+    );
+    anyhow::ensure!(!path.is_empty(), "filepath can not be empty");
+    Ok(Place::There { namespace, pod: pod.to_owned(), path: path.to_owned() })
+}
+
+/// The container that files are copied to or from.
+struct Container<'a> {
+    session: &'a Session,
+    pod: Value,
+    name: String,
+}
+
+impl Container<'_> {
+    /// Runs a command to its end and gives its exit code.
+    async fn run(&self, command: &[&str], ends: remote_command::Ends) -> anyhow::Result<i32> {
+        let command: Vec<String> = command.iter().map(|&word| word.to_owned()).collect();
+        let wanted = (ends.input.is_some(), false);
+        let socket =
+            remote_command::connect(self.session, &self.pod, &self.name, wanted, Some(&command))
+                .await?;
+        remote_command::exit_code(&remote_command::talk(socket, ends).await?)
+    }
+}
+
+impl Cp {
+    /// Runs the verb.
+    pub async fn run(&self, session: &Session) -> anyhow::Result<i32> {
+        let code = match (place(&self.from)?, place(&self.to)?) {
+            (Place::Here(from), Place::There { namespace, pod, path }) => {
+                anyhow::ensure!(
+                    fs::symlink_metadata(&from).is_ok(),
+                    "{} doesn't exist in local filesystem",
+                    from.display()
+                );
+                let container = self.container(session, namespace, &pod).await?;
+                self.upload(&container, from, &path).await?
+            }
+            (Place::There { namespace, pod, path }, Place::Here(to)) => {
+                let container = self.container(session, namespace, &pod).await?;
+                download(&container, &path, to).await?
+            }
+            (Place::Here(_), Place::Here(_)) => {
+                anyhow::bail!("one of src or dest must be a remote file specification")
+            }
+            _ => anyhow::bail!("one of src or dest must be a local file specification"),
+        };
+        if code != 0 {
+            eprintln!("command terminated with exit code {code}");
+        }
+        Ok(code)
+    }
+
+    async fn container<'a>(
+        &self,
+        session: &'a Session,
+        namespace: Option<String>,
+        pod: &str,
+    ) -> anyhow::Result<Container<'a>> {
+        let kind = session.kind("pods").await?;
+        let namespace = namespace.as_ref().unwrap_or(&session.namespace);
+        let pod = session.get(&session.target(kind, namespace, pod)).await?;
+        let name = pods::container(&pod, &self.container)?;
+        Ok(Container { session, pod, name })
+    }
+
+    async fn upload(
+        &self,
+        container: &Container<'_>,
+        from: PathBuf,
+        to: &str,
+    ) -> anyhow::Result<i32> {
+        let silent = || Box::new(tokio::io::sink());
+        let test = remote_command::Ends {
+            output: silent(),
+            errors: silent(),
+            ..remote_command::Ends::own(false, false)
+        };
+        let is_directory = container.run(&["test", "-d", to], test).await? == 0;
+        let own_name = fs::canonicalize(&from)?;
+        let own_name = from.file_name().or(own_name.file_name()).unwrap_or_default().to_owned();
+        let (directory, name) = match (is_directory, to.trim_end_matches('/').rsplit_once('/')) {
+            (true, _) => (to, PathBuf::from(own_name)),
+            (false, Some(("", name))) => ("/", name.into()),
+            (false, Some((directory, name))) => (directory, name.into()),
+            (false, None) => (".", to.into()),
+        };
+        let (archive, input) = tokio::io::duplex(BUFFER_BYTES);
+        let bar = progress::bytes("Uploading", archive_size(&from).ok());
+        let archive = bar.wrap_write(SyncIoBridge::new(archive));
+        let packing = tokio::task::spawn_blocking(move || pack(&from, &name, archive));
+        let ends = remote_command::Ends {
+            input: Some(Box::new(input)),
+            errors: Box::new(StderrWriter::new(&bar)),
+            ..remote_command::Ends::own(false, false)
+        };
+        let mut command = vec!["tar", "-xmf", "-", "-C", directory];
+        if self.no_preserve {
+            command.splice(1..1, ["--no-same-permissions", "--no-same-owner"]);
+        }
+        let code = container.run(&command, ends).await;
+        // After a connection error the packing task may still hold a clone of the bar.
+        bar.finish_and_clear();
+        let code = code?;
+        match packing.await? {
+            // Its reader ended early, and has said why.
+            Err(error) if code != 0 && error.kind() == io::ErrorKind::BrokenPipe => {}
+            packed => packed?,
+        }
+        Ok(code)
+    }
+}
+
+async fn download(container: &Container<'_>, from: &str, to: PathBuf) -> anyhow::Result<i32> {
+    let (output, archive) = tokio::io::duplex(BUFFER_BYTES);
+    let bar = progress::bytes("Downloading", None);
+    let errors = Box::new(StderrWriter::new(&bar));
+    let archive = bar.wrap_read(SyncIoBridge::new(archive));
+    let prefix = plain(from);
+    let unpacking = tokio::task::spawn_blocking(move || unpack(archive, &prefix, &to, &bar));
+    let ends = remote_command::Ends {
+        output: Box::new(output),
+        errors,
+        ..remote_command::Ends::own(false, false)
+    };
+    let code = container.run(&["tar", "cf", "-", from], ends).await;
+    let unpacked = unpacking.await?;
+    let code = code?;
+    unpacked?;
+    Ok(code)
+}
+
+/// Estimates the size of the tar archive of `path`. Long names and the trailer are not counted.
+fn archive_size(path: &Path) -> io::Result<u64> {
+    let metadata = fs::symlink_metadata(path)?;
+    let mut size = TAR_BLOCK_BYTES;
+    if metadata.is_dir() {
+        for entry in fs::read_dir(path)? {
+            size += archive_size(&entry?.path())?;
+        }
+    } else if metadata.is_file() {
+        size += metadata.len().next_multiple_of(TAR_BLOCK_BYTES);
+    }
+    Ok(size)
+}
+
+/// Writes `from` as `name`, with everything below it.
+fn pack(from: &Path, name: &Path, archive: impl Write) -> io::Result<()> {
+    let mut archive = tar::Builder::new(archive);
+    archive.follow_symlinks(false);
+    add(&mut archive, from, name)?;
+    archive.into_inner()?.flush()
+}
+
+fn add(archive: &mut tar::Builder<impl Write>, from: &Path, name: &Path) -> io::Result<()> {
+    archive.append_path_with_name(from, name)?;
+    if fs::symlink_metadata(from)?.is_dir() {
+        let mut entries = fs::read_dir(from)?.collect::<io::Result<Vec<_>>>()?;
+        entries.sort_by_key(fs::DirEntry::file_name);
+        for entry in entries {
+            add(archive, &entry.path(), &name.join(entry.file_name()))?;
+        }
+    }
+    Ok(())
+}
+
+/// A path as tar stores it: without root, ".", and ".." as far as it leads nowhere.
+fn plain(path: &str) -> PathBuf {
+    let mut plain = PathBuf::new();
+    for part in Path::new(path).components() {
+        match part {
+            Component::Normal(name) => plain.push(name),
+            Component::ParentDir => drop(plain.pop()),
+            _ => {}
+        }
+    }
+    plain
+}
+
+/// Puts what stands under `prefix` in the archive at `to`. Nothing is written outside of it, and no
+/// link is made that could lead a later file there.
+fn unpack(archive: impl Read, prefix: &Path, to: &Path, bar: &ProgressBar) -> anyhow::Result<()> {
+    let mut archive = tar::Archive::new(archive);
+    for entry in archive.entries()? {
+        let mut entry = entry?;
+        let name = entry.path()?.into_owned();
+        let kind = entry.header().entry_type();
+        let name = plain(&name.to_string_lossy());
+        let Ok(below) = name.strip_prefix(prefix) else { anyhow::bail!("tar contents corrupted") };
+        let mut target = to.join(below);
+        if below.as_os_str().is_empty() {
+            target = to.to_owned();
+            if !kind.is_dir() && to.is_dir() {
+                target.push(prefix.file_name().unwrap_or_default());
+            }
+        }
+        if kind.is_dir() {
+            fs::create_dir_all(&target)?;
+        } else if kind.is_file() {
+            if let Some(parent) = target.parent() {
+                fs::create_dir_all(parent)?;
+            }
+            let mut file = fs::File::create(&target)
+                .map_err(|error| anyhow::anyhow!("open {}: {error}", target.display()))?;
+            io::copy(&mut entry, &mut file)?;
+        } else {
+            let target = target.display().to_string();
+            let link = entry.link_name()?;
+            bar.suspend(|| match link {
+                Some(link) => {
+                    eprintln!("warning: skipping symlink: {target:?} -> {:?}", link.display())
+                }
+                None => eprintln!("warning: skipping {target:?}: not a file, directory or link"),
+            });
+        }
+    }
+    // What follows the end of the archive must be read, or its sender fails.
+    io::copy(&mut archive.into_inner(), &mut io::sink())?;
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn places_are_told_apart_by_the_colon() {
+        assert_eq!(place("a/b").unwrap(), Place::Here("a/b".into()));
+        let there = |namespace: Option<&str>| Place::There {
+            namespace: namespace.map(str::to_owned),
+            pod: "web".into(),
+            path: "/tmp/x:y".into(),
+        };
+        assert_eq!(place("web:/tmp/x:y").unwrap(), there(None));
+        assert_eq!(place("prod/web:/tmp/x:y").unwrap(), there(Some("prod")));
+        for wrong in [":/x", "a/b/c:/x", "web:"] {
+            assert!(place(wrong).is_err(), "{wrong}");
+        }
+    }
+
+    #[test]
+    fn a_tree_survives_and_nothing_leaves_its_target() {
+        let dir = tempfile::tempdir().unwrap();
+        let from = dir.path().join("from");
+        fs::create_dir_all(from.join("empty")).unwrap();
+        fs::write(from.join("a"), "one").unwrap();
+        std::os::unix::fs::symlink("/etc", from.join("link")).unwrap();
+        let mut bytes = Vec::new();
+        pack(&from, Path::new("tree"), &mut bytes).unwrap();
+        let to = dir.path().join("to");
+        let bar = ProgressBar::hidden();
+        unpack(bytes.as_slice(), Path::new("tree"), &to, &bar).unwrap();
+        assert_eq!(fs::read_to_string(to.join("a")).unwrap(), "one");
+        assert!(to.join("empty").is_dir() && !to.join("link").exists());
+        let error = unpack(bytes.as_slice(), Path::new("other"), &to, &bar).unwrap_err();
+        assert_eq!(error.to_string(), "tar contents corrupted");
+        // A single file goes into a directory, or becomes the file that is named.
+        let mut bytes = Vec::new();
+        pack(&from.join("a"), Path::new("tmp/a"), &mut bytes).unwrap();
+        unpack(bytes.as_slice(), &plain("/tmp/./a"), &to.join("empty"), &bar).unwrap();
+        unpack(bytes.as_slice(), &plain("/tmp/a"), &to.join("b"), &bar).unwrap();
+        assert!(to.join("empty/a").is_file() && to.join("b").is_file());
+    }
+}
