@@ -1,8 +1,7 @@
-//! Takes connections from a listening socket, a supervised task for each, and sees them through TLS
-//! handshake and a stop.
+//! The accept loop, TLS handshake and graceful shutdown shared by all listeners.
 //!
-//! Why here: every port of the process needs the same loop, the same care when the system is out of
-//! file descriptors or a client says nothing, and the same good end.
+//! Each connection runs in a supervised task. The loop survives file descriptor exhaustion, and
+//! handshakes time out.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -16,12 +15,12 @@ use tokio_util::sync::CancellationToken;
 
 use super::tasks::{RESTART, Tasks};
 
-/// Pause after the system refuses to accept (out of file descriptors), so as not to spin.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
-/// How long a client may take for the TLS handshake; longer and it is cut off.
+/// Delay after a failed accept (such as `EMFILE`), to avoid a busy loop.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
+/// Timeout of a client's TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Runs `serve` for each connection until `tasks` stop. `name` is what logs call the port.
+/// Runs `serve` for each connection until `tasks` shuts down. `name` identifies the listener in logs.
 pub fn accept<F, Fut>(
     name: &'static str,
     socket: impl Into<Arc<TcpListener>>,
@@ -43,13 +42,13 @@ pub fn accept<F, Fut>(
                     () = stop.cancelled() => return Ok(()),
                 };
                 match accepted {
-                    Ok((stream, from)) => {
+                    Ok((stream, peer)) => {
                         let _ = stream.set_nodelay(true);
-                        connections.spawn_once(name, serve(stream, from));
+                        connections.spawn_once(name, serve(stream, peer));
                     }
                     Err(error) => {
-                        tracing::warn!("{name}: accept: {error}");
-                        tokio::time::sleep(ACCEPT_PAUSE).await;
+                        tracing::warn!(listener = name, %error, "failed to accept connection");
+                        tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
                     }
                 }
             }
@@ -57,32 +56,37 @@ pub fn accept<F, Fut>(
     });
 }
 
-/// The TLS handshake with a client; `None`, and a word in the log, where it fails or takes too long.
+/// Performs the server side of a TLS handshake. Logs a failure or timeout and returns `None`.
 pub async fn handshake(
     name: &str,
     acceptor: &TlsAcceptor,
     stream: TcpStream,
-    from: SocketAddr,
+    peer: SocketAddr,
 ) -> Option<TlsStream<TcpStream>> {
     match tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await {
         Ok(Ok(stream)) => return Some(stream),
-        Ok(Err(error)) => tracing::debug!(%from, "{name}: TLS handshake: {error}"),
-        Err(_) => tracing::debug!(%from, "{name}: TLS handshake: too slow"),
+        Ok(Err(error)) => tracing::debug!(%peer, listener = name, %error, "TLS handshake failed"),
+        Err(_) => tracing::debug!(%peer, listener = name, "TLS handshake timed out"),
     }
     None
 }
 
-/// Speaks HTTP on a connection until it ends, or after `stop` until what is under way is answered.
-pub async fn speak<C: GracefulConnection>(
+/// Drives an HTTP connection to completion. Once `stop` is cancelled, it finishes in-flight requests and
+/// closes.
+pub async fn serve_until_shutdown<C: GracefulConnection>(
     connection: C,
     stop: &CancellationToken,
 ) -> Result<(), C::Error> {
     tokio::pin!(connection);
     tokio::select! {
-        end = connection.as_mut() => end,
+        result = connection.as_mut() => result,
         () = stop.cancelled() => {
             connection.as_mut().graceful_shutdown();
             connection.await
         }
     }
 }
+
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use serve_until_shutdown as speak;

@@ -1,38 +1,36 @@
-//! Exponential back-off with a ceiling and jitter.
-//!
-//! Why jitter: a fleet that retries in step becomes its own outage.
+//! Exponential backoff with a cap, and with jitter so that clients do not retry in lockstep.
 
 use std::time::Duration;
 
 use rand::Rng;
 
-/// How delays grow.
+/// An exponential backoff policy.
 #[derive(Clone, Copy, Debug)]
 pub struct Backoff {
     /// The first delay.
     pub base: Duration,
-    /// No delay is longer, jitter aside.
+    /// The maximum delay, before jitter.
     pub max: Duration,
     /// Up to this fraction is added at random (0.0 for none).
     pub jitter: f64,
 }
 
 impl Backoff {
-    /// Doubles from `base` to `max`, with a tenth of jitter.
+    /// Creates a policy that doubles from `base` up to `max`, with 10% jitter.
     pub const fn new(base: Duration, max: Duration) -> Self {
         Self { base, max, jitter: 0.1 }
     }
 
-    /// The delay before attempt `failures` (the first failure is 1).
+    /// Returns the delay after `failures` consecutive failures, counting from 1.
     pub fn delay(&self, failures: u32) -> Duration {
-        let plain = self.exact(failures);
+        let delay = self.exact(failures);
         if self.jitter <= 0.0 {
-            return plain;
+            return delay;
         }
-        plain.mul_f64(1.0 + rand::rng().random_range(0.0..self.jitter))
+        delay.mul_f64(1.0 + rand::rng().random_range(0.0..self.jitter))
     }
 
-    /// The delay without jitter.
+    /// Like [`Self::delay`], without jitter.
     pub fn exact(&self, failures: u32) -> Duration {
         let doublings = failures.saturating_sub(1).min(30);
         self.base.saturating_mul(1 << doublings).min(self.max)

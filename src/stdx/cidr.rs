@@ -13,7 +13,7 @@ pub struct Cidr(Ipv4Net);
 /// The error for a string that is not an IPv4 CIDR.
 #[derive(Debug, thiserror::Error)]
 #[error("{0:?} is not an IPv4 range like 10.42.0.0/16")]
-pub struct NotACidr(String);
+pub struct ParseCidrError(String);
 
 impl Cidr {
     /// The range with prefix `length` (at most 32) that contains `address`.
@@ -77,25 +77,29 @@ impl fmt::Display for Cidr {
 }
 
 impl FromStr for Cidr {
-    type Err = NotACidr;
+    type Err = ParseCidrError;
 
     /// The address is parsed by `std`, because `ipnet` accepts octets with leading zeros, which other
     /// programs read as octal.
-    fn from_str(text: &str) -> Result<Self, NotACidr> {
+    fn from_str(text: &str) -> Result<Self, ParseCidrError> {
         let parse = || {
             let (address, length) = text.split_once('/')?;
             Ipv4Net::new(address.parse().ok()?, length.parse().ok()?).ok()
         };
-        parse().map(|net| Self(net.trunc())).ok_or_else(|| NotACidr(text.to_owned()))
+        parse().map(|net| Self(net.trunc())).ok_or_else(|| ParseCidrError(text.to_owned()))
     }
 }
+
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use ParseCidrError as NotACidr;
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn ranges_know_their_addresses() {
+    fn parses_indexes_and_subdivides_ranges() {
         let range: Cidr = "10.42.3.9/24".parse().unwrap();
         assert_eq!(range.to_string(), "10.42.3.0/24");
         assert_eq!(range.nth(255), Some([10, 42, 3, 255].into()));

@@ -1,7 +1,6 @@
-//! Wall and monotonic time behind one trait, with a twin that a test moves by hand.
+//! Wall-clock and monotonic time behind a trait, so that tests can control them.
 //!
-//! Why: plans are pure functions of a snapshot and a time; deadlines use the monotonic reading so
-//! that a wall clock which jumps an hour moves nothing.
+//! Deadlines use monotonic time, which is not affected by jumps of the wall clock.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -11,23 +10,23 @@ use parking_lot::Mutex;
 
 /// A source of time.
 pub trait Clock: Send + Sync + 'static {
-    /// Wall time, for what is written into objects.
+    /// Returns the wall-clock time, for timestamps in objects.
     fn now(&self) -> Timestamp;
-    /// Time since an arbitrary start that never goes back, for deadlines.
+    /// Returns the monotonic time since an arbitrary origin, for deadlines.
     fn monotonic(&self) -> Duration;
 }
 
-/// The clock that components share.
+/// A reference-counted [`Clock`].
 pub type SharedClock = Arc<dyn Clock>;
 
-/// The machine's clock.
+/// The operating system's clock.
 #[derive(Debug)]
 pub struct SystemClock {
     start: Instant,
 }
 
 impl SystemClock {
-    /// A shared system clock.
+    /// Creates a clock whose monotonic time starts at zero.
     pub fn shared() -> SharedClock {
         Arc::new(Self { start: Instant::now() })
     }
@@ -42,7 +41,7 @@ impl Clock for SystemClock {
     }
 }
 
-/// A clock that goes with tokio's time, so that a test which pauses that pauses this too.
+/// A clock based on tokio's time, so it follows `tokio::time::pause` and `advance` in tests.
 #[derive(Debug)]
 pub struct TokioClock {
     base: Timestamp,
@@ -50,7 +49,7 @@ pub struct TokioClock {
 }
 
 impl TokioClock {
-    /// A shared clock that shows `base` now.
+    /// Creates a clock whose wall-clock time starts at `base`.
     pub fn from(base: Timestamp) -> SharedClock {
         Arc::new(Self { base, start: tokio::time::Instant::now() })
     }
@@ -65,19 +64,19 @@ impl Clock for TokioClock {
     }
 }
 
-/// A clock that moves only when told to.
+/// A test clock that moves only when [`advance`](Self::advance) is called.
 #[derive(Debug)]
 pub struct ManualClock {
     state: Mutex<(Timestamp, Duration)>,
 }
 
 impl ManualClock {
-    /// A clock that stands at `now`.
+    /// Creates a clock that is stopped at `now`.
     pub fn at(now: Timestamp) -> Arc<Self> {
         Arc::new(Self { state: Mutex::new((now, Duration::ZERO)) })
     }
 
-    /// Moves both readings forward.
+    /// Advances both the wall-clock and the monotonic time.
     pub fn advance(&self, by: Duration) {
         let mut state = self.state.lock();
         state.0 += by;
@@ -99,7 +98,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn manual_clock_moves_only_when_told() {
+    fn manual_clock_moves_only_when_advanced() {
         let start = Timestamp::from_second(1_700_000_000).unwrap();
         let clock = ManualClock::at(start);
         assert_eq!(clock.now(), start);

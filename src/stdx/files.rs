@@ -1,6 +1,7 @@
-//! Files that hold secrets or must never be half written: replaced whole, readable by their owner.
+//! Atomic replacement of files, with mode 0600.
 //!
-//! Why write, sync, rename: a kill at any moment leaves the old file or the new one.
+//! A file is written under a temporary name, synced and renamed, so a crash leaves either the old or the
+//! new content.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, ErrorKind, Write};
@@ -8,38 +9,48 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// What stands behind a file's name until it is whole.
-const UNFINISHED: &str = ".new";
+/// The suffix of a file that is still being written.
+const TEMP_SUFFIX: &str = ".new";
 
-/// A new file that only its owner may read, under a name that is not the final one yet.
-pub struct Fresh {
+/// A temporary file with mode 0600 that replaces its destination on commit.
+pub struct AtomicFile {
     path: PathBuf,
-    new: PathBuf,
+    temp_path: PathBuf,
     file: File,
-    kept: bool,
+    committed: bool,
 }
 
-impl Fresh {
-    /// Begins what will become `path`; dropped before [`Self::keep`], it leaves nothing.
-    pub fn begin(path: &Path) -> io::Result<Self> {
+impl AtomicFile {
+    /// Creates the temporary file for `path`. It is removed if dropped before [`Self::commit`].
+    pub fn create(path: &Path) -> io::Result<Self> {
         let mut name = path.file_name().unwrap_or_default().to_owned();
-        name.push(UNFINISHED);
-        let new = path.with_file_name(name);
-        // A leftover of an earlier attempt could have another mode.
-        if let Err(error) = fs::remove_file(&new)
+        name.push(TEMP_SUFFIX);
+        let temp_path = path.with_file_name(name);
+        // A leftover from an earlier attempt could have a different mode.
+        if let Err(error) = fs::remove_file(&temp_path)
             && error.kind() != ErrorKind::NotFound
         {
             return Err(error);
         }
-        let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&new)?;
-        Ok(Self { path: path.to_owned(), new, file, kept: false })
+        let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&temp_path)?;
+        Ok(Self { path: path.to_owned(), temp_path, file, committed: false })
     }
 
-    /// Makes it the file that it was begun for; on disk when this returns.
-    pub fn keep(mut self) -> io::Result<()> {
+    #[doc(hidden)]
+    pub fn begin(path: &Path) -> io::Result<Self> {
+        Self::create(path)
+    }
+
+    #[doc(hidden)]
+    pub fn keep(self) -> io::Result<()> {
+        self.commit()
+    }
+
+    /// Renames the file to its destination. The result is durable when this returns.
+    pub fn commit(mut self) -> io::Result<()> {
         self.file.sync_all()?;
-        fs::rename(&self.new, &self.path)?;
-        self.kept = true;
+        fs::rename(&self.temp_path, &self.path)?;
+        self.committed = true;
         match self.path.parent() {
             Some(parent) if !parent.as_os_str().is_empty() => File::open(parent)?.sync_all(),
             _ => Ok(()),
@@ -47,7 +58,7 @@ impl Fresh {
     }
 }
 
-impl Write for Fresh {
+impl Write for AtomicFile {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.file.write(bytes)
     }
@@ -57,30 +68,34 @@ impl Write for Fresh {
     }
 }
 
-impl Drop for Fresh {
+impl Drop for AtomicFile {
     fn drop(&mut self) {
-        if !self.kept {
-            // What stays is no more than a leftover, which the next attempt removes.
-            let _ = fs::remove_file(&self.new);
+        if !self.committed {
+            // If this fails, the next attempt removes the leftover.
+            let _ = fs::remove_file(&self.temp_path);
         }
     }
 }
 
-/// Replaces a file by `bytes`, mode 0600.
+/// Atomically replaces a file with `bytes` and mode 0600.
 pub fn replace(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    let mut fresh = Fresh::begin(path)?;
-    fresh.write_all(bytes)?;
-    fresh.keep()
+    let mut file = AtomicFile::create(path)?;
+    file.write_all(bytes)?;
+    file.commit()
 }
 
-/// Removes what processes left in `dir` that were killed over a file: those to which nothing was
-/// written for `age`. `is_ours` sees the name that each was to get.
-pub fn sweep(dir: &Path, age: Duration, is_ours: impl Fn(&str) -> bool) -> io::Result<()> {
+/// Removes the temporary files in `dir` that crashed processes left behind, if they have not been
+/// modified for `age`. `is_ours` receives each destination name.
+pub fn remove_stale_temp_files(
+    dir: &Path,
+    age: Duration,
+    is_ours: impl Fn(&str) -> bool,
+) -> io::Result<()> {
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
         let name = entry.file_name();
-        let wanted = name.to_str().and_then(|name| name.strip_suffix(UNFINISHED));
-        if !wanted.is_some_and(&is_ours) {
+        let destination = name.to_str().and_then(|name| name.strip_suffix(TEMP_SUFFIX));
+        if !destination.is_some_and(&is_ours) {
             continue;
         }
         let written = entry.metadata()?.modified()?;
@@ -91,19 +106,23 @@ pub fn sweep(dir: &Path, age: Duration, is_ours: impl Fn(&str) -> bool) -> io::R
     Ok(())
 }
 
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use {AtomicFile as Fresh, remove_stale_temp_files as sweep};
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use std::os::unix::fs::PermissionsExt;
 
     #[test]
-    fn a_file_is_replaced_whole_or_not_at_all() {
+    fn replacement_is_atomic() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("secret");
         replace(&path, b"old").unwrap();
-        let mut fresh = Fresh::begin(&path).unwrap();
-        fresh.write_all(b"half").unwrap();
-        drop(fresh);
+        let mut file = AtomicFile::create(&path).unwrap();
+        file.write_all(b"half").unwrap();
+        drop(file);
         assert_eq!(fs::read(&path).unwrap(), b"old");
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
         replace(&path, b"new").unwrap();
@@ -112,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_killed_process_left_is_swept_once_it_is_old() {
+    fn only_old_matching_temp_files_are_removed() {
         let dir = tempfile::tempdir().unwrap();
         let age = Duration::from_secs(3600);
         let long_ago = std::time::SystemTime::now() - age * 2;
@@ -123,7 +142,7 @@ mod tests {
                 file.set_modified(long_ago).unwrap();
             }
         }
-        sweep(dir.path(), age, |name| name.len() == 1).unwrap();
+        remove_stale_temp_files(dir.path(), age, |name| name.len() == 1).unwrap();
         let left = ["a.new", "b.new", "c", "theirs.new"].map(|name| dir.path().join(name).exists());
         assert_eq!(left, [false, true, true, true]);
     }

@@ -8,7 +8,7 @@ use std::path::Path;
 
 use super::files;
 
-/// The version of data and of peers that state none.
+/// The version assumed for data and peers that do not declare one.
 pub(crate) const INITIAL: u32 = 1;
 /// The newest version that this release reads and writes.
 pub(crate) const SUPPORTED: u32 = 1;

@@ -1,8 +1,7 @@
-//! The streams of an HTTP/2 connection, run by the connection's own task.
+//! An executor that runs the streams of an HTTP/2 connection on the connection's own task.
 //!
-//! Why not a task each: what a thousand clients on a hundred connections are told at once then wakes a
-//! hundred tasks and is a hundred writes to the network, and not ten times as many of both. The price is
-//! that a stream which computes for long holds up the others of its connection.
+//! When an event goes to 1,000 streams on 100 connections, this takes 100 wakeups and socket writes
+//! instead of 1,000. The drawback is that a CPU-heavy stream delays the others on its connection.
 
 use std::future::poll_fn;
 use std::pin::pin;
@@ -13,27 +12,27 @@ use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt};
 use parking_lot::Mutex;
 
-/// What hyper gives the streams of one connection to; clones share them.
+/// A hyper executor for the streams of one connection. Clones share the same queue.
 #[derive(Clone, Default)]
-pub struct Streams(Arc<Mutex<Vec<BoxFuture<'static, ()>>>>);
+pub struct InlineExecutor(Arc<Mutex<Vec<BoxFuture<'static, ()>>>>);
 
-impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for Streams {
+impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for InlineExecutor {
     fn execute(&self, stream: F) {
         self.0.lock().push(Box::pin(stream));
     }
 }
 
-impl Streams {
-    /// Runs the connection and every stream that it begins, until the connection ends.
+impl InlineExecutor {
+    /// Polls `connection` and all of its streams until the connection ends.
     pub async fn run<C: Future>(self, connection: C) -> C::Output {
         let mut connection = pin!(connection);
         let mut running = FuturesUnordered::new();
         poll_fn(|context| {
-            if let Poll::Ready(end) = connection.as_mut().poll(context) {
-                return Poll::Ready(end);
+            if let Poll::Ready(output) = connection.as_mut().poll(context) {
+                return Poll::Ready(output);
             }
-            // Those that it has just begun. What they answer wakes the connection, which sends all of
-            // it at once.
+            // Add newly spawned streams. Their responses wake the connection, which sends them in one
+            // batch.
             running.extend(std::mem::take(&mut *self.0.lock()));
             while let Poll::Ready(Some(())) = running.poll_next_unpin(context) {}
             Poll::Pending
@@ -41,3 +40,7 @@ impl Streams {
         .await
     }
 }
+
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use InlineExecutor as Streams;

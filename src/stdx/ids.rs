@@ -1,17 +1,17 @@
-//! Identifiers: object uids and the suffix of generated names.
+//! Object UIDs and the suffixes of generated names.
 //!
-//! Why here: Raft apply may use no randomness, so ids are made before a command is proposed.
+//! Raft apply must be deterministic, so these are generated before a command is proposed.
 
 use rand::Rng;
 
-/// Upstream's alphabet for generated names: no vowels, nothing that looks like another letter
-/// (apimachinery `util/rand`).
+/// Upstream's alphabet for generated names, without vowels and easily confused characters (apimachinery
+/// `util/rand`).
 const SUFFIX_ALPHABET: &[u8] = b"bcdfghjklmnpqrstvwxz2456789";
 
-/// Characters that `generateName` appends.
+/// The number of characters that `generateName` appends.
 pub const SUFFIX_LENGTH: usize = 5;
 
-/// A new random uid.
+/// Returns a random version 4 UUID.
 pub fn uid() -> String {
     uuid::Uuid::new_v4().to_string()
 }
@@ -24,7 +24,7 @@ pub fn suffix(length: usize) -> String {
         .collect()
 }
 
-/// Lower-case hexadecimal digits.
+/// Encodes bytes as lower-case hexadecimal.
 pub fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
@@ -51,7 +51,7 @@ mod tests {
 
     #[test]
     fn safe_encode_matches_upstream() {
-        // '0' is 48, and 48 % 27 = 21 -> '5' is index 22; checked against upstream's table.
+        // '0' is byte 48, and 48 % 27 = 21, which is the index of '4'.
         assert_eq!(safe_encode("0"), "4");
         assert_eq!(safe_encode("6"), "b");
     }

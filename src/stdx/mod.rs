@@ -1,7 +1,5 @@
-//! Cluster-blind helpers: clock, supervised tasks, back-off, limits, ids, addresses, ports, SPDY.
-//!
-//! Why a layer: everything above needs these few things in one shape, and a test must be able to
-//! replace time and watch tasks. Nothing here knows what a cluster is.
+//! General-purpose utilities that know nothing about Kubernetes objects: clocks, task supervision,
+//! backoff, limits, IDs, CIDRs, listeners, encryption and SPDY.
 
 pub mod accept;
 pub mod aead;

@@ -1,8 +1,8 @@
-//! The supervisor: the only place that spawns tasks.
+//! The task supervisor, which is the only place that calls `tokio::spawn`.
 //!
-//! Why: a bare spawn swallows panics and outlives its owner. Here each task has a name, a policy
-//! for its end (fatal, restart with back-off, once) and a drain deadline; a panic in one feature is
-//! a logged restart of that feature, and shutdown waits for all of them, in reverse order of start.
+//! A bare spawn swallows panics and outlives its owner. Here, each task has a name, an exit policy
+//! (fatal, restart with backoff, or run once) and a shutdown deadline. A panic in one feature is logged
+//! and restarts only that feature. Shutdown waits for the tasks in reverse start order.
 
 use std::future::Future;
 use std::panic::AssertUnwindSafe;
@@ -17,14 +17,14 @@ use tokio_util::sync::CancellationToken;
 use super::backoff::Backoff;
 use super::limits::DRAIN_DEADLINE;
 
-/// What the end of a task means.
+/// What happens when a task returns or panics.
 #[derive(Clone, Copy, Debug)]
 pub enum Policy {
-    /// The process cannot go on without it: an end or a panic stops everything.
+    /// Shut down all tasks, because the process cannot continue without this one.
     Fatal,
-    /// It is started again after a back-off.
+    /// Restart the task after a backoff.
     Restart(Backoff),
-    /// It may end; a panic is logged.
+    /// Let the task end. An error or panic is logged.
     Once,
 }
 
@@ -32,10 +32,10 @@ pub enum Policy {
 pub const RESTART: Policy =
     Policy::Restart(Backoff::new(Duration::from_millis(100), Duration::from_secs(30)));
 
-/// How long a task must have run for its failures to be forgotten.
+/// The restart backoff is reset after a task has run for this long.
 const HEALTHY_AFTER: Duration = Duration::from_secs(60);
 
-/// A handle to the process's tasks; clones share them.
+/// A group of supervised tasks. Clones refer to the same group.
 #[derive(Clone)]
 pub struct Tasks {
     inner: Arc<Inner>,
@@ -55,7 +55,7 @@ impl Default for Tasks {
 }
 
 impl Tasks {
-    /// A supervisor with no tasks.
+    /// Creates an empty top-level group.
     pub fn new() -> Self {
         Self::build(CancellationToken::new(), None)
     }
@@ -66,20 +66,20 @@ impl Tasks {
         Self { inner: Arc::new(inner) }
     }
 
-    /// A group of tasks that stops with this one, or earlier by itself. A fatal end in it is fatal
-    /// here too. Only the group's own `shutdown` waits for its tasks: one made for connections must
-    /// not let a silent client hold the process.
+    /// Creates a child group, which stops with this group or earlier. Fatal errors propagate to the
+    /// parent. Only the child's own `shutdown` waits for its tasks, so that an idle client connection
+    /// cannot delay process exit.
     pub fn child(&self) -> Self {
         Self::build(self.inner.stop.child_token(), Some(self.clone()))
     }
 
-    /// The token that is cancelled when tasks should stop.
+    /// Returns the token that is cancelled on shutdown.
     pub fn stop_token(&self) -> CancellationToken {
         self.inner.stop.clone()
     }
 
-    /// Runs `make()` under `policy`. The future should end soon after its stop token is cancelled;
-    /// it is dropped at the drain deadline.
+    /// Runs `make()` under `policy`. The future should finish soon after its stop token is cancelled, and
+    /// is aborted after [`DRAIN_DEADLINE`].
     pub fn spawn<F, Fut>(&self, name: impl Into<String>, policy: Policy, mut make: F)
     where
         F: FnMut(CancellationToken) -> Fut + Send + 'static,
@@ -93,11 +93,11 @@ impl Tasks {
             loop {
                 let started = tokio::time::Instant::now();
                 let stop = tasks.inner.stop.clone();
-                let end = AssertUnwindSafe(make(stop.clone())).catch_unwind().await;
+                let result = AssertUnwindSafe(make(stop.clone())).catch_unwind().await;
                 if stop.is_cancelled() {
                     return;
                 }
-                let reason = describe(end);
+                let reason = describe(result);
                 if started.elapsed() > HEALTHY_AFTER {
                     failures = 0;
                 }
@@ -117,7 +117,7 @@ impl Tasks {
                     Policy::Restart(backoff) => {
                         let delay = backoff.delay(failures);
                         let reason = reason.err().unwrap_or_else(|| "ended".to_owned());
-                        tracing::warn!(task = %label, ?delay, "task will be restarted: {reason}");
+                        tracing::warn!(task = %label, ?delay, "restarting task: {reason}");
                         tokio::select! {
                             () = tokio::time::sleep(delay) => {}
                             () = stop.cancelled() => return,
@@ -126,14 +126,14 @@ impl Tasks {
                 }
             }
         };
-        #[allow(clippy::disallowed_methods)] // the one place that may
+        #[allow(clippy::disallowed_methods)] // This is the supervisor.
         let handle = tokio::spawn(run);
         let mut running = self.inner.running.lock();
         running.retain(|(_, handle)| !handle.is_finished());
         running.push((name, handle));
     }
 
-    /// The same for a loop that may be cut off at any await: it need not look for the stop itself.
+    /// Like [`Self::spawn`], for a cancel-safe future, which is dropped on shutdown.
     pub fn spawn_loop<F, Fut>(&self, name: impl Into<String>, policy: Policy, mut make: F)
     where
         F: FnMut() -> Fut + Send + 'static,
@@ -145,13 +145,13 @@ impl Tasks {
                 tokio::select! {
                     biased;
                     () = stop.cancelled() => Ok(()),
-                    end = run => end,
+                    result = run => result,
                 }
             }
         });
     }
 
-    /// Runs one future to its end, once.
+    /// Runs a future once, under [`Policy::Once`].
     pub fn spawn_once<Fut>(&self, name: impl Into<String>, future: Fut)
     where
         Fut: Future<Output = ()> + Send + 'static,
@@ -168,7 +168,7 @@ impl Tasks {
         });
     }
 
-    /// Stops everything because of `reason`.
+    /// Records a fatal error and stops this group and its ancestors.
     pub fn fail(&self, reason: String) {
         tracing::error!("fatal: {reason}");
         self.inner.fatal.lock().get_or_insert(reason.clone());
@@ -178,28 +178,28 @@ impl Tasks {
         }
     }
 
-    /// Why the tasks were stopped, if it was a failure.
+    /// Returns the first fatal error, if any.
     pub fn failure(&self) -> Option<String> {
         self.inner.fatal.lock().clone()
     }
 
-    /// Asks all tasks to stop and waits for them, newest first, up to the drain deadline each.
+    /// Cancels all tasks and waits for them, newest first, for up to [`DRAIN_DEADLINE`] each.
     pub async fn shutdown(&self) {
         self.inner.stop.cancel();
         loop {
             let Some((name, mut handle)) = self.inner.running.lock().pop() else { return };
             if tokio::time::timeout(DRAIN_DEADLINE, &mut handle).await.is_err() {
-                tracing::warn!(task = %name, "did not stop within {DRAIN_DEADLINE:?}; cut off");
+                tracing::warn!(task = %name, "task did not stop within {DRAIN_DEADLINE:?}; aborting it");
                 handle.abort();
             }
         }
     }
 }
 
-type TaskEnd = Result<anyhow::Result<()>, Box<dyn std::any::Any + Send>>;
+type TaskResult = Result<anyhow::Result<()>, Box<dyn std::any::Any + Send>>;
 
-fn describe(end: TaskEnd) -> Result<(), String> {
-    match end {
+fn describe(result: TaskResult) -> Result<(), String> {
+    match result {
         Ok(Ok(())) => Ok(()),
         Ok(Err(error)) => Err(format!("{error:#}")),
         Err(panic) => {
@@ -221,9 +221,9 @@ mod tests {
     async fn a_panic_restarts_the_task_and_nothing_else() {
         let tasks = Tasks::new();
         let runs = Arc::new(AtomicU32::new(0));
-        let seen = runs.clone();
+        let counter = runs.clone();
         tasks.spawn("panics twice", RESTART, move |stop| {
-            let run = seen.fetch_add(1, Ordering::SeqCst);
+            let run = counter.fetch_add(1, Ordering::SeqCst);
             async move {
                 assert!(run >= 2, "not yet");
                 stop.cancelled().await;
@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_fatal_end_in_a_child_stops_the_parent() {
+    async fn fatal_error_in_a_child_group_stops_the_parent() {
         let tasks = Tasks::new();
         let child = tasks.child();
         child.spawn("dies", Policy::Fatal, |_| async { anyhow::bail!("no disk") });

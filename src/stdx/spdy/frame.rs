@@ -1,17 +1,17 @@
-//! Frames as bytes: what of SPDY/3.1 its users here send and understand.
+//! Encoding and decoding of the SPDY/3.1 frames that Kubernetes streaming uses.
 
 use std::io;
 
 use bytes::{Bytes, BytesMut};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader, BufWriter};
 
-use super::headers::{Headers, Packer, Unpacker};
+use super::headers::{HeaderDecoder, HeaderEncoder, Headers};
 
-/// Bytes of a control frame; more ends the connection. Data frames are passed on in pieces, so
-/// they may be as long as the protocol allows.
+/// Maximum size of a control frame. A larger one closes the connection. Data frames are delivered in
+/// chunks, so they need no limit.
 const CONTROL_BYTES_MAX: usize = 64 * 1024;
-/// Bytes that are read or written as one piece of data.
-pub const PIECE_BYTES_MAX: usize = 32 * 1024;
+/// Maximum size of a chunk of stream data.
+pub const CHUNK_BYTES_MAX: usize = 32 * 1024;
 
 const SYN_STREAM: u16 = 1;
 const SYN_REPLY: u16 = 2;
@@ -25,92 +25,69 @@ const VERSION: u32 = 3 << 16;
 const FIN: u8 = 1;
 const ID: u32 = 0x7fff_ffff;
 
-/// Why a stream is cut off.
+/// The status code of a RST_STREAM frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u32)]
 pub enum Reset {
-    /// The peer broke the protocol.
     ProtocolError = 1,
-    /// We do not take it.
+    /// `REFUSED_STREAM`: the stream was not accepted.
     Refused = 3,
-    /// It is no longer wanted.
+    /// The stream is no longer needed.
     Cancel = 5,
 }
 
-/// A frame.
+/// A decoded frame. `id` is the stream ID, and `fin` marks the sender's last frame on that stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Frame {
-    /// A new stream.
-    Open {
-        /// The stream.
+    /// Opens a stream.
+    SynStream { id: u32, fin: bool, headers: Headers },
+    /// Accepts a stream.
+    SynReply { id: u32, fin: bool },
+    /// Aborts a stream in both directions.
+    RstStream {
         id: u32,
-        /// Nothing follows from this side.
-        fin: bool,
-        /// What it is for.
-        headers: Headers,
+        /// A [`Reset`] code.
+        status: u32,
     },
-    /// The stream is taken.
-    Reply {
-        /// The stream.
-        id: u32,
-        /// Nothing follows from this side.
-        fin: bool,
-    },
-    /// The stream is cut off, both ways.
-    Cut {
-        /// The stream.
-        id: u32,
-        /// Why, as a number of the protocol.
-        why: u32,
-    },
-    /// A sign of life; the receiver of a foreign one sends it back.
+    /// A liveness check, which the peer echoes.
     Ping {
         /// Even from a server, odd from a client.
         id: u32,
     },
-    /// No new streams; the connection ends.
+    /// Announces that the connection is closing.
     GoAway,
-    /// Bytes.
-    Data {
-        /// The stream.
-        id: u32,
-        /// These were the last from this side.
-        fin: bool,
-        /// The bytes.
-        bytes: Bytes,
-    },
+    /// A chunk of stream data.
+    Data { id: u32, fin: bool, bytes: Bytes },
 }
 
 fn invalid(text: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, format!("SPDY: {text}"))
 }
 
-/// Reads frames.
 pub struct FrameReader<R> {
-    from: BufReader<R>,
-    headers: Unpacker,
-    /// A data frame that is not read to its end: stream, bytes left, whether it is the last.
+    reader: BufReader<R>,
+    headers: HeaderDecoder,
+    /// The partially read data frame: stream ID, remaining bytes and FIN flag.
     data: Option<(u32, usize, bool)>,
 }
 
 impl<R: AsyncRead + Unpin> FrameReader<R> {
-    /// Reads from `from`.
-    pub fn new(from: R) -> Self {
-        let from = BufReader::with_capacity(PIECE_BYTES_MAX, from);
-        Self { from, headers: Unpacker::default(), data: None }
+    pub fn new(reader: R) -> Self {
+        let reader = BufReader::with_capacity(CHUNK_BYTES_MAX, reader);
+        Self { reader, headers: HeaderDecoder::default(), data: None }
     }
 
-    /// The next frame that matters; `None` at the end of the connection.
+    /// Returns the next frame, skipping unsupported types, or `None` at the end of the connection.
     pub async fn next(&mut self) -> io::Result<Option<Frame>> {
         loop {
-            if let Some((id, left, fin)) = self.data.take() {
-                return self.piece(id, left, fin).await.map(Some);
+            if let Some((id, remaining, fin)) = self.data.take() {
+                return self.chunk(id, remaining, fin).await.map(Some);
             }
-            let first = match self.from.read_u32().await {
+            let first = match self.reader.read_u32().await {
                 Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(None),
                 other => other?,
             };
-            let [flags, length @ ..] = self.from.read_u32().await?.to_be_bytes();
+            let [flags, length @ ..] = self.reader.read_u32().await?.to_be_bytes();
             let [high, middle, low] = length.map(usize::from);
             let length = high << 16 | middle << 8 | low;
             if first & CONTROL == 0 {
@@ -121,7 +98,7 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
                 return Err(invalid("control frame too large"));
             }
             let mut body = vec![0; length];
-            self.from.read_exact(&mut body).await?;
+            self.reader.read_exact(&mut body).await?;
             let kind = u16::try_from(first & 0xffff).unwrap_or_default();
             if let Some(frame) = self.control(kind, flags, &body)? {
                 return Ok(Some(frame));
@@ -129,117 +106,115 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
         }
     }
 
-    /// What has arrived of a data frame.
-    async fn piece(&mut self, id: u32, left: usize, fin: bool) -> io::Result<Frame> {
-        let mut bytes = BytesMut::with_capacity(left.min(PIECE_BYTES_MAX));
-        if left > 0 {
-            let most = bytes.capacity().min(left) as u64;
-            let read = (&mut self.from).take(most).read_buf(&mut bytes).await?;
+    /// Reads the available part of a data frame.
+    async fn chunk(&mut self, id: u32, remaining: usize, fin: bool) -> io::Result<Frame> {
+        let mut bytes = BytesMut::with_capacity(remaining.min(CHUNK_BYTES_MAX));
+        if remaining > 0 {
+            let limit = bytes.capacity().min(remaining) as u64;
+            let read = (&mut self.reader).take(limit).read_buf(&mut bytes).await?;
             if read == 0 {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }
         }
-        let left = left - bytes.len();
-        if left > 0 {
-            self.data = Some((id, left, fin));
+        let remaining = remaining - bytes.len();
+        if remaining > 0 {
+            self.data = Some((id, remaining, fin));
         }
-        Ok(Frame::Data { id, fin: fin && left == 0, bytes: bytes.freeze() })
+        Ok(Frame::Data { id, fin: fin && remaining == 0, bytes: bytes.freeze() })
     }
 
-    /// Header blocks are unpacked even where nobody asks: they share one dictionary.
+    /// Decodes a control frame. Unused header blocks are decompressed too, because all blocks share one
+    /// zlib stream.
     fn control(&mut self, kind: u16, flags: u8, body: &[u8]) -> io::Result<Option<Frame>> {
-        let number = |at: usize| {
-            let bytes = body.get(at..at + 4).and_then(|bytes| bytes.try_into().ok());
+        let number = |offset: usize| {
+            let bytes = body.get(offset..offset + 4).and_then(|bytes| bytes.try_into().ok());
             bytes.map(u32::from_be_bytes).ok_or_else(|| invalid("control frame too short"))
         };
         let fin = flags & FIN != 0;
         Ok(match kind {
             SYN_STREAM => {
                 let block = body.get(10..).ok_or_else(|| invalid("control frame too short"))?;
-                let headers = self.headers.unpack(block)?;
-                Some(Frame::Open { id: number(0)? & ID, fin, headers })
+                let headers = self.headers.decode(block)?;
+                Some(Frame::SynStream { id: number(0)? & ID, fin, headers })
             }
             SYN_REPLY => {
                 let id = number(0)? & ID;
-                self.headers.unpack(&body[4..])?;
-                Some(Frame::Reply { id, fin })
+                self.headers.decode(&body[4..])?;
+                Some(Frame::SynReply { id, fin })
             }
             HEADERS => {
                 let id = number(0)? & ID;
-                self.headers.unpack(&body[4..])?;
+                self.headers.decode(&body[4..])?;
                 fin.then(|| Frame::Data { id, fin, bytes: Bytes::new() })
             }
-            RST_STREAM => Some(Frame::Cut { id: number(0)? & ID, why: number(4)? }),
+            RST_STREAM => Some(Frame::RstStream { id: number(0)? & ID, status: number(4)? }),
             PING => Some(Frame::Ping { id: number(0)? }),
             GOAWAY => Some(Frame::GoAway),
-            // Settings, windows, and what is not known.
+            // Ignore SETTINGS, WINDOW_UPDATE and unknown frames.
             _ => None,
         })
     }
 }
 
-/// Writes frames.
 pub struct FrameWriter<W> {
-    to: BufWriter<W>,
-    headers: Packer,
+    writer: BufWriter<W>,
+    headers: HeaderEncoder,
 }
 
 impl<W: AsyncWrite + Unpin> FrameWriter<W> {
-    /// Writes to `to`.
-    pub fn new(to: W) -> Self {
-        let to = BufWriter::with_capacity(PIECE_BYTES_MAX, to);
-        Self { to, headers: Packer::default() }
+    pub fn new(writer: W) -> Self {
+        let writer = BufWriter::with_capacity(CHUNK_BYTES_MAX, writer);
+        Self { writer, headers: HeaderEncoder::default() }
     }
 
-    /// Writes a frame, perhaps only into a buffer.
+    /// Writes a frame to the buffer. Call [`Self::flush`] to send it.
     pub async fn write(&mut self, frame: &Frame) -> io::Result<()> {
         match frame {
-            Frame::Open { id, fin, headers } => {
-                // Associated stream, priority and slot stay 0.
+            Frame::SynStream { id, fin, headers } => {
+                // The associated stream ID, priority and slot are 0.
                 let mut body = id.to_be_bytes().to_vec();
                 body.extend_from_slice(&[0; 6]);
-                body.extend_from_slice(&self.headers.pack(headers));
+                body.extend_from_slice(&self.headers.encode(headers));
                 self.control(SYN_STREAM, *fin, &body).await
             }
-            Frame::Reply { id, fin } => {
+            Frame::SynReply { id, fin } => {
                 let mut body = id.to_be_bytes().to_vec();
-                body.extend_from_slice(&self.headers.pack(&Headers::new()));
+                body.extend_from_slice(&self.headers.encode(&Headers::new()));
                 self.control(SYN_REPLY, *fin, &body).await
             }
-            Frame::Cut { id, why } => {
-                self.control(RST_STREAM, false, &[id.to_be_bytes(), why.to_be_bytes()].concat())
+            Frame::RstStream { id, status } => {
+                self.control(RST_STREAM, false, &[id.to_be_bytes(), status.to_be_bytes()].concat())
                     .await
             }
             Frame::Ping { id } => self.control(PING, false, &id.to_be_bytes()).await,
-            // The last good stream and the reason stay 0.
+            // The last good stream ID and the status are 0.
             Frame::GoAway => self.control(GOAWAY, false, &[0; 8]).await,
             Frame::Data { id, fin, bytes } => {
-                self.to.write_u32(*id).await?;
+                self.writer.write_u32(*id).await?;
                 self.length(*fin, bytes.len()).await?;
-                self.to.write_all(bytes).await
+                self.writer.write_all(bytes).await
             }
         }
     }
 
     async fn control(&mut self, kind: u16, fin: bool, body: &[u8]) -> io::Result<()> {
-        self.to.write_u32(CONTROL | VERSION | u32::from(kind)).await?;
+        self.writer.write_u32(CONTROL | VERSION | u32::from(kind)).await?;
         self.length(fin, body.len()).await?;
-        self.to.write_all(body).await
+        self.writer.write_all(body).await
     }
 
     async fn length(&mut self, fin: bool, length: usize) -> io::Result<()> {
         let length = u32::try_from(length).map_err(|_| invalid("frame too large"))?;
-        self.to.write_u32(u32::from(fin) << 24 | length).await
+        self.writer.write_u32(u32::from(fin) << 24 | length).await
     }
 
-    /// Sends what is in the buffer.
     pub async fn flush(&mut self) -> io::Result<()> {
-        self.to.flush().await
+        self.writer.flush().await
     }
 
-    /// Says that nothing follows.
+    /// Flushes and closes the write side.
     pub async fn shutdown(&mut self) -> io::Result<()> {
-        self.to.shutdown().await
+        self.writer.shutdown().await
     }
 }
 
@@ -257,14 +232,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn frames_survive_the_way() {
+    async fn frames_round_trip() {
         let headers = vec![("streamtype".to_owned(), "data".to_owned())];
         let frames = [
-            Frame::Open { id: 1, fin: false, headers },
-            Frame::Reply { id: 1, fin: true },
+            Frame::SynStream { id: 1, fin: false, headers },
+            Frame::SynReply { id: 1, fin: true },
             Frame::Data { id: 1, fin: false, bytes: Bytes::from_static(b"hello") },
             Frame::Data { id: 1, fin: true, bytes: Bytes::new() },
-            Frame::Cut { id: 3, why: Reset::Cancel as u32 },
+            Frame::RstStream { id: 3, status: Reset::Cancel as u32 },
             Frame::Ping { id: 7 },
             Frame::GoAway,
         ];
@@ -273,22 +248,22 @@ mod tests {
             writer.write(frame).await.unwrap();
         }
         writer.flush().await.unwrap();
-        assert_eq!(read(writer.to.get_ref()).await.unwrap(), frames);
+        assert_eq!(read(writer.writer.get_ref()).await.unwrap(), frames);
     }
 
     #[tokio::test]
-    async fn a_long_data_frame_comes_in_pieces_and_ends_once() {
+    async fn long_data_frame_is_chunked_with_a_single_fin() {
         let mut bytes = vec![0, 0, 0, 5, 1, 1, 0x86, 0xa0];
         bytes.resize(8 + 100_000, b'x');
         let frames = read(&bytes).await.unwrap();
-        let piece = |frame: &Frame| match frame {
+        let chunk = |frame: &Frame| match frame {
             Frame::Data { id: 5, fin, bytes } => (*fin, bytes.len()),
             other => panic!("{other:?}"),
         };
-        let pieces: Vec<_> = frames.iter().map(piece).collect();
-        assert_eq!(pieces.iter().map(|(_, length)| length).sum::<usize>(), 100_000);
-        assert!(pieces.len() > 1 && pieces.iter().filter(|(fin, _)| *fin).count() == 1);
-        assert!(pieces.last().unwrap().0);
+        let chunks: Vec<_> = frames.iter().map(chunk).collect();
+        assert_eq!(chunks.iter().map(|(_, length)| length).sum::<usize>(), 100_000);
+        assert!(chunks.len() > 1 && chunks.iter().filter(|(fin, _)| *fin).count() == 1);
+        assert!(chunks.last().unwrap().0);
     }
 
     #[tokio::test]

@@ -16,9 +16,9 @@ fn read(input: impl AsyncRead + Unpin) -> (Vec<Frame>, bool) {
                 frames.extend((0..bytes.len()).map(byte));
                 frames.extend(fin.then(|| Frame::Data { id, fin, bytes: "".into() }));
             }
-            Ok(Some(Frame::Open { id, fin, mut headers })) => {
+            Ok(Some(Frame::SynStream { id, fin, mut headers })) => {
                 headers.iter_mut().for_each(|(name, _)| name.make_ascii_lowercase());
-                frames.push(Frame::Open { id, fin, headers });
+                frames.push(Frame::SynStream { id, fin, headers });
             }
             Ok(Some(frame)) => frames.push(frame),
             end => return (frames, end.is_ok()),
@@ -37,10 +37,10 @@ fn write(frames: &[Frame]) -> Vec<u8> {
 #[test]
 fn frames_do_not_depend_on_packet_boundaries_and_survive_a_round_trip() {
     let session = write(&[
-        Frame::Open { id: 1, fin: false, headers: vec![("port".into(), "80".into())] },
-        Frame::Reply { id: 1, fin: false },
+        Frame::SynStream { id: 1, fin: false, headers: vec![("port".into(), "80".into())] },
+        Frame::SynReply { id: 1, fin: false },
         Frame::Data { id: 1, fin: true, bytes: "hello".into() },
-        Frame::Cut { id: 1, why: 5 },
+        Frame::RstStream { id: 1, status: 5 },
         Frame::Ping { id: 7 },
         Frame::GoAway,
     ]);

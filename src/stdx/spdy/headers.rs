@@ -1,19 +1,19 @@
-//! Header blocks: the one compressed part of SPDY, with its dictionary.
+//! SPDY header blocks, which are zlib-compressed with a preset dictionary.
 //!
-//! Why we write without it: a zlib stream may hold blocks that are not compressed, and ours are a
-//! few bytes a stream.
+//! The encoder writes stored (uncompressed) deflate blocks without the dictionary, because each stream
+//! has only a few bytes of headers.
 
 use std::io;
 
 use flate2::{Decompress, FlushDecompress, Status};
 
-/// Bytes that one header block may have when it is unpacked; more ends the connection.
+/// Maximum decompressed size of a header block. A larger one closes the connection.
 pub const HEADER_BYTES_MAX: usize = 64 * 1024;
 
-/// Names with their values, in the order of the frame.
+/// Header names and values, in frame order.
 pub type Headers = Vec<(String, String)>;
 
-/// The words that the dictionary begins with, each after its length.
+/// The first part of the SPDY/3 dictionary. Each word is stored with a length prefix.
 const WORDS: &str = "options,head,post,put,delete,trace,accept,accept-charset,accept-encoding,\
     accept-language,accept-ranges,age,allow,authorization,cache-control,connection,content-base,\
     content-encoding,content-language,content-length,content-location,content-md5,content-range,\
@@ -22,7 +22,7 @@ const WORDS: &str = "options,head,post,put,delete,trace,accept,accept-charset,ac
     proxy-authorization,range,referer,retry-after,server,te,trailer,transfer-encoding,upgrade,\
     user-agent,vary,via,warning,www-authenticate,method,get,status,200 OK,version,HTTP/1.1,url,\
     public,set-cookie,keep-alive,origin";
-/// The text that it ends with.
+/// The second part of the dictionary, stored verbatim.
 const TEXT: &str = "100101201202205206300302303304305306307402405406407408409410411412413414415416\
     417502504505203 Non-Authoritative Information204 No Content301 Moved Permanently400 Bad \
     Request401 Unauthorized403 Forbidden404 Not Found500 Internal Server Error501 Not Implemented\
@@ -31,31 +31,31 @@ const TEXT: &str = "100101201202205206300302303304305306307402405406407408409410
     application/xhtml+xml,text/plain,text/javascript,publicprivatemax-age=gzip,deflate,sdch\
     charset=utf-8charset=iso-8859-1,utf-,*,enq=0.";
 
-/// The first byte of a zlib stream with a window of 32 KB, and the second without a dictionary.
+/// The zlib header for a 32 KB window without a preset dictionary.
 const ZLIB_HEADER: [u8; 2] = [0x78, 0x01];
-/// In the second byte: the dictionary's checksum follows.
+/// The FDICT flag in the second header byte: a dictionary checksum follows.
 const ZLIB_DICTIONARY: u8 = 0x20;
-/// What a block that is not compressed can hold at most.
+/// Maximum size of a stored deflate block.
 const STORED_BYTES_MAX: usize = 0xffff;
 
 fn invalid(text: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, format!("SPDY: {text}"))
 }
 
-fn put(text: &str, into: &mut Vec<u8>) {
+fn put_string(text: &str, into: &mut Vec<u8>) {
     into.extend_from_slice(&u32::try_from(text.len()).unwrap_or(u32::MAX).to_be_bytes());
     into.extend_from_slice(text.as_bytes());
 }
 
 fn dictionary() -> Vec<u8> {
     let mut bytes = Vec::new();
-    WORDS.split(',').for_each(|word| put(word, &mut bytes));
+    WORDS.split(',').for_each(|word| put_string(word, &mut bytes));
     bytes.extend_from_slice(TEXT.as_bytes());
     bytes
 }
 
-/// Appends `bytes` as blocks that are not compressed.
-fn store(bytes: &[u8], into: &mut Vec<u8>) {
+/// Appends `bytes` as stored deflate blocks.
+fn put_stored_blocks(bytes: &[u8], into: &mut Vec<u8>) {
     for part in bytes.chunks(STORED_BYTES_MAX) {
         let length = u16::try_from(part.len()).unwrap_or(u16::MAX);
         into.push(0);
@@ -65,69 +65,67 @@ fn store(bytes: &[u8], into: &mut Vec<u8>) {
     }
 }
 
-/// Writes header blocks of one connection.
+/// Encodes the header blocks of one connection.
 #[derive(Default)]
-pub struct Packer {
-    begun: bool,
+pub struct HeaderEncoder {
+    started: bool,
 }
 
-impl Packer {
-    /// The bytes of a block.
-    pub fn pack(&mut self, headers: &Headers) -> Vec<u8> {
+impl HeaderEncoder {
+    pub fn encode(&mut self, headers: &Headers) -> Vec<u8> {
         let mut plain = Vec::new();
         plain.extend_from_slice(&u32::try_from(headers.len()).unwrap_or(0).to_be_bytes());
         for (name, value) in headers {
-            put(&name.to_ascii_lowercase(), &mut plain);
-            put(value, &mut plain);
+            put_string(&name.to_ascii_lowercase(), &mut plain);
+            put_string(value, &mut plain);
         }
-        let mut packed = Vec::with_capacity(plain.len() + 16);
-        if !std::mem::replace(&mut self.begun, true) {
-            packed.extend_from_slice(&ZLIB_HEADER);
+        let mut compressed = Vec::with_capacity(plain.len() + 16);
+        if !std::mem::replace(&mut self.started, true) {
+            compressed.extend_from_slice(&ZLIB_HEADER);
         }
-        store(&plain, &mut packed);
-        // An empty block is how zlib says "hand out what you have".
-        packed.extend_from_slice(&[0, 0, 0, 0xff, 0xff]);
-        packed
+        put_stored_blocks(&plain, &mut compressed);
+        // An empty stored block is zlib's sync flush marker.
+        compressed.extend_from_slice(&[0, 0, 0, 0xff, 0xff]);
+        compressed
     }
 }
 
-/// Reads header blocks of one connection.
-pub struct Unpacker {
+/// Decodes the header blocks of one connection.
+pub struct HeaderDecoder {
     inflate: Decompress,
-    begun: bool,
+    started: bool,
 }
 
-impl Default for Unpacker {
+impl Default for HeaderDecoder {
     fn default() -> Self {
-        Self { inflate: Decompress::new(false), begun: false }
+        Self { inflate: Decompress::new(false), started: false }
     }
 }
 
-impl Unpacker {
-    /// The headers in a block.
-    pub fn unpack(&mut self, mut packed: &[u8]) -> io::Result<Headers> {
-        if !std::mem::replace(&mut self.begun, true) {
-            let flags = *packed.get(1).ok_or_else(|| invalid("no zlib header"))?;
+impl HeaderDecoder {
+    pub fn decode(&mut self, mut compressed: &[u8]) -> io::Result<Headers> {
+        if !std::mem::replace(&mut self.started, true) {
+            let flags = *compressed.get(1).ok_or_else(|| invalid("no zlib header"))?;
             let length = if flags & ZLIB_DICTIONARY == 0 { 2 } else { 6 };
-            packed = packed.get(length..).ok_or_else(|| invalid("no zlib header"))?;
+            compressed = compressed.get(length..).ok_or_else(|| invalid("no zlib header"))?;
             let set = self.inflate.set_dictionary(&dictionary());
             set.map_err(|error| invalid(&error.to_string()))?;
         }
-        let plain = self.inflate(packed)?;
+        let plain = self.inflate(compressed)?;
         parse(&plain).ok_or_else(|| invalid("malformed header block"))
     }
 
-    fn inflate(&mut self, packed: &[u8]) -> io::Result<Vec<u8>> {
+    fn inflate(&mut self, compressed: &[u8]) -> io::Result<Vec<u8>> {
         let mut plain = Vec::with_capacity(4096);
         let begin = self.inflate.total_in();
         loop {
-            let used = usize::try_from(self.inflate.total_in() - begin).unwrap_or(packed.len());
+            let used = usize::try_from(self.inflate.total_in() - begin).unwrap_or(compressed.len());
             if plain.len() == plain.capacity() {
                 plain.reserve(plain.len());
-            } else if used == packed.len() {
+            } else if used == compressed.len() {
                 return Ok(plain);
             }
-            let (before, rest) = (plain.len(), &packed[used..]);
+            let (before, rest) = (plain.len(), &compressed[used..]);
             let status = self
                 .inflate
                 .decompress_vec(rest, &mut plain, FlushDecompress::Sync)
@@ -174,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn the_dictionary_is_the_protocols() {
+    fn dictionary_matches_the_specification() {
         let dictionary = dictionary();
         assert_eq!(dictionary.len(), 1423);
         let sum: String =
@@ -182,7 +180,7 @@ mod tests {
         assert_eq!(sum, "51d27341373f923f3cd88e1eb7162aeaa3723d7585ff2399201dc06498407f02");
     }
 
-    /// Made by zlib with the dictionary, as Go's clients do.
+    /// The test vectors come from zlib with the SPDY dictionary, as used by Go clients.
     #[test]
     fn blocks_that_use_the_dictionary_are_read() {
         let bytes = |hex: &str| -> Vec<u8> {
@@ -192,22 +190,22 @@ mod tests {
         let first = "78f9e3c6a7c202253a703a2b294a4dcc851625aca9a0808614cb45e01c6061606100a4398b20d1\
                      98094ade8c0600000000ffff";
         let second = "c2aa19540e2512d60b000000ffff";
-        let mut unpacker = Unpacker::default();
+        let mut decoder = HeaderDecoder::default();
         let common = [("port", "8080"), ("requestid", "0")];
         let expected = |kind| headers(&[("streamtype", kind), common[0], common[1]]);
-        assert_eq!(unpacker.unpack(&bytes(first)).unwrap(), expected("error"));
-        assert_eq!(unpacker.unpack(&bytes(second)).unwrap(), expected("data"));
+        assert_eq!(decoder.decode(&bytes(first)).unwrap(), expected("error"));
+        assert_eq!(decoder.decode(&bytes(second)).unwrap(), expected("data"));
     }
 
     #[test]
-    fn blocks_survive_the_way() {
-        let (mut packer, mut unpacker) = (Packer::default(), Unpacker::default());
+    fn header_blocks_round_trip() {
+        let (mut encoder, mut decoder) = (HeaderEncoder::default(), HeaderDecoder::default());
         let large = "x".repeat(9_000);
         for pairs in [&[("streamType", "error"), ("port", "80")][..], &[], &[("a", &large)]] {
-            let packed = packer.pack(&headers(pairs));
+            let compressed = encoder.encode(&headers(pairs));
             let lower: Vec<_> =
                 pairs.iter().map(|(name, value)| (name.to_lowercase(), *value)).collect();
-            let found = unpacker.unpack(&packed).unwrap();
+            let found = decoder.decode(&compressed).unwrap();
             assert!(found.iter().map(|(name, value)| (name.clone(), value.as_str())).eq(lower));
         }
     }
@@ -215,11 +213,11 @@ mod tests {
     #[test]
     fn a_block_that_grows_too_large_is_refused() {
         let mut deflate = flate2::Compress::new(flate2::Compression::best(), true);
-        let mut packed = Vec::with_capacity(1 << 16);
+        let mut compressed = Vec::with_capacity(1 << 16);
         let zeros = vec![0; 1 << 20];
-        deflate.compress_vec(&zeros, &mut packed, flate2::FlushCompress::Sync).unwrap();
-        assert!(packed.len() < 4096);
-        let error = Unpacker::default().unpack(&packed).unwrap_err();
+        deflate.compress_vec(&zeros, &mut compressed, flate2::FlushCompress::Sync).unwrap();
+        assert!(compressed.len() < 4096);
+        let error = HeaderDecoder::default().decode(&compressed).unwrap_err();
         assert_eq!(error.to_string(), "SPDY: header block too large");
     }
 }

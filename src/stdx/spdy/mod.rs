@@ -1,9 +1,9 @@
-//! SPDY/3.1 connections: many streams over one upgraded connection, from either side.
+//! SPDY/3.1 client and server connections, which multiplex streams over an upgraded connection.
 //!
-//! Why our own: Kubernetes' clients speak it for exec, attach and port-forward, and nothing else
-//! does any more. As theirs do, we leave flow control to the connection below: a stream that nobody
-//! reads fills its queue and then stops the connection. A gone peer is found by pings, so that
-//! this never lasts.
+//! Kubernetes clients still use SPDY for exec, attach and port-forward, but almost nothing else does, so
+//! it is implemented here. Like those clients, it relies on TCP flow control: an unread stream fills its
+//! queue and then blocks the whole connection. Pings detect a dead peer, so that this cannot last
+//! forever.
 
 mod frame;
 mod headers;
@@ -21,34 +21,34 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio_util::sync::CancellationToken;
 
-use frame::{Frame, FrameReader, FrameWriter, PIECE_BYTES_MAX, Reset};
+use frame::{CHUNK_BYTES_MAX, Frame, FrameReader, FrameWriter, Reset};
 pub use headers::Headers;
 
-/// Open streams of a connection; more are refused.
+/// Maximum number of open streams per connection. Further streams are refused.
 const STREAMS_MAX: usize = 1024;
-/// New streams that nobody has looked at yet; more stop the connection.
-const OFFERED_MAX: usize = 16;
-/// Pieces of a stream that nobody has read yet; more stop the connection.
-const UNREAD_PIECES_MAX: usize = 8;
-/// Pieces of all streams that are not sent yet; more stop the senders.
-const UNSENT_PIECES_MAX: usize = 32;
-/// How often the peer is asked for a sign of life: a gone one fails the write.
+/// Maximum number of incoming streams waiting to be accepted. Reading blocks when it is reached.
+const INCOMING_STREAMS_MAX: usize = 16;
+/// Maximum number of unread chunks per stream. Reading blocks when it is reached.
+const UNREAD_CHUNKS_MAX: usize = 8;
+/// Maximum number of unsent chunks per connection. Senders wait when it is reached.
+const UNSENT_CHUNKS_MAX: usize = 32;
+/// Interval between pings. Writing one fails if the peer is gone.
 const PING_INTERVAL: Duration = Duration::from_secs(30);
-/// How long a peer may take to close after our last word. What it still sends is read and dropped:
-/// a socket closed over unread bytes would take our last word with it.
+/// How long to wait for the peer to close after our last frame. Its data is read and discarded meanwhile,
+/// because closing a socket with unread data resets it and can lose our last frames.
 pub const LINGER: Duration = Duration::from_secs(5);
 
-/// Which end of the connection we are.
+/// The role of this end of the connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Side {
-    /// Our streams have odd numbers.
+    /// Opens streams with odd IDs.
     Client,
-    /// Our streams have even numbers.
+    /// Opens streams with even IDs.
     Server,
 }
 
 impl Side {
-    const fn first(self) -> u32 {
+    const fn first_id(self) -> u32 {
         match self {
             Self::Client => 1,
             Self::Server => 2,
@@ -58,25 +58,25 @@ impl Side {
 
 type Outgoing = (Frame, Option<OwnedSemaphorePermit>);
 
-/// A stream as the connection knows it.
+/// The connection's state for one stream.
 struct Entry {
-    /// `None` when the peer has finished.
+    /// `None` once the peer has sent FIN.
     unread: Option<mpsc::Sender<Bytes>>,
-    /// We have finished.
+    /// Whether we have sent FIN.
     finished: bool,
-    cut: CancellationToken,
+    closed: CancellationToken,
 }
 
-/// What the connection and its streams share.
+/// State shared by a connection and its streams.
 struct Shared {
     streams: Mutex<HashMap<u32, Entry>>,
-    /// Room for pieces that are not sent yet.
-    room: Arc<Semaphore>,
+    /// One permit per chunk that may be queued for sending.
+    send_permits: Arc<Semaphore>,
     ended: CancellationToken,
 }
 
 impl Shared {
-    /// One side has finished a stream; when both have, it is forgotten.
+    /// Records a FIN from one side, and removes the stream once both sides have sent one.
     fn finish(&self, id: u32, by_peer: bool) {
         let mut streams = self.streams.lock();
         let Some(entry) = streams.get_mut(&id) else { return };
@@ -90,22 +90,22 @@ impl Shared {
         }
     }
 
-    fn cut(&self, id: u32) {
+    fn reset(&self, id: u32) {
         if let Some(entry) = self.streams.lock().remove(&id) {
-            entry.cut.cancel();
+            entry.closed.cancel();
         }
     }
 }
 
-/// Ends all streams with the connection, also when its future is dropped.
+/// Resets all streams when the connection ends or its future is dropped.
 struct Guard(Arc<Shared>);
 
 impl Guard {
-    /// What has arrived can still be read.
+    /// Resets all streams. Data that was already received can still be read.
     fn end(&self) {
         self.0.ended.cancel();
-        self.0.room.close();
-        self.0.streams.lock().drain().for_each(|(_, entry)| entry.cut.cancel());
+        self.0.send_permits.close();
+        self.0.streams.lock().drain().for_each(|(_, entry)| entry.closed.cancel());
     }
 }
 
@@ -115,35 +115,41 @@ impl Drop for Guard {
     }
 }
 
-fn gone() -> io::Error {
+fn closed_error() -> io::Error {
     io::Error::new(io::ErrorKind::BrokenPipe, "the SPDY stream is closed")
 }
 
-/// What a stream sends. Dropped before [`finish`](Self::finish), it cuts the stream off.
+/// The sending half of a stream. Dropping it before [`finish`](Self::finish) resets the stream.
 pub struct Sender {
     id: u32,
     queue: mpsc::UnboundedSender<Outgoing>,
     shared: Arc<Shared>,
-    cut: CancellationToken,
+    closed: CancellationToken,
     finished: bool,
 }
 
 impl Sender {
-    /// Sends bytes; waits while the peer is slow.
+    /// Sends data, waiting if the connection's send queue is full.
     pub async fn send(&self, mut bytes: Bytes) -> io::Result<()> {
         while !bytes.is_empty() {
-            if self.cut.is_cancelled() || self.finished {
-                return Err(gone());
+            if self.closed.is_cancelled() || self.finished {
+                return Err(closed_error());
             }
-            let piece = bytes.split_to(bytes.len().min(PIECE_BYTES_MAX));
-            let room = self.shared.room.clone().acquire_owned().await.map_err(|_| gone())?;
-            let frame = Frame::Data { id: self.id, fin: false, bytes: piece };
-            self.queue.send((frame, Some(room))).map_err(|_| gone())?;
+            let chunk = bytes.split_to(bytes.len().min(CHUNK_BYTES_MAX));
+            let permit = self
+                .shared
+                .send_permits
+                .clone()
+                .acquire_owned()
+                .await
+                .map_err(|_| closed_error())?;
+            let frame = Frame::Data { id: self.id, fin: false, bytes: chunk };
+            self.queue.send((frame, Some(permit))).map_err(|_| closed_error())?;
         }
         Ok(())
     }
 
-    /// Says that nothing follows. The peer may go on.
+    /// Half-closes the stream by sending FIN. The peer can still send.
     pub fn finish(&mut self) {
         if !std::mem::replace(&mut self.finished, true) {
             self.queue
@@ -153,93 +159,107 @@ impl Sender {
         }
     }
 
-    /// Cuts the stream off, also after [`finish`](Self::finish): what the peer still sends is not wanted.
+    /// Resets the stream, discarding further data from the peer. Also works after
+    /// [`finish`](Self::finish).
     pub fn reset(mut self) {
-        // When both sides have finished there is nothing to cut.
+        // A stream that both sides have finished needs no reset.
         let is_open = self.shared.streams.lock().contains_key(&self.id);
         if is_open {
-            self.cut(Reset::Cancel);
+            self.send_reset(Reset::Cancel);
         }
     }
 
-    /// Returns when the peer, or the end of the connection, has cut the stream off.
-    pub fn cut_off(&self) -> impl Future<Output = ()> + Send + use<> {
-        self.cut.clone().cancelled_owned()
+    /// Completes when the stream is reset or the connection closes.
+    pub fn closed(&self) -> impl Future<Output = ()> + Send + use<> {
+        self.closed.clone().cancelled_owned()
     }
 
-    fn cut(&mut self, why: Reset) {
+    #[doc(hidden)]
+    pub fn cut_off(&self) -> impl Future<Output = ()> + Send + use<> {
+        self.closed()
+    }
+
+    fn send_reset(&mut self, status: Reset) {
         self.finished = true;
-        self.queue.send((Frame::Cut { id: self.id, why: why as u32 }, None)).ok();
-        self.shared.cut(self.id);
+        self.queue.send((Frame::RstStream { id: self.id, status: status as u32 }, None)).ok();
+        self.shared.reset(self.id);
     }
 }
 
 impl Drop for Sender {
     fn drop(&mut self) {
-        if !self.finished && !self.cut.is_cancelled() {
-            self.cut(Reset::Cancel);
+        if !self.finished && !self.closed.is_cancelled() {
+            self.send_reset(Reset::Cancel);
         }
     }
 }
 
-/// A stream.
+/// A bidirectional stream.
 pub struct Stream {
-    /// Its number.
+    /// The stream ID.
     pub id: u32,
-    /// What its opener said of it; names are in lower case.
+    /// The headers of the SYN_STREAM frame, with lower-case names.
     pub headers: Headers,
-    /// What the peer sends; ends when the peer has finished or the stream is cut off.
+    /// Data from the peer. It ends on FIN or reset.
     pub receiver: mpsc::Receiver<Bytes>,
-    /// What we send.
+    /// The sending half.
     pub sender: Sender,
 }
 
 impl Stream {
-    /// The value of a header, or "".
+    /// Returns the value of a header, or "" if it is missing.
     pub fn header(&self, name: &str) -> &str {
         let mut found = self.headers.iter().filter(|(own, _)| own.eq_ignore_ascii_case(name));
         found.next().map_or("", |(_, value)| value)
     }
 
-    /// Takes a stream that the peer has opened; it sends nothing before.
+    /// Accepts an incoming stream. The peer waits for this before it sends data.
     pub async fn accept(&self) -> io::Result<()> {
-        let room = self.sender.shared.room.clone().acquire_owned().await.map_err(|_| gone())?;
-        let frame = Frame::Reply { id: self.id, fin: false };
-        self.sender.queue.send((frame, Some(room))).map_err(|_| gone())
+        let permit = self
+            .sender
+            .shared
+            .send_permits
+            .clone()
+            .acquire_owned()
+            .await
+            .map_err(|_| closed_error())?;
+        let frame = Frame::SynReply { id: self.id, fin: false };
+        self.sender.queue.send((frame, Some(permit))).map_err(|_| closed_error())
     }
 
-    /// Sends a stream back that the peer has opened.
+    /// Rejects an incoming stream with `REFUSED_STREAM`.
     pub fn refuse(mut self) {
-        self.sender.cut(Reset::Refused);
+        self.sender.send_reset(Reset::Refused);
     }
 }
 
-/// Our end of a connection. It ends in order when this and all streams are dropped.
+/// A handle to a connection, which closes gracefully once it and all its streams are dropped.
 pub struct Connection {
     queue: mpsc::UnboundedSender<Outgoing>,
-    offered: mpsc::Receiver<Stream>,
+    incoming: mpsc::Receiver<Stream>,
     shared: Arc<Shared>,
     next: u32,
 }
 
 impl Connection {
-    /// The next stream that the peer opens; `None` when there will be none.
+    /// Returns the next incoming stream, or `None` when the connection has closed.
     pub async fn next(&mut self) -> Option<Stream> {
         tokio::select! {
             biased;
-            stream = self.offered.recv() => stream,
+            stream = self.incoming.recv() => stream,
             () = self.shared.ended.cancelled() => None,
         }
     }
 
     /// Opens a stream.
     pub async fn open(&mut self, headers: Headers) -> io::Result<Stream> {
-        let room = self.shared.room.clone().acquire_owned().await.map_err(|_| gone())?;
+        let permit =
+            self.shared.send_permits.clone().acquire_owned().await.map_err(|_| closed_error())?;
         let id = self.next;
         self.next += 2;
         let stream = stream(&self.shared, &self.queue, id, headers);
-        let frame = Frame::Open { id, fin: false, headers: stream.headers.clone() };
-        self.queue.send((frame, Some(room))).map_err(|_| gone())?;
+        let frame = Frame::SynStream { id, fin: false, headers: stream.headers.clone() };
+        self.queue.send((frame, Some(permit))).map_err(|_| closed_error())?;
         Ok(stream)
     }
 }
@@ -250,19 +270,20 @@ fn stream(
     id: u32,
     headers: Headers,
 ) -> Stream {
-    let (unread, receiver) = mpsc::channel(UNREAD_PIECES_MAX);
-    let cut = CancellationToken::new();
-    let entry = Entry { unread: Some(unread), finished: false, cut: cut.clone() };
+    let (unread, receiver) = mpsc::channel(UNREAD_CHUNKS_MAX);
+    let closed = CancellationToken::new();
+    let entry = Entry { unread: Some(unread), finished: false, closed: closed.clone() };
     shared.streams.lock().insert(id, entry);
-    let sender = Sender { id, queue: queue.clone(), shared: shared.clone(), cut, finished: false };
+    let sender =
+        Sender { id, queue: queue.clone(), shared: shared.clone(), closed, finished: false };
     Stream { id, headers, receiver, sender }
 }
 
-/// Speaks SPDY over `reader` and `writer` while `work` runs, and sends the rest when it has ended.
+/// Runs a SPDY connection over `reader` and `writer` while `work` runs, then flushes and closes it.
 ///
-/// When the peer ends the connection first, a server's work is dropped and the result is `None`:
-/// nobody is left to serve. A client's work goes on with what has arrived; it must end when its
-/// streams have, and [`Connection::next`] says that there will be no more.
+/// If the peer closes the connection first, a server drops `work` and returns `None`. A client lets
+/// `work` consume the data already received, so `work` must finish once its streams end and
+/// [`Connection::next`] returns `None`.
 pub async fn run<R, W, T, F>(
     reader: R,
     writer: W,
@@ -274,24 +295,24 @@ where
     W: AsyncWrite + Unpin,
     F: Future<Output = T>,
 {
-    // Without a bound of its own: pieces of data and answers need room first, and a stream has
-    // two more frames at most, its end and a cut.
+    // The queue is bounded indirectly: data and replies need a send permit, and each stream adds at most
+    // two more frames (FIN and RST_STREAM).
     let (queue, outgoing) = mpsc::unbounded_channel();
-    let (offer, offered) = mpsc::channel(OFFERED_MAX);
-    let room = Arc::new(Semaphore::new(UNSENT_PIECES_MAX));
+    let (incoming_sender, incoming) = mpsc::channel(INCOMING_STREAMS_MAX);
+    let send_permits = Arc::new(Semaphore::new(UNSENT_CHUNKS_MAX));
     let ended = CancellationToken::new();
-    let shared = Arc::new(Shared { streams: Mutex::default(), room, ended });
+    let shared = Arc::new(Shared { streams: Mutex::default(), send_permits, ended });
     let weak = queue.downgrade();
-    let connection = Connection { queue, offered, shared: shared.clone(), next: side.first() };
+    let connection = Connection { queue, incoming, shared: shared.clone(), next: side.first_id() };
     let guard = Guard(shared.clone());
-    let mut read = pin!(read(FrameReader::new(reader), weak, offer, &shared, side));
+    let mut read = pin!(read(FrameReader::new(reader), weak, incoming_sender, &shared, side));
     let mut write = pin!(write(FrameWriter::new(writer), outgoing, side));
     let result = {
         let mut work = pin!(work(connection));
         tokio::select! {
             result = &mut work => result,
             end = async { tokio::select! { end = &mut read => end, end = &mut write => end } } => {
-                tracing::debug!("SPDY connection ended by its peer: {end:?}");
+                tracing::debug!(result = ?end, "SPDY connection closed by peer");
                 guard.end();
                 return match side {
                     Side::Client => Some(work.await),
@@ -300,7 +321,7 @@ where
             }
         }
     };
-    // Reading goes on: a peer that cannot get rid of its bytes may not take ours.
+    // Keep reading, because a peer that is blocked on writing may not read our data.
     let sent = tokio::select! {
         _ = &mut read => false,
         end = &mut write => end.is_ok(),
@@ -312,44 +333,46 @@ where
     Some(result)
 }
 
-/// Hands frames out until the peer ends the connection.
+/// Dispatches incoming frames until the peer closes the connection.
 async fn read<R: AsyncRead + Unpin>(
     mut frames: FrameReader<R>,
     queue: mpsc::WeakUnboundedSender<Outgoing>,
-    offer: mpsc::Sender<Stream>,
+    incoming_sender: mpsc::Sender<Stream>,
     shared: &Arc<Shared>,
     side: Side,
 ) -> io::Result<()> {
-    let mut newest = 0;
+    let mut last_id = 0;
     while let Some(frame) = frames.next().await? {
         match frame {
-            Frame::Open { id, fin, headers } => {
-                let foreign = id % 2 != side.first() % 2;
+            Frame::SynStream { id, fin, headers } => {
+                let from_peer = id % 2 != side.first_id() % 2;
                 let full = shared.streams.lock().len() >= STREAMS_MAX;
-                // After our last word nothing is taken any more.
+                // Ignore new streams once our side has closed.
                 let Some(queue) = queue.upgrade() else { continue };
-                if !foreign || id <= newest || full {
-                    let why = if full { Reset::Refused } else { Reset::ProtocolError };
-                    let Ok(room) = shared.room.clone().acquire_owned().await else { continue };
-                    queue.send((Frame::Cut { id, why: why as u32 }, Some(room))).ok();
+                if !from_peer || id <= last_id || full {
+                    let status = if full { Reset::Refused } else { Reset::ProtocolError };
+                    let Ok(permit) = shared.send_permits.clone().acquire_owned().await else {
+                        continue;
+                    };
+                    queue.send((Frame::RstStream { id, status: status as u32 }, Some(permit))).ok();
                     continue;
                 }
-                newest = id;
+                last_id = id;
                 let stream = stream(shared, &queue, id, headers);
                 drop(queue);
                 if fin {
                     shared.finish(id, true);
                 }
-                offer.send(stream).await.ok();
+                incoming_sender.send(stream).await.ok();
             }
-            Frame::Reply { id, fin } => {
+            Frame::SynReply { id, fin } => {
                 if fin {
                     shared.finish(id, true);
                 }
             }
             Frame::Data { id, fin, bytes } => {
                 let unread = shared.streams.lock().get(&id).and_then(|entry| entry.unread.clone());
-                // Who reads no more has no use for it.
+                // Discard the data if the receiver was dropped.
                 if let Some(unread) = unread
                     && !bytes.is_empty()
                 {
@@ -359,11 +382,13 @@ async fn read<R: AsyncRead + Unpin>(
                     shared.finish(id, true);
                 }
             }
-            Frame::Cut { id, .. } => shared.cut(id),
-            Frame::Ping { id } if id % 2 != side.first() % 2 => {
-                let Ok(room) = shared.room.clone().acquire_owned().await else { continue };
+            Frame::RstStream { id, .. } => shared.reset(id),
+            Frame::Ping { id } if id % 2 != side.first_id() % 2 => {
+                let Ok(permit) = shared.send_permits.clone().acquire_owned().await else {
+                    continue;
+                };
                 if let Some(queue) = queue.upgrade() {
-                    queue.send((Frame::Ping { id }, Some(room))).ok();
+                    queue.send((Frame::Ping { id }, Some(permit))).ok();
                 }
             }
             Frame::Ping { .. } => {}
@@ -373,15 +398,15 @@ async fn read<R: AsyncRead + Unpin>(
     Ok(())
 }
 
-/// Sends frames until nobody is left who could make one.
+/// Writes queued frames and pings until all senders are dropped.
 async fn write<W: AsyncWrite + Unpin>(
     mut frames: FrameWriter<W>,
     mut outgoing: mpsc::UnboundedReceiver<Outgoing>,
     side: Side,
 ) -> io::Result<()> {
-    let mut ping = side.first();
-    let first = tokio::time::Instant::now() + PING_INTERVAL;
-    let mut interval = tokio::time::interval_at(first, PING_INTERVAL);
+    let mut ping = side.first_id();
+    let start = tokio::time::Instant::now() + PING_INTERVAL;
+    let mut interval = tokio::time::interval_at(start, PING_INTERVAL);
     loop {
         let next = tokio::select! {
             next = outgoing.recv() => next,
@@ -390,10 +415,10 @@ async fn write<W: AsyncWrite + Unpin>(
                 Some((Frame::Ping { id: ping }, None))
             }
         };
-        let Some((frame, room)) = next else { break };
+        let Some((frame, permit)) = next else { break };
         frames.write(&frame).await?;
-        drop(room);
-        while let Ok((frame, _room)) = outgoing.try_recv() {
+        drop(permit);
+        while let Ok((frame, _permit)) = outgoing.try_recv() {
             frames.write(&frame).await?;
         }
         frames.flush().await?;

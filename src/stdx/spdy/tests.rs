@@ -1,4 +1,4 @@
-//! Both sides of a connection against each other, and against a peer that misbehaves.
+//! Tests of a client against a server, and of a server against a misbehaving peer.
 
 use super::*;
 use tokio::io::{duplex, split};
@@ -7,15 +7,15 @@ fn named(name: &str) -> Headers {
     vec![("name".to_owned(), name.to_owned())]
 }
 
-async fn all(receiver: &mut mpsc::Receiver<Bytes>) -> Vec<u8> {
+async fn read_to_end(receiver: &mut mpsc::Receiver<Bytes>) -> Vec<u8> {
     let mut bytes = Vec::new();
-    while let Some(piece) = receiver.recv().await {
-        bytes.extend_from_slice(&piece);
+    while let Some(chunk) = receiver.recv().await {
+        bytes.extend_from_slice(&chunk);
     }
     bytes
 }
 
-async fn both<C, S, T, U>(
+async fn run_pair<C, S, T, U>(
     client: impl FnOnce(Connection) -> C,
     server: impl FnOnce(Connection) -> S,
 ) -> (Option<T>, Option<U>)
@@ -32,7 +32,7 @@ where
 }
 
 #[tokio::test]
-async fn streams_carry_bytes_both_ways_and_end_apart() {
+async fn streams_are_bidirectional_and_close_independently() {
     let client = |mut connection: Connection| async move {
         let (mut a, mut b) = (
             connection.open(named("a")).await.unwrap(),
@@ -44,7 +44,8 @@ async fn streams_carry_bytes_both_ways_and_end_apart() {
             b.sender.send(Bytes::from_static(b"small")).await.unwrap();
             b.sender.finish();
         };
-        let (from_a, from_b, ()) = tokio::join!(all(&mut a.receiver), all(&mut b.receiver), send);
+        let (from_a, from_b, ()) =
+            tokio::join!(read_to_end(&mut a.receiver), read_to_end(&mut b.receiver), send);
         (from_a.len(), from_b)
     };
     let server = |mut connection: Connection| async move {
@@ -53,40 +54,40 @@ async fn streams_carry_bytes_both_ways_and_end_apart() {
             let mut stream = connection.next().await.unwrap();
             names.push(stream.header("Name").to_owned());
             stream.accept().await.unwrap();
-            let bytes = all(&mut stream.receiver).await;
+            let bytes = read_to_end(&mut stream.receiver).await;
             stream.sender.send(bytes.into()).await.unwrap();
             stream.sender.finish();
         }
         assert!(connection.shared.streams.lock().is_empty());
         names
     };
-    let (client, server) = both(client, server).await;
+    let (client, server) = run_pair(client, server).await;
     assert_eq!(client.unwrap(), (300_000, b"small".to_vec()));
     assert_eq!(server.unwrap(), ["a", "b"]);
 }
 
 #[tokio::test]
-async fn a_dropped_stream_is_cut_off_at_the_other_end() {
+async fn dropping_a_stream_resets_it() {
     let client = |mut connection: Connection| async move {
         let first = connection.open(named("dropped")).await.unwrap();
         let second = connection.open(named("refused")).await.unwrap();
         drop(first);
-        second.sender.cut_off().await;
+        second.sender.closed().await;
         second.sender.send(Bytes::from_static(b"x")).await.is_err()
     };
     let server = |mut connection: Connection| async move {
         let mut first = connection.next().await.unwrap();
-        first.sender.cut_off().await;
+        first.sender.closed().await;
         assert!(first.receiver.recv().await.is_none());
         connection.next().await.unwrap().refuse();
         connection.next().await.is_none()
     };
-    // The client's end is the end of the server's work.
-    assert_eq!(both(client, server).await, (Some(true), None));
+    // The server's work is dropped when the client closes the connection.
+    assert_eq!(run_pair(client, server).await, (Some(true), None));
 }
 
 #[tokio::test]
-async fn a_stream_can_be_cut_off_after_our_last_word() {
+async fn stream_can_be_reset_after_fin() {
     let client = |mut connection: Connection| async move {
         let mut stream = connection.open(named("unwanted")).await.unwrap();
         stream.sender.finish();
@@ -96,14 +97,14 @@ async fn a_stream_can_be_cut_off_after_our_last_word() {
     let server = |mut connection: Connection| async move {
         let mut stream = connection.next().await.unwrap();
         assert!(stream.receiver.recv().await.is_none());
-        stream.sender.cut_off().await;
+        stream.sender.closed().await;
         stream.sender.send(Bytes::from_static(b"x")).await.is_err()
     };
-    assert_eq!(both(client, server).await, (Some(true), Some(true)));
+    assert_eq!(run_pair(client, server).await, (Some(true), Some(true)));
 }
 
 #[tokio::test]
-async fn pings_are_answered_and_a_number_is_used_once() {
+async fn pings_are_echoed_and_invalid_stream_ids_are_rejected() {
     let (near, far) = duplex(4096);
     let (reader, writer) = split(far);
     let server = run(reader, writer, Side::Server, |mut connection| async move {
@@ -115,7 +116,10 @@ async fn pings_are_answered_and_a_number_is_used_once() {
         let (reader, writer) = split(near);
         let (mut reader, mut writer) = (FrameReader::new(reader), FrameWriter::new(writer));
         for id in [3, 3, 4] {
-            writer.write(&Frame::Open { id, fin: true, headers: Headers::new() }).await.unwrap();
+            writer
+                .write(&Frame::SynStream { id, fin: true, headers: Headers::new() })
+                .await
+                .unwrap();
         }
         writer.write(&Frame::Ping { id: 9 }).await.unwrap();
         writer.flush().await.unwrap();
@@ -127,6 +131,9 @@ async fn pings_are_answered_and_a_number_is_used_once() {
     };
     let (server, got) = tokio::join!(server, peer);
     assert_eq!(server, None);
-    let why = Reset::ProtocolError as u32;
-    assert!(got.contains(&Frame::Cut { id: 3, why }) && got.contains(&Frame::Cut { id: 4, why }));
+    let status = Reset::ProtocolError as u32;
+    assert!(
+        got.contains(&Frame::RstStream { id: 3, status })
+            && got.contains(&Frame::RstStream { id: 4, status })
+    );
 }
