@@ -1,20 +1,18 @@
-//! Requests to whichever API server answers: connections, and what happens when one dies.
+//! A connection pool that fails over between the API servers of a cluster.
 //!
-//! Why three rules and no more:
-//! - What only reads is asked of the next server, too, when one fails or takes long; the first that
-//!   can answer counts. Nobody notices a dead master but by a second. One that was passed over is
-//!   asked whether it is well: what streams from a slow one goes on, what streams from one that hangs
-//!   ends and is resumed elsewhere.
-//! - Everything else, and what upgrades (an exec runs a command), goes to one server. It is sent
-//!   again only when it surely was not carried out: it never left, or the server said so (503 with
-//!   `Retry-After`, as client-go reads it).
-//! - A write whose answer is lost is an error that says so (504). What happened is for its sender to
-//!   find out: loops look at the present state and write again, `ctl` tells its user.
+//! - Reads are hedged: if a server fails or is slow, the next one is tried as well, and the first usable
+//!   response wins. A dead master therefore costs at most a second. A server that was skipped gets a
+//!   health check: its streams continue if it is only slow, and are closed (to be resumed elsewhere) if
+//!   it hangs.
+//! - Writes and upgrades (an exec runs a command) go to one server. They are retried only if they were
+//!   certainly not executed: the request was never sent, or the server responded with 503 and
+//!   `Retry-After`, as in client-go.
+//! - A write whose response is lost fails with 504. The caller must find out what happened: controllers
+//!   re-read the state and write again, and `ctl` tells the user.
 //!
-//! And no answer counts of a master that the cluster has left behind. After a restore, or when one
-//! master had to go on alone, the old ones may come back and serve what they know, with the same keys.
-//! A node that believed them would stop its pods. They are known by their revisions, which the cluster
-//! leapt away from when it went on.
+//! Responses from a superseded master are ignored. After a restore or a quorum-loss recovery, the old
+//! masters may come back and serve stale data with valid certificates, and a node that trusted them would
+//! stop its pods. They are detected by their revision, which the recovered cluster jumps far ahead of.
 
 use std::os::fd::AsFd;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -30,118 +28,105 @@ use hyper_util::rt::TokioIo;
 use parking_lot::{Mutex, RwLock};
 use tokio_rustls::TlsConnector;
 
-use super::servers::{Server, Servers, in_turn};
+use super::error::{ConnectError, ServerError, transport_error};
+use super::servers::{Server, Servers, hedge};
 use crate::object::status::{Result, Status};
 use crate::stdx::tasks::Tasks;
 
-/// Idle connections kept for the next request.
+/// Maximum number of idle connections in the pool.
 const IDLE_CONNECTIONS_MAX: usize = 64;
-/// How long connecting may take, the TLS handshake included.
+/// Timeout for connecting, including the TLS handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
-/// A server that has not taken the connection after this time gets company by the next …
-const CONNECT_PAUSE: Duration = Duration::from_millis(500);
-/// … and one that has not answered a read after this time.
-const READ_PAUSE: Duration = Duration::from_secs(1);
-/// What waits for a write, or streams from a server that is not asked first any more, goes on for as
-/// long as that server is well; this is how often that is asked …
-const WELL_PAUSE: Duration = Duration::from_secs(5);
-/// … and how long it may take to say so.
-const WELL_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long to wait for a connection before also trying the next server.
+const CONNECT_HEDGE_DELAY: Duration = Duration::from_millis(500);
+/// How long to wait for the response to a read before also trying the next server.
+const READ_HEDGE_DELAY: Duration = Duration::from_secs(1);
+/// Interval between health checks of a server that has a pending write, or that still has open streams
+/// although it is no longer preferred.
+const HEALTH_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// Timeout of a health check.
+const HEALTH_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The header in which an API server says which revision it has come to.
+/// The response header in which an API server reports its current revision.
 pub const REVISION: &str = "clusterd-revision";
-/// Masters of one cluster are never so many revisions apart. One that went on is at least twice as many
-/// beyond what it left.
-const LEFT_BEHIND_REVISIONS: u64 = 500_000_000;
-/// What is said of one that was left.
-const LEFT_BEHIND: &str = "the cluster went on without this master, by a restore or by `clusterd \
-                           member recover`; if this one counts, restart the process that asks";
+/// A master is superseded if it is this far behind the highest revision seen. Masters of one cluster
+/// never diverge this much, and a recovery advances the revision by at least twice as much.
+const SUPERSEDED_REVISION_GAP: u64 = 500_000_000;
 
-type Answer = Response<Incoming>;
+type HttpResponse = Response<Incoming>;
 
-/// A failure on this side of the API.
-pub(super) fn local(error: impl std::fmt::Display) -> Status {
-    Status::failure(503, "ServiceUnavailable", format!("Unable to connect to the server: {error}"))
-}
-
-fn at(server: &Server, error: impl std::fmt::Display) -> String {
-    format!("{}:{}: {error}", server.host, server.port)
-}
-
-/// A connection, and whose certificate it shows.
-struct Line {
+/// A pooled connection, with the generation of the TLS configuration that it was opened with.
+struct PooledConnection {
     server: Arc<Server>,
     sender: SendRequest<Full<Bytes>>,
-    identity: u64,
+    tls_generation: u64,
 }
 
-/// Why a server did not do it.
-enum Failed {
-    /// It could not be asked, or did not answer.
-    Silent(String),
-    /// It cannot do its work.
-    Unable(Answer),
+/// Why an attempt on one server failed.
+enum AttemptError {
+    /// No usable response was received.
+    Transport(ServerError),
+    /// The server responded with 503 or 504.
+    Unavailable(HttpResponse),
 }
 
-/// An answer of the only one who can be asked, or what was wrong with all.
-fn outcome(failures: Vec<Failed>) -> Result<Answer> {
-    let mut texts = Vec::new();
-    for failed in failures {
-        match failed {
-            // Its own words say more than that others are away.
-            Failed::Unable(answer) => return Ok(answer),
-            Failed::Silent(text) => texts.push(text),
+/// Returns the first 503 or 504 response, or else a transport error that lists all failures.
+fn final_result(failures: Vec<AttemptError>) -> Result<HttpResponse> {
+    let mut messages = Vec::new();
+    for failure in failures {
+        match failure {
+            // A server's own error is more informative than the connection errors of the others.
+            AttemptError::Unavailable(response) => return Ok(response),
+            AttemptError::Transport(error) => messages.push(error.to_string()),
         }
     }
-    Err(local(texts.join("; ")))
+    Err(transport_error(messages.join("; ")))
 }
 
-/// Whether a request changes nothing, so that it may be made twice. What an application behind a
-/// proxy does with a GET, nobody knows.
+/// Returns whether a request is safe to send twice. Proxied GETs are not, because the application behind
+/// the proxy may have side effects.
 fn is_read(request: &Request<Full<Bytes>>) -> bool {
     matches!(*request.method(), Method::GET | Method::HEAD)
         && !request.headers().contains_key(header::UPGRADE)
         && !request.uri().path().contains("/proxy/")
 }
 
-fn is_unable(answer: &Answer) -> bool {
-    matches!(answer.status(), StatusCode::SERVICE_UNAVAILABLE | StatusCode::GATEWAY_TIMEOUT)
+fn is_unavailable(response: &HttpResponse) -> bool {
+    matches!(response.status(), StatusCode::SERVICE_UNAVAILABLE | StatusCode::GATEWAY_TIMEOUT)
 }
 
-/// The server says that it did nothing, and that trying again is right.
-fn was_refused(answer: &Answer) -> bool {
-    answer.status() == StatusCode::SERVICE_UNAVAILABLE
-        && answer.headers().contains_key(header::RETRY_AFTER)
+/// Returns whether the server rejected the request without executing it, and asked for a retry.
+fn is_safe_to_retry(response: &HttpResponse) -> bool {
+    response.status() == StatusCode::SERVICE_UNAVAILABLE
+        && response.headers().contains_key(header::RETRY_AFTER)
 }
 
-/// Connections to the API servers of one cluster, as one user.
+/// Connections to the API servers of one cluster, authenticated as one user.
 pub(super) struct Connections {
-    /// Whom to ask.
     pub servers: Servers,
-    /// What each request carries, the `Host` aside.
+    /// Headers added to every request, except for `Host`.
     headers: HeaderMap,
-    /// Whom we believe and what we show, and how often that has changed.
+    /// The TLS configuration and its generation, which increases when credentials are rotated.
     tls: RwLock<(TlsConnector, u64)>,
-    /// Connections that wait for their next request.
-    idle: Mutex<Vec<Line>>,
-    /// The newest revision of which a server has told.
-    newest: AtomicU64,
-    /// Done when the log says that a master was left behind.
+    idle: Mutex<Vec<PooledConnection>>,
+    /// The highest revision that any server has reported.
+    max_revision: AtomicU64,
+    /// Limits the warning about a superseded master to one per process.
     warned: Once,
     tasks: Tasks,
 }
 
 impl Connections {
-    /// Connects with the first request; `headers` go with each.
+    /// Creates an empty pool. Connections are opened on demand.
     pub fn new(servers: Servers, headers: HeaderMap, tls: TlsConnector, tasks: Tasks) -> Self {
         let (tls, idle) = (RwLock::new((tls, 0)), Mutex::default());
-        let (newest, warned) = (AtomicU64::new(0), Once::new());
-        Self { servers, headers, tls, idle, newest, warned, tasks }
+        let (max_revision, warned) = (AtomicU64::new(0), Once::new());
+        Self { servers, headers, tls, idle, max_revision, warned, tasks }
     }
 
-    /// New connections are made with `tls` from now on. Those that stand end with the request that
-    /// they carry: the old certificate may be good for a while, and not for ever.
-    pub fn identify_as(&self, tls: TlsConnector) {
+    /// Uses `tls` for new connections. Existing ones are closed after their current request, because the
+    /// old certificate will expire.
+    pub fn set_tls(&self, tls: TlsConnector) {
         {
             let mut current = self.tls.write();
             *current = (tls, current.1 + 1);
@@ -149,8 +134,8 @@ impl Connections {
         self.idle.lock().clear();
     }
 
-    /// Sends one request; the path carries its query. The caller reads the body.
-    pub async fn send(self: &Arc<Self>, request: Request<Full<Bytes>>) -> Result<Answer> {
+    /// Sends a request and returns the response without reading its body. The URI is a path and query.
+    pub async fn send(self: &Arc<Self>, request: Request<Full<Bytes>>) -> Result<HttpResponse> {
         tracing::debug!("{} {}", request.method(), request.uri());
         match is_read(&request) {
             true => self.read(&request).await,
@@ -158,167 +143,184 @@ impl Connections {
         }
     }
 
-    async fn read(self: &Arc<Self>, request: &Request<Full<Bytes>>) -> Result<Answer> {
-        let asked = in_turn(self.servers.all(), READ_PAUSE, |server| async move {
-            let answer = self.ask(&server, request).await.map_err(Failed::Silent)?;
-            match is_unable(&answer) {
-                true => Err(Failed::Unable(answer)),
-                false if self.is_left_behind(&server, &answer) => {
-                    Err(Failed::Silent(at(&server, LEFT_BEHIND)))
-                }
-                false => Ok((server, answer)),
+    async fn read(self: &Arc<Self>, request: &Request<Full<Bytes>>) -> Result<HttpResponse> {
+        let attempt = hedge(self.servers.all(), READ_HEDGE_DELAY, |server| async move {
+            let response =
+                self.read_from(&server, request).await.map_err(AttemptError::Transport)?;
+            match is_unavailable(&response) {
+                true => Err(AttemptError::Unavailable(response)),
+                false if self.is_superseded(&server, &response) => Err(AttemptError::Transport(
+                    ServerError::new(&server, ConnectError::Superseded),
+                )),
+                false => Ok((server, response)),
             }
         });
-        match asked.await {
-            Ok((server, answer)) => {
+        match attempt.await {
+            Ok((server, response)) => {
                 self.prefer(&server);
-                Ok(answer)
+                Ok(response)
             }
-            Err(failures) => outcome(failures),
+            Err(failures) => final_result(failures),
         }
     }
 
-    /// One read of one server, on a connection that is there or on a new one.
-    async fn ask(
+    /// Sends a read to one server, on an idle connection or a new one.
+    async fn read_from(
         &self,
         server: &Arc<Server>,
         request: &Request<Full<Bytes>>,
-    ) -> std::result::Result<Answer, String> {
-        while let Some(mut line) = self.idle(server) {
-            // That the server has closed it meanwhile says nothing about the server.
-            if let Ok(answer) = line.sender.send_request(self.signed(server, request)).await {
-                self.keep(line);
-                return Ok(answer);
+    ) -> std::result::Result<HttpResponse, ServerError> {
+        while let Some(mut pooled) = self.take_idle(server) {
+            // The server may have closed an idle connection, which does not mean that it is down.
+            if let Ok(response) = pooled.sender.send_request(self.prepare(server, request)).await {
+                self.release(pooled);
+                return Ok(response);
             }
         }
-        let mut line = self.connect(server).await?;
-        let sent = line.sender.send_request(self.signed(server, request)).await;
-        let answer = sent.map_err(|error| at(server, error))?;
-        self.keep(line);
-        Ok(answer)
+        let mut pooled = self.connect(server).await?;
+        let sent = pooled.sender.send_request(self.prepare(server, request)).await;
+        let response = sent.map_err(|error| ServerError::new(server, error))?;
+        self.release(pooled);
+        Ok(response)
     }
 
-    async fn write(self: &Arc<Self>, request: &Request<Full<Bytes>>) -> Result<Answer> {
-        let mut choices = self.servers.all();
+    async fn write(self: &Arc<Self>, request: &Request<Full<Bytes>>) -> Result<HttpResponse> {
+        let mut candidates = self.servers.all();
         let mut failures = Vec::new();
-        while !choices.is_empty() {
-            let opened = in_turn(choices.clone(), CONNECT_PAUSE, |server| async move {
-                match self.idle(&server) {
-                    Some(line) => Ok((line, false)),
-                    None => self.connect(&server).await.map(|line| (line, true)),
+        while !candidates.is_empty() {
+            let opened = hedge(candidates.clone(), CONNECT_HEDGE_DELAY, |server| async move {
+                match self.take_idle(&server) {
+                    Some(pooled) => Ok((pooled, false)),
+                    None => self.connect(&server).await.map(|pooled| (pooled, true)),
                 }
             });
-            let (mut line, is_new) = match opened.await {
+            let (mut pooled, is_new) = match opened.await {
                 Ok(opened) => opened,
-                Err(silent) => {
-                    failures.extend(silent.into_iter().map(Failed::Silent));
-                    return outcome(failures);
+                Err(errors) => {
+                    failures.extend(errors.into_iter().map(AttemptError::Transport));
+                    return final_result(failures);
                 }
             };
-            let server = line.server.clone();
-            let _minder = server.mind();
-            let sending = line.sender.try_send_request(self.signed(&server, request));
-            match self.while_well(&server, sending).await {
-                // It may have been carried out there, and surely was not in this cluster.
-                Ok(answer) if !is_unable(&answer) && self.is_left_behind(&server, &answer) => {
-                    self.servers.defer(&server);
-                    failures.push(Failed::Silent(at(&server, LEFT_BEHIND)));
+            let server = pooled.server.clone();
+            let _guard = server.monitor_guard();
+            let sending = pooled.sender.try_send_request(self.prepare(&server, request));
+            match self.wait_while_healthy(&server, sending).await {
+                // Even if the superseded master executed the write, the current cluster did not.
+                Ok(response)
+                    if !is_unavailable(&response) && self.is_superseded(&server, &response) =>
+                {
+                    self.servers.demote(&server);
+                    failures.push(AttemptError::Transport(ServerError::new(
+                        &server,
+                        ConnectError::Superseded,
+                    )));
                 }
-                Ok(answer) => {
-                    self.keep(line);
-                    if !is_unable(&answer) {
+                Ok(response) => {
+                    self.release(pooled);
+                    if !is_unavailable(&response) {
                         self.prefer(&server);
-                        return Ok(answer);
+                        return Ok(response);
                     }
-                    self.servers.defer(&server);
-                    if !was_refused(&answer) {
-                        return Ok(answer);
+                    self.servers.demote(&server);
+                    if !is_safe_to_retry(&response) {
+                        return Ok(response);
                     }
-                    failures.push(Failed::Unable(answer));
+                    failures.push(AttemptError::Unavailable(response));
                 }
-                // It was closed before anything left; the server itself may be well.
+                // The idle connection was closed before the request was sent, so retry the same server.
                 Err(error) if error.message().is_some() && !is_new => continue,
                 Err(error) if error.message().is_some() => {
-                    failures.push(Failed::Silent(at(&server, error.error())));
+                    failures.push(AttemptError::Transport(ServerError::new(
+                        &server,
+                        error.into_error(),
+                    )));
                 }
-                Err(error) => return Err(unknown(&server, error.error())),
+                Err(error) => {
+                    return Err(unknown_outcome(&ServerError::new(&server, error.into_error())));
+                }
             }
-            choices.retain(|one| !Arc::ptr_eq(one, &server));
+            candidates.retain(|other| !Arc::ptr_eq(other, &server));
         }
-        outcome(failures)
+        final_result(failures)
     }
 
-    /// Waits for an answer for as long as its server is well. With a single server there is nothing
-    /// better to do than to wait.
-    async fn while_well<T>(&self, server: &Arc<Server>, sending: impl Future<Output = T>) -> T {
+    /// Waits for `sending` while health-checking its server. With a single server there is no
+    /// alternative, so it just waits.
+    async fn wait_while_healthy<T>(
+        &self,
+        server: &Arc<Server>,
+        sending: impl Future<Output = T>,
+    ) -> T {
         tokio::pin!(sending);
         loop {
             let has_others = self.servers.all().len() > 1;
             tokio::select! {
-                end = &mut sending => return end,
-                // If it is cut, this ends the request, too.
-                () = tokio::time::sleep(WELL_PAUSE), if has_others => {
-                    self.cut_unless_well(server).await;
+                result = &mut sending => return result,
+                // Closing the connections also makes `sending` fail.
+                () = tokio::time::sleep(HEALTH_CHECK_INTERVAL), if has_others => {
+                    self.disconnect_if_unhealthy(server).await;
                 }
             }
         }
     }
 
-    /// Whether an answer is of a master that the cluster has left behind.
-    fn is_left_behind(&self, server: &Server, answer: &Answer) -> bool {
-        let told = answer.headers().get(REVISION).and_then(|told| told.to_str().ok());
-        let Some(revision) = told.and_then(|told| told.parse::<u64>().ok()) else { return false };
-        let newest = self.newest.fetch_max(revision, Ordering::Relaxed);
-        let is_left = newest.saturating_sub(revision) > LEFT_BEHIND_REVISIONS;
-        if is_left {
-            // Once: it says so with each answer. Who waits for a master tells nobody why.
-            self.warned.call_once(|| tracing::warn!("{}", at(server, LEFT_BEHIND)));
+    /// Records the revision in `response`, and returns whether the server has been superseded.
+    fn is_superseded(&self, server: &Server, response: &HttpResponse) -> bool {
+        let value = response.headers().get(REVISION).and_then(|value| value.to_str().ok());
+        let Some(revision) = value.and_then(|value| value.parse::<u64>().ok()) else {
+            return false;
+        };
+        let max_revision = self.max_revision.fetch_max(revision, Ordering::Relaxed);
+        let superseded = max_revision.saturating_sub(revision) > SUPERSEDED_REVISION_GAP;
+        if superseded {
+            // Callers that wait for a master do not log the cause, so log it here, but only once.
+            self.warned.call_once(|| { let error = ConnectError::Superseded;
+tracing::warn!(server = server.url, %error, "ignoring responses from an API server"); });
         }
-        is_left
+        superseded
     }
 
-    /// This one has done its work and is asked first from now on. Those that were passed over are
-    /// looked after beside it.
+    /// Makes `server` the first choice, and starts background health checks of the skipped servers.
     fn prefer(self: &Arc<Self>, server: &Arc<Server>) {
-        for (other, minder) in self.servers.prefer(server) {
+        for (other, guard) in self.servers.prefer(server) {
             let (this, stop) = (self.clone(), self.tasks.stop_token());
-            self.tasks.spawn_once("check of an API server", async move {
-                stop.run_until_cancelled(this.look_after(&other)).await;
-                drop(minder);
+            self.tasks.spawn_once("API server health check", async move {
+                stop.run_until_cancelled(this.monitor(&other)).await;
+                drop(guard);
             });
         }
     }
 
-    /// Finds out whether a server that was passed over is only slow, or hangs.
-    async fn look_after(&self, server: &Arc<Server>) {
-        // Connections that carry nothing are no reason to ask again.
-        self.idle.lock().retain(|line| !Arc::ptr_eq(&line.server, server));
-        self.cut_unless_well(server).await;
-        // Nobody else looks until then. If something still streams, the next success of another one
-        // begins this anew: it may hang later.
-        tokio::time::sleep(WELL_PAUSE).await;
+    /// Checks whether a skipped server is only slow or hangs.
+    async fn monitor(&self, server: &Arc<Server>) {
+        // Idle connections alone must not trigger further checks.
+        self.idle.lock().retain(|pooled| !Arc::ptr_eq(&pooled.server, server));
+        self.disconnect_if_unhealthy(server).await;
+        // The caller's guard blocks other checks during this sleep. Afterwards, the next success on
+        // another server starts a new check if streams are still open, because the server may hang later.
+        tokio::time::sleep(HEALTH_CHECK_INTERVAL).await;
     }
 
-    async fn cut_unless_well(&self, server: &Arc<Server>) {
-        if !self.is_well(server).await {
-            tracing::debug!(server = server.url, "given up: it is not well");
-            server.cut();
+    async fn disconnect_if_unhealthy(&self, server: &Arc<Server>) {
+        if !self.is_healthy(server).await {
+            tracing::debug!(server = server.url, "closing connections to an unhealthy API server");
+            server.disconnect();
         }
     }
 
-    async fn is_well(&self, server: &Arc<Server>) -> bool {
-        let asked = async {
+    async fn is_healthy(&self, server: &Arc<Server>) -> bool {
+        let attempt = async {
             let request = Request::builder().uri("/readyz").body(Full::default()).ok()?;
-            let mut line = self.connect(server).await.ok()?;
-            line.sender.send_request(self.signed(server, &request)).await.ok()
+            let mut pooled = self.connect(server).await.ok()?;
+            pooled.sender.send_request(self.prepare(server, &request)).await.ok()
         };
-        let answer = tokio::time::timeout(WELL_TIMEOUT, asked).await;
-        let answer = answer.ok().flatten().filter(|answer| answer.status().is_success());
-        answer.is_some_and(|answer| !self.is_left_behind(server, &answer))
+        let response = tokio::time::timeout(HEALTH_CHECK_TIMEOUT, attempt).await;
+        let response = response.ok().flatten().filter(|response| response.status().is_success());
+        response.is_some_and(|response| !self.is_superseded(server, &response))
     }
 
-    /// The request as it goes to one server: it says who asks.
-    fn signed(&self, server: &Server, request: &Request<Full<Bytes>>) -> Request<Full<Bytes>> {
+    /// Clones `request` and adds the `Host` and authentication headers for `server`.
+    fn prepare(&self, server: &Server, request: &Request<Full<Bytes>>) -> Request<Full<Bytes>> {
         let mut request = request.clone();
         let headers = request.headers_mut();
         headers.insert(header::HOST, server.authority.clone());
@@ -328,59 +330,64 @@ impl Connections {
         request
     }
 
-    fn idle(&self, server: &Arc<Server>) -> Option<Line> {
+    fn take_idle(&self, server: &Arc<Server>) -> Option<PooledConnection> {
         let mut idle = self.idle.lock();
-        idle.retain(|line| !line.sender.is_closed());
-        let is_its = |line: &Line| Arc::ptr_eq(&line.server, server) && line.sender.is_ready();
-        let at = idle.iter().position(is_its)?;
-        Some(idle.swap_remove(at))
+        idle.retain(|pooled| !pooled.sender.is_closed());
+        let is_usable = |pooled: &PooledConnection| {
+            Arc::ptr_eq(&pooled.server, server) && pooled.sender.is_ready()
+        };
+        let index = idle.iter().position(is_usable)?;
+        Some(idle.swap_remove(index))
     }
 
-    fn keep(&self, line: Line) {
+    fn release(&self, pooled: PooledConnection) {
         let mut idle = self.idle.lock();
-        if line.identity == self.tls.read().1 && idle.len() < IDLE_CONNECTIONS_MAX {
-            idle.push(line);
+        if pooled.tls_generation == self.tls.read().1 && idle.len() < IDLE_CONNECTIONS_MAX {
+            idle.push(pooled);
         }
     }
 
-    async fn connect(&self, server: &Arc<Server>) -> std::result::Result<Line, String> {
-        let standing = server.standing();
-        let (connector, identity) = self.tls.read().clone();
+    async fn connect(
+        &self,
+        server: &Arc<Server>,
+    ) -> std::result::Result<PooledConnection, ServerError> {
+        let disconnect_token = server.disconnect_token();
+        let (connector, tls_generation) = self.tls.read().clone();
         let connecting = async {
             let tcp = server.connect().await?;
             let socket = tcp.as_fd().try_clone_to_owned()?;
             Ok::<_, std::io::Error>((connector.connect(server.name.clone(), tcp).await?, socket))
         };
         let (tls, socket) = match tokio::time::timeout(CONNECT_TIMEOUT, connecting).await {
-            Ok(connected) => connected.map_err(|error| at(server, error))?,
-            Err(_) => return Err(at(server, format!("no answer within {CONNECT_TIMEOUT:?}"))),
+            Ok(connected) => connected.map_err(|error| ServerError::new(server, error))?,
+            Err(_) => return Err(ServerError::new(server, ConnectError::Timeout(CONNECT_TIMEOUT))),
         };
-        let shaken = http1::handshake(TokioIo::new(tls)).await;
-        let (sender, connection) = shaken.map_err(|error| at(server, error))?;
+        let handshake = http1::handshake(TokioIo::new(tls)).await;
+        let (sender, connection) = handshake.map_err(|error| ServerError::new(server, error))?;
         self.tasks.spawn_once("http connection", async move {
             let mut connection = std::pin::pin!(connection.with_upgrades());
-            let end = tokio::select! {
-                end = &mut connection => end,
-                () = standing.cancelled() => {
-                    // As if the server had gone: dropped, a half answer would look like a whole one.
+            let result = tokio::select! {
+                result = &mut connection => result,
+                () = disconnect_token.cancelled() => {
+                    // Shut the socket down instead of dropping the connection, which would make a
+                    // truncated response look complete.
                     let _ = rustix::net::shutdown(&socket, rustix::net::Shutdown::Both);
                     connection.await
                 }
             };
-            if let Err(error) = end {
-                tracing::debug!("connection to the API server ended: {error}");
+            if let Err(error) = result {
+                tracing::debug!(%error, "API server connection closed");
             }
         });
-        Ok(Line { server: server.clone(), sender, identity })
+        Ok(PooledConnection { server: server.clone(), sender, tls_generation })
     }
 }
 
-/// A write that may have been carried out.
-fn unknown(server: &Server, error: &hyper::Error) -> Status {
-    let why = at(server, error);
+/// Returns the error for a write that may or may not have been executed.
+fn unknown_outcome(error: &ServerError) -> Status {
     Status::timeout(format!(
-        "the server was lost before it answered ({why}): the request may have been carried out or \
-         not; look before you repeat it"
+        "connection lost before the server responded ({error}): the request may or may not have \
+         been executed; check before retrying"
     ))
 }
 

@@ -1,9 +1,9 @@
-//! An API server in memory, for tests: the `Client` trait with revisions, watches, selectors,
+//! An in-memory API server for tests. It implements `Client` with revisions, watches, selectors,
 //! optimistic concurrency, finalizers and graceful deletion.
 //!
-//! Why not mocks: controllers, scheduler and node are level-driven loops; what a test wants to know
-//! is where they converge, and that needs a server that behaves. It keeps meta rules as upstream has
-//! them and knows few kinds (`rules.rs`); it neither authorizes, validates nor collects garbage.
+//! Controllers, the scheduler and the kubelet are level-triggered, so their tests check the state that
+//! they converge to, which call-recording mocks cannot show. Metadata follows upstream's rules, and
+//! `rules.rs` covers a few kinds. There is no authorization, validation or garbage collection.
 
 pub mod flaky;
 mod rules;
@@ -31,26 +31,26 @@ use crate::object::{Gvr, Status, Value, meta, time};
 use crate::stdx::clock::SharedClock;
 use crate::stdx::ids;
 
-/// Changes that watches may be behind before they get a 410.
+/// Number of changes retained. A watch that is further behind gets a 410.
 const HISTORY_CHANGES_MAX: usize = 100_000;
-/// Requests that the log remembers; older ones are forgotten.
+/// Number of requests retained in the request log.
 const LOG_REQUESTS_MAX: usize = 100_000;
 
-/// A write that was asked for, for tests that count.
+/// A logged write request.
 #[derive(Clone, Debug)]
 pub struct Request {
-    /// Who asked.
+    /// The name of the user who sent it.
     pub user: String,
     /// "create", "update", "patch", "delete" or "deletecollection".
     pub verb: &'static str,
-    /// What was addressed.
+    /// The object or collection that it addressed.
     pub target: Target,
 }
 
-/// Decides whether a write is refused; it sees the body, null for deletes.
+/// A hook that rejects a write by returning a Status. It receives the body, which is null for deletes.
 pub type Gate = Arc<dyn Fn(&Request, &Value) -> Option<Status> + Send + Sync>;
 
-/// The server; clones share its state.
+/// An in-memory API server. Clones share the same state.
 #[derive(Clone)]
 pub struct FakeServer {
     inner: Arc<Inner>,
@@ -64,7 +64,7 @@ struct Inner {
 
 /// Objects of one resource by namespace and name.
 type Collection = BTreeMap<(String, String), Arc<Stored>>;
-/// Group and resource: the versions of a resource are one collection.
+/// Group and resource. All versions of a resource share one collection.
 type Key = (String, String);
 
 #[derive(Default)]
@@ -72,7 +72,7 @@ struct State {
     revision: u64,
     collections: BTreeMap<Key, Collection>,
     history: VecDeque<Change>,
-    /// History up to and including this revision is gone.
+    /// History is compacted up to and including this revision.
     compacted: u64,
     log: VecDeque<Request>,
     gate: Option<Gate>,
@@ -90,7 +90,7 @@ struct Change {
     key: Key,
     namespace: String,
     before: Option<Arc<Stored>>,
-    /// The object after the change; for a deletion its last state, at the revision of its end.
+    /// The object after the change. For a deletion, its last state with the revision of the deletion.
     after: Arc<Stored>,
     deleted: bool,
 }
@@ -99,7 +99,7 @@ fn key_of(gvr: &Gvr) -> Key {
     (gvr.group.clone(), gvr.resource.clone())
 }
 
-/// What a list or watch lets through.
+/// The namespace, name and selectors of a list or watch.
 struct Filter {
     namespace: Option<String>,
     name: String,
@@ -141,23 +141,23 @@ impl Filter {
 }
 
 impl FakeServer {
-    /// An empty server that takes its times from `clock`.
+    /// Creates an empty server that takes timestamps from `clock`.
     pub fn new(clock: SharedClock) -> Self {
         let (revision, _) = watch::channel(0);
         Self { inner: Arc::new(Inner { state: Mutex::default(), revision, clock }) }
     }
 
-    /// A client for tests' own use.
+    /// Returns a client for the user `system:admin`.
     pub fn client(&self) -> SharedClient {
         self.client_as("system:admin")
     }
 
-    /// A client whose requests are logged under a user's name.
+    /// Returns a client whose requests are logged as `user`.
     pub fn client_as(&self, user: &str) -> SharedClient {
         Arc::new(FakeClient { server: self.clone(), user: user.to_owned() })
     }
 
-    /// Refuses the writes for which `gate` has a Status.
+    /// Rejects the writes for which `gate` returns a Status.
     pub fn set_gate(
         &self,
         gate: impl Fn(&Request, &Value) -> Option<Status> + Send + Sync + 'static,
@@ -165,49 +165,53 @@ impl FakeServer {
         self.inner.state.lock().gate = Some(Arc::new(gate));
     }
 
-    /// Lets all writes pass again.
+    /// Removes the gate, so that all writes are accepted.
     pub fn clear_gate(&self) {
         self.inner.state.lock().gate = None;
     }
 
-    /// The writes so far, oldest first; the log is emptied.
+    /// Returns the logged writes, oldest first, and clears the log.
     pub fn take_log(&self) -> Vec<Request> {
         self.inner.state.lock().log.drain(..).collect()
     }
 
-    /// The newest revision.
+    /// Returns the current revision.
     pub fn revision(&self) -> u64 {
         self.inner.state.lock().revision
     }
 
-    /// Forgets history: watches that resume from earlier revisions get a 410.
+    /// Compacts all history. Watches that resume from an earlier revision get a 410.
     pub fn compact(&self) {
         let mut state = self.inner.state.lock();
         state.compacted = state.revision;
         state.history.clear();
     }
 
-    /// Stores an object just as given (status too), in place of any of its name. Uid, creation time
-    /// and revision are filled in.
+    /// Stores an object as given, including its status, replacing any with the same name. Fills in the
+    /// UID, creation timestamp and resource version.
     pub fn put(&self, gvr: &Gvr, mut object: Value) -> Value {
         let mut state = self.inner.state.lock();
-        self.stamp(&mut object);
+        self.set_uid_and_timestamp(&mut object);
         self.inner.store(&mut state, gvr, object)
     }
 
-    /// All objects of a resource, in order of namespace and name.
+    /// Returns all objects of a resource, sorted by namespace and name.
     pub fn all(&self, gvr: &Gvr) -> Vec<Value> {
         let state = self.inner.state.lock();
         let collection = state.collections.get(&key_of(gvr));
-        collection.into_iter().flat_map(|all| all.values()).map(|one| one.value.clone()).collect()
+        collection
+            .into_iter()
+            .flat_map(|all| all.values())
+            .map(|stored| stored.value.clone())
+            .collect()
     }
 
-    /// The resources that have or had objects.
+    /// Returns the group and name of each resource that has ever had an object.
     pub fn resources(&self) -> Vec<(String, String)> {
         self.inner.state.lock().collections.keys().cloned().collect()
     }
 
-    fn stamp(&self, object: &mut Value) {
+    fn set_uid_and_timestamp(&self, object: &mut Value) {
         if meta::uid(object).is_empty() {
             meta::set(object, &["metadata", "uid"], ids::uid());
         }
@@ -231,14 +235,14 @@ impl Inner {
         state.revision += 1;
         let revision = state.revision;
         meta::set(&mut object, &["metadata", "resourceVersion"], revision.to_string());
-        let place = (meta::namespace(&object).to_owned(), meta::name(&object).to_owned());
+        let object_key = (meta::namespace(&object).to_owned(), meta::name(&object).to_owned());
         let bytes = Bytes::from(serde_json::to_vec(&object).unwrap_or_default());
         let after = Arc::new(Stored { value: object.clone(), bytes });
         let collection = state.collections.entry(key_of(gvr)).or_default();
-        let namespace = place.0.clone();
+        let namespace = object_key.0.clone();
         let before = match deleted {
-            true => collection.remove(&place),
-            false => collection.insert(place, after.clone()),
+            true => collection.remove(&object_key),
+            false => collection.insert(object_key, after.clone()),
         };
         let key = key_of(gvr);
         state.history.push_back(Change { revision, key, namespace, before, after, deleted });
@@ -251,9 +255,9 @@ impl Inner {
         object
     }
 
-    /// Stores a changed object, or ends it when nothing holds it any longer.
-    fn settle(&self, state: &mut State, gvr: &Gvr, object: Value) -> Value {
-        match rules::is_finished(gvr, &object) {
+    /// Stores an updated object, or removes it if its deletion is complete.
+    fn store_or_remove(&self, state: &mut State, gvr: &Gvr, object: Value) -> Value {
+        match rules::is_deletion_complete(gvr, &object) {
             true => self.remove(state, gvr, object),
             false => self.store(state, gvr, object),
         }
@@ -262,34 +266,34 @@ impl Inner {
 
 impl State {
     fn find(&self, target: &Target) -> Result<Arc<Stored>> {
-        let place = (target.namespace.clone().unwrap_or_default(), target.name.clone());
-        let found = self.collections.get(&key_of(&target.gvr)).and_then(|all| all.get(&place));
+        let object_key = (target.namespace.clone().unwrap_or_default(), target.name.clone());
+        let found = self.collections.get(&key_of(&target.gvr)).and_then(|all| all.get(&object_key));
         found.cloned().ok_or_else(|| Status::not_found(&target.gvr, &target.name))
     }
 
     fn exists(&self, gvr: &Gvr, object: &Value) -> bool {
-        let place = (meta::namespace(object).to_owned(), meta::name(object).to_owned());
-        self.collections.get(&key_of(gvr)).is_some_and(|all| all.contains_key(&place))
+        let object_key = (meta::namespace(object).to_owned(), meta::name(object).to_owned());
+        self.collections.get(&key_of(gvr)).is_some_and(|all| all.contains_key(&object_key))
     }
 
     fn matching(&self, target: &Target, filter: &Filter) -> Vec<Arc<Stored>> {
         let collection = self.collections.get(&key_of(&target.gvr));
         let all = collection.into_iter().flat_map(|all| all.values());
-        all.filter(|one| filter.matches(&one.value)).cloned().collect()
+        all.filter(|stored| filter.matches(&stored.value)).cloned().collect()
     }
 
-    /// NamespaceLifecycle: nothing new in a namespace that is ending.
+    /// Rejects new objects in a terminating namespace, like the NamespaceLifecycle admission plugin.
     fn check_namespace(&self, target: &Target) -> Result<()> {
         let Some(namespace) = &target.namespace else { return Ok(()) };
-        let place = Target::object(&Gvr::new("", "v1", "namespaces"), "", namespace);
-        let Ok(found) = self.find(&place) else { return Ok(()) };
+        let object_key = Target::object(&Gvr::new("", "v1", "namespaces"), "", namespace);
+        let Ok(found) = self.find(&object_key) else { return Ok(()) };
         if !meta::is_deleting(&found.value) {
             return Ok(());
         }
-        let why = format!(
+        let message = format!(
             "unable to create new content in namespace {namespace} because it is being terminated"
         );
-        let mut status = Status::forbidden(&target.gvr, &target.name, &why);
+        let mut status = Status::forbidden(&target.gvr, &target.name, &message);
         if let Some(details) = &mut status.details {
             details.causes.push(Cause {
                 reason: "NamespaceTerminating".to_owned(),
@@ -301,15 +305,14 @@ impl State {
     }
 }
 
-/// A client of the fake server.
 struct FakeClient {
     server: FakeServer,
     user: String,
 }
 
 impl FakeClient {
-    /// Logs a write and asks the gate.
-    fn enter(&self, verb: &'static str, target: &Target, body: &Value) -> Result<()> {
+    /// Logs a write and runs the gate on it.
+    fn admit(&self, verb: &'static str, target: &Target, body: &Value) -> Result<()> {
         let request = Request { user: self.user.clone(), verb, target: target.clone() };
         let gate = {
             let mut state = self.server.inner.state.lock();
@@ -320,7 +323,7 @@ impl FakeClient {
             state.gate.clone()
         };
         match gate.and_then(|gate| gate(&request, body)) {
-            Some(refusal) => Err(refusal),
+            Some(status) => Err(status),
             None => Ok(()),
         }
     }
@@ -337,8 +340,8 @@ impl FakeClient {
                 Ok(json!({"kind": "Status", "apiVersion": "v1", "status": "Success", "code": 201}))
             }
             ("pods", "eviction") => {
-                let given = body.get("deleteOptions");
-                let grace = given.and_then(|options| options.get("gracePeriodSeconds"));
+                let delete_options = body.get("deleteOptions");
+                let grace = delete_options.and_then(|options| options.get("gracePeriodSeconds"));
                 let options = DeleteOptions {
                     grace_period_seconds: grace.and_then(Value::as_i64),
                     ..DeleteOptions::default()
@@ -350,7 +353,7 @@ impl FakeClient {
         }
     }
 
-    /// One attempt to replace what `old` was with `new`.
+    /// Replaces an object, checking its resource version and UID preconditions.
     fn replace(&self, target: &Target, new: Value, dry_run: bool) -> Result<Value> {
         let inner = &self.server.inner;
         let mut state = inner.state.lock();
@@ -361,17 +364,17 @@ impl FakeClient {
         }
         let uid = meta::uid(&new);
         if !uid.is_empty() && uid != meta::uid(&old.value) {
-            let have = meta::uid(&old.value);
-            let why = format!(
-                "Precondition failed: UID in precondition: {uid}, UID in object meta: {have}"
+            let actual = meta::uid(&old.value);
+            let message = format!(
+                "Precondition failed: UID in precondition: {uid}, UID in object meta: {actual}"
             );
-            return Err(Status::conflict(&target.gvr, &target.name, &why));
+            return Err(Status::conflict(&target.gvr, &target.name, &message));
         }
         let merged = rules::merge_update(&target.gvr, &target.subresource, &old.value, new)?;
         if merged == old.value || dry_run {
             return Ok(merged);
         }
-        Ok(inner.settle(&mut state, &target.gvr, merged))
+        Ok(inner.store_or_remove(&mut state, &target.gvr, merged))
     }
 
     fn delete_stored(
@@ -383,31 +386,31 @@ impl FakeClient {
     ) -> Result<Value> {
         let inner = &self.server.inner;
         let object = &stored.value;
-        for (given, have, word) in [
+        for (expected, actual, field) in [
             (&options.uid, meta::uid(object), "UID"),
             (&options.resource_version, meta::resource_version(object), "ResourceVersion"),
         ] {
-            if let Some(given) = given
-                && given != have
+            if let Some(expected) = expected
+                && expected != actual
             {
-                let why = format!(
-                    "Precondition failed: {word} in precondition: {given}, {word} in object meta: \
-                     {have}"
+                let message = format!(
+                    "Precondition failed: {field} in precondition: {expected}, {field} in object meta: \
+                     {actual}"
                 );
-                return Err(Status::conflict(gvr, meta::name(object), &why));
+                return Err(Status::conflict(gvr, meta::name(object), &message));
             }
         }
-        let mut ending = object.clone();
-        rules::begin_deletion(gvr, &mut ending, options, inner.clock.now());
-        let gone = rules::is_finished(gvr, &ending);
+        let mut terminating = object.clone();
+        rules::begin_deletion(gvr, &mut terminating, options, inner.clock.now());
+        let is_removed = rules::is_deletion_complete(gvr, &terminating);
         let deleted = Status::deleted(gvr, meta::name(object), meta::uid(object)).to_value();
         if options.dry_run {
-            return Ok(if gone { deleted } else { ending });
+            return Ok(if is_removed { deleted } else { terminating });
         }
-        if ending != *object || gone {
-            ending = inner.settle(state, gvr, ending);
+        if terminating != *object || is_removed {
+            terminating = inner.store_or_remove(state, gvr, terminating);
         }
-        Ok(if gone { deleted } else { ending })
+        Ok(if is_removed { deleted } else { terminating })
     }
 }
 
@@ -421,19 +424,20 @@ impl Client for FakeClient {
         let filter = Filter::new(target, options)?;
         let state = self.server.inner.state.lock();
         let mut found = state.matching(target, &filter);
-        let place =
-            |one: &Stored| format!("{}/{}", meta::namespace(&one.value), meta::name(&one.value));
+        let object_key = |stored: &Stored| {
+            format!("{}/{}", meta::namespace(&stored.value), meta::name(&stored.value))
+        };
         if !options.continue_token.is_empty() {
             let from = options.continue_token.as_str();
-            found.retain(|one| place(one).as_str() > from);
+            found.retain(|stored| object_key(stored).as_str() > from);
         }
         let limit = usize::try_from(options.limit).unwrap_or(usize::MAX);
         let mut continue_token = String::new();
         if limit > 0 && found.len() > limit {
             found.truncate(limit);
-            continue_token = found.last().map(|one| place(one)).unwrap_or_default();
+            continue_token = found.last().map(|stored| object_key(stored)).unwrap_or_default();
         }
-        let items = found.iter().map(|one| one.bytes.clone()).collect();
+        let items = found.iter().map(|stored| stored.bytes.clone()).collect();
         Ok(List { resource_version: state.revision, continue_token, items })
     }
 
@@ -444,7 +448,7 @@ impl Client for FakeClient {
             "" | "0" => {
                 let state = self.server.inner.state.lock();
                 let present = state.matching(target, &filter);
-                first.extend(present.iter().map(|one| WatchEvent::Added(one.bytes.clone())));
+                first.extend(present.iter().map(|stored| WatchEvent::Added(stored.bytes.clone())));
                 state.revision
             }
             revision => revision
@@ -455,12 +459,12 @@ impl Client for FakeClient {
             let resource_version = from;
             first.push(WatchEvent::Bookmark { resource_version, initial_events_end: true });
         }
-        let follow = follow(self.server.clone(), key_of(&target.gvr), filter, from);
-        Ok(futures::stream::iter(first.into_iter().map(Ok)).chain(follow).boxed())
+        let watch_changes = watch_changes(self.server.clone(), key_of(&target.gvr), filter, from);
+        Ok(futures::stream::iter(first.into_iter().map(Ok)).chain(watch_changes).boxed())
     }
 
     async fn create(&self, target: &Target, body: Value, options: &WriteOptions) -> Result<Value> {
-        self.enter("create", target, &body)?;
+        self.admit("create", target, &body)?;
         if !target.subresource.is_empty() {
             return self.post_subresource(target, &body);
         }
@@ -485,7 +489,7 @@ impl Client for FakeClient {
         for server_owned in ["uid", "creationTimestamp", "resourceVersion", "deletionTimestamp"] {
             meta::remove(&mut object, &["metadata", server_owned]);
         }
-        self.server.stamp(&mut object);
+        self.server.set_uid_and_timestamp(&mut object);
         rules::prepare_create(&target.gvr, &mut object, &mut state.addresses);
         if options.dry_run {
             return Ok(object);
@@ -494,7 +498,7 @@ impl Client for FakeClient {
     }
 
     async fn update(&self, target: &Target, body: Value, options: &WriteOptions) -> Result<Value> {
-        self.enter("update", target, &body)?;
+        self.admit("update", target, &body)?;
         self.replace(target, body, options.dry_run)
     }
 
@@ -505,16 +509,16 @@ impl Client for FakeClient {
         body: Value,
         options: &WriteOptions,
     ) -> Result<Value> {
-        self.enter("patch", target, &body)?;
+        self.admit("patch", target, &body)?;
         let mut object = self.server.inner.state.lock().find(target)?.value.clone();
         rules::patch(&mut object, kind, &body)?;
-        // No await stands between reading and replacing, yet other threads may write: the object
-        // carries its revision unless the patch itself names one.
+        // Another thread may write between the read and the replace. The object keeps the resource
+        // version that was read, unless the patch sets one, so that case is a conflict.
         self.replace(target, object, options.dry_run)
     }
 
     async fn delete(&self, target: &Target, options: &DeleteOptions) -> Result<Value> {
-        self.enter("delete", target, &Value::Null)?;
+        self.admit("delete", target, &Value::Null)?;
         let mut state = self.server.inner.state.lock();
         let stored = state.find(target)?;
         self.delete_stored(&mut state, &target.gvr, &stored, options)
@@ -524,10 +528,10 @@ impl Client for FakeClient {
         &self,
         target: &Target,
         options: &DeleteOptions,
-        which: &ListOptions,
+        list_options: &ListOptions,
     ) -> Result<()> {
-        self.enter("deletecollection", target, &Value::Null)?;
-        let filter = Filter::new(target, which)?;
+        self.admit("deletecollection", target, &Value::Null)?;
+        let filter = Filter::new(target, list_options)?;
         let mut state = self.server.inner.state.lock();
         for stored in state.matching(target, &filter) {
             self.delete_stored(&mut state, &target.gvr, &stored, options)?;
@@ -536,8 +540,8 @@ impl Client for FakeClient {
     }
 }
 
-/// The changes of one collection after `from`, as they happen.
-fn follow(
+/// Streams the changes to one collection after revision `from`.
+fn watch_changes(
     server: FakeServer,
     key: Key,
     filter: Filter,
@@ -545,51 +549,59 @@ fn follow(
 ) -> impl futures::Stream<Item = Result<WatchEvent>> + Send + 'static {
     struct Cursor {
         server: FakeServer,
-        seen: watch::Receiver<u64>,
+        revisions: watch::Receiver<u64>,
         key: Key,
         filter: Filter,
-        at: u64,
+        revision: u64,
         ready: VecDeque<WatchEvent>,
-        over: bool,
+        done: bool,
     }
-    let seen = server.inner.revision.subscribe();
-    let cursor =
-        Cursor { server, seen, key, filter, at: from, ready: VecDeque::new(), over: false };
+    let revisions = server.inner.revision.subscribe();
+    let cursor = Cursor {
+        server,
+        revisions,
+        key,
+        filter,
+        revision: from,
+        ready: VecDeque::new(),
+        done: false,
+    };
     futures::stream::unfold(cursor, |mut cursor| async move {
         loop {
-            if cursor.over {
+            if cursor.done {
                 return None;
             }
             if let Some(event) = cursor.ready.pop_front() {
                 return Some((Ok(event), cursor));
             }
-            cursor.seen.borrow_and_update();
+            cursor.revisions.borrow_and_update();
             let expired = {
                 let state = cursor.server.inner.state.lock();
-                let start = state.history.partition_point(|change| change.revision <= cursor.at);
+                let start =
+                    state.history.partition_point(|change| change.revision <= cursor.revision);
                 for change in state.history.range(start..) {
                     let inside = cursor.filter.namespace.as_ref();
                     if change.key == cursor.key && inside.is_none_or(|ns| *ns == change.namespace) {
                         cursor.ready.extend(cursor.filter.event(change));
                     }
                 }
-                let expired = cursor.at < state.compacted;
-                cursor.at = state.revision;
+                let expired = cursor.revision < state.compacted;
+                cursor.revision = state.revision;
                 expired
             };
             if expired {
-                cursor.over = true;
+                cursor.done = true;
                 let text = "too old resource version";
                 return Some((Err(Status::expired(text)), cursor));
             }
-            if cursor.ready.is_empty() && cursor.seen.changed().await.is_err() {
+            if cursor.ready.is_empty() && cursor.revisions.changed().await.is_err() {
                 return None;
             }
         }
     })
 }
 
-/// The name of the propagation policy's finalizer, if it has one.
+/// Returns the finalizer that implements a propagation policy, if any.
 fn propagation_finalizer(propagation: Propagation) -> Option<&'static str> {
     match propagation {
         Propagation::Background => None,

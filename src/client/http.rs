@@ -1,8 +1,7 @@
-//! `Client` over HTTPS, and the raw requests that `ctl` needs beside it (tables, upgrades).
+//! `Client` over HTTPS, plus the raw requests that `ctl` needs for Tables and upgrades.
 //!
-//! Why HTTP/1.1 with a pool: exec and logs upgrade their connection, and a handful of idle
-//! connections serve everything else; each is used by one request at a time. Which master is asked,
-//! and what is done when it dies, stands in [`super::connections`].
+//! It uses HTTP/1.1, because exec and port-forward upgrade their connection. Each pooled connection
+//! carries one request at a time. Server selection and failover are in `client::connections`.
 
 use std::sync::Arc;
 
@@ -16,7 +15,8 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio_rustls::TlsConnector;
 
-use super::connections::{Connections, local};
+use super::connections::Connections;
+use super::error::transport_error;
 use super::kubeconfig::Access;
 use super::servers::{Server, Servers};
 use super::{
@@ -27,32 +27,32 @@ use crate::object::status::{Result, Status};
 use crate::object::{Value, meta};
 use crate::stdx::tasks::Tasks;
 
-/// Largest answer that is read whole, in bytes; more is an error.
-const ANSWER_BYTES_MAX: usize = 512 * 1024 * 1024;
-/// Largest event of a watch, in bytes; more ends the watch with an error.
+/// Maximum size of a buffered response body.
+const RESPONSE_BYTES_MAX: usize = 512 * 1024 * 1024;
+/// Maximum size of a watch event. A larger one yields an error.
 const EVENT_BYTES_MAX: usize = 8 * 1024 * 1024;
-/// What is said, in client-go's words, to who means one object and names none.
-pub const NAMELESS: &str = "resource name may not be empty";
+/// client-go's error message for a request on a single object without a name.
+pub const EMPTY_NAME_MESSAGE: &str = "resource name may not be empty";
 
-/// The API servers of a cluster, reached over HTTPS as one user. Clones share all connections.
+/// An HTTPS client for the API servers of a cluster. Clones share the connection pool.
 #[derive(Clone)]
 pub struct Http {
     inner: Arc<Connections>,
-    warned: Option<fn(&str)>,
+    on_warning: Option<fn(&str)>,
 }
 
 impl Http {
-    /// Prepares access; connects with the first request.
+    /// Creates a client. It connects on the first request.
     pub fn new(access: &Access, user_agent: &str, tasks: Tasks) -> anyhow::Result<Self> {
         Self::with_warnings(access, user_agent, tasks, None)
     }
 
-    /// The same; `warned` is told each warning of the server's.
+    /// Like [`Self::new`], but calls `on_warning` for each `Warning` header in a response.
     pub fn with_warnings(
         access: &Access,
         user_agent: &str,
         tasks: Tasks,
-        warned: Option<fn(&str)>,
+        on_warning: Option<fn(&str)>,
     ) -> anyhow::Result<Self> {
         let mut servers = vec![Server::parse(&access.server, access.tls_server_name.as_deref())?];
         for url in &access.others {
@@ -70,39 +70,44 @@ impl Http {
         }
         let tls = TlsConnector::from(Arc::new(tls_config(access)?));
         let inner = Connections::new(Servers::new(servers), headers, tls, tasks);
-        Ok(Self { inner: Arc::new(inner), warned })
+        Ok(Self { inner: Arc::new(inner), on_warning })
     }
 
-    /// The API servers that it knows; whoever learns of others tells it there.
+    /// Returns the list of API servers, which callers update when the masters change.
     pub fn servers(&self) -> &Servers {
         &self.inner.servers
     }
 
-    /// New connections show another certificate from now on; requests under way go on.
-    pub fn identify_as(&self, access: &Access) -> anyhow::Result<()> {
-        self.inner.identify_as(TlsConnector::from(Arc::new(tls_config(access)?)));
+    /// Uses the certificates of `access` for new connections. In-flight requests are not affected.
+    pub fn set_credentials(&self, access: &Access) -> anyhow::Result<()> {
+        self.inner.set_tls(TlsConnector::from(Arc::new(tls_config(access)?)));
         Ok(())
     }
 
-    /// Sends one request; the path carries its query. The caller reads the body.
+    #[doc(hidden)]
+    pub fn identify_as(&self, access: &Access) -> anyhow::Result<()> {
+        self.set_credentials(access)
+    }
+
+    /// Sends a request and returns the response without reading its body. The URI is a path and query.
     pub async fn send(&self, request: Request<Full<Bytes>>) -> Result<Response<Incoming>> {
-        let answer = self.inner.send(request).await?;
-        if let Some(warned) = self.warned {
-            warnings(answer.headers()).for_each(|text| warned(&text));
+        let response = self.inner.send(request).await?;
+        if let Some(on_warning) = self.on_warning {
+            warnings(response.headers()).for_each(|text| on_warning(&text));
         }
-        Ok(answer)
+        Ok(response)
     }
 
-    /// Sends and reads the whole answer; anything but success becomes its Status.
+    /// Sends a request and returns the response body. A non-2xx response becomes an error.
     pub async fn call(&self, request: Request<Full<Bytes>>) -> Result<Bytes> {
-        let answer = self.send(request).await?;
-        let code = answer.status();
-        let body = Limited::new(answer.into_body(), ANSWER_BYTES_MAX);
-        let bytes = body.collect().await.map_err(local)?.to_bytes();
-        if code.is_success() { Ok(bytes) } else { Err(failure(code.as_u16(), &bytes)) }
+        let response = self.send(request).await?;
+        let code = response.status();
+        let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX);
+        let bytes = body.collect().await.map_err(transport_error)?.to_bytes();
+        if code.is_success() { Ok(bytes) } else { Err(status_from_response(code.as_u16(), &bytes)) }
     }
 
-    async fn value(
+    async fn request_json(
         &self,
         method: Method,
         path: &str,
@@ -144,7 +149,7 @@ fn tls_config(access: &Access) -> anyhow::Result<rustls::ClientConfig> {
     Ok(config)
 }
 
-/// The texts of `Warning: 299 - "text"` headers.
+/// Extracts the text of each `Warning: 299 - "text"` header.
 fn warnings(headers: &HeaderMap) -> impl Iterator<Item = String> {
     let all = headers.get_all(header::WARNING).iter().filter_map(|value| value.to_str().ok());
     let quoted = all.filter_map(|value| value.strip_prefix("299 ")?.split_once('"'));
@@ -155,8 +160,8 @@ fn warnings(headers: &HeaderMap) -> impl Iterator<Item = String> {
     })
 }
 
-/// The Status in a failed answer, or one made of its code.
-pub fn failure(code: u16, body: &[u8]) -> Status {
+/// Parses the Status in an error response, or builds one from the HTTP code and body.
+pub fn status_from_response(code: u16, body: &[u8]) -> Status {
     match serde_json::from_slice::<Status>(body) {
         Ok(status) if status.code != 0 => status,
         _ if code == 404 => Status::no_such_path(),
@@ -164,16 +169,15 @@ pub fn failure(code: u16, body: &[u8]) -> Status {
     }
 }
 
-/// The path of one object or of its subresource, without query. Without a name it would be that of the
-/// collection, and a delete would take all of it: that is refused here, before anything is sent.
+/// Returns the URL path of an object or subresource. An empty name is an error: the path would address
+/// the collection, and a DELETE would remove all of its objects.
 pub fn object_path(target: &Target) -> Result<String> {
     match target.name.is_empty() {
-        true => Err(Status::bad_request(NAMELESS)),
+        true => Err(Status::bad_request(EMPTY_NAME_MESSAGE)),
         false => Ok(path(target)),
     }
 }
 
-/// The path of a target, without query.
 fn path(target: &Target) -> String {
     let gvr = &target.gvr;
     let mut path = if gvr.group.is_empty() {
@@ -194,20 +198,20 @@ fn path(target: &Target) -> String {
     path
 }
 
-/// Percent-encodes what may not stand in a path segment or a query value.
+/// Percent-encodes a path segment or query value.
 pub fn escape(text: &str) -> String {
     crate::stdx::percent::encode_segment(text)
 }
 
-/// A path with the parameters that have a value.
+/// Appends the non-empty `parameters` to `path` as a query string.
 pub fn with_query(path: String, parameters: &[(&str, &str)]) -> String {
-    let given = parameters.iter().filter(|(_, value)| !value.is_empty());
+    let non_empty = parameters.iter().filter(|(_, value)| !value.is_empty());
     let pairs: Vec<String> =
-        given.map(|(name, value)| format!("{name}={}", escape(value))).collect();
+        non_empty.map(|(name, value)| format!("{name}={}", escape(value))).collect();
     if pairs.is_empty() { path } else { format!("{path}?{}", pairs.join("&")) }
 }
 
-/// The URL of a list or, with `watch`, of a watch.
+/// Returns the path and query of a list request or, if `watch` is set, a watch request.
 pub fn list_path(target: &Target, options: &ListOptions, watch: bool) -> String {
     let number = |value: u64| if value == 0 { String::new() } else { value.to_string() };
     let flag = |value: bool| if value { "true" } else { "" };
@@ -236,7 +240,7 @@ pub(crate) fn write_path(path: String, options: &WriteOptions) -> String {
     with_query(path, &parameters)
 }
 
-/// The body that a delete sends.
+/// Returns the `DeleteOptions` body of a delete request.
 pub fn delete_body(options: &DeleteOptions) -> Value {
     let mut body = serde_json::json!({"apiVersion": "v1", "kind": "DeleteOptions"});
     if let Some(seconds) = options.grace_period_seconds {
@@ -267,11 +271,11 @@ const JSON: &str = "application/json";
 #[async_trait]
 impl Client for Http {
     async fn get(&self, target: &Target) -> Result<Value> {
-        self.value(Method::GET, &object_path(target)?, None).await
+        self.request_json(Method::GET, &object_path(target)?, None).await
     }
 
     async fn list(&self, target: &Target, options: &ListOptions) -> Result<List> {
-        let list = self.value(Method::GET, &list_path(target, options, false), None).await?;
+        let list = self.request_json(Method::GET, &list_path(target, options, false), None).await?;
         let revision = meta::resource_version(&list).parse().unwrap_or(0);
         let token = meta::text(&list, &["metadata", "continue"]).to_owned();
         let items = list.get("items").and_then(Value::as_array);
@@ -295,17 +299,17 @@ impl Client for Http {
     }
 
     async fn create(&self, target: &Target, body: Value, options: &WriteOptions) -> Result<Value> {
-        // A subresource is posted to its object; an object to its collection.
+        // Objects are posted to their collection, and subresources to their object.
         let path = match target.subresource.is_empty() {
             true => path(&Target { name: String::new(), ..target.clone() }),
             false => object_path(target)?,
         };
-        self.value(Method::POST, &write_path(path, options), Some((JSON, &body))).await
+        self.request_json(Method::POST, &write_path(path, options), Some((JSON, &body))).await
     }
 
     async fn update(&self, target: &Target, body: Value, options: &WriteOptions) -> Result<Value> {
         let path = write_path(object_path(target)?, options);
-        self.value(Method::PUT, &path, Some((JSON, &body))).await
+        self.request_json(Method::PUT, &path, Some((JSON, &body))).await
     }
 
     async fn patch(
@@ -316,39 +320,41 @@ impl Client for Http {
         options: &WriteOptions,
     ) -> Result<Value> {
         let path = write_path(object_path(target)?, options);
-        self.value(Method::PATCH, &path, Some((kind.content_type(), &body))).await
+        self.request_json(Method::PATCH, &path, Some((kind.content_type(), &body))).await
     }
 
     async fn delete(&self, target: &Target, options: &DeleteOptions) -> Result<Value> {
         let path = object_path(target)?;
-        self.value(Method::DELETE, &path, Some((JSON, &delete_body(options)))).await
+        self.request_json(Method::DELETE, &path, Some((JSON, &delete_body(options)))).await
     }
 
     async fn delete_collection(
         &self,
         target: &Target,
         options: &DeleteOptions,
-        which: &ListOptions,
+        list_options: &ListOptions,
     ) -> Result<()> {
-        let path = list_path(target, which, false);
-        self.value(Method::DELETE, &path, Some((JSON, &delete_body(options)))).await.map(drop)
+        let path = list_path(target, list_options, false);
+        self.request_json(Method::DELETE, &path, Some((JSON, &delete_body(options))))
+            .await
+            .map(drop)
     }
 }
 
 impl Http {
-    /// Sends a request whose answer is one JSON text a line, without an end in sight.
+    /// Sends a request and streams the lines of its newline-delimited JSON response.
     pub async fn lines(
         &self,
         request: Request<Full<Bytes>>,
     ) -> Result<impl futures::Stream<Item = Result<Bytes>> + Send + 'static> {
-        let answer = self.send(request).await?;
-        let code = answer.status();
+        let response = self.send(request).await?;
+        let code = response.status();
         if !code.is_success() {
-            let body = Limited::new(answer.into_body(), ANSWER_BYTES_MAX);
-            let bytes = body.collect().await.map_err(local)?.to_bytes();
-            return Err(failure(code.as_u16(), &bytes));
+            let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX);
+            let bytes = body.collect().await.map_err(transport_error)?.to_bytes();
+            return Err(status_from_response(code.as_u16(), &bytes));
         }
-        let state = (answer.into_body(), BytesMut::new());
+        let state = (response.into_body(), BytesMut::new());
         Ok(futures::stream::unfold(state, |(mut body, mut buffer)| async move {
             loop {
                 if let Some(end) = buffer.iter().position(|byte| *byte == b'\n') {
@@ -357,7 +363,7 @@ impl Http {
                     return Some((Ok(line), (body, buffer)));
                 }
                 if buffer.len() > EVENT_BYTES_MAX {
-                    let error = Err(Status::too_large("an event of the watch is too large"));
+                    let error = Err(Status::too_large("watch event exceeds the size limit"));
                     buffer.clear();
                     return Some((error, (body, buffer)));
                 }
@@ -367,7 +373,7 @@ impl Http {
                             buffer.extend_from_slice(data);
                         }
                     }
-                    Err(error) => return Some((Err(local(error)), (body, buffer))),
+                    Err(error) => return Some((Err(transport_error(error)), (body, buffer))),
                 }
             }
         }))
@@ -393,13 +399,17 @@ pub(crate) fn event(line: &[u8]) -> Result<WatchEvent> {
     }
 }
 
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use {EMPTY_NAME_MESSAGE as NAMELESS, status_from_response as failure};
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::object::Gvr;
 
     #[test]
-    fn paths_are_the_apis() {
+    fn builds_kubernetes_api_paths() {
         let pods = Gvr::new("", "v1", "pods");
         assert_eq!(path(&Target::all(&pods, "")), "/api/v1/pods");
         let log = Target::object(&pods, "a", "b").sub("log");
@@ -415,27 +425,27 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_request_on_one_object_is_not_sent_without_its_name() {
-        // Nobody is there: what is sent fails otherwise.
+    async fn object_request_without_a_name_is_rejected() {
+        // The requests are rejected before they are sent, so no server is needed.
         let access = Access { server: "https://127.0.0.1:1".to_owned(), ..Access::default() };
         let http = Http::new(&access, "test", Tasks::new()).unwrap();
-        let nameless = Target::object(&Gvr::new("", "v1", "pods"), "default", "");
-        let (binding, options) = (nameless.clone().sub("binding"), WriteOptions::default());
-        let answers = [
-            http.get(&nameless).await,
+        let unnamed = Target::object(&Gvr::new("", "v1", "pods"), "default", "");
+        let (binding, options) = (unnamed.clone().sub("binding"), WriteOptions::default());
+        let responses = [
+            http.get(&unnamed).await,
             http.create(&binding, Value::Null, &options).await,
-            http.update(&nameless, Value::Null, &options).await,
-            http.patch(&nameless, PatchKind::Merge, Value::Null, &options).await,
-            http.delete(&nameless, &DeleteOptions::default()).await,
+            http.update(&unnamed, Value::Null, &options).await,
+            http.patch(&unnamed, PatchKind::Merge, Value::Null, &options).await,
+            http.delete(&unnamed, &DeleteOptions::default()).await,
             http.delete(&binding, &DeleteOptions::default()).await,
         ];
-        for answer in answers {
-            assert_eq!(answer.unwrap_err().message, NAMELESS);
+        for response in responses {
+            assert_eq!(response.unwrap_err().message, EMPTY_NAME_MESSAGE);
         }
     }
 
     #[test]
-    fn warnings_are_read_as_they_were_quoted() {
+    fn warning_headers_are_unquoted() {
         let mut headers = HeaderMap::new();
         headers.append(header::WARNING, HeaderValue::from_static(r#"299 - "a \"b\" c""#));
         headers.append(header::WARNING, HeaderValue::from_static("199 - \"other\""));

@@ -1,10 +1,10 @@
-//! Reads a kubeconfig: where the API is, whom to trust, who we are.
+//! Loads the server address, CA and credentials from a kubeconfig.
 //!
-//! Why our own few lines: only the fields that a client certificate or a token need are honoured;
-//! what is not (exec plug-ins, auth providers) is refused by name instead of ignored.
+//! Only client certificates and tokens are supported. Exec plugins and auth providers cause an error
+//! instead of being ignored.
 //!
-//! A kubeconfig has room for one server. The administrator's, which masters write, names the others
-//! in an extension of the cluster ([`MASTERS`]): kubectl carries such things along and ignores them.
+//! A kubeconfig cluster has a single `server`. The admin kubeconfig that masters write lists the others
+//! in a cluster extension ([`MASTERS`]), which kubectl preserves and ignores.
 
 use std::path::{Path, PathBuf};
 
@@ -18,17 +18,17 @@ use crate::object::schema::decode::{self, Validation};
 /// Where a server writes the administrator's kubeconfig by default.
 pub(crate) const ADMIN_PATH: &str = "/etc/clusterd/kubeconfig.yaml";
 
-/// The extension of a cluster whose `servers` are the URLs of all its masters.
+/// The name of the cluster extension whose `servers` field lists the URLs of all masters.
 pub const MASTERS: &str = "clusterd.io/masters";
 
-/// How to reach and convince the API servers of a cluster.
+/// The addresses of a cluster's API servers and the credentials for them.
 #[derive(Clone, Debug, Default)]
 pub struct Access {
-    /// As in `https://127.0.0.1:6443`.
+    /// The URL of the first server, such as `https://127.0.0.1:6443`.
     pub server: String,
-    /// More of the same cluster, asked when `server` does not answer.
+    /// URLs of further servers, used when `server` is unreachable.
     pub others: Vec<String>,
-    /// PEM certificates to trust.
+    /// The trusted CA certificates, in PEM.
     pub authority: Vec<u8>,
     /// The name expected in the certificate of `server`, if it is not its host.
     pub tls_server_name: Option<String>,
@@ -36,19 +36,19 @@ pub struct Access {
     pub identity: Option<(Vec<u8>, Vec<u8>)>,
     /// A bearer token.
     pub token: Option<String>,
-    /// Headers that ask to act as someone else (`impersonate-user`, `impersonate-group`).
+    /// Impersonation headers (`impersonate-user`, `impersonate-group`).
     pub impersonate: Vec<(String, String)>,
-    /// The context's namespace, "default" when it names none.
+    /// The context's namespace, or "default" if it has none.
     pub namespace: String,
 }
 
-/// Why a kubeconfig cannot be used.
+/// An error from loading a kubeconfig.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// A file cannot be read.
+    /// The kubeconfig or a token file could not be read.
     #[error("cannot read {0}")]
     Read(PathBuf, #[source] std::io::Error),
-    /// It is not what it should be.
+    /// The kubeconfig is invalid or uses an unsupported feature.
     #[error("kubeconfig {0}: {1}")]
     Content(PathBuf, String),
 }
@@ -56,28 +56,28 @@ pub enum Error {
 /// Reads `path`; `context` overrides its `current-context`.
 pub fn load(path: &Path, context: Option<&str>) -> Result<Access, Error> {
     let body = std::fs::read(path).map_err(|error| Error::Read(path.to_owned(), error))?;
-    let wrong = |what: String| Error::Content(path.to_owned(), what);
+    let invalid = |reason: String| Error::Content(path.to_owned(), reason);
     let config = decode::yaml(&body, None, Validation::Ignore)
-        .map_err(|status| wrong(status.message))?
+        .map_err(|status| invalid(status.message))?
         .value;
     let context = context.unwrap_or_else(|| text(&config, &["current-context"])).to_owned();
-    let context = entry(&config, "contexts", "context", &context).map_err(wrong)?;
+    let context = entry(&config, "contexts", "context", &context).map_err(invalid)?;
     let cluster =
-        entry(&config, "clusters", "cluster", text(context, &["cluster"])).map_err(wrong)?;
-    let user = entry(&config, "users", "user", text(context, &["user"])).map_err(wrong)?;
+        entry(&config, "clusters", "cluster", text(context, &["cluster"])).map_err(invalid)?;
+    let user = entry(&config, "users", "user", text(context, &["user"])).map_err(invalid)?;
     for unsupported in ["exec", "auth-provider", "username"] {
         if user.get(unsupported).is_some() {
-            return Err(wrong(format!("users: {unsupported} is not supported")));
+            return Err(invalid(format!("users: {unsupported} is not supported")));
         }
     }
     if cluster.get("insecure-skip-tls-verify") == Some(&Value::Bool(true)) {
-        return Err(wrong("insecure-skip-tls-verify is not supported".to_owned()));
+        return Err(invalid("insecure-skip-tls-verify is not supported".to_owned()));
     }
     let base = path.parent().unwrap_or(Path::new("."));
     let data = |from: &Value, field: &str| file_or_data(from, field, base);
-    let authority = data(cluster, "certificate-authority").map_err(wrong)?;
-    let certificate = data(user, "client-certificate").map_err(wrong)?;
-    let key = data(user, "client-key").map_err(wrong)?;
+    let authority = data(cluster, "certificate-authority").map_err(invalid)?;
+    let certificate = data(user, "client-certificate").map_err(invalid)?;
+    let key = data(user, "client-key").map_err(invalid)?;
     let token = match (text(user, &["token"]), text(user, &["tokenFile"])) {
         ("", "") => None,
         ("", file) => {
@@ -100,11 +100,12 @@ pub fn load(path: &Path, context: Option<&str>) -> Result<Access, Error> {
     })
 }
 
-/// What the extension says.
+/// Returns the server URLs in the [`MASTERS`] extension.
 fn masters(cluster: &Value) -> Vec<String> {
     let all = cluster.get("extensions").and_then(Value::as_array).into_iter().flatten();
-    let ours = all.filter(|one| text(one, &["name"]) == MASTERS);
-    let urls = ours.filter_map(|one| meta::at(one, &["extension", "servers"])?.as_array());
+    let matching = all.filter(|extension| text(extension, &["name"]) == MASTERS);
+    let urls =
+        matching.filter_map(|extension| meta::at(extension, &["extension", "servers"])?.as_array());
     urls.flatten().filter_map(Value::as_str).map(str::to_owned).collect()
 }
 
@@ -122,7 +123,7 @@ fn file_or_data(from: &Value, field: &str, base: &Path) -> Result<Option<Vec<u8>
     let inline = text(from, &[&format!("{field}-data")]);
     if !inline.is_empty() {
         let bytes = STANDARD.decode(inline);
-        return bytes.map(Some).map_err(|_| format!("{field}-data is no base64"));
+        return bytes.map(Some).map_err(|_| format!("{field}-data is not valid base64"));
     }
     match text(from, &[field]) {
         "" => Ok(None),

@@ -1,10 +1,11 @@
-//! The `Client` trait: the only way components reach objects, in process or over HTTP.
+//! The `Client` trait, through which all components access API objects, in process or over HTTPS.
 //!
-//! Why a trait over untyped requests: a controller must not know whether it runs beside the API
-//! server or a network away, and both ways pass the same authentication, authorization and
-//! admission. `list` and `watch` hand out the server's very bytes; who wants types decodes once.
+//! A controller does not need to know whether it runs next to the API server: both transports go through
+//! the same authentication, authorization and admission. `list` and `watch` return the server's
+//! serialized bytes, so a caller that needs typed objects decodes them only once.
 
 mod connections;
+pub(crate) mod error;
 pub mod fake;
 pub mod http;
 pub mod kubeconfig;
@@ -24,26 +25,26 @@ pub use connections::REVISION;
 use crate::object::status::Result;
 use crate::object::{Gvr, Value};
 
-/// Where an object, or a collection, is.
+/// The address of an object, subresource or collection.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Target {
-    /// The resource.
+    /// The group, version and resource.
     pub gvr: Gvr,
     /// `None` for cluster-scoped resources and for lists over all namespaces.
     pub namespace: Option<String>,
-    /// "" for a collection.
+    /// The object name, or "" for a collection.
     pub name: String,
     /// "" for the object itself, or "status", "scale", "binding", …
     pub subresource: String,
 }
 
 impl Target {
-    /// A collection; `namespace` may be "" for all or for none.
+    /// Addresses a collection. An empty `namespace` means all namespaces, or a cluster-scoped resource.
     pub fn all(gvr: &Gvr, namespace: &str) -> Self {
         Self::object(gvr, namespace, "")
     }
 
-    /// One object; `namespace` may be "" for cluster-scoped ones.
+    /// Addresses one object. `namespace` is "" for cluster-scoped resources.
     pub fn object(gvr: &Gvr, namespace: &str, name: &str) -> Self {
         Self {
             gvr: gvr.clone(),
@@ -53,76 +54,76 @@ impl Target {
         }
     }
 
-    /// The same target's subresource.
+    /// Addresses a subresource of this object.
     pub fn sub(mut self, subresource: &str) -> Self {
         self.subresource = subresource.to_owned();
         self
     }
 }
 
-/// What a list or watch asks for.
+/// Options of a list or watch request.
 #[derive(Clone, Debug, Default)]
 pub struct ListOptions {
-    /// As in a URL; "" for all.
+    /// A label selector in query string syntax, or "" to match everything.
     pub label_selector: String,
-    /// As in a URL; "" for all.
+    /// A field selector in query string syntax, or "" to match everything.
     pub field_selector: String,
     /// "" (most recent), "0" (any) or a revision.
     pub resource_version: String,
     /// "", "Exact" or "NotOlderThan".
     pub resource_version_match: String,
-    /// At most this many items a page; 0 for no limit.
+    /// Maximum number of items per page, or 0 for no limit.
     pub limit: u64,
-    /// The token of the next page.
+    /// The continue token from the previous page.
     pub continue_token: String,
-    /// For watches: send the present state first, then a bookmark that says so.
+    /// For watches: send the existing objects first, followed by a bookmark that marks their end.
     pub send_initial_events: bool,
     /// For watches: send bookmarks.
     pub allow_bookmarks: bool,
-    /// For watches: end after this many seconds; 0 for the server's choice.
+    /// For watches: the timeout in seconds, or 0 for the server's default.
     pub timeout_seconds: u64,
 }
 
-/// What a write may carry.
+/// Options of a create, update or patch request.
 #[derive(Clone, Debug, Default)]
 pub struct WriteOptions {
-    /// Check everything, store nothing.
+    /// Validate the request without persisting it.
     pub dry_run: bool,
-    /// Who writes, for managedFields.
+    /// The manager name to record in `managedFields`.
     pub field_manager: String,
-    /// For apply: take over fields of others.
+    /// For server-side apply: take ownership of conflicting fields.
     pub force: bool,
     /// "", "Ignore", "Warn" or "Strict".
     pub field_validation: String,
 }
 
-/// Which dependents a delete takes along.
+/// How a deletion propagates to dependents.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Propagation {
     /// Dependents are deleted afterwards.
     Background,
     /// Dependents are deleted first.
     Foreground,
-    /// Dependents are left.
+    /// Dependents are orphaned.
     Orphan,
 }
 
-/// What a delete asks for.
+/// Options of a delete request.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DeleteOptions {
-    /// Seconds of grace; `None` for the object's own.
+    /// The grace period, or `None` for the object's default.
     pub grace_period_seconds: Option<i64>,
-    /// The kind's default when `None`.
+    /// The propagation policy, or `None` for the kind's default.
     pub propagation: Option<Propagation>,
-    /// Only this object.
+    /// Precondition: the object must have this UID.
     pub uid: Option<String>,
-    /// Only this version of it.
+    /// Precondition: the object must have this resource version.
     pub resource_version: Option<String>,
-    /// Check everything, delete nothing.
+    /// Validate the request without deleting anything.
     pub dry_run: bool,
 }
 
-/// The kinds of patch, by content type.
+/// The supported patch types.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PatchKind {
     /// `application/json-patch+json`.
@@ -136,7 +137,7 @@ pub enum PatchKind {
 }
 
 impl PatchKind {
-    /// The content type that names it.
+    /// Returns the `Content-Type` of this patch type.
     pub const fn content_type(self) -> &'static str {
         match self {
             Self::Json => "application/json-patch+json",
@@ -150,49 +151,49 @@ impl PatchKind {
 /// A page of a list. The items are the stored bytes (canonical JSON, `resourceVersion` filled in).
 #[derive(Clone, Debug, Default)]
 pub struct List {
-    /// The revision that the whole list shows.
+    /// The revision at which the list was read.
     pub resource_version: u64,
-    /// "" on the last page.
+    /// The token for the next page, or "" on the last page.
     pub continue_token: String,
-    /// The objects.
+    /// The objects, as JSON.
     pub items: Vec<Bytes>,
 }
 
-/// A change, as a watch reports it; objects are JSON bytes.
+/// A watch event. Objects are serialized as JSON.
 #[derive(Clone, Debug, PartialEq)]
 pub enum WatchEvent {
-    /// It came to be, or came to match.
+    /// The object was created or started to match the selectors.
     Added(Bytes),
-    /// It changed.
+    /// The object was modified.
     Modified(Bytes),
-    /// It is gone, or ceased to match; this is its last state with the revision of its end.
+    /// The object was deleted or stopped matching. Holds its last state, at the revision of the event.
     Deleted(Bytes),
-    /// Nothing up to this revision is missing.
+    /// All events up to a revision have been sent.
     Bookmark {
-        /// The revision.
+        /// The revision from which the watch can be resumed.
         resource_version: u64,
-        /// The present state has been sent in full (`k8s.io/initial-events-end`).
+        /// Whether this bookmark ends the initial events (`k8s.io/initial-events-end`).
         initial_events_end: bool,
     },
 }
 
-/// A running watch; it ends with an error (410 among them) or when the server's time is over.
+/// A stream of watch events. It ends after an error, such as 410 Gone, or when the watch times out.
 pub type Watch = BoxStream<'static, Result<WatchEvent>>;
 
-/// Access to objects as one user. Cheap to clone behind an `Arc`.
+/// A Kubernetes API client, authenticated as one user.
 #[async_trait]
 pub trait Client: Send + Sync + 'static {
     /// Reads one object or subresource.
     async fn get(&self, target: &Target) -> Result<Value>;
     /// Reads a page of a collection.
     async fn list(&self, target: &Target, options: &ListOptions) -> Result<List>;
-    /// Follows a collection.
+    /// Watches a collection.
     async fn watch(&self, target: &Target, options: &ListOptions) -> Result<Watch>;
     /// Creates an object, or posts to a subresource (binding, eviction, token).
     async fn create(&self, target: &Target, body: Value, options: &WriteOptions) -> Result<Value>;
     /// Replaces an object or subresource.
     async fn update(&self, target: &Target, body: Value, options: &WriteOptions) -> Result<Value>;
-    /// Changes an object or subresource.
+    /// Patches an object or subresource.
     async fn patch(
         &self,
         target: &Target,
@@ -200,30 +201,30 @@ pub trait Client: Send + Sync + 'static {
         body: Value,
         options: &WriteOptions,
     ) -> Result<Value>;
-    /// Deletes an object; the answer is the object (still ending) or a Status.
+    /// Deletes an object. Returns the object if it is still terminating, and otherwise a Status.
     async fn delete(&self, target: &Target, options: &DeleteOptions) -> Result<Value>;
-    /// Deletes all objects of a collection that match.
+    /// Deletes all objects of a collection that match the selectors.
     async fn delete_collection(
         &self,
         target: &Target,
         options: &DeleteOptions,
-        which: &ListOptions,
+        list_options: &ListOptions,
     ) -> Result<()>;
 }
 
-/// A shared client.
+/// A reference-counted [`Client`].
 pub type SharedClient = Arc<dyn Client>;
 
-/// Who a request is made as.
+/// An authenticated user, like upstream's `user.Info`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct User {
-    /// The user's name, as in "system:admin".
+    /// The user name, such as "system:admin".
     pub name: String,
     /// A unique id, or "".
     pub uid: String,
-    /// The groups.
+    /// The groups that the user belongs to.
     pub groups: Vec<String>,
-    /// More, as in `authentication.kubernetes.io/credential-id`.
+    /// Additional attributes, such as `authentication.kubernetes.io/credential-id`.
     pub extra: BTreeMap<String, Vec<String>>,
 }
 

@@ -1,7 +1,7 @@
-//! What the node, the pod network and the API server need of one another, as traits.
+//! Traits that connect the kubelet, the pod network and the API server.
 //!
-//! Why here: the node runtime and the network are siblings that never import each other, and the
-//! API server sits below both. Each implements or calls a trait of this file; `roles` ties them.
+//! They are defined here because `runtime` and `net` may not import each other, and `api` is below both.
+//! `roles` wires the implementations together.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::Path;
@@ -18,7 +18,7 @@ use tokio::net::TcpStream;
 
 use crate::object::status::Result;
 
-/// One pod, told apart from a later one of the same name by its uid.
+/// Identifies a pod. The UID distinguishes it from a later pod with the same name.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct PodRef {
     /// `metadata.namespace`.
@@ -36,10 +36,10 @@ pub struct PodAddresses {
     pub ips: Vec<IpAddr>,
 }
 
-/// A port of the host that leads to a port of a pod (`ports[].hostPort`).
+/// A mapping from a host port to a pod port (`ports[].hostPort`).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PortMapping {
-    /// The address of the host; `None` for each that it has.
+    /// The host address to bind, or `None` for all addresses.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub host_ip: Option<Ipv4Addr>,
     /// "TCP", "UDP" or "SCTP".
@@ -50,15 +50,14 @@ pub struct PortMapping {
     pub pod_port: u16,
 }
 
-/// Gives pods an interface, an address and routes. The node calls it; `net` implements it.
+/// Sets up the interface, address and routes of pods, like a CNI plugin. Implemented by `net`.
 #[async_trait]
 pub trait PodNetwork: Send + Sync + 'static {
-    /// Connects the network namespace at `netns` (as in `/proc/PID/ns/net`) for `pod`.
+    /// Attaches the network namespace at `netns` (such as `/proc/PID/ns/net`) of `pod`.
     ///
-    /// It may be called again for the same uid, also after a restart of the process or with
-    /// another namespace (a sandbox made anew): it then repairs what is missing, and an attached
-    /// pod keeps its addresses as long as its namespace is the same. `ports` of the host lead to the
-    /// pod until it is detached.
+    /// The call is idempotent, also after a process restart or with the namespace of a recreated sandbox:
+    /// it repairs whatever is missing. A pod keeps its addresses as long as its namespace is the same.
+    /// The host `ports` are forwarded to the pod until it is detached.
     async fn attach(
         &self,
         pod: &PodRef,
@@ -66,58 +65,58 @@ pub trait PodNetwork: Send + Sync + 'static {
         ports: &[PortMapping],
     ) -> anyhow::Result<PodAddresses>;
 
-    /// Gives back everything that `uid` holds; no error when that is nothing. The namespace may be
-    /// gone already.
+    /// Releases all network resources of the pod `uid`. Succeeds if there are none, or if the namespace
+    /// no longer exists.
     async fn detach(&self, uid: &str) -> anyhow::Result<()>;
 
-    /// The uids that hold something, so that the node can detach those whose pod is gone.
+    /// Returns the UIDs of the attached pods, so that the kubelet can detach deleted ones.
     async fn list(&self) -> Vec<String>;
 }
 
-/// A shared pod network.
+/// A reference-counted [`PodNetwork`].
 pub type SharedPodNetwork = Arc<dyn PodNetwork>;
 
-/// The body of a request to a node, or of its answer (a log that is followed has no end).
+/// A streaming body of a request to a node or of its response. A followed log never ends.
 pub type NodeBody = UnsyncBoxBody<Bytes, std::io::Error>;
 
-/// A body of known bytes.
+/// Creates a body from a buffer.
 pub fn full_body(bytes: impl Into<Bytes>) -> NodeBody {
     http_body_util::Full::new(bytes.into()).map_err(|never| match never {}).boxed_unsync()
 }
 
-/// A two-way stream of bytes, whatever it runs over.
+/// A bidirectional byte stream over any transport.
 pub trait ByteStream: AsyncRead + AsyncWrite + Unpin + Send + 'static {}
 
 impl<T: AsyncRead + AsyncWrite + Unpin + Send + 'static> ByteStream for T {}
 
-/// A connection to something on a node.
+/// A connection to a pod or port on a node.
 pub type Connection = Box<dyn ByteStream>;
 
-/// Reaches the streaming server of a node (the kubelet's paths: `/containerLogs/NS/POD/CONTAINER`,
-/// `/exec/NS/POD/CONTAINER`, `/attach/…`, `/portForward/NS/POD`, `/stats/summary`, `/metrics…`).
+/// Access to the kubelet API of a node: `/containerLogs/NS/POD/CONTAINER`, `/exec/NS/POD/CONTAINER`,
+/// `/attach/…`, `/portForward/NS/POD`, `/stats/summary` and `/metrics…`.
 ///
-/// A request that upgrades (WebSocket) carries its `hyper::upgrade::OnUpgrade` in its extensions,
-/// as hyper's server put it there. When the answer is `101 Switching Protocols`, the callee speaks
-/// on that very stream: on the same machine no byte is copied twice, and the caller only passes the
-/// answer on. A dialer to another machine joins both upgraded streams itself.
+/// An upgrade request carries the `hyper::upgrade::OnUpgrade` extension from hyper's server. If the
+/// response is `101 Switching Protocols`, the implementation takes over that connection and the caller
+/// only forwards the response, so a local node needs no extra copy. An implementation for remote nodes
+/// joins the two upgraded connections itself.
 #[async_trait]
 pub trait NodeStreams: Send + Sync + 'static {
     /// Sends `request` to the node `node`. The caller has authorized it already.
     async fn call(&self, node: &str, request: Request<NodeBody>) -> Result<Response<NodeBody>>;
 
-    /// Connects to an address as the node `node` does: a pod of its own, above all. Without a way
-    /// of its own to the node, this machine's network is the way.
+    /// Opens a TCP connection from `node`, typically to one of its pods. The default implementation
+    /// connects from this machine.
     async fn connect(&self, _node: &str, to: SocketAddr) -> std::io::Result<Connection> {
         connect_directly(to).await
     }
 }
 
-/// Connects from this machine.
+/// Opens a TCP connection from this machine.
 pub(crate) async fn connect_directly(to: SocketAddr) -> std::io::Result<Connection> {
     let stream = TcpStream::connect(to).await?;
     stream.set_nodelay(true)?;
     Ok(Box::new(stream))
 }
 
-/// A shared way to the nodes.
+/// A reference-counted [`NodeStreams`].
 pub type SharedNodeStreams = Arc<dyn NodeStreams>;

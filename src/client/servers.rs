@@ -1,7 +1,6 @@
-//! The API servers of one cluster, in the order in which they are asked: the last good one first.
+//! The API servers of a cluster in failover order, starting with the last one that responded.
 //!
-//! Why a list that changes: masters come and go while a node runs, and a client that lives as long
-//! as its node must not know only those of its first day.
+//! The list can be updated, because masters are added and removed while a node is running.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -16,36 +15,35 @@ use rustls::pki_types::ServerName;
 use tokio::net::TcpStream;
 use tokio_util::sync::CancellationToken;
 
-/// A silent connection is asked for a sign of life after this time, this often and so many times:
-/// a watch has nothing to say for hours, and must still notice that its server has died.
+/// TCP keepalive idle time, probe interval and probe count. A watch can be idle for hours and must still
+/// detect that its server has died.
 const KEEP_ALIVE: (Duration, Duration, u32) = (Duration::from_secs(15), Duration::from_secs(5), 3);
 
-/// One API server.
+/// The address and connection state of one API server.
 pub struct Server {
-    /// As in `https://10.0.0.1:6443`, always with the port and never with a path.
+    /// The normalized URL, with a port and without a path, such as `https://10.0.0.1:6443`.
     pub url: String,
-    /// Name or address, without brackets.
+    /// The host name or IP address, without brackets.
     pub host: String,
-    /// The port.
+    /// The TCP port.
     pub port: u16,
-    /// What requests name as their `Host`.
+    /// The value of the `Host` header.
     pub(super) authority: HeaderValue,
-    /// What its certificate must name.
+    /// The name to verify in the server's certificate.
     pub name: ServerName<'static>,
-    /// Whoever finds out whether it is well holds a clone: a write that waits there, or a check.
-    minders: Arc<()>,
-    /// Cancelled to end the connections that stand; each of them holds a clone.
-    standing: Mutex<Arc<CancellationToken>>,
+    /// Cloned by each pending write and health check, to count who is monitoring this server.
+    monitors: Arc<()>,
+    /// Cancelled to close all open connections. Each connection holds a clone.
+    disconnect_token: Mutex<Arc<CancellationToken>>,
 }
 
 impl Server {
-    /// Reads a URL; `tls_name` is what the certificate names, if that is not the URL's host.
+    /// Parses an HTTPS URL. `tls_name` overrides the name to verify in the certificate.
     pub fn parse(url: &str, tls_name: Option<&str>) -> anyhow::Result<Self> {
-        let uri: Uri = url.parse().with_context(|| format!("the server's address {url:?}"))?;
+        let uri: Uri = url.parse().with_context(|| format!("invalid server URL {url:?}"))?;
         let authority = uri.authority().filter(|_| uri.scheme_str() == Some("https"));
-        let authority = authority.with_context(|| {
-            format!("the server's address must look like https://HOST:6443, it is {url:?}")
-        })?;
+        let authority = authority
+            .with_context(|| format!("invalid server URL {url:?}: expected https://HOST:6443"))?;
         let port = authority.port_u16().unwrap_or(443);
         let host = authority.host().trim_matches(['[', ']']).to_owned();
         let name = tls_name.unwrap_or(&host).to_owned();
@@ -55,12 +53,12 @@ impl Server {
             authority: HeaderValue::from_str(authority.as_str())?,
             name: ServerName::try_from(name).with_context(|| format!("{url:?}"))?,
             host,
-            minders: Arc::default(),
-            standing: Mutex::default(),
+            monitors: Arc::default(),
+            disconnect_token: Mutex::default(),
         })
     }
 
-    /// Connects to it; nothing is sent, and the kernel notices when it is gone without a word.
+    /// Opens a TCP connection with keepalive and `TCP_NODELAY`.
     pub async fn connect(&self) -> std::io::Result<TcpStream> {
         let tcp = TcpStream::connect((self.host.as_str(), self.port)).await?;
         tcp.set_nodelay(true)?;
@@ -68,37 +66,38 @@ impl Server {
         Ok(tcp)
     }
 
-    /// Cancelled when connections made now must end; each keeps it for as long as it stands.
-    pub(super) fn standing(&self) -> Arc<CancellationToken> {
-        self.standing.lock().clone()
+    /// Returns the token that closes new connections. Each connection holds it while it is open.
+    pub(super) fn disconnect_token(&self) -> Arc<CancellationToken> {
+        self.disconnect_token.lock().clone()
     }
 
-    /// Ends all connections; later ones are new.
-    pub(super) fn cut(&self) {
-        std::mem::take(&mut *self.standing.lock()).cancel();
+    /// Closes all open connections. New ones can still be opened.
+    pub(super) fn disconnect(&self) {
+        std::mem::take(&mut *self.disconnect_token.lock()).cancel();
     }
 
-    /// The caller finds out whether it is well, for as long as it keeps this.
-    pub(super) fn mind(&self) -> Arc<()> {
-        self.minders.clone()
+    /// Marks the server as monitored by the caller until the guard is dropped.
+    pub(super) fn monitor_guard(&self) -> Arc<()> {
+        self.monitors.clone()
     }
 
-    /// The same, where something may stream from it and nobody would notice that it hangs.
-    fn mind_if_needed(self: &Arc<Self>) -> Option<(Arc<Self>, Arc<()>)> {
-        // The lock is kept to the end: there is one check at a time.
-        let standing = self.standing.lock();
-        let is_needed = Arc::strong_count(&standing) > 1 && Arc::strong_count(&self.minders) == 1;
-        is_needed.then(|| (self.clone(), self.mind()))
+    /// Returns a monitor guard if the server has open connections and is not monitored yet.
+    fn start_monitoring(self: &Arc<Self>) -> Option<(Arc<Self>, Arc<()>)> {
+        // Hold the lock until the guard is taken, so that only one check starts.
+        let disconnect_token = self.disconnect_token.lock();
+        let is_needed =
+            Arc::strong_count(&disconnect_token) > 1 && Arc::strong_count(&self.monitors) == 1;
+        is_needed.then(|| (self.clone(), self.monitor_guard()))
     }
 }
 
-/// The API servers, as one list that all clones of a client share.
+/// The ordered list of API servers, shared by all clones of a client.
 pub struct Servers {
     order: RwLock<Vec<Arc<Server>>>,
 }
 
 impl Servers {
-    /// To be asked in this order; one that is named twice counts once.
+    /// Creates a list in the given order, without duplicate URLs.
     pub fn new(servers: Vec<Server>) -> Self {
         let mut order: Vec<Arc<Server>> = Vec::new();
         for server in servers {
@@ -109,70 +108,70 @@ impl Servers {
         Self { order: RwLock::new(order) }
     }
 
-    /// All, the one to ask first in front.
+    /// Returns all servers, the preferred one first.
     pub fn all(&self) -> Vec<Arc<Server>> {
         self.order.read().clone()
     }
 
-    /// The servers are these from now on. The one that is asked first stays so; connections to
-    /// those that are no longer named end, for what a master says after its removal is not true.
+    /// Replaces the list, keeping the preferred server first. Connections to removed servers are closed,
+    /// because a removed master serves stale data.
     pub fn replace(&self, urls: &[String]) -> anyhow::Result<()> {
-        let fresh: anyhow::Result<_> = urls.iter().map(|url| Server::parse(url, None)).collect();
-        let mut fresh = Self::new(fresh?).order.into_inner();
-        anyhow::ensure!(!fresh.is_empty(), "a cluster has at least one API server");
+        let updated: anyhow::Result<_> = urls.iter().map(|url| Server::parse(url, None)).collect();
+        let mut updated = Self::new(updated?).order.into_inner();
+        anyhow::ensure!(!updated.is_empty(), "the list of API servers must not be empty");
         let mut order = self.order.write();
         let old = std::mem::take(&mut *order);
-        for (place, known) in old.into_iter().enumerate() {
-            match fresh.iter().position(|server| server.url == known.url) {
-                Some(at) => {
-                    fresh[at] = known;
-                    if place == 0 {
-                        fresh[..=at].rotate_right(1);
+        for (position, known) in old.into_iter().enumerate() {
+            match updated.iter().position(|server| server.url == known.url) {
+                Some(index) => {
+                    updated[index] = known;
+                    if position == 0 {
+                        updated[..=index].rotate_right(1);
                     }
                 }
-                None => known.cut(),
+                None => known.disconnect(),
             }
         }
-        *order = fresh;
+        *order = updated;
         Ok(())
     }
 
-    /// This one has done what was asked: it is asked first from now on. Gives the others that the caller
-    /// has to mind, and what it keeps meanwhile: they may only be slow, or hang while something still
-    /// streams from them, and whoever is not asked any more is not found out.
+    /// Moves `server` to the front. Returns the other servers that the caller must health-check, each
+    /// with its monitor guard. They get no more requests, so a hang would otherwise stall their open
+    /// streams unnoticed.
     pub(super) fn prefer(&self, server: &Arc<Server>) -> Vec<(Arc<Server>, Arc<()>)> {
-        self.place(server, 0);
-        self.order.read().iter().skip(1).filter_map(Server::mind_if_needed).collect()
+        self.move_to(server, 0);
+        self.order.read().iter().skip(1).filter_map(Server::start_monitoring).collect()
     }
 
-    /// Others are asked before this one from now on.
-    pub(super) fn defer(&self, server: &Arc<Server>) {
-        self.place(server, usize::MAX);
+    /// Moves `server` to the end.
+    pub(super) fn demote(&self, server: &Arc<Server>) {
+        self.move_to(server, usize::MAX);
     }
 
-    fn place(&self, server: &Arc<Server>, at: usize) {
-        let is_it = |known: &Arc<Server>| Arc::ptr_eq(known, server);
-        let now = self.order.read().iter().position(is_it);
-        // Nearly always it is there already, and nobody needs to wait for a writer.
-        if now.is_none_or(|now| now == at) {
+    fn move_to(&self, server: &Arc<Server>, index: usize) {
+        let is_same = |known: &Arc<Server>| Arc::ptr_eq(known, server);
+        let current = self.order.read().iter().position(is_same);
+        // It is almost always in position already, so avoid the write lock.
+        if current.is_none_or(|current| current == index) {
             return;
         }
         let mut order = self.order.write();
-        if let Some(now) = order.iter().position(is_it) {
-            let server = order.remove(now);
-            let at = at.min(order.len());
-            order.insert(at, server);
+        if let Some(current) = order.iter().position(is_same) {
+            let server = order.remove(current);
+            let index = index.min(order.len());
+            order.insert(index, server);
         }
     }
 }
 
-/// Tries one after the other and gives the first success; the errors of all when there is none.
+/// Runs hedged attempts over `choices` and returns the first success, or all errors.
 ///
-/// The next begins when one has failed or has taken `pause`; those before it go on meanwhile. So a
-/// dead server costs a pause, and a slow one is still waited for when the others are no better.
-pub async fn in_turn<S, T, E, F>(
+/// The next attempt starts when one fails or after `delay`, and earlier attempts keep running. A dead
+/// server therefore costs one delay, and a slow one can still win if the others are no faster.
+pub async fn hedge<S, T, E, F>(
     choices: Vec<S>,
-    pause: Duration,
+    delay: Duration,
     mut attempt: impl FnMut(S) -> F,
 ) -> Result<T, Vec<E>>
 where
@@ -184,17 +183,17 @@ where
     loop {
         running.extend(choices.next().map(&mut attempt));
         tokio::select! {
-            end = running.next() => match end {
+            result = running.next() => match result {
                 Some(Ok(done)) => return Ok(done),
                 Some(Err(error)) => errors.push(error),
                 None => return Err(errors),
             },
-            () = tokio::time::sleep(pause), if choices.len() > 0 => {}
+            () = tokio::time::sleep(delay), if choices.len() > 0 => {}
         }
     }
 }
 
-/// Has the kernel end the connection when the other side is gone without a word.
+/// Enables TCP keepalive, so that the kernel detects a peer that disappears without closing.
 pub fn keep_alive(tcp: &TcpStream) -> std::io::Result<()> {
     use rustix::net::sockopt;
     let (idle, interval, count) = KEEP_ALIVE;
@@ -204,6 +203,10 @@ pub fn keep_alive(tcp: &TcpStream) -> std::io::Result<()> {
     sockopt::set_tcp_keepcnt(tcp, count)?;
     Ok(())
 }
+
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use hedge as in_turn;
 
 #[cfg(test)]
 mod tests {
@@ -220,76 +223,76 @@ mod tests {
     }
 
     #[test]
-    fn addresses_are_read_or_refused_in_words() {
+    fn parses_urls_and_reports_invalid_ones() {
         let server = Server::parse("https://[2001:db8::1]:7443/", None).unwrap();
         assert_eq!((server.host.as_str(), server.port), ("2001:db8::1", 7443));
         assert_eq!(server.url, "https://[2001:db8::1]:7443");
         assert_eq!(Server::parse("https://a", None).unwrap().url, "https://a:443");
-        for wrong in ["http://a", "a:6443", "https://", "https://a b"] {
-            let error = Server::parse(wrong, None).err().unwrap().to_string();
-            assert!(error.contains(wrong), "{error}");
+        for invalid in ["http://a", "a:6443", "https://", "https://a b"] {
+            let error = Server::parse(invalid, None).err().unwrap().to_string();
+            assert!(error.contains(invalid), "{error}");
         }
     }
 
     #[test]
-    fn the_last_good_one_is_asked_first_and_removed_ones_are_cut() {
+    fn preferred_server_comes_first_and_removed_servers_are_disconnected() {
         let servers = servers(&["https://a", "https://b", "https://c/", "https://a"]);
         let [a, b, c] = &servers.all()[..] else { panic!("{:?}", urls(&servers)) };
         servers.prefer(b);
         assert_eq!(urls(&servers), ["https://b", "https://a", "https://c"]);
-        servers.defer(b);
+        servers.demote(b);
         servers.prefer(c);
         assert_eq!(urls(&servers), ["https://c", "https://a", "https://b"]);
 
-        let (of_a, of_c) = (a.standing(), c.standing());
+        let (token_a, token_c) = (a.disconnect_token(), c.disconnect_token());
         let named = ["https://d", "https://b", "https://c"].map(str::to_owned);
         servers.replace(&named).unwrap();
         assert_eq!(urls(&servers), ["https://c", "https://d", "https://b"]);
-        assert!(of_a.is_cancelled() && !of_c.is_cancelled());
+        assert!(token_a.is_cancelled() && !token_c.is_cancelled());
         assert!(servers.replace(&[]).is_err());
-        // One that is gone comes back by no success of old.
+        // A late success on a removed server does not add it back.
         servers.prefer(a);
         assert_eq!(urls(&servers), ["https://c", "https://d", "https://b"]);
     }
 
     #[test]
-    fn one_that_is_passed_over_is_minded_while_something_streams_and_a_single_one_never() {
+    fn only_skipped_servers_with_open_streams_are_monitored() {
         let servers = servers(&["https://a", "https://b"]);
         let [a, b] = &servers.all()[..] else { panic!() };
-        assert!(servers.prefer(b).is_empty(), "nothing streams from the other");
-        let stream = a.standing();
-        let minded = servers.prefer(b);
-        assert!(minded.len() == 1 && Arc::ptr_eq(&minded[0].0, a));
-        assert!(servers.prefer(b).is_empty(), "somebody does already");
-        drop(minded);
-        let write = a.mind();
-        assert!(servers.prefer(b).is_empty(), "whose write waits there would notice");
+        assert!(servers.prefer(b).is_empty(), "the other server has no open streams");
+        let stream = a.disconnect_token();
+        let monitored = servers.prefer(b);
+        assert!(monitored.len() == 1 && Arc::ptr_eq(&monitored[0].0, a));
+        assert!(servers.prefer(b).is_empty(), "it is already monitored");
+        drop(monitored);
+        let write = a.monitor_guard();
+        assert!(servers.prefer(b).is_empty(), "a pending write monitors it");
         drop(write);
         assert_eq!(servers.prefer(b).len(), 1, "it may hang later");
-        a.cut();
+        a.disconnect();
         assert!(stream.is_cancelled() && servers.prefer(b).is_empty());
 
         servers.replace(std::slice::from_ref(&b.url)).unwrap();
-        let _stream = b.standing();
-        servers.defer(b);
+        let _stream = b.disconnect_token();
+        servers.demote(b);
         assert!(servers.prefer(b).is_empty() && servers.prefer(a).is_empty());
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_silent_one_costs_a_pause_and_is_still_waited_for() {
-        let pause = Duration::from_secs(1);
-        let took = |times: Vec<(u64, bool)>| async move {
-            let began = Instant::now();
-            let end = in_turn(times, pause, |(seconds, good)| async move {
+    async fn hedge_starts_the_next_attempt_after_a_delay_or_failure() {
+        let delay = Duration::from_secs(1);
+        let run = |times: Vec<(u64, bool)>| async move {
+            let start = Instant::now();
+            let result = hedge(times, delay, |(seconds, succeeds)| async move {
                 tokio::time::sleep(Duration::from_secs(seconds)).await;
-                if good { Ok(seconds) } else { Err(seconds) }
+                if succeeds { Ok(seconds) } else { Err(seconds) }
             });
-            (end.await, began.elapsed().as_secs())
+            (result.await, start.elapsed().as_secs())
         };
-        assert_eq!(took(vec![(100, true), (0, true)]).await, (Ok(0), 1));
-        assert_eq!(took(vec![(3, true), (100, true)]).await, (Ok(3), 3));
-        assert_eq!(took(vec![(0, false), (0, false), (5, true)]).await, (Ok(5), 5));
-        assert_eq!(took(vec![(2, false), (0, false)]).await, (Err(vec![0, 2]), 2));
-        assert_eq!(took(vec![]).await, (Err(vec![]), 0));
+        assert_eq!(run(vec![(100, true), (0, true)]).await, (Ok(0), 1));
+        assert_eq!(run(vec![(3, true), (100, true)]).await, (Ok(3), 3));
+        assert_eq!(run(vec![(0, false), (0, false), (5, true)]).await, (Ok(5), 5));
+        assert_eq!(run(vec![(2, false), (0, false)]).await, (Err(vec![0, 2]), 2));
+        assert_eq!(run(vec![]).await, (Err(vec![]), 0));
     }
 }

@@ -1,4 +1,4 @@
-//! Masters that answer, refuse, hang up or say nothing at all, and what a client makes of it.
+//! Failover tests against mock masters that respond, reject, disconnect or hang.
 
 use std::convert::Infallible;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -17,29 +17,29 @@ use super::*;
 use crate::client::http::Http;
 use crate::client::kubeconfig::Access;
 
-/// How long anything may take before it counts as never.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// Upper bound on the duration of a wait.
+const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// What a master does with requests.
+/// How a mock master handles requests.
 #[derive(Clone, Copy, Default)]
-enum Does {
-    Answer(u16),
-    /// Answers, and says which revision it has come to.
-    Reach(u64),
-    /// Answers when the test opens the gate, and at once when it is asked whether it is well.
-    Wait,
-    /// The same, and does not even greet who connects: its process is stopped.
-    Stop,
-    /// 503, and says that nothing was done.
-    Refuse,
-    /// Reads the request and is gone.
+enum Behavior {
+    Respond(u16),
+    /// Responds with 200 and reports this revision.
+    ReportRevision(u64),
+    /// Responds once the gate is opened. Health checks succeed immediately.
+    Slow,
+    /// Like `Slow`, but also stalls TLS handshakes, like a stopped process.
+    Frozen,
+    /// Responds with 503 and `Retry-After`.
+    Reject,
+    /// Reads the request and closes the connection.
     #[default]
-    HangUp,
-    /// An answer without an end.
+    Disconnect,
+    /// Responds with a body that never ends.
     Stream,
 }
 
-/// A certificate that all masters of a test show, and which their clients believe.
+/// A self-signed certificate that all mock masters present and their clients trust.
 struct Authority {
     pem: String,
     tls: TlsAcceptor,
@@ -76,65 +76,65 @@ impl Authority {
 #[derive(Default)]
 struct Master {
     url: String,
-    does: Arc<Mutex<Does>>,
-    asked: Arc<AtomicUsize>,
+    behavior: Arc<Mutex<Behavior>>,
+    requests: Arc<AtomicUsize>,
     connected: Arc<AtomicUsize>,
     gate: Arc<Notify>,
-    _held: Option<TcpListener>,
+    _listener: Option<TcpListener>,
 }
 
 type Body = BoxBody<Bytes, Infallible>;
 
-fn answer(does: Does) -> std::io::Result<Response<Body>> {
-    let (code, body) = match does {
-        Does::HangUp => return Err(std::io::Error::other("gone")),
-        Does::Answer(code) => (code, Full::default().boxed()),
-        Does::Reach(_) => (200, Full::default().boxed()),
-        Does::Wait | Does::Stop => (200, Full::default().boxed()),
-        Does::Refuse => (503, Full::default().boxed()),
-        Does::Stream => {
+fn respond(behavior: Behavior) -> std::io::Result<Response<Body>> {
+    let (code, body) = match behavior {
+        Behavior::Disconnect => return Err(std::io::Error::other("gone")),
+        Behavior::Respond(code) => (code, Full::default().boxed()),
+        Behavior::ReportRevision(_) => (200, Full::default().boxed()),
+        Behavior::Slow | Behavior::Frozen => (200, Full::default().boxed()),
+        Behavior::Reject => (503, Full::default().boxed()),
+        Behavior::Stream => {
             let never = futures::stream::pending::<std::result::Result<Frame<Bytes>, _>>();
             (200, BodyExt::boxed(StreamBody::new(never)))
         }
     };
     let mut response = Response::builder().status(code);
-    if matches!(does, Does::Refuse) {
+    if matches!(behavior, Behavior::Reject) {
         response = response.header(header::RETRY_AFTER, 1);
     }
-    if let Does::Reach(revision) = does {
+    if let Behavior::ReportRevision(revision) = behavior {
         response = response.header(REVISION, revision);
     }
     Ok(response.body(body).unwrap())
 }
 
 impl Master {
-    async fn start(authority: &Authority, does: Does, tasks: &Tasks) -> Self {
+    async fn start(authority: &Authority, behavior: Behavior, tasks: &Tasks) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("https://{}", listener.local_addr().unwrap());
-        let master = Self { url, does: Arc::new(Mutex::new(does)), ..Self::default() };
+        let master = Self { url, behavior: Arc::new(Mutex::new(behavior)), ..Self::default() };
         let (tls, all) = (authority.tls.clone(), tasks.clone());
-        let (does, gate) = (master.does.clone(), master.gate.clone());
-        let (asked, connected) = (master.asked.clone(), master.connected.clone());
+        let (behavior, gate) = (master.behavior.clone(), master.gate.clone());
+        let (requests, connected) = (master.requests.clone(), master.connected.clone());
         tasks.spawn_once("master", async move {
             while let Ok((tcp, _)) = listener.accept().await {
-                let (tls, does, gate, asked) =
-                    (tls.clone(), does.clone(), gate.clone(), asked.clone());
+                let (tls, behavior, gate, requests) =
+                    (tls.clone(), behavior.clone(), gate.clone(), requests.clone());
                 connected.fetch_add(1, Ordering::SeqCst);
                 all.spawn_once("connection", async move {
-                    let is_stopped = matches!(*does.lock(), Does::Stop);
+                    let is_stopped = matches!(*behavior.lock(), Behavior::Frozen);
                     if is_stopped {
                         gate.notified().await;
                     }
                     let Ok(stream) = tls.accept(tcp).await else { return };
                     let service = service_fn(move |request: Request<Incoming>| {
-                        asked.fetch_add(1, Ordering::SeqCst);
-                        let (does, gate) = (*does.lock(), gate.clone());
+                        requests.fetch_add(1, Ordering::SeqCst);
+                        let (behavior, gate) = (*behavior.lock(), gate.clone());
                         let is_check = request.uri().path() == "/readyz";
                         async move {
-                            if matches!(does, Does::Wait | Does::Stop) && !is_check {
+                            if matches!(behavior, Behavior::Slow | Behavior::Frozen) && !is_check {
                                 gate.notified().await;
                             }
-                            answer(does)
+                            respond(behavior)
                         }
                     });
                     let connection = serving::Builder::new();
@@ -145,126 +145,126 @@ impl Master {
         master
     }
 
-    /// One whose process takes connections no more: the kernel still does.
-    async fn silent() -> Self {
+    /// A master whose kernel completes TCP handshakes although the process never accepts them.
+    async fn unresponsive() -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("https://{}", listener.local_addr().unwrap());
-        Self { url, _held: Some(listener), ..Self::default() }
+        Self { url, _listener: Some(listener), ..Self::default() }
     }
 
-    fn does(&self, what: Does) {
-        *self.does.lock() = what;
+    fn set_behavior(&self, behavior: Behavior) {
+        *self.behavior.lock() = behavior;
     }
 
-    fn asked(&self) -> usize {
-        self.asked.load(Ordering::SeqCst)
+    fn requests(&self) -> usize {
+        self.requests.load(Ordering::SeqCst)
     }
 }
 
-async fn ask(http: &Http, method: Method) -> Result<u16> {
+async fn send(http: &Http, method: Method) -> Result<u16> {
     let request = Request::builder().method(method).uri("/version").body(Full::default());
     Ok(http.send(request.unwrap()).await?.status().as_u16())
 }
 
 #[tokio::test]
-async fn a_dead_or_silent_master_is_passed_over_and_not_asked_again() {
+async fn fails_over_from_dead_and_unresponsive_masters() {
     let (tasks, authority) = (Tasks::new(), Authority::new());
-    let silent = Master::silent().await;
-    let good = Master::start(&authority, Does::Answer(200), &tasks).await;
-    let dead = Master { url: "https://127.0.0.1:1".to_owned(), ..Master::silent().await };
+    let unresponsive = Master::unresponsive().await;
+    let healthy = Master::start(&authority, Behavior::Respond(200), &tasks).await;
+    let dead = Master { url: "https://127.0.0.1:1".to_owned(), ..Master::unresponsive().await };
     for method in [Method::GET, Method::POST] {
-        let http = authority.client(&[&dead, &silent, &good], &tasks);
-        assert_eq!(ask(&http, method).await.unwrap(), 200);
-        assert_eq!(http.servers().all()[0].url, good.url);
+        let http = authority.client(&[&dead, &unresponsive, &healthy], &tasks);
+        assert_eq!(send(&http, method).await.unwrap(), 200);
+        assert_eq!(http.servers().all()[0].url, healthy.url);
     }
     let http = authority.client(&[&dead], &tasks);
-    let error = ask(&http, Method::GET).await.unwrap_err().message;
+    let error = send(&http, Method::GET).await.unwrap_err().message;
     assert!(error.starts_with("Unable to connect to the server: 127.0.0.1:1: "), "{error}");
     tasks.stop_token().cancel();
 }
 
 #[tokio::test]
-async fn a_write_is_repeated_only_when_it_was_surely_not_carried_out() {
+async fn write_is_retried_only_if_it_was_not_executed() {
     let (tasks, authority) = (Tasks::new(), Authority::new());
-    let first = Master::start(&authority, Does::HangUp, &tasks).await;
-    let second = Master::start(&authority, Does::Answer(200), &tasks).await;
+    let first = Master::start(&authority, Behavior::Disconnect, &tasks).await;
+    let second = Master::start(&authority, Behavior::Respond(200), &tasks).await;
     let client = || authority.client(&[&first, &second], &tasks);
-    let lost = ask(&client(), Method::POST).await.unwrap_err();
-    assert_eq!((lost.code, first.asked(), second.asked()), (504, 1, 0), "{lost}");
-    assert!(lost.message.contains("may have been carried out or not"), "{lost}");
-    assert_eq!(ask(&client(), Method::GET).await.unwrap(), 200);
+    let lost = send(&client(), Method::POST).await.unwrap_err();
+    assert_eq!((lost.code, first.requests(), second.requests()), (504, 1, 0), "{lost}");
+    assert!(lost.message.contains("may or may not have been executed"), "{lost}");
+    assert_eq!(send(&client(), Method::GET).await.unwrap(), 200);
 
-    for (does, code, others) in [(Does::Refuse, 200, 2), (Does::Answer(503), 503, 2)] {
-        first.does(does);
-        assert_eq!(ask(&client(), Method::POST).await.unwrap(), code);
-        assert_eq!(second.asked(), others);
+    for (behavior, code, others) in [(Behavior::Reject, 200, 2), (Behavior::Respond(503), 503, 2)] {
+        first.set_behavior(behavior);
+        assert_eq!(send(&client(), Method::POST).await.unwrap(), code);
+        assert_eq!(second.requests(), others);
     }
-    // Nobody can: the answer is theirs, and nobody is asked for ever.
-    second.does(Does::Refuse);
-    first.does(Does::Refuse);
-    assert_eq!(ask(&client(), Method::POST).await.unwrap(), 503);
-    assert_eq!(second.asked(), 3);
+    // If all servers reject the write, their response is returned after one attempt each.
+    second.set_behavior(Behavior::Reject);
+    first.set_behavior(Behavior::Reject);
+    assert_eq!(send(&client(), Method::POST).await.unwrap(), 503);
+    assert_eq!(second.requests(), 3);
     tasks.stop_token().cancel();
 }
 
 #[tokio::test]
-async fn a_master_that_the_cluster_left_behind_is_believed_no_more() {
+async fn superseded_master_is_ignored() {
     let (tasks, authority) = (Tasks::new(), Authority::new());
-    let old = Master::start(&authority, Does::Reach(1_000), &tasks).await;
-    let new = Master::start(&authority, Does::Refuse, &tasks).await;
+    let old = Master::start(&authority, Behavior::ReportRevision(1_000), &tasks).await;
+    let new = Master::start(&authority, Behavior::Reject, &tasks).await;
     let http = authority.client(&[&old, &new], &tasks);
-    assert_eq!(ask(&http, Method::GET).await.unwrap(), 200, "there is no other yet");
-    old.does(Does::Refuse);
-    new.does(Does::Reach(1_001 + LEFT_BEHIND_REVISIONS));
-    assert_eq!(ask(&http, Method::GET).await.unwrap(), 200);
+    assert_eq!(send(&http, Method::GET).await.unwrap(), 200, "no newer revision has been seen yet");
+    old.set_behavior(Behavior::Reject);
+    new.set_behavior(Behavior::ReportRevision(1_001 + SUPERSEDED_REVISION_GAP));
+    assert_eq!(send(&http, Method::GET).await.unwrap(), 200);
 
-    old.does(Does::Reach(1_000));
-    new.does(Does::Refuse);
+    old.set_behavior(Behavior::ReportRevision(1_000));
+    new.set_behavior(Behavior::Reject);
     for method in [Method::GET, Method::POST] {
-        assert_eq!(ask(&http, method).await.unwrap(), 503, "better nobody than the old one");
+        assert_eq!(send(&http, method).await.unwrap(), 503, "the old master must be ignored");
     }
-    new.does(Does::HangUp);
-    let told = ask(&http, Method::GET).await.unwrap_err().message;
-    assert!(told.contains("if this one counts, restart the process that asks"), "{told}");
-    new.does(Does::Reach(2_000 + LEFT_BEHIND_REVISIONS));
+    new.set_behavior(Behavior::Disconnect);
+    let message = send(&http, Method::GET).await.unwrap_err().message;
+    assert!(message.contains("if it is the current one, restart this process"), "{message}");
+    new.set_behavior(Behavior::ReportRevision(2_000 + SUPERSEDED_REVISION_GAP));
     for method in [Method::POST, Method::GET] {
-        assert_eq!(ask(&http, method).await.unwrap(), 200);
+        assert_eq!(send(&http, method).await.unwrap(), 200);
         assert_eq!(http.servers().all()[0].url, new.url);
     }
     tasks.stop_token().cancel();
 }
 
 #[tokio::test]
-async fn streams_of_a_master_that_lost_the_others_end_when_another_can_work() {
+async fn streams_from_a_master_without_quorum_close_after_failover() {
     let (tasks, authority) = (Tasks::new(), Authority::new());
-    let first = Master::start(&authority, Does::Stream, &tasks).await;
-    let second = Master::start(&authority, Does::Answer(504), &tasks).await;
+    let first = Master::start(&authority, Behavior::Stream, &tasks).await;
+    let second = Master::start(&authority, Behavior::Respond(504), &tasks).await;
     let http = authority.client(&[&first, &second], &tasks);
     let watch = Request::builder().uri("/watch").body(Full::default()).unwrap();
     let mut body = http.send(watch).await.unwrap().into_body();
-    first.does(Does::Answer(504));
-    assert_eq!(ask(&http, Method::GET).await.unwrap(), 504);
-    second.does(Does::Answer(200));
-    assert_eq!(ask(&http, Method::GET).await.unwrap(), 200);
+    first.set_behavior(Behavior::Respond(504));
+    assert_eq!(send(&http, Method::GET).await.unwrap(), 504);
+    second.set_behavior(Behavior::Respond(200));
+    assert_eq!(send(&http, Method::GET).await.unwrap(), 200);
     assert!(body.frame().await.unwrap().is_err());
     assert_eq!(http.servers().all()[0].url, second.url);
     tasks.stop_token().cancel();
 }
 
 #[tokio::test]
-async fn streams_of_a_master_that_hangs_end_when_another_answers() {
+async fn streams_from_a_hung_master_close_after_failover() {
     let (tasks, authority) = (Tasks::new(), Authority::new());
     for method in [Method::GET, Method::POST] {
-        let first = Master::start(&authority, Does::Stream, &tasks).await;
-        let second = Master::start(&authority, Does::Answer(200), &tasks).await;
+        let first = Master::start(&authority, Behavior::Stream, &tasks).await;
+        let second = Master::start(&authority, Behavior::Respond(200), &tasks).await;
         let http = authority.client(&[&first, &second], &tasks);
         let watch = Request::builder().uri("/watch").body(Full::default()).unwrap();
         let mut body = http.send(watch).await.unwrap().into_body();
-        first.does(Does::Stop);
-        assert_eq!(ask(&http, method).await.unwrap(), 200);
-        // From here on all wait for a master that says nothing: time need not really pass.
+        first.set_behavior(Behavior::Frozen);
+        assert_eq!(send(&http, method).await.unwrap(), 200);
+        // Everything now waits on timeouts, so use virtual time.
         tokio::time::pause();
-        let end = tokio::time::timeout(PATIENCE, body.frame()).await.expect("the stream ends");
+        let end = tokio::time::timeout(TEST_TIMEOUT, body.frame()).await.expect("the stream ends");
         assert!(end.unwrap().is_err());
         tokio::time::resume();
     }
@@ -272,18 +272,18 @@ async fn streams_of_a_master_that_hangs_end_when_another_answers() {
 }
 
 #[tokio::test]
-async fn a_slow_master_keeps_its_streams_for_as_long_as_it_is_well() {
+async fn slow_master_keeps_its_streams_while_healthy() {
     let (tasks, authority) = (Tasks::new(), Authority::new());
-    let first = Master::start(&authority, Does::Stream, &tasks).await;
-    let second = Master::start(&authority, Does::Answer(200), &tasks).await;
+    let first = Master::start(&authority, Behavior::Stream, &tasks).await;
+    let second = Master::start(&authority, Behavior::Respond(200), &tasks).await;
     let http = authority.client(&[&first, &second], &tasks);
     let watch = Request::builder().uri("/watch").body(Full::default()).unwrap();
     let mut body = http.send(watch).await.unwrap().into_body();
-    first.does(Does::Wait);
-    assert_eq!(ask(&http, Method::GET).await.unwrap(), 200);
-    // The watch, the read, and whether it is well.
+    first.set_behavior(Behavior::Slow);
+    assert_eq!(send(&http, Method::GET).await.unwrap(), 200);
+    // Three requests: the watch, the read and the health check.
     let checked = async {
-        while first.asked() < 3 {
+        while first.requests() < 3 {
             tokio::task::yield_now().await;
         }
     };
@@ -292,66 +292,66 @@ async fn a_slow_master_keeps_its_streams_for_as_long_as_it_is_well() {
         () = checked => {}
     }
     for _ in 0..5 {
-        assert_eq!(ask(&http, Method::GET).await.unwrap(), 200);
+        assert_eq!(send(&http, Method::GET).await.unwrap(), 200);
     }
     assert!(futures::FutureExt::now_or_never(body.frame()).is_none(), "the stream has ended");
 
-    // Nobody asks it for anything now, and still it is found out when it is well no more.
-    first.does(Does::Answer(504));
+    // The server gets no more regular requests, but its failure must still be detected.
+    first.set_behavior(Behavior::Respond(504));
     tokio::time::pause();
-    tokio::time::advance(WELL_PAUSE).await;
+    tokio::time::advance(HEALTH_CHECK_INTERVAL).await;
     tokio::time::resume();
-    let others = async { while ask(&http, Method::GET).await.is_ok() {} };
+    let others = async { while send(&http, Method::GET).await.is_ok() {} };
     tokio::select! {
         end = body.frame() => assert!(end.unwrap().is_err()),
-        () = others => panic!("the second answers"),
-        () = tokio::time::sleep(PATIENCE) => panic!("the stream goes on"),
+        () = others => panic!("a request to the second master failed"),
+        () = tokio::time::sleep(TEST_TIMEOUT) => panic!("the stream was not closed"),
     }
     tasks.stop_token().cancel();
 }
 
 #[tokio::test]
-async fn a_write_under_way_at_a_slow_master_is_waited_for() {
+async fn in_flight_write_to_a_slow_master_completes() {
     let (tasks, authority) = (Tasks::new(), Authority::new());
-    let first = Master::start(&authority, Does::Wait, &tasks).await;
-    let second = Master::start(&authority, Does::Answer(200), &tasks).await;
+    let first = Master::start(&authority, Behavior::Slow, &tasks).await;
+    let second = Master::start(&authority, Behavior::Respond(200), &tasks).await;
     let http = authority.client(&[&first, &second], &tasks);
     let read = async {
-        while first.asked() < 1 {
+        while first.requests() < 1 {
             tokio::task::yield_now().await;
         }
-        assert_eq!(ask(&http, Method::GET).await.unwrap(), 200);
+        assert_eq!(send(&http, Method::GET).await.unwrap(), 200);
         first.gate.notify_waiters();
     };
-    let (written, ()) = tokio::join!(ask(&http, Method::POST), read);
-    assert_eq!((written.unwrap(), second.asked()), (200, 1));
+    let (written, ()) = tokio::join!(send(&http, Method::POST), read);
+    assert_eq!((written.unwrap(), second.requests()), (200, 1));
     tasks.stop_token().cancel();
 }
 
 #[tokio::test]
-async fn an_old_certificate_is_not_shown_again_once_there_is_a_new_one() {
+async fn connections_are_not_reused_after_certificate_rotation() {
     let (tasks, authority) = (Tasks::new(), Authority::new());
-    let master = Master::start(&authority, Does::Answer(200), &tasks).await;
+    let master = Master::start(&authority, Behavior::Respond(200), &tasks).await;
     let http = authority.client(&[&master], &tasks);
     for _ in 0..2 {
-        ask(&http, Method::POST).await.unwrap();
+        send(&http, Method::POST).await.unwrap();
     }
     let connected = || master.connected.load(Ordering::SeqCst);
-    assert_eq!((connected(), master.asked()), (1, 2), "a connection is used again");
-    // The certificate changes while a request is under way.
-    master.does(Does::Wait);
+    assert_eq!((connected(), master.requests()), (1, 2), "the connection is reused");
+    // Rotate the certificate while a request is in flight.
+    master.set_behavior(Behavior::Slow);
     let change = async {
-        while master.asked() < 3 {
+        while master.requests() < 3 {
             tokio::task::yield_now().await;
         }
         let access = Access { authority: authority.pem.clone().into_bytes(), ..Access::default() };
-        http.identify_as(&access).unwrap();
+        http.set_credentials(&access).unwrap();
         master.gate.notify_one();
     };
-    let (answered, ()) = tokio::join!(ask(&http, Method::POST), change);
-    assert_eq!((answered.unwrap(), connected()), (200, 1));
-    master.does(Does::Answer(200));
-    ask(&http, Method::POST).await.unwrap();
+    let (result, ()) = tokio::join!(send(&http, Method::POST), change);
+    assert_eq!((result.unwrap(), connected()), (200, 1));
+    master.set_behavior(Behavior::Respond(200));
+    send(&http, Method::POST).await.unwrap();
     assert_eq!(connected(), 2);
     tasks.stop_token().cancel();
 }

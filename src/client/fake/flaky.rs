@@ -1,4 +1,4 @@
-//! A way to a server that a test can cut.
+//! A client wrapper that simulates an unreachable API server.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -11,65 +11,83 @@ use crate::client::{
 use crate::object::status::Result;
 use crate::object::{Status, Value};
 
-/// A client that fails as one does whose server is away, for as long as it is cut.
-pub struct Cable {
+/// A client that fails every request with 503 while it is offline.
+pub struct FlakyClient {
     server: SharedClient,
-    is_cut: AtomicBool,
-    lists: AtomicUsize,
+    offline: AtomicBool,
+    failed_lists: AtomicUsize,
 }
 
-impl Cable {
-    /// Leads to `server`.
-    pub fn to(server: SharedClient) -> Arc<Self> {
-        Arc::new(Self { server, is_cut: AtomicBool::new(false), lists: AtomicUsize::new(0) })
+impl FlakyClient {
+    /// Wraps `server`. The client starts online.
+    pub fn new(server: SharedClient) -> Arc<Self> {
+        Arc::new(Self {
+            server,
+            offline: AtomicBool::new(false),
+            failed_lists: AtomicUsize::new(0),
+        })
     }
 
-    /// Cuts it or mends it; watches that stand go on.
-    pub fn cut(&self, cut: bool) {
-        self.is_cut.store(cut, Ordering::SeqCst);
+    /// Takes the client offline or back online. Established watches are not affected.
+    pub fn set_offline(&self, offline: bool) {
+        self.offline.store(offline, Ordering::SeqCst);
     }
 
-    /// How many lists were asked for while it was cut.
+    /// Returns the number of list requests that failed while offline.
     pub fn refused_lists(&self) -> usize {
-        self.lists.load(Ordering::SeqCst)
+        self.failed_lists.load(Ordering::SeqCst)
     }
 
-    fn end(&self) -> Result<&SharedClient> {
-        match self.is_cut.load(Ordering::SeqCst) {
-            true => Err(Status::unavailable("the cable is cut")),
+    #[doc(hidden)]
+    pub fn to(server: SharedClient) -> Arc<Self> {
+        Self::new(server)
+    }
+
+    #[doc(hidden)]
+    pub fn cut(&self, cut: bool) {
+        self.set_offline(cut);
+    }
+
+    fn connected(&self) -> Result<&SharedClient> {
+        match self.offline.load(Ordering::SeqCst) {
+            true => Err(Status::unavailable("simulated network outage")),
             false => Ok(&self.server),
         }
     }
 }
 
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use FlakyClient as Cable;
+
 #[async_trait]
-impl Client for Cable {
+impl Client for FlakyClient {
     async fn get(&self, target: &Target) -> Result<Value> {
-        self.end()?.get(target).await
+        self.connected()?.get(target).await
     }
 
     async fn list(&self, target: &Target, options: &ListOptions) -> Result<List> {
-        let end = self.end().inspect_err(|_| {
-            self.lists.fetch_add(1, Ordering::SeqCst);
+        let connected = self.connected().inspect_err(|_| {
+            self.failed_lists.fetch_add(1, Ordering::SeqCst);
         });
-        end?.list(target, options).await
+        connected?.list(target, options).await
     }
 
     async fn watch(&self, target: &Target, options: &ListOptions) -> Result<Watch> {
-        self.end()?.watch(target, options).await
+        self.connected()?.watch(target, options).await
     }
 
     async fn create(&self, target: &Target, body: Value, options: &WriteOptions) -> Result<Value> {
-        let server = self.end()?;
+        let server = self.connected()?;
         if target.subresource == "token" {
-            // The server in memory makes none.
-            return Ok(serde_json::json!({"status": {"token": "made by the far end"}}));
+            // The fake server does not issue tokens.
+            return Ok(serde_json::json!({"status": {"token": "fake-token"}}));
         }
         server.create(target, body, options).await
     }
 
     async fn update(&self, target: &Target, body: Value, options: &WriteOptions) -> Result<Value> {
-        self.end()?.update(target, body, options).await
+        self.connected()?.update(target, body, options).await
     }
 
     async fn patch(
@@ -79,19 +97,19 @@ impl Client for Cable {
         body: Value,
         options: &WriteOptions,
     ) -> Result<Value> {
-        self.end()?.patch(target, kind, body, options).await
+        self.connected()?.patch(target, kind, body, options).await
     }
 
     async fn delete(&self, target: &Target, options: &DeleteOptions) -> Result<Value> {
-        self.end()?.delete(target, options).await
+        self.connected()?.delete(target, options).await
     }
 
     async fn delete_collection(
         &self,
         target: &Target,
         options: &DeleteOptions,
-        which: &ListOptions,
+        list_options: &ListOptions,
     ) -> Result<()> {
-        self.end()?.delete_collection(target, options, which).await
+        self.connected()?.delete_collection(target, options, list_options).await
     }
 }

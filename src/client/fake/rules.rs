@@ -1,6 +1,6 @@
-//! What the fake server knows about kinds: defaults, the split of spec and status, deletion.
+//! Per-kind behavior of the fake server: defaults, the status subresource and deletion.
 //!
-//! Why so little: only what a loop under test can observe. The real rules are the API server's.
+//! It covers only what a controller under test can observe. The complete rules are in `api`.
 
 use jiff::Timestamp;
 use serde_json::json;
@@ -10,7 +10,7 @@ use crate::client::{DeleteOptions, PatchKind, Propagation, Target};
 use crate::object::status::Result;
 use crate::object::{Gvr, Status, Value, meta, patch, schema, time};
 
-/// Resources with a status that only the `status` subresource writes.
+/// Resources whose status can be written only through the `status` subresource.
 const WITH_STATUS: &[&str] = &[
     "cronjobs",
     "daemonsets",
@@ -30,10 +30,10 @@ const WITH_STATUS: &[&str] = &[
     "services",
     "statefulsets",
 ];
-/// The seconds of grace of a pod that names none.
+/// The default termination grace period of a pod.
 const POD_GRACE_SECONDS: i64 = 30;
 
-/// Fills defaults and takes away what a creator may not say.
+/// Applies defaults and clears the fields that a create request may not set.
 pub(super) fn prepare_create(gvr: &Gvr, object: &mut Value, addresses: &mut u32) {
     let resource = gvr.resource.as_str();
     if WITH_STATUS.contains(&resource) {
@@ -51,14 +51,16 @@ pub(super) fn prepare_create(gvr: &Gvr, object: &mut Value, addresses: &mut u32)
         }
         "pods" => {
             meta::set(object, &["status", "phase"], "Pending");
-            fill(object, "terminationGracePeriodSeconds", || json!(POD_GRACE_SECONDS));
-            fill(object, "restartPolicy", || json!("Always"));
+            default_spec_field(object, "terminationGracePeriodSeconds", || {
+                json!(POD_GRACE_SECONDS)
+            });
+            default_spec_field(object, "restartPolicy", || json!("Always"));
         }
         "deployments" => {
-            fill(object, "replicas", || json!(1));
-            fill(object, "revisionHistoryLimit", || json!(10));
-            fill(object, "progressDeadlineSeconds", || json!(600));
-            fill(object, "strategy", || json!({"type": "RollingUpdate"}));
+            default_spec_field(object, "replicas", || json!(1));
+            default_spec_field(object, "revisionHistoryLimit", || json!(10));
+            default_spec_field(object, "progressDeadlineSeconds", || json!(600));
+            default_spec_field(object, "strategy", || json!({"type": "RollingUpdate"}));
             if meta::text(object, &["spec", "strategy", "type"]) == "RollingUpdate" {
                 for field in ["maxSurge", "maxUnavailable"] {
                     let path = ["spec", "strategy", "rollingUpdate", field];
@@ -68,30 +70,30 @@ pub(super) fn prepare_create(gvr: &Gvr, object: &mut Value, addresses: &mut u32)
                 }
             }
         }
-        "replicasets" => fill(object, "replicas", || json!(1)),
+        "replicasets" => default_spec_field(object, "replicas", || json!(1)),
         "replicationcontrollers" => {
-            fill(object, "replicas", || json!(1));
+            default_spec_field(object, "replicas", || json!(1));
             let path = ["spec", "template", "metadata", "labels"];
             let labels = meta::at(object, &path).cloned().unwrap_or_else(|| json!({}));
-            fill(object, "selector", || labels);
+            default_spec_field(object, "selector", || labels);
         }
         "daemonsets" => {
-            fill(object, "revisionHistoryLimit", || json!(10));
+            default_spec_field(object, "revisionHistoryLimit", || json!(10));
             let rolling = json!({"maxUnavailable": 1, "maxSurge": 0});
             let strategy = json!({"type": "RollingUpdate", "rollingUpdate": rolling});
-            fill(object, "updateStrategy", || strategy);
+            default_spec_field(object, "updateStrategy", || strategy);
         }
         "statefulsets" => {
-            fill(object, "replicas", || json!(1));
-            fill(object, "podManagementPolicy", || json!("OrderedReady"));
+            default_spec_field(object, "replicas", || json!(1));
+            default_spec_field(object, "podManagementPolicy", || json!("OrderedReady"));
             let rolling = json!({"partition": 0});
             let strategy = json!({"type": "RollingUpdate", "rollingUpdate": rolling});
-            fill(object, "updateStrategy", || strategy);
+            default_spec_field(object, "updateStrategy", || strategy);
         }
         "cronjobs" => {
-            fill(object, "concurrencyPolicy", || json!("Allow"));
-            fill(object, "successfulJobsHistoryLimit", || json!(3));
-            fill(object, "failedJobsHistoryLimit", || json!(1));
+            default_spec_field(object, "concurrencyPolicy", || json!("Allow"));
+            default_spec_field(object, "successfulJobsHistoryLimit", || json!(3));
+            default_spec_field(object, "failedJobsHistoryLimit", || json!(1));
         }
         "jobs" => prepare_job(object),
         "services" => prepare_service(object, addresses),
@@ -99,24 +101,24 @@ pub(super) fn prepare_create(gvr: &Gvr, object: &mut Value, addresses: &mut u32)
     }
 }
 
-fn fill(object: &mut Value, field: &str, value: impl FnOnce() -> Value) {
+fn default_spec_field(object: &mut Value, field: &str, value: impl FnOnce() -> Value) {
     if meta::at(object, &["spec", field]).is_none_or(Value::is_null) {
         meta::set(object, &["spec", field], value());
     }
 }
 
 fn prepare_job(object: &mut Value) {
-    let alone = ["completions", "parallelism"]
+    let both_unset = ["completions", "parallelism"]
         .iter()
         .all(|field| meta::at(object, &["spec", field]).is_none());
-    if alone {
-        fill(object, "completions", || json!(1));
+    if both_unset {
+        default_spec_field(object, "completions", || json!(1));
     }
-    fill(object, "parallelism", || json!(1));
-    fill(object, "backoffLimit", || json!(6));
-    fill(object, "completionMode", || json!("NonIndexed"));
-    fill(object, "suspend", || json!(false));
-    fill(object, "podReplacementPolicy", || json!("TerminatingOrFailed"));
+    default_spec_field(object, "parallelism", || json!(1));
+    default_spec_field(object, "backoffLimit", || json!(6));
+    default_spec_field(object, "completionMode", || json!("NonIndexed"));
+    default_spec_field(object, "suspend", || json!(false));
+    default_spec_field(object, "podReplacementPolicy", || json!("TerminatingOrFailed"));
     if meta::at(object, &["spec", "manualSelector"]) == Some(&Value::Bool(true)) {
         return;
     }
@@ -135,16 +137,16 @@ fn prepare_job(object: &mut Value) {
 }
 
 fn prepare_service(object: &mut Value, addresses: &mut u32) {
-    fill(object, "type", || json!("ClusterIP"));
-    fill(object, "sessionAffinity", || json!("None"));
+    default_spec_field(object, "type", || json!("ClusterIP"));
+    default_spec_field(object, "sessionAffinity", || json!("None"));
     if meta::text(object, &["spec", "type"]) != "ExternalName" {
         *addresses += 1;
         let address = format!("10.43.1.{}", *addresses % 250 + 1);
-        fill(object, "clusterIP", || json!(address));
+        default_spec_field(object, "clusterIP", || json!(address));
         let address = meta::text(object, &["spec", "clusterIP"]).to_owned();
-        fill(object, "clusterIPs", || json!([address]));
-        fill(object, "ipFamilies", || json!(["IPv4"]));
-        fill(object, "ipFamilyPolicy", || json!("SingleStack"));
+        default_spec_field(object, "clusterIPs", || json!([address]));
+        default_spec_field(object, "ipFamilies", || json!(["IPv4"]));
+        default_spec_field(object, "ipFamilyPolicy", || json!("SingleStack"));
     }
     let ports = meta::at_mut(object, &["spec", "ports"]).and_then(Value::as_array_mut);
     for port in ports.into_iter().flatten() {
@@ -156,12 +158,12 @@ fn prepare_service(object: &mut Value, addresses: &mut u32) {
     }
 }
 
-/// What an update makes of the old object and the body.
+/// Returns the result of updating `old`, or its `subresource`, with the request body `new`.
 pub(super) fn merge_update(gvr: &Gvr, subresource: &str, old: &Value, new: Value) -> Result<Value> {
     let mut merged = match subresource {
         "" => new,
-        // Upstream's status strategies keep metadata, too, but for finalizers and annotations that
-        // some take; controllers under test rely on none of these.
+        // Upstream's status strategies also preserve metadata, except that some accept finalizers and
+        // annotations. No controller under test relies on those exceptions.
         "status" => {
             let mut merged = old.clone();
             copy(&new, &mut merged, &["status"]);
@@ -174,7 +176,7 @@ pub(super) fn merge_update(gvr: &Gvr, subresource: &str, old: &Value, new: Value
         }
         _ => return Err(Status::no_such_path()),
     };
-    for kept in [
+    for preserved in [
         "name",
         "namespace",
         "uid",
@@ -184,7 +186,7 @@ pub(super) fn merge_update(gvr: &Gvr, subresource: &str, old: &Value, new: Value
         "deletionGracePeriodSeconds",
         "generation",
     ] {
-        copy(old, &mut merged, &["metadata", kept]);
+        copy(old, &mut merged, &["metadata", preserved]);
     }
     if subresource.is_empty() && WITH_STATUS.contains(&gvr.resource.as_str()) {
         copy(old, &mut merged, &["status"]);
@@ -204,17 +206,17 @@ fn copy(from: &Value, to: &mut Value, path: &[&str]) {
     }
 }
 
-/// Whether nothing holds an object that is being deleted.
-pub(super) fn is_finished(gvr: &Gvr, object: &Value) -> bool {
+/// Returns whether a terminating object has no finalizers and no grace period left.
+pub(super) fn is_deletion_complete(gvr: &Gvr, object: &Value) -> bool {
     let grace = meta::at(object, &["metadata", "deletionGracePeriodSeconds"]);
-    let held_by_namespace = gvr.resource == "namespaces"
+    let has_spec_finalizers = gvr.resource == "namespaces"
         && meta::at(object, &["spec", "finalizers"])
             .and_then(Value::as_array)
             .is_some_and(|finalizers| !finalizers.is_empty());
     meta::is_deleting(object)
         && meta::finalizers(object).is_empty()
         && grace.and_then(Value::as_i64).unwrap_or(0) == 0
-        && !held_by_namespace
+        && !has_spec_finalizers
 }
 
 fn grace_seconds(gvr: &Gvr, object: &Value, options: &DeleteOptions) -> i64 {
@@ -226,8 +228,9 @@ fn grace_seconds(gvr: &Gvr, object: &Value, options: &DeleteOptions) -> i64 {
     if unscheduled || phase == "Succeeded" || phase == "Failed" {
         return 0;
     }
-    let own = meta::at(object, &["spec", "terminationGracePeriodSeconds"]).and_then(Value::as_i64);
-    options.grace_period_seconds.or(own).unwrap_or(POD_GRACE_SECONDS).max(0)
+    let from_spec =
+        meta::at(object, &["spec", "terminationGracePeriodSeconds"]).and_then(Value::as_i64);
+    options.grace_period_seconds.or(from_spec).unwrap_or(POD_GRACE_SECONDS).max(0)
 }
 
 /// Marks an object as being deleted, as upstream's `BeforeDelete` and finalizer rules do.
@@ -238,15 +241,15 @@ pub(super) fn begin_deletion(
     now: Timestamp,
 ) {
     let grace = grace_seconds(gvr, object, options);
-    let present = meta::at(object, &["metadata", "deletionGracePeriodSeconds"]);
-    let present = present.and_then(Value::as_i64);
-    let fresh = !meta::is_deleting(object);
-    if fresh || present.is_some_and(|present| grace < present) {
+    let current = meta::at(object, &["metadata", "deletionGracePeriodSeconds"]);
+    let current = current.and_then(Value::as_i64);
+    let is_first_delete = !meta::is_deleting(object);
+    if is_first_delete || current.is_some_and(|current| grace < current) {
         let end = now + std::time::Duration::from_secs(grace.unsigned_abs());
         meta::set(object, &["metadata", "deletionTimestamp"], time::seconds(end));
         meta::set(object, &["metadata", "deletionGracePeriodSeconds"], grace);
     }
-    if fresh {
+    if is_first_delete {
         let generation = meta::generation(object);
         if generation > 0 {
             meta::set(object, &["metadata", "generation"], generation + 1);
@@ -257,21 +260,21 @@ pub(super) fn begin_deletion(
     }
     let orphans = matches!(gvr.resource.as_str(), "replicationcontrollers" | "jobs");
     let default = if orphans { Propagation::Orphan } else { Propagation::Background };
-    if options.propagation.is_none() && !fresh {
+    if options.propagation.is_none() && !is_first_delete {
         return;
     }
-    let wanted = propagation_finalizer(options.propagation.unwrap_or(default));
+    let policy_finalizer = propagation_finalizer(options.propagation.unwrap_or(default));
     let mut finalizers: Vec<String> =
         meta::finalizers(object).into_iter().map(str::to_owned).collect();
-    let asked = options.propagation.is_some();
+    let is_explicit = options.propagation.is_some();
     finalizers.retain(|name| {
         let policy = name == "orphan" || name == "foregroundDeletion";
-        !(asked && policy && Some(name.as_str()) != wanted)
+        !(is_explicit && policy && Some(name.as_str()) != policy_finalizer)
     });
-    if let Some(wanted) = wanted
-        && !finalizers.iter().any(|name| name == wanted)
+    if let Some(policy_finalizer) = policy_finalizer
+        && !finalizers.iter().any(|name| name == policy_finalizer)
     {
-        finalizers.push(wanted.to_owned());
+        finalizers.push(policy_finalizer.to_owned());
     }
     if finalizers.is_empty() {
         meta::remove(object, &["metadata", "finalizers"]);
@@ -280,19 +283,19 @@ pub(super) fn begin_deletion(
     }
 }
 
-/// Puts a pod on the node that a Binding names.
+/// Assigns a pod to the node named in a Binding.
 pub(super) fn bind(target: &Target, pod: &mut Value, body: &Value, now: Timestamp) -> Result<()> {
     let node = meta::text(body, &["target", "name"]);
-    let present = meta::text(pod, &["spec", "nodeName"]);
-    let conflict = |why: String| Err(Status::conflict(&target.gvr, &target.name, &why));
+    let current = meta::text(pod, &["spec", "nodeName"]);
+    let conflict = |message: String| Err(Status::conflict(&target.gvr, &target.name, &message));
     if meta::is_deleting(pod) {
         return conflict(format!(
             "pod {} is being deleted, cannot be assigned to a host",
             target.name
         ));
     }
-    if !present.is_empty() {
-        return conflict(format!("pod {} is already assigned to node {present:?}", target.name));
+    if !current.is_empty() {
+        return conflict(format!("pod {} is already assigned to node {current:?}", target.name));
     }
     meta::set(pod, &["spec", "nodeName"], node);
     let conditions = meta::at_mut(pod, &["status", "conditions"]);
@@ -321,7 +324,7 @@ pub(super) fn patch(object: &mut Value, kind: PatchKind, body: &Value) -> Result
             patch::strategic::apply(root, object, body)?
         }
         PatchKind::Apply => {
-            let text = "the fake server keeps no managedFields and has no apply patch";
+            let text = "the fake server does not support server-side apply";
             return Err(Status::unsupported_media_type(text));
         }
     };

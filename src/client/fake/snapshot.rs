@@ -1,29 +1,34 @@
-//! Moments that the fake server can go back to, as a cluster does that is restored from a copy.
+//! Snapshot and restore of the fake server, to simulate a cluster that is restored from a backup.
 //!
-//! Why with the revisions of then: that is what a client must cope with. Older objects come back
-//! unchanged, while the server goes on far beyond every revision that anyone has seen.
+//! As in a real restore, objects come back with their old resource versions, while the server's revision
+//! jumps beyond any that a client has seen.
 
 use std::collections::BTreeMap;
 
 use super::{Collection, FakeServer, Key};
 
-/// Revisions that nobody ever sees, between those before and those after.
-const REVISIONS_SKIPPED: u64 = 1_000_000;
+/// How far a restore advances the revision.
+const RESTORE_REVISION_BUMP: u64 = 1_000_000;
 
-/// All objects as they once were.
-pub struct Moment(BTreeMap<Key, Collection>);
+/// All objects of a fake server at one point in time.
+pub struct Snapshot(BTreeMap<Key, Collection>);
 
 impl FakeServer {
-    /// The objects as they are now.
-    pub fn moment(&self) -> Moment {
-        Moment(self.inner.state.lock().collections.clone())
+    /// Takes a snapshot of all objects.
+    pub fn snapshot(&self) -> Snapshot {
+        Snapshot(self.inner.state.lock().collections.clone())
     }
 
-    /// Goes back to the objects of a moment; watches from before get a 410.
-    pub fn restore(&self, moment: &Moment) {
+    #[doc(hidden)]
+    pub fn moment(&self) -> Snapshot {
+        self.snapshot()
+    }
+
+    /// Restores the objects of `snapshot`. Watches from earlier revisions get a 410.
+    pub fn restore(&self, snapshot: &Snapshot) {
         let mut state = self.inner.state.lock();
-        state.collections = moment.0.clone();
-        state.revision += REVISIONS_SKIPPED;
+        state.collections = snapshot.0.clone();
+        state.revision += RESTORE_REVISION_BUMP;
         state.compacted = state.revision;
         state.history.clear();
         self.inner.revision.send_replace(state.revision);

@@ -1,4 +1,4 @@
-//! The fake server's own tests: the rules that loops rely on.
+//! Tests of the fake server behavior that controller tests rely on.
 
 use futures::StreamExt;
 use jiff::Timestamp;
@@ -34,8 +34,8 @@ async fn a_watch_shows_selector_transitions_in_order_and_resumes() {
     let target = Target::all(&pods(), "default");
     let mut watch = client.watch(&target, &options).await.unwrap();
     assert!(matches!(watch.next().await, Some(Ok(WatchEvent::Added(_)))));
-    let mark = watch.next().await.unwrap().unwrap();
-    assert_eq!(mark, WatchEvent::Bookmark { resource_version: 1, initial_events_end: true });
+    let bookmark = watch.next().await.unwrap().unwrap();
+    assert_eq!(bookmark, WatchEvent::Bookmark { resource_version: 1, initial_events_end: true });
     let one = Target::object(&pods(), "default", "one");
     for (label, deleted) in [("c", true), ("b", false)] {
         let body = json!({"metadata": {"labels": {"a": label}}});
@@ -60,8 +60,8 @@ async fn deletion_waits_for_grace_and_finalizers() {
     let target = Target::object(&pods(), "default", "p");
     let body = json!({"metadata": {"finalizers": ["x/y"]}});
     client.patch(&target, PatchKind::Merge, body, &WriteOptions::default()).await.unwrap();
-    let ending = client.delete(&target, &DeleteOptions::default()).await.unwrap();
-    assert_eq!(ending["metadata"]["deletionGracePeriodSeconds"], 30);
+    let terminating = client.delete(&target, &DeleteOptions::default()).await.unwrap();
+    assert_eq!(terminating["metadata"]["deletionGracePeriodSeconds"], 30);
     let now = DeleteOptions { grace_period_seconds: Some(0), ..DeleteOptions::default() };
     client.delete(&target, &now).await.unwrap();
     assert!(client.get(&target).await.is_ok());
@@ -96,7 +96,7 @@ async fn stale_writes_conflict_and_status_is_split_from_spec() {
 }
 
 #[tokio::test]
-async fn an_ending_namespace_takes_nothing_new() {
+async fn terminating_namespace_rejects_new_objects() {
     let server = server();
     let client = server.client();
     let namespaces = Gvr::new("", "v1", "namespaces");
@@ -106,11 +106,12 @@ async fn an_ending_namespace_takes_nothing_new() {
     let target = Target::object(&namespaces, "", "default");
     client.delete(&target, &DeleteOptions::default()).await.unwrap();
     let pod = json!({"metadata": {"generateName": "p-"}});
-    let made = client.create(&Target::all(&pods(), "default"), pod, &WriteOptions::default()).await;
-    assert_eq!(made.unwrap_err().code, 403);
-    let mut ending = client.get(&target).await.unwrap();
-    ending["spec"]["finalizers"] = json!([]);
+    let created =
+        client.create(&Target::all(&pods(), "default"), pod, &WriteOptions::default()).await;
+    assert_eq!(created.unwrap_err().code, 403);
+    let mut terminating = client.get(&target).await.unwrap();
+    terminating["spec"]["finalizers"] = json!([]);
     let finalize = target.clone().sub("finalize");
-    client.update(&finalize, ending, &WriteOptions::default()).await.unwrap();
+    client.update(&finalize, terminating, &WriteOptions::default()).await.unwrap();
     assert!(client.get(&target).await.unwrap_err().is_not_found());
 }

@@ -1,10 +1,15 @@
-//! A collection on the disk: its state once, then each change behind it.
+//! The on-disk format of a cached collection: a snapshot followed by appended changes.
 //!
-//! Lines: `+KEY JSON` (it came to be or changed), `-KEY` (it is gone), `=REVISION` (everything up
-//! to here is true). What has no such line behind it was cut short and does not count. Why a
-//! journal: a change costs its own bytes and no copy in memory; when the changes outweigh the
-//! state, the file is written anew. A file that cannot be kept up to date is removed: who starts from
-//! it weeks later would take it for true.
+//! | line | meaning |
+//! |---|---|
+//! | `+KEY JSON` | the object was added or modified |
+//! | `-KEY` | the object was deleted |
+//! | `=REVISION` | commits all preceding lines |
+//!
+//! Lines after the last commit come from an interrupted write and are ignored. Appending means that a
+//! change costs only its own bytes and no in-memory copy of the collection. The file is compacted once
+//! the changes are larger than the snapshot. A file that cannot be updated is removed, so that a later
+//! start does not trust stale data.
 
 use std::collections::BTreeMap;
 use std::fs::{File, OpenOptions};
@@ -17,70 +22,70 @@ use bytes::Bytes;
 use super::key_of;
 use crate::object::{Value, meta};
 
-/// Bytes of changes below which a file is never written anew.
-const CHANGES_BYTES_MIN: u64 = 256 * 1024;
+/// A file is not compacted until its appended changes exceed this size.
+const COMPACTION_BYTES_MIN: u64 = 256 * 1024;
 
-/// Objects by their keys.
+/// Serialized objects, keyed by "namespace/name".
 pub type Objects = BTreeMap<String, Bytes>;
 
-/// A file that follows a watch.
+/// An open cache file, to which watch events are appended.
 pub struct Journal {
     path: PathBuf,
     file: File,
-    /// Bytes of the state, and of the changes behind it.
-    state: u64,
-    changes: u64,
-    /// What is not written yet; the last of each key counts.
-    waiting: BTreeMap<String, Option<Bytes>>,
+    /// Size of the snapshot. `appended_bytes` is the size of the changes after it.
+    snapshot_bytes: u64,
+    appended_bytes: u64,
+    /// The latest unflushed change for each key. `None` is a deletion.
+    pending: BTreeMap<String, Option<Bytes>>,
     revision: u64,
-    written: u64,
+    flushed_revision: u64,
 }
 
-fn broken(why: &str) -> std::io::Error {
-    std::io::Error::new(std::io::ErrorKind::InvalidData, why.to_owned())
+fn corrupt(reason: &str) -> std::io::Error {
+    std::io::Error::new(std::io::ErrorKind::InvalidData, reason.to_owned())
 }
 
-/// The error, once the file that it has left out of date is gone.
-fn forgotten(path: &Path, error: std::io::Error) -> std::io::Error {
-    if let Err(left) = std::fs::remove_file(path)
-        && left.kind() != std::io::ErrorKind::NotFound
+/// Removes the file that `error` has left stale, and returns `error`.
+fn discard_file(path: &Path, error: std::io::Error) -> std::io::Error {
+    if let Err(remove_error) = std::fs::remove_file(path)
+        && remove_error.kind() != std::io::ErrorKind::NotFound
     {
-        tracing::error!("{} is out of date and must be removed: {left}", path.display());
+        tracing::error!(path = %path.display(), error = %remove_error, "failed to remove stale watch cache file; delete it manually");
     }
     error
 }
 
-/// Replaces a file by `content`, readable by its owner alone.
-pub fn write_whole(path: &Path, content: &[u8]) -> std::io::Result<()> {
-    replace_by(path, |file| file.write_all(content)).map(drop)
+/// Atomically replaces a file with `content` and mode 0600.
+pub fn write_atomic(path: &Path, content: &[u8]) -> std::io::Result<()> {
+    replace_with(path, |file| file.write_all(content)).map(drop)
 }
 
-/// Writes a file beside `path` and puts it in its place; the answer appends to it.
-fn replace_by(
+/// Writes a temporary file, syncs it and renames it to `path`. Returns it open for appending.
+fn replace_with(
     path: &Path,
     write: impl FnOnce(&mut BufWriter<&File>) -> std::io::Result<()>,
 ) -> std::io::Result<File> {
-    let fresh = path.with_extension("new");
-    if fresh.exists() {
-        std::fs::remove_file(&fresh)?;
+    let temp_path = path.with_extension("new");
+    if temp_path.exists() {
+        std::fs::remove_file(&temp_path)?;
     }
-    let file = OpenOptions::new().append(true).create_new(true).mode(0o600).open(&fresh)?;
+    let file = OpenOptions::new().append(true).create_new(true).mode(0o600).open(&temp_path)?;
     let mut buffer = BufWriter::new(&file);
     write(&mut buffer)?;
     buffer.flush()?;
     drop(buffer);
     file.sync_all()?;
-    std::fs::rename(&fresh, path)?;
+    std::fs::rename(&temp_path, path)?;
     Ok(file)
 }
 
-fn put_line(out: &mut impl Write, key: &str, object: &[u8]) -> std::io::Result<()> {
+fn write_object(out: &mut impl Write, key: &str, object: &[u8]) -> std::io::Result<()> {
     write!(out, "+{key} ")?;
     out.write_all(object)?;
     out.write_all(b"\n")
 }
 
-/// The state that a file says, and its revision.
+/// Reads a file and returns its last committed revision and objects.
 pub fn load(path: &Path) -> std::io::Result<(u64, Objects)> {
     let mut reader = BufReader::new(File::open(path)?);
     let (mut objects, mut revision) = (Objects::new(), None);
@@ -91,17 +96,18 @@ pub fn load(path: &Path) -> std::io::Result<(u64, Objects)> {
         if reader.read_until(b'\n', &mut line)? == 0 || line.pop() != Some(b'\n') {
             break;
         }
-        let (kind, rest) = line.split_first().ok_or_else(|| broken("an empty line"))?;
+        let (kind, rest) = line.split_first().ok_or_else(|| corrupt("empty journal line"))?;
         let space = rest.iter().position(|byte| *byte == b' ').unwrap_or(rest.len());
         let key = String::from_utf8_lossy(&rest[..space]).into_owned();
         match kind {
             b'+' => {
-                let object = rest.get(space + 1..).ok_or_else(|| broken("no object"))?;
+                let object =
+                    rest.get(space + 1..).ok_or_else(|| corrupt("journal line has no object"))?;
                 batch.push((key, Some(Bytes::copy_from_slice(object))));
             }
             b'-' => batch.push((key, None)),
             b'=' => {
-                revision = Some(key.parse().map_err(|_| broken("no revision"))?);
+                revision = Some(key.parse().map_err(|_| corrupt("missing or invalid revision"))?);
                 for (key, object) in batch.drain(..) {
                     match object {
                         Some(object) => objects.insert(key, object),
@@ -109,106 +115,108 @@ pub fn load(path: &Path) -> std::io::Result<(u64, Objects)> {
                     };
                 }
             }
-            _ => return Err(broken("an unknown line")),
+            _ => return Err(corrupt("unknown journal line type")),
         }
     }
-    let revision = revision.ok_or_else(|| broken("no revision"))?;
+    let revision = revision.ok_or_else(|| corrupt("missing or invalid revision"))?;
     Ok((revision, objects))
 }
 
 impl Journal {
-    /// A new file with this state.
+    /// Replaces the file with a snapshot of `items`.
     pub fn replace(path: &Path, revision: u64, items: &[Bytes]) -> std::io::Result<Self> {
         let keyed = items.iter().filter_map(|item| Some((key_of(item)?, item.clone())));
-        Self::write_state(path, revision, &keyed.collect()).map_err(|error| forgotten(path, error))
+        Self::write_snapshot(path, revision, &keyed.collect())
+            .map_err(|error| discard_file(path, error))
     }
 
-    fn write_state(path: &Path, revision: u64, objects: &Objects) -> std::io::Result<Self> {
-        let file = replace_by(path, |out| {
+    fn write_snapshot(path: &Path, revision: u64, objects: &Objects) -> std::io::Result<Self> {
+        let file = replace_with(path, |out| {
             for (key, object) in objects {
-                put_line(out, key, object)?;
+                write_object(out, key, object)?;
             }
             writeln!(out, "={revision}")
         })?;
-        let state = file.metadata()?.len();
+        let snapshot_bytes = file.metadata()?.len();
         Ok(Self {
             path: path.to_owned(),
             file,
-            state,
-            changes: 0,
-            waiting: BTreeMap::new(),
+            snapshot_bytes,
+            appended_bytes: 0,
+            pending: BTreeMap::new(),
             revision,
-            written: revision,
+            flushed_revision: revision,
         })
     }
 
-    /// The file of a watch that goes on from the revision `from`, where an earlier one ended.
+    /// Reopens the file for a watch that resumes at revision `from`. Fails, and removes the file, if the
+    /// file ends before that revision.
     pub fn resume(path: &Path, from: u64) -> std::io::Result<Self> {
         let resumed = load(path).and_then(|(revision, objects)| {
             if revision < from {
-                return Err(broken("changes are missing"));
+                return Err(corrupt("journal ends before the resume revision"));
             }
-            // Anew, so that no half line of before is in the way.
-            Self::write_state(path, revision, &objects)
+            // Rewrite the file to discard any partial line at its end.
+            Self::write_snapshot(path, revision, &objects)
         });
-        resumed.map_err(|error| forgotten(path, error))
+        resumed.map_err(|error| discard_file(path, error))
     }
 
-    /// Whether something is not written yet.
-    pub fn has_news(&self) -> bool {
-        !self.waiting.is_empty() || self.revision != self.written
+    /// Returns whether there is anything to flush.
+    pub fn is_dirty(&self) -> bool {
+        !self.pending.is_empty() || self.revision != self.flushed_revision
     }
 
-    /// An object came to be or changed.
+    /// Records an added or modified object.
     pub fn put(&mut self, object: &Bytes) {
-        self.note(object, Some(object.clone()));
+        self.record(object, Some(object.clone()));
     }
 
-    /// An object is gone.
+    /// Records a deleted object.
     pub fn remove(&mut self, object: &Bytes) {
-        self.note(object, None);
+        self.record(object, None);
     }
 
-    fn note(&mut self, object: &[u8], state: Option<Bytes>) {
+    fn record(&mut self, object: &[u8], change: Option<Bytes>) {
         let Ok(parsed) = serde_json::from_slice::<Value>(object) else { return };
         let key = format!("{}/{}", meta::namespace(&parsed), meta::name(&parsed));
-        self.waiting.insert(key, state);
-        self.reach(meta::resource_version(&parsed).parse().unwrap_or(0));
+        self.pending.insert(key, change);
+        self.advance(meta::resource_version(&parsed).parse().unwrap_or(0));
     }
 
-    /// Nothing up to `revision` is missing.
-    pub fn reach(&mut self, revision: u64) {
+    /// Records that all changes up to `revision` have been received.
+    pub fn advance(&mut self, revision: u64) {
         self.revision = self.revision.max(revision);
     }
 
-    /// Writes what waits. After an error there is no file any more.
-    pub fn write(&mut self) -> std::io::Result<()> {
-        if !self.has_news() {
+    /// Appends the pending changes. On error, the file is removed.
+    pub fn flush(&mut self) -> std::io::Result<()> {
+        if !self.is_dirty() {
             return Ok(());
         }
         self.append().map_err(|error| {
-            // Nothing is tried again: a later line would vouch for those that are missing.
-            self.waiting.clear();
-            self.written = self.revision;
-            forgotten(&self.path, error)
+            // Do not retry: a later commit line would hide the missing changes.
+            self.pending.clear();
+            self.flushed_revision = self.revision;
+            discard_file(&self.path, error)
         })
     }
 
     fn append(&mut self) -> std::io::Result<()> {
         let mut lines = Vec::new();
-        for (key, object) in std::mem::take(&mut self.waiting) {
+        for (key, object) in std::mem::take(&mut self.pending) {
             match object {
-                Some(object) => put_line(&mut lines, &key, &object)?,
+                Some(object) => write_object(&mut lines, &key, &object)?,
                 None => writeln!(lines, "-{key}")?,
             }
         }
         writeln!(lines, "={}", self.revision)?;
         self.file.write_all(&lines)?;
-        self.changes += lines.len() as u64;
-        self.written = self.revision;
-        if self.changes > self.state.max(CHANGES_BYTES_MIN) {
+        self.appended_bytes += lines.len() as u64;
+        self.flushed_revision = self.revision;
+        if self.appended_bytes > self.snapshot_bytes.max(COMPACTION_BYTES_MIN) {
             let (revision, objects) = load(&self.path)?;
-            *self = Self::write_state(&self.path, revision, &objects)?;
+            *self = Self::write_snapshot(&self.path, revision, &objects)?;
         }
         Ok(())
     }
@@ -216,8 +224,8 @@ impl Journal {
 
 impl Drop for Journal {
     fn drop(&mut self) {
-        if let Err(error) = self.write() {
-            tracing::warn!("what a watch showed is kept no longer: {error}");
+        if let Err(error) = self.flush() {
+            tracing::warn!(%error, "failed to persist watch cache");
         }
     }
 }

@@ -1,13 +1,15 @@
-//! A client whose readers go on without a server: what their watches showed last is kept on the
-//! disk and shown again when a process starts and no master answers.
+//! A persistent watch cache, which lets a node restart while no master is reachable.
 //!
-//! Why as a client: informers, and so everything above them, need not know. A watch that begins
-//! anew and reaches nobody begins with the kept objects and their revision; the next one resumes
-//! from that revision, and the server's answer (changes, or "expired": read anew) puts right
-//! whatever happened meanwhile. Writes are never kept: they fail, and who writes tries again.
+//! It wraps a `Client`, so informers need not know about it. Watch events are written to disk. If a new
+//! watch cannot reach a server, it replays the cached objects and their revision. The next watch resumes
+//! from that revision, and the server either sends the missed changes or responds with 410, which causes
+//! a relist. Writes are never queued: they fail and the caller retries.
 //!
-//! One answer to a write is remembered, too: a pod's service-account token, without which a
-//! crashed container could not be started again.
+//! Service account token responses are cached too, because a crashed container cannot be restarted
+//! without its token.
+//!
+//! File names and contents are a stored format. Names are digests that include the `Debug` output of
+//! [`Target`], so changing that output orphans existing files.
 
 mod journal;
 
@@ -22,6 +24,7 @@ use parking_lot::Mutex;
 use sha2::{Digest, Sha256};
 
 use self::journal::Journal;
+use super::error::is_retryable;
 use super::{
     Client, DeleteOptions, List, ListOptions, PatchKind, SharedClient, Target, Watch, WatchEvent,
     WriteOptions,
@@ -31,91 +34,91 @@ use crate::object::{Value, meta};
 use crate::stdx::backoff::Backoff;
 use crate::stdx::tasks::{RESTART, Tasks};
 
-/// How long a server may take to begin a watch before the kept objects are shown instead.
-const ANSWER_PATIENCE: Duration = Duration::from_secs(3);
-/// Between two writes of a file; what changes meanwhile is gathered. Short, because a node that
-/// starts without a master trusts the file more than the rules that the kernel still has.
-const WRITE_INTERVAL: Duration = Duration::from_millis(500);
-/// Pauses between two calls at a server that is away.
-const KNOCK: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(10));
-/// How often files that nobody wants any more are looked for …
-const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
-/// … and how long nobody must have wanted them; a reader that has lost its server asks more often.
-const UNWANTED_AFTER: Duration = Duration::from_secs(5 * 60);
-/// Tokens are asked for daily at the latest; one that is older belongs to a pod that is gone.
+/// How long to wait for a new watch to be established before replaying the cache.
+const WATCH_START_TIMEOUT: Duration = Duration::from_secs(3);
+/// Minimum interval between flushes of a file. It is short because a node that starts without a master
+/// prefers the cache to the rules that are still in the kernel.
+const FLUSH_INTERVAL: Duration = Duration::from_millis(500);
+/// Backoff between attempts to reach an unavailable server.
+const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(10));
+/// Interval between scans for unused files.
+const CLEANUP_INTERVAL: Duration = Duration::from_secs(60);
+/// How long a file must be unused before it is removed. A watcher without a server retries more often.
+const UNUSED_AGE_MAX: Duration = Duration::from_secs(5 * 60);
+/// Tokens are refreshed at least daily, so an older one belongs to a deleted pod.
 const TOKEN_AGE_MAX: Duration = Duration::from_secs(2 * 86_400);
 
-/// The decorator.
+/// A `Client` that persists watches and service account tokens, and serves them while offline.
 #[derive(Clone)]
-pub struct Kept {
+pub struct CachingClient {
     inner: SharedClient,
-    shelf: Arc<Shelf>,
+    cache: Arc<CacheDir>,
 }
 
-/// The directory, and who uses which of its files.
-struct Shelf {
+/// The cache directory and the usage of its files.
+struct CacheDir {
     dir: PathBuf,
     opened: Instant,
-    scopes: Mutex<HashMap<String, Scope>>,
-    /// When the server last answered.
-    answered: Mutex<Option<Instant>>,
-    /// Who holds it may knock at a server that is away.
-    door: tokio::sync::Mutex<()>,
+    files: Mutex<HashMap<String, FileUsage>>,
+    /// When a watch last received an event.
+    last_event: Mutex<Option<Instant>>,
+    /// Held by the one watcher that retries an unavailable server.
+    retry_lock: tokio::sync::Mutex<()>,
 }
 
-struct Scope {
-    /// A watch writes its file now.
-    taken: bool,
-    wanted: Instant,
+struct FileUsage {
+    /// Whether a watch currently holds the [`FileLock`].
+    locked: bool,
+    last_used: Instant,
 }
 
-impl Kept {
-    /// Keeps what is read through `inner` in `dir`, which only its owner may enter.
+impl CachingClient {
+    /// Wraps `inner`, with the cache in `dir`. The directory is created with mode 0700.
     pub fn open(inner: SharedClient, dir: &Path, tasks: &Tasks) -> std::io::Result<Self> {
         use std::os::unix::fs::DirBuilderExt;
         std::fs::DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
-        let shelf = Arc::new(Shelf {
+        let cache = Arc::new(CacheDir {
             dir: dir.to_owned(),
             opened: Instant::now(),
-            scopes: Mutex::default(),
-            answered: Mutex::default(),
-            door: tokio::sync::Mutex::default(),
+            files: Mutex::default(),
+            last_event: Mutex::default(),
+            retry_lock: tokio::sync::Mutex::default(),
         });
-        let swept = shelf.clone();
-        tasks.spawn("kept objects", RESTART, move |stop| {
-            let shelf = swept.clone();
+        let cleanup_cache = cache.clone();
+        tasks.spawn("watch cache cleanup", RESTART, move |stop| {
+            let cache = cleanup_cache.clone();
             async move {
-                let mut ticks = tokio::time::interval(SWEEP_INTERVAL);
+                let mut ticks = tokio::time::interval(CLEANUP_INTERVAL);
                 loop {
                     tokio::select! {
                         _ = ticks.tick() => {
-                            let shelf = shelf.clone();
-                            tokio::task::spawn_blocking(move || shelf.sweep()).await??;
+                            let cache = cache.clone();
+                            tokio::task::spawn_blocking(move || cache.remove_unused()).await??;
                         }
                         () = stop.cancelled() => return Ok(()),
                     }
                 }
             }
         });
-        Ok(Self { inner, shelf })
+        Ok(Self { inner, cache })
     }
 
-    /// Waits for a server that is away. One reader knocks for all, the others wait behind him: so
-    /// they cost nothing, fill no log, and all go on as soon as one is let in.
-    async fn knock(
+    /// Retries a watch until the server is available. Only one watcher retries while the others wait for
+    /// the lock, which avoids load and log noise, and all proceed as soon as it succeeds.
+    async fn wait_for_server(
         &self,
         target: &Target,
         options: &ListOptions,
         status: &Status,
     ) -> Result<Watch> {
-        let _door = self.shelf.door.lock().await;
-        tracing::debug!(resource = %target.gvr, "waiting for a master: {status}");
+        let _guard = self.cache.retry_lock.lock().await;
+        tracing::debug!(resource = %target.gvr, error = %status, "waiting for an API server");
         let mut failures = 0;
         loop {
             match self.inner.watch(target, options).await {
-                Err(status) if is_away(&status) => {
+                Err(status) if is_retryable(&status) => {
                     failures += 1;
-                    tokio::time::sleep(KNOCK.delay(failures)).await;
+                    tokio::time::sleep(RETRY_BACKOFF.delay(failures)).await;
                 }
                 other => return other,
             }
@@ -124,61 +127,58 @@ impl Kept {
 
     fn token_file(&self, target: &Target, body: &Value) -> PathBuf {
         let spec = body.get("spec").unwrap_or(&Value::Null);
-        let what = format!("{target:?} {} {}", spec["audiences"], spec["boundObjectRef"]);
-        self.shelf.dir.join(format!("{TOKEN}{}", digest(&what)))
+        let identity = format!("{target:?} {} {}", spec["audiences"], spec["boundObjectRef"]);
+        self.cache.dir.join(format!("{TOKEN_PREFIX}{}", digest(&identity)))
     }
 }
 
-/// What the names of files begin with: tokens, and what watches showed.
-const TOKEN: &str = "token-";
-const WATCH: &str = "watch-";
+/// File name prefixes of cached tokens and watches.
+const TOKEN_PREFIX: &str = "token-";
+const WATCH_PREFIX: &str = "watch-";
 
 fn digest(text: &str) -> String {
     Sha256::digest(text)[..16].iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// Whether the server cannot be reached or cannot work, as against a refusal.
-fn is_away(status: &Status) -> bool {
-    status.code >= 500
-}
-
-impl Shelf {
-    /// Notes that somebody wants this file; the answer says whether he may write it.
-    fn take(self: &Arc<Self>, name: &str) -> Option<Claim> {
-        let mut scopes = self.scopes.lock();
+impl CacheDir {
+    /// Marks a file as used and tries to lock it for writing.
+    fn try_lock(self: &Arc<Self>, name: &str) -> Option<FileLock> {
+        let mut files = self.files.lock();
         let now = Instant::now();
-        let scope = scopes.entry(name.to_owned()).or_insert(Scope { taken: false, wanted: now });
-        scope.wanted = now;
-        if std::mem::replace(&mut scope.taken, true) {
+        let usage =
+            files.entry(name.to_owned()).or_insert(FileUsage { locked: false, last_used: now });
+        usage.last_used = now;
+        if std::mem::replace(&mut usage.locked, true) {
             return None;
         }
-        Some(Claim { shelf: self.clone(), name: name.to_owned() })
+        Some(FileLock { cache: self.clone(), name: name.to_owned() })
     }
 
-    /// Removes what nobody has wanted for long: Secrets of pods that are gone, above all.
-    fn sweep(&self) -> std::io::Result<()> {
-        if self.opened.elapsed() < UNWANTED_AFTER {
+    /// Removes files that have been unused for a while, in particular the Secrets of deleted pods.
+    fn remove_unused(&self) -> std::io::Result<()> {
+        if self.opened.elapsed() < UNUSED_AGE_MAX {
             return Ok(());
         }
         let is_online =
-            self.answered.lock().is_some_and(|answered| answered.elapsed() < UNWANTED_AFTER);
+            self.last_event.lock().is_some_and(|last_event| last_event.elapsed() < UNUSED_AGE_MAX);
         for entry in std::fs::read_dir(&self.dir)? {
             let entry = entry?;
             let path = entry.path();
-            // What is being written (".new") lives as long as the file whose place it will take.
+            // A temporary (".new") file is retained as long as the file that it will replace.
             let name = path.file_stem().unwrap_or_default().to_string_lossy();
-            let is_old = if name.starts_with(TOKEN) {
+            let is_old = if name.starts_with(TOKEN_PREFIX) {
                 let age = SystemTime::now().duration_since(entry.metadata()?.modified()?);
                 is_online && age.is_ok_and(|age| age > TOKEN_AGE_MAX)
             } else {
-                let mut scopes = self.scopes.lock();
-                let scope = scopes.get(&*name);
-                let is_wanted = scope
-                    .is_some_and(|scope| scope.taken || scope.wanted.elapsed() < UNWANTED_AFTER);
-                if !is_wanted {
-                    scopes.remove(&*name);
+                let mut files = self.files.lock();
+                let usage = files.get(&*name);
+                let in_use = usage.is_some_and(|usage| {
+                    usage.locked || usage.last_used.elapsed() < UNUSED_AGE_MAX
+                });
+                if !in_use {
+                    files.remove(&*name);
                 }
-                !is_wanted
+                !in_use
             };
             if is_old {
                 std::fs::remove_file(&path)?;
@@ -188,52 +188,52 @@ impl Shelf {
     }
 }
 
-/// The right to write a file; given back when dropped.
-struct Claim {
-    shelf: Arc<Shelf>,
+/// Exclusive write access to a cache file, released on drop.
+struct FileLock {
+    cache: Arc<CacheDir>,
     name: String,
 }
 
-impl Drop for Claim {
+impl Drop for FileLock {
     fn drop(&mut self) {
-        if let Some(scope) = self.shelf.scopes.lock().get_mut(&self.name) {
-            scope.taken = false;
-            scope.wanted = Instant::now();
+        if let Some(usage) = self.cache.files.lock().get_mut(&self.name) {
+            usage.locked = false;
+            usage.last_used = Instant::now();
         }
     }
 }
 
-/// A watch that is written down as it goes.
-struct Recorded {
+/// A watch whose events are written to a journal.
+struct RecordingWatch {
     inner: Watch,
-    shelf: Arc<Shelf>,
+    cache: Arc<CacheDir>,
     path: PathBuf,
-    claim: Option<Claim>,
-    /// The present state, until it is complete.
+    lock: Option<FileLock>,
+    /// The initial objects, buffered until the bookmark that ends them.
     initial: Option<Vec<bytes::Bytes>>,
     journal: Option<Journal>,
-    due: tokio::time::Instant,
+    next_flush: tokio::time::Instant,
 }
 
-impl Recorded {
+impl RecordingWatch {
     async fn next(&mut self) -> Option<Result<WatchEvent>> {
         loop {
-            let has_news = self.journal.as_ref().is_some_and(Journal::has_news);
+            let is_dirty = self.journal.as_ref().is_some_and(Journal::is_dirty);
             tokio::select! {
                 event = self.inner.next() => {
                     if let Some(Ok(event)) = &event {
-                        self.note(event).await;
+                        self.record(event).await;
                     }
                     return event;
                 }
-                () = tokio::time::sleep_until(self.due), if has_news => self.write().await,
+                () = tokio::time::sleep_until(self.next_flush), if is_dirty => self.flush().await,
             }
         }
     }
 
-    async fn note(&mut self, event: &WatchEvent) {
-        *self.shelf.answered.lock() = Some(Instant::now());
-        if self.claim.is_none() {
+    async fn record(&mut self, event: &WatchEvent) {
+        *self.cache.last_event.lock() = Some(Instant::now());
+        if self.lock.is_none() {
             return;
         }
         if let Some(initial) = &mut self.initial {
@@ -246,7 +246,7 @@ impl Recorded {
                     let path = self.path.clone();
                     let make =
                         move || Journal::replace(&path, revision, &items.unwrap_or_default());
-                    self.journal = kept(tokio::task::spawn_blocking(make).await);
+                    self.journal = journal_or_warn(tokio::task::spawn_blocking(make).await);
                 }
                 WatchEvent::Deleted(_) | WatchEvent::Bookmark { .. } => {}
             }
@@ -256,34 +256,34 @@ impl Recorded {
         match event {
             WatchEvent::Added(bytes) | WatchEvent::Modified(bytes) => journal.put(bytes),
             WatchEvent::Deleted(bytes) => journal.remove(bytes),
-            WatchEvent::Bookmark { resource_version, .. } => journal.reach(*resource_version),
+            WatchEvent::Bookmark { resource_version, .. } => journal.advance(*resource_version),
         }
     }
 
-    async fn write(&mut self) {
+    async fn flush(&mut self) {
         let Some(mut journal) = self.journal.take() else { return };
-        let write = move || journal.write().map(|()| journal);
-        self.journal = kept(tokio::task::spawn_blocking(write).await);
-        self.due = tokio::time::Instant::now() + WRITE_INTERVAL;
+        let write = move || journal.flush().map(|()| journal);
+        self.journal = journal_or_warn(tokio::task::spawn_blocking(write).await);
+        self.next_flush = tokio::time::Instant::now() + FLUSH_INTERVAL;
     }
 }
 
-/// A journal that cannot be written is none, and has removed its file: the next watch that begins anew
-/// makes another.
-fn kept(
-    done: std::result::Result<std::io::Result<Journal>, tokio::task::JoinError>,
+/// Logs a failed journal operation and returns `None`. The journal has removed its file, and the next
+/// relist creates a new one.
+fn journal_or_warn(
+    result: std::result::Result<std::io::Result<Journal>, tokio::task::JoinError>,
 ) -> Option<Journal> {
-    match done.unwrap_or_else(|error| Err(std::io::Error::other(error))) {
+    match result.unwrap_or_else(|error| Err(std::io::Error::other(error))) {
         Ok(journal) => Some(journal),
         Err(error) => {
-            tracing::warn!("what the master says cannot be kept for a start without it: {error}");
+            tracing::warn!(%error, "failed to persist watch cache");
             None
         }
     }
 }
 
 #[async_trait]
-impl Client for Kept {
+impl Client for CachingClient {
     async fn get(&self, target: &Target) -> Result<Value> {
         self.inner.get(target).await
     }
@@ -293,42 +293,44 @@ impl Client for Kept {
     }
 
     async fn watch(&self, target: &Target, options: &ListOptions) -> Result<Watch> {
-        let scope = format!("{target:?} {} {}", options.label_selector, options.field_selector);
-        let name = format!("{WATCH}{}", digest(&scope));
-        let claim = self.shelf.take(&name);
-        let path = self.shelf.dir.join(name);
+        let identity = format!("{target:?} {} {}", options.label_selector, options.field_selector);
+        let name = format!("{WATCH_PREFIX}{}", digest(&identity));
+        let lock = self.cache.try_lock(&name);
+        let path = self.cache.dir.join(name);
         let is_new = options.send_initial_events;
-        let asked = self.inner.watch(target, options);
-        let answer = match is_new && path.exists() {
-            true => match tokio::time::timeout(ANSWER_PATIENCE, asked).await {
-                Ok(answer) => answer,
-                Err(_) => Err(Status::unavailable("the master does not answer")),
+        let request = self.inner.watch(target, options);
+        let response = match is_new && path.exists() {
+            true => match tokio::time::timeout(WATCH_START_TIMEOUT, request).await {
+                Ok(response) => response,
+                Err(_) => Err(Status::unavailable("timed out waiting for the API server")),
             },
-            false => asked.await,
+            false => request.await,
         };
-        let inner = match answer {
+        let inner = match response {
             Ok(watch) => watch,
-            Err(status) if is_new && is_away(&status) => return replay(path, status).await,
-            Err(status) if is_away(&status) => self.knock(target, options, &status).await?,
+            Err(status) if is_new && is_retryable(&status) => return replay(path, status).await,
+            Err(status) if is_retryable(&status) => {
+                self.wait_for_server(target, options, &status).await?
+            }
             Err(status) => return Err(status),
         };
-        let journal = match is_new || claim.is_none() {
+        let journal = match is_new || lock.is_none() {
             true => None,
             false => resume(&path, &options.resource_version).await,
         };
-        let recorded = Recorded {
+        let recording = RecordingWatch {
             inner,
-            shelf: self.shelf.clone(),
+            cache: self.cache.clone(),
             path,
-            claim,
+            lock,
             initial: is_new.then(Vec::new),
             journal,
-            due: tokio::time::Instant::now(),
+            next_flush: tokio::time::Instant::now(),
         };
-        let step = |mut recorded: Recorded| async move {
-            recorded.next().await.map(|event| (event, recorded))
+        let step = |mut recording: RecordingWatch| async move {
+            recording.next().await.map(|event| (event, recording))
         };
-        Ok(stream::unfold(recorded, step).boxed())
+        Ok(stream::unfold(recording, step).boxed())
     }
 
     async fn create(&self, target: &Target, body: Value, options: &WriteOptions) -> Result<Value> {
@@ -337,15 +339,15 @@ impl Client for Kept {
         }
         let file = self.token_file(target, &body);
         match self.inner.create(target, body, options).await {
-            Ok(answer) => {
-                if let Err(error) = journal::write_whole(&file, answer.to_string().as_bytes()) {
-                    tracing::warn!("a pod's token cannot be kept: {error}");
+            Ok(response) => {
+                if let Err(error) = journal::write_atomic(&file, response.to_string().as_bytes()) {
+                    tracing::warn!(%error, "failed to cache service account token");
                 }
-                Ok(answer)
+                Ok(response)
             }
-            Err(status) if is_away(&status) => {
-                let kept = std::fs::read(&file).ok();
-                kept.and_then(|kept| serde_json::from_slice(&kept).ok()).ok_or(status)
+            Err(status) if is_retryable(&status) => {
+                let cached = std::fs::read(&file).ok();
+                cached.and_then(|bytes| serde_json::from_slice(&bytes).ok()).ok_or(status)
             }
             Err(status) => Err(status),
         }
@@ -373,39 +375,43 @@ impl Client for Kept {
         &self,
         target: &Target,
         options: &DeleteOptions,
-        which: &ListOptions,
+        list_options: &ListOptions,
     ) -> Result<()> {
-        self.inner.delete_collection(target, options, which).await
+        self.inner.delete_collection(target, options, list_options).await
     }
 }
 
-/// The file of a watch that goes on from `revision`, if there is one. One that lacks something before
-/// it is removed: nobody would ever make up for that.
+/// Reopens the journal, if any, of a watch that resumes at `revision`. A file that ends earlier is
+/// removed, because the gap can never be filled.
 async fn resume(path: &Path, revision: &str) -> Option<Journal> {
     if !path.exists() {
         return None;
     }
     let (path, from) = (path.to_owned(), revision.parse().unwrap_or(u64::MAX));
     let open = move || Journal::resume(&path, from);
-    kept(tokio::task::spawn_blocking(open).await)
+    journal_or_warn(tokio::task::spawn_blocking(open).await)
 }
 
-/// The kept objects as a watch that ends at once; `status` when there are none.
+/// Returns a finite watch of the cached objects, or `status` if there is no usable cache.
 async fn replay(path: PathBuf, status: Status) -> Result<Watch> {
     let load = move || journal::load(&path);
     let loaded = tokio::task::spawn_blocking(load).await.map_err(Status::internal)?;
     let Ok((revision, objects)) = loaded else { return Err(status) };
-    tracing::info!(objects = objects.len(), "no master answers: going on with what was known");
+    tracing::info!(objects = objects.len(), "no API server is reachable; using the watch cache");
     let end = WatchEvent::Bookmark { resource_version: revision, initial_events_end: true };
     let events = objects.into_values().map(WatchEvent::Added).chain([end]).map(Ok);
     Ok(stream::iter(events).boxed())
 }
 
-/// The key of an object's bytes: namespace and name.
+/// Returns the "namespace/name" key of a serialized object.
 fn key_of(object: &[u8]) -> Option<String> {
     let object: Value = serde_json::from_slice(object).ok()?;
     Some(format!("{}/{}", meta::namespace(&object), meta::name(&object)))
 }
+
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use CachingClient as Kept;
 
 #[cfg(test)]
 mod tests;

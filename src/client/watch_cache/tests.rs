@@ -1,27 +1,27 @@
-//! A server that goes away, and a process that starts without it.
+//! Tests of the watch cache with an unreachable server and with damaged files.
 
 use super::*;
 use crate::client::fake::FakeServer;
-use crate::client::fake::flaky::Cable;
+use crate::client::fake::flaky::FlakyClient;
 use crate::object::Gvr;
 use crate::stdx::clock::SystemClock;
 use bytes::Bytes;
 use serde_json::json;
 
-fn maps() -> Gvr {
+fn config_maps() -> Gvr {
     Gvr::new("", "v1", "configmaps")
 }
 
 async fn create(client: &SharedClient, name: &str) {
     let body = json!({"metadata": {"name": name}});
-    let target = Target::all(&maps(), "default");
+    let target = Target::all(&config_maps(), "default");
     client.create(&target, body, &WriteOptions::default()).await.unwrap();
 }
 
-/// The names that a new watch begins with, the revision behind them, and the watch.
-async fn begin(client: &dyn Client) -> (Vec<String>, u64, Watch) {
+/// Starts a watch and returns the keys of its initial objects, their revision and the watch.
+async fn start_watch(client: &dyn Client) -> (Vec<String>, u64, Watch) {
     let options = ListOptions { send_initial_events: true, ..ListOptions::default() };
-    let mut watch = client.watch(&Target::all(&maps(), ""), &options).await.unwrap();
+    let mut watch = client.watch(&Target::all(&config_maps(), ""), &options).await.unwrap();
     let mut names = Vec::new();
     while let Some(event) = watch.next().await {
         match event.unwrap() {
@@ -32,37 +32,37 @@ async fn begin(client: &dyn Client) -> (Vec<String>, u64, Watch) {
             other => panic!("{other:?}"),
         }
     }
-    panic!("no end of the present state");
+    panic!("the watch ended before the initial-events-end bookmark");
 }
 
 #[tokio::test]
-async fn a_start_without_a_server_shows_what_was_known_and_resumes_behind_it() {
+async fn offline_start_replays_the_cache_and_resumes_from_its_revision() {
     let dir = tempfile::tempdir().unwrap();
     let server = FakeServer::new(SystemClock::shared());
-    let cable = Cable::to(server.client());
+    let network = FlakyClient::new(server.client());
     let tasks = Tasks::new();
-    let kept = || Kept::open(cable.clone(), dir.path(), &tasks).unwrap();
+    let open = || CachingClient::open(network.clone(), dir.path(), &tasks).unwrap();
     create(&server.client(), "one").await;
-    let client = kept();
-    let (names, _, mut watch) = begin(&client).await;
+    let client = open();
+    let (names, _, mut watch) = start_watch(&client).await;
     assert_eq!(names, ["default/one"]);
     create(&server.client(), "two").await;
-    let one = Target::object(&maps(), "default", "one");
+    let one = Target::object(&config_maps(), "default", "one");
     server.client().delete(&one, &DeleteOptions::default()).await.unwrap();
     for _ in 0..2 {
         watch.next().await.unwrap().unwrap();
     }
     drop(watch);
-    cable.cut(true);
+    network.set_offline(true);
 
-    let client = kept();
-    let (names, revision, mut watch) = begin(&client).await;
+    let client = open();
+    let (names, revision, mut watch) = start_watch(&client).await;
     assert_eq!(names, ["default/two"]);
     assert!(watch.next().await.is_none());
-    cable.cut(false);
+    network.set_offline(false);
     create(&server.client(), "three").await;
     let options = ListOptions { resource_version: revision.to_string(), ..ListOptions::default() };
-    let mut watch = client.watch(&Target::all(&maps(), ""), &options).await.unwrap();
+    let mut watch = client.watch(&Target::all(&config_maps(), ""), &options).await.unwrap();
     let event = watch.next().await.unwrap().unwrap();
     assert!(
         matches!(event, WatchEvent::Added(bytes) if key_of(&bytes).unwrap() == "default/three")
@@ -71,28 +71,28 @@ async fn a_start_without_a_server_shows_what_was_known_and_resumes_behind_it() {
 }
 
 #[tokio::test]
-async fn a_pods_token_is_given_again_and_other_writes_fail() {
+async fn only_cached_tokens_are_served_offline() {
     let dir = tempfile::tempdir().unwrap();
     let server = FakeServer::new(SystemClock::shared());
-    let cable = Cable::to(server.client());
+    let network = FlakyClient::new(server.client());
     let tasks = Tasks::new();
-    let client = Kept::open(cable.clone(), dir.path(), &tasks).unwrap();
+    let client = CachingClient::open(network.clone(), dir.path(), &tasks).unwrap();
     let accounts = Gvr::new("", "v1", "serviceaccounts");
     let target = Target::object(&accounts, "default", "default").sub("token");
-    let ask = |uid: &str| {
+    let request_token = |uid: &str| {
         let body = json!({"spec": {"boundObjectRef": {"uid": uid}}});
         let (client, target) = (client.clone(), target.clone());
         async move { client.create(&target, body, &WriteOptions::default()).await }
     };
-    let first = ask("a").await.unwrap();
-    cable.cut(true);
-    assert_eq!(ask("a").await.unwrap(), first);
-    assert_eq!(ask("b").await.unwrap_err().code, 503);
+    let first = request_token("a").await.unwrap();
+    network.set_offline(true);
+    assert_eq!(request_token("a").await.unwrap(), first);
+    assert_eq!(request_token("b").await.unwrap_err().code, 503);
     tasks.shutdown().await;
 }
 
 #[test]
-fn a_journal_survives_a_cut_at_any_byte() {
+fn journal_survives_truncation_at_any_byte() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("journal");
     let object = |name: &str, revision: u64| {
@@ -101,13 +101,13 @@ fn a_journal_survives_a_cut_at_any_byte() {
         Bytes::from(object.to_string())
     };
     let mut journal = Journal::replace(&path, 5, &[object("a", 3), object("b", 5)]).unwrap();
-    let whole = std::fs::metadata(&path).unwrap().len() as usize;
+    let snapshot_len = std::fs::metadata(&path).unwrap().len() as usize;
     journal.put(&object("c", 6));
     journal.remove(&object("a", 7));
-    journal.write().unwrap();
+    journal.flush().unwrap();
     drop(journal);
     let text = std::fs::read(&path).unwrap();
-    for end in whole..=text.len() {
+    for end in snapshot_len..=text.len() {
         std::fs::write(&path, &text[..end]).unwrap();
         let (revision, objects) = journal::load(&path).unwrap();
         let keys: Vec<&str> = objects.keys().map(String::as_str).collect();
@@ -119,27 +119,27 @@ fn a_journal_survives_a_cut_at_any_byte() {
 }
 
 #[test]
-fn a_file_that_is_being_written_is_not_swept_away() {
+fn cleanup_keeps_locked_files() {
     let dir = tempfile::tempdir().unwrap();
-    let shelf = Arc::new(Shelf {
+    let cache = Arc::new(CacheDir {
         dir: dir.path().to_owned(),
-        opened: Instant::now().checked_sub(2 * UNWANTED_AFTER).unwrap(),
-        scopes: Mutex::default(),
-        answered: Mutex::default(),
-        door: tokio::sync::Mutex::default(),
+        opened: Instant::now().checked_sub(2 * UNUSED_AGE_MAX).unwrap(),
+        files: Mutex::default(),
+        last_event: Mutex::default(),
+        retry_lock: tokio::sync::Mutex::default(),
     });
-    let _claim = shelf.take("watch-a").unwrap();
+    let _lock = cache.try_lock("watch-a").unwrap();
     for name in ["watch-a", "watch-a.new", "watch-b", "watch-b.new"] {
         std::fs::write(dir.path().join(name), "").unwrap();
     }
-    shelf.sweep().unwrap();
-    let left = ["watch-a", "watch-a.new", "watch-b", "watch-b.new"];
-    let left = left.map(|name| dir.path().join(name).exists());
-    assert_eq!(left, [true, true, false, false]);
+    cache.remove_unused().unwrap();
+    let remaining = ["watch-a", "watch-a.new", "watch-b", "watch-b.new"];
+    let remaining = remaining.map(|name| dir.path().join(name).exists());
+    assert_eq!(remaining, [true, true, false, false]);
 }
 
 #[test]
-fn a_journal_that_cannot_go_on_leaves_no_old_file() {
+fn failed_journal_removes_its_file() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("journal");
     Journal::replace(&path, 5, &[]).unwrap();
@@ -148,12 +148,12 @@ fn a_journal_that_cannot_go_on_leaves_no_old_file() {
     assert!(!path.exists());
 
     let mut journal = Journal::replace(&path, 5, &[]).unwrap();
-    // In the way of the next file, which so many changes call for.
+    // Block the temporary path, so that the compaction triggered by the large change fails.
     std::fs::create_dir(path.with_extension("new")).unwrap();
     let metadata = json!({"name": "a", "resourceVersion": "6"});
     let large = json!({"metadata": metadata, "data": {"text": "x".repeat(1024 * 1024)}});
     journal.put(&Bytes::from(large.to_string()));
-    assert!(journal.write().is_err());
+    assert!(journal.flush().is_err());
     drop(journal);
     assert!(!path.exists());
 
