@@ -1,57 +1,55 @@
-//! What a person reads when something is refused, in kubectl's words.
-//!
-//! Why its own words: scripts match on them (`Error from server (NotFound): …`).
+//! Formats errors as kubectl does, because scripts match on text like `Error from server (NotFound)`.
 
 use std::io;
 
-use crate::client::http::NAMELESS;
+use crate::client::error::ErrorKind;
 use crate::object::status::Status;
 
-/// A refusal together with the file whose object was refused.
+/// An API error about an object from a manifest file.
 #[derive(Debug, thiserror::Error)]
 #[error("error when {verb} {source_name:?}: {status}")]
-pub struct InFile {
-    /// As in "creating".
+pub struct ManifestError {
+    /// The failed operation, such as "creating".
     pub verb: &'static str,
-    /// The file.
+    /// The name of the manifest file.
     pub source_name: String,
-    /// The refusal.
+    /// The server's error.
     pub status: Status,
 }
 
-/// The text for standard error; `None` when there is nobody left to read it.
-pub fn text(error: &anyhow::Error) -> Option<String> {
+/// Formats an error for standard error. Returns `None` for a broken pipe, which is not reported.
+pub fn format_error(error: &anyhow::Error) -> Option<String> {
     let broken = |error: &io::Error| error.kind() == io::ErrorKind::BrokenPipe;
     if error.downcast_ref::<io::Error>().is_some_and(broken) {
         return None;
     }
     if let Some(status) = error.downcast_ref::<Status>() {
-        return Some(of_status(status, &status.message));
+        return Some(format_status(status, &status.message));
     }
-    if let Some(refused) = error.downcast_ref::<InFile>() {
-        return Some(of_status(&refused.status, &refused.to_string()));
+    if let Some(manifest_error) = error.downcast_ref::<ManifestError>() {
+        return Some(format_status(&manifest_error.status, &manifest_error.to_string()));
     }
     Some(format!("error: {error:#}"))
 }
 
-/// A server's refusal; `message` is its message, possibly with more before it.
-pub fn of_status(status: &Status, message: &str) -> String {
-    if message.starts_with("Unable to connect") {
+/// Formats an API error. `message` is `status.message`, optionally prefixed with context.
+pub fn format_status(status: &Status, message: &str) -> String {
+    let kind = ErrorKind::of(status);
+    if kind == ErrorKind::Transport && message == status.message {
         return message.to_owned();
     }
-    // No server was asked.
-    if status.message == NAMELESS {
+    if kind == ErrorKind::InvalidRequest {
         return format!("error: {message}");
     }
     match status.reason.as_str() {
-        "Invalid" if message == status.message => invalid(status),
+        "Invalid" if message == status.message => format_invalid(status),
         "Unauthorized" => format!("error: You must be logged in to the server ({message})"),
         "" => format!("Error from server: {message}"),
         reason => format!("Error from server ({reason}): {message}"),
     }
 }
 
-fn invalid(status: &Status) -> String {
+fn format_invalid(status: &Status) -> String {
     let mut text = "The request is invalid".to_owned();
     let Some(details) = &status.details else {
         return format!("{text}: {}", status.message);
@@ -70,7 +68,7 @@ fn invalid(status: &Status) -> String {
     }
     match causes.as_slice() {
         [] => text,
-        [one] => format!("{text}: {one}"),
+        [item] => format!("{text}: {item}"),
         many => format!("{text}: \n* {}", many.join("\n* ")),
     }
 }
@@ -78,29 +76,33 @@ fn invalid(status: &Status) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::client::http::EMPTY_NAME_MESSAGE;
     use crate::object::Gvr;
     use crate::object::status::FieldError;
 
     #[test]
-    fn refusals_read_as_kubectls() {
+    fn errors_match_kubectl() {
         let pods = Gvr::new("", "v1", "pods");
         let error = anyhow::Error::new(Status::not_found(&pods, "x"));
-        assert_eq!(text(&error).unwrap(), "Error from server (NotFound): pods \"x\" not found");
-        let faults = [FieldError::required("spec.containers", "")];
-        let error = anyhow::Error::new(Status::invalid("", "Pod", "x", &faults));
         assert_eq!(
-            text(&error).unwrap(),
+            format_error(&error).unwrap(),
+            "Error from server (NotFound): pods \"x\" not found"
+        );
+        let field_errors = [FieldError::required("spec.containers", "")];
+        let error = anyhow::Error::new(Status::invalid("", "Pod", "x", &field_errors));
+        assert_eq!(
+            format_error(&error).unwrap(),
             "The Pod \"x\" is invalid: spec.containers: Required value"
         );
-        let nameless = Status::bad_request(NAMELESS);
-        assert_eq!(of_status(&nameless, "in x: no name"), "error: in x: no name");
+        let empty_name = Status::bad_request(EMPTY_NAME_MESSAGE);
+        assert_eq!(format_status(&empty_name, "in x: no name"), "error: in x: no name");
         let error = anyhow::anyhow!("timed out");
-        assert_eq!(text(&error).unwrap(), "error: timed out");
+        assert_eq!(format_error(&error).unwrap(), "error: timed out");
     }
 
     #[test]
-    fn a_closed_pipe_is_met_with_silence() {
+    fn broken_pipe_is_not_reported() {
         let error = anyhow::Error::new(io::Error::from(io::ErrorKind::BrokenPipe));
-        assert_eq!(text(&error), None);
+        assert_eq!(format_error(&error), None);
     }
 }

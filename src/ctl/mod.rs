@@ -1,9 +1,18 @@
-//! `clusterd ctl`: the built-in client; one file a verb, listed once below.
+//! `clusterd ctl`: the built-in, kubectl-compatible command-line client.
 //!
-//! Why a client of our own beside kubectl: a host that has clusterd has all that is needed to look
-//! after its cluster. It holds little knowledge of kinds: names come from discovery, columns from the
-//! server's Tables, merging from server-side apply. Only verbs that look inside an object (`describe`,
-//! `rollout`, `set`, `expose` …) know what some kinds are made of.
+//! It lets a host manage its cluster without installing kubectl. It knows little about specific kinds:
+//! names come from discovery, columns from the server's Tables, and merging from server-side apply. Only
+//! commands that inspect an object (`describe`, `rollout`, `set`, `expose` …) know the fields of some
+//! kinds.
+//!
+//! | module | purpose |
+//! |---|---|
+//! | `commands` | one module per subcommand |
+//! | `session` | global flags, kubeconfig, cached discovery, paginated requests |
+//! | `resource` | selecting, loading, watching and patching objects |
+//! | `output` | `--output` formats and tables |
+//! | `streaming` | remote command protocol and terminal handling |
+//! | `errors` | kubectl-style error messages |
 
 mod commands;
 mod errors;
@@ -15,34 +24,34 @@ mod temp_dir;
 
 use clap::Args;
 
-use commands::{Verb, dispatch};
+use commands::{Command, dispatch};
 pub(crate) use session::Global;
 
 /// The exit code of a failed command.
 pub(crate) const EXIT_FAILURE: i32 = 1;
 
-/// Options of every verb.
+/// Command-line arguments of `clusterd ctl`.
 #[derive(Args, Debug)]
 pub struct Ctl {
     #[command(flatten)]
     global: Global,
     #[command(subcommand)]
-    verb: Verb,
+    command: Command,
 }
 
 impl Ctl {
-    /// How often `-v` was given.
+    /// Returns the number of `-v` flags.
     pub(crate) fn verbosity(&self) -> u8 {
         self.global.verbose
     }
 }
 
-/// Runs one verb and returns the exit code.
+/// Runs the subcommand, prints any error, and returns the exit code.
 pub(crate) async fn run(options: Ctl) -> anyhow::Result<i32> {
-    match dispatch(options.verb, &options.global).await {
+    match dispatch(options.command, &options.global).await {
         Ok(code) => Ok(code),
         Err(error) => {
-            if let Some(text) = errors::text(&error) {
+            if let Some(text) = errors::format_error(&error) {
                 eprintln!("{text}");
             }
             Ok(EXIT_FAILURE)

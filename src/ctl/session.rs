@@ -1,7 +1,7 @@
-//! One invocation: who we are, where the API is, and the requests that verbs share.
+//! The state of one `ctl` invocation: the API client, the default namespace and cached discovery.
 //!
-//! Why requests are made here: paging, impersonation and the choice of namespace are the same for
-//! every verb.
+//! Commands send their reads through it, so that pagination, impersonation and namespace defaulting are
+//! consistent.
 
 use std::path::PathBuf;
 
@@ -19,44 +19,43 @@ use crate::object::status::{Result, Status};
 use crate::object::{Value, meta};
 use crate::stdx::tasks::Tasks;
 
-/// Objects a page of a list holds, as kubectl asks for them.
-const PAGE_OBJECTS: u64 = 500;
+/// Page size of list requests, as in kubectl.
+const PAGE_SIZE: u64 = 500;
 
-/// Flags that every verb takes.
+/// Flags accepted by every subcommand.
 #[derive(Args, Clone, Debug)]
 pub struct Global {
-    /// The kubeconfig; otherwise $KUBECONFIG, /etc/clusterd/kubeconfig.yaml, ~/.kube/config
+    /// Path to the kubeconfig [default: $KUBECONFIG, /etc/clusterd/kubeconfig.yaml or ~/.kube/config]
     #[arg(long, global = true, value_name = "PATH")]
     pub kubeconfig: Option<PathBuf>,
-    /// A context of the kubeconfig other than its current one
+    /// Kubeconfig context to use instead of the current one
     #[arg(long, global = true, value_name = "NAME")]
     pub context: Option<String>,
-    /// The namespace
+    /// Namespace of the request [default: the context's namespace]
     #[arg(long, short, global = true, value_name = "NAME")]
     pub namespace: Option<String>,
-    /// Act as this user
+    /// User to impersonate
     #[arg(long = "as", global = true, value_name = "USER")]
     pub as_user: Option<String>,
-    /// Act as a member of this group; may be repeated
+    /// Group to impersonate (repeatable)
     #[arg(long, global = true, value_name = "GROUP", requires = "as_user")]
     pub as_group: Vec<String>,
-    /// Say which requests are made
+    /// Log API requests
     #[arg(long, short, global = true, action = clap::ArgAction::Count)]
     pub verbose: u8,
 }
 
-/// Access to one cluster.
+/// A client for one cluster, with the defaults of this invocation.
 pub struct Session {
-    /// The API server.
     pub http: Http,
-    /// The namespace meant where none is named.
+    /// The default namespace, from `--namespace` or the kubeconfig context.
     pub namespace: String,
-    /// It was asked for by flag.
-    pub namespace_given: bool,
+    /// Whether `namespace` was set with `--namespace`.
+    pub namespace_is_explicit: bool,
     kinds: OnceCell<Vec<Kind>>,
 }
 
-/// The file that is meant: by flag, environment, or where one usually lies.
+/// Returns the kubeconfig path from `--kubeconfig`, `$KUBECONFIG` or the default locations.
 pub fn kubeconfig_path(global: &Global) -> anyhow::Result<PathBuf> {
     if let Some(path) = &global.kubeconfig {
         return Ok(path.clone());
@@ -65,7 +64,7 @@ pub fn kubeconfig_path(global: &Global) -> anyhow::Result<PathBuf> {
         let paths: Vec<PathBuf> = std::env::split_paths(&path).collect();
         anyhow::ensure!(
             paths.len() == 1,
-            "KUBECONFIG names {} files; merging is not supported, name one with --kubeconfig",
+            "KUBECONFIG names {} files; merging is not supported, select one with --kubeconfig",
             paths.len()
         );
         return Ok(paths[0].clone());
@@ -73,13 +72,13 @@ pub fn kubeconfig_path(global: &Global) -> anyhow::Result<PathBuf> {
     let home = std::env::var_os("HOME").map(|home| PathBuf::from(home).join(".kube/config"));
     let candidates = [Some(PathBuf::from(kubeconfig::ADMIN_PATH)), home];
     let mut candidates = candidates.into_iter().flatten();
-    candidates.find(|path| path.exists()).ok_or_else(|| {
-        anyhow::anyhow!("no kubeconfig: name one with --kubeconfig or set KUBECONFIG")
-    })
+    candidates
+        .find(|path| path.exists())
+        .ok_or_else(|| anyhow::anyhow!("no kubeconfig found: pass --kubeconfig or set KUBECONFIG"))
 }
 
 impl Global {
-    /// Where the cluster is and who we are there.
+    /// Loads the server address and credentials from the kubeconfig, and applies impersonation flags.
     pub fn access(&self) -> anyhow::Result<Access> {
         let path = kubeconfig_path(self)?;
         let mut access = kubeconfig::load(&path, self.context.as_deref())?;
@@ -98,25 +97,25 @@ fn warn(text: &str) {
 }
 
 impl Session {
-    /// Reads the kubeconfig; nothing is sent yet.
+    /// Creates a session from the kubeconfig, without sending any request.
     pub fn open(global: &Global) -> anyhow::Result<Self> {
         Self::new(&global.access()?, global.namespace.as_deref())
     }
 
-    /// The same with access that is known; `namespace` is what the flag says.
+    /// Creates a session from loaded credentials. `namespace` is the value of `--namespace`.
     pub fn new(access: &Access, namespace: Option<&str>) -> anyhow::Result<Self> {
-        // An empty one, as in `-n "$NS"` with NS unset, is none: it must not mean all namespaces.
-        let given = namespace.filter(|name| !name.is_empty());
+        // Treat an empty value (`-n "$NS"` with NS unset) as absent. It must not mean all namespaces.
+        let explicit = namespace.filter(|name| !name.is_empty());
         let agent = concat!("clusterd-ctl/", env!("CARGO_PKG_VERSION"));
         Ok(Self {
             http: Http::with_warnings(access, agent, Tasks::new(), Some(warn))?,
-            namespace: given.unwrap_or(&access.namespace).to_owned(),
-            namespace_given: given.is_some(),
+            namespace: explicit.unwrap_or(&access.namespace).to_owned(),
+            namespace_is_explicit: explicit.is_some(),
             kinds: OnceCell::new(),
         })
     }
 
-    /// Everything the server serves.
+    /// Returns all served resources, running discovery on first use.
     pub async fn kinds(&self) -> Result<&[Kind]> {
         let all = self.kinds.get_or_try_init(|| discovery::discover(self)).await?;
         Ok(all)
@@ -133,13 +132,13 @@ impl Session {
         self.kinds.get_or_try_init(discover).await.map(drop)
     }
 
-    /// The kind that a word on the command line means.
-    pub async fn kind(&self, word: &str) -> anyhow::Result<&Kind> {
+    /// Resolves a resource type name from the command line.
+    pub async fn kind(&self, type_name: &str) -> anyhow::Result<&Kind> {
         let all = self.kinds().await?;
-        discovery::find(all, word).ok_or_else(|| discovery::unknown(word))
+        discovery::find(all, type_name).ok_or_else(|| discovery::unknown_type_error(type_name))
     }
 
-    /// The kind of an object from a file.
+    /// Finds the resource for a manifest's `apiVersion` and `kind`.
     pub async fn kind_of(&self, object: &Value) -> anyhow::Result<&Kind> {
         let gvk = meta::gvk(object)
             .ok_or_else(|| anyhow::anyhow!("an object has no apiVersion or no kind"))?;
@@ -149,40 +148,40 @@ impl Session {
         })
     }
 
-    /// An object's place; `namespace` counts only for kinds that live in one.
+    /// Builds a request target. `namespace` is ignored for cluster-scoped kinds.
     pub fn target(&self, kind: &Kind, namespace: &str, name: &str) -> Target {
         let namespace = if kind.namespaced { namespace } else { "" };
         Target::object(&kind.gvr, namespace, name)
     }
 
-    /// Reads a path as JSON of the form that `accept` names.
+    /// Sends a GET with the given `Accept` header and parses the response as JSON.
     pub async fn json(&self, path: &str, accept: &str) -> Result<Value> {
         let bytes = self.bytes(path, accept).await?;
         serde_json::from_slice(&bytes).map_err(Status::internal)
     }
 
-    /// Reads a path.
+    /// Sends a GET and returns the response body.
     pub async fn bytes(&self, path: &str, accept: &str) -> Result<Bytes> {
         let request = Request::builder().uri(path).header(header::ACCEPT, accept);
         self.http.call(request.body(Full::default()).map_err(Status::internal)?).await
     }
 
-    /// All pages of a list, one answer each, in the form that `accept` names; `more` goes into the
-    /// query.
+    /// Fetches all pages of a list in the media type `accept`. `extra_query` is appended to the query
+    /// string.
     pub async fn pages(
         &self,
         target: &Target,
         options: &ListOptions,
         accept: &str,
-        more: &str,
+        extra_query: &str,
     ) -> Result<Vec<Value>> {
         let mut pages = Vec::new();
-        let mut options = ListOptions { limit: PAGE_OBJECTS, ..options.clone() };
+        let mut options = ListOptions { limit: PAGE_SIZE, ..options.clone() };
         loop {
             let mut path = list_path(target, &options, false);
-            if !more.is_empty() {
-                // The limit of a page is always in the query.
-                path = format!("{path}&{more}");
+            if !extra_query.is_empty() {
+                // The path already has a query string, because `limit` is set.
+                path = format!("{path}&{extra_query}");
             }
             let page = self.json(&path, accept).await?;
             options.continue_token = meta::text(&page, &["metadata", "continue"]).to_owned();
@@ -193,7 +192,7 @@ impl Session {
         }
     }
 
-    /// All objects of a collection, each with `apiVersion` and `kind`, and the list's revision.
+    /// Lists all objects, with `apiVersion` and `kind` set, and returns the list's resource version.
     pub async fn list(
         &self,
         kind: &Kind,
@@ -207,12 +206,11 @@ impl Session {
             let Some(Value::Array(items)) = page.get_mut("items").map(Value::take) else {
                 continue;
             };
-            objects.extend(items.into_iter().map(|item| kind.typed(item)));
+            objects.extend(items.into_iter().map(|item| kind.with_type_meta(item)));
         }
         Ok((objects, revision))
     }
 
-    /// One object.
     pub async fn get(&self, target: &Target) -> Result<Value> {
         self.http.get(target).await
     }
@@ -223,17 +221,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_empty_namespace_is_none() {
+    fn empty_namespace_flag_is_ignored() {
         let access = Access {
             server: "https://127.0.0.1:1".to_owned(),
             namespace: "team".to_owned(),
             ..Access::default()
         };
-        for (flag, namespace, given) in
+        for (flag, namespace, explicit) in
             [(None, "team", false), (Some(""), "team", false), (Some("other"), "other", true)]
         {
             let session = Session::new(&access, flag).unwrap();
-            assert_eq!((session.namespace.as_str(), session.namespace_given), (namespace, given));
+            assert_eq!(
+                (session.namespace.as_str(), session.namespace_is_explicit),
+                (namespace, explicit)
+            );
         }
     }
 }

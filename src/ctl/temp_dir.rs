@@ -1,19 +1,17 @@
-//! Files that an editor or a diff program reads: private, and gone when done.
-//!
-//! Why a folder of one's own in the temporary one: what is in it may be a Secret.
+//! Private temporary directories for the files given to an editor or diff program, which may be Secrets.
 
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 use crate::stdx::ids;
 
-/// A folder that only we can read; it is removed with this value.
-pub struct Scratch {
+/// A directory with mode 0700 that is removed on drop.
+pub struct TempDir {
     path: PathBuf,
 }
 
-impl Scratch {
-    /// A new one whose name begins with `name`.
+impl TempDir {
+    /// Creates a directory whose name starts with `name`.
     pub fn new(name: &str) -> anyhow::Result<Self> {
         let id = ids::uid();
         let short = id.split('-').next().unwrap_or("");
@@ -22,12 +20,11 @@ impl Scratch {
         Ok(Self { path })
     }
 
-    /// Where it is.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Writes a file in it.
+    /// Writes a file in the directory and returns its path.
     pub fn write(&self, name: &str, text: &str) -> anyhow::Result<PathBuf> {
         let path = self.path.join(name);
         std::fs::write(&path, text)?;
@@ -35,7 +32,7 @@ impl Scratch {
     }
 }
 
-impl Drop for Scratch {
+impl Drop for TempDir {
     fn drop(&mut self) {
         let _ = std::fs::remove_dir_all(&self.path);
     }

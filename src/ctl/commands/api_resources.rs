@@ -1,6 +1,4 @@
-//! `ctl api-resources`.
-//!
-//! Why: the names that every other verb takes are these.
+//! `ctl api-resources`: lists the resource types that the other commands accept.
 
 use clap::Args;
 
@@ -8,39 +6,38 @@ use crate::ctl::output::{self, Columns};
 use crate::ctl::resource::discovery::Kind;
 use crate::ctl::session::Session;
 
-/// List the kinds that the server knows
+/// Arguments of `ctl api-resources`.
 #[derive(Args, Clone, Debug)]
 pub struct ApiResources {
-    /// Only kinds that live in a namespace, or with =false those that do not
+    /// List only namespaced resources, or only cluster-scoped ones with =false
     #[arg(long, num_args = 0..=1, default_missing_value = "true", require_equals = true)]
     namespaced: Option<bool>,
-    /// Only of this group; "" is the core group
+    /// List only resources in this API group ("" is the core group)
     #[arg(long, value_name = "GROUP")]
     api_group: Option<String>,
-    /// Only kinds with all of these verbs
+    /// List only resources that support all of these verbs
     #[arg(long, value_name = "VERB", value_delimiter = ',')]
     verbs: Vec<String>,
-    /// wide or name
-    #[arg(long, short = 'o', value_name = "FORM", value_parser = ["wide", "name"])]
+    /// Output format
+    #[arg(long, short = 'o', value_name = "FORMAT", value_parser = ["wide", "name"])]
     output: Option<String>,
-    /// Leave the heading out
+    /// Do not print the header row
     #[arg(long)]
     no_headers: bool,
 }
 
 impl ApiResources {
-    /// Runs the verb.
     pub async fn run(&self, session: &Session) -> anyhow::Result<i32> {
         let mut kinds: Vec<&Kind> = Vec::new();
         for kind in session.kinds().await? {
-            let wanted = self.namespaced.is_none_or(|is| is == kind.namespaced)
+            let selected = self.namespaced.is_none_or(|is| is == kind.namespaced)
                 && self.api_group.as_ref().is_none_or(|group| *group == kind.gvr.group)
                 && self.verbs.iter().all(|verb| kind.verbs.contains(verb));
-            let known = kinds.iter().any(|known| {
-                known.gvr.group == kind.gvr.group && known.gvr.resource == kind.gvr.resource
+            let duplicate = kinds.iter().any(|other| {
+                other.gvr.group == kind.gvr.group && other.gvr.resource == kind.gvr.resource
             });
-            // A group's first version that has it is the preferred one.
-            if wanted && !known {
+            // Discovery lists the preferred version of a group first.
+            if selected && !duplicate {
                 kinds.push(kind);
             }
         }
@@ -54,13 +51,13 @@ impl ApiResources {
         let mut rows = Vec::new();
         if !self.no_headers {
             let names = ["NAME", "SHORTNAMES", "APIVERSION", "NAMESPACED", "KIND"];
-            let more: &[&str] = if wide { &["VERBS", "CATEGORIES"] } else { &[] };
-            rows.push(names.iter().chain(more).map(|&name| name.to_owned()).collect());
+            let extra: &[&str] = if wide { &["VERBS", "CATEGORIES"] } else { &[] };
+            rows.push(names.iter().chain(extra).map(|&name| name.to_owned()).collect());
         }
         for kind in kinds {
             let mut row = vec![
                 kind.gvr.resource.clone(),
-                kind.short.join(","),
+                kind.short_names.join(","),
                 kind.gvr.group_version().to_string(),
                 kind.namespaced.to_string(),
                 kind.kind.clone(),

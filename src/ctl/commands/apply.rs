@@ -1,7 +1,8 @@
-//! `ctl apply`: always server-side.
+//! `ctl apply`: server-side apply.
 //!
-//! Why only so: the server owns merging and conflicts; a client that merges by an annotation would
-//! be a second, weaker copy of that. The field manager is kubectl's, so that both may take turns.
+//! Client-side apply is not implemented, because it would duplicate the server's merging and conflict
+//! detection in a weaker form. The default field manager is kubectl's, so both tools can be used on the
+//! same objects.
 
 use clap::Args;
 
@@ -9,32 +10,31 @@ use crate::client::{Client, PatchKind, WriteOptions};
 use crate::ctl::errors;
 use crate::ctl::output;
 use crate::ctl::resource::manifests::Files;
-use crate::ctl::resource::{self, Found};
+use crate::ctl::resource::{self, ObjectInfo};
 use crate::ctl::session::Session;
 use crate::object::status::Status;
 use crate::object::{Value, meta};
 
-/// Bring objects to what a file says (server-side apply)
+/// Arguments of `ctl apply`.
 #[derive(Args, Clone, Debug)]
 pub struct Apply {
     #[command(flatten)]
     files: Files,
-    /// The way it works in any case; for those used to saying it
+    /// Always on; accepted for kubectl compatibility
     #[arg(long)]
     server_side: bool,
-    /// Take over fields that others manage
+    /// Take ownership of fields that conflict with other field managers
     #[arg(long)]
     force_conflicts: bool,
-    /// server: check everything, store nothing
+    /// Validate on the server without persisting the change
     #[arg(long, value_name = "server", value_parser = ["server"])]
     dry_run: Option<String>,
-    /// Who applies, for managedFields
+    /// Name of the field manager recorded in managedFields
     #[arg(long, value_name = "NAME", default_value = "kubectl")]
     field_manager: String,
 }
 
 impl Apply {
-    /// Runs the verb.
     pub async fn run(&self, session: &Session) -> anyhow::Result<i32> {
         anyhow::ensure!(!self.files.filename.is_empty(), "must specify -f");
         let options = WriteOptions {
@@ -43,14 +43,16 @@ impl Apply {
             force: self.force_conflicts,
             field_validation: "Strict".to_owned(),
         };
-        let note = if self.dry_run.is_some() { " (server dry run)" } else { "" };
+        let suffix = if self.dry_run.is_some() { " (server dry run)" } else { "" };
         let mut code = 0;
-        for found in resource::from_files(session, &self.files).await? {
-            match apply(session, &found, &options).await {
-                Ok(_) => output::print(&format!("{} serverside-applied{note}\n", found.named()))?,
+        for info in resource::from_files(session, &self.files).await? {
+            match apply(session, &info, &options).await {
+                Ok(_) => {
+                    output::print(&format!("{} serverside-applied{suffix}\n", info.display_name()))?
+                }
                 Err(status) => {
                     code = crate::ctl::EXIT_FAILURE;
-                    eprintln!("{}", refusal(&status));
+                    eprintln!("{}", error_message(&status));
                 }
             }
         }
@@ -60,24 +62,24 @@ impl Apply {
 
 async fn apply(
     session: &Session,
-    found: &Found<'_>,
+    info: &ObjectInfo<'_>,
     options: &WriteOptions,
 ) -> Result<Value, Status> {
-    if found.name.is_empty() {
-        let text = "metadata.name is required; objects with generateName are made by create";
+    if info.name.is_empty() {
+        let text = "metadata.name is required; use `ctl create` for objects with generateName";
         return Err(Status::bad_request(text));
     }
-    let mut object = found.object.clone();
-    // What a `get -o yaml` left in the file is no one's to apply.
+    let mut object = info.object.clone();
+    // Manifests saved with `get -o yaml` may contain managedFields, which apply rejects.
     meta::remove(&mut object, &["metadata", "managedFields"]);
-    crate::ctl::resource::pending_crds::wait_until_served(session, found.kind).await;
-    let target = session.target(found.kind, &found.namespace, &found.name);
+    crate::ctl::resource::pending_crds::wait_until_served(session, info.kind).await;
+    let target = session.target(info.kind, &info.namespace, &info.name);
     session.http.patch(&target, PatchKind::Apply, object, options).await
 }
 
-fn refusal(status: &Status) -> String {
+fn error_message(status: &Status) -> String {
     if !status.is_conflict() {
-        return errors::of_status(status, &status.message);
+        return errors::format_status(status, &status.message);
     }
     format!(
         "error: {}\nPlease review the fields above--they currently have other managers. Use \

@@ -1,6 +1,6 @@
-//! `ctl attach`: the process that a container runs, joined to this terminal.
+//! `ctl attach`: connects the local terminal to a container's main process.
 //!
-//! Why keys to leave: ending the session must not need to end the process.
+//! A detach key sequence ends the session without stopping the process.
 
 use clap::Args;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
@@ -8,38 +8,37 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
 use crate::ctl::resource::pods;
 use crate::ctl::session::Session;
 use crate::ctl::streaming::remote_command;
-use crate::ctl::streaming::terminal::{self, Raw};
+use crate::ctl::streaming::terminal::{self, RawMode};
 use crate::object::{Value, meta};
 
-/// ctrl-p, ctrl-q: leaves a terminal as it is.
-const LEAVE: [u8; 2] = [0x10, 0x11];
-/// Bytes of standard input read at once.
+/// Ctrl-P, Ctrl-Q: detaches and leaves the process running.
+const DETACH_KEYS: [u8; 2] = [0x10, 0x11];
+/// Size of the stdin read buffer.
 const INPUT_BYTES: usize = 4096;
 
-/// Join the process that a container runs
+/// Arguments of `ctl attach`.
 #[derive(Args, Clone, Debug)]
 pub struct Attach {
-    /// The pod, or a workload whose first running pod is meant, as in deploy/web
+    /// Pod name, or a workload such as deploy/web (uses its first running pod)
     #[arg(value_name = "POD | TYPE/NAME")]
     pod: String,
-    /// The container
+    /// Container name [default: the pod's default container]
     #[arg(long, short = 'c', value_name = "NAME", default_value = "", hide_default_value = true)]
     container: String,
-    /// Pass standard input on
+    /// Forward stdin to the container
     #[arg(long, short = 'i')]
     stdin: bool,
-    /// Standard input is a terminal
+    /// Treat stdin as a TTY
     #[arg(long, short = 't')]
     tty: bool,
-    /// Say nothing of our own
+    /// Print only the container's output
     #[arg(long, short = 'q')]
     quiet: bool,
 }
 
 impl Attach {
-    /// Runs the verb.
     pub async fn run(&self, session: &Session) -> anyhow::Result<i32> {
-        let pods = pods::meant(session, &self.pod).await?;
+        let pods = pods::resolve(session, &self.pod).await?;
         let pod = &pods[0];
         let phase = meta::text(pod, &["status", "phase"]);
         anyhow::ensure!(
@@ -47,25 +46,25 @@ impl Attach {
             "cannot attach a container in a completed pod; current phase is {phase}"
         );
         let container = pods::container(pod, &self.container)?;
-        if self.tty && !has_terminal(pod, &container) && !self.quiet {
+        if self.tty && !container_has_tty(pod, &container) && !self.quiet {
             eprintln!("error: Unable to use a TTY - container {container} did not allocate one");
         }
-        join(session, pod, &container, self.stdin, self.quiet).await?;
+        attach(session, pod, &container, self.stdin, self.quiet).await?;
         Ok(0)
     }
 }
 
-/// Joins this terminal to the process of a container until it ends or is left.
-pub async fn join(
+/// Attaches to a container until its process exits or the user detaches.
+pub async fn attach(
     session: &Session,
     pod: &Value,
     container: &str,
     stdin: bool,
     quiet: bool,
 ) -> anyhow::Result<()> {
-    let has_tty = has_terminal(pod, container);
-    // A terminal that only shows what a process prints stays as it is.
-    let raw = has_tty && stdin && terminal::is_input();
+    let has_tty = container_has_tty(pod, container);
+    // Raw mode is needed only when input is forwarded.
+    let raw = has_tty && stdin && terminal::stdin_is_terminal();
     if !quiet {
         eprintln!(
             "All commands and output from this session will be recorded in container logs, \
@@ -74,18 +73,18 @@ pub async fn join(
         eprintln!("If you don't see a command prompt, try pressing enter.");
     }
     let socket = remote_command::connect(session, pod, container, (stdin, has_tty), None).await?;
-    let mut ends = remote_command::Ends::own(stdin, raw);
-    let guard = if raw { Some(Raw::new()?) } else { None };
+    let mut streams = remote_command::Streams::stdio(stdin, raw);
+    let guard = if raw { Some(RawMode::new()?) } else { None };
     let result = if raw {
-        let (typed, input) = tokio::io::duplex(INPUT_BYTES);
-        ends.input = Some(Box::new(input));
-        ends.redraw = true;
+        let (writer, input) = tokio::io::duplex(INPUT_BYTES);
+        streams.stdin = Some(Box::new(input));
+        streams.redraw = true;
         tokio::select! {
-            result = remote_command::talk(socket, ends) => Some(result),
-            left = pass(typed) => { left?; None }
+            result = remote_command::relay(socket, streams) => Some(result),
+            detached = forward_stdin(writer) => { detached?; None }
         }
     } else {
-        Some(remote_command::talk(socket, ends).await)
+        Some(remote_command::relay(socket, streams).await)
     };
     drop(guard);
     if let Some(status) = result {
@@ -101,46 +100,46 @@ pub async fn join(
     Ok(())
 }
 
-fn has_terminal(pod: &Value, container: &str) -> bool {
+fn container_has_tty(pod: &Value, container: &str) -> bool {
     ["containers", "initContainers", "ephemeralContainers"]
         .iter()
         .filter_map(|list| meta::at(pod, &["spec", list])?.as_array())
         .flatten()
-        .any(|one| meta::text(one, &["name"]) == container && one["tty"] == true)
+        .any(|item| meta::text(item, &["name"]) == container && item["tty"] == true)
 }
 
-/// Passes on what is typed; returns when the keys to leave were.
-async fn pass(mut to: DuplexStream) -> anyhow::Result<()> {
+/// Forwards stdin until the detach sequence is typed.
+async fn forward_stdin(mut writer: DuplexStream) -> anyhow::Result<()> {
     let mut input = tokio::io::stdin();
     let mut buffer = vec![0; INPUT_BYTES];
-    let mut first = false;
+    let mut escape_pending = false;
     loop {
         let read = input.read(&mut buffer).await?;
         if read == 0 {
-            to.shutdown().await?;
+            writer.shutdown().await?;
             std::future::pending::<()>().await;
         }
-        let (bytes, left) = without_leave(&buffer[..read], &mut first);
-        to.write_all(&bytes).await?;
-        if left {
+        let (bytes, detached) = strip_detach_keys(&buffer[..read], &mut escape_pending);
+        writer.write_all(&bytes).await?;
+        if detached {
             return Ok(());
         }
     }
 }
 
-/// What of `typed` is for the process, and whether the keys to leave are in it. `first` says that
-/// the first of them came last and is held back.
-fn without_leave(typed: &[u8], first: &mut bool) -> (Vec<u8>, bool) {
-    let mut bytes = Vec::with_capacity(typed.len() + 1);
-    for &byte in typed {
-        if *first && byte == LEAVE[1] {
+/// Returns the bytes to forward and whether `input` completes the detach sequence. `escape_pending` is
+/// set while the first key of the sequence is being held back.
+fn strip_detach_keys(input: &[u8], escape_pending: &mut bool) -> (Vec<u8>, bool) {
+    let mut bytes = Vec::with_capacity(input.len() + 1);
+    for &byte in input {
+        if *escape_pending && byte == DETACH_KEYS[1] {
             return (bytes, true);
         }
-        if std::mem::take(first) {
-            bytes.push(LEAVE[0]);
+        if std::mem::take(escape_pending) {
+            bytes.push(DETACH_KEYS[0]);
         }
-        if byte == LEAVE[0] {
-            *first = true;
+        if byte == DETACH_KEYS[0] {
+            *escape_pending = true;
         } else {
             bytes.push(byte);
         }
@@ -153,10 +152,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_both_keys_in_a_row_leave() {
-        let mut first = false;
-        assert_eq!(without_leave(b"a\x10", &mut first), (b"a".to_vec(), false));
-        assert_eq!(without_leave(b"b\x10\x10", &mut first), (b"\x10b\x10".to_vec(), false));
-        assert_eq!(without_leave(b"\x11c", &mut first), (Vec::new(), true));
+    fn detaches_only_on_both_keys_in_sequence() {
+        let mut escape_pending = false;
+        assert_eq!(strip_detach_keys(b"a\x10", &mut escape_pending), (b"a".to_vec(), false));
+        assert_eq!(
+            strip_detach_keys(b"b\x10\x10", &mut escape_pending),
+            (b"\x10b\x10".to_vec(), false)
+        );
+        assert_eq!(strip_detach_keys(b"\x11c", &mut escape_pending), (Vec::new(), true));
     }
 }

@@ -1,6 +1,6 @@
-//! `ctl auth`: who am I, and what may I do.
+//! `ctl auth`: `can_i-i` and `whoami`.
 //!
-//! Why asked of the server: it alone knows all that may allow something.
+//! Both use the self-subject review APIs, because only the server knows every authorizer.
 
 use std::collections::BTreeMap;
 
@@ -8,56 +8,56 @@ use clap::{Args, Subcommand};
 use serde_json::json;
 
 use crate::client::{Client, Target, WriteOptions};
-use crate::ctl::output::{self, Columns, Form};
+use crate::ctl::output::{self, Columns, OutputFormat};
 use crate::ctl::session::Session;
 use crate::object::{Gvr, Value, meta};
 
-/// Ask who you are and what you may do
+/// Arguments of `ctl auth`.
 #[derive(Args, Clone, Debug)]
 pub struct Auth {
     #[command(subcommand)]
-    what: What,
+    action: Action,
 }
 
 #[derive(Clone, Debug, Subcommand)]
-enum What {
-    /// Ask whether something is allowed: yes and 0, or no and 1
+enum Action {
+    /// Check whether an action is allowed (exits with 0 for yes, 1 for no)
     CanI(CanI),
-    /// Say who the server takes you for
+    /// Show the user and groups that you are authenticated as
     Whoami {
-        /// json or yaml
+        /// Output format: json or yaml
         #[arg(
             long,
             short = 'o',
-            value_name = "FORM",
+            value_name = "FORMAT",
             default_value = "",
             hide_default_value = true
         )]
-        output: Form,
+        output: OutputFormat,
     },
 }
 
 #[derive(Args, Clone, Debug)]
 struct CanI {
-    /// As in get, or * for all
+    /// API verb such as get or list, or * for all verbs
     #[arg(required_unless_present = "list", conflicts_with = "list")]
     verb: Option<String>,
-    /// TYPE, TYPE/NAME, or a path as in /metrics
+    /// TYPE, TYPE/NAME, or a non-resource URL such as /metrics
     #[arg(required_unless_present = "list")]
-    what: Option<String>,
-    /// Only this part of the object, as in log
+    resource: Option<String>,
+    /// Subresource to check, such as log or scale
     #[arg(long, value_name = "NAME", default_value = "", hide_default_value = true)]
     subresource: String,
-    /// In all namespaces
+    /// Check the action in all namespaces
     #[arg(long, short = 'A')]
     all_namespaces: bool,
-    /// Print nothing
+    /// Report the result only through the exit code
     #[arg(long, short = 'q')]
     quiet: bool,
-    /// Print all that is allowed
+    /// List all allowed actions
     #[arg(long)]
     list: bool,
-    /// Leave the heading out
+    /// Do not print the header row
     #[arg(long, requires = "list")]
     no_headers: bool,
 }
@@ -72,27 +72,26 @@ async fn review(session: &Session, resource: &str, body: Value) -> anyhow::Resul
 }
 
 impl Auth {
-    /// Runs the verb.
     pub async fn run(&self, session: &Session) -> anyhow::Result<i32> {
-        match &self.what {
-            What::CanI(can) if can.list => can.list(session).await,
-            What::CanI(can) => can.ask(session).await,
-            What::Whoami { output } => whoami(session, *output).await,
+        match &self.action {
+            Action::CanI(can_i) if can_i.list => can_i.list(session).await,
+            Action::CanI(can_i) => can_i.check(session).await,
+            Action::Whoami { output } => whoami(session, *output).await,
         }
     }
 }
 
-async fn whoami(session: &Session, form: Form) -> anyhow::Result<i32> {
+async fn whoami(session: &Session, format: OutputFormat) -> anyhow::Result<i32> {
     let body = json!({"apiVersion": "authentication.k8s.io/v1", "kind": "SelfSubjectReview"});
-    let answer = review(session, "selfsubjectreviews", body).await?;
-    if !matches!(form, Form::Table | Form::Wide) {
-        output::print(&output::object(&answer, form)?)?;
+    let response = review(session, "selfsubjectreviews", body).await?;
+    if !matches!(format, OutputFormat::Table | OutputFormat::Wide) {
+        output::print(&output::object(&response, format)?)?;
         return Ok(0);
     }
-    let user = &answer["status"]["userInfo"];
+    let user = &response["status"]["userInfo"];
     let list = |value: &Value| {
-        let words = value.as_array().into_iter().flatten().filter_map(Value::as_str);
-        format!("[{}]", words.collect::<Vec<_>>().join(" "))
+        let strings = value.as_array().into_iter().flatten().filter_map(Value::as_str);
+        format!("[{}]", strings.collect::<Vec<_>>().join(" "))
     };
     let mut rows = vec![vec!["ATTRIBUTE".to_owned(), "VALUE".to_owned()]];
     let mut row = |name: &str, value: String| rows.push(vec![name.to_owned(), value]);
@@ -113,32 +112,33 @@ async fn whoami(session: &Session, form: Form) -> anyhow::Result<i32> {
 }
 
 impl CanI {
-    async fn ask(&self, session: &Session) -> anyhow::Result<i32> {
-        let (verb, what) = (self.verb.as_deref().unwrap_or(""), self.what.as_deref().unwrap_or(""));
-        let spec = if what.starts_with('/') {
+    async fn check(&self, session: &Session) -> anyhow::Result<i32> {
+        let (verb, target) =
+            (self.verb.as_deref().unwrap_or(""), self.resource.as_deref().unwrap_or(""));
+        let spec = if target.starts_with('/') {
             anyhow::ensure!(
                 self.subresource.is_empty(),
                 "--subresource can not be used with NonResourceURL"
             );
-            json!({"nonResourceAttributes": {"verb": verb, "path": what}})
+            json!({"nonResourceAttributes": {"verb": verb, "path": target}})
         } else {
-            let (word, name) = what.split_once('/').unwrap_or((what, ""));
-            let kind = session.kind(word).await.ok();
+            let (type_name, name) = target.split_once('/').unwrap_or((target, ""));
+            let kind = session.kind(type_name).await.ok();
             let gvr = match kind {
                 Some(kind) => kind.gvr.clone(),
                 None => {
-                    if !["*", "users", "groups"].contains(&word) {
-                        eprintln!("Warning: the server doesn't have a resource type '{word}'");
+                    if !["*", "users", "groups"].contains(&type_name) {
+                        eprintln!("Warning: the server doesn't have a resource type '{type_name}'");
                     }
-                    Gvr::new("", "", word)
+                    Gvr::new("", "", type_name)
                 }
             };
             if kind.is_some_and(|kind| !kind.namespaced) && !self.all_namespaces {
-                let place = match gvr.group.as_str() {
+                let suffix = match gvr.group.as_str() {
                     "" => String::new(),
                     group => format!(" in group '{group}'"),
                 };
-                eprintln!("Warning: resource '{}' is not namespace scoped{place}", gvr.resource);
+                eprintln!("Warning: resource '{}' is not namespace scoped{suffix}", gvr.resource);
             }
             let namespace = if self.all_namespaces { "" } else { session.namespace.as_str() };
             json!({"resourceAttributes": {"namespace": namespace, "verb": verb,
@@ -147,18 +147,18 @@ impl CanI {
         };
         let body = json!({"apiVersion": "authorization.k8s.io/v1",
             "kind": "SelfSubjectAccessReview", "spec": spec});
-        let answer = review(session, "selfsubjectaccessreviews", body).await?;
-        let allowed = answer["status"]["allowed"] == json!(true);
+        let response = review(session, "selfsubjectaccessreviews", body).await?;
+        let allowed = response["status"]["allowed"] == json!(true);
         if !self.quiet {
-            let why = ["reason", "evaluationError"].map(|field| {
-                match meta::text(&answer, &["status", field]) {
+            let reason = ["reason", "evaluationError"].map(|field| {
+                match meta::text(&response, &["status", field]) {
                     "" => String::new(),
-                    why => format!(" - {why}"),
+                    reason => format!(" - {reason}"),
                 }
             });
             match allowed {
                 true => output::print("yes\n")?,
-                false => output::print(&format!("no{}\n", why.concat()))?,
+                false => output::print(&format!("no{}\n", reason.concat()))?,
             }
         }
         Ok(if allowed { 0 } else { crate::ctl::EXIT_FAILURE })
@@ -172,56 +172,56 @@ impl CanI {
         );
         let body = json!({"apiVersion": "authorization.k8s.io/v1",
             "kind": "SelfSubjectRulesReview", "spec": {"namespace": session.namespace}});
-        let answer = review(session, "selfsubjectrulesreviews", body).await?;
-        let status = &answer["status"];
+        let response = review(session, "selfsubjectrulesreviews", body).await?;
+        let status = &response["status"];
         if status["incomplete"] == json!(true) {
-            let why = meta::text(status, &["evaluationError"]);
-            eprintln!("Warning: the list may be incomplete: {why}");
+            let reason = meta::text(status, &["evaluationError"]);
+            eprintln!("Warning: the list may be incomplete: {reason}");
         }
         let mut rows = rules(status);
         if !self.no_headers {
-            let heading = ["Resources", "Non-Resource URLs", "Resource Names", "Verbs"];
-            rows.insert(0, heading.map(str::to_owned).into());
+            let header = ["Resources", "Non-Resource URLs", "Resource Names", "Verbs"];
+            rows.insert(0, header.map(str::to_owned).into());
         }
         output::print(&Columns::default().lines(&rows))?;
         Ok(0)
     }
 }
 
-fn words<'a>(rule: &'a Value, field: &str) -> Vec<&'a str> {
+fn strings<'a>(rule: &'a Value, field: &str) -> Vec<&'a str> {
     let list = rule.get(field).and_then(Value::as_array).into_iter().flatten();
     list.filter_map(Value::as_str).collect()
 }
 
-/// A line for each resource or path, with all verbs that any rule allows; in kubectl's order, which
-/// is by verbs first.
+/// Returns one row per resource or URL, with the union of the allowed verbs. Rows are sorted by verbs
+/// first, as in kubectl.
 fn rules(status: &Value) -> Vec<Vec<String>> {
     let list = |field: &str| status.get(field).and_then(Value::as_array).into_iter().flatten();
     let mut lines = BTreeMap::<[&str; 4], Vec<&str>>::new();
     let mut add = |key, rule| {
-        let known = lines.entry(key).or_default();
-        words(rule, "verbs").into_iter().for_each(|verb| {
-            if !known.contains(&verb) {
-                known.push(verb);
+        let verbs = lines.entry(key).or_default();
+        strings(rule, "verbs").into_iter().for_each(|verb| {
+            if !verbs.contains(&verb) {
+                verbs.push(verb);
             }
         });
     };
     for rule in list("resourceRules") {
-        let mut names = words(rule, "resourceNames");
+        let mut names = strings(rule, "resourceNames");
         if names.is_empty() {
             names.push("");
         }
-        for group in words(rule, "apiGroups") {
-            for resource in words(rule, "resources") {
+        for group in strings(rule, "apiGroups") {
+            for resource in strings(rule, "resources") {
                 names.iter().for_each(|name| add([group, resource, name, ""], rule));
             }
         }
     }
     for rule in list("nonResourceRules") {
-        words(rule, "nonResourceURLs").into_iter().for_each(|url| add(["", "", "", url], rule));
+        strings(rule, "nonResourceURLs").into_iter().for_each(|url| add(["", "", "", url], rule));
     }
     let mut lines: Vec<_> = lines.into_iter().map(|(key, verbs)| (verbs.join(" "), key)).collect();
-    // A closing bracket comes behind a slash.
+    // kubectl sorts the bracketed strings, in which `]` sorts after `/`.
     lines.sort_by_key(|(verbs, [group, resource, name, url])| {
         [verbs, *group, *resource, *name, *url].map(|part| format!("{part}]"))
     });
@@ -240,7 +240,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rules_of_one_resource_become_one_line() {
+    fn rules_for_the_same_resource_are_merged() {
         let rule = |verbs: Value| {
             json!({"apiGroups": ["apps"], "resources": ["deployments"],
             "verbs": verbs})

@@ -1,6 +1,6 @@
-//! `ctl config`: the kubeconfig and its contexts.
+//! `ctl config`: views the kubeconfig and switches contexts.
 //!
-//! Why without a session: a file whose present context is broken is just what this must mend.
+//! It runs without a `Session`, so that it still works when the current context is invalid.
 
 use std::io::Write;
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
@@ -8,56 +8,55 @@ use std::path::Path;
 
 use clap::{Args, Subcommand};
 
-use crate::ctl::output::{self, Columns, Form};
+use crate::ctl::output::{self, Columns, OutputFormat};
 use crate::ctl::session::{Global, kubeconfig_path};
 use crate::object::schema::decode::{self, Validation};
 use crate::object::schema::encode;
 use crate::object::{Value, meta};
 
-/// Look at the kubeconfig, or choose a context
+/// Arguments of `ctl config`.
 #[derive(Args, Clone, Debug)]
 pub struct Config {
     #[command(subcommand)]
-    what: What,
+    action: Action,
 }
 
 #[derive(Clone, Debug, Subcommand)]
-enum What {
-    /// Print the kubeconfig without its secrets
+enum Action {
+    /// Print the kubeconfig with credentials redacted
     View {
-        /// With its secrets
+        /// Include credentials and certificate data
         #[arg(long)]
         raw: bool,
-        /// Only what the present context uses
+        /// Print only the entries used by the current context
         #[arg(long)]
         minify: bool,
-        /// json or yaml
-        #[arg(long, short = 'o', value_name = "FORM", default_value = "yaml")]
-        output: Form,
+        /// Output format: json or yaml
+        #[arg(long, short = 'o', value_name = "FORMAT", default_value = "yaml")]
+        output: OutputFormat,
     },
     /// List the contexts
     GetContexts {
-        /// Only this one
+        /// Show only the context with this name
         name: Option<String>,
-        /// Leave the heading out
+        /// Do not print the header row
         #[arg(long)]
         no_headers: bool,
-        /// name: print names only
+        /// Print only the context names
         #[arg(long, short = 'o', value_name = "name", value_parser = ["name"])]
         output: Option<String>,
     },
-    /// Print the name of the present context
+    /// Print the name of the current context
     CurrentContext,
-    /// Use another context from now on
+    /// Set the current context
     #[command(visible_alias = "use")]
     UseContext {
-        /// Its name
+        /// Name of the context
         name: String,
     },
 }
 
 impl Config {
-    /// Runs the verb.
     pub async fn run(&self, global: &Global) -> anyhow::Result<i32> {
         let path = kubeconfig_path(global)?;
         let body = std::fs::read(&path)
@@ -69,20 +68,20 @@ impl Config {
             Some(name) => name.clone(),
             None => meta::text(&config, &["current-context"]).to_owned(),
         };
-        match &self.what {
-            What::View { raw, minify, output } => {
+        match &self.action {
+            Action::View { raw, minify, output } => {
                 if *minify {
-                    keep_only(&mut config, &current)?;
+                    minify_config(&mut config, &current)?;
                 }
                 if !raw {
-                    hide_secrets(&mut config);
+                    redact_credentials(&mut config);
                 }
                 output::print(&match output {
-                    Form::Json => output::object(&config, Form::Json)?,
+                    OutputFormat::Json => output::object(&config, OutputFormat::Json)?,
                     _ => encode::yaml(&config),
                 })?;
             }
-            What::GetContexts { name, no_headers, output } => {
+            Action::GetContexts { name, no_headers, output } => {
                 let names_only = output.is_some();
                 output::print(&contexts(
                     &config,
@@ -92,11 +91,11 @@ impl Config {
                     names_only,
                 )?)?;
             }
-            What::CurrentContext => {
+            Action::CurrentContext => {
                 anyhow::ensure!(!current.is_empty(), "current-context is not set");
                 output::print(&format!("{current}\n"))?;
             }
-            What::UseContext { name } => {
+            Action::UseContext { name } => {
                 let known = entries(&config, "contexts").any(|(known, _)| known == name);
                 anyhow::ensure!(known, "no context exists with the name: {name:?}");
                 meta::set(&mut config, &["current-context"], name.as_str());
@@ -108,7 +107,7 @@ impl Config {
     }
 }
 
-/// Names and entries of a list of the kubeconfig.
+/// Iterates over the named entries of a kubeconfig list, such as `contexts`.
 fn entries<'a>(config: &'a Value, list: &str) -> impl Iterator<Item = (&'a str, &'a Value)> {
     let list = config.get(list).and_then(Value::as_array).into_iter().flatten();
     list.map(|entry| (meta::text(entry, &["name"]), entry))
@@ -154,13 +153,13 @@ fn contexts(
     Ok(Columns::default().lines(&rows))
 }
 
-fn keep_only(config: &mut Value, context: &str) -> anyhow::Result<()> {
+fn minify_config(config: &mut Value, context: &str) -> anyhow::Result<()> {
     let found = entries(config, "contexts").find(|(name, _)| *name == context);
     let (_, found) = found.ok_or_else(|| anyhow::anyhow!("cannot locate context {context}"))?;
     let text = |field| meta::text(found, &["context", field]).to_owned();
-    let kept =
+    let retained =
         [("contexts", context.to_owned()), ("clusters", text("cluster")), ("users", text("user"))];
-    for (list, name) in kept {
+    for (list, name) in retained {
         if let Some(Value::Array(list)) = config.get_mut(list) {
             list.retain(|entry| meta::text(entry, &["name"]) == name);
         }
@@ -168,9 +167,9 @@ fn keep_only(config: &mut Value, context: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Certificates are long and keys are secret: kubectl shows neither.
-fn hide_secrets(config: &mut Value) {
-    const HIDDEN: [(&str, &str, &str, &str); 6] = [
+/// Redacts credentials and omits certificate data, as kubectl does.
+fn redact_credentials(config: &mut Value) {
+    const REDACTIONS: [(&str, &str, &str, &str); 6] = [
         ("clusters", "cluster", "certificate-authority-data", "DATA+OMITTED"),
         ("users", "user", "client-certificate-data", "DATA+OMITTED"),
         ("users", "user", "client-key-data", "DATA+OMITTED"),
@@ -178,25 +177,25 @@ fn hide_secrets(config: &mut Value) {
         ("users", "user", "password", "REDACTED"),
         ("users", "user", "auth-provider", "REDACTED"),
     ];
-    for (list, entry, field, instead) in HIDDEN {
+    for (list, entry, field, placeholder) in REDACTIONS {
         let list = config.get_mut(list).and_then(Value::as_array_mut).into_iter().flatten();
-        for value in list.filter_map(|one| one.get_mut(entry)?.get_mut(field)) {
-            *value = instead.into();
+        for value in list.filter_map(|item| item.get_mut(entry)?.get_mut(field)) {
+            *value = placeholder.into();
         }
     }
 }
 
-/// Replaces the file at once, with the rights that it has: it holds keys.
+/// Replaces the file atomically. Its mode is preserved because it contains private keys.
 fn write(path: &Path, text: &str) -> anyhow::Result<()> {
-    // A link stays a link.
+    // Write to the target of a symlink instead of replacing the link.
     let path = std::fs::canonicalize(path)?;
     let mode = std::fs::metadata(&path)?.permissions().mode();
-    let fresh = path.with_extension("new");
+    let temp_path = path.with_extension("new");
     let mut options = std::fs::OpenOptions::new();
-    let mut file = options.write(true).create(true).truncate(true).mode(mode).open(&fresh)?;
+    let mut file = options.write(true).create(true).truncate(true).mode(mode).open(&temp_path)?;
     file.write_all(text.as_bytes())?;
     file.sync_all()?;
-    std::fs::rename(&fresh, &path)?;
+    std::fs::rename(&temp_path, &path)?;
     Ok(())
 }
 
@@ -222,16 +221,16 @@ mod tests {
     }
 
     #[test]
-    fn secrets_are_not_shown() {
+    fn view_redacts_credentials_and_minifies() {
         let mut config = config();
-        hide_secrets(&mut config);
+        redact_credentials(&mut config);
         assert!(!config.to_string().contains("secret"), "{config}");
-        keep_only(&mut config, "a").unwrap();
+        minify_config(&mut config, "a").unwrap();
         assert_eq!(config["clusters"], json!([{"name": "a", "cluster": {}}]));
     }
 
     #[test]
-    fn the_file_keeps_its_rights() {
+    fn writing_preserves_the_file_mode() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("config");
         std::fs::write(&path, "a").unwrap();

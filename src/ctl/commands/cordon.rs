@@ -1,110 +1,106 @@
-//! `ctl cordon` and `ctl uncordon`: whether new pods may come to a node.
-//!
-//! Why also for drain: a drained node must stay empty.
+//! `ctl cordon` and `ctl uncordon`: set and clear `spec.unschedulable`. `drain` uses this too.
 
 use clap::Args;
 use serde_json::json;
 
 use crate::ctl::resource::manifests::Files;
-use crate::ctl::resource::mutation::{Change, report};
-use crate::ctl::resource::{Choice, Found};
+use crate::ctl::resource::mutation::{MutationFlags, report_error};
+use crate::ctl::resource::{ObjectInfo, Selection};
 use crate::ctl::session::Session;
 use crate::object::{Value, meta};
 
-/// Let no new pods come to nodes
+/// Arguments of `ctl cordon`.
 #[derive(Args, Clone, Debug)]
 pub struct Cordon {
     #[command(flatten)]
-    nodes: Nodes,
+    nodes: NodeSelection,
     #[command(flatten)]
-    change: Change,
+    mutation: MutationFlags,
 }
 
-/// Let new pods come to nodes again
+/// Arguments of `ctl uncordon`.
 #[derive(Args, Clone, Debug)]
 pub struct Uncordon {
     #[command(flatten)]
-    nodes: Nodes,
+    nodes: NodeSelection,
     #[command(flatten)]
-    change: Change,
+    mutation: MutationFlags,
 }
 
-/// Which nodes.
+/// Arguments that select nodes.
 #[derive(Args, Clone, Debug)]
-pub struct Nodes {
-    /// Names of nodes
+pub struct NodeSelection {
+    /// Node names
     #[arg(value_name = "NODE", required_unless_present = "selector")]
     names: Vec<String>,
-    /// Nodes with these labels
+    /// Select nodes by label selector
     #[arg(long, short = 'l', value_name = "LABELS", conflicts_with = "names")]
     selector: Option<String>,
 }
 
-impl Nodes {
-    /// Reads them.
-    pub async fn find<'s>(&self, session: &'s Session) -> anyhow::Result<Vec<Found<'s>>> {
-        let bare = |name: &String| match name.split_once('/') {
+impl NodeSelection {
+    /// Fetches the selected nodes.
+    pub async fn find<'s>(&self, session: &'s Session) -> anyhow::Result<Vec<ObjectInfo<'s>>> {
+        let strip_type = |name: &String| match name.split_once('/') {
             Some(("node" | "nodes" | "no", name)) => name.to_owned(),
             _ => name.clone(),
         };
-        let names = self.names.iter().map(bare);
-        let choice = Choice {
-            words: ["nodes".to_owned()].into_iter().chain(names).collect(),
+        let names = self.names.iter().map(strip_type);
+        let selection = Selection {
+            args: ["nodes".to_owned()].into_iter().chain(names).collect(),
             selector: self.selector.clone().unwrap_or_default(),
-            ..Choice::default()
+            ..Selection::default()
         };
-        choice.find(session, &Files::default(), false, false).await
+        selection.find(session, &Files::default(), false, false).await
     }
 }
 
 impl Cordon {
-    /// Runs the verb.
     pub async fn run(&self, session: &Session) -> anyhow::Result<i32> {
-        each(session, &self.nodes, &self.change, true).await
+        update_nodes(session, &self.nodes, &self.mutation, true).await
     }
 }
 
 impl Uncordon {
-    /// Runs the verb.
     pub async fn run(&self, session: &Session) -> anyhow::Result<i32> {
-        each(session, &self.nodes, &self.change, false).await
+        update_nodes(session, &self.nodes, &self.mutation, false).await
     }
 }
 
-async fn each(
+async fn update_nodes(
     session: &Session,
-    nodes: &Nodes,
-    change: &Change,
-    closed: bool,
+    nodes: &NodeSelection,
+    mutation: &MutationFlags,
+    unschedulable: bool,
 ) -> anyhow::Result<i32> {
     let mut code = 0;
     for node in nodes.find(session).await? {
-        report(&mut code, set(session, &node, change, closed).await)?;
+        report_error(&mut code, set_unschedulable(session, &node, mutation, unschedulable).await)?;
     }
     Ok(code)
 }
 
-/// Closes or opens one node and says so.
-pub async fn set(
+/// Cordons or uncordons one node and prints the result.
+pub async fn set_unschedulable(
     session: &Session,
-    node: &Found<'_>,
-    change: &Change,
-    closed: bool,
+    node: &ObjectInfo<'_>,
+    mutation: &MutationFlags,
+    unschedulable: bool,
 ) -> anyhow::Result<()> {
-    let is = meta::at(&node.object, &["spec", "unschedulable"]) == Some(&Value::Bool(true));
-    let (verb, did, already) = match closed {
+    let current = meta::at(&node.object, &["spec", "unschedulable"]) == Some(&Value::Bool(true));
+    let (verb, operation, already) = match unschedulable {
         true => ("cordon", "cordoned", "already cordoned"),
         false => ("uncordon", "uncordoned", "already uncordoned"),
     };
-    if is == closed {
-        return change.tell(node.kind, &node.object, already);
+    if current == unschedulable {
+        return mutation.print_result(node.kind, &node.object, already);
     }
-    let wanted = if closed { Value::Bool(true) } else { Value::Null };
-    let patch = json!({"spec": {"unschedulable": wanted}});
+    let value = if unschedulable { Value::Bool(true) } else { Value::Null };
+    let patch = json!({"spec": {"unschedulable": value}});
     let manager = format!("kubectl-{verb}");
-    let object = change
+    let object = mutation
         .merge(session, node, patch, &manager)
         .await
         .map_err(|error| anyhow::anyhow!("unable to {verb} node {:?}: {error}", node.name))?;
-    change.tell(node.kind, &object, did)
+    mutation.print_result(node.kind, &object, operation)
 }

@@ -1,7 +1,6 @@
-//! `ctl cp`: files and directories to and from a container, by the `tar` in it.
+//! `ctl cp`: copies files and directories to and from a container, using the container's `tar`.
 //!
-//! Why streamed: an archive is never held, so a copy of any size needs a few buffers here, and the
-//! slower side sets the pace.
+//! The archive is streamed with backpressure, so memory use does not depend on its size.
 
 use std::fs;
 use std::io::{self, Read, Write};
@@ -17,37 +16,37 @@ use crate::ctl::streaming::remote_command;
 use crate::object::Value;
 use crate::stdx::progress::{self, StderrWriter};
 
-/// Bytes between the archive and the connection.
+/// Size of the pipe between the tar task and the connection.
 const BUFFER_BYTES: usize = 256 * 1024;
 /// Size of a tar header, and the unit to which file contents are padded.
 const TAR_BLOCK_BYTES: u64 = 512;
 
-/// Copy files and directories to and from containers; needs tar in the container
+/// Arguments of `ctl cp`.
 #[derive(Args, Clone, Debug)]
 pub struct Cp {
-    /// A path here, or [NAMESPACE/]POD:PATH
+    /// Source: a local path or [NAMESPACE/]POD:PATH
     #[arg(value_name = "FROM")]
     from: String,
-    /// A path here, or [NAMESPACE/]POD:PATH
+    /// Destination: a local path or [NAMESPACE/]POD:PATH
     #[arg(value_name = "TO")]
     to: String,
-    /// The container
+    /// Container name [default: the pod's default container]
     #[arg(long, short = 'c', value_name = "NAME", default_value = "", hide_default_value = true)]
     container: String,
-    /// Leave owner and permissions to the container
+    /// Do not preserve ownership and permissions in the container
     #[arg(long)]
     no_preserve: bool,
 }
 
-/// One side of a copy.
+/// The source or destination of a copy.
 #[derive(Debug, PartialEq)]
-enum Place {
-    Here(PathBuf),
-    There { namespace: Option<String>, pod: String, path: String },
+enum FileSpec {
+    Local(PathBuf),
+    Remote { namespace: Option<String>, pod: String, path: String },
 }
 
-fn place(text: &str) -> anyhow::Result<Place> {
-    let Some((pod, path)) = text.split_once(':') else { return Ok(Place::Here(text.into())) };
+fn parse_file_spec(text: &str) -> anyhow::Result<FileSpec> {
+    let Some((pod, path)) = text.split_once(':') else { return Ok(FileSpec::Local(text.into())) };
     let (namespace, pod) = match pod.split_once('/') {
         Some((namespace, pod)) => (Some(namespace.to_owned()), pod),
         None => (None, pod),
@@ -57,7 +56,7 @@ fn place(text: &str) -> anyhow::Result<Place> {
         "filespec must match the canonical format: [[namespace/]pod:]file/path"
     );
     anyhow::ensure!(!path.is_empty(), "filepath can not be empty");
-    Ok(Place::There { namespace, pod: pod.to_owned(), path: path.to_owned() })
+    Ok(FileSpec::Remote { namespace, pod: pod.to_owned(), path: path.to_owned() })
 }
 
 /// The container that files are copied to or from.
@@ -68,22 +67,26 @@ struct Container<'a> {
 }
 
 impl Container<'_> {
-    /// Runs a command to its end and gives its exit code.
-    async fn run(&self, command: &[&str], ends: remote_command::Ends) -> anyhow::Result<i32> {
-        let command: Vec<String> = command.iter().map(|&word| word.to_owned()).collect();
-        let wanted = (ends.input.is_some(), false);
-        let socket =
-            remote_command::connect(self.session, &self.pod, &self.name, wanted, Some(&command))
-                .await?;
-        remote_command::exit_code(&remote_command::talk(socket, ends).await?)
+    /// Runs a command in the container and returns its exit code.
+    async fn run(&self, command: &[&str], streams: remote_command::Streams) -> anyhow::Result<i32> {
+        let command: Vec<String> = command.iter().map(|&arg| arg.to_owned()).collect();
+        let stream_flags = (streams.stdin.is_some(), false);
+        let socket = remote_command::connect(
+            self.session,
+            &self.pod,
+            &self.name,
+            stream_flags,
+            Some(&command),
+        )
+        .await?;
+        remote_command::exit_code(&remote_command::relay(socket, streams).await?)
     }
 }
 
 impl Cp {
-    /// Runs the verb.
     pub async fn run(&self, session: &Session) -> anyhow::Result<i32> {
-        let code = match (place(&self.from)?, place(&self.to)?) {
-            (Place::Here(from), Place::There { namespace, pod, path }) => {
+        let code = match (parse_file_spec(&self.from)?, parse_file_spec(&self.to)?) {
+            (FileSpec::Local(from), FileSpec::Remote { namespace, pod, path }) => {
                 anyhow::ensure!(
                     fs::symlink_metadata(&from).is_ok(),
                     "{} doesn't exist in local filesystem",
@@ -92,11 +95,11 @@ impl Cp {
                 let container = self.container(session, namespace, &pod).await?;
                 self.upload(&container, from, &path).await?
             }
-            (Place::There { namespace, pod, path }, Place::Here(to)) => {
+            (FileSpec::Remote { namespace, pod, path }, FileSpec::Local(to)) => {
                 let container = self.container(session, namespace, &pod).await?;
                 download(&container, &path, to).await?
             }
-            (Place::Here(_), Place::Here(_)) => {
+            (FileSpec::Local(_), FileSpec::Local(_)) => {
                 anyhow::bail!("one of src or dest must be a remote file specification")
             }
             _ => anyhow::bail!("one of src or dest must be a local file specification"),
@@ -126,17 +129,18 @@ impl Cp {
         from: PathBuf,
         to: &str,
     ) -> anyhow::Result<i32> {
-        let silent = || Box::new(tokio::io::sink());
-        let test = remote_command::Ends {
-            output: silent(),
-            errors: silent(),
-            ..remote_command::Ends::own(false, false)
+        let discard = || Box::new(tokio::io::sink());
+        let test = remote_command::Streams {
+            stdout: discard(),
+            stderr: discard(),
+            ..remote_command::Streams::stdio(false, false)
         };
         let is_directory = container.run(&["test", "-d", to], test).await? == 0;
-        let own_name = fs::canonicalize(&from)?;
-        let own_name = from.file_name().or(own_name.file_name()).unwrap_or_default().to_owned();
+        let source_name = fs::canonicalize(&from)?;
+        let source_name =
+            from.file_name().or(source_name.file_name()).unwrap_or_default().to_owned();
         let (directory, name) = match (is_directory, to.trim_end_matches('/').rsplit_once('/')) {
-            (true, _) => (to, PathBuf::from(own_name)),
+            (true, _) => (to, PathBuf::from(source_name)),
             (false, Some(("", name))) => ("/", name.into()),
             (false, Some((directory, name))) => (directory, name.into()),
             (false, None) => (".", to.into()),
@@ -145,21 +149,21 @@ impl Cp {
         let bar = progress::bytes("Uploading", archive_size(&from).ok());
         let archive = bar.wrap_write(SyncIoBridge::new(archive));
         let packing = tokio::task::spawn_blocking(move || pack(&from, &name, archive));
-        let ends = remote_command::Ends {
-            input: Some(Box::new(input)),
-            errors: Box::new(StderrWriter::new(&bar)),
-            ..remote_command::Ends::own(false, false)
+        let streams = remote_command::Streams {
+            stdin: Some(Box::new(input)),
+            stderr: Box::new(StderrWriter::new(&bar)),
+            ..remote_command::Streams::stdio(false, false)
         };
         let mut command = vec!["tar", "-xmf", "-", "-C", directory];
         if self.no_preserve {
             command.splice(1..1, ["--no-same-permissions", "--no-same-owner"]);
         }
-        let code = container.run(&command, ends).await;
+        let code = container.run(&command, streams).await;
         // After a connection error the packing task may still hold a clone of the bar.
         bar.finish_and_clear();
         let code = code?;
         match packing.await? {
-            // Its reader ended early, and has said why.
+            // The remote tar exited early and has printed its own error.
             Err(error) if code != 0 && error.kind() == io::ErrorKind::BrokenPipe => {}
             packed => packed?,
         }
@@ -170,16 +174,16 @@ impl Cp {
 async fn download(container: &Container<'_>, from: &str, to: PathBuf) -> anyhow::Result<i32> {
     let (output, archive) = tokio::io::duplex(BUFFER_BYTES);
     let bar = progress::bytes("Downloading", None);
-    let errors = Box::new(StderrWriter::new(&bar));
+    let stderr = Box::new(StderrWriter::new(&bar));
     let archive = bar.wrap_read(SyncIoBridge::new(archive));
-    let prefix = plain(from);
+    let prefix = normalize(from);
     let unpacking = tokio::task::spawn_blocking(move || unpack(archive, &prefix, &to, &bar));
-    let ends = remote_command::Ends {
-        output: Box::new(output),
-        errors,
-        ..remote_command::Ends::own(false, false)
+    let streams = remote_command::Streams {
+        stdout: Box::new(output),
+        stderr,
+        ..remote_command::Streams::stdio(false, false)
     };
-    let code = container.run(&["tar", "cf", "-", from], ends).await;
+    let code = container.run(&["tar", "cf", "-", from], streams).await;
     let unpacked = unpacking.await?;
     let code = code?;
     unpacked?;
@@ -200,7 +204,7 @@ fn archive_size(path: &Path) -> io::Result<u64> {
     Ok(size)
 }
 
-/// Writes `from` as `name`, with everything below it.
+/// Writes a tar archive that contains `from`, recursively, under the name `name`.
 fn pack(from: &Path, name: &Path, archive: impl Write) -> io::Result<()> {
     let mut archive = tar::Builder::new(archive);
     archive.follow_symlinks(false);
@@ -220,31 +224,33 @@ fn add(archive: &mut tar::Builder<impl Write>, from: &Path, name: &Path) -> io::
     Ok(())
 }
 
-/// A path as tar stores it: without root, ".", and ".." as far as it leads nowhere.
-fn plain(path: &str) -> PathBuf {
-    let mut plain = PathBuf::new();
+/// Normalizes a path as tar does: removes the root and ".", and resolves "..".
+fn normalize(path: &str) -> PathBuf {
+    let mut normalized = PathBuf::new();
     for part in Path::new(path).components() {
         match part {
-            Component::Normal(name) => plain.push(name),
-            Component::ParentDir => drop(plain.pop()),
+            Component::Normal(name) => normalized.push(name),
+            Component::ParentDir => drop(normalized.pop()),
             _ => {}
         }
     }
-    plain
+    normalized
 }
 
-/// Puts what stands under `prefix` in the archive at `to`. Nothing is written outside of it, and no
-/// link is made that could lead a later file there.
+/// Extracts the entries under `prefix` to `to`. Nothing is written outside `to`, and links are skipped
+/// because they could redirect later entries.
 fn unpack(archive: impl Read, prefix: &Path, to: &Path, bar: &ProgressBar) -> anyhow::Result<()> {
     let mut archive = tar::Archive::new(archive);
     for entry in archive.entries()? {
         let mut entry = entry?;
         let name = entry.path()?.into_owned();
         let kind = entry.header().entry_type();
-        let name = plain(&name.to_string_lossy());
-        let Ok(below) = name.strip_prefix(prefix) else { anyhow::bail!("tar contents corrupted") };
-        let mut target = to.join(below);
-        if below.as_os_str().is_empty() {
+        let name = normalize(&name.to_string_lossy());
+        let Ok(relative) = name.strip_prefix(prefix) else {
+            anyhow::bail!("tar contents corrupted")
+        };
+        let mut target = to.join(relative);
+        if relative.as_os_str().is_empty() {
             target = to.to_owned();
             if !kind.is_dir() && to.is_dir() {
                 target.push(prefix.file_name().unwrap_or_default());
@@ -270,7 +276,7 @@ fn unpack(archive: impl Read, prefix: &Path, to: &Path, bar: &ProgressBar) -> an
             });
         }
     }
-    // What follows the end of the archive must be read, or its sender fails.
+    // Drain the padding after the archive, or the remote tar fails with a broken pipe.
     io::copy(&mut archive.into_inner(), &mut io::sink())?;
     Ok(())
 }
@@ -280,22 +286,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn places_are_told_apart_by_the_colon() {
-        assert_eq!(place("a/b").unwrap(), Place::Here("a/b".into()));
-        let there = |namespace: Option<&str>| Place::There {
+    fn colon_marks_a_remote_file_spec() {
+        assert_eq!(parse_file_spec("a/b").unwrap(), FileSpec::Local("a/b".into()));
+        let remote = |namespace: Option<&str>| FileSpec::Remote {
             namespace: namespace.map(str::to_owned),
             pod: "web".into(),
             path: "/tmp/x:y".into(),
         };
-        assert_eq!(place("web:/tmp/x:y").unwrap(), there(None));
-        assert_eq!(place("prod/web:/tmp/x:y").unwrap(), there(Some("prod")));
-        for wrong in [":/x", "a/b/c:/x", "web:"] {
-            assert!(place(wrong).is_err(), "{wrong}");
+        assert_eq!(parse_file_spec("web:/tmp/x:y").unwrap(), remote(None));
+        assert_eq!(parse_file_spec("prod/web:/tmp/x:y").unwrap(), remote(Some("prod")));
+        for invalid in [":/x", "a/b/c:/x", "web:"] {
+            assert!(parse_file_spec(invalid).is_err(), "{invalid}");
         }
     }
 
     #[test]
-    fn a_tree_survives_and_nothing_leaves_its_target() {
+    fn tree_round_trips_and_stays_inside_the_destination() {
         let dir = tempfile::tempdir().unwrap();
         let from = dir.path().join("from");
         fs::create_dir_all(from.join("empty")).unwrap();
@@ -310,11 +316,11 @@ mod tests {
         assert!(to.join("empty").is_dir() && !to.join("link").exists());
         let error = unpack(bytes.as_slice(), Path::new("other"), &to, &bar).unwrap_err();
         assert_eq!(error.to_string(), "tar contents corrupted");
-        // A single file goes into a directory, or becomes the file that is named.
+        // A single file is copied into an existing directory, or else to the given name.
         let mut bytes = Vec::new();
         pack(&from.join("a"), Path::new("tmp/a"), &mut bytes).unwrap();
-        unpack(bytes.as_slice(), &plain("/tmp/./a"), &to.join("empty"), &bar).unwrap();
-        unpack(bytes.as_slice(), &plain("/tmp/a"), &to.join("b"), &bar).unwrap();
+        unpack(bytes.as_slice(), &normalize("/tmp/./a"), &to.join("empty"), &bar).unwrap();
+        unpack(bytes.as_slice(), &normalize("/tmp/a"), &to.join("b"), &bar).unwrap();
         assert!(to.join("empty/a").is_file() && to.join("b").is_file());
     }
 }

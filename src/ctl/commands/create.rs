@@ -1,6 +1,7 @@
-//! `ctl create`: objects from files, a namespace, a ConfigMap, or a deployment.
+//! `ctl create`: creates objects from manifests or from a generator.
 //!
-//! Why three kinds only: they are what a first tour needs; everything else is a file.
+//! There are generators only for the kinds that a first tutorial needs: Namespace, ConfigMap and
+//! Deployment.
 
 use std::collections::BTreeMap;
 
@@ -8,88 +9,87 @@ use clap::{Args, Subcommand};
 use serde_json::json;
 
 use crate::client::{Client, WriteOptions};
-use crate::ctl::errors::{self, InFile};
-use crate::ctl::output::{self, Form};
+use crate::ctl::errors::{self, ManifestError};
+use crate::ctl::output::{self, OutputFormat};
 use crate::ctl::resource;
 use crate::ctl::resource::manifests::Files;
 use crate::ctl::session::Session;
 use crate::object::{Value, meta};
 
-/// Create objects from a file, or a namespace, ConfigMap or deployment from arguments
+/// Arguments of `ctl create`.
 #[derive(Args, Clone, Debug)]
 pub struct Create {
     #[command(flatten)]
     files: Files,
-    /// server: check everything, store nothing; client: send nothing, print with -o
+    /// Do not persist: "server" validates on the server, "client" only prints the object (use with -o)
     #[arg(long, global = true, value_name = "server|client", value_parser = ["server", "client"])]
     dry_run: Option<String>,
-    /// json, yaml or name
+    /// Output format: json, yaml or name
     #[arg(
         long,
         short = 'o',
         global = true,
-        value_name = "FORM",
+        value_name = "FORMAT",
         default_value = "",
         hide_default_value = true
     )]
-    output: Form,
+    output: OutputFormat,
     #[command(subcommand)]
-    what: Option<What>,
+    generator: Option<Generator>,
 }
 
 #[derive(Clone, Debug, Subcommand)]
-enum What {
-    /// A namespace
+enum Generator {
+    /// Create a Namespace
     #[command(visible_alias = "ns")]
     Namespace {
-        /// Its name
+        /// Name of the Namespace
         name: String,
     },
-    /// A ConfigMap
+    /// Create a ConfigMap
     #[command(visible_alias = "cm")]
     Configmap {
-        /// Its name
+        /// Name of the ConfigMap
         name: String,
-        /// A key and its value; repeated, several
-        #[arg(long, value_name = "KEY=VALUE", value_parser = pair)]
+        /// Key and literal value to store (repeatable)
+        #[arg(long, value_name = "KEY=VALUE", value_parser = parse_literal)]
         from_literal: Vec<(String, String)>,
     },
-    /// A deployment
+    /// Create a Deployment
     #[command(visible_alias = "deploy")]
     Deployment {
-        /// Its name
+        /// Name of the Deployment
         name: String,
-        /// The image of its container; repeated, several containers
+        /// Container image (repeat for multiple containers)
         #[arg(long, required = true)]
         image: Vec<String>,
-        /// How many pods
+        /// Number of replicas
         #[arg(long, short, default_value_t = 1)]
         replicas: u32,
-        /// A port that the container listens on
+        /// Container port to declare
         #[arg(long)]
         port: Option<u16>,
-        /// The command, after --
+        /// Container command, given after --
         #[arg(last = true)]
         command: Vec<String>,
     },
 }
 
 impl Create {
-    /// Runs the verb.
     pub async fn run(&self, session: &Session) -> anyhow::Result<i32> {
-        let objects = match &self.what {
-            Some(what) => vec![(String::new(), what.object()?)],
+        let objects = match &self.generator {
+            Some(generator) => vec![(String::new(), generator.object()?)],
             None => {
                 anyhow::ensure!(!self.files.filename.is_empty(), "must specify -f");
                 let found = resource::from_files(session, &self.files).await?;
-                found.into_iter().map(|one| (one.file, one.object)).collect()
+                found.into_iter().map(|info| (info.file, info.object)).collect()
             }
         };
         let mut code = 0;
         for (file, object) in objects {
             if let Err(error) = self.create(session, &file, object).await {
                 code = crate::ctl::EXIT_FAILURE;
-                match errors::text(&error) {
+                match errors::format_error(&error) {
                     Some(text) => eprintln!("{text}"),
                     None => return Err(error),
                 }
@@ -105,16 +105,16 @@ impl Create {
             "" => session.namespace.clone(),
             namespace => namespace.to_owned(),
         };
-        let sent = self.dry_run.as_deref() != Some("client");
-        if kind.namespaced && (sent || session.namespace_given) {
+        let should_send = self.dry_run.as_deref() != Some("client");
+        if kind.namespaced && (should_send || session.namespace_is_explicit) {
             meta::set(&mut object, &["metadata", "namespace"], namespace.as_str());
         }
-        let note = match self.dry_run.as_deref() {
+        let suffix = match self.dry_run.as_deref() {
             Some("client") => " (dry run)",
             Some(_) => " (server dry run)",
             None => "",
         };
-        let created = if !sent {
+        let created = if !should_send {
             object
         } else {
             let options = WriteOptions {
@@ -129,21 +129,23 @@ impl Create {
                     true => anyhow::Error::new(status),
                     false => {
                         let source_name = file.to_owned();
-                        anyhow::Error::new(InFile { verb: "creating", source_name, status })
+                        anyhow::Error::new(ManifestError { verb: "creating", source_name, status })
                     }
                 }
             })?
         };
-        let named = kind.named(meta::name(&created));
+        let named = kind.display_name(meta::name(&created));
         match self.output {
-            Form::Table | Form::Wide => output::print(&format!("{named} created{note}\n")),
-            Form::Name => output::print(&format!("{named}\n")),
-            form => output::print(&output::object(&created, form)?),
+            OutputFormat::Table | OutputFormat::Wide => {
+                output::print(&format!("{named} created{suffix}\n"))
+            }
+            OutputFormat::Name => output::print(&format!("{named}\n")),
+            format => output::print(&output::object(&created, format)?),
         }
     }
 }
 
-impl What {
+impl Generator {
     fn object(&self) -> anyhow::Result<Value> {
         match self {
             Self::Namespace { name } => {
@@ -198,14 +200,14 @@ fn deployment(
     }))
 }
 
-/// `KEY=VALUE` in its parts.
-fn pair(text: &str) -> Result<(String, String), String> {
+/// Parses `KEY=VALUE`.
+fn parse_literal(text: &str) -> Result<(String, String), String> {
     let parts = text.split_once('=').filter(|(key, _)| !key.is_empty());
     let (key, value) = parts.ok_or("expected KEY=VALUE")?;
     Ok((key.to_owned(), value.to_owned()))
 }
 
-/// The last part of an image's name, fit for a container's name.
+/// Derives a valid container name from the last component of an image name.
 fn container_name(image: &str) -> String {
     let last = image.rsplit('/').next().unwrap_or(image);
     let name = last.split(['@', ':']).next().unwrap_or(last);
@@ -217,9 +219,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_pair_has_a_key_and_may_have_more_signs_of_equality() {
-        assert_eq!(pair("a=b=c"), Ok(("a".to_owned(), "b=c".to_owned())));
-        assert!(pair("=b").is_err() && pair("a").is_err());
+    fn literal_needs_a_key_and_splits_at_the_first_equals_sign() {
+        assert_eq!(parse_literal("a=b=c"), Ok(("a".to_owned(), "b=c".to_owned())));
+        assert!(parse_literal("=b").is_err() && parse_literal("a").is_err());
     }
 
     #[test]

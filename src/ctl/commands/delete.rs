@@ -1,6 +1,6 @@
-//! `ctl delete`: deletes, then waits by watch until the objects are gone.
+//! `ctl delete`: deletes objects, then watches until they are gone.
 //!
-//! Why it waits: "deleted" should mean that the name is free; `--wait=false` asks only.
+//! Waiting guarantees that the name can be reused when the command exits. `--wait=false` skips it.
 
 use std::time::Duration;
 
@@ -8,56 +8,56 @@ use clap::{Args, ValueEnum};
 
 use crate::client::{Client, DeleteOptions, Propagation};
 use crate::ctl::commands::wait;
-use crate::ctl::errors::InFile;
+use crate::ctl::errors::ManifestError;
 use crate::ctl::output;
 use crate::ctl::resource;
 use crate::ctl::resource::manifests::Files;
-use crate::ctl::resource::{Choice, Found};
+use crate::ctl::resource::{ObjectInfo, Selection};
 use crate::ctl::session::Session;
 use crate::object::status::Status;
 use crate::object::{Value, meta};
 use crate::stdx::duration;
 
-/// Delete objects
+/// Arguments of `ctl delete`.
 #[derive(Args, Clone, Debug)]
 pub struct Delete {
     #[command(flatten)]
-    choice: Choice,
+    selection: Selection,
     #[command(flatten)]
     files: Files,
-    /// All objects of the kind
+    /// Select all objects of the given type
     #[arg(long, conflicts_with_all = ["selector", "field_selector"])]
     all: bool,
-    /// In all namespaces
+    /// Select objects in all namespaces
     #[arg(long, short = 'A')]
     all_namespaces: bool,
-    /// Seconds an object gets to end; -1 for its own, 0 with --force only, 1 at least otherwise
+    /// Termination grace period in seconds; -1 uses the object's default, and 0 means 1 without --force
     #[arg(long, default_value_t = -1, allow_hyphen_values = true)]
     grace_period: i64,
-    /// Remove from the API at once
+    /// Remove the object from the API immediately, skipping graceful termination
     #[arg(long)]
     force: bool,
-    /// What becomes of dependents
+    /// Deletion propagation policy for dependents
     #[arg(long, value_enum, default_value_t = Cascade::Background, num_args = 0..=1,
           default_missing_value = "background", require_equals = true)]
     cascade: Cascade,
-    /// Wait until the objects are gone
+    /// Wait until the objects are gone, including their finalizers
     #[arg(long, default_value_t = true, action = clap::ArgAction::Set, num_args = 0..=1,
           default_missing_value = "true", require_equals = true)]
     wait: bool,
-    /// Wait no longer than this; 0 for no limit
+    /// Maximum time to wait; 0 waits forever
     #[arg(long, default_value = "0s", value_parser = duration::parse_flag)]
     timeout: Duration,
-    /// A missing object is no error
+    /// Do not fail if an object does not exist
     #[arg(long, num_args = 0..=1, default_missing_value = "true", require_equals = true)]
     ignore_not_found: Option<bool>,
-    /// Do as if now were said: a grace period of 1
+    /// Shorthand for --grace-period=1
     #[arg(long, conflicts_with_all = ["force", "grace_period"])]
     now: bool,
-    /// server: check everything, delete nothing
+    /// Validate on the server without deleting anything
     #[arg(long, value_name = "server", value_parser = ["server"])]
     dry_run: Option<String>,
-    /// name: print only what was deleted
+    /// Print only TYPE/NAME of each deleted object
     #[arg(long, short = 'o', value_name = "name", value_parser = ["name"])]
     output: Option<String>,
 }
@@ -78,7 +78,7 @@ impl Delete {
         let grace = match (self.force, self.now, self.grace_period) {
             (true, ..) => Some(0),
             (_, true, _) => Some(1),
-            // Only --force takes an object away before its node has let go of it.
+            // Only --force may remove an object before its node has confirmed termination.
             (_, _, 0) => Some(1),
             (_, _, seconds) if seconds < 0 => None,
             (_, _, seconds) => Some(seconds),
@@ -102,26 +102,25 @@ impl Delete {
         })
     }
 
-    /// Runs the verb.
     pub async fn run(&self, session: &Session) -> anyhow::Result<i32> {
         let options = self.options()?;
         let ignore = self.ignore_not_found.unwrap_or(self.all);
         let mut code = 0;
         let mut deleted = Vec::new();
         let mut all = self.find(session).await?;
-        // Definitions go last: they take their objects with them.
-        all.sort_by_key(|found| found.kind.gvr.resource == "customresourcedefinitions");
-        for found in all {
-            let target = session.target(found.kind, &found.namespace, &found.name);
+        // Delete CRDs last, because that also deletes their custom resources.
+        all.sort_by_key(|info| info.kind.gvr.resource == "customresourcedefinitions");
+        for info in all {
+            let target = session.target(info.kind, &info.namespace, &info.name);
             match session.http.delete(&target, &options).await {
-                Ok(answer) => {
-                    self.tell(&found, options.grace_period_seconds == Some(0))?;
-                    deleted.push((found, uid(&answer)));
+                Ok(response) => {
+                    self.print_result(&info, options.grace_period_seconds == Some(0))?;
+                    deleted.push((info, uid(&response)));
                 }
                 Err(error) if ignore && error.is_not_found() => {}
                 Err(error) => {
                     code = crate::ctl::EXIT_FAILURE;
-                    eprintln!("{}", refusal(&found, error));
+                    eprintln!("{}", error_message(&info, error));
                 }
             }
         }
@@ -132,8 +131,8 @@ impl Delete {
             return Ok(code);
         }
         let wait = async {
-            for (found, uid) in &deleted {
-                wait::gone(session, found, uid).await?;
+            for (info, uid) in &deleted {
+                wait::until_deleted(session, info, uid).await?;
             }
             anyhow::Ok(())
         };
@@ -147,22 +146,25 @@ impl Delete {
         Ok(code)
     }
 
-    /// What to delete. What is named need not be there: the delete itself says so.
-    async fn find<'s>(&self, session: &'s Session) -> anyhow::Result<Vec<Found<'s>>> {
+    /// Resolves the objects to delete. Named objects are not fetched: the delete reports NotFound.
+    async fn find<'s>(&self, session: &'s Session) -> anyhow::Result<Vec<ObjectInfo<'s>>> {
         if !self.files.filename.is_empty() {
-            anyhow::ensure!(self.choice.words.is_empty(), "name objects or files, not both");
+            anyhow::ensure!(
+                self.selection.args.is_empty(),
+                "resource arguments cannot be combined with --filename"
+            );
             return resource::from_files(session, &self.files).await;
         }
-        if !self.choice.has_names() {
-            return self.choice.find(session, &self.files, self.all, self.all_namespaces).await;
+        if !self.selection.has_names() {
+            return self.selection.find(session, &self.files, self.all, self.all_namespaces).await;
         }
         anyhow::ensure!(
-            self.choice.selector.is_empty() && !self.all,
+            self.selection.selector.is_empty() && !self.all,
             "name cannot be provided when a selector or --all is specified"
         );
-        let parts = resource::parts(session, &self.choice.words).await?;
+        let parts = resource::parse_args(session, &self.selection.args).await?;
         let named = parts.into_iter().filter_map(|part| match part {
-            resource::Part::One(kind, name) => Some(Found {
+            resource::ResourceRef::One(kind, name) => Some(ObjectInfo {
                 kind,
                 namespace: match kind.namespaced {
                     true => session.namespace.clone(),
@@ -172,37 +174,41 @@ impl Delete {
                 object: Value::Null,
                 file: String::new(),
             }),
-            resource::Part::All(_) => None,
+            resource::ResourceRef::All(_) => None,
         });
         Ok(named.collect())
     }
 
-    fn tell(&self, found: &Found, forced: bool) -> anyhow::Result<()> {
+    fn print_result(&self, info: &ObjectInfo, forced: bool) -> anyhow::Result<()> {
         if self.output.is_some() {
-            return output::print(&format!("{}\n", found.named()));
+            return output::print(&format!("{}\n", info.display_name()));
         }
-        let how = if forced { "force deleted" } else { "deleted" };
-        let from = match found.kind.namespaced {
-            true => format!(" from {} namespace", found.namespace),
+        let operation = if forced { "force deleted" } else { "deleted" };
+        let from = match info.kind.namespaced {
+            true => format!(" from {} namespace", info.namespace),
             false => String::new(),
         };
-        let note = if self.dry_run.is_some() { " (server dry run)" } else { "" };
-        output::print(&format!("{} {:?} {how}{from}{note}\n", found.kind.label(), found.name))
+        let suffix = if self.dry_run.is_some() { " (server dry run)" } else { "" };
+        output::print(&format!(
+            "{} {:?} {operation}{from}{suffix}\n",
+            info.kind.qualified_name(),
+            info.name
+        ))
     }
 }
 
-/// The uid in a delete's answer, which is a Status or the ending object.
-fn uid(answer: &Value) -> String {
-    match meta::text(answer, &["details", "uid"]) {
-        "" => meta::uid(answer).to_owned(),
+/// Returns the UID from a delete response, which is either a Status or the terminating object.
+fn uid(response: &Value) -> String {
+    match meta::text(response, &["details", "uid"]) {
+        "" => meta::uid(response).to_owned(),
         uid => uid.to_owned(),
     }
 }
 
-fn refusal(found: &Found, status: Status) -> String {
-    if found.file.is_empty() {
-        return crate::ctl::errors::of_status(&status, &status.message);
+fn error_message(info: &ObjectInfo, status: Status) -> String {
+    if info.file.is_empty() {
+        return crate::ctl::errors::format_status(&status, &status.message);
     }
-    let in_file = InFile { verb: "deleting", source_name: found.file.clone(), status };
-    crate::ctl::errors::of_status(&in_file.status, &in_file.to_string())
+    let in_file = ManifestError { verb: "deleting", source_name: info.file.clone(), status };
+    crate::ctl::errors::format_status(&in_file.status, &in_file.to_string())
 }

@@ -1,63 +1,63 @@
-//! `ctl diff`: what an apply of files would change.
+//! `ctl diff`: shows what applying manifests would change.
 //!
-//! Why by a dry run of the server: defaults, webhooks and merging are its business; what it says
-//! is what would be. The texts are compared by `diff`, or by $KUBECTL_EXTERNAL_DIFF.
+//! The result comes from a server-side dry run, so it includes defaults, webhooks and merging. The two
+//! versions are compared with `diff`, or with `$KUBECTL_EXTERNAL_DIFF`.
 
 use clap::Args;
 
 use crate::client::{Client, PatchKind, WriteOptions};
 use crate::ctl::resource::manifests::Files;
-use crate::ctl::resource::{self, Found};
+use crate::ctl::resource::{self, ObjectInfo};
 use crate::ctl::session::Session;
-use crate::ctl::temp_dir::Scratch;
+use crate::ctl::temp_dir::TempDir;
 use crate::object::schema::encode;
 use crate::object::{Value, meta};
 
-/// The exit code of a failure; 1 means that there are differences.
-const EXIT_TROUBLE: i32 = 2;
+/// Exit code for errors. Exit code 1 means that there are differences.
+const EXIT_ERROR: i32 = 2;
 
-/// Show what an apply would change: 0 for nothing, 1 for something
+/// Arguments of `ctl diff`.
 #[derive(Args, Clone, Debug)]
 pub struct Diff {
     #[command(flatten)]
     files: Files,
-    /// The way it works in any case; for those used to saying it
+    /// Always on; accepted for kubectl compatibility
     #[arg(long)]
     server_side: bool,
-    /// Take over fields that others manage
+    /// Take ownership of fields that conflict with other field managers
     #[arg(long)]
     force_conflicts: bool,
-    /// Who would apply
+    /// Name of the field manager for the dry-run apply
     #[arg(long, value_name = "NAME", default_value = "kubectl")]
     field_manager: String,
 }
 
 impl Diff {
-    /// Runs the verb.
     pub async fn run(&self, session: &Session) -> anyhow::Result<i32> {
         match self.compare(session).await {
             Ok(code) => Ok(code),
             Err(error) => {
-                if let Some(text) = crate::ctl::errors::text(&error) {
+                if let Some(text) = crate::ctl::errors::format_error(&error) {
                     eprintln!("{text}");
                 }
-                Ok(EXIT_TROUBLE)
+                Ok(EXIT_ERROR)
             }
         }
     }
 
     async fn compare(&self, session: &Session) -> anyhow::Result<i32> {
         anyhow::ensure!(!self.files.filename.is_empty(), "must specify -f");
-        let (live, merged) = (Scratch::new("LIVE")?, Scratch::new("MERGED")?);
-        for one in resource::from_files(session, &self.files).await? {
-            let (old, new) = self.states(session, &one).await?;
-            let gvk = one.kind.gvk();
-            let parts = [gvk.group, gvk.version, gvk.kind, one.namespace.clone(), one.name.clone()];
+        let (live, merged) = (TempDir::new("LIVE")?, TempDir::new("MERGED")?);
+        for info in resource::from_files(session, &self.files).await? {
+            let (old, new) = self.live_and_merged(session, &info).await?;
+            let gvk = info.kind.gvk();
+            let parts =
+                [gvk.group, gvk.version, gvk.kind, info.namespace.clone(), info.name.clone()];
             let parts: Vec<String> = parts.into_iter().filter(|part| !part.is_empty()).collect();
             let name = parts.join(".");
-            let (mut old, mut new) = (old.map(bare), bare(new));
-            if one.kind.label() == "secret" {
-                mask(old.as_mut(), &mut new);
+            let (mut old, mut new) = (old.map(without_managed_fields), without_managed_fields(new));
+            if info.kind.qualified_name() == "secret" {
+                mask_secret(old.as_mut(), &mut new);
             }
             if let Some(old) = old {
                 live.write(&name, &encode::yaml(&old))?;
@@ -65,24 +65,24 @@ impl Diff {
             merged.write(&name, &encode::yaml(&new))?;
         }
         let program = std::env::var("KUBECTL_EXTERNAL_DIFF").unwrap_or_default();
-        let mut words = program.split_whitespace();
-        let mut command = tokio::process::Command::new(words.next().unwrap_or("diff"));
+        let mut args = program.split_whitespace();
+        let mut command = tokio::process::Command::new(args.next().unwrap_or("diff"));
         match program.trim().is_empty() {
             true => command.args(["-u", "-N"]),
-            false => command.args(words),
+            false => command.args(args),
         };
-        let ended = command.args([live.path(), merged.path()]).status().await;
-        let ended = ended.map_err(|error| anyhow::anyhow!("failed to run \"diff\": {error}"))?;
-        Ok(ended.code().unwrap_or(EXIT_TROUBLE))
+        let status = command.args([live.path(), merged.path()]).status().await;
+        let status = status.map_err(|error| anyhow::anyhow!("failed to run \"diff\": {error}"))?;
+        Ok(status.code().unwrap_or(EXIT_ERROR))
     }
 
-    /// The object as it is, if it is, and as it would be.
-    async fn states(
+    /// Returns the live object, if it exists, and the object after a dry-run apply.
+    async fn live_and_merged(
         &self,
         session: &Session,
-        one: &Found<'_>,
+        info: &ObjectInfo<'_>,
     ) -> anyhow::Result<(Option<Value>, Value)> {
-        let target = session.target(one.kind, &one.namespace, &one.name);
+        let target = session.target(info.kind, &info.namespace, &info.name);
         let live = match session.get(&target).await {
             Ok(live) => Some(live),
             Err(status) if status.is_not_found() => None,
@@ -94,20 +94,20 @@ impl Diff {
             field_manager: self.field_manager.clone(),
             field_validation: "Strict".to_owned(),
         };
-        let mut object = one.object.clone();
+        let mut object = info.object.clone();
         meta::remove(&mut object, &["metadata", "managedFields"]);
         let merged = session.http.patch(&target, PatchKind::Apply, object, &options).await?;
         Ok((live, merged))
     }
 }
 
-fn bare(mut object: Value) -> Value {
+fn without_managed_fields(mut object: Value) -> Value {
     meta::remove(&mut object, &["metadata", "managedFields"]);
     object
 }
 
-/// Shows which values of a Secret differ, never what they are.
-fn mask(mut old: Option<&mut Value>, new: &mut Value) {
+/// Masks the values of a Secret, while still showing which of them differ.
+fn mask_secret(mut old: Option<&mut Value>, new: &mut Value) {
     let keys = |object: Option<&Value>| -> Vec<String> {
         let data = object.and_then(|object| object.get("data")).and_then(Value::as_object);
         data.into_iter().flat_map(|data| data.keys().cloned()).collect()
@@ -117,15 +117,15 @@ fn mask(mut old: Option<&mut Value>, new: &mut Value) {
     for key in all {
         let before = old.as_ref().and_then(|old| old["data"].get(&key).cloned());
         let after = new["data"].get(&key).cloned();
-        let (one, other) = match before.is_some() && after.is_some() && before != after {
+        let (old_mask, new_mask) = match before.is_some() && after.is_some() && before != after {
             true => ("*** (before)", "*** (after)"),
             false => ("***", "***"),
         };
         if let Some(value) = old.as_mut().and_then(|old| old["data"].get_mut(&key)) {
-            *value = one.into();
+            *value = old_mask.into();
         }
         if let Some(value) = new["data"].get_mut(&key) {
-            *value = other.into();
+            *value = new_mask.into();
         }
     }
 }
@@ -136,10 +136,10 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn values_of_secrets_are_compared_and_hidden() {
+    fn secret_values_are_masked_but_differences_remain_visible() {
         let mut old = json!({"data": {"same": "a", "changed": "b", "gone": "c"}});
         let mut new = json!({"data": {"same": "a", "changed": "d"}});
-        mask(Some(&mut old), &mut new);
+        mask_secret(Some(&mut old), &mut new);
         assert_eq!(old["data"], json!({"same": "***", "changed": "*** (before)", "gone": "***"}));
         assert_eq!(new["data"], json!({"same": "***", "changed": "*** (after)"}));
     }

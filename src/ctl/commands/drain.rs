@@ -1,7 +1,7 @@
-//! `ctl drain`: closes a node, then evicts its pods and waits until they are gone.
+//! `ctl drain`: cordons nodes, evicts their pods, and waits for the pods to be deleted.
 //!
-//! Why one watch for all: the pods of the node end in any order, and a watch each would be as many
-//! connections as there are pods. A refused eviction is tried again, as the server asks for.
+//! One watch per node tracks all of its pods, which avoids a connection per pod. Evictions that the
+//! server rejects temporarily are retried.
 
 use std::collections::{BTreeMap, HashMap};
 use std::future::Future;
@@ -15,107 +15,106 @@ use serde_json::json;
 use tokio::sync::watch;
 
 use crate::client::{Client, DeleteOptions, ListOptions, Target, WriteOptions};
-use crate::ctl::commands::cordon::{self, Nodes};
+use crate::ctl::commands::cordon::{self, NodeSelection};
 use crate::ctl::output;
-use crate::ctl::resource::Found;
-use crate::ctl::resource::mutation::{Change, DryRun};
-use crate::ctl::resource::watcher::{Follow, Seen};
+use crate::ctl::resource::ObjectInfo;
+use crate::ctl::resource::mutation::{DryRun, MutationFlags};
+use crate::ctl::resource::watcher::{Watcher, WatcherEvent};
 use crate::ctl::session::Session;
 use crate::object::status::Status;
 use crate::object::{Gvr, Value, meta};
 use crate::stdx::{duration, progress};
 
-/// How long to wait after a budget refused an eviction.
-const RETRY: Duration = Duration::from_secs(5);
+/// Delay before retrying a rejected eviction, such as one blocked by a PodDisruptionBudget.
+const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Close nodes and move their pods away
+/// Arguments of `ctl drain`.
 #[derive(Args, Clone, Debug)]
 pub struct Drain {
     #[command(flatten)]
-    nodes: Nodes,
-    /// Also pods that no controller would make again
+    nodes: NodeSelection,
+    /// Also evict pods that have no controller
     #[arg(long)]
     force: bool,
-    /// Leave pods of DaemonSets where they are, and go on
+    /// Skip DaemonSet pods instead of failing
     #[arg(long)]
     ignore_daemonsets: bool,
-    /// Also pods with emptyDir volumes, whose content is lost
+    /// Also evict pods with emptyDir volumes, whose data is lost
     #[arg(long)]
     delete_emptydir_data: bool,
-    /// Seconds each pod gets to end; -1 for its own
+    /// Termination grace period in seconds; -1 uses each pod's default
     #[arg(long, default_value_t = -1, allow_hyphen_values = true)]
     grace_period: i64,
-    /// Give up after this long; 0 never does
+    /// Maximum time to wait; 0 waits forever
     #[arg(long, default_value = "0s", value_parser = duration::parse_flag)]
     timeout: Duration,
-    /// Only pods with these labels
+    /// Evict only pods that match this label selector
     #[arg(long, value_name = "LABELS", default_value = "", hide_default_value = true)]
     pod_selector: String,
-    /// Delete instead of evict: disruption budgets are not asked
+    /// Delete pods instead of evicting them, bypassing PodDisruptionBudgets
     #[arg(long)]
     disable_eviction: bool,
-    /// server: check everything, store nothing; client: send nothing
+    /// Preview the drain without changing anything
     #[arg(long, value_enum, default_value = "none", hide_default_value = true)]
     dry_run: DryRun,
 }
 
-/// What is to become of a pod.
+/// How a drain treats a pod.
 #[derive(Debug, PartialEq, Eq)]
-enum Fate {
-    /// It goes; the warning may be "".
-    Goes(String),
-    /// It stays; the warning may be "".
-    Stays(String),
-    /// It forbids the drain.
-    Forbids(String),
+enum PodAction {
+    /// Evict the pod. Holds a warning, or "".
+    Evict(String),
+    /// Leave the pod on the node. Holds a warning, or "".
+    Skip(String),
+    /// The pod blocks the drain, for this reason.
+    Block(String),
 }
 
-/// Everything that went wrong with a node, not only the first of it.
+/// All errors for one node, formatted like Kubernetes' aggregate error.
 #[derive(Debug, thiserror::Error)]
-#[error("{}", match .0.as_slice() { [one] => one.clone(), all => format!("[{}]", all.join(", ")) })]
-struct Faults(Vec<String>);
+#[error("{}", match .0.as_slice() { [item] => item.clone(), all => format!("[{}]", all.join(", ")) })]
+struct AggregateError(Vec<String>);
 
 impl Drain {
-    /// Runs the verb.
     pub async fn run(&self, session: &Session) -> anyhow::Result<i32> {
-        let change = Change { dry_run: self.dry_run, ..Change::default() };
+        let mutation = MutationFlags { dry_run: self.dry_run, ..MutationFlags::default() };
         let nodes = self.nodes.find(session).await?;
         for node in &nodes {
-            cordon::set(session, node, &change, true).await?;
+            cordon::set_unschedulable(session, node, &mutation, true).await?;
         }
-        let mut left = Vec::new();
+        let mut pending = Vec::new();
         for node in &nodes {
-            match self.empty(session, node).await {
-                Ok(()) => change.tell(node.kind, &node.object, "drained")?,
+            match self.drain_node(session, node).await {
+                Ok(()) => mutation.print_result(node.kind, &node.object, "drained")?,
                 Err(error) => {
                     eprintln!(
                         "error: unable to drain node {:?} due to error: {error}, continuing \
                          command...",
                         node.name
                     );
-                    left.push((node.name.as_str(), error));
+                    pending.push((node.name.as_str(), error));
                 }
             }
         }
-        if left.is_empty() {
+        if pending.is_empty() {
             return Ok(0);
         }
         eprintln!("There are pending nodes to be drained:");
-        left.iter().for_each(|(name, _)| eprintln!(" {name}"));
-        for (_, error) in &left {
-            match error.downcast_ref::<Faults>() {
-                Some(Faults(all)) => all.iter().for_each(|fault| eprintln!("{fault}")),
+        pending.iter().for_each(|(name, _)| eprintln!(" {name}"));
+        for (_, error) in &pending {
+            match error.downcast_ref::<AggregateError>() {
+                Some(AggregateError(all)) => all.iter().for_each(|error| eprintln!("{error}")),
                 None => eprintln!("{error}"),
             }
         }
         Ok(crate::ctl::EXIT_FAILURE)
     }
 
-    async fn empty(&self, session: &Session, node: &Found<'_>) -> anyhow::Result<()> {
-        let pods = self.going(session, &node.name).await?;
+    async fn drain_node(&self, session: &Session, node: &ObjectInfo<'_>) -> anyhow::Result<()> {
+        let pods = self.pods_to_evict(session, &node.name).await?;
         if self.dry_run == DryRun::Client {
             for pod in &pods {
-                self.say(pod)?;
+                self.print_evicting(pod)?;
             }
             return Ok(());
         }
@@ -124,20 +123,20 @@ impl Drain {
         }
         let result = self.evict_all(session, &node.name, &pods).await;
         if let Err(error) = &result {
-            let left = self.going(session, &node.name).await.unwrap_or_default();
-            if !left.is_empty() {
+            let pending = self.pods_to_evict(session, &node.name).await.unwrap_or_default();
+            if !pending.is_empty() {
                 eprintln!(
                     "There are pending pods in node {:?} when an error occurred: {error}",
                     node.name
                 );
-                left.iter().for_each(|pod| eprintln!("pod/{}", meta::name(pod)));
+                pending.iter().for_each(|pod| eprintln!("pod/{}", meta::name(pod)));
             }
         }
         result
     }
 
-    /// The pods of a node that must go; an error names those that forbid it.
-    async fn going(&self, session: &Session, node: &str) -> anyhow::Result<Vec<Value>> {
+    /// Returns the pods to evict from a node, or an error that lists the pods that block the drain.
+    async fn pods_to_evict(&self, session: &Session, node: &str) -> anyhow::Result<Vec<Value>> {
         let kind = session.kind("pods").await?;
         let options = ListOptions {
             label_selector: self.pod_selector.clone(),
@@ -145,110 +144,112 @@ impl Drain {
             ..ListOptions::default()
         };
         let (pods, _) = session.list(kind, &Target::all(&kind.gvr, ""), &options).await?;
-        let mut going = Vec::new();
+        let mut pods_to_evict = Vec::new();
         let mut warnings = BTreeMap::<String, Vec<String>>::new();
-        let mut faults = BTreeMap::<String, Vec<String>>::new();
+        let mut errors = BTreeMap::<String, Vec<String>>::new();
         for pod in pods {
-            let of_daemon_set = match daemon_set(&pod) {
-                Some(name) => Some(has_daemon_set(session, &pod, name).await),
+            let daemon_set_lookup = match daemon_set(&pod) {
+                Some(name) => Some(get_daemon_set(session, &pod, name).await),
                 None => None,
             };
-            let place = place(&pod);
-            match self.fate(&pod, of_daemon_set) {
-                Fate::Goes(warning) => {
-                    warnings.entry(warning).or_default().push(place);
-                    going.push(pod);
+            let pod_key = pod_key(&pod);
+            match self.classify(&pod, daemon_set_lookup) {
+                PodAction::Evict(warning) => {
+                    warnings.entry(warning).or_default().push(pod_key);
+                    pods_to_evict.push(pod);
                 }
-                Fate::Stays(warning) => warnings.entry(warning).or_default().push(place),
-                Fate::Forbids(why) => faults.entry(why).or_default().push(place),
+                PodAction::Skip(warning) => warnings.entry(warning).or_default().push(pod_key),
+                PodAction::Block(reason) => errors.entry(reason).or_default().push(pod_key),
             }
         }
-        let line = |(why, pods): (&String, &Vec<String>)| format!("{why}: {}", pods.join(", "));
-        let faults: Vec<String> =
-            faults.iter().map(|fault| format!("cannot delete {}", line(fault))).collect();
-        if !faults.is_empty() {
-            return Err(Faults(faults).into());
+        let line =
+            |(reason, pods): (&String, &Vec<String>)| format!("{reason}: {}", pods.join(", "));
+        let errors: Vec<String> =
+            errors.iter().map(|error| format!("cannot delete {}", line(error))).collect();
+        if !errors.is_empty() {
+            return Err(AggregateError(errors).into());
         }
-        let warnings = warnings.iter().filter(|(why, _)| !why.is_empty()).map(line);
+        let warnings = warnings.iter().filter(|(reason, _)| !reason.is_empty()).map(line);
         let warnings: Vec<String> = warnings.collect();
         if !warnings.is_empty() {
             eprintln!("Warning: {}", warnings.join("; "));
         }
-        Ok(going)
+        Ok(pods_to_evict)
     }
 
-    /// What becomes of a pod; `of_daemon_set` is whether the DaemonSet it belongs to is there.
-    fn fate(&self, pod: &Value, of_daemon_set: Option<Result<(), Status>>) -> Fate {
+    /// Decides how to treat a pod. `daemon_set_lookup` is the result of fetching its owning DaemonSet, if
+    /// it has one.
+    fn classify(&self, pod: &Value, daemon_set_lookup: Option<Result<(), Status>>) -> PodAction {
         let finished = matches!(meta::text(pod, &["status", "phase"]), "Succeeded" | "Failed");
         let mut warning = String::new();
-        match of_daemon_set {
+        match daemon_set_lookup {
             _ if finished => {}
             None => {}
             Some(Err(status)) if status.is_not_found() && self.force => warning = status.message,
-            Some(Err(status)) => return Fate::Forbids(status.message),
+            Some(Err(status)) => return PodAction::Block(status.message),
             Some(Ok(())) if self.ignore_daemonsets => {
-                return Fate::Stays("ignoring DaemonSet-managed Pods".to_owned());
+                return PodAction::Skip("ignoring DaemonSet-managed Pods".to_owned());
             }
             Some(Ok(())) => {
-                let why = "DaemonSet-managed Pods (use --ignore-daemonsets to ignore)";
-                return Fate::Forbids(why.to_owned());
+                let reason = "DaemonSet-managed Pods (use --ignore-daemonsets to ignore)";
+                return PodAction::Block(reason.to_owned());
             }
         }
         let mirror = "kubernetes.io/config.mirror";
         if meta::annotations(pod).is_some_and(|all| all.contains_key(mirror)) {
-            return Fate::Stays(String::new());
+            return PodAction::Skip(String::new());
         }
         if finished {
-            return Fate::Goes(String::new());
+            return PodAction::Evict(String::new());
         }
         let volumes = meta::at(pod, &["spec", "volumes"]).and_then(Value::as_array);
         if volumes.into_iter().flatten().any(|volume| volume.get("emptyDir").is_some()) {
             if !self.delete_emptydir_data {
-                let why = "Pods with local storage (use --delete-emptydir-data to override)";
-                return Fate::Forbids(why.to_owned());
+                let reason = "Pods with local storage (use --delete-emptydir-data to override)";
+                return PodAction::Block(reason.to_owned());
             }
             "deleting Pods with local storage".clone_into(&mut warning);
         }
         if meta::controller_of(pod).is_none() {
             if !self.force {
-                let why = "Pods that declare no controller (use --force to override)";
-                return Fate::Forbids(why.to_owned());
+                let reason = "Pods that declare no controller (use --force to override)";
+                return PodAction::Block(reason.to_owned());
             }
             "deleting Pods that declare no controller".clone_into(&mut warning);
         }
-        Fate::Goes(warning)
+        PodAction::Evict(warning)
     }
 
-    fn say(&self, pod: &Value) -> anyhow::Result<()> {
-        output::print(&format!("evicting pod {}{}\n", place(pod), self.dry_run.note()))
+    fn print_evicting(&self, pod: &Value) -> anyhow::Result<()> {
+        output::print(&format!("evicting pod {}{}\n", pod_key(pod), self.dry_run.suffix()))
     }
 
     async fn evict_all(&self, session: &Session, node: &str, pods: &[Value]) -> anyhow::Result<()> {
-        let (tell, told) = watch::channel(None);
+        let (sender, receiver) = watch::channel(None);
         let bar = progress::items(&format!("Draining {node}"), pods.len() as u64);
-        let ends = pods.iter().map(|pod| self.end(session, pod, told.clone(), &bar));
+        let removals = pods.iter().map(|pod| self.remove_pod(session, pod, receiver.clone(), &bar));
         let all = async {
-            let faults = join_all(ends).await.into_iter().filter_map(Result::err);
-            let faults: Vec<String> = faults.map(|error| error.to_string()).collect();
-            if faults.is_empty() { Ok(()) } else { Err(Faults(faults).into()) }
+            let errors = join_all(removals).await.into_iter().filter_map(Result::err);
+            let errors: Vec<String> = errors.map(|error| error.to_string()).collect();
+            if errors.is_empty() { Ok(()) } else { Err(AggregateError(errors).into()) }
         };
         tokio::select! {
             result = all => result,
-            result = present(session, node, tell) => result,
+            result = watch_node_pods(session, node, sender) => result,
         }
     }
 
-    /// Takes one pod away and waits for its end.
-    async fn end(
+    /// Evicts or deletes one pod and waits until it is gone.
+    async fn remove_pod(
         &self,
         session: &Session,
         pod: &Value,
-        mut present: watch::Receiver<Option<Present>>,
+        mut pod_uids: watch::Receiver<Option<PodUids>>,
         bar: &ProgressBar,
     ) -> anyhow::Result<()> {
         let (name, namespace) = (meta::name(pod), meta::namespace(pod));
         let limit = if self.timeout.is_zero() { Duration::MAX } else { self.timeout };
-        let given_up = || {
+        let timeout_error = || {
             anyhow::anyhow!(
                 "error when evicting pods/{name:?} -n {namespace:?}: global timeout reached: {}",
                 duration::format(limit)
@@ -263,16 +264,16 @@ impl Drain {
             if self.dry_run == DryRun::Server {
                 return Ok(());
             }
-            let (at, uid) = (place(pod), meta::uid(pod));
-            let gone = |now: &Option<Present>| {
-                now.as_ref().is_some_and(|all| all.get(&at).is_none_or(|other| other != uid))
+            let (key, uid) = (pod_key(pod), meta::uid(pod));
+            let is_deleted = |current: &Option<PodUids>| {
+                current.as_ref().is_some_and(|all| all.get(&key).is_none_or(|other| other != uid))
             };
-            present.wait_for(gone).await.map(drop)?;
-            let did = if self.disable_eviction { "deleted" } else { "evicted" };
+            pod_uids.wait_for(is_deleted).await.map(drop)?;
+            let operation = if self.disable_eviction { "deleted" } else { "evicted" };
             bar.inc(1);
-            bar.suspend(|| output::print(&format!("pod/{name} {did}\n")))
+            bar.suspend(|| output::print(&format!("pod/{name} {operation}\n")))
         };
-        within(limit, work).await.unwrap_or_else(|| Err(given_up()))
+        with_timeout(limit, work).await.unwrap_or_else(|| Err(timeout_error()))
     }
 
     fn options(&self) -> DeleteOptions {
@@ -290,7 +291,7 @@ impl Drain {
         }
     }
 
-    /// Evicts, as often as it takes.
+    /// Evicts a pod, retrying while a disruption budget or a terminating namespace rejects it.
     async fn evict(&self, session: &Session, pod: &Value, bar: &ProgressBar) -> anyhow::Result<()> {
         let (name, namespace) = (meta::name(pod), meta::namespace(pod));
         let mut options = json!({});
@@ -304,10 +305,10 @@ impl Drain {
             "metadata": {"name": name, "namespace": namespace}, "deleteOptions": options});
         let target = target(pod).sub("eviction");
         loop {
-            bar.suspend(|| self.say(pod))?;
+            bar.suspend(|| self.print_evicting(pod))?;
             let sent = session.http.create(&target, body.clone(), &WriteOptions::default()).await;
             let Err(status) = sent else { return Ok(()) };
-            let retry = duration::format(RETRY);
+            let retry = duration::format(RETRY_INTERVAL);
             if status.is_not_found() {
                 return Ok(());
             } else if status.code == 429 {
@@ -318,7 +319,7 @@ impl Drain {
                         status.message
                     )
                 });
-            } else if is_namespace_ending(&status) {
+            } else if is_namespace_terminating(&status) {
                 if meta::is_deleting(pod) {
                     return Ok(());
                 }
@@ -335,48 +336,50 @@ impl Drain {
                     status.message
                 );
             }
-            tokio::time::sleep(RETRY).await;
+            tokio::time::sleep(RETRY_INTERVAL).await;
         }
     }
 }
 
-async fn within<T>(limit: Duration, work: impl Future<Output = T>) -> Option<T> {
+async fn with_timeout<T>(limit: Duration, work: impl Future<Output = T>) -> Option<T> {
     if limit == Duration::MAX {
         return Some(work.await);
     }
     tokio::time::timeout(limit, work).await.ok()
 }
 
-/// The uids of the pods on a node, by "namespace/name".
-type Present = HashMap<String, String>;
+/// The UIDs of the pods on a node, keyed by "namespace/name".
+type PodUids = HashMap<String, String>;
 
-/// Keeps telling which pods are on a node.
-async fn present(
+/// Watches the pods on a node and publishes each change to `sender`.
+async fn watch_node_pods(
     session: &Session,
     node: &str,
-    tell: watch::Sender<Option<Present>>,
+    sender: watch::Sender<Option<PodUids>>,
 ) -> anyhow::Result<()> {
     let kind = session.kind("pods").await?;
     let options =
         ListOptions { field_selector: format!("spec.nodeName={node}"), ..ListOptions::default() };
-    let follow = Follow { session, kind, target: Target::all(&kind.gvr, ""), options };
-    let mut now = Present::new();
+    let watcher = Watcher { session, kind, target: Target::all(&kind.gvr, ""), options };
+    let mut current = PodUids::new();
     let mut listed = false;
-    let on = |seen: Seen| {
-        match seen {
-            Seen::Is(pod) => drop(now.insert(place(&pod), meta::uid(&pod).to_owned())),
-            Seen::Gone(pod) => drop(now.remove(&place(&pod))),
-            Seen::Listed => listed = true,
+    let handler = |event: WatcherEvent| {
+        match event {
+            WatcherEvent::Applied(pod) => {
+                drop(current.insert(pod_key(&pod), meta::uid(&pod).to_owned()))
+            }
+            WatcherEvent::Deleted(pod) => drop(current.remove(&pod_key(&pod))),
+            WatcherEvent::InitDone => listed = true,
         }
         if listed {
-            tell.send_replace(Some(now.clone()));
+            sender.send_replace(Some(current.clone()));
         }
         Ok(ControlFlow::Continue(()))
     };
-    follow.run(on).await
+    watcher.run(handler).await
 }
 
-fn place(pod: &Value) -> String {
+fn pod_key(pod: &Value) -> String {
     format!("{}/{}", meta::namespace(pod), meta::name(pod))
 }
 
@@ -384,19 +387,20 @@ fn target(pod: &Value) -> Target {
     Target::object(&Gvr::new("", "v1", "pods"), meta::namespace(pod), meta::name(pod))
 }
 
-/// The name of the DaemonSet that a pod belongs to.
+/// Returns the name of the DaemonSet that controls a pod.
 fn daemon_set(pod: &Value) -> Option<&str> {
     let owner = meta::controller_of(pod)?;
-    let is = meta::gvk(owner).is_some_and(|gvk| gvk.kind == "DaemonSet" && gvk.group == "apps");
-    is.then(|| meta::text(owner, &["name"]))
+    let is_daemon_set =
+        meta::gvk(owner).is_some_and(|gvk| gvk.kind == "DaemonSet" && gvk.group == "apps");
+    is_daemon_set.then(|| meta::text(owner, &["name"]))
 }
 
-async fn has_daemon_set(session: &Session, pod: &Value, name: &str) -> Result<(), Status> {
+async fn get_daemon_set(session: &Session, pod: &Value, name: &str) -> Result<(), Status> {
     let gvr = Gvr::new("apps", "v1", "daemonsets");
     session.get(&Target::object(&gvr, meta::namespace(pod), name)).await.map(drop)
 }
 
-fn is_namespace_ending(status: &Status) -> bool {
+fn is_namespace_terminating(status: &Status) -> bool {
     let causes = status.details.iter().flat_map(|details| &details.causes);
     status.code == 403 && causes.into_iter().any(|cause| cause.reason == "NamespaceTerminating")
 }
@@ -407,39 +411,50 @@ mod tests {
     use clap::Parser;
 
     #[derive(Parser)]
-    struct Line {
+    struct Cli {
         #[command(flatten)]
         drain: Drain,
     }
 
-    fn fate(flags: &str, pod: &Value, of_daemon_set: Option<Result<(), Status>>) -> Fate {
-        let words = ["drain", "n"].into_iter().chain(flags.split_whitespace());
-        Line::try_parse_from(words).ok().unwrap().drain.fate(pod, of_daemon_set)
+    fn classify(
+        flags: &str,
+        pod: &Value,
+        daemon_set_lookup: Option<Result<(), Status>>,
+    ) -> PodAction {
+        let args = ["drain", "n"].into_iter().chain(flags.split_whitespace());
+        Cli::try_parse_from(args).ok().unwrap().drain.classify(pod, daemon_set_lookup)
     }
 
     #[test]
-    fn pods_forbid_a_drain_until_it_is_said_that_they_may_go() {
+    fn pods_block_a_drain_unless_the_matching_flag_is_set() {
         let owner = json!([{"apiVersion": "apps/v1", "kind": "ReplicaSet", "name": "r",
             "controller": true}]);
         let owned = json!({"metadata": {"name": "p", "ownerReferences": owner}});
-        assert_eq!(fate("", &owned, None), Fate::Goes(String::new()));
+        assert_eq!(classify("", &owned, None), PodAction::Evict(String::new()));
 
         let bare = json!({"metadata": {"name": "p"}});
-        let Fate::Forbids(why) = fate("", &bare, None) else { panic!("it may not go") };
-        assert_eq!(why, "Pods that declare no controller (use --force to override)");
-        assert!(matches!(fate("--force", &bare, None), Fate::Goes(why) if !why.is_empty()));
+        let PodAction::Block(reason) = classify("", &bare, None) else {
+            panic!("expected the pod to block the drain")
+        };
+        assert_eq!(reason, "Pods that declare no controller (use --force to override)");
+        assert!(
+            matches!(classify("--force", &bare, None), PodAction::Evict(reason) if !reason.is_empty())
+        );
 
         let mut local = owned.clone();
         local["spec"] = json!({"volumes": [{"name": "v", "emptyDir": {}}]});
-        assert!(matches!(fate("--force", &local, None), Fate::Forbids(_)));
-        assert!(matches!(fate("--delete-emptydir-data", &local, None), Fate::Goes(_)));
+        assert!(matches!(classify("--force", &local, None), PodAction::Block(_)));
+        assert!(matches!(classify("--delete-emptydir-data", &local, None), PodAction::Evict(_)));
         local["status"] = json!({"phase": "Succeeded"});
-        assert_eq!(fate("", &local, None), Fate::Goes(String::new()));
+        assert_eq!(classify("", &local, None), PodAction::Evict(String::new()));
 
-        assert!(matches!(fate("--force", &owned, Some(Ok(()))), Fate::Forbids(_)));
-        assert!(matches!(fate("--ignore-daemonsets", &owned, Some(Ok(()))), Fate::Stays(_)));
-        let lost = || Some(Err(Status::not_found(&Gvr::new("apps", "v1", "daemonsets"), "d")));
-        assert!(matches!(fate("--ignore-daemonsets", &owned, lost()), Fate::Forbids(_)));
-        assert!(matches!(fate("--force", &owned, lost()), Fate::Goes(_)));
+        assert!(matches!(classify("--force", &owned, Some(Ok(()))), PodAction::Block(_)));
+        assert!(matches!(
+            classify("--ignore-daemonsets", &owned, Some(Ok(()))),
+            PodAction::Skip(_)
+        ));
+        let missing = || Some(Err(Status::not_found(&Gvr::new("apps", "v1", "daemonsets"), "d")));
+        assert!(matches!(classify("--ignore-daemonsets", &owned, missing()), PodAction::Block(_)));
+        assert!(matches!(classify("--force", &owned, missing()), PodAction::Evict(_)));
     }
 }

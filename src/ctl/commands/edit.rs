@@ -1,8 +1,8 @@
-//! `ctl edit`: an object in an editor, and what was changed back to the server.
+//! `ctl edit`: opens an object in an editor and sends the changes as a merge patch.
 //!
-//! Why only the difference is sent: the object moves on while somebody thinks, and a status that
-//! changed meanwhile must not make the edit fail. Lists go as a whole: one that somebody else has
-//! changed is shown before it is replaced, for an edit must not undo what its author never saw.
+//! Sending only the difference means that concurrent changes to other fields, such as the status, do not
+//! make the edit fail. A merge patch replaces whole lists, so a list that was modified concurrently is
+//! shown to the user before it is overwritten.
 
 use clap::Args;
 use serde_json::json;
@@ -10,73 +10,75 @@ use serde_json::json;
 use crate::client::{Client, PatchKind};
 use crate::ctl::errors;
 use crate::ctl::resource::manifests::Files;
-use crate::ctl::resource::mutation::{Change, DryRun};
-use crate::ctl::resource::{Choice, Found};
+use crate::ctl::resource::mutation::{DryRun, MutationFlags};
+use crate::ctl::resource::{ObjectInfo, Selection};
 use crate::ctl::session::Session;
-use crate::ctl::temp_dir::Scratch;
+use crate::ctl::temp_dir::TempDir;
 use crate::object::patch::merge;
 use crate::object::schema::decode::{self, Validation};
 use crate::object::schema::encode;
 use crate::object::{Map, Value, meta};
 
-const ABOUT: &str = "# Please edit the object below. Lines beginning with a '#' will be ignored,\n\
+const EDIT_HEADER: &str = "# Please edit the object below. Lines beginning with a '#' will be ignored,\n\
                      # and an empty file will abort the edit. If an error occurs while saving this \
                      file will be\n# reopened with the relevant failures.\n#\n";
-/// How often an edit is sent while others write the same object (client-go's `DefaultRetry`).
+/// Maximum number of attempts on write conflicts (client-go's `DefaultRetry`).
 const ATTEMPTS_MAX: usize = 5;
 
-/// Change an object in an editor ($KUBE_EDITOR, $EDITOR or vi)
+/// Arguments of `ctl edit`.
 #[derive(Args, Clone, Debug)]
 pub struct Edit {
     #[command(flatten)]
-    choice: Choice,
+    selection: Selection,
     #[command(flatten)]
     files: Files,
     #[command(flatten)]
-    change: Change,
+    mutation: MutationFlags,
 }
 
 impl Edit {
-    /// Runs the verb.
     pub async fn run(&self, session: &Session) -> anyhow::Result<i32> {
-        let all = !self.choice.has_names();
-        for one in self.choice.find(session, &self.files, all, false).await? {
-            if !self.edit(session, &one).await? {
+        let all = !self.selection.has_names();
+        for info in self.selection.find(session, &self.files, all, false).await? {
+            if !self.edit(session, &info).await? {
                 return Ok(crate::ctl::EXIT_FAILURE);
             }
         }
         Ok(0)
     }
 
-    /// Opens the editor until it is done; `false` when that is without success.
-    async fn edit(&self, session: &Session, one: &Found<'_>) -> anyhow::Result<bool> {
-        let mut original = readable(one.object.clone());
-        let scratch = Scratch::new("clusterd-edit")?;
+    /// Reopens the editor until the edit is saved or cancelled. Returns `false` if the user cancels after
+    /// an error.
+    async fn edit(&self, session: &Session, info: &ObjectInfo<'_>) -> anyhow::Result<bool> {
+        let mut original = without_managed_fields(info.object.clone());
+        let temp_dir = TempDir::new("clusterd-edit")?;
         let mut text = encode::yaml(&original);
-        let mut failed = String::new();
+        let mut error_comment = String::new();
         loop {
-            let path = scratch.write("object.yaml", &format!("{ABOUT}{failed}{text}"))?;
+            let path =
+                temp_dir.write("object.yaml", &format!("{EDIT_HEADER}{error_comment}{text}"))?;
             open_editor(&path).await?;
             let edited = std::fs::read_to_string(&path)?;
             let lines = edited.lines().filter(|line| !line.starts_with('#'));
             let edited: String = lines.map(|line| format!("{line}\n")).collect();
             if edited.trim().is_empty() {
                 eprintln!("Edit cancelled, saved file was empty.");
-                return Ok(failed.is_empty());
+                return Ok(error_comment.is_empty());
             }
             if edited == text {
                 eprintln!("Edit cancelled, no changes made.");
-                return Ok(failed.is_empty());
+                return Ok(error_comment.is_empty());
             }
-            let result = self.send(session, one, &original, &edited).await;
+            let result = self.send(session, info, &original, &edited).await;
             let Err(error) = result else { return Ok(true) };
-            let said = errors::text(&error).unwrap_or_default();
-            eprintln!("{said}");
-            failed = said.lines().map(|line| format!("# {line}\n")).collect::<String>() + "#\n";
+            let message = errors::format_error(&error).unwrap_or_default();
+            eprintln!("{message}");
+            error_comment =
+                message.lines().map(|line| format!("# {line}\n")).collect::<String>() + "#\n";
             text = edited;
-            if let Ok(overtaken) = error.downcast::<Overtaken>() {
-                text = encode::yaml(&overtaken.merged);
-                original = overtaken.current;
+            if let Ok(conflict) = error.downcast::<ListConflict>() {
+                text = encode::yaml(&conflict.merged);
+                original = conflict.current;
             }
         }
     }
@@ -84,7 +86,7 @@ impl Edit {
     async fn send(
         &self,
         session: &Session,
-        one: &Found<'_>,
+        info: &ObjectInfo<'_>,
         original: &Value,
         edited: &str,
     ) -> anyhow::Result<()> {
@@ -97,29 +99,29 @@ impl Edit {
             );
         }
         anyhow::ensure!(
-            meta::name(&edited) == one.name && meta::namespace(&edited) == one.namespace,
+            meta::name(&edited) == info.name && meta::namespace(&edited) == info.namespace,
             "At least one of apiVersion, kind and name was changed"
         );
-        let Some(patch) = difference(original, &edited) else {
-            return self.change.tell(one.kind, original, "skipped");
+        let Some(patch) = create_merge_patch(original, &edited) else {
+            return self.mutation.print_result(info.kind, original, "skipped");
         };
-        let object = match self.change.dry_run {
+        let object = match self.mutation.dry_run {
             DryRun::Client => merge::apply(original, &patch),
-            _ => self.patch(session, one, original, &patch).await?,
+            _ => self.patch(session, info, original, &patch).await?,
         };
-        self.change.tell(one.kind, &object, "edited")
+        self.mutation.print_result(info.kind, &object, "edited")
     }
 
-    /// Sends a patch, unless lists that it replaces are no longer those of `original`.
+    /// Sends `patch`, unless a list that it replaces has changed since `original`.
     async fn patch(
         &self,
         session: &Session,
-        one: &Found<'_>,
+        info: &ObjectInfo<'_>,
         original: &Value,
         patch: &Value,
     ) -> anyhow::Result<Value> {
-        let target = session.target(one.kind, &one.namespace, &one.name);
-        let mut options = self.change.options("kubectl-edit");
+        let target = session.target(info.kind, &info.namespace, &info.name);
+        let mut options = self.mutation.options("kubectl-edit");
         options.field_validation = "Strict".to_owned();
         let lists = lists(original, patch);
         let mut attempts = 0;
@@ -127,37 +129,37 @@ impl Edit {
             attempts += 1;
             let mut patch = patch.clone();
             if !lists.is_empty() {
-                let current = readable(session.get(&target).await?);
-                // What was compared is what is changed: a write between the two is a conflict.
+                let current = without_managed_fields(session.get(&target).await?);
+                // Make the patch conditional on the version that was just compared.
                 let revision = meta::resource_version(&current);
                 meta::set(&mut patch, &["metadata", "resourceVersion"], revision);
-                Overtaken::check(original, current, &patch, &lists)?;
+                ListConflict::check(original, current, &patch, &lists)?;
             }
             match session.http.patch(&target, PatchKind::Merge, patch, &options).await {
                 Err(status) if status.is_conflict() && attempts < ATTEMPTS_MAX => {}
-                answer => return Ok(answer?),
+                response => return Ok(response?),
             }
         }
     }
 }
 
-/// Somebody else has changed lists that an edit would replace.
+/// Another client modified a list that the edit would replace.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "nothing was sent: somebody else has changed what you would replace. It is now:\n{theirs}The \
-     editor shows the object as it is now, with your version in it. Add what you need of theirs\n\
-     and save; saved as it stands, nothing is sent."
+    "the edit was not saved: it replaces a list that was modified concurrently. Current value:\n\
+     {theirs}The editor now shows the live object with your edit applied. Merge in the changes\n\
+     above and save, or exit without changes to cancel."
 )]
-struct Overtaken {
-    /// Their lists, as YAML.
+struct ListConflict {
+    /// The current value of the modified lists, as YAML.
     theirs: String,
-    /// The object as it is now …
+    /// The live object.
     current: Value,
-    /// … and with what was edited in it.
+    /// The live object with the user's edit applied.
     merged: Value,
 }
 
-impl Overtaken {
+impl ListConflict {
     fn check(
         original: &Value,
         current: Value,
@@ -179,13 +181,12 @@ impl Overtaken {
     }
 }
 
-/// Without what is no one's to edit.
-fn readable(mut object: Value) -> Value {
+fn without_managed_fields(mut object: Value) -> Value {
     meta::remove(&mut object, &["metadata", "managedFields"]);
     object
 }
 
-/// The paths of the lists that a merge patch replaces or removes.
+/// Returns the paths of the lists that a merge patch replaces or removes.
 fn lists<'a>(old: &Value, patch: &'a Value) -> Vec<Vec<&'a str>> {
     if old.is_array() || patch.is_array() {
         return vec![Vec::new()];
@@ -201,29 +202,29 @@ fn lists<'a>(old: &Value, patch: &'a Value) -> Vec<Vec<&'a str>> {
 async fn open_editor(path: &std::path::Path) -> anyhow::Result<()> {
     let set = |name: &str| std::env::var(name).ok().filter(|value| !value.trim().is_empty());
     let editor = set("KUBE_EDITOR").or_else(|| set("EDITOR")).unwrap_or_else(|| "vi".to_owned());
-    // By a shell, as the variable may hold flags and quotes.
+    // Use a shell, because the variable may contain flags and quotes.
     let mut command = tokio::process::Command::new("sh");
     command.args(["-c", &format!("{editor} \"$0\"")]).arg(path);
-    let ended = command.status().await?;
-    anyhow::ensure!(ended.success(), "there was a problem with the editor {editor:?}");
+    let status = command.status().await?;
+    anyhow::ensure!(status.success(), "there was a problem with the editor {editor:?}");
     Ok(())
 }
 
-/// The merge patch that leads from one value to another; lists are replaced as a whole.
-fn difference(old: &Value, new: &Value) -> Option<Value> {
+/// Computes the JSON merge patch from `old` to `new`, or `None` if they are equal.
+fn create_merge_patch(old: &Value, new: &Value) -> Option<Value> {
     let (Value::Object(before), Value::Object(after)) = (old, new) else {
         return (old != new).then(|| new.clone());
     };
     let mut patch = Map::new();
     for (name, value) in after {
         let change = match before.get(name) {
-            Some(held) => difference(held, value),
+            Some(old_value) => create_merge_patch(old_value, value),
             None => Some(value.clone()),
         };
         patch.extend(change.map(|change| (name.clone(), change)));
     }
-    let gone = before.keys().filter(|name| !after.contains_key(*name));
-    patch.extend(gone.map(|name| (name.clone(), Value::Null)));
+    let removed = before.keys().filter(|name| !after.contains_key(*name));
+    patch.extend(removed.map(|name| (name.clone(), Value::Null)));
     (!patch.is_empty()).then(|| json!(patch))
 }
 
@@ -232,17 +233,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_difference_leads_from_one_to_the_other() {
+    fn merge_patch_transforms_old_into_new() {
         let old = json!({"a": 1, "b": {"c": [1, 2], "d": "x"}, "e": 5});
         let new = json!({"a": 1, "b": {"c": [2], "d": "x"}, "f": {"g": 1}});
-        let patch = difference(&old, &new).unwrap();
+        let patch = create_merge_patch(&old, &new).unwrap();
         assert_eq!(patch, json!({"b": {"c": [2]}, "e": null, "f": {"g": 1}}));
         assert_eq!(merge::apply(&old, &patch), new);
-        assert_eq!(difference(&old, &old), None);
+        assert_eq!(create_merge_patch(&old, &old), None);
     }
 
     #[test]
-    fn a_list_that_somebody_else_has_changed_is_shown_and_not_replaced() {
+    fn concurrently_modified_list_is_a_conflict() {
         let object = |image: &str, replicas: u32| {
             let containers = json!([{"name": "web", "image": image}]);
             json!({"spec": {"replicas": replicas, "containers": containers, "hosts": ["a"]}})
@@ -251,17 +252,17 @@ mod tests {
         let mut edited = original.clone();
         edited["spec"]["containers"][0]["tty"] = json!(true);
         meta::remove(&mut edited, &["spec", "hosts"]);
-        let patch = difference(&original, &edited).unwrap();
+        let patch = create_merge_patch(&original, &edited).unwrap();
         let lists = lists(&original, &patch);
         assert_eq!(lists, [["spec", "containers"], ["spec", "hosts"]]);
 
-        // What the edit does not replace may change.
-        assert!(Overtaken::check(&original, object("web:1", 2), &patch, &lists).is_ok());
+        // Concurrent changes to fields outside the edit are allowed.
+        assert!(ListConflict::check(&original, object("web:1", 2), &patch, &lists).is_ok());
         let current = object("web:2", 2);
-        let overtaken = Overtaken::check(&original, current.clone(), &patch, &lists).unwrap_err();
-        assert_eq!(overtaken.theirs, "spec:\n  containers:\n  - image: web:2\n    name: web\n");
-        assert_eq!(overtaken.merged["spec"]["replicas"], 2);
-        assert_eq!(overtaken.merged["spec"]["containers"], edited["spec"]["containers"]);
-        assert_eq!(overtaken.current, current);
+        let conflict = ListConflict::check(&original, current.clone(), &patch, &lists).unwrap_err();
+        assert_eq!(conflict.theirs, "spec:\n  containers:\n  - image: web:2\n    name: web\n");
+        assert_eq!(conflict.merged["spec"]["replicas"], 2);
+        assert_eq!(conflict.merged["spec"]["containers"], edited["spec"]["containers"]);
+        assert_eq!(conflict.current, current);
     }
 }

@@ -1,74 +1,75 @@
-//! `ctl events`: what happened, oldest first, from the server's Table.
+//! `ctl events`: lists events from the server's Table.
 //!
-//! Why sorted here: a list comes in the order of names; a story is told in the order of time.
+//! The server orders them by name, so they are sorted here by time, oldest first.
 
 use clap::Args;
 
 use crate::client::ListOptions;
 use crate::client::http::list_path;
-use crate::ctl::output::{self, Columns, Header, Show};
+use crate::ctl::output::{self, Columns, Header, TableOptions};
 use crate::ctl::session::Session;
 use crate::object::{Value, meta};
 
-/// Print what happened lately
+/// Arguments of `ctl events`.
 #[derive(Args, Clone, Debug)]
 pub struct Events {
-    /// Only of this object, as in pod/web-1
+    /// Show only events for this object, such as pod/web-1
     #[arg(long = "for", value_name = "TYPE/NAME")]
-    of: Option<String>,
-    /// Only of these types: Normal, Warning
+    involved_object: Option<String>,
+    /// Show only events of these types: Normal, Warning
     #[arg(long, value_name = "TYPE", value_delimiter = ',')]
     types: Vec<String>,
-    /// In all namespaces
+    /// Select objects in all namespaces
     #[arg(long, short = 'A')]
     all_namespaces: bool,
-    /// Leave the heading out
+    /// Do not print the header row
     #[arg(long)]
     no_headers: bool,
 }
 
-/// When an event was seen last.
+/// Returns the timestamp of an event's most recent occurrence.
 pub fn last_seen(event: &Value) -> &str {
-    let places: [&[&str]; 4] = [
+    let paths: [&[&str]; 4] = [
         &["series", "lastObservedTime"],
         &["lastTimestamp"],
         &["eventTime"],
         &["metadata", "creationTimestamp"],
     ];
-    let mut times = places.into_iter().map(|place| meta::text(event, place));
+    let mut times = paths.into_iter().map(|path| meta::text(event, path));
     times.find(|time| !time.is_empty()).unwrap_or("")
 }
 
 impl Events {
-    /// Runs the verb.
     pub async fn run(&self, session: &Session) -> anyhow::Result<i32> {
         let kind = session.kind("events").await?;
         let mut options = ListOptions::default();
-        if let Some(of) = &self.of {
-            let (word, name) = of
+        if let Some(reference) = &self.involved_object {
+            let (type_name, name) = reference
                 .split_once('/')
                 .ok_or_else(|| anyhow::anyhow!("--for must be in resource/name form"))?;
-            let of = session.kind(word).await?;
+            let involved = session.kind(type_name).await?;
             options.field_selector =
-                format!("involvedObject.kind={},involvedObject.name={name}", of.kind);
+                format!("involvedObject.kind={},involvedObject.name={name}", involved.kind);
         }
         let namespace = if self.all_namespaces { "" } else { session.namespace.as_str() };
         let target = session.target(kind, namespace, "");
         let path = list_path(&target, &options, false);
-        let join = if path.contains('?') { '&' } else { '?' };
-        let path = format!("{path}{join}includeObject=Object");
-        let mut table = session.json(&path, crate::ctl::commands::get::TABLE).await?;
-        let show = Show { namespace: self.all_namespaces, ..Show::default() };
+        let separator = if path.contains('?') { '&' } else { '?' };
+        let path = format!("{path}{separator}includeObject=Object");
+        let mut table = session.json(&path, crate::ctl::commands::get::ACCEPT_TABLE).await?;
+        let table_options =
+            TableOptions { namespace: self.all_namespaces, ..TableOptions::default() };
         if let Some(rows) = table.get_mut("rows").and_then(Value::as_array_mut) {
-            let wanted = |row: &Value| {
-                let of = meta::text(row, &["object", "type"]);
-                self.types.is_empty() || self.types.iter().any(|one| one.eq_ignore_ascii_case(of))
+            let selected = |row: &Value| {
+                let event_type = meta::text(row, &["object", "type"]);
+                self.types.is_empty()
+                    || self.types.iter().any(|item| item.eq_ignore_ascii_case(event_type))
             };
-            rows.retain(wanted);
+            rows.retain(selected);
             rows.sort_by(|a, b| last_seen(&a["object"]).cmp(last_seen(&b["object"])));
         }
-        let header = Header::of(&table, show).unwrap_or_default();
-        let mut lines = header.rows(&table, kind, show);
+        let header = Header::from_table(&table, table_options).unwrap_or_default();
+        let mut lines = header.rows(&table, kind, table_options);
         if lines.is_empty() {
             match self.all_namespaces {
                 true => eprintln!("No events found."),
@@ -77,7 +78,7 @@ impl Events {
             return Ok(0);
         }
         if !self.no_headers {
-            lines.insert(0, header.cells(show));
+            lines.insert(0, header.cells(table_options));
         }
         output::print(&Columns::default().lines(&lines))?;
         Ok(0)

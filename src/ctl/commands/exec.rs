@@ -1,42 +1,41 @@
-//! `ctl exec`: a command in a container, with this one's streams.
+//! `ctl exec`: runs a command in a container, connected to the local standard streams.
 //!
-//! Why the exit code is the command's: a script must not see a difference between here and there.
+//! It exits with the command's exit code, so scripts can treat it like a local command.
 
 use clap::Args;
 
 use crate::ctl::resource::pods;
 use crate::ctl::session::Session;
 use crate::ctl::streaming::remote_command;
-use crate::ctl::streaming::terminal::{self, Raw};
+use crate::ctl::streaming::terminal::{self, RawMode};
 use crate::object::meta;
 
-/// Run a command in a container
+/// Arguments of `ctl exec`.
 #[derive(Args, Clone, Debug)]
 pub struct Exec {
-    /// The pod, or a workload whose first running pod is meant, as in deploy/web
+    /// Pod name, or a workload such as deploy/web (uses its first running pod)
     #[arg(value_name = "POD | TYPE/NAME")]
     pod: String,
-    /// The container
+    /// Container name [default: the pod's default container]
     #[arg(long, short = 'c', value_name = "NAME", default_value = "", hide_default_value = true)]
     container: String,
-    /// Pass standard input on
+    /// Forward stdin to the container
     #[arg(long, short = 'i')]
     stdin: bool,
-    /// Standard input is a terminal
+    /// Treat stdin as a TTY
     #[arg(long, short = 't')]
     tty: bool,
-    /// Say nothing of our own
+    /// Print only the container's output
     #[arg(long, short = 'q')]
     quiet: bool,
-    /// The command with its arguments
+    /// Command and arguments, given after --
     #[arg(last = true, required = true, value_name = "COMMAND")]
     command: Vec<String>,
 }
 
 impl Exec {
-    /// Runs the verb.
     pub async fn run(&self, session: &Session) -> anyhow::Result<i32> {
-        let pods = pods::meant(session, &self.pod).await?;
+        let pods = pods::resolve(session, &self.pod).await?;
         let pod = &pods[0];
         let phase = meta::text(pod, &["status", "phase"]);
         anyhow::ensure!(
@@ -44,15 +43,17 @@ impl Exec {
             "cannot exec into a container in a completed pod; current phase is {phase}"
         );
         let container = pods::container(pod, &self.container)?;
-        let tty = self.tty && self.stdin && terminal::is_input();
+        let tty = self.tty && self.stdin && terminal::stdin_is_terminal();
         if self.tty && !tty && !self.quiet {
             eprintln!("Unable to use a TTY - input is not a terminal or the right kind of file");
         }
-        let wanted = (self.stdin, tty);
+        let stream_flags = (self.stdin, tty);
         let command = Some(self.command.as_slice());
-        let socket = remote_command::connect(session, pod, &container, wanted, command).await?;
-        let raw = if tty { Some(Raw::new()?) } else { None };
-        let result = remote_command::talk(socket, remote_command::Ends::own(self.stdin, tty)).await;
+        let socket =
+            remote_command::connect(session, pod, &container, stream_flags, command).await?;
+        let raw = if tty { Some(RawMode::new()?) } else { None };
+        let result =
+            remote_command::relay(socket, remote_command::Streams::stdio(self.stdin, tty)).await;
         drop(raw);
         let code = remote_command::exit_code(&result?)?;
         if code != 0 && !self.quiet {

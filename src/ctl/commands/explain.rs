@@ -1,6 +1,5 @@
-//! `ctl explain`: what the fields of a kind mean, from the server's OpenAPI document.
-//!
-//! Why from the server: it also knows the kinds that were added to it.
+//! `ctl explain`: prints field documentation from the server's OpenAPI v3 document, which also covers
+//! custom resources.
 
 use std::collections::HashSet;
 
@@ -11,28 +10,27 @@ use crate::ctl::resource::discovery::Kind;
 use crate::ctl::session::Session;
 use crate::object::{Value, meta};
 
-/// Columns of a page of text, and the indent of a step, as kubectl has them.
+/// Line width and indentation per level, as in kubectl.
 const COLUMNS: usize = 80;
 const INDENT: usize = 2;
-/// Values of an enumeration that a list of fields shows.
+/// Maximum number of enum values shown in a field list.
 const ENUM_SHOWN: usize = 4;
 
-/// Say what the fields of a kind mean
+/// Arguments of `ctl explain`.
 #[derive(Args, Clone, Debug)]
 pub struct Explain {
-    /// TYPE, or a field of it as in pods.spec.containers
+    /// Resource type, optionally with a field path such as pods.spec.containers
     #[arg(value_name = "TYPE[.FIELD…]")]
-    what: String,
-    /// Show the fields of fields too, by name only
+    field_path: String,
+    /// List the names of all nested fields, without descriptions
     #[arg(long, short = 'R')]
     recursive: bool,
-    /// As in apps/v1
+    /// API version to describe, such as apps/v1
     #[arg(long, value_name = "GROUP/VERSION")]
     api_version: Option<String>,
 }
 
 impl Explain {
-    /// Runs the verb.
     pub async fn run(&self, session: &Session) -> anyhow::Result<i32> {
         let (kind, fields) = self.parse(session).await?;
         let version = match kind.gvr.group.as_str() {
@@ -40,14 +38,15 @@ impl Explain {
             group => format!("apis/{group}/{}", kind.gvr.version),
         };
         let document = session.json(&format!("/openapi/v3/{version}"), "application/json").await?;
-        let page = Page { document: &document, recursive: self.recursive };
-        output::print(&page.of(&kind, &fields)?)?;
+        let explainer = Explainer { document: &document, recursive: self.recursive };
+        output::print(&explainer.render(&kind, &fields)?)?;
         Ok(0)
     }
 
-    /// The kind, and the fields behind it. A group may stand between: `deployments.apps.spec`.
+    /// Splits the argument into a kind and a field path. The kind may include its group, as in
+    /// `deployments.apps.spec`.
     async fn parse(&self, session: &Session) -> anyhow::Result<(Kind, Vec<String>)> {
-        let parts: Vec<&str> = self.what.trim_end_matches('.').split('.').collect();
+        let parts: Vec<&str> = self.field_path.trim_end_matches('.').split('.').collect();
         let all = session.kinds().await?;
         let prefix = (2..=parts.len()).rev().find_map(|end| {
             Some((
@@ -61,8 +60,8 @@ impl Explain {
         };
         let fields = fields.iter().map(|&part| part.to_owned()).collect();
         let Some(version) = &self.api_version else { return Ok((kind.clone(), fields)) };
-        let named = all.iter().find(|one| {
-            one.gvk().api_version() == *version && one.gvr.resource == kind.gvr.resource
+        let named = all.iter().find(|item| {
+            item.gvk().api_version() == *version && item.gvr.resource == kind.gvr.resource
         });
         let named = named.ok_or_else(|| {
             anyhow::anyhow!("couldn't find resource {:?} in {version:?}", kind.gvr.resource)
@@ -71,13 +70,13 @@ impl Explain {
     }
 }
 
-struct Page<'d> {
+struct Explainer<'d> {
     document: &'d Value,
     recursive: bool,
 }
 
-impl<'d> Page<'d> {
-    fn of(&self, kind: &Kind, fields: &[String]) -> anyhow::Result<String> {
+impl<'d> Explainer<'d> {
+    fn render(&self, kind: &Kind, fields: &[String]) -> anyhow::Result<String> {
         let mut text = String::new();
         if !kind.gvr.group.is_empty() {
             text += &format!("GROUP:      {}\n", kind.gvr.group);
@@ -85,37 +84,37 @@ impl<'d> Page<'d> {
         text += &format!("KIND:       {}\nVERSION:    {}\n\n", kind.kind, kind.gvr.version);
         let schemas =
             meta::at(self.document, &["components", "schemas"]).and_then(Value::as_object);
-        let is_ours = |schema: &&Value| {
-            let of = schema.get("x-kubernetes-group-version-kind").and_then(Value::as_array);
-            of.into_iter().flatten().any(|one| {
-                let text = |field| meta::text(one, &[field]);
+        let matches_kind = |schema: &&Value| {
+            let gvks = schema.get("x-kubernetes-group-version-kind").and_then(Value::as_array);
+            gvks.into_iter().flatten().any(|item| {
+                let text = |field| meta::text(item, &[field]);
                 text("group") == kind.gvr.group
                     && text("version") == kind.gvr.version
                     && text("kind") == kind.kind
             })
         };
-        let schema = schemas.into_iter().flat_map(|all| all.values()).find(is_ours);
+        let schema = schemas.into_iter().flat_map(|all| all.values()).find(matches_kind);
         let schema = schema
             .ok_or_else(|| anyhow::anyhow!("GVK {} not found in OpenAPI schema", kind.gvk()))?;
-        let mut at = schema;
+        let mut current = schema;
         for (index, field) in fields.iter().enumerate() {
             let missing = || anyhow::anyhow!("field {field:?} does not exist");
-            at = self.field(at, field).ok_or_else(missing)?;
+            current = self.field(current, field).ok_or_else(missing)?;
             if index + 1 == fields.len() {
-                text += &format!("FIELD: {field} <{}>\n", self.type_of(at));
-                text += &long_enum(at);
+                text += &format!("FIELD: {field} <{}>\n", self.type_of(current));
+                text += &long_enum(current);
                 text += "\n\n";
             }
         }
         text += "DESCRIPTION:\n";
-        let said = match self.description(at) {
-            said if said.is_empty() => "<empty>".to_owned(),
-            said => said,
+        let description = match self.description(current) {
+            description if description.is_empty() => "<empty>".to_owned(),
+            description => description,
         };
-        text += &indented(&wrapped(&said, COLUMNS - 4), 4);
+        text += &indent_lines(&wrap(&description, COLUMNS - 4), 4);
         text += "\n";
         let mut list = String::new();
-        self.fields(at, 1, &mut HashSet::new(), &mut list);
+        self.fields(current, 1, &mut HashSet::new(), &mut list);
         if !list.is_empty() {
             text += "FIELDS:\n";
             text += &list;
@@ -125,12 +124,13 @@ impl<'d> Page<'d> {
 
     fn resolve(&self, schema: &'d Value) -> &'d Value {
         let path = meta::text(schema, &["$ref"]).strip_prefix("#/");
-        let found =
-            path.and_then(|path| path.split('/').try_fold(self.document, |at, part| at.get(part)));
+        let found = path.and_then(|path| {
+            path.split('/').try_fold(self.document, |current, part| current.get(part))
+        });
         found.unwrap_or(schema)
     }
 
-    /// What a schema is made of besides its own properties.
+    /// Returns the subschemas in `allOf`, `items` and `additionalProperties`.
     fn inner(schema: &'d Value) -> impl Iterator<Item = &'d Value> {
         let all = schema.get("allOf").and_then(Value::as_array).into_iter().flatten();
         let more = schema.get("additionalProperties").filter(|more| more.is_object());
@@ -180,12 +180,12 @@ impl<'d> Page<'d> {
         &self,
         schema: &'d Value,
         level: usize,
-        above: &mut HashSet<String>,
+        ancestors: &mut HashSet<String>,
         out: &mut String,
     ) {
         let path = meta::text(schema, &["$ref"]).to_owned();
-        // A type that holds itself would never end.
-        if !path.is_empty() && !above.insert(path.clone()) {
+        // Stop at recursive types.
+        if !path.is_empty() && !ancestors.insert(path.clone()) {
             return;
         }
         let schema = self.resolve(schema);
@@ -197,27 +197,27 @@ impl<'d> Page<'d> {
             let field = &schema["properties"][name];
             let indent = " ".repeat(level * INDENT);
             *out += &format!("{indent}{name}\t<{}>", self.type_of(field));
-            if required.is_some_and(|all| all.iter().any(|one| one == name.as_str())) {
+            if required.is_some_and(|all| all.iter().any(|item| item == name.as_str())) {
                 *out += " -required-";
             }
             *out += &short_enum(field, &indent);
             *out += "\n";
             if self.recursive {
-                self.fields(field, level + 1, above, out);
+                self.fields(field, level + 1, ancestors, out);
                 continue;
             }
-            let said = match meta::text(field, &["description"]) {
+            let description = match meta::text(field, &["description"]) {
                 "" => "<no description>",
-                said => said,
+                description => description,
             };
-            let room = COLUMNS - 2 - level * INDENT;
-            *out += &indented(&wrapped(said, room), level * INDENT + 2);
+            let width = COLUMNS - 2 - level * INDENT;
+            *out += &indent_lines(&wrap(description, width), level * INDENT + 2);
             *out += "\n\n";
         }
         for inner in Self::inner(schema) {
-            self.fields(inner, level, above, out);
+            self.fields(inner, level, ancestors, out);
         }
-        above.remove(&path);
+        ancestors.remove(&path);
     }
 }
 
@@ -250,25 +250,25 @@ fn short_enum(schema: &Value, indent: &str) -> String {
     }
 }
 
-/// Breaks lines between words; words longer than a line stay whole.
-fn wrapped(text: &str, columns: usize) -> String {
+/// Wraps lines at word boundaries. Words longer than a line are not split.
+fn wrap(text: &str, columns: usize) -> String {
     let mut out = Vec::new();
     for line in text.split('\n') {
         let mut current = String::new();
-        for word in line.split_inclusive(' ') {
-            let room = current.chars().count() + word.trim_end().chars().count();
-            if !current.is_empty() && room > columns {
+        for arg in line.split_inclusive(' ') {
+            let width = current.chars().count() + arg.trim_end().chars().count();
+            if !current.is_empty() && width > columns {
                 out.push(current.trim_end().to_owned());
                 current.clear();
             }
-            current += word;
+            current += arg;
         }
         out.push(current.trim_end().to_owned());
     }
     out.join("\n")
 }
 
-fn indented(text: &str, by: usize) -> String {
+fn indent_lines(text: &str, by: usize) -> String {
     let pad = " ".repeat(by);
     text.split('\n').map(|line| format!("{pad}{line}")).collect::<Vec<_>>().join("\n")
 }
@@ -286,20 +286,22 @@ mod tests {
                 "self": {"allOf": [{"$ref": "#/components/schemas/x.y.Spec"}]},
                 "many": {"type": "array", "items": {"$ref": "#/components/schemas/x.y.Spec"}},
                 "texts": {"type": "object", "additionalProperties": {"type": "string"}}}}}}});
-        let page = Page { document: &document, recursive: true };
+        let explainer = Explainer { document: &document, recursive: true };
         let spec = json!({"$ref": "#/components/schemas/x.y.Spec"});
         let spec: &'static Value = Box::leak(Box::new(spec));
         let mut out = String::new();
-        page.fields(spec, 1, &mut HashSet::new(), &mut out);
+        explainer.fields(spec, 1, &mut HashSet::new(), &mut out);
         let expected = "  a\t<string> -required-\n  enum: \"\", b\n  many\t<[]Spec>\n  self\t<Spec>\n  \
                         texts\t<map[string]string>\n";
         assert_eq!(out, expected);
-        assert!(page.field(spec, "many").and_then(|many| page.field(many, "a")).is_some());
+        assert!(
+            explainer.field(spec, "many").and_then(|many| explainer.field(many, "a")).is_some()
+        );
     }
 
     #[test]
     fn lines_break_between_words() {
-        assert_eq!(wrapped("aa bb cc\nd", 5), "aa bb\ncc\nd");
-        assert_eq!(indented("a\nb", 2), "  a\n  b");
+        assert_eq!(wrap("aa bb cc\nd", 5), "aa bb\ncc\nd");
+        assert_eq!(indent_lines("a\nb", 2), "  a\n  b");
     }
 }

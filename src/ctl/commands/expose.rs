@@ -1,7 +1,6 @@
-//! `ctl expose`: a Service for the pods of an object.
+//! `ctl expose`: creates a Service for the pods of an object.
 //!
-//! Why ports and selector are read from the object: that is all a Service needs, and typing them
-//! again is how they come to differ.
+//! The selector and ports default to those of the object, so that they cannot be mistyped.
 
 use std::collections::BTreeMap;
 
@@ -10,23 +9,23 @@ use serde_json::json;
 
 use crate::client::Client;
 use crate::ctl::resource::manifests::Files;
-use crate::ctl::resource::mutation::{Change, DryRun, report};
-use crate::ctl::resource::{Choice, Found};
+use crate::ctl::resource::mutation::{DryRun, MutationFlags, report_error};
+use crate::ctl::resource::{ObjectInfo, Selection};
 use crate::ctl::session::Session;
 use crate::object::{Value, meta};
 
-/// Longest name of a Service, in bytes.
+/// Maximum length of a Service name, in bytes.
 const NAME_BYTES_MAX: usize = 63;
 
-/// Make a Service for an object's pods
+/// Arguments of `ctl expose`.
 #[derive(Args, Clone, Debug)]
 pub struct Expose {
     #[command(flatten)]
-    which: Which,
-    /// The port of the Service [default: the ports of the object]
+    targets: Targets,
+    /// Service port [default: the object's ports]
     #[arg(long)]
     port: Option<u16>,
-    /// Number or name of the container's port [default: the same]
+    /// Number or name of the container port [default: same as --port]
     #[arg(long, value_name = "PORT")]
     target_port: Option<String>,
     /// Protocol of the port [default: the object's, or TCP]
@@ -35,40 +34,41 @@ pub struct Expose {
     /// Name of the Service [default: the object's]
     #[arg(long)]
     name: Option<String>,
-    /// Its type
+    /// Service type
     #[arg(long = "type", value_name = "TYPE",
           value_parser = ["ClusterIP", "NodePort", "LoadBalancer", "ExternalName"])]
     kind: Option<String>,
-    /// Its address; None for a headless one
+    /// Cluster IP to assign; None creates a headless Service
     #[arg(long, value_name = "IP")]
     cluster_ip: Option<String>,
-    /// Another address that it answers at
+    /// Additional external IP of the Service
     #[arg(long, value_name = "IP")]
     external_ip: Option<String>,
-    /// Keep a client at one pod
+    /// Session affinity; ClientIP routes each client to the same pod
     #[arg(long, value_parser = ["None", "ClientIP"])]
     session_affinity: Option<String>,
-    /// Labels of the Service, NAME=VALUE with commas [default: the object's]
+    /// Service labels, as comma-separated NAME=VALUE pairs [default: the object's labels]
     #[arg(long, short = 'l', value_name = "LABELS", default_value = "", hide_default_value = true)]
     labels: String,
-    /// Labels of its pods, NAME=VALUE with commas [default: those that the object selects]
+    /// Pod selector, as comma-separated NAME=VALUE pairs [default: the object's selector]
     #[arg(long, value_name = "LABELS", default_value = "", hide_default_value = true)]
     selector: String,
     #[command(flatten)]
-    change: Change,
+    mutation: MutationFlags,
 }
 
-/// Which objects; here `--selector` means the Service's.
+/// The objects to expose. Unlike `Selection` it has no `--selector`, which here is the Service's
+/// selector.
 #[derive(Args, Clone, Debug)]
-struct Which {
+struct Targets {
     /// TYPE NAME, or TYPE/NAME
     #[arg(value_name = "TYPE[/NAME]")]
-    words: Vec<String>,
+    args: Vec<String>,
     #[command(flatten)]
     files: Files,
 }
 
-/// NAME=VALUE with commas.
+/// Parses comma-separated `NAME=VALUE` pairs.
 pub fn labels(text: &str) -> anyhow::Result<Value> {
     let pairs = text.split(',').map(|pair| match pair.split_once('=') {
         Some(("", _)) => Err(anyhow::anyhow!("unexpected empty label key")),
@@ -78,7 +78,7 @@ pub fn labels(text: &str) -> anyhow::Result<Value> {
     Ok(Value::Object(pairs.collect::<anyhow::Result<_>>()?))
 }
 
-/// A Service.
+/// Builds a Service manifest.
 pub fn service(name: &str, labels: &Value, selector: &Value, ports: Vec<Value>) -> Value {
     let mut service = json!({"apiVersion": "v1", "kind": "Service",
         "metadata": {"name": name}, "spec": {"selector": selector, "ports": ports}});
@@ -88,14 +88,14 @@ pub fn service(name: &str, labels: &Value, selector: &Value, ports: Vec<Value>) 
     service
 }
 
-/// The labels that the pods of an object have.
-fn selector_of(one: &Found<'_>) -> anyhow::Result<Value> {
-    let object = &one.object;
-    let kind = one.kind.kind.as_str();
-    let name = |what: &str| {
+/// Returns the labels that select an object's pods.
+fn selector_of(info: &ObjectInfo<'_>) -> anyhow::Result<Value> {
+    let object = &info.object;
+    let kind = info.kind.kind.as_str();
+    let name = |reason: &str| {
         anyhow::anyhow!(
             "couldn't retrieve selectors via --selector flag or \
-                                             introspection: {what}"
+                                             introspection: {reason}"
         )
     };
     let found = match kind {
@@ -117,10 +117,10 @@ fn selector_of(one: &Found<'_>) -> anyhow::Result<Value> {
     })
 }
 
-/// The ports of an object with the protocols of each, in their order.
-fn ports_of(one: &Found<'_>) -> Vec<(u16, Vec<String>)> {
-    let spec = &one.object["spec"];
-    let (lists, field): (Vec<&Value>, _) = match one.kind.kind.as_str() {
+/// Returns the ports of an object in declaration order, each with its protocols.
+fn ports_of(info: &ObjectInfo<'_>) -> Vec<(u16, Vec<String>)> {
+    let spec = &info.object["spec"];
+    let (lists, field): (Vec<&Value>, _) = match info.kind.kind.as_str() {
         "Service" => (vec![&spec["ports"]], "port"),
         kind => {
             let pod = if kind == "Pod" { spec } else { &spec["template"]["spec"] };
@@ -147,79 +147,78 @@ fn ports_of(one: &Found<'_>) -> Vec<(u16, Vec<String>)> {
 }
 
 impl Expose {
-    /// Runs the verb.
     pub async fn run(&self, session: &Session) -> anyhow::Result<i32> {
-        let choice = Choice { words: self.which.words.clone(), ..Choice::default() };
+        let selection = Selection { args: self.targets.args.clone(), ..Selection::default() };
         let mut code = 0;
-        for one in choice.find(session, &self.which.files, false, false).await? {
-            report(&mut code, self.expose(session, &one).await)?;
+        for info in selection.find(session, &self.targets.files, false, false).await? {
+            report_error(&mut code, self.expose(session, &info).await)?;
         }
         Ok(code)
     }
 
-    async fn expose(&self, session: &Session, one: &Found<'_>) -> anyhow::Result<()> {
-        let mut service = self.service(one)?;
+    async fn expose(&self, session: &Session, info: &ObjectInfo<'_>) -> anyhow::Result<()> {
+        let mut service = self.service(info)?;
         let kind = session.kind_of(&service).await?;
-        if self.change.dry_run != DryRun::Client {
-            let target = session.target(kind, &one.namespace, "");
-            let options = self.change.options("kubectl-expose");
+        if self.mutation.dry_run != DryRun::Client {
+            let target = session.target(kind, &info.namespace, "");
+            let options = self.mutation.options("kubectl-expose");
             service = session.http.create(&target, service, &options).await?;
         }
-        self.change.tell(kind, &service, "exposed")
+        self.mutation.print_result(kind, &service, "exposed")
     }
 
-    fn service(&self, one: &Found<'_>) -> anyhow::Result<Value> {
-        let derived = selector_of(one);
+    fn service(&self, info: &ObjectInfo<'_>) -> anyhow::Result<Value> {
+        let derived = selector_of(info);
         let selector = match self.selector.as_str() {
             "" => derived?,
             text => labels(text)?,
         };
-        let own = ports_of(one);
-        let wanted = match self.port {
+        let declared = ports_of(info);
+        let selected = match self.port {
             Some(port) => {
-                let known = own.iter().find(|(number, _)| *number == port);
+                let known = declared.iter().find(|(number, _)| *number == port);
                 vec![known.cloned().unwrap_or((port, vec!["TCP".to_owned()]))]
             }
-            None => own,
+            None => declared,
         };
         let headless = self.cluster_ip.as_deref() == Some("None");
         anyhow::ensure!(
-            !wanted.is_empty() || headless,
+            !selected.is_empty() || headless,
             "couldn't find port via --port flag or introspection"
         );
-        let many = wanted.len() > 1;
+        let multiple_ports = selected.len() > 1;
         let mut ports = Vec::new();
-        for (at, (port, protocols)) in wanted.into_iter().enumerate() {
+        for (index, (port, protocols)) in selected.into_iter().enumerate() {
             let protocols = self.protocol.clone().map_or(protocols, |named| vec![named]);
-            let split = protocols.len() > 1;
+            let multiple_protocols = protocols.len() > 1;
             for protocol in protocols {
                 let target = match &self.target_port {
                     Some(text) => text.parse::<u16>().map_or_else(|_| json!(text), |it| json!(it)),
                     None => json!(port),
                 };
                 let mut entry = json!({"port": port, "protocol": protocol, "targetPort": target});
-                if split {
-                    let name = format!("port-{}-{}", at + 1, protocol.to_lowercase());
+                if multiple_protocols {
+                    let name = format!("port-{}-{}", index + 1, protocol.to_lowercase());
                     entry["name"] = name.into();
-                } else if many {
-                    entry["name"] = format!("port-{}", at + 1).into();
+                } else if multiple_ports {
+                    entry["name"] = format!("port-{}", index + 1).into();
                 }
                 ports.push(entry);
             }
         }
         let labels = match self.labels.as_str() {
-            "" => one.object["metadata"]["labels"].clone(),
+            "" => info.object["metadata"]["labels"].clone(),
             text => labels(text)?,
         };
         let name =
-            self.name.clone().unwrap_or_else(|| one.name.chars().take(NAME_BYTES_MAX).collect());
+            self.name.clone().unwrap_or_else(|| info.name.chars().take(NAME_BYTES_MAX).collect());
         let mut service = service(&name, &labels, &selector, ports);
-        let given = [
+        let optional_fields = [
             ("type", &self.kind),
             ("clusterIP", &self.cluster_ip),
             ("sessionAffinity", &self.session_affinity),
         ];
-        for (field, value) in given {
+        for (field, value) in optional_fields {
             if let Some(value) = value {
                 meta::set(&mut service, &["spec", field], value.as_str());
             }
@@ -239,7 +238,7 @@ mod tests {
     use clap::Parser;
 
     #[derive(Parser)]
-    struct Line {
+    struct Cli {
         #[command(flatten)]
         expose: Expose,
     }
@@ -250,7 +249,7 @@ mod tests {
             gvr: Gvr::new("apps", "v1", "deployments"),
             kind: "Deployment".into(),
             singular: "deployment".into(),
-            short: Vec::new(),
+            short_names: Vec::new(),
             categories: Vec::new(),
             verbs: Vec::new(),
             namespaced: true,
@@ -261,16 +260,16 @@ mod tests {
         let object = json!({"metadata": {"name": "web", "labels": {"l": "1"}}, "spec": {
             "selector": {"matchLabels": {"app": "web"}},
             "template": {"spec": {"containers": [{"name": "c", "ports": ports}]}}}});
-        let one = Found {
+        let info = ObjectInfo {
             kind: &kind,
             namespace: "default".into(),
             name: "web".into(),
             object,
             file: String::new(),
         };
-        let expose = |words: &str| {
-            let words = ["expose", "deploy/web"].into_iter().chain(words.split_whitespace());
-            Line::parse_from(words).expose.service(&one).unwrap()
+        let expose = |args: &str| {
+            let args = ["expose", "deploy/web"].into_iter().chain(args.split_whitespace());
+            Cli::parse_from(args).expose.service(&info).unwrap()
         };
         let all = expose("");
         assert_eq!(all["metadata"], json!({"name": "web", "labels": {"l": "1"}}));
@@ -282,9 +281,9 @@ mod tests {
             .map(|p| meta::text(p, &["name"]))
             .collect();
         assert_eq!(names, ["port-1", "port-2-udp", "port-2-tcp"]);
-        let one = expose("--port 8080 --target-port http --type NodePort");
+        let info = expose("--port 8080 --target-port http --type NodePort");
         let port = json!({"port": 8080, "protocol": "TCP", "targetPort": "http"});
-        assert_eq!(one["spec"]["ports"], json!([port]));
-        assert_eq!(one["spec"]["type"], "NodePort");
+        assert_eq!(info["spec"]["ports"], json!([port]));
+        assert_eq!(info["spec"]["type"], "NodePort");
     }
 }

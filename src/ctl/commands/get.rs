@@ -1,6 +1,6 @@
-//! `ctl get`.
+//! `ctl get`: lists, prints and watches resources.
 //!
-//! Why Tables: the server knows each kind's columns; the same rows come from a list and a watch.
+//! Table output uses server-side Tables, so the server defines the columns for both lists and watches.
 
 use bytes::Bytes;
 use clap::Args;
@@ -12,112 +12,116 @@ use crate::client::http::{list_path, object_path};
 use crate::client::{ListOptions, Target};
 use crate::ctl::errors;
 use crate::ctl::output::custom::{self, Output};
-use crate::ctl::output::{self, Columns, Form, Header, Show};
+use crate::ctl::output::{self, Columns, Header, OutputFormat, TableOptions};
 use crate::ctl::resource::discovery::Kind;
 use crate::ctl::resource::manifests::Files;
-use crate::ctl::resource::watcher::{Follow, Losses, Seen};
-use crate::ctl::resource::{self, Choice, Part};
+use crate::ctl::resource::watcher::{WatchRetry, Watcher, WatcherEvent};
+use crate::ctl::resource::{self, ResourceRef, Selection};
 use crate::ctl::session::Session;
 use crate::object::jsonpath::{Template, relaxed};
 use crate::object::status::{Result, Status};
 use crate::object::{Value, meta};
 
-/// What is asked for to get a Table.
-pub const TABLE: &str = "application/json;as=Table;v=v1;g=meta.k8s.io,application/json";
+/// The `Accept` header that requests a server-side Table.
+pub const ACCEPT_TABLE: &str = "application/json;as=Table;v=v1;g=meta.k8s.io,application/json";
 
-/// Print objects
+/// Arguments of `ctl get`.
 #[derive(Args, Clone, Debug)]
 pub struct Get {
     #[command(flatten)]
-    choice: Choice,
+    selection: Selection,
     #[command(flatten)]
     files: Files,
-    /// wide, json, yaml, name, jsonpath=…, go-template=… or custom-columns=HEADING:PATH,…
-    #[arg(long, short = 'o', value_name = "FORM", default_value = "", hide_default_value = true)]
+    /// Output format: wide, json, yaml, name, jsonpath=…, go-template=… or custom-columns=HEADER:PATH,…
+    #[arg(long, short = 'o', value_name = "FORMAT", default_value = "", hide_default_value = true)]
     output: Output,
-    /// Order by the field at this path, as in .metadata.name
+    /// Sort by this JSONPath expression, such as .metadata.name
     #[arg(long, value_name = "PATH", value_parser = relaxed)]
     sort_by: Option<Template>,
-    /// In all namespaces
+    /// Select objects in all namespaces
     #[arg(long, short = 'A')]
     all_namespaces: bool,
-    /// Go on printing changes
+    /// Watch for changes after listing
     #[arg(long, short = 'w')]
     watch: bool,
-    /// Print changes only
+    /// Watch for changes without listing first
     #[arg(long)]
     watch_only: bool,
-    /// Print the labels too
+    /// Add a column with all labels
     #[arg(long)]
     show_labels: bool,
-    /// Leave the heading out
+    /// Do not print the header row
     #[arg(long)]
     no_headers: bool,
-    /// A missing object is no error
+    /// Do not fail if an object does not exist
     #[arg(long)]
     ignore_not_found: bool,
-    /// Print the bare answer of a path of the API, as in /readyz
+    /// Print the raw response for an API path, such as /readyz
     #[arg(long, value_name = "PATH")]
     raw: Option<String>,
 }
 
-/// A kind with what is wanted of it: all (`None`), or names.
-struct Wanted<'s> {
+/// A requested kind and object names. `None` selects all objects.
+struct Query<'s> {
     kind: &'s Kind,
     names: Option<Vec<String>>,
 }
 
 impl Get {
-    /// Runs the verb.
     pub async fn run(&self, session: &Session) -> anyhow::Result<i32> {
         if let Some(path) = &self.raw {
-            anyhow::ensure!(path.starts_with('/'), "--raw wants a path, as in /api/v1/nodes");
+            anyhow::ensure!(
+                path.starts_with('/'),
+                "--raw requires an absolute path, such as /api/v1/nodes"
+            );
             let bytes = session.bytes(path, "application/json, */*").await?;
             output::print(&String::from_utf8_lossy(&bytes))?;
             return Ok(0);
         }
-        let wanted = self.wanted(session).await?;
+        let query = self.queries(session).await?;
         if self.watch || self.watch_only {
-            let [only] = wanted.as_slice() else {
+            let [only] = query.as_slice() else {
                 anyhow::bail!("you may only specify a single resource type with --watch");
             };
-            return self.follow(session, only).await;
+            return self.watch(session, only).await;
         }
         match self.output {
-            Output::Usual(Form::Table | Form::Wide) => self.tables(session, &wanted).await,
-            _ => self.objects(session, &wanted).await,
+            Output::Standard(OutputFormat::Table | OutputFormat::Wide) => {
+                self.print_tables(session, &query).await
+            }
+            _ => self.print_objects(session, &query).await,
         }
     }
 
-    async fn wanted<'s>(&self, session: &'s Session) -> anyhow::Result<Vec<Wanted<'s>>> {
+    async fn queries<'s>(&self, session: &'s Session) -> anyhow::Result<Vec<Query<'s>>> {
         let parts = if self.files.filename.is_empty() {
             anyhow::ensure!(
-                !self.choice.words.is_empty(),
+                !self.selection.args.is_empty(),
                 "you must specify the type of resource to get; `clusterd ctl api-resources` lists \
                  them"
             );
-            resource::parts(session, &self.choice.words).await?
+            resource::parse_args(session, &self.selection.args).await?
         } else {
             let found = resource::from_files(session, &self.files).await?;
-            found.into_iter().map(|one| Part::One(one.kind, one.name)).collect()
+            found.into_iter().map(|entry| ResourceRef::One(entry.kind, entry.name)).collect()
         };
-        let mut wanted: Vec<Wanted> = Vec::new();
+        let mut query: Vec<Query> = Vec::new();
         for part in parts {
             match part {
-                Part::All(kind) => wanted.push(Wanted { kind, names: None }),
-                Part::One(kind, name) => {
+                ResourceRef::All(kind) => query.push(Query { kind, names: None }),
+                ResourceRef::One(kind, name) => {
                     anyhow::ensure!(
                         !self.all_namespaces,
                         "a resource cannot be retrieved by name across all namespaces"
                     );
-                    match wanted.iter_mut().find(|one| one.kind == kind) {
-                        Some(Wanted { names: Some(names), .. }) => names.push(name),
-                        _ => wanted.push(Wanted { kind, names: Some(vec![name]) }),
+                    match query.iter_mut().find(|entry| entry.kind == kind) {
+                        Some(Query { names: Some(names), .. }) => names.push(name),
+                        _ => query.push(Query { kind, names: Some(vec![name]) }),
                     }
                 }
             }
         }
-        Ok(wanted)
+        Ok(query)
     }
 
     fn target(&self, session: &Session, kind: &Kind, name: &str) -> Target {
@@ -125,76 +129,84 @@ impl Get {
         session.target(kind, namespace, name)
     }
 
-    /// The answers for one kind, in the form that `accept` names; missing ones are reported.
-    async fn answers(
+    /// Fetches the objects of one query in the media type `accept`. Errors are printed and set `code`.
+    async fn fetch(
         &self,
         session: &Session,
-        wanted: &Wanted<'_>,
+        query: &Query<'_>,
         accept: &str,
         code: &mut i32,
     ) -> Vec<Value> {
-        let mut answers = Vec::new();
-        let mut note = |error: Status| {
+        let mut responses = Vec::new();
+        let mut report = |error: Status| {
             if !(self.ignore_not_found && error.is_not_found()) {
-                eprintln!("{}", errors::of_status(&error, &error.message));
+                eprintln!("{}", errors::format_status(&error, &error.message));
                 *code = crate::ctl::EXIT_FAILURE;
             }
         };
-        match &wanted.names {
+        match &query.names {
             Some(names) => {
                 for name in names {
-                    let target = self.target(session, wanted.kind, name);
-                    let whole = if self.sort_by.is_some() { "?includeObject=Object" } else { "" };
-                    let answer = match object_path(&target) {
-                        Ok(path) => session.json(&(path + whole), accept).await,
+                    let target = self.target(session, query.kind, name);
+                    let include_object =
+                        if self.sort_by.is_some() { "?includeObject=Object" } else { "" };
+                    let response = match object_path(&target) {
+                        Ok(path) => session.json(&(path + include_object), accept).await,
                         Err(error) => Err(error),
                     };
-                    match answer {
-                        Ok(answer) => answers.push(answer),
-                        Err(error) => note(error),
+                    match response {
+                        Ok(response) => responses.push(response),
+                        Err(error) => report(error),
                     }
                 }
             }
             None => {
-                let target = self.target(session, wanted.kind, "");
-                let whole = if self.sort_by.is_some() { "includeObject=Object" } else { "" };
-                match session.pages(&target, &self.choice.options(), accept, whole).await {
-                    Ok(pages) => answers = pages,
-                    Err(error) => note(error),
+                let target = self.target(session, query.kind, "");
+                let include_object =
+                    if self.sort_by.is_some() { "includeObject=Object" } else { "" };
+                match session
+                    .pages(&target, &self.selection.options(), accept, include_object)
+                    .await
+                {
+                    Ok(pages) => responses = pages,
+                    Err(error) => report(error),
                 }
             }
         }
-        answers
+        responses
     }
 
-    fn show(&self, kind: &Kind, kinds: usize) -> Show {
-        Show {
-            wide: matches!(self.output, Output::Usual(Form::Wide)),
+    fn table_options(&self, kind: &Kind, kinds: usize) -> TableOptions {
+        TableOptions {
+            wide: matches!(self.output, Output::Standard(OutputFormat::Wide)),
             namespace: self.all_namespaces && kind.namespaced,
             labels: self.show_labels,
             kind: kinds > 1,
         }
     }
 
-    async fn tables(&self, session: &Session, wanted: &[Wanted<'_>]) -> anyhow::Result<i32> {
+    async fn print_tables(&self, session: &Session, query: &[Query<'_>]) -> anyhow::Result<i32> {
         let mut code = 0;
         let mut printed = 0;
-        for one in wanted {
-            let show = self.show(one.kind, wanted.len());
-            let mut tables = self.answers(session, one, TABLE, &mut code).await;
+        for entry in query {
+            let table_options = self.table_options(entry.kind, query.len());
+            let mut tables = self.fetch(session, entry, ACCEPT_TABLE, &mut code).await;
             if let Some(path) = &self.sort_by {
-                tables = sorted(tables, path)?;
+                tables = sort_rows(tables, path)?;
             }
-            let Some(header) = tables.iter().find_map(|table| Header::of(table, show)) else {
+            let Some(header) =
+                tables.iter().find_map(|table| Header::from_table(table, table_options))
+            else {
                 continue;
             };
-            let rows = tables.iter().flat_map(|table| header.rows(table, one.kind, show));
+            let rows =
+                tables.iter().flat_map(|table| header.rows(table, entry.kind, table_options));
             let mut lines: Vec<Vec<String>> = rows.collect();
             if lines.is_empty() {
                 continue;
             }
             if !self.no_headers {
-                lines.insert(0, header.cells(show));
+                lines.insert(0, header.cells(table_options));
                 if printed > 0 {
                     output::print("\n")?;
                 }
@@ -203,7 +215,7 @@ impl Get {
             printed += 1;
         }
         if printed == 0 && code == 0 && !self.ignore_not_found {
-            let namespaced = wanted.iter().any(|one| one.kind.namespaced);
+            let namespaced = query.iter().any(|entry| entry.kind.namespaced);
             match namespaced && !self.all_namespaces {
                 true => eprintln!("No resources found in {} namespace.", session.namespace),
                 false => eprintln!("No resources found"),
@@ -212,27 +224,28 @@ impl Get {
         Ok(code)
     }
 
-    async fn objects(&self, session: &Session, wanted: &[Wanted<'_>]) -> anyhow::Result<i32> {
+    async fn print_objects(&self, session: &Session, query: &[Query<'_>]) -> anyhow::Result<i32> {
         let mut code = 0;
         let mut objects = Vec::new();
-        for one in wanted {
-            for mut answer in self.answers(session, one, "application/json", &mut code).await {
-                match (&one.names, answer.get_mut("items").map(Value::take)) {
+        for entry in query {
+            for mut response in self.fetch(session, entry, "application/json", &mut code).await {
+                match (&entry.names, response.get_mut("items").map(Value::take)) {
                     (None, Some(Value::Array(items))) => {
-                        let items = items.into_iter().map(|item| one.kind.typed(item));
-                        objects.extend(items.map(|item| (one.kind, item)));
+                        let items = items.into_iter().map(|item| entry.kind.with_type_meta(item));
+                        objects.extend(items.map(|item| (entry.kind, item)));
                     }
-                    _ => objects.push((one.kind, answer)),
+                    _ => objects.push((entry.kind, response)),
                 }
             }
         }
         if let Some(path) = &self.sort_by {
             custom::sort(&mut objects, |(_, object)| object, path)?;
         }
-        let form = match &self.output {
-            Output::Usual(Form::Name) => {
-                let names =
-                    objects.iter().map(|(kind, object)| kind.named(meta::name(object)) + "\n");
+        let format = match &self.output {
+            Output::Standard(OutputFormat::Name) => {
+                let names = objects
+                    .iter()
+                    .map(|(kind, object)| kind.display_name(meta::name(object)) + "\n");
                 output::print(&names.collect::<String>())?;
                 return Ok(code);
             }
@@ -245,8 +258,8 @@ impl Get {
             other => other,
         };
         let print = |object: &Value| {
-            output::print(&match form {
-                Output::Usual(form) => output::object(object, *form)?,
+            output::print(&match format {
+                Output::Standard(format) => output::object(object, *format)?,
                 Output::Path(template) => template
                     .print(object)
                     .map_err(|error| anyhow::anyhow!("error executing jsonpath: {error}"))?,
@@ -255,7 +268,7 @@ impl Get {
             })
         };
         let single =
-            wanted.len() == 1 && wanted[0].names.as_ref().is_some_and(|names| names.len() == 1);
+            query.len() == 1 && query[0].names.as_ref().is_some_and(|names| names.len() == 1);
         let mut objects: Vec<Value> = objects.into_iter().map(|(_, object)| object).collect();
         match (single, objects.pop()) {
             (true, None) => {}
@@ -268,61 +281,66 @@ impl Get {
         Ok(code)
     }
 
-    async fn follow(&self, session: &Session, wanted: &Wanted<'_>) -> anyhow::Result<i32> {
-        let kind = wanted.kind;
-        let mut options = self.choice.options();
-        match wanted.names.as_deref() {
+    async fn watch(&self, session: &Session, query: &Query<'_>) -> anyhow::Result<i32> {
+        let kind = query.kind;
+        let mut options = self.selection.options();
+        match query.names.as_deref() {
             None => {}
             Some([name]) => options.field_selector = format!("metadata.name={name}"),
-            Some(_) => anyhow::bail!("--watch takes one name or none"),
+            Some(_) => anyhow::bail!("--watch supports at most one object name"),
         }
         let target = self.target(session, kind, "");
-        anyhow::ensure!(self.sort_by.is_none(), "--watch prints what comes; it cannot sort");
-        let form = match &self.output {
-            Output::Usual(form) => *form,
-            _ => anyhow::bail!("--watch prints tables, json, yaml or name"),
+        anyhow::ensure!(self.sort_by.is_none(), "--sort-by cannot be used with --watch");
+        let format = match &self.output {
+            Output::Standard(format) => *format,
+            _ => anyhow::bail!("--watch supports only table, wide, json, yaml and name output"),
         };
-        if matches!(form, Form::Table | Form::Wide) {
-            return self.follow_table(session, kind, &target, options).await;
+        if matches!(format, OutputFormat::Table | OutputFormat::Wide) {
+            return self.watch_table(session, kind, &target, options).await;
         }
-        let follow = Follow { session, kind, target, options };
+        let watcher = Watcher { session, kind, target, options };
         let mut listed = false;
-        let print = |seen: Seen| {
-            match seen {
-                Seen::Listed => listed = true,
-                Seen::Is(_) if !listed && self.watch_only => {}
-                Seen::Is(object) | Seen::Gone(object) if form == Form::Name => {
-                    output::print(&(kind.named(meta::name(&object)) + "\n"))?;
+        let print = |event: WatcherEvent| {
+            match event {
+                WatcherEvent::InitDone => listed = true,
+                WatcherEvent::Applied(_) if !listed && self.watch_only => {}
+                WatcherEvent::Applied(object) | WatcherEvent::Deleted(object)
+                    if format == OutputFormat::Name =>
+                {
+                    output::print(&(kind.display_name(meta::name(&object)) + "\n"))?;
                 }
-                Seen::Is(object) | Seen::Gone(object) => {
-                    let begin = if form == Form::Yaml { "---\n" } else { "" };
-                    output::print(&(begin.to_owned() + &output::object(&object, form)?))?;
+                WatcherEvent::Applied(object) | WatcherEvent::Deleted(object) => {
+                    let separator = if format == OutputFormat::Yaml { "---\n" } else { "" };
+                    output::print(&(separator.to_owned() + &output::object(&object, format)?))?;
                 }
             }
             Ok(std::ops::ControlFlow::<i32>::Continue(()))
         };
-        follow.run(print).await
+        watcher.run(print).await
     }
 
-    async fn follow_table(
+    async fn watch_table(
         &self,
         session: &Session,
         kind: &Kind,
         target: &Target,
         mut options: ListOptions,
     ) -> anyhow::Result<i32> {
-        let show = self.show(kind, 1);
-        let pages = session.pages(target, &options, TABLE, "").await?;
+        let table_options = self.table_options(kind, 1);
+        let pages = session.pages(target, &options, ACCEPT_TABLE, "").await?;
         let mut columns = Columns::default();
-        let mut header = pages.iter().find_map(|page| Header::of(page, show)).unwrap_or_default();
+        let mut header = pages
+            .iter()
+            .find_map(|page| Header::from_table(page, table_options))
+            .unwrap_or_default();
         options.resource_version =
             pages.last().map(meta::resource_version).unwrap_or("").to_owned();
-        let mut headed = self.no_headers;
+        let mut header_printed = self.no_headers;
         let mut print = |header: &Header, table: &Value| -> anyhow::Result<()> {
-            let mut lines = header.rows(table, kind, show);
-            if !headed && !lines.is_empty() {
-                lines.insert(0, header.cells(show));
-                headed = true;
+            let mut lines = header.rows(table, kind, table_options);
+            if !header_printed && !lines.is_empty() {
+                lines.insert(0, header.cells(table_options));
+                header_printed = true;
             }
             output::print(&columns.lines(&lines))
         };
@@ -331,12 +349,12 @@ impl Get {
                 print(&header, page)?;
             }
         }
-        let mut losses = Losses::default();
+        let mut retry = WatchRetry::default();
         loop {
-            let mut events = match watch_table(session, target, &options).await {
+            let mut events = match open_table_watch(session, target, &options).await {
                 Ok(events) => events,
                 Err(status) => {
-                    losses.pause(status).await?;
+                    retry.wait(status).await?;
                     continue;
                 }
             };
@@ -344,18 +362,18 @@ impl Get {
                 let event = match event {
                     Ok(event) => event,
                     Err(status) => {
-                        losses.pause(status).await?;
+                        retry.wait(status).await?;
                         break;
                     }
                 };
-                losses = Losses::default();
+                retry = WatchRetry::default();
                 let event: Value = serde_json::from_slice(&event)?;
                 let table = &event["object"];
                 if meta::text(&event, &["type"]) == "ERROR" {
                     let status: Status = serde_json::from_value(table.clone())?;
                     return Err(status.into());
                 }
-                header = Header::of(table, show).unwrap_or(header);
+                header = Header::from_table(table, table_options).unwrap_or(header);
                 let last = table["rows"].as_array().and_then(|rows| rows.last());
                 let revision = last.map_or("", |row| meta::resource_version(&row["object"]));
                 if !revision.is_empty() {
@@ -369,8 +387,8 @@ impl Get {
     }
 }
 
-/// One table with the rows of all, in the order of what a path finds in their objects.
-fn sorted(mut tables: Vec<Value>, path: &Template) -> anyhow::Result<Vec<Value>> {
+/// Merges the rows of all tables into one table, sorted by the value at `path`.
+fn sort_rows(mut tables: Vec<Value>, path: &Template) -> anyhow::Result<Vec<Value>> {
     let rows = tables.iter_mut().filter_map(|table| table.get_mut("rows").map(Value::take));
     let mut rows: Vec<Value> = rows.filter_map(|rows| rows.as_array().cloned()).flatten().collect();
     custom::sort(&mut rows, |row| &row["object"], path)?;
@@ -381,14 +399,14 @@ fn sorted(mut tables: Vec<Value>, path: &Template) -> anyhow::Result<Vec<Value>>
     Ok(tables)
 }
 
-async fn watch_table(
+async fn open_table_watch(
     session: &Session,
     target: &Target,
     options: &ListOptions,
 ) -> Result<futures::stream::BoxStream<'static, Result<Bytes>>> {
     let request = Request::builder()
         .uri(list_path(target, options, true))
-        .header(header::ACCEPT, TABLE)
+        .header(header::ACCEPT, ACCEPT_TABLE)
         .body(Full::default())
         .map_err(Status::internal)?;
     Ok(session.http.lines(request).await?.boxed())

@@ -1,80 +1,76 @@
-//! `ctl label` and `ctl annotate`: both change a map of texts in an object's metadata.
-//!
-//! Why one file: the flags and the way are the same; kubectl's words about them are not.
+//! `ctl label` and `ctl annotate`, which share their flags and logic and differ only in their messages.
 
 use clap::Args;
 use serde_json::json;
 
-use crate::ctl::output::{self, Form};
-use crate::ctl::resource::key_values::{self, Pairs};
+use crate::ctl::output::{self, OutputFormat};
+use crate::ctl::resource::key_values::{self, KeyValueChanges};
 use crate::ctl::resource::manifests::Files;
-use crate::ctl::resource::mutation::{Change, DryRun, report};
-use crate::ctl::resource::{Choice, Found};
+use crate::ctl::resource::mutation::{DryRun, MutationFlags, report_error};
+use crate::ctl::resource::{ObjectInfo, Selection};
 use crate::ctl::session::Session;
 use crate::object::selector::is_label_value;
 use crate::object::{Value, meta};
 
-/// Change the labels of objects
+/// Arguments of `ctl label`.
 #[derive(Args, Clone, Debug)]
 pub struct Label {
     #[command(flatten)]
-    which: Which,
+    options: MetadataArgs,
 }
 
-/// Change the annotations of objects
+/// Arguments of `ctl annotate`.
 #[derive(Args, Clone, Debug)]
 pub struct Annotate {
     #[command(flatten)]
-    which: Which,
+    options: MetadataArgs,
 }
 
 #[derive(Args, Clone, Debug)]
-struct Which {
-    /// TYPE NAME…, or TYPE/NAME…, then KEY=VALUE to set and KEY- to remove
+struct MetadataArgs {
+    /// TYPE NAME… or TYPE/NAME…, followed by KEY=VALUE to set or KEY- to remove
     #[command(flatten)]
-    choice: Choice,
+    selection: Selection,
     #[command(flatten)]
     files: Files,
-    /// All objects of the kind
+    /// Select all objects of the given type
     #[arg(long)]
     all: bool,
-    /// In all namespaces
+    /// Select objects in all namespaces
     #[arg(long, short = 'A')]
     all_namespaces: bool,
-    /// Replace values that are there already
+    /// Allow existing values to be overwritten
     #[arg(long)]
     overwrite: bool,
-    /// Print what is set
+    /// Print the current values instead of changing them
     #[arg(long)]
     list: bool,
-    /// Only if the object is still of this version
+    /// Update only if the object has this resource version
     #[arg(long, value_name = "VERSION", default_value = "", hide_default_value = true)]
     resource_version: String,
     #[command(flatten)]
-    change: Change,
+    mutation: MutationFlags,
 }
 
 impl Label {
-    /// Runs the verb.
     pub async fn run(&self, session: &Session) -> anyhow::Result<i32> {
-        self.which.run(session, Of::Labels).await
+        self.options.run(session, MetadataField::Labels).await
     }
 }
 
 impl Annotate {
-    /// Runs the verb.
     pub async fn run(&self, session: &Session) -> anyhow::Result<i32> {
-        self.which.run(session, Of::Annotations).await
+        self.options.run(session, MetadataField::Annotations).await
     }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Of {
+enum MetadataField {
     Labels,
     Annotations,
 }
 
-impl Of {
+impl MetadataField {
     const fn field(self) -> &'static str {
         match self {
             Self::Labels => "labels",
@@ -96,19 +92,19 @@ impl Of {
         }
     }
 
-    fn read(self, words: &[String]) -> anyhow::Result<Pairs> {
-        let pairs = Pairs::parse(words, self.name())?;
-        let torn = pairs.torn();
+    fn read(self, args: &[String]) -> anyhow::Result<KeyValueChanges> {
+        let pairs = KeyValueChanges::parse(args, self.name())?;
+        let conflicts = pairs.conflicts();
         match self {
             Self::Annotations => anyhow::ensure!(
-                torn.is_empty(),
+                conflicts.is_empty(),
                 "can not both modify and remove the following annotation(s) in the same command: \
                  {}",
-                torn.join(", ")
+                conflicts.join(", ")
             ),
             Self::Labels => {
                 anyhow::ensure!(
-                    torn.is_empty(),
+                    conflicts.is_empty(),
                     "can not both modify and remove a label in the same command"
                 );
                 for (key, value) in &pairs.set {
@@ -127,48 +123,53 @@ impl Of {
     }
 }
 
-impl Which {
-    async fn run(&self, session: &Session, of: Of) -> anyhow::Result<i32> {
-        let (words, changes) = key_values::split(&self.choice.words, of.name())?;
-        let pairs = of.read(&changes)?;
+impl MetadataArgs {
+    async fn run(&self, session: &Session, map_field: MetadataField) -> anyhow::Result<i32> {
+        let (args, changes) = key_values::split(&self.selection.args, map_field.name())?;
+        let pairs = map_field.read(&changes)?;
         anyhow::ensure!(
-            !(self.list && self.change.output != Form::Table),
+            !(self.list && self.mutation.output != OutputFormat::Table),
             "--list and --output may not be specified together"
         );
         anyhow::ensure!(
             self.list || !changes.is_empty(),
             "at least one {} update is required",
-            of.name()
+            map_field.name()
         );
         anyhow::ensure!(
-            !words.is_empty() || !self.files.filename.is_empty(),
+            !args.is_empty() || !self.files.filename.is_empty(),
             "one or more resources must be specified as <resource> <name> or <resource>/<name>"
         );
-        let choice = Choice { words, ..self.choice.clone() };
-        let found = choice.find(session, &self.files, self.all, self.all_namespaces).await?;
+        let selection = Selection { args, ..self.selection.clone() };
+        let found = selection.find(session, &self.files, self.all, self.all_namespaces).await?;
         anyhow::ensure!(
             self.resource_version.is_empty() || found.len() == 1,
             "--resource-version may only be used with a single resource"
         );
         let mut code = 0;
-        for one in &found {
+        for info in &found {
             let result = match self.list {
-                true => self.list(one, found.len() == 1, of),
-                false => self.write(session, one, &pairs, of).await,
+                true => self.list(info, found.len() == 1, map_field),
+                false => self.write(session, info, &pairs, map_field).await,
             };
-            report(&mut code, result)?;
+            report_error(&mut code, result)?;
         }
         Ok(code)
     }
 
-    fn list(&self, one: &Found<'_>, only: bool, of: Of) -> anyhow::Result<()> {
+    fn list(
+        &self,
+        info: &ObjectInfo<'_>,
+        only: bool,
+        map_field: MetadataField,
+    ) -> anyhow::Result<()> {
         let indent = if only { "" } else { " " };
         let mut text = String::new();
         if !only {
-            let (kind, group) = (&one.kind.kind, &one.kind.gvr.group);
-            text = format!("Listing {} for {kind}.{group}/{}:\n", of.field(), one.name);
+            let (kind, group) = (&info.kind.kind, &info.kind.gvr.group);
+            text = format!("Listing {} for {kind}.{group}/{}:\n", map_field.field(), info.name);
         }
-        for (key, value) in entries(one, of) {
+        for (key, value) in entries(info, map_field) {
             text += &format!("{indent}{key}={value}\n");
         }
         output::print(&text)
@@ -177,62 +178,65 @@ impl Which {
     async fn write(
         &self,
         session: &Session,
-        one: &Found<'_>,
-        pairs: &Pairs,
-        of: Of,
+        info: &ObjectInfo<'_>,
+        pairs: &KeyValueChanges,
+        map_field: MetadataField,
     ) -> anyhow::Result<()> {
-        let known = |key: &str| entries(one, of).find(|(name, _)| *name == key);
+        let known = |key: &str| entries(info, map_field).find(|(name, _)| *name == key);
         if !self.overwrite {
-            let held: Vec<String> = pairs
+            let existing: Vec<String> = pairs
                 .set
                 .iter()
-                .filter_map(|(key, value)| known(key).filter(|(_, held)| held != value))
-                .map(|(key, held)| {
-                    format!("'{key}' already has a value ({held}), and --overwrite is false")
+                .filter_map(|(key, value)| known(key).filter(|(_, existing)| existing != value))
+                .map(|(key, existing)| {
+                    format!("'{key}' already has a value ({existing}), and --overwrite is false")
                 })
                 .collect();
-            match held.as_slice() {
+            match existing.as_slice() {
                 [] => {}
-                [one] => anyhow::bail!("{one}"),
+                [info] => anyhow::bail!("{info}"),
                 many => anyhow::bail!("[{}]", many.join(", ")),
             }
         }
         let sets = pairs
             .set
             .iter()
-            .filter(|(key, value)| known(key).is_none_or(|(_, held)| held != value));
+            .filter(|(key, value)| known(key).is_none_or(|(_, existing)| existing != value));
         let sets: Vec<_> = sets.collect();
-        let (gone, missing): (Vec<&String>, Vec<&String>) =
+        let (removed, missing): (Vec<&String>, Vec<&String>) =
             pairs.remove.iter().partition(|key| known(key).is_some());
-        if of == Of::Labels && self.change.dry_run != DryRun::Client {
+        if map_field == MetadataField::Labels && self.mutation.dry_run != DryRun::Client {
             for key in missing {
                 output::print(&format!("label {key:?} not found.\n"))?;
             }
         }
-        let did = match (of, sets.is_empty(), gone.is_empty()) {
-            (Of::Annotations, ..) => "annotated",
+        let operation = match (map_field, sets.is_empty(), removed.is_empty()) {
+            (MetadataField::Annotations, ..) => "annotated",
             (_, true, true) => "not labeled",
             (_, false, true) => "labeled",
             (_, true, false) => "unlabeled",
             (_, false, false) => "modified",
         };
-        if sets.is_empty() && gone.is_empty() {
-            return self.change.tell(one.kind, &one.object, did);
+        if sets.is_empty() && removed.is_empty() {
+            return self.mutation.print_result(info.kind, &info.object, operation);
         }
         let sets = sets.into_iter().map(|(key, value)| (key.clone(), json!(value)));
-        let gone = gone.into_iter().map(|key| (key.clone(), Value::Null));
-        let map: crate::object::Map = sets.chain(gone).collect();
-        let mut patch = json!({ "metadata": { (of.field()): map } });
+        let removed = removed.into_iter().map(|key| (key.clone(), Value::Null));
+        let map: crate::object::Map = sets.chain(removed).collect();
+        let mut patch = json!({ "metadata": { (map_field.field()): map } });
         if !self.resource_version.is_empty() {
             patch["metadata"]["resourceVersion"] = json!(self.resource_version);
         }
-        let object = self.change.merge(session, one, patch, of.manager()).await?;
-        self.change.tell(one.kind, &object, did)
+        let object = self.mutation.merge(session, info, patch, map_field.manager()).await?;
+        self.mutation.print_result(info.kind, &object, operation)
     }
 }
 
-fn entries<'a>(one: &'a Found<'_>, of: Of) -> impl Iterator<Item = (&'a str, &'a str)> {
-    let map = meta::at(&one.object, &["metadata", of.field()]).and_then(Value::as_object);
+fn entries<'a>(
+    info: &'a ObjectInfo<'_>,
+    map_field: MetadataField,
+) -> impl Iterator<Item = (&'a str, &'a str)> {
+    let map = meta::at(&info.object, &["metadata", map_field.field()]).and_then(Value::as_object);
     map.into_iter().flatten().map(|(key, value)| (key.as_str(), value.as_str().unwrap_or("")))
 }
 
@@ -241,14 +245,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_cannot_be_a_label_is_refused_before_anything_is_sent() {
-        let read = |of: Of, text: &str| {
-            let words: Vec<String> = text.split(' ').map(str::to_owned).collect();
-            of.read(&words).map_err(|error| error.to_string())
+    fn invalid_changes_are_rejected_client_side() {
+        let read = |map_field: MetadataField, text: &str| {
+            let args: Vec<String> = text.split(' ').map(str::to_owned).collect();
+            map_field.read(&args).map_err(|error| error.to_string())
         };
-        assert!(read(Of::Labels, "a=b").is_ok());
-        assert!(read(Of::Labels, "a=b/c").unwrap_err().starts_with("invalid label value: \"a=b/c"));
-        assert!(read(Of::Annotations, "a=b/c").is_ok());
-        assert!(read(Of::Annotations, "a=b a-").unwrap_err().ends_with("same command: a"));
+        assert!(read(MetadataField::Labels, "a=b").is_ok());
+        assert!(
+            read(MetadataField::Labels, "a=b/c")
+                .unwrap_err()
+                .starts_with("invalid label value: \"a=b/c")
+        );
+        assert!(read(MetadataField::Annotations, "a=b/c").is_ok());
+        assert!(
+            read(MetadataField::Annotations, "a=b a-").unwrap_err().ends_with("same command: a")
+        );
     }
 }

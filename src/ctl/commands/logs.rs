@@ -1,6 +1,4 @@
-//! `ctl logs`.
-//!
-//! Why bytes as they come: a log line is the container's; nothing is read out of it but its end.
+//! `ctl logs`: streams container logs as raw bytes, splitting them only at newlines.
 
 use std::time::Duration;
 
@@ -10,76 +8,75 @@ use futures::{StreamExt, TryStreamExt};
 use http::Request;
 use http_body_util::{BodyExt, Full, Limited};
 
-use crate::client::http::{failure, object_path, with_query};
+use crate::client::http::{object_path, status_from_response, with_query};
 use crate::ctl::output;
 use crate::ctl::resource::pods;
 use crate::ctl::session::Session;
 use crate::object::{Value, meta};
 use crate::stdx::duration;
 
-/// Streams read at once with `-f`, as kubectl limits them.
+/// Maximum number of concurrent streams with `--follow`, as in kubectl.
 const STREAMS_MAX: usize = 5;
-/// Largest refusal that is read, in bytes.
-const REFUSAL_BYTES_MAX: usize = 1024 * 1024;
-/// Lines of each container shown when containers are chosen by label, as kubectl has it.
+/// Maximum size of an error response body.
+const ERROR_BODY_BYTES_MAX: usize = 1024 * 1024;
+/// Default `--tail` when pods are selected by label, as in kubectl.
 const TAIL_BY_LABEL: i64 = 10;
 
-/// Print what a container wrote
+/// Arguments of `ctl logs`.
 #[derive(Args, Clone, Debug)]
 pub struct Logs {
-    /// The pod, or a workload as in deploy/web
+    /// Pod name, or a workload such as deploy/web
     #[arg(value_name = "POD | TYPE/NAME", required_unless_present = "selector")]
     pod: Option<String>,
-    /// The container (may also follow the pod's name)
+    /// Container name (alternative to -c)
     #[arg(value_name = "CONTAINER")]
-    container_word: Option<String>,
-    /// The container
+    container_arg: Option<String>,
+    /// Container name [default: the pod's default container]
     #[arg(long, short = 'c', value_name = "NAME", default_value = "", hide_default_value = true)]
     container: String,
-    /// All pods with these labels
+    /// Print the logs of all pods that match this label selector
     #[arg(long, short = 'l', value_name = "LABELS", conflicts_with = "pod")]
     selector: Option<String>,
-    /// Go on printing what comes
+    /// Stream new log lines as they are written
     #[arg(long, short = 'f')]
     follow: bool,
-    /// Only this many lines at the end; -1 for all
+    /// Number of most recent lines to print; -1 prints all
     #[arg(long, value_name = "LINES", allow_hyphen_values = true)]
     tail: Option<i64>,
-    /// Only lines younger than this, as in 5s or 2h
+    /// Print only lines newer than this duration, such as 5s or 2h
     #[arg(long, value_name = "DURATION", value_parser = duration::parse_flag)]
     since: Option<Duration>,
-    /// Only lines after this time (RFC 3339)
+    /// Print only lines after this RFC 3339 timestamp
     #[arg(long, value_name = "TIME", conflicts_with = "since")]
     since_time: Option<String>,
-    /// A time before each line
+    /// Prefix each line with its timestamp
     #[arg(long)]
     timestamps: bool,
-    /// Of the container that ran before
+    /// Print the logs of the previous container instance
     #[arg(long, short = 'p')]
     previous: bool,
-    /// Of all containers of a pod
+    /// Print the logs of all containers in the pod
     #[arg(long)]
     all_containers: bool,
-    /// Pod and container before each line
+    /// Prefix each line with its pod and container name
     #[arg(long)]
     prefix: bool,
-    /// At most this many bytes
+    /// Maximum number of bytes to print per container
     #[arg(long, value_name = "BYTES")]
     limit_bytes: Option<u64>,
 }
 
-/// One stream: where it is read, and what stands before its lines.
+/// The request path and line prefix of one container's log.
 struct Stream {
     path: String,
     prefix: String,
 }
 
 impl Logs {
-    /// Runs the verb.
     pub async fn run(&self, session: &Session) -> anyhow::Result<i32> {
         let pods = match (&self.pod, &self.selector) {
-            (Some(word), _) => {
-                let mut pods = pods::meant(session, word).await?;
+            (Some(reference), _) => {
+                let mut pods = pods::resolve(session, reference).await?;
                 if pods.len() > 1 {
                     let first = meta::name(&pods[0]).to_owned();
                     eprintln!("Found {} pods, using pod/{first}", pods.len());
@@ -88,7 +85,7 @@ impl Logs {
                 pods
             }
             (None, Some(labels)) => pods::select(session, labels).await?,
-            (None, None) => anyhow::bail!("name a pod or use -l"),
+            (None, None) => anyhow::bail!("specify a pod or a label selector (-l)"),
         };
         if pods.is_empty() {
             eprintln!("No resources found in {} namespace.", session.namespace);
@@ -100,7 +97,7 @@ impl Logs {
         }
         if !self.follow {
             for stream in &streams {
-                show(session, stream).await?;
+                print_stream(session, stream).await?;
             }
             return Ok(0);
         }
@@ -110,7 +107,7 @@ impl Logs {
              {STREAMS_MAX}",
             streams.len()
         );
-        let all = streams.iter().map(|stream| show(session, stream));
+        let all = streams.iter().map(|stream| print_stream(session, stream));
         futures::stream::iter(all).buffer_unordered(STREAMS_MAX).try_collect::<()>().await?;
         Ok(0)
     }
@@ -120,7 +117,7 @@ impl Logs {
             let (init, all) = pods::containers(pod);
             init.into_iter().chain(all).map(str::to_owned).collect()
         } else {
-            let named = self.container_word.as_deref().unwrap_or(&self.container);
+            let named = self.container_arg.as_deref().unwrap_or(&self.container);
             vec![pods::container(pod, named)?]
         };
         let by_label = self.selector.is_some().then_some(TAIL_BY_LABEL);
@@ -154,28 +151,28 @@ impl Logs {
     }
 }
 
-async fn show(session: &Session, stream: &Stream) -> anyhow::Result<()> {
+async fn print_stream(session: &Session, stream: &Stream) -> anyhow::Result<()> {
     let request = Request::builder().uri(&stream.path).body(Full::<Bytes>::default())?;
-    let answer = session.http.send(request).await?;
-    if !answer.status().is_success() {
-        let code = answer.status().as_u16();
-        let body = Limited::new(answer.into_body(), REFUSAL_BYTES_MAX).collect().await;
+    let response = session.http.send(request).await?;
+    if !response.status().is_success() {
+        let code = response.status().as_u16();
+        let body = Limited::new(response.into_body(), ERROR_BODY_BYTES_MAX).collect().await;
         let body = body.map_err(|error| anyhow::anyhow!(error))?.to_bytes();
-        return Err(failure(code, &body).into());
+        return Err(status_from_response(code, &body).into());
     }
-    let mut body = answer.into_body();
-    let mut rest = Vec::new();
+    let mut body = response.into_body();
+    let mut buffer = Vec::new();
     while let Some(frame) = body.frame().await {
         let frame = frame?;
         let Some(data) = frame.data_ref() else { continue };
-        rest.extend_from_slice(data);
-        // Whole lines only, so that streams side by side do not mix.
-        let Some(end) = rest.iter().rposition(|byte| *byte == b'\n') else { continue };
-        let lines: Vec<u8> = rest.drain(..=end).collect();
+        buffer.extend_from_slice(data);
+        // Print only complete lines, so that concurrent streams do not interleave within a line.
+        let Some(end) = buffer.iter().rposition(|byte| *byte == b'\n') else { continue };
+        let lines: Vec<u8> = buffer.drain(..=end).collect();
         output::bytes(&prefixed(&stream.prefix, &lines))?;
     }
-    if !rest.is_empty() {
-        output::bytes(&prefixed(&stream.prefix, &rest))?;
+    if !buffer.is_empty() {
+        output::bytes(&prefixed(&stream.prefix, &buffer))?;
     }
     Ok(())
 }

@@ -38,87 +38,88 @@ use clap::Subcommand;
 
 use crate::ctl::session::{Global, Session};
 
-/// The verbs: the text of its help, its name, and its options with their `run`.
-macro_rules! verbs {
+/// Defines `Command` and `dispatch`. Each entry is a help text, a name, and an options type whose
+/// `run(&self, &Session)` method returns the exit code.
+macro_rules! commands {
     ($($(#[$help:meta])* $name:ident($options:ty),)*) => {
         #[derive(Debug, Subcommand)]
-        pub(super) enum Verb {
+        pub(super) enum Command {
             $($(#[$help])* $name(Box<$options>),)*
-            /// Look at the kubeconfig, or choose a context
+            /// View the kubeconfig or switch contexts
             Config(config::Config),
         }
 
-        pub(super) async fn dispatch(verb: Verb, global: &Global) -> anyhow::Result<i32> {
-            match verb {
-                $(Verb::$name(options) => options.run(&Session::open(global)?).await,)*
-                Verb::Config(options) => options.run(global).await,
+        pub(super) async fn dispatch(command: Command, global: &Global) -> anyhow::Result<i32> {
+            match command {
+                $(Command::$name(options) => options.run(&Session::open(global)?).await,)*
+                Command::Config(options) => options.run(global).await,
             }
         }
     };
 }
 
-verbs! {
-    /// Print objects
+commands! {
+    /// List or display resources
     Get(get::Get),
-    /// Show an object in detail, with its events
+    /// Show the details and events of resources
     Describe(describe::Describe),
-    /// Create objects from a file, or a namespace, ConfigMap or deployment from arguments
+    /// Create resources from manifests, or a Namespace, ConfigMap or Deployment from arguments
     Create(create::Create),
-    /// Bring objects to what a file says (server-side apply)
+    /// Create or update resources from manifests (server-side apply)
     Apply(apply::Apply),
-    /// Delete objects
+    /// Delete resources by name, selector or manifest
     Delete(delete::Delete),
-    /// Set the number of replicas
+    /// Set the replica count of a workload
     Scale(scale::Scale),
-    /// Follow, look back at, undo, restart, pause or resume a rollout
+    /// Manage the rollout of a Deployment, DaemonSet or StatefulSet
     Rollout(rollout::Rollout),
-    /// Print what a container wrote
+    /// Print container logs
     Logs(logs::Logs),
     /// Run a command in a container
     Exec(exec::Exec),
-    /// Join the process that a container runs
+    /// Attach to a running container
     Attach(attach::Attach),
-    /// Copy files and directories to and from containers
+    /// Copy files and directories to and from containers (requires tar in the container)
     Cp(cp::Cp),
     /// Forward local ports to a pod
     PortForward(port_forward::PortForward),
-    /// Print what happened lately
+    /// List recent events
     Events(events::Events),
-    /// Wait until objects are in a state
+    /// Wait for a condition on resources
     Wait(wait::Wait),
-    /// Run an image in a pod
+    /// Create a pod that runs an image
     Run(run::Run),
-    /// Make a Service for an object's pods
+    /// Create a Service for a pod, workload or existing Service
     Expose(expose::Expose),
-    /// Change an object in an editor
+    /// Edit resources in $KUBE_EDITOR, $EDITOR or vi
     Edit(edit::Edit),
-    /// Change parts of objects
+    /// Update resources with a strategic merge, JSON merge or JSON patch
     Patch(patch::Patch),
-    /// Change images, environment or resources of containers
+    /// Update container images, environment variables or resource requirements
     Set(set::Set),
-    /// Show what an apply would change
+    /// Compare live resources with the result of applying manifests (exits with 1 if they differ)
     Diff(diff::Diff),
-    /// Say what the fields of a kind mean
+    /// Show the API documentation of a resource type or field
     Explain(explain::Explain),
-    /// Ask who you are and what you may do
+    /// Check your identity and permissions
     Auth(auth::Auth),
-    /// Show what nodes or pods use
+    /// Show the CPU and memory usage of nodes or pods
     Top(top::Top),
-    /// Change the labels of objects
+    /// Add, update or remove labels
     Label(label::Label),
-    /// Change the annotations of objects
+    /// Add, update or remove annotations
     Annotate(label::Annotate),
-    /// Let no new pods come to nodes
+    /// Mark nodes as unschedulable
     Cordon(cordon::Cordon),
-    /// Let new pods come to nodes again
+    /// Mark nodes as schedulable
     Uncordon(cordon::Uncordon),
-    /// Close nodes and move their pods away
+    /// Cordon nodes and evict their pods
     Drain(drain::Drain),
-    /// Change the taints of nodes
+    /// Add, update or remove node taints
     Taint(taint::Taint),
-    /// List the kinds that the server knows
+    /// List the resource types that the server supports
     ApiResources(api_resources::ApiResources),
-    /// List the versions that the server knows
+    /// List the API versions that the server supports
     ApiVersions(api_versions::ApiVersions),
     /// Print the versions of client and server
     Version(version::Version),

@@ -1,53 +1,52 @@
-//! `ctl patch`: changes parts of objects, in any of the three patch formats.
+//! `ctl patch`: applies a strategic merge, JSON merge or JSON patch.
 //!
-//! Why the server applies also a dry run by the client: it alone knows how the lists of each kind
-//! merge; nothing is stored.
+//! `--dry-run=client` is also sent as a server-side dry run, because only the server knows the list merge
+//! keys of every kind.
 
 use clap::{Args, ValueEnum};
 
 use crate::client::{Client, PatchKind};
 use crate::ctl::resource::manifests::Files;
-use crate::ctl::resource::mutation::{Change, DryRun, report};
-use crate::ctl::resource::{Choice, Found};
+use crate::ctl::resource::mutation::{DryRun, MutationFlags, report_error};
+use crate::ctl::resource::{ObjectInfo, Selection};
 use crate::ctl::session::Session;
 use crate::object::Value;
 use crate::object::schema::decode::{self, Validation};
 
-/// Change parts of objects
+/// Arguments of `ctl patch`.
 #[derive(Args, Clone, Debug)]
 pub struct Patch {
     #[command(flatten)]
-    choice: Choice,
+    selection: Selection,
     #[command(flatten)]
     files: Files,
-    /// The patch, as JSON or YAML
+    /// Patch to apply, as JSON or YAML
     #[arg(long, short = 'p', value_name = "PATCH", conflicts_with = "patch_file")]
     patch: Option<String>,
-    /// The same from a file
+    /// Read the patch from this file
     #[arg(long, value_name = "FILE")]
     patch_file: Option<std::path::PathBuf>,
-    /// The format of the patch
+    /// Patch type
     #[arg(long = "type", value_enum, default_value = "strategic")]
-    kind: How,
-    /// Change this part of the object, as in status or scale
+    kind: PatchType,
+    /// Subresource to patch, such as status or scale
     #[arg(long, value_name = "NAME", default_value = "", hide_default_value = true)]
     subresource: String,
     #[command(flatten)]
-    change: Change,
+    mutation: MutationFlags,
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
-enum How {
-    /// A list of operations
+enum PatchType {
+    /// JSON patch (RFC 6902): a list of operations
     Json,
-    /// What is to be merged; lists are replaced
+    /// JSON merge patch (RFC 7386): lists are replaced
     Merge,
-    /// The same; lists are merged by their keys
+    /// Strategic merge patch: lists are merged by key
     Strategic,
 }
 
 impl Patch {
-    /// Runs the verb.
     pub async fn run(&self, session: &Session) -> anyhow::Result<i32> {
         let text = match (&self.patch, &self.patch_file) {
             (Some(text), _) => text.clone(),
@@ -60,30 +59,35 @@ impl Patch {
         };
         let patch = decode::yaml(text.as_bytes(), None, Validation::Ignore)
             .map_err(|status| anyhow::anyhow!("unable to parse {text:?}: {}", status.message))?;
-        let found = self.choice.find(session, &self.files, false, false).await?;
+        let found = self.selection.find(session, &self.files, false, false).await?;
         anyhow::ensure!(!found.is_empty(), "no objects passed to patch");
         let mut code = 0;
-        for one in &found {
-            report(&mut code, self.patch(session, one, &patch.value).await)?;
+        for info in &found {
+            report_error(&mut code, self.patch(session, info, &patch.value).await)?;
         }
         Ok(code)
     }
 
-    async fn patch(&self, session: &Session, one: &Found<'_>, patch: &Value) -> anyhow::Result<()> {
+    async fn patch(
+        &self,
+        session: &Session,
+        info: &ObjectInfo<'_>,
+        patch: &Value,
+    ) -> anyhow::Result<()> {
         let kind = match self.kind {
-            How::Json => PatchKind::Json,
-            How::Merge => PatchKind::Merge,
-            How::Strategic => PatchKind::Strategic,
+            PatchType::Json => PatchKind::Json,
+            PatchType::Merge => PatchKind::Merge,
+            PatchType::Strategic => PatchKind::Strategic,
         };
-        let target = session.target(one.kind, &one.namespace, &one.name).sub(&self.subresource);
-        let mut options = self.change.options("kubectl-patch");
-        options.dry_run = self.change.dry_run != DryRun::None;
+        let target = session.target(info.kind, &info.namespace, &info.name).sub(&self.subresource);
+        let mut options = self.mutation.options("kubectl-patch");
+        options.dry_run = self.mutation.dry_run != DryRun::None;
         let old = match self.subresource.as_str() {
-            "" => one.object.clone(),
+            "" => info.object.clone(),
             _ => session.get(&target).await?,
         };
         let new = session.http.patch(&target, kind, patch.clone(), &options).await?;
-        let did = if new == old { "patched (no change)" } else { "patched" };
-        self.change.tell(one.kind, &new, did)
+        let operation = if new == old { "patched (no change)" } else { "patched" };
+        self.mutation.print_result(info.kind, &new, operation)
     }
 }

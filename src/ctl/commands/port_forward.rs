@@ -1,7 +1,8 @@
-//! `ctl port-forward`: ports of this machine that lead into a pod, over SPDY.
+//! `ctl port-mapping`: forwards local ports to a pod over SPDY.
 //!
-//! Why it ends with the first connection that the pod refuses: the pod may be gone for good, and
-//! who started this must learn it. When only the master is gone, another one takes over.
+//! The command fails on the first connection that the pod refuses, because the pod may be gone and the
+//! user needs to know. If only the API server connection is lost, it reconnects, possibly to another
+//! master.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
@@ -20,35 +21,35 @@ use tokio::sync::mpsc;
 
 use crate::client::http::object_path;
 use crate::ctl::resource::pods;
-use crate::ctl::resource::watcher::Losses;
+use crate::ctl::resource::watcher::WatchRetry;
 use crate::ctl::session::Session;
 use crate::ctl::streaming::remote_command;
 use crate::object::{Status, Value, meta};
 use crate::stdx::spdy::{self, Connection, Headers, Side, Stream};
 
 const PROTOCOL: &str = "portforward.k8s.io";
-/// Connections that wait to be forwarded.
+/// Maximum number of accepted connections waiting to be forwarded.
 const ACCEPTED_MAX: usize = 16;
-/// Bytes read at once.
+/// Size of the socket read buffer.
 const READ_BYTES: usize = 32 * 1024;
 
-/// Forward local ports to a pod
+/// Arguments of `ctl port-forward`.
 #[derive(Args, Clone, Debug)]
 pub struct PortForward {
-    /// The pod, or a workload or Service whose first running pod is meant, as in svc/web
+    /// Pod name, or a workload or Service such as svc/web (uses its first running pod)
     #[arg(value_name = "POD | TYPE/NAME")]
     pod: String,
-    /// PORT for the same port on both sides, or :PORT for any free one here
+    /// Ports to forward; PORT uses the same local port, and :PORT picks a free one
     #[arg(required = true, value_name = "[LOCAL:]REMOTE")]
     ports: Vec<String>,
-    /// Where to listen: IP addresses or localhost
+    /// Addresses to listen on, comma-separated: IP addresses or localhost
     #[arg(long, value_delimiter = ',', default_value = "localhost")]
     address: Vec<String>,
 }
 
-/// A port here and the pod's that it leads to.
+/// A mapping from a local port to a pod port.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Forward {
+struct PortMapping {
     local: u16,
     remote: u16,
 }
@@ -65,64 +66,63 @@ fn number(value: &Value, name: &str) -> u16 {
     value[name].as_u64().and_then(|port| u16::try_from(port).ok()).unwrap_or(0)
 }
 
-/// The number of a pod's port with a name.
+/// Looks up a named container port.
 fn named_port(pod: &Value, name: &str) -> anyhow::Result<u16> {
-    let mut ports = array(pod, &["spec", "containers"]).flat_map(|one| array(one, &["ports"]));
+    let mut ports = array(pod, &["spec", "containers"]).flat_map(|item| array(item, &["ports"]));
     let found = ports.find(|port| meta::text(port, &["name"]) == name);
     found
         .map(|port| number(port, "containerPort"))
         .with_context(|| format!("Pod '{}' does not have a named port '{name}'", meta::name(pod)))
 }
 
-/// The pod's port behind a port of a Service, and the Service's own number of it.
+/// Resolves a Service port, by name or number, to `(pod port, Service port)`.
 fn service_port(service: &Value, pod: &Value, text: &str) -> anyhow::Result<(u16, u16)> {
     let name = meta::name(service);
     let mut ports = array(service, &["spec", "ports"]);
     let found = match port(text) {
-        Some(wanted) => ports
-            .find(|port| number(port, "port") == wanted)
-            .with_context(|| format!("Service {name} does not have a service port {wanted}"))?,
+        Some(requested) => ports
+            .find(|port| number(port, "port") == requested)
+            .with_context(|| format!("Service {name} does not have a service port {requested}"))?,
         None => ports
             .find(|port| meta::text(port, &["name"]) == text)
             .with_context(|| format!("Service '{name}' does not have a named port '{text}'"))?,
     };
-    let own = number(found, "port");
+    let port_number = number(found, "port");
     let target = match &found["targetPort"] {
-        _ if meta::text(service, &["spec", "clusterIP"]) == "None" => own,
+        _ if meta::text(service, &["spec", "clusterIP"]) == "None" => port_number,
         Value::String(name) => named_port(pod, name)?,
         _ => match number(found, "targetPort") {
-            0 => own,
+            0 => port_number,
             target => target,
         },
     };
-    Ok((target, own))
+    Ok((target, port_number))
 }
 
-/// Reads "5000", "8888:5000", ":5000" or "8080:http".
-fn forward(text: &str, pod: &Value, service: Option<&Value>) -> anyhow::Result<Forward> {
-    let (local, wanted) = text.split_once(':').unwrap_or((text, text));
-    anyhow::ensure!(!wanted.is_empty(), "remote port cannot be empty");
-    let (remote, own) = match (service, port(wanted)) {
-        (Some(service), _) => service_port(service, pod, wanted)?,
+/// Parses a port argument: "5000", "8888:5000", ":5000" or "8080:http".
+fn parse_mapping(text: &str, pod: &Value, service: Option<&Value>) -> anyhow::Result<PortMapping> {
+    let (local, requested) = text.split_once(':').unwrap_or((text, text));
+    anyhow::ensure!(!requested.is_empty(), "remote port cannot be empty");
+    let (remote, port_number) = match (service, port(requested)) {
+        (Some(service), _) => service_port(service, pod, requested)?,
         (None, Some(number)) => (number, number),
         (None, None) => {
-            let number = named_port(pod, wanted)?;
+            let number = named_port(pod, requested)?;
             (number, number)
         }
     };
     anyhow::ensure!(remote > 0, "remote port must be > 0");
     let local = match local {
         "" => 0,
-        same if same == wanted => own,
+        same if same == requested => port_number,
         other => port(other).with_context(|| format!("error parsing local port '{other}'"))?,
     };
-    Ok(Forward { local, remote })
+    Ok(PortMapping { local, remote })
 }
 
 impl PortForward {
-    /// Runs the verb.
     pub async fn run(&self, session: &Session) -> anyhow::Result<i32> {
-        let pods = pods::meant(session, &self.pod).await?;
+        let pods = pods::resolve(session, &self.pod).await?;
         let pod = &pods[0];
         let phase = meta::text(pod, &["status", "phase"]);
         anyhow::ensure!(
@@ -130,27 +130,27 @@ impl PortForward {
             "unable to forward port because pod is not running. Current status={phase}"
         );
         let service = match self.pod.split_once('/') {
-            Some((kind, name)) if session.kind(kind).await?.label() == "service" => {
+            Some((kind, name)) if session.kind(kind).await?.qualified_name() == "service" => {
                 let kind = session.kind(kind).await?;
                 Some(session.get(&session.target(kind, &session.namespace, name)).await?)
             }
             _ => None,
         };
-        let forwards: anyhow::Result<Vec<_>> =
-            self.ports.iter().map(|text| forward(text, pod, service.as_ref())).collect();
+        let mappings: anyhow::Result<Vec<_>> =
+            self.ports.iter().map(|text| parse_mapping(text, pod, service.as_ref())).collect();
         let mut upgraded = open(session, pod).await?;
         let (accepted, mut connections) = mpsc::channel(ACCEPTED_MAX);
         let mut listening = FuturesUnordered::new();
-        for forward in forwards? {
-            for listener in self.listen(forward).await? {
-                listening.push(accept(listener, forward, accepted.clone()));
+        for mapping in mappings? {
+            for listener in self.listen(mapping).await? {
+                listening.push(accept(listener, mapping, accepted.clone()));
             }
         }
         loop {
             let (reader, writer) = tokio::io::split(upgraded);
             let end = tokio::select! {
                 end = spdy::run(reader, writer, Side::Client, |connection| {
-                    carry(connection, &mut connections)
+                    forward_connections(connection, &mut connections)
                 }) => end,
                 Some(end) = listening.next() => return end.map(|()| 0),
                 _ = tokio::signal::ctrl_c() => return Ok(0),
@@ -159,21 +159,23 @@ impl PortForward {
                 eprintln!("{error:#}");
                 anyhow::bail!("lost connection to pod")
             }
-            let mut losses = Losses::default();
-            let mut lost = Status::unavailable("lost connection to pod");
+            let mut retry = WatchRetry::default();
+            let mut last_error = Status::unavailable("lost connection to pod");
             upgraded = loop {
-                losses.pause(lost).await.context("lost connection to pod")?;
+                retry.wait(last_error).await.context("lost connection to pod")?;
                 match open(session, pod).await {
-                    Ok(made) => break made,
-                    Err(error) => lost = error.downcast().context("lost connection to pod")?,
+                    Ok(connection) => break connection,
+                    Err(error) => {
+                        last_error = error.downcast().context("lost connection to pod")?
+                    }
                 }
             };
-            eprintln!("The connection to the pod was lost and made anew");
+            eprintln!("Reconnected to the pod after the connection was lost");
         }
     }
 
-    /// Listens on each address; of localhost's two families one is enough.
-    async fn listen(&self, forward: Forward) -> anyhow::Result<Vec<TcpListener>> {
+    /// Listens on each `--address`. For localhost, binding either IPv4 or IPv6 is sufficient.
+    async fn listen(&self, mapping: PortMapping) -> anyhow::Result<Vec<TcpListener>> {
         let mut listeners = Vec::new();
         for address in &self.address {
             let both = [IpAddr::V4(Ipv4Addr::LOCALHOST), IpAddr::V6(Ipv6Addr::LOCALHOST)];
@@ -182,22 +184,22 @@ impl PortForward {
                 Err(_) if address == "localhost" => both.to_vec(),
                 Err(_) => anyhow::bail!("{address} is not a valid IP"),
             };
-            let (mut bound, mut local) = (Vec::new(), forward.local);
+            let (mut bound, mut local) = (Vec::new(), mapping.local);
             let mut failed = None;
             for address in addresses {
                 match TcpListener::bind(SocketAddr::new(address, local)).await {
                     Ok(listener) => {
-                        let own = listener.local_addr()?;
-                        // Both families get the same free port.
-                        local = own.port();
-                        println!("Forwarding from {own} -> {}", forward.remote);
+                        let local_address = listener.local_addr()?;
+                        // Use the same ephemeral port for both address families.
+                        local = local_address.port();
+                        println!("Forwarding from {local_address} -> {}", mapping.remote);
                         bound.push(listener);
                     }
                     Err(error) => failed = Some(error),
                 }
             }
             if let Some(error) = failed.filter(|_| bound.is_empty()) {
-                anyhow::bail!("unable to listen on port {}: {error}", forward.local);
+                anyhow::bail!("unable to listen on port {}: {error}", mapping.local);
             }
             listeners.append(&mut bound);
         }
@@ -213,37 +215,38 @@ async fn open(session: &Session, pod: &Value) -> anyhow::Result<TokioIo<Upgraded
         .header(header::UPGRADE, "SPDY/3.1")
         .header("x-stream-protocol-version", PROTOCOL)
         .body(Full::<Bytes>::default())?;
-    let answer = remote_command::switched(session.http.send(request).await?).await?;
-    Ok(TokioIo::new(hyper::upgrade::on(answer).await.context("upgrading the connection")?))
+    let response = remote_command::ensure_upgraded(session.http.send(request).await?).await?;
+    Ok(TokioIo::new(hyper::upgrade::on(response).await.context("upgrading the connection")?))
 }
 
-type Accepted = mpsc::Sender<(TcpStream, Forward)>;
+type Accepted = mpsc::Sender<(TcpStream, PortMapping)>;
 
-async fn accept(listener: TcpListener, forward: Forward, to: Accepted) -> anyhow::Result<()> {
+async fn accept(listener: TcpListener, mapping: PortMapping, to: Accepted) -> anyhow::Result<()> {
     let local = listener.local_addr()?.port();
     loop {
         let (socket, _) = listener.accept().await?;
         println!("Handling connection for {local}");
-        if to.send((socket, forward)).await.is_err() {
+        if to.send((socket, mapping)).await.is_err() {
             return Ok(());
         }
     }
 }
 
-/// Gives each connection a pair of streams; ends with the first error that the pod's side tells.
-async fn carry(
+/// Opens an error stream and a data stream for each local connection. Returns the first error that the
+/// pod reports.
+async fn forward_connections(
     mut connection: Connection,
-    connections: &mut mpsc::Receiver<(TcpStream, Forward)>,
+    connections: &mut mpsc::Receiver<(TcpStream, PortMapping)>,
 ) -> anyhow::Result<()> {
     let mut running = FuturesUnordered::new();
     let mut request = 0_u64;
     loop {
-        let (socket, forward) = tokio::select! {
+        let (socket, mapping) = tokio::select! {
             next = connections.recv() => match next {
                 Some(next) => next,
                 None => return Ok(()),
             },
-            // A server opens no streams: this is the end.
+            // The server never opens streams, so this means that the connection has closed.
             _ = connection.next() => return Ok(()),
             Some(end) = running.next() => {
                 let end: anyhow::Result<()> = end;
@@ -253,27 +256,27 @@ async fn carry(
         };
         let headers = |kind: &str| -> Headers {
             let id = request.to_string();
-            [("streamtype", kind), ("port", &forward.remote.to_string()), ("requestid", &id)]
+            [("streamtype", kind), ("port", &mapping.remote.to_string()), ("requestid", &id)]
                 .map(|(name, value)| (name.to_owned(), value.to_owned()))
                 .to_vec()
         };
         let mut errors = connection.open(headers("error")).await?;
         errors.sender.finish();
         let data = connection.open(headers("data")).await?;
-        running.push(join(socket, forward, data, errors));
+        running.push(copy_streams(socket, mapping, data, errors));
         request += 1;
     }
 }
 
-async fn join(
+async fn copy_streams(
     mut socket: TcpStream,
-    forward: Forward,
+    mapping: PortMapping,
     data: Stream,
     mut errors: Stream,
 ) -> anyhow::Result<()> {
     let Stream { mut receiver, mut sender, .. } = data;
     let (mut reader, mut writer) = socket.split();
-    let up = async {
+    let upload = async {
         let mut buffer = BytesMut::new();
         loop {
             buffer.reserve(READ_BYTES);
@@ -285,7 +288,7 @@ async fn join(
         sender.finish();
         std::future::pending::<std::io::Result<()>>().await
     };
-    let down = async {
+    let download = async {
         while let Some(bytes) = receiver.recv().await {
             if writer.write_all(&bytes).await.is_err() {
                 break;
@@ -294,11 +297,11 @@ async fn join(
         writer.shutdown().await.ok();
     };
     tokio::select! {
-        _ = up => {}
-        () = down => {}
+        _ = upload => {}
+        () = download => {}
     }
-    // Who broke off a download leaves a stream that nobody reads: it would stop the whole connection,
-    // the pod's errors too. So the pod is told before its errors are waited for.
+    // An aborted download leaves an unread stream, which would block the whole SPDY connection, including
+    // the error stream. Reset it before waiting for errors.
     drop(receiver);
     sender.reset();
     let mut text = Vec::new();
@@ -308,8 +311,8 @@ async fn join(
     anyhow::ensure!(
         text.is_empty(),
         "an error occurred forwarding {} -> {}: {}",
-        forward.local,
-        forward.remote,
+        mapping.local,
+        mapping.remote,
         String::from_utf8_lossy(&text)
     );
     Ok(())
@@ -320,8 +323,8 @@ mod tests {
     use super::*;
     use serde_json::json;
 
-    /// How long anything may take before it counts as never.
-    const PATIENCE: std::time::Duration = std::time::Duration::from_secs(60);
+    /// Upper bound on the duration of a test.
+    const TEST_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(60);
 
     #[test]
     fn ports_are_found_by_number_and_name() {
@@ -330,7 +333,7 @@ mod tests {
         let service = json!({"metadata": {"name": "s"}, "spec": {"ports": [
             {"name": "web", "port": 80, "targetPort": "http"}, {"port": 81, "targetPort": 9}]}});
         let pairs = |text: &str, service: Option<&Value>| {
-            forward(text, &pod, service)
+            parse_mapping(text, &pod, service)
                 .map(|found| (found.local, found.remote))
                 .map_err(|error| error.to_string())
         };
@@ -345,7 +348,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_download_that_is_broken_off_stops_the_pod_and_nothing_else() {
+    async fn aborted_download_resets_only_its_stream() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let mut user = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         let (socket, _) = listener.accept().await.unwrap();
@@ -353,12 +356,12 @@ mod tests {
             let mut errors = connection.open(Headers::new()).await.unwrap();
             errors.sender.finish();
             let data = connection.open(Headers::new()).await.unwrap();
-            join(socket, Forward { local: 1, remote: 1 }, data, errors).await
+            copy_streams(socket, PortMapping { local: 1, remote: 1 }, data, errors).await
         };
         let pod = |mut connection: Connection| async move {
             let mut errors = connection.next().await.unwrap();
             let mut data = connection.next().await.unwrap();
-            // The user has asked, and has no more to say.
+            // The local client has half-closed its connection.
             assert!(data.receiver.recv().await.is_none());
             while data.sender.send(vec![0; READ_BYTES].into()).await.is_ok() {}
             errors.sender.finish();
@@ -376,7 +379,8 @@ mod tests {
                 user,
             )
         };
-        let (joined, ..) = tokio::time::timeout(PATIENCE, all).await.expect("the pod is stopped");
-        joined.unwrap().unwrap();
+        let (result, ..) =
+            tokio::time::timeout(TEST_TIMEOUT, all).await.expect("the pod's stream is reset");
+        result.unwrap().unwrap();
     }
 }

@@ -1,7 +1,7 @@
-//! `ctl rollout`: status, history, undo, restart, pause, resume.
+//! `ctl rollout`: status, history, undo, restart, pause and resume.
 //!
-//! Why two sorts of history: a Deployment's is told by its ReplicaSets, that of DaemonSets and
-//! StatefulSets by ControllerRevisions, whose data is the patch that an undo needs.
+//! A Deployment's history is stored in its ReplicaSets. DaemonSets and StatefulSets use
+//! ControllerRevisions, whose data is the patch that restores the revision.
 
 use std::ops::ControlFlow;
 use std::time::Duration;
@@ -11,12 +11,12 @@ use serde_json::json;
 
 use crate::client::{Client, ListOptions, PatchKind, WriteOptions};
 use crate::ctl::commands::describe;
-use crate::ctl::commands::describe::writer::{Page, or_none};
+use crate::ctl::commands::describe::writer::{DescribeWriter, or_none};
 use crate::ctl::output;
 use crate::ctl::resource::manifests::Files;
 use crate::ctl::resource::pods;
-use crate::ctl::resource::watcher::{Follow, Seen};
-use crate::ctl::resource::{Choice, Found};
+use crate::ctl::resource::watcher::{Watcher, WatcherEvent};
+use crate::ctl::resource::{ObjectInfo, Selection};
 use crate::ctl::session::Session;
 use crate::object::{Gvr, Map, Value, meta, time};
 use crate::stdx::duration;
@@ -24,8 +24,8 @@ use crate::stdx::duration;
 const REVISION: &str = "deployment.kubernetes.io/revision";
 const CHANGE_CAUSE: &str = "kubernetes.io/change-cause";
 const HASH_LABEL: &str = "pod-template-hash";
-/// Annotations that an undo leaves as the Deployment has them.
-const KEPT: [&str; 6] = [
+/// Deployment annotations that a rollback preserves instead of copying them from the ReplicaSet.
+const PRESERVED_ANNOTATIONS: [&str; 6] = [
     "kubectl.kubernetes.io/last-applied-configuration",
     REVISION,
     "deployment.kubernetes.io/revision-history",
@@ -34,81 +34,83 @@ const KEPT: [&str; 6] = [
     "deprecated.deployment.rollback.to",
 ];
 
-/// Follow, look back at, undo, restart, pause or resume a rollout
+/// Arguments of `ctl rollout`.
 #[derive(Args, Clone, Debug)]
 pub struct Rollout {
     #[command(subcommand)]
-    what: What,
+    action: Action,
 }
 
 #[derive(Clone, Debug, Subcommand)]
-enum What {
-    /// Follow a rollout to its end
+enum Action {
+    /// Show the rollout status and wait for it to complete
     Status {
         #[command(flatten)]
-        of: Of,
-        /// Give up after this long; 0 never does
+        workload: Workloads,
+        /// Maximum time to wait; 0 waits forever
         #[arg(long, default_value = "0s", value_parser = duration::parse_flag)]
         timeout: Duration,
-        /// Say how it stands and end
+        /// Wait for the rollout to complete; with =false, print the current status and exit
         #[arg(long, default_value_t = true, action = clap::ArgAction::Set, num_args = 0..=1,
               default_missing_value = "true", require_equals = true)]
         watch: bool,
     },
-    /// List revisions, or show one
+    /// List the revisions of a workload, or show one
     History {
         #[command(flatten)]
-        of: Of,
-        /// The revision to show
+        workload: Workloads,
+        /// Show the pod template of this revision
         #[arg(long, default_value_t = 0)]
         revision: i64,
     },
-    /// Go back to an earlier revision
+    /// Roll back to an earlier revision
     Undo {
         #[command(flatten)]
-        of: Of,
-        /// The revision; the one before the present when left out
+        workload: Workloads,
+        /// Revision to roll back to; 0 means the previous one
         #[arg(long, default_value_t = 0)]
         to_revision: i64,
     },
-    /// Replace all pods as an update would
-    Restart(Of),
-    /// Let changes wait
-    Pause(Of),
-    /// Let changes roll out
-    Resume(Of),
+    /// Restart all pods with a new rollout
+    Restart(Workloads),
+    /// Pause the rollout of a Deployment
+    Pause(Workloads),
+    /// Resume a paused Deployment
+    Resume(Workloads),
 }
 
-/// Which objects.
+/// The workloads to act on.
 #[derive(Args, Clone, Debug)]
-struct Of {
+struct Workloads {
     #[command(flatten)]
-    choice: Choice,
+    selection: Selection,
     #[command(flatten)]
     files: Files,
 }
 
 impl Rollout {
-    /// Runs the verb.
     pub async fn run(&self, session: &Session) -> anyhow::Result<i32> {
-        let (What::Status { of, .. }
-        | What::History { of, .. }
-        | What::Undo { of, .. }
-        | What::Restart(of)
-        | What::Pause(of)
-        | What::Resume(of)) = &self.what;
-        // A kind alone means all of it.
-        let found = of.choice.find(session, &of.files, !of.choice.has_names(), false).await?;
-        for one in &found {
-            match &self.what {
-                What::Status { timeout, watch, .. } => {
-                    status(session, one, *timeout, *watch).await?;
+        let (Action::Status { workload, .. }
+        | Action::History { workload, .. }
+        | Action::Undo { workload, .. }
+        | Action::Restart(workload)
+        | Action::Pause(workload)
+        | Action::Resume(workload)) = &self.action;
+        // A type without names selects all objects of that type.
+        let found = workload
+            .selection
+            .find(session, &workload.files, !workload.selection.has_names(), false)
+            .await?;
+        for item in &found {
+            match &self.action {
+                Action::Status { timeout, watch, .. } => {
+                    status(session, item, *timeout, *watch).await?;
                 }
-                What::History { revision, .. } => history(session, one, *revision).await?,
-                What::Undo { to_revision, .. } => undo(session, one, *to_revision).await?,
-                What::Restart(_) => restart(session, one).await?,
-                What::Pause(_) => pause(session, one, true).await?,
-                What::Resume(_) => pause(session, one, false).await?,
+                Action::History { revision, .. } => history(session, item, *revision).await?,
+                Action::Undo { to_revision, .. } => undo(session, item, *to_revision).await?,
+                Action::Restart(_) => restart(session, item).await?,
+                Action::Pause(_) => pause(session, item, true).await?,
+                Action::Resume(_) => pause(session, item, false).await?,
             }
         }
         Ok(0)
@@ -119,19 +121,19 @@ fn number(object: &Value, path: &[&str]) -> i64 {
     meta::at(object, path).and_then(Value::as_i64).unwrap_or(0)
 }
 
-/// How a rollout stands: a line, and whether it is done. In kubectl's words.
-fn standing(kind: &str, object: &Value) -> anyhow::Result<(String, bool)> {
+/// Returns kubectl's status message for a rollout, and whether the rollout is complete.
+fn rollout_status(kind: &str, object: &Value) -> anyhow::Result<(String, bool)> {
     let name = meta::name(object);
     let status = |field: &str| number(object, &["status", field]);
     let replicas = meta::at(object, &["spec", "replicas"]).and_then(Value::as_i64).unwrap_or(1);
-    let seen = status("observedGeneration");
-    let observed = meta::generation(object) <= seen && seen > 0;
+    let observed_generation = status("observedGeneration");
+    let observed = meta::generation(object) <= observed_generation && observed_generation > 0;
     let rolling = meta::text(object, &["spec", "updateStrategy", "type"]) == "RollingUpdate";
     let (line, done) = match kind {
         "Deployment" if !observed => {
             ("Waiting for deployment spec update to be observed...".to_owned(), false)
         }
-        "Deployment" => deployment_standing(object, replicas)?,
+        "Deployment" => deployment_status(object, replicas)?,
         "DaemonSet" | "StatefulSet" if !rolling => {
             anyhow::bail!("rollout status is only available for RollingUpdate strategy type")
         }
@@ -139,16 +141,16 @@ fn standing(kind: &str, object: &Value) -> anyhow::Result<(String, bool)> {
             ("Waiting for daemon set spec update to be observed...".to_owned(), false)
         }
         "DaemonSet" => {
-            let begin = format!("Waiting for daemon set {name:?} rollout to finish:");
-            let (wanted, updated) =
+            let prefix = format!("Waiting for daemon set {name:?} rollout to finish:");
+            let (desired, updated) =
                 (status("desiredNumberScheduled"), status("updatedNumberScheduled"));
             let available = status("numberAvailable");
-            if updated < wanted {
-                let text = format!("{updated} out of {wanted} new pods have been updated...");
-                (format!("{begin} {text}"), false)
-            } else if available < wanted {
-                let text = format!("{available} of {wanted} updated pods are available...");
-                (format!("{begin} {text}"), false)
+            if updated < desired {
+                let text = format!("{updated} out of {desired} new pods have been updated...");
+                (format!("{prefix} {text}"), false)
+            } else if available < desired {
+                let text = format!("{available} of {desired} updated pods are available...");
+                (format!("{prefix} {text}"), false)
             } else {
                 (format!("daemon set {name:?} successfully rolled out"), true)
             }
@@ -156,21 +158,21 @@ fn standing(kind: &str, object: &Value) -> anyhow::Result<(String, bool)> {
         "StatefulSet" if !observed => {
             ("Waiting for statefulset spec update to be observed...".to_owned(), false)
         }
-        "StatefulSet" => stateful_standing(object, replicas),
+        "StatefulSet" => stateful_set_status(object, replicas),
         other => anyhow::bail!("no status viewer has been implemented for {other}"),
     };
     Ok((line, done))
 }
 
-fn deployment_standing(object: &Value, replicas: i64) -> anyhow::Result<(String, bool)> {
+fn deployment_status(object: &Value, replicas: i64) -> anyhow::Result<(String, bool)> {
     let name = meta::name(object);
     let status = |field: &str| number(object, &["status", field]);
     let conditions = meta::at(object, &["status", "conditions"]).and_then(Value::as_array);
-    let late = conditions.into_iter().flatten().any(|one| {
-        meta::text(one, &["type"]) == "Progressing"
-            && meta::text(one, &["reason"]) == "ProgressDeadlineExceeded"
+    let deadline_exceeded = conditions.into_iter().flatten().any(|item| {
+        meta::text(item, &["type"]) == "Progressing"
+            && meta::text(item, &["reason"]) == "ProgressDeadlineExceeded"
     });
-    anyhow::ensure!(!late, "deployment {name:?} exceeded its progress deadline");
+    anyhow::ensure!(!deadline_exceeded, "deployment {name:?} exceeded its progress deadline");
     let (updated, all) = (status("updatedReplicas"), status("replicas"));
     let available = status("availableReplicas");
     let text = if updated < replicas {
@@ -185,7 +187,7 @@ fn deployment_standing(object: &Value, replicas: i64) -> anyhow::Result<(String,
     Ok((format!("Waiting for deployment {name:?} rollout to finish: {text}"), false))
 }
 
-fn stateful_standing(object: &Value, replicas: i64) -> (String, bool) {
+fn stateful_set_status(object: &Value, replicas: i64) -> (String, bool) {
     let status = |field: &str| number(object, &["status", field]);
     let revision = |field: &str| meta::text(object, &["status", field]).to_owned();
     let (ready, updated) = (status("readyReplicas"), status("updatedReplicas"));
@@ -194,10 +196,10 @@ fn stateful_standing(object: &Value, replicas: i64) -> (String, bool) {
     }
     let rolling = meta::at(object, &["spec", "updateStrategy", "rollingUpdate"]);
     if let Some(rolling) = rolling {
-        let wanted = replicas - number(rolling, &["partition"]);
+        let desired = replicas - number(rolling, &["partition"]);
         let text = format!("{updated} new pods have been updated...");
-        if updated < wanted {
-            let text = format!("{updated} out of {wanted} new pods have been updated...");
+        if updated < desired {
+            let text = format!("{updated} out of {desired} new pods have been updated...");
             return (format!("Waiting for partitioned roll out to finish: {text}"), false);
         }
         return (format!("partitioned roll out complete: {text}"), true);
@@ -213,109 +215,122 @@ fn stateful_standing(object: &Value, replicas: i64) -> (String, bool) {
 
 async fn status(
     session: &Session,
-    of: &Found<'_>,
+    workload: &ObjectInfo<'_>,
     timeout: Duration,
     watch: bool,
 ) -> anyhow::Result<()> {
-    let follow = Follow::one(session, of.kind, &of.namespace, &of.name);
-    let mut said = String::new();
-    let tell = |seen: Seen| match seen {
-        Seen::Is(object) => {
-            let (line, done) = standing(&of.kind.kind, &object)?;
-            if line != said {
+    let watcher = Watcher::for_object(session, workload.kind, &workload.namespace, &workload.name);
+    let mut last_line = String::new();
+    let handler = |event: WatcherEvent| match event {
+        WatcherEvent::Applied(object) => {
+            let (line, done) = rollout_status(&workload.kind.kind, &object)?;
+            if line != last_line {
                 output::print(&format!("{line}\n"))?;
-                said = line;
+                last_line = line;
             }
             Ok(if done || !watch { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
         }
-        Seen::Listed if said.is_empty() => anyhow::bail!("object has been deleted"),
-        Seen::Gone(_) => anyhow::bail!("object has been deleted"),
-        Seen::Listed => Ok(ControlFlow::Continue(())),
+        WatcherEvent::InitDone if last_line.is_empty() => anyhow::bail!("object has been deleted"),
+        WatcherEvent::Deleted(_) => anyhow::bail!("object has been deleted"),
+        WatcherEvent::InitDone => Ok(ControlFlow::Continue(())),
     };
-    let follow = follow.run(tell);
+    let watcher = watcher.run(handler);
     if timeout.is_zero() {
-        return follow.await;
+        return watcher.await;
     }
-    let ended = tokio::time::timeout(timeout, follow).await;
-    ended.map_err(|_| anyhow::anyhow!("timed out waiting for the condition"))?
+    let result = tokio::time::timeout(timeout, watcher).await;
+    result.map_err(|_| anyhow::anyhow!("timed out waiting for the condition"))?
 }
 
-/// Whether the history of a kind is told by ReplicaSets, not by ControllerRevisions.
-fn is_deployment(of: &Found<'_>) -> bool {
-    of.kind.label() == "deployment.apps"
+/// Returns whether the history is stored in ReplicaSets instead of ControllerRevisions.
+fn is_deployment(workload: &ObjectInfo<'_>) -> bool {
+    workload.kind.qualified_name() == "deployment.apps"
 }
 
-/// The ReplicaSets or ControllerRevisions of an object with their revisions, oldest first.
-async fn revisions(session: &Session, of: &Found<'_>) -> anyhow::Result<Vec<(i64, Value)>> {
-    let resource = match of.kind.label().as_str() {
+/// Returns a workload's ReplicaSets or ControllerRevisions with their revision numbers, oldest first.
+async fn revisions(
+    session: &Session,
+    workload: &ObjectInfo<'_>,
+) -> anyhow::Result<Vec<(i64, Value)>> {
+    let resource = match workload.kind.qualified_name().as_str() {
         "deployment.apps" => "replicasets.apps",
         "daemonset.apps" | "statefulset.apps" => "controllerrevisions.apps",
-        _ => anyhow::bail!("no history viewer has been implemented for {:?}", of.kind.kind),
+        _ => anyhow::bail!("no history viewer has been implemented for {:?}", workload.kind.kind),
     };
     let kind = session.kind(resource).await?;
-    let target = session.target(kind, &of.namespace, "");
-    let selector = pods::selector(&of.object["spec"]["selector"]);
+    let target = session.target(kind, &workload.namespace, "");
+    let selector = pods::selector(&workload.object["spec"]["selector"]);
     let options = ListOptions { label_selector: selector, ..ListOptions::default() };
     let (all, _) = session.list(kind, &target, &options).await?;
-    let owned = all.into_iter().filter(|one| {
-        let owner = meta::controller_of(one);
-        owner.is_some_and(|owner| meta::text(owner, &["uid"]) == meta::uid(&of.object))
+    let owned = all.into_iter().filter(|item| {
+        let owner = meta::controller_of(item);
+        owner.is_some_and(|owner| meta::text(owner, &["uid"]) == meta::uid(&workload.object))
     });
-    let numbered = owned.filter_map(|one| {
-        let annotated = meta::text(&one, &["metadata", "annotations", REVISION]).parse().ok();
-        let revision = if is_deployment(of) { annotated } else { one["revision"].as_i64() };
-        Some((revision?, one))
+    let numbered = owned.filter_map(|item| {
+        let annotated = meta::text(&item, &["metadata", "annotations", REVISION]).parse().ok();
+        let revision = if is_deployment(workload) { annotated } else { item["revision"].as_i64() };
+        Some((revision?, item))
     });
     let mut revisions: Vec<(i64, Value)> = numbered.collect();
     revisions.sort_by_key(|(revision, _)| *revision);
     Ok(revisions)
 }
 
-/// The pod template of a ReplicaSet or a ControllerRevision.
+/// Returns the pod template of a ReplicaSet or a ControllerRevision.
 fn template_of(revision: &Value) -> Value {
-    let held = meta::at(revision, &["data", "spec", "template"]);
-    let mut template = held.unwrap_or(&revision["spec"]["template"]).clone();
+    let stored = meta::at(revision, &["data", "spec", "template"]);
+    let mut template = stored.unwrap_or(&revision["spec"]["template"]).clone();
     meta::remove(&mut template, &["$patch"]);
     template
 }
 
-async fn history(session: &Session, of: &Found<'_>, revision: i64) -> anyhow::Result<()> {
-    let revisions = revisions(session, of).await?;
+async fn history(
+    session: &Session,
+    workload: &ObjectInfo<'_>,
+    revision: i64,
+) -> anyhow::Result<()> {
+    let revisions = revisions(session, workload).await?;
     if revision > 0 {
         let found = revisions.iter().find(|(number, _)| *number == revision);
         let (_, set) =
             found.ok_or_else(|| anyhow::anyhow!("unable to find the specified revision"))?;
         let text = describe::template(&template_of(set));
-        return output::print(&format!("{} with revision #{revision}\n{text}\n", of.named()));
+        return output::print(&format!(
+            "{} with revision #{revision}\n{text}\n",
+            workload.display_name()
+        ));
     }
     if revisions.is_empty() {
-        return output::print(&format!("{} \nNo rollout history found.\n", of.named()));
+        return output::print(&format!(
+            "{} \nNo rollout history found.\n",
+            workload.display_name()
+        ));
     }
-    let mut page = Page::default();
-    page.put(0, "REVISION\tCHANGE-CAUSE");
+    let mut out = DescribeWriter::default();
+    out.line(0, "REVISION\tCHANGE-CAUSE");
     for (number, set) in &revisions {
         let cause = meta::text(set, &["metadata", "annotations", CHANGE_CAUSE]);
-        page.put(0, &format!("{number}\t{}", or_none(cause)));
+        out.line(0, &format!("{number}\t{}", or_none(cause)));
     }
-    output::print(&format!("{} \n{}\n", of.named(), page.text()))
+    output::print(&format!("{} \n{}\n", workload.display_name(), out.finish()))
 }
 
-/// A pod template without the label that tells ReplicaSets apart.
+/// Returns the pod template without the `pod-template-hash` label.
 fn without_hash(template: &Value) -> Value {
     let mut template = template.clone();
     meta::remove(&mut template, &["metadata", "labels", HASH_LABEL]);
     template
 }
 
-/// The revision that an undo goes back to.
-fn back_to<'r>(
+/// Finds the revision to roll back to. A `desired` revision of 0 means the previous one.
+fn rollback_target<'r>(
     revisions: &'r [(i64, Value)],
-    wanted: i64,
+    desired: i64,
     name: &str,
 ) -> anyhow::Result<&'r Value> {
-    if wanted != 0 {
-        let found = revisions.iter().find(|(number, _)| *number == wanted);
-        let missing = || anyhow::anyhow!("unable to find specified revision {wanted} in history");
+    if desired != 0 {
+        let found = revisions.iter().find(|(number, _)| *number == desired);
+        let missing = || anyhow::anyhow!("unable to find specified revision {desired} in history");
         return Ok(&found.ok_or_else(missing)?.1);
     }
     match revisions {
@@ -327,99 +342,114 @@ fn back_to<'r>(
 /// Applies a ControllerRevision to its owner.
 async fn restore(
     session: &Session,
-    of: &Found<'_>,
+    workload: &ObjectInfo<'_>,
     revisions: &[(i64, Value)],
-    wanted: i64,
+    desired: i64,
 ) -> anyhow::Result<()> {
-    anyhow::ensure!(wanted != 0 || revisions.len() > 1, "no last revision to roll back to");
-    let revision = back_to(revisions, wanted, &of.name)?;
-    if template_of(revision) == of.object["spec"]["template"] {
-        let why = format!("(current template already matches revision {wanted})");
-        return output::print(&format!("{} skipped rollback {why}\n", of.named()));
+    anyhow::ensure!(desired != 0 || revisions.len() > 1, "no last revision to roll back to");
+    let revision = rollback_target(revisions, desired, &workload.name)?;
+    if template_of(revision) == workload.object["spec"]["template"] {
+        let reason = format!("(current template already matches revision {desired})");
+        return output::print(&format!("{} skipped rollback {reason}\n", workload.display_name()));
     }
-    write(session, of, PatchKind::Strategic, revision["data"].clone()).await?;
-    output::print(&format!("{} rolled back\n", of.named()))
+    write(session, workload, PatchKind::Strategic, revision["data"].clone()).await?;
+    output::print(&format!("{} rolled back\n", workload.display_name()))
 }
 
-async fn undo(session: &Session, of: &Found<'_>, wanted: i64) -> anyhow::Result<()> {
-    let revisions = revisions(session, of).await?;
-    if !is_deployment(of) {
-        return restore(session, of, &revisions, wanted).await;
+async fn undo(session: &Session, workload: &ObjectInfo<'_>, desired: i64) -> anyhow::Result<()> {
+    let revisions = revisions(session, workload).await?;
+    if !is_deployment(workload) {
+        return restore(session, workload, &revisions, desired).await;
     }
-    let set = back_to(&revisions, wanted, &of.name)?;
+    let set = rollback_target(&revisions, desired, &workload.name)?;
     anyhow::ensure!(
-        of.object["spec"]["paused"] != json!(true),
+        workload.object["spec"]["paused"] != json!(true),
         "you cannot rollback a paused deployment; resume it first with 'rollout resume' and try \
          again"
     );
     let template = without_hash(&set["spec"]["template"]);
-    if template == without_hash(&of.object["spec"]["template"]) {
-        let why = format!("(current template already matches revision {wanted})");
-        return output::print(&format!("{} skipped rollback {why}\n", of.named()));
+    if template == without_hash(&workload.object["spec"]["template"]) {
+        let reason = format!("(current template already matches revision {desired})");
+        return output::print(&format!("{} skipped rollback {reason}\n", workload.display_name()));
     }
     let mut annotations = Map::new();
-    let own = meta::annotations(&of.object).into_iter().flatten();
+    let current = meta::annotations(&workload.object).into_iter().flatten();
     annotations.extend(
-        own.filter(|(name, _)| KEPT.contains(&name.as_str()))
+        current
+            .filter(|(name, _)| PRESERVED_ANNOTATIONS.contains(&name.as_str()))
             .map(|(name, value)| (name.clone(), value.clone())),
     );
     let old = meta::annotations(set).into_iter().flatten();
     annotations.extend(
-        old.filter(|(name, _)| !KEPT.contains(&name.as_str()))
+        old.filter(|(name, _)| !PRESERVED_ANNOTATIONS.contains(&name.as_str()))
             .map(|(name, value)| (name.clone(), value.clone())),
     );
     let patch = json!([
         {"op": "replace", "path": "/spec/template", "value": template},
         {"op": "add", "path": "/metadata/annotations", "value": annotations},
     ]);
-    write(session, of, PatchKind::Json, patch).await?;
-    output::print(&format!("{} rolled back\n", of.named()))
+    write(session, workload, PatchKind::Json, patch).await?;
+    output::print(&format!("{} rolled back\n", workload.display_name()))
 }
 
 async fn write(
     session: &Session,
-    of: &Found<'_>,
+    workload: &ObjectInfo<'_>,
     kind: PatchKind,
     patch: Value,
 ) -> anyhow::Result<()> {
-    let target = session.target(of.kind, &of.namespace, &of.name);
+    let target = session.target(workload.kind, &workload.namespace, &workload.name);
     let options =
         WriteOptions { field_manager: "kubectl-rollout".to_owned(), ..WriteOptions::default() };
     session.http.patch(&target, kind, patch, &options).await?;
     Ok(())
 }
 
-async fn restart(session: &Session, of: &Found<'_>) -> anyhow::Result<()> {
+async fn restart(session: &Session, workload: &ObjectInfo<'_>) -> anyhow::Result<()> {
     anyhow::ensure!(
-        meta::at(&of.object, &["spec", "template"]).is_some() && of.kind.gvr.group == "apps",
+        meta::at(&workload.object, &["spec", "template"]).is_some()
+            && workload.kind.gvr.group == "apps",
         "{} restarting is not supported",
-        of.kind.gvr.group_resource()
+        workload.kind.gvr.group_resource()
     );
     anyhow::ensure!(
-        of.object["spec"]["paused"] != json!(true),
+        workload.object["spec"]["paused"] != json!(true),
         "can't restart paused deployment (run rollout resume first)"
     );
     let now = time::seconds(jiff::Timestamp::now());
     let annotations = json!({"kubectl.kubernetes.io/restartedAt": now});
     let patch = json!({"spec": {"template": {"metadata": {"annotations": annotations}}}});
-    write(session, of, PatchKind::Strategic, patch).await?;
-    output::print(&format!("{} restarted\n", of.named()))
+    write(session, workload, PatchKind::Strategic, patch).await?;
+    output::print(&format!("{} restarted\n", workload.display_name()))
 }
 
-async fn pause(session: &Session, of: &Found<'_>, to: bool) -> anyhow::Result<()> {
-    let place: &Gvr = &of.kind.gvr;
-    let verb = if to { "pausing" } else { "resuming" };
+async fn pause(
+    session: &Session,
+    workload: &ObjectInfo<'_>,
+    should_pause: bool,
+) -> anyhow::Result<()> {
+    let gvr: &Gvr = &workload.kind.gvr;
+    let verb = if should_pause { "pausing" } else { "resuming" };
     anyhow::ensure!(
-        of.kind.label() == "deployment.apps",
+        workload.kind.qualified_name() == "deployment.apps",
         "{} {verb} is not supported",
-        place.group_resource()
+        gvr.group_resource()
     );
-    let paused = of.object["spec"]["paused"] == json!(true);
-    let state = if to { "already paused" } else { "not paused" };
-    anyhow::ensure!(paused != to, "{} {:?} is {state}", place.group_resource(), of.name);
-    let patch = json!({"spec": {"paused": to}});
-    write(session, of, PatchKind::Strategic, patch).await?;
-    output::print(&format!("{} {}\n", of.named(), if to { "paused" } else { "resumed" }))
+    let paused = workload.object["spec"]["paused"] == json!(true);
+    let state = if should_pause { "already paused" } else { "not paused" };
+    anyhow::ensure!(
+        paused != should_pause,
+        "{} {:?} is {state}",
+        gvr.group_resource(),
+        workload.name
+    );
+    let patch = json!({"spec": {"paused": should_pause}});
+    write(session, workload, PatchKind::Strategic, patch).await?;
+    output::print(&format!(
+        "{} {}\n",
+        workload.display_name(),
+        if should_pause { "paused" } else { "resumed" }
+    ))
 }
 
 #[cfg(test)]
@@ -427,38 +457,38 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_rollout_is_told_in_kubectls_words() {
+    fn status_messages_match_kubectl() {
         let mut web = json!({"metadata": {"name": "web", "generation": 2},
             "spec": {"replicas": 3}, "status": {"observedGeneration": 1}});
-        let line = |web: &Value| standing("Deployment", web).unwrap();
-        let begin = "Waiting for deployment \"web\" rollout to finish:";
+        let line = |web: &Value| rollout_status("Deployment", web).unwrap();
+        let prefix = "Waiting for deployment \"web\" rollout to finish:";
         assert_eq!(line(&web).0, "Waiting for deployment spec update to be observed...");
         web["status"] = json!({"observedGeneration": 2, "updatedReplicas": 1, "replicas": 4});
         let text = "1 out of 3 new replicas have been updated...";
-        assert_eq!(line(&web), (format!("{begin} {text}"), false));
+        assert_eq!(line(&web), (format!("{prefix} {text}"), false));
         web["status"]["updatedReplicas"] = json!(3);
-        assert_eq!(line(&web).0, format!("{begin} 1 old replicas are pending termination..."));
+        assert_eq!(line(&web).0, format!("{prefix} 1 old replicas are pending termination..."));
         web["status"]["replicas"] = json!(3);
-        assert_eq!(line(&web).0, format!("{begin} 0 of 3 updated replicas are available..."));
+        assert_eq!(line(&web).0, format!("{prefix} 0 of 3 updated replicas are available..."));
         web["status"]["availableReplicas"] = json!(3);
         assert_eq!(line(&web), ("deployment \"web\" successfully rolled out".to_owned(), true));
     }
 
     #[test]
-    fn a_template_is_read_from_either_sort_of_history() {
+    fn template_is_read_from_replica_sets_and_controller_revisions() {
         let template = json!({"spec": {"containers": [{"name": "c"}]}});
-        let mut held = template.clone();
-        held["$patch"] = json!("replace");
-        assert_eq!(template_of(&json!({"data": {"spec": {"template": held}}})), template);
+        let mut stored = template.clone();
+        stored["$patch"] = json!("replace");
+        assert_eq!(template_of(&json!({"data": {"spec": {"template": stored}}})), template);
         assert_eq!(template_of(&json!({"spec": {"template": template}})), template);
     }
 
     #[test]
-    fn an_undo_goes_to_the_revision_before_the_newest() {
+    fn undo_defaults_to_the_previous_revision() {
         let revisions = [(1, json!("a")), (3, json!("b")), (4, json!("c"))];
-        assert_eq!(back_to(&revisions, 0, "web").unwrap(), "b");
-        assert_eq!(back_to(&revisions, 1, "web").unwrap(), "a");
-        assert!(back_to(&revisions, 2, "web").is_err());
-        assert!(back_to(&revisions[..1], 0, "web").is_err());
+        assert_eq!(rollback_target(&revisions, 0, "web").unwrap(), "b");
+        assert_eq!(rollback_target(&revisions, 1, "web").unwrap(), "a");
+        assert!(rollback_target(&revisions, 2, "web").is_err());
+        assert!(rollback_target(&revisions[..1], 0, "web").is_err());
     }
 }

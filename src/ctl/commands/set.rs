@@ -1,80 +1,80 @@
-//! `ctl set`: images, environment and resources of the containers that an object makes.
+//! `ctl set`: updates the images, environment variables or resource requirements of containers.
 //!
-//! Why by strategic patches of single containers: two people who change two containers at once must
-//! not undo each other's work.
+//! It sends strategic merge patches that name individual containers, so concurrent changes to different
+//! containers do not overwrite each other.
 
 use clap::{Args, Subcommand};
 use serde_json::json;
 
 use crate::ctl::output;
-use crate::ctl::resource::key_values::{self, Pairs};
+use crate::ctl::resource::key_values::{self, KeyValueChanges};
 use crate::ctl::resource::manifests::Files;
-use crate::ctl::resource::mutation::{Change, report};
-use crate::ctl::resource::{Choice, Found};
+use crate::ctl::resource::mutation::{MutationFlags, report_error};
+use crate::ctl::resource::{ObjectInfo, Selection};
 use crate::ctl::session::Session;
 use crate::object::quantity::Quantity;
 use crate::object::{Value, meta};
 
 const MANAGER: &str = "kubectl-set";
 
-/// Change images, environment or resources of containers
+/// Arguments of `ctl set`.
 #[derive(Args, Clone, Debug)]
 pub struct Set {
     #[command(subcommand)]
-    what: What,
+    action: Action,
 }
 
 #[derive(Clone, Debug, Subcommand)]
-enum What {
-    /// Images: CONTAINER=IMAGE, or *=IMAGE for all containers
+enum Action {
+    /// Update images: CONTAINER=IMAGE, or *=IMAGE for all containers
     Image {
         #[command(flatten)]
-        of: Of,
+        common: CommonArgs,
     },
-    /// Environment: NAME=VALUE to set, NAME- to remove
+    /// Update environment variables: NAME=VALUE to set, NAME- to remove
     Env {
         #[command(flatten)]
-        of: Of,
-        /// Only these containers; * stands for anything
+        common: CommonArgs,
+        /// Names of the containers to update; * is a wildcard
         #[arg(long, short = 'c', value_name = "PATTERN", default_value = "*")]
         containers: String,
-        /// Print the environment
+        /// Print the environment variables instead of changing them
         #[arg(long)]
         list: bool,
     },
-    /// Requests and limits
+    /// Update resource requests and limits
     Resources {
         #[command(flatten)]
-        of: Of,
-        /// Only these containers; * stands for anything
+        common: CommonArgs,
+        /// Names of the containers to update; * is a wildcard
         #[arg(long, short = 'c', value_name = "PATTERN", default_value = "*")]
         containers: String,
-        /// As in cpu=200m,memory=512Mi
+        /// Resource limits, such as cpu=200m,memory=512Mi
         #[arg(long, value_name = "LIST", default_value = "", hide_default_value = true)]
         limits: String,
-        /// The same
+        /// Resource requests, such as cpu=100m,memory=256Mi
         #[arg(long, value_name = "LIST", default_value = "", hide_default_value = true)]
         requests: String,
     },
 }
 
-/// Which objects, and how far it goes.
+/// Arguments shared by the `set` subcommands.
 #[derive(Args, Clone, Debug)]
-struct Of {
+struct CommonArgs {
     #[command(flatten)]
-    choice: Choice,
+    selection: Selection,
     #[command(flatten)]
     files: Files,
-    /// All objects of the kind
+    /// Select all objects of the given type
     #[arg(long)]
     all: bool,
     #[command(flatten)]
-    change: Change,
+    mutation: MutationFlags,
 }
 
-/// Where an object keeps the spec of its pods.
-fn pod_spec(one: &Found<'_>) -> anyhow::Result<&'static [&'static str]> {
-    Ok(match one.kind.kind.as_str() {
+/// Returns the path of the pod spec within an object.
+fn pod_spec(info: &ObjectInfo<'_>) -> anyhow::Result<&'static [&'static str]> {
+    Ok(match info.kind.kind.as_str() {
         "Pod" => &["spec"],
         "CronJob" => &["spec", "jobTemplate", "spec", "template", "spec"],
         "Deployment"
@@ -87,42 +87,42 @@ fn pod_spec(one: &Found<'_>) -> anyhow::Result<&'static [&'static str]> {
     })
 }
 
-const LISTS: [&str; 2] = ["containers", "initContainers"];
+const CONTAINER_LISTS: [&str; 2] = ["containers", "initContainers"];
 
-/// The containers of a list, with their names.
+/// Iterates over the names and specs of the containers in `list`.
 fn containers<'a>(
-    one: &'a Found<'_>,
+    info: &'a ObjectInfo<'_>,
     path: &[&str],
     list: &str,
 ) -> impl Iterator<Item = (&'a str, &'a Value)> + use<'a> {
-    let spec = meta::at(&one.object, path);
+    let spec = meta::at(&info.object, path);
     let list = spec.and_then(|spec| spec.get(list)).and_then(Value::as_array);
     list.into_iter().flatten().map(|container| (meta::text(container, &["name"]), container))
 }
 
-/// Whether a name is meant by a pattern with `*`.
+/// Matches `name` against a pattern in which `*` is a wildcard.
 fn matches(pattern: &str, name: &str) -> bool {
     let mut parts = pattern.split('*');
     let Some(mut rest) = name.strip_prefix(parts.next().unwrap_or("")) else { return false };
     let parts: Vec<&str> = parts.collect();
     let Some((last, middle)) = parts.split_last() else { return rest.is_empty() };
     for part in middle {
-        let Some(at) = rest.find(part) else { return false };
-        rest = &rest[at + part.len()..];
+        let Some(index) = rest.find(part) else { return false };
+        rest = &rest[index + part.len()..];
     }
     rest.ends_with(last)
 }
 
-/// A patch that changes containers: `of` gives the change of one, if it has any.
+/// Builds a patch from the per-container changes that `update` returns, or `None` if there are none.
 fn patch(
-    one: &Found<'_>,
-    mut of: impl FnMut(&str, &Value) -> Option<Value>,
+    info: &ObjectInfo<'_>,
+    mut update: impl FnMut(&str, &Value) -> Option<Value>,
 ) -> anyhow::Result<Option<Value>> {
-    let path = pod_spec(one)?;
+    let path = pod_spec(info)?;
     let mut spec = json!({});
-    for list in LISTS {
-        let changed = containers(one, path, list).filter_map(|(name, container)| {
-            let mut change = of(name, container)?;
+    for list in CONTAINER_LISTS {
+        let changed = containers(info, path, list).filter_map(|(name, container)| {
+            let mut change = update(name, container)?;
             change["name"] = name.into();
             Some(change)
         });
@@ -138,49 +138,50 @@ fn patch(
 }
 
 impl Set {
-    /// Runs the verb.
     pub async fn run(&self, session: &Session) -> anyhow::Result<i32> {
-        match &self.what {
-            What::Image { of } => images(session, of).await,
-            What::Env { of, containers, list } => env(session, of, containers, *list).await,
-            What::Resources { of, containers, limits, requests } => {
-                resources(session, of, containers, limits, requests).await
+        match &self.action {
+            Action::Image { common } => images(session, common).await,
+            Action::Env { common, containers, list } => {
+                env(session, common, containers, *list).await
+            }
+            Action::Resources { common, containers, limits, requests } => {
+                resources(session, common, containers, limits, requests).await
             }
         }
     }
 }
 
-impl Of {
+impl CommonArgs {
     async fn find<'s>(
         &self,
         session: &'s Session,
-        words: Vec<String>,
-    ) -> anyhow::Result<Vec<Found<'s>>> {
+        args: Vec<String>,
+    ) -> anyhow::Result<Vec<ObjectInfo<'s>>> {
         anyhow::ensure!(
-            !words.is_empty() || !self.files.filename.is_empty(),
+            !args.is_empty() || !self.files.filename.is_empty(),
             "one or more resources must be specified as <resource> <name> or <resource>/<name>"
         );
-        let choice = Choice { words, ..self.choice.clone() };
-        choice.find(session, &self.files, self.all, false).await
+        let selection = Selection { args, ..self.selection.clone() };
+        selection.find(session, &self.files, self.all, false).await
     }
 
-    /// Sends a patch and says so; nothing is said where nothing changes, as by kubectl.
+    /// Sends the patch and prints the result. Like kubectl, prints nothing if there is no change.
     async fn send(
         &self,
         session: &Session,
-        one: &Found<'_>,
+        info: &ObjectInfo<'_>,
         patch: Option<Value>,
-        did: &str,
+        operation: &str,
     ) -> anyhow::Result<()> {
         let Some(patch) = patch else { return Ok(()) };
-        let object = self.change.strategic(session, one, patch, MANAGER).await?;
-        self.change.tell(one.kind, &object, did)
+        let object = self.mutation.strategic(session, info, patch, MANAGER).await?;
+        self.mutation.print_result(info.kind, &object, operation)
     }
 }
 
-async fn images(session: &Session, of: &Of) -> anyhow::Result<i32> {
-    let (words, images) = key_values::split(&of.choice.words, "image")?;
-    let Pairs { set: images, remove } = Pairs::parse(&images, "image")?;
+async fn images(session: &Session, common: &CommonArgs) -> anyhow::Result<i32> {
+    let (args, images) = key_values::split(&common.selection.args, "image")?;
+    let KeyValueChanges { set: images, remove } = KeyValueChanges::parse(&images, "image")?;
     anyhow::ensure!(remove.is_empty(), "invalid image format: {}-", remove.join("-, "));
     anyhow::ensure!(!images.is_empty(), "at least one image update is required");
     anyhow::ensure!(
@@ -189,74 +190,91 @@ async fn images(session: &Session, of: &Of) -> anyhow::Result<i32> {
          container_name=container_image pairs"
     );
     let mut code = 0;
-    for one in of.find(session, words).await? {
+    for info in common.find(session, args).await? {
         let mut found = Vec::new();
-        let change = patch(&one, |name, container| {
-            let (wanted, image) = images.iter().find(|(of, _)| of == name || of == "*")?;
-            found.push(wanted.clone());
+        let change = patch(&info, |name, container| {
+            let (requested, image) = images.iter().find(|(key, _)| key == name || key == "*")?;
+            found.push(requested.clone());
             (meta::text(container, &["image"]) != image).then(|| json!({ "image": image }))
         });
-        report(&mut code, async { of.send(session, &one, change?, "image updated").await }.await)?;
+        report_error(
+            &mut code,
+            async { common.send(session, &info, change?, "image updated").await }.await,
+        )?;
         for (name, _) in images.iter().filter(|(name, _)| !found.contains(name)) {
-            report(&mut code, Err(anyhow::anyhow!("unable to find container named {name:?}")))?;
+            report_error(
+                &mut code,
+                Err(anyhow::anyhow!("unable to find container named {name:?}")),
+            )?;
         }
     }
     Ok(code)
 }
 
-async fn env(session: &Session, of: &Of, pattern: &str, list: bool) -> anyhow::Result<i32> {
-    let (words, changes) = key_values::split(&of.choice.words, "environment")?;
-    let pairs = Pairs::parse(&changes, "environment")?;
+async fn env(
+    session: &Session,
+    common: &CommonArgs,
+    pattern: &str,
+    list: bool,
+) -> anyhow::Result<i32> {
+    let (args, changes) = key_values::split(&common.selection.args, "environment")?;
+    let pairs = KeyValueChanges::parse(&changes, "environment")?;
     anyhow::ensure!(
         list || !changes.is_empty(),
         "at least one environment variable must be provided"
     );
     let mut code = 0;
-    for one in of.find(session, words).await? {
+    for info in common.find(session, args).await? {
         if list {
-            report(&mut code, list_env(&one, pattern))?;
+            report_error(&mut code, list_env(&info, pattern))?;
             continue;
         }
-        let path = pod_spec(&one)?;
-        if !LISTS.iter().any(|list| containers(&one, path, list).any(|(n, _)| matches(pattern, n)))
+        let path = pod_spec(&info)?;
+        if !CONTAINER_LISTS
+            .iter()
+            .any(|list| containers(&info, path, list).any(|(n, _)| matches(pattern, n)))
         {
-            let (kind, name) = (&one.kind.kind, &one.name);
+            let (kind, name) = (&info.kind.kind, &info.name);
             eprintln!("Warning: {kind}/{name} does not have any containers matching {pattern:?}");
         }
-        let change = patch(&one, |name, container| {
+        let change = patch(&info, |name, container| {
             matches(pattern, name).then(|| env_change(container, &pairs))?
         });
-        report(&mut code, async { of.send(session, &one, change?, "env updated").await }.await)?;
+        report_error(
+            &mut code,
+            async { common.send(session, &info, change?, "env updated").await }.await,
+        )?;
     }
     Ok(code)
 }
 
-fn env_change(container: &Value, pairs: &Pairs) -> Option<Value> {
+fn env_change(container: &Value, pairs: &KeyValueChanges) -> Option<Value> {
     let old = container.get("env").and_then(Value::as_array);
-    let held = |key: &str| old?.iter().find(|one| meta::text(one, &["name"]) == key);
+    let existing = |key: &str| old?.iter().find(|info| meta::text(info, &["name"]) == key);
     let set = pairs.set.iter().filter(|(key, value)| {
-        !pairs.remove.contains(key) && held(key).is_none_or(|one| one["value"] != json!(value))
+        !pairs.remove.contains(key)
+            && existing(key).is_none_or(|info| info["value"] != json!(value))
     });
-    // A reference that was there must go, or the variable would have two sources.
-    let set = set.map(|(key, value)| match held(key).and_then(|one| one.get("valueFrom")) {
+    // Clear an existing `valueFrom`, which is mutually exclusive with `value`.
+    let set = set.map(|(key, value)| match existing(key).and_then(|info| info.get("valueFrom")) {
         Some(_) => json!({"name": key, "value": value, "valueFrom": null}),
         None => json!({"name": key, "value": value}),
     });
-    let gone = pairs.remove.iter().filter(|key| held(key).is_some());
-    let gone = gone.map(|key| json!({"name": key, "$patch": "delete"}));
-    let changes: Vec<Value> = set.chain(gone).collect();
+    let removed = pairs.remove.iter().filter(|key| existing(key).is_some());
+    let removed = removed.map(|key| json!({"name": key, "$patch": "delete"}));
+    let changes: Vec<Value> = set.chain(removed).collect();
     (!changes.is_empty()).then(|| json!({ "env": changes }))
 }
 
-fn list_env(one: &Found<'_>, pattern: &str) -> anyhow::Result<()> {
-    let path = pod_spec(one)?;
+fn list_env(info: &ObjectInfo<'_>, pattern: &str) -> anyhow::Result<()> {
+    let path = pod_spec(info)?;
     let mut text = String::new();
-    for list in LISTS {
-        for (name, container) in containers(one, path, list) {
+    for list in CONTAINER_LISTS {
+        for (name, container) in containers(info, path, list) {
             if !matches(pattern, name) {
                 continue;
             }
-            text += &format!("# {} {}, container {name}\n", one.kind.kind, one.name);
+            text += &format!("# {} {}, container {name}\n", info.kind.kind, info.name);
             for variable in container.get("env").and_then(Value::as_array).into_iter().flatten() {
                 let key = meta::text(variable, &["name"]);
                 text += &match variable.get("valueFrom") {
@@ -272,9 +290,9 @@ fn list_env(one: &Found<'_>, pattern: &str) -> anyhow::Result<()> {
 fn source_of(source: &Value) -> String {
     let text = |path: &[&str]| meta::text(source, path).to_owned();
     let keyed = [("configMapKeyRef", "configmap"), ("secretKeyRef", "secret")];
-    for (field, what) in keyed {
+    for (field, noun) in keyed {
         if source.get(field).is_some() {
-            return format!("{what} {}, key {}", text(&[field, "name"]), text(&[field, "key"]));
+            return format!("{noun} {}, key {}", text(&[field, "name"]), text(&[field, "key"]));
         }
     }
     match source.get("fieldRef") {
@@ -285,7 +303,7 @@ fn source_of(source: &Value) -> String {
 
 async fn resources(
     session: &Session,
-    of: &Of,
+    common: &CommonArgs,
     pattern: &str,
     limits: &str,
     requests: &str,
@@ -294,45 +312,48 @@ async fn resources(
         !limits.is_empty() || !requests.is_empty(),
         "you must specify an update to requests or limits (in the form of --requests/--limits)"
     );
-    let wanted = [("limits", amounts(limits)?), ("requests", amounts(requests)?)];
+    let requested = [("limits", quantities(limits)?), ("requests", quantities(requests)?)];
     let mut code = 0;
-    for one in of.find(session, of.choice.words.clone()).await? {
+    for info in common.find(session, common.selection.args.clone()).await? {
         let mut found = false;
-        let change = patch(&one, |name, container| {
+        let change = patch(&info, |name, container| {
             if !matches(pattern, name) {
                 return None;
             }
             found = true;
             let mut change = json!({});
-            for (field, amounts) in &wanted {
-                let differs = amounts.iter().filter(|(resource, amount)| {
-                    meta::text(container, &["resources", field, resource]) != amount.as_str()
+            for (field, quantities) in &requested {
+                let differs = quantities.iter().filter(|(resource, quantity)| {
+                    meta::text(container, &["resources", field, resource]) != quantity.as_str()
                 });
-                for (resource, amount) in differs {
-                    change[field][resource] = amount.as_str().into();
+                for (resource, quantity) in differs {
+                    change[field][resource] = quantity.as_str().into();
                 }
             }
             (change != json!({})).then(|| json!({ "resources": change }))
         });
-        let did = "resource requirements updated";
-        report(&mut code, async { of.send(session, &one, change?, did).await }.await)?;
+        let operation = "resource requirements updated";
+        report_error(
+            &mut code,
+            async { common.send(session, &info, change?, operation).await }.await,
+        )?;
         if !found {
             let error = anyhow::anyhow!("unable to find container named {pattern}");
-            report(&mut code, Err(error))?;
+            report_error(&mut code, Err(error))?;
         }
     }
     Ok(code)
 }
 
-/// `cpu=200m,memory=512Mi`
-fn amounts(text: &str) -> anyhow::Result<Vec<(String, String)>> {
+/// Parses a resource list such as `cpu=200m,memory=512Mi`.
+fn quantities(text: &str) -> anyhow::Result<Vec<(String, String)>> {
     let parts = text.split(',').filter(|part| !part.is_empty());
     let parts = parts.map(|part| {
-        let (resource, amount) = part.split_once('=').ok_or_else(|| {
+        let (resource, quantity) = part.split_once('=').ok_or_else(|| {
             anyhow::anyhow!("Invalid argument syntax {part}, expected <resource>=<value>")
         })?;
-        let amount = Quantity::parse(amount).map_err(anyhow::Error::msg)?;
-        Ok((resource.to_owned(), amount.to_string()))
+        let quantity = Quantity::parse(quantity).map_err(anyhow::Error::msg)?;
+        Ok((resource.to_owned(), quantity.to_string()))
     });
     parts.collect()
 }
@@ -342,8 +363,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn patterns_choose_containers() {
-        for (pattern, name, is) in [
+    fn wildcards_match_container_names() {
+        for (pattern, name, expected) in [
             ("*", "a", true),
             ("a", "a", true),
             ("a", "ab", false),
@@ -352,22 +373,22 @@ mod tests {
             ("a*c", "abc", true),
             ("a*c", "abd", false),
         ] {
-            assert_eq!(matches(pattern, name), is, "{pattern} {name}");
+            assert_eq!(matches(pattern, name), expected, "{pattern} {name}");
         }
     }
 
     #[test]
-    fn only_what_differs_is_sent() {
+    fn patch_contains_only_changed_variables() {
         let container = json!({"env": [{"name": "A", "value": "1"}, {"name": "B", "valueFrom": {}},
             {"name": "C", "value": "3"}]});
         let change = |text: &str| {
-            let words: Vec<String> = text.split(' ').map(str::to_owned).collect();
-            env_change(&container, &Pairs::parse(&words, "environment").unwrap())
+            let args: Vec<String> = text.split(' ').map(str::to_owned).collect();
+            env_change(&container, &KeyValueChanges::parse(&args, "environment").unwrap())
         };
         assert_eq!(change("A=1 D-"), None);
         let expected = json!({"env": [{"name": "B", "value": "2", "valueFrom": null},
             {"name": "C", "$patch": "delete"}]});
         assert_eq!(change("B=2 C-"), Some(expected));
-        assert_eq!(amounts("cpu=0.2").unwrap(), [("cpu".to_owned(), "200m".to_owned())]);
+        assert_eq!(quantities("cpu=0.2").unwrap(), [("cpu".to_owned(), "200m".to_owned())]);
     }
 }

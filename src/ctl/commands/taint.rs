@@ -1,47 +1,47 @@
-//! `ctl taint`: the taints of nodes, `KEY=VALUE:EFFECT` to set and `KEY:EFFECT-` to remove.
+//! `ctl taint`: adds (`KEY=VALUE:EFFECT`) and removes (`KEY:EFFECT-`) node taints.
 //!
-//! Why the whole list is sent, on the version that was read: two effects of one key are two taints,
-//! and a merge by key alone would lose one.
+//! The whole list is sent, conditional on the resource version that was read. Taints are identified by
+//! key and effect, so merging by key alone could drop one.
 
 use clap::Args;
 use serde_json::json;
 
 use crate::ctl::resource::manifests::Files;
-use crate::ctl::resource::mutation::{Change, report};
-use crate::ctl::resource::{Choice, Found};
+use crate::ctl::resource::mutation::{MutationFlags, report_error};
+use crate::ctl::resource::{ObjectInfo, Selection};
 use crate::ctl::session::Session;
 use crate::object::selector::{is_label_value, is_qualified_name};
 use crate::object::{Value, meta};
 
-/// Change the taints of nodes
+/// Arguments of `ctl taint`.
 #[derive(Args, Clone, Debug)]
 pub struct Taint {
-    /// nodes NAME…, then KEY=VALUE:EFFECT to set and KEY- or KEY:EFFECT- to remove
+    /// nodes NAME…, followed by KEY=VALUE:EFFECT to add, or KEY- or KEY:EFFECT- to remove
     #[command(flatten)]
-    choice: Choice,
-    /// All nodes
+    selection: Selection,
+    /// Select all nodes
     #[arg(long)]
     all: bool,
-    /// Replace the values of taints that are there already
+    /// Allow existing taints to be overwritten
     #[arg(long)]
     overwrite: bool,
     #[command(flatten)]
-    change: Change,
+    mutation: MutationFlags,
 }
 
 const EFFECTS: [&str; 3] = ["NoSchedule", "PreferNoSchedule", "NoExecute"];
 
-/// A taint; to remove one, its effect may be "" for any.
+/// A parsed taint argument. In a removal, an empty effect matches every effect.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-struct Spec {
+struct TaintSpec {
     key: String,
     value: String,
     effect: String,
 }
 
-impl Spec {
+impl TaintSpec {
     fn parse(text: &str) -> anyhow::Result<Self> {
-        let wrong = |why: &str| anyhow::anyhow!("invalid taint spec: {text}{why}");
+        let invalid = |reason: &str| anyhow::anyhow!("invalid taint spec: {text}{reason}");
         let (pair, effect) = match text.split(':').collect::<Vec<_>>().as_slice() {
             [key] => (*key, ""),
             [pair, effect] => {
@@ -51,18 +51,18 @@ impl Spec {
                 );
                 (*pair, *effect)
             }
-            _ => return Err(wrong("")),
+            _ => return Err(invalid("")),
         };
         let (key, value) = match pair.split('=').collect::<Vec<_>>().as_slice() {
             [key, value] if !effect.is_empty() => (*key, *value),
             [key] => (*key, ""),
-            _ => return Err(wrong("")),
+            _ => return Err(invalid("")),
         };
         if !is_qualified_name(key) {
-            return Err(wrong(", the key is no qualified name"));
+            return Err(invalid(", the key is not a valid qualified name"));
         }
         if !is_label_value(value) {
-            return Err(wrong(", the value is no label value"));
+            return Err(invalid(", the value is not a valid label value"));
         }
         Ok(Self { key: key.to_owned(), value: value.to_owned(), effect: effect.to_owned() })
     }
@@ -72,12 +72,12 @@ impl Spec {
         Self { key: text("key"), value: text("value"), effect: text("effect") }
     }
 
-    /// Whether this, as a wish to remove, means `other`.
-    fn means(&self, other: &Self) -> bool {
+    /// Returns whether `other` has the same key and, if `self` has an effect, the same effect.
+    fn matches(&self, other: &Self) -> bool {
         self.key == other.key && (self.effect.is_empty() || self.effect == other.effect)
     }
 
-    fn shown(&self) -> String {
+    fn describe(&self) -> String {
         match self.effect.as_str() {
             "" => self.key.clone(),
             effect => format!("{}:{effect}", self.key),
@@ -85,68 +85,72 @@ impl Spec {
     }
 }
 
-/// What the words ask for: taints to set and to remove.
+/// The taints to add and to remove.
 #[derive(Debug, Default)]
-struct Wish {
-    set: Vec<Spec>,
-    remove: Vec<Spec>,
+struct TaintChanges {
+    set: Vec<TaintSpec>,
+    remove: Vec<TaintSpec>,
 }
 
-impl Wish {
-    fn parse(words: &[String]) -> anyhow::Result<Self> {
-        let mut wish = Self::default();
-        for word in words {
-            if let Some(word) = word.strip_suffix('-') {
-                wish.remove.push(Spec::parse(word)?);
+impl TaintChanges {
+    fn parse(args: &[String]) -> anyhow::Result<Self> {
+        let mut changes = Self::default();
+        for arg in args {
+            if let Some(arg) = arg.strip_suffix('-') {
+                changes.remove.push(TaintSpec::parse(arg)?);
                 continue;
             }
-            let spec = Spec::parse(word)?;
-            anyhow::ensure!(!spec.effect.is_empty(), "invalid taint spec: {word}");
+            let spec = TaintSpec::parse(arg)?;
+            anyhow::ensure!(!spec.effect.is_empty(), "invalid taint spec: {arg}");
             anyhow::ensure!(
-                !wish.set.iter().any(|known| spec.means(known)),
+                !changes.set.iter().any(|known| spec.matches(known)),
                 "duplicated taints with the same key and effect: {}",
-                spec.shown()
+                spec.describe()
             );
-            wish.set.push(spec);
+            changes.set.push(spec);
         }
-        let torn = wish.remove.iter().filter(|gone| wish.set.iter().any(|set| gone.means(set)));
-        let torn: Vec<String> = torn.map(|one| format!("{}={}", one.key, one.effect)).collect();
+        let conflicts = changes
+            .remove
+            .iter()
+            .filter(|removal| changes.set.iter().any(|set| removal.matches(set)));
+        let conflicts: Vec<String> =
+            conflicts.map(|item| format!("{}={}", item.key, item.effect)).collect();
         anyhow::ensure!(
-            torn.is_empty(),
+            conflicts.is_empty(),
             "can not both modify and remove the following taint(s) in the same command: {}",
-            torn.join(", ")
+            conflicts.join(", ")
         );
-        Ok(wish)
+        Ok(changes)
     }
 
-    /// The new list of a node's taints (as they are, what is not touched) and what was done.
+    /// Returns the node's new taints and the operation to report. Unaffected taints are copied as is.
     fn apply(
         &self,
         node: &str,
         old: &[Value],
         overwrite: bool,
     ) -> anyhow::Result<(Vec<Value>, &'static str)> {
-        let held: Vec<Spec> = old.iter().map(Spec::read).collect();
-        let again: Vec<&str> = self
+        let existing: Vec<TaintSpec> = old.iter().map(TaintSpec::read).collect();
+        let duplicates: Vec<&str> = self
             .set
             .iter()
-            .filter(|set| held.iter().any(|held| set.means(held)))
+            .filter(|set| existing.iter().any(|existing| set.matches(existing)))
             .map(|set| set.key.as_str())
             .collect();
         anyhow::ensure!(
-            overwrite || again.is_empty(),
+            overwrite || duplicates.is_empty(),
             "node {node} already has {} taint(s) with same effect(s) and --overwrite is false",
-            again.join(",")
+            duplicates.join(",")
         );
         let missing: Vec<String> = self
             .remove
             .iter()
-            .filter(|gone| !held.iter().any(|held| gone.means(held)))
-            .map(|gone| format!("taint {:?} not found", gone.shown()))
+            .filter(|removal| !existing.iter().any(|existing| removal.matches(existing)))
+            .map(|removal| format!("taint {:?} not found", removal.describe()))
             .collect();
         match missing.as_slice() {
             [] => {}
-            [one] => anyhow::bail!("{one}"),
+            [item] => anyhow::bail!("{item}"),
             many => anyhow::bail!("[{}]", many.join(", ")),
         }
         let mut new: Vec<Value> = self
@@ -160,67 +164,72 @@ impl Wish {
                 taint
             })
             .collect();
-        let touched =
-            |held: &Spec| self.set.iter().chain(&self.remove).any(|wish| wish.means(held));
-        let kept = old.iter().zip(&held).filter(|(_, held)| !touched(held));
-        new.extend(kept.map(|(taint, _)| taint.clone()));
-        let did = match (self.set.is_empty(), self.remove.is_empty()) {
+        let touched = |existing: &TaintSpec| {
+            self.set.iter().chain(&self.remove).any(|spec| spec.matches(existing))
+        };
+        let unchanged = old.iter().zip(&existing).filter(|(_, existing)| !touched(existing));
+        new.extend(unchanged.map(|(taint, _)| taint.clone()));
+        let operation = match (self.set.is_empty(), self.remove.is_empty()) {
             _ if overwrite => "modified",
             (false, false) => "modified",
             (false, true) => "tainted",
             _ => "untainted",
         };
-        Ok((new, did))
+        Ok((new, operation))
     }
 }
 
 impl Taint {
-    /// Runs the verb.
     pub async fn run(&self, session: &Session) -> anyhow::Result<i32> {
-        let is_taint = |word: &String| word.contains(['=', ':']) || word.ends_with('-');
-        let all = &self.choice.words;
-        let at = all.iter().position(is_taint).unwrap_or(all.len());
-        if let Some(late) = all[at..].iter().find(|word| !is_taint(word)) {
-            anyhow::bail!("all resources must be specified before taint changes: {late}");
+        let is_taint = |arg: &String| arg.contains(['=', ':']) || arg.ends_with('-');
+        let all = &self.selection.args;
+        let index = all.iter().position(is_taint).unwrap_or(all.len());
+        if let Some(misplaced) = all[index..].iter().find(|arg| !is_taint(arg)) {
+            anyhow::bail!("all resources must be specified before taint changes: {misplaced}");
         }
-        let (words, taints) = all.split_at(at);
-        let first = words.first().ok_or_else(|| {
+        let (args, taints) = all.split_at(index);
+        let first = args.first().ok_or_else(|| {
             anyhow::anyhow!("one or more resources must be specified as <resource> <name>")
         })?;
         anyhow::ensure!(!taints.is_empty(), "at least one taint update is required");
-        let wish = Wish::parse(taints)?;
+        let changes = TaintChanges::parse(taints)?;
         let kind = first.split('/').next().unwrap_or("");
         anyhow::ensure!(
-            session.kind(kind).await?.label() == "node",
+            session.kind(kind).await?.qualified_name() == "node",
             "invalid resource type {kind}, only node types are supported"
         );
-        let chosen = self.all || !self.choice.selector.is_empty();
+        let has_selector = self.all || !self.selection.selector.is_empty();
         anyhow::ensure!(
-            !self.all || self.choice.selector.is_empty(),
+            !self.all || self.selection.selector.is_empty(),
             "setting 'all' parameter with a non empty selector is prohibited"
         );
         anyhow::ensure!(
-            chosen || words.len() > 1 || first.contains('/'),
+            has_selector || args.len() > 1 || first.contains('/'),
             "at least one resource name must be specified since 'all' parameter is not set"
         );
-        let choice = Choice { words: words.to_vec(), ..self.choice.clone() };
+        let selection = Selection { args: args.to_vec(), ..self.selection.clone() };
         let mut code = 0;
-        for one in choice.find(session, &Files::default(), self.all, false).await? {
-            report(&mut code, self.write(session, &one, &wish).await)?;
+        for item in selection.find(session, &Files::default(), self.all, false).await? {
+            report_error(&mut code, self.write(session, &item, &changes).await)?;
         }
         Ok(code)
     }
 
-    async fn write(&self, session: &Session, one: &Found<'_>, wish: &Wish) -> anyhow::Result<()> {
-        let old = meta::at(&one.object, &["spec", "taints"]).and_then(Value::as_array);
+    async fn write(
+        &self,
+        session: &Session,
+        item: &ObjectInfo<'_>,
+        changes: &TaintChanges,
+    ) -> anyhow::Result<()> {
+        let old = meta::at(&item.object, &["spec", "taints"]).and_then(Value::as_array);
         let old = old.map(Vec::as_slice).unwrap_or_default();
-        let (new, did) = wish.apply(&one.name, old, self.overwrite)?;
+        let (new, operation) = changes.apply(&item.name, old, self.overwrite)?;
         let patch = json!({
-            "metadata": {"resourceVersion": meta::resource_version(&one.object)},
+            "metadata": {"resourceVersion": meta::resource_version(&item.object)},
             "spec": {"taints": if new.is_empty() { Value::Null } else { new.into() }},
         });
-        let object = self.change.merge(session, one, patch, "kubectl-taint").await?;
-        self.change.tell(one.kind, &object, did)
+        let object = self.mutation.merge(session, item, patch, "kubectl-taint").await?;
+        self.mutation.print_result(item.kind, &object, operation)
     }
 }
 
@@ -228,8 +237,8 @@ impl Taint {
 mod tests {
     use super::*;
 
-    fn wish(text: &str) -> anyhow::Result<Wish> {
-        Wish::parse(&text.split(' ').map(str::to_owned).collect::<Vec<_>>())
+    fn changes(text: &str) -> anyhow::Result<TaintChanges> {
+        TaintChanges::parse(&text.split(' ').map(str::to_owned).collect::<Vec<_>>())
     }
 
     fn apply(text: &str, overwrite: bool) -> Result<(String, &'static str), String> {
@@ -237,21 +246,21 @@ mod tests {
             json!({"key": "a", "value": "1", "effect": "NoSchedule", "timeAdded": "t"}),
             json!({"key": "a", "effect": "NoExecute"}),
         ];
-        let done = wish(text).unwrap().apply("n", &old, overwrite);
-        let (new, did) = done.map_err(|error| error.to_string())?;
-        let shown = new.iter().map(|one| {
-            let spec = Spec::read(one);
+        let done = changes(text).unwrap().apply("n", &old, overwrite);
+        let (new, operation) = done.map_err(|error| error.to_string())?;
+        let label = new.iter().map(|item| {
+            let spec = TaintSpec::read(item);
             format!("{}={}:{}", spec.key, spec.value, spec.effect)
         });
-        Ok((shown.collect::<Vec<_>>().join(" "), did))
+        Ok((label.collect::<Vec<_>>().join(" "), operation))
     }
 
     #[test]
-    fn taints_are_told_apart_by_key_and_effect() {
-        let (shown, did) = apply("b=2:NoSchedule", false).unwrap();
-        assert_eq!((&*shown, did), ("b=2:NoSchedule a=1:NoSchedule a=:NoExecute", "tainted"));
-        let (shown, did) = apply("a:NoExecute-", false).unwrap();
-        assert_eq!((&*shown, did), ("a=1:NoSchedule", "untainted"));
+    fn taints_are_identified_by_key_and_effect() {
+        let (label, operation) = apply("b=2:NoSchedule", false).unwrap();
+        assert_eq!((&*label, operation), ("b=2:NoSchedule a=1:NoSchedule a=:NoExecute", "tainted"));
+        let (label, operation) = apply("a:NoExecute-", false).unwrap();
+        assert_eq!((&*label, operation), ("a=1:NoSchedule", "untainted"));
         assert_eq!(apply("a- b:NoExecute", false).unwrap(), ("b=:NoExecute".into(), "modified"));
         assert_eq!(
             apply("a=2:NoSchedule", false).unwrap_err(),
@@ -262,9 +271,9 @@ mod tests {
     }
 
     #[test]
-    fn wrong_taints_are_refused() {
-        for wrong in ["a", "a=1", "a=1:Never", "a:NoSchedule a=1:NoSchedule", "a:NoExecute a-"] {
-            assert!(wish(wrong).is_err(), "{wrong}");
+    fn invalid_taints_are_rejected() {
+        for invalid in ["a", "a=1", "a=1:Never", "a:NoSchedule a=1:NoSchedule", "a:NoExecute a-"] {
+            assert!(changes(invalid).is_err(), "{invalid}");
         }
     }
 }

@@ -1,6 +1,4 @@
-//! `ctl top`: what nodes and pods use now, from the metrics API.
-//!
-//! Why the widths of kubectl: people paste both outputs into one report.
+//! `ctl top`: shows CPU and memory usage from the Metrics API, with the same column widths as kubectl.
 
 use std::cmp::Reverse;
 
@@ -12,70 +10,70 @@ use crate::ctl::session::Session;
 use crate::object::quantity::Quantity;
 use crate::object::{Gvr, Value, meta};
 
-/// Show what nodes or pods use
+/// Arguments of `ctl top`.
 #[derive(Args, Clone, Debug)]
 pub struct Top {
     #[command(subcommand)]
-    what: What,
+    action: Action,
 }
 
 #[derive(Clone, Debug, Subcommand)]
-enum What {
-    /// Processor and memory of nodes
+enum Action {
+    /// Show the CPU and memory usage of nodes
     #[command(visible_aliases = ["nodes", "no"])]
     Node {
         #[command(flatten)]
-        which: Which,
-        /// Show shares of the capacity instead of what pods may use
+        common: CommonArgs,
+        /// Compute percentages from node capacity instead of allocatable resources
         #[arg(long)]
         show_capacity: bool,
     },
-    /// Processor and memory of pods
+    /// Show the CPU and memory usage of pods
     #[command(visible_aliases = ["pods", "po"])]
     Pod {
         #[command(flatten)]
-        which: Which,
-        /// A line for each container
+        common: CommonArgs,
+        /// Show usage per container
         #[arg(long)]
         containers: bool,
-        /// In all namespaces
+        /// Select objects in all namespaces
         #[arg(long, short = 'A')]
         all_namespaces: bool,
-        /// Only pods with these fields
+        /// Filter by field selector
         #[arg(long, value_name = "FIELDS", default_value = "", hide_default_value = true)]
         field_selector: String,
-        /// Add a line with the sum
+        /// Add a row with the total usage
         #[arg(long)]
         sum: bool,
     },
 }
 
 #[derive(Args, Clone, Debug)]
-struct Which {
-    /// Only this one
+struct CommonArgs {
+    /// Show only the object with this name
     name: Option<String>,
-    /// Only those with these labels
+    /// Filter by label selector
     #[arg(long, short = 'l', value_name = "LABELS", default_value = "", hide_default_value = true)]
     selector: String,
-    /// Largest first
+    /// Sort by usage, highest first
     #[arg(long, value_name = "cpu|memory", value_parser = ["cpu", "memory"])]
     sort_by: Option<String>,
-    /// Leave the heading out
+    /// Do not print the header row
     #[arg(long)]
     no_headers: bool,
 }
 
-/// Thousandths of a processor, and bytes.
+/// CPU usage in millicores and memory usage in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Used {
+struct Usage {
     millis: i64,
     bytes: i64,
 }
 
-impl Used {
+impl Usage {
     fn read(usage: &Value) -> Self {
-        let of = |name| Quantity::parse(meta::text(usage, &[name])).unwrap_or(Quantity::ZERO);
-        Self { millis: of("cpu").millis(), bytes: of("memory").units() }
+        let quantity = |name| Quantity::parse(meta::text(usage, &[name])).unwrap_or(Quantity::ZERO);
+        Self { millis: quantity("cpu").millis(), bytes: quantity("memory").units() }
     }
 
     fn plus(self, other: Self) -> Self {
@@ -86,8 +84,8 @@ impl Used {
         [format!("{}m", self.millis), format!("{}Mi", self.bytes >> 20)]
     }
 
-    /// The key that sorts the largest first.
-    fn rank(self, by: Option<&str>) -> Reverse<i64> {
+    /// Returns a sort key that orders the highest usage first.
+    fn sort_key(self, by: Option<&str>) -> Reverse<i64> {
         Reverse(match by {
             Some("cpu") => self.millis,
             Some(_) => self.bytes,
@@ -96,18 +94,18 @@ impl Used {
     }
 }
 
-impl Which {
+impl CommonArgs {
     fn check(&self, fields: &str) -> anyhow::Result<()> {
         let selects = !self.selector.is_empty() || !fields.is_empty();
-        let what = if fields.is_empty() { "--selector" } else { "selector" };
+        let flag = if fields.is_empty() { "--selector" } else { "selector" };
         anyhow::ensure!(
             self.name.is_none() || !selects,
-            "only one of NAME or {what} can be provided"
+            "only one of NAME or {flag} can be provided"
         );
         Ok(())
     }
 
-    async fn figures(
+    async fn fetch_metrics(
         &self,
         session: &Session,
         resource: &str,
@@ -128,25 +126,25 @@ impl Which {
         Ok(session.list(kind, &Target::all(&gvr, namespace), &options).await?.0)
     }
 
-    fn print(&self, heading: &[&str], mut rows: Vec<Vec<String>>) -> anyhow::Result<()> {
+    fn print(&self, header: &[&str], mut rows: Vec<Vec<String>>) -> anyhow::Result<()> {
         if !self.no_headers {
-            rows.insert(0, heading.iter().map(|&name| name.to_owned()).collect());
+            rows.insert(0, header.iter().map(|&name| name.to_owned()).collect());
         }
-        // kubectl ends each cell with a tab, so the last one is padded too.
+        // kubectl ends every cell with a tab, so the last cell is padded too.
         rows.iter_mut().for_each(|row| row.push(String::new()));
         output::print(&Columns::default().lines(&rows))
     }
 }
 
 impl Top {
-    /// Runs the verb.
     pub async fn run(&self, session: &Session) -> anyhow::Result<i32> {
-        match &self.what {
-            What::Node { which, show_capacity } => nodes(session, which, *show_capacity).await,
-            What::Pod { which, containers, all_namespaces, field_selector, sum } => {
-                which.check(field_selector)?;
+        match &self.action {
+            Action::Node { common, show_capacity } => nodes(session, common, *show_capacity).await,
+            Action::Pod { common, containers, all_namespaces, field_selector, sum } => {
+                common.check(field_selector)?;
                 let namespace = if *all_namespaces { "" } else { session.namespace.as_str() };
-                let found = which.figures(session, "pods", namespace, field_selector).await?;
+                let found =
+                    common.fetch_metrics(session, "pods", namespace, field_selector).await?;
                 if found.is_empty() {
                     match all_namespaces {
                         true => eprintln!("No resources found"),
@@ -154,101 +152,104 @@ impl Top {
                     }
                     return Ok(0);
                 }
-                pods(which, found, *containers, *all_namespaces, *sum)
+                pods(common, found, *containers, *all_namespaces, *sum)
             }
         }
     }
 }
 
-async fn nodes(session: &Session, which: &Which, capacity: bool) -> anyhow::Result<i32> {
-    which.check("")?;
-    let mut found = which.figures(session, "nodes", "", "").await?;
+async fn nodes(session: &Session, common: &CommonArgs, capacity: bool) -> anyhow::Result<i32> {
+    common.check("")?;
+    let mut found = common.fetch_metrics(session, "nodes", "", "").await?;
     anyhow::ensure!(!found.is_empty(), "metrics not available yet");
     let kind = session.kind("nodes").await?;
-    let mut all = match &which.name {
+    let mut all = match &common.name {
         Some(name) => vec![session.get(&session.target(kind, "", name)).await?],
         None => {
             let options =
-                ListOptions { label_selector: which.selector.clone(), ..ListOptions::default() };
+                ListOptions { label_selector: common.selector.clone(), ..ListOptions::default() };
             session.list(kind, &Target::all(&kind.gvr, ""), &options).await?.0
         }
     };
-    let by = which.sort_by.as_deref();
-    found
-        .sort_by_cached_key(|one| (Used::read(&one["usage"]).rank(by), meta::name(one).to_owned()));
+    let by = common.sort_by.as_deref();
+    found.sort_by_cached_key(|item| {
+        (Usage::read(&item["usage"]).sort_key(by), meta::name(item).to_owned())
+    });
     let mut rows = Vec::new();
-    for one in &found {
-        let used = Used::read(&one["usage"]);
-        let [cpu, memory] = used.cells();
-        let at = all.iter().position(|node| meta::name(node) == meta::name(one));
-        let node = at.map(|at| all.swap_remove(at)).unwrap_or_default();
+    for item in &found {
+        let usage = Usage::read(&item["usage"]);
+        let [cpu, memory] = usage.cells();
+        let index = all.iter().position(|node| meta::name(node) == meta::name(item));
+        let node = index.map(|index| all.swap_remove(index)).unwrap_or_default();
         let field = if capacity { "capacity" } else { "allocatable" };
-        let has = Used::read(&node["status"][field]);
-        let share = |used: i64, of: i64| match of {
+        let available = Usage::read(&node["status"][field]);
+        let percentage = |usage: i64, total: i64| match total {
             0 => "0%".to_owned(),
-            of => format!("{}%", (used as f64 / of as f64 * 100.0) as i64),
+            total => format!("{}%", (usage as f64 / total as f64 * 100.0) as i64),
         };
-        let (cpu_share, memory_share) =
-            (share(used.millis, has.millis), share(used.bytes, has.bytes));
-        rows.push(vec![meta::name(one).to_owned(), cpu, cpu_share, memory, memory_share]);
+        let (cpu_percent, memory_percent) =
+            (percentage(usage.millis, available.millis), percentage(usage.bytes, available.bytes));
+        rows.push(vec![meta::name(item).to_owned(), cpu, cpu_percent, memory, memory_percent]);
     }
-    // Nodes that do not answer.
+    // The remaining nodes have no metrics.
     for node in &all {
         let unknown = std::iter::repeat_n("<unknown>".to_owned(), 4);
         rows.push([meta::name(node).to_owned()].into_iter().chain(unknown).collect());
     }
-    which.print(&["NAME", "CPU(cores)", "CPU(%)", "MEMORY(bytes)", "MEMORY(%)"], rows)?;
+    common.print(&["NAME", "CPU(cores)", "CPU(%)", "MEMORY(bytes)", "MEMORY(%)"], rows)?;
     Ok(0)
 }
 
-fn containers_of(pod: &Value) -> Vec<(String, Used)> {
+fn containers_of(pod: &Value) -> Vec<(String, Usage)> {
     let list = pod.get("containers").and_then(Value::as_array).into_iter().flatten();
-    list.map(|one| (meta::text(one, &["name"]).to_owned(), Used::read(&one["usage"]))).collect()
+    list.map(|item| (meta::text(item, &["name"]).to_owned(), Usage::read(&item["usage"]))).collect()
 }
 
-fn total(pod: &Value) -> Used {
-    containers_of(pod).into_iter().fold(Used::default(), |sum, (_, used)| sum.plus(used))
+fn total(pod: &Value) -> Usage {
+    containers_of(pod).into_iter().fold(Usage::default(), |sum, (_, usage)| sum.plus(usage))
 }
 
 fn pods(
-    which: &Which,
+    common: &CommonArgs,
     mut found: Vec<Value>,
     by_container: bool,
     with_namespace: bool,
     with_sum: bool,
 ) -> anyhow::Result<i32> {
-    let by = which.sort_by.as_deref();
+    let by = common.sort_by.as_deref();
     found.sort_by_cached_key(|pod| {
-        (total(pod).rank(by), meta::namespace(pod).to_owned(), meta::name(pod).to_owned())
+        (total(pod).sort_key(by), meta::namespace(pod).to_owned(), meta::name(pod).to_owned())
     });
     let mut rows = Vec::new();
     for pod in &found {
-        let before = || with_namespace.then(|| meta::namespace(pod).to_owned()).into_iter();
+        let namespace_cell = || with_namespace.then(|| meta::namespace(pod).to_owned()).into_iter();
         let name = meta::name(pod).to_owned();
         if !by_container {
-            rows.push(before().chain([name]).chain(total(pod).cells()).collect());
+            rows.push(namespace_cell().chain([name]).chain(total(pod).cells()).collect());
             continue;
         }
         let mut containers = containers_of(pod);
-        containers.sort_by_cached_key(|(name, used)| (used.rank(by), name.clone()));
-        for (container, used) in containers {
-            rows.push(before().chain([name.clone(), container]).chain(used.cells()).collect());
+        containers.sort_by_cached_key(|(name, usage)| (usage.sort_key(by), name.clone()));
+        for (container, usage) in containers {
+            rows.push(
+                namespace_cell().chain([name.clone(), container]).chain(usage.cells()).collect(),
+            );
         }
     }
-    let mut heading = vec!["NAME", "CPU(cores)", "MEMORY(bytes)"];
+    let mut header = vec!["NAME", "CPU(cores)", "MEMORY(bytes)"];
     if by_container {
-        heading.insert(0, "POD");
+        header.insert(0, "POD");
     }
     if with_namespace {
-        heading.insert(0, "NAMESPACE");
+        header.insert(0, "NAMESPACE");
     }
     if with_sum {
-        let sum = found.iter().map(total).fold(Used::default(), Used::plus);
-        let room = || std::iter::repeat_n(String::new(), heading.len() - 2);
-        rows.push(room().chain(["________".to_owned(), "________".to_owned()]).collect());
-        rows.push(room().chain(sum.cells()).collect());
+        let sum = found.iter().map(total).fold(Usage::default(), Usage::plus);
+        let padding = || std::iter::repeat_n(String::new(), header.len() - 2);
+        rows.push(padding().chain(["________".to_owned(), "________".to_owned()]).collect());
+        rows.push(padding().chain(sum.cells()).collect());
     }
-    which.print(&heading, rows)?;
+    common.print(&header, rows)?;
     Ok(0)
 }
 
@@ -263,6 +264,9 @@ mod tests {
             {"name": "a", "usage": {"cpu": "1500123n", "memory": "12092Ki"}},
             {"name": "b", "usage": {"cpu": "0", "memory": "1Mi"}}]});
         assert_eq!(total(&pod).cells(), ["2m", "12Mi"]);
-        assert!(Used { millis: 2, bytes: 0 }.rank(Some("cpu")) < Used::default().rank(Some("cpu")));
+        assert!(
+            Usage { millis: 2, bytes: 0 }.sort_key(Some("cpu"))
+                < Usage::default().sort_key(Some("cpu"))
+        );
     }
 }

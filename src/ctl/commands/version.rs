@@ -1,6 +1,4 @@
-//! `ctl version`.
-//!
-//! Why both: what a client may ask for depends on the server's.
+//! `ctl version`: prints the client and server versions.
 
 use clap::Args;
 
@@ -8,16 +6,15 @@ use crate::ctl::output;
 use crate::ctl::session::Session;
 use crate::object::meta;
 
-/// Print the versions of client and server
+/// Arguments of `ctl version`.
 #[derive(Args, Clone, Debug)]
 pub struct Version {
-    /// Ask no server
+    /// Print only the client version, without contacting the server
     #[arg(long)]
     client: bool,
 }
 
 impl Version {
-    /// Runs the verb.
     pub async fn run(&self, session: &Session) -> anyhow::Result<i32> {
         let client = crate::object::version::git_version();
         output::print(&format!("Client Version: {client}\n"))?;

@@ -1,7 +1,7 @@
-//! `ctl wait`: by watch, one line of progress for each change.
+//! `ctl wait`: watches objects until a condition holds, and prints a progress line on each change.
 //!
-//! Why `--all` waits for a first object too: a script that starts a server and then waits for its
-//! nodes must not lose the race against the node's registration.
+//! With `--all` or a selector it also waits for the first matching object. Otherwise a script that starts
+//! a server and waits for its nodes would race with node registration.
 
 use std::ops::ControlFlow;
 use std::time::Duration;
@@ -12,53 +12,53 @@ use tokio::time::{Instant, timeout_at};
 use crate::ctl::output;
 use crate::ctl::resource::discovery::Kind;
 use crate::ctl::resource::manifests::Files;
-use crate::ctl::resource::watcher::{Follow, Seen};
-use crate::ctl::resource::{self, Choice, Found, Part};
+use crate::ctl::resource::watcher::{Watcher, WatcherEvent};
+use crate::ctl::resource::{self, ObjectInfo, ResourceRef, Selection};
 use crate::ctl::session::Session;
 use crate::object::jsonpath::{self, Template, relaxed};
 use crate::object::status::Status;
 use crate::object::{Value, meta};
 use crate::stdx::duration;
 
-/// How long is meant by "no limit" (a negative timeout): a week, as kubectl has it.
+/// The timeout that a negative `--timeout` stands for: one week, as in kubectl.
 const FOREVER: Duration = Duration::from_secs(7 * 24 * 3600);
 
-/// Wait until objects are in a state
+/// Arguments of `ctl wait`.
 #[derive(Args, Clone, Debug)]
 pub struct Wait {
     #[command(flatten)]
-    choice: Choice,
+    selection: Selection,
     #[command(flatten)]
     files: Files,
-    /// condition=NAME[=VALUE], jsonpath={PATH}[=VALUE], create or delete
+    /// Condition to wait for: condition=NAME[=VALUE], jsonpath={PATH}[=VALUE], create or delete
     #[arg(long = "for", value_name = "STATE")]
     state: State,
-    /// Give up after this long, as in 90s or 5m; 0 looks once; -1s waits for a week
-    #[arg(long, default_value = "30s", value_parser = limit, allow_hyphen_values = true)]
+    /// Maximum time to wait, such as 90s or 5m; 0 checks once, and a negative value waits for a week
+    #[arg(long, default_value = "30s", value_parser = parse_timeout, allow_hyphen_values = true)]
     timeout: Duration,
-    /// All objects of the kind
+    /// Select all objects of the given type
     #[arg(long)]
     all: bool,
-    /// In all namespaces
+    /// Select objects in all namespaces
     #[arg(long, short = 'A')]
     all_namespaces: bool,
 }
 
-fn limit(text: &str) -> Result<Duration, String> {
+fn parse_timeout(text: &str) -> Result<Duration, String> {
     match text.strip_prefix('-') {
         Some(negative) => duration::parse_flag(negative).map(|_| FOREVER),
         None => duration::parse_flag(text),
     }
 }
 
-/// What is waited for.
+/// The value of `--for`.
 #[derive(Clone, Debug, PartialEq)]
 enum State {
     Condition(String, String),
-    /// A path, and the value it must have if not any.
+    /// A JSONPath and its expected value. `None` accepts any value.
     Path(Template, Option<String>),
     Created,
-    Gone,
+    Deleted,
 }
 
 impl std::str::FromStr for State {
@@ -66,17 +66,17 @@ impl std::str::FromStr for State {
 
     fn from_str(text: &str) -> Result<Self, String> {
         match text.split_once('=').unwrap_or((text, "")) {
-            ("delete" | "deletion", "") => Ok(Self::Gone),
+            ("delete" | "deletion", "") => Ok(Self::Deleted),
             ("create" | "creation", "") => Ok(Self::Created),
-            ("condition", wanted) if !wanted.is_empty() => {
-                let (name, value) = wanted.split_once('=').unwrap_or((wanted, "true"));
+            ("condition", expected) if !expected.is_empty() => {
+                let (name, value) = expected.split_once('=').unwrap_or((expected, "true"));
                 Ok(Self::Condition(name.to_owned(), value.to_owned()))
             }
-            ("jsonpath", wanted) => {
-                let path_end = wanted.rfind('}').map_or(0, |at| at + 1);
-                let equals = wanted[path_end..].find('=').map(|at| path_end + at);
-                let path = relaxed(&wanted[..equals.unwrap_or(wanted.len())])?;
-                Ok(Self::Path(path, equals.map(|at| wanted[at + 1..].trim().to_owned())))
+            ("jsonpath", expected) => {
+                let path_end = expected.rfind('}').map_or(0, |index| index + 1);
+                let equals = expected[path_end..].find('=').map(|index| path_end + index);
+                let path = relaxed(&expected[..equals.unwrap_or(expected.len())])?;
+                Ok(Self::Path(path, equals.map(|index| expected[index + 1..].trim().to_owned())))
             }
             _ => Err(format!(
                 "unrecognized condition: {text:?}; use condition=NAME[=VALUE], \
@@ -86,24 +86,25 @@ impl std::str::FromStr for State {
     }
 }
 
-/// Whether a condition has the wanted status for the present generation.
+/// Returns whether the condition has the given status and has observed the current generation.
 fn condition_met(object: &Value, name: &str, value: &str) -> bool {
     let conditions = meta::at(object, &["status", "conditions"]).and_then(Value::as_array);
     let mut conditions = conditions.into_iter().flatten();
     let Some(condition) =
-        conditions.find(|one| meta::text(one, &["type"]).eq_ignore_ascii_case(name))
+        conditions.find(|item| meta::text(item, &["type"]).eq_ignore_ascii_case(name))
     else {
         return false;
     };
     let observed = condition.get("observedGeneration");
     let observed = observed.or_else(|| meta::at(object, &["status", "observedGeneration"]));
-    if observed.and_then(Value::as_i64).is_some_and(|seen| seen < meta::generation(object)) {
+    if observed.and_then(Value::as_i64).is_some_and(|observed| observed < meta::generation(object))
+    {
         return false;
     }
     meta::text(condition, &["status"]).eq_ignore_ascii_case(value)
 }
 
-/// Whether a path finds one value, and the wanted one.
+/// Returns whether `path` matches exactly one value, equal to `value` if that is given.
 fn path_met(object: &Value, path: &Template, value: Option<&str>) -> anyhow::Result<bool> {
     let found = path.find(object).map_err(anyhow::Error::msg)?;
     let [found] = found.as_slice() else {
@@ -118,14 +119,14 @@ fn path_met(object: &Value, path: &Template, value: Option<&str>) -> anyhow::Res
     Ok(jsonpath::shown(found).trim() == value)
 }
 
-/// What is said of an object while it is waited for.
+/// Describes the current state of an object, for the progress line.
 fn progress(object: &Value, state: &State) -> String {
     match state {
         State::Condition(name, _) => {
             let conditions = meta::at(object, &["status", "conditions"]).and_then(Value::as_array);
             let mut conditions = conditions.into_iter().flatten();
             let found =
-                conditions.find(|one| meta::text(one, &["type"]).eq_ignore_ascii_case(name));
+                conditions.find(|item| meta::text(item, &["type"]).eq_ignore_ascii_case(name));
             match found {
                 None => format!("no condition {name} yet"),
                 Some(condition) => {
@@ -141,70 +142,71 @@ fn progress(object: &Value, state: &State) -> String {
             let found = path.find(object).unwrap_or_default();
             match found.first() {
                 Some(value) => format!("is {}", jsonpath::shown(value)),
-                None => "has no such value yet".to_owned(),
+                None => "has no value at the JSONPath yet".to_owned(),
             }
         }
-        State::Created => "not there yet".to_owned(),
-        State::Gone if meta::is_deleting(object) => {
+        State::Created => "does not exist yet".to_owned(),
+        State::Deleted if meta::is_deleting(object) => {
             let finalizers = meta::finalizers(object);
             match finalizers.is_empty() {
-                true => "is ending".to_owned(),
-                false => format!("is ending; finalizers: {}", finalizers.join(", ")),
+                true => "is terminating".to_owned(),
+                false => format!("is terminating; finalizers: {}", finalizers.join(", ")),
             }
         }
-        State::Gone => "is still there".to_owned(),
+        State::Deleted => "still exists".to_owned(),
     }
 }
 
 impl Wait {
-    /// Runs the verb.
     pub async fn run(&self, session: &Session) -> anyhow::Result<i32> {
         let deadline = Instant::now() + self.timeout;
         let found = self.objects(session, deadline).await?;
         let mut code = 0;
         for (kind, namespace, name) in found {
             let once = self.timeout.is_zero();
-            let wait = until(session, kind, &namespace, &name, &self.state, once, "");
+            let wait = wait_for_state(session, kind, &namespace, &name, &self.state, once, "");
             let result = match self.timeout.is_zero() {
                 true => Ok(wait.await),
                 false => timeout_at(deadline, wait).await,
             };
             match result {
-                Ok(Ok(())) => output::print(&format!("{} condition met\n", kind.named(&name)))?,
+                Ok(Ok(())) => {
+                    output::print(&format!("{} condition met\n", kind.display_name(&name)))?
+                }
                 Ok(Err(error)) => {
                     code = crate::ctl::EXIT_FAILURE;
-                    eprintln!("{}", crate::ctl::errors::text(&error).unwrap_or_default());
+                    eprintln!("{}", crate::ctl::errors::format_error(&error).unwrap_or_default());
                 }
                 Err(_) => {
                     code = crate::ctl::EXIT_FAILURE;
-                    let what = format!("{}/{name}", kind.gvr.resource);
-                    eprintln!("error: timed out waiting for the condition on {what}");
+                    let object = format!("{}/{name}", kind.gvr.resource);
+                    eprintln!("error: timed out waiting for the condition on {object}");
                 }
             }
         }
         Ok(code)
     }
 
-    /// The objects to wait for, by place; not all need to be there.
+    /// Returns the kind, namespace and name of each object to wait for. They need not exist yet.
     async fn objects<'s>(
         &self,
         session: &'s Session,
         deadline: Instant,
     ) -> anyhow::Result<Vec<(&'s Kind, String, String)>> {
-        let place = |found: Found<'s>| (found.kind, found.namespace, found.name);
+        let to_key = |found: ObjectInfo<'s>| (found.kind, found.namespace, found.name);
         if !self.files.filename.is_empty() {
             let found = resource::from_files(session, &self.files).await?;
-            return Ok(found.into_iter().map(place).collect());
+            return Ok(found.into_iter().map(to_key).collect());
         }
         let mut all = Vec::new();
-        for part in resource::parts(session, &self.choice.words).await? {
+        for part in resource::parse_args(session, &self.selection.args).await? {
             let kind = match part {
-                Part::One(kind, name) => {
+                ResourceRef::One(kind, name) => {
                     let target = session.target(kind, &session.namespace, &name);
                     let namespace = target.namespace.clone().unwrap_or_default();
                     let missing = session.get(&target).await.err();
                     match (missing, &self.state) {
-                        (Some(error), State::Gone) if error.is_not_found() => {}
+                        (Some(error), State::Deleted) if error.is_not_found() => {}
                         (Some(error), State::Created) if error.is_not_found() => {
                             all.push((kind, namespace, name));
                         }
@@ -213,53 +215,55 @@ impl Wait {
                     }
                     continue;
                 }
-                Part::All(kind) => kind,
+                ResourceRef::All(kind) => kind,
             };
             anyhow::ensure!(
                 self.all
-                    || !self.choice.selector.is_empty()
-                    || !self.choice.field_selector.is_empty(),
+                    || !self.selection.selector.is_empty()
+                    || !self.selection.field_selector.is_empty(),
                 "resource(s) were provided, but no name was specified; name some, or use --all"
             );
             let namespace = if self.all_namespaces { "" } else { session.namespace.as_str() };
             let target = session.target(kind, namespace, "");
-            let follow = Follow { session, kind, target, options: self.choice.options() };
-            let first = follow.run(collect(self.state == State::Gone || self.timeout.is_zero()));
+            let watcher = Watcher { session, kind, target, options: self.selection.options() };
+            let first =
+                watcher.run(collect(self.state == State::Deleted || self.timeout.is_zero()));
             if let Ok(found) = timeout_at(deadline, first).await {
-                all.extend(found?.into_iter().map(|(space, name)| (kind, space, name)));
+                all.extend(found?.into_iter().map(|(namespace, name)| (kind, namespace, name)));
             }
         }
         anyhow::ensure!(
-            !all.is_empty() || self.state == State::Gone,
+            !all.is_empty() || self.state == State::Deleted,
             "no matching resources found"
         );
         Ok(all)
     }
 }
 
-/// Collects what is there; unless `none_is_enough`, waits for a first object.
+/// Returns a handler that collects the listed objects. Unless `allow_empty` is set, it waits for at least
+/// one.
 fn collect(
-    none_is_enough: bool,
-) -> impl FnMut(Seen) -> anyhow::Result<ControlFlow<Vec<(String, String)>>> {
-    let mut places = Vec::new();
+    allow_empty: bool,
+) -> impl FnMut(WatcherEvent) -> anyhow::Result<ControlFlow<Vec<(String, String)>>> {
+    let mut keys = Vec::new();
     let mut listed = false;
-    move |seen| {
-        match seen {
-            Seen::Is(object) => {
-                places.push((meta::namespace(&object).to_owned(), meta::name(&object).to_owned()));
+    move |event| {
+        match event {
+            WatcherEvent::Applied(object) => {
+                keys.push((meta::namespace(&object).to_owned(), meta::name(&object).to_owned()));
             }
-            Seen::Listed => listed = true,
-            Seen::Gone(_) => {}
+            WatcherEvent::InitDone => listed = true,
+            WatcherEvent::Deleted(_) => {}
         }
-        let enough = listed && (none_is_enough || !places.is_empty());
+        let enough = listed && (allow_empty || !keys.is_empty());
         if !enough {
             return Ok(ControlFlow::Continue(()));
         }
-        Ok(ControlFlow::Break(std::mem::take(&mut places)))
+        Ok(ControlFlow::Break(std::mem::take(&mut keys)))
     }
 }
 
-async fn until(
+async fn wait_for_state(
     session: &Session,
     kind: &Kind,
     namespace: &str,
@@ -268,20 +272,24 @@ async fn until(
     once: bool,
     uid: &str,
 ) -> anyhow::Result<()> {
-    let follow = Follow::one(session, kind, namespace, name);
-    let mut there = false;
-    let mut said = String::new();
-    let check = |seen: Seen| {
-        let done = match (&seen, state) {
-            (Seen::Gone(_), State::Gone) => true,
-            (Seen::Listed, State::Gone) => !there,
-            (Seen::Is(object), State::Gone) => !uid.is_empty() && meta::uid(object) != uid,
-            (Seen::Is(_), State::Created) => true,
-            (Seen::Is(object), State::Condition(name, value)) => condition_met(object, name, value),
-            (Seen::Is(object), State::Path(path, value)) => {
+    let watcher = Watcher::for_object(session, kind, namespace, name);
+    let mut exists = false;
+    let mut last_line = String::new();
+    let check = |event: WatcherEvent| {
+        let done = match (&event, state) {
+            (WatcherEvent::Deleted(_), State::Deleted) => true,
+            (WatcherEvent::InitDone, State::Deleted) => !exists,
+            (WatcherEvent::Applied(object), State::Deleted) => {
+                !uid.is_empty() && meta::uid(object) != uid
+            }
+            (WatcherEvent::Applied(_), State::Created) => true,
+            (WatcherEvent::Applied(object), State::Condition(name, value)) => {
+                condition_met(object, name, value)
+            }
+            (WatcherEvent::Applied(object), State::Path(path, value)) => {
                 path_met(object, path, value.as_deref())?
             }
-            (Seen::Listed, State::Condition(..) | State::Path(..)) if !there => {
+            (WatcherEvent::InitDone, State::Condition(..) | State::Path(..)) if !exists => {
                 return Err(Status::not_found(&kind.gvr, name).into());
             }
             _ => false,
@@ -289,28 +297,34 @@ async fn until(
         if done {
             return Ok(ControlFlow::Break(()));
         }
-        match seen {
-            Seen::Is(object) => {
-                there = true;
+        match event {
+            WatcherEvent::Applied(object) => {
+                exists = true;
                 let line = progress(&object, state);
-                if said != line {
-                    eprintln!("{}: {line}", kind.named(name));
-                    said = line;
+                if last_line != line {
+                    eprintln!("{}: {line}", kind.display_name(name));
+                    last_line = line;
                 }
             }
-            Seen::Listed if once => {
+            WatcherEvent::InitDone if once => {
                 anyhow::bail!("condition not met for {}/{name}", kind.gvr.resource);
             }
             _ => {}
         }
         Ok(ControlFlow::Continue(()))
     };
-    follow.run(check).await
+    watcher.run(check).await
 }
 
-/// Waits until an object is gone, saying so as it goes. Another of the same name does not count.
-pub async fn gone(session: &Session, found: &Found<'_>, uid: &str) -> anyhow::Result<()> {
-    until(session, found.kind, &found.namespace, &found.name, &State::Gone, false, uid).await
+/// Waits until the object is deleted, printing progress. An object with the same name but another UID
+/// counts as deleted.
+pub async fn until_deleted(
+    session: &Session,
+    found: &ObjectInfo<'_>,
+    uid: &str,
+) -> anyhow::Result<()> {
+    wait_for_state(session, found.kind, &found.namespace, &found.name, &State::Deleted, false, uid)
+        .await
 }
 
 #[cfg(test)]
@@ -319,7 +333,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn a_condition_of_an_older_generation_does_not_count() {
+    fn condition_from_an_older_generation_is_ignored() {
         let mut object = json!({"metadata": {"generation": 2}, "status": {
             "observedGeneration": 1, "conditions": [{"type": "Available", "status": "True"}]}});
         assert!(!condition_met(&object, "available", "true"));
@@ -329,16 +343,16 @@ mod tests {
     }
 
     #[test]
-    fn states_are_read_and_the_unsupported_is_refused() {
+    fn parses_for_flag_and_rejects_unsupported_values() {
         let ready = State::Condition("Ready".into(), "true".into());
         assert_eq!("condition=Ready".parse(), Ok(ready));
-        assert_eq!("delete".parse(), Ok(State::Gone));
+        assert_eq!("delete".parse(), Ok(State::Deleted));
         for (text, value) in [("{.status.phase}=Running", Some("Running")), (".status.phase", None)]
         {
-            let Ok(State::Path(path, wanted)) = format!("jsonpath={text}").parse() else {
+            let Ok(State::Path(path, expected)) = format!("jsonpath={text}").parse() else {
                 panic!("{text}");
             };
-            assert_eq!(wanted.as_deref(), value);
+            assert_eq!(expected.as_deref(), value);
             let object = json!({"status": {"phase": "Running"}});
             assert!(path_met(&object, &path, value).unwrap());
             assert!(!path_met(&object, &path, Some("Failed")).unwrap());

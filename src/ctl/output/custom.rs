@@ -1,33 +1,31 @@
-//! What `get` prints of objects besides the usual forms: paths, columns of one's own, an order.
-//!
-//! Why apart from the usual forms: these are templates that carry text, and only `get` has them.
+//! Output options that only `get` has: JSONPath, Go templates, custom columns and `--sort-by`.
 
 use std::cmp::Ordering;
 use std::str::FromStr;
 
 use crate::ctl::output::go_template::GoTemplate;
-use crate::ctl::output::{Columns, Form};
+use crate::ctl::output::{Columns, OutputFormat};
 use crate::object::Value;
 use crate::object::jsonpath::{Template, relaxed};
 use crate::object::patch::go_print;
 use crate::object::quantity::Quantity;
 
-/// The forms of `get -o`.
+/// The value of `get --output`.
 #[derive(Clone, Debug)]
 pub enum Output {
-    /// One that every verb has.
-    Usual(Form),
+    /// A format that all commands support.
+    Standard(OutputFormat),
     /// `jsonpath=TEMPLATE`
     Path(Template),
     /// `go-template=TEMPLATE`
     Go(GoTemplate),
-    /// `custom-columns=HEADING:PATH,…`
+    /// `custom-columns=HEADER:PATH,…`
     Columns(Vec<(String, Template)>),
 }
 
 impl Default for Output {
     fn default() -> Self {
-        Self::Usual(Form::Table)
+        Self::Standard(OutputFormat::Table)
     }
 }
 
@@ -42,23 +40,23 @@ impl FromStr for Output {
             "jsonpath-file" => Ok(Self::Path(Template::parse(&file()?)?)),
             "custom-columns" if !rest.is_empty() => {
                 let column = |part: &str| {
-                    let (heading, path) = part.split_once(':').ok_or_else(|| {
+                    let (header, path) = part.split_once(':').ok_or_else(|| {
                         format!(
                             "unexpected custom-columns spec: {part}, expected \
                              <header>:<json-path-expr>"
                         )
                     })?;
-                    Ok((heading.to_owned(), relaxed(path)?))
+                    Ok((header.to_owned(), relaxed(path)?))
                 };
                 Ok(Self::Columns(rest.split(',').map(column).collect::<Result<_, String>>()?))
             }
             "custom-columns-file" => {
                 let text = file()?;
                 let mut lines = text.lines().map(|line| line.split_whitespace());
-                let (headings, paths) = lines.next().zip(lines.next()).ok_or(
+                let (headers, paths) = lines.next().zip(lines.next()).ok_or(
                     "invalid template: one line of headings and one line of paths are expected",
                 )?;
-                let pairs = headings.zip(paths);
+                let pairs = headers.zip(paths);
                 let columns = pairs.map(|(name, path)| Ok((name.to_owned(), relaxed(path)?)));
                 Ok(Self::Columns(columns.collect::<Result<_, String>>()?))
             }
@@ -69,72 +67,72 @@ impl FromStr for Output {
             "jsonpath" | "custom-columns" | "go-template" | "template" => {
                 Err(format!("template format specified but no template given; use -o {name}=…"))
             }
-            _ => Ok(Self::Usual(text.parse()?)),
+            _ => Ok(Self::Standard(text.parse()?)),
         }
     }
 }
 
-/// A line for each object, with a heading unless it is not wanted.
+/// Renders one row per object, preceded by a header row if `with_header` is set.
 pub fn table(
     columns: &[(String, Template)],
     objects: &[Value],
-    heading: bool,
+    with_header: bool,
 ) -> Result<String, String> {
     let mut rows = Vec::new();
-    if heading {
+    if with_header {
         rows.push(columns.iter().map(|(name, _)| name.clone()).collect());
     }
     for object in objects {
         let cell = |(_, path): &(String, Template)| {
             let found = path.find(object)?;
-            let shown = found.into_iter().map(go_print).collect::<Vec<_>>();
-            Ok(if shown.is_empty() { "<none>".to_owned() } else { shown.join(",") })
+            let cells = found.into_iter().map(go_print).collect::<Vec<_>>();
+            Ok(if cells.is_empty() { "<none>".to_owned() } else { cells.join(",") })
         };
         rows.push(columns.iter().map(cell).collect::<Result<Vec<_>, String>>()?);
     }
     Ok(Columns::default().lines(&rows))
 }
 
-/// Puts things in the order of what a path finds in the object of each; what lacks it comes first.
+/// Sorts `items` by the value at `path` in each item's object. Items without a value come first.
 pub fn sort<T>(
-    things: &mut [T],
+    items: &mut [T],
     object: impl Fn(&T) -> &Value,
     path: &Template,
 ) -> anyhow::Result<()> {
     let mut found = false;
-    for thing in things.iter() {
-        found |= !path.find(object(thing)).map_err(anyhow::Error::msg)?.is_empty();
+    for item in items.iter() {
+        found |= !path.find(object(item)).map_err(anyhow::Error::msg)?.is_empty();
     }
-    anyhow::ensure!(found || things.is_empty(), "couldn't find any field with that path");
-    let key = |thing: &T| {
-        path.find(object(thing)).ok().and_then(|found| found.first().map(|&one| one.clone()))
+    anyhow::ensure!(found || items.is_empty(), "couldn't find any field with that path");
+    let key = |item: &T| {
+        path.find(object(item)).ok().and_then(|found| found.first().map(|&value| value.clone()))
     };
     let mut keyed: Vec<(Option<Value>, usize)> =
-        things.iter().enumerate().map(|(at, thing)| (key(thing), at)).collect();
+        items.iter().enumerate().map(|(index, item)| (key(item), index)).collect();
     keyed.sort_by(|(a, _), (b, _)| match (a, b) {
-        (Some(a), Some(b)) => order(a, b),
+        (Some(a), Some(b)) => compare_values(a, b),
         (a, b) => a.is_some().cmp(&b.is_some()),
     });
-    // Where each thing goes: cycles of swaps need no clones.
-    let mut places = vec![0; keyed.len()];
-    keyed.iter().enumerate().for_each(|(to, (_, from))| places[*from] = to);
-    for at in 0..places.len() {
-        while places[at] != at {
-            let to = places[at];
-            things.swap(at, to);
-            places.swap(at, to);
+    // Apply the permutation with swaps, so that `T` need not be `Clone`.
+    let mut destinations = vec![0; keyed.len()];
+    keyed.iter().enumerate().for_each(|(to, (_, from))| destinations[*from] = to);
+    for index in 0..destinations.len() {
+        while destinations[index] != index {
+            let to = destinations[index];
+            items.swap(index, to);
+            destinations.swap(index, to);
         }
     }
     Ok(())
 }
 
-fn order(a: &Value, b: &Value) -> Ordering {
+fn compare_values(a: &Value, b: &Value) -> Ordering {
     match (a, b) {
         (Value::String(a), Value::String(b)) => {
-            let amounts = Quantity::parse(a).ok().zip(Quantity::parse(b).ok());
-            match amounts {
+            let quantities = Quantity::parse(a).ok().zip(Quantity::parse(b).ok());
+            match quantities {
                 Some((a, b)) => a.as_f64().total_cmp(&b.as_f64()),
-                None => natural(a, b),
+                None => natural_cmp(a, b),
             }
         }
         (Value::Number(a), Value::Number(b)) => {
@@ -145,8 +143,8 @@ fn order(a: &Value, b: &Value) -> Ordering {
     }
 }
 
-/// Texts with numbers in them as people order them: a2 before a10.
-fn natural(mut a: &str, mut b: &str) -> Ordering {
+/// Compares strings in natural order: `a2` before `a10`.
+fn natural_cmp(mut a: &str, mut b: &str) -> Ordering {
     let digits =
         |text: &str| text.len() - text.trim_start_matches(|c: char| c.is_ascii_digit()).len();
     loop {
@@ -177,7 +175,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn columns_show_what_paths_find() {
+    fn custom_columns_print_jsonpath_results() {
         let Output::Columns(columns) =
             "custom-columns=NAME:.metadata.name,IMAGES:spec.c[*].i".parse().unwrap()
         else {
@@ -189,18 +187,21 @@ mod tests {
         ];
         let text = table(&columns, &objects, true).unwrap();
         assert_eq!(text, "NAME   IMAGES\na      x,y\nb      <none>\n");
-        for wrong in ["jsonpath", "custom-columns=X", "go-template={{.x", "go-template", "xml"] {
-            assert!(wrong.parse::<Output>().is_err(), "{wrong}");
+        for invalid in ["jsonpath", "custom-columns=X", "go-template={{.x", "go-template", "xml"] {
+            assert!(invalid.parse::<Output>().is_err(), "{invalid}");
         }
     }
 
     #[test]
-    fn things_are_sorted_as_people_read_them() {
+    fn sorts_strings_naturally_and_quantities_numerically() {
         let sorted = |keys: Vec<Value>| {
             let mut objects: Vec<Value> = keys.into_iter().map(|key| json!({ "k": key })).collect();
             objects.push(json!({}));
-            sort(&mut objects, |one| one, &relaxed(".k").unwrap()).unwrap();
-            objects.into_iter().filter_map(|mut one| one.get_mut("k").map(Value::take)).collect()
+            sort(&mut objects, |value| value, &relaxed(".k").unwrap()).unwrap();
+            objects
+                .into_iter()
+                .filter_map(|mut value| value.get_mut("k").map(Value::take))
+                .collect()
         };
         let keys: Vec<Value> = sorted(vec![json!("a10"), json!("a2"), json!("a1")]);
         assert_eq!(keys, [json!("a1"), json!("a2"), json!("a10")]);

@@ -1,6 +1,4 @@
-//! `get -o go-template=…`: an object through a template of Go's `text/template`.
-//!
-//! Why here besides jsonpath: scripts have carried such templates since kubectl's first versions.
+//! `get -o go-template=…`: renders an object with a Go `text/template`, which many kubectl scripts use.
 
 use std::sync::Arc;
 
@@ -11,10 +9,10 @@ use gotmpl::Value as Go;
 
 use crate::object::Value;
 
-/// The template's name, which errors show; kubectl's.
+/// The template name that appears in error messages, as in kubectl.
 const NAME: &str = "output";
 
-/// A template that can be read, with kubectl's functions besides Go's.
+/// A parsed template, with kubectl's `exists` and `base64decode` functions.
 #[derive(Clone)]
 pub struct GoTemplate {
     text: Arc<str>,
@@ -28,33 +26,35 @@ impl std::fmt::Debug for GoTemplate {
 }
 
 impl GoTemplate {
-    /// Reads a template.
     pub fn parse(text: &str) -> Result<Self, String> {
         let template = gotmpl::Template::new(NAME)
-            .func("exists", |words| Ok(Go::Bool(exists(words))))
+            .func("exists", |args| Ok(Go::Bool(exists(args))))
             .func("base64decode", base64_decode)
             .parse(text)
             .map_err(|error| format!("error parsing template {text}, {error}"))?;
         Ok(Self { text: text.into(), template: Arc::new(template) })
     }
 
-    /// What it makes of an object.
+    /// Executes the template on `object`.
     pub fn print(&self, object: &Value) -> Result<String, String> {
-        let made = gotmpl::to_value(object).and_then(|data| self.template.execute_to_string(&data));
-        made.map_err(|error| format!("error executing template {:?}: {error}", self.text))
+        let rendered =
+            gotmpl::to_value(object).and_then(|data| self.template.execute_to_string(&data));
+        rendered.map_err(|error| format!("error executing template {:?}: {error}", self.text))
     }
 }
 
-/// `exists THING KEY…`: whether something stands at the end of that way.
-fn exists(words: &[Go]) -> bool {
-    let Some((thing, keys)) = words.split_first() else { return false };
-    let end = keys.iter().try_fold(thing.clone(), |at, key| at.index(key).ok());
+/// `exists VALUE KEY…`: returns whether indexing `VALUE` by the keys yields a non-nil value.
+fn exists(args: &[Go]) -> bool {
+    let Some((root, keys)) = args.split_first() else { return false };
+    let end = keys.iter().try_fold(root.clone(), |value, key| value.index(key).ok());
     end.is_some_and(|end| !matches!(end, Go::Nil))
 }
 
-fn base64_decode(words: &[Go]) -> Result<Go, TemplateError> {
-    let [Go::String(text)] = words else {
-        return Err(TemplateError::Exec("base64decode wants one text".to_owned()));
+fn base64_decode(args: &[Go]) -> Result<Go, TemplateError> {
+    let [Go::String(text)] = args else {
+        return Err(TemplateError::Exec(
+            "base64decode requires exactly one string argument".to_owned(),
+        ));
     };
     let failed = |error: &dyn std::fmt::Display| {
         TemplateError::Exec(format!("base64 decode failed: {error}"))
@@ -70,7 +70,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn templates_have_kubectls_functions() {
+    fn templates_support_kubectl_functions() {
         let secret = json!({"data": {"key": "aGVsbG8="}, "items": [{"n": 3}, {"n": null}]});
         let print = |text: &str| GoTemplate::parse(text).unwrap().print(&secret);
         assert_eq!(print("{{.data.key | base64decode}} {{.none}}").unwrap(), "hello <no value>");

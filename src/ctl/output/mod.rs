@@ -1,7 +1,7 @@
-//! How objects and tables are printed.
+//! Prints objects and tables.
 //!
-//! Why columns are padded here and chosen by the server: `get -w` prints a row when it comes, so
-//! widths must be remembered between rows; what the cells are is the server's knowledge alone.
+//! The server chooses the cells of a table and the client pads them. Column widths are remembered between
+//! calls, because `get --watch` prints rows as they arrive.
 
 pub(super) mod custom;
 pub(super) mod go_template;
@@ -14,16 +14,16 @@ use crate::ctl::resource::discovery::Kind;
 use crate::object::schema::encode;
 use crate::object::{Value, meta};
 
-/// Spaces between columns, and the least width of one with them, as kubectl has them.
+/// Spaces between columns, and the minimum column width including them, as in kubectl.
 const PADDING: usize = 3;
 const COLUMN_WIDTH_MIN: usize = 6;
 
-/// Writes to standard output at once. `println!` would panic on a closed pipe.
+/// Writes to standard output and flushes it. Unlike `println!`, it does not panic on a broken pipe.
 pub fn print(text: &str) -> anyhow::Result<()> {
     bytes(text.as_bytes())
 }
 
-/// The same for what may not be text.
+/// Like [`print`], for raw bytes.
 pub fn bytes(bytes: &[u8]) -> anyhow::Result<()> {
     let mut out = std::io::stdout().lock();
     out.write_all(bytes)?;
@@ -31,23 +31,21 @@ pub fn bytes(bytes: &[u8]) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The forms of `-o`.
+/// The `--output` formats that all commands support.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Form {
-    /// The columns for every day.
+pub enum OutputFormat {
+    /// A table with the default (priority 0) columns.
     #[default]
     Table,
-    /// All columns.
+    /// A table with all columns.
     Wide,
-    /// JSON.
     Json,
-    /// YAML.
     Yaml,
     /// `kind/name`.
     Name,
 }
 
-impl std::str::FromStr for Form {
+impl std::str::FromStr for OutputFormat {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -65,8 +63,8 @@ impl std::str::FromStr for Form {
     }
 }
 
-/// An object as text, without the bookkeeping of managedFields.
-pub fn object(object: &Value, form: Form) -> anyhow::Result<String> {
+/// Serializes an object as YAML or JSON, without `managedFields`.
+pub fn object(object: &Value, format: OutputFormat) -> anyhow::Result<String> {
     let mut object = object.clone();
     let hide = |object: &mut Value| {
         meta::remove(object, &["metadata", "managedFields"]);
@@ -75,7 +73,7 @@ pub fn object(object: &Value, form: Form) -> anyhow::Result<String> {
     if let Some(Value::Array(items)) = object.get_mut("items") {
         items.iter_mut().for_each(hide);
     }
-    if form == Form::Yaml {
+    if format == OutputFormat::Yaml {
         return Ok(encode::yaml(&object));
     }
     let mut bytes = Vec::new();
@@ -85,7 +83,7 @@ pub fn object(object: &Value, form: Form) -> anyhow::Result<String> {
     Ok(String::from_utf8(bytes)?)
 }
 
-/// Several objects as one `List`.
+/// Wraps objects in a `List`.
 pub fn list(items: Vec<Value>) -> Value {
     serde_json::json!({
         "apiVersion": "v1",
@@ -95,14 +93,14 @@ pub fn list(items: Vec<Value>) -> Value {
     })
 }
 
-/// Padded columns that remember how wide they were.
+/// Pads table columns, remembering their widths across calls.
 #[derive(Default)]
 pub struct Columns {
     widths: Vec<usize>,
 }
 
 impl Columns {
-    /// Makes room for the cells of all `rows`.
+    /// Widens the columns to fit `rows`.
     pub fn fit(&mut self, rows: &[Vec<String>]) {
         for row in rows {
             self.widths.resize(self.widths.len().max(row.len()), 0);
@@ -112,13 +110,13 @@ impl Columns {
         }
     }
 
-    /// One row; the last cell is not padded.
+    /// Formats one row. The last cell is not padded.
     pub fn line(&self, row: &[String]) -> String {
         let mut line = String::new();
-        for (at, cell) in row.iter().enumerate() {
+        for (index, cell) in row.iter().enumerate() {
             line.push_str(cell);
-            if at + 1 < row.len() {
-                let width = (self.widths[at] + PADDING).max(COLUMN_WIDTH_MIN);
+            if index + 1 < row.len() {
+                let width = (self.widths[index] + PADDING).max(COLUMN_WIDTH_MIN);
                 line.extend(std::iter::repeat_n(' ', width - cell.chars().count()));
             }
         }
@@ -126,75 +124,81 @@ impl Columns {
         line
     }
 
-    /// Rows below each other.
+    /// Fits and formats `rows`.
     pub fn lines(&mut self, rows: &[Vec<String>]) -> String {
         self.fit(rows);
         rows.iter().map(|row| self.line(row)).collect()
     }
 }
 
-/// What of a table is shown.
+/// Options for printing a table.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Show {
-    /// Columns that are not for every day.
+pub struct TableOptions {
+    /// Include columns with a priority above 0.
     pub wide: bool,
-    /// A first column with the namespace.
+    /// Add a leading NAMESPACE column.
     pub namespace: bool,
-    /// A last column with all labels.
+    /// Add a trailing LABELS column.
     pub labels: bool,
-    /// Names with their kind before them.
+    /// Prefix names with their kind.
     pub kind: bool,
 }
 
-/// The columns of a server's Table.
+/// The column definitions of a server-side Table.
 #[derive(Clone, Debug, Default)]
 pub struct Header {
-    /// (name, whether it is shown)
+    /// The name of each column, and whether it is visible.
     columns: Vec<(String, bool)>,
 }
 
 impl Header {
-    /// From a Table; events after the first carry none.
-    pub fn of(table: &Value, show: Show) -> Option<Self> {
+    /// Reads the column definitions. Returns `None` if there are none, as in watch events after the
+    /// first.
+    pub fn from_table(table: &Value, table_options: TableOptions) -> Option<Self> {
         let columns = table.get("columnDefinitions").and_then(Value::as_array)?;
         let columns = columns.iter().map(|column| {
-            let everyday = column.get("priority").and_then(Value::as_i64).unwrap_or(0) == 0;
-            (meta::text(column, &["name"]).to_uppercase(), everyday || show.wide)
+            let default_view = column.get("priority").and_then(Value::as_i64).unwrap_or(0) == 0;
+            (meta::text(column, &["name"]).to_uppercase(), default_view || table_options.wide)
         });
         let columns: Vec<_> = columns.collect();
         (!columns.is_empty()).then_some(Self { columns })
     }
 
-    /// The heading.
-    pub fn cells(&self, show: Show) -> Vec<String> {
-        let namespace = show.namespace.then(|| "NAMESPACE".to_owned());
-        let shown = self.columns.iter().filter(|(_, shown)| *shown);
-        let labels = show.labels.then(|| "LABELS".to_owned());
-        namespace.into_iter().chain(shown.map(|(name, _)| name.clone())).chain(labels).collect()
+    /// Returns the header row.
+    pub fn cells(&self, table_options: TableOptions) -> Vec<String> {
+        let namespace = table_options.namespace.then(|| "NAMESPACE".to_owned());
+        let visible = self.columns.iter().filter(|(_, visible)| *visible);
+        let labels = table_options.labels.then(|| "LABELS".to_owned());
+        namespace.into_iter().chain(visible.map(|(name, _)| name.clone())).chain(labels).collect()
     }
 
-    /// The rows of a Table.
-    pub fn rows(&self, table: &Value, kind: &Kind, show: Show) -> Vec<Vec<String>> {
+    /// Returns the visible cells of each row of `table`.
+    pub fn rows(
+        &self,
+        table: &Value,
+        kind: &Kind,
+        table_options: TableOptions,
+    ) -> Vec<Vec<String>> {
         let rows = table.get("rows").and_then(Value::as_array);
-        rows.into_iter().flatten().map(|row| self.row(row, kind, show)).collect()
+        rows.into_iter().flatten().map(|row| self.row(row, kind, table_options)).collect()
     }
 
-    fn row(&self, row: &Value, kind: &Kind, show: Show) -> Vec<String> {
+    fn row(&self, row: &Value, kind: &Kind, table_options: TableOptions) -> Vec<String> {
         let object = row.get("object").unwrap_or(&Value::Null);
         let mut cells = Vec::new();
-        if show.namespace {
+        if table_options.namespace {
             cells.push(meta::namespace(object).to_owned());
         }
         let values = row.get("cells").and_then(Value::as_array).into_iter().flatten();
-        for (at, (value, (_, shown))) in values.zip(&self.columns).enumerate() {
+        for (index, (value, (_, visible))) in values.zip(&self.columns).enumerate() {
             let text = cell(value);
-            match (shown, at == 0 && show.kind) {
+            match (visible, index == 0 && table_options.kind) {
                 (false, _) => {}
-                (true, true) => cells.push(kind.named(&text)),
+                (true, true) => cells.push(kind.display_name(&text)),
                 (true, false) => cells.push(text),
             }
         }
-        if show.labels {
+        if table_options.labels {
             cells.push(pairs(meta::at(object, &["metadata", "labels"])));
         }
         cells
@@ -213,7 +217,7 @@ fn cell(value: &Value) -> String {
     }
 }
 
-/// `a=1,b=2`, or `<none>`.
+/// Formats labels as `a=1,b=2`, or `<none>`.
 pub fn pairs(labels: Option<&Value>) -> String {
     let labels = labels.and_then(Value::as_object).into_iter().flatten();
     let labels: Vec<String> =
@@ -232,7 +236,7 @@ mod tests {
             gvr: Gvr::new("", "v1", "pods"),
             kind: "Pod".into(),
             singular: "pod".into(),
-            short: Vec::new(),
+            short_names: Vec::new(),
             categories: Vec::new(),
             verbs: Vec::new(),
             namespaced: true,
@@ -241,24 +245,24 @@ mod tests {
     }
 
     #[test]
-    fn a_table_shows_what_is_asked_for() {
+    fn table_options_select_columns() {
         let table = json!({
             "columnDefinitions": [{"name": "Name"}, {"name": "Node", "priority": 1}],
             "rows": [{"cells": ["a", "n"],
                       "object": {"metadata": {"namespace": "x", "labels": {"k": "v"}}}}],
         });
-        let everyday = Show { kind: true, ..Show::default() };
-        let header = Header::of(&table, everyday).unwrap();
-        assert_eq!(header.cells(everyday), ["NAME"]);
-        assert_eq!(header.rows(&table, &pods(), everyday), [["pod/a"]]);
-        let all = Show { wide: true, namespace: true, labels: true, kind: false };
-        let header = Header::of(&table, all).unwrap();
+        let default_view = TableOptions { kind: true, ..TableOptions::default() };
+        let header = Header::from_table(&table, default_view).unwrap();
+        assert_eq!(header.cells(default_view), ["NAME"]);
+        assert_eq!(header.rows(&table, &pods(), default_view), [["pod/a"]]);
+        let all = TableOptions { wide: true, namespace: true, labels: true, kind: false };
+        let header = Header::from_table(&table, all).unwrap();
         assert_eq!(header.cells(all), ["NAMESPACE", "NAME", "NODE", "LABELS"]);
         assert_eq!(header.rows(&table, &pods(), all), [["x", "a", "n", "k=v"]]);
     }
 
     #[test]
-    fn columns_are_as_wide_as_kubectls() {
+    fn column_widths_match_kubectl() {
         let rows = [["NAME".to_owned(), "AGE".to_owned()], ["a".to_owned(), "1s".to_owned()]];
         let text = Columns::default().lines(&rows.map(|row| row.to_vec()));
         assert_eq!(text, "NAME   AGE\na      1s\n");

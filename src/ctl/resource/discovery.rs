@@ -1,6 +1,6 @@
-//! What the server serves, from aggregated discovery, and the names people use for it.
+//! Aggregated API discovery, and lookup of resource types by name.
 //!
-//! Why asked on each run: two small answers, and no file that could be out of date.
+//! Discovery is not cached on disk: it takes only two small requests, and a cache could be stale.
 
 use crate::ctl::session::Session;
 use crate::object::status::Result;
@@ -8,40 +8,37 @@ use crate::object::{Gvk, Gvr, Value, meta};
 
 const ACCEPT: &str = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList";
 
-/// A resource as discovery tells of it.
+/// An API resource reported by discovery.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Kind {
-    /// Where it is served.
     pub gvr: Gvr,
-    /// As in "Deployment".
+    /// The kind, such as "Deployment".
     pub kind: String,
-    /// As in "deployment".
+    /// The singular name, such as "deployment".
     pub singular: String,
-    /// As in "deploy".
-    pub short: Vec<String>,
-    /// As in "all".
+    /// Short names, such as "deploy".
+    pub short_names: Vec<String>,
+    /// Categories, such as "all".
     pub categories: Vec<String>,
-    /// As in "list".
+    /// Supported verbs, such as "list".
     pub verbs: Vec<String>,
-    /// It lives in a namespace.
     pub namespaced: bool,
-    /// As in "scale".
+    /// Subresource names, such as "scale".
     pub subresources: Vec<String>,
 }
 
 impl Kind {
-    /// Group, version and kind of its objects.
     pub fn gvk(&self) -> Gvk {
         Gvk::new(self.gvr.group.clone(), self.gvr.version.clone(), self.kind.clone())
     }
 
-    /// As verbs report an object: "pod/a" or "deployment.apps/a".
-    pub fn named(&self, name: &str) -> String {
-        format!("{}/{name}", self.label())
+    /// Formats an object name for output, such as "pod/a" or "deployment.apps/a".
+    pub fn display_name(&self, name: &str) -> String {
+        format!("{}/{name}", self.qualified_name())
     }
 
-    /// "pod" or "deployment.apps".
-    pub fn label(&self) -> String {
+    /// Returns the lower-case kind with its group, such as "pod" or "deployment.apps".
+    pub fn qualified_name(&self) -> String {
         let mut label = self.kind.to_lowercase();
         if !self.gvr.group.is_empty() {
             label.push('.');
@@ -50,15 +47,15 @@ impl Kind {
         label
     }
 
-    /// An item of a list, with the `apiVersion` and `kind` that lists leave out.
-    pub fn typed(&self, mut object: Value) -> Value {
+    /// Adds the `apiVersion` and `kind` that list items omit.
+    pub fn with_type_meta(&self, mut object: Value) -> Value {
         meta::set(&mut object, &["apiVersion"], self.gvk().api_version());
         meta::set(&mut object, &["kind"], self.kind.as_str());
         object
     }
 }
 
-/// Asks the server.
+/// Fetches all resources of the core and named API groups.
 pub async fn discover(session: &Session) -> Result<Vec<Kind>> {
     let (core, named) =
         tokio::try_join!(session.json("/api", ACCEPT), session.json("/apis", ACCEPT))?;
@@ -69,7 +66,7 @@ fn list<'a>(value: &'a Value, field: &str) -> impl Iterator<Item = &'a Value> {
     value.get(field).and_then(Value::as_array).into_iter().flatten()
 }
 
-fn words(value: &Value, field: &str) -> Vec<String> {
+fn strings(value: &Value, field: &str) -> Vec<String> {
     list(value, field).filter_map(Value::as_str).map(str::to_owned).collect()
 }
 
@@ -85,9 +82,9 @@ fn read(document: &Value) -> Vec<Kind> {
                     gvr: Gvr::new(meta::name(group), version, name),
                     kind: meta::text(resource, &["responseKind", "kind"]).to_owned(),
                     singular: meta::text(resource, &["singularResource"]).to_owned(),
-                    short: words(resource, "shortNames"),
-                    categories: words(resource, "categories"),
-                    verbs: words(resource, "verbs"),
+                    short_names: strings(resource, "shortNames"),
+                    categories: strings(resource, "categories"),
+                    verbs: strings(resource, "verbs"),
                     namespaced: meta::text(resource, &["scope"]) == "Namespaced",
                     subresources: subresources
                         .map(|sub| meta::text(sub, &["subresource"]).to_owned())
@@ -99,28 +96,30 @@ fn read(document: &Value) -> Vec<Kind> {
     kinds
 }
 
-/// The kind that `word` means: plural, singular, short name or kind, alone or with `.group` or
-/// `.version.group`. What is served first wins, a plural before a short name.
-pub fn find<'a>(kinds: &'a [Kind], word: &str) -> Option<&'a Kind> {
-    let word = word.to_lowercase();
-    let (name, place) = word.split_once('.').unwrap_or((&word, ""));
-    let placed = |kind: &&Kind| {
-        place.is_empty()
-            || kind.gvr.group == place
-            || place.strip_prefix(&format!("{}.", kind.gvr.version)) == Some(&kind.gvr.group)
+/// Finds a resource by plural, singular, short name or kind, in that order of precedence. The name may
+/// end with `.group` or `.version.group`. Ties go to the first resource in discovery order.
+pub fn find<'a>(kinds: &'a [Kind], type_name: &str) -> Option<&'a Kind> {
+    let type_name = type_name.to_lowercase();
+    let (name, qualifier) = type_name.split_once('.').unwrap_or((&type_name, ""));
+    let in_group = |kind: &&Kind| {
+        qualifier.is_empty()
+            || kind.gvr.group == qualifier
+            || qualifier.strip_prefix(&format!("{}.", kind.gvr.version)) == Some(&kind.gvr.group)
     };
-    let ways: [fn(&Kind, &str) -> bool; 4] = [
+    let matchers: [fn(&Kind, &str) -> bool; 4] = [
         |kind, name| kind.gvr.resource == name,
         |kind, name| kind.singular == name,
-        |kind, name| kind.short.iter().any(|short| short == name),
+        |kind, name| kind.short_names.iter().any(|short| short == name),
         |kind, name| kind.kind.to_lowercase() == name,
     ];
-    ways.iter().find_map(|way| kinds.iter().filter(placed).find(|kind| way(kind, name)))
+    matchers
+        .iter()
+        .find_map(|matcher| kinds.iter().filter(in_group).find(|kind| matcher(kind, name)))
 }
 
-/// What is said about a word that means nothing.
-pub fn unknown(word: &str) -> anyhow::Error {
-    anyhow::anyhow!("the server doesn't have a resource type {word:?}")
+/// Returns kubectl's error for an unknown resource type.
+pub fn unknown_type_error(type_name: &str) -> anyhow::Error {
+    anyhow::anyhow!("the server doesn't have a resource type {type_name:?}")
 }
 
 #[cfg(test)]
@@ -129,7 +128,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn every_usual_name_finds_its_kind() {
+    fn finds_resources_by_plural_singular_short_name_and_kind() {
         let pod = json!({"resource": "pods", "singularResource": "pod", "shortNames": ["po"],
             "responseKind": {"kind": "Pod"}, "scope": "Namespaced", "verbs": ["list"]});
         let deployment = json!({"resource": "deployments", "singularResource": "deployment",
@@ -140,8 +139,12 @@ mod tests {
              "versions": [{"version": "v1", "resources": [deployment]}]},
         ]});
         let kinds = read(&document);
-        for word in ["deployments", "deployment", "deploy", "Deployment", "deploy.apps"] {
-            assert_eq!(find(&kinds, word).unwrap().label(), "deployment.apps", "{word}");
+        for type_name in ["deployments", "deployment", "deploy", "Deployment", "deploy.apps"] {
+            assert_eq!(
+                find(&kinds, type_name).unwrap().qualified_name(),
+                "deployment.apps",
+                "{type_name}"
+            );
         }
         assert_eq!(find(&kinds, "deployments.v1.apps").unwrap().gvr.resource, "deployments");
         assert!(find(&kinds, "po").unwrap().namespaced);

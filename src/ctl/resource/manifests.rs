@@ -1,7 +1,6 @@
-//! Objects from files, directories and standard input.
+//! Reads manifests from files, directories and standard input.
 //!
-//! Why read whole before anything is sent: a broken document at the end must not leave the first
-//! half applied.
+//! All input is parsed before any request is sent, so that a syntax error cannot cause a partial apply.
 
 use std::io::Read;
 use std::path::{Path, PathBuf};
@@ -11,18 +10,18 @@ use clap::Args;
 use crate::object::schema::decode;
 use crate::object::{Value, meta};
 
-/// Flags that name files.
+/// The `--filename` and `--recursive` flags.
 #[derive(Args, Clone, Debug, Default)]
 pub struct Files {
-    /// A file, a directory, or - for standard input; may be repeated
+    /// Manifest file, directory, or - for standard input (repeatable)
     #[arg(long, short = 'f', value_name = "FILE|DIR|-")]
     pub filename: Vec<String>,
-    /// Take directories below a directory too
+    /// Read the directories given with -f recursively
     #[arg(long, short = 'R')]
     pub recursive: bool,
 }
 
-/// All objects with the name of the file each is from; the items of a `List` one by one.
+/// Returns each object with the name of its source file. `List` objects are flattened.
 pub async fn read(files: &Files) -> anyhow::Result<Vec<(String, Value)>> {
     let mut objects = Vec::new();
     for name in &files.filename {
@@ -35,20 +34,20 @@ pub async fn read(files: &Files) -> anyhow::Result<Vec<(String, Value)>> {
                 let mut body = Vec::new();
                 std::io::stdin().read_to_end(&mut body).map(|_| body)
             });
-            add("STDIN", &body.await??, &mut objects)?;
+            parse_into("STDIN", &body.await??, &mut objects)?;
             continue;
         }
-        for path in paths(Path::new(name), files.recursive)? {
+        for path in manifest_paths(Path::new(name), files.recursive)? {
             let body = std::fs::read(&path)
                 .map_err(|error| anyhow::anyhow!("cannot read {}: {error}", path.display()))?;
-            add(&path.display().to_string(), &body, &mut objects)?;
+            parse_into(&path.display().to_string(), &body, &mut objects)?;
         }
     }
     anyhow::ensure!(!objects.is_empty(), "no objects passed");
     Ok(objects)
 }
 
-fn paths(path: &Path, recursive: bool) -> anyhow::Result<Vec<PathBuf>> {
+fn manifest_paths(path: &Path, recursive: bool) -> anyhow::Result<Vec<PathBuf>> {
     let metadata = std::fs::metadata(path)
         .map_err(|_| anyhow::anyhow!("the path {:?} does not exist", path.display().to_string()))?;
     if !metadata.is_dir() {
@@ -59,19 +58,19 @@ fn paths(path: &Path, recursive: bool) -> anyhow::Result<Vec<PathBuf>> {
     entries.sort();
     let mut found = Vec::new();
     for entry in entries {
-        let ending = entry.extension().and_then(|ending| ending.to_str());
+        let extension = entry.extension().and_then(|extension| extension.to_str());
         if entry.is_dir() {
             if recursive {
-                found.extend(paths(&entry, true)?);
+                found.extend(manifest_paths(&entry, true)?);
             }
-        } else if matches!(ending, Some("json" | "yaml" | "yml")) {
+        } else if matches!(extension, Some("json" | "yaml" | "yml")) {
             found.push(entry);
         }
     }
     Ok(found)
 }
 
-fn add(name: &str, body: &[u8], objects: &mut Vec<(String, Value)>) -> anyhow::Result<()> {
+fn parse_into(name: &str, body: &[u8], objects: &mut Vec<(String, Value)>) -> anyhow::Result<()> {
     let documents = decode::yaml_documents(body)
         .map_err(|error| anyhow::anyhow!("error parsing {name}: {error}"))?;
     for mut document in documents {
@@ -95,7 +94,7 @@ mod tests {
     fn documents_and_lists_become_single_objects() {
         let text = b"kind: A\n---\n---\nkind: List\nitems: [{kind: B}, {kind: C}]\n";
         let mut objects = Vec::new();
-        add("x", text, &mut objects).unwrap();
+        parse_into("x", text, &mut objects).unwrap();
         let kinds: Vec<_> = objects.iter().map(|(_, object)| object["kind"].clone()).collect();
         assert_eq!(kinds, ["A", "B", "C"]);
     }

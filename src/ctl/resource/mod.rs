@@ -1,6 +1,5 @@
-//! Which objects an invocation means: `pods,svc`, `deploy/web`, `pod a b`, files, selectors.
-//!
-//! Why one place: every verb takes the same words.
+//! Resolves the resource arguments that all commands share: `pods,svc`, `deploy/web`, `pod a b`, manifest
+//! files and selectors. The equivalent of kubectl's `resource.Builder`.
 
 pub(super) mod discovery;
 pub(super) mod key_values;
@@ -13,50 +12,48 @@ pub(super) mod watcher;
 use clap::Args;
 
 use crate::client::ListOptions;
-use crate::client::http::NAMELESS;
+use crate::client::http::EMPTY_NAME_MESSAGE;
 use crate::ctl::session::Session;
 use crate::object::{Value, meta};
 use discovery::Kind;
 use manifests::Files;
 
-/// Words and flags that choose objects.
+/// Positional arguments and selector flags that select objects.
 #[derive(Args, Clone, Debug, Default)]
-pub struct Choice {
+pub struct Selection {
     /// TYPE[,TYPE…], TYPE NAME…, or TYPE/NAME…
     #[arg(value_name = "TYPE[/NAME]")]
-    pub words: Vec<String>,
-    /// Only objects with these labels
+    pub args: Vec<String>,
+    /// Filter by label selector, such as app=web
     #[arg(long, short = 'l', value_name = "LABELS", default_value = "", hide_default_value = true)]
     pub selector: String,
-    /// Only objects with these fields
+    /// Filter by field selector, such as status.phase=Running
     #[arg(long, value_name = "FIELDS", default_value = "", hide_default_value = true)]
     pub field_selector: String,
 }
 
-/// What a part of the words means.
-pub enum Part<'s> {
+/// A parsed resource argument.
+pub enum ResourceRef<'s> {
     /// All objects of a kind.
     All(&'s Kind),
-    /// One object.
+    /// One object, by name.
     One(&'s Kind, String),
 }
 
-/// An object that was chosen.
+/// A selected object, like kubectl's `resource.Info`.
 #[derive(Clone, Debug)]
-pub struct Found<'s> {
-    /// Its kind.
+pub struct ObjectInfo<'s> {
     pub kind: &'s Kind,
-    /// Its namespace, or "".
+    /// Empty for cluster-scoped objects.
     pub namespace: String,
-    /// Its name.
     pub name: String,
-    /// As it was read, or as the file has it.
+    /// The object as fetched from the server or read from the manifest.
     pub object: Value,
-    /// The file it comes from, or "".
+    /// The manifest file name, or "" if the object was selected by arguments.
     pub file: String,
 }
 
-impl<'s> Found<'s> {
+impl<'s> ObjectInfo<'s> {
     fn read(kind: &'s Kind, object: Value) -> Self {
         Self {
             kind,
@@ -67,60 +64,64 @@ impl<'s> Found<'s> {
         }
     }
 
-    /// As in "pod/a".
-    pub fn named(&self) -> String {
-        self.kind.named(&self.name)
+    /// Returns the name for output, such as "pod/a".
+    pub fn display_name(&self) -> String {
+        self.kind.display_name(&self.name)
     }
 }
 
-/// Reads the words.
-pub async fn parts<'s>(session: &'s Session, words: &[String]) -> anyhow::Result<Vec<Part<'s>>> {
-    let mut parts = Vec::new();
-    if words.iter().any(|word| word.contains('/')) {
-        for word in words {
-            let (kind, name) = word.split_once('/').ok_or_else(|| {
+/// Parses positional resource arguments, expanding categories such as `all`.
+pub async fn parse_args<'s>(
+    session: &'s Session,
+    args: &[String],
+) -> anyhow::Result<Vec<ResourceRef<'s>>> {
+    let mut refs = Vec::new();
+    if args.iter().any(|arg| arg.contains('/')) {
+        for arg in args {
+            let (kind, name) = arg.split_once('/').ok_or_else(|| {
                 anyhow::anyhow!(
                     "there is no need to specify a resource type as a separate argument when \
-                     passing arguments in resource/name form (here {word:?})"
+                     passing arguments in resource/name form (here {arg:?})"
                 )
             })?;
             anyhow::ensure!(
                 !kind.is_empty() && !name.is_empty() && !name.contains('/'),
                 "arguments in resource/name form must have a single resource and name"
             );
-            parts.push(Part::One(session.kind(kind).await?, name.to_owned()));
+            refs.push(ResourceRef::One(session.kind(kind).await?, name.to_owned()));
         }
-        return Ok(parts);
+        return Ok(refs);
     }
-    let Some((types, names)) = words.split_first() else { return Ok(parts) };
-    // As in `delete pod "$POD"` with POD unset.
-    anyhow::ensure!(names.iter().all(|name| !name.is_empty()), NAMELESS);
-    let mut chosen = Vec::new();
-    for word in types.split(',') {
+    let Some((types, names)) = args.split_first() else { return Ok(refs) };
+    // Reject empty names, as in `delete pod "$POD"` with POD unset.
+    anyhow::ensure!(names.iter().all(|name| !name.is_empty()), EMPTY_NAME_MESSAGE);
+    let mut selected = Vec::new();
+    for arg in types.split(',') {
         let all = session.kinds().await?;
-        let of_category = all.iter().filter(|kind| kind.categories.iter().any(|of| of == word));
-        let of_category: Vec<&Kind> = of_category.collect();
-        match of_category.is_empty() {
-            true => chosen.push(session.kind(word).await?),
-            false => chosen.extend(of_category),
+        let in_category =
+            all.iter().filter(|kind| kind.categories.iter().any(|category| category == arg));
+        let in_category: Vec<&Kind> = in_category.collect();
+        match in_category.is_empty() {
+            true => selected.push(session.kind(arg).await?),
+            false => selected.extend(in_category),
         }
     }
-    for kind in chosen {
+    for kind in selected {
         match names {
-            [] => parts.push(Part::All(kind)),
-            names => parts.extend(names.iter().map(|name| Part::One(kind, name.clone()))),
+            [] => refs.push(ResourceRef::All(kind)),
+            names => refs.extend(names.iter().map(|name| ResourceRef::One(kind, name.clone()))),
         }
     }
-    Ok(parts)
+    Ok(refs)
 }
 
-impl Choice {
-    /// Whether single objects are named, not only kinds.
+impl Selection {
+    /// Returns whether the arguments name individual objects, not just types.
     pub fn has_names(&self) -> bool {
-        self.words.len() > 1 || self.words.iter().any(|word| word.contains('/'))
+        self.args.len() > 1 || self.args.iter().any(|arg| arg.contains('/'))
     }
 
-    /// The selectors, for a list.
+    /// Returns list options with the label and field selectors.
     pub fn options(&self) -> ListOptions {
         ListOptions {
             label_selector: self.selector.clone(),
@@ -129,48 +130,51 @@ impl Choice {
         }
     }
 
-    /// The objects meant, as they are on the server. Collections count only with a selector or with `all`.
+    /// Fetches the selected objects. A type without names requires a selector or `all`.
     pub async fn find<'s>(
         &self,
         session: &'s Session,
         files: &Files,
         all: bool,
         all_namespaces: bool,
-    ) -> anyhow::Result<Vec<Found<'s>>> {
+    ) -> anyhow::Result<Vec<ObjectInfo<'s>>> {
         if !files.filename.is_empty() {
-            anyhow::ensure!(self.words.is_empty(), "name objects or files, not both");
+            anyhow::ensure!(
+                self.args.is_empty(),
+                "resource arguments cannot be combined with --filename"
+            );
             let mut found = from_files(session, files).await?;
-            for one in &mut found {
-                let target = session.target(one.kind, &one.namespace, &one.name);
-                one.object = session.get(&target).await?;
+            for info in &mut found {
+                let target = session.target(info.kind, &info.namespace, &info.name);
+                info.object = session.get(&target).await?;
             }
             return Ok(found);
         }
         anyhow::ensure!(
-            !self.words.is_empty(),
-            "no objects named: TYPE NAME, TYPE/NAME or -f FILE"
+            !self.args.is_empty(),
+            "no resources specified: use TYPE NAME, TYPE/NAME or -f FILE"
         );
-        let selects = all || !self.selector.is_empty() || !self.field_selector.is_empty();
+        let has_selector = all || !self.selector.is_empty() || !self.field_selector.is_empty();
         let namespace = if all_namespaces { "" } else { session.namespace.as_str() };
         let mut found = Vec::new();
-        for part in parts(session, &self.words).await? {
+        for part in parse_args(session, &self.args).await? {
             match part {
-                Part::One(kind, name) => {
+                ResourceRef::One(kind, name) => {
                     anyhow::ensure!(
                         self.selector.is_empty() && !all,
                         "name cannot be provided when a selector or --all is specified"
                     );
                     let object = session.get(&session.target(kind, namespace, &name)).await?;
-                    found.push(Found::read(kind, object));
+                    found.push(ObjectInfo::read(kind, object));
                 }
-                Part::All(kind) => {
+                ResourceRef::All(kind) => {
                     anyhow::ensure!(
-                        selects,
+                        has_selector,
                         "resource(s) were provided, but no name was specified"
                     );
                     let target = session.target(kind, namespace, "");
                     let (objects, _) = session.list(kind, &target, &self.options()).await?;
-                    found.extend(objects.into_iter().map(|object| Found::read(kind, object)));
+                    found.extend(objects.into_iter().map(|object| ObjectInfo::read(kind, object)));
                 }
             }
         }
@@ -178,8 +182,11 @@ impl Choice {
     }
 }
 
-/// The objects of files, with the namespace that they will be in.
-pub async fn from_files<'s>(session: &'s Session, files: &Files) -> anyhow::Result<Vec<Found<'s>>> {
+/// Reads the objects in manifest files, and defaults their namespace.
+pub async fn from_files<'s>(
+    session: &'s Session,
+    files: &Files,
+) -> anyhow::Result<Vec<ObjectInfo<'s>>> {
     let mut found = Vec::new();
     let objects = manifests::read(files).await?;
     let kinds: Vec<Kind> =
@@ -195,25 +202,25 @@ pub async fn from_files<'s>(session: &'s Session, files: &Files) -> anyhow::Resu
                  {file:?}: {error}\nensure CRDs are installed first"
             )
         })?;
-        let mut one = Found { file, ..Found::read(kind, object) };
+        let mut info = ObjectInfo { file, ..ObjectInfo::read(kind, object) };
         if kind.namespaced {
-            if one.namespace.is_empty() {
-                one.namespace = session.namespace.clone();
-            } else if session.namespace_given && one.namespace != session.namespace {
+            if info.namespace.is_empty() {
+                info.namespace = session.namespace.clone();
+            } else if session.namespace_is_explicit && info.namespace != session.namespace {
                 anyhow::bail!(
                     "the namespace from the provided object {:?} does not match the namespace \
                      {:?}. You must pass '--namespace={}' to perform this operation.",
-                    one.namespace,
+                    info.namespace,
                     session.namespace,
-                    one.namespace
+                    info.namespace
                 );
             }
-            meta::set(&mut one.object, &["metadata", "namespace"], one.namespace.as_str());
+            meta::set(&mut info.object, &["metadata", "namespace"], info.namespace.as_str());
         }
-        found.push(one);
+        found.push(info);
     }
-    // After their definitions.
-    found.sort_by_key(|one| pending_crds::is_new(one.kind));
+    // Custom resources go after the CRDs that define them.
+    found.sort_by_key(|info| pending_crds::is_pending(info.kind));
     Ok(found)
 }
 
@@ -223,14 +230,14 @@ mod tests {
     use crate::client::kubeconfig::Access;
 
     #[tokio::test]
-    async fn an_empty_word_is_no_name() {
-        // Nobody is there: the words are refused before anything is asked.
+    async fn empty_name_is_rejected() {
+        // The arguments are rejected before any request, so no server is needed.
         let access = Access { server: "https://127.0.0.1:1".to_owned(), ..Access::default() };
         let session = Session::new(&access, None).unwrap();
-        for words in [["pod", ""].as_slice(), &["nodes", "a", ""]] {
-            let words: Vec<String> = words.iter().map(|&word| word.to_owned()).collect();
-            let refused = parts(&session, &words).await.err().unwrap();
-            assert_eq!(refused.to_string(), NAMELESS);
+        for args in [["pod", ""].as_slice(), &["nodes", "a", ""]] {
+            let args: Vec<String> = args.iter().map(|&arg| arg.to_owned()).collect();
+            let error = parse_args(&session, &args).await.err().unwrap();
+            assert_eq!(error.to_string(), EMPTY_NAME_MESSAGE);
         }
     }
 }

@@ -1,34 +1,34 @@
-//! What verbs that change objects share: a patch, its dry runs, and the line about it.
+//! Flags and helpers shared by commands that modify objects.
 //!
-//! Why one place: `--dry-run` and `-o` must mean the same after label, taint, cordon and their kin,
-//! and a dry run by the client is the same patch, applied here.
+//! They keep `--dry-run` and `--output` consistent across commands. A client-side dry run applies the
+//! same patch locally.
 
 use clap::{Args, ValueEnum};
 
 use crate::client::{Client, PatchKind, WriteOptions};
 use crate::ctl::errors;
-use crate::ctl::output::{self, Form};
-use crate::ctl::resource::Found;
+use crate::ctl::output::{self, OutputFormat};
+use crate::ctl::resource::ObjectInfo;
 use crate::ctl::resource::discovery::Kind;
 use crate::ctl::session::Session;
 use crate::object::patch::{merge, strategic};
 use crate::object::{Value, meta, schema};
 
-/// How far a change goes.
+/// The value of `--dry-run`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 pub enum DryRun {
-    /// All the way.
+    /// Persist the change
     #[default]
     None,
-    /// Nothing is sent; what would be is printed.
+    /// Print the result without sending the change
     Client,
-    /// The server checks everything and stores nothing.
+    /// Validate on the server without persisting the change
     Server,
 }
 
 impl DryRun {
-    /// What stands behind the line about a change.
-    pub const fn note(self) -> &'static str {
+    /// Returns the suffix for result messages, such as " (dry run)".
+    pub const fn suffix(self) -> &'static str {
         match self {
             Self::None => "",
             Self::Client => " (dry run)",
@@ -37,22 +37,22 @@ impl DryRun {
     }
 }
 
-/// Flags of verbs that change objects.
+/// Flags of commands that modify objects.
 #[derive(Args, Clone, Debug, Default)]
-pub struct Change {
-    /// server: check everything, store nothing; client: send nothing
+pub struct MutationFlags {
+    /// Preview the change without persisting it
     #[arg(long, value_enum, default_value = "none", hide_default_value = true)]
     pub dry_run: DryRun,
-    /// json, yaml or name: print what became of the object
-    #[arg(long, short = 'o', value_name = "FORM", default_value = "", hide_default_value = true)]
-    pub output: Form,
-    /// Who changes, for managedFields
+    /// Print the resulting object in this format: json, yaml or name
+    #[arg(long, short = 'o', value_name = "FORMAT", default_value = "", hide_default_value = true)]
+    pub output: OutputFormat,
+    /// Name of the field manager recorded in managedFields
     #[arg(long, value_name = "NAME", default_value = "", hide_default_value = true)]
     pub field_manager: String,
 }
 
-impl Change {
-    /// The options of a write; `manager` is who does it unless the flag names another.
+impl MutationFlags {
+    /// Returns write options. `manager` is the field manager unless `--field-manager` overrides it.
     pub fn options(&self, manager: &str) -> WriteOptions {
         let named = self.field_manager.as_str();
         WriteOptions {
@@ -62,65 +62,69 @@ impl Change {
         }
     }
 
-    /// Merges `patch` into an object; gives what became of it.
+    /// Applies a JSON merge patch and returns the resulting object.
     pub async fn merge(
         &self,
         session: &Session,
-        one: &Found<'_>,
+        info: &ObjectInfo<'_>,
         patch: Value,
         manager: &str,
     ) -> anyhow::Result<Value> {
         if self.dry_run == DryRun::Client {
-            return Ok(merge::apply(&one.object, &patch));
+            return Ok(merge::apply(&info.object, &patch));
         }
-        let target = session.target(one.kind, &one.namespace, &one.name);
+        let target = session.target(info.kind, &info.namespace, &info.name);
         let options = self.options(manager);
         Ok(session.http.patch(&target, PatchKind::Merge, patch, &options).await?)
     }
 
-    /// The same with lists merged by their keys.
+    /// Applies a strategic merge patch and returns the resulting object.
     pub async fn strategic(
         &self,
         session: &Session,
-        one: &Found<'_>,
+        info: &ObjectInfo<'_>,
         patch: Value,
         manager: &str,
     ) -> anyhow::Result<Value> {
         if self.dry_run == DryRun::Client {
-            let root = schema::builtin().root(&one.kind.gvk());
+            let root = schema::builtin().root(&info.kind.gvk());
             let root = root.ok_or_else(|| {
-                anyhow::anyhow!("{} cannot be merged here; use --dry-run=server", one.kind.label())
+                anyhow::anyhow!(
+                    "no local schema for {}; use --dry-run=server",
+                    info.kind.qualified_name()
+                )
             })?;
-            return Ok(strategic::apply(root, &one.object, &patch)?);
+            return Ok(strategic::apply(root, &info.object, &patch)?);
         }
-        let target = session.target(one.kind, &one.namespace, &one.name);
+        let target = session.target(info.kind, &info.namespace, &info.name);
         let options = self.options(manager);
         Ok(session.http.patch(&target, PatchKind::Strategic, patch, &options).await?)
     }
 
-    /// Says what was done, or prints the object when it is asked for.
-    pub fn tell(&self, kind: &Kind, object: &Value, did: &str) -> anyhow::Result<()> {
-        // A subresource answers with a kind of its own.
+    /// Prints a line such as "pod/a labeled", or the object if `--output` is set.
+    pub fn print_result(&self, kind: &Kind, object: &Value, operation: &str) -> anyhow::Result<()> {
+        // A subresource may respond with a different kind, such as Scale.
         let named = match meta::gvk(object).filter(|gvk| *gvk != kind.gvk()) {
             Some(gvk) if gvk.group.is_empty() => gvk.kind.to_lowercase(),
             Some(gvk) => format!("{}.{}", gvk.kind.to_lowercase(), gvk.group),
-            None => kind.label(),
+            None => kind.qualified_name(),
         };
         let named = format!("{named}/{}", meta::name(object));
         match self.output {
-            Form::Table | Form::Wide => {
-                output::print(&format!("{named} {did}{}\n", self.dry_run.note()))
+            OutputFormat::Table | OutputFormat::Wide => {
+                output::print(&format!("{named} {operation}{}\n", self.dry_run.suffix()))
             }
-            Form::Name => output::print(&format!("{named}\n")),
-            form => output::print(&output::object(object, form)?),
+            OutputFormat::Name => output::print(&format!("{named}\n")),
+            format => output::print(&output::object(object, format)?),
         }
     }
 }
 
-/// Reports an error and goes on; the code that the process ends with. A closed pipe ends it.
-pub fn report(code: &mut i32, result: anyhow::Result<()>) -> anyhow::Result<()> {
+/// Prints the error in `result`, if any, and sets `code` so that the command can continue. Only a broken
+/// pipe is returned as an error.
+pub fn report_error(code: &mut i32, result: anyhow::Result<()>) -> anyhow::Result<()> {
     let Err(error) = result else { return Ok(()) };
-    let Some(text) = errors::text(&error) else { return Err(error) };
+    let Some(text) = errors::format_error(&error) else { return Err(error) };
     eprintln!("{text}");
     *code = crate::ctl::EXIT_FAILURE;
     Ok(())

@@ -7,11 +7,11 @@ use crate::ctl::resource::discovery::Kind;
 use crate::ctl::session::Session;
 use crate::object::{Gvr, Value, meta};
 
-/// How often, and at what interval, a new kind is requested before its objects are sent anyway.
+/// How many times, and at what interval, a new kind is polled before its objects are sent anyway.
 const ATTEMPTS: usize = 100;
 const INTERVAL: Duration = Duration::from_millis(100);
 
-/// The kinds that an object declares, if it is a definition. They have no verbs.
+/// Returns the kinds that `object` defines if it is a CRD. Their `verbs` are empty.
 pub(super) fn kinds(object: &Value) -> Vec<Kind> {
     if object["kind"] != "CustomResourceDefinition" {
         return Vec::new();
@@ -22,7 +22,7 @@ pub(super) fn kinds(object: &Value) -> Vec<Kind> {
         gvr: Gvr::new(meta::text(spec, &["group"]), meta::text(version, &["name"]), name("plural")),
         kind: name("kind"),
         singular: name("singular"),
-        short: Vec::new(),
+        short_names: Vec::new(),
         categories: Vec::new(),
         verbs: Vec::new(),
         namespaced: spec["scope"] == "Namespaced",
@@ -32,21 +32,21 @@ pub(super) fn kinds(object: &Value) -> Vec<Kind> {
     versions.filter(|version| version["served"] == true).map(kind).collect()
 }
 
-/// Whether a kind came from [`kinds`] and not from discovery.
-pub(super) fn is_new(kind: &Kind) -> bool {
+/// Returns whether `kind` came from [`kinds`] instead of discovery.
+pub(super) fn is_pending(kind: &Kind) -> bool {
     kind.verbs.is_empty()
 }
 
-/// Gives the server time to establish a new kind, if its definition was stored.
+/// Waits for a pending kind to be served, provided that its CRD exists.
 pub async fn wait_until_served(session: &Session, kind: &Kind) {
-    if !is_new(kind) {
+    if !is_pending(kind) {
         return;
     }
     let definitions = Gvr::new("apiextensions.k8s.io", "v1", "customresourcedefinitions");
     let definition = Target::object(&definitions, "", &kind.gvr.group_resource());
-    let (all, one) = (Target::all(&kind.gvr, ""), ListOptions { limit: 1, ..Default::default() });
+    let (all, item) = (Target::all(&kind.gvr, ""), ListOptions { limit: 1, ..Default::default() });
     for _ in 0..ATTEMPTS {
-        let is_missing = session.http.list(&all, &one).await.is_err_and(|it| it.is_not_found());
+        let is_missing = session.http.list(&all, &item).await.is_err_and(|it| it.is_not_found());
         if !is_missing || session.http.get(&definition).await.is_err() {
             return;
         }

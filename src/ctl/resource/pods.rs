@@ -1,7 +1,6 @@
-//! Which pod and which container a word means, for exec and logs.
+//! Resolves the pod and container arguments of commands such as `exec` and `logs`.
 //!
-//! Why also workloads: `logs deploy/web` is what people type; the selector that the controller
-//! uses says which pods those are.
+//! A workload reference such as `deploy/web` is resolved through its label selector.
 
 use crate::client::ListOptions;
 use crate::ctl::session::Session;
@@ -9,7 +8,7 @@ use crate::object::{Value, meta};
 
 const DEFAULT_CONTAINER: &str = "kubectl.kubernetes.io/default-container";
 
-/// A label selector (`matchLabels`, `matchExpressions`) as it stands in a URL.
+/// Converts a `LabelSelector` (`matchLabels`, `matchExpressions`) to its query string form.
 pub fn selector(selector: &Value) -> String {
     let labels = selector.get("matchLabels").and_then(Value::as_object).into_iter().flatten();
     let mut parts: Vec<String> =
@@ -30,12 +29,13 @@ pub fn selector(selector: &Value) -> String {
     parts.join(",")
 }
 
-/// The pods that a word means: "web-1", "pod/web-1", or of "deploy/web" all, running ones first.
-pub async fn meant(session: &Session, word: &str) -> anyhow::Result<Vec<Value>> {
-    let (kind, name) = word.split_once('/').unwrap_or(("pods", word));
+/// Resolves "web-1" or "pod/web-1" to that pod, and "deploy/web" to all of its pods, running ones first.
+/// The result is never empty.
+pub async fn resolve(session: &Session, reference: &str) -> anyhow::Result<Vec<Value>> {
+    let (kind, name) = reference.split_once('/').unwrap_or(("pods", reference));
     let kind = session.kind(kind).await?;
     let object = session.get(&session.target(kind, &session.namespace, name)).await?;
-    if kind.label() == "pod" {
+    if kind.qualified_name() == "pod" {
         return Ok(vec![object]);
     }
     let spec = &object["spec"]["selector"];
@@ -45,13 +45,13 @@ pub async fn meant(session: &Session, word: &str) -> anyhow::Result<Vec<Value>> 
         }
         _ => selector(spec),
     };
-    anyhow::ensure!(!labels.is_empty(), "{} selects no pods", kind.named(name));
+    anyhow::ensure!(!labels.is_empty(), "{} selects no pods", kind.display_name(name));
     let pods = select(session, &labels).await?;
-    anyhow::ensure!(!pods.is_empty(), "{} has no pods", kind.named(name));
+    anyhow::ensure!(!pods.is_empty(), "{} has no pods", kind.display_name(name));
     Ok(pods)
 }
 
-/// The pods with these labels, running ones first.
+/// Lists the pods that match a label selector, running ones first.
 pub async fn select(session: &Session, labels: &str) -> anyhow::Result<Vec<Value>> {
     let pods = session.kind("pods").await?;
     let options = ListOptions { label_selector: labels.to_owned(), ..ListOptions::default() };
@@ -63,27 +63,28 @@ pub async fn select(session: &Session, labels: &str) -> anyhow::Result<Vec<Value
     Ok(pods)
 }
 
-/// The names of a pod's containers: (its init containers, its containers).
+/// Returns the names of a pod's init containers and of its regular containers.
 pub fn containers(pod: &Value) -> (Vec<&str>, Vec<&str>) {
     let names = |list: &str| {
         let list = meta::at(pod, &["spec", list]).and_then(Value::as_array);
-        list.into_iter().flatten().map(|one| meta::text(one, &["name"])).collect()
+        list.into_iter().flatten().map(|item| meta::text(item, &["name"])).collect()
     };
     (names("initContainers"), names("containers"))
 }
 
-/// The container meant when none is named; says so when there was a choice.
-pub fn container(pod: &Value, named: &str) -> anyhow::Result<String> {
+/// Validates the `requested` container name, or picks the default container if it is empty. Prints a
+/// notice if it defaults to the first of several containers.
+pub fn container(pod: &Value, requested: &str) -> anyhow::Result<String> {
     let (init, all) = containers(pod);
-    if !named.is_empty() {
+    if !requested.is_empty() {
         let known: Vec<&str> = all.iter().chain(&init).copied().chain(ephemeral(pod)).collect();
         anyhow::ensure!(
-            known.contains(&named),
-            "container {named} is not valid for pod {} out of: {}",
+            known.contains(&requested),
+            "container {requested} is not valid for pod {} out of: {}",
             meta::name(pod),
             known.join(", ")
         );
-        return Ok(named.to_owned());
+        return Ok(requested.to_owned());
     }
     let annotated = meta::text(pod, &["metadata", "annotations", DEFAULT_CONTAINER]);
     if all.contains(&annotated) {
@@ -100,7 +101,7 @@ pub fn container(pod: &Value, named: &str) -> anyhow::Result<String> {
 
 fn ephemeral(pod: &Value) -> impl Iterator<Item = &str> {
     let list = meta::at(pod, &["spec", "ephemeralContainers"]).and_then(Value::as_array);
-    list.into_iter().flatten().map(|one| meta::text(one, &["name"]))
+    list.into_iter().flatten().map(|item| meta::text(item, &["name"]))
 }
 
 #[cfg(test)]

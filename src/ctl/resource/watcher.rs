@@ -1,7 +1,6 @@
-//! Follows objects: the present state, then each change, for as long as it takes.
+//! List-and-watch for commands that wait, similar to the `watcher` of kube-rs.
 //!
-//! Why once: a watch ends when the server likes, or with its server, and its revision may have been
-//! compacted; whoever waits must not know.
+//! It hides watch timeouts, server failures and expired resource versions from the caller.
 
 use std::collections::HashMap;
 use std::ops::ControlFlow;
@@ -9,6 +8,7 @@ use std::time::Duration;
 
 use serde_json::json;
 
+use crate::client::error::is_retryable;
 use crate::client::{Client, ListOptions, Target, WatchEvent};
 use crate::ctl::resource::discovery::Kind;
 use crate::ctl::session::Session;
@@ -16,85 +16,88 @@ use crate::object::status::Status;
 use crate::object::{Value, meta};
 use crate::stdx::backoff::Backoff;
 
-/// Pauses after a master was lost, and how many there are before this is said: 15 s in all.
-const LOSS: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
-const LOSSES_MAX: u32 = 8;
+/// Backoff between watch retries, and the number of retries before the error is returned (about 15 s in
+/// total).
+const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
+const RETRIES_MAX: u32 = 8;
 
-/// What a follower is told.
-pub enum Seen {
-    /// An object as it is now.
-    Is(Value),
-    /// All that is there has been told; from here on there are changes.
-    Listed,
-    /// An object is gone.
-    Gone(Value),
+/// An event delivered by a [`Watcher`].
+pub enum WatcherEvent {
+    /// An object exists in this state: it was listed, added or modified.
+    Applied(Value),
+    /// The list is complete. The following events come from the watch.
+    InitDone,
+    /// An object was deleted.
+    Deleted(Value),
 }
 
-/// What is followed.
-pub struct Follow<'s> {
-    /// Where.
+/// Lists a collection and then watches it, relisting when the resource version expires.
+pub struct Watcher<'s> {
     pub session: &'s Session,
-    /// The kind.
     pub kind: &'s Kind,
-    /// The collection.
+    /// The collection to watch.
     pub target: Target,
-    /// Which of its objects.
+    /// Label and field selectors.
     pub options: ListOptions,
 }
 
-impl<'s> Follow<'s> {
-    /// One object, present or not.
-    pub fn one(session: &'s Session, kind: &'s Kind, namespace: &str, name: &str) -> Self {
+impl<'s> Watcher<'s> {
+    /// Watches a single object by name, whether or not it exists yet.
+    pub fn for_object(session: &'s Session, kind: &'s Kind, namespace: &str, name: &str) -> Self {
         let options =
             ListOptions { field_selector: format!("metadata.name={name}"), ..Default::default() };
         Self { session, kind, target: session.target(kind, namespace, ""), options }
     }
 
-    /// Tells `on` until it breaks.
+    /// Calls `handler` for each event until it returns `Break`.
     pub async fn run<T>(
         &self,
-        mut on: impl FnMut(Seen) -> anyhow::Result<ControlFlow<T>>,
+        mut handler: impl FnMut(WatcherEvent) -> anyhow::Result<ControlFlow<T>>,
     ) -> anyhow::Result<T> {
         let mut known = HashMap::new();
         loop {
             let (objects, revision) =
                 self.session.list(self.kind, &self.target, &self.options).await?;
-            // What was there before history broke off, and is not in the list, went meanwhile.
-            let mut lost = std::mem::take(&mut known);
+            // Known objects that are missing from a relist were deleted while no watch was running.
+            let mut deleted = std::mem::take(&mut known);
             for object in &objects {
-                known.insert(place(object), identity(object));
-                lost.remove(&place(object));
+                known.insert(object_key(object), tombstone(object));
+                deleted.remove(&object_key(object));
             }
-            let lost = lost.into_values().map(Seen::Gone);
-            let seen = lost.chain(objects.into_iter().map(Seen::Is)).chain([Seen::Listed]);
-            for seen in seen {
-                if let ControlFlow::Break(result) = on(seen)? {
+            let deleted = deleted.into_values().map(WatcherEvent::Deleted);
+            let events = deleted
+                .chain(objects.into_iter().map(WatcherEvent::Applied))
+                .chain([WatcherEvent::InitDone]);
+            for event in events {
+                if let ControlFlow::Break(result) = handler(event)? {
                     return Ok(result);
                 }
             }
-            let mut noting = |seen: Seen| {
-                match &seen {
-                    Seen::Is(object) => drop(known.insert(place(object), identity(object))),
-                    Seen::Gone(object) => drop(known.remove(&place(object))),
-                    Seen::Listed => {}
+            let mut track = |event: WatcherEvent| {
+                match &event {
+                    WatcherEvent::Applied(object) => {
+                        drop(known.insert(object_key(object), tombstone(object)))
+                    }
+                    WatcherEvent::Deleted(object) => drop(known.remove(&object_key(object))),
+                    WatcherEvent::InitDone => {}
                 }
-                on(seen)
+                handler(event)
             };
-            match self.changes(revision, &mut noting).await {
+            match self.watch_from(revision, &mut track).await {
                 Ok(result) => return Ok(result),
-                // The revision is history: begin again with the present state.
+                // The resource version has expired (410), so relist.
                 Err(error) if error.downcast_ref().is_some_and(Status::is_expired) => {}
                 Err(error) => return Err(error),
             }
         }
     }
 
-    async fn changes<T>(
+    async fn watch_from<T>(
         &self,
         mut revision: String,
-        on: &mut impl FnMut(Seen) -> anyhow::Result<ControlFlow<T>>,
+        handler: &mut impl FnMut(WatcherEvent) -> anyhow::Result<ControlFlow<T>>,
     ) -> anyhow::Result<T> {
-        let mut losses = Losses::default();
+        let mut retry = WatchRetry::default();
         loop {
             let options = ListOptions {
                 resource_version: revision.clone(),
@@ -104,7 +107,7 @@ impl<'s> Follow<'s> {
             let mut watch = match self.session.http.watch(&self.target, &options).await {
                 Ok(watch) => watch,
                 Err(status) => {
-                    losses.pause(status).await?;
+                    retry.wait(status).await?;
                     continue;
                 }
             };
@@ -112,12 +115,12 @@ impl<'s> Follow<'s> {
                 let event = match event {
                     Ok(event) => event,
                     Err(status) => {
-                        losses.pause(status).await?;
+                        retry.wait(status).await?;
                         break;
                     }
                 };
-                losses = Losses::default();
-                let (bytes, gone) = match event {
+                retry = WatchRetry::default();
+                let (bytes, is_deleted) = match event {
                     WatchEvent::Added(bytes) | WatchEvent::Modified(bytes) => (bytes, false),
                     WatchEvent::Deleted(bytes) => (bytes, true),
                     WatchEvent::Bookmark { resource_version, .. } => {
@@ -127,8 +130,12 @@ impl<'s> Follow<'s> {
                 };
                 let object: Value = serde_json::from_slice(&bytes)?;
                 revision = meta::resource_version(&object).to_owned();
-                let seen = if gone { Seen::Gone(object) } else { Seen::Is(object) };
-                if let ControlFlow::Break(result) = on(seen)? {
+                let event = if is_deleted {
+                    WatcherEvent::Deleted(object)
+                } else {
+                    WatcherEvent::Applied(object)
+                };
+                if let ControlFlow::Break(result) = handler(event)? {
                     return Ok(result);
                 }
             }
@@ -136,29 +143,29 @@ impl<'s> Follow<'s> {
     }
 }
 
-/// Masters that were lost one after the other, without a sign of life between.
+/// Counts consecutive watch failures. Callers reset it when an event arrives.
 #[derive(Default)]
-pub struct Losses(u32);
+pub struct WatchRetry(u32);
 
-impl Losses {
-    /// Gives the servers a moment to find a leader or to come back; the error itself when it is of
-    /// another kind, or when this does not help.
-    pub async fn pause(&mut self, status: Status) -> Result<(), Status> {
+impl WatchRetry {
+    /// Sleeps before the next retry, giving the servers time to restart or elect a leader. Returns
+    /// `status` if it is not retryable or the retries are used up.
+    pub async fn wait(&mut self, status: Status) -> Result<(), Status> {
         self.0 += 1;
-        if status.code < 500 || self.0 > LOSSES_MAX {
+        if !is_retryable(&status) || self.0 > RETRIES_MAX {
             return Err(status);
         }
-        tokio::time::sleep(LOSS.delay(self.0)).await;
+        tokio::time::sleep(RETRY_BACKOFF.delay(self.0)).await;
         Ok(())
     }
 }
 
-fn place(object: &Value) -> (String, String) {
+fn object_key(object: &Value) -> (String, String) {
     (meta::namespace(object).to_owned(), meta::name(object).to_owned())
 }
 
-/// What is kept of an object to tell of its end.
-fn identity(object: &Value) -> Value {
+/// Returns the identifying fields of an object, for a synthetic `Deleted` event.
+fn tombstone(object: &Value) -> Value {
     let metadata = json!({"name": meta::name(object), "namespace": meta::namespace(object),
         "uid": meta::uid(object)});
     json!({"apiVersion": object["apiVersion"], "kind": object["kind"], "metadata": metadata})
@@ -169,13 +176,13 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_lost_master_is_borne_for_a_while_and_a_refusal_is_not() {
-        let mut losses = Losses::default();
-        assert!(losses.pause(Status::expired("old")).await.is_err());
-        let mut borne = 1;
-        while losses.pause(Status::unavailable("gone")).await.is_ok() {
-            borne += 1;
+    async fn retries_server_errors_up_to_the_limit_but_not_client_errors() {
+        let mut retry = WatchRetry::default();
+        assert!(retry.wait(Status::expired("old")).await.is_err());
+        let mut attempts = 1;
+        while retry.wait(Status::unavailable("gone")).await.is_ok() {
+            attempts += 1;
         }
-        assert_eq!(borne, LOSSES_MAX);
+        assert_eq!(attempts, RETRIES_MAX);
     }
 }

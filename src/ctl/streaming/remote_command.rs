@@ -1,6 +1,5 @@
-//! A process in a container and the streams of this one, over a WebSocket (`v5.channel.k8s.io`).
-//!
-//! Why apart from exec: attach and cp talk to processes in the same way, only with other ends here.
+//! The client side of the remote command protocol (`v5.channel.k8s.io` over WebSocket), used by `exec`,
+//! `attach` and `cp`.
 
 use anyhow::Context;
 use bytes::Bytes;
@@ -18,7 +17,7 @@ use tokio_tungstenite::tungstenite::handshake::client::generate_key;
 use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
 use tokio_tungstenite::tungstenite::protocol::Role;
 
-use crate::client::http::{escape, failure, object_path};
+use crate::client::http::{escape, object_path, status_from_response};
 use crate::ctl::session::Session;
 use crate::ctl::streaming::terminal;
 use crate::object::status::Status;
@@ -31,42 +30,40 @@ const STDERR: u8 = 2;
 const RESULT: u8 = 3;
 const RESIZE: u8 = 4;
 const CLOSE: u8 = 255;
-/// Bytes of standard input sent at once.
+/// Maximum size of one stdin message.
 const INPUT_BYTES: usize = 32 * 1024;
-/// Largest refusal that is read, in bytes.
-const REFUSAL_BYTES_MAX: usize = 1024 * 1024;
+/// Maximum size of an error response body.
+const ERROR_BODY_BYTES_MAX: usize = 1024 * 1024;
 
-/// A connection to a process.
+/// A WebSocket connection to a process in a container.
 pub type Socket = WebSocketStream<TokioIo<Upgraded>>;
 
-/// What a process is joined to here.
-pub struct Ends {
-    /// What it reads, if anything.
-    pub input: Option<Box<dyn AsyncRead + Send + Unpin>>,
-    /// Where its output goes.
-    pub output: Box<dyn AsyncWrite + Send + Unpin>,
-    /// Where its errors go.
-    pub errors: Box<dyn AsyncWrite + Send + Unpin>,
-    /// It has a terminal: ours.
+/// The local streams to connect to the remote process.
+pub struct Streams {
+    /// `None` if stdin is not forwarded.
+    pub stdin: Option<Box<dyn AsyncRead + Send + Unpin>>,
+    pub stdout: Box<dyn AsyncWrite + Send + Unpin>,
+    pub stderr: Box<dyn AsyncWrite + Send + Unpin>,
+    /// Send the size of the local terminal, initially and on every resize.
     pub tty: bool,
-    /// It has drawn its screen already and is made to do it again, by a change of size.
+    /// Send an extra resize first, so that a running full-screen program redraws.
     pub redraw: bool,
 }
 
-impl Ends {
-    /// The streams of this process.
-    pub fn own(stdin: bool, tty: bool) -> Self {
+impl Streams {
+    /// Uses the standard streams of this process.
+    pub fn stdio(stdin: bool, tty: bool) -> Self {
         Self {
-            input: stdin.then(|| Box::new(tokio::io::stdin()) as Box<_>),
-            output: Box::new(tokio::io::stdout()),
-            errors: Box::new(tokio::io::stderr()),
+            stdin: stdin.then(|| Box::new(tokio::io::stdin()) as Box<_>),
+            stdout: Box::new(tokio::io::stdout()),
+            stderr: Box::new(tokio::io::stderr()),
             tty,
             redraw: false,
         }
     }
 }
 
-/// Connects to a container's process (`attach`) or to a new one (`exec` with a command).
+/// Opens an `exec` session if `command` is given, and otherwise an `attach` session.
 pub async fn connect(
     session: &Session,
     pod: &Value,
@@ -80,7 +77,7 @@ pub async fn connect(
     let mut query = vec![("container", container), ("stdout", "true")];
     query.extend(stdin.then_some(("stdin", "true")));
     query.push(if tty { ("tty", "true") } else { ("stderr", "true") });
-    query.extend(command.into_iter().flatten().map(|word| ("command", word.as_str())));
+    query.extend(command.into_iter().flatten().map(|arg| ("command", arg.as_str())));
     let query: Vec<String> =
         query.iter().map(|(name, value)| format!("{name}={}", escape(value))).collect();
     open(session, &format!("{}?{}", object_path(&target)?, query.join("&"))).await
@@ -96,44 +93,44 @@ async fn open(session: &Session, path: &str) -> anyhow::Result<Socket> {
         .header(header::SEC_WEBSOCKET_KEY, &key)
         .header(header::SEC_WEBSOCKET_PROTOCOL, PROTOCOL)
         .body(Full::<Bytes>::default())?;
-    let answer = session.http.send(request).await?;
-    let answer = switched(answer).await?;
-    let given = |name: header::HeaderName| {
-        answer.headers().get(name).and_then(|value| value.to_str().ok()).unwrap_or("").to_owned()
+    let response = session.http.send(request).await?;
+    let response = ensure_upgraded(response).await?;
+    let header_value = |name: header::HeaderName| {
+        response.headers().get(name).and_then(|value| value.to_str().ok()).unwrap_or("").to_owned()
     };
     anyhow::ensure!(
-        given(header::SEC_WEBSOCKET_ACCEPT) == derive_accept_key(key.as_bytes())
-            && given(header::SEC_WEBSOCKET_PROTOCOL) == PROTOCOL,
-        "the server does not speak {PROTOCOL}"
+        header_value(header::SEC_WEBSOCKET_ACCEPT) == derive_accept_key(key.as_bytes())
+            && header_value(header::SEC_WEBSOCKET_PROTOCOL) == PROTOCOL,
+        "the server does not support the {PROTOCOL} protocol"
     );
-    let upgraded = hyper::upgrade::on(answer).await.context("upgrading the connection")?;
+    let upgraded = hyper::upgrade::on(response).await.context("upgrading the connection")?;
     Ok(WebSocketStream::from_raw_socket(TokioIo::new(upgraded), Role::Client, None).await)
 }
 
-/// The answer, when it switches protocols; the refusal in it otherwise.
-pub async fn switched(answer: Response<Incoming>) -> anyhow::Result<Response<Incoming>> {
-    if answer.status() == StatusCode::SWITCHING_PROTOCOLS {
-        return Ok(answer);
+/// Returns the response if it is `101 Switching Protocols`, and otherwise the error in its body.
+pub async fn ensure_upgraded(response: Response<Incoming>) -> anyhow::Result<Response<Incoming>> {
+    if response.status() == StatusCode::SWITCHING_PROTOCOLS {
+        return Ok(response);
     }
-    let code = answer.status().as_u16();
-    let body = Limited::new(answer.into_body(), REFUSAL_BYTES_MAX).collect().await;
+    let code = response.status().as_u16();
+    let body = Limited::new(response.into_body(), ERROR_BODY_BYTES_MAX).collect().await;
     let body = body.map_err(|error| anyhow::anyhow!(error))?.to_bytes();
-    Err(failure(code, &body).into())
+    Err(status_from_response(code, &body).into())
 }
 
-/// Passes bytes both ways until the server says how the process ended.
-pub async fn talk(socket: Socket, ends: Ends) -> anyhow::Result<Status> {
-    let Ends { input, output: mut out, errors: mut err, tty, redraw } = ends;
+/// Copies data in both directions until the server sends the final status of the process.
+pub async fn relay(socket: Socket, streams: Streams) -> anyhow::Result<Status> {
+    let Streams { stdin: input, stdout: mut out, stderr: mut err, tty, redraw } = streams;
     let (mut sink, mut stream) = socket.split();
     let send = async move {
         let mut open = input.is_some();
         let mut input = input.unwrap_or_else(|| Box::new(tokio::io::empty()));
         let mut resized = signal(SignalKind::window_change())?;
         if tty && redraw {
-            sink.send(size(1)).await?;
+            sink.send(resize_message(1)).await?;
         }
         if tty {
-            sink.send(size(0)).await?;
+            sink.send(resize_message(0)).await?;
         }
         let mut buffer = vec![0; INPUT_BYTES];
         loop {
@@ -142,12 +139,12 @@ pub async fn talk(socket: Socket, ends: Ends) -> anyhow::Result<Status> {
                     let read = read?;
                     open = read > 0;
                     let message = match open {
-                        true => framed(STDIN, &buffer[..read]),
+                        true => channel_message(STDIN, &buffer[..read]),
                         false => Message::binary(vec![CLOSE, STDIN]),
                     };
                     sink.send(message).await?;
                 }
-                _ = resized.recv(), if tty => sink.send(size(0)).await?,
+                _ = resized.recv(), if tty => sink.send(resize_message(0)).await?,
                 else => std::future::pending::<()>().await,
             }
         }
@@ -172,34 +169,34 @@ pub async fn talk(socket: Socket, ends: Ends) -> anyhow::Result<Status> {
                 _ => {}
             }
         }
-        anyhow::bail!("the connection ended before the command did")
+        anyhow::bail!("the connection closed before the command exited")
     };
     tokio::select! {
         result = receive => result,
-        // The server may close first and then say why: what is sent no more is no failure yet.
+        // The send loop ends only on an error, not when stdin is exhausted.
         sent = send => {
             let sent: anyhow::Result<()> = sent;
             sent?;
-            anyhow::bail!("the connection ended before the command did")
+            anyhow::bail!("the connection closed before the command exited")
         }
     }
 }
 
-fn framed(channel: u8, bytes: &[u8]) -> Message {
+fn channel_message(channel: u8, bytes: &[u8]) -> Message {
     let mut frame = Vec::with_capacity(bytes.len() + 1);
     frame.push(channel);
     frame.extend_from_slice(bytes);
     Message::binary(frame)
 }
 
-/// The terminal's size, made larger by `more`.
-fn size(more: u16) -> Message {
+/// Returns a resize message with the terminal's width and height, each increased by `extra`.
+fn resize_message(extra: u16) -> Message {
     let (width, height) = terminal::size().unwrap_or((80, 24));
-    let size = serde_json::json!({"Width": width + more, "Height": height + more}).to_string();
-    framed(RESIZE, size.as_bytes())
+    let size = serde_json::json!({"Width": width + extra, "Height": height + extra}).to_string();
+    channel_message(RESIZE, size.as_bytes())
 }
 
-/// The exit code in the server's last word.
+/// Extracts the exit code from the final status.
 pub fn exit_code(status: &Status) -> anyhow::Result<i32> {
     if status.status == "Success" {
         return Ok(0);
@@ -218,7 +215,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn the_commands_exit_code_is_ours() {
+    fn exit_code_is_extracted_from_the_status() {
         let status = json!({"status": "Failure", "reason": "NonZeroExitCode", "code": 500,
             "details": {"causes": [{"reason": "ExitCode", "message": "7"}]}});
         assert_eq!(exit_code(&serde_json::from_value(status).unwrap()).unwrap(), 7);

@@ -1,41 +1,37 @@
-//! The terminal: raw while a remote one is shown in it, and its size.
-//!
-//! Why a guard: whatever ends the session, the user's shell must get its terminal back.
+//! Raw mode and window size of the local terminal.
 
 use std::io::IsTerminal;
 
 use rustix::termios::{self, OptionalActions, Termios};
 
-/// Standard input as a raw terminal, until dropped.
-pub struct Raw {
-    before: Termios,
+/// Keeps standard input in raw mode until dropped, so the terminal is restored however the session ends.
+pub struct RawMode {
+    original: Termios,
 }
 
-impl Raw {
-    /// Makes it raw.
+impl RawMode {
     pub fn new() -> anyhow::Result<Self> {
         let stdin = std::io::stdin();
-        let before = termios::tcgetattr(&stdin)?;
-        let mut raw = before.clone();
+        let original = termios::tcgetattr(&stdin)?;
+        let mut raw = original.clone();
         raw.make_raw();
         termios::tcsetattr(&stdin, OptionalActions::Now, &raw)?;
-        Ok(Self { before })
+        Ok(Self { original })
     }
 }
 
-impl Drop for Raw {
+impl Drop for RawMode {
     fn drop(&mut self) {
-        // Nothing can be done about a terminal that is gone.
-        let _ = termios::tcsetattr(std::io::stdin(), OptionalActions::Now, &self.before);
+        // This fails only if the terminal is gone.
+        let _ = termios::tcsetattr(std::io::stdin(), OptionalActions::Now, &self.original);
     }
 }
 
-/// Whether standard input is a terminal.
-pub fn is_input() -> bool {
+pub fn stdin_is_terminal() -> bool {
     std::io::stdin().is_terminal()
 }
 
-/// (columns, rows) of the terminal that standard output or input is.
+/// Returns the `(columns, rows)` of the terminal on standard output or, failing that, standard input.
 pub fn size() -> Option<(u16, u16)> {
     let size = termios::tcgetwinsize(std::io::stdout())
         .or_else(|_| termios::tcgetwinsize(std::io::stdin()))

@@ -1,7 +1,7 @@
-//! `ctl describe`: one object with what surrounds it, in kubectl's layout for the kinds that are
-//! looked at most, as YAML for the rest; its events at the end.
+//! `ctl describe`: prints an object, its related objects and its events.
 //!
-//! Why not Tables: what is shown comes from several objects, which only a client puts together.
+//! Pods, nodes, Services and Deployments use kubectl's layout; other kinds are printed as YAML.
+//! Server-side Tables cannot be used because the output combines several objects.
 
 mod deployment;
 mod node;
@@ -15,38 +15,37 @@ use crate::client::ListOptions;
 use crate::ctl::commands::events;
 use crate::ctl::output;
 use crate::ctl::resource::manifests::Files;
-use crate::ctl::resource::{Choice, Found};
+use crate::ctl::resource::{ObjectInfo, Selection};
 use crate::ctl::session::Session;
 use crate::object::schema::encode;
 use crate::object::{Value, meta};
-use writer::{Page, since, text};
+use writer::{DescribeWriter, since, text};
 
 pub use pod::template;
 
-/// Show an object in detail, with its events
+/// Arguments of `ctl describe`.
 #[derive(Args, Clone, Debug)]
 pub struct Describe {
     #[command(flatten)]
-    choice: Choice,
+    selection: Selection,
     #[command(flatten)]
     files: Files,
-    /// In all namespaces
+    /// Select objects in all namespaces
     #[arg(long, short = 'A')]
     all_namespaces: bool,
-    /// Show the events
+    /// Include the events of each object
     #[arg(long, default_value_t = true, action = clap::ArgAction::Set, num_args = 0..=1,
           default_missing_value = "true", require_equals = true)]
     show_events: bool,
 }
 
 impl Describe {
-    /// Runs the verb.
     pub async fn run(&self, session: &Session) -> anyhow::Result<i32> {
-        let all = !self.choice.has_names();
-        let found = self.choice.find(session, &self.files, all, self.all_namespaces).await?;
-        for (at, one) in found.iter().enumerate() {
-            let object = &one.object;
-            let mut page = match one.kind.label().as_str() {
+        let all = !self.selection.has_names();
+        let found = self.selection.find(session, &self.files, all, self.all_namespaces).await?;
+        for (index, info) in found.iter().enumerate() {
+            let object = &info.object;
+            let mut out = match info.kind.qualified_name().as_str() {
                 "pod" => pod::describe(object),
                 "node" => node::describe(session, object).await?,
                 "service" => service::describe(session, object).await?,
@@ -54,10 +53,10 @@ impl Describe {
                 _ => generic(object),
             };
             if self.show_events {
-                tell_events(&mut page, of(session, one, object).await?);
+                write_events(&mut out, list_events(session, info, object).await?);
             }
-            let between = if at > 0 { "\n\n" } else { "" };
-            output::print(&format!("{between}{}", page.text()))?;
+            let separator = if index > 0 { "\n\n" } else { "" };
+            output::print(&format!("{separator}{}", out.finish()))?;
         }
         if found.is_empty() {
             eprintln!("No resources found in {} namespace.", session.namespace);
@@ -66,11 +65,16 @@ impl Describe {
     }
 }
 
-/// An object's events, oldest first.
-async fn of(session: &Session, found: &Found<'_>, object: &Value) -> anyhow::Result<Vec<Value>> {
+/// Lists the events of an object, oldest first.
+async fn list_events(
+    session: &Session,
+    found: &ObjectInfo<'_>,
+    object: &Value,
+) -> anyhow::Result<Vec<Value>> {
     let mut fields =
         format!("involvedObject.kind={},involvedObject.name={}", found.kind.kind, found.name);
-    // A node's events carry its name as uid, and those of kinds without a namespace lie in any.
+    // Events of cluster-scoped objects are not filtered by UID (node events use the node name as UID) and
+    // can be in any namespace.
     if found.kind.namespaced {
         fields.push_str(&format!(",involvedObject.uid={}", meta::uid(object)));
     }
@@ -82,15 +86,15 @@ async fn of(session: &Session, found: &Found<'_>, object: &Value) -> anyhow::Res
     Ok(all)
 }
 
-fn tell_events(page: &mut Page, events: Vec<Value>) {
+fn write_events(out: &mut DescribeWriter, events: Vec<Value>) {
     if events.is_empty() {
-        page.put(0, "Events:\t<none>");
+        out.line(0, "Events:\t<none>");
         return;
     }
-    page.new_columns();
-    page.put(0, "Events:");
-    page.put(1, "Type\tReason\tAge\tFrom\tMessage");
-    page.put(1, "----\t------\t----\t----\t-------");
+    out.flush_section();
+    out.line(0, "Events:");
+    out.line(1, "Type\tReason\tAge\tFrom\tMessage");
+    out.line(1, "----\t------\t----\t----\t-------");
     for event in &events {
         let first = match text(event, "eventTime") {
             "" => since(text(event, "firstTimestamp")),
@@ -117,31 +121,31 @@ fn tell_events(page: &mut Page, events: Vec<Value>) {
             "" => message.to_owned(),
             path => format!("{path}: {message}"),
         };
-        let (of, reason) = (text(event, "type"), text(event, "reason"));
-        page.put(1, &format!("{of}\t{reason}\t{age}\t{source}\t{message}"));
+        let (event_type, reason) = (text(event, "type"), text(event, "reason"));
+        out.line(1, &format!("{event_type}\t{reason}\t{age}\t{source}\t{message}"));
     }
 }
 
-/// Any other kind: the heading, then the rest as YAML.
-fn generic(object: &Value) -> Page {
-    let mut page = Page::default();
-    page.put(0, &format!("Name:\t{}", meta::name(object)));
+/// Describes a kind without a dedicated layout: common metadata, then the rest as YAML.
+fn generic(object: &Value) -> DescribeWriter {
+    let mut out = DescribeWriter::default();
+    out.line(0, &format!("Name:\t{}", meta::name(object)));
     if !meta::namespace(object).is_empty() {
-        page.put(0, &format!("Namespace:\t{}", meta::namespace(object)));
+        out.line(0, &format!("Namespace:\t{}", meta::namespace(object)));
     }
-    page.pairs("Labels", meta::at(object, &["metadata", "labels"]), "=");
-    page.annotations(meta::at(object, &["metadata", "annotations"]));
-    page.put(0, &format!("API Version:\t{}", text(object, "apiVersion")));
-    page.put(0, &format!("Kind:\t{}", text(object, "kind")));
-    page.new_columns();
+    out.map("Labels", meta::at(object, &["metadata", "labels"]), "=");
+    out.annotations(meta::at(object, &["metadata", "annotations"]));
+    out.line(0, &format!("API Version:\t{}", text(object, "apiVersion")));
+    out.line(0, &format!("Kind:\t{}", text(object, "kind")));
+    out.flush_section();
     let mut rest = object.clone();
-    for shown in ["apiVersion", "kind"] {
-        meta::remove(&mut rest, &[shown]);
+    for field in ["apiVersion", "kind"] {
+        meta::remove(&mut rest, &[field]);
     }
-    for shown in ["managedFields", "labels", "annotations", "name", "namespace"] {
-        meta::remove(&mut rest, &["metadata", shown]);
+    for field in ["managedFields", "labels", "annotations", "name", "namespace"] {
+        meta::remove(&mut rest, &["metadata", field]);
     }
-    // A secret stays one on a screen that others see.
+    // Print only the size of Secret values.
     if text(object, "kind") == "Secret"
         && let Some(data) = rest.get_mut("data").and_then(Value::as_object_mut)
     {
@@ -153,10 +157,10 @@ fn generic(object: &Value) -> Page {
         }
     }
     for line in encode::yaml(&rest).lines() {
-        page.put(0, line);
+        out.line(0, line);
     }
-    page.new_columns();
-    page
+    out.flush_section();
+    out
 }
 
 #[cfg(test)]
@@ -165,10 +169,10 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn a_secret_is_not_shown() {
+    fn secret_values_are_replaced_by_their_size() {
         let secret = json!({"apiVersion": "v1", "kind": "Secret",
             "metadata": {"name": "s", "namespace": "n"}, "data": {"key": "aGVsbG8="}});
-        let text = generic(&secret).text();
+        let text = generic(&secret).finish();
         assert!(text.contains("key: 5 bytes") && !text.contains("aGVsbG8"), "{text}");
     }
 }

@@ -1,10 +1,10 @@
-//! A node with its pods and what they ask for.
+//! Describes a node, its pods, and their total requests and limits.
 //!
-//! Why sums of requests: they, not what is used, decide whether another pod fits.
+//! Requests are shown instead of usage because they decide whether another pod fits.
 
 use std::collections::BTreeMap;
 
-use super::writer::{Page, items, or_none, plain, since, text, texts, when};
+use super::writer::{DescribeWriter, format_time, items, or_none, scalar, since, strings, text};
 use crate::client::ListOptions;
 use crate::ctl::session::Session;
 use crate::object::quantity::Quantity;
@@ -12,32 +12,31 @@ use crate::object::{Value, meta};
 
 const ROLE: &str = "node-role.kubernetes.io/";
 
-/// A node.
-pub async fn describe(session: &Session, object: &Value) -> anyhow::Result<Page> {
-    let mut page = Page::default();
-    page.field(0, "Name", meta::name(object));
+pub async fn describe(session: &Session, object: &Value) -> anyhow::Result<DescribeWriter> {
+    let mut out = DescribeWriter::default();
+    out.field(0, "Name", meta::name(object));
     let labels = meta::labels(object).into_iter().flatten();
     let roles: Vec<&str> = labels.filter_map(|(name, _)| name.strip_prefix(ROLE)).collect();
-    page.field(0, "Roles", or_none(&roles.join(",")));
-    page.pairs("Labels", meta::at(object, &["metadata", "labels"]), "=");
-    page.annotations(meta::at(object, &["metadata", "annotations"]));
-    let created = when(meta::text(object, &["metadata", "creationTimestamp"]));
-    page.field(0, "CreationTimestamp", created);
+    out.field(0, "Roles", or_none(&roles.join(",")));
+    out.map("Labels", meta::at(object, &["metadata", "labels"]), "=");
+    out.annotations(meta::at(object, &["metadata", "annotations"]));
+    let created = format_time(meta::text(object, &["metadata", "creationTimestamp"]));
+    out.field(0, "CreationTimestamp", created);
     let taints: Vec<String> = items(object, &["spec", "taints"])
         .map(|taint| match text(taint, "value") {
             "" => format!("{}:{}", text(taint, "key"), text(taint, "effect")),
             value => format!("{}={value}:{}", text(taint, "key"), text(taint, "effect")),
         })
         .collect();
-    page.many("Taints", &taints);
-    let closed = meta::at(object, &["spec", "unschedulable"]).and_then(Value::as_bool);
-    page.field(0, "Unschedulable", closed.unwrap_or(false));
-    lease(session, object, &mut page).await?;
-    state(object, &mut page);
+    out.list("Taints", &taints);
+    let unschedulable = meta::at(object, &["spec", "unschedulable"]).and_then(Value::as_bool);
+    out.field(0, "Unschedulable", unschedulable.unwrap_or(false));
+    lease(session, object, &mut out).await?;
+    write_status(object, &mut out);
     for (title, field) in [("PodCIDR", "podCIDR"), ("ProviderID", "providerID")] {
-        page.given(0, title, meta::text(object, &["spec", field]));
+        out.optional_field(0, title, meta::text(object, &["spec", field]));
         if field == "podCIDR" {
-            page.given(0, "PodCIDRs", &texts(object, &["spec", "podCIDRs"]).join(","));
+            out.optional_field(0, "PodCIDRs", &strings(object, &["spec", "podCIDRs"]).join(","));
         }
     }
     let kind = session.kind("pods").await?;
@@ -47,53 +46,56 @@ pub async fn describe(session: &Session, object: &Value) -> anyhow::Result<Page>
     );
     let options = ListOptions { field_selector: fields, ..ListOptions::default() };
     let (pods, _) = session.list(kind, &session.target(kind, "", ""), &options).await?;
-    resources(object, &pods, &mut page);
-    Ok(page)
+    resources(object, &pods, &mut out);
+    Ok(out)
 }
 
-async fn lease(session: &Session, object: &Value, page: &mut Page) -> anyhow::Result<()> {
+async fn lease(session: &Session, object: &Value, out: &mut DescribeWriter) -> anyhow::Result<()> {
     let kind = session.kind("leases.coordination.k8s.io").await?;
     let target = session.target(kind, "kube-node-lease", meta::name(object));
     match session.get(&target).await {
-        Err(error) => page.field(0, "Lease", format!("Failed to get lease: {}", error.message)),
+        Err(error) => out.field(0, "Lease", format!("Failed to get lease: {}", error.message)),
         Ok(lease) => {
             let spec = |field: &str| meta::text(&lease, &["spec", field]).to_owned();
-            page.put(0, "Lease:");
+            out.line(0, "Lease:");
             let holder = spec("holderIdentity");
-            page.field(1, "HolderIdentity", if holder.is_empty() { "<unset>" } else { &holder });
-            page.field(1, "AcquireTime", when(&spec("acquireTime")));
-            page.field(1, "RenewTime", when(&spec("renewTime")));
+            out.field(1, "HolderIdentity", if holder.is_empty() { "<unset>" } else { &holder });
+            out.field(1, "AcquireTime", format_time(&spec("acquireTime")));
+            out.field(1, "RenewTime", format_time(&spec("renewTime")));
         }
     }
     Ok(())
 }
 
-fn state(object: &Value, page: &mut Page) {
+fn write_status(object: &Value, out: &mut DescribeWriter) {
     let mut conditions = items(object, &["status", "conditions"]).peekable();
     if conditions.peek().is_some() {
-        page.put(0, "Conditions:");
+        out.line(0, "Conditions:");
         let names = "Type\tStatus\tLastHeartbeatTime\tLastTransitionTime\tReason\tMessage";
-        page.put(1, names);
-        page.put(1, "----\t------\t-----------------\t------------------\t------\t-------");
-        for one in conditions {
+        out.line(1, names);
+        out.line(1, "----\t------\t-----------------\t------------------\t------\t-------");
+        for condition in conditions {
             let [kind, state, reason, message] =
-                ["type", "status", "reason", "message"].map(|field| text(one, field));
-            let [beat, change] =
-                ["lastHeartbeatTime", "lastTransitionTime"].map(|field| when(text(one, field)));
-            page.put(1, &format!("{kind} \t{state} \t{beat} \t{change} \t{reason} \t{message}"));
+                ["type", "status", "reason", "message"].map(|field| text(condition, field));
+            let [heartbeat, transition] = ["lastHeartbeatTime", "lastTransitionTime"]
+                .map(|field| format_time(text(condition, field)));
+            out.line(
+                1,
+                &format!("{kind} \t{state} \t{heartbeat} \t{transition} \t{reason} \t{message}"),
+            );
         }
     }
-    page.put(0, "Addresses:");
+    out.line(0, "Addresses:");
     for address in items(object, &["status", "addresses"]) {
-        page.field(1, text(address, "type"), text(address, "address"));
+        out.field(1, text(address, "type"), text(address, "address"));
     }
     for (title, field) in [("Capacity", "capacity"), ("Allocatable", "allocatable")] {
-        if let Some(amounts) = meta::at(object, &["status", field]).and_then(Value::as_object) {
-            page.put(0, &format!("{title}:"));
-            amounts.iter().for_each(|(name, amount)| page.field(1, name, plain(amount)));
+        if let Some(quantities) = meta::at(object, &["status", field]).and_then(Value::as_object) {
+            out.line(0, &format!("{title}:"));
+            quantities.iter().for_each(|(name, quantity)| out.field(1, name, scalar(quantity)));
         }
     }
-    page.put(0, "System Info:");
+    out.line(0, "System Info:");
     for (title, field) in [
         ("Machine ID", "machineID"),
         ("System UUID", "systemUUID"),
@@ -105,103 +107,115 @@ fn state(object: &Value, page: &mut Page) {
         ("Container Runtime Version", "containerRuntimeVersion"),
         ("Kubelet Version", "kubeletVersion"),
     ] {
-        page.field(1, title, meta::text(object, &["status", "nodeInfo", field]));
+        out.field(1, title, meta::text(object, &["status", "nodeInfo", field]));
     }
 }
 
-type Amounts = BTreeMap<String, Quantity>;
+type ResourceList = BTreeMap<String, Quantity>;
 
-fn add(to: &mut Amounts, name: &str, amount: Quantity) {
+fn add(to: &mut ResourceList, name: &str, quantity: Quantity) {
     let sum = match to.get(name) {
-        Some(before) => before.plus(&amount),
-        None => amount,
+        Some(before) => before.plus(&quantity),
+        None => quantity,
     };
     to.insert(name.to_owned(), sum);
 }
 
-fn amounts(of: &Value, field: &str) -> Amounts {
-    let amounts = meta::at(of, &["resources", field]).and_then(Value::as_object);
-    let amounts = amounts.into_iter().flatten();
-    let read = |(name, amount): (&String, &Value)| {
-        Some((name.clone(), Quantity::parse(&plain(amount)).ok()?))
+fn quantities(container: &Value, field: &str) -> ResourceList {
+    let quantities = meta::at(container, &["resources", field]).and_then(Value::as_object);
+    let quantities = quantities.into_iter().flatten();
+    let read = |(name, quantity): (&String, &Value)| {
+        Some((name.clone(), Quantity::parse(&scalar(quantity)).ok()?))
     };
-    amounts.filter_map(read).collect()
+    quantities.filter_map(read).collect()
 }
 
-/// What a pod asks for: its containers and sidecars together, or what an init container needs
-/// beside the sidecars before it, whichever is more.
-fn asked(pod: &Value, field: &str) -> Amounts {
-    let mut sum = Amounts::new();
+/// Returns a pod's effective requests or limits: the sum of its containers and sidecars, or the largest
+/// init container plus the sidecars started before it, whichever is greater.
+fn pod_resources(pod: &Value, field: &str) -> ResourceList {
+    let mut sum = ResourceList::new();
     for container in items(pod, &["spec", "containers"]) {
-        amounts(container, field).into_iter().for_each(|(name, of)| add(&mut sum, &name, of));
+        quantities(container, field)
+            .into_iter()
+            .for_each(|(name, quantity)| add(&mut sum, &name, quantity));
     }
-    let mut sidecars = Amounts::new();
-    let mut most = Amounts::new();
+    let mut sidecars = ResourceList::new();
+    let mut init_max = ResourceList::new();
     for container in items(pod, &["spec", "initContainers"]) {
         let sidecar = text(container, "restartPolicy") == "Always";
-        for (name, of) in amounts(container, field) {
-            let mut beside = of;
+        for (name, quantity) in quantities(container, field) {
+            let mut with_sidecars = quantity;
             if let Some(before) = sidecars.get(&name) {
-                beside = beside.plus(before);
+                with_sidecars = with_sidecars.plus(before);
             }
             if sidecar {
-                add(&mut sidecars, &name, of);
-                add(&mut sum, &name, of);
+                add(&mut sidecars, &name, quantity);
+                add(&mut sum, &name, quantity);
             }
-            if most.get(&name).is_none_or(|most| most.millis() < beside.millis()) {
-                most.insert(name, beside);
+            if init_max.get(&name).is_none_or(|init_max| init_max.millis() < with_sidecars.millis())
+            {
+                init_max.insert(name, with_sidecars);
             }
         }
     }
-    for (name, most) in most {
-        if sum.get(&name).is_none_or(|sum| sum.millis() < most.millis()) {
-            sum.insert(name, most);
+    for (name, init_max) in init_max {
+        if sum.get(&name).is_none_or(|sum| sum.millis() < init_max.millis()) {
+            sum.insert(name, init_max);
         }
     }
     sum
 }
 
-fn share(of: &Amounts, name: &str, allocatable: &Value) -> String {
+fn format_with_percentage(list: &ResourceList, name: &str, allocatable: &Value) -> String {
     let zero = Some(Quantity::ZERO);
-    let Some(amount) = of.get(name).cloned().or(zero) else { return String::new() };
-    let whole = Quantity::parse(&plain(&allocatable[name])).map_or(0, |all| all.millis());
-    let percent = match whole {
+    let Some(quantity) = list.get(name).cloned().or(zero) else { return String::new() };
+    let total = Quantity::parse(&scalar(&allocatable[name])).map_or(0, |all| all.millis());
+    let percent = match total {
         0 => 0,
-        whole => (amount.millis() as i128 * 100 / i128::from(whole)) as i64,
+        total => (quantity.millis() as i128 * 100 / i128::from(total)) as i64,
     };
-    format!("{amount} ({percent}%)")
+    format!("{quantity} ({percent}%)")
 }
 
-fn resources(object: &Value, pods: &[Value], page: &mut Page) {
+fn resources(object: &Value, pods: &[Value], out: &mut DescribeWriter) {
     let allocatable = &object["status"]["allocatable"];
-    page.field(0, "Non-terminated Pods", format!("({} in total)", pods.len()));
+    out.field(0, "Non-terminated Pods", format!("({} in total)", pods.len()));
     let names = "CPU Requests\tCPU Limits\tMemory Requests\tMemory Limits\tAge";
-    page.put(1, &format!("Namespace\tName\t\t{names}"));
+    out.line(1, &format!("Namespace\tName\t\t{names}"));
     let lines = "------------\t----------\t---------------\t-------------\t---";
-    page.put(1, &format!("---------\t----\t\t{lines}"));
-    let (mut requests, mut limits) = (Amounts::new(), Amounts::new());
+    out.line(1, &format!("---------\t----\t\t{lines}"));
+    let (mut requests, mut limits) = (ResourceList::new(), ResourceList::new());
     for pod in pods {
-        let (wants, may) = (asked(pod, "requests"), asked(pod, "limits"));
+        let (pod_requests, pod_limits) =
+            (pod_resources(pod, "requests"), pod_resources(pod, "limits"));
         let cells: Vec<String> = ["cpu", "memory"]
             .iter()
-            .flat_map(|name| [share(&wants, name, allocatable), share(&may, name, allocatable)])
+            .flat_map(|name| {
+                [
+                    format_with_percentage(&pod_requests, name, allocatable),
+                    format_with_percentage(&pod_limits, name, allocatable),
+                ]
+            })
             .collect();
         let age = since(meta::text(pod, &["metadata", "creationTimestamp"]));
-        let place = format!("{}\t{}", meta::namespace(pod), meta::name(pod));
-        page.put(1, &format!("{place}\t\t{}\t{age}", cells.join("\t")));
-        wants.into_iter().for_each(|(name, of)| add(&mut requests, &name, of));
-        may.into_iter().for_each(|(name, of)| add(&mut limits, &name, of));
+        let name_cells = format!("{}\t{}", meta::namespace(pod), meta::name(pod));
+        out.line(1, &format!("{name_cells}\t\t{}\t{age}", cells.join("\t")));
+        pod_requests.into_iter().for_each(|(name, quantity)| add(&mut requests, &name, quantity));
+        pod_limits.into_iter().for_each(|(name, quantity)| add(&mut limits, &name, quantity));
     }
-    page.put(0, "Allocated resources:");
-    page.put(1, "(Total limits may be over 100 percent, i.e., overcommitted.)");
-    page.put(1, "Resource\tRequests\tLimits");
-    page.put(1, "--------\t--------\t------");
-    let known = ["cpu", "memory", "ephemeral-storage"];
+    out.line(0, "Allocated resources:");
+    out.line(1, "(Total limits may be over 100 percent, i.e., overcommitted.)");
+    out.line(1, "Resource\tRequests\tLimits");
+    out.line(1, "--------\t--------\t------");
+    let standard = ["cpu", "memory", "ephemeral-storage"];
     let others = allocatable.as_object().into_iter().flatten().map(|(name, _)| name.as_str());
-    let others = others.filter(|name| !known.contains(name) && *name != "pods");
-    for name in known.into_iter().chain(others) {
-        let (wants, may) = (share(&requests, name, allocatable), share(&limits, name, allocatable));
-        page.put(1, &format!("{name}\t{wants}\t{may}"));
+    let others = others.filter(|name| !standard.contains(name) && *name != "pods");
+    for name in standard.into_iter().chain(others) {
+        let (pod_requests, pod_limits) = (
+            format_with_percentage(&requests, name, allocatable),
+            format_with_percentage(&limits, name, allocatable),
+        );
+        out.line(1, &format!("{name}\t{pod_requests}\t{pod_limits}"));
     }
 }
 
@@ -211,13 +225,13 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn a_large_init_container_counts_instead_of_the_containers() {
-        let cpu = |amount: &str| json!({"resources": {"requests": {"cpu": amount}}});
+    fn pod_request_is_the_maximum_of_init_and_regular_containers() {
+        let cpu = |quantity: &str| json!({"resources": {"requests": {"cpu": quantity}}});
         let pod = json!({"spec": {
             "containers": [cpu("100m"), cpu("200m")], "initContainers": [cpu("1")]}});
-        assert_eq!(asked(&pod, "requests")["cpu"].millis(), 1000);
+        assert_eq!(pod_resources(&pod, "requests")["cpu"].millis(), 1000);
         let pod = json!({"spec": {
             "containers": [cpu("100m"), cpu("200m")], "initContainers": [cpu("250m")]}});
-        assert_eq!(asked(&pod, "requests")["cpu"].millis(), 300);
+        assert_eq!(pod_resources(&pod, "requests")["cpu"].millis(), 300);
     }
 }

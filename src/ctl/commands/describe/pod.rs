@@ -1,172 +1,179 @@
-//! A pod, and a pod template.
-//!
-//! Why one file: both show containers and volumes, once with their state and once without.
+//! Describes pods and pod templates, which share the layout of containers and volumes.
 
-use super::writer::{Page, items, number, or_none, plain, text, texts, when};
+use super::writer::{DescribeWriter, format_time, items, number, or_none, scalar, strings, text};
 use crate::object::{Value, meta};
 
-/// A pod.
-pub fn describe(pod: &Value) -> Page {
-    let mut page = Page::default();
-    heading(&mut page, pod);
-    containers(&mut page, pod, "Init Containers", "initContainers", "initContainerStatuses", 0);
-    containers(&mut page, pod, "Containers", "containers", "containerStatuses", 0);
+pub fn describe(pod: &Value) -> DescribeWriter {
+    let mut out = DescribeWriter::default();
+    write_summary(&mut out, pod);
+    containers(&mut out, pod, "Init Containers", "initContainers", "initContainerStatuses", 0);
+    containers(&mut out, pod, "Containers", "containers", "containerStatuses", 0);
     let ephemeral = ["ephemeralContainers", "ephemeralContainerStatuses"];
-    containers(&mut page, pod, "Ephemeral Containers", ephemeral[0], ephemeral[1], 0);
+    containers(&mut out, pod, "Ephemeral Containers", ephemeral[0], ephemeral[1], 0);
     let conditions: Vec<&Value> = items(pod, &["status", "conditions"]).collect();
     let gates: Vec<&str> =
         items(pod, &["spec", "readinessGates"]).map(|gate| text(gate, "conditionType")).collect();
     if !gates.is_empty() {
-        page.put(0, "Readiness Gates:\n  Type\tStatus");
+        out.line(0, "Readiness Gates:\n  Type\tStatus");
         for gate in gates {
-            let found = conditions.iter().find(|one| text(one, "type") == gate);
-            let status = found.map_or("<none>", |one| text(one, "status"));
-            page.put(1, &format!("{gate} \t{status} "));
+            let found = conditions.iter().find(|entry| text(entry, "type") == gate);
+            let status = found.map_or("<none>", |entry| text(entry, "status"));
+            out.line(1, &format!("{gate} \t{status} "));
         }
     }
     if !conditions.is_empty() {
-        page.put(0, "Conditions:\n  Type\tStatus");
-        for one in conditions {
-            page.put(1, &format!("{} \t{} ", text(one, "type"), text(one, "status")));
+        out.line(0, "Conditions:\n  Type\tStatus");
+        for entry in conditions {
+            out.line(1, &format!("{} \t{} ", text(entry, "type"), text(entry, "status")));
         }
     }
-    volumes(&mut page, &pod["spec"], 0);
-    page.field(0, "QoS Class", meta::text(pod, &["status", "qosClass"]));
-    placing(&mut page, &pod["spec"], "");
-    page
+    volumes(&mut out, &pod["spec"], 0);
+    out.field(0, "QoS Class", meta::text(pod, &["status", "qosClass"]));
+    write_scheduling(&mut out, &pod["spec"], "");
+    out
 }
 
-fn heading(page: &mut Page, pod: &Value) {
+fn write_summary(out: &mut DescribeWriter, pod: &Value) {
     let (spec, status) = (&pod["spec"], &pod["status"]);
-    page.field(0, "Name", meta::name(pod));
-    page.field(0, "Namespace", meta::namespace(pod));
-    page.given(0, "Priority", &plain(&spec["priority"]));
-    page.given(0, "Priority Class Name", text(spec, "priorityClassName"));
-    page.given(0, "Runtime Class Name", text(spec, "runtimeClassName"));
-    page.given(0, "Service Account", text(spec, "serviceAccountName"));
+    out.field(0, "Name", meta::name(pod));
+    out.field(0, "Namespace", meta::namespace(pod));
+    out.optional_field(0, "Priority", &scalar(&spec["priority"]));
+    out.optional_field(0, "Priority Class Name", text(spec, "priorityClassName"));
+    out.optional_field(0, "Runtime Class Name", text(spec, "runtimeClassName"));
+    out.optional_field(0, "Service Account", text(spec, "serviceAccountName"));
     match text(spec, "nodeName") {
-        "" => page.field(0, "Node", "<none>"),
-        node => page.field(0, "Node", format!("{node}/{}", text(status, "hostIP"))),
+        "" => out.field(0, "Node", "<none>"),
+        node => out.field(0, "Node", format!("{node}/{}", text(status, "hostIP"))),
     }
     if !text(status, "startTime").is_empty() {
-        page.field(0, "Start Time", when(text(status, "startTime")));
+        out.field(0, "Start Time", format_time(text(status, "startTime")));
     }
-    page.pairs("Labels", meta::at(pod, &["metadata", "labels"]), "=");
-    page.annotations(meta::at(pod, &["metadata", "annotations"]));
+    out.map("Labels", meta::at(pod, &["metadata", "labels"]), "=");
+    out.annotations(meta::at(pod, &["metadata", "annotations"]));
     let phase = text(status, "phase");
     if meta::is_deleting(pod) && !["Failed", "Succeeded"].contains(&phase) {
         let since = super::since(meta::text(pod, &["metadata", "deletionTimestamp"]));
-        page.field(0, "Status", format!("Terminating (lasts {since})"));
+        out.field(0, "Status", format!("Terminating (lasts {since})"));
         let grace = number(pod, &["metadata", "deletionGracePeriodSeconds"]);
-        page.field(0, "Termination Grace Period", format!("{grace}s"));
+        out.field(0, "Termination Grace Period", format!("{grace}s"));
     } else {
-        page.field(0, "Status", phase);
+        out.field(0, "Status", phase);
     }
-    page.given(0, "Reason", text(status, "reason"));
-    page.given(0, "Message", text(status, "message"));
-    page.given(
+    out.optional_field(0, "Reason", text(status, "reason"));
+    out.optional_field(0, "Message", text(status, "message"));
+    out.optional_field(
         0,
         "SeccompProfile",
         meta::text(spec, &["securityContext", "seccompProfile", "type"]),
     );
-    page.field(0, "IP", text(status, "podIP"));
+    out.field(0, "IP", text(status, "podIP"));
     let ips: Vec<&str> = items(status, &["podIPs"]).map(|ip| text(ip, "ip")).collect();
     match ips.is_empty() {
-        true => page.field(0, "IPs", "<none>"),
+        true => out.field(0, "IPs", "<none>"),
         false => {
-            page.put(0, "IPs:");
-            ips.iter().for_each(|ip| page.field(1, "IP", ip));
+            out.line(0, "IPs:");
+            ips.iter().for_each(|ip| out.field(1, "IP", ip));
         }
     }
     if let Some(owner) = meta::controller_of(pod) {
-        page.field(0, "Controlled By", format!("{}/{}", text(owner, "kind"), text(owner, "name")));
+        out.field(0, "Controlled By", format!("{}/{}", text(owner, "kind"), text(owner, "name")));
     }
-    page.given(0, "NominatedNodeName", text(status, "nominatedNodeName"));
+    out.optional_field(0, "NominatedNodeName", text(status, "nominatedNodeName"));
 }
 
-/// A pod template, as a revision of a rollout.
+/// Renders a pod template, for `rollout history`.
 pub fn template(template: &Value) -> String {
-    let mut page = Page::default();
-    put_template(&mut page, template);
-    page.text()
+    let mut out = DescribeWriter::default();
+    write_template(&mut out, template);
+    out.finish()
 }
 
-/// A pod template.
-pub fn put_template(page: &mut Page, template: &Value) {
-    page.put(0, "Pod Template:");
-    page.pairs("  Labels", meta::at(template, &["metadata", "labels"]), "=");
+pub fn write_template(out: &mut DescribeWriter, template: &Value) {
+    out.line(0, "Pod Template:");
+    out.map("  Labels", meta::at(template, &["metadata", "labels"]), "=");
     let annotations = meta::at(template, &["metadata", "annotations"]);
     if annotations.is_some() {
-        page.pairs("  Annotations", annotations, ": ");
+        out.map("  Annotations", annotations, ": ");
     }
-    page.given(1, "Service Account", meta::text(template, &["spec", "serviceAccountName"]));
-    containers(page, template, "Init Containers", "initContainers", "", 1);
-    containers(page, template, "Containers", "containers", "", 1);
-    volumes(page, &template["spec"], 1);
-    page.given(1, "Priority Class Name", meta::text(template, &["spec", "priorityClassName"]));
-    placing(page, &template["spec"], "  ");
+    out.optional_field(1, "Service Account", meta::text(template, &["spec", "serviceAccountName"]));
+    containers(out, template, "Init Containers", "initContainers", "", 1);
+    containers(out, template, "Containers", "containers", "", 1);
+    volumes(out, &template["spec"], 1);
+    out.optional_field(
+        1,
+        "Priority Class Name",
+        meta::text(template, &["spec", "priorityClassName"]),
+    );
+    write_scheduling(out, &template["spec"], "  ");
 }
 
-/// Where a pod may go.
-fn placing(page: &mut Page, spec: &Value, indent: &str) {
-    page.pairs(&format!("{indent}Node-Selectors"), spec.get("nodeSelector"), "=");
+/// Writes the node selector and tolerations.
+fn write_scheduling(out: &mut DescribeWriter, spec: &Value, indent: &str) {
+    out.map(&format!("{indent}Node-Selectors"), spec.get("nodeSelector"), "=");
     let mut tolerations: Vec<&Value> = items(spec, &["tolerations"]).collect();
-    tolerations.sort_by_key(|one| text(one, "key"));
+    tolerations.sort_by_key(|entry| text(entry, "key"));
     let lines: Vec<String> = tolerations.into_iter().map(toleration).collect();
-    page.many(&format!("{indent}Tolerations"), &lines);
+    out.list(&format!("{indent}Tolerations"), &lines);
 }
 
-fn toleration(one: &Value) -> String {
-    let mut line = text(one, "key").to_owned();
+fn toleration(entry: &Value) -> String {
+    let mut line = text(entry, "key").to_owned();
     for (before, field) in [("=", "value"), (":", "effect")] {
-        if !text(one, field).is_empty() {
+        if !text(entry, field).is_empty() {
             line.push_str(before);
-            line.push_str(text(one, field));
+            line.push_str(text(entry, field));
         }
     }
-    if text(one, "operator") == "Exists" {
+    if text(entry, "operator") == "Exists" {
         line.push_str(if line.is_empty() { "op=Exists" } else { " op=Exists" });
     }
-    if let Some(seconds) = one.get("tolerationSeconds").and_then(Value::as_i64) {
+    if let Some(seconds) = entry.get("tolerationSeconds").and_then(Value::as_i64) {
         line.push_str(&format!(" for {seconds}s"));
     }
     line
 }
 
-/// A list of containers, with their state where `statuses` names a list of it.
-fn containers(page: &mut Page, of: &Value, title: &str, list: &str, statuses: &str, level: usize) {
-    let all: Vec<&Value> = items(of, &["spec", list]).collect();
+/// Writes the containers in `spec.<list>`, with their state from `status.<statuses>` if present.
+fn containers(
+    out: &mut DescribeWriter,
+    object: &Value,
+    title: &str,
+    list: &str,
+    statuses: &str,
+    level: usize,
+) {
+    let all: Vec<&Value> = items(object, &["spec", list]).collect();
     if all.is_empty() {
         return;
     }
     let (indent, name_indent) = if level == 0 { ("", "") } else { ("  ", " ") };
-    page.put(0, &format!("{indent}{title}:"));
+    out.line(0, &format!("{indent}{title}:"));
     for container in all {
-        let state = items(of, &["status", statuses])
+        let state = items(object, &["status", statuses])
             .find(|state| text(state, "name") == text(container, "name"));
-        page.put(1, &format!("{name_indent}{}:", text(container, "name")));
-        basics(page, container, state);
+        out.line(1, &format!("{name_indent}{}:", text(container, "name")));
+        write_image_and_ports(out, container, state);
         for (title, field) in [("Command", "command"), ("Args", "args")] {
-            let words = texts(container, &[field]);
-            if !words.is_empty() {
-                page.put(2, &format!("{title}:"));
-                words.iter().flat_map(|word| word.split('\n')).for_each(|line| page.put(3, line));
+            let args = strings(container, &[field]);
+            if !args.is_empty() {
+                out.line(2, &format!("{title}:"));
+                args.iter().flat_map(|arg| arg.split('\n')).for_each(|line| out.line(3, line));
             }
         }
         if let Some(state) = state {
-            put_state(page, "State", &state["state"]);
+            write_state(out, "State", &state["state"]);
             if state["lastState"].get("terminated").is_some() {
-                put_state(page, "Last State", &state["lastState"]);
+                write_state(out, "Last State", &state["lastState"]);
             }
             let ready = state["ready"].as_bool().unwrap_or(false);
-            page.field(2, "Ready", if ready { "True" } else { "False" });
-            page.field(2, "Restart Count", number(state, &["restartCount"]));
+            out.field(2, "Ready", if ready { "True" } else { "False" });
+            out.field(2, "Restart Count", number(state, &["restartCount"]));
         }
         for (title, field) in [("Limits", "limits"), ("Requests", "requests")] {
-            let amounts = meta::at(container, &["resources", field]).and_then(Value::as_object);
-            if let Some(amounts) = amounts.filter(|amounts| !amounts.is_empty()) {
-                page.put(2, &format!("{title}:"));
-                amounts.iter().for_each(|(name, amount)| page.field(3, name, plain(amount)));
+            let quantities = meta::at(container, &["resources", field]).and_then(Value::as_object);
+            if let Some(quantities) = quantities.filter(|quantities| !quantities.is_empty()) {
+                out.line(2, &format!("{title}:"));
+                quantities.iter().for_each(|(name, quantity)| out.field(3, name, scalar(quantity)));
             }
         }
         for (title, field) in [
@@ -174,22 +181,22 @@ fn containers(page: &mut Page, of: &Value, title: &str, list: &str, statuses: &s
             ("Readiness", "readinessProbe"),
             ("Startup", "startupProbe"),
         ] {
-            if let Some(given) = container.get(field) {
-                page.field(2, title, probe(given));
+            if let Some(spec) = container.get(field) {
+                out.field(2, title, probe(spec));
             }
         }
-        environment(page, of, container);
-        mounts(page, container);
+        environment(out, object, container);
+        mounts(out, container);
     }
 }
 
-fn basics(page: &mut Page, container: &Value, state: Option<&Value>) {
+fn write_image_and_ports(out: &mut DescribeWriter, container: &Value, state: Option<&Value>) {
     if let Some(state) = state {
-        page.field(2, "Container ID", text(state, "containerID"));
+        out.field(2, "Container ID", text(state, "containerID"));
     }
-    page.field(2, "Image", text(container, "image"));
+    out.field(2, "Image", text(container, "image"));
     if let Some(state) = state {
-        page.field(2, "Image ID", text(state, "imageID"));
+        out.field(2, "Image ID", text(state, "imageID"));
     }
     for (title, field) in [("Port", "containerPort"), ("Host Port", "hostPort")] {
         let ports: Vec<String> = items(container, &["ports"])
@@ -205,63 +212,63 @@ fn basics(page: &mut Page, container: &Value, state: Option<&Value>) {
                 format!("{}/{protocol}{name}", number(port, &[field]))
             })
             .collect();
-        let many = if ports.len() > 1 { "s" } else { "" };
-        page.field(2, &format!("{title}{many}"), or_none(&ports.join(", ")));
+        let plural = if ports.len() > 1 { "s" } else { "" };
+        out.field(2, &format!("{title}{plural}"), or_none(&ports.join(", ")));
     }
 }
 
-fn put_state(page: &mut Page, title: &str, state: &Value) {
+fn write_state(out: &mut DescribeWriter, title: &str, state: &Value) {
     if let Some(running) = state.get("running") {
-        page.field(2, title, "Running");
-        page.field(3, "Started", when(text(running, "startedAt")));
-    } else if let Some(ended) = state.get("terminated") {
-        page.field(2, title, "Terminated");
-        page.given(3, "Reason", text(ended, "reason"));
-        page.given(3, "Message", text(ended, "message"));
-        page.field(3, "Exit Code", number(ended, &["exitCode"]));
-        if number(ended, &["signal"]) > 0 {
-            page.field(3, "Signal", number(ended, &["signal"]));
+        out.field(2, title, "Running");
+        out.field(3, "Started", format_time(text(running, "startedAt")));
+    } else if let Some(terminated) = state.get("terminated") {
+        out.field(2, title, "Terminated");
+        out.optional_field(3, "Reason", text(terminated, "reason"));
+        out.optional_field(3, "Message", text(terminated, "message"));
+        out.field(3, "Exit Code", number(terminated, &["exitCode"]));
+        if number(terminated, &["signal"]) > 0 {
+            out.field(3, "Signal", number(terminated, &["signal"]));
         }
-        page.field(3, "Started", when(text(ended, "startedAt")));
-        page.field(3, "Finished", when(text(ended, "finishedAt")));
+        out.field(3, "Started", format_time(text(terminated, "startedAt")));
+        out.field(3, "Finished", format_time(text(terminated, "finishedAt")));
     } else {
-        page.field(2, title, "Waiting");
-        page.given(3, "Reason", meta::text(state, &["waiting", "reason"]));
+        out.field(2, title, "Waiting");
+        out.optional_field(3, "Reason", meta::text(state, &["waiting", "reason"]));
     }
 }
 
 fn probe(probe: &Value) -> String {
-    let figure =
+    let setting =
         |field: &str, default: i64| probe.get(field).and_then(Value::as_i64).unwrap_or(default);
-    let figures = format!(
+    let settings = format!(
         "delay={}s timeout={}s period={}s #success={} #failure={}",
-        figure("initialDelaySeconds", 0),
-        figure("timeoutSeconds", 1),
-        figure("periodSeconds", 10),
-        figure("successThreshold", 1),
-        figure("failureThreshold", 3)
+        setting("initialDelaySeconds", 0),
+        setting("timeoutSeconds", 1),
+        setting("periodSeconds", 10),
+        setting("successThreshold", 1),
+        setting("failureThreshold", 3)
     );
     if let Some(exec) = probe.get("exec") {
-        return format!("exec [{}] {figures}", texts(exec, &["command"]).join(" "));
+        return format!("exec [{}] {settings}", strings(exec, &["command"]).join(" "));
     }
     if let Some(get) = probe.get("httpGet") {
         let scheme = text(get, "scheme").to_lowercase();
         let scheme = if scheme.is_empty() { "http" } else { &scheme };
-        let (host, port, path) = (text(get, "host"), plain(&get["port"]), text(get, "path"));
-        return format!("http-get {scheme}://{host}:{port}{path} {figures}");
+        let (host, port, path) = (text(get, "host"), scalar(&get["port"]), text(get, "path"));
+        return format!("http-get {scheme}://{host}:{port}{path} {settings}");
     }
     if let Some(tcp) = probe.get("tcpSocket") {
-        let (host, port) = (text(tcp, "host"), plain(&tcp["port"]));
-        return format!("tcp-socket {host}:{port} {figures}");
+        let (host, port) = (text(tcp, "host"), scalar(&tcp["port"]));
+        return format!("tcp-socket {host}:{port} {settings}");
     }
     let grpc = &probe["grpc"];
-    format!("grpc <pod>:{} {} {figures}", plain(&grpc["port"]), text(grpc, "service"))
+    format!("grpc <pod>:{} {} {settings}", scalar(&grpc["port"]), text(grpc, "service"))
 }
 
-fn environment(page: &mut Page, pod: &Value, container: &Value) {
+fn environment(out: &mut DescribeWriter, pod: &Value, container: &Value) {
     let mut from = items(container, &["envFrom"]).peekable();
     if from.peek().is_some() {
-        page.put(2, "Environment Variables from:");
+        out.line(2, "Environment Variables from:");
         for source in from {
             let (kind, source_ref) = match source.get("configMapRef") {
                 Some(config) => ("ConfigMap", config),
@@ -273,14 +280,14 @@ fn environment(page: &mut Page, pod: &Value, container: &Value) {
             };
             let optional = source_ref["optional"].as_bool().unwrap_or(false);
             let name = text(source_ref, "name");
-            page.put(3, &format!("{name}\t{kind}{prefix}\tOptional: {optional}"));
+            out.line(3, &format!("{name}\t{kind}{prefix}\tOptional: {optional}"));
         }
     }
     let mut all = items(container, &["env"]).peekable();
-    page.put(2, if all.peek().is_some() { "Environment:" } else { "Environment:\t<none>" });
-    for one in all {
-        let name = text(one, "name");
-        let from = &one["valueFrom"];
+    out.line(2, if all.peek().is_some() { "Environment:" } else { "Environment:\t<none>" });
+    for entry in all {
+        let name = text(entry, "name");
+        let from = &entry["valueFrom"];
         let key = |reference: &Value, kind: &str| {
             let optional = reference["optional"].as_bool().unwrap_or(false);
             let (key, owner) = (text(reference, "key"), text(reference, "name"));
@@ -293,25 +300,25 @@ fn environment(page: &mut Page, pod: &Value, container: &Value) {
                 version => version,
             };
             let steps: Vec<&str> = path.split('.').collect();
-            page.field(3, name, format!("{} ({version}:{path})", meta::text(pod, &steps)));
+            out.field(3, name, format!("{} ({version}:{path})", meta::text(pod, &steps)));
         } else if let Some(resource) = from.get("resourceFieldRef") {
-            page.field(3, name, format!("({})", text(resource, "resource")));
+            out.field(3, name, format!("({})", text(resource, "resource")));
         } else if let Some(secret) = from.get("secretKeyRef") {
-            page.field(3, name, key(secret, "in secret"));
+            out.field(3, name, key(secret, "in secret"));
         } else if let Some(config) = from.get("configMapKeyRef") {
-            page.field(3, name, key(config, "of config map"));
+            out.field(3, name, key(config, "of config map"));
         } else {
-            let mut lines = text(one, "value").split('\n');
-            page.field(3, name, lines.next().unwrap_or(""));
-            lines.for_each(|line| page.put(3, &format!("\t{line}")));
+            let mut lines = text(entry, "value").split('\n');
+            out.field(3, name, lines.next().unwrap_or(""));
+            lines.for_each(|line| out.line(3, &format!("\t{line}")));
         }
     }
 }
 
-fn mounts(page: &mut Page, container: &Value) {
+fn mounts(out: &mut DescribeWriter, container: &Value) {
     let mut mounts: Vec<&Value> = items(container, &["volumeMounts"]).collect();
     mounts.sort_by_key(|mount| text(mount, "mountPath"));
-    page.put(2, if mounts.is_empty() { "Mounts:\t<none>" } else { "Mounts:" });
+    out.line(2, if mounts.is_empty() { "Mounts:\t<none>" } else { "Mounts:" });
     for mount in mounts {
         let mut flags =
             if mount["readOnly"].as_bool() == Some(true) { "ro" } else { "rw" }.to_owned();
@@ -319,11 +326,11 @@ fn mounts(page: &mut Page, container: &Value) {
             flags.push_str(&format!(",path={:?}", text(mount, "subPath")));
         }
         let (path, name) = (text(mount, "mountPath"), text(mount, "name"));
-        page.put(3, &format!("{path} from {name} ({flags})"));
+        out.line(3, &format!("{path} from {name} ({flags})"));
     }
 }
 
-/// What each kind of volume is called, and its fields: (field, what it says, [(title, field)]).
+/// The known volume sources, as (source field, type description, [(label, field)]).
 const VOLUMES: [(&str, &str, &[(&str, &str)]); 5] = [
     (
         "hostPath",
@@ -352,8 +359,8 @@ const VOLUMES: [(&str, &str, &[(&str, &str)]); 5] = [
     ),
 ];
 
-/// What an absent field says.
-fn absent(field: &str) -> &'static str {
+/// Returns the text to print for a volume field that is not set.
+fn unset_value(field: &str) -> &'static str {
     match field {
         "sizeLimit" => "<unset>",
         "type" => "<none>",
@@ -362,54 +369,55 @@ fn absent(field: &str) -> &'static str {
     }
 }
 
-fn volumes(page: &mut Page, spec: &Value, level: usize) {
+fn volumes(out: &mut DescribeWriter, spec: &Value, level: usize) {
     let (indent, name_indent) = if level == 0 { ("", "") } else { ("  ", " ") };
     let mut all = items(spec, &["volumes"]).peekable();
     if all.peek().is_none() {
-        page.put(0, &format!("{indent}Volumes:\t<none>"));
+        out.line(0, &format!("{indent}Volumes:\t<none>"));
         return;
     }
-    page.put(0, &format!("{indent}Volumes:"));
+    out.line(0, &format!("{indent}Volumes:"));
     for volume in all {
-        page.put(1, &format!("{name_indent}{}:", text(volume, "name")));
-        if let Some((field, what, fields)) =
+        out.line(1, &format!("{name_indent}{}:", text(volume, "name")));
+        if let Some((field, description, fields)) =
             VOLUMES.iter().find(|(field, ..)| volume.get(*field).is_some())
         {
-            page.field(2, "Type", what);
+            out.field(2, "Type", description);
             for (title, name) in *fields {
-                let value = plain(&volume[*field][*name]);
-                page.field(2, title, if value.is_empty() { absent(name) } else { &value });
+                let value = scalar(&volume[*field][*name]);
+                out.field(2, title, if value.is_empty() { unset_value(name) } else { &value });
             }
         } else if let Some(projected) = volume.get("projected") {
-            let what = "Projected (a volume that contains injected data from multiple sources)";
-            page.field(2, "Type", what);
-            items(projected, &["sources"]).for_each(|source| projection(page, source));
+            let description =
+                "Projected (a volume that contains injected data from multiple sources)";
+            out.field(2, "Type", description);
+            items(projected, &["sources"]).for_each(|source| projection(out, source));
         } else if volume.get("downwardAPI").is_some() {
-            page.field(2, "Type", "DownwardAPI (a volume populated by information about the pod)");
-            page.put(2, "Items:");
+            out.field(2, "Type", "DownwardAPI (a volume populated by information about the pod)");
+            out.line(2, "Items:");
             for item in items(volume, &["downwardAPI", "items"]) {
-                let of = meta::text(item, &["fieldRef", "fieldPath"]);
-                page.put(3, &format!("{of} -> {}", text(item, "path")));
+                let field_path = meta::text(item, &["fieldRef", "fieldPath"]);
+                out.line(3, &format!("{field_path} -> {}", text(item, "path")));
             }
         } else {
             let mut kinds = volume.as_object().into_iter().flatten().map(|(name, _)| name);
             let kind = kinds.find(|name| *name != "name").cloned();
-            page.field(2, "Type", kind.unwrap_or_else(|| "<unknown>".to_owned()));
+            out.field(2, "Type", kind.unwrap_or_else(|| "<unknown>".to_owned()));
         }
     }
 }
 
-fn projection(page: &mut Page, source: &Value) {
-    let optional = |of: &Value| of["optional"].as_bool().unwrap_or(false);
+fn projection(out: &mut DescribeWriter, source: &Value) {
+    let optional = |object: &Value| object["optional"].as_bool().unwrap_or(false);
     if let Some(secret) = source.get("secret") {
-        page.field(2, "SecretName", text(secret, "name"));
-        page.field(2, "Optional", optional(secret));
+        out.field(2, "SecretName", text(secret, "name"));
+        out.field(2, "Optional", optional(secret));
     } else if source.get("downwardAPI").is_some() {
-        page.field(2, "DownwardAPI", true);
+        out.field(2, "DownwardAPI", true);
     } else if let Some(config) = source.get("configMap") {
-        page.field(2, "ConfigMapName", text(config, "name"));
-        page.field(2, "Optional", optional(config));
+        out.field(2, "ConfigMapName", text(config, "name"));
+        out.field(2, "Optional", optional(config));
     } else if let Some(token) = source.get("serviceAccountToken") {
-        page.field(2, "TokenExpirationSeconds", number(token, &["expirationSeconds"]));
+        out.field(2, "TokenExpirationSeconds", number(token, &["expirationSeconds"]));
     }
 }

@@ -1,6 +1,7 @@
-//! Text in columns that tabs separate, and the forms that values take in it.
+//! A writer for `describe` output, and helpers that format field values.
 //!
-//! Why elastic columns: labels of any length line up without a second pass in each describer.
+//! Columns are separated by tabs and aligned with elastic tabstops, so describers need not measure
+//! labels.
 
 use std::io::Write;
 
@@ -10,59 +11,59 @@ use tabwriter::TabWriter;
 use crate::object::time::human_duration;
 use crate::object::{Value, meta, time};
 
-/// Longest annotation that is shown on the line of its name, as kubectl has it.
+/// Longest annotation that is printed on the same line as its key, as in kubectl.
 const ANNOTATION_COLUMNS_MAX: usize = 140;
-/// Annotations that repeat the whole object.
+/// This annotation is hidden because it repeats the whole object.
 const ANNOTATION_HIDDEN: &str = "kubectl.kubernetes.io/last-applied-configuration";
 
-/// Lines of text.
+/// Accumulates indented lines with tab-separated columns.
 #[derive(Default)]
-pub struct Page {
-    done: String,
+pub struct DescribeWriter {
+    aligned: String,
     lines: String,
 }
 
-impl Page {
-    /// One line, indented by `level` times two.
-    pub fn put(&mut self, level: usize, line: &str) {
+impl DescribeWriter {
+    /// Writes a line, indented by two spaces per `level`.
+    pub fn line(&mut self, level: usize, line: &str) {
         self.lines.extend(std::iter::repeat_n("  ", level));
         self.lines.push_str(line);
         self.lines.push('\n');
     }
 
-    /// `name:` and a value.
+    /// Writes `name:` and a value.
     pub fn field(&mut self, level: usize, name: &str, value: impl std::fmt::Display) {
-        self.put(level, &format!("{name}:\t{value}"));
+        self.line(level, &format!("{name}:\t{value}"));
     }
 
-    /// `name:` and a value, if there is one.
-    pub fn given(&mut self, level: usize, name: &str, value: &str) {
+    /// Writes `name:` and a value, unless the value is empty.
+    pub fn optional_field(&mut self, level: usize, name: &str, value: &str) {
         if !value.is_empty() {
             self.field(level, name, value);
         }
     }
 
-    /// `title:` and values below each other, or `<none>`.
-    pub fn many(&mut self, title: &str, values: &[String]) {
+    /// Writes `title:` and one value per line, or `<none>`.
+    pub fn list(&mut self, title: &str, values: &[String]) {
         match values {
-            [] => self.put(0, &format!("{title}:\t<none>")),
+            [] => self.line(0, &format!("{title}:\t<none>")),
             [first, rest @ ..] => {
-                self.put(0, &format!("{title}:\t{first}"));
-                rest.iter().for_each(|value| self.put(0, &format!("\t{value}")));
+                self.line(0, &format!("{title}:\t{first}"));
+                rest.iter().for_each(|value| self.line(0, &format!("\t{value}")));
             }
         }
     }
 
-    /// A map of texts, one entry a line.
-    pub fn pairs(&mut self, title: &str, map: Option<&Value>, between: &str) {
+    /// Writes a string map, one entry per line.
+    pub fn map(&mut self, title: &str, map: Option<&Value>, separator: &str) {
         let entries = map.and_then(Value::as_object).into_iter().flatten();
         let lines: Vec<String> = entries
-            .map(|(name, value)| format!("{name}{between}{}", value.as_str().unwrap_or("")))
+            .map(|(name, value)| format!("{name}{separator}{}", value.as_str().unwrap_or("")))
             .collect();
-        self.many(title, &lines);
+        self.list(title, &lines);
     }
 
-    /// Annotations; long ones below their names.
+    /// Writes annotations. Long values go on the lines below their key.
     pub fn annotations(&mut self, map: Option<&Value>) {
         let entries = map.and_then(Value::as_object).into_iter().flatten();
         let mut lines = Vec::new();
@@ -75,53 +76,53 @@ impl Page {
             lines.push(format!("{name}:"));
             lines.extend(value.lines().map(|line| {
                 let short: String = line.chars().take(ANNOTATION_COLUMNS_MAX - 2).collect();
-                let cut = if short.len() < line.len() { "..." } else { "" };
-                format!("  {short}{cut}")
+                let ellipsis = if short.len() < line.len() { "..." } else { "" };
+                format!("  {short}{ellipsis}")
             }));
         }
-        self.many("Annotations", &lines);
+        self.list("Annotations", &lines);
     }
 
-    /// What follows has columns of its own.
-    pub fn new_columns(&mut self) {
+    /// Aligns the lines written so far. Later lines are aligned independently.
+    pub fn flush_section(&mut self) {
         let mut writer = TabWriter::new(Vec::new()).minwidth(0).padding(2);
-        // Writing to memory does not fail.
+        // Writing to a `Vec` cannot fail.
         let written = writer.write_all(self.lines.as_bytes()).and_then(|()| writer.flush());
         if let (Ok(()), Ok(bytes)) = (written, writer.into_inner()) {
-            self.done.push_str(&String::from_utf8_lossy(&bytes));
+            self.aligned.push_str(&String::from_utf8_lossy(&bytes));
         }
         self.lines.clear();
     }
 
-    /// All of it.
-    pub fn text(mut self) -> String {
-        self.new_columns();
-        self.done
+    /// Returns the aligned text.
+    pub fn finish(mut self) -> String {
+        self.flush_section();
+        self.aligned
     }
 }
 
-/// A text field.
+/// Returns a string field, or "" if it is missing.
 pub fn text<'a>(value: &'a Value, field: &str) -> &'a str {
     meta::text(value, &[field])
 }
 
-/// The entries of a list.
+/// Iterates over the array at `path`.
 pub fn items<'a>(value: &'a Value, path: &[&str]) -> impl Iterator<Item = &'a Value> {
     meta::at(value, path).and_then(Value::as_array).into_iter().flatten()
 }
 
-/// The texts of a list.
-pub fn texts(value: &Value, path: &[&str]) -> Vec<String> {
+/// Returns the strings of the array at `path`.
+pub fn strings(value: &Value, path: &[&str]) -> Vec<String> {
     items(value, path).filter_map(Value::as_str).map(str::to_owned).collect()
 }
 
-/// A number, 0 where there is none.
+/// Returns the integer at `path`, or 0 if it is missing.
 pub fn number(value: &Value, path: &[&str]) -> i64 {
     meta::at(value, path).and_then(Value::as_i64).unwrap_or(0)
 }
 
-/// A text, number or switch as it is read.
-pub fn plain(value: &Value) -> String {
+/// Formats a scalar without JSON quotes. Null becomes "".
+pub fn scalar(value: &Value) -> String {
     match value {
         Value::String(text) => text.clone(),
         Value::Null => String::new(),
@@ -129,13 +130,13 @@ pub fn plain(value: &Value) -> String {
     }
 }
 
-/// `<none>` for nothing.
+/// Returns `<none>` for an empty string.
 pub fn or_none(text: &str) -> &str {
     if text.is_empty() { "<none>" } else { text }
 }
 
-/// A time as people write it, in the zone of this host.
-pub fn when(text: &str) -> String {
+/// Formats a timestamp as RFC 1123 in the local time zone.
+pub fn format_time(text: &str) -> String {
     match time::parse(text) {
         Some(time) => {
             time.to_zoned(TimeZone::system()).strftime("%a, %d %b %Y %H:%M:%S %z").to_string()
@@ -144,7 +145,7 @@ pub fn when(text: &str) -> String {
     }
 }
 
-/// How long ago a time was.
+/// Formats the time elapsed since a timestamp, such as `5m`.
 pub fn since(text: &str) -> String {
     match time::parse(text) {
         Some(time) => human_duration(Timestamp::now().as_second() - time.as_second()),
@@ -158,13 +159,13 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn values_line_up_below_each_other() {
-        let mut page = Page::default();
-        page.field(0, "Name", "a");
-        page.pairs("Labels", Some(&json!({"x": "1", "y": "2"})), "=");
-        page.pairs("Node-Selectors", None, "=");
+    fn values_are_aligned() {
+        let mut out = DescribeWriter::default();
+        out.field(0, "Name", "a");
+        out.map("Labels", Some(&json!({"x": "1", "y": "2"})), "=");
+        out.map("Node-Selectors", None, "=");
         assert_eq!(
-            page.text(),
+            out.finish(),
             "Name:            a\nLabels:          x=1\n                 y=2\n\
              Node-Selectors:  <none>\n"
         );

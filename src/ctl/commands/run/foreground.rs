@@ -1,33 +1,33 @@
-//! A pod that `ctl run` keeps in the foreground: joined while it runs, its exit code ours.
+//! Attaches to a pod created by `ctl run` and returns its exit code.
 //!
-//! Why by watch, and with the log: the container prints before anybody could join it, and may even be
-//! over by then.
+//! The pod is watched and its log is printed first, because the container may write output, or even exit,
+//! before the attach succeeds.
 
 use std::ops::ControlFlow;
 
 use crate::client::{Client, DeleteOptions};
 use crate::ctl::commands::attach;
 use crate::ctl::output;
-use crate::ctl::resource::watcher::{Follow, Seen};
+use crate::ctl::resource::watcher::{Watcher, WatcherEvent};
 use crate::ctl::session::Session;
 use crate::object::{Value, meta};
 
-/// How the pod is joined.
+/// Options for running a pod in the foreground.
 pub struct Foreground {
-    /// Pass standard input on.
+    /// Forward standard input.
     pub stdin: bool,
-    /// Say nothing of our own.
+    /// Suppress informational messages.
     pub quiet: bool,
-    /// The container is run once: its exit code is the answer.
-    pub once: bool,
-    /// Delete the pod at the end.
+    /// The container is not restarted indefinitely, so wait for its exit code.
+    pub wait_for_exit: bool,
+    /// Delete the pod afterwards.
     pub remove: bool,
 }
 
 impl Foreground {
-    /// Joins the pod, whose only container has its name, to its end.
+    /// Attaches to the pod `name` until it ends. Its only container must have the same name.
     pub async fn run(&self, session: &Session, name: &str) -> anyhow::Result<i32> {
-        let result = self.join(session, name).await;
+        let result = self.attach(session, name).await;
         if self.remove {
             let kind = session.kind("pods").await?;
             let target = session.target(kind, &session.namespace, name);
@@ -43,38 +43,38 @@ impl Foreground {
         result
     }
 
-    async fn join(&self, session: &Session, name: &str) -> anyhow::Result<i32> {
+    async fn attach(&self, session: &Session, name: &str) -> anyhow::Result<i32> {
         let running = |pod: &Value| {
             let state = &pod["status"]["containerStatuses"][0]["state"];
-            state.get("running").is_some() || is_over(pod)
+            state.get("running").is_some() || is_terminated(pod)
         };
-        let pod = until(session, name, running).await?;
-        let (mut shown, mut joined) = (0, false);
-        if !is_over(&pod) {
-            shown = log(session, name, 0).await?;
-            match attach::join(session, &pod, name, self.stdin, self.quiet).await {
-                Ok(()) => joined = true,
+        let pod = wait_for_pod(session, name, running).await?;
+        let (mut printed_bytes, mut attached) = (0, false);
+        if !is_terminated(&pod) {
+            printed_bytes = print_log(session, name, 0).await?;
+            match attach::attach(session, &pod, name, self.stdin, self.quiet).await {
+                Ok(()) => attached = true,
                 Err(error) => eprintln!(
                     "warning: couldn't attach to pod/{name}, falling back to its log: {error}"
                 ),
             }
         }
-        if !self.once {
-            if !joined {
-                log(session, name, shown).await?;
+        if !self.wait_for_exit {
+            if !attached {
+                print_log(session, name, printed_bytes).await?;
             }
             return Ok(0);
         }
-        let pod = until(session, name, is_over).await?;
-        if !joined {
-            log(session, name, shown).await?;
+        let pod = wait_for_pod(session, name, is_terminated).await?;
+        if !attached {
+            print_log(session, name, printed_bytes).await?;
         }
-        let ended = &pod["status"]["containerStatuses"][0]["state"]["terminated"];
-        let code = ended["exitCode"].as_i64().and_then(|code| i32::try_from(code).ok());
+        let terminated = &pod["status"]["containerStatuses"][0]["state"]["terminated"];
+        let code = terminated["exitCode"].as_i64().and_then(|code| i32::try_from(code).ok());
         match (meta::text(&pod, &["status", "phase"]), code) {
             ("Succeeded", _) => Ok(0),
             (_, Some(code)) if code != 0 => {
-                let reason = meta::text(ended, &["reason"]);
+                let reason = meta::text(terminated, &["reason"]);
                 eprintln!("pod {}/{name} terminated ({reason})", session.namespace);
                 Ok(code)
             }
@@ -83,30 +83,30 @@ impl Foreground {
     }
 }
 
-/// Prints what the pod's container has written, from a byte on; returns how many there are.
-async fn log(session: &Session, name: &str, from: usize) -> anyhow::Result<usize> {
+/// Prints the container log from byte offset `from`, and returns the total length of the log.
+async fn print_log(session: &Session, name: &str, from: usize) -> anyhow::Result<usize> {
     let path = format!("/api/v1/namespaces/{}/pods/{name}/log", session.namespace);
     let bytes = session.bytes(&path, "*/*").await?;
     output::bytes(bytes.get(from..).unwrap_or_default())?;
     Ok(bytes.len())
 }
 
-fn is_over(pod: &Value) -> bool {
+fn is_terminated(pod: &Value) -> bool {
     matches!(meta::text(pod, &["status", "phase"]), "Succeeded" | "Failed")
 }
 
-/// Waits until a pod is as wanted.
-async fn until(
+/// Waits until the pod satisfies `condition`.
+async fn wait_for_pod(
     session: &Session,
     name: &str,
-    wanted: impl Fn(&Value) -> bool,
+    condition: impl Fn(&Value) -> bool,
 ) -> anyhow::Result<Value> {
     let kind = session.kind("pods").await?;
-    let follow = Follow::one(session, kind, &session.namespace, name);
-    let on = |seen: Seen| match seen {
-        Seen::Is(pod) if wanted(&pod) => Ok(ControlFlow::Break(pod)),
-        Seen::Gone(_) => anyhow::bail!("pod {name:?} was deleted"),
+    let watcher = Watcher::for_object(session, kind, &session.namespace, name);
+    let handler = |event: WatcherEvent| match event {
+        WatcherEvent::Applied(pod) if condition(&pod) => Ok(ControlFlow::Break(pod)),
+        WatcherEvent::Deleted(_) => anyhow::bail!("pod {name:?} was deleted"),
         _ => Ok(ControlFlow::Continue(())),
     };
-    follow.run(on).await
+    watcher.run(handler).await
 }

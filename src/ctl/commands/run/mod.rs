@@ -1,6 +1,6 @@
-//! `ctl run`: one pod from an image, perhaps with a Service before it.
+//! `ctl run`: creates a pod from an image, and optionally a Service for it.
 //!
-//! Why a pod and no Deployment: that is what kubectl makes, and scripts count on its name.
+//! Like kubectl, it creates a bare pod instead of a Deployment, so scripts can rely on the pod's name.
 
 mod foreground;
 
@@ -9,65 +9,65 @@ use serde_json::json;
 
 use crate::client::Client;
 use crate::ctl::commands::expose;
-use crate::ctl::output::{self, Form};
-use crate::ctl::resource::mutation::{Change, DryRun};
+use crate::ctl::output::{self, OutputFormat};
+use crate::ctl::resource::mutation::{DryRun, MutationFlags};
 use crate::ctl::session::Session;
 use crate::object::{Value, meta};
 use foreground::Foreground;
 
-/// Run an image in a pod
+/// Arguments of `ctl run`.
 #[derive(Args, Clone, Debug)]
 pub struct Run {
-    /// The pod's name
+    /// Name of the pod
     name: String,
-    /// The image
+    /// Container image to run
     #[arg(long)]
     image: String,
-    /// NAME=VALUE for the container's environment; may be repeated
+    /// Environment variable for the container (repeatable)
     #[arg(long, value_name = "NAME=VALUE")]
     env: Vec<String>,
-    /// A port that the container listens on
+    /// Container port to declare
     #[arg(long)]
     port: Option<u16>,
-    /// Labels of the pod, NAME=VALUE with commas [default: run=NAME]
+    /// Pod labels, as comma-separated NAME=VALUE pairs [default: run=NAME]
     #[arg(long, short = 'l', value_name = "LABELS", default_value = "", hide_default_value = true)]
     labels: String,
-    /// NAME=VALUE for the pod's annotations; may be repeated
+    /// Pod annotation (repeatable)
     #[arg(long, value_name = "NAME=VALUE")]
     annotations: Vec<String>,
-    /// What happens when the container ends
+    /// Restart policy of the pod
     #[arg(long, value_enum, default_value = "Always", ignore_case = true)]
     restart: Restart,
-    /// When the image is fetched
+    /// Image pull policy of the container
     #[arg(long, value_name = "POLICY", value_parser = ["Always", "IfNotPresent", "Never"])]
     image_pull_policy: Option<String>,
-    /// Make a Service for --port too
+    /// Also create a ClusterIP Service for --port
     #[arg(long, requires = "port")]
     expose: bool,
-    /// Let the container do everything that root may do on the host
+    /// Run the container in privileged mode
     #[arg(long)]
     privileged: bool,
-    /// The words behind -- are the command, not its arguments
+    /// Use the arguments after -- as the container's command instead of its args
     #[arg(long)]
     command: bool,
-    /// Keep the container's standard input open, and join it
+    /// Keep the container's stdin open and attach to it
     #[arg(long, short = 'i')]
     stdin: bool,
-    /// Give the container a terminal
+    /// Allocate a TTY for the container
     #[arg(long, short = 't', requires = "stdin")]
     tty: bool,
-    /// Join the container as soon as it runs
+    /// Attach to the container once it is running
     #[arg(long)]
     attach: bool,
-    /// Delete the pod when it is left
+    /// Delete the pod when the attached session ends
     #[arg(long)]
     rm: bool,
-    /// Say nothing of our own
+    /// Print only the container's output
     #[arg(long, short = 'q')]
     quiet: bool,
     #[command(flatten)]
-    change: Change,
-    /// Arguments of the container
+    mutation: MutationFlags,
+    /// Container arguments, given after --
     #[arg(last = true, value_name = "ARG")]
     arguments: Vec<String>,
 }
@@ -81,32 +81,31 @@ enum Restart {
 }
 
 impl Run {
-    /// Runs the verb.
     pub async fn run(&self, session: &Session) -> anyhow::Result<i32> {
-        let joins = self.attach || self.stdin;
-        anyhow::ensure!(joins || !self.rm, "--rm should only be used for attached containers");
+        let attaches = self.attach || self.stdin;
+        anyhow::ensure!(attaches || !self.rm, "--rm should only be used for attached containers");
         anyhow::ensure!(
-            !joins || self.change.dry_run == DryRun::None,
+            !attaches || self.mutation.dry_run == DryRun::None,
             "--dry-run=[server|client] can't be used with attached containers options (--attach, \
              --stdin, or --tty)"
         );
-        self.create(session, self.pod()?, joins).await?;
+        self.create(session, self.pod()?, attaches).await?;
         if let (true, Some(port)) = (self.expose, self.port) {
             let labels = self.labels()?;
             let port = json!({"port": port, "protocol": "TCP", "targetPort": port});
-            if self.change.output == Form::Yaml {
+            if self.mutation.output == OutputFormat::Yaml {
                 output::print("---\n")?;
             }
             let service = expose::service(&self.name, &json!({}), &labels, vec![port]);
-            self.create(session, service, joins).await?;
+            self.create(session, service, attaches).await?;
         }
-        if !joins {
+        if !attaches {
             return Ok(0);
         }
         let foreground = Foreground {
             stdin: self.stdin,
             quiet: self.quiet,
-            once: !matches!(self.restart, Restart::Always),
+            wait_for_exit: !matches!(self.restart, Restart::Always),
             remove: self.rm,
         };
         foreground.run(session, &self.name).await
@@ -116,15 +115,15 @@ impl Run {
         &self,
         session: &Session,
         mut object: Value,
-        silent: bool,
+        quiet: bool,
     ) -> anyhow::Result<()> {
         let kind = session.kind_of(&object).await?;
-        if self.change.dry_run != DryRun::Client {
+        if self.mutation.dry_run != DryRun::Client {
             let target = session.target(kind, &session.namespace, "");
-            let options = self.change.options("kubectl-run");
+            let options = self.mutation.options("kubectl-run");
             object = session.http.create(&target, object, &options).await?;
         }
-        if silent { Ok(()) } else { self.change.tell(kind, &object, "created") }
+        if quiet { Ok(()) } else { self.mutation.print_result(kind, &object, "created") }
     }
 
     fn labels(&self) -> anyhow::Result<Value> {
@@ -184,15 +183,15 @@ mod tests {
     use clap::Parser;
 
     #[derive(Parser)]
-    struct Line {
+    struct Cli {
         #[command(flatten)]
         run: Run,
     }
 
     #[test]
-    fn a_pod_is_made_as_kubectl_makes_it() {
-        let words = "run web --image i --env A=b=c --port 80 --restart=Never -- x y";
-        let pod = Line::parse_from(words.split(' ')).run.pod().unwrap();
+    fn generated_pod_matches_kubectl() {
+        let args = "run web --image i --env A=b=c --port 80 --restart=Never -- x y";
+        let pod = Cli::parse_from(args.split(' ')).run.pod().unwrap();
         assert_eq!(pod["metadata"]["labels"], json!({"run": "web"}));
         assert_eq!(pod["spec"]["restartPolicy"], "Never");
         let container = json!({"name": "web", "image": "i", "args": ["x", "y"],
