@@ -487,5 +487,4 @@ impl Plugin for NodeRestriction {
 }
 
 #[cfg(test)]
-#[path = "node_restriction_tests.rs"]
 mod tests;

@@ -346,5 +346,4 @@ fn conflict(mut conflicts: Vec<Conflict>) -> Status {
 }
 
 #[cfg(test)]
-#[path = "apply_tests.rs"]
 mod tests;

@@ -273,33 +273,4 @@ impl<'a> Root<'a> {
 mod fuzz;
 
 #[cfg(test)]
-#[path = "tests.rs"]
-mod beside_others;
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_table_knows_kinds_fields_and_keys() {
-        let root = builtin().root(&Gvk::new("", "v1", "Service")).unwrap();
-        let spec = builtin().root_by_name("core.v1.ServiceSpec").unwrap();
-        assert_eq!(root.get().field("spec").unwrap().ty, Type::Struct(spec.id));
-        let ports = spec.get().field("ports").unwrap();
-        let Type::List(list) = &ports.ty else { panic!("{ports:?}") };
-        assert_eq!(list.kind, ListKind::Map(vec!["port".into(), "protocol".into()]));
-        let strategy = ports.strategy.as_ref().unwrap();
-        assert!(strategy.merge && strategy.key == "port");
-        let port = builtin().root_by_name("io.k8s.api.core.v1.ServicePort").unwrap();
-        let protocol = port.get().field("protocol").unwrap();
-        assert_eq!(protocol.default.as_deref(), Some(&Value::from("TCP")));
-        assert_eq!(protocol.numbers, [2, 0, 0]);
-        let volume = builtin().root_by_name("core.v1.Volume").unwrap();
-        let host_path = volume.get().field("hostPath").unwrap();
-        assert_eq!((host_path.numbers, host_path.holder), ([2, 1, 0], "VolumeSource"));
-        assert!(builtin().root(&Gvk::new("", "v1", "Deployment")).is_none());
-        assert!(
-            builtin().root(&Gvk::new("autoscaling", "v2", "HorizontalPodAutoscaler")).is_some()
-        );
-    }
-}
+mod tests;
