@@ -8,20 +8,20 @@ use x509_parser::x509::X509Name;
 
 use crate::stdx::ids::hex;
 
-/// What a request asks for, and the proof that its author holds the key.
+/// A parsed certificate signing request whose self-signature has been verified.
 #[derive(Clone, Debug, Default)]
 pub struct SigningRequest {
     /// The subject's common name.
     pub common_name: String,
     /// The subject's organizations.
     pub organizations: Vec<String>,
-    /// How many DNS names it wants.
+    /// The number of requested DNS subject alternative names (SANs).
     pub dns_names: usize,
-    /// How many addresses.
+    /// The number of requested IP address SANs.
     pub ip_addresses: usize,
-    /// How many mail addresses.
+    /// The number of requested email SANs.
     pub email_addresses: usize,
-    /// How many URIs.
+    /// The number of requested URI SANs.
     pub uris: usize,
     pub(crate) subject: Vec<u8>,
     pub(crate) public_key: Vec<u8>,
@@ -29,7 +29,7 @@ pub struct SigningRequest {
 }
 
 impl SigningRequest {
-    /// Reads a request in PEM and checks its signature.
+    /// Parses a PEM-encoded request and verifies its signature.
     pub fn parse(pem: &[u8]) -> Result<Self, String> {
         let malformed = || "PEM block type must be CERTIFICATE REQUEST".to_owned();
         let (_, pem) = x509_parser::pem::parse_x509_pem(pem).map_err(|_| malformed())?;
@@ -40,7 +40,7 @@ impl SigningRequest {
             X509CertificationRequest::from_der(&pem.contents).map_err(|error| error.to_string())?;
         parsed.verify_signature().map_err(|error| error.to_string())?;
         let info = &parsed.certification_request_info;
-        // Whoever reads the certificate may take either.
+        // With two common names, consumers of the certificate could disagree on its identity.
         if info.subject.iter_common_name().count() > 1 {
             return Err("the subject has more than one common name; ask for one".to_owned());
         }
@@ -55,10 +55,11 @@ impl SigningRequest {
             ..Self::default()
         };
         for attribute in info.iter_attributes() {
-            let ParsedCriAttribute::ExtensionRequest(wanted) = attribute.parsed_attribute() else {
+            let ParsedCriAttribute::ExtensionRequest(requested) = attribute.parsed_attribute()
+            else {
                 continue;
             };
-            for extension in &wanted.extensions {
+            for extension in &requested.extensions {
                 if let ParsedExtension::SubjectAlternativeName(names) = extension.parsed_extension()
                 {
                     request.alternative_names = Some(extension.value.to_vec());
@@ -79,26 +80,28 @@ impl SigningRequest {
         }
     }
 
-    /// The IPv4 address that is requested, if it is the only alternative name.
+    /// Returns the requested IPv4 address if it is the only subject alternative name.
     pub(crate) fn sole_address(&self) -> Option<std::net::Ipv4Addr> {
-        // A sequence of one iPAddress: the bytes that would be signed.
+        // Match the raw DER that would be signed: a SEQUENCE of exactly one iPAddress.
         let address = self.alternative_names.as_ref()?.strip_prefix(&[0x30, 6, 0x87, 4])?;
         <[u8; 4]>::try_from(address).ok().map(Into::into)
     }
 
-    /// Names the key that the request is signed with.
+    /// Returns the [`key_id`] of the request's public key.
     pub fn key_id(&self) -> String {
         key_id(&self.public_key)
     }
 }
 
-/// The name of a public key: the hash of its SubjectPublicKeyInfo.
+/// Identifies a public key by the SHA-256 hash of its SubjectPublicKeyInfo.
 pub fn key_id(public_key: &[u8]) -> String {
     format!("sha256:{}", hex(&Sha256::digest(public_key)))
 }
 
-/// Whom a subject names: its last common name, as Go reads it. Why one function: were one name read
-/// for approval and another for login, whoever may ask for the one would be the other.
+/// Returns the subject's last common name, as Go does.
+///
+/// CSR approval and authentication must both use this function. If they read different names, a client
+/// approved for one identity could authenticate as another.
 pub fn common_name<'a>(subject: &X509Name<'a>) -> Option<&'a str> {
     subject.iter_common_name().filter_map(|name| name.as_str().ok()).last()
 }

@@ -9,7 +9,7 @@ use super::{Value, patch, schema};
 use crate::stdx::fuzz::run;
 
 #[test]
-fn label_selectors_follow_the_grammar_and_survive_printing() {
+fn label_selectors_follow_the_grammar_and_round_trip() {
     let name = "[A-Za-z0-9]([-A-Za-z0-9_.]{0,61}[A-Za-z0-9])?";
     let label = "[a-z0-9]([-a-z0-9]*[a-z0-9])?";
     let (key, value) = (format!(r"({label}(\.{label})*/)?{name}"), format!(r"\s*({name})?\s*"));
@@ -28,7 +28,7 @@ fn label_selectors_follow_the_grammar_and_survive_printing() {
 }
 
 #[test]
-fn field_selectors_lose_no_character() {
+fn field_selectors_round_trip() {
     run(&[r"a.b=c,d!=e\,f,g==\\\="], &[",", "=", "!", "\\", "é"], |input| {
         let text = String::from_utf8_lossy(input);
         let Ok(terms) = parse_fields(&text) else { return false };
@@ -44,7 +44,7 @@ fn field_selectors_lose_no_character() {
 }
 
 #[test]
-fn jsonpath_finds_what_a_json_pointer_finds() {
+fn jsonpath_agrees_with_json_pointer() {
     let document = json!({"a": [{"a": [1, 2], "b": "x"}, {"b": {"a": [3]}}], "b": {"a": true}});
     let simple = Regex::new(r"^\{((\.[a-z]+|\[[0-9]\])+)\}$").unwrap();
     let corpus =
@@ -138,7 +138,7 @@ fn merge_patches_follow_rfc_7386() {
 }
 
 #[test]
-fn strategic_patches_keep_the_items_that_they_do_not_name() {
+fn strategic_merge_patch_preserves_unmentioned_items() {
     let root = schema::builtin().root_by_name("core.v1.Container").unwrap();
     let other = json!({"name": "untouched", "value": "1"});
     let container = json!({"image": "i", "env": [{"name": "a"}, other, {"name": "b"}]});

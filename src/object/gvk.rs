@@ -1,25 +1,25 @@
-//! Names of types: group, version, kind and resource.
+//! API type identifiers: group, version, kind and resource.
 //!
-//! Why owned strings: custom resources bring names that no table knows.
+//! The strings are owned because custom resources add names at run time.
 
 use std::fmt;
 
-/// A group and a version; the core group is "".
+/// An API group and version. The core group is "".
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct GroupVersion {
     /// The group, "" for core.
     pub group: String,
-    /// The version, as in "v1".
+    /// The version, such as "v1".
     pub version: String,
 }
 
 impl GroupVersion {
-    /// From its parts.
+    /// Creates an identifier from a group and a version.
     pub fn new(group: impl Into<String>, version: impl Into<String>) -> Self {
         Self { group: group.into(), version: version.into() }
     }
 
-    /// Reads an `apiVersion`: "v1" or "apps/v1".
+    /// Parses an `apiVersion` such as "v1" or "apps/v1".
     pub fn parse(text: &str) -> Option<Self> {
         match text.split_once('/') {
             None if text.is_empty() => None,
@@ -45,23 +45,23 @@ impl fmt::Display for GroupVersion {
 pub struct GroupKind {
     /// The group, "" for core.
     pub group: String,
-    /// The kind, as in "Deployment".
+    /// The kind, such as "Deployment".
     pub kind: String,
 }
 
-/// Group, version and kind.
+/// A GroupVersionKind, which identifies the type of an object.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Gvk {
     /// The group, "" for core.
     pub group: String,
-    /// The version.
+    /// The version, such as "v1".
     pub version: String,
-    /// The kind.
+    /// The kind, such as "Deployment".
     pub kind: String,
 }
 
 impl Gvk {
-    /// From its parts.
+    /// Creates an identifier from a group, a version and a kind.
     pub fn new(
         group: impl Into<String>,
         version: impl Into<String>,
@@ -70,12 +70,12 @@ impl Gvk {
         Self { group: group.into(), version: version.into(), kind: kind.into() }
     }
 
-    /// The `apiVersion` text.
+    /// Returns the `apiVersion` string, such as "apps/v1".
     pub fn api_version(&self) -> String {
         self.group_version().to_string()
     }
 
-    /// Group and version.
+    /// Returns the group and version without the kind.
     pub fn group_version(&self) -> GroupVersion {
         GroupVersion::new(self.group.clone(), self.version.clone())
     }
@@ -87,19 +87,19 @@ impl fmt::Display for Gvk {
     }
 }
 
-/// Group, version and resource (the plural in a URL).
+/// A GroupVersionResource, which identifies a REST resource.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Gvr {
     /// The group, "" for core.
     pub group: String,
-    /// The version.
+    /// The version, such as "v1".
     pub version: String,
-    /// The plural name, as in "deployments".
+    /// The plural name used in URLs, such as "deployments".
     pub resource: String,
 }
 
 impl Gvr {
-    /// From its parts.
+    /// Creates an identifier from a group, a version and a resource.
     pub fn new(
         group: impl Into<String>,
         version: impl Into<String>,
@@ -108,12 +108,13 @@ impl Gvr {
         Self { group: group.into(), version: version.into(), resource: resource.into() }
     }
 
-    /// Group and version.
+    /// Returns the group and version without the resource.
     pub fn group_version(&self) -> GroupVersion {
         GroupVersion::new(self.group.clone(), self.version.clone())
     }
 
-    /// As error texts name it: "pods" or "deployments.apps" (upstream's `GroupResource.String`).
+    /// Returns the name used in error messages: "pods" or "deployments.apps" (upstream's
+    /// `GroupResource.String`).
     pub fn group_resource(&self) -> String {
         if self.group.is_empty() {
             self.resource.clone()
@@ -143,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn resources_are_named_as_upstream_names_them() {
+    fn group_resource_matches_upstream_format() {
         assert_eq!(Gvr::new("", "v1", "pods").group_resource(), "pods");
         assert_eq!(Gvr::new("apps", "v1", "deployments").group_resource(), "deployments.apps");
     }

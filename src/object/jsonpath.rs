@@ -1,16 +1,16 @@
-//! JSONPath as Kubernetes speaks it: templates of text and paths, `{range …}{end}`, filters, slices.
+//! The Kubernetes dialect of JSONPath: templates of text and paths, `{range …}{end}`, filters and slices.
 //!
-//! Why our own reading: `-o jsonpath`, custom columns and printer columns of custom resources are
-//! templates around paths, a dialect that general JSONPath libraries refuse or read differently.
+//! `-o jsonpath`, custom columns and CRD printer columns use this template syntax, which general JSONPath
+//! libraries reject or interpret differently.
 
 use std::cell::{Cell, OnceCell};
 
 use super::Value;
 
-/// How deep ranges may nest.
+/// Maximum nesting depth of `{range}` blocks.
 const RANGE_DEPTH_MAX: usize = 32;
-/// Values that an evaluation may visit: this many, and [`VISITS_PER_VALUE`] for each in the document.
-/// Unions, ranges and `..` multiply, so a short path could otherwise exhaust the memory.
+/// An evaluation may visit this many values, plus [`VISITS_PER_VALUE`] for each value in the document.
+/// Unions, ranges and `..` multiply results, so a short path could otherwise exhaust memory.
 const VISITS_MIN: usize = 10_000;
 const VISITS_PER_VALUE: usize = 32;
 
@@ -42,7 +42,7 @@ fn count(value: &Value) -> usize {
     1 + children(value).into_iter().map(count).sum::<usize>()
 }
 
-/// A template: text, paths in braces, and ranges over them.
+/// A parsed JSONPath template: literal text, paths in braces, and `{range}` blocks.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Template {
     parts: Vec<Part>,
@@ -52,7 +52,7 @@ pub struct Template {
 enum Part {
     Text(String),
     Path(Vec<Step>),
-    /// For each value of the path, the parts.
+    /// Renders the parts once for each value that the path selects.
     Range(Vec<Step>, Vec<Part>),
 }
 
@@ -60,9 +60,9 @@ enum Part {
 enum Step {
     Field(String),
     All,
-    /// Every value below, at any depth.
-    Deep,
-    /// From, to (one more for a single index), every how many.
+    /// Recursive descent (`..`).
+    Recursive,
+    /// `[start:end:step]`; the end is exclusive.
     Slice(Option<i64>, Option<i64>, Option<i64>),
     Index(i64),
     Union(Vec<Vec<Step>>),
@@ -80,7 +80,7 @@ enum Operator {
     GreaterOrEqual,
 }
 
-/// An expression for a single path in any of the ways people write it: `x.y`, `.x.y`, `{.x.y}`.
+/// Parses a single path in any of the forms that kubectl accepts: `x.y`, `.x.y` or `{.x.y}`.
 pub fn relaxed(text: &str) -> Result<Template, String> {
     let bare = text.strip_prefix('{').and_then(|rest| rest.strip_suffix('}')).unwrap_or(text);
     if bare.is_empty() || bare.contains(['{', '}']) {
@@ -93,21 +93,21 @@ pub fn relaxed(text: &str) -> Result<Template, String> {
 }
 
 impl Template {
-    /// Reads a template.
+    /// Parses a template such as `{.metadata.name}`.
     pub fn parse(text: &str) -> Result<Self, String> {
-        let mut reader = Reader { text, at: 0 };
-        let parts = reader.parts(0)?;
+        let mut parser = Parser { text, at: 0 };
+        let parts = parser.parts(0)?;
         Ok(Self { parts })
     }
 
-    /// The text that the template makes of a value. What is missing prints nothing.
+    /// Renders the template for `root`. Missing fields print nothing.
     pub fn print(&self, root: &Value) -> Result<String, String> {
         let mut out = String::new();
         print(&self.parts, root, &mut out, &Budget::new(root))?;
         Ok(out)
     }
 
-    /// All values that the paths find.
+    /// Returns all values that the template's paths select.
     pub fn find<'v>(&'v self, root: &'v Value) -> Result<Vec<&'v Value>, String> {
         let (mut found, budget) = (Vec::new(), Budget::new(root));
         for part in &self.parts {
@@ -124,12 +124,12 @@ fn print(parts: &[Part], at: &Value, out: &mut String, budget: &Budget) -> Resul
         match part {
             Part::Text(text) => out.push_str(text),
             Part::Path(steps) => {
-                let found = walk(steps, vec![at], budget)?.into_iter().map(shown);
+                let found = walk(steps, vec![at], budget)?.into_iter().map(to_text);
                 out.push_str(&found.collect::<Vec<_>>().join(" "));
             }
             Part::Range(steps, inner) => {
-                for one in walk(steps, vec![at], budget)? {
-                    print(inner, one, out, budget)?;
+                for item in walk(steps, vec![at], budget)? {
+                    print(inner, item, out, budget)?;
                 }
             }
         }
@@ -137,13 +137,17 @@ fn print(parts: &[Part], at: &Value, out: &mut String, budget: &Budget) -> Resul
     Ok(())
 }
 
-/// A value as text: texts bare, objects and lists as JSON.
-pub fn shown(value: &Value) -> String {
+/// Formats a value for output: strings without quotes, everything else as JSON.
+pub fn to_text(value: &Value) -> String {
     match value {
         Value::String(text) => text.clone(),
         other => other.to_string(),
     }
 }
+
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use to_text as shown;
 
 fn children(value: &Value) -> Vec<&Value> {
     match value {
@@ -153,11 +157,11 @@ fn children(value: &Value) -> Vec<&Value> {
     }
 }
 
-fn deep<'v>(value: &'v Value, found: &mut Vec<&'v Value>) {
-    let below = children(value);
-    if !below.is_empty() {
+fn collect_descendants<'v>(value: &'v Value, found: &mut Vec<&'v Value>) {
+    let nested = children(value);
+    if !nested.is_empty() {
         found.push(value);
-        below.into_iter().for_each(|one| deep(one, found));
+        nested.into_iter().for_each(|item| collect_descendants(item, found));
     }
 }
 
@@ -166,90 +170,94 @@ fn walk<'v>(
     from: Vec<&'v Value>,
     budget: &Budget,
 ) -> Result<Vec<&'v Value>, String> {
-    let mut now = from;
+    let mut current = from;
     for step in steps {
         let mut next = Vec::new();
-        for value in &now {
+        for value in &current {
             budget.spend(match step {
-                Step::Deep => count(value),
+                Step::Recursive => count(value),
                 Step::All | Step::Slice(..) | Step::Filter(..) => 1 + children(value).len(),
                 _ => 1,
             })?;
         }
         match step {
-            Step::Field(name) => next.extend(now.iter().filter_map(|value| value.get(name))),
-            Step::All => next.extend(now.iter().flat_map(|value| children(value))),
-            Step::Deep => now.iter().for_each(|value| deep(value, &mut next)),
+            Step::Field(name) => next.extend(current.iter().filter_map(|value| value.get(name))),
+            Step::All => next.extend(current.iter().flat_map(|value| children(value))),
+            Step::Recursive => {
+                current.iter().for_each(|value| collect_descendants(value, &mut next))
+            }
             Step::Literal(value) => next.push(value),
-            Step::Union(ways) => {
-                for way in ways {
-                    next.extend(walk(way, now.clone(), budget)?);
+            Step::Union(alternatives) => {
+                for alternative in alternatives {
+                    next.extend(walk(alternative, current.clone(), budget)?);
                 }
             }
             Step::Index(_) | Step::Slice(..) => {
-                for value in now.iter().filter(|value| !value.is_null()) {
+                for value in current.iter().filter(|value| !value.is_null()) {
                     next.extend(slice(step, list(value)?)?);
                 }
             }
             Step::Filter(left, right) => {
-                for value in now.iter().filter(|value| !value.is_null()) {
-                    for one in list(value)? {
-                        if passes(one, left, right.as_ref(), budget)? {
-                            next.push(one);
+                for value in current.iter().filter(|value| !value.is_null()) {
+                    for item in list(value)? {
+                        if matches_filter(item, left, right.as_ref(), budget)? {
+                            next.push(item);
                         }
                     }
                 }
             }
         }
-        now = next;
+        current = next;
     }
-    Ok(now)
+    Ok(current)
 }
 
 fn list(value: &Value) -> Result<&[Value], String> {
     let list = value.as_array().map(Vec::as_slice);
-    list.ok_or_else(|| format!("{} is not array or slice", shown(value)))
+    list.ok_or_else(|| format!("{} is not array or slice", to_text(value)))
 }
 
 fn slice<'v>(step: &Step, list: &'v [Value]) -> Result<Vec<&'v Value>, String> {
     let length = i64::try_from(list.len()).unwrap_or(i64::MAX);
-    let counted = |at: i64| if at < 0 { at + length } else { at };
+    let resolve_index = |at: i64| if at < 0 { at + length } else { at };
     let (from, to, by) = match step {
-        Step::Index(at) => {
-            (counted(*at), counted(*at).checked_add(1).ok_or("array index too large")?, 1)
-        }
+        Step::Index(at) => (
+            resolve_index(*at),
+            resolve_index(*at).checked_add(1).ok_or("array index too large")?,
+            1,
+        ),
         Step::Slice(from, to, by) => {
-            (counted(from.unwrap_or(0)), counted(to.unwrap_or(length)), by.unwrap_or(1))
+            (resolve_index(from.unwrap_or(0)), resolve_index(to.unwrap_or(length)), by.unwrap_or(1))
         }
         _ => return Ok(Vec::new()),
     };
     if from == to {
         return Ok(Vec::new());
     }
-    let outside = |at: i64| format!("array index out of bounds: index {at}, length {length}");
+    let out_of_bounds = |at: i64| format!("array index out of bounds: index {at}, length {length}");
     if !(0..length).contains(&from) {
-        return Err(outside(from));
+        return Err(out_of_bounds(from));
     }
     if !(0..=length).contains(&to) {
-        return Err(outside(to.saturating_sub(1)));
+        return Err(out_of_bounds(to.saturating_sub(1)));
     }
     if from > to {
         return Err(format!("starting index {from} is greater than ending index {to}"));
     }
     let by = usize::try_from(by).ok().filter(|by| *by > 0).ok_or("step must be > 0")?;
-    let whole = |at: i64| usize::try_from(at).unwrap_or(0);
-    Ok(list[whole(from)..whole(to)].iter().step_by(by).collect())
+    let to_usize = |at: i64| usize::try_from(at).unwrap_or(0);
+    Ok(list[to_usize(from)..to_usize(to)].iter().step_by(by).collect())
 }
 
-fn passes(
-    one: &Value,
+fn matches_filter(
+    item: &Value,
     left: &[Step],
     right: Option<&(Operator, Vec<Step>)>,
     budget: &Budget,
 ) -> Result<bool, String> {
-    let lefts = walk(left, vec![one], budget)?;
+    let lefts = walk(left, vec![item], budget)?;
     let Some((operator, right)) = right else { return Ok(!lefts.is_empty()) };
-    let rights = walk(right, vec![one], budget)?;
+    let rights = walk(right, vec![item], budget)?;
     match (lefts.as_slice(), rights.as_slice()) {
         ([], _) | (_, []) => Ok(false),
         ([left], [right]) => compare(*operator, left, right),
@@ -278,17 +286,17 @@ fn compare(operator: Operator, left: &Value, right: &Value) -> Result<bool, Stri
     })
 }
 
-struct Reader<'t> {
+struct Parser<'t> {
     text: &'t str,
     at: usize,
 }
 
-/// Ends a name, unless escaped.
+/// Returns whether an unescaped `character` terminates a field name.
 fn ends_name(character: char) -> bool {
     matches!(character, ' ' | '\t' | '\r' | '\n' | '.' | ',' | '[' | ']' | '$' | '@' | '{' | '}')
 }
 
-impl<'t> Reader<'t> {
+impl<'t> Parser<'t> {
     fn rest(&self) -> &'t str {
         &self.text[self.at..]
     }
@@ -301,7 +309,7 @@ impl<'t> Reader<'t> {
         found
     }
 
-    /// What stands before `end`, which is passed too.
+    /// Consumes input up to and including `end`, and returns the text before it.
     fn until(&mut self, end: char, what: &str) -> Result<&'t str, String> {
         let rest = self.rest();
         let at = rest.find(end).ok_or_else(|| format!("unterminated {what}"))?;
@@ -309,7 +317,7 @@ impl<'t> Reader<'t> {
         Ok(&rest[..at])
     }
 
-    /// Text and actions, to the end or to the `{end}` of a range.
+    /// Parses text and actions until the end of input or the `{end}` of a range.
     fn parts(&mut self, depth: usize) -> Result<Vec<Part>, String> {
         if depth > RANGE_DEPTH_MAX {
             return Err(format!("ranges nest deeper than {RANGE_DEPTH_MAX} levels"));
@@ -323,7 +331,7 @@ impl<'t> Reader<'t> {
                 self.at += open;
             }
             if !self.skip("{") {
-                // kubectl forgives a range that is not closed.
+                // Like kubectl, accept a range without `{end}`.
                 return Ok(parts);
             }
             let word = self.rest().trim_start();
@@ -347,7 +355,7 @@ impl<'t> Reader<'t> {
         }
     }
 
-    /// The steps of an action, to its closing brace.
+    /// Parses the steps of an action up to its closing brace.
     fn steps(&mut self) -> Result<Vec<Step>, String> {
         let mut steps = Vec::new();
         loop {
@@ -361,14 +369,14 @@ impl<'t> Reader<'t> {
                 }
                 ' ' | '@' | '$' => self.at += 1,
                 '.' if self.skip("..") => {
-                    steps.push(Step::Deep);
+                    steps.push(Step::Recursive);
                     if !self.rest().starts_with(ends_name) {
                         steps.push(self.field());
                     }
                 }
                 '.' => {
                     self.at += 1;
-                    // `$.` and `.` alone are the value itself.
+                    // A lone `$.` or `.` selects the current value.
                     if !self.rest().starts_with(ends_name) {
                         steps.push(self.field());
                     }
@@ -380,12 +388,12 @@ impl<'t> Reader<'t> {
                     steps.push(brackets(inside)?);
                 }
                 '"' | '\'' => steps.push(Step::Literal(self.quoted(next)?.into())),
-                _ => steps.push(self.word()?),
+                _ => steps.push(self.literal()?),
             }
         }
     }
 
-    /// A name; a backslash takes what follows it as it is.
+    /// Parses a field name. A backslash escapes the next character.
     fn field(&mut self) -> Step {
         let mut name = String::new();
         let mut escaped = false;
@@ -424,8 +432,8 @@ impl<'t> Reader<'t> {
         Err("unterminated quoted string".to_owned())
     }
 
-    /// A number or a boolean.
-    fn word(&mut self) -> Result<Step, String> {
+    /// Parses a number or boolean literal.
+    fn literal(&mut self) -> Result<Step, String> {
         let rest = self.rest();
         let number = rest.starts_with(|c: char| c.is_ascii_digit() || matches!(c, '+' | '-'));
         let ends = |c: char| if number { ends_name(c) && c != '.' } else { ends_name(c) };
@@ -445,7 +453,7 @@ impl<'t> Reader<'t> {
         Ok(Step::Literal(value))
     }
 
-    /// `@.a=="b")]`; quotes may hold brackets.
+    /// Parses the rest of a filter, such as `@.a=="b")]`. Quoted strings may contain brackets.
     fn filter(&mut self) -> Result<Step, String> {
         let rest = self.rest();
         let (mut quote, mut escaped, mut end) = (None, false, None);
@@ -470,7 +478,7 @@ impl<'t> Reader<'t> {
         let text = &rest[..end];
         let parse = |text: &str| {
             let action = format!("{}}}", text.trim());
-            Reader { text: &action, at: 0 }.steps()
+            Parser { text: &action, at: 0 }.steps()
         };
         let Some(at) = text.find(['=', '!', '<', '>']) else {
             return Ok(Step::Filter(parse(text)?, None));
@@ -490,29 +498,30 @@ impl<'t> Reader<'t> {
     }
 }
 
-/// What stands in square brackets.
+/// Parses the contents of square brackets: a wildcard, union, quoted name, index or slice.
 fn brackets(text: &str) -> Result<Step, String> {
     if text == "*" {
         return Ok(Step::All);
     }
     if text.contains(',') {
-        let ways = text.split(',').map(|way| Ok(vec![brackets(way.trim())?]));
-        return Ok(Step::Union(ways.collect::<Result<_, String>>()?));
+        let alternatives =
+            text.split(',').map(|alternative| Ok(vec![brackets(alternative.trim())?]));
+        return Ok(Step::Union(alternatives.collect::<Result<_, String>>()?));
     }
     let quoted = |quote| text.strip_prefix(quote).and_then(|rest| rest.strip_suffix(quote));
     if let Some(name) = quoted('\'').or_else(|| quoted('"')) {
         return Ok(Step::Field(name.replace('\\', "")));
     }
-    let wrong = || format!("invalid array index {text}");
+    let invalid = || format!("invalid array index {text}");
     let numbers = text.split(':').map(|part| match part {
         "" => Ok(None),
-        number => number.parse::<i64>().map(Some).map_err(|_| wrong()),
+        number => number.parse::<i64>().map(Some).map_err(|_| invalid()),
     });
     match numbers.collect::<Result<Vec<_>, _>>()?.as_slice() {
         [Some(index)] => Ok(Step::Index(*index)),
         [from, to] => Ok(Step::Slice(*from, *to, None)),
         [from, to, by] => Ok(Step::Slice(*from, *to, *by)),
-        _ => Err(wrong()),
+        _ => Err(invalid()),
     }
 }
 
@@ -530,7 +539,7 @@ mod tests {
     }
 
     #[test]
-    fn templates_print_as_kubectls() {
+    fn templates_print_like_kubectl() {
         for (template, expected) in [
             ("{.kind}", "List"),
             ("kind: {$.kind}!", "kind: List!"),
@@ -558,14 +567,15 @@ mod tests {
     }
 
     #[test]
-    fn wrong_templates_are_refused() {
-        for wrong in ["{.a", "{end}", "{.items[x]}", "{.items[5]}", "{foo}", "{.kind[0]}", "{'a}"] {
-            assert!(print(wrong).is_err(), "{wrong}");
+    fn invalid_templates_are_rejected() {
+        for invalid in ["{.a", "{end}", "{.items[x]}", "{.items[5]}", "{foo}", "{.kind[0]}", "{'a}"]
+        {
+            assert!(print(invalid).is_err(), "{invalid}");
         }
     }
 
     #[test]
-    fn templates_that_would_exhaust_stack_or_memory_are_refused() {
+    fn templates_that_would_exhaust_stack_or_memory_are_rejected() {
         assert!(print(&"{range .a}".repeat(100_000)).unwrap_err().contains("nest deeper"));
         let nested = (0..60).fold(json!(1), |inner, _| json!([inner]));
         for step in ["[0,0]", "..*"] {
@@ -575,7 +585,7 @@ mod tests {
     }
 
     #[test]
-    fn single_paths_may_be_bare() {
+    fn relaxed_paths_need_no_braces_or_leading_dot() {
         let object = json!({"metadata": {"name": "n"}});
         for text in ["metadata.name", ".metadata.name", "{.metadata.name}", "{metadata.name}"] {
             let template = relaxed(text).unwrap();

@@ -1,21 +1,22 @@
-//! Reading and writing `metadata` of an untyped object.
+//! Accessors for the `metadata` and nested fields of an unstructured object.
 //!
-//! Why free functions: an object is a plain value; a wrapper type would have to be unwrapped at
-//! each border.
+//! These are free functions because objects are plain JSON values; a wrapper type would need unwrapping
+//! at every module boundary.
 
 use super::{GroupVersion, Gvk, Map, Value};
 
-/// The text at `path` below `object`, or "".
+/// Returns the string at `path`, or "" if it is missing or not a string.
 pub fn text<'a>(object: &'a Value, path: &[&str]) -> &'a str {
     at(object, path).and_then(Value::as_str).unwrap_or("")
 }
 
-/// The value at `path` below `object`.
+/// Returns the value at `path`, if present.
 pub fn at<'a>(object: &'a Value, path: &[&str]) -> Option<&'a Value> {
     path.iter().try_fold(object, |value, step| value.get(step))
 }
 
-/// The value at `path`, made of empty maps where it is missing. `None` when a step is not a map.
+/// Returns the value at `path`, creating missing parents as empty maps. Returns `None` if a parent is not
+/// a map.
 pub fn at_mut<'a>(object: &'a mut Value, path: &[&str]) -> Option<&'a mut Value> {
     let mut value = object;
     for step in path {
@@ -27,44 +28,44 @@ pub fn at_mut<'a>(object: &'a mut Value, path: &[&str]) -> Option<&'a mut Value>
     Some(value)
 }
 
-/// Sets the value at `path`; does nothing where a step is not a map.
+/// Sets the value at `path`. Does nothing if a parent is not a map.
 pub fn set(object: &mut Value, path: &[&str], to: impl Into<Value>) {
-    if let Some(place) = at_mut(object, path) {
-        *place = to.into();
+    if let Some(slot) = at_mut(object, path) {
+        *slot = to.into();
     }
 }
 
 /// Removes the value at `path` and returns it.
 pub fn remove(object: &mut Value, path: &[&str]) -> Option<Value> {
-    let (last, above) = path.split_last()?;
+    let (last, parents) = path.split_last()?;
     let mut value = object;
-    for step in above {
+    for step in parents {
         value = value.get_mut(step)?;
     }
     value.as_object_mut()?.remove(*last)
 }
 
-/// `metadata.name`.
+/// Returns `metadata.name`, or "" if unset.
 pub fn name(object: &Value) -> &str {
     text(object, &["metadata", "name"])
 }
 
-/// `metadata.namespace`, "" for cluster-scoped objects.
+/// Returns `metadata.namespace`, or "" for cluster-scoped objects.
 pub fn namespace(object: &Value) -> &str {
     text(object, &["metadata", "namespace"])
 }
 
-/// `metadata.uid`.
+/// Returns `metadata.uid`, or "" if unset.
 pub fn uid(object: &Value) -> &str {
     text(object, &["metadata", "uid"])
 }
 
-/// `metadata.resourceVersion`.
+/// Returns `metadata.resourceVersion`, or "" if unset.
 pub fn resource_version(object: &Value) -> &str {
     text(object, &["metadata", "resourceVersion"])
 }
 
-/// `metadata.generation`, 0 when absent.
+/// Returns `metadata.generation`, or 0 if unset.
 pub fn generation(object: &Value) -> i64 {
     at(object, &["metadata", "generation"]).and_then(Value::as_i64).unwrap_or(0)
 }
@@ -74,17 +75,17 @@ pub fn is_deleting(object: &Value) -> bool {
     at(object, &["metadata", "deletionTimestamp"]).is_some_and(|value| !value.is_null())
 }
 
-/// `metadata.labels`.
+/// Returns `metadata.labels`, if present.
 pub fn labels(object: &Value) -> Option<&Map> {
     at(object, &["metadata", "labels"])?.as_object()
 }
 
-/// `metadata.annotations`.
+/// Returns `metadata.annotations`, if present.
 pub fn annotations(object: &Value) -> Option<&Map> {
     at(object, &["metadata", "annotations"])?.as_object()
 }
 
-/// `metadata.finalizers`.
+/// Returns `metadata.finalizers`, empty if unset.
 pub fn finalizers(object: &Value) -> Vec<&str> {
     at(object, &["metadata", "finalizers"])
         .and_then(Value::as_array)
@@ -92,7 +93,7 @@ pub fn finalizers(object: &Value) -> Vec<&str> {
         .unwrap_or_default()
 }
 
-/// `metadata.ownerReferences`.
+/// Returns `metadata.ownerReferences`, empty if unset.
 pub fn owners(object: &Value) -> &[Value] {
     at(object, &["metadata", "ownerReferences"])
         .and_then(Value::as_array)
@@ -100,12 +101,12 @@ pub fn owners(object: &Value) -> &[Value] {
         .unwrap_or_default()
 }
 
-/// The owner that has `controller: true`.
+/// Returns the owner reference that has `controller: true`.
 pub fn controller_of(object: &Value) -> Option<&Value> {
     owners(object).iter().find(|owner| owner.get("controller") == Some(&Value::Bool(true)))
 }
 
-/// `apiVersion` and `kind`, when both are there.
+/// Parses `apiVersion` and `kind`. Returns `None` if either is missing or malformed.
 pub fn gvk(object: &Value) -> Option<Gvk> {
     let group_version = GroupVersion::parse(object.get("apiVersion")?.as_str()?)?;
     let kind = object.get("kind")?.as_str()?;
@@ -129,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn a_path_through_a_scalar_is_refused() {
+    fn set_ignores_a_path_through_a_scalar() {
         let mut object = json!({"metadata": 3});
         set(&mut object, &["metadata", "name"], "web");
         assert_eq!(object, json!({"metadata": 3}));

@@ -1,9 +1,9 @@
-//! Kubernetes objects as pure values: names, metadata, selectors, quantities, times, Status,
-//! the schema table and the four patches.
+//! API machinery for unstructured objects: identifiers, metadata, selectors, quantities, timestamps,
+//! `Status`, schemas, patches and CEL.
 //!
-//! Why values: the server is driven by a table over one ordered value type, so that no kind needs
-//! code of its own. Nothing in this folder does IO, reads a clock or knows the store. Maps are
-//! ordered by key, so equal objects have equal bytes.
+//! Every object is a JSON value interpreted through a schema table, so no kind needs its own codec. This
+//! module does no I/O, reads no clock and does not depend on the store. Maps are sorted by key, so equal
+//! objects serialize to equal bytes.
 
 pub(crate) mod cel;
 pub(crate) mod csr;

@@ -1,14 +1,14 @@
-//! The formats that names, labels, ports and their like must have, each as a list of faults in
-//! upstream's words (apimachinery `util/validation`).
+//! Validators for names, labels, ports and similar strings. Each returns upstream's error messages
+//! (apimachinery `util/validation`), or none if the input is valid.
 //!
-//! Why by hand and not by regular expression: these run for every label of every write; the
-//! expressions only stand in the texts.
+//! They avoid regular expressions because they run for every label of every write. The expressions appear
+//! only in the messages.
 
 use std::net::IpAddr;
 
 use crate::object::selector::{is_dns_label, is_dns_subdomain, is_label_value};
 
-/// A check of a text that lists its faults.
+/// A string validator that returns its error messages.
 pub(crate) type Format = fn(&str) -> Vec<String>;
 
 const LABEL_MAX: usize = 63;
@@ -22,7 +22,7 @@ fn alnum_lower(byte: u8) -> bool {
     byte.is_ascii_lowercase() || byte.is_ascii_digit()
 }
 
-/// `part` without regard to its length.
+/// Returns whether `part` is a valid RFC 1123 label, ignoring the length limit.
 fn is_label_shape(part: &str) -> bool {
     let bytes = part.as_bytes();
     matches!((bytes.first(), bytes.last()), (Some(first), Some(last))
@@ -34,17 +34,17 @@ fn is_subdomain_shape(text: &str) -> bool {
     text.split('.').all(is_label_shape)
 }
 
-/// RFC 1123 label.
+/// Validates an RFC 1123 label.
 pub(crate) fn dns_label(text: &str) -> Vec<String> {
     if is_dns_label(text) {
         return Vec::new();
     }
-    let mut faults = Vec::new();
+    let mut errors = Vec::new();
     if text.len() > LABEL_MAX {
-        faults.push(too_long(LABEL_MAX));
+        errors.push(too_long(LABEL_MAX));
     }
     if !is_label_shape(text) {
-        faults.push(if is_subdomain_shape(text) {
+        errors.push(if is_subdomain_shape(text) {
             "must not contain dots".to_owned()
         } else {
             "a lowercase RFC 1123 label must consist of lower case alphanumeric characters or \
@@ -53,24 +53,24 @@ pub(crate) fn dns_label(text: &str) -> Vec<String> {
                 .to_owned()
         });
     }
-    faults
+    errors
 }
 
-/// RFC 1123 subdomain.
+/// Validates an RFC 1123 subdomain.
 pub(crate) fn dns_subdomain(text: &str) -> Vec<String> {
-    subdomain_faults(text, "characters")
+    subdomain_errors(text, "characters")
 }
 
-fn subdomain_faults(text: &str, unit: &str) -> Vec<String> {
+fn subdomain_errors(text: &str, unit: &str) -> Vec<String> {
     if is_dns_subdomain(text) {
         return Vec::new();
     }
-    let mut faults = Vec::new();
+    let mut errors = Vec::new();
     if text.len() > SUBDOMAIN_MAX {
-        faults.push(format!("must be no more than {SUBDOMAIN_MAX} {unit}"));
+        errors.push(format!("must be no more than {SUBDOMAIN_MAX} {unit}"));
     }
     if !is_subdomain_shape(text) {
-        faults.push(
+        errors.push(
             "a lowercase RFC 1123 subdomain must consist of lower case alphanumeric characters, \
              '-' or '.', and must start and end with an alphanumeric character (e.g. \
              'example.com', regex used for validation is \
@@ -78,21 +78,21 @@ fn subdomain_faults(text: &str, unit: &str) -> Vec<String> {
                 .to_owned(),
         );
     }
-    faults
+    errors
 }
 
-/// A subdomain whose labels may hold underscores (DNS search paths).
+/// Validates a subdomain whose labels may contain underscores, as DNS search paths may.
 pub(crate) fn dns_subdomain_with_underscore(text: &str) -> Vec<String> {
-    let part_is_good = |part: &str| {
+    let is_valid_part = |part: &str| {
         let part = part.strip_prefix('_').unwrap_or(part);
         is_label_shape(&part.replace('_', "-"))
     };
-    let mut faults = Vec::new();
+    let mut errors = Vec::new();
     if text.len() > SUBDOMAIN_MAX {
-        faults.push(too_long(SUBDOMAIN_MAX));
+        errors.push(too_long(SUBDOMAIN_MAX));
     }
-    if !text.split('.').all(part_is_good) {
-        faults.push(
+    if !text.split('.').all(is_valid_part) {
+        errors.push(
             "a lowercase RFC 1123 subdomain must consist of lower case alphanumeric characters, \
              '_', '-' or '.', and must start and end with an alphanumeric character (e.g. \
              'example.com', regex used for validation is \
@@ -100,34 +100,34 @@ pub(crate) fn dns_subdomain_with_underscore(text: &str) -> Vec<String> {
                 .to_owned(),
         );
     }
-    faults
+    errors
 }
 
-/// RFC 1035 label: a letter first.
+/// Validates an RFC 1035 label, which must start with a letter.
 pub(crate) fn dns_1035_label(text: &str) -> Vec<String> {
-    let mut faults = Vec::new();
+    let mut errors = Vec::new();
     if text.len() > LABEL_MAX {
-        faults.push(too_long(LABEL_MAX));
+        errors.push(too_long(LABEL_MAX));
     }
     if !is_label_shape(text) || !text.starts_with(|c: char| c.is_ascii_lowercase()) {
-        faults.push(
+        errors.push(
             "a DNS-1035 label must consist of lower case alphanumeric characters or '-', start \
              with an alphabetic character, and end with an alphanumeric character (e.g. \
              'my-name',  or 'abc-123', regex used for validation is '[a-z]([-a-z0-9]*[a-z0-9])?')"
                 .to_owned(),
         );
     }
-    faults
+    errors
 }
 
-/// `*.` and a subdomain.
+/// Validates a wildcard subdomain such as `*.example.com`.
 pub(crate) fn wildcard_subdomain(text: &str) -> Vec<String> {
-    let mut faults = Vec::new();
+    let mut errors = Vec::new();
     if text.len() > SUBDOMAIN_MAX {
-        faults.push(too_long(SUBDOMAIN_MAX));
+        errors.push(too_long(SUBDOMAIN_MAX));
     }
     if !text.strip_prefix("*.").is_some_and(is_subdomain_shape) {
-        faults.push(
+        errors.push(
             "a wildcard DNS-1123 subdomain must start with '*.', followed by a valid DNS \
              subdomain, which must consist of lower case alphanumeric characters, '-' or '.' and \
              end with an alphanumeric character (e.g. '*.example.com', regex used for validation \
@@ -135,7 +135,7 @@ pub(crate) fn wildcard_subdomain(text: &str) -> Vec<String> {
                 .to_owned(),
         );
     }
-    faults
+    errors
 }
 
 const NAME_PART: &str = "must consist of alphanumeric characters, '-', '_' or '.', and must start \
@@ -151,49 +151,48 @@ fn is_name_part(text: &str) -> bool {
         && bytes.iter().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(byte))
 }
 
-/// A label's key: `[prefix/]name`.
+/// Validates a qualified name such as a label key: `[prefix/]name`.
 pub(crate) fn qualified_name(text: &str) -> Vec<String> {
-    let mut faults = Vec::new();
+    let mut errors = Vec::new();
     let mut parts = text.split('/');
     let (first, second, third) = (parts.next().unwrap_or(""), parts.next(), parts.next());
     if third.is_some() {
-        faults.push(format!(
+        errors.push(format!(
             "a valid label key {NAME_PART} with an optional DNS subdomain prefix and '/' (e.g. \
              'example.com/MyName')"
         ));
-        return faults;
+        return errors;
     }
     let name = second.unwrap_or(first);
     if second.is_some() {
         if first.is_empty() {
-            faults.push("prefix part must be non-empty".to_owned());
+            errors.push("prefix part must be non-empty".to_owned());
         } else {
-            let prefix = subdomain_faults(first, "bytes").into_iter();
-            faults.extend(prefix.map(|fault| format!("prefix part {fault}")));
+            let prefix = subdomain_errors(first, "bytes").into_iter();
+            errors.extend(prefix.map(|message| format!("prefix part {message}")));
         }
     }
     if name.is_empty() {
-        faults.push("name part must be non-empty".to_owned());
+        errors.push("name part must be non-empty".to_owned());
     } else if name.len() > LABEL_MAX {
-        faults.push(format!("name part must be no more than {LABEL_MAX} bytes"));
+        errors.push(format!("name part must be no more than {LABEL_MAX} bytes"));
     }
     if !is_name_part(name) {
-        faults.push(format!("name part {NAME_PART}"));
+        errors.push(format!("name part {NAME_PART}"));
     }
-    faults
+    errors
 }
 
-/// A label's value.
 pub(crate) fn label_value(text: &str) -> Vec<String> {
     if is_label_value(text) {
         return Vec::new();
     }
-    let mut faults = Vec::new();
+    let mut errors = Vec::new();
     if text.len() > LABEL_MAX {
-        faults.push(format!("must be no more than {LABEL_MAX} bytes"));
+        errors.push(format!("must be no more than {LABEL_MAX} bytes"));
     }
     if !is_name_part(text) {
-        faults.push(
+        errors.push(
             "a valid label must be an empty string or consist of alphanumeric characters, '-', \
              '_' or '.', and must start and end with an alphanumeric character (e.g. 'MyValue',  \
              or 'my_value',  or '12345', regex used for validation is \
@@ -201,33 +200,33 @@ pub(crate) fn label_value(text: &str) -> Vec<String> {
                 .to_owned(),
         );
     }
-    faults
+    errors
 }
 
-/// The name of a port.
+/// Validates a port name (IANA service name).
 pub(crate) fn port_name(text: &str) -> Vec<String> {
-    let mut faults = Vec::new();
-    let mut fault_if = |wrong: bool, fault: &str| {
-        if wrong {
-            faults.push(fault.to_owned());
+    let mut errors = Vec::new();
+    let mut error_if = |invalid: bool, message: &str| {
+        if invalid {
+            errors.push(message.to_owned());
         }
     };
-    let known = |byte: u8| alnum_lower(byte) || byte == b'-';
-    fault_if(text.len() > 15, "must be no more than 15 characters");
-    fault_if(
-        text.is_empty() || !text.bytes().all(known),
+    let allowed = |byte: u8| alnum_lower(byte) || byte == b'-';
+    error_if(text.len() > 15, "must be no more than 15 characters");
+    error_if(
+        text.is_empty() || !text.bytes().all(allowed),
         "must contain only alpha-numeric characters (a-z, 0-9), and hyphens (-)",
     );
-    fault_if(
+    error_if(
         !text.bytes().any(|byte| byte.is_ascii_lowercase()),
         "must contain at least one letter (a-z)",
     );
-    fault_if(text.contains("--"), "must not contain consecutive hyphens");
-    fault_if(text.starts_with('-') || text.ends_with('-'), "must not begin or end with a hyphen");
-    faults
+    error_if(text.contains("--"), "must not contain consecutive hyphens");
+    error_if(text.starts_with('-') || text.ends_with('-'), "must not begin or end with a hyphen");
+    errors
 }
 
-fn dot_faults(text: &str) -> Option<String> {
+fn dot_prefix_error(text: &str) -> Option<String> {
     match text {
         "." => Some("must not be '.'".to_owned()),
         ".." => Some("must not be '..'".to_owned()),
@@ -236,45 +235,45 @@ fn dot_faults(text: &str) -> Option<String> {
     }
 }
 
-/// A key of a ConfigMap or Secret.
+/// Validates a ConfigMap or Secret key.
 pub(crate) fn config_key(text: &str) -> Vec<String> {
-    let mut faults = Vec::new();
+    let mut errors = Vec::new();
     if text.len() > SUBDOMAIN_MAX {
-        faults.push(too_long(SUBDOMAIN_MAX));
+        errors.push(too_long(SUBDOMAIN_MAX));
     }
-    let known = |byte: u8| byte.is_ascii_alphanumeric() || b"-._".contains(&byte);
-    if text.is_empty() || !text.bytes().all(known) {
-        faults.push(
+    let allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-._".contains(&byte);
+    if text.is_empty() || !text.bytes().all(allowed) {
+        errors.push(
             "a valid config key must consist of alphanumeric characters, '-', '_' or '.' (e.g. \
              'key.name',  or 'KEY_NAME',  or 'key-name', regex used for validation is \
              '[-._a-zA-Z0-9]+')"
                 .to_owned(),
         );
     }
-    faults.extend(dot_faults(text));
-    faults
+    errors.extend(dot_prefix_error(text));
+    errors
 }
 
-/// The name of an environment variable: any printable ASCII but `=`.
+/// Validates an environment variable name: any printable ASCII except `=`.
 pub(crate) fn env_name(text: &str) -> Vec<String> {
-    let mut faults = Vec::new();
+    let mut errors = Vec::new();
     if text.is_empty() {
-        faults.push("environment variable name must be non-empty".to_owned());
+        errors.push("environment variable name must be non-empty".to_owned());
     }
     if !text.bytes().all(|byte| (b' '..=b'~').contains(&byte) && byte != b'=') {
-        faults.push(
+        errors.push(
             "a valid environment variable name must consist only of printable ASCII characters \
              other than '='"
                 .to_owned(),
         );
     }
-    faults
+    errors
 }
 
-/// The name of an HTTP header.
+/// Validates an HTTP header name.
 pub(crate) fn header_name(text: &str) -> Vec<String> {
-    let known = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-';
-    if !text.is_empty() && text.bytes().all(known) {
+    let allowed = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-';
+    if !text.is_empty() && text.bytes().all(allowed) {
         return Vec::new();
     }
     vec![
@@ -284,7 +283,7 @@ pub(crate) fn header_name(text: &str) -> Vec<String> {
     ]
 }
 
-/// An IP address.
+/// Validates an IP address strictly: no leading zeros and no IPv4-mapped IPv6 addresses.
 pub(crate) fn ip(text: &str) -> Vec<String> {
     match text.parse::<IpAddr>() {
         Ok(IpAddr::V6(address)) if address.to_ipv4_mapped().is_some() => {
@@ -308,7 +307,7 @@ fn without_leading_zeros(text: &str) -> String {
     text.split('.').map(octet).collect::<Vec<_>>().join(".")
 }
 
-/// Network and prefix length of a CIDR.
+/// Parses a CIDR into its address and prefix length.
 pub(crate) fn parse_cidr(text: &str) -> Option<(IpAddr, u8)> {
     let (address, length) = text.split_once('/')?;
     let address: IpAddr = address.parse().ok()?;
@@ -317,7 +316,7 @@ pub(crate) fn parse_cidr(text: &str) -> Option<(IpAddr, u8)> {
     (length <= if address.is_ipv4() { 32 } else { 128 }).then_some((address, length))
 }
 
-/// The address with the bits beyond the prefix cleared.
+/// Clears the host bits of `address`.
 pub(crate) fn masked(address: IpAddr, length: u8) -> IpAddr {
     match address {
         IpAddr::V4(v4) => {
@@ -331,7 +330,7 @@ pub(crate) fn masked(address: IpAddr, length: u8) -> IpAddr {
     }
 }
 
-/// A CIDR whose bits beyond the prefix are zero.
+/// Validates a CIDR whose host bits must be zero.
 pub(crate) fn cidr(text: &str) -> Vec<String> {
     let Some((address, length)) = parse_cidr(text) else {
         return vec!["must be a valid CIDR value, (e.g. 10.9.8.0/24 or 2001:db8::/64)".to_owned()];
@@ -343,12 +342,12 @@ pub(crate) fn cidr(text: &str) -> Vec<String> {
     vec!["must not have bits set beyond the prefix length".to_owned()]
 }
 
-/// A port's number.
+/// Returns an error message if `port` is outside 1-65535.
 pub(crate) fn port_number(port: i64) -> Option<&'static str> {
     (!(1..=65_535).contains(&port)).then_some("must be between 1 and 65535, inclusive")
 }
 
-/// A percentage, as in "25%".
+/// Validates a percentage such as "25%".
 pub(crate) fn percent(text: &str) -> Vec<String> {
     let digits = text.strip_suffix('%').unwrap_or("");
     if !digits.is_empty() && digits.bytes().all(|byte| byte.is_ascii_digit()) {
@@ -361,7 +360,7 @@ pub(crate) fn percent(text: &str) -> Vec<String> {
     ]
 }
 
-/// A name that may stand as one segment of a URL's path (RBAC objects).
+/// Validates a name that only has to be a safe URL path segment, as for RBAC objects.
 pub(crate) fn path_segment(text: &str) -> Vec<String> {
     if text == "." || text == ".." {
         return vec![format!("may not be '{text}'")];
@@ -373,7 +372,7 @@ pub(crate) fn path_segment(text: &str) -> Vec<String> {
         .collect()
 }
 
-/// The first fault of a name.
+/// Returns the first validation error of `name`, if any.
 pub(crate) fn first(format: Format, name: &str) -> Option<String> {
     format(name).into_iter().next()
 }
@@ -383,7 +382,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn good_names_have_no_fault_and_bad_ones_upstreams() {
+    fn valid_names_pass_and_invalid_names_get_upstream_messages() {
         let good: [(Format, &str); 12] = [
             (dns_label, "a-1"),
             (dns_subdomain, "a.b-c.1"),
@@ -414,9 +413,9 @@ mod tests {
             (ip, "010.0.0.1", "must not have leading 0s"),
             (cidr, "10.0.0.1/8", "must not have bits set beyond"),
         ];
-        for (format, text, fault) in bad {
-            let faults = format(text);
-            assert!(faults.iter().any(|found| found.starts_with(fault)), "{text}: {faults:?}");
+        for (format, text, message) in bad {
+            let errors = format(text);
+            assert!(errors.iter().any(|found| found.starts_with(message)), "{text}: {errors:?}");
         }
     }
 }

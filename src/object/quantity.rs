@@ -1,7 +1,7 @@
-//! Resource quantities ("100m", "1Gi", "1e3"), exact to the nano.
+//! Resource quantities ("100m", "1Gi", "1e3") with nano precision.
 //!
-//! Why an `i128` of nanos: every quantity upstream accepts (up to 2^63-1, down to 1n) fits, so sums
-//! and comparisons are exact and need no float (apimachinery `api/resource/quantity.go`).
+//! An `i128` of nano-units holds every quantity that upstream accepts (1n to 2^63-1), so sums and
+//! comparisons are exact (apimachinery `api/resource/quantity.go`).
 
 use std::fmt;
 
@@ -18,99 +18,99 @@ pub enum Format {
     DecimalExponent,
 }
 
-/// A quantity; equality and order ignore how it was written.
+/// A resource quantity. Equality and ordering ignore the format.
 #[derive(Clone, Copy, Debug)]
 pub struct Quantity {
     nanos: i128,
     format: Format,
 }
 
-/// Upstream's text for an unreadable quantity.
+/// Upstream's error message for a malformed quantity.
 pub const ERROR_FORMAT: &str =
     "quantities must match the regular expression '^([+-]?[0-9.]+)([eEinumkKMGTP]*[-+]?[0-9]*)$'";
 
 impl Quantity {
-    /// Zero.
+    /// The quantity `0`.
     pub const ZERO: Self = Self { nanos: 0, format: Format::DecimalSi };
 
-    /// Reads a quantity; fractions finer than a nano are rounded up, as upstream does.
+    /// Parses a quantity. Fractions smaller than 1n are rounded up, as upstream does.
     pub fn parse(text: &str) -> Result<Self, String> {
-        let wrong = || ERROR_FORMAT.to_owned();
+        let format_error = || ERROR_FORMAT.to_owned();
         let (negative, rest) = match text.as_bytes().first() {
             Some(b'-') => (true, &text[1..]),
             Some(b'+') => (false, &text[1..]),
             Some(_) => (false, text),
-            None => return Err(wrong()),
+            None => return Err(format_error()),
         };
         let digits_end = rest.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(rest.len());
         let (number, suffix) = rest.split_at(digits_end);
         let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
         if (whole.is_empty() && fraction.is_empty()) || fraction.contains('.') {
-            return Err(wrong());
+            return Err(format_error());
         }
-        let (multiplier, exponent, format) = scale_of(suffix).ok_or_else(wrong)?;
-        let nanos = scaled(whole, fraction, multiplier, exponent);
+        let (multiplier, exponent, format) = parse_suffix(suffix).ok_or_else(format_error)?;
+        let nanos = to_nanos(whole, fraction, multiplier, exponent);
         Ok(Self { nanos: if negative { -nanos } else { nanos }, format })
     }
 
-    /// A whole number.
+    /// Creates a decimal quantity from whole units.
     pub const fn from_units(units: i64) -> Self {
         Self { nanos: units as i128 * NANOS, format: Format::DecimalSi }
     }
 
-    /// Thousandths, as CPU is counted.
+    /// Creates a decimal quantity from thousandths, such as millicores.
     pub const fn from_millis(millis: i64) -> Self {
         Self { nanos: millis as i128 * 1_000_000, format: Format::DecimalSi }
     }
 
-    /// A number of bytes, written with binary suffixes.
+    /// Creates a quantity of bytes that is formatted with binary suffixes.
     pub const fn from_bytes(bytes: i64) -> Self {
         Self { nanos: bytes as i128 * NANOS, format: Format::BinarySi }
     }
 
-    /// Whole units, rounded up.
+    /// Returns the value in whole units, rounded up.
     pub fn units(&self) -> i64 {
         clamp(div_ceil(self.nanos, NANOS))
     }
 
-    /// Thousandths, rounded up.
+    /// Returns the value in thousandths, rounded up.
     pub fn millis(&self) -> i64 {
         clamp(div_ceil(self.nanos, 1_000_000))
     }
 
-    /// The value as a float.
+    /// Returns the value in units as a float, which may lose precision.
     pub fn as_f64(&self) -> f64 {
         self.nanos as f64 / NANOS as f64
     }
 
-    /// Below zero?
+    /// Returns whether the quantity is less than zero.
     pub fn is_negative(&self) -> bool {
         self.nanos < 0
     }
 
-    /// Zero?
+    /// Returns whether the quantity equals zero.
     pub fn is_zero(&self) -> bool {
         self.nanos == 0
     }
 
-    /// The sum, in this one's format.
+    /// Returns the saturating sum. It has the format of `self`, unless `self` is zero.
     pub fn plus(&self, other: &Self) -> Self {
         let format = if self.is_zero() { other.format } else { self.format };
         Self { nanos: self.nanos.saturating_add(other.nanos), format }
     }
 
-    /// The difference, in this one's format.
+    /// Returns the saturating difference. It has the format of `self`, unless `self` is zero.
     pub fn minus(&self, other: &Self) -> Self {
         let format = if self.is_zero() { other.format } else { self.format };
         Self { nanos: self.nanos.saturating_sub(other.nanos), format }
     }
 
-    /// A thousandth part matters (for checks that want whole units).
+    /// Returns whether the quantity has no fractional part.
     pub fn is_whole(&self) -> bool {
         self.nanos % NANOS == 0
     }
 
-    /// The canonical text of `text`, or `None` if it is no quantity.
+    /// Returns the canonical form of `text`, or `None` if it is not a quantity.
     pub fn canonical(text: &str) -> Option<String> {
         Self::parse(text).ok().map(|quantity| quantity.to_string())
     }
@@ -124,8 +124,8 @@ fn div_ceil(number: i128, by: i128) -> i128 {
     number.div_euclid(by) + i128::from(number.rem_euclid(by) != 0)
 }
 
-/// (multiplier, power of ten, format) of a suffix.
-fn scale_of(suffix: &str) -> Option<(i128, i32, Format)> {
+/// Returns the multiplier, power of ten and format of a suffix.
+fn parse_suffix(suffix: &str) -> Option<(i128, i32, Format)> {
     let binary = |shift: u32| Some((1_i128 << shift, 0, Format::BinarySi));
     let decimal = |power: i32| Some((1, power, Format::DecimalSi));
     match suffix {
@@ -154,18 +154,18 @@ fn scale_of(suffix: &str) -> Option<(i128, i32, Format)> {
 }
 
 /// `whole.fraction * multiplier * 10^exponent` in nanos, rounded up, capped at upstream's 2^63-1.
-fn scaled(whole: &str, fraction: &str, multiplier: i128, exponent: i32) -> i128 {
+fn to_nanos(whole: &str, fraction: &str, multiplier: i128, exponent: i32) -> i128 {
     const CAP: i128 = i64::MAX as i128 * NANOS;
     let mut mantissa: i128 = 0;
     let mut power = i64::from(exponent) + 9;
-    let mut lost = false;
+    let mut inexact = false;
     let digits = whole.bytes().map(|d| (d, false)).chain(fraction.bytes().map(|d| (d, true)));
     for (digit, fractional) in digits {
         if mantissa < i128::MAX / 1_000 / multiplier.max(1) / 10 {
             mantissa = mantissa * 10 + i128::from(digit - b'0');
             power -= i64::from(fractional);
         } else {
-            lost |= digit != b'0';
+            inexact |= digit != b'0';
             power += i64::from(!fractional);
         }
     }
@@ -178,11 +178,11 @@ fn scaled(whole: &str, fraction: &str, multiplier: i128, exponent: i32) -> i128 
         power -= 1;
     }
     while power < 0 && mantissa != 0 {
-        lost |= mantissa % 10 != 0;
+        inexact |= mantissa % 10 != 0;
         mantissa /= 10;
         power += 1;
     }
-    (mantissa + i128::from(lost)).min(CAP)
+    (mantissa + i128::from(inexact)).min(CAP)
 }
 
 impl PartialEq for Quantity {
@@ -206,7 +206,7 @@ impl Ord for Quantity {
 }
 
 impl fmt::Display for Quantity {
-    /// The canonical form: no fraction, the largest suffix that keeps every digit.
+    /// Writes the canonical form: no fraction, and the largest suffix that loses no precision.
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.nanos == 0 {
             return out.write_str("0");
@@ -257,7 +257,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn canonical_forms_are_upstreams() {
+    fn canonical_forms_match_upstream() {
         for (text, canonical) in [
             ("0", "0"),
             ("1", "1"),

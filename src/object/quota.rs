@@ -1,18 +1,18 @@
-//! What an object uses of a ResourceQuota, and which quotas look at it.
+//! ResourceQuota usage and scope evaluation (upstream's `pkg/quota/v1/evaluator`).
 //!
-//! Why pure functions over values: a write charges what it changes, the quota controller counts
-//! everything anew, and both must find the same (upstream's `pkg/quota/v1/evaluator`).
+//! Admission charges the difference of each write and the quota controller recalculates totals. Both use
+//! these functions, so their results agree.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::object::quantity::Quantity;
 use crate::object::{Value, meta};
 
-/// Amounts by the name that a quota has for them.
+/// Quantities keyed by quota resource name (a `ResourceList`).
 pub type Amounts = BTreeMap<String, Quantity>;
 
-/// Kinds that have had a plain name before there was `count/…`.
-const OLD_NAMES: [&str; 7] = [
+/// Core resources whose object count also has a legacy name without the `count/` prefix.
+const LEGACY_COUNT_NAMES: [&str; 7] = [
     "configmaps",
     "persistentvolumeclaims",
     "pods",
@@ -21,16 +21,16 @@ const OLD_NAMES: [&str; 7] = [
     "secrets",
     "services",
 ];
-/// Containers must state these when a quota limits them.
-const STATED: [&str; 6] =
+/// Resources that every container must specify if a quota limits them.
+const REQUIRED_IF_LIMITED: [&str; 6] =
     ["cpu", "memory", "requests.cpu", "requests.memory", "limits.cpu", "limits.memory"];
-const BY_CLASS: &str = ".storageclass.storage.k8s.io/";
+const STORAGE_CLASS_INFIX: &str = ".storageclass.storage.k8s.io/";
 
 fn list<'a>(object: &'a Value, path: &[&str]) -> &'a [Value] {
     meta::at(object, path).and_then(Value::as_array).map(Vec::as_slice).unwrap_or_default()
 }
 
-/// A resource list as amounts.
+/// Parses a `ResourceList`, skipping invalid quantities.
 pub fn amounts(value: Option<&Value>) -> Amounts {
     let entries = value.and_then(Value::as_object).into_iter().flatten();
     let read = |text: &Value| match text {
@@ -42,21 +42,21 @@ pub fn amounts(value: Option<&Value>) -> Amounts {
 
 fn add(into: &mut Amounts, more: &Amounts) {
     for (name, amount) in more {
-        let sum = into.get(name).map_or(*amount, |have| have.plus(amount));
+        let sum = into.get(name).map_or(*amount, |current| current.plus(amount));
         into.insert(name.clone(), sum);
     }
 }
 
-fn raise(into: &mut Amounts, floor: &Amounts) {
+fn merge_max(into: &mut Amounts, floor: &Amounts) {
     for (name, amount) in floor {
-        let most = into.get(name).map_or(*amount, |have| *have.max(amount));
-        into.insert(name.clone(), most);
+        let max = into.get(name).map_or(*amount, |current| *current.max(amount));
+        into.insert(name.clone(), max);
     }
 }
 
-/// Requests or limits of a whole pod: the larger of its containers together and each step of its
-/// init containers.
-fn of_pod(spec: &Value, list_name: &str) -> Amounts {
+/// Returns a pod's effective requests or limits: the maximum of its containers' sum and of each init
+/// container stage, plus overhead.
+fn pod_resources(spec: &Value, list_name: &str) -> Amounts {
     let own = |container: &Value| amounts(meta::at(container, &["resources", list_name]));
     let mut total = Amounts::new();
     list(spec, &["containers"]).iter().for_each(|container| add(&mut total, &own(container)));
@@ -70,19 +70,19 @@ fn of_pod(spec: &Value, list_name: &str) -> Amounts {
         } else {
             add(&mut step, &sidecars);
         }
-        raise(&mut peak, &step);
+        merge_max(&mut peak, &step);
     }
-    raise(&mut total, &peak);
+    merge_max(&mut total, &peak);
     total.extend(amounts(meta::at(spec, &["resources", list_name])));
     let mut overhead = amounts(spec.get("overhead"));
-    // What is not limited stays so.
+    // Overhead is added only to limits that are set.
     overhead.retain(|name, _| list_name == "requests" || total.contains_key(name));
     add(&mut total, &overhead);
     total
 }
 
-/// Requests and limits under the names that quotas have for them.
-fn computed(requests: &Amounts, limits: &Amounts) -> Amounts {
+/// Converts requests and limits to quota resource names.
+fn compute_usage(requests: &Amounts, limits: &Amounts) -> Amounts {
     let mut used = Amounts::new();
     for (name, amount) in requests {
         let native = matches!(name.as_str(), "cpu" | "memory" | "ephemeral-storage");
@@ -101,17 +101,17 @@ fn computed(requests: &Amounts, limits: &Amounts) -> Amounts {
     used
 }
 
-/// The name of a kind's count.
+/// Returns the object count quota name of a resource, such as `count/deployments.apps`.
 pub fn count_name(group: &str, resource: &str) -> String {
     let dot = if group.is_empty() { "" } else { "." };
     format!("count/{resource}{dot}{group}")
 }
 
-/// What an object uses. A pod that has ended counts as an object only.
+/// Returns an object's quota usage. A terminal pod counts only towards `count/pods`.
 pub fn usage(group: &str, resource: &str, object: &Value) -> Amounts {
     let one = Quantity::from_units(1);
     let mut used = Amounts::from([(count_name(group, resource), one)]);
-    if !group.is_empty() || !OLD_NAMES.contains(&resource) {
+    if !group.is_empty() || !LEGACY_COUNT_NAMES.contains(&resource) {
         return used;
     }
     let spec = object.get("spec").unwrap_or(&Value::Null);
@@ -120,20 +120,23 @@ pub fn usage(group: &str, resource: &str, object: &Value) -> Amounts {
             if matches!(meta::text(object, &["status", "phase"]), "Succeeded" | "Failed") {
                 return used;
             }
-            used.extend(computed(&of_pod(spec, "requests"), &of_pod(spec, "limits")));
+            used.extend(compute_usage(
+                &pod_resources(spec, "requests"),
+                &pod_resources(spec, "limits"),
+            ));
         }
         "services" => {
             let (ports, kind) = (list(spec, &["ports"]), meta::text(spec, &["type"]));
             let given = ports.iter().filter(|port| port["nodePort"].as_i64().unwrap_or(0) != 0);
-            let on_nodes = match kind {
+            let node_ports = match kind {
                 "LoadBalancer" if spec["allocateLoadBalancerNodePorts"] == false => given.count(),
                 "LoadBalancer" | "NodePort" => ports.len(),
                 _ => 0,
             };
             let count = |number| Quantity::from_units(i64::try_from(number).unwrap_or(i64::MAX));
-            used.insert("services.nodeports".to_owned(), count(on_nodes));
-            let balanced = usize::from(kind == "LoadBalancer");
-            used.insert("services.loadbalancers".to_owned(), count(balanced));
+            used.insert("services.nodeports".to_owned(), count(node_ports));
+            let load_balancers = usize::from(kind == "LoadBalancer");
+            used.insert("services.loadbalancers".to_owned(), count(load_balancers));
         }
         "persistentvolumeclaims" => {
             let old = "volume.beta.kubernetes.io/storage-class";
@@ -141,17 +144,18 @@ pub fn usage(group: &str, resource: &str, object: &Value) -> Amounts {
                 "" => meta::text(spec, &["storageClassName"]),
                 class => class,
             };
-            let asked = amounts(meta::at(spec, &["resources", "requests"]));
-            let held = amounts(meta::at(object, &["status", "allocatedResources"]));
-            let storage = asked.get("storage").copied();
-            let storage =
-                storage.map(|asked| asked.max(held.get("storage").copied().unwrap_or(asked)));
+            let requested = amounts(meta::at(spec, &["resources", "requests"]));
+            let allocated = amounts(meta::at(object, &["status", "allocatedResources"]));
+            let storage = requested.get("storage").copied();
+            let storage = storage.map(|requested| {
+                requested.max(allocated.get("storage").copied().unwrap_or(requested))
+            });
             let mut own = vec![("persistentvolumeclaims", one)];
             own.extend(storage.map(|storage| ("requests.storage", storage)));
             for (name, amount) in own {
                 used.insert(name.to_owned(), amount);
                 if !class.is_empty() {
-                    used.insert(format!("{class}{BY_CLASS}{name}"), amount);
+                    used.insert(format!("{class}{STORAGE_CLASS_INFIX}{name}"), amount);
                 }
             }
         }
@@ -161,15 +165,15 @@ pub fn usage(group: &str, resource: &str, object: &Value) -> Amounts {
     used
 }
 
-/// Whether objects of a kind can use what a quota calls `name`.
-pub fn concerns(group: &str, resource: &str, name: &str) -> bool {
+/// Returns whether objects of this resource can consume the quota resource `name`.
+pub fn consumes(group: &str, resource: &str, name: &str) -> bool {
     if name == count_name(group, resource) {
         return true;
     }
     if !group.is_empty() {
         return false;
     }
-    let by_class = name.split_once(BY_CLASS).map(|(_, name)| name);
+    let by_class = name.split_once(STORAGE_CLASS_INFIX).map(|(_, name)| name);
     match resource {
         "pods" => {
             name == "pods"
@@ -182,32 +186,37 @@ pub fn concerns(group: &str, resource: &str, name: &str) -> bool {
         "persistentvolumeclaims" => {
             matches!(by_class.unwrap_or(name), "persistentvolumeclaims" | "requests.storage")
         }
-        _ => name == resource && OLD_NAMES.contains(&resource),
+        _ => name == resource && LEGACY_COUNT_NAMES.contains(&resource),
     }
 }
 
-/// (scope, operator, values) of a quota.
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use {consumes as concerns, missing_resources as unstated};
+
+/// Returns a quota's scopes and scope selector as (scope, operator, values).
 fn scopes(quota: &Value) -> Vec<(&str, &str, Vec<&str>)> {
     let plain = list(quota, &["spec", "scopes"]).iter().filter_map(Value::as_str);
-    let needs = list(quota, &["spec", "scopeSelector", "matchExpressions"]).iter().map(|need| {
-        let values = list(need, &["values"]).iter().filter_map(Value::as_str).collect();
-        (meta::text(need, &["scopeName"]), meta::text(need, &["operator"]), values)
-    });
-    plain.map(|scope| (scope, "Exists", Vec::new())).chain(needs).collect()
+    let expressions =
+        list(quota, &["spec", "scopeSelector", "matchExpressions"]).iter().map(|expression| {
+            let values = list(expression, &["values"]).iter().filter_map(Value::as_str).collect();
+            (meta::text(expression, &["scopeName"]), meta::text(expression, &["operator"]), values)
+        });
+    plain.map(|scope| (scope, "Exists", Vec::new())).chain(expressions).collect()
 }
 
-fn selects(operator: &str, values: &[&str], have: &str) -> bool {
+fn selects(operator: &str, values: &[&str], current: &str) -> bool {
     match operator {
-        "Exists" => !have.is_empty(),
-        "DoesNotExist" => have.is_empty(),
-        "In" => values.contains(&have),
-        "NotIn" => !values.contains(&have),
+        "Exists" => !current.is_empty(),
+        "DoesNotExist" => current.is_empty(),
+        "In" => values.contains(&current),
+        "NotIn" => !values.contains(&current),
         _ => false,
     }
 }
 
-/// Whether a pod names other namespaces in an affinity.
-fn looks_abroad(spec: &Value) -> bool {
+/// Returns whether a pod affinity term sets `namespaces` or `namespaceSelector`.
+fn has_cross_namespace_affinity(spec: &Value) -> bool {
     let terms = ["podAffinity", "podAntiAffinity"].into_iter().flat_map(|kind| {
         let at = |when| list(spec, &["affinity", kind, when]).iter();
         let soft = at("preferredDuringSchedulingIgnoredDuringExecution");
@@ -221,7 +230,7 @@ fn looks_abroad(spec: &Value) -> bool {
     })
 }
 
-/// Whether a quota's scopes let an object in.
+/// Returns whether an object matches all scopes of a quota.
 pub fn in_scope(quota: &Value, group: &str, resource: &str, object: &Value) -> bool {
     let spec = object.get("spec").unwrap_or(&Value::Null);
     scopes(quota).into_iter().all(|(scope, operator, values)| match (group, resource, scope) {
@@ -234,7 +243,7 @@ pub fn in_scope(quota: &Value, group: &str, resource: &str, object: &Value) -> b
         ("", "pods", "PriorityClass") => {
             selects(operator, &values, meta::text(spec, &["priorityClassName"]))
         }
-        ("", "pods", "CrossNamespacePodAffinity") => looks_abroad(spec),
+        ("", "pods", "CrossNamespacePodAffinity") => has_cross_namespace_affinity(spec),
         ("", "persistentvolumeclaims", "VolumeAttributesClass") => {
             selects(operator, &values, meta::text(spec, &["volumeAttributesClassName"]))
         }
@@ -242,8 +251,9 @@ pub fn in_scope(quota: &Value, group: &str, resource: &str, object: &Value) -> b
     })
 }
 
-/// What a pod's containers leave unsaid of the amounts that a quota limits; "" for nothing.
-pub fn unstated(pod: &Value, limited: &BTreeSet<&str>) -> String {
+/// Describes the `limited` requests and limits that a pod's containers fail to specify. Returns "" if
+/// none are missing.
+pub fn missing_resources(pod: &Value, limited: &BTreeSet<&str>) -> String {
     let spec = pod.get("spec").unwrap_or(&Value::Null);
     if meta::at(spec, &["resources"]).is_some_and(|level| level != &Value::Null) {
         return String::new();
@@ -252,8 +262,8 @@ pub fn unstated(pod: &Value, limited: &BTreeSet<&str>) -> String {
     let containers = list(spec, &["containers"]).iter().chain(list(spec, &["initContainers"]));
     for container in containers {
         let own = |kind| amounts(meta::at(container, &["resources", kind]));
-        let used = computed(&own("requests"), &own("limits"));
-        for name in STATED.iter().filter(|name| limited.contains(**name)) {
+        let used = compute_usage(&own("requests"), &own("limits"));
+        for name in REQUIRED_IF_LIMITED.iter().filter(|name| limited.contains(**name)) {
             if !used.contains_key(*name) {
                 missing.entry(name).or_default().insert(meta::text(container, &["name"]));
             }

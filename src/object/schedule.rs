@@ -1,15 +1,15 @@
-//! Cron expressions: what is wrong with one, and when it is due next.
+//! Parses cron expressions and computes their next run time.
 //!
-//! Why not a crate: the API server must refuse what upstream's parser (robfig/cron, standard fields)
-//! refuses, in its words, and the controller must understand exactly what was accepted: that a day is
-//! due when either day field matches unless one is a star, and what happens when clocks change.
+//! This reimplements upstream's parser (robfig/cron, standard fields), because validation must reject the
+//! same input with the same messages. The controller must also share its semantics: either day field may
+//! match unless one is `*`, and daylight saving changes are handled the same way.
 
 use std::time::Duration;
 
 use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp, Zoned};
 
-/// (lowest, highest, names) of the five fields.
+/// The minimum, maximum and value names of the five fields.
 const FIELDS: [(u32, u32, &[&str]); 5] = [
     (0, 59, &[]),
     (0, 23, &[]),
@@ -26,14 +26,14 @@ const DESCRIPTORS: &[(&str, &str)] = &[
     ("@midnight", "0 0 * * *"),
     ("@hourly", "0 * * * *"),
 ];
-/// Years that are searched for a date that may never come, as "30 February".
+/// How many years to search ahead, because a date such as February 30 never occurs.
 const YEARS_MAX: i16 = 5;
 
-/// The values of a field that match.
+/// The matching values of one cron field, as a bit set.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 struct Field {
     bits: u64,
-    /// It was given as a star (or "?").
+    /// Whether the field was written as `*` or `?`.
     star: bool,
 }
 
@@ -50,16 +50,16 @@ enum Times {
     Every(Duration),
 }
 
-/// A cron expression.
+/// A parsed cron expression.
 #[derive(Clone, Debug)]
 pub struct Schedule {
     times: Times,
-    /// From the expression itself ("TZ=…"), which upstream still honours in old objects.
+    /// The zone from a `TZ=` prefix, which upstream still honours in existing objects.
     zone: Option<TimeZone>,
 }
 
 impl Schedule {
-    /// Reads an expression, or says what is wrong with it.
+    /// Parses an expression. Errors use upstream's messages.
     pub fn parse(text: &str) -> Result<Self, String> {
         let (mut expression, mut zone) = (text, None);
         if let Some(rest) = text.strip_prefix("TZ=").or(text.strip_prefix("CRON_TZ=")) {
@@ -75,7 +75,7 @@ impl Schedule {
             let delay = duration(every).ok_or_else(|| {
                 format!("failed to parse duration {expression}: time: invalid duration {every:?}")
             })?;
-            // Whole seconds, and at least one.
+            // Round down to whole seconds, with a minimum of one.
             let delay = Duration::from_secs(delay.as_secs().max(1));
             return Ok(Self { times: Times::Every(delay), zone });
         }
@@ -101,7 +101,7 @@ impl Schedule {
         Ok(Self { times: Times::Fields(parsed), zone })
     }
 
-    /// The first time after `after` that is due, in `zone` unless the expression names one.
+    /// Returns the first scheduled time after `after`. Uses `zone` unless the expression has its own.
     pub fn next(&self, after: Timestamp, zone: &TimeZone) -> Option<Timestamp> {
         let second = Timestamp::from_second(after.as_second()).ok()?;
         let fields = match &self.times {
@@ -116,7 +116,7 @@ impl Schedule {
             at = if !month.has(at.month()) {
                 let first = at.first_of_month().ok()?.checked_add(jiff::Span::new().months(1));
                 first.ok()?.start_of_day().ok()?
-            } else if !is_day(fields, &at) {
+            } else if !matches_day(fields, &at) {
                 at.tomorrow().ok()?.start_of_day().ok()?
             } else if !hour.has(at.hour()) {
                 let into = i64::from(at.minute()) * 60 + i64::from(at.second());
@@ -132,14 +132,14 @@ impl Schedule {
     }
 }
 
-/// With a star in one of the two day fields the other decides; else either may match.
-fn is_day([_, _, of_month, _, of_week]: &[Field; 5], at: &Zoned) -> bool {
+/// If either day field is `*`, both must match. Otherwise one match is enough.
+fn matches_day([_, _, of_month, _, of_week]: &[Field; 5], at: &Zoned) -> bool {
     let month = of_month.has(at.day());
     let week = of_week.has(at.weekday().to_sunday_zero_offset());
     if of_month.star || of_week.star { month && week } else { month || week }
 }
 
-/// A Go duration. A negative one counts as zero.
+/// Parses a Go duration. A negative duration counts as zero.
 fn duration(text: &str) -> Option<Duration> {
     let nanos = crate::stdx::duration::parse_nanos(text)?;
     Some(Duration::from_nanos(nanos.try_into().unwrap_or(0)))
@@ -200,12 +200,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn schedules_are_read_as_upstream_reads_them() {
+    fn parsing_matches_upstream() {
         for good in ["* * * * *", "*/5 1-3,7 1 jan-MAR mon", "@hourly", "@every 1h30m", "0 0 ? * 0"]
         {
             assert!(Schedule::parse(good).is_ok(), "{good}");
         }
-        for (bad, fault) in [
+        for (bad, message) in [
             ("* * * *", "expected exactly 5 fields, found 4: [* * * *]"),
             ("60 * * * *", "end of range (60) above maximum (59): 60"),
             ("* * 0 * *", "beginning of range (0) below minimum (1): 0"),
@@ -214,12 +214,12 @@ mod tests {
             ("@soon", "unrecognized descriptor: @soon"),
             ("", "empty spec string"),
         ] {
-            assert_eq!(Schedule::parse(bad).unwrap_err(), fault, "{bad}");
+            assert_eq!(Schedule::parse(bad).unwrap_err(), message, "{bad}");
         }
     }
 
-    /// The next times after 2026-03-28T12:34:56Z, a Saturday, in a zone that moves its clocks the
-    /// night after.
+    /// Returns the next run times after 2026-03-28T12:34:56Z, the Saturday before European daylight
+    /// saving time starts.
     fn next(expression: &str, zone: &str, count: usize) -> Vec<String> {
         let (schedule, zone) = (Schedule::parse(expression).unwrap(), TimeZone::get(zone).unwrap());
         let mut at = "2026-03-28T12:34:56Z".parse().unwrap();
@@ -238,7 +238,7 @@ mod tests {
         assert_eq!(next("*/20 * * * *", "UTC", 3), ["03-28T12:40", "03-28T13:00", "03-28T13:20"]);
         assert_eq!(next("0 0 1 * *", "UTC", 2), ["04-01T00:00", "05-01T00:00"]);
         assert_eq!(next("0 9 * * mon-fri", "UTC", 2), ["03-30T09:00", "03-31T09:00"]);
-        // Either day will do, unless one is a star.
+        // Either day field may match, unless one is `*`.
         assert_eq!(next("0 0 1 * mon", "UTC", 2), ["03-30T00:00", "04-01T00:00"]);
         assert_eq!(next("@every 90s", "UTC", 2), ["03-28T12:36", "03-28T12:37"]);
         assert_eq!(next("0 0 30 2 *", "UTC", 2), [""; 0]);
@@ -247,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn an_hour_that_is_left_out_is_left_out() {
+    fn hour_skipped_by_daylight_saving_is_not_scheduled() {
         let night = next("30 2 * * *", "Europe/Berlin", 2);
         assert_eq!(night, ["03-30T02:30", "03-31T02:30"]);
         assert_eq!(

@@ -1,26 +1,26 @@
-//! Label and field selectors: from a query's text, from a `LabelSelector`, and matching.
+//! Parses and evaluates label and field selectors.
 //!
-//! Why one type for both sources: lists, watches, controllers and Services must agree on what
-//! matches (apimachinery `labels/selector.go`, `fields/selector.go`).
+//! Query strings and `LabelSelector` objects share one type, so that lists, watches, controllers and
+//! Services agree on what matches (apimachinery `labels/selector.go`, `fields/selector.go`).
 
 use std::collections::BTreeSet;
 
 use super::{Map, Value};
 
-/// What one requirement demands of a label.
+/// The operator of a label selector requirement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Operator {
-    /// The value is one of the given.
+    /// The label has one of the given values.
     In,
-    /// The label is missing or its value is none of the given.
+    /// The label is missing or has none of the given values.
     NotIn,
-    /// The label is there.
+    /// The label is present.
     Exists,
-    /// The label is not there.
+    /// The label is absent.
     DoesNotExist,
-    /// The value is a greater number.
+    /// The label is an integer greater than the given one.
     GreaterThan,
-    /// The value is a smaller number.
+    /// The label is an integer less than the given one.
     LessThan,
 }
 
@@ -29,14 +29,14 @@ pub enum Operator {
 pub struct Requirement {
     /// The label's key.
     pub key: String,
-    /// What is demanded.
+    /// How the label is compared with `values`.
     pub operator: Operator,
-    /// The operands.
+    /// The operands; empty for `Exists` and `DoesNotExist`.
     pub values: BTreeSet<String>,
 }
 
 impl Requirement {
-    /// Whether labels, read by `get`, meet it.
+    /// Returns whether the labels, looked up through `get`, satisfy the requirement.
     pub fn matches<'a>(&self, get: impl Fn(&str) -> Option<&'a str>) -> bool {
         let value = get(&self.key);
         match self.operator {
@@ -44,44 +44,44 @@ impl Requirement {
             Operator::NotIn => value.is_none_or(|value| !self.values.contains(value)),
             Operator::Exists => value.is_some(),
             Operator::DoesNotExist => value.is_none(),
-            Operator::GreaterThan => self.compares(value, |have, want| have > want),
-            Operator::LessThan => self.compares(value, |have, want| have < want),
+            Operator::GreaterThan => self.compares(value, |actual, operand| actual > operand),
+            Operator::LessThan => self.compares(value, |actual, operand| actual < operand),
         }
     }
 
-    fn compares(&self, value: Option<&str>, holds: impl Fn(i64, i64) -> bool) -> bool {
-        let want = self.values.first().and_then(|text| text.parse().ok());
-        let have = value.and_then(|text| text.parse().ok());
-        matches!((have, want), (Some(have), Some(want)) if holds(have, want))
+    fn compares(&self, value: Option<&str>, predicate: impl Fn(i64, i64) -> bool) -> bool {
+        let operand = self.values.first().and_then(|text| text.parse().ok());
+        let actual = value.and_then(|text| text.parse().ok());
+        matches!((actual, operand), (Some(actual), Some(operand)) if predicate(actual, operand))
     }
 }
 
-/// A conjunction of requirements. The empty one matches everything.
+/// A label selector: a conjunction of requirements. An empty selector matches everything.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Selector {
-    /// All must hold.
+    /// The requirements, which must all be satisfied.
     pub requirements: Vec<Requirement>,
     /// Matches nothing at all (a `nil` LabelSelector).
     pub nothing: bool,
 }
 
 impl Selector {
-    /// Matches everything.
+    /// Returns a selector that matches every object.
     pub fn everything() -> Self {
         Self::default()
     }
 
-    /// Matches nothing.
+    /// Returns a selector that matches no object.
     pub fn nothing() -> Self {
         Self { requirements: Vec::new(), nothing: true }
     }
 
-    /// Whether it puts no condition at all.
+    /// Returns whether the selector matches every object.
     pub fn is_everything(&self) -> bool {
         !self.nothing && self.requirements.is_empty()
     }
 
-    /// Equality with each of the given pairs (a Service's or an RC's selector).
+    /// Builds an equality selector from key-value pairs, as in a Service or ReplicationController.
     pub fn from_pairs<K: AsRef<str>, V: AsRef<str>>(
         pairs: impl IntoIterator<Item = (K, V)>,
     ) -> Self {
@@ -96,7 +96,7 @@ impl Selector {
         Self { requirements, nothing: false }
     }
 
-    /// From a `metav1.LabelSelector` value; null matches nothing, an empty one everything.
+    /// Converts a `metav1.LabelSelector`. Null matches nothing, and an empty selector matches everything.
     pub fn from_label_selector(selector: &Value) -> Result<Self, String> {
         if selector.is_null() {
             return Ok(Self::nothing());
@@ -128,7 +128,7 @@ impl Selector {
         Ok(result)
     }
 
-    /// From the text of a `labelSelector` query: `a=b,c!=d,e in (f,g),!h,i,j>1`.
+    /// Parses a `labelSelector` query: `a=b,c!=d,e in (f,g),!h,i,j>1`.
     pub fn parse(text: &str) -> Result<Self, String> {
         let mut requirements = Vec::new();
         for part in split_outside_parentheses(text) {
@@ -145,9 +145,9 @@ impl Selector {
         Ok(Self { requirements, nothing: false })
     }
 
-    /// Whether labels, read by `get`, match.
+    /// Returns whether the labels, looked up through `get`, match.
     pub fn matches_by<'a>(&self, get: impl Fn(&str) -> Option<&'a str>) -> bool {
-        !self.nothing && self.requirements.iter().all(|need| need.matches(&get))
+        !self.nothing && self.requirements.iter().all(|term| term.matches(&get))
     }
 
     /// Whether a `metadata.labels` map matches.
@@ -169,16 +169,16 @@ impl std::fmt::Display for Selector {
         let list = |values: &BTreeSet<String>| {
             values.iter().map(String::as_str).collect::<Vec<_>>().join(",")
         };
-        for (at, need) in self.requirements.iter().enumerate() {
+        for (at, term) in self.requirements.iter().enumerate() {
             if at > 0 {
                 out.write_str(",")?;
             }
-            let key = &need.key;
-            let values = list(&need.values);
-            match need.operator {
-                Operator::In if need.values.len() == 1 => write!(out, "{key}={values}")?,
+            let key = &term.key;
+            let values = list(&term.values);
+            match term.operator {
+                Operator::In if term.values.len() == 1 => write!(out, "{key}={values}")?,
                 Operator::In => write!(out, "{key} in ({values})")?,
-                Operator::NotIn if need.values.len() == 1 => write!(out, "{key}!={values}")?,
+                Operator::NotIn if term.values.len() == 1 => write!(out, "{key}!={values}")?,
                 Operator::NotIn => write!(out, "{key} notin ({values})")?,
                 Operator::Exists => write!(out, "{key}")?,
                 Operator::DoesNotExist => write!(out, "!{key}")?,
@@ -209,7 +209,7 @@ fn split_outside_parentheses(text: &str) -> Vec<&str> {
 }
 
 fn requirement(part: &str) -> Result<Requirement, String> {
-    let made = |key: &str, operator, values: BTreeSet<String>| {
+    let build = |key: &str, operator, values: BTreeSet<String>| {
         let key = key.trim();
         check_key(key)?;
         for value in &values {
@@ -219,7 +219,7 @@ fn requirement(part: &str) -> Result<Requirement, String> {
     };
     let one = |value: &str| BTreeSet::from([value.trim().to_owned()]);
     if let Some(key) = part.strip_prefix('!') {
-        return made(key, Operator::DoesNotExist, BTreeSet::new());
+        return build(key, Operator::DoesNotExist, BTreeSet::new());
     }
     if let Some((head, list)) = part.split_once('(') {
         let list = list
@@ -232,28 +232,28 @@ fn requirement(part: &str) -> Result<Requirement, String> {
             return Err(format!("unable to parse requirement: found '{extra}' expected: '('"));
         }
         return match operator {
-            "in" => made(key, Operator::In, values),
-            "notin" => made(key, Operator::NotIn, values),
+            "in" => build(key, Operator::In, values),
+            "notin" => build(key, Operator::NotIn, values),
             other => Err(format!(
                 "unable to parse requirement: found '{other}', expected: in, notin, =, ==, !=, gt, lt"
             )),
         };
     }
-    for (sign, operator) in [
+    for (symbol, operator) in [
         ("!=", Operator::NotIn),
         ("==", Operator::In),
         ("=", Operator::In),
         (">", Operator::GreaterThan),
         ("<", Operator::LessThan),
     ] {
-        if let Some((key, value)) = part.split_once(sign) {
-            if matches!(sign, ">" | "<") && value.trim().parse::<i64>().is_err() {
+        if let Some((key, value)) = part.split_once(symbol) {
+            if matches!(symbol, ">" | "<") && value.trim().parse::<i64>().is_err() {
                 return Err(format!(
                     "unable to parse requirement: values[0]: Invalid value: {value:?}: for 'Gt', \
                      'Lt' operators, the value must be an integer"
                 ));
             }
-            return made(key, operator, one(value));
+            return build(key, operator, one(value));
         }
     }
     if part.split_whitespace().count() > 1 {
@@ -262,7 +262,7 @@ fn requirement(part: &str) -> Result<Requirement, String> {
             "unable to parse requirement: found '{second}', expected: in, notin, =, ==, !=, gt, lt"
         ));
     }
-    made(part, Operator::Exists, BTreeSet::new())
+    build(part, Operator::Exists, BTreeSet::new())
 }
 
 fn name_part_is_valid(text: &str, max: usize) -> bool {
@@ -274,7 +274,7 @@ fn name_part_is_valid(text: &str, max: usize) -> bool {
         && bytes.iter().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(byte))
 }
 
-/// Whether a text may be a label's key: `[prefix/]name`.
+/// Returns whether `key` is a valid label key: `[prefix/]name`.
 pub fn is_qualified_name(key: &str) -> bool {
     match key.split_once('/') {
         None => name_part_is_valid(key, 63),
@@ -282,17 +282,17 @@ pub fn is_qualified_name(key: &str) -> bool {
     }
 }
 
-/// Whether a text may be a label's value.
+/// Returns whether `value` is a valid label value.
 pub fn is_label_value(value: &str) -> bool {
     value.is_empty() || name_part_is_valid(value, 63)
 }
 
-/// RFC 1123 subdomain, at most 253 bytes.
+/// Returns whether `text` is an RFC 1123 subdomain of at most 253 bytes.
 pub fn is_dns_subdomain(text: &str) -> bool {
     text.len() <= 253 && text.split('.').all(is_dns_part)
 }
 
-/// RFC 1123 label, at most 63 bytes.
+/// Returns whether `text` is an RFC 1123 label of at most 63 bytes.
 pub fn is_dns_label(text: &str) -> bool {
     text.len() <= 63 && is_dns_part(text)
 }
@@ -329,18 +329,18 @@ fn check_value(key: &str, value: &str) -> Result<(), String> {
     ))
 }
 
-/// One condition on one field.
+/// One requirement of a field selector.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FieldRequirement {
-    /// The field's path, as in "spec.nodeName".
+    /// The field path, such as "spec.nodeName".
     pub field: String,
-    /// The operand.
+    /// The value to compare with.
     pub value: String,
-    /// `!=` instead of `=`.
+    /// Whether the operator is `!=`.
     pub negated: bool,
 }
 
-/// Reads a `fieldSelector` query: `a=b,c!=d`, with `\` escapes.
+/// Parses a `fieldSelector` query: `a=b,c!=d`, with `\` escapes.
 pub fn parse_fields(text: &str) -> Result<Vec<FieldRequirement>, String> {
     let mut requirements = Vec::new();
     for part in split_unescaped(text) {
@@ -349,15 +349,15 @@ pub fn parse_fields(text: &str) -> Result<Vec<FieldRequirement>, String> {
         }
         let found = ["!=", "==", "="]
             .iter()
-            .filter_map(|sign| part.find(sign).map(|at| (at, *sign)))
-            .min_by_key(|(at, sign)| (*at, usize::MAX - sign.len()));
-        let Some((at, sign)) = found else {
+            .filter_map(|symbol| part.find(symbol).map(|at| (at, *symbol)))
+            .min_by_key(|(at, symbol)| (*at, usize::MAX - symbol.len()));
+        let Some((at, symbol)) = found else {
             return Err(format!("invalid selector: '{text}'; can't understand '{part}'"));
         };
         requirements.push(FieldRequirement {
             field: part[..at].to_owned(),
-            value: unescape(&part[at + sign.len()..])?,
-            negated: sign == "!=",
+            value: unescape(&part[at + symbol.len()..])?,
+            negated: symbol == "!=",
         });
     }
     Ok(requirements)
@@ -412,7 +412,7 @@ mod tests {
     }
 
     #[test]
-    fn texts_match_as_upstream() {
+    fn selector_strings_match_like_upstream() {
         assert!(matches("a=b,c!=d", json!({"a": "b"})));
         assert!(!matches("a=b,c!=d", json!({"a": "b", "c": "d"})));
         assert!(matches("a in (x, y),!z", json!({"a": "y"})));

@@ -1,7 +1,7 @@
-//! `metav1.Status`: the one shape of every error, with upstream's wording.
+//! `metav1.Status` errors and field validation errors.
 //!
-//! Why here and only here: users' tools match on reason, code and text (apimachinery
-//! `api/errors/errors.go`); a second place would drift.
+//! Clients match on reason, code and message, so all constructors are in this file and use upstream's
+//! wording (apimachinery `api/errors/errors.go`).
 
 use http::StatusCode;
 use serde::{Deserialize, Serialize};
@@ -9,7 +9,7 @@ use serde_json::json;
 
 use super::{Gvr, Value};
 
-/// An answer that is not an object: a failure, or the result of a delete.
+/// A `metav1.Status` response: an API error, or the result of a delete.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, thiserror::Error)]
 #[error("{message}")]
 #[serde(rename_all = "camelCase")]
@@ -17,16 +17,16 @@ pub struct Status {
     /// "Failure" or "Success".
     #[serde(default)]
     pub status: String,
-    /// What went wrong, for people.
+    /// A human-readable description.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub message: String,
-    /// A word for programs, as in "NotFound".
+    /// A machine-readable reason, such as "NotFound".
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub reason: String,
-    /// More for programs.
+    /// Structured details for this reason.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub details: Option<Box<Details>>,
-    /// The HTTP status.
+    /// The HTTP status code.
     #[serde(default)]
     pub code: u16,
     /// The `continue` token of an expired list (`metadata.continue`), if any.
@@ -34,40 +34,40 @@ pub struct Status {
     pub continue_token: Option<String>,
 }
 
-/// `StatusDetails`.
+/// `metav1.StatusDetails`: the affected object and the causes of a failure.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Details {
     /// The object's name.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub name: String,
-    /// Its group.
+    /// The object's API group.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub group: String,
-    /// Its kind, or the resource.
+    /// The object's kind or resource, depending on the reason.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub kind: String,
-    /// Its uid.
+    /// The object's UID.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub uid: String,
-    /// One entry for each wrong field.
+    /// The individual causes, such as one per invalid field.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub causes: Vec<Cause>,
-    /// When to try again, in seconds.
+    /// How long the client should wait before it retries, in seconds.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub retry_after_seconds: u32,
 }
 
-/// `StatusCause`.
+/// `metav1.StatusCause`: one cause of a failure.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Cause {
-    /// As in "FieldValueInvalid".
+    /// A machine-readable reason, such as "FieldValueInvalid".
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub reason: String,
-    /// For people.
+    /// A human-readable description.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub message: String,
-    /// The field's path.
+    /// The path of the field that caused the error.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub field: String,
 }
@@ -76,14 +76,14 @@ fn is_zero(number: &u32) -> bool {
     *number == 0
 }
 
-/// Validation errors that one response reports; the message counts the rest.
+/// Maximum number of validation errors in one response. The message counts the rest.
 const CAUSES_MAX: usize = 100;
 
-/// The result of anything that may be refused.
+/// A result whose error is an API [`Status`].
 pub type Result<T> = std::result::Result<T, Status>;
 
 impl Status {
-    /// A failure with the given code, reason and message.
+    /// Creates a failure with the given code, reason and message.
     pub fn failure(code: u16, reason: &str, message: impl Into<String>) -> Self {
         Self {
             status: "Failure".to_owned(),
@@ -94,7 +94,7 @@ impl Status {
         }
     }
 
-    /// The answer of a delete that left nothing: kind and uid of what was deleted.
+    /// The success response for an object that was deleted immediately.
     pub fn deleted(gvr: &Gvr, name: &str, uid: &str) -> Self {
         let details = Details {
             name: name.to_owned(),
@@ -111,7 +111,7 @@ impl Status {
         }
     }
 
-    fn about(mut self, gvr: &Gvr, name: &str) -> Self {
+    fn with_object(mut self, gvr: &Gvr, name: &str) -> Self {
         let details = self.details.get_or_insert_with(Box::default);
         details.name = name.to_owned();
         details.group = gvr.group.clone();
@@ -119,13 +119,13 @@ impl Status {
         self
     }
 
-    /// 404 for an object.
+    /// 404 NotFound for a missing object.
     pub fn not_found(gvr: &Gvr, name: &str) -> Self {
         let message = format!("{} {name:?} not found", gvr.group_resource());
-        Self::failure(404, "NotFound", message).about(gvr, name)
+        Self::failure(404, "NotFound", message).with_object(gvr, name)
     }
 
-    /// 404 for a path that nothing serves.
+    /// 404 NotFound for an unknown URL path.
     pub fn no_such_path() -> Self {
         let message = "the server could not find the requested resource";
         let mut status = Self::failure(404, "NotFound", message);
@@ -133,97 +133,97 @@ impl Status {
         status
     }
 
-    /// 409: a create found the name taken.
+    /// 409 AlreadyExists: an object with this name exists.
     pub fn already_exists(gvr: &Gvr, name: &str) -> Self {
         let message = format!("{} {name:?} already exists", gvr.group_resource());
-        Self::failure(409, "AlreadyExists", message).about(gvr, name)
+        Self::failure(409, "AlreadyExists", message).with_object(gvr, name)
     }
 
-    /// 409: the object is not what the caller thought it is.
-    pub fn conflict(gvr: &Gvr, name: &str, why: &str) -> Self {
+    /// 409 Conflict: the object's current state does not allow the operation.
+    pub fn conflict(gvr: &Gvr, name: &str, detail: &str) -> Self {
         let message =
-            format!("Operation cannot be fulfilled on {} {name:?}: {why}", gvr.group_resource());
-        Self::failure(409, "Conflict", message).about(gvr, name)
+            format!("Operation cannot be fulfilled on {} {name:?}: {detail}", gvr.group_resource());
+        Self::failure(409, "Conflict", message).with_object(gvr, name)
     }
 
-    /// 409 in the words of a stale `resourceVersion`.
+    /// 409 Conflict for an update with a stale `resourceVersion`.
     pub fn stale(gvr: &Gvr, name: &str) -> Self {
-        let why = "the object has been modified; please apply your changes to the latest version \
+        let detail = "the object has been modified; please apply your changes to the latest version \
                    and try again";
-        Self::conflict(gvr, name, why)
+        Self::conflict(gvr, name, detail)
     }
 
-    /// 403 for an object; `name` may be "".
-    pub fn forbidden(gvr: &Gvr, name: &str, why: &str) -> Self {
+    /// 403 Forbidden. `name` may be empty.
+    pub fn forbidden(gvr: &Gvr, name: &str, detail: &str) -> Self {
         let subject = if name.is_empty() {
-            format!("{} is forbidden: {why}", gvr.group_resource())
+            format!("{} is forbidden: {detail}", gvr.group_resource())
         } else {
-            format!("{} {name:?} is forbidden: {why}", gvr.group_resource())
+            format!("{} {name:?} is forbidden: {detail}", gvr.group_resource())
         };
-        Self::failure(403, "Forbidden", subject).about(gvr, name)
+        Self::failure(403, "Forbidden", subject).with_object(gvr, name)
     }
 
-    /// 401.
+    /// 401 Unauthorized: the credentials are missing or invalid.
     pub fn unauthorized() -> Self {
         Self::failure(401, "Unauthorized", "Unauthorized")
     }
 
-    /// 400.
+    /// 400 BadRequest: the request is malformed.
     pub fn bad_request(message: impl Into<String>) -> Self {
         Self::failure(400, "BadRequest", message)
     }
 
-    /// 405 for a verb that a resource does not have.
+    /// 405 MethodNotAllowed: the resource does not support `verb`.
     pub fn method_not_supported(gvr: &Gvr, verb: &str) -> Self {
         let message =
             format!("{verb} is not supported on resources of kind {:?}", gvr.group_resource());
-        Self::failure(405, "MethodNotAllowed", message).about(gvr, "")
+        Self::failure(405, "MethodNotAllowed", message).with_object(gvr, "")
     }
 
-    /// 406.
+    /// 406 NotAcceptable: no media type in the `Accept` header is supported.
     pub fn not_acceptable(message: impl Into<String>) -> Self {
         Self::failure(406, "NotAcceptable", message)
     }
 
-    /// 410: the revision asked for is no longer known.
+    /// 410 Expired: the requested resource version has been compacted.
     pub fn expired(message: impl Into<String>) -> Self {
         Self::failure(410, "Expired", message)
     }
 
-    /// 413.
+    /// 413 RequestEntityTooLarge: the request exceeds a size limit.
     pub fn too_large(message: impl Into<String>) -> Self {
         Self::failure(413, "RequestEntityTooLarge", message)
     }
 
-    /// 415.
+    /// 415 UnsupportedMediaType: the `Content-Type` is not supported.
     pub fn unsupported_media_type(message: impl Into<String>) -> Self {
         Self::failure(415, "UnsupportedMediaType", message)
     }
 
-    /// 422: one or more fields are wrong. `kind` is the kind's name, as in "Pod".
+    /// 422 Invalid: the object failed validation. `kind` is a kind name such as "Pod".
     pub fn invalid(group: &str, kind: &str, name: &str, errors: &[FieldError]) -> Self {
         let (errors, omitted) = errors.split_at(errors.len().min(CAUSES_MAX));
-        let shown = match errors {
+        let summary = match errors {
             [one] => one.to_string(),
             many => {
-                // Upstream joins unique texts in brackets (util/errors aggregate).
-                let mut texts: Vec<String> = Vec::new();
+                // Like upstream's aggregate error, join the unique messages in brackets.
+                let mut messages: Vec<String> = Vec::new();
                 for text in many.iter().map(ToString::to_string) {
-                    if !texts.contains(&text) {
-                        texts.push(text);
+                    if !messages.contains(&text) {
+                        messages.push(text);
                     }
                 }
                 if !omitted.is_empty() {
-                    texts.push(format!("and {} more errors", omitted.len()));
+                    messages.push(format!("and {} more errors", omitted.len()));
                 }
-                match texts.as_slice() {
+                match messages.as_slice() {
                     [one] => one.clone(),
-                    _ => format!("[{}]", texts.join(", ")),
+                    _ => format!("[{}]", messages.join(", ")),
                 }
             }
         };
         let full = if group.is_empty() { kind.to_owned() } else { format!("{kind}.{group}") };
-        let message = format!("{full} {name:?} is invalid: {shown}");
+        let message = format!("{full} {name:?} is invalid: {summary}");
         let mut status = Self::failure(422, "Invalid", message);
         status.details = Some(Box::new(Details {
             name: name.to_owned(),
@@ -235,14 +235,14 @@ impl Status {
         status
     }
 
-    /// 429 with a time to wait.
+    /// 429 TooManyRequests, with the delay before a retry.
     pub fn too_many_requests(message: impl Into<String>, retry_after_seconds: u32) -> Self {
         let mut status = Self::failure(429, "TooManyRequests", message);
         status.details = Some(Box::new(Details { retry_after_seconds, ..Details::default() }));
         status
     }
 
-    /// 500.
+    /// 500 InternalError, with `error` as its cause.
     pub fn internal(error: impl std::fmt::Display) -> Self {
         let text = error.to_string();
         let message = format!("Internal error occurred: {text}");
@@ -252,12 +252,12 @@ impl Status {
         status
     }
 
-    /// 503.
+    /// 503 ServiceUnavailable: the request may succeed later.
     pub fn unavailable(message: impl Into<String>) -> Self {
         Self::failure(503, "ServiceUnavailable", message)
     }
 
-    /// 504.
+    /// 504 Timeout: the request did not complete in time.
     pub fn timeout(message: impl Into<String>) -> Self {
         Self::failure(504, "Timeout", message)
     }
@@ -267,27 +267,27 @@ impl Status {
         self.code == 404
     }
 
-    /// Whether a create found the name taken.
+    /// Returns whether a create failed because the name exists.
     pub fn is_already_exists(&self) -> bool {
         self.reason == "AlreadyExists"
     }
 
-    /// Whether an update was based on an old revision.
+    /// Returns whether this is a 409 Conflict, such as an update with a stale `resourceVersion`.
     pub fn is_conflict(&self) -> bool {
         self.code == 409 && self.reason == "Conflict"
     }
 
-    /// Whether a watch or list asked for a revision that is gone.
+    /// Returns whether a watch or list requested a compacted resource version (410).
     pub fn is_expired(&self) -> bool {
         self.code == 410
     }
 
-    /// The HTTP status code.
+    /// Returns the HTTP status code, or 500 if `code` is invalid.
     pub fn http(&self) -> StatusCode {
         StatusCode::from_u16(self.code).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR)
     }
 
-    /// The object as it goes over the wire.
+    /// Serializes the status as a complete `v1` Status object.
     pub fn to_value(&self) -> Value {
         let mut value = serde_json::to_value(self).unwrap_or_default();
         value["apiVersion"] = json!("v1");
@@ -300,58 +300,62 @@ impl Status {
     }
 }
 
-/// What is wrong with one field (apimachinery `util/validation/field`).
+/// A validation error for one field (apimachinery `util/validation/field`).
 #[derive(Clone, Debug, PartialEq)]
 pub struct FieldError {
-    /// The path, as in `spec.containers[0].name`.
+    /// The field path, such as `spec.containers[0].name`.
     pub field: String,
-    /// The kind of fault.
-    pub fault: Fault,
-    /// The value found, shown in most texts.
+    /// The type of the error.
+    pub fault: ErrorType,
+    /// The offending value, which most error types include in the message.
     pub value: Value,
-    /// What would be right.
+    /// An explanation that is appended to the message.
     pub detail: String,
 }
 
-/// The kinds of fault a field can have.
+/// The type of a [`FieldError`] (upstream's `field.ErrorType`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Fault {
-    /// A value must be given.
+pub enum ErrorType {
+    /// A required value is missing.
     Required,
     /// The value is malformed or not allowed.
     Invalid,
-    /// As `Invalid`, without the value in the text.
+    /// Like `Invalid`, but the message omits the value.
     InvalidOmittingValue,
-    /// The value is used already.
+    /// The value must be unique, but is repeated.
     Duplicate,
-    /// What the value names does not exist.
+    /// The value refers to something that does not exist.
     NotFound,
-    /// The value is not one of a list.
+    /// The value is not one of the supported values.
     NotSupported,
     /// The value is not allowed here.
     Forbidden,
-    /// The text has too many bytes.
+    /// The string has too many bytes.
     TooLong,
     /// The list has too many items.
     TooMany,
-    /// Something failed on our side.
+    /// Validation failed because of a server error.
     Internal,
     /// The value has the wrong type.
     TypeInvalid,
 }
 
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use ErrorType as Fault;
+
 impl FieldError {
     fn new(
-        fault: Fault,
+        fault: ErrorType,
         field: impl Into<String>,
         value: impl Into<Value>,
         detail: impl Into<String>,
     ) -> Self {
         Self { field: field.into(), fault, value: value.into(), detail: detail.into() }
     }
-    /// A value must be given.
+    /// A required value is missing.
     pub fn required(field: impl Into<String>, detail: impl Into<String>) -> Self {
-        Self::new(Fault::Required, field, Value::Null, detail)
+        Self::new(ErrorType::Required, field, Value::Null, detail)
     }
     /// The value is malformed or not allowed.
     pub fn invalid(
@@ -359,21 +363,21 @@ impl FieldError {
         value: impl Into<Value>,
         detail: impl Into<String>,
     ) -> Self {
-        Self::new(Fault::Invalid, field, value, detail)
+        Self::new(ErrorType::Invalid, field, value, detail)
     }
-    /// The value is malformed or not allowed, and not worth showing (upstream's `OmitValueType`).
+    /// The value is invalid and is omitted from the message (upstream's `OmitValueType`).
     pub fn invalid_omitting_value(field: impl Into<String>, detail: impl Into<String>) -> Self {
-        Self::new(Fault::InvalidOmittingValue, field, Value::Null, detail)
+        Self::new(ErrorType::InvalidOmittingValue, field, Value::Null, detail)
     }
-    /// The value is used already.
+    /// The value must be unique, but is repeated.
     pub fn duplicate(field: impl Into<String>, value: impl Into<Value>) -> Self {
-        Self::new(Fault::Duplicate, field, value, "")
+        Self::new(ErrorType::Duplicate, field, value, "")
     }
-    /// What the value names does not exist.
+    /// The value refers to something that does not exist.
     pub fn not_found(field: impl Into<String>, value: impl Into<Value>) -> Self {
-        Self::new(Fault::NotFound, field, value, "")
+        Self::new(ErrorType::NotFound, field, value, "")
     }
-    /// The value is not one of `allowed` (listed in the given order, upstream sorts them).
+    /// The value is not one of `allowed`. The message lists them sorted, as upstream does.
     pub fn not_supported(
         field: impl Into<String>,
         value: impl Into<Value>,
@@ -382,21 +386,21 @@ impl FieldError {
         let mut names: Vec<String> = allowed.iter().map(|name| format!("{name:?}")).collect();
         names.sort();
         let detail = format!("supported values: {}", names.join(", "));
-        Self::new(Fault::NotSupported, field, value, detail)
+        Self::new(ErrorType::NotSupported, field, value, detail)
     }
     /// The value is not allowed here.
     pub fn forbidden(field: impl Into<String>, detail: impl Into<String>) -> Self {
-        Self::new(Fault::Forbidden, field, Value::Null, detail)
+        Self::new(ErrorType::Forbidden, field, Value::Null, detail)
     }
-    /// The text has more than `max` bytes.
+    /// The string has more than `max` bytes.
     pub fn too_long(field: impl Into<String>, max: usize) -> Self {
         let detail = format!("may not be more than {max} bytes");
-        Self::new(Fault::TooLong, field, Value::Null, detail)
+        Self::new(ErrorType::TooLong, field, Value::Null, detail)
     }
     /// The list has more than `max` items.
     pub fn too_many(field: impl Into<String>, actual: usize, max: usize) -> Self {
         let detail = format!("must have at most {max} items");
-        Self::new(Fault::TooMany, field, actual, detail)
+        Self::new(ErrorType::TooMany, field, actual, detail)
     }
     /// The value has the wrong type.
     pub fn type_invalid(
@@ -404,28 +408,30 @@ impl FieldError {
         value: impl Into<Value>,
         detail: impl Into<String>,
     ) -> Self {
-        Self::new(Fault::TypeInvalid, field, value, detail)
+        Self::new(ErrorType::TypeInvalid, field, value, detail)
     }
 
     fn body(&self) -> String {
         let name = match self.fault {
-            Fault::Required => "Required value",
-            Fault::Invalid | Fault::TypeInvalid | Fault::InvalidOmittingValue => "Invalid value",
-            Fault::Duplicate => "Duplicate value",
-            Fault::NotFound => "Not found",
-            Fault::NotSupported => "Unsupported value",
-            Fault::Forbidden => "Forbidden",
-            Fault::TooLong => "Too long",
-            Fault::TooMany => "Too many",
-            Fault::Internal => "Internal error",
+            ErrorType::Required => "Required value",
+            ErrorType::Invalid | ErrorType::TypeInvalid | ErrorType::InvalidOmittingValue => {
+                "Invalid value"
+            }
+            ErrorType::Duplicate => "Duplicate value",
+            ErrorType::NotFound => "Not found",
+            ErrorType::NotSupported => "Unsupported value",
+            ErrorType::Forbidden => "Forbidden",
+            ErrorType::TooLong => "Too long",
+            ErrorType::TooMany => "Too many",
+            ErrorType::Internal => "Internal error",
         };
         let shows_value = !matches!(
             self.fault,
-            Fault::Required
-                | Fault::Forbidden
-                | Fault::TooLong
-                | Fault::Internal
-                | Fault::InvalidOmittingValue
+            ErrorType::Required
+                | ErrorType::Forbidden
+                | ErrorType::TooLong
+                | ErrorType::Internal
+                | ErrorType::InvalidOmittingValue
         );
         let mut text = name.to_owned();
         if shows_value {
@@ -446,16 +452,16 @@ impl FieldError {
 
     fn cause(&self) -> Cause {
         let reason = match self.fault {
-            Fault::Required => "FieldValueRequired",
-            Fault::Invalid | Fault::InvalidOmittingValue => "FieldValueInvalid",
-            Fault::Duplicate => "FieldValueDuplicate",
-            Fault::NotFound => "FieldValueNotFound",
-            Fault::NotSupported => "FieldValueNotSupported",
-            Fault::Forbidden => "FieldValueForbidden",
-            Fault::TooLong => "FieldValueTooLong",
-            Fault::TooMany => "FieldValueTooMany",
-            Fault::Internal => "InternalError",
-            Fault::TypeInvalid => "FieldValueTypeInvalid",
+            ErrorType::Required => "FieldValueRequired",
+            ErrorType::Invalid | ErrorType::InvalidOmittingValue => "FieldValueInvalid",
+            ErrorType::Duplicate => "FieldValueDuplicate",
+            ErrorType::NotFound => "FieldValueNotFound",
+            ErrorType::NotSupported => "FieldValueNotSupported",
+            ErrorType::Forbidden => "FieldValueForbidden",
+            ErrorType::TooLong => "FieldValueTooLong",
+            ErrorType::TooMany => "FieldValueTooMany",
+            ErrorType::Internal => "InternalError",
+            ErrorType::TypeInvalid => "FieldValueTypeInvalid",
         };
         Cause { reason: reason.to_owned(), message: self.body(), field: self.field.clone() }
     }
@@ -472,7 +478,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn texts_are_upstreams() {
+    fn messages_match_upstream() {
         let pods = Gvr::new("", "v1", "pods");
         assert_eq!(Status::not_found(&pods, "x").message, "pods \"x\" not found");
         let errors = [FieldError::required("spec.containers", "")];
@@ -492,7 +498,7 @@ mod tests {
     }
 
     #[test]
-    fn the_wire_form_has_kind_and_code() {
+    fn serialized_status_has_kind_and_code() {
         let value = Status::unauthorized().to_value();
         assert_eq!(value["kind"], "Status");
         assert_eq!(value["code"], 401);

@@ -1,4 +1,4 @@
-//! Which StorageClass is the default, for admission and for the binder.
+//! Selects the default StorageClass, for admission and the volume binder.
 
 use std::cmp::Reverse;
 
@@ -6,11 +6,11 @@ use super::{Value, meta};
 
 /// The name of the class that every cluster starts with.
 pub(crate) const BUILT_IN: &str = "local-path";
-/// The provisioner of that class.
+/// The provisioner of the built-in class.
 pub(crate) const PROVISIONER: &str = "local-path.clusterd.io";
-/// The only parameter of that provisioner.
+/// The only parameter of the built-in provisioner.
 pub(crate) const ENFORCE_SIZE: &str = "enforceSize";
-/// Marks a default class.
+/// The annotation that marks a default class.
 pub(crate) const IS_DEFAULT: &str = "storageclass.kubernetes.io/is-default-class";
 const BETA_IS_DEFAULT: &str = "storageclass.beta.kubernetes.io/is-default-class";
 

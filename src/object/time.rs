@@ -1,23 +1,23 @@
-//! The two time formats of the API: seconds (`metav1.Time`) and microseconds (`MicroTime`).
+//! The API's timestamp formats: `metav1.Time` (seconds) and `metav1.MicroTime` (microseconds).
 //!
-//! Why: clients compare these texts; upstream writes UTC with a `Z` and no fraction of a second,
-//! or exactly six digits.
+//! Clients compare these strings, so they must match upstream: UTC with a `Z`, and either no fraction or
+//! exactly six digits.
 
 use jiff::Timestamp;
 
-/// RFC 3339 in UTC, whole seconds.
+/// Formats `time` as RFC 3339 in UTC with second precision.
 pub fn seconds(time: Timestamp) -> String {
     jiff::fmt::temporal::DateTimePrinter::new().precision(Some(0)).timestamp_to_string(&time)
 }
 
-/// RFC 3339 in UTC with six digits of a second.
+/// Formats `time` as RFC 3339 in UTC with microsecond precision.
 pub fn micros(time: Timestamp) -> String {
     jiff::fmt::temporal::DateTimePrinter::new().precision(Some(6)).timestamp_to_string(&time)
 }
 
-/// Reads either form, with any offset.
+/// Parses an RFC 3339 timestamp with any precision and offset.
 pub fn parse(text: &str) -> Option<Timestamp> {
-    // RFC 3339 wants a date, a `T` and an offset; jiff alone would take more.
+    // RFC 3339 requires a date, a `T` and an offset. jiff alone accepts more formats.
     let bytes = text.as_bytes();
     if bytes.len() < 20 || !matches!(bytes[10], b'T' | b't') {
         return None;
@@ -25,7 +25,7 @@ pub fn parse(text: &str) -> Option<Timestamp> {
     text.parse().ok()
 }
 
-/// Upstream's `duration.HumanDuration` of a number of seconds.
+/// Formats a duration like upstream's `duration.HumanDuration`.
 pub fn human_duration(seconds: i64) -> String {
     let pair = |big: i64, unit: &str, small: i64, small_unit: &str| {
         if small == 0 { format!("{big}{unit}") } else { format!("{big}{unit}{small}{small_unit}") }

@@ -1,10 +1,10 @@
-//! Writes `embedded/schema.txt` from a Kubernetes tree outside the repository.
+//! Generates `embedded/schema.txt` from a Kubernetes source tree.
 //!
-//! Why: the table holds facts (names, types, list kinds, merge keys, numbers, defaults) of
-//! upstream's OpenAPI v3 documents, `generated.proto` and `types.go` files; reading them at
-//! generation time keeps their prose out of this repository. Run it on a new version with
-//! `KUBERNETES_TREE=/path cargo test --test it -- --ignored write_the_schema_table`; the format
-//! is described in `src/object/schema/table.rs`.
+//! It extracts names, types, list types, merge keys, protobuf numbers and defaults from upstream's
+//! OpenAPI v3 documents, `generated.proto` and `types.go` files, without copying their descriptions. Run
+//! it for a new version with
+//! `KUBERNETES_TREE=/path cargo test --test it -- --ignored write_the_schema_table`.
+//! The format is described in `src/object/schema/table.rs`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 
 use serde_json::Value;
 
-/// OpenAPI names beginning with the first part are written with the second.
+/// OpenAPI name prefixes and their replacements in short names.
 const PREFIXES: [(&str, &str); 4] = [
     ("io.k8s.apimachinery.pkg.apis.", ""),
     ("io.k8s.apiextensions-apiserver.pkg.apis.", ""),
@@ -21,8 +21,8 @@ const PREFIXES: [(&str, &str); 4] = [
     ("io.k8s.api.", ""),
 ];
 
-/// Types that are one word of the table's language.
-const WORDS: [(&str, &str); 10] = [
+/// OpenAPI types that are primitives in the table.
+const PRIMITIVES: [(&str, &str); 10] = [
     ("io.k8s.apimachinery.pkg.util.intstr.IntOrString", "IntOrString"),
     ("io.k8s.apimachinery.pkg.api.resource.Quantity", "Quantity"),
     ("io.k8s.apimachinery.pkg.apis.meta.v1.Time", "Time"),
@@ -51,9 +51,9 @@ struct ProtoField {
     number: u32,
 }
 
-/// Message name (as in `core.v1.Pod`) to its fields.
+/// Maps a message name, such as `core.v1.Pod`, to its fields.
 type Proto = BTreeMap<String, Vec<ProtoField>>;
-/// (type name, JSON name) to the Go type: whether it is a pointer, and its name.
+/// Maps (struct name, JSON field name) to (is a pointer, Go type name).
 type GoTypes = BTreeMap<(String, String), (bool, String)>;
 
 #[test]
@@ -83,7 +83,7 @@ fn find(folder: &Path, into: &mut Vec<PathBuf>) {
     }
 }
 
-/// All schemas of the GA groups and versions; the kinds that each names are joined.
+/// Returns the schemas of all GA group versions, each with the kinds that use it.
 fn read_openapi(tree: &Path) -> BTreeMap<String, (Value, BTreeSet<String>)> {
     let mut all: BTreeMap<String, (Value, BTreeSet<String>)> = BTreeMap::new();
     let folder = tree.join("api/openapi-spec/v3");
@@ -100,7 +100,7 @@ fn read_openapi(tree: &Path) -> BTreeMap<String, (Value, BTreeSet<String>)> {
         let document: Value = serde_json::from_str(&text).expect("JSON");
         let schemas = document["components"]["schemas"].as_object().expect("schemas");
         for (name, schema) in schemas {
-            let place =
+            let merged =
                 all.entry(name.clone()).or_insert_with(|| (schema.clone(), BTreeSet::new()));
             let kinds = schema["x-kubernetes-group-version-kind"].as_array();
             for kind in kinds.into_iter().flatten() {
@@ -110,14 +110,14 @@ fn read_openapi(tree: &Path) -> BTreeMap<String, (Value, BTreeSet<String>)> {
                     continue;
                 }
                 let prefix = if group.is_empty() { version } else { format!("{group}/{version}") };
-                place.1.insert(format!("{prefix}/{}", text("kind")));
+                merged.1.insert(format!("{prefix}/{}", text("kind")));
             }
         }
     }
     all
 }
 
-/// `…/api/core/v1/generated.proto` -> `core.v1`.
+/// Returns the package of a file: `core.v1` for `…/api/core/v1/generated.proto`.
 fn package_of(path: &Path) -> String {
     let parts: Vec<_> =
         path.parent().into_iter().flatten().map(|part| part.to_string_lossy()).collect();
@@ -155,7 +155,8 @@ fn read_proto(files: &[PathBuf]) -> Proto {
     all
 }
 
-/// Go types of struct fields: type errors show their names, and a pointer tells 0 from nothing.
+/// Reads the Go types of struct fields. Their names appear in type errors, and pointers distinguish zero
+/// from unset.
 fn read_go(files: &[PathBuf]) -> GoTypes {
     let mut all = GoTypes::new();
     for path in files.iter().filter(|path| path.extension().is_some_and(|ext| ext == "go")) {
@@ -178,10 +179,10 @@ fn read_go(files: &[PathBuf]) -> GoTypes {
     all
 }
 
-fn short(name: &str) -> String {
-    for (long, brief) in PREFIXES {
+fn short_name(name: &str) -> String {
+    for (long, replacement) in PREFIXES {
         if let Some(rest) = name.strip_prefix(long) {
-            return format!("{brief}{rest}");
+            return format!("{replacement}{rest}");
         }
     }
     name.to_owned()
@@ -194,15 +195,15 @@ fn write_table(
 ) -> String {
     let mut by_short = BTreeMap::new();
     for (name, entry) in schemas {
-        if !is_word(name) && entry.0["type"] == "object" && !name.contains(".version.") {
-            by_short.insert(short(name), entry);
+        if !is_primitive(name) && entry.0["type"] == "object" && !name.contains(".version.") {
+            by_short.insert(short_name(name), entry);
         }
     }
     let mut out = String::new();
     for (name, (schema, kinds)) in by_short {
         out.push_str(&name);
         for kind in kinds {
-            write!(out, " @{kind}").expect("a string takes all");
+            write!(out, " @{kind}").expect("write to a String");
         }
         if schema["x-kubernetes-map-type"] == "atomic" {
             out.push_str(" atomic");
@@ -213,8 +214,8 @@ fn write_table(
             let required =
                 schema["required"].as_array().is_some_and(|list| list.iter().any(|r| r == field));
             let known = schema["properties"].as_object().unwrap_or(&empty);
-            let found = number_of(proto, known, &name, field);
-            let line = write_field(&name, field, schema_of, required, found, go);
+            let location = locate_field(proto, known, &name, field);
+            let line = write_field(&name, field, schema_of, required, location, go);
             out.push_str(&line);
         }
     }
@@ -226,29 +227,29 @@ fn write_field(
     field: &str,
     schema: &Value,
     required: bool,
-    found: Option<Found>,
+    location: Option<ProtoLocation>,
     go: &GoTypes,
 ) -> String {
     let package = owner.rsplit_once('.').map_or("", |(package, _)| package);
-    let holder = found.as_ref().map_or(owner, |found| found.holder.as_str());
-    let nothing = (false, String::new());
-    let (pointer, go_name) = go.get(&(holder.to_owned(), field.to_owned())).unwrap_or(&nothing);
-    let scalar = reference_of(schema).is_none_or(is_word);
+    let holder = location.as_ref().map_or(owner, |location| location.holder.as_str());
+    let unknown = (false, String::new());
+    let (pointer, go_name) = go.get(&(holder.to_owned(), field.to_owned())).unwrap_or(&unknown);
+    let scalar = reference_of(schema).is_none_or(is_primitive);
     let mark = match required {
         true => "!",
         false if *pointer && scalar => "?",
         false => "",
     };
     let mut line = format!(" {field}{mark} {}", type_of(schema, package, go_name));
-    match &found {
-        Some(Found { path, holder, .. }) if holder == owner => {
-            write!(line, " {path}").expect("a string takes all");
+    match &location {
+        Some(ProtoLocation { path, holder, .. }) if holder == owner => {
+            write!(line, " {path}").expect("write to a String");
         }
-        Some(Found { path, holder, .. }) => {
+        Some(ProtoLocation { path, holder, .. }) => {
             let holder = holder.rsplit('.').next().unwrap_or("");
-            write!(line, " {path}:{holder}").expect("a string takes all");
+            write!(line, " {path}:{holder}").expect("write to a String");
         }
-        // apiVersion and kind travel in the protobuf envelope.
+        // apiVersion and kind are encoded in the protobuf envelope.
         None => {
             assert!(matches!(field, "apiVersion" | "kind"), "{owner}.{field} has no number");
             line.push_str(" -");
@@ -259,58 +260,58 @@ fn write_field(
         Some("map") => {
             let keys = schema["x-kubernetes-list-map-keys"].as_array().expect("keys");
             let keys: Vec<_> = keys.iter().filter_map(Value::as_str).collect();
-            write!(line, " map({})", keys.join(",")).expect("a string takes all");
+            write!(line, " map({})", keys.join(",")).expect("write to a String");
         }
         _ => {}
     }
     if let Some(kind) = schema["x-kubernetes-map-type"].as_str() {
-        write!(line, " {kind}").expect("a string takes all");
+        write!(line, " {kind}").expect("write to a String");
     }
     for strategy in schema["x-kubernetes-patch-strategy"].as_str().unwrap_or("").split(',') {
         match (strategy, schema["x-kubernetes-patch-merge-key"].as_str()) {
             ("", _) => {}
-            ("merge", Some(key)) => write!(line, " merge({key})").expect("a string takes all"),
-            (other, _) => write!(line, " {other}").expect("a string takes all"),
+            ("merge", Some(key)) => write!(line, " merge({key})").expect("write to a String"),
+            (other, _) => write!(line, " {other}").expect("write to a String"),
         }
     }
     if let Some(default) = schema.get("default") {
-        write!(line, " ={default}").expect("a string takes all");
+        write!(line, " ={default}").expect("write to a String");
     }
     line.push('\n');
     line
 }
 
-/// Where a JSON field lives on the wire.
-struct Found {
-    /// The numbers to follow (`2.1` through an inlined message).
+/// The position of a JSON field in the protobuf encoding.
+struct ProtoLocation {
+    /// The field numbers, such as `2.1` for a field of an inlined message.
     path: String,
-    /// The message (and Go struct) that holds it.
+    /// The message (and Go struct) that declares the field.
     holder: String,
 }
 
-fn plain(text: &str) -> String {
+fn normalize_name(text: &str) -> String {
     text.chars().filter(char::is_ascii_alphanumeric).collect::<String>().to_lowercase()
 }
 
-fn number_of(
+fn locate_field(
     proto: &Proto,
     known: &serde_json::Map<String, Value>,
     message: &str,
     field: &str,
-) -> Option<Found> {
+) -> Option<ProtoLocation> {
     let fields = proto.get(message)?;
-    let direct = fields.iter().find(|entry| plain(&entry.name) == plain(field));
+    let direct = fields.iter().find(|entry| normalize_name(&entry.name) == normalize_name(field));
     if let Some(entry) = direct {
-        return Some(Found { path: entry.number.to_string(), holder: message.to_owned() });
+        return Some(ProtoLocation { path: entry.number.to_string(), holder: message.to_owned() });
     }
     let package = message.rsplit_once('.')?.0;
-    // An embedded Go struct is a message field that JSON does not know.
-    let embedded = |entry: &&ProtoField| !known.keys().any(|key| plain(key) == plain(&entry.name));
+    // An embedded Go struct is a protobuf field without a JSON counterpart.
+    let embedded = |entry: &&ProtoField| !known.keys().any(|key| normalize_name(key) == normalize_name(&entry.name));
     for entry in fields.iter().filter(embedded) {
         let inner = format!("{package}.{}", entry.kind);
-        if let Some(found) = number_of(proto, known, &inner, field) {
-            let path = format!("{}.{}", entry.number, found.path);
-            return Some(Found { path, ..found });
+        if let Some(location) = locate_field(proto, known, &inner, field) {
+            let path = format!("{}.{}", entry.number, location.path);
+            return Some(ProtoLocation { path, ..location });
         }
     }
     None
@@ -321,18 +322,18 @@ fn reference_of(schema: &Value) -> Option<&str> {
     Some(reference.trim_start_matches("#/components/schemas/"))
 }
 
-fn is_word(name: &str) -> bool {
-    WORDS.iter().any(|(long, _)| *long == name)
+fn is_primitive(name: &str) -> bool {
+    PRIMITIVES.iter().any(|(long, _)| *long == name)
 }
 
 fn type_of(schema: &Value, package: &str, go_name: &str) -> String {
     if let Some(name) = reference_of(schema) {
-        if let Some((_, word)) = WORDS.iter().find(|(long, _)| *long == name) {
-            return (*word).to_owned();
+        if let Some((_, primitive)) = PRIMITIVES.iter().find(|(long, _)| *long == name) {
+            return (*primitive).to_owned();
         }
-        let name = short(name);
+        let name = short_name(name);
         return match name.rsplit_once('.') {
-            Some((its, local)) if its == package => local.to_owned(),
+            Some((type_package, local)) if type_package == package => local.to_owned(),
             _ => name,
         };
     }
@@ -340,22 +341,22 @@ fn type_of(schema: &Value, package: &str, go_name: &str) -> String {
         return format!("[]{}", type_of(&schema["items"], package, go_name));
     }
     if schema.get("additionalProperties").is_some() {
-        // Named Go types of maps are maps; their name says nothing of the values.
+        // The name of a Go map type does not apply to its values.
         return format!("{{}}{}", type_of(&schema["additionalProperties"], package, ""));
     }
-    let word = match (schema["type"].as_str(), schema["format"].as_str()) {
+    let primitive = match (schema["type"].as_str(), schema["format"].as_str()) {
         (Some("string"), Some("byte")) => "bytes",
         (Some("string"), _) => "string",
         (Some("integer"), Some("int32")) => "int32",
         (Some("integer"), _) => "int64",
         (Some("number"), _) => "double",
         (Some("boolean"), _) => "bool",
-        other => panic!("no word for {other:?}"),
+        other => panic!("no primitive type for {other:?}"),
     };
     match go_name {
-        _ if word != "string" => word.to_owned(),
-        "types.UID" => format!("{word}:{go_name}"),
-        name if !name.starts_with(|first: char| first.is_ascii_uppercase()) => word.to_owned(),
-        name => format!("{word}:{}.{name}", package.rsplit('.').next().unwrap_or("")),
+        _ if primitive != "string" => primitive.to_owned(),
+        "types.UID" => format!("{primitive}:{go_name}"),
+        name if !name.starts_with(|first: char| first.is_ascii_uppercase()) => primitive.to_owned(),
+        name => format!("{primitive}:{}.{name}", package.rsplit('.').next().unwrap_or("")),
     }
 }

@@ -1,5 +1,5 @@
-//! CertificateApproval, CertificateSigning, CertificateSubjectRestriction: who may approve and sign
-//! certificate requests, and that nobody signs himself into the superusers' group.
+//! The CertificateApproval, CertificateSigning and CertificateSubjectRestriction plug-ins. They authorize
+//! approving and signing CSRs, and reject CSRs for privileged groups.
 
 use std::sync::Arc;
 
@@ -17,9 +17,9 @@ use crate::object::status::Result;
 use crate::object::{Gvr, Value, meta};
 
 const GROUP: &str = "certificates.k8s.io";
-const REQUESTS: &str = "certificatesigningrequests";
+const RESOURCE: &str = "certificatesigningrequests";
 
-/// Reads a request's subject: (common name, organizations).
+/// Parses a CSR's subject into its common name and organizations.
 fn subject(object: &Value) -> std::result::Result<(String, Vec<String>), String> {
     let malformed = || "PEM block type must be CERTIFICATE REQUEST".to_owned();
     let pem = STANDARD
@@ -40,16 +40,21 @@ fn subject(object: &Value) -> std::result::Result<(String, Vec<String>), String>
     ))
 }
 
-/// The common name that a CertificateSigningRequest asks for.
+/// Returns the common name in the subject of a CertificateSigningRequest.
 pub(super) fn common_name(object: &Value) -> std::result::Result<String, String> {
     Ok(subject(object)?.0)
 }
 
-/// Whether the user may do `verb` for the signer, by its name or for its whole domain.
-async fn may(authorizer: &dyn Authorizer, request: &Request, verb: &str, signer: &str) -> bool {
+/// Returns whether the user may perform `verb` on the signer, by exact name or by `<domain>/*`.
+async fn is_authorized(
+    authorizer: &dyn Authorizer,
+    request: &Request,
+    verb: &str,
+    signer: &str,
+) -> bool {
     let domain = signer.split_once('/').map_or(signer, |(domain, _)| domain);
     for name in [signer.to_owned(), format!("{domain}/*")] {
-        let what = Attributes {
+        let attributes = Attributes {
             verb: verb.to_owned(),
             gvr: Some(Gvr::new(GROUP, "*", "signers")),
             name,
@@ -57,14 +62,14 @@ async fn may(authorizer: &dyn Authorizer, request: &Request, verb: &str, signer:
             namespace: String::new(),
             ..request.attributes.clone()
         };
-        if matches!(authorizer.authorize(&what).await, Decision::Allow(_)) {
+        if matches!(authorizer.authorize(&attributes).await, Decision::Allow(_)) {
             return true;
         }
     }
     false
 }
 
-/// Approving needs the right to approve for the signer.
+/// Requires the `approve` permission on the signer to update a CSR's approval.
 pub(super) struct CertificateApproval(pub(super) Arc<dyn Authorizer>);
 
 #[async_trait]
@@ -74,18 +79,18 @@ impl Plugin for CertificateApproval {
     }
 
     async fn validate(&self, request: &Request) -> Result<()> {
-        let is_it = request.is_sub(GROUP, REQUESTS, "approval");
-        let Some(old) = request.old.as_deref().filter(|_| is_it) else { return Ok(()) };
+        let applies = request.is_sub(GROUP, RESOURCE, "approval");
+        let Some(old) = request.old.as_deref().filter(|_| applies) else { return Ok(()) };
         let signer = meta::text(old, &["spec", "signerName"]);
-        if may(&*self.0, request, "approve", signer).await {
+        if is_authorized(&*self.0, request, "approve", signer).await {
             return Ok(());
         }
-        let why = format!("user not permitted to approve requests with signerName {signer:?}");
-        Err(request.forbidden(why))
+        let message = format!("user not permitted to approve requests with signerName {signer:?}");
+        Err(request.forbidden(message))
     }
 }
 
-/// Setting a certificate or a condition needs the right to sign for the signer.
+/// Requires the `sign` permission on the signer to change a CSR's certificate or conditions.
 pub(super) struct CertificateSigning(pub(super) Arc<dyn Authorizer>);
 
 #[async_trait]
@@ -95,8 +100,8 @@ impl Plugin for CertificateSigning {
     }
 
     async fn validate(&self, request: &Request) -> Result<()> {
-        let is_it = request.is_sub(GROUP, REQUESTS, "status");
-        let (Some(old), Some(new)) = (request.old.as_deref().filter(|_| is_it), &request.object)
+        let applies = request.is_sub(GROUP, RESOURCE, "status");
+        let (Some(old), Some(new)) = (request.old.as_deref().filter(|_| applies), &request.object)
         else {
             return Ok(());
         };
@@ -105,15 +110,16 @@ impl Plugin for CertificateSigning {
             return Ok(());
         }
         let signer = meta::text(old, &["spec", "signerName"]);
-        if may(&*self.0, request, "sign", signer).await {
+        if is_authorized(&*self.0, request, "sign", signer).await {
             return Ok(());
         }
-        let why = format!("user not permitted to sign requests with signerName {signer:?}");
-        Err(request.forbidden(why))
+        let message = format!("user not permitted to sign requests with signerName {signer:?}");
+        Err(request.forbidden(message))
     }
 }
 
-/// No client certificate for the superusers' group.
+/// Rejects client certificate requests for `system:masters`, and any request for the cluster members'
+/// group.
 pub(super) struct CertificateSubjectRestriction;
 
 #[async_trait]
@@ -124,18 +130,21 @@ impl Plugin for CertificateSubjectRestriction {
 
     async fn validate(&self, request: &Request) -> Result<()> {
         const SIGNER: &str = "kubernetes.io/kube-apiserver-client";
-        let is_new = request.is(GROUP, REQUESTS) && request.operation == Operation::Create;
+        let is_new = request.is(GROUP, RESOURCE) && request.operation == Operation::Create;
         let Some(object) = request.object.as_ref().filter(|_| is_new) else { return Ok(()) };
-        let asked = subject(object);
-        if asked.as_ref().is_ok_and(|(_, groups)| groups.iter().any(|name| name == member::GROUP)) {
+        let parsed = subject(object);
+        if parsed.as_ref().is_ok_and(|(_, groups)| groups.iter().any(|name| name == member::GROUP))
+        {
             let group = member::GROUP;
-            return Err(request.forbidden(format!("nobody signs masters ({group}) by request")));
+            return Err(request.forbidden(format!(
+                "certificates for the {group} group cannot be requested with a CSR"
+            )));
         }
         if meta::text(object, &["spec", "signerName"]) != SIGNER {
             return Ok(());
         }
         let (_, organizations) =
-            asked.map_err(|error| request.forbidden(format!("failed to parse CSR: {error}")))?;
+            parsed.map_err(|error| request.forbidden(format!("failed to parse CSR: {error}")))?;
         if organizations.iter().any(|name| name == MASTERS) {
             return Err(request
                 .forbidden(format!("use of {SIGNER} signer with {MASTERS} group is not allowed")));
@@ -150,7 +159,7 @@ pub(super) mod tests {
     use crate::api::admission::tests::{request, update};
     use serde_json::json;
 
-    /// A CertificateSigningRequest for this subject.
+    /// Builds a CertificateSigningRequest for this subject.
     pub fn signing_request(signer: &str, common_name: &str, organization: &str) -> Value {
         let key = rcgen::KeyPair::generate().unwrap();
         let mut params = rcgen::CertificateParams::default();
@@ -162,12 +171,12 @@ pub(super) mod tests {
             "spec": {"signerName": signer, "request": STANDARD.encode(pem)}})
     }
 
-    struct Only(&'static str);
+    struct AllowOnly(&'static str);
 
     #[async_trait]
-    impl Authorizer for Only {
-        async fn authorize(&self, what: &Attributes) -> Decision {
-            if format!("{} {}", what.verb, what.name) == self.0 {
+    impl Authorizer for AllowOnly {
+        async fn authorize(&self, attributes: &Attributes) -> Decision {
+            if format!("{} {}", attributes.verb, attributes.name) == self.0 {
                 return Decision::Allow(String::new());
             }
             Decision::NoOpinion(String::new())
@@ -175,37 +184,37 @@ pub(super) mod tests {
     }
 
     #[tokio::test]
-    async fn approving_and_signing_need_a_right_on_the_signer() {
+    async fn approving_and_signing_require_permission_on_the_signer() {
         let csr = signing_request("example.com/x", "a", "b");
         let mut signed = csr.clone();
         signed["status"] = json!({"certificate": "Zg=="});
-        for (right, may_approve, may_sign) in [
+        for (permission, may_approve, may_sign) in [
             ("approve example.com/x", true, false),
             ("approve example.com/*", true, false),
             ("sign example.com/x", false, true),
             ("sign example.com/y", false, false),
         ] {
-            let mut approval = update(REQUESTS, GROUP, "", csr.clone(), csr.clone());
+            let mut approval = update(RESOURCE, GROUP, "", csr.clone(), csr.clone());
             approval.attributes.subresource = "approval".to_owned();
-            let plugin = CertificateApproval(Arc::new(Only(right)));
-            assert_eq!(plugin.validate(&approval).await.is_ok(), may_approve, "{right}");
-            let mut status = update(REQUESTS, GROUP, "", signed.clone(), csr.clone());
+            let plugin = CertificateApproval(Arc::new(AllowOnly(permission)));
+            assert_eq!(plugin.validate(&approval).await.is_ok(), may_approve, "{permission}");
+            let mut status = update(RESOURCE, GROUP, "", signed.clone(), csr.clone());
             status.attributes.subresource = "status".to_owned();
-            let plugin = CertificateSigning(Arc::new(Only(right)));
-            assert_eq!(plugin.validate(&status).await.is_ok(), may_sign, "{right}");
+            let plugin = CertificateSigning(Arc::new(AllowOnly(permission)));
+            assert_eq!(plugin.validate(&status).await.is_ok(), may_sign, "{permission}");
             let mut failed = csr.clone();
             failed["status"] = json!({"conditions": [{"type": "Failed", "status": "True"}]});
             status.object = Some(failed);
-            assert_eq!(plugin.validate(&status).await.is_ok(), may_sign, "{right}");
+            assert_eq!(plugin.validate(&status).await.is_ok(), may_sign, "{permission}");
         }
     }
 
     #[tokio::test]
-    async fn nobody_signs_himself_into_the_superusers() {
+    async fn client_csr_for_system_masters_is_rejected() {
         let signer = "kubernetes.io/kube-apiserver-client";
         for (organization, allowed) in [("users", true), (MASTERS, false)] {
             let csr = signing_request(signer, "eve", organization);
-            let request = request(REQUESTS, GROUP, "", csr);
+            let request = request(RESOURCE, GROUP, "", csr);
             let result = CertificateSubjectRestriction.validate(&request).await;
             assert_eq!(result.is_ok(), allowed, "{organization}");
         }

@@ -14,7 +14,7 @@ use crate::client::{DeleteOptions, WriteOptions};
 use crate::object::status::Result;
 use crate::object::{Gvk, Value, meta};
 
-/// What policies and webhooks need besides the request.
+/// The server state and request options that policies and webhooks need.
 pub(crate) struct Context<'a> {
     pub(crate) api: &'a Arc<Api>,
     pub(crate) options: Options<'a>,
@@ -23,7 +23,7 @@ pub(crate) struct Context<'a> {
 /// The options of the request under admission.
 #[derive(Clone, Copy)]
 pub(crate) enum Options<'a> {
-    /// None besides the dry-run flag.
+    /// No options other than the dry-run flag.
     Default,
     Write(&'a WriteOptions),
     Delete(&'a DeleteOptions),
@@ -34,9 +34,9 @@ pub(crate) enum Options<'a> {
 pub(crate) struct Reinvocation {
     second_pass: bool,
     changed: bool,
-    /// Those with `IfNeeded` that have seen the current object.
+    /// Policies and webhooks with `reinvocationPolicy: IfNeeded` that have seen the current object.
     current: Vec<String>,
-    /// Those with `IfNeeded` after which the object changed.
+    /// Policies and webhooks with `IfNeeded` whose object changed after they ran.
     outdated: HashSet<String>,
 }
 
@@ -68,7 +68,7 @@ fn is_internal(request: &Request) -> bool {
     request.attributes.path.is_empty() && request.attributes.user.name == apiserver_user().name
 }
 
-/// The mutating phase. Returns whether a policy or webhook changed the object.
+/// Runs the mutating phase. Returns whether a policy or webhook changed the object.
 pub(crate) async fn mutate(
     cx: &Context<'_>,
     plugins: &[Arc<dyn Plugin>],
@@ -95,7 +95,7 @@ pub(crate) async fn mutate(
     }
 }
 
-/// The validating phase.
+/// Runs the validating phase.
 pub(crate) async fn validate(
     cx: &Context<'_>,
     plugins: &[Arc<dyn Plugin>],

@@ -1,4 +1,4 @@
-//! DefaultIngressClass: an ingress that names no class gets the default one.
+//! DefaultIngressClass: assigns the default class to a new Ingress that specifies none.
 
 use async_trait::async_trait;
 
@@ -9,10 +9,9 @@ use crate::object::status::Result;
 
 const GROUP: &str = "networking.k8s.io";
 const IS_DEFAULT: &str = "ingressclass.kubernetes.io/is-default-class";
-/// The annotation that named the class before the field did.
-const OLD_CLASS: &str = "kubernetes.io/ingress.class";
+/// The deprecated annotation that `spec.ingressClassName` replaced.
+const LEGACY_CLASS_ANNOTATION: &str = "kubernetes.io/ingress.class";
 
-/// The plug-in.
 pub(super) struct DefaultIngressClass {
     objects: SharedObjects,
 }
@@ -33,9 +32,10 @@ impl Plugin for DefaultIngressClass {
         let is_new = request.is(GROUP, "ingresses") && request.operation == Operation::Create;
         let Some(ingress) = request.object.as_mut().filter(|_| is_new) else { return Ok(()) };
         let path = ["spec", "ingressClassName"];
-        let is_named = meta::at(ingress, &path).is_some_and(|name| !name.is_null())
-            || meta::annotations(ingress).is_some_and(|all| all.contains_key(OLD_CLASS));
-        if is_named {
+        let has_class = meta::at(ingress, &path).is_some_and(|name| !name.is_null())
+            || meta::annotations(ingress)
+                .is_some_and(|all| all.contains_key(LEGACY_CLASS_ANNOTATION));
+        if has_class {
             return Ok(());
         }
         let classes = self.objects.list("ingressclasses", GROUP, "");
@@ -59,7 +59,8 @@ mod tests {
         let class = json!({"metadata": {"name": "main", "annotations": {IS_DEFAULT: "true"}}});
         let objects = MemoryObjects::with([("ingressclasses", GROUP, class)]);
         let plugin = DefaultIngressClass::new(Arc::new(objects));
-        let annotated = json!({"metadata": {"annotations": {OLD_CLASS: "x"}}, "spec": {}});
+        let annotated =
+            json!({"metadata": {"annotations": {LEGACY_CLASS_ANNOTATION: "x"}}, "spec": {}});
         for (ingress, expected) in [(json!({"spec": {}}), "main"), (annotated, "")] {
             let mut request = request("ingresses", GROUP, "ns", ingress);
             plugin.admit(&mut request).await.unwrap();

@@ -1,4 +1,5 @@
-//! LimitRanger: a namespace's defaults and bounds for containers, pods and claims.
+//! LimitRanger: applies a namespace's LimitRange defaults and enforces its limits on containers, pods and
+//! PersistentVolumeClaims.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,7 +13,6 @@ use crate::object::{Value, meta};
 
 const ANNOTATION: &str = "kubernetes.io/limit-ranger";
 
-/// The plug-in.
 pub(super) struct LimitRanger {
     objects: SharedObjects,
 }
@@ -25,7 +25,7 @@ impl LimitRanger {
         Self { objects }
     }
 
-    /// The items of all limit ranges of the request's namespace.
+    /// Returns the items of all LimitRanges in the request's namespace.
     fn items(&self, request: &Request) -> Vec<Value> {
         let namespace = &request.attributes.namespace;
         if namespace.is_empty() {
@@ -36,9 +36,9 @@ impl LimitRanger {
     }
 }
 
-/// Whether limit ranges concern the request.
-fn concerns(request: &Request) -> bool {
-    let is_ending = request.old.as_deref().is_some_and(meta::is_deleting);
+/// Returns whether LimitRanges apply to the request.
+fn applies_to(request: &Request) -> bool {
+    let is_terminating = request.old.as_deref().is_some_and(meta::is_deleting);
     let is_write = match request.operation {
         Operation::Create => request.is("", "pods") || request.is("", "persistentvolumeclaims"),
         Operation::Update => {
@@ -46,23 +46,27 @@ fn concerns(request: &Request) -> bool {
         }
         _ => false,
     };
-    is_write && !is_ending
+    is_write && !is_terminating
 }
 
 fn amounts(object: &Value, path: &[&str]) -> Amounts {
     let map = meta::at(object, path).and_then(Value::as_object).into_iter().flatten();
     map.filter_map(|(name, value)| {
-        // A number is a quantity too, though canonical objects hold text.
+        // Accept numbers too, although canonical objects store quantities as strings.
         let text = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
         Some((name.clone(), Quantity::parse(&text).ok()?))
     })
     .collect()
 }
 
-/// Adds a container's missing requests and limits; tells which.
-fn complete(container: &mut Value, defaults: [(&str, &Value); 2], kind: &str) -> Vec<String> {
+/// Defaults a container's missing requests and limits. Returns descriptions for the annotation.
+fn default_container(
+    container: &mut Value,
+    defaults: [(&str, &Value); 2],
+    kind: &str,
+) -> Vec<String> {
     let name = meta::text(container, &["name"]).to_owned();
-    let mut texts = Vec::new();
+    let mut changes = Vec::new();
     for (field, values) in defaults {
         let mut set = BTreeSet::new();
         for (resource, value) in values.as_object().into_iter().flatten() {
@@ -74,13 +78,13 @@ fn complete(container: &mut Value, defaults: [(&str, &Value); 2], kind: &str) ->
         }
         if !set.is_empty() {
             let set = set.into_iter().collect::<Vec<_>>().join(", ");
-            texts.push(format!("{set} {} for {kind} {name}", field.trim_end_matches('s')));
+            changes.push(format!("{set} {} for {kind} {name}", field.trim_end_matches('s')));
         }
     }
-    texts
+    changes
 }
 
-fn complete_pod(pod: &mut Value, items: &[Value]) {
+fn default_pod(pod: &mut Value, items: &[Value]) {
     let mut defaults = [Value::Null, Value::Null];
     for item in items.iter().filter(|item| item["type"] == "Container") {
         for (into, field) in defaults.iter_mut().zip(["defaultRequest", "default"]) {
@@ -90,21 +94,21 @@ fn complete_pod(pod: &mut Value, items: &[Value]) {
         }
     }
     let [requests, limits] = &defaults;
-    let mut texts = Vec::new();
+    let mut changes = Vec::new();
     for (field, kind) in [("containers", "container"), ("initContainers", "init container")] {
         let containers = pod.get_mut("spec").and_then(|spec| spec.get_mut(field));
         for container in containers.and_then(Value::as_array_mut).into_iter().flatten() {
             let defaults = [("requests", requests), ("limits", limits)];
-            texts.extend(complete(container, defaults, kind));
+            changes.extend(default_container(container, defaults, kind));
         }
     }
-    if !texts.is_empty() {
-        let text = format!("LimitRanger plugin set: {}", texts.join("; "));
+    if !changes.is_empty() {
+        let text = format!("LimitRanger plugin set: {}", changes.join("; "));
         meta::set(pod, &["metadata", "annotations", ANNOTATION], text);
     }
 }
 
-/// One thing that is measured.
+/// The requests and limits of one container, pod or claim.
 struct Usage<'a> {
     kind: &'a str,
     requests: Amounts,
@@ -115,31 +119,31 @@ impl Usage<'_> {
     fn check(&self, item: &Value, errors: &mut Vec<String>) {
         let kind = self.kind;
         let is_claim = kind == "PersistentVolumeClaim";
-        for (name, least) in amounts(item, &["min"]) {
+        for (name, min) in amounts(item, &["min"]) {
             let (request, limit) = (self.requests.get(&name), self.limits.get(&name));
-            let head = format!("minimum {name} usage per {kind} is {least}");
+            let prefix = format!("minimum {name} usage per {kind} is {min}");
             match (request, limit) {
-                (None, _) => errors.push(format!("{head}.  No request is specified")),
-                (Some(request), _) if *request < least => {
-                    errors.push(format!("{head}, but request is {request}"));
+                (None, _) => errors.push(format!("{prefix}.  No request is specified")),
+                (Some(request), _) if *request < min => {
+                    errors.push(format!("{prefix}, but request is {request}"));
                 }
-                (_, Some(limit)) if *limit < least => {
-                    errors.push(format!("{head}, but limit is {limit}"));
+                (_, Some(limit)) if *limit < min => {
+                    errors.push(format!("{prefix}, but limit is {limit}"));
                 }
                 _ => {}
             }
         }
-        for (name, most) in amounts(item, &["max"]) {
+        for (name, max) in amounts(item, &["max"]) {
             let (request, limit) = (self.requests.get(&name), self.limits.get(&name));
-            let head = format!("maximum {name} usage per {kind} is {most}");
+            let prefix = format!("maximum {name} usage per {kind} is {max}");
             match (request, limit) {
-                (None, _) if is_claim => errors.push(format!("{head}.  No request is specified")),
-                (_, None) if !is_claim => errors.push(format!("{head}.  No limit is specified")),
-                (_, Some(limit)) if *limit > most => {
-                    errors.push(format!("{head}, but limit is {limit}"));
+                (None, _) if is_claim => errors.push(format!("{prefix}.  No request is specified")),
+                (_, None) if !is_claim => errors.push(format!("{prefix}.  No limit is specified")),
+                (_, Some(limit)) if *limit > max => {
+                    errors.push(format!("{prefix}, but limit is {limit}"));
                 }
-                (Some(request), _) if *request > most => {
-                    errors.push(format!("{head}, but request is {request}"));
+                (Some(request), _) if *request > max => {
+                    errors.push(format!("{prefix}, but request is {request}"));
                 }
                 _ => {}
             }
@@ -150,20 +154,20 @@ impl Usage<'_> {
     }
 
     fn check_ratio(&self, item: &Value, errors: &mut Vec<String>) {
-        for (name, most) in amounts(item, &["maxLimitRequestRatio"]) {
-            let head = format!("{name} max limit to request ratio per {} is {most}", self.kind);
+        for (name, max) in amounts(item, &["maxLimitRequestRatio"]) {
+            let prefix = format!("{name} max limit to request ratio per {} is {max}", self.kind);
             let given = |amounts: &Amounts| {
                 amounts.get(&name).filter(|amount| !amount.is_zero()).map(Quantity::as_f64)
             };
             match (given(&self.requests), given(&self.limits)) {
                 (None, _) => {
-                    errors.push(format!("{head}, but no request is specified or request is 0"))
+                    errors.push(format!("{prefix}, but no request is specified or request is 0"))
                 }
                 (_, None) => {
-                    errors.push(format!("{head}, but no limit is specified or limit is 0"));
+                    errors.push(format!("{prefix}, but no limit is specified or limit is 0"));
                 }
-                (Some(request), Some(limit)) if limit / request > most.as_f64() => {
-                    errors.push(format!("{head}, but provided ratio is {:.6}", limit / request));
+                (Some(request), Some(limit)) if limit / request > max.as_f64() => {
+                    errors.push(format!("{prefix}, but provided ratio is {:.6}", limit / request));
                 }
                 _ => {}
             }
@@ -171,15 +175,16 @@ impl Usage<'_> {
     }
 }
 
-/// What a whole pod asks for: the sum of its containers, or the most that its start needs.
-fn of_pod(pod: &Value, field: &str) -> Amounts {
+/// Returns a pod's effective requests or limits: the sum of its containers, or the peak during
+/// initialization if that is higher.
+fn pod_resources(pod: &Value, field: &str) -> Amounts {
     let add = |into: &mut Amounts, more: &Amounts| {
         for (name, amount) in more {
             let sum = into.get(name).map_or(*amount, |own| own.plus(amount));
             into.insert(name.clone(), sum);
         }
     };
-    let raise = |into: &mut Amounts, other: &Amounts| {
+    let merge_max = |into: &mut Amounts, other: &Amounts| {
         for (name, amount) in other {
             if into.get(name).is_none_or(|own| own < amount) {
                 into.insert(name.clone(), *amount);
@@ -190,20 +195,20 @@ fn of_pod(pod: &Value, field: &str) -> Amounts {
     for container in list(pod, &["spec", "containers"]) {
         add(&mut sum, &amounts(container, &["resources", field]));
     }
-    let (mut sidecars, mut start) = (Amounts::new(), Amounts::new());
+    let (mut sidecars, mut init_peak) = (Amounts::new(), Amounts::new());
     for container in list(pod, &["spec", "initContainers"]) {
         let own = amounts(container, &["resources", field]);
         if meta::text(container, &["restartPolicy"]) == "Always" {
             add(&mut sum, &own);
             add(&mut sidecars, &own);
-            raise(&mut start, &sidecars);
+            merge_max(&mut init_peak, &sidecars);
         } else {
-            let mut beside = own;
-            add(&mut beside, &sidecars);
-            raise(&mut start, &beside);
+            let mut with_sidecars = own;
+            add(&mut with_sidecars, &sidecars);
+            merge_max(&mut init_peak, &with_sidecars);
         }
     }
-    raise(&mut sum, &start);
+    merge_max(&mut sum, &init_peak);
     for (name, amount) in amounts(pod, &["spec", "resources", field]) {
         if name == "cpu" || name == "memory" {
             sum.insert(name, amount);
@@ -238,7 +243,8 @@ fn check(object: &Value, is_claim: bool, items: &[Value]) -> Vec<String> {
                 }
             }
             "Pod" if !is_claim => {
-                let (requests, limits) = (of_pod(object, "requests"), of_pod(object, "limits"));
+                let (requests, limits) =
+                    (pod_resources(object, "requests"), pod_resources(object, "limits"));
                 Usage { kind, requests, limits }.check(item, &mut errors);
             }
             _ => {}
@@ -254,18 +260,18 @@ impl Plugin for LimitRanger {
     }
 
     async fn admit(&self, request: &mut Request) -> Result<()> {
-        if !concerns(request) || !request.is("", "pods") {
+        if !applies_to(request) || !request.is("", "pods") {
             return Ok(());
         }
         let items = self.items(request);
         if let Some(pod) = &mut request.object {
-            complete_pod(pod, &items);
+            default_pod(pod, &items);
         }
         Ok(())
     }
 
     async fn validate(&self, request: &Request) -> Result<()> {
-        let Some(object) = request.object.as_ref().filter(|_| concerns(request)) else {
+        let Some(object) = request.object.as_ref().filter(|_| applies_to(request)) else {
             return Ok(());
         };
         let is_claim = request.is("", "persistentvolumeclaims");
@@ -303,7 +309,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_a_container_does_not_say_is_filled_in_and_told() {
+    async fn missing_resources_are_defaulted_and_annotated() {
         let plugin = plugin(json!([{"type": "Container", "default": {"cpu": "1", "memory": "1Gi"},
             "defaultRequest": {"cpu": "100m"}}]));
         let spec = json!({"containers": [{"name": "c", "resources": {"limits": {"cpu": "2"}}}]});
@@ -319,7 +325,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn bounds_are_held_in_upstreams_words() {
+    async fn limits_are_enforced_with_upstream_messages() {
         let plugin = plugin(json!([
             {"type": "Container", "min": {"cpu": "100m"}, "max": {"cpu": "1"},
                 "maxLimitRequestRatio": {"cpu": "2"}},
@@ -331,7 +337,7 @@ mod tests {
                 {"requests": {"cpu": request, "memory": memory},
                 "limits": {"cpu": limit, "memory": memory}}}]})
         };
-        for (spec, refusal) in [
+        for (spec, expected) in [
             (pod("500m", "1", "1Gi"), None),
             (
                 pod("50m", "100m", "1Gi"),
@@ -351,7 +357,7 @@ mod tests {
             ),
         ] {
             let result = run(&plugin, "pods", spec).await;
-            match refusal {
+            match expected {
                 None => assert!(result.is_ok(), "{result:?}"),
                 Some(text) => {
                     let status = result.unwrap_err();
@@ -369,12 +375,12 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_asks_for_its_containers_or_for_its_start() {
+    fn pod_requests_include_the_init_container_peak() {
         let container = |cpu: &str| json!({"resources": {"requests": {"cpu": cpu}}});
         let mut sidecar = container("1");
         sidecar["restartPolicy"] = json!("Always");
         let pod = json!({"spec": {"containers": [container("1"), container("2")],
             "initContainers": [sidecar, container("5")]}});
-        assert_eq!(of_pod(&pod, "requests")["cpu"], Quantity::from_units(6));
+        assert_eq!(pod_resources(&pod, "requests")["cpu"], Quantity::from_units(6));
     }
 }

@@ -84,13 +84,13 @@ impl Rule {
 }
 
 impl Matcher {
-    /// The criteria of a webhook. Without rules it matches nothing.
+    /// Compiles a webhook's match criteria. Without rules it matches nothing.
     pub(crate) fn of_webhook(webhook: &Value) -> Self {
         let rules = list(webhook, &["rules"]).iter().map(Rule::parse).collect();
         Self { rules: Some(rules), ..Self::of_constraints(webhook) }
     }
 
-    /// A `matchConstraints` or `matchResources`. Without rules it matches every resource.
+    /// Compiles `matchConstraints` or `matchResources`. Without rules it matches every resource.
     pub(crate) fn of_constraints(constraints: &Value) -> Self {
         let rules = |field: &str| -> Vec<Rule> {
             list(constraints, &[field]).iter().map(Rule::parse).collect()
@@ -108,7 +108,7 @@ impl Matcher {
         }
     }
 
-    /// The version in which the request matches, if it does.
+    /// Returns the resource and kind that the request matches, or `None` if it does not match.
     pub(crate) async fn matches(
         &self,
         cx: &Context<'_>,
@@ -177,7 +177,8 @@ impl Matcher {
     }
 }
 
-/// A Namespace, including one that was just created through another master.
+/// Looks up a Namespace. A cache miss falls back to a consistent read, in case it was just created
+/// through another master.
 pub(crate) async fn namespace(cx: &Context<'_>, name: &str) -> Result<Arc<Value>> {
     let key = storage::key("namespaces", "", "", name);
     let mut entry = cx.api.data.cached().get(&key);

@@ -1,6 +1,6 @@
-//! Admission: plug-ins that may change a write, then plug-ins that may only refuse it.
+//! Admission control: mutating plug-ins, then validating plug-ins.
 //!
-//! Why an ordered list: what one plug-in fills in the next one checks; the order is upstream's
+//! Order matters, because later plug-ins check what earlier ones set. It follows upstream
 //! (`kubeapiserver/options/plugins.go`).
 
 mod certificates;
@@ -36,25 +36,25 @@ use super::objects::SharedObjects;
 use crate::object::status::Result;
 use crate::object::{Gvk, Gvr, Status, Value, meta};
 
-/// What a write does.
+/// The operation under admission.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Operation {
     /// A new object, or a POST to a subresource.
     Create,
-    /// A change.
+    /// An update or a patch.
     Update,
-    /// An end.
+    /// A deletion.
     Delete,
-    /// exec, attach, port-forward, proxy.
+    /// An exec, attach, port-forward or proxy request.
     Connect,
 }
 
-/// A write on its way to the store.
+/// A request under admission.
 #[derive(Clone, Debug)]
 pub struct Request {
-    /// Who, what, where.
+    /// The user, verb, resource and namespace of the request.
     pub attributes: Attributes,
-    /// What the write does.
+    /// The operation being performed.
     pub operation: Operation,
     /// The kind of `object`.
     pub gvk: Gvk,
@@ -64,7 +64,7 @@ pub struct Request {
     pub old: Option<Arc<Value>>,
     /// The name it will be stored under (after generateName).
     pub name: String,
-    /// Nothing will be stored.
+    /// Whether the request is a dry run, which persists nothing.
     pub dry_run: bool,
     /// Warnings for the client.
     pub warnings: Vec<String>,
@@ -83,21 +83,21 @@ impl Request {
             && self.attributes.subresource == subresource
     }
 
-    /// 403 in upstream's words (`admission.NewForbidden`).
-    pub fn forbidden(&self, why: impl AsRef<str>) -> Status {
-        let nowhere = Gvr::new("", "", "");
-        let gvr = self.attributes.gvr.as_ref().unwrap_or(&nowhere);
-        let own = self.object.as_ref().map_or("", |object| meta::name(object));
-        let name = [self.name.as_str(), self.attributes.name.as_str(), own]
+    /// Builds a 403 error for this request, like upstream's `admission.NewForbidden`.
+    pub fn forbidden(&self, reason: impl AsRef<str>) -> Status {
+        let empty_gvr = Gvr::new("", "", "");
+        let gvr = self.attributes.gvr.as_ref().unwrap_or(&empty_gvr);
+        let object_name = self.object.as_ref().map_or("", |object| meta::name(object));
+        let name = [self.name.as_str(), self.attributes.name.as_str(), object_name]
             .into_iter()
             .find(|name| !name.is_empty())
             .unwrap_or("Unknown");
-        Status::forbidden(gvr, name, why.as_ref())
+        Status::forbidden(gvr, name, reason.as_ref())
     }
 }
 
-/// The plug-ins in upstream's order (`AllOrderedPlugins`, what is on by default), and last what
-/// upstream checks in the storage of roles and bindings.
+/// Returns the plug-ins that upstream enables by default, in the order of `AllOrderedPlugins`. RBAC
+/// escalation prevention comes last; upstream checks it in the role and binding storage.
 pub fn plugins(
     objects: &SharedObjects,
     authorizer: &Arc<dyn Authorizer>,
@@ -125,24 +125,23 @@ pub fn plugins(
     ]
 }
 
-/// The list at `path`, or nothing.
+/// Returns the list at `path`, or an empty slice.
 fn list<'a>(object: &'a Value, path: &[&str]) -> &'a [Value] {
     meta::at(object, path).and_then(Value::as_array).map(Vec::as_slice).unwrap_or_default()
 }
 
-/// Appends to the list at `path`, which is made when it is missing.
+/// Appends to the list at `path`, creating it if necessary.
 fn push(object: &mut Value, path: &[&str], item: Value) {
-    if let Some(place) = meta::at_mut(object, path) {
-        match place {
+    if let Some(slot) = meta::at_mut(object, path) {
+        match slot {
             Value::Array(list) => list.push(item),
-            Value::Null => *place = Value::Array(vec![item]),
+            Value::Null => *slot = Value::Array(vec![item]),
             _ => {}
         }
     }
 }
 
-/// Of the objects that carry `annotation: "true"`, the newest; of equals the first by name
-/// (upstream's rule for default classes).
+/// Returns the newest class whose `annotation` is "true". Ties go to the first name, as upstream.
 fn default_class(classes: Vec<Arc<Value>>, annotation: &str) -> Option<Arc<Value>> {
     let is_default =
         |class: &Arc<Value>| meta::text(class, &["metadata", "annotations", annotation]) == "true";
@@ -152,16 +151,16 @@ fn default_class(classes: Vec<Arc<Value>>, annotation: &str) -> Option<Arc<Value
     })
 }
 
-/// One admission plug-in.
+/// A built-in admission plug-in.
 #[async_trait]
 pub trait Plugin: Send + Sync {
-    /// Upstream's name for it.
+    /// Returns the upstream name of the plug-in.
     fn name(&self) -> &'static str;
-    /// May change `request.object`.
+    /// The mutating phase. May change `request.object` or reject the request.
     async fn admit(&self, _request: &mut Request) -> Result<()> {
         Ok(())
     }
-    /// May refuse.
+    /// The validating phase. May only reject the request.
     async fn validate(&self, _request: &Request) -> Result<()> {
         Ok(())
     }
@@ -173,7 +172,7 @@ pub mod tests {
     use super::*;
     use crate::api::authz::tests::resource;
 
-    /// A create of `object`.
+    /// Builds a create request for `object`.
     pub fn request(name: &str, group: &str, namespace: &str, object: Value) -> Request {
         let gvk = meta::gvk(&object).unwrap_or_else(|| Gvk::new(group, "v1", ""));
         Request {
@@ -188,7 +187,7 @@ pub mod tests {
         }
     }
 
-    /// An update of `old` to `object`.
+    /// Builds a request that updates `old` to `object`.
     pub fn update(name: &str, group: &str, namespace: &str, object: Value, old: Value) -> Request {
         let mut request = request(name, group, namespace, object);
         request.operation = Operation::Update;

@@ -1,8 +1,9 @@
-//! NamespaceLifecycle: nothing new in a namespace that is missing or ending; some never end.
+//! NamespaceLifecycle: rejects creates in missing or terminating namespaces, and protects the system
+//! namespaces from deletion.
 //!
-//! Why judged in both steps: the first spares the other plug-ins a vain object. The second is part
-//! of each attempt to store one, and the attempt fails if the Namespace has changed since: what
-//! came into one that has ended, nobody would ever remove.
+//! The check runs in both phases. The mutating phase fails early, before other plug-ins do any work. The
+//! validating phase runs for every write attempt, and the attempt fails if the Namespace has changed
+//! since. Otherwise an object could be created in a deleted namespace and never be cleaned up.
 
 use async_trait::async_trait;
 
@@ -14,7 +15,6 @@ use crate::object::{Gvr, Status, meta};
 /// Namespaces that may not be deleted.
 const IMMORTAL: [&str; 3] = ["default", "kube-system", "kube-public"];
 
-/// The plug-in.
 pub(super) struct NamespaceLifecycle {
     objects: SharedObjects,
 }
@@ -24,7 +24,7 @@ impl NamespaceLifecycle {
         Self { objects }
     }
 
-    fn judge(&self, request: &Request) -> Result<()> {
+    fn check(&self, request: &Request) -> Result<()> {
         let namespace = request.attributes.namespace.as_str();
         let gvr = request.attributes.gvr.as_ref();
         let is = |group: &str, resource: &str| {
@@ -38,7 +38,7 @@ impl NamespaceLifecycle {
             }
             return Ok(());
         }
-        // Asking about access to a namespace that is not there is no write to it.
+        // A LocalSubjectAccessReview stores nothing, so its namespace need not exist.
         let is_review = is("authorization.k8s.io", "localsubjectaccessreviews");
         let is_write = matches!(request.operation, Operation::Create | Operation::Update);
         if namespace.is_empty() || is_review || !is_write {
@@ -47,8 +47,8 @@ impl NamespaceLifecycle {
         let Some(object) = self.objects.get("namespaces", "", "", namespace) else {
             return Err(Status::not_found(&Gvr::new("", "v1", "namespaces"), namespace));
         };
-        let is_ending = meta::text(&object, &["status", "phase"]) == "Terminating";
-        if request.operation == Operation::Create && is_ending {
+        let is_terminating = meta::text(&object, &["status", "phase"]) == "Terminating";
+        if request.operation == Operation::Create && is_terminating {
             let mut status = request.forbidden(format!(
                 "unable to create new content in namespace {namespace} because it is being \
                  terminated"
@@ -73,11 +73,11 @@ impl Plugin for NamespaceLifecycle {
     }
 
     async fn admit(&self, request: &mut Request) -> Result<()> {
-        self.judge(request)
+        self.check(request)
     }
 
     async fn validate(&self, request: &Request) -> Result<()> {
-        self.judge(request)
+        self.check(request)
     }
 }
 
@@ -90,7 +90,7 @@ mod tests {
     use std::sync::Arc;
 
     #[tokio::test]
-    async fn namespaces_must_be_there_and_stay() {
+    async fn writes_need_an_active_namespace_and_system_namespaces_are_protected() {
         let namespace = |name: &str, phase: &str| {
             ("namespaces", "", json!({"metadata": {"name": name}, "status": {"phase": phase}}))
         };
@@ -98,19 +98,19 @@ mod tests {
             MemoryObjects::with([namespace("live", "Active"), namespace("ending", "Terminating")]);
         let plugin = NamespaceLifecycle::new(Arc::new(objects));
         let pod = || json!({"metadata": {"name": "p"}});
-        let refused = async |namespace: &str, operation: Operation| {
+        let rejection = async |namespace: &str, operation: Operation| {
             let mut request = request("pods", "", namespace, pod());
             request.operation = operation;
-            let refusal = plugin.admit(&mut request).await.err();
-            assert_eq!(plugin.validate(&request).await.err(), refusal);
-            refusal
+            let error = plugin.admit(&mut request).await.err();
+            assert_eq!(plugin.validate(&request).await.err(), error);
+            error
         };
-        assert_eq!(refused("live", Operation::Create).await, None);
-        assert_eq!(refused("ending", Operation::Update).await, None);
-        assert_eq!(refused("gone", Operation::Delete).await, None);
-        let missing = refused("gone", Operation::Create).await.unwrap();
+        assert_eq!(rejection("live", Operation::Create).await, None);
+        assert_eq!(rejection("ending", Operation::Update).await, None);
+        assert_eq!(rejection("gone", Operation::Delete).await, None);
+        let missing = rejection("gone", Operation::Create).await.unwrap();
         assert_eq!(missing.message, "namespaces \"gone\" not found");
-        let ending = refused("ending", Operation::Create).await.unwrap();
+        let ending = rejection("ending", Operation::Create).await.unwrap();
         assert_eq!(
             ending.message,
             "pods \"p\" is forbidden: unable to create new content in namespace ending because it \

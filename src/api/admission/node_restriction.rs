@@ -1,8 +1,8 @@
-//! NodeRestriction: a node writes its own Node, Lease and pods, and nothing that would give it
-//! more.
+//! NodeRestriction: limits a kubelet to its own Node, Lease and pods, and prevents privilege escalation
+//! through them.
 //!
-//! Why beside the Node authorizer: that one sees names; this one sees the object, so it can hold a
-//! node to its own labels, to mirror pods and to tokens of the pods that run on it.
+//! The Node authorizer sees only object names. This plug-in sees the object, so it can restrict node
+//! labels, mirror pods and service account tokens.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -20,8 +20,8 @@ use crate::object::{Gvr, Status, Value, meta};
 const MIRROR: &str = "kubernetes.io/config.mirror";
 const LEASE_NAMESPACE: &str = "kube-node-lease";
 
-/// Labels of Kubernetes' own that a node may set on itself.
-const OWN_LABELS: [&str; 11] = [
+/// Labels in the `kubernetes.io` namespace that a kubelet may set on its Node.
+const KUBELET_LABELS: [&str; 11] = [
     "kubernetes.io/hostname",
     "topology.kubernetes.io/zone",
     "topology.kubernetes.io/region",
@@ -35,34 +35,33 @@ const OWN_LABELS: [&str; 11] = [
     "beta.kubernetes.io/arch",
 ];
 
-/// The plug-in.
 pub(super) struct NodeRestriction {
     objects: SharedObjects,
     authorizer: Arc<dyn Authorizer>,
 }
 
-/// The reason for a refusal, or a whole Status where upstream gives one.
-enum Refusal {
-    Why(String),
+/// A rejection: the message of a 403, or a complete Status where upstream returns another error.
+enum Rejection {
+    Forbidden(String),
     Status(Status),
 }
 
-impl From<String> for Refusal {
-    fn from(why: String) -> Self {
-        Self::Why(why)
+impl From<String> for Rejection {
+    fn from(message: String) -> Self {
+        Self::Forbidden(message)
     }
 }
 
-impl From<&str> for Refusal {
-    fn from(why: &str) -> Self {
-        Self::Why(why.to_owned())
+impl From<&str> for Rejection {
+    fn from(message: &str) -> Self {
+        Self::Forbidden(message.to_owned())
     }
 }
 
-type Check = std::result::Result<(), Refusal>;
+type Check = std::result::Result<(), Rejection>;
 
-fn refuse(why: impl Into<Refusal>) -> Check {
-    Err(why.into())
+fn reject(message: impl Into<Rejection>) -> Check {
+    Err(message.into())
 }
 
 impl NodeRestriction {
@@ -75,29 +74,29 @@ impl NodeRestriction {
         let subresource = request.attributes.subresource.as_str();
         match (gvr.group.as_str(), gvr.resource.as_str()) {
             ("", "pods") => match subresource {
-                "" => self.pod(node, request),
-                "status" => pod_status(node, request),
-                "eviction" => self.eviction(node, request),
-                other => refuse(format!(
+                "" => self.check_pod(node, request),
+                "status" => check_pod_status(node, request),
+                "eviction" => self.check_eviction(node, request),
+                other => reject(format!(
                     "unexpected pod subresource {other:?}, only 'status' and 'eviction' are allowed"
                 )),
             },
-            ("", "nodes") => own_node(node, request),
+            ("", "nodes") => check_node(node, request),
             ("", "persistentvolumeclaims") if subresource == "status" => {
-                claim_status(node, request)
+                check_claim_status(node, request)
             }
-            ("", "persistentvolumeclaims") => refuse("may only update PVC status"),
+            ("", "persistentvolumeclaims") => reject("may only update PVC status"),
             ("", "serviceaccounts")
                 if subresource == "token" && request.operation == Operation::Create =>
             {
-                self.token(node, request).await
+                self.check_token(node, request).await
             }
-            ("coordination.k8s.io", "leases") => lease(node, request),
+            ("coordination.k8s.io", "leases") => check_lease(node, request),
             ("storage.k8s.io", "csinodes") if name_of(request) != node => {
-                refuse("can only access CSINode with the same name as the requesting node")
+                reject("can only access CSINode with the same name as the requesting node")
             }
-            ("resource.k8s.io", "resourceslices") => slice(node, request),
-            ("certificates.k8s.io", "certificatesigningrequests") => signing(node, request),
+            ("resource.k8s.io", "resourceslices") => check_resource_slice(node, request),
+            ("certificates.k8s.io", "certificatesigningrequests") => check_csr(node, request),
             _ => Ok(()),
         }
     }
@@ -106,39 +105,39 @@ impl NodeRestriction {
         &self,
         request: &Request,
         name: &str,
-    ) -> std::result::Result<Arc<Value>, Refusal> {
+    ) -> std::result::Result<Arc<Value>, Rejection> {
         let pod = self.objects.get("pods", "", &request.attributes.namespace, name);
-        let missing = || Refusal::Status(Status::not_found(&Gvr::new("", "v1", "pods"), name));
+        let missing = || Rejection::Status(Status::not_found(&Gvr::new("", "v1", "pods"), name));
         pod.ok_or_else(missing)
     }
 
-    fn pod(&self, node: &str, request: &Request) -> Check {
+    fn check_pod(&self, node: &str, request: &Request) -> Check {
         match request.operation {
-            Operation::Create => self.new_pod(node, request),
+            Operation::Create => self.check_pod_create(node, request),
             Operation::Delete => {
                 let pod = self.stored_pod(request, name_of(request))?;
                 if meta::text(&pod, &["spec", "nodeName"]) == node {
                     return Ok(());
                 }
-                refuse(format!(
+                reject(format!(
                     "node {node:?} can only delete pods with spec.nodeName set to itself"
                 ))
             }
-            operation => refuse(format!(
+            operation => reject(format!(
                 "unexpected operation {:?}, node {node:?} can only create and delete mirror pods",
                 format!("{operation:?}").to_uppercase()
             )),
         }
     }
 
-    fn new_pod(&self, node: &str, request: &Request) -> Check {
+    fn check_pod_create(&self, node: &str, request: &Request) -> Check {
         let pod = request.object.as_ref().unwrap_or(&Value::Null);
         if !meta::annotations(pod).is_some_and(|all| all.contains_key(MIRROR)) {
-            return refuse(format!(
+            return reject(format!(
                 "pod does not have {MIRROR:?} annotation, node {node:?} can only create mirror pods"
             ));
         }
-        let only = |what: &str| refuse(format!("node {node:?} can only create pods with {what}"));
+        let only = |what: &str| reject(format!("node {node:?} can only create pods with {what}"));
         if meta::text(pod, &["spec", "nodeName"]) != node {
             return only("spec.nodeName set to itself");
         }
@@ -155,75 +154,75 @@ impl NodeRestriction {
             return only("a controller owner reference set to itself");
         }
         if owner.get("blockOwnerDeletion") == Some(&Value::Bool(true)) {
-            return refuse(format!(
+            return reject(format!(
                 "node {node:?} must not set blockOwnerDeletion on an owner reference"
             ));
         }
         let Some(stored) = self.objects.get("nodes", "", "", node) else {
             let gvr = Gvr::new("", "v1", "nodes");
-            return Err(Refusal::Status(Status::not_found(&gvr, node)));
+            return Err(Rejection::Status(Status::not_found(&gvr, node)));
         };
         if text("uid") != meta::uid(&stored) {
             let (expected, got) = (text("uid"), meta::uid(&stored));
-            return refuse(format!("node {node} UID mismatch: expected {expected} got {got}"));
+            return reject(format!("node {node} UID mismatch: expected {expected} got {got}"));
         }
-        match reference_of(pod) {
+        match referenced_resource(pod) {
             Some(resource) => {
-                refuse(format!("node {node:?} can not create pods that reference {resource}"))
+                reject(format!("node {node:?} can not create pods that reference {resource}"))
             }
             None => Ok(()),
         }
     }
 
-    fn eviction(&self, node: &str, request: &Request) -> Check {
+    fn check_eviction(&self, node: &str, request: &Request) -> Check {
         let own = request.object.as_ref().map_or("", |object| meta::name(object));
         let name = match request.attributes.name.as_str() {
             "" => own,
             name => name,
         };
         if name.is_empty() {
-            return refuse("could not determine pod from request data");
+            return reject("could not determine pod from request data");
         }
         let pod = self.stored_pod(request, name)?;
         if meta::text(&pod, &["spec", "nodeName"]) != node {
-            return refuse(format!(
+            return reject(format!(
                 "node {node} can only evict pods with spec.nodeName set to itself"
             ));
         }
         Ok(())
     }
 
-    async fn token(&self, node: &str, request: &Request) -> Check {
+    async fn check_token(&self, node: &str, request: &Request) -> Check {
         let body = request.object.as_ref().unwrap_or(&Value::Null);
         let text = |field: &str| meta::text(body, &["spec", "boundObjectRef", field]);
         if (text("apiVersion"), text("kind")) != ("v1", "Pod") || text("name").is_empty() {
-            return refuse("node requested token not bound to a pod");
+            return reject("node requested token not bound to a pod");
         }
         if text("uid").is_empty() {
-            return refuse("node requested token with a pod binding without a uid");
+            return reject("node requested token with a pod binding without a uid");
         }
         let pod = self.stored_pod(request, text("name"))?;
         if meta::uid(&pod) != text("uid") {
-            return refuse(format!(
+            return reject(format!(
                 "the UID in the bound object reference ({}) does not match the UID in record. The \
                  object might have been deleted and then recreated",
                 text("uid")
             ));
         }
         if meta::text(&pod, &["spec", "nodeName"]) != node {
-            return refuse("node requested token bound to a pod scheduled on a different node");
+            return reject("node requested token bound to a pod scheduled on a different node");
         }
-        self.audience(request, body, &pod).await
+        self.check_audience(request, body, &pod).await
     }
 
-    /// A node asks only for audiences that the pod itself names.
-    async fn audience(&self, request: &Request, body: &Value, pod: &Value) -> Check {
+    /// Allows only token audiences that the pod's volumes reference or the authorizer permits.
+    async fn check_audience(&self, request: &Request, body: &Value, pod: &Value) -> Check {
         let audience = match list(body, &["spec", "audiences"]) {
             [] => "",
             [one] => one.as_str().unwrap_or(""),
-            _ => return refuse("node may only request 0 or 1 audiences"),
+            _ => return reject("node may only request 0 or 1 audiences"),
         };
-        if self.pod_names_audience(pod, audience) {
+        if self.pod_references_audience(pod, audience) {
             return Ok(());
         }
         let what = Attributes {
@@ -236,24 +235,24 @@ impl NodeRestriction {
             return Ok(());
         }
         let user = &request.attributes.user.name;
-        refuse(format!(
+        reject(format!(
             "audience {audience:?} not found in pod spec volume, {user} is not authorized to \
              request tokens for this audience"
         ))
     }
 
-    fn pod_names_audience(&self, pod: &Value, audience: &str) -> bool {
+    fn pod_references_audience(&self, pod: &Value, audience: &str) -> bool {
         list(pod, &["spec", "volumes"]).iter().any(|volume| {
             let projected = list(volume, &["projected", "sources"]).iter().any(|source| {
                 source.get("serviceAccountToken").is_some_and(|token| {
                     token.is_object() && meta::text(token, &["audience"]) == audience
                 })
             });
-            projected || self.driver_names_audience(pod, volume, audience)
+            projected || self.csi_driver_references_audience(pod, volume, audience)
         })
     }
 
-    fn driver_names_audience(&self, pod: &Value, volume: &Value, audience: &str) -> bool {
+    fn csi_driver_references_audience(&self, pod: &Value, volume: &Value, audience: &str) -> bool {
         let own = meta::text(volume, &["csi", "driver"]).to_owned();
         let claim = match meta::text(volume, &["persistentVolumeClaim", "claimName"]) {
             "" if volume.get("ephemeral").is_some_and(Value::is_object) => {
@@ -276,12 +275,12 @@ impl NodeRestriction {
         driver.is_some_and(|driver| {
             list(&driver, &["spec", "tokenRequests"])
                 .iter()
-                .any(|asked| meta::text(asked, &["audience"]) == audience)
+                .any(|token_request| meta::text(token_request, &["audience"]) == audience)
         })
     }
 }
 
-/// The name that a request is about: of the object in a create, of the path otherwise.
+/// Returns the name of the target object: from the body for a create, otherwise from the URL.
 fn name_of(request: &Request) -> &str {
     match request.name.as_str() {
         "" => request.attributes.name.as_str(),
@@ -289,8 +288,8 @@ fn name_of(request: &Request) -> &str {
     }
 }
 
-/// The resource of an object that a pod refers to, if it refers to any.
-fn reference_of(pod: &Value) -> Option<&'static str> {
+/// Returns the resource type of an API object that the pod references, if there is any.
+fn referenced_resource(pod: &Value) -> Option<&'static str> {
     let projects_token = list(pod, &["spec", "volumes"])
         .iter()
         .flat_map(|volume| list(volume, &["projected", "sources"]))
@@ -309,12 +308,12 @@ fn reference_of(pod: &Value) -> Option<&'static str> {
     needs.into_iter().next()
 }
 
-fn pod_status(node: &str, request: &Request) -> Check {
+fn check_pod_status(node: &str, request: &Request) -> Check {
     let (Some(old), Some(new)) = (&request.old, &request.object) else {
-        return refuse("unexpected operation");
+        return reject("unexpected operation");
     };
     if meta::text(old, &["spec", "nodeName"]) != node {
-        return refuse(format!(
+        return reject(format!(
             "node {node:?} can only update pod status for pods with spec.nodeName set to itself"
         ));
     }
@@ -325,15 +324,15 @@ fn pod_status(node: &str, request: &Request) -> Check {
         (["status", "extendedResourceClaimStatus"], "extended resource claim status"),
     ] {
         if differs(&path) {
-            return refuse(format!("node {node:?} cannot update {what}"));
+            return reject(format!("node {node:?} cannot update {what}"));
         }
     }
     Ok(())
 }
 
-fn claim_status(node: &str, request: &Request) -> Check {
+fn check_claim_status(node: &str, request: &Request) -> Check {
     let (Some(old), Some(new)) = (&request.old, &request.object) else {
-        return refuse("unexpected operation");
+        return reject("unexpected operation");
     };
     let rest = |object: &Value| {
         let mut object = object.clone();
@@ -352,16 +351,16 @@ fn claim_status(node: &str, request: &Request) -> Check {
     if rest(old) == rest(new) {
         return Ok(());
     }
-    refuse(format!(
+    reject(format!(
         "node {node:?} is not allowed to update fields other than status.quantity and \
          status.conditions"
     ))
 }
 
-fn own_node(node: &str, request: &Request) -> Check {
+fn check_node(node: &str, request: &Request) -> Check {
     let name = name_of(request);
     if name != node {
-        return refuse(format!("node {node:?} is not allowed to modify node {name:?}"));
+        return reject(format!("node {node:?} is not allowed to modify node {name:?}"));
     }
     let Some(new) = &request.object else { return Ok(()) };
     let differs = |path: &[&str]| {
@@ -371,17 +370,17 @@ fn own_node(node: &str, request: &Request) -> Check {
     let source = ["spec", "configSource"];
     let has_source = meta::at(new, &source).is_some_and(|value| !value.is_null());
     match request.operation {
-        Operation::Create if has_source => refuse(format!(
+        Operation::Create if has_source => reject(format!(
             "node {node:?} is not allowed to create pods with a non-nil configSource"
         )),
-        Operation::Update if has_source && differs(&source) => refuse(format!(
+        Operation::Update if has_source && differs(&source) => reject(format!(
             "node {node:?} is not allowed to update configSource to a new non-nil configSource"
         )),
         Operation::Update if differs(&["spec", "taints"]) => {
-            refuse(format!("node {node:?} is not allowed to modify taints"))
+            reject(format!("node {node:?} is not allowed to modify taints"))
         }
         Operation::Update if differs(&["metadata", "ownerReferences"]) => {
-            refuse(format!("node {node:?} is not allowed to modify ownerReferences"))
+            reject(format!("node {node:?} is not allowed to modify ownerReferences"))
         }
         _ => {
             let labels = forbidden_labels(new, request.old.as_deref());
@@ -390,16 +389,16 @@ fn own_node(node: &str, request: &Request) -> Check {
             }
             let labels = labels.into_iter().collect::<Vec<_>>().join(", ");
             if request.operation == Operation::Create {
-                return refuse(format!(
+                return reject(format!(
                     "node {node:?} is not allowed to set the following labels: {labels}"
                 ));
             }
-            refuse(format!("is not allowed to modify labels: {labels}"))
+            reject(format!("is not allowed to modify labels: {labels}"))
         }
     }
 }
 
-/// Changed labels that a node may not change on itself.
+/// Returns the changed labels that a kubelet may not modify.
 fn forbidden_labels(new: &Value, old: Option<&Value>) -> BTreeSet<String> {
     let none = crate::object::Map::new();
     let new = meta::labels(new).unwrap_or(&none);
@@ -408,33 +407,33 @@ fn forbidden_labels(new: &Value, old: Option<&Value>) -> BTreeSet<String> {
     changed.filter(|key| is_forbidden_label(key)).cloned().collect()
 }
 
-/// Whether a node may not change this label on itself.
+/// Returns whether a kubelet is forbidden to set or change this label on its Node.
 pub fn is_forbidden_label(key: &str) -> bool {
     let Some((namespace, _)) = key.split_once('/') else { return false };
     let within = |domain: &str| {
         namespace == domain
             || namespace.strip_suffix(domain).is_some_and(|head| head.ends_with('.'))
     };
-    let is_own = OWN_LABELS.contains(&key)
+    let is_kubelet_label = KUBELET_LABELS.contains(&key)
         || within("kubelet.kubernetes.io")
         || within("node.kubernetes.io");
     within("node-restriction.kubernetes.io")
-        || ((within("kubernetes.io") || within("k8s.io")) && !is_own)
+        || ((within("kubernetes.io") || within("k8s.io")) && !is_kubelet_label)
 }
 
-fn lease(node: &str, request: &Request) -> Check {
+fn check_lease(node: &str, request: &Request) -> Check {
     if request.attributes.namespace != LEASE_NAMESPACE {
-        return refuse(format!(
+        return reject(format!(
             "can only access leases in the {LEASE_NAMESPACE:?} system namespace"
         ));
     }
     if name_of(request) != node {
-        return refuse("can only access node lease with the same name as the requesting node");
+        return reject("can only access node lease with the same name as the requesting node");
     }
     Ok(())
 }
 
-fn slice(node: &str, request: &Request) -> Check {
+fn check_resource_slice(node: &str, request: &Request) -> Check {
     let (object, verb) = match request.operation {
         Operation::Create => (request.object.as_ref(), "create"),
         Operation::Delete => (request.old.as_deref(), "delete"),
@@ -443,22 +442,22 @@ fn slice(node: &str, request: &Request) -> Check {
     if object.is_some_and(|slice| meta::text(slice, &["spec", "nodeName"]) == node) {
         return Ok(());
     }
-    refuse(format!("can only {verb} ResourceSlice with the same NodeName as the requesting node"))
+    reject(format!("can only {verb} ResourceSlice with the same NodeName as the requesting node"))
 }
 
-/// A node asks only for certificates in its own name.
-fn signing(node: &str, request: &Request) -> Check {
+/// Allows a node to request kubelet certificates only for its own name.
+fn check_csr(node: &str, request: &Request) -> Check {
     const SIGNERS: [&str; 2] =
         ["kubernetes.io/kubelet-serving", "kubernetes.io/kube-apiserver-client-kubelet"];
     let object = request.object.as_ref().unwrap_or(&Value::Null);
-    let is_ours = SIGNERS.contains(&meta::text(object, &["spec", "signerName"]));
-    if request.operation != Operation::Create || !is_ours {
+    let is_kubelet_signer = SIGNERS.contains(&meta::text(object, &["spec", "signerName"]));
+    if request.operation != Operation::Create || !is_kubelet_signer {
         return Ok(());
     }
     let name = super::certificates::common_name(object)
-        .map_err(|error| Refusal::Why(format!("unable to parse csr: {error}")))?;
+        .map_err(|error| Rejection::Forbidden(format!("unable to parse csr: {error}")))?;
     if name != format!("{NODE_PREFIX}{node}") {
-        return refuse(format!("can only create a node CSR with CN={NODE_PREFIX}{node}"));
+        return reject(format!("can only create a node CSR with CN={NODE_PREFIX}{node}"));
     }
     Ok(())
 }
@@ -476,12 +475,12 @@ impl Plugin for NodeRestriction {
             return Ok(());
         }
         if node.is_empty() {
-            let why = format!("could not determine node from user {:?}", user.name);
-            return Err(request.forbidden(why));
+            let message = format!("could not determine node from user {:?}", user.name);
+            return Err(request.forbidden(message));
         }
-        self.check(node, request).await.map_err(|refusal| match refusal {
-            Refusal::Why(why) => request.forbidden(why),
-            Refusal::Status(status) => status,
+        self.check(node, request).await.map_err(|rejection| match rejection {
+            Rejection::Forbidden(message) => request.forbidden(message),
+            Rejection::Status(status) => status,
         })
     }
 }

@@ -1,4 +1,5 @@
-//! TaintNodesByCondition: a new node takes no pods until it is found ready.
+//! TaintNodesByCondition: adds the not-ready taint to new nodes, so that no pods are scheduled there
+//! before they are ready.
 
 use async_trait::async_trait;
 use serde_json::json;
@@ -9,7 +10,6 @@ use crate::object::status::Result;
 
 const NOT_READY: &str = "node.kubernetes.io/not-ready";
 
-/// The plug-in.
 pub(super) struct TaintNodesByCondition;
 
 #[async_trait]
@@ -23,11 +23,11 @@ impl Plugin for TaintNodesByCondition {
             return Ok(());
         }
         let Some(node) = &mut request.object else { return Ok(()) };
-        let has_it = list(node, &["spec", "taints"]).iter().any(|taint| {
+        let is_tainted = list(node, &["spec", "taints"]).iter().any(|taint| {
             let text = |field: &str| meta::text(taint, &[field]);
             text("key") == NOT_READY && text("effect") == "NoSchedule"
         });
-        if !has_it {
+        if !is_tainted {
             let taint = json!({"key": NOT_READY, "effect": "NoSchedule"});
             push(node, &["spec", "taints"], taint);
         }

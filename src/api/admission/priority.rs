@@ -1,4 +1,4 @@
-//! Priority: a pod's number comes from its class, and there is one default class.
+//! Priority: resolves a pod's priority from its PriorityClass, and allows only one global default class.
 
 use std::sync::Arc;
 
@@ -11,7 +11,6 @@ use crate::object::{Value, meta};
 
 const GROUP: &str = "scheduling.k8s.io";
 
-/// The plug-in.
 pub(super) struct Priority {
     objects: SharedObjects,
 }
@@ -21,7 +20,7 @@ impl Priority {
         Self { objects }
     }
 
-    /// The default class; of several the lowest.
+    /// Returns the global default class. If there are several, the lowest value wins.
     fn default_class(&self) -> Option<Arc<Value>> {
         let classes = self.objects.list("priorityclasses", GROUP, "").into_iter();
         classes
@@ -142,7 +141,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_pods_number_comes_from_its_class() {
+    async fn pod_priority_is_resolved_from_its_class() {
         let none = plugin(Vec::new());
         let some = plugin(vec![class("high", 1000, false, "Never"), class("mid", 10, true, "")]);
         for (plugin, spec, expected) in [
@@ -180,7 +179,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_update_keeps_the_number_and_defaults_stay_one() {
+    async fn update_keeps_priority_and_a_second_default_is_rejected() {
         let plugin = plugin(vec![class("mid", 10, true, "")]);
         let old = json!({"metadata": {"name": "p"}, "spec": {"priority": 7}});
         let new = json!({"metadata": {"name": "p"}, "spec": {}});

@@ -1,4 +1,4 @@
-//! A request as webhooks and policies see it: the AdmissionRequest, and the objects in the version
+//! Builds the AdmissionRequest for webhooks and policies, and converts objects to and from the version
 //! that a rule matched.
 
 use std::borrow::Cow;
@@ -76,11 +76,11 @@ async fn convert(cx: &Context<'_>, mut object: Value, from: &Gvk, to: &Gvk) -> R
 pub(crate) async fn replace_object(
     cx: &Context<'_>,
     request: &mut Request,
-    at: &Match,
+    matched: &Match,
     patched: Value,
 ) -> Result<bool> {
-    let patched = conform(cx, &at.gvk, patched).map_err(Status::internal)?;
-    let object = Some(convert(cx, patched, &at.gvk, &request.gvk).await?);
+    let patched = conform(cx, &matched.gvk, patched).map_err(Status::internal)?;
+    let object = Some(convert(cx, patched, &matched.gvk, &request.gvk).await?);
     let changed = object != request.object;
     request.object = object;
     Ok(changed)
@@ -92,7 +92,7 @@ fn conform(cx: &Context<'_>, gvk: &Gvk, mut object: Value) -> std::result::Resul
     }
     let managed_fields = meta::remove(&mut object, &["metadata", "managedFields"]);
     let managed_depth = managed_fields.as_ref().map_or(0, decode::depth);
-    // An entry of managedFields describes a field three levels deeper than the field is.
+    // A managedFields entry nests three levels deeper than the field that it describes.
     if decode::depth(&object).max(managed_depth.saturating_sub(3)) > BODY_DEPTH_MAX {
         return Err(format!("the patched object is nested deeper than {BODY_DEPTH_MAX} levels"));
     }
@@ -109,15 +109,15 @@ fn conform(cx: &Context<'_>, gvk: &Gvk, mut object: Value) -> std::result::Resul
     Ok(object)
 }
 
-/// The AdmissionRequest without `uid`, `object` and `oldObject`.
-pub(crate) fn admission_request(cx: &Context<'_>, request: &Request, at: &Match) -> Value {
+/// Builds the AdmissionRequest without `uid`, `object` and `oldObject`.
+pub(crate) fn admission_request(cx: &Context<'_>, request: &Request, matched: &Match) -> Value {
     let kind = |it: &Gvk| json!({"group": it.group, "version": it.version, "kind": it.kind});
     let resource =
         |it: &Gvr| json!({"group": it.group, "version": it.version, "resource": it.resource});
     let attributes = &request.attributes;
     let mut value = json!({
-        "kind": kind(&at.gvk),
-        "resource": resource(&at.gvr),
+        "kind": kind(&matched.gvk),
+        "resource": resource(&matched.gvr),
         "requestKind": kind(&request.gvk),
         "requestResource": attributes.gvr.as_ref().map(resource),
         "operation": operation_name(request.operation),

@@ -1,4 +1,5 @@
-//! RuntimeClass: a pod's class exists, and its overhead and scheduling become the pod's.
+//! RuntimeClass: checks that a pod's RuntimeClass exists, and copies its overhead and scheduling
+//! constraints to the pod.
 
 use std::sync::Arc;
 
@@ -9,7 +10,6 @@ use crate::api::objects::SharedObjects;
 use crate::object::status::Result;
 use crate::object::{Value, meta};
 
-/// The plug-in.
 pub(super) struct RuntimeClass {
     objects: SharedObjects,
 }
@@ -32,11 +32,12 @@ impl RuntimeClass {
         })
     }
 
-    fn complete(&self, request: &Request, pod: &mut Value) -> Result<()> {
+    fn apply_class(&self, request: &Request, pod: &mut Value) -> Result<()> {
         let Some(class) = self.class(request, pod)? else { return Ok(()) };
         if let Some(overhead) = overhead(&class) {
-            let own = meta::at(pod, &["spec", "overhead"]).filter(|own| !is_empty(own));
-            if own.is_some_and(|own| own != overhead) {
+            let pod_value =
+                meta::at(pod, &["spec", "overhead"]).filter(|pod_value| !is_empty(pod_value));
+            if pod_value.is_some_and(|pod_value| pod_value != overhead) {
                 return Err(request.forbidden(MISMATCH));
             }
             meta::set(pod, &["spec", "overhead"], overhead.clone());
@@ -45,13 +46,13 @@ impl RuntimeClass {
         for (key, value) in selector.and_then(Value::as_object).into_iter().flatten() {
             let path = ["spec", "nodeSelector", key];
             match meta::at(pod, &path) {
-                Some(own) if own != value => {
+                Some(pod_value) if pod_value != value => {
                     let text = |value: &Value| value.as_str().unwrap_or("").to_owned();
                     return Err(request.forbidden(format!(
                         "conflict: runtimeClass.scheduling.nodeSelector[{key}] = {}; \
                          pod.spec.nodeSelector[{key}] = {}",
                         text(value),
-                        text(own)
+                        text(pod_value)
                     )));
                 }
                 _ => meta::set(pod, &path, value.clone()),
@@ -87,7 +88,7 @@ impl Plugin for RuntimeClass {
             return Ok(());
         }
         let Some(mut pod) = request.object.take() else { return Ok(()) };
-        let result = self.complete(request, &mut pod);
+        let result = self.apply_class(request, &mut pod);
         request.object = Some(pod);
         result
     }
@@ -96,12 +97,15 @@ impl Plugin for RuntimeClass {
         let is_new = request.is("", "pods") && request.operation == Operation::Create;
         let Some(pod) = request.object.as_ref().filter(|_| is_new) else { return Ok(()) };
         let class = self.class(request, pod)?;
-        let own = meta::at(pod, &["spec", "overhead"]).filter(|own| own.is_object());
+        let pod_value =
+            meta::at(pod, &["spec", "overhead"]).filter(|pod_value| pod_value.is_object());
         match class.as_deref().and_then(overhead) {
-            Some(defined) if own != Some(defined) && !(defined.is_null() && own.is_none()) => {
+            Some(defined)
+                if pod_value != Some(defined) && !(defined.is_null() && pod_value.is_none()) =>
+            {
                 Err(request.forbidden(MISMATCH))
             }
-            None if own.is_some() => Err(request.forbidden(
+            None if pod_value.is_some() => Err(request.forbidden(
                 "pod rejected: Pod Overhead set without corresponding RuntimeClass defined \
                  Overhead",
             )),
@@ -118,7 +122,7 @@ mod tests {
     use serde_json::json;
 
     #[tokio::test]
-    async fn a_class_brings_overhead_and_scheduling_or_is_refused() {
+    async fn class_sets_overhead_and_scheduling_and_conflicts_are_rejected() {
         let class = json!({"metadata": {"name": "vm"}, "handler": "vm",
             "overhead": {"podFixed": {"memory": "1Gi"}},
             "scheduling": {"nodeSelector": {"vm": "yes"},

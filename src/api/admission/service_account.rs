@@ -1,4 +1,5 @@
-//! ServiceAccount: every pod has an account, and by default its token.
+//! ServiceAccount: defaults a pod's service account, and mounts its token unless automounting is
+//! disabled.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,12 +20,11 @@ const VOLUME_PREFIX: &str = "kube-api-access-";
 const MOUNT_PATH: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 const MIRROR: &str = "kubernetes.io/config.mirror";
 const ENFORCE: &str = "kubernetes.io/enforce-mountable-secrets";
-/// The life of the mounted token, in seconds; the odd 7 is upstream's mark for its own tokens.
-const TOKEN_LIFE_SECONDS: i64 = 3607;
-/// How long a new namespace's default account may be awaited.
+/// Lifetime of the mounted token. Upstream uses this exact value to recognize injected tokens.
+const TOKEN_EXPIRATION_SECONDS: i64 = 3607;
+/// How long to wait for the default service account of a new namespace.
 const DEFAULT_ACCOUNT_WAIT: Duration = Duration::from_secs(2);
 
-/// The plug-in.
 pub(super) struct ServiceAccount {
     objects: SharedObjects,
 }
@@ -40,7 +40,7 @@ impl ServiceAccount {
             return Ok(account);
         }
         if name == DEFAULT
-            && let Some(account) = self.awaited(namespace).await
+            && let Some(account) = self.wait_for_default(namespace).await
         {
             return Ok(account);
         }
@@ -49,21 +49,21 @@ impl ServiceAccount {
         )))
     }
 
-    /// The default account of a namespace that may be so new that it is still being made.
-    async fn awaited(&self, namespace: &str) -> Option<Arc<Value>> {
+    /// Waits for the default service account, which the controller may not have created yet.
+    async fn wait_for_default(&self, namespace: &str) -> Option<Arc<Value>> {
         let mut changes = self.objects.follow("serviceaccounts", "");
-        let is_it = |object: &Arc<Value>| {
+        let is_default = |object: &Arc<Value>| {
             meta::namespace(object) == namespace && meta::name(object) == DEFAULT
         };
         let wait = async {
             loop {
                 match changes.next().await? {
                     Change::Reset(all) => {
-                        if let Some(account) = all.into_iter().find(|object| is_it(object)) {
+                        if let Some(account) = all.into_iter().find(|object| is_default(object)) {
                             return Some(account);
                         }
                     }
-                    Change::Put(account) if is_it(&account) => return Some(account),
+                    Change::Put(account) if is_default(&account) => return Some(account),
                     _ => {}
                 }
             }
@@ -87,7 +87,7 @@ impl Plugin for ServiceAccount {
             return Ok(());
         }
         let Some(mut pod) = request.object.take() else { return Ok(()) };
-        let result = self.complete(request, &mut pod).await;
+        let result = self.mutate_pod(request, &mut pod).await;
         request.object = Some(pod);
         result
     }
@@ -101,25 +101,26 @@ impl Plugin for ServiceAccount {
             return Ok(());
         }
         if new_pod && is_mirror(pod) {
-            return check_mirror(pod).map_err(|why| request.forbidden(why));
+            return check_mirror(pod).map_err(|message| request.forbidden(message));
         }
         let name = meta::text(pod, &["spec", "serviceAccountName"]);
         if name.is_empty() {
             let (namespace, pod) = (&request.attributes.namespace, meta::name(pod));
-            let why = format!("no service account specified for pod {namespace}/{pod}");
-            return Err(request.forbidden(why));
+            let message = format!("no service account specified for pod {namespace}/{pod}");
+            return Err(request.forbidden(message));
         }
         let account = self.account(request, name).await?;
         let enforced = meta::text(&account, &["metadata", "annotations", ENFORCE]);
         if ["1", "t", "T", "true", "TRUE", "True"].contains(&enforced) {
-            check_secrets(&account, pod, ephemeral).map_err(|why| request.forbidden(why))?;
+            check_secrets(&account, pod, ephemeral)
+                .map_err(|message| request.forbidden(message))?;
         }
         Ok(())
     }
 }
 
 impl ServiceAccount {
-    async fn complete(&self, request: &Request, pod: &mut Value) -> Result<()> {
+    async fn mutate_pod(&self, request: &Request, pod: &mut Value) -> Result<()> {
         if is_mirror(pod) {
             return Ok(());
         }
@@ -130,7 +131,7 @@ impl ServiceAccount {
             .find(|name| !name.is_empty())
             .unwrap_or_default();
         meta::set(pod, &["spec", "serviceAccountName"], name.as_str());
-        // The field's former name is served beside it.
+        // Keep the deprecated alias in sync.
         meta::set(pod, &["spec", "serviceAccount"], name.as_str());
         let account = self.account(request, &name).await?;
         let automount = meta::at(pod, &["spec", "automountServiceAccountToken"])
@@ -184,7 +185,7 @@ fn mount_token(pod: &mut Value) {
     if mounted && !has_volume {
         let field = json!({"apiVersion": "v1", "fieldPath": "metadata.namespace"});
         let sources = json!([
-            {"serviceAccountToken": {"path": "token", "expirationSeconds": TOKEN_LIFE_SECONDS}},
+            {"serviceAccountToken": {"path": "token", "expirationSeconds": TOKEN_EXPIRATION_SECONDS}},
             {"configMap": {"name": "kube-root-ca.crt",
                 "items": [{"key": "ca.crt", "path": "ca.crt"}]}},
             {"downwardAPI": {"items": [{"path": "namespace", "fieldRef": field}]}},
@@ -211,16 +212,16 @@ fn check_mirror(pod: &Value) -> std::result::Result<(), String> {
     Ok(())
 }
 
-/// Whether the pod uses only secrets that its account lists.
+/// Checks that the pod references only secrets that its service account lists.
 fn check_secrets(account: &Value, pod: &Value, ephemeral: bool) -> std::result::Result<(), String> {
     let names = |path: &[&str]| -> Vec<&str> {
         list(account, path).iter().map(|one| meta::text(one, &["name"])).collect()
     };
-    let (mountable, who) = (names(&["secrets"]), meta::name(account));
-    let refused = |what: String, secret: &str| {
+    let (mountable, account_name) = (names(&["secrets"]), meta::name(account));
+    let forbidden = |what: String, secret: &str| {
         Err(format!(
             "{what} referencing secret.secretName=\"{secret}\" is not allowed because service \
-             account {who} does not reference that secret"
+             account {account_name} does not reference that secret"
         ))
     };
     let kinds: &[(&str, &str)] = if ephemeral {
@@ -234,7 +235,7 @@ fn check_secrets(account: &Value, pod: &Value, ephemeral: bool) -> std::result::
             if !secret.is_empty() && !mountable.contains(&secret) {
                 return Err(format!(
                     "volume with secret.secretName=\"{secret}\" is not allowed because service \
-                     account {who} does not reference that secret"
+                     account {account_name} does not reference that secret"
                 ));
             }
         }
@@ -246,24 +247,24 @@ fn check_secrets(account: &Value, pod: &Value, ephemeral: bool) -> std::result::
                 let secret = meta::text(env, &["valueFrom", "secretKeyRef", "name"]);
                 if !secret.is_empty() && !mountable.contains(&secret) {
                     let variable = meta::text(env, &["name"]);
-                    return refused(format!("{kind} {name} with envVar {variable}"), secret);
+                    return forbidden(format!("{kind} {name} with envVar {variable}"), secret);
                 }
             }
             for source in list(container, &["envFrom"]) {
                 let secret = meta::text(source, &["secretRef", "name"]);
                 if !secret.is_empty() && !mountable.contains(&secret) {
-                    return refused(format!("{kind} {name} with envFrom"), secret);
+                    return forbidden(format!("{kind} {name} with envFrom"), secret);
                 }
             }
         }
     }
-    let pulls = names(&["imagePullSecrets"]);
+    let pull_secrets = names(&["imagePullSecrets"]);
     for (at, secret) in list(pod, &["spec", "imagePullSecrets"]).iter().enumerate() {
         let secret = meta::text(secret, &["name"]);
-        if !ephemeral && !pulls.contains(&secret) {
+        if !ephemeral && !pull_secrets.contains(&secret) {
             return Err(format!(
                 "imagePullSecrets[{at}].name=\"{secret}\" is not allowed because service account \
-                 {who} does not reference that imagePullSecret"
+                 {account_name} does not reference that imagePullSecret"
             ));
         }
     }
@@ -299,9 +300,9 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_pod_gets_its_token_in_upstreams_shape() {
-        let pulls = json!({"imagePullSecrets": [{"name": "registry"}]});
-        let (_, plugin) = plugin(vec![account("default", pulls)]);
+    async fn token_volume_matches_upstream() {
+        let pull_secrets = json!({"imagePullSecrets": [{"name": "registry"}]});
+        let (_, plugin) = plugin(vec![account("default", pull_secrets)]);
         let spec = json!({"containers": [{"name": "c"}], "initContainers": [{"name": "i"}]});
         let spec = admit(&plugin, spec).await.unwrap();
         assert_eq!(spec["serviceAccountName"], "default");
@@ -329,13 +330,15 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_pods_wish_on_tokens_goes_before_its_accounts() {
+    async fn pod_automount_setting_overrides_the_service_account() {
         let (_, plugin) =
             plugin(vec![account("quiet", json!({"automountServiceAccountToken": false}))]);
-        for (wish, mounted) in [(json!(null), false), (json!(true), true), (json!(false), false)] {
+        for (automount, mounted) in
+            [(json!(null), false), (json!(true), true), (json!(false), false)]
+        {
             let mut spec = json!({"serviceAccountName": "quiet", "containers": [{"name": "c"}]});
-            if !wish.is_null() {
-                spec["automountServiceAccountToken"] = wish;
+            if !automount.is_null() {
+                spec["automountServiceAccountToken"] = automount;
             }
             let spec = admit(&plugin, spec).await.unwrap();
             assert_eq!(spec.get("volumes").is_some(), mounted);
@@ -343,7 +346,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_missing_account_and_a_foreign_secret_are_refused() {
+    async fn missing_account_and_unlisted_secret_are_rejected() {
         let enforced = json!({"metadata": {"namespace": "ns", "name": "strict",
             "annotations": {ENFORCE: "true"}}, "secrets": [{"name": "own"}]});
         let (_, plugin) = plugin(vec![enforced]);
@@ -363,13 +366,14 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_new_namespaces_default_account_is_awaited_not_polled_for() {
+    async fn admission_waits_for_the_default_service_account() {
         let (objects, plugin) = plugin(Vec::new());
-        let made = async {
+        let create_account = async {
             tokio::task::yield_now().await;
             objects.put("serviceaccounts", "", account("default", json!({})));
         };
-        let (admitted, ()) = tokio::join!(admit(&plugin, json!({"containers": []})), made);
+        let (admitted, ()) =
+            tokio::join!(admit(&plugin, json!({"containers": []})), create_account);
         assert_eq!(admitted.unwrap()["serviceAccountName"], "default");
         let (_, empty) = self::plugin(Vec::new());
         assert_eq!(admit(&empty, json!({})).await.unwrap_err().code, 403);

@@ -1,4 +1,4 @@
-//! DefaultStorageClass: a claim that names no class gets the default one.
+//! DefaultStorageClass: assigns the default class to a new PersistentVolumeClaim that specifies none.
 
 use async_trait::async_trait;
 
@@ -7,10 +7,9 @@ use crate::api::objects::SharedObjects;
 use crate::object::status::Result;
 use crate::object::{meta, storage_class};
 
-/// The annotation that named the class before the field did.
-pub(super) const OLD_CLASS: &str = "volume.beta.kubernetes.io/storage-class";
+/// The deprecated annotation that `spec.storageClassName` replaced.
+pub(super) const LEGACY_CLASS_ANNOTATION: &str = "volume.beta.kubernetes.io/storage-class";
 
-/// The plug-in.
 pub(super) struct DefaultStorageClass {
     objects: SharedObjects,
 }
@@ -32,9 +31,10 @@ impl Plugin for DefaultStorageClass {
             request.is("", "persistentvolumeclaims") && request.operation == Operation::Create;
         let Some(claim) = request.object.as_mut().filter(|_| is_new) else { return Ok(()) };
         let path = ["spec", "storageClassName"];
-        let is_named = meta::at(claim, &path).is_some_and(|name| !name.is_null())
-            || meta::annotations(claim).is_some_and(|all| all.contains_key(OLD_CLASS));
-        if is_named {
+        let has_class = meta::at(claim, &path).is_some_and(|name| !name.is_null())
+            || meta::annotations(claim)
+                .is_some_and(|all| all.contains_key(LEGACY_CLASS_ANNOTATION));
+        if has_class {
             return Ok(());
         }
         let classes = self.objects.list("storageclasses", "storage.k8s.io", "");

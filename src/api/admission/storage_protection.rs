@@ -2,7 +2,7 @@
 
 use async_trait::async_trait;
 
-use super::storage_class::OLD_CLASS;
+use super::storage_class::LEGACY_CLASS_ANNOTATION;
 use super::{Operation, Plugin, Request, push};
 use crate::api::objects::SharedObjects;
 use crate::object::quantity::Quantity;
@@ -47,7 +47,7 @@ fn requested(claim: &Value) -> Quantity {
 }
 
 fn class_of(claim: &Value) -> &str {
-    let annotated = claim["metadata"]["annotations"][OLD_CLASS].as_str();
+    let annotated = claim["metadata"]["annotations"][LEGACY_CLASS_ANNOTATION].as_str();
     annotated.unwrap_or(meta::text(claim, &["spec", "storageClassName"]))
 }
 
@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn only_a_class_that_allows_it_lets_claims_grow() {
+    async fn claim_expansion_requires_allow_volume_expansion() {
         let class = |name: &str, allows: bool| {
             let class = json!({"metadata": {"name": name}, "allowVolumeExpansion": allows});
             ("storageclasses", "storage.k8s.io", class)

@@ -1,4 +1,5 @@
-//! DefaultTolerationSeconds: pods stay five minutes on a node that is not ready or not reachable.
+//! DefaultTolerationSeconds: makes pods tolerate the not-ready and unreachable taints for five minutes by
+//! default.
 
 use async_trait::async_trait;
 use serde_json::json;
@@ -7,11 +8,9 @@ use super::{Operation, Plugin, Request, list, push};
 use crate::object::meta;
 use crate::object::status::Result;
 
-/// How long, in seconds.
-const SECONDS: i64 = 300;
+const TOLERATION_SECONDS: i64 = 300;
 const TAINTS: [&str; 2] = ["node.kubernetes.io/not-ready", "node.kubernetes.io/unreachable"];
 
-/// The plug-in.
 pub(super) struct DefaultTolerationSeconds;
 
 #[async_trait]
@@ -33,7 +32,7 @@ impl Plugin for DefaultTolerationSeconds {
             });
             if !tolerated {
                 let toleration = json!({"key": taint, "operator": "Exists", "effect": "NoExecute",
-                    "tolerationSeconds": SECONDS});
+                    "tolerationSeconds": TOLERATION_SECONDS});
                 push(pod, &["spec", "tolerations"], toleration);
             }
         }
@@ -47,7 +46,7 @@ mod tests {
     use crate::api::admission::tests::request;
 
     #[tokio::test]
-    async fn what_is_not_tolerated_already_is_tolerated_for_a_while() {
+    async fn default_tolerations_are_added_only_when_missing() {
         for (given, count) in [
             (json!([]), 2),
             (json!([{"operator": "Exists"}]), 1),

@@ -1,4 +1,4 @@
-//! The type checker: turns a syntax tree into a typed tree, or reports errors in cel-go's words.
+//! The type checker: converts a syntax tree to a typed tree, or reports cel-go's error messages.
 
 use ::cel::common::ast::{
     CallExpr, EntryExpr, Expr, IdedEntryExpr, IdedExpr, ListExpr, LiteralValue, SourceInfo,
@@ -47,7 +47,7 @@ pub(super) fn check(
     let offset = |id: u64| positions.offset_for(id).map_or(0, |(start, _)| start as usize);
     checker.issues.sort_by_key(|(id, _)| offset(*id));
     let issues =
-        checker.issues.iter().map(|(id, why)| issue_at(&positions.source, offset(*id), why));
+        checker.issues.iter().map(|(id, cause)| issue_at(&positions.source, offset(*id), cause));
     Err(issues.collect::<Vec<_>>().join("\n"))
 }
 

@@ -195,14 +195,14 @@ pub(super) fn concatenate<'a>(a: &Val<'a>, b: &Val<'a>, meter: &mut Meter) -> Re
         let identity = index.identity(&item, meter)?;
         let at = *index.positions.entry(identity).or_insert(items.len());
         match items.get_mut(at) {
-            Some(place) => *place = item,
+            Some(slot) => *slot = item,
             None => items.push(item),
         }
     }
     Val::list_of(items, ty)
 }
 
-/// The second values, in the order of the first.
+/// Returns the second element of each pair, sorted by the first.
 pub(super) fn sorted<'a>(mut pairs: Vec<(Val<'a>, Val<'a>)>) -> Result<Val<'a>> {
     for (key, _) in &pairs {
         if partial_order(key, key).is_none() {

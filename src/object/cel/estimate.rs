@@ -9,9 +9,9 @@ use super::meter::{Cost, regex_cost, traversal};
 use super::tree::{Loop, LoopKind, Node, Op, Selection};
 use crate::object::Value;
 
-/// Where in the schema a value is.
+/// The position of a value in the schema.
 #[derive(Clone, Copy, Default)]
-enum Place<'a> {
+enum Origin<'a> {
     /// A computed value. Upstream sizes its children as if they were `self`.
     #[default]
     Computed,
@@ -25,7 +25,7 @@ struct Estimate<'a> {
     size: Option<u64>,
     /// The size of the items or values of a computed collection.
     item_size: Option<u64>,
-    place: Place<'a>,
+    origin: Origin<'a>,
 }
 
 impl Estimate<'_> {
@@ -38,7 +38,7 @@ impl Estimate<'_> {
     }
 }
 
-impl Place<'_> {
+impl Origin<'_> {
     fn size(self) -> Option<u64> {
         let Self::At(ty) = self else { return None };
         Some(ty.max_size())
@@ -91,16 +91,16 @@ fn collection<'a>(base: u64, items: &[Estimate]) -> Estimate<'a> {
 }
 
 impl<'a> Estimator<'a> {
-    fn step(&self, from: Place<'a>, step: Step) -> Place<'a> {
+    fn step(&self, from: Origin<'a>, step: Step) -> Origin<'a> {
         match (from, step) {
-            (Place::Computed, _) => Place::At(self.root),
-            (Place::At(Type::Object(object)), Step::Field(name)) => {
-                object.field(name).map_or(Place::Unknown, |(_, ty)| Place::At(ty))
+            (Origin::Computed, _) => Origin::At(self.root),
+            (Origin::At(Type::Object(object)), Step::Field(name)) => {
+                object.field(name).map_or(Origin::Unknown, |(_, ty)| Origin::At(ty))
             }
-            (Place::At(Type::List(list)), Step::Item) => Place::At(&list.item),
-            (Place::At(Type::Map(map)), Step::Item) => Place::At(&map.value),
-            (Place::At(Type::Map(map)), Step::Key) => Place::At(&map.key),
-            _ => Place::Unknown,
+            (Origin::At(Type::List(list)), Step::Item) => Origin::At(&list.item),
+            (Origin::At(Type::Map(map)), Step::Item) => Origin::At(&map.value),
+            (Origin::At(Type::Map(map)), Step::Key) => Origin::At(&map.key),
+            _ => Origin::Unknown,
         }
     }
 
@@ -119,20 +119,20 @@ impl<'a> Estimator<'a> {
             Op::Bytes(bytes) => Estimate::new(0, Some(bytes.len() as u64)),
             Op::Pattern(pattern) => Estimate::new(0, Some(pattern.source.chars().count() as u64)),
             Op::Global(_) | Op::TypeName(_) | Op::Variables => {
-                Estimate { place: Place::At(self.root), ..Estimate::new(1, None) }
+                Estimate { origin: Origin::At(self.root), ..Estimate::new(1, None) }
             }
             Op::Local(at) => self.locals[self.locals.len() - 1 - at],
             Op::Select(of, field, how) => {
                 let from = self.node(of);
-                let (cost, place) = match how {
-                    Selection::Presence => (0, Place::Computed),
-                    Selection::Optional => (1, Place::Computed),
+                let (cost, origin) = match how {
+                    Selection::Presence => (0, Origin::Computed),
+                    Selection::Optional => (1, Origin::Computed),
                     Selection::Value => (
                         u64::from(matches!(of.ty, Type::Map(_) | Type::Object(_))),
-                        self.step(from.place, Step::Field(field)),
+                        self.step(from.origin, Step::Field(field)),
                     ),
                 };
-                Estimate { place, ..Estimate::new(from.cost.saturating_add(cost), None) }
+                Estimate { origin, ..Estimate::new(from.cost.saturating_add(cost), None) }
             }
             Op::List(items) => collection(10, &self.nodes(&mut items.iter().map(|it| &it.value))),
             Op::Map(entries) => {
@@ -148,7 +148,7 @@ impl<'a> Estimator<'a> {
             }
             Op::Loop(it) => self.comprehension(it),
         };
-        it.size = it.size.or(it.place.size()).or(is_scalar(&node.ty).then_some(1));
+        it.size = it.size.or(it.origin.size()).or(is_scalar(&node.ty).then_some(1));
         it
     }
 
@@ -165,8 +165,8 @@ impl<'a> Estimator<'a> {
         let is_list = matches!(it.range.ty, Type::List(_));
         for (step, bound) in [(Step::Key, !is_list), (Step::Item, is_list)] {
             if bound || it.two_variables {
-                let place = self.step(range.place, step);
-                self.locals.push(Estimate { place, ..Estimate::new(1, place.size()) });
+                let origin = self.step(range.origin, step);
+                self.locals.push(Estimate { origin, ..Estimate::new(1, origin.size()) });
             }
         }
         let filter = it.filter.as_ref().map_or(0, |filter| self.node(filter).cost);
@@ -197,10 +197,10 @@ impl<'a> Estimator<'a> {
                 };
             }
             ("_[_]", [of, _]) if !matches!(nodes[0].ty, Type::Optional(_)) => Estimate {
-                place: self.step(of.place, Step::Item),
+                origin: self.step(of.origin, Step::Item),
                 ..Estimate::new(1, of.item_size)
             },
-            ("dyn", [of]) => Estimate { cost: 1, place: Place::Computed, ..*of },
+            ("dyn", [of]) => Estimate { cost: 1, origin: Origin::Computed, ..*of },
             (_, []) => Estimate::new(1, None),
             _ => {
                 let size = self.result_size(function.name, nodes, args);
@@ -216,9 +216,9 @@ impl<'a> Estimator<'a> {
 
     /// The size of a list's items, as far as the schema states it.
     fn declared_item_size(&self, list: &Estimate<'a>) -> u64 {
-        match list.place {
-            Place::Computed => u64::MAX,
-            place => self.step(place, Step::Item).size().unwrap_or(u64::MAX),
+        match list.origin {
+            Origin::Computed => u64::MAX,
+            origin => self.step(origin, Step::Item).size().unwrap_or(u64::MAX),
         }
     }
 

@@ -17,7 +17,7 @@ pub(crate) struct Evaluator<'a> {
     pub budget: u64,
     /// Each is evaluated once, when it is first read.
     pub variables: Option<&'a Variables>,
-    /// Decides `check()`.
+    /// Answers the `check()` calls of the authorizer library.
     pub authorize: Option<&'a dyn Fn(Access) -> Verdict>,
     /// The globals, then the loop variables.
     stack: Vec<Val<'a>>,
@@ -126,15 +126,15 @@ impl<'a> Evaluator<'a> {
             return result.clone().map(Some);
         }
         let Some(variable) = self.variables.and_then(|all| all.get(name)) else { return Ok(None) };
-        let fails = |what: &str, why: &str| {
-            failed(format!("composited variable {name:?} fails to {what}: {why}"))
+        let fails = |what: &str, cause: &str| {
+            failed(format!("composited variable {name:?} fails to {what}: {cause}"))
         };
         let result = match variable {
             Ok(expression) => self.run(expression).map_err(|error| match error {
-                EvalError::Failed(why) => fails("evaluate", &why),
+                EvalError::Failed(cause) => fails("evaluate", &cause),
                 _ => error,
             }),
-            Err(why) => Err(fails("compile", why)),
+            Err(cause) => Err(fails("compile", cause)),
         };
         self.evaluated.insert(name, result.clone());
         result.map(Some)
@@ -159,9 +159,9 @@ impl<'a> Evaluator<'a> {
         error: &mut Option<EvalError>,
     ) -> Result<bool> {
         match value.and_then(|value| value.bool()) {
-            Err(EvalError::Failed(why)) => {
-                self.meter.bytes(why.len())?;
-                error.get_or_insert(EvalError::Failed(why));
+            Err(EvalError::Failed(cause)) => {
+                self.meter.bytes(cause.len())?;
+                error.get_or_insert(EvalError::Failed(cause));
                 Ok(false)
             }
             value => Ok(value? == decisive),
@@ -177,7 +177,7 @@ impl<'a> Evaluator<'a> {
         match self.eval(&args[0])? {
             Val::Optional(None) => self.eval(&args[1]),
             Val::Optional(Some(value)) if unwrap => Ok((*value).clone()),
-            // As in cel-go, a value that is no optional passes through.
+            // As in cel-go, a non-optional value passes through.
             first => Ok(first),
         }
     }

@@ -1,4 +1,4 @@
-//! Type checks of the calls that are syntax: `has`, `.?` and the comprehensions.
+//! Type-checks CEL macros: `has`, `.?` and the comprehensions.
 
 use ::cel::common::ast::{CallExpr, Expr, IdedExpr, LiteralValue};
 
@@ -24,7 +24,7 @@ fn loop_shape(name: &str, args: usize) -> Option<(LoopKind, usize)> {
 }
 
 impl<'a> Checker<'a> {
-    /// `None` if the call is no macro.
+    /// Expands a macro call. Returns `None` if the call is not a macro.
     pub(super) fn expand(&mut self, id: u64, call: &'a CallExpr) -> Option<Node> {
         Some(match (call.func_name.as_str(), &call.target, &call.args[..]) {
             ("has", None, [arg]) => match &arg.expr {

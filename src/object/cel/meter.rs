@@ -5,7 +5,7 @@ use super::{CALL_COST_LIMIT, EvalError, Result, Val};
 /// Bytes of work that count as one unit of cost.
 pub(super) const WORK_PER_COST: u64 = 100;
 
-/// What an evaluation has used.
+/// The cost and work that an evaluation has used so far.
 #[derive(Default)]
 pub(crate) struct Meter {
     /// Upstream's cost of the current expression.
@@ -61,7 +61,7 @@ pub(super) enum Cost {
     Rewrite,
     /// Reads its second argument.
     Affix,
-    /// Between string and bytes.
+    /// Converts between string and bytes.
     Convert,
     Add,
     Equal,
@@ -75,7 +75,7 @@ pub(super) enum Cost {
     /// Builds a list.
     Build,
     Sort,
-    /// Compares each pair of items so many times.
+    /// Compares each pair of items this many times.
     Sets(u64),
     Network,
     Validate,

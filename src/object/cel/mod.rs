@@ -34,9 +34,9 @@ pub(crate) use value::Val;
 
 use super::Value;
 
-/// The most that one evaluation of one expression may cost.
+/// The cost limit for one evaluation of one expression.
 pub(crate) const CALL_COST_LIMIT: u64 = 1_000_000;
-/// The most that all rules of an object, or all expressions of a policy binding, may cost.
+/// The cost budget for all rules of an object, or all expressions of a policy binding.
 pub(crate) const COST_BUDGET: u64 = 10_000_000;
 /// The deepest nesting of an expression.
 const DEPTH_MAX: usize = 250;
@@ -44,10 +44,10 @@ const DEPTH_MAX: usize = 250;
 /// a thread of its own. Only the pages that it touches take memory, and only until it returns.
 const COMPILE_STACK_BYTES: usize = DEPTH_MAX * 512 * 1024;
 
-/// Why an evaluation has no result.
+/// The reason that an evaluation failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum EvalError {
-    /// The expression passed [`CALL_COST_LIMIT`].
+    /// The expression exceeded [`CALL_COST_LIMIT`].
     #[error("operation cancelled: actual cost limit exceeded")]
     CostLimit,
     /// The budget that it shares with other expressions is used up.
@@ -73,7 +73,7 @@ fn no_overload() -> EvalError {
 /// The fields of `variables`, each compiled or with its compile error.
 pub(crate) type Variables = BTreeMap<String, Result<Expression, String>>;
 
-/// What an expression may refer to.
+/// The declarations that an expression may refer to.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Env<'a> {
     /// Names and types, in the order of the values given to [`Evaluator::new`]. A name without a

@@ -59,8 +59,8 @@ fn check_tokens(source: &str) -> Result<(), String> {
             // A short text cannot nest deeply, and the parser has upstream's wording.
             TokError if source.len() < DEPTH_MAX / 2 => return Ok(()),
             TokError => {
-                let why = lexer.get_error().map_or("invalid token", |error| &error.message);
-                return Err(issue_at(source, token.start, &format!("Syntax error: {why}")));
+                let cause = lexer.get_error().map_or("invalid token", |error| &error.message);
+                return Err(issue_at(source, token.start, &format!("Syntax error: {cause}")));
             }
             TokWhitespace | TokComment => continue,
             TokLeftParen | TokLeftBracket | TokLeftBrace => {

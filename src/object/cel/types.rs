@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use crate::object::Value;
 
-/// Upstream's largest request, which bounds every size that a schema leaves open.
+/// Upstream's maximum request size, which bounds every size that a schema leaves unlimited.
 const REQUEST_BYTES: u64 = 3 * 1024 * 1024;
 const UNBOUNDED: u64 = REQUEST_BYTES - 2;
 
@@ -14,7 +14,7 @@ const UNBOUNDED: u64 = REQUEST_BYTES - 2;
 pub(crate) enum Type {
     /// Known at run time only.
     Dyn(u64),
-    /// Not inferred, as the item of `[]`: it takes the type that it meets.
+    /// Not inferred yet, like the item type of `[]`. It unifies with any type.
     Free,
     /// The type of an expression whose error is already reported.
     Error,
@@ -133,7 +133,7 @@ impl Type {
         Self::Object(Arc::new(ObjectType { name: name.into(), fields, min_bytes }))
     }
 
-    /// Gives up on a huge type: `.map(x, {x: x})` doubles one with each call.
+    /// Limits the size of a type, because each `.map(x, {x: x})` doubles it.
     fn shallow(self) -> Self {
         fn parts(ty: &Type) -> usize {
             1 + match ty {

@@ -59,7 +59,7 @@ pub(crate) enum Val<'a> {
 #[derive(Debug)]
 pub(crate) struct Computed<'a, T> {
     pub content: T,
-    /// Tells a set from a list, and an object from a map.
+    /// Distinguishes a set from a list, and an object from a map.
     pub ty: &'a Type,
     depth: u8,
 }

@@ -1,24 +1,24 @@
-//! Server-side apply, and the tracking of who set which fields.
+//! Server-side apply and field ownership tracking.
 //!
-//! Why the sets come first: who owns a field decides whether a change is a conflict and whether a
-//! field that is no longer applied goes. The objects are merged by the table's list kinds; the rest
-//! is set arithmetic.
+//! Field ownership decides whether a change conflicts and whether a field that is no longer applied is
+//! pruned. Objects are merged according to the schema's list types; everything else is set operations on
+//! managed fields.
 
 use super::fields::{Set, show};
 use super::managed::{self, Entry, Operation};
-use super::typed::{Changes, Walk};
+use super::typed::{Changes, Walker};
 use crate::object::schema::{Root, decode};
 use crate::object::status::{Cause, Details};
 use crate::object::{Gvk, Map, Status, Value, meta, time};
 use crate::stdx::limits::ANNOTATIONS_BYTES_MAX;
 
-/// kubectl's record of what client-side apply last sent.
+/// The annotation in which client-side apply stores the last applied configuration.
 pub const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
 
-/// The manager of fields that were there before the first apply.
+/// The field manager that is assigned fields which existed before the first apply.
 const BEFORE_FIRST_APPLY: &str = "before-first-apply";
 
-/// Fields of metadata that nobody owns.
+/// Metadata fields that are never tracked in managed fields.
 const UNOWNED: [&str; 9] = [
     "name",
     "namespace",
@@ -31,19 +31,19 @@ const UNOWNED: [&str; 9] = [
     "resourceVersion",
 ];
 
-/// Who writes.
+/// The field manager of a write, with the request details recorded in `managedFields`.
 #[derive(Debug, Clone)]
 pub struct Manager {
     /// The field manager: `?fieldManager=`, or the user agent up to the first `/`.
     pub name: String,
-    /// The version of the request, as in `apps/v1`.
+    /// The API version of the request, such as `apps/v1`.
     pub api_version: String,
     /// The subresource, or "".
     pub subresource: String,
-    /// Now.
+    /// The timestamp to record in the entry.
     pub time: jiff::Timestamp,
-    /// Fields that this endpoint resets, which so nobody can own through it: `[["status"]]` for
-    /// most kinds, `[["spec"]]` and more for their status.
+    /// Paths that this endpoint resets, so no manager can own them through it: `[["status"]]` for most
+    /// kinds, and at least `[["spec"]]` for the status subresource.
     pub reset: Vec<Vec<&'static str>>,
 }
 
@@ -64,30 +64,30 @@ impl Manager {
         self.reset.iter().fold(set, |set, path| set.without(path))
     }
 
-    fn changes(&self, walk: Walk, old: &Value, new: &Value) -> Changes {
-        let changes = walk.compare(old, new);
+    fn changes(&self, walker: Walker, old: &Value, new: &Value) -> Changes {
+        let changes = walker.compare(old, new);
         Changes { set: self.filter(changes.set), removed: self.filter(changes.removed) }
     }
 }
 
-/// A field that someone else owns.
+/// A changed field that another manager owns.
 struct Conflict {
     manager: String,
     path: Vec<String>,
 }
 
-/// Applies a configuration: the merged object with its managers, or a conflict. `live` is `None`
-/// when the object does not exist. Defaults are the caller's to fill in afterwards.
+/// Performs a server-side apply and returns the merged object with updated `managedFields`, or a
+/// conflict. `live` is `None` if the object does not exist. The caller must apply defaults afterwards.
 pub fn apply(
     root: Root,
     live: Option<&Value>,
     config: &Value,
-    who: &Manager,
+    writer: &Manager,
     force: bool,
 ) -> Result<Value, Status> {
     let sent = config;
-    let config = checked(root, config, who)?;
-    let walk = Walk::new(root);
+    let config = validate_config(root, config, writer)?;
+    let walker = Walker::new(root);
     let empty = Value::Object(Map::new());
     let mut before = live.cloned().unwrap_or_else(|| empty.clone());
     let mut entries = managed::read(&before).ok_or_else(|| {
@@ -95,76 +95,76 @@ pub fn apply(
     })?;
     meta::remove(&mut before, &["metadata", "managedFields"]);
     if entries.is_empty() && live.is_some() {
-        let first = Manager { name: BEFORE_FIRST_APPLY.to_owned(), ..who.clone() };
-        entries = updated(walk, &empty, &before, Vec::new(), &first);
+        let first = Manager { name: BEFORE_FIRST_APPLY.to_owned(), ..writer.clone() };
+        entries = record_update(walker, &empty, &before, Vec::new(), &first);
         managed::cap(&mut entries);
     }
-    let call = |force| applied(walk, &before, &config, entries.clone(), who, force);
-    let result = match call(force) {
-        Err(conflicts) if who.name == "kubectl" => {
-            let allowed = allowed_by_last_applied(root, walk, &before, who);
+    let attempt = |force| merge_and_prune(walker, &before, &config, entries.clone(), writer, force);
+    let result = match attempt(force) {
+        Err(conflicts) if writer.name == "kubectl" => {
+            let allowed = allowed_by_last_applied(root, walker, &before, writer);
             let rest: Vec<Conflict> =
-                conflicts.into_iter().filter(|one| !allowed.has(&one.path)).collect();
-            if rest.is_empty() { call(true) } else { Err(rest) }
+                conflicts.into_iter().filter(|item| !allowed.has(&item.path)).collect();
+            if rest.is_empty() { attempt(true) } else { Err(rest) }
         }
         other => other,
     };
     let (mut object, entries) = result.map_err(conflict)?;
-    if who.name == "kubectl" && !last_applied(&object).is_empty() {
+    if writer.name == "kubectl" && !last_applied(&object).is_empty() {
         sync_last_applied(&mut object, sent);
     }
     managed::write(&mut object, entries);
     Ok(object)
 }
 
-/// Notes in `new` what an update, patch or create changed. `live` is `None` for a create. Where
-/// nothing changed, no entry is touched.
-pub fn track(root: Root, live: Option<&Value>, new: &mut Value, who: &Manager) {
+/// Records the fields changed by a create, update or patch in the `managedFields` of `new`. `live` is
+/// `None` for a create. A no-op leaves all entries untouched.
+pub fn track(root: Root, live: Option<&Value>, new: &mut Value, writer: &Manager) {
     let empty = Value::Object(Map::new());
     let mut before = live.cloned().unwrap_or(empty);
-    let of_live = || managed::read(&before).unwrap_or_default();
-    let entries = if !who.subresource.is_empty() {
-        of_live()
+    let live_entries = || managed::read(&before).unwrap_or_default();
+    let entries = if !writer.subresource.is_empty() {
+        live_entries()
     } else if managed::is_reset(new) {
         Vec::new()
     } else {
         match managed::read(new) {
             Some(entries) if !entries.is_empty() => entries,
-            _ => of_live(),
+            _ => live_entries(),
         }
     };
     meta::remove(new, &["metadata", "managedFields"]);
     meta::remove(&mut before, &["metadata", "managedFields"]);
-    // An object whose managers were reset is not tracked until someone applies it.
+    // After its managed fields were reset, an object is not tracked until the next apply.
     if entries.is_empty() && live.is_some() {
         return;
     }
-    let mut entries = updated(Walk::new(root), &before, new, entries, who);
+    let mut entries = record_update(Walker::new(root), &before, new, entries, writer);
     managed::cap(&mut entries);
     managed::write(new, entries);
 }
 
-/// The configuration in canonical form, or why it cannot be applied.
-fn checked(root: Root, config: &Value, who: &Manager) -> Result<Value, Status> {
-    let said = meta::gvk(config).unwrap_or_else(|| Gvk::new("", "", ""));
-    if root.kind.is_some_and(|kind| *kind != said) || said.api_version() != who.api_version {
-        return Err(Status::bad_request(format!("invalid object type: {said}")));
+/// Validates the apply configuration and returns it in canonical form.
+fn validate_config(root: Root, config: &Value, writer: &Manager) -> Result<Value, Status> {
+    let actual = meta::gvk(config).unwrap_or_else(|| Gvk::new("", "", ""));
+    if root.kind.is_some_and(|kind| *kind != actual) || actual.api_version() != writer.api_version {
+        return Err(Status::bad_request(format!("invalid object type: {actual}")));
     }
-    let claims = meta::at(config, &["metadata", "managedFields"]);
-    if claims.is_some_and(|value| !value.is_null()) {
+    let managed_fields = meta::at(config, &["metadata", "managedFields"]);
+    if managed_fields.is_some_and(|value| !value.is_null()) {
         return Err(Status::bad_request("metadata.managedFields must be nil"));
     }
-    let errors = Walk::new(root).validate(config);
+    let errors = Walker::new(root).validate(config);
     if !errors.is_empty() {
         let text = match errors.as_slice() {
-            [one] => one.clone(),
+            [item] => item.clone(),
             many => format!("errors:\n  {}", many.join("\n  ")),
         };
         return Err(Status::failure(
             500,
             "",
             format!(
-                "failed to create typed patch object ({}/{}; {said}): {text}",
+                "failed to create typed patch object ({}/{}; {actual}): {text}",
                 meta::namespace(config),
                 meta::name(config)
             ),
@@ -177,66 +177,70 @@ fn checked(root: Root, config: &Value, who: &Manager) -> Result<Value, Status> {
     decoded.map(|decoded| decoded.value).map_err(Status::bad_request)
 }
 
-/// Merges, prunes what its applier let go of, and settles ownership.
-fn applied(
-    walk: Walk,
+/// Merges the configuration, prunes fields that the manager no longer applies, and updates ownership.
+fn merge_and_prune(
+    walker: Walker,
     live: &Value,
     config: &Value,
     mut entries: Vec<Entry>,
-    who: &Manager,
+    writer: &Manager,
     force: bool,
 ) -> Result<(Value, Vec<Entry>), Vec<Conflict>> {
-    let mut mine = who.entry(Operation::Apply, who.filter(walk.fields(config)));
-    let place = entries.iter().position(|entry| entry.same_manager(&mine));
-    let last = place.map(|at| entries.remove(at));
-    let merged = walk.merge(live, config);
+    let mut own_entry = writer.entry(Operation::Apply, writer.filter(walker.fields(config)));
+    let position = entries.iter().position(|entry| entry.same_manager(&own_entry));
+    let last = position.map(|at| entries.remove(at));
+    let merged = walker.merge(live, config);
     let last_set = last.as_ref().map(|entry| entry.set.clone()).unwrap_or_default();
-    let owned = entries.iter().fold(mine.set.clone(), |all, entry| all.union(&entry.set));
-    let object = pruned(walk, merged, &last_set, &owned);
-    let changes = who.changes(walk, live, &object);
-    settle(&mut entries, &changes, force)?;
-    mine.set = strip(mine.set);
+    let owned = entries.iter().fold(own_entry.set.clone(), |all, entry| all.union(&entry.set));
+    let object = prune_unapplied(walker, merged, &last_set, &owned);
+    let changes = writer.changes(walker, live, &object);
+    transfer_ownership(&mut entries, &changes, force)?;
+    own_entry.set = strip_unowned(own_entry.set);
     if object == *live {
-        // Nothing changed but, at most, who owns what: the time stays.
-        mine.time = last.and_then(|entry| entry.time);
+        // At most the ownership changed, so keep the previous timestamp.
+        own_entry.time = last.and_then(|entry| entry.time);
     }
-    entries.push(mine);
+    entries.push(own_entry);
     Ok((object, entries))
 }
 
-/// What an update changed becomes the manager's; others lose it.
-fn updated(
-    walk: Walk,
+/// Transfers the fields that an update changed to its manager.
+fn record_update(
+    walker: Walker,
     live: &Value,
     new: &Value,
     mut entries: Vec<Entry>,
-    who: &Manager,
+    writer: &Manager,
 ) -> Vec<Entry> {
-    let changes = who.changes(walk, live, new);
-    // Upstream lets the current operation be a manager of its own first, so the previous entry of
-    // the same manager loses what changed and gets it back here.
-    let _ = settle(&mut entries, &changes, true);
-    let set = strip(changes.set);
+    let changes = writer.changes(walker, live, new);
+    // Upstream first treats the current operation as a separate manager, so this manager's previous entry
+    // also loses the changed fields and regains them below.
+    let _ = transfer_ownership(&mut entries, &changes, true);
+    let set = strip_unowned(changes.set);
     if set.is_empty() {
         return entries;
     }
-    let mut mine = who.entry(Operation::Update, set);
-    if let Some(at) = entries.iter().position(|entry| entry.same_manager(&mine)) {
-        mine.set = mine.set.union(&entries.remove(at).set);
+    let mut own_entry = writer.entry(Operation::Update, set);
+    if let Some(at) = entries.iter().position(|entry| entry.same_manager(&own_entry)) {
+        own_entry.set = own_entry.set.union(&entries.remove(at).set);
     }
-    entries.push(mine);
+    entries.push(own_entry);
     entries
 }
 
-/// Takes changed and removed fields from the other managers; without force, a change of what one
-/// of them owns is a conflict.
-fn settle(entries: &mut Vec<Entry>, changes: &Changes, force: bool) -> Result<(), Vec<Conflict>> {
+/// Removes changed and deleted fields from the other managers' entries. Without `force`, changing a field
+/// that one of them owns is a conflict.
+fn transfer_ownership(
+    entries: &mut Vec<Entry>,
+    changes: &Changes,
+    force: bool,
+) -> Result<(), Vec<Conflict>> {
     if !force {
         let conflicts: Vec<Conflict> = entries
             .iter()
             .flat_map(|entry| {
                 let paths = entry.set.intersection(&changes.set).paths();
-                paths.into_iter().map(|path| Conflict { manager: entry.shown(), path })
+                paths.into_iter().map(|path| Conflict { manager: entry.display_name(), path })
             })
             .collect();
         if !conflicts.is_empty() {
@@ -250,29 +254,29 @@ fn settle(entries: &mut Vec<Entry>, changes: &Changes, force: bool) -> Result<()
     Ok(())
 }
 
-/// Removes what the applier owned last time and applies no more, unless someone owns it still.
-fn pruned(walk: Walk, merged: Value, last: &Set, owned: &Set) -> Value {
+/// Removes fields that the manager applied last time but not now, unless another manager owns them.
+fn prune_unapplied(walker: Walker, merged: Value, last: &Set, owned: &Set) -> Value {
     if last.is_empty() {
         return merged;
     }
-    let last = walk.with_named(last);
-    let all = walk.with_named(&walk.fields(&merged));
-    let bare = walk.remove(&merged, &last);
-    // What others own, and what holds it, comes back.
-    let kept = walk.with_named(&walk.fields(&bare)).union(&walk.with_named(owned));
-    let back = walk.remove(&merged, &all.difference(&kept));
-    // What went along but was not the applier's, such as a container's defaults, comes back too.
-    let kept = walk.with_named(&walk.fields(&back));
-    walk.remove(&merged, &all.difference(&kept).intersection(&last))
+    let last = walker.with_named(last);
+    let all = walker.with_named(&walker.fields(&merged));
+    let pruned = walker.remove(&merged, &last);
+    // Add back fields that are still owned, and their parents.
+    let retained = walker.with_named(&walker.fields(&pruned)).union(&walker.with_named(owned));
+    let restored = walker.remove(&merged, &all.difference(&retained));
+    // Add back dangling fields that the manager never owned, such as a container's defaults.
+    let retained = walker.with_named(&walker.fields(&restored));
+    walker.remove(&merged, &all.difference(&retained).intersection(&last))
 }
 
-/// Nobody owns an object's identity.
-fn strip(mut set: Set) -> Set {
+/// Removes identity fields, which no manager may own.
+fn strip_unowned(mut set: Set) -> Set {
     for name in ["apiVersion", "kind", "metadata"] {
-        set.forget(&[name]);
+        set.remove_member(&[name]);
     }
     for name in UNOWNED {
-        set.forget(&["metadata", name]);
+        set.remove_member(&["metadata", name]);
     }
     set
 }
@@ -281,23 +285,25 @@ fn last_applied(object: &Value) -> &str {
     meta::text(object, &["metadata", "annotations", LAST_APPLIED])
 }
 
-/// Fields that client-side apply set and nobody changed since: kubectl's server-side apply may
-/// take them over.
-fn allowed_by_last_applied(root: Root, walk: Walk, live: &Value, who: &Manager) -> Set {
+/// Returns the fields that client-side apply set and that are unchanged since. kubectl's server-side
+/// apply may take them over without a conflict.
+fn allowed_by_last_applied(root: Root, walker: Walker, live: &Value, writer: &Manager) -> Set {
     let Ok(last) = serde_json::from_str::<Value>(last_applied(live)) else {
         return Set::default();
     };
-    if meta::text(&last, &["apiVersion"]) != who.api_version || !walk.validate(&last).is_empty() {
+    if meta::text(&last, &["apiVersion"]) != writer.api_version
+        || !walker.validate(&last).is_empty()
+    {
         return Set::default();
     }
     let Ok(last) = decode::value(last, root, decode::Validation::Ignore) else {
         return Set::default();
     };
-    let changes = walk.compare(&last.value, live);
-    walk.fields(&last.value).difference(&changes.set).difference(&changes.removed)
+    let changes = walker.compare(&last.value, live);
+    walker.fields(&last.value).difference(&changes.set).difference(&changes.removed)
 }
 
-/// Keeps kubectl's annotation in step, so that client-side apply can take over again.
+/// Updates the last-applied annotation, so that users can switch back to client-side apply.
 fn sync_last_applied(object: &mut Value, config: &Value) {
     let mut record = config.clone();
     meta::remove(&mut record, &["metadata", "annotations", LAST_APPLIED]);
@@ -315,31 +321,31 @@ fn sync_last_applied(object: &mut Value, config: &Value) {
     }
 }
 
-/// 409 with a cause for each field.
+/// Builds the 409 response, with one cause per conflicting field.
 fn conflict(mut conflicts: Vec<Conflict>) -> Status {
     conflicts.sort_by(|a, b| a.manager.cmp(&b.manager));
     let message = match conflicts.as_slice() {
-        [one] => format!(
+        [item] => format!(
             "Apply failed with 1 conflict: conflict with {}: {}",
-            one.manager,
-            show(&one.path)
+            item.manager,
+            show(&item.path)
         ),
         many => {
             let mut lines = Vec::new();
-            for (at, one) in many.iter().enumerate() {
-                if at == 0 || many[at - 1].manager != one.manager {
-                    lines.push(format!("conflicts with {}:", one.manager));
+            for (at, item) in many.iter().enumerate() {
+                if at == 0 || many[at - 1].manager != item.manager {
+                    lines.push(format!("conflicts with {}:", item.manager));
                 }
-                lines.push(format!("- {}", show(&one.path)));
+                lines.push(format!("- {}", show(&item.path)));
             }
             format!("Apply failed with {} conflicts: {}", many.len(), lines.join("\n"))
         }
     };
     let mut status = Status::failure(409, "Conflict", message);
-    let causes = conflicts.iter().map(|one| Cause {
+    let causes = conflicts.iter().map(|item| Cause {
         reason: "FieldManagerConflict".to_owned(),
-        message: format!("conflict with {}", one.manager),
-        field: show(&one.path),
+        message: format!("conflict with {}", item.manager),
+        field: show(&item.path),
     });
     status.details = Some(Box::new(Details { causes: causes.collect(), ..Details::default() }));
     status

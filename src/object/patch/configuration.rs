@@ -1,15 +1,15 @@
 //! Merges an apply configuration into an object without tracking field managers, as a
 //! MutatingAdmissionPolicy does.
 
-use super::typed::Walk;
+use super::typed::Walker;
 use crate::object::Value;
 use crate::object::schema::{ListKind, Root, Schemas, Type};
 
-/// `object` with `configuration` on top. Atomic values are refused: setting one would silently
-/// drop what the object has there.
+/// Merges `configuration` into `object`. Atomic values are rejected, because setting one would silently
+/// replace the object's existing contents.
 pub(crate) fn merge(root: Root, object: &Value, configuration: &Value) -> Result<Value, String> {
-    let walk = Walk::new(root);
-    let errors = walk.validate(configuration);
+    let walker = Walker::new(root);
+    let errors = walker.validate(configuration);
     if !errors.is_empty() {
         return Err(format!(
             "failed to convert patch object to typed object: {}",
@@ -24,10 +24,10 @@ pub(crate) fn merge(root: Root, object: &Value, configuration: &Value) -> Result
             "invalid ApplyConfiguration: may not mutate atomic arrays, maps or structs: {paths}"
         ));
     }
-    Ok(walk.merge(object, configuration))
+    Ok(walker.merge(object, configuration))
 }
 
-/// `atomic` is the field's override of its type.
+/// Collects the paths of atomic values. `atomic` is the field's override of its type's atomicity.
 fn find_atomic(
     schemas: &Schemas,
     ty: &Type,
@@ -38,10 +38,10 @@ fn find_atomic(
 ) {
     match (ty, value) {
         (Type::Struct(id), Value::Object(fields)) => {
-            let of = schemas.get(*id);
-            found.extend(atomic.unwrap_or(of.atomic).then(|| path.to_owned()));
+            let definition = schemas.get(*id);
+            found.extend(atomic.unwrap_or(definition.atomic).then(|| path.to_owned()));
             for (name, value) in fields {
-                let Some(field) = of.field(name) else { continue };
+                let Some(field) = definition.field(name) else { continue };
                 find_atomic(
                     schemas,
                     &field.ty,
@@ -57,8 +57,8 @@ fn find_atomic(
         }
         (Type::List(list), Value::Array(items)) => {
             found.extend((list.kind == ListKind::Atomic).then(|| path.to_owned()));
-            for (at, item) in items.iter().enumerate() {
-                find_atomic(schemas, &list.item, None, item, &format!("{path}[{at}]"), found);
+            for (index, item) in items.iter().enumerate() {
+                find_atomic(schemas, &list.item, None, item, &format!("{path}[{index}]"), found);
             }
         }
         _ => {}

@@ -1,13 +1,13 @@
-//! Sets of fields, as `managedFields` writes them (`FieldsV1`).
+//! Field sets in the `FieldsV1` format of `managedFields`.
 //!
-//! Why the serialized element is the key: a set is then a tree with the very shape of its JSON
-//! (`f:spec`, `k:{"name":"a"}`, `v:"x"`), so reading and writing one is a walk without parsing.
+//! Nodes are keyed by the serialized path element (`f:spec`, `k:{"name":"a"}`, `v:"x"`). A set therefore
+//! has the same shape as its JSON, and converting between them needs no parsing.
 
 use std::collections::BTreeMap;
 
 use crate::object::{Map, Value};
 
-/// A set of fields. A field may be a member, have members below it, or both.
+/// A set of field paths, stored as a tree. A node may be a member, have child members, or both.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Set(BTreeMap<String, Node>);
 
@@ -17,27 +17,27 @@ struct Node {
     children: Set,
 }
 
-/// One step of a path to a field of a struct or map.
+/// Returns the path element for a struct field or map key.
 pub fn field(name: &str) -> String {
     format!("f:{name}")
 }
 
-/// One step to an item of a set of scalars.
+/// Returns the path element for an item of a `set` list.
 pub fn item(value: &Value) -> String {
     format!("v:{value}")
 }
 
-/// One step to an item of a keyed list.
+/// Returns the path element for an item of a `map` list with these key fields.
 pub fn key(fields: Map) -> String {
     format!("k:{}", Value::Object(fields))
 }
 
-/// A path as people read it: `.spec.ports[port=80,protocol="TCP"].name`.
+/// Formats a path for messages: `.spec.ports[port=80,protocol="TCP"].name`.
 pub fn show(path: &[String]) -> String {
     path.iter().map(|step| show_step(step)).collect()
 }
 
-/// One step as people read it.
+/// Formats one path element for messages.
 pub fn show_step(step: &str) -> String {
     let (kind, rest) = step.split_once(':').unwrap_or(("", step));
     match kind {
@@ -53,28 +53,28 @@ pub fn show_step(step: &str) -> String {
 }
 
 impl Set {
-    /// Adds the field at a path; the whole object (an empty path) is nobody's.
+    /// Adds `path` as a member. The empty path (the whole object) is ignored.
     pub fn insert(&mut self, path: &[String]) {
-        let Some((last, above)) = path.split_last() else { return };
+        let Some((last, parents)) = path.split_last() else { return };
         let mut set = self;
-        for step in above {
+        for step in parents {
             set = &mut set.0.entry(step.clone()).or_default().children;
         }
         set.0.entry(last.clone()).or_default().member = true;
     }
 
-    /// Adds what is known of one step, if anything is.
+    /// Sets a direct child, unless it is neither a member nor has children.
     pub fn put(&mut self, step: impl FnOnce() -> String, member: bool, children: Set) {
         if member || !children.0.is_empty() {
             self.0.insert(step(), Node { member, children });
         }
     }
 
-    /// Whether the field at a path is a member.
+    /// Returns whether `path` is a member.
     pub fn has(&self, path: &[String]) -> bool {
-        let Some((last, above)) = path.split_last() else { return false };
+        let Some((last, parents)) = path.split_last() else { return false };
         let mut set = self;
-        for step in above {
+        for step in parents {
             match set.0.get(step) {
                 Some(node) => set = &node.children,
                 None => return false,
@@ -83,51 +83,51 @@ impl Set {
         set.has_step(last)
     }
 
-    /// Whether a direct child is a member.
+    /// Returns whether the direct child `step` is a member.
     pub fn has_step(&self, step: &str) -> bool {
         self.0.get(step).is_some_and(|node| node.member)
     }
 
-    /// What is below a step.
+    /// Returns the children of `step`, or `None` if there are none.
     pub fn below(&self, step: &str) -> Option<&Set> {
         self.0.get(step).map(|node| &node.children).filter(|set| !set.is_empty())
     }
 
-    /// Whether it has no member.
+    /// Returns whether the set has no members at any depth.
     pub fn is_empty(&self) -> bool {
         self.0.values().all(|node| !node.member && node.children.is_empty())
     }
 
-    /// Members of either.
+    /// Returns the paths that are in either set.
     pub fn union(&self, other: &Set) -> Set {
         let mut out = self.clone();
         for (step, node) in &other.0 {
-            let place = out.0.entry(step.clone()).or_default();
-            place.member |= node.member;
-            place.children = place.children.union(&node.children);
+            let merged = out.0.entry(step.clone()).or_default();
+            merged.member |= node.member;
+            merged.children = merged.children.union(&node.children);
         }
         out
     }
 
-    /// Members of both.
+    /// Returns the paths that are in both sets.
     pub fn intersection(&self, other: &Set) -> Set {
-        self.zip(other, |mine, theirs| mine && theirs, |_| Set::default())
+        self.zip(other, |ours, theirs| ours && theirs, |_| Set::default())
     }
 
-    /// Members of this that are not members of the other; a member's children stay.
+    /// Returns the paths that are not in `other`. Removing a member keeps its children.
     pub fn difference(&self, other: &Set) -> Set {
-        self.zip(other, |mine, theirs| mine && !theirs, Set::clone)
+        self.zip(other, |ours, theirs| ours && !theirs, Set::clone)
     }
 
-    fn zip(&self, other: &Set, member: fn(bool, bool) -> bool, alone: fn(&Set) -> Set) -> Set {
+    fn zip(&self, other: &Set, member: fn(bool, bool) -> bool, unmatched: fn(&Set) -> Set) -> Set {
         let mut out = BTreeMap::new();
         for (step, node) in &self.0 {
             let theirs = other.0.get(step);
             let node = Node {
                 member: member(node.member, theirs.is_some_and(|node| node.member)),
                 children: match theirs {
-                    Some(theirs) => node.children.zip(&theirs.children, member, alone),
-                    None => alone(&node.children),
+                    Some(theirs) => node.children.zip(&theirs.children, member, unmatched),
+                    None => unmatched(&node.children),
                 },
             };
             if node.member || !node.children.is_empty() {
@@ -137,48 +137,54 @@ impl Set {
         Set(out)
     }
 
-    /// Takes one field out; what is below it stays.
-    pub fn forget(&mut self, path: &[&str]) {
+    /// Removes the field at `path` from the set, but keeps its children.
+    pub fn remove_member(&mut self, path: &[&str]) {
         let Some((first, rest)) = path.split_first() else { return };
         let step = field(first);
         let Some(node) = self.0.get_mut(&step) else { return };
         match rest {
             [] => node.member = false,
-            rest => node.children.forget(rest),
+            rest => node.children.remove_member(rest),
         }
         if !node.member && node.children.0.is_empty() {
             self.0.remove(&step);
         }
     }
 
-    /// Without a path and all below it.
+    #[doc(hidden)]
+    pub fn forget(&mut self, path: &[&str]) {
+        self.remove_member(path);
+    }
+
+    /// Returns the set without `path` and its descendants.
     pub fn without(mut self, path: &[&str]) -> Set {
-        fn cut(set: &mut Set, path: &[&str]) {
+        fn remove_subtree(set: &mut Set, path: &[&str]) {
             let Some((first, rest)) = path.split_first() else { return };
             match (set.0.get_mut(&field(first)), rest.is_empty()) {
-                (Some(node), false) => cut(&mut node.children, rest),
+                (Some(node), false) => remove_subtree(&mut node.children, rest),
                 _ => {
                     set.0.remove(&field(first));
                 }
             }
         }
-        cut(&mut self, path);
+        remove_subtree(&mut self, path);
         self
     }
 
-    /// Makes members of the steps that have children and for which `named` says so; it also says
-    /// how to go on below a step.
+    /// Makes every named field that has child members a member itself (upstream's
+    /// `EnsureNamedFieldsAreMembers`). `named` returns whether a path element is a named field, and the
+    /// context for its children.
     pub fn with_named<C: Copy>(&self, at: C, named: &dyn Fn(C, &str) -> (bool, C)) -> Set {
-        let grown = self.0.iter().map(|(step, node)| {
+        let nodes = self.0.iter().map(|(step, node)| {
             let (is_named, below) = named(at, step);
             let children = node.children.with_named(below, named);
             let member = node.member || (is_named && !children.is_empty());
             (step.clone(), Node { member, children })
         });
-        Set(grown.collect())
+        Set(nodes.collect())
     }
 
-    /// Every member's path: those of one level before those below them.
+    /// Returns the path of every member, parents before their children.
     pub fn paths(&self) -> Vec<Vec<String>> {
         fn walk(set: &Set, prefix: &mut Vec<String>, out: &mut Vec<Vec<String>>) {
             for (step, _) in set.0.iter().filter(|(_, node)| node.member) {
@@ -197,7 +203,7 @@ impl Set {
         out
     }
 
-    /// `FieldsV1`.
+    /// Serializes the set as `FieldsV1`.
     pub fn to_value(&self) -> Value {
         let steps = self.0.iter().map(|(step, node)| {
             let mut below = node.children.to_value();
@@ -211,7 +217,7 @@ impl Set {
         Value::Object(steps.collect())
     }
 
-    /// Reads `FieldsV1`.
+    /// Parses a `FieldsV1` value.
     pub fn from_value(value: &Value) -> Set {
         let mut out = BTreeMap::new();
         for (step, below) in value.as_object().into_iter().flatten() {
@@ -236,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn fields_v1_survives_a_round_trip() {
+    fn fields_v1_round_trips() {
         let value = json!({"f:spec": {"f:containers": {"k:{\"name\":\"a\"}": {
             ".": {}, "f:image": {}, "f:name": {}}}}, "f:finalizers": {".": {}, "v:\"x\"": {}}});
         assert_eq!(set(value.clone()).to_value(), value);
@@ -247,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn set_algebra_is_by_member() {
+    fn set_operations_compare_members() {
         let a = set(json!({"f:a": {".": {}, "f:b": {}}, "f:c": {}}));
         let b = set(json!({"f:a": {"f:b": {}}}));
         assert_eq!(a.difference(&b).to_value(), json!({"f:a": {}, "f:c": {}}));

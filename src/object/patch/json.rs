@@ -1,20 +1,20 @@
 //! JSON patch (RFC 6902).
 //!
-//! Why by hand: the bounds on operations and copied bytes, negative indices and `replace` of a
-//! field that is not there follow what Kubernetes clients have come to rely on.
+//! This is implemented here to match what Kubernetes clients rely on: the limits on operations and copied
+//! bytes, negative indices, and `replace` on a missing field.
 
 use super::unprocessable;
-use crate::object::schema::decode::{depth, json_word};
+use crate::object::schema::decode::{depth, json_type_name};
 use crate::object::{Map, Status, Value};
 use crate::stdx::limits::{BODY_DEPTH_MAX, JSON_PATCH_COPY_BYTES_MAX, JSON_PATCH_OPERATIONS_MAX};
 
-/// Values that the copies of one patch may add. The byte limit does not bound memory: a map of ten
-/// bytes takes over 600.
+/// Maximum number of values that the `copy` operations of one patch may add. The byte limit alone does
+/// not bound memory: a map of ten bytes of JSON takes over 600.
 const COPIED_VALUES_MAX: usize = 50_000;
-/// Values that one patch may move. The depth of each is checked again.
+/// Maximum number of values that one patch may move. Every move rechecks their depth.
 const MOVED_VALUES_MAX: usize = 5_000_000;
 
-/// What the operations have cost so far.
+/// Running totals for the per-patch limits.
 #[derive(Default)]
 struct Cost {
     copied_bytes: usize,
@@ -42,10 +42,10 @@ fn charge(total: &mut usize, value: &Value, limit: usize, kind: &str) -> Result<
     Ok(())
 }
 
-/// Applies the operations in order; the first that fails refuses the whole patch.
+/// Applies the operations in order. The first failure rejects the whole patch.
 pub fn apply(current: &Value, ops: &Value) -> Result<Value, Status> {
     let Value::Array(ops) = ops else {
-        let what = json_word(ops);
+        let what = json_type_name(ops);
         return Err(Status::bad_request(format!(
             "json: cannot unmarshal {what} into Go value of type jsonpatch.Patch"
         )));
@@ -60,17 +60,17 @@ pub fn apply(current: &Value, ops: &Value) -> Result<Value, Status> {
     let mut cost = Cost::default();
     for op in ops {
         let Value::Object(op) = op else {
-            let what = json_word(op);
+            let what = json_type_name(op);
             return Err(Status::bad_request(format!(
                 "json: cannot unmarshal {what} into Go value of type jsonpatch.Operation"
             )));
         };
-        one(&mut document, op, &mut cost).map_err(unprocessable)?;
+        apply_operation(&mut document, op, &mut cost).map_err(unprocessable)?;
     }
     Ok(document)
 }
 
-/// What strict validation says of operations: fields that RFC 6902 does not know.
+/// Returns strict field validation messages for operation fields that RFC 6902 does not define.
 pub fn unknown_fields(ops: &Value) -> Vec<String> {
     let mut all = Vec::new();
     for (index, op) in ops.as_array().into_iter().flatten().enumerate() {
@@ -83,7 +83,7 @@ pub fn unknown_fields(ops: &Value) -> Vec<String> {
     all
 }
 
-fn one(document: &mut Value, op: &Map, cost: &mut Cost) -> Result<(), String> {
+fn apply_operation(document: &mut Value, op: &Map, cost: &mut Cost) -> Result<(), String> {
     let kind = op.get("op").and_then(Value::as_str).unwrap_or("unknown");
     let text = |name: &str, missing: &str| match op.get(name) {
         Some(Value::String(text)) => Ok(text.as_str()),
@@ -103,7 +103,7 @@ fn one(document: &mut Value, op: &Map, cost: &mut Cost) -> Result<(), String> {
         }
         "copy" => {
             let from = from()?;
-            let value = get(document, from).map_err(|fault| match fault {
+            let value = get(document, from).map_err(|cause| match cause {
                 None => format!(
                     "copy operation does not apply: doc is missing from path: {from}: missing value"
                 ),
@@ -126,13 +126,13 @@ fn one(document: &mut Value, op: &Map, cost: &mut Cost) -> Result<(), String> {
     }
 }
 
-/// The place that holds the last step of a path, and that step.
-fn holder<'d>(document: &'d mut Value, path: &str) -> Option<(&'d mut Value, String)> {
+/// Resolves a JSON pointer to its parent container and last segment.
+fn resolve_parent<'d>(document: &'d mut Value, path: &str) -> Option<(&'d mut Value, String)> {
     let mut steps = path.strip_prefix('/')?.split('/').map(unescape);
     let last = steps.next_back()?;
-    let mut place = document;
+    let mut target = document;
     for step in steps {
-        place = match place {
+        target = match target {
             Value::Object(map) => map.get_mut(&step)?,
             Value::Array(items) => {
                 let index = index(&step, items.len()).ok()?;
@@ -141,23 +141,24 @@ fn holder<'d>(document: &'d mut Value, path: &str) -> Option<(&'d mut Value, Str
             _ => return None,
         };
     }
-    matches!(place, Value::Object(_) | Value::Array(_)).then_some((place, last))
+    matches!(target, Value::Object(_) | Value::Array(_)).then_some((target, last))
 }
 
 fn unescape(step: &str) -> String {
     step.replace("~1", "/").replace("~0", "~")
 }
 
-/// A place in a list of that length; negative ones count from the end.
+/// Parses an index into a list of `length` items. Negative indices count from the end.
 fn index(step: &str, length: usize) -> Result<usize, String> {
     let number: i64 =
         step.parse().map_err(|_| format!("strconv.Atoi: parsing {step:?}: invalid syntax"))?;
-    let wrong = || format!("Unable to access invalid index: {number}: invalid index referenced");
-    let place = if number < 0 { number + length as i64 } else { number };
-    usize::try_from(place).ok().filter(|place| *place < length).ok_or_else(wrong)
+    let invalid = || format!("Unable to access invalid index: {number}: invalid index referenced");
+    let target = if number < 0 { number + length as i64 } else { number };
+    usize::try_from(target).ok().filter(|target| *target < length).ok_or_else(invalid)
 }
 
-/// Many small operations must not build what no body may hold: stacks depend on it.
+/// Enforces the request body's depth limit. Many small operations could otherwise build a value deep
+/// enough to overflow the stack.
 fn check_depth(path: &str, value: &Value) -> Result<(), String> {
     let steps = path.matches('/').count();
     if steps > BODY_DEPTH_MAX || steps + depth(value) > BODY_DEPTH_MAX {
@@ -172,9 +173,9 @@ fn add(document: &mut Value, path: &str, value: Value, kind: &str) -> Result<(),
         "add" => format!("add operation does not apply: doc is missing path: {path:?}"),
         _ => format!("{kind} operation does not apply: doc is missing destination path: {path}"),
     };
-    let (place, step) =
-        holder(document, path).ok_or_else(|| format!("{missing}: missing value"))?;
-    match place {
+    let (target, step) =
+        resolve_parent(document, path).ok_or_else(|| format!("{missing}: missing value"))?;
+    match target {
         Value::Object(map) => {
             map.insert(step, value);
         }
@@ -190,7 +191,7 @@ fn add(document: &mut Value, path: &str, value: Value, kind: &str) -> Result<(),
 }
 
 fn take(document: &mut Value, path: &str, kind: &str) -> Result<Value, String> {
-    let (place, step) = holder(document, path).ok_or_else(|| match kind {
+    let (target, step) = resolve_parent(document, path).ok_or_else(|| match kind {
         "move" => format!(
             "move operation does not apply: doc is missing from path: {path}: missing value"
         ),
@@ -198,7 +199,7 @@ fn take(document: &mut Value, path: &str, kind: &str) -> Result<Value, String> {
             format!("{kind} operation does not apply: doc is missing path: {path:?}: missing value")
         }
     })?;
-    let taken = match place {
+    let taken = match target {
         Value::Object(map) => map
             .remove(&step)
             .ok_or_else(|| format!("Unable to remove nonexistent key: {step}: missing value")),
@@ -222,9 +223,9 @@ fn replace(document: &mut Value, path: &str, value: Value) -> Result<(), String>
     let missing = |what: &str| {
         format!("replace operation does not apply: doc is missing {what}: {path}: missing value")
     };
-    let (place, step) = holder(document, path).ok_or_else(|| missing("path"))?;
-    match place {
-        // A field that is not there is set: so the library that upstream uses has always done.
+    let (target, step) = resolve_parent(document, path).ok_or_else(|| missing("path"))?;
+    match target {
+        // A missing field is added, as in the library that upstream uses.
         Value::Object(map) => {
             map.insert(step, value);
         }
@@ -237,11 +238,11 @@ fn replace(document: &mut Value, path: &str, value: Value) -> Result<(), String>
     Ok(())
 }
 
-/// The value at a path, `None` when its map lacks it; an error without text when the path ends
-/// before its last step.
+/// Returns the value at `path`, or `None` if the parent map lacks the key. Fails with `Err(None)` if the
+/// parent is missing.
 fn get<'d>(document: &'d mut Value, path: &str) -> Result<Option<&'d Value>, Option<String>> {
-    let (place, step) = holder(document, path).ok_or(None)?;
-    match place {
+    let (target, step) = resolve_parent(document, path).ok_or(None)?;
+    match target {
         Value::Object(map) => Ok(map.get(&step)),
         Value::Array(items) => {
             let at = index(&step, items.len()).map_err(Some)?;
@@ -275,14 +276,14 @@ mod tests {
         apply(&json!({"a": {"b": [1, 2, 3]}, "x/y": "z"}), &ops).unwrap()
     }
 
-    fn refusal(ops: Value) -> String {
+    fn patch_error(ops: Value) -> String {
         let status = apply(&json!({"a": {"b": [1, 2, 3]}}), &ops).unwrap_err();
         assert_eq!((status.code, status.reason.as_str()), (422, "Invalid"));
         status.details.unwrap().causes[0].message.clone()
     }
 
     #[test]
-    fn copies_of_small_maps_are_limited_by_their_number() {
+    fn number_of_copied_values_is_limited() {
         let copy = |n| json!({"op": "copy", "from": "/data", "path": format!("/data/{n}")});
         let error = apply(&json!({"data": {"a": "b"}}), &(0..40).map(copy).collect()).unwrap_err();
         assert!(format!("{error:?}").contains("65534 values, exceeding the limit"), "{error:?}");
@@ -308,8 +309,8 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_apply_is_refused_with_the_reason() {
-        for (ops, why) in [
+    fn failed_operations_report_the_cause() {
+        for (ops, expected) in [
             (
                 json!({"op": "test", "path": "/a/b/0", "value": 2}),
                 "testing value /a/b/0 failed: test failed",
@@ -334,7 +335,7 @@ mod tests {
                 "add operation failed to decode path: operation missing path field: missing value",
             ),
         ] {
-            assert_eq!(refusal(json!([ops])), why);
+            assert_eq!(patch_error(json!([ops])), expected);
         }
         let status = apply(&json!({}), &json!({"op": "add"})).unwrap_err();
         assert_eq!(
@@ -350,20 +351,20 @@ mod tests {
         assert_eq!(apply(&json!({}), &json!(many)).unwrap_err().code, 413);
         let grow = vec![json!({"op": "copy", "from": "/a", "path": "/a/-"}); 64];
         assert!(
-            refusal_of(&json!({"a": ["x".repeat(100)]}), &json!(grow))
+            patch_error_on(&json!({"a": ["x".repeat(100)]}), &json!(grow))
                 .contains("exceeding the limit")
         );
-        fn refusal_of(current: &Value, ops: &Value) -> String {
+        fn patch_error_on(current: &Value, ops: &Value) -> String {
             apply(current, ops).unwrap_err().details.unwrap().causes[0].message.clone()
         }
     }
 
     #[test]
-    fn operations_cannot_nest_deeper_than_a_body() {
+    fn patches_cannot_exceed_the_body_depth_limit() {
         let ops: Vec<Value> = (1..200)
             .map(|depth| json!({"op": "add", "path": "/x".repeat(depth), "value": {}}))
             .collect();
-        assert!(refusal(json!(ops)).ends_with("exceeded max depth"));
+        assert!(patch_error(json!(ops)).ends_with("exceeded max depth"));
         let wrap = json!({"op": "move", "from": "/a", "path": "/b/a"});
         let ops = [json!({"op": "add", "path": "/b", "value": {}}), wrap];
         assert!(apply(&json!({"a": {}}), &json!(ops)).is_ok());
@@ -371,7 +372,7 @@ mod tests {
 
     proptest::proptest! {
         #[test]
-        fn no_patch_makes_it_panic(
+        fn arbitrary_patches_do_not_panic(
             paths in proptest::collection::vec("(/[ab0-9~-]{0,3}){0,4}", 6),
         ) {
             let kinds = ["add", "remove", "replace", "move", "copy", "test"];

@@ -1,46 +1,46 @@
-//! `metadata.managedFields`: who set which fields, how and when.
+//! Reads and writes `metadata.managedFields`.
 //!
-//! Why a type of its own: entries of one manager and operation are one entry, clients may reset
-//! them, and their number is bounded.
+//! An object has one entry per field manager and operation. Clients may reset the entries, and the number
+//! of update entries is capped.
 
 use super::fields::Set;
 use crate::object::{Map, Value, meta};
 
-/// Managers that updated (not applied) which are kept apart (upstream's bound); the oldest beyond
-/// it are folded into one.
+/// Maximum number of `Update` entries (upstream's limit). Beyond it, the oldest are merged.
 pub const UPDATE_MANAGERS_MAX: usize = 10;
 
-/// What the oldest updates are folded into.
-const ANCIENT: &str = "ancient-changes";
+/// The manager name of merged old updates.
+const OLD_UPDATES_MANAGER: &str = "ancient-changes";
 
-/// How fields were set.
+/// The type of write that produced an entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Operation {
-    /// By server-side apply.
+    /// A server-side apply.
     Apply,
-    /// By anything else.
+    /// A create, an update or any other patch type.
     Update,
 }
 
-/// One entry.
+/// A `ManagedFieldsEntry`.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Entry {
-    /// The client's name.
+    /// The name of the field manager.
     pub manager: String,
-    /// How it set them.
+    /// Whether the fields were applied or updated.
     pub operation: Operation,
-    /// The version that the set's names are of.
+    /// The API version that the field paths refer to.
     pub api_version: String,
     /// The subresource, or "".
     pub subresource: String,
-    /// When, RFC 3339.
+    /// The time of the last change, in RFC 3339.
     pub time: Option<String>,
-    /// Its fields.
+    /// The fields that the manager owns.
     pub set: Set,
 }
 
 impl Entry {
-    /// Whether both are of one manager. Who applies stays one manager whatever the version.
+    /// Returns whether both entries belong to the same manager. The API version distinguishes updaters,
+    /// but not appliers.
     pub fn same_manager(&self, other: &Entry) -> bool {
         self.manager == other.manager
             && self.operation == other.operation
@@ -48,8 +48,8 @@ impl Entry {
             && (self.operation == Operation::Apply || self.api_version == other.api_version)
     }
 
-    /// As conflicts name it.
-    pub fn shown(&self) -> String {
+    /// Describes the manager for conflict messages.
+    pub fn display_name(&self) -> String {
         let mut text = format!("{:?}", self.manager);
         if !self.subresource.is_empty() {
             text.push_str(&format!(" with subresource {:?}", self.subresource));
@@ -58,6 +58,11 @@ impl Entry {
             text.push_str(&format!(" using {}", self.api_version));
         }
         text
+    }
+
+    #[doc(hidden)]
+    pub fn shown(&self) -> String {
+        self.display_name()
     }
 
     fn read(value: &Value) -> Option<Entry> {
@@ -98,13 +103,13 @@ impl Entry {
     }
 }
 
-/// Reads an object's entries; `None` when one of them cannot be read.
+/// Parses an object's managed fields. Returns `None` if any entry is malformed.
 pub fn read(object: &Value) -> Option<Vec<Entry>> {
     let entries = meta::at(object, &["metadata", "managedFields"]);
     entries.and_then(Value::as_array).into_iter().flatten().map(Entry::read).collect()
 }
 
-/// Whether a client asked to forget all managers: an empty list, or one empty entry.
+/// Returns whether the client asked to reset managed fields, with `[]` or `[{}]`.
 pub fn is_reset(object: &Value) -> bool {
     match meta::at(object, &["metadata", "managedFields"]).and_then(Value::as_array) {
         Some(entries) => match entries.as_slice() {
@@ -116,7 +121,7 @@ pub fn is_reset(object: &Value) -> bool {
     }
 }
 
-/// Writes the entries, in upstream's order.
+/// Stores the non-empty entries in `object`, sorted as upstream does.
 pub fn write(object: &mut Value, mut entries: Vec<Entry>) {
     meta::remove(object, &["metadata", "managedFields"]);
     entries.retain(|entry| !entry.set.is_empty());
@@ -139,7 +144,7 @@ pub fn write(object: &mut Value, mut entries: Vec<Entry>) {
     meta::set(object, &["metadata", "managedFields"], values);
 }
 
-/// Folds the oldest updates of a version into one entry until the bound is kept.
+/// Merges the oldest updates of each API version until [`UPDATE_MANAGERS_MAX`] is met.
 pub fn cap(entries: &mut Vec<Entry>) {
     let mut updates: Vec<Entry> = Vec::new();
     let mut rest: Vec<Entry> = Vec::new();
@@ -147,15 +152,15 @@ pub fn cap(entries: &mut Vec<Entry>) {
         if entry.operation == Operation::Update { &mut updates } else { &mut rest }.push(entry);
     }
     updates.sort_by(|a, b| (&a.time, &a.manager).cmp(&(&b.time, &b.manager)));
-    let mut at = 0;
-    while updates.len() > UPDATE_MANAGERS_MAX && at < updates.len() {
-        let version = updates[at].api_version.clone();
-        match updates[..at].iter().position(|older| older.api_version == version) {
-            None => at += 1,
+    let mut index = 0;
+    while updates.len() > UPDATE_MANAGERS_MAX && index < updates.len() {
+        let version = updates[index].api_version.clone();
+        match updates[..index].iter().position(|older| older.api_version == version) {
+            None => index += 1,
             Some(bucket) => {
-                let newer = updates.remove(at);
+                let newer = updates.remove(index);
                 let bucket = &mut updates[bucket];
-                bucket.manager = ANCIENT.to_owned();
+                bucket.manager = OLD_UPDATES_MANAGER.to_owned();
                 bucket.subresource = String::new();
                 bucket.set = bucket.set.union(&newer.set);
                 bucket.time = newer.time;

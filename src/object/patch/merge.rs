@@ -1,11 +1,11 @@
 //! JSON merge patch (RFC 7386).
 //!
-//! Why no schema: lists are replaced and `null` removes, whatever the type; this is the patch that
-//! custom resources always understand.
+//! Lists are replaced and `null` deletes a field. No schema is needed, so this works for every custom
+//! resource.
 
 use crate::object::{Map, Value};
 
-/// Applies a merge patch.
+/// Returns `current` with the merge patch applied.
 pub fn apply(current: &Value, patch: &Value) -> Value {
     match (current, patch) {
         (Value::Object(map), Value::Object(changes)) => {
@@ -31,7 +31,7 @@ fn merge(map: &mut Map, changes: &Map) {
     }
 }
 
-/// Fields that are `null` mean nothing in a new value; items of lists keep theirs.
+/// Drops `null` fields from a newly added value. List items that are `null` are kept.
 fn without_nulls(value: &Value) -> Value {
     match value {
         Value::Object(map) => Value::Object(

@@ -1,8 +1,7 @@
-//! The four patches over plain values: JSON, merge, strategic merge, server-side apply.
+//! The four patch types: JSON patch, JSON merge patch, strategic merge patch and server-side apply.
 //!
-//! Why pure functions: the API server's write path retries a patch when the object moved under it;
-//! nothing here reads a clock or a store, so a retry is only another call. What a patch made is
-//! checked afterwards, by `schema::decode::value`.
+//! These functions read no clock or store, so the API server can simply call them again when a write
+//! conflicts. The patched object is checked afterwards by `schema::decode::value`.
 
 pub mod apply;
 pub(crate) mod configuration;
@@ -15,7 +14,7 @@ mod typed;
 
 use super::{Status, Value};
 
-/// A value as Go's `%v` prints it, for texts that show one.
+/// Formats a value like Go's `%v`, for error messages that copy upstream.
 pub fn go_print(value: &Value) -> String {
     match value {
         Value::Null => "<nil>".to_owned(),
@@ -31,12 +30,12 @@ pub fn go_print(value: &Value) -> String {
     }
 }
 
-/// 422 for a patch that does not fit the object. Upstream keeps the reason to itself; here it is
-/// a cause, so that people can find their mistake.
-fn unprocessable(why: String) -> Status {
+/// Builds the 422 response for a patch that cannot be applied. Upstream omits the reason; it is added
+/// here as a cause to help users find their mistake.
+fn unprocessable(reason: String) -> Status {
     let message = "the server rejected our request due to an error in our request";
     let mut status = Status::failure(422, "Invalid", message);
-    let cause = super::status::Cause { message: why, ..Default::default() };
+    let cause = super::status::Cause { message: reason, ..Default::default() };
     status.details =
         Some(Box::new(super::status::Details { causes: vec![cause], ..Default::default() }));
     status

@@ -1,8 +1,8 @@
-//! Strategic merge patch: a merge patch that knows how lists merge.
+//! Strategic merge patch: a merge patch that merges lists by key.
 //!
-//! Why the table: `patchMergeKey` and `patchStrategy` are facts of each field. Directives are
-//! upstream's: `$patch` (replace, delete), `$retainKeys`, `$setElementOrder/<list>` and
-//! `$deleteFromPrimitiveList/<list>`; kubectl's apply and edit write them all.
+//! Each field's `patchMergeKey` and `patchStrategy` come from the schema table. All directives that
+//! `kubectl apply` and `kubectl edit` send are supported: `$patch` (replace, delete), `$retainKeys`,
+//! `$setElementOrder/<list>` and `$deleteFromPrimitiveList/<list>`.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 
@@ -29,7 +29,7 @@ pub fn apply(root: Root, current: &Value, patch: &Value) -> Result<Value, Status
     merge.map(current, patch.clone(), Shape::Typed(&Type::Struct(root.id))).map(Value::Object)
 }
 
-/// What is known of the map at hand.
+/// The schema type of the value being merged, if known.
 #[derive(Clone, Copy)]
 enum Shape<'s> {
     Typed(&'s Type),
@@ -48,7 +48,7 @@ static NO_STRATEGY: Strategy = Strategy {
 };
 
 impl<'s> Merge<'s> {
-    /// Type and strategy of a field of the map at hand.
+    /// Returns the type and patch strategy of the field `name`.
     fn field(&self, shape: Shape<'s>, name: &str) -> (Shape<'s>, &'s Strategy) {
         match shape {
             Shape::Typed(Type::Struct(id) | Type::SchemaOr(_, id)) => {
@@ -60,7 +60,7 @@ impl<'s> Merge<'s> {
                     None => (Shape::Unknown, &NO_STRATEGY),
                 }
             }
-            Shape::Typed(Type::Map(of)) => (Shape::Typed(&of.item), &NO_STRATEGY),
+            Shape::Typed(Type::Map(map)) => (Shape::Typed(&map.item), &NO_STRATEGY),
             _ => (Shape::Unknown, &NO_STRATEGY),
         }
     }
@@ -78,7 +78,7 @@ impl<'s> Merge<'s> {
             };
         }
         retain_keys(&mut original, &mut patch)?;
-        self.ordered_lists(&mut original, &mut patch, shape)?;
+        self.merge_ordered_lists(&mut original, &mut patch, shape)?;
         for (key, change) in patch {
             let (name, deletes) = match key.strip_prefix(DELETE) {
                 Some(name) => (name, true),
@@ -92,7 +92,7 @@ impl<'s> Merge<'s> {
                 continue;
             }
             let Some(before) = original.remove(name) else {
-                keep(&mut original, name, change, deletes);
+                insert_unmerged(&mut original, name, change, deletes);
                 continue;
             };
             let (inner, strategy) = self.field(shape, name);
@@ -100,7 +100,7 @@ impl<'s> Merge<'s> {
                 (Value::Object(before), Value::Object(change)) => {
                     let opaque = matches!(inner, Shape::Unknown | Shape::Typed(Type::Any));
                     if strategy.replace || opaque {
-                        keep(&mut original, name, Value::Object(change), false);
+                        insert_unmerged(&mut original, name, Value::Object(change), false);
                         continue;
                     }
                     Value::Object(self.map(before, change, inner)?)
@@ -108,11 +108,11 @@ impl<'s> Merge<'s> {
                 (Value::Array(before), Value::Array(change)) if strategy.merge || deletes => {
                     Value::Array(self.list(before, change, inner, strategy, deletes)?)
                 }
-                // Only lists have a list of what to delete from them.
+                // `$deleteFromPrimitiveList` has no effect on other types.
                 (before, _) if deletes => before,
                 (_, change @ Value::Array(_)) => change,
                 (_, change) => {
-                    keep(&mut original, name, change, false);
+                    insert_unmerged(&mut original, name, change, false);
                     continue;
                 }
             };
@@ -121,8 +121,8 @@ impl<'s> Merge<'s> {
         Ok(original)
     }
 
-    /// Lists whose order the patch gives: merged, then sorted by that order.
-    fn ordered_lists(
+    /// Handles `$setElementOrder`: merges each named list, then sorts it in the given order.
+    fn merge_ordered_lists(
         &self,
         original: &mut Map,
         patch: &mut Map,
@@ -159,7 +159,7 @@ impl<'s> Merge<'s> {
                 (Some(_), Some(change)) => change.to_vec(),
             };
             let before = before.unwrap_or_default().to_vec();
-            let merged = in_order(merged, &order, &before, &strategy.key)?;
+            let merged = sort_merged(merged, &order, &before, &strategy.key)?;
             original.insert(name.to_owned(), Value::Array(merged));
             patch.remove(name);
         }
@@ -174,15 +174,18 @@ impl<'s> Merge<'s> {
         strategy: &Strategy,
         deletes: bool,
     ) -> Result<Vec<Value>, Status> {
-        if !same_kinds(&before, &change)? {
+        if !items_are_maps(&before, &change)? {
             if deletes {
-                let gone = Places::new(&change, "");
-                return Ok(before.into_iter().filter(|item| gone.of(item).is_none()).collect());
+                let deleted = KeyIndex::new(&change, "");
+                return Ok(before
+                    .into_iter()
+                    .filter(|item| deleted.position(item).is_none())
+                    .collect());
             }
             let mut seen = HashSet::new();
             let both = before.iter().chain(&change);
             let merged = both.filter(|item| seen.insert(item.to_string())).cloned().collect();
-            return in_order(merged, &change, &before, "");
+            return sort_merged(merged, &change, &before, "");
         }
         let key = strategy.key.as_ref();
         if key.is_empty() {
@@ -192,29 +195,29 @@ impl<'s> Merge<'s> {
             Shape::Typed(Type::List(list)) => Shape::Typed(&list.item),
             _ => Shape::Unknown,
         };
-        let (before, change) = special_items(before, change, key)?;
+        let (before, change) = apply_item_directives(before, change, key)?;
         let mut merged = before.clone();
-        let mut places = Places::new(&before, key);
-        for one in &change {
-            let value = key_of(one, key)?;
-            match places.of(one) {
+        let mut positions = KeyIndex::new(&before, key);
+        for patch_item in &change {
+            let value = key_of(patch_item, key)?;
+            match positions.position(patch_item) {
                 None => {
-                    places.places.insert(value.to_string(), merged.len());
-                    merged.push(one.clone());
+                    positions.positions.insert(value.to_string(), merged.len());
+                    merged.push(patch_item.clone());
                 }
                 Some(at) => {
-                    let have = merged[at].as_object().cloned().unwrap_or_default();
-                    let one = one.as_object().cloned().unwrap_or_default();
-                    merged[at] = Value::Object(self.map(have, one, item)?);
+                    let existing = merged[at].as_object().cloned().unwrap_or_default();
+                    let patch_item = patch_item.as_object().cloned().unwrap_or_default();
+                    merged[at] = Value::Object(self.map(existing, patch_item, item)?);
                 }
             }
         }
-        in_order(merged, &change, &before, key)
+        sort_merged(merged, &change, &before, key)
     }
 }
 
-/// Takes a patch's value where the object has none: directives and nulls mean nothing there.
-fn keep(original: &mut Map, name: &str, mut change: Value, deletes: bool) {
+/// Inserts a patch value without merging, after dropping its directives and nulls.
+fn insert_unmerged(original: &mut Map, name: &str, mut change: Value, deletes: bool) {
     if deletes {
         return;
     }
@@ -224,7 +227,7 @@ fn keep(original: &mut Map, name: &str, mut change: Value, deletes: bool) {
     }
 }
 
-/// `$retainKeys`: what it does not list goes.
+/// Handles `$retainKeys`: removes every field that it does not list.
 fn retain_keys(original: &mut Map, patch: &mut Map) -> Result<(), Status> {
     let keys: BTreeSet<String> = match patch.remove(RETAIN_KEYS) {
         None => return Ok(()),
@@ -251,8 +254,8 @@ fn list_at(value: Option<&Value>) -> Result<Option<&[Value]>, Status> {
     }
 }
 
-/// Whether the items are maps; mixed lists and lists of lists are refused.
-fn same_kinds(before: &[Value], change: &[Value]) -> Result<bool, Status> {
+/// Returns whether the items are maps. Rejects mixed lists and lists of lists.
+fn items_are_maps(before: &[Value], change: &[Value]) -> Result<bool, Status> {
     let mut items = before.iter().chain(change);
     let Some(first) = items.next() else { return Ok(false) };
     if first.is_array() {
@@ -273,8 +276,9 @@ fn key_of<'v>(item: &'v Value, key: &str) -> Result<&'v Value, Status> {
     })
 }
 
-/// `$patch` in items of a list: deletes the item of that key, or replaces the list.
-fn special_items(
+/// Handles `$patch` in list items: `delete` removes the item with that merge key, and `replace` replaces
+/// the whole list.
+fn apply_item_directives(
     mut before: Vec<Value>,
     change: Vec<Value>,
     key: &str,
@@ -303,13 +307,14 @@ fn special_items(
         }
     }
     if !deleted.is_empty() {
-        let gone = |have: &Value| have.get(key).is_some_and(|k| deleted.contains(&k.to_string()));
-        before.retain(|have| !gone(have));
+        let is_deleted =
+            |existing: &Value| existing.get(key).is_some_and(|k| deleted.contains(&k.to_string()));
+        before.retain(|existing| !is_deleted(existing));
     }
     Ok(if replace { (ordinary, Vec::new()) } else { (before, ordinary) })
 }
 
-/// The items of a patch's list must stand in the order that the patch itself asks for.
+/// Checks that the patch's list items follow its own `$setElementOrder`.
 fn check_order(change: &[Value], order: &[Value], key: &str) -> Result<(), Status> {
     if order.is_empty() || change.is_empty() {
         return Ok(());
@@ -317,10 +322,10 @@ fn check_order(change: &[Value], order: &[Value], key: &str) -> Result<(), Statu
     let mut rest = order.iter();
     for item in change.iter().filter(|item| item.get(DIRECTIVE).is_none()) {
         let mut found = false;
-        for place in rest.by_ref() {
+        for entry in rest.by_ref() {
             let same = match key {
-                "" => item == place,
-                key => key_of(item, key)? == key_of(place, key)?,
+                "" => item == entry,
+                key => key_of(item, key)? == key_of(entry, key)?,
             };
             if same {
                 found = true;
@@ -338,38 +343,38 @@ fn check_order(change: &[Value], order: &[Value], key: &str) -> Result<(), Statu
     Ok(())
 }
 
-/// Where the items of a list stand, by their keys; lists are long where someone means harm.
-struct Places<'k> {
+/// Maps merge keys to list indices, so that very long lists do not take quadratic time.
+struct KeyIndex<'k> {
     key: &'k str,
-    places: HashMap<String, usize>,
+    positions: HashMap<String, usize>,
 }
 
-impl<'k> Places<'k> {
+impl<'k> KeyIndex<'k> {
     fn new(list: &[Value], key: &'k str) -> Self {
-        let mut all = Self { key, places: HashMap::with_capacity(list.len()) };
-        for (place, item) in list.iter().enumerate() {
-            if let Some(text) = all.text(item) {
-                all.places.entry(text).or_insert(place);
+        let mut all = Self { key, positions: HashMap::with_capacity(list.len()) };
+        for (index, item) in list.iter().enumerate() {
+            if let Some(text) = all.key_text(item) {
+                all.positions.entry(text).or_insert(index);
             }
         }
         all
     }
 
-    fn text(&self, item: &Value) -> Option<String> {
+    fn key_text(&self, item: &Value) -> Option<String> {
         match self.key {
             "" => Some(item.to_string()),
             key => item.get(key).map(Value::to_string),
         }
     }
 
-    fn of(&self, item: &Value) -> Option<usize> {
-        self.places.get(&self.text(item)?).copied()
+    fn position(&self, item: &Value) -> Option<usize> {
+        self.positions.get(&self.key_text(item)?).copied()
     }
 }
 
-/// Sorts a merged list: what `order` names in its order, the rest in the order of `live`; the two
-/// are interleaved as the live list had them.
-fn in_order(
+/// Sorts a merged list. Items in `order` follow that order, the others follow `live`, and the two groups
+/// are interleaved as in the live list.
+fn sort_merged(
     merged: Vec<Value>,
     order: &[Value],
     live: &[Value],
@@ -380,11 +385,11 @@ fn in_order(
             key_of(item, key)?;
         }
     }
-    let (order, live) = (Places::new(order, key), Places::new(live, key));
+    let (order, live) = (KeyIndex::new(order, key), KeyIndex::new(live, key));
     let (mut named, mut rest): (Vec<Value>, Vec<Value>) =
-        merged.into_iter().partition(|item| order.of(item).is_some());
-    named.sort_by_cached_key(|item| order.of(item));
-    rest.sort_by_cached_key(|item| live.of(item));
+        merged.into_iter().partition(|item| order.position(item).is_some());
+    named.sort_by_cached_key(|item| order.position(item));
+    rest.sort_by_cached_key(|item| live.position(item));
     let mut out = Vec::with_capacity(named.len() + rest.len());
     let (mut named, mut rest) = (named.into_iter().peekable(), rest.into_iter().peekable());
     loop {
@@ -393,14 +398,14 @@ fn in_order(
             (Some(_), None) => true,
             (None, Some(_)) => false,
             (Some(left), Some(right)) => {
-                matches!((live.of(left), live.of(right)), (Some(l), Some(r)) if l < r)
+                matches!((live.position(left), live.position(right)), (Some(l), Some(r)) if l < r)
             }
         };
         out.extend(if rest_first { rest.next() } else { named.next() });
     }
 }
 
-/// The value without maps that carry a directive; `None` when it is one.
+/// Removes nested maps that contain a `$patch` directive. Returns `None` if `value` is such a map.
 fn without_directives(value: Value) -> Option<Value> {
     Some(match value {
         Value::Object(map) if map.contains_key(DIRECTIVE) => return None,
@@ -494,7 +499,7 @@ mod tests {
     }
 
     #[test]
-    fn primitive_lists_merge_as_sets_and_lose_what_a_patch_deletes() {
+    fn primitive_lists_merge_as_sets_and_support_deletion() {
         let current = json!({"finalizers": ["a", "b", "c"]});
         let patch = json!({"$deleteFromPrimitiveList/finalizers": ["b"],
             "$setElementOrder/finalizers": ["a", "c", "d"], "finalizers": ["d"]});
@@ -505,7 +510,7 @@ mod tests {
         let add =
             patched("meta.v1.ObjectMeta", current, json!({"finalizers": ["a", "x"]})).unwrap();
         assert_eq!(add, json!({"finalizers": ["a", "x", "b", "c"]}));
-        // No strategy: the list is replaced.
+        // Without a patch strategy, the list is replaced.
         let args =
             patched("core.v1.Container", json!({"args": ["a", "b"]}), json!({"args": ["c"]}));
         assert_eq!(args.unwrap(), json!({"args": ["c"]}));
@@ -533,7 +538,7 @@ mod tests {
     }
 
     #[test]
-    fn ports_merge_by_port_and_a_missing_key_is_refused() {
+    fn ports_merge_by_port_and_a_missing_merge_key_is_rejected() {
         let current = json!({"ports": [{"port": 80, "name": "http"}]});
         let patch = json!({"ports": [{"port": 443, "name": "https"}]});
         assert_eq!(
@@ -546,7 +551,7 @@ mod tests {
     }
 
     #[test]
-    fn what_kubectl_apply_sends_changes_an_image_and_its_annotation() {
+    fn kubectl_apply_patch_updates_image_and_annotation() {
         let live = json!({"metadata": {"name": "d", "annotations":
                 {"kubectl.kubernetes.io/last-applied-configuration": "old", "x": "y"}},
             "spec": {"replicas": 3, "template": {"spec": {"containers":

@@ -1,8 +1,7 @@
-//! Walks over values by the list kinds of the table: which fields are set, what differs, how two
-//! merge, what is left when fields go.
+//! The schema-aware primitives of structured merge diff: extract a field set, compare, merge, and remove
+//! fields.
 //!
-//! Why apart from `apply`: these are the four primitives of structured merge; ownership is
-//! arithmetic over what they return.
+//! `apply` computes field ownership from their results.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::LazyLock;
@@ -12,24 +11,24 @@ use crate::object::schema::zeros::written_zero;
 use crate::object::schema::{Field, List, ListKind, Root, Schemas, Struct, Type};
 use crate::object::{Map, Value};
 
-/// How a place of an object merges.
+/// The merge semantics of a value.
 #[derive(Debug, Clone, Copy)]
 pub enum Kind<'s> {
-    /// One value, whatever it holds.
+    /// A scalar or atomic value, replaced as a whole.
     Leaf,
-    /// By the fields of a struct.
+    /// Merged field by field.
     Struct(&'s Struct),
-    /// By the keys of a map.
+    /// Merged key by key.
     Map(&'s Type),
-    /// By the items of a set or a keyed list.
+    /// A `set` or `map` list, merged item by item.
     List(&'s List),
-    /// Not declared by a custom resource: maps merge by their keys, anything else is one value.
+    /// A custom resource field without a schema. Maps merge by key; anything else is atomic.
     Deduced,
 }
 
 impl Kind<'_> {
-    /// How these values merge.
-    fn given(self, values: &[Option<&Value>]) -> Self {
+    /// Resolves `Deduced` from the actual values.
+    fn resolve(self, values: &[Option<&Value>]) -> Self {
         static ANY: Type = Type::Any;
         match self {
             Self::Deduced if values.iter().flatten().all(|it| it.is_object()) => Self::Map(&ANY),
@@ -39,25 +38,25 @@ impl Kind<'_> {
     }
 }
 
-/// The walks, for one set of types.
+/// Traverses values according to the schema of one root type.
 #[derive(Debug, Clone, Copy)]
-pub struct Walk<'s> {
+pub struct Walker<'s> {
     schemas: &'s Schemas,
     root: Kind<'s>,
-    /// How values without a type merge.
+    /// The merge semantics of values without a schema.
     untyped: Kind<'s>,
 }
 
-/// What changed from one value to another.
+/// The result of comparing two values.
 #[derive(Debug, Default)]
 pub struct Changes {
-    /// Only in the second, or different in it.
+    /// Fields that were added or modified.
     pub set: Set,
-    /// Only in the first.
+    /// Fields that were removed.
     pub removed: Set,
 }
 
-/// The same for one place: whether it is a field that changed itself, and what changed below it.
+/// The changes at one node. Each pair is whether the node itself changed, and its changed children.
 #[derive(Debug, Default)]
 struct Delta {
     set: (bool, Set),
@@ -71,8 +70,7 @@ impl Delta {
     }
 }
 
-impl<'s> Walk<'s> {
-    /// Walks over objects of a root's type.
+impl<'s> Walker<'s> {
     pub fn new(root: Root<'s>) -> Self {
         let untyped = if root.is_custom() { Kind::Deduced } else { Kind::Leaf };
         Self { schemas: root.schemas, root: Kind::Struct(root.get()), untyped }
@@ -81,8 +79,12 @@ impl<'s> Walk<'s> {
     fn kind(&self, ty: &'s Type, atomic: Option<bool>) -> Kind<'s> {
         match ty {
             Type::Struct(id) => {
-                let of = self.schemas.get(*id);
-                if atomic.unwrap_or(of.atomic) { Kind::Leaf } else { Kind::Struct(of) }
+                let definition = self.schemas.get(*id);
+                if atomic.unwrap_or(definition.atomic) {
+                    Kind::Leaf
+                } else {
+                    Kind::Struct(definition)
+                }
             }
             Type::Map(map) if !atomic.unwrap_or(map.atomic) => Kind::Map(&map.item),
             Type::List(list) if list.kind != ListKind::Atomic => Kind::List(list),
@@ -91,15 +93,15 @@ impl<'s> Walk<'s> {
         }
     }
 
-    fn of_field(&self, field: &'s Field) -> Kind<'s> {
+    fn field_kind(&self, field: &'s Field) -> Kind<'s> {
         self.kind(&field.ty, field.atomic)
     }
 
-    /// How the value below a field of a map or struct merges, and whether the field is declared.
+    /// Returns the merge semantics of the child `name`, and whether it is a declared struct field.
     fn child(&self, kind: Kind<'s>, name: &str) -> (Kind<'s>, bool) {
         match kind {
-            Kind::Struct(of) => match of.field(name) {
-                Some(field) => (self.of_field(field), true),
+            Kind::Struct(definition) => match definition.field(name) {
+                Some(field) => (self.field_kind(field), true),
                 None => (self.untyped, false),
             },
             Kind::Map(item) => (self.kind(item, None), false),
@@ -107,7 +109,7 @@ impl<'s> Walk<'s> {
         }
     }
 
-    /// The step to an item of a list. Keys that are absent have their defaults.
+    /// Returns the path element of a list item. Missing key fields use their defaults.
     fn step(&self, list: &List, value: &Value) -> Result<String, String> {
         let ListKind::Map(keys) = &list.kind else {
             return match value {
@@ -148,14 +150,14 @@ impl<'s> Walk<'s> {
         Ok(key(fields))
     }
 
-    /// The items of a list with their steps. Items without one are nobody's.
+    /// Returns the list's items with their path elements, skipping items that have no valid one.
     fn items<'v>(&self, list: &List, value: Option<&'v Value>) -> Vec<(String, &'v Value)> {
         let items = value.and_then(Value::as_array).map(Vec::as_slice).unwrap_or_default();
         items.iter().filter_map(|item| Some((self.step(list, item).ok()?, item))).collect()
     }
 
-    /// The same by step; items that share a step are twins.
-    fn by_step<'v>(
+    /// Groups the list's items by path element. Duplicate keys share a group.
+    fn group_by_step<'v>(
         &self,
         list: &List,
         value: Option<&'v Value>,
@@ -167,30 +169,30 @@ impl<'s> Walk<'s> {
         all
     }
 
-    /// The fields that a value sets.
+    /// Returns the set of fields present in `value`.
     pub fn fields(&self, value: &Value) -> Set {
         self.collect(value, self.root).1
     }
 
-    /// Whether the value is a field itself, and the fields below it.
+    /// Returns whether `value` is a leaf, and the set of its child fields.
     fn collect(&self, value: &Value, kind: Kind<'s>) -> (bool, Set) {
-        let kind = kind.given(&[Some(value)]);
+        let kind = kind.resolve(&[Some(value)]);
         let mut set = Set::default();
         match (kind, value) {
             (Kind::Leaf, _) => return (true, set),
             (Kind::Struct(_) | Kind::Map(_), Value::Object(map)) => {
                 for (name, value) in map {
-                    let (below, declared) = self.child(kind, name);
-                    let (member, fields) = self.collect(value, below);
-                    let bare = value.is_null() || value.as_object().is_some_and(Map::is_empty);
-                    set.put(|| field(name), member || bare || !declared, fields);
+                    let (child_kind, declared) = self.child(kind, name);
+                    let (member, fields) = self.collect(value, child_kind);
+                    let empty = value.is_null() || value.as_object().is_some_and(Map::is_empty);
+                    set.put(|| field(name), member || empty || !declared, fields);
                 }
             }
             (Kind::List(list), Value::Array(_)) => {
-                let below = self.kind(&list.item, None);
-                for (step, items) in self.by_step(list, Some(value)) {
+                let child_kind = self.kind(&list.item, None);
+                for (step, items) in self.group_by_step(list, Some(value)) {
                     let fields = match items.as_slice() {
-                        [one] => self.collect(one, below).1,
+                        [only] => self.collect(only, child_kind).1,
                         _ => Set::default(),
                     };
                     set.put(|| step, true, fields);
@@ -201,36 +203,36 @@ impl<'s> Walk<'s> {
         (false, set)
     }
 
-    /// What changed from `old` to `new`.
+    /// Returns the fields that differ between `old` and `new`.
     pub fn compare(&self, old: &Value, new: &Value) -> Changes {
-        let delta = self.differ(Some(old), Some(new), self.root);
+        let delta = self.diff(Some(old), Some(new), self.root);
         Changes { set: delta.set.1, removed: delta.removed.1 }
     }
 
-    fn differ(&self, old: Option<&Value>, new: Option<&Value>, kind: Kind<'s>) -> Delta {
+    fn diff(&self, old: Option<&Value>, new: Option<&Value>, kind: Kind<'s>) -> Delta {
         let mut out = Delta::default();
         if old.is_some() && old == new {
             return out;
         }
-        let kind = kind.given(&[old, new]);
-        if matches!(kind, Kind::Leaf) || (is_bare(old) && is_bare(new)) {
-            let place = if new.is_none() { &mut out.removed } else { &mut out.set };
-            place.0 = true;
+        let kind = kind.resolve(&[old, new]);
+        if matches!(kind, Kind::Leaf) || (is_empty_value(old) && is_empty_value(new)) {
+            let side = if new.is_none() { &mut out.removed } else { &mut out.set };
+            side.0 = true;
             return out;
         }
         match kind {
-            Kind::List(list) => self.differ_items(old, new, list, &mut out),
+            Kind::List(list) => self.diff_items(old, new, list, &mut out),
             kind => {
                 let empty = Map::new();
                 let both = old.is_some() && new.is_some();
                 let old = old.and_then(Value::as_object).unwrap_or(&empty);
                 let new = new.and_then(Value::as_object).unwrap_or(&empty);
-                let more = new.keys().filter(|name| !old.contains_key(*name));
-                for name in old.keys().chain(more) {
-                    let (below, _) = self.child(kind, name);
-                    let absent = if both { always_there(kind, name) } else { None };
+                let added_keys = new.keys().filter(|name| !old.contains_key(*name));
+                for name in old.keys().chain(added_keys) {
+                    let (child_kind, _) = self.child(kind, name);
+                    let absent = if both { implicit_zero(kind, name) } else { None };
                     let (old, new) = (old.get(name).or(absent), new.get(name).or(absent));
-                    out.put(|| field(name), self.differ(old, new, below));
+                    out.put(|| field(name), self.diff(old, new, child_kind));
                 }
             }
         }
@@ -242,15 +244,15 @@ impl<'s> Walk<'s> {
         out
     }
 
-    fn differ_items(
+    fn diff_items(
         &self,
         old: Option<&Value>,
         new: Option<&Value>,
         list: &'s List,
         out: &mut Delta,
     ) {
-        let (old, mut new) = (self.by_step(list, old), self.by_step(list, new));
-        let below = self.kind(&list.item, None);
+        let (old, mut new) = (self.group_by_step(list, old), self.group_by_step(list, new));
+        let child_kind = self.kind(&list.item, None);
         let pairs: Vec<_> = old
             .into_iter()
             .map(|(step, before)| {
@@ -262,15 +264,15 @@ impl<'s> Walk<'s> {
         for (step, before, after) in pairs.into_iter().chain(added) {
             let delta = match (before.as_slice(), after.as_slice()) {
                 ([] | [_], [] | [_]) => {
-                    self.differ(before.first().copied(), after.first().copied(), below)
+                    self.diff(before.first().copied(), after.first().copied(), child_kind)
                 }
-                // Twins are one value.
+                // Items with duplicate keys are compared as one atomic value.
                 ([_, _, ..], [_, _, ..]) => {
                     Delta { set: (before != after, Set::default()), ..Delta::default() }
                 }
                 ([_, _, ..], after) => {
                     let mut delta = match after {
-                        [one] => self.differ(None, Some(one), below),
+                        [only] => self.diff(None, Some(only), child_kind),
                         _ => Delta::default(),
                     };
                     delta.removed.0 = true;
@@ -278,7 +280,7 @@ impl<'s> Walk<'s> {
                 }
                 (before, _) => {
                     let mut delta = match before {
-                        [one] => self.differ(Some(one), None, below),
+                        [only] => self.diff(Some(only), None, child_kind),
                         _ => Delta::default(),
                     };
                     delta.set.0 = true;
@@ -289,18 +291,23 @@ impl<'s> Walk<'s> {
         }
     }
 
-    /// `live` with `config` on top.
+    /// Merges `config` into `live`.
     pub fn merge(&self, live: &Value, config: &Value) -> Value {
-        self.join(Some(live), Some(config), self.root).unwrap_or_default()
+        self.merge_values(Some(live), Some(config), self.root).unwrap_or_default()
     }
 
-    fn join(&self, live: Option<&Value>, config: Option<&Value>, kind: Kind<'s>) -> Option<Value> {
-        let kind = kind.given(&[live, config]);
-        if matches!(kind, Kind::Leaf) || (is_bare(live) && is_bare(config)) {
+    fn merge_values(
+        &self,
+        live: Option<&Value>,
+        config: Option<&Value>,
+        kind: Kind<'s>,
+    ) -> Option<Value> {
+        let kind = kind.resolve(&[live, config]);
+        if matches!(kind, Kind::Leaf) || (is_empty_value(live) && is_empty_value(config)) {
             return config.or(live).cloned();
         }
         if let Kind::List(list) = kind {
-            let items = self.join_items(live, config, list);
+            let items = self.merge_items(live, config, list);
             return (!items.is_empty()).then_some(Value::Array(items));
         }
         let mut out = Map::new();
@@ -308,99 +315,100 @@ impl<'s> Walk<'s> {
         let live = live.and_then(Value::as_object).unwrap_or(&empty);
         let config = config.and_then(Value::as_object).unwrap_or(&empty);
         for name in live.keys().chain(config.keys().filter(|name| !live.contains_key(*name))) {
-            let (below, _) = self.child(kind, name);
-            if let Some(value) = self.join(live.get(name), config.get(name), below) {
+            let (child_kind, _) = self.child(kind, name);
+            if let Some(value) = self.merge_values(live.get(name), config.get(name), child_kind) {
                 out.insert(name.clone(), value);
             }
         }
         (!out.is_empty()).then_some(Value::Object(out))
     }
 
-    /// Items of both keep the order of `config`; those of `live` alone stay where they were among
-    /// them.
-    fn join_items(
+    /// Merges list items. Items in `config` follow its order; items only in `live` keep their relative
+    /// position.
+    fn merge_items(
         &self,
         live: Option<&Value>,
         config: Option<&Value>,
         list: &'s List,
     ) -> Vec<Value> {
         let (live, config) = (self.items(list, live), self.items(list, config));
-        let below = self.kind(&list.item, None);
-        let mut of_live: HashMap<&str, Vec<&Value>> = HashMap::new();
+        let child_kind = self.kind(&list.item, None);
+        let mut live_by_step: HashMap<&str, Vec<&Value>> = HashMap::new();
         for (step, value) in &live {
-            of_live.entry(step).or_default().push(value);
+            live_by_step.entry(step).or_default().push(value);
         }
-        let of_config: HashSet<&str> = config.iter().map(|(step, _)| step.as_str()).collect();
+        let config_steps: HashSet<&str> = config.iter().map(|(step, _)| step.as_str()).collect();
         let merge = |step: &str, value: &Value| {
-            let before = match of_live.get(step).map(Vec::as_slice) {
-                Some([one]) => Some(*one),
+            let before = match live_by_step.get(step).map(Vec::as_slice) {
+                Some([only]) => Some(*only),
                 _ => None,
             };
-            self.join(before, Some(value), below)
+            self.merge_values(before, Some(value), child_kind)
         };
         let shared: Vec<&str> = config
             .iter()
             .map(|(step, _)| step.as_str())
-            .filter(|step| of_live.contains_key(step))
+            .filter(|step| live_by_step.contains_key(step))
             .collect();
         let (mut out, mut merged) = (Vec::new(), HashSet::<&str>::new());
-        let (mut at_live, mut at_config, mut at_shared) = (0, 0, 0);
-        while at_live < live.len() || at_config < config.len() {
-            if let (Some((step, _)), Some((wanted, value))) =
-                (live.get(at_live), config.get(at_config))
+        let (mut live_index, mut config_index, mut shared_index) = (0, 0, 0);
+        while live_index < live.len() || config_index < config.len() {
+            if let (Some((step, _)), Some((expected, value))) =
+                (live.get(live_index), config.get(config_index))
             {
-                if step == wanted {
-                    out.extend(merge(wanted, value));
-                    merged.insert(wanted);
-                    (at_live, at_config, at_shared) = (at_live + 1, at_config + 1, at_shared + 1);
+                if step == expected {
+                    out.extend(merge(expected, value));
+                    merged.insert(expected);
+                    (live_index, config_index, shared_index) =
+                        (live_index + 1, config_index + 1, shared_index + 1);
                     continue;
                 }
-                let next = shared.get(at_shared);
-                if of_config.contains(step.as_str()) && next.is_some_and(|next| next != step) {
-                    at_live += 1;
+                let next = shared.get(shared_index);
+                if config_steps.contains(step.as_str()) && next.is_some_and(|next| next != step) {
+                    live_index += 1;
                     continue;
                 }
             }
-            if let Some((step, value)) = live.get(at_live) {
-                if !of_config.contains(step.as_str()) {
-                    out.extend(self.join(Some(value), None, below));
-                    at_live += 1;
+            if let Some((step, value)) = live.get(live_index) {
+                if !config_steps.contains(step.as_str()) {
+                    out.extend(self.merge_values(Some(value), None, child_kind));
+                    live_index += 1;
                     continue;
                 }
                 if merged.contains(step.as_str()) {
-                    at_live += 1;
+                    live_index += 1;
                 }
             }
-            if let Some((step, value)) = config.get(at_config) {
+            if let Some((step, value)) = config.get(config_index) {
                 out.extend(merge(step, value));
                 merged.insert(step);
-                at_config += 1;
-                if shared.get(at_shared) == Some(&step.as_str()) {
-                    at_shared += 1;
+                config_index += 1;
+                if shared.get(shared_index) == Some(&step.as_str()) {
+                    shared_index += 1;
                 }
             }
         }
         out
     }
 
-    /// The value without the fields of a set. Maps and lists that lose all they hold stay, empty.
-    pub fn remove(&self, value: &Value, gone: &Set) -> Value {
-        self.cut(value, gone, self.root)
+    /// Returns `value` without the fields in `removed`. Maps and lists that become empty are kept.
+    pub fn remove(&self, value: &Value, removed: &Set) -> Value {
+        self.remove_fields(value, removed, self.root)
     }
 
-    fn cut(&self, value: &Value, gone: &Set, kind: Kind<'s>) -> Value {
-        let kind = kind.given(&[Some(value)]);
+    fn remove_fields(&self, value: &Value, removed: &Set, kind: Kind<'s>) -> Value {
+        let kind = kind.resolve(&[Some(value)]);
         match (kind, value) {
             (Kind::Struct(_) | Kind::Map(_), Value::Object(map)) => {
                 let mut out = Map::new();
                 for (name, value) in map {
                     let step = field(name);
-                    if gone.has_step(&step) {
+                    if removed.has_step(&step) {
                         continue;
                     }
-                    let (below, _) = self.child(kind, name);
-                    let value = match gone.below(&step) {
-                        Some(gone) => self.cut(value, gone, below),
+                    let (child_kind, _) = self.child(kind, name);
+                    let value = match removed.below(&step) {
+                        Some(removed) => self.remove_fields(value, removed, child_kind),
                         None => value.clone(),
                     };
                     out.insert(name.clone(), value);
@@ -408,127 +416,131 @@ impl<'s> Walk<'s> {
                 Value::Object(out)
             }
             (Kind::List(list), Value::Array(items)) => {
-                let below = self.kind(&list.item, None);
-                let kept = items.iter().filter_map(|value| {
+                let child_kind = self.kind(&list.item, None);
+                let retained = items.iter().filter_map(|value| {
                     let Ok(step) = self.step(list, value) else { return Some(value.clone()) };
-                    if gone.has_step(&step) {
+                    if removed.has_step(&step) {
                         return None;
                     }
-                    Some(match gone.below(&step) {
-                        Some(gone) => self.cut(value, gone, below),
+                    Some(match removed.below(&step) {
+                        Some(removed) => self.remove_fields(value, removed, child_kind),
                         None => value.clone(),
                     })
                 });
-                Value::Array(kept.collect())
+                Value::Array(retained.collect())
             }
             (_, other) => other.clone(),
         }
     }
 
-    /// The set with every declared field that has members below it as a member too.
+    /// Returns `set` with every declared struct field that has child members added as a member.
     pub fn with_named(&self, set: &Set) -> Set {
         set.with_named(self.root, &|kind: Kind<'s>, step: &str| match (
             step.strip_prefix("f:"),
             kind,
         ) {
             (Some(name), kind) => {
-                let (below, declared) = self.child(kind, name);
-                (declared, below)
+                let (child_kind, declared) = self.child(kind, name);
+                (declared, child_kind)
             }
             (None, Kind::List(list)) => (false, self.kind(&list.item, None)),
             (None, _) => (false, Kind::Leaf),
         })
     }
 
-    /// What is wrong with an applied configuration, in upstream's words; empty when nothing is.
+    /// Checks an apply configuration against the schema and returns upstream's error messages.
     pub fn validate(&self, config: &Value) -> Vec<String> {
         let mut errors = Vec::new();
         self.check(config, self.root, &mut String::new(), &mut errors);
         errors
     }
 
-    fn check(&self, value: &Value, kind: Kind<'s>, at: &mut String, errors: &mut Vec<String>) {
-        let colon = |at: &str| if at.is_empty() { String::new() } else { format!("{at}: ") };
-        let length = at.len();
+    fn check(&self, value: &Value, kind: Kind<'s>, path: &mut String, errors: &mut Vec<String>) {
+        let colon = |path: &str| if path.is_empty() { String::new() } else { format!("{path}: ") };
+        let length = path.len();
         match (kind, value) {
             (_, Value::Null) | (Kind::Leaf | Kind::Deduced, _) => {}
             (Kind::Struct(_) | Kind::Map(_), Value::Object(map)) => {
                 for (name, value) in map {
-                    at.push_str(&show_step(&field(name)));
+                    path.push_str(&show_step(&field(name)));
                     let unknown = match kind {
-                        Kind::Struct(of) => !of.preserve && of.field(name).is_none(),
+                        Kind::Struct(definition) => {
+                            !definition.preserve && definition.field(name).is_none()
+                        }
                         _ => false,
                     };
                     if unknown {
-                        errors.push(format!("{at}: field not declared in schema"));
+                        errors.push(format!("{path}: field not declared in schema"));
                     } else {
-                        self.check_field(value, kind, name, at, errors);
+                        self.check_field(value, kind, name, path, errors);
                     }
-                    at.truncate(length);
+                    path.truncate(length);
                 }
             }
             (Kind::List(list), Value::Array(items)) => {
                 let mut seen: HashSet<String> = HashSet::new();
                 for (index, value) in items.iter().enumerate() {
                     match self.step(list, value) {
-                        Err(error) => errors.push(format!("{}element {index}: {error}", colon(at))),
+                        Err(error) => {
+                            errors.push(format!("{}element {index}: {error}", colon(path)))
+                        }
                         Ok(step) => {
-                            let shown = show_step(&step);
+                            let element = show_step(&step);
                             if !seen.insert(step) {
                                 errors.push(format!(
-                                    "{}duplicate entries for key {shown}",
-                                    colon(at)
+                                    "{}duplicate entries for key {element}",
+                                    colon(path)
                                 ));
                             }
-                            at.push_str(&shown);
-                            self.check(value, self.kind(&list.item, None), at, errors);
-                            at.truncate(length);
+                            path.push_str(&element);
+                            self.check(value, self.kind(&list.item, None), path, errors);
+                            path.truncate(length);
                         }
                     }
                 }
             }
             (kind, value) => {
-                let wanted = if matches!(kind, Kind::List(_)) { "list" } else { "map" };
-                errors.push(format!("{}expected {wanted}, got {value}", colon(at)));
+                let expected = if matches!(kind, Kind::List(_)) { "list" } else { "map" };
+                errors.push(format!("{}expected {expected}, got {value}", colon(path)));
             }
         }
     }
 
-    /// Atomic values are checked for their types and fields as well.
+    /// Checks one child value. Atomic values are also checked for wrong types and unknown fields.
     fn check_field(
         &self,
         value: &Value,
         kind: Kind<'s>,
         name: &str,
-        at: &mut String,
+        path: &mut String,
         errors: &mut Vec<String>,
     ) {
         let ty = match kind {
-            Kind::Struct(of) => of.field(name).map(|field| &field.ty),
+            Kind::Struct(definition) => definition.field(name).map(|field| &field.ty),
             Kind::Map(item) => Some(item),
             _ => None,
         };
         match (self.child(kind, name).0, ty) {
-            (Kind::Leaf, Some(ty)) => self.check_leaf(value, ty, at, errors),
-            (below, _) => self.check(value, below, at, errors),
+            (Kind::Leaf, Some(ty)) => self.check_leaf(value, ty, path, errors),
+            (child_kind, _) => self.check(value, child_kind, path, errors),
         }
     }
 
-    fn check_leaf(&self, value: &Value, ty: &'s Type, at: &mut String, errors: &mut Vec<String>) {
-        let length = at.len();
-        let wanted = match (ty, value) {
+    fn check_leaf(&self, value: &Value, ty: &'s Type, path: &mut String, errors: &mut Vec<String>) {
+        let length = path.len();
+        let expected = match (ty, value) {
             (_, Value::Null) => return,
             (Type::Struct(id), _) => {
-                return self.check(value, Kind::Struct(self.schemas.get(*id)), at, errors);
+                return self.check(value, Kind::Struct(self.schemas.get(*id)), path, errors);
             }
             (Type::Map(map), Value::Object(_)) => {
-                return self.check(value, Kind::Map(&map.item), at, errors);
+                return self.check(value, Kind::Map(&map.item), path, errors);
             }
             (Type::List(list), Value::Array(items)) => {
                 for (index, value) in items.iter().enumerate() {
-                    at.push_str(&format!("[{index}]"));
-                    self.check_leaf(value, &list.item, at, errors);
-                    at.truncate(length);
+                    path.push_str(&format!("[{index}]"));
+                    self.check_leaf(value, &list.item, path, errors);
+                    path.truncate(length);
                 }
                 return;
             }
@@ -540,7 +552,7 @@ impl<'s> Walk<'s> {
                     Value::Array(_) => "[]interface {}",
                     _ => "map[string]interface {}",
                 };
-                errors.push(format!("{at}: expected numeric (int or float), got {what}"));
+                errors.push(format!("{path}: expected numeric (int or float), got {what}"));
                 return;
             }
             (Type::Bool, Value::Bool(_)) => return,
@@ -551,29 +563,29 @@ impl<'s> Walk<'s> {
             (Type::List(_), _) => "list",
             _ => return,
         };
-        errors.push(format!("{at}: expected {wanted}, got {value}"));
+        errors.push(format!("{path}: expected {expected}, got {value}"));
     }
 }
 
-/// What Go writes where a field of a present struct is not set: embedded structs are empty rather
-/// than absent, and so nobody gets to own them by being the first to set something in them.
-fn always_there<'s>(kind: Kind<'s>, name: &str) -> Option<&'s Value> {
+/// Returns what Go serializes for an unset field of an existing struct. Non-pointer structs are empty
+/// rather than absent, so the first manager to set a field in one does not own the struct itself.
+fn implicit_zero<'s>(kind: Kind<'s>, name: &str) -> Option<&'s Value> {
     static EMPTY: LazyLock<Value> = LazyLock::new(|| Value::Object(Map::new()));
     static NULL: Value = Value::Null;
-    let Kind::Struct(of) = kind else { return None };
-    let field = of.field(name)?;
+    let Kind::Struct(definition) = kind else { return None };
+    let field = definition.field(name)?;
     match &field.ty {
         // `validationActions` is required, but `omitempty`.
         Type::List(_) if field.required && field.name != "validationActions" => Some(&NULL),
         Type::Struct(_) if field.default.as_deref() == Some(&EMPTY) => Some(&EMPTY),
-        // Types of custom resources have no name and no Go struct.
-        _ if of.name.is_empty() => None,
-        _ => written_zero(of.go_name(), field),
+        // Custom resource types have no name and no Go struct.
+        _ if definition.name.is_empty() => None,
+        _ => written_zero(definition.go_name(), field),
     }
 }
 
-/// Absent, `null`, or a map or list of nothing: such values are told apart as leaves.
-fn is_bare(value: Option<&Value>) -> bool {
+/// Returns whether the value is absent, `null` or empty. Two such values are compared as leaves.
+fn is_empty_value(value: Option<&Value>) -> bool {
     match value {
         None | Some(Value::Null) => true,
         Some(Value::Object(map)) => map.is_empty(),

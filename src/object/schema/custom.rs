@@ -1,4 +1,4 @@
-//! The types by which server-side apply merges a custom resource, from its OpenAPI schema.
+//! Converts a custom resource's OpenAPI schema to the types that server-side apply merges by.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +16,7 @@ impl Root<'_> {
     }
 }
 
-/// The types of one version. Whatever is not structural may hold any value.
+/// Builds the types of one CRD version. Non-structural parts accept any value.
 pub(crate) fn merge_types(gvk: &Gvk, open_api: &Value, preserve: bool) -> Schemas {
     let mut builder = Builder { structs: Vec::new(), metadata: Type::Any };
     if let Some(root) = builtin().root_by_name(OBJECT_META) {
@@ -41,7 +41,7 @@ impl Builder {
         Type::Struct(self.structs.len() as u32 - 1)
     }
 
-    /// Copies the built-in structs that `ty` names, and renumbers it.
+    /// Copies the built-in structs that `ty` refers to, and rewrites their ids.
     fn import(&mut self, ty: &mut Type) {
         match ty {
             Type::Struct(id) => {

@@ -1,7 +1,7 @@
-//! Field descriptions for OpenAPI and `explain`, from the k8s-openapi dependency.
+//! Field descriptions for OpenAPI and `kubectl explain`.
 //!
-//! Why at run time: the texts are upstream's and live in the dependency's schemas; no file of ours
-//! copies them. They are collected for one document and dropped with it.
+//! They are upstream's text, read at run time from the k8s-openapi crate so that this repository does not
+//! copy them. They are collected per document and then dropped.
 
 use k8s_openapi::schemars::generate::{SchemaGenerator, SchemaSettings};
 use k8s_openapi::{api, apiextensions_apiserver, apimachinery, kube_aggregator};
@@ -9,17 +9,18 @@ use std::collections::BTreeMap;
 
 use crate::object::Value;
 
-/// The texts of one type.
+/// The descriptions of one type.
 #[derive(Debug, Default)]
 pub(super) struct Docs {
-    /// What the type is.
+    /// The description of the type itself.
     pub text: Option<String>,
-    /// What its fields are.
+    /// Field descriptions by JSON name.
     pub fields: BTreeMap<String, String>,
 }
 
-/// The texts of all types that groups and versions (as in `apps/v1`; all when none) reach.
-pub(super) fn of(groups: &[String]) -> BTreeMap<String, Docs> {
+/// Returns the descriptions of all types reachable from `groups`, such as `apps/v1`. An empty slice means
+/// all groups.
+pub(super) fn for_groups(groups: &[String]) -> BTreeMap<String, Docs> {
     let mut all = BTreeMap::new();
     for (name, schema) in definitions(groups) {
         let text = |schema: &Value| schema["description"].as_str().map(str::to_owned);
@@ -31,19 +32,19 @@ pub(super) fn of(groups: &[String]) -> BTreeMap<String, Docs> {
     all
 }
 
-/// The dependency's schemas by their full names.
+/// Returns the k8s-openapi schemas by full name.
 pub(super) fn definitions(groups: &[String]) -> BTreeMap<String, Value> {
     let mut generator = SchemaGenerator::new(SchemaSettings::openapi3());
-    read_meta(&mut generator);
-    for (name, read) in GROUPS {
+    register_meta(&mut generator);
+    for (name, register) in GROUPS {
         if groups.is_empty() || groups.iter().any(|group| group == name) {
-            read(&mut generator);
+            register(&mut generator);
         }
     }
     generator.take_definitions(false).into_iter().collect()
 }
 
-fn read_meta(generator: &mut SchemaGenerator) {
+fn register_meta(generator: &mut SchemaGenerator) {
     use apimachinery::pkg::apis::meta::v1 as meta;
     generator.subschema_for::<meta::DeleteOptions>();
     generator.subschema_for::<meta::Status>();
@@ -52,10 +53,10 @@ fn read_meta(generator: &mut SchemaGenerator) {
     generator.subschema_for::<meta::ObjectMeta>();
 }
 
-/// A group and version, and what reads all its kinds.
+/// A group version and the function that registers the schemas of its kinds.
 type Group = (&'static str, fn(&mut SchemaGenerator));
 
-/// Each group's readers, from a list of its kinds.
+/// Builds the [`Group`] entries from lists of kinds.
 macro_rules! groups {
     ($($name:literal $($path:ident)::+ [$($kind:ident),+ $(,)?],)+) => {
         &[$(($name, |generator| {
@@ -65,7 +66,7 @@ macro_rules! groups {
     };
 }
 
-/// Every kind that is served, by its group and version.
+/// Every served kind, by group version.
 const GROUPS: &[Group] = groups! {
     "admissionregistration.k8s.io/v1" api::admissionregistration::v1 [
         MutatingAdmissionPolicy, MutatingAdmissionPolicyBinding,

@@ -1,7 +1,7 @@
-//! Answers that are not JSON: protobuf by the table's field numbers, and YAML.
+//! Encodes responses as protobuf or YAML.
 //!
-//! Why: generated Go clients ask for protobuf first; the table that reads their bodies can write
-//! their answers.
+//! Generated Go clients prefer protobuf. Encoding uses the same field numbers from the schema table as
+//! decoding.
 
 use std::collections::BTreeMap;
 
@@ -15,17 +15,17 @@ pub(crate) use super::openapi_protobuf::openapi_v2;
 
 const META_GROUP: &str = "meta.k8s.io";
 
-/// The object as protobuf in its envelope. What does not fit its type is left out.
+/// Encodes an object as protobuf with its envelope. Values that do not match the schema are omitted.
 pub fn protobuf(gvk: &Gvk, value: &Value, root: Root) -> Vec<u8> {
     envelope(gvk, &message(value, root))
 }
 
-/// The same for a built-in kind or `PartialObjectMetadata`; `None` for other kinds.
+/// Like [`protobuf`], for a built-in kind or `PartialObjectMetadata`. Returns `None` for other kinds.
 pub(crate) fn builtin(gvk: &Gvk, value: &Value) -> Option<Vec<u8>> {
     Some(envelope(gvk, &builtin_message(gvk, value)?))
 }
 
-/// A list of objects of the kind `item`, which are encoded one at a time.
+/// Encodes a list of objects of kind `item`, converting one item at a time.
 pub(crate) fn builtin_list(
     item: &Gvk,
     metadata: &Value,
@@ -43,7 +43,7 @@ pub(crate) fn builtin_list(
     Some(envelope(&Gvk { kind: format!("{}List", item.kind), ..item.clone() }, &raw))
 }
 
-/// One frame of a protobuf watch: a length and a `WatchEvent`. `object` has its envelope.
+/// Encodes a protobuf watch frame: a length prefix and a `WatchEvent`. `object` includes its envelope.
 pub(crate) fn watch_frame(event_type: &str, object: &[u8]) -> Vec<u8> {
     let (mut frame, mut extension) = (vec![0; 4], Vec::new());
     put_bytes(&mut extension, 1, object);
@@ -81,13 +81,13 @@ fn envelope(gvk: &Gvk, raw: &[u8]) -> Vec<u8> {
     out.extend_from_slice(MAGIC);
     put_bytes(&mut out, 1, &kind);
     put_bytes(&mut out, 2, raw);
-    // contentEncoding and contentType are always there, and empty.
+    // contentEncoding and contentType are always present and empty.
     put_bytes(&mut out, 3, b"");
     put_bytes(&mut out, 4, b"");
     out
 }
 
-/// The value as YAML, with lists as kubectl indents them.
+/// Encodes a value as YAML, indenting lists as kubectl does.
 pub fn yaml(value: &Value) -> String {
     yaml_out::write(value)
 }
@@ -97,11 +97,11 @@ struct Writer<'s> {
 }
 
 impl Writer<'_> {
-    fn message(&self, of: &Struct, map: &Map, out: &mut Vec<u8>) {
-        // Fields of inlined messages are gathered, then written as those messages.
+    fn message(&self, definition: &Struct, map: &Map, out: &mut Vec<u8>) {
+        // Collect the fields of inlined Go structs first, then write them as nested messages.
         let mut inlined: BTreeMap<[u16; 2], Vec<u8>> = BTreeMap::new();
         for (name, value) in map {
-            let Some(field) = of.field(name).filter(|field| field.numbers[0] != 0) else {
+            let Some(field) = definition.field(name).filter(|field| field.numbers[0] != 0) else {
                 continue;
             };
             match field.numbers {
@@ -116,10 +116,10 @@ impl Writer<'_> {
         }
         let mut outermost: BTreeMap<u16, Vec<u8>> = BTreeMap::new();
         for ([outer, inner], bytes) in inlined {
-            let place = outermost.entry(outer).or_default();
+            let buffer = outermost.entry(outer).or_default();
             match inner {
-                0 => place.extend_from_slice(&bytes),
-                inner => put_bytes(place, inner, &bytes),
+                0 => buffer.extend_from_slice(&bytes),
+                inner => put_bytes(buffer, inner, &bytes),
             }
         }
         for (number, bytes) in outermost {
@@ -134,11 +134,11 @@ impl Writer<'_> {
                     self.value(&list.item, number, item, out);
                 }
             }
-            (Type::Map(of), Value::Object(entries)) => {
+            (Type::Map(definition), Value::Object(entries)) => {
                 for (key, value) in entries {
                     let mut entry = Vec::new();
                     put_bytes(&mut entry, 1, key.as_bytes());
-                    match (&of.item, value) {
+                    match (&definition.item, value) {
                         (Type::List(list), Value::Array(items)) => {
                             let mut inner = Vec::new();
                             for item in items {
@@ -178,7 +178,7 @@ impl Writer<'_> {
                 put_bytes(out, number, &self.schema_or(*or, *id, value));
             }
             (_, Value::Null) => {}
-            (ty, value) => put_bytes(out, number, &word(ty, value)),
+            (ty, value) => put_bytes(out, number, &wrapper_message(ty, value)),
         }
     }
 
@@ -186,15 +186,15 @@ impl Writer<'_> {
         let mut out = Vec::new();
         let schema = if or == Or::Bool { 2 } else { 1 };
         if or == Or::Bool {
-            // Upstream's own decoder allows whatever a schema describes.
+            // Upstream's decoder also sets `allows` when a schema is given.
             put_number(&mut out, 1, u64::from(*value != Value::Bool(false)));
         }
         match value {
             Value::Object(_) => self.value(&Type::Struct(id), schema, value, &mut out),
             Value::Array(items) => {
                 let item = if or == Or::Strings { Type::String("") } else { Type::Struct(id) };
-                for one in items {
-                    self.value(&item, 2, one, &mut out);
+                for element in items {
+                    self.value(&item, 2, element, &mut out);
                 }
             }
             _ => {}
@@ -203,8 +203,8 @@ impl Writer<'_> {
     }
 }
 
-/// The message of a type that is one word in JSON.
-fn word(ty: &Type, value: &Value) -> Vec<u8> {
+/// Encodes a type that is a message in protobuf but a single value in JSON, such as `Time`.
+fn wrapper_message(ty: &Type, value: &Value) -> Vec<u8> {
     let mut out = Vec::new();
     match (ty, value) {
         (Type::Time | Type::MicroTime, Value::String(text)) => {

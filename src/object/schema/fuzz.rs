@@ -27,7 +27,7 @@ fn rounded(value: Value) -> Value {
 }
 
 #[test]
-fn json_is_read_as_serde_json_reads_it() {
+fn json_parser_agrees_with_serde_json() {
     run(&JSON, &JSON_WORDS, |input| {
         let (ours, text) = (decode::deep_json(input), String::from_utf8_lossy(input));
         match serde_json::from_str::<Value>(&text) {
@@ -53,7 +53,7 @@ fn written_yaml_is_read_back_by_libyaml() {
 }
 
 #[test]
-fn the_yaml_guard_refuses_exactly_what_is_too_deep_for_libyaml() {
+fn yaml_guard_agrees_with_libyaml_on_depth() {
     // `@` becomes a deep list, which is harmless inside a scalar or a comment.
     let corpus = [
         "a: 'b'' @'\nc: \"d\\\" @\"\ne: f @\n  @ # @\n",

@@ -1,7 +1,7 @@
-//! The schema table: every type's fields, list kinds, merge keys, protobuf numbers and defaults.
+//! The schema table: the fields, list types, merge keys, protobuf numbers and defaults of every type.
 //!
-//! Why: one table drives decoding, pruning, defaulting, the patches, protobuf and OpenAPI, for
-//! built-in kinds and custom resources by the same code. No kind has plumbing of its own.
+//! It drives decoding, pruning, defaulting, patching, protobuf and OpenAPI, so no kind needs generated
+//! code. Custom resources use the same code.
 
 pub(crate) mod custom;
 pub mod decode;
@@ -21,94 +21,94 @@ use std::sync::OnceLock;
 
 use super::{Gvk, Value};
 
-/// A name in the table: borrowed from the program for built-in kinds.
+/// A type or field name. Built-in kinds borrow it from the embedded table.
 pub type Name = Cow<'static, str>;
 
-/// What a value may be.
+/// The schema type of a value.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Type {
     /// `true` or `false`.
     Bool,
-    /// An integer of 32 bits.
+    /// A 32-bit integer.
     Int32,
-    /// An integer of 64 bits.
+    /// A 64-bit integer.
     Int64,
-    /// A number.
+    /// A floating-point number.
     Double,
-    /// A text; the Go name of its type, "" when it is a plain `string`.
+    /// A string, with the name of its Go type, or "" for a plain `string`.
     String(&'static str),
-    /// Base64 text.
+    /// Bytes, encoded as base64 in JSON.
     Bytes,
-    /// RFC 3339, whole seconds.
+    /// An RFC 3339 timestamp with second precision.
     Time,
-    /// RFC 3339 with six digits.
+    /// An RFC 3339 timestamp with microsecond precision.
     MicroTime,
-    /// A resource quantity, as in `100m`.
+    /// A resource quantity, such as `100m`.
     Quantity,
-    /// An integer or a text.
+    /// An integer or a string.
     IntOrString,
-    /// Any JSON.
+    /// Arbitrary JSON.
     Any,
     /// A `FieldsV1` set.
     Fields,
-    /// `JSONSchemaProps` (the struct) or something simpler in its place.
+    /// A union of `JSONSchemaProps`, given by its struct id, and an alternative type.
     SchemaOr(Or, u32),
-    /// The struct of that number.
+    /// A struct, by its id in [`Schemas`].
     Struct(u32),
-    /// A list.
+    /// A JSON array.
     List(Box<List>),
-    /// A map with text keys.
+    /// A map with string keys.
     Map(Box<MapOf>),
 }
 
-/// What may stand instead of a `JSONSchemaProps`.
+/// The alternative to `JSONSchemaProps` in a union type.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Or {
-    /// A boolean.
+    /// `JSONSchemaPropsOrBool`.
     Bool,
-    /// A list of schemas.
+    /// `JSONSchemaPropsOrArray`.
     Array,
-    /// A list of texts.
+    /// `JSONSchemaPropsOrStringArray`.
     Strings,
 }
 
-/// A list and how its items are told apart.
+/// A list type.
 #[derive(Debug, Clone, PartialEq)]
 pub struct List {
-    /// The items.
+    /// The type of the items.
     pub item: Type,
-    /// Atomic, set or map.
+    /// The `x-kubernetes-list-type`.
     pub kind: ListKind,
 }
 
 /// How lists merge in server-side apply.
 #[derive(Debug, Clone, PartialEq)]
 pub enum ListKind {
-    /// One value.
+    /// The list is replaced as a whole.
     Atomic,
     /// Each scalar item is its own key.
     Set,
-    /// These fields of an item are its key.
+    /// Items are identified by these key fields.
     Map(Vec<Name>),
 }
 
-/// A map's values.
+/// A map type.
 #[derive(Debug, Clone, PartialEq)]
 pub struct MapOf {
-    /// The values.
+    /// The type of the values.
     pub item: Type,
-    /// Whether it is one value in server-side apply.
+    /// Whether server-side apply replaces the map as a whole.
     pub atomic: bool,
 }
 
-/// How a strategic merge patch treats a field; all false: replace lists, merge maps.
+/// A field's strategic merge patch strategy. The default replaces lists and merges maps.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Strategy {
-    /// Lists merge, by `key` or as sets of scalars.
+    /// Merge lists by `key`, or as sets if the items are scalars.
     pub merge: bool,
-    /// `$retainKeys` is understood.
+    /// The field supports `$retainKeys`.
     pub retain_keys: bool,
-    /// A map is replaced as a whole.
+    /// Replace a map as a whole.
     pub replace: bool,
     /// The merge key of a list, "" when its items are scalars.
     pub key: Name,
@@ -117,31 +117,31 @@ pub struct Strategy {
 /// A field of a struct.
 #[derive(Debug, Clone)]
 pub struct Field {
-    /// Its JSON name.
+    /// The JSON name.
     pub name: Name,
-    /// Its type.
+    /// The type of the value.
     pub ty: Type,
     /// Whether OpenAPI lists it as required.
     pub required: bool,
-    /// Whether an explicit zero differs from nothing (protobuf sends zeros either way).
+    /// Whether the Go field is a pointer, so that zero differs from unset. Protobuf encodes the zeros of
+    /// other fields too.
     pub pointer: bool,
-    /// Whether `null` is a value (custom resources only).
+    /// Whether an explicit `null` is preserved (custom resources only).
     pub nullable: bool,
     /// Overrides the struct's own `atomic` (`x-kubernetes-map-type` on the field).
     pub atomic: Option<bool>,
-    /// The default.
+    /// The OpenAPI default value.
     pub default: Option<Box<Value>>,
-    /// Strategic merge.
+    /// The strategic merge patch strategy, if it is not the default.
     pub strategy: Option<Box<Strategy>>,
-    /// Protobuf numbers, outermost first: several for a field of an inlined message; 0 = none.
+    /// Protobuf field numbers, outermost first. A field of an inlined message has several; 0 means none.
     pub numbers: [u16; 3],
-    /// The Go struct that is inlined here and holds the field, or "".
+    /// The name of the inlined Go struct that declares the field, or "".
     pub holder: &'static str,
 }
 
 impl Field {
-    /// Whether a value says no more than a missing one: a zero, where Go has no pointer to tell them
-    /// apart.
+    /// Returns whether `value` is equivalent to unset: a zero value of a non-pointer field.
     pub fn is_unset(&self, value: &Value) -> bool {
         let zero = match (&self.ty, value) {
             (Type::Any | Type::Fields, _) | (Type::IntOrString, Value::String(_)) => false,
@@ -155,31 +155,31 @@ impl Field {
     }
 }
 
-/// An object with known fields.
+/// An object type with declared fields.
 #[derive(Debug, Clone, Default)]
 pub struct Struct {
-    /// The full name, as in `io.k8s.api.core.v1.Pod`; "" for parts of custom resources.
+    /// The full name, such as `io.k8s.api.core.v1.Pod`. Empty for custom resource types.
     pub name: Name,
-    /// The kinds that it is the root of.
+    /// The kinds that have this struct as their top-level type.
     pub kinds: Vec<Gvk>,
-    /// Sorted by name.
+    /// The fields, sorted by name.
     pub fields: Vec<Field>,
-    /// Whether server-side apply sees one value.
+    /// Whether server-side apply replaces the struct as a whole.
     pub atomic: bool,
-    /// Whether unknown fields are kept.
+    /// Whether unknown fields are preserved instead of pruned.
     pub preserve: bool,
-    /// Whether it is a whole object inside another (`x-kubernetes-embedded-resource`).
+    /// Whether this is an embedded resource (`x-kubernetes-embedded-resource`).
     pub embedded: bool,
 }
 
 impl Struct {
-    /// The field of that JSON name.
+    /// Looks up a field by its JSON name.
     pub fn field(&self, name: &str) -> Option<&Field> {
         let index = self.fields.binary_search_by(|field| field.name.as_ref().cmp(name)).ok()?;
         self.fields.get(index)
     }
 
-    /// The name in Go's error texts, as in `DeploymentSpec`.
+    /// Returns the Go type name used in error messages, such as `DeploymentSpec`.
     pub fn go_name(&self) -> &str {
         self.name.rsplit('.').next().unwrap_or("")
     }
@@ -193,33 +193,33 @@ pub struct Schemas {
     by_kind: HashMap<Gvk, u32>,
 }
 
-/// The built-in kinds of Kubernetes.
+/// Returns the schemas of the built-in kinds, parsing them on first use.
 pub fn builtin() -> &'static Schemas {
     static TABLE: OnceLock<Schemas> = OnceLock::new();
     TABLE.get_or_init(|| Schemas::new(table::parse(table::BUILTIN)))
 }
 
 impl Schemas {
-    /// Indexes structs; their numbers are their positions.
+    /// Indexes `structs` by name and kind. A struct's id is its position.
     pub fn new(structs: Vec<Struct>) -> Self {
         let mut by_name = HashMap::with_capacity(structs.len());
         let mut by_kind = HashMap::new();
-        for (id, one) in (0u32..).zip(&structs) {
-            by_name.insert(one.name.clone(), id);
-            for kind in &one.kinds {
+        for (id, definition) in (0u32..).zip(&structs) {
+            by_name.insert(definition.name.clone(), id);
+            for kind in &definition.kinds {
                 by_kind.insert(kind.clone(), id);
             }
         }
         Self { structs, by_name, by_kind }
     }
 
-    /// The type of a kind.
+    /// Looks up the type of a kind.
     pub fn root(&self, gvk: &Gvk) -> Option<Root<'_>> {
         let (kind, &id) = self.by_kind.get_key_value(gvk)?;
         Some(Root { schemas: self, id, kind: Some(kind) })
     }
 
-    /// The type of a full name (`io.k8s.api.core.v1.PodSpec`) or a short one (`core.v1.PodSpec`).
+    /// Looks up a type by full name (`io.k8s.api.core.v1.PodSpec`) or short name (`core.v1.PodSpec`).
     pub fn root_by_name(&self, name: &str) -> Option<Root<'_>> {
         let id = match self.by_name.get(name) {
             Some(id) => *id,
@@ -230,40 +230,40 @@ impl Schemas {
         Some(Root { schemas: self, id, kind })
     }
 
-    /// Every type's full name.
+    /// Returns the full names of all types.
     pub fn names(&self) -> impl Iterator<Item = &str> {
-        self.structs.iter().map(|one| one.name.as_ref())
+        self.structs.iter().map(|definition| definition.name.as_ref())
     }
 
-    /// Every kind that has a type.
+    /// Returns all kinds that have a schema, in arbitrary order.
     pub fn kinds(&self) -> impl Iterator<Item = &Gvk> {
         self.by_kind.keys()
     }
 
-    /// The struct of that number.
+    /// Returns the struct with this id. Panics if there is none.
     pub fn get(&self, id: u32) -> &Struct {
         &self.structs[id as usize]
     }
 }
 
-/// The type of a whole value: a struct in its set.
+/// The top-level type of an object, with the schemas that it refers to.
 #[derive(Clone, Copy, Debug)]
 pub struct Root<'a> {
-    /// The set.
+    /// The schemas that resolve struct ids.
     pub schemas: &'a Schemas,
-    /// The struct's number.
+    /// The id of the top-level struct.
     pub id: u32,
-    /// The kind it was asked for by, or its only one.
+    /// The kind used for the lookup, or the struct's only kind.
     pub kind: Option<&'a Gvk>,
 }
 
 impl<'a> Root<'a> {
-    /// The struct.
+    /// Returns the top-level struct.
     pub fn get(&self) -> &'a Struct {
         self.schemas.get(self.id)
     }
 
-    /// The kind's name for error texts.
+    /// Returns the kind name for error messages.
     pub fn kind_name(&self) -> &'a str {
         self.kind.map_or_else(|| self.get().go_name(), |kind| kind.kind.as_str())
     }

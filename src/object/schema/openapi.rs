@@ -1,9 +1,9 @@
-//! OpenAPI documents from the table: `/openapi/v3/…` and the definitions of `/openapi/v2`.
+//! Generates `/openapi/v3/…` and the definitions of `/openapi/v2` from the schema table.
 //!
-//! Why built when asked: the texts of a thousand fields weigh megabytes, and few clients ask. The
-//! caller keeps the bytes compressed. kubectl reads from these documents what `explain` shows,
-//! whether the server validates fields itself (the `fieldValidation` parameter of `PATCH`), and how
-//! client-side apply merges lists.
+//! Documents are built on demand, because the field descriptions take megabytes and few clients request
+//! them. The caller caches the compressed bytes. kubectl uses them for `explain`, to detect server-side
+//! field validation (the `fieldValidation` parameter of `PATCH`), and to merge lists in client-side
+//! apply.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +13,7 @@ use super::docs::{self, Docs};
 use super::{Field, ListKind, Schemas, Struct, Type, builtin};
 use crate::object::{Gvk, Map, Value, meta};
 
-/// Types that every group's document names.
+/// Types that every group's document includes.
 const COMMON: [&str; 5] = [
     "meta.v1.ObjectMeta",
     "meta.v1.Status",
@@ -25,20 +25,20 @@ const COMMON: [&str; 5] = [
 const STATUS: &str = "io.k8s.apimachinery.pkg.apis.meta.v1.Status";
 const PATCH: &str = "io.k8s.apimachinery.pkg.apis.meta.v1.Patch";
 
-/// One resource as a document's paths show it.
+/// A resource to describe in a document's `paths`.
 #[derive(Debug, Clone)]
 pub struct Resource<'a> {
-    /// The plural name, with a subresource if it is one: `pods`, `pods/status`.
+    /// The plural name with an optional subresource: `pods` or `pods/status`.
     pub path: &'a str,
-    /// The kind that it takes and returns.
+    /// The kind of its request and response bodies.
     pub kind: &'a Gvk,
-    /// Whether it lives in namespaces.
+    /// Whether the resource is namespaced.
     pub namespaced: bool,
-    /// As in discovery: get, list, create, update, patch, delete, deletecollection.
+    /// The discovery verbs: get, list, create, update, patch, delete, deletecollection.
     pub verbs: &'a [&'a str],
 }
 
-/// `/openapi/v3` of one group and version.
+/// Builds the OpenAPI v3 document of one group version.
 pub fn v3_document(group: &str, version: &str, release: &str, served: &[Resource]) -> Value {
     let prefix = match group {
         "" => format!("/api/{version}"),
@@ -49,44 +49,46 @@ pub fn v3_document(group: &str, version: &str, release: &str, served: &[Resource
         "info": {"title": "Kubernetes", "version": release},
         "paths": paths(&prefix, served),
         "components": {
-            "schemas": v3_schemas(group, version, served.iter().map(|one| one.kind)),
+            "schemas": v3_schemas(group, version, served.iter().map(|item| item.kind)),
             "securitySchemes": {"BearerToken": {"type": "apiKey", "in": "header",
                 "name": "authorization", "description": "Bearer Token authentication"}},
         },
     })
 }
 
-/// `components.schemas`: the kinds of a group and version, those of other groups that it serves
-/// (a Deployment's Scale), and all that they reach.
+/// Builds `components.schemas`: the kinds of the group version, kinds of other groups that it serves
+/// (such as a Deployment's Scale), and every type that they reference.
 pub fn v3_schemas<'g>(group: &str, version: &str, served: impl Iterator<Item = &'g Gvk>) -> Value {
     let schemas = builtin();
     let served: Vec<&Gvk> = served.collect();
-    let shown = |gvk: &Gvk| (gvk.group == group && gvk.version == version) || served.contains(&gvk);
-    let kinds: Vec<&Gvk> = schemas.kinds().filter(|gvk| shown(gvk)).collect();
+    let is_included =
+        |gvk: &Gvk| (gvk.group == group && gvk.version == version) || served.contains(&gvk);
+    let kinds: Vec<&Gvk> = schemas.kinds().filter(|gvk| is_included(gvk)).collect();
     let mut groups: Vec<String> = kinds.iter().map(|gvk| gvk.api_version()).collect();
-    // Never empty, which would mean all groups.
+    // Keep the list non-empty, because an empty one selects all groups.
     groups.push(format!("{group}/{version}"));
     groups.sort();
     groups.dedup();
-    let writer = Writer { schemas, docs: docs::of(&groups), style: Style::V3 };
+    let writer = Writer { schemas, docs: docs::for_groups(&groups), style: Style::V3 };
     let roots = kinds.into_iter().filter_map(|gvk| schemas.root(gvk));
     let common = COMMON.iter().filter_map(|name| schemas.root_by_name(name));
-    let mut out = writer.reached(roots.chain(common).map(|root| root.id).collect(), &shown);
-    out.insert(PATCH.to_owned(), writer.word(PATCH));
+    let mut out =
+        writer.reachable_schemas(roots.chain(common).map(|root| root.id).collect(), &is_included);
+    out.insert(PATCH.to_owned(), writer.primitive_schema(PATCH));
     Value::Object(out)
 }
 
-/// `definitions` of `/openapi/v2`: every type.
+/// Builds the `definitions` of `/openapi/v2`, which cover every built-in type.
 pub fn v2_definitions() -> Value {
     let schemas = builtin();
-    let writer = Writer { schemas, docs: docs::of(&[]), style: Style::V2 };
+    let writer = Writer { schemas, docs: docs::for_groups(&[]), style: Style::V2 };
     let all = schemas.names().filter_map(|name| schemas.root_by_name(name));
-    let mut out = writer.reached(all.map(|root| root.id).collect(), &|_| true);
-    out.insert(PATCH.to_owned(), writer.word(PATCH));
+    let mut out = writer.reachable_schemas(all.map(|root| root.id).collect(), &|_| true);
+    out.insert(PATCH.to_owned(), writer.primitive_schema(PATCH));
     Value::Object(out)
 }
 
-/// The paths of resources, with what clients look for in them.
+/// Builds the `paths` of the served resources, with the parameters and extensions that clients use.
 pub fn paths(prefix: &str, served: &[Resource]) -> Value {
     let mut all: BTreeMap<String, Map> = BTreeMap::new();
     for resource in served {
@@ -98,7 +100,7 @@ pub fn paths(prefix: &str, served: &[Resource]) -> Value {
             true => format!("{prefix}/namespaces/{{namespace}}/{plural}"),
             false => format!("{prefix}/{plural}"),
         };
-        let one = match subresource {
+        let item = match subresource {
             Some(subresource) => format!("{collection}/{{name}}/{subresource}"),
             None => format!("{collection}/{{name}}"),
         };
@@ -107,18 +109,18 @@ pub fn paths(prefix: &str, served: &[Resource]) -> Value {
                 "list" => (&collection, "get"),
                 "create" if subresource.is_none() => (&collection, "post"),
                 "deletecollection" => (&collection, "delete"),
-                "create" => (&one, "post"),
-                "get" => (&one, "get"),
-                "update" => (&one, "put"),
-                "patch" => (&one, "patch"),
-                "delete" => (&one, "delete"),
+                "create" => (&item, "post"),
+                "get" => (&item, "get"),
+                "update" => (&item, "put"),
+                "patch" => (&item, "patch"),
+                "delete" => (&item, "delete"),
                 _ => continue,
             };
-            let place = all.entry(path.clone()).or_default();
-            place.insert(method.to_owned(), operation(resource, verb, method));
+            let target = all.entry(path.clone()).or_default();
+            target.insert(method.to_owned(), operation(resource, verb, method));
             if resource.namespaced && *verb == "list" {
-                let everywhere = all.entry(format!("{prefix}/{plural}")).or_default();
-                everywhere.insert("get".to_owned(), operation(resource, verb, "get"));
+                let all_namespaces = all.entry(format!("{prefix}/{plural}")).or_default();
+                all_namespaces.insert("get".to_owned(), operation(resource, verb, "get"));
             }
         }
     }
@@ -192,7 +194,7 @@ fn operation(resource: &Resource, verb: &str, method: &str) -> Value {
     out
 }
 
-/// One item of [`paths`] in the form of OpenAPI v2.
+/// Converts one item of [`paths`] to OpenAPI v2.
 pub(crate) fn v2_path(mut item: Value) -> Value {
     fn inline_schemas(holder: &mut Value) {
         let parameters = holder.get_mut("parameters").and_then(Value::as_array_mut);
@@ -202,7 +204,7 @@ pub(crate) fn v2_path(mut item: Value) -> Value {
             }
         }
     }
-    /// The media types of a `content` map, and the schema that they share.
+    /// Returns the media types of a `content` map, and the schema that they share.
     fn split(content: &Value) -> (Value, Value) {
         let entries = || content.as_object().into_iter().flatten();
         let target = entries().find_map(|(_, media)| media["schema"]["$ref"].as_str());
@@ -249,100 +251,106 @@ struct Writer<'s> {
 }
 
 impl Writer<'_> {
-    /// The schemas of structs and of all that they name.
-    fn reached(&self, mut wanted: Vec<u32>, ours: &dyn Fn(&Gvk) -> bool) -> Map {
+    /// Returns the schemas of the given structs and of every type that they reference.
+    fn reachable_schemas(&self, mut pending: Vec<u32>, is_included: &dyn Fn(&Gvk) -> bool) -> Map {
         let mut out = Map::new();
-        while let Some(id) = wanted.pop() {
-            let of = self.schemas.get(id);
-            if out.contains_key(of.name.as_ref()) {
+        while let Some(id) = pending.pop() {
+            let parent = self.schemas.get(id);
+            if out.contains_key(parent.name.as_ref()) {
                 continue;
             }
-            out.insert(of.name.clone().into_owned(), self.object(of, ours));
-            for field in &of.fields {
-                self.names_in(&field.ty, of, &mut wanted, &mut out);
+            out.insert(parent.name.clone().into_owned(), self.object(parent, is_included));
+            for field in &parent.fields {
+                self.collect_references(&field.ty, parent, &mut pending, &mut out);
             }
         }
         out
     }
 
-    fn names_in(&self, ty: &Type, of: &Struct, wanted: &mut Vec<u32>, out: &mut Map) {
+    fn collect_references(
+        &self,
+        ty: &Type,
+        parent: &Struct,
+        pending: &mut Vec<u32>,
+        out: &mut Map,
+    ) {
         match ty {
-            Type::Struct(id) => wanted.push(*id),
-            Type::List(list) => self.names_in(&list.item, of, wanted, out),
-            Type::Map(map) => self.names_in(&map.item, of, wanted, out),
+            Type::Struct(id) => pending.push(*id),
+            Type::List(list) => self.collect_references(&list.item, parent, pending, out),
+            Type::Map(map) => self.collect_references(&map.item, parent, pending, out),
             ty => {
                 if let Type::SchemaOr(_, id) = ty {
-                    wanted.push(*id);
+                    pending.push(*id);
                 }
-                if let Some(name) = word_name(ty, of)
+                if let Some(name) = primitive_name(ty, parent)
                     && !out.contains_key(&name)
                 {
-                    out.insert(name.clone(), self.word(&name));
+                    out.insert(name.clone(), self.primitive_schema(&name));
                 }
             }
         }
     }
 
-    fn object(&self, of: &Struct, ours: &dyn Fn(&Gvk) -> bool) -> Value {
-        let docs = self.docs.get(of.name.as_ref());
+    fn object(&self, parent: &Struct, is_included: &dyn Fn(&Gvk) -> bool) -> Value {
+        let docs = self.docs.get(parent.name.as_ref());
         let mut out = Map::new();
         let mut put = |name: &str, value: Value| out.insert(name.to_owned(), value);
         let text = docs.and_then(|docs| docs.text.clone()).or_else(|| {
-            let item = of.go_name().strip_suffix("List")?;
-            (!of.kinds.is_empty()).then(|| format!("{item}List is a list of {item}."))
+            let item = parent.go_name().strip_suffix("List")?;
+            (!parent.kinds.is_empty()).then(|| format!("{item}List is a list of {item}."))
         });
         if let Some(text) = text {
             put("description", text.into());
         }
         put("type", "object".into());
-        if !of.fields.is_empty() {
-            let fields = of.fields.iter().map(|field| {
+        if !parent.fields.is_empty() {
+            let fields = parent.fields.iter().map(|field| {
                 let name = field.name.as_ref();
                 let text = match docs {
                     Some(docs) => docs.fields.get(name).map(String::as_str),
-                    None => self.text_of_list(name),
+                    None => self.list_field_description(name),
                 };
-                (name.to_owned(), self.field(field, of, text))
+                (name.to_owned(), self.field(field, parent, text))
             });
             put("properties", Value::Object(fields.collect()));
         }
         let required: Vec<&str> =
-            of.fields.iter().filter(|field| field.required).map(|f| f.name.as_ref()).collect();
+            parent.fields.iter().filter(|field| field.required).map(|f| f.name.as_ref()).collect();
         if !required.is_empty() {
             put("required", required.into());
         }
-        let kinds: Vec<Value> = of
+        let kinds: Vec<Value> = parent
             .kinds
             .iter()
-            .filter(|gvk| ours(gvk))
+            .filter(|gvk| is_included(gvk))
             .map(|gvk| json!({"group": gvk.group, "kind": gvk.kind, "version": gvk.version}))
             .collect();
         if !kinds.is_empty() {
             put("x-kubernetes-group-version-kind", kinds.into());
         }
-        if of.atomic {
+        if parent.atomic {
             put("x-kubernetes-map-type", "atomic".into());
         }
         Value::Object(out)
     }
 
-    /// The dependency has one generic list; its fields are described here.
-    fn text_of_list(&self, name: &str) -> Option<&str> {
+    /// Describes the fields of a list kind. k8s-openapi has only one generic list type.
+    fn list_field_description(&self, name: &str) -> Option<&str> {
         match name {
-            "items" => Some("The objects of this page."),
-            "metadata" => Some("The list's revision, and how to read on where there is more."),
+            "items" => Some("List of objects."),
+            "metadata" => Some("Standard list metadata."),
             name => self.docs.get(STATUS)?.fields.get(name).map(String::as_str),
         }
     }
 
-    fn field(&self, field: &Field, of: &Struct, text: Option<&str>) -> Value {
-        let mut schema = self.ty(&field.ty, of);
+    fn field(&self, field: &Field, parent: &Struct, text: Option<&str>) -> Value {
+        let mut schema = self.ty(&field.ty, parent);
         let default = field.default.as_deref().filter(|_| self.style == Style::V3);
         if self.style == Style::V3
             && schema.get("$ref").is_some()
             && (text.is_some() || default.is_some())
         {
-            // Nothing may stand beside a reference in OpenAPI v3.
+            // OpenAPI v3 allows no siblings next to `$ref`.
             schema = json!({"allOf": [schema]});
         }
         let Value::Object(map) = &mut schema else { return schema };
@@ -373,15 +381,15 @@ impl Writer<'_> {
     }
 
     fn reference(&self, name: &str) -> Value {
-        let place = match self.style {
+        let target = match self.style {
             Style::V2 => "#/definitions/",
             Style::V3 => "#/components/schemas/",
         };
-        json!({"$ref": format!("{place}{name}")})
+        json!({"$ref": format!("{target}{name}")})
     }
 
-    fn ty(&self, ty: &Type, of: &Struct) -> Value {
-        if let Some(name) = word_name(ty, of) {
+    fn ty(&self, ty: &Type, parent: &Struct) -> Value {
+        if let Some(name) = primitive_name(ty, parent) {
             return self.reference(&name);
         }
         match ty {
@@ -394,14 +402,14 @@ impl Writer<'_> {
             Type::Struct(id) => self.reference(&self.schemas.get(*id).name),
             Type::Map(map) => {
                 let mut out =
-                    json!({"type": "object", "additionalProperties": self.ty(&map.item, of)});
+                    json!({"type": "object", "additionalProperties": self.ty(&map.item, parent)});
                 if map.atomic {
                     out["x-kubernetes-map-type"] = "atomic".into();
                 }
                 out
             }
             Type::List(list) => {
-                let mut out = json!({"type": "array", "items": self.ty(&list.item, of)});
+                let mut out = json!({"type": "array", "items": self.ty(&list.item, parent)});
                 let kind = match &list.kind {
                     ListKind::Atomic => "atomic",
                     ListKind::Set => "set",
@@ -410,8 +418,8 @@ impl Writer<'_> {
                         "map"
                     }
                 };
-                // The items of a list kind have no list type upstream.
-                if of.kinds.is_empty() || !of.go_name().ends_with("List") {
+                // Upstream sets no list type on the `items` of a list kind.
+                if parent.kinds.is_empty() || !parent.go_name().ends_with("List") {
                     out["x-kubernetes-list-type"] = kind.into();
                 }
                 out
@@ -420,8 +428,8 @@ impl Writer<'_> {
         }
     }
 
-    /// The schema of a type that is one word in the table.
-    fn word(&self, name: &str) -> Value {
+    /// Returns the schema of a type that is a primitive in the table, such as `Quantity`.
+    fn primitive_schema(&self, name: &str) -> Value {
         let mut schema = match (name.rsplit('.').next().unwrap_or(""), self.style) {
             ("Quantity", Style::V3) => json!({"oneOf": [{"type": "string"}, {"type": "number"}]}),
             ("IntOrString", Style::V3) => json!({"format": "int-or-string",
@@ -439,8 +447,8 @@ impl Writer<'_> {
     }
 }
 
-/// The full name of a type that is one word in the table.
-fn word_name(ty: &Type, of: &Struct) -> Option<String> {
+/// Returns the OpenAPI name of a type that is a primitive in the table.
+fn primitive_name(ty: &Type, parent: &Struct) -> Option<String> {
     const EXTENSIONS: &str = "io.k8s.apiextensions-apiserver.pkg.apis.apiextensions.v1";
     const MACHINERY: &str = "io.k8s.apimachinery.pkg";
     Some(match ty {
@@ -449,7 +457,7 @@ fn word_name(ty: &Type, of: &Struct) -> Option<String> {
         Type::Fields => format!("{MACHINERY}.apis.meta.v1.FieldsV1"),
         Type::Quantity => format!("{MACHINERY}.api.resource.Quantity"),
         Type::IntOrString => format!("{MACHINERY}.util.intstr.IntOrString"),
-        Type::Any if of.name.starts_with(EXTENSIONS) => format!("{EXTENSIONS}.JSON"),
+        Type::Any if parent.name.starts_with(EXTENSIONS) => format!("{EXTENSIONS}.JSON"),
         Type::Any => format!("{MACHINERY}.runtime.RawExtension"),
         Type::SchemaOr(or, _) => {
             let what = match or {
@@ -483,7 +491,7 @@ mod tests {
     }
 
     #[test]
-    fn a_group_names_all_that_it_reaches_and_says_what_it_is() {
+    fn group_schemas_resolve_all_references_and_have_descriptions() {
         let schemas = v3_schemas("apps", "v1", std::iter::empty());
         let mut names = Vec::new();
         references(&schemas, &mut names);
@@ -509,7 +517,7 @@ mod tests {
     }
 
     #[test]
-    fn lists_carry_the_keys_that_clients_merge_by() {
+    fn lists_publish_their_merge_keys() {
         let schemas = v3_schemas("", "v1", std::iter::empty());
         let ports = &schemas["io.k8s.api.core.v1.ServiceSpec"]["properties"]["ports"];
         assert_eq!(ports["x-kubernetes-list-map-keys"], json!(["port", "protocol"]));
@@ -522,7 +530,7 @@ mod tests {
     }
 
     #[test]
-    fn paths_show_what_kubectl_looks_for() {
+    fn paths_include_gvk_and_field_validation() {
         let kind = Gvk::new("apps", "v1", "Deployment");
         let verbs = ["get", "list", "create", "patch", "watch"];
         let served = |path, kind| Resource { path, kind, namespaced: true, verbs: &verbs };
@@ -536,7 +544,7 @@ mod tests {
         let patch = &paths["/apis/apps/v1/namespaces/{namespace}/deployments/{name}"]["patch"];
         assert_eq!(patch["x-kubernetes-group-version-kind"]["kind"], "Deployment");
         let parameters = patch["parameters"].as_array().unwrap();
-        assert!(parameters.iter().any(|one| one["name"] == "fieldValidation"));
+        assert!(parameters.iter().any(|item| item["name"] == "fieldValidation"));
         assert!(paths["/apis/apps/v1/deployments"]["get"].is_object());
     }
 }

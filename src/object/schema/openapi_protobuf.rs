@@ -6,7 +6,7 @@ use super::wire::{put_bytes, put_fixed64, put_number};
 use crate::object::Value;
 use Form::{AdditionalProperties, Any, Double, Message, Named, Parameter, Plain, Schema, Wrapped};
 
-/// JSON key, field number and form. The key [`EXTENSIONS`] stands for all that start with it.
+/// JSON key, field number and encoding. The key [`EXTENSIONS`] matches every key with that prefix.
 type Fields = &'static [(&'static str, u16, Form)];
 
 const EXTENSIONS: &str = "x-";
@@ -114,7 +114,7 @@ const SCHEMA: Fields = &[
     (EXTENSIONS, 31, Any),
 ];
 
-/// The document as protobuf.
+/// Encodes an OpenAPI v2 document as protobuf.
 pub(crate) fn openapi_v2(document: &Value) -> Vec<u8> {
     message(DOCUMENT, document)
 }
@@ -185,7 +185,7 @@ mod tests {
     use super::*;
     use crate::object::schema::wire;
 
-    /// Follows the first field of each number.
+    /// Descends through nested messages by field number, taking the first match at each level.
     fn at<'a>(message: &'a [u8], path: &[u16]) -> &'a [u8] {
         path.iter().fold(message, |bytes, wanted| {
             let found = wire::Fields(bytes).flatten().find(|(number, _)| number == wanted);
@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn what_kubectl_reads_is_at_gnostics_field_numbers() {
+    fn encoding_uses_gnostic_field_numbers() {
         let bytes = openapi_v2(&json!({
             "paths": {"/a": {"patch": {"parameters": [{"in": "query", "name": "dryRun"}]}}},
             "definitions": {"A": {"x-kinds": [{"kind": "A"}], "properties": {

@@ -1,36 +1,36 @@
-//! Structural defaults, pruning, and zeros that come and go.
+//! Schema-driven defaulting, pruning and zero-value handling.
 //!
-//! Why here: all follow the table alone. Defaults that need thought (a Deployment's strategy) are
-//! the kind's own strategy, in the API server.
+//! Defaults that depend on other fields, such as a Deployment's strategy, belong to the kind's strategy
+//! in the API server.
 
 use super::{Field, Root, Schemas, Struct, Type};
 use crate::object::Value;
 
 impl Root<'_> {
-    /// Fills in the defaults of the table, also inside lists and maps, and leaves out empty lists
-    /// and maps that built-in kinds need not have: Go writes none, so clients know none.
+    /// Applies schema defaults recursively. Also removes optional empty lists and maps from built-in
+    /// kinds, because Go omits them.
     pub fn default(&self, value: &mut Value) {
         default_struct(self.schemas, self.get(), value);
     }
 
-    /// Drops fields that the table does not know.
+    /// Removes fields that the schema does not declare.
     pub fn prune(&self, value: &mut Value) {
         prune_struct(self.schemas, self.get(), value);
     }
 
-    /// Writes the zeros of `new` as `old` has them: there, or left out. Go cannot tell the two apart
-    /// and drops `hostNetwork: false` from an object that it read and sends back; that is no change,
-    /// and must not replace pods.
+    /// Makes zero values in `new` present or absent as they are in `old`. A Go client drops `hostNetwork:
+    /// false` from an object that it reads and writes back. That must not count as a change, or it would
+    /// trigger a rollout.
     pub fn keep_zeros(&self, new: &mut Value, old: &Value) {
         keep_zeros(self.schemas, self.get(), new, old);
     }
 }
 
-fn default_struct(schemas: &Schemas, of: &Struct, value: &mut Value) {
+fn default_struct(schemas: &Schemas, definition: &Struct, value: &mut Value) {
     let Value::Object(map) = value else { return };
-    for field in &of.fields {
+    for field in &definition.fields {
         if let Some(default) = &field.default {
-            // A required text or number stays absent: validation must see that it is missing.
+            // Zero defaults are not applied, so that validation can detect a missing required field.
             let is_zero = match &**default {
                 Value::String(text) => text.is_empty(),
                 Value::Number(number) => number.as_i64() == Some(0),
@@ -44,7 +44,7 @@ fn default_struct(schemas: &Schemas, of: &Struct, value: &mut Value) {
         }
         let Some(inner) = map.get_mut(field.name.as_ref()) else { continue };
         walk(schemas, &field.ty, inner, default_struct);
-        if !of.name.is_empty()
+        if !definition.name.is_empty()
             && !field.required
             && field.default.is_none()
             && is_empty(field, inner)
@@ -62,13 +62,14 @@ fn is_empty(field: &Field, value: &Value) -> bool {
     }
 }
 
-fn keep_zeros(schemas: &Schemas, of: &Struct, new: &mut Value, old: &Value) {
+fn keep_zeros(schemas: &Schemas, definition: &Struct, new: &mut Value, old: &Value) {
     let (Value::Object(new), Value::Object(old)) = (new, old) else { return };
-    let is_unset =
-        |name: &str, value: &Value| of.field(name).is_some_and(|field| field.is_unset(value));
+    let is_unset = |name: &str, value: &Value| {
+        definition.field(name).is_some_and(|field| field.is_unset(value))
+    };
     new.retain(|name, value| old.contains_key(name) || !is_unset(name, value));
     for (name, before) in old {
-        let Some(field) = of.field(name) else { continue };
+        let Some(field) = definition.field(name) else { continue };
         match new.get_mut(name) {
             Some(value) => keep_zeros_within(schemas, &field.ty, value, before),
             None if field.is_unset(before) => drop(new.insert(name.clone(), before.clone())),
@@ -77,7 +78,7 @@ fn keep_zeros(schemas: &Schemas, of: &Struct, new: &mut Value, old: &Value) {
     }
 }
 
-/// Items of lists are compared by their places: where those moved, the list did change.
+/// List items are compared by index. If they moved, the list changed anyway.
 fn keep_zeros_within(schemas: &Schemas, ty: &Type, new: &mut Value, old: &Value) {
     match (ty, new, old) {
         (Type::Struct(id) | Type::SchemaOr(_, id), new, old) => {
@@ -99,16 +100,17 @@ fn keep_zeros_within(schemas: &Schemas, ty: &Type, new: &mut Value, old: &Value)
     }
 }
 
-fn prune_struct(schemas: &Schemas, of: &Struct, value: &mut Value) {
+fn prune_struct(schemas: &Schemas, definition: &Struct, value: &mut Value) {
     let Value::Object(map) = value else { return };
-    if !of.preserve {
+    if !definition.preserve {
         map.retain(|name, _| {
-            of.field(name).is_some()
-                || (of.embedded && matches!(name.as_str(), "apiVersion" | "kind" | "metadata"))
+            definition.field(name).is_some()
+                || (definition.embedded
+                    && matches!(name.as_str(), "apiVersion" | "kind" | "metadata"))
         });
     }
     for (name, inner) in map.iter_mut() {
-        if let Some(field) = of.field(name) {
+        if let Some(field) = definition.field(name) {
             walk(schemas, &field.ty, inner, prune_struct);
         }
     }
@@ -144,7 +146,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn defaults_reach_into_lists_and_unknown_fields_go() {
+    fn defaulting_and_pruning_recurse_into_lists() {
         let root = builtin().root(&Gvk::new("", "v1", "Service")).unwrap();
         let mut value = json!({"spec": {"ports": [{"port": 80, "what": 1}], "x": {}}});
         root.default(&mut value);
@@ -157,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_patch_emptied_is_left_out_unless_it_has_to_be_there() {
+    fn empty_collections_are_dropped_unless_required() {
         let root = builtin().root(&Gvk::new("", "v1", "Pod")).unwrap();
         let mut value = json!({"metadata": {"annotations": {}, "finalizers": []}, "status": {},
             "spec": {"nodeSelector": {}, "containers": [], "volumes": [{"emptyDir": {}}]}});
@@ -170,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_typed_client_read_and_sends_back_is_unchanged() {
+    fn typed_client_round_trip_is_a_no_op() {
         let gvk = Gvk::new("apps", "v1", "StatefulSet");
         let root = builtin().root(&gvk).unwrap();
         let old = json!({"apiVersion": "apps/v1", "kind": "StatefulSet", "metadata": {"name": "a"},
@@ -187,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn zeros_that_a_typed_client_adds_are_no_change_but_others_are() {
+    fn only_insignificant_zero_values_are_ignored() {
         let root = builtin().root(&Gvk::new("apps", "v1", "StatefulSet")).unwrap();
         let with = |field: serde_json::Value| {
             json!({"spec": {"minReadySeconds": 5, "template": {"spec": {"containers": [{
@@ -198,7 +200,7 @@ mod tests {
         new["spec"]["serviceName"] = json!("");
         root.keep_zeros(&mut new, &old);
         assert_eq!(new, old);
-        // Here zero is a value of its own, or a new one.
+        // These zeros are real changes: `replicas` is a pointer, and `minReadySeconds` was 5.
         let changed = json!({"spec": {"replicas": 0, "minReadySeconds": 0}});
         let mut new = changed.clone();
         root.keep_zeros(&mut new, &old);

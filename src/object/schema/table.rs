@@ -1,29 +1,29 @@
-//! Reads `embedded/schema.txt`.
+//! Parses `embedded/schema.txt`.
 //!
-//! Why text: it is compact (under 100 KB), its differences between two versions of Kubernetes can
-//! be read, and it parses in a few milliseconds at the first use. `tests/it/schema_gen.rs` writes
-//! it. One type is a line `core.v1.Pod @v1/Pod`, followed by `atomic` where server-side apply sees
-//! one value; its fields are the indented lines below:
+//! The text format is compact (under 100 KB), gives readable diffs between Kubernetes versions, and
+//! parses in a few milliseconds on first use. `tests/it/schema_gen.rs` generates it. A type is a line
+//! such as `core.v1.Pod @v1/Pod`, followed by `atomic` if server-side apply replaces it as a whole.
+//! Its fields are the indented lines below:
 //!
 //! ```text
 //!  ports! []ServicePort 1 map(port,protocol) merge(port) ="a default in JSON"
 //!  hostPath HostPathVolumeSource 2.1:VolumeSource     a field of an inlined message
-//!  uid string:types.UID 5                             the Go name of a text
+//!  uid string:types.UID 5                             a named Go string type
 //! ```
-//! `!` marks a required field, `?` one that can tell zero from nothing (a pointer in Go), `[]` a
+//! `!` marks a required field, `?` one where zero differs from unset (a Go pointer), `[]` a
 //! list, `{}` a map, `-` a field that has no protobuf number.
-//! A type without a dot is one of the words in `word` or a type of the same package.
+//! A type without a dot is a primitive (see `named_type`) or a type of the same package.
 
 use std::collections::HashMap;
 
 use super::{Field, List, ListKind, MapOf, Name, Or, Strategy, Struct, Type};
 use crate::object::{GroupVersion, Gvk};
 
-/// The table of the built-in kinds.
+/// The schema table of the built-in kinds.
 pub(super) const BUILTIN: &str =
     include_str!(concat!(env!("CARGO_MANIFEST_DIR"), "/embedded/schema.txt"));
 
-/// `core.v1.Pod` -> `io.k8s.api.core.v1.Pod`.
+/// Expands a short name: `core.v1.Pod` becomes `io.k8s.api.core.v1.Pod`.
 pub(super) fn full_name(short: &str) -> String {
     let prefix = match short.split('.').next() {
         Some("meta") => "io.k8s.apimachinery.pkg.apis.",
@@ -34,7 +34,7 @@ pub(super) fn full_name(short: &str) -> String {
     format!("{prefix}{short}")
 }
 
-/// All types of a table. A line that cannot be read is a fault of the build: a test reads them all.
+/// Parses a table. Malformed lines are skipped; a test checks that the embedded table has none.
 pub(super) fn parse(text: &'static str) -> Vec<Struct> {
     let headers = text.lines().filter(|line| !line.starts_with(' '));
     let ids: HashMap<&str, u32> =
@@ -44,20 +44,20 @@ pub(super) fn parse(text: &'static str) -> Vec<Struct> {
     for line in text.lines() {
         match line.strip_prefix(' ') {
             None => {
-                let (one, its_package) = header(line);
-                package = its_package;
-                all.push(one);
+                let (definition, type_package) = header(line);
+                package = type_package;
+                all.push(definition);
             }
             Some(rest) => {
-                let reader = Reader { ids: &ids, package };
-                if let (Some(field), Some(one)) = (reader.field(rest), all.last_mut()) {
-                    one.fields.push(field);
+                let parser = Parser { ids: &ids, package };
+                if let (Some(field), Some(definition)) = (parser.field(rest), all.last_mut()) {
+                    definition.fields.push(field);
                 }
             }
         }
     }
-    for one in &mut all {
-        one.fields.shrink_to_fit();
+    for definition in &mut all {
+        definition.fields.shrink_to_fit();
     }
     all
 }
@@ -65,26 +65,26 @@ pub(super) fn parse(text: &'static str) -> Vec<Struct> {
 fn header(line: &'static str) -> (Struct, &'static str) {
     let mut words = line.split(' ');
     let short = words.next().unwrap_or("");
-    let mut one = Struct { name: full_name(short).into(), ..Struct::default() };
+    let mut definition = Struct { name: full_name(short).into(), ..Struct::default() };
     for word in words {
         match word.strip_prefix('@').and_then(|kind| kind.rsplit_once('/')) {
             Some((api_version, kind)) => {
                 if let Some(gv) = GroupVersion::parse(api_version) {
-                    one.kinds.push(Gvk::new(gv.group, gv.version, kind));
+                    definition.kinds.push(Gvk::new(gv.group, gv.version, kind));
                 }
             }
-            None => one.atomic |= word == "atomic",
+            None => definition.atomic |= word == "atomic",
         }
     }
-    (one, short.rsplit_once('.').map_or("", |(package, _)| package))
+    (definition, short.rsplit_once('.').map_or("", |(package, _)| package))
 }
 
-struct Reader<'a> {
+struct Parser<'a> {
     ids: &'a HashMap<&'static str, u32>,
     package: &'static str,
 }
 
-impl Reader<'_> {
+impl Parser<'_> {
     fn field(&self, line: &'static str) -> Option<Field> {
         let (line, default) = match line.split_once(" =") {
             Some((line, json)) => (line, Some(Box::new(serde_json::from_str(json).ok()?))),
@@ -99,8 +99,8 @@ impl Reader<'_> {
         };
         let mut numbers = [0; 3];
         if path != "-" {
-            for (place, number) in numbers.iter_mut().zip(path.split('.')) {
-                *place = number.parse().ok()?;
+            for (slot, number) in numbers.iter_mut().zip(path.split('.')) {
+                *slot = number.parse().ok()?;
             }
         }
         let mut strategy: Option<Box<Strategy>> = None;
@@ -152,10 +152,10 @@ impl Reader<'_> {
             let item = self.ty(item)?;
             return Some(Type::Map(Box::new(MapOf { item, atomic: false })));
         }
-        self.word(text)
+        self.named_type(text)
     }
 
-    fn word(&self, text: &'static str) -> Option<Type> {
+    fn named_type(&self, text: &'static str) -> Option<Type> {
         let schema = |or| {
             let id = self.ids.get("apiextensions.v1.JSONSchemaProps")?;
             Some(Type::SchemaOr(or, *id))
@@ -195,15 +195,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_line_of_the_table_is_read() {
+    fn every_line_of_the_table_parses() {
         let all = parse(BUILTIN);
-        let fields: usize = all.iter().map(|one| one.fields.len()).sum();
+        let fields: usize = all.iter().map(|definition| definition.fields.len()).sum();
         assert_eq!(all.len() + fields, BUILTIN.lines().count());
-        for one in &all {
-            let mut sorted: Vec<_> = one.fields.iter().map(|field| &field.name).collect();
+        for definition in &all {
+            let mut sorted: Vec<_> = definition.fields.iter().map(|field| &field.name).collect();
             sorted.sort();
             sorted.dedup();
-            assert!(sorted.iter().eq(&one.fields.iter().map(|f| &f.name).collect::<Vec<_>>()));
+            assert!(
+                sorted.iter().eq(&definition.fields.iter().map(|f| &f.name).collect::<Vec<_>>())
+            );
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The table beside what others say of the same types.
+//! Tests of the schema table: lookups, protobuf round trips, and agreement with k8s-openapi.
 
 use serde_json::json;
 
@@ -11,13 +11,13 @@ fn round_trip(value: Value) {
     let body = serde_json::to_vec(&value).unwrap();
     let value = decode::json(&body, Some(root), Validation::Strict).unwrap().value;
     let bytes = encode::protobuf(&gvk, &value, root);
-    let (said, back) = decode::protobuf(&bytes, &|gvk| builtin().root(gvk)).unwrap();
-    assert_eq!(said, gvk);
+    let (decoded_gvk, back) = decode::protobuf(&bytes, &|gvk| builtin().root(gvk)).unwrap();
+    assert_eq!(decoded_gvk, gvk);
     assert_eq!(back, value);
 }
 
 #[test]
-fn objects_survive_protobuf() {
+fn objects_round_trip_through_protobuf() {
     round_trip(json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "a",
         "creationTimestamp": "2026-01-01T00:00:00Z", "labels": {"a": "", "b": "c"},
         "managedFields": [{"manager": "m", "fieldsV1": {"f:spec": {".": {}}}}]},
@@ -52,7 +52,7 @@ fn objects_survive_protobuf() {
 }
 
 #[test]
-fn zeros_that_go_sends_unasked_are_dropped_and_pointers_kept() {
+fn protobuf_zeros_are_dropped_except_for_pointer_fields() {
     let root = builtin().root_by_name("apps.v1.Deployment").unwrap();
     let gvk = root.kind.unwrap().clone();
     let sent = json!({"metadata": {"name": "a", "namespace": "", "generation": 0},
@@ -64,23 +64,27 @@ fn zeros_that_go_sends_unasked_are_dropped_and_pointers_kept() {
 }
 
 #[test]
-fn broken_protobuf_is_refused() {
+fn malformed_protobuf_is_rejected() {
     let root = builtin().root_by_name("core.v1.Pod").unwrap();
-    let refuse = |body: &[u8]| decode::protobuf(body, &|_| Some(root)).unwrap_err();
-    assert!(refuse(b"{}").message.contains("does not appear to be a protobuf message"));
-    assert_eq!(refuse(b"k8s\0\x12\xff").message, "unexpected EOF");
+    let decode_error = |body: &[u8]| decode::protobuf(body, &|_| Some(root)).unwrap_err();
+    assert!(decode_error(b"{}").message.contains("does not appear to be a protobuf message"));
+    assert_eq!(decode_error(b"k8s\0\x12\xff").message, "unexpected EOF");
     let gvk = root.kind.unwrap();
     let mut bytes = encode::protobuf(gvk, &json!({"metadata": {"name": "abc"}}), root);
     let at = bytes.windows(3).position(|window| window == b"abc").unwrap();
     bytes[at - 1] = 200;
-    assert!(refuse(&bytes).message.starts_with("Pod in version \"v1\" cannot be handled as a Pod"));
+    assert!(
+        decode_error(&bytes)
+            .message
+            .starts_with("Pod in version \"v1\" cannot be handled as a Pod")
+    );
     let none = decode::protobuf(&bytes, &|_| None).unwrap_err();
     assert!(none.message.contains("no kind \"Pod\" is registered"));
 }
 
 #[test]
 fn the_table_agrees_with_k8s_openapi_on_names() {
-    let mut seen = 0;
+    let mut compared = 0;
     for (name, schema) in docs::definitions(&[]) {
         let Some(root) = builtin().root_by_name(&name) else { continue };
         let theirs: Vec<&String> =
@@ -93,13 +97,13 @@ fn the_table_agrees_with_k8s_openapi_on_names() {
         let mut theirs: Vec<&str> = theirs.into_iter().map(String::as_str).collect();
         theirs.sort();
         assert_eq!(ours, theirs, "{name}");
-        seen += 1;
+        compared += 1;
     }
-    assert!(seen > 500, "only {seen} types were compared");
+    assert!(compared > 500, "only {compared} types were compared");
 }
 
 #[test]
-fn the_deepest_bodies_are_read_and_deeper_ones_refused() {
+fn body_depth_limit_is_enforced() {
     use crate::stdx::limits::BODY_DEPTH_MAX;
     let crd = builtin().root_by_name("apiextensions.v1.CustomResourceDefinition").unwrap();
     let gvk = crd.kind.unwrap().clone();
@@ -129,7 +133,7 @@ fn the_deepest_bodies_are_read_and_deeper_ones_refused() {
     assert_eq!(merged, deep);
     crd.default(&mut merged);
     crd.prune(&mut merged);
-    // Whatever is accepted can be read back by serde.
+    // serde_json must be able to parse every accepted object, even inside a list.
     let list = format!(r#"{{"items":[{merged}]}}"#);
     assert!(serde_json::from_str::<Value>(&list).is_ok());
 }
@@ -150,7 +154,7 @@ proptest::proptest! {
 }
 
 #[test]
-fn the_table_knows_kinds_fields_and_keys() {
+fn table_has_kinds_fields_and_merge_keys() {
     let root = builtin().root(&Gvk::new("", "v1", "Service")).unwrap();
     let spec = builtin().root_by_name("core.v1.ServiceSpec").unwrap();
     assert_eq!(root.get().field("spec").unwrap().ty, Type::Struct(spec.id));
@@ -167,7 +171,5 @@ fn the_table_knows_kinds_fields_and_keys() {
     let host_path = volume.get().field("hostPath").unwrap();
     assert_eq!((host_path.numbers, host_path.holder), ([2, 1, 0], "VolumeSource"));
     assert!(builtin().root(&Gvk::new("", "v1", "Deployment")).is_none());
-    assert!(
-        builtin().root(&Gvk::new("autoscaling", "v2", "HorizontalPodAutoscaler")).is_some()
-    );
+    assert!(builtin().root(&Gvk::new("autoscaling", "v2", "HorizontalPodAutoscaler")).is_some());
 }

@@ -1,9 +1,9 @@
-//! The protobuf wire format: varints, length-delimited fields, and the envelope around objects.
+//! The protobuf wire format: varints, length-delimited fields and the Kubernetes magic prefix.
 //!
-//! Why by hand: the table knows the numbers, so no generated struct is needed; a reader of thirty
-//! lines serves every kind.
+//! The schema table supplies the field numbers, so this small codec serves every kind without generated
+//! structs.
 
-/// What stands before every protobuf object of Kubernetes.
+/// The prefix of every protobuf-encoded Kubernetes object.
 pub(super) const MAGIC: &[u8] = b"k8s\0";
 
 /// One field's payload.
@@ -48,7 +48,6 @@ impl<'a> Fields<'a> {
         Ok(taken)
     }
 
-    /// One varint.
     pub(super) fn varint(&mut self) -> Result<u64, String> {
         let mut number = 0u64;
         for shift in (0..70).step_by(7) {
@@ -104,7 +103,6 @@ impl<'a> Iterator for Fields<'a> {
     }
 }
 
-/// Appends a varint.
 pub(super) fn put_varint(out: &mut Vec<u8>, mut number: u64) {
     while number >= 0x80 {
         out.push((number as u8) | 0x80);

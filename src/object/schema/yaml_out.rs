@@ -1,11 +1,11 @@
-//! Writes YAML as kubectl prints it.
+//! Writes YAML in kubectl's style.
 //!
-//! Why by hand: readers of YAML 1.1 (kubectl is one) take `yes`, `0644` or a time for something
-//! else than a text unless it is quoted, and serde_yaml quotes by YAML 1.2.
+//! serde_yaml quotes strings by YAML 1.2 rules. YAML 1.1 parsers such as kubectl's would read an unquoted
+//! `yes`, `0644` or timestamp as another type.
 
 use crate::object::Value;
 
-/// The value as one document, lists at the indent of their key.
+/// Serializes one document. List items have the same indentation as their key.
 pub(super) fn write(value: &Value) -> String {
     let mut out = String::new();
     match value {
@@ -19,7 +19,7 @@ pub(super) fn write(value: &Value) -> String {
     out
 }
 
-/// A map or list that is not empty; the first line is indented by whoever called.
+/// Writes a non-empty map or list. The caller has already indented the first line.
 fn block(value: &Value, indent: usize, out: &mut String) {
     let mut first = true;
     let mut begin = |out: &mut String| {
@@ -80,31 +80,32 @@ fn inline(value: &Value, indent: usize, out: &mut String) {
     }
 }
 
-/// In double quotes, with all that a YAML reader would stumble over escaped.
+/// Returns a double-quoted scalar with unprintable characters escaped.
 fn quoted(value: &str) -> String {
     let json = Value::from(value).to_string();
     let mut out = String::with_capacity(json.len());
-    for letter in json.chars() {
-        match is_unprintable(letter) {
-            true => out.push_str(&format!("\\u{:04x}", letter as u32)),
-            false => out.push(letter),
+    for character in json.chars() {
+        match is_unprintable(character) {
+            true => out.push_str(&format!("\\u{:04x}", character as u32)),
+            false => out.push(character),
         }
     }
     out
 }
 
-/// Control characters, line breaks other than `\n`, and what is no character at all.
-fn is_unprintable(letter: char) -> bool {
-    letter.is_control()
-        || matches!(letter, '\u{2028}' | '\u{2029}' | '\u{feff}' | '\u{fffe}' | '\u{ffff}')
+/// Matches control characters, Unicode line separators, the byte order mark and non-characters.
+fn is_unprintable(character: char) -> bool {
+    character.is_control()
+        || matches!(character, '\u{2028}' | '\u{2029}' | '\u{feff}' | '\u{fffe}' | '\u{ffff}')
 }
 
 fn text(value: &str, indent: usize, out: &mut String) {
-    let odd = odd_spaces(value) || value.chars().any(|c| is_unprintable(c) && c != '\n');
-    if value.contains('\n') && !odd {
+    let special =
+        has_unsafe_whitespace(value) || value.chars().any(|c| is_unprintable(c) && c != '\n');
+    if value.contains('\n') && !special {
         return literal(value, indent, out);
     }
-    if odd || value.is_empty() || is_ambiguous(value) {
+    if special || value.is_empty() || is_ambiguous(value) {
         out.push_str(&quoted(value));
     } else if needs_quotes(value) {
         out.push('\'');
@@ -115,8 +116,8 @@ fn text(value: &str, indent: usize, out: &mut String) {
     }
 }
 
-/// Spaces that a literal block would not keep.
-fn odd_spaces(value: &str) -> bool {
+/// Returns whether a multi-line string has white space that a literal block would not preserve.
+fn has_unsafe_whitespace(value: &str) -> bool {
     value.contains('\n') && (value.starts_with([' ', '\n', '\t']) || value.contains(" \n"))
 }
 
@@ -136,7 +137,7 @@ fn literal(value: &str, indent: usize, out: &mut String) {
     }
 }
 
-/// Whether YAML's syntax would see more than a text.
+/// Returns whether a plain scalar would be parsed as YAML syntax.
 fn needs_quotes(value: &str) -> bool {
     const INDICATORS: &str = "?:,[]{}#&*!|>'\"%@`=";
     value.starts_with(|first: char| INDICATORS.contains(first))
@@ -153,7 +154,8 @@ fn needs_quotes(value: &str) -> bool {
         || value.starts_with("...")
 }
 
-/// Whether a reader of YAML 1.1 or 1.2 would see a number, boolean, null, time or merge key.
+/// Returns whether YAML 1.1 or 1.2 would read the string as a number, boolean, null, timestamp or merge
+/// key.
 fn is_ambiguous(value: &str) -> bool {
     const WORDS: [&str; 14] = [
         "null", "~", "true", "false", "yes", "no", "on", "off", "y", "n", "<<", ".inf", "-.inf",
@@ -167,15 +169,19 @@ fn is_ambiguous(value: &str) -> bool {
         return false;
     }
     let plain = rest.replace('_', "");
-    let based = plain.len() > 2
+    let has_radix = plain.len() > 2
         && plain.starts_with('0')
         && plain[1..].starts_with(['x', 'X', 'o', 'O', 'b', 'B'])
         && plain[2..].bytes().all(|byte| byte.is_ascii_hexdigit());
-    let sixty = plain.contains(':')
+    let sexagesimal = plain.contains(':')
         && plain.bytes().all(|byte| byte.is_ascii_digit() || matches!(byte, b':' | b'.'));
     let bytes = value.as_bytes();
     let date = bytes.len() >= 8 && bytes[..4].iter().all(u8::is_ascii_digit) && bytes[4] == b'-';
-    plain.eq_ignore_ascii_case(".inf") || plain.parse::<f64>().is_ok() || based || sixty || date
+    plain.eq_ignore_ascii_case(".inf")
+        || plain.parse::<f64>().is_ok()
+        || has_radix
+        || sexagesimal
+        || date
 }
 
 #[cfg(test)]
@@ -185,7 +191,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn it_reads_as_kubectl_prints() {
+    fn output_matches_kubectl() {
         let value = json!({"apiVersion": "v1", "data": {"a": "one\ntwo\n", "b": "x: y", "c": "yes",
                 "d": "", "e": "0644", "f": "10Gi", "g": "it's", "h": "--flag=1", "i": "a\n\n\nb"},
             "items": [], "list": [{"args": ["-c", "sleep 1"], "n": 1}, [[1], {}]],
@@ -224,12 +230,12 @@ zero: null
 
     proptest::proptest! {
         #[test]
-        fn every_text_survives(
+        fn any_string_round_trips(
             any: String,
-            odd in "[-+0-9a-fxobynesNU.:_ #'\"\\[\\]{}&*!|>%@`=,~?\n\t<]{0,12}",
+            special in "[-+0-9a-fxobynesNU.:_ #'\"\\[\\]{}&*!|>%@`=,~?\n\t<]{0,12}",
         ) {
-            // serde_yaml does not tell a quoted `<<` from a merge key.
-            for text in [any, odd].into_iter().filter(|text| text != "<<") {
+            // serde_yaml does not distinguish a quoted `<<` from a merge key.
+            for text in [any, special].into_iter().filter(|text| text != "<<") {
                 let value = json!({text.as_str(): [text.as_str(), [text.as_str()]], "k": text});
                 let written = write(&value);
                 let read = yaml_documents(written.as_bytes());

@@ -33,9 +33,9 @@ fn normalize(schemas: &Schemas, ty: &Type, value: &mut Value) {
     }
 }
 
-fn normalize_struct(schemas: &Schemas, of: &Struct, map: &mut Map) {
-    let owner = of.go_name();
-    for field in &of.fields {
+fn normalize_struct(schemas: &Schemas, definition: &Struct, map: &mut Map) {
+    let owner = definition.go_name();
+    for field in &definition.fields {
         let name = field.name.as_ref();
         match map.get_mut(name) {
             Some(value) if !is_zero(owner, field, value) => {
@@ -54,7 +54,8 @@ fn normalize_struct(schemas: &Schemas, of: &Struct, map: &mut Map) {
     }
 }
 
-/// The table does not mark a pointer that is required.
+/// Returns whether the Go field is a pointer. The table does not mark required pointers, so they are
+/// listed here.
 fn is_pointer(owner: &str, field: &Field) -> bool {
     field.pointer
         || matches!(
@@ -76,7 +77,7 @@ fn is_zero(owner: &str, field: &Field, value: &Value) -> bool {
     }
 }
 
-/// The default that replaces a zero value. Those of probes are here, and not in the Pod strategy,
+/// Returns the default that replaces a zero value. Probe defaults are here instead of in the Pod strategy
 /// because controllers need them to compare pod templates.
 fn default(owner: &str, field: &Field) -> Option<Value> {
     match (owner, field.name.as_ref()) {
@@ -87,7 +88,7 @@ fn default(owner: &str, field: &Field) -> Option<Value> {
     }
 }
 
-/// What Go writes for a field of the struct `owner` that is not set; `None` if it omits the field.
+/// Returns what Go serializes for an unset field of the struct `owner`, or `None` if it is omitted.
 pub(crate) fn written_zero<'a>(owner: &str, field: &'a Field) -> Option<&'a Value> {
     static NULL: Value = Value::Null;
     static NUMBER: LazyLock<Value> = LazyLock::new(|| 0.into());

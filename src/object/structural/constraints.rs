@@ -164,7 +164,7 @@ impl Constraint {
         }
     }
 
-    /// What the value "should" do, if it does not.
+    /// Returns the "should ..." message if the value violates a bound.
     fn unmet_bound(&self, value: &Value) -> Option<String> {
         let or_equal = |exclusive: bool| if exclusive { "" } else { "or equal to " };
         match *self {
@@ -202,7 +202,8 @@ impl Constraint {
         }
     }
 
-    /// What the value "must" do, if it does not. Also reports the nearest alternative's errors.
+    /// Returns the "must ..." message if the value violates a logical operator. Also reports the errors
+    /// of the closest alternative.
     fn check_operator(
         &self,
         value: &Value,

@@ -1,4 +1,4 @@
-//! Field paths: those that errors report, and those that a definition uses to name a field.
+//! Field paths in validation errors, and the JSON paths that a CRD uses to refer to a field.
 
 use std::fmt;
 

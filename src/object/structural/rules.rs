@@ -7,7 +7,7 @@ use super::Schema;
 use super::path::{self, Path, ROOT_FIELD};
 use super::validate::{ERRORS_MAX, OldItems};
 use crate::object::cel::{self, EvalError, Expected, Program};
-use crate::object::status::{Fault, FieldError};
+use crate::object::status::{ErrorType, FieldError};
 use crate::object::{Value, meta};
 
 /// A longer result of a `messageExpression` is replaced by the static message.
@@ -17,7 +17,7 @@ pub(super) struct Rule {
     expression: Box<str>,
     message: Box<str>,
     message_expression: Box<str>,
-    reason: Fault,
+    reason: ErrorType,
     /// The field that an error names, relative to the rule's node.
     field_path: Box<str>,
     optional_old_self: bool,
@@ -35,10 +35,10 @@ impl Rule {
             message: text("message").into(),
             message_expression: text("messageExpression").into(),
             reason: match text("reason") {
-                "FieldValueForbidden" => Fault::Forbidden,
-                "FieldValueRequired" => Fault::Required,
-                "FieldValueDuplicate" => Fault::Duplicate,
-                _ => Fault::Invalid,
+                "FieldValueForbidden" => ErrorType::Forbidden,
+                "FieldValueRequired" => ErrorType::Required,
+                "FieldValueDuplicate" => ErrorType::Duplicate,
+                _ => ErrorType::Invalid,
             },
             field_path: field_path.unwrap_or_default().into(),
             optional_old_self: source["optionalOldSelf"] == true,
@@ -61,7 +61,7 @@ impl Rule {
         let is_usable =
             |text: &&str| (1..=MESSAGE_BYTES_MAX).contains(&text.len()) && !text.contains('\n');
         let detail = match computed.as_deref().map(str::trim).filter(is_usable) {
-            _ if self.reason == Fault::Duplicate => String::new(),
+            _ if self.reason == ErrorType::Duplicate => String::new(),
             Some(message) => message.to_owned(),
             None if self.message.is_empty() => format!("failed rule: {}", self.expression),
             None => self.message.to_string(),
@@ -70,7 +70,7 @@ impl Rule {
             "" => path.field(),
             relative => Path::Field(path, relative).field(),
         };
-        if self.reason == Fault::Invalid && (at.new.is_object() || at.new.is_array()) {
+        if self.reason == ErrorType::Invalid && (at.new.is_object() || at.new.is_array()) {
             return FieldError::invalid_omitting_value(field, detail);
         }
         FieldError { field, fault: self.reason, value: at.new.clone(), detail }
@@ -102,8 +102,8 @@ pub(super) fn validate(
     budget: &mut u64,
     errors: &mut Vec<FieldError>,
 ) {
-    use Fault::{NotSupported, Required, TooLong, TooMany, TypeInvalid};
-    let blocks = |fault| matches!(fault, NotSupported | Required | TooLong | TooMany | TypeInvalid);
+    use ErrorType::{NotSupported, Required, TooLong, TooMany, TypeInvalid};
+    let blocks = |kind| matches!(kind, NotSupported | Required | TooLong | TooMany | TypeInvalid);
     if errors.iter().any(|error| blocks(error.fault)) {
         let detail = "some validation rules were not checked because the object was invalid; \
                       correct the existing errors to complete validation";
@@ -118,7 +118,7 @@ pub(super) fn validate(
 struct Values<'a> {
     new: &'a Value,
     old: Option<&'a Value>,
-    /// The value or one of its ancestors is the same as before.
+    /// Whether the value or one of its ancestors is unchanged, for ratcheting.
     unchanged: bool,
 }
 

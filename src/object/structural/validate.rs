@@ -80,7 +80,7 @@ fn key_of<'a>(keys: &[Box<str>], item: &'a Value) -> Vec<&'a Value> {
     keys.iter().map(|key| &item[&**key]).collect()
 }
 
-/// The index and the key of each item that is the second with its key.
+/// Returns the index and key of the second item with each duplicated key.
 fn duplicates(schema: &Schema, list: &Value) -> Vec<(usize, Value)> {
     let keys = match &schema.list_type {
         ListType::Atomic => return Vec::new(),

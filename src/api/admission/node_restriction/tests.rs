@@ -1,4 +1,4 @@
-//! What a node may write, after upstream's cases.
+//! NodeRestriction tests, modelled on upstream's cases.
 
 use serde_json::json;
 
@@ -9,10 +9,10 @@ use crate::api::authz::node::NODES;
 use crate::api::authz::tests::user;
 use crate::api::objects::MemoryObjects;
 
-struct Nobody;
+struct NoOpinion;
 
 #[async_trait]
-impl Authorizer for Nobody {
+impl Authorizer for NoOpinion {
     async fn authorize(&self, _what: &Attributes) -> Decision {
         Decision::NoOpinion(String::new())
     }
@@ -30,60 +30,60 @@ fn plugin() -> NodeRestriction {
             ("pods", "", pod("other", "n2")),
             ("nodes", "", json!({"metadata": {"name": "n1", "uid": "n1-uid"}})),
         ])),
-        Arc::new(Nobody),
+        Arc::new(NoOpinion),
     )
 }
 
-async fn refusal(mut request: Request) -> Option<String> {
+async fn rejection(mut request: Request) -> Option<String> {
     request.attributes.user = Arc::new(user("system:node:n1", &[NODES]));
     plugin().admit(&mut request).await.err().map(|status| status.message)
 }
 
-fn assert_refused(refusal: Option<String>, text: &str) {
-    let refusal = refusal.unwrap_or_default();
-    assert!(refusal.ends_with(text), "{refusal:?} does not end with {text:?}");
+fn assert_rejected(rejection: Option<String>, text: &str) {
+    let rejection = rejection.unwrap_or_default();
+    assert!(rejection.ends_with(text), "{rejection:?} does not end with {text:?}");
 }
 
 #[tokio::test]
-async fn a_node_writes_only_itself_and_no_labels_of_others() {
+async fn node_may_modify_only_itself_and_allowed_labels() {
     let node = |name: &str, labels: Value| json!({"metadata": {"name": name, "labels": labels}});
     let plain = || node("n1", json!({}));
     let own = json!({"kubernetes.io/hostname": "x", "example.com/a": "b",
         "kubelet.kubernetes.io/x": "y"});
-    assert_eq!(refusal(request("nodes", "", "", node("n1", own.clone()))).await, None);
-    assert_eq!(refusal(update("nodes", "", "", node("n1", own), plain())).await, None);
-    assert_refused(
-        refusal(request("nodes", "", "", node("n2", json!({})))).await,
+    assert_eq!(rejection(request("nodes", "", "", node("n1", own.clone()))).await, None);
+    assert_eq!(rejection(update("nodes", "", "", node("n1", own), plain())).await, None);
+    assert_rejected(
+        rejection(request("nodes", "", "", node("n2", json!({})))).await,
         "node \"n1\" is not allowed to modify node \"n2\"",
     );
     let escalating = json!({"node-restriction.kubernetes.io/a": "b",
         "node-role.kubernetes.io/control-plane": ""});
-    assert_refused(
-        refusal(request("nodes", "", "", node("n1", escalating.clone()))).await,
+    assert_rejected(
+        rejection(request("nodes", "", "", node("n1", escalating.clone()))).await,
         "node \"n1\" is not allowed to set the following labels: \
          node-restriction.kubernetes.io/a, node-role.kubernetes.io/control-plane",
     );
-    assert_refused(
-        refusal(update("nodes", "", "", plain(), node("n1", escalating))).await,
+    assert_rejected(
+        rejection(update("nodes", "", "", plain(), node("n1", escalating))).await,
         "is not allowed to modify labels: node-restriction.kubernetes.io/a, \
          node-role.kubernetes.io/control-plane",
     );
-    let mut untainted = plain();
-    untainted["spec"] = json!({"taints": [{"key": "a"}]});
-    assert_refused(
-        refusal(update("nodes", "", "", plain(), untainted)).await,
+    let mut tainted = plain();
+    tainted["spec"] = json!({"taints": [{"key": "a"}]});
+    assert_rejected(
+        rejection(update("nodes", "", "", plain(), tainted)).await,
         "node \"n1\" is not allowed to modify taints",
     );
 }
 
 #[tokio::test]
-async fn a_node_creates_mirror_pods_and_ends_only_its_own() {
+async fn node_may_create_mirror_pods_and_delete_only_its_own_pods() {
     let mirror = || {
         json!({"metadata": {"namespace": "ns", "name": "m", "annotations": {MIRROR: "x"},
             "ownerReferences": [{"apiVersion": "v1", "kind": "Node", "name": "n1",
                 "uid": "n1-uid", "controller": true}]}, "spec": {"nodeName": "n1"}})
     };
-    assert_eq!(refusal(request("pods", "", "ns", mirror())).await, None);
+    assert_eq!(rejection(request("pods", "", "ns", mirror())).await, None);
     for (path, value, text) in [
         (
             vec!["metadata", "annotations"],
@@ -100,22 +100,22 @@ async fn a_node_creates_mirror_pods_and_ends_only_its_own() {
     ] {
         let mut pod = mirror();
         meta::set(&mut pod, &path, value);
-        assert_refused(refusal(request("pods", "", "ns", pod)).await, text);
+        assert_rejected(rejection(request("pods", "", "ns", pod)).await, text);
     }
     for (name, allowed) in [("mine", true), ("other", false)] {
         let mut delete = request("pods", "", "ns", json!({"metadata": {"name": name}}));
         delete.operation = Operation::Delete;
         delete.object = None;
-        assert_eq!(refusal(delete).await.is_none(), allowed, "{name}");
+        assert_eq!(rejection(delete).await.is_none(), allowed, "{name}");
         let body = json!({"metadata": {"name": name}});
         let mut eviction = request("pods", "", "ns", body);
         eviction.attributes.subresource = "eviction".to_owned();
         eviction.attributes.name = name.to_owned();
-        assert_eq!(refusal(eviction).await.is_none(), allowed, "{name}");
+        assert_eq!(rejection(eviction).await.is_none(), allowed, "{name}");
         let pod = plugin().objects.get("pods", "", "ns", name).unwrap();
         let mut status = update("pods", "", "ns", (*pod).clone(), (*pod).clone());
         status.attributes.subresource = "status".to_owned();
-        assert_eq!(refusal(status).await.is_none(), allowed, "{name}");
+        assert_eq!(rejection(status).await.is_none(), allowed, "{name}");
     }
 }
 
@@ -126,7 +126,7 @@ async fn a_node_gets_tokens_for_its_own_pods_and_their_audiences() {
         json!({"metadata": {"name": "sa"},
             "spec": {"audiences": audiences, "boundObjectRef": bound}})
     };
-    for (body, refused) in [
+    for (body, expected) in [
         (body("mine", "mine-uid", json!(["vault"])), None),
         (json!({"spec": {}}), Some("node requested token not bound to a pod")),
         (
@@ -151,24 +151,24 @@ async fn a_node_gets_tokens_for_its_own_pods_and_their_audiences() {
     ] {
         let mut token = request("serviceaccounts", "", "ns", body);
         token.attributes.subresource = "token".to_owned();
-        match refused {
-            None => assert_eq!(refusal(token).await, None),
-            Some(text) => assert_refused(refusal(token).await, text),
+        match expected {
+            None => assert_eq!(rejection(token).await, None),
+            Some(text) => assert_rejected(rejection(token).await, text),
         }
     }
 }
 
 #[tokio::test]
-async fn leases_and_certificates_are_a_nodes_own() {
+async fn node_may_write_only_its_own_lease_and_csr() {
     let lease = |name: &str| json!({"metadata": {"name": name}});
     let group = "coordination.k8s.io";
-    assert_eq!(refusal(request("leases", group, LEASE_NAMESPACE, lease("n1"))).await, None);
-    assert!(refusal(request("leases", group, LEASE_NAMESPACE, lease("n2"))).await.is_some());
-    assert!(refusal(request("leases", group, "default", lease("n1"))).await.is_some());
+    assert_eq!(rejection(request("leases", group, LEASE_NAMESPACE, lease("n1"))).await, None);
+    assert!(rejection(request("leases", group, LEASE_NAMESPACE, lease("n2"))).await.is_some());
+    assert!(rejection(request("leases", group, "default", lease("n1"))).await.is_some());
     let signer = "kubernetes.io/kubelet-serving";
     for (name, allowed) in [("system:node:n1", true), ("system:node:n2", false)] {
         let csr = signing_request(signer, name, "system:nodes");
         let request = request("certificatesigningrequests", "certificates.k8s.io", "", csr);
-        assert_eq!(refusal(request).await.is_none(), allowed, "{name}");
+        assert_eq!(rejection(request).await.is_none(), allowed, "{name}");
     }
 }

@@ -1,7 +1,7 @@
-//! The checks of the Pod Security Standards, one function each, in a table with their versions.
+//! The versioned checks of the Pod Security Standards.
 //!
-//! Reasons and details are upstream's (`pod-security-admission/policy`), because people read them
-//! in the refusals of their deployments.
+//! Reasons and details copy upstream (`pod-security-admission/policy`), because users see them in errors
+//! and warnings.
 
 use std::collections::BTreeSet;
 
@@ -9,25 +9,25 @@ use super::super::list;
 use super::policy::Level;
 use crate::object::{Value, meta};
 
-/// What a check sees: the annotations of a pod or template, and its spec.
+/// The input of a check: the annotations and spec of a pod or pod template.
 pub(super) struct Pod<'a> {
     pub(super) annotations: Option<&'a crate::object::Map>,
     pub(super) spec: &'a Value,
 }
 
-/// Why a check refuses: a reason, and perhaps what exactly.
-pub(super) struct Refused {
+/// A failed check, with a short reason and optional detail.
+pub(super) struct Violation {
     pub(super) reason: String,
     pub(super) detail: String,
 }
 
-type Outcome = Option<Refused>;
+type Outcome = Option<Violation>;
 
-/// One check: from which minor version which function counts.
+/// One check and its implementations by Kubernetes version.
 pub(super) struct Check {
     pub(super) id: &'static str,
     pub(super) level: Level,
-    /// (minor version from which it counts, the check), oldest first.
+    /// Pairs of minimum minor version and implementation, oldest first.
     pub(super) versions: &'static [(u32, fn(&Pod<'_>) -> Outcome)],
     /// The baseline check that this one replaces in the restricted level.
     pub(super) replaces: Option<&'static str>,
@@ -45,7 +45,7 @@ const fn restricted(
     Check { id, level: Level::Restricted, versions, replaces }
 }
 
-/// All checks in upstream's order: the baseline's by name, then the restricted level's.
+/// All checks in upstream's order: baseline checks by name, then restricted checks by name.
 pub(super) const CHECKS: &[Check] = &[
     baseline("appArmorProfile", &[(0, app_armor)]),
     baseline("capabilities_baseline", &[(0, capabilities_baseline)]),
@@ -79,8 +79,8 @@ pub(super) const CHECKS: &[Check] = &[
     ),
 ];
 
-fn refuse(reason: &str, detail: impl Into<String>) -> Outcome {
-    Some(Refused { reason: reason.to_owned(), detail: detail.into() })
+fn violation(reason: &str, detail: impl Into<String>) -> Outcome {
+    Some(Violation { reason: reason.to_owned(), detail: detail.into() })
 }
 
 fn containers<'a>(pod: &Pod<'a>) -> impl Iterator<Item = &'a Value> + use<'a> {
@@ -90,8 +90,8 @@ fn containers<'a>(pod: &Pod<'a>) -> impl Iterator<Item = &'a Value> + use<'a> {
         .flat_map(move |field| list(spec, &[field]))
 }
 
-/// The names of the containers that fail.
-fn failing<'a>(pod: &Pod<'a>, mut fails: impl FnMut(&'a Value) -> bool) -> Vec<&'a str> {
+/// Returns the names of the containers for which `fails` is true.
+fn offenders<'a>(pod: &Pod<'a>, mut fails: impl FnMut(&'a Value) -> bool) -> Vec<&'a str> {
     containers(pod)
         .filter(|container| fails(container))
         .map(|container| meta::text(container, &["name"]))
@@ -107,15 +107,15 @@ fn plural<'a>(one: &'a str, many: &'a str, count: usize) -> &'a str {
     if count == 1 { one } else { many }
 }
 
-fn of_containers(names: &[&str]) -> String {
+fn container_list(names: &[&str]) -> String {
     format!("{} {}", plural("container", "containers", names.len()), quoted(names))
 }
 
-/// Who set something wrong: the pod, containers, or both.
-fn setters(pod_is_wrong: bool, names: &[&str]) -> Option<String> {
-    let containers = (!names.is_empty()).then(|| of_containers(names));
+/// Describes where a forbidden value is set: on the pod, on containers, or both.
+fn offender_list(pod_violates: bool, names: &[&str]) -> Option<String> {
+    let containers = (!names.is_empty()).then(|| container_list(names));
     let parts: Vec<String> =
-        pod_is_wrong.then(|| "pod".to_owned()).into_iter().chain(containers).collect();
+        pod_violates.then(|| "pod".to_owned()).into_iter().chain(containers).collect();
     (!parts.is_empty()).then(|| parts.join(" and "))
 }
 
@@ -127,8 +127,8 @@ fn is_windows(pod: &Pod<'_>) -> bool {
     meta::text(pod.spec, &["os", "name"]) == "windows"
 }
 
-/// Root in a user namespace of its own is nobody on the node.
-fn has_own_users(pod: &Pod<'_>) -> bool {
+/// Returns whether the pod has its own user namespace, where root is unprivileged on the node.
+fn has_user_namespace(pod: &Pod<'_>) -> bool {
     pod.spec.get("hostUsers") == Some(&Value::Bool(false))
 }
 
@@ -136,18 +136,18 @@ fn app_armor(pod: &Pod<'_>) -> Outcome {
     const PREFIX: &str = "container.apparmor.security.beta.kubernetes.io/";
     let path = ["securityContext", "appArmorProfile", "type"];
     let mut values = BTreeSet::new();
-    let mut is_wrong = |value: &Value| {
+    let mut violates = |value: &Value| {
         let is_set = meta::at(value, &path[..2]).is_some_and(Value::is_object);
         let kind = meta::text(value, &path);
-        let wrong = is_set && !["RuntimeDefault", "Localhost"].contains(&kind);
-        if wrong {
+        let banned = is_set && !["RuntimeDefault", "Localhost"].contains(&kind);
+        if banned {
             values.insert(kind.to_owned());
         }
-        wrong
+        banned
     };
-    let pod_is_wrong = is_wrong(pod.spec);
-    let names = failing(pod, &mut is_wrong);
-    let mut who: Vec<String> = setters(pod_is_wrong, &names).into_iter().collect();
+    let pod_violates = violates(pod.spec);
+    let names = offenders(pod, &mut violates);
+    let mut subject: Vec<String> = offender_list(pod_violates, &names).into_iter().collect();
     let mut annotations = BTreeSet::new();
     for (key, value) in pod.annotations.into_iter().flatten() {
         let value = value.as_str().unwrap_or("");
@@ -158,28 +158,28 @@ fn app_armor(pod: &Pod<'_>) -> Outcome {
         }
     }
     if !annotations.is_empty() {
-        who.push(plural("annotation", "annotations", annotations.len()).to_owned());
+        subject.push(plural("annotation", "annotations", annotations.len()).to_owned());
     }
-    if who.is_empty() {
+    if subject.is_empty() {
         return None;
     }
     let values: Vec<String> = values.into_iter().chain(annotations).collect();
     let reason = plural("forbidden AppArmor profile", "forbidden AppArmor profiles", values.len());
-    let who = who.join(" and ");
-    refuse(reason, format!("{who} must not set AppArmor profile type to {}", quoted(values)))
+    let subject = subject.join(" and ");
+    violation(reason, format!("{subject} must not set AppArmor profile type to {}", quoted(values)))
 }
 
-/// Containers that add other capabilities than these.
-fn adding<'a>(pod: &Pod<'a>, allowed: &[&str]) -> (Vec<&'a str>, BTreeSet<&'a str>) {
-    let mut wrong = BTreeSet::new();
-    let names = failing(pod, |container| {
+/// Returns the containers that add capabilities outside `allowed`, and those capabilities.
+fn disallowed_adds<'a>(pod: &Pod<'a>, allowed: &[&str]) -> (Vec<&'a str>, BTreeSet<&'a str>) {
+    let mut banned = BTreeSet::new();
+    let names = offenders(pod, |container| {
         let added = list(container, &["securityContext", "capabilities", "add"]);
         let bad: Vec<&str> =
             added.iter().filter_map(Value::as_str).filter(|name| !allowed.contains(name)).collect();
-        wrong.extend(bad.iter().copied());
+        banned.extend(bad.iter().copied());
         !bad.is_empty()
     });
-    (names, wrong)
+    (names, banned)
 }
 
 fn capabilities_baseline(pod: &Pod<'_>) -> Outcome {
@@ -198,31 +198,37 @@ fn capabilities_baseline(pod: &Pod<'_>) -> Outcome {
         "SETUID",
         "SYS_CHROOT",
     ];
-    let (names, wrong) = adding(pod, &ALLOWED);
+    let (names, banned) = disallowed_adds(pod, &ALLOWED);
     if names.is_empty() {
         return None;
     }
-    let (who, wrong) = (of_containers(&names), quoted(wrong));
-    let detail = format!("{who} must not include {wrong} in securityContext.capabilities.add");
-    refuse("non-default capabilities", detail)
+    let (subject, banned) = (container_list(&names), quoted(banned));
+    let detail = format!("{subject} must not include {banned} in securityContext.capabilities.add");
+    violation("non-default capabilities", detail)
 }
 
 fn capabilities_1_22(pod: &Pod<'_>) -> Outcome {
-    let keeping = failing(pod, |container| {
+    let missing_drop_all = offenders(pod, |container| {
         let dropped = list(container, &["securityContext", "capabilities", "drop"]);
         !dropped.iter().any(|name| name == "ALL")
     });
-    let (names, wrong) = adding(pod, &["NET_BIND_SERVICE"]);
+    let (names, banned) = disallowed_adds(pod, &["NET_BIND_SERVICE"]);
     let mut details = Vec::new();
-    if !keeping.is_empty() {
-        let who = of_containers(&keeping);
-        details.push(format!("{who} must set securityContext.capabilities.drop=[\"ALL\"]"));
+    if !missing_drop_all.is_empty() {
+        let subject = container_list(&missing_drop_all);
+        details.push(format!("{subject} must set securityContext.capabilities.drop=[\"ALL\"]"));
     }
     if !names.is_empty() {
-        let (who, wrong) = (of_containers(&names), quoted(wrong));
-        details.push(format!("{who} must not include {wrong} in securityContext.capabilities.add"));
+        let (subject, banned) = (container_list(&names), quoted(banned));
+        details.push(format!(
+            "{subject} must not include {banned} in securityContext.capabilities.add"
+        ));
     }
-    if details.is_empty() { None } else { refuse("unrestricted capabilities", details.join("; ")) }
+    if details.is_empty() {
+        None
+    } else {
+        violation("unrestricted capabilities", details.join("; "))
+    }
 }
 
 fn capabilities_1_25(pod: &Pod<'_>) -> Outcome {
@@ -235,7 +241,7 @@ fn host_namespaces(pod: &Pod<'_>) -> Outcome {
         .filter(|field| is_true(pod.spec, &[field]))
         .map(|field| format!("{field}=true"))
         .collect();
-    if shared.is_empty() { None } else { refuse("host namespaces", shared.join(", ")) }
+    if shared.is_empty() { None } else { violation("host namespaces", shared.join(", ")) }
 }
 
 fn host_path(pod: &Pod<'_>) -> Outcome {
@@ -248,12 +254,12 @@ fn host_path(pod: &Pod<'_>) -> Outcome {
         return None;
     }
     let what = plural("volume", "volumes", names.len());
-    refuse("hostPath volumes", format!("{what} {}", quoted(names)))
+    violation("hostPath volumes", format!("{what} {}", quoted(names)))
 }
 
 fn host_ports(pod: &Pod<'_>) -> Outcome {
     let mut ports = BTreeSet::new();
-    let names = failing(pod, |container| {
+    let names = offenders(pod, |container| {
         let own: Vec<String> = list(container, &["ports"])
             .iter()
             .filter_map(|port| port.get("hostPort").and_then(Value::as_i64))
@@ -270,7 +276,7 @@ fn host_ports(pod: &Pod<'_>) -> Outcome {
     let uses = plural("uses", "use", names.len());
     let what = plural("hostPort", "hostPorts", ports.len());
     let ports: Vec<String> = ports.into_iter().collect();
-    refuse("hostPort", format!("{} {uses} {what} {}", of_containers(&names), ports.join(", ")))
+    violation("hostPort", format!("{} {uses} {what} {}", container_list(&names), ports.join(", ")))
 }
 
 fn probe_hosts(pod: &Pod<'_>) -> Outcome {
@@ -282,7 +288,7 @@ fn probe_hosts(pod: &Pod<'_>) -> Outcome {
         &["lifecycle", "preStop"],
     ];
     let mut hosts = BTreeSet::new();
-    let mut names = failing(pod, |container| {
+    let mut names = offenders(pod, |container| {
         let mut any = false;
         for handler in HANDLERS.iter().filter_map(|path| meta::at(container, path)) {
             for action in ["httpGet", "tcpSocket"] {
@@ -302,49 +308,49 @@ fn probe_hosts(pod: &Pod<'_>) -> Outcome {
     names.dedup();
     let uses = plural("uses", "use", names.len());
     let what = plural("probe or lifecycle host", "probe or lifecycle hosts", hosts.len());
-    let detail = format!("{} {uses} {what} {}", of_containers(&names), quoted(hosts));
-    refuse("probe or lifecycle host", detail)
+    let detail = format!("{} {uses} {what} {}", container_list(&names), quoted(hosts));
+    violation("probe or lifecycle host", detail)
 }
 
 fn privileged(pod: &Pod<'_>) -> Outcome {
-    let names = failing(pod, |container| is_true(container, &["securityContext", "privileged"]));
+    let names = offenders(pod, |container| is_true(container, &["securityContext", "privileged"]));
     if names.is_empty() {
         return None;
     }
-    let who = of_containers(&names);
-    refuse("privileged", format!("{who} must not set securityContext.privileged=true"))
+    let subject = container_list(&names);
+    violation("privileged", format!("{subject} must not set securityContext.privileged=true"))
 }
 
 fn proc_mount(pod: &Pod<'_>) -> Outcome {
     let mut kinds = BTreeSet::new();
-    let names = failing(pod, |container| {
+    let names = offenders(pod, |container| {
         let kind = meta::at(container, &["securityContext", "procMount"]).and_then(Value::as_str);
-        let wrong = kind.filter(|kind| *kind != "Default");
-        kinds.extend(wrong);
-        wrong.is_some()
+        let banned = kind.filter(|kind| *kind != "Default");
+        kinds.extend(banned);
+        banned.is_some()
     });
     if names.is_empty() {
         return None;
     }
-    let who = of_containers(&names);
+    let subject = container_list(&names);
     let kinds = quoted(kinds);
-    refuse("procMount", format!("{who} must not set securityContext.procMount to {kinds}"))
+    violation("procMount", format!("{subject} must not set securityContext.procMount to {kinds}"))
 }
 
 fn proc_mount_1_35(pod: &Pod<'_>) -> Outcome {
-    if has_own_users(pod) { None } else { proc_mount(pod) }
+    if has_user_namespace(pod) { None } else { proc_mount(pod) }
 }
 
-fn se_linux(pod: &Pod<'_>, more: &[&str]) -> Outcome {
+fn se_linux(pod: &Pod<'_>, extra_types: &[&str]) -> Outcome {
     let (mut kinds, mut user, mut role) = (BTreeSet::new(), false, false);
-    let mut is_wrong = |value: &Value| {
+    let mut violates = |value: &Value| {
         let Some(options) = meta::at(value, &["securityContext", "seLinuxOptions"]) else {
             return false;
         };
         let text = |field: &str| meta::text(options, &[field]);
         let kind = text("type");
         let allowed = ["", "container_t", "container_init_t", "container_kvm_t"].contains(&kind)
-            || more.contains(&kind);
+            || extra_types.contains(&kind);
         if !allowed {
             kinds.insert(kind.to_owned());
         }
@@ -352,9 +358,9 @@ fn se_linux(pod: &Pod<'_>, more: &[&str]) -> Outcome {
         role |= !text("role").is_empty();
         !allowed || !text("user").is_empty() || !text("role").is_empty()
     };
-    let pod_is_wrong = is_wrong(pod.spec);
-    let names = failing(pod, &mut is_wrong);
-    let who = setters(pod_is_wrong, &names)?;
+    let pod_violates = violates(pod.spec);
+    let names = offenders(pod, &mut violates);
+    let subject = offender_list(pod_violates, &names)?;
     let mut what = Vec::new();
     if !kinds.is_empty() {
         what.push(format!("{} {}", plural("type", "types", kinds.len()), quoted(kinds)));
@@ -366,8 +372,8 @@ fn se_linux(pod: &Pod<'_>, more: &[&str]) -> Outcome {
         what.push("role may not be set".to_owned());
     }
     let what = what.join("; ");
-    let detail = format!("{who} set forbidden securityContext.seLinuxOptions: {what}");
-    refuse("seLinuxOptions", detail)
+    let detail = format!("{subject} set forbidden securityContext.seLinuxOptions: {what}");
+    violation("seLinuxOptions", detail)
 }
 
 fn se_linux_1_0(pod: &Pod<'_>) -> Outcome {
@@ -384,63 +390,63 @@ fn seccomp_1_0(pod: &Pod<'_>) -> Outcome {
     let keys = std::iter::once(POD.to_owned()).chain(
         containers(pod).map(|container| format!("{CONTAINER}{}", meta::text(container, &["name"]))),
     );
-    let mut wrong = BTreeSet::new();
+    let mut banned = BTreeSet::new();
     for key in keys {
         let value = pod.annotations.and_then(|all| all.get(&key)).and_then(Value::as_str);
         let Some(value) = value else { continue };
         let allowed = ["runtime/default", "docker/default"].contains(&value);
         if !allowed && !value.starts_with("localhost/") {
-            wrong.insert(format!("{key}={value:?}"));
+            banned.insert(format!("{key}={value:?}"));
         }
     }
-    if wrong.is_empty() {
+    if banned.is_empty() {
         return None;
     }
-    let what = plural("annotation", "annotations", wrong.len());
-    let wrong: Vec<String> = wrong.into_iter().collect();
-    refuse("seccompProfile", format!("forbidden {what} {}", wrong.join(", ")))
+    let what = plural("annotation", "annotations", banned.len());
+    let banned: Vec<String> = banned.into_iter().collect();
+    violation("seccompProfile", format!("forbidden {what} {}", banned.join(", ")))
 }
 
-/// The profile that is set there, if one is.
+/// Returns the seccomp profile type of a pod spec or container, if it sets a profile.
 fn seccomp_of(value: &Value) -> Option<&str> {
     let profile = meta::at(value, &["securityContext", "seccompProfile"])?;
     profile.is_object().then(|| meta::text(profile, &["type"]))
 }
 
-fn is_good_seccomp(kind: &str) -> bool {
+fn is_allowed_seccomp(kind: &str) -> bool {
     matches!(kind, "RuntimeDefault" | "Localhost")
 }
 
 fn seccomp_1_19(pod: &Pod<'_>) -> Outcome {
     let mut values = BTreeSet::new();
-    let mut is_wrong = |value: &Value| {
-        let wrong = seccomp_of(value).filter(|kind| !is_good_seccomp(kind));
-        values.extend(wrong.map(str::to_owned));
-        wrong.is_some()
+    let mut violates = |value: &Value| {
+        let banned = seccomp_of(value).filter(|kind| !is_allowed_seccomp(kind));
+        values.extend(banned.map(str::to_owned));
+        banned.is_some()
     };
-    let pod_is_wrong = is_wrong(pod.spec);
-    let names = failing(pod, &mut is_wrong);
-    let who = setters(pod_is_wrong, &names)?;
+    let pod_violates = violates(pod.spec);
+    let names = offenders(pod, &mut violates);
+    let subject = offender_list(pod_violates, &names)?;
     let values = quoted(values);
-    let detail = format!("{who} must not set securityContext.seccompProfile.type to {values}");
-    refuse("seccompProfile", detail)
+    let detail = format!("{subject} must not set securityContext.seccompProfile.type to {values}");
+    violation("seccompProfile", detail)
 }
 
 fn seccomp_set_1_19(pod: &Pod<'_>) -> Outcome {
-    if let Some(refused) = seccomp_1_19(pod) {
-        return Some(refused);
+    if let Some(found) = seccomp_1_19(pod) {
+        return Some(found);
     }
     let pod_is_set = seccomp_of(pod.spec).is_some();
-    let names = failing(pod, |container| !pod_is_set && seccomp_of(container).is_none());
+    let names = offenders(pod, |container| !pod_is_set && seccomp_of(container).is_none());
     if names.is_empty() {
         return None;
     }
-    refuse(
+    violation(
         "seccompProfile",
         format!(
             "pod or {} must set securityContext.seccompProfile.type to \"RuntimeDefault\" or \
              \"Localhost\"",
-            of_containers(&names)
+            container_list(&names)
         ),
     )
 }
@@ -465,12 +471,12 @@ const SAFE_SYSCTLS: [&str; 12] = [
 ];
 
 fn sysctls(pod: &Pod<'_>, allowed: &[&str]) -> Outcome {
-    let wrong: Vec<&str> = list(pod.spec, &["securityContext", "sysctls"])
+    let banned: Vec<&str> = list(pod.spec, &["securityContext", "sysctls"])
         .iter()
         .map(|sysctl| meta::text(sysctl, &["name"]))
         .filter(|name| !allowed.contains(name))
         .collect();
-    if wrong.is_empty() { None } else { refuse("forbidden sysctls", wrong.join(", ")) }
+    if banned.is_empty() { None } else { violation("forbidden sysctls", banned.join(", ")) }
 }
 
 fn sysctls_1_0(pod: &Pod<'_>) -> Outcome {
@@ -491,22 +497,22 @@ fn sysctls_1_32(pod: &Pod<'_>) -> Outcome {
 
 fn host_process(pod: &Pod<'_>) -> Outcome {
     let path = ["securityContext", "windowsOptions", "hostProcess"];
-    let names = failing(pod, |container| is_true(container, &path));
-    let who = setters(is_true(pod.spec, &path), &names)?;
-    let detail = format!("{who} must not set securityContext.windowsOptions.hostProcess=true");
-    refuse("hostProcess", detail)
+    let names = offenders(pod, |container| is_true(container, &path));
+    let subject = offender_list(is_true(pod.spec, &path), &names)?;
+    let detail = format!("{subject} must not set securityContext.windowsOptions.hostProcess=true");
+    violation("hostProcess", detail)
 }
 
 fn escalation_1_8(pod: &Pod<'_>) -> Outcome {
     let path = ["securityContext", "allowPrivilegeEscalation"];
-    let names = failing(pod, |container| meta::at(container, &path) != Some(&Value::Bool(false)));
+    let names = offenders(pod, |container| meta::at(container, &path) != Some(&Value::Bool(false)));
     if names.is_empty() {
         return None;
     }
-    let who = of_containers(&names);
-    refuse(
+    let subject = container_list(&names);
+    violation(
         "allowPrivilegeEscalation != false",
-        format!("{who} must set securityContext.allowPrivilegeEscalation=false"),
+        format!("{subject} must set securityContext.allowPrivilegeEscalation=false"),
     )
 }
 
@@ -552,40 +558,40 @@ fn volumes(pod: &Pod<'_>) -> Outcome {
         plural("restricted volume type", "restricted volume types", kinds.len()),
         quoted(kinds)
     );
-    refuse("restricted volume types", detail)
+    violation("restricted volume types", detail)
 }
 
 fn non_root_1_0(pod: &Pod<'_>) -> Outcome {
     const REASON: &str = "runAsNonRoot != true";
-    let of = |value: &Value| {
+    let run_as_non_root = |value: &Value| {
         meta::at(value, &["securityContext", "runAsNonRoot"]).and_then(Value::as_bool)
     };
-    let names = failing(pod, |container| of(container) == Some(false));
-    if let Some(who) = setters(of(pod.spec) == Some(false), &names) {
-        let detail = format!("{who} must not set securityContext.runAsNonRoot=false");
-        return refuse(REASON, detail);
+    let names = offenders(pod, |container| run_as_non_root(container) == Some(false));
+    if let Some(subject) = offender_list(run_as_non_root(pod.spec) == Some(false), &names) {
+        let detail = format!("{subject} must not set securityContext.runAsNonRoot=false");
+        return violation(REASON, detail);
     }
-    let pod_is_set = of(pod.spec) == Some(true);
-    let names = failing(pod, |container| !pod_is_set && of(container).is_none());
+    let pod_is_set = run_as_non_root(pod.spec) == Some(true);
+    let names = offenders(pod, |container| !pod_is_set && run_as_non_root(container).is_none());
     if names.is_empty() {
         return None;
     }
-    let who = of_containers(&names);
-    refuse(REASON, format!("pod or {who} must set securityContext.runAsNonRoot=true"))
+    let subject = container_list(&names);
+    violation(REASON, format!("pod or {subject} must set securityContext.runAsNonRoot=true"))
 }
 
 fn non_root_1_35(pod: &Pod<'_>) -> Outcome {
-    if has_own_users(pod) { None } else { non_root_1_0(pod) }
+    if has_user_namespace(pod) { None } else { non_root_1_0(pod) }
 }
 
 fn user_1_23(pod: &Pod<'_>) -> Outcome {
     let is_root = |value: &Value| {
         meta::at(value, &["securityContext", "runAsUser"]).and_then(Value::as_i64) == Some(0)
     };
-    let who = setters(is_root(pod.spec), &failing(pod, is_root))?;
-    refuse("runAsUser=0", format!("{who} must not set runAsUser=0"))
+    let subject = offender_list(is_root(pod.spec), &offenders(pod, is_root))?;
+    violation("runAsUser=0", format!("{subject} must not set runAsUser=0"))
 }
 
 fn user_1_35(pod: &Pod<'_>) -> Outcome {
-    if has_own_users(pod) { None } else { user_1_23(pod) }
+    if has_user_namespace(pod) { None } else { user_1_23(pod) }
 }

@@ -1,7 +1,7 @@
-//! PodSecurity: pods keep to the standard that their namespace's labels name.
+//! PodSecurity: enforces the Pod Security Standard selected by a namespace's labels.
 //!
-//! Pods are refused, workloads are only warned about: a Deployment may well be written before the
-//! namespace's policy or its template is final.
+//! Violating pods are rejected. Workloads only get a warning, because a Deployment may be written before
+//! its template or the namespace's policy is final.
 
 mod checks;
 mod policy;
@@ -17,14 +17,14 @@ use crate::api::objects::SharedObjects;
 use crate::object::status::Result;
 use crate::object::{Status, Value, meta};
 
-/// Pods of a namespace that are looked at when its policy becomes stricter.
+/// Maximum number of existing pods to check when a namespace's policy becomes stricter.
 const PODS_CHECKED_MAX: usize = 3000;
 
-/// Subresources of pods that change no pod spec.
+/// Pod subresources that cannot change the pod spec.
 const IGNORED: [&str; 8] =
     ["exec", "attach", "binding", "eviction", "log", "portforward", "proxy", "status"];
 
-/// (group, resource, path of the pod template) of workloads.
+/// The group, resource and pod template path of each workload kind.
 const WORKLOADS: [(&str, &str, &[&str]); 8] = [
     ("", "replicationcontrollers", &["spec", "template"]),
     ("", "podtemplates", &["template"]),
@@ -36,7 +36,6 @@ const WORKLOADS: [(&str, &str, &[&str]); 8] = [
     ("batch", "cronjobs", &["spec", "jobTemplate", "spec", "template"]),
 ];
 
-/// The plug-in.
 pub(super) struct PodSecurity {
     objects: SharedObjects,
 }
@@ -51,16 +50,16 @@ impl PodSecurity {
         policy::read(object.as_deref().and_then(meta::labels)).0
     }
 
-    /// Warnings about pods that run already, when a namespace's policy becomes stricter.
-    fn warn_of_existing(&self, namespace: &str, standard: Standard) -> Vec<String> {
+    /// Returns warnings for existing pods that violate a namespace's new enforce level.
+    fn existing_pod_warnings(&self, namespace: &str, standard: Standard) -> Vec<String> {
         let pods = self.objects.list("pods", "", namespace);
         let mut found: BTreeMap<String, (String, usize)> = BTreeMap::new();
         for pod in pods.iter().take(PODS_CHECKED_MAX) {
-            let refused = evaluate(standard, &view(pod));
-            if refused.is_empty() {
+            let violations = evaluate(standard, &view(pod));
+            if violations.is_empty() {
                 continue;
             }
-            let reasons: Vec<&str> = refused.iter().map(|one| one.reason.as_str()).collect();
+            let reasons: Vec<&str> = violations.iter().map(|one| one.reason.as_str()).collect();
             let first =
                 found.entry(reasons.join(", ")).or_insert_with(|| (meta::name(pod).to_owned(), 0));
             first.1 += 1;
@@ -98,7 +97,7 @@ fn view(pod: &Value) -> Pod<'_> {
     Pod { annotations: meta::annotations(pod), spec: pod.get("spec").unwrap_or(&Value::Null) }
 }
 
-/// The pod or pod template that a write brings.
+/// Returns the pod or pod template in a write, and whether it is a pod.
 fn pod_of(request: &Request) -> Option<(&Value, bool)> {
     let gvr = request.attributes.gvr.as_ref()?;
     let object = request.object.as_ref()?;
@@ -117,7 +116,7 @@ fn pod_of(request: &Request) -> Option<(&Value, bool)> {
     Some((template, false))
 }
 
-/// Whether an update of a pod changes what the standards look at: containers and their images.
+/// Returns whether a pod update changes containers or images, and so must be evaluated again.
 fn is_significant(new: &Value, old: &Value) -> bool {
     let images = |pod: &Value, field: &str| -> Vec<(String, String)> {
         let text = |container: &Value, field: &str| meta::text(container, &[field]).to_owned();
@@ -137,25 +136,25 @@ impl Plugin for PodSecurity {
         "PodSecurity"
     }
 
-    /// Warnings only; upstream gives them while it validates.
+    /// Only adds warnings. Upstream returns them in the validating phase.
     async fn admit(&self, request: &mut Request) -> Result<()> {
         if request.is("", "namespaces") && request.operation == Operation::Update {
-            let of = |object: &Value| policy::read(meta::labels(object)).0.enforce;
+            let enforced = |object: &Value| policy::read(meta::labels(object)).0.enforce;
             if let (Some(new), Some(old)) = (&request.object, request.old.as_deref())
-                && is_stricter(of(new), of(old))
+                && is_stricter(enforced(new), enforced(old))
             {
-                let warnings = self.warn_of_existing(meta::name(new), of(new));
+                let warnings = self.existing_pod_warnings(meta::name(new), enforced(new));
                 request.warnings.extend(warnings);
             }
             return Ok(());
         }
         let Some((pod, is_pod)) = pod_of(request) else { return Ok(()) };
         let Policy { enforce, warn: standard } = self.policy(&request.attributes.namespace);
-        // Who is about to be refused needs no warning of it.
-        let is_doomed = is_pod && !evaluate(enforce, &view(pod)).is_empty();
-        let refused = evaluate(standard, &view(pod));
-        if !refused.is_empty() && !is_doomed {
-            let (standard, details) = (standard.to_string(), details(&refused));
+        // Skip the warning if the pod is about to be rejected.
+        let will_be_rejected = is_pod && !evaluate(enforce, &view(pod)).is_empty();
+        let violations = evaluate(standard, &view(pod));
+        if !violations.is_empty() && !will_be_rejected {
+            let (standard, details) = (standard.to_string(), details(&violations));
             let text = format!("would violate PodSecurity {standard:?}: {details}");
             request.warnings.push(text);
         }
@@ -171,17 +170,17 @@ impl Plugin for PodSecurity {
             return Ok(());
         }
         let standard = self.policy(&request.attributes.namespace).enforce;
-        let refused = evaluate(standard, &view(pod));
-        if refused.is_empty() {
+        let violations = evaluate(standard, &view(pod));
+        if violations.is_empty() {
             return Ok(());
         }
         let standard = standard.to_string();
-        let why = format!("violates PodSecurity {standard:?}: {}", details(&refused));
-        Err(request.forbidden(why))
+        let message = format!("violates PodSecurity {standard:?}: {}", details(&violations));
+        Err(request.forbidden(message))
     }
 }
 
-/// A namespace's labels must be readable, unless they were not before either.
+/// Rejects invalid pod security labels on a namespace, unless it already had the same errors.
 fn check_labels(request: &Request) -> Result<()> {
     let Some(new) = &request.object else { return Ok(()) };
     let (_, errors) = policy::read(meta::labels(new));

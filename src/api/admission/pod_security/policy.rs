@@ -1,9 +1,9 @@
-//! A namespace's policy: three modes, each a level and a version, read from its labels.
+//! Parses a namespace's pod security labels: a level and a version for each of enforce, audit and warn.
 
 use std::cmp::Ordering;
 use std::fmt;
 
-use super::checks::{CHECKS, Pod, Refused};
+use super::checks::{CHECKS, Pod, Violation};
 use crate::object::Map;
 use crate::object::status::FieldError;
 
@@ -17,7 +17,7 @@ pub(super) enum Level {
     Restricted,
 }
 
-/// A level as of a version.
+/// A level pinned to a Kubernetes version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Standard {
     pub(super) level: Level,
@@ -25,7 +25,7 @@ pub(super) struct Standard {
     pub(super) minor: Option<u32>,
 }
 
-const OPEN: Standard = Standard { level: Level::Privileged, minor: None };
+const PRIVILEGED: Standard = Standard { level: Level::Privileged, minor: None };
 
 impl fmt::Display for Standard {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -41,12 +41,12 @@ impl fmt::Display for Standard {
     }
 }
 
-/// What a namespace asks for.
+/// The pod security policy of a namespace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Policy {
-    /// Refused.
+    /// Violations are rejected.
     pub(super) enforce: Standard,
-    /// Told to the client.
+    /// Violations produce a warning.
     pub(super) warn: Standard,
 }
 
@@ -59,7 +59,7 @@ fn level(text: &str) -> Option<Level> {
     })
 }
 
-/// `Some(None)` is the latest.
+/// Parses a version label. Returns `Some(None)` for "latest" and `None` if it is invalid.
 fn minor(text: &str) -> Option<Option<u32>> {
     if text == "latest" {
         return Some(None);
@@ -70,37 +70,37 @@ fn minor(text: &str) -> Option<Option<u32>> {
     (digits && is_plain).then(|| number.parse().ok().map(Some)).flatten()
 }
 
-/// The policy of labels, and what is wrong with them.
+/// Parses namespace labels into a policy and their validation errors.
 pub(super) fn read(labels: Option<&Map>) -> (Policy, Vec<FieldError>) {
     let mut errors = Vec::new();
     let text = |mode: &str| {
         let value = labels?.get(&format!("{PREFIX}{mode}"))?;
         value.as_str()
     };
-    let mut wrong = |mode: &str, value: &str, detail: &str| {
+    let mut report_invalid = |mode: &str, value: &str, detail: &str| {
         let field = format!("metadata.labels[{PREFIX}{mode}]");
         errors.push(FieldError::invalid(field, value, detail));
     };
     let mut standard = |mode: &str, on_error: Level| {
-        let mut standard = OPEN;
+        let mut standard = PRIVILEGED;
         if let Some(value) = text(mode) {
             standard.level = level(value).unwrap_or_else(|| {
-                wrong(mode, value, "must be one of privileged, baseline, restricted");
+                report_invalid(mode, value, "must be one of privileged, baseline, restricted");
                 on_error
             });
         }
         let mode = format!("{mode}-version");
         if let Some(value) = text(&mode) {
             standard.minor = minor(value).unwrap_or_else(|| {
-                wrong(&mode, value, "must be \"latest\" or \"v1.x\"");
+                report_invalid(&mode, value, "must be \"latest\" or \"v1.x\"");
                 None
             });
         }
         standard
     };
-    // A label that can't be read is enforced to the full, but warned of and audited not at all.
+    // An invalid level means restricted for enforce, and privileged for audit and warn.
     let enforce = standard("enforce", Level::Restricted);
-    // Audit annotations have no log to go to yet; the label is checked all the same.
+    // Audit annotations are not recorded yet, but the label is still validated.
     standard("audit", Level::Privileged);
     let mut warn = standard("warn", Level::Privileged);
     let enforced = text("enforce").and_then(level).is_some();
@@ -113,8 +113,8 @@ pub(super) fn read(labels: Option<&Map>) -> (Policy, Vec<FieldError>) {
     (Policy { enforce, warn }, errors)
 }
 
-/// What a standard refuses about a pod.
-pub(super) fn evaluate(standard: Standard, pod: &Pod<'_>) -> Vec<Refused> {
+/// Returns the pod's violations of `standard`.
+pub(super) fn evaluate(standard: Standard, pod: &Pod<'_>) -> Vec<Violation> {
     if standard.level == Level::Privileged {
         return Vec::new();
     }
@@ -142,19 +142,19 @@ pub(super) fn evaluate(standard: Standard, pod: &Pod<'_>) -> Vec<Refused> {
         .collect()
 }
 
-/// The reasons, with their details in brackets.
-pub(super) fn details(refused: &[Refused]) -> String {
-    let texts: Vec<String> = refused
+/// Formats violations as `reason (detail)`, separated by commas.
+pub(super) fn details(violations: &[Violation]) -> String {
+    let texts: Vec<String> = violations
         .iter()
-        .map(|one| match one.detail.as_str() {
-            "" => one.reason.clone(),
-            detail => format!("{} ({detail})", one.reason),
+        .map(|violation| match violation.detail.as_str() {
+            "" => violation.reason.clone(),
+            detail => format!("{} ({detail})", violation.reason),
         })
         .collect();
     texts.join(", ")
 }
 
-/// Whether `new` asks for more than `old`, so that pods that run already should be looked at.
+/// Returns whether `new` may be stricter than `old`, so that existing pods should be checked.
 pub(super) fn is_stricter(new: Standard, old: Standard) -> bool {
     new != old
         && new.level != Level::Privileged

@@ -1,4 +1,4 @@
-//! Pods against the standards, after upstream's fixtures.
+//! PodSecurity tests, modelled on upstream's fixtures.
 
 use std::sync::Arc;
 
@@ -25,13 +25,13 @@ fn restricted_pod() -> Value {
         "containers": [{"name": "c", "image": "i", "securityContext": context}]}})
 }
 
-async fn refusal(plugin: &PodSecurity, pod: Value) -> Option<String> {
+async fn rejection(plugin: &PodSecurity, pod: Value) -> Option<String> {
     let request = request("pods", "", "ns", pod);
     plugin.validate(&request).await.err().map(|status| status.message)
 }
 
 #[tokio::test]
-async fn each_level_refuses_what_it_names() {
+async fn each_level_rejects_its_violations() {
     for (path, value, baseline, text) in [
         (vec!["spec", "hostNetwork"], json!(true), true, "host namespaces (hostNetwork=true)"),
         (vec!["spec", "volumes"], json!([{"name": "v", "hostPath": {"path": "/"}}]), true, ""),
@@ -91,23 +91,23 @@ async fn each_level_refuses_what_it_names() {
     ] {
         let mut pod = restricted_pod();
         meta::set(&mut pod, &path, value);
-        assert_eq!(refusal(&labelled("privileged"), pod.clone()).await, None);
-        assert_eq!(refusal(&labelled("baseline"), pod.clone()).await.is_some(), baseline, "{pod}");
-        let refused = refusal(&labelled("restricted"), pod).await.unwrap();
+        assert_eq!(rejection(&labelled("privileged"), pod.clone()).await, None);
+        let at_baseline = rejection(&labelled("baseline"), pod.clone()).await;
+        assert_eq!(at_baseline.is_some(), baseline, "{pod}");
+        let message = rejection(&labelled("restricted"), pod).await.unwrap();
         let head = "pods \"p\" is forbidden: violates PodSecurity \"restricted:latest\": ";
-        assert!(refused.starts_with(head), "{refused}");
-        assert!(refused.ends_with(text), "{refused}");
+        assert!(message.starts_with(head) && message.ends_with(text), "{message}");
     }
-    assert_eq!(refusal(&labelled("restricted"), restricted_pod()).await, None);
+    assert_eq!(rejection(&labelled("restricted"), restricted_pod()).await, None);
 }
 
 #[tokio::test]
-async fn a_plain_pod_is_told_all_that_the_restricted_level_misses() {
+async fn rejection_lists_every_restricted_violation() {
     let plain = json!({"metadata": {"name": "p"},
         "spec": {"containers": [{"name": "a"}, {"name": "b"}]}});
-    assert_eq!(refusal(&labelled("baseline"), plain.clone()).await, None);
+    assert_eq!(rejection(&labelled("baseline"), plain.clone()).await, None);
     assert_eq!(
-        refusal(&labelled("restricted"), plain).await.unwrap(),
+        rejection(&labelled("restricted"), plain).await.unwrap(),
         "pods \"p\" is forbidden: violates PodSecurity \"restricted:latest\": \
          allowPrivilegeEscalation != false (containers \"a\", \"b\" must set \
          securityContext.allowPrivilegeEscalation=false), unrestricted capabilities (containers \
@@ -119,7 +119,7 @@ async fn a_plain_pod_is_told_all_that_the_restricted_level_misses() {
 }
 
 #[tokio::test]
-async fn a_version_keeps_its_own_rules() {
+async fn pinned_version_uses_the_checks_of_that_version() {
     let mut pod = restricted_pod();
     pod["spec"]["hostUsers"] = json!(false);
     pod["spec"]["securityContext"]["runAsUser"] = json!(0);
@@ -127,13 +127,13 @@ async fn a_version_keeps_its_own_rules() {
         plugin(json!({"pod-security.kubernetes.io/enforce": "restricted",
             "pod-security.kubernetes.io/enforce-version": version}))
     };
-    assert_eq!(refusal(&at("latest"), pod.clone()).await, None);
-    let old = refusal(&at("v1.34"), pod).await.unwrap();
+    assert_eq!(rejection(&at("latest"), pod.clone()).await, None);
+    let old = rejection(&at("v1.34"), pod).await.unwrap();
     assert!(old.contains("violates PodSecurity \"restricted:v1.34\": runAsUser=0"), "{old}");
 }
 
 #[tokio::test]
-async fn workloads_are_warned_about_and_pods_that_stay_as_they_are_pass() {
+async fn workloads_get_warnings_and_insignificant_pod_updates_pass() {
     let plugin = labelled("restricted");
     let template = json!({"spec": {"containers": [{"name": "c"}]}});
     let object = json!({"metadata": {"name": "d"}, "spec": {"template": template}});
@@ -144,9 +144,9 @@ async fn workloads_are_warned_about_and_pods_that_stay_as_they_are_pass() {
         "would violate PodSecurity \"restricted:latest\": allowPrivilegeEscalation != false"
     ));
     let pod = json!({"metadata": {"name": "p"}, "spec": {"containers": [{"name": "c"}]}});
-    let mut doomed = request("pods", "", "ns", pod.clone());
-    plugin.admit(&mut doomed).await.unwrap();
-    assert!(doomed.warnings.is_empty(), "a refusal says it all");
+    let mut rejected = request("pods", "", "ns", pod.clone());
+    plugin.admit(&mut rejected).await.unwrap();
+    assert!(rejected.warnings.is_empty(), "a rejected pod needs no warning");
     let mut new = pod.clone();
     meta::set(&mut new, &["metadata", "labels", "a"], "b");
     assert!(plugin.validate(&update("pods", "", "ns", new, pod.clone())).await.is_ok());
@@ -156,7 +156,7 @@ async fn workloads_are_warned_about_and_pods_that_stay_as_they_are_pass() {
 }
 
 #[tokio::test]
-async fn labels_must_be_readable_and_a_stricter_one_tells_of_pods_that_run() {
+async fn labels_are_validated_and_a_stricter_level_warns_about_existing_pods() {
     let privileged = json!({"metadata": {"namespace": "ns", "name": "bad"},
         "spec": {"hostPID": true, "containers": []}});
     let objects = MemoryObjects::with([("pods", "", privileged)]);

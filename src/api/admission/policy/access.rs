@@ -1,4 +1,4 @@
-//! Authorization: the checks that expressions make, and who may refer to which parameters.
+//! Authorization for admission policies: CEL `authorizer` checks, and access to parameter objects.
 
 use std::sync::Arc;
 
@@ -58,8 +58,8 @@ pub(super) async fn decide(api: &Api, user: &Arc<User>, access: &Access) -> Verd
     Verdict { allowed: false, reason: reasons.join("\n") }
 }
 
-/// A policy can copy its parameter into a message, so whoever names a parameter in a policy or
-/// binding must be allowed to read it.
+/// Requires the author of a policy or binding to have read access to its parameter, because a policy can
+/// copy the parameter into a message.
 pub(super) async fn check_param_access(api: &Api, request: &Request) -> Result<()> {
     let Some(spec) = request.object.as_ref().map(|object| &object["spec"]) else { return Ok(()) };
     let changed =
@@ -71,12 +71,12 @@ pub(super) async fn check_param_access(api: &Api, request: &Request) -> Result<(
         {
             let access = read_access(api, spec, "*", "*");
             let text = |field| meta::text(spec, &["paramKind", field]);
-            let why = format!(
+            let cause = format!(
                 "must have \"get\" permission on all objects of the referenced paramKind (kind={}, apiVersion={})",
                 text("kind"),
                 text("apiVersion")
             );
-            return require(api, request, &access, "spec.paramKind", &why).await;
+            return require(api, request, &access, "spec.paramKind", &cause).await;
         }
         if request.is(GROUP, resources.bindings)
             && spec["paramRef"].is_object()
@@ -94,14 +94,14 @@ pub(super) async fn check_param_access(api: &Api, request: &Request) -> Result<(
                 }
                 _ => "on the object referenced by paramRef",
             };
-            let why = format!("does not have {:?} permission {target}", access.verb);
-            return require(api, request, &access, "spec.paramRef", &why).await;
+            let cause = format!("does not have {:?} permission {target}", access.verb);
+            return require(api, request, &access, "spec.paramRef", &cause).await;
         }
     }
     Ok(())
 }
 
-/// What is unknown of the policy's parameter kind is `*`.
+/// Builds the access check for a parameter. Unknown parts of the parameter kind are `*`.
 fn read_access(api: &Api, policy_spec: &Value, namespace: &str, name: &str) -> Access {
     let kind = params::kind(api, policy_spec).ok().flatten();
     Access {
@@ -119,12 +119,12 @@ async fn require(
     request: &Request,
     access: &Access,
     field: &str,
-    why: &str,
+    cause: &str,
 ) -> Result<()> {
     let user = &request.attributes.user;
     if decide(api, user, access).await.allowed {
         return Ok(());
     }
-    let error = FieldError::forbidden(field, format!("user {:?} {why}", user.name));
+    let error = FieldError::forbidden(field, format!("user {:?} {cause}", user.name));
     Err(Status::invalid(GROUP, &request.gvk.kind, &request.name, &[error]))
 }

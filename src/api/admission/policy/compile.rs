@@ -1,4 +1,4 @@
-//! Compiles admission expressions: the variables that they see and the types that they return.
+//! Compiles admission CEL expressions with their variables and expected result types.
 
 use std::sync::LazyLock;
 
@@ -10,7 +10,7 @@ use crate::object::{Value, meta};
 const REQUEST: usize = 3;
 const NAMESPACE: usize = 4;
 
-/// What an expression is for.
+/// The purpose of an expression, which determines its result type.
 #[derive(Clone, Copy, PartialEq)]
 pub(crate) enum Role {
     Variable,
@@ -22,7 +22,7 @@ pub(crate) enum Role {
     ApplyConfiguration,
 }
 
-/// An expression of a stored object, which may not compile.
+/// A stored expression, or its compile error.
 pub(super) struct Program {
     pub source: String,
     pub role: Role,
@@ -69,7 +69,7 @@ impl Compiler {
         error
     }
 
-    /// Parses and type-checks, whatever the type of the result.
+    /// Parses and type-checks an expression without checking its result type.
     pub(super) fn check(&self, source: &str, role: Role) -> Result<Expression, String> {
         let authorizer = |name| (role != Role::Message).then_some(Type::Opaque(name));
         let globals = [

@@ -9,7 +9,7 @@ use crate::api::admission::{Request, list};
 use crate::object::cel::{EvalError, Evaluator, Val};
 use crate::object::{Value, meta};
 
-/// The most that one list of conditions may cost.
+/// The CEL cost budget of one list of match conditions.
 const BUDGET: u64 = 2_500_000;
 
 /// Compiled conditions. One that does not compile fails when it is evaluated.
@@ -19,7 +19,7 @@ pub(crate) struct MatchConditions {
 }
 
 impl MatchConditions {
-    /// A webhook's list, or null.
+    /// Compiles a webhook's `matchConditions`, which may be null.
     pub(crate) fn compile(conditions: &Value) -> Self {
         Self::with(&mut Compiler::new(false), conditions)
     }
@@ -35,7 +35,7 @@ impl MatchConditions {
         self.programs.is_empty()
     }
 
-    /// False if any condition is false; otherwise an error if any failed.
+    /// Returns false if any condition is false, and otherwise an error if any failed.
     pub(crate) async fn evaluate(
         &self,
         cx: &Context<'_>,
@@ -44,10 +44,14 @@ impl MatchConditions {
         objects: &Versioned<'_>,
     ) -> Result<bool, String> {
         let input = Input { cx, request, at, objects, param: None, namespace: None };
-        self.hold(&input, Scope { variables: None, uses_request: self.uses_request }).await
+        self.all_match(&input, Scope { variables: None, uses_request: self.uses_request }).await
     }
 
-    pub(super) async fn hold(&self, input: &Input<'_>, scope: Scope<'_>) -> Result<bool, String> {
+    pub(super) async fn all_match(
+        &self,
+        input: &Input<'_>,
+        scope: Scope<'_>,
+    ) -> Result<bool, String> {
         if self.is_empty() {
             return Ok(true);
         }
@@ -60,7 +64,7 @@ impl MatchConditions {
             match program.run(evaluator) {
                 Ok(Val::Bool(false)) => return Ok(false),
                 Ok(_) => {}
-                Err(EvalError::Failed(why)) => errors.push(why),
+                Err(EvalError::Failed(cause)) => errors.push(cause),
                 Err(error) => return Err(error.to_string()),
             }
         }

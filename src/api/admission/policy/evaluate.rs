@@ -24,7 +24,7 @@ pub(super) struct Input<'a> {
     pub namespace: Option<&'a Value>,
 }
 
-/// What expressions need from the compiler that made them.
+/// The compile-time declarations that evaluation needs.
 #[derive(Clone, Copy)]
 pub(super) struct Scope<'a> {
     pub variables: Option<&'a Variables>,
@@ -69,7 +69,8 @@ impl Input<'_> {
                 let result = run(subject, &mut evaluator);
                 (result, undecided.get().cloned(), evaluator.work())
             };
-            // After one expensive evaluation, the request's others leave the worker threads.
+            // After one expensive evaluation, the rest of this request's run off the async worker
+            // threads.
             offload::if_large(work / 16).await;
             let Some(undecided) = undecided else { return result };
             let verdict =
@@ -78,7 +79,7 @@ impl Input<'_> {
         }
     }
 
-    /// In the order in which the compiler declares them.
+    /// Returns the global variables, in the order in which the compiler declares them.
     fn globals<'e>(&'e self, request: Option<&'e Value>) -> Vec<Val<'e>> {
         let own = Access {
             group: self.at.gvr.group.clone(),
@@ -101,13 +102,13 @@ impl Input<'_> {
 }
 
 impl Program {
-    /// Every error but [`EvalError::Budget`] names the expression.
+    /// Evaluates one expression. Every error except [`EvalError::Budget`] quotes the expression.
     pub(super) fn run<'e>(&'e self, evaluator: &mut Evaluator<'e>) -> Result<Val<'e>, EvalError> {
-        let why = match self.compiled.as_ref().map(|expression| evaluator.run(expression)) {
+        let cause = match self.compiled.as_ref().map(|expression| evaluator.run(expression)) {
             Ok(result @ (Ok(_) | Err(EvalError::Budget))) => return result,
             Ok(Err(error)) => format!("expression '{}' resulted in error: {error}", self.source),
             Err(error) => format!("compilation error: {error}"),
         };
-        Err(EvalError::Failed(why))
+        Err(EvalError::Failed(cause))
     }
 }

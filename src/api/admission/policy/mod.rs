@@ -69,7 +69,7 @@ struct Policy {
 struct Programs {
     compiler: Compiler,
     conditions: MatchConditions,
-    /// Each with its `messageExpression`.
+    /// Each validation with its `messageExpression`.
     validations: Vec<(Program, Option<Program>)>,
     audit_annotations: Vec<Program>,
     mutations: Vec<Program>,
@@ -88,7 +88,7 @@ struct Invocation {
     policy: Arc<Policy>,
     binding: Arc<Binding>,
     at: Match,
-    /// Null if there is none.
+    /// The parameter object, or null if there is none.
     param: Arc<Value>,
 }
 
@@ -155,7 +155,7 @@ impl Programs {
         Self { compiler, conditions, validations, audit_annotations, mutations }
     }
 
-    /// `namespaceObject`, if an expression reads it.
+    /// Loads `namespaceObject`, if an expression reads it.
     async fn namespace(&self, cx: &Context<'_>, request: &Request) -> Result<Option<Arc<Value>>> {
         let name = &request.attributes.namespace;
         let is_namespace = request.gvk.group.is_empty() && request.gvk.kind == "Namespace";
@@ -177,7 +177,7 @@ impl Binding {
         }
     }
 
-    /// The parameters to run `policy` with; none if this binding does not match.
+    /// Returns the parameters to run `policy` with, or none if this binding does not match.
     async fn params(
         &self,
         cx: &Context<'_>,
@@ -191,7 +191,8 @@ impl Binding {
     }
 }
 
-/// No policy can stop anyone from removing it, or from asking who they are and what they may do.
+/// Admission configuration and access reviews are exempt, so that a policy cannot block its own removal
+/// or lock users out of checking their identity and permissions.
 fn is_exempt(request: &Request) -> bool {
     request.attributes.gvr.as_ref().is_none_or(|gvr| match gvr.group.as_str() {
         GROUP => [VALIDATING, MUTATING]
@@ -203,8 +204,8 @@ fn is_exempt(request: &Request) -> bool {
 }
 
 impl Phase {
-    /// The invocations for a request, by the names of policy, binding and parameter; and the
-    /// first policy or binding that fails before it can run.
+    /// Returns the invocations for a request, sorted by policy, binding and parameter name. Also returns
+    /// the first policy or binding that failed before it could run.
     async fn select(
         &self,
         resources: Resources,
@@ -226,11 +227,13 @@ impl Phase {
             for binding in bindings.iter() {
                 let failure = match &at {
                     _ if binding.policy != policy.name => continue,
-                    Err(why) => policy.fail(None, format!("failed to configure policy: {why}"), ""),
+                    Err(cause) => {
+                        policy.fail(None, format!("failed to configure policy: {cause}"), "")
+                    }
                     Ok(at) => match Box::pin(binding.params(cx, request, policy)).await {
-                        Err(why) => policy.fail(
+                        Err(cause) => policy.fail(
                             Some(binding),
-                            format!("failed to configure binding: {why}"),
+                            format!("failed to configure binding: {cause}"),
                             "",
                         ),
                         Ok(params) => {
@@ -259,7 +262,7 @@ impl Denial {
     }
 }
 
-/// 403 with `message` as its cause too, which is what kubectl prints for the reason `Invalid`.
+/// Builds a 403 that repeats `message` as a cause, which kubectl prints for the reason `Invalid`.
 fn forbidden(request: &Request, message: String) -> Status {
     let mut status = request.forbidden(&message);
     status.details.get_or_insert_default().causes.push(Cause { message, ..Cause::default() });

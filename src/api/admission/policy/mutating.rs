@@ -10,7 +10,7 @@ use crate::object::patch::{configuration, json};
 use crate::object::schema::{self, decode};
 use crate::object::{Gvk, Status, Value, meta};
 
-/// The mutating phase.
+/// Runs the mutating policies that match the request.
 pub(crate) async fn mutate(
     cx: &Context<'_>,
     request: &mut Request,
@@ -46,7 +46,7 @@ fn reject(request: &Request, denial: Option<Denial>) -> Result<(), Status> {
     Err(Status { message, reason, ..status })
 }
 
-/// Applies the mutations in order. Returns whether the object changed, if the conditions hold.
+/// Applies the mutations in order if the match conditions are true. Returns whether the object changed.
 async fn invoke(
     cx: &Context<'_>,
     request: &mut Request,
@@ -56,7 +56,8 @@ async fn invoke(
     let programs = policy.programs();
     let scope = programs.compiler.scope();
     let namespace = programs.namespace(cx, request).await?;
-    let fail = |request: &Request, why| reject(request, policy.fail(Some(binding), why, "Invalid"));
+    let fail =
+        |request: &Request, cause| reject(request, policy.fail(Some(binding), cause, "Invalid"));
     let mut changed = false;
     for (index, mutation) in programs.mutations.iter().enumerate() {
         let objects = match review::versioned(cx, request, at).await {
@@ -72,10 +73,10 @@ async fn invoke(
             namespace: namespace.as_deref(),
         };
         if index == 0 {
-            match programs.conditions.hold(&input, scope).await {
+            match programs.conditions.all_match(&input, scope).await {
                 Ok(true) => {}
                 Ok(false) => return Ok(None),
-                Err(why) => return fail(request, why).map(|()| None),
+                Err(cause) => return fail(request, cause).map(|()| None),
             }
         }
         let patch = input.evaluate(scope, COST_BUDGET, mutation, run).await;
@@ -86,14 +87,14 @@ async fn invoke(
         let unchanged = patched.as_ref().is_ok_and(|patched| *patched == *objects.object);
         drop(objects);
         match patched.and_then(|patched| {
-            if unchanged { Ok(None) } else { checked(&at.gvk, patched).map(Some) }
+            if unchanged { Ok(None) } else { decode_strictly(&at.gvk, patched).map(Some) }
         }) {
             Ok(None) => {}
             Ok(Some(patched)) => match review::replace_object(cx, request, at, patched).await {
                 Ok(differs) => changed |= differs,
                 Err(status) => fail(request, status.message)?,
             },
-            Err(why) => fail(request, why)?,
+            Err(cause) => fail(request, cause)?,
         }
     }
     Ok(Some(changed))
@@ -108,8 +109,8 @@ fn json_patch(object: &Value, operations: &Value) -> Result<Value, String> {
     json::apply(object, operations).or_else(|status| {
         let cause = status.details.and_then(|mut details| details.causes.pop());
         match cause.map_or(status.message, |cause| cause.message) {
-            why if why.starts_with("testing value") => Ok(object.clone()),
-            why => Err(format!("JSON Patch: {why}")),
+            cause if cause.starts_with("testing value") => Ok(object.clone()),
+            cause => Err(format!("JSON Patch: {cause}")),
         }
     })
 }
@@ -119,11 +120,13 @@ fn apply(cx: &Context<'_>, gvk: &Gvk, object: &Value, patch: &Value) -> Result<V
     let root = schema::builtin().root(gvk).or_else(|| registry.kind(gvk)?.root());
     let root =
         root.ok_or_else(|| format!("{} has no schema to merge by: use a JSONPatch", gvk.kind))?;
-    configuration::merge(root, object, patch).map_err(|why| format!("error applying patch: {why}"))
+    configuration::merge(root, object, patch)
+        .map_err(|cause| format!("error applying patch: {cause}"))
 }
 
-/// A misspelled field of a built-in kind is an error, not something to prune.
-fn checked(gvk: &Gvk, patched: Value) -> Result<Value, String> {
+/// Decodes a mutated object strictly, so that a misspelled field of a built-in kind is an error instead
+/// of being pruned.
+fn decode_strictly(gvk: &Gvk, patched: Value) -> Result<Value, String> {
     match schema::builtin().root(gvk) {
         Some(root) => Ok(decode::value(patched, root, decode::Validation::Strict)?.value),
         None => Ok(patched),

@@ -24,12 +24,12 @@ pub(super) struct Cache(Mutex<Decoded>);
 #[derive(Default)]
 struct Decoded {
     kind: Weak<Kind>,
-    /// By key: the revision, and the object if the binding selects it.
+    /// The revision of each key, with the object if the binding selects it.
     objects: HashMap<Bytes, (u64, Option<Arc<Value>>)>,
     bytes: usize,
 }
 
-/// The served kind that a policy's `paramKind` names.
+/// Resolves a policy's `paramKind` to a served kind.
 pub(super) fn kind(api: &Api, policy_spec: &Value) -> Result<Option<Arc<Kind>>, String> {
     let Some(named) = policy_spec.get("paramKind").filter(|it| it.is_object()) else {
         return Ok(None);
@@ -44,7 +44,8 @@ pub(super) fn kind(api: &Api, policy_spec: &Value) -> Result<Option<Arc<Kind>>, 
     })
 }
 
-/// The parameters for a request in `namespace`; one null if policy or binding names none.
+/// Returns the parameters for a request in `namespace`, or a single null if the policy or binding uses
+/// none.
 pub(super) async fn collect(
     api: &Api,
     policy: &Policy,
@@ -120,7 +121,7 @@ impl Cache {
         Ok(param)
     }
 
-    /// The cache, emptied if it is full or holds objects of another kind or schema.
+    /// Returns the cache, after clearing it if it is full or holds objects of another kind or schema.
     fn of(&self, kind: &Arc<Kind>) -> parking_lot::MutexGuard<'_, Decoded> {
         let mut decoded = self.0.lock();
         if decoded.bytes > CACHED_BYTES_MAX || decoded.kind.as_ptr() != Arc::as_ptr(kind) {

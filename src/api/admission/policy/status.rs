@@ -21,10 +21,10 @@ use crate::stdx::tasks::RESTART;
 use crate::store::KeyRange;
 
 const ACCOUNT: &str = "validatingadmissionpolicy-status-controller";
-/// The delay after a status could not be written.
+/// The retry delay after a failed status write.
 const RETRY: Duration = Duration::from_secs(10);
 
-/// Starts the task of this master.
+/// Starts the type-checking task on this master.
 pub(crate) fn start(api: &Arc<Api>) {
     let shared = api.clone();
     api.tasks.spawn_loop("admission policy status", RESTART, move || run(shared.clone()));
@@ -35,14 +35,14 @@ async fn run(api: Arc<Api>) -> anyhow::Result<()> {
     loop {
         let now = *leadership.borrow_and_update();
         tokio::select! {
-            followed = follow(&api, now.term), if now.is_self => followed?,
+            followed = watch_policies(&api, now.term), if now.is_self => followed?,
             changed = leadership.changed() => changed?,
         }
     }
 }
 
-/// Returns when the watch has fallen behind and must start again.
-async fn follow(api: &Arc<Api>, term: u64) -> Result<()> {
+/// Watches policies. Returns when the watch has fallen behind and must be restarted.
+async fn watch_policies(api: &Arc<Api>, term: u64) -> Result<()> {
     let user = service_account::user("kube-system", ACCOUNT, "");
     let client =
         LocalClient::new(api.clone(), user, "validatingadmissionpolicy-status").in_term(term);
@@ -59,7 +59,7 @@ async fn follow(api: &Arc<Api>, term: u64) -> Result<()> {
                 && !error.is_conflict()
                 && !error.is_not_found()
             {
-                tracing::warn!(key = ?entry.key, "cannot update the status of an admission policy: {error}");
+                tracing::warn!(key = ?entry.key, %error, "failed to update admission policy status");
                 failed = true;
             } else {
                 done.insert(version);

@@ -19,7 +19,7 @@ const KINDS_MAX: usize = 10;
 /// Keeps the status well below the size limit of an object.
 const WARNING_BYTES_MAX: usize = 256 * 1024;
 
-/// The policy's `expressionWarnings`.
+/// Computes the policy's `expressionWarnings`.
 pub(super) fn warnings(registry: &Registry, spec: &Value) -> Vec<Value> {
     let params = meta::gvk(&spec["paramKind"]).and_then(|gvk| type_of(registry.kind(&gvk)?));
     let params = params.unwrap_or(Type::DYN);
@@ -50,7 +50,7 @@ pub(super) fn warnings(registry: &Registry, spec: &Value) -> Vec<Value> {
     warnings
 }
 
-/// The kinds that a rule names without wildcards.
+/// Returns the kinds that a rule names without wildcards.
 fn named_kinds<'a>(registry: &'a Registry, spec: &Value) -> Vec<&'a Arc<Kind>> {
     let is_named = |kind: &&Arc<Kind>| {
         let parts = [
@@ -86,7 +86,7 @@ fn convert(schemas: &Schemas, ty: &schema::Type, structs: &mut HashMap<u32, Type
             if let Some(known) = structs.get(id) {
                 return known.clone();
             }
-            // A struct that contains itself sees this.
+            // A placeholder that ends the recursion for self-referential structs.
             structs.insert(*id, Type::DYN);
             let fields = schemas.get(*id).fields.iter();
             let fields = fields.map(|field| (&*field.name, convert(schemas, &field.ty, structs)));

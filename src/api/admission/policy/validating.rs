@@ -1,4 +1,4 @@
-//! Runs ValidatingAdmissionPolicies and takes their bindings' actions.
+//! Runs ValidatingAdmissionPolicies and applies the `validationActions` of their bindings.
 
 use super::compile::Program;
 use super::evaluate::Input;
@@ -19,11 +19,12 @@ struct Outcome {
     violations: Vec<(String, String)>,
     /// Audit annotations, as keys and values.
     annotations: Vec<(String, String)>,
-    /// An error that denies whatever the actions are, unless the policy ignores failures.
+    /// An error that denies the request regardless of the actions, unless `failurePolicy` is `Ignore`.
     failure: Option<String>,
 }
 
-/// The validating phase. Every policy runs, so that a denied request gets its warnings too.
+/// Runs the matching validating policies. All of them run, so that a denied request gets its warnings
+/// too.
 pub(crate) async fn validate(cx: &Context<'_>, request: &mut Request) -> Result<()> {
     if request.gvk.group == GROUP {
         Box::pin(access::check_param_access(cx.api, request)).await?;
@@ -32,7 +33,7 @@ pub(crate) async fn validate(cx: &Context<'_>, request: &mut Request) -> Result<
         cx.api.policies.validating.select(VALIDATING, cx, request).await;
     for invocation in &invocations {
         let outcome = Box::pin(invoke(cx, request, invocation)).await?;
-        denial = denial.or(act(request, invocation, outcome));
+        denial = denial.or(apply_actions(request, invocation, outcome));
         tokio::task::coop::consume_budget().await;
     }
     let Some(denial) = denial else { return Ok(()) };
@@ -51,11 +52,11 @@ async fn invoke(cx: &Context<'_>, request: &Request, invocation: &Invocation) ->
     let objects = match review::versioned(cx, request, at).await {
         Ok(objects) => objects,
         Err(status) => {
-            let why = format!(
+            let cause = format!(
                 "failed to configure binding: failed to convert object version: {}",
                 status.message
             );
-            return Ok(Outcome { failure: Some(why), ..Outcome::default() });
+            return Ok(Outcome { failure: Some(cause), ..Outcome::default() });
         }
     };
     let namespace = programs.namespace(cx, request).await?;
@@ -68,17 +69,17 @@ async fn invoke(cx: &Context<'_>, request: &Request, invocation: &Invocation) ->
         namespace: namespace.as_deref(),
     };
     let (scope, mut outcome) = (programs.compiler.scope(), Outcome::default());
-    match programs.conditions.hold(&input, scope).await {
+    match programs.conditions.all_match(&input, scope).await {
         Ok(true) => outcome = input.evaluate(scope, COST_BUDGET, &**policy, run).await,
         Ok(false) => {}
-        Err(why) => outcome.error(policy, why),
+        Err(cause) => outcome.error(policy, cause),
     }
     Ok(outcome)
 }
 
 impl Outcome {
-    fn error(&mut self, policy: &Policy, why: String) {
-        self.violations.extend(policy.fail(None, why, "").map(|it| (it.message, it.reason)));
+    fn error(&mut self, policy: &Policy, cause: String) {
+        self.violations.extend(policy.fail(None, cause, "").map(|it| (it.message, it.reason)));
     }
 }
 
@@ -93,7 +94,7 @@ fn run<'e>(policy: &'e Policy, evaluator: &mut Evaluator<'e>) -> Outcome {
                 let reason = meta::text(spec, &["reason"]).to_owned();
                 outcome.violations.push((message(spec, text.as_ref(), evaluator), reason));
             }
-            Err(EvalError::Failed(why)) => outcome.error(policy, why),
+            Err(EvalError::Failed(cause)) => outcome.error(policy, cause),
             Err(error) => {
                 outcome.error(policy, error.to_string());
                 return outcome;
@@ -110,7 +111,7 @@ fn run<'e>(policy: &'e Policy, evaluator: &mut Evaluator<'e>) -> Outcome {
                 outcome.annotations.push((meta::text(spec, &["key"]).to_owned(), value));
             }
             Ok(_) => {}
-            Err(EvalError::Failed(why)) => outcome.failure = outcome.failure.or(Some(why)),
+            Err(EvalError::Failed(cause)) => outcome.failure = outcome.failure.or(Some(cause)),
             Err(error) => {
                 outcome.error(policy, error.to_string());
                 break;
@@ -120,7 +121,8 @@ fn run<'e>(policy: &'e Policy, evaluator: &mut Evaluator<'e>) -> Outcome {
     outcome
 }
 
-/// The result of `messageExpression` if it is one short line, else `message`, else the expression.
+/// Returns the result of `messageExpression` if it is one short line, else `message`, else the
+/// expression.
 fn message<'e>(
     validation: &Value,
     program: Option<&'e Program>,
@@ -138,7 +140,11 @@ fn message<'e>(
     }
 }
 
-fn act(request: &mut Request, invocation: &Invocation, outcome: Outcome) -> Option<Denial> {
+fn apply_actions(
+    request: &mut Request,
+    invocation: &Invocation,
+    outcome: Outcome,
+) -> Option<Denial> {
     let Invocation { policy, binding, .. } = invocation;
     let takes =
         |action: &str| list(&binding.spec, &["validationActions"]).iter().any(|it| it == action);

@@ -23,7 +23,7 @@ use crate::stdx::ids;
 
 const GROUP: &str = "admissionregistration.k8s.io";
 const DEFAULT_TIMEOUT_SECONDS: u64 = 10;
-/// Validating webhooks that one request calls at the same time.
+/// Maximum number of concurrent validating webhook calls per request.
 const CONCURRENT_CALLS_MAX: usize = 64;
 
 /// The webhook configurations of the cluster.
@@ -68,8 +68,8 @@ struct AdmissionRequest<'a> {
     old_object: &'a Value,
 }
 
-/// The configurations that may apply to `request`. None applies to admission configuration itself,
-/// so that a broken webhook can always be removed.
+/// Returns the configurations that may apply to `request`. Admission configuration itself is exempt, so
+/// that a broken webhook can always be removed.
 fn configured(cx: &Context<'_>, request: &Request, mutating: bool) -> Arc<[Arc<Vec<Webhook>>]> {
     if request.gvk.group == GROUP {
         return Arc::default();
@@ -84,7 +84,7 @@ fn configured(cx: &Context<'_>, request: &Request, mutating: bool) -> Arc<[Arc<V
     })
 }
 
-/// One pass over the mutating webhooks.
+/// Runs one pass over the mutating webhooks.
 pub(super) async fn mutate(
     cx: &Context<'_>,
     request: &mut Request,
@@ -160,7 +160,7 @@ impl Webhook {
         }
     }
 
-    /// The objects to send, unless a match condition excludes the request.
+    /// Returns the objects to send, unless a match condition excludes the request.
     async fn select<'a>(
         &self,
         cx: &Context<'_>,
@@ -174,7 +174,7 @@ impl Webhook {
         match self.conditions.evaluate(cx, request, at, &objects).await {
             Ok(matches) => Ok(matches.then_some(objects)),
             Err(_) if self.ignore_failure => Ok(None),
-            Err(why) => Err(request.forbidden(why)),
+            Err(cause) => Err(request.forbidden(cause)),
         }
     }
 
@@ -208,8 +208,10 @@ impl Webhook {
                  for this operation"
             )));
         }
-        patch::json::apply(object, patch).map_err(|why| {
-            Status::internal(format!("cannot apply the patch of admission webhook {name:?}: {why}"))
+        patch::json::apply(object, patch).map_err(|cause| {
+            Status::internal(format!(
+                "cannot apply the patch of admission webhook {name:?}: {cause}"
+            ))
         })
     }
 
@@ -236,12 +238,12 @@ impl Webhook {
         let body = serde_json::to_vec(&review).unwrap_or_default();
         let result = match backend::post(cx.api, &self.client, body, self.timeout).await {
             Ok(review) => Response::parse(self, &uid, review)
-                .map_err(|why| format!("received invalid webhook response: {why}")),
-            Err(why) => Err(format!("failed to call webhook: {why}")),
+                .map_err(|cause| format!("received invalid webhook response: {cause}")),
+            Err(cause) => Err(format!("failed to call webhook: {cause}")),
         };
         let was_failing = self.failing.swap(result.is_err(), Ordering::Relaxed);
-        result.unwrap_or_else(|why| {
-            let message = format!("failed calling webhook {:?}: {why}", self.name);
+        result.unwrap_or_else(|cause| {
+            let message = format!("failed calling webhook {:?}: {cause}", self.name);
             if !was_failing {
                 tracing::warn!(ignored = self.ignore_failure, "{message}");
             }

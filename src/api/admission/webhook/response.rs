@@ -8,7 +8,7 @@ use crate::object::{Status, Value, meta};
 
 pub(super) const V1: &str = "admission.k8s.io/v1";
 pub(super) const V1BETA1: &str = "admission.k8s.io/v1beta1";
-/// Characters of all warnings of one response. Beyond it each is truncated and the rest dropped.
+/// Maximum total length of a response's warnings. Beyond it, each is truncated and any excess is dropped.
 const WARNINGS_CHARS_MAX: usize = 4096;
 const TRUNCATED_WARNING_CHARS: usize = 256;
 
@@ -35,7 +35,7 @@ struct AdmissionResponse {
 }
 
 impl Response {
-    /// An error is a failed call, to which the failure policy applies.
+    /// Parses a webhook response. An error counts as a failed call, to which the failure policy applies.
     pub(super) fn parse(webhook: &Webhook, uid: &str, mut review: Value) -> Result<Self, String> {
         let response = meta::remove(&mut review, &["response"]).filter(Value::is_object);
         let response = response.ok_or("webhook response was absent")?;

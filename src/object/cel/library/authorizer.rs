@@ -12,7 +12,7 @@ pub(crate) const AUTHORIZER: &str = "kubernetes.authorization.Authorizer";
 /// The type of `authorizer.requestResource`.
 pub(crate) const RESOURCE_CHECK: &str = "kubernetes.authorization.ResourceCheck";
 
-/// The request that an expression asks about.
+/// The attributes of an authorization check.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Access {
     /// Namespace and name; `None` for the user of the admitted request.
@@ -64,7 +64,7 @@ pub(super) const FUNCTIONS: &[Function] = &[
     function("reason", ".Decision > string", UNIT, |a, _| {
         Ok(Val::string(&*verdict(&a[0])?.reason))
     }),
-    // The authorizers decide from memory and have no way to fail.
+    // Authorizers work from in-memory state and cannot fail.
     function("error", ".Decision > string", UNIT, |a, _| verdict(&a[0]).map(|_| Val::string(""))),
     function("errored", ".Decision > bool", UNIT, |a, _| verdict(&a[0]).map(|_| false.into())),
 ];

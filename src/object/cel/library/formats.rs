@@ -47,7 +47,7 @@ fn errors(format: &str, text: &str) -> Vec<String> {
         let stem = text.strip_suffix('-').filter(|stem| !stem.is_empty());
         return errors(format, &stem.map_or_else(|| text.to_owned(), |stem| format!("{stem}a")));
     }
-    let (valid, why) = match format {
+    let (valid, cause) = match format {
         "dns1123Label" => return names::dns_label(text),
         "dns1123Subdomain" => return names::dns_subdomain(text),
         "dns1035Label" => return names::dns_1035_label(text),
@@ -62,5 +62,5 @@ fn errors(format: &str, text: &str) -> Vec<String> {
         "datetime" => (time::timestamp(text).is_some(), "invalid datetime"),
         _ => return Vec::from_iter(Url::parse(text).err()),
     };
-    Vec::from_iter((!valid).then(|| why.to_owned()))
+    Vec::from_iter((!valid).then(|| cause.to_owned()))
 }

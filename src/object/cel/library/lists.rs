@@ -99,7 +99,7 @@ fn position<'a>(args: &[Val<'a>], last: bool, meter: &mut Meter) -> Result<Val<'
 
 fn slice<'a>(args: &[Val<'a>], meter: &mut Meter) -> Result<Val<'a>> {
     let (length, start, end) = (args[0].items()?.len() as i64, args[1].int()?, args[2].int()?);
-    let why = if start < 0 || end < 0 {
+    let cause = if start < 0 || end < 0 {
         "negative indexes not supported".to_owned()
     } else if start > end {
         "start index must be less than or equal to end index".to_owned()
@@ -109,7 +109,7 @@ fn slice<'a>(args: &[Val<'a>], meter: &mut Meter) -> Result<Val<'a>> {
         meter.charge((end - start) as u64)?;
         return Val::list((start..end).map(|at| args[0].item(at as usize)).collect::<Result<_>>()?);
     };
-    Err(failed(format!("cannot slice({start}, {end}), {why}")))
+    Err(failed(format!("cannot slice({start}, {end}), {cause}")))
 }
 
 fn flatten<'a>(

@@ -54,7 +54,7 @@ type Strict = for<'a> fn(&[Val<'a>], &mut Meter) -> Result<Val<'a>>;
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Body {
     Strict(Strict),
-    /// `&&` or `||`, with the value that decides it.
+    /// `&&` or `||`, with its short-circuit value.
     Logic(bool),
     Conditional,
     /// `or` and `orValue`.

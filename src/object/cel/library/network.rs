@@ -66,8 +66,8 @@ fn parse_ip(text: &str) -> Result<IpAddr> {
     match text.parse::<IpAddr>() {
         Ok(address) if address.to_canonical() == address => Ok(address),
         Ok(_) => Err(failed(format!("IPv4-mapped IPv6 address {text:?} is not allowed"))),
-        Err(why) => Err(failed(format!(
-            "IP Address {text:?} parse error during conversion from string: {why}"
+        Err(cause) => Err(failed(format!(
+            "IP Address {text:?} parse error during conversion from string: {cause}"
         ))),
     }
 }

@@ -58,8 +58,8 @@ fn build(pattern: &str, size_limit: usize) -> Result<Regex, String> {
     RegexBuilder::new(&translate(pattern)).octal(true).size_limit(size_limit).build().map_err(
         |error| {
             let error = error.to_string();
-            let why = error.lines().last().unwrap_or("").trim_start_matches("error: ");
-            format!("error parsing regexp: {why}: `{pattern}`")
+            let cause = error.lines().last().unwrap_or("").trim_start_matches("error: ");
+            format!("error parsing regexp: {cause}: `{pattern}`")
         },
     )
 }

@@ -11,7 +11,8 @@ use crate::stdx::duration::{parse_nanos, split_while};
 const EPOCH: DateTime = date(1970, 1, 1).at(0, 0, 0, 0);
 const SECOND: i64 = 1_000_000_000;
 const HOUR: i64 = 3600 * SECOND;
-/// Go's names, the further names of the OpenAPI format `duration`, its prefix of words, and the length.
+/// Each unit: its Go names, extra names in the OpenAPI `duration` format, its word prefix, and its
+/// length.
 const UNITS: &[(&[&str], &[&str], &str, i64)] = &[
     (&["ns"], &[], "nano", 1),
     (&["us", "µs", "μs"], &[], "micro", 1000),

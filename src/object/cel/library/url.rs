@@ -16,7 +16,9 @@ const PART: &str = ".URL > string";
 pub(super) const FUNCTIONS: &[Function] = &[
     function("url", "string > URL", Cost::Scan, |a, _| match Url::parse(a[0].text()?) {
         Ok(url) => Ok(Val::Url(url.into())),
-        Err(why) => Err(failed(format!("URL parse error during conversion from string: {why}"))),
+        Err(cause) => {
+            Err(failed(format!("URL parse error during conversion from string: {cause}")))
+        }
     }),
     function("isURL", "string > bool", UNIT, |a, meter| {
         meter.bytes(a[0].weight())?;
@@ -44,7 +46,7 @@ pub(crate) struct Url {
 
 impl Url {
     pub(super) fn parse(text: &str) -> Result<Self, String> {
-        Self::read(text).map_err(|why| format!("parse {text:?}: {why}"))
+        Self::read(text).map_err(|cause| format!("parse {text:?}: {cause}"))
     }
 
     fn read(text: &str) -> Result<Self, &'static str> {

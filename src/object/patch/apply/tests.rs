@@ -1,4 +1,4 @@
-//! Conversations of appliers and updaters, as upstream's integration tests have them.
+//! Server-side apply scenarios, modelled on upstream's integration tests.
 
 use serde_json::json;
 
@@ -9,7 +9,7 @@ fn root(kind: &str) -> Root<'static> {
     builtin().root_by_name(kind).unwrap()
 }
 
-fn who(name: &str, second: i64) -> Manager {
+fn manager(name: &str, second: i64) -> Manager {
     Manager {
         name: name.to_owned(),
         api_version: "apps/v1".to_owned(),
@@ -27,10 +27,10 @@ fn deployment(spec: Value) -> Value {
 fn apply_deployment(
     live: Option<&Value>,
     spec: Value,
-    who: &Manager,
+    manager: &Manager,
     force: bool,
 ) -> Result<Value, Status> {
-    apply(root("apps.v1.Deployment"), live, &deployment(spec), who, force)
+    apply(root("apps.v1.Deployment"), live, &deployment(spec), manager, force)
 }
 
 fn entries(object: &Value) -> Vec<(String, Value)> {
@@ -41,10 +41,10 @@ fn entries(object: &Value) -> Vec<(String, Value)> {
 }
 
 #[test]
-fn a_first_apply_creates_and_owns_what_it_sets() {
+fn first_apply_creates_the_object_and_owns_its_fields() {
     let spec = json!({"replicas": 3, "template": {"spec": {"containers":
         [{"name": "c", "image": "i", "ports": [{"containerPort": 80}]}]}}});
-    let object = apply_deployment(None, spec, &who("a", 0), false).unwrap();
+    let object = apply_deployment(None, spec, &manager("a", 0), false).unwrap();
     assert_eq!(
         object["metadata"]["managedFields"],
         json!([{"manager": "a", "operation": "Apply", "apiVersion": "apps/v1",
@@ -57,18 +57,19 @@ fn a_first_apply_creates_and_owns_what_it_sets() {
 }
 
 #[test]
-fn applying_the_same_again_changes_nothing_not_even_the_time() {
+fn identical_apply_is_a_no_op() {
     let spec = json!({"replicas": 3});
-    let first = apply_deployment(None, spec.clone(), &who("a", 0), false).unwrap();
-    let second = apply_deployment(Some(&first), spec, &who("a", 60), false).unwrap();
+    let first = apply_deployment(None, spec.clone(), &manager("a", 0), false).unwrap();
+    let second = apply_deployment(Some(&first), spec, &manager("a", 60), false).unwrap();
     assert_eq!(first, second);
 }
 
 #[test]
-fn what_another_owns_is_a_conflict_until_forced() {
-    let first = apply_deployment(None, json!({"replicas": 3}), &who("a", 0), false).unwrap();
+fn field_of_another_manager_conflicts_unless_forced() {
+    let first = apply_deployment(None, json!({"replicas": 3}), &manager("a", 0), false).unwrap();
     let other = json!({"replicas": 5, "paused": true});
-    let status = apply_deployment(Some(&first), other.clone(), &who("b", 1), false).unwrap_err();
+    let status =
+        apply_deployment(Some(&first), other.clone(), &manager("b", 1), false).unwrap_err();
     assert_eq!((status.code, status.reason.as_str()), (409, "Conflict"));
     assert_eq!(status.message, "Apply failed with 1 conflict: conflict with \"a\": .spec.replicas");
     let cause = &status.details.unwrap().causes[0];
@@ -77,10 +78,10 @@ fn what_another_owns_is_a_conflict_until_forced() {
         (cause.field.as_str(), cause.message.as_str()),
         (".spec.replicas", "conflict with \"a\"")
     );
-    // The same value is shared, not fought for.
-    let shared = apply_deployment(Some(&first), json!({"replicas": 3}), &who("b", 1), false);
+    // Applying the same value shares ownership instead of conflicting.
+    let shared = apply_deployment(Some(&first), json!({"replicas": 3}), &manager("b", 1), false);
     assert_eq!(entries(&shared.unwrap()).len(), 2);
-    let forced = apply_deployment(Some(&first), other, &who("b", 1), true).unwrap();
+    let forced = apply_deployment(Some(&first), other, &manager("b", 1), true).unwrap();
     assert_eq!(
         entries(&forced),
         [("b".to_owned(), json!({"f:spec": {"f:replicas": {}, "f:paused": {}}}))]
@@ -90,12 +91,12 @@ fn what_another_owns_is_a_conflict_until_forced() {
 
 #[test]
 fn several_conflicts_are_listed_by_manager() {
-    let first = apply_deployment(None, json!({"replicas": 3}), &who("a", 0), false).unwrap();
+    let first = apply_deployment(None, json!({"replicas": 3}), &manager("a", 0), false).unwrap();
     let mut second = first.clone();
     second["spec"]["paused"] = json!(true);
-    track(root("apps.v1.Deployment"), Some(&first), &mut second, &who("kubectl-edit", 1));
+    track(root("apps.v1.Deployment"), Some(&first), &mut second, &manager("kubectl-edit", 1));
     let both = json!({"replicas": 1, "paused": false});
-    let status = apply_deployment(Some(&second), both, &who("c", 2), false).unwrap_err();
+    let status = apply_deployment(Some(&second), both, &manager("c", 2), false).unwrap_err();
     assert_eq!(
         status.message,
         "Apply failed with 2 conflicts: conflicts with \"a\":\n- .spec.replicas\nconflicts with \
@@ -104,26 +105,26 @@ fn several_conflicts_are_listed_by_manager() {
 }
 
 #[test]
-fn what_is_applied_no_more_goes_unless_someone_owns_it() {
+fn omitted_fields_are_pruned_unless_another_manager_owns_them() {
     let spec = |containers: Value| json!({"template": {"spec": {"containers": containers}}});
     let two = spec(json!([{"name": "a", "image": "1"}, {"name": "b", "image": "2",
         "args": ["x"]}]));
-    let first = apply_deployment(None, two, &who("a", 0), false).unwrap();
+    let first = apply_deployment(None, two, &manager("a", 0), false).unwrap();
     let mut live = first.clone();
-    // A defaulter's field, owned by nobody.
+    // A defaulted field that no manager owns.
     live["spec"]["template"]["spec"]["containers"][0]["imagePullPolicy"] = json!("Always");
     // Another applier owns the second container's image.
     let theirs = spec(json!([{"name": "b", "image": "2"}]));
-    let live = apply_deployment(Some(&live), theirs, &who("z", 1), false).unwrap();
+    let live = apply_deployment(Some(&live), theirs, &manager("z", 1), false).unwrap();
     let one = spec(json!([{"name": "a", "image": "3"}]));
-    let after = apply_deployment(Some(&live), one, &who("a", 2), false).unwrap();
+    let after = apply_deployment(Some(&live), one, &manager("a", 2), false).unwrap();
     assert_eq!(
         after["spec"]["template"]["spec"]["containers"],
         json!([{"name": "a", "image": "3", "imagePullPolicy": "Always"},
             {"name": "b", "image": "2"}])
     );
     let none =
-        apply_deployment(Some(&after), json!({"template": {"spec": {}}}), &who("a", 3), false);
+        apply_deployment(Some(&after), json!({"template": {"spec": {}}}), &manager("a", 3), false);
     assert_eq!(
         none.unwrap()["spec"]["template"]["spec"]["containers"],
         json!([{"name": "b", "image": "2"}])
@@ -131,7 +132,7 @@ fn what_is_applied_no_more_goes_unless_someone_owns_it() {
 }
 
 #[test]
-fn labels_leave_one_by_one_and_atomic_values_as_a_whole() {
+fn labels_merge_per_key_and_atomic_values_are_replaced() {
     let labels = |labels: Value, selector: Value| {
         let mut object = deployment(json!({"selector": {"matchLabels": selector}}));
         object["metadata"]["labels"] = labels;
@@ -139,11 +140,11 @@ fn labels_leave_one_by_one_and_atomic_values_as_a_whole() {
     };
     let kind = root("apps.v1.Deployment");
     let config = labels(json!({"x": "1", "y": "2"}), json!({"a": "1", "b": "2"}));
-    let first = apply(kind, None, &config, &who("a", 0), false).unwrap();
+    let first = apply(kind, None, &config, &manager("a", 0), false).unwrap();
     let mut live = first.clone();
     live["metadata"]["labels"]["other"] = json!("3");
     let config = labels(json!({"x": "1"}), json!({"a": "1"}));
-    let second = apply(kind, Some(&live), &config, &who("a", 1), false).unwrap();
+    let second = apply(kind, Some(&live), &config, &manager("a", 1), false).unwrap();
     assert_eq!(second["metadata"]["labels"], json!({"x": "1", "other": "3"}));
     assert_eq!(second["spec"]["selector"]["matchLabels"], json!({"a": "1"}));
     let owned = &entries(&second)[0].1;
@@ -152,53 +153,53 @@ fn labels_leave_one_by_one_and_atomic_values_as_a_whole() {
 }
 
 #[test]
-fn ports_are_told_apart_by_number_and_protocol() {
+fn ports_are_keyed_by_number_and_protocol() {
     let service = |ports: Value| {
         json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": "s"},
             "spec": {"ports": ports}})
     };
-    let me = |name: &str| Manager { api_version: "v1".to_owned(), ..who(name, 0) };
+    let core_manager = |name: &str| Manager { api_version: "v1".to_owned(), ..manager(name, 0) };
     let kind = root("core.v1.Service");
     let tcp = service(json!([{"port": 53, "name": "tcp"}]));
-    let first = apply(kind, None, &tcp, &me("a"), false).unwrap();
+    let first = apply(kind, None, &tcp, &core_manager("a"), false).unwrap();
     let udp = service(json!([{"port": 53, "protocol": "UDP", "name": "udp"}]));
-    let both = apply(kind, Some(&first), &udp, &me("b"), false).unwrap();
+    let both = apply(kind, Some(&first), &udp, &core_manager("b"), false).unwrap();
     assert_eq!(
         both["spec"]["ports"],
         json!([{"port": 53, "name": "tcp"}, {"port": 53, "protocol": "UDP", "name": "udp"}])
     );
     let explicit = service(json!([{"port": 53, "protocol": "TCP", "name": "tcp"}]));
-    let same = apply(kind, Some(&both), &explicit, &me("a"), false).unwrap();
+    let same = apply(kind, Some(&both), &explicit, &core_manager("a"), false).unwrap();
     assert_eq!(same["spec"]["ports"].as_array().unwrap().len(), 2);
 }
 
 #[test]
-fn a_configuration_that_does_not_fit_is_refused() {
-    let refuse = |config: Value| {
-        apply(root("apps.v1.Deployment"), None, &config, &who("a", 0), false).unwrap_err()
+fn configuration_that_violates_the_schema_is_rejected() {
+    let apply_error = |config: Value| {
+        apply(root("apps.v1.Deployment"), None, &config, &manager("a", 0), false).unwrap_err()
     };
-    let unknown = refuse(deployment(json!({"replicaz": 3})));
+    let unknown = apply_error(deployment(json!({"replicaz": 3})));
     assert_eq!(
         unknown.message,
         "failed to create typed patch object (n/d; apps/v1, Kind=Deployment): .spec.replicaz: \
          field not declared in schema"
     );
-    let wrong = refuse(deployment(json!({"replicas": "3", "paused": 1})));
+    let wrong = apply_error(deployment(json!({"replicas": "3", "paused": 1})));
     assert!(wrong.message.ends_with(
         "errors:\n  .spec.paused: expected boolean, got 1\n  .spec.replicas: expected numeric (int \
          or float), got string"
     ));
     let twice = json!({"template": {"spec": {"containers": [{"name": "a"}, {"name": "a"}]}}});
     assert!(
-        refuse(deployment(twice))
+        apply_error(deployment(twice))
             .message
             .ends_with(".spec.template.spec.containers: duplicate entries for key [name=\"a\"]")
     );
     let mut managed = deployment(json!({}));
     managed["metadata"]["managedFields"] = json!([]);
-    assert_eq!(refuse(managed).message, "metadata.managedFields must be nil");
+    assert_eq!(apply_error(managed).message, "metadata.managedFields must be nil");
     let other = json!({"apiVersion": "v1", "kind": "Pod"});
-    assert_eq!(refuse(other).message, "invalid object type: v1, Kind=Pod");
+    assert_eq!(apply_error(other).message, "invalid object type: v1, Kind=Pod");
 }
 
 #[test]
@@ -207,7 +208,7 @@ fn updates_are_tracked_and_a_no_op_keeps_the_time() {
     let mut object = deployment(json!({"replicas": 1, "strategy": {"rollingUpdate":
         {"maxSurge": 1}}, "template": {"metadata": {"labels": {"a": "b"}}, "spec":
         {"containers": [{"name": "c", "ports": [{"containerPort": 80}]}]}}}));
-    track(kind, None, &mut object, &who("kubectl-create", 0));
+    track(kind, None, &mut object, &manager("kubectl-create", 0));
     assert_eq!(
         entries(&object)[0].1,
         json!({"f:spec": {"f:replicas": {},
@@ -218,31 +219,31 @@ fn updates_are_tracked_and_a_no_op_keeps_the_time() {
                         {".": {}, "f:containerPort": {}}}}}}}}})
     );
     let mut same = object.clone();
-    track(kind, Some(&object), &mut same, &who("other", 10));
+    track(kind, Some(&object), &mut same, &manager("other", 10));
     assert_eq!(same, object);
     let mut scaled = object.clone();
     scaled["spec"]["replicas"] = json!(2);
-    track(kind, Some(&object), &mut scaled, &who("kubectl-scale", 20));
+    track(kind, Some(&object), &mut scaled, &manager("kubectl-scale", 20));
     let all = entries(&scaled);
     assert_eq!(all[1], ("kubectl-scale".to_owned(), json!({"f:spec": {"f:replicas": {}}})));
     assert!(all[0].1["f:spec"].get("f:replicas").is_none());
 }
 
 #[test]
-fn a_status_update_is_kept_apart_by_its_subresource() {
+fn status_update_gets_its_own_managed_fields_entry() {
     let kind = root("apps.v1.Deployment");
     let mut object = deployment(json!({"replicas": 1}));
     object["status"] = json!({"replicas": 9});
-    track(kind, None, &mut object, &who("c", 0));
+    track(kind, None, &mut object, &manager("c", 0));
     assert!(entries(&object)[0].1.get("f:status").is_none(), "the endpoint resets status");
     let status = Manager {
         subresource: "status".to_owned(),
         reset: vec![vec!["spec"]],
-        ..who("controller", 1)
+        ..manager("controller", 1)
     };
     let mut new = object.clone();
     new["status"] = json!({"replicas": 1});
-    // A client cannot rewrite its own history through a subresource.
+    // A client cannot reset managedFields through a subresource.
     new["metadata"]["managedFields"] = json!([]);
     track(kind, Some(&object), &mut new, &status);
     assert_eq!(entries(&new).len(), 2);
@@ -253,14 +254,14 @@ fn a_status_update_is_kept_apart_by_its_subresource() {
 fn managers_can_be_reset_and_objects_without_any_are_not_tracked() {
     let kind = root("apps.v1.Deployment");
     let mut object = deployment(json!({"replicas": 1}));
-    track(kind, None, &mut object, &who("a", 0));
+    track(kind, None, &mut object, &manager("a", 0));
     let mut reset = object.clone();
     reset["metadata"]["managedFields"] = json!([{}]);
     reset["spec"]["replicas"] = json!(2);
-    track(kind, Some(&object), &mut reset, &who("a", 1));
+    track(kind, Some(&object), &mut reset, &manager("a", 1));
     assert!(entries(&reset).is_empty());
-    // The first apply finds fields that nobody owns.
-    let applied = apply_deployment(Some(&reset), json!({"replicas": 3}), &who("b", 2), false);
+    // The first apply assigns the existing fields to `before-first-apply`.
+    let applied = apply_deployment(Some(&reset), json!({"replicas": 3}), &manager("b", 2), false);
     let message = applied.unwrap_err().message;
     assert_eq!(
         message,
@@ -279,9 +280,9 @@ fn a_very_long_list_is_merged_in_linear_time() {
         json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": "s"},
             "spec": {"ports": ports}})
     };
-    let me = |name: &str| Manager { api_version: "v1".to_owned(), ..who(name, 0) };
-    let first = apply(kind, None, &service(list(1)), &me("a"), false).unwrap();
-    let both = apply(kind, Some(&first), &service(list(5_000)), &me("b"), false).unwrap();
+    let core_manager = |name: &str| Manager { api_version: "v1".to_owned(), ..manager(name, 0) };
+    let first = apply(kind, None, &service(list(1)), &core_manager("a"), false).unwrap();
+    let both = apply(kind, Some(&first), &service(list(5_000)), &core_manager("b"), false).unwrap();
     assert_eq!(both["spec"]["ports"].as_array().unwrap().len(), 14_999);
     let patch = json!({"spec": {"ports": list(20_000)}});
     let patched = crate::object::patch::strategic::apply(kind, &first, &patch).unwrap();
@@ -289,15 +290,15 @@ fn a_very_long_list_is_merged_in_linear_time() {
 }
 
 #[test]
-fn only_so_many_update_managers_are_kept() {
+fn update_managers_are_capped() {
     let kind = root("apps.v1.Deployment");
     let mut object = deployment(json!({"replicas": 0}));
-    track(kind, None, &mut object, &who("m00", 0));
+    track(kind, None, &mut object, &manager("m00", 0));
     for number in 1..15 {
         let mut new = object.clone();
         let label = format!("l{number}");
         meta::set(&mut new, &["metadata", "labels", label.as_str()], "x");
-        track(kind, Some(&object), &mut new, &who(&format!("m{number:02}"), number));
+        track(kind, Some(&object), &mut new, &manager(&format!("m{number:02}"), number));
         object = new;
     }
     let all = entries(&object);
@@ -308,24 +309,27 @@ fn only_so_many_update_managers_are_kept() {
 }
 
 #[test]
-fn kubectls_server_side_apply_takes_over_from_its_client_side_apply() {
+fn kubectl_migrates_from_client_side_to_server_side_apply() {
     let kind = root("apps.v1.Deployment");
     let mut live = deployment(json!({"replicas": 3, "paused": true}));
     let record = deployment(json!({"replicas": 3})).to_string();
     meta::set(&mut live, &["metadata", "annotations", LAST_APPLIED], record);
-    track(kind, None, &mut live, &who("kubectl-client-side-apply", 0));
-    let taken = apply_deployment(Some(&live), json!({"replicas": 5}), &who("kubectl", 1), false);
+    track(kind, None, &mut live, &manager("kubectl-client-side-apply", 0));
+    let taken =
+        apply_deployment(Some(&live), json!({"replicas": 5}), &manager("kubectl", 1), false);
     let taken = taken.unwrap();
     assert_eq!(taken["spec"]["replicas"], 5);
     let record: Value = serde_json::from_str(last_applied(&taken)).unwrap();
     assert_eq!(record["spec"]["replicas"], 5);
-    // What client-side apply did not set stays a conflict, and so does any other manager's name.
+    // Fields that client-side apply did not set still conflict, and only "kubectl" may take over.
     let paused = json!({"replicas": 5, "paused": false});
-    let status = apply_deployment(Some(&live), paused, &who("kubectl", 1), false).unwrap_err();
+    let status = apply_deployment(Some(&live), paused, &manager("kubectl", 1), false).unwrap_err();
     assert_eq!(
         status.message,
         "Apply failed with 1 conflict: conflict with \"kubectl-client-side-apply\" using apps/v1: \
          .spec.paused"
     );
-    assert!(apply_deployment(Some(&live), json!({"replicas": 5}), &who("x", 1), false).is_err());
+    assert!(
+        apply_deployment(Some(&live), json!({"replicas": 5}), &manager("x", 1), false).is_err()
+    );
 }

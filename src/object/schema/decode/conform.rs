@@ -1,9 +1,8 @@
-//! Turns a tree as it was written into an object of a type.
+//! Checks a parsed tree against a schema type and converts it to a canonical value.
 //!
-//! Why one place: JSON, YAML and patched objects all pass here, so types, unknown fields,
-//! duplicates and canonical forms are the same whatever way an object came. What is refused, and
-//! in which words, follows Go's decoder as Kubernetes sets it up: field names are case-sensitive,
-//! `null` is absence, the first type error wins, strict findings are collected.
+//! JSON, YAML and patched objects all pass through here, so they are treated identically. Rules and
+//! messages follow Kubernetes' Go decoder: field names are case-sensitive, `null` means absent, the first
+//! type error is reported, and strict decoding errors are collected.
 
 use std::borrow::Cow;
 
@@ -14,27 +13,27 @@ use super::scan::Node;
 use crate::object::schema::{Field, Or, Schemas, Struct, Type};
 use crate::object::{Map, Value};
 
-/// Strict findings that are kept (upstream's bound).
-const STRICT_FINDINGS_MAX: usize = 100;
+/// Maximum number of strict decoding errors to collect (upstream's limit).
+const STRICT_ERRORS_MAX: usize = 100;
 
-/// What was found on the way.
+/// The errors collected while decoding.
 #[derive(Default)]
-pub(super) struct Findings {
+pub(super) struct DecodeErrors {
     /// The first type error.
     pub error: Option<String>,
     /// Unknown and duplicate fields.
     pub strict: Vec<String>,
 }
 
-/// One walk over one body.
+/// The decoding state for one body.
 pub(super) struct Conform<'s> {
     pub schemas: &'s Schemas,
     /// Whether unknown and duplicate fields are collected.
     pub strict: bool,
-    pub found: Findings,
+    pub errors: DecodeErrors,
 }
 
-/// Where the walk is; a list on the stack.
+/// The current field path, as a linked list on the call stack.
 #[derive(Clone, Copy)]
 pub(super) struct Path<'p> {
     parent: Option<&'p Path<'p>>,
@@ -49,10 +48,10 @@ enum Step<'p> {
 }
 
 impl Path<'_> {
-    /// As in strict findings: `spec.containers[0].env`.
-    fn text(&self, out: &mut String) {
+    /// Formats the path for strict decoding errors: `spec.containers[0].env`.
+    fn write_path(&self, out: &mut String) {
         if let Some(parent) = self.parent {
-            parent.text(out);
+            parent.write_path(out);
         }
         match self.step {
             Step::Index(index) => out.push_str(&format!("[{index}]")),
@@ -61,10 +60,10 @@ impl Path<'_> {
         }
     }
 
-    /// As in Go's type errors: names of fields only, with those of embedded structs.
-    fn go(&self, out: &mut String) {
+    /// Formats the path for Go type errors: field and embedded struct names, without indices or keys.
+    fn write_go_path(&self, out: &mut String) {
         if let Some(parent) = self.parent {
-            parent.go(out);
+            parent.write_go_path(out);
         }
         if let Step::Field(_, field) = self.step {
             if !field.holder.is_empty() {
@@ -76,7 +75,7 @@ impl Path<'_> {
 
     fn innermost(&self) -> Option<&Struct> {
         match self.step {
-            Step::Field(of, _) => Some(of),
+            Step::Field(definition, _) => Some(definition),
             _ => self.parent?.innermost(),
         }
     }
@@ -91,50 +90,50 @@ fn push_name(out: &mut String, name: &str) {
 
 impl<'s> Conform<'s> {
     pub(super) fn new(schemas: &'s Schemas, strict: bool) -> Self {
-        Self { schemas, strict, found: Findings::default() }
+        Self { schemas, strict, errors: DecodeErrors::default() }
     }
 
     fn fail(&mut self, text: impl Into<String>) -> Option<Value> {
-        self.found.error.get_or_insert_with(|| text.into());
+        self.errors.error.get_or_insert_with(|| text.into());
         None
     }
 
     fn mismatch(&mut self, what: &str, ty: &Type, at: Option<&Path>) -> Option<Value> {
-        if self.found.error.is_none() {
+        if self.errors.error.is_none() {
             let go_type = go_type(self.schemas, ty);
             let text = match at.and_then(|path| Some((path, path.innermost()?))) {
                 None => format!("json: cannot unmarshal {what} into Go value of type {go_type}"),
-                Some((path, of)) => {
+                Some((path, definition)) => {
                     let mut field = String::new();
-                    path.go(&mut field);
+                    path.write_go_path(&mut field);
                     format!(
                         "json: cannot unmarshal {what} into Go struct field {}.{field} of type \
                          {go_type}",
-                        of.go_name()
+                        definition.go_name()
                     )
                 }
             };
-            self.found.error = Some(text);
+            self.errors.error = Some(text);
         }
         None
     }
 
-    fn finding(&mut self, what: &str, name: &str, at: Option<&Path>) {
-        if !self.strict || self.found.strict.len() >= STRICT_FINDINGS_MAX {
+    fn strict_error(&mut self, what: &str, name: &str, at: Option<&Path>) {
+        if !self.strict || self.errors.strict.len() >= STRICT_ERRORS_MAX {
             return;
         }
         let mut path = String::new();
         if let Some(at) = at {
-            at.text(&mut path);
+            at.write_path(&mut path);
         }
         push_name(&mut path, name);
         let text = format!("{what} field {path:?}");
-        if !self.found.strict.contains(&text) {
-            self.found.strict.push(text);
+        if !self.errors.strict.contains(&text) {
+            self.errors.strict.push(text);
         }
     }
 
-    /// The value, or `None` for `null` and for what was refused.
+    /// Converts `node` to type `ty`. Returns `None` for `null` and on error.
     pub(super) fn value(&mut self, node: Node, ty: &Type, at: Option<&Path>) -> Option<Value> {
         let node = match node {
             Node::Null => return None,
@@ -193,32 +192,37 @@ impl<'s> Conform<'s> {
                 Some(number) => Some(number.into()),
                 None => self.mismatch(&format!("number {text}"), &Type::Int32, None),
             },
-            // These read themselves in Go, so their errors do not know where they are.
-            (Type::IntOrString, node) => self.mismatch(word(&node), &Type::Int32, None),
+            // These types have their own `UnmarshalJSON` in Go, so their errors carry no field path.
+            (Type::IntOrString, node) => self.mismatch(type_name(&node), &Type::Int32, None),
             (Type::Time | Type::MicroTime, node) => {
-                self.mismatch(word(&node), &Type::String(""), None)
+                self.mismatch(type_name(&node), &Type::String(""), None)
             }
-            (ty, node) => self.mismatch(word(&node), ty, at),
+            (ty, node) => self.mismatch(type_name(&node), ty, at),
         }
     }
 
-    fn object(&mut self, fields: Vec<(Cow<str>, Node)>, of: &Struct, at: Option<&Path>) -> Value {
+    fn object(
+        &mut self,
+        fields: Vec<(Cow<str>, Node)>,
+        definition: &Struct,
+        at: Option<&Path>,
+    ) -> Value {
         let mut map = Map::new();
         let mut nulls: Vec<&str> = Vec::new();
         for (name, node) in fields {
-            let Some(field) = of.field(&name) else {
-                if of.preserve {
+            let Some(field) = definition.field(&name) else {
+                if definition.preserve {
                     let value = untyped(node, &mut |_, _| {}).unwrap_or_default();
                     map.insert(name.into_owned(), value);
                 } else {
-                    self.finding("unknown", &name, at);
+                    self.strict_error("unknown", &name, at);
                 }
                 continue;
             };
             if map.contains_key(name.as_ref()) || nulls.contains(&field.name.as_ref()) {
-                self.finding("duplicate", &name, at);
+                self.strict_error("duplicate", &name, at);
             }
-            let path = Path { parent: at, step: Step::Field(of, field) };
+            let path = Path { parent: at, step: Step::Field(definition, field) };
             match self.value(node, &field.ty, Some(&path)) {
                 Some(value) => {
                     map.insert(name.into_owned(), value);
@@ -237,7 +241,7 @@ impl<'s> Conform<'s> {
         let mut map = Map::new();
         for (name, node) in entries {
             if map.contains_key(name.as_ref()) {
-                self.finding("duplicate", &name, at);
+                self.strict_error("duplicate", &name, at);
             }
             let path = Path { parent: at, step: Step::Key(&name) };
             let value = self.value(node, item, Some(&path)).unwrap_or_else(|| zero(item));
@@ -247,7 +251,7 @@ impl<'s> Conform<'s> {
     }
 
     fn schema_or(&mut self, or: Or, id: u32, node: Node) -> Option<Value> {
-        // A decoder of its own in Go: neither strict nor with a path.
+        // Go uses a separate decoder here, which is not strict and reports no field path.
         let strict = std::mem::replace(&mut self.strict, false);
         let item = match or {
             Or::Strings => Type::String(""),
@@ -263,15 +267,15 @@ impl<'s> Conform<'s> {
                 Some(Value::Array(items.collect()))
             }
             _ if or == Or::Bool => self.fail("boolean or JSON schema expected"),
-            node => self.mismatch(word(&node), &Type::Struct(id), None),
+            node => self.mismatch(type_name(&node), &Type::Struct(id), None),
         };
         self.strict = strict;
         value
     }
 }
 
-/// What Go calls a JSON value of the wrong type.
-pub(super) fn word(node: &Node) -> &'static str {
+/// Returns Go's name for a JSON type, as used in unmarshal errors.
+pub(super) fn type_name(node: &Node) -> &'static str {
     match node {
         Node::Null => "null",
         Node::Bool(_) => "bool",
@@ -282,7 +286,7 @@ pub(super) fn word(node: &Node) -> &'static str {
     }
 }
 
-/// What `null` means as an item of a list or a map.
+/// Returns the zero value that replaces `null` in a list or map.
 fn zero(ty: &Type) -> Value {
     match ty {
         Type::Bool => Value::Bool(false),
@@ -295,8 +299,8 @@ fn zero(ty: &Type) -> Value {
     }
 }
 
-/// Any JSON. Integers stay integers; `duplicate` hears of keys that come twice, with their depth
-/// path as in `spec.a[0].`.
+/// Converts a node without a schema, preserving integers. Calls `duplicate` with the parent path and the
+/// name of each duplicate key.
 pub(super) fn untyped(
     node: Node,
     duplicate: &mut dyn FnMut(&[String], &str),
@@ -359,9 +363,9 @@ fn base64_text(text: &str) -> Result<String, String> {
     }
 }
 
-/// A type as Go prints it.
+/// Returns the Go name of a type, for error messages.
 fn go_type(schemas: &Schemas, ty: &Type) -> String {
-    let word = match ty {
+    let type_name = match ty {
         Type::Bool => "bool",
         Type::Int32 => "int32",
         Type::Int64 => "int64",
@@ -384,5 +388,5 @@ fn go_type(schemas: &Schemas, ty: &Type) -> String {
         Type::Map(map) if map.item == Type::Quantity => "v1.ResourceList",
         Type::Map(map) => return format!("map[string]{}", go_type(schemas, &map.item)),
     };
-    word.to_owned()
+    type_name.to_owned()
 }

@@ -1,7 +1,7 @@
-//! From a request's body to an object of a type: JSON, YAML, protobuf.
+//! Decodes JSON, YAML and protobuf request bodies into objects.
 //!
-//! Why together: whatever the encoding, the same table says what is known, what is refused (in
-//! upstream's words) and which form of a scalar is canonical.
+//! All encodings share one schema table, so they accept the same fields, return upstream's errors and
+//! produce the same canonical scalars.
 
 mod conform;
 mod protobuf;
@@ -20,49 +20,49 @@ use super::{Root, Schemas, Type};
 use crate::object::{GroupVersion, Gvk, Status, Value};
 use crate::stdx::limits::BODY_DEPTH_MAX;
 
-/// Deepest nesting of a stored object that is read at all.
+/// Maximum nesting depth when reading a stored object.
 const STORED_DEPTH_MAX: usize = 2 * BODY_DEPTH_MAX;
 
-/// Duplicate keys that are reported for one body without a type.
+/// Maximum number of duplicate keys reported for a body without a schema.
 const DUPLICATES_MAX: usize = 100;
 
-/// What to do about unknown and duplicate fields (`?fieldValidation=`).
+/// How to handle unknown and duplicate fields (`?fieldValidation=`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Validation {
-    /// Drop them.
+    /// Drop them silently.
     Ignore,
-    /// Drop them and say so.
+    /// Drop them and return a warning.
     Warn,
-    /// Refuse them.
+    /// Reject the request.
     Strict,
 }
 
-/// An object and what its author should know.
+/// A decoded object with its field validation warnings.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Decoded {
-    /// The object: known fields, canonical scalars, no `null` where Go knows none.
+    /// The object with unknown fields pruned, canonical scalars, and `null` fields dropped as in Go.
     pub value: Value,
-    /// Texts for `Warning:` headers.
+    /// Messages for `Warning` headers.
     pub warnings: Vec<String>,
 }
 
-/// Decodes JSON. Without a type, any JSON object is taken (a custom resource, a patch).
-pub fn json(body: &[u8], root: Option<Root>, how: Validation) -> Result<Decoded, Status> {
+/// Decodes JSON. Without `root`, any object or array is accepted, as for custom resources and patches.
+pub fn json(body: &[u8], root: Option<Root>, validation: Validation) -> Result<Decoded, Status> {
     let node = scan::json(body).map_err(|error| {
         let text = format!("couldn't get version/kind; json parse error: {error}");
         unrecognized(root, &text, body)
     })?;
-    object(node, root, how, body)
+    object(node, root, validation, body)
 }
 
-/// Decodes the first document of a YAML stream. Scalars follow YAML 1.1, as kubectl reads them.
-pub fn yaml(body: &[u8], root: Option<Root>, how: Validation) -> Result<Decoded, Status> {
+/// Decodes the first document of a YAML stream. Scalars follow YAML 1.1, as in kubectl.
+pub fn yaml(body: &[u8], root: Option<Root>, validation: Validation) -> Result<Decoded, Status> {
     let node =
         yaml::parse(body).map_err(|error| unrecognized(root, &format!("yaml: {error}"), body))?;
-    object(node, root, how, body)
+    object(node, root, validation, body)
 }
 
-/// All documents of a YAML stream (a manifest file), without a type.
+/// Decodes all non-empty documents of a YAML stream, such as a manifest file, without a schema.
 pub fn yaml_documents(body: &[u8]) -> Result<Vec<Value>, String> {
     let mut all = Vec::new();
     for node in yaml::parse_all(body)? {
@@ -73,19 +73,19 @@ pub fn yaml_documents(body: &[u8]) -> Result<Vec<Value>, String> {
     Ok(all)
 }
 
-/// Checks an object that was made here, by a patch: types, unknown fields, canonical scalars. The
-/// error is the bare text; its place is the caller's to say.
-pub fn value(value: Value, root: Root, how: Validation) -> Result<Decoded, String> {
-    conformed(node_of(value), root, how)
+/// Checks the types and fields of an in-memory object, such as a patch result, and canonicalizes its
+/// scalars. The caller must add context to the error message.
+pub fn value(value: Value, root: Root, validation: Validation) -> Result<Decoded, String> {
+    decode_typed(to_node(value), root, validation)
 }
 
-/// Reads a stored object that nests deeper than a body may, which other readers refuse: it must stay
-/// possible to mend and to delete it.
+/// Parses a stored object that exceeds the request body depth limit. Other parsers reject such an object,
+/// but users must still be able to repair or delete it.
 pub fn deep_json(text: &[u8]) -> Result<Value, String> {
-    conform::untyped(scan::json_to(text, STORED_DEPTH_MAX)?, &mut |_, _| {})
+    conform::untyped(scan::json_with_max_depth(text, STORED_DEPTH_MAX)?, &mut |_, _| {})
 }
 
-/// How deep lists and maps nest in a value; 0 for a scalar.
+/// Returns the nesting depth of lists and maps in `value`; 0 for a scalar.
 pub fn depth(value: &Value) -> usize {
     match value {
         Value::Object(map) => 1 + map.values().map(depth).max().unwrap_or(0),
@@ -94,8 +94,8 @@ pub fn depth(value: &Value) -> usize {
     }
 }
 
-/// What Go calls a JSON value in its type errors.
-pub fn json_word(value: &Value) -> &'static str {
+/// Returns Go's name for the JSON type of `value`, as used in unmarshal errors.
+pub fn json_type_name(value: &Value) -> &'static str {
     match value {
         Value::Null => "null",
         Value::Bool(_) => "bool",
@@ -106,43 +106,53 @@ pub fn json_word(value: &Value) -> &'static str {
     }
 }
 
-fn node_of(value: Value) -> Node<'static> {
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use json_type_name as json_word;
+
+fn to_node(value: Value) -> Node<'static> {
     match value {
         Value::Null => Node::Null,
         Value::Bool(value) => Node::Bool(value),
         Value::Number(number) => Node::Number(Cow::Owned(number.to_string())),
         Value::String(text) => Node::String(Cow::Owned(text)),
-        Value::Array(items) => Node::Array(items.into_iter().map(node_of).collect()),
+        Value::Array(items) => Node::Array(items.into_iter().map(to_node).collect()),
         Value::Object(map) => Node::Object(
-            map.into_iter().map(|(name, value)| (Cow::Owned(name), node_of(value))).collect(),
+            map.into_iter().map(|(name, value)| (Cow::Owned(name), to_node(value))).collect(),
         ),
     }
 }
 
-fn object(node: Node, root: Option<Root>, how: Validation, body: &[u8]) -> Result<Decoded, Status> {
+fn object(
+    node: Node,
+    root: Option<Root>,
+    validation: Validation,
+    body: &[u8],
+) -> Result<Decoded, Status> {
     let Some(root) = root else {
-        return free_form(node, how).map_err(Status::bad_request);
+        return decode_untyped(node, validation).map_err(Status::bad_request);
     };
-    let named = named_kind(&node).map_err(|error| unrecognized(Some(root), &error, body))?;
-    let said = actual_kind(named, root);
-    let wrong = |error: &str| {
-        Status::bad_request(match &said {
-            Some(said) => format!(
+    let named = type_meta(&node).map_err(|error| unrecognized(Some(root), &error, body))?;
+    let actual = actual_kind(named, root);
+    let cannot_handle = |error: &str| {
+        Status::bad_request(match &actual {
+            Some(actual) => format!(
                 "{} in version {:?} cannot be handled as a {}: {error}",
-                said.kind,
-                said.version,
+                actual.kind,
+                actual.version,
                 root.kind_name()
             ),
             None => error.to_owned(),
         })
     };
-    if let (Some(said), Some(expected)) = (&said, root.kind) {
-        check_kind(root.schemas, said, expected).map_err(|error| match error {
-            Mismatch::Kind(text) => wrong(&text),
+    if let (Some(actual), Some(expected)) = (&actual, root.kind) {
+        check_kind(root.schemas, actual, expected).map_err(|error| match error {
+            Mismatch::Kind(text) => cannot_handle(&text),
             Mismatch::Version(text) => Status::bad_request(text),
         })?;
     }
-    let mut decoded = conformed(node, root, how).map_err(|error| wrong(&error))?;
+    let mut decoded =
+        decode_typed(node, root, validation).map_err(|error| cannot_handle(&error))?;
     if let (Some(expected), Value::Object(map)) = (root.kind, &mut decoded.value) {
         map.insert("apiVersion".to_owned(), expected.api_version().into());
         map.insert("kind".to_owned(), expected.kind.clone().into());
@@ -150,26 +160,26 @@ fn object(node: Node, root: Option<Root>, how: Validation, body: &[u8]) -> Resul
     Ok(decoded)
 }
 
-fn conformed(node: Node, root: Root, how: Validation) -> Result<Decoded, String> {
-    let mut walk = Conform::new(root.schemas, how != Validation::Ignore);
-    let value = walk.value(node, &Type::Struct(root.id), None);
-    let found = walk.found;
-    if let Some(error) = found.error {
+fn decode_typed(node: Node, root: Root, validation: Validation) -> Result<Decoded, String> {
+    let mut decoder = Conform::new(root.schemas, validation != Validation::Ignore);
+    let value = decoder.value(node, &Type::Struct(root.id), None);
+    let errors = decoder.errors;
+    if let Some(error) = errors.error {
         return Err(error);
     }
-    finish(value.unwrap_or_else(|| Value::Object(Default::default())), found.strict, how)
+    finish(value.unwrap_or_else(|| Value::Object(Default::default())), errors.strict, validation)
 }
 
-fn finish(value: Value, strict: Vec<String>, how: Validation) -> Result<Decoded, String> {
-    if how == Validation::Strict && !strict.is_empty() {
+fn finish(value: Value, strict: Vec<String>, validation: Validation) -> Result<Decoded, String> {
+    if validation == Validation::Strict && !strict.is_empty() {
         return Err(format!("strict decoding error: {}", strict.join(", ")));
     }
     Ok(Decoded { value, warnings: strict })
 }
 
-fn free_form(node: Node, how: Validation) -> Result<Decoded, String> {
+fn decode_untyped(node: Node, validation: Validation) -> Result<Decoded, String> {
     if !matches!(node, Node::Object(_) | Node::Array(_)) {
-        let what = conform::word(&node);
+        let what = conform::type_name(&node);
         return Err(format!(
             "json: cannot unmarshal {what} into Go value of type map[string]interface {{}}"
         ));
@@ -181,20 +191,20 @@ fn free_form(node: Node, how: Validation) -> Result<Decoded, String> {
         }
         let dot = if path.is_empty() { "" } else { "." };
         let text = format!("duplicate field {:?}", format!("{}{dot}{name}", path.concat()));
-        if how != Validation::Ignore && !strict.contains(&text) {
+        if validation != Validation::Ignore && !strict.contains(&text) {
             strict.push(text);
         }
     })?;
-    finish(value, strict, how)
+    finish(value, strict, validation)
 }
 
-/// `apiVersion` and `kind` as the body has them, "" when absent.
-fn named_kind<'n>(node: &'n Node) -> Result<(&'n str, &'n str), String> {
+/// Returns the body's `apiVersion` and `kind`, each "" if absent.
+fn type_meta<'n>(node: &'n Node) -> Result<(&'n str, &'n str), String> {
     let fields = match node {
         Node::Object(fields) => fields.as_slice(),
         Node::Null => &[],
         other => {
-            let what = conform::word(other);
+            let what = conform::type_name(other);
             return Err(format!(
                 "couldn't get version/kind; json parse error: json: cannot unmarshal {what} into \
                  Go value of type struct {{ APIVersion string \
@@ -204,16 +214,16 @@ fn named_kind<'n>(node: &'n Node) -> Result<(&'n str, &'n str), String> {
         }
     };
     let mut found = ["", ""];
-    for (place, wanted) in found.iter_mut().zip(["apiVersion", "kind"]) {
-        for (_, node) in fields.iter().filter(|(name, _)| name == wanted) {
+    for (slot, key) in found.iter_mut().zip(["apiVersion", "kind"]) {
+        for (_, node) in fields.iter().filter(|(name, _)| name == key) {
             match node {
-                Node::String(text) | Node::Plain(text) => *place = text,
+                Node::String(text) | Node::Plain(text) => *slot = text,
                 Node::Null => {}
                 other => {
-                    let what = conform::word(other);
+                    let what = conform::type_name(other);
                     return Err(format!(
                         "couldn't get version/kind; json parse error: json: cannot unmarshal \
-                         {what} into Go struct field .{wanted} of type string"
+                         {what} into Go struct field .{key} of type string"
                     ));
                 }
             }
@@ -226,7 +236,7 @@ fn named_kind<'n>(node: &'n Node) -> Result<(&'n str, &'n str), String> {
     Ok((api_version, kind))
 }
 
-/// What the body says it is; what it leaves out is as expected.
+/// Returns the body's GVK, defaulting missing parts to the expected ones.
 fn actual_kind((api_version, kind): (&str, &str), root: Root) -> Option<Gvk> {
     let expected = root.kind;
     let kind = if kind.is_empty() { expected?.kind.as_str() } else { kind };
@@ -242,48 +252,48 @@ enum Mismatch {
     Version(String),
 }
 
-/// A body may only be of the kind and version that the path serves.
-fn check_kind(schemas: &Schemas, said: &Gvk, expected: &Gvk) -> Result<(), Mismatch> {
-    if said == expected {
+/// Checks that the body has the kind and version of the requested resource.
+fn check_kind(schemas: &Schemas, actual: &Gvk, expected: &Gvk) -> Result<(), Mismatch> {
+    if actual == expected {
         return Ok(());
     }
-    if schemas.root(said).is_none() {
+    if schemas.root(actual).is_none() {
         return Err(Mismatch::Kind(format!(
             "no kind {:?} is registered for version {:?} in scheme \
              \"pkg/api/legacyscheme/scheme.go:30\"",
-            said.kind,
-            said.api_version()
+            actual.kind,
+            actual.api_version()
         )));
     }
-    if said.kind == expected.kind {
+    if actual.kind == expected.kind {
         return Err(Mismatch::Version(format!(
             "the API version in the data ({}) does not match the expected API version ({})",
-            said.api_version(),
+            actual.api_version(),
             expected.api_version()
         )));
     }
     let group = if expected.group.is_empty() { "core" } else { expected.group.as_str() };
     Err(Mismatch::Kind(format!(
         "converting ({}.{}) to ({}.{}): unknown conversion",
-        said.version,
-        said.kind,
+        actual.version,
+        actual.kind,
         group.split('.').next().unwrap_or(group),
         expected.kind
     )))
 }
 
-/// Upstream's answer when not even the kind could be read: it quotes the body's beginning.
+/// Builds upstream's error for a body whose kind cannot be determined. It quotes the first bytes.
 fn unrecognized(root: Option<Root>, error: &str, body: &[u8]) -> Status {
-    const SHOWN: usize = 30;
+    const EXCERPT_BYTES: usize = 30;
     let Some(root) = root else { return Status::bad_request(error) };
-    let shown = &body[..body.len().min(SHOWN)];
-    let more = if body.len() > SHOWN { " ..." } else { "" };
-    let summary = match shown.first() {
+    let excerpt = &body[..body.len().min(EXCERPT_BYTES)];
+    let ellipsis = if body.len() > EXCERPT_BYTES { " ..." } else { "" };
+    let summary = match excerpt.first() {
         None => "<empty>".to_owned(),
-        Some(b'{') => format!("{}{more}", String::from_utf8_lossy(shown)),
+        Some(b'{') => format!("{}{ellipsis}", String::from_utf8_lossy(excerpt)),
         Some(_) => {
-            let hex: String = shown.iter().map(|byte| format!("{byte:02x}")).collect();
-            format!("{hex}{more}")
+            let hex: String = excerpt.iter().map(|byte| format!("{byte:02x}")).collect();
+            format!("{hex}{ellipsis}")
         }
     };
     Status::bad_request(format!(

@@ -1,7 +1,7 @@
-//! Protobuf bodies, read by the table's field numbers.
+//! Decodes protobuf bodies using the field numbers in the schema table.
 //!
-//! Why zeros are dropped: Go sends every field that is no pointer, set or not; its JSON form leaves
-//! the zeros out, and the object must be the same whichever encoding a client chose.
+//! Zero values are dropped. Go encodes every non-pointer field in protobuf but omits zeros in JSON, and
+//! both encodings must produce the same object.
 
 use base64::Engine;
 
@@ -14,25 +14,25 @@ use crate::stdx::limits::BODY_DEPTH_MAX;
 /// The earliest time that RFC 3339 can express.
 const YEAR_ZERO_SECONDS: i64 = -62_167_219_200;
 
-/// Decodes a protobuf object in its envelope. `root_of` says the type of the kind that the envelope
-/// names (empty texts where it names none).
+/// Decodes a protobuf object and its envelope. `root_of` looks up the schema for the envelope's GVK,
+/// whose parts are empty if the envelope omits them.
 pub fn protobuf<'r>(
     body: &[u8],
     root_of: &dyn Fn(&Gvk) -> Option<Root<'r>>,
 ) -> Result<(Gvk, Value), Status> {
-    let bad = |error: String| Status::bad_request(error);
-    let (said, raw) = envelope(body).map_err(bad)?;
-    let Some(root) = root_of(&said) else {
+    let bad_request = |error: String| Status::bad_request(error);
+    let (declared, raw) = envelope(body).map_err(bad_request)?;
+    let Some(root) = root_of(&declared) else {
         return Err(Status::bad_request(format!(
             "no kind {:?} is registered for version {:?} in scheme \
              \"pkg/api/legacyscheme/scheme.go:30\"",
-            said.kind,
-            said.api_version()
+            declared.kind,
+            declared.api_version()
         )));
     };
     let gvk = match root.kind {
-        Some(kind) if said.kind.is_empty() => kind.clone(),
-        _ => said,
+        Some(kind) if declared.kind.is_empty() => kind.clone(),
+        _ => declared,
     };
     let mut map = Map::new();
     let reader = Reader { schemas: root.schemas };
@@ -49,7 +49,7 @@ pub fn protobuf<'r>(
     Ok((gvk, Value::Object(map)))
 }
 
-/// `runtime.Unknown`: the kind and the object's bytes.
+/// Parses the `runtime.Unknown` envelope into the GVK and the raw object.
 fn envelope(body: &[u8]) -> Result<(Gvk, &[u8]), String> {
     let body = body.strip_prefix(MAGIC).ok_or_else(|| {
         "provided data does not appear to be a protobuf message, expected prefix [107 56 115 0]"
@@ -84,10 +84,10 @@ struct Reader<'s> {
 }
 
 impl Reader<'_> {
-    /// Reads a message into `map`; `prefix` are the numbers of the inlined messages around it.
+    /// Decodes a message into `map`. `prefix` holds the field numbers of the enclosing inlined messages.
     fn message(
         &self,
-        of: &Struct,
+        definition: &Struct,
         depth: usize,
         prefix: &[u16],
         bytes: &[u8],
@@ -99,14 +99,14 @@ impl Reader<'_> {
         let level = prefix.len();
         for item in Fields(bytes) {
             let (number, payload) = item?;
-            let known = of.fields.iter().find(|field| {
+            let known = definition.fields.iter().find(|field| {
                 field.numbers.get(level) == Some(&number) && field.numbers.starts_with(prefix)
             });
             let Some(field) = known else { continue };
             if field.numbers.get(level + 1).is_some_and(|inner| *inner != 0) {
                 let mut inner = prefix.to_vec();
                 inner.push(number);
-                self.message(of, depth + 1, &inner, payload.bytes()?, map)?;
+                self.message(definition, depth + 1, &inner, payload.bytes()?, map)?;
             } else {
                 self.field(field, depth, payload, map)?;
             }
@@ -124,8 +124,8 @@ impl Reader<'_> {
         let name = field.name.as_ref();
         match &field.ty {
             Type::List(list) => {
-                let place = map.entry(name).or_insert_with(|| Value::Array(Vec::new()));
-                let Value::Array(items) = place else { return Ok(()) };
+                let slot = map.entry(name).or_insert_with(|| Value::Array(Vec::new()));
+                let Value::Array(items) = slot else { return Ok(()) };
                 let packed = matches!(list.item, Type::Bool | Type::Int32 | Type::Int64);
                 match payload {
                     Payload::Bytes(bytes) if packed => {
@@ -138,10 +138,10 @@ impl Reader<'_> {
                     payload => items.push(self.value(&list.item, depth, payload)?),
                 }
             }
-            Type::Map(of) => {
-                let place = map.entry(name).or_insert_with(|| Value::Object(Map::new()));
-                let Value::Object(entries) = place else { return Ok(()) };
-                let (key, value) = self.entry(of, depth, payload.bytes()?)?;
+            Type::Map(definition) => {
+                let slot = map.entry(name).or_insert_with(|| Value::Object(Map::new()));
+                let Value::Object(entries) = slot else { return Ok(()) };
+                let (key, value) = self.entry(definition, depth, payload.bytes()?)?;
                 entries.insert(key, value);
             }
             ty => {
@@ -155,14 +155,19 @@ impl Reader<'_> {
         Ok(())
     }
 
-    fn entry(&self, of: &MapOf, depth: usize, bytes: &[u8]) -> Result<(String, Value), String> {
+    fn entry(
+        &self,
+        definition: &MapOf,
+        depth: usize,
+        bytes: &[u8],
+    ) -> Result<(String, Value), String> {
         let mut key = String::new();
         let mut value = None;
         for field in Fields(bytes) {
             match field? {
                 (1, payload) => key = payload.text()?,
-                // A list as a map's value is a message of its own that holds `items`.
-                (2, payload) => match &of.item {
+                // A list-valued map entry is wrapped in a message with a repeated `items` field.
+                (2, payload) => match &definition.item {
                     Type::List(list) => {
                         let mut items = Vec::new();
                         for item in Fields(payload.bytes()?) {
@@ -177,7 +182,7 @@ impl Reader<'_> {
         }
         let value = match value {
             Some(value) => value,
-            None => match &of.item {
+            None => match &definition.item {
                 Type::List(_) => Value::Array(Vec::new()),
                 Type::String(_) => Value::from(""),
                 item => self.value(item, depth + 1, Payload::Bytes(&[])).unwrap_or_default(),
@@ -201,7 +206,7 @@ impl Reader<'_> {
                 let engine = base64::engine::general_purpose::STANDARD;
                 Value::String(engine.encode(payload.bytes()?))
             }
-            Type::Time | Type::MicroTime => instant(ty, payload.bytes()?)?,
+            Type::Time | Type::MicroTime => timestamp(ty, payload.bytes()?)?,
             Type::Quantity => {
                 let text = inner_text(payload.bytes()?)?;
                 let text = if text.is_empty() { "0" } else { text.as_str() };
@@ -250,7 +255,7 @@ impl Reader<'_> {
     }
 }
 
-/// The bytes of field 1.
+/// Returns the bytes of field 1, or an empty slice.
 fn inner_bytes(bytes: &[u8]) -> Result<&[u8], String> {
     for field in Fields(bytes) {
         if let (1, payload) = field? {
@@ -264,7 +269,7 @@ fn inner_text(bytes: &[u8]) -> Result<String, String> {
     Ok(String::from_utf8_lossy(inner_bytes(bytes)?).into_owned())
 }
 
-fn instant(ty: &Type, bytes: &[u8]) -> Result<Value, String> {
+fn timestamp(ty: &Type, bytes: &[u8]) -> Result<Value, String> {
     let (mut seconds, mut nanos) = (0i64, 0i32);
     for field in Fields(bytes) {
         match field? {

@@ -1,7 +1,7 @@
-//! Scalars that have a form of their own: numbers, times, quantities, YAML 1.1 words.
+//! Parses and canonicalizes scalars: numbers, timestamps, quantities and YAML 1.1 literals.
 //!
-//! Why canonical: two texts of one quantity or time must be one value, or updates that change
-//! nothing would count as changes.
+//! Equivalent spellings of a quantity or timestamp must produce the same value. Otherwise a no-op update
+//! would look like a change.
 
 use std::borrow::Cow;
 
@@ -10,13 +10,13 @@ use crate::object::quantity::Quantity;
 use crate::object::schema::Type;
 use crate::object::{Value, time};
 
-/// An integer of 64 or 32 bits.
+/// Parses a 64-bit integer, or a 32-bit one if `narrow` is set.
 pub(super) fn integer(text: &str, narrow: bool) -> Option<i64> {
     let number: i64 = text.parse().ok()?;
     (!narrow || i32::try_from(number).is_ok()).then_some(number)
 }
 
-/// A finite number.
+/// Parses a finite number.
 pub(super) fn double(text: &str) -> Option<Value> {
     let number: f64 = text.parse().ok().filter(|number: &f64| number.is_finite())?;
     match integer(text, false) {
@@ -25,17 +25,17 @@ pub(super) fn double(text: &str) -> Option<Value> {
     }
 }
 
-/// A number of no type: an integer where it is written as one and fits.
+/// Parses an untyped number: an integer if it is written as one and fits, otherwise a float.
 pub(super) fn number(text: &str) -> Option<Value> {
     double(text)
 }
 
-/// The canonical form of a quantity, or upstream's error.
+/// Returns the canonical form of a quantity, or upstream's error.
 pub(super) fn quantity(text: &str) -> Result<String, String> {
     Quantity::parse(text).map(|quantity| quantity.to_string())
 }
 
-/// The canonical form of a time, or Go's error.
+/// Returns the canonical form of a timestamp, or Go's error.
 pub(super) fn time(text: &str, ty: &Type) -> Result<String, String> {
     let layout = match ty {
         Type::MicroTime => "2006-01-02T15:04:05.000000Z07:00",
@@ -44,17 +44,17 @@ pub(super) fn time(text: &str, ty: &Type) -> Result<String, String> {
     match time::parse(text) {
         Some(at) if *ty == Type::MicroTime => Ok(time::micros(at)),
         Some(at) => Ok(time::seconds(at)),
-        None => Err(format!("parsing time {text:?} as {layout:?}: {}", misfit(text))),
+        None => Err(format!("parsing time {text:?} as {layout:?}: {}", time_parse_error(text))),
     }
 }
 
-/// The first part of a time that does not fit, as Go says it.
-fn misfit(text: &str) -> String {
+/// Describes the first malformed part of a timestamp, like Go's `time.Parse`.
+fn time_parse_error(text: &str) -> String {
     let mut rest = text;
     for part in ["2006", "-", "01", "-", "02", "T", "15", ":", "04", ":", "05"] {
-        let fits = rest.get(..part.len()).is_some_and(|have| match part.as_bytes() {
-            [b'-' | b':' | b'T'] => have == part,
-            _ => have.bytes().all(|byte| byte.is_ascii_digit()),
+        let fits = rest.get(..part.len()).is_some_and(|actual| match part.as_bytes() {
+            [b'-' | b':' | b'T'] => actual == part,
+            _ => actual.bytes().all(|byte| byte.is_ascii_digit()),
         });
         if !fits {
             return format!("cannot parse {rest:?} as {part:?}");
@@ -67,8 +67,8 @@ fn misfit(text: &str) -> String {
     }
 }
 
-/// What YAML 1.1 (and so kubectl) makes of a scalar that YAML 1.2 takes for a text. The type
-/// decides, because serde_yaml does not tell a plain scalar from a quoted one.
+/// Resolves a YAML 1.2 string that YAML 1.1, and so kubectl, reads as a boolean or integer. The schema
+/// type decides, because serde_yaml does not distinguish plain from quoted scalars.
 pub(super) fn resolve<'a>(text: Cow<'a, str>, ty: &Type) -> Node<'a> {
     match ty {
         Type::Bool => match text.as_ref() {
@@ -109,7 +109,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_are_canonical_and_errors_gos() {
+    fn timestamps_are_canonical_and_errors_match_go() {
         assert_eq!(
             time("2026-01-02T03:04:05.9+01:00", &Type::Time).unwrap(),
             "2026-01-02T02:04:05Z"
@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn yaml_words_follow_the_type() {
+    fn yaml_scalars_are_resolved_by_schema_type() {
         assert_eq!(resolve("0644".into(), &Type::Int32), Node::Number("420".into()));
         assert_eq!(resolve("1_000".into(), &Type::Int64), Node::Number("1000".into()));
         assert_eq!(resolve("yes".into(), &Type::Bool), Node::Bool(true));

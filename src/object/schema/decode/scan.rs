@@ -1,22 +1,21 @@
-//! Reads JSON into a tree that keeps the order of fields and their duplicates.
+//! A JSON parser that preserves field order and duplicate keys.
 //!
-//! Why not serde_json: strict decoding must report duplicates with their paths in document order,
-//! numbers keep their text until a type asks for them, the texts of errors are Go's, and nesting
-//! must not cost stack.
+//! serde_json does not fit here. Strict decoding reports duplicates by path in document order, numbers
+//! stay text until their type is known, error messages must match Go's, and parsing must not recurse.
 
 use std::borrow::Cow;
 
 use crate::stdx::limits::BODY_DEPTH_MAX;
 
-/// A JSON value as it was written.
+/// A parsed JSON value, before schema checks.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) enum Node<'a> {
     Null,
     Bool(bool),
-    /// The text of a number.
+    /// A number in its source form.
     Number(Cow<'a, str>),
     String(Cow<'a, str>),
-    /// A scalar of YAML that YAML 1.2 calls a text: YAML 1.1 may see a number or a boolean.
+    /// A YAML 1.2 string that YAML 1.1 may read as a number or boolean.
     Plain(Cow<'a, str>),
     Array(Vec<Node<'a>>),
     Object(Vec<(Cow<'a, str>, Node<'a>)>),
@@ -27,25 +26,25 @@ enum Frame<'a> {
     Object(Vec<(Cow<'a, str>, Node<'a>)>, Cow<'a, str>),
 }
 
-/// Reads one JSON value and nothing after it.
+/// Parses exactly one JSON value. Trailing data is an error.
 pub(super) fn json(text: &[u8]) -> Result<Node<'_>, String> {
-    json_to(text, BODY_DEPTH_MAX)
+    json_with_max_depth(text, BODY_DEPTH_MAX)
 }
 
-/// The same for a value that may nest as deep as `depth_max`.
-pub(super) fn json_to(text: &[u8], depth_max: usize) -> Result<Node<'_>, String> {
-    let mut scan = Scan { text, at: 0, depth_max };
-    let node = scan.value()?;
-    match scan.peek() {
+/// Like [`json`], with a custom nesting limit.
+pub(super) fn json_with_max_depth(text: &[u8], depth_max: usize) -> Result<Node<'_>, String> {
+    let mut scanner = Scanner { text, offset: 0, depth_max };
+    let node = scanner.value()?;
+    match scanner.peek() {
         None => Ok(node),
         Some(byte) => Err(invalid(byte, "after top-level value")),
     }
 }
 
-const END: &str = "unexpected end of JSON input";
+const UNEXPECTED_END: &str = "unexpected end of JSON input";
 
 fn invalid(byte: u8, context: &str) -> String {
-    let shown = match byte {
+    let escaped = match byte {
         b'\'' => "\\'".to_owned(),
         b'"' => "\"".to_owned(),
         b'\n' => "\\n".to_owned(),
@@ -55,34 +54,34 @@ fn invalid(byte: u8, context: &str) -> String {
         0..0x20 | 0x7f..0xa0 => format!("\\x{byte:02x}"),
         byte => char::from(byte).to_string(),
     };
-    format!("invalid character '{shown}' {context}")
+    format!("invalid character '{escaped}' {context}")
 }
 
-struct Scan<'a> {
+struct Scanner<'a> {
     text: &'a [u8],
-    at: usize,
+    offset: usize,
     depth_max: usize,
 }
 
-impl<'a> Scan<'a> {
-    /// The next byte that is not white space.
+impl<'a> Scanner<'a> {
+    /// Skips white space and returns the next byte without consuming it.
     fn peek(&mut self) -> Option<u8> {
-        while matches!(self.text.get(self.at), Some(b' ' | b'\t' | b'\r' | b'\n')) {
-            self.at += 1;
+        while matches!(self.text.get(self.offset), Some(b' ' | b'\t' | b'\r' | b'\n')) {
+            self.offset += 1;
         }
-        self.text.get(self.at).copied()
+        self.text.get(self.offset).copied()
     }
 
     fn value(&mut self) -> Result<Node<'a>, String> {
         let mut stack: Vec<Frame<'a>> = Vec::new();
         'value: loop {
-            let mut done = match self.peek().ok_or(END)? {
+            let mut done = match self.peek().ok_or(UNEXPECTED_END)? {
                 open @ (b'{' | b'[') => {
-                    self.at += 1;
+                    self.offset += 1;
                     if stack.len() >= self.depth_max {
                         return Err(invalid(open, "exceeded max depth"));
                     }
-                    match self.opened(open)? {
+                    match self.open_container(open)? {
                         Ok(empty) => empty,
                         Err(frame) => {
                             stack.push(frame);
@@ -97,9 +96,9 @@ impl<'a> Scan<'a> {
                     None => return Ok(done),
                     Some(Frame::Array(mut items)) => {
                         items.push(done);
-                        match self.peek().ok_or(END)? {
+                        match self.peek().ok_or(UNEXPECTED_END)? {
                             b',' => {
-                                self.at += 1;
+                                self.offset += 1;
                                 stack.push(Frame::Array(items));
                                 continue 'value;
                             }
@@ -109,9 +108,9 @@ impl<'a> Scan<'a> {
                     }
                     Some(Frame::Object(mut fields, key)) => {
                         fields.push((key, done));
-                        match self.peek().ok_or(END)? {
+                        match self.peek().ok_or(UNEXPECTED_END)? {
                             b',' => {
-                                self.at += 1;
+                                self.offset += 1;
                                 let key = self.key()?;
                                 stack.push(Frame::Object(fields, key));
                                 continue 'value;
@@ -121,21 +120,21 @@ impl<'a> Scan<'a> {
                         }
                     }
                 }
-                self.at += 1;
+                self.offset += 1;
             }
         }
     }
 
-    /// After an opening bracket: the empty value, or a frame that waits for its first item.
-    fn opened(&mut self, open: u8) -> Result<Result<Node<'a>, Frame<'a>>, String> {
-        match (open, self.peek().ok_or(END)?) {
+    /// Continues after an opening bracket. Returns the empty container, or a frame for its first item.
+    fn open_container(&mut self, open: u8) -> Result<Result<Node<'a>, Frame<'a>>, String> {
+        match (open, self.peek().ok_or(UNEXPECTED_END)?) {
             (b'{', b'}') => {
-                self.at += 1;
+                self.offset += 1;
                 Ok(Ok(Node::Object(Vec::new())))
             }
             (b'{', _) => Ok(Err(Frame::Object(Vec::new(), self.key()?))),
             (_, b']') => {
-                self.at += 1;
+                self.offset += 1;
                 Ok(Ok(Node::Array(Vec::new())))
             }
             _ => Ok(Err(Frame::Array(Vec::new()))),
@@ -143,13 +142,13 @@ impl<'a> Scan<'a> {
     }
 
     fn key(&mut self) -> Result<Cow<'a, str>, String> {
-        match self.peek().ok_or(END)? {
+        match self.peek().ok_or(UNEXPECTED_END)? {
             b'"' => {}
             byte => return Err(invalid(byte, "looking for beginning of object key string")),
         }
         let key = self.string()?;
-        match self.peek().ok_or(END)? {
-            b':' => self.at += 1,
+        match self.peek().ok_or(UNEXPECTED_END)? {
+            b':' => self.offset += 1,
             byte => return Err(invalid(byte, "after object key")),
         }
         Ok(key)
@@ -158,84 +157,87 @@ impl<'a> Scan<'a> {
     fn scalar(&mut self, first: u8) -> Result<Node<'a>, String> {
         match first {
             b'"' => self.string().map(Node::String),
-            b't' => self.word("true", Node::Bool(true)),
-            b'f' => self.word("false", Node::Bool(false)),
-            b'n' => self.word("null", Node::Null),
+            b't' => self.literal("true", Node::Bool(true)),
+            b'f' => self.literal("false", Node::Bool(false)),
+            b'n' => self.literal("null", Node::Null),
             b'-' | b'0'..=b'9' => self.number(),
             byte => Err(invalid(byte, "looking for beginning of value")),
         }
     }
 
-    fn word(&mut self, word: &str, node: Node<'a>) -> Result<Node<'a>, String> {
-        for expected in word.bytes() {
-            let byte = *self.text.get(self.at).ok_or(END)?;
+    fn literal(&mut self, literal: &str, node: Node<'a>) -> Result<Node<'a>, String> {
+        for expected in literal.bytes() {
+            let byte = *self.text.get(self.offset).ok_or(UNEXPECTED_END)?;
             if byte != expected {
                 let expected = char::from(expected);
-                return Err(invalid(byte, &format!("in literal {word} (expecting '{expected}')")));
+                return Err(invalid(
+                    byte,
+                    &format!("in literal {literal} (expecting '{expected}')"),
+                ));
             }
-            self.at += 1;
+            self.offset += 1;
         }
         Ok(node)
     }
 
     fn digits(&mut self, context: &str) -> Result<(), String> {
-        let start = self.at;
-        while self.text.get(self.at).is_some_and(u8::is_ascii_digit) {
-            self.at += 1;
+        let start = self.offset;
+        while self.text.get(self.offset).is_some_and(u8::is_ascii_digit) {
+            self.offset += 1;
         }
-        match self.text.get(self.at) {
-            _ if self.at > start => Ok(()),
-            None => Err(END.to_owned()),
+        match self.text.get(self.offset) {
+            _ if self.offset > start => Ok(()),
+            None => Err(UNEXPECTED_END.to_owned()),
             Some(byte) => Err(invalid(*byte, context)),
         }
     }
 
     fn number(&mut self) -> Result<Node<'a>, String> {
-        let start = self.at;
-        if self.text[self.at] == b'-' {
-            self.at += 1;
+        let start = self.offset;
+        if self.text[self.offset] == b'-' {
+            self.offset += 1;
         }
-        if self.text.get(self.at) == Some(&b'0') {
-            self.at += 1;
+        if self.text.get(self.offset) == Some(&b'0') {
+            self.offset += 1;
         } else {
             self.digits("in numeric literal")?;
         }
-        if self.text.get(self.at) == Some(&b'.') {
-            self.at += 1;
+        if self.text.get(self.offset) == Some(&b'.') {
+            self.offset += 1;
             self.digits("after decimal point in numeric literal")?;
         }
-        if matches!(self.text.get(self.at), Some(b'e' | b'E')) {
-            self.at += 1;
-            if matches!(self.text.get(self.at), Some(b'+' | b'-')) {
-                self.at += 1;
+        if matches!(self.text.get(self.offset), Some(b'e' | b'E')) {
+            self.offset += 1;
+            if matches!(self.text.get(self.offset), Some(b'+' | b'-')) {
+                self.offset += 1;
             }
             self.digits("in exponent of numeric literal")?;
         }
-        Ok(Node::Number(String::from_utf8_lossy(&self.text[start..self.at])))
+        Ok(Node::Number(String::from_utf8_lossy(&self.text[start..self.offset])))
     }
 
-    /// The string whose opening quote is at hand. Broken UTF-8 becomes U+FFFD, as in Go.
+    /// Parses the string at the current position. Invalid UTF-8 becomes U+FFFD, as in Go.
     fn string(&mut self) -> Result<Cow<'a, str>, String> {
-        self.at += 1;
-        let mut start = self.at;
+        self.offset += 1;
+        let mut start = self.offset;
         let mut out: Option<String> = None;
         loop {
-            match *self.text.get(self.at).ok_or(END)? {
+            match *self.text.get(self.offset).ok_or(UNEXPECTED_END)? {
                 b'"' => break,
                 b'\\' => {
                     let text = out.get_or_insert_default();
-                    text.push_str(&String::from_utf8_lossy(&self.text[start..self.at]));
-                    self.at += 1;
-                    let letter = self.escape()?;
-                    text.push(letter);
-                    start = self.at;
+                    text.push_str(&String::from_utf8_lossy(&self.text[start..self.offset]));
+                    self.offset += 1;
+                    let character = self.escape()?;
+                    text.push(character);
+                    start = self.offset;
                 }
                 byte @ 0..0x20 => return Err(invalid(byte, "in string literal")),
-                _ => self.at += 1,
+                _ => self.offset += 1,
             }
         }
-        let tail = String::from_utf8_lossy(&self.text[start..self.at]);
-        self.at += 1;
+        let tail = String::from_utf8_lossy(&self.text[start..self.offset]);
+        self.offset += 1;
         Ok(match out {
             None => tail,
             Some(text) => Cow::Owned(text + &tail),
@@ -243,8 +245,8 @@ impl<'a> Scan<'a> {
     }
 
     fn escape(&mut self) -> Result<char, String> {
-        let byte = *self.text.get(self.at).ok_or(END)?;
-        self.at += 1;
+        let byte = *self.text.get(self.offset).ok_or(UNEXPECTED_END)?;
+        self.offset += 1;
         Ok(match byte {
             b'"' | b'\\' | b'/' => char::from(byte),
             b'b' => '\u{8}',
@@ -255,16 +257,16 @@ impl<'a> Scan<'a> {
             b'u' => {
                 let high = self.hex()?;
                 let pair = (0xd800..0xdc00).contains(&high)
-                    && self.text.get(self.at..self.at + 2) == Some(b"\\u");
+                    && self.text.get(self.offset..self.offset + 2) == Some(b"\\u");
                 if pair {
-                    let back = self.at;
-                    self.at += 2;
+                    let back = self.offset;
+                    self.offset += 2;
                     let low = self.hex()?;
                     if (0xdc00..0xe000).contains(&low) {
                         let code = 0x10000 + ((high - 0xd800) << 10) + (low - 0xdc00);
                         return Ok(char::from_u32(code).unwrap_or(char::REPLACEMENT_CHARACTER));
                     }
-                    self.at = back;
+                    self.offset = back;
                 }
                 char::from_u32(high).unwrap_or(char::REPLACEMENT_CHARACTER)
             }
@@ -275,12 +277,12 @@ impl<'a> Scan<'a> {
     fn hex(&mut self) -> Result<u32, String> {
         let mut code = 0;
         for _ in 0..4 {
-            let byte = *self.text.get(self.at).ok_or(END)?;
+            let byte = *self.text.get(self.offset).ok_or(UNEXPECTED_END)?;
             let digit = char::from(byte)
                 .to_digit(16)
                 .ok_or_else(|| invalid(byte, "in \\u hexadecimal character escape"))?;
             code = code * 16 + digit;
-            self.at += 1;
+            self.offset += 1;
         }
         Ok(code)
     }
@@ -291,7 +293,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn order_duplicates_and_number_texts_are_kept() {
+    fn field_order_duplicates_and_number_text_are_preserved() {
         let node = json(br#" {"b": [1.50, -0, true], "a": "\u00e9\ud83d\ude00\n", "b": null} "#);
         let Ok(Node::Object(fields)) = node else { panic!("{node:?}") };
         let names: Vec<_> = fields.iter().map(|(name, _)| name.as_ref()).collect();
@@ -306,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn errors_are_in_gos_words() {
+    fn error_messages_match_go() {
         for (text, error) in [
             ("", "unexpected end of JSON input"),
             ("{", "unexpected end of JSON input"),

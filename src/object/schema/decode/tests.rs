@@ -1,4 +1,4 @@
-//! What clients send, and what they are told.
+//! Tests of request body decoding and its error messages.
 
 use serde_json::json;
 
@@ -10,14 +10,14 @@ fn root(api_version: &str, kind: &str) -> Root<'static> {
     builtin().root(&Gvk::new(gv.group, gv.version, kind)).unwrap()
 }
 
-fn refusal(body: &str, root: Root) -> String {
+fn decode_error(body: &str, root: Root) -> String {
     let status = json(body.as_bytes(), Some(root), Validation::Strict).unwrap_err();
     assert_eq!((status.code, status.reason.as_str()), (400, "BadRequest"));
     status.message
 }
 
 #[test]
-fn unknown_and_duplicate_fields_are_refused_warned_about_or_dropped() {
+fn unknown_and_duplicate_fields_follow_field_validation() {
     let body = br#"{"apiVersion":"apps/v1","kind":"Deployment","spec":{"replicas":1,"replicas":2,
         "foo":1,"template":{"spec":{"containers":[{"name":"a","imagee":"x"}]}}}}"#;
     let deployment = Some(root("apps/v1", "Deployment"));
@@ -71,31 +71,36 @@ fn type_errors_name_the_go_field() {
         ),
         (r#"[]"#, "array into Go struct field Deployment.spec of type v1.DeploymentSpec"),
     ] {
-        assert_eq!(refusal(&format!(r#"{{"spec":{spec}}}"#), deployment), format!("{wrap}{error}"));
+        assert_eq!(
+            decode_error(&format!(r#"{{"spec":{spec}}}"#), deployment),
+            format!("{wrap}{error}")
+        );
     }
     assert_eq!(
-        refusal(r#"{"metadata":{"labels":{"a":1}}}"#, deployment),
+        decode_error(r#"{"metadata":{"labels":{"a":1}}}"#, deployment),
         format!("{wrap}number into Go struct field ObjectMeta.metadata.labels of type string")
     );
 }
 
 #[test]
-fn bodies_that_are_not_objects_of_the_kind_are_refused() {
+fn malformed_bodies_and_wrong_kinds_are_rejected() {
     let pod = root("v1", "Pod");
     assert_eq!(
-        refusal("{\"a\"", pod),
+        decode_error("{\"a\"", pod),
         "the object provided is unrecognized (must be of type Pod): couldn't get version/kind; \
          json parse error: unexpected end of JSON input ({\"a\")"
     );
-    assert!(refusal("[]", pod).contains("cannot unmarshal array into Go value of type struct"));
+    assert!(
+        decode_error("[]", pod).contains("cannot unmarshal array into Go value of type struct")
+    );
     assert_eq!(
-        refusal(r#"{"apiVersion":"v1","kind":"Service"}"#, pod),
+        decode_error(r#"{"apiVersion":"v1","kind":"Service"}"#, pod),
         "Service in version \"v1\" cannot be handled as a Pod: converting (v1.Service) to \
          (core.Pod): unknown conversion"
     );
-    assert!(refusal(r#"{"kind":"Poodle"}"#, pod).contains("no kind \"Poodle\" is registered"));
+    assert!(decode_error(r#"{"kind":"Poodle"}"#, pod).contains("no kind \"Poodle\" is registered"));
     assert_eq!(
-        refusal(
+        decode_error(
             r#"{"apiVersion":"autoscaling/v1"}"#,
             root("autoscaling/v2", "HorizontalPodAutoscaler")
         ),
@@ -103,7 +108,7 @@ fn bodies_that_are_not_objects_of_the_kind_are_refused() {
          (autoscaling/v2)"
     );
     let deep = format!("{{\"spec\":{}", "[".repeat(10_000));
-    assert!(refusal(&deep, pod).contains("exceeded max depth"));
+    assert!(decode_error(&deep, pod).contains("exceeded max depth"));
 }
 
 #[test]
@@ -125,17 +130,18 @@ fn nulls_quantities_times_and_bytes_become_canonical() {
     );
     let secret = root("v1", "Secret");
     assert!(
-        refusal(r#"{"data":{"a":"%%"}}"#, secret).contains("illegal base64 data at input byte 0")
+        decode_error(r#"{"data":{"a":"%%"}}"#, secret)
+            .contains("illegal base64 data at input byte 0")
     );
     let pod = root("v1", "Pod");
     assert!(
-        refusal(r#"{"spec":{"containers":[{"resources":{"limits":{"cpu":"lots"}}}]}}"#, pod)
+        decode_error(r#"{"spec":{"containers":[{"resources":{"limits":{"cpu":"lots"}}}]}}"#, pod)
             .contains("quantities must match the regular expression")
     );
 }
 
 #[test]
-fn schemas_of_custom_resources_take_their_short_forms() {
+fn crd_schemas_accept_union_types() {
     let body = br#"{"spec":{"versions":[{"schema":{"openAPIV3Schema":{"properties":{
         "a":{"additionalProperties":true,"default":{"x":[1,null]}},
         "b":{"items":{"type":"string"},"x-kubernetes-list-type":"set"}}}}}]}}"#;
@@ -150,7 +156,7 @@ fn schemas_of_custom_resources_take_their_short_forms() {
 }
 
 #[test]
-fn without_a_type_everything_is_kept_and_duplicates_are_seen() {
+fn untyped_decoding_keeps_all_fields_and_reports_duplicates() {
     let decoded = json(br#"{"a":[{"b":1,"b":2.0}],"c":null}"#, None, Validation::Warn).unwrap();
     assert_eq!(decoded.value, json!({"a": [{"b": 2.0}], "c": null}));
     assert_eq!(decoded.warnings, ["duplicate field \"a[0].b\""]);
@@ -158,7 +164,7 @@ fn without_a_type_everything_is_kept_and_duplicates_are_seen() {
 }
 
 #[test]
-fn yaml_is_read_as_kubectl_reads_it() {
+fn yaml_decoding_matches_kubectl() {
     let body = b"
 kind: Pod
 spec: &spec
@@ -207,20 +213,20 @@ fn long_yaml_without_aliases_is_read() {
 }
 
 #[test]
-fn yaml_nests_as_deep_as_json_and_no_deeper() {
+fn yaml_and_json_have_the_same_depth_limit() {
     for (levels, good) in [(BODY_DEPTH_MAX, true), (BODY_DEPTH_MAX + 1, false)] {
         let text = format!("{}{}", "[".repeat(levels), "]".repeat(levels));
         let found = yaml(text.as_bytes(), None, Validation::Ignore);
         assert_eq!(found.is_ok(), good, "{levels}");
         assert_eq!(found.is_ok(), json(text.as_bytes(), None, Validation::Ignore).is_ok());
-        // What is stored already can be read and so deleted.
+        // An already stored object stays readable, so it can be deleted.
         let stored = deep_json(text.as_bytes()).unwrap();
         assert_eq!(depth(&stored), levels);
     }
 }
 
 #[test]
-fn aliases_of_long_texts_and_numbers_are_refused() {
+fn excessive_aliases_of_long_scalars_are_rejected() {
     let aliased = |text: &str, times: usize| {
         let body = format!("a: &a {text}\nb: [{}]", vec!["*a"; times].join(","));
         yaml(body.as_bytes(), None, Validation::Ignore)
@@ -228,8 +234,8 @@ fn aliases_of_long_texts_and_numbers_are_refused() {
     let (word, number) = ("x".repeat(100_000), format!("0.{}1", "0".repeat(100_000)));
     assert!(aliased(&word, 10).is_ok() && aliased(&number, 10).is_ok());
     for text in [word, number] {
-        let refused = aliased(&text, 200).unwrap_err();
-        assert!(refused.message.contains("excessive aliasing"), "{refused}");
+        let error = aliased(&text, 200).unwrap_err();
+        assert!(error.message.contains("excessive aliasing"), "{error}");
     }
 }
 

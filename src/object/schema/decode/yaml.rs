@@ -1,7 +1,7 @@
-//! The one module that reads YAML.
+//! The only module that parses YAML.
 //!
-//! Why its own visitor: serde_yaml's values forget duplicates, and aliases must not multiply
-//! without a bound (CVE-2019-11253).
+//! It uses a custom visitor because `serde_yaml::Value` does not preserve duplicate keys, and because
+//! alias expansion must be bounded (CVE-2019-11253).
 
 use std::borrow::Cow;
 use std::cell::Cell;
@@ -15,14 +15,14 @@ use super::yaml_guard;
 use crate::stdx::limits::{BODY_DEPTH_MAX, REQUEST_BODY_BYTES_MAX, YAML_ALIAS_NODES_MAX};
 use crate::stdx::text::to_utf8;
 
-/// Bytes of text that one document may always expand to. A longer one, which is a file and no body, may
-/// expand to twice its length, because some escapes are shorter than what they stand for.
+/// Bytes of scalar text that a document may always expand to. A larger input, such as a manifest file,
+/// may expand to twice its size, because some escapes are shorter than their decoded form.
 const TEXT_BYTES_MIN: usize = 2 * REQUEST_BODY_BYTES_MAX;
 
-/// Tokens of a request body that is not JSON. The parser buffers about 100 bytes for each.
+/// Maximum number of tokens in a YAML request body. The parser buffers about 100 bytes for each.
 const BODY_TOKENS_MAX: usize = 500_000;
 
-/// The first document.
+/// Parses the first document of a stream.
 pub(super) fn parse(text: &[u8]) -> Result<Node<'_>, String> {
     // Clients send server-side apply as JSON, which needs a fraction of the time and memory.
     if let Ok(mut node) = scan::json(text) {
@@ -34,14 +34,14 @@ pub(super) fn parse(text: &[u8]) -> Result<Node<'_>, String> {
     let text = &*yaml_guard::unique_anchors(text);
     match serde_yaml::Deserializer::from_slice(text).next() {
         Some(document) => {
-            let budget = Budget::of(text);
+            let budget = Budget::for_input(text);
             read(document, &Budget { nodes: budget.nodes.min(BODY_TOKENS_MAX), ..budget })
         }
         None => Ok(Node::Null),
     }
 }
 
-/// Gives the scalars of a JSON text the form that the YAML parser gives them.
+/// Converts parsed JSON scalars to the form that the YAML parser would produce.
 fn resolve_as_yaml(node: &mut Node<'_>) {
     match node {
         Node::String(text) => *node = Node::Plain(std::mem::take(text)),
@@ -56,27 +56,27 @@ fn resolve_as_yaml(node: &mut Node<'_>) {
     }
 }
 
-/// Every document.
+/// Parses every document of a stream.
 pub(super) fn parse_all(text: &[u8]) -> Result<Vec<Node<'static>>, String> {
     let text = &*to_utf8(text);
     yaml_guard::check(text, usize::MAX)?;
     let text = &*yaml_guard::unique_anchors(text);
-    let budget = Budget::of(text);
+    let budget = Budget::for_input(text);
     serde_yaml::Deserializer::from_slice(text).map(|document| read(document, &budget)).collect()
 }
 
-/// What a document may come to.
+/// Limits on the size of a document after alias expansion.
 struct Budget {
-    /// Never less than a text without aliases comes to: a node for each byte, and the document.
+    /// At least one node per input byte plus the document, so input without aliases always fits.
     nodes: usize,
     bytes: usize,
-    /// What a number counts for, the most digits in a row: its text is read again for each alias, and
-    /// nobody says how long it was. None where nothing can be an alias.
+    /// Bytes charged per number: the longest run of digits in the input. Each alias reparses the number,
+    /// and the visitor cannot see its length. Zero if the input has no aliases.
     digits: usize,
 }
 
 impl Budget {
-    fn of(text: &[u8]) -> Self {
+    fn for_input(text: &[u8]) -> Self {
         let runs = text.split(|byte| !byte.is_ascii_digit()).map(<[u8]>::len);
         let digits = if text.contains(&b'*') { runs.max().unwrap_or(0) } else { 0 };
         let nodes = YAML_ALIAS_NODES_MAX.max(text.len() + 1);
@@ -85,12 +85,12 @@ impl Budget {
 }
 
 fn read(document: serde_yaml::Deserializer<'_>, budget: &Budget) -> Result<Node<'static>, String> {
-    let spent = Spent { nodes: Cell::new(0), bytes: Cell::new(0), budget };
-    Seed { spent: &spent, depth: 0 }.deserialize(document).map_err(|error| error.to_string())
+    let usage = Usage { nodes: Cell::new(0), bytes: Cell::new(0), budget };
+    Seed { usage: &usage, depth: 0 }.deserialize(document).map_err(|error| error.to_string())
 }
 
-/// What one document came to so far, aliases expanded.
-struct Spent<'b> {
+/// The size of one document so far, with aliases expanded.
+struct Usage<'b> {
     nodes: Cell<usize>,
     bytes: Cell<usize>,
     budget: &'b Budget,
@@ -98,24 +98,24 @@ struct Spent<'b> {
 
 #[derive(Clone, Copy)]
 struct Seed<'c> {
-    spent: &'c Spent<'c>,
-    /// How many lists and maps are around it.
+    usage: &'c Usage<'c>,
+    /// The number of enclosing lists and maps.
     depth: usize,
 }
 
 impl Seed<'_> {
     fn spend<E: de::Error>(self, nodes: usize, bytes: usize) -> Result<(), E> {
-        let (nodes, bytes) = (self.spent.nodes.get() + nodes, self.spent.bytes.get() + bytes);
-        self.spent.nodes.set(nodes);
-        self.spent.bytes.set(bytes);
-        if nodes > self.spent.budget.nodes || bytes > self.spent.budget.bytes {
+        let (nodes, bytes) = (self.usage.nodes.get() + nodes, self.usage.bytes.get() + bytes);
+        self.usage.nodes.set(nodes);
+        self.usage.bytes.set(bytes);
+        if nodes > self.usage.budget.nodes || bytes > self.usage.budget.bytes {
             return Err(E::custom("document contains excessive aliasing"));
         }
         Ok(())
     }
 
-    /// For what is in this list or map.
-    fn inside<E: de::Error>(self) -> Result<Self, E> {
+    /// Returns the seed for the children of a list or map, enforcing the depth limit.
+    fn nested<E: de::Error>(self) -> Result<Self, E> {
         if self.depth >= BODY_DEPTH_MAX {
             return Err(E::custom("exceeded max depth"));
         }
@@ -152,17 +152,17 @@ impl<'de> Visitor<'de> for Seed<'_> {
     }
 
     fn visit_i64<E: de::Error>(self, value: i64) -> Result<Self::Value, E> {
-        self.spend::<E>(0, self.spent.budget.digits)?;
+        self.spend::<E>(0, self.usage.budget.digits)?;
         Ok(Node::Number(Cow::Owned(value.to_string())))
     }
 
     fn visit_u64<E: de::Error>(self, value: u64) -> Result<Self::Value, E> {
-        self.spend::<E>(0, self.spent.budget.digits)?;
+        self.spend::<E>(0, self.usage.budget.digits)?;
         Ok(Node::Number(Cow::Owned(value.to_string())))
     }
 
     fn visit_f64<E: de::Error>(self, value: f64) -> Result<Self::Value, E> {
-        self.spend::<E>(0, self.spent.budget.digits)?;
+        self.spend::<E>(0, self.usage.budget.digits)?;
         match serde_json::Number::from_f64(value) {
             Some(_) => Ok(Node::Number(Cow::Owned(value.to_string()))),
             None => Err(E::custom(format!("json: unsupported value: {value}"))),
@@ -175,26 +175,26 @@ impl<'de> Visitor<'de> for Seed<'_> {
     }
 
     fn visit_enum<A: de::EnumAccess<'de>>(self, data: A) -> Result<Self::Value, A::Error> {
-        // A tag, as in `!!str 5` or `!custom {}`: the value counts, the tag does not.
+        // Ignore the tag in `!!str 5` or `!custom {}` and use the value.
         let (_, content) = data.variant_seed(self)?;
         de::VariantAccess::newtype_variant_seed(content, self)
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<Self::Value, A::Error> {
-        let inside = self.inside::<A::Error>()?;
+        let nested = self.nested::<A::Error>()?;
         let mut list = Vec::new();
-        while let Some(item) = items.next_element_seed(inside)? {
+        while let Some(item) = items.next_element_seed(nested)? {
             list.push(item);
         }
         Ok(Node::Array(list))
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut entries: A) -> Result<Self::Value, A::Error> {
-        let inside = self.inside::<A::Error>()?;
+        let nested = self.nested::<A::Error>()?;
         let mut fields: Vec<(Cow<'static, str>, Node<'static>)> = Vec::new();
         let mut merged = Vec::new();
-        while let Some(key) = entries.next_key_seed(inside)? {
-            let value = entries.next_value_seed(inside)?;
+        while let Some(key) = entries.next_key_seed(nested)? {
+            let value = entries.next_value_seed(nested)?;
             let name = match key {
                 Node::Plain(text) | Node::String(text) | Node::Number(text) => text,
                 Node::Bool(value) => Cow::Owned(value.to_string()),
@@ -213,7 +213,7 @@ impl<'de> Visitor<'de> for Seed<'_> {
                 (_, value) => fields.push((name, value)),
             }
         }
-        // A merge key only fills in; what stands in the map itself wins, and the first map.
+        // Merge keys only add missing fields: explicit keys win, then the earliest merged map.
         if !merged.is_empty() {
             let mut known: HashSet<_> = fields.iter().map(|(name, _)| name.clone()).collect();
             for (name, value) in merged {

@@ -9,10 +9,10 @@ use std::collections::HashMap;
 
 use crate::stdx::limits::BODY_DEPTH_MAX;
 
-/// Bytes of the `%` directives of one document. The parser copies a `%TAG` prefix into each use.
+/// Maximum total size of a document's `%` directives. The parser copies a `%TAG` prefix into each use.
 const DIRECTIVE_BYTES_MAX: usize = 256;
 
-/// Refuses a text that nests too deep or has more than `tokens_max` tokens.
+/// Rejects input that is nested too deeply or has more than `tokens_max` tokens.
 pub(super) fn check(text: &[u8], tokens_max: usize) -> Result<(), String> {
     let mut scanner = Scanner { rest: text, key_allowed: true, ..Scanner::default() };
     let mut tokens = 0;
@@ -73,14 +73,14 @@ pub(super) fn unique_anchors(text: &[u8]) -> Cow<'_, [u8]> {
 struct Scanner<'a> {
     rest: &'a [u8],
     line: usize,
-    /// In characters.
+    /// Counted in characters, not bytes.
     column: usize,
     flow_depth: usize,
     /// The column of each open block collection.
     indents: Vec<usize>,
     /// Whether an implicit key may start at the next token.
     key_allowed: bool,
-    /// Line and column of what a `:` would make a block mapping's key.
+    /// The line and column of a possible implicit key, which a following `:` would confirm.
     key: Option<(usize, usize)>,
     directive_bytes: usize,
 }
@@ -196,7 +196,7 @@ impl Scanner<'_> {
         self.advance();
     }
 
-    /// A token that can start an implicit key.
+    /// Scans a token that can start an implicit key.
     fn node(&mut self, first: u8) {
         if std::mem::take(&mut self.key_allowed) && self.flow_depth == 0 {
             self.key = Some((self.line, self.column));
@@ -260,7 +260,8 @@ impl Scanner<'_> {
             }
             _ => None,
         };
-        // Without an indicator, the first line with content and the empty ones before it decide.
+        // Without an indentation indicator, detect it from the first non-empty line and the empty lines
+        // before it.
         let mut detected = self.inner_column().max(1);
         while !self.rest.is_empty() {
             self.skip_to_line_end();
