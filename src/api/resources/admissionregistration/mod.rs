@@ -9,7 +9,7 @@ use std::collections::HashSet;
 use serde_json::json;
 
 use super::field::{Errors, Field};
-use super::fill::{fill, list_mut};
+use super::defaulting::{fill, list_mut};
 use super::validate;
 use crate::object::{Map, Value};
 

@@ -5,9 +5,9 @@ use std::collections::HashSet;
 use serde_json::json;
 
 use super::super::columns::{AGE, Cell, col, int};
-use super::super::declared::Declared;
+use super::super::declarative::Declared;
 use super::super::field::{Errors, Field};
-use super::super::fill::{child_mut, fill};
+use super::super::defaulting::{child_mut, fill};
 use super::super::rules::Rule;
 use super::super::{names, validate};
 use super::{check_match, check_rule, default_match};

@@ -1,9 +1,9 @@
 //! ValidatingAdmissionPolicyBinding and MutatingAdmissionPolicyBinding.
 
 use super::super::columns::{AGE, Cell, col};
-use super::super::declared::Declared;
+use super::super::declarative::Declared;
 use super::super::field::{Errors, Field};
-use super::super::fill::child_mut;
+use super::super::defaulting::child_mut;
 use super::super::rules::Rule;
 use super::super::{names, validate};
 use super::default_match;

@@ -3,9 +3,9 @@
 use std::collections::HashSet;
 
 use super::super::columns::{AGE, Cell, int};
-use super::super::declared::Declared;
+use super::super::declarative::Declared;
 use super::super::field::{Errors, Field};
-use super::super::fill::{fill, list_mut};
+use super::super::defaulting::{fill, list_mut};
 use super::super::rules::Rule;
 use super::super::{names, validate};
 use super::{check_match, check_rule, default_match};

@@ -1,7 +1,7 @@
 //! ControllerRevision.
 
 use super::super::columns::{AGE, Cell, col};
-use super::super::declared::Declared;
+use super::super::declarative::Declared;
 use super::super::field::{Errors, Field};
 use super::super::rules::Rule;
 use crate::object::{GroupVersion, Value, meta};

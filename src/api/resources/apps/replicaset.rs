@@ -7,7 +7,7 @@ use serde_json::json;
 
 use super::super::columns::{AGE, containers, int, number, selector, wide};
 use super::super::field::{Errors, Field};
-use super::super::fill::{child_mut, fill};
+use super::super::defaulting::{child_mut, fill};
 use super::super::podspec::{warnings, workload};
 use super::super::validate;
 use crate::api::kind::{Column, Strategy, Write, age};

@@ -10,7 +10,7 @@ use serde_json::json;
 use super::super::columns::{AGE, col, containers, list, number, wide};
 use super::super::core::persistentvolumeclaim;
 use super::super::field::{Errors, Field};
-use super::super::fill::{child_mut, fill, list_mut, map_mut};
+use super::super::defaulting::{child_mut, fill, list_mut, map_mut};
 use super::super::podspec::{self, warnings, workload};
 use super::super::{names, validate};
 use crate::api::kind::{Column, Strategy, Write, age};

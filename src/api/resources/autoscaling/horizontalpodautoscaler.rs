@@ -9,7 +9,7 @@ use serde_json::json;
 
 use super::super::columns::{AGE, col, list, number};
 use super::super::field::{Errors, Field};
-use super::super::fill::{child_mut, fill};
+use super::super::defaulting::{child_mut, fill};
 use super::super::{names, validate};
 use super::convert::{DEFAULT_UTILIZATION, cpu_metric, to_v1, to_v2};
 use crate::api::kind::{Column, Strategy, Write, age};

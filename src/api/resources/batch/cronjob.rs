@@ -8,7 +8,7 @@ use serde_json::json;
 
 use super::super::columns::{AGE, boolean, col, containers, count, int, selector, since, wide};
 use super::super::field::{Errors, Field};
-use super::super::fill::{child_mut, fill};
+use super::super::defaulting::{child_mut, fill};
 use super::super::podspec::{warnings, workload};
 use super::super::validate;
 use super::job::{check_template_spec, default_failure_policy};

@@ -11,7 +11,7 @@ use serde_json::json;
 
 use super::super::columns::{AGE, col, condition, containers, number, selector, since, wide};
 use super::super::field::Errors;
-use super::super::fill::{child_mut, fill, fill_zero, list_mut};
+use super::super::defaulting::{child_mut, fill, fill_zero, list_mut};
 use super::super::podspec::{warnings, workload};
 use crate::api::kind::{Column, Strategy, Write, age, human_duration};
 use crate::client::Propagation;

@@ -13,7 +13,7 @@ use x509_parser::prelude::{FromDer, Pem, X509CertificationRequest};
 
 use super::super::columns::{AGE, col, list, number, or};
 use super::super::field::{Errors, Field};
-use super::super::fill::{child_mut, list_mut};
+use super::super::defaulting::{child_mut, list_mut};
 use super::super::{names, validate};
 use crate::api::kind::{Column, Strategy, Write, age, human_duration};
 use crate::object::status::FieldError;

@@ -1,7 +1,7 @@
 //! Lease.
 
 use super::super::columns::{AGE, Cell, col};
-use super::super::declared::Declared;
+use super::super::declarative::Declared;
 use super::super::field::{Errors, Field};
 use super::super::rules::Rule;
 

@@ -7,9 +7,9 @@ use std::net::IpAddr;
 use serde_json::json;
 
 use super::super::columns::{AGE, Cell, col, list};
-use super::super::declared::Declared;
+use super::super::declarative::Declared;
 use super::super::field::{Errors, Field};
-use super::super::fill::{fill, list_mut};
+use super::super::defaulting::{fill, list_mut};
 use super::super::rules::Rule;
 use super::super::{names, validate};
 use crate::object::{Value, meta};

@@ -5,9 +5,9 @@
 use serde_json::json;
 
 use super::super::columns::{CREATED_AT, Cell};
-use super::super::declared::Declared;
+use super::super::declarative::Declared;
 use super::super::field::{Errors, Field};
-use super::super::fill::{child_mut, list_mut, map_mut};
+use super::super::defaulting::{child_mut, list_mut, map_mut};
 use super::super::podspec::resources::{container_resource_name, may_overcommit, resource_name};
 use super::super::rules::Rule;
 use super::super::{names, validate};

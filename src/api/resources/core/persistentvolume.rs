@@ -10,7 +10,7 @@ use serde_json::json;
 use super::super::columns::{AGE, col, texts, wide};
 use super::super::diff::unified;
 use super::super::field::{Errors, Field};
-use super::super::fill::{child_mut, fill, map_mut};
+use super::super::defaulting::{child_mut, fill, map_mut};
 use super::super::podspec::warnings;
 use super::super::validate;
 use super::persistentvolumeclaim::{amount, class, class_warning, or_unset, phase, short_modes};

@@ -9,7 +9,7 @@ use serde_json::json;
 use super::super::columns::{AGE, col, texts, wide};
 use super::super::diff::unified;
 use super::super::field::{Errors, Field};
-use super::super::fill::map_mut;
+use super::super::defaulting::map_mut;
 use super::super::podspec::warnings;
 use super::super::{names, validate};
 use crate::api::kind::{Column, Strategy, Write, age};

@@ -11,7 +11,7 @@ use serde_json::json;
 
 use super::super::columns::list;
 use super::super::field::{Errors, Field};
-use super::super::fill::{child_mut, list_mut};
+use super::super::defaulting::{child_mut, list_mut};
 use super::super::podspec;
 use crate::api::kind::{Column, Strategy, Write};
 use crate::object::status::FieldError;

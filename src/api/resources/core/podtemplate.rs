@@ -1,7 +1,7 @@
 //! PodTemplate.
 
 use super::super::columns::{Cell, col, containers, labels};
-use super::super::declared::Declared;
+use super::super::declarative::Declared;
 use super::super::podspec::{self, workload};
 use super::super::rules::Rule;
 use crate::api::kind::Column;

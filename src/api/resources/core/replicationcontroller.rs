@@ -8,7 +8,7 @@ use serde_json::json;
 use super::super::apps::replicaset::{COLUMNS, COUNTERS, cells};
 use super::super::columns::{labels, number};
 use super::super::field::{Errors, Field};
-use super::super::fill::{child_mut, fill};
+use super::super::defaulting::{child_mut, fill};
 use super::super::podspec::{self, warnings, workload};
 use super::super::validate;
 use crate::api::kind::{Column, Strategy, Write};

@@ -8,7 +8,7 @@ use jiff::Timestamp;
 
 use super::super::columns::{AGE, col, count};
 use super::super::field::{Errors, Field};
-use super::super::fill::{fill, map_mut};
+use super::super::defaulting::{fill, map_mut};
 use super::super::{names, validate};
 use super::configmap::{DATA_BYTES_MAX, decoded_len, sealed};
 use crate::api::kind::{Column, Strategy, Write, age};

@@ -12,7 +12,7 @@ use serde_json::json;
 
 use super::super::columns::{AGE, col, labels, list, or, texts, wide};
 use super::super::field::{Errors, Field};
-use super::super::fill::{child_mut, fill, list_mut, map_mut};
+use super::super::defaulting::{child_mut, fill, list_mut, map_mut};
 use super::super::{names, validate};
 use crate::api::allocate;
 use crate::api::kind::{Column, Strategy, Write, age};

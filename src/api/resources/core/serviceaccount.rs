@@ -1,7 +1,7 @@
 //! ServiceAccount.
 
-use super::super::declared::Declared;
-use super::super::fill::list_mut;
+use super::super::declarative::Declared;
+use super::super::defaulting::list_mut;
 use crate::object::{Value, meta};
 
 /// The ServiceAccount's strategy.

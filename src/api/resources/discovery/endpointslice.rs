@@ -6,9 +6,9 @@ use std::net::IpAddr;
 
 use super::super::columns::{AGE, Cell, col, list, texts};
 use super::super::core::endpoints::endpoint_ip;
-use super::super::declared::Declared;
+use super::super::declarative::Declared;
 use super::super::field::{Errors, Field};
-use super::super::fill::{fill, list_mut};
+use super::super::defaulting::{fill, list_mut};
 use super::super::rules::Rule;
 use super::super::{names, validate};
 use crate::object::{Value, meta};

@@ -5,7 +5,7 @@ use serde_json::json;
 
 use super::super::columns::{AGE, Cell, cells, col, condition};
 use super::super::field::{Errors, Field};
-use super::super::fill::{child_mut, fill};
+use super::super::defaulting::{child_mut, fill};
 use super::super::{names, validate};
 use crate::api::aggregation::{built_in_priority, local_condition};
 use crate::api::kind::{Column, Strategy, Write};

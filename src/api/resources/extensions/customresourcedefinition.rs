@@ -15,7 +15,7 @@ use serde_json::json;
 
 use super::super::columns::{col, condition, list};
 use super::super::field::{Errors, Field};
-use super::super::fill::{child_mut, fill, map_mut};
+use super::super::defaulting::{child_mut, fill, map_mut};
 use super::super::validate;
 use crate::api::kind::{Column, Strategy, Write};
 use crate::object::status::FieldError;

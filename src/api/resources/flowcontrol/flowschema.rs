@@ -3,9 +3,9 @@
 use serde_json::json;
 
 use super::super::columns::{AGE, Cell, col, condition, number, or};
-use super::super::declared::Declared;
+use super::super::declarative::Declared;
 use super::super::field::{Errors, Field};
-use super::super::fill::{child_mut, fill_zero};
+use super::super::defaulting::{child_mut, fill_zero};
 use super::super::rules::Rule;
 use super::super::{names, validate};
 

@@ -3,9 +3,9 @@
 use serde_json::json;
 
 use super::super::columns::{AGE, Cell, col};
-use super::super::declared::Declared;
+use super::super::declarative::Declared;
 use super::super::field::{Errors, Field};
-use super::super::fill::{child_mut, fill, fill_zero};
+use super::super::defaulting::{child_mut, fill, fill_zero};
 use super::super::rules::Rule;
 use super::super::validate;
 use crate::object::{Value, meta};

@@ -9,7 +9,7 @@ use std::net::IpAddr;
 use serde_json::json;
 
 use super::super::columns::{AGE, Cell, col, list, or};
-use super::super::declared::Declared;
+use super::super::declarative::Declared;
 use super::super::field::{Errors, Field};
 use super::super::rules::Rule;
 use super::super::{names, validate};

@@ -1,9 +1,9 @@
 //! IngressClass.
 
 use super::super::columns::{AGE, Cell, col, name_column};
-use super::super::declared::Declared;
+use super::super::declarative::Declared;
 use super::super::field::{Errors, Field};
-use super::super::fill::{child_mut, fill};
+use super::super::defaulting::{child_mut, fill};
 use super::super::rules::Rule;
 use super::super::{names, validate};
 use crate::object::status::FieldError;

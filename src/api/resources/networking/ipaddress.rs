@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use super::super::columns::{AGE, Cell, col};
-use super::super::declared::Declared;
+use super::super::declarative::Declared;
 use super::super::field::{Errors, Field};
 use super::super::rules::Rule;
 use super::super::{names, validate};

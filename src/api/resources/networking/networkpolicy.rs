@@ -3,9 +3,9 @@
 use serde_json::json;
 
 use super::super::columns::{AGE, Cell, col, list, selector};
-use super::super::declared::Declared;
+use super::super::declarative::Declared;
 use super::super::field::{Errors, Field};
-use super::super::fill::{child_mut, fill, list_mut};
+use super::super::defaulting::{child_mut, fill, list_mut};
 use super::super::rules::Rule;
 use super::super::{names, validate};
 use crate::object::status::FieldError;

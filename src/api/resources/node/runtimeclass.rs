@@ -3,7 +3,7 @@
 use std::collections::HashSet;
 
 use super::super::columns::{AGE, Cell, col};
-use super::super::declared::Declared;
+use super::super::declarative::Declared;
 use super::super::field::{Errors, Field};
 use super::super::names;
 use super::super::podspec::{resources, scheduling};

@@ -5,7 +5,7 @@
 
 use serde_json::json;
 
-use super::super::fill::{fill, list_mut, map_mut};
+use super::super::defaulting::{fill, list_mut, map_mut};
 use crate::object::{Map, Value};
 
 /// The mode of files in secret, configMap, downwardAPI and projected volumes: 0644.

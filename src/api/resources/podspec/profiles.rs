@@ -8,7 +8,7 @@ use std::collections::HashSet;
 use serde_json::json;
 
 use super::super::field::{Errors, Field};
-use super::super::fill::{child_mut, list_mut};
+use super::super::defaulting::{child_mut, list_mut};
 use super::super::validate;
 use super::{Owner, each_container, security};
 use crate::object::{Value, meta};

@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, HashSet};
 
 use super::super::field::{Errors, Field};
-use super::super::fill::map_mut;
+use super::super::defaulting::map_mut;
 use super::super::{names, validate};
 use crate::object::quantity::Quantity;
 use crate::object::status::FieldError;

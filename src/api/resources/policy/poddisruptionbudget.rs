@@ -3,7 +3,7 @@
 use serde_json::json;
 
 use super::super::columns::{AGE, Cell, col, int};
-use super::super::declared::Declared;
+use super::super::declarative::Declared;
 use super::super::field::{Errors, Field};
 use super::super::rules::Rule;
 use super::super::{names, validate};

@@ -4,7 +4,7 @@ use jiff::Timestamp;
 
 use super::super::columns::{AGE, col, list, wide};
 use super::super::field::{Errors, Field};
-use super::super::fill::{child_mut, fill, fill_zero, list_mut};
+use super::super::defaulting::{child_mut, fill, fill_zero, list_mut};
 use super::super::validate::supported;
 use super::super::{names, validate};
 use crate::api::kind::{Column, Strategy, Write, age};

@@ -1,7 +1,7 @@
 //! Role and ClusterRole: the same rules, in a namespace or over all of them.
 
 use super::super::columns::{CREATED_AT, Cell};
-use super::super::declared::Declared;
+use super::super::declarative::Declared;
 use super::super::field::{Errors, Field};
 use super::super::names;
 use super::super::rules::Rule;

@@ -1,6 +1,6 @@
 //! DeviceClass.
 
-use super::super::declared::Declared;
+use super::super::declarative::Declared;
 use super::super::rules::Rule;
 
 /// The DeviceClass's strategy.

@@ -6,7 +6,7 @@ pub(super) mod resourceclaim;
 pub(super) mod resourceclaimtemplate;
 pub(super) mod resourceslice;
 
-use super::fill::{fill, list_mut};
+use super::defaulting::{fill, list_mut};
 use crate::object::{Map, Value};
 
 /// Defaults of a claim's device requests.

@@ -3,8 +3,8 @@
 use serde_json::json;
 
 use super::super::columns::{AGE, Cell, col, list};
-use super::super::declared::Declared;
-use super::super::fill::child_mut;
+use super::super::declarative::Declared;
+use super::super::defaulting::child_mut;
 use super::super::rules::Rule;
 use crate::object::{Value, meta};
 

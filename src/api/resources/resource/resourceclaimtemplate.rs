@@ -1,7 +1,7 @@
 //! ResourceClaimTemplate.
 
-use super::super::declared::Declared;
-use super::super::fill::child_mut;
+use super::super::declarative::Declared;
+use super::super::defaulting::child_mut;
 use super::super::rules::Rule;
 use super::super::validate;
 

@@ -1,7 +1,7 @@
 //! ResourceSlice.
 
 use super::super::columns::{AGE, Cell, col};
-use super::super::declared::Declared;
+use super::super::declarative::Declared;
 use super::super::field::{Errors, Field};
 use super::super::podspec::{scheduling, sources};
 use super::super::rules::Rule;

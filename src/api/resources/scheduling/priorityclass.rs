@@ -6,7 +6,7 @@ use jiff::Timestamp;
 
 use super::super::columns::{AGE, boolean, col, int, number};
 use super::super::field::{Errors, Field};
-use super::super::fill::fill;
+use super::super::defaulting::fill;
 use super::super::validate;
 use crate::api::kind::{Column, Strategy, Write, age};
 use crate::object::status::FieldError;

@@ -5,9 +5,9 @@ use std::collections::HashSet;
 use serde_json::json;
 
 use super::super::columns::{AGE, Cell, boolean, col, list, texts};
-use super::super::declared::Declared;
+use super::super::declarative::Declared;
 use super::super::field::{Errors, Field};
-use super::super::fill::{fill, map_mut};
+use super::super::defaulting::{fill, map_mut};
 use super::super::rules::Rule;
 use super::super::validate;
 use super::strategy::StorageKind;

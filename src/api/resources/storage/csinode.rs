@@ -3,7 +3,7 @@
 use std::collections::{HashMap, HashSet};
 
 use super::super::columns::{AGE, Cell, int};
-use super::super::declared::Declared;
+use super::super::declarative::Declared;
 use super::super::field::{Errors, Field};
 use super::super::rules::Rule;
 use super::super::{names, validate};

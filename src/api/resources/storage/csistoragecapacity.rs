@@ -1,7 +1,7 @@
 //! CSIStorageCapacity.
 
 use super::super::columns::{CREATED_AT, Cell};
-use super::super::declared::Declared;
+use super::super::declarative::Declared;
 use super::super::rules::Rule;
 
 /// The CSIStorageCapacity's strategy.

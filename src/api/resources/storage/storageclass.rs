@@ -5,9 +5,9 @@
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 use super::super::columns::{AGE, Cell, col, name_column};
-use super::super::declared::Declared;
+use super::super::declarative::Declared;
 use super::super::field::{Errors, Field};
-use super::super::fill::fill;
+use super::super::defaulting::fill;
 use super::super::rules::Rule;
 use super::super::{names, validate};
 use super::strategy::StorageKind;

@@ -2,7 +2,7 @@
 
 use jiff::Timestamp;
 
-use super::super::declared::Declared;
+use super::super::declarative::Declared;
 use super::super::field::{Errors, Field};
 use crate::api::kind::{Column, Strategy, Write};
 use crate::object::{Value, meta};

@@ -4,7 +4,7 @@ use serde_json::json;
 
 use super::super::columns::{AGE, Cell, boolean, col};
 use super::super::core::persistentvolume::spec::check_inline;
-use super::super::declared::Declared;
+use super::super::declarative::Declared;
 use super::super::field::{Errors, Field};
 use super::super::rules::Rule;
 use super::super::validate;

@@ -5,7 +5,7 @@
 use jiff::Timestamp;
 
 use super::columns::{AGE, Cell, cells};
-use super::fill::selectable;
+use super::defaulting::selectable;
 use super::names::{self, Format};
 use super::rules::{Rules, check, check_immutable};
 use crate::api::kind::{Column, Strategy, Write};
