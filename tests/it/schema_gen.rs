@@ -306,7 +306,9 @@ fn locate_field(
     }
     let package = message.rsplit_once('.')?.0;
     // An embedded Go struct is a protobuf field without a JSON counterpart.
-    let embedded = |entry: &&ProtoField| !known.keys().any(|key| normalize_name(key) == normalize_name(&entry.name));
+    let embedded = |entry: &&ProtoField| {
+        !known.keys().any(|key| normalize_name(key) == normalize_name(&entry.name))
+    };
     for entry in fields.iter().filter(embedded) {
         let inner = format!("{package}.{}", entry.kind);
         if let Some(location) = locate_field(proto, known, &inner, field) {

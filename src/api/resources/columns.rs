@@ -1,6 +1,6 @@
-//! Table columns and cells: what `kubectl get` shows (upstream's `printers/internalversion`).
+//! Table columns and cells for `kubectl get` (upstream's `printers/internalversion`).
 //!
-//! Why cells as data: most are a value at a path; only computed ones are functions.
+//! Most cells are declared as a field path; the others are computed by a function.
 
 use jiff::Timestamp;
 
@@ -8,54 +8,54 @@ use crate::api::kind::{Column, age, human_duration};
 use crate::object::selector::{Operator, Selector};
 use crate::object::{Map, Value, meta};
 
-/// A text that is always shown.
+/// A string column that is always shown.
 pub(super) const fn col(name: &'static str) -> Column {
     Column { name, kind: "string", format: "", priority: 0 }
 }
 
-/// A text that is shown with `-o wide`.
+/// A string column that is shown only with `-o wide`.
 pub(super) const fn wide(name: &'static str) -> Column {
     Column { priority: 1, ..col(name) }
 }
 
-/// A whole number.
+/// An integer column.
 pub(super) const fn int(name: &'static str) -> Column {
     Column { kind: "integer", ..col(name) }
 }
 
-/// A yes or no.
+/// A boolean column.
 pub(super) const fn boolean(name: &'static str) -> Column {
     Column { kind: "boolean", ..col(name) }
 }
 
-/// The Name column, for kinds that place it themselves.
+/// The Name column, for kinds that position or format it themselves.
 pub(super) const fn name_column(priority: i32) -> Column {
     Column { name: "Name", kind: "string", format: "name", priority }
 }
 
-/// Age, the last of most.
+/// The Age column.
 pub(super) const AGE: Column = col("Age");
 
-/// The creation time, for kinds without columns of their own.
+/// The creation timestamp column, for kinds without specific columns.
 pub(super) const CREATED_AT: Column = Column { kind: "date", ..col("Created At") };
 
-/// How a cell is found.
+/// The source of a table cell's value.
 #[derive(Clone, Copy)]
 pub(super) enum Cell {
-    /// The text at a path, "" where it is missing.
+    /// The string at a path, or "" if missing.
     Text(&'static [&'static str]),
-    /// The value at a path, or a text that says it is missing.
+    /// The value at a path, or the given placeholder if it is missing or empty.
     Or(&'static [&'static str], &'static str),
-    /// The number at a path, 0 where it is missing.
+    /// The integer at a path, or 0 if missing.
     Int(&'static [&'static str]),
-    /// The boolean at a path, false where it is missing.
+    /// The boolean at a path, or false if missing.
     Bool(&'static [&'static str]),
-    /// How many items or members the value at a path has.
+    /// The length of the list or map at a path.
     Count(&'static [&'static str]),
     /// Time since creation.
     Age,
-    /// Computed.
-    Made(fn(&Value) -> Value),
+    /// A value computed from the whole object.
+    Computed(fn(&Value) -> Value),
 }
 
 impl Cell {
@@ -63,12 +63,12 @@ impl Cell {
     pub(super) const CREATED_AT: Self = Self::Text(&["metadata", "creationTimestamp"]);
 }
 
-/// The cells of an object.
-pub(super) fn cells(object: &Value, how: &[Cell], now: Timestamp) -> Vec<Value> {
-    how.iter().map(|cell| made(object, *cell, now)).collect()
+/// Renders one table row for `object`.
+pub(super) fn cells(object: &Value, sources: &[Cell], now: Timestamp) -> Vec<Value> {
+    sources.iter().map(|cell| render(object, *cell, now)).collect()
 }
 
-fn made(object: &Value, cell: Cell, now: Timestamp) -> Value {
+fn render(object: &Value, cell: Cell, now: Timestamp) -> Value {
     match cell {
         Cell::Text(path) => meta::text(object, path).into(),
         Cell::Or(path, missing) => match meta::at(object, path) {
@@ -81,16 +81,16 @@ fn made(object: &Value, cell: Cell, now: Timestamp) -> Value {
         Cell::Bool(path) => (meta::at(object, path) == Some(&Value::Bool(true))).into(),
         Cell::Count(path) => count(object, path).into(),
         Cell::Age => age(object, now).into(),
-        Cell::Made(make) => make(object),
+        Cell::Computed(make) => make(object),
     }
 }
 
-/// The number at a path, 0 where it is missing.
+/// Returns the integer at `path`, or 0 if missing.
 pub(super) fn number(object: &Value, path: &[&str]) -> i64 {
     meta::at(object, path).and_then(Value::as_i64).unwrap_or(0)
 }
 
-/// How many items or members the value at a path has.
+/// Returns the length of the list or map at `path`.
 pub(super) fn count(object: &Value, path: &[&str]) -> usize {
     match meta::at(object, path) {
         Some(Value::Array(list)) => list.len(),
@@ -99,22 +99,22 @@ pub(super) fn count(object: &Value, path: &[&str]) -> usize {
     }
 }
 
-/// The items of the list at a path.
+/// Returns the list at `path`, or an empty slice.
 pub(super) fn list<'a>(object: &'a Value, path: &[&str]) -> &'a [Value] {
     meta::at(object, path).and_then(Value::as_array).map(Vec::as_slice).unwrap_or_default()
 }
 
-/// The texts of the list at a path.
+/// Returns the strings in the list at `path`.
 pub(super) fn texts<'a>(object: &'a Value, path: &[&str]) -> Vec<&'a str> {
     list(object, path).iter().filter_map(Value::as_str).collect()
 }
 
-/// Text or a stand-in for the empty one.
+/// Returns `text`, or the placeholder `missing` if it is empty.
 pub(super) fn or<'a>(text: &'a str, missing: &'a str) -> &'a str {
     if text.is_empty() { missing } else { text }
 }
 
-/// The status of the condition of a type, "" where there is none.
+/// Returns the status of the condition of type `kind`, or "" if there is none.
 pub(super) fn condition<'a>(object: &'a Value, kind: &str) -> &'a str {
     list(object, &["status", "conditions"])
         .iter()
@@ -122,13 +122,13 @@ pub(super) fn condition<'a>(object: &'a Value, kind: &str) -> &'a str {
         .map_or("", |condition| meta::text(condition, &["status"]))
 }
 
-/// Time since the time at a path.
+/// Formats the time elapsed since the timestamp at `path`.
 pub(super) fn since(object: &Value, path: &[&str], now: Timestamp) -> Option<String> {
     let time = crate::object::time::parse(meta::text(object, path))?;
     Some(human_duration(now.as_second() - time.as_second()))
 }
 
-/// Names and images of the containers of the PodSpec at a path.
+/// Returns the Containers and Images cells for the PodSpec at `path`.
 pub(super) fn containers(object: &Value, path: &[&str]) -> [Value; 2] {
     let spec = meta::at(object, path).unwrap_or(&Value::Null);
     let column = |member: &str| {
@@ -141,7 +141,7 @@ pub(super) fn containers(object: &Value, path: &[&str]) -> [Value; 2] {
     [column("name"), column("image")]
 }
 
-/// A map of labels as `a=b,c=d`.
+/// Formats labels as `a=b,c=d`.
 pub(super) fn labels(map: Option<&Map>) -> String {
     let pairs: Vec<String> = map
         .into_iter()
@@ -151,7 +151,7 @@ pub(super) fn labels(map: Option<&Map>) -> String {
     if pairs.is_empty() { "<none>".to_owned() } else { pairs.join(",") }
 }
 
-/// A LabelSelector as a query writes it; a ReplicationController's plain map too.
+/// Formats the LabelSelector at `path` in query syntax.
 pub(super) fn selector(object: &Value, path: &[&str]) -> Value {
     let value = meta::at(object, path).unwrap_or(&Value::Null);
     match Selector::from_label_selector(value) {
@@ -161,7 +161,7 @@ pub(super) fn selector(object: &Value, path: &[&str]) -> Value {
             let labels = count(value, &["matchLabels"]);
             let mut requirements: Vec<_> = selector.requirements.iter().enumerate().collect();
             requirements.sort_by(|a, b| a.1.key.cmp(&b.1.key));
-            let shown = requirements.into_iter().map(|(at, requirement)| {
+            let displayed = requirements.into_iter().map(|(at, requirement)| {
                 let key = &requirement.key;
                 let values = Vec::from_iter(requirement.values.iter().cloned()).join(",");
                 match requirement.operator {
@@ -172,7 +172,7 @@ pub(super) fn selector(object: &Value, path: &[&str]) -> Value {
                     _ => key.clone(),
                 }
             });
-            Vec::from_iter(shown).join(",").into()
+            Vec::from_iter(displayed).join(",").into()
         }
         Err(_) => "<error>".into(),
     }

@@ -1,6 +1,6 @@
-//! A strategy that is nothing but data: for kinds without a rule that needs code.
+//! A strategy declared as data: a name format, validation rules, immutable fields and table columns.
 //!
-//! Why: two thirds of the kinds are names, a few rules, a few immutable fields and columns.
+//! About two thirds of the built-in kinds need nothing more.
 
 use jiff::Timestamp;
 
@@ -12,41 +12,41 @@ use crate::api::kind::{Column, Strategy, Write};
 use crate::object::status::FieldError;
 use crate::object::{Value, meta};
 
-/// A kind in data.
+/// A [`Strategy`] that is configured by its fields instead of implemented per kind.
 #[derive(Clone, Copy)]
-pub(super) struct Declared {
-    /// How its name must look.
+pub(super) struct DeclarativeStrategy {
+    /// The validator for `metadata.name`.
     pub(super) name: Format,
-    /// What a new or changed object must be like.
+    /// Validation rules for creates and updates.
     pub(super) rules: Rules,
-    /// What a changed status must be like.
+    /// Validation rules for status updates.
     pub(super) status_rules: Rules,
-    /// What may not change.
+    /// Dotted paths of the immutable fields.
     pub(super) immutable: &'static [&'static str],
-    /// The defaults that depend on nothing else.
+    /// Applies the kind's defaults.
     pub(super) defaults: fn(&mut Value),
-    /// Warnings about a new object, or a changed one with its predecessor.
+    /// Returns warnings for the new object, given the old one on update.
     pub(super) warnings: fn(&Value, Option<&Value>) -> Vec<String>,
-    /// Does `metadata.generation` count its changes?
+    /// Whether spec changes increment `metadata.generation`.
     pub(super) generation: bool,
-    /// May an update come without a resourceVersion?
+    /// Whether an update may omit `resourceVersion`.
     pub(super) unconditional: bool,
-    /// Does a PUT create it?
+    /// Whether a PUT creates a missing object.
     pub(super) create_on_update: bool,
-    /// May an update wait a moment to share another write's sync?
+    /// Whether an update may be delayed briefly to share another write's fsync.
     pub(super) patient_updates: bool,
-    /// The status of a new object.
+    /// Returns the initial status of a new object, if the kind has one.
     pub(super) new_status: fn() -> Option<Value>,
     /// Table columns after Name, and their cells.
     pub(super) columns: &'static [Column],
     pub(super) cells: &'static [Cell],
-    /// (name, path) of further fields that a selector may name.
+    /// Dotted paths of the additional fields that field selectors support.
     pub(super) selectable: &'static [&'static str],
 }
 
-impl Declared {
-    /// A kind with a DNS subdomain for its name and nothing else.
-    pub(super) const NONE: Self = Self {
+impl DeclarativeStrategy {
+    /// The base for other strategies: a DNS subdomain name, no rules, and an Age column.
+    pub(super) const DEFAULT: Self = Self {
         name: names::dns_subdomain,
         rules: &[],
         status_rules: &[],
@@ -64,7 +64,7 @@ impl Declared {
     };
 }
 
-impl Strategy for Declared {
+impl Strategy for DeclarativeStrategy {
     fn default(&self, object: &mut Value) {
         (self.defaults)(object);
     }

@@ -1,26 +1,25 @@
-//! Writing defaults into an object: a value goes in only where there is none. And reading fields by
-//! dotted paths.
+//! Helpers for defaulting unset fields, and for reading selectable fields by dotted path.
 //!
-//! Zero values that Go cannot tell from unset ones are dropped before (`object::schema::zeros`). An
-//! empty string that is still there was set explicitly, and validation must see it.
+//! Zero values that Go treats as unset have already been dropped (`object::schema::zeros`). A remaining
+//! empty string was set explicitly and is left for validation.
 
 use crate::object::{Map, Value, meta};
 
-/// Sets a member that is missing or null.
-pub(super) fn fill(map: &mut Map, name: &str, value: impl Into<Value>) {
+/// Sets the field `name` if it is missing or null.
+pub(super) fn set_default(map: &mut Map, name: &str, value: impl Into<Value>) {
     if map.get(name).is_none_or(Value::is_null) {
         map.insert(name.to_owned(), value.into());
     }
 }
 
-/// As [`fill`], for a field without `omitempty`, which is `""` or 0 when it is not set.
-pub(super) fn fill_zero(map: &mut Map, name: &str, value: impl Into<Value>) {
+/// Like [`set_default`], but also replaces `""` and 0. For Go fields without `omitempty`.
+pub(super) fn set_default_if_zero(map: &mut Map, name: &str, value: impl Into<Value>) {
     if map.get(name).is_none_or(|old| old.is_null() || old == "" || old == 0) {
         map.insert(name.to_owned(), value.into());
     }
 }
 
-/// The items of a member that is a list.
+/// Iterates mutably over the list field `name`, if it exists.
 pub(super) fn list_mut<'a>(
     map: &'a mut Map,
     name: &str,
@@ -28,7 +27,7 @@ pub(super) fn list_mut<'a>(
     map.get_mut(name).and_then(Value::as_array_mut).into_iter().flatten()
 }
 
-/// A member that is a map, made where it is missing.
+/// Returns the map field `name`, creating it if it is missing.
 pub(super) fn map_mut<'a>(map: &'a mut Map, name: &str) -> Option<&'a mut Map> {
     let value = map.entry(name).or_insert(Value::Null);
     if value.is_null() {
@@ -37,12 +36,12 @@ pub(super) fn map_mut<'a>(map: &'a mut Map, name: &str) -> Option<&'a mut Map> {
     value.as_object_mut()
 }
 
-/// A member that is a map, where it is there.
+/// Returns the map at `path`, without creating it.
 pub(super) fn child_mut<'a>(value: &'a mut Value, path: &[&str]) -> Option<&'a mut Map> {
     path.iter().try_fold(value, |value, step| value.get_mut(step))?.as_object_mut()
 }
 
-/// The values of fields that a selector may name, by their dotted paths.
+/// Returns the values of the selectable fields at the dotted paths `names`.
 pub(super) fn selectable(
     object: &Value,
     names: &'static [&'static str],

@@ -1,16 +1,17 @@
-//! A unified diff of two values' JSON, for errors that must show what changed.
+//! A unified diff of two JSON values, for validation errors about immutable fields.
 //!
-//! Why bounded: the longest-common-subsequence table grows with the product of the two lengths, and
-//! its input comes from a client; beyond the bound the middle is shown as replaced.
+//! The longest-common-subsequence (LCS) table is quadratic in client-controlled input, so its size is
+//! limited.
 
 use crate::object::Value;
 
-/// Cells of the table; larger middles are shown as wholly replaced.
+/// Maximum size of the LCS table. Beyond it, everything between the common prefix and suffix is shown as
+/// replaced.
 const TABLE_CELLS_MAX: usize = 4_000_000;
 /// Unchanged lines around a change.
 const CONTEXT_LINES: usize = 3;
 
-/// The hunks that turn `old` into `new`.
+/// Returns the unified diff from `old` to `new`.
 pub(super) fn unified(old: &Value, new: &Value) -> String {
     let text = |value: &Value| serde_json::to_string_pretty(value).unwrap_or_default();
     let (old, new) = (text(old), text(new));
@@ -19,7 +20,7 @@ pub(super) fn unified(old: &Value, new: &Value) -> String {
     hunks(&script)
 }
 
-/// Lines with ' ', '-' or '+'.
+/// Returns the edit script: each line tagged with ' ', '-' or '+'.
 fn script<'a>(old: &[&'a str], new: &[&'a str]) -> Vec<(char, &'a str)> {
     let prefix = old.iter().zip(new).take_while(|(a, b)| a == b).count();
     let rest = old.len().min(new.len()) - prefix;

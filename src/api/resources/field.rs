@@ -1,14 +1,14 @@
-//! A cursor over an object that knows the path it took.
+//! A cursor into an object that tracks its field path, for validation.
 //!
-//! Why linked steps: validation visits every field of every write, and only a fault needs the
-//! path's text; so a step is a few words on the stack and the text is made when an error is.
+//! Validation visits every field of every write, but only errors need the path. Path elements therefore
+//! form a linked list on the stack and are formatted on demand.
 
 use std::fmt::Write as _;
 
 use crate::object::Value;
 use crate::object::status::FieldError;
 
-/// The faults that a check has found so far.
+/// The validation errors collected so far.
 pub(super) type Errors = Vec<FieldError>;
 
 static NULL: Value = Value::Null;
@@ -20,71 +20,71 @@ enum Step<'p> {
     Key(&'p str),
 }
 
-/// A value and where it stands.
+/// A value together with its field path.
 #[derive(Clone, Copy)]
 pub(super) struct Field<'p, 'v> {
-    above: Option<&'p Field<'p, 'v>>,
+    parent: Option<&'p Field<'p, 'v>>,
     step: Step<'p>,
     value: &'v Value,
 }
 
 impl<'p, 'v> Field<'p, 'v> {
-    /// The top of an object; its path is empty.
+    /// Starts at the top of an object, with an empty path.
     pub(super) fn root(value: &'v Value) -> Self {
-        Self { above: None, step: Step::Name(""), value }
+        Self { parent: None, step: Step::Name(""), value }
     }
 
-    /// A member, null where it is missing.
+    /// Returns the child field `name`. Its value is null if it is missing.
     pub(super) fn get<'q>(&'q self, name: &'q str) -> Field<'q, 'v> {
         let value = self.value.get(name).unwrap_or(&NULL);
-        Field { above: Some(self), step: Step::Name(name), value }
+        Field { parent: Some(self), step: Step::Name(name), value }
     }
 
-    /// A member under another name than the one it has in paths.
+    /// Returns a child with an explicit path element and value, for errors whose upstream path differs
+    /// from the real one.
     pub(super) fn named<'q>(&'q self, name: &'q str, value: &'v Value) -> Field<'q, 'v> {
-        Field { above: Some(self), step: Step::Name(name), value }
+        Field { parent: Some(self), step: Step::Name(name), value }
     }
 
-    /// A map's value; the path shows `[key]`.
+    /// Returns the map entry `key`, whose path element is `[key]`.
     pub(super) fn key<'q>(&'q self, key: &'q str) -> Field<'q, 'v> {
         let value = self.value.get(key).unwrap_or(&NULL);
-        Field { above: Some(self), step: Step::Key(key), value }
+        Field { parent: Some(self), step: Step::Key(key), value }
     }
 
-    /// An item of a list.
+    /// Returns a list item by index. Its value is null if it is out of range.
     pub(super) fn index(&self, at: usize) -> Field<'_, 'v> {
         let value = self.value.get(at).unwrap_or(&NULL);
-        Field { above: Some(self), step: Step::Index(at), value }
+        Field { parent: Some(self), step: Step::Index(at), value }
     }
 
-    /// The items of a list.
+    /// Iterates over the items of a list.
     pub(super) fn items(&self) -> impl Iterator<Item = Field<'_, 'v>> {
         let list = self.value.as_array().map(Vec::as_slice).unwrap_or_default();
         list.iter().enumerate().map(|(at, value)| Field {
-            above: Some(self),
+            parent: Some(self),
             step: Step::Index(at),
             value,
         })
     }
 
-    /// The members of a map with their keys.
+    /// Iterates over the entries of a map.
     pub(super) fn entries(&self) -> impl Iterator<Item = (&'v str, Field<'_, 'v>)> {
         self.value.as_object().into_iter().flatten().map(|(key, value)| {
-            (key.as_str(), Field { above: Some(self), step: Step::Key(key.as_str()), value })
+            (key.as_str(), Field { parent: Some(self), step: Step::Key(key.as_str()), value })
         })
     }
 
-    /// The value.
     pub(super) fn value(&self) -> &'v Value {
         self.value
     }
 
-    /// Is it there at all?
+    /// Returns whether the field is present and not null.
     pub(super) fn is_set(&self) -> bool {
         !self.value.is_null()
     }
 
-    /// Missing, or the empty value of its type.
+    /// Returns whether the field is missing, or an empty string, list or map.
     pub(super) fn is_empty(&self) -> bool {
         match self.value {
             Value::Null => true,
@@ -95,22 +95,22 @@ impl<'p, 'v> Field<'p, 'v> {
         }
     }
 
-    /// The text, "" where there is none.
+    /// Returns the string value, or "" if it is not a string.
     pub(super) fn text(&self) -> &'v str {
         self.value.as_str().unwrap_or("")
     }
 
-    /// The whole number.
+    /// Returns the integer value, if it is one.
     pub(super) fn int(&self) -> Option<i64> {
         self.value.as_i64()
     }
 
-    /// Is it `true`?
+    /// Returns whether the value is `true`.
     pub(super) fn flag(&self) -> bool {
         self.value == &Value::Bool(true)
     }
 
-    /// How many items or members it has.
+    /// Returns the length of a list or map, or 0 for other values.
     pub(super) fn len(&self) -> usize {
         match self.value {
             Value::Array(list) => list.len(),
@@ -119,9 +119,9 @@ impl<'p, 'v> Field<'p, 'v> {
         }
     }
 
-    /// The path as error texts show it.
+    /// Formats the field path, such as `spec.ports[0].name`.
     pub(super) fn path(&self) -> String {
-        let mut text = self.above.map(Field::path).unwrap_or_default();
+        let mut text = self.parent.map(Field::path).unwrap_or_default();
         match self.step {
             Step::Name("") => {}
             Step::Name(name) => {
@@ -140,51 +140,51 @@ impl<'p, 'v> Field<'p, 'v> {
         text
     }
 
-    /// "Required value".
+    /// Builds a "Required value" error for this field.
     pub(super) fn required(&self, detail: &str) -> FieldError {
         FieldError::required(self.path(), detail)
     }
 
-    /// "Invalid value" with the value shown.
+    /// Builds an "Invalid value" error that includes this field's value.
     pub(super) fn invalid(&self, detail: impl Into<String>) -> FieldError {
         FieldError::invalid(self.path(), self.value.clone(), detail)
     }
 
-    /// "Invalid value" that shows another value.
+    /// Builds an "Invalid value" error that reports `bad_value` instead of this field's value.
     pub(super) fn invalid_as(
         &self,
-        shown: impl Into<Value>,
+        bad_value: impl Into<Value>,
         detail: impl Into<String>,
     ) -> FieldError {
-        FieldError::invalid(self.path(), shown, detail)
+        FieldError::invalid(self.path(), bad_value, detail)
     }
 
-    /// "Invalid value" that shows none (upstream's `OmitValueType`).
+    /// Builds an "Invalid value" error without a value (upstream's `OmitValueType`).
     pub(super) fn invalid_omitting_value(&self, detail: impl Into<String>) -> FieldError {
         FieldError::invalid_omitting_value(self.path(), detail)
     }
 
-    /// "Duplicate value".
+    /// Builds a "Duplicate value" error for this field.
     pub(super) fn duplicate(&self) -> FieldError {
         FieldError::duplicate(self.path(), self.value.clone())
     }
 
-    /// "Unsupported value" with the values that are.
+    /// Builds an "Unsupported value" error that lists the `allowed` values.
     pub(super) fn not_supported(&self, allowed: &[&str]) -> FieldError {
         FieldError::not_supported(self.path(), self.value.clone(), allowed)
     }
 
-    /// "Forbidden".
+    /// Builds a "Forbidden" error for this field.
     pub(super) fn forbidden(&self, detail: impl Into<String>) -> FieldError {
         FieldError::forbidden(self.path(), detail)
     }
 
-    /// "Too long".
+    /// Builds a "Too long" error with a limit of `max` bytes.
     pub(super) fn too_long(&self, max: usize) -> FieldError {
         FieldError::too_long(self.path(), max)
     }
 
-    /// "Too many".
+    /// Builds a "Too many" error with a limit of `max` items.
     pub(super) fn too_many(&self, max: usize) -> FieldError {
         FieldError::too_many(self.path(), self.len(), max)
     }
@@ -196,7 +196,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn a_path_reads_as_upstream_writes_it() {
+    fn field_paths_match_upstream_format() {
         let object = json!({"spec": {"list": [{"map": {"a/b": 1}}]}});
         let root = Field::root(&object);
         let (spec, list) = (root.get("spec"), root.get("spec"));

@@ -1,8 +1,7 @@
-//! Every kind that the server answers, one line each.
+//! The table of built-in kinds.
 //!
-//! Why one table: names, short names, categories and subresources must be upstream's to the letter
-//! (its `api/discovery`), and a reader finds a kind's strategy beside its names. Adding a kind is a
-//! file with its strategy and a line here.
+//! Names, short names, categories and subresources must match upstream's `api/discovery` exactly. To add
+//! a kind, write its strategy in a new file and add a row here.
 
 use std::sync::Arc;
 
@@ -62,17 +61,17 @@ const RBAC: &str = "rbac.authorization.k8s.io";
 const RESOURCE: &str = "resource.k8s.io";
 const STORAGE: &str = "storage.k8s.io";
 
-// Why objects of a kind have no effect yet; the client reads it as a warning.
-const NO_HPA: &str = "the autoscaler is not built yet: nothing will be scaled";
+// Warnings for kinds that are stored but have no effect yet.
+const NO_HPA: &str = "the horizontal pod autoscaler is not implemented yet: nothing will be scaled";
 const NO_INGRESS: &str =
-    "there is no built-in ingress controller yet: only one that you install routes this";
+    "there is no built-in ingress controller yet: install one to route this Ingress";
 const NO_NETPOL: &str = "network policies are not enforced yet";
-const NO_CIDR: &str = "further service ranges are not used yet";
-const NO_FAIRNESS: &str = "priority and fairness is not built yet";
+const NO_CIDR: &str = "cluster IPs are not allocated from additional ServiceCIDRs yet";
+const NO_FAIRNESS: &str = "API Priority and Fairness is not implemented yet";
 const NO_RUNTIME: &str = "runtime classes are not honoured yet";
-const NO_DRA: &str = "dynamic resource allocation is not built yet";
+const NO_DRA: &str = "dynamic resource allocation is not implemented yet";
 
-/// Every persisted kind.
+/// Returns a row for every persisted kind.
 pub(super) fn rows() -> Vec<Row> {
     let mut rows = core_group();
     rows.extend(workloads());
@@ -90,7 +89,7 @@ fn core_group() -> Vec<Row> {
         row("Endpoints", "endpoints", || Arc::new(core::endpoints::ENDPOINTS))
             .short("ep")
             .singular("endpoints"),
-        row("Event", "events", || Arc::new(core::event::Event { new_names: false })).short("ev"),
+        row("Event", "events", || Arc::new(core::event::Event { events_api: false })).short("ev"),
         row("LimitRange", "limitranges", || Arc::new(core::limitrange::LIMIT_RANGE))
             .short("limits"),
         row("Namespace", "namespaces", || Arc::new(core::namespace::Namespace))
@@ -277,7 +276,7 @@ fn networking_and_discovery() -> Vec<Row> {
             Arc::new(discovery::endpointslice::ENDPOINT_SLICE)
         }),
         Row::new("events.k8s.io", "v1", "Event", "events", || {
-            Arc::new(core::event::Event { new_names: true })
+            Arc::new(core::event::Event { events_api: true })
         })
         .short("ev")
         .stored_in_core(),

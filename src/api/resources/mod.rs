@@ -1,9 +1,8 @@
-//! The kinds that the server answers: their names in one table ([`all`]), and a strategy each in
-//! `<group>/<kind>.rs`.
+//! The built-in kinds: one table of names ([`all`]), and a strategy for each in `<group>/<kind>.rs`.
 //!
-//! Why strategies over untyped values: a kind brings only what the schema table cannot say
-//! (defaults that depend on other fields, immutability, validation, table cells), in upstream's
-//! field paths and texts (`pkg/apis/*/validation`), so that clients and tests read what they know.
+//! Strategies work on unstructured values and add what the schema table cannot express: dependent
+//! defaults, immutability, validation and table cells. Field paths and messages copy upstream
+//! (`pkg/apis/*/validation`), because clients and tests match on them.
 
 mod admissionregistration;
 mod apps;
@@ -14,11 +13,11 @@ mod columns;
 mod coordination;
 mod core;
 mod declarative;
+mod defaulting;
 mod diff;
 mod discovery;
 mod extensions;
 mod field;
-mod defaulting;
 mod flowcontrol;
 mod list;
 mod networking;
@@ -45,13 +44,14 @@ const VERBS: &[&str] =
     &["create", "delete", "deletecollection", "get", "list", "patch", "update", "watch"];
 
 const REPLICAS: (&[&str], &[&str]) = (&["spec", "replicas"], &["status", "replicas"]);
-/// `spec.selector` is a LabelSelector, of a ReplicationController a plain map.
+/// The scale and status subresources. `spec.selector` is a LabelSelector, or a plain map in a
+/// ReplicationController.
 const SCALE: &[Subresource] = &[
     Subresource::Scale { spec: REPLICAS.0, status: REPLICAS.1, selector: &["spec", "selector"] },
     Subresource::Status,
 ];
 
-/// One line of the list.
+/// One row of the table of built-in kinds.
 struct Row {
     gvk: (&'static str, &'static str, &'static str),
     resource: &'static str,
@@ -89,12 +89,12 @@ impl Row {
         }
     }
 
-    /// Short names, with commas between them.
+    /// Sets the comma-separated short names.
     fn short(self, short: &'static str) -> Self {
         Self { short, ..self }
     }
 
-    /// Where it is not the kind in lower case.
+    /// Overrides the singular name, which defaults to the lower-case kind.
     fn singular(self, singular: &'static str) -> Self {
         Self { singular: Some(singular), ..self }
     }
@@ -115,23 +115,23 @@ impl Row {
         Self { subresources, ..self }
     }
 
-    /// Another version of the group is what is stored.
+    /// Sets the storage version to another version of the same group.
     fn stored_as(self, version: &'static str) -> Self {
         Self { storage: (self.gvk.0, version), ..self }
     }
 
-    /// The core group's resource of the same name keeps the objects.
+    /// Shares storage with the core resource of the same name.
     fn stored_in_core(self) -> Self {
         Self { storage: ("", "v1"), ..self }
     }
 
-    fn inert(self, why: &'static str) -> Self {
-        Self { inert: Some(why), ..self }
+    fn inert(self, detail: &'static str) -> Self {
+        Self { inert: Some(detail), ..self }
     }
 
     fn kind(self) -> Kind {
         let (group, version, kind) = self.gvk;
-        let words = |text: &str| {
+        let split_names = |text: &str| {
             text.split(',').filter(|word| !word.is_empty()).map(str::to_owned).collect::<Vec<_>>()
         };
         let verbs = VERBS.iter().filter(|verb| !self.no_collection || **verb != "deletecollection");
@@ -139,8 +139,8 @@ impl Row {
             gvk: Gvk::new(group, version, kind),
             resource: self.resource.to_owned(),
             singular: self.singular.map_or_else(|| kind.to_lowercase(), str::to_owned),
-            short_names: words(self.short),
-            categories: words(self.category),
+            short_names: split_names(self.short),
+            categories: split_names(self.category),
             namespaced: !self.cluster,
             verbs: verbs.map(|verb| (*verb).to_owned()).collect(),
             subresources: self.subresources.to_vec(),
@@ -152,29 +152,29 @@ impl Row {
     }
 }
 
-/// Every persisted kind of Kubernetes 1.36, in each of its GA versions.
+/// Returns every persisted kind of Kubernetes 1.36, once for each GA version.
 pub fn all() -> Vec<Kind> {
     list::rows().into_iter().map(Row::kind).collect()
 }
 
-/// A resource that is answered and never stored: a handler of its own knows it by its name.
+/// A virtual resource: served by a dedicated handler and never persisted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Virtual {
     /// Group, version, kind.
     pub gvk: (&'static str, &'static str, &'static str),
     /// The plural name.
     pub resource: &'static str,
-    /// As in "tokenreview".
+    /// The singular name, such as "tokenreview".
     pub singular: &'static str,
-    /// As in "cs".
+    /// The short names, such as "cs".
     pub short_names: &'static [&'static str],
-    /// Lives in a namespace?
+    /// Whether the resource is namespaced.
     pub namespaced: bool,
-    /// What may be done with it.
+    /// The supported verbs.
     pub verbs: &'static [&'static str],
 }
 
-/// The resources without objects of their own: reviews, bindings, component statuses.
+/// The virtual resources: reviews, bindings, component statuses and resource metrics.
 pub const VIRTUAL: &[Virtual] = &[
     Virtual {
         gvk: ("", "v1", "Binding"),
@@ -258,7 +258,7 @@ mod tests {
         };
     }
 
-    /// As k8s-openapi knows them.
+    /// Returns the kinds that k8s-openapi defines.
     fn known() -> Known {
         let mut known = Known::new();
         add_cluster_kinds(&mut known);
@@ -372,7 +372,7 @@ mod tests {
     }
 
     #[test]
-    fn names_are_discoverys() {
+    fn names_match_upstream_discovery() {
         let kinds = all();
         let find = |group: &str, resource: &str| {
             let mut found = kinds.iter().filter(|kind| kind.gvk.group == group);
@@ -398,9 +398,9 @@ mod tests {
         assert_eq!(events.storage_version, Gvk::new("", "v1", "Event"));
     }
 
-    /// Whatever a client sends, a strategy answers and never panics; a row has a cell per column.
+    /// Strategies must not panic on malformed input, and must return one cell per column.
     #[test]
-    fn no_strategy_minds_a_strange_object() {
+    fn strategies_tolerate_malformed_objects() {
         let now = "2026-01-01T00:00:00Z".parse().unwrap();
         let deep = json!({"list": [1, "a", null, {"x": {}}], "map": {"a": []}});
         for kind in all() {
@@ -412,21 +412,21 @@ mod tests {
                     "spec": part, "status": part, "data": part, "subsets": part, "rules": part,
                     "webhooks": part, "endpoints": part, "roleRef": part, "template": part,
                 });
-                let made = testing::created(strategy, old.clone());
-                testing::errors_of_create(strategy, &made);
+                let object = testing::created(strategy, old.clone());
+                testing::create_errors(strategy, &object);
                 for sub in ["", "status", "finalize", "approval", "resize", "ephemeralcontainers"] {
-                    let new = testing::updated(strategy, sub, old.clone(), &made);
-                    testing::errors_of_update(strategy, sub, &new, &made);
+                    let new = testing::updated(strategy, sub, old.clone(), &object);
+                    testing::update_errors(strategy, sub, &new, &object);
                 }
-                let (columns, cells) = (strategy.columns(), strategy.cells(&made, now));
+                let (columns, cells) = (strategy.columns(), strategy.cells(&object, now));
                 assert_eq!(columns.len(), cells.len(), "{}", kind.gvk);
                 assert_eq!(
-                    strategy.selectable_fields(&made).len(),
+                    strategy.selectable_fields(&object).len(),
                     strategy.selectable_names().len(),
                     "{}",
                     kind.gvk
                 );
-                let mut once = made;
+                let mut once = object;
                 strategy.default(&mut once);
                 let mut twice: Value = once.clone();
                 strategy.default(&mut twice);

@@ -1,51 +1,51 @@
-//! Validation as data: (path, rule) pairs.
+//! Declarative validation: tables of (field path, rule) pairs.
 //!
-//! Why: for most kinds a rule is "this must be there", "this is one of these", "this may not
-//! change"; a table of them is shorter than code and cannot forget the path in an error.
+//! Most kinds only need required, enum, range and immutability checks. A table is shorter than code and
+//! always reports the right field path.
 
 use super::field::{Errors, Field};
 use super::names::Format;
 use super::validate;
 use crate::object::Value;
 
-/// What a field must be like.
+/// A validation rule for one field.
 #[derive(Clone, Copy)]
 pub(super) enum Rule {
-    /// It must be there.
+    /// The field must be set and not empty.
     Required,
-    /// It must be there and be one of these.
+    /// The field is required and must be one of these values.
     OneOf(&'static [&'static str]),
-    /// Where it is there, it is one of these.
-    MayBeOneOf(&'static [&'static str]),
-    /// Not below zero.
+    /// If set, the field must be one of these values.
+    OptionalOneOf(&'static [&'static str]),
+    /// The integer must not be negative.
     NonNegative,
-    /// Between these, both inclusive.
+    /// The integer must be within this inclusive range.
     Range(i64, i64),
-    /// It must be there and have a format.
-    Is(Format),
-    /// Where it is there, it has a format.
-    MayBe(Format),
-    /// A `metav1.LabelSelector`.
+    /// The field is required and must have this format.
+    RequiredFormat(Format),
+    /// If not empty, the field must have this format.
+    OptionalFormat(Format),
+    /// A valid `metav1.LabelSelector`.
     Selector,
-    /// A map of labels.
+    /// A map of valid label keys and values.
     Labels,
-    /// A quantity that is not negative.
-    Amount,
-    /// Anything else.
+    /// A non-negative quantity.
+    Quantity,
+    /// A custom validation function.
     Check(fn(&Field, &mut Errors)),
 }
 
-/// Rules and the fields they are for: `spec.ports[].name`.
+/// Rules by field path. `[]` selects every list item, as in `spec.ports[].name`.
 pub(super) type Rules = &'static [(&'static str, Rule)];
 
-/// What the rules find wrong with an object.
+/// Validates an object against `rules`.
 pub(super) fn check(object: &Value, rules: Rules) -> Errors {
     let mut out = Errors::new();
     check_below(&Field::root(object), rules, &mut out);
     out
 }
 
-/// As [`check`], for a part of an object.
+/// Like [`check`], with paths relative to `field`.
 pub(super) fn check_below(field: &Field, rules: Rules, out: &mut Errors) {
     for (path, rule) in rules {
         visit(field, path, rule, out);
@@ -64,7 +64,7 @@ fn visit(field: &Field, path: &str, rule: &Rule, out: &mut Errors) {
         }
         None => {
             let member = field.get(step);
-            // What must be there need not be where its parent is not.
+            // A nested field is not required if its parent is unset.
             if !rest.is_empty() && !member.is_set() {
                 return;
             }
@@ -77,19 +77,19 @@ fn apply(field: &Field, rule: &Rule, out: &mut Errors) {
     match rule {
         Rule::Required => validate::required(field, out),
         Rule::OneOf(allowed) => validate::one_of(field, allowed, out),
-        Rule::MayBeOneOf(allowed) => validate::optional_one_of(field, allowed, out),
+        Rule::OptionalOneOf(allowed) => validate::optional_one_of(field, allowed, out),
         Rule::NonNegative => validate::non_negative(field, out),
         Rule::Range(low, high) => validate::in_range(field, *low, *high, out),
-        Rule::Is(format) => validate::required_format(field, *format, out),
-        Rule::MayBe(format) => validate::optional_format(field, *format, out),
+        Rule::RequiredFormat(format) => validate::required_format(field, *format, out),
+        Rule::OptionalFormat(format) => validate::optional_format(field, *format, out),
         Rule::Selector => validate::label_selector(field, out),
         Rule::Labels => validate::labels(field, out),
-        Rule::Amount => validate::quantity_non_negative(field, out),
+        Rule::Quantity => validate::quantity_non_negative(field, out),
         Rule::Check(check) => check(field, out),
     }
 }
 
-/// The paths whose values may not change.
+/// Rejects changes to the fields at the dotted `paths`.
 pub(super) fn check_immutable(new: &Value, old: &Value, paths: &[&str], out: &mut Errors) {
     for path in paths {
         let steps: Vec<&str> = path.split('.').collect();
@@ -103,7 +103,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn rules_reach_into_lists_and_leave_missing_parents_alone() {
+    fn rules_apply_to_list_items_and_skip_missing_parents() {
         const RULES: Rules = &[
             ("spec.kind", Rule::OneOf(&["A", "B"])),
             ("spec.ports[].port", Rule::Range(1, 65_535)),

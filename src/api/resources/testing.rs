@@ -1,4 +1,4 @@
-//! Calls a strategy as the generic handlers do, for the tests of kinds.
+//! Test helpers that call a strategy as the request handlers do.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -39,14 +39,14 @@ fn user() -> User {
     }
 }
 
-/// A new object as it would be stored.
+/// Defaults and prepares `object` for a create.
 pub(super) fn created(strategy: &dyn Strategy, mut object: Value) -> Value {
     strategy.default(&mut object);
     with_write("", |write| strategy.prepare_create(write, &mut object));
     object
 }
 
-/// A changed object as it would be stored.
+/// Defaults and prepares `new` for an update of the subresource `sub`.
 pub(super) fn updated(strategy: &dyn Strategy, sub: &str, mut new: Value, old: &Value) -> Value {
     strategy.default(&mut new);
     with_write(sub, |write| match sub {
@@ -56,14 +56,14 @@ pub(super) fn updated(strategy: &dyn Strategy, sub: &str, mut new: Value, old: &
     new
 }
 
-/// The faults of a new object, as texts.
-pub(super) fn errors_of_create(strategy: &dyn Strategy, object: &Value) -> Vec<String> {
+/// Returns the validation errors of a create, as strings.
+pub(super) fn create_errors(strategy: &dyn Strategy, object: &Value) -> Vec<String> {
     let errors = with_write("", |write| strategy.validate_create(write, object));
     errors.iter().map(ToString::to_string).collect()
 }
 
-/// The faults of a change, as texts.
-pub(super) fn errors_of_update(
+/// Returns the validation errors of an update, as strings.
+pub(super) fn update_errors(
     strategy: &dyn Strategy,
     sub: &str,
     new: &Value,

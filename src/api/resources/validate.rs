@@ -1,7 +1,7 @@
-//! Checks that many kinds share: required and allowed values, labels, selectors, numbers,
-//! quantities, ports, what may not change.
+//! Validation helpers shared by many kinds: required and allowed values, labels, selectors, numbers,
+//! quantities, ports and immutability.
 //!
-//! Why functions over [`Field`]: the same fault has the same text whatever the kind.
+//! They take a [`Field`], so the same error has the same message for every kind.
 
 use std::collections::HashSet;
 
@@ -12,44 +12,44 @@ use crate::object::selector::Selector;
 use crate::object::status::FieldError;
 use crate::object::{Value, meta};
 
-/// Upstream's text for a negative number.
+/// Upstream's message for a negative number.
 pub(super) const NEGATIVE: &str = "must be greater than or equal to 0";
-/// Upstream's text for a number that must be 1 or more.
+/// Upstream's message for a number that must be positive.
 pub(super) const NOT_POSITIVE: &str = "must be greater than zero";
-/// Upstream's text for a change of what may not change.
+/// Upstream's message for a change to an immutable field.
 pub(super) const IMMUTABLE: &str = "field is immutable";
-/// The protocols a port may have.
+/// The supported port protocols.
 pub(super) const PROTOCOLS: &[&str] = &["SCTP", "TCP", "UDP"];
 
-/// A text of a certain format; the empty text is checked too.
+/// Validates a string's format, even if it is empty.
 pub(super) fn format(field: &Field, format: Format, out: &mut Errors) {
-    for fault in format(field.text()) {
-        out.push(field.invalid_as(field.text(), fault));
+    for message in format(field.text()) {
+        out.push(field.invalid_as(field.text(), message));
     }
 }
 
-/// As [`format`], where there is a text.
+/// Like [`format`], but accepts an empty or missing string.
 pub(super) fn optional_format(field: &Field, check: Format, out: &mut Errors) {
     if !field.text().is_empty() {
         format(field, check, out);
     }
 }
 
-/// As [`format`], for a field that is a pointer upstream: it may be unset, but not empty.
+/// Like [`format`], for a field that is a pointer upstream: it may be unset, but not empty.
 pub(super) fn format_if_set(field: &Field, check: Format, out: &mut Errors) {
     if field.is_set() {
         format(field, check, out);
     }
 }
 
-/// A string that must be one of a list; the empty one is reported as unsupported.
+/// Requires one of the `allowed` values. An empty string is reported as unsupported.
 pub(super) fn supported(field: &Field, allowed: &[&str], out: &mut Errors) {
     if !allowed.contains(&field.text()) {
         out.push(FieldError::not_supported(field.path(), field.text(), allowed));
     }
 }
 
-/// No two items of a list have the same string in `member`.
+/// Requires the field `member` to be unique among the items of a list.
 pub(super) fn unique(list: &Field, member: &str, out: &mut Errors) {
     let mut seen = HashSet::new();
     for item in list.items() {
@@ -60,19 +60,19 @@ pub(super) fn unique(list: &Field, member: &str, out: &mut Errors) {
     }
 }
 
-/// The strings that the items of a list have in `member`.
+/// Returns the distinct values of the field `member` in a list's items.
 pub(super) fn values_of<'v>(list: &Field<'_, 'v>, member: &str) -> HashSet<&'v str> {
     list.items().map(|item| item.get(member).text()).collect()
 }
 
-/// A LabelSelector, unless it is invalid.
+/// Parses a LabelSelector. Returns `None` if it is invalid.
 pub(super) fn parse_selector(field: &Field) -> Option<Selector> {
     let mut errors = Errors::new();
     label_selector(field, &mut errors);
     Selector::from_label_selector(field.value()).ok().filter(|_| errors.is_empty())
 }
 
-/// A text that must be there, of a certain format.
+/// Requires a non-empty string and validates its format.
 pub(super) fn required_format(field: &Field, check: Format, out: &mut Errors) {
     if field.text().is_empty() {
         out.push(field.required(""));
@@ -81,14 +81,14 @@ pub(super) fn required_format(field: &Field, check: Format, out: &mut Errors) {
     }
 }
 
-/// A value that must be there.
+/// Requires a non-empty value.
 pub(super) fn required(field: &Field, out: &mut Errors) {
     if field.is_empty() {
         out.push(field.required(""));
     }
 }
 
-/// A text that must be there and be one of a list.
+/// Requires one of the `allowed` values. An empty string is reported as missing.
 pub(super) fn one_of(field: &Field, allowed: &[&str], out: &mut Errors) {
     if field.text().is_empty() {
         out.push(field.required(""));
@@ -97,42 +97,42 @@ pub(super) fn one_of(field: &Field, allowed: &[&str], out: &mut Errors) {
     }
 }
 
-/// A text that, where it is set, must be one of a list.
+/// Requires one of the `allowed` values if the field is set.
 pub(super) fn optional_one_of(field: &Field, allowed: &[&str], out: &mut Errors) {
     if field.is_set() && !allowed.contains(&field.text()) {
         out.push(field.not_supported(allowed));
     }
 }
 
-/// A number that may not be negative.
+/// Rejects a negative integer.
 pub(super) fn non_negative(field: &Field, out: &mut Errors) {
     if field.int().is_some_and(|number| number < 0) {
         out.push(field.invalid(NEGATIVE));
     }
 }
 
-/// As [`non_negative`], for some members of a map.
-pub(super) fn all_non_negative(of: &Field, names: &[&str], out: &mut Errors) {
+/// Applies [`non_negative`] to the child fields `names`.
+pub(super) fn all_non_negative(parent: &Field, names: &[&str], out: &mut Errors) {
     for name in names {
-        non_negative(&of.get(name), out);
+        non_negative(&parent.get(name), out);
     }
 }
 
-/// A number within bounds, both inclusive.
+/// Rejects an integer outside the inclusive range.
 pub(super) fn in_range(field: &Field, low: i64, high: i64, out: &mut Errors) {
     if field.int().is_some_and(|number| number < low || number > high) {
         out.push(field.invalid(format!("must be between {low} and {high}, inclusive")));
     }
 }
 
-/// A port's number.
+/// Requires a port number between 1 and 65535.
 pub(super) fn port_number(field: &Field, out: &mut Errors) {
-    if let Some(fault) = names::port_number(field.int().unwrap_or(0)) {
-        out.push(field.invalid_as(field.int().unwrap_or(0), fault));
+    if let Some(message) = names::port_number(field.int().unwrap_or(0)) {
+        out.push(field.invalid_as(field.int().unwrap_or(0), message));
     }
 }
 
-/// A port's number or name.
+/// Validates an IntOrString port: a number or an IANA service name.
 pub(super) fn port_number_or_name(field: &Field, out: &mut Errors) {
     if field.value().is_string() {
         format(field, names::port_name, out);
@@ -141,29 +141,29 @@ pub(super) fn port_number_or_name(field: &Field, out: &mut Errors) {
     }
 }
 
-/// A port's protocol.
+/// Requires one of [`PROTOCOLS`].
 pub(super) fn protocol(field: &Field, out: &mut Errors) {
     one_of(field, PROTOCOLS, out);
 }
 
-/// A map of labels (metadata.labels, a node selector, …).
+/// Validates a map of labels, such as `metadata.labels` or a node selector.
 pub(super) fn labels(field: &Field, out: &mut Errors) {
     for (key, value) in field.entries() {
-        for fault in names::qualified_name(key) {
-            out.push(field.invalid_as(key, fault));
+        for message in names::qualified_name(key) {
+            out.push(field.invalid_as(key, message));
         }
-        for fault in names::label_value(value.text()) {
-            out.push(field.invalid_as(value.text(), fault));
+        for message in names::label_value(value.text()) {
+            out.push(field.invalid_as(value.text(), message));
         }
     }
 }
 
-/// A map of annotations.
+/// Validates annotation keys and the total size of the map.
 pub(super) fn annotations(field: &Field, out: &mut Errors) {
     let mut bytes = 0;
     for (key, value) in field.entries() {
-        for fault in names::qualified_name(&key.to_lowercase()) {
-            out.push(field.invalid_as(key, fault));
+        for message in names::qualified_name(&key.to_lowercase()) {
+            out.push(field.invalid_as(key, message));
         }
         bytes += key.len() + value.text().len();
     }
@@ -173,7 +173,7 @@ pub(super) fn annotations(field: &Field, out: &mut Errors) {
     }
 }
 
-/// The metadata of a claim template: labels and annotations only.
+/// Validates the metadata of a claim template, which may set only labels and annotations.
 pub(super) fn template_metadata(metadata: &Field, out: &mut Errors) {
     for (name, _) in metadata.entries() {
         let field = metadata.get(name);
@@ -186,7 +186,7 @@ pub(super) fn template_metadata(metadata: &Field, out: &mut Errors) {
     }
 }
 
-/// A `metav1.LabelSelector`.
+/// Validates a `metav1.LabelSelector`.
 pub(super) fn label_selector(field: &Field, out: &mut Errors) {
     labels(&field.get("matchLabels"), out);
     let expressions = field.get("matchExpressions");
@@ -212,18 +212,18 @@ pub(super) fn label_selector(field: &Field, out: &mut Errors) {
     }
 }
 
-/// Whether a LabelSelector puts no condition.
+/// Returns whether a LabelSelector is empty.
 pub(super) fn selects_everything(selector: &Field) -> bool {
     selector.get("matchLabels").is_empty() && selector.get("matchExpressions").is_empty()
 }
 
-/// The labels of a template must match the selector that is to find its pods.
+/// Checks that a selector matches the labels of its pod template.
 pub(super) fn selector_matches(selector: &Field, template: &Field, out: &mut Errors) {
     let Some(parsed) = parse_selector(selector) else { return };
     template_matches(&parsed, template, out);
 }
 
-/// As [`selector_matches`], for a selector that is read already.
+/// Like [`selector_matches`], for a parsed selector.
 pub(super) fn template_matches(selector: &Selector, template: &Field, out: &mut Errors) {
     let metadata = template.get("metadata");
     let labels = metadata.get("labels");
@@ -232,7 +232,7 @@ pub(super) fn template_matches(selector: &Selector, template: &Field, out: &mut 
     }
 }
 
-/// A quantity's text, read; `None` where it is missing or malformed (the decoder refuses those).
+/// Parses a quantity. Returns `None` if it is missing or malformed; the decoder rejects the latter.
 pub(super) fn quantity(value: &Value) -> Option<Quantity> {
     match value {
         Value::String(text) => Quantity::parse(text).ok(),
@@ -241,14 +241,14 @@ pub(super) fn quantity(value: &Value) -> Option<Quantity> {
     }
 }
 
-/// A quantity that may not be negative.
+/// Rejects a negative quantity.
 pub(super) fn quantity_non_negative(field: &Field, out: &mut Errors) {
     if let Some(quantity) = quantity(field.value()).filter(Quantity::is_negative) {
         out.push(field.invalid_as(quantity.to_string(), NEGATIVE));
     }
 }
 
-/// A resource's amount: not negative, and whole where fractions mean nothing.
+/// Validates a resource quantity: non-negative, and an integer if the resource is countable.
 pub(super) fn resource_amount(resource: &str, field: &Field, out: &mut Errors) {
     quantity_non_negative(field, out);
     let Some(amount) = quantity(field.value()) else { return };
@@ -257,7 +257,7 @@ pub(super) fn resource_amount(resource: &str, field: &Field, out: &mut Errors) {
     }
 }
 
-/// Pods, services and their like, and every extended resource, come in whole numbers.
+/// Returns whether a resource is countable: an object count or an extended resource.
 fn is_integer_resource(name: &str) -> bool {
     matches!(
         name,
@@ -273,38 +273,38 @@ fn is_integer_resource(name: &str) -> bool {
     ) || is_extended_resource(name)
 }
 
-/// A resource outside Kubernetes' own domains, as in "nvidia.com/gpu".
+/// Returns whether `name` is an extended resource, such as "nvidia.com/gpu".
 pub(super) fn is_extended_resource(name: &str) -> bool {
     !is_native_resource(name)
         && !name.starts_with("requests.")
         && names::qualified_name(&format!("requests.{name}")).is_empty()
 }
 
-/// A resource of Kubernetes' own.
+/// Returns whether `name` has no domain or is in the `kubernetes.io` domain.
 pub(super) fn is_native_resource(name: &str) -> bool {
     !name.contains('/') || name.contains("kubernetes.io/")
 }
 
-/// A value that may not change.
+/// Rejects a change from `old` to `new`.
 pub(super) fn immutable(new: &Field, old: &Field, out: &mut Errors) {
-    if !same(new.value(), old.value()) {
+    if !semantic_eq(new.value(), old.value()) {
         out.push(new.invalid(IMMUTABLE));
     }
 }
 
-/// As [`immutable`], for the values at a path below two objects.
+/// Like [`immutable`], for the values at `path` in two objects.
 pub(super) fn immutable_at(new: &Value, old: &Value, path: &[&str], out: &mut Errors) {
     let (new, old) =
         (meta::at(new, path).unwrap_or(&Value::Null), meta::at(old, path).unwrap_or(&Value::Null));
-    if !same(new, old) {
+    if !semantic_eq(new, old) {
         out.push(FieldError::invalid(path.join("."), new.clone(), IMMUTABLE));
     }
 }
 
-/// Equality as Go's structs see it: a missing value equals null and the empty list or map, and
-/// quantities compare by amount.
-pub(super) fn same(a: &Value, b: &Value) -> bool {
-    let nothing = |value: &Value| match value {
+/// Semantic equality as in Go: a missing value equals null, an empty list and an empty map. Quantities
+/// compare as strings, which the decoder has made canonical.
+pub(super) fn semantic_eq(a: &Value, b: &Value) -> bool {
+    let is_empty = |value: &Value| match value {
         Value::Null => true,
         Value::Array(list) => list.is_empty(),
         Value::Object(map) => map.is_empty(),
@@ -314,17 +314,20 @@ pub(super) fn same(a: &Value, b: &Value) -> bool {
         (Value::Object(left), Value::Object(right)) => {
             let keys = left.keys().chain(right.keys().filter(|key| !left.contains_key(*key)));
             keys.into_iter().all(|key| {
-                same(left.get(key).unwrap_or(&Value::Null), right.get(key).unwrap_or(&Value::Null))
+                semantic_eq(
+                    left.get(key).unwrap_or(&Value::Null),
+                    right.get(key).unwrap_or(&Value::Null),
+                )
             })
         }
         (Value::Array(left), Value::Array(right)) => {
-            left.len() == right.len() && left.iter().zip(right).all(|(a, b)| same(a, b))
+            left.len() == right.len() && left.iter().zip(right).all(|(a, b)| semantic_eq(a, b))
         }
-        _ => a == b || (nothing(a) && nothing(b)),
+        _ => a == b || (is_empty(a) && is_empty(b)),
     }
 }
 
-/// An absolute or percent number: not negative, and a percentage where it is a text.
+/// Validates a non-negative integer or a percentage string.
 pub(super) fn int_or_percent(field: &Field, out: &mut Errors) {
     if field.value().is_string() {
         format(field, names::percent, out);
@@ -333,24 +336,24 @@ pub(super) fn int_or_percent(field: &Field, out: &mut Errors) {
     }
 }
 
-/// A percentage may not exceed 100.
+/// Rejects a percentage above 100.
 pub(super) fn at_most_100_percent(field: &Field, out: &mut Errors) {
     if percent_of(field).is_some_and(|percent| percent > 100) {
         out.push(field.invalid("must not be greater than 100%"));
     }
 }
 
-/// The number before the percent sign.
+/// Parses a non-negative percentage such as "25%".
 pub(super) fn percent_of(field: &Field) -> Option<i64> {
     field.text().strip_suffix('%')?.parse().ok().filter(|percent: &i64| *percent >= 0)
 }
 
-/// The number, absolute or percent; 0 where there is none.
+/// Returns the number in an integer or percentage, or 0 if there is none.
 pub(super) fn int_or_percent_number(field: &Field) -> i64 {
     percent_of(field).or(field.int()).unwrap_or(0)
 }
 
-/// A name with a domain before it, as in "acme.io/foo".
+/// Validates a domain-prefixed path such as "acme.io/foo".
 pub(super) fn domain_path(field: &Field, out: &mut Errors) {
     let text = field.text();
     let (domain, path) = text.split_once('/').unwrap_or((text, ""));
@@ -362,12 +365,12 @@ pub(super) fn domain_path(field: &Field, out: &mut Errors) {
         out.push(field.invalid("must be a domain-prefixed path (such as \"acme.io/foo\")"));
         return;
     }
-    for fault in names::dns_subdomain(domain) {
-        out.push(field.invalid_as(domain, fault));
+    for message in names::dns_subdomain(domain) {
+        out.push(field.invalid_as(domain, message));
     }
 }
 
-/// A path below a volume: relative and without "..".
+/// Validates a path inside a volume: relative, and without "..".
 pub(super) fn descending_path(field: &Field, out: &mut Errors) {
     if field.text().starts_with('/') {
         out.push(field.invalid("must be a relative path"));
@@ -375,14 +378,14 @@ pub(super) fn descending_path(field: &Field, out: &mut Errors) {
     no_backsteps(field, out);
 }
 
-/// A path without ".." as an element.
+/// Rejects a path that contains a ".." element.
 pub(super) fn no_backsteps(field: &Field, out: &mut Errors) {
     if field.text().split('/').any(|part| part == "..") {
         out.push(field.invalid("must not contain '..'"));
     }
 }
 
-/// As [`descending_path`], and not starting with "..", which is kept for the atomic writer.
+/// Like [`descending_path`], and also rejects the ".." prefix that the atomic writer reserves.
 pub(super) fn unreserved_path(field: &Field, out: &mut Errors) {
     descending_path(field, out);
     if field.text().starts_with("..") && !field.text().starts_with("../") {
@@ -390,7 +393,7 @@ pub(super) fn unreserved_path(field: &Field, out: &mut Errors) {
     }
 }
 
-/// A file's mode.
+/// Validates Unix permission bits.
 pub(super) fn file_mode(field: &Field, out: &mut Errors) {
     if field.int().is_some_and(|mode| !(0..=0o777).contains(&mode)) {
         out.push(field.invalid("must be a number between 0 and 0777 (octal), both inclusive"));
@@ -403,14 +406,14 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn equality_is_gos() {
-        assert!(same(&json!({"a": null, "b": [1]}), &json!({"b": [1], "c": {}})));
-        assert!(!same(&json!({"a": 1}), &json!({})));
-        assert!(!same(&json!([1]), &json!([1, 2])));
+    fn unset_equals_empty() {
+        assert!(semantic_eq(&json!({"a": null, "b": [1]}), &json!({"b": [1], "c": {}})));
+        assert!(!semantic_eq(&json!({"a": 1}), &json!({})));
+        assert!(!semantic_eq(&json!([1]), &json!([1, 2])));
     }
 
     #[test]
-    fn selectors_are_checked_in_upstreams_words() {
+    fn selector_errors_match_upstream() {
         let object = json!({"selector": {
             "matchLabels": {"a b": "x"},
             "matchExpressions": [{"key": "k", "operator": "In"}, {"key": "k", "operator": "Is"}],

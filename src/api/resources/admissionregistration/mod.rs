@@ -8,37 +8,37 @@ use std::collections::HashSet;
 
 use serde_json::json;
 
+use super::defaulting::{list_mut, set_default};
 use super::field::{Errors, Field};
-use super::defaulting::{fill, list_mut};
 use super::validate;
 use crate::object::{Map, Value};
 
-/// Defaults of what an object matches, in a webhook or a policy.
+/// Defaults the match criteria of a webhook or policy.
 fn default_match(map: &mut Map) {
-    fill(map, "matchPolicy", "Equivalent");
-    fill(map, "namespaceSelector", json!({}));
-    fill(map, "objectSelector", json!({}));
+    set_default(map, "matchPolicy", "Equivalent");
+    set_default(map, "namespaceSelector", json!({}));
+    set_default(map, "objectSelector", json!({}));
     for list in ["rules", "resourceRules", "excludeResourceRules"] {
         for rule in list_mut(map, list).filter_map(Value::as_object_mut) {
-            fill(rule, "scope", "*");
+            set_default(rule, "scope", "*");
         }
     }
 }
 
-/// What an object matches: policy, selectors.
-fn check_match(of: &Field, out: &mut Errors) {
-    validate::optional_one_of(&of.get("matchPolicy"), &["Equivalent", "Exact"], out);
-    validate::label_selector(&of.get("namespaceSelector"), out);
-    validate::label_selector(&of.get("objectSelector"), out);
+/// Validates `matchPolicy` and the namespace and object selectors.
+fn check_match(parent: &Field, out: &mut Errors) {
+    validate::optional_one_of(&parent.get("matchPolicy"), &["Equivalent", "Exact"], out);
+    validate::label_selector(&parent.get("namespaceSelector"), out);
+    validate::label_selector(&parent.get("objectSelector"), out);
 }
 
-/// Resources and operations.
+/// Validates a rule's operations, groups, versions, resources and scope.
 fn check_rule(rule: &Field, out: &mut Errors) {
     const OPERATIONS: &[&str] = &["*", "CONNECT", "CREATE", "DELETE", "UPDATE"];
-    let starred = |list: &Field| list.items().any(|item| item.text() == "*");
+    let has_wildcard = |list: &Field| list.items().any(|item| item.text() == "*");
     let operations = rule.get("operations");
     validate::required(&operations, out);
-    if operations.len() > 1 && starred(&operations) {
+    if operations.len() > 1 && has_wildcard(&operations) {
         out.push(operations.invalid("if '*' is present, must not specify other operations"));
     }
     operations.items().for_each(|operation| {
@@ -47,7 +47,7 @@ fn check_rule(rule: &Field, out: &mut Errors) {
     for (name, what) in [("apiGroups", "API groups"), ("apiVersions", "API versions")] {
         let list = rule.get(name);
         validate::required(&list, out);
-        if list.len() > 1 && starred(&list) {
+        if list.len() > 1 && has_wildcard(&list) {
             out.push(list.invalid(format!("if '*' is present, must not specify other {what}")));
         }
     }
@@ -56,7 +56,7 @@ fn check_rule(rule: &Field, out: &mut Errors) {
     validate::optional_one_of(&rule.get("scope"), &["*", "Cluster", "Namespaced"], out);
 }
 
-/// A wildcard may not be followed by what it covers.
+/// Validates a rule's resources, rejecting entries that a wildcard already covers.
 fn check_resources(resources: &Field, out: &mut Errors) {
     validate::required(resources, out);
     let mut seen = HashSet::new();
@@ -67,8 +67,8 @@ fn check_resources(resources: &Field, out: &mut Errors) {
         if let Some((resource, subresource)) = text.split_once('/') {
             for wildcard in [format!("{resource}/*"), format!("*/{subresource}")] {
                 if seen.contains(wildcard.as_str()) {
-                    let why = format!("if '{wildcard}' is present, must not specify {text}");
-                    out.push(item.invalid(why));
+                    let detail = format!("if '{wildcard}' is present, must not specify {text}");
+                    out.push(item.invalid(detail));
                 }
             }
         } else if !text.is_empty() {
@@ -80,7 +80,7 @@ fn check_resources(resources: &Field, out: &mut Errors) {
         out.push(resources.invalid("if '*/*' is present, must not specify other resources"));
     }
     if has_named_resource && seen.contains("*") {
-        let why = "if '*' is present, must not specify other resources without subresources";
-        out.push(resources.invalid(why));
+        let detail = "if '*' is present, must not specify other resources without subresources";
+        out.push(resources.invalid(detail));
     }
 }

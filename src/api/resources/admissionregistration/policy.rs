@@ -1,13 +1,13 @@
-//! ValidatingAdmissionPolicy and MutatingAdmissionPolicy.
+//! The API strategy for ValidatingAdmissionPolicy and MutatingAdmissionPolicy.
 
 use std::collections::HashSet;
 
 use serde_json::json;
 
 use super::super::columns::{AGE, Cell, col, int};
-use super::super::declarative::Declared;
+use super::super::declarative::DeclarativeStrategy;
+use super::super::defaulting::{child_mut, set_default};
 use super::super::field::{Errors, Field};
-use super::super::defaulting::{child_mut, fill};
 use super::super::rules::Rule;
 use super::super::{names, validate};
 use super::{check_match, check_rule, default_match};
@@ -19,15 +19,14 @@ const MATCH_CONDITIONS_MAX: usize = 64;
 const AUDIT_ANNOTATIONS_MAX: usize = 20;
 const AUDIT_EXPRESSION_BYTES_MAX: usize = 5 * 1024;
 
-/// The strategy of a ValidatingAdmissionPolicy.
-pub(in super::super) const VALIDATING: Declared = Declared {
+pub(in super::super) const VALIDATING: DeclarativeStrategy = DeclarativeStrategy {
     defaults,
-    rules: &[("", Rule::Check(validating))],
+    rules: &[("", Rule::Check(validate_validating_policy))],
     status_rules: &[
         ("status.typeChecking.expressionWarnings[].warning", Rule::Required),
-        ("status.typeChecking.expressionWarnings[].fieldRef", Rule::Check(field_ref)),
-        ("status.conditions", Rule::Check(|list, out| unique(list, "type", out))),
-        ("status.conditions[].type", Rule::Is(names::qualified_name)),
+        ("status.typeChecking.expressionWarnings[].fieldRef", Rule::Check(validate_field_ref)),
+        ("status.conditions", Rule::Check(|list, out| validate_unique(list, "type", out))),
+        ("status.conditions[].type", Rule::RequiredFormat(names::qualified_name)),
         ("status.conditions[].status", Rule::OneOf(&["False", "True", "Unknown"])),
         ("status.conditions[].observedGeneration", Rule::NonNegative),
         ("status.conditions[].lastTransitionTime", Rule::Required),
@@ -37,25 +36,24 @@ pub(in super::super) const VALIDATING: Declared = Declared {
     unconditional: false,
     new_status: || Some(json!({})),
     columns: &[int("Validations"), col("ParamKind"), AGE],
-    cells: &[Cell::Count(&["spec", "validations"]), Cell::Made(param_kind), Cell::Age],
-    ..Declared::NONE
+    cells: &[Cell::Count(&["spec", "validations"]), Cell::Computed(param_kind), Cell::Age],
+    ..DeclarativeStrategy::DEFAULT
 };
 
-/// The strategy of a MutatingAdmissionPolicy.
-pub(in super::super) const MUTATING: Declared = Declared {
+pub(in super::super) const MUTATING: DeclarativeStrategy = DeclarativeStrategy {
     rules: &[
-        ("spec", Rule::Check(mutating)),
+        ("spec", Rule::Check(validate_mutating_policy)),
         ("spec.reinvocationPolicy", Rule::OneOf(&["IfNeeded", "Never"])),
     ],
     new_status: || None,
     columns: &[int("Mutations"), col("ParamKind"), AGE],
-    cells: &[Cell::Count(&["spec", "mutations"]), Cell::Made(param_kind), Cell::Age],
+    cells: &[Cell::Count(&["spec", "mutations"]), Cell::Computed(param_kind), Cell::Age],
     ..VALIDATING
 };
 
 fn defaults(object: &mut Value) {
     let Some(spec) = child_mut(object, &["spec"]) else { return };
-    fill(spec, "failurePolicy", "Fail");
+    set_default(spec, "failurePolicy", "Fail");
     if let Some(constraints) = spec.get_mut("matchConstraints").and_then(Value::as_object_mut) {
         default_match(constraints);
     }
@@ -71,14 +69,14 @@ fn param_kind(object: &Value) -> Value {
     }
 }
 
-fn validating(policy: &Field, out: &mut Errors) {
+fn validate_validating_policy(policy: &Field, out: &mut Errors) {
     let spec = policy.get("spec");
     check_scope(&spec, out);
     let mut compiler = check_declarations(&spec, out);
     let (validations, annotations) = (spec.get("validations"), spec.get("auditAnnotations"));
     if validations.is_empty() && annotations.is_empty() {
-        let why = "validations or auditAnnotations must contain at least one item";
-        out.extend([validations.required(why), annotations.required(why)]);
+        let detail = "validations or auditAnnotations must contain at least one item";
+        out.extend([validations.required(detail), annotations.required(detail)]);
     }
     validations.items().for_each(|validation| check_validation(&validation, &mut compiler, out));
     if annotations.len() > AUDIT_ANNOTATIONS_MAX {
@@ -91,7 +89,9 @@ fn validating(policy: &Field, out: &mut Errors) {
     for annotation in annotations.items() {
         let (key, value) = (annotation.get("key"), annotation.get("valueExpression"));
         let full = format!("{}/{}", meta::name(policy.value()), key.text());
-        out.extend(names::qualified_name(&full).into_iter().map(|why| key.invalid_as(&*full, why)));
+        out.extend(
+            names::qualified_name(&full).into_iter().map(|detail| key.invalid_as(&*full, detail)),
+        );
         if value.text().trim().len() > AUDIT_EXPRESSION_BYTES_MAX {
             out.push(value.required(&format!(
                 "must not exceed {AUDIT_EXPRESSION_BYTES_MAX} bytes in length"
@@ -106,10 +106,10 @@ fn validating(policy: &Field, out: &mut Errors) {
             );
         }
     }
-    unique(&annotations, "key", out);
+    validate_unique(&annotations, "key", out);
 }
 
-fn mutating(spec: &Field, out: &mut Errors) {
+fn validate_mutating_policy(spec: &Field, out: &mut Errors) {
     check_scope(spec, out);
     check_mutable_operations(&spec.get("matchConstraints"), out);
     let mut compiler = check_declarations(spec, out);
@@ -141,7 +141,7 @@ fn mutating(spec: &Field, out: &mut Errors) {
     }
 }
 
-/// The failure policy, the parameter's kind and what the policy matches.
+/// Validates `failurePolicy`, `paramKind` and `matchConstraints`.
 fn check_scope(spec: &Field, out: &mut Errors) {
     if !["Fail", "Ignore"].contains(&spec.get("failurePolicy").text()) {
         out.push(spec.get("failurePolicy").not_supported(&["Fail", "Ignore"]));
@@ -188,7 +188,7 @@ fn check_param_kind(param_kind: &Field, out: &mut Errors) {
     }
 }
 
-/// A policy's `matchConstraints` or a binding's `matchResources`.
+/// Validates a policy's `matchConstraints` or a binding's `matchResources`.
 pub(super) fn check_match_resources(resources: &Field, out: &mut Errors) {
     if !resources.is_set() {
         return;
@@ -208,7 +208,7 @@ pub(super) fn check_match_resources(resources: &Field, out: &mut Errors) {
     }
 }
 
-/// A DELETE has no object to mutate.
+/// Rejects DELETE in a mutating policy's rules, because there is no object to mutate.
 pub(super) fn check_mutable_operations(resources: &Field, out: &mut Errors) {
     const OPERATIONS: &[&str] = &["*", "CONNECT", "CREATE", "UPDATE"];
     let rules = resources.get("resourceRules");
@@ -221,7 +221,7 @@ pub(super) fn check_mutable_operations(resources: &Field, out: &mut Errors) {
     }
 }
 
-/// The `matchConditions` of a policy or webhook.
+/// Validates the `matchConditions` of a policy or webhook.
 pub(super) fn check_match_conditions(list: &Field, has_params: bool, out: &mut Errors) {
     if list.len() > MATCH_CONDITIONS_MAX {
         return out.push(list.too_many(MATCH_CONDITIONS_MAX));
@@ -231,10 +231,10 @@ pub(super) fn check_match_conditions(list: &Field, has_params: bool, out: &mut E
         check_expression(&condition.get("expression"), &mut compiler, Role::Condition, "", out);
         validate::required_format(&condition.get("name"), names::qualified_name, out);
     }
-    unique(list, "name", out);
+    validate_unique(list, "name", out);
 }
 
-/// Checks match conditions and variables. The compiler that it returns knows the variables.
+/// Validates match conditions and variables. Returns a compiler with the variables declared.
 fn check_declarations(spec: &Field, out: &mut Errors) -> Compiler {
     let has_params = spec.get("paramKind").is_set();
     check_match_conditions(&spec.get("matchConditions"), has_params, out);
@@ -248,8 +248,8 @@ fn check_declarations(spec: &Field, out: &mut Errors) -> Compiler {
         }
         if expression.text().trim().is_empty() {
             out.push(expression.required("expression is not specified"));
-        } else if let Some(why) = compiler.declare(name.text(), expression.text()) {
-            out.push(expression.invalid(why));
+        } else if let Some(detail) = compiler.declare(name.text(), expression.text()) {
+            out.push(expression.invalid(detail));
         }
     }
     compiler
@@ -291,12 +291,12 @@ fn check_expression(
 ) {
     if field.text().trim().is_empty() {
         out.push(field.required(if_missing));
-    } else if let Err(why) = compiler.compile(field.text(), role) {
-        out.push(field.invalid(why));
+    } else if let Err(detail) = compiler.compile(field.text(), role) {
+        out.push(field.invalid(detail));
     }
 }
 
-fn unique(list: &Field, key: &str, out: &mut Errors) {
+fn validate_unique(list: &Field, key: &str, out: &mut Errors) {
     let mut seen = HashSet::new();
     for item in list.items() {
         let key = item.get(key);
@@ -306,11 +306,11 @@ fn unique(list: &Field, key: &str, out: &mut Errors) {
     }
 }
 
-fn field_ref(field: &Field, out: &mut Errors) {
+fn validate_field_ref(field: &Field, out: &mut Errors) {
     let path = field.text().trim();
     if path.is_empty() {
         out.push(field.required(""));
-    } else if let Err(why) = Template::parse(&format!("{{.{}}}", path.trim_start_matches('.'))) {
-        out.push(field.invalid(format!("invalid JSONPath: {why}")));
+    } else if let Err(detail) = Template::parse(&format!("{{.{}}}", path.trim_start_matches('.'))) {
+        out.push(field.invalid(format!("invalid JSONPath: {detail}")));
     }
 }

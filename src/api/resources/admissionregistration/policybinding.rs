@@ -1,40 +1,38 @@
-//! ValidatingAdmissionPolicyBinding and MutatingAdmissionPolicyBinding.
+//! The API strategy for ValidatingAdmissionPolicyBinding and MutatingAdmissionPolicyBinding.
 
 use super::super::columns::{AGE, Cell, col};
-use super::super::declarative::Declared;
-use super::super::field::{Errors, Field};
+use super::super::declarative::DeclarativeStrategy;
 use super::super::defaulting::child_mut;
+use super::super::field::{Errors, Field};
 use super::super::rules::Rule;
 use super::super::{names, validate};
 use super::default_match;
 use super::policy::{check_match_resources, check_mutable_operations};
 use crate::object::{Value, meta};
 
-/// The strategy of a ValidatingAdmissionPolicyBinding.
-pub(in super::super) const VALIDATING: Declared = Declared {
+pub(in super::super) const VALIDATING: DeclarativeStrategy = DeclarativeStrategy {
     defaults: |object| {
         if let Some(resources) = child_mut(object, &["spec", "matchResources"]) {
             default_match(resources);
         }
     },
     rules: &[
-        ("spec.policyName", Rule::Is(names::dns_subdomain)),
-        ("spec.paramRef", Rule::Check(parameter)),
+        ("spec.policyName", Rule::RequiredFormat(names::dns_subdomain)),
+        ("spec.paramRef", Rule::Check(validate_param_ref)),
         ("spec.matchResources", Rule::Check(check_match_resources)),
-        ("spec", Rule::Check(actions)),
+        ("spec", Rule::Check(validate_actions)),
     ],
     generation: true,
     unconditional: false,
     columns: &[col("PolicyName"), col("ParamRef"), AGE],
-    cells: &[Cell::Text(&["spec", "policyName"]), Cell::Made(param_ref), Cell::Age],
-    ..Declared::NONE
+    cells: &[Cell::Text(&["spec", "policyName"]), Cell::Computed(param_ref), Cell::Age],
+    ..DeclarativeStrategy::DEFAULT
 };
 
-/// The strategy of a MutatingAdmissionPolicyBinding.
-pub(in super::super) const MUTATING: Declared = Declared {
+pub(in super::super) const MUTATING: DeclarativeStrategy = DeclarativeStrategy {
     rules: &[
-        ("spec.policyName", Rule::Is(names::dns_subdomain)),
-        ("spec.paramRef", Rule::Check(parameter)),
+        ("spec.policyName", Rule::RequiredFormat(names::dns_subdomain)),
+        ("spec.paramRef", Rule::Check(validate_param_ref)),
         ("spec.matchResources", Rule::Check(check_match_resources)),
         ("spec.matchResources", Rule::Check(check_mutable_operations)),
     ],
@@ -51,7 +49,7 @@ fn param_ref(object: &Value) -> Value {
     }
 }
 
-fn parameter(reference: &Field, out: &mut Errors) {
+fn validate_param_ref(reference: &Field, out: &mut Errors) {
     if !reference.is_set() {
         return;
     }
@@ -69,7 +67,7 @@ fn parameter(reference: &Field, out: &mut Errors) {
     validate::one_of(&action, &["Deny", "Allow"], out);
 }
 
-fn actions(spec: &Field, out: &mut Errors) {
+fn validate_actions(spec: &Field, out: &mut Errors) {
     const ACTIONS: &[&str] = &["Audit", "Deny", "Warn"];
     let list = spec.get("validationActions");
     if list.is_empty() {

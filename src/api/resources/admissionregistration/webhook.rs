@@ -1,52 +1,50 @@
-//! MutatingWebhookConfiguration and ValidatingWebhookConfiguration.
+//! The API strategy for MutatingWebhookConfiguration and ValidatingWebhookConfiguration.
 
 use std::collections::HashSet;
 
 use super::super::columns::{AGE, Cell, int};
-use super::super::declarative::Declared;
+use super::super::declarative::DeclarativeStrategy;
+use super::super::defaulting::{list_mut, set_default};
 use super::super::field::{Errors, Field};
-use super::super::defaulting::{fill, list_mut};
 use super::super::rules::Rule;
 use super::super::{names, validate};
 use super::{check_match, check_rule, default_match};
 use crate::object::Value;
 
-/// The strategy of a ValidatingWebhookConfiguration.
-pub(in super::super) const VALIDATING: Declared = Declared {
+pub(in super::super) const VALIDATING: DeclarativeStrategy = DeclarativeStrategy {
     defaults: |object| defaults(object, false),
-    rules: &[("webhooks", Rule::Check(webhooks))],
+    rules: &[("webhooks", Rule::Check(validate_webhooks))],
     generation: true,
     unconditional: false,
     columns: &[int("Webhooks"), AGE],
     cells: &[Cell::Count(&["webhooks"]), Cell::Age],
-    ..Declared::NONE
+    ..DeclarativeStrategy::DEFAULT
 };
 
-/// The strategy of a MutatingWebhookConfiguration.
-pub(in super::super) const MUTATING: Declared =
-    Declared { defaults: |object| defaults(object, true), ..VALIDATING };
+pub(in super::super) const MUTATING: DeclarativeStrategy =
+    DeclarativeStrategy { defaults: |object| defaults(object, true), ..VALIDATING };
 
 fn defaults(object: &mut Value, mutating: bool) {
     let Some(map) = object.as_object_mut() else { return };
     for hook in list_mut(map, "webhooks").filter_map(Value::as_object_mut) {
-        fill(hook, "failurePolicy", "Fail");
-        fill(hook, "timeoutSeconds", 10);
+        set_default(hook, "failurePolicy", "Fail");
+        set_default(hook, "timeoutSeconds", 10);
         default_match(hook);
         if mutating {
-            fill(hook, "reinvocationPolicy", "Never");
+            set_default(hook, "reinvocationPolicy", "Never");
         }
         let client = hook.get_mut("clientConfig").and_then(|client| client.get_mut("service"));
         if let Some(service) = client.and_then(Value::as_object_mut) {
-            fill(service, "port", 443);
+            set_default(service, "port", 443);
         }
     }
 }
 
-fn webhooks(list: &Field, out: &mut Errors) {
+fn validate_webhooks(list: &Field, out: &mut Errors) {
     let mut seen = HashSet::new();
     for hook in list.items() {
         let name = hook.get("name");
-        full_name(&name, out);
+        validate_webhook_name(&name, out);
         hook.get("rules").items().for_each(|rule| check_rule(&rule, out));
         validate::optional_one_of(&hook.get("failurePolicy"), &["Fail", "Ignore"], out);
         check_match(&hook, out);
@@ -61,28 +59,28 @@ fn webhooks(list: &Field, out: &mut Errors) {
         }
         let policies = ["IfNeeded", "Never"];
         validate::optional_one_of(&hook.get("reinvocationPolicy"), &policies, out);
-        client(&hook.get("clientConfig"), out);
+        validate_client_config(&hook.get("clientConfig"), out);
         super::policy::check_match_conditions(&hook.get("matchConditions"), false, out);
-        versions(&hook.get("admissionReviewVersions"), out);
+        validate_review_versions(&hook.get("admissionReviewVersions"), out);
         if !name.is_empty() && !seen.insert(name.text()) {
             out.push(name.duplicate());
         }
     }
 }
 
-fn full_name(name: &Field, out: &mut Errors) {
-    let faults = names::dns_subdomain(name.text());
+fn validate_webhook_name(name: &Field, out: &mut Errors) {
+    let messages = names::dns_subdomain(name.text());
     if name.text().is_empty() {
         out.push(name.required(""));
-    } else if !faults.is_empty() {
-        out.push(name.invalid(faults.join(",")));
+    } else if !messages.is_empty() {
+        out.push(name.invalid(messages.join(",")));
     } else if name.text().split('.').count() < 3 {
-        let why = "should be a domain with at least three segments separated by dots";
-        out.push(name.invalid(why));
+        let detail = "should be a domain with at least three segments separated by dots";
+        out.push(name.invalid(detail));
     }
 }
 
-pub(in crate::api::resources) fn client(client: &Field, out: &mut Errors) {
+pub(in crate::api::resources) fn validate_client_config(client: &Field, out: &mut Errors) {
     let (url, service) = (client.get("url"), client.get("service"));
     if url.is_set() == service.is_set() {
         out.push(client.required("exactly one of url or service is required"));
@@ -91,9 +89,9 @@ pub(in crate::api::resources) fn client(client: &Field, out: &mut Errors) {
     } else {
         validate::required(&service.get("name"), out);
         validate::required(&service.get("namespace"), out);
-        if let Some(fault) = names::port_number(service.get("port").int().unwrap_or(443)) {
+        if let Some(message) = names::port_number(service.get("port").int().unwrap_or(443)) {
             let port = service.get("port");
-            out.push(port.invalid(format!("port is not valid: {fault}")));
+            out.push(port.invalid(format!("port is not valid: {message}")));
         }
         check_path(&service.get("path"), out);
     }
@@ -135,16 +133,16 @@ fn check_path(path: &Field, out: &mut Errors) {
     }
     let rest = rest.as_str();
     let segments = rest.strip_suffix('/').unwrap_or(rest).split('/').enumerate();
-    let faults = segments.flat_map(|(at, segment)| match segment {
+    let messages = segments.flat_map(|(at, segment)| match segment {
         "" => vec![format!("segment[{at}] may not be empty")],
         _ => {
             names::dns_subdomain(segment).iter().map(|it| format!("segment[{at}]: {it}")).collect()
         }
     });
-    out.extend(faults.take(ERRORS_MAX).map(|fault| path.invalid(fault)));
+    out.extend(messages.take(ERRORS_MAX).map(|message| path.invalid(message)));
 }
 
-pub(in crate::api::resources) fn versions(list: &Field, out: &mut Errors) {
+pub(in crate::api::resources) fn validate_review_versions(list: &Field, out: &mut Errors) {
     if list.is_empty() {
         out.push(list.required("must specify one of v1, v1beta1"));
         return;
@@ -165,7 +163,7 @@ pub(in crate::api::resources) fn versions(list: &Field, out: &mut Errors) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::resources::testing::{created, errors_of_create};
+    use crate::api::resources::testing::{create_errors, created};
     use serde_json::json;
 
     #[test]
@@ -186,14 +184,14 @@ mod tests {
                 "resources": resources});
             let hook = json!({"name": "a.b.c", "sideEffects": "None", "rules": [rule],
                 "admissionReviewVersions": ["v1"], "clientConfig": client});
-            let errors = errors_of_create(&VALIDATING, &json!({"webhooks": [hook]}));
+            let errors = create_errors(&VALIDATING, &json!({"webhooks": [hook]}));
             assert!(errors.len() == 1 && errors[0].contains(expected), "{errors:?}");
         }
     }
 
     #[test]
-    fn a_webhook_says_where_it_is_and_what_it_does() {
-        let made = created(
+    fn webhook_defaults_and_required_fields() {
+        let object = created(
             &MUTATING,
             json!({"webhooks": [
                 {"name": "a.b.c", "sideEffects": "None", "admissionReviewVersions": ["v1"],
@@ -201,10 +199,10 @@ mod tests {
                 {"name": "a", "clientConfig": {}},
             ]}),
         );
-        assert_eq!(made["webhooks"][0]["clientConfig"]["service"]["port"], 443);
-        assert_eq!(made["webhooks"][0]["reinvocationPolicy"], "Never");
+        assert_eq!(object["webhooks"][0]["clientConfig"]["service"]["port"], 443);
+        assert_eq!(object["webhooks"][0]["reinvocationPolicy"], "Never");
         assert_eq!(
-            errors_of_create(&MUTATING, &made),
+            create_errors(&MUTATING, &object),
             [
                 "webhooks[1].name: Invalid value: \"a\": should be a domain with at least three \
                  segments separated by dots",

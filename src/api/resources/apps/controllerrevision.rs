@@ -1,21 +1,20 @@
-//! ControllerRevision.
+//! The API strategy for ControllerRevision.
 
 use super::super::columns::{AGE, Cell, col};
-use super::super::declarative::Declared;
+use super::super::declarative::DeclarativeStrategy;
 use super::super::field::{Errors, Field};
 use super::super::rules::Rule;
 use crate::object::{GroupVersion, Value, meta};
 
-/// The ControllerRevision's strategy.
-pub(in super::super) const CONTROLLER_REVISION: Declared = Declared {
-    rules: &[("revision", Rule::NonNegative), ("data", Rule::Check(data))],
+pub(in super::super) const CONTROLLER_REVISION: DeclarativeStrategy = DeclarativeStrategy {
+    rules: &[("revision", Rule::NonNegative), ("data", Rule::Check(validate_data))],
     immutable: &["data"],
     columns: &[col("Controller"), col("Revision"), AGE],
-    cells: &[Cell::Made(controller), Cell::Int(&["revision"]), Cell::Age],
-    ..Declared::NONE
+    cells: &[Cell::Computed(controller), Cell::Int(&["revision"]), Cell::Age],
+    ..DeclarativeStrategy::DEFAULT
 };
 
-fn data(field: &Field, out: &mut Errors) {
+fn validate_data(field: &Field, out: &mut Errors) {
     match field.value() {
         Value::Null => out.push(field.required("data is mandatory")),
         Value::Object(_) => {}

@@ -1,21 +1,20 @@
-//! DaemonSet.
+//! DaemonSet defaulting, validation and table columns.
 //!
-//! Why it counts its template's changes apart: `spec.templateGeneration` is older than
-//! `metadata.generation`, and clients still read it.
+//! Template changes are counted in a separate annotation. It holds the former `spec.templateGeneration`,
+//! which predates `metadata.generation` and which clients still read.
 
 use jiff::Timestamp;
 use serde_json::json;
 
 use super::super::columns::{AGE, col, containers, int, labels, number, selector, wide};
+use super::super::defaulting::{child_mut, map_mut, set_default};
 use super::super::field::{Errors, Field};
-use super::super::defaulting::{child_mut, fill, map_mut};
 use super::super::podspec::{self, warnings, workload};
 use super::super::validate;
 use crate::api::kind::{Column, Strategy, Write, age};
 use crate::object::status::FieldError;
 use crate::object::{Value, meta};
 
-/// The DaemonSet's strategy.
 pub(in super::super) struct DaemonSet;
 
 const COUNTERS: &[&str] = &[
@@ -39,14 +38,14 @@ impl Strategy for DaemonSet {
         }
         workload::default_template(object, &["spec", "template", "spec"]);
         let Some(spec) = child_mut(object, &["spec"]) else { return };
-        fill(spec, "revisionHistoryLimit", 10);
+        set_default(spec, "revisionHistoryLimit", 10);
         let Some(strategy) = map_mut(spec, "updateStrategy") else { return };
-        fill(strategy, "type", "RollingUpdate");
+        set_default(strategy, "type", "RollingUpdate");
         if strategy.get("type") == Some(&json!("RollingUpdate"))
             && let Some(rolling) = map_mut(strategy, "rollingUpdate")
         {
-            fill(rolling, "maxUnavailable", 1);
-            fill(rolling, "maxSurge", 0);
+            set_default(rolling, "maxUnavailable", 1);
+            set_default(rolling, "maxSurge", 0);
         }
     }
 
@@ -65,7 +64,7 @@ impl Strategy for DaemonSet {
         let mut generation: i64 = before.parse().unwrap_or(1);
         let template =
             |object: &Value| meta::at(object, &["spec", "template"]).cloned().unwrap_or_default();
-        if !validate::same(&template(new), &template(old)) {
+        if !validate::semantic_eq(&template(new), &template(old)) {
             generation += 1;
         }
         meta::set(new, &["metadata", "annotations", ANNOTATION], generation.to_string());
@@ -83,7 +82,7 @@ impl Strategy for DaemonSet {
         if write.subresource == "status" {
             let status = root.get("status");
             validate::all_non_negative(&status, COUNTERS, &mut out);
-            workload::collisions(&status, old, &mut out);
+            workload::validate_collision_count(&status, old, &mut out);
             return out;
         }
         validate::immutable_at(new, old, &["spec", "selector"], &mut out);
@@ -140,18 +139,18 @@ fn validate_spec(spec: &Field, out: &mut Errors) {
     if selector.is_set() && validate::selects_everything(&selector) {
         out.push(selector.invalid("empty selector is invalid for daemonset"));
     }
-    podspec::template(&template, out);
-    workload::runs_for_good(&template, "DaemonSet", out);
+    podspec::validate_template(&template, out);
+    workload::validate_long_running(&template, "DaemonSet", out);
     validate::all_non_negative(spec, &["minReadySeconds", "revisionHistoryLimit"], out);
     let strategy = spec.get("updateStrategy");
     match strategy.get("type").text() {
         "OnDelete" => {}
-        "RollingUpdate" => rolling(&strategy.get("rollingUpdate"), out),
+        "RollingUpdate" => validate_rolling_update(&strategy.get("rollingUpdate"), out),
         _ => out.push(strategy.not_supported(&["RollingUpdate", "OnDelete"])),
     }
 }
 
-fn rolling(rolling: &Field, out: &mut Errors) {
+fn validate_rolling_update(rolling: &Field, out: &mut Errors) {
     if !rolling.is_set() {
         out.push(rolling.required(""));
         return;

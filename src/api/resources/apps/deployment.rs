@@ -1,20 +1,19 @@
-//! Deployment.
+//! Deployment defaulting, validation and table columns.
 //!
-//! Why its selector may not change: the ReplicaSets it made would be lost to it.
+//! The selector is immutable, because changing it would orphan the existing ReplicaSets.
 
 use jiff::Timestamp;
 use serde_json::json;
 
 use super::super::columns::{AGE, col, containers, number, selector, wide};
+use super::super::defaulting::{child_mut, map_mut, set_default};
 use super::super::field::{Errors, Field};
-use super::super::defaulting::{child_mut, fill, map_mut};
 use super::super::podspec::{warnings, workload};
 use super::super::validate;
 use crate::api::kind::{Column, Strategy, Write, age};
 use crate::object::Value;
 use crate::object::status::FieldError;
 
-/// The Deployment's strategy.
 pub(in super::super) struct Deployment;
 
 const COUNTERS: &[&str] = &["updatedReplicas", "readyReplicas", "availableReplicas"];
@@ -24,16 +23,16 @@ impl Strategy for Deployment {
     fn default(&self, object: &mut Value) {
         workload::default_template(object, &["spec", "template", "spec"]);
         let Some(spec) = child_mut(object, &["spec"]) else { return };
-        fill(spec, "replicas", 1);
-        fill(spec, "revisionHistoryLimit", 10);
-        fill(spec, "progressDeadlineSeconds", 600);
+        set_default(spec, "replicas", 1);
+        set_default(spec, "revisionHistoryLimit", 10);
+        set_default(spec, "progressDeadlineSeconds", 600);
         let Some(strategy) = map_mut(spec, "strategy") else { return };
-        fill(strategy, "type", "RollingUpdate");
+        set_default(strategy, "type", "RollingUpdate");
         if strategy.get("type") == Some(&json!("RollingUpdate"))
             && let Some(rolling) = map_mut(strategy, "rollingUpdate")
         {
-            fill(rolling, "maxUnavailable", "25%");
-            fill(rolling, "maxSurge", "25%");
+            set_default(rolling, "maxUnavailable", "25%");
+            set_default(rolling, "maxSurge", "25%");
         }
     }
 
@@ -53,8 +52,8 @@ impl Strategy for Deployment {
         if write.subresource == "status" {
             let status = root.get("status");
             let text = "cannot be greater than readyReplicas";
-            workload::counters(&status, COUNTERS, OTHER_COUNTERS, text, &mut out);
-            workload::collisions(&status, old, &mut out);
+            workload::validate_status_counters(&status, COUNTERS, OTHER_COUNTERS, text, &mut out);
+            workload::validate_collision_count(&status, old, &mut out);
             return out;
         }
         validate_spec(&root.get("spec"), &mut out);
@@ -81,10 +80,10 @@ impl Strategy for Deployment {
 
     fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {
         let count = |path: &[&str]| number(object, path);
-        let (ready, wanted) = (count(&["status", "readyReplicas"]), count(&["spec", "replicas"]));
+        let (ready, desired) = (count(&["status", "readyReplicas"]), count(&["spec", "replicas"]));
         let [names, images] = containers(object, &["spec", "template", "spec"]);
         vec![
-            format!("{ready}/{wanted}").into(),
+            format!("{ready}/{desired}").into(),
             count(&["status", "updatedReplicas"]).into(),
             count(&["status", "availableReplicas"]).into(),
             age(object, now).into(),
@@ -97,9 +96,9 @@ impl Strategy for Deployment {
 
 fn validate_spec(spec: &Field, out: &mut Errors) {
     validate::non_negative(&spec.get("replicas"), out);
-    workload::selector(spec, "deployment", out);
-    workload::template(spec, "ReplicaSet", out);
-    strategy(&spec.get("strategy"), out);
+    workload::validate_selector(spec, "deployment", out);
+    workload::validate_template(spec, "ReplicaSet", out);
+    validate_strategy(&spec.get("strategy"), out);
     let numbers = ["minReadySeconds", "revisionHistoryLimit", "progressDeadlineSeconds"];
     validate::all_non_negative(spec, &numbers, out);
     let deadline = spec.get("progressDeadlineSeconds");
@@ -109,13 +108,13 @@ fn validate_spec(spec: &Field, out: &mut Errors) {
     }
 }
 
-fn strategy(strategy: &Field, out: &mut Errors) {
+fn validate_strategy(strategy: &Field, out: &mut Errors) {
     let rolling = strategy.get("rollingUpdate");
     match strategy.get("type").text() {
         "Recreate" => {
             if rolling.is_set() {
-                let why = "may not be specified when strategy `type` is 'Recreate'";
-                out.push(rolling.forbidden(why));
+                let detail = "may not be specified when strategy `type` is 'Recreate'";
+                out.push(rolling.forbidden(detail));
             }
         }
         "RollingUpdate" if !rolling.is_set() => {
@@ -138,7 +137,7 @@ fn strategy(strategy: &Field, out: &mut Errors) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::resources::testing::{created, errors_of_create, errors_of_update};
+    use crate::api::resources::testing::{create_errors, created, update_errors};
 
     fn deployment(spec: Value) -> Value {
         let mut all = json!({
@@ -151,33 +150,33 @@ mod tests {
     }
 
     #[test]
-    fn defaults_are_upstreams() {
-        let made = deployment(json!({}));
-        assert_eq!(errors_of_create(&Deployment, &made), Vec::<String>::new());
-        assert_eq!(made["spec"]["replicas"], 1);
+    fn defaults_match_upstream() {
+        let object = deployment(json!({}));
+        assert_eq!(create_errors(&Deployment, &object), Vec::<String>::new());
+        assert_eq!(object["spec"]["replicas"], 1);
         assert_eq!(
-            made["spec"]["strategy"],
+            object["spec"]["strategy"],
             json!({"type": "RollingUpdate",
                    "rollingUpdate": {"maxSurge": "25%", "maxUnavailable": "25%"}})
         );
-        let template = &made["spec"]["template"]["spec"];
+        let template = &object["spec"]["template"]["spec"];
         assert_eq!(template["restartPolicy"], "Always");
         assert!(template.get("enableServiceLinks").is_none(), "only pods get it");
     }
 
     #[test]
-    fn a_template_keeps_the_zeros_of_its_probes() {
+    fn template_keeps_zero_probe_fields() {
         let probe = json!({"httpGet": {"port": 80}, "successThreshold": 0});
-        let made = deployment(json!({"template": {"metadata": {"labels": {"a": "b"}},
+        let object = deployment(json!({"template": {"metadata": {"labels": {"a": "b"}},
             "spec": {"containers": [{"name": "c", "image": "i", "livenessProbe": probe}]}}}));
-        assert_eq!(errors_of_create(&Deployment, &made), Vec::<String>::new());
-        let container = &made["spec"]["template"]["spec"]["containers"][0];
+        assert_eq!(create_errors(&Deployment, &object), Vec::<String>::new());
+        let container = &object["spec"]["template"]["spec"]["containers"][0];
         assert_eq!(container["livenessProbe"]["successThreshold"], 0);
     }
 
     #[test]
-    fn faults_are_told_in_upstreams_words() {
-        for (spec, fault) in [
+    fn validation_errors_match_upstream() {
+        for (spec, message) in [
             (json!({"selector": null}), "spec.selector: Required value"),
             (
                 json!({"selector": {"matchLabels": {"a": "c"}}}),
@@ -199,18 +198,18 @@ mod tests {
                  `type` is 'Recreate'",
             ),
         ] {
-            let texts = errors_of_create(&Deployment, &deployment(spec));
-            assert!(texts.iter().any(|text| text == fault), "{fault}\nfound {texts:#?}");
+            let texts = create_errors(&Deployment, &deployment(spec));
+            assert!(texts.iter().any(|text| text == message), "{message}\nfound {texts:#?}");
         }
     }
 
     #[test]
-    fn the_selector_stays() {
+    fn selector_is_immutable() {
         let old = deployment(json!({}));
         let mut new = old.clone();
         new["spec"]["selector"]["matchLabels"]["more"] = "x".into();
         new["spec"]["template"]["metadata"]["labels"]["more"] = "x".into();
-        let texts = errors_of_update(&Deployment, "", &new, &old);
+        let texts = update_errors(&Deployment, "", &new, &old);
         assert_eq!(
             texts,
             ["spec.selector: Invalid value: {\"matchLabels\":{\"a\":\"b\",\"more\":\"x\"}}: \

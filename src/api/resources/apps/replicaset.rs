@@ -1,23 +1,21 @@
-//! ReplicaSet.
-//!
-//! Why so like a ReplicationController: it is one with a set-based selector.
+//! ReplicaSet defaulting, validation and table columns. Parts are shared with ReplicationController,
+//! which differs mainly in its equality-based selector.
 
 use jiff::Timestamp;
 use serde_json::json;
 
 use super::super::columns::{AGE, containers, int, number, selector, wide};
+use super::super::defaulting::{child_mut, set_default};
 use super::super::field::{Errors, Field};
-use super::super::defaulting::{child_mut, fill};
 use super::super::podspec::{warnings, workload};
 use super::super::validate;
 use crate::api::kind::{Column, Strategy, Write, age};
 use crate::object::Value;
 use crate::object::status::FieldError;
 
-/// The ReplicaSet's strategy.
 pub(in super::super) struct ReplicaSet;
 
-/// Counters of which none exceeds `status.replicas`.
+/// Status counters that must not exceed `status.replicas`.
 pub(in super::super) const COUNTERS: &[&str] =
     &["fullyLabeledReplicas", "readyReplicas", "availableReplicas"];
 /// Columns of a ReplicaSet and of a ReplicationController.
@@ -35,7 +33,7 @@ impl Strategy for ReplicaSet {
     fn default(&self, object: &mut Value) {
         workload::default_template(object, &["spec", "template", "spec"]);
         if let Some(spec) = child_mut(object, &["spec"]) {
-            fill(spec, "replicas", 1);
+            set_default(spec, "replicas", 1);
         }
     }
 
@@ -55,7 +53,13 @@ impl Strategy for ReplicaSet {
         if write.subresource == "status" {
             let text = "cannot be greater than readyReplicas";
             let others = ["terminatingReplicas"];
-            workload::counters(&root.get("status"), COUNTERS, &others, text, &mut out);
+            workload::validate_status_counters(
+                &root.get("status"),
+                COUNTERS,
+                &others,
+                text,
+                &mut out,
+            );
             return out;
         }
         validate_spec(&root.get("spec"), &mut out);
@@ -84,7 +88,7 @@ impl Strategy for ReplicaSet {
     }
 }
 
-/// The cells of [`COLUMNS`].
+/// Returns the table cells for [`COLUMNS`].
 pub(in super::super) fn cells(object: &Value, now: Timestamp, selector: Value) -> Vec<Value> {
     let [names, images] = containers(object, &["spec", "template", "spec"]);
     vec![
@@ -100,7 +104,7 @@ pub(in super::super) fn cells(object: &Value, now: Timestamp, selector: Value) -
 
 fn validate_spec(spec: &Field, out: &mut Errors) {
     validate::all_non_negative(spec, &["replicas", "minReadySeconds"], out);
-    // Upstream says "deployment" here too.
-    workload::selector(spec, "deployment", out);
-    workload::template(spec, "ReplicaSet", out);
+    // Upstream's message says "deployment" for a ReplicaSet too.
+    workload::validate_selector(spec, "deployment", out);
+    workload::validate_template(spec, "ReplicaSet", out);
 }

@@ -1,6 +1,6 @@
-//! StatefulSet.
+//! StatefulSet defaulting, validation and table columns.
 //!
-//! Why so little of it may change: identity and storage of its pods hang on the rest.
+//! Most of the spec is immutable, because the identity and storage of existing pods depend on it.
 
 use std::collections::BTreeSet;
 
@@ -9,20 +9,19 @@ use serde_json::json;
 
 use super::super::columns::{AGE, col, containers, list, number, wide};
 use super::super::core::persistentvolumeclaim;
+use super::super::defaulting::{child_mut, list_mut, map_mut, set_default};
 use super::super::field::{Errors, Field};
-use super::super::defaulting::{child_mut, fill, list_mut, map_mut};
 use super::super::podspec::{self, warnings, workload};
 use super::super::{names, validate};
 use crate::api::kind::{Column, Strategy, Write, age};
 use crate::object::status::FieldError;
 use crate::object::{Map, Value, meta};
 
-/// The StatefulSet's strategy.
 pub(in super::super) struct StatefulSet;
 
 const COUNTERS: &[&str] =
     &["readyReplicas", "currentReplicas", "updatedReplicas", "availableReplicas"];
-/// What of the spec an update may change.
+/// The spec fields that an update may change.
 const MUTABLE: &[&str] = &[
     "replicas",
     "template",
@@ -38,13 +37,13 @@ impl Strategy for StatefulSet {
     fn default(&self, object: &mut Value) {
         workload::default_template(object, &["spec", "template", "spec"]);
         let Some(spec) = child_mut(object, &["spec"]) else { return };
-        fill(spec, "podManagementPolicy", "OrderedReady");
-        fill(spec, "replicas", 1);
-        fill(spec, "revisionHistoryLimit", 10);
+        set_default(spec, "podManagementPolicy", "OrderedReady");
+        set_default(spec, "replicas", 1);
+        set_default(spec, "revisionHistoryLimit", 10);
         default_strategy(spec);
         if let Some(policy) = map_mut(spec, "persistentVolumeClaimRetentionPolicy") {
-            fill(policy, "whenDeleted", "Retain");
-            fill(policy, "whenScaled", "Retain");
+            set_default(policy, "whenDeleted", "Retain");
+            set_default(policy, "whenScaled", "Retain");
         }
         for claim in list_mut(spec, "volumeClaimTemplates") {
             if let Some(map) = claim.as_object_mut() {
@@ -77,18 +76,24 @@ impl Strategy for StatefulSet {
         if write.subresource == "status" {
             let status = root.get("status");
             let text = "cannot be greater than status.readyReplicas";
-            workload::counters(&status, COUNTERS, &["collisionCount"], text, &mut out);
-            workload::collisions(&status, old, &mut out);
+            workload::validate_status_counters(
+                &status,
+                COUNTERS,
+                &["collisionCount"],
+                text,
+                &mut out,
+            );
+            workload::validate_collision_count(&status, old, &mut out);
             return out;
         }
         let spec = root.get("spec");
         validate_spec(&spec, &mut out);
-        let fixed = |object: &Value| {
+        let immutable_part = |object: &Value| {
             let mut spec = object.get("spec").cloned().unwrap_or_default();
             MUTABLE.iter().for_each(|name| drop(meta::remove(&mut spec, &[name])));
             spec
         };
-        if !validate::same(&fixed(new), &fixed(old)) {
+        if !validate::semantic_eq(&immutable_part(new), &immutable_part(old)) {
             out.push(spec.forbidden(
                 "updates to statefulset spec for fields other than 'replicas', 'ordinals', \
                  'template', 'updateStrategy', 'revisionHistoryLimit', \
@@ -119,22 +124,22 @@ impl Strategy for StatefulSet {
 
     fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {
         let ready = number(object, &["status", "readyReplicas"]);
-        let wanted = number(object, &["spec", "replicas"]);
+        let desired = number(object, &["spec", "replicas"]);
         let [names, images] = containers(object, &["spec", "template", "spec"]);
-        vec![format!("{ready}/{wanted}").into(), age(object, now).into(), names, images]
+        vec![format!("{ready}/{desired}").into(), age(object, now).into(), names, images]
     }
 }
 
 fn default_strategy(spec: &mut Map) {
     let Some(strategy) = map_mut(spec, "updateStrategy") else { return };
     if strategy.get("type").and_then(Value::as_str).unwrap_or("").is_empty() {
-        fill(strategy, "type", "RollingUpdate");
-        fill(strategy, "rollingUpdate", json!({}));
+        set_default(strategy, "type", "RollingUpdate");
+        set_default(strategy, "rollingUpdate", json!({}));
     }
     if strategy.get("type") == Some(&json!("RollingUpdate"))
         && let Some(rolling) = strategy.get_mut("rollingUpdate").and_then(Value::as_object_mut)
     {
-        fill(rolling, "partition", 0);
+        set_default(rolling, "partition", 0);
     }
 }
 
@@ -145,27 +150,28 @@ fn validate_spec(spec: &Field, out: &mut Errors) {
         "OrderedReady" | "Parallel" => {}
         _ => out.push(policy.invalid("must be 'OrderedReady' or 'Parallel'")),
     }
-    update_strategy(&spec.get("updateStrategy"), out);
+    validate_update_strategy(&spec.get("updateStrategy"), out);
     let retention = spec.get("persistentVolumeClaimRetentionPolicy");
     for when in ["whenDeleted", "whenScaled"] {
         validate::optional_one_of(&retention.get(when), RETENTION, out);
     }
     validate::all_non_negative(spec, &["replicas", "minReadySeconds"], out);
     validate::non_negative(&spec.get("ordinals").get("start"), out);
-    workload::selector(spec, "statefulset", out);
+    workload::validate_selector(spec, "statefulset", out);
     let with_claims = template_with_claims(spec.value());
-    let whole = spec.named("template", &with_claims);
+    let template = spec.named("template", &with_claims);
     match validate::parse_selector(&spec.get("selector")) {
         Some(selector) => {
-            validate::template_matches(&selector, &whole, out);
-            podspec::template(&whole, out);
+            validate::template_matches(&selector, &template, out);
+            podspec::validate_template(&template, out);
         }
         None => out.push(spec.get("selector").invalid("")),
     }
-    workload::runs_for_good(&whole, "StatefulSet", out);
+    workload::validate_long_running(&template, "StatefulSet", out);
 }
 
-/// The template as the controller will use it: claims are volumes, names of its own choosing.
+/// Returns the pod template as the controller will use it: with a volume for each claim template, and
+/// without the hostname and subdomain that the controller sets.
 fn template_with_claims(spec: &Value) -> Value {
     let mut template = spec.get("template").cloned().unwrap_or_default();
     meta::remove(&mut template, &["spec", "subdomain"]);
@@ -186,7 +192,7 @@ fn template_with_claims(spec: &Value) -> Value {
     template
 }
 
-fn update_strategy(strategy: &Field, out: &mut Errors) {
+fn validate_update_strategy(strategy: &Field, out: &mut Errors) {
     let rolling = strategy.get("rollingUpdate");
     match strategy.get("type").text() {
         "" => out.push(strategy.required("")),

@@ -1,6 +1,6 @@
-//! HorizontalPodAutoscaler between v1 and v2.
+//! Converts HorizontalPodAutoscalers between v1 and v2.
 //!
-//! Why annotations: v1 has a field for one CPU target alone; what more a v2 object says must
+//! v1 can only express a CPU utilization target. Other v2 fields are stored in annotations, so that they
 //! survive a round trip through a v1 client (`pkg/apis/autoscaling/v1/conversion.go`).
 
 use serde_json::json;
@@ -12,13 +12,13 @@ const METRICS: &str = "autoscaling.alpha.kubernetes.io/metrics";
 const CURRENT: &str = "autoscaling.alpha.kubernetes.io/current-metrics";
 const BEHAVIOR: &str = "autoscaling.alpha.kubernetes.io/behavior";
 const CONDITIONS: &str = "autoscaling.alpha.kubernetes.io/conditions";
-/// Percent of the requested CPU that is aimed at when nothing is said.
+/// The default target CPU utilization, as a percentage of the request.
 pub(super) const DEFAULT_UTILIZATION: i64 = 80;
 
-type Names = &'static [(&'static [&'static str], &'static str)];
+type FieldMappings = &'static [(&'static [&'static str], &'static str)];
 
-/// Each source's members: the path in v2 and the name in v1.
-const SOURCES: &[(&str, Names, Names)] = &[
+/// For each metric source, the (v2 path, v1 name) mappings of its spec and of its status.
+const SOURCES: &[(&str, FieldMappings, FieldMappings)] = &[
     (
         "object",
         &[
@@ -67,25 +67,25 @@ const SOURCES: &[(&str, Names, Names)] = &[
         ],
     ),
 ];
-const RESOURCE_TARGET: Names = &[
+const RESOURCE_TARGET: FieldMappings = &[
     (&["name"], "name"),
     (&["container"], "container"),
     (&["target", "averageUtilization"], "targetAverageUtilization"),
     (&["target", "averageValue"], "targetAverageValue"),
 ];
-const RESOURCE_CURRENT: Names = &[
+const RESOURCE_CURRENT: FieldMappings = &[
     (&["name"], "name"),
     (&["container"], "container"),
     (&["current", "averageUtilization"], "currentAverageUtilization"),
     (&["current", "averageValue"], "currentAverageValue"),
 ];
 
-/// A metric (its target, or with `current` its state) in v1's names.
+/// Converts a metric spec to v1, or a metric status if `current` is set.
 fn metric_to_v1(metric: &Value, current: bool) -> Value {
     let mut out = json!({ "type": meta::text(metric, &["type"]) });
-    for (source, target, now) in SOURCES {
+    for (source, target, status) in SOURCES {
         let Some(from) = metric.get(source) else { continue };
-        for (path, name) in *(if current { now } else { target }) {
+        for (path, name) in *(if current { status } else { target }) {
             if let Some(value) = meta::at(from, path) {
                 meta::set(&mut out, &[source, name], value.clone());
             }
@@ -96,9 +96,9 @@ fn metric_to_v1(metric: &Value, current: bool) -> Value {
 
 fn metric_to_v2(metric: &Value, current: bool) -> Value {
     let mut out = json!({ "type": meta::text(metric, &["type"]) });
-    for (source, target, now) in SOURCES {
+    for (source, target, status) in SOURCES {
         let Some(from) = metric.get(source) else { continue };
-        for (path, name) in *(if current { now } else { target }) {
+        for (path, name) in *(if current { status } else { target }) {
             if let Some(value) = from.get(name) {
                 let path: Vec<&str> = [*source].into_iter().chain(path.iter().copied()).collect();
                 meta::set(&mut out, &path, value.clone());
@@ -122,32 +122,31 @@ fn is_cpu_utilization(metric: &Value) -> bool {
         && meta::at(metric, &["resource", "target", "averageUtilization"]).is_some()
 }
 
-/// From v2 to v1.
 pub(super) fn to_v1(mut object: Value) -> Value {
     object["apiVersion"] = "autoscaling/v1".into();
     let spec = object.get("spec").cloned().unwrap_or_default();
     let status = object.get("status").cloned().unwrap_or_default();
-    let mut notes = Map::new();
+    let mut annotations = Map::new();
     let (cpu, others): (Vec<&Value>, Vec<&Value>) =
         list(&spec, &["metrics"]).iter().partition(|metric| is_cpu_utilization(metric));
     let percent = cpu
         .last()
         .and_then(|cpu| meta::at(cpu, &["resource", "target", "averageUtilization"]).cloned());
-    let mut note = |key: &str, value: Value| {
-        notes.insert(key.to_owned(), value.to_string().into());
+    let mut annotate = |key: &str, value: Value| {
+        annotations.insert(key.to_owned(), value.to_string().into());
     };
     if !others.is_empty() {
-        note(METRICS, others.iter().map(|metric| metric_to_v1(metric, false)).collect());
+        annotate(METRICS, others.iter().map(|metric| metric_to_v1(metric, false)).collect());
     }
     let current = list(&status, &["currentMetrics"]);
     if !current.is_empty() {
-        note(CURRENT, current.iter().map(|metric| metric_to_v1(metric, true)).collect());
+        annotate(CURRENT, current.iter().map(|metric| metric_to_v1(metric, true)).collect());
     }
     if let Some(behavior) = spec.get("behavior") {
-        note(BEHAVIOR, behavior.clone());
+        annotate(BEHAVIOR, behavior.clone());
     }
     if !list(&status, &["conditions"]).is_empty() {
-        note(CONDITIONS, status["conditions"].clone());
+        annotate(CONDITIONS, status["conditions"].clone());
     }
     let used = current.iter().find_map(|metric| {
         (meta::text(metric, &["resource", "name"]) == "cpu")
@@ -168,26 +167,25 @@ pub(super) fn to_v1(mut object: Value) -> Value {
     if let Some(used) = used {
         meta::set(&mut object, &["status", "currentCPUUtilizationPercentage"], used);
     }
-    drop_notes(&mut object);
-    for (key, value) in notes {
+    remove_conversion_annotations(&mut object);
+    for (key, value) in annotations {
         meta::set(&mut object, &["metadata", "annotations", &key], value);
     }
     object
 }
 
-/// From v1 to v2.
 pub(super) fn to_v2(mut object: Value) -> Value {
     object["apiVersion"] = "autoscaling/v2".into();
-    let note = |object: &Value, key: &str| -> Option<Value> {
+    let annotation = |object: &Value, key: &str| -> Option<Value> {
         serde_json::from_str(meta::text(object, &["metadata", "annotations", key])).ok()
     };
     let read = |key: &str, current: bool| -> Vec<Value> {
-        let metrics = note(&object, key).unwrap_or_default();
+        let metrics = annotation(&object, key).unwrap_or_default();
         list(&metrics, &[]).iter().map(|metric| metric_to_v2(metric, current)).collect()
     };
     let mut metrics = read(METRICS, false);
     let mut current = read(CURRENT, true);
-    let (behavior, conditions) = (note(&object, BEHAVIOR), note(&object, CONDITIONS));
+    let (behavior, conditions) = (annotation(&object, BEHAVIOR), annotation(&object, CONDITIONS));
     let percent = meta::remove(&mut object, &["spec", "targetCPUUtilizationPercentage"]);
     let used = meta::remove(&mut object, &["status", "currentCPUUtilizationPercentage"]);
     if percent.is_some() || metrics.is_empty() {
@@ -211,17 +209,17 @@ pub(super) fn to_v2(mut object: Value) -> Value {
     if let Some(conditions) = conditions.filter(Value::is_array) {
         meta::set(&mut object, &["status", "conditions"], conditions);
     }
-    drop_notes(&mut object);
+    remove_conversion_annotations(&mut object);
     object
 }
 
-/// The metric that aims at a percentage of the requested CPU.
+/// Builds a v2 metric that targets a CPU utilization percentage.
 pub(super) fn cpu_metric(percent: Value) -> Value {
     json!({"type": "Resource", "resource": {
         "name": "cpu", "target": {"type": "Utilization", "averageUtilization": percent}}})
 }
 
-fn drop_notes(object: &mut Value) {
+fn remove_conversion_annotations(object: &mut Value) {
     for key in [METRICS, CURRENT, BEHAVIOR, CONDITIONS] {
         meta::remove(object, &["metadata", "annotations", key]);
     }
@@ -235,7 +233,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_v1_cannot_say_survives_in_annotations() {
+    fn v2_fields_round_trip_through_v1_annotations() {
         let v2 = json!({
             "apiVersion": "autoscaling/v2", "metadata": {"name": "h"},
             "spec": {
@@ -257,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bare_v1_object_aims_at_the_default() {
+    fn v1_without_a_target_gets_the_default_cpu_metric() {
         let v2 = to_v2(json!({"spec": {"maxReplicas": 1}}));
         assert_eq!(v2["spec"]["metrics"], json!([cpu_metric(DEFAULT_UTILIZATION.into())]));
     }

@@ -1,6 +1,6 @@
-//! HorizontalPodAutoscaler, in v1 and v2.
+//! HorizontalPodAutoscaler defaulting, validation and table columns.
 //!
-//! Why checked as v2: that is what is stored, and v1 is a view of it.
+//! v1 objects are converted to v2, the storage version, before validation.
 
 use std::borrow::Cow;
 
@@ -8,8 +8,8 @@ use jiff::Timestamp;
 use serde_json::json;
 
 use super::super::columns::{AGE, col, list, number};
+use super::super::defaulting::{child_mut, set_default};
 use super::super::field::{Errors, Field};
-use super::super::defaulting::{child_mut, fill};
 use super::super::{names, validate};
 use super::convert::{DEFAULT_UTILIZATION, cpu_metric, to_v1, to_v2};
 use crate::api::kind::{Column, Strategy, Write, age};
@@ -29,8 +29,8 @@ const SOURCES: &[(&str, &str)] = &[
 ];
 const STABILIZATION_SECONDS_MAX: i64 = 3600;
 const PERIOD_SECONDS_MAX: i64 = 1800;
-/// Metrics that the table shows.
-const SHOWN_MAX: usize = 2;
+/// Maximum number of metrics in the Targets column.
+const DISPLAYED_MAX: usize = 2;
 
 fn is_v1(object: &Value) -> bool {
     meta::text(object, &["apiVersion"]) == "autoscaling/v1"
@@ -44,7 +44,7 @@ impl Strategy for HorizontalPodAutoscaler {
     fn default(&self, object: &mut Value) {
         let v1 = is_v1(object);
         let Some(spec) = child_mut(object, &["spec"]) else { return };
-        fill(spec, "minReplicas", 1);
+        set_default(spec, "minReplicas", 1);
         if v1 {
             return;
         }
@@ -60,7 +60,7 @@ impl Strategy for HorizontalPodAutoscaler {
         default_rules(behavior, "scaleUp", json!([pods, percent]));
         default_rules(behavior, "scaleDown", json!([percent]));
         if let Some(up) = behavior.get_mut("scaleUp").and_then(Value::as_object_mut) {
-            fill(up, "stabilizationWindowSeconds", 0);
+            set_default(up, "stabilizationWindowSeconds", 0);
         }
     }
 
@@ -111,7 +111,7 @@ impl Strategy for HorizontalPodAutoscaler {
         let min = meta::at(&object, &["spec", "minReplicas"]).and_then(Value::as_i64);
         vec![
             format!("{}/{}", target("kind"), target("name")).into(),
-            metrics(&object).into(),
+            format_targets(&object).into(),
             min.map_or("<unset>".to_owned(), |min| min.to_string()).into(),
             number(&object, &["spec", "maxReplicas"]).into(),
             number(&object, &["status", "currentReplicas"]).into(),
@@ -131,8 +131,8 @@ impl Strategy for HorizontalPodAutoscaler {
 fn default_rules(behavior: &mut Map, direction: &str, policies: Value) {
     let rules = behavior.entry(direction).or_insert_with(|| json!({}));
     if let Some(rules) = rules.as_object_mut() {
-        fill(rules, "selectPolicy", "Max");
-        fill(rules, "policies", policies);
+        set_default(rules, "selectPolicy", "Max");
+        set_default(rules, "policies", policies);
     }
 }
 
@@ -147,11 +147,11 @@ fn check(spec: &Field, out: &mut Errors) {
         _ => {}
     }
     if min.int().is_some_and(|min| max.int().unwrap_or(0) < min) {
-        let why = "must be greater than or equal to `minReplicas`";
-        out.push(max.invalid_as(max.int().unwrap_or(0), why));
+        let detail = "must be greater than or equal to `minReplicas`";
+        out.push(max.invalid_as(max.int().unwrap_or(0), detail));
     }
     let target = spec.get("scaleTargetRef");
-    reference(&target, out);
+    validate_reference(&target, out);
     let version = target.get("apiVersion");
     if version.text().find('/').unwrap_or(0) == 0
         && target.get("kind").text() != "ReplicationController"
@@ -161,24 +161,24 @@ fn check(spec: &Field, out: &mut Errors) {
     let from_zero = spec
         .get("metrics")
         .items()
-        .any(|one| matches!(one.get("type").text(), "Object" | "External"));
+        .any(|item| matches!(item.get("type").text(), "Object" | "External"));
     if min.int() == Some(0) && !from_zero {
         out.push(spec.get("metrics").forbidden(
             "must specify at least one Object or External metric to support scaling to zero \
              replicas",
         ));
     }
-    spec.get("metrics").items().for_each(|one| metric(&one, out));
+    spec.get("metrics").items().for_each(|item| validate_metric(&item, out));
     for direction in ["scaleUp", "scaleDown"] {
         let rules = spec.get("behavior");
         let rules = rules.get(direction);
         if rules.is_set() {
-            scaling_rules(&rules, out);
+            validate_scaling_rules(&rules, out);
         }
     }
 }
 
-fn reference(target: &Field, out: &mut Errors) {
+fn validate_reference(target: &Field, out: &mut Errors) {
     let version = target.get("apiVersion");
     if version.text().matches('/').count() > 1 {
         out.push(version.invalid(format!("unexpected GroupVersion string: {}", version.text())));
@@ -188,7 +188,7 @@ fn reference(target: &Field, out: &mut Errors) {
     }
 }
 
-fn scaling_rules(rules: &Field, out: &mut Errors) {
+fn validate_scaling_rules(rules: &Field, out: &mut Errors) {
     let (window, policies) = (rules.get("stabilizationWindowSeconds"), rules.get("policies"));
     if window.int().is_some_and(|seconds| seconds < 0) {
         out.push(window.invalid("must be greater than or equal to zero"));
@@ -216,7 +216,7 @@ fn scaling_rules(rules: &Field, out: &mut Errors) {
     validate::quantity_non_negative(&rules.get("tolerance"), out);
 }
 
-fn metric(metric: &Field, out: &mut Errors) {
+fn validate_metric(metric: &Field, out: &mut Errors) {
     let kind = metric.get("type");
     if kind.text().is_empty() {
         out.push(kind.required("must specify a metric source type"));
@@ -229,7 +229,7 @@ fn metric(metric: &Field, out: &mut Errors) {
     };
     let source = metric.get(expected);
     if source.is_set() {
-        metric_source(expected, &source, out);
+        validate_metric_source(expected, &source, out);
     } else {
         out.push(source.required("must populate information for the given metric source"));
     }
@@ -241,10 +241,10 @@ fn metric(metric: &Field, out: &mut Errors) {
     }
 }
 
-fn metric_source(name: &str, source: &Field, out: &mut Errors) {
+fn validate_metric_source(name: &str, source: &Field, out: &mut Errors) {
     let target = source.get("target");
     if name == "object" {
-        reference(&source.get("describedObject"), out);
+        validate_reference(&source.get("describedObject"), out);
     }
     if name.ends_with("esource") {
         let resource = source.get("name");
@@ -258,47 +258,47 @@ fn metric_source(name: &str, source: &Field, out: &mut Errors) {
         let metric = source.get("metric");
         validate::required_format(&metric.get("name"), names::path_segment, out);
     }
-    metric_target(&target, out);
+    validate_metric_target(&target, out);
     let has = |member: &str| target.get(member).is_set();
     match name {
         "pods" if !has("averageValue") => {
-            let why = "must specify a positive target averageValue";
-            out.push(target.get("averageValue").required(why));
+            let detail = "must specify a positive target averageValue";
+            out.push(target.get("averageValue").required(detail));
         }
         "object" if !has("value") && !has("averageValue") => {
-            let why = "must set either a target value or averageValue";
-            out.push(target.get("averageValue").required(why));
+            let detail = "must set either a target value or averageValue";
+            out.push(target.get("averageValue").required(detail));
         }
         "external" if has("value") == has("averageValue") => {
             if has("value") {
-                let why = "may not set both a target value for metric and a per-pod target";
-                out.push(target.get("value").forbidden(why));
+                let detail = "may not set both a target value for metric and a per-pod target";
+                out.push(target.get("value").forbidden(detail));
             } else {
-                let why = "must set either a target value for metric or a per-pod target";
-                out.push(target.get("averageValue").required(why));
+                let detail = "must set either a target value for metric or a per-pod target";
+                out.push(target.get("averageValue").required(detail));
             }
         }
         "resource" | "containerResource" if has("averageUtilization") == has("averageValue") => {
             if has("averageValue") {
-                let why = "may not set both a target raw value and a target utilization";
-                out.push(target.get("averageValue").forbidden(why));
+                let detail = "may not set both a target raw value and a target utilization";
+                out.push(target.get("averageValue").forbidden(detail));
             } else {
-                let why = "must set either a target raw value or a target utilization";
-                out.push(target.get("averageUtilization").required(why));
+                let detail = "must set either a target raw value or a target utilization";
+                out.push(target.get("averageUtilization").required(detail));
             }
         }
         _ => {}
     }
 }
 
-fn metric_target(target: &Field, out: &mut Errors) {
+fn validate_metric_target(target: &Field, out: &mut Errors) {
     let kind = target.get("type");
     if kind.text().is_empty() {
         out.push(kind.required("must specify a metric target type"));
     }
     if !matches!(kind.text(), "Utilization" | "Value" | "AverageValue") {
-        let why = "must be either Utilization, Value, or AverageValue";
-        out.push(kind.invalid_as(kind.text(), why));
+        let detail = "must be either Utilization, Value, or AverageValue";
+        out.push(kind.invalid_as(kind.text(), detail));
     }
     for name in ["value", "averageValue"] {
         let field = target.get(name);
@@ -312,21 +312,21 @@ fn metric_target(target: &Field, out: &mut Errors) {
     }
 }
 
-fn metrics(object: &Value) -> String {
+fn format_targets(object: &Value) -> String {
     let specs = list(object, &["spec", "metrics"]);
     let now = list(object, &["status", "currentMetrics"]);
-    let shown: Vec<String> =
-        specs.iter().enumerate().map(|(at, spec)| shown_metric(spec, now.get(at))).collect();
-    match shown.len() {
+    let displayed: Vec<String> =
+        specs.iter().enumerate().map(|(at, spec)| format_metric(spec, now.get(at))).collect();
+    match displayed.len() {
         0 => "<none>".to_owned(),
-        count if count > SHOWN_MAX => {
-            format!("{} + {} more...", shown[..SHOWN_MAX].join(", "), count - SHOWN_MAX)
+        count if count > DISPLAYED_MAX => {
+            format!("{} + {} more...", displayed[..DISPLAYED_MAX].join(", "), count - DISPLAYED_MAX)
         }
-        _ => shown.join(", "),
+        _ => displayed.join(", "),
     }
 }
 
-fn shown_metric(spec: &Value, current: Option<&Value>) -> String {
+fn format_metric(spec: &Value, current: Option<&Value>) -> String {
     let kind = meta::text(spec, &["type"]);
     let Some((_, source)) = SOURCES.iter().find(|(name, _)| *name == kind) else {
         return "<unknown type>".to_owned();
@@ -351,8 +351,8 @@ fn shown_metric(spec: &Value, current: Option<&Value>) -> String {
         let percent =
             |value: Option<&Value>| value.and_then(Value::as_i64).map(|n| format!("{n}%"));
         let now = percent(now("averageUtilization")).unwrap_or_else(unknown);
-        let wanted = percent(target("averageUtilization")).unwrap_or_else(|| "<auto>".to_owned());
-        return format!("{prefix}{now}/{wanted}");
+        let desired = percent(target("averageUtilization")).unwrap_or_else(|| "<auto>".to_owned());
+        return format!("{prefix}{now}/{desired}");
     }
     let now = amount(now("value")).unwrap_or_else(unknown);
     format!("{now}/{}", amount(target("value")).unwrap_or_default())
@@ -361,25 +361,25 @@ fn shown_metric(spec: &Value, current: Option<&Value>) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::resources::testing::{created, errors_of_create};
+    use crate::api::resources::testing::{create_errors, created};
 
     #[test]
-    fn both_versions_are_checked_alike() {
+    fn v1_and_v2_are_validated_identically() {
         let spec = json!({
             "scaleTargetRef": {"apiVersion": "apps/v1", "kind": "Deployment", "name": "d"},
             "minReplicas": 5, "maxReplicas": 3});
         for version in ["v1", "v2"] {
-            let made = created(
+            let object = created(
                 &HorizontalPodAutoscaler,
                 json!({"apiVersion": format!("autoscaling/{version}"), "spec": spec}),
             );
             assert_eq!(
-                errors_of_create(&HorizontalPodAutoscaler, &made),
+                create_errors(&HorizontalPodAutoscaler, &object),
                 ["spec.maxReplicas: Invalid value: 3: must be greater than or equal to \
                   `minReplicas`"],
                 "{version}"
             );
-            let cells = HorizontalPodAutoscaler.cells(&made, Timestamp::UNIX_EPOCH);
+            let cells = HorizontalPodAutoscaler.cells(&object, Timestamp::UNIX_EPOCH);
             assert_eq!(cells[0], "Deployment/d");
             assert_eq!(cells[1], "cpu: <unknown>/80%");
         }

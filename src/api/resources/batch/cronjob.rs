@@ -1,14 +1,12 @@
-//! CronJob.
-//!
-//! Why its name is shorter: its Jobs' names are its own with a time behind.
+//! CronJob defaulting, validation and table columns.
 
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use serde_json::json;
 
 use super::super::columns::{AGE, boolean, col, containers, count, int, selector, since, wide};
+use super::super::defaulting::{child_mut, set_default};
 use super::super::field::{Errors, Field};
-use super::super::defaulting::{child_mut, fill};
 use super::super::podspec::{warnings, workload};
 use super::super::validate;
 use super::job::{check_template_spec, default_failure_policy};
@@ -17,10 +15,9 @@ use crate::object::schedule::Schedule;
 use crate::object::status::FieldError;
 use crate::object::{Value, meta};
 
-/// The CronJob's strategy.
 pub(in super::super) struct CronJob;
 
-/// 63 bytes of a Job's name less "-" and ten digits.
+/// Job names are limited to 63 bytes, and the controller appends "-" and a ten-digit timestamp.
 const NAME_BYTES_MAX: usize = 52;
 
 impl Strategy for CronJob {
@@ -30,10 +27,10 @@ impl Strategy for CronJob {
             default_failure_policy(spec);
         }
         let Some(spec) = child_mut(object, &["spec"]) else { return };
-        fill(spec, "concurrencyPolicy", "Allow");
-        fill(spec, "suspend", false);
-        fill(spec, "successfulJobsHistoryLimit", 3);
-        fill(spec, "failedJobsHistoryLimit", 1);
+        set_default(spec, "concurrencyPolicy", "Allow");
+        set_default(spec, "suspend", false);
+        set_default(spec, "successfulJobsHistoryLimit", 3);
+        set_default(spec, "failedJobsHistoryLimit", 1);
     }
 
     fn prepare_create(&self, _write: &Write<'_>, object: &mut Value) {
@@ -45,8 +42,8 @@ impl Strategy for CronJob {
         check(object, None, &mut out);
         let name = meta::name(object);
         if name.len() > NAME_BYTES_MAX {
-            let why = format!("must be no more than {NAME_BYTES_MAX} characters");
-            out.push(FieldError::invalid("metadata.name", name, why));
+            let detail = format!("must be no more than {NAME_BYTES_MAX} characters");
+            out.push(FieldError::invalid("metadata.name", name, detail));
         }
         out
     }
@@ -108,26 +105,26 @@ fn check(object: &Value, old: Option<&Value>, out: &mut Errors) {
     let expression = spec.get("schedule");
     validate::required(&expression, out);
     if !expression.text().is_empty()
-        && let Err(why) = Schedule::parse(expression.text())
+        && let Err(detail) = Schedule::parse(expression.text())
     {
-        out.push(expression.invalid(why));
+        out.push(expression.invalid(detail));
     }
     let has_zone = expression.text().contains("TZ");
     let had_zone = old.is_some_and(|old| meta::text(old, &["spec", "schedule"]).contains("TZ"));
     let zone = spec.get("timeZone");
     if has_zone && had_zone && zone.is_set() {
-        let why = "cannot use both timeZone field and TZ or CRON_TZ in schedule";
-        out.push(expression.invalid(why));
+        let detail = "cannot use both timeZone field and TZ or CRON_TZ in schedule";
+        out.push(expression.invalid(detail));
     } else if has_zone && !had_zone {
-        let why = "cannot use TZ or CRON_TZ in schedule, use timeZone field instead";
-        out.push(expression.invalid(why));
+        let detail = "cannot use TZ or CRON_TZ in schedule, use timeZone field instead";
+        out.push(expression.invalid(detail));
     }
     let numbers =
         ["startingDeadlineSeconds", "successfulJobsHistoryLimit", "failedJobsHistoryLimit"];
     validate::all_non_negative(&spec, &numbers, out);
     let before = old.map_or("", |old| meta::text(old, &["spec", "timeZone"]));
     if zone.is_set() && (old.is_none() || zone.text() != before) {
-        time_zone(&zone, out);
+        validate_time_zone(&zone, out);
     }
     validate::one_of(&spec.get("concurrencyPolicy"), &["Allow", "Forbid", "Replace"], out);
     let template = spec.get("jobTemplate");
@@ -143,7 +140,7 @@ fn check(object: &Value, old: Option<&Value>, out: &mut Errors) {
     }
 }
 
-fn time_zone(zone: &Field, out: &mut Errors) {
+fn validate_time_zone(zone: &Field, out: &mut Errors) {
     let text = zone.text();
     if text.is_empty() {
         out.push(zone.invalid("timeZone must be nil or non-empty string"));
@@ -159,7 +156,7 @@ fn time_zone(zone: &Field, out: &mut Errors) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::resources::testing::{created, errors_of_create};
+    use crate::api::resources::testing::{create_errors, created};
 
     #[test]
     fn schedules_and_zones_are_checked() {
@@ -172,10 +169,10 @@ mod tests {
             created(&CronJob, json!({"metadata": {"name": "c"}, "spec": all}))
         };
         let good = job(json!({"timeZone": "Etc/UTC"}));
-        assert_eq!(errors_of_create(&CronJob, &good), Vec::<String>::new());
+        assert_eq!(create_errors(&CronJob, &good), Vec::<String>::new());
         assert!(good["spec"]["jobTemplate"]["spec"].get("backoffLimit").is_none());
         assert_eq!(
-            errors_of_create(&CronJob, &job(json!({"schedule": "* *", "timeZone": "Mars"}))),
+            create_errors(&CronJob, &job(json!({"schedule": "* *", "timeZone": "Mars"}))),
             [
                 "spec.schedule: Invalid value: \"* *\": expected exactly 5 fields, found 2: [* *]",
                 "spec.timeZone: Invalid value: \"Mars\": unknown time zone Mars",

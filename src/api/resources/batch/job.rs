@@ -1,7 +1,6 @@
-//! Job.
+//! Job defaulting, selector generation and table columns.
 //!
-//! Why it writes its own selector: pods of two Jobs must never match both, and a user who is not
-//! asked cannot get it wrong.
+//! The selector is generated from the Job's UID by default, so that two Jobs never select the same pod.
 
 mod spec;
 mod status;
@@ -10,8 +9,8 @@ use jiff::Timestamp;
 use serde_json::json;
 
 use super::super::columns::{AGE, col, condition, containers, number, selector, since, wide};
+use super::super::defaulting::{child_mut, list_mut, set_default, set_default_if_zero};
 use super::super::field::Errors;
-use super::super::defaulting::{child_mut, fill, fill_zero, list_mut};
 use super::super::podspec::{warnings, workload};
 use crate::api::kind::{Column, Strategy, Write, age, human_duration};
 use crate::client::Propagation;
@@ -20,38 +19,41 @@ use crate::object::{Map, Value, meta};
 
 pub(super) use spec::check_template_spec;
 
-/// The Job's strategy.
 pub(in super::super) struct Job;
 
-/// Labels of the pods with the Job's uid, and with its name.
+/// The generated pod labels for the Job's UID and name, each in its legacy and prefixed form.
 const UID_LABELS: [&str; 2] = ["controller-uid", "batch.kubernetes.io/controller-uid"];
 const NAME_LABELS: [&str; 2] = ["job-name", "batch.kubernetes.io/job-name"];
-/// Failures of pods that a Job stands by default.
+/// The default `backoffLimit`.
 const BACKOFF_LIMIT: i64 = 6;
 
-/// Defaults of a JobSpec.
+/// Applies the defaults of a JobSpec.
 pub(super) fn default_spec(spec: &mut Map) {
     if !spec.contains_key("completions") && !spec.contains_key("parallelism") {
-        fill(spec, "completions", 1);
+        set_default(spec, "completions", 1);
     }
-    fill(spec, "parallelism", 1);
+    set_default(spec, "parallelism", 1);
     let per_index = spec.get("backoffLimitPerIndex").is_some_and(|limit| !limit.is_null());
-    fill(spec, "backoffLimit", if per_index { i64::from(i32::MAX) } else { BACKOFF_LIMIT });
-    fill(spec, "completionMode", "NonIndexed");
-    fill(spec, "suspend", false);
+    set_default(spec, "backoffLimit", if per_index { i64::from(i32::MAX) } else { BACKOFF_LIMIT });
+    set_default(spec, "completionMode", "NonIndexed");
+    set_default(spec, "suspend", false);
     let policy = spec.get("podFailurePolicy").is_some_and(|policy| !policy.is_null());
-    fill(spec, "podReplacementPolicy", if policy { "Failed" } else { "TerminatingOrFailed" });
+    set_default(
+        spec,
+        "podReplacementPolicy",
+        if policy { "Failed" } else { "TerminatingOrFailed" },
+    );
     default_failure_policy(spec);
 }
 
-/// Defaults of a JobSpec that a CronJob's template gets too.
+/// Defaults `podFailurePolicy`. This also applies to a CronJob's job template.
 pub(super) fn default_failure_policy(spec: &mut Map) {
     let Some(policy) = spec.get_mut("podFailurePolicy").and_then(Value::as_object_mut) else {
         return;
     };
     for rule in list_mut(policy, "rules").filter_map(Value::as_object_mut) {
         for pattern in list_mut(rule, "onPodConditions").filter_map(Value::as_object_mut) {
-            fill_zero(pattern, "status", "True");
+            set_default_if_zero(pattern, "status", "True");
         }
     }
 }
@@ -60,13 +62,13 @@ impl Strategy for Job {
     fn default(&self, object: &mut Value) {
         workload::default_template(object, &["spec", "template", "spec"]);
         let labels = meta::at(object, &["spec", "template", "metadata", "labels"]).cloned();
-        let own = meta::labels(object).is_none_or(Map::is_empty);
-        if let Some(labels) = labels.filter(|labels| own && labels.is_object()) {
+        let unlabelled = meta::labels(object).is_none_or(Map::is_empty);
+        if let Some(labels) = labels.filter(|labels| unlabelled && labels.is_object()) {
             meta::set(object, &["metadata", "labels"], labels);
         }
         if let Some(spec) = child_mut(object, &["spec"]) {
             default_spec(spec);
-            fill(spec, "manualSelector", false);
+            set_default(spec, "manualSelector", false);
         }
     }
 
@@ -77,17 +79,17 @@ impl Strategy for Job {
         }
         let (name, uid) = (meta::name(object).to_owned(), meta::uid(object).to_owned());
         let labels = ["spec", "template", "metadata", "labels"];
-        // A Job without labels of its own has its template's, including the generated ones.
+        // A Job without labels inherits its template's labels, including the generated ones.
         let inherits = meta::labels(object).is_none();
         for (keys, value) in [(NAME_LABELS, &name), (UID_LABELS, &uid)] {
             for key in keys {
-                insert(object, &labels, key, value);
+                insert_if_absent(object, &labels, key, value);
                 if inherits {
-                    insert(object, &["metadata", "labels"], key, value);
+                    insert_if_absent(object, &["metadata", "labels"], key, value);
                 }
             }
         }
-        insert(object, &["spec", "selector", "matchLabels"], UID_LABELS[1], &uid);
+        insert_if_absent(object, &["spec", "selector", "matchLabels"], UID_LABELS[1], &uid);
     }
 
     fn validate_create(&self, _write: &Write<'_>, object: &Value) -> Vec<FieldError> {
@@ -142,7 +144,7 @@ impl Strategy for Job {
     fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {
         let [names, images] = containers(object, &["spec", "template", "spec"]);
         vec![
-            state(object).into(),
+            status_cell(object).into(),
             completions(object).into(),
             duration(object, now).into(),
             age(object, now).into(),
@@ -153,18 +155,18 @@ impl Strategy for Job {
     }
 }
 
-fn insert(object: &mut Value, path: &[&str], key: &str, value: &str) {
-    if let Some(place) = meta::at_mut(object, path) {
-        if place.is_null() {
-            *place = json!({});
+fn insert_if_absent(object: &mut Value, path: &[&str], key: &str, value: &str) {
+    if let Some(slot) = meta::at_mut(object, path) {
+        if slot.is_null() {
+            *slot = json!({});
         }
-        if let Some(map) = place.as_object_mut() {
+        if let Some(map) = slot.as_object_mut() {
             map.entry(key).or_insert_with(|| value.into());
         }
     }
 }
 
-fn state(object: &Value) -> &'static str {
+fn status_cell(object: &Value) -> &'static str {
     let is = |kind: &str| condition(object, kind) == "True";
     match () {
         () if is("Complete") => "Complete",
@@ -181,7 +183,7 @@ fn completions(object: &Value) -> String {
     let succeeded = number(object, &["status", "succeeded"]);
     let parallelism = number(object, &["spec", "parallelism"]);
     match meta::at(object, &["spec", "completions"]).and_then(Value::as_i64) {
-        Some(wanted) => format!("{succeeded}/{wanted}"),
+        Some(desired) => format!("{succeeded}/{desired}"),
         None if parallelism > 1 => format!("{succeeded}/1 of {parallelism}"),
         None => format!("{succeeded}/1"),
     }
@@ -199,7 +201,7 @@ fn duration(object: &Value, now: Timestamp) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::resources::testing::{created, errors_of_create, errors_of_update};
+    use crate::api::resources::testing::{create_errors, created, update_errors};
 
     fn job(spec: Value) -> Value {
         let mut all = json!({"template": {"spec": {
@@ -209,9 +211,9 @@ mod tests {
     }
 
     #[test]
-    fn a_job_selects_its_own_pods() {
-        let made = job(json!({}));
-        let spec = &made["spec"];
+    fn selector_and_pod_labels_are_generated() {
+        let object = job(json!({}));
+        let spec = &object["spec"];
         assert_eq!(
             spec["selector"],
             json!({"matchLabels": {"batch.kubernetes.io/controller-uid": "u1"}})
@@ -225,12 +227,12 @@ mod tests {
         );
         assert_eq!(spec["backoffLimit"], 6);
         assert_eq!(spec["completions"], 1);
-        assert_eq!(errors_of_create(&Job, &made), Vec::<String>::new());
+        assert_eq!(create_errors(&Job, &object), Vec::<String>::new());
     }
 
     #[test]
-    fn faults_are_told_in_upstreams_words() {
-        for (spec, fault) in [
+    fn validation_errors_match_upstream() {
+        for (spec, message) in [
             (
                 json!({"template": {"spec": {"containers": [{"name": "c", "image": "i"}]}}}),
                 "spec.template.spec.restartPolicy: Required value: valid values: \"OnFailure\", \
@@ -246,40 +248,40 @@ mod tests {
             ),
             (json!({"manualSelector": true}), "spec.selector: Required value"),
         ] {
-            let texts = errors_of_create(&Job, &job(spec));
-            assert!(texts.iter().any(|text| text == fault), "{fault}\nfound {texts:#?}");
+            let texts = create_errors(&Job, &job(spec));
+            assert!(texts.iter().any(|text| text == message), "{message}\nfound {texts:#?}");
         }
     }
 
     #[test]
-    fn what_pods_were_made_by_stays() {
+    fn template_and_completions_are_immutable() {
         let old = job(json!({}));
         let mut new = old.clone();
         new["spec"]["parallelism"] = 2.into();
-        assert_eq!(errors_of_update(&Job, "", &new, &old), Vec::<String>::new());
+        assert_eq!(update_errors(&Job, "", &new, &old), Vec::<String>::new());
         new["spec"]["completions"] = 3.into();
         new["spec"]["template"]["spec"]["containers"][0]["image"] = "x".into();
-        let texts = errors_of_update(&Job, "", &new, &old);
+        let texts = update_errors(&Job, "", &new, &old);
         assert_eq!(texts[0], "spec.completions: Invalid value: 3: field is immutable");
         assert!(texts[1].ends_with(": field is immutable"), "{texts:?}");
         assert!(texts[1].starts_with("spec.template: Invalid value: {"), "{texts:?}");
     }
 
     #[test]
-    fn an_end_is_not_undone() {
+    fn terminal_status_cannot_be_reverted() {
         let mut old = job(json!({}));
         old["status"] = json!({"startTime": "2026-01-01T00:00:00Z", "failed": 2, "conditions": [
             {"type": "FailureTarget", "status": "True"}, {"type": "Failed", "status": "True"}]});
         let mut new = old.clone();
         new["status"] = json!({"startTime": "2026-01-01T00:00:00Z", "failed": 1});
-        let texts = errors_of_update(&Job, "status", &new, &old);
-        for fault in [
+        let texts = update_errors(&Job, "status", &new, &old);
+        for message in [
             "status.conditions: Invalid value: cannot disable the terminal Failed=True condition",
             "status.failed: Invalid value: 1: cannot decrease the failed counter",
         ] {
-            assert!(texts.iter().any(|text| text == fault), "{fault}\nfound {texts:#?}");
+            assert!(texts.iter().any(|text| text == message), "{message}\nfound {texts:#?}");
         }
-        assert_eq!(state(&old), "Failed");
+        assert_eq!(status_cell(&old), "Failed");
         assert_eq!(completions(&old), "0/1");
     }
 }

@@ -1,7 +1,7 @@
-//! CertificateSigningRequest.
+//! CertificateSigningRequest preparation, validation and table columns.
 //!
-//! Why its spec never changes: it is what somebody approved. Why who asks is written into it here:
-//! signers trust those fields, so no client may choose them.
+//! The spec is immutable, so that an approval cannot be reused for another request. The server sets the
+//! requester's identity, because signers trust those fields.
 
 use std::collections::{HashMap, HashSet};
 
@@ -12,14 +12,13 @@ use serde_json::json;
 use x509_parser::prelude::{FromDer, Pem, X509CertificationRequest};
 
 use super::super::columns::{AGE, col, list, number, or};
-use super::super::field::{Errors, Field};
 use super::super::defaulting::{child_mut, list_mut};
+use super::super::field::{Errors, Field};
 use super::super::{names, validate};
 use crate::api::kind::{Column, Strategy, Write, age, human_duration};
 use crate::object::status::FieldError;
 use crate::object::{Value, meta, time};
 
-/// The CertificateSigningRequest's strategy.
 pub(in super::super) struct CertificateSigningRequest;
 
 const USAGES: &[&str] = &[
@@ -78,18 +77,19 @@ impl Strategy for CertificateSigningRequest {
                 Some(list) => meta::set(new, &["status", "conditions"], list),
                 None => drop(meta::remove(new, &["status", "conditions"])),
             }
-            stamp(new, old, write.now);
+            set_condition_times(new, old, write.now);
         }
     }
 
     fn prepare_status(&self, write: &Write<'_>, new: &mut Value, old: &Value) {
-        // Only `/approval` writes these. Edits are undone in place; validation refuses the rest.
+        // Only `/approval` may write these conditions. Edits are reverted here, and validation rejects
+        // additions and removals.
         for kind in DECISIONS {
             let Some(status) = child_mut(new, &["status"]) else { continue };
-            let sent = list_mut(status, "conditions").filter(|one| one["type"] == kind);
+            let sent = list_mut(status, "conditions").filter(|item| item["type"] == kind);
             sent.zip(conditions_of(old, kind)).for_each(|(sent, stored)| sent.clone_from(stored));
         }
-        stamp(new, old, write.now);
+        set_condition_times(new, old, write.now);
     }
 
     fn counts_generation(&self) -> bool {
@@ -116,7 +116,7 @@ impl Strategy for CertificateSigningRequest {
                 validate::one_of(&state, &["False", "True", "Unknown"], &mut out);
             }
         }
-        let has = |kind: &str| conditions.items().any(|one| one.get("type").text() == kind);
+        let has = |kind: &str| conditions.items().any(|item| item.get("type").text() == kind);
         if has("Approved") && has("Denied") {
             out.push(conditions.invalid("Approved and Denied conditions are mutually exclusive"));
         }
@@ -137,8 +137,8 @@ impl Strategy for CertificateSigningRequest {
         match meta::text(old, &["status", "certificate"]) {
             stored if stored == certificate.text() => {}
             "" => {
-                if let Err(why) = check_certificate(certificate.text()) {
-                    out.push(certificate.invalid_as("<certificate data>", why));
+                if let Err(detail) = check_certificate(certificate.text()) {
+                    out.push(certificate.invalid_as("<certificate data>", detail));
                 }
             }
             _ => out
@@ -174,14 +174,14 @@ impl Strategy for CertificateSigningRequest {
             or(text("signerName"), "<none>").into(),
             text("username").into(),
             duration.into(),
-            state(object).into(),
+            condition_cell(object).into(),
         ]
     }
 }
 
-fn state(object: &Value) -> String {
+fn condition_cell(object: &Value) -> String {
     let conditions = list(object, &["status", "conditions"]);
-    let has = |kind: &str| conditions.iter().any(|one| meta::text(one, &["type"]) == kind);
+    let has = |kind: &str| conditions.iter().any(|item| meta::text(item, &["type"]) == kind);
     let mut state = match (has("Denied"), has("Approved")) {
         (true, _) => "Denied",
         (_, true) => "Approved",
@@ -197,12 +197,13 @@ fn state(object: &Value) -> String {
     state
 }
 
-/// Gives conditions without times the time of now, or of the same condition before.
-fn stamp(new: &mut Value, old: &Value, now: Timestamp) {
+/// Fills in missing condition timestamps. `lastTransitionTime` is kept if the condition's status is
+/// unchanged.
+fn set_condition_times(new: &mut Value, old: &Value, now: Timestamp) {
     let now = Value::from(time::seconds(now));
-    let key = |one: &Value| ["type", "status"].map(|name| meta::text(one, &[name]).to_owned());
+    let key = |item: &Value| ["type", "status"].map(|name| meta::text(item, &[name]).to_owned());
     let stored: HashMap<_, _> =
-        list(old, &["status", "conditions"]).iter().map(|one| (key(one), one)).collect();
+        list(old, &["status", "conditions"]).iter().map(|item| (key(item), item)).collect();
     let Some(status) = child_mut(new, &["status"]) else { return };
     for condition in list_mut(status, "conditions") {
         if meta::text(condition, &["lastUpdateTime"]).is_empty() {
@@ -210,7 +211,7 @@ fn stamp(new: &mut Value, old: &Value, now: Timestamp) {
         }
         if meta::text(condition, &["lastTransitionTime"]).is_empty() {
             let before = stored.get(&key(condition));
-            let before = before.and_then(|one| one.get("lastTransitionTime")).cloned();
+            let before = before.and_then(|item| item.get("lastTransitionTime")).cloned();
             meta::set(condition, &["lastTransitionTime"], before.unwrap_or_else(|| now.clone()));
         }
     }
@@ -220,8 +221,8 @@ fn check(object: &Value, out: &mut Errors) {
     let root = Field::root(object);
     let spec = root.get("spec");
     let (request, usages) = (spec.get("request"), spec.get("usages"));
-    if let Err(why) = check_request(request.text()) {
-        out.push(request.invalid_omitting_value(why));
+    if let Err(detail) = check_request(request.text()) {
+        out.push(request.invalid_omitting_value(detail));
     }
     validate::required(&usages, out);
     let mut seen = HashSet::new();
@@ -233,8 +234,8 @@ fn check(object: &Value, out: &mut Errors) {
     }
     let signer = spec.get("signerName");
     if signer.text() == "kubernetes.io/legacy-unknown" {
-        let why = "the legacy signerName is not allowed via this API version";
-        out.push(signer.invalid(why));
+        let detail = "the legacy signerName is not allowed via this API version";
+        out.push(signer.invalid(detail));
     } else if signer.text().is_empty() {
         out.push(signer.required(""));
     } else if signer.text().split('/').count() != 2 {
@@ -242,17 +243,17 @@ fn check(object: &Value, out: &mut Errors) {
             "must be a fully qualified domain and path of the form 'example.com/signer-name'",
         ));
     } else {
-        signer_name(&signer, out);
+        validate_signer_name(&signer, out);
     }
     let seconds = spec.get("expirationSeconds");
     if seconds.int().is_some_and(|seconds| seconds < SECONDS_MIN) {
-        let why = "may not specify a duration less than 600 seconds (10 minutes)";
-        out.push(seconds.invalid(why));
+        let detail = "may not specify a duration less than 600 seconds (10 minutes)";
+        out.push(seconds.invalid(detail));
     }
 }
 
-/// The domain and the path of a signer's name.
-fn signer_name(signer: &Field, out: &mut Errors) {
+/// Validates the domain and path of `signerName`.
+fn validate_signer_name(signer: &Field, out: &mut Errors) {
     const DOMAIN_MAX: usize = 253;
     const NAME_MAX: usize = 571;
     let (domain, path) = signer.text().split_once('/').unwrap_or_default();
@@ -265,21 +266,21 @@ fn signer_name(signer: &Field, out: &mut Errors) {
         [(domain, names::dns_label as names::Format), (path, names::dns_subdomain)]
     {
         let invalid = text.split('.').find_map(|label| Some((label, names::first(format, label)?)));
-        if let Some((label, why)) = invalid {
-            out.push(signer.invalid_as(text, format!("validating label {label:?}: {why}")));
+        if let Some((label, detail)) = invalid {
+            out.push(signer.invalid_as(text, format!("validating label {label:?}: {detail}")));
         }
     }
     if !domain.contains('.') {
-        let why = "should be a domain with at least two segments separated by dots";
-        out.push(signer.invalid_as(domain, why));
+        let detail = "should be a domain with at least two segments separated by dots";
+        out.push(signer.invalid_as(domain, detail));
     }
 }
 
 fn conditions_of<'a>(object: &'a Value, kind: &'a str) -> impl Iterator<Item = &'a Value> {
-    list(object, &["status", "conditions"]).iter().filter(move |one| one["type"] == kind)
+    list(object, &["status", "conditions"]).iter().filter(move |item| item["type"] == kind)
 }
 
-/// Checks base64 text that should hold a PEM certificate request. The signer verifies its signature.
+/// Validates a base64-encoded PEM certificate request. The signer verifies its signature.
 fn check_request(encoded: &str) -> Result<(), String> {
     let bytes = STANDARD.decode(encoded).unwrap_or_default();
     let block = Pem::iter_from_buffer(&bytes).next().and_then(Result::ok);
@@ -288,7 +289,7 @@ fn check_request(encoded: &str) -> Result<(), String> {
     X509CertificationRequest::from_der(&block.contents).map(drop).map_err(|error| error.to_string())
 }
 
-/// Checks base64 text that should hold PEM certificates.
+/// Validates a base64-encoded PEM certificate chain.
 fn check_certificate(encoded: &str) -> Result<(), String> {
     let bytes = STANDARD.decode(encoded).unwrap_or_default();
     let mut result = Err("must contain at least one CERTIFICATE PEM block".to_owned());
@@ -308,10 +309,10 @@ fn check_certificate(encoded: &str) -> Result<(), String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::resources::testing::{created, errors_of_create, updated};
+    use crate::api::resources::testing::{create_errors, created, updated};
 
     #[test]
-    fn approval_touches_conditions_alone() {
+    fn approval_changes_only_conditions() {
         let old = json!({"spec": {"usages": ["client auth"]}, "status": {}});
         let new = json!({"spec": {"usages": []}, "status": {
             "certificate": "x", "conditions": [{"type": "Approved", "status": "True"}]}});
@@ -324,24 +325,24 @@ mod tests {
             "lastUpdateTime": "2026-01-01T00:00:00Z",
             "lastTransitionTime": "2026-01-01T00:00:00Z"}]})
         );
-        assert_eq!(state(&approved), "Approved");
+        assert_eq!(condition_cell(&approved), "Approved");
         let plain = updated(&CertificateSigningRequest, "", new, &old);
         assert_eq!(plain["status"], json!({}));
     }
 
     #[test]
-    fn who_asks_cannot_be_chosen() {
+    fn requester_identity_cannot_be_forged() {
         let forged = json!({"spec": {"username": "root", "groups": ["system:masters"]}});
-        let made = created(&CertificateSigningRequest, forged);
+        let object = created(&CertificateSigningRequest, forged);
         assert_eq!(
-            made["spec"],
+            object["spec"],
             json!({"username": "jane", "uid": "7", "groups": ["system:authenticated"]})
         );
     }
 
     #[test]
-    fn a_request_must_be_one() {
-        let texts = errors_of_create(
+    fn malformed_request_is_rejected() {
+        let texts = create_errors(
             &CertificateSigningRequest,
             &json!({"spec": {"request": "AAAA", "usages": ["flying"], "signerName": "a/b"}}),
         );

@@ -1,6 +1,6 @@
-//! ConfigMap.
+//! ConfigMap validation and table columns.
 //!
-//! Why its size is bounded by 1 MiB: it is mounted whole, and watched by every node that does.
+//! The size is limited to 1 MiB, because every node that mounts a ConfigMap watches all of it.
 
 use jiff::Timestamp;
 
@@ -11,10 +11,9 @@ use crate::api::kind::{Column, Strategy, Write, age};
 use crate::object::Value;
 use crate::object::status::FieldError;
 
-/// The ConfigMap's strategy.
 pub(in super::super) struct ConfigMap;
 
-/// Bytes of all values of a ConfigMap or Secret; more is a 422.
+/// Maximum total size of the values in a ConfigMap or Secret.
 pub(in super::super) const DATA_BYTES_MAX: usize = 1024 * 1024;
 
 impl Strategy for ConfigMap {
@@ -36,7 +35,12 @@ impl Strategy for ConfigMap {
 
     fn validate_update(&self, _write: &Write<'_>, new: &Value, old: &Value) -> Vec<FieldError> {
         let mut out = Errors::new();
-        sealed(&Field::root(new), &Field::root(old), &["data", "binaryData"], &mut out);
+        validate_immutable_data(
+            &Field::root(new),
+            &Field::root(old),
+            &["data", "binaryData"],
+            &mut out,
+        );
         check(&Field::root(new), &mut out);
         out
     }
@@ -56,8 +60,8 @@ fn check(root: &Field, out: &mut Errors) {
     let (data, binary) = (root.get("data"), root.get("binaryData"));
     let mut bytes = 0;
     for (key, value) in data.entries() {
-        names::config_key(key).into_iter().for_each(|fault| {
-            out.push(value.invalid_as(key, fault));
+        names::config_key(key).into_iter().for_each(|message| {
+            out.push(value.invalid_as(key, message));
         });
         if binary.key(key).is_set() {
             out.push(value.invalid_as(key, "duplicate of key present in binaryData"));
@@ -65,34 +69,34 @@ fn check(root: &Field, out: &mut Errors) {
         bytes += value.text().len();
     }
     for (key, value) in binary.entries() {
-        names::config_key(key).into_iter().for_each(|fault| {
-            out.push(value.invalid_as(key, fault));
+        names::config_key(key).into_iter().for_each(|message| {
+            out.push(value.invalid_as(key, message));
         });
         bytes += decoded_len(value.text());
     }
     if bytes > DATA_BYTES_MAX {
-        // Upstream's spelling of a path without a name.
+        // Upstream prints an empty field path as "[]".
         out.push(FieldError::too_long("[]", DATA_BYTES_MAX));
     }
 }
 
-/// What an object that once said `immutable: true` may no longer change.
-pub(super) fn sealed(new: &Field, old: &Field, data: &[&str], out: &mut Errors) {
-    const SEALED: &str = "field is immutable when `immutable` is set";
+/// Rejects changes to `immutable` and the `data` fields once an object has `immutable: true`.
+pub(super) fn validate_immutable_data(new: &Field, old: &Field, data: &[&str], out: &mut Errors) {
+    const DETAIL: &str = "field is immutable when `immutable` is set";
     if !old.get("immutable").flag() {
         return;
     }
     if !new.get("immutable").flag() {
-        out.push(new.get("immutable").forbidden(SEALED));
+        out.push(new.get("immutable").forbidden(DETAIL));
     }
     for name in data {
-        if !validate::same(new.get(name).value(), old.get(name).value()) {
-            out.push(new.get(name).forbidden(SEALED));
+        if !validate::semantic_eq(new.get(name).value(), old.get(name).value()) {
+            out.push(new.get(name).forbidden(DETAIL));
         }
     }
 }
 
-/// How many bytes a base64 text stands for.
+/// Returns the decoded length of a base64 string.
 pub(super) fn decoded_len(text: &str) -> usize {
     let padding = text.bytes().rev().take_while(|byte| *byte == b'=').count();
     (text.len() / 4 * 3).saturating_sub(padding)
@@ -101,12 +105,12 @@ pub(super) fn decoded_len(text: &str) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::resources::testing::{errors_of_create, errors_of_update};
+    use crate::api::resources::testing::{create_errors, update_errors};
     use serde_json::json;
 
     #[test]
-    fn keys_sizes_and_seals_are_checked() {
-        let texts = errors_of_create(
+    fn keys_size_and_immutability_are_validated() {
+        let texts = create_errors(
             &ConfigMap,
             &json!({"data": {"a b": "x", "c": "y"}, "binaryData": {"c": "AAAA"}}),
         );
@@ -114,10 +118,10 @@ mod tests {
         let duplicate = "data[c]: Invalid value: \"c\": duplicate of key present in binaryData";
         assert_eq!(texts[1], duplicate);
         let long = "x".repeat(DATA_BYTES_MAX + 1);
-        let texts = errors_of_create(&ConfigMap, &json!({"data": {"a": long}}));
+        let texts = create_errors(&ConfigMap, &json!({"data": {"a": long}}));
         assert_eq!(texts, ["[]: Too long: may not be more than 1048576 bytes"]);
         let old = json!({"immutable": true, "data": {"a": "b"}});
-        let texts = errors_of_update(&ConfigMap, "", &json!({"data": {"a": "c"}}), &old);
+        let texts = update_errors(&ConfigMap, "", &json!({"data": {"a": "c"}}), &old);
         assert_eq!(texts.len(), 2);
         assert_eq!(texts[1], "data: Forbidden: field is immutable when `immutable` is set");
     }

@@ -1,33 +1,32 @@
-//! Endpoints.
+//! Endpoints defaulting, validation and table columns.
 //!
-//! Why still here beside EndpointSlice: old clients and mirrored slices read it.
+//! The API is deprecated, but older clients and EndpointSlice mirroring still read it.
 
 use std::net::IpAddr;
 
 use serde_json::json;
 
 use super::super::columns::{AGE, Cell, col, list};
-use super::super::declarative::Declared;
+use super::super::declarative::DeclarativeStrategy;
+use super::super::defaulting::{list_mut, set_default};
 use super::super::field::{Errors, Field};
-use super::super::defaulting::{fill, list_mut};
 use super::super::rules::Rule;
 use super::super::{names, validate};
 use crate::object::{Value, meta};
 
-/// How many addresses the table shows.
-const SHOWN_MAX: usize = 3;
+/// Maximum number of addresses in the Endpoints column.
+const DISPLAYED_MAX: usize = 3;
 const DEPRECATED: &str =
     "v1 Endpoints is deprecated in v1.33+; use discovery.k8s.io/v1 EndpointSlice";
 
-/// The Endpoints' strategy.
-pub(in super::super) const ENDPOINTS: Declared = Declared {
+pub(in super::super) const ENDPOINTS: DeclarativeStrategy = DeclarativeStrategy {
     defaults,
-    rules: &[("subsets[]", Rule::Check(subset))],
+    rules: &[("subsets[]", Rule::Check(validate_subset))],
     warnings: |_, _| vec![DEPRECATED.to_owned()],
     create_on_update: true,
     columns: &[col("Endpoints"), AGE],
-    cells: &[Cell::Made(|object| shown(object).into()), Cell::Age],
-    ..Declared::NONE
+    cells: &[Cell::Computed(|object| format_endpoints(object).into()), Cell::Age],
+    ..DeclarativeStrategy::DEFAULT
 };
 
 fn defaults(object: &mut Value) {
@@ -36,13 +35,13 @@ fn defaults(object: &mut Value) {
         let Some(subset) = subset.as_object_mut() else { continue };
         for port in list_mut(subset, "ports") {
             if let Some(port) = port.as_object_mut() {
-                fill(port, "protocol", json!("TCP"));
+                set_default(port, "protocol", json!("TCP"));
             }
         }
     }
 }
 
-fn subset(subset: &Field, out: &mut Errors) {
+fn validate_subset(subset: &Field, out: &mut Errors) {
     let (ready, unready) = (subset.get("addresses"), subset.get("notReadyAddresses"));
     if ready.is_empty() && unready.is_empty() {
         out.push(subset.required("must specify `addresses` or `notReadyAddresses`"));
@@ -52,7 +51,7 @@ fn subset(subset: &Field, out: &mut Errors) {
         validate::format(&ip, names::ip, out);
         validate::optional_format(&address.get("hostname"), names::dns_label, out);
         validate::format_if_set(&address.get("nodeName"), names::dns_subdomain, out);
-        endpoint_ip(&ip, out);
+        validate_endpoint_ip(&ip, out);
     });
     let ports = subset.get("ports");
     for port in ports.items() {
@@ -68,8 +67,8 @@ fn subset(subset: &Field, out: &mut Errors) {
     }
 }
 
-/// An address that traffic may be sent to.
-pub(in super::super) fn endpoint_ip(ip: &Field, out: &mut Errors) {
+/// Rejects unspecified, loopback and link-local endpoint addresses.
+pub(in super::super) fn validate_endpoint_ip(ip: &Field, out: &mut Errors) {
     let Ok(address) = ip.text().parse::<IpAddr>() else { return };
     if address.is_unspecified() {
         let text = ip.text();
@@ -92,8 +91,8 @@ pub(in super::super) fn endpoint_ip(ip: &Field, out: &mut Errors) {
     }
 }
 
-fn shown(object: &Value) -> String {
-    let (mut texts, mut all) = (Vec::new(), 0);
+fn format_endpoints(object: &Value) -> String {
+    let (mut texts, mut total) = (Vec::new(), 0);
     for subset in list(object, &["subsets"]) {
         let addresses = list(subset, &["addresses"]);
         let ports = list(subset, &["ports"]);
@@ -110,12 +109,14 @@ fn shown(object: &Value) -> String {
                 })
                 .collect()
         };
-        all += pairs.len();
-        texts.extend(pairs.into_iter().take(SHOWN_MAX - texts.len().min(SHOWN_MAX)));
+        total += pairs.len();
+        texts.extend(pairs.into_iter().take(DISPLAYED_MAX - texts.len().min(DISPLAYED_MAX)));
     }
-    match all {
+    match total {
         0 => "<none>".to_owned(),
-        all if all > SHOWN_MAX => format!("{} + {} more...", texts.join(","), all - SHOWN_MAX),
+        total if total > DISPLAYED_MAX => {
+            format!("{} + {} more...", texts.join(","), total - DISPLAYED_MAX)
+        }
         _ => texts.join(","),
     }
 }
@@ -123,25 +124,25 @@ fn shown(object: &Value) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::resources::testing::{created, errors_of_create};
+    use crate::api::resources::testing::{create_errors, created};
 
     #[test]
     fn addresses_are_checked_and_shown() {
-        let made = created(
+        let object = created(
             &ENDPOINTS,
             json!({"subsets": [{
             "addresses": [{"ip": "10.0.0.1"}, {"ip": "10.0.0.2"}],
             "ports": [{"port": 80}, {"name": "b", "port": 81}]}]}),
         );
-        assert_eq!(made["subsets"][0]["ports"][0]["protocol"], "TCP");
-        assert_eq!(shown(&made), "10.0.0.1:80,10.0.0.2:80,10.0.0.1:81 + 1 more...");
+        assert_eq!(object["subsets"][0]["ports"][0]["protocol"], "TCP");
+        assert_eq!(format_endpoints(&object), "10.0.0.1:80,10.0.0.2:80,10.0.0.1:81 + 1 more...");
         assert_eq!(
-            errors_of_create(&ENDPOINTS, &made),
+            create_errors(&ENDPOINTS, &object),
             ["subsets[0].ports[0].name: Required value"]
         );
         let bad = json!({"subsets": [{"addresses": [{"ip": "127.0.0.1"}]}, {}]});
         assert_eq!(
-            errors_of_create(&ENDPOINTS, &bad),
+            create_errors(&ENDPOINTS, &bad),
             [
                 "subsets[0].addresses[0].ip: Invalid value: \"127.0.0.1\": may not be in the \
                  loopback range (127.0.0.0/8, ::1/128)",

@@ -1,7 +1,7 @@
-//! Event, in the core group and in events.k8s.io: one object under two sets of names.
+//! Event, served by both the core group and events.k8s.io with different field names.
 //!
-//! Why checked in the core group's shape: that is how events are stored, and upstream's paths are
-//! its names.
+//! Validation uses the core form, because that is the storage version and upstream's errors use its field
+//! paths.
 
 use std::borrow::Cow;
 use std::time::Duration;
@@ -17,14 +17,13 @@ use crate::object::status::{FieldError, Result};
 use crate::object::{Gvk, Map, Value, meta};
 use crate::stdx::limits::EVENT_TTL;
 
-/// The Event's strategy.
 pub(in super::super) struct Event {
     /// Served as `events.k8s.io/v1`.
-    pub(in super::super) new_names: bool,
+    pub(in super::super) events_api: bool,
 }
 
-/// (in the core group, in events.k8s.io).
-const NAMES: &[(&str, &str)] = &[
+/// Renamed fields, as (core name, events.k8s.io name).
+const RENAMED_FIELDS: &[(&str, &str)] = &[
     ("involvedObject", "regarding"),
     ("source", "deprecatedSource"),
     ("message", "note"),
@@ -33,7 +32,7 @@ const NAMES: &[(&str, &str)] = &[
     ("count", "deprecatedCount"),
     ("reportingComponent", "reportingController"),
 ];
-/// What events.k8s.io lets no update change.
+/// Fields that are immutable through events.k8s.io.
 const IMMUTABLE: &[&str] = &[
     "involvedObject",
     "reason",
@@ -66,7 +65,7 @@ const CORE_FIELDS: &[&str] = &[
     "source",
     "type",
 ];
-const NEW_FIELDS: &[&str] = &[
+const EVENTS_API_FIELDS: &[&str] = &[
     "regarding.kind",
     "regarding.namespace",
     "regarding.name",
@@ -79,15 +78,16 @@ const NEW_FIELDS: &[&str] = &[
     "type",
 ];
 
-fn has_new_names(object: &Value) -> bool {
+fn is_events_api(object: &Value) -> bool {
     meta::text(object, &["apiVersion"]).starts_with(GROUP)
 }
 
-fn renamed(object: Value, to: &Gvk) -> Value {
+fn convert_field_names(object: Value, to: &Gvk) -> Value {
     let Value::Object(map) = object else { return object };
     let to_new = to.group == GROUP;
     let rename = |name: String| {
-        let pair = NAMES.iter().find(|(core, new)| name == if to_new { *core } else { *new });
+        let pair =
+            RENAMED_FIELDS.iter().find(|(core, new)| name == if to_new { *core } else { *new });
         pair.map_or(name, |(core, new)| (if to_new { *new } else { *core }).to_owned())
     };
     let mut map: Map = map.into_iter().map(|(name, value)| (rename(name), value)).collect();
@@ -95,10 +95,10 @@ fn renamed(object: Value, to: &Gvk) -> Value {
     Value::Object(map)
 }
 
-/// The event under the core group's names.
-fn core(object: &Value) -> Cow<'_, Value> {
-    if has_new_names(object) {
-        Cow::Owned(renamed(object.clone(), &Gvk::new("", "v1", "Event")))
+/// Converts an event to the core form if necessary.
+fn to_core(object: &Value) -> Cow<'_, Value> {
+    if is_events_api(object) {
+        Cow::Owned(convert_field_names(object.clone(), &Gvk::new("", "v1", "Event")))
     } else {
         Cow::Borrowed(object)
     }
@@ -128,27 +128,27 @@ impl Strategy for Event {
     }
 
     fn validate_create(&self, _write: &Write<'_>, object: &Value) -> Vec<FieldError> {
-        let event = core(object);
-        let mut out = legacy(&event, self.new_names);
-        if self.new_names {
-            strict(&event, &mut out);
+        let event = to_core(object);
+        let mut out = validate_common(&event, self.events_api);
+        if self.events_api {
+            validate_strict(&event, &mut out);
         }
         out
     }
 
     fn validate_update(&self, _write: &Write<'_>, new: &Value, old: &Value) -> Vec<FieldError> {
-        let (new, old) = (core(new), core(old));
-        let mut out = legacy(&new, self.new_names);
-        if self.new_names {
+        let (new, old) = (to_core(new), to_core(old));
+        let mut out = validate_common(&new, self.events_api);
+        if self.events_api {
             let series = |event: &Value| event.get("series").cloned().unwrap_or_default();
-            if !validate::same(&series(&new), &series(&old)) {
+            if !validate::semantic_eq(&series(&new), &series(&old)) {
                 check_series(&new, &mut out);
             }
             for name in IMMUTABLE {
-                let shown =
+                let displayed =
                     if *name == "reportingComponent" { "reportingController" } else { name };
                 validate::immutable(
-                    &Field::root(&new).named(shown, &new[*name]),
+                    &Field::root(&new).named(displayed, &new[*name]),
                     &Field::root(&old[*name]),
                     &mut out,
                 );
@@ -158,15 +158,15 @@ impl Strategy for Event {
     }
 
     fn check_name(&self, name: &str) -> Option<String> {
-        names::first(if self.new_names { names::dns_subdomain } else { names::path_segment }, name)
+        names::first(if self.events_api { names::dns_subdomain } else { names::path_segment }, name)
     }
 
     fn selectable_names(&self) -> &'static [&'static str] {
-        if self.new_names { NEW_FIELDS } else { CORE_FIELDS }
+        if self.events_api { EVENTS_API_FIELDS } else { CORE_FIELDS }
     }
 
     fn selectable_fields(&self, object: &Value) -> Vec<(&'static str, String)> {
-        let event = core(object);
+        let event = to_core(object);
         let value = |name: &str| match name {
             "source" => {
                 let source = meta::text(&event, &["source", "component"]);
@@ -198,7 +198,7 @@ impl Strategy for Event {
     }
 
     fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {
-        let event = core(object);
+        let event = to_core(object);
         let text = |path: &[&str]| meta::text(&event, path);
         let ago = |path: &[&str]| since(&event, path, now);
         let unknown = || "<unknown>".to_owned();
@@ -237,32 +237,32 @@ impl Strategy for Event {
     }
 
     fn convert(&self, object: Value, to: &Gvk) -> Result<Value> {
-        Ok(renamed(object, to))
+        Ok(convert_field_names(object, to))
     }
 }
 
-/// What every event is held to.
-fn legacy(event: &Value, new_names: bool) -> Errors {
+/// Validates the rules that apply in both API groups.
+fn validate_common(event: &Value, events_api: bool) -> Errors {
     let mut out = Errors::new();
     let root = Field::root(event);
     let involved = root.get("involvedObject");
     let namespace = involved.get("namespace");
-    let own = meta::namespace(event);
+    let event_namespace = meta::namespace(event);
     let differs = "does not match event.namespace";
     if !root.get("eventTime").is_set() {
         let fits = match namespace.text() {
-            "" => own.is_empty() || own == "default",
-            other => own == other,
+            "" => event_namespace.is_empty() || event_namespace == "default",
+            other => event_namespace == other,
         };
         if !fits {
             out.push(namespace.invalid_as(namespace.text(), differs));
         }
         return out;
     }
-    if namespace.text().is_empty() && !matches!(own, "default" | "kube-system") {
+    if namespace.text().is_empty() && !matches!(event_namespace, "default" | "kube-system") {
         out.push(namespace.invalid_as("", differs));
     }
-    let name = if new_names { "reportingController" } else { "reportingComponent" };
+    let name = if events_api { "reportingController" } else { "reportingComponent" };
     let controller = root.named(name, root.get("reportingComponent").value());
     validate::required(&controller, &mut out);
     validate::format(&controller, names::qualified_name, &mut out);
@@ -283,8 +283,8 @@ fn legacy(event: &Value, new_names: bool) -> Errors {
     out
 }
 
-/// What a new event of events.k8s.io is held to besides.
-fn strict(event: &Value, out: &mut Errors) {
+/// Validates the additional rules for events created through events.k8s.io.
+fn validate_strict(event: &Value, out: &mut Errors) {
     let root = Field::root(event);
     check_series(event, out);
     validate::required(&root.get("eventTime"), out);
@@ -315,7 +315,7 @@ fn check_series(event: &Value, out: &mut Errors) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::resources::testing::errors_of_create;
+    use crate::api::resources::testing::create_errors;
     use serde_json::json;
 
     fn event() -> Value {
@@ -330,39 +330,39 @@ mod tests {
     }
 
     #[test]
-    fn both_groups_show_one_object() {
+    fn conversion_between_groups_round_trips() {
         let to_new = Gvk::new(GROUP, "v1", "Event");
-        let core = Event { new_names: false };
+        let core = Event { events_api: false };
         let new = core.convert(event(), &to_new).unwrap();
         assert_eq!(new["regarding"]["name"], "p");
         assert_eq!(new["note"], "hello ");
         assert_eq!(new["apiVersion"], "events.k8s.io/v1");
         let back = core.convert(new.clone(), &Gvk::new("", "v1", "Event")).unwrap();
         assert_eq!(back, event());
-        let fields = Event { new_names: true }.selectable_fields(&new);
+        let fields = Event { events_api: true }.selectable_fields(&new);
         assert!(fields.contains(&("regarding.name", "p".to_owned())));
     }
 
     #[test]
-    fn the_table_ends_with_the_name() {
+    fn name_is_the_last_column() {
         let cells =
-            Event { new_names: false }.cells(&event(), "1970-01-01T00:03:00Z".parse().unwrap());
+            Event { events_api: false }.cells(&event(), "1970-01-01T00:03:00Z".parse().unwrap());
         let expected =
             json!(["3m", "Normal", "R", "pod/p", "", "kubelet, h", "hello", "<unknown>", 2, "e"]);
         assert_eq!(Value::from(cells), expected);
     }
 
     #[test]
-    fn the_new_group_is_stricter() {
+    fn events_api_has_stricter_validation() {
         let event = event();
-        assert_eq!(errors_of_create(&Event { new_names: false }, &event), Vec::<String>::new());
-        let texts = errors_of_create(&Event { new_names: true }, &event);
+        assert_eq!(create_errors(&Event { events_api: false }, &event), Vec::<String>::new());
+        let texts = create_errors(&Event { events_api: true }, &event);
         assert!(texts.contains(&"eventTime: Required value".to_owned()), "{texts:?}");
         assert!(texts.contains(&"count: Invalid value: \"\": needs to be unset".to_owned()));
         let mut stray = event;
         stray["involvedObject"]["namespace"] = "other".into();
         assert_eq!(
-            errors_of_create(&Event { new_names: false }, &stray),
+            create_errors(&Event { events_api: false }, &stray),
             ["involvedObject.namespace: Invalid value: \"other\": does not match event.namespace"]
         );
     }

@@ -1,31 +1,32 @@
-//! LimitRange.
+//! LimitRange defaulting and validation.
 //!
-//! Why its defaults cascade: a maximum is the default limit, a limit the default request.
+//! Container defaults cascade: `max` is the default limit, and the default limit is the default request.
 
 use serde_json::json;
 
 use super::super::columns::{CREATED_AT, Cell};
-use super::super::declarative::Declared;
-use super::super::field::{Errors, Field};
+use super::super::declarative::DeclarativeStrategy;
 use super::super::defaulting::{child_mut, list_mut, map_mut};
-use super::super::podspec::resources::{container_resource_name, may_overcommit, resource_name};
+use super::super::field::{Errors, Field};
+use super::super::podspec::resources::{
+    may_overcommit, validate_container_resource_name, validate_resource_name,
+};
 use super::super::rules::Rule;
 use super::super::{names, validate};
 use crate::object::quantity::Quantity;
 use crate::object::{Map, Value};
 
-/// The LimitRange's strategy.
-pub(in super::super) const LIMIT_RANGE: Declared = Declared {
+pub(in super::super) const LIMIT_RANGE: DeclarativeStrategy = DeclarativeStrategy {
     defaults,
     rules: &[("spec", Rule::Check(check))],
     create_on_update: true,
     columns: &[CREATED_AT],
     cells: &[Cell::CREATED_AT],
-    ..Declared::NONE
+    ..DeclarativeStrategy::DEFAULT
 };
 
-/// Sides of a limit that name the greater second.
-const ORDERED: &[(&str, &str, &str, &str)] = &[
+/// Ordering constraints, as (lower field, upper field, field to report, message).
+const ORDERING_RULES: &[(&str, &str, &str, &str)] = &[
     ("min", "max", "min", "min value {} is greater than max value {}"),
     (
         "min",
@@ -55,13 +56,13 @@ fn defaults(object: &mut Value) {
         if limit.get("type") != Some(&json!("Container")) {
             continue;
         }
-        copy(limit, "max", "default");
-        copy(limit, "default", "defaultRequest");
-        copy(limit, "min", "defaultRequest");
+        copy_missing(limit, "max", "default");
+        copy_missing(limit, "default", "defaultRequest");
+        copy_missing(limit, "min", "defaultRequest");
     }
 }
 
-fn copy(limit: &mut Map, from: &str, to: &str) {
+fn copy_missing(limit: &mut Map, from: &str, to: &str) {
     let source = limit.get(from).and_then(Value::as_object).cloned().unwrap_or_default();
     if !source.is_empty()
         && let Some(target) = map_mut(limit, to)
@@ -83,24 +84,24 @@ fn check(spec: &Field, out: &mut Errors) {
             out.push(kind.invalid("must be a standard limit type or fully qualified"));
         }
 
-        one(&limit, kind.text(), out);
+        validate_limit_item(&limit, kind.text(), out);
     }
 }
 
-fn one(limit: &Field, kind: &str, out: &mut Errors) {
+fn validate_limit_item(limit: &Field, kind: &str, out: &mut Errors) {
     for side in ["max", "min", "default", "defaultRequest", "maxLimitRequestRatio"] {
-        let side_is = limit.get(side);
+        let amounts = limit.get(side);
         if kind == "Pod" && side.starts_with("default") {
-            if !side_is.is_empty() {
-                out.push(side_is.forbidden("may not be specified when `type` is 'Pod'"));
+            if !amounts.is_empty() {
+                out.push(amounts.forbidden("may not be specified when `type` is 'Pod'"));
             }
             continue;
         }
-        for (name, amount) in side_is.entries() {
+        for (name, amount) in amounts.entries() {
             if matches!(kind, "Pod" | "Container") {
-                container_resource_name(name, &amount, out);
+                validate_container_resource_name(name, &amount, out);
             } else {
-                resource_name(name, &amount, out);
+                validate_resource_name(name, &amount, out);
             }
         }
     }
@@ -110,24 +111,24 @@ fn one(limit: &Field, kind: &str, out: &mut Errors) {
             "either minimum or maximum storage value is required, but neither was provided",
         ));
     }
-    for (lower, upper, shown, text) in ORDERED {
-        let (lower, upper, shown) = (limit.get(lower), limit.get(upper), limit.get(shown));
+    for (lower, upper, displayed, text) in ORDERING_RULES {
+        let (lower, upper, displayed) = (limit.get(lower), limit.get(upper), limit.get(displayed));
         for (name, low) in lower.entries() {
             let pair =
                 (validate::quantity(low.value()), validate::quantity(upper.key(name).value()));
             if let (Some(low), Some(high)) = pair
                 && low > high
             {
-                let why =
+                let detail =
                     text.replacen("{}", &low.to_string(), 1).replacen("{}", &high.to_string(), 1);
-                out.push(shown.key(name).invalid(why));
+                out.push(displayed.key(name).invalid(detail));
             }
         }
     }
-    ratios(limit, out);
+    validate_ratios(limit, out);
 }
 
-fn ratios(limit: &Field, out: &mut Errors) {
+fn validate_ratios(limit: &Field, out: &mut Errors) {
     let amount = |side: &str, name: &str| validate::quantity(limit.get(side).key(name).value());
     for (name, field) in limit.get("maxLimitRequestRatio").entries() {
         let Some(ratio) = validate::quantity(field.value()) else { continue };
@@ -135,10 +136,11 @@ fn ratios(limit: &Field, out: &mut Errors) {
             out.push(field.invalid(format!("ratio {ratio} is less than 1")));
         }
         if let (Some(min), Some(max)) = (amount("min", name), amount("max", name)) {
-            let most = max.millis() as f64 / min.millis() as f64;
-            if ratio.millis() as f64 / 1000.0 > most {
+            let max_ratio = max.millis() as f64 / min.millis() as f64;
+            if ratio.millis() as f64 / 1000.0 > max_ratio {
                 out.push(
-                    field.invalid(format!("ratio {ratio} is greater than max/min = {most:.6}")),
+                    field
+                        .invalid(format!("ratio {ratio} is greater than max/min = {max_ratio:.6}")),
                 );
             }
         }

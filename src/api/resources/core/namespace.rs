@@ -1,7 +1,7 @@
-//! Namespace.
+//! Namespace defaulting, validation and finalization.
 //!
-//! Why finalizers in its spec: they are older than `metadata.finalizers`, and a namespace goes only
-//! when the controller has emptied it and taken its own away through `finalize`.
+//! `spec.finalizers` predates `metadata.finalizers`. A Namespace is removed only after the namespace
+//! controller has deleted its contents and cleared its finalizer through `/finalize`.
 
 use serde_json::json;
 
@@ -14,11 +14,10 @@ use crate::api::kind::{Column, Strategy, Write, age};
 use crate::object::status::FieldError;
 use crate::object::{Value, meta};
 
-/// The Namespace's strategy.
 pub(in super::super) struct Namespace;
 
 /// The finalizer of the namespace controller.
-const KUBERNETES: &str = "kubernetes";
+const KUBERNETES_FINALIZER: &str = "kubernetes";
 const NAME_LABEL: &str = "kubernetes.io/metadata.name";
 
 impl Strategy for Namespace {
@@ -37,8 +36,8 @@ impl Strategy for Namespace {
         let finalizers = ["spec", "finalizers"];
         let mut list =
             meta::at(object, &finalizers).and_then(Value::as_array).cloned().unwrap_or_default();
-        if !list.iter().any(|finalizer| finalizer == KUBERNETES) {
-            list.push(KUBERNETES.into());
+        if !list.iter().any(|finalizer| finalizer == KUBERNETES_FINALIZER) {
+            list.push(KUBERNETES_FINALIZER.into());
         }
         meta::set(object, &finalizers, list);
     }
@@ -68,25 +67,25 @@ impl Strategy for Namespace {
 
     fn validate_create(&self, _write: &Write<'_>, object: &Value) -> Vec<FieldError> {
         let mut out = Errors::new();
-        finalizers(object, false, &mut out);
+        validate_finalizers(object, false, &mut out);
         out
     }
 
     fn validate_update(&self, write: &Write<'_>, new: &Value, _old: &Value) -> Vec<FieldError> {
         let mut out = Errors::new();
         if write.subresource != "status" {
-            finalizers(new, write.subresource == "finalize", &mut out);
+            validate_finalizers(new, write.subresource == "finalize", &mut out);
             return out;
         }
         let phase = meta::text(new, &["status", "phase"]);
-        let (right, when) = if meta::is_deleting(new) {
+        let (expected, when) = if meta::is_deleting(new) {
             ("Terminating", "is not empty")
         } else {
             ("Active", "is empty")
         };
-        if phase != right {
-            let why = format!("may only be '{right}' if `deletionTimestamp` {when}");
-            out.push(FieldError::invalid("status.Phase", phase, why));
+        if phase != expected {
+            let detail = format!("may only be '{expected}' if `deletionTimestamp` {when}");
+            out.push(FieldError::invalid("status.Phase", phase, detail));
         }
         out
     }
@@ -131,17 +130,17 @@ impl Strategy for Namespace {
     }
 }
 
-fn finalizers(object: &Value, indexed: bool, out: &mut Errors) {
+fn validate_finalizers(object: &Value, indexed: bool, out: &mut Errors) {
     let root = Field::root(object);
     let spec = root.get("spec");
     let list = spec.get("finalizers");
     for item in list.items() {
         let at = if indexed { item } else { list };
         let name = item.text();
-        names::qualified_name(name).into_iter().for_each(|fault| {
-            out.push(at.invalid_as(name, fault));
+        names::qualified_name(name).into_iter().for_each(|message| {
+            out.push(at.invalid_as(name, message));
         });
-        let standard = [KUBERNETES, "orphan", "foregroundDeletion"].contains(&name);
+        let standard = [KUBERNETES_FINALIZER, "orphan", "foregroundDeletion"].contains(&name);
         if !name.contains('/') && !standard {
             out.push(at.invalid_as(
                 name,
@@ -154,10 +153,10 @@ fn finalizers(object: &Value, indexed: bool, out: &mut Errors) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::resources::testing::{created, errors_of_update, updated};
+    use crate::api::resources::testing::{created, update_errors, updated};
 
     #[test]
-    fn a_namespace_is_born_active_and_held_until_finalized() {
+    fn new_namespace_is_active_and_only_finalize_removes_finalizers() {
         let namespace = created(&Namespace, json!({"metadata": {"name": "n"}}));
         assert_eq!(
             namespace,
@@ -175,11 +174,11 @@ mod tests {
     }
 
     #[test]
-    fn the_phase_follows_the_deletion() {
+    fn phase_must_match_deletion_timestamp() {
         let mut namespace = created(&Namespace, json!({"metadata": {"name": "n"}}));
         namespace["status"]["phase"] = "Terminating".into();
         assert_eq!(
-            errors_of_update(&Namespace, "status", &namespace, &namespace),
+            update_errors(&Namespace, "status", &namespace, &namespace),
             ["status.Phase: Invalid value: \"Terminating\": may only be 'Active' if \
               `deletionTimestamp` is empty"]
         );

@@ -1,6 +1,6 @@
-//! Node.
+//! Node defaulting, validation and table columns.
 //!
-//! Why a new Node keeps its status: the kubelet registers with what it has measured.
+//! A create keeps the submitted status, because the kubelet registers with its capacity and addresses.
 
 use std::collections::BTreeSet;
 
@@ -16,7 +16,6 @@ use crate::api::storage::{Companion, Lookup};
 use crate::object::status::{FieldError, Result};
 use crate::object::{Value, meta};
 
-/// The Node's strategy.
 pub(in super::super) struct Node;
 
 impl Strategy for Node {
@@ -27,15 +26,15 @@ impl Strategy for Node {
         {
             meta::set(object, &status, capacity);
         }
-        // The single CIDR is the first of the list, and wins if they differ.
+        // `podCIDR` mirrors the first entry of `podCIDRs`, and wins if they differ.
         let first = list(object, &["spec", "podCIDRs"]).first().cloned();
-        let one = meta::text(object, &["spec", "podCIDR"]).to_owned();
+        let pod_cidr = meta::text(object, &["spec", "podCIDR"]).to_owned();
         match first {
-            Some(first) if one.is_empty() || first == one => {
+            Some(first) if pod_cidr.is_empty() || first == pod_cidr => {
                 meta::set(object, &["spec", "podCIDR"], first)
             }
-            _ if !one.is_empty() => {
-                meta::set(object, &["spec", "podCIDRs"], vec![Value::from(one)])
+            _ if !pod_cidr.is_empty() => {
+                meta::set(object, &["spec", "podCIDRs"], vec![Value::from(pod_cidr)])
             }
             _ => {}
         }
@@ -71,10 +70,11 @@ impl Strategy for Node {
         for (name, path) in [("podCIDR", "podCIDRs"), ("providerID", "providerID")] {
             let at = ["spec", path];
             let before = meta::at(old, &at).unwrap_or(&Value::Null);
-            let set = !validate::same(before, &Value::Null) && before != "";
-            if set && !validate::same(before, meta::at(new, &at).unwrap_or(&Value::Null)) {
-                let why = format!("node updates may not change {name} except from \"\" to valid");
-                out.push(FieldError::forbidden(format!("spec.{path}"), why));
+            let set = !validate::semantic_eq(before, &Value::Null) && before != "";
+            if set && !validate::semantic_eq(before, meta::at(new, &at).unwrap_or(&Value::Null)) {
+                let detail =
+                    format!("node updates may not change {name} except from \"\" to valid");
+                out.push(FieldError::forbidden(format!("spec.{path}"), detail));
             }
         }
         out
@@ -99,7 +99,7 @@ impl Strategy for Node {
             ("externalID", "this field is deprecated, and is unused by Kubernetes"),
         ];
         let set = removed.iter().filter(|(name, _)| meta::at(new, &["spec", name]).is_some());
-        set.map(|(name, why)| format!("spec.{name}: {why}")).collect()
+        set.map(|(name, detail)| format!("spec.{name}: {detail}")).collect()
     }
 
     fn selectable_names(&self) -> &'static [&'static str] {
@@ -179,9 +179,9 @@ fn address<'a>(object: &'a Value, kind: &str) -> &'a str {
 fn check(object: &Value, out: &mut Errors) {
     let root = Field::root(object);
     let (spec, status) = (root.get("spec"), root.get("status"));
-    // Upstream says metadata.taints.
+    // Upstream reports these errors under metadata.taints.
     let metadata = root.get("metadata");
-    scheduling::taints(&metadata.named("taints", spec.get("taints").value()), out);
+    scheduling::validate_taints(&metadata.named("taints", spec.get("taints").value()), out);
     for list in ["capacity", "allocatable"] {
         let list = status.get(list);
         for (name, amount) in list.entries() {
@@ -203,7 +203,7 @@ fn check(object: &Value, out: &mut Errors) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::resources::testing::{created, errors_of_update};
+    use crate::api::resources::testing::{created, update_errors};
     use serde_json::json;
 
     #[test]
@@ -222,18 +222,18 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_range_is_given_once() {
+    fn pod_cidr_is_immutable_once_set() {
         let old = created(&Node, json!({"spec": {"podCIDR": "10.0.0.0/24"}}));
         assert_eq!(old["spec"]["podCIDRs"], json!(["10.0.0.0/24"]));
         let new = created(&Node, json!({"spec": {"podCIDR": "10.0.1.0/24"}}));
         assert_eq!(
-            errors_of_update(&Node, "", &new, &old),
+            update_errors(&Node, "", &new, &old),
             ["spec.podCIDRs: Forbidden: node updates may not change podCIDR except from \"\" to \
               valid"]
         );
         let taint = json!({"key": "a", "effect": "NoSchedule"});
         let tainted = json!({"spec": {"taints": [taint, taint]}});
-        let texts = errors_of_update(&Node, "", &tainted, &json!({}));
+        let texts = update_errors(&Node, "", &tainted, &json!({}));
         assert!(texts[0].ends_with("taints must be unique by key and effect pair"), "{texts:?}");
     }
 }

@@ -1,6 +1,6 @@
-//! PersistentVolume.
+//! PersistentVolume defaulting, validation and table columns.
 //!
-//! Why its source is fixed: data may lie there already.
+//! The volume source is immutable, because it may already hold data.
 
 pub(in super::super) mod spec;
 
@@ -8,9 +8,9 @@ use jiff::Timestamp;
 use serde_json::json;
 
 use super::super::columns::{AGE, col, texts, wide};
+use super::super::defaulting::{child_mut, map_mut, set_default};
 use super::super::diff::unified;
 use super::super::field::{Errors, Field};
-use super::super::defaulting::{child_mut, fill, map_mut};
 use super::super::podspec::warnings;
 use super::super::validate;
 use super::persistentvolumeclaim::{amount, class, class_warning, or_unset, phase, short_modes};
@@ -19,12 +19,11 @@ use crate::object::status::FieldError;
 use crate::object::{Value, meta, time};
 use spec::SOURCES;
 
-/// The PersistentVolume's strategy.
 pub(in super::super) struct PersistentVolume;
 
-/// The sources that nodes mount.
+/// The volume sources that nodes can mount.
 const MOUNTED: [&str; 4] = ["csi", "hostPath", "local", "nfs"];
-/// Deprecated node labels and their successors.
+/// Deprecated beta node labels and their GA replacements.
 const BETA_LABELS: [(&str, &str); 5] = [
     ("beta.kubernetes.io/arch", "kubernetes.io/arch"),
     ("beta.kubernetes.io/instance-type", "node.kubernetes.io/instance-type"),
@@ -37,7 +36,7 @@ const TRANSITION: &str = "lastPhaseTransitionTime";
 impl Strategy for PersistentVolume {
     fn default(&self, object: &mut Value) {
         if let Some(spec) = object.as_object_mut().and_then(|it| map_mut(it, "spec")) {
-            fill(spec, "persistentVolumeReclaimPolicy", "Retain");
+            set_default(spec, "persistentVolumeReclaimPolicy", "Retain");
             spec.entry("volumeMode").or_insert("Filesystem".into());
         }
         if let Some(path) = child_mut(object, &["spec", "hostPath"]) {
@@ -162,7 +161,7 @@ fn check_immutable(new: &Value, old: &Value, out: &mut Errors) {
     if meta::at(old, &secret).is_none() {
         meta::remove(&mut now, &secret);
     }
-    if !validate::same(&now, &before) {
+    if !validate::semantic_eq(&now, &before) {
         let diff = unified(&before, &now);
         out.push(FieldError::forbidden(
             "spec.persistentvolumesource",
@@ -172,16 +171,16 @@ fn check_immutable(new: &Value, old: &Value, out: &mut Errors) {
     validate::immutable_at(new, old, &["volumeMode"], out);
     if !old["nodeAffinity"].is_null() && !same_affinity(&new["nodeAffinity"], &old["nodeAffinity"])
     {
-        let why = "field is immutable, except for updating from beta label to GA";
-        out.push(FieldError::invalid("nodeAffinity", new["nodeAffinity"].clone(), why));
+        let detail = "field is immutable, except for updating from beta label to GA";
+        out.push(FieldError::invalid("nodeAffinity", new["nodeAffinity"].clone(), detail));
     }
     if new["volumeAttributesClassName"].is_null() && !old["volumeAttributesClassName"].is_null() {
-        let why = "update from non-nil value to nil is forbidden";
-        out.push(FieldError::forbidden("spec.volumeAttributesClassName", why));
+        let detail = "update from non-nil value to nil is forbidden";
+        out.push(FieldError::forbidden("spec.volumeAttributesClassName", detail));
     }
 }
 
-/// Equal, except that a beta label may have become its successor.
+/// Compares node affinities, allowing a beta label to be replaced by its GA name.
 fn same_affinity(new: &Value, old: &Value) -> bool {
     match (new, old) {
         (Value::Object(now), Value::Object(before)) => {
@@ -195,6 +194,6 @@ fn same_affinity(new: &Value, old: &Value) -> bool {
         (Value::Array(new), Value::Array(old)) => {
             new.len() == old.len() && new.iter().zip(old).all(|(new, old)| same_affinity(new, old))
         }
-        _ => validate::same(new, old),
+        _ => validate::semantic_eq(new, old),
     }
 }

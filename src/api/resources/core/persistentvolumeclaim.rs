@@ -1,15 +1,15 @@
-//! PersistentVolumeClaim.
+//! PersistentVolumeClaim defaulting, validation and table columns.
 //!
-//! Why its spec is fixed: quota and binding were decided by it; a bound claim may only grow or
-//! change its attributes' class.
+//! The spec is immutable, because quota and binding depend on it. A bound claim may only be expanded or
+//! change its VolumeAttributesClass.
 
 use jiff::Timestamp;
 use serde_json::json;
 
 use super::super::columns::{AGE, col, texts, wide};
+use super::super::defaulting::map_mut;
 use super::super::diff::unified;
 use super::super::field::{Errors, Field};
-use super::super::defaulting::map_mut;
 use super::super::podspec::warnings;
 use super::super::{names, validate};
 use crate::api::kind::{Column, Strategy, Write, age};
@@ -17,18 +17,17 @@ use crate::object::quantity::Quantity;
 use crate::object::status::FieldError;
 use crate::object::{Value, meta};
 
-/// The PersistentVolumeClaim's strategy.
 pub(in super::super) struct PersistentVolumeClaim;
 
-/// How a volume may be mounted.
+/// The supported access modes.
 pub(super) const ACCESS_MODES: &[&str] =
     &["ReadOnlyMany", "ReadWriteMany", "ReadWriteOnce", "ReadWriteOncePod"];
-/// A file system or a block device.
+/// The supported volume modes.
 pub(super) const VOLUME_MODES: &[&str] = &["Block", "Filesystem"];
-/// The old place of the class's name.
+/// The deprecated annotation that `spec.storageClassName` replaced.
 pub(super) const CLASS_ANNOTATION: &str = "volume.beta.kubernetes.io/storage-class";
 
-/// Defaults of a claim, also inside a StatefulSet.
+/// Applies the defaults of a claim or a StatefulSet's claim template.
 pub(in super::super) fn default_claim(claim: &mut Value) {
     if let Some(spec) = claim.as_object_mut().and_then(|it| map_mut(it, "spec")) {
         spec.entry("volumeMode").or_insert("Filesystem".into());
@@ -72,8 +71,8 @@ impl Strategy for PersistentVolumeClaim {
         validate_spec(&root.get("spec"), &mut out);
         let mut old = old.clone();
         mirror_data_sources(&mut old);
-        spec_stays(new, &old, &mut out);
-        classes_stay(new, &old, &mut out);
+        validate_spec_update(new, &old, &mut out);
+        validate_class_update(new, &old, &mut out);
         out
     }
 
@@ -123,7 +122,7 @@ impl Strategy for PersistentVolumeClaim {
     }
 }
 
-/// The warning about the deprecated class annotation.
+/// Returns a warning if the deprecated storage class annotation is set.
 pub(super) fn class_warning(object: &Value) -> Option<String> {
     meta::annotations(object)?.get(CLASS_ANNOTATION)?;
     Some(format!(
@@ -132,8 +131,8 @@ pub(super) fn class_warning(object: &Value) -> Option<String> {
     ))
 }
 
-/// Drops what upstream drops of a data source that the stored claim does not have already: a
-/// reference to another namespace (an alpha feature), and a `dataSource` of an unknown kind.
+/// Drops unsupported data sources as upstream does, unless the stored claim already has one:
+/// cross-namespace references (an alpha feature) and a `dataSource` of an unknown kind.
 fn prepare_data_sources(claim: &mut Value, old: &Value) {
     if old["spec"]["dataSource"].is_null() && old["spec"]["dataSourceRef"].is_null() {
         if !meta::text(claim, &["spec", "dataSourceRef", "namespace"]).is_empty() {
@@ -151,7 +150,7 @@ fn prepare_data_sources(claim: &mut Value, old: &Value) {
     mirror_data_sources(claim);
 }
 
-/// Makes `dataSource` and `dataSourceRef` agree where only one is given.
+/// Copies `dataSource` to `dataSourceRef` or the reverse, if only one is set.
 fn mirror_data_sources(claim: &mut Value) {
     let given = |name| meta::at(claim, &["spec", name]).cloned();
     match (given("dataSource"), given("dataSourceRef")) {
@@ -178,23 +177,23 @@ fn validate_status(status: &Field, out: &mut Errors) {
         .get("capacity")
         .entries()
         .chain(allocated.entries())
-        .for_each(|(_, amount)| basic_amount(&amount, out));
+        .for_each(|(_, amount)| validate_non_negative_quantity(&amount, out));
     for (name, _) in states.entries().filter(|(_, state)| !RESIZE_STATES.contains(&state.text())) {
         out.push(FieldError::not_supported(states.path(), name, RESIZE_STATES));
     }
     for map in [states, allocated] {
         for (name, _) in map.entries() {
-            let faults = names::qualified_name(name);
-            if faults.is_empty() && name != "storage" && validate::is_native_resource(name) {
+            let messages = names::qualified_name(name);
+            if messages.is_empty() && name != "storage" && validate::is_native_resource(name) {
                 out.push(FieldError::not_supported(map.path(), name, &["storage"]));
             }
-            out.extend(faults.into_iter().map(|fault| map.invalid_as(name, fault)));
+            out.extend(messages.into_iter().map(|message| map.invalid_as(name, message)));
         }
     }
 }
 
 /// The class annotation may only move into the spec, and an applied attributes class cannot be unset.
-fn classes_stay(new: &Value, old: &Value, out: &mut Errors) {
+fn validate_class_update(new: &Value, old: &Value, out: &mut Errors) {
     let path = ["metadata", "annotations", CLASS_ANNOTATION];
     let (now, before) = (meta::text(new, &path), meta::text(old, &path));
     let moved = now.is_empty()
@@ -208,14 +207,14 @@ fn classes_stay(new: &Value, old: &Value, out: &mut Errors) {
     if applied && meta::text(new, &path).is_empty() && meta::at(new, &path) != meta::at(old, &path)
     {
         let to = if meta::at(new, &path).is_some() { "empty string" } else { "nil" };
-        let why = format!(
+        let detail = format!(
             "update to {to} is forbidden when status.currentVolumeAttributesClassName is not nil"
         );
-        out.push(FieldError::forbidden(path.join("."), why));
+        out.push(FieldError::forbidden(path.join("."), detail));
     }
 }
 
-/// The phase, or that it is going.
+/// Returns the phase for the Status column, or "Terminating" during deletion.
 pub(super) fn phase(object: &Value) -> &str {
     if meta::is_deleting(object) {
         return "Terminating";
@@ -223,24 +222,24 @@ pub(super) fn phase(object: &Value) -> &str {
     meta::text(object, &["status", "phase"])
 }
 
-/// The class's name, from its old place first.
+/// Returns the storage class name. The deprecated annotation takes precedence.
 pub(super) fn class(object: &Value) -> &str {
     let old = meta::text(object, &["metadata", "annotations", CLASS_ANNOTATION]);
     if old.is_empty() { meta::text(object, &["spec", "storageClassName"]) } else { old }
 }
 
-/// A text of the spec, or that it is missing.
+/// Returns the string `spec.<name>`, or `<unset>`.
 pub(super) fn or_unset<'a>(object: &'a Value, name: &str) -> &'a str {
     meta::at(object, &["spec", name]).and_then(Value::as_str).unwrap_or("<unset>")
 }
 
-/// The canonical text of a quantity, "0" where there is none.
+/// Returns the canonical form of the quantity at `path`, or "0" if missing.
 pub(super) fn amount(object: &Value, path: &[&str]) -> String {
     let amount = meta::at(object, path).and_then(validate::quantity);
     amount.unwrap_or(Quantity::ZERO).to_string()
 }
 
-/// Access modes by their initials, in upstream's order.
+/// Abbreviates access modes, such as "RWO,ROX", in upstream's order.
 pub(super) fn short_modes(modes: &[&str]) -> String {
     let pairs = [
         ("ReadWriteOnce", "RWO"),
@@ -252,41 +251,41 @@ pub(super) fn short_modes(modes: &[&str]) -> String {
     short.collect::<Vec<_>>().join(",")
 }
 
-/// A quantity that may not be negative.
-pub(super) fn basic_amount(field: &Field, out: &mut Errors) {
+/// Rejects a negative quantity.
+pub(super) fn validate_non_negative_quantity(field: &Field, out: &mut Errors) {
     if let Some(amount) = validate::quantity(field.value()).filter(Quantity::is_negative) {
         out.push(field.invalid_as(amount.units(), "must be a valid resource quantity"));
     }
 }
 
-/// The access modes of a claim or a volume.
-pub(super) fn access_modes(modes: &Field, out: &mut Errors) {
+/// Validates the access modes of a claim or a volume.
+pub(super) fn validate_access_modes(modes: &Field, out: &mut Errors) {
     for mode in modes.items() {
         if !ACCESS_MODES.contains(&mode.text()) {
             let path = modes.path();
             out.push(FieldError::not_supported(path, mode.text(), ACCESS_MODES));
         }
     }
-    let alone = modes.items().any(|mode| mode.text() == "ReadWriteOncePod");
+    let single_pod = modes.items().any(|mode| mode.text() == "ReadWriteOncePod");
     let others = modes
         .items()
         .any(|mode| mode.text() != "ReadWriteOncePod" && ACCESS_MODES.contains(&mode.text()));
-    if alone && others {
+    if single_pod && others {
         out.push(modes.forbidden("may not use ReadWriteOncePod with other access modes"));
     }
 }
 
-/// A claim's spec, also inside a StatefulSet.
+/// Validates the spec of a claim or a claim template.
 pub(in super::super) fn validate_spec(spec: &Field, out: &mut Errors) {
     let modes = spec.get("accessModes");
     if modes.is_empty() {
         out.push(modes.required("at least 1 access mode is required"));
     }
     validate::label_selector(&spec.get("selector"), out);
-    access_modes(&modes, out);
+    validate_access_modes(&modes, out);
     let resources = spec.get("resources");
     let requests = resources.get("requests");
-    // Upstream's path leaves "requests" out.
+    // Upstream's field path omits "requests".
     let storage = resources.key("storage");
     match validate::quantity(requests.key("storage").value()) {
         None => out.push(storage.required("")),
@@ -298,25 +297,25 @@ pub(in super::super) fn validate_spec(spec: &Field, out: &mut Errors) {
     validate::optional_format(&spec.get("storageClassName"), names::dns_subdomain, out);
     validate::optional_format(&spec.get("volumeAttributesClassName"), names::dns_subdomain, out);
     validate::optional_one_of(&spec.get("volumeMode"), VOLUME_MODES, out);
-    data_source(&spec.get("dataSource"), out);
-    data_source(&spec.get("dataSourceRef"), out);
+    validate_data_source(&spec.get("dataSource"), out);
+    validate_data_source(&spec.get("dataSourceRef"), out);
     let (source, reference) = (spec.get("dataSource"), spec.get("dataSourceRef"));
     validate::optional_format(&reference.get("namespace"), names::dns_label, out);
     if source.is_set() && reference.is_set() {
-        let shown = "dataSource";
+        let displayed = "dataSource";
         if !reference.get("namespace").text().is_empty() {
-            let why = "may not be specified when dataSourceRef.namespace is specified";
-            out.push(spec.invalid_as(shown, why));
+            let detail = "may not be specified when dataSourceRef.namespace is specified";
+            out.push(spec.invalid_as(displayed, detail));
         } else if ["apiGroup", "kind", "name"]
             .iter()
             .any(|name| source.get(name).text() != reference.get(name).text())
         {
-            out.push(spec.invalid_as(shown, "must match dataSourceRef"));
+            out.push(spec.invalid_as(displayed, "must match dataSourceRef"));
         }
     }
 }
 
-fn data_source(source: &Field, out: &mut Errors) {
+fn validate_data_source(source: &Field, out: &mut Errors) {
     if !source.is_set() {
         return;
     }
@@ -324,20 +323,20 @@ fn data_source(source: &Field, out: &mut Errors) {
     validate::required(&source.get("kind"), out);
     let (group, kind) = (source.get("apiGroup"), source.get("kind").text());
     if group.text().is_empty() && kind != "PersistentVolumeClaim" {
-        let why = "must be 'PersistentVolumeClaim' when referencing the default apiGroup";
-        out.push(source.invalid_as(kind, why));
+        let detail = "must be 'PersistentVolumeClaim' when referencing the default apiGroup";
+        out.push(source.invalid_as(kind, detail));
     }
     validate::optional_format(&group, names::dns_subdomain, out);
 }
 
-fn spec_stays(new: &Value, old: &Value, out: &mut Errors) {
+fn validate_spec_update(new: &Value, old: &Value, out: &mut Errors) {
     let root = Field::root(new);
     let spec = root.get("spec");
     let size = ["spec", "resources", "requests", "storage"];
-    let mut munged = new.clone();
+    let mut comparable = new.clone();
     let mut restore = |path: &[&str]| match meta::at(old, path) {
-        Some(value) => meta::set(&mut munged, path, value.clone()),
-        None => drop(meta::remove(&mut munged, path)),
+        Some(value) => meta::set(&mut comparable, path, value.clone()),
+        None => drop(meta::remove(&mut comparable, path)),
     };
     if meta::text(old, &["spec", "volumeName"]).is_empty() {
         restore(&["spec", "volumeName"]);
@@ -352,10 +351,10 @@ fn spec_stays(new: &Value, old: &Value, out: &mut Errors) {
         restore(&size);
         restore(&["spec", "volumeAttributesClassName"]);
     }
-    let (munged, before) =
-        (munged.get("spec").unwrap_or(&Value::Null), old.get("spec").unwrap_or(&Value::Null));
-    if !validate::same(munged, before) {
-        let diff = unified(before, munged);
+    let (comparable, before) =
+        (comparable.get("spec").unwrap_or(&Value::Null), old.get("spec").unwrap_or(&Value::Null));
+    if !validate::semantic_eq(comparable, before) {
+        let diff = unified(before, comparable);
         out.push(spec.forbidden(format!(
             "spec is immutable after creation except resources.requests and \
              volumeAttributesClassName for bound claims\n{diff}"
@@ -366,8 +365,8 @@ fn spec_stays(new: &Value, old: &Value, out: &mut Errors) {
     };
     let now = amount(new, &size);
     if now < amount(old, &size) && now <= amount(old, &["status", "capacity", "storage"]) {
-        let why = "field can not be less than status.capacity";
-        out.push(FieldError::forbidden(size.join("."), why));
+        let detail = "field can not be less than status.capacity";
+        out.push(FieldError::forbidden(size.join("."), detail));
     }
     let mode = |object: &Value| meta::text(object, &["spec", "volumeMode"]).to_owned();
     if mode(new) != mode(old) {
@@ -378,10 +377,10 @@ fn spec_stays(new: &Value, old: &Value, out: &mut Errors) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::resources::testing::{created, errors_of_create, errors_of_update};
+    use crate::api::resources::testing::{create_errors, created, update_errors};
 
     #[test]
-    fn a_claim_asks_for_storage_and_keeps_asking() {
+    fn storage_request_is_required_and_only_bound_claims_expand() {
         let claim = |size: &str| {
             created(
                 &PersistentVolumeClaim,
@@ -390,22 +389,19 @@ mod tests {
             )
         };
         let old = claim("1Gi");
-        assert_eq!(errors_of_create(&PersistentVolumeClaim, &old), Vec::<String>::new());
+        assert_eq!(create_errors(&PersistentVolumeClaim, &old), Vec::<String>::new());
         let empty = created(&PersistentVolumeClaim, json!({"spec": {}}));
         assert_eq!(
-            errors_of_create(&PersistentVolumeClaim, &empty),
+            create_errors(&PersistentVolumeClaim, &empty),
             [
                 "spec.accessModes: Required value: at least 1 access mode is required",
                 "spec.resources[storage]: Required value",
             ]
         );
-        let texts = errors_of_update(&PersistentVolumeClaim, "", &claim("2Gi"), &old);
+        let texts = update_errors(&PersistentVolumeClaim, "", &claim("2Gi"), &old);
         assert!(texts[0].starts_with("spec: Forbidden: spec is immutable after creation except"));
         let mut bound = claim("2Gi");
         bound["status"]["phase"] = "Bound".into();
-        assert_eq!(
-            errors_of_update(&PersistentVolumeClaim, "", &bound, &old),
-            Vec::<String>::new()
-        );
+        assert_eq!(update_errors(&PersistentVolumeClaim, "", &bound, &old), Vec::<String>::new());
     }
 }

@@ -1,7 +1,6 @@
-//! Pod.
+//! The Pod strategy: defaulting, validation, graceful deletion and field selectors.
 //!
-//! Why so much in one kind: a Pod's spec is almost wholly immutable, its status is written by nodes
-//! that may be late, and its table shows a state that no single field holds.
+//! Update and subresource rules are in `update`, and the `kubectl get` columns in `table`.
 
 mod table;
 mod update;
@@ -10,14 +9,13 @@ use jiff::Timestamp;
 use serde_json::json;
 
 use super::super::columns::list;
-use super::super::field::{Errors, Field};
 use super::super::defaulting::{child_mut, list_mut};
+use super::super::field::{Errors, Field};
 use super::super::podspec;
 use crate::api::kind::{Column, Strategy, Write};
 use crate::object::status::FieldError;
 use crate::object::{Map, Value, meta, time};
 
-/// The Pod's strategy.
 pub(in super::super) struct Pod;
 
 impl Strategy for Pod {
@@ -53,8 +51,8 @@ impl Strategy for Pod {
 
     fn prepare_update(&self, write: &Write<'_>, new: &mut Value, old: &Value) {
         match write.subresource {
-            "ephemeralcontainers" => update::keep_all_but_ephemeral(new, old),
-            "resize" => update::keep_all_but_resources(new, old),
+            "ephemeralcontainers" => update::prepare_ephemeral_containers(new, old),
+            "resize" => update::prepare_resize(new, old),
             _ => {}
         }
     }
@@ -78,8 +76,8 @@ impl Strategy for Pod {
         );
         let node = spec.get("nodeName");
         if !node.text().is_empty() && !spec.get("schedulingGates").is_empty() {
-            let why = "cannot be set until all schedulingGates have been cleared";
-            out.push(node.forbidden(why));
+            let detail = "cannot be set until all schedulingGates have been cleared";
+            out.push(node.forbidden(detail));
         }
         out
     }
@@ -97,13 +95,13 @@ impl Strategy for Pod {
         if old.is_some() { Vec::new() } else { podspec::warnings::pod(new) }
     }
 
-    fn grace_seconds(&self, object: &Value, asked: Option<i64>) -> Option<i64> {
-        let own = meta::at(object, &["spec", "terminationGracePeriodSeconds"]);
-        let period = asked.or_else(|| own.and_then(Value::as_i64)).unwrap_or(0);
+    fn grace_seconds(&self, object: &Value, requested: Option<i64>) -> Option<i64> {
+        let from_spec = meta::at(object, &["spec", "terminationGracePeriodSeconds"]);
+        let period = requested.or_else(|| from_spec.and_then(Value::as_i64)).unwrap_or(0);
         let unbound = meta::text(object, &["spec", "nodeName"]).is_empty();
-        let ended = matches!(meta::text(object, &["status", "phase"]), "Failed" | "Succeeded");
+        let terminal = matches!(meta::text(object, &["status", "phase"]), "Failed" | "Succeeded");
         Some(match period {
-            _ if unbound || ended => 0,
+            _ if unbound || terminal => 0,
             ..0 => 1,
             _ => period,
         })
@@ -154,19 +152,19 @@ impl Strategy for Pod {
     }
 }
 
-/// What a Pod must be like whenever it is written.
+/// Validates the rules that apply to both creates and updates.
 fn validate(object: &Value) -> Errors {
     let mut out = Errors::new();
     let root = Field::root(object);
     let (metadata, spec) = (root.get("metadata"), root.get("spec"));
-    podspec::pod_annotations(&metadata.get("annotations"), &spec, &mut out);
+    podspec::validate_pod_annotations(&metadata.get("annotations"), &spec, &mut out);
     podspec::validate(&spec, Some(meta::name(object)), &mut out);
-    podspec::pod_only(&spec, &mut out);
+    podspec::validate_pod_only(&spec, &mut out);
     out
 }
 
-/// `matchLabelKeys` become requirements on the pod's own labels, so that the scheduler need not
-/// look at the pod that a term came from.
+/// Merges `matchLabelKeys` and `mismatchLabelKeys` into the label selectors, using the pod's own label
+/// values. The scheduler then needs only the selectors.
 fn apply_label_keys(object: &mut Value) {
     let labels = meta::labels(object).cloned().unwrap_or_default();
     let Some(spec) = child_mut(object, &["spec"]) else { return };
@@ -195,10 +193,10 @@ fn apply_keys(term: &mut Value, member: &str, operator: &str, labels: &Map) {
     let Some(selector) = child_mut(term, &["labelSelector"]) else { return };
     for key in keys {
         let Some(value) = labels.get(&key) else { continue };
-        let need = json!({ "key": key, "operator": operator, "values": [value] });
+        let requirement = json!({ "key": key, "operator": operator, "values": [value] });
         let expressions = selector.entry("matchExpressions").or_insert_with(|| json!([]));
         if let Some(expressions) = expressions.as_array_mut() {
-            expressions.push(need);
+            expressions.push(requirement);
         }
     }
 }
@@ -206,7 +204,7 @@ fn apply_keys(term: &mut Value, member: &str, operator: &str, labels: &Map) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::resources::testing::{created, errors_of_create, errors_of_update};
+    use crate::api::resources::testing::{create_errors, created, update_errors};
 
     fn pod(spec: Value) -> Value {
         json!({"apiVersion": "v1", "kind": "Pod",
@@ -218,15 +216,15 @@ mod tests {
     }
 
     #[test]
-    fn a_new_pod_is_pending_with_its_class() {
+    fn new_pod_is_pending_with_a_qos_class() {
         let pod = simple();
         assert_eq!(pod["status"], json!({"phase": "Pending", "qosClass": "BestEffort"}));
-        assert_eq!(errors_of_create(&Pod, &pod), Vec::<String>::new());
+        assert_eq!(create_errors(&Pod, &pod), Vec::<String>::new());
     }
 
     #[test]
-    fn faults_are_told_in_upstreams_words() {
-        for (spec, fault) in [
+    fn validation_errors_match_upstream() {
+        for (spec, message) in [
             (json!({}), "spec.containers: Required value"),
             (
                 json!({"containers": [{"name": "A", "image": ""}]}),
@@ -271,19 +269,19 @@ mod tests {
                  when `key` is empty, which means \"match all values and all keys\"",
             ),
         ] {
-            let texts = errors_of_create(&Pod, &created(&Pod, pod(spec)));
-            assert!(texts.iter().any(|text| text == fault), "{fault}\nfound {texts:#?}");
+            let texts = create_errors(&Pod, &created(&Pod, pod(spec)));
+            assert!(texts.iter().any(|text| text == message), "{message}\nfound {texts:#?}");
         }
     }
 
     #[test]
-    fn only_the_image_and_a_few_may_change() {
+    fn image_is_mutable_but_node_name_is_not() {
         let old = simple();
         let mut new = old.clone();
         new["spec"]["containers"][0]["image"] = "b:2".into();
-        assert_eq!(errors_of_update(&Pod, "", &new, &old), Vec::<String>::new());
+        assert_eq!(update_errors(&Pod, "", &new, &old), Vec::<String>::new());
         new["spec"]["nodeName"] = "other".into();
-        let texts = errors_of_update(&Pod, "", &new, &old);
+        let texts = update_errors(&Pod, "", &new, &old);
         assert!(
             texts[0].starts_with(
                 "spec: Forbidden: pod updates may not change fields other than \
@@ -298,7 +296,7 @@ mod tests {
     }
 
     #[test]
-    fn unbound_and_ended_pods_go_at_once() {
+    fn unscheduled_and_terminal_pods_have_no_grace_period() {
         let mut pod = simple();
         assert_eq!(Pod.grace_seconds(&pod, None), Some(0));
         pod["spec"]["nodeName"] = "n".into();

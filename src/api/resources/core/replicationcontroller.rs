@@ -1,14 +1,14 @@
-//! ReplicationController.
+//! ReplicationController defaulting, validation and table columns.
 //!
-//! Why its dependents are orphaned by default: clients of its time deleted the pods themselves.
+//! Deletion orphans the pods by default, for compatibility with old clients that deleted them explicitly.
 
 use jiff::Timestamp;
 use serde_json::json;
 
 use super::super::apps::replicaset::{COLUMNS, COUNTERS, cells};
 use super::super::columns::{labels, number};
+use super::super::defaulting::{child_mut, set_default};
 use super::super::field::{Errors, Field};
-use super::super::defaulting::{child_mut, fill};
 use super::super::podspec::{self, warnings, workload};
 use super::super::validate;
 use crate::api::kind::{Column, Strategy, Write};
@@ -17,7 +17,6 @@ use crate::object::selector::Selector;
 use crate::object::status::FieldError;
 use crate::object::{Map, Value, meta};
 
-/// The ReplicationController's strategy.
 pub(in super::super) struct ReplicationController;
 
 fn pairs(object: &Value) -> Option<&Map> {
@@ -37,7 +36,7 @@ impl Strategy for ReplicationController {
             }
         }
         if let Some(spec) = child_mut(object, &["spec"]) {
-            fill(spec, "replicas", 1);
+            set_default(spec, "replicas", 1);
         }
     }
 
@@ -55,7 +54,13 @@ impl Strategy for ReplicationController {
         }
         let mut out = Errors::new();
         let text = "cannot be greater than readyReplicas";
-        workload::counters(&Field::root(new).get("status"), COUNTERS, &[], text, &mut out);
+        workload::validate_status_counters(
+            &Field::root(new).get("status"),
+            COUNTERS,
+            &[],
+            text,
+            &mut out,
+        );
         out
     }
 
@@ -97,15 +102,15 @@ fn validate_spec(object: &Value) -> Errors {
     }
     let pairs = selector.entries().map(|(key, value)| (key, value.text()));
     validate::template_matches(&Selector::from_pairs(pairs), &template, &mut out);
-    podspec::template(&template, &mut out);
-    workload::runs_for_good(&template, "ReplicationController", &mut out);
+    podspec::validate_template(&template, &mut out);
+    workload::validate_long_running(&template, "ReplicationController", &mut out);
     out
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::resources::testing::{created, errors_of_create};
+    use crate::api::resources::testing::{create_errors, created};
 
     #[test]
     fn the_selector_defaults_to_the_templates_labels() {
@@ -117,6 +122,6 @@ mod tests {
         );
         assert_eq!(rc["spec"]["selector"], json!({"a": "b"}));
         assert_eq!(rc["metadata"]["labels"], json!({"a": "b"}));
-        assert_eq!(errors_of_create(&ReplicationController, &rc), Vec::<String>::new());
+        assert_eq!(create_errors(&ReplicationController, &rc), Vec::<String>::new());
     }
 }

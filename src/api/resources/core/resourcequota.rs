@@ -1,32 +1,34 @@
-//! ResourceQuota.
+//! The API strategy for ResourceQuota.
 
 use std::collections::HashSet;
 
 use serde_json::json;
 
 use super::super::columns::{AGE, Cell, col};
-use super::super::declarative::Declared;
+use super::super::declarative::DeclarativeStrategy;
 use super::super::field::{Errors, Field};
-use super::super::podspec::resources::{is_standard, resource_name};
+use super::super::podspec::resources::{is_standard, validate_resource_name};
 use super::super::rules::Rule;
 use super::super::validate;
 use super::persistentvolumeclaim::amount;
 use crate::object::{Value, meta};
 
-/// The ResourceQuota's strategy.
-pub(in super::super) const RESOURCE_QUOTA: Declared = Declared {
+pub(in super::super) const RESOURCE_QUOTA: DeclarativeStrategy = DeclarativeStrategy {
     rules: &[("spec", Rule::Check(check))],
-    status_rules: &[("status.hard", Rule::Check(amounts)), ("status.used", Rule::Check(amounts))],
+    status_rules: &[
+        ("status.hard", Rule::Check(validate_amounts)),
+        ("status.used", Rule::Check(validate_amounts)),
+    ],
     warnings,
     immutable: &["spec.scopes"],
     new_status: || Some(json!({})),
     columns: &[col("Request"), col("Limit"), AGE],
     cells: &[
-        Cell::Made(|object| used(object, false)),
-        Cell::Made(|object| used(object, true)),
+        Cell::Computed(|object| usage_cell(object, false)),
+        Cell::Computed(|object| usage_cell(object, true)),
         Cell::Age,
     ],
-    ..Declared::NONE
+    ..DeclarativeStrategy::DEFAULT
 };
 
 const SCOPES: &[&str] = &[
@@ -39,10 +41,10 @@ const SCOPES: &[&str] = &[
     "VolumeAttributesClass",
 ];
 
-/// Used and allowed amounts; `limits.` resources have a column of their own.
-fn used(object: &Value, limits: bool) -> Value {
+/// Formats used and hard amounts for the Request column, or for the Limit column if `limits` is set.
+fn usage_cell(object: &Value, limits: bool) -> Value {
     let hard = meta::at(object, &["status", "hard"]).and_then(Value::as_object);
-    let shown: Vec<String> = hard
+    let displayed: Vec<String> = hard
         .into_iter()
         .flatten()
         .filter(|(name, _)| name.starts_with("limits.") == limits)
@@ -51,7 +53,7 @@ fn used(object: &Value, limits: bool) -> Value {
             format!("{name}: {used}/{}", amount(object, &["status", "hard", name]))
         })
         .collect();
-    shown.join(", ").into()
+    displayed.join(", ").into()
 }
 
 fn warnings(new: &Value, old: Option<&Value>) -> Vec<String> {
@@ -68,9 +70,9 @@ fn warnings(new: &Value, old: Option<&Value>) -> Vec<String> {
     ["cpu", "memory", "ephemeral-storage"].into_iter().filter_map(above_limit).collect()
 }
 
-fn amounts(list: &Field, out: &mut Errors) {
+fn validate_amounts(list: &Field, out: &mut Errors) {
     for (name, amount) in list.entries() {
-        resource_name(name, &amount, out);
+        validate_resource_name(name, &amount, out);
         if name == "storage" {
             out.push(amount.invalid_as(name, "must be a standard resource for quota"));
         }
@@ -78,8 +80,8 @@ fn amounts(list: &Field, out: &mut Errors) {
     }
 }
 
-/// Scopes must not exclude each other, and must apply to every standard resource of the quota.
-fn scopes_fit(field: &Field, scopes: &HashSet<&str>, hard: &Field, out: &mut Errors) {
+/// Rejects conflicting scopes, and scopes that do not apply to one of the quota's standard resources.
+fn validate_scopes(field: &Field, scopes: &HashSet<&str>, hard: &Field, out: &mut Errors) {
     let applies = |scope: &str, resource: &str| match scope {
         "BestEffort" => resource == "pods",
         "VolumeAttributesClass" => {
@@ -92,8 +94,8 @@ fn scopes_fit(field: &Field, scopes: &HashSet<&str>, hard: &Field, out: &mut Err
             out.push(field.invalid("unsupported scope applied to resource"));
         }
     }
-    for (one, other) in [("BestEffort", "NotBestEffort"), ("Terminating", "NotTerminating")] {
-        if scopes.contains(one) && scopes.contains(other) {
+    for (item, other) in [("BestEffort", "NotBestEffort"), ("Terminating", "NotTerminating")] {
+        if scopes.contains(item) && scopes.contains(other) {
             out.push(field.invalid("conflicting scopes"));
         }
     }
@@ -101,19 +103,19 @@ fn scopes_fit(field: &Field, scopes: &HashSet<&str>, hard: &Field, out: &mut Err
 
 fn check(spec: &Field, out: &mut Errors) {
     let (hard, scopes) = (spec.get("hard"), spec.get("scopes"));
-    amounts(&hard, out);
+    validate_amounts(&hard, out);
     if scopes.items().any(|scope| !SCOPES.contains(&scope.text())) {
         out.push(scopes.invalid("unsupported scope"));
     }
-    scopes_fit(&scopes, &scopes.items().map(|scope| scope.text()).collect(), &hard, out);
+    validate_scopes(&scopes, &scopes.items().map(|scope| scope.text()).collect(), &hard, out);
     let selector = spec.get("scopeSelector");
-    let needs = selector.get("matchExpressions");
-    scopes_fit(&needs, &validate::values_of(&needs, "scopeName"), &hard, out);
-    for need in needs.items() {
-        // Upstream's paths leave the index out.
-        let scope = needs.named("scopeName", need.get("scopeName").value());
-        let operator = needs.named("operator", need.get("operator").value());
-        let values = needs.named("values", need.get("values").value());
+    let expressions = selector.get("matchExpressions");
+    validate_scopes(&expressions, &validate::values_of(&expressions, "scopeName"), &hard, out);
+    for requirement in expressions.items() {
+        // Upstream's field paths omit the index.
+        let scope = expressions.named("scopeName", requirement.get("scopeName").value());
+        let operator = expressions.named("operator", requirement.get("operator").value());
+        let values = expressions.named("values", requirement.get("values").value());
         if !SCOPES.contains(&scope.text()) {
             out.push(scope.invalid_as(scope.text(), "unsupported scope"));
         } else if !scope.text().ends_with("Class") && operator.text() != "Exists" {

@@ -1,28 +1,27 @@
-//! Secret.
+//! Secret defaulting, validation and table columns.
 //!
-//! Why faults never show a value: an error text ends in logs and terminals.
+//! Validation errors never include a value, because they end up in logs and terminals.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use jiff::Timestamp;
 
 use super::super::columns::{AGE, col, count};
+use super::super::defaulting::{map_mut, set_default};
 use super::super::field::{Errors, Field};
-use super::super::defaulting::{fill, map_mut};
 use super::super::{names, validate};
-use super::configmap::{DATA_BYTES_MAX, decoded_len, sealed};
+use super::configmap::{DATA_BYTES_MAX, decoded_len, validate_immutable_data};
 use crate::api::kind::{Column, Strategy, Write, age};
 use crate::object::status::FieldError;
 use crate::object::{Value, meta};
 
-/// The Secret's strategy.
 pub(in super::super) struct Secret;
 
 impl Strategy for Secret {
     fn default(&self, object: &mut Value) {
         let Some(map) = object.as_object_mut() else { return };
-        fill(map, "type", "Opaque");
-        // `stringData` is a way to write `data` and is never stored.
+        set_default(map, "type", "Opaque");
+        // `stringData` is write-only: it is merged into `data` and never stored.
         if let Some(Value::Object(texts)) = map.remove("stringData")
             && let Some(data) = map_mut(map, "data")
         {
@@ -52,7 +51,7 @@ impl Strategy for Secret {
     fn validate_update(&self, _write: &Write<'_>, new: &Value, old: &Value) -> Vec<FieldError> {
         let mut out = Errors::new();
         validate::immutable_at(new, old, &["type"], &mut out);
-        sealed(&Field::root(new), &Field::root(old), &["data"], &mut out);
+        validate_immutable_data(&Field::root(new), &Field::root(old), &["data"], &mut out);
         check(new, &mut out);
         out
     }
@@ -97,8 +96,8 @@ fn check(object: &Value, out: &mut Errors) {
     let data = root.get("data");
     let mut bytes = 0;
     for (key, value) in data.entries() {
-        names::config_key(key).into_iter().for_each(|fault| {
-            out.push(value.invalid_as(key, fault));
+        names::config_key(key).into_iter().for_each(|message| {
+            out.push(value.invalid_as(key, message));
         });
         bytes += decoded_len(value.text());
     }
@@ -120,10 +119,10 @@ fn check(object: &Value, out: &mut Errors) {
             validate::required(&name, out);
         }
         "kubernetes.io/dockercfg" if require(".dockercfg", out) => {
-            json_object(&data.key(".dockercfg"), out);
+            validate_json_object(&data.key(".dockercfg"), out);
         }
         "kubernetes.io/dockerconfigjson" if require(".dockerconfigjson", out) => {
-            json_object(&data.key(".dockerconfigjson"), out);
+            validate_json_object(&data.key(".dockerconfigjson"), out);
         }
         "kubernetes.io/basic-auth"
             if !data.key("username").is_set() && !data.key("password").is_set() =>
@@ -140,21 +139,21 @@ fn check(object: &Value, out: &mut Errors) {
     }
 }
 
-fn json_object(field: &Field, out: &mut Errors) {
+fn validate_json_object(field: &Field, out: &mut Errors) {
     let bytes = STANDARD.decode(field.text()).unwrap_or_default();
-    let fault = match serde_json::from_slice::<Value>(&bytes) {
+    let message = match serde_json::from_slice::<Value>(&bytes) {
         Ok(Value::Object(_) | Value::Null) => return,
         Ok(_) => "json: cannot unmarshal value into a map".to_owned(),
-        // Without the text around the fault: it is part of the secret.
+        // Report only the position, because the parser's message could quote the secret.
         Err(error) => format!("invalid JSON at line {} column {}", error.line(), error.column()),
     };
-    out.push(field.invalid_as("<secret contents redacted>", fault));
+    out.push(field.invalid_as("<secret contents redacted>", message));
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::resources::testing::{created, errors_of_create, errors_of_update};
+    use crate::api::resources::testing::{create_errors, created, update_errors};
     use serde_json::json;
 
     #[test]
@@ -167,14 +166,14 @@ mod tests {
     }
 
     #[test]
-    fn types_demand_their_keys_and_stay() {
+    fn type_is_immutable_and_requires_its_keys() {
         let tls = json!({"type": "kubernetes.io/tls", "data": {"tls.crt": ""}});
-        assert_eq!(errors_of_create(&Secret, &tls), ["data[tls.key]: Required value"]);
+        assert_eq!(create_errors(&Secret, &tls), ["data[tls.key]: Required value"]);
         let docker = json!({"type": "kubernetes.io/dockerconfigjson",
                             "data": {".dockerconfigjson": STANDARD.encode("{\"pw")}});
-        let texts = errors_of_create(&Secret, &docker);
+        let texts = create_errors(&Secret, &docker);
         assert!(texts[0].contains("<secret contents redacted>") && !texts[0].contains("pw"));
-        let texts = errors_of_update(&Secret, "", &json!({"type": "b"}), &json!({"type": "a"}));
+        let texts = update_errors(&Secret, "", &json!({"type": "b"}), &json!({"type": "a"}));
         assert_eq!(texts, ["type: Invalid value: \"b\": field is immutable"]);
     }
 }

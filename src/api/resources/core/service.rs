@@ -1,7 +1,7 @@
-//! Service.
+//! Service defaulting, update preparation and table columns.
 //!
-//! Why so much guessing on update: a Service is a union over `type` whose allocated fields clients
-//! often leave out or leave behind; upstream fills in and clears what the user can only have meant.
+//! A Service is a union over `type`, and clients often omit allocated fields or leave stale ones. Like
+//! upstream, an update restores omitted allocations and clears fields that the new type does not use.
 
 mod spec;
 
@@ -11,8 +11,8 @@ use jiff::Timestamp;
 use serde_json::json;
 
 use super::super::columns::{AGE, col, labels, list, or, texts, wide};
+use super::super::defaulting::{child_mut, list_mut, map_mut, set_default};
 use super::super::field::{Errors, Field};
-use super::super::defaulting::{child_mut, fill, list_mut, map_mut};
 use super::super::{names, validate};
 use crate::api::allocate;
 use crate::api::kind::{Column, Strategy, Write, age};
@@ -20,10 +20,10 @@ use crate::api::storage::{Companion, Lookup};
 use crate::object::status::{FieldError, Result};
 use crate::object::{Map, Value, meta};
 
-/// The Service's strategy; allocation of addresses and ports is added around it.
+/// The Service strategy. Cluster IP and node port allocation is delegated to `allocate`.
 pub(in super::super) struct Service;
 
-/// Seconds that `sessionAffinity: ClientIP` lasts by default.
+/// The default timeout of `sessionAffinity: ClientIP`.
 const AFFINITY_SECONDS: i64 = 10_800;
 
 fn text<'a>(service: &'a Value, name: &str) -> &'a str {
@@ -42,7 +42,7 @@ fn needs_health_port(service: &Value) -> bool {
     text(service, "type") == "LoadBalancer" && text(service, "externalTrafficPolicy") == "Local"
 }
 
-/// Reached from outside the cluster?
+/// Returns whether the Service is accessible from outside the cluster.
 fn is_external(service: &Value) -> bool {
     needs_node_port(service)
         || (text(service, "type") == "ClusterIP"
@@ -52,8 +52,8 @@ fn is_external(service: &Value) -> bool {
 impl Strategy for Service {
     fn default(&self, object: &mut Value) {
         let Some(spec) = child_mut(object, &["spec"]) else { return };
-        fill(spec, "sessionAffinity", "None");
-        fill(spec, "type", "ClusterIP");
+        set_default(spec, "sessionAffinity", "None");
+        set_default(spec, "type", "ClusterIP");
         let affinity = spec.get("sessionAffinity").and_then(Value::as_str).unwrap_or("");
         if affinity == "None" {
             spec.remove("sessionAffinityConfig");
@@ -61,7 +61,7 @@ impl Strategy for Service {
             && let Some(config) = map_mut(spec, "sessionAffinityConfig")
             && let Some(client) = map_mut(config, "clientIP")
         {
-            fill(client, "timeoutSeconds", AFFINITY_SECONDS);
+            set_default(client, "timeoutSeconds", AFFINITY_SECONDS);
         }
         for port in list_mut(spec, "ports") {
             if let Some(port) = port.as_object_mut() {
@@ -70,20 +70,20 @@ impl Strategy for Service {
         }
         let kind = spec.get("type").and_then(Value::as_str).unwrap_or("").to_owned();
         if matches!(kind.as_str(), "ClusterIP" | "NodePort" | "LoadBalancer") {
-            fill(spec, "internalTrafficPolicy", "Cluster");
+            set_default(spec, "internalTrafficPolicy", "Cluster");
         }
         if kind == "LoadBalancer" {
-            fill(spec, "allocateLoadBalancerNodePorts", true);
+            set_default(spec, "allocateLoadBalancerNodePorts", true);
         }
         if is_external(object)
             && let Some(spec) = child_mut(object, &["spec"])
         {
-            fill(spec, "externalTrafficPolicy", "Cluster");
+            set_default(spec, "externalTrafficPolicy", "Cluster");
         }
         let Some(status) = child_mut(object, &["status", "loadBalancer"]) else { return };
         for ingress in list_mut(status, "ingress").filter_map(Value::as_object_mut) {
             if kind == "LoadBalancer" && ingress.contains_key("ip") {
-                fill(ingress, "ipMode", "VIP");
+                set_default(ingress, "ipMode", "VIP");
             }
         }
     }
@@ -133,7 +133,7 @@ impl Strategy for Service {
     fn validate_update(&self, write: &Write<'_>, new: &Value, old: &Value) -> Vec<FieldError> {
         let mut out = Errors::new();
         if write.subresource == "status" {
-            load_balancer_status(new, old, &mut out);
+            validate_load_balancer_status(new, old, &mut out);
         } else {
             spec::check_update(new, old, &mut out);
             spec::check(new, Some(old), &mut out);
@@ -191,7 +191,7 @@ impl Strategy for Service {
 fn warnings(service: &Value) -> Vec<String> {
     let has = |name: &str| !Field::root(value(service, name)).is_empty();
     let headless = text(service, "type") == "ClusterIP" && text(service, "clusterIP") == "None";
-    let alias = text(service, "type") == "ExternalName";
+    let is_external_name = text(service, "type") == "ExternalName";
     let rules = [
         (
             meta::at(service, &["metadata", "annotations", spec::HINTS]).is_some(),
@@ -205,15 +205,15 @@ fn warnings(service: &Value) -> Vec<String> {
             "spec.SessionAffinity is ignored for headless services",
         ),
         (
-            !headless && !alias && has("externalIPs"),
+            !headless && !is_external_name && has("externalIPs"),
             "spec.externalIPs is deprecated and may no longer be implemented in some clusters",
         ),
         (
-            alias && has("externalIPs"),
+            is_external_name && has("externalIPs"),
             "spec.externalIPs is ignored when spec.type is \"ExternalName\"",
         ),
         (
-            !alias && has("externalName"),
+            !is_external_name && has("externalName"),
             "spec.externalName is ignored when spec.type is not \"ExternalName\"",
         ),
         (
@@ -225,7 +225,7 @@ fn warnings(service: &Value) -> Vec<String> {
 }
 
 fn default_port(port: &mut Map) {
-    fill(port, "protocol", "TCP");
+    set_default(port, "protocol", "TCP");
     let number = port.get("port").cloned();
     let target = port.get("targetPort");
     let unset =
@@ -235,7 +235,7 @@ fn default_port(port: &mut Map) {
     }
 }
 
-fn load_balancer_status(new: &Value, old: &Value, out: &mut Errors) {
+fn validate_load_balancer_status(new: &Value, old: &Value, out: &mut Errors) {
     let root = Field::root(new);
     let status = root.get("status");
     let balancer = status.get("loadBalancer");
@@ -246,10 +246,10 @@ fn load_balancer_status(new: &Value, old: &Value, out: &mut Errors) {
     }
     let before: HashSet<&str> = list(old, &["status", "loadBalancer", "ingress"])
         .iter()
-        .map(|one| meta::text(one, &["ip"]))
+        .map(|item| meta::text(item, &["ip"]))
         .collect();
-    for one in ingress.items() {
-        let (ip, mode, host) = (one.get("ip"), one.get("ipMode"), one.get("hostname"));
+    for item in ingress.items() {
+        let (ip, mode, host) = (item.get("ip"), item.get("ipMode"), item.get("hostname"));
         if !ip.text().is_empty() && !before.contains(&ip.text()) {
             validate::format(&ip, names::ip, out);
         }
@@ -270,18 +270,18 @@ fn load_balancer_status(new: &Value, old: &Value, out: &mut Errors) {
 }
 
 fn external_address(service: &Value) -> String {
-    let own = texts(service, &["spec", "externalIPs"]);
+    let external_ips = texts(service, &["spec", "externalIPs"]);
     match text(service, "type") {
-        "ClusterIP" | "NodePort" => or(&own.join(","), "<none>").to_owned(),
+        "ClusterIP" | "NodePort" => or(&external_ips.join(","), "<none>").to_owned(),
         "LoadBalancer" => {
             let mut given: Vec<&str> = list(service, &["status", "loadBalancer", "ingress"])
                 .iter()
-                .map(|one| or(meta::text(one, &["ip"]), meta::text(one, &["hostname"])))
+                .map(|item| or(meta::text(item, &["ip"]), meta::text(item, &["hostname"])))
                 .filter(|address| !address.is_empty())
                 .collect();
             given.sort_unstable();
             given.dedup();
-            given.extend(own);
+            given.extend(external_ips);
             or(&given.join(","), "<pending>").to_owned()
         }
         "ExternalName" => text(service, "externalName").to_owned(),
@@ -304,17 +304,17 @@ fn ports(service: &Value) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::resources::testing::{created, errors_of_create, errors_of_update, updated};
+    use crate::api::resources::testing::{create_errors, created, update_errors, updated};
 
     fn service(spec: Value) -> Value {
         created(&Service, json!({"metadata": {"name": "s"}, "spec": spec}))
     }
 
     #[test]
-    fn defaults_are_upstreams() {
-        let made = service(json!({"ports": [{"port": 80}], "clusterIP": "10.0.0.1"}));
+    fn defaults_match_upstream() {
+        let object = service(json!({"ports": [{"port": 80}], "clusterIP": "10.0.0.1"}));
         assert_eq!(
-            made["spec"],
+            object["spec"],
             json!({
                 "ports": [{"port": 80, "protocol": "TCP", "targetPort": 80}],
                 "clusterIP": "10.0.0.1", "clusterIPs": ["10.0.0.1"],
@@ -322,8 +322,8 @@ mod tests {
                 "internalTrafficPolicy": "Cluster",
             })
         );
-        assert_eq!(made["status"], json!({"loadBalancer": {}}));
-        assert_eq!(errors_of_create(&Service, &made), Vec::<String>::new());
+        assert_eq!(object["status"], json!({"loadBalancer": {}}));
+        assert_eq!(create_errors(&Service, &object), Vec::<String>::new());
         let sticky =
             service(json!({"ports": [], "sessionAffinity": "ClientIP", "type": "NodePort"}));
         let config = json!({"clientIP": {"timeoutSeconds": 10800}});
@@ -332,8 +332,8 @@ mod tests {
     }
 
     #[test]
-    fn faults_are_told_in_upstreams_words() {
-        for (spec, fault) in [
+    fn validation_errors_match_upstream() {
+        for (spec, message) in [
             (json!({}), "spec.ports: Required value"),
             (json!({"ports": [{"port": 1}, {"port": 2}]}), "spec.ports[0].name: Required value"),
             (
@@ -352,13 +352,13 @@ mod tests {
                  \"ExternalName\", \"LoadBalancer\", \"NodePort\"",
             ),
         ] {
-            let texts = errors_of_create(&Service, &service(spec));
-            assert!(texts.iter().any(|text| text == fault), "{fault}\nfound {texts:#?}");
+            let texts = create_errors(&Service, &service(spec));
+            assert!(texts.iter().any(|text| text == message), "{message}\nfound {texts:#?}");
         }
     }
 
     #[test]
-    fn an_update_keeps_what_was_allocated_and_clears_what_has_no_use() {
+    fn update_keeps_allocations_and_clears_unused_fields() {
         let old = service(json!({
             "type": "NodePort", "clusterIP": "10.0.0.1", "ipFamilies": ["IPv4"],
             "ports": [{"name": "a", "port": 80, "nodePort": 30001}],
@@ -377,37 +377,37 @@ mod tests {
         moved["spec"]["clusterIP"] = "10.0.0.2".into();
         let moved = updated(&Service, "", moved, &old);
         assert_eq!(
-            errors_of_update(&Service, "", &moved, &old),
+            update_errors(&Service, "", &moved, &old),
             ["spec.clusterIPs[0]: Invalid value: [\"10.0.0.2\"]: may not change once set"]
         );
     }
 
     #[test]
-    fn the_traffic_policy_stays_as_long_as_there_is_a_way_in() {
+    fn external_traffic_policy_is_kept_while_externally_accessible() {
         let old = service(json!({"type": "NodePort", "clusterIP": "10.0.0.1",
             "externalIPs": ["192.0.2.1"], "ports": [{"port": 80, "nodePort": 30001}]}));
         let mut inner = old.clone();
         inner["spec"]["type"] = "ClusterIP".into();
         let inner = updated(&Service, "", inner, &old);
         assert_eq!(inner["spec"]["externalTrafficPolicy"], "Cluster");
-        assert_eq!(errors_of_update(&Service, "", &inner, &old), Vec::<String>::new());
+        assert_eq!(update_errors(&Service, "", &inner, &old), Vec::<String>::new());
         let mut closed = inner.clone();
         meta::remove(&mut closed, &["spec", "externalIPs"]);
         let closed = updated(&Service, "", closed, &inner);
         assert_eq!(closed["spec"].get("externalTrafficPolicy"), None);
-        assert_eq!(errors_of_update(&Service, "", &closed, &inner), Vec::<String>::new());
+        assert_eq!(update_errors(&Service, "", &closed, &inner), Vec::<String>::new());
     }
 
     #[test]
     fn the_table_shows_addresses_and_ports() {
-        let mut made = service(json!({"type": "LoadBalancer", "clusterIP": "10.0.0.1",
+        let mut object = service(json!({"type": "LoadBalancer", "clusterIP": "10.0.0.1",
             "ports": [{"port": 80, "nodePort": 30001}, {"port": 53, "protocol": "UDP"}]}));
         let row = |service: &Value| {
             let cells = Service.cells(service, Timestamp::UNIX_EPOCH);
             (cells[2].clone(), cells[3].clone())
         };
-        assert_eq!(row(&made), ("<pending>".into(), "80:30001/TCP,53/UDP".into()));
-        made["status"]["loadBalancer"]["ingress"] = json!([{"ip": "1.2.3.4"}]);
-        assert_eq!(row(&made).0, "1.2.3.4");
+        assert_eq!(row(&object), ("<pending>".into(), "80:30001/TCP,53/UDP".into()));
+        object["status"]["loadBalancer"]["ingress"] = json!([{"ip": "1.2.3.4"}]);
+        assert_eq!(row(&object).0, "1.2.3.4");
     }
 }

@@ -1,14 +1,13 @@
-//! ServiceAccount.
+//! The API strategy for ServiceAccount.
 
-use super::super::declarative::Declared;
+use super::super::declarative::DeclarativeStrategy;
 use super::super::defaulting::list_mut;
 use crate::object::{Value, meta};
 
-/// The ServiceAccount's strategy.
-pub(in super::super) const SERVICE_ACCOUNT: Declared =
-    Declared { defaults, warnings, ..Declared::NONE };
+pub(in super::super) const SERVICE_ACCOUNT: DeclarativeStrategy =
+    DeclarativeStrategy { defaults, warnings, ..DeclarativeStrategy::DEFAULT };
 
-/// Of a reference to a Secret only the name is stored.
+/// Drops everything except the name from Secret references.
 fn defaults(object: &mut Value) {
     let Some(map) = object.as_object_mut() else { return };
     for secret in list_mut(map, "secrets").filter_map(Value::as_object_mut) {

@@ -1,14 +1,14 @@
-//! EndpointSlice.
+//! EndpointSlice defaulting, validation and table columns.
 //!
-//! Why bounded: a slice is sent whole to every node whenever one of its endpoints changes.
+//! Slices are limited in size, because every change sends the whole slice to every node.
 
 use std::net::IpAddr;
 
 use super::super::columns::{AGE, Cell, col, list, texts};
-use super::super::core::endpoints::endpoint_ip;
-use super::super::declarative::Declared;
+use super::super::core::endpoints::validate_endpoint_ip;
+use super::super::declarative::DeclarativeStrategy;
+use super::super::defaulting::{list_mut, set_default};
 use super::super::field::{Errors, Field};
-use super::super::defaulting::{fill, list_mut};
 use super::super::rules::Rule;
 use super::super::{names, validate};
 use crate::object::{Value, meta};
@@ -17,17 +17,16 @@ const ENDPOINTS_MAX: usize = 1000;
 const ADDRESSES_MAX: usize = 100;
 const PORTS_MAX: usize = 20_000;
 const HINTS_MAX: usize = 8;
-/// How many ports and addresses the table shows.
-const SHOWN_MAX: usize = 3;
+/// Maximum number of ports or addresses in a table cell.
+const DISPLAYED_MAX: usize = 3;
 
-/// The EndpointSlice's strategy.
-pub(in super::super) const ENDPOINT_SLICE: Declared = Declared {
+pub(in super::super) const ENDPOINT_SLICE: DeclarativeStrategy = DeclarativeStrategy {
     defaults,
     rules: &[
         ("addressType", Rule::OneOf(&["FQDN", "IPv4", "IPv6"])),
-        ("ports", Rule::Check(ports)),
-        ("endpoints", Rule::Check(many_endpoints)),
-        ("", Rule::Check(endpoints)),
+        ("ports", Rule::Check(validate_ports)),
+        ("endpoints", Rule::Check(validate_endpoint_count)),
+        ("", Rule::Check(validate_endpoints)),
     ],
     immutable: &["addressType"],
     warnings: |new, old| {
@@ -40,22 +39,24 @@ pub(in super::super) const ENDPOINT_SLICE: Declared = Declared {
     columns: &[col("AddressType"), col("Ports"), col("Endpoints"), AGE],
     cells: &[
         Cell::Text(&["addressType"]),
-        Cell::Made(|object| shown(list(object, &["ports"]).iter().map(port_text).collect())),
-        Cell::Made(|object| {
+        Cell::Computed(|object| {
+            truncated_list(list(object, &["ports"]).iter().map(port_text).collect())
+        }),
+        Cell::Computed(|object| {
             let endpoints = list(object, &["endpoints"]).iter();
-            let addresses = endpoints.flat_map(|one| texts(one, &["addresses"]));
-            shown(addresses.map(str::to_owned).collect())
+            let addresses = endpoints.flat_map(|item| texts(item, &["addresses"]));
+            truncated_list(addresses.map(str::to_owned).collect())
         }),
         Cell::Age,
     ],
-    ..Declared::NONE
+    ..DeclarativeStrategy::DEFAULT
 };
 
 fn defaults(object: &mut Value) {
     let Some(map) = object.as_object_mut() else { return };
     for port in list_mut(map, "ports").filter_map(Value::as_object_mut) {
-        fill(port, "name", "");
-        fill(port, "protocol", "TCP");
+        set_default(port, "name", "");
+        set_default(port, "protocol", "TCP");
     }
 }
 
@@ -66,18 +67,18 @@ fn port_text(port: &Value) -> String {
     }
 }
 
-fn shown(texts: Vec<String>) -> Value {
+fn truncated_list(texts: Vec<String>) -> Value {
     match texts.len() {
         0 => "<unset>".into(),
-        count if count > SHOWN_MAX => {
-            let more = count - SHOWN_MAX;
-            format!("{} + {more} more...", texts[..SHOWN_MAX].join(",")).into()
+        count if count > DISPLAYED_MAX => {
+            let more = count - DISPLAYED_MAX;
+            format!("{} + {more} more...", texts[..DISPLAYED_MAX].join(",")).into()
         }
         _ => texts.join(",").into(),
     }
 }
 
-fn ports(list: &Field, out: &mut Errors) {
+fn validate_ports(list: &Field, out: &mut Errors) {
     if list.len() > PORTS_MAX {
         out.push(list.too_many(PORTS_MAX));
     }
@@ -91,13 +92,13 @@ fn ports(list: &Field, out: &mut Errors) {
     }
 }
 
-fn many_endpoints(list: &Field, out: &mut Errors) {
+fn validate_endpoint_count(list: &Field, out: &mut Errors) {
     if list.len() > ENDPOINTS_MAX {
         out.push(list.too_many(ENDPOINTS_MAX));
     }
 }
 
-fn endpoints(root: &Field, out: &mut Errors) {
+fn validate_endpoints(root: &Field, out: &mut Errors) {
     let family = meta::text(root.value(), &["addressType"]);
     for endpoint in root.get("endpoints").items() {
         let addresses = endpoint.get("addresses");
@@ -132,8 +133,8 @@ fn check_address(list: &Field, address: &Field, family: &str, out: &mut Errors) 
         let text = address.text();
         validate::format(address, names::dns_subdomain, out);
         if !text.trim_end_matches('.').contains('.') {
-            let why = "should be a domain with at least two segments separated by dots";
-            out.push(address.invalid(why));
+            let detail = "should be a domain with at least two segments separated by dots";
+            out.push(address.invalid(detail));
         }
         return;
     }
@@ -147,20 +148,20 @@ fn check_address(list: &Field, address: &Field, family: &str, out: &mut Errors) 
     }
     let is_v4 = address.text().parse::<IpAddr>().is_ok_and(|ip| ip.is_ipv4());
     if is_v4 != (family == "IPv4") {
-        let why = format!("must be an {family} address");
-        out.push(list.invalid_as(address.text(), why));
+        let detail = format!("must be an {family} address");
+        out.push(list.invalid_as(address.text(), detail));
     }
-    endpoint_ip(address, out);
+    validate_endpoint_ip(address, out);
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::resources::testing::{created, errors_of_create};
+    use crate::api::resources::testing::{create_errors, created};
     use serde_json::json;
 
     #[test]
-    fn addresses_fit_their_type() {
+    fn addresses_must_match_address_type() {
         let slice = created(
             &ENDPOINT_SLICE,
             json!({"addressType": "IPv4", "ports": [{"port": 80}],
@@ -168,7 +169,7 @@ mod tests {
         );
         assert_eq!(slice["ports"][0], json!({"port": 80, "name": "", "protocol": "TCP"}));
         assert_eq!(
-            errors_of_create(&ENDPOINT_SLICE, &slice),
+            create_errors(&ENDPOINT_SLICE, &slice),
             ["endpoints[1].addresses: Invalid value: \"fd00::1\": must be an IPv4 address"]
         );
     }

@@ -1,18 +1,17 @@
-//! APIService.
+//! The API strategy for APIService.
 
 use jiff::Timestamp;
 use serde_json::json;
 
 use super::super::columns::{AGE, Cell, cells, col, condition};
+use super::super::defaulting::{child_mut, set_default};
 use super::super::field::{Errors, Field};
-use super::super::defaulting::{child_mut, fill};
 use super::super::{names, validate};
 use crate::api::aggregation::{built_in_priority, local_condition};
 use crate::api::kind::{Column, Strategy, Write};
 use crate::object::status::FieldError;
 use crate::object::{Value, meta, time};
 
-/// The APIService's strategy.
 pub(in super::super) const API_SERVICE: ApiService = ApiService;
 
 pub(in super::super) struct ApiService;
@@ -20,7 +19,7 @@ pub(in super::super) struct ApiService;
 impl Strategy for ApiService {
     fn default(&self, object: &mut Value) {
         if let Some(service) = child_mut(object, &["spec", "service"]) {
-            fill(service, "port", 443);
+            set_default(service, "port", 443);
         }
     }
 
@@ -77,7 +76,7 @@ impl Strategy for ApiService {
     }
 
     fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {
-        cells(object, &[Cell::Made(service), Cell::Made(available), Cell::Age], now)
+        cells(object, &[Cell::Computed(service), Cell::Computed(available), Cell::Age], now)
     }
 }
 
@@ -99,8 +98,8 @@ fn available(object: &Value) -> Value {
         other => {
             let own = super::super::columns::list(object, &["status", "conditions"]).iter();
             let reason = own
-                .filter(|one| meta::text(one, &["type"]) == "Available")
-                .map(|one| meta::text(one, &["reason"]))
+                .filter(|item| meta::text(item, &["type"]) == "Available")
+                .map(|item| meta::text(item, &["reason"]))
                 .next()
                 .unwrap_or("");
             format!("{other} ({reason})").into()
@@ -114,8 +113,8 @@ fn check(root: &Field, out: &mut Errors) {
     let name = meta::name(root.value());
     let expected = format!("{}.{}", version.text(), group.text());
     if name != expected {
-        let why = format!("must be `spec.version+\".\"+spec.group`: {expected:?}");
-        out.push(FieldError::invalid("metadata.name", name, why));
+        let detail = format!("must be `spec.version+\".\"+spec.group`: {expected:?}");
+        out.push(FieldError::invalid("metadata.name", name, detail));
     }
     if group.is_empty() && version.text() != "v1" {
         out.push(group.required("only v1 may have an empty group and it better be legacy kube"));
@@ -136,8 +135,8 @@ fn check(root: &Field, out: &mut Errors) {
             out.push(bundle.invalid_omitting_value("local APIServices may not have a caBundle"));
         }
         if insecure {
-            let why = "local APIServices may not have insecureSkipTLSVerify";
-            out.push(spec.get("insecureSkipTLSVerify").invalid(why));
+            let detail = "local APIServices may not have insecureSkipTLSVerify";
+            out.push(spec.get("insecureSkipTLSVerify").invalid(detail));
         }
         return;
     }
@@ -145,7 +144,7 @@ fn check(root: &Field, out: &mut Errors) {
     validate::required(&service.get("name"), out);
     validate::port_number(&service.get("port"), out);
     if insecure && !bundle.is_empty() {
-        let why = "may not be true if caBundle is present";
-        out.push(spec.get("insecureSkipTLSVerify").invalid(why));
+        let detail = "may not be true if caBundle is present";
+        out.push(spec.get("insecureSkipTLSVerify").invalid(detail));
     }
 }

@@ -14,24 +14,23 @@ use jiff::Timestamp;
 use serde_json::json;
 
 use super::super::columns::{col, condition, list};
+use super::super::defaulting::{child_mut, map_mut, set_default};
 use super::super::field::{Errors, Field};
-use super::super::defaulting::{child_mut, fill, map_mut};
 use super::super::validate;
 use crate::api::kind::{Column, Strategy, Write};
 use crate::object::status::FieldError;
 use crate::object::{Value, meta, time};
 
-/// Keeps a definition until its objects are deleted.
+/// The finalizer that blocks deletion of a CRD until its custom resources are deleted.
 const CLEANUP_FINALIZER: &str = "customresourcecleanup.apiextensions.k8s.io";
 const APPROVAL_ANNOTATION: &str = "api-approved.kubernetes.io";
 
-/// The CustomResourceDefinition's strategy.
 pub(in super::super) struct CustomResourceDefinition;
 
 fn storage_version(object: &Value) -> Option<&str> {
     let versions = list(object, &["spec", "versions"]).iter();
-    let mut stored = versions.filter(|one| one.get("storage") == Some(&Value::Bool(true)));
-    stored.next().map(|one| meta::text(one, &["name"]))
+    let mut stored = versions.filter(|item| item.get("storage") == Some(&Value::Bool(true)));
+    stored.next().map(|item| meta::text(item, &["name"]))
 }
 
 impl Strategy for CustomResourceDefinition {
@@ -39,19 +38,19 @@ impl Strategy for CustomResourceDefinition {
         let kind = meta::text(object, &["spec", "names", "kind"]).to_owned();
         let Some(spec) = child_mut(object, &["spec"]) else { return };
         if let Some(conversion) = map_mut(spec, "conversion") {
-            fill(conversion, "strategy", "None");
+            set_default(conversion, "strategy", "None");
             let webhook = conversion.get_mut("webhook");
             if let Some(service) =
                 webhook.and_then(|at| child_mut(at, &["clientConfig", "service"]))
             {
-                fill(service, "port", 443);
+                set_default(service, "port", 443);
             }
         }
         if let Some(names) = spec.get_mut("names").and_then(Value::as_object_mut)
             && !kind.is_empty()
         {
-            fill(names, "singular", kind.to_lowercase());
-            fill(names, "listKind", format!("{kind}List"));
+            set_default(names, "singular", kind.to_lowercase());
+            set_default(names, "listKind", format!("{kind}List"));
         }
     }
 
@@ -66,10 +65,10 @@ impl Strategy for CustomResourceDefinition {
     }
 
     fn prepare_update(&self, _write: &Write<'_>, new: &mut Value, _old: &Value) {
-        // A version that becomes the stored one is remembered until its objects are rewritten.
+        // A new storage version stays in `storedVersions` until its objects are migrated.
         let Some(version) = storage_version(new).map(Value::from) else { return };
-        let place = meta::at_mut(new, &["status", "storedVersions"]);
-        if let Some(list) = place.and_then(Value::as_array_mut)
+        let used_in = meta::at_mut(new, &["status", "storedVersions"]);
+        if let Some(list) = used_in.and_then(Value::as_array_mut)
             && !list.contains(&version)
         {
             list.push(version);
@@ -107,8 +106,8 @@ impl Strategy for CustomResourceDefinition {
         if !name.is_empty()
             && name != format!("{plural}.{}", meta::text(object, &["spec", "group"]))
         {
-            let why = "must be spec.names.plural+\".\"+spec.group";
-            out.push(FieldError::invalid("metadata.name", name, why));
+            let detail = "must be spec.names.plural+\".\"+spec.group";
+            out.push(FieldError::invalid("metadata.name", name, detail));
         }
         spec::check(object, &mut out);
         out.extend(approval_error(object));
@@ -153,7 +152,7 @@ impl Strategy for CustomResourceDefinition {
     }
 }
 
-/// Groups of the Kubernetes project need a link to their API review.
+/// Requires the `api-approved.kubernetes.io` annotation for groups of the Kubernetes project.
 fn approval_error(object: &Value) -> Option<FieldError> {
     let group = format!(".{}", meta::text(object, &["spec", "group"]));
     let approval = meta::text(object, &["metadata", "annotations", APPROVAL_ANNOTATION]);
@@ -164,12 +163,12 @@ fn approval_error(object: &Value) -> Option<FieldError> {
         return None;
     }
     let field = format!("metadata.annotations[{APPROVAL_ANNOTATION}]");
-    let why = format!(
+    let detail = format!(
         "protected groups must have approval annotation {APPROVAL_ANNOTATION:?} with either a URL \
          or a reason starting with \"unapproved\""
     );
     Some(match approval {
-        "" => FieldError::required(field, why),
-        _ => FieldError::invalid(field, approval, why),
+        "" => FieldError::required(field, detail),
+        _ => FieldError::invalid(field, approval, detail),
     })
 }

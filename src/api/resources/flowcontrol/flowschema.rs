@@ -1,27 +1,26 @@
-//! FlowSchema.
+//! The API strategy for FlowSchema.
 
 use serde_json::json;
 
 use super::super::columns::{AGE, Cell, col, condition, number, or};
-use super::super::declarative::Declared;
+use super::super::declarative::DeclarativeStrategy;
+use super::super::defaulting::{child_mut, set_default_if_zero};
 use super::super::field::{Errors, Field};
-use super::super::defaulting::{child_mut, fill_zero};
 use super::super::rules::Rule;
 use super::super::{names, validate};
 
-/// The FlowSchema's strategy.
-pub(in super::super) const FLOW_SCHEMA: Declared = Declared {
+pub(in super::super) const FLOW_SCHEMA: DeclarativeStrategy = DeclarativeStrategy {
     defaults: |object| {
         if let Some(spec) = child_mut(object, &["spec"]) {
-            fill_zero(spec, "matchingPrecedence", 1000);
+            set_default_if_zero(spec, "matchingPrecedence", 1000);
         }
     },
     rules: &[
         ("spec.matchingPrecedence", Rule::Range(1, 10_000)),
-        ("spec.priorityLevelConfiguration.name", Rule::Is(names::dns_subdomain)),
-        ("spec.distinguisherMethod.type", Rule::MayBeOneOf(&["ByNamespace", "ByUser"])),
-        ("", Rule::Check(first_precedence)),
-        ("spec.rules[]", Rule::Check(rule)),
+        ("spec.priorityLevelConfiguration.name", Rule::RequiredFormat(names::dns_subdomain)),
+        ("spec.distinguisherMethod.type", Rule::OptionalOneOf(&["ByNamespace", "ByUser"])),
+        ("", Rule::Check(validate_reserved_precedence)),
+        ("spec.rules[]", Rule::Check(validate_rule)),
     ],
     generation: true,
     new_status: || Some(json!({})),
@@ -34,43 +33,43 @@ pub(in super::super) const FLOW_SCHEMA: Declared = Declared {
     ],
     cells: &[
         Cell::Text(&["spec", "priorityLevelConfiguration", "name"]),
-        Cell::Made(|object| number(object, &["spec", "matchingPrecedence"]).into()),
+        Cell::Computed(|object| number(object, &["spec", "matchingPrecedence"]).into()),
         Cell::Or(&["spec", "distinguisherMethod", "type"], "<none>"),
         Cell::Age,
-        Cell::Made(|object| or(condition(object, "Dangling"), "?").into()),
+        Cell::Computed(|object| or(condition(object, "Dangling"), "?").into()),
     ],
-    ..Declared::NONE
+    ..DeclarativeStrategy::DEFAULT
 };
 
 const VERBS: &[&str] =
     &["create", "delete", "deletecollection", "get", "list", "patch", "proxy", "update", "watch"];
 
-fn rule(rule: &Field, out: &mut Errors) {
+fn validate_rule(rule: &Field, out: &mut Errors) {
     let (subjects, resources) = (rule.get("subjects"), rule.get("resourceRules"));
     let others = rule.get("nonResourceRules");
     if subjects.is_empty() {
         out.push(subjects.required("subjects must contain at least one value"));
     }
-    subjects.items().for_each(|one| subject(&one, out));
+    subjects.items().for_each(|item| validate_subject(&item, out));
     if resources.is_empty() && others.is_empty() {
         out.push(
             rule.required("at least one of resourceRules and nonResourceRules has to be non-empty"),
         );
     }
-    for one in resources.items().chain(others.items()) {
-        let verbs = one.get("verbs");
+    for item in resources.items().chain(others.items()) {
+        let verbs = item.get("verbs");
         if is_explicit(&verbs, "verbs", out)
             && verbs.items().any(|verb| !VERBS.contains(&verb.text()))
         {
             out.push(verbs.not_supported(VERBS));
         }
     }
-    for one in resources.items() {
-        is_explicit(&one.get("apiGroups"), "api groups", out);
-        is_explicit(&one.get("resources"), "resources", out);
-        let namespaces = one.get("namespaces");
+    for item in resources.items() {
+        is_explicit(&item.get("apiGroups"), "api groups", out);
+        is_explicit(&item.get("resources"), "resources", out);
+        let namespaces = item.get("namespaces");
         if namespaces.is_empty() {
-            if !one.get("clusterScope").flag() {
+            if !item.get("clusterScope").flag() {
                 out.push(namespaces.required(
                     "resource rules that are not cluster scoped must supply at least one namespace",
                 ));
@@ -79,15 +78,15 @@ fn rule(rule: &Field, out: &mut Errors) {
             namespaces.items().for_each(|name| validate::format(&name, names::dns_label, out));
         }
     }
-    for one in others.items() {
-        let urls = one.get("nonResourceURLs");
+    for item in others.items() {
+        let urls = item.get("nonResourceURLs");
         if is_explicit(&urls, "non-resource URLs", out) {
             urls.items().for_each(|url| validate::format(&url, url_path, out));
         }
     }
 }
 
-fn first_precedence(root: &Field, out: &mut Errors) {
+fn validate_reserved_precedence(root: &Field, out: &mut Errors) {
     let spec = root.get("spec");
     let precedence = spec.get("matchingPrecedence");
     if precedence.int() == Some(1) && root.get("metadata").get("name").text() != "exempt" {
@@ -97,7 +96,7 @@ fn first_precedence(root: &Field, out: &mut Errors) {
     }
 }
 
-/// Checks a required list in which `*` must stand alone; returns whether it has no `*`.
+/// Validates a required list in which `*` must be the only item. Returns whether it has no `*`.
 fn is_explicit(list: &Field, what: &str, out: &mut Errors) -> bool {
     validate::required(list, out);
     let wildcard = list.items().any(|item| item.text() == "*");
@@ -117,10 +116,12 @@ fn url_path(path: &str) -> Vec<String> {
             "wildcard can only do suffix matching",
         ),
     ];
-    Vec::from_iter(rules.into_iter().find(|(broken, _)| *broken).map(|(_, why)| why.to_owned()))
+    Vec::from_iter(
+        rules.into_iter().find(|(broken, _)| *broken).map(|(_, detail)| detail.to_owned()),
+    )
 }
 
-fn subject(subject: &Field, out: &mut Errors) {
+fn validate_subject(subject: &Field, out: &mut Errors) {
     const KINDS: [&str; 3] = ["Group", "ServiceAccount", "User"];
     let given = subject.get("kind");
     if !KINDS.contains(&given.text()) {

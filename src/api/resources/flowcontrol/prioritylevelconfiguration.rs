@@ -1,11 +1,11 @@
-//! PriorityLevelConfiguration.
+//! The API strategy for PriorityLevelConfiguration.
 
 use serde_json::json;
 
 use super::super::columns::{AGE, Cell, col};
-use super::super::declarative::Declared;
+use super::super::declarative::DeclarativeStrategy;
+use super::super::defaulting::{child_mut, set_default, set_default_if_zero};
 use super::super::field::{Errors, Field};
-use super::super::defaulting::{child_mut, fill, fill_zero};
 use super::super::rules::Rule;
 use super::super::validate;
 use crate::object::{Value, meta};
@@ -13,51 +13,53 @@ use crate::object::{Value, meta};
 const HASH_BITS_MAX: f64 = 60.0;
 const QUEUES_MAX: i64 = 10_000_000;
 
-/// The PriorityLevelConfiguration's strategy.
-pub(in super::super) const PRIORITY_LEVEL_CONFIGURATION: Declared = Declared {
-    defaults,
-    rules: &[
-        ("spec.type", Rule::MayBeOneOf(&["Exempt", "Limited"])),
-        ("", Rule::Check(exempt_name)),
-        ("spec", Rule::Check(check)),
-        ("spec.limited.borrowingLimitPercent", Rule::NonNegative),
-        ("spec.exempt.nominalConcurrencyShares", Rule::NonNegative),
-        ("spec.exempt.lendablePercent", Rule::Range(0, 100)),
-    ],
-    generation: true,
-    new_status: || Some(json!({})),
-    columns: &[
-        col("Type"),
-        col("NominalConcurrencyShares"),
-        col("Queues"),
-        col("HandSize"),
-        col("QueueLengthLimit"),
-        AGE,
-    ],
-    cells: &[
-        Cell::Text(&["spec", "type"]),
-        Cell::Made(|object| limit(object, &["nominalConcurrencyShares"])),
-        Cell::Made(|object| limit(object, &["limitResponse", "queuing", "queues"])),
-        Cell::Made(|object| limit(object, &["limitResponse", "queuing", "handSize"])),
-        Cell::Made(|object| limit(object, &["limitResponse", "queuing", "queueLengthLimit"])),
-        Cell::Age,
-    ],
-    ..Declared::NONE
-};
+pub(in super::super) const PRIORITY_LEVEL_CONFIGURATION: DeclarativeStrategy =
+    DeclarativeStrategy {
+        defaults,
+        rules: &[
+            ("spec.type", Rule::OptionalOneOf(&["Exempt", "Limited"])),
+            ("", Rule::Check(validate_exempt_name)),
+            ("spec", Rule::Check(check)),
+            ("spec.limited.borrowingLimitPercent", Rule::NonNegative),
+            ("spec.exempt.nominalConcurrencyShares", Rule::NonNegative),
+            ("spec.exempt.lendablePercent", Rule::Range(0, 100)),
+        ],
+        generation: true,
+        new_status: || Some(json!({})),
+        columns: &[
+            col("Type"),
+            col("NominalConcurrencyShares"),
+            col("Queues"),
+            col("HandSize"),
+            col("QueueLengthLimit"),
+            AGE,
+        ],
+        cells: &[
+            Cell::Text(&["spec", "type"]),
+            Cell::Computed(|object| limit(object, &["nominalConcurrencyShares"])),
+            Cell::Computed(|object| limit(object, &["limitResponse", "queuing", "queues"])),
+            Cell::Computed(|object| limit(object, &["limitResponse", "queuing", "handSize"])),
+            Cell::Computed(|object| {
+                limit(object, &["limitResponse", "queuing", "queueLengthLimit"])
+            }),
+            Cell::Age,
+        ],
+        ..DeclarativeStrategy::DEFAULT
+    };
 
 fn defaults(object: &mut Value) {
     if let Some(limited) = child_mut(object, &["spec", "limited"]) {
-        fill(limited, "nominalConcurrencyShares", 30);
-        fill(limited, "lendablePercent", 0);
+        set_default(limited, "nominalConcurrencyShares", 30);
+        set_default(limited, "lendablePercent", 0);
     }
     if let Some(exempt) = child_mut(object, &["spec", "exempt"]) {
-        fill(exempt, "nominalConcurrencyShares", 0);
-        fill(exempt, "lendablePercent", 0);
+        set_default(exempt, "nominalConcurrencyShares", 0);
+        set_default(exempt, "lendablePercent", 0);
     }
     if let Some(queuing) = child_mut(object, &["spec", "limited", "limitResponse", "queuing"]) {
-        fill_zero(queuing, "handSize", 8);
-        fill_zero(queuing, "queues", 64);
-        fill_zero(queuing, "queueLengthLimit", 50);
+        set_default_if_zero(queuing, "handSize", 8);
+        set_default_if_zero(queuing, "queues", 64);
+        set_default_if_zero(queuing, "queueLengthLimit", 50);
     }
 }
 
@@ -72,7 +74,7 @@ fn check(spec: &Field, out: &mut Errors) {
                 out.push(exempt.forbidden("must be nil if the type is Limited"));
             }
             if limited.is_set() {
-                limits(&limited, out);
+                validate_limits(&limited, out);
             } else {
                 out.push(limited.required("must not be empty when type is Limited"));
             }
@@ -81,7 +83,7 @@ fn check(spec: &Field, out: &mut Errors) {
     }
 }
 
-fn limits(limited: &Field, out: &mut Errors) {
+fn validate_limits(limited: &Field, out: &mut Errors) {
     let shares = limited.get("nominalConcurrencyShares");
     if shares.int().is_some_and(|shares| shares < 0) {
         out.push(shares.invalid("must be a non-negative integer"));
@@ -130,7 +132,7 @@ fn limit(object: &Value, path: &[&str]) -> Value {
     meta::at(&object["spec"]["limited"], path).cloned().unwrap_or_else(|| "<none>".into())
 }
 
-fn exempt_name(root: &Field, out: &mut Errors) {
+fn validate_exempt_name(root: &Field, out: &mut Errors) {
     let spec = root.get("spec");
     let kind = spec.get("type");
     if (meta::name(root.value()) == "exempt") != (kind.text() == "Exempt") {

@@ -1,7 +1,7 @@
-//! Ingress.
+//! Ingress validation and table columns.
 //!
-//! Why paths are so strictly read: what two proxies read differently lets a request slip past the
-//! rule that was meant for it.
+//! Paths are validated strictly. If two proxies normalized a path differently, a request could bypass the
+//! rule meant for it.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -9,29 +9,28 @@ use std::net::IpAddr;
 use serde_json::json;
 
 use super::super::columns::{AGE, Cell, col, list, or};
-use super::super::declarative::Declared;
+use super::super::declarative::DeclarativeStrategy;
 use super::super::field::{Errors, Field};
 use super::super::rules::Rule;
 use super::super::{names, validate};
 use crate::object::status::FieldError;
 use crate::object::{Value, meta};
 
-/// The Ingress's strategy.
-pub(in super::super) const INGRESS: Declared = Declared {
+pub(in super::super) const INGRESS: DeclarativeStrategy = DeclarativeStrategy {
     rules: &[
-        ("spec", Rule::Check(backend_or_rules)),
-        ("spec.rules[]", Rule::Check(rule)),
-        ("spec.tls[].hosts[]", Rule::Check(host)),
-        ("spec.tls[].secretName", Rule::MayBe(names::dns_subdomain)),
+        ("spec", Rule::Check(validate_backend_or_rules)),
+        ("spec.rules[]", Rule::Check(validate_rule)),
+        ("spec.tls[].hosts[]", Rule::Check(validate_host)),
+        ("spec.tls[].secretName", Rule::OptionalFormat(names::dns_subdomain)),
         (
             "spec.ingressClassName",
             Rule::Check(|name, out| validate::format_if_set(name, names::dns_subdomain, out)),
         ),
-        ("", Rule::Check(class_annotation)),
+        ("", Rule::Check(validate_class_annotation)),
     ],
     status_rules: &[
-        ("status.loadBalancer.ingress[].ip", Rule::MayBe(names::ip)),
-        ("status.loadBalancer.ingress[].hostname", Rule::MayBe(names::dns_subdomain)),
+        ("status.loadBalancer.ingress[].ip", Rule::OptionalFormat(names::ip)),
+        ("status.loadBalancer.ingress[].hostname", Rule::OptionalFormat(names::dns_subdomain)),
     ],
     warnings,
     generation: true,
@@ -39,20 +38,20 @@ pub(in super::super) const INGRESS: Declared = Declared {
     columns: &[col("Class"), col("Hosts"), col("Address"), col("Ports"), AGE],
     cells: &[
         Cell::Or(&["spec", "ingressClassName"], "<none>"),
-        Cell::Made(hosts),
-        Cell::Made(addresses),
-        Cell::Made(|object| {
+        Cell::Computed(hosts),
+        Cell::Computed(addresses),
+        Cell::Computed(|object| {
             let plain = list(object, &["spec", "tls"]).is_empty();
             if plain { "80".into() } else { "80, 443".into() }
         }),
         Cell::Age,
     ],
-    ..Declared::NONE
+    ..DeclarativeStrategy::DEFAULT
 };
 
 const CLASS: &str = "kubernetes.io/ingress.class";
 const PATH_TYPES: &[&str] = &["Exact", "ImplementationSpecific", "Prefix"];
-const SHOWN_MAX: usize = 3;
+const DISPLAYED_MAX: usize = 3;
 
 fn warnings(new: &Value, old: Option<&Value>) -> Vec<String> {
     let annotated = meta::at(new, &["metadata", "annotations", CLASS]).is_some();
@@ -62,30 +61,30 @@ fn warnings(new: &Value, old: Option<&Value>) -> Vec<String> {
     vec![format!("annotation {CLASS:?} is deprecated, please use 'spec.ingressClassName' instead")]
 }
 
-fn class_annotation(root: &Field, out: &mut Errors) {
-    // Only a new Ingress is told: older ones may have both.
+fn validate_class_annotation(root: &Field, out: &mut Errors) {
+    // Check only on create, because existing objects may already have conflicting values.
     if !meta::resource_version(root.value()).is_empty() {
         return;
     }
     let old = meta::text(root.value(), &["metadata", "annotations", CLASS]);
     let new = meta::text(root.value(), &["spec", "ingressClassName"]);
     if !old.is_empty() && !new.is_empty() && old != new {
-        let why = "must match `ingressClassName` when both are specified";
-        out.push(FieldError::invalid(format!("annotations.{CLASS}"), old, why));
+        let detail = "must match `ingressClassName` when both are specified";
+        out.push(FieldError::invalid(format!("annotations.{CLASS}"), old, detail));
     }
 }
 
-fn backend_or_rules(spec: &Field, out: &mut Errors) {
+fn validate_backend_or_rules(spec: &Field, out: &mut Errors) {
     let (default, rules) = (spec.get("defaultBackend"), spec.get("rules"));
     if default.is_set() {
-        backend(&default, out);
+        validate_backend(&default, out);
     } else if rules.is_empty() {
-        let why = "either `defaultBackend` or `rules` must be specified";
-        out.push(spec.invalid_as(rules.value().clone(), why));
+        let detail = "either `defaultBackend` or `rules` must be specified";
+        out.push(spec.invalid_as(rules.value().clone(), detail));
     }
 }
 
-fn host(host: &Field, out: &mut Errors) {
+fn validate_host(host: &Field, out: &mut Errors) {
     if host.text().contains('*') {
         validate::format(host, names::wildcard_subdomain, out);
     } else {
@@ -93,13 +92,13 @@ fn host(host: &Field, out: &mut Errors) {
     }
 }
 
-fn rule(rule: &Field, out: &mut Errors) {
+fn validate_rule(rule: &Field, out: &mut Errors) {
     let name = rule.get("host");
     if name.text().parse::<IpAddr>().is_ok() {
         out.push(name.invalid("must be a DNS name, not an IP address"));
     }
     if !name.text().is_empty() {
-        host(&name, out);
+        validate_host(&name, out);
     }
     let http = rule.get("http");
     if !http.is_set() {
@@ -107,10 +106,10 @@ fn rule(rule: &Field, out: &mut Errors) {
     }
     let paths = http.get("paths");
     validate::required(&paths, out);
-    paths.items().for_each(|one| path(&one, out));
+    paths.items().for_each(|item| validate_path(&item, out));
 }
 
-fn path(item: &Field, out: &mut Errors) {
+fn validate_path(item: &Field, out: &mut Errors) {
     let (path, kind) = (item.get("path"), item.get("pathType"));
     let text = path.text();
     match kind.text() {
@@ -140,10 +139,10 @@ fn path(item: &Field, out: &mut Errors) {
         }
         _ => out.push(kind.not_supported(PATH_TYPES)),
     }
-    backend(&item.get("backend"), out);
+    validate_backend(&item.get("backend"), out);
 }
 
-fn backend(backend: &Field, out: &mut Errors) {
+fn validate_backend(backend: &Field, out: &mut Errors) {
     let (resource, service) = (backend.get("resource"), backend.get("service"));
     match (resource.is_set(), service.is_set()) {
         (true, true) => {
@@ -174,26 +173,30 @@ fn backend(backend: &Field, out: &mut Errors) {
 
 fn hosts(object: &Value) -> Value {
     let rules = list(object, &["spec", "rules"]);
-    let mut shown: Vec<&str> = Vec::new();
+    let mut displayed: Vec<&str> = Vec::new();
     let mut more = false;
     for rule in rules {
         let host = meta::text(rule, &["host"]);
-        more |= shown.len() == SHOWN_MAX;
+        more |= displayed.len() == DISPLAYED_MAX;
         if !more && !host.is_empty() {
-            shown.push(host);
+            displayed.push(host);
         }
     }
-    if shown.is_empty() {
+    if displayed.is_empty() {
         return "*".into();
     }
-    let text = shown.join(",");
-    if more { format!("{text} + {} more...", rules.len() - SHOWN_MAX).into() } else { text.into() }
+    let text = displayed.join(",");
+    if more {
+        format!("{text} + {} more...", rules.len() - DISPLAYED_MAX).into()
+    } else {
+        text.into()
+    }
 }
 
 fn addresses(object: &Value) -> Value {
     let given: BTreeSet<&str> = list(object, &["status", "loadBalancer", "ingress"])
         .iter()
-        .map(|one| or(meta::text(one, &["ip"]), meta::text(one, &["hostname"])))
+        .map(|item| or(meta::text(item, &["ip"]), meta::text(item, &["hostname"])))
         .filter(|address| !address.is_empty())
         .collect();
     given.into_iter().collect::<Vec<_>>().join(",").into()
@@ -202,7 +205,7 @@ fn addresses(object: &Value) -> Value {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::resources::testing::errors_of_create;
+    use crate::api::resources::testing::create_errors;
 
     #[test]
     fn paths_hosts_and_backends_are_checked() {
@@ -216,7 +219,7 @@ mod tests {
                 path("Exact", "/a//b", json!({"name": "http", "number": 80}))]}},
         ]}});
         assert_eq!(
-            errors_of_create(&INGRESS, &object),
+            create_errors(&INGRESS, &object),
             [
                 "spec.rules[1].host: Invalid value: \"1.2.3.4\": must be a DNS name, not an IP \
                  address",
@@ -228,7 +231,7 @@ mod tests {
         );
         assert_eq!(hosts(&object), "a.b,1.2.3.4");
         assert_eq!(
-            errors_of_create(&INGRESS, &json!({"spec": {}})),
+            create_errors(&INGRESS, &json!({"spec": {}})),
             ["spec: Invalid value: null: either `defaultBackend` or `rules` must be specified"]
         );
     }

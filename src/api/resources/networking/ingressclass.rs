@@ -1,19 +1,18 @@
-//! IngressClass.
+//! The API strategy for IngressClass.
 
 use super::super::columns::{AGE, Cell, col, name_column};
-use super::super::declarative::Declared;
+use super::super::declarative::DeclarativeStrategy;
+use super::super::defaulting::{child_mut, set_default};
 use super::super::field::{Errors, Field};
-use super::super::defaulting::{child_mut, fill};
 use super::super::rules::Rule;
 use super::super::{names, validate};
 use crate::object::status::FieldError;
 use crate::object::{Value, meta};
 
-/// The IngressClass's strategy.
-pub(in super::super) const INGRESS_CLASS: Declared = Declared {
+pub(in super::super) const INGRESS_CLASS: DeclarativeStrategy = DeclarativeStrategy {
     defaults: |object| {
         if let Some(parameters) = child_mut(object, &["spec", "parameters"]) {
-            fill(parameters, "scope", "Cluster");
+            set_default(parameters, "scope", "Cluster");
         }
     },
     rules: &[("spec", Rule::Check(check))],
@@ -21,12 +20,12 @@ pub(in super::super) const INGRESS_CLASS: Declared = Declared {
     generation: true,
     columns: &[name_column(0), col("Controller"), col("Parameters"), AGE],
     cells: &[
-        Cell::Made(name),
+        Cell::Computed(name),
         Cell::Text(&["spec", "controller"]),
-        Cell::Made(parameters),
+        Cell::Computed(parameters),
         Cell::Age,
     ],
-    ..Declared::NONE
+    ..DeclarativeStrategy::DEFAULT
 };
 
 const DEFAULT: &str = "ingressclass.kubernetes.io/is-default-class";

@@ -1,31 +1,30 @@
-//! IPAddress: the name is the address, so that two objects cannot hold the same one.
+//! IPAddress validation. The object's name is the address, which makes each address unique.
 
 use std::net::IpAddr;
 
 use super::super::columns::{AGE, Cell, col};
-use super::super::declarative::Declared;
+use super::super::declarative::DeclarativeStrategy;
 use super::super::field::{Errors, Field};
 use super::super::rules::Rule;
 use super::super::{names, validate};
 use crate::object::{Value, meta};
 
-/// The IPAddress's strategy.
-pub(in super::super) const IP_ADDRESS: Declared = Declared {
+pub(in super::super) const IP_ADDRESS: DeclarativeStrategy = DeclarativeStrategy {
     name: canonical_ip,
     rules: &[("spec", Rule::Check(check))],
     immutable: &["spec.parentRef"],
     columns: &[col("ParentRef"), AGE],
-    cells: &[Cell::Made(parent), Cell::Age],
-    ..Declared::NONE
+    cells: &[Cell::Computed(parent), Cell::Age],
+    ..DeclarativeStrategy::DEFAULT
 };
 
 fn canonical_ip(text: &str) -> Vec<String> {
-    let faults = names::ip(text);
+    let messages = names::ip(text);
     match text.parse::<IpAddr>() {
-        Ok(address) if faults.is_empty() && address.to_string() != text => {
+        Ok(address) if messages.is_empty() && address.to_string() != text => {
             vec![format!("must be in canonical form ({:?})", address.to_string())]
         }
-        _ => faults,
+        _ => messages,
     }
 }
 
@@ -44,15 +43,15 @@ fn check(spec: &Field, out: &mut Errors) {
 fn parent(object: &Value) -> Value {
     let Some(parent) = meta::at(object, &["spec", "parentRef"]) else { return "<none>".into() };
     let text = |name: &str| meta::text(parent, &[name]);
-    let mut shown = match text("group") {
+    let mut displayed = match text("group") {
         "" => text("resource").to_lowercase(),
         group => format!("{}.{group}", text("resource")).to_lowercase(),
     };
     for part in [text("namespace"), text("name")].into_iter().filter(|part| !part.is_empty()) {
-        shown.push('/');
-        shown.push_str(part);
+        displayed.push('/');
+        displayed.push_str(part);
     }
-    shown.into()
+    displayed.into()
 }
 
 #[cfg(test)]

@@ -1,28 +1,27 @@
-//! NetworkPolicy.
+//! The API strategy for NetworkPolicy.
 
 use serde_json::json;
 
 use super::super::columns::{AGE, Cell, col, list, selector};
-use super::super::declarative::Declared;
+use super::super::declarative::DeclarativeStrategy;
+use super::super::defaulting::{child_mut, list_mut, set_default};
 use super::super::field::{Errors, Field};
-use super::super::defaulting::{child_mut, fill, list_mut};
 use super::super::rules::Rule;
 use super::super::{names, validate};
 use crate::object::status::FieldError;
 use crate::object::{Map, Value};
 
-/// The NetworkPolicy's strategy.
-pub(in super::super) const NETWORK_POLICY: Declared = Declared {
+pub(in super::super) const NETWORK_POLICY: DeclarativeStrategy = DeclarativeStrategy {
     defaults,
     rules: &[
         ("spec.podSelector", Rule::Selector),
-        ("spec", Rule::Check(directions)),
-        ("spec.policyTypes", Rule::Check(types)),
+        ("spec", Rule::Check(validate_directions)),
+        ("spec.policyTypes", Rule::Check(validate_policy_types)),
     ],
     generation: true,
     columns: &[col("Pod-Selector"), AGE],
-    cells: &[Cell::Made(|object| selector(object, &["spec", "podSelector"])), Cell::Age],
-    ..Declared::NONE
+    cells: &[Cell::Computed(|object| selector(object, &["spec", "podSelector"])), Cell::Age],
+    ..DeclarativeStrategy::DEFAULT
 };
 
 fn defaults(object: &mut Value) {
@@ -37,32 +36,32 @@ fn defaults(object: &mut Value) {
     for direction in ["ingress", "egress"] {
         for rule in list_mut(spec, direction).filter_map(Value::as_object_mut) {
             for port in list_mut(rule, "ports").filter_map(Value::as_object_mut) {
-                fill(port, "protocol", "TCP");
+                set_default(port, "protocol", "TCP");
             }
         }
     }
 }
 
-fn types(list: &Field, out: &mut Errors) {
+fn validate_policy_types(list: &Field, out: &mut Errors) {
     if list.len() > 2 {
         out.push(list.invalid("may not specify more than two policyTypes"));
         return;
     }
-    list.items().for_each(|one| {
-        validate::optional_one_of(&one, &["Ingress", "Egress"], out);
+    list.items().for_each(|item| {
+        validate::optional_one_of(&item, &["Ingress", "Egress"], out);
     });
 }
 
-fn directions(spec: &Field, out: &mut Errors) {
+fn validate_directions(spec: &Field, out: &mut Errors) {
     for (direction, peers) in [("ingress", "from"), ("egress", "to")] {
         for rule in spec.get(direction).items() {
-            rule.get("ports").items().for_each(|one| port(&one, out));
-            rule.get(peers).items().for_each(|one| peer(&one, out));
+            rule.get("ports").items().for_each(|item| validate_port(&item, out));
+            rule.get(peers).items().for_each(|item| validate_peer(&item, out));
         }
     }
 }
 
-fn port(item: &Field, out: &mut Errors) {
+fn validate_port(item: &Field, out: &mut Errors) {
     let (port, end) = (item.get("port"), item.get("endPort"));
     validate::optional_one_of(&item.get("protocol"), validate::PROTOCOLS, out);
     if !port.is_set() {
@@ -86,13 +85,13 @@ fn port(item: &Field, out: &mut Errors) {
     }
 }
 
-fn peer(peer: &Field, out: &mut Errors) {
+fn validate_peer(peer: &Field, out: &mut Errors) {
     let block = peer.get("ipBlock");
     let selectors = [peer.get("podSelector"), peer.get("namespaceSelector")];
     selectors.iter().for_each(|selector| validate::label_selector(selector, out));
     let selects = selectors.iter().any(|selector| selector.is_set());
     if block.is_set() {
-        ip_block(&block, out);
+        validate_ip_block(&block, out);
         if selects {
             out.push(peer.forbidden("may not specify both ipBlock and another peer"));
         }
@@ -101,7 +100,7 @@ fn peer(peer: &Field, out: &mut Errors) {
     }
 }
 
-fn ip_block(block: &Field, out: &mut Errors) {
+fn validate_ip_block(block: &Field, out: &mut Errors) {
     let cidr = block.get("cidr");
     validate::required_format(&cidr, names::cidr, out);
     let Some((network, length)) = names::parse_cidr(cidr.text()) else { return };
@@ -112,8 +111,8 @@ fn ip_block(block: &Field, out: &mut Errors) {
             && names::masked(inner, length) == names::masked(network, length);
         if !inside || length >= inner_length {
             let path = except.path();
-            let why = "must be a strict subset of `cidr`";
-            out.push(FieldError::invalid(path, except.text(), why));
+            let detail = "must be a strict subset of `cidr`";
+            out.push(FieldError::invalid(path, except.text(), detail));
         }
     }
 }
@@ -121,10 +120,10 @@ fn ip_block(block: &Field, out: &mut Errors) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::resources::testing::{created, errors_of_create};
+    use crate::api::resources::testing::{create_errors, created};
 
     #[test]
-    fn types_follow_the_rules_and_blocks_nest() {
+    fn policy_types_are_defaulted_and_ports_and_peers_validated() {
         let policy = created(
             &NETWORK_POLICY,
             json!({"spec": {"podSelector": {}, "egress": [{
@@ -134,7 +133,7 @@ mod tests {
         );
         assert_eq!(policy["spec"]["policyTypes"], json!(["Ingress", "Egress"]));
         assert_eq!(
-            errors_of_create(&NETWORK_POLICY, &policy),
+            create_errors(&NETWORK_POLICY, &policy),
             [
                 "spec.egress[0].ports[0].endPort: Invalid value: 80: must be greater than or \
                  equal to `port`",

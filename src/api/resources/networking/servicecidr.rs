@@ -1,6 +1,7 @@
-//! ServiceCIDR.
+//! ServiceCIDR validation and table columns.
 //!
-//! Why its ranges only grow by a second family: addresses of Services lie in them.
+//! Existing CIDRs are immutable because Services have addresses in them. An update may only add a CIDR of
+//! the second IP family.
 
 use std::collections::BTreeSet;
 
@@ -14,7 +15,6 @@ use crate::api::kind::{Column, Strategy, Write, age};
 use crate::object::Value;
 use crate::object::status::FieldError;
 
-/// The ServiceCIDR's strategy.
 pub(in super::super) struct ServiceCidr;
 
 impl Strategy for ServiceCidr {
@@ -48,7 +48,7 @@ impl Strategy for ServiceCidr {
             out.push(cidrs.invalid(validate::IMMUTABLE));
             return out;
         }
-        for (at, _) in before.iter().enumerate().filter(|(at, one)| now[*at] != **one) {
+        for (at, _) in before.iter().enumerate().filter(|(at, item)| now[*at] != **item) {
             out.push(cidrs.index(at).invalid(validate::IMMUTABLE));
         }
         if grows {

@@ -1,24 +1,26 @@
-//! RuntimeClass.
+//! The API strategy for RuntimeClass.
 
 use std::collections::HashSet;
 
 use super::super::columns::{AGE, Cell, col};
-use super::super::declarative::Declared;
+use super::super::declarative::DeclarativeStrategy;
 use super::super::field::{Errors, Field};
 use super::super::names;
 use super::super::podspec::{resources, scheduling};
 use super::super::rules::Rule;
 
-/// The RuntimeClass's strategy.
-pub(in super::super) const RUNTIME_CLASS: Declared = Declared {
+pub(in super::super) const RUNTIME_CLASS: DeclarativeStrategy = DeclarativeStrategy {
     rules: &[
-        ("handler", Rule::Is(names::dns_label)),
+        ("handler", Rule::RequiredFormat(names::dns_label)),
         ("scheduling.nodeSelector", Rule::Labels),
-        ("scheduling.tolerations", Rule::Check(tolerations)),
+        ("scheduling.tolerations", Rule::Check(validate_tolerations)),
         (
             "overhead",
             Rule::Check(|overhead, out| {
-                resources::overhead(&overhead.named("", overhead.get("podFixed").value()), out)
+                resources::validate_overhead(
+                    &overhead.named("", overhead.get("podFixed").value()),
+                    out,
+                )
             }),
         ),
     ],
@@ -27,11 +29,11 @@ pub(in super::super) const RUNTIME_CLASS: Declared = Declared {
     unconditional: false,
     columns: &[col("Handler"), AGE],
     cells: &[Cell::Text(&["handler"]), Cell::Age],
-    ..Declared::NONE
+    ..DeclarativeStrategy::DEFAULT
 };
 
-fn tolerations(list: &Field, out: &mut Errors) {
-    scheduling::tolerations(list, out);
+fn validate_tolerations(list: &Field, out: &mut Errors) {
+    scheduling::validate_tolerations(list, out);
     let mut seen = HashSet::new();
     for toleration in list.items() {
         if !seen

@@ -1,6 +1,6 @@
-//! Containers, init containers and ephemeral containers.
+//! Validation of regular, init and ephemeral containers.
 //!
-//! Why one common check: the three differ in what they may not have, not in what they are.
+//! All three share the common checks and differ in which fields they forbid.
 
 use std::collections::HashSet;
 
@@ -10,7 +10,7 @@ use super::volumes::Volumes;
 use super::{env, probes, resources, security};
 use crate::object::status::FieldError;
 
-/// What of the pod a container's check needs.
+/// The pod-level data that container validation needs.
 pub(super) struct Context<'a, 'v> {
     pub(super) volumes: &'a Volumes<'v>,
     pub(super) claims: &'a HashSet<&'v str>,
@@ -24,14 +24,14 @@ const RESTART_ACTIONS: &[&str] = &["Restart", "RestartAllContainers"];
 const RESTART_RULES_MAX: usize = 20;
 const EXIT_CODES_MAX: usize = 255;
 
-/// `containers`, `initContainers` and `ephemeralContainers` of a PodSpec.
-pub(super) fn all(spec: &Field, context: &Context, out: &mut Errors) {
-    regular(spec, context, out);
-    init(spec, context, out);
-    ephemeral(spec, context, out);
+/// Validates `containers`, `initContainers` and `ephemeralContainers` of a PodSpec.
+pub(super) fn validate_containers(spec: &Field, context: &Context, out: &mut Errors) {
+    validate_regular_containers(spec, context, out);
+    validate_init_containers(spec, context, out);
+    validate_ephemeral_containers(spec, context, out);
 }
 
-fn regular(spec: &Field, context: &Context, out: &mut Errors) {
+fn validate_regular_containers(spec: &Field, context: &Context, out: &mut Errors) {
     let (list, os) = (spec.get("containers"), spec.get("os"));
     if list.is_empty() {
         out.push(list.required(""));
@@ -39,36 +39,36 @@ fn regular(spec: &Field, context: &Context, out: &mut Errors) {
     }
     let mut seen = HashSet::new();
     for container in list.items() {
-        common(&container, context, out);
+        validate_container(&container, context, out);
         let name = container.get("name");
         if !seen.insert(name.text()) {
             out.push(name.duplicate());
         }
-        probes::all(&container, context.grace, &os, out);
-        restart_policy(&container, out);
+        probes::validate_probes_and_hooks(&container, context.grace, &os, out);
+        validate_restart_policy(&container, out);
     }
-    host_ports(&list, 0..list.len(), out);
+    validate_host_ports(&list, 0..list.len(), out);
 }
 
-fn init(spec: &Field, context: &Context, out: &mut Errors) {
+fn validate_init_containers(spec: &Field, context: &Context, out: &mut Errors) {
     let (list, os) = (spec.get("initContainers"), spec.get("os"));
     let regular = spec.get("containers");
     let mut seen = validate::values_of(&regular, "name");
     for (at, container) in list.items().enumerate() {
-        common(&container, context, out);
-        restart_policy(&container, out);
+        validate_container(&container, context, out);
+        validate_restart_policy(&container, out);
         let name = container.get("name");
         if seen.contains(name.text()) {
             out.push(name.duplicate());
         } else if !name.text().is_empty() {
             seen.insert(name.text());
         }
-        host_ports(&list, at..at + 1, out);
+        validate_host_ports(&list, at..at + 1, out);
         if container.get("restartPolicy").text() == "Always" {
-            probes::all(&container, context.grace, &os, out);
+            probes::validate_probes_and_hooks(&container, context.grace, &os, out);
             continue;
         }
-        probes::none(&container, out);
+        probes::validate_no_probes(&container, out);
         for policy in container.get("resizePolicy").items() {
             let policy = policy.get("restartPolicy");
             if policy.text() == "RestartContainer" {
@@ -80,8 +80,8 @@ fn init(spec: &Field, context: &Context, out: &mut Errors) {
     }
 }
 
-/// What an ephemeral container may not have: it comes late and must not be relied upon.
-const NOT_EPHEMERAL: &[&str] = &[
+/// Fields forbidden in ephemeral containers, which are added later and have no guarantees.
+const FORBIDDEN_IN_EPHEMERAL: &[&str] = &[
     "ports",
     "resources",
     "livenessProbe",
@@ -93,13 +93,13 @@ const NOT_EPHEMERAL: &[&str] = &[
     "restartPolicyRules",
 ];
 
-fn ephemeral(spec: &Field, context: &Context, out: &mut Errors) {
+fn validate_ephemeral_containers(spec: &Field, context: &Context, out: &mut Errors) {
     let mut others = validate::values_of(&spec.get("containers"), "name");
     others.extend(validate::values_of(&spec.get("initContainers"), "name"));
     let mut seen = others.clone();
     for container in spec.get("ephemeralContainers").items() {
-        common(&container, context, out);
-        image_is_trimmed(&container, out);
+        validate_container(&container, context, out);
+        validate_image_whitespace(&container, out);
         let (name, target) = (container.get("name"), container.get("targetContainerName"));
         if seen.contains(name.text()) {
             out.push(name.duplicate());
@@ -109,7 +109,7 @@ fn ephemeral(spec: &Field, context: &Context, out: &mut Errors) {
         if !target.text().is_empty() && !others.contains(target.text()) {
             out.push(FieldError::not_found(target.path(), target.text()));
         }
-        for name in NOT_EPHEMERAL {
+        for name in FORBIDDEN_IN_EPHEMERAL {
             let field = container.get(name);
             if !field.is_empty() {
                 out.push(field.forbidden("cannot be set for an Ephemeral Container"));
@@ -126,15 +126,16 @@ fn ephemeral(spec: &Field, context: &Context, out: &mut Errors) {
     }
 }
 
-/// A Pod's image may not be padded; a template's may, for old objects' sake.
-pub(super) fn image_is_trimmed(container: &Field, out: &mut Errors) {
+/// Rejects white space around an image name. Templates are exempt, for compatibility with existing
+/// objects.
+pub(super) fn validate_image_whitespace(container: &Field, out: &mut Errors) {
     let image = container.get("image");
     if image.text().trim() != image.text() {
         out.push(image.invalid("must not have leading or trailing whitespace"));
     }
 }
 
-fn common(container: &Field, context: &Context, out: &mut Errors) {
+fn validate_container(container: &Field, context: &Context, out: &mut Errors) {
     validate::required_format(&container.get("name"), names::dns_label, out);
     validate::required(&container.get("image"), out);
     validate::one_of(
@@ -142,23 +143,23 @@ fn common(container: &Field, context: &Context, out: &mut Errors) {
         &["FallbackToLogsOnError", "File"],
         out,
     );
-    ports(&container.get("ports"), out);
-    env::variables(&container.get("env"), out);
-    env::sources(&container.get("envFrom"), out);
-    mounts(container, context.volumes, out);
-    devices(container, context.volumes, out);
-    pull_policy(&container.get("imagePullPolicy"), out);
-    resources::container(&container.get("resources"), context.claims, out);
-    resize_policy(&container.get("resizePolicy"), context.restart_policy, out);
-    security::container(&container.get("securityContext"), context.host_users, out);
+    validate_ports(&container.get("ports"), out);
+    env::validate_variables(&container.get("env"), out);
+    env::validate_sources(&container.get("envFrom"), out);
+    validate_mounts(container, context.volumes, out);
+    validate_devices(container, context.volumes, out);
+    validate_pull_policy(&container.get("imagePullPolicy"), out);
+    resources::validate_container(&container.get("resources"), context.claims, out);
+    validate_resize_policy(&container.get("resizePolicy"), context.restart_policy, out);
+    security::validate_container(&container.get("securityContext"), context.host_users, out);
 }
 
-/// When an image is pulled.
-pub(super) fn pull_policy(field: &Field, out: &mut Errors) {
+/// Validates an image pull policy.
+pub(super) fn validate_pull_policy(field: &Field, out: &mut Errors) {
     validate::one_of(field, &["Always", "IfNotPresent", "Never"], out);
 }
 
-fn ports(list: &Field, out: &mut Errors) {
+fn validate_ports(list: &Field, out: &mut Errors) {
     let mut seen = HashSet::new();
     for port in list.items() {
         let (name, number) = (port.get("name"), port.get("containerPort"));
@@ -182,8 +183,8 @@ fn ports(list: &Field, out: &mut Errors) {
     }
 }
 
-/// Two containers cannot both have a port of the host.
-fn host_ports(list: &Field, range: std::ops::Range<usize>, out: &mut Errors) {
+/// Rejects duplicate host ports among the containers in `range`.
+fn validate_host_ports(list: &Field, range: std::ops::Range<usize>, out: &mut Errors) {
     let mut seen = HashSet::new();
     for container in range.map(|at| list.index(at)) {
         for port in container.get("ports").items() {
@@ -198,7 +199,7 @@ fn host_ports(list: &Field, range: std::ops::Range<usize>, out: &mut Errors) {
     }
 }
 
-fn mounts(container: &Field, volumes: &Volumes, out: &mut Errors) {
+fn validate_mounts(container: &Field, volumes: &Volumes, out: &mut Errors) {
     let (list, devices) = (container.get("volumeMounts"), container.get("volumeDevices"));
     let [device_names, device_paths] =
         ["name", "devicePath"].map(|member| validate::values_of(&devices, member));
@@ -222,7 +223,7 @@ fn mounts(container: &Field, volumes: &Volumes, out: &mut Errors) {
         if device_paths.contains(path.text()) {
             out.push(path.invalid("must not already exist as a path in volumeDevices"));
         }
-        // Upstream leaves the index out of these three paths.
+        // Upstream omits the index from these three field paths.
         let sub = list.named("subPath", mount.get("subPath").value());
         validate::descending_path(&sub, out);
         let expression = mount.get("subPathExpr");
@@ -232,16 +233,16 @@ fn mounts(container: &Field, volumes: &Volumes, out: &mut Errors) {
             }
             validate::descending_path(&list.named("subPathExpr", expression.value()), out);
         }
-        propagation(&list, &mount, privileged, out);
+        validate_propagation(&list, &mount, privileged, out);
     }
 }
 
-fn propagation(list: &Field, mount: &Field, privileged: bool, out: &mut Errors) {
+fn validate_propagation(list: &Field, mount: &Field, privileged: bool, out: &mut Errors) {
     let field = list.named("mountPropagation", mount.get("mountPropagation").value());
     validate::optional_one_of(&field, &["Bidirectional", "HostToContainer", "None"], out);
     if field.text() == "Bidirectional" && !privileged {
-        let why = "Bidirectional mount propagation is available only to privileged containers";
-        out.push(field.forbidden(why));
+        let detail = "Bidirectional mount propagation is available only to privileged containers";
+        out.push(field.forbidden(detail));
     }
     let recursive = list.named("recursiveReadOnly", mount.get("recursiveReadOnly").value());
     let allowed = ["Disabled", "Enabled", "IfPossible"];
@@ -251,13 +252,13 @@ fn propagation(list: &Field, mount: &Field, privileged: bool, out: &mut Errors) 
             out.push(recursive.forbidden("may only be specified when readOnly is true"));
         }
         if !matches!(field.text(), "" | "None") {
-            let why = "may only be specified when mountPropagation is None or not specified";
-            out.push(recursive.forbidden(why));
+            let detail = "may only be specified when mountPropagation is None or not specified";
+            out.push(recursive.forbidden(detail));
         }
     }
 }
 
-fn devices(container: &Field, volumes: &Volumes, out: &mut Errors) {
+fn validate_devices(container: &Field, volumes: &Volumes, out: &mut Errors) {
     let mounts = container.get("volumeMounts");
     let [mount_names, mount_paths] =
         ["name", "mountPath"].map(|member| validate::values_of(&mounts, member));
@@ -294,26 +295,26 @@ fn devices(container: &Field, volumes: &Volumes, out: &mut Errors) {
     }
 }
 
-fn resize_policy(list: &Field, pod_restart_policy: &str, out: &mut Errors) {
+fn validate_resize_policy(list: &Field, pod_restart_policy: &str, out: &mut Errors) {
     let mut seen = HashSet::new();
     for item in list.items() {
         let (resource, policy) = (item.get("resourceName"), item.get("restartPolicy"));
         if !seen.insert(resource.text()) {
             out.push(FieldError::duplicate(item.path(), resource.text()));
         }
-        // Upstream names the list, not the item's member.
-        let shown = list.named("", resource.value());
-        validate::one_of(&shown, &["cpu", "memory"], out);
-        let shown = list.named("", policy.value());
-        validate::one_of(&shown, &["NotRequired", "RestartContainer"], out);
+        // Upstream reports these errors on the list, not on the item's field.
+        let displayed = list.named("", resource.value());
+        validate::one_of(&displayed, &["cpu", "memory"], out);
+        let displayed = list.named("", policy.value());
+        validate::one_of(&displayed, &["NotRequired", "RestartContainer"], out);
         if pod_restart_policy == "Never" && policy.text() != "NotRequired" {
-            let why = "must be 'NotRequired' when pod `restartPolicy` is 'Never'";
-            out.push(shown.invalid(why));
+            let detail = "must be 'NotRequired' when pod `restartPolicy` is 'Never'";
+            out.push(displayed.invalid(detail));
         }
     }
 }
 
-fn restart_policy(container: &Field, out: &mut Errors) {
+fn validate_restart_policy(container: &Field, out: &mut Errors) {
     let (policy, rules) = (container.get("restartPolicy"), container.get("restartPolicyRules"));
     if !policy.is_set() {
         if !rules.is_empty() {

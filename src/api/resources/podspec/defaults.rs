@@ -1,27 +1,26 @@
-//! Defaults of a PodSpec (`pkg/apis/core/v1/defaults.go`).
+//! PodSpec defaulting (`pkg/apis/core/v1/defaults.go`).
 //!
-//! Why here and not in the schema table: most depend on other fields (the image's tag, a limit, the
-//! host's network), and a Pod gets some that a template does not.
+//! These defaults are not in the schema table because most depend on other fields, such as the image tag,
+//! a limit or `hostNetwork`. Some apply to Pods but not to templates.
 
 use serde_json::json;
 
-use super::super::defaulting::{fill, list_mut, map_mut};
+use super::super::defaulting::{list_mut, map_mut, set_default};
 use crate::object::{Map, Value};
 
-/// The mode of files in secret, configMap, downwardAPI and projected volumes: 0644.
+/// The default file mode in secret, configMap, downwardAPI and projected volumes.
 const FILE_MODE: i64 = 0o644;
-/// The probes of a container.
 const PROBES: [&str; 3] = ["livenessProbe", "readinessProbe", "startupProbe"];
 
-/// Defaults of any PodSpec, given as the value of `spec`.
+/// Applies the defaults that Pods and templates share. `spec` is the PodSpec.
 pub(in super::super) fn spec(spec: &mut Value) {
     let Some(map) = spec.as_object_mut() else { return };
-    fill(map, "dnsPolicy", "ClusterFirst");
-    fill(map, "restartPolicy", "Always");
-    fill(map, "securityContext", json!({}));
-    fill(map, "terminationGracePeriodSeconds", 30);
-    fill(map, "schedulerName", "default-scheduler");
-    service_account(map);
+    set_default(map, "dnsPolicy", "ClusterFirst");
+    set_default(map, "restartPolicy", "Always");
+    set_default(map, "securityContext", json!({}));
+    set_default(map, "terminationGracePeriodSeconds", 30);
+    set_default(map, "schedulerName", "default-scheduler");
+    sync_service_account_alias(map);
     for volume in list_mut(map, "volumes") {
         default_volume(volume);
     }
@@ -34,8 +33,8 @@ pub(in super::super) fn spec(spec: &mut Value) {
     }
 }
 
-/// `serviceAccount` is the old name of `serviceAccountName`; both are shown.
-fn service_account(spec: &mut Map) {
+/// Keeps the deprecated `serviceAccount` alias in sync with `serviceAccountName`.
+fn sync_service_account_alias(spec: &mut Map) {
     let text = |name: &str| {
         spec.get(name).and_then(Value::as_str).filter(|text| !text.is_empty()).map(str::to_owned)
     };
@@ -50,7 +49,7 @@ fn service_account(spec: &mut Map) {
     }
 }
 
-/// Defaults that only a Pod gets, not a template.
+/// Applies the defaults that only Pods get, not templates.
 pub(in super::super) fn pod_only(spec: &mut Value) {
     let Some(map) = spec.as_object_mut() else { return };
     for list in ["containers", "initContainers"] {
@@ -59,11 +58,11 @@ pub(in super::super) fn pod_only(spec: &mut Value) {
         }
     }
     super::resources::default_pod_level(map);
-    fill(map, "enableServiceLinks", true);
+    set_default(map, "enableServiceLinks", true);
     if map.get("hostNetwork") == Some(&Value::Bool(true)) {
         for list in ["containers", "initContainers"] {
             for container in list_mut(map, list) {
-                host_ports(container);
+                default_host_ports(container);
             }
         }
     }
@@ -82,7 +81,7 @@ fn requests_from_limits(container: &mut Value) {
     }
 }
 
-fn host_ports(container: &mut Value) {
+fn default_host_ports(container: &mut Value) {
     let Some(container) = container.as_object_mut() else { return };
     for port in list_mut(container, "ports") {
         let number = port.get("containerPort").cloned();
@@ -97,17 +96,17 @@ fn host_ports(container: &mut Value) {
 fn default_container(container: &mut Map) {
     let image = container.get("image").and_then(Value::as_str).unwrap_or("");
     let policy = if has_latest_tag(image) { "Always" } else { "IfNotPresent" };
-    fill(container, "imagePullPolicy", policy);
-    fill(container, "terminationMessagePath", "/dev/termination-log");
-    fill(container, "terminationMessagePolicy", "File");
-    fill(container, "resources", json!({}));
+    set_default(container, "imagePullPolicy", policy);
+    set_default(container, "terminationMessagePath", "/dev/termination-log");
+    set_default(container, "terminationMessagePolicy", "File");
+    set_default(container, "resources", json!({}));
     for port in list_mut(container, "ports") {
         if let Some(port) = port.as_object_mut() {
-            fill(port, "protocol", "TCP");
+            set_default(port, "protocol", "TCP");
         }
     }
     for variable in list_mut(container, "env") {
-        field_ref(variable.get_mut("valueFrom"));
+        default_field_ref(variable.get_mut("valueFrom"));
     }
     for probe in PROBES {
         if let Some(probe) = container.get_mut(probe).and_then(Value::as_object_mut) {
@@ -125,19 +124,19 @@ fn default_container(container: &mut Map) {
 
 fn default_handler(handler: &mut Map) {
     if let Some(http) = handler.get_mut("httpGet").and_then(Value::as_object_mut) {
-        fill(http, "path", "/");
-        fill(http, "scheme", "HTTP");
+        set_default(http, "path", "/");
+        set_default(http, "scheme", "HTTP");
     }
     if let Some(grpc) = handler.get_mut("grpc").and_then(Value::as_object_mut) {
         grpc.entry("service").or_insert_with(|| "".into());
     }
 }
 
-/// Gives the `fieldRef` below `source` its API version.
-fn field_ref(source: Option<&mut Value>) {
+/// Defaults the `apiVersion` of `source.fieldRef`.
+fn default_field_ref(source: Option<&mut Value>) {
     let selector = source.and_then(|source| source.get_mut("fieldRef"));
     if let Some(selector) = selector.and_then(Value::as_object_mut) {
-        fill(selector, "apiVersion", "v1");
+        set_default(selector, "apiVersion", "v1");
     }
 }
 
@@ -149,10 +148,10 @@ fn default_volume(volume: &mut Value) {
     for (source, value) in volume.iter_mut() {
         let Some(value) = value.as_object_mut() else { continue };
         match source.as_str() {
-            "secret" | "configMap" => fill(value, "defaultMode", FILE_MODE),
+            "secret" | "configMap" => set_default(value, "defaultMode", FILE_MODE),
             "downwardAPI" => {
-                fill(value, "defaultMode", FILE_MODE);
-                list_mut(value, "items").for_each(|item| field_ref(Some(item)));
+                set_default(value, "defaultMode", FILE_MODE);
+                list_mut(value, "items").for_each(|item| default_field_ref(Some(item)));
             }
             "projected" => default_projected(value),
             "hostPath" => {
@@ -161,34 +160,34 @@ fn default_volume(volume: &mut Value) {
             "image" => {
                 let image = value.get("reference").and_then(Value::as_str).unwrap_or("");
                 let policy = if has_latest_tag(image) { "Always" } else { "IfNotPresent" };
-                fill(value, "pullPolicy", policy);
+                set_default(value, "pullPolicy", policy);
             }
             "ephemeral" => {
                 let spec = value.get_mut("volumeClaimTemplate").and_then(|t| t.get_mut("spec"));
                 if let Some(spec) = spec.and_then(Value::as_object_mut) {
-                    fill(spec, "volumeMode", "Filesystem");
+                    set_default(spec, "volumeMode", "Filesystem");
                 }
             }
-            "iscsi" => fill(value, "iscsiInterface", "default"),
+            "iscsi" => set_default(value, "iscsiInterface", "default"),
             _ => {}
         }
     }
 }
 
 fn default_projected(projected: &mut Map) {
-    fill(projected, "defaultMode", FILE_MODE);
+    set_default(projected, "defaultMode", FILE_MODE);
     for source in list_mut(projected, "sources") {
         let Some(source) = source.as_object_mut() else { continue };
         if let Some(token) = source.get_mut("serviceAccountToken").and_then(Value::as_object_mut) {
-            fill(token, "expirationSeconds", 3600);
+            set_default(token, "expirationSeconds", 3600);
         }
         if let Some(downward) = source.get_mut("downwardAPI").and_then(Value::as_object_mut) {
-            list_mut(downward, "items").for_each(|item| field_ref(Some(item)));
+            list_mut(downward, "items").for_each(|item| default_field_ref(Some(item)));
         }
     }
 }
 
-/// Whether an image is pulled each time: its tag is "latest", or it has neither tag nor digest.
+/// Returns whether an image's tag is "latest", or it has neither tag nor digest.
 fn has_latest_tag(image: &str) -> bool {
     let (name, digest) = match image.split_once('@') {
         Some((name, digest)) => (name, Some(digest)),
@@ -201,7 +200,7 @@ fn has_latest_tag(image: &str) -> bool {
     tag.map_or(digest.is_none(), |tag| tag == "latest") && is_repository(name)
 }
 
-/// Whether an image's name can be parsed. If not, upstream finds no tag in it.
+/// Returns whether an image name is well formed. Upstream treats a malformed one as having no tag.
 fn is_repository(name: &str) -> bool {
     const NAME_MAX: usize = 255;
     let (host, path) = name.split_once('/').unwrap_or(("", name));
@@ -235,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bare_pod_gets_upstreams_defaults() {
+    fn minimal_pod_gets_upstream_defaults() {
         let mut value = json!({"hostNetwork": true, "containers": [{
             "name": "a", "image": "b",
             "ports": [{"containerPort": 80}],

@@ -1,6 +1,5 @@
-//! Environment variables and references to fields and keys.
-//!
-//! Why apart: volumes of the downward API refer to fields by the same rules.
+//! Validation of environment variables and their references to fields, resources and keys. Downward API
+//! volumes share the reference checks.
 
 use super::super::field::{Errors, Field};
 use super::super::{names, validate};
@@ -24,7 +23,7 @@ const VOLUME_FIELDS: &[&str] = &[
     "metadata.annotations",
     "metadata.uid",
 ];
-/// Every field the downward API can convert at all.
+/// All field paths that the downward API recognizes.
 const KNOWN_FIELDS: &[&str] = &[
     "metadata.annotations",
     "metadata.labels",
@@ -53,25 +52,25 @@ const RESOURCES: &[&str] = &[
 const BYTE_DIVISORS: &[&str] =
     &["1", "1k", "1M", "1G", "1T", "1P", "1E", "1Ki", "1Mi", "1Gi", "1Ti", "1Pi", "1Ei"];
 
-/// Where a field reference stands.
+/// Where a downward API reference is used.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Place {
+pub(super) enum UsedIn {
     Variable,
     Volume,
 }
 
-/// A container's `env`.
-pub(super) fn variables(list: &Field, out: &mut Errors) {
+/// Validates a container's `env`.
+pub(super) fn validate_variables(list: &Field, out: &mut Errors) {
     for variable in list.items() {
         validate::required_format(&variable.get("name"), names::env_name, out);
         let source = variable.get("valueFrom");
         if source.is_set() {
-            value_from(&source, variable.get("value").text(), out);
+            validate_value_from(&source, variable.get("value").text(), out);
         }
     }
 }
 
-fn value_from(source: &Field, value: &str, out: &mut Errors) {
+fn validate_value_from(source: &Field, value: &str, out: &mut Errors) {
     let mut sources = 0;
     for (name, _) in source.entries() {
         let field = source.get(name);
@@ -80,14 +79,14 @@ fn value_from(source: &Field, value: &str, out: &mut Errors) {
         }
         sources += 1;
         match name {
-            "fieldRef" => field_reference(&field, Place::Variable, out),
-            "resourceFieldRef" => resource_reference(&field, Place::Variable, out),
-            "configMapKeyRef" | "secretKeyRef" => key_reference(&field, out),
-            "fileKeyRef" => file_reference(&field, out),
+            "fieldRef" => validate_field_reference(&field, UsedIn::Variable, out),
+            "resourceFieldRef" => validate_resource_reference(&field, UsedIn::Variable, out),
+            "configMapKeyRef" | "secretKeyRef" => validate_key_reference(&field, out),
+            "fileKeyRef" => validate_file_reference(&field, out),
             _ => sources -= 1,
         }
     }
-    let fault = if sources == 0 {
+    let message = if sources == 0 {
         "must specify one of: `fieldRef`, `resourceFieldRef`, `configMapKeyRef`, `secretKeyRef` or \
          `fileKeyRef`"
     } else if !value.is_empty() {
@@ -97,11 +96,11 @@ fn value_from(source: &Field, value: &str, out: &mut Errors) {
     } else {
         return;
     };
-    out.push(source.invalid_as("", fault));
+    out.push(source.invalid_as("", message));
 }
 
-/// A reference to a field of the pod.
-pub(super) fn field_reference(field: &Field, place: Place, out: &mut Errors) {
+/// Validates a `fieldRef`.
+pub(super) fn validate_field_reference(field: &Field, used_in: UsedIn, out: &mut Errors) {
     let (version, path) = (field.get("apiVersion"), field.get("fieldPath"));
     if version.text().is_empty() {
         out.push(version.required(""));
@@ -116,25 +115,25 @@ pub(super) fn field_reference(field: &Field, place: Place, out: &mut Errors) {
     let name = subscript.map_or(text, |(name, _)| name);
     if version.text() != "v1" {
         let version = version.text();
-        let why = format!("error converting fieldPath: unsupported pod version: {version}");
-        out.push(path.invalid(why));
+        let detail = format!("error converting fieldPath: unsupported pod version: {version}");
+        out.push(path.invalid(detail));
         return;
     }
     if !KNOWN_FIELDS.contains(&name) {
-        let why = format!("error converting fieldPath: field label not supported: {name}");
-        out.push(path.invalid(why));
+        let detail = format!("error converting fieldPath: field label not supported: {name}");
+        out.push(path.invalid(detail));
         return;
     }
-    let allowed = if place == Place::Variable { ENV_FIELDS } else { VOLUME_FIELDS };
+    let allowed = if used_in == UsedIn::Variable { ENV_FIELDS } else { VOLUME_FIELDS };
     match subscript {
         Some(("metadata.annotations", key)) => {
-            for fault in names::qualified_name(&key.to_lowercase()) {
-                out.push(field.invalid_as(key.to_lowercase(), fault));
+            for message in names::qualified_name(&key.to_lowercase()) {
+                out.push(field.invalid_as(key.to_lowercase(), message));
             }
         }
         Some(("metadata.labels", key)) => {
-            for fault in names::qualified_name(key) {
-                out.push(field.invalid_as(key, fault));
+            for message in names::qualified_name(key) {
+                out.push(field.invalid_as(key, message));
             }
         }
         Some((name, _)) => out.push(field.invalid_as(name, "does not support subscript")),
@@ -143,12 +142,12 @@ pub(super) fn field_reference(field: &Field, place: Place, out: &mut Errors) {
     }
 }
 
-/// A reference to a container's request or limit.
-pub(super) fn resource_reference(field: &Field, place: Place, out: &mut Errors) {
+/// Validates a `resourceFieldRef`.
+pub(super) fn validate_resource_reference(field: &Field, used_in: UsedIn, out: &mut Errors) {
     let (container, resource) = (field.get("containerName"), field.get("resource"));
     let name = resource.text();
     let huge = name.starts_with("limits.hugepages-") || name.starts_with("requests.hugepages-");
-    if place == Place::Volume && container.text().is_empty() {
+    if used_in == UsedIn::Volume && container.text().is_empty() {
         out.push(container.required(""));
     } else if name.is_empty() {
         out.push(resource.required(""));
@@ -169,19 +168,19 @@ pub(super) fn resource_reference(field: &Field, place: Place, out: &mut Errors) 
     };
     if !allowed.contains(&Quantity::to_string(&amount).as_str()) {
         let list = if kind == "cpu" { "1m and 1".to_owned() } else { BYTE_DIVISORS.join(", ") };
-        let why = format!("only divisor's values {list} are supported with the {kind} resource");
-        out.push(divisor.invalid_as(name, why));
+        let detail = format!("only divisor's values {list} are supported with the {kind} resource");
+        out.push(divisor.invalid_as(name, detail));
     }
 }
 
-/// A reference to a key of a ConfigMap or Secret.
-fn key_reference(field: &Field, out: &mut Errors) {
+/// Validates a `configMapKeyRef` or `secretKeyRef`.
+fn validate_key_reference(field: &Field, out: &mut Errors) {
     validate::format(&field.get("name"), names::dns_subdomain, out);
     validate::required_format(&field.get("key"), names::config_key, out);
 }
 
-/// A reference to a key of an env file in a volume.
-fn file_reference(field: &Field, out: &mut Errors) {
+/// Validates a `fileKeyRef`, which reads a key from an env file in a volume.
+fn validate_file_reference(field: &Field, out: &mut Errors) {
     validate::required_format(&field.get("key"), names::env_name, out);
     validate::required_format(&field.get("volumeName"), names::dns_label, out);
     let path = field.get("path");
@@ -189,8 +188,8 @@ fn file_reference(field: &Field, out: &mut Errors) {
     validate::no_backsteps(&path, out);
 }
 
-/// A container's `envFrom`.
-pub(super) fn sources(list: &Field, out: &mut Errors) {
+/// Validates a container's `envFrom`.
+pub(super) fn validate_sources(list: &Field, out: &mut Errors) {
     for source in list.items() {
         validate::optional_format(&source.get("prefix"), names::env_name, out);
         let mut count = 0;
@@ -202,11 +201,11 @@ pub(super) fn sources(list: &Field, out: &mut Errors) {
             }
         }
         if count == 0 {
-            let why = "must specify one of: `configMapRef` or `secretRef`";
-            out.push(list.invalid_as("", why));
+            let detail = "must specify one of: `configMapRef` or `secretRef`";
+            out.push(list.invalid_as("", detail));
         } else if count > 1 {
-            let why = "may not have more than one field specified at a time";
-            out.push(list.invalid_as("", why));
+            let detail = "may not have more than one field specified at a time";
+            out.push(list.invalid_as("", detail));
         }
     }
 }

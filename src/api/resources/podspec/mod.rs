@@ -1,8 +1,6 @@
-//! What Pods and everything that carries a pod template share: defaults and validation of a
-//! PodSpec, and its quality-of-service class.
+//! PodSpec defaulting, validation, warnings and QoS classification.
 //!
-//! Why apart from the Pod's own strategy: eight kinds carry a template, and a fault in it must read
-//! the same in each.
+//! Pods and the eight kinds with a pod template share this code, so they report the same errors.
 
 mod containers;
 pub(super) mod defaults;
@@ -21,9 +19,9 @@ pub(super) mod workload;
 
 use super::field::Field;
 
-pub(super) use spec::{pod_annotations, pod_only, template, validate};
+pub(super) use spec::{validate, validate_pod_annotations, validate_pod_only, validate_template};
 
-/// Whose PodSpec it is: a Pod's own is held to more.
+/// Whether a PodSpec belongs to a Pod or a template. Pods are validated more strictly.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Owner {
     Pod,

@@ -1,6 +1,5 @@
-//! Probes, lifecycle hooks and their handlers.
-//!
-//! Why one handler check: probes and hooks differ only in which handlers they know.
+//! Validation of probes and lifecycle hooks. They share one handler check and differ only in the allowed
+//! handler types.
 
 use super::super::field::{Errors, Field};
 use super::super::{names, validate};
@@ -8,28 +7,33 @@ use super::super::{names, validate};
 const PROBE_HANDLERS: &[&str] = &["exec", "httpGet", "tcpSocket", "grpc"];
 const HOOK_HANDLERS: &[&str] = &["exec", "httpGet", "tcpSocket", "sleep"];
 
-/// The three probes of a container and its lifecycle.
-pub(super) fn all(container: &Field, grace: Option<i64>, os: &Field, out: &mut Errors) {
+/// Validates a container's probes and lifecycle.
+pub(super) fn validate_probes_and_hooks(
+    container: &Field,
+    grace: Option<i64>,
+    os: &Field,
+    out: &mut Errors,
+) {
     let lifecycle = container.get("lifecycle");
     for hook in ["postStart", "preStop"] {
         let hook = lifecycle.get(hook);
         if hook.is_set() {
-            handler(&hook, HOOK_HANDLERS, grace, out);
+            validate_handler(&hook, HOOK_HANDLERS, grace, out);
         }
     }
     let signal = lifecycle.get("stopSignal");
     if signal.is_set() {
-        stop_signal(&signal, os, out);
+        validate_stop_signal(&signal, os, out);
     }
     for name in ["livenessProbe", "readinessProbe", "startupProbe"] {
         let field = container.get(name);
         if !field.is_set() {
             continue;
         }
-        probe(&field, out);
+        validate_probe(&field, out);
         let successes = field.get("successThreshold");
         if name != "readinessProbe" {
-            // Templates stored by earlier releases may say 0; their pods get 1.
+            // Templates stored by earlier releases may contain 0, which defaults to 1 in their pods.
             if !matches!(successes.int(), Some(0 | 1)) {
                 out.push(successes.invalid("must be 1"));
             }
@@ -43,8 +47,8 @@ pub(super) fn all(container: &Field, grace: Option<i64>, os: &Field, out: &mut E
     }
 }
 
-/// What an init container that runs to its end may not have.
-pub(super) fn none(container: &Field, out: &mut Errors) {
+/// Rejects probes and lifecycle hooks on an init container that is not a sidecar.
+pub(super) fn validate_no_probes(container: &Field, out: &mut Errors) {
     for name in ["lifecycle", "livenessProbe", "readinessProbe", "startupProbe"] {
         let field = container.get(name);
         if field.is_set() {
@@ -55,8 +59,8 @@ pub(super) fn none(container: &Field, out: &mut Errors) {
     }
 }
 
-fn probe(field: &Field, out: &mut Errors) {
-    handler(field, PROBE_HANDLERS, None, out);
+fn validate_probe(field: &Field, out: &mut Errors) {
+    validate_handler(field, PROBE_HANDLERS, None, out);
     let numbers = [
         "initialDelaySeconds",
         "timeoutSeconds",
@@ -71,24 +75,24 @@ fn probe(field: &Field, out: &mut Errors) {
     }
 }
 
-fn handler(field: &Field, known: &[&str], grace: Option<i64>, out: &mut Errors) {
+fn validate_handler(field: &Field, known: &[&str], grace: Option<i64>, out: &mut Errors) {
     let mut found = false;
     for name in known {
-        let one = field.get(name);
-        if !one.is_set() {
+        let item = field.get(name);
+        if !item.is_set() {
             continue;
         }
         if found {
-            out.push(one.forbidden("may not specify more than 1 handler type"));
+            out.push(item.forbidden("may not specify more than 1 handler type"));
             continue;
         }
         found = true;
         match *name {
-            "exec" => validate::required(&one.get("command"), out),
-            "httpGet" => http(&one, out),
-            "sleep" => sleep(&one, grace, out),
-            "grpc" => validate::port_number(&one.get("port"), out),
-            _ => validate::port_number_or_name(&one.get("port"), out),
+            "exec" => validate::required(&item.get("command"), out),
+            "httpGet" => validate_http(&item, out),
+            "sleep" => validate_sleep(&item, grace, out),
+            "grpc" => validate::port_number(&item.get("port"), out),
+            _ => validate::port_number_or_name(&item.get("port"), out),
         }
     }
     if !found {
@@ -96,7 +100,7 @@ fn handler(field: &Field, known: &[&str], grace: Option<i64>, out: &mut Errors) 
     }
 }
 
-fn http(field: &Field, out: &mut Errors) {
+fn validate_http(field: &Field, out: &mut Errors) {
     validate::required(&field.get("path"), out);
     validate::port_number_or_name(&field.get("port"), out);
     let scheme = field.get("scheme");
@@ -106,26 +110,26 @@ fn http(field: &Field, out: &mut Errors) {
     let headers = field.get("httpHeaders");
     for header in headers.items() {
         let name = header.get("name").text().to_owned();
-        for fault in names::header_name(&name) {
-            out.push(headers.invalid_as(name.as_str(), fault));
+        for message in names::header_name(&name) {
+            out.push(headers.invalid_as(name.as_str(), message));
         }
     }
 }
 
-fn sleep(field: &Field, grace: Option<i64>, out: &mut Errors) {
+fn validate_sleep(field: &Field, grace: Option<i64>, out: &mut Errors) {
     let seconds = field.get("seconds").int().unwrap_or(0);
     if let Some(grace) = grace.filter(|grace| seconds < 0 || seconds > *grace) {
-        let why =
+        let detail =
             format!("must be non-negative and less than terminationGracePeriodSeconds ({grace})");
-        out.push(field.invalid_as(seconds, why));
+        out.push(field.invalid_as(seconds, detail));
     }
 }
 
-fn stop_signal(signal: &Field, os: &Field, out: &mut Errors) {
+fn validate_stop_signal(signal: &Field, os: &Field, out: &mut Errors) {
     match os.get("name").text() {
         "" => {
-            let why = "may not be set for containers with empty `spec.os.name`";
-            out.push(signal.forbidden(why));
+            let detail = "may not be set for containers with empty `spec.os.name`";
+            out.push(signal.forbidden(detail));
         }
         "windows" if !matches!(signal.text(), "SIGKILL" | "SIGTERM") => {
             out.push(signal.not_supported(&["SIGKILL", "SIGTERM"]));

@@ -7,8 +7,8 @@ use std::collections::HashSet;
 
 use serde_json::json;
 
-use super::super::field::{Errors, Field};
 use super::super::defaulting::{child_mut, list_mut};
+use super::super::field::{Errors, Field};
 use super::super::validate;
 use super::{Owner, each_container, security};
 use crate::object::{Value, meta};
@@ -17,7 +17,7 @@ const APPARMOR: &str = "container.apparmor.security.beta.kubernetes.io/";
 const SECCOMP: &str = "container.seccomp.security.alpha.kubernetes.io/";
 const POD_SECCOMP: &str = "seccomp.security.alpha.kubernetes.io/pod";
 
-/// The field value that an annotation stands for.
+/// Converts an annotation value to the equivalent profile field.
 fn profile(annotation: &str) -> Option<Value> {
     Some(match annotation {
         "unconfined" => json!({"type": "Unconfined"}),
@@ -46,23 +46,23 @@ pub(in super::super) fn copy_apparmor(pod: &mut Value) {
     for list in ["initContainers", "containers"] {
         for container in list_mut(spec, list) {
             let key = format!("{APPARMOR}{}", meta::text(container, &["name"]));
-            let Some(wanted) = annotations.get(&key).and_then(|text| profile(text.as_str()?))
+            let Some(annotated) = annotations.get(&key).and_then(|text| profile(text.as_str()?))
             else {
                 continue;
             };
             let mut errors = Errors::new();
-            security::apparmor(&Field::root(&wanted), &mut errors);
+            security::validate_apparmor(&Field::root(&annotated), &mut errors);
             if errors.is_empty()
                 && meta::at(container, FIELD).is_none()
-                && inherited.as_ref() != Some(&wanted)
+                && inherited.as_ref() != Some(&annotated)
             {
-                meta::set(container, FIELD, wanted);
+                meta::set(container, FIELD, annotated);
             }
         }
     }
 }
 
-/// Checks the annotations' values and the containers they name.
+/// Validates the annotations' values and the container names in their keys.
 pub(super) fn check_annotations(annotations: &Field, spec: &Field, out: &mut Errors) {
     if annotations.is_empty() {
         return;
@@ -93,7 +93,7 @@ pub(super) fn check_annotations(annotations: &Field, spec: &Field, out: &mut Err
     }
 }
 
-/// Where an annotation and a field are both given, they must name the same profile.
+/// Checks that an annotation and its field name the same profile, if both are set.
 pub(in super::super) fn check_fields_match(annotations: &Field, spec: &Field, out: &mut Errors) {
     if annotations.is_empty() {
         return;
@@ -105,10 +105,10 @@ pub(in super::super) fn check_fields_match(annotations: &Field, spec: &Field, ou
         {
             return;
         }
-        let wanted = seccomp_profile(annotation.text()).unwrap_or_default();
+        let annotated = seccomp_profile(annotation.text()).unwrap_or_default();
         let parts = [("type", "type"), ("localhostProfile", "profile")];
         if let Some((name, part)) =
-            parts.into_iter().find(|(name, _)| wanted[*name] != field.value()[*name])
+            parts.into_iter().find(|(name, _)| annotated[*name] != field.value()[*name])
         {
             out.push(
                 field
@@ -122,8 +122,12 @@ pub(in super::super) fn check_fields_match(annotations: &Field, spec: &Field, ou
     each_container(spec, |container| {
         let (name, context) = (container.get("name").text(), container.get("securityContext"));
         compare("seccomp", &format!("{SECCOMP}{name}"), &context.get("seccompProfile"));
-        let own = context.get("appArmorProfile");
-        let effective = if own.is_set() { own.value() } else { pod.get("appArmorProfile").value() };
+        let container_profile = context.get("appArmorProfile");
+        let effective = if container_profile.is_set() {
+            container_profile.value()
+        } else {
+            pod.get("appArmorProfile").value()
+        };
         compare(
             "apparmor",
             &format!("{APPARMOR}{name}"),
@@ -132,7 +136,7 @@ pub(in super::super) fn check_fields_match(annotations: &Field, spec: &Field, ou
     });
 }
 
-/// Warns of annotations that should be fields.
+/// Warns about deprecated annotations that should be replaced by fields.
 pub(super) fn warnings(annotations: &Field, spec: &Field, owner: Owner, out: &mut Vec<String>) {
     const NO_EFFECT: &str = "non-functional in v1.27+; use the \"seccompProfile\" field instead";
     const DEPRECATED: &str = "deprecated since v1.30; use the \"appArmorProfile\" field instead";
@@ -157,7 +161,7 @@ pub(super) fn warnings(annotations: &Field, spec: &Field, owner: Owner, out: &mu
         let key = format!("{APPARMOR}{name}");
         let inherited = profile(annotations.key(&key).text()).as_ref()
             == Some(pod.get("appArmorProfile").value());
-        // A Pod's field may be the copy of its annotation.
+        // In a Pod, the field may have been copied from the annotation, so warn anyway.
         if !inherited && (owner == Owner::Pod || !context.get("appArmorProfile").is_set()) {
             warn(&key, DEPRECATED);
         }

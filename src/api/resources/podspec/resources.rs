@@ -1,32 +1,31 @@
-//! Resource requests and limits: validation, pod-level defaults, quality of service.
-//!
-//! Why together: the three read the same two maps with the same idea of what a resource is.
+//! Resource requests and limits: validation, pod-level defaulting and the QoS class.
 
 use std::collections::{BTreeMap, HashSet};
 
-use super::super::field::{Errors, Field};
 use super::super::defaulting::map_mut;
+use super::super::field::{Errors, Field};
 use super::super::{names, validate};
 use crate::object::quantity::Quantity;
 use crate::object::status::FieldError;
 use crate::object::{Map, Value};
 
 const HUGE_PAGES: &str = "hugepages-";
-/// Resources that may be given for the pod as a whole.
+/// Resources that may be set at the pod level, besides huge pages.
 const POD_LEVEL: &[&str] = &["cpu", "memory"];
 
 fn is_pod_level(name: &str) -> bool {
     POD_LEVEL.contains(&name) || name.starts_with(HUGE_PAGES)
 }
 
-/// Requests below limits make sense only for Kubernetes' own resources without huge pages.
+/// Returns whether a request may be lower than its limit: only for native resources other than huge
+/// pages.
 pub(in super::super) fn may_overcommit(name: &str) -> bool {
     validate::is_native_resource(name) && !name.starts_with(HUGE_PAGES)
 }
 
-/// A container's `resources`.
-pub(super) fn container(field: &Field, claims: &HashSet<&str>, out: &mut Errors) {
-    requirements(field, container_resource_name, out);
+/// Validates a container's `resources`.
+pub(super) fn validate_container(field: &Field, claims: &HashSet<&str>, out: &mut Errors) {
+    validate_requirements(field, validate_container_resource_name, out);
     let (mut used, mut requests) = (HashSet::new(), HashSet::new());
     for claim in field.get("claims").items() {
         let (name, request) = (claim.get("name").text(), claim.get("request"));
@@ -47,8 +46,8 @@ pub(super) fn container(field: &Field, claims: &HashSet<&str>, out: &mut Errors)
     }
 }
 
-/// The pod's own `resources`.
-pub(super) fn pod_level(spec: &Field, out: &mut Errors) {
+/// Validates pod-level `resources`.
+pub(super) fn validate_pod_level(spec: &Field, out: &mut Errors) {
     let field = spec.get("resources");
     if !field.is_set() {
         return;
@@ -56,16 +55,16 @@ pub(super) fn pod_level(spec: &Field, out: &mut Errors) {
     if field.get("claims").is_set() {
         out.push(field.get("claims").forbidden("claims may not be set for Resources at pod-level"));
     }
-    requirements(&field, pod_resource_name, out);
+    validate_requirements(&field, validate_pod_resource_name, out);
     let (requests, limits) = (field.get("requests"), field.get("limits"));
     let (sums, _) = totals(spec.value());
     for (name, amount) in requests.entries() {
-        let own = validate::quantity(amount.value());
-        if let (Some(sum), Some(own)) = (sums.get(name), own)
-            && *sum > own
+        let value = validate::quantity(amount.value());
+        if let (Some(sum), Some(value)) = (sums.get(name), value)
+            && *sum > value
         {
             out.push(amount.invalid_as(
-                own.to_string(),
+                value.to_string(),
                 format!("must be greater than or equal to aggregate container requests of {sum}"),
             ));
         }
@@ -73,37 +72,41 @@ pub(super) fn pod_level(spec: &Field, out: &mut Errors) {
     for container in field.named("containers", spec.get("containers").value()).items() {
         for (name, amount) in container.get("resources").get("limits").entries() {
             let limit = validate::quantity(limits.key(name).value());
-            if let (Some(limit), Some(own)) = (limit, validate::quantity(amount.value()))
-                && own > limit
+            if let (Some(limit), Some(value)) = (limit, validate::quantity(amount.value()))
+                && value > limit
             {
-                let why = format!("must be less than or equal to pod limits of {limit}");
-                out.push(container.key(name).get("limits").invalid_as(own.to_string(), why));
+                let detail = format!("must be less than or equal to pod limits of {limit}");
+                out.push(container.key(name).get("limits").invalid_as(value.to_string(), detail));
             }
         }
     }
 }
 
-/// Limits for `overhead`, given as the map itself.
-pub(in super::super) fn overhead(field: &Field, out: &mut Errors) {
+/// Validates `overhead`, whose entries follow the rules for limits.
+pub(in super::super) fn validate_overhead(field: &Field, out: &mut Errors) {
     let limits = field.named("limits", field.value());
     for (name, amount) in limits.entries() {
-        container_resource_name(name, &amount, out);
+        validate_container_resource_name(name, &amount, out);
         validate::resource_amount(name, &amount, out);
     }
 }
 
-fn requirements(field: &Field, check_name: fn(&str, &Field, &mut Errors), out: &mut Errors) {
+fn validate_requirements(
+    field: &Field,
+    check_name: fn(&str, &Field, &mut Errors),
+    out: &mut Errors,
+) {
     let (limits, requests) = (field.get("limits"), field.get("requests"));
     for (name, amount) in limits.entries() {
         check_name(name, &amount, out);
         validate::resource_amount(name, &amount, out);
-        huge_page_amount(name, &amount, out);
+        validate_huge_page_amount(name, &amount, out);
     }
     for (name, amount) in requests.entries() {
         check_name(name, &amount, out);
         validate::resource_amount(name, &amount, out);
-        request_within_limit(name, &amount, &requests, &limits, out);
-        huge_page_amount(name, &amount, out);
+        validate_request_within_limit(name, &amount, &requests, &limits, out);
+        validate_huge_page_amount(name, &amount, out);
     }
     let names = || limits.entries().chain(requests.entries()).map(|(name, _)| name);
     let huge = names().any(|name| name.starts_with(HUGE_PAGES));
@@ -112,7 +115,7 @@ fn requirements(field: &Field, check_name: fn(&str, &Field, &mut Errors), out: &
     }
 }
 
-fn request_within_limit(
+fn validate_request_within_limit(
     name: &str,
     amount: &Field,
     requests: &Field,
@@ -139,7 +142,7 @@ fn request_within_limit(
     out.push(requests.invalid_as(amount.to_string(), detail));
 }
 
-fn huge_page_amount(name: &str, field: &Field, out: &mut Errors) {
+fn validate_huge_page_amount(name: &str, field: &Field, out: &mut Errors) {
     let Some(size) = name.strip_prefix(HUGE_PAGES) else { return };
     let pair = (Quantity::parse(size).ok(), validate::quantity(field.value()));
     let (Some(size), Some(amount)) = pair else { return };
@@ -150,21 +153,26 @@ fn huge_page_amount(name: &str, field: &Field, out: &mut Errors) {
     }
 }
 
-/// A resource's name; without a domain it must be one of Kubernetes' own.
-pub(in super::super) fn resource_name(name: &str, field: &Field, out: &mut Errors) -> bool {
-    let faults = names::qualified_name(name);
-    let good = faults.is_empty();
-    for fault in faults {
-        out.push(field.invalid_as(name, fault));
+/// Validates a resource name and returns whether it is valid. A name without a domain must be a standard
+/// resource.
+pub(in super::super) fn validate_resource_name(
+    name: &str,
+    field: &Field,
+    out: &mut Errors,
+) -> bool {
+    let messages = names::qualified_name(name);
+    let valid = messages.is_empty();
+    for message in messages {
+        out.push(field.invalid_as(name, message));
     }
-    if good && !name.contains('/') && !is_standard(name) {
+    if valid && !name.contains('/') && !is_standard(name) {
         out.push(field.invalid_as(name, "must be a standard resource type or fully qualified"));
         return false;
     }
-    good
+    valid
 }
 
-/// Whether Kubernetes defines a resource name that has no domain.
+/// Returns whether `name` is a standard resource name without a domain.
 pub(in super::super) fn is_standard(name: &str) -> bool {
     name.starts_with(HUGE_PAGES)
         || name.starts_with("requests.hugepages-")
@@ -193,9 +201,13 @@ pub(in super::super) fn is_standard(name: &str) -> bool {
         )
 }
 
-/// The name of a resource that a container can request.
-pub(in super::super) fn container_resource_name(name: &str, field: &Field, out: &mut Errors) {
-    resource_name(name, field, out);
+/// Validates the name of a resource that a container requests or limits.
+pub(in super::super) fn validate_container_resource_name(
+    name: &str,
+    field: &Field,
+    out: &mut Errors,
+) {
+    validate_resource_name(name, field, out);
     if !name.contains('/') {
         let known = matches!(name, "cpu" | "memory" | "ephemeral-storage");
         if !known && !name.starts_with(HUGE_PAGES) {
@@ -206,8 +218,8 @@ pub(in super::super) fn container_resource_name(name: &str, field: &Field, out: 
     }
 }
 
-fn pod_resource_name(name: &str, field: &Field, out: &mut Errors) {
-    if resource_name(name, field, out) && !is_pod_level(name) {
+fn validate_pod_resource_name(name: &str, field: &Field, out: &mut Errors) {
+    if validate_resource_name(name, field, out) && !is_pod_level(name) {
         let allowed = ["cpu", "hugepages-", "memory"];
         let path = field.path();
         out.push(FieldError::not_supported(path, name, &allowed));
@@ -216,8 +228,8 @@ fn pod_resource_name(name: &str, field: &Field, out: &mut Errors) {
 
 type Amounts = BTreeMap<String, Quantity>;
 
-/// What all containers together ask for, and their limits: init containers run one by one, so the
-/// greatest of them counts beside the sum of the others; restartable ones run on.
+/// Returns the aggregate requests and limits: the sum of regular and sidecar containers, or the peak
+/// during initialization if that is higher.
 fn totals(spec: &Value) -> (Amounts, Amounts) {
     (total(spec, "requests"), total(spec, "limits"))
 }
@@ -249,9 +261,9 @@ fn total(spec: &Value, which: &str) -> Amounts {
                 add(&mut sum, name.clone(), amount);
                 add(&mut sidecars, name.clone(), amount);
             }
-            let now = running.plus(&amount);
-            let entry = peak.entry(name).or_insert(now);
-            *entry = (*entry).max(now);
+            let current = running.plus(&amount);
+            let entry = peak.entry(name).or_insert(current);
+            *entry = (*entry).max(current);
         }
     }
     for (name, amount) in peak {
@@ -261,20 +273,20 @@ fn total(spec: &Value, which: &str) -> Amounts {
     sum
 }
 
-/// Pod-level requests follow from what containers ask for, and else from pod-level limits.
+/// Defaults pod-level requests from the containers' requests, or else from pod-level limits.
 pub(super) fn default_pod_level(spec: &mut Map) {
     if !spec.get("resources").is_some_and(Value::is_object) {
         return;
     }
-    let whole = Value::Object(spec.clone());
-    let (asked, limited) = totals(&whole);
+    let snapshot = Value::Object(spec.clone());
+    let (container_requests, container_limits) = totals(&snapshot);
     let Some(resources) = map_mut(spec, "resources") else { return };
     let empty = |map: Option<&Value>| map.and_then(Value::as_object).is_none_or(Map::is_empty);
     if empty(resources.get("limits")) && empty(resources.get("requests")) {
         return;
     }
     let requests = resources.get("requests").cloned().unwrap_or_default();
-    for (name, amount) in &limited {
+    for (name, amount) in &container_limits {
         if name.starts_with(HUGE_PAGES)
             && requests.get(name).is_none()
             && let Some(limits) = map_mut(resources, "limits")
@@ -289,7 +301,7 @@ pub(super) fn default_pod_level(spec: &mut Map) {
         return;
     }
     let Some(requests) = map_mut(resources, "requests") else { return };
-    for (name, amount) in asked {
+    for (name, amount) in container_requests {
         if is_pod_level(&name) && may_overcommit(&name) {
             requests.entry(name).or_insert_with(|| amount.to_string().into());
         }
@@ -301,7 +313,7 @@ pub(super) fn default_pod_level(spec: &mut Map) {
     }
 }
 
-/// Guaranteed, Burstable or BestEffort.
+/// Returns the QoS class: Guaranteed, Burstable or BestEffort.
 pub(in super::super) fn quality_of_service(spec: &Value) -> &'static str {
     let owners: Vec<&Value> = match spec.get("resources") {
         Some(_) => vec![spec],
@@ -324,7 +336,7 @@ pub(in super::super) fn quality_of_service(spec: &Value) -> &'static str {
     if guaranteed && requests == limits { "Guaranteed" } else { "Burstable" }
 }
 
-/// Adds an owner's cpu and memory above zero to `sum`; gives how many it had.
+/// Adds the positive CPU and memory amounts of a pod or container to `sum`. Returns how many were set.
 fn add_compute(owner: &Value, which: &str, sum: &mut Amounts) -> usize {
     let map = owner.get("resources").and_then(|resources| resources.get(which));
     let mut found = 0;
@@ -349,7 +361,7 @@ mod tests {
     }
 
     #[test]
-    fn the_class_follows_requests_and_limits() {
+    fn qos_class_follows_requests_and_limits() {
         assert_eq!(class(json!({})), "BestEffort");
         assert_eq!(class(json!({"requests": {"cpu": "1"}})), "Burstable");
         let all = json!({"cpu": "1", "memory": "1Gi"});
@@ -364,7 +376,7 @@ mod tests {
             "limits": {"cpu": "1", "x": "1"}, "requests": {"cpu": "2", "a.b/c": "1"},
         }});
         let (root, mut out) = (Field::root(&object), Errors::new());
-        container(&root.get("resources"), &HashSet::new(), &mut out);
+        validate_container(&root.get("resources"), &HashSet::new(), &mut out);
         let texts: Vec<String> = out.iter().map(ToString::to_string).collect();
         for text in [
             "resources.requests: Invalid value: \"2\": must be less than or equal to cpu limit \

@@ -1,6 +1,6 @@
-//! Where a pod may run: affinity, tolerations, spreading, gates.
+//! Validation of scheduling constraints: affinity, tolerations, topology spread and scheduling gates.
 //!
-//! Why the node's taints too: a taint's and a toleration's effect are one list.
+//! Node taints are validated here too, because they share their effects with tolerations.
 
 use std::collections::{HashMap, HashSet};
 
@@ -12,69 +12,70 @@ const EFFECTS: &[&str] = &["NoExecute", "NoSchedule", "PreferNoSchedule"];
 const REQUIRED: &str = "requiredDuringSchedulingIgnoredDuringExecution";
 const PREFERRED: &str = "preferredDuringSchedulingIgnoredDuringExecution";
 
-/// The pod's `affinity`.
-pub(super) fn affinity(field: &Field, out: &mut Errors) {
+/// Validates a pod's `affinity`.
+pub(super) fn validate_affinity(field: &Field, out: &mut Errors) {
     let node = field.get("nodeAffinity");
     let required = node.get(REQUIRED);
     if required.is_set() {
-        node_selector(&required, out);
+        validate_node_selector(&required, out);
     }
     for preferred in node.get(PREFERRED).items() {
-        weight(&preferred, out);
-        node_selector_term(&preferred.get("preference"), false, out);
+        validate_weight(&preferred, out);
+        validate_node_selector_term(&preferred.get("preference"), false, out);
     }
     for kind in ["podAffinity", "podAntiAffinity"] {
         let kind = field.get(kind);
-        kind.get(REQUIRED).items().for_each(|term| pod_term(&term, out));
+        kind.get(REQUIRED).items().for_each(|term| validate_pod_term(&term, out));
         for preferred in kind.get(PREFERRED).items() {
-            weight(&preferred, out);
-            pod_term(&preferred.get("podAffinityTerm"), out);
+            validate_weight(&preferred, out);
+            validate_pod_term(&preferred.get("podAffinityTerm"), out);
         }
     }
 }
 
-fn weight(of: &Field, out: &mut Errors) {
-    let weight = of.get("weight");
+fn validate_weight(parent: &Field, out: &mut Errors) {
+    let weight = parent.get("weight");
     if !(1..=100).contains(&weight.int().unwrap_or(0)) {
         out.push(weight.invalid_as(weight.int().unwrap_or(0), "must be in the range 1-100"));
     }
 }
 
-/// A NodeSelector.
-pub(in super::super) fn node_selector(field: &Field, out: &mut Errors) {
+/// Validates a NodeSelector.
+pub(in super::super) fn validate_node_selector(field: &Field, out: &mut Errors) {
     let terms = field.get("nodeSelectorTerms");
     if terms.is_empty() {
         out.push(terms.required("must have at least one node selector term"));
     }
-    terms.items().for_each(|term| node_selector_term(&term, true, out));
+    terms.items().for_each(|term| validate_node_selector_term(&term, true, out));
 }
 
-fn node_selector_term(term: &Field, check_values: bool, out: &mut Errors) {
-    for need in term.get("matchExpressions").items() {
-        let (operator, values) = (need.get("operator"), need.get("values"));
+fn validate_node_selector_term(term: &Field, check_values: bool, out: &mut Errors) {
+    for requirement in term.get("matchExpressions").items() {
+        let (operator, values) = (requirement.get("operator"), requirement.get("values"));
         match operator.text() {
             "In" | "NotIn" if values.is_empty() => {
-                let why = "must be specified when `operator` is 'In' or 'NotIn'";
-                out.push(values.required(why));
+                let detail = "must be specified when `operator` is 'In' or 'NotIn'";
+                out.push(values.required(detail));
             }
             "Exists" | "DoesNotExist" if !values.is_empty() => {
-                let why = "may not be specified when `operator` is 'Exists' or 'DoesNotExist'";
-                out.push(values.forbidden(why));
+                let detail = "may not be specified when `operator` is 'Exists' or 'DoesNotExist'";
+                out.push(values.forbidden(detail));
             }
             "Gt" | "Lt" if values.len() != 1 => {
-                let why = "must be specified single value when `operator` is 'Lt' or 'Gt'";
-                out.push(values.required(why));
+                let detail = "must be specified single value when `operator` is 'Lt' or 'Gt'";
+                out.push(values.required(detail));
             }
             "In" | "NotIn" | "Exists" | "DoesNotExist" | "Gt" | "Lt" => {}
             other => out.push(operator.invalid_as(other, "not a valid selector operator")),
         }
-        validate::format(&need.get("key"), names::qualified_name, out);
+        validate::format(&requirement.get("key"), names::qualified_name, out);
         if check_values {
             values.items().for_each(|value| validate::format(&value, names::label_value, out));
         }
     }
-    for need in term.get("matchFields").items() {
-        let (operator, values, key) = (need.get("operator"), need.get("values"), need.get("key"));
+    for requirement in term.get("matchFields").items() {
+        let (operator, values, key) =
+            (requirement.get("operator"), requirement.get("values"), requirement.get("key"));
         match operator.text() {
             "In" | "NotIn" if values.len() == 1 => {}
             "In" | "NotIn" => out.push(values.required(
@@ -90,15 +91,15 @@ fn node_selector_term(term: &Field, check_values: bool, out: &mut Errors) {
     }
 }
 
-fn pod_term(term: &Field, out: &mut Errors) {
+fn validate_pod_term(term: &Field, out: &mut Errors) {
     validate::label_selector(&term.get("labelSelector"), out);
     validate::label_selector(&term.get("namespaceSelector"), out);
     for namespace in term.get("namespaces").items() {
-        for fault in names::dns_label(namespace.text()) {
-            out.push(term.get("namespace").invalid_as(namespace.text(), fault));
+        for message in names::dns_label(namespace.text()) {
+            out.push(term.get("namespace").invalid_as(namespace.text(), message));
         }
     }
-    label_keys(term, out);
+    validate_label_keys(term, out);
     let topology = term.get("topologyKey");
     if topology.text().is_empty() {
         out.push(topology.required("can not be empty"));
@@ -106,11 +107,11 @@ fn pod_term(term: &Field, out: &mut Errors) {
     validate::format(&topology, names::qualified_name, out);
 }
 
-/// `matchLabelKeys` and `mismatchLabelKeys`.
-fn label_keys(of: &Field, out: &mut Errors) {
-    let selector = of.get("labelSelector");
+/// Validates `matchLabelKeys` and `mismatchLabelKeys`.
+fn validate_label_keys(parent: &Field, out: &mut Errors) {
+    let selector = parent.get("labelSelector");
     for name in ["matchLabelKeys", "mismatchLabelKeys"] {
-        let keys = of.get(name);
+        let keys = parent.get(name);
         if keys.is_empty() {
             continue;
         }
@@ -121,7 +122,7 @@ fn label_keys(of: &Field, out: &mut Errors) {
         keys.items().for_each(|key| validate::format(&key, names::qualified_name, out));
     }
     let matched: HashMap<&str, usize> =
-        of.get("matchLabelKeys").items().map(|key| key.text()).zip(0..).collect();
+        parent.get("matchLabelKeys").items().map(|key| key.text()).zip(0..).collect();
     // A Pod's keys were merged into its selector already, so one occurrence is expected.
     let mut seen: HashSet<&str> =
         selector.get("matchLabels").entries().map(|(key, _)| key).collect();
@@ -131,21 +132,23 @@ fn label_keys(of: &Field, out: &mut Errors) {
             && let Some(at) = matched.get(key)
         {
             out.push(
-                of.index(*at).invalid_as(key, "exists in both matchLabelKeys and labelSelector"),
+                parent
+                    .index(*at)
+                    .invalid_as(key, "exists in both matchLabelKeys and labelSelector"),
             );
         }
     }
     let mismatched: HashSet<&str> =
-        of.get("mismatchLabelKeys").items().map(|key| key.text()).collect();
-    for key in of.get("matchLabelKeys").items() {
+        parent.get("mismatchLabelKeys").items().map(|key| key.text()).collect();
+    for key in parent.get("matchLabelKeys").items() {
         if mismatched.contains(key.text()) {
             out.push(key.invalid("exists in both matchLabelKeys and mismatchLabelKeys"));
         }
     }
 }
 
-/// The pod's `tolerations`.
-pub(in super::super) fn tolerations(list: &Field, out: &mut Errors) {
+/// Validates a pod's `tolerations`.
+pub(in super::super) fn validate_tolerations(list: &Field, out: &mut Errors) {
     for toleration in list.items() {
         let (key, operator) = (toleration.get("key"), toleration.get("operator"));
         let (value, effect) = (toleration.get("value"), toleration.get("effect"));
@@ -158,19 +161,19 @@ pub(in super::super) fn tolerations(list: &Field, out: &mut Errors) {
             ));
         }
         if toleration.get("tolerationSeconds").is_set() && effect.text() != "NoExecute" {
-            let why = "effect must be 'NoExecute' when `tolerationSeconds` is set";
-            out.push(effect.invalid_as(effect.text(), why));
+            let detail = "effect must be 'NoExecute' when `tolerationSeconds` is set";
+            out.push(effect.invalid_as(effect.text(), detail));
         }
         match operator.text() {
             "Equal" | "" => {
-                let faults = names::label_value(value.text());
-                if !faults.is_empty() {
-                    out.push(operator.invalid_as(value.text(), faults.join(";")));
+                let messages = names::label_value(value.text());
+                if !messages.is_empty() {
+                    out.push(operator.invalid_as(value.text(), messages.join(";")));
                 }
             }
             "Exists" if !value.text().is_empty() => {
-                let why = "value must be empty when `operator` is 'Exists'";
-                out.push(operator.invalid_as(value.text(), why));
+                let detail = "value must be empty when `operator` is 'Exists'";
+                out.push(operator.invalid_as(value.text(), detail));
             }
             "Exists" => {}
             "Lt" | "Gt" => out.push(operator.not_supported(&["Equal", "Exists", "Lt", "Gt"])),
@@ -182,33 +185,33 @@ pub(in super::super) fn tolerations(list: &Field, out: &mut Errors) {
     }
 }
 
-/// A node's `taints`.
-pub(in super::super) fn taints(list: &Field, out: &mut Errors) {
+/// Validates a node's `taints`.
+pub(in super::super) fn validate_taints(list: &Field, out: &mut Errors) {
     let mut seen = HashSet::new();
     for taint in list.items() {
         let (key, value, effect) = (taint.get("key"), taint.get("value"), taint.get("effect"));
         validate::format(&key, names::qualified_name, out);
-        let faults = names::label_value(value.text());
-        if !faults.is_empty() {
-            out.push(value.invalid_as(value.text(), faults.join(";")));
+        let messages = names::label_value(value.text());
+        if !messages.is_empty() {
+            out.push(value.invalid_as(value.text(), messages.join(";")));
         }
         validate::one_of(&effect, EFFECTS, out);
         let pair = (effect.text(), key.text());
         if !seen.insert(pair) {
-            let mut fault: FieldError = taint.duplicate();
-            "taints must be unique by key and effect pair".clone_into(&mut fault.detail);
-            out.push(fault);
+            let mut error: FieldError = taint.duplicate();
+            "taints must be unique by key and effect pair".clone_into(&mut error.detail);
+            out.push(error);
         }
     }
 }
 
-/// The pod's `topologySpreadConstraints`.
-pub(super) fn spread(list: &Field, out: &mut Errors) {
+/// Validates a pod's `topologySpreadConstraints`.
+pub(super) fn validate_topology_spread(list: &Field, out: &mut Errors) {
     let pair = |constraint: &Field<'_, '_>| {
         let key = constraint.get("topologyKey").text().to_owned();
         (key, constraint.get("whenUnsatisfiable").text().to_owned())
     };
-    let last: HashMap<_, usize> = list.items().map(|one| pair(&one)).zip(0..).collect();
+    let last: HashMap<_, usize> = list.items().map(|item| pair(&item)).zip(0..).collect();
     for (at, constraint) in list.items().enumerate() {
         let (skew, key) = (constraint.get("maxSkew"), constraint.get("topologyKey"));
         let action = constraint.get("whenUnsatisfiable");
@@ -219,17 +222,17 @@ pub(super) fn spread(list: &Field, out: &mut Errors) {
             out.push(key.required("can not be empty"));
         }
         if !matches!(action.text(), "DoNotSchedule" | "ScheduleAnyway") {
-            let shown = FieldError::not_supported(
+            let error = FieldError::not_supported(
                 action.path(),
                 action.text(),
                 &["DoNotSchedule", "ScheduleAnyway"],
             );
-            out.push(shown);
+            out.push(error);
         }
-        let own = pair(&constraint);
-        if last.get(&own) != Some(&at) {
+        let identity = pair(&constraint);
+        if last.get(&identity) != Some(&at) {
             let path = constraint.get("{topologyKey, whenUnsatisfiable}").path();
-            out.push(FieldError::duplicate(path, format!("{{{}, {}}}", own.0, own.1)));
+            out.push(FieldError::duplicate(path, format!("{{{}, {}}}", identity.0, identity.1)));
         }
         let domains = constraint.get("minDomains");
         if let Some(count) = domains.int() {
@@ -246,18 +249,18 @@ pub(super) fn spread(list: &Field, out: &mut Errors) {
         for policy in ["nodeAffinityPolicy", "nodeTaintsPolicy"] {
             validate::optional_one_of(&constraint.get(policy), &["Honor", "Ignore"], out);
         }
-        label_keys(&constraint, out);
+        validate_label_keys(&constraint, out);
         validate::label_selector(&constraint.get("labelSelector"), out);
     }
 }
 
-/// The pod's `schedulingGates`.
-pub(super) fn gates(list: &Field, out: &mut Errors) {
+/// Validates a pod's `schedulingGates`.
+pub(super) fn validate_gates(list: &Field, out: &mut Errors) {
     let mut seen = HashSet::new();
     for gate in list.items() {
         let name = gate.get("name").text().to_owned();
-        for fault in names::qualified_name(&name) {
-            out.push(gate.invalid_as(name.as_str(), fault));
+        for message in names::qualified_name(&name) {
+            out.push(gate.invalid_as(name.as_str(), message));
         }
         let text = gate.value().get("name").and_then(|name| name.as_str()).unwrap_or("");
         if !seen.insert(text) {

@@ -1,7 +1,7 @@
-//! Security contexts of pods and containers.
+//! Validation of pod and container security contexts.
 //!
-//! Why here what the node refuses later: a user learns of a contradiction when writing, not from a
-//! pod that never starts.
+//! Contradictory settings are rejected on write, so that users do not end up with a pod that never
+//! starts.
 
 use std::collections::HashSet;
 
@@ -13,8 +13,8 @@ const SYSCTL_NAME_MAX: usize = 253;
 const LOCALHOST_PROFILE_MAX: usize = 4095;
 const PROFILE_TYPES: &[&str] = &["Localhost", "RuntimeDefault", "Unconfined"];
 
-/// The pod's `securityContext`.
-pub(super) fn pod(spec: &Field, out: &mut Errors) {
+/// Validates a pod's `securityContext`.
+pub(super) fn validate_pod(spec: &Field, out: &mut Errors) {
     let field = spec.get("securityContext");
     for id in ["fsGroup", "runAsUser", "runAsGroup"] {
         validate::in_range(&field.get(id), 0, ID_MAX, out);
@@ -23,10 +23,10 @@ pub(super) fn pod(spec: &Field, out: &mut Errors) {
     groups.items().for_each(|group| validate::in_range(&group, 0, ID_MAX, out));
     let shared = spec.get("shareProcessNamespace");
     if shared.flag() && spec.get("hostPID").flag() {
-        let shown = field.named("shareProcessNamespace", shared.value());
-        out.push(shown.invalid("ShareProcessNamespace and HostPID cannot both be enabled"));
+        let displayed = field.named("shareProcessNamespace", shared.value());
+        out.push(displayed.invalid("ShareProcessNamespace and HostPID cannot both be enabled"));
     }
-    sysctls(spec, &field.get("sysctls"), out);
+    validate_sysctls(spec, &field.get("sysctls"), out);
     for (name, allowed) in [
         ("fsGroupChangePolicy", ["Always", "OnRootMismatch"]),
         ("supplementalGroupsPolicy", ["Merge", "Strict"]),
@@ -34,12 +34,12 @@ pub(super) fn pod(spec: &Field, out: &mut Errors) {
     ] {
         validate::optional_one_of(&field.get(name), &allowed, out);
     }
-    seccomp(&field.get("seccompProfile"), out);
-    apparmor(&field.get("appArmorProfile"), out);
-    super::windows::options(&field.get("windowsOptions"), out);
+    validate_seccomp(&field.get("seccompProfile"), out);
+    validate_apparmor(&field.get("appArmorProfile"), out);
+    super::windows::validate_options(&field.get("windowsOptions"), out);
 }
 
-fn sysctls(spec: &Field, list: &Field, out: &mut Errors) {
+fn validate_sysctls(spec: &Field, list: &Field, out: &mut Errors) {
     let mut seen = HashSet::new();
     let segment = |part: &str| {
         let bytes = part.as_bytes();
@@ -73,8 +73,8 @@ fn sysctls(spec: &Field, list: &Field, out: &mut Errors) {
     }
 }
 
-/// A container's `securityContext`.
-pub(super) fn container(field: &Field, host_users: bool, out: &mut Errors) {
+/// Validates a container's `securityContext`.
+pub(super) fn validate_container(field: &Field, host_users: bool, out: &mut Errors) {
     for id in ["runAsUser", "runAsGroup"] {
         validate::in_range(&field.get(id), 0, ID_MAX, out);
     }
@@ -83,7 +83,7 @@ pub(super) fn container(field: &Field, host_users: bool, out: &mut Errors) {
     if host_users && proc_mount.text() == "Unmasked" {
         out.push(proc_mount.invalid("`hostUsers` must be false to use `Unmasked`"));
     }
-    seccomp(&field.get("seccompProfile"), out);
+    validate_seccomp(&field.get("seccompProfile"), out);
     let escalation = field.get("allowPrivilegeEscalation");
     if escalation.is_set() && !escalation.flag() {
         if field.get("privileged").flag() {
@@ -100,11 +100,11 @@ pub(super) fn container(field: &Field, host_users: bool, out: &mut Errors) {
             ));
         }
     }
-    apparmor(&field.get("appArmorProfile"), out);
-    super::windows::options(&field.get("windowsOptions"), out);
+    validate_apparmor(&field.get("appArmorProfile"), out);
+    super::windows::validate_options(&field.get("windowsOptions"), out);
 }
 
-fn profile_type(field: &Field, required: &str, out: &mut Errors) {
+fn validate_profile_type(field: &Field, required: &str, out: &mut Errors) {
     let kind = field.get("type");
     if kind.text().is_empty() {
         out.push(kind.required(required));
@@ -113,11 +113,11 @@ fn profile_type(field: &Field, required: &str, out: &mut Errors) {
     }
 }
 
-fn seccomp(field: &Field, out: &mut Errors) {
+fn validate_seccomp(field: &Field, out: &mut Errors) {
     if !field.is_set() {
         return;
     }
-    profile_type(field, "type is required when seccompProfile is set", out);
+    validate_profile_type(field, "type is required when seccompProfile is set", out);
     let profile = field.get("localhostProfile");
     if field.get("type").text() == "Localhost" {
         if profile.is_set() {
@@ -126,17 +126,17 @@ fn seccomp(field: &Field, out: &mut Errors) {
             out.push(profile.required("must be set when seccomp type is Localhost"));
         }
     } else if profile.is_set() {
-        let why = "can only be set when seccomp type is Localhost";
-        out.push(profile.invalid_as(field.value().clone(), why));
+        let detail = "can only be set when seccomp type is Localhost";
+        out.push(profile.invalid_as(field.value().clone(), detail));
     }
 }
 
-/// An `appArmorProfile`.
-pub(super) fn apparmor(field: &Field, out: &mut Errors) {
+/// Validates an `appArmorProfile`.
+pub(super) fn validate_apparmor(field: &Field, out: &mut Errors) {
     if !field.is_set() {
         return;
     }
-    profile_type(field, "type is required when appArmorProfile is set", out);
+    validate_profile_type(field, "type is required when appArmorProfile is set", out);
     let profile = field.get("localhostProfile");
     if field.get("type").text() != "Localhost" {
         if profile.is_set() && PROFILE_TYPES.contains(&field.get("type").text()) {

@@ -3,7 +3,7 @@
 use super::super::field::{Errors, Field};
 use super::super::{names, validate};
 
-/// The sources in upstream's order, with the fields that each must have.
+/// The volume sources in upstream's order, each with its required fields.
 pub(super) const SOURCES: &[(&str, &[&str])] = &[
     ("emptyDir", &[]),
     ("hostPath", &["path"]),
@@ -48,7 +48,7 @@ const HOST_PATH_TYPES: &[&str] = &[
     "Socket",
 ];
 
-/// Checks the source that a volume has under the field `name`.
+/// Validates the volume source of type `name`.
 pub(in super::super) fn check(name: &str, source: &Field, out: &mut Errors) {
     let required =
         SOURCES.iter().filter(|(known, _)| *known == name).flat_map(|(_, fields)| *fields);
@@ -66,23 +66,23 @@ pub(in super::super) fn check(name: &str, source: &Field, out: &mut Errors) {
         "gcePersistentDisk" | "awsElasticBlockStore" => {
             validate::in_range(&source.get("partition"), 0, 255, out)
         }
-        "iscsi" => iscsi(source, out),
-        "fc" => fibre_channel(source, out),
-        "flocker" => flocker(source, out),
-        "quobyte" => quobyte(source, out),
-        "flexVolume" => flex_options(source, out),
-        "azureDisk" => azure_disk(source, out),
-        "cinder" => secret_reference(&source.get("secretRef"), out),
+        "iscsi" => validate_iscsi(source, out),
+        "fc" => validate_fibre_channel(source, out),
+        "flocker" => validate_flocker(source, out),
+        "quobyte" => validate_quobyte(source, out),
+        "flexVolume" => validate_flex_options(source, out),
+        "azureDisk" => validate_azure_disk(source, out),
+        "cinder" => validate_secret_reference(&source.get("secretRef"), out),
         "storageos" => {
             for name in ["volumeName", "volumeNamespace"] {
                 validate::optional_format(&source.get(name), names::dns_label, out);
             }
-            secret_reference(&source.get("secretRef"), out);
+            validate_secret_reference(&source.get("secretRef"), out);
         }
         "csi" => {
-            driver_name(&source.get("driver"), out);
+            validate_driver_name(&source.get("driver"), out);
             let secret = source.get("nodePublishSecretRef");
-            secret_reference(&secret, out);
+            validate_secret_reference(&secret, out);
             let name = source.named("name", secret.get("name").value());
             validate::optional_format(&name, names::dns_subdomain, out);
         }
@@ -90,14 +90,14 @@ pub(in super::super) fn check(name: &str, source: &Field, out: &mut Errors) {
     }
 }
 
-fn secret_reference(reference: &Field, out: &mut Errors) {
+fn validate_secret_reference(reference: &Field, out: &mut Errors) {
     if reference.is_set() {
         validate::required(&reference.get("name"), out);
     }
 }
 
-/// The name of a CSI or device driver.
-pub(in super::super) fn driver_name(field: &Field, out: &mut Errors) {
+/// Validates the name of a CSI or DRA driver.
+pub(in super::super) fn validate_driver_name(field: &Field, out: &mut Errors) {
     const BYTES_MAX: usize = 63;
     if field.text().len() > BYTES_MAX {
         out.push(field.too_long(BYTES_MAX));
@@ -105,8 +105,8 @@ pub(in super::super) fn driver_name(field: &Field, out: &mut Errors) {
     validate::required_format(field, |name| names::dns_subdomain(&name.to_lowercase()), out);
 }
 
-/// An iSCSI source, apart from its required fields.
-pub(in super::super) fn iscsi(source: &Field, out: &mut Errors) {
+/// Validates an iSCSI source, except for its required fields.
+pub(in super::super) fn validate_iscsi(source: &Field, out: &mut Errors) {
     validate::optional_format(&source.get("iqn"), iscsi_name, out);
     validate::in_range(&source.get("lun"), 0, 255, out);
     let secret = source.get("secretRef");
@@ -132,7 +132,7 @@ fn iscsi_name(text: &str) -> Vec<String> {
     Vec::from_iter((!valid).then(|| "must be valid format".to_owned()))
 }
 
-/// As in `iqn.2001-04.com.example:disk`.
+/// Matches an iSCSI qualified name such as `iqn.2001-04.com.example:disk`.
 fn is_iqn(text: &str) -> bool {
     const START: &str = "iqn.0000-00.";
     let Some((start, rest)) = text.split_at_checked(START.len()) else { return false };
@@ -144,7 +144,7 @@ fn is_iqn(text: &str) -> bool {
         && !name.contains(|c: char| c.is_ascii_whitespace() || ",;*&$|".contains(c))
 }
 
-fn fibre_channel(source: &Field, out: &mut Errors) {
+fn validate_fibre_channel(source: &Field, out: &mut Errors) {
     let (targets, ids, lun) = (source.get("targetWWNs"), source.get("wwids"), source.get("lun"));
     if targets.is_empty() {
         if ids.is_empty() {
@@ -161,13 +161,13 @@ fn fibre_channel(source: &Field, out: &mut Errors) {
     validate::in_range(&lun, 0, 255, out);
 }
 
-fn flocker(source: &Field, out: &mut Errors) {
+fn validate_flocker(source: &Field, out: &mut Errors) {
     let name = source.get("datasetName");
     match (name.is_empty(), source.get("datasetUUID").is_empty()) {
         (true, true) => out.push(source.required("one of datasetName and datasetUUID is required")),
         (false, false) => {
-            let why = "datasetName and datasetUUID can not be specified simultaneously";
-            out.push(source.invalid_as("resource", why));
+            let detail = "datasetName and datasetUUID can not be specified simultaneously";
+            out.push(source.invalid_as("resource", detail));
         }
         _ => {}
     }
@@ -176,7 +176,7 @@ fn flocker(source: &Field, out: &mut Errors) {
     }
 }
 
-fn quobyte(source: &Field, out: &mut Errors) {
+fn validate_quobyte(source: &Field, out: &mut Errors) {
     let (registry, tenant) = (source.get("registry"), source.get("tenant"));
     if tenant.text().len() > 64 {
         out.push(tenant.required("must be a UUID and may not exceed a length of 64 characters"));
@@ -187,8 +187,8 @@ fn quobyte(source: &Field, out: &mut Errors) {
     }
 }
 
-/// The `options` of a FlexVolume source.
-pub(in super::super) fn flex_options(source: &Field, out: &mut Errors) {
+/// Validates the `options` of a FlexVolume source.
+pub(in super::super) fn validate_flex_options(source: &Field, out: &mut Errors) {
     for (key, option) in source.get("options").entries() {
         let domain = format!(".{}", key.split('/').next().unwrap_or(key).to_lowercase());
         if domain.ends_with(".kubernetes.io") || domain.ends_with(".k8s.io") {
@@ -197,7 +197,7 @@ pub(in super::super) fn flex_options(source: &Field, out: &mut Errors) {
     }
 }
 
-fn azure_disk(source: &Field, out: &mut Errors) {
+fn validate_azure_disk(source: &Field, out: &mut Errors) {
     const MANAGED: &str = "/subscriptions/{sub-id}/resourcegroups/{group-name}/providers/\
                            microsoft.compute/disks/{disk-id}";
     const BLOB: &str =

@@ -1,6 +1,6 @@
-//! A whole PodSpec, and a pod template around one.
+//! Validation of a PodSpec and a PodTemplateSpec.
 //!
-//! Why in upstream's order: a client that shows only the first fault shows the same one.
+//! Checks run in upstream's order, so that clients that show only the first error show the same one.
 
 use std::collections::{HashMap, HashSet};
 
@@ -14,16 +14,16 @@ const NAMESERVERS_MAX: usize = 3;
 const SEARCH_PATHS_MAX: usize = 32;
 const SEARCH_CHARACTERS_MAX: usize = 2048;
 
-/// A PodSpec; `pod` is the Pod's name where it is a Pod's own.
+/// Validates a PodSpec. `pod` is the Pod's name, or `None` for a template.
 pub(in super::super) fn validate(spec: &Field, pod: Option<&str>, out: &mut Errors) {
     let owner = if pod.is_some() { Owner::Pod } else { Owner::Template };
     let grace = spec.get("terminationGracePeriodSeconds");
     if !grace.is_set() {
         out.push(grace.required(""));
     }
-    let claims = claims(spec, out);
+    let claims = validate_claims(spec, out);
     let host_users = spec.get("hostUsers");
-    let volumes = volumes::all(&spec.get("volumes"), pod, owner, out);
+    let volumes = volumes::validate_volumes(&spec.get("volumes"), pod, owner, out);
     let context = Context {
         volumes: &volumes,
         claims: &claims,
@@ -31,29 +31,29 @@ pub(in super::super) fn validate(spec: &Field, pod: Option<&str>, out: &mut Erro
         host_users: !host_users.is_set() || host_users.flag(),
         restart_policy: spec.get("restartPolicy").text(),
     };
-    containers::all(spec, &context, out);
-    resources::pod_level(spec, out);
-    host_network(spec, owner, out);
+    containers::validate_containers(spec, &context, out);
+    resources::validate_pod_level(spec, out);
+    validate_host_network(spec, owner, out);
     validate::one_of(&spec.get("restartPolicy"), &["Always", "OnFailure", "Never"], out);
     let policies = ["ClusterFirstWithHostNet", "ClusterFirst", "Default", "None"];
     validate::one_of(&spec.get("dnsPolicy"), &policies, out);
     validate::labels(&spec.get("nodeSelector"), out);
-    security::pod(spec, out);
-    scheduling::affinity(&spec.get("affinity"), out);
-    dns_config(spec, out);
+    security::validate_pod(spec, out);
+    scheduling::validate_affinity(&spec.get("affinity"), out);
+    validate_dns_config(spec, out);
     for gate in spec.get("readinessGates").items() {
         validate::format(&gate.get("conditionType"), names::qualified_name, out);
     }
-    scheduling::gates(&spec.get("schedulingGates"), out);
-    scheduling::spread(&spec.get("topologySpreadConstraints"), out);
-    host_users_alone(spec, out);
-    hostname_override(spec, out);
-    names_of_others(spec, out);
+    scheduling::validate_gates(&spec.get("schedulingGates"), out);
+    scheduling::validate_topology_spread(&spec.get("topologySpreadConstraints"), out);
+    validate_host_users(spec, out);
+    validate_hostname_override(spec, out);
+    validate_object_references(spec, out);
     let deadline = spec.get("activeDeadlineSeconds");
     validate::in_range(&deadline, 1, i64::from(i32::MAX), out);
     validate::optional_format(&spec.get("hostname"), names::dns_label, out);
     validate::optional_format(&spec.get("subdomain"), names::dns_label, out);
-    scheduling::tolerations(&spec.get("tolerations"), out);
+    scheduling::validate_tolerations(&spec.get("tolerations"), out);
     for alias in spec.get("hostAliases").items() {
         validate::format(&alias.get("ip"), names::ip, out);
         let hosts = alias.get("hostnames");
@@ -64,21 +64,21 @@ pub(in super::super) fn validate(spec: &Field, pod: Option<&str>, out: &mut Erro
         &["PreemptLowerPriority", "Never"],
         out,
     );
-    resources::overhead(&spec.get("overhead"), out);
-    operating_system(spec, out);
-    windows::host_process(spec, out);
-    env_files(spec, out);
+    resources::validate_overhead(&spec.get("overhead"), out);
+    validate_operating_system(spec, out);
+    windows::validate_host_process(spec, out);
+    validate_env_files(spec, out);
 }
 
-fn names_of_others(spec: &Field, out: &mut Errors) {
+fn validate_object_references(spec: &Field, out: &mut Errors) {
     for name in ["serviceAccountName", "nodeName", "priorityClassName"] {
         validate::optional_format(&spec.get(name), names::dns_subdomain, out);
     }
     validate::format_if_set(&spec.get("runtimeClassName"), names::dns_subdomain, out);
 }
 
-/// `resourceClaims`; gives their names.
-fn claims<'v>(spec: &Field<'_, 'v>, out: &mut Errors) -> HashSet<&'v str> {
+/// Validates `resourceClaims` and returns their names.
+fn validate_claims<'v>(spec: &Field<'_, 'v>, out: &mut Errors) -> HashSet<&'v str> {
     let mut seen = HashSet::new();
     for claim in spec.get("resourceClaims").items() {
         let name = claim.get("name");
@@ -107,8 +107,8 @@ fn claims<'v>(spec: &Field<'_, 'v>, out: &mut Errors) -> HashSet<&'v str> {
     seen
 }
 
-/// On the host's network a port is the host's; a template may leave it to be filled in.
-fn host_network(spec: &Field, owner: Owner, out: &mut Errors) {
+/// With `hostNetwork`, `hostPort` must equal `containerPort`. A template may leave it unset.
+fn validate_host_network(spec: &Field, owner: Owner, out: &mut Errors) {
     if !spec.get("hostNetwork").flag() {
         return;
     }
@@ -118,14 +118,14 @@ fn host_network(spec: &Field, owner: Owner, out: &mut Errors) {
             let number = host.int().unwrap_or(0);
             let differs = number != port.get("containerPort").int().unwrap_or(0);
             if differs && (owner == Owner::Pod || number != 0) {
-                let why = "must match `containerPort` when `hostNetwork` is true";
-                out.push(host.invalid_as(number, why));
+                let detail = "must match `containerPort` when `hostNetwork` is true";
+                out.push(host.invalid_as(number, detail));
             }
         }
     }
 }
 
-fn dns_config(spec: &Field, out: &mut Errors) {
+fn validate_dns_config(spec: &Field, out: &mut Errors) {
     let config = spec.get("dnsConfig");
     let (servers, searches) = (config.get("nameservers"), config.get("searches"));
     if spec.get("dnsPolicy").text() == "None" {
@@ -134,8 +134,8 @@ fn dns_config(spec: &Field, out: &mut Errors) {
             return;
         }
         if servers.is_empty() {
-            let why = "must provide at least one DNS nameserver when `dnsPolicy` is None";
-            out.push(servers.required(why));
+            let detail = "must provide at least one DNS nameserver when `dnsPolicy` is None";
+            out.push(servers.required(detail));
             return;
         }
     }
@@ -144,8 +144,8 @@ fn dns_config(spec: &Field, out: &mut Errors) {
     }
     servers.items().for_each(|server| validate::format(&server, names::ip, out));
     if searches.len() > SEARCH_PATHS_MAX {
-        let why = format!("must not have more than {SEARCH_PATHS_MAX} search paths");
-        out.push(searches.invalid(why));
+        let detail = format!("must not have more than {SEARCH_PATHS_MAX} search paths");
+        out.push(searches.invalid(detail));
     }
     let characters: usize = searches.items().map(|search| search.text().len() + 1).sum();
     if characters > SEARCH_CHARACTERS_MAX + 1 {
@@ -157,8 +157,8 @@ fn dns_config(spec: &Field, out: &mut Errors) {
     for search in searches.items().filter(|search| search.text() != ".") {
         let text = search.text();
         let text = text.strip_suffix('.').unwrap_or(text);
-        for fault in names::dns_subdomain_with_underscore(text) {
-            out.push(search.invalid_as(text, fault));
+        for message in names::dns_subdomain_with_underscore(text) {
+            out.push(search.invalid_as(text, message));
         }
     }
     for option in config.get("options").items() {
@@ -168,17 +168,17 @@ fn dns_config(spec: &Field, out: &mut Errors) {
     }
 }
 
-/// With a user namespace of its own a pod may not use the host's other namespaces.
-fn host_users_alone(spec: &Field, out: &mut Errors) {
+/// A pod with its own user namespace may not use host namespaces or volume devices.
+fn validate_host_users(spec: &Field, out: &mut Errors) {
     let users = spec.get("hostUsers");
     if !users.is_set() || users.flag() {
         return;
     }
-    for (name, shown) in
+    for (name, displayed) in
         [("hostNetwork", "hostNetwork"), ("hostPID", "HostPID"), ("hostIPC", "HostIPC")]
     {
         if spec.get(name).flag() {
-            out.push(spec.get(shown).forbidden("when `hostUsers` is false"));
+            out.push(spec.get(displayed).forbidden("when `hostUsers` is false"));
         }
     }
     for list in ["initContainers", "containers", "ephemeralContainers"] {
@@ -191,7 +191,7 @@ fn host_users_alone(spec: &Field, out: &mut Errors) {
     }
 }
 
-fn hostname_override(spec: &Field, out: &mut Errors) {
+fn validate_hostname_override(spec: &Field, out: &mut Errors) {
     const HOST_NAME_MAX: usize = 64;
     let name = spec.get("hostnameOverride");
     if !name.is_set() {
@@ -209,7 +209,7 @@ fn hostname_override(spec: &Field, out: &mut Errors) {
     validate::format(&name, names::dns_subdomain, out);
 }
 
-fn operating_system(spec: &Field, out: &mut Errors) {
+fn validate_operating_system(spec: &Field, out: &mut Errors) {
     let os = spec.get("os");
     if !os.is_set() {
         return;
@@ -222,14 +222,16 @@ fn operating_system(spec: &Field, out: &mut Errors) {
             out.push(FieldError::not_supported(os.path(), other, &["linux", "windows"]));
         }
     }
-    windows::fields_of_other_os(spec, name.text(), out);
+    windows::validate_os_fields(spec, name.text(), out);
 }
 
-/// A variable read from a file needs an emptyDir that holds the file.
-fn env_files(spec: &Field, out: &mut Errors) {
+/// Every `fileKeyRef` must refer to an emptyDir volume.
+fn validate_env_files(spec: &Field, out: &mut Errors) {
     let volumes = spec.get("volumes");
-    let is_empty_dir: HashMap<&str, bool> =
-        volumes.items().map(|one| (one.get("name").text(), one.get("emptyDir").is_set())).collect();
+    let is_empty_dir: HashMap<&str, bool> = volumes
+        .items()
+        .map(|item| (item.get("name").text(), item.get("emptyDir").is_set()))
+        .collect();
     each_container(spec, |container| {
         for variable in container.get("env").items() {
             let source = variable.get("valueFrom");
@@ -247,29 +249,33 @@ fn env_files(spec: &Field, out: &mut Errors) {
     });
 }
 
-/// What only a Pod's own spec is held to.
-pub(in super::super) fn pod_only(spec: &Field, out: &mut Errors) {
+/// Validates the rules that apply to Pods but not to templates.
+pub(in super::super) fn validate_pod_only(spec: &Field, out: &mut Errors) {
     if spec.get("serviceAccountName").text().is_empty() {
         for volume in spec.get("volumes").items() {
             let projected = volume.get("projected");
             for source in projected.get("sources").items() {
                 let token = source.get("serviceAccountToken");
                 if token.is_set() {
-                    let why = "must not be specified when serviceAccountName is not set";
-                    out.push(token.forbidden(why));
+                    let detail = "must not be specified when serviceAccountName is not set";
+                    out.push(token.forbidden(detail));
                 }
             }
         }
     }
     for list in ["containers", "initContainers"] {
         for container in spec.get(list).items() {
-            containers::image_is_trimmed(&container, out);
+            containers::validate_image_whitespace(&container, out);
         }
     }
 }
 
-/// Annotations that the pod's components read.
-pub(in super::super) fn pod_annotations(annotations: &Field, spec: &Field, out: &mut Errors) {
+/// Validates the well-known pod annotations.
+pub(in super::super) fn validate_pod_annotations(
+    annotations: &Field,
+    spec: &Field,
+    out: &mut Errors,
+) {
     const MIRROR: &str = "kubernetes.io/config.mirror";
     const DELETION_COST: &str = "controller.kubernetes.io/pod-deletion-cost";
     let mirror = annotations.key(MIRROR);
@@ -277,7 +283,7 @@ pub(in super::super) fn pod_annotations(annotations: &Field, spec: &Field, out: 
         out.push(mirror.invalid("must set spec.nodeName if mirror pod annotation is set"));
     }
     let cost = annotations.key(DELETION_COST);
-    // Upstream takes no plus sign and no leading zeros.
+    // Upstream rejects a plus sign and leading zeros.
     let plain = |text: &str| {
         let digits = text.strip_prefix('-').unwrap_or(text);
         !text.starts_with('+') && (digits == "0" || !digits.starts_with('0'))
@@ -288,16 +294,16 @@ pub(in super::super) fn pod_annotations(annotations: &Field, spec: &Field, out: 
     profiles::check_annotations(annotations, spec, out);
 }
 
-/// A pod template.
-pub(in super::super) fn template(template: &Field, out: &mut Errors) {
+/// Validates a PodTemplateSpec.
+pub(in super::super) fn validate_template(template: &Field, out: &mut Errors) {
     let metadata = template.get("metadata");
     let (labels, annotations) = (metadata.get("labels"), metadata.get("annotations"));
-    // Upstream's paths of these two lack the "metadata".
+    // Upstream omits "metadata" from these two field paths.
     validate::labels(&template.named("labels", labels.value()), out);
     let annotations = template.named("annotations", annotations.value());
     validate::annotations(&annotations, out);
     let spec = template.get("spec");
-    pod_annotations(&annotations, &spec, out);
+    validate_pod_annotations(&annotations, &spec, out);
     validate(&spec, None, out);
     profiles::check_fields_match(&annotations, &spec, out);
     let ephemeral = spec.get("ephemeralContainers");

@@ -1,6 +1,6 @@
-//! A pod's volumes: exactly one source each, and what each source needs.
+//! Validation of a pod's volumes, each of which must have exactly one source.
 //!
-//! Sources that describe storage are checked in [`super::sources`].
+//! Storage-backed sources are validated in [`super::sources`].
 
 use std::collections::{HashMap, HashSet};
 
@@ -8,7 +8,7 @@ use super::super::core::persistentvolumeclaim;
 use super::super::field::{Errors, Field};
 use super::super::{names, validate};
 use super::Owner;
-use super::env::{Place, field_reference, resource_reference};
+use super::env::{UsedIn, validate_field_reference, validate_resource_reference};
 use super::sources::{self, SOURCES};
 
 /// The valid volumes by name.
@@ -16,39 +16,39 @@ pub(super) type Volumes<'v> = HashMap<&'v str, Volume>;
 
 /// A valid volume.
 pub(super) struct Volume {
-    /// Backed by a PersistentVolumeClaim, so a block device may be made of it.
+    /// Whether it is backed by a PersistentVolumeClaim, and so may be used as a block device.
     pub(super) claim: bool,
 }
 
-/// Checks `volumes` and gives those without a fault.
-pub(super) fn all<'v>(
+/// Validates `volumes` and returns the valid ones.
+pub(super) fn validate_volumes<'v>(
     list: &Field<'_, 'v>,
     pod: Option<&str>,
     owner: Owner,
     out: &mut Errors,
 ) -> Volumes<'v> {
-    let mut good = Volumes::new();
+    let mut valid = Volumes::new();
     let ephemeral = list.items().filter(|volume| volume.get("ephemeral").is_set());
     let ephemeral: HashSet<&str> = ephemeral.map(|volume| volume.get("name").text()).collect();
     for volume in list.items() {
         let before = out.len();
-        source(&volume, pod, owner, out);
+        validate_source(&volume, pod, owner, out);
         let name = volume.get("name");
         validate::required_format(&name, names::dns_label, out);
-        if good.contains_key(name.text()) {
+        if valid.contains_key(name.text()) {
             out.push(name.duplicate());
         }
         if out.len() == before {
             let claim =
                 volume.get("persistentVolumeClaim").is_set() || volume.get("ephemeral").is_set();
-            good.insert(name.text(), Volume { claim });
+            valid.insert(name.text(), Volume { claim });
         }
-        claim_is_not_made_here(&ephemeral, &volume, pod, out);
+        validate_no_ephemeral_claim_reference(&ephemeral, &volume, pod, out);
     }
-    good
+    valid
 }
 
-fn claim_is_not_made_here(
+fn validate_no_ephemeral_claim_reference(
     ephemeral: &HashSet<&str>,
     volume: &Field,
     pod: Option<&str>,
@@ -59,12 +59,12 @@ fn claim_is_not_made_here(
     let claim = claim.get("claimName");
     let suffix = claim.text().strip_prefix(pod).and_then(|rest| rest.strip_prefix('-'));
     if suffix.is_some_and(|volume| ephemeral.contains(volume)) {
-        let why = "must not reference a PVC that gets created for an ephemeral volume";
-        out.push(claim.invalid(why));
+        let detail = "must not reference a PVC that gets created for an ephemeral volume";
+        out.push(claim.invalid(detail));
     }
 }
 
-fn source(volume: &Field, pod: Option<&str>, owner: Owner, out: &mut Errors) {
+fn validate_source(volume: &Field, pod: Option<&str>, owner: Owner, out: &mut Errors) {
     let mut found = false;
     for (name, _) in SOURCES {
         let source = volume.get(name);
@@ -78,11 +78,11 @@ fn source(volume: &Field, pod: Option<&str>, owner: Owner, out: &mut Errors) {
         found = true;
         sources::check(name, &source, out);
         match *name {
-            "emptyDir" => empty_dir(&source, out),
+            "emptyDir" => validate_empty_dir(&source, out),
 
             "secret" | "configMap" => {
                 validate::file_mode(&source.get("defaultMode"), out);
-                source.get("items").items().for_each(|item| key_to_path(&item, out));
+                source.get("items").items().for_each(|item| validate_key_to_path(&item, out));
             }
             "iscsi" if source.get("initiatorName").is_set() => {
                 let name = volume.get("name");
@@ -95,19 +95,19 @@ fn source(volume: &Field, pod: Option<&str>, owner: Owner, out: &mut Errors) {
             }
             "downwardAPI" => {
                 validate::file_mode(&source.get("defaultMode"), out);
-                // Upstream leaves the item's index out of the path.
+                // Upstream omits the item's index from the field path.
                 source.get("items").items().for_each(|item| {
-                    downward_file(&source.named("", item.value()), out);
+                    validate_downward_file(&source.named("", item.value()), out);
                 });
             }
-            "projected" => projected(&source, out),
+            "projected" => validate_projected(&source, out),
             "ephemeral" => {
-                claim_template(&source.get("volumeClaimTemplate"), out);
+                validate_claim_template(&source.get("volumeClaimTemplate"), out);
                 let (pod, name) = (pod.unwrap_or(""), volume.get("name"));
                 if !pod.is_empty() && !name.text().is_empty() {
                     let claim = format!("{pod}-{}", name.text());
-                    for fault in names::dns_subdomain(&claim) {
-                        out.push(name.invalid(format!("PVC name {claim:?}: {fault}")));
+                    for message in names::dns_subdomain(&claim) {
+                        out.push(name.invalid(format!("PVC name {claim:?}: {message}")));
                     }
                 }
             }
@@ -115,7 +115,7 @@ fn source(volume: &Field, pod: Option<&str>, owner: Owner, out: &mut Errors) {
                 if owner == Owner::Pod {
                     validate::required(&source.get("reference"), out);
                 }
-                super::containers::pull_policy(&source.get("pullPolicy"), out);
+                super::containers::validate_pull_policy(&source.get("pullPolicy"), out);
             }
             _ => {}
         }
@@ -125,7 +125,7 @@ fn source(volume: &Field, pod: Option<&str>, owner: Owner, out: &mut Errors) {
     }
 }
 
-fn claim_template(template: &Field, out: &mut Errors) {
+fn validate_claim_template(template: &Field, out: &mut Errors) {
     if !template.is_set() {
         return;
     }
@@ -133,39 +133,39 @@ fn claim_template(template: &Field, out: &mut Errors) {
     persistentvolumeclaim::validate_spec(&template.get("spec"), out);
 }
 
-fn empty_dir(source: &Field, out: &mut Errors) {
+fn validate_empty_dir(source: &Field, out: &mut Errors) {
     let limit = source.get("sizeLimit");
     if validate::quantity(limit.value()).is_some_and(|limit| limit.is_negative()) {
         out.push(limit.forbidden("SizeLimit field must be a valid resource quantity"));
     }
 }
 
-fn key_to_path(item: &Field, out: &mut Errors) {
+fn validate_key_to_path(item: &Field, out: &mut Errors) {
     validate::required(&item.get("key"), out);
     validate::required(&item.get("path"), out);
     validate::unreserved_path(&item.get("path"), out);
     validate::file_mode(&item.get("mode"), out);
 }
 
-fn downward_file(file: &Field, out: &mut Errors) {
+fn validate_downward_file(file: &Field, out: &mut Errors) {
     validate::required(&file.get("path"), out);
     validate::unreserved_path(&file.get("path"), out);
     let (field, resource) = (file.get("fieldRef"), file.get("resourceFieldRef"));
     if field.is_set() {
-        field_reference(&field, Place::Volume, out);
+        validate_field_reference(&field, UsedIn::Volume, out);
         if resource.is_set() {
-            let why = "fieldRef and resourceFieldRef can not be specified simultaneously";
-            out.push(file.invalid_as("resource", why));
+            let detail = "fieldRef and resourceFieldRef can not be specified simultaneously";
+            out.push(file.invalid_as("resource", detail));
         }
     } else if resource.is_set() {
-        resource_reference(&resource, Place::Volume, out);
+        validate_resource_reference(&resource, UsedIn::Volume, out);
     } else {
         out.push(file.required("one of fieldRef and resourceFieldRef is required"));
     }
     validate::file_mode(&file.get("mode"), out);
 }
 
-fn projected(projected: &Field, out: &mut Errors) {
+fn validate_projected(projected: &Field, out: &mut Errors) {
     validate::file_mode(&projected.get("defaultMode"), out);
     let mut paths = HashSet::new();
     for source in projected.get("sources").items() {
@@ -180,20 +180,26 @@ fn projected(projected: &Field, out: &mut Errors) {
                 "secret" | "configMap" => {
                     validate::required(&field.get("name"), out);
                     for item in field.get("items").items() {
-                        key_to_path(&item, out);
-                        let shown = field.get("name").text().to_owned();
-                        claim_path(projected, item.get("path").text(), &shown, &mut paths, out);
+                        validate_key_to_path(&item, out);
+                        let displayed = field.get("name").text().to_owned();
+                        validate_unique_path(
+                            projected,
+                            item.get("path").text(),
+                            &displayed,
+                            &mut paths,
+                            out,
+                        );
                     }
                 }
                 "downwardAPI" => {
                     for item in field.get("items").items() {
-                        downward_file(&field.named("", item.value()), out);
+                        validate_downward_file(&field.named("", item.value()), out);
                         let path = item.get("path").text().to_owned();
-                        claim_path(projected, &path, &path, &mut paths, out);
+                        validate_unique_path(projected, &path, &path, &mut paths, out);
                     }
                 }
-                "serviceAccountToken" => token(projected, &field, out),
-                "clusterTrustBundle" => trust_bundle(&field, out),
+                "serviceAccountToken" => validate_token(projected, &field, out),
+                "clusterTrustBundle" => validate_trust_bundle(&field, out),
                 _ => {}
             }
         }
@@ -203,10 +209,10 @@ fn projected(projected: &Field, out: &mut Errors) {
     }
 }
 
-fn claim_path(
+fn validate_unique_path(
     projected: &Field,
     path: &str,
-    shown: &str,
+    displayed: &str,
     paths: &mut HashSet<String>,
     out: &mut Errors,
 ) {
@@ -214,11 +220,11 @@ fn claim_path(
         return;
     }
     if !paths.insert(path.to_owned()) {
-        out.push(projected.invalid_as(shown, "conflicting duplicate paths"));
+        out.push(projected.invalid_as(displayed, "conflicting duplicate paths"));
     }
 }
 
-fn token(projected: &Field, token: &Field, out: &mut Errors) {
+fn validate_token(projected: &Field, token: &Field, out: &mut Errors) {
     let seconds = token.get("expirationSeconds");
     if seconds.int().unwrap_or(0) < 600 {
         out.push(seconds.invalid("may not specify a duration less than 10 minutes"));
@@ -226,18 +232,18 @@ fn token(projected: &Field, token: &Field, out: &mut Errors) {
     if seconds.int().unwrap_or(0) > 1 << 32 {
         out.push(seconds.invalid("may not specify a duration larger than 2^32 seconds"));
     }
-    // Upstream names the volume's path, not the source's.
+    // Upstream reports this under the volume's field path, not the source's.
     let path = projected.named("path", token.get("path").value());
     validate::required(&path, out);
     validate::unreserved_path(&path, out);
 }
 
-fn trust_bundle(field: &Field, out: &mut Errors) {
+fn validate_trust_bundle(field: &Field, out: &mut Errors) {
     let (name, signer) = (field.get("name"), field.get("signerName"));
     match (name.is_set(), signer.is_set()) {
         (true, true) => {
-            let why = "only one of name and signerName may be used";
-            out.push(field.invalid(why));
+            let detail = "only one of name and signerName may be used";
+            out.push(field.invalid(detail));
         }
         (false, false) => {
             out.push(field.required("either name or signerName must be specified"));

@@ -7,26 +7,26 @@ use super::super::{names, validate};
 use super::{Owner, each_container, profiles};
 use crate::object::{Value, meta};
 
-/// Warnings are response headers, and clients limit the number and size of those.
+/// Warnings are sent as response headers, whose number and size clients limit.
 const WARNINGS_MAX: usize = 50;
 const WARNING_CHARACTERS_MAX: usize = 1024;
 const REQUIRED: &str = "requiredDuringSchedulingIgnoredDuringExecution";
 const PREFERRED: &str = "preferredDuringSchedulingIgnoredDuringExecution";
 
-/// Warnings about a new Pod.
+/// Returns the warnings for a new Pod.
 pub(in super::super) fn pod(pod: &Value) -> Vec<String> {
-    let mut out = Vec::from_iter(name(pod, "the Pod's hostname"));
+    let mut out = Vec::from_iter(name_warning(pod, "the Pod's hostname"));
     template(&Field::root(pod), Owner::Pod, &mut out);
-    bounded(out)
+    truncate_warnings(out)
 }
 
-/// Warnings about a workload whose pod template is at `path`, if it is new or its spec changed.
+/// Returns the warnings for a new or changed workload whose pod template is at `path`.
 pub(in super::super) fn workload(new: &Value, old: Option<&Value>, path: &[&str]) -> Vec<String> {
     let mut out = Vec::new();
     match old {
         Some(old) if meta::generation(old) == meta::generation(new) => return out,
         None if !matches!(meta::text(new, &["kind"]), "DaemonSet" | "PodTemplate") => {
-            out.extend(name(new, "Pod names and hostnames"))
+            out.extend(name_warning(new, "Pod names and hostnames"))
         }
         _ => {}
     }
@@ -36,13 +36,13 @@ pub(in super::super) fn workload(new: &Value, old: Option<&Value>, path: &[&str]
         Owner::Template,
         &mut out,
     );
-    for one in root.get("spec").get("volumeClaimTemplates").items() {
-        claim(&one.named("", one.get("spec").value()), &mut out);
+    for item in root.get("spec").get("volumeClaimTemplates").items() {
+        claim(&item.named("", item.get("spec").value()), &mut out);
     }
-    bounded(out)
+    truncate_warnings(out)
 }
 
-fn bounded(all: Vec<String>) -> Vec<String> {
+fn truncate_warnings(all: Vec<String>) -> Vec<String> {
     all.iter()
         .take(WARNINGS_MAX)
         .map(|text| text.chars().take(WARNING_CHARACTERS_MAX).collect())
@@ -55,7 +55,7 @@ fn warn(field: &Field, text: &str, out: &mut Vec<String>) {
     }
 }
 
-fn name(object: &Value, used_in: &str) -> Option<String> {
+fn name_warning(object: &Value, used_in: &str) -> Option<String> {
     let errors = names::dns_label(meta::name(object)).join(" ");
     (!errors.is_empty()).then(|| {
         format!(
@@ -68,7 +68,7 @@ fn name(object: &Value, used_in: &str) -> Option<String> {
 fn template(template: &Field, owner: Owner, out: &mut Vec<String>) {
     let (metadata, spec) = (template.get("metadata"), template.get("spec"));
     let annotations = metadata.get("annotations");
-    scheduling(&spec, out);
+    warn_scheduling(&spec, out);
     for (key, annotation) in annotations.entries() {
         let (version, field) = match key {
             "scheduler.alpha.kubernetes.io/critical-pod" => (16, "priorityClassName"),
@@ -80,9 +80,9 @@ fn template(template: &Field, owner: Owner, out: &mut Vec<String>) {
         warn(&annotation, &text, out);
     }
     for volume in spec.get("volumes").items() {
-        removed_plugins(&volume, out);
+        warn_removed_plugins(&volume, out);
         claim(&volume.get("ephemeral").get("volumeClaimTemplate").get("spec"), out);
-        overlapping_paths(&volume, out);
+        warn_overlapping_paths(&volume, out);
     }
     for (list, member) in [("hostAliases", "ip"), ("imagePullSecrets", "name")] {
         let mut seen = HashSet::new();
@@ -96,20 +96,20 @@ fn template(template: &Field, owner: Owner, out: &mut Vec<String>) {
             }
         }
     }
-    fractional_bytes(&spec.get("overhead"), out);
+    warn_fractional_bytes(&spec.get("overhead"), out);
     profiles::warnings(&annotations, &spec, owner, out);
     each_container(&spec, |container| {
-        resources(container, out);
-        hidden_variables(container, out);
+        warn_resources(container, out);
+        warn_duplicate_env(container, out);
     });
-    ports(&spec, out);
+    warn_port_conflicts(&spec, out);
     let grace = spec.get("terminationGracePeriodSeconds");
     if grace.int().is_some_and(|seconds| seconds < 0) {
         warn(&grace, "must be >= 0; negative values are invalid and will be treated as 1", out);
     }
 }
 
-/// What to use instead of a deprecated node label.
+/// Returns the deprecation notice for a node label, if it is deprecated.
 pub(in super::super) fn deprecated_label(key: &str) -> Option<String> {
     let (version, instead) = match key {
         "beta.kubernetes.io/arch" => (14, "\"kubernetes.io/arch\""),
@@ -127,25 +127,25 @@ pub(in super::super) fn deprecated_label(key: &str) -> Option<String> {
     Some(format!("deprecated since v1.{version}; use {instead} instead"))
 }
 
-fn label_key(key: &Field, out: &mut Vec<String>) {
+fn warn_deprecated_label(key: &Field, out: &mut Vec<String>) {
     if let Some(text) = deprecated_label(key.text()) {
         warn(key, &format!("{} is {text}", key.text()), out);
     }
 }
 
-/// Warns of deprecated labels and invalid values in a NodeSelectorTerm.
+/// Warns about deprecated labels and invalid values in a NodeSelectorTerm.
 pub(in super::super) fn node_selector_term(term: &Field, out: &mut Vec<String>) {
     for expression in term.get("matchExpressions").items() {
-        label_key(&expression.get("key"), out);
+        warn_deprecated_label(&expression.get("key"), out);
         for value in expression.get("values").items() {
-            for why in names::label_value(value.text()) {
-                warn(&value, &format!("{} is invalid, {why}", value.text()), out);
+            for detail in names::label_value(value.text()) {
+                warn(&value, &format!("{} is invalid, {detail}", value.text()), out);
             }
         }
     }
 }
 
-fn scheduling(spec: &Field, out: &mut Vec<String>) {
+fn warn_scheduling(spec: &Field, out: &mut Vec<String>) {
     let null_selector = |term: &Field, out: &mut Vec<String>| {
         let selector = term.get("labelSelector");
         if !selector.is_set() {
@@ -165,7 +165,7 @@ fn scheduling(spec: &Field, out: &mut Vec<String>) {
         .for_each(|term| node_selector_term(&term, out));
     node.get(PREFERRED).items().for_each(|term| node_selector_term(&term.get("preference"), out));
     for constraint in spec.get("topologySpreadConstraints").items() {
-        label_key(&constraint.get("topologyKey"), out);
+        warn_deprecated_label(&constraint.get("topologyKey"), out);
         null_selector(&constraint, out);
     }
     for kind in [affinity.get("podAffinity"), affinity.get("podAntiAffinity")] {
@@ -176,7 +176,7 @@ fn scheduling(spec: &Field, out: &mut Vec<String>) {
     }
 }
 
-fn removed_plugins(volume: &Field, out: &mut Vec<String>) {
+fn warn_removed_plugins(volume: &Field, out: &mut Vec<String>) {
     for (name, _) in volume.entries() {
         let text = match name {
             "photonPersistentDisk" => "v1.11, non-functional in v1.16+",
@@ -187,23 +187,23 @@ fn removed_plugins(volume: &Field, out: &mut Vec<String>) {
             "cephfs" | "rbd" => "v1.28, non-functional in v1.31+",
             _ => continue,
         };
-        let shown = if name == "storageos" { "storageOS" } else { name };
-        warn(&volume.get(shown), &format!("deprecated in {text}"), out);
+        let displayed = if name == "storageos" { "storageOS" } else { name };
+        warn(&volume.get(displayed), &format!("deprecated in {text}"), out);
     }
 }
 
-/// Warnings about the spec of a PersistentVolumeClaim.
+/// Warns about fractional byte values in a PersistentVolumeClaim spec.
 pub(in super::super) fn claim(spec: &Field, out: &mut Vec<String>) {
-    resources(spec, out);
+    warn_resources(spec, out);
 }
 
-fn resources(owner: &Field, out: &mut Vec<String>) {
+fn warn_resources(owner: &Field, out: &mut Vec<String>) {
     for side in ["limits", "requests"] {
-        fractional_bytes(&owner.get("resources").get(side), out);
+        warn_fractional_bytes(&owner.get("resources").get(side), out);
     }
 }
 
-fn fractional_bytes(amounts: &Field, out: &mut Vec<String>) {
+fn warn_fractional_bytes(amounts: &Field, out: &mut Vec<String>) {
     for field in ["memory", "ephemeral-storage", "storage"].map(|name| amounts.key(name)) {
         if let Some(amount) = validate::quantity(field.value()).filter(|amount| !amount.is_whole())
         {
@@ -213,7 +213,7 @@ fn fractional_bytes(amounts: &Field, out: &mut Vec<String>) {
     }
 }
 
-fn hidden_variables(container: &Field, out: &mut Vec<String>) {
+fn warn_duplicate_env(container: &Field, out: &mut Vec<String>) {
     let mut seen = HashSet::new();
     for variable in container.get("env").items() {
         let (name, value) = (variable.get("name").text(), variable.get("value").text());
@@ -231,7 +231,7 @@ fn hidden_variables(container: &Field, out: &mut Vec<String>) {
     }
 }
 
-fn ports(spec: &Field, out: &mut Vec<String>) {
+fn warn_port_conflicts(spec: &Field, out: &mut Vec<String>) {
     let mut by_number: HashMap<_, Vec<(String, &str, i64)>> = HashMap::new();
     let mut by_name = HashMap::new();
     each_container(spec, |container| {
@@ -273,7 +273,7 @@ fn ports(spec: &Field, out: &mut Vec<String>) {
     });
 }
 
-/// A source of files, as warnings name it.
+/// Describes a volume or projection source for a warning.
 fn describe(kind: &str, source: &Field) -> String {
     let name =
         source.get(if source.get("secretName").is_set() { "secretName" } else { "name" }).text();
@@ -287,8 +287,8 @@ fn describe(kind: &str, source: &Field) -> String {
     }
 }
 
-/// Warns of a file whose path is another's, or is below another's.
-fn overlapping_paths(volume: &Field, out: &mut Vec<String>) {
+/// Warns about files in a volume whose paths are equal or nested.
+fn warn_overlapping_paths(volume: &Field, out: &mut Vec<String>) {
     let name = volume.get("name").text();
     for (kind, source) in volume.entries() {
         let mut files: Vec<_> =
@@ -311,15 +311,16 @@ fn overlapping_paths(volume: &Field, out: &mut Vec<String>) {
                 origin.map(|(kind, part)| format!(" ({})", describe(kind, &Field::root(part))));
             format!("{:?}{}", path.trim_end_matches('/'), origin.unwrap_or_default())
         };
-        // Sorted with a trailing slash, a directory is next to what is below it.
+        // With a trailing slash, a directory sorts directly before its contents.
         let mut seen: BTreeMap<String, usize> = BTreeMap::new();
         for (at, (path, _)) in files.iter().enumerate().filter(|(_, file)| !file.0.is_empty()) {
             let key = format!("{}/", path.trim_end_matches('/'));
-            let above =
+            let ancestor =
                 seen.range(..key.clone()).next_back().filter(|(other, _)| key.starts_with(*other));
-            let below = seen.range(key.clone()..).take_while(|(other, _)| other.starts_with(&key));
+            let descendants =
+                seen.range(key.clone()..).take_while(|(other, _)| other.starts_with(&key));
             for (_, other) in
-                above.into_iter().chain(below).take(WARNINGS_MAX.saturating_sub(out.len()))
+                ancestor.into_iter().chain(descendants).take(WARNINGS_MAX.saturating_sub(out.len()))
             {
                 let (what, this, other) = (describe(kind, &source), show(at), show(*other));
                 out.push(format!(

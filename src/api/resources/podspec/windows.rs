@@ -4,7 +4,7 @@ use super::super::field::{Errors, Field};
 use super::super::{names, validate};
 use super::each_container;
 
-/// Fields of a pod's or container's security context that only Linux has.
+/// Linux-only fields of a pod or container security context.
 const LINUX_ONLY: &[&str] = &[
     "allowPrivilegeEscalation",
     "appArmorProfile",
@@ -25,16 +25,16 @@ const LINUX_ONLY: &[&str] = &[
 ];
 const CREDENTIAL_BYTES_MAX: usize = 64 * 1024;
 
-/// Refuses the fields that do not apply to the operating system `os`.
-pub(super) fn fields_of_other_os(spec: &Field, os: &str, out: &mut Errors) {
-    let (fields, why) = match os {
+/// Rejects the fields that do not apply to the operating system `os`.
+pub(super) fn validate_os_fields(spec: &Field, os: &str, out: &mut Errors) {
+    let (fields, detail) = match os {
         "linux" => (&["windowsOptions"][..], "windows options cannot be set for a linux pod"),
         "windows" => (LINUX_ONLY, "cannot be set for a windows pod"),
         _ => return,
     };
     let mut forbid = |owner: &Field, fields: &[&str]| {
         let set = fields.iter().map(|name| owner.get(name)).filter(Field::is_set);
-        out.extend(set.map(|field| field.forbidden(why)));
+        out.extend(set.map(|field| field.forbidden(detail)));
     };
     if os == "windows" {
         forbid(spec, &["hostUsers", "hostPID", "hostIPC", "shareProcessNamespace", "resources"]);
@@ -43,8 +43,8 @@ pub(super) fn fields_of_other_os(spec: &Field, os: &str, out: &mut Errors) {
     each_container(spec, |container| forbid(&container.get("securityContext"), fields));
 }
 
-/// The `windowsOptions` of a security context.
-pub(super) fn options(field: &Field, out: &mut Errors) {
+/// Validates the `windowsOptions` of a security context.
+pub(super) fn validate_options(field: &Field, out: &mut Errors) {
     validate::format_if_set(&field.get("gmsaCredentialSpecName"), names::dns_subdomain, out);
     let credential = field.get("gmsaCredentialSpec");
     if credential.is_set() && credential.is_empty() {
@@ -69,32 +69,32 @@ fn user_name(text: &str) -> Vec<String> {
         (has_reserved, r#"'s User cannot contain the following characters: "/\:;|=,+*?<>@[]"#),
     ];
     let broken = rules.iter().find(|(broken, _)| *broken);
-    Vec::from_iter(broken.map(|(_, why)| format!("runAsUserName{why}")))
+    Vec::from_iter(broken.map(|(_, detail)| format!("runAsUserName{detail}")))
 }
 
-/// Either all containers are host processes, on the host's network, or none is.
-pub(super) fn host_process(spec: &Field, out: &mut Errors) {
-    let of_pod =
+/// Either all containers or none must be HostProcess containers, and they require `hostNetwork`.
+pub(super) fn validate_host_process(spec: &Field, out: &mut Errors) {
+    let pod_setting =
         spec.get("securityContext").get("windowsOptions").get("hostProcess").value().as_bool();
     let (mut any, mut all) = (false, true);
     each_container(spec, |container| {
         let context = container.get("securityContext");
         let options = context.get("windowsOptions");
         let field = options.get("hostProcess");
-        let own = field.value().as_bool().or(of_pod).unwrap_or(false);
-        if of_pod == Some(!own) {
-            let why = "pod hostProcess value must be identical if both are specified";
-            out.push(field.invalid(format!("{why}, was {}", !own)));
+        let effective = field.value().as_bool().or(pod_setting).unwrap_or(false);
+        if pod_setting == Some(!effective) {
+            let detail = "pod hostProcess value must be identical if both are specified";
+            out.push(field.invalid(format!("{detail}, was {}", !effective)));
         }
-        (any, all) = (any || own, all && own);
+        (any, all) = (any || effective, all && effective);
     });
     if any && !all {
-        let why = "If pod contains any hostProcess containers then all containers must be \
+        let detail = "If pod contains any hostProcess containers then all containers must be \
                    HostProcess containers";
-        out.push(spec.invalid_as("", why));
+        out.push(spec.invalid_as("", detail));
     }
     if any && !spec.get("hostNetwork").flag() {
-        let why = "hostNetwork must be true if pod contains any hostProcess containers";
-        out.push(spec.get("hostNetwork").invalid_as(false, why));
+        let detail = "hostNetwork must be true if pod contains any hostProcess containers";
+        out.push(spec.get("hostNetwork").invalid_as(false, detail));
     }
 }

@@ -1,21 +1,19 @@
-//! What the kinds share that make pods from a template and keep them running.
-//!
-//! Why apart: the same selector, template and counters stand in six kinds.
+//! Selector, template and status validation shared by the six workload kinds.
 
 use super::super::field::{Errors, Field};
 use super::super::validate;
-use super::template as check_template;
+use super::validate_template as check_template;
 use crate::object::{Value, meta};
 
-/// Defaults of the template at `spec.template`.
+/// Applies PodSpec defaults to the template spec at `path`.
 pub(in super::super) fn default_template(object: &mut Value, path: &[&str]) {
     if let Some(spec) = path.iter().try_fold(object, |value, step| value.get_mut(step)) {
         super::defaults::spec(spec);
     }
 }
 
-/// A selector that must be there and select something; `kind` as upstream's text names it.
-pub(in super::super) fn selector(spec: &Field, kind: &str, out: &mut Errors) {
+/// Validates a required, non-empty selector. `kind` is the name used in upstream's message.
+pub(in super::super) fn validate_selector(spec: &Field, kind: &str, out: &mut Errors) {
     let selector = spec.get("selector");
     if !selector.is_set() {
         out.push(selector.required(""));
@@ -27,8 +25,8 @@ pub(in super::super) fn selector(spec: &Field, kind: &str, out: &mut Errors) {
     }
 }
 
-/// The template of pods that are to run for good, found again by the spec's selector.
-pub(in super::super) fn template(spec: &Field, kind: &str, out: &mut Errors) {
+/// Validates the pod template of a long-running workload, and that the selector matches it.
+pub(in super::super) fn validate_template(spec: &Field, kind: &str, out: &mut Errors) {
     let (selector, template) = (spec.get("selector"), spec.get("template"));
     match validate::parse_selector(&selector) {
         Some(selector) => validate::template_matches(&selector, &template, out),
@@ -38,24 +36,24 @@ pub(in super::super) fn template(spec: &Field, kind: &str, out: &mut Errors) {
         }
     }
     check_template(&template, out);
-    runs_for_good(&template, kind, out);
+    validate_long_running(&template, kind, out);
 }
 
-/// Neither an end nor a deadline.
-pub(in super::super) fn runs_for_good(template: &Field, kind: &str, out: &mut Errors) {
+/// Requires `restartPolicy: Always` and forbids `activeDeadlineSeconds`.
+pub(in super::super) fn validate_long_running(template: &Field, kind: &str, out: &mut Errors) {
     let spec = template.get("spec");
     let (policy, deadline) = (spec.get("restartPolicy"), spec.get("activeDeadlineSeconds"));
     if policy.text() != "Always" {
         out.push(policy.not_supported(&["Always"]));
     }
     if deadline.is_set() {
-        let why = format!("activeDeadlineSeconds in {kind} is not Supported");
-        out.push(deadline.forbidden(why));
+        let detail = format!("activeDeadlineSeconds in {kind} is not Supported");
+        out.push(deadline.forbidden(detail));
     }
 }
 
-/// Counters of a status: none negative, none of the parts above the whole.
-pub(in super::super) fn counters(
+/// Validates status counters: none may be negative, and `parts` may not exceed `replicas`.
+pub(in super::super) fn validate_status_counters(
     status: &Field,
     parts: &[&str],
     others: &[&str],
@@ -65,10 +63,10 @@ pub(in super::super) fn counters(
     validate::all_non_negative(status, &["replicas", "observedGeneration"], out);
     validate::all_non_negative(status, parts, out);
     validate::all_non_negative(status, others, out);
-    let whole = status.get("replicas").int().unwrap_or(0);
+    let replicas = status.get("replicas").int().unwrap_or(0);
     for name in parts {
         let part = status.get(name);
-        if part.int().unwrap_or(0) > whole {
+        if part.int().unwrap_or(0) > replicas {
             out.push(part.invalid("cannot be greater than status.replicas"));
         }
     }
@@ -78,11 +76,11 @@ pub(in super::super) fn counters(
     }
 }
 
-/// `status.collisionCount` only grows.
-pub(in super::super) fn collisions(status: &Field, old: &Value, out: &mut Errors) {
-    let now = status.get("collisionCount");
+/// Rejects a decrease of `status.collisionCount`.
+pub(in super::super) fn validate_collision_count(status: &Field, old: &Value, out: &mut Errors) {
+    let current = status.get("collisionCount");
     let before = meta::at(old, &["status", "collisionCount"]).and_then(Value::as_i64);
-    if before.is_some_and(|before| now.int().is_none_or(|now| now < before)) {
-        out.push(now.invalid_as(now.int().unwrap_or(0), "cannot be decremented"));
+    if before.is_some_and(|before| current.int().is_none_or(|current| current < before)) {
+        out.push(current.invalid_as(current.int().unwrap_or(0), "cannot be decremented"));
     }
 }

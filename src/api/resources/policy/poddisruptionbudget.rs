@@ -1,20 +1,22 @@
-//! PodDisruptionBudget.
+//! The API strategy for PodDisruptionBudget.
 
 use serde_json::json;
 
 use super::super::columns::{AGE, Cell, col, int};
-use super::super::declarative::Declared;
+use super::super::declarative::DeclarativeStrategy;
 use super::super::field::{Errors, Field};
 use super::super::rules::Rule;
 use super::super::{names, validate};
 
-/// The PodDisruptionBudget's strategy.
-pub(in super::super) const POD_DISRUPTION_BUDGET: Declared = Declared {
+pub(in super::super) const POD_DISRUPTION_BUDGET: DeclarativeStrategy = DeclarativeStrategy {
     name: names::path_segment,
     rules: &[
         ("spec", Rule::Check(check)),
         ("spec.selector", Rule::Selector),
-        ("spec.unhealthyPodEvictionPolicy", Rule::MayBeOneOf(&["AlwaysAllow", "IfHealthyBudget"])),
+        (
+            "spec.unhealthyPodEvictionPolicy",
+            Rule::OptionalOneOf(&["AlwaysAllow", "IfHealthyBudget"]),
+        ),
     ],
     status_rules: &[
         ("status.disruptionsAllowed", Rule::NonNegative),
@@ -36,7 +38,7 @@ pub(in super::super) const POD_DISRUPTION_BUDGET: Declared = Declared {
         Cell::Int(&["status", "disruptionsAllowed"]),
         Cell::Age,
     ],
-    ..Declared::NONE
+    ..DeclarativeStrategy::DEFAULT
 };
 
 fn check(spec: &Field, out: &mut Errors) {

@@ -1,19 +1,19 @@
-//! RoleBinding and ClusterRoleBinding.
+//! The API strategy for RoleBinding and ClusterRoleBinding.
 
 use jiff::Timestamp;
 
 use super::super::columns::{AGE, col, list, wide};
+use super::super::defaulting::{child_mut, list_mut, set_default, set_default_if_zero};
 use super::super::field::{Errors, Field};
-use super::super::defaulting::{child_mut, fill, fill_zero, list_mut};
 use super::super::validate::supported;
 use super::super::{names, validate};
 use crate::api::kind::{Column, Strategy, Write, age};
 use crate::object::status::FieldError;
 use crate::object::{Value, meta};
 
-/// The strategy of both bindings.
+/// The strategy for RoleBinding and ClusterRoleBinding.
 pub(in super::super) struct Binding {
-    /// A RoleBinding?
+    /// True for a RoleBinding.
     pub(in super::super) namespaced: bool,
 }
 
@@ -22,12 +22,12 @@ const GROUP: &str = "rbac.authorization.k8s.io";
 impl Strategy for Binding {
     fn default(&self, object: &mut Value) {
         if let Some(reference) = child_mut(object, &["roleRef"]) {
-            fill_zero(reference, "apiGroup", GROUP);
+            set_default_if_zero(reference, "apiGroup", GROUP);
         }
         let Some(map) = object.as_object_mut() else { return };
         for subject in list_mut(map, "subjects").filter_map(Value::as_object_mut) {
             if subject.get("kind").is_some_and(|kind| kind == "User" || kind == "Group") {
-                fill(subject, "apiGroup", GROUP);
+                set_default(subject, "apiGroup", GROUP);
             }
         }
     }
@@ -56,7 +56,7 @@ impl Strategy for Binding {
         let mut out = self.validate_create(_write, new);
         let root = Field::root(new);
         let reference = root.get("roleRef");
-        if !validate::same(reference.value(), old.get("roleRef").unwrap_or(&Value::Null)) {
+        if !validate::semantic_eq(reference.value(), old.get("roleRef").unwrap_or(&Value::Null)) {
             out.push(reference.invalid("cannot change roleRef"));
         }
         out
@@ -77,7 +77,7 @@ impl Strategy for Binding {
             (meta::text(object, &["roleRef", "kind"]), meta::text(object, &["roleRef", "name"]));
         let subjects = |kind: &str| -> Value {
             let own = list(object, &["subjects"]).iter();
-            let shown: Vec<String> = own
+            let displayed: Vec<String> = own
                 .filter(|subject| meta::text(subject, &["kind"]) == kind)
                 .map(|subject| match kind {
                     "ServiceAccount" => format!(
@@ -88,7 +88,7 @@ impl Strategy for Binding {
                     _ => meta::text(subject, &["name"]).to_owned(),
                 })
                 .collect();
-            shown.join(", ").into()
+            displayed.join(", ").into()
         };
         vec![
             format!("{kind}/{name}").into(),
@@ -127,11 +127,11 @@ fn check(root: &Field, namespaced: bool, out: &mut Errors) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::resources::testing::{created, errors_of_create, errors_of_update};
+    use crate::api::resources::testing::{create_errors, created, update_errors};
     use serde_json::json;
 
     #[test]
-    fn a_binding_keeps_its_role() {
+    fn role_ref_is_immutable() {
         let binding = Binding { namespaced: true };
         let make = |name: &str| {
             created(
@@ -142,14 +142,14 @@ mod tests {
             )
         };
         let old = make("a");
-        assert_eq!(errors_of_create(&binding, &old), Vec::<String>::new());
+        assert_eq!(create_errors(&binding, &old), Vec::<String>::new());
         assert_eq!(old["subjects"][0]["apiGroup"], GROUP);
-        let texts = errors_of_update(&binding, "", &make("b"), &old);
+        let texts = update_errors(&binding, "", &make("b"), &old);
         assert!(texts[0].ends_with(": cannot change roleRef"), "{texts:?}");
         let cells = binding.cells(&old, Timestamp::UNIX_EPOCH);
         assert_eq!(Value::from(cells), json!(["Role/a", "<unknown>", "u", "", "n/s"]));
         let cluster = Binding { namespaced: false };
-        let texts = errors_of_create(&cluster, &old);
+        let texts = create_errors(&cluster, &old);
         assert_eq!(
             texts,
             ["roleRef.kind: Unsupported value: \"Role\": supported values: \"ClusterRole\""]

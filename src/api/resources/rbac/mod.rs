@@ -1,7 +1,7 @@
 //! The rbac.authorization.k8s.io group.
 //!
-//! Why a RoleBinding's `roleRef` is fixed: changing it would hand on rights that the binding's
-//! subjects were never granted by anyone who holds them.
+//! A binding's `roleRef` is immutable. Changing it would give the existing subjects permissions that
+//! nobody explicitly granted them.
 
 pub(super) mod binding;
 pub(super) mod role;

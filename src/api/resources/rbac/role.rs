@@ -1,32 +1,30 @@
-//! Role and ClusterRole: the same rules, in a namespace or over all of them.
+//! Role and ClusterRole validation.
 
 use super::super::columns::{CREATED_AT, Cell};
-use super::super::declarative::Declared;
+use super::super::declarative::DeclarativeStrategy;
 use super::super::field::{Errors, Field};
 use super::super::names;
 use super::super::rules::Rule;
 use super::super::validate;
 
-/// The Role's strategy.
-pub(in super::super) const ROLE: Declared = Declared {
+pub(in super::super) const ROLE: DeclarativeStrategy = DeclarativeStrategy {
     name: names::path_segment,
-    rules: &[("rules[]", Rule::Check(|rule, out| policy_rule(rule, true, out)))],
+    rules: &[("rules[]", Rule::Check(|rule, out| validate_policy_rule(rule, true, out)))],
     create_on_update: true,
     columns: &[CREATED_AT],
     cells: &[Cell::CREATED_AT],
-    ..Declared::NONE
+    ..DeclarativeStrategy::DEFAULT
 };
 
-/// The ClusterRole's strategy.
-pub(in super::super) const CLUSTER_ROLE: Declared = Declared {
+pub(in super::super) const CLUSTER_ROLE: DeclarativeStrategy = DeclarativeStrategy {
     rules: &[
-        ("rules[]", Rule::Check(|rule, out| policy_rule(rule, false, out))),
-        ("aggregationRule", Rule::Check(aggregation)),
+        ("rules[]", Rule::Check(|rule, out| validate_policy_rule(rule, false, out))),
+        ("aggregationRule", Rule::Check(validate_aggregation)),
     ],
     ..ROLE
 };
 
-fn policy_rule(rule: &Field, namespaced: bool, out: &mut Errors) {
+fn validate_policy_rule(rule: &Field, namespaced: bool, out: &mut Errors) {
     let (verbs, urls) = (rule.get("verbs"), rule.get("nonResourceURLs"));
     let (groups, resources) = (rule.get("apiGroups"), rule.get("resources"));
     if verbs.is_empty() {
@@ -37,8 +35,8 @@ fn policy_rule(rule: &Field, namespaced: bool, out: &mut Errors) {
             out.push(urls.invalid("namespaced rules cannot apply to non-resource URLs"));
         }
         if !(groups.is_empty() && resources.is_empty() && rule.get("resourceNames").is_empty()) {
-            let why = "rules cannot apply to both regular resources and non-resource URLs";
-            out.push(urls.invalid(why));
+            let detail = "rules cannot apply to both regular resources and non-resource URLs";
+            out.push(urls.invalid(detail));
         }
         return;
     }
@@ -50,11 +48,11 @@ fn policy_rule(rule: &Field, namespaced: bool, out: &mut Errors) {
     }
 }
 
-fn aggregation(rule: &Field, out: &mut Errors) {
+fn validate_aggregation(rule: &Field, out: &mut Errors) {
     let selectors = rule.get("clusterRoleSelectors");
     if rule.is_set() && selectors.is_empty() {
-        let why = "at least one clusterRoleSelector required if aggregationRule is non-nil";
-        out.push(selectors.required(why));
+        let detail = "at least one clusterRoleSelector required if aggregationRule is non-nil";
+        out.push(selectors.required(detail));
     }
     for selector in selectors.items() {
         validate::label_selector(&selector, out);

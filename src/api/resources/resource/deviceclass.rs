@@ -1,11 +1,10 @@
-//! DeviceClass.
+//! The API strategy for DeviceClass.
 
-use super::super::declarative::Declared;
+use super::super::declarative::DeclarativeStrategy;
 use super::super::rules::Rule;
 
-/// The DeviceClass's strategy.
-pub(in super::super) const DEVICE_CLASS: Declared = Declared {
-    rules: &[("spec", Rule::Check(super::devices::class))],
+pub(in super::super) const DEVICE_CLASS: DeclarativeStrategy = DeclarativeStrategy {
+    rules: &[("spec", Rule::Check(super::devices::validate_class))],
     generation: true,
-    ..Declared::NONE
+    ..DeclarativeStrategy::DEFAULT
 };

@@ -3,33 +3,34 @@
 use std::collections::HashSet;
 
 use super::super::field::{Errors, Field};
-use super::super::podspec::sources::driver_name;
+use super::super::podspec::sources::validate_driver_name;
 use super::super::{names, validate};
 use crate::object::Value;
 use crate::object::cel::{Env, Expression, Type};
 use crate::object::status::FieldError;
 
-/// Requests, constraints, configurations and selectors in one list; attributes of one device.
+/// Maximum number of requests, constraints, configurations or selectors in a list, and of attributes per
+/// device.
 const ITEMS_MAX: usize = 32;
 const SUBREQUESTS_MAX: usize = 8;
 const DEVICES_MAX: usize = 128;
-/// An expression, or opaque parameters.
+/// Maximum size of a CEL expression or of opaque parameters.
 const BYTES_MAX: usize = 10 * 1024;
 const IDENTIFIER_BYTES_MAX: usize = 32;
 const ATTRIBUTE_BYTES_MAX: usize = 64;
 
 type Check<'a> = &'a dyn Fn(&Field, &mut Errors);
 
-fn each(list: &Field, max: usize, check: Check, out: &mut Errors) {
+fn validate_each(list: &Field, max: usize, check: Check, out: &mut Errors) {
     if list.len() > max {
         return out.push(list.too_many(max));
     }
     list.items().for_each(|item| check(&item, out));
 }
 
-/// As [`each`], for strings or named items that must be distinct.
-fn each_distinct(list: &Field, max: usize, check: Check, out: &mut Errors) {
-    each(list, max, check, out);
+/// Like [`validate_each`], and also requires the strings or item names to be unique.
+fn validate_each_distinct(list: &Field, max: usize, check: Check, out: &mut Errors) {
+    validate_each(list, max, check, out);
     let mut seen = HashSet::new();
     for item in list.items().take(max) {
         let name = item.value().as_str().unwrap_or(item.get("name").text());
@@ -42,11 +43,11 @@ fn each_distinct(list: &Field, max: usize, check: Check, out: &mut Errors) {
     }
 }
 
-/// A claim's spec, also inside a template.
-pub(super) fn claim(spec: &Field, out: &mut Errors) {
+/// Validates the spec of a ResourceClaim or a claim template.
+pub(super) fn validate_claim(spec: &Field, out: &mut Errors) {
     let devices = spec.get("devices");
     let requests = devices.get("requests");
-    each_distinct(&requests, ITEMS_MAX, &request, out);
+    validate_each_distinct(&requests, ITEMS_MAX, &validate_request, out);
     let mut known = HashSet::new();
     for request in requests.items() {
         let name = request.get("name").text();
@@ -71,31 +72,33 @@ pub(super) fn claim(spec: &Field, out: &mut Errors) {
             ));
         }
     };
-    for (list, check) in [("constraints", &constraint as Check), ("config", &configuration)] {
+    for (list, check) in
+        [("constraints", &validate_constraint as Check), ("config", &validate_configuration)]
+    {
         let check = |item: &Field, out: &mut Errors| {
-            each_distinct(&item.get("requests"), ITEMS_MAX, &reference, out);
+            validate_each_distinct(&item.get("requests"), ITEMS_MAX, &reference, out);
             check(item, out);
         };
-        each(&devices.get(list), ITEMS_MAX, &check, out);
+        validate_each(&devices.get(list), ITEMS_MAX, &check, out);
     }
 }
 
-/// A DeviceClass's spec.
-pub(super) fn class(spec: &Field, out: &mut Errors) {
-    each(&spec.get("selectors"), ITEMS_MAX, &selector, out);
-    each(&spec.get("config"), ITEMS_MAX, &configuration, out);
+/// Validates a DeviceClass spec.
+pub(super) fn validate_class(spec: &Field, out: &mut Errors) {
+    validate_each(&spec.get("selectors"), ITEMS_MAX, &validate_selector, out);
+    validate_each(&spec.get("config"), ITEMS_MAX, &validate_configuration, out);
     let resource = spec.get("extendedResourceName");
     if resource.is_set() && !validate::is_extended_resource(resource.text()) {
         out.push(resource.invalid("must be a valid extended resource name"));
     }
 }
 
-/// A ResourceSlice's devices.
-pub(super) fn published(devices: &Field, out: &mut Errors) {
-    each_distinct(devices, DEVICES_MAX, &device, out);
+/// Validates the devices of a ResourceSlice.
+pub(super) fn validate_slice_devices(devices: &Field, out: &mut Errors) {
+    validate_each_distinct(devices, DEVICES_MAX, &validate_device, out);
 }
 
-fn request(request: &Field, out: &mut Errors) {
+fn validate_request(request: &Field, out: &mut Errors) {
     const ONE: &str = "exactly one of `exactly` or `firstAvailable` is required";
     let (exactly, first) = (request.get("exactly"), request.get("firstAvailable"));
     match (exactly.is_set(), !first.is_empty()) {
@@ -103,15 +106,17 @@ fn request(request: &Field, out: &mut Errors) {
             out.push(request.invalid_omitting_value(format!("{ONE}, but multiple fields are set")))
         }
         (false, false) => out.push(request.required(ONE)),
-        (true, false) => exact_request(&exactly, out),
-        (false, true) => each_distinct(&first, SUBREQUESTS_MAX, &exact_request, out),
+        (true, false) => validate_exact_request(&exactly, out),
+        (false, true) => {
+            validate_each_distinct(&first, SUBREQUESTS_MAX, &validate_exact_request, out)
+        }
     }
 }
 
-fn exact_request(request: &Field, out: &mut Errors) {
+fn validate_exact_request(request: &Field, out: &mut Errors) {
     let (mode, count) = (request.get("allocationMode"), request.get("count"));
     validate::required_format(&request.get("deviceClassName"), names::dns_subdomain, out);
-    each(&request.get("selectors"), ITEMS_MAX, &selector, out);
+    validate_each(&request.get("selectors"), ITEMS_MAX, &validate_selector, out);
     match (mode.text(), count.int().unwrap_or(0)) {
         ("All", 0) | ("ExactCount", 1..) => {}
         ("All", _) => out.push(count.invalid("must not be specified when allocationMode is 'All'")),
@@ -120,7 +125,7 @@ fn exact_request(request: &Field, out: &mut Errors) {
     }
 }
 
-fn selector(selector: &Field, out: &mut Errors) {
+fn validate_selector(selector: &Field, out: &mut Errors) {
     let cel = selector.get("cel");
     let expression = cel.get("expression");
     if !cel.is_set() {
@@ -134,30 +139,30 @@ fn selector(selector: &Field, out: &mut Errors) {
             Ok(_) => out.push(expression.invalid("must evaluate to bool or the unknown type")),
             // Only device selectors have this macro, and our compiler does not know it.
             Err(_) if expression.text().contains("cel.bind(") => {}
-            Err(why) => out.push(expression.invalid(format!("compilation failed: {why}"))),
+            Err(detail) => out.push(expression.invalid(format!("compilation failed: {detail}"))),
         }
     }
 }
 
-fn constraint(constraint: &Field, out: &mut Errors) {
+fn validate_constraint(constraint: &Field, out: &mut Errors) {
     let attributes = [constraint.get("matchAttribute"), constraint.get("distinctAttribute")];
     let Some(attribute) = attributes.into_iter().find(Field::is_set) else {
-        let why = "exactly one of \"matchAttribute\" or \"distinctAttribute\" is required";
-        return out.push(constraint.required(why));
+        let detail = "exactly one of \"matchAttribute\" or \"distinctAttribute\" is required";
+        return out.push(constraint.required(detail));
     };
-    attribute_name(&attribute, attribute.text(), out);
+    validate_attribute_name(&attribute, attribute.text(), out);
     if !attribute.text().contains('/') {
-        let why = "a fully qualified name must be a domain and a name separated by a slash";
-        out.push(attribute.invalid(why));
+        let detail = "a fully qualified name must be a domain and a name separated by a slash";
+        out.push(attribute.invalid(detail));
     }
 }
 
-fn configuration(config: &Field, out: &mut Errors) {
+fn validate_configuration(config: &Field, out: &mut Errors) {
     let opaque = config.get("opaque");
     if !opaque.is_set() {
         return out.push(opaque.required(""));
     }
-    driver_name(&opaque.get("driver"), out);
+    validate_driver_name(&opaque.get("driver"), out);
     let parameters = opaque.get("parameters");
     match parameters.value() {
         Value::Null => out.push(parameters.required("")),
@@ -167,11 +172,11 @@ fn configuration(config: &Field, out: &mut Errors) {
     }
 }
 
-/// A C identifier with an optional domain, reported at `field`.
-fn attribute_name(field: &Field, name: &str, out: &mut Errors) {
+/// Validates an attribute name: a C identifier with an optional domain. Errors are reported at `field`.
+fn validate_attribute_name(field: &Field, name: &str, out: &mut Errors) {
     let identifier = match name.split_once('/') {
         Some((domain, identifier)) => {
-            driver_name(&field.named("", &domain.into()), out);
+            validate_driver_name(&field.named("", &domain.into()), out);
             identifier
         }
         None => name,
@@ -182,22 +187,22 @@ fn attribute_name(field: &Field, name: &str, out: &mut Errors) {
     if !identifier.starts_with(|c: char| !c.is_ascii_digit())
         || !identifier.chars().all(|c| c.is_ascii_alphanumeric() || c == '_')
     {
-        let why = "a valid C identifier must start with alphabetic character or '_', followed by a \
+        let detail = "a valid C identifier must start with alphabetic character or '_', followed by a \
                    string of alphanumeric characters or '_'";
-        out.push(field.invalid_as(identifier, why));
+        out.push(field.invalid_as(identifier, detail));
     }
 }
 
-fn device(device: &Field, out: &mut Errors) {
+fn validate_device(device: &Field, out: &mut Errors) {
     let (attributes, capacity) = (device.get("attributes"), device.get("capacity"));
     let count = attributes.len() + capacity.len();
     if count > ITEMS_MAX {
-        let why =
+        let detail =
             format!("the total number of attributes and capacities must not exceed {ITEMS_MAX}");
-        out.push(device.invalid_as(count, why));
+        out.push(device.invalid_as(count, detail));
     }
     for map in [&attributes, &capacity] {
-        map.entries().for_each(|(name, _)| attribute_name(map, name, out));
+        map.entries().for_each(|(name, _)| validate_attribute_name(map, name, out));
     }
     for (_, attribute) in attributes.entries() {
         if attribute.len() != 1 {

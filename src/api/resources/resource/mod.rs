@@ -6,10 +6,10 @@ pub(super) mod resourceclaim;
 pub(super) mod resourceclaimtemplate;
 pub(super) mod resourceslice;
 
-use super::defaulting::{fill, list_mut};
+use super::defaulting::{list_mut, set_default};
 use crate::object::{Map, Value};
 
-/// Defaults of a claim's device requests.
+/// Applies the defaults of a claim's device requests.
 fn default_claim(spec: &mut Map) {
     let Some(devices) = spec.get_mut("devices").and_then(Value::as_object_mut) else { return };
     for request in list_mut(devices, "requests").filter_map(Value::as_object_mut) {
@@ -23,8 +23,8 @@ fn default_claim(spec: &mut Map) {
 }
 
 fn default_count(request: &mut Map) {
-    fill(request, "allocationMode", "ExactCount");
+    set_default(request, "allocationMode", "ExactCount");
     if request.get("allocationMode").is_some_and(|mode| mode == "ExactCount") {
-        fill(request, "count", 1);
+        set_default(request, "count", 1);
     }
 }

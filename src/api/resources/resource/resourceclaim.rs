@@ -1,26 +1,25 @@
-//! ResourceClaim.
+//! The API strategy for ResourceClaim.
 
 use serde_json::json;
 
 use super::super::columns::{AGE, Cell, col, list};
-use super::super::declarative::Declared;
+use super::super::declarative::DeclarativeStrategy;
 use super::super::defaulting::child_mut;
 use super::super::rules::Rule;
 use crate::object::{Value, meta};
 
-/// The ResourceClaim's strategy.
-pub(in super::super) const RESOURCE_CLAIM: Declared = Declared {
+pub(in super::super) const RESOURCE_CLAIM: DeclarativeStrategy = DeclarativeStrategy {
     defaults: |object| {
         if let Some(spec) = child_mut(object, &["spec"]) {
             super::default_claim(spec);
         }
     },
-    rules: &[("spec", Rule::Check(super::devices::claim))],
+    rules: &[("spec", Rule::Check(super::devices::validate_claim))],
     immutable: &["spec"],
     new_status: || Some(json!({})),
     columns: &[col("State"), AGE],
-    cells: &[Cell::Made(state), Cell::Age],
-    ..Declared::NONE
+    cells: &[Cell::Computed(state), Cell::Age],
+    ..DeclarativeStrategy::DEFAULT
 };
 
 fn state(object: &Value) -> Value {

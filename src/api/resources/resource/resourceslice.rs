@@ -1,19 +1,18 @@
-//! ResourceSlice.
+//! The API strategy for ResourceSlice.
 
 use super::super::columns::{AGE, Cell, col};
-use super::super::declarative::Declared;
+use super::super::declarative::DeclarativeStrategy;
 use super::super::field::{Errors, Field};
 use super::super::podspec::{scheduling, sources};
 use super::super::rules::Rule;
 use super::super::{names, validate};
 
-/// The ResourceSlice's strategy.
-pub(in super::super) const RESOURCE_SLICE: Declared = Declared {
+pub(in super::super) const RESOURCE_SLICE: DeclarativeStrategy = DeclarativeStrategy {
     rules: &[
-        ("spec.driver", Rule::Check(sources::driver_name)),
-        ("spec.pool", Rule::Check(pool)),
-        ("spec.devices", Rule::Check(super::devices::published)),
-        ("spec", Rule::Check(reach)),
+        ("spec.driver", Rule::Check(sources::validate_driver_name)),
+        ("spec.pool", Rule::Check(validate_pool)),
+        ("spec.devices", Rule::Check(super::devices::validate_slice_devices)),
+        ("spec", Rule::Check(validate_node_selection)),
     ],
     immutable: &["spec.nodeName", "spec.driver", "spec.pool.name"],
     generation: true,
@@ -25,16 +24,16 @@ pub(in super::super) const RESOURCE_SLICE: Declared = Declared {
         Cell::Age,
     ],
     selectable: &["spec.nodeName", "spec.driver"],
-    ..Declared::NONE
+    ..DeclarativeStrategy::DEFAULT
 };
 
-fn reach(spec: &Field, out: &mut Errors) {
+fn validate_node_selection(spec: &Field, out: &mut Errors) {
     const TEXT: &str = "exactly one of `nodeName`, `nodeSelector`, `allNodes`, \
                         `perDeviceNodeSelection` is required";
     validate::format_if_set(&spec.get("nodeName"), names::dns_subdomain, out);
     let selector = spec.get("nodeSelector");
     if selector.is_set() {
-        scheduling::node_selector(&selector, out);
+        scheduling::validate_node_selector(&selector, out);
         let terms = selector.get("nodeSelectorTerms");
         if terms.len() != 1 {
             out.push(terms.invalid("must have exactly one node selector term"));
@@ -45,19 +44,19 @@ fn reach(spec: &Field, out: &mut Errors) {
             out.push(flag.invalid("must be either unset or set to true"));
         }
     }
-    let ways = ["nodeName", "nodeSelector", "allNodes", "perDeviceNodeSelection"];
+    let node_fields = ["nodeName", "nodeSelector", "allNodes", "perDeviceNodeSelection"];
     let set = |name: &&str| {
         let field = spec.get(name);
         field.is_set() && field.value() != "" && field.value() != &serde_json::Value::Bool(false)
     };
-    match ways.iter().filter(|way| set(way)).count() {
+    match node_fields.iter().filter(|name| set(name)).count() {
         0 => out.push(spec.required(TEXT)),
         1 => {}
         _ => out.push(spec.invalid_omitting_value(format!("{TEXT}, but multiple fields are set"))),
     }
 }
 
-fn pool(pool: &Field, out: &mut Errors) {
+fn validate_pool(pool: &Field, out: &mut Errors) {
     const NAME_MAX: usize = 253;
     let (name, count) = (pool.get("name"), pool.get("resourceSliceCount"));
     if name.text().len() > NAME_MAX {

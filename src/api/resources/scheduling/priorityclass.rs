@@ -1,23 +1,22 @@
-//! PriorityClass.
+//! PriorityClass defaulting, validation and table columns.
 //!
-//! Why its value is fixed: pods carry a copy of it.
+//! The value is immutable, because admission copies it into pods.
 
 use jiff::Timestamp;
 
 use super::super::columns::{AGE, boolean, col, int, number};
+use super::super::defaulting::set_default;
 use super::super::field::{Errors, Field};
-use super::super::defaulting::fill;
 use super::super::validate;
 use crate::api::kind::{Column, Strategy, Write, age};
 use crate::object::status::FieldError;
 use crate::object::{Value, meta};
 
-/// The PriorityClass's strategy.
 pub(in super::super) struct PriorityClass;
 
-/// The highest value that a user may give.
+/// The highest value of a user-defined class.
 const USER_MAX: i64 = 1_000_000_000;
-/// The classes with the prefix that is kept for the system, and their values.
+/// The built-in classes with the reserved `system-` prefix, and their values.
 const SYSTEM: &[(&str, i64)] =
     &[("system-node-critical", 2_000_001_000), ("system-cluster-critical", 2_000_000_000)];
 const SYSTEM_PREFIX: &str = "system-";
@@ -25,7 +24,7 @@ const SYSTEM_PREFIX: &str = "system-";
 impl Strategy for PriorityClass {
     fn default(&self, object: &mut Value) {
         if let Some(map) = object.as_object_mut() {
-            fill(map, "preemptionPolicy", "PreemptLowerPriority");
+            set_default(map, "preemptionPolicy", "PreemptLowerPriority");
         }
     }
 
@@ -40,12 +39,12 @@ impl Strategy for PriorityClass {
         let root = Field::root(object);
         let value = root.get("value").int().unwrap_or(0);
         if meta::name(object).starts_with(SYSTEM_PREFIX) {
-            if let Some(why) = system_fault(object, value) {
+            if let Some(detail) = system_class_error(object, value) {
                 out.push(FieldError::forbidden(
                     "metadata.name",
                     format!(
                         "priority class names with '{SYSTEM_PREFIX}' prefix are reserved for \
-                         system use only. error: {why}"
+                         system use only. error: {detail}"
                     ),
                 ));
             }
@@ -90,7 +89,7 @@ fn is_default(object: &Value) -> bool {
     object.get("globalDefault") == Some(&Value::Bool(true))
 }
 
-fn system_fault(object: &Value, value: i64) -> Option<String> {
+fn system_class_error(object: &Value, value: i64) -> Option<String> {
     let name = meta::name(object);
     match SYSTEM.iter().find(|(known, _)| *known == name) {
         None => Some(format!("{name} is not a known system priority class")),
@@ -107,25 +106,25 @@ fn system_fault(object: &Value, value: i64) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::resources::testing::{errors_of_create, errors_of_update};
+    use crate::api::resources::testing::{create_errors, update_errors};
     use serde_json::json;
 
     #[test]
-    fn values_are_bounded_and_stay() {
+    fn value_is_limited_and_immutable() {
         let class = |name: &str, value: i64| json!({"metadata": {"name": name}, "value": value});
         assert_eq!(
-            errors_of_create(&PriorityClass, &class("a", USER_MAX + 1)),
+            create_errors(&PriorityClass, &class("a", USER_MAX + 1)),
             ["value: Forbidden: maximum allowed value of a user defined priority is 1000000000"]
         );
         let system = class("system-node-critical", 2_000_001_000);
-        assert_eq!(errors_of_create(&PriorityClass, &system), Vec::<String>::new());
+        assert_eq!(create_errors(&PriorityClass, &system), Vec::<String>::new());
         assert_eq!(
-            errors_of_create(&PriorityClass, &class("system-mine", 1)),
+            create_errors(&PriorityClass, &class("system-mine", 1)),
             ["metadata.name: Forbidden: priority class names with 'system-' prefix are reserved \
               for system use only. error: system-mine is not a known system priority class"]
         );
         assert_eq!(
-            errors_of_update(&PriorityClass, "", &class("a", 2), &class("a", 1)),
+            update_errors(&PriorityClass, "", &class("a", 2), &class("a", 1)),
             ["value: Forbidden: may not be changed in an update."]
         );
     }

@@ -1,28 +1,28 @@
-//! CSIDriver.
+//! The API strategy for CSIDriver.
 
 use std::collections::HashSet;
 
 use serde_json::json;
 
 use super::super::columns::{AGE, Cell, boolean, col, list, texts};
-use super::super::declarative::Declared;
+use super::super::declarative::DeclarativeStrategy;
+use super::super::defaulting::{map_mut, set_default};
 use super::super::field::{Errors, Field};
-use super::super::defaulting::{fill, map_mut};
 use super::super::rules::Rule;
 use super::super::validate;
 use super::strategy::StorageKind;
 use crate::object::{Value, meta};
 
-/// The CSIDriver's strategy.
-pub(in super::super) const CSI_DRIVER: StorageKind = StorageKind { update, declared: DECLARED };
+pub(in super::super) const CSI_DRIVER: StorageKind =
+    StorageKind { update: validate_update, declared: DECLARED };
 
-const DECLARED: Declared = Declared {
+const DECLARED: DeclarativeStrategy = DeclarativeStrategy {
     defaults,
     warnings,
     rules: &[
-        ("spec.fsGroupPolicy", Rule::MayBeOneOf(&["File", "None", "ReadWriteOnceWithFSType"])),
-        ("spec.tokenRequests", Rule::Check(tokens)),
-        ("spec", Rule::Check(spec)),
+        ("spec.fsGroupPolicy", Rule::OptionalOneOf(&["File", "None", "ReadWriteOnceWithFSType"])),
+        ("spec.tokenRequests", Rule::Check(validate_tokens)),
+        ("spec", Rule::Check(validate_spec)),
     ],
     immutable: &["spec.volumeLifecycleModes"],
     generation: true,
@@ -40,7 +40,7 @@ const DECLARED: Declared = Declared {
         Cell::Bool(&["spec", "attachRequired"]),
         Cell::Bool(&["spec", "podInfoOnMount"]),
         Cell::Bool(&["spec", "storageCapacity"]),
-        Cell::Made(|object| {
+        Cell::Computed(|object| {
             let audiences: Vec<&str> = list(object, &["spec", "tokenRequests"])
                 .iter()
                 .map(|request| meta::text(request, &["audience"]))
@@ -48,10 +48,10 @@ const DECLARED: Declared = Declared {
             or_unset(&audiences)
         }),
         Cell::Bool(&["spec", "requiresRepublish"]),
-        Cell::Made(|object| or_unset(&texts(object, &["spec", "volumeLifecycleModes"]))),
+        Cell::Computed(|object| or_unset(&texts(object, &["spec", "volumeLifecycleModes"]))),
         Cell::Age,
     ],
-    ..Declared::NONE
+    ..DeclarativeStrategy::DEFAULT
 };
 
 fn or_unset(texts: &[&str]) -> Value {
@@ -60,19 +60,19 @@ fn or_unset(texts: &[&str]) -> Value {
 
 fn defaults(object: &mut Value) {
     let Some(spec) = object.as_object_mut().and_then(|it| map_mut(it, "spec")) else { return };
-    fill(spec, "attachRequired", true);
-    fill(spec, "podInfoOnMount", false);
-    fill(spec, "storageCapacity", false);
+    set_default(spec, "attachRequired", true);
+    set_default(spec, "podInfoOnMount", false);
+    set_default(spec, "storageCapacity", false);
     spec.entry("fsGroupPolicy").or_insert("ReadWriteOnceWithFSType".into());
     spec.retain(|name, value| name != "volumeLifecycleModes" || *value != json!([]));
-    fill(spec, "volumeLifecycleModes", json!(["Persistent"]));
-    fill(spec, "requiresRepublish", false);
-    fill(spec, "seLinuxMount", false);
+    set_default(spec, "volumeLifecycleModes", json!(["Persistent"]));
+    set_default(spec, "requiresRepublish", false);
+    set_default(spec, "seLinuxMount", false);
     // An alpha field, which upstream drops by default.
     spec.remove("preventPodSchedulingIfMissing");
 }
 
-fn tokens(list: &Field, out: &mut Errors) {
+fn validate_tokens(list: &Field, out: &mut Errors) {
     let mut seen = HashSet::new();
     for request in list.items() {
         let (audience, seconds) = (request.get("audience"), request.get("expirationSeconds"));
@@ -89,7 +89,7 @@ fn tokens(list: &Field, out: &mut Errors) {
     }
 }
 
-fn spec(spec: &Field, out: &mut Errors) {
+fn validate_spec(spec: &Field, out: &mut Errors) {
     const MODES: &[&str] = &["Persistent", "Ephemeral"];
     let modes = spec.get("volumeLifecycleModes");
     for mode in modes.items().filter(|mode| !MODES.contains(&mode.text())) {
@@ -101,12 +101,12 @@ fn spec(spec: &Field, out: &mut Errors) {
     }
     let in_secrets = spec.get("serviceAccountTokenInSecrets");
     if in_secrets.is_set() && spec.get("tokenRequests").is_empty() {
-        let why = "serviceAccountTokenInSecrets is set but no tokenRequests are specified";
-        out.push(in_secrets.invalid(why));
+        let detail = "serviceAccountTokenInSecrets is set but no tokenRequests are specified";
+        out.push(in_secrets.invalid(detail));
     }
 }
 
-fn update(new: &Field, old: &Field, out: &mut Errors) {
+fn validate_update(new: &Field, old: &Field, out: &mut Errors) {
     let (new, old) = (new.get("spec"), old.get("spec"));
     // The path is misspelled upstream.
     let attach = new.named("attachedRequired", new.get("attachRequired").value());

@@ -1,9 +1,9 @@
-//! CSINode.
+//! The API strategy for CSINode.
 
 use std::collections::{HashMap, HashSet};
 
 use super::super::columns::{AGE, Cell, int};
-use super::super::declarative::Declared;
+use super::super::declarative::DeclarativeStrategy;
 use super::super::field::{Errors, Field};
 use super::super::rules::Rule;
 use super::super::{names, validate};
@@ -11,22 +11,22 @@ use super::strategy::StorageKind;
 
 const NODE_ID_BYTES_MAX: usize = 256;
 
-/// The CSINode's strategy.
-pub(in super::super) const CSI_NODE: StorageKind = StorageKind { update, declared: DECLARED };
+pub(in super::super) const CSI_NODE: StorageKind =
+    StorageKind { update: validate_update, declared: DECLARED };
 
-const DECLARED: Declared = Declared {
-    rules: &[("spec.drivers", Rule::Check(drivers))],
+const DECLARED: DeclarativeStrategy = DeclarativeStrategy {
+    rules: &[("spec.drivers", Rule::Check(validate_drivers))],
     unconditional: false,
     columns: &[int("Drivers"), AGE],
     cells: &[Cell::Count(&["spec", "drivers"]), Cell::Age],
-    ..Declared::NONE
+    ..DeclarativeStrategy::DEFAULT
 };
 
-fn drivers(list: &Field, out: &mut Errors) {
+fn validate_drivers(list: &Field, out: &mut Errors) {
     let mut seen = HashSet::new();
     for driver in list.items() {
         let (name, id) = (driver.get("name"), driver.get("nodeID"));
-        super::driver_name(&name, out);
+        super::validate_driver_name(&name, out);
         if !seen.insert(name.text()) {
             out.push(name.duplicate());
         }
@@ -37,7 +37,7 @@ fn drivers(list: &Field, out: &mut Errors) {
         validate::non_negative(&driver.get("allocatable").get("count"), out);
         let keys = driver.get("topologyKeys");
         let mut seen = HashSet::new();
-        // Upstream reports these at the driver.
+        // Upstream reports these errors on the driver, not on the key.
         for key in keys.items().map(|key| driver.named("", key.value())) {
             validate::required(&key, out);
             if !seen.insert(key.text()) {
@@ -48,14 +48,14 @@ fn drivers(list: &Field, out: &mut Errors) {
     }
 }
 
-/// Of a registered driver only `allocatable` may change.
-fn update(new: &Field, old: &Field, out: &mut Errors) {
+/// Only `allocatable` may change once a driver is registered.
+fn validate_update(new: &Field, old: &Field, out: &mut Errors) {
     let (new, old) = (new.get("spec"), old.get("spec"));
     let (new, old) = (new.get("drivers"), old.get("drivers"));
     let known: HashMap<_, _> = old.items().map(|it| (it.get("name").text(), it.value())).collect();
     for driver in new.items() {
         let Some(before) = known.get(driver.get("name").text()) else { continue };
-        let same = |name: &str| validate::same(driver.get(name).value(), &before[name]);
+        let same = |name: &str| validate::semantic_eq(driver.get(name).value(), &before[name]);
         if !same("nodeID") || !same("topologyKeys") {
             out.push(new.invalid_as(driver.value().clone(), validate::IMMUTABLE));
         }

@@ -12,25 +12,25 @@ pub(super) mod volumeattributesclass;
 
 use super::field::{Errors, Field};
 use super::names;
-use super::podspec::sources::driver_name;
+use super::podspec::sources::validate_driver_name;
 
-/// Bytes of all of a class's parameters.
+/// Maximum total size of a class's parameters.
 const PARAMETER_BYTES_MAX: usize = 256 * 1024;
 const PARAMETERS_MAX: usize = 512;
 
-/// The name of a provisioner or driver.
-fn provisioner(field: &Field, out: &mut Errors) {
+/// Validates the name of a provisioner or driver.
+fn validate_provisioner(field: &Field, out: &mut Errors) {
     if field.text().is_empty() {
         out.push(field.required(""));
         return;
     }
     let lower = field.text().to_lowercase();
-    names::qualified_name(&lower).into_iter().for_each(|fault| {
-        out.push(field.invalid_as(lower.as_str(), fault));
+    names::qualified_name(&lower).into_iter().for_each(|message| {
+        out.push(field.invalid_as(lower.as_str(), message));
     });
 }
 
-fn parameters(field: &Field, out: &mut Errors) {
+fn validate_parameters(field: &Field, out: &mut Errors) {
     if field.len() > PARAMETERS_MAX {
         return out.push(field.too_long(PARAMETERS_MAX));
     }
@@ -46,7 +46,7 @@ fn parameters(field: &Field, out: &mut Errors) {
     }
 }
 
-/// The name of another object; an empty one is invalid rather than missing.
-fn object_name(field: &Field, out: &mut Errors) {
+/// Validates a reference by name. An empty name is reported as invalid, not as missing.
+fn validate_object_name(field: &Field, out: &mut Errors) {
     super::validate::format(field, names::dns_subdomain, out);
 }

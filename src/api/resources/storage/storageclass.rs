@@ -1,32 +1,32 @@
-//! StorageClass.
+//! StorageClass defaulting, validation and table columns.
 //!
-//! Why its table writes the name itself: the default class is marked there.
+//! The table has a custom Name column, which marks the default class.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 use super::super::columns::{AGE, Cell, col, name_column};
-use super::super::declarative::Declared;
+use super::super::declarative::DeclarativeStrategy;
+use super::super::defaulting::set_default;
 use super::super::field::{Errors, Field};
-use super::super::defaulting::fill;
 use super::super::rules::Rule;
 use super::super::{names, validate};
 use super::strategy::StorageKind;
 use crate::object::storage_class::{ENFORCE_SIZE, PROVISIONER, is_built_in, is_default};
 use crate::object::{Value, meta};
 
-/// The StorageClass's strategy.
-pub(in super::super) const STORAGE_CLASS: StorageKind = StorageKind { update, declared: DECLARED };
+pub(in super::super) const STORAGE_CLASS: StorageKind =
+    StorageKind { update: validate_update, declared: DECLARED };
 
-const DECLARED: Declared = Declared {
+const DECLARED: DeclarativeStrategy = DeclarativeStrategy {
     defaults: |object| {
         if let Some(map) = object.as_object_mut() {
-            fill(map, "reclaimPolicy", "Delete");
+            set_default(map, "reclaimPolicy", "Delete");
             map.entry("volumeBindingMode").or_insert("Immediate".into());
         }
     },
     rules: &[
-        ("provisioner", Rule::Check(super::provisioner)),
-        ("parameters", Rule::Check(super::parameters)),
+        ("provisioner", Rule::Check(super::validate_provisioner)),
+        ("parameters", Rule::Check(super::validate_parameters)),
         (
             "reclaimPolicy",
             Rule::Check(|policy, out| {
@@ -35,9 +35,9 @@ const DECLARED: Declared = Declared {
                 }
             }),
         ),
-        ("volumeBindingMode", Rule::MayBeOneOf(&["Immediate", "WaitForFirstConsumer"])),
-        ("allowedTopologies", Rule::Check(topologies)),
-        ("", Rule::Check(local_path)),
+        ("volumeBindingMode", Rule::OptionalOneOf(&["Immediate", "WaitForFirstConsumer"])),
+        ("allowedTopologies", Rule::Check(validate_topologies)),
+        ("", Rule::Check(validate_local_path_options)),
     ],
     columns: &[
         name_column(0),
@@ -48,14 +48,14 @@ const DECLARED: Declared = Declared {
         AGE,
     ],
     cells: &[
-        Cell::Made(name),
+        Cell::Computed(name),
         Cell::Text(&["provisioner"]),
         Cell::Or(&["reclaimPolicy"], "Delete"),
         Cell::Or(&["volumeBindingMode"], "Immediate"),
         Cell::Bool(&["allowVolumeExpansion"]),
         Cell::Age,
     ],
-    ..Declared::NONE
+    ..DeclarativeStrategy::DEFAULT
 };
 
 fn name(object: &Value) -> Value {
@@ -63,8 +63,9 @@ fn name(object: &Value) -> Value {
     if is_default(object) { format!("{name} (default)").into() } else { name.into() }
 }
 
-fn update(new: &Field, old: &Field, out: &mut Errors) {
-    // Manifests that bring their own class of this name expect it not to exist yet.
+fn validate_update(new: &Field, old: &Field, out: &mut Errors) {
+    // The built-in class may be replaced, because manifests that define a class of the same name expect
+    // to create it.
     if is_built_in(old.value()) {
         return;
     }
@@ -73,7 +74,7 @@ fn update(new: &Field, old: &Field, out: &mut Errors) {
     }
 }
 
-fn topologies(terms: &Field, out: &mut Errors) {
+fn validate_topologies(terms: &Field, out: &mut Errors) {
     // Upstream counts an empty term as a duplicate.
     let mut seen = HashSet::from([BTreeMap::new()]);
     for term in terms.items() {
@@ -96,8 +97,8 @@ fn topologies(terms: &Field, out: &mut Errors) {
     }
 }
 
-/// Refuses what the built-in provisioner cannot do.
-fn local_path(class: &Field, out: &mut Errors) {
+/// Rejects options that the built-in local-path provisioner does not support.
+fn validate_local_path_options(class: &Field, out: &mut Errors) {
     if class.get("provisioner").text() != PROVISIONER {
         return;
     }

@@ -1,16 +1,15 @@
-//! The strategy of storage kinds: declared rules, plus update rules in code.
+//! The strategy of storage kinds: a declarative strategy plus a custom update check.
 
 use jiff::Timestamp;
 
-use super::super::declarative::Declared;
+use super::super::declarative::DeclarativeStrategy;
 use super::super::field::{Errors, Field};
 use crate::api::kind::{Column, Strategy, Write};
 use crate::object::{Value, meta};
 
-/// A storage kind.
 pub(in super::super) struct StorageKind {
-    pub(super) declared: Declared,
-    /// Compares the new object with the old one.
+    pub(super) declared: DeclarativeStrategy,
+    /// Validates an update, given the new and the old object.
     pub(super) update: fn(&Field, &Field, &mut Errors),
 }
 
@@ -27,7 +26,7 @@ impl Strategy for StorageKind {
         false
     }
 
-    /// Upstream starts a CSIDriver without a generation, and counts changes from there.
+    /// Upstream creates a CSIDriver without a generation, and increments it on each spec change.
     fn prepare_update(&self, _write: &Write<'_>, new: &mut Value, old: &Value) {
         if self.declared.generation && new["spec"] != old["spec"] {
             meta::set(new, &["metadata", "generation"], meta::generation(old) + 1);

@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 use super::super::core::persistentvolume::PersistentVolume;
 use super::super::core::persistentvolumeclaim::PersistentVolumeClaim;
-use super::super::testing::{created, errors_of_create, errors_of_update};
+use super::super::testing::{create_errors, created, update_errors};
 use super::csinode::CSI_NODE;
 use super::storageclass::STORAGE_CLASS;
 use crate::object::storage_class::PROVISIONER;
@@ -23,15 +23,15 @@ fn volume(driver: &str, label: &str) -> Value {
 
 #[test]
 fn a_volume_names_a_valid_driver() {
-    assert_eq!(fields(errors_of_create(&PersistentVolume, &volume("Example.com", "a"))), "");
-    assert_eq!(fields(errors_of_create(&PersistentVolume, &volume("a b", "a"))), "spec.csi.driver");
+    assert_eq!(fields(create_errors(&PersistentVolume, &volume("Example.com", "a"))), "");
+    assert_eq!(fields(create_errors(&PersistentVolume, &volume("a b", "a"))), "spec.csi.driver");
 }
 
 #[test]
 fn node_affinity_may_only_move_from_beta_labels() {
     let (beta, ga) = (volume("d", "beta.kubernetes.io/os"), volume("d", "kubernetes.io/os"));
-    assert_eq!(fields(errors_of_update(&PersistentVolume, "", &ga, &beta)), "");
-    assert_eq!(fields(errors_of_update(&PersistentVolume, "", &beta, &ga)), "nodeAffinity");
+    assert_eq!(fields(update_errors(&PersistentVolume, "", &ga, &beta)), "");
+    assert_eq!(fields(update_errors(&PersistentVolume, "", &beta, &ga)), "nodeAffinity");
 }
 
 #[test]
@@ -50,7 +50,7 @@ fn only_the_built_in_class_can_be_replaced_in_place() {
         created(&STORAGE_CLASS, class)
     };
     let change = |name, from, to| {
-        fields(errors_of_update(&STORAGE_CLASS, "", &class(name, to), &class(name, from)))
+        fields(update_errors(&STORAGE_CLASS, "", &class(name, to), &class(name, from)))
     };
     assert_eq!(change("local-path", PROVISIONER, "rancher.io/local-path"), "");
     assert_eq!(change("local-path", "rancher.io/local-path", PROVISIONER), "provisioner");
@@ -58,21 +58,18 @@ fn only_the_built_in_class_can_be_replaced_in_place() {
 }
 
 #[test]
-fn a_local_path_class_is_refused_with_options_that_would_have_no_effect() {
+fn local_path_class_rejects_unsupported_options() {
     let class = json!({"provisioner": PROVISIONER, "mountOptions": ["noatime"],
         "parameters": {"enforceSize": "yes", "path": "/x"}});
     assert_eq!(
-        fields(errors_of_create(&STORAGE_CLASS, &created(&STORAGE_CLASS, class))),
+        fields(create_errors(&STORAGE_CLASS, &created(&STORAGE_CLASS, class))),
         "parameters[enforceSize] parameters[path] mountOptions volumeBindingMode"
     );
 }
 
 #[test]
-fn of_a_registered_driver_only_the_limit_may_change() {
+fn only_allocatable_of_a_registered_driver_is_mutable() {
     let node = |id: &str, count: u8| json!({"spec": {"drivers": [{"name": "d", "nodeID": id, "allocatable": {"count": count}}]}});
-    assert_eq!(fields(errors_of_update(&CSI_NODE, "", &node("a", 2), &node("a", 1))), "");
-    assert_eq!(
-        fields(errors_of_update(&CSI_NODE, "", &node("b", 1), &node("a", 1))),
-        "spec.drivers"
-    );
+    assert_eq!(fields(update_errors(&CSI_NODE, "", &node("a", 2), &node("a", 1))), "");
+    assert_eq!(fields(update_errors(&CSI_NODE, "", &node("b", 1), &node("a", 1))), "spec.drivers");
 }

@@ -1,10 +1,10 @@
-//! VolumeAttachment.
+//! The API strategy for VolumeAttachment.
 
 use serde_json::json;
 
 use super::super::columns::{AGE, Cell, boolean, col};
 use super::super::core::persistentvolume::spec::check_inline;
-use super::super::declarative::Declared;
+use super::super::declarative::DeclarativeStrategy;
 use super::super::field::{Errors, Field};
 use super::super::rules::Rule;
 use super::super::validate;
@@ -14,17 +14,16 @@ use crate::api::kind::Column;
 const METADATA_BYTES_MAX: usize = 256 * 1024;
 const MESSAGE_BYTES_MAX: usize = 1024;
 
-/// The VolumeAttachment's strategy.
 pub(in super::super) const VOLUME_ATTACHMENT: StorageKind =
     StorageKind { declared: DECLARED, update: |_, _, _| {} };
 
-const DECLARED: Declared = Declared {
+const DECLARED: DeclarativeStrategy = DeclarativeStrategy {
     rules: &[
-        ("spec.attacher", Rule::Check(super::driver_name)),
-        ("spec.source", Rule::Check(source)),
-        ("spec.nodeName", Rule::Check(super::object_name)),
+        ("spec.attacher", Rule::Check(super::validate_driver_name)),
+        ("spec.source", Rule::Check(validate_source)),
+        ("spec.nodeName", Rule::Check(super::validate_object_name)),
     ],
-    status_rules: &[("status", Rule::Check(status))],
+    status_rules: &[("status", Rule::Check(validate_status))],
     immutable: &["spec"],
     unconditional: false,
     new_status: || Some(json!({ "attached": false })),
@@ -42,10 +41,10 @@ const DECLARED: Declared = Declared {
         Cell::Bool(&["status", "attached"]),
         Cell::Age,
     ],
-    ..Declared::NONE
+    ..DeclarativeStrategy::DEFAULT
 };
 
-fn source(source: &Field, out: &mut Errors) {
+fn validate_source(source: &Field, out: &mut Errors) {
     const ONE: &str = "must specify exactly one of inlineVolumeSpec and persistentVolumeName";
     let (inline, name) = (source.get("inlineVolumeSpec"), source.get("persistentVolumeName"));
     match (inline.is_set(), name.is_set()) {
@@ -58,11 +57,11 @@ fn source(source: &Field, out: &mut Errors) {
         _ => {}
     }
     if name.is_set() {
-        super::object_name(&name, out);
+        super::validate_object_name(&name, out);
     }
 }
 
-fn status(status: &Field, out: &mut Errors) {
+fn validate_status(status: &Field, out: &mut Errors) {
     let metadata = status.get("attachmentMetadata");
     let bytes: usize = metadata.entries().map(|(key, value)| key.len() + value.text().len()).sum();
     if bytes > METADATA_BYTES_MAX {

@@ -1,6 +1,6 @@
-//! Validation of a JobSpec, also inside a CronJob.
+//! Validation of a JobSpec, including the template of a CronJob.
 //!
-//! Why so many bounds: the status of an indexed Job lists indexes, and must fit into an object.
+//! Indexed Jobs have extra limits because their status lists indexes and must fit in one object.
 
 use std::collections::HashSet;
 
@@ -10,10 +10,10 @@ use super::{NAME_LABELS, UID_LABELS};
 use crate::object::selector::Selector;
 use crate::object::{Value, meta};
 
-/// Pods of an indexed Job that may run at once.
+/// Maximum parallelism of an indexed Job.
 const INDEXED_PARALLELISM_MAX: i64 = 100_000;
 const FAILED_INDEXES_MAX: i64 = 100_000;
-/// Completions above which the bounds below hold for a Job with a back-off per index.
+/// Above this many completions, a Job with `backoffLimitPerIndex` has the stricter limits below.
 const COMPLETIONS_SOFT_MAX: i64 = 100_000;
 const HIGH_PARALLELISM_MAX: i64 = 10_000;
 const HIGH_FAILED_INDEXES_MAX: i64 = 10_000;
@@ -23,11 +23,11 @@ const EXIT_CODES_MAX: usize = 255;
 const CONDITION_PATTERNS_MAX: usize = 20;
 const ACTIONS: &[&str] = &["Count", "FailIndex", "FailJob", "Ignore"];
 
-/// A Job; `prefixed` asks for the labels with a domain too.
+/// Validates a Job. `prefixed` also requires the `batch.kubernetes.io/` pod labels.
 pub(super) fn check(job: &Value, prefixed: bool, out: &mut Errors) {
     let root = Field::root(job);
     let spec = root.get("spec");
-    generated_selector(&root, prefixed, out);
+    validate_generated_selector(&root, prefixed, out);
     check_template_spec(&spec, out);
     let selector = spec.get("selector");
     if selector.is_set() {
@@ -42,13 +42,13 @@ pub(super) fn check(job: &Value, prefixed: bool, out: &mut Errors) {
         if !names::dns_label(&host).is_empty() {
             let metadata = root.get("metadata");
             let name = metadata.get("name");
-            let why = format!("will not able to create pod with invalid DNS label: {host}");
-            out.push(name.invalid(why));
+            let detail = format!("will not able to create pod with invalid DNS label: {host}");
+            out.push(name.invalid(detail));
         }
     }
 }
 
-fn generated_selector(root: &Field, prefixed: bool, out: &mut Errors) {
+fn validate_generated_selector(root: &Field, prefixed: bool, out: &mut Errors) {
     let (metadata, spec) = (root.get("metadata"), root.get("spec"));
     let selector = spec.get("selector");
     if spec.get("manualSelector").flag() || !selector.is_set() {
@@ -69,7 +69,7 @@ fn generated_selector(root: &Field, prefixed: bool, out: &mut Errors) {
         if !label.is_set() {
             out.push(label.required(&format!("must be '{value}'")));
         } else if label.text() != *value {
-            // Upstream shows all labels here.
+            // Upstream reports the whole label map as the invalid value.
             out.push(label.invalid_as(labels.value().clone(), format!("must be '{value}'")));
         }
     }
@@ -79,7 +79,7 @@ fn generated_selector(root: &Field, prefixed: bool, out: &mut Errors) {
     }
 }
 
-/// What holds for a JobSpec before its selector is made.
+/// Validates a JobSpec, except for its selector.
 pub(in super::super) fn check_template_spec(spec: &Field, out: &mut Errors) {
     let numbers = [
         "parallelism",
@@ -95,18 +95,18 @@ pub(in super::super) fn check_template_spec(spec: &Field, out: &mut Errors) {
     if failed.is_set() && !per_index.is_set() {
         out.push(per_index.required("when maxFailedIndexes is specified"));
     }
-    managed_by(&spec.get("managedBy"), out);
+    validate_managed_by(&spec.get("managedBy"), out);
     let mode = spec.get("completionMode");
     validate::optional_one_of(&mode, &["NonIndexed", "Indexed"], out);
     if mode.text() == "Indexed" {
-        indexed(spec, out);
+        validate_indexed(spec, out);
     } else if !mode.is_set() || mode.text() == "NonIndexed" {
         for field in [&per_index, &failed].into_iter().filter(|field| field.is_set()) {
             out.push(field.invalid("requires indexed completion mode"));
         }
     }
-    failure_policy(spec, out);
-    success_policy(spec, out);
+    validate_failure_policy(spec, out);
+    validate_success_policy(spec, out);
     let replacement = spec.get("podReplacementPolicy");
     if spec.get("podFailurePolicy").is_set() {
         validate::optional_one_of(&replacement, &["Failed"], out);
@@ -114,22 +114,22 @@ pub(in super::super) fn check_template_spec(spec: &Field, out: &mut Errors) {
         validate::optional_one_of(&replacement, &["Failed", "TerminatingOrFailed"], out);
     }
     let template = spec.get("template");
-    podspec::template(&template, out);
+    podspec::validate_template(&template, out);
     let pod = template.get("spec");
     let policy = pod.get("restartPolicy");
     match policy.text() {
         "" | "Always" => out.push(policy.required("valid values: \"OnFailure\", \"Never\"")),
         "Never" => {}
         "OnFailure" if spec.get("podFailurePolicy").is_set() => {
-            let why = "only \"Never\" is supported when podFailurePolicy is specified";
-            out.push(policy.invalid(why));
+            let detail = "only \"Never\" is supported when podFailurePolicy is specified";
+            out.push(policy.invalid(detail));
         }
         "OnFailure" => {}
         _ => out.push(policy.not_supported(&["OnFailure", "Never"])),
     }
 }
 
-fn managed_by(field: &Field, out: &mut Errors) {
+fn validate_managed_by(field: &Field, out: &mut Errors) {
     if !field.is_set() {
         return;
     }
@@ -139,7 +139,7 @@ fn managed_by(field: &Field, out: &mut Errors) {
     }
 }
 
-fn indexed(spec: &Field, out: &mut Errors) {
+fn validate_indexed(spec: &Field, out: &mut Errors) {
     let (completions, parallelism) = (spec.get("completions"), spec.get("parallelism"));
     let failed = spec.get("maxFailedIndexes");
     let at_most = |field: &Field, max: i64, tail: &str, out: &mut Errors| {
@@ -173,7 +173,7 @@ fn indexed(spec: &Field, out: &mut Errors) {
     }
 }
 
-fn failure_policy(spec: &Field, out: &mut Errors) {
+fn validate_failure_policy(spec: &Field, out: &mut Errors) {
     let policy = spec.get("podFailurePolicy");
     let rules = policy.get("rules");
     if rules.len() > FAILURE_RULES_MAX {
@@ -190,18 +190,18 @@ fn failure_policy(spec: &Field, out: &mut Errors) {
             validate::optional_one_of(&action, ACTIONS, out);
         }
         match (codes.is_set(), !conditions.is_empty()) {
-            (true, true) => out.push(omitted(
+            (true, true) => out.push(invalid_without_value(
                 &rule,
                 "specifying both OnExitCodes and OnPodConditions is not supported",
             )),
-            (false, false) => out.push(omitted(
+            (false, false) => out.push(invalid_without_value(
                 &rule,
                 "specifying one of OnExitCodes and OnPodConditions is required",
             )),
             _ => {}
         }
         if codes.is_set() {
-            exit_codes(spec, &codes, out);
+            validate_exit_codes(spec, &codes, out);
         }
         if conditions.len() > CONDITION_PATTERNS_MAX {
             out.push(conditions.too_many(CONDITION_PATTERNS_MAX));
@@ -213,12 +213,15 @@ fn failure_policy(spec: &Field, out: &mut Errors) {
     }
 }
 
-/// "Invalid value" without the value (upstream's `OmitValueType`).
-pub(super) fn omitted(field: &Field, why: &str) -> crate::object::status::FieldError {
-    field.invalid_omitting_value(why)
+/// Builds an "Invalid value" error without the value (upstream's `OmitValueType`).
+pub(super) fn invalid_without_value(
+    field: &Field,
+    detail: &str,
+) -> crate::object::status::FieldError {
+    field.invalid_omitting_value(detail)
 }
 
-fn exit_codes(spec: &Field, codes: &Field, out: &mut Errors) {
+fn validate_exit_codes(spec: &Field, codes: &Field, out: &mut Errors) {
     let (operator, values) = (codes.get("operator"), codes.get("values"));
     validate::one_of(&operator, &["In", "NotIn"], out);
     let container = codes.get("containerName");
@@ -226,10 +229,10 @@ fn exit_codes(spec: &Field, codes: &Field, out: &mut Errors) {
     let pod = template.get("spec");
     let known = ["containers", "initContainers"]
         .iter()
-        .any(|list| pod.get(list).items().any(|one| one.get("name").text() == container.text()));
+        .any(|list| pod.get(list).items().any(|item| item.get("name").text() == container.text()));
     if container.is_set() && !known {
-        let why = "must be one of the container or initContainer names in the pod template";
-        out.push(container.invalid(why));
+        let detail = "must be one of the container or initContainer names in the pod template";
+        out.push(container.invalid(detail));
     }
     if values.is_empty() {
         out.push(values.invalid("at least one value is required"));
@@ -251,7 +254,7 @@ fn exit_codes(spec: &Field, codes: &Field, out: &mut Errors) {
     }
 }
 
-fn success_policy(spec: &Field, out: &mut Errors) {
+fn validate_success_policy(spec: &Field, out: &mut Errors) {
     const RULES_MAX: usize = 20;
     let policy = spec.get("successPolicy");
     if !policy.is_set() {
@@ -264,8 +267,8 @@ fn success_policy(spec: &Field, out: &mut Errors) {
     let rules = policy.get("rules");
     let total = spec.get("completions").int().unwrap_or(0);
     if rules.is_empty() {
-        let why = "at least one rules must be specified when the successPolicy is specified";
-        out.push(rules.required(why));
+        let detail = "at least one rules must be specified when the successPolicy is specified";
+        out.push(rules.required(detail));
     }
     if rules.len() > RULES_MAX {
         out.push(rules.too_many(RULES_MAX));
@@ -273,16 +276,16 @@ fn success_policy(spec: &Field, out: &mut Errors) {
     for rule in rules.items() {
         let (count, indexes) = (rule.get("succeededCount"), rule.get("succeededIndexes"));
         if !count.is_set() && !indexes.is_set() {
-            let why = "at least one of succeededCount or succeededIndexes must be specified";
-            out.push(rule.required(why));
+            let detail = "at least one of succeededCount or succeededIndexes must be specified";
+            out.push(rule.required(detail));
         }
         let mut listed = i64::MAX;
         if indexes.is_set() {
             match index_count(indexes.text(), total) {
                 Ok(count) => listed = count,
-                Err(why) => {
+                Err(detail) => {
                     listed = 0;
-                    out.push(indexes.invalid(format!("error parsing succeededIndexes: {why}")));
+                    out.push(indexes.invalid(format!("error parsing succeededIndexes: {detail}")));
                 }
             }
         }
@@ -301,7 +304,7 @@ fn success_policy(spec: &Field, out: &mut Errors) {
     }
 }
 
-/// How many indexes a list like "1,3-5" names; they must rise and stay below `total`.
+/// Counts the indexes in a list such as "1,3-5". They must be increasing and less than `total`.
 pub(super) fn index_count(text: &str, total: i64) -> Result<i64, String> {
     let (mut count, mut last) = (0, -1);
     for part in text.split(',').filter(|_| !text.is_empty()) {
@@ -323,13 +326,13 @@ pub(super) fn index_count(text: &str, total: i64) -> Result<i64, String> {
     Ok(count)
 }
 
-/// What an update may not change.
+/// Validates the immutable fields of a Job update.
 pub(super) fn check_update(new: &Value, old: &Value, out: &mut Errors) {
     let root = Field::root(new);
     let spec = root.get("spec");
     let completions = spec.get("completions");
     let before = meta::at(old, &["spec", "completions"]).unwrap_or(&Value::Null);
-    if !validate::same(completions.value(), before) {
+    if !validate::semantic_eq(completions.value(), before) {
         if spec.get("completionMode").text() != "Indexed" {
             out.push(completions.invalid(validate::IMMUTABLE));
         } else if completions.is_set() && completions.int() != spec.get("parallelism").int() {
@@ -337,7 +340,7 @@ pub(super) fn check_update(new: &Value, old: &Value, out: &mut Errors) {
         }
     }
     validate::immutable_at(new, old, &["spec", "selector"], out);
-    template_stays(new, old, out);
+    validate_template_update(new, old, out);
     for name in
         ["completionMode", "podFailurePolicy", "backoffLimitPerIndex", "managedBy", "successPolicy"]
     {
@@ -345,38 +348,40 @@ pub(super) fn check_update(new: &Value, old: &Value, out: &mut Errors) {
     }
 }
 
-/// The template stays, but where a suspended Job waits: its pods may still be placed and sized.
-fn template_stays(new: &Value, old: &Value, out: &mut Errors) {
+/// The pod template is immutable. While a Job is suspended without active pods, its scheduling fields,
+/// metadata and container resources may still change.
+fn validate_template_update(new: &Value, old: &Value, out: &mut Errors) {
     let path = ["spec", "template"];
     let template = meta::at(new, &path).cloned().unwrap_or_default();
     let mut allowed = meta::at(old, &path).cloned().unwrap_or_default();
     let suspended = meta::at(old, &["spec", "suspend"]) == Some(&Value::Bool(true));
     let started = !meta::text(old, &["status", "startTime"]).is_empty();
-    let said = super::super::super::columns::condition(old, "Suspended") == "True";
+    let has_suspended_condition =
+        super::super::super::columns::condition(old, "Suspended") == "True";
     let active = meta::at(old, &["status", "active"]).and_then(Value::as_i64).unwrap_or(0);
-    if suspended && (!started || said) && active == 0 {
-        let mut adopt = |path: &[&str]| match meta::at(&template, path) {
+    if suspended && (!started || has_suspended_condition) && active == 0 {
+        let mut allow_change = |path: &[&str]| match meta::at(&template, path) {
             Some(value) => meta::set(&mut allowed, path, value.clone()),
             None => drop(meta::remove(&mut allowed, path)),
         };
-        adopt(&["spec", "affinity", "nodeAffinity"]);
-        adopt(&["spec", "nodeSelector"]);
-        adopt(&["spec", "tolerations"]);
-        adopt(&["spec", "schedulingGates"]);
-        adopt(&["metadata", "annotations"]);
-        adopt(&["metadata", "labels"]);
+        allow_change(&["spec", "affinity", "nodeAffinity"]);
+        allow_change(&["spec", "nodeSelector"]);
+        allow_change(&["spec", "tolerations"]);
+        allow_change(&["spec", "schedulingGates"]);
+        allow_change(&["metadata", "annotations"]);
+        allow_change(&["metadata", "labels"]);
         for list in ["containers", "initContainers"] {
-            let wanted = meta::at(&template, &["spec", list]).and_then(Value::as_array);
-            let ours = meta::at_mut(&mut allowed, &["spec", list]).and_then(Value::as_array_mut);
-            let pairs = ours.into_iter().flatten().zip(wanted.into_iter().flatten());
-            for (ours, wanted) in pairs.filter(|(a, b)| a.get("name") == b.get("name")) {
-                if let Some(resources) = wanted.get("resources") {
-                    meta::set(ours, &["resources"], resources.clone());
+            let requested = meta::at(&template, &["spec", list]).and_then(Value::as_array);
+            let stored = meta::at_mut(&mut allowed, &["spec", list]).and_then(Value::as_array_mut);
+            let pairs = stored.into_iter().flatten().zip(requested.into_iter().flatten());
+            for (stored, requested) in pairs.filter(|(a, b)| a.get("name") == b.get("name")) {
+                if let Some(resources) = requested.get("resources") {
+                    meta::set(stored, &["resources"], resources.clone());
                 }
             }
         }
     }
-    if !validate::same(&template, &allowed) {
+    if !validate::semantic_eq(&template, &allowed) {
         out.push(crate::object::status::FieldError::invalid(
             "spec.template",
             template,

@@ -1,22 +1,23 @@
-//! Validation of a Job's status: what is final stays final, and counters agree with conditions.
+//! Validation of Job status updates: terminal conditions are final, and counters must agree with
+//! conditions.
 //!
-//! Why only of what changed: an old status with a fault must still take other changes.
+//! Only changed fields are checked, so that a Job with an invalid stored status can still be updated.
 
 use super::super::super::columns::{condition, count, number};
 use super::super::super::field::{Errors, Field};
 use super::super::super::validate;
-use super::spec::{index_count, omitted};
+use super::spec::{index_count, invalid_without_value};
 use crate::object::{Value, meta};
 
-fn is(job: &Value, kind: &str) -> bool {
+fn has_condition(job: &Value, kind: &str) -> bool {
     condition(job, kind) == "True"
 }
 
-fn finished(job: &Value) -> bool {
-    is(job, "Complete") || is(job, "Failed")
+fn is_finished(job: &Value) -> bool {
+    has_condition(job, "Complete") || has_condition(job, "Failed")
 }
 
-/// A change of a Job's status.
+/// Validates the status transition from `old` to `new`.
 pub(super) fn check(new: &Value, old: &Value, out: &mut Errors) {
     let root = Field::root(new);
     let status = root.get("status");
@@ -25,67 +26,72 @@ pub(super) fn check(new: &Value, old: &Value, out: &mut Errors) {
     let conditions = status.get("conditions");
     let differs = |name: &str| {
         let at = |job: &Value| meta::at(job, &["status", name]).cloned().unwrap_or_default();
-        !validate::same(&at(new), &at(old))
+        !validate::semantic_eq(&at(new), &at(old))
     };
-    let flipped = |kind: &str| is(new, kind) != is(old, kind);
-    for (holds, why) in [
+    let changed = |kind: &str| has_condition(new, kind) != has_condition(old, kind);
+    for (violated, detail) in [
         (
-            flipped("Complete") && is(new, "Complete") && is(new, "Failed"),
+            changed("Complete") && has_condition(new, "Complete") && has_condition(new, "Failed"),
             "cannot set Complete=True and Failed=true conditions",
         ),
         (
-            flipped("Complete") && is(new, "Complete") && is(new, "FailureTarget"),
+            changed("Complete")
+                && has_condition(new, "Complete")
+                && has_condition(new, "FailureTarget"),
             "cannot set Complete=True and FailureTarget=true conditions",
         ),
         (
-            (flipped("Failed") || differs("failedIndexes"))
-                && is(new, "Failed")
-                && !is(new, "FailureTarget"),
+            (changed("Failed") || differs("failedIndexes"))
+                && has_condition(new, "Failed")
+                && !has_condition(new, "FailureTarget"),
             "cannot set Failed=True condition without the FailureTarget=true condition",
         ),
         (
-            (flipped("Complete") || flipped("SuccessCriteriaMet"))
-                && is(new, "Complete")
-                && !is(new, "SuccessCriteriaMet"),
+            (changed("Complete") || changed("SuccessCriteriaMet"))
+                && has_condition(new, "Complete")
+                && !has_condition(new, "SuccessCriteriaMet"),
             "cannot set Complete=True condition without the SuccessCriteriaMet=true condition",
         ),
         (
-            is(new, "SuccessCriteriaMet") && is(new, "Failed"),
+            has_condition(new, "SuccessCriteriaMet") && has_condition(new, "Failed"),
             "cannot set SuccessCriteriaMet=True and Failed=true conditions",
         ),
         (
-            is(new, "SuccessCriteriaMet") && is(new, "FailureTarget"),
+            has_condition(new, "SuccessCriteriaMet") && has_condition(new, "FailureTarget"),
             "cannot set SuccessCriteriaMet=True and FailureTarget=true conditions",
         ),
         (
-            is(old, "SuccessCriteriaMet") && !is(new, "SuccessCriteriaMet"),
+            has_condition(old, "SuccessCriteriaMet") && !has_condition(new, "SuccessCriteriaMet"),
             "cannot disable the SuccessCriteriaMet=True condition",
         ),
     ] {
-        if holds {
-            out.push(omitted(&conditions, why));
+        if violated {
+            out.push(invalid_without_value(&conditions, detail));
         }
     }
     for kind in ["Failed", "Complete", "FailureTarget"] {
-        if is(old, kind) && !is(new, kind) {
-            let why = format!("cannot disable the terminal {kind}=True condition");
-            out.push(omitted(&conditions, &why));
+        if has_condition(old, kind) && !has_condition(new, kind) {
+            let detail = format!("cannot disable the terminal {kind}=True condition");
+            out.push(invalid_without_value(&conditions, &detail));
         }
     }
-    times(new, old, &status, out);
-    counts(new, old, &status, out);
-    indexes(new, &status, &differs, out);
+    validate_timestamps(new, old, &status, out);
+    validate_counters(new, old, &status, out);
+    validate_indexes(new, &status, &differs, out);
 }
 
-fn times(new: &Value, old: &Value, status: &Field, out: &mut Errors) {
+fn validate_timestamps(new: &Value, old: &Value, status: &Field, out: &mut Errors) {
     let (start, end) = (status.get("startTime"), status.get("completionTime"));
     let before = |name: &str| meta::text(old, &["status", name]).to_owned();
     let changed = end.text() != before("completionTime");
-    if changed && !end.text().is_empty() && !is(new, "Complete") {
-        let why = "cannot set completionTime when there is no Complete=True condition";
-        out.push(end.invalid(why));
+    if changed && !end.text().is_empty() && !has_condition(new, "Complete") {
+        let detail = "cannot set completionTime when there is no Complete=True condition";
+        out.push(end.invalid(detail));
     }
-    if is(new, "Complete") && end.text().is_empty() && (changed || !is(old, "Complete")) {
+    if has_condition(new, "Complete")
+        && end.text().is_empty()
+        && (changed || !has_condition(old, "Complete"))
+    {
         out.push(end.required("completionTime is required for Complete jobs"));
     }
     if changed && !end.text().is_empty() && !before("completionTime").is_empty() {
@@ -95,69 +101,71 @@ fn times(new: &Value, old: &Value, status: &Field, out: &mut Errors) {
         out.push(end.invalid("must be equal to or after `startTime`"));
     }
     let suspended = meta::at(new, &["spec", "suspend"]) == Some(&Value::Bool(true));
-    let resuming = is(old, "Suspended") && condition(new, "Suspended") == "False";
+    let resuming = has_condition(old, "Suspended") && condition(new, "Suspended") == "False";
     let moved = !before("startTime").is_empty() && start.text() != before("startTime");
     if moved && !suspended && !resuming {
         out.push(start.invalid_as(start.text(), "field is immutable for unsuspended job once set"));
     }
     let nothing_to_do = suspended && number(new, &["spec", "completions"]) == 0;
-    let ended = finished(new) && !finished(old);
-    if start.text().is_empty() && ended && !nothing_to_do {
+    let just_finished = is_finished(new) && !is_finished(old);
+    if start.text().is_empty() && just_finished && !nothing_to_do {
         out.push(start.required("startTime is required for finished job"));
     }
 }
 
-fn counts(new: &Value, old: &Value, status: &Field, out: &mut Errors) {
+fn validate_counters(new: &Value, old: &Value, status: &Field, out: &mut Errors) {
     let before = |name: &str| number(old, &["status", name]);
-    let now = |name: &str| number(new, &["status", name]);
-    let fault = |name: &str, why: &str, out: &mut Errors| {
-        out.push(status.get(name).invalid_as(now(name), why));
+    let current = |name: &str| number(new, &["status", name]);
+    let report = |name: &str, detail: &str, out: &mut Errors| {
+        out.push(status.get(name).invalid_as(current(name), detail));
     };
-    if now("failed") < before("failed") {
-        fault("failed", "cannot decrease the failed counter", out);
+    if current("failed") < before("failed") {
+        report("failed", "cannot decrease the failed counter", out);
     }
     let scaled = meta::text(new, &["spec", "completionMode"]) == "Indexed"
         && number(new, &["spec", "completions"]) == number(new, &["spec", "parallelism"]);
-    if now("succeeded") < before("succeeded") && !scaled {
-        fault("succeeded", "cannot decrease the succeeded counter", out);
+    if current("succeeded") < before("succeeded") && !scaled {
+        report("succeeded", "cannot decrease the succeeded counter", out);
     }
-    if finished(new) {
-        let ended = !finished(old);
-        if now("active") > 0 && (ended || now("active") != before("active")) {
-            fault("active", "active>0 is invalid for finished job", out);
+    if is_finished(new) {
+        let just_finished = !is_finished(old);
+        if current("active") > 0 && (just_finished || current("active") != before("active")) {
+            report("active", "active>0 is invalid for finished job", out);
         }
-        if now("terminating") > 0 && (ended || now("terminating") != before("terminating")) {
-            fault("terminating", "terminating>0 is invalid for finished job", out);
+        if current("terminating") > 0
+            && (just_finished || current("terminating") != before("terminating"))
+        {
+            report("terminating", "terminating>0 is invalid for finished job", out);
         }
         let uncounted = status.get("uncountedTerminatedPods");
         let pods = count(uncounted.value(), &["failed"]) + count(uncounted.value(), &["succeeded"]);
-        if pods > 0 && ended {
+        if pods > 0 && just_finished {
             out.push(uncounted.invalid("must be empty for finished job"));
         }
     }
-    if now("ready") > now("active") && now("ready") != before("ready") {
-        fault("ready", "cannot set more ready pods than active", out);
+    if current("ready") > current("active") && current("ready") != before("ready") {
+        report("ready", "cannot set more ready pods than active", out);
     }
 }
 
-fn indexes(new: &Value, status: &Field, differs: &dyn Fn(&str) -> bool, out: &mut Errors) {
+fn validate_indexes(new: &Value, status: &Field, differs: &dyn Fn(&str) -> bool, out: &mut Errors) {
     let indexed = meta::text(new, &["spec", "completionMode"]) == "Indexed";
     let total = number(new, &["spec", "completions"]);
     let (done, failed) = (status.get("completedIndexes"), status.get("failedIndexes"));
     if differs("completedIndexes") && !done.text().is_empty() {
         if !indexed {
-            let why = "cannot set non-empty completedIndexes when non-indexed completion mode";
-            out.push(done.invalid(why));
-        } else if let Err(why) = index_count(done.text(), total) {
-            out.push(done.invalid(format!("error parsing completedIndexes: {why}")));
+            let detail = "cannot set non-empty completedIndexes when non-indexed completion mode";
+            out.push(done.invalid(detail));
+        } else if let Err(detail) = index_count(done.text(), total) {
+            out.push(done.invalid(format!("error parsing completedIndexes: {detail}")));
         }
     }
     if differs("failedIndexes") && failed.is_set() {
         if meta::at(new, &["spec", "backoffLimitPerIndex"]).is_none() {
-            let why = "cannot set non-null failedIndexes when backoffLimitPerIndex is null";
-            out.push(failed.invalid(why));
-        } else if let Err(why) = index_count(failed.text(), total) {
-            out.push(failed.invalid(format!("error parsing failedIndexes: {why}")));
+            let detail = "cannot set non-null failedIndexes when backoffLimitPerIndex is null";
+            out.push(failed.invalid(detail));
+        } else if let Err(detail) = index_count(failed.text(), total) {
+            out.push(failed.invalid(format!("error parsing failedIndexes: {detail}")));
         }
     }
 }

@@ -1,7 +1,7 @@
-//! Validation of a PersistentVolume's spec, also inline in a VolumeAttachment.
+//! Validation of a PersistentVolumeSpec, including the inline spec of a VolumeAttachment.
 
 use crate::api::resources::core::persistentvolumeclaim::{
-    VOLUME_MODES, access_modes, basic_amount,
+    VOLUME_MODES, validate_access_modes, validate_non_negative_quantity,
 };
 use crate::api::resources::field::{Errors, Field};
 use crate::api::resources::podspec::{scheduling, sources};
@@ -9,7 +9,7 @@ use crate::api::resources::{names, validate};
 use crate::object::quantity::Quantity;
 
 const RECLAIM: &[&str] = &["Delete", "Recycle", "Retain"];
-/// The sources a volume may have; one of them.
+/// The volume source fields. Exactly one must be set.
 pub(super) const SOURCES: &[&str] = &[
     "hostPath",
     "gcePersistentDisk",
@@ -41,17 +41,17 @@ const CSI_SECRETS: [&str; 4] = [
     "nodeExpandSecretRef",
 ];
 
-/// The spec of the PersistentVolume `name`.
+/// Validates the spec of the PersistentVolume `name`.
 pub(super) fn check(name: &str, spec: &Field, out: &mut Errors) {
     let (modes, capacity) = (spec.get("accessModes"), spec.get("capacity"));
     validate::required(&modes, out);
-    access_modes(&modes, out);
+    validate_access_modes(&modes, out);
     validate::required(&capacity, out);
     if capacity.len() > 1 || !capacity.key("storage").is_set() {
         out.push(capacity.not_supported(&["storage"]));
     }
     for (_, size) in capacity.entries() {
-        basic_amount(&size, out);
+        validate_non_negative_quantity(&size, out);
         if let Some(amount) = validate::quantity(size.value()).filter(|it| *it <= Quantity::ZERO) {
             out.push(size.invalid_as(amount.to_string(), validate::NOT_POSITIVE));
         }
@@ -60,11 +60,11 @@ pub(super) fn check(name: &str, spec: &Field, out: &mut Errors) {
     validate::optional_one_of(&policy, RECLAIM, out);
     let required = affinity.get("required");
     if required.is_set() {
-        scheduling::node_selector(&required, out);
+        scheduling::validate_node_selector(&required, out);
     } else if affinity.is_set() {
         out.push(required.required("must specify required node constraints"));
     }
-    one_source(name, spec, out);
+    validate_single_source(name, spec, out);
     let path = std::path::Path::new(spec.get("hostPath").get("path").text());
     if path.has_root() && path.parent().is_none() && policy.text() == "Recycle" {
         out.push(policy.forbidden("may not be 'recycle' for a hostPath mount of '/'"));
@@ -83,7 +83,7 @@ pub(super) fn check(name: &str, spec: &Field, out: &mut Errors) {
     }
 }
 
-/// The `inlineVolumeSpec` of a VolumeAttachment.
+/// Validates the `inlineVolumeSpec` of a VolumeAttachment.
 pub(in crate::api::resources) fn check_inline(spec: &Field, out: &mut Errors) {
     const CONTEXT: &str = "in the context of inline volumes";
     let given = ["claimRef", "nodeAffinity"].into_iter().filter(|name| spec.get(name).is_set());
@@ -96,12 +96,12 @@ pub(in crate::api::resources) fn check_inline(spec: &Field, out: &mut Errors) {
         out.push(spec.get("csi").required(&format!("has to be specified {CONTEXT}")));
     }
     validate::required(&spec.get("accessModes"), out);
-    access_modes(&spec.get("accessModes"), out);
+    validate_access_modes(&spec.get("accessModes"), out);
     let (policy, mode) = (spec.get("persistentVolumeReclaimPolicy"), spec.get("volumeMode"));
     if !matches!(policy.text(), "" | "Retain") {
         out.push(policy.forbidden(format!("may only be Retain {CONTEXT}")));
     }
-    one_source("", spec, out);
+    validate_single_source("", spec, out);
     if mode.is_set() && mode.text() != "Filesystem" {
         out.push(
             mode.forbidden(format!("may not specify volumeMode other than Filesystem {CONTEXT}")),
@@ -109,23 +109,23 @@ pub(in crate::api::resources) fn check_inline(spec: &Field, out: &mut Errors) {
     }
 }
 
-fn one_source(volume: &str, spec: &Field, out: &mut Errors) {
+fn validate_single_source(volume: &str, spec: &Field, out: &mut Errors) {
     let mut given = SOURCES.iter().copied().filter(|name| spec.get(name).is_set());
     match given.next() {
-        Some(name) => source(volume, name, spec, out),
+        Some(name) => validate_source(volume, name, spec, out),
         None => out.push(spec.required("must specify a volume type")),
     }
     for name in given {
-        let shown = if name == "cephfs" { "cephFS" } else { name };
-        out.push(spec.get(shown).forbidden("may not specify more than 1 volume type"));
+        let displayed = if name == "cephfs" { "cephFS" } else { name };
+        out.push(spec.get(displayed).forbidden("may not specify more than 1 volume type"));
     }
 }
 
-fn source(volume: &str, name: &str, spec: &Field, out: &mut Errors) {
+fn validate_source(volume: &str, name: &str, spec: &Field, out: &mut Errors) {
     let source = spec.get(name);
     match name {
         "csi" => {
-            sources::driver_name(&source.get("driver"), out);
+            sources::validate_driver_name(&source.get("driver"), out);
             validate::required(&source.get("volumeHandle"), out);
             for secret in CSI_SECRETS.iter().map(|name| source.get(name)).filter(Field::is_set) {
                 validate::required_format(&secret.get("name"), names::dns_subdomain, out);
@@ -145,13 +145,13 @@ fn source(volume: &str, name: &str, spec: &Field, out: &mut Errors) {
         }
         _ => {
             sources::check(name, &source, out);
-            beyond_pods(volume, name, &source, out);
+            validate_persistent_only_rules(volume, name, &source, out);
         }
     }
 }
 
-/// What a source must satisfy in a PersistentVolume but not in a pod.
-fn beyond_pods(volume: &str, name: &str, source: &Field, out: &mut Errors) {
+/// Validates the source rules that apply to a PersistentVolume but not to a pod volume.
+fn validate_persistent_only_rules(volume: &str, name: &str, source: &Field, out: &mut Errors) {
     let secret = source.get("secretRef");
     match name {
         "cinder" | "storageos" if secret.is_set() => {
@@ -166,9 +166,9 @@ fn beyond_pods(volume: &str, name: &str, source: &Field, out: &mut Errors) {
         "iscsi" => {
             let portal = source.get("targetPortal").text();
             if source.get("initiatorName").is_set() && volume.len() + 1 + portal.len() > 64 {
-                let why = "Total length of <volume name>:<iscsi.targetPortal> must be under 64 \
+                let detail = "Total length of <volume name>:<iscsi.targetPortal> must be under 64 \
                            characters if iscsi.initiatorName is specified.";
-                out.push(source.get("targetportal").invalid_as(portal, why));
+                out.push(source.get("targetportal").invalid_as(portal, detail));
             }
             if secret.is_set() {
                 validate::required(&secret.get("name"), out);

@@ -1,6 +1,7 @@
-//! The Pod's table: what STATUS and RESTARTS say is worked out from many fields.
+//! The `kubectl get pods` columns, including the computed STATUS and RESTARTS.
 //!
-//! Why in upstream's order of steps: later ones overrule earlier ones, and scripts match the words.
+//! The steps follow upstream's order, because later ones override earlier ones and scripts match the
+//! resulting strings.
 
 use jiff::Timestamp;
 
@@ -8,7 +9,7 @@ use super::super::super::columns::{AGE, col, condition, list, number, or, wide};
 use crate::api::kind::{Column, age, human_duration};
 use crate::object::{Value, meta};
 
-/// After Name.
+/// The columns after Name.
 pub(super) const COLUMNS: &[Column] = &[
     col("Ready"),
     col("Status"),
@@ -20,7 +21,7 @@ pub(super) const COLUMNS: &[Column] = &[
     wide("Readiness Gates"),
 ];
 
-/// The cells of those columns.
+/// Returns the table cells for [`COLUMNS`].
 pub(super) fn cells(pod: &Value, now: Timestamp) -> Vec<Value> {
     let summary = Summary::of(pod);
     let ip = list(pod, &["status", "podIPs"]).first().map_or("", |ip| meta::text(ip, &["ip"]));
@@ -32,7 +33,7 @@ pub(super) fn cells(pod: &Value, now: Timestamp) -> Vec<Value> {
         or(ip, "<none>").into(),
         or(meta::text(pod, &["spec", "nodeName"]), "<none>").into(),
         or(meta::text(pod, &["status", "nominatedNodeName"]), "<none>").into(),
-        gates(pod).into(),
+        readiness_gates(pod).into(),
     ]
 }
 
@@ -45,8 +46,8 @@ struct Restarts {
 impl Restarts {
     fn add(&mut self, status: &Value) {
         self.count += number(status, &["restartCount"]);
-        let ended = meta::text(status, &["lastState", "terminated", "finishedAt"]);
-        self.last = self.last.max(crate::object::time::parse(ended));
+        let terminated = meta::text(status, &["lastState", "terminated", "finishedAt"]);
+        self.last = self.last.max(crate::object::time::parse(terminated));
     }
 }
 
@@ -74,10 +75,10 @@ impl Summary {
             "SchedulingGated".clone_into(&mut summary.reason);
         }
         let mut sidecars = Restarts::default();
-        let initializing = summary.init(pod, &mut sidecars);
+        let initializing = summary.add_init_containers(pod, &mut sidecars);
         if !initializing || condition(pod, "Initialized") == "True" {
             summary.restarts = sidecars;
-            summary.regular(pod);
+            summary.add_containers(pod);
         }
         if meta::is_deleting(pod) {
             if meta::text(pod, &["status", "reason"]) == "NodeLost" {
@@ -89,9 +90,9 @@ impl Summary {
         summary
     }
 
-    /// Goes through the init containers' statuses up to the first that has not ended well; says
-    /// whether there is one.
-    fn init(&mut self, pod: &Value, sidecars: &mut Restarts) -> bool {
+    /// Summarizes init containers up to the first incomplete one. Returns whether the pod is still
+    /// initializing.
+    fn add_init_containers(&mut self, pod: &Value, sidecars: &mut Restarts) -> bool {
         let specs = list(pod, &["spec", "initContainers"]);
         let restarts = |spec: &Value| meta::text(spec, &["restartPolicy"]) == "Always";
         self.containers += specs.iter().filter(|spec| restarts(spec)).count();
@@ -104,17 +105,17 @@ impl Summary {
             if sidecar {
                 sidecars.add(status);
             }
-            let ended = meta::at(status, &["state", "terminated"]);
-            if ended.is_some_and(|ended| number(ended, &["exitCode"]) == 0) {
+            let terminated = meta::at(status, &["state", "terminated"]);
+            if terminated.is_some_and(|terminated| number(terminated, &["exitCode"]) == 0) {
                 continue;
             }
-            if sidecar && is(status, "started") {
-                self.ready += usize::from(is(status, "ready"));
+            if sidecar && is_true(status, "started") {
+                self.ready += usize::from(is_true(status, "ready"));
                 continue;
             }
             let waiting = meta::text(status, &["state", "waiting", "reason"]);
-            self.reason = match ended {
-                Some(ended) => format!("Init:{}", ending(ended)),
+            self.reason = match terminated {
+                Some(terminated) => format!("Init:{}", termination_reason(terminated)),
                 None if !matches!(waiting, "" | "PodInitializing") => format!("Init:{waiting}"),
                 None => format!("Init:{at}/{}", specs.len()),
             };
@@ -123,20 +124,21 @@ impl Summary {
         false
     }
 
-    fn regular(&mut self, pod: &Value) {
+    fn add_containers(&mut self, pod: &Value) {
         let (mut running, mut error) = (false, None);
         for status in list(pod, &["status", "containerStatuses"]).iter().rev() {
             self.restarts.add(status);
             let waiting = meta::text(status, &["state", "waiting", "reason"]);
-            let ended = meta::at(status, &["state", "terminated"]);
+            let terminated = meta::at(status, &["state", "terminated"]);
             if !waiting.is_empty() {
                 waiting.clone_into(&mut self.reason);
-            } else if let Some(ended) = ended {
-                self.reason = ending(ended);
-                if number(ended, &["exitCode"]) != 0 {
+            } else if let Some(terminated) = terminated {
+                self.reason = termination_reason(terminated);
+                if number(terminated, &["exitCode"]) != 0 {
                     error = Some(self.reason.clone());
                 }
-            } else if is(status, "ready") && meta::at(status, &["state", "running"]).is_some() {
+            } else if is_true(status, "ready") && meta::at(status, &["state", "running"]).is_some()
+            {
                 running = true;
                 self.ready += 1;
             }
@@ -164,28 +166,28 @@ impl Summary {
     }
 }
 
-fn is(status: &Value, member: &str) -> bool {
+fn is_true(status: &Value, member: &str) -> bool {
     status.get(member) == Some(&Value::Bool(true))
 }
 
-/// Why a container ended: its reason, signal or exit code.
-fn ending(ended: &Value) -> String {
-    let (reason, signal) = (meta::text(ended, &["reason"]), number(ended, &["signal"]));
+/// Returns a terminated container's reason, or else its signal or exit code.
+fn termination_reason(terminated: &Value) -> String {
+    let (reason, signal) = (meta::text(terminated, &["reason"]), number(terminated, &["signal"]));
     match (reason, signal) {
-        ("", 0) => format!("ExitCode:{}", number(ended, &["exitCode"])),
+        ("", 0) => format!("ExitCode:{}", number(terminated, &["exitCode"])),
         ("", signal) => format!("Signal:{signal}"),
         (reason, _) => reason.to_owned(),
     }
 }
 
-fn gates(pod: &Value) -> String {
+fn readiness_gates(pod: &Value) -> String {
     let gates = list(pod, &["spec", "readinessGates"]);
     if gates.is_empty() {
         return "<none>".to_owned();
     }
-    let open =
+    let passed =
         gates.iter().filter(|gate| condition(pod, meta::text(gate, &["conditionType"])) == "True");
-    format!("{}/{}", open.count(), gates.len())
+    format!("{}/{}", passed.count(), gates.len())
 }
 
 #[cfg(test)]
@@ -207,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn the_states_read_as_in_kubectl() {
+    fn status_column_matches_kubectl() {
         let up = json!({"name": "a", "ready": true, "state": {"running": {}}});
         let done = json!({"name": "b", "state": {"terminated": {"reason": "Completed"}}});
         let ready = json!({"conditions": [{"type": "Ready", "status": "True"}]});

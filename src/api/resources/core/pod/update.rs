@@ -1,7 +1,7 @@
-//! What of a Pod may change, and by which subresource.
+//! Validation of Pod updates, including the status, resize and ephemeralcontainers subresources.
 //!
-//! Why the old spec is put back before comparing: upstream tells the user what may change and shows
-//! the rest as a diff.
+//! Like upstream, this reverts the mutable fields to their old values and reports any remaining
+//! difference as a diff.
 
 use std::collections::{HashMap, HashSet};
 
@@ -19,31 +19,31 @@ const UPDATABLE: &str = "`spec.containers[*].image`,`spec.initContainers[*].imag
                          be set to 1 if it was previously negative)";
 const CONTAINER_LISTS: [&str; 2] = ["containers", "initContainers"];
 
-/// A PUT or PATCH of the Pod itself.
+/// Validates an update of the Pod itself, not of a subresource.
 pub(super) fn validate(new: &Value, old: &Value) -> Errors {
     let mut out = super::validate(new);
-    annotations(new, old, &mut out);
+    validate_annotations(new, old, &mut out);
     let (new_root, old_root) = (Field::root(new), Field::root(old));
     let (spec, old_spec) = (new_root.get("spec"), old_root.get("spec"));
     for name in CONTAINER_LISTS {
         if spec.get(name).len() != old_spec.get(name).len() {
-            let why = "pod updates may not add or remove containers";
-            out.push(spec.get(name).forbidden(why));
+            let detail = "pod updates may not add or remove containers";
+            out.push(spec.get(name).forbidden(detail));
             return out;
         }
     }
-    if !deadline(&spec, &old_spec, &mut out) {
+    if !validate_deadline_update(&spec, &old_spec, &mut out) {
         return out;
     }
-    tolerations(&spec.get("tolerations"), &old_spec.get("tolerations"), &mut out);
-    gates(&spec, &old_spec, &mut out);
-    if checks::same(spec.value(), old_spec.value()) {
+    validate_tolerations(&spec.get("tolerations"), &old_spec.get("tolerations"), &mut out);
+    validate_gates(&spec, &old_spec, &mut out);
+    if checks::semantic_eq(spec.value(), old_spec.value()) {
         return out;
     }
-    let mut munged = spec.value().clone();
-    put_back(&mut munged, &spec, &old_spec, &mut out);
-    if !checks::same(&munged, old_spec.value()) {
-        let diff = unified(old_spec.value(), &munged);
+    let mut comparable = spec.value().clone();
+    revert_mutable_fields(&mut comparable, &spec, &old_spec, &mut out);
+    if !checks::semantic_eq(&comparable, old_spec.value()) {
+        let diff = unified(old_spec.value(), &comparable);
         out.push(spec.forbidden(format!(
             "pod updates may not change fields other than {UPDATABLE}\n{diff}"
         )));
@@ -51,8 +51,8 @@ pub(super) fn validate(new: &Value, old: &Value) -> Errors {
     out
 }
 
-/// `false` when nothing more need be said.
-fn deadline(spec: &Field, old_spec: &Field, out: &mut Errors) -> bool {
+/// Validates a change of `activeDeadlineSeconds`. Returns `false` if validation should stop.
+fn validate_deadline_update(spec: &Field, old_spec: &Field, out: &mut Errors) -> bool {
     let (new, old) = (spec.get("activeDeadlineSeconds"), old_spec.get("activeDeadlineSeconds"));
     match (new.int(), old.int()) {
         (Some(seconds), _) if !(0..=i64::from(i32::MAX)).contains(&seconds) => {
@@ -72,7 +72,7 @@ fn deadline(spec: &Field, old_spec: &Field, out: &mut Errors) -> bool {
     }
 }
 
-fn tolerations(new: &Field, old: &Field, out: &mut Errors) {
+fn validate_tolerations(new: &Field, old: &Field, out: &mut Errors) {
     let without_seconds = |toleration: Field| {
         let mut value = toleration.value().clone();
         if let Some(map) = value.as_object_mut() {
@@ -80,14 +80,14 @@ fn tolerations(new: &Field, old: &Field, out: &mut Errors) {
         }
         value.to_string()
     };
-    let kept: HashSet<String> = new.items().map(without_seconds).collect();
-    if old.items().map(without_seconds).any(|old| !kept.contains(&old)) {
-        let why = "existing toleration can not be modified except its tolerationSeconds";
-        out.push(new.forbidden(why));
+    let retained: HashSet<String> = new.items().map(without_seconds).collect();
+    if old.items().map(without_seconds).any(|old| !retained.contains(&old)) {
+        let detail = "existing toleration can not be modified except its tolerationSeconds";
+        out.push(new.forbidden(detail));
     }
 }
 
-fn gates(spec: &Field, old_spec: &Field, out: &mut Errors) {
+fn validate_gates(spec: &Field, old_spec: &Field, out: &mut Errors) {
     let (new, old) = (spec.get("schedulingGates"), old_spec.get("schedulingGates"));
     let old = checks::values_of(&old, "name");
     for gate in new.items() {
@@ -101,22 +101,22 @@ fn gates(spec: &Field, old_spec: &Field, out: &mut Errors) {
     }
 }
 
-/// Puts the old values of what may change into `munged`.
-fn put_back(munged: &mut Value, spec: &Field, old_spec: &Field, out: &mut Errors) {
+/// Validates the mutable fields and resets them to their old values in `comparable`.
+fn revert_mutable_fields(comparable: &mut Value, spec: &Field, old_spec: &Field, out: &mut Errors) {
     let old = old_spec.value();
     for name in CONTAINER_LISTS {
         let images: Vec<Value> = list(old, &[name])
             .iter()
             .map(|container| container.get("image").cloned().unwrap_or_default())
             .collect();
-        let containers = munged.get_mut(name).and_then(Value::as_array_mut);
+        let containers = comparable.get_mut(name).and_then(Value::as_array_mut);
         for (container, image) in containers.into_iter().flatten().zip(images) {
             meta::set(container, &["image"], image);
         }
     }
     let mut restore = |name: &str| match old.get(name) {
-        Some(value) => meta::set(munged, &[name], value.clone()),
-        None => drop(meta::remove(munged, &[name])),
+        Some(value) => meta::set(comparable, &[name], value.clone()),
+        None => drop(meta::remove(comparable, &[name])),
     };
     restore("activeDeadlineSeconds");
     restore("schedulingGates");
@@ -128,21 +128,21 @@ fn put_back(munged: &mut Value, spec: &Field, old_spec: &Field, out: &mut Errors
     if old_spec.get("schedulingGates").is_empty() {
         return;
     }
-    // A gated pod may still be pointed at fewer nodes.
+    // While a pod has scheduling gates, its node selector and affinity may be narrowed.
     let (selector, old_selector) = (spec.get("nodeSelector"), old_spec.get("nodeSelector"));
     if old_selector.entries().any(|(key, value)| selector.key(key).text() != value.text()) {
-        let why = "only additions to spec.nodeSelector are allowed (no mutations or deletions)";
-        out.push(selector.invalid(why));
+        let detail = "only additions to spec.nodeSelector are allowed (no mutations or deletions)";
+        out.push(selector.invalid(detail));
     }
     restore("nodeSelector");
-    node_affinity(spec, old_spec, out);
+    validate_node_affinity(spec, old_spec, out);
     match meta::at(old, &["affinity", "nodeAffinity"]) {
-        Some(affinity) => meta::set(munged, &["affinity", "nodeAffinity"], affinity.clone()),
-        None => drop(meta::remove(munged, &["affinity", "nodeAffinity"])),
+        Some(affinity) => meta::set(comparable, &["affinity", "nodeAffinity"], affinity.clone()),
+        None => drop(meta::remove(comparable, &["affinity", "nodeAffinity"])),
     }
 }
 
-fn node_affinity(spec: &Field, old_spec: &Field, out: &mut Errors) {
+fn validate_node_affinity(spec: &Field, old_spec: &Field, out: &mut Errors) {
     const REQUIRED: &str = "requiredDuringSchedulingIgnoredDuringExecution";
     let path = ["affinity", "nodeAffinity", REQUIRED, "nodeSelectorTerms"];
     let (new, old) = (list(spec.value(), &path), list(old_spec.value(), &path));
@@ -154,8 +154,8 @@ fn node_affinity(spec: &Field, old_spec: &Field, out: &mut Errors) {
         return;
     }
     if new.len() != old.len() {
-        let why = "no additions/deletions to non-empty NodeSelectorTerms list are allowed";
-        out.push(terms.invalid(why));
+        let detail = "no additions/deletions to non-empty NodeSelectorTerms list are allowed";
+        out.push(terms.invalid(detail));
         return;
     }
     let only_added = |new: &Value, old: &Value| {
@@ -168,14 +168,14 @@ fn node_affinity(spec: &Field, old_spec: &Field, out: &mut Errors) {
     };
     for (at, (new, old)) in new.iter().zip(old).enumerate() {
         if !only_added(new, old) {
-            let why = "only additions are allowed (no mutations or deletions)";
-            out.push(terms.index(at).invalid(why));
+            let detail = "only additions are allowed (no mutations or deletions)";
+            out.push(terms.index(at).invalid(detail));
         }
     }
 }
 
-/// Annotations that may not change once the pod is there.
-fn annotations(new: &Value, old: &Value, out: &mut Errors) {
+/// Rejects changes to the AppArmor and mirror pod annotations.
+fn validate_annotations(new: &Value, old: &Value, out: &mut Errors) {
     let root = Field::root(new);
     let metadata = root.get("metadata");
     let field = metadata.get("annotations");
@@ -189,8 +189,8 @@ fn annotations(new: &Value, old: &Value, out: &mut Errors) {
         if key.starts_with(APPARMOR) {
             out.push(field.key(key).forbidden("may not remove or update AppArmor annotations"));
         } else if key == MIRROR {
-            let why = "may not remove or update mirror pod annotation";
-            out.push(field.key(key).forbidden(why));
+            let detail = "may not remove or update mirror pod annotation";
+            out.push(field.key(key).forbidden(detail));
         }
     }
     for (key, added) in field.entries() {
@@ -205,8 +205,8 @@ fn annotations(new: &Value, old: &Value, out: &mut Errors) {
     }
 }
 
-/// Keeps of an update what `ephemeralcontainers` may write.
-pub(super) fn keep_all_but_ephemeral(new: &mut Value, old: &Value) {
+/// Discards all spec changes except those to `ephemeralContainers`.
+pub(super) fn prepare_ephemeral_containers(new: &mut Value, old: &Value) {
     let containers = meta::at(new, &["spec", "ephemeralContainers"]).cloned();
     meta::set(new, &["spec"], old.get("spec").cloned().unwrap_or_default());
     if let Some(containers) = containers {
@@ -223,7 +223,8 @@ pub(super) fn validate_ephemeral(new: &Value, old: &Value) -> Errors {
     if meta::annotations(old).is_some_and(|annotations| annotations.contains_key(MIRROR)) {
         return vec![root.forbidden("static pods do not support ephemeral containers")];
     }
-    let by_name: HashMap<_, _> = field.items().map(|one| (one.get("name").text(), one)).collect();
+    let by_name: HashMap<_, _> =
+        field.items().map(|item| (item.get("name").text(), item)).collect();
     for before in list(old, &["spec", "ephemeralContainers"]) {
         let name = meta::text(before, &["name"]);
         match by_name.get(name) {
@@ -232,8 +233,8 @@ pub(super) fn validate_ephemeral(new: &Value, old: &Value) -> Errors {
                     "existing ephemeral containers {name:?} may not be removed\n"
                 )))
             }
-            Some(now) if !checks::same(now.value(), before) => {
-                let diff = unified(before, now.value());
+            Some(current) if !checks::semantic_eq(current.value(), before) => {
+                let diff = unified(before, current.value());
                 out.push(field.forbidden(format!(
                     "existing ephemeral containers {name:?} may not be changed\n{diff}"
                 )));
@@ -244,8 +245,9 @@ pub(super) fn validate_ephemeral(new: &Value, old: &Value) -> Errors {
     out
 }
 
-/// Keeps of an update what `resize` may write, unless containers moved: validation tells of that.
-pub(super) fn keep_all_but_resources(new: &mut Value, old: &Value) {
+/// Discards all spec changes except container resources and resize policies. If the container names
+/// changed, leaves the spec for validation to reject.
+pub(super) fn prepare_resize(new: &mut Value, old: &Value) {
     let names = |object: &Value, member: &str| -> Vec<String> {
         let containers = list(object, &["spec", member]).iter();
         containers.map(|container| meta::text(container, &["name"]).to_owned()).collect()
@@ -255,11 +257,11 @@ pub(super) fn keep_all_but_resources(new: &mut Value, old: &Value) {
     }
     let mut spec = old.get("spec").cloned().unwrap_or_default();
     for member in CONTAINER_LISTS {
-        let wanted = list(new, &["spec", member]);
+        let requested = list(new, &["spec", member]);
         let containers = spec.get_mut(member).and_then(Value::as_array_mut);
-        for (container, wanted) in containers.into_iter().flatten().zip(wanted) {
+        for (container, requested) in containers.into_iter().flatten().zip(requested) {
             for field in ["resources", "resizePolicy"] {
-                match wanted.get(field) {
+                match requested.get(field) {
                     Some(value) => meta::set(container, &[field], value.clone()),
                     None => drop(meta::remove(container, &[field])),
                 }
@@ -269,7 +271,7 @@ pub(super) fn keep_all_but_resources(new: &mut Value, old: &Value) {
     meta::set(new, &["spec"], spec);
 }
 
-/// Only cpu and memory may be resized, and not across a class of service.
+/// Validates an in-place resize: only CPU and memory may change, and the QoS class must not.
 pub(super) fn validate_resize(new: &Value, old: &Value) -> Errors {
     let mut out = super::validate(new);
     let root = Field::root(new);
@@ -282,10 +284,12 @@ pub(super) fn validate_resize(new: &Value, old: &Value) -> Errors {
         podspec::resources::quality_of_service(spec)
     };
     if class(old) != class(new) {
-        let shown = meta::text(new, &["status", "qosClass"]);
-        out.push(spec.invalid_as(shown, "Pod QOS Class may not change as a result of resizing"));
+        let displayed = meta::text(new, &["status", "qosClass"]);
+        out.push(
+            spec.invalid_as(displayed, "Pod QOS Class may not change as a result of resizing"),
+        );
     }
-    // A node that can resize reports what it gave each running container.
+    // A node that supports resizing reports the resources of each running container.
     let running = list(old, &["status", "containerStatuses"]).iter();
     if running.into_iter().any(|status| {
         meta::at(status, &["state", "running"]).is_some() && status.get("resources").is_none()
@@ -293,30 +297,31 @@ pub(super) fn validate_resize(new: &Value, old: &Value) -> Errors {
         out.push(spec.forbidden("Pod running on node without support for resize"));
     }
     for member in CONTAINER_LISTS {
-        let (now, before) = (spec.get(member), list(old, &["spec", member]));
-        if now.len() != before.len() {
-            out.push(now.forbidden("containers may not be added or removed on resize"));
+        let (current, before) = (spec.get(member), list(old, &["spec", member]));
+        if current.len() != before.len() {
+            out.push(current.forbidden("containers may not be added or removed on resize"));
             return out;
         }
-        for (container, before) in now.items().zip(before) {
+        for (container, before) in current.items().zip(before) {
             if container.get("name").text() != meta::text(before, &["name"]) {
-                out.push(now.forbidden("containers may not be renamed or reordered on resize"));
+                out.push(current.forbidden("containers may not be renamed or reordered on resize"));
                 return out;
             }
-            resized(&spec, &container, before, &mut out);
+            validate_container_resize(&spec, &container, before, &mut out);
         }
     }
     out
 }
 
-fn resized(spec: &Field, container: &Field, before: &Value, out: &mut Errors) {
+fn validate_container_resize(spec: &Field, container: &Field, before: &Value, out: &mut Errors) {
     let resources = container.get("resources");
     for which in ["requests", "limits"] {
-        let now = resources.get(which);
+        let current = resources.get(which);
         let before = meta::at(before, &["resources", which]).and_then(Value::as_object);
-        let removed = before.is_some_and(|before| before.keys().any(|key| !now.key(key).is_set()));
+        let removed =
+            before.is_some_and(|before| before.keys().any(|key| !current.key(key).is_set()));
         if removed {
-            out.push(now.forbidden(format!("resource {which} cannot be removed")));
+            out.push(current.forbidden(format!("resource {which} cannot be removed")));
         }
     }
     let other_than_compute = |container: &Value| {
@@ -329,12 +334,12 @@ fn resized(spec: &Field, container: &Field, before: &Value, out: &mut Errors) {
         meta::remove(&mut container, &["resizePolicy"]);
         container
     };
-    if !checks::same(&other_than_compute(container.value()), &other_than_compute(before)) {
+    if !checks::semantic_eq(&other_than_compute(container.value()), &other_than_compute(before)) {
         out.push(spec.forbidden("only cpu and memory resources are mutable"));
     }
 }
 
-/// A node may be late or old: what it leaves out of the status is kept.
+/// Prepares a status update. Fields that an older or lagging kubelet omits keep their stored values.
 pub(super) fn prepare_status(new: &mut Value, old: &Value) {
     meta::remove(new, &["metadata", "deletionTimestamp"]);
     if let Some(time) = meta::at(old, &["metadata", "deletionTimestamp"]) {
@@ -355,7 +360,7 @@ pub(super) fn prepare_status(new: &mut Value, old: &Value) {
     {
         meta::set(new, &observed, generation.clone());
     }
-    one_address_and_many(new);
+    sync_pod_ips(new);
     let mut before: HashMap<&str, Vec<&Value>> = HashMap::new();
     for condition in list(old, &["status", "conditions"]).iter().rev() {
         if let Some(generation) = condition.get("observedGeneration") {
@@ -375,41 +380,42 @@ pub(super) fn prepare_status(new: &mut Value, old: &Value) {
     }
 }
 
-/// `podIP` is the first of `podIPs`; a writer of one of them means both.
-fn one_address_and_many(new: &mut Value) {
-    let one = meta::text(new, &["status", "podIP"]).to_owned();
+/// Fills in `podIP` or `podIPs` from the other, if only one is set.
+fn sync_pod_ips(new: &mut Value) {
+    let item = meta::text(new, &["status", "podIP"]).to_owned();
     let first =
         list(new, &["status", "podIPs"]).first().map(|ip| meta::text(ip, &["ip"]).to_owned());
     match first {
-        Some(first) if one.is_empty() => meta::set(new, &["status", "podIP"], first),
-        None if !one.is_empty() => {
-            meta::set(new, &["status", "podIPs"], serde_json::json!([{ "ip": one }]));
+        Some(first) if item.is_empty() => meta::set(new, &["status", "podIP"], first),
+        None if !item.is_empty() => {
+            meta::set(new, &["status", "podIPs"], serde_json::json!([{ "ip": item }]));
         }
         _ => {}
     }
 }
 
-/// A status may not undo what is final.
+/// Validates a status update.
 pub(super) fn validate_status(new: &Value, old: &Value) -> Errors {
     let mut out = Errors::new();
-    annotations(new, old, &mut out);
+    validate_annotations(new, old, &mut out);
     let (new_root, old_root) = (Field::root(new), Field::root(old));
     let (status, old_status) = (new_root.get("status"), old_root.get("status"));
-    let (nominated, was) = (status.get("nominatedNodeName"), old_status.get("nominatedNodeName"));
-    if nominated.text() != was.text() && !nominated.text().is_empty() {
+    let (nominated, old_nominated) =
+        (status.get("nominatedNodeName"), old_status.get("nominatedNodeName"));
+    if nominated.text() != old_nominated.text() && !nominated.text().is_empty() {
         checks::format(&nominated, names::dns_subdomain, &mut out);
         if !meta::text(old, &["spec", "nodeName"]).is_empty() {
-            let why = "may not be set on pods that are already bound to a node";
-            out.push(nominated.forbidden(why));
+            let detail = "may not be set on pods that are already bound to a node";
+            out.push(nominated.forbidden(detail));
         }
     }
     let observed = status.get("observedGeneration");
     if observed.int().is_some_and(|generation| generation < 0) {
         out.push(observed.invalid("must be a non-negative integer"));
     }
-    conditions(&status.get("conditions"), &mut out);
+    validate_conditions(&status.get("conditions"), &mut out);
     checks::immutable(&status.get("qosClass"), &old_status.get("qosClass"), &mut out);
-    ended_stay_ended(&status, &old_status, old, &mut out);
+    validate_container_state_transitions(&status, &old_status, old, &mut out);
     let ip = status.get("podIP");
     if ip.text() != old_status.get("podIP").text() {
         checks::optional_format(&ip, names::ip, &mut out);
@@ -420,8 +426,8 @@ pub(super) fn validate_status(new: &Value, old: &Value) -> Errors {
         for ip in ips.items() {
             let text = ip.get("ip").text().to_owned();
             if !old_ips.contains(text.as_str()) {
-                names::ip(&text).into_iter().for_each(|fault| {
-                    out.push(ip.invalid_as(text.as_str(), fault));
+                names::ip(&text).into_iter().for_each(|message| {
+                    out.push(ip.invalid_as(text.as_str(), message));
                 });
             }
         }
@@ -429,43 +435,48 @@ pub(super) fn validate_status(new: &Value, old: &Value) -> Errors {
     out
 }
 
-fn conditions(list: &Field, out: &mut Errors) {
+fn validate_conditions(list: &Field, out: &mut Errors) {
     for condition in list.items() {
         let generation = condition.get("observedGeneration");
         if generation.int().is_some_and(|generation| generation < 0) {
             out.push(generation.invalid("must be a non-negative integer"));
         }
         let kind = condition.get("type");
-        // Upstream writes this path with a capital.
+        // Upstream capitalizes this field path.
         checks::format(&condition.named("Type", kind.value()), names::qualified_name, out);
     }
 }
 
-/// A container that has ended and is not restarted stays ended.
-fn ended_stay_ended(status: &Field, old_status: &Field, pod: &Value, out: &mut Errors) {
+/// Rejects moving a container out of the terminated state if its restart policy forbids a restart.
+fn validate_container_state_transitions(
+    status: &Field,
+    old_status: &Field,
+    pod: &Value,
+    out: &mut Errors,
+) {
     let policy = meta::text(pod, &["spec", "restartPolicy"]);
-    let own_rules = list(pod, &["spec", "containers"])
+    let has_container_policy = list(pod, &["spec", "containers"])
         .iter()
         .any(|container| container.get("restartPolicy").is_some());
-    if policy == "Always" || own_rules {
+    if policy == "Always" || has_container_policy {
         return;
     }
     let statuses = status.get("containerStatuses");
     let by_name: HashMap<_, _> =
-        statuses.items().map(|one| (one.get("name").text(), one)).collect();
+        statuses.items().map(|item| (item.get("name").text(), item)).collect();
     for (at, old) in old_status.get("containerStatuses").items().enumerate() {
         let state = old.get("state");
-        let ended = state.get("terminated");
-        let failed = ended.get("exitCode").int().unwrap_or(0) != 0;
-        if !ended.is_set() || (failed && policy == "OnFailure") {
+        let terminated = state.get("terminated");
+        let failed = terminated.get("exitCode").int().unwrap_or(0) != 0;
+        if !terminated.is_set() || (failed && policy == "OnFailure") {
             continue;
         }
         let name = old.get("name").text();
-        let now = by_name.get(name);
-        if now.is_some_and(|now| !now.get("state").get("terminated").is_set()) {
+        let current = by_name.get(name);
+        if current.is_some_and(|current| !current.get("state").get("terminated").is_set()) {
             let item = statuses.index(at);
-            let why = "may not be transitioned to non-terminated state";
-            out.push(item.get("state").forbidden(why));
+            let detail = "may not be transitioned to non-terminated state";
+            out.push(item.get("state").forbidden(detail));
         }
     }
 }
@@ -476,19 +487,19 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn a_pods_one_address_is_checked_as_its_list_is() {
-        let faults = |new: &str, old: &str| {
+    fn changed_pod_ip_is_validated() {
+        let messages = |new: &str, old: &str| {
             let pod = |ip: &str| json!({"status": {"podIP": ip, "podIPs": [{"ip": "10.42.0.2"}]}});
             let errors = validate_status(&pod(new), &pod(old));
             errors.iter().map(ToString::to_string).collect::<Vec<_>>()
         };
         let none = Vec::<String>::new();
-        assert_eq!(faults("10.42.0.2", ""), none);
-        assert_eq!(faults("", "10.42.0.2"), none);
-        // What is stored already stays readable and writable.
-        assert_eq!(faults("x", "x"), none);
+        assert_eq!(messages("10.42.0.2", ""), none);
+        assert_eq!(messages("", "10.42.0.2"), none);
+        // An invalid address that is already stored does not block updates.
+        assert_eq!(messages("x", "x"), none);
         for ip in ["x", "::ffff:127.0.0.1"] {
-            let found = faults(ip, "");
+            let found = messages(ip, "");
             assert!(found.len() == 1 && found[0].starts_with("status.podIP: "), "{found:?}");
         }
     }

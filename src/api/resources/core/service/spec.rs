@@ -1,12 +1,10 @@
-//! Validation of a Service's spec.
-//!
-//! Why apart: the rules hang on the type, and each speaks of another field.
+//! Validation of a ServiceSpec. Most rules depend on `spec.type`.
 
 use std::collections::HashSet;
 
 use super::super::super::field::{Errors, Field};
 use super::super::super::{names, validate};
-use super::super::endpoints::endpoint_ip;
+use super::super::endpoints::validate_endpoint_ip;
 use super::{is_external, needs_health_port, text, value};
 use crate::object::status::FieldError;
 use crate::object::{Value, meta};
@@ -17,7 +15,7 @@ const FAMILIES: &[&str] = &["IPv4", "IPv6"];
 const FAMILY_POLICIES: &[&str] = &["PreferDualStack", "RequireDualStack", "SingleStack"];
 const DISTRIBUTIONS: &[&str] = &["PreferClose", "PreferSameNode", "PreferSameZone"];
 const BALANCER_ONLY: &str = "may only be used when `type` is 'LoadBalancer'";
-/// A day, the longest that client affinity lasts.
+/// The maximum session affinity timeout: one day.
 const AFFINITY_SECONDS_MAX: i64 = 86_400;
 pub(super) const HINTS: &str = "service.kubernetes.io/topology-aware-hints";
 const MODE: &str = "service.kubernetes.io/topology-mode";
@@ -26,53 +24,53 @@ const SOURCE_RANGES: &str = "service.beta.kubernetes.io/load-balancer-source-ran
 fn is_headless(service: &Value) -> bool {
     value(service, "clusterIPs")
         .as_array()
-        .is_some_and(|ips| matches!(ips.as_slice(), [one] if one == "None"))
+        .is_some_and(|ips| matches!(ips.as_slice(), [item] if item == "None"))
 }
 
-/// What a Service must be like whenever it is written.
+/// Validates a Service on create and update.
 pub(super) fn check(service: &Value, old: Option<&Value>, out: &mut Errors) {
     let root = Field::root(service);
     let spec = root.get("spec");
     let metadata = root.get("metadata");
-    topology_annotations(&metadata.get("annotations"), out);
+    validate_topology_annotations(&metadata.get("annotations"), out);
     let ports = spec.get("ports");
     let kind = spec.get("type");
     if ports.is_empty() && !is_headless(service) && kind.text() != "ExternalName" {
         out.push(ports.required(""));
     }
-    by_type(&spec, service, out);
-    each_port(&ports, out);
+    validate_type_specific_fields(&spec, service, out);
+    validate_ports(&ports, out);
     validate::labels(&spec.get("selector"), out);
-    affinity(&spec, out);
+    validate_affinity(&spec, out);
     if kind.text() != "ExternalName" {
-        cluster_ips(&spec, service, old, out);
+        validate_cluster_ips(&spec, service, old, out);
     }
-    external_ips(&spec.get("externalIPs"), old, out);
+    validate_external_ips(&spec.get("externalIPs"), old, out);
     validate::one_of(&kind, TYPES, out);
-    port_conflicts(&spec, out);
-    load_balancer(&spec, &metadata.get("annotations"), out);
-    traffic(&spec, service, out);
+    validate_port_conflicts(&spec, out);
+    validate_load_balancer(&spec, &metadata.get("annotations"), out);
+    validate_traffic_policies(&spec, service, out);
 }
 
-fn topology_annotations(annotations: &Field, out: &mut Errors) {
+fn validate_topology_annotations(annotations: &Field, out: &mut Errors) {
     let (hints, mode) = (annotations.key(HINTS), annotations.key(MODE));
     if hints.is_set() && mode.is_set() && hints.text() != mode.text() {
         out.push(mode.invalid(format!("must match annotations[{HINTS}] when both are specified")));
     }
 }
 
-fn by_type(spec: &Field, service: &Value, out: &mut Errors) {
+fn validate_type_specific_fields(spec: &Field, service: &Value, out: &mut Errors) {
     let ips = spec.get("clusterIPs");
     match spec.get("type").text() {
         kind @ ("LoadBalancer" | "NodePort") if is_headless(service) => {
-            let why = format!("may not be set to 'None' for {kind} services");
-            out.push(ips.index(0).invalid(why));
+            let detail = format!("may not be set to 'None' for {kind} services");
+            out.push(ips.index(0).invalid(detail));
         }
         "ExternalName" => {
             for name in ["clusterIPs", "ipFamilies", "ipFamilyPolicy"] {
                 if !spec.get(name).is_empty() {
-                    let why = "may not be set for ExternalName services";
-                    out.push(spec.get(name).forbidden(why));
+                    let detail = "may not be set for ExternalName services";
+                    out.push(spec.get(name).forbidden(detail));
                 }
             }
             let name = spec.get("externalName");
@@ -80,15 +78,15 @@ fn by_type(spec: &Field, service: &Value, out: &mut Errors) {
             if text.is_empty() {
                 out.push(name.required(""));
             }
-            for fault in names::dns_subdomain(text).into_iter().filter(|_| !text.is_empty()) {
-                out.push(name.invalid_as(text, fault));
+            for message in names::dns_subdomain(text).into_iter().filter(|_| !text.is_empty()) {
+                out.push(name.invalid_as(text, message));
             }
         }
         _ => {}
     }
 }
 
-fn each_port(ports: &Field, out: &mut Errors) {
+fn validate_ports(ports: &Field, out: &mut Errors) {
     let mut seen = HashSet::new();
     for port in ports.items() {
         let name = port.get("name");
@@ -111,7 +109,7 @@ fn each_port(ports: &Field, out: &mut Errors) {
     }
 }
 
-fn affinity(spec: &Field, out: &mut Errors) {
+fn validate_affinity(spec: &Field, out: &mut Errors) {
     let (affinity, config) = (spec.get("sessionAffinity"), spec.get("sessionAffinityConfig"));
     validate::one_of(&affinity, &["ClientIP", "None"], out);
     if affinity.text() == "None" && config.is_set() {
@@ -126,12 +124,12 @@ fn affinity(spec: &Field, out: &mut Errors) {
     if let Some(missing) = missing {
         out.push(missing.required("when session affinity type is ClientIP"));
     } else if !(1..=AFFINITY_SECONDS_MAX).contains(&seconds.int().unwrap_or(0)) {
-        let why = format!("must be greater than 0 and less than {AFFINITY_SECONDS_MAX}");
-        out.push(seconds.invalid(why));
+        let detail = format!("must be greater than 0 and less than {AFFINITY_SECONDS_MAX}");
+        out.push(seconds.invalid(detail));
     }
 }
 
-fn cluster_ips(spec: &Field, service: &Value, old: Option<&Value>, out: &mut Errors) {
+fn validate_cluster_ips(spec: &Field, service: &Value, old: Option<&Value>, out: &mut Errors) {
     let (ip, ips) = (spec.get("clusterIP"), spec.get("clusterIPs"));
     match (ip.text(), ips.items().next()) {
         ("", Some(_)) => {
@@ -139,7 +137,7 @@ fn cluster_ips(spec: &Field, service: &Value, old: Option<&Value>, out: &mut Err
         }
         ("", None) => {}
         (_, None) => out.push(ips.required("")),
-        (one, Some(first)) if first.text() != one => {
+        (item, Some(first)) if first.text() != item => {
             out.push(ips.invalid("first value must match `clusterIP`"));
         }
         _ => {}
@@ -157,31 +155,31 @@ fn cluster_ips(spec: &Field, service: &Value, old: Option<&Value>, out: &mut Err
     validate::optional_one_of(&spec.get("ipFamilyPolicy"), FAMILY_POLICIES, out);
     let before = out.len();
     let known = old.map_or(&Value::Null, |old| value(old, "clusterIPs"));
-    for (at, one) in ips.items().enumerate() {
-        if at == 0 && one.text() == "None" {
+    for (at, item) in ips.items().enumerate() {
+        if at == 0 && item.text() == "None" {
             if ips.len() > 1 {
                 out.push(ips.invalid("'None' must be the first and only value"));
             }
-        } else if !known.as_array().is_some_and(|known| known.contains(one.value())) {
-            validate::format(&one, names::ip, out);
+        } else if !known.as_array().is_some_and(|known| known.contains(item.value())) {
+            validate::format(&item, names::ip, out);
         }
     }
-    let good = out.len() == before;
+    let valid = out.len() == before;
     if ips.len() > 2 {
         out.push(ips.invalid("may only hold up to 2 values"));
     }
-    if !good || is_headless(service) {
+    if !valid || is_headless(service) {
         return;
     }
     let is_v6 = |ip: &Field| ip.text().contains(':');
     if ips.len() > 1 && is_v6(&ips.index(0)) == is_v6(&ips.index(1)) {
         out.push(ips.invalid("may specify no more than one IP for each IP family"));
     }
-    for ((at, one), family) in ips.items().enumerate().zip(families.items()) {
-        if (family.text() == "IPv6") != is_v6(&one) {
+    for ((at, item), family) in ips.items().enumerate().zip(families.items()) {
+        if (family.text() == "IPv6") != is_v6(&item) {
             let family = family.text();
             out.push(
-                one.invalid(format!(
+                item.invalid(format!(
                     "expected an {family} value as indicated by `ipFamilies[{at}]`"
                 )),
             );
@@ -189,7 +187,7 @@ fn cluster_ips(spec: &Field, service: &Value, old: Option<&Value>, out: &mut Err
     }
 }
 
-fn external_ips(list: &Field, old: Option<&Value>, out: &mut Errors) {
+fn validate_external_ips(list: &Field, old: Option<&Value>, out: &mut Errors) {
     let known = old.map_or(&Value::Null, |old| value(old, "externalIPs"));
     let known: HashSet<&str> = items(known).iter().filter_map(Value::as_str).collect();
     for ip in list.items() {
@@ -198,12 +196,12 @@ fn external_ips(list: &Field, old: Option<&Value>, out: &mut Errors) {
             validate::format(&ip, names::ip, out);
         }
         if out.len() == before {
-            endpoint_ip(&ip, out);
+            validate_endpoint_ip(&ip, out);
         }
     }
 }
 
-fn port_conflicts(spec: &Field, out: &mut Errors) {
+fn validate_port_conflicts(spec: &Field, out: &mut Errors) {
     let ports = spec.get("ports");
     let (mut nodes, mut seen) = (HashSet::new(), HashSet::new());
     for port in ports.items() {
@@ -219,48 +217,48 @@ fn port_conflicts(spec: &Field, out: &mut Errors) {
     for port in ports.items() {
         let (protocol, number) = (port.get("protocol").text(), port.get("port").int().unwrap_or(0));
         if !seen.insert((protocol, number)) {
-            let shown = serde_json::json!({ "protocol": protocol, "port": number });
-            out.push(FieldError::duplicate(port.path(), shown));
+            let displayed = serde_json::json!({ "protocol": protocol, "port": number });
+            out.push(FieldError::duplicate(port.path(), displayed));
         }
     }
 }
 
-fn load_balancer(spec: &Field, annotations: &Field, out: &mut Errors) {
-    let balanced = spec.get("type").text() == "LoadBalancer";
+fn validate_load_balancer(spec: &Field, annotations: &Field, out: &mut Errors) {
+    let is_load_balancer = spec.get("type").text() == "LoadBalancer";
     let ranges = spec.get("loadBalancerSourceRanges");
     let annotation = annotations.key(SOURCE_RANGES);
     if !ranges.is_empty() {
-        // Upstream writes this path with a capital.
-        let shown = spec.named("LoadBalancerSourceRanges", ranges.value());
-        if !balanced {
-            out.push(shown.forbidden(BALANCER_ONLY));
+        // Upstream capitalizes this field path.
+        let displayed = spec.named("LoadBalancerSourceRanges", ranges.value());
+        if !is_load_balancer {
+            out.push(displayed.forbidden(BALANCER_ONLY));
         }
-        for range in shown.items() {
-            for fault in names::cidr(range.text().trim()) {
-                out.push(range.invalid_as(range.text().trim(), fault));
+        for range in displayed.items() {
+            for message in names::cidr(range.text().trim()) {
+                out.push(range.invalid_as(range.text().trim(), message));
             }
         }
     } else if annotation.is_set() {
-        if !balanced {
+        if !is_load_balancer {
             out.push(annotation.forbidden(BALANCER_ONLY));
         }
         let text = annotation.text().trim();
         for range in text.split(',').map(str::trim).filter(|_| !text.is_empty()) {
-            for fault in names::cidr(range) {
-                out.push(annotation.invalid_as(range, fault));
+            for message in names::cidr(range) {
+                out.push(annotation.invalid_as(range, message));
             }
         }
     }
     let (allocate, class) =
         (spec.get("allocateLoadBalancerNodePorts"), spec.get("loadBalancerClass"));
-    if allocate.is_set() && !balanced {
+    if allocate.is_set() && !is_load_balancer {
         out.push(allocate.forbidden(BALANCER_ONLY));
     }
-    if !allocate.is_set() && balanced {
+    if !allocate.is_set() && is_load_balancer {
         out.push(FieldError::required("allocateLoadBalancerNodePorts", ""));
     }
     if class.is_set() {
-        if balanced {
+        if is_load_balancer {
             validate::format(&class, names::qualified_name, out);
         } else {
             out.push(class.forbidden(BALANCER_ONLY));
@@ -268,7 +266,7 @@ fn load_balancer(spec: &Field, annotations: &Field, out: &mut Errors) {
     }
 }
 
-fn traffic(spec: &Field, service: &Value, out: &mut Errors) {
+fn validate_traffic_policies(spec: &Field, service: &Value, out: &mut Errors) {
     let (external, internal) =
         (spec.get("externalTrafficPolicy"), spec.get("internalTrafficPolicy"));
     if is_external(service) {
@@ -285,9 +283,9 @@ fn traffic(spec: &Field, service: &Value, out: &mut Errors) {
             validate::port_number(&health, out);
         }
     } else if number != 0 {
-        let why =
+        let detail =
             "may only be set when `type` is 'LoadBalancer' and `externalTrafficPolicy` is 'Local'";
-        out.push(health.invalid(why));
+        out.push(health.invalid(detail));
     }
     if !internal.is_set()
         && matches!(spec.get("type").text(), "ClusterIP" | "NodePort" | "LoadBalancer")
@@ -298,31 +296,31 @@ fn traffic(spec: &Field, service: &Value, out: &mut Errors) {
     validate::optional_one_of(&spec.get("trafficDistribution"), DISTRIBUTIONS, out);
 }
 
-/// What an update may not do to addresses, families, class and health port.
+/// Validates changes to the cluster IPs, IP families, load balancer class and health check port.
 pub(super) fn check_update(new: &Value, old: &Value, out: &mut Errors) {
     let root = Field::root(new);
     let spec = root.get("spec");
-    let named = |service: &Value| text(service, "type") == "ExternalName";
-    if !named(new) && !named(old) {
-        let (was, is) = (is_headless(old), is_headless(new));
-        if !(was && is) {
-            ips_stay(&spec, new, old, out);
+    let is_external_name = |service: &Value| text(service, "type") == "ExternalName";
+    if !is_external_name(new) && !is_external_name(old) {
+        let (was_headless, now_headless) = (is_headless(old), is_headless(new));
+        if !(was_headless && now_headless) {
+            validate_cluster_ips_update(&spec, new, old, out);
         }
-        if !was && !is {
-            families_stay(&spec, new, old, out);
+        if !was_headless && !now_headless {
+            validate_ip_families_update(&spec, new, old, out);
         }
     }
-    let balanced = |service: &Value| text(service, "type") == "LoadBalancer";
-    if balanced(new) && balanced(old) {
+    let is_load_balancer = |service: &Value| text(service, "type") == "LoadBalancer";
+    if is_load_balancer(new) && is_load_balancer(old) {
         let class = spec.get("loadBalancerClass");
-        if !validate::same(class.value(), value(old, "loadBalancerClass")) {
+        if !validate::semantic_eq(class.value(), value(old, "loadBalancerClass")) {
             out.push(class.invalid("may not change once set"));
         }
     }
     let health = spec.get("healthCheckNodePort");
     if needs_health_port(new)
         && needs_health_port(old)
-        && !validate::same(health.value(), value(old, "healthCheckNodePort"))
+        && !validate::semantic_eq(health.value(), value(old, "healthCheckNodePort"))
     {
         out.push(health.forbidden("field is immutable"));
     }
@@ -332,55 +330,55 @@ fn items(value: &Value) -> &[Value] {
     value.as_array().map(Vec::as_slice).unwrap_or_default()
 }
 
-fn single_stack(spec: &Field, what: &str, out: &mut Errors) {
+fn validate_single_stack(spec: &Field, what: &str, out: &mut Errors) {
     let policy = spec.get("ipFamilyPolicy");
     if policy.text() != "SingleStack" {
-        let why = format!("must be set to 'SingleStack' when releasing the secondary {what}");
-        out.push(policy.invalid(why));
+        let detail = format!("must be set to 'SingleStack' when releasing the secondary {what}");
+        out.push(policy.invalid(detail));
     }
 }
 
-fn ips_stay(spec: &Field, new: &Value, old: &Value, out: &mut Errors) {
+fn validate_cluster_ips_update(spec: &Field, new: &Value, old: &Value, out: &mut Errors) {
     let field = spec.get("clusterIPs");
-    let (now, before) = (items(value(new, "clusterIPs")), items(value(old, "clusterIPs")));
+    let (current, before) = (items(value(new, "clusterIPs")), items(value(old, "clusterIPs")));
     let changed = |at: usize, out: &mut Errors| {
-        let shown = field.value().clone();
-        out.push(field.index(at).invalid_as(shown, "may not change once set"));
+        let displayed = field.value().clone();
+        out.push(field.index(at).invalid_as(displayed, "may not change once set"));
     };
-    if now.len() == before.len() {
-        (0..now.len()).filter(|at| now[*at] != before[*at]).for_each(|at| changed(at, out));
+    if current.len() == before.len() {
+        (0..current.len()).filter(|at| current[*at] != before[*at]).for_each(|at| changed(at, out));
         return;
     }
-    if now.is_empty() {
-        let shown = field.value().clone();
-        out.push(field.index(0).invalid_as(shown, "primary clusterIP can not be unset"));
-    } else if !before.is_empty() && now[0] != before[0] {
+    if current.is_empty() {
+        let displayed = field.value().clone();
+        out.push(field.index(0).invalid_as(displayed, "primary clusterIP can not be unset"));
+    } else if !before.is_empty() && current[0] != before[0] {
         changed(0, out);
     }
-    if now.len() == 1 && before.len() > 1 {
-        single_stack(spec, "clusterIP", out);
+    if current.len() == 1 && before.len() > 1 {
+        validate_single_stack(spec, "clusterIP", out);
     }
 }
 
-fn families_stay(spec: &Field, new: &Value, old: &Value, out: &mut Errors) {
+fn validate_ip_families_update(spec: &Field, new: &Value, old: &Value, out: &mut Errors) {
     let field = spec.get("ipFamilies");
-    let (now, before) = (items(value(new, "ipFamilies")), items(value(old, "ipFamilies")));
-    let differs = if now.len() == before.len() {
-        now != before
+    let (current, before) = (items(value(new, "ipFamilies")), items(value(old, "ipFamilies")));
+    let differs = if current.len() == before.len() {
+        current != before
     } else {
-        !now.is_empty() && !before.is_empty() && now[0] != before[0]
+        !current.is_empty() && !before.is_empty() && current[0] != before[0]
     };
     if differs {
-        let shown = field.value().clone();
-        out.push(field.index(0).invalid_as(shown, "may not change once set"));
+        let displayed = field.value().clone();
+        out.push(field.index(0).invalid_as(displayed, "may not change once set"));
     }
-    if now.len() < before.len() {
+    if current.len() < before.len() {
         if meta::at(new, &["spec", "clusterIPs"]).is_none_or(|ips| items(ips).is_empty()) {
-            let shown = field.value().clone();
-            out.push(field.index(0).invalid_as(shown, "primary ipFamily can not be unset"));
+            let displayed = field.value().clone();
+            out.push(field.index(0).invalid_as(displayed, "primary ipFamily can not be unset"));
         }
-        if now.len() == 1 {
-            single_stack(spec, "ipFamily", out);
+        if current.len() == 1 {
+            validate_single_stack(spec, "ipFamily", out);
         }
     }
 }

@@ -12,7 +12,7 @@ const LIST_TYPE: &str = "x-kubernetes-list-type";
 const MAP_KEYS: &str = "x-kubernetes-list-map-keys";
 const MAP_TYPE: &str = "x-kubernetes-map-type";
 
-/// Root keywords that would tie the status to the rest of the object.
+/// Root keywords forbidden with the status subresource, because they would couple status to other fields.
 const NOT_WITH_STATUS: [&str; 9] = [
     "allOf",
     "anyOf",
@@ -27,16 +27,17 @@ const NOT_WITH_STATUS: [&str; 9] = [
 
 pub(super) fn check(root: &Field, has_status: bool, out: &mut Errors) {
     if has_status && let Some(word) = NOT_WITH_STATUS.iter().find(|word| is_used(&root.get(word))) {
-        let why = "is not allowed at the root of the schema if the status subresource is enabled";
-        out.push(root.invalid_as(*word, why));
+        let detail =
+            "is not allowed at the root of the schema if the status subresource is enabled";
+        out.push(root.invalid_as(*word, detail));
     }
     if root.get("nullable").flag() {
         out.push(root.get("nullable").forbidden("nullable cannot be true at the root"));
     }
     for name in RESOURCE_FIELDS {
         each_node(&root.get("properties").key(name), &mut |node| {
-            let why = format!("must not be set in top-level {name}");
-            out.extend(node.get("default").is_set().then(|| node.get("default").forbidden(why)));
+            let detail = format!("must not be set in top-level {name}");
+            out.extend(node.get("default").is_set().then(|| node.get("default").forbidden(detail)));
         });
     }
     // Generated schemas repeat a few patterns hundreds of times.
@@ -45,14 +46,14 @@ pub(super) fn check(root: &Field, has_status: bool, out: &mut Errors) {
         node.entries().for_each(|(keyword, _)| check_keyword(node, keyword, out));
         let pattern = node.get("pattern");
         let text = pattern.text();
-        if let Some(why) = patterns.entry(text).or_insert_with(|| cel::go_regex(text).err()) {
-            let why = format!("must be a valid regular expression, but isn't: {why}");
-            out.push(pattern.invalid(why));
+        if let Some(detail) = patterns.entry(text).or_insert_with(|| cel::go_regex(text).err()) {
+            let detail = format!("must be a valid regular expression, but isn't: {detail}");
+            out.push(pattern.invalid(detail));
         }
     });
 }
 
-/// The formats in a definition that are not validated.
+/// Returns the `format` values in a CRD that are not validated.
 pub(super) fn unrecognized_formats(definition: &Value) -> BTreeSet<&str> {
     let mut found = BTreeSet::new();
     for version in list(definition, &["spec", "versions"]) {
@@ -96,8 +97,8 @@ pub(super) fn is_used(keyword: &Field) -> bool {
 
 pub(super) fn require_value(field: &Field, expected: &str, condition: &str, out: &mut Errors) {
     if field.text() != expected {
-        let why = format!("must be {expected} {condition}");
-        out.push(if field.is_empty() { field.required(&why) } else { field.invalid(why) });
+        let detail = format!("must be {expected} {condition}");
+        out.push(if field.is_empty() { field.required(&detail) } else { field.invalid(detail) });
     }
 }
 
@@ -141,8 +142,8 @@ fn check_keyword(node: &Field, keyword: &str, out: &mut Errors) {
                 _ => return,
             }
             if node.get("items").get("nullable").flag() {
-                let why = format!("cannot be nullable when {keyword} is {}", field.text());
-                out.push(node.get("items").get("nullable").forbidden(why));
+                let detail = format!("cannot be nullable when {keyword} is {}", field.text());
+                out.push(node.get("items").get("nullable").forbidden(detail));
             }
         }
         MAP_KEYS if !field.is_empty() => {
@@ -159,8 +160,8 @@ fn check_set(items: &Field, out: &mut Errors) {
         _ => return,
     };
     if topology.text() != "atomic" {
-        let why = format!("must be atomic as item of a list with {LIST_TYPE}=set");
-        out.push(topology.invalid(why));
+        let detail = format!("must be atomic as item of a list with {LIST_TYPE}=set");
+        out.push(topology.invalid(detail));
     }
 }
 
@@ -192,8 +193,8 @@ fn check_map_list(node: &Field, out: &mut Errors) {
             out.push(key.get("type").invalid(as_key("must be a scalar type")));
         }
         if !required.contains(name) && !key.get("default").is_set() {
-            let why = as_key("must have a default or be a required property");
-            out.push(key.get("default").required(&why));
+            let detail = as_key("must have a default or be a required property");
+            out.push(key.get("default").required(&detail));
         }
         if key.get("nullable").flag() {
             out.push(key.get("nullable").forbidden(as_key("cannot be nullable")));

@@ -30,8 +30,8 @@ pub(super) fn check_fields(rule: &Field, node: &Value, out: &mut Errors) {
     if reason.is_set() && !REASONS.contains(&reason.text()) {
         out.push(reason.not_supported(&REASONS));
     }
-    if let Err(why) = path::resolve(rule.get("fieldPath").text(), node) {
-        out.push(rule.get("fieldPath").invalid(format!("must be a valid path: {why}")));
+    if let Err(detail) = path::resolve(rule.get("fieldPath").text(), node) {
+        out.push(rule.get("fieldPath").invalid(format!("must be a valid path: {detail}")));
     }
 }
 
@@ -130,14 +130,14 @@ impl Compiler<'_> {
             let program =
                 match cel::compile_rule(field.text(), self_type, optional.flag(), expected) {
                     Ok(program) => program,
-                    Err(why) => return self.out.push(field.invalid(why)),
+                    Err(detail) => return self.out.push(field.invalid(detail)),
                 };
             let cost = program.estimated_cost().saturating_mul(count);
             self.total_cost = self.total_cost.saturating_add(cost);
             self.check_cost(&field, &format!("estimated {name} cost"), cost, RULE_COST_MAX);
             if name == "rule" && program.uses_old_self() && !at.has_old_value {
-                let why = "oldSelf cannot be used on the uncorrelatable portion of the schema";
-                self.out.push(field.invalid(why));
+                let detail = "oldSelf cannot be used on the uncorrelatable portion of the schema";
+                self.out.push(field.invalid(detail));
             } else if name == "rule" && !program.uses_old_self() && optional.is_set() {
                 self.out.push(optional.invalid("may not be set if oldSelf is not used in rule"));
             }

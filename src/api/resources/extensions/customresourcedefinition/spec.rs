@@ -17,8 +17,8 @@ pub(super) fn check(object: &Value, out: &mut Errors) {
     let group = spec.get("group");
     if group.is_empty() {
         out.push(group.required(""));
-    } else if let Some(why) = names::first(names::dns_subdomain, group.text()) {
-        out.push(group.invalid(why));
+    } else if let Some(detail) = names::first(names::dns_subdomain, group.text()) {
+        out.push(group.invalid(detail));
     } else if !group.text().contains('.') {
         out.push(group.invalid("should be a domain with at least one dot"));
     }
@@ -83,14 +83,14 @@ fn check_label(field: &Field, out: &mut Errors) {
 }
 
 pub(super) fn check_names(of: &Field, out: &mut Errors) {
-    for field in [of.get("plural"), of.get("singular")].iter().filter(|one| !one.is_empty()) {
+    for field in [of.get("plural"), of.get("singular")].iter().filter(|item| !item.is_empty()) {
         check_label(field, out);
     }
     let (kind, list_kind) = (of.get("kind"), of.get("listKind"));
-    for field in [kind, list_kind].iter().filter(|one| !one.is_empty()) {
-        if let Some(why) = names::first(names::dns_1035_label, &field.text().to_lowercase()) {
-            let why = format!("may have mixed case, but should otherwise match: {why}");
-            out.push(field.invalid(why));
+    for field in [kind, list_kind].iter().filter(|item| !item.is_empty()) {
+        if let Some(detail) = names::first(names::dns_1035_label, &field.text().to_lowercase()) {
+            let detail = format!("may have mixed case, but should otherwise match: {detail}");
+            out.push(field.invalid(detail));
         }
     }
     if !kind.is_empty() && kind.text() == list_kind.text() {
@@ -122,8 +122,8 @@ fn check_versions(spec: &Field, out: &mut Errors) {
         out.push(versions.invalid_as(all.clone(), "must contain unique version names"));
     }
     if versions.items().filter(|version| version.get("storage").flag()).count() != 1 {
-        let why = "must have exactly one version marked as storage version";
-        out.push(versions.invalid_as(all, why));
+        let detail = "must have exactly one version marked as storage version";
+        out.push(versions.invalid_as(all, detail));
     }
     let first = spec.named("version", &versions.value()[0]["name"]);
     if !first.is_empty() {
@@ -135,13 +135,15 @@ fn check_stored_versions(stored: &Field, versions: &Field, out: &mut Errors) {
     if stored.is_empty() {
         return out.push(stored.invalid("must have at least one stored version"));
     }
-    let names: HashSet<&str> = stored.items().map(|one| one.text()).collect();
-    let storage = versions.items().filter(|one| one.get("storage").flag());
-    if let Some(name) = storage.map(|one| one.get("name").text()).find(|one| !names.contains(one)) {
+    let names: HashSet<&str> = stored.items().map(|item| item.text()).collect();
+    let storage = versions.items().filter(|item| item.get("storage").flag());
+    if let Some(name) =
+        storage.map(|item| item.get("name").text()).find(|item| !names.contains(item))
+    {
         out.push(stored.invalid(format!("must have the storage version {name}")));
     }
-    let defined: HashSet<&str> = versions.items().map(|one| one.get("name").text()).collect();
-    for version in stored.items().filter(|one| !defined.contains(one.text())) {
+    let defined: HashSet<&str> = versions.items().map(|item| item.get("name").text()).collect();
+    for version in stored.items().filter(|item| !defined.contains(item.text())) {
         out.push(version.invalid(
             "missing from spec.versions; it was a storage version, and must remain until its \
              objects are migrated and it is removed from status.storedVersions",
@@ -156,17 +158,17 @@ fn check_conversion(conversion: &Field, out: &mut Errors) {
     let client = conversion.named("webhookClientConfig", &hook["clientConfig"]);
     let versions = conversion.named("conversionReviewVersions", &hook["conversionReviewVersions"]);
     if strategy.text() != "Webhook" {
-        let why = "should not be set when strategy is not set to Webhook";
-        out.extend(client.is_set().then(|| client.forbidden(why)));
-        out.extend((!versions.is_empty()).then(|| versions.forbidden(why)));
+        let detail = "should not be set when strategy is not set to Webhook";
+        out.extend(client.is_set().then(|| client.forbidden(detail)));
+        out.extend((!versions.is_empty()).then(|| versions.forbidden(detail)));
         return;
     }
     if client.is_set() {
-        webhook::client(&client, out);
+        webhook::validate_client_config(&client, out);
     } else {
         out.push(client.required("required when strategy is set to Webhook"));
     }
-    webhook::versions(&versions, out);
+    webhook::validate_review_versions(&versions, out);
 }
 
 fn check_scale(scale: &Field, out: &mut Errors) {
@@ -214,7 +216,7 @@ fn check_selectable(fields: &Field, schema: &Value, out: &mut Errors) {
         out.push(match path::resolve(field.text(), schema) {
             _ if field.is_empty() => field.required(""),
             _ if field.text().contains('[') => field.invalid("array notation is not allowed"),
-            Err(why) => field.invalid(format!("is an invalid path: {why}")),
+            Err(detail) => field.invalid(format!("is an invalid path: {detail}")),
             Ok(_) if field.text().starts_with(".metadata.") => {
                 field.invalid("must not point to fields in metadata")
             }

@@ -44,7 +44,7 @@ fn check_node(node: &Field, position: &str, out: &mut Errors) {
         check_node(&member, "for specified object fields", out);
     }
     if node.get(INT_OR_STRING).flag() {
-        for flag in [node.get(PRESERVE), node.get(EMBEDDED)].iter().filter(|one| one.flag()) {
+        for flag in [node.get(PRESERVE), node.get(EMBEDDED)].iter().filter(|item| item.flag()) {
             out.push(flag.invalid(format!("must be false if {INT_OR_STRING} is true")));
         }
     }
@@ -53,8 +53,8 @@ fn check_node(node: &Field, position: &str, out: &mut Errors) {
         require_value(&kind, "object", &condition, out);
         check_resource(node, &condition, out);
         if properties.is_empty() && !node.get(PRESERVE).flag() {
-            let why = format!("must not be empty {condition} without {PRESERVE}");
-            out.push(properties.required(&why));
+            let detail = format!("must not be empty {condition} without {PRESERVE}");
+            out.push(properties.required(&detail));
         }
     } else if kind.is_empty() && !node.get(INT_OR_STRING).flag() && !node.get(PRESERVE).flag() {
         out.push(kind.required(&format!("must not be empty {position}")));
@@ -77,12 +77,12 @@ fn check_resource(node: &Field, condition: &str, out: &mut Errors) {
 }
 
 fn check_operands(node: &Field, out: &mut Errors) {
-    // The one place where an operand may have a type.
+    // The int-or-string pattern is the only case in which an operand may have a type.
     let any_of = node.get("anyOf");
     let is_int_or_string =
         any_of.len() == 2 && *any_of.value() == json!([{"type": "integer"}, {"type": "string"}]);
     each_operand(node, &mut |operand| {
-        if !(is_int_or_string && any_of.items().any(|one| one.value() == operand.value())) {
+        if !(is_int_or_string && any_of.items().any(|item| item.value() == operand.value())) {
             check_only_constraints(operand, out);
         }
     });

@@ -1,7 +1,7 @@
 //! Validation of definitions.
 
 use super::*;
-use crate::api::resources::testing::{created, errors_of_create, errors_of_update};
+use crate::api::resources::testing::{create_errors, created, update_errors};
 
 fn definition(spec: &Value) -> Value {
     let schema = json!({"openAPIV3Schema": {"type": "object", "properties": {"spec": spec}}});
@@ -20,7 +20,7 @@ fn a_generated_schema_is_accepted() {
         "name": {"type": "string", "format": "custom",
                  "x-kubernetes-validations": [{"rule": "self == oldSelf"}]},
     }}));
-    assert_eq!(errors_of_create(&CustomResourceDefinition, &object), [""; 0]);
+    assert_eq!(create_errors(&CustomResourceDefinition, &object), [""; 0]);
     let warnings = CustomResourceDefinition.warnings(&object, None);
     assert_eq!(warnings, ["unrecognized format \"custom\""]);
 }
@@ -46,17 +46,20 @@ fn an_invalid_schema_is_rejected_at_its_keyword() {
          "items.x-kubernetes-validations[0].rule: Forbidden: estimated rule cost"],
     ]);
     for case in cases.as_array().unwrap() {
-        let errors = errors_of_create(&CustomResourceDefinition, &definition(&case[0]));
+        let errors = create_errors(&CustomResourceDefinition, &definition(&case[0]));
         let end = case[1].as_str().unwrap();
         let expected = format!("spec.validation.openAPIV3Schema.properties[spec].{end}");
-        assert!(errors.first().is_some_and(|one| one.starts_with(&expected)), "{case}: {errors:?}");
+        assert!(
+            errors.first().is_some_and(|item| item.starts_with(&expected)),
+            "{case}: {errors:?}"
+        );
     }
 }
 
 #[test]
 fn an_invalid_stored_definition_can_be_labelled_or_corrected() {
     let old = definition(&json!({"type": "No Such!"}));
-    let errors = |new: &Value| errors_of_update(&CustomResourceDefinition, "", new, &old).len();
+    let errors = |new: &Value| update_errors(&CustomResourceDefinition, "", new, &old).len();
     let mut labelled = old.clone();
     labelled["metadata"]["labels"] = json!({"a": "b"});
     assert_eq!(errors(&labelled), 0);
@@ -70,6 +73,6 @@ fn a_stored_version_cannot_be_removed() {
     let mut new = old.clone();
     new["spec"]["versions"][0]["name"] = json!("v2");
     new["status"]["storedVersions"] = json!(["v1", "v2"]);
-    let errors = errors_of_update(&CustomResourceDefinition, "", &new, &old);
+    let errors = update_errors(&CustomResourceDefinition, "", &new, &old);
     assert!(errors.concat().starts_with("status.storedVersions[0]: Invalid value: \"v1\""));
 }
