@@ -14,6 +14,26 @@ const COPIED_VALUES_MAX: usize = 50_000;
 /// Maximum number of values that one patch may move. Every move rechecks their depth.
 const MOVED_VALUES_MAX: usize = 5_000_000;
 
+/// The reason that a JSON patch was not applied.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Error {
+    /// The patch is malformed or too large.
+    #[error(transparent)]
+    Rejected(Status),
+    /// A `test` operation found a different value at this path.
+    #[error("testing value {0} failed: test failed")]
+    TestFailed(String),
+    /// Any other operation failed.
+    #[error("{0}")]
+    Operation(String),
+}
+
+impl From<String> for Error {
+    fn from(message: String) -> Self {
+        Self::Operation(message)
+    }
+}
+
 /// Running totals for the per-patch limits.
 #[derive(Default)]
 struct Cost {
@@ -44,28 +64,36 @@ fn charge(total: &mut usize, value: &Value, limit: usize, kind: &str) -> Result<
 
 /// Applies the operations in order. The first failure rejects the whole patch.
 pub fn apply(current: &Value, ops: &Value) -> Result<Value, Status> {
+    try_apply(current, ops).map_err(|error| match error {
+        Error::Rejected(status) => status,
+        error => unprocessable(error.to_string()),
+    })
+}
+
+/// Like [`apply`], for callers that handle a failed `test` operation differently.
+pub(crate) fn try_apply(current: &Value, ops: &Value) -> Result<Value, Error> {
     let Value::Array(ops) = ops else {
         let what = json_type_name(ops);
-        return Err(Status::bad_request(format!(
+        return Err(Error::Rejected(Status::bad_request(format!(
             "json: cannot unmarshal {what} into Go value of type jsonpatch.Patch"
-        )));
+        ))));
     };
     if ops.len() > JSON_PATCH_OPERATIONS_MAX {
-        return Err(Status::too_large(format!(
+        return Err(Error::Rejected(Status::too_large(format!(
             "The allowed maximum operations in a JSON patch is {JSON_PATCH_OPERATIONS_MAX}, got {}",
             ops.len()
-        )));
+        ))));
     }
     let mut document = current.clone();
     let mut cost = Cost::default();
     for op in ops {
         let Value::Object(op) = op else {
             let what = json_type_name(op);
-            return Err(Status::bad_request(format!(
+            return Err(Error::Rejected(Status::bad_request(format!(
                 "json: cannot unmarshal {what} into Go value of type jsonpatch.Operation"
-            )));
+            ))));
         };
-        apply_operation(&mut document, op, &mut cost).map_err(unprocessable)?;
+        apply_operation(&mut document, op, &mut cost)?;
     }
     Ok(document)
 }
@@ -83,7 +111,7 @@ pub fn unknown_fields(ops: &Value) -> Vec<String> {
     all
 }
 
-fn apply_operation(document: &mut Value, op: &Map, cost: &mut Cost) -> Result<(), String> {
+fn apply_operation(document: &mut Value, op: &Map, cost: &mut Cost) -> Result<(), Error> {
     let kind = op.get("op").and_then(Value::as_str).unwrap_or("unknown");
     let text = |name: &str, missing: &str| match op.get(name) {
         Some(Value::String(text)) => Ok(text.as_str()),
@@ -92,7 +120,7 @@ fn apply_operation(document: &mut Value, op: &Map, cost: &mut Cost) -> Result<()
     let path = || text("path", "operation missing path field: missing value");
     let from = || text("from", "operation, missing from field: missing value");
     let value = || op.get("value").cloned().unwrap_or_default();
-    match kind {
+    let result = match kind {
         "add" => add(document, path()?, value(), kind),
         "remove" => take(document, path()?, kind).map(drop),
         "replace" => replace(document, path()?, value()),
@@ -114,16 +142,17 @@ fn apply_operation(document: &mut Value, op: &Map, cost: &mut Cost) -> Result<()
             let (value, copied) = (value.clone(), &mut cost.copied_bytes);
             *copied += value.to_string().len();
             if *copied > JSON_PATCH_COPY_BYTES_MAX {
-                return Err(format!(
+                return Err(Error::Operation(format!(
                     "Unable to complete the copy, the accumulated size increase of copy is \
                      {copied}, exceeding the limit {JSON_PATCH_COPY_BYTES_MAX}"
-                ));
+                )));
             }
             add(document, path()?, value, kind)
         }
-        "test" => test(document, path()?, &value()),
+        "test" => return test(document, path()?, &value()),
         other => Err(format!("Unexpected kind: {other}")),
-    }
+    };
+    result.map_err(Error::Operation)
 }
 
 /// Resolves a JSON pointer to its parent container and last segment.
@@ -252,16 +281,17 @@ fn get<'d>(document: &'d mut Value, path: &str) -> Result<Option<&'d Value>, Opt
     }
 }
 
-fn test(document: &mut Value, path: &str, value: &Value) -> Result<(), String> {
-    let failed = || Err(format!("testing value {path} failed: test failed"));
+fn test(document: &mut Value, path: &str, value: &Value) -> Result<(), Error> {
+    let failed = || Err(Error::TestFailed(path.to_owned()));
     if path.is_empty() {
         return if document == value { Ok(()) } else { failed() };
     }
     match get(document, path) {
         Err(None) => {
-            Err(format!("test operation does not apply: is missing path: {path}: missing value"))
+            Err(format!("test operation does not apply: is missing path: {path}: missing value")
+                .into())
         }
-        Err(Some(error)) => Err(format!("error in test for path: '{path}': {error}")),
+        Err(Some(error)) => Err(format!("error in test for path: '{path}': {error}").into()),
         Ok(found) if found.unwrap_or(&Value::Null) == value => Ok(()),
         Ok(_) => failed(),
     }

@@ -106,13 +106,10 @@ fn run<'e>(mutation: &'e Program, evaluator: &mut Evaluator<'e>) -> Result<Value
 
 /// A failed `test` operation leaves the object as it is.
 fn json_patch(object: &Value, operations: &Value) -> Result<Value, String> {
-    json::apply(object, operations).or_else(|status| {
-        let cause = status.details.and_then(|mut details| details.causes.pop());
-        match cause.map_or(status.message, |cause| cause.message) {
-            cause if cause.starts_with("testing value") => Ok(object.clone()),
-            cause => Err(format!("JSON Patch: {cause}")),
-        }
-    })
+    match json::try_apply(object, operations) {
+        Err(json::Error::TestFailed(_)) => Ok(object.clone()),
+        result => result.map_err(|error| format!("JSON Patch: {error}")),
+    }
 }
 
 fn apply(cx: &Context<'_>, gvk: &Gvk, object: &Value, patch: &Value) -> Result<Value, String> {
