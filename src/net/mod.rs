@@ -25,7 +25,7 @@
 //!
 //! # Who decides
 //!
-//! [`feed`] follows Services and EndpointSlices. For each one that changed, two pure functions say
+//! [`service_sync`] follows Services and EndpointSlices. For each one that changed, two pure functions say
 //! what it means ([`proxy::plan::plan`], [`dns::records::plan`]); differences go to the kernel in one
 //! transaction and to DNS as a new snapshot. The kernel's state outlives this process: at a start
 //! it is read back and only what differs is changed.
@@ -37,12 +37,12 @@
 //! [`uninstall`] removes them.
 
 pub mod dns;
-pub mod feed;
 pub mod netlink;
 pub mod nft;
 pub mod peers;
 pub mod podnet;
 pub mod proxy;
+pub mod service_sync;
 
 pub use crate::stdx::cidr;
 
@@ -65,7 +65,7 @@ use cidr::Cidr;
 use dns::forward::Forwarder;
 use dns::server::Server;
 use dns::zone::{Zone, ZoneConfig};
-use feed::{Feed, Marks};
+use service_sync::{Feed, Marks};
 use netlink::{Notices, Socket};
 pub use peers::PodNetworkMode;
 use podnet::links::Links;
@@ -311,3 +311,7 @@ fn preflight_now(cluster: Cidr, service: Cidr) -> Vec<String> {
     }
     problems
 }
+
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use self::service_sync as feed;
