@@ -1,7 +1,7 @@
-//! The members, as etcd's clients list them, and handing leadership over.
+//! The MemberList and MoveLeader RPCs.
 //!
-//! Why each writes its own row: only a member knows where its endpoint listens, and a client that asks
-//! one of them wants to reach all.
+//! Only a member knows its own client URL, so each one publishes it in the store. Any member can then
+//! list the URLs of all.
 
 use std::sync::Arc;
 
@@ -12,49 +12,49 @@ use tonic::Status;
 use super::rpc::{
     Member, MemberListRequest, MemberListResponse, MoveLeaderRequest, MoveLeaderResponse,
 };
-use super::{Etcd, Options, SPACE, status};
+use super::{Etcd, Options, KEYSPACE, status};
 use crate::store::{Error, Keyspace, Op, Store, Txn, View};
 
-/// Rows of the endpoints.
-const ENDPOINTS: &str = "etcd/members/";
-/// Rows that masters keep about themselves.
-const MASTERS: &str = "members/";
+/// Key prefix of the records that hold each member's name and client URL.
+const ENDPOINTS_PREFIX: &str = "etcd/members/";
+/// Key prefix of the masters' membership records.
+const MASTERS_PREFIX: &str = "members/";
 
-/// A member's row: ids are written as everywhere in the cluster.
-fn row_key(prefix: &str, id: u64) -> String {
+/// Returns the key of a member's record. The ID is 16 hex digits, as elsewhere in the cluster.
+fn record_key(prefix: &str, id: u64) -> String {
     format!("{prefix}{id:016x}")
 }
 
-/// Tells the other members where this endpoint is, if that is news. It waits for a majority: a master
-/// that starts during an election must not end over it.
-pub(super) async fn announce(store: &Store, options: &Options) -> Result<(), Error> {
+/// Publishes this member's client URL if it changed. Retries until there is a quorum, so that a master
+/// that starts during an election does not exit.
+pub(super) async fn publish_client_url(store: &Store, options: &Options) -> Result<(), Error> {
     loop {
-        match write_row(store, options).await {
-            // The store has done the waiting, and the same row twice does no harm.
+        match write_record(store, options).await {
+            // No backoff is needed because the store already waited, and the write is idempotent.
             Err(error @ (Error::Timeout | Error::Unknown)) => {
-                tracing::info!("the etcd endpoint waits for the other masters: {error}");
+                tracing::info!(%error, "etcd endpoint is waiting for quorum");
             }
-            done => return done,
+            result => return result,
         }
     }
 }
 
-async fn write_row(store: &Store, options: &Options) -> Result<(), Error> {
-    let key = Bytes::from(row_key(ENDPOINTS, store.member_id()));
-    let row = Bytes::from(json!({"name": options.name, "url": options.url}).to_string());
-    // Read first: a nearly full disk refuses what could write, and must not keep a master from starting.
+async fn write_record(store: &Store, options: &Options) -> Result<(), Error> {
+    let key = Bytes::from(record_key(ENDPOINTS_PREFIX, store.member_id()));
+    let record = Bytes::from(json!({"name": options.name, "url": options.url}).to_string());
+    // Read first: a nearly full disk rejects writes, which must not prevent a master from starting.
     let view = store.linearizable_view(Keyspace::Internal).await?;
-    if view.get(&key).is_some_and(|entry| entry.value == row) {
+    if view.get(&key).is_some_and(|entry| entry.value == record) {
         return Ok(());
     }
-    store.txn(Txn::new(Keyspace::Internal).then(Op::put(key, row))).await.map(drop)
+    store.txn(Txn::new(Keyspace::Internal).then(Op::put(key, record))).await.map(drop)
 }
 
-/// A field of a member's row, where there is one.
-fn told(view: &View, prefix: &str, id: u64, field: &str) -> Option<String> {
-    let entry = view.get(row_key(prefix, id).as_bytes())?;
-    let row: Value = serde_json::from_slice(&entry.value).ok()?;
-    row[field].as_str().map(str::to_owned)
+/// Returns a field of a member's record, if present.
+fn member_field(view: &View, prefix: &str, id: u64, field: &str) -> Option<String> {
+    let entry = view.get(record_key(prefix, id).as_bytes())?;
+    let record: Value = serde_json::from_slice(&entry.value).ok()?;
+    record[field].as_str().map(str::to_owned)
 }
 
 pub(super) async fn members(
@@ -62,7 +62,7 @@ pub(super) async fn members(
     request: MemberListRequest,
 ) -> Result<MemberListResponse, Status> {
     if request.linearizable {
-        etcd.store.linearizable_view(SPACE).await.map_err(status::of)?;
+        etcd.store.linearizable_view(KEYSPACE).await.map_err(status::from_store)?;
     }
     let view = etcd.store.view(Keyspace::Internal);
     let members = etcd.store.members();
@@ -71,18 +71,18 @@ pub(super) async fn members(
     ids.dedup();
     let member = |id: u64| Member {
         id,
-        name: told(&view, ENDPOINTS, id, "name")
-            .or_else(|| told(&view, MASTERS, id, "name"))
+        name: member_field(&view, ENDPOINTS_PREFIX, id, "name")
+            .or_else(|| member_field(&view, MASTERS_PREFIX, id, "name"))
             .unwrap_or_default(),
-        peer_urls: told(&view, MASTERS, id, "url").into_iter().collect(),
-        client_urls: told(&view, ENDPOINTS, id, "url").into_iter().collect(),
+        peer_urls: member_field(&view, MASTERS_PREFIX, id, "url").into_iter().collect(),
+        client_urls: member_field(&view, ENDPOINTS_PREFIX, id, "url").into_iter().collect(),
         is_learner: members.learners.contains(&id),
     };
     let members = ids.into_iter().map(member).collect();
     Ok(MemberListResponse { header: etcd.current_header(), members })
 }
 
-/// Unlike etcd's, every member takes this, not the leader alone.
+/// Transfers leadership. Unlike in etcd, any member accepts this request, not only the leader.
 pub(super) async fn move_leader(
     etcd: Arc<Etcd>,
     request: MoveLeaderRequest,
@@ -90,6 +90,6 @@ pub(super) async fn move_leader(
     match etcd.store.transfer_leadership(Some(request.target_id)).await {
         Ok(()) => Ok(MoveLeaderResponse { header: etcd.current_header() }),
         Err(Error::Invalid(_)) => Err(Status::failed_precondition(status::BAD_LEADER)),
-        Err(error) => Err(status::of(error)),
+        Err(error) => Err(status::from_store(error)),
     }
 }

@@ -1,8 +1,7 @@
-//! Messages on the wire: streams of them by way of tonic, single ones by hand.
+//! gRPC message framing: a tonic codec for streams, and direct encoding for unary calls.
 //!
-//! Why a codec of our own: tonic's is for a newer prost than Raft's messages need, and one prost is
-//! enough. Why by hand: a call with one message each way needs no stream's buffers, and the bytes of a
-//! key and a value are used where they came in.
+//! tonic's own codec needs a newer prost than the Raft crate uses, and we link only one version. Unary
+//! calls bypass tonic's stream buffers, so keys and values are not copied out of the request body.
 
 use std::future::ready;
 use std::marker::PhantomData;
@@ -18,18 +17,18 @@ use tonic::codec::{BufferSettings, Codec, DecodeBuf, Decoder, EncodeBuf, Encoder
 
 use crate::stdx::limits::OBJECT_BYTES_MAX;
 
-/// Largest message that is read at all, in bytes: a request of the largest size and what is around
-/// it. What lies between gets etcd's own refusal.
+/// Maximum gRPC message size: the request size limit plus overhead. A request between the two limits gets
+/// etcd's "request is too large" error.
 pub(super) const MESSAGE_BYTES_MAX: usize = OBJECT_BYTES_MAX + 512 * 1024;
-/// What gRPC puts before a message: whether it is compressed, and its length.
+/// Size of the gRPC message prefix: a compression flag and a length.
 const PREFIX_BYTES: usize = 5;
-/// Bytes that an encoder's and a decoder's buffer begin with: most messages are small, and there are
-/// two buffers a request.
+/// Initial size of the encode and decode buffers. Each stream allocates both, and most messages are
+/// small.
 const BUFFER_BYTES: usize = 512;
-/// Bytes after which a stream's messages go out, however many wait.
+/// A stream's buffer is flushed at this size, even if more messages are ready.
 const FLUSH_BYTES: usize = 64 * 1024;
 
-/// Sends `E`, receives `D`.
+/// A tonic codec that encodes `E` and decodes `D` with prost.
 #[derive(Debug)]
 pub struct Prost<E, D>(PhantomData<fn(E) -> D>);
 
@@ -85,8 +84,8 @@ impl<E, D: Message + Default> Decoder for Prost<E, D> {
     }
 }
 
-/// The message of a call that has one.
-pub(super) async fn only_message<D: Message + Default>(body: Incoming) -> Result<D, Status> {
+/// Reads and decodes the request of a unary call.
+pub(super) async fn decode_unary<D: Message + Default>(body: Incoming) -> Result<D, Status> {
     let body = Limited::new(body, MESSAGE_BYTES_MAX + PREFIX_BYTES).collect().await;
     let mut bytes = body
         .map_err(|error| match error.downcast_ref::<LengthLimitError>() {
@@ -97,27 +96,27 @@ pub(super) async fn only_message<D: Message + Default>(body: Incoming) -> Result
         })?
         .to_bytes();
     if bytes.len() < PREFIX_BYTES {
-        return Err(Status::internal("grpc: a call without a message"));
+        return Err(Status::internal("grpc: request has no message"));
     }
     if bytes.get_u8() != 0 {
-        return Err(Status::unimplemented("grpc: compressed messages are not taken here"));
+        return Err(Status::unimplemented("grpc: compressed messages are not supported"));
     }
     if bytes.get_u32() as usize != bytes.len() {
-        return Err(Status::internal("grpc: a message of another length than it says"));
+        return Err(Status::internal("grpc: message length does not match its prefix"));
     }
     D::decode(bytes).map_err(|error| Status::internal(error.to_string()))
 }
 
-/// The answer to a call that gets one message.
-pub(super) fn only_answer(answer: &impl Message) -> Response<Body> {
-    let length = answer.encoded_len();
+/// Encodes the response of a unary call, with its OK trailer.
+pub(super) fn encode_unary(message: &impl Message) -> Response<Body> {
+    let length = message.encoded_len();
     let Ok(prefix) = u32::try_from(length) else {
-        return Status::resource_exhausted("grpc: the answer is over 4 GiB").into_http();
+        return Status::resource_exhausted("grpc: response exceeds 4 GiB").into_http();
     };
     let mut bytes = BytesMut::with_capacity(PREFIX_BYTES + length);
     bytes.put_u8(0);
     bytes.put_u32(prefix);
-    if let Err(error) = answer.encode(&mut bytes) {
+    if let Err(error) = message.encode(&mut bytes) {
         return Status::internal(error.to_string()).into_http();
     }
     let mut trailers = HeaderMap::with_capacity(1);

@@ -1,9 +1,9 @@
-//! Locks and elections, for clients that let the server build them.
+//! etcd's Lock and Election services.
 //!
-//! Why of plain keys, and the same ones as etcd: other clients (`etcdctl lock`, Go's) build theirs of
-//! ranges and watches, and both kinds must keep each other out. A name has a queue: keys below it,
-//! each with its caller's lease. Whose key is the oldest holds the lock, or leads; every other one
-//! waits for the one right before it to go, so that an end wakes one and not all.
+//! They use the same keys as etcd, so they interoperate with client-side locks (`etcdctl lock`, the Go
+//! concurrency package). Each waiter creates a leased key under the name's prefix. The oldest key holds
+//! the lock or is the leader. Every other waiter watches only its predecessor, so a release wakes one
+//! waiter.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -20,10 +20,10 @@ use super::rpc::{
     LeaderResponse, LeaseGrantRequest, LockRequest, LockResponse, ProclaimRequest,
     ProclaimResponse, ResignRequest, ResignResponse, UnlockRequest, UnlockResponse,
 };
-use super::{Etcd, SPACE, lease, signed, status};
+use super::{Etcd, KEYSPACE, lease, to_i64, status};
 use crate::store::{Compare, Entry, Event, EventKind, KeyRange, Op, OpResult, Txn, View, Watcher};
 
-/// Seconds that a key lives whose caller names no lease, as in etcd: nobody renews it.
+/// TTL in seconds of the lease granted to a caller that has none, as in etcd. It is never renewed.
 const LEASE_TTL: i64 = 60;
 
 const EXPIRED: &str = "mutex: session is expired";
@@ -32,9 +32,9 @@ const NO_LEADER: &str = "election: no leader";
 const NO_LEADER_KEY: &str = "\"leader\" field must be provided";
 
 pub(super) async fn lock(etcd: Arc<Etcd>, request: LockRequest) -> Result<LockResponse, Status> {
-    let own = stand_in_line(&etcd, &request.name, request.lease, Bytes::new()).await?;
-    let revision = held(&etcd, &own).ok_or_else(|| Status::unknown(EXPIRED))?;
-    Ok(LockResponse { header: etcd.header(revision), key: own.key.clone() })
+    let own_key = acquire(&etcd, &request.name, request.lease, Bytes::new()).await?;
+    let revision = revision_if_held(&etcd, &own_key).ok_or_else(|| Status::unknown(EXPIRED))?;
+    Ok(LockResponse { header: etcd.header(revision), key: own_key.key.clone() })
 }
 
 pub(super) async fn unlock(
@@ -42,8 +42,8 @@ pub(super) async fn unlock(
     request: UnlockRequest,
 ) -> Result<UnlockResponse, Status> {
     let delete = DeleteRangeRequest { key: request.key, ..DeleteRangeRequest::default() };
-    let answer = kv::delete_range(etcd, delete).await?;
-    Ok(UnlockResponse { header: answer.header })
+    let response = kv::delete_range(etcd, delete).await?;
+    Ok(UnlockResponse { header: response.header })
 }
 
 pub(super) async fn campaign(
@@ -51,9 +51,9 @@ pub(super) async fn campaign(
     request: CampaignRequest,
 ) -> Result<CampaignResponse, Status> {
     kv::check_size(&request)?;
-    let own = stand_in_line(&etcd, &request.name, request.lease, request.value).await?;
-    let revision = held(&etcd, &own).ok_or_else(|| Status::unknown(NOT_LEADER))?;
-    let (key, rev, lease) = (own.key.clone(), signed(own.create_revision), own.lease);
+    let own_key = acquire(&etcd, &request.name, request.lease, request.value).await?;
+    let revision = revision_if_held(&etcd, &own_key).ok_or_else(|| Status::unknown(NOT_LEADER))?;
+    let (key, rev, lease) = (own_key.key.clone(), to_i64(own_key.create_revision), own_key.lease);
     let leader = Some(LeaderKey { name: request.name, key, rev, lease });
     Ok(CampaignResponse { header: etcd.header(revision), leader })
 }
@@ -65,8 +65,8 @@ pub(super) async fn proclaim(
     kv::check_size(&request)?;
     let leader = request.leader.ok_or_else(|| Status::unknown(NO_LEADER_KEY))?;
     let lease = lease_or_new(&etcd, leader.lease).await?;
-    let own = (leader.key, leader.rev.cast_unsigned());
-    let revision = set_value(&etcd, own, lease, request.value).await?;
+    let own_key = (leader.key, leader.rev.cast_unsigned());
+    let revision = set_value(&etcd, own_key, lease, request.value).await?;
     Ok(ProclaimResponse { header: etcd.header(revision) })
 }
 
@@ -75,8 +75,8 @@ pub(super) async fn resign(
     request: ResignRequest,
 ) -> Result<ResignResponse, Status> {
     let leader = request.leader.ok_or_else(|| Status::unknown(NO_LEADER_KEY))?;
-    let leave = leave(leader.key, leader.rev.cast_unsigned());
-    let reply = etcd.store.txn(leave).await.map_err(status::of)?;
+    let txn = delete_if_created_at(leader.key, leader.rev.cast_unsigned());
+    let reply = etcd.store.txn(txn).await.map_err(status::from_store)?;
     Ok(ResignResponse { header: etcd.header(reply.revision) })
 }
 
@@ -84,29 +84,29 @@ pub(super) async fn leader(
     etcd: Arc<Etcd>,
     request: LeaderRequest,
 ) -> Result<LeaderResponse, Status> {
-    let view = etcd.store.linearizable_view(SPACE).await.map_err(status::of)?;
-    let leader = oldest(&view, &queue(&request.name)).ok_or_else(|| Status::unknown(NO_LEADER))?;
-    Ok(shown(&etcd, view.revision(), &leader))
+    let view = etcd.store.linearizable_view(KEYSPACE).await.map_err(status::from_store)?;
+    let leader = oldest(&view, &waiter_range(&request.name)).ok_or_else(|| Status::unknown(NO_LEADER))?;
+    Ok(leader_response(&etcd, view.revision(), &leader))
 }
 
-/// What leaders proclaim, from the present value on.
+/// Streams the leader's value, starting with the current one.
 pub(super) fn observe(
     etcd: Arc<Etcd>,
     request: LeaderRequest,
     end: BoxFuture<'static, &'static str>,
 ) -> impl Stream<Item = Result<LeaderResponse, Status>> + Send + 'static {
-    let queue = queue(&request.name);
+    let queue = waiter_range(&request.name);
     let observer = Observer { etcd, queue, leader: None, ready: VecDeque::new() };
     stream::try_unfold((observer, end), |(mut observer, mut end)| async move {
         tokio::select! {
-            answer = observer.next() => answer.map(|answer| Some((answer, (observer, end)))),
-            why = &mut end => Err(Status::unavailable(why)),
+            response = observer.next() => response.map(|response| Some((response, (observer, end)))),
+            reason = &mut end => Err(Status::unavailable(reason)),
         }
     })
 }
 
-/// The keys of those who want a name.
-fn queue(name: &Bytes) -> KeyRange {
+/// Returns the key range of the waiters for a lock or election.
+fn waiter_range(name: &Bytes) -> KeyRange {
     KeyRange::prefix([&name[..], b"/"].concat())
 }
 
@@ -114,7 +114,7 @@ fn oldest(view: &View, queue: &KeyRange) -> Option<Arc<Entry>> {
     view.range(queue, None).min_by_key(|entry| entry.create_revision)
 }
 
-fn shown(etcd: &Etcd, revision: u64, leader: &Entry) -> LeaderResponse {
+fn leader_response(etcd: &Etcd, revision: u64, leader: &Entry) -> LeaderResponse {
     LeaderResponse { header: etcd.header(revision), kv: Some(key_value(leader)) }
 }
 
@@ -126,41 +126,41 @@ async fn lease_or_new(etcd: &Arc<Etcd>, id: i64) -> Result<i64, Status> {
     Ok(lease::grant(etcd.clone(), request).await?.id)
 }
 
-/// Waits with a key in the queue of `name` until no other is older.
+/// Enqueues a key under `name` and waits until it is the oldest.
 ///
-/// In a task of its own, for a caller may go at any moment, also while its key is being written, and
-/// those behind it must not wait until its lease ends.
-async fn stand_in_line(
+/// This runs in its own task so that the key is deleted if the caller disconnects, even during the write.
+/// Otherwise later waiters would be blocked until the lease expires.
+async fn acquire(
     etcd: &Arc<Etcd>,
     name: &Bytes,
     lease: i64,
     value: Bytes,
 ) -> Result<Arc<Entry>, Status> {
-    let (queue, lease) = (queue(name), lease_or_new(etcd, lease).await?);
-    let (mut answer, answered) = oneshot::channel();
-    let line = etcd.clone();
-    etcd.tasks.spawn_once("etcd queue", async move {
-        let outcome = match enter(&line, &queue, lease, value).await {
-            Ok(own) => tokio::select! {
+    let (queue, lease) = (waiter_range(name), lease_or_new(etcd, lease).await?);
+    let (mut sender, receiver) = oneshot::channel();
+    let task_etcd = etcd.clone();
+    etcd.tasks.spawn_once("etcd lock waiter", async move {
+        let outcome = match enqueue(&task_etcd, &queue, lease, value).await {
+            Ok(own_key) => tokio::select! {
                 biased;
-                first = wait_for_turn(&line, &queue, &own) => first.map(|()| own),
-                () = line.stop.cancelled() => Err(Status::unavailable(status::STOPPED)),
-                () = answer.closed() => {
-                    // Where this fails, the key still ends with its lease.
-                    let _ = line.store.txn(leave(own.key.clone(), own.create_revision)).await;
+                first = wait_for_turn(&task_etcd, &queue, &own_key) => first.map(|()| own_key),
+                () = task_etcd.stop.cancelled() => Err(Status::unavailable(status::STOPPED)),
+                () = sender.closed() => {
+                    // If this fails, the key is still deleted when its lease expires.
+                    let _ = task_etcd.store.txn(delete_if_created_at(own_key.key.clone(), own_key.create_revision)).await;
                     return;
                 }
             },
             Err(error) => Err(error),
         };
-        // A caller that has gone just now holds what it wanted until its lease ends, as in etcd.
-        let _ = answer.send(outcome);
+        // If the caller just disconnected, it holds the lock until its lease expires, as in etcd.
+        let _ = sender.send(outcome);
     });
-    answered.await.unwrap_or_else(|_| Err(Status::unavailable(status::STOPPED)))
+    receiver.await.unwrap_or_else(|_| Err(Status::unavailable(status::STOPPED)))
 }
 
-/// Puts a key for the lease into the queue, or finds the one that it has there and gives it the value.
-async fn enter(
+/// Creates the waiter key for `lease`, or updates its value if it already exists.
+async fn enqueue(
     etcd: &Etcd,
     queue: &KeyRange,
     lease: i64,
@@ -169,79 +169,79 @@ async fn enter(
     let key = Bytes::from([&queue.start[..], format!("{lease:x}").as_bytes()].concat());
     let absent = Compare::CreateRevision { key: key.clone(), equals: 0 };
     let put = Op::PutLeased { key: key.clone(), value: Some(value.clone()), lease: Some(lease) };
-    let txn = Txn::new(SPACE).when(absent).then(put).otherwise(Op::Get { key });
-    let reply = etcd.store.txn(txn).await.map_err(status::of)?;
-    let own = match reply.results.into_iter().next() {
+    let txn = Txn::new(KEYSPACE).when(absent).then(put).otherwise(Op::Get { key });
+    let reply = etcd.store.txn(txn).await.map_err(status::from_store)?;
+    let own_key = match reply.results.into_iter().next() {
         Some(OpResult::Put { entry, .. } | OpResult::Get { entry: Some(entry) }) => entry,
-        _ => return Err(Status::internal("etcdserver: an answer to another operation")),
+        _ => return Err(Status::internal("etcdserver: unexpected operation result")),
     };
-    if own.value != value {
-        set_value(etcd, (own.key.clone(), own.create_revision), lease, value).await?;
+    if own_key.value != value {
+        set_value(etcd, (own_key.key.clone(), own_key.create_revision), lease, value).await?;
     }
-    Ok(own)
+    Ok(own_key)
 }
 
-async fn wait_for_turn(etcd: &Etcd, queue: &KeyRange, own: &Entry) -> Result<(), Status> {
+async fn wait_for_turn(etcd: &Etcd, queue: &KeyRange, own_key: &Entry) -> Result<(), Status> {
     loop {
-        let view = etcd.store.view(SPACE);
-        let older = |entry: &Arc<Entry>| entry.create_revision < own.create_revision;
+        let view = etcd.store.view(KEYSPACE);
+        let older = |entry: &Arc<Entry>| entry.create_revision < own_key.create_revision;
         let older = view.range(queue, None).filter(older);
-        let Some(before) = older.max_by_key(|entry| entry.create_revision) else { return Ok(()) };
-        let (key, seen) = (KeyRange::key(before.key.clone()), view.revision());
-        // This may take long, and old states are not to be held for it.
-        drop((before, view));
-        change(etcd, key, seen).await?;
+        let Some(predecessor) = older.max_by_key(|entry| entry.create_revision) else { return Ok(()) };
+        let (key, revision) = (KeyRange::key(predecessor.key.clone()), view.revision());
+        // The wait may be long, so do not pin an old revision in memory.
+        drop((predecessor, view));
+        wait_for_change(etcd, key, revision).await?;
     }
 }
 
-/// The revision now; `None` where the key has gone while it waited, with its lease.
-fn held(etcd: &Etcd, own: &Entry) -> Option<u64> {
-    let view = etcd.store.view(SPACE);
-    let now = view.get(&own.key)?;
-    (now.create_revision == own.create_revision).then(|| view.revision())
+/// Returns the current revision, or `None` if the key was deleted, for example because its lease expired.
+fn revision_if_held(etcd: &Etcd, own_key: &Entry) -> Option<u64> {
+    let view = etcd.store.view(KEYSPACE);
+    let current = view.get(&own_key.key)?;
+    (current.create_revision == own_key.create_revision).then(|| view.revision())
 }
 
-/// Gives a key another value, if it still is the one that was created at that revision.
+/// Updates a key's value if its create revision still matches.
 async fn set_value(
     etcd: &Etcd,
     (key, created): (Bytes, u64),
     lease: i64,
     value: Bytes,
 ) -> Result<u64, Status> {
-    let txn = Txn::new(SPACE)
+    let txn = Txn::new(KEYSPACE)
         .when(Compare::CreateRevision { key: key.clone(), equals: created })
         .then(Op::PutLeased { key, value: Some(value), lease: Some(lease) });
-    let reply = etcd.store.txn(txn).await.map_err(status::of)?;
+    let reply = etcd.store.txn(txn).await.map_err(status::from_store)?;
     if reply.succeeded { Ok(reply.revision) } else { Err(Status::unknown(NOT_LEADER)) }
 }
 
-/// Deletes a key, if it still is the one that was created at that revision.
-fn leave(key: Bytes, created: u64) -> Txn {
-    Txn::new(SPACE)
+/// Builds a transaction that deletes a key if its create revision still matches.
+fn delete_if_created_at(key: Bytes, created: u64) -> Txn {
+    Txn::new(KEYSPACE)
         .when(Compare::CreateRevision { key: key.clone(), equals: created })
         .then(Op::delete(key))
 }
 
-/// Waits until something happens in a range behind a revision.
-async fn change(etcd: &Etcd, range: KeyRange, seen: u64) -> Result<(), Status> {
-    match etcd.store.watch(SPACE, range, seen) {
-        Ok(mut watcher) => news(&mut watcher).await.map(drop),
-        // History has gone on since: there is something new to look at.
+/// Waits for a change in `range` after `revision`.
+async fn wait_for_change(etcd: &Etcd, range: KeyRange, revision: u64) -> Result<(), Status> {
+    match etcd.store.watch(KEYSPACE, range, revision) {
+        Ok(mut watcher) => next_events(&mut watcher).await.map(drop),
+        // The revision was compacted, so the caller should re-read the state.
         Err(_) => Ok(()),
     }
 }
 
-/// The next changes; none where history did not wait for them, so that the caller has to look anew.
-async fn news(watcher: &mut Watcher) -> Result<Vec<Event>, Status> {
+/// Returns the next events. An empty result means that they were compacted and the caller must re-read.
+async fn next_events(watcher: &mut Watcher) -> Result<Vec<Event>, Status> {
     let events = watcher.next().await.ok_or_else(|| Status::unavailable(status::STOPPED))?;
     Ok(events.unwrap_or_default())
 }
 
-/// Follows an election.
+/// The state of an Observe stream.
 struct Observer {
     etcd: Arc<Etcd>,
     queue: KeyRange,
-    /// The leader's key, while there is one.
+    /// A watch on the leader's key, while there is a leader.
     leader: Option<Watcher>,
     ready: VecDeque<LeaderResponse>,
 }
@@ -253,33 +253,33 @@ impl Observer {
                 return Ok(response);
             }
             let Some(leader) = &mut self.leader else {
-                self.find().await?;
+                self.watch_leader().await?;
                 continue;
             };
-            let events = news(leader).await?;
+            let events = next_events(leader).await?;
             let values = events.iter().take_while(|event| event.kind == EventKind::Put);
             let etcd = &self.etcd;
-            self.ready.extend(values.map(|event| shown(etcd, event.revision, &event.entry)));
-            let gone = events.iter().any(|event| event.kind == EventKind::Delete);
-            if gone || events.is_empty() {
+            self.ready.extend(values.map(|event| leader_response(etcd, event.revision, &event.entry)));
+            let deleted = events.iter().any(|event| event.kind == EventKind::Delete);
+            if deleted || events.is_empty() {
                 self.leader = None;
             }
         }
     }
 
-    /// Finds who leads, or waits until somebody comes.
-    async fn find(&mut self) -> Result<(), Status> {
-        let view = self.etcd.store.linearizable_view(SPACE).await.map_err(status::of)?;
-        let seen = view.revision();
+    /// Starts watching the current leader or, if there is none, waits for a candidate.
+    async fn watch_leader(&mut self) -> Result<(), Status> {
+        let view = self.etcd.store.linearizable_view(KEYSPACE).await.map_err(status::from_store)?;
+        let revision = view.revision();
         let Some(leader) = oldest(&view, &self.queue) else {
             drop(view);
-            return change(&self.etcd, self.queue.clone(), seen).await;
+            return wait_for_change(&self.etcd, self.queue.clone(), revision).await;
         };
         let key = KeyRange::key(leader.key.clone());
-        // Otherwise history has gone on since, and the next look finds what is new.
-        if let Ok(watcher) = self.etcd.store.watch(SPACE, key, seen) {
+        // If the revision was already compacted, the next call tries again.
+        if let Ok(watcher) = self.etcd.store.watch(KEYSPACE, key, revision) {
             self.leader = Some(watcher);
-            self.ready.push_back(shown(&self.etcd, seen, &leader));
+            self.ready.push_back(leader_response(&self.etcd, revision, &leader));
         }
         Ok(())
     }

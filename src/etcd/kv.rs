@@ -1,7 +1,7 @@
-//! Ranges, puts, deletes and compaction.
+//! The Range, Put, DeleteRange and Compact RPCs.
 //!
-//! Why a range is answered from a view: a view is a pointer into the applied state, so that any
-//! number of readers, also of old revisions, hold up no writer.
+//! Ranges are read from an immutable view of the applied state, so readers never block writers, even at
+//! old revisions.
 
 use std::cmp::Ordering;
 use std::sync::Arc;
@@ -16,16 +16,16 @@ use super::rpc::{
     PutRequest, PutResponse, RangeRequest, RangeResponse,
 };
 use super::status::{self, invalid};
-use super::{Etcd, SPACE, signed};
+use super::{Etcd, KEYSPACE, to_i64};
 use crate::stdx::limits::OBJECT_BYTES_MAX;
 use crate::store::{Entry, KeyRange, Op, OpResult, Store, Txn, View};
 
-/// Most bytes of keys and values in one answer; more is an error that says to ask in pages.
-const ANSWER_BYTES_MAX: usize = 512 * 1024 * 1024;
-/// The revision of a store that nothing was written to, as in etcd.
+/// Maximum total size of the keys and values in a response. Larger ranges must be paginated.
+const RESPONSE_BYTES_MAX: usize = 512 * 1024 * 1024;
+/// The revision of an empty store, as in etcd.
 const FIRST_REVISION: u64 = 1;
 
-/// The range that `key` and `range_end` stand for.
+/// Converts etcd's `key` and `range_end` to a key range.
 pub(super) fn key_range(key: &Bytes, range_end: &Bytes) -> KeyRange {
     match &range_end[..] {
         [] => KeyRange::key(key.clone()),
@@ -35,22 +35,22 @@ pub(super) fn key_range(key: &Bytes, range_end: &Bytes) -> KeyRange {
     }
 }
 
-/// Revisions below this one are refused, as etcd does after a compaction at it; 0: none yet. The
-/// store keeps one more, so that a watch may begin at this very revision.
+/// Returns etcd's compact revision, below which reads fail, or 0 if nothing was compacted. The store
+/// retains one more revision, so that a watch can start at the compact revision.
 pub(super) fn compact_revision(store: &Store) -> u64 {
-    match store.oldest_revision(SPACE) {
+    match store.oldest_revision(KEYSPACE) {
         oldest if oldest <= FIRST_REVISION => 0,
         oldest => oldest + 1,
     }
 }
 
-/// An entry as etcd shows it.
+/// Converts a store entry to etcd's `KeyValue`.
 pub(super) fn key_value(entry: &Entry) -> KeyValue {
     KeyValue {
         key: entry.key.clone(),
-        create_revision: signed(entry.create_revision),
-        mod_revision: signed(entry.mod_revision),
-        version: signed(entry.version),
+        create_revision: to_i64(entry.create_revision),
+        mod_revision: to_i64(entry.mod_revision),
+        version: to_i64(entry.version),
         value: entry.value.clone(),
         lease: entry.lease,
     }
@@ -86,67 +86,67 @@ pub(super) fn check_put(request: &PutRequest) -> Result<(), Status> {
 pub(super) async fn range(etcd: Arc<Etcd>, request: RangeRequest) -> Result<RangeResponse, Status> {
     check_range(&request)?;
     let view = match request.serializable {
-        true => etcd.store.view(SPACE),
-        false => etcd.store.linearizable_view(SPACE).await.map_err(status::of)?,
+        true => etcd.store.view(KEYSPACE),
+        false => etcd.store.linearizable_view(KEYSPACE).await.map_err(status::from_store)?,
     };
     let current = view.revision();
     let view = match u64::try_from(request.revision) {
         Ok(wanted) if wanted > 0 && wanted != current => view_at(&etcd.store, wanted)?,
         _ => view,
     };
-    Ok(RangeResponse { header: etcd.header(current), ..answer(&view, &request)? })
+    Ok(RangeResponse { header: etcd.header(current), ..range_response(&view, &request)? })
 }
 
-/// The keyspace as it was after `revision`, if etcd would still show it.
+/// Returns a view at `revision`, or etcd's error if that is compacted or in the future.
 pub(super) fn view_at(store: &Store, revision: u64) -> Result<View, Status> {
     if revision < compact_revision(store) {
         return Err(status::compacted());
     }
-    store.view_at(SPACE, revision).map_err(status::of)
+    store.view_at(KEYSPACE, revision).map_err(status::from_store)
 }
 
-/// What `request` asks of a view; without a header.
-pub(super) fn answer(view: &View, request: &RangeRequest) -> Result<RangeResponse, Status> {
+/// Evaluates a range request against a view. The response has no header.
+pub(super) fn range_response(view: &View, request: &RangeRequest) -> Result<RangeResponse, Status> {
     let range = key_range(&request.key, &request.range_end);
     if request.count_only {
-        let count = signed(view.count(&range, None) as u64);
+        let count = to_i64(view.count(&range, None) as u64);
         return Ok(RangeResponse { count, ..RangeResponse::default() });
     }
     let limit = usize::try_from(request.limit).unwrap_or(0);
-    let plain = in_key_order(request) && !filters(request);
-    let (mut found, count) = if request.range_end.is_empty() {
-        let found: Vec<_> = view.get(&request.key).into_iter().collect();
-        let count = found.len();
-        (found, count)
-    } else if limit > 0 && plain {
-        let found = view.range(&range, None).take(limit.saturating_add(1)).collect();
-        (found, view.count(&range, None))
+    let unfiltered_key_order = in_key_order(request) && !has_revision_filters(request);
+    let (mut entries, count) = if request.range_end.is_empty() {
+        let entries: Vec<_> = view.get(&request.key).into_iter().collect();
+        let count = entries.len();
+        (entries, count)
+    } else if limit > 0 && unfiltered_key_order {
+        let entries = view.range(&range, None).take(limit.saturating_add(1)).collect();
+        (entries, view.count(&range, None))
     } else {
-        let found: Vec<_> = view.range(&range, None).collect();
-        let count = found.len();
-        (found, count)
+        let entries: Vec<_> = view.range(&range, None).collect();
+        let count = entries.len();
+        (entries, count)
     };
-    if !plain {
-        found.retain(|entry| passes(request, entry));
-        sort(request, &mut found);
+    if !unfiltered_key_order {
+        entries.retain(|entry| matches_revision_filters(request, entry));
+        sort(request, &mut entries);
     }
-    let more = limit > 0 && found.len() > limit;
+    let more = limit > 0 && entries.len() > limit;
     if more {
-        found.truncate(limit);
+        entries.truncate(limit);
     }
-    let weight = |entry: &Arc<Entry>| {
+    let size = |entry: &Arc<Entry>| {
         entry.key.len() + if request.keys_only { 0 } else { entry.value.len() }
     };
-    if found.iter().map(weight).sum::<usize>() > ANSWER_BYTES_MAX {
+    if entries.iter().map(size).sum::<usize>() > RESPONSE_BYTES_MAX {
         return Err(Status::resource_exhausted(format!(
-            "etcdserver: the answer is over {ANSWER_BYTES_MAX} bytes: ask in pages (limit)"
+            "etcdserver: response exceeds {RESPONSE_BYTES_MAX} bytes; paginate with a limit"
         )));
     }
-    let shown = |entry: &Arc<Entry>| match request.keys_only {
+    let to_key_value = |entry: &Arc<Entry>| match request.keys_only {
         true => KeyValue { value: Bytes::new(), ..key_value(entry) },
         false => key_value(entry),
     };
-    let (kvs, count) = (found.iter().map(shown).collect(), signed(count as u64));
+    let (kvs, count) = (entries.iter().map(to_key_value).collect(), to_i64(count as u64));
     Ok(RangeResponse { header: None, kvs, more, count })
 }
 
@@ -154,21 +154,21 @@ fn in_key_order(request: &RangeRequest) -> bool {
     request.sort_target() == SortTarget::Key && request.sort_order() != SortOrder::Descend
 }
 
-fn filters(request: &RangeRequest) -> bool {
+fn has_revision_filters(request: &RangeRequest) -> bool {
     let modified = request.min_mod_revision | request.max_mod_revision;
     modified | request.min_create_revision | request.max_create_revision != 0
 }
 
-fn passes(request: &RangeRequest, entry: &Entry) -> bool {
-    let within = |revision: u64, least: i64, most: i64| {
-        let revision = signed(revision);
-        revision >= least && (most == 0 || revision <= most)
+fn matches_revision_filters(request: &RangeRequest, entry: &Entry) -> bool {
+    let within = |revision: u64, min: i64, max: i64| {
+        let revision = to_i64(revision);
+        revision >= min && (max == 0 || revision <= max)
     };
     within(entry.mod_revision, request.min_mod_revision, request.max_mod_revision)
         && within(entry.create_revision, request.min_create_revision, request.max_create_revision)
 }
 
-fn sort(request: &RangeRequest, found: &mut [Arc<Entry>]) {
+fn sort(request: &RangeRequest, entries: &mut [Arc<Entry>]) {
     let order: fn(&Entry, &Entry) -> Ordering = match request.sort_target() {
         SortTarget::Key => |left, right| left.key.cmp(&right.key),
         SortTarget::Version => |left, right| left.version.cmp(&right.version),
@@ -177,13 +177,13 @@ fn sort(request: &RangeRequest, found: &mut [Arc<Entry>]) {
         SortTarget::Value => |left, right| left.value.cmp(&right.value),
     };
     match request.sort_order() {
-        // Who names a target and no order wants the smallest first.
-        SortOrder::None | SortOrder::Ascend => found.sort_by(|left, right| order(left, right)),
-        SortOrder::Descend => found.sort_by(|left, right| order(right, left)),
+        // As in etcd, a sort target without an order sorts ascending.
+        SortOrder::None | SortOrder::Ascend => entries.sort_by(|left, right| order(left, right)),
+        SortOrder::Descend => entries.sort_by(|left, right| order(right, left)),
     }
 }
 
-/// A put as the store knows it.
+/// Converts a put request to a store operation.
 pub(super) fn put_op(request: &PutRequest) -> Op {
     let (key, value) = (request.key.clone(), request.value.clone());
     if request.lease == 0 && !request.ignore_value && !request.ignore_lease {
@@ -194,8 +194,8 @@ pub(super) fn put_op(request: &PutRequest) -> Op {
     Op::PutLeased { key, value, lease }
 }
 
-/// What a put answers; without a header.
-pub(super) fn put_answer(request: &PutRequest, result: Option<&OpResult>) -> PutResponse {
+/// Builds a put response without a header.
+pub(super) fn put_response(request: &PutRequest, result: Option<&OpResult>) -> PutResponse {
     let prev_kv = match result {
         Some(OpResult::Put { prev: Some(prev), .. }) if request.prev_kv => Some(key_value(prev)),
         _ => None,
@@ -206,13 +206,13 @@ pub(super) fn put_answer(request: &PutRequest, result: Option<&OpResult>) -> Put
 pub(super) async fn put(etcd: Arc<Etcd>, request: PutRequest) -> Result<PutResponse, Status> {
     check_put(&request)?;
     check_size(&request)?;
-    let txn = Txn::new(SPACE).then(put_op(&request));
-    let reply = etcd.store.txn(txn).await.map_err(status::of)?;
-    let answer = put_answer(&request, reply.results.first());
-    Ok(PutResponse { header: etcd.header(reply.revision), ..answer })
+    let txn = Txn::new(KEYSPACE).then(put_op(&request));
+    let reply = etcd.store.txn(txn).await.map_err(status::from_store)?;
+    let response = put_response(&request, reply.results.first());
+    Ok(PutResponse { header: etcd.header(reply.revision), ..response })
 }
 
-/// A delete as the store knows it.
+/// Converts a delete request to a store operation.
 pub(super) fn delete_op(request: &DeleteRangeRequest) -> Op {
     match request.range_end.is_empty() {
         true => Op::delete(request.key.clone()),
@@ -220,21 +220,21 @@ pub(super) fn delete_op(request: &DeleteRangeRequest) -> Op {
     }
 }
 
-/// What a delete answers; without a header.
-pub(super) fn delete_answer(
+/// Builds a delete response without a header.
+pub(super) fn delete_response(
     request: &DeleteRangeRequest,
     result: Option<&OpResult>,
 ) -> DeleteRangeResponse {
-    let gone: &[Arc<Entry>] = match result {
+    let deleted: &[Arc<Entry>] = match result {
         Some(OpResult::Delete { prev }) => prev.as_slice(),
         Some(OpResult::DeleteRange { prev }) => prev,
         _ => &[],
     };
-    let shown = if request.prev_kv { gone } else { &[] };
+    let returned = if request.prev_kv { deleted } else { &[] };
     DeleteRangeResponse {
         header: None,
-        deleted: signed(gone.len() as u64),
-        prev_kvs: shown.iter().map(|entry| key_value(entry)).collect(),
+        deleted: to_i64(deleted.len() as u64),
+        prev_kvs: returned.iter().map(|entry| key_value(entry)).collect(),
     }
 }
 
@@ -245,18 +245,18 @@ pub(super) async fn delete_range(
     if request.key.is_empty() {
         return Err(invalid(status::EMPTY_KEY));
     }
-    let txn = Txn::new(SPACE).then(delete_op(&request));
-    let reply = etcd.store.txn(txn).await.map_err(status::of)?;
-    let answer = delete_answer(&request, reply.results.first());
-    Ok(DeleteRangeResponse { header: etcd.header(reply.revision), ..answer })
+    let txn = Txn::new(KEYSPACE).then(delete_op(&request));
+    let reply = etcd.store.txn(txn).await.map_err(status::from_store)?;
+    let response = delete_response(&request, reply.results.first());
+    Ok(DeleteRangeResponse { header: etcd.header(reply.revision), ..response })
 }
 
-/// Always waits until history is gone from memory; what is on disk follows by itself.
+/// Compacts the history. Always waits until it is dropped from memory; the disk is cleaned up later.
 pub(super) async fn compact(
     etcd: Arc<Etcd>,
     request: CompactionRequest,
 ) -> Result<CompactionResponse, Status> {
-    let view = etcd.store.linearizable_view(SPACE).await.map_err(status::of)?;
+    let view = etcd.store.linearizable_view(KEYSPACE).await.map_err(status::from_store)?;
     let revision = u64::try_from(request.revision).unwrap_or(0);
     if revision <= compact_revision(&etcd.store) {
         return Err(status::compacted());
@@ -264,11 +264,11 @@ pub(super) async fn compact(
     if revision > view.revision() {
         return Err(status::future());
     }
-    // Up to here there is nothing that could go.
+    // There is no history to drop yet.
     if revision <= FIRST_REVISION + 1 {
         return Ok(CompactionResponse { header: etcd.header(view.revision()) });
     }
-    let txn = Txn::new(SPACE).then(Op::Compact { revision: revision - 1 });
-    let reply = etcd.store.txn(txn).await.map_err(status::of)?;
+    let txn = Txn::new(KEYSPACE).then(Op::Compact { revision: revision - 1 });
+    let reply = etcd.store.txn(txn).await.map_err(status::from_store)?;
     Ok(CompactionResponse { header: etcd.header(reply.revision) })
 }

@@ -1,7 +1,7 @@
-//! Leases: granted, renewed, revoked and asked about.
+//! The Lease RPCs.
 //!
-//! Why a renewal goes through the log: it then works on every member, and a new leader knows it. It
-//! rides with the writes of others, so a thousand renewals at once are one sync.
+//! Renewals go through the Raft log, so they work on any member and survive a leader change. They are
+//! batched with other writes, so many concurrent renewals share one fsync.
 
 use std::sync::Arc;
 
@@ -15,26 +15,26 @@ use super::rpc::{
     LeaseLeasesRequest, LeaseLeasesResponse, LeaseRevokeRequest, LeaseRevokeResponse, LeaseStatus,
     LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
 };
-use super::{Etcd, SPACE, signed, status};
+use super::{Etcd, KEYSPACE, to_i64, status};
 use crate::store::{Lease, LeaseOp, Op, OpResult, Txn};
 
-/// Shortest life of a lease in seconds: one and a half election timeouts, as in etcd.
+/// Minimum lease TTL in seconds: one and a half election timeouts, as in etcd.
 const TTL_MIN: i64 = 2;
-/// Longest life of a lease in seconds, as in etcd.
+/// Maximum lease TTL in seconds, as in etcd.
 const TTL_MAX: i64 = 9_000_000_000;
-/// Renewals of one stream under way at once.
+/// Maximum number of in-flight renewals per stream.
 const RENEWALS_MAX: usize = 256;
 
-/// Does one thing to a lease: what it was or became, and the revision.
-async fn change(etcd: &Etcd, op: LeaseOp) -> Result<(Option<Lease>, u64), Status> {
+/// Applies a lease operation. Returns the affected lease, if any, and the revision.
+async fn apply_lease_op(etcd: &Etcd, op: LeaseOp) -> Result<(Option<Lease>, u64), Status> {
     let renews = matches!(op, LeaseOp::Renew { .. });
-    let txn = Txn::new(SPACE).then(Op::Lease(op));
-    // A renewal may wait for company: it is worth no sync of its own.
+    let txn = Txn::new(KEYSPACE).then(Op::Lease(op));
+    // A renewal may be delayed to share an fsync with other writes.
     let txn = if renews { txn.patient() } else { txn };
-    let reply = etcd.store.txn(txn).await.map_err(status::of)?;
+    let reply = etcd.store.txn(txn).await.map_err(status::from_store)?;
     match reply.results.into_iter().next() {
         Some(OpResult::Lease(lease)) => Ok((lease, reply.revision)),
-        _ => Err(Status::internal("etcdserver: an answer to another operation")),
+        _ => Err(Status::internal("etcdserver: unexpected operation result")),
     }
 }
 
@@ -51,7 +51,7 @@ pub(super) async fn grant(
         id => id,
     };
     let op = LeaseOp::Grant { id, ttl: ttl.unsigned_abs() };
-    let (lease, revision) = change(&etcd, op).await?;
+    let (lease, revision) = apply_lease_op(&etcd, op).await?;
     if lease.is_none() {
         return Err(Status::failed_precondition(status::LEASE_EXISTS));
     }
@@ -63,37 +63,37 @@ pub(super) async fn revoke(
     request: LeaseRevokeRequest,
 ) -> Result<LeaseRevokeResponse, Status> {
     let op = LeaseOp::Revoke { id: request.id, renewed: None };
-    match change(&etcd, op).await? {
+    match apply_lease_op(&etcd, op).await? {
         (Some(_), revision) => Ok(LeaseRevokeResponse { header: etcd.header(revision) }),
         (None, _) => Err(Status::not_found(status::NO_LEASE)),
     }
 }
 
-/// Answers in the order of the requests; a lease that is gone has no seconds left.
+/// Serves a LeaseKeepAlive stream. Responses are in request order. An unknown lease has a TTL of 0.
 pub(super) fn keep_alive(
     etcd: Arc<Etcd>,
     requests: Streaming<LeaseKeepAliveRequest>,
     end: BoxFuture<'static, &'static str>,
 ) -> impl Stream<Item = Result<LeaseKeepAliveResponse, Status>> + Send + 'static {
-    let answers = requests.map(move |request| {
+    let responses = requests.map(move |request| {
         let etcd = etcd.clone();
         async move {
             let id = request?.id;
-            // From before the renewal: the lease's end can only come later.
+            // Take the header before renewing, so that the lease can only expire at a later revision.
             let header = etcd.current_header();
-            let (lease, _) = change(&etcd, LeaseOp::Renew { id }).await?;
-            let ttl = lease.map_or(0, |lease| signed(lease.ttl));
+            let (lease, _) = apply_lease_op(&etcd, LeaseOp::Renew { id }).await?;
+            let ttl = lease.map_or(0, |lease| to_i64(lease.ttl));
             Ok(LeaseKeepAliveResponse { header, id, ttl })
         }
     });
-    let answers = Box::pin(answers.buffered(RENEWALS_MAX));
-    stream::try_unfold((answers, end), |(mut answers, mut end)| async move {
+    let responses = Box::pin(responses.buffered(RENEWALS_MAX));
+    stream::try_unfold((responses, end), |(mut responses, mut end)| async move {
         tokio::select! {
-            answer = answers.next() => match answer {
-                Some(answer) => answer.map(|answer| Some((answer, (answers, end)))),
+            response = responses.next() => match response {
+                Some(response) => response.map(|response| Some((response, (responses, end)))),
                 None => Ok(None),
             },
-            why = &mut end => Err(Status::unavailable(why)),
+            reason = &mut end => Err(Status::unavailable(reason)),
         }
     })
 }
@@ -102,14 +102,14 @@ pub(super) async fn time_to_live(
     etcd: Arc<Etcd>,
     request: LeaseTimeToLiveRequest,
 ) -> Result<LeaseTimeToLiveResponse, Status> {
-    let view = etcd.store.linearizable_view(SPACE).await.map_err(status::of)?;
+    let view = etcd.store.linearizable_view(KEYSPACE).await.map_err(status::from_store)?;
     let header = etcd.header(view.revision());
     let id = request.id;
-    let Some((lease, left)) = etcd.store.lease(id) else {
+    let Some((lease, remaining)) = etcd.store.lease(id) else {
         return Ok(LeaseTimeToLiveResponse { header, id, ttl: -1, ..Default::default() });
     };
     let keys = if request.keys { etcd.store.lease_keys(id) } else { Vec::new() };
-    let (ttl, granted_ttl) = (signed(left.as_secs()), signed(lease.ttl));
+    let (ttl, granted_ttl) = (to_i64(remaining.as_secs()), to_i64(lease.ttl));
     Ok(LeaseTimeToLiveResponse { header, id, ttl, granted_ttl, keys })
 }
 
@@ -117,7 +117,7 @@ pub(super) async fn leases(
     etcd: Arc<Etcd>,
     _: LeaseLeasesRequest,
 ) -> Result<LeaseLeasesResponse, Status> {
-    let view = etcd.store.linearizable_view(SPACE).await.map_err(status::of)?;
+    let view = etcd.store.linearizable_view(KEYSPACE).await.map_err(status::from_store)?;
     let leases = etcd.store.leases().iter().map(|lease| LeaseStatus { id: lease.id }).collect();
     Ok(LeaseLeasesResponse { header: etcd.header(view.revision()), leases })
 }

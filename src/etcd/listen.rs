@@ -1,7 +1,8 @@
-//! Connections to the endpoint: plain ones on loopback, or TLS with the cluster's own certificates.
+//! Accepts connections to the etcd endpoint: plaintext on loopback, or TLS with the cluster's
+//! certificates.
 //!
-//! Why a bad certificate is answered and not hung up on: a client that is told what is wrong with it
-//! can be mended; one whose connection ends tries again for ever.
+//! An invalid client certificate gets a gRPC error instead of a failed handshake. The error explains the
+//! problem, whereas clients retry a closed connection forever.
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -22,37 +23,37 @@ use crate::stdx::accept::{self, accept, speak};
 use crate::stdx::streams::Streams;
 use crate::stdx::tasks::Tasks;
 
-/// How long a client may take to send the head of an HTTP/1 request.
+/// Timeout for reading the headers of an HTTP/1 request.
 const HEADER_READ_TIMEOUT: Duration = Duration::from_secs(30);
-/// Bytes of the head of one request, also decoded from HPACK.
+/// Maximum size of a request's headers, after HPACK decoding for HTTP/2.
 const HEADER_BYTES_MAX: u32 = 16 * 1024;
-/// Requests and streams of one connection: etcd's clients put all they do on one.
+/// Maximum number of concurrent HTTP/2 streams. etcd clients multiplex everything on one connection.
 const STREAMS_MAX: u32 = 10_000;
-/// Resets that a client may leave unanswered before its connection ends (CVE-2023-44487).
+/// Maximum number of pending stream resets before the connection is closed (CVE-2023-44487).
 const RESETS_MAX: usize = 1_000;
-/// Bytes that an HTTP/2 stream may be ahead of us: the largest request fits.
+/// The HTTP/2 flow control window of a stream. It fits the largest request.
 const WINDOW_BYTES: u32 = 2 * 1024 * 1024;
-/// A silent connection is asked for a sign of life this often.
+/// Interval and timeout of HTTP/2 keep-alive pings.
 const KEEP_ALIVE: Duration = Duration::from_secs(30);
 
-/// Judges a chain of client certificates, leaf first; `Err` tells the client why not.
-pub type Judge = Arc<dyn Fn(&[CertificateDer<'_>]) -> Result<(), String> + Send + Sync>;
+/// Verifies a client certificate chain, leaf first. The error message is returned to the client.
+pub type ClientVerifier = Arc<dyn Fn(&[CertificateDer<'_>]) -> Result<(), String> + Send + Sync>;
 
-/// Where and how to listen.
+/// The socket and TLS settings of the etcd endpoint.
 pub struct Listener {
-    /// Bound already, so that a port in use fails early.
+    /// The socket, bound by the caller so that a port conflict is reported early.
     pub socket: TcpListener,
-    /// Absent: whoever reaches the socket may do everything. Only for loopback.
+    /// If `None`, clients are not authenticated and have full access. Use that only on loopback.
     pub tls: Option<Tls>,
 }
 
-/// What TLS needs.
+/// TLS settings of the etcd endpoint.
 #[derive(Clone)]
 pub struct Tls {
-    /// It asks for certificates and judges none.
+    /// Must request client certificates without verifying them.
     pub config: Arc<rustls::ServerConfig>,
-    /// Judges them.
-    pub judge: Judge,
+    /// Verifies the client's certificate chain after the handshake.
+    pub judge: ClientVerifier,
 }
 
 pub(super) fn serve(etcd: Arc<Etcd>, listener: Listener, tasks: &Tasks) {
@@ -61,7 +62,7 @@ pub(super) fn serve(etcd: Arc<Etcd>, listener: Listener, tasks: &Tasks) {
         let (etcd, tls) = (etcd.clone(), tls.clone());
         async move {
             match tls {
-                Some((acceptor, judge)) => handshake(etcd, &acceptor, &judge, stream, from).await,
+                Some((acceptor, verifier)) => handshake(etcd, &acceptor, &verifier, stream, from).await,
                 None => connection(etcd, stream, from, None).await,
             }
         }
@@ -71,29 +72,29 @@ pub(super) fn serve(etcd: Arc<Etcd>, listener: Listener, tasks: &Tasks) {
 async fn handshake(
     etcd: Arc<Etcd>,
     acceptor: &TlsAcceptor,
-    judge: &Judge,
+    verifier: &ClientVerifier,
     stream: TcpStream,
     from: SocketAddr,
 ) {
-    let shaken = accept::handshake("etcd endpoint", acceptor, stream, from).await;
-    let Some(stream) = shaken else { return };
-    let refusal = judge(stream.get_ref().1.peer_certificates().unwrap_or_default()).err();
-    connection(etcd, stream, from, refusal.map(Arc::from)).await;
+    let tls_stream = accept::handshake("etcd endpoint", acceptor, stream, from).await;
+    let Some(stream) = tls_stream else { return };
+    let auth_error = verifier(stream.get_ref().1.peer_certificates().unwrap_or_default()).err();
+    connection(etcd, stream, from, auth_error.map(Arc::from)).await;
 }
 
 async fn connection(
     etcd: Arc<Etcd>,
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     from: SocketAddr,
-    refusal: Option<Arc<str>>,
+    auth_error: Option<Arc<str>>,
 ) {
     let stop = etcd.stop.clone();
     let service = service_fn(move |request: http::Request<hyper::body::Incoming>| {
-        let (etcd, refusal) = (etcd.clone(), refusal.clone());
+        let (etcd, auth_error) = (etcd.clone(), auth_error.clone());
         async move {
-            Ok::<_, Infallible>(match refusal {
-                Some(why) => Status::unauthenticated(&*why).into_http(),
-                None => route::answer(&etcd, request).await,
+            Ok::<_, Infallible>(match auth_error {
+                Some(reason) => Status::unauthenticated(&*reason).into_http(),
+                None => route::handle(&etcd, request).await,
             })
         }
     });
@@ -101,7 +102,7 @@ async fn connection(
     let builder = builder(streams.clone());
     let running = builder.serve_connection(TokioIo::new(stream), service);
     if let Err(error) = streams.run(speak(running, &stop)).await {
-        tracing::debug!(%from, "etcd endpoint: {error}");
+        tracing::debug!(%from, %error, "etcd client connection failed");
     }
 }
 

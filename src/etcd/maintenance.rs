@@ -1,7 +1,6 @@
-//! Status, hashes, alarms and snapshots.
+//! The Maintenance RPCs: status, hashes, alarms and snapshots.
 //!
-//! Why a snapshot is etcd's own database file: `etcdctl snapshot restore` and a real etcd then read it,
-//! so that nobody who keeps data here is shut in.
+//! Snapshots use etcd's database format, so `etcdctl snapshot restore` can move the data to a real etcd.
 
 use std::io::{self, Write};
 use std::path::Path;
@@ -23,22 +22,22 @@ use super::rpc::{
     HashKvRequest, HashKvResponse, HashRequest, HashResponse, HealthCheckRequest,
     HealthCheckResponse, KeyValue, LeaseRecord, SnapshotResponse, StatusRequest, StatusResponse,
 };
-use super::{Etcd, SPACE, VERSION, bolt, signed, status as refusal};
+use super::{Etcd, KEYSPACE, VERSION, bolt, to_i64, status as etcd_error};
 use crate::store::{Alarm, Entry, KeyRange, Lease, View};
 
-/// Bytes of one message of a snapshot.
-const BLOB_BYTES: usize = 64 * 1024;
-/// Messages of a snapshot that may wait for a slow client.
-const BLOBS_MAX: usize = 16;
+/// The size at which a snapshot chunk is sent.
+const CHUNK_BYTES: usize = 64 * 1024;
+/// Maximum number of snapshot chunks buffered for a slow client.
+const BUFFERED_CHUNKS_MAX: usize = 16;
 
 pub(super) async fn status(etcd: Arc<Etcd>, _: StatusRequest) -> Result<StatusResponse, Status> {
     let dir = etcd.options.dir.clone();
-    let size = tokio::task::spawn_blocking(move || size_of(&dir)).await.unwrap_or(0);
+    let size = tokio::task::spawn_blocking(move || dir_size(&dir)).await.unwrap_or(0);
     let stats = etcd.store.stats();
     let leadership = *etcd.leadership.borrow();
     let mut errors = Vec::new();
     if leadership.leader_id.is_none() {
-        errors.push(refusal::NO_LEADER.to_owned());
+        errors.push(etcd_error::NO_LEADER.to_owned());
     }
     for (member, alarm) in etcd.store.alarms() {
         errors.push(format!("memberID:{member} alarm:{} ", alarm.as_str()));
@@ -46,8 +45,8 @@ pub(super) async fn status(etcd: Arc<Etcd>, _: StatusRequest) -> Result<StatusRe
     Ok(StatusResponse {
         header: etcd.current_header(),
         version: VERSION.to_owned(),
-        db_size: signed(size),
-        db_size_in_use: signed(size),
+        db_size: to_i64(size),
+        db_size_in_use: to_i64(size),
         leader: leadership.leader_id.unwrap_or(0),
         raft_index: stats.applied_index,
         raft_applied_index: stats.applied_index,
@@ -57,7 +56,7 @@ pub(super) async fn status(etcd: Arc<Etcd>, _: StatusRequest) -> Result<StatusRe
     })
 }
 
-/// As etcd: who answers at all serves, also without a leader. `/health` knows more.
+/// The gRPC health check. As in etcd, it reports SERVING even without a leader; `/health` checks quorum.
 pub(super) async fn health(
     _: Arc<Etcd>,
     request: HealthCheckRequest,
@@ -68,18 +67,18 @@ pub(super) async fn health(
     }
 }
 
-/// Bytes of the files in a directory and below it.
-fn size_of(dir: &Path) -> u64 {
+/// Returns the total size of the files in a directory, recursively.
+fn dir_size(dir: &Path) -> u64 {
     let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
     let size = |entry: std::fs::DirEntry| match entry.metadata() {
-        Ok(about) if about.is_dir() => size_of(&entry.path()),
-        Ok(about) => about.len(),
+        Ok(metadata) if metadata.is_dir() => dir_size(&entry.path()),
+        Ok(metadata) => metadata.len(),
         Err(_) => 0,
     };
     entries.map(size).sum()
 }
 
-/// The store's files are merged as it goes; there is nothing to do.
+/// A no-op, because the store compacts its files in the background.
 pub(super) async fn defragment(
     etcd: Arc<Etcd>,
     _: DefragmentRequest,
@@ -87,7 +86,7 @@ pub(super) async fn defragment(
     Ok(DefragmentResponse { header: etcd.current_header() })
 }
 
-fn shown((member_id, alarm): (u64, Alarm)) -> AlarmMember {
+fn alarm_member((member_id, alarm): (u64, Alarm)) -> AlarmMember {
     let alarm = match alarm {
         Alarm::NoSpace => AlarmType::Nospace,
         Alarm::Corrupt => AlarmType::Corrupt,
@@ -95,24 +94,25 @@ fn shown((member_id, alarm): (u64, Alarm)) -> AlarmMember {
     AlarmMember { member_id, alarm: alarm as i32 }
 }
 
-/// Alarms begin and end by themselves, so nobody can raise or silence one.
+/// Lists alarms. They are raised and cleared automatically, so clients cannot activate or deactivate
+/// them.
 pub(super) async fn alarm(etcd: Arc<Etcd>, request: AlarmRequest) -> Result<AlarmResponse, Status> {
     if request.action() == Action::Activate {
-        return Err(Status::unimplemented("clusterd's etcd endpoint: alarms are not set by hand"));
+        return Err(Status::unimplemented("clusterd's etcd endpoint: alarms cannot be activated"));
     }
-    let asked =
-        |one: &AlarmMember| request.alarm() == AlarmType::None || request.alarm() == one.alarm();
+    let requested =
+        |member: &AlarmMember| request.alarm() == AlarmType::None || request.alarm() == member.alarm();
     let alarms: Vec<AlarmMember> =
-        etcd.store.alarms().into_iter().map(shown).filter(asked).collect();
+        etcd.store.alarms().into_iter().map(alarm_member).filter(requested).collect();
     if request.action() == Action::Deactivate && !alarms.is_empty() {
-        let why = "clusterd's etcd endpoint: an alarm ends by itself, once the disk has room or \
-                   the members' states are the same";
-        return Err(Status::unimplemented(why));
+        let reason = "clusterd's etcd endpoint: alarms clear automatically once disk space is freed or \
+            the members are consistent again";
+        return Err(Status::unimplemented(reason));
     }
     Ok(AlarmResponse { header: etcd.current_header(), alarms })
 }
 
-/// The same on every member that is as far.
+/// Hashes the keyspace. The result is the same on all members at the same revision.
 async fn checksum(view: View) -> Result<u32, Status> {
     let work = move || {
         let mut hasher = crc32fast::Hasher::new();
@@ -125,7 +125,7 @@ async fn checksum(view: View) -> Result<u32, Status> {
 }
 
 pub(super) async fn hash(etcd: Arc<Etcd>, _: HashRequest) -> Result<HashResponse, Status> {
-    let view = etcd.store.view(SPACE);
+    let view = etcd.store.view(KEYSPACE);
     let header = etcd.header(view.revision());
     Ok(HashResponse { header, hash: checksum(view).await? })
 }
@@ -134,60 +134,64 @@ pub(super) async fn hash_kv(
     etcd: Arc<Etcd>,
     request: HashKvRequest,
 ) -> Result<HashKvResponse, Status> {
-    let current = etcd.store.view(SPACE);
+    let current = etcd.store.view(KEYSPACE);
     let header = etcd.header(current.revision());
     let view = match u64::try_from(request.revision) {
         Ok(revision) if revision > 0 => view_at(&etcd.store, revision)?,
         _ => current,
     };
-    let hash_revision = signed(view.revision());
-    let compact_revision = signed(compact_revision(&etcd.store));
+    let hash_revision = to_i64(view.revision());
+    let compact_revision = to_i64(compact_revision(&etcd.store));
     Ok(HashKvResponse { header, hash: checksum(view).await?, compact_revision, hash_revision })
 }
 
-/// Everything that exists now, as a database file and its SHA-256, in pieces. History is left out, as
-/// if it had been compacted at this revision.
+/// Streams the current state as a bbolt file followed by its SHA-256. History is omitted, as if it had
+/// been compacted at this revision.
 pub(super) async fn snapshot(
     etcd: Arc<Etcd>,
 ) -> Result<impl Stream<Item = Result<SnapshotResponse, Status>> + Send + 'static, Status> {
-    let view = etcd.store.linearizable_view(SPACE).await.map_err(refusal::of)?;
+    let view = etcd.store.linearizable_view(KEYSPACE).await.map_err(etcd_error::from_store)?;
     let leases = etcd.store.leases();
-    let (pieces, from_pieces) = channel(BLOBS_MAX);
-    // Ends early when the client has gone: its pieces then find no taker.
+    let (sender, receiver) = channel(BUFFERED_CHUNKS_MAX);
+    // If the client disconnects, the channel closes and the write stops early.
     tokio::task::spawn_blocking(move || {
-        let mut out = Pieces { pieces, blob: Vec::new(), digest: Sha256::new(), left: 0 };
+        let mut out = ChunkWriter { sender, blob: Vec::new(), digest: Sha256::new(), remaining: 0 };
         if let Err(error) = write_snapshot(&view, leases, &mut out) {
-            tracing::warn!("etcd endpoint: snapshot: {error}");
-            let _ = out.pieces.blocking_send(Err(Status::internal(error.to_string())));
+            if error.kind() == io::ErrorKind::BrokenPipe {
+tracing::debug!("etcd client disconnected during a snapshot");
+} else {
+tracing::warn!(%error, "failed to stream etcd snapshot");
+}
+            let _ = out.sender.blocking_send(Err(Status::internal(error.to_string())));
         }
     });
     let stopped = etcd.stop.clone().cancelled_owned();
-    Ok(ReceiverStream::new(from_pieces).take_until(stopped))
+    Ok(ReceiverStream::new(receiver).take_until(stopped))
 }
 
-/// Collects what is written into messages.
-struct Pieces {
-    pieces: Sender<Result<SnapshotResponse, Status>>,
+/// Splits the written bytes into snapshot responses and hashes them.
+struct ChunkWriter {
+    sender: Sender<Result<SnapshotResponse, Status>>,
     blob: Vec<u8>,
     digest: Sha256,
-    /// Bytes of the file that are still to come.
-    left: u64,
+    /// Bytes of the file that remain to be written.
+    remaining: u64,
 }
 
-impl Pieces {
+impl ChunkWriter {
     fn send(&mut self) -> io::Result<()> {
         let blob = Bytes::from(std::mem::take(&mut self.blob));
-        let response = SnapshotResponse { header: None, remaining_bytes: self.left, blob };
-        self.pieces.blocking_send(Ok(response)).map_err(|_| io::ErrorKind::BrokenPipe.into())
+        let response = SnapshotResponse { header: None, remaining_bytes: self.remaining, blob };
+        self.sender.blocking_send(Ok(response)).map_err(|_| io::ErrorKind::BrokenPipe.into())
     }
 }
 
-impl Write for Pieces {
+impl Write for ChunkWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.digest.update(bytes);
-        self.left = self.left.saturating_sub(bytes.len() as u64);
+        self.remaining = self.remaining.saturating_sub(bytes.len() as u64);
         self.blob.extend_from_slice(bytes);
-        if self.blob.len() >= BLOB_BYTES {
+        if self.blob.len() >= CHUNK_BYTES {
             self.send()?;
         }
         Ok(bytes.len())
@@ -198,18 +202,18 @@ impl Write for Pieces {
     }
 }
 
-fn write_snapshot(view: &View, leases: Vec<Lease>, out: &mut Pieces) -> io::Result<()> {
+fn write_snapshot(view: &View, leases: Vec<Lease>, out: &mut ChunkWriter) -> io::Result<()> {
     let buckets = buckets(view, leases);
     let file = bolt::File::new(&buckets);
-    out.left = file.size();
+    out.remaining = file.size();
     file.write(&buckets, out)?;
     out.flush()?;
-    // Behind the file, where etcd's tools look for it.
+    // etcd's tools expect the digest after the file.
     out.blob = out.digest.clone().finalize().to_vec();
     out.send()
 }
 
-/// A revision as etcd writes it into keys: the transaction's, and the change's number within.
+/// Encodes a revision as an etcd MVCC key: the main revision, `_`, and the sub-revision.
 fn revision_key(main: u64, sub: u64) -> Vec<u8> {
     let mut key = main.to_be_bytes().to_vec();
     key.push(b'_');
@@ -217,11 +221,10 @@ fn revision_key(main: u64, sub: u64) -> Vec<u8> {
     key
 }
 
-/// What an etcd of 3.4 reads at its start: keys by revision, leases, and that all before this
-/// revision was compacted.
+/// Builds the buckets that etcd 3.4 reads at startup: keys by revision, leases, and the compact revision.
 fn buckets(view: &View, mut leases: Vec<Lease>) -> [bolt::Bucket; 3] {
     let mut entries: Vec<Arc<Entry>> = view.range(&KeyRange::all(), None).collect();
-    // Stable, so that changes of one transaction stay in the order of their keys.
+    // The sort is stable, so the changes of one transaction stay in key order.
     entries.sort_by_key(|entry| entry.mod_revision);
     let mut last = (0, 0);
     let numbered = entries.into_iter().map(|entry| {
@@ -235,8 +238,8 @@ fn buckets(view: &View, mut leases: Vec<Lease>) -> [bolt::Bucket; 3] {
     let key = bolt::Bucket {
         name: "key",
         items: numbered.len(),
-        item: Box::new(move |at| {
-            let (sub, entry) = &numbered[at];
+        item: Box::new(move |index| {
+            let (sub, entry) = &numbered[index];
             let value: KeyValue = key_value(entry);
             (revision_key(entry.mod_revision, *sub), value.encode_to_vec())
         }),
@@ -244,9 +247,9 @@ fn buckets(view: &View, mut leases: Vec<Lease>) -> [bolt::Bucket; 3] {
     let lease = bolt::Bucket {
         name: "lease",
         items: leases.len(),
-        item: Box::new(move |at| {
-            let lease = leases[at];
-            let record = LeaseRecord { id: lease.id, ttl: signed(lease.ttl) };
+        item: Box::new(move |index| {
+            let lease = leases[index];
+            let record = LeaseRecord { id: lease.id, ttl: to_i64(lease.ttl) };
             (lease.id.to_be_bytes().to_vec(), record.encode_to_vec())
         }),
     };
@@ -254,7 +257,7 @@ fn buckets(view: &View, mut leases: Vec<Lease>) -> [bolt::Bucket; 3] {
     let meta = bolt::Bucket {
         name: "meta",
         items: compacted.len(),
-        item: Box::new(move |at| (compacted[at].as_bytes().to_vec(), revision_key(revision, 0))),
+        item: Box::new(move |index| (compacted[index].as_bytes().to_vec(), revision_key(revision, 0))),
     };
     [key, lease, meta]
 }
@@ -267,18 +270,18 @@ mod tests {
     use crate::store::{Config, Error, Op, Store, Txn};
 
     #[test]
-    fn alarms_have_the_names_that_etcd_gives_them() {
+    fn alarm_names_match_etcd() {
         for alarm in Alarm::ALL {
-            assert_eq!(shown((7, alarm)).alarm().as_str_name(), alarm.as_str());
+            assert_eq!(alarm_member((7, alarm)).alarm().as_str_name(), alarm.as_str());
         }
     }
 
     #[tokio::test]
-    async fn a_raised_alarm_is_listed_and_nobody_can_silence_it() {
+    async fn raised_alarm_is_listed_and_cannot_be_deactivated() {
         let (dir, tasks) = (tempfile::tempdir().unwrap(), Tasks::new());
         let full = Config { disk_free_bytes_min: u64::MAX / 2, ..Config::new(dir.path()) };
         let store = Store::open(full, &tasks).await.unwrap();
-        let refused = store.txn(Txn::new(SPACE).then(Op::put("a", "1"))).await;
+        let refused = store.txn(Txn::new(KEYSPACE).then(Op::put("a", "1"))).await;
         assert!(matches!(refused, Err(Error::DiskFull { .. })), "{refused:?}");
         let (name, url) = (String::new(), String::new());
         let etcd = Arc::new(Etcd {
@@ -289,17 +292,17 @@ mod tests {
             tasks: tasks.clone(),
             store,
         });
-        let ask = async |action: Action, kind: AlarmType| {
+        let call = async |action: Action, kind: AlarmType| {
             let (action, kind) = (action as i32, kind as i32);
             alarm(etcd.clone(), AlarmRequest { action, member_id: 0, alarm: kind }).await
         };
-        let raised = [shown((1, Alarm::NoSpace))];
-        assert_eq!(ask(Action::Get, AlarmType::None).await.unwrap().alarms, raised);
-        assert!(ask(Action::Get, AlarmType::Corrupt).await.unwrap().alarms.is_empty());
-        assert!(ask(Action::Deactivate, AlarmType::Nospace).await.is_err());
-        assert!(ask(Action::Activate, AlarmType::Corrupt).await.is_err());
-        let about = status(etcd, StatusRequest {}).await.unwrap();
-        assert_eq!(about.errors, ["memberID:1 alarm:NOSPACE "]);
+        let raised = [alarm_member((1, Alarm::NoSpace))];
+        assert_eq!(call(Action::Get, AlarmType::None).await.unwrap().alarms, raised);
+        assert!(call(Action::Get, AlarmType::Corrupt).await.unwrap().alarms.is_empty());
+        assert!(call(Action::Deactivate, AlarmType::Nospace).await.is_err());
+        assert!(call(Action::Activate, AlarmType::Corrupt).await.is_err());
+        let response = status(etcd, StatusRequest {}).await.unwrap();
+        assert_eq!(response.errors, ["memberID:1 alarm:NOSPACE "]);
         tasks.shutdown().await;
     }
 }

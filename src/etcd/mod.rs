@@ -1,27 +1,26 @@
-//! The etcd v3 endpoint: etcd's own clients and checkers on a keyspace of their own.
+//! An etcd v3 API endpoint, enabled by `--etcd-listen`.
 //!
-//! Why it exists: what `etcdctl` and etcd's checkers can judge needs no tests of ours to be believed,
-//! and small tools find the store that they know. It never shows an API object: those live in
-//! another keyspace. Off unless `--etcd-listen` asks for it.
+//! It lets `etcdctl` and etcd's consistency checkers test the store independently, and gives tools that
+//! need etcd a compatible server. It has its own keyspace and never exposes Kubernetes objects.
 //!
-//! | file | what it holds |
+//! | file | contents |
 //! |---|---|
-//! | `rpc.proto`, `codec` | the messages, and their way through tonic |
-//! | `listen`, `route` | connections, and the table of methods |
-//! | `kv`, `txn` | ranges, puts and deletes, compaction; transactions |
-//! | `watch`, `lease` | many watches on one stream; keys that end together |
-//! | `concurrency` | locks and elections, made of keys and leases |
-//! | `maintenance`, `bolt`, `cluster` | status, hashes, snapshots as etcd's own database file, members |
-//! | `status` | errors, in etcd's words: its clients compare them |
+//! | `rpc.proto`, `codec` | messages and gRPC framing |
+//! | `listen`, `route` | connections and method dispatch |
+//! | `kv`, `txn` | ranges, puts, deletes, compaction and transactions |
+//! | `watch`, `lease` | watch streams and leases |
+//! | `concurrency` | locks and elections |
+//! | `maintenance`, `bolt`, `cluster` | status, hashes, snapshots in bbolt format, members |
+//! | `status` | etcd's error codes and messages |
 //!
-//! # Where it differs from etcd
+//! # Differences from etcd
 //!
-//! - History also ends by itself: after five minutes or at its bound of bytes, as if compacted; the
-//!   newest revision stays.
-//! - Keys are at most 16 KiB, transactions nest at most 16 deep, one answer holds at most 512 MiB of
-//!   keys and values: ask in pages.
-//! - Who may come in is decided by the address or the certificate; there are no users and roles.
-//! - Members are changed by `clusterd member`, not from here.
+//! - History is compacted automatically, after five minutes or at its size limit. The latest revision is
+//!   always retained.
+//! - Keys are limited to 16 KiB, transactions to 16 levels of nesting, and responses to 512 MiB of keys
+//!   and values. Paginate larger ranges.
+//! - Access is controlled by the listen address or client certificates. There are no users or roles.
+//! - Membership is changed with `clusterd member`, not through this API.
 
 mod bolt;
 mod cluster;
@@ -52,39 +51,38 @@ use tokio::sync::watch as latest;
 use tokio_util::sync::CancellationToken;
 
 pub use codec::Prost;
-pub use listen::{Judge, Listener, Tls};
+pub use listen::{ClientVerifier, Listener, Tls};
 
 use crate::stdx::tasks::Tasks;
 use crate::store::{Keyspace, Leadership, Store};
 use rpc::ResponseHeader;
 
-/// Where its keys live.
-const SPACE: Keyspace = Keyspace::Etcd;
-/// How long there may be no leader before a stream ends whose client wants one: three election
-/// timeouts, as in etcd.
-const LEADERLESS_MAX: Duration = Duration::from_secs(3);
-/// What clients that look for features are told: this API's fields and rules are those of 3.5.
+/// The store keyspace that holds etcd clients' keys.
+const KEYSPACE: Keyspace = Keyspace::Etcd;
+/// How long a stream that requires a leader survives without one: three election timeouts, as in etcd.
+const NO_LEADER_TIMEOUT: Duration = Duration::from_secs(3);
+/// The etcd version reported to clients. The API's fields and semantics are those of 3.5.
 const VERSION: &str = "3.5.21";
 
-/// What the endpoint says of this member.
+/// The member details that the endpoint reports.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// Its name.
+    /// The member name.
     pub name: String,
-    /// The URL under which clients reach this endpoint.
+    /// The advertised client URL.
     pub url: String,
-    /// The store's directory, whose size `status` shows.
+    /// The store's directory. Its size is reported as the database size.
     pub dir: PathBuf,
 }
 
-/// What all requests share.
+/// State shared by all requests.
 pub(crate) struct Etcd {
     store: Store,
     options: Options,
     cluster_id: u64,
     leadership: latest::Receiver<Leadership>,
     stop: CancellationToken,
-    /// For what goes on after its request has ended.
+    /// Runs work that outlives its request.
     tasks: Tasks,
 }
 
@@ -93,21 +91,21 @@ impl Etcd {
         Some(ResponseHeader {
             cluster_id: self.cluster_id,
             member_id: self.store.member_id(),
-            revision: signed(revision),
+            revision: to_i64(revision),
             raft_term: self.leadership.borrow().term,
         })
     }
 
-    /// Ends when streams must, with the reason: the server stops, or `wants_leader` and there has
-    /// been none for a while.
-    fn end(&self, wants_leader: bool) -> BoxFuture<'static, &'static str> {
+    /// Returns a future that resolves with an error message when a stream must close: on shutdown or, if
+    /// `require_leader` is set, after `NO_LEADER_TIMEOUT` without a leader.
+    fn stream_closed(&self, require_leader: bool) -> BoxFuture<'static, &'static str> {
         let (stop, mut leadership) = (self.stop.clone(), self.leadership.clone());
         let leaderless = async move {
-            while wants_leader
-                && leadership.wait_for(|known| known.leader_id.is_none()).await.is_ok()
+            while require_leader
+                && leadership.wait_for(|state| state.leader_id.is_none()).await.is_ok()
             {
-                let back = leadership.wait_for(|known| known.leader_id.is_some());
-                if tokio::time::timeout(LEADERLESS_MAX, back).await.is_err() {
+                let elected = leadership.wait_for(|state| state.leader_id.is_some());
+                if tokio::time::timeout(NO_LEADER_TIMEOUT, elected).await.is_err() {
                     return;
                 }
             }
@@ -121,9 +119,9 @@ impl Etcd {
         })
     }
 
-    /// The header of an answer that has no revision of its own.
+    /// Returns a response header with the current revision.
     fn current_header(&self) -> Option<ResponseHeader> {
-        self.header(self.store.view(SPACE).revision())
+        self.header(self.store.view(KEYSPACE).revision())
     }
 }
 
@@ -134,17 +132,21 @@ pub async fn serve(
     listener: Listener,
     tasks: &Tasks,
 ) -> anyhow::Result<()> {
-    cluster::announce(&store, &options).await?;
+    cluster::publish_client_url(&store, &options).await?;
     let digest = Sha256::digest(store.cluster_id().as_bytes());
     let cluster_id = digest.iter().take(8).fold(0, |id, byte| id << 8 | u64::from(*byte));
     let leadership = store.leadership();
-    let (stop, own) = (tasks.stop_token(), tasks.clone());
-    let etcd = Etcd { store, options, cluster_id, leadership, stop, tasks: own };
+    let stop = tasks.stop_token();
+    let etcd = Etcd { store, options, cluster_id, leadership, stop, tasks: tasks.clone() };
     listen::serve(Arc::new(etcd), listener, tasks);
     Ok(())
 }
 
-/// A revision as etcd's messages carry it.
-fn signed(number: u64) -> i64 {
+/// Converts to the `i64` used in etcd's messages, saturating on overflow.
+fn to_i64(number: u64) -> i64 {
     i64::try_from(number).unwrap_or(i64::MAX)
 }
+
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use self::ClientVerifier as Judge;

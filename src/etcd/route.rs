@@ -1,7 +1,7 @@
-//! The table of etcd's methods.
+//! Dispatches etcd's gRPC methods by path.
 //!
-//! Why a table and no generated services: it is the whole API at a glance, and what is refused stands
-//! beside what is served.
+//! A `match` is used instead of generated services, so that all supported and unsupported methods are
+//! listed in one place.
 
 use std::sync::Arc;
 
@@ -20,13 +20,13 @@ use super::{
     Etcd, VERSION, cluster, codec, concurrency, kv, lease, maintenance, status, txn, watch,
 };
 
-/// The header with which a client wants to be refused where nobody leads.
-const WANTS_LEADER: &str = "hasleader";
+/// The gRPC metadata key with which a client asks to fail fast when there is no leader.
+const REQUIRE_LEADER_HEADER: &str = "hasleader";
 
-pub(super) async fn answer(etcd: &Arc<Etcd>, request: Request<Incoming>) -> Response<Body> {
+pub(super) async fn handle(etcd: &Arc<Etcd>, request: Request<Incoming>) -> Response<Body> {
     let uri = request.uri().clone();
-    let wants_leader = request.headers().get(WANTS_LEADER).is_some_and(|wants| wants == "true");
-    if wants_leader && etcd.leadership.borrow().leader_id.is_none() {
+    let require_leader = request.headers().get(REQUIRE_LEADER_HEADER).is_some_and(|value| value == "true");
+    if require_leader && etcd.leadership.borrow().leader_id.is_none() {
         return Status::unavailable(status::NO_LEADER).into_http();
     }
     match uri.path() {
@@ -34,21 +34,21 @@ pub(super) async fn answer(etcd: &Arc<Etcd>, request: Request<Incoming>) -> Resp
         "/etcdserverpb.KV/Put" => unary(etcd, request.into_body(), kv::put).await,
         "/etcdserverpb.KV/DeleteRange" => unary(etcd, request.into_body(), kv::delete_range).await,
         "/etcdserverpb.KV/Txn" => unary(etcd, request.into_body(), txn::txn).await,
-        // Boxed, so that a put's future does not hold room for what is seldom asked.
-        path => Box::pin(streams(etcd, path, request, wants_leader)).await,
+        // Boxed, so that rarely used methods do not enlarge the future of the hot path.
+        path => Box::pin(handle_streaming(etcd, path, request, require_leader)).await,
     }
 }
 
-async fn streams(
+async fn handle_streaming(
     etcd: &Arc<Etcd>,
     path: &str,
     request: Request<Incoming>,
-    wants_leader: bool,
+    require_leader: bool,
 ) -> Response<Body> {
     match path {
         "/etcdserverpb.Watch/Watch" => {
             let watch = |requests: tonic::Request<Streaming<_>>| {
-                let end = etcd.end(wants_leader);
+                let end = etcd.stream_closed(require_leader);
                 std::future::ready(
                     Ok(watch::watch(etcd.clone(), requests.into_inner(), end).into()),
                 )
@@ -57,38 +57,38 @@ async fn streams(
         }
         "/etcdserverpb.Lease/LeaseKeepAlive" => {
             let renew = |requests: tonic::Request<Streaming<_>>| {
-                let (requests, end) = (requests.into_inner(), etcd.end(wants_leader));
+                let (requests, end) = (requests.into_inner(), etcd.stream_closed(require_leader));
                 std::future::ready(Ok(lease::keep_alive(etcd.clone(), requests, end).into()))
             };
             grpc().streaming(service_fn(renew), request).await
         }
         "/etcdserverpb.Maintenance/Snapshot" => {
             let snapshot = |_: tonic::Request<SnapshotRequest>| {
-                let answer = maintenance::snapshot(etcd.clone());
-                async move { answer.await.map(tonic::Response::new) }
+                let response = maintenance::snapshot(etcd.clone());
+                async move { response.await.map(tonic::Response::new) }
             };
             grpc().server_streaming(service_fn(snapshot), request).await
         }
         "/v3electionpb.Election/Observe" => {
             let observe = |request: tonic::Request<LeaderRequest>| {
-                let (request, end) = (request.into_inner(), etcd.end(wants_leader));
-                let answers = concurrency::observe(etcd.clone(), request, end);
-                std::future::ready(Ok(tonic::Response::new(answers)))
+                let (request, end) = (request.into_inner(), etcd.stream_closed(require_leader));
+                let responses = concurrency::observe(etcd.clone(), request, end);
+                std::future::ready(Ok(tonic::Response::new(responses)))
             };
             grpc().server_streaming(service_fn(observe), request).await
         }
-        path => seldom(etcd, path, request.into_body()).await,
+        path => handle_other(etcd, path, request.into_body()).await,
     }
 }
 
-async fn seldom(etcd: &Arc<Etcd>, path: &str, body: Incoming) -> Response<Body> {
+async fn handle_other(etcd: &Arc<Etcd>, path: &str, body: Incoming) -> Response<Body> {
     match path {
         "/etcdserverpb.KV/Compact" => unary(etcd, body, kv::compact).await,
         "/etcdserverpb.Lease/LeaseGrant" => unary(etcd, body, lease::grant).await,
         "/etcdserverpb.Lease/LeaseRevoke" => unary(etcd, body, lease::revoke).await,
         "/etcdserverpb.Lease/LeaseTimeToLive" => unary(etcd, body, lease::time_to_live).await,
         "/etcdserverpb.Lease/LeaseLeases" => unary(etcd, body, lease::leases).await,
-        // Names from before 3.3.
+        // The method's path before etcd 3.3.
         "/etcdserverpb.KV/LeaseRevoke" => unary(etcd, body, lease::revoke).await,
         "/etcdserverpb.Cluster/MemberList" => unary(etcd, body, cluster::members).await,
         "/etcdserverpb.Maintenance/MoveLeader" => unary(etcd, body, cluster::move_leader).await,
@@ -104,31 +104,31 @@ async fn seldom(etcd: &Arc<Etcd>, path: &str, body: Incoming) -> Response<Body> 
         "/v3electionpb.Election/Leader" => unary(etcd, body, concurrency::leader).await,
         "/v3electionpb.Election/Resign" => unary(etcd, body, concurrency::resign).await,
         "/grpc.health.v1.Health/Check" => unary(etcd, body, maintenance::health).await,
-        // What an etcd without users says: clients that were given a user's name then go on without.
+        // etcd's error when authentication is disabled. Clients then continue without credentials.
         "/etcdserverpb.Auth/Authenticate" => {
             Status::failed_precondition(status::AUTH_OFF).into_http()
         }
         path if path.starts_with("/etcdserverpb.Cluster/") => {
-            refuse("members are changed by `clusterd member`, not through this endpoint")
+            unsupported("membership changes are not supported; use `clusterd member`")
         }
         path if path.starts_with("/etcdserverpb.Auth/") => {
-            refuse("there are no users and roles here: certificates and addresses decide")
+            unsupported("users and roles are not supported; use client certificates")
         }
         "/health" => {
             let healthy = healthy(etcd).await;
-            let mut reply = plain(&json!({"health": healthy.to_string(), "reason": ""}));
+            let mut reply = json_response(&json!({"health": healthy.to_string(), "reason": ""}));
             if !healthy {
                 *reply.status_mut() = StatusCode::SERVICE_UNAVAILABLE;
             }
             reply
         }
-        "/version" => plain(&json!({"etcdserver": VERSION, "etcdcluster": VERSION})),
-        path => refuse(&format!("unknown method {path}")),
+        "/version" => json_response(&json!({"etcdserver": VERSION, "etcdcluster": VERSION})),
+        path => unsupported(&format!("unknown method {path}")),
     }
 }
 
-fn refuse(why: &str) -> Response<Body> {
-    Status::unimplemented(format!("clusterd's etcd endpoint: {why}")).into_http()
+fn unsupported(reason: &str) -> Response<Body> {
+    Status::unimplemented(format!("clusterd's etcd endpoint: {reason}")).into_http()
 }
 
 fn grpc<Q, A>() -> Grpc<Prost<A, Q>>
@@ -139,23 +139,23 @@ where
     Grpc::new(Prost::default()).max_decoding_message_size(MESSAGE_BYTES_MAX)
 }
 
-/// One message in, one out. By hand, for these are the calls that come by the ten thousand.
+/// Serves a unary call. Bypasses tonic because this is the hot path.
 async fn unary<Q, A, F>(
     etcd: &Arc<Etcd>,
     body: Incoming,
-    work: fn(Arc<Etcd>, Q) -> F,
+    handler: fn(Arc<Etcd>, Q) -> F,
 ) -> Response<Body>
 where
     Q: Message + Default,
     A: Message,
     F: Future<Output = Result<A, Status>> + Send,
 {
-    let answer = async { work(etcd.clone(), codec::only_message(body).await?).await };
-    answer.await.map_or_else(Status::into_http, |answer| codec::only_answer(&answer))
+    let response = async { handler(etcd.clone(), codec::decode_unary(body).await?).await };
+    response.await.map_or_else(Status::into_http, |response| codec::encode_unary(&response))
 }
 
-/// For probes that know etcd's plain HTTP.
-fn plain(value: &serde_json::Value) -> Response<Body> {
+/// Builds a JSON response for etcd's plain HTTP endpoints.
+fn json_response(value: &serde_json::Value) -> Response<Body> {
     let body = http_body_util::Full::new(bytes::Bytes::from(value.to_string()));
     let mut response = Response::new(Body::new(body));
     let kind = http::HeaderValue::from_static("application/json");
@@ -164,5 +164,5 @@ fn plain(value: &serde_json::Value) -> Response<Body> {
 }
 
 async fn healthy(etcd: &Etcd) -> bool {
-    etcd.store.linearizable_view(super::SPACE).await.is_ok()
+    etcd.store.linearizable_view(super::KEYSPACE).await.is_ok()
 }

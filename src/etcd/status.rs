@@ -1,6 +1,6 @@
-//! Errors in etcd's codes and words.
+//! etcd's gRPC error codes and messages.
 //!
-//! Why word for word: etcd's clients find out what went wrong by comparing the text.
+//! The messages must match etcd's exactly, because its clients identify errors by their text.
 
 use tonic::{Code, Status};
 
@@ -27,23 +27,23 @@ pub(super) const TIMEOUT: &str = "etcdserver: request timed out";
 pub(super) const AUTH_OFF: &str = "etcdserver: authentication is not enabled";
 pub(super) const STOPPED: &str = "etcdserver: server stopped";
 
-/// A request that can never be right.
+/// Returns an `InvalidArgument` status.
 pub(super) fn invalid(text: &str) -> Status {
     Status::invalid_argument(text)
 }
 
-/// The revision was compacted.
+/// Returns the error for a compacted revision.
 pub(super) fn compacted() -> Status {
     Status::out_of_range(COMPACTED)
 }
 
-/// The revision is yet to come.
+/// Returns the error for a future revision.
 pub(super) fn future() -> Status {
     Status::out_of_range(FUTURE)
 }
 
-/// A store's error.
-pub(super) fn of(error: Error) -> Status {
+/// Converts a store error to the matching etcd error.
+pub(super) fn from_store(error: Error) -> Status {
     let (code, text) = match &error {
         Error::Compacted { .. } => (Code::OutOfRange, COMPACTED),
         Error::Future { .. } => (Code::OutOfRange, FUTURE),

@@ -1,7 +1,7 @@
-//! Transactions: etcd's compares, operations and nesting in the store's vocabulary, and back.
+//! The Txn RPC: converts etcd's compares, operations and nested transactions to store transactions.
 //!
-//! Why ranges come back as views: apply hands out the keyspace as it was at that point of the
-//! transaction, which costs a pointer, and the answer is put together here, not while others wait.
+//! For a range operation, the store returns a cheap view of the keyspace at that point in the
+//! transaction. The response is built from it here, outside the apply loop.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
@@ -18,61 +18,61 @@ use super::rpc::{
     TxnResponse,
 };
 use super::status::{self, invalid};
-use super::{Etcd, SPACE};
+use super::{Etcd, KEYSPACE};
 use crate::store::{Compare as Condition, Field, Nested, Op, OpResult, Relation, Txn, View};
 
-/// Most compares, and operations of a branch, of one transaction; what is nested counts with it
-/// (etcd's `--max-txn-ops`).
+/// Maximum number of compares, or of operations in a branch, including nested ones (etcd's
+/// `--max-txn-ops`).
 const OPS_MAX: usize = 128;
 
 pub(super) async fn txn(etcd: Arc<Etcd>, request: TxnRequest) -> Result<TxnResponse, Status> {
     check(&request, OPS_MAX)?;
     kv::check_size(&request)?;
-    touched(&request.success)?;
-    touched(&request.failure)?;
-    let reads = only_ranges(&request);
-    let mut old = OldViews::default();
-    old.collect(&etcd, &request);
-    // What was written could not be taken back when the answer turns out to lack a range. Who only
-    // reads is refused once the branch that is taken asks for it.
-    if old.incomplete && !reads {
+    check_duplicate_keys(&request.success)?;
+    check_duplicate_keys(&request.failure)?;
+    let read_only = is_read_only(&request);
+    let mut pinned = PinnedViews::default();
+    pinned.collect(&etcd, &request);
+    // A write cannot be undone if a range turns out to be compacted, so fail before applying it. A
+    // read-only transaction fails only if the executed branch needs the compacted revision.
+    if pinned.has_compacted && !read_only {
         return Err(status::compacted());
     }
     let Nested { compares, success, failure } = branches(&request)?;
-    let txn = Txn { compares, success, failure, ..Txn::new(SPACE) };
-    let reply = if !reads {
+    let txn = Txn { compares, success, failure, ..Txn::new(KEYSPACE) };
+    let reply = if !read_only {
         etcd.store.txn(txn).await
     } else if ops(&request).all(is_serializable) {
         etcd.store.read_txn(txn)
     } else {
-        etcd.store.linearizable_view(SPACE).await.and_then(|_| etcd.store.read_txn(txn))
+        etcd.store.linearizable_view(KEYSPACE).await.and_then(|_| etcd.store.read_txn(txn))
     };
-    let reply = reply.map_err(status::of)?;
-    let answer = Answer { etcd: &etcd, old, revision: reply.revision };
-    let answer = answer.txn(&request, reply.succeeded, reply.results)?;
-    Ok(TxnResponse { header: etcd.header(reply.revision), ..answer })
+    let reply = reply.map_err(status::from_store)?;
+    let builder = ResponseBuilder { etcd: &etcd, pinned, revision: reply.revision };
+    let response = builder.txn(&request, reply.succeeded, reply.results)?;
+    Ok(TxnResponse { header: etcd.header(reply.revision), ..response })
 }
 
 fn ops(request: &TxnRequest) -> impl Iterator<Item = &RequestOp> {
     request.success.iter().chain(&request.failure)
 }
 
-fn only_ranges(request: &TxnRequest) -> bool {
+fn is_read_only(request: &TxnRequest) -> bool {
     ops(request).all(|op| match &op.request {
         Some(Request::Range(_)) => true,
-        Some(Request::Txn(nested)) => only_ranges(nested),
+        Some(Request::Txn(nested)) => is_read_only(nested),
         _ => false,
     })
 }
 
-/// Whether what this member has will do.
+/// Returns whether the operation is a range that may be served from local, possibly stale state.
 fn is_serializable(op: &RequestOp) -> bool {
     matches!(&op.request, Some(Request::Range(range)) if range.serializable)
 }
 
-fn check(request: &TxnRequest, most: usize) -> Result<(), Status> {
+fn check(request: &TxnRequest, max_ops: usize) -> Result<(), Status> {
     let count = request.compare.len().max(request.success.len()).max(request.failure.len());
-    let Some(left) = most.checked_sub(count) else { return Err(invalid(status::TOO_MANY_OPS)) };
+    let Some(remaining) = max_ops.checked_sub(count) else { return Err(invalid(status::TOO_MANY_OPS)) };
     if request.compare.iter().any(|compare| compare.key.is_empty()) {
         return Err(invalid(status::EMPTY_KEY));
     }
@@ -83,21 +83,21 @@ fn check(request: &TxnRequest, most: usize) -> Result<(), Status> {
             Err(invalid(status::EMPTY_KEY))
         }
         Some(Request::DeleteRange(_)) => Ok(()),
-        Some(Request::Txn(nested)) => check(nested, left),
+        Some(Request::Txn(nested)) => check(nested, remaining),
         None => Err(invalid(status::NO_KEY)),
     })
 }
 
-/// Ranges that do not touch each other, by their starts.
+/// A set of disjoint key ranges, as a map from start to end.
 #[derive(Default)]
-struct Deleted(BTreeMap<Bytes, Bytes>);
+struct DeletedRanges(BTreeMap<Bytes, Bytes>);
 
-impl Deleted {
+impl DeletedRanges {
     fn add(&mut self, mut start: Bytes, mut end: Bytes) {
         if end <= start {
             return;
         }
-        // Everything that begins before this end and does not end before this start is one with it.
+        // Merge all ranges that overlap or are adjacent to the new one.
         loop {
             let below = self.0.range::<Bytes, _>(..=&end).next_back();
             let Some((from, to)) = below.filter(|(_, to)| **to >= start) else { break };
@@ -109,8 +109,8 @@ impl Deleted {
         self.0.insert(start, end);
     }
 
-    /// Takes the end as it stands, as etcd's check does: a delete up to the last key, whose end is a
-    /// zero byte, is an empty range here and may go with any put.
+    /// Adds a delete request's range. As in etcd's check, `range_end` is taken literally: an open-ended
+    /// delete (`\0`) counts as empty and conflicts with no put.
     fn add_request(&mut self, request: &DeleteRangeRequest) {
         let end: Bytes = match &request.range_end[..] {
             [] => [&request.key[..], &[0]].concat().into(),
@@ -119,16 +119,16 @@ impl Deleted {
         self.add(request.key.clone(), end);
     }
 
-    fn holds(&self, key: &Bytes) -> bool {
+    fn contains(&self, key: &Bytes) -> bool {
         let below = self.0.range::<Bytes, _>(..=key).next_back();
         below.is_some_and(|(_, end)| key < end)
     }
 }
 
-/// What a list of operations writes and deletes; refused where a key would be written twice, or
-/// deleted and written. Two branches of one transaction may write the same key.
-fn touched(ops: &[RequestOp]) -> Result<(HashSet<Bytes>, Deleted), Status> {
-    let mut deleted = Deleted::default();
+/// Returns the keys that `ops` write and the ranges that they delete. Fails if a key is written twice, or
+/// both written and deleted. The two branches of a transaction may write the same key.
+fn check_duplicate_keys(ops: &[RequestOp]) -> Result<(HashSet<Bytes>, DeletedRanges), Status> {
+    let mut deleted = DeletedRanges::default();
     for op in ops {
         if let Some(Request::DeleteRange(request)) = &op.request {
             deleted.add_request(request);
@@ -137,10 +137,10 @@ fn touched(ops: &[RequestOp]) -> Result<(HashSet<Bytes>, Deleted), Status> {
     let mut written: HashSet<Bytes> = HashSet::new();
     for op in ops {
         let Some(Request::Txn(nested)) = &op.request else { continue };
-        let (success, success_deleted) = touched(&nested.success)?;
-        let (failure, failure_deleted) = touched(&nested.failure)?;
+        let (success, success_deleted) = check_duplicate_keys(&nested.success)?;
+        let (failure, failure_deleted) = check_duplicate_keys(&nested.failure)?;
         let both: HashSet<Bytes> = success.union(&failure).cloned().collect();
-        if both.iter().any(|key| written.contains(key) || deleted.holds(key)) {
+        if both.iter().any(|key| written.contains(key) || deleted.contains(key)) {
             return Err(invalid(status::DUPLICATE_KEY));
         }
         written.extend(both);
@@ -150,7 +150,7 @@ fn touched(ops: &[RequestOp]) -> Result<(HashSet<Bytes>, Deleted), Status> {
     }
     for op in ops {
         let Some(Request::Put(put)) = &op.request else { continue };
-        if deleted.holds(&put.key) || !written.insert(put.key.clone()) {
+        if deleted.contains(&put.key) || !written.insert(put.key.clone()) {
             return Err(invalid(status::DUPLICATE_KEY));
         }
     }
@@ -173,7 +173,7 @@ fn condition(compare: &Compare) -> Result<Condition, Status> {
         Some(wire::Result::NotEqual) => Relation::NotEqual,
         None => return Err(invalid("etcdserver: unknown compare result")),
     };
-    // A target without its value means the zero of its kind.
+    // A missing compare value defaults to zero or empty.
     let field = match (Target::from_i32(compare.target), &compare.wanted) {
         (Some(Target::Version), Some(Wanted::Version(wanted))) => Field::Version(*wanted),
         (Some(Target::Version), _) => Field::Version(0),
@@ -206,16 +206,16 @@ fn operation(op: &RequestOp) -> Result<Op, Status> {
     })
 }
 
-/// The old revisions that a transaction's ranges ask for, held before it runs: a compaction between
-/// its end and its answer must not lose them.
+/// Views of the past revisions that a transaction reads. They are pinned before it runs, so that a
+/// compaction cannot remove them before the response is built.
 #[derive(Default)]
-struct OldViews {
-    held: HashMap<u64, View>,
-    /// One that was asked for is gone.
-    incomplete: bool,
+struct PinnedViews {
+    views: HashMap<u64, View>,
+    /// Whether a requested revision was already compacted.
+    has_compacted: bool,
 }
 
-impl OldViews {
+impl PinnedViews {
     fn collect(&mut self, etcd: &Etcd, request: &TxnRequest) {
         for op in ops(request) {
             match &op.request {
@@ -223,10 +223,10 @@ impl OldViews {
                 Some(Request::Range(range)) if range.revision > 0 => {
                     let revision = range.revision.unsigned_abs();
                     match kv::view_at(&etcd.store, revision) {
-                        Ok(view) => drop(self.held.insert(revision, view)),
-                        // One that is yet to come may exist by the time that the transaction runs:
-                        // apply decides.
-                        Err(error) => self.incomplete |= error.message() == status::COMPACTED,
+                        Ok(view) => drop(self.views.insert(revision, view)),
+                        // A future revision may exist by the time the transaction is applied, so leave
+                        // that check to the store.
+                        Err(error) => self.has_compacted |= error.message() == status::COMPACTED,
                     }
                 }
                 _ => {}
@@ -235,14 +235,14 @@ impl OldViews {
     }
 }
 
-/// Puts the answer together from what apply found.
-struct Answer<'a> {
+/// Builds a transaction's response from the store's results.
+struct ResponseBuilder<'a> {
     etcd: &'a Etcd,
-    old: OldViews,
+    pinned: PinnedViews,
     revision: u64,
 }
 
-impl Answer<'_> {
+impl ResponseBuilder<'_> {
     fn txn(
         &self,
         request: &TxnRequest,
@@ -265,28 +265,28 @@ impl Answer<'_> {
                 Response::Txn(TxnResponse { header, ..self.txn(nested, succeeded, results)? })
             }
             (Some(Request::Put(put)), result) => {
-                let mut answer = kv::put_answer(put, Some(&result));
-                answer.header = header;
-                Response::Put(answer)
+                let mut response = kv::put_response(put, Some(&result));
+                response.header = header;
+                Response::Put(response)
             }
             (Some(Request::DeleteRange(delete)), result) => {
-                let mut answer = kv::delete_answer(delete, Some(&result));
-                answer.header = header;
-                Response::DeleteRange(answer)
+                let mut response = kv::delete_response(delete, Some(&result));
+                response.header = header;
+                Response::DeleteRange(response)
             }
-            _ => return Err(Status::internal("etcdserver: an answer to another operation")),
+            _ => return Err(Status::internal("etcdserver: unexpected operation result")),
         };
         Ok(ResponseOp { response: Some(response) })
     }
 
-    fn range(&self, request: &RangeRequest, now: &View) -> Result<RangeResponse, Status> {
+    fn range(&self, request: &RangeRequest, current: &View) -> Result<RangeResponse, Status> {
         if request.revision <= 0 {
-            return kv::answer(now, request);
+            return kv::range_response(current, request);
         }
         let revision = request.revision.unsigned_abs();
-        match self.old.held.get(&revision) {
-            Some(view) => kv::answer(view, request),
-            None => kv::answer(&kv::view_at(&self.etcd.store, revision)?, request),
+        match self.pinned.views.get(&revision) {
+            Some(view) => kv::range_response(view, request),
+            None => kv::range_response(&kv::view_at(&self.etcd.store, revision)?, request),
         }
     }
 }
@@ -313,8 +313,8 @@ mod tests {
     }
 
     #[test]
-    fn a_key_is_touched_once_by_whatever_can_run_together() {
-        let good = [
+    fn rejects_duplicate_keys_within_a_branch() {
+        let valid = [
             vec![put("a"), put("b"), delete("c", ""), delete("d", "f")],
             vec![nested(vec![put("a")], vec![put("a")]), put("b")],
             vec![delete("a", ""), delete("a", "c"), put("c")],
@@ -322,10 +322,10 @@ mod tests {
             vec![delete("\0", "\0"), put("a")],
             vec![put("x"), delete("b", "\0")],
         ];
-        for ops in good {
-            assert!(touched(&ops).is_ok(), "{ops:?}");
+        for ops in valid {
+            assert!(check_duplicate_keys(&ops).is_ok(), "{ops:?}");
         }
-        let bad = [
+        let conflicting = [
             vec![put("a"), put("a")],
             vec![put("b"), delete("a", "c")],
             vec![nested(vec![put("a")], vec![]), put("a")],
@@ -333,13 +333,13 @@ mod tests {
             vec![nested(vec![put("a")], vec![]), nested(vec![], vec![put("a")])],
             vec![delete("a", "c"), delete("e", "g"), delete("b", "f"), put("d")],
         ];
-        for ops in bad {
-            assert!(touched(&ops).is_err(), "{ops:?}");
+        for ops in conflicting {
+            assert!(check_duplicate_keys(&ops).is_err(), "{ops:?}");
         }
     }
 
     #[test]
-    fn nested_operations_count_with_the_outer_ones() {
+    fn nested_operations_count_towards_the_limit() {
         let many =
             |count: usize| TxnRequest { success: vec![put("a"); count], ..TxnRequest::default() };
         assert!(check(&many(OPS_MAX), OPS_MAX).is_ok());

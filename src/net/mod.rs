@@ -1,40 +1,37 @@
-//! The node's network: pod links, service proxy, DNS. Netlink is used only here.
+//! Node networking: pod interfaces, the service proxy and cluster DNS. Only this module uses netlink.
 //!
-//! # How a packet goes
+//! # Packet path
 //!
-//! A pod has one interface with a /32 address. Its only neighbour is the node's gateway address,
-//! which answers on the host's end of the same cable, so every packet of a pod is routed by the host
-//! and meets the same hooks, also between two pods of one node ([`podnet`]).
+//! A pod has one veth interface with a /32 address. Its only neighbour is the node's gateway address, on
+//! the host end of the veth pair. The host therefore routes every pod packet through the same netfilter
+//! hooks, even between two pods on one node ([`podnet`]).
 //!
-//! On its way through the host's PREROUTING (or OUTPUT, for the host's own connections) the table
-//! `ip clusterd` looks the destination up: is it a Service's address, or a node port? Then it is
-//! replaced by one endpoint's address ([`proxy`]). What asks for a Service that has none, or for an
-//! address of the Service range that no Service has, is refused there. What asks for an unknown pod
-//! meets an `unreachable` route. So nothing that is meant for the cluster leaves by the default
-//! route, from the moment that [`Network::build`] has put down routes and rules, before anything is
-//! known of the cluster.
+//! In PREROUTING (OUTPUT for the host's own connections), the nftables table `ip clusterd` DNATs packets
+//! for a Service address or node port to one endpoint ([`proxy`]). It rejects packets for a Service
+//! without endpoints or for an unallocated address in the Service CIDR. Packets for an unknown pod hit an
+//! `unreachable` route. So cluster traffic never leaks through the default route once [`Network::build`]
+//! has installed the routes and rules, even before the informers sync.
 //!
-//! What is meant for a pod of another node goes there in a VXLAN tunnel, or straight where the user
-//! says that all nodes are on one link; each node reads from the Node objects who is where
-//! ([`peers`]). What answers to a Service may be anywhere: only where the answer would take another
-//! way back is the client's address replaced.
+//! Traffic to pods on other nodes goes through a VXLAN tunnel, or is routed directly in host-gw mode,
+//! which needs all nodes on one L2 network. Routes are derived from the Node objects ([`peers`]).
+//! Endpoints may be on any node. The client address is masqueraded only if the reply would otherwise take
+//! a different path.
 //!
-//! Names are answered by every node itself, on the cluster DNS address, which is an address of the
-//! node's own link `clusterd0` ([`dns`]). While its process is away, its pods' questions go to other
-//! nodes, by the rules that it left.
+//! Every node serves DNS on the cluster DNS address, which is assigned to its link `clusterd0` ([`dns`]).
+//! While the process is down, its nftables rules send DNS queries to other nodes.
 //!
-//! # Who decides
+//! # Control flow
 //!
-//! [`service_sync`] follows Services and EndpointSlices. For each one that changed, two pure functions say
-//! what it means ([`proxy::plan::plan`], [`dns::records::plan`]); differences go to the kernel in one
-//! transaction and to DNS as a new snapshot. The kernel's state outlives this process: at a start
-//! it is read back and only what differs is changed.
+//! [`service_sync`] watches Services and EndpointSlices. For each changed Service, two pure functions
+//! compute the desired state ([`proxy::plan::plan`], [`dns::records::plan`]). The difference is applied
+//! to nftables in one transaction and to DNS as a new snapshot. Kernel state outlives the process: at
+//! startup it is read back and only the difference is applied.
 //!
-//! # What is ours on a host
+//! # Host resources
 //!
-//! Links `clusterd0`, `clusterd1`, `clusterd-vxlan` and `cld…`, routes of protocol 201, the table
-//! `ip clusterd`, and three labelled rules in Docker's chain DOCKER-USER: [`inventory`] lists,
-//! [`uninstall`] removes them.
+//! clusterd creates the links `clusterd0`, `clusterd1`, `clusterd-vxlan` and `cld…`, routes with protocol
+//! 201, the table `ip clusterd`, and three labelled rules in Docker's DOCKER-USER chain. [`inventory`]
+//! lists them and [`uninstall`] removes them.
 
 pub mod dns;
 pub mod netlink;
@@ -65,39 +62,39 @@ use cidr::Cidr;
 use dns::forward::Forwarder;
 use dns::server::Server;
 use dns::zone::{Zone, ZoneConfig};
-use service_sync::{Feed, Marks};
-use netlink::{Notices, Socket};
+use netlink::{Notifications, Socket};
 pub use peers::PodNetworkMode;
 use podnet::links::Links;
-use podnet::{Place, docker_user, host};
+use podnet::{PodSubnet, docker_user, host};
 use proxy::Proxy;
 use proxy::health::HealthChecks;
-use proxy::layout::Ranges;
+use proxy::layout::ClusterCidrs;
 use proxy::plan::NodeInfo;
+use service_sync::{DirtyServices, ServiceSync};
 
-/// The port that DNS clients ask.
+/// The port of the cluster DNS server.
 pub const DNS_PORT: u16 = 53;
-/// The host's list of name servers.
+/// The path of the host's resolver configuration.
 pub const RESOLV_CONF: &str = "/etc/resolv.conf";
 
-/// What the network is built from.
+/// Configuration of the node's network.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// The Node object's name.
+    /// The name of this node's Node object.
     pub node_name: String,
-    /// Pods of the whole cluster.
+    /// The CIDR that contains the pod CIDRs of all nodes.
     pub cluster_cidr: Cidr,
-    /// Services.
+    /// The CIDR of Service cluster IPs.
     pub service_cidr: Cidr,
-    /// Where DNS answers.
+    /// The address of the cluster DNS server.
     pub cluster_dns: Ipv4Addr,
-    /// As in "cluster.local".
+    /// The cluster domain, such as "cluster.local".
     pub cluster_domain: String,
-    /// Where addresses are written down, as in DATA/network.
+    /// The directory for IPAM lease files, such as `DATA/network`.
     pub directory: PathBuf,
-    /// The name servers for the outside.
+    /// The resolv.conf that lists the upstream name servers.
     pub resolv_conf: PathBuf,
-    /// How packets go to other nodes; the same on each node.
+    /// How pod traffic reaches other nodes. Must be the same on all nodes.
     pub pod_network: PodNetworkMode,
 }
 
@@ -117,71 +114,74 @@ impl Config {
     }
 }
 
-/// The running network of this node.
+/// A handle to this node's running network components.
 pub struct Network {
     pods: podnet::Network,
     ready: watch::Receiver<bool>,
 }
 
 impl Network {
-    /// Puts down guard routes and rules, opens DNS, and starts to follow the cluster. It answers
-    /// when the host is guarded; [`Network::ready`] tells when Services are served.
+    /// Installs the base routes and rules, starts the DNS server and starts the sync loops. Returns once
+    /// cluster traffic can no longer leak from the host. Use [`Network::ready`] to wait until Services
+    /// are reachable.
     pub async fn build(
         config: Config,
         informers: &Informers,
         tasks: &Tasks,
         clock: SharedClock,
     ) -> anyhow::Result<Self> {
-        let ranges = Ranges { cluster: config.cluster_cidr, service: config.service_cidr };
-        let (place, seen) = watch::channel(None);
+        let ranges = ClusterCidrs { cluster: config.cluster_cidr, service: config.service_cidr };
+        let (subnet_tx, subnet_rx) = watch::channel(None);
         let prepare = {
             let config = config.clone();
-            move || open(&config, ranges, seen)
+            move || open(&config, ranges, subnet_rx)
         };
-        let notices = Notices::listen(NFTABLES_NOTICES)?;
-        let notices = Arc::new(tokio::sync::Mutex::new(notices));
+        let notifications = Notifications::listen(NFTABLES_GROUP)?;
+        let notifications = Arc::new(tokio::sync::Mutex::new(notifications));
         let (pods, proxy) = tokio::task::spawn_blocking(prepare).await??;
         let port = proxy.port()?;
         let proxy = Arc::new(Mutex::new(proxy));
         let (dns, zone) = open_dns(&config, tasks, clock)?;
         let health = HealthChecks::new(tasks, config.node());
-        let feed = Feed::new(informers, &config, proxy.clone(), dns, zone, pods.clone(), health);
-        let (marks, ready, feed) = (feed.marks(), feed.ready(), Arc::new(feed));
-        tasks.spawn("service rules", RESTART, move |stop| feed.clone().run(stop));
-        tasks.spawn("ruleset notices", RESTART, move |stop| {
-            watch_rules(notices.clone(), port, proxy.clone(), marks.clone(), stop)
+        let sync =
+            ServiceSync::new(informers, &config, proxy.clone(), dns, zone, pods.clone(), health);
+        let (dirty, ready, sync) = (sync.dirty(), sync.ready(), Arc::new(sync));
+        tasks.spawn("service rules", RESTART, move |stop| sync.clone().run(stop));
+        tasks.spawn("nftables monitor", RESTART, move |stop| {
+            watch_rules(notifications.clone(), port, proxy.clone(), dirty.clone(), stop)
         });
-        peers::start(config.peers(), informers, place, tasks)?;
+        peers::start(config.peers(), informers, subnet_tx, tasks)?;
         Ok(Self { pods, ready })
     }
 
-    /// What the node attaches pods with.
+    /// Returns the pod network that the kubelet attaches pods to.
     pub fn pods(&self) -> SharedPodNetwork {
         Arc::new(self.pods.clone())
     }
 
-    /// Waits until every Service that exists is served.
+    /// Waits for the initial sync of service rules and DNS.
     pub async fn ready(&self) {
         let mut ready = self.ready.clone();
         if ready.wait_for(|ready| *ready).await.is_err() {
-            // The network has ended; so will its readers.
+            // The network has shut down, so the caller is about to be cancelled too.
             std::future::pending::<()>().await;
         }
     }
 }
 
-/// Everything that a start needs of the kernel, in one go on a blocking thread.
+/// Does all kernel setup needed at startup. Must run on a blocking thread.
 fn open(
     config: &Config,
-    ranges: Ranges,
-    place: watch::Receiver<Option<Place>>,
+    ranges: ClusterCidrs,
+    subnet_rx: watch::Receiver<Option<PodSubnet>>,
 ) -> anyhow::Result<(podnet::Network, Proxy)> {
-    let mut links = Links::open().context("netlink (is this process root?)")?;
-    host::prepare(&mut links, &ranges, config.cluster_dns).context("prepare the network")?;
-    let proxy = Proxy::open(ranges, config.node()).context("nftables")?;
-    let pods = podnet::Network::open(&config.directory, &mut links, place)?;
+    let mut links = Links::open().context("failed to open netlink socket (are you root?)")?;
+    host::prepare(&mut links, &ranges, config.cluster_dns)
+        .context("failed to set up the host network")?;
+    let proxy = Proxy::open(ranges, config.node()).context("failed to set up nftables")?;
+    let pods = podnet::Network::open(&config.directory, &mut links, subnet_rx)?;
     if let Err(error) = docker_user::ensure() {
-        tracing::warn!("Docker's firewall may drop pods' packets: {error:#}");
+        tracing::warn!("failed to add DOCKER-USER rules; pod traffic may be dropped: {error:#}");
     }
     Ok((pods, proxy))
 }
@@ -202,54 +202,55 @@ fn open_dns(
     });
     let address = SocketAddrV4::new(config.cluster_dns, DNS_PORT);
     dns::server::start(server.clone(), address, tasks).with_context(|| {
-        format!("DNS on {address} (does another DNS server listen on all addresses?)")
+        format!("failed to serve DNS on {address} (is another DNS server bound to 0.0.0.0?)")
     })?;
     Ok((server, zone))
 }
 
-/// The netlink group that tells of changes to nftables.
-const NFTABLES_NOTICES: u32 = 7;
+/// The netlink multicast group for nftables changes (`NFNLGRP_NFTABLES`).
+const NFTABLES_GROUP: u32 = 7;
 
-/// Mends what others break: a flushed ruleset, Docker's chain made anew.
+/// Restores our rules after external changes, such as a ruleset flush or a recreated DOCKER-USER chain.
 async fn watch_rules(
-    notices: Arc<tokio::sync::Mutex<Notices>>,
+    notifications: Arc<tokio::sync::Mutex<Notifications>>,
     own_port: u32,
     proxy: Arc<Mutex<Proxy>>,
-    marks: Arc<Marks>,
+    dirty: Arc<DirtyServices>,
     stop: CancellationToken,
 ) -> anyhow::Result<()> {
-    // Of this task alone; it outlives a restart so that no notice is lost.
-    let mut notices = notices.lock().await;
+    // Only this task takes the lock. The socket survives task restarts so that no notification is lost.
+    let mut notifications = notifications.lock().await;
     loop {
-        let (mut ours, mut dockers) = (false, false);
+        let (mut proxy_changed, mut docker_changed) = (false, false);
         tokio::select! {
-            heard = notices.next() => match heard? {
-                Some(heard) => for notice in heard.filter(|notice| notice.port != own_port) {
-                    let table = nft::table_of(notice.payload);
-                    ours |= table == Some(nft::TABLE);
-                    dockers |= table == Some(docker_user::TABLE);
+            batch = notifications.next() => match batch? {
+                Some(batch) => for message in batch.filter(|message| message.port != own_port) {
+                    let table = nft::table_of(message.payload);
+                    proxy_changed |= table == Some(nft::TABLE);
+                    docker_changed |= table == Some(docker_user::TABLE);
                 },
-                None => (ours, dockers) = (true, true),
+                None => (proxy_changed, docker_changed) = (true, true),
             },
             () = stop.cancelled() => return Ok(()),
         }
-        if ours {
+        if proxy_changed {
             let proxy = proxy.clone();
-            tokio::task::spawn_blocking(move || proxy.lock().distrust()).await?;
-            marks.wake();
+            tokio::task::spawn_blocking(move || proxy.lock().request_resync()).await?;
+            dirty.wake();
         }
-        if dockers {
+        if docker_changed {
             tokio::task::spawn_blocking(docker_user::ensure_nft).await??;
         }
     }
 }
 
-/// What of ours this host has, one line each; empty after [`uninstall`].
+/// Lists the network resources that clusterd created on this host, one per line. Empty after
+/// [`uninstall`].
 pub fn inventory() -> anyhow::Result<Vec<String>> {
-    aside(inventory_now)
+    on_new_thread(inventory_blocking)
 }
 
-fn inventory_now() -> anyhow::Result<Vec<String>> {
+fn inventory_blocking() -> anyhow::Result<Vec<String>> {
     let mut found = host::inventory(&mut Links::open()?)?;
     if proxy::kernel::exists(&mut Socket::open()?)? {
         found.push(format!("nftables table ip {}", nft::TABLE));
@@ -261,52 +262,52 @@ fn inventory_now() -> anyhow::Result<Vec<String>> {
     Ok(found)
 }
 
-/// Removes everything of ours from this host. Pods lose their network.
+/// Removes all of clusterd's network resources from this host. Running pods lose connectivity.
 pub fn uninstall() -> anyhow::Result<()> {
-    aside(uninstall_now)
+    on_new_thread(uninstall_blocking)
 }
 
-fn uninstall_now() -> anyhow::Result<()> {
+fn uninstall_blocking() -> anyhow::Result<()> {
     docker_user::remove()?;
     host::remove(&mut Links::open()?)?;
     proxy::kernel::remove()?;
     Ok(())
 }
 
-/// What stands in the way of the network on this host, in words; empty when nothing does.
+/// Checks that this host can run the pod network. Returns one message per problem.
 pub fn preflight(cluster: Cidr, service: Cidr) -> Vec<String> {
-    aside(move || preflight_now(cluster, service))
+    on_new_thread(move || preflight_blocking(cluster, service))
 }
 
-/// Runs `work` on a thread in the caller's network namespace: [`Links`] waits on a runtime of its
-/// own, which a thread that drives async tasks may not.
-fn aside<T: Send>(work: impl FnOnce() -> T + Send) -> T {
+/// Runs `work` on a new thread in the caller's network namespace. [`Links`] blocks on its own runtime,
+/// which is not allowed on a thread that drives async tasks.
+fn on_new_thread<T: Send>(work: impl FnOnce() -> T + Send) -> T {
     std::thread::scope(|scope| match scope.spawn(work).join() {
-        Ok(done) => done,
+        Ok(result) => result,
         Err(panic) => std::panic::resume_unwind(panic),
     })
 }
 
-fn preflight_now(cluster: Cidr, service: Cidr) -> Vec<String> {
+fn preflight_blocking(cluster: Cidr, service: Cidr) -> Vec<String> {
     let mut problems = Vec::new();
-    let ranges = Ranges { cluster, service };
+    let ranges = ClusterCidrs { cluster, service };
     if let Err(error) = Links::open()
         .map_err(Into::into)
-        .and_then(|mut links| host::refuse_overlap(&mut links, &ranges))
+        .and_then(|mut links| host::check_route_overlap(&mut links, &ranges))
     {
         problems.push(format!("{error:#}"));
     }
-    if let Err(error) = Links::open().and_then(|mut links| links.try_pair()) {
+    if let Err(error) = Links::open().and_then(|mut links| links.probe_veth()) {
         problems.push(format!(
-            "a pair of virtual links cannot be made ({error}): the kernel needs veth (modprobe \
-             veth) and this program root"
+            "failed to create a veth pair ({error}): load the kernel module (modprobe veth) and \
+             run clusterd as root"
         ));
     }
     let tables = Socket::open().and_then(|mut socket| nft::tables(&mut socket));
     if let Err(error) = tables {
         problems.push(format!(
-            "nftables does not answer ({error}): the kernel needs nf_tables (modprobe nf_tables) \
-             and this program root"
+            "nftables is unavailable ({error}): load the kernel module (modprobe nf_tables) and \
+             run clusterd as root"
         ));
     }
     problems

@@ -1,9 +1,9 @@
-//! Carries Services and EndpointSlices from the informers to the proxy and to DNS, and with them the
-//! ports of the host that lead to pods, and who else answers names.
+//! Syncs Services and EndpointSlices from the informers to the service proxy and to DNS. Also passes host
+//! ports and DNS failover addresses to the proxy.
 //!
-//! Why one loop for both: each needs the same thing, the present state of the Services that changed.
-//! A change marks the Service's key; while a pass runs, marks gather, so that a storm of changes
-//! becomes few passes, and a pass plans only what is marked.
+//! One loop serves both, because both need the current state of the changed Services. An informer event
+//! marks its Service as dirty. Events that arrive during a sync are batched into the next one, and each
+//! sync only processes dirty Services.
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
@@ -24,60 +24,60 @@ use super::peers::plan::Peer;
 use super::podnet;
 use super::proxy::Proxy;
 use super::proxy::health::HealthChecks;
-use super::proxy::plan::{Reserved, ServiceState};
+use super::proxy::plan::{ReservedPorts, ServiceState};
 use crate::reconcile::informer::{Followed, IndexBy, Subscription};
 use crate::reconcile::{Informer, Informers, Object, ObjectKey};
 use crate::stdx::cidr::Cidr;
 
-/// The label of an EndpointSlice that names its Service.
+/// The label that links an EndpointSlice to its Service.
 const SERVICE_NAME_LABEL: &str = "kubernetes.io/service-name";
-/// The Service whose slices name the API servers.
-const API_SERVERS: &str = "default/kubernetes";
-/// The informer's index by that label.
+/// The Service whose EndpointSlices list the API servers.
+const API_SERVER_SERVICE: &str = "default/kubernetes";
+/// Indexes EndpointSlices by the key of their Service.
 static BY_SERVICE: IndexBy<EndpointSlice> =
     IndexBy(|slice| service_of(slice).map(|key| key.to_string()).into_iter().collect());
 
-/// Keys of Services to look at again.
+/// The keys of the Services that need a sync.
 #[derive(Default)]
-pub struct Marks {
+pub struct DirtyServices {
     keys: Mutex<BTreeSet<ObjectKey>>,
     wake: Notify,
 }
 
-impl Marks {
+impl DirtyServices {
     fn add(&self, key: ObjectKey) {
         self.keys.lock().insert(key);
         self.wake.notify_one();
     }
 
-    /// Wakes the loop though no Service changed.
+    /// Triggers a sync without marking a Service as dirty.
     pub fn wake(&self) {
         self.wake.notify_one();
     }
 }
 
-/// The loop's parts; they outlive a restart of the loop.
-pub struct Feed {
+/// The state of the sync loop. It survives a restart of the loop's task.
+pub struct ServiceSync {
     services: Informer<Service>,
     slices: Informer<EndpointSlice>,
     nodes: Informer<Node>,
     node: String,
     cluster: Cidr,
-    marks: Arc<Marks>,
+    dirty: Arc<DirtyServices>,
     proxy: Arc<Mutex<Proxy>>,
     dns: Arc<Server>,
     zone: Mutex<Zone>,
     domain: String,
     pods: podnet::Network,
     health: HealthChecks,
-    /// What nodes answer themselves, as the proxy was told.
-    reserved: Mutex<Reserved>,
+    /// The reserved node addresses and ports that were last passed to the proxy.
+    reserved: Mutex<ReservedPorts>,
     ready: watch::Sender<bool>,
     _subscriptions: [Subscription; 3],
 }
 
-impl Feed {
-    /// Subscribes to the informers.
+impl ServiceSync {
+    /// Creates the sync loop's state and subscribes to the informers.
     pub fn new(
         informers: &Informers,
         config: &Config,
@@ -91,23 +91,26 @@ impl Feed {
         let slices = informers.of::<EndpointSlice>();
         slices.add_index(&BY_SERVICE);
         let nodes = informers.of::<Node>();
-        let marks = Arc::new(Marks::default());
-        let (of_service, of_slice, of_node) = (marks.clone(), marks.clone(), marks.clone());
+        let dirty = Arc::new(DirtyServices::default());
+        let (on_service, on_slice, on_node) = (dirty.clone(), dirty.clone(), dirty.clone());
         let cluster = config.cluster_cidr;
         let subscriptions = [
-            services.subscribe(move |notice| {
-                notice.newest().into_iter().for_each(|service| of_service.add(service.key()));
+            services.subscribe(move |event| {
+                event.newest().into_iter().for_each(|service| on_service.add(service.key()));
             }),
-            slices.subscribe(move |notice| {
-                // A slice may have changed hands.
-                notice.both().filter_map(|slice| service_of(slice)).for_each(|k| of_slice.add(k));
+            slices.subscribe(move |event| {
+                // The slice's Service label may have changed, so mark the old and the new Service.
+                event.both().filter_map(|slice| service_of(slice)).for_each(|k| on_slice.add(k));
             }),
-            nodes.subscribe(move |notice| {
-                let facts = |node: &Arc<Node>| {
-                    (resolver(node, cluster), Reserved::of(std::slice::from_ref(node), &[]))
+            nodes.subscribe(move |event| {
+                let relevant_fields = |node: &Arc<Node>| {
+                    (
+                        failover_address(node, cluster),
+                        ReservedPorts::of(std::slice::from_ref(node), &[]),
+                    )
                 };
-                if notice.old.map(facts) != notice.new.map(facts) {
-                    of_node.wake();
+                if event.old.map(relevant_fields) != event.new.map(relevant_fields) {
+                    on_node.wake();
                 }
             }),
         ];
@@ -117,7 +120,7 @@ impl Feed {
             nodes,
             node: config.node_name.clone(),
             cluster,
-            marks,
+            dirty,
             proxy,
             dns,
             zone: Mutex::new(zone),
@@ -130,18 +133,18 @@ impl Feed {
         }
     }
 
-    /// What wakes the loop.
-    pub fn marks(&self) -> Arc<Marks> {
-        self.marks.clone()
+    /// Returns the dirty set, which other tasks use to trigger a sync.
+    pub fn dirty(&self) -> Arc<DirtyServices> {
+        self.dirty.clone()
     }
 
-    /// True from the first complete pass on.
+    /// Returns a receiver that becomes true after the first successful sync.
     pub fn ready(&self) -> watch::Receiver<bool> {
         self.ready.subscribe()
     }
 
-    /// Runs until `stop`. The first pass waits until everything is known: what a former process left
-    /// in the kernel must not be taken away for want of news.
+    /// Runs until `stop`. The first sync waits for the informer caches, so that it does not delete valid
+    /// rules left by the previous process.
     pub async fn run(self: Arc<Self>, stop: CancellationToken) -> anyhow::Result<()> {
         tokio::select! {
             () = async {
@@ -150,57 +153,61 @@ impl Feed {
             () = stop.cancelled() => return Ok(()),
         }
         loop {
-            let done = self.pass().await;
-            self.health.set_healthy(done.is_ok());
-            done?;
+            let result = self.sync_once().await;
+            self.health.set_healthy(result.is_ok());
+            result?;
             tokio::select! {
-                () = self.marks.wake.notified() => {}
+                () = self.dirty.wake.notified() => {}
                 () = self.pods.host_ports_changed() => {}
                 () = stop.cancelled() => return Ok(()),
             }
         }
     }
 
-    async fn pass(&self) -> anyhow::Result<()> {
-        let mut keys = std::mem::take(&mut *self.marks.keys.lock());
-        let reserved = self.reserve(&mut keys);
+    async fn sync_once(&self) -> anyhow::Result<()> {
+        let mut keys = std::mem::take(&mut *self.dirty.keys.lock());
+        let reserved = self.update_reserved(&mut keys);
         let changed: Vec<_> = keys.into_iter().map(|key| (key.clone(), self.state(&key))).collect();
         let services = changed.len();
-        self.publish(&changed);
+        self.update_dns(&changed);
         for (key, state) in &changed {
             self.health.set(key, state.as_ref());
         }
         let (proxy, ports) = (self.proxy.clone(), self.pods.host_ports());
-        let (own, others) = self.resolvers();
+        let (local_gateway, others) = self.failover_addresses();
         let sync = move || {
             let mut proxy = proxy.lock();
             proxy.set_host_ports(&ports);
-            proxy.set_resolvers(own, &others);
+            proxy.set_resolvers(local_gateway, &others);
             proxy.set_reserved(reserved);
             proxy.sync(changed)
         };
-        let done = tokio::task::spawn_blocking(sync).await?;
-        done.context("change the service rules")?;
+        let result = tokio::task::spawn_blocking(sync).await?;
+        result.context("failed to sync service rules")?;
         if !self.ready.send_replace(true) {
-            tracing::info!(services, "service rules and DNS are complete");
+            tracing::info!(services, "initial sync of service rules and DNS finished");
         }
         Ok(())
     }
 
-    /// What nodes answer themselves. When that has changed, the Services with addresses from outside
-    /// are looked at again.
-    fn reserve(&self, keys: &mut BTreeSet<ObjectKey>) -> Reserved {
-        let servers = self.slices.by(&BY_SERVICE, API_SERVERS);
-        let reserved = Reserved::of(&self.nodes.list(""), &servers);
+    /// Recomputes the reserved node addresses and ports. If they changed, adds all Services with external
+    /// addresses to `keys`.
+    fn update_reserved(&self, keys: &mut BTreeSet<ObjectKey>) -> ReservedPorts {
+        let servers = self.slices.by(&BY_SERVICE, API_SERVER_SERVICE);
+        let reserved = ReservedPorts::of(&self.nodes.list(""), &servers);
         let before = std::mem::replace(&mut *self.reserved.lock(), reserved.clone());
         if before != reserved {
             let services = self.services.list("").into_iter();
-            keys.extend(services.filter(|one| has_outer_address(one)).map(|one| one.key()));
+            keys.extend(
+                services
+                    .filter(|service| has_external_address(service))
+                    .map(|service| service.key()),
+            );
         }
         reserved
     }
 
-    fn publish(&self, changed: &[(ObjectKey, Option<ServiceState>)]) {
+    fn update_dns(&self, changed: &[(ObjectKey, Option<ServiceState>)]) {
         let mut zone = self.zone.lock();
         for (key, state) in changed {
             let records = state.as_ref().map(|state| records::plan(state, &self.domain));
@@ -210,14 +217,14 @@ impl Feed {
         self.dns.snapshot.store(Arc::new(zone.snapshot()));
     }
 
-    /// Where this node and where others answer names for pods of other nodes.
-    fn resolvers(&self) -> (Option<Ipv4Addr>, Vec<Ipv4Addr>) {
-        let own = self.nodes.get("", &self.node);
-        let own = own.and_then(|node| Peer::of(&node, self.cluster).gateway());
+    /// Returns the DNS failover addresses (pod gateways) of this node and of the other ready nodes.
+    fn failover_addresses(&self) -> (Option<Ipv4Addr>, Vec<Ipv4Addr>) {
+        let local_node = self.nodes.get("", &self.node);
+let local_gateway = local_node.and_then(|node| Peer::of(&node, self.cluster).gateway());
         let all = self.nodes.list("");
-        let others = all.iter().filter_map(|node| resolver(node, self.cluster));
-        let others: BTreeSet<Ipv4Addr> = others.filter(|other| Some(*other) != own).collect();
-        (own, others.into_iter().collect())
+        let others = all.iter().filter_map(|node| failover_address(node, self.cluster));
+        let others: BTreeSet<Ipv4Addr> = others.filter(|other| Some(*other) != local_gateway).collect();
+        (local_gateway, others.into_iter().collect())
     }
 
     fn state(&self, key: &ObjectKey) -> Option<ServiceState> {
@@ -226,15 +233,15 @@ impl Feed {
     }
 }
 
-/// Whether a Service may answer at addresses that are not of the Service range.
-fn has_outer_address(service: &Service) -> bool {
+/// Returns whether a Service may have addresses outside the Service CIDR.
+fn has_external_address(service: &Service) -> bool {
     service.spec.as_ref().is_some_and(|spec| {
         spec.type_.as_deref() == Some("LoadBalancer") || spec.external_ips.is_some()
     })
 }
 
-/// The gateway of a ready node's pods.
-fn resolver(node: &Node, cluster: Cidr) -> Option<Ipv4Addr> {
+/// Returns the node's pod gateway address if the node is ready.
+fn failover_address(node: &Node, cluster: Cidr) -> Option<Ipv4Addr> {
     let conditions = node.status.as_ref()?.conditions.as_ref()?;
     let ready = conditions.iter().find(|condition| condition.type_ == "Ready")?;
     Peer::of(node, cluster).gateway().filter(|_| ready.status == "True")
@@ -242,4 +249,18 @@ fn resolver(node: &Node, cluster: Cidr) -> Option<Ipv4Addr> {
 
 fn service_of(slice: &EndpointSlice) -> Option<ObjectKey> {
     slice.label(SERVICE_NAME_LABEL).map(|name| ObjectKey::new(slice.namespace(), name))
+}
+
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use self::DirtyServices as Marks;
+#[doc(hidden)]
+pub use self::ServiceSync as Feed;
+
+// Former method names, kept for compatibility.
+impl ServiceSync {
+    #[doc(hidden)]
+    pub fn marks(&self) -> Arc<DirtyServices> {
+        self.dirty()
+    }
 }

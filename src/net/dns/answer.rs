@@ -1,44 +1,45 @@
-//! From a request and a snapshot to a response: a pure function but for what has to be asked
-//! outside.
+//! Builds a DNS response from a request and a zone snapshot. Does no I/O: queries that need an upstream
+//! server are returned to the caller.
 
-use super::wire::{Code, HEADER, Name, OPT_BYTES, Question, Unanswerable, kind};
-use super::zone::{Found, RecordSet, Snapshot, TTL_SECONDS, record_bytes};
+use super::wire::{Code, HEADER, InvalidQuery, Name, OPT_BYTES, Question, kind};
+use super::zone::{Lookup, RecordSet, Snapshot, TTL_SECONDS, record_bytes};
 
-/// Bytes of a datagram to a client without EDNS.
+/// Maximum UDP response size for a client without EDNS.
 const DATAGRAM_BYTES: usize = 512;
-/// Bytes of a datagram that passes any link unfragmented; more is asked for again over TCP.
+/// Maximum UDP response size with EDNS, chosen to avoid IP fragmentation. Larger responses are truncated,
+/// and the client retries over TCP.
 pub const DATAGRAM_BYTES_MAX: usize = 1_232;
-/// Bytes of a message over TCP.
+/// Maximum size of a DNS message over TCP.
 pub const STREAM_BYTES_MAX: usize = 65_535;
-/// Aliases that are followed in one answer; a longer chain is a failure.
-const ALIASES_MAX: usize = 8;
+/// Maximum length of a CNAME chain. Longer chains return SERVFAIL.
+const CNAME_CHAIN_MAX: usize = 8;
 
-const INTERNET: u16 = 1;
-const ANY_CLASS: u16 = 255;
+const CLASS_IN: u16 = 1;
+const CLASS_ANY: u16 = 255;
 
-/// How a request came.
+/// The transport that a request arrived on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Transport {
-    /// In a datagram.
+    /// UDP: the response size is limited by the client's EDNS buffer size.
     Udp,
-    /// On a stream.
+    /// TCP: the response may be up to 64 KiB.
     Tcp,
 }
 
-/// What is to be done with a request.
+/// What the server should do with a request.
 #[derive(Debug)]
 pub enum Outcome {
-    /// Send this.
+    /// Send this response.
     Send(Vec<u8>),
-    /// Send nothing.
+    /// Send no response.
     Drop,
-    /// Ask others for the question as it stands.
+    /// Forward the query to an upstream server unchanged.
     Forward(Question),
-    /// Ask others for the name at the end of a chain of aliases and append what they say.
+    /// Resolve the target of a CNAME chain upstream and append the records to this partial response.
     Chase(Question, Name, Response),
 }
 
-/// Bytes that a response to this question may have.
+/// Returns the maximum response size for a query, in bytes.
 pub fn limit(question: &Question, transport: Transport) -> usize {
     match (transport, question.edns) {
         (Transport::Tcp, _) => STREAM_BYTES_MAX,
@@ -49,78 +50,78 @@ pub fn limit(question: &Question, transport: Transport) -> usize {
     }
 }
 
-/// Answers a request.
+/// Answers a request from the snapshot, or returns what must be resolved upstream.
 pub fn answer(request: &[u8], snapshot: &Snapshot, transport: Transport) -> Outcome {
     let question = match super::wire::question(request) {
         Ok(question) => question,
-        Err(Unanswerable::Silently) => return Outcome::Drop,
-        Err(Unanswerable::With(code)) => return Outcome::Send(bare(request, code)),
+        Err(InvalidQuery::Silently) => return Outcome::Drop,
+        Err(InvalidQuery::With(code)) => return Outcome::Send(header_only_response(request, code)),
     };
     let mut response = Response::new(request, &question, transport);
     if question.edns.is_some_and(|edns| edns.version != 0) {
         return Outcome::Send(response.finish_bad_version());
     }
-    if !matches!(question.class, INTERNET | ANY_CLASS) {
+    if !matches!(question.class, CLASS_IN | CLASS_ANY) {
         return Outcome::Send(response.finish(Code::Refused));
     }
     match snapshot.find(&question.name) {
-        Found::Outside => return Outcome::Forward(question),
-        // Whoever cannot know yet must not say no: clients would believe it.
-        Found::Nothing(_) if !snapshot.complete => {
+        Lookup::Outside => return Outcome::Forward(question),
+        // Return SERVFAIL until the first sync, because clients would cache an NXDOMAIN.
+        Lookup::Nothing(_) if !snapshot.complete => {
             return Outcome::Send(response.finish(Code::ServFail));
         }
-        Found::Nothing(zone) => {
-            response.negative(&question, zone, snapshot);
+        Lookup::Nothing(zone) => {
+            response.append_soa(&question, zone, snapshot);
             return Outcome::Send(response.finish(Code::NxDomain));
         }
-        Found::Pod(address) if matches!(question.kind, kind::A | kind::ANY) => {
+        Lookup::Pod(address) if matches!(question.kind, kind::A | kind::ANY) => {
             response.record(&record_bytes(&OWNER, kind::A, TTL_SECONDS, &address.octets()));
         }
-        Found::Node(node) if node.alias.is_some() => {
-            return follow(question, snapshot, response);
+        Lookup::Node(node) if node.alias.is_some() => {
+            return follow_cnames(question, snapshot, response);
         }
-        Found::Node(node) => response.sets(&node.sets, question.kind, OWNER),
-        Found::Pod(_) | Found::Empty => {}
+        Lookup::Node(node) => response.append_sets(&node.sets, question.kind, OWNER),
+        Lookup::Pod(_) | Lookup::Empty => {}
     }
     if question.name == snapshot.zone && question.kind == kind::SOA {
         response.record(&record_bytes(&OWNER, kind::SOA, TTL_SECONDS, &snapshot.soa));
     }
     if response.answers == 0 && !response.truncated {
-        response.negative(&question, apex(&question, snapshot), snapshot);
+        response.append_soa(&question, apex_len(&question, snapshot), snapshot);
     }
     Outcome::Send(response.finish(Code::NoError))
 }
 
 const OWNER: [u8; 2] = [0xc0, HEADER as u8];
 
-/// Bytes of the part of the name that the SOA belongs to.
-fn apex(question: &Question, snapshot: &Snapshot) -> usize {
+/// Returns the length in bytes of the name's suffix that owns the SOA record.
+fn apex_len(question: &Question, snapshot: &Snapshot) -> usize {
     if question.name.ends_with(&snapshot.zone) { snapshot.zone.len() } else { question.name.len() }
 }
 
-/// Follows an alias: through names of ours here, further outside.
-fn follow(question: Question, snapshot: &Snapshot, mut response: Response) -> Outcome {
-    let mut at = question.name.clone();
+/// Follows a CNAME chain within the cluster zone. Returns [`Outcome::Chase`] if it leaves the zone.
+fn follow_cnames(question: Question, snapshot: &Snapshot, mut response: Response) -> Outcome {
+    let mut name = question.name.clone();
     let mut owner = OWNER;
-    for _ in 0..ALIASES_MAX {
-        let node = match snapshot.find(&at) {
-            Found::Node(node) => node,
-            Found::Pod(address) => {
+    for _ in 0..CNAME_CHAIN_MAX {
+        let node = match snapshot.find(&name) {
+            Lookup::Node(node) => node,
+            Lookup::Pod(address) => {
                 if question.kind == kind::A {
                     let bytes = record_bytes(&owner, kind::A, TTL_SECONDS, &address.octets());
                     response.record(&bytes);
                 }
                 return Outcome::Send(response.finish(Code::NoError));
             }
-            Found::Outside => return Outcome::Chase(question, at, response),
-            Found::Nothing(_) => return Outcome::Send(response.finish(Code::NxDomain)),
-            Found::Empty => return Outcome::Send(response.finish(Code::NoError)),
+            Lookup::Outside => return Outcome::Chase(question, name, response),
+            Lookup::Nothing(_) => return Outcome::Send(response.finish(Code::NxDomain)),
+            Lookup::Empty => return Outcome::Send(response.finish(Code::NoError)),
         };
         let Some(alias) = &node.alias else {
-            response.sets(&node.sets, question.kind, owner);
+            response.append_sets(&node.sets, question.kind, owner);
             return Outcome::Send(response.finish(Code::NoError));
         };
-        // The target stands at the end of the record in full, and is the next record's owner.
+        // The record ends with the uncompressed target, so the next record's owner can point to it.
         let bytes = record_bytes(&owner, kind::CNAME, TTL_SECONDS, alias);
         response.record(&bytes);
         let target = (response.bytes.len() - alias.len()) as u16;
@@ -128,13 +129,13 @@ fn follow(question: Question, snapshot: &Snapshot, mut response: Response) -> Ou
         if matches!(question.kind, kind::CNAME | kind::ANY) || response.truncated {
             return Outcome::Send(response.finish(Code::NoError));
         }
-        at = alias.clone();
+        name = alias.clone();
     }
     Outcome::Send(response.finish(Code::ServFail))
 }
 
-/// A response without even a question.
-fn bare(request: &[u8], code: Code) -> Vec<u8> {
+/// Builds a header-only error response.
+fn header_only_response(request: &[u8], code: Code) -> Vec<u8> {
     let mut bytes = request.get(..HEADER).unwrap_or(&[0; HEADER]).to_vec();
     bytes[2] = 0x80 | (bytes[2] & 0x79);
     bytes[3] = 0x80 | code as u8;
@@ -142,7 +143,7 @@ fn bare(request: &[u8], code: Code) -> Vec<u8> {
     bytes
 }
 
-/// A response that is being written.
+/// A DNS response builder that enforces the size limit.
 #[derive(Debug)]
 pub struct Response {
     bytes: Vec<u8>,
@@ -155,11 +156,11 @@ pub struct Response {
 }
 
 impl Response {
-    /// Begins one: the header and the question as the client wrote it.
+    /// Starts a response with the header and question copied from the request.
     pub fn new(request: &[u8], question: &Question, transport: Transport) -> Self {
         let mut bytes = Vec::with_capacity(DATAGRAM_BYTES);
         bytes.extend_from_slice(&request[..question.end]);
-        // A response, authoritative, with the client's wish for recursion, which is available.
+        // Set QR, AA and RA, and copy RD from the request.
         bytes[2] = 0x84 | (request[2] & 1);
         bytes[3] = 0x80;
         bytes[4..HEADER].copy_from_slice(&[0, 1, 0, 0, 0, 0, 0, 0]);
@@ -169,7 +170,7 @@ impl Response {
         Self { bytes, limit, edns, answers, authorities, additionals, truncated: false }
     }
 
-    /// Appends an answer, or notes that it does not fit.
+    /// Appends an answer record, or marks the response as truncated if it does not fit.
     pub fn record(&mut self, record: &[u8]) {
         if self.truncated || self.bytes.len() + record.len() > self.limit {
             self.truncated = true;
@@ -179,28 +180,30 @@ impl Response {
         }
     }
 
-    /// Others' words follow: the answer is no longer ours alone.
+    /// Clears the AA flag, for responses that include records from an upstream server.
     pub fn not_authoritative(&mut self) {
         self.bytes[2] &= !4;
     }
 
-    /// Appends what of `sets` was asked for, each record owned by the name at `owner`. Clients take
-    /// the first address, so which one that is changes with each request's id.
-    fn sets(&mut self, sets: &[RecordSet], asked: u16, owner: [u8; 2]) {
+    /// Appends the records of the queried type, with `owner` as their name. Clients use the first
+    /// address, so the order is rotated by the request ID.
+    fn append_sets(&mut self, sets: &[RecordSet], query_type: u16, owner: [u8; 2]) {
         let id = usize::from(u16::from_be_bytes([self.bytes[0], self.bytes[1]]));
-        for set in sets.iter().filter(|set| asked == set.kind || asked == kind::ANY) {
+        for set in sets.iter().filter(|set| query_type == set.kind || query_type == kind::ANY) {
             let start = id % set.records.len().max(1);
-            let (later, first) = set.records.split_at(start);
-            for record in first.iter().chain(later) {
-                let at = self.bytes.len();
+            let (head, tail) = set.records.split_at(start);
+            for record in tail.iter().chain(head) {
+                let offset = self.bytes.len();
                 let before = self.answers;
                 self.record(record);
                 if self.answers > before {
-                    self.bytes[at..at + 2].copy_from_slice(&owner);
+                    self.bytes[offset..offset + 2].copy_from_slice(&owner);
                 }
             }
         }
-        for extra in sets.iter().filter(|set| asked == set.kind).flat_map(|set| &set.additional) {
+        for extra in
+            sets.iter().filter(|set| query_type == set.kind).flat_map(|set| &set.additional)
+        {
             if !self.truncated && self.bytes.len() + extra.len() <= self.limit {
                 self.bytes.extend_from_slice(extra);
                 self.additionals += 1;
@@ -208,10 +211,10 @@ impl Response {
         }
     }
 
-    /// The SOA that says how long "no" holds; it belongs to the last `zone` bytes of the name.
-    fn negative(&mut self, question: &Question, zone: usize, snapshot: &Snapshot) {
-        let at = HEADER + question.name.len() - zone.min(question.name.len());
-        let owner = (0xc000 | at as u16).to_be_bytes();
+    /// Appends the SOA record used for negative caching. Its owner is the last `zone` bytes of the name.
+    fn append_soa(&mut self, question: &Question, zone: usize, snapshot: &Snapshot) {
+        let offset = HEADER + question.name.len() - zone.min(question.name.len());
+        let owner = (0xc000 | offset as u16).to_be_bytes();
         let record = record_bytes(&owner, kind::SOA, TTL_SECONDS, &snapshot.soa);
         if self.bytes.len() + record.len() <= self.limit {
             self.bytes.extend_from_slice(&record);
@@ -219,17 +222,17 @@ impl Response {
         }
     }
 
-    /// Ends it.
+    /// Sets the response code and the record counts, and returns the encoded message.
     pub fn finish(self, code: Code) -> Vec<u8> {
-        self.end(code as u8, 0)
+        self.encode(code as u8, 0)
     }
 
     fn finish_bad_version(self) -> Vec<u8> {
-        // BADVERS is 16: its upper bits stand in the EDNS record.
-        self.end(0, 1)
+        // BADVERS is 16; its upper bits go in the OPT record.
+        self.encode(0, 1)
     }
 
-    fn end(mut self, code: u8, extended: u8) -> Vec<u8> {
+    fn encode(mut self, code: u8, extended: u8) -> Vec<u8> {
         if self.edns {
             let [high, low] = (DATAGRAM_BYTES_MAX as u16).to_be_bytes();
             let opt = [0, 0, kind::OPT as u8, high, low, extended, 0, 0, 0, 0, 0];

@@ -1,8 +1,8 @@
-//! Asks the host's name servers what is not ours, and remembers it for a little while.
+//! Forwards queries outside the cluster zone to the host's name servers and caches the responses.
 //!
-//! Why so small: the host's resolver already has a policy of its own (search order, DNSSEC, split
-//! zones); this hands questions on as they came. Everything that a client can make grow has a
-//! bound: questions under way, remembered answers, their size and their age.
+//! Queries are passed on unchanged, because the host's resolver already applies its own policy (search
+//! order, DNSSEC, split zones). In-flight queries and the number, size and age of cache entries are all
+//! bounded.
 
 use std::collections::{HashMap, VecDeque};
 use std::io;
@@ -25,70 +25,70 @@ use super::answer::{DATAGRAM_BYTES_MAX, Response, Transport, limit};
 use super::wire::{Code, HEADER, Name, Question, kind, question, record};
 use crate::stdx::clock::SharedClock;
 
-/// Questions to others under way at once; more get SERVFAIL.
-const UNDER_WAY_MAX: usize = 1_000;
-/// Answers of others that are remembered; the oldest goes first.
-const REMEMBERED_MAX: usize = 10_000;
-/// Bytes of an answer that is remembered.
-const REMEMBERED_BYTES_MAX: usize = 4_096;
-/// How long an answer is remembered at most, whatever its own time to live.
-const REMEMBERED_AGE_MAX: Duration = Duration::from_secs(30);
-/// How long one name server may take for one try.
-const TRY_TIMEOUT: Duration = Duration::from_secs(2);
-/// Rounds through all name servers.
-const ROUNDS: usize = 2;
-/// Name servers of a resolv.conf that are used (as in the C library).
+/// Maximum number of in-flight upstream queries. Further queries get SERVFAIL.
+const IN_FLIGHT_MAX: usize = 1_000;
+/// Maximum number of cached responses. The oldest is evicted first.
+const CACHE_ENTRIES_MAX: usize = 10_000;
+/// Responses larger than this are not cached.
+const CACHE_ENTRY_BYTES_MAX: usize = 4_096;
+/// Upper bound on how long a response is cached, regardless of its TTL.
+const CACHE_TTL_MAX: Duration = Duration::from_secs(30);
+/// Timeout of one attempt against one name server.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
+/// How many times each name server is tried.
+const ATTEMPTS_PER_SERVER: usize = 2;
+/// Only this many name servers of resolv.conf are used, as in the C library.
 const SERVERS_MAX: usize = 3;
-/// How often the file is looked at, at most.
+/// Minimum interval between checks of resolv.conf for changes.
 const CONFIG_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
-/// What tells answers apart: the question and what the client's EDNS asks for.
-type Key = (Name, u16, u16, Option<bool>);
+/// Cache key: name, type, class, and the DNSSEC OK flag if the client uses EDNS.
+type CacheKey = (Name, u16, u16, Option<bool>);
 
-struct Remembered {
+struct CacheEntry {
     response: Arc<[u8]>,
     at: Duration,
-    until: Duration,
+    expires_at: Duration,
 }
 
 #[derive(Default)]
-struct Memory {
-    answers: HashMap<Key, Remembered>,
-    order: VecDeque<(Key, Duration)>,
+struct Cache {
+    answers: HashMap<CacheKey, CacheEntry>,
+    order: VecDeque<(CacheKey, Duration)>,
 }
 
 #[derive(Default)]
-struct Servers {
+struct Upstreams {
     list: Vec<SocketAddr>,
-    changed: Option<SystemTime>,
+    modified: Option<SystemTime>,
     checked: Option<Duration>,
 }
 
-/// The way outside.
+/// A caching DNS forwarder.
 pub struct Forwarder {
     config: PathBuf,
-    own: IpAddr,
+    own_address: IpAddr,
     clock: SharedClock,
-    under_way: Semaphore,
-    memory: Mutex<Memory>,
-    servers: Mutex<Servers>,
+    in_flight: Semaphore,
+    cache: Mutex<Cache>,
+    servers: Mutex<Upstreams>,
 }
 
 impl Forwarder {
-    /// Asks the name servers of the resolv.conf at `config`, which is read again when it changes,
-    /// except `own`: a host that resolves through us must not be asked back.
-    pub fn new(config: PathBuf, own: IpAddr, clock: SharedClock) -> Self {
+    /// Creates a forwarder that uses the name servers in the resolv.conf at `config`, which is reloaded
+    /// when it changes. `own_address` is skipped, to avoid a loop on hosts that use the cluster DNS.
+    pub fn new(config: PathBuf, own_address: IpAddr, clock: SharedClock) -> Self {
         Self {
             config,
-            own,
+            own_address,
             clock,
-            under_way: Semaphore::new(UNDER_WAY_MAX),
-            memory: Mutex::default(),
+            in_flight: Semaphore::new(IN_FLIGHT_MAX),
+            cache: Mutex::default(),
             servers: Mutex::default(),
         }
     }
 
-    /// Answers `request` as others would.
+    /// Returns the upstream response to `request`, or SERVFAIL if no name server responds.
     pub async fn forward(
         &self,
         request: &[u8],
@@ -99,31 +99,32 @@ impl Forwarder {
             return Response::new(request, question, transport).finish(Code::ServFail);
         };
         if bytes.len() > limit(question, transport) {
-            // What was remembered from a client that takes more: this one asks again by TCP.
-            let mut short = Response::new(request, question, transport).finish(Code::NoError);
-            short[2] |= 2;
-            return short;
+            // The response may have been cached for a client with a larger buffer. Set TC so that this
+            // client retries over TCP.
+            let mut truncated = Response::new(request, question, transport).finish(Code::NoError);
+            truncated[2] |= 2;
+            return truncated;
         }
         bytes
     }
 
-    /// Appends what others say about the end of a chain of aliases.
+    /// Resolves the external target of a CNAME chain and appends its records to `response`.
     pub async fn chase(
         &self,
         request: &[u8],
-        asked: &Question,
+        original: &Question,
         target: Name,
         mut response: Response,
     ) -> Vec<u8> {
         let mut bytes = request[..HEADER].to_vec();
         bytes[2..HEADER].copy_from_slice(&[1, 0, 0, 1, 0, 0, 0, 0, 0, 0]);
         bytes.extend_from_slice(&target);
-        bytes.extend(asked.kind.to_be_bytes());
-        bytes.extend(asked.class.to_be_bytes());
-        let Ok(further) = question(&bytes) else {
+        bytes.extend(original.kind.to_be_bytes());
+        bytes.extend(original.class.to_be_bytes());
+        let Ok(target_question) = question(&bytes) else {
             return response.finish(Code::ServFail);
         };
-        let found = self.resolve(&bytes, &further, Transport::Tcp).await;
+        let found = self.resolve(&bytes, &target_question, Transport::Tcp).await;
         let found = found.and_then(|bytes| Message::from_vec(&bytes).ok());
         response.not_authoritative();
         let Some(message) = found else { return response.finish(Code::ServFail) };
@@ -144,7 +145,7 @@ impl Forwarder {
         }
     }
 
-    /// What others say, with this client's id and spelling.
+    /// Returns the cached or upstream response, with this request's ID and name casing.
     async fn resolve(
         &self,
         request: &[u8],
@@ -152,66 +153,68 @@ impl Forwarder {
         transport: Transport,
     ) -> Option<Vec<u8>> {
         let dnssec = question.edns.map(|edns| edns.dnssec);
-        let key: Key = (question.name.clone(), question.kind, question.class, dnssec);
-        let addressed = |mut response: Vec<u8>| {
+        let key: CacheKey = (question.name.clone(), question.kind, question.class, dnssec);
+        let for_client = |mut response: Vec<u8>| {
             response[..2].copy_from_slice(&request[..2]);
             response[HEADER..question.end].copy_from_slice(&request[HEADER..question.end]);
             response
         };
-        if let Some(response) = self.recall(&key) {
-            return Some(addressed(response));
+        if let Some(response) = self.cache_get(&key) {
+            return Some(for_client(response));
         }
-        let permit = self.under_way.try_acquire();
+        let permit = self.in_flight.try_acquire();
         let Ok(_permit) = permit else {
-            tracing::warn!("{UNDER_WAY_MAX} DNS questions are under way: refusing more");
+            tracing::warn!(limit = IN_FLIGHT_MAX, "too many in-flight upstream DNS queries");
             return None;
         };
         let servers = self.servers();
-        for server in servers.iter().cycle().take(servers.len() * ROUNDS) {
-            match timeout(TRY_TIMEOUT, ask(*server, request, question, transport)).await {
+        for server in servers.iter().cycle().take(servers.len() * ATTEMPTS_PER_SERVER) {
+            match timeout(ATTEMPT_TIMEOUT, query_server(*server, request, question, transport))
+                .await
+            {
                 Ok(Ok(response)) => {
-                    self.remember(key, &response, question.end);
-                    return Some(addressed(response));
+                    self.cache_insert(key, &response, question.end);
+                    return Some(for_client(response));
                 }
-                Ok(Err(error)) => tracing::debug!(%server, "name server: {error}"),
-                Err(_) => tracing::debug!(%server, "name server did not answer"),
+                Ok(Err(error)) => tracing::debug!(%server, %error, "upstream DNS query failed"),
+                Err(_) => tracing::debug!(%server, "upstream DNS query timed out"),
             }
         }
         None
     }
 
-    /// The remembered answer, its times to live reduced by its age.
-    fn recall(&self, key: &Key) -> Option<Vec<u8>> {
+    /// Returns the cached response with its TTLs reduced by its age.
+    fn cache_get(&self, key: &CacheKey) -> Option<Vec<u8>> {
         let now = self.clock.monotonic();
         let (mut response, age) = {
-            let memory = self.memory.lock();
-            let found = memory.answers.get(key).filter(|found| now < found.until)?;
+            let cache = self.cache.lock();
+            let found = cache.answers.get(key).filter(|found| now < found.expires_at)?;
             (found.response.to_vec(), (now - found.at).as_secs() as u32)
         };
-        for at in ttls(&response).unwrap_or_default() {
+        for at in ttl_offsets(&response).unwrap_or_default() {
             let ttl = u32::from_be_bytes(*response[at..].first_chunk()?);
             response[at..at + 4].copy_from_slice(&ttl.saturating_sub(age).to_be_bytes());
         }
         Some(response)
     }
 
-    fn remember(&self, key: Key, response: &[u8], question_end: usize) {
-        let Some(age) = lifetime(response, question_end) else { return };
-        if age.is_zero() || response.len() > REMEMBERED_BYTES_MAX {
+    fn cache_insert(&self, key: CacheKey, response: &[u8], question_end: usize) {
+        let Some(age) = cache_ttl(response, question_end) else { return };
+        if age.is_zero() || response.len() > CACHE_ENTRY_BYTES_MAX {
             return;
         }
         let now = self.clock.monotonic();
-        let mut memory = self.memory.lock();
-        while memory.order.len() >= REMEMBERED_MAX {
-            let Some((oldest, at)) = memory.order.pop_front() else { break };
-            // It may have been learnt again since.
-            if memory.answers.get(&oldest).is_some_and(|found| found.at == at) {
-                memory.answers.remove(&oldest);
+        let mut cache = self.cache.lock();
+        while cache.order.len() >= CACHE_ENTRIES_MAX {
+            let Some((oldest, at)) = cache.order.pop_front() else { break };
+            // The entry may have been refreshed since it was queued.
+            if cache.answers.get(&oldest).is_some_and(|found| found.at == at) {
+                cache.answers.remove(&oldest);
             }
         }
-        let until = now + age.min(REMEMBERED_AGE_MAX);
-        memory.order.push_back((key.clone(), now));
-        memory.answers.insert(key, Remembered { response: response.into(), at: now, until });
+        let expires_at = now + age.min(CACHE_TTL_MAX);
+        cache.order.push_back((key.clone(), now));
+        cache.answers.insert(key, CacheEntry { response: response.into(), at: now, expires_at });
     }
 
     fn servers(&self) -> Vec<SocketAddr> {
@@ -221,19 +224,20 @@ impl Forwarder {
             return servers.list.clone();
         }
         servers.checked = Some(now);
-        let changed = std::fs::metadata(&self.config).and_then(|meta| meta.modified()).ok();
-        if changed.is_none() || changed != servers.changed {
-            servers.changed = changed;
+        let modified = std::fs::metadata(&self.config).and_then(|meta| meta.modified()).ok();
+        if modified.is_none() || modified != servers.modified {
+            servers.modified = modified;
             let text = std::fs::read_to_string(&self.config).unwrap_or_default();
-            servers.list = name_servers(&text, self.own);
-            tracing::info!(servers = ?servers.list, "name servers of {}", self.config.display());
+            servers.list = name_servers(&text, self.own_address);
+            let path = self.config.display();
+            tracing::info!(servers = ?servers.list, %path, "loaded upstream DNS servers");
         }
         servers.list.clone()
     }
 }
 
-/// The name servers of a resolv.conf. A value with a port is read too (`1.2.3.4:5353`).
-fn name_servers(text: &str, own: IpAddr) -> Vec<SocketAddr> {
+/// Parses the name servers of a resolv.conf. Also accepts an address with a port (`1.2.3.4:5353`).
+fn name_servers(text: &str, own_address: IpAddr) -> Vec<SocketAddr> {
     const PORT: u16 = 53;
     let server = |line: &str| {
         let mut words = line.split_whitespace();
@@ -241,12 +245,12 @@ fn name_servers(text: &str, own: IpAddr) -> Vec<SocketAddr> {
         let plain = address.parse().map(|ip| SocketAddr::new(ip, PORT));
         plain.or_else(|_| address.parse()).ok()
     };
-    let found = text.lines().filter_map(server).filter(|server| server.ip() != own);
+    let found = text.lines().filter_map(server).filter(|server| server.ip() != own_address);
     found.take(SERVERS_MAX).collect()
 }
 
-/// Asks one server: by datagram, and by stream when its answer was cut and the client takes more.
-async fn ask(
+/// Queries one server over UDP. Retries over TCP if the response is truncated and the client uses TCP.
+async fn query_server(
     server: SocketAddr,
     request: &[u8],
     question: &Question,
@@ -255,44 +259,46 @@ async fn ask(
     let id: [u8; 2] = rand::rng().random();
     let mut sent = request.to_vec();
     sent[..2].copy_from_slice(&id);
-    let response = by_datagram(server, &sent, question).await?;
-    let cut = response[2] & 2 != 0;
-    if cut && transport == Transport::Tcp {
-        by_stream(server, &sent, question).await
+    let response = query_udp(server, &sent, question).await?;
+    let truncated = response[2] & 2 != 0;
+    if truncated && transport == Transport::Tcp {
+        query_tcp(server, &sent, question).await
     } else {
         Ok(response)
     }
 }
 
-async fn by_datagram(server: SocketAddr, sent: &[u8], question: &Question) -> io::Result<Vec<u8>> {
+async fn query_udp(server: SocketAddr, sent: &[u8], question: &Question) -> io::Result<Vec<u8>> {
     let any = if server.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
-    // A socket of its own has a port that nobody can guess, and only this server's answers.
+    // A new connected socket per query has a random source port and only receives from this server.
     let socket = UdpSocket::bind(any).await?;
     socket.connect(server).await?;
     socket.send(sent).await?;
-    let mut buffer = vec![0; DATAGRAM_BYTES_MAX.max(REMEMBERED_BYTES_MAX)];
+    let mut buffer = vec![0; DATAGRAM_BYTES_MAX.max(CACHE_ENTRY_BYTES_MAX)];
     loop {
         let length = socket.recv(&mut buffer).await?;
-        if answers(&buffer[..length], sent, question) {
+        if is_response_to(&buffer[..length], sent, question) {
             buffer.truncate(length);
             return Ok(buffer);
         }
     }
 }
 
-async fn by_stream(server: SocketAddr, sent: &[u8], question: &Question) -> io::Result<Vec<u8>> {
+async fn query_tcp(server: SocketAddr, sent: &[u8], question: &Question) -> io::Result<Vec<u8>> {
     let mut stream = TcpStream::connect(server).await?;
     let framed = [&(sent.len() as u16).to_be_bytes()[..], sent].concat();
     stream.write_all(&framed).await?;
     let length = stream.read_u16().await?;
     let mut buffer = vec![0; usize::from(length)];
     stream.read_exact(&mut buffer).await?;
-    let good = answers(&buffer, sent, question);
-    good.then_some(buffer).ok_or_else(|| io::Error::other("an answer to another question"))
+    let matches = is_response_to(&buffer, sent, question);
+    matches
+        .then_some(buffer)
+        .ok_or_else(|| io::Error::other("DNS response does not match the query"))
 }
 
-/// Whether a message is the answer to what was sent.
-fn answers(message: &[u8], sent: &[u8], question: &Question) -> bool {
+/// Returns whether `message` is the response to `sent`.
+fn is_response_to(message: &[u8], sent: &[u8], question: &Question) -> bool {
     message.len() >= question.end
         && message[..2] == sent[..2]
         && message[2] & 0x80 != 0
@@ -300,12 +306,12 @@ fn answers(message: &[u8], sent: &[u8], question: &Question) -> bool {
         && message[HEADER..question.end].eq_ignore_ascii_case(&sent[HEADER..question.end])
 }
 
-/// Where the times to live stand in a response, in all its sections but EDNS.
-fn ttls(response: &[u8]) -> Option<Vec<usize>> {
+/// Returns the offsets of all TTL fields in a response, except that of the OPT record.
+fn ttl_offsets(response: &[u8]) -> Option<Vec<usize>> {
     Some(records(response)?.iter().map(|(_, _, at)| *at).collect())
 }
 
-/// Type, time to live and its place of each record.
+/// Returns the type, TTL and TTL offset of each record.
 fn records(response: &[u8]) -> Option<Vec<(u16, u32, usize)>> {
     let header = response.first_chunk::<HEADER>()?;
     let count = |at: usize| usize::from(u16::from_be_bytes([header[at], header[at + 1]]));
@@ -325,13 +331,13 @@ fn records(response: &[u8]) -> Option<Vec<(u16, u32, usize)>> {
     Some(found)
 }
 
-/// How long a response may be remembered: its shortest time to live; "no" as its SOA says. Failures
-/// and cut answers are not remembered.
-fn lifetime(response: &[u8], question_end: usize) -> Option<Duration> {
-    const CUT: u8 = 2;
+/// Returns how long a response may be cached: its smallest TTL, which is the SOA's for a negative
+/// response. Errors and truncated responses are not cached.
+fn cache_ttl(response: &[u8], question_end: usize) -> Option<Duration> {
+    const TRUNCATED: u8 = 2;
     let header = response.first_chunk::<HEADER>().filter(|_| response.len() >= question_end)?;
     let code = header[3] & 0xf;
-    if header[2] & CUT != 0 || !matches!(code, 0 | 3) {
+    if header[2] & TRUNCATED != 0 || !matches!(code, 0 | 3) {
         return None;
     }
     let shortest = records(response)?.into_iter().map(|(_, ttl, _)| ttl).min();
@@ -354,7 +360,7 @@ mod tests {
         assert_eq!(found, ["1.1.1.1:53", "[fd00::1]:53", "127.0.0.1:5353"]);
     }
 
-    fn response(name: &str, ttl: u32) -> (Key, Vec<u8>, usize) {
+    fn response(name: &str, ttl: u32) -> (CacheKey, Vec<u8>, usize) {
         let name = super::super::wire::name(name).unwrap();
         let mut bytes = vec![0, 0, 0x81, 0x80, 0, 1, 0, 1, 0, 0, 0, 0];
         bytes.extend_from_slice(&name);
@@ -365,24 +371,24 @@ mod tests {
     }
 
     #[test]
-    fn what_is_remembered_ages_and_is_bounded() {
+    fn cache_entries_expire_and_the_cache_is_bounded() {
         let clock = ManualClock::at(jiff::Timestamp::UNIX_EPOCH);
         let forwarder = Forwarder::new(PathBuf::from("/nowhere"), OWN, clock.clone());
         let (key, bytes, end) = response("example.org", 20);
-        forwarder.remember(key.clone(), &bytes, end);
+        forwarder.cache_insert(key.clone(), &bytes, end);
         clock.advance(Duration::from_secs(5));
-        let aged = forwarder.recall(&key).unwrap();
+        let aged = forwarder.cache_get(&key).unwrap();
         assert_eq!(records(&aged).unwrap()[0].1, 15);
         clock.advance(Duration::from_secs(15));
-        assert!(forwarder.recall(&key).is_none());
-        for n in 0..REMEMBERED_MAX + 10 {
+        assert!(forwarder.cache_get(&key).is_none());
+        for n in 0..CACHE_ENTRIES_MAX + 10 {
             let (key, bytes, end) = response(&format!("n{n}.example.org"), 20);
-            forwarder.remember(key, &bytes, end);
+            forwarder.cache_insert(key, &bytes, end);
         }
-        assert_eq!(forwarder.memory.lock().answers.len(), REMEMBERED_MAX);
+        assert_eq!(forwarder.cache.lock().answers.len(), CACHE_ENTRIES_MAX);
         let (key, mut bytes, end) = response("failed.example.org", 20);
         bytes[3] |= 2;
-        forwarder.remember(key.clone(), &bytes, end);
-        assert!(forwarder.recall(&key).is_none(), "a failure is not remembered");
+        forwarder.cache_insert(key.clone(), &bytes, end);
+        assert!(forwarder.cache_get(&key).is_none(), "errors must not be cached");
     }
 }

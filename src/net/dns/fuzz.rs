@@ -6,7 +6,7 @@ use super::wire;
 use crate::stdx::fuzz::run;
 
 #[test]
-fn requests_are_read_as_hickory_reads_them() {
+fn request_parsing_matches_hickory() {
     let corpus: [&[u8]; 3] = [
         b"\x01\x02\x01\0\0\x01\0\0\0\0\0\0\x03Web\x07default\x03svc\0\0\x01\0\x01",
         b"\x01\x02\x01\0\0\x01\0\0\0\0\0\x01\x01a\0\0\x21\0\x01\0\0\x29\x04\xd0\0\0\x80\0\0\0",

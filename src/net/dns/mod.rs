@@ -1,7 +1,7 @@
-//! The cluster's DNS, in every node.
+//! The cluster DNS server, which runs on every node.
 //!
-//! `records` says what one Service means, `zone` joins and renders all of them, `answer` makes a
-//! response, `forward` asks the host's name servers, `server` has the sockets.
+//! `records` computes the records of one Service, `zone` merges and encodes them, `answer` builds
+//! responses, `forward` queries the host's name servers, and `server` owns the sockets.
 
 pub mod answer;
 pub mod forward;

@@ -1,7 +1,7 @@
-//! What one Service means as DNS records: a pure function of the Service and its EndpointSlices,
-//! after the Kubernetes DNS specification 1.1.0.
+//! Computes the DNS records of a Service from the Service and its EndpointSlices, following the
+//! Kubernetes DNS specification 1.1.0.
 //!
-//! Why per Service, like the proxy's plan: a change of one renders only its own names.
+//! Records are computed per Service, so a change re-encodes only that Service's names.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
@@ -12,63 +12,63 @@ use k8s_openapi::api::discovery::v1::{Endpoint, EndpointSlice};
 use super::wire::{Name, name, reverse};
 use crate::net::proxy::plan::{ServiceState, addresses};
 
-/// A record without its owner.
+/// The type and data of a DNS record, without its owner name.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Record {
-    /// An address.
+    /// An IPv4 address.
     A(Ipv4Addr),
-    /// Another name to ask for.
+    /// An alias, for an ExternalName Service.
     Cname(Name),
-    /// The name of an address.
+    /// The name that a reverse lookup returns.
     Ptr(Name),
-    /// Where a named port is; with the target's address.
+    /// An SRV record, with the target's address for the additional section.
     Srv {
-        /// The port.
+        /// The port number.
         port: u16,
-        /// How many share the work.
+        /// The number of targets, which determines the SRV weight.
         among: u16,
-        /// The host.
+        /// The target host name.
         target: Name,
-        /// Its address.
+        /// The target's IPv4 address.
         address: Ipv4Addr,
     },
-    /// A text.
+    /// A TXT record with one string.
     Txt(String),
     /// The zone's name server.
     Ns(Name),
 }
 
-/// Records by owner; an owner without records exists and has none of any type.
+/// Records by owner name. A name with an empty set exists but has no records (NODATA).
 pub type Records = BTreeMap<Name, BTreeSet<Record>>;
 
-/// A named port.
+/// Port name, lower-case protocol and port number.
 type Port = (String, String, u16);
 
-/// Plans one Service in the zone `zone` (as in "cluster.local").
+/// Returns the records of a Service in `zone`, such as "cluster.local".
 pub fn plan(state: &ServiceState, zone: &str) -> Records {
-    let mut records = Writer { records: Records::new() };
+    let mut records = RecordsBuilder { records: Records::new() };
     let metadata = &state.service.metadata;
     let (Some(service), Some(namespace)) = (&metadata.name, &metadata.namespace) else {
         return records.records;
     };
     let Some(spec) = &state.service.spec else { return records.records };
-    let own = format!("{service}.{namespace}.svc.{zone}");
+    let fqdn = format!("{service}.{namespace}.svc.{zone}");
     if spec.type_.as_deref() == Some("ExternalName") {
         let target = spec.external_name.as_deref().and_then(name);
-        records.add(&own, target.map(Record::Cname));
+        records.add(&fqdn, target.map(Record::Cname));
         return records.records;
     }
     let addresses = addresses(spec);
     if spec.cluster_ip.as_deref() == Some("None") {
-        headless(&mut records, state, &own);
+        add_headless(&mut records, state, &fqdn);
     } else {
-        named_hosts(&mut records, state, &own);
+        add_hostnames(&mut records, state, &fqdn);
     }
     for address in &addresses {
-        records.add(&own, Some(Record::A(*address)));
-        records.add_at(reverse(*address), name(&own).map(Record::Ptr));
+        records.add(&fqdn, Some(Record::A(*address)));
+        records.add_at(reverse(*address), name(&fqdn).map(Record::Ptr));
         for port in service_ports(spec) {
-            records.port(&own, &own, *address, &port, addresses.len());
+            records.add_srv(&fqdn, &fqdn, *address, &port, addresses.len());
         }
     }
     records.records
@@ -82,13 +82,13 @@ fn service_ports(spec: &ServiceSpec) -> impl Iterator<Item = Port> {
     })
 }
 
-/// The slices with addresses that we answer with.
-fn slices(state: &ServiceState) -> impl Iterator<Item = &EndpointSlice> {
+/// Returns the Service's IPv4 EndpointSlices.
+fn ipv4_slices(state: &ServiceState) -> impl Iterator<Item = &EndpointSlice> {
     state.slices.iter().map(|slice| &**slice).filter(|slice| slice.address_type == "IPv4")
 }
 
-/// The addresses of a slice's ready endpoints, with the host's name where there is one.
-fn hosts(slice: &EndpointSlice) -> impl Iterator<Item = (Ipv4Addr, Option<&String>)> {
+/// Returns the address and optional hostname of each ready endpoint.
+fn ready_addresses(slice: &EndpointSlice) -> impl Iterator<Item = (Ipv4Addr, Option<&String>)> {
     let endpoints = slice.endpoints.iter().flatten().filter(|endpoint| ready(endpoint));
     endpoints.flat_map(|endpoint| {
         let host = endpoint.hostname.as_ref().filter(|host| !host.is_empty());
@@ -97,46 +97,46 @@ fn hosts(slice: &EndpointSlice) -> impl Iterator<Item = (Ipv4Addr, Option<&Strin
     })
 }
 
-/// Behind a Service with an address of its own hosts are found, too, by the names that they were
-/// given (the specification does not ask for it, CoreDNS does it, and StatefulSets count on it).
-fn named_hosts(records: &mut Writer, state: &ServiceState, own: &str) {
-    for (address, host) in slices(state).flat_map(hosts) {
+/// Adds A records for endpoints with a hostname behind a ClusterIP Service. The specification does not
+/// require this, but CoreDNS does it and StatefulSets rely on it.
+fn add_hostnames(records: &mut RecordsBuilder, state: &ServiceState, fqdn: &str) {
+    for (address, host) in ipv4_slices(state).flat_map(ready_addresses) {
         if let Some(host) = host {
-            records.add(&format!("{host}.{own}"), Some(Record::A(address)));
+            records.add(&format!("{host}.{fqdn}"), Some(Record::A(address)));
         }
     }
 }
 
-fn headless(records: &mut Writer, state: &ServiceState, own: &str) {
-    // The Service exists also while nothing is ready: no address is not "no such name".
-    records.add(own, None);
+fn add_headless(records: &mut RecordsBuilder, state: &ServiceState, fqdn: &str) {
+    // With no ready endpoints the name still exists: return NODATA, not NXDOMAIN.
+    records.add(fqdn, None);
     let mut found: BTreeMap<(Ipv4Addr, String), BTreeSet<Port>> = BTreeMap::new();
-    for slice in slices(state) {
+    for slice in ipv4_slices(state) {
         let ports = slice.ports.iter().flatten().filter_map(|port| {
             let protocol = port.protocol.as_deref().unwrap_or("TCP").to_lowercase();
             let number = u16::try_from(port.port?).ok()?;
             Some((port.name.clone().unwrap_or_default(), protocol, number))
         });
         let ports: BTreeSet<Port> = ports.collect();
-        for (address, host) in hosts(slice) {
-            let host = host.cloned().unwrap_or_else(|| dashed(address));
+        for (address, host) in ready_addresses(slice) {
+            let host = host.cloned().unwrap_or_else(|| dashed_hostname(address));
             found.entry((address, host)).or_default().extend(ports.iter().cloned());
         }
     }
     let among = found.len();
     for ((address, host), ports) in found {
-        let target = format!("{host}.{own}");
-        records.add(own, Some(Record::A(address)));
+        let target = format!("{host}.{fqdn}");
+        records.add(fqdn, Some(Record::A(address)));
         records.add(&target, Some(Record::A(address)));
         records.add_at(reverse(address), name(&target).map(Record::Ptr));
         for port in &ports {
-            records.port(own, &target, address, port, among);
+            records.add_srv(fqdn, &target, address, port, among);
         }
     }
 }
 
-/// An endpoint without a hostname is called after its address.
-fn dashed(address: Ipv4Addr) -> String {
+/// Returns the host name of an endpoint that has none, such as `10-42-0-7`.
+fn dashed_hostname(address: Ipv4Addr) -> String {
     address.to_string().replace('.', "-")
 }
 
@@ -144,11 +144,11 @@ fn ready(endpoint: &Endpoint) -> bool {
     endpoint.conditions.as_ref().and_then(|conditions| conditions.ready).unwrap_or(true)
 }
 
-struct Writer {
+struct RecordsBuilder {
     records: Records,
 }
 
-impl Writer {
+impl RecordsBuilder {
     fn add(&mut self, owner: &str, record: Option<Record>) {
         if let Some(owner) = name(owner) {
             self.add_at(owner, record);
@@ -159,15 +159,15 @@ impl Writer {
         self.records.entry(owner).or_default().extend(record);
     }
 
-    /// `_port._protocol` of a Service, and the same at the Service's own name.
-    fn port(&mut self, own: &str, target: &str, address: Ipv4Addr, port: &Port, among: usize) {
+    /// Adds SRV records at the Service's name and, for a named port, at `_port._protocol`.
+    fn add_srv(&mut self, fqdn: &str, target: &str, address: Ipv4Addr, port: &Port, among: usize) {
         let (port_name, protocol, number) = port;
         let Some(target) = name(target) else { return };
         let among = u16::try_from(among.max(1)).unwrap_or(u16::MAX);
         let record = Record::Srv { port: *number, among, target, address };
-        self.add(own, Some(record.clone()));
+        self.add(fqdn, Some(record.clone()));
         if !port_name.is_empty() {
-            self.add(&format!("_{port_name}._{protocol}.{own}"), Some(record));
+            self.add(&format!("_{port_name}._{protocol}.{fqdn}"), Some(record));
         }
     }
 }
@@ -178,7 +178,7 @@ pub(super) mod tests {
     use serde_json::{Value, json};
     use std::sync::Arc;
 
-    /// A Service `web` in `default` with these endpoints.
+    /// Builds the Service `default/web` with one EndpointSlice.
     pub fn service(spec: Value, endpoints: Value) -> ServiceState {
         let service = json!({"metadata": {"name": "web", "namespace": "default"}, "spec": spec});
         let slice = json!({"addressType": "IPv4", "endpoints": endpoints,
@@ -196,7 +196,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn a_cluster_ip_has_address_port_and_reverse_names() {
+    fn cluster_ip_service_has_a_srv_and_ptr_records() {
         let spec = json!({"clusterIP": "10.43.1.1", "ports": [{"name": "http", "port": 80}]});
         let records = plan(&service(spec, json!([{"addresses": ["10.42.0.2"]}])), "cluster.local");
         let mut names = owners(&records);
@@ -212,7 +212,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn hosts_with_a_name_are_found_behind_a_cluster_ip_too() {
+    fn endpoint_hostnames_resolve_behind_a_cluster_ip() {
         let endpoints = json!([{"addresses": ["10.42.0.2"], "hostname": "web-0"},
             {"addresses": ["10.42.0.3"]},
             {"addresses": ["10.42.0.4"], "hostname": "web-1", "conditions": {"ready": false}}]);
@@ -221,11 +221,11 @@ pub(super) mod tests {
         let only = |address: [u8; 4]| BTreeSet::from([Record::A(address.into())]);
         assert_eq!(at("web-0.web.default.svc.cluster.local"), only([10, 42, 0, 2]));
         assert_eq!(at("web.default.svc.cluster.local"), only([10, 43, 1, 1]));
-        assert_eq!(records.len(), 3, "and the Service's reverse name");
+        assert_eq!(records.len(), 3, "expected two A records and one PTR record");
     }
 
     #[test]
-    fn a_headless_service_names_each_ready_endpoint() {
+    fn headless_service_has_records_for_each_ready_endpoint() {
         let endpoints = json!([{"addresses": ["10.42.0.2"], "hostname": "web-0"},
             {"addresses": ["10.42.0.3"]},
             {"addresses": ["10.42.0.4"], "conditions": {"ready": false}}]);

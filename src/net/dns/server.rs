@@ -1,7 +1,7 @@
-//! The sockets: one for datagrams on each core, one that accepts streams.
+//! The DNS server's sockets: one UDP socket per core and one TCP listener.
 //!
-//! Why one a core with SO_REUSEPORT: the kernel spreads clients over them and no lock is shared; the
-//! snapshot is read without one. Questions for the outside wait beside the socket's loop, not in it.
+//! With SO_REUSEPORT the kernel spreads clients over the UDP sockets, and the snapshot is read without a
+//! lock. Forwarded queries run concurrently with the receive loop and do not block it.
 
 use std::future::Future;
 use std::io;
@@ -24,27 +24,27 @@ use super::forward::Forwarder;
 use super::zone::Snapshot;
 use crate::stdx::tasks::{RESTART, Tasks};
 
-/// Questions of one socket that wait for the outside; more are dropped, and the client asks again.
-const WAITING_MAX: usize = 1_000;
-/// Streams open at once; more wait to be accepted.
-const STREAMS_MAX: usize = 256;
-/// How long a stream may be silent.
-const STREAM_IDLE_MAX: Duration = Duration::from_secs(10);
-/// Bytes of a request in a datagram.
+/// Maximum number of pending forwarded queries per UDP socket. Further ones are dropped; clients retry.
+const PENDING_MAX: usize = 1_000;
+/// Maximum number of open TCP connections. Further ones wait in the listen backlog.
+const TCP_CONNECTIONS_MAX: usize = 256;
+/// Idle timeout of a TCP connection.
+const TCP_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum request size.
 const REQUEST_BYTES_MAX: usize = 4_096;
-/// Streams that the kernel keeps for us.
+/// The TCP listen backlog.
 const BACKLOG: i32 = 128;
 
-/// What answers.
+/// State shared by all DNS sockets.
 pub struct Server {
-    /// The present names.
+    /// The current records of the cluster zone.
     pub snapshot: ArcSwap<Snapshot>,
-    /// The way outside.
+    /// Resolves names outside the cluster zone.
     pub forwarder: Forwarder,
 }
 
 impl Server {
-    /// The response to a request; `None` when it deserves none.
+    /// Returns the response to a request, or `None` if the request should be dropped.
     pub async fn respond(&self, request: &[u8], transport: Transport) -> Option<Vec<u8>> {
         let outcome = answer(request, &self.snapshot.load(), transport);
         self.finish(request, transport, outcome).await
@@ -69,28 +69,29 @@ impl Server {
     }
 }
 
-/// Opens the sockets and serves until `tasks` stop; the address that was bound (for port 0).
+/// Binds the sockets and serves until `tasks` stop. Returns the bound address, which is useful with port
+/// 0.
 pub fn start(
     server: Arc<Server>,
     address: SocketAddrV4,
     tasks: &Tasks,
 ) -> io::Result<SocketAddrV4> {
-    let listener = stream_socket(address)?;
+    let listener = tcp_listener(address)?;
     let bound = match listener.local_addr()? {
         SocketAddr::V4(bound) => bound,
         SocketAddr::V6(_) => address,
     };
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     for core in 0..cores {
-        let socket = Arc::new(datagram_socket(bound)?);
+        let socket = Arc::new(udp_socket(bound)?);
         let server = server.clone();
         tasks.spawn(format!("dns udp {core}"), RESTART, move |stop| {
-            datagrams(server.clone(), socket.clone(), stop)
+            serve_udp(server.clone(), socket.clone(), stop)
         });
     }
     let listener = Arc::new(listener);
-    tasks.spawn("dns tcp", RESTART, move |stop| streams(server.clone(), listener.clone(), stop));
-    tracing::info!(address = %bound, sockets = cores, "DNS answers");
+    tasks.spawn("dns tcp", RESTART, move |stop| serve_tcp(server.clone(), listener.clone(), stop));
+    tracing::info!(address = %bound, sockets = cores, "DNS server listening");
     Ok(bound)
 }
 
@@ -105,36 +106,36 @@ fn open(address: SocketAddrV4, kind: SocketType) -> io::Result<std::os::fd::Owne
     Ok(socket)
 }
 
-fn datagram_socket(address: SocketAddrV4) -> io::Result<UdpSocket> {
+fn udp_socket(address: SocketAddrV4) -> io::Result<UdpSocket> {
     UdpSocket::from_std(open(address, SocketType::DGRAM)?.into())
 }
 
-fn stream_socket(address: SocketAddrV4) -> io::Result<TcpListener> {
+fn tcp_listener(address: SocketAddrV4) -> io::Result<TcpListener> {
     let socket = open(address, SocketType::STREAM)?;
     rustix::net::listen(&socket, BACKLOG)?;
     TcpListener::from_std(socket.into())
 }
 
-type Waiting = FuturesUnordered<Pin<Box<dyn Future<Output = ()> + Send>>>;
+type PendingFutures = FuturesUnordered<Pin<Box<dyn Future<Output = ()> + Send>>>;
 
-async fn datagrams(
+async fn serve_udp(
     server: Arc<Server>,
     socket: Arc<UdpSocket>,
     stop: CancellationToken,
 ) -> anyhow::Result<()> {
-    let mut waiting: Waiting = FuturesUnordered::new();
+    let mut pending: PendingFutures = FuturesUnordered::new();
     let mut buffer = vec![0; REQUEST_BYTES_MAX];
     loop {
         let (length, client) = tokio::select! {
-            // An error is that of an earlier answer (its client has gone), not of the socket.
+            // An error here comes from an earlier response whose client is gone. The socket still works.
             received = socket.recv_from(&mut buffer) => match received {
                 Ok(received) => received,
                 Err(error) => {
-                    tracing::debug!("DNS socket: {error}");
+                    tracing::debug!(%error, "failed to receive DNS request");
                     continue;
                 }
             },
-            Some(()) = waiting.next(), if !waiting.is_empty() => continue,
+            Some(()) = pending.next(), if !pending.is_empty() => continue,
             () = stop.cancelled() => return Ok(()),
         };
         let request = &buffer[..length];
@@ -142,40 +143,40 @@ async fn datagrams(
         match outcome {
             Outcome::Drop => {}
             Outcome::Send(response) => send(&socket, &response, client).await,
-            outcome if waiting.len() < WAITING_MAX => {
+            outcome if pending.len() < PENDING_MAX => {
                 let (server, socket, request) = (server.clone(), socket.clone(), request.to_vec());
-                waiting.push(Box::pin(async move {
-                    let done = server.finish(&request, Transport::Udp, outcome).await;
-                    if let Some(response) = done {
+                pending.push(Box::pin(async move {
+                    let result = server.finish(&request, Transport::Udp, outcome).await;
+                    if let Some(response) = result {
                         send(&socket, &response, client).await;
                     }
                 }));
             }
-            _ => tracing::debug!("{WAITING_MAX} DNS questions wait: dropping one more"),
+            _ => tracing::debug!(limit = PENDING_MAX, "too many pending DNS queries; dropping one"),
         }
     }
 }
 
 async fn send(socket: &UdpSocket, response: &[u8], client: SocketAddr) {
     if let Err(error) = socket.send_to(response, client).await {
-        tracing::debug!(%client, "DNS answer not sent: {error}");
+        tracing::debug!(%client, %error, "failed to send DNS response");
     }
 }
 
-async fn streams(
+async fn serve_tcp(
     server: Arc<Server>,
     listener: Arc<TcpListener>,
     stop: CancellationToken,
 ) -> anyhow::Result<()> {
-    let mut open: Waiting = FuturesUnordered::new();
+    let mut open: PendingFutures = FuturesUnordered::new();
     loop {
         tokio::select! {
-            accepted = listener.accept(), if open.len() < STREAMS_MAX => {
+            accepted = listener.accept(), if open.len() < TCP_CONNECTIONS_MAX => {
                 let (stream, client) = accepted?;
                 let server = server.clone();
                 open.push(Box::pin(async move {
-                    if let Err(error) = serve(&server, stream).await {
-                        tracing::debug!(%client, "DNS stream: {error}");
+                    if let Err(error) = serve_connection(&server, stream).await {
+                        tracing::debug!(%client, %error, "DNS TCP connection failed");
                     }
                 }));
             }
@@ -185,9 +186,9 @@ async fn streams(
     }
 }
 
-async fn serve(server: &Server, mut stream: TcpStream) -> io::Result<()> {
+async fn serve_connection(server: &Server, mut stream: TcpStream) -> io::Result<()> {
     loop {
-        let request = match timeout(STREAM_IDLE_MAX, read(&mut stream)).await {
+        let request = match timeout(TCP_IDLE_TIMEOUT, read_request(&mut stream)).await {
             Ok(Ok(Some(request))) => request,
             Ok(Ok(None)) | Err(_) => return Ok(()),
             Ok(Err(error)) => return Err(error),
@@ -195,18 +196,18 @@ async fn serve(server: &Server, mut stream: TcpStream) -> io::Result<()> {
         let Some(response) = server.respond(&request, Transport::Tcp).await else { return Ok(()) };
         let length = response.len().min(STREAM_BYTES_MAX) as u16;
         let framed = [&length.to_be_bytes()[..], &response].concat();
-        timeout(STREAM_IDLE_MAX, stream.write_all(&framed)).await??;
+        timeout(TCP_IDLE_TIMEOUT, stream.write_all(&framed)).await??;
     }
 }
 
-/// One request; `None` at the end of the stream.
-async fn read(stream: &mut TcpStream) -> io::Result<Option<Vec<u8>>> {
+/// Reads one length-prefixed request. Returns `None` at EOF.
+async fn read_request(stream: &mut TcpStream) -> io::Result<Option<Vec<u8>>> {
     let length = match stream.read_u16().await {
         Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(None),
         other => usize::from(other?),
     };
     if length > REQUEST_BYTES_MAX {
-        return Err(io::Error::new(io::ErrorKind::InvalidData, "the request is too long"));
+        return Err(io::Error::new(io::ErrorKind::InvalidData, "DNS request is too long"));
     }
     let mut request = vec![0; length];
     stream.read_exact(&mut request).await?;

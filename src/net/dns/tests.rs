@@ -1,4 +1,4 @@
-//! Answers of the whole server, read by another implementation (hickory), over real sockets.
+//! Tests of the whole DNS server. Responses are decoded with hickory, an independent implementation.
 
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
 use std::path::PathBuf;
@@ -69,36 +69,36 @@ fn query(name: &str, kind: RecordType, size: Option<u16>) -> Vec<u8> {
     message.to_vec().unwrap()
 }
 
-async fn ask(name: &str, kind: RecordType) -> Message {
+async fn resolve(name: &str, kind: RecordType) -> Message {
     let server = server(PathBuf::from("/nowhere"));
     let response = server.respond(&query(name, kind, Some(1232)), Transport::Udp).await.unwrap();
     Message::from_vec(&response).unwrap()
 }
 
-/// Owner and data of each answer.
-fn words(message: &Message) -> Vec<String> {
+/// Formats each answer record as "owner data".
+fn answer_lines(message: &Message) -> Vec<String> {
     message.answers.iter().map(|record| format!("{} {}", record.name, record.data)).collect()
 }
 
 #[tokio::test]
-async fn services_answer_by_address_port_and_reverse_name() {
+async fn resolves_a_srv_ptr_and_txt_records() {
     let web = "web.default.svc.cluster.local.";
-    let message = ask("WEB.default.svc.Cluster.local.", RecordType::A).await;
+    let message = resolve("WEB.default.svc.Cluster.local.", RecordType::A).await;
     assert!(message.metadata.authoritative && message.metadata.recursion_available);
-    assert_eq!(words(&message), ["WEB.default.svc.Cluster.local. 10.43.1.1"]);
-    let message = ask(&format!("_http._tcp.{web}"), RecordType::SRV).await;
-    assert_eq!(words(&message), [format!("_http._tcp.{web} 0 100 80 {web}")]);
+    assert_eq!(answer_lines(&message), ["WEB.default.svc.Cluster.local. 10.43.1.1"]);
+    let message = resolve(&format!("_http._tcp.{web}"), RecordType::SRV).await;
+    assert_eq!(answer_lines(&message), [format!("_http._tcp.{web} 0 100 80 {web}")]);
     assert_eq!(message.additionals[0].data, RData::A(Ipv4Addr::new(10, 43, 1, 1).into()));
-    let message = ask("1.1.43.10.in-addr.arpa.", RecordType::PTR).await;
-    assert_eq!(words(&message), [format!("1.1.43.10.in-addr.arpa. {web}")]);
-    let message = ask("10-42-0-7.default.pod.cluster.local.", RecordType::A).await;
-    assert_eq!(words(&message), ["10-42-0-7.default.pod.cluster.local. 10.42.0.7"]);
-    let message = ask("dns-version.cluster.local.", RecordType::TXT).await;
-    assert_eq!(words(&message), ["dns-version.cluster.local. 1.1.0"]);
+    let message = resolve("1.1.43.10.in-addr.arpa.", RecordType::PTR).await;
+    assert_eq!(answer_lines(&message), [format!("1.1.43.10.in-addr.arpa. {web}")]);
+    let message = resolve("10-42-0-7.default.pod.cluster.local.", RecordType::A).await;
+    assert_eq!(answer_lines(&message), ["10-42-0-7.default.pod.cluster.local. 10.42.0.7"]);
+    let message = resolve("dns-version.cluster.local.", RecordType::TXT).await;
+    assert_eq!(answer_lines(&message), ["dns-version.cluster.local. 1.1.0"]);
 }
 
 #[tokio::test]
-async fn no_such_name_is_told_from_no_such_record() {
+async fn distinguishes_nxdomain_from_nodata() {
     for (name, kind, code) in [
         ("none.default.svc.cluster.local.", RecordType::A, ResponseCode::NXDomain),
         ("web.default.svc.cluster.local.", RecordType::AAAA, ResponseCode::NoError),
@@ -106,41 +106,41 @@ async fn no_such_name_is_told_from_no_such_record() {
         ("example.org.default.svc.cluster.local.", RecordType::A, ResponseCode::NXDomain),
         ("7.0.43.10.in-addr.arpa.", RecordType::PTR, ResponseCode::NXDomain),
     ] {
-        let message = ask(name, kind).await;
+        let message = resolve(name, kind).await;
         assert_eq!(message.metadata.response_code, code, "{name}");
         assert!(message.answers.is_empty(), "{name}");
         let soa = &message.authorities[0];
         assert_eq!(soa.record_type(), RecordType::SOA);
         assert!(soa.name.zone_of(&Name::from_str(name).unwrap()), "{} {name}", soa.name);
     }
-    let soa = ask("cluster.local.", RecordType::SOA).await;
+    let soa = resolve("cluster.local.", RecordType::SOA).await;
     assert_eq!(soa.answers.len(), 1);
 }
 
 #[tokio::test]
-async fn aliases_are_followed_inside_and_a_loop_ends() {
-    let message = ask("inside.default.svc.cluster.local.", RecordType::A).await;
+async fn follows_cnames_and_fails_on_a_loop() {
+    let message = resolve("inside.default.svc.cluster.local.", RecordType::A).await;
     assert_eq!(
-        words(&message),
+        answer_lines(&message),
         [
             "inside.default.svc.cluster.local. web.default.svc.cluster.local.",
             "web.default.svc.cluster.local. 10.43.1.1"
         ]
     );
-    let message = ask("loop.default.svc.cluster.local.", RecordType::A).await;
+    let message = resolve("loop.default.svc.cluster.local.", RecordType::A).await;
     assert_eq!(message.metadata.response_code, ResponseCode::ServFail);
-    let message = ask("outside.default.svc.cluster.local.", RecordType::A).await;
+    let message = resolve("outside.default.svc.cluster.local.", RecordType::A).await;
     assert_eq!(message.metadata.response_code, ResponseCode::ServFail, "no name server");
-    let message = ask("outside.default.svc.cluster.local.", RecordType::CNAME).await;
+    let message = resolve("outside.default.svc.cluster.local.", RecordType::CNAME).await;
     assert_eq!(message.answers.len(), 1);
 }
 
 #[tokio::test]
-async fn before_the_first_sync_nothing_of_ours_is_denied() {
+async fn unknown_names_get_servfail_before_the_first_sync() {
     let server = server(PathBuf::from("/nowhere"));
-    let mut young = Arc::unwrap_or_clone(server.snapshot.load_full());
-    young.complete = false;
-    server.snapshot.store(Arc::new(young));
+    let mut unsynced = Arc::unwrap_or_clone(server.snapshot.load_full());
+    unsynced.complete = false;
+    server.snapshot.store(Arc::new(unsynced));
     for name in ["none.default.svc.cluster.local.", "9.0.43.10.in-addr.arpa."] {
         let request = query(name, RecordType::A, None);
         let response = server.respond(&request, Transport::Udp).await.unwrap();
@@ -150,32 +150,32 @@ async fn before_the_first_sync_nothing_of_ours_is_denied() {
 }
 
 #[tokio::test]
-async fn strange_requests_get_their_code_and_never_a_panic() {
+async fn malformed_requests_get_an_error_code() {
     let server = server(PathBuf::from("/nowhere"));
-    let good = query("web.default.svc.cluster.local.", RecordType::A, Some(1232));
+    let valid = query("web.default.svc.cluster.local.", RecordType::A, Some(1232));
     let code = async |bytes: Vec<u8>| {
         let response = server.respond(&bytes, Transport::Udp).await?;
         Some(Message::from_vec(&response).unwrap().metadata.response_code)
     };
-    for end in 0..good.len() {
-        code(good[..end].to_vec()).await;
+    for end in 0..valid.len() {
+        code(valid[..end].to_vec()).await;
     }
-    let mut status = good.clone();
+    let mut status = valid.clone();
     status[2] = 0x10;
     assert_eq!(code(status).await, Some(ResponseCode::NotImp));
-    let mut chaos = good.clone();
-    let class = good.len() - 11 - 1;
+    let mut chaos = valid.clone();
+    let class = valid.len() - 11 - 1;
     chaos[class] = 3;
     assert_eq!(code(chaos).await, Some(ResponseCode::Refused));
-    let mut version = good.clone();
-    let at = good.len() - 11 + 6;
+    let mut version = valid.clone();
+    let at = valid.len() - 11 + 6;
     version[at] = 1;
     assert_eq!(code(version).await.map(u16::from), Some(16), "BADVERS");
     assert_eq!(code(vec![0x80; 40]).await, None);
 }
 
 #[tokio::test]
-async fn a_long_answer_is_cut_by_datagram_and_whole_by_stream() {
+async fn long_response_is_truncated_over_udp_and_complete_over_tcp() {
     let tasks = Tasks::new();
     let address = SocketAddrV4::new(Ipv4Addr::LOCALHOST, 0);
     let bound = start(server(PathBuf::from("/nowhere")), address, &tasks).unwrap();
@@ -204,36 +204,36 @@ async fn a_long_answer_is_cut_by_datagram_and_whole_by_stream() {
     tasks.shutdown().await;
 }
 
-/// A name server that knows one alias and counts what it is asked.
-async fn outside(tasks: &Tasks) -> (SocketAddr, Arc<std::sync::atomic::AtomicUsize>) {
+/// Starts a mock upstream server that returns a CNAME and an A record, and counts queries.
+async fn mock_upstream(tasks: &Tasks) -> (SocketAddr, Arc<std::sync::atomic::AtomicUsize>) {
     let socket = Arc::new(UdpSocket::bind("127.0.0.1:0").await.unwrap());
     let address = socket.local_addr().unwrap();
-    let asked = Arc::new(std::sync::atomic::AtomicUsize::new(0));
-    let count = asked.clone();
+    let query_count = Arc::new(std::sync::atomic::AtomicUsize::new(0));
+    let count = query_count.clone();
     tasks.spawn_once("a name server", async move {
         let mut buffer = vec![0; 4096];
         while let Ok((length, client)) = socket.recv_from(&mut buffer).await {
             count.fetch_add(1, std::sync::atomic::Ordering::SeqCst);
             let mut message = Message::from_vec(&buffer[..length]).unwrap();
             message.metadata.message_type = MessageType::Response;
-            let own = message.queries[0].name().clone();
+            let query_name = message.queries[0].name().clone();
             let real = Name::from_str("real.example.org.").unwrap();
             let alias = RData::CNAME(hickory_proto::rr::rdata::CNAME(real.clone()));
             let address = RData::A(Ipv4Addr::new(192, 0, 2, 7).into());
             message.answers = vec![
-                hickory_proto::rr::Record::from_rdata(own, 60, alias),
+                hickory_proto::rr::Record::from_rdata(query_name, 60, alias),
                 hickory_proto::rr::Record::from_rdata(real, 60, address),
             ];
             socket.send_to(&message.to_vec().unwrap(), client).await.unwrap();
         }
     });
-    (address, asked)
+    (address, query_count)
 }
 
 #[tokio::test]
-async fn the_outside_is_asked_once_and_its_aliases_are_joined_to_ours() {
+async fn caches_upstream_responses_and_resolves_external_cnames() {
     let tasks = Tasks::new();
-    let (address, asked) = outside(&tasks).await;
+    let (address, query_count) = mock_upstream(&tasks).await;
     let resolv = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(resolv.path(), format!("nameserver {address}\n")).unwrap();
     let server = server(resolv.path().to_owned());
@@ -245,11 +245,11 @@ async fn the_outside_is_asked_once_and_its_aliases_are_joined_to_ours() {
         assert_eq!(message.answers.len(), 2);
         assert!(!message.metadata.authoritative);
     }
-    assert_eq!(asked.load(std::sync::atomic::Ordering::SeqCst), 1);
+    assert_eq!(query_count.load(std::sync::atomic::Ordering::SeqCst), 1);
     let request = query("outside.default.svc.cluster.local.", RecordType::A, Some(1232));
     let response = server.respond(&request, Transport::Udp).await.unwrap();
     assert_eq!(
-        words(&Message::from_vec(&response).unwrap()),
+        answer_lines(&Message::from_vec(&response).unwrap()),
         [
             "outside.default.svc.cluster.local. alias.example.org.",
             "alias.example.org. real.example.org.",

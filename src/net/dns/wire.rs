@@ -1,20 +1,20 @@
-//! DNS's bytes: names, the question of a request, the records of an answer.
+//! The DNS wire format: names, the question section and resource records.
 //!
-//! Why not a message type: an answer from the snapshot is the request's own question with
-//! pre-rendered records behind it; nothing is parsed into objects or compressed anew for it.
+//! There is no message type. A response is the request's question followed by pre-encoded records, so
+//! nothing has to be decoded into objects or compressed per query.
 
 use std::net::Ipv4Addr;
 
-/// Bytes of a DNS header.
+/// Size of the DNS header in bytes.
 pub const HEADER: usize = 12;
-/// Bytes that a name may have.
+/// Maximum length of an encoded name.
 const NAME_BYTES_MAX: usize = 255;
-/// Bytes of an EDNS record without options.
+/// Size of an EDNS OPT record without options.
 pub const OPT_BYTES: usize = 11;
 
-/// Record types that are treated by name.
+/// DNS record type codes.
 pub mod kind {
-    #![allow(missing_docs)] // they are called what they are
+    #![allow(missing_docs)] // Standard mnemonics.
     pub const A: u16 = 1;
     pub const NS: u16 = 2;
     pub const CNAME: u16 = 5;
@@ -29,24 +29,24 @@ pub mod kind {
 /// Response codes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Code {
-    /// An answer, maybe an empty one.
+    /// Success, possibly with no records.
     NoError = 0,
-    /// The request makes no sense.
+    /// The request is malformed.
     FormErr = 1,
-    /// Something that the answer depends on failed.
+    /// The server failed, for example because no upstream server responded.
     ServFail = 2,
-    /// There is no such name.
+    /// The name does not exist.
     NxDomain = 3,
-    /// Not this kind of request.
+    /// The opcode is not supported.
     NotImp = 4,
-    /// Not from here.
+    /// The server refuses the query.
     Refused = 5,
 }
 
-/// A name as it is sent, in lower case.
+/// A lower-case domain name in wire format.
 pub type Name = Box<[u8]>;
 
-/// A name from its text; `None` when it is none.
+/// Encodes a dotted name. Returns `None` if it is invalid.
 pub fn name(text: &str) -> Option<Name> {
     let mut bytes = Vec::with_capacity(text.len() + 2);
     for label in text.trim_end_matches('.').split('.').filter(|_| !text.is_empty()) {
@@ -60,13 +60,13 @@ pub fn name(text: &str) -> Option<Name> {
     (bytes.len() <= NAME_BYTES_MAX).then(|| bytes.into())
 }
 
-/// The name in `in-addr.arpa` of an address.
+/// Returns the `in-addr.arpa` name of an address.
 pub fn reverse(address: Ipv4Addr) -> Name {
     let [a, b, c, d] = address.octets();
     name(&format!("{d}.{c}.{b}.{a}.in-addr.arpa")).unwrap_or_default()
 }
 
-/// The labels of a name.
+/// Iterates over the labels of an encoded name.
 pub fn labels(name: &[u8]) -> impl Iterator<Item = &[u8]> {
     let mut rest = name;
     std::iter::from_fn(move || {
@@ -77,13 +77,13 @@ pub fn labels(name: &[u8]) -> impl Iterator<Item = &[u8]> {
     })
 }
 
-/// The name above, "" for the root.
+/// Returns the name without its first label, or `None` for the root.
 pub fn parent(name: &[u8]) -> Option<&[u8]> {
     let length = usize::from(*name.first()?);
     if length == 0 { None } else { name.get(1 + length..) }
 }
 
-/// The address that a name in `in-addr.arpa` stands for.
+/// Parses an `in-addr.arpa` name into its address.
 pub fn address_of_reverse(name: &[u8]) -> Option<Ipv4Addr> {
     let mut all = labels(name);
     let mut octet = || std::str::from_utf8(all.next()?).ok()?.parse::<u8>().ok();
@@ -92,61 +92,61 @@ pub fn address_of_reverse(name: &[u8]) -> Option<Ipv4Addr> {
     (rest == (Some(b"in-addr"), Some(b"arpa"), None)).then(|| Ipv4Addr::new(a, b, c, d))
 }
 
-/// What a request asks.
+/// The parsed question of a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Question {
     /// The name in lower case.
     pub name: Name,
-    /// The record type.
+    /// The record type (QTYPE).
     pub kind: u16,
-    /// The class.
+    /// The record class (QCLASS).
     pub class: u16,
-    /// Where the question ends.
+    /// The offset of the end of the question section.
     pub end: usize,
     /// The client's EDNS record, if it sent one.
     pub edns: Option<Edns>,
 }
 
-/// What a client says of itself by EDNS.
+/// The client's EDNS parameters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Edns {
-    /// Bytes that it takes in one datagram.
+    /// The client's UDP buffer size in bytes.
     pub size: u16,
-    /// The version; there is only 0.
+    /// The EDNS version. Only 0 is defined.
     pub version: u8,
-    /// It wants DNSSEC records.
+    /// The DNSSEC OK (DO) flag.
     pub dnssec: bool,
 }
 
-/// Why a request has no question to answer.
+/// How to handle a request that is not a valid query.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Unanswerable {
-    /// Say nothing: too short, or itself a response.
+pub enum InvalidQuery {
+    /// Drop it: it is shorter than a header, or is a response.
     Silently,
-    /// Answer with this code.
+    /// Respond with this error code.
     With(Code),
 }
 
-/// Reads a request.
-pub fn question(request: &[u8]) -> Result<Question, Unanswerable> {
-    let header = request.first_chunk::<HEADER>().ok_or(Unanswerable::Silently)?;
+/// Parses the question and the EDNS record of a request.
+pub fn question(request: &[u8]) -> Result<Question, InvalidQuery> {
+    let header = request.first_chunk::<HEADER>().ok_or(InvalidQuery::Silently)?;
     if header[2] & 0x80 != 0 {
-        return Err(Unanswerable::Silently);
+        return Err(InvalidQuery::Silently);
     }
     if header[2] & 0x78 != 0 {
-        return Err(Unanswerable::With(Code::NotImp));
+        return Err(InvalidQuery::With(Code::NotImp));
     }
-    let wrong = Unanswerable::With(Code::FormErr);
-    let count = |at: usize| u16::from_be_bytes([header[at], header[at + 1]]);
+    let format_error = InvalidQuery::With(Code::FormErr);
+    let count = |offset: usize| u16::from_be_bytes([header[offset], header[offset + 1]]);
     if count(4) != 1 || count(6) != 0 {
-        return Err(wrong);
+        return Err(format_error);
     }
-    let length = plain_name(&request[HEADER..]).ok_or(wrong)?;
+    let length = uncompressed_name_len(&request[HEADER..]).ok_or(format_error)?;
     let end = HEADER + length + 4;
-    let fixed = request.get(HEADER + length..end).ok_or(wrong)?;
+    let fixed = request.get(HEADER + length..end).ok_or(format_error)?;
     let name = request[HEADER..HEADER + length].to_ascii_lowercase();
-    let records = count(8).checked_add(count(10)).ok_or(wrong)?;
-    let edns = edns(request, end, records).ok_or(wrong)?;
+    let records = count(8).checked_add(count(10)).ok_or(format_error)?;
+    let edns = edns(request, end, records).ok_or(format_error)?;
     Ok(Question {
         name: name.into(),
         kind: u16::from_be_bytes([fixed[0], fixed[1]]),
@@ -156,24 +156,24 @@ pub fn question(request: &[u8]) -> Result<Question, Unanswerable> {
     })
 }
 
-/// The length of a name without compression.
-fn plain_name(bytes: &[u8]) -> Option<usize> {
-    let mut at = 0;
+/// Returns the length of an uncompressed name, or `None` if it is compressed or invalid.
+fn uncompressed_name_len(bytes: &[u8]) -> Option<usize> {
+    let mut offset = 0;
     loop {
-        let length = usize::from(*bytes.get(at)?);
-        at += 1 + length;
+        let length = usize::from(*bytes.get(offset)?);
+        offset += 1 + length;
         match length {
-            0 => return (at <= NAME_BYTES_MAX).then_some(at),
+            0 => return (offset <= NAME_BYTES_MAX).then_some(offset),
             1..=63 => {}
             _ => return None,
         }
     }
 }
 
-fn edns(request: &[u8], mut at: usize, records: u16) -> Option<Option<Edns>> {
+fn edns(request: &[u8], mut offset: usize, records: u16) -> Option<Option<Edns>> {
     for _ in 0..records {
-        let record = record(request, at)?;
-        at = record.end;
+        let record = record(request, offset)?;
+        offset = record.end;
         if record.kind == kind::OPT {
             let [_, version, flags, _] = record.ttl.to_be_bytes();
             let (size, dnssec) = (record.class, flags & 0x80 != 0);
@@ -183,46 +183,50 @@ fn edns(request: &[u8], mut at: usize, records: u16) -> Option<Option<Edns>> {
     Some(None)
 }
 
-/// A record in a message.
+/// The fixed fields and the position of a resource record in a message.
 #[derive(Clone, Copy, Debug)]
 pub struct Record {
-    /// Its type.
+    /// The record type.
     pub kind: u16,
-    /// Its class.
+    /// The record class, or the UDP buffer size in an OPT record.
     pub class: u16,
-    /// Its time to live in seconds.
+    /// The TTL in seconds.
     pub ttl: u32,
-    /// Where the time to live stands.
+    /// The offset of the TTL field.
     pub ttl_at: usize,
-    /// Where it ends.
+    /// The offset of the end of the record.
     pub end: usize,
 }
 
-/// Reads the record at an offset.
-pub fn record(message: &[u8], at: usize) -> Option<Record> {
-    let at = skip_name(message, at)?;
-    let fixed: &[u8; 10] = message.get(at..)?.first_chunk()?;
-    let end = at + 10 + usize::from(u16::from_be_bytes([fixed[8], fixed[9]]));
+/// Parses the resource record at `offset`.
+pub fn record(message: &[u8], offset: usize) -> Option<Record> {
+    let offset = skip_name(message, offset)?;
+    let fixed: &[u8; 10] = message.get(offset..)?.first_chunk()?;
+    let end = offset + 10 + usize::from(u16::from_be_bytes([fixed[8], fixed[9]]));
     (end <= message.len()).then(|| Record {
         kind: u16::from_be_bytes([fixed[0], fixed[1]]),
         class: u16::from_be_bytes([fixed[2], fixed[3]]),
         ttl: u32::from_be_bytes([fixed[4], fixed[5], fixed[6], fixed[7]]),
-        ttl_at: at + 4,
+        ttl_at: offset + 4,
         end,
     })
 }
 
-fn skip_name(message: &[u8], mut at: usize) -> Option<usize> {
+fn skip_name(message: &[u8], mut offset: usize) -> Option<usize> {
     loop {
-        let length = usize::from(*message.get(at)?);
+        let length = usize::from(*message.get(offset)?);
         match length {
-            0 => return Some(at + 1),
-            1..=63 => at += 1 + length,
-            192.. => return Some(at + 2),
+            0 => return Some(offset + 1),
+            1..=63 => offset += 1 + length,
+            192.. => return Some(offset + 2),
             _ => return None,
         }
     }
 }
+
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use self::InvalidQuery as Unanswerable;
 
 #[cfg(test)]
 mod tests {
@@ -242,18 +246,18 @@ mod tests {
     }
 
     #[test]
-    fn broken_requests_are_refused_without_a_panic() {
-        let good =
+    fn malformed_requests_are_rejected() {
+        let valid =
             [&[1, 2, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0][..], b"\x03Web\0", &[0, 1, 0, 1]].concat();
-        assert_eq!(&*question(&good).unwrap().name, b"\x03web\0");
-        for end in 0..good.len() {
-            assert!(question(&good[..end]).is_err());
+        assert_eq!(&*question(&valid).unwrap().name, b"\x03web\0");
+        for end in 0..valid.len() {
+            assert!(question(&valid[..end]).is_err());
         }
-        let mut response = good.clone();
+        let mut response = valid.clone();
         response[2] |= 0x80;
-        assert_eq!(question(&response), Err(Unanswerable::Silently));
-        let mut pointer = good;
+        assert_eq!(question(&response), Err(InvalidQuery::Silently));
+        let mut pointer = valid;
         pointer[12] = 0xc0;
-        assert_eq!(question(&pointer), Err(Unanswerable::With(Code::FormErr)));
+        assert_eq!(question(&pointer), Err(InvalidQuery::With(Code::FormErr)));
     }
 }

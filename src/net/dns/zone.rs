@@ -1,8 +1,8 @@
-//! The names of the cluster with their answers rendered, as an immutable snapshot.
+//! The cluster DNS zone, as an immutable snapshot of pre-encoded records.
 //!
-//! Why rendered beforehand: a Service changes some times a minute and is asked for some thousand
-//! times a second. Why a persistent map: a new snapshot shares all but the changed names with the
-//! one before, so a change costs the same among ten names and among a hundred thousand.
+//! Records are encoded in advance because a Service is queried far more often than it changes. Snapshots
+//! share all unchanged names through a persistent map, so the cost of a change barely depends on the size
+//! of the zone.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::Ipv4Addr;
@@ -13,120 +13,120 @@ use super::wire::{Name, kind, name, parent};
 use crate::reconcile::ObjectKey;
 use crate::stdx::cidr::Cidr;
 
-/// Seconds that a client may keep an answer (CoreDNS' default for this zone).
+/// The TTL of cluster records, which is CoreDNS's default for this zone.
 pub const TTL_SECONDS: u32 = 5;
-/// Version of the DNS specification, as `dns-version` tells it.
-const SPECIFICATION: &str = "1.1.0";
-/// A pointer to the question's name: the owner of all pre-rendered records.
+/// The version of the Kubernetes DNS specification, served in the `dns-version` TXT record.
+const SPEC_VERSION: &str = "1.1.0";
+/// A compression pointer to the question name, used as the owner of all pre-encoded records.
 const OWNER: [u8; 2] = [0xc0, 12];
-/// Seconds of the SOA's refresh, retry, expire and negative answers.
+/// The SOA's refresh, retry, expire and negative caching times, in seconds.
 const SOA_TIMES: [u32; 4] = [7_200, 1_800, 86_400, TTL_SECONDS];
 
-/// What does not change while the process runs.
+/// Static configuration of the zone.
 #[derive(Clone, Debug)]
 pub struct ZoneConfig {
-    /// As in "cluster.local".
+    /// The cluster domain, such as "cluster.local".
     pub domain: String,
-    /// Where this DNS answers.
+    /// The cluster DNS address.
     pub address: Ipv4Addr,
-    /// Ranges whose reverse names are ours: those without a record do not exist.
+    /// CIDRs for which reverse lookups are authoritative. Addresses without a record get NXDOMAIN.
     pub ranges: Vec<Cidr>,
 }
 
 /// The records of one type at one name.
 #[derive(Debug)]
 pub struct RecordSet {
-    /// The type.
+    /// The record type.
     pub kind: u16,
-    /// The records, each with a pointer to the question as its owner.
+    /// The encoded records. Each has a compression pointer to the question name as its owner.
     pub records: Vec<Box<[u8]>>,
-    /// Records that a client will ask for next.
+    /// Records for the additional section: the addresses of SRV targets.
     pub additional: Vec<Box<[u8]>>,
 }
 
-/// All that is known of one name.
+/// All records of one name.
 #[derive(Debug, Default)]
 pub struct Node {
-    /// By type.
+    /// One record set per type.
     pub sets: Vec<RecordSet>,
-    /// The name that it stands for.
+    /// The CNAME target, if the name is an alias.
     pub alias: Option<Name>,
 }
 
-/// The state at one moment.
+/// An immutable view of the zone.
 #[derive(Clone, Debug)]
 pub struct Snapshot {
     nodes: imbl::HashMap<Name, Arc<Node>>,
-    /// The zone's name.
+    /// The cluster domain in wire format.
     pub zone: Name,
-    /// `pod` below it.
+    /// The name `pod.<zone>`.
     pods: Name,
-    /// The data of the SOA record.
+    /// The RDATA of the SOA record.
     pub soa: Arc<[u8]>,
     ranges: Arc<[Cidr]>,
-    /// All Services have been read once: what is not here does not exist.
+    /// Whether the initial sync of Services has finished, so that a missing name does not exist.
     pub complete: bool,
 }
 
-/// What a name is.
-pub enum Found {
-    /// It exists.
+/// The result of looking up a name.
+pub enum Lookup {
+    /// The name exists.
     Node(Arc<Node>),
-    /// It stands for a pod's address.
+    /// The name is a pod A record, such as `10-42-0-7.default.pod.cluster.local`.
     Pod(Ipv4Addr),
-    /// It exists and has no records.
+    /// The name exists but has no records.
     Empty,
-    /// It is ours and does not exist; the SOA belongs to the last so many bytes of the name.
+    /// The name does not exist (NXDOMAIN). Holds the length of the suffix that owns the SOA record.
     Nothing(usize),
-    /// It is not ours.
+    /// The name is outside the cluster zone.
     Outside,
 }
 
 impl Snapshot {
-    /// Looks up a name in lower case.
-    pub fn find(&self, asked: &[u8]) -> Found {
-        if let Some(node) = self.nodes.get(asked) {
-            return Found::Node(node.clone());
+    /// Looks up a lower-case name in wire format.
+    pub fn find(&self, query_name: &[u8]) -> Lookup {
+        if let Some(node) = self.nodes.get(query_name) {
+            return Lookup::Node(node.clone());
         }
-        if below(asked, &self.zone) {
-            return self.pod(asked).unwrap_or(Found::Nothing(self.zone.len()));
+        if is_in_zone(query_name, &self.zone) {
+            return self.pod(query_name).unwrap_or(Lookup::Nothing(self.zone.len()));
         }
-        match super::wire::address_of_reverse(asked) {
+        match super::wire::address_of_reverse(query_name) {
             Some(address) if self.ranges.iter().any(|range| range.contains(address)) => {
-                // The SOA is put at the range of the address's first two bytes.
+                // Use the reverse zone of the address's /16 as the SOA owner.
                 let [a, b, ..] = address.octets();
                 let zone = name(&format!("{b}.{a}.in-addr.arpa")).unwrap_or_default();
-                Found::Nothing(zone.len())
+                Lookup::Nothing(zone.len())
             }
-            _ => Found::Outside,
+            _ => Lookup::Outside,
         }
     }
 
-    /// `10-42-0-7.NAMESPACE.pod.ZONE`.
-    fn pod(&self, asked: &[u8]) -> Option<Found> {
-        if asked == &*self.pods || parent(asked)? == &*self.pods {
-            return Some(Found::Empty);
+    /// Resolves names of the form `10-42-0-7.NAMESPACE.pod.ZONE`.
+    fn pod(&self, query_name: &[u8]) -> Option<Lookup> {
+        if query_name == &*self.pods || parent(query_name)? == &*self.pods {
+            return Some(Lookup::Empty);
         }
-        if parent(parent(asked)?)? != &*self.pods {
+        if parent(parent(query_name)?)? != &*self.pods {
             return None;
         }
-        let label = super::wire::labels(asked).next()?;
+        let label = super::wire::labels(query_name).next()?;
         let text = std::str::from_utf8(label).ok()?.replace('-', ".");
-        text.parse().ok().map(Found::Pod)
+        text.parse().ok().map(Lookup::Pod)
     }
 
-    /// How many names there are.
+    /// Returns the number of names.
     pub fn len(&self) -> usize {
         self.nodes.len()
     }
 
-    /// Whether there is no name.
+    /// Returns whether the snapshot has no names.
     pub fn is_empty(&self) -> bool {
         self.nodes.is_empty()
     }
 }
 
-fn below(name: &[u8], zone: &[u8]) -> bool {
+fn is_in_zone(name: &[u8], zone: &[u8]) -> bool {
     let mut at = Some(name);
     while let Some(rest) = at {
         if rest.len() <= zone.len() {
@@ -137,73 +137,77 @@ fn below(name: &[u8], zone: &[u8]) -> bool {
     false
 }
 
-/// Builds snapshots from what each Service contributes.
+/// Merges the records of all Services into snapshots.
 pub struct Zone {
     by_service: HashMap<Arc<ObjectKey>, Records>,
     owners: HashMap<Name, BTreeMap<Arc<ObjectKey>, BTreeSet<Record>>>,
-    /// How many names lie right below a name; such a name exists though nothing is at it.
-    children: HashMap<Name, usize>,
+    /// The number of names below each name. A name with descendants exists even without records (an empty
+    /// non-terminal).
+    descendants: HashMap<Name, usize>,
     snapshot: Snapshot,
 }
 
 impl Zone {
-    /// A zone with the names that every cluster has.
+    /// Creates a zone with the static records: NS, the name server's address and `dns-version`.
     pub fn new(config: &ZoneConfig) -> anyhow::Result<Self> {
         let domain = &config.domain;
-        let named = |text: String| {
-            name(&text).ok_or_else(|| anyhow::anyhow!("{text:?} cannot be a cluster domain"))
+        let parse_name = |text: String| {
+            name(&text).ok_or_else(|| anyhow::anyhow!("{text:?} is not a valid cluster domain"))
         };
-        let zone = named(domain.clone())?;
+        let zone = parse_name(domain.clone())?;
         let server = format!("ns.dns.{domain}");
-        let mut soa = named(server.clone())?.to_vec();
-        soa.extend(named(format!("hostmaster.{domain}"))?);
+        let mut soa = parse_name(server.clone())?.to_vec();
+        soa.extend(parse_name(format!("hostmaster.{domain}"))?);
         soa.extend(1_u32.to_be_bytes());
         soa.extend(SOA_TIMES.iter().flat_map(|seconds| seconds.to_be_bytes()));
         let snapshot = Snapshot {
             nodes: imbl::HashMap::new(),
             zone: zone.clone(),
-            pods: named(format!("pod.{domain}"))?,
+            pods: parse_name(format!("pod.{domain}"))?,
             soa: soa.into(),
             ranges: config.ranges.clone().into(),
             complete: false,
         };
-        let mut made = Self {
+        let mut this = Self {
             by_service: HashMap::new(),
             owners: HashMap::new(),
-            children: HashMap::new(),
+            descendants: HashMap::new(),
             snapshot,
         };
         let one = |record| BTreeSet::from([record]);
         let fixed = Records::from([
-            (zone, one(Record::Ns(named(server.clone())?))),
-            (named(server)?, one(Record::A(config.address))),
-            (named(format!("svc.{domain}"))?, BTreeSet::new()),
-            (named(format!("dns-version.{domain}"))?, one(Record::Txt(SPECIFICATION.to_owned()))),
+            (zone, one(Record::Ns(parse_name(server.clone())?))),
+            (parse_name(server)?, one(Record::A(config.address))),
+            (parse_name(format!("svc.{domain}"))?, BTreeSet::new()),
+            (
+                parse_name(format!("dns-version.{domain}"))?,
+                one(Record::Txt(SPEC_VERSION.to_owned())),
+            ),
         ]);
-        made.set(ObjectKey::default(), fixed);
-        Ok(made)
+        this.set(ObjectKey::default(), fixed);
+        Ok(this)
     }
 
-    /// The present state.
+    /// Returns a snapshot of the current records.
     pub fn snapshot(&self) -> Snapshot {
         self.snapshot.clone()
     }
 
-    /// All Services have been read once.
+    /// Marks the initial sync of Services as finished.
     pub fn complete(&mut self) {
         self.snapshot.complete = true;
     }
 
-    /// Replaces what one Service contributes.
+    /// Replaces the records of one Service.
     pub fn set(&mut self, service: ObjectKey, records: Records) {
         let service = Arc::new(service);
         let old = self.by_service.remove(&service).unwrap_or_default();
         for name in old.keys().filter(|name| !records.contains_key(*name)) {
-            self.change(name, &service, None);
+            self.update_owner(name, &service, None);
         }
         for (name, set) in &records {
             if old.get(name) != Some(set) {
-                self.change(name, &service, Some(set.clone()));
+                self.update_owner(name, &service, Some(set.clone()));
             }
         }
         if !records.is_empty() {
@@ -211,55 +215,60 @@ impl Zone {
         }
     }
 
-    fn change(&mut self, name: &Name, service: &Arc<ObjectKey>, to: Option<BTreeSet<Record>>) {
+    fn update_owner(
+        &mut self,
+        name: &Name,
+        service: &Arc<ObjectKey>,
+        new_records: Option<BTreeSet<Record>>,
+    ) {
         let owners = self.owners.entry(name.clone()).or_default();
         let existed = !owners.is_empty();
-        match to {
+        match new_records {
             Some(records) => owners.insert(service.clone(), records),
             None => owners.remove(service),
         };
         let exists = !owners.is_empty();
         let all: BTreeSet<&Record> = owners.values().flatten().collect();
-        let node = render(&all);
+        let node = encode_records(&all);
         if !exists {
             self.owners.remove(name);
         }
         match (existed, exists) {
-            (false, true) => self.count(name, true),
-            (true, false) => self.count(name, false),
+            (false, true) => self.update_ancestors(name, true),
+            (true, false) => self.update_ancestors(name, false),
             _ => {}
         }
-        self.put(name, exists.then_some(node));
+        self.store_node(name, exists.then_some(node));
     }
 
-    fn put(&mut self, name: &Name, node: Option<Node>) {
-        let inner = self.children.contains_key(name);
-        match node.or_else(|| inner.then(Node::default)) {
+    fn store_node(&mut self, name: &Name, node: Option<Node>) {
+        let has_descendants = self.descendants.contains_key(name);
+        match node.or_else(|| has_descendants.then(Node::default)) {
             Some(node) => self.snapshot.nodes.insert(name.clone(), Arc::new(node)),
             None => self.snapshot.nodes.remove(name),
         };
     }
 
-    /// Notes at all names above that one below them came or went.
-    fn count(&mut self, name: &Name, came: bool) {
+    /// Updates the descendant count of each ancestor after `name` was added or removed.
+    fn update_ancestors(&mut self, name: &Name, added: bool) {
         let mut at = parent(name);
-        while let Some(above) = at.filter(|above| below(above, &self.snapshot.zone)) {
-            let key: Name = above.into();
-            let count = self.children.entry(key.clone()).or_default();
-            *count = if came { *count + 1 } else { count.saturating_sub(1) };
+        while let Some(ancestor) = at.filter(|ancestor| is_in_zone(ancestor, &self.snapshot.zone)) {
+            let key: Name = ancestor.into();
+            let count = self.descendants.entry(key.clone()).or_default();
+            *count = if added { *count + 1 } else { count.saturating_sub(1) };
             if *count == 0 {
-                self.children.remove(&key);
+                self.descendants.remove(&key);
             }
             if !self.owners.contains_key(&key) {
-                self.put(&key, None);
+                self.store_node(&key, None);
             }
-            at = parent(above);
+            at = parent(ancestor);
         }
     }
 }
 
-/// Renders the records of one name.
-fn render(records: &BTreeSet<&Record>) -> Node {
+/// Encodes the records of one name.
+fn encode_records(records: &BTreeSet<&Record>) -> Node {
     let mut node = Node::default();
     for record in records {
         let (kind, data) = match record {
@@ -296,17 +305,21 @@ fn render(records: &BTreeSet<&Record>) -> Node {
     node
 }
 
-/// A record as it is sent.
+/// Encodes a resource record of class IN.
 pub fn record_bytes(owner: &[u8], kind: u16, ttl: u32, data: &[u8]) -> Box<[u8]> {
-    const INTERNET: u16 = 1;
+    const CLASS_IN: u16 = 1;
     let mut bytes = owner.to_vec();
     bytes.extend(kind.to_be_bytes());
-    bytes.extend(INTERNET.to_be_bytes());
+    bytes.extend(CLASS_IN.to_be_bytes());
     bytes.extend(ttl.to_be_bytes());
     bytes.extend((data.len() as u16).to_be_bytes());
     bytes.extend(data);
     bytes.into()
 }
+
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use self::Lookup as Found;
 
 #[cfg(test)]
 mod tests {
@@ -326,7 +339,7 @@ mod tests {
     }
 
     #[test]
-    fn names_between_exist_as_long_as_something_is_below() {
+    fn empty_non_terminals_exist_while_they_have_descendants() {
         let mut zone = zone();
         let before = zone.snapshot().len();
         let owner = at("_http._tcp.web.default.svc.cluster.local");
@@ -334,9 +347,9 @@ mod tests {
         zone.set(ObjectKey::new("default", "web"), records);
         let snapshot = zone.snapshot();
         for text in ["_tcp.web.default.svc.cluster.local", "default.svc.cluster.local"] {
-            assert!(matches!(snapshot.find(&at(text)), Found::Node(_)), "{text}");
+            assert!(matches!(snapshot.find(&at(text)), Lookup::Node(_)), "{text}");
         }
-        assert!(matches!(snapshot.find(&at("other.svc.cluster.local")), Found::Nothing(_)));
+        assert!(matches!(snapshot.find(&at("other.svc.cluster.local")), Lookup::Nothing(_)));
         zone.set(ObjectKey::new("default", "web"), Records::new());
         assert_eq!(zone.snapshot().len(), before);
         assert!(snapshot.len() > before, "an older snapshot does not change");
@@ -352,7 +365,7 @@ mod tests {
             zone.set(ObjectKey::new("ns", service), records);
         }
         let count = |zone: &Zone| match zone.snapshot().find(&owner) {
-            Found::Node(node) => node.sets[0].records.len(),
+            Lookup::Node(node) => node.sets[0].records.len(),
             _ => 0,
         };
         assert_eq!(count(&zone), 2);
@@ -361,14 +374,14 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_ours_is_told_from_what_does_not_exist() {
+    fn distinguishes_external_names_from_missing_names() {
         let snapshot = zone().snapshot();
         let find = |text: &str| snapshot.find(&at(text));
-        assert!(matches!(find("10-42-0-7.default.pod.cluster.local"), Found::Pod(_)));
-        assert!(matches!(find("default.pod.cluster.local"), Found::Empty));
-        assert!(matches!(find("x.default.pod.cluster.local"), Found::Nothing(_)));
-        assert!(matches!(find("notcluster.local"), Found::Outside));
-        assert!(matches!(find("9.0.42.10.in-addr.arpa"), Found::Nothing(_)));
-        assert!(matches!(find("8.8.8.8.in-addr.arpa"), Found::Outside));
+        assert!(matches!(find("10-42-0-7.default.pod.cluster.local"), Lookup::Pod(_)));
+        assert!(matches!(find("default.pod.cluster.local"), Lookup::Empty));
+        assert!(matches!(find("x.default.pod.cluster.local"), Lookup::Nothing(_)));
+        assert!(matches!(find("notcluster.local"), Lookup::Outside));
+        assert!(matches!(find("9.0.42.10.in-addr.arpa"), Lookup::Nothing(_)));
+        assert!(matches!(find("8.8.8.8.in-addr.arpa"), Lookup::Outside));
     }
 }

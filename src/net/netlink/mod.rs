@@ -1,14 +1,17 @@
-//! Netlink, as little of it as nftables and connection tracking need: messages, attributes, one
-//! blocking socket.
+//! A minimal netlink implementation for nftables and conntrack: messages, attributes and a blocking
+//! socket.
 //!
-//! Why our own beside `rtnetlink`, which speaks of links, addresses and routes: the typed crates
-//! know a part of nftables (half of its expressions would go in as raw bytes anyway). One writer
-//! and one reader of attributes serve both families, and a whole nftables transaction is one buffer
-//! in one system call. Requests to the kernel are answered before the send returns, so the socket
-//! is a plain blocking one.
+//! Links, addresses and routes use `rtnetlink`, but the typed nftables crates lack half of the
+//! expressions we need. One attribute writer and reader serves both subsystems, and an nftables
+//! transaction is one buffer sent in one system call. The kernel handles a request before `send` returns,
+//! so a blocking socket is sufficient.
 
 mod socket;
 mod wire;
 
-pub use socket::{DUMP_ATTEMPTS_MAX, Error, Notices, Result, Socket, prepare};
+pub use socket::{DUMP_ATTEMPTS_MAX, Error, Notifications, Result, Socket, prepare};
 pub use wire::{Attr, HEADER, Message, Received, attrs};
+
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use self::Notifications as Notices;

@@ -1,7 +1,7 @@
-//! A blocking netlink socket: a request and its answer, a dump, a batch that is one transaction.
+//! A blocking netlink socket for requests, dumps and transactional batches.
 //!
-//! Why blocking: the kernel does the work inside `send`, so there is nothing to wait for; who calls
-//! from async code does so on a blocking thread.
+//! The kernel does the work inside `send`, so async I/O would gain nothing. Async callers must use a
+//! blocking thread.
 
 use std::io;
 
@@ -20,48 +20,48 @@ const NLM_F_DUMP_INTR: u16 = 0x10;
 const NLM_F_ACK_TLVS: u16 = 0x200;
 const NLMSGERR_ATTR_MSG: u16 = 1;
 
-/// Bytes that one receive takes; the kernel fills no more than 32 KiB of a dump at a time.
+/// Size of the receive buffer. The kernel sends at most 32 KiB of a dump at a time.
 const RECEIVE_BYTES: usize = 256 * 1024;
-/// Bytes of answers that the kernel may queue; an error for each message of a large batch fits.
+/// Size of the socket's receive queue. It fits an error for every message of a large batch.
 const RECEIVE_QUEUE_BYTES: usize = 8 * 1024 * 1024;
-/// Bytes that one transaction may have; more is refused by the kernel with EMSGSIZE.
+/// Maximum size of a transaction. The kernel rejects larger ones with EMSGSIZE.
 const BATCH_BYTES_MAX: usize = 256 * 1024 * 1024;
-/// Times that a dump is begun anew because the kernel's table changed under it.
+/// Maximum number of attempts at a dump that concurrent changes keep interrupting.
 pub const DUMP_ATTEMPTS_MAX: usize = 20;
 
-/// Why a request failed.
+/// A netlink error.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The socket itself.
+    /// An I/O error on the socket.
     #[error("netlink socket: {0}")]
     Socket(#[from] io::Error),
-    /// The kernel refused.
+    /// The kernel rejected the request.
     #[error("{doing}: {source}{}{text}", if text.is_empty() { "" } else { ": " })]
     Refused {
-        /// What was asked for, in words.
+        /// A description of the operation.
         doing: String,
-        /// The kernel's number.
+        /// The errno returned by the kernel.
         source: io::Error,
-        /// The kernel's words, where it has some.
+        /// The kernel's extended ACK message, or empty.
         text: String,
     },
-    /// A dump never came to rest.
-    #[error("{0}: the kernel's table changed {DUMP_ATTEMPTS_MAX} times while it was read")]
+    /// Every attempt at a dump was interrupted by concurrent changes.
+    #[error("{0}: netlink dump was interrupted {DUMP_ATTEMPTS_MAX} times by concurrent changes")]
     Unsteady(String),
 }
 
 impl Error {
-    /// The kernel's refusal: its (negative) number, and the attributes that came with it.
-    pub fn refused(doing: &str, code: i32, extra: &[u8]) -> Self {
+    /// Builds an error from the kernel's negative errno and its extended ACK attributes.
+    pub fn refused(operation: &str, code: i32, extra: &[u8]) -> Self {
         let text = attrs(extra).find(|attr| attr.kind == NLMSGERR_ATTR_MSG);
         Self::Refused {
-            doing: doing.to_owned(),
+            doing: operation.to_owned(),
             source: io::Error::from_raw_os_error(-code),
             text: text.map(|attr| attr.text().to_owned()).unwrap_or_default(),
         }
     }
 
-    /// The error number that the kernel gave.
+    /// Returns the errno, if there is one.
     pub fn errno(&self) -> Option<i32> {
         match self {
             Self::Refused { source, .. } => source.raw_os_error(),
@@ -71,19 +71,19 @@ impl Error {
     }
 }
 
-/// A result of this module.
+/// The result of a netlink operation.
 pub type Result<T> = std::result::Result<T, Error>;
 
-/// Lets the kernel say why it refuses, and gives its answers room.
+/// Enables extended ACKs and enlarges the socket's receive queue.
 pub fn prepare(socket: &mut Inner) -> Result<()> {
     socket.set_cap_ack(true)?;
     socket.set_ext_ack(true)?;
-    // Needs CAP_NET_ADMIN, as everything here does; a smaller queue only means ENOBUFS later.
+    // This needs CAP_NET_ADMIN. Failure is ignored: a smaller queue only risks ENOBUFS later.
     let _ = rustix::net::sockopt::set_socket_recv_buffer_size_force(socket, RECEIVE_QUEUE_BYTES);
     Ok(())
 }
 
-/// A socket in the network namespace of the thread that opened it.
+/// A netfilter netlink socket, bound to the network namespace of the thread that opened it.
 pub struct Socket {
     inner: Inner,
     sequence: u32,
@@ -99,7 +99,7 @@ impl Socket {
         Ok(Self { inner, sequence: 0, buffer: Vec::with_capacity(RECEIVE_BYTES) })
     }
 
-    /// The number by which the kernel's notices name this socket as their cause.
+    /// Returns the socket's port ID, which appears in the notifications that its requests cause.
     pub fn port(&self) -> Result<u32> {
         let mut address = SocketAddr::new(0, 0);
         self.inner.get_address(&mut address)?;
@@ -107,7 +107,7 @@ impl Socket {
     }
 
     /// Sends one request and waits for its acknowledgement.
-    pub fn request(&mut self, doing: &str, mut message: Message) -> Result<()> {
+    pub fn request(&mut self, operation: &str, mut message: Message) -> Result<()> {
         message.flag(NLM_F_REQUEST | NLM_F_ACK);
         let sequence = self.next_sequence();
         self.inner.send(&message.finish(sequence), 0)?;
@@ -115,58 +115,61 @@ impl Socket {
             self.receive(0)?;
             for received in messages(&self.buffer) {
                 if received.sequence == sequence && received.kind == NLMSG_ERROR {
-                    return outcome(doing, &received);
+                    return check_ack(operation, &received);
                 }
             }
         }
     }
 
-    /// Asks for a table and keeps what `each` makes of its entries. When the kernel says that the
-    /// table changed meanwhile, it is read again from the start.
+    /// Dumps a kernel table, passing each entry to `each` to collect results. Restarts the dump if a
+    /// concurrent change interrupts it.
     pub fn dump<T>(
         &mut self,
-        doing: &str,
+        operation: &str,
         message: &Message,
         mut each: impl FnMut(&mut Vec<T>, Received<'_>),
     ) -> Result<Vec<T>> {
         for _ in 0..DUMP_ATTEMPTS_MAX {
-            let mut kept = Vec::new();
-            if self.dump_once(doing, message.clone(), &mut |received| each(&mut kept, received))? {
-                return Ok(kept);
+            let mut entries = Vec::new();
+            if self.dump_once(operation, message.clone(), &mut |received| {
+                each(&mut entries, received)
+            })? {
+                return Ok(entries);
             }
         }
-        Err(Error::Unsteady(doing.to_owned()))
+        Err(Error::Unsteady(operation.to_owned()))
     }
 
     fn dump_once(
         &mut self,
-        doing: &str,
+        operation: &str,
         mut message: Message,
         each: &mut dyn FnMut(Received<'_>),
     ) -> Result<bool> {
         message.flag(NLM_F_REQUEST | NLM_F_DUMP);
         let sequence = self.next_sequence();
         self.inner.send(&message.finish(sequence), 0)?;
-        let mut steady = true;
+        let mut consistent = true;
         loop {
             self.receive(0)?;
             for received in messages(&self.buffer) {
                 if received.sequence != sequence {
                     continue;
                 }
-                steady &= received.flags & NLM_F_DUMP_INTR == 0;
+                consistent &= received.flags & NLM_F_DUMP_INTR == 0;
                 match received.kind {
-                    NLMSG_DONE | NLMSG_ERROR => return outcome(doing, &received).map(|()| steady),
+                    NLMSG_DONE | NLMSG_ERROR => {
+                        return check_ack(operation, &received).map(|()| consistent);
+                    }
                     _ => each(received),
                 }
             }
         }
     }
 
-    /// Sends messages as one buffer, which nftables takes as one transaction. The last but one
-    /// message (the one before the batch's end) asks for an acknowledgement, so that success is
-    /// seen; failure is the first refusal.
-    pub fn batch(&mut self, doing: &str, mut parts: Vec<Message>) -> Result<()> {
+    /// Sends messages in one buffer, which nftables applies as one transaction. The last message before
+    /// the batch end marker requests an ACK, to confirm success. Returns the first error.
+    pub fn batch(&mut self, operation: &str, mut parts: Vec<Message>) -> Result<()> {
         if let Some(last) = parts.len().checked_sub(2) {
             parts[last].flag(NLM_F_ACK);
         }
@@ -177,11 +180,11 @@ impl Socket {
             let sequence = self.next_sequence();
             bytes.extend_from_slice(&part.finish(sequence));
         }
-        let room = (bytes.len() + 4096).min(BATCH_BYTES_MAX);
+        let needed_bytes = (bytes.len() + 4096).min(BATCH_BYTES_MAX);
         if rustix::net::sockopt::socket_send_buffer_size(&self.inner).map_err(io::Error::from)?
-            < room
+            < needed_bytes
         {
-            rustix::net::sockopt::set_socket_send_buffer_size_force(&self.inner, room)
+            rustix::net::sockopt::set_socket_send_buffer_size_force(&self.inner, needed_bytes)
                 .map_err(io::Error::from)?;
         }
         self.inner.send(&bytes, 0)?;
@@ -196,7 +199,7 @@ impl Socket {
                     continue;
                 }
                 let index = received.sequence.wrapping_sub(first);
-                outcome(&format!("{doing} (message {index})"), &received)?;
+                check_ack(&format!("{operation} (message {index})"), &received)?;
                 acknowledged = true;
             }
         }
@@ -214,14 +217,14 @@ impl Socket {
     }
 }
 
-/// Hears the kernel's notices of one group, for async code.
-pub struct Notices {
+/// An async subscription to one netfilter multicast group.
+pub struct Notifications {
     inner: TokioSocket,
     buffer: Vec<u8>,
 }
 
-impl Notices {
-    /// Listens from now on; needs a tokio runtime.
+impl Notifications {
+    /// Joins the multicast group. Must be called within a tokio runtime.
     pub fn listen(group: u32) -> Result<Self> {
         let mut inner = TokioSocket::new(protocols::NETLINK_NETFILTER)?;
         inner.socket_mut().bind_auto()?;
@@ -229,7 +232,7 @@ impl Notices {
         Ok(Self { inner, buffer: Vec::with_capacity(RECEIVE_BYTES) })
     }
 
-    /// Waits for the next notices. `None`: some were lost, anything may have changed.
+    /// Waits for the next notifications. Returns `None` if the queue overflowed and some were lost.
     pub async fn next(&mut self) -> Result<Option<impl Iterator<Item = Received<'_>>>> {
         self.buffer.clear();
         match self.inner.recv(&mut self.buffer).await {
@@ -240,12 +243,12 @@ impl Notices {
     }
 }
 
-fn outcome(doing: &str, received: &Received<'_>) -> Result<()> {
+fn check_ack(operation: &str, received: &Received<'_>) -> Result<()> {
     let code = ne32(received.payload, 0) as i32;
     if code >= 0 {
         return Ok(());
     }
-    let told = received.flags & NLM_F_ACK_TLVS != 0 && received.kind == NLMSG_ERROR;
-    let extra = if told { received.payload.get(4 + HEADER..).unwrap_or(&[]) } else { &[] };
-    Err(Error::refused(doing, code, extra))
+    let has_ext_ack = received.flags & NLM_F_ACK_TLVS != 0 && received.kind == NLMSG_ERROR;
+    let extra = if has_ext_ack { received.payload.get(4 + HEADER..).unwrap_or(&[]) } else { &[] };
+    Err(Error::refused(operation, code, extra))
 }

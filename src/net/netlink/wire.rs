@@ -1,23 +1,23 @@
-//! Netlink's bytes: a message that is being written, and the attributes of one that was read.
+//! The netlink wire format: a message builder and an attribute parser.
 //!
-//! Why one growing buffer: attributes nest, and a length is only known when the nest ends; patching
-//! it in place costs nothing and needs no tree of types.
+//! A message is built in one buffer. The length of a nested attribute is only known at its end and is
+//! patched in place, so no intermediate tree is needed.
 
-/// Bytes of `struct nlmsghdr`.
+/// Size of `struct nlmsghdr` in bytes.
 pub const HEADER: usize = 16;
-/// Set on an attribute that holds attributes.
+/// `NLA_F_NESTED`: the attribute contains other attributes.
 const NESTED: u16 = 0x8000;
-/// The bits of an attribute's type that are its number.
+/// `NLA_TYPE_MASK`: the attribute type without its flag bits.
 const KIND_MASK: u16 = 0x3fff;
 
-/// A message that is being written.
+/// A netlink message builder.
 #[derive(Clone, Debug)]
 pub struct Message {
     bytes: Vec<u8>,
 }
 
 impl Message {
-    /// Starts a message of this type and these `NLM_F_` flags, with the family's own fixed header.
+    /// Starts a message with a type, `NLM_F_` flags and the family-specific header.
     pub fn new(kind: u16, flags: u16, fixed: &[u8]) -> Self {
         let mut bytes = vec![0; HEADER];
         bytes[4..6].copy_from_slice(&kind.to_ne_bytes());
@@ -27,7 +27,7 @@ impl Message {
         message
     }
 
-    /// Appends bytes and pads them to four.
+    /// Appends bytes, padded to a multiple of four.
     pub fn raw(&mut self, bytes: &[u8]) -> &mut Self {
         self.bytes.extend_from_slice(bytes);
         self.bytes.resize(self.bytes.len().next_multiple_of(4), 0);
@@ -42,43 +42,43 @@ impl Message {
         self.raw(value)
     }
 
-    /// Appends a number as the network writes it.
+    /// Appends a big-endian `u32` attribute.
     pub fn be32(&mut self, kind: u16, value: u32) -> &mut Self {
         self.attr(kind, &value.to_be_bytes())
     }
 
-    /// Appends a text with its final zero byte.
+    /// Appends a NUL-terminated string attribute.
     pub fn text(&mut self, kind: u16, value: &str) -> &mut Self {
         let mut bytes = value.as_bytes().to_vec();
         bytes.push(0);
         self.attr(kind, &bytes)
     }
 
-    /// Appends an attribute whose content `fill` writes. Content ends at 64 KiB: who writes lists
-    /// splits them over messages.
+    /// Appends a nested attribute written by `fill`. An attribute is limited to 64 KiB, so callers must
+    /// split long lists across messages.
     pub fn nest(&mut self, kind: u16, fill: impl FnOnce(&mut Self)) -> &mut Self {
         let start = self.bytes.len();
         self.attr(kind | NESTED, &[]);
         fill(self);
         let length = self.bytes.len() - start;
-        debug_assert!(length <= usize::from(u16::MAX), "an attribute ends at 64 KiB");
+        debug_assert!(length <= usize::from(u16::MAX), "attribute exceeds 64 KiB");
         self.bytes[start..start + 2].copy_from_slice(&(length as u16).to_ne_bytes());
         self
     }
 
     /// Adds `NLM_F_` flags.
     pub fn flag(&mut self, flags: u16) -> &mut Self {
-        let now = u16::from_ne_bytes([self.bytes[6], self.bytes[7]]) | flags;
-        self.bytes[6..8].copy_from_slice(&now.to_ne_bytes());
+        let combined = u16::from_ne_bytes([self.bytes[6], self.bytes[7]]) | flags;
+        self.bytes[6..8].copy_from_slice(&combined.to_ne_bytes());
         self
     }
 
-    /// Bytes so far.
+    /// Returns the current length in bytes.
     pub fn size(&self) -> usize {
         self.bytes.len()
     }
 
-    /// The bytes to send.
+    /// Sets the length and sequence number, and returns the encoded message.
     pub fn finish(mut self, sequence: u32) -> Vec<u8> {
         let length = self.bytes.len() as u32;
         self.bytes[0..4].copy_from_slice(&length.to_ne_bytes());
@@ -87,34 +87,34 @@ impl Message {
     }
 }
 
-/// An attribute that was read.
+/// A parsed netlink attribute.
 #[derive(Clone, Copy, Debug)]
 pub struct Attr<'a> {
-    /// Its number.
+    /// The attribute type, without flag bits.
     pub kind: u16,
-    /// Its bytes.
+    /// The payload, without padding.
     pub value: &'a [u8],
 }
 
 impl<'a> Attr<'a> {
-    /// The attributes in it.
+    /// Iterates over the nested attributes.
     pub fn attrs(&self) -> impl Iterator<Item = Attr<'a>> + use<'a> {
         attrs(self.value)
     }
 
-    /// Its text, without the final zero byte.
+    /// Returns the payload as a string without the trailing NUL, or "" if it is not UTF-8.
     pub fn text(&self) -> &'a str {
         let bytes = self.value.strip_suffix(&[0]).unwrap_or(self.value);
         std::str::from_utf8(bytes).unwrap_or("")
     }
 
-    /// Its number in the network's order.
+    /// Returns the payload as a big-endian `u32`, or 0 if it is too short.
     pub fn be32(&self) -> u32 {
         self.value.first_chunk().map_or(0, |bytes| u32::from_be_bytes(*bytes))
     }
 }
 
-/// The attributes in `bytes`; it ends at the first broken one.
+/// Iterates over the attributes in `bytes`. Stops at the first malformed one.
 pub fn attrs(mut bytes: &[u8]) -> impl Iterator<Item = Attr<'_>> {
     std::iter::from_fn(move || {
         let length = usize::from(ne16(bytes, 0));
@@ -127,22 +127,22 @@ pub fn attrs(mut bytes: &[u8]) -> impl Iterator<Item = Attr<'_>> {
     })
 }
 
-/// One message in a buffer that was received.
+/// A received netlink message.
 #[derive(Clone, Copy, Debug)]
 pub struct Received<'a> {
-    /// Its type.
+    /// The message type.
     pub kind: u16,
-    /// Its `NLM_F_` flags.
+    /// The `NLM_F_` flags.
     pub flags: u16,
-    /// The number of the request that it answers.
+    /// The sequence number of the corresponding request.
     pub sequence: u32,
-    /// The socket whose request caused it.
+    /// The port ID of the socket whose request caused this message.
     pub port: u32,
-    /// What follows the header.
+    /// The bytes after the header.
     pub payload: &'a [u8],
 }
 
-/// The messages in `bytes`.
+/// Iterates over the messages in `bytes`. Stops at the first malformed one.
 pub fn messages(mut bytes: &[u8]) -> impl Iterator<Item = Received<'_>> {
     std::iter::from_fn(move || {
         let length = ne32(bytes, 0) as usize;
@@ -161,13 +161,13 @@ pub fn messages(mut bytes: &[u8]) -> impl Iterator<Item = Received<'_>> {
     })
 }
 
-/// The 16-bit number at `offset`, 0 beyond the end.
+/// Reads a native-endian `u16` at `offset`. Returns 0 if it is out of bounds.
 pub fn ne16(bytes: &[u8], offset: usize) -> u16 {
     let part = bytes.get(offset..).and_then(|rest| rest.first_chunk());
     part.map_or(0, |bytes| u16::from_ne_bytes(*bytes))
 }
 
-/// The 32-bit number at `offset`, 0 beyond the end.
+/// Reads a native-endian `u32` at `offset`. Returns 0 if it is out of bounds.
 pub fn ne32(bytes: &[u8], offset: usize) -> u32 {
     let part = bytes.get(offset..).and_then(|rest| rest.first_chunk());
     part.map_or(0, |bytes| u32::from_ne_bytes(*bytes))
@@ -178,7 +178,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_written_is_read_back() {
+    fn message_round_trips() {
         let mut message = Message::new(7, 1, &[2, 0, 0, 0]);
         message.text(1, "eth0").nest(2, |inner| {
             inner.be32(3, 80).attr(4, &[9]);
@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn a_broken_length_ends_the_walk() {
+    fn parsing_stops_at_an_invalid_length() {
         assert_eq!(attrs(&[3, 0, 1, 0]).count(), 0);
         assert_eq!(attrs(&[200, 0, 1, 0]).count(), 0);
         assert_eq!(messages(&[1, 2, 3]).count(), 0);

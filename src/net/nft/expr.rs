@@ -1,34 +1,34 @@
-//! The expressions that our rules are made of, as attributes.
+//! Encodes nftables rule expressions as netlink attributes.
 //!
-//! Why by hand: there are fifteen of them with two or three numbers each. A rule is written as it
-//! is read: load into registers, compare, look up, act; the first step that fails ends the rule.
+//! They are written by hand because we need only about fifteen, each with a few fields. Expressions run
+//! in order: load registers, compare, look up, act. The first one that does not match ends the rule.
 
 use crate::net::netlink::Message;
 
-/// 32-bit registers by number: a key of several parts lies in registers one after another.
+/// Returns the ID of a 32-bit register. A concatenated key occupies consecutive registers.
 pub const fn register(number: u32) -> u32 {
     8 + number
 }
 
-/// The routing table's word for an address of this host.
+/// The route type of a local address.
 const RTN_LOCAL: u32 = 2;
 
-/// What ends a rule.
+/// An nftables verdict.
 #[derive(Clone, Copy, Debug)]
 pub enum Verdict<'a> {
-    /// Let it pass this chain.
+    /// Accept the packet in this base chain.
     Accept,
-    /// Drop it silently.
+    /// Drop the packet silently.
     Drop,
-    /// Go on in another chain and do not come back.
+    /// Continue in another chain without returning.
     Goto(&'a str),
-    /// Go on in another chain and come back.
+    /// Continue in another chain, then return.
     Jump(&'a str),
-    /// Go back to the chain that jumped here.
+    /// Return to the calling chain.
     Return,
 }
 
-/// Writes the expressions of one rule.
+/// A builder for the expressions of one rule.
 pub struct Expr<'a> {
     list: &'a mut Message,
 }
@@ -45,7 +45,7 @@ impl<'a> Expr<'a> {
         self
     }
 
-    /// Loads `NFT_META_` key: 6 `iifname`, 7 `oifname`, 16 `l4proto`.
+    /// Loads an `NFT_META_` key: 6 is `iifname`, 7 `oifname`, 16 `l4proto`.
     fn meta(&mut self, key: u32, to: u32) -> &mut Self {
         self.push("meta", |data| {
             data.be32(2, key).be32(1, to);
@@ -67,22 +67,22 @@ impl<'a> Expr<'a> {
         })
     }
 
-    /// Keeps the bits of `mask`, then turns those of `flip`.
-    fn bits(&mut self, at: u32, mask: &[u8], flip: &[u8]) -> &mut Self {
+    /// Computes `(register & mask) ^ xor` in place.
+    fn bitwise(&mut self, register: u32, mask: &[u8], xor: &[u8]) -> &mut Self {
         self.push("bitwise", |data| {
-            data.be32(1, at).be32(2, at).be32(3, mask.len() as u32);
+            data.be32(1, register).be32(2, register).be32(3, mask.len() as u32);
             data.nest(4, |value| {
                 value.attr(1, mask);
             });
             data.nest(5, |value| {
-                value.attr(1, flip);
+                value.attr(1, xor);
             });
         })
     }
 
-    /// Keeps the bits of `mask` in a register.
-    pub fn mask(&mut self, at: u32, mask: &[u8; 4]) -> &mut Self {
-        self.bits(at, mask, &[0; 4])
+    /// ANDs a register with `mask`.
+    pub fn mask(&mut self, register: u32, mask: &[u8; 4]) -> &mut Self {
+        self.bitwise(register, mask, &[0; 4])
     }
 
     /// Loads the source address.
@@ -95,7 +95,7 @@ impl<'a> Expr<'a> {
         self.payload(1, 16, 4, to)
     }
 
-    /// Loads the transport protocol's number.
+    /// Loads the transport protocol number.
     pub fn protocol(&mut self, to: u32) -> &mut Self {
         self.meta(16, to)
     }
@@ -105,7 +105,7 @@ impl<'a> Expr<'a> {
         self.payload(2, 2, 2, to)
     }
 
-    /// Loads bytes.
+    /// Loads a constant.
     pub fn constant(&mut self, bytes: &[u8], to: u32) -> &mut Self {
         self.push("immediate", |data| {
             data.be32(1, to).nest(2, |value| {
@@ -114,38 +114,43 @@ impl<'a> Expr<'a> {
         })
     }
 
-    /// Loads one of `count` numbers from `first` on, at random.
+    /// Loads a random number in `first..first + count`.
     pub fn random(&mut self, first: u32, count: u32, to: u32) -> &mut Self {
         self.push("numgen", |data| {
             data.be32(1, to).be32(2, count).be32(3, 1).be32(4, first);
         })
     }
 
-    /// Goes on when the incoming link's name begins with `prefix`.
+    /// Matches if the input interface name starts with `prefix`.
     pub fn from_link(&mut self, prefix: &str) -> &mut Self {
         self.meta(6, 1).compare(1, 0, prefix.as_bytes())
     }
 
-    /// Goes on when the outgoing link's name begins with `prefix`.
+    /// Matches if the output interface name starts with `prefix`.
     pub fn to_link(&mut self, prefix: &str) -> &mut Self {
         self.meta(7, 1).compare(1, 0, prefix.as_bytes())
     }
 
-    /// Goes on when the outgoing link's name does not begin with `prefix`.
+    /// Matches if the output interface name does not start with `prefix`.
     pub fn not_to_link(&mut self, prefix: &str) -> &mut Self {
         self.meta(7, 1).compare(1, 1, prefix.as_bytes())
     }
 
-    /// Goes on when the loaded address is (`inside`) or is not in a range.
-    pub fn in_range(&mut self, at: u32, range: crate::stdx::cidr::Cidr, inside: bool) -> &mut Self {
-        self.mask(at, &range.mask().octets()).compare(
-            at,
+    /// Matches if the address in a register is in `range`, or outside it if `inside` is false.
+    pub fn in_range(
+        &mut self,
+        register: u32,
+        range: crate::stdx::cidr::Cidr,
+        inside: bool,
+    ) -> &mut Self {
+        self.mask(register, &range.mask().octets()).compare(
+            register,
             u32::from(!inside),
             &range.base().octets(),
         )
     }
 
-    /// Goes on when the destination is (`local`) or is not an address of this host.
+    /// Matches if the destination is a local address, or is not if `local` is false.
     pub fn destination_is_local(&mut self, local: bool) -> &mut Self {
         self.push("fib", |data| {
             data.be32(1, 1).be32(2, 3).be32(3, 2);
@@ -153,7 +158,7 @@ impl<'a> Expr<'a> {
         .compare(1, u32::from(!local), &RTN_LOCAL.to_ne_bytes())
     }
 
-    /// Goes on when the source is an address of this host.
+    /// Matches if the source is a local address.
     pub fn source_is_local(&mut self) -> &mut Self {
         self.push("fib", |data| {
             data.be32(1, 1).be32(2, 3).be32(3, 1);
@@ -161,88 +166,89 @@ impl<'a> Expr<'a> {
         .compare(1, 0, &RTN_LOCAL.to_ne_bytes())
     }
 
-    /// Goes on when a process of this host listens for the packet, or sent it.
-    pub fn is_heard(&mut self) -> &mut Self {
+    /// Matches if the packet belongs to a local socket, as its sender or its receiver.
+    pub fn has_local_socket(&mut self) -> &mut Self {
         const TRANSPARENT: u32 = 0;
         self.push("socket", |data| {
             data.be32(1, TRANSPARENT).be32(2, 1);
         })
     }
 
-    /// Sets a bit of the connection's mark; it changes the register.
-    pub fn mark_connection(&mut self, bit: u32, by: u32) -> &mut Self {
+    /// Sets a bit in the conntrack mark. Overwrites the register `scratch`.
+    pub fn mark_connection(&mut self, bit: u32, scratch: u32) -> &mut Self {
         const MARK: u32 = 3;
         self.push("ct", |data| {
-            data.be32(2, MARK).be32(1, by);
+            data.be32(2, MARK).be32(1, scratch);
         });
-        self.bits(by, &(!bit).to_ne_bytes(), &bit.to_ne_bytes());
+        self.bitwise(scratch, &(!bit).to_ne_bytes(), &bit.to_ne_bytes());
         self.push("ct", |data| {
-            data.be32(2, MARK).be32(4, by);
+            data.be32(2, MARK).be32(4, scratch);
         })
     }
 
-    /// Goes on when the connection's mark has this bit, written as iptables writes and reads it.
+    /// Matches if the conntrack mark has this bit. Uses the xt `connmark` match, so that iptables can
+    /// still list the rule.
     pub fn connection_is_marked(&mut self, bit: u32) -> &mut Self {
-        // `struct xt_connmark_mtinfo1`: mark, mask, whether to turn the answer round.
+        // `struct xt_connmark_mtinfo1`: mark, mask, invert.
         let bit = bit.to_ne_bytes();
-        let wanted = [&bit[..], &bit, &[0; 8]].concat();
+        let match_info = [&bit[..], &bit, &[0; 8]].concat();
         self.push("match", |data| {
-            data.text(1, "connmark").be32(2, 1).attr(3, &wanted);
+            data.text(1, "connmark").be32(2, 1).attr(3, &match_info);
         })
     }
 
-    /// Goes on when the connection's destination was translated.
+    /// Matches if the connection was DNATed.
     pub fn destination_was_translated(&mut self) -> &mut Self {
         const STATUS: u32 = 2;
-        const TRANSLATED: u32 = 1 << 5;
+        const IPS_DST_NAT: u32 = 1 << 5;
         self.push("ct", |data| {
             data.be32(2, STATUS).be32(1, 1);
         })
-        .mask(1, &TRANSLATED.to_ne_bytes())
+        .mask(1, &IPS_DST_NAT.to_ne_bytes())
         .compare(1, 1, &[0; 4])
     }
 
-    /// Goes on for an ICMP message of this type.
+    /// Matches ICMP messages of this type.
     pub fn icmp_type(&mut self, number: u8) -> &mut Self {
         self.protocol(1).compare(1, 0, &[libc::IPPROTO_ICMP as u8]);
         self.payload(2, 0, 1, 1).compare(1, 0, &[number])
     }
 
-    /// Goes on when the key is in a set.
+    /// Matches if the key is in a set.
     pub fn member(&mut self, set: &str, key: u32) -> &mut Self {
         self.push("lookup", |data| {
             data.text(1, set).be32(2, key);
         })
     }
 
-    /// Goes on when the key is in a map, and loads its value.
+    /// Matches if the key is in a map, and loads its value.
     pub fn find(&mut self, map: &str, key: u32, to: u32) -> &mut Self {
         self.push("lookup", |data| {
             data.text(1, map).be32(2, key).be32(3, to);
         })
     }
 
-    /// Follows the verdict that a map has for the key.
+    /// Looks up the key in a verdict map and applies the verdict.
     pub fn dispatch(&mut self, map: &str, key: u32) -> &mut Self {
         self.find(map, key, 0)
     }
 
-    /// Puts key and value into a dynamic map, or renews its timeout. A full map ends the rule.
-    pub fn remember(&mut self, map: &str, key: u32, value: u32, milliseconds: u64) -> &mut Self {
+    /// Inserts an entry into a dynamic map or refreshes its timeout. Ends the rule if the map is full.
+    pub fn update_map(&mut self, map: &str, key: u32, value: u32, milliseconds: u64) -> &mut Self {
         self.push("dynset", |data| {
             data.text(1, map).be32(3, 1).be32(4, key).be32(5, value);
             data.attr(6, &milliseconds.to_be_bytes());
         })
     }
 
-    /// Takes a key out of a dynamic map. The kernel wants a value named here too and ignores it.
-    pub fn forget(&mut self, map: &str, key: u32, value: u32) -> &mut Self {
+    /// Deletes a key from a dynamic map. The kernel requires a value register but ignores it.
+    pub fn delete_from_map(&mut self, map: &str, key: u32, value: u32) -> &mut Self {
         self.push("dynset", |data| {
             data.text(1, map).be32(3, 2).be32(4, key).be32(5, value);
         })
     }
 
-    /// Translates the destination to the address and port in two registers.
+    /// DNATs to the address and port held in two registers.
     pub fn translate_destination(&mut self, address: u32, port: u32) -> &mut Self {
         self.push("nat", |data| {
             data.be32(1, 1).be32(2, u32::from(super::FAMILY_IP));
@@ -250,7 +256,7 @@ impl<'a> Expr<'a> {
         })
     }
 
-    /// Replaces the source by the outgoing link's address, with ports that nobody can guess.
+    /// Masquerades the source address, with fully randomized source ports.
     pub fn masquerade(&mut self) -> &mut Self {
         const RANDOM_FULLY: u32 = 1 << 4;
         self.push("masq", |data| {
@@ -258,7 +264,7 @@ impl<'a> Expr<'a> {
         })
     }
 
-    /// Refuses: "port unreachable", which a connecting client sees as "connection refused".
+    /// Rejects with ICMP port unreachable, which clients report as "connection refused".
     pub fn reject(&mut self) -> &mut Self {
         const PORT_UNREACHABLE: u8 = 3;
         self.push("reject", |data| {
@@ -266,14 +272,14 @@ impl<'a> Expr<'a> {
         })
     }
 
-    /// Counts packets and bytes, as iptables expects in each of its rules.
+    /// Adds a packet and byte counter, which iptables expects in every rule.
     pub fn count(&mut self) -> &mut Self {
         self.push("counter", |data| {
             data.attr(1, &[0; 8]).attr(2, &[0; 8]);
         })
     }
 
-    /// Ends the rule.
+    /// Ends the rule with a verdict.
     pub fn verdict(&mut self, verdict: Verdict<'_>) -> &mut Self {
         self.push("immediate", |data| {
             data.be32(1, 0).nest(2, |value| write_verdict(value, &verdict));
@@ -300,4 +306,22 @@ pub(super) fn write_verdict(data: &mut Message, verdict: &Verdict<'_>) {
             inner.text(2, chain);
         }
     });
+}
+
+// Former method names, kept for compatibility.
+impl Expr<'_> {
+    #[doc(hidden)]
+    pub fn is_heard(&mut self) -> &mut Self {
+        self.has_local_socket()
+    }
+
+    #[doc(hidden)]
+    pub fn remember(&mut self, map: &str, key: u32, value: u32, milliseconds: u64) -> &mut Self {
+        self.update_map(map, key, value, milliseconds)
+    }
+
+    #[doc(hidden)]
+    pub fn forget(&mut self, map: &str, key: u32, value: u32) -> &mut Self {
+        self.delete_from_map(map, key, value)
+    }
 }

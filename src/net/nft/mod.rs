@@ -1,8 +1,8 @@
-//! nftables as messages: transactions out, chains, rules and set elements in.
+//! nftables over netlink: builds transactions and lists chains, rules and set elements.
 //!
-//! Why one table of our own (`ip clusterd`): it is listed by one command, replaced in one
-//! transaction, removed by one message, and nobody else's rules are ever touched. The only
-//! exception is Docker's DOCKER-USER chain (`podnet::docker_user`).
+//! All of our rules are in one table (`ip clusterd`), so they can be listed, replaced or removed
+//! atomically without touching other programs' rules. The only exception is Docker's DOCKER-USER chain
+//! (`podnet::docker_user`).
 
 mod expr;
 mod read;
@@ -12,7 +12,7 @@ use crate::net::netlink::{Message, Result, Socket};
 pub use expr::{Expr, Verdict, register};
 pub use read::{chains, elements, rules, table_of, tables};
 
-/// The table that holds all that is ours.
+/// The name of clusterd's nftables table.
 pub const TABLE: &str = "clusterd";
 /// `NFPROTO_IPV4`.
 pub const FAMILY_IP: u8 = 2;
@@ -23,10 +23,10 @@ const BATCH_END: u16 = 0x11;
 const NLM_F_CREATE: u16 = 0x400;
 const NLM_F_APPEND: u16 = 0x800;
 
-/// Bytes of elements in one message: the attribute that holds them ends at 64 KiB.
+/// Maximum size of the set elements in one message. Their enclosing attribute is limited to 64 KiB.
 const ELEMENTS_BYTES_MAX: usize = 60_000;
 
-/// Message types of the subsystem.
+/// `NFT_MSG_` message types.
 mod kind {
     pub const NEW_TABLE: u16 = 0;
     pub const GET_TABLE: u16 = 1;
@@ -43,42 +43,42 @@ mod kind {
     pub const DEL_ELEMENT: u16 = 14;
 }
 
-/// Where a base chain sits.
+/// The netfilter hook of a base chain.
 #[derive(Clone, Copy, Debug)]
 pub struct Hook {
-    /// "filter" or "nat".
+    /// The chain type: "filter" or "nat".
     pub kind: &'static str,
     /// `NF_INET_PRE_ROUTING` 0, `LOCAL_IN` 1, `FORWARD` 2, `LOCAL_OUT` 3, `POST_ROUTING` 4.
     pub number: u32,
-    /// Lower ones come first.
+    /// Chains with a lower priority run first.
     pub priority: i32,
 }
 
-/// What a set's keys and values are, and how it is kept.
+/// The definition of a set or map.
 #[derive(Clone, Copy, Debug)]
 pub struct SetSpec {
-    /// Its name.
+    /// The name of the set in the table.
     pub name: &'static str,
-    /// The parts of its key, as nft's data types.
+    /// The data types of the concatenated key.
     pub key: &'static [DataType],
-    /// What its elements lead to.
+    /// The value type, which makes the set a map.
     pub value: SetValue,
-    /// Filled by packets, with a timeout for each element, up to this many.
+    /// The maximum size, if rules add elements dynamically. Dynamic elements have a timeout.
     pub dynamic: Option<u32>,
 }
 
-/// What the elements of a set lead to.
+/// The value type of a set.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SetValue {
-    /// Nothing: only membership counts.
+    /// A plain set without values.
     None,
-    /// A verdict.
+    /// A verdict map.
     Verdict,
-    /// Data of these types.
+    /// A map whose values are a concatenation of these types.
     Data(&'static [DataType]),
 }
 
-/// nft's numbers of data types; each part of a key takes whole 32-bit registers.
+/// nft data type IDs. Each component of a key is padded to a 32-bit register.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DataType {
     /// `ipv4_addr`.
@@ -87,79 +87,79 @@ pub enum DataType {
     Protocol = 12,
     /// `inet_service`.
     Port = 13,
-    /// `mark`: any 32-bit number in the host's order.
+    /// `mark`: any 32-bit number in host byte order.
     Number = 19,
 }
 
-/// What an element leads to.
+/// The value of a set element.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Data {
-    /// Nothing.
+    /// No value: the element is in a plain set.
     None,
-    /// On with the rules of a chain.
+    /// A `goto` verdict to this chain.
     Goto(String),
-    /// Bytes.
+    /// Raw map data.
     Bytes(Vec<u8>),
 }
 
-/// A transaction in the making, on one table.
+/// A builder for an atomic batch of changes to one table.
 pub struct Transaction {
     table: String,
-    parts: Vec<Message>,
+    messages: Vec<Message>,
 }
 
 impl Transaction {
-    /// A transaction on `table`.
+    /// Starts a transaction on `table`.
     pub fn on(table: &str) -> Self {
         let mut begin = [0_u8; 4];
         begin[2..].copy_from_slice(&(SUBSYSTEM >> 8).to_be_bytes());
-        let parts = vec![Message::new(BATCH_BEGIN, 0, &begin)];
-        Self { table: table.to_owned(), parts }
+        let messages = vec![Message::new(BATCH_BEGIN, 0, &begin)];
+        Self { table: table.to_owned(), messages }
     }
 
-    /// Whether nothing is in it.
+    /// Returns whether the transaction has no changes.
     pub fn is_empty(&self) -> bool {
-        self.parts.len() == 1
+        self.messages.len() == 1
     }
 
-    /// How many messages there are.
+    /// Returns the number of queued messages.
     pub fn len(&self) -> usize {
-        self.parts.len() - 1
+        self.messages.len() - 1
     }
 
     fn push(&mut self, kind: u16, flags: u16, fill: impl FnOnce(&mut Message)) -> &mut Self {
         let mut message = Message::new(SUBSYSTEM | kind, flags, &[FAMILY_IP, 0, 0, 0]);
         message.text(1, &self.table);
         fill(&mut message);
-        self.parts.push(message);
+        self.messages.push(message);
         self
     }
 
-    /// Makes the table; it may exist.
+    /// Creates the table if it does not exist.
     pub fn add_table(&mut self) -> &mut Self {
         self.push(kind::NEW_TABLE, NLM_F_CREATE, |table| {
             table.be32(2, 0);
         })
     }
 
-    /// Removes the table with all that is in it.
+    /// Deletes the table and its contents.
     pub fn delete_table(&mut self) -> &mut Self {
         self.push(kind::DEL_TABLE, 0, |_| {})
     }
 
-    /// Makes a chain; a base chain where `hook` is given.
+    /// Creates a chain. With a `hook`, it is a base chain.
     pub fn add_chain(&mut self, name: &str, hook: Option<Hook>) -> &mut Self {
         self.push(kind::NEW_CHAIN, NLM_F_CREATE, |chain| {
             chain.text(3, name);
             let Some(hook) = hook else { return };
-            chain.nest(4, |place| {
-                place.be32(1, hook.number).be32(2, hook.priority as u32);
+            chain.nest(4, |hook_attrs| {
+                hook_attrs.be32(1, hook.number).be32(2, hook.priority as u32);
             });
             chain.be32(5, 1).text(7, hook.kind);
         })
     }
 
-    /// Removes a chain, which must be referred to no more, with its rules.
+    /// Deletes a chain and its rules. The chain must be unreferenced.
     pub fn delete_chain(&mut self, name: &str) -> &mut Self {
         self.push(kind::DEL_RULE, 0, |rule| {
             rule.text(2, name);
@@ -174,7 +174,7 @@ impl Transaction {
         self.rule(chain, NLM_F_APPEND, "", fill)
     }
 
-    /// Puts a rule with a comment at the head of a chain.
+    /// Inserts a rule with a comment at the start of a chain.
     pub fn insert_rule(
         &mut self,
         chain: &str,
@@ -199,14 +199,14 @@ impl Transaction {
         })
     }
 
-    /// Removes one rule by the number that the kernel gave it.
+    /// Deletes a rule by its handle.
     pub fn delete_rule(&mut self, chain: &str, handle: u64) -> &mut Self {
         self.push(kind::DEL_RULE, 0, |rule| {
             rule.text(2, chain).attr(3, &handle.to_be_bytes());
         })
     }
 
-    /// Makes a set or map.
+    /// Creates a set or map.
     pub fn add_set(&mut self, spec: &SetSpec, id: u32) -> &mut Self {
         const MAP: u32 = 8;
         const TIMEOUT: u32 = 0x10;
@@ -261,24 +261,24 @@ impl Transaction {
                 bytes += element_bytes(element);
                 bytes <= ELEMENTS_BYTES_MAX
             });
-            let (now, later) = rest.split_at(fits.count().max(1));
+            let (chunk, remaining) = rest.split_at(fits.count().max(1));
             self.push(kind, flags, |message| {
                 message.text(2, set).nest(3, |list| {
-                    now.iter().for_each(|element| write_element(list, element));
+                    chunk.iter().for_each(|element| write_element(list, element));
                 });
             });
-            rest = later;
+            rest = remaining;
         }
         self
     }
 
-    /// Sends it: all of it takes effect at once, or nothing.
-    pub fn commit(mut self, socket: &mut Socket, doing: &str) -> Result<()> {
+    /// Applies the transaction atomically.
+    pub fn commit(mut self, socket: &mut Socket, operation: &str) -> Result<()> {
         if self.is_empty() {
             return Ok(());
         }
-        self.parts.push(Message::new(BATCH_END, 0, &[0, 0, 0, 10]));
-        socket.batch(doing, self.parts)
+        self.messages.push(Message::new(BATCH_END, 0, &[0, 0, 0, 10]));
+        socket.batch(operation, self.messages)
     }
 }
 
@@ -320,19 +320,19 @@ mod tests {
     use crate::net::netlink::attrs;
 
     #[test]
-    fn many_elements_are_spread_over_messages() {
+    fn large_element_lists_are_split_across_messages() {
         let elements: Vec<_> =
             (0..5_000_u32).map(|n| (n.to_be_bytes().to_vec(), Data::Bytes(vec![0; 8]))).collect();
         let mut transaction = Transaction::on(TABLE);
         transaction.add_elements("endpoints", &elements);
         assert!(transaction.len() > 1);
-        let mut seen = 0;
-        for part in transaction.parts.into_iter().skip(1) {
+        let mut total = 0;
+        for part in transaction.messages.into_iter().skip(1) {
             let bytes = part.finish(0);
             let list = attrs(&bytes[20..]).find(|attr| attr.kind == 3).unwrap();
             assert!(list.value.len() < 65_536);
-            seen += list.attrs().count();
+            total += list.attrs().count();
         }
-        assert_eq!(seen, elements.len());
+        assert_eq!(total, elements.len());
     }
 }

@@ -1,9 +1,9 @@
-//! The way to other nodes' pods: follows the Node objects and keeps routes, neighbours and
-//! forwarding entries right.
+//! Routing to pods on other nodes. Watches Node objects and maintains routes, neighbour entries and VXLAN
+//! FDB entries.
 //!
-//! `plan` says what there should be, [`kernel`] reads what there is and changes what differs. Why
-//! each pass reads the kernel back: passes are rare (a node comes, goes or moves, a link changes),
-//! and so a start, a flapping link and somebody's `ip route flush` are mended by the same few lines.
+//! `plan` computes the desired state and [`kernel`] applies the difference. Syncs are rare (node and link
+//! changes), so each one reads the kernel state back. The same code then handles startup, a flapping link
+//! and an external `ip route flush`.
 
 pub mod kernel;
 pub mod plan;
@@ -22,8 +22,8 @@ use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
 use super::cidr::Cidr;
-use super::podnet::Place;
-use super::podnet::connection::{Heard, listen};
+use super::podnet::PodSubnet;
+use super::podnet::connection::{NotificationStream, listen};
 use super::podnet::links::concerns_peers;
 use crate::reconcile::informer::{Followed as _, Informer, Informers, Subscription};
 use crate::stdx::backoff::Backoff;
@@ -31,114 +31,114 @@ use crate::stdx::tasks::{RESTART, Tasks};
 
 use plan::Peer;
 
-/// Pauses before the kernel is asked again for what it refused.
+/// Backoff between retries after the kernel rejects a change.
 const RETRY: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(300));
 
-/// How packets go from node to node. All nodes of a cluster must agree.
+/// How pod traffic is carried between nodes. Must be the same on all nodes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum PodNetworkMode {
-    /// In a VXLAN tunnel: works wherever nodes reach each other.
+    /// VXLAN tunnel: works whenever the nodes can reach each other.
     #[default]
     Vxlan,
-    /// Straight from node to node: faster; all nodes must be on one link.
+    /// Direct routes: faster, but all nodes must be on the same L2 network.
     HostGw,
 }
 
-/// What does not change while the process runs.
+/// Static configuration of inter-node routing.
 #[derive(Clone, Debug)]
 pub struct Settings {
-    /// The Node object's name.
+    /// The name of this node's Node object.
     pub node_name: String,
-    /// Pods of the whole cluster.
+    /// The CIDR that contains the pod CIDRs of all nodes.
     pub cluster: Cidr,
-    /// Services.
+    /// The CIDR of Service cluster IPs.
     pub service: Cidr,
-    /// Where DNS answers.
+    /// The address of the cluster DNS server.
     pub dns: Ipv4Addr,
-    /// How packets go.
+    /// Whether to use VXLAN or direct routes.
     pub mode: PodNetworkMode,
 }
 
-/// The loop's parts; they outlive a restart of the loop.
-struct Peers {
+/// The state of the route sync loop. It survives a restart of the loop's task.
+struct RouteSync {
     settings: Settings,
     nodes: Informer<Node>,
     wake: Arc<Notify>,
-    place: watch::Sender<Option<Place>>,
+    subnet: watch::Sender<Option<PodSubnet>>,
     _subscription: Subscription,
 }
 
-/// Starts to follow the nodes; `place` learns what this node's pods get.
+/// Starts the route sync loop. This node's pod CIDR and MTU are published to `subnet`.
 pub fn start(
     settings: Settings,
     informers: &Informers,
-    place: watch::Sender<Option<Place>>,
+    subnet: watch::Sender<Option<PodSubnet>>,
     tasks: &Tasks,
 ) -> anyhow::Result<()> {
     let nodes = informers.of::<Node>();
     let wake = Arc::new(Notify::new());
-    let (told, cluster) = (wake.clone(), settings.cluster);
-    let subscription = nodes.subscribe(move |notice| {
-        // A node's heartbeat changes nothing here.
-        let of = |node: Option<&Arc<Node>>| node.map(|node| Peer::of(node, cluster));
-        if of(notice.old) != of(notice.new) {
-            told.notify_one();
+    let (trigger, cluster) = (wake.clone(), settings.cluster);
+    let subscription = nodes.subscribe(move |event| {
+        // Ignore updates that change neither the node IP nor the pod CIDR, such as heartbeats.
+        let peer = |node: Option<&Arc<Node>>| node.map(|node| Peer::of(node, cluster));
+        if peer(event.old) != peer(event.new) {
+            trigger.notify_one();
         }
     });
-    let heard = listen(&[MulticastGroup::Link, MulticastGroup::Ipv4Route], tasks)?;
-    let told = wake.clone();
-    tasks.spawn_once("link notices", hear(heard, told));
-    let peers = Arc::new(Peers { settings, nodes, wake, place, _subscription: subscription });
-    tasks.spawn("other nodes", RESTART, move |stop| peers.clone().run(stop));
+    let notifications = listen(&[MulticastGroup::Link, MulticastGroup::Ipv4Route], tasks)?;
+    let trigger = wake.clone();
+    tasks.spawn_once("link monitor", watch_links(notifications, trigger));
+    let peers = Arc::new(RouteSync { settings, nodes, wake, subnet, _subscription: subscription });
+    tasks.spawn("node routes", RESTART, move |stop| peers.clone().run(stop));
     Ok(())
 }
 
-/// Wakes the loop when the kernel tells of something that may be on the way to other nodes.
-async fn hear(mut heard: Heard, wake: Arc<Notify>) {
-    while let Some((notice, _)) = heard.next().await {
-        let concerned = match &notice.payload {
-            NetlinkPayload::InnerMessage(notice) => concerns_peers(notice),
-            // Some were lost: anything may have changed.
+/// Triggers a sync when a netlink notification may affect the routes to other nodes.
+async fn watch_links(mut notifications: NotificationStream, wake: Arc<Notify>) {
+    while let Some((message, _)) = notifications.next().await {
+        let relevant = match &message.payload {
+            NetlinkPayload::InnerMessage(message) => concerns_peers(message),
+            // Notifications were lost, so anything may have changed.
             NetlinkPayload::Overrun(_) => true,
             _ => false,
         };
-        if concerned {
+        if relevant {
             wake.notify_one();
         }
     }
 }
 
-impl Peers {
-    /// Runs until `stop`. The first pass waits until all nodes are known: what a former process left
-    /// must not be taken away for want of news.
+impl RouteSync {
+    /// Runs until `stop`. The first sync waits for the Node cache, so that it does not delete valid
+    /// routes left by the previous process.
     async fn run(self: Arc<Self>, stop: CancellationToken) -> anyhow::Result<()> {
         tokio::select! {
             () = self.nodes.synced() => {}
             () = stop.cancelled() => return Ok(()),
         }
-        let (mut failures, mut told) = (0, String::new());
+        let (mut failures, mut last_problem) = (0, String::new());
         loop {
-            let problem = match self.pass().await? {
+            let problem = match self.sync_once().await? {
                 Ok(()) => String::new(),
                 Err(error) => format!("{error:#}"),
             };
-            if !problem.is_empty() && problem != told {
+            if !problem.is_empty() && problem != last_problem {
                 tracing::warn!("{problem}");
             }
             failures = if problem.is_empty() { 0 } else { failures + 1 };
-            told = problem;
+            last_problem = problem;
             tokio::select! {
-                () = self.woken(failures) => {}
+                () = self.wait_for_change(failures) => {}
                 () = stop.cancelled() => return Ok(()),
             }
         }
     }
 
-    /// Waits for news; after failures also for the time to try again.
-    async fn woken(&self, failures: u32) {
+    /// Waits for a change or, after a failure, for the retry backoff.
+    async fn wait_for_change(&self, failures: u32) {
         if failures > 0 {
-            // What the kernel did by half is news, too, and must not lead round and round.
+            // A partly applied change also causes notifications. Sleep to avoid a busy loop.
             tokio::time::sleep(RETRY.base).await;
         }
         tokio::select! {
@@ -147,28 +147,28 @@ impl Peers {
         }
     }
 
-    /// Brings the host up to date; the inner result says whether all other nodes can be reached.
-    async fn pass(&self) -> anyhow::Result<anyhow::Result<()>> {
+    /// Syncs the host's routes once. The inner result is an error if some nodes are unreachable.
+    async fn sync_once(&self) -> anyhow::Result<anyhow::Result<()>> {
         let cluster = self.settings.cluster;
-        let own = self.nodes.get("", &self.settings.node_name);
-        let own = own.map(|node| Peer::of(&node, cluster)).unwrap_or_default();
-        // Without a range of its own a node has no pods and no address to reach others' from.
-        let Some(range) = own.range else { return Ok(Ok(())) };
+        let local = self.nodes.get("", &self.settings.node_name);
+        let local = local.map(|node| Peer::of(&node, cluster)).unwrap_or_default();
+        // Without a pod CIDR, the node has no pods and no source address for routes to other pods.
+        let Some(range) = local.range else { return Ok(Ok(())) };
         let others =
             self.nodes.list("").into_iter().filter(|node| {
                 node.metadata.name.as_deref() != Some(self.settings.node_name.as_str())
             });
         let others: Vec<Peer> = others.map(|node| Peer::of(&node, cluster)).collect();
         let settings = self.settings.clone();
-        let known = self.place.borrow().map(|place| place.range);
-        let renew = known != Some(range);
-        let address = own.address;
-        let work = move || kernel::sync(&settings, range, address, &others, renew);
-        let (place, reached) = tokio::task::spawn_blocking(work).await??;
-        let before = self.place.send_replace(Some(place));
-        if before != Some(place) {
-            tracing::info!(pods = %place.range, mtu = place.mtu, "the node's pod range is known");
+        let known = self.subnet.borrow().map(|subnet| subnet.range);
+        let cidr_changed = known != Some(range);
+        let address = local.address;
+        let work = move || kernel::sync(&settings, range, address, &others, cidr_changed);
+        let (subnet, routes_result) = tokio::task::spawn_blocking(work).await??;
+        let before = self.subnet.send_replace(Some(subnet));
+        if before != Some(subnet) {
+            tracing::info!(pods = %subnet.range, mtu = subnet.mtu, "pod CIDR configured");
         }
-        Ok(reached)
+        Ok(routes_result)
     }
 }

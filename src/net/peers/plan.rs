@@ -1,8 +1,8 @@
-//! What this host must have so that packets reach the pods of other nodes: pure functions of the
-//! Node objects and a few facts about this host.
+//! Computes the routes, neighbour entries and FDB entries needed to reach other nodes' pods. Pure
+//! functions of the Node objects and this host's addresses.
 //!
-//! Why a difference between two whole states: the first pass after a start, a node that came and an
-//! entry that somebody removed are then the same case, and what is right already is not touched.
+//! Changes are a diff between two complete states. Startup, a new node and an externally deleted entry
+//! are then the same case, and correct entries are left alone.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
@@ -13,22 +13,22 @@ use crate::net::podnet::gateway;
 use crate::net::podnet::tunnel::{Mac, tunnel_mac};
 use crate::stdx::cidr::Cidr;
 
-/// What a Node object says about its place in the network.
+/// The network addresses of a Node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Peer {
-    /// Its InternalIP.
+    /// The node's first IPv4 InternalIP.
     pub address: Option<Ipv4Addr>,
-    /// The range that its pods get addresses from.
+    /// The node's pod CIDR.
     pub range: Option<Cidr>,
 }
 
 impl Peer {
-    /// Reads a Node. A range that is not inside `cluster` is not believed: its node would get
-    /// packets that are meant for others.
+    /// Extracts the addresses of a Node. A pod CIDR outside `cluster` is ignored, because it would divert
+    /// unrelated traffic to that node.
     pub fn of(node: &Node, cluster: Cidr) -> Self {
         let addresses = node.status.as_ref().and_then(|status| status.addresses.as_ref());
-        let internal = addresses.into_iter().flatten().filter(|one| one.type_ == "InternalIP");
-        let address = internal.filter_map(|one| one.address.parse::<Ipv4Addr>().ok()).next();
+        let internal = addresses.into_iter().flatten().filter(|entry| entry.type_ == "InternalIP");
+        let address = internal.filter_map(|entry| entry.address.parse::<Ipv4Addr>().ok()).next();
         let spec = node.spec.as_ref();
         let ranges = spec.and_then(|spec| spec.pod_cidrs.as_ref()).into_iter().flatten();
         let ranges = ranges.chain(spec.and_then(|spec| spec.pod_cidr.as_ref()));
@@ -40,139 +40,159 @@ impl Peer {
 }
 
 impl Peer {
-    /// The address of its end of each pod's link.
+    /// Returns the gateway address of the node's pods.
     pub fn gateway(&self) -> Option<Ipv4Addr> {
         gateway(self.range?)
     }
 }
 
-/// The link that a route leads over.
+/// The output link of a route.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Over {
-    /// The tunnel.
+pub enum OutputLink {
+    /// The VXLAN link.
     Tunnel,
-    /// The link that carries the node's address.
+    /// The link that has the node IP.
     Uplink,
-    /// Another one, which no plan wants.
+    /// Any other link. Never part of the desired state.
     Other,
 }
 
-/// How a range is reached.
+/// The next hop of a route to a pod CIDR.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Way {
-    /// The link.
-    pub over: Over,
-    /// The node that has the range.
+pub struct NextHop {
+    /// The output link.
+    pub over: OutputLink,
+    /// The IP of the node that owns the pod CIDR.
     pub node: Ipv4Addr,
-    /// What the host's own connections take as their source.
+    /// The preferred source address for the host's own connections.
     pub source: Option<Ipv4Addr>,
 }
 
-/// All that concerns other nodes' pods on this host.
+/// The kernel state that routes traffic to other nodes' pods.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct State {
-    /// Routes to other nodes' ranges.
-    pub routes: BTreeMap<Cidr, Way>,
-    /// The hardware addresses of nodes behind the tunnel.
+    /// Routes by pod CIDR.
+    pub routes: BTreeMap<Cidr, NextHop>,
+    /// Neighbour (ARP) entries on the VXLAN link: node IP to tunnel MAC.
     pub neighbours: BTreeMap<Ipv4Addr, Mac>,
-    /// The node that answers to a hardware address behind the tunnel.
+    /// FDB entries on the VXLAN link: tunnel MAC to node IP.
     pub forwards: BTreeMap<Mac, Ipv4Addr>,
 }
 
-/// This node.
+/// This node's addresses and network mode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Site {
-    /// Its pods.
+pub struct LocalNode {
+    /// The pod CIDR.
     pub range: Cidr,
-    /// The address of its end of each pod's link.
+    /// The gateway address of the node's pods.
     pub gateway: Ipv4Addr,
-    /// Its own address.
+    /// The node IP.
     pub address: Option<Ipv4Addr>,
-    /// The network that the link with this address is on.
+    /// The subnet of the link that has the node IP.
     pub link_network: Option<Cidr>,
-    /// Packets go through the tunnel.
+    /// Whether VXLAN is used.
     pub tunnel: bool,
 }
 
-/// What there should be, and the nodes that cannot be reached without a tunnel.
-pub fn wanted(site: &Site, peers: &[Peer]) -> (State, Vec<Ipv4Addr>) {
-    let (mut state, mut apart) = (State::default(), BTreeSet::new());
+/// Returns the desired state, and the IPs of the nodes that are unreachable without a tunnel.
+pub fn desired_state(local_node: &LocalNode, peers: &[Peer]) -> (State, Vec<Ipv4Addr>) {
+    let (mut state, mut unreachable) = (State::default(), BTreeSet::new());
     for peer in peers {
         let (Some(node), Some(range)) = (peer.address, peer.range) else { continue };
         let usable = !node.is_loopback() && !node.is_unspecified() && !node.is_multicast();
-        let taken = state.routes.keys().any(|other| other.overlaps(range));
-        if !usable || Some(node) == site.address || range.overlaps(site.range) || taken {
+        let overlaps = state.routes.keys().any(|other| other.overlaps(range));
+        if !usable
+            || Some(node) == local_node.address
+            || range.overlaps(local_node.range)
+            || overlaps
+        {
             continue;
         }
-        if site.tunnel {
+        if local_node.tunnel {
             let mac = tunnel_mac(node);
             state.neighbours.insert(node, mac);
             state.forwards.insert(mac, node);
-        } else if !site.link_network.is_some_and(|network| network.contains(node)) {
-            apart.insert(node);
+        } else if !local_node.link_network.is_some_and(|network| network.contains(node)) {
+            unreachable.insert(node);
             continue;
         }
-        let over = if site.tunnel { Over::Tunnel } else { Over::Uplink };
-        state.routes.insert(range, Way { over, node, source: Some(site.gateway) });
+        let over = if local_node.tunnel { OutputLink::Tunnel } else { OutputLink::Uplink };
+        state.routes.insert(range, NextHop { over, node, source: Some(local_node.gateway) });
     }
-    (state, apart.into_iter().collect())
+    (state, unreachable.into_iter().collect())
 }
 
-/// One thing to do.
+/// A change to the kernel state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// Write where the tunnel sends frames for this address.
+    /// Add or replace an FDB entry.
     Forward(Mac, Ipv4Addr),
-    /// Write a node's hardware address.
+    /// Add or replace a neighbour entry.
     Neighbour(Ipv4Addr, Mac),
-    /// Write a route.
-    Route(Cidr, Way),
+    /// Add or replace a route.
+    Route(Cidr, NextHop),
     /// Remove a route.
     NoRoute(Cidr),
-    /// Remove a node's hardware address.
+    /// Remove a neighbour entry.
     NoNeighbour(Ipv4Addr),
-    /// Remove a forwarding entry.
+    /// Remove an FDB entry.
     NoForward(Mac),
 }
 
-/// What turns `have` into `want`. Entries come before the routes that use them and go after them, so
-/// that no packet meets half a way.
-pub fn steps(have: &State, want: &State) -> Vec<Step> {
+/// Returns the changes that turn `actual` into `desired`. Neighbour and FDB entries are added before the
+/// routes that use them and removed after them, so that no route is ever incomplete.
+pub fn steps(actual: &State, desired: &State) -> Vec<Step> {
     let mut steps = Vec::new();
     let new = |steps: &mut Vec<Step>| {
-        steps.extend(differing(&want.forwards, &have.forwards).map(|(m, a)| Step::Forward(*m, *a)));
-        let neighbours = differing(&want.neighbours, &have.neighbours);
+        steps.extend(
+            added_or_changed(&desired.forwards, &actual.forwards)
+                .map(|(m, a)| Step::Forward(*m, *a)),
+        );
+        let neighbours = added_or_changed(&desired.neighbours, &actual.neighbours);
         steps.extend(neighbours.map(|(a, m)| Step::Neighbour(*a, *m)));
-        steps.extend(differing(&want.routes, &have.routes).map(|(to, way)| Step::Route(*to, *way)));
+        steps.extend(
+            added_or_changed(&desired.routes, &actual.routes)
+                .map(|(to, next_hop)| Step::Route(*to, *next_hop)),
+        );
     };
     new(&mut steps);
-    steps.extend(gone(&have.routes, &want.routes).map(|to| Step::NoRoute(*to)));
-    steps.extend(gone(&have.neighbours, &want.neighbours).map(|a| Step::NoNeighbour(*a)));
-    steps.extend(gone(&have.forwards, &want.forwards).map(|mac| Step::NoForward(*mac)));
+    steps.extend(removed(&actual.routes, &desired.routes).map(|to| Step::NoRoute(*to)));
+    steps.extend(removed(&actual.neighbours, &desired.neighbours).map(|a| Step::NoNeighbour(*a)));
+    steps.extend(removed(&actual.forwards, &desired.forwards).map(|mac| Step::NoForward(*mac)));
     steps
 }
 
-fn differing<'a, K: Ord, V: PartialEq>(
-    want: &'a BTreeMap<K, V>,
-    have: &'a BTreeMap<K, V>,
+fn added_or_changed<'a, K: Ord, V: PartialEq>(
+    desired: &'a BTreeMap<K, V>,
+    actual: &'a BTreeMap<K, V>,
 ) -> impl Iterator<Item = (&'a K, &'a V)> {
-    want.iter().filter(|(key, value)| have.get(key) != Some(value))
+    desired.iter().filter(|(key, value)| actual.get(key) != Some(value))
 }
 
-fn gone<'a, K: Ord, V>(
-    have: &'a BTreeMap<K, V>,
-    want: &'a BTreeMap<K, V>,
+fn removed<'a, K: Ord, V>(
+    actual: &'a BTreeMap<K, V>,
+    desired: &'a BTreeMap<K, V>,
 ) -> impl Iterator<Item = &'a K> {
-    have.keys().filter(|key| !want.contains_key(key))
+    actual.keys().filter(|key| !desired.contains_key(key))
 }
+
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use self::LocalNode as Site;
+#[doc(hidden)]
+pub use self::NextHop as Way;
+#[doc(hidden)]
+pub use self::OutputLink as Over;
+#[doc(hidden)]
+pub use self::desired_state as wanted;
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use serde_json::json;
 
-    fn site(tunnel: bool) -> Site {
-        Site {
+    fn local_node(tunnel: bool) -> LocalNode {
+        LocalNode {
             range: "10.42.0.0/24".parse().unwrap(),
             gateway: [10, 42, 0, 1].into(),
             address: Some([192, 168, 0, 1].into()),
@@ -186,23 +206,23 @@ mod tests {
     }
 
     #[test]
-    fn a_node_is_reached_by_its_own_entries_and_leaves_none() {
+    fn adds_and_removes_the_entries_of_each_node() {
         let peers = [
             peer([192, 168, 0, 2], "10.42.1.0/24"),
             peer([192, 168, 0, 1], "10.42.0.0/24"),
             peer([10, 0, 0, 3], "10.42.2.0/24"),
-            // Claims what another has.
+            // Overlaps another node's pod CIDR.
             peer([192, 168, 0, 9], "10.42.1.128/25"),
         ];
-        let (state, apart) = wanted(&site(true), &peers);
-        assert_eq!((state.routes.len(), state.forwards.len(), apart.len()), (2, 2, 0));
+        let (state, unreachable) = desired_state(&local_node(true), &peers);
+        assert_eq!((state.routes.len(), state.forwards.len(), unreachable.len()), (2, 2, 0));
         let all = steps(&State::default(), &state);
         assert!(matches!(all[0], Step::Forward(..)) && matches!(all[5], Step::Route(..)));
         assert_eq!(steps(&state, &state), []);
-        let (less, _) = wanted(&site(true), &peers[..2]);
+        let (smaller, _) = desired_state(&local_node(true), &peers[..2]);
         let mac = tunnel_mac([10, 0, 0, 3].into());
         assert_eq!(
-            steps(&state, &less),
+            steps(&state, &smaller),
             [
                 Step::NoRoute("10.42.2.0/24".parse().unwrap()),
                 Step::NoNeighbour([10, 0, 0, 3].into()),
@@ -212,15 +232,15 @@ mod tests {
     }
 
     #[test]
-    fn without_a_tunnel_only_nodes_on_the_same_link_are_reached() {
+    fn host_gw_only_reaches_nodes_on_the_same_subnet() {
         let peers = [peer([192, 168, 0, 2], "10.42.1.0/24"), peer([10, 0, 0, 3], "10.42.2.0/24")];
-        let (state, apart) = wanted(&site(false), &peers);
-        assert_eq!(apart, [Ipv4Addr::new(10, 0, 0, 3)]);
+        let (state, unreachable) = desired_state(&local_node(false), &peers);
+        assert_eq!(unreachable, [Ipv4Addr::new(10, 0, 0, 3)]);
         assert!(state.neighbours.is_empty() && state.routes.len() == 1);
     }
 
     #[test]
-    fn a_range_outside_the_cluster_is_not_believed() {
+    fn ignores_pod_cidrs_outside_the_cluster_cidr() {
         let node = |range: &str| {
             let body = json!({"metadata": {"name": "n"}, "spec": {"podCIDR": range},
                 "status": {"addresses": [{"type": "Hostname", "address": "n"},
@@ -229,8 +249,8 @@ mod tests {
             Peer::of(&serde_json::from_value(body).unwrap(), "10.42.0.0/16".parse().unwrap())
         };
         assert_eq!(node("10.42.1.0/24"), peer([192, 168, 0, 2], "10.42.1.0/24"));
-        for wrong in ["0.0.0.0/0", "10.0.0.0/8", "10.43.0.0/24", "fd00::/64"] {
-            assert_eq!(node(wrong).range, None, "{wrong}");
+        for invalid in ["0.0.0.0/0", "10.0.0.0/8", "10.43.0.0/24", "fd00::/64"] {
+            assert_eq!(node(invalid).range, None, "{invalid}");
         }
     }
 }

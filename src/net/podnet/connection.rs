@@ -1,8 +1,8 @@
-//! The crate `rtnetlink` for code that waits: its connection on a small runtime of its own.
+//! A blocking wrapper around `rtnetlink`, driven by a private single-threaded runtime.
 //!
-//! Why its own runtime: a socket speaks for the namespace of the thread that opened it, and who
-//! asks is a blocking thread, at times one that is in a pod's namespace and ends there. The
-//! runtime has no thread but the caller's, and no descriptor of it outlives its owner.
+//! A netlink socket belongs to the network namespace of the thread that opened it, and callers are
+//! blocking threads that may have entered a pod's namespace. The runtime runs only on the caller's
+//! thread, and its file descriptors are closed with their owner.
 
 use std::future::Future;
 use std::io;
@@ -23,15 +23,15 @@ use tokio::runtime::{Builder, Runtime};
 use crate::net::netlink::{DUMP_ATTEMPTS_MAX, Error, HEADER, Result, prepare};
 use crate::stdx::tasks::Tasks;
 
-/// Notices as they come.
-pub type Heard = UnboundedReceiver<(NetlinkMessage<RouteNetlinkMessage>, SocketAddr)>;
+/// A stream of rtnetlink notifications.
+pub type NotificationStream = UnboundedReceiver<(NetlinkMessage<RouteNetlinkMessage>, SocketAddr)>;
 type Driver = rtnetlink::proto::Connection<RouteNetlinkMessage>;
 
-/// Requests in the namespace of the thread that opened it. Not for use within an async task: its
-/// calls wait.
+/// An rtnetlink connection in the network namespace of the thread that opened it. Its methods block and
+/// must not be called from an async task.
 pub struct Connection {
     handle: Handle,
-    /// The driver has ended: what is asked for now is never answered.
+    /// Set when the connection's driver has exited, after which requests get no response.
     ended: Arc<AtomicBool>,
     runtime: Runtime,
 }
@@ -42,14 +42,14 @@ impl Connection {
         let runtime = runtime()?;
         let entered = runtime.enter();
         let (mut driver, handle, _) = rtnetlink::new_connection()?;
-        // A dump's end may be what says that the table changed under it.
+        // The DONE message may carry the flag that marks a dump as interrupted.
         driver.set_forward_done(true);
-        let ended = drive(driver)?;
+        let ended = spawn_driver(driver)?;
         drop(entered);
         Ok(Self { handle, ended, runtime })
     }
 
-    /// The crate's handle, to make a request with.
+    /// Returns the `rtnetlink` handle for building requests.
     pub fn handle(&self) -> &Handle {
         &self.handle
     }
@@ -57,87 +57,93 @@ impl Connection {
     /// Sends a request and waits for its acknowledgement.
     pub fn run(
         &self,
-        doing: &str,
+        operation: &str,
         request: impl Future<Output = std::result::Result<(), rtnetlink::Error>>,
     ) -> Result<()> {
         match self.runtime.block_on(request) {
-            // The crate takes an answer that never comes for a good one.
-            Ok(()) if self.ended.load(Ordering::Acquire) => Err(closed(doing)),
+            // `rtnetlink` reports success if the connection closes before a response arrives.
+            Ok(()) if self.ended.load(Ordering::Acquire) => Err(closed(operation)),
             Ok(()) => Ok(()),
-            Err(rtnetlink::Error::NetlinkError(told)) => Err(refused(doing, &told)),
-            Err(other) => Err(io::Error::other(format!("{doing}: {other}")).into()),
+            Err(rtnetlink::Error::NetlinkError(error)) => Err(kernel_error(operation, &error)),
+            Err(other) => Err(io::Error::other(format!("{operation}: {other}")).into()),
         }
     }
 
-    /// Asks for a table. When the kernel says that the table changed meanwhile, which the crate's
-    /// own lists do not tell, it is read again from the start.
-    pub fn dump(&self, doing: &str, ask: &RouteNetlinkMessage) -> Result<Vec<RouteNetlinkMessage>> {
+    /// Dumps a kernel table. Restarts the dump if a concurrent change interrupts it, which the list
+    /// functions of `rtnetlink` do not detect.
+    pub fn dump(
+        &self,
+        operation: &str,
+        request: &RouteNetlinkMessage,
+    ) -> Result<Vec<RouteNetlinkMessage>> {
         for _ in 0..DUMP_ATTEMPTS_MAX {
-            if let Some(found) = self.runtime.block_on(self.dump_once(doing, ask.clone()))? {
+            if let Some(found) =
+                self.runtime.block_on(self.dump_once(operation, request.clone()))?
+            {
                 return Ok(found);
             }
         }
-        Err(Error::Unsteady(doing.to_owned()))
+        Err(Error::Unsteady(operation.to_owned()))
     }
 
     async fn dump_once(
         &self,
-        doing: &str,
-        ask: RouteNetlinkMessage,
+        operation: &str,
+        request: RouteNetlinkMessage,
     ) -> Result<Option<Vec<RouteNetlinkMessage>>> {
-        let mut ask = NetlinkMessage::from(ask);
-        ask.header.flags = NLM_F_REQUEST | NLM_F_DUMP;
-        let mut answers = self.handle.clone().request(ask).map_err(|_| closed(doing))?;
-        let (mut found, mut steady) = (Vec::new(), true);
-        while let Some(answer) = answers.next().await {
-            steady &= answer.header.flags & NLM_F_DUMP_INTR == 0;
-            match answer.payload {
+        let mut request = NetlinkMessage::from(request);
+        request.header.flags = NLM_F_REQUEST | NLM_F_DUMP;
+        let mut responses = self.handle.clone().request(request).map_err(|_| closed(operation))?;
+        let (mut found, mut consistent) = (Vec::new(), true);
+        while let Some(response) = responses.next().await {
+            consistent &= response.header.flags & NLM_F_DUMP_INTR == 0;
+            match response.payload {
                 NetlinkPayload::InnerMessage(entry) => found.push(entry),
-                NetlinkPayload::Error(told) => return Err(refused(doing, &told)),
+                NetlinkPayload::Error(error) => return Err(kernel_error(operation, &error)),
                 NetlinkPayload::Done(end) if end.code < 0 => {
-                    return Err(Error::refused(doing, end.code, &[]));
+                    return Err(Error::refused(operation, end.code, &[]));
                 }
-                NetlinkPayload::Done(_) => return Ok(steady.then_some(found)),
+                NetlinkPayload::Done(_) => return Ok(consistent.then_some(found)),
                 _ => {}
             }
         }
-        Err(closed(doing))
+        Err(closed(operation))
     }
 }
 
-/// Hears the kernel's notices, in the namespace of the thread that opened it.
+/// A blocking subscription to rtnetlink notifications in the namespace of the thread that opened it.
 pub struct Listener {
-    heard: Heard,
+    notifications: NotificationStream,
     runtime: Runtime,
 }
 
 impl Listener {
-    /// Listens from now on.
+    /// Joins the multicast group.
     pub fn open(group: MulticastGroup) -> Result<Self> {
         let runtime = runtime()?;
         let entered = runtime.enter();
-        let (driver, _, heard) = rtnetlink::new_multicast_connection(&[group])?;
-        drive(driver)?;
+        let (driver, _, notifications) = rtnetlink::new_multicast_connection(&[group])?;
+        spawn_driver(driver)?;
         drop(entered);
-        Ok(Self { heard, runtime })
+        Ok(Self { notifications, runtime })
     }
 
-    /// Waits for notices until `done` says so; `false` when that takes longer than `patience`
-    /// between two of them.
+    /// Receives notifications until `done` returns true. Returns `false` if none arrives within
+    /// `timeout`.
     pub fn wait(
         &mut self,
-        patience: Duration,
+        timeout: Duration,
         mut done: impl FnMut(RouteNetlinkMessage) -> bool,
     ) -> Result<bool> {
-        let Self { heard, runtime } = self;
+        let Self { notifications, runtime } = self;
         runtime.block_on(async {
             loop {
-                let Ok(next) = tokio::time::timeout(patience, heard.next()).await else {
+                let Ok(next) = tokio::time::timeout(timeout, notifications.next()).await else {
                     return Ok(false);
                 };
-                match next.map(|(notice, _)| notice.payload) {
-                    Some(NetlinkPayload::InnerMessage(notice)) => {
-                        if done(notice) {
+                match next.map(|(message, _)| message.payload) {
+                    Some(NetlinkPayload::InnerMessage(message)) => {
+                        if done(message) {
                             return Ok(true);
                         }
                     }
@@ -145,47 +151,51 @@ impl Listener {
                         return Err(io::Error::from_raw_os_error(libc::ENOBUFS).into());
                     }
                     Some(_) => {}
-                    None => return Err(closed("notices")),
+                    None => return Err(closed("receive netlink notifications")),
                 }
             }
         })
     }
 }
 
-/// Notices of changes for code that does not wait: they come for as long as `tasks` run.
-pub fn listen(groups: &[MulticastGroup], tasks: &Tasks) -> Result<Heard> {
-    let (mut driver, _, heard) = rtnetlink::new_multicast_connection(groups)?;
+/// Subscribes to rtnetlink multicast groups from async code. The stream ends when `tasks` stop.
+pub fn listen(groups: &[MulticastGroup], tasks: &Tasks) -> Result<NotificationStream> {
+    let (mut driver, _, notifications) = rtnetlink::new_multicast_connection(groups)?;
     prepare(driver.socket_mut().socket_mut())?;
     let stop = tasks.stop_token();
-    tasks.spawn_once("rtnetlink notices", async move {
+    tasks.spawn_once("rtnetlink monitor", async move {
         tokio::select! {
             () = driver => {}
             () = stop.cancelled() => {}
         }
     });
-    Ok(heard)
+    Ok(notifications)
 }
 
 fn runtime() -> Result<Runtime> {
     Ok(Builder::new_current_thread().enable_io().enable_time().build()?)
 }
 
-/// Lets the driver run whenever the entered runtime does; the answer becomes true when it ends.
-fn drive(mut driver: Driver) -> Result<Arc<AtomicBool>> {
+/// Spawns the driver on the entered runtime. The returned flag is set when the driver exits.
+fn spawn_driver(mut driver: Driver) -> Result<Arc<AtomicBool>> {
     prepare(driver.socket_mut().socket_mut())?;
     let ended = Arc::new(AtomicBool::new(false));
-    let tell = ended.clone();
+    let flag = ended.clone();
     Tasks::new().spawn_once("rtnetlink", async move {
         driver.await;
-        tell.store(true, Ordering::Release);
+        flag.store(true, Ordering::Release);
     });
     Ok(ended)
 }
 
-fn refused(doing: &str, told: &ErrorMessage) -> Error {
-    Error::refused(doing, told.raw_code(), told.header.get(HEADER..).unwrap_or(&[]))
+fn kernel_error(operation: &str, error: &ErrorMessage) -> Error {
+    Error::refused(operation, error.raw_code(), error.header.get(HEADER..).unwrap_or(&[]))
 }
 
-fn closed(doing: &str) -> Error {
-    io::Error::new(io::ErrorKind::BrokenPipe, format!("{doing}: closed")).into()
+fn closed(operation: &str) -> Error {
+    io::Error::new(io::ErrorKind::BrokenPipe, format!("{operation}: connection closed")).into()
 }
+
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use self::NotificationStream as Heard;

@@ -1,11 +1,10 @@
-//! Accepts in Docker's chain DOCKER-USER, labelled as ours.
+//! Adds labelled ACCEPT rules for pod traffic to Docker's DOCKER-USER chain.
 //!
-//! Why there: Docker sets the policy of its FORWARD chain to drop, and an accept in another table
-//! cannot override that. Docker keeps DOCKER-USER's rules when it starts again, but a firewall
-//! that is reloaded does not, so this is checked again whenever the ruleset changes.
+//! Docker sets the FORWARD policy to DROP, which an accept in another table cannot override. The rules
+//! survive a Docker restart but not a firewall reload, so they are checked whenever the ruleset changes.
 //!
-//! The chain is in nftables (also where `iptables` is the nft variant) or in the old x_tables. The
-//! first is spoken to by netlink. The second has no netlink interface; its own program is used.
+//! The chain is either in nftables (including iptables-nft), which is managed over netlink, or in legacy
+//! x_tables, which has no netlink interface and is managed by running `iptables-run_iptables_legacy`.
 
 use std::process::Command;
 
@@ -15,21 +14,20 @@ use crate::net::nft::{Expr, Transaction, Verdict, chains, rules};
 use super::links::POD_LINK_PREFIX;
 use crate::net::proxy::layout::SERVICE_MARK;
 
-/// The table that has Docker's chain.
+/// The table that contains DOCKER-USER.
 pub const TABLE: &str = "filter";
 const CHAIN: &str = "DOCKER-USER";
-/// The comment of each of our rules.
+/// The comment that identifies our rules.
 const LABEL: &str = "clusterd";
-/// The program that speaks to x_tables.
-const LEGACY: &str = "iptables-legacy";
-/// The tables that x_tables has in this namespace; reading it loads no module.
+/// The command that manages x_tables.
+const IPTABLES_LEGACY: &str = "iptables-legacy";
+/// Lists the x_tables tables of this network namespace. Reading it does not load a kernel module.
 const LEGACY_TABLES: &str = "/proc/thread-self/net/ip_tables_names";
 
-/// What is accepted, as the old program's words and as nftables' expressions.
+/// A rule's match, as iptables arguments and as nftables expressions.
 type Rule = (&'static [&'static str], fn(&mut Expr<'_>));
 
-/// The rules: what comes from a pod, what goes to a pod, and what a Service leads from one host to
-/// another.
+/// Accept traffic from pods, traffic to pods, and Service traffic forwarded to another host.
 const RULES: [Rule; 3] = [
     (&["-i", "cld+"], |rule| {
         rule.from_link(POD_LINK_PREFIX);
@@ -42,52 +40,52 @@ const RULES: [Rule; 3] = [
     }),
 ];
 
-/// Where Docker has its chain.
+/// The firewall backend that contains DOCKER-USER.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Backend {
-    /// In nftables.
+    /// nftables, including iptables-nft.
     Nftables,
-    /// In x_tables.
+    /// Legacy x_tables.
     Legacy,
 }
 
-/// Whether the old x_tables are in use here.
+/// Returns whether the legacy `filter` table exists.
 fn legacy_used() -> bool {
     let tables = std::fs::read_to_string(LEGACY_TABLES).unwrap_or_default();
     tables.lines().any(|table| table == TABLE)
 }
 
-/// Finds Docker's chain.
+/// Returns the backends that have a DOCKER-USER chain.
 pub fn backends() -> anyhow::Result<Vec<Backend>> {
     let mut found = Vec::new();
     let mut socket = Socket::open()?;
     if chains(&mut socket, TABLE)?.iter().any(|chain| chain == CHAIN) {
         found.push(Backend::Nftables);
     }
-    if legacy_used() && legacy(&["-n", "-L", CHAIN])?.is_some() {
+    if legacy_used() && run_iptables_legacy(&["-n", "-L", CHAIN])?.is_some() {
         found.push(Backend::Legacy);
     }
     Ok(found)
 }
 
-/// Adds what is missing; says whether anything was.
+/// Adds missing rules. Returns whether any were added.
 pub fn ensure() -> anyhow::Result<bool> {
     let mut changed = false;
     for backend in backends()? {
-        let now = match backend {
+        let added = match backend {
             Backend::Nftables => ensure_nft()?,
             Backend::Legacy => ensure_legacy()?,
         };
-        if now {
-            tracing::info!(?backend, "accepted pod traffic in Docker's {CHAIN} chain");
+        if added {
+            tracing::info!(?backend, "added rules for pod traffic to Docker's {CHAIN} chain");
         }
-        changed |= now;
+        changed |= added;
     }
     Ok(changed)
 }
 
-/// Adds what is missing in the old x_tables, which tell nobody when they change: to be called
-/// before a pod relies on it. It costs one read of a file where they are not in use.
+/// Adds missing rules if x_tables is in use. It has no change notifications, so this runs before each pod
+/// is attached. Costs one file read on hosts without x_tables.
 pub fn ensure_before_pod() -> anyhow::Result<()> {
     if legacy_used() {
         ensure()?;
@@ -101,8 +99,8 @@ pub fn remove() -> anyhow::Result<()> {
         match backend {
             Backend::Nftables => remove_nft()?,
             Backend::Legacy => {
-                for (what, _) in RULES {
-                    while legacy(&legacy_rule("-D", what))?.is_some() {}
+                for (match_args, _) in RULES {
+                    while run_iptables_legacy(&legacy_rule("-D", match_args))?.is_some() {}
                 }
             }
         }
@@ -110,16 +108,17 @@ pub fn remove() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// How many rules of ours there are.
+/// Returns the number of our rules in DOCKER-USER.
 pub fn count() -> anyhow::Result<usize> {
     let mut count = 0;
     for backend in backends()? {
         count += match backend {
-            Backend::Nftables => ours_in_nft()?.1.len(),
+            Backend::Nftables => nft_rule_handles()?.1.len(),
             Backend::Legacy => {
                 let mut found = 0;
-                for (what, _) in RULES {
-                    found += usize::from(legacy(&legacy_rule("-C", what))?.is_some());
+                for (match_args, _) in RULES {
+                    found +=
+                        usize::from(run_iptables_legacy(&legacy_rule("-C", match_args))?.is_some());
                 }
                 found
             }
@@ -128,25 +127,25 @@ pub fn count() -> anyhow::Result<usize> {
     Ok(count)
 }
 
-fn ours_in_nft() -> anyhow::Result<(Socket, Vec<u64>)> {
+fn nft_rule_handles() -> anyhow::Result<(Socket, Vec<u64>)> {
     let mut socket = Socket::open()?;
     let all = rules(&mut socket, TABLE, CHAIN)?;
-    let ours = all.into_iter().filter(|(_, comment)| comment == LABEL);
-    Ok((socket, ours.map(|(handle, _)| handle).collect()))
+    let handles = all.into_iter().filter(|(_, comment)| comment == LABEL);
+    Ok((socket, handles.map(|(handle, _)| handle).collect()))
 }
 
-/// Adds what is missing in nftables; nothing where Docker's chain is not there.
+/// Adds missing rules in nftables, if DOCKER-USER exists there. Returns whether any were added.
 pub fn ensure_nft() -> anyhow::Result<bool> {
     let mut socket = Socket::open()?;
     if !chains(&mut socket, TABLE)?.iter().any(|chain| chain == CHAIN) {
         return Ok(false);
     }
-    let (mut socket, ours) = ours_in_nft()?;
-    if ours.len() == RULES.len() {
+    let (mut socket, handles) = nft_rule_handles()?;
+    if handles.len() == RULES.len() {
         return Ok(false);
     }
     let mut transaction = Transaction::on(TABLE);
-    for handle in ours {
+    for handle in handles {
         transaction.delete_rule(CHAIN, handle);
     }
     for (_, matches) in RULES {
@@ -155,14 +154,14 @@ pub fn ensure_nft() -> anyhow::Result<bool> {
             rule.count().verdict(Verdict::Accept);
         });
     }
-    transaction.commit(&mut socket, "accept pods in DOCKER-USER")?;
+    transaction.commit(&mut socket, "add rules to DOCKER-USER")?;
     Ok(true)
 }
 
 fn remove_nft() -> anyhow::Result<()> {
-    let (mut socket, ours) = ours_in_nft()?;
+    let (mut socket, handles) = nft_rule_handles()?;
     let mut transaction = Transaction::on(TABLE);
-    for handle in ours {
+    for handle in handles {
         transaction.delete_rule(CHAIN, handle);
     }
     Ok(transaction.commit(&mut socket, "remove our rules from DOCKER-USER")?)
@@ -170,24 +169,24 @@ fn remove_nft() -> anyhow::Result<()> {
 
 fn ensure_legacy() -> anyhow::Result<bool> {
     let mut changed = false;
-    for (what, _) in RULES {
-        if legacy(&legacy_rule("-C", what))?.is_none() {
-            let added = legacy(&legacy_rule("-I", what))?.is_some();
-            anyhow::ensure!(added, "{LEGACY} would not accept pods in {CHAIN}");
+    for (match_args, _) in RULES {
+        if run_iptables_legacy(&legacy_rule("-C", match_args))?.is_none() {
+            let added = run_iptables_legacy(&legacy_rule("-I", match_args))?.is_some();
+            anyhow::ensure!(added, "{IPTABLES_LEGACY} failed to add a rule to {CHAIN}");
             changed = true;
         }
     }
     Ok(changed)
 }
 
-fn legacy_rule(verb: &'static str, what: &[&'static str]) -> Vec<&'static str> {
+fn legacy_rule(verb: &'static str, match_args: &[&'static str]) -> Vec<&'static str> {
     let label = ["-m", "comment", "--comment", LABEL, "-j", "ACCEPT"];
-    [&[verb, CHAIN], what, &label].concat()
+    [&[verb, CHAIN], match_args, &label].concat()
 }
 
-/// Runs the old program: its output, or nothing when it says no or is not there.
-fn legacy(arguments: &[&str]) -> anyhow::Result<Option<String>> {
-    match Command::new(LEGACY).arg("-w").args(arguments).output() {
+/// Runs `iptables-run_iptables_legacy`. Returns its stdout, or `None` if it fails or is not installed.
+fn run_iptables_legacy(arguments: &[&str]) -> anyhow::Result<Option<String>> {
+    match Command::new(IPTABLES_LEGACY).arg("-w").args(arguments).output() {
         Ok(output) if output.status.success() => {
             Ok(Some(String::from_utf8_lossy(&output.stdout).into_owned()))
         }

@@ -1,28 +1,28 @@
-//! What a host must have before its first pod: forwarding, our own link, the guard routes.
+//! Host setup before the first pod: IP forwarding, the node link and catch-all routes.
 //!
-//! Why first: from the moment that this returns no packet for an unknown pod or Service leaves the
-//! host by its default route, whatever else has not started yet.
+//! This runs first, so that packets for unknown pods or Services never leave through the default route,
+//! even if nothing else has started.
 
 use std::fs;
 use std::net::Ipv4Addr;
 
-use crate::net::proxy::layout::Ranges;
+use crate::net::proxy::layout::ClusterCidrs;
 use crate::stdx::cidr::Cidr;
 
 use super::links::{Link, Links, NODE_LINK, NODE_LINK_PEER, POD_LINK_PREFIX, ROUTE_PROTOCOL};
 use super::tunnel::TUNNEL_LINK;
 
 const IP_FORWARD: &str = "/proc/sys/net/ipv4/ip_forward";
-/// Bytes of a packet where no link of the host tells.
+/// The MTU used when the host has no uplink.
 pub const MTU_DEFAULT: u32 = 1500;
 
-/// Makes link, addresses and guard routes; may be repeated.
-pub fn prepare(links: &mut Links, ranges: &Ranges, dns: Ipv4Addr) -> anyhow::Result<()> {
-    refuse_overlap(links, ranges)?;
-    links.add_guard(ranges.cluster)?;
+/// Enables IP forwarding and creates the node link, the DNS address and the catch-all routes. Idempotent.
+pub fn prepare(links: &mut Links, ranges: &ClusterCidrs, dns: Ipv4Addr) -> anyhow::Result<()> {
+    check_route_overlap(links, ranges)?;
+    links.add_unreachable_route(ranges.cluster)?;
     if fs::read_to_string(IP_FORWARD)?.trim() != "1" {
         fs::write(IP_FORWARD, "1")?;
-        tracing::info!("switched on IPv4 forwarding ({IP_FORWARD})");
+        tracing::info!("enabled IPv4 forwarding ({IP_FORWARD})");
     }
     let index = links.ensure_node_link()?;
     links.add_address(index, dns)?;
@@ -33,12 +33,12 @@ pub fn prepare(links: &mut Links, ranges: &Ranges, dns: Ipv4Addr) -> anyhow::Res
         links.add_route(ranges.service, index, None, None)?;
     }
     tracing::info!(link = NODE_LINK, pods = %ranges.cluster, services = %ranges.service, %dns,
-        "the host's network is prepared");
+        "host network configured");
     Ok(())
 }
 
-/// Puts the gateway of the node's pods on our link, where a former one goes, and makes it the source
-/// of the host's own connections to Services.
+/// Assigns the pod gateway address to the node link, replacing any previous one, and makes it the source
+/// address of the host's connections to Services.
 pub fn set_gateway(
     links: &mut Links,
     service: Cidr,
@@ -46,40 +46,40 @@ pub fn set_gateway(
     gateway: Ipv4Addr,
 ) -> anyhow::Result<()> {
     let index = links.ensure_node_link()?;
-    // The new source before the old one goes: the kernel removes routes whose source it loses.
+    // Update the route before removing the old address: the kernel deletes routes that lose their source.
     links.add_address(index, gateway)?;
     links.add_route(service, index, None, Some(gateway))?;
-    links.keep_addresses(index, &[dns, gateway])?;
+    links.set_addresses(index, &[dns, gateway])?;
     Ok(())
 }
 
-/// The link that packets to other nodes take, with the network that it is on: the one that carries
-/// `address`, else that of the default route.
+/// Returns the link to other nodes and its subnet. This is the link that has `address`, or else the link
+/// of the default route.
 pub fn uplink(
     links: &mut Links,
     address: Option<Ipv4Addr>,
 ) -> anyhow::Result<Option<(Link, Option<Cidr>)>> {
     let all = links.links()?;
-    let held = links
+    let assigned = links
         .addresses()?
         .into_iter()
-        .find(|held| Some(held.address) == address && !held.address.is_loopback());
-    if let Some(held) = held
-        && let Some(link) = all.into_iter().find(|link| link.index == held.link)
+        .find(|assigned| Some(assigned.address) == address && !assigned.address.is_loopback());
+    if let Some(assigned) = assigned
+        && let Some(link) = all.into_iter().find(|link| link.index == assigned.link)
     {
-        return Ok(Some((link, Some(Cidr::new(held.address, held.length)))));
+        return Ok(Some((link, Some(Cidr::new(assigned.address, assigned.length)))));
     }
     Ok(links.uplink()?.map(|link| (link, None)))
 }
 
-/// Whether a route takes packets out of `range`. One that only contains it, as VPNs have them, does
-/// not: the kernel prefers the narrower ones, which are ours.
-fn takes_from(route: Cidr, range: Cidr) -> bool {
+/// Returns whether a route diverts traffic from `range`. A wider route, as VPNs often add, does not,
+/// because the kernel prefers our more specific routes.
+fn shadows(route: Cidr, range: Cidr) -> bool {
     route.length() >= range.length() && range.contains(route.base())
 }
 
-/// A route of somebody else inside our ranges would take pods' or Services' packets away.
-pub fn refuse_overlap(links: &mut Links, ranges: &Ranges) -> anyhow::Result<()> {
+/// Fails if a foreign route lies within the cluster CIDR or the Service CIDR.
+pub fn check_route_overlap(links: &mut Links, ranges: &ClusterCidrs) -> anyhow::Result<()> {
     let names = links.links()?;
     for route in links.routes()? {
         if route.protocol == ROUTE_PROTOCOL || route.to.length() == 0 {
@@ -93,8 +93,8 @@ pub fn refuse_overlap(links: &mut Links, ranges: &Ranges) -> anyhow::Result<()> 
             let name = name.map_or("no link", |link| link.name.as_str());
             let ours = name.starts_with(POD_LINK_PREFIX) || name.starts_with(NODE_LINK);
             anyhow::ensure!(
-                ours || !takes_from(route.to, range),
-                "the host's route to {} by {name} takes packets out of the {what} range {range}: \
+                ours || !shadows(route.to, range),
+                "the host's route to {} via {name} overlaps the {what} CIDR {range}: \
                  choose another range with {flag}",
                 route.to
             );
@@ -103,7 +103,7 @@ pub fn refuse_overlap(links: &mut Links, ranges: &Ranges) -> anyhow::Result<()> 
     Ok(())
 }
 
-/// What of ours this host has, one line each.
+/// Lists our links and routes, one per line.
 pub fn inventory(links: &mut Links) -> anyhow::Result<Vec<String>> {
     let mut found = Vec::new();
     for link in links.links()? {
@@ -119,7 +119,7 @@ pub fn inventory(links: &mut Links) -> anyhow::Result<Vec<String>> {
     Ok(found)
 }
 
-/// Removes all links and routes of ours.
+/// Removes all of our links and routes.
 pub fn remove(links: &mut Links) -> anyhow::Result<()> {
     for link in links.links()? {
         if is_ours(&link.name) && link.name != NODE_LINK_PEER {
@@ -139,21 +139,25 @@ fn is_ours(name: &str) -> bool {
     super::links::address_of_link(name).is_some() || own.contains(&name)
 }
 
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use self::check_route_overlap as refuse_overlap;
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn only_a_route_inside_a_range_takes_its_packets() {
+    fn only_routes_inside_a_cidr_shadow_it() {
         let range: Cidr = "10.42.0.0/16".parse().unwrap();
-        for (route, takes) in [
+        for (route, expected) in [
             ("10.42.0.0/16", true),
             ("10.42.3.0/24", true),
             ("10.0.0.0/8", false),
             ("10.42.0.0/15", false),
             ("10.43.0.0/16", false),
         ] {
-            assert_eq!(takes_from(route.parse().unwrap(), range), takes, "{route}");
+            assert_eq!(shadows(route.parse().unwrap(), range), expected, "{route}");
         }
     }
 }

@@ -1,8 +1,7 @@
-//! Which pod holds which address: one small file an address, made and renamed into place.
+//! Pod IP address management (IPAM), with one atomically written lease file per address.
 //!
-//! Why files and not one table: a file that exists is an address that is taken, whatever moment the
-//! process died at. A file whose link is gone belongs to a namespace that is gone, so a start drops
-//! it; a link whose file is gone gets its file back from the link's label.
+//! An address is allocated exactly when its file exists, so a crash at any point is safe. At startup,
+//! files without a link are deleted, and missing files are restored from the link's alias.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -15,45 +14,45 @@ use serde::{Deserialize, Serialize};
 use crate::client::node::{PodRef, PortMapping};
 use crate::stdx::cidr::Cidr;
 
-/// The first address that a pod may have: 0 names the range, 1 is the gateway.
+/// The index of the first pod address: 0 is the network address and 1 is the gateway.
 const FIRST_POD_INDEX: u64 = 2;
-/// Bytes that the kernel keeps of a link's label; a longer pod name (it is ASCII) is cut.
+/// Maximum length of a link alias. Longer labels (they are ASCII) are truncated.
 const LABEL_BYTES_MAX: usize = 250;
 
-/// Who holds an address.
+/// The pod that an address is allocated to.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lease {
-    /// The pod's uid.
+    /// The pod's UID.
     pub uid: String,
-    /// The pod's namespace, for people.
+    /// The pod's namespace. Informational only.
     #[serde(default)]
     pub namespace: String,
-    /// The pod's name, for people.
+    /// The pod's name. Informational only.
     #[serde(default)]
     pub name: String,
-    /// The network namespace that the address is in (its inode number), 0 when unknown.
+    /// The inode number of the pod's network namespace, or 0 if unknown.
     #[serde(default)]
     pub netns: u64,
-    /// The ports of the host that lead to the pod.
+    /// The pod's host port mappings.
     #[serde(default)]
     pub ports: Vec<PortMapping>,
 }
 
 impl Lease {
-    /// A lease for this pod and namespace.
+    /// Creates a lease for a pod in the network namespace with inode `netns`.
     pub fn new(pod: &PodRef, netns: u64, ports: &[PortMapping]) -> Self {
         let PodRef { namespace, name, uid } = pod.clone();
         Self { uid, namespace, name, netns, ports: ports.to_vec() }
     }
 
-    /// The label that the pod's link carries.
+    /// Returns the alias to set on the pod's host-side link.
     pub fn label(&self) -> String {
         let Self { uid, netns, namespace, name, .. } = self;
         let label = format!("clusterd pod {uid} {netns} {namespace}/{name}");
         label.chars().take(LABEL_BYTES_MAX).collect()
     }
 
-    /// Reads a link's label, which tells no ports: the node names them when it attaches the pod again.
+    /// Parses a link alias. It has no host ports; the kubelet supplies them when it reattaches the pod.
     pub fn from_label(label: &str) -> Option<Self> {
         let mut words = label.strip_prefix("clusterd pod ")?.split(' ');
         let (uid, netns) = (words.next()?.to_owned(), words.next()?.parse().ok()?);
@@ -63,35 +62,34 @@ impl Lease {
     }
 }
 
-/// Why no address was given.
+/// An IPAM error.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The directory cannot be read or written.
     #[error("{path}: {source}")]
     Io {
-        /// Where.
+        /// The file or directory that was accessed.
         path: PathBuf,
-        /// What the system said.
+        /// The underlying I/O error.
         source: io::Error,
     },
-    /// Each address of the range is taken.
-    #[error("no free address left in the node's pod range {0}")]
+    /// All addresses of the pod CIDR are allocated.
+    #[error("no free address left in the node's pod CIDR {0}")]
     Full(Cidr),
 }
 
-/// The addresses in use.
+/// The pod address allocator.
 #[derive(Debug)]
 pub struct Ipam {
     directory: PathBuf,
     leases: BTreeMap<Ipv4Addr, Lease>,
-    /// The address given last: the next one is looked for behind it, so that an address rests for
-    /// as long as possible before another pod gets it.
+    /// The most recently allocated address. Allocation is round-robin from here, to delay address reuse.
     last: Option<Ipv4Addr>,
 }
 
 impl Ipam {
-    /// Reads the directory and makes it agree with the links that live: `live` holds each pod
-    /// link's address and label.
+    /// Loads the lease files and reconciles them with `live`, the address and alias of each existing pod
+    /// link.
     pub fn open(directory: &Path, live: &[(Ipv4Addr, String)]) -> Result<Self, Error> {
         let io = |source| Error::Io { path: directory.to_owned(), source };
         fs::create_dir_all(directory).map_err(io)?;
@@ -102,13 +100,13 @@ impl Ipam {
             let entry = entry.map_err(io)?;
             let file_name = entry.file_name();
             let Some(address) = file_name.to_str().and_then(|name| name.parse().ok()) else {
-                // A write that was cut short.
+                // A temporary file from an interrupted write.
                 fs::remove_file(entry.path()).map_err(io)?;
                 continue;
             };
-            let made = entry.metadata().and_then(|meta| meta.modified()).ok();
-            if made > newest {
-                (newest, ipam.last) = (made, Some(address));
+            let modified_at = entry.metadata().and_then(|meta| meta.modified()).ok();
+            if modified_at > newest {
+                (newest, ipam.last) = (modified_at, Some(address));
             }
             let lease = fs::read(entry.path()).ok();
             match lease.and_then(|bytes| serde_json::from_slice::<Lease>(&bytes).ok()) {
@@ -122,37 +120,41 @@ impl Ipam {
             if let (false, Some(lease)) =
                 (ipam.leases.contains_key(address), Lease::from_label(label))
             {
-                ipam.put(*address, lease)?;
+                ipam.persist(*address, lease)?;
             }
         }
         Ok(ipam)
     }
 
-    /// The address that `uid` holds.
+    /// Returns the address and lease of the pod with this UID.
     pub fn of(&self, uid: &str) -> Option<(Ipv4Addr, &Lease)> {
         let found = self.leases.iter().find(|(_, lease)| lease.uid == uid);
         found.map(|(address, lease)| (*address, lease))
     }
 
-    /// All that is held.
+    /// Returns all leases by address.
     pub fn leases(&self) -> &BTreeMap<Ipv4Addr, Lease> {
         &self.leases
     }
 
-    /// Takes a free address of `range` for `lease`; on disk when this returns.
+    /// Allocates a free address in `range`. The lease is persisted before this returns.
     pub fn allocate(&mut self, range: Cidr, lease: Lease) -> Result<Ipv4Addr, Error> {
-        let address = self.free(range).ok_or(Error::Full(range))?;
-        self.put(address, lease)?;
+        let address = self.next_free(range).ok_or(Error::Full(range))?;
+        self.persist(address, lease)?;
         self.last = Some(address);
         Ok(address)
     }
 
-    /// Writes down that a pod has other ports of the host than before.
+    /// Persists a lease if it changed, for example in its host ports.
     pub fn renew(&mut self, address: Ipv4Addr, lease: Lease) -> Result<(), Error> {
-        if self.leases.get(&address) == Some(&lease) { Ok(()) } else { self.put(address, lease) }
+        if self.leases.get(&address) == Some(&lease) {
+            Ok(())
+        } else {
+            self.persist(address, lease)
+        }
     }
 
-    /// Gives an address back.
+    /// Releases an address and deletes its lease file.
     pub fn release(&mut self, address: Ipv4Addr) -> Result<(), Error> {
         let path = self.directory.join(address.to_string());
         match fs::remove_file(&path) {
@@ -165,8 +167,8 @@ impl Ipam {
         Ok(())
     }
 
-    fn free(&self, range: Cidr) -> Option<Ipv4Addr> {
-        // The last address of a range is the broadcast address to some programs.
+    fn next_free(&self, range: Cidr) -> Option<Ipv4Addr> {
+        // Skip the last address, which some programs treat as the broadcast address.
         let usable = range.size().checked_sub(FIRST_POD_INDEX + 1).filter(|count| *count > 0)?;
         let after = self.last.and_then(|last| range.index(last)).unwrap_or(FIRST_POD_INDEX - 1);
         (0..usable)
@@ -177,7 +179,7 @@ impl Ipam {
             .find(|address| !self.leases.contains_key(address))
     }
 
-    fn put(&mut self, address: Ipv4Addr, lease: Lease) -> Result<(), Error> {
+    fn persist(&mut self, address: Ipv4Addr, lease: Lease) -> Result<(), Error> {
         let path = self.directory.join(address.to_string());
         self.write(&path, &lease).map_err(|source| Error::Io { path, source })?;
         self.leases.insert(address, lease);
@@ -185,11 +187,11 @@ impl Ipam {
     }
 
     fn write(&self, path: &Path, lease: &Lease) -> io::Result<()> {
-        let draft = self.directory.join(".new");
-        let mut file = fs::File::create(&draft)?;
+        let temp_path = self.directory.join(".new");
+        let mut file = fs::File::create(&temp_path)?;
         file.write_all(&serde_json::to_vec(lease)?)?;
         file.sync_data()?;
-        fs::rename(&draft, path)?;
+        fs::rename(&temp_path, path)?;
         fs::File::open(&self.directory)?.sync_data()
     }
 }
@@ -204,15 +206,15 @@ mod tests {
     }
 
     #[test]
-    fn an_address_rests_before_it_is_given_again() {
+    fn addresses_are_allocated_round_robin() {
         let dir = tempfile::tempdir().unwrap();
         let range: Cidr = "10.42.0.0/29".parse().unwrap();
         let mut ipam = Ipam::open(dir.path(), &[]).unwrap();
-        let given: Vec<_> = ["a", "b", "c", "d", "e"]
+        let allocated: Vec<_> = ["a", "b", "c", "d", "e"]
             .iter()
             .map(|uid| ipam.allocate(range, lease(uid)).unwrap().octets()[3])
             .collect();
-        assert_eq!(given, [2, 3, 4, 5, 6]);
+        assert_eq!(allocated, [2, 3, 4, 5, 6]);
         assert!(matches!(ipam.allocate(range, lease("f")), Err(Error::Full(_))));
         ipam.release(Ipv4Addr::new(10, 42, 0, 3)).unwrap();
         ipam.release(Ipv4Addr::new(10, 42, 0, 5)).unwrap();
@@ -222,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn a_start_believes_the_links() {
+    fn open_reconciles_lease_files_with_links() {
         let dir = tempfile::tempdir().unwrap();
         let range: Cidr = "10.42.0.0/24".parse().unwrap();
         let mut ipam = Ipam::open(dir.path(), &[]).unwrap();

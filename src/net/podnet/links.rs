@@ -1,9 +1,9 @@
-//! Links, addresses, routes and neighbours, by the crate `rtnetlink`.
+//! Manages links, addresses, routes and neighbours through `rtnetlink`.
 //!
-//! Why /32 addresses behind the node's gateway address and no bridge: replies between two pods of
-//! one node pass the same hooks as all other traffic, whatever bridge-nf-call-iptables says, and
-//! there is no flooding. Both ends know each other's hardware address from the start (permanent
-//! neighbours made from the pod's address), so the first packet needs no ARP.
+//! Pods get routed /32 addresses instead of a bridge. Traffic between pods on one node then passes the
+//! same netfilter hooks as all other traffic, regardless of bridge-nf-call-iptables, and nothing is
+//! flooded. Both ends have permanent neighbour entries, with MACs derived from the pod IP, so the first
+//! packet needs no ARP.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::os::fd::{AsRawFd, BorrowedFd};
@@ -29,93 +29,93 @@ use crate::stdx::cidr::Cidr;
 
 use super::connection::{Connection, Listener};
 
-/// What our pod links' names begin with; the pod's address in hexadecimal follows.
+/// The name prefix of host-side pod links. It is followed by the pod IP in hexadecimal.
 pub const POD_LINK_PREFIX: &str = "cld";
-/// The node's own link: gateway and DNS address, and the way of the Service range.
+/// The node link. It holds the gateway and DNS addresses, and the Service CIDR is routed to it.
 pub const NODE_LINK: &str = "clusterd0";
-/// Its other end, which exists only because a veth has two.
+/// The unused veth peer of [`NODE_LINK`].
 pub const NODE_LINK_PEER: &str = "clusterd1";
-/// The interface in a pod.
+/// The name of the interface inside a pod.
 pub const POD_INTERFACE: &str = "eth0";
 /// The `rtm_protocol` that marks our routes (`ip route show proto 201`).
 pub const ROUTE_PROTOCOL: u8 = 201;
-/// The metric of the guard routes: any other route to the range is better.
-const GUARD_METRIC: u32 = 0xff00_0000;
+/// The metric of the `unreachable` routes, high enough that any other route is preferred.
+const UNREACHABLE_METRIC: u32 = 0xff00_0000;
 
 /// The attribute that holds a link's IPv4 settings.
 const IFLA_INET_CONF: u16 = 1;
 
-/// Settings of a host-side link, by the kernel's `IPV4_DEVCONF_` number. Redirects off: a pod that
-/// reaches itself through a Service must not be told a shorter way. `route_localnet` lets a node
-/// port answer on 127.0.0.1; a rule in our table drops what pods send to loopback addresses.
+/// Settings of a host-side link, by `IPV4_DEVCONF_` index. Redirects are off so that hairpin traffic
+/// through a Service does not trigger them. `route_localnet` makes node ports work on 127.0.0.1; an
+/// nftables rule drops packets from pods to loopback addresses.
 const POD_LINK_SETTINGS: [(u16, u32); 6] = [
     (1, 1),  // forwarding
     (4, 0),  // accept_redirects
     (6, 0),  // send_redirects
-    (3, 0),  // proxy_arp: the gateway address answers, nothing else does
+    (3, 0),  // proxy_arp: only answer ARP for the gateway address
     (9, 0),  // accept_source_route
     (26, 1), // route_localnet
 ];
 
-/// A link as the kernel lists it.
+/// A network interface.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Link {
-    /// Its index.
+    /// The interface index.
     pub index: u32,
-    /// Its name.
+    /// The interface name.
     pub name: String,
-    /// The text that we labelled it with.
+    /// The interface alias, which identifies the pod on pod links.
     pub alias: String,
-    /// Its hardware address.
+    /// The MAC address.
     pub mac: Vec<u8>,
-    /// Bytes that a packet may have.
+    /// The MTU in bytes.
     pub mtu: u32,
-    /// It was brought up.
+    /// Whether the link is administratively up.
     pub up: bool,
-    /// It carries packets.
+    /// Whether the link is operationally up.
     pub running: bool,
 }
 
-/// An IPv4 address of this host.
+/// An IPv4 address assigned to an interface.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Held {
-    /// The address.
+pub struct InterfaceAddress {
+    /// The local address.
     pub address: Ipv4Addr,
-    /// The leading bits that its network has in common.
+    /// The prefix length.
     pub length: u8,
-    /// The link that carries it.
+    /// The interface index.
     pub link: u32,
 }
 
-/// A route as the kernel lists it (IPv4, main table).
+/// An IPv4 route in the main table.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Route {
-    /// Where it leads.
+    /// The destination CIDR.
     pub to: Cidr,
-    /// Its link, or 0.
+    /// The index of the output interface, or 0.
     pub link: u32,
-    /// Its `rtm_protocol`.
+    /// The `rtm_protocol`, which identifies the route's creator.
     pub protocol: u8,
-    /// Its metric.
+    /// The metric. Lower values are preferred.
     pub metric: u32,
-    /// The next host on the way.
+    /// The next hop.
     pub gateway: Option<Ipv4Addr>,
-    /// The address that the host's own connections take.
+    /// The preferred source address.
     pub source: Option<Ipv4Addr>,
-    /// What becomes of its packets.
+    /// The route type, such as unicast or unreachable.
     pub kind: RouteType,
 }
 
 impl Route {
-    /// One of our routes to `to`, whatever way it takes.
+    /// Returns a route that matches our route to `to` on any link, for deletion.
     pub fn to(to: Cidr) -> Self {
         let (protocol, kind) = (ROUTE_PROTOCOL, RouteType::Unicast);
         Self { to, link: 0, protocol, metric: 0, gateway: None, source: None, kind }
     }
 }
 
-/// Requests about links in the namespace of the thread that opened it. Its calls wait for the
-/// kernel: not for use within an async task.
+/// A netlink client for the network namespace of the thread that opened it. Its methods block and must
+/// not be called from an async task.
 pub struct Links {
     pub(super) kernel: Connection,
 }
@@ -126,37 +126,37 @@ impl Links {
         Ok(Self { kernel: Connection::open()? })
     }
 
-    /// All links.
+    /// Lists all links.
     pub fn links(&mut self) -> Result<Vec<Link>> {
-        let ask = RouteNetlinkMessage::GetLink(LinkMessage::default());
-        let found = self.kernel.dump("list links", &ask)?;
-        Ok(found.into_iter().filter_map(link_of).collect())
+        let request = RouteNetlinkMessage::GetLink(LinkMessage::default());
+        let found = self.kernel.dump("list links", &request)?;
+        Ok(found.into_iter().filter_map(parse_link).collect())
     }
 
-    /// The link of this name.
+    /// Returns the link with this name, if it exists.
     pub fn link(&mut self, name: &str) -> Result<Option<Link>> {
         Ok(self.links()?.into_iter().find(|link| link.name == name))
     }
 
-    /// All IPv4 addresses of this host.
-    pub fn addresses(&mut self) -> Result<Vec<Held>> {
-        let mut ask = AddressMessage::default();
-        ask.header.family = AddressFamily::Inet;
-        let ask = RouteNetlinkMessage::GetAddress(ask);
-        let found = self.kernel.dump("list addresses", &ask)?;
-        Ok(found.into_iter().filter_map(address_of).collect())
+    /// Lists all IPv4 addresses.
+    pub fn addresses(&mut self) -> Result<Vec<InterfaceAddress>> {
+        let mut request = AddressMessage::default();
+        request.header.family = AddressFamily::Inet;
+        let request = RouteNetlinkMessage::GetAddress(request);
+        let found = self.kernel.dump("list addresses", &request)?;
+        Ok(found.into_iter().filter_map(parse_address).collect())
     }
 
-    /// All IPv4 routes of the main table.
+    /// Lists the IPv4 routes of the main table.
     pub fn routes(&mut self) -> Result<Vec<Route>> {
-        let mut ask = RouteMessage::default();
-        ask.header.address_family = AddressFamily::Inet;
-        let ask = RouteNetlinkMessage::GetRoute(ask);
-        let found = self.kernel.dump("list routes", &ask)?;
-        Ok(found.into_iter().filter_map(route_of).collect())
+        let mut request = RouteMessage::default();
+        request.header.address_family = AddressFamily::Inet;
+        let request = RouteNetlinkMessage::GetRoute(request);
+        let found = self.kernel.dump("list routes", &request)?;
+        Ok(found.into_iter().filter_map(parse_route).collect())
     }
 
-    /// Makes the pair of links between the node and the namespace `netns`.
+    /// Creates a pod's veth pair, with one end in `netns`.
     pub fn add_pod_pair(&mut self, pod: Ipv4Addr, mtu: u32, netns: BorrowedFd<'_>) -> Result<()> {
         let name = pod_link(pod);
         let peer = LinkUnspec::new_with_name(POD_INTERFACE)
@@ -178,7 +178,7 @@ impl Links {
         self.kernel.run(&format!("create link {name}"), request)
     }
 
-    /// Makes the node's own link where it is missing and brings it up; returns its index.
+    /// Creates the node link if it is missing and brings it up. Returns its index.
     pub fn ensure_node_link(&mut self) -> Result<u32> {
         if self.link(NODE_LINK)?.is_none() {
             self.add_link(NODE_LINK, LinkVeth::new(NODE_LINK, NODE_LINK_PEER).build())?;
@@ -202,7 +202,7 @@ impl Links {
         self.kernel.run(&format!("bring up {name}"), request)
     }
 
-    /// Sets what a pod's host-side link needs, and its label, and brings it up.
+    /// Applies the IPv4 settings and the alias to a host-side pod link, and brings it up.
     pub fn configure_pod_link(&mut self, link: &Link, alias: &str) -> Result<()> {
         let change = LinkUnspec::new_with_index(link.index)
             .up()
@@ -213,8 +213,8 @@ impl Links {
         self.kernel.run(&format!("configure {}", link.name), request)
     }
 
-    /// Makes the node's link and removes it again, unless it is there: can this kernel do it?
-    pub fn try_pair(&mut self) -> Result<()> {
+    /// Checks for veth support by creating and deleting the node link, unless it already exists.
+    pub fn probe_veth(&mut self) -> Result<()> {
         if self.link(NODE_LINK)?.is_some() {
             return Ok(());
         }
@@ -222,41 +222,43 @@ impl Links {
         self.remove_link(NODE_LINK)
     }
 
-    /// Removes a link; no error when there is none.
+    /// Deletes a link. Succeeds if it does not exist.
     pub fn remove_link(&mut self, name: &str) -> Result<()> {
         let link = LinkUnspec::new_with_name(name).build();
         let request = self.kernel.handle().link().del_with_message(link).execute();
-        let done = self.kernel.run(&format!("remove link {name}"), request);
-        forgive(done, &[libc::ENODEV])
+        let result = self.kernel.run(&format!("remove link {name}"), request);
+        ignore_errno(result, &[libc::ENODEV])
     }
 
-    /// Gives a link a /32 address.
+    /// Adds a /32 address to a link.
     pub fn add_address(&mut self, link: u32, address: Ipv4Addr) -> Result<()> {
         let add = self.kernel.handle().address().add(link, IpAddr::V4(address), 32);
         self.kernel.run(&format!("add address {address}"), add.replace().execute())
     }
 
-    /// Lets a link have these /32 addresses and no others.
-    pub fn keep_addresses(&mut self, link: u32, wanted: &[Ipv4Addr]) -> Result<()> {
-        let held: Vec<Held> =
-            self.addresses()?.into_iter().filter(|one| one.link == link).collect();
-        for address in wanted.iter().filter(|want| held.iter().all(|one| one.address != **want)) {
+    /// Makes `wanted` the only IPv4 addresses of a link. Missing ones are added as /32.
+    pub fn set_addresses(&mut self, link: u32, wanted: &[Ipv4Addr]) -> Result<()> {
+        let assigned: Vec<InterfaceAddress> =
+            self.addresses()?.into_iter().filter(|entry| entry.link == link).collect();
+        for address in
+            wanted.iter().filter(|want| assigned.iter().all(|entry| entry.address != **want))
+        {
             self.add_address(link, *address)?;
         }
-        for old in held.iter().filter(|one| !wanted.contains(&one.address)) {
+        for old in assigned.iter().filter(|entry| !wanted.contains(&entry.address)) {
             self.remove_address(link, old.address)?;
         }
         Ok(())
     }
 
     fn remove_address(&mut self, link: u32, address: Ipv4Addr) -> Result<()> {
-        let gone = AddressMessageBuilder::<Ipv4Addr>::new().index(link).address(address, 32);
-        let request = self.kernel.handle().address().del(gone.build()).execute();
-        let done = self.kernel.run(&format!("remove address {address}"), request);
-        forgive(done, &[libc::EADDRNOTAVAIL])
+        let message = AddressMessageBuilder::<Ipv4Addr>::new().index(link).address(address, 32);
+        let request = self.kernel.handle().address().del(message.build()).execute();
+        let result = self.kernel.run(&format!("remove address {address}"), request);
+        ignore_errno(result, &[libc::EADDRNOTAVAIL])
     }
 
-    /// Sets how many bytes a link's packets may have.
+    /// Sets a link's MTU if it differs.
     pub fn set_mtu(&mut self, link: &Link, mtu: u32) -> Result<()> {
         if link.mtu == mtu {
             return Ok(());
@@ -266,15 +268,15 @@ impl Links {
         self.kernel.run(&format!("set the MTU of {}", link.name), request)
     }
 
-    /// Tells a link the hardware address of a neighbour for good.
+    /// Adds or replaces a permanent neighbour entry.
     pub fn add_neighbour(&mut self, link: u32, address: Ipv4Addr, mac: [u8; 6]) -> Result<()> {
         let add = self.kernel.handle().neighbours().add(link, IpAddr::V4(address));
         let request = add.link_layer_address(&mac).replace().execute();
         self.kernel.run(&format!("add neighbour {address}"), request)
     }
 
-    /// Routes `to` over a link: straight, or by way of `gateway`; `source` is the address that the
-    /// host's own connections take.
+    /// Adds or replaces a route to `to` on a link, optionally via `gateway`. `source` is the preferred
+    /// source address.
     pub fn add_route(
         &mut self,
         to: Cidr,
@@ -294,26 +296,27 @@ impl Links {
         self.kernel.run(&format!("add route to {to}"), request)
     }
 
-    /// Makes a range unreachable except where a better route exists.
-    pub fn add_guard(&mut self, range: Cidr) -> Result<()> {
-        let guard = our_route(range).kind(RouteType::Unreachable).priority(GUARD_METRIC).build();
-        let request = self.kernel.handle().route().add(guard).replace().execute();
+    /// Adds a low-priority `unreachable` route for `range`.
+    pub fn add_unreachable_route(&mut self, range: Cidr) -> Result<()> {
+        let route =
+            our_route(range).kind(RouteType::Unreachable).priority(UNREACHABLE_METRIC).build();
+        let request = self.kernel.handle().route().add(route).replace().execute();
         self.kernel.run(&format!("make {range} unreachable"), request)
     }
 
     /// Removes one of our routes.
     pub fn remove_route(&mut self, route: &Route) -> Result<()> {
-        let mut gone =
+        let mut message =
             our_route(route.to).scope(RouteScope::NoWhere).kind(route.kind).priority(route.metric);
         if route.link != 0 {
-            gone = gone.output_interface(route.link);
+            message = message.output_interface(route.link);
         }
-        let request = self.kernel.handle().route().del(gone.build()).execute();
-        let done = self.kernel.run(&format!("remove route to {}", route.to), request);
-        forgive(done, &[libc::ESRCH])
+        let request = self.kernel.handle().route().del(message.build()).execute();
+        let result = self.kernel.run(&format!("remove route to {}", route.to), request);
+        ignore_errno(result, &[libc::ESRCH])
     }
 
-    /// The link and MTU of the default route.
+    /// Returns the link of the default route.
     pub fn uplink(&mut self) -> Result<Option<Link>> {
         let routes = self.routes()?;
         let best = routes
@@ -327,28 +330,29 @@ impl Links {
     }
 }
 
-/// Hears of changes to links, in the namespace of the thread that opened it.
-pub struct Notices {
+/// Receives link notifications in the network namespace of the thread that opened it.
+pub struct LinkMonitor {
     kernel: Listener,
 }
 
-impl Notices {
-    /// Listens from now on.
+impl LinkMonitor {
+    /// Subscribes to link notifications.
     pub fn open() -> Result<Self> {
         Ok(Self { kernel: Listener::open(MulticastGroup::Link)? })
     }
 
-    /// Waits until a link carries packets; `false` when it has not for `patience`.
-    pub fn wait_running(&mut self, index: u32, patience: Duration) -> Result<bool> {
-        self.kernel.wait(patience, |notice| {
-            link_of(notice).is_some_and(|link| link.index == index && link.running)
+    /// Waits until a link is operationally up. Returns `false` if no notification arrives within
+    /// `timeout`.
+    pub fn wait_running(&mut self, index: u32, timeout: Duration) -> Result<bool> {
+        self.kernel.wait(timeout, |message| {
+            parse_link(message).is_some_and(|link| link.index == index && link.running)
         })
     }
 }
 
-/// Whether a notice may be about the way to other nodes: a link that is no pod's, or a route
-/// of ours that somebody took away.
-pub fn concerns_peers(notice: &RouteNetlinkMessage) -> bool {
+/// Returns whether a notification may affect the routes to other nodes: a change to a non-pod link, or
+/// the deletion of one of our gateway routes.
+pub fn concerns_peers(message: &RouteNetlinkMessage) -> bool {
     let link = |entry: &LinkMessage| {
         let name = entry.attributes.iter().find_map(|attribute| match attribute {
             LinkAttribute::IfName(name) => Some(name.as_str()),
@@ -356,17 +360,17 @@ pub fn concerns_peers(notice: &RouteNetlinkMessage) -> bool {
         });
         name.is_none_or(|name| address_of_link(name).is_none())
     };
-    match notice {
+    match message {
         RouteNetlinkMessage::NewLink(entry) | RouteNetlinkMessage::DelLink(entry) => link(entry),
         RouteNetlinkMessage::DelRoute(entry) => {
             u8::from(entry.header.protocol) == ROUTE_PROTOCOL
-                && entry.attributes.iter().any(|one| matches!(one, RouteAttribute::Gateway(_)))
+                && entry.attributes.iter().any(|attr| matches!(attr, RouteAttribute::Gateway(_)))
         }
         _ => false,
     }
 }
 
-fn link_of(entry: RouteNetlinkMessage) -> Option<Link> {
+fn parse_link(entry: RouteNetlinkMessage) -> Option<Link> {
     let RouteNetlinkMessage::NewLink(entry) = entry else { return None };
     let up = entry.header.flags.contains(LinkFlags::Up);
     let mut link = Link { index: entry.header.index, up, ..Link::default() };
@@ -383,21 +387,21 @@ fn link_of(entry: RouteNetlinkMessage) -> Option<Link> {
     Some(link)
 }
 
-fn address_of(entry: RouteNetlinkMessage) -> Option<Held> {
+fn parse_address(entry: RouteNetlinkMessage) -> Option<InterfaceAddress> {
     let RouteNetlinkMessage::NewAddress(entry) = entry else { return None };
-    let (mut own, mut other) = (None, None);
+    let (mut local, mut peer_address) = (None, None);
     for attribute in &entry.attributes {
         match attribute {
-            AddressAttribute::Local(IpAddr::V4(address)) => own = Some(*address),
-            AddressAttribute::Address(IpAddr::V4(address)) => other = Some(*address),
+            AddressAttribute::Local(IpAddr::V4(address)) => local = Some(*address),
+            AddressAttribute::Address(IpAddr::V4(address)) => peer_address = Some(*address),
             _ => {}
         }
     }
     let (length, link) = (entry.header.prefix_len, entry.header.index);
-    Some(Held { address: own.or(other)?, length, link })
+    Some(InterfaceAddress { address: local.or(peer_address)?, length, link })
 }
 
-fn route_of(entry: RouteNetlinkMessage) -> Option<Route> {
+fn parse_route(entry: RouteNetlinkMessage) -> Option<Route> {
     let RouteNetlinkMessage::NewRoute(entry) = entry else { return None };
     let header = &entry.header;
     if header.table != RouteHeader::RT_TABLE_MAIN {
@@ -419,24 +423,24 @@ fn route_of(entry: RouteNetlinkMessage) -> Option<Route> {
     Some(Route { to, link, protocol: header.protocol.into(), metric, gateway, source, kind })
 }
 
-/// The name of the host-side link of the pod at `address`.
+/// Returns the name of the host-side link of the pod at `address`.
 pub fn pod_link(address: Ipv4Addr) -> String {
     format!("{POD_LINK_PREFIX}{:08x}", u32::from(address))
 }
 
-/// The pod's address, from the name of its host-side link.
+/// Parses the pod IP from the name of a host-side link.
 pub fn address_of_link(name: &str) -> Option<Ipv4Addr> {
     let hex = name.strip_prefix(POD_LINK_PREFIX).filter(|hex| hex.len() == 8)?;
     u32::from_str_radix(hex, 16).ok().map(Ipv4Addr::from)
 }
 
-/// The hardware address of a pod's interface (locally administered, from its IP address).
+/// Returns the locally administered MAC of a pod's interface, derived from the pod IP.
 pub fn pod_mac(address: Ipv4Addr) -> [u8; 6] {
     let [a, b, c, d] = address.octets();
     [0x0a, 0x58, a, b, c, d]
 }
 
-/// The hardware address of the host's side.
+/// Returns the MAC of the host end of a pod's veth pair.
 pub fn host_mac(address: Ipv4Addr) -> [u8; 6] {
     let [a, b, c, d] = address.octets();
     [0x0e, 0x58, a, b, c, d]
@@ -448,8 +452,7 @@ fn our_route(to: Cidr) -> RouteMessageBuilder<Ipv4Addr> {
         .protocol(RouteProtocol::from(ROUTE_PROTOCOL))
 }
 
-/// The settings as attributes. Written out here because the crate's own list of them leaves out
-/// what is to be 0.
+/// Encodes [`POD_LINK_SETTINGS`] by hand, because the crate's own type omits settings that are 0.
 pub(super) fn link_settings() -> LinkAttribute {
     let settings = POD_LINK_SETTINGS
         .map(|(setting, value)| DefaultNla::new(setting, value.to_ne_bytes().to_vec()));
@@ -459,11 +462,35 @@ pub(super) fn link_settings() -> LinkAttribute {
     LinkAttribute::AfSpecUnspec(vec![AfSpecUnspec::Inet(vec![inet])])
 }
 
-/// Success also when the kernel refused for one of these reasons: it is so already.
-pub(super) fn forgive(done: Result<()>, errors: &[i32]) -> Result<()> {
-    match done {
+/// Treats the given errno values as success, for idempotent operations.
+pub(super) fn ignore_errno(result: Result<()>, errors: &[i32]) -> Result<()> {
+    match result {
         Err(error) if error.errno().is_some_and(|number| errors.contains(&number)) => Ok(()),
         other => other,
+    }
+}
+
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use self::InterfaceAddress as Held;
+#[doc(hidden)]
+pub use self::LinkMonitor as Notices;
+
+// Former method names, kept for compatibility.
+impl Links {
+    #[doc(hidden)]
+    pub fn add_guard(&mut self, range: Cidr) -> Result<()> {
+        self.add_unreachable_route(range)
+    }
+
+    #[doc(hidden)]
+    pub fn keep_addresses(&mut self, link: u32, wanted: &[Ipv4Addr]) -> Result<()> {
+        self.set_addresses(link, wanted)
+    }
+
+    #[doc(hidden)]
+    pub fn try_pair(&mut self) -> Result<()> {
+        self.probe_veth()
     }
 }
 
@@ -472,11 +499,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_link_name_tells_the_address_back() {
+    fn link_name_round_trips_the_pod_ip() {
         let address = Ipv4Addr::new(10, 42, 0, 7);
         let name = pod_link(address);
         assert_eq!(name, "cld0a2a0007");
-        assert!(name.len() <= 15, "the kernel's limit");
+        assert!(name.len() <= 15, "name exceeds IFNAMSIZ");
         assert_eq!(address_of_link(&name), Some(address));
         assert_eq!(address_of_link("clusterd0"), None);
         assert_ne!(pod_mac(address), host_mac(address));

@@ -1,8 +1,7 @@
-//! The pod network: gives a pod its interface, its address and its routes.
+//! The pod network: sets up each pod's interface, address and routes, like a CNI plugin.
 //!
-//! Why idempotent throughout: the node calls `attach` again after a restart of either side, and a
-//! step that was cut short is repaired by doing all of them again. The truth is in the kernel and
-//! in one small file an address (`ipam`); nothing is held in memory that could not be read again.
+//! Every step is idempotent. The kubelet calls `attach` again after a restart, and an interrupted attach
+//! is repaired by repeating it. All state is in the kernel and in the IPAM lease files.
 
 pub mod connection;
 pub mod docker_user;
@@ -29,23 +28,23 @@ use crate::client::node::{PodAddresses, PodNetwork, PodRef, PortMapping};
 use crate::stdx::cidr::Cidr;
 
 use ipam::{Ipam, Lease};
-use links::{Links, Notices, POD_INTERFACE, address_of_link, host_mac, pod_link, pod_mac};
+use links::{LinkMonitor, Links, POD_INTERFACE, address_of_link, host_mac, pod_link, pod_mac};
 
-/// How long a pod waits for the node's pod range before its attach fails (and is tried again).
-const RANGE_WAIT_MAX: Duration = Duration::from_secs(30);
-/// How long an attach waits for its link to carry packets, between two notices about links.
-const RUNNING_WAIT_MAX: Duration = Duration::from_secs(1);
+/// How long an attach waits for the node's pod CIDR before it fails and is retried.
+const POD_CIDR_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long an attach waits for the next link notification while its link is not yet up.
+const LINK_UP_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// What the node's pods get.
+/// The network parameters of this node's pods.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Place {
-    /// The range of their addresses.
+pub struct PodSubnet {
+    /// The node's pod CIDR.
     pub range: Cidr,
-    /// Bytes that their packets may have.
+    /// The MTU of pod interfaces.
     pub mtu: u32,
 }
 
-/// The address of a node's end of each pod's link: the first one of the range of its pods.
+/// Returns the pod gateway address, which is the first host address of the pod CIDR.
 pub fn gateway(range: Cidr) -> Option<Ipv4Addr> {
     range.nth(1)
 }
@@ -54,18 +53,18 @@ pub fn gateway(range: Cidr) -> Option<Ipv4Addr> {
 #[derive(Clone)]
 pub struct Network {
     ipam: Arc<Mutex<Ipam>>,
-    place: watch::Receiver<Option<Place>>,
-    /// Told when the ports of the host that lead to pods have changed.
+    subnet: watch::Receiver<Option<PodSubnet>>,
+    /// Notified when the host port mappings change.
     ports_changed: Arc<Notify>,
 }
 
 impl Network {
-    /// Reads what is there: address files in `directory`, links in the kernel. `place` is
-    /// known once the node has a pod range.
+    /// Restores state from the lease files in `directory` and from the existing links. `subnet` is set
+    /// once the node has a pod CIDR.
     pub fn open(
         directory: &Path,
         links: &mut Links,
-        place: watch::Receiver<Option<Place>>,
+        subnet: watch::Receiver<Option<PodSubnet>>,
     ) -> anyhow::Result<Self> {
         let mut live = Vec::new();
         for link in links.links()? {
@@ -73,17 +72,17 @@ impl Network {
             if Lease::from_label(&link.alias).is_some() {
                 live.push((address, link.alias));
             } else {
-                // An attach that was cut short before the link had its label.
+                // Left over from an attach that was interrupted before it set the alias.
                 links.remove_link(&link.name)?;
             }
         }
         let ipam = Ipam::open(directory, &live)?;
-        tracing::info!(pods = ipam.leases().len(), "pod network opened");
+        tracing::info!(pods = ipam.leases().len(), "pod network initialized");
         let ipam = Arc::new(Mutex::new(ipam));
-        Ok(Self { ipam, place, ports_changed: Arc::default() })
+        Ok(Self { ipam, subnet, ports_changed: Arc::default() })
     }
 
-    /// The ports of the host that lead to pods, with the pods' addresses.
+    /// Returns all host port mappings, each with its pod's IP.
     pub fn host_ports(&self) -> Vec<(Ipv4Addr, PortMapping)> {
         let ipam = self.ipam.lock();
         let of = |(address, lease): (&Ipv4Addr, &Lease)| {
@@ -92,38 +91,40 @@ impl Network {
         ipam.leases().iter().flat_map(of).collect()
     }
 
-    /// Waits until [`Network::host_ports`] may say something else.
+    /// Waits until the result of [`Network::host_ports`] may have changed.
     pub async fn host_ports_changed(&self) {
         self.ports_changed.notified().await;
     }
 
-    async fn known_place(&self) -> anyhow::Result<Place> {
-        let mut place = self.place.clone();
-        let known = tokio::time::timeout(RANGE_WAIT_MAX, place.wait_for(Option::is_some));
-        let known = known.await.context("the node has no pod range yet (spec.podCIDR)")?;
-        known.ok().and_then(|place| *place).context("the network is stopping")
+    async fn wait_for_subnet(&self) -> anyhow::Result<PodSubnet> {
+        let mut subnet = self.subnet.clone();
+        let known = tokio::time::timeout(POD_CIDR_TIMEOUT, subnet.wait_for(Option::is_some));
+        let known = known.await.context("the node has no pod CIDR yet (spec.podCIDR)")?;
+        known.ok().and_then(|subnet| *subnet).context("the pod network is shutting down")
     }
 
-    fn attach_now(
+    fn attach_blocking(
         &self,
         pod: &PodRef,
         path: &Path,
         ports: &[PortMapping],
-        place: Place,
+        subnet: PodSubnet,
     ) -> anyhow::Result<Ipv4Addr> {
-        let Place { range, mtu } = place;
+        let PodSubnet { range, mtu } = subnet;
         let netns = File::open(path).with_context(|| format!("open {}", path.display()))?;
         let inode = netns.metadata()?.ino();
-        let gateway = self::gateway(range).context("the node's pod range is too small")?;
+        let gateway = self::gateway(range).context("the node's pod CIDR is too small")?;
         let mut links = Links::open()?;
         if let Err(error) = docker_user::ensure_before_pod() {
-            tracing::warn!("Docker's firewall may drop pods' packets: {error:#}");
+            tracing::warn!(
+                "failed to add DOCKER-USER rules; pod traffic may be dropped: {error:#}"
+            );
         }
         let lease = Lease::new(pod, inode, ports);
         let address = self.lease(&mut links, range, &lease)?;
-        let done = connect(&mut links, &lease, address, gateway, mtu, netns);
-        if let Err(error) = done {
-            // The address stays with the pod, which will ask again; a half-made link does not.
+        let result = connect(&mut links, &lease, address, gateway, mtu, netns);
+        if let Err(error) = result {
+            // Remove the partly configured link, but keep the address for the pod's next attempt.
             links.remove_link(&pod_link(address))?;
             return Err(error.context(format!("connect pod {}/{}", pod.namespace, pod.name)));
         }
@@ -134,19 +135,20 @@ impl Network {
         Ok(address)
     }
 
-    /// The pod's address: the one that it has in this namespace, else a new one.
+    /// Returns the pod's address if its network namespace is unchanged, and otherwise allocates a new
+    /// one.
     fn lease(&self, links: &mut Links, range: Cidr, lease: &Lease) -> anyhow::Result<Ipv4Addr> {
-        let held = {
+        let existing = {
             let ipam = self.ipam.lock();
-            ipam.of(&lease.uid).map(|(address, held)| (address, held.netns))
+            ipam.of(&lease.uid).map(|(address, existing)| (address, existing.netns))
         };
-        match held {
+        match existing {
             Some((address, netns)) if netns == lease.netns => {
                 self.ipam.lock().renew(address, lease.clone())?;
                 return Ok(address);
             }
             Some((address, _)) => {
-                // Another sandbox: its link goes with its namespace, and the address may rest.
+                // The pod has a new sandbox. Release the old sandbox's link and address.
                 links.remove_link(&pod_link(address))?;
                 self.ipam.lock().release(address)?;
             }
@@ -155,9 +157,10 @@ impl Network {
         Ok(self.ipam.lock().allocate(range, lease.clone())?)
     }
 
-    fn detach_now(&self, uid: &str) -> anyhow::Result<()> {
-        let held = self.ipam.lock().of(uid).map(|(address, lease)| (address, lease.ports.len()));
-        let Some((address, ports)) = held else { return Ok(()) };
+    fn detach_blocking(&self, uid: &str) -> anyhow::Result<()> {
+        let existing =
+            self.ipam.lock().of(uid).map(|(address, lease)| (address, lease.ports.len()));
+        let Some((address, ports)) = existing else { return Ok(()) };
         Links::open()?.remove_link(&pod_link(address))?;
         self.ipam.lock().release(address)?;
         if ports > 0 {
@@ -176,18 +179,18 @@ impl PodNetwork for Network {
         netns: &Path,
         ports: &[PortMapping],
     ) -> anyhow::Result<PodAddresses> {
-        let place = self.known_place().await?;
-        let (me, pod, netns): (Self, PodRef, PathBuf) =
+        let subnet = self.wait_for_subnet().await?;
+        let (this, pod, netns): (Self, PodRef, PathBuf) =
             (self.clone(), pod.clone(), netns.to_owned());
         let ports = ports.to_vec();
-        let attach = move || me.attach_now(&pod, &netns, &ports, place);
+        let attach = move || this.attach_blocking(&pod, &netns, &ports, subnet);
         let address = tokio::task::spawn_blocking(attach).await??;
         Ok(PodAddresses { ips: vec![IpAddr::V4(address)] })
     }
 
     async fn detach(&self, uid: &str) -> anyhow::Result<()> {
-        let (me, uid) = (self.clone(), uid.to_owned());
-        tokio::task::spawn_blocking(move || me.detach_now(&uid)).await?
+        let (this, uid) = (self.clone(), uid.to_owned());
+        tokio::task::spawn_blocking(move || this.detach_blocking(&uid)).await?
     }
 
     async fn list(&self) -> Vec<String> {
@@ -195,7 +198,7 @@ impl PodNetwork for Network {
     }
 }
 
-/// Makes and configures both ends.
+/// Creates and configures both ends of the pod's veth pair.
 fn connect(
     links: &mut Links,
     lease: &Lease,
@@ -208,29 +211,29 @@ fn connect(
     if links.link(&name)?.is_none() {
         links.add_pod_pair(address, mtu, netns.as_fd())?;
     }
-    let link = links.link(&name)?.with_context(|| format!("link {name} has gone"))?;
+    let link = links.link(&name)?.with_context(|| format!("link {name} disappeared"))?;
     links.set_mtu(&link, mtu)?;
     links.configure_pod_link(&link, &lease.label())?;
     links.add_address(link.index, gateway)?;
     links.add_neighbour(link.index, address, pod_mac(address))?;
     links.add_route(Cidr::new(address, 32), link.index, None, Some(gateway))?;
-    let mut notices = Notices::open()?;
-    // A thread of its own, which ends here: no thread of a pool may stay in a pod's namespace.
-    let inside = std::thread::Builder::new().name("netns".to_owned()).spawn(move || {
+    let mut monitor = LinkMonitor::open()?;
+    // Use a short-lived thread, so that no pooled thread is left in the pod's network namespace.
+    let thread = std::thread::Builder::new().name("netns".to_owned()).spawn(move || {
         move_into_link_name_space(netns.as_fd(), Some(LinkNameSpaceType::Network))?;
-        configure_inside(address, gateway, mtu)
+        configure_pod_netns(address, gateway, mtu)
     })?;
-    inside.join().map_err(|_| anyhow::anyhow!("the thread in the pod's namespace panicked"))??;
-    // The end that was brought up first drops packets until the kernel has noticed the other.
+    thread.join().map_err(|_| anyhow::anyhow!("the thread in the pod's namespace panicked"))??;
+    // The end that came up first drops packets until the kernel sees a carrier from its peer.
     let running = links.link(&name)?.is_some_and(|link| link.running);
-    if !running && !notices.wait_running(link.index, RUNNING_WAIT_MAX)? {
-        tracing::warn!(link = %name, "the link is slow to come up");
+    if !running && !monitor.wait_running(link.index, LINK_UP_TIMEOUT)? {
+        tracing::warn!(link = %name, "timed out waiting for pod link to come up");
     }
     Ok(())
 }
 
-/// The pod's end: loopback up, address, gateway, default route.
-fn configure_inside(address: Ipv4Addr, gateway: Ipv4Addr, mtu: u32) -> anyhow::Result<()> {
+/// Configures the pod's namespace: loopback, address, gateway neighbour and default route.
+fn configure_pod_netns(address: Ipv4Addr, gateway: Ipv4Addr, mtu: u32) -> anyhow::Result<()> {
     let mut links = Links::open()?;
     let all = links.links()?;
     for link in &all {
@@ -247,3 +250,7 @@ fn configure_inside(address: Ipv4Addr, gateway: Ipv4Addr, mtu: u32) -> anyhow::R
     links.add_route(Cidr::new(Ipv4Addr::UNSPECIFIED, 0), link.index, Some(gateway), None)?;
     Ok(())
 }
+
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use self::PodSubnet as Place;

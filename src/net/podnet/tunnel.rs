@@ -1,8 +1,7 @@
-//! The tunnel to other nodes: one VXLAN link that learns nothing, its neighbours and its forwarding
-//! entries.
+//! The VXLAN link to other nodes, with its neighbour and forwarding database (FDB) entries.
 //!
-//! Why no learning and no flooding: every node derives every other one's hardware address from its
-//! IP address, so all entries are written from the Node objects and nothing is ever guessed.
+//! Learning and flooding are off. Each node's tunnel MAC is derived from its IP, so all entries can be
+//! programmed from the Node objects.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
@@ -16,53 +15,53 @@ use rtnetlink::{LinkUnspec, LinkVxlan};
 use crate::net::netlink::Result;
 use crate::stdx::limits::TUNNEL_PORT;
 
-use super::links::{Link, Links, forgive, link_settings};
+use super::links::{Link, Links, ignore_errno, link_settings};
 
-/// The link to other nodes.
+/// The name of the VXLAN link.
 pub const TUNNEL_LINK: &str = "clusterd-vxlan";
-/// The number by which the kernel tells our tunnel from others on the same port.
-const TUNNEL_ID: u32 = 201;
-/// Bytes that the tunnel adds to a packet: outer IP and UDP headers, VXLAN's own, Ethernet.
-pub const TUNNEL_BYTES: u32 = 50;
+/// The VXLAN network identifier (VNI).
+const VXLAN_VNI: u32 = 201;
+/// The bytes that VXLAN adds to a packet: the outer IP, UDP, VXLAN and Ethernet headers.
+pub const VXLAN_OVERHEAD_BYTES: u32 = 50;
 
-/// A hardware address.
+/// An Ethernet MAC address.
 pub type Mac = [u8; 6];
 
-/// The hardware address of a node's end of the tunnel (locally administered, from its IP address).
+/// Returns the locally administered MAC of a node's VXLAN link, derived from the node IP.
 pub fn tunnel_mac(node: Ipv4Addr) -> Mac {
     let [a, b, c, d] = node.octets();
     [0x06, 0x58, a, b, c, d]
 }
 
 impl Links {
-    /// Makes the tunnel's link or brings it to this state; returns its index.
-    pub fn ensure_tunnel(&mut self, own: Mac, mtu: u32, address: Ipv4Addr) -> Result<u32> {
+    /// Creates or updates the VXLAN link. Returns its index.
+    pub fn ensure_tunnel(&mut self, mac: Mac, mtu: u32, address: Ipv4Addr) -> Result<u32> {
         let link = match self.link(TUNNEL_LINK)? {
             Some(link) => link,
             None => {
-                let made = LinkVxlan::new(TUNNEL_LINK, TUNNEL_ID).port(TUNNEL_PORT);
-                let made = made.learning(false).mtu(mtu).address(own.to_vec()).build();
-                self.add_link(TUNNEL_LINK, made)?;
+                let vxlan = LinkVxlan::new(TUNNEL_LINK, VXLAN_VNI).port(TUNNEL_PORT);
+                let vxlan = vxlan.learning(false).mtu(mtu).address(mac.to_vec()).build();
+                self.add_link(TUNNEL_LINK, vxlan)?;
                 self.link(TUNNEL_LINK)?.unwrap_or_default()
             }
         };
-        if link.mac != own || link.mtu != mtu || !link.up {
-            let change = LinkUnspec::new_with_index(link.index).mtu(mtu).address(own.to_vec());
+        if link.mac != mac || link.mtu != mtu || !link.up {
+            let change = LinkUnspec::new_with_index(link.index).mtu(mtu).address(mac.to_vec());
             let change = change.append_extra_attribute(link_settings()).up().build();
             let request = self.kernel.handle().link().change(change).execute();
             self.kernel.run(&format!("configure {TUNNEL_LINK}"), request)?;
         }
-        self.keep_addresses(link.index, &[address])?;
+        self.set_addresses(link.index, &[address])?;
         Ok(link.index)
     }
 
-    /// The permanent neighbours of a link.
+    /// Lists the permanent neighbour entries of a link.
     pub fn neighbours(&mut self, link: &Link) -> Result<BTreeMap<Ipv4Addr, Mac>> {
         Ok(self.neighbour_entries(link, AddressFamily::Inet)?.into_iter().collect())
     }
 
-    /// Where the tunnel sends frames for each hardware address.
-    pub fn forwards(&mut self, link: &Link) -> Result<BTreeMap<Mac, Ipv4Addr>> {
+    /// Lists the permanent FDB entries of a link, as a map from MAC to remote node IP.
+    pub fn fdb_entries(&mut self, link: &Link) -> Result<BTreeMap<Mac, Ipv4Addr>> {
         let found = self.neighbour_entries(link, AddressFamily::Bridge)?;
         Ok(found.into_iter().map(|(address, mac)| (mac, address)).collect())
     }
@@ -72,47 +71,47 @@ impl Links {
         link: &Link,
         family: AddressFamily,
     ) -> Result<Vec<(Ipv4Addr, Mac)>> {
-        let mut ask = NeighbourMessage::default();
-        ask.header.family = family;
-        let ask = RouteNetlinkMessage::GetNeighbour(ask);
-        let found = self.kernel.dump("list neighbours", &ask)?;
-        Ok(found.iter().filter_map(|entry| permanent_of(entry, link.index)).collect())
+        let mut request = NeighbourMessage::default();
+        request.header.family = family;
+        let request = RouteNetlinkMessage::GetNeighbour(request);
+        let found = self.kernel.dump("list neighbours", &request)?;
+        Ok(found.iter().filter_map(|entry| parse_permanent_entry(entry, link.index)).collect())
     }
 
-    /// Forgets a neighbour; no error when it is not known.
+    /// Deletes a neighbour entry. Succeeds if it does not exist.
     pub fn remove_neighbour(&mut self, link: u32, address: Ipv4Addr) -> Result<()> {
-        let mut gone = NeighbourMessage::default();
-        gone.header.family = AddressFamily::Inet;
-        gone.header.ifindex = link;
+        let mut message = NeighbourMessage::default();
+        message.header.family = AddressFamily::Inet;
+        message.header.ifindex = link;
         let address = NeighbourAddress::Inet(address);
-        gone.attributes.push(NeighbourAttribute::Destination(address));
-        self.remove_entry(gone)
+        message.attributes.push(NeighbourAttribute::Destination(address));
+        self.remove_entry(message)
     }
 
-    /// Sends the tunnel's frames for `mac` to the node `to`.
-    pub fn add_forward(&mut self, link: u32, mac: Mac, to: Ipv4Addr) -> Result<()> {
+    /// Adds or replaces the FDB entry that sends frames for `mac` to the node `to`.
+    pub fn add_fdb_entry(&mut self, link: u32, mac: Mac, to: Ipv4Addr) -> Result<()> {
         let add = self.kernel.handle().neighbours().add_bridge(link, &mac);
         let add = add.flags(NeighbourFlags::Own).destination(IpAddr::V4(to)).replace();
-        self.kernel.run(&format!("add the forwarding entry of {to}"), add.execute())
+        self.kernel.run(&format!("add FDB entry for {to}"), add.execute())
     }
 
-    /// Forgets where frames for `mac` go; no error when that is not known.
-    pub fn remove_forward(&mut self, link: u32, mac: Mac) -> Result<()> {
-        let mut gone = NeighbourMessage::default();
-        gone.header.family = AddressFamily::Bridge;
-        gone.header.ifindex = link;
-        gone.header.flags = NeighbourFlags::Own;
-        gone.attributes.push(NeighbourAttribute::LinkLayerAddress(mac.to_vec()));
-        self.remove_entry(gone)
+    /// Deletes the FDB entry for `mac`. Succeeds if it does not exist.
+    pub fn remove_fdb_entry(&mut self, link: u32, mac: Mac) -> Result<()> {
+        let mut message = NeighbourMessage::default();
+        message.header.family = AddressFamily::Bridge;
+        message.header.ifindex = link;
+        message.header.flags = NeighbourFlags::Own;
+        message.attributes.push(NeighbourAttribute::LinkLayerAddress(mac.to_vec()));
+        self.remove_entry(message)
     }
 
     fn remove_entry(&mut self, entry: NeighbourMessage) -> Result<()> {
         let request = self.kernel.handle().neighbours().del(entry).execute();
-        forgive(self.kernel.run("remove a neighbour", request), &[libc::ENOENT])
+        ignore_errno(self.kernel.run("remove a neighbour", request), &[libc::ENOENT])
     }
 }
 
-fn permanent_of(entry: &RouteNetlinkMessage, link: u32) -> Option<(Ipv4Addr, Mac)> {
+fn parse_permanent_entry(entry: &RouteNetlinkMessage, link: u32) -> Option<(Ipv4Addr, Mac)> {
     let RouteNetlinkMessage::NewNeighbour(entry) = entry else { return None };
     let header = &entry.header;
     if header.ifindex != link || header.state != NeighbourState::Permanent {
@@ -122,7 +121,7 @@ fn permanent_of(entry: &RouteNetlinkMessage, link: u32) -> Option<(Ipv4Addr, Mac
     for attribute in &entry.attributes {
         match attribute {
             NeighbourAttribute::Destination(NeighbourAddress::Inet(ip)) => address = Some(*ip),
-            // The crate knows no IP address in the bridge's family.
+            // The crate does not decode IP addresses in AF_BRIDGE messages.
             NeighbourAttribute::Destination(NeighbourAddress::Other(bytes)) => {
                 address = <[u8; 4]>::try_from(bytes.as_slice()).ok().map(Ipv4Addr::from);
             }
@@ -131,4 +130,26 @@ fn permanent_of(entry: &RouteNetlinkMessage, link: u32) -> Option<(Ipv4Addr, Mac
         }
     }
     Some((address?, mac?))
+}
+
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use self::VXLAN_OVERHEAD_BYTES as TUNNEL_BYTES;
+
+// Former method names, kept for compatibility.
+impl Links {
+    #[doc(hidden)]
+    pub fn forwards(&mut self, link: &Link) -> Result<BTreeMap<Mac, Ipv4Addr>> {
+        self.fdb_entries(link)
+    }
+
+    #[doc(hidden)]
+    pub fn add_forward(&mut self, link: u32, mac: Mac, to: Ipv4Addr) -> Result<()> {
+        self.add_fdb_entry(link, mac, to)
+    }
+
+    #[doc(hidden)]
+    pub fn remove_forward(&mut self, link: u32, mac: Mac) -> Result<()> {
+        self.remove_fdb_entry(link, mac)
+    }
 }

@@ -1,8 +1,7 @@
-//! Answers load balancers that ask whether this node has endpoints of a Service
-//! (`healthCheckNodePort`), as kube-proxy does.
+//! Serves `healthCheckNodePort`, as kube-proxy does.
 //!
-//! Why: with `externalTrafficPolicy: Local` a packet that reaches a node without an endpoint is
-//! dropped, so the balancer must know which nodes to leave out.
+//! With `externalTrafficPolicy: Local`, a node without endpoints drops the Service's packets, so load
+//! balancers need to know which nodes have one.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -25,41 +24,41 @@ use super::plan::{NodeInfo, ServiceState, health_check};
 use crate::reconcile::ObjectKey;
 use crate::stdx::tasks::{RESTART, Tasks};
 
-/// Connections to one port at a time; more wait.
+/// Maximum number of concurrent connections per port. Further ones wait in the listen backlog.
 const CONNECTIONS_MAX: usize = 32;
-/// How long a client may take to ask.
-const REQUEST_WAIT_MAX: Duration = Duration::from_secs(10);
+/// Timeout for reading the request headers.
+const HEADER_READ_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The servers of this node.
+/// The health check servers of this node, one per Service.
 pub struct HealthChecks {
     tasks: Tasks,
     node: NodeInfo,
-    checks: Mutex<BTreeMap<ObjectKey, (u16, Arc<Check>, Tasks)>>,
+    checks: Mutex<BTreeMap<ObjectKey, (u16, Arc<ServiceHealth>, Tasks)>>,
     healthy: Arc<AtomicBool>,
 }
 
-/// What one server knows.
-struct Check {
+/// The state reported by one health check server.
+struct ServiceHealth {
     service: ObjectKey,
     /// Ready endpoints on this node.
     ready: AtomicUsize,
-    /// Whether the proxy's last pass went well.
+    /// Whether the last proxy sync succeeded.
     healthy: Arc<AtomicBool>,
 }
 
 impl HealthChecks {
-    /// None yet; servers will run under `tasks`.
+    /// Creates an empty set of servers that will run under `tasks`.
     pub fn new(tasks: &Tasks, node: NodeInfo) -> Self {
         let healthy = Arc::new(AtomicBool::new(false));
         Self { tasks: tasks.clone(), node, checks: Mutex::default(), healthy }
     }
 
-    /// Tells whether the rules in the kernel are those of the cluster.
+    /// Records whether the last proxy sync succeeded.
     pub fn set_healthy(&self, healthy: bool) {
         self.healthy.store(healthy, Ordering::Relaxed);
     }
 
-    /// Opens, closes or updates the server of one Service (`None`: it is gone).
+    /// Starts, updates or stops the server of one Service. `state` is `None` if it was deleted.
     pub fn set(&self, key: &ObjectKey, state: Option<&ServiceState>) {
         let wanted = state.and_then(|state| health_check(state, &self.node));
         let mut checks = self.checks.lock();
@@ -75,33 +74,34 @@ impl HealthChecks {
         check.ready.store(ready, Ordering::Relaxed);
     }
 
-    fn open(&self, service: &ObjectKey, port: u16) -> (u16, Arc<Check>, Tasks) {
-        let check = Arc::new(Check {
+    fn open(&self, service: &ObjectKey, port: u16) -> (u16, Arc<ServiceHealth>, Tasks) {
+        let check = Arc::new(ServiceHealth {
             service: service.clone(),
             ready: AtomicUsize::new(0),
             healthy: self.healthy.clone(),
         });
         let tasks = self.tasks.child();
-        let (own, clients) = (check.clone(), tasks.clone());
-        // Another program may have the port for now: the restart tries again.
+        let (task_check, clients) = (check.clone(), tasks.clone());
+        // If the port is in use, the task's restart retries the bind.
         tasks.spawn(format!("health check of {service}"), RESTART, move |stop| {
-            listen(own.clone(), port, clients.clone(), stop)
+            listen(task_check.clone(), port, clients.clone(), stop)
         });
         (port, check, tasks)
     }
 }
 
 async fn listen(
-    check: Arc<Check>,
+    check: Arc<ServiceHealth>,
     port: u16,
     tasks: Tasks,
     stop: CancellationToken,
 ) -> anyhow::Result<()> {
     let listener = TcpListener::bind((Ipv4Addr::UNSPECIFIED, port));
-    let listener = listener.await.with_context(|| format!("health check port {port}"))?;
-    let seats = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+    let listener =
+        listener.await.with_context(|| format!("failed to bind health check port {port}"))?;
+    let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX));
     loop {
-        let seat = seats.clone().acquire_owned().await?;
+        let permit = permits.clone().acquire_owned().await?;
         let client = tokio::select! {
             accepted = listener.accept() => accepted?.0,
             () = stop.cancelled() => return Ok(()),
@@ -112,26 +112,26 @@ async fn listen(
                 () = serve(client, &check) => {}
                 () = stop.cancelled() => {}
             }
-            drop(seat);
+            drop(permit);
         });
     }
 }
 
-async fn serve(client: TcpStream, check: &Check) {
-    let answer = service_fn(async |_| Ok::<_, Infallible>(check.answer()));
+async fn serve(client: TcpStream, check: &ServiceHealth) {
+    let handler = service_fn(async |_| Ok::<_, Infallible>(check.response()));
     let served = http1::Builder::new()
         .timer(TokioTimer::new())
-        .header_read_timeout(REQUEST_WAIT_MAX)
+        .header_read_timeout(HEADER_READ_TIMEOUT)
         .keep_alive(false)
-        .serve_connection(TokioIo::new(client), answer);
+        .serve_connection(TokioIo::new(client), handler);
     if let Err(error) = served.await {
-        tracing::debug!("health check: {error}");
+        tracing::debug!(%error, "health check connection failed");
     }
 }
 
-impl Check {
-    /// Upstream's answer, byte for byte.
-    fn answer(&self) -> Response<String> {
+impl ServiceHealth {
+    /// Builds the same response as kube-proxy, byte for byte.
+    fn response(&self) -> Response<String> {
         let (ready, healthy) =
             (self.ready.load(Ordering::Relaxed), self.healthy.load(Ordering::Relaxed));
         let (namespace, name) = (&self.service.namespace, &self.service.name);

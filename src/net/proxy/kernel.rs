@@ -1,29 +1,28 @@
-//! Brings the table in the kernel to what the plan wants, in one transaction each time.
+//! Applies the desired state to the nftables table, one transaction per sync.
 //!
-//! Why a difference also at the start: the rules of a former process keep working until then and
-//! connections keep their endpoints (the affinity map is never touched). Only another layout or
-//! another range replaces the table, and even then in one transaction.
+//! Startup also applies only a diff, so the previous process's rules keep working and the session
+//! affinity map is preserved. The table is replaced, atomically, only if the layout version or a CIDR
+//! changed.
 
 use std::collections::BTreeSet;
 
-use super::layout::{self, Pick, Ranges, Set};
+use super::layout::{self, ClusterCidrs, PickChain, Set};
 use super::plan::{Elements, Value};
 use super::table::{self, Delta, Table};
 use crate::net::netlink::{Result, Socket};
 use crate::net::nft::{self, TABLE, Transaction, Verdict};
 
-/// The kernel's side. It opens its socket in the network namespace of the thread that made it.
+/// Manages the nftables table in the network namespace of the thread that created it.
 pub struct Kernel {
     socket: Socket,
-    ranges: Ranges,
-    /// The chains that are there.
-    picks: BTreeSet<Pick>,
+    ranges: ClusterCidrs,
+    /// The endpoint selection chains that exist in the kernel.
+    picks: BTreeSet<PickChain>,
 }
 
 impl Kernel {
-    /// Makes sure that the fixed part is there, and with it the guards. What elements a former
-    /// process left stay.
-    pub fn open(ranges: Ranges) -> Result<Self> {
+    /// Creates the table's sets and static rules if needed. Keeps elements left by a previous process.
+    pub fn open(ranges: ClusterCidrs) -> Result<Self> {
         let mut kernel = Self { socket: Socket::open()?, ranges, picks: BTreeSet::new() };
         if !kernel.read_chains()? {
             kernel.replace()?;
@@ -31,46 +30,46 @@ impl Kernel {
         Ok(kernel)
     }
 
-    /// The number by which notices name our own transactions.
+    /// Returns the netlink port ID that identifies our own transactions in notifications.
     pub fn port(&self) -> Result<u32> {
         self.socket.port()
     }
 
-    /// Whether rules can ask if a process listens: tried out, as the kernel may need a module for it.
-    pub fn can_ask_listeners(&mut self) -> bool {
-        const TRIAL: &str = "clusterd-trial";
-        let mut transaction = Transaction::on(TRIAL);
+    /// Probes whether nftables supports the `socket` expression, which may need a kernel module.
+    pub fn supports_socket_match(&mut self) -> bool {
+        const PROBE_TABLE: &str = "clusterd-trial";
+        let mut transaction = Transaction::on(PROBE_TABLE);
         transaction.add_table().add_chain("rule", None).add_rule("rule", |rule| {
-            rule.is_heard().verdict(Verdict::Accept);
+            rule.has_local_socket().verdict(Verdict::Accept);
         });
         transaction.delete_table();
-        let tried = transaction.commit(&mut self.socket, "try a rule");
-        tried
-            .inspect_err(|error| tracing::warn!("no help with names from other nodes: {error}"))
+        let result = transaction.commit(&mut self.socket, "probe the socket expression");
+        result
+            .inspect_err(|error| tracing::warn!(%error, "DNS failover unavailable: no nft_socket"))
             .is_ok()
     }
 
-    /// Applies a difference. The caller reads back and tries again when this fails: somebody
-    /// changed the table.
+    /// Applies `delta`. If this fails, the table was probably modified externally and needs a resync.
     pub fn apply(&mut self, table: &Table, delta: &Delta) -> Result<()> {
         let wanted = table.picks();
         let mut transaction = Transaction::on(TABLE);
         for pick in wanted.difference(&self.picks) {
-            layout::add_pick(&mut transaction, &self.ranges, *pick);
+            layout::add_pick_chain(&mut transaction, &self.ranges, *pick);
         }
         table::write(&mut transaction, delta);
         for pick in self.picks.difference(&wanted) {
             transaction.delete_chain(&pick.to_string());
         }
-        transaction.commit(&mut self.socket, "change service rules")?;
+        transaction.commit(&mut self.socket, "update service rules")?;
         self.picks = wanted;
         Ok(())
     }
 
-    /// Compares the kernel with the plan in full and mends it; how many elements differed.
+    /// Compares the whole kernel table with `table` and repairs it. Returns the number of changed
+    /// elements.
     pub fn resync(&mut self, table: &Table) -> Result<usize> {
         if !self.read_chains()? {
-            tracing::info!("the table `ip {TABLE}` is missing or of another layout: made anew");
+            tracing::info!("recreating missing or outdated nftables table `ip {TABLE}`");
             self.replace()?;
         }
         let delta = table.difference(&self.read_elements()?);
@@ -78,7 +77,7 @@ impl Kernel {
         Ok(delta.len())
     }
 
-    /// All elements that are there.
+    /// Reads the elements of all managed sets from the kernel.
     pub fn read_elements(&mut self) -> Result<Elements> {
         let mut found = Elements::new();
         for set in Set::ALL {
@@ -89,7 +88,7 @@ impl Kernel {
         Ok(found)
     }
 
-    /// Notes which chains there are; whether the table is one of ours as it should be.
+    /// Reloads the list of chains. Returns whether the table exists and has the current layout.
     fn read_chains(&mut self) -> Result<bool> {
         let chains = nft::chains(&mut self.socket, TABLE)?;
         self.picks = chains.iter().filter_map(|chain| chain.parse().ok()).collect();
@@ -99,13 +98,13 @@ impl Kernel {
     fn replace(&mut self) -> Result<()> {
         let mut transaction = Transaction::on(TABLE);
         layout::replace(&mut transaction, &self.ranges);
-        transaction.commit(&mut self.socket, "make the table `ip clusterd`")?;
+        transaction.commit(&mut self.socket, "create table `ip clusterd`")?;
         self.picks.clear();
         Ok(())
     }
 }
 
-/// Removes the table; whether there was one.
+/// Deletes the table. Returns whether it existed.
 pub fn remove() -> Result<bool> {
     let mut socket = Socket::open()?;
     if !exists(&mut socket)? {
@@ -113,11 +112,19 @@ pub fn remove() -> Result<bool> {
     }
     let mut transaction = Transaction::on(TABLE);
     transaction.delete_table();
-    transaction.commit(&mut socket, "remove the table `ip clusterd`")?;
+    transaction.commit(&mut socket, "delete table `ip clusterd`")?;
     Ok(true)
 }
 
-/// Whether the table is there.
+/// Returns whether the table exists.
 pub fn exists(socket: &mut Socket) -> Result<bool> {
     Ok(nft::tables(socket)?.iter().any(|table| table == TABLE))
+}
+
+// Former method names, kept for compatibility.
+impl Kernel {
+    #[doc(hidden)]
+    pub fn can_ask_listeners(&mut self) -> bool {
+        self.supports_socket_match()
+    }
 }

@@ -1,9 +1,9 @@
-//! The fixed part of the table `ip clusterd`: its sets, its base chains, and how a chain picks one
-//! of K endpoints.
+//! The static layout of the table `ip clusterd`: its sets, base chains and endpoint selection
+//! chains.
 //!
-//! Why this shape: a Service is one element of a verdict map and each of its endpoints one element
-//! of another, so that ten thousand Services cost one lookup and a change is two elements. Chains
-//! exist once for each number of endpoints, not for each Service.
+//! A Service is one element of a verdict map, and each endpoint is one element of another map.
+//! Dispatch is one lookup for any number of Services, and an endpoint change updates two elements.
+//! There is one chain per endpoint count, not per Service.
 //!
 //! ```text
 //! services   address . protocol . port        -> goto pick-K
@@ -12,16 +12,14 @@
 //! endpoints  address . protocol . port . slot -> address . port    -> dnat
 //! ```
 //!
-//! Where clients from outside are kept to this node's endpoints (`externalTrafficPolicy: Local`),
-//! these stand a second time, in slots of their own, and the chain is `pick-K-local-L`. Where only
-//! some clients are let in, each of their ranges is an element of `allowed`. A port of the host that
-//! a pod asked for is a node port, or an address and port, with one endpoint. The cluster's DNS is
-//! answered by each node itself; while its process is away, the chain `pick-K-spare` leads the
-//! node's pods to other nodes.
+//! With `externalTrafficPolicy: Local`, the local endpoints are listed again in a separate slot range
+//! and the chain is `pick-K-local-L`. Each CIDR of `loadBalancerSourceRanges` is an element of
+//! `allowed`. A `hostPort` is a node port, or an address and port, with one endpoint. Each node serves
+//! cluster DNS itself; while its process is down, the chain `pick-K-spare` fails over to other nodes.
 //!
-//! ClientIP affinity is a map that packets fill (`affinity`), with the timeout of the Service in
-//! the chain's name. What it says only counts while `sticky` still has that endpoint, so an
-//! endpoint that left is forgotten by the next packet without any help from here.
+//! ClientIP affinity uses the dynamic map `affinity`, with the Service's timeout encoded in the chain
+//! name. An entry is valid only while its endpoint is in `sticky`, so entries for removed endpoints
+//! need no cleanup: the next packet replaces them.
 
 use std::fmt;
 use std::net::Ipv4Addr;
@@ -32,13 +30,13 @@ use crate::net::podnet::links::{NODE_LINK, POD_LINK_PREFIX};
 use crate::net::podnet::tunnel::TUNNEL_LINK;
 use crate::stdx::cidr::Cidr;
 
-/// Counts up when sets, chains or rules below change, so that a new program replaces an old table.
+/// Increment this when the sets, chains or rules below change, so that an upgrade replaces the table.
 const LAYOUT_VERSION: u32 = 2;
-/// Clients whose choice is remembered; more are served without affinity.
+/// Maximum number of session affinity entries. Further clients are served without affinity.
 const AFFINITY_ENTRIES_MAX: u32 = 262_144;
-/// The first slot of the endpoints that clients from outside are kept to.
+/// The first slot of the node-local endpoints used for `externalTrafficPolicy: Local`.
 pub const LOCAL_SLOTS: u32 = 1 << 24;
-/// The bit of a connection's mark that says that we translated it.
+/// The conntrack mark bit set on connections that the proxy DNATed.
 pub const SERVICE_MARK: u32 = 1 << 21;
 
 use DataType::{Address, Number, Port, Protocol};
@@ -66,31 +64,31 @@ const fn set(name: &'static str, key: &'static [DataType], value: SetValue) -> S
     SetSpec { name, key, value, dynamic: None }
 }
 
-/// The sets that a plan fills.
+/// The sets whose elements the proxy manages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Set {
-    /// Where a Service's address leads.
+    /// Maps a Service address, protocol and port to its endpoint selection chain.
     Services,
-    /// Where a node port leads.
+    /// Maps a node port to its endpoint selection chain.
     NodePorts,
-    /// The endpoints by slot.
+    /// Maps a frontend and slot number to an endpoint.
     Endpoints,
-    /// The endpoints of Services with affinity.
+    /// The current endpoints of Services with session affinity.
     Sticky,
-    /// Endpoints that may reach themselves through a Service.
+    /// Local endpoints, which need masquerading when they reach themselves through a Service.
     Hairpin,
-    /// Endpoints beyond this node and its pods.
+    /// Endpoints that are not on this node.
     Remote,
-    /// Addresses without endpoints.
+    /// Service addresses without endpoints. Connections to them are rejected.
     Refused,
-    /// Node ports without endpoints.
+    /// Node ports without endpoints. Connections to them are rejected.
     RefusedNodePorts,
-    /// Ranges of clients that are let in, where not all are.
+    /// The client CIDRs from `loadBalancerSourceRanges`.
     Allowed,
 }
 
 impl Set {
-    /// All of them, in the order of [`SETS`].
+    /// All managed sets, in the order of [`SETS`].
     pub const ALL: [Self; 9] = [
         Self::Services,
         Self::NodePorts,
@@ -103,47 +101,47 @@ impl Set {
         Self::Allowed,
     ];
 
-    /// Its name in the table.
+    /// Returns the nftables name of the set.
     pub fn name(self) -> &'static str {
         SETS[self as usize].name
     }
 }
 
-/// The ranges that the fixed rules speak of.
+/// The CIDRs that the static rules refer to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Ranges {
-    /// Pods of the whole cluster.
+pub struct ClusterCidrs {
+    /// The CIDR that contains the pod CIDRs of all nodes.
     pub cluster: Cidr,
-    /// Services.
+    /// The CIDR of Service cluster IPs.
     pub service: Cidr,
 }
 
-impl Ranges {
-    /// The name of an empty chain that says which layout the table has, and for which ranges.
+impl ClusterCidrs {
+    /// Returns the name of an empty marker chain that encodes the layout version and the CIDRs.
     pub fn layout_chain(&self) -> String {
         let text = format!("{LAYOUT_VERSION} {} {}", self.cluster, self.service);
         format!("layout-{:08x}", crc32fast::hash(text.as_bytes()))
     }
 }
 
-/// A chain that picks one of `slots` endpoints; it drops the packet where there are none.
+/// A chain that selects one of `slots` endpoints, or drops the packet if there are none.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub struct Pick {
-    /// How many there are.
+pub struct PickChain {
+    /// The number of endpoints.
     pub slots: u32,
-    /// How many there are for clients from outside, where these have their own.
+    /// The number of local endpoints, if external clients are restricted to them.
     pub local: Option<u32>,
-    /// Reached by a node port: the key's address is 0.
+    /// Whether the frontend is a node port. Its keys then use the address 0.0.0.0.
     pub node_port: bool,
-    /// Seconds that a client keeps its endpoint.
+    /// The ClientIP session affinity timeout in seconds.
     pub sticky: Option<u32>,
-    /// Only clients in `allowed` are let in.
+    /// Whether clients must be in the `allowed` set.
     pub ranged: bool,
-    /// Only while no process of this host listens there itself.
+    /// Whether this is a failover chain, which applies only while no local socket is listening.
     pub spare: bool,
 }
 
-impl fmt::Display for Pick {
+impl fmt::Display for PickChain {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(out, "{}-{}", if self.node_port { "node" } else { "pick" }, self.slots)?;
         self.local.map_or(Ok(()), |local| write!(out, "-local-{local}"))?;
@@ -153,7 +151,7 @@ impl fmt::Display for Pick {
     }
 }
 
-impl FromStr for Pick {
+impl FromStr for PickChain {
     type Err = ();
     fn from_str(text: &str) -> Result<Self, ()> {
         let mut words = text.split('-');
@@ -180,18 +178,18 @@ impl FromStr for Pick {
     }
 }
 
-/// Replaces whatever table is there by one with the fixed part and no elements, in one transaction
-/// with what follows in `transaction`.
-pub fn replace(transaction: &mut Transaction, ranges: &Ranges) {
+/// Adds to `transaction` the messages that replace the table with one that has only the static rules and
+/// empty sets.
+pub fn replace(transaction: &mut Transaction, ranges: &ClusterCidrs) {
     transaction.add_table().delete_table().add_table();
     for (index, spec) in SETS.iter().enumerate() {
         transaction.add_set(spec, index as u32 + 1);
     }
     transaction.add_chain(&ranges.layout_chain(), None);
-    source_ranges(transaction);
-    translation(transaction, ranges);
-    sources(transaction, ranges);
-    guards(transaction, ranges);
+    add_source_ranges_chain(transaction);
+    add_dnat_chains(transaction, ranges);
+    add_masquerade_chain(transaction, ranges);
+    add_filter_chains(transaction, ranges);
 }
 
 const fn hook(kind: &'static str, number: u32, priority: i32) -> Option<Hook> {
@@ -203,23 +201,24 @@ const INPUT: u32 = 1;
 const FORWARD: u32 = 2;
 const OUTPUT: u32 = 3;
 const POSTROUTING: u32 = 4;
-const BEFORE_TRACKING: i32 = -300;
-const TRANSLATE_DESTINATION: i32 = -100;
-const FILTER: i32 = 0;
-const TRANSLATE_SOURCE: i32 = 100;
+const PRIORITY_RAW: i32 = -300;
+const PRIORITY_DNAT: i32 = -100;
+const PRIORITY_FILTER: i32 = 0;
+const PRIORITY_SNAT: i32 = 100;
 
-/// `iifname` and `oifname` compare as many bytes as are given: the zero makes it the whole name.
+/// Interface matches compare a prefix. The trailing NUL makes this an exact match.
 const LOOPBACK: &str = "lo\0";
 
 fn loopback_range() -> Cidr {
     Cidr::new(Ipv4Addr::LOCALHOST, 8)
 }
 
-/// The chain that lets only some clients in.
+/// The chain that enforces `loadBalancerSourceRanges`.
 const SOURCE_RANGES: &str = "source-ranges";
 
-/// Goes on for an address of this host, but not for that of the cluster's DNS.
-fn node_address(rule: &mut Expr<'_>, ranges: &Ranges) {
+/// Matches any local destination address outside the Service CIDR, which excludes the cluster DNS
+/// address.
+fn match_node_address(rule: &mut Expr<'_>, ranges: &ClusterCidrs) {
     rule.destination_is_local(true);
     rule.destination_address(register(0)).in_range(register(0), ranges.service, false);
 }
@@ -229,9 +228,9 @@ fn load_key(rule: &mut Expr<'_>) {
     rule.destination_address(register(1)).protocol(register(2)).destination_port(register(3));
 }
 
-/// The end of a connection whose client is in no range of `allowed`. A rule for each length that a
-/// range can have: only few connections come here, and a range is then one element of a plain set.
-fn source_ranges(transaction: &mut Transaction) {
+/// Adds the chain that drops clients not in `allowed`. It has one rule per prefix length, so a CIDR is
+/// one element of a plain set. Few connections reach this chain.
+fn add_source_ranges_chain(transaction: &mut Transaction) {
     transaction.add_chain(SOURCE_RANGES, None);
     for length in (0..=32_u8).rev() {
         transaction.add_rule(SOURCE_RANGES, |rule| {
@@ -247,31 +246,34 @@ fn source_ranges(transaction: &mut Transaction) {
     });
 }
 
-fn translation(transaction: &mut Transaction, ranges: &Ranges) {
+fn add_dnat_chains(transaction: &mut Transaction, ranges: &ClusterCidrs) {
     transaction.add_chain("services", None);
     transaction.add_rule("services", |rule| {
         load_key(rule);
         rule.dispatch("services", register(1));
     });
     transaction.add_rule("services", |rule| {
-        node_address(rule, ranges);
+        match_node_address(rule, ranges);
         rule.protocol(register(2)).destination_port(register(3));
         rule.dispatch("nodeports", register(2));
     });
     for (chain, number) in [("nat-prerouting", PREROUTING), ("nat-output", OUTPUT)] {
-        transaction.add_chain(chain, hook("nat", number, TRANSLATE_DESTINATION));
+        transaction.add_chain(chain, hook("nat", number, PRIORITY_DNAT));
         transaction.add_rule(chain, |rule| {
             rule.verdict(Verdict::Jump("services"));
         });
     }
 }
 
-/// Whose source address is replaced: a pod that reaches itself; a client on 127.0.0.1; what leaves
-/// the pod range; what enters the tunnel with an address that is not answered through it; a stranger
-/// whose packet goes on to another host.
-fn sources(transaction: &mut Transaction, ranges: &Ranges) {
+/// Adds the masquerade rules, in this order:
+/// - hairpin traffic from a pod to itself;
+/// - Service traffic from 127.0.0.0/8;
+/// - pod traffic that leaves the cluster CIDR;
+/// - traffic that enters the tunnel from outside the cluster CIDR;
+/// - Service traffic from outside the cluster CIDR to a remote endpoint.
+fn add_masquerade_chain(transaction: &mut Transaction, ranges: &ClusterCidrs) {
     let chain = "nat-postrouting";
-    transaction.add_chain(chain, hook("nat", POSTROUTING, TRANSLATE_SOURCE));
+    transaction.add_chain(chain, hook("nat", POSTROUTING, PRIORITY_SNAT));
     transaction.add_rule(chain, |rule| {
         rule.destination_was_translated();
         rule.source_address(register(0)).destination_address(register(1));
@@ -299,11 +301,11 @@ fn sources(transaction: &mut Transaction, ranges: &Ranges) {
     });
 }
 
-/// What must not pass: Service addresses that nobody translated, and what `route_localnet` on pod
-/// links and the tunnel would let pods send to the host's loopback addresses.
-fn guards(transaction: &mut Transaction, ranges: &Ranges) {
+/// Adds the filter rules. They reject Service traffic that was not DNATed, and drop the loopback traffic
+/// that `route_localnet` would otherwise allow on pod links and the tunnel.
+fn add_filter_chains(transaction: &mut Transaction, ranges: &ClusterCidrs) {
     let chain = "guard-prerouting";
-    transaction.add_chain(chain, hook("filter", PREROUTING, BEFORE_TRACKING));
+    transaction.add_chain(chain, hook("filter", PREROUTING, PRIORITY_RAW));
     for link in [POD_LINK_PREFIX, TUNNEL_LINK] {
         transaction.add_rule(chain, |rule| {
             rule.from_link(link).source_address(register(0));
@@ -315,7 +317,7 @@ fn guards(transaction: &mut Transaction, ranges: &Ranges) {
         });
     }
     for (chain, number) in [("guard-forward", FORWARD), ("guard-output", OUTPUT)] {
-        transaction.add_chain(chain, hook("filter", number, FILTER));
+        transaction.add_chain(chain, hook("filter", number, PRIORITY_FILTER));
         transaction.add_rule(chain, |rule| {
             rule.destination_address(register(0)).in_range(register(0), ranges.service, true);
             rule.destination_is_local(false).reject();
@@ -332,16 +334,16 @@ fn guards(transaction: &mut Transaction, ranges: &Ranges) {
         const REDIRECT: u8 = 5;
         rule.to_link(POD_LINK_PREFIX).icmp_type(REDIRECT).verdict(Verdict::Drop);
     });
-    transaction.add_chain("guard-input", hook("filter", INPUT, FILTER));
+    transaction.add_chain("guard-input", hook("filter", INPUT, PRIORITY_FILTER));
     transaction.add_rule("guard-input", |rule| {
-        node_address(rule, ranges);
+        match_node_address(rule, ranges);
         rule.protocol(register(2)).destination_port(register(3));
         rule.member("refused-nodeports", register(2)).reject();
     });
 }
 
-/// Writes the chain of a [`Pick`]. Clients from outside are all but this host and the pods.
-pub fn add_pick(transaction: &mut Transaction, ranges: &Ranges, pick: Pick) {
+/// Adds an endpoint selection chain. Clients other than this host and pods count as external.
+pub fn add_pick_chain(transaction: &mut Transaction, ranges: &ClusterCidrs, pick: PickChain) {
     let chain = pick.to_string();
     transaction.add_chain(&chain, None);
     if pick.ranged {
@@ -351,7 +353,7 @@ pub fn add_pick(transaction: &mut Transaction, ranges: &Ranges, pick: Pick) {
     }
     if pick.spare {
         transaction.add_rule(&chain, |rule| {
-            rule.is_heard().verdict(Verdict::Accept);
+            rule.has_local_socket().verdict(Verdict::Accept);
         });
     }
     let cluster = ranges.cluster;
@@ -362,32 +364,34 @@ pub fn add_pick(transaction: &mut Transaction, ranges: &Ranges, pick: Pick) {
         rule.source_is_local();
     };
     let Some(local) = pick.local else {
-        return choose(transaction, &chain, &pick, 0, pick.slots, &|_| {});
+        return add_endpoint_rules(transaction, &chain, &pick, 0, pick.slots, &|_| {});
     };
-    choose(transaction, &chain, &pick, 0, pick.slots, &from_pod);
-    choose(transaction, &chain, &pick, 0, pick.slots, &from_host);
-    choose(transaction, &chain, &pick, LOCAL_SLOTS, local, &|_| {});
+    add_endpoint_rules(transaction, &chain, &pick, 0, pick.slots, &from_pod);
+    add_endpoint_rules(transaction, &chain, &pick, 0, pick.slots, &from_host);
+    add_endpoint_rules(transaction, &chain, &pick, LOCAL_SLOTS, local, &|_| {});
 }
 
-/// Leads the clients that `who` lets through to one of `slots` endpoints. Registers: 0 client, 1
-/// address, 2 protocol, 3 port, 4 slot and then the endpoint's address, 5 its port.
-fn choose(
+/// Adds rules that DNAT the clients matched by `match_client` to one of `slots` endpoints.
+///
+/// Registers: 0 client address, 1 destination address, 2 protocol, 3 port, 4 slot and then endpoint
+/// address, 5 endpoint port.
+fn add_endpoint_rules(
     transaction: &mut Transaction,
     chain: &str,
-    pick: &Pick,
+    pick: &PickChain,
     first: u32,
     slots: u32,
-    who: &dyn Fn(&mut Expr<'_>),
+    match_client: &dyn Fn(&mut Expr<'_>),
 ) {
     if slots == 0 {
         transaction.add_rule(chain, |rule| {
-            who(rule);
+            match_client(rule);
             rule.verdict(Verdict::Drop);
         });
         return;
     }
     let key = |rule: &mut Expr<'_>| {
-        who(rule);
+        match_client(rule);
         if pick.node_port {
             rule.constant(&[0; 4], register(1));
             rule.protocol(register(2)).destination_port(register(3));
@@ -398,57 +402,69 @@ fn choose(
     let random = |rule: &mut Expr<'_>| {
         rule.random(first, slots, register(4)).find("endpoints", register(1), register(4));
     };
-    let translate = |rule: &mut Expr<'_>| {
+    let dnat = |rule: &mut Expr<'_>| {
         rule.mark_connection(SERVICE_MARK, register(6));
         rule.translate_destination(register(4), register(5));
     };
     if let Some(seconds) = pick.sticky {
         let milliseconds = u64::from(seconds) * 1000;
-        let remember = |rule: &mut Expr<'_>| {
-            rule.remember("affinity", register(0), register(4), milliseconds);
-            translate(rule);
+        let dnat_with_affinity = |rule: &mut Expr<'_>| {
+            rule.update_map("affinity", register(0), register(4), milliseconds);
+            dnat(rule);
         };
         transaction.add_rule(chain, |rule| {
             key(rule);
             rule.source_address(register(0));
             rule.find("affinity", register(0), register(4)).member("sticky", register(1));
-            remember(rule);
+            dnat_with_affinity(rule);
         });
         transaction.add_rule(chain, |rule| {
             key(rule);
             rule.source_address(register(0));
-            rule.constant(&[0; 8], register(4)).forget("affinity", register(0), register(4));
+            rule.constant(&[0; 8], register(4)).delete_from_map(
+                "affinity",
+                register(0),
+                register(4),
+            );
             random(rule);
-            remember(rule);
+            dnat_with_affinity(rule);
         });
     }
     transaction.add_rule(chain, |rule| {
         key(rule);
         random(rule);
-        translate(rule);
+        dnat(rule);
     });
 }
+
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use self::ClusterCidrs as Ranges;
+#[doc(hidden)]
+pub use self::PickChain as Pick;
+#[doc(hidden)]
+pub use self::add_pick_chain as add_pick;
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn a_chain_name_tells_what_it_picks() {
+    fn chain_name_round_trips() {
         for node_port in [false, true] {
             for (sticky, local) in [(None, Some(0)), (Some(10_800), None), (Some(1), Some(2))] {
                 let (ranged, spare) = (!node_port, node_port);
-                let pick = Pick { slots: 3, local, node_port, sticky, ranged, spare };
+                let pick = PickChain { slots: 3, local, node_port, sticky, ranged, spare };
                 assert_eq!(pick.to_string().parse(), Ok(pick));
             }
         }
-        assert!("layout-00000001".parse::<Pick>().is_err());
-        assert!("services".parse::<Pick>().is_err());
+        assert!("layout-00000001".parse::<PickChain>().is_err());
+        assert!("services".parse::<PickChain>().is_err());
     }
 
     #[test]
-    fn another_range_is_another_layout() {
-        let ranges = |cluster: &str| Ranges {
+    fn layout_chain_name_depends_on_the_cidrs() {
+        let ranges = |cluster: &str| ClusterCidrs {
             cluster: cluster.parse().unwrap(),
             service: "10.43.0.0/16".parse().unwrap(),
         };

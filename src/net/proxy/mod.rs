@@ -1,10 +1,9 @@
-//! The service proxy: Services and EndpointSlices become elements of nftables sets.
+//! The service proxy, the equivalent of kube-proxy. It turns Services, EndpointSlices and host ports into
+//! nftables set elements.
 //!
-//! Ports of the host that lead to pods (`hostPort`) go the same way.
-//!
-//! `plan` says what one Service means, `table` joins all of them, `kernel` writes differences,
-//! `layout` is the fixed part with the rules that packets meet, `conntrack` forgets stale UDP flows,
-//! `health` answers load balancers.
+//! `plan` computes the elements of one Service, `table` merges them, `kernel` applies diffs, `layout`
+//! defines the static rules, `conntrack` deletes stale UDP entries, and `health` serves load balancer
+//! health checks.
 
 pub mod conntrack;
 pub mod health;
@@ -22,76 +21,78 @@ use crate::net::podnet::links::Links;
 use crate::reconcile::ObjectKey;
 
 use kernel::Kernel;
-use layout::Ranges;
-use plan::{Elements, Front, NodeInfo, Reserved, ServiceState};
+use layout::ClusterCidrs;
+use plan::{Elements, Frontend, NodeInfo, ReservedPorts, ServiceState};
 use table::{Delta, Table};
 
-/// The proxy of this node. Its calls block on the kernel: run them on a blocking thread.
+/// This node's service proxy. Its methods block, so call them on a blocking thread.
 pub struct Proxy {
     node: NodeInfo,
-    /// What no Service gets.
-    reserved: Reserved,
+    /// Node addresses and ports that Services may not use.
+    reserved: ReservedPorts,
     table: Table,
     kernel: Kernel,
-    /// Differences may be applied as they are; otherwise the kernel is read back first.
-    trusted: bool,
-    /// What changed outside of Services and the kernel has not been told yet.
+    /// Whether the kernel is known to match `table`. If not, the next sync is a full resync.
+    in_sync: bool,
+    /// Host port and DNS failover changes that have not been applied yet.
     pending: Delta,
-    /// UDP fronts that changed and whose flows have not been looked through yet.
-    unflushed: BTreeSet<Front>,
-    /// Whether rules can ask for listeners, once that was tried.
-    asks_listeners: Option<bool>,
+    /// Changed UDP frontends whose conntrack entries have not been cleaned up yet.
+    pending_conntrack: BTreeSet<Frontend>,
+    /// Whether nftables supports the `socket` expression. `None` until probed.
+    socket_match_supported: Option<bool>,
 }
 
 impl Proxy {
-    /// Puts the fixed part in place; elements that a former process left keep serving until the
-    /// first [`Proxy::sync`].
-    pub fn open(ranges: Ranges, node: NodeInfo) -> Result<Self> {
+    /// Installs the static rules. Elements left by a previous process keep working until the first
+    /// [`Proxy::sync`].
+    pub fn open(ranges: ClusterCidrs, node: NodeInfo) -> Result<Self> {
         let kernel = Kernel::open(ranges)?;
         Ok(Self {
             node,
-            reserved: Reserved::default(),
+            reserved: ReservedPorts::default(),
             table: Table::default(),
             kernel,
-            trusted: false,
+            in_sync: false,
             pending: Delta::new(),
-            unflushed: BTreeSet::new(),
-            asks_listeners: None,
+            pending_conntrack: BTreeSet::new(),
+            socket_match_supported: None,
         })
     }
 
-    /// The number by which the kernel's notices name our own changes.
+    /// Returns the netlink port ID that identifies our own changes in notifications.
     pub fn port(&self) -> Result<u32> {
         self.kernel.port()
     }
 
-    /// The kernel's table may have been changed by somebody: read it back at the next sync.
-    pub fn distrust(&mut self) {
-        self.trusted = false;
+    /// Makes the next sync a full resync. Call this when the table may have been modified externally.
+    pub fn request_resync(&mut self) {
+        self.in_sync = false;
     }
 
-    /// Takes the ports of the host that lead to pods; the next [`Proxy::sync`] tells the kernel.
+    /// Sets the host port mappings. They are applied by the next [`Proxy::sync`].
     pub fn set_host_ports(&mut self, ports: &[(Ipv4Addr, PortMapping)]) {
-        // No Service has this key. As the first in order it beats a node port of the same number.
+        // No Service has this key. It sorts first, so a host port wins over a node port with the same
+        // number.
         self.table.set(ObjectKey::new("", ""), plan::host_ports(ports), &mut self.pending);
     }
 
-    /// Takes the gateways of this node's and of other nodes' pods, where names are answered too; the
-    /// next [`Proxy::sync`] tells the kernel.
-    pub fn set_resolvers(&mut self, own: Option<Ipv4Addr>, others: &[Ipv4Addr]) {
-        let can_ask = || self.kernel.can_ask_listeners();
-        let usable = !others.is_empty() && *self.asks_listeners.get_or_insert_with(can_ask);
+    /// Sets the DNS failover addresses: the pod gateways of this node and of the other nodes. They are
+    /// applied by the next [`Proxy::sync`].
+    pub fn set_resolvers(&mut self, local_gateway: Option<Ipv4Addr>, others: &[Ipv4Addr]) {
+        let probe = || self.kernel.supports_socket_match();
+        let usable = !others.is_empty() && *self.socket_match_supported.get_or_insert_with(probe);
         let others = if usable { others } else { &[] };
-        let wanted = plan::resolvers(self.node.dns, own, others);
+        let wanted = plan::resolvers(self.node.dns, local_gateway, others);
         self.table.set(ObjectKey::new("", "dns"), wanted, &mut self.pending);
     }
 
-    /// Takes what no Service gets; those that this may concern belong into the next [`Proxy::sync`].
-    pub fn set_reserved(&mut self, reserved: Reserved) {
+    /// Sets the reserved addresses and ports. The caller must pass affected Services to the next
+    /// [`Proxy::sync`].
+    pub fn set_reserved(&mut self, reserved: ReservedPorts) {
         self.reserved = reserved;
     }
 
-    /// Takes the present state of some Services (`None`: it is gone) and brings the kernel there.
+    /// Applies the current state of the changed Services to the kernel. `None` means deleted.
     pub fn sync(&mut self, changed: Vec<(ObjectKey, Option<ServiceState>)>) -> Result<()> {
         let mut delta = std::mem::take(&mut self.pending);
         let services = changed.len();
@@ -100,36 +101,45 @@ impl Proxy {
             let wanted = state.map_or_else(Elements::new, planned);
             self.table.set(key, wanted, &mut delta);
         }
-        self.unflushed.extend(conntrack::fronts(&delta));
-        if self.trusted && delta.is_empty() {
+        self.pending_conntrack.extend(conntrack::changed_udp_frontends(&delta));
+        if self.in_sync && delta.is_empty() {
             return Ok(());
         }
         let mut elements = delta.len();
-        if self.trusted
+        if self.in_sync
             && let Err(error) = self.kernel.apply(&self.table, &delta)
         {
-            tracing::warn!("service rules were changed by somebody else: {error}");
-            self.trusted = false;
+            tracing::warn!(%error, "failed to update service rules; doing a full resync");
+            self.in_sync = false;
         }
-        if !self.trusted {
+        if !self.in_sync {
             elements = self.kernel.resync(&self.table)?;
-            self.trusted = true;
+            self.in_sync = true;
         }
-        tracing::debug!(services, elements, "service rules changed");
-        self.flush()
+        tracing::debug!(services, elements, "synced service rules");
+        self.flush_conntrack()
     }
 
-    fn flush(&mut self) -> Result<()> {
-        if self.unflushed.is_empty() {
+    fn flush_conntrack(&mut self) -> Result<()> {
+        if self.pending_conntrack.is_empty() {
             return Ok(());
         }
         let addresses = Links::open()?.addresses()?;
-        let local: BTreeSet<Ipv4Addr> = addresses.into_iter().map(|held| held.address).collect();
-        let flushed = conntrack::flush(&self.unflushed, &self.table, &local)?;
+        let local: BTreeSet<Ipv4Addr> =
+            addresses.into_iter().map(|assigned| assigned.address).collect();
+        let flushed = conntrack::flush(&self.pending_conntrack, &self.table, &local)?;
         if flushed > 0 {
-            tracing::debug!(flushed, "forgot UDP flows to endpoints that have gone");
+            tracing::debug!(flushed, "deleted stale UDP conntrack entries");
         }
-        self.unflushed.clear();
+        self.pending_conntrack.clear();
         Ok(())
+    }
+}
+
+// Former method names, kept for compatibility.
+impl Proxy {
+    #[doc(hidden)]
+    pub fn distrust(&mut self) {
+        self.request_resync();
     }
 }

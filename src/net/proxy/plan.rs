@@ -1,8 +1,8 @@
-//! What one Service means as set elements: a pure function of the Service, its EndpointSlices and
-//! a few facts about the node.
+//! Computes the nftables set elements of one Service. A pure function of the Service, its EndpointSlices
+//! and this node's identity.
 //!
-//! Why per Service: a change of one is then planned without looking at the others; what several
-//! Services share (an endpoint that may reach itself) is joined by [`super::table::Table`].
+//! Each Service is planned independently. Elements that several Services share, such as hairpin entries,
+//! are merged by [`super::table::Table`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddrV4};
@@ -11,7 +11,7 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::{Node, Service, ServicePort, ServiceSpec};
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointSlice};
 
-use super::layout::{LOCAL_SLOTS, Pick, Set};
+use super::layout::{LOCAL_SLOTS, PickChain, Set};
 use crate::client::node::PortMapping;
 use crate::net::DNS_PORT;
 use crate::net::nft::Data;
@@ -19,40 +19,41 @@ use crate::reconcile::Object;
 use crate::stdx::cidr::Cidr;
 use crate::stdx::limits::RESERVED_PORTS;
 
-/// Seconds that ClientIP affinity lasts where the Service names none (upstream's default).
+/// The default ClientIP affinity timeout, as upstream.
 const AFFINITY_SECONDS_DEFAULT: i32 = 10_800;
-/// A Service with this label belongs to another proxy.
+/// Services with this label are handled by another proxy.
 const OTHER_PROXY_LABEL: &str = "service.kubernetes.io/service-proxy-name";
 
-/// What a plan knows about the node.
+/// The node properties that affect a plan.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeInfo {
-    /// Its name, as in `endpoints[].nodeName`.
+    /// The node name, as in `endpoints[].nodeName`.
     pub name: String,
-    /// The cluster DNS address: our own DNS answers there, whatever Service claims it.
+    /// The cluster DNS address. The built-in DNS server handles it even if a Service has this cluster IP.
     pub dns: Ipv4Addr,
 }
 
-/// What nodes and API servers answer themselves: a Service that calls one of their addresses its own
-/// would take logins, the API or other nodes' packets from them.
+/// Addresses and ports of nodes and API servers that Services may not claim. Otherwise a Service with an
+/// external IP could intercept SSH, API or tunnel traffic.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Reserved {
+pub struct ReservedPorts {
     addresses: BTreeSet<Ipv4Addr>,
     ports: BTreeSet<(Protocol, u16)>,
 }
 
-impl Reserved {
-    /// For these nodes; the API servers are read from the slices of the Service `kubernetes`.
+impl ReservedPorts {
+    /// Collects the reserved addresses and ports from the Nodes and from the EndpointSlices of the
+    /// `kubernetes` Service.
     pub fn of(nodes: &[Arc<Node>], servers: &[Arc<EndpointSlice>]) -> Self {
         let (mut addresses, mut ports) = (Vec::<&String>::new(), Vec::<i32>::new());
         for status in nodes.iter().filter_map(|node| node.status.as_ref()) {
-            addresses.extend(status.addresses.iter().flatten().map(|one| &one.address));
+            addresses.extend(status.addresses.iter().flatten().map(|entry| &entry.address));
             let kubelet = status.daemon_endpoints.as_ref();
             let kubelet = kubelet.and_then(|all| all.kubelet_endpoint.as_ref());
             ports.extend(kubelet.map(|endpoint| endpoint.port));
         }
         for slice in servers {
-            addresses.extend(slice.endpoints.iter().flatten().flat_map(|one| &one.addresses));
+            addresses.extend(slice.endpoints.iter().flatten().flat_map(|entry| &entry.addresses));
             ports.extend(slice.ports.iter().flatten().filter_map(|port| port.port));
         }
         let tcp = ports.into_iter().filter_map(|port| u16::try_from(port).ok());
@@ -64,22 +65,22 @@ impl Reserved {
         }
     }
 
-    fn has(&self, front: &Front) -> bool {
-        self.addresses.contains(&front.address)
-            && self.ports.contains(&(front.protocol, front.port))
+    fn contains(&self, frontend: &Frontend) -> bool {
+        self.addresses.contains(&frontend.address)
+            && self.ports.contains(&(frontend.protocol, frontend.port))
     }
 }
 
 /// A Service with its EndpointSlices.
 #[derive(Clone, Debug)]
 pub struct ServiceState {
-    /// The Service.
+    /// The Service object from the informer cache.
     pub service: Arc<Service>,
-    /// The slices with its `kubernetes.io/service-name` label.
+    /// The slices whose `kubernetes.io/service-name` label names the Service.
     pub slices: Vec<Arc<EndpointSlice>>,
 }
 
-/// A transport protocol by its number.
+/// A transport protocol. The discriminant is its IP protocol number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Protocol {
     /// TCP.
@@ -91,7 +92,7 @@ pub enum Protocol {
 }
 
 impl Protocol {
-    /// From its name in the API; TCP where there is none.
+    /// Parses a protocol name from the API. Defaults to TCP.
     pub fn parse(name: Option<&str>) -> Option<Self> {
         match name {
             None | Some("TCP") => Some(Self::Tcp),
@@ -102,32 +103,32 @@ impl Protocol {
     }
 }
 
-/// Where clients connect to; a node port has the address 0.0.0.0.
+/// An address, protocol and port that clients connect to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub struct Front {
-    /// The address.
+pub struct Frontend {
+    /// The destination address, or 0.0.0.0 for a node port.
     pub address: Ipv4Addr,
-    /// The protocol.
+    /// The transport protocol.
     pub protocol: Protocol,
-    /// The port.
+    /// The destination port.
     pub port: u16,
 }
 
-/// What an element leads to.
+/// The value of a set element.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Value {
-    /// Nothing: membership.
+    /// No value: the element is in a plain set.
     Member,
-    /// A chain that picks an endpoint.
-    Pick(Pick),
-    /// An endpoint.
+    /// A `goto` to an endpoint selection chain.
+    Pick(PickChain),
+    /// The address and port of an endpoint.
     Endpoint(SocketAddrV4),
-    /// Something in the kernel that this program would not have written.
+    /// An unrecognized value read from the kernel.
     Foreign,
 }
 
 impl Value {
-    /// As nftables has it.
+    /// Encodes the value for nftables.
     pub fn data(&self) -> Data {
         match self {
             Self::Member | Self::Foreign => Data::None,
@@ -136,7 +137,7 @@ impl Value {
         }
     }
 
-    /// Reads it back from nftables.
+    /// Decodes a value read from nftables.
     pub fn from_data(data: &Data) -> Self {
         match data {
             Data::None => Self::Member,
@@ -153,12 +154,12 @@ impl Value {
 }
 
 /// An element's set and key.
-pub type Place = (Set, Vec<u8>);
-/// Elements.
-pub type Elements = BTreeMap<Place, Value>;
+pub type ElementKey = (Set, Vec<u8>);
+/// Set elements with their values.
+pub type Elements = BTreeMap<ElementKey, Value>;
 
-/// Plans one Service; it gets nothing of what is `reserved`.
-pub fn plan(state: &ServiceState, node: &NodeInfo, reserved: &Reserved) -> Elements {
+/// Returns the elements of one Service, skipping frontends that are `reserved`.
+pub fn plan(state: &ServiceState, node: &NodeInfo, reserved: &ReservedPorts) -> Elements {
     let mut elements = Elements::new();
     let Some(spec) = &state.service.spec else { return elements };
     let labels = state.service.metadata.labels.as_ref();
@@ -169,102 +170,119 @@ pub fn plan(state: &ServiceState, node: &NodeInfo, reserved: &Reserved) -> Eleme
     }
     let external: BTreeSet<Ipv4Addr> =
         spec.external_ips.iter().flatten().filter_map(|text| text.parse().ok()).collect();
-    let balanced = balanced_addresses(&state.service);
+    let load_balancer = load_balancer_ips(&state.service);
     let ranges = source_ranges(spec);
     for port in spec.ports.iter().flatten() {
         let Some(protocol) = Protocol::parse(port.protocol.as_deref()) else { continue };
         let all = Backends::of(state, port, protocol, node);
-        let (inside, outside) = (all.inside(spec), all.outside(spec));
+        let (internal_targets, external_targets) =
+            (all.internal_targets(spec), all.external_targets(spec));
         let sticky = affinity(spec);
-        let mut add = |address, port: i32, choice: &Choice<'_>, clients: &[Cidr]| {
+        let mut add = |address, port: i32, targets: &FrontendEndpoints<'_>, clients: &[Cidr]| {
             let Ok(port @ 1..) = u16::try_from(port) else { return };
-            let front = Front { address, protocol, port };
-            if reserved.has(&front) {
-                tracing::warn!(service = %state.service.key(), "port {port} of {address} stays with \
-                    the node that has this address: give the Service another port");
+            let frontend = Frontend { address, protocol, port };
+            if reserved.contains(&frontend) {
+                tracing::warn!(service = %state.service.key(), %address, port,
+                    "ignoring Service port reserved on this node address; use another port");
                 return;
             }
-            put(&mut elements, front, choice, sticky, clients);
+            add_frontend(&mut elements, frontend, targets, sticky, clients);
         };
-        addresses.iter().for_each(|address| add(*address, port.port, &inside, &[]));
-        external.iter().for_each(|address| add(*address, port.port, &outside, &[]));
-        balanced.iter().for_each(|address| add(*address, port.port, &outside, &ranges));
+        addresses.iter().for_each(|address| add(*address, port.port, &internal_targets, &[]));
+        external.iter().for_each(|address| add(*address, port.port, &external_targets, &[]));
+        load_balancer
+            .iter()
+            .for_each(|address| add(*address, port.port, &external_targets, &ranges));
         if matches!(spec.type_.as_deref(), Some("NodePort" | "LoadBalancer")) {
-            add(Ipv4Addr::UNSPECIFIED, port.node_port.unwrap_or(0), &outside, &[]);
+            add(Ipv4Addr::UNSPECIFIED, port.node_port.unwrap_or(0), &external_targets, &[]);
         }
         if !addresses.is_empty() {
-            shared(&mut elements, &all, protocol);
+            add_endpoint_elements(&mut elements, &all, protocol);
         }
     }
     elements
 }
 
-/// The IPv4 cluster addresses; none for a headless Service.
+/// Returns the Service's IPv4 cluster IPs. Empty for a headless Service.
 pub fn addresses(spec: &ServiceSpec) -> BTreeSet<Ipv4Addr> {
     let all = spec.cluster_ips.iter().flatten().chain(&spec.cluster_ip);
     all.filter_map(|text| text.parse().ok()).collect()
 }
 
-/// Addresses of load balancers that lead to this node.
-fn balanced_addresses(service: &Service) -> BTreeSet<Ipv4Addr> {
+/// Returns the load balancer ingress IPs, except those with `ipMode: Proxy`.
+fn load_balancer_ips(service: &Service) -> BTreeSet<Ipv4Addr> {
     let status = service.status.as_ref().and_then(|status| status.load_balancer.as_ref());
     let ingress = status.and_then(|status| status.ingress.as_ref()).into_iter().flatten();
-    let straight = ingress.filter(|ingress| ingress.ip_mode.as_deref() != Some("Proxy"));
-    straight.filter_map(|ingress| ingress.ip.as_ref()?.parse().ok()).collect()
+    let vips = ingress.filter(|ingress| ingress.ip_mode.as_deref() != Some("Proxy"));
+    vips.filter_map(|ingress| ingress.ip.as_ref()?.parse().ok()).collect()
 }
 
-/// The clients that a load balancer's address is kept to; all where there is none.
+/// Returns the IPv4 CIDRs of `loadBalancerSourceRanges`. If empty, all clients are allowed.
 fn source_ranges(spec: &ServiceSpec) -> Vec<Cidr> {
     let ranges = spec.load_balancer_source_ranges.iter().flatten();
     ranges.filter_map(|text| text.trim().parse().ok()).collect()
 }
 
-/// The ports of the host that lead to pods, as elements: each is a front with one endpoint.
+/// Returns the elements for host ports. Each is a frontend with one endpoint.
 pub fn host_ports(ports: &[(Ipv4Addr, PortMapping)]) -> Elements {
     let mut elements = Elements::new();
     for (pod, port) in ports {
         let Some(protocol) = Protocol::parse(Some(&port.protocol)) else { continue };
         let address = port.host_ip.unwrap_or(Ipv4Addr::UNSPECIFIED);
         let endpoint = [SocketAddrV4::new(*pod, port.pod_port)];
-        let choice = Choice { any: true, all: &endpoint, local: None, spare: false };
-        put(&mut elements, Front { address, protocol, port: port.host_port }, &choice, None, &[]);
+        let targets =
+            FrontendEndpoints { has_endpoints: true, all: &endpoint, local: None, spare: false };
+        add_frontend(
+            &mut elements,
+            Frontend { address, protocol, port: port.host_port },
+            &targets,
+            None,
+            &[],
+        );
         elements.insert((Set::Hairpin, [pod.octets(), pod.octets()].concat()), Value::Member);
     }
     elements
 }
 
-/// Who answers names while this node's own process does not: other nodes, at the gateways of their
-/// pods, where this node answers for them in turn.
-pub fn resolvers(dns: Ipv4Addr, own: Option<Ipv4Addr>, others: &[Ipv4Addr]) -> Elements {
+/// Returns the elements for DNS failover. While the local DNS server is down, queries go to the pod
+/// gateway addresses of other nodes. Queries to this node's gateway go to the local server.
+pub fn resolvers(dns: Ipv4Addr, local_gateway: Option<Ipv4Addr>, others: &[Ipv4Addr]) -> Elements {
     let mut elements = Elements::new();
-    let others: Vec<_> = others.iter().map(|at| SocketAddrV4::new(*at, DNS_PORT)).collect();
+    let others: Vec<_> =
+        others.iter().map(|address| SocketAddrV4::new(*address, DNS_PORT)).collect();
     let here = [SocketAddrV4::new(dns, DNS_PORT)];
     for protocol in [Protocol::Tcp, Protocol::Udp] {
         let mut add = |address, all, spare| {
-            let choice = Choice { any: true, all, local: None, spare };
-            put(&mut elements, Front { address, protocol, port: DNS_PORT }, &choice, None, &[]);
+            let targets = FrontendEndpoints { has_endpoints: true, all, local: None, spare };
+            add_frontend(
+                &mut elements,
+                Frontend { address, protocol, port: DNS_PORT },
+                &targets,
+                None,
+                &[],
+            );
         };
         if !others.is_empty() {
             add(dns, &others, true);
         }
-        if let Some(own) = own {
-            add(own, &here, false);
+        if let Some(local_gateway) = local_gateway {
+            add(local_gateway, &here, false);
         }
     }
     elements
 }
 
-/// Where a load balancer asks whether this node has endpoints, and how many are ready here: of a
-/// Service that keeps clients from outside to the node that they came to.
+/// Returns the health check node port and the number of ready local endpoints, for a LoadBalancer Service
+/// with `externalTrafficPolicy: Local`.
 pub fn health_check(state: &ServiceState, node: &NodeInfo) -> Option<(u16, usize)> {
     let spec = state.service.spec.as_ref()?;
-    let asked = spec.type_.as_deref() == Some("LoadBalancer") && external_local(spec);
-    let port = spec.health_check_node_port.filter(|_| asked)?;
+    let applies = spec.type_.as_deref() == Some("LoadBalancer") && external_local(spec);
+    let port = spec.health_check_node_port.filter(|_| applies)?;
     let endpoints = state.slices.iter().filter(|slice| slice.address_type == "IPv4");
     let endpoints = endpoints.flat_map(|slice| slice.endpoints.iter().flatten());
     let ready = endpoints.filter(|endpoint| {
         endpoint.node_name.as_deref() == Some(&*node.name)
-            && usable(endpoint) == Some(Usable::Ready)
+            && readiness(endpoint) == Some(Readiness::Ready)
     });
     let addresses: BTreeSet<&String> = ready.filter_map(|ready| ready.addresses.first()).collect();
     Some((u16::try_from(port).ok().filter(|port| *port > 0)?, addresses.len()))
@@ -283,28 +301,29 @@ fn affinity(spec: &ServiceSpec) -> Option<u32> {
     u32::try_from(seconds.unwrap_or(AFFINITY_SECONDS_DEFAULT)).ok().filter(|seconds| *seconds > 0)
 }
 
-/// The endpoints of one port.
+/// The endpoints of one Service port.
 #[derive(Debug, Default)]
 struct Backends {
     all: Vec<SocketAddrV4>,
     local: Vec<SocketAddrV4>,
 }
 
-/// How far an endpoint can be used; only the best that there are serve.
+/// The readiness of an endpoint. Only endpoints at the highest available level receive traffic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Usable {
-    /// Ending, but it still answers.
-    WhileEnding,
-    /// Ready.
+enum Readiness {
+    /// Terminating but still serving.
+    ServingTerminating,
     Ready,
 }
 
-fn usable(endpoint: &Endpoint) -> Option<Usable> {
+fn readiness(endpoint: &Endpoint) -> Option<Readiness> {
     let conditions = endpoint.conditions.clone().unwrap_or_default();
-    let ending = conditions.terminating.unwrap_or(false);
+    let terminating = conditions.terminating.unwrap_or(false);
     match conditions.ready.unwrap_or(true) {
-        true => Some(Usable::Ready),
-        false if ending && conditions.serving.unwrap_or(true) => Some(Usable::WhileEnding),
+        true => Some(Readiness::Ready),
+        false if terminating && conditions.serving.unwrap_or(true) => {
+            Some(Readiness::ServingTerminating)
+        }
         false => None,
     }
 }
@@ -323,76 +342,84 @@ impl Backends {
             for endpoint in slice.endpoints.iter().flatten() {
                 let local = endpoint.node_name.as_deref() == Some(&*node.name);
                 let address = endpoint.addresses.first().and_then(|text| text.parse().ok());
-                if let (Some(usable), Some(address)) = (usable(endpoint), address) {
-                    // The same address may stand in two slices while one replaces the other.
+                if let (Some(level), Some(address)) = (readiness(endpoint), address) {
+                    // An address may appear in two slices while it moves from one to the other.
                     let entry = found.entry(SocketAddrV4::new(address, number));
-                    let now = (usable, local);
-                    entry.and_modify(|old| *old = now.max(*old)).or_insert(now);
+                    let current = (level, local);
+                    entry.and_modify(|old| *old = current.max(*old)).or_insert(current);
                 }
             }
         }
         let best = |local_only: bool| {
-            let among = || found.iter().filter(move |(_, (_, local))| *local || !local_only);
-            let best = among().map(|(_, (usable, _))| *usable).max();
-            among().filter(|(_, (usable, _))| Some(*usable) == best).map(|(at, _)| *at).collect()
+            let candidates = || found.iter().filter(move |(_, (_, local))| *local || !local_only);
+            let best = candidates().map(|(_, (level, _))| *level).max();
+            candidates()
+                .filter(|(_, (level, _))| Some(*level) == best)
+                .map(|(address, _)| *address)
+                .collect()
         };
         Self { all: best(false), local: best(true) }
     }
 
-    /// For clients of the cluster address.
-    fn inside(&self, spec: &ServiceSpec) -> Choice<'_> {
+    /// Returns the endpoints for traffic to the cluster IP.
+    fn internal_targets(&self, spec: &ServiceSpec) -> FrontendEndpoints<'_> {
         let local = spec.internal_traffic_policy.as_deref() == Some("Local");
         let all = if local { &self.local } else { &self.all };
-        Choice { any: !self.all.is_empty(), all, local: None, spare: false }
+        FrontendEndpoints { has_endpoints: !self.all.is_empty(), all, local: None, spare: false }
     }
 
-    /// For clients of node ports and outer addresses.
-    fn outside(&self, spec: &ServiceSpec) -> Choice<'_> {
+    /// Returns the endpoints for traffic to node ports, external IPs and load balancer IPs.
+    fn external_targets(&self, spec: &ServiceSpec) -> FrontendEndpoints<'_> {
         let local = external_local(spec).then_some(&*self.local);
-        Choice { any: !self.all.is_empty(), all: &self.all, local, spare: false }
+        FrontendEndpoints {
+            has_endpoints: !self.all.is_empty(),
+            all: &self.all,
+            local,
+            spare: false,
+        }
     }
 }
 
-/// The endpoints that a front leads to.
-struct Choice<'a> {
-    /// There are some, be it on other nodes. Otherwise clients are refused; where there are only
-    /// none that the policy allows, their packets are dropped, as upstream does.
-    any: bool,
-    /// Those for everyone.
+/// The endpoints of one frontend.
+struct FrontendEndpoints<'a> {
+    /// Whether the Service has endpoints on any node. If not, connections are rejected. If it has some
+    /// but the traffic policy excludes them all, packets are dropped, as upstream.
+    has_endpoints: bool,
+    /// The default endpoints.
     all: &'a [SocketAddrV4],
-    /// Those for clients from outside, where they have their own.
+    /// The endpoints for external clients, with `externalTrafficPolicy: Local`.
     local: Option<&'a [SocketAddrV4]>,
-    /// Only while no process of this host listens there.
+    /// Whether the endpoints are used only while no local socket is listening.
     spare: bool,
 }
 
-fn put(
+fn add_frontend(
     elements: &mut Elements,
-    front: Front,
-    choice: &Choice<'_>,
+    frontend: Frontend,
+    targets: &FrontendEndpoints<'_>,
     sticky: Option<u32>,
     clients: &[Cidr],
 ) {
-    let node_port = front.address.is_unspecified();
-    let key = front_bytes(&front);
-    let own = if node_port { key[4..].to_vec() } else { key.clone() };
-    if !choice.any {
+    let node_port = frontend.address.is_unspecified();
+    let key = frontend_key(&frontend);
+    let dispatch_key = if node_port { key[4..].to_vec() } else { key.clone() };
+    if !targets.has_endpoints {
         let set = if node_port { Set::RefusedNodePorts } else { Set::Refused };
-        elements.insert((set, own), Value::Member);
+        elements.insert((set, dispatch_key), Value::Member);
         return;
     }
-    let pick = Pick {
-        slots: choice.all.len() as u32,
-        local: choice.local.map(|local| local.len() as u32),
+    let pick = PickChain {
+        slots: targets.all.len() as u32,
+        local: targets.local.map(|local| local.len() as u32),
         node_port,
         sticky,
         ranged: !clients.is_empty(),
-        spare: choice.spare,
+        spare: targets.spare,
     };
     let set = if node_port { Set::NodePorts } else { Set::Services };
-    elements.insert((set, own), Value::Pick(pick));
-    let local = choice.local.unwrap_or_default();
-    let slots = (0_u32..).zip(choice.all).chain((LOCAL_SLOTS..).zip(local));
+    elements.insert((set, dispatch_key), Value::Pick(pick));
+    let local = targets.local.unwrap_or_default();
+    let slots = (0_u32..).zip(targets.all).chain((LOCAL_SLOTS..).zip(local));
     for (slot, endpoint) in slots {
         let slot = [&key[..], &slot.to_ne_bytes()].concat();
         elements.insert((Set::Endpoints, slot), Value::Endpoint(*endpoint));
@@ -408,29 +435,39 @@ fn put(
     }
 }
 
-/// Elements that depend on endpoints alone.
-fn shared(elements: &mut Elements, backends: &Backends, protocol: Protocol) {
+/// Adds the hairpin and remote elements, which depend only on the endpoints.
+fn add_endpoint_elements(elements: &mut Elements, backends: &Backends, protocol: Protocol) {
     for endpoint in &backends.local {
         let octets = endpoint.ip().octets();
         elements.insert((Set::Hairpin, [octets, octets].concat()), Value::Member);
     }
-    for endpoint in backends.all.iter().filter(|one| !backends.local.contains(one)) {
-        let front = Front { address: *endpoint.ip(), protocol, port: endpoint.port() };
-        elements.insert((Set::Remote, front_bytes(&front)), Value::Member);
+    for endpoint in backends.all.iter().filter(|entry| !backends.local.contains(entry)) {
+        let frontend = Frontend { address: *endpoint.ip(), protocol, port: endpoint.port() };
+        elements.insert((Set::Remote, frontend_key(&frontend)), Value::Member);
     }
 }
 
-/// Address, protocol and port as they lie in registers, each padded to 32 bits.
-pub fn front_bytes(front: &Front) -> Vec<u8> {
-    let [high, low] = front.port.to_be_bytes();
-    let rest = [front.protocol as u8, 0, 0, 0, high, low, 0, 0];
-    [&front.address.octets()[..], &rest].concat()
+/// Encodes a frontend as a set key: address, protocol and port, each padded to 32 bits.
+pub fn frontend_key(frontend: &Frontend) -> Vec<u8> {
+    let [high, low] = frontend.port.to_be_bytes();
+    let rest = [frontend.protocol as u8, 0, 0, 0, high, low, 0, 0];
+    [&frontend.address.octets()[..], &rest].concat()
 }
 
 fn endpoint_bytes(endpoint: &SocketAddrV4) -> Vec<u8> {
     let [high, low] = endpoint.port().to_be_bytes();
     [&endpoint.ip().octets()[..], &[high, low, 0, 0]].concat()
 }
+
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use self::ElementKey as Place;
+#[doc(hidden)]
+pub use self::Frontend as Front;
+#[doc(hidden)]
+pub use self::ReservedPorts as Reserved;
+#[doc(hidden)]
+pub use self::frontend_key as front_bytes;
 
 #[cfg(test)]
 mod tests {
@@ -462,9 +499,9 @@ mod tests {
         spec
     }
 
-    /// The elements in words.
-    fn words(elements: &Elements) -> Vec<String> {
-        let line = |((set, key), value): (&Place, &Value)| {
+    /// Formats each element as "set key value".
+    fn format_elements(elements: &Elements) -> Vec<String> {
+        let line = |((set, key), value): (&ElementKey, &Value)| {
             let key: Vec<String> = key.iter().map(u8::to_string).collect();
             let value = match value {
                 Value::Member => String::new(),
@@ -479,11 +516,11 @@ mod tests {
 
     fn planned(spec: serde_json::Value, endpoints: serde_json::Value) -> Vec<String> {
         let state = ServiceState { service: service(spec), slices: vec![slice(endpoints)] };
-        words(&plan(&state, &node(), &Reserved::default()))
+        format_elements(&plan(&state, &node(), &ReservedPorts::default()))
     }
 
     #[test]
-    fn ports_are_matched_by_name_and_each_slot_is_an_element() {
+    fn matches_ports_by_name_and_adds_one_element_per_endpoint() {
         let endpoints = json!([{"addresses": ["10.42.0.2"], "nodeName": "here"},
             {"addresses": ["192.168.7.7"]}]);
         assert_eq!(
@@ -506,9 +543,9 @@ mod tests {
     }
 
     #[test]
-    fn names_are_asked_of_others_only_where_there_are_some() {
-        let [dns, own, other] = [[10, 43, 0, 10], [10, 42, 0, 1], [10, 42, 1, 1]].map(Into::into);
-        let lines = words(&resolvers(dns, Some(own), &[other]));
+    fn dns_failover_needs_other_nodes() {
+        let [dns, local_gateway, other] = [[10, 43, 0, 10], [10, 42, 0, 1], [10, 42, 1, 1]].map(Into::into);
+        let lines = format_elements(&resolvers(dns, Some(local_gateway), &[other]));
         let udp = lines.into_iter().filter(|line| line.contains(".17.0.0.0.0.53."));
         assert_eq!(
             udp.collect::<Vec<_>>(),
@@ -523,7 +560,7 @@ mod tests {
     }
 
     #[test]
-    fn without_ready_endpoints_every_front_is_refused() {
+    fn rejects_all_frontends_without_ready_endpoints() {
         let endpoints = json!([{"addresses": ["10.42.0.2"], "conditions": {"ready": false}}]);
         assert_eq!(
             planned(spec(json!({})), endpoints),
@@ -536,18 +573,18 @@ mod tests {
     }
 
     #[test]
-    fn ending_endpoints_serve_only_while_none_is_ready() {
-        let ending = json!({"addresses": ["10.42.0.2"],
+    fn uses_terminating_endpoints_only_if_none_is_ready() {
+        let terminating = json!({"addresses": ["10.42.0.2"],
             "conditions": {"ready": false, "serving": true, "terminating": true}});
         let ready = json!({"addresses": ["10.42.0.3"]});
-        let alone = planned(spec(json!({})), json!([ending]));
+        let alone = planned(spec(json!({})), json!([terminating]));
         assert!(alone.iter().any(|line| line.ends_with("10.42.0.2:8080")), "{alone:?}");
-        let both = planned(spec(json!({})), json!([ending, ready]));
+        let both = planned(spec(json!({})), json!([terminating, ready]));
         assert!(!both.iter().any(|line| line.ends_with("10.42.0.2:8080")), "{both:?}");
     }
 
     #[test]
-    fn affinity_names_its_time_and_lists_its_endpoints() {
+    fn session_affinity_sets_the_timeout_and_sticky_elements() {
         let sticky = json!({"sessionAffinity": "ClientIP", "type": "ClusterIP",
             "sessionAffinityConfig": {"clientIP": {"timeoutSeconds": 60}}});
         let lines = planned(spec(sticky), json!([{"addresses": ["10.42.0.2"]}]));
@@ -559,30 +596,30 @@ mod tests {
     }
 
     #[test]
-    fn local_policies_keep_to_this_node() {
-        let far = json!({"addresses": ["10.42.1.2"], "nodeName": "there"});
-        let near = json!({"addresses": ["10.42.0.2"], "nodeName": "here"});
-        let outside = || spec(json!({"externalTrafficPolicy": "Local"}));
-        let lines = planned(outside(), json!([near, far]));
+    fn local_traffic_policies_use_local_endpoints() {
+        let remote = json!({"addresses": ["10.42.1.2"], "nodeName": "there"});
+        let local = json!({"addresses": ["10.42.0.2"], "nodeName": "here"});
+        let local_policy = || spec(json!({"externalTrafficPolicy": "Local"}));
+        let lines = planned(local_policy(), json!([local, remote]));
         assert!(lines.contains(&"nodeports 6.0.0.0.117.128.0.0 node-2-local-1".to_owned()));
         assert!(lines.contains(&"services 10.43.1.1.6.0.0.0.0.80.0.0 pick-2".to_owned()));
-        // The slots of their own begin at 2^24.
-        let own = "endpoints 0.0.0.0.6.0.0.0.117.128.0.0.0.0.0.1 10.42.0.2:8080";
-        assert!(lines.contains(&own.to_owned()), "{lines:?}");
-        // None here, but some elsewhere: dropped, not refused.
-        let lines = planned(outside(), json!([far]));
+        // Local endpoint slots start at 2^24.
+        let local_slot = "endpoints 0.0.0.0.6.0.0.0.117.128.0.0.0.0.0.1 10.42.0.2:8080";
+        assert!(lines.contains(&local_slot.to_owned()), "{lines:?}");
+        // With only remote endpoints, packets are dropped instead of rejected.
+        let lines = planned(local_policy(), json!([remote]));
         assert!(lines.contains(&"nodeports 6.0.0.0.117.128.0.0 node-1-local-0".to_owned()));
-        let inside = spec(json!({"internalTrafficPolicy": "Local"}));
-        let lines = planned(inside, json!([far]));
+        let local_policy = spec(json!({"internalTrafficPolicy": "Local"}));
+        let lines = planned(local_policy, json!([remote]));
         assert!(lines.contains(&"services 10.43.1.1.6.0.0.0.0.80.0.0 pick-0".to_owned()));
         assert!(lines.contains(&"nodeports 6.0.0.0.117.128.0.0 node-1".to_owned()));
     }
 
     #[test]
-    fn a_load_balancer_answers_on_its_addresses_and_tells_its_health() {
-        let balanced = json!({"type": "LoadBalancer", "externalTrafficPolicy": "Local",
+    fn load_balancer_has_ingress_frontends_and_a_health_check() {
+        let load_balancer = json!({"type": "LoadBalancer", "externalTrafficPolicy": "Local",
             "healthCheckNodePort": 32000, "loadBalancerSourceRanges": ["10.0.0.0/8", "fd00::/8"]});
-        let mut service = service(spec(balanced));
+        let mut service = service(spec(load_balancer));
         let status = json!({"loadBalancer": {"ingress": [{"ip": "192.0.2.1", "ipMode": "VIP"},
             {"ip": "192.0.2.2", "ipMode": "Proxy"}]}});
         Arc::make_mut(&mut service).status = Some(serde_json::from_value(status).unwrap());
@@ -591,7 +628,7 @@ mod tests {
             {"addresses": ["10.42.1.2"], "nodeName": "there"}]);
         let state = ServiceState { service, slices: vec![slice(endpoints)] };
         assert_eq!(health_check(&state, &node()), Some((32_000, 1)));
-        let lines = words(&plan(&state, &node(), &Reserved::default()));
+        let lines = format_elements(&plan(&state, &node(), &ReservedPorts::default()));
         let pick = "services 192.0.2.1.6.0.0.0.0.80.0.0 pick-2-local-1-ranged";
         assert!(lines.contains(&pick.to_owned()), "{lines:?}");
         let allowed = "allowed 192.0.2.1.6.0.0.0.0.80.0.0.10.0.0.0.8.0.0.0";
@@ -600,32 +637,32 @@ mod tests {
     }
 
     #[test]
-    fn no_service_takes_from_a_node_what_that_answers_itself() {
+    fn external_ips_cannot_claim_reserved_node_ports() {
         let status = json!({"addresses": [{"type": "InternalIP", "address": "192.168.7.1"}],
             "daemonEndpoints": {"kubeletEndpoint": {"Port": 10250}}});
-        let near = json!({"metadata": {"name": "here"}, "status": status});
+        let local = json!({"metadata": {"name": "here"}, "status": status});
         let servers = json!({"metadata": {"name": "kubernetes"}, "addressType": "IPv4",
             "ports": [{"port": 6443}], "endpoints": [{"addresses": ["192.168.7.9"]}]});
-        let near = Arc::new(serde_json::from_value(near).unwrap());
+        let local = Arc::new(serde_json::from_value(local).unwrap());
         let servers = Arc::new(serde_json::from_value(servers).unwrap());
-        let reserved = Reserved::of(&[near], &[servers]);
+        let reserved = ReservedPorts::of(&[local], &[servers]);
         let spec = json!({"clusterIP": "10.43.1.1",
             "externalIPs": ["192.168.7.1", "192.168.7.9", "203.0.113.7"],
             "ports": [{"port": 80}, {"port": 22}, {"port": 6443}, {"port": 10250}, {"port": 8472},
                 {"port": 8472, "protocol": "UDP"}]});
         let state = ServiceState { service: service(spec), slices: Vec::new() };
-        let lines = words(&plan(&state, &node(), &reserved));
+        let lines = format_elements(&plan(&state, &node(), &reserved));
         let count = |address: &str| {
             let start = format!("refused {address}.");
             lines.iter().filter(|line| line.starts_with(&start)).count()
         };
-        // 80 and 8472/TCP are left of the nodes' addresses.
+        // On node addresses, only 80 and 8472/TCP are not reserved.
         let addresses = ["192.168.7.1", "192.168.7.9", "203.0.113.7", "10.43.1.1"];
         assert_eq!(addresses.map(count), [2, 2, 6, 6], "{lines:?}");
     }
 
     #[test]
-    fn a_port_of_the_host_is_a_front_with_one_endpoint() {
+    fn host_port_is_a_frontend_with_one_endpoint() {
         let port = |host_ip: Option<Ipv4Addr>| PortMapping {
             host_ip,
             protocol: "UDP".to_owned(),
@@ -635,7 +672,7 @@ mod tests {
         let pod = Ipv4Addr::new(10, 42, 0, 2);
         let ports = [(pod, port(None)), (pod, port(Some(Ipv4Addr::LOCALHOST)))];
         assert_eq!(
-            words(&host_ports(&ports)),
+            format_elements(&host_ports(&ports)),
             [
                 "services 127.0.0.1.17.0.0.0.0.53.0.0 pick-1",
                 "nodeports 17.0.0.0.0.53.0.0 node-1",

@@ -1,40 +1,40 @@
-//! All Services' elements joined, and the difference between two moments.
+//! Merges the set elements of all Services and computes diffs.
 //!
-//! Why owners are kept for each element: several Services may want the same one (an endpoint that
-//! both select), or, wrongly, different ones at one place (the same external address). The first
-//! owner in order wins, and when it goes the next one's wish takes effect, without a full pass.
+//! Each element tracks its owners, because several Services may share an element (a common endpoint) or
+//! conflict over one (the same external IP). The first owner in key order wins. When it is removed, the
+//! next owner's value applies without a full resync.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
-use super::layout::{Pick, Set};
-use super::plan::{Elements, Place, Value};
+use super::layout::{PickChain, Set};
+use super::plan::{ElementKey, Elements, Value};
 use crate::net::nft::{Data, Transaction};
 use crate::reconcile::ObjectKey;
 
-/// What should be in the kernel.
+/// The desired contents of the nftables sets.
 #[derive(Debug, Default)]
 pub struct Table {
     by_service: HashMap<Arc<ObjectKey>, Elements>,
-    owners: BTreeMap<Place, BTreeMap<Arc<ObjectKey>, Value>>,
-    /// How many elements lead to each chain.
-    picks: BTreeMap<Pick, usize>,
+    owners: BTreeMap<ElementKey, BTreeMap<Arc<ObjectKey>, Value>>,
+    /// Reference counts of the endpoint selection chains.
+    picks: BTreeMap<PickChain, usize>,
 }
 
-/// Elements before and after; only those that differ.
-pub type Delta = BTreeMap<Place, (Option<Value>, Option<Value>)>;
+/// The old and new value of each changed element.
+pub type Delta = BTreeMap<ElementKey, (Option<Value>, Option<Value>)>;
 
 impl Table {
-    /// Replaces what one Service wants and notes in `delta` what that changes.
+    /// Replaces the elements of one Service and records the changes in `delta`.
     pub fn set(&mut self, service: ObjectKey, wanted: Elements, delta: &mut Delta) {
         let service = Arc::new(service);
         let old = self.by_service.remove(&service).unwrap_or_default();
-        for place in old.keys().filter(|place| !wanted.contains_key(place)) {
-            self.change(place, &service, None, delta);
+        for element in old.keys().filter(|element| !wanted.contains_key(element)) {
+            self.update_owner(element, &service, None, delta);
         }
-        for (place, value) in &wanted {
-            if old.get(place) != Some(value) {
-                self.change(place, &service, Some(value.clone()), delta);
+        for (element, value) in &wanted {
+            if old.get(element) != Some(value) {
+                self.update_owner(element, &service, Some(value.clone()), delta);
             }
         }
         if !wanted.is_empty() {
@@ -42,14 +42,14 @@ impl Table {
         }
     }
 
-    fn change(
+    fn update_owner(
         &mut self,
-        place: &Place,
+        element: &ElementKey,
         service: &Arc<ObjectKey>,
         value: Option<Value>,
         delta: &mut Delta,
     ) {
-        let owners = self.owners.entry(place.clone()).or_default();
+        let owners = self.owners.entry(element.clone()).or_default();
         let before = owners.values().next().cloned();
         match value {
             Some(value) => owners.insert(service.clone(), value),
@@ -57,7 +57,7 @@ impl Table {
         };
         let after = owners.values().next().cloned();
         if owners.is_empty() {
-            self.owners.remove(place);
+            self.owners.remove(element);
         }
         if before == after {
             return;
@@ -73,51 +73,51 @@ impl Table {
                 self.picks.remove(&pick);
             }
         }
-        let noted = delta.entry(place.clone()).or_insert((before, None));
-        noted.1 = after;
-        if noted.0 == noted.1 {
-            delta.remove(place);
+        let entry = delta.entry(element.clone()).or_insert((before, None));
+        entry.1 = after;
+        if entry.0 == entry.1 {
+            delta.remove(element);
         }
     }
 
-    /// The difference from what the kernel has.
+    /// Returns the changes needed to turn `kernel` into the desired state.
     pub fn difference(&self, kernel: &Elements) -> Delta {
         let mut delta = Delta::new();
-        for (place, owners) in &self.owners {
-            let (before, after) = (kernel.get(place), owners.values().next());
+        for (element, owners) in &self.owners {
+            let (before, after) = (kernel.get(element), owners.values().next());
             if before != after {
-                delta.insert(place.clone(), (before.cloned(), after.cloned()));
+                delta.insert(element.clone(), (before.cloned(), after.cloned()));
             }
         }
-        for (place, value) in kernel {
-            if !self.owners.contains_key(place) {
-                delta.insert(place.clone(), (Some(value.clone()), None));
+        for (element, value) in kernel {
+            if !self.owners.contains_key(element) {
+                delta.insert(element.clone(), (Some(value.clone()), None));
             }
         }
         delta
     }
 
-    /// The value at a place.
-    pub fn get(&self, place: &Place) -> Option<&Value> {
-        self.owners.get(place)?.values().next()
+    /// Returns the desired value of an element.
+    pub fn get(&self, element: &ElementKey) -> Option<&Value> {
+        self.owners.get(element)?.values().next()
     }
 
-    /// The chains that its elements lead to.
-    pub fn picks(&self) -> BTreeSet<Pick> {
+    /// Returns the endpoint selection chains that are in use.
+    pub fn picks(&self) -> BTreeSet<PickChain> {
         self.picks.keys().copied().collect()
     }
 }
 
-/// Writes the changed elements: what went or changed is deleted, then what is new is added.
+/// Adds `delta` to a transaction. Deletes removed and changed elements, then adds the new values.
 pub fn write(transaction: &mut Transaction, delta: &Delta) {
     for set in Set::ALL {
-        let part = || delta.iter().filter(move |((other, _), _)| *other == set);
-        let gone: Vec<_> = part()
+        let changes = || delta.iter().filter(move |((other, _), _)| *other == set);
+        let removed: Vec<_> = changes()
             .filter(|(_, (before, _))| before.is_some())
             .map(|((_, key), _)| (key.clone(), Data::None))
             .collect();
-        transaction.delete_elements(set.name(), &gone);
-        let new: Vec<_> = part()
+        transaction.delete_elements(set.name(), &removed);
+        let new: Vec<_> = changes()
             .filter_map(|((_, key), (_, after))| Some((key.clone(), after.as_ref()?.data())))
             .collect();
         transaction.add_elements(set.name(), &new);
@@ -132,20 +132,20 @@ mod tests {
         ObjectKey::new("default", name)
     }
 
-    fn at(byte: u8, value: Value) -> Elements {
+    fn single_element(byte: u8, value: Value) -> Elements {
         Elements::from([((Set::Refused, vec![byte]), value)])
     }
 
     fn pick(slots: u32) -> Value {
-        Value::Pick(Pick { slots, ..Pick::default() })
+        Value::Pick(PickChain { slots, ..PickChain::default() })
     }
 
     #[test]
-    fn what_two_services_share_stays_until_both_are_gone() {
+    fn shared_element_stays_until_all_owners_are_removed() {
         let mut table = Table::default();
         let mut delta = Delta::new();
-        table.set(key("a"), at(1, Value::Member), &mut delta);
-        table.set(key("b"), at(1, Value::Member), &mut delta);
+        table.set(key("a"), single_element(1, Value::Member), &mut delta);
+        table.set(key("b"), single_element(1, Value::Member), &mut delta);
         assert_eq!(delta.len(), 1);
         let mut delta = Delta::new();
         table.set(key("a"), Elements::new(), &mut delta);
@@ -155,10 +155,10 @@ mod tests {
     }
 
     #[test]
-    fn the_next_owner_follows_when_the_first_goes() {
+    fn next_owner_applies_when_the_first_is_removed() {
         let (mut table, mut delta) = (Table::default(), Delta::new());
-        table.set(key("b"), at(1, pick(2)), &mut delta);
-        table.set(key("a"), at(1, pick(1)), &mut delta);
+        table.set(key("b"), single_element(1, pick(2)), &mut delta);
+        table.set(key("a"), single_element(1, pick(1)), &mut delta);
         assert_eq!(table.get(&(Set::Refused, vec![1])), Some(&pick(1)));
         let mut delta = Delta::new();
         table.set(key("a"), Elements::new(), &mut delta);
@@ -169,14 +169,14 @@ mod tests {
     }
 
     #[test]
-    fn there_and_back_is_no_change() {
+    fn reverted_change_leaves_an_empty_delta() {
         let (mut table, mut delta) = (Table::default(), Delta::new());
-        table.set(key("a"), at(1, pick(1)), &mut delta);
+        table.set(key("a"), single_element(1, pick(1)), &mut delta);
         let mut delta = Delta::new();
-        table.set(key("a"), at(1, pick(2)), &mut delta);
-        table.set(key("a"), at(1, pick(1)), &mut delta);
+        table.set(key("a"), single_element(1, pick(2)), &mut delta);
+        table.set(key("a"), single_element(1, pick(1)), &mut delta);
         assert!(delta.is_empty());
-        let kernel = at(2, Value::Member);
+        let kernel = single_element(2, Value::Member);
         assert_eq!(table.difference(&kernel).len(), 2);
     }
 }
