@@ -55,7 +55,11 @@ struct Node {
 
 /// Packs `count` elements into nodes, allocating pages from `page`. `key_and_size` describes each
 /// element.
-fn pack(count: usize, page: &mut u64, key_and_size: impl Fn(usize) -> (Vec<u8>, usize)) -> Vec<Node> {
+fn pack(
+    count: usize,
+    page: &mut u64,
+    key_and_size: impl Fn(usize) -> (Vec<u8>, usize),
+) -> Vec<Node> {
     let mut nodes: Vec<Node> = Vec::new();
     let mut used = 0;
     let mut close = |nodes: &mut Vec<Node>, used: usize| {
@@ -232,7 +236,10 @@ mod tests {
     use super::*;
 
     fn number(bytes: &[u8], offset: usize, length: usize) -> usize {
-        bytes[offset..offset + length].iter().rev().fold(0, |sum, byte| sum << 8 | usize::from(*byte))
+        bytes[offset..offset + length]
+            .iter()
+            .rev()
+            .fold(0, |sum, byte| sum << 8 | usize::from(*byte))
     }
 
     /// Reads a bucket by walking its pages from the root, as bbolt does.

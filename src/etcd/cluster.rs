@@ -12,7 +12,7 @@ use tonic::Status;
 use super::rpc::{
     Member, MemberListRequest, MemberListResponse, MoveLeaderRequest, MoveLeaderResponse,
 };
-use super::{Etcd, Options, KEYSPACE, status};
+use super::{Etcd, KEYSPACE, Options, status};
 use crate::store::{Error, Keyspace, Op, Store, Txn, View};
 
 /// Key prefix of the records that hold each member's name and client URL.

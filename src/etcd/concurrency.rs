@@ -20,7 +20,7 @@ use super::rpc::{
     LeaderResponse, LeaseGrantRequest, LockRequest, LockResponse, ProclaimRequest,
     ProclaimResponse, ResignRequest, ResignResponse, UnlockRequest, UnlockResponse,
 };
-use super::{Etcd, KEYSPACE, lease, to_i64, status};
+use super::{Etcd, KEYSPACE, lease, status, to_i64};
 use crate::store::{Compare, Entry, Event, EventKind, KeyRange, Op, OpResult, Txn, View, Watcher};
 
 /// TTL in seconds of the lease granted to a caller that has none, as in etcd. It is never renewed.
@@ -85,7 +85,8 @@ pub(super) async fn leader(
     request: LeaderRequest,
 ) -> Result<LeaderResponse, Status> {
     let view = etcd.store.linearizable_view(KEYSPACE).await.map_err(status::from_store)?;
-    let leader = oldest(&view, &waiter_range(&request.name)).ok_or_else(|| Status::unknown(NO_LEADER))?;
+    let leader =
+        oldest(&view, &waiter_range(&request.name)).ok_or_else(|| Status::unknown(NO_LEADER))?;
     Ok(leader_response(&etcd, view.revision(), &leader))
 }
 
@@ -186,7 +187,9 @@ async fn wait_for_turn(etcd: &Etcd, queue: &KeyRange, own_key: &Entry) -> Result
         let view = etcd.store.view(KEYSPACE);
         let older = |entry: &Arc<Entry>| entry.create_revision < own_key.create_revision;
         let older = view.range(queue, None).filter(older);
-        let Some(predecessor) = older.max_by_key(|entry| entry.create_revision) else { return Ok(()) };
+        let Some(predecessor) = older.max_by_key(|entry| entry.create_revision) else {
+            return Ok(());
+        };
         let (key, revision) = (KeyRange::key(predecessor.key.clone()), view.revision());
         // The wait may be long, so do not pin an old revision in memory.
         drop((predecessor, view));
@@ -259,7 +262,8 @@ impl Observer {
             let events = next_events(leader).await?;
             let values = events.iter().take_while(|event| event.kind == EventKind::Put);
             let etcd = &self.etcd;
-            self.ready.extend(values.map(|event| leader_response(etcd, event.revision, &event.entry)));
+            self.ready
+                .extend(values.map(|event| leader_response(etcd, event.revision, &event.entry)));
             let deleted = events.iter().any(|event| event.kind == EventKind::Delete);
             if deleted || events.is_empty() {
                 self.leader = None;

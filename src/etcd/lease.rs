@@ -15,7 +15,7 @@ use super::rpc::{
     LeaseLeasesRequest, LeaseLeasesResponse, LeaseRevokeRequest, LeaseRevokeResponse, LeaseStatus,
     LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
 };
-use super::{Etcd, KEYSPACE, to_i64, status};
+use super::{Etcd, KEYSPACE, status, to_i64};
 use crate::store::{Lease, LeaseOp, Op, OpResult, Txn};
 
 /// Minimum lease TTL in seconds: one and a half election timeouts, as in etcd.

@@ -62,7 +62,9 @@ pub(super) fn serve(etcd: Arc<Etcd>, listener: Listener, tasks: &Tasks) {
         let (etcd, tls) = (etcd.clone(), tls.clone());
         async move {
             match tls {
-                Some((acceptor, verifier)) => handshake(etcd, &acceptor, &verifier, stream, from).await,
+                Some((acceptor, verifier)) => {
+                    handshake(etcd, &acceptor, &verifier, stream, from).await
+                }
                 None => connection(etcd, stream, from, None).await,
             }
         }

@@ -22,7 +22,7 @@ use super::rpc::{
     HashKvRequest, HashKvResponse, HashRequest, HashResponse, HealthCheckRequest,
     HealthCheckResponse, KeyValue, LeaseRecord, SnapshotResponse, StatusRequest, StatusResponse,
 };
-use super::{Etcd, KEYSPACE, VERSION, bolt, to_i64, status as etcd_error};
+use super::{Etcd, KEYSPACE, VERSION, bolt, status as etcd_error, to_i64};
 use crate::store::{Alarm, Entry, KeyRange, Lease, View};
 
 /// The size at which a snapshot chunk is sent.
@@ -100,8 +100,9 @@ pub(super) async fn alarm(etcd: Arc<Etcd>, request: AlarmRequest) -> Result<Alar
     if request.action() == Action::Activate {
         return Err(Status::unimplemented("clusterd's etcd endpoint: alarms cannot be activated"));
     }
-    let requested =
-        |member: &AlarmMember| request.alarm() == AlarmType::None || request.alarm() == member.alarm();
+    let requested = |member: &AlarmMember| {
+        request.alarm() == AlarmType::None || request.alarm() == member.alarm()
+    };
     let alarms: Vec<AlarmMember> =
         etcd.store.alarms().into_iter().map(alarm_member).filter(requested).collect();
     if request.action() == Action::Deactivate && !alarms.is_empty() {
@@ -157,11 +158,7 @@ pub(super) async fn snapshot(
     tokio::task::spawn_blocking(move || {
         let mut out = ChunkWriter { sender, blob: Vec::new(), digest: Sha256::new(), remaining: 0 };
         if let Err(error) = write_snapshot(&view, leases, &mut out) {
-            if error.kind() == io::ErrorKind::BrokenPipe {
-tracing::debug!("etcd client disconnected during a snapshot");
-} else {
-tracing::warn!(%error, "failed to stream etcd snapshot");
-}
+            tracing::warn!(%error, "failed to stream etcd snapshot");
             let _ = out.sender.blocking_send(Err(Status::internal(error.to_string())));
         }
     });
@@ -257,7 +254,9 @@ fn buckets(view: &View, mut leases: Vec<Lease>) -> [bolt::Bucket; 3] {
     let meta = bolt::Bucket {
         name: "meta",
         items: compacted.len(),
-        item: Box::new(move |index| (compacted[index].as_bytes().to_vec(), revision_key(revision, 0))),
+        item: Box::new(move |index| {
+            (compacted[index].as_bytes().to_vec(), revision_key(revision, 0))
+        }),
     };
     [key, lease, meta]
 }

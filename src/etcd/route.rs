@@ -25,7 +25,8 @@ const REQUIRE_LEADER_HEADER: &str = "hasleader";
 
 pub(super) async fn handle(etcd: &Arc<Etcd>, request: Request<Incoming>) -> Response<Body> {
     let uri = request.uri().clone();
-    let require_leader = request.headers().get(REQUIRE_LEADER_HEADER).is_some_and(|value| value == "true");
+    let require_leader =
+        request.headers().get(REQUIRE_LEADER_HEADER).is_some_and(|value| value == "true");
     if require_leader && etcd.leadership.borrow().leader_id.is_none() {
         return Status::unavailable(status::NO_LEADER).into_http();
     }

@@ -72,7 +72,9 @@ fn is_serializable(op: &RequestOp) -> bool {
 
 fn check(request: &TxnRequest, max_ops: usize) -> Result<(), Status> {
     let count = request.compare.len().max(request.success.len()).max(request.failure.len());
-    let Some(remaining) = max_ops.checked_sub(count) else { return Err(invalid(status::TOO_MANY_OPS)) };
+    let Some(remaining) = max_ops.checked_sub(count) else {
+        return Err(invalid(status::TOO_MANY_OPS));
+    };
     if request.compare.iter().any(|compare| compare.key.is_empty()) {
         return Err(invalid(status::EMPTY_KEY));
     }

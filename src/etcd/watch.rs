@@ -21,7 +21,7 @@ use super::rpc::watch_request::Request;
 use super::rpc::{
     Event, KeyValue, WatchCreateRequest, WatchRequest, WatchResponse, event::Type as EventType,
 };
-use super::{Etcd, KEYSPACE, to_i64, status};
+use super::{Etcd, KEYSPACE, status, to_i64};
 use crate::stdx::limits::HISTORY_AGE_MAX;
 use crate::store::{self, EventKind, Watcher};
 
@@ -219,7 +219,9 @@ impl WatchStream {
             store::Error::Compacted { .. } => {
                 response.compact_revision = to_i64(compact_revision(&self.etcd.store));
             }
-            other => status::from_store(other.clone()).message().clone_into(&mut response.cancel_reason),
+            other => {
+                status::from_store(other.clone()).message().clone_into(&mut response.cancel_reason)
+            }
         }
         self.enqueue(response);
     }
