@@ -158,7 +158,11 @@ pub(super) async fn snapshot(
     tokio::task::spawn_blocking(move || {
         let mut out = ChunkWriter { sender, blob: Vec::new(), digest: Sha256::new(), remaining: 0 };
         if let Err(error) = write_snapshot(&view, leases, &mut out) {
-            tracing::warn!(%error, "failed to stream etcd snapshot");
+            if error.kind() == io::ErrorKind::BrokenPipe {
+                tracing::debug!("etcd client disconnected during a snapshot");
+            } else {
+                tracing::warn!(%error, "failed to stream etcd snapshot");
+            }
             let _ = out.sender.blocking_send(Err(Status::internal(error.to_string())));
         }
     });
