@@ -1,7 +1,7 @@
-//! The two gRPC calls of etcd that are measured, by hand over HTTP/2 and TLS.
+//! A minimal etcd client for Put and Range, over HTTP/2 and TLS.
 //!
-//! Why not its JSON gateway: that would measure a proxy inside etcd. A put is two protobuf fields,
-//! so the fair client costs forty lines and no dependency.
+//! etcd's JSON gateway would add a proxy to the measurement. A put has only two protobuf fields, so
+//! encoding them by hand avoids a dependency.
 
 use std::sync::Arc;
 
@@ -19,10 +19,10 @@ use tokio_rustls::TlsConnector;
 use clusterd::client::kubeconfig::Access;
 use clusterd::stdx::tasks::Tasks;
 
-/// Large enough that no answer waits for window updates, in bytes.
+/// The flow control window, large enough that no response waits for a window update.
 const WINDOW_BYTES: u32 = 16 * 1024 * 1024;
 
-/// One connection to etcd, as clusterd's clients have one each.
+/// One connection to etcd. Each client has its own, as with clusterd.
 #[derive(Clone)]
 pub struct Etcd {
     sender: SendRequest<Full<Bytes>>,
@@ -45,7 +45,7 @@ fn tls(access: &Access) -> anyhow::Result<TlsConnector> {
     Ok(TlsConnector::from(Arc::new(config)))
 }
 
-/// A length-delimited protobuf field.
+/// Encodes a length-delimited protobuf field.
 fn field(number: u8, value: &[u8], into: &mut BytesMut) {
     into.put_u8(number << 3 | 2);
     let mut length = value.len();
@@ -75,7 +75,7 @@ impl Etcd {
         Ok(Self { sender, url: url.trim_end_matches('/').to_owned() })
     }
 
-    /// One unary call; gives the bytes of its answer.
+    /// Makes a unary call and returns the response size in bytes.
     async fn call(&mut self, method: &str, fields: &[(u8, &[u8])]) -> anyhow::Result<usize> {
         let mut message = BytesMut::new();
         for (number, value) in fields {
@@ -90,9 +90,9 @@ impl Etcd {
             .header("te", "trailers")
             .body(Full::new(body.freeze()))?;
         self.sender.ready().await?;
-        let answer = self.sender.send_request(request).await?;
-        let mut status = answer.headers().get("grpc-status").cloned();
-        let (mut body, mut bytes) = (answer.into_body(), 0);
+        let response = self.sender.send_request(request).await?;
+        let mut status = response.headers().get("grpc-status").cloned();
+        let (mut body, mut bytes) = (response.into_body(), 0);
         while let Some(frame) = body.frame().await {
             match frame?.into_data() {
                 Ok(data) => bytes += data.len(),
@@ -109,7 +109,7 @@ impl Etcd {
         self.call("Put", &[(1, key.as_bytes()), (2, value)]).await
     }
 
-    /// Every key from `from` to before `to`, linearizable as a LIST is.
+    /// Reads the keys in `from..to`. The read is linearizable, like a LIST.
     pub async fn range(&mut self, from: &str, to: &str) -> anyhow::Result<usize> {
         self.call("Range", &[(1, from.as_bytes()), (2, to.as_bytes())]).await
     }

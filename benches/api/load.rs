@@ -1,7 +1,7 @@
-//! Typed creates and whole LISTs beside etcd's puts and ranges of the same bytes.
+//! Compares API creates and full LISTs with etcd puts and ranges of the same bytes.
 //!
-//! Why interleaved: the disk and the neighbours of a shared machine change from second to second;
-//! a ratio of two figures taken one after the other, several times, survives that.
+//! Rounds are interleaved because disk speed and load vary on a shared machine. Ratios of back-to-back
+//! measurements are robust against that.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -23,12 +23,12 @@ const CLIENTS: usize = 64;
 const READERS: usize = 16;
 const ROUNDS: usize = 5;
 const ROUND: Duration = Duration::from_secs(4);
-/// Bytes of a ConfigMap's one value.
+/// The size of each ConfigMap's value.
 const PAYLOAD_BYTES: usize = 1024;
 const LISTED: usize = 20_000;
 
-/// What is measured, and what beside it.
-pub struct Sides {
+/// The two servers under comparison: clusterd and etcd.
+pub struct Servers {
     access: Access,
     clusterd: u32,
     url: String,
@@ -36,11 +36,11 @@ pub struct Sides {
     tasks: Tasks,
 }
 
-/// What a client's requests took and what went over the wire, or why it stopped.
-type Done = anyhow::Result<(Vec<Duration>, usize)>;
+/// A client's request latencies and total response bytes.
+type ClientResult = anyhow::Result<(Vec<Duration>, usize)>;
 
-/// One side's figures of one round.
-struct Figures {
+/// One server's results for one round.
+struct Stats {
     per_second: f64,
     p50: f64,
     p99: f64,
@@ -48,7 +48,7 @@ struct Figures {
     bytes: usize,
 }
 
-impl Sides {
+impl Servers {
     pub fn new(
         config: &str,
         clusterd: &str,
@@ -70,28 +70,28 @@ impl Sides {
     }
 
     async fn https(&self, count: usize) -> anyhow::Result<Vec<Arc<Http>>> {
-        let made: Vec<_> = (0..count).map(|_| self.http()).collect::<anyhow::Result<_>>()?;
-        for http in &made {
-            // Connected before the clock runs, as etcd's clients are.
+        let clients: Vec<_> = (0..count).map(|_| self.http()).collect::<anyhow::Result<_>>()?;
+        for http in &clients {
+            // Connect before timing starts, as the etcd clients do.
             http.call(Request::get("/version").body(Full::default())?).await?;
         }
-        Ok(made)
+        Ok(clients)
     }
 
     async fn etcds(&self, count: usize) -> anyhow::Result<Vec<Etcd>> {
-        let mut made = Vec::new();
+        let mut clients = Vec::new();
         for _ in 0..count {
-            made.push(Etcd::connect(&self.url, &self.access, &self.tasks).await?);
+            clients.push(Etcd::connect(&self.url, &self.access, &self.tasks).await?);
         }
-        Ok(made)
+        Ok(clients)
     }
 
-    /// Runs one future for each client and adds up what they did.
-    async fn measure<F>(&self, pid: u32, clients: Vec<F>) -> anyhow::Result<Figures>
+    /// Runs all clients concurrently and aggregates their results.
+    async fn measure<F>(&self, pid: u32, clients: Vec<F>) -> anyhow::Result<Stats>
     where
-        F: Future<Output = Done> + Send + 'static,
+        F: Future<Output = ClientResult> + Send + 'static,
     {
-        let (began, processor) = (Instant::now(), meter::processor_seconds(pid));
+        let (started, processor) = (Instant::now(), meter::cpu_seconds(pid));
         let (done, mut all) = mpsc::channel(clients.len());
         for client in clients {
             let done = done.clone();
@@ -107,11 +107,11 @@ impl Sides {
             bytes += read;
         }
         let count = times.len() as f64;
-        Ok(Figures {
-            per_second: count / began.elapsed().as_secs_f64(),
+        Ok(Stats {
+            per_second: count / started.elapsed().as_secs_f64(),
             p50: meter::percentile(&mut times, 0.5),
             p99: meter::percentile(&mut times, 0.99),
-            per_cpu_second: count / (meter::processor_seconds(pid) - processor),
+            per_cpu_second: count / (meter::cpu_seconds(pid) - processor),
             bytes,
         })
     }
@@ -134,7 +134,7 @@ async fn post(http: &Http, path: &str, body: Bytes) -> anyhow::Result<Bytes> {
     http.call(request).await.map_err(|status| anyhow::anyhow!("{}", status.message))
 }
 
-/// A namespace of its own for what is created; one from an earlier run does as well.
+/// Creates a namespace and returns the path of its ConfigMaps.
 async fn namespace(http: &Http, name: &str) -> anyhow::Result<String> {
     let object = serde_json::json!({
         "apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name},
@@ -143,10 +143,15 @@ async fn namespace(http: &Http, name: &str) -> anyhow::Result<String> {
     Ok(format!("/api/v1/namespaces/{name}/configmaps"))
 }
 
-/// Creates until the round ends, or as many as are wanted.
-async fn creates(http: Arc<Http>, path: String, prefix: String, wanted: Option<usize>) -> Done {
-    let (began, mut times, mut bytes) = (Instant::now(), Vec::new(), 0);
-    while wanted.map_or(began.elapsed() < ROUND, |wanted| times.len() < wanted) {
+/// Creates ConfigMaps until the round ends or, if `wanted` is set, until that many exist.
+async fn creates(
+    http: Arc<Http>,
+    path: String,
+    prefix: String,
+    wanted: Option<usize>,
+) -> ClientResult {
+    let (started, mut times, mut bytes) = (Instant::now(), Vec::new(), 0);
+    while wanted.map_or(started.elapsed() < ROUND, |wanted| times.len() < wanted) {
         let body = config_map(&format!("{prefix}-{}", times.len()));
         let start = Instant::now();
         bytes += post(&http, &path, body).await?.len();
@@ -155,9 +160,9 @@ async fn creates(http: Arc<Http>, path: String, prefix: String, wanted: Option<u
     Ok((times, bytes))
 }
 
-async fn puts(mut etcd: Etcd, prefix: String, value: Bytes, wanted: Option<usize>) -> Done {
-    let (began, mut times, mut bytes) = (Instant::now(), Vec::new(), 0);
-    while wanted.map_or(began.elapsed() < ROUND, |wanted| times.len() < wanted) {
+async fn puts(mut etcd: Etcd, prefix: String, value: Bytes, wanted: Option<usize>) -> ClientResult {
+    let (started, mut times, mut bytes) = (Instant::now(), Vec::new(), 0);
+    while wanted.map_or(started.elapsed() < ROUND, |wanted| times.len() < wanted) {
         let key = format!("{prefix}-{}", times.len());
         let start = Instant::now();
         bytes += etcd.put(&key, &value).await?;
@@ -166,20 +171,20 @@ async fn puts(mut etcd: Etcd, prefix: String, value: Bytes, wanted: Option<usize
     Ok((times, bytes))
 }
 
-fn print(side: &str, figures: &Figures, pid: u32) {
+fn print(side: &str, stats: &Stats, pid: u32) {
     println!(
         "  {side:<8} {:>8.0}/s  p50 {:>7.2} ms  p99 {:>7.2} ms  {:>7.0} per CPU-second  \
          {:>4.0} MB resident  load {}",
-        figures.per_second,
-        figures.p50,
-        figures.p99,
-        figures.per_cpu_second,
+        stats.per_second,
+        stats.p50,
+        stats.p99,
+        stats.per_cpu_second,
         meter::resident_mb(pid),
         meter::load_averages()
     );
 }
 
-/// Ratios of clusterd's figures to etcd's, one for each round.
+/// Per-round ratios of clusterd's results to etcd's.
 #[derive(Default)]
 struct Ratios {
     rate: Vec<f64>,
@@ -190,7 +195,7 @@ struct Ratios {
 }
 
 impl Ratios {
-    fn add(&mut self, own: &Figures, etcd: &Figures) {
+    fn add(&mut self, own: &Stats, etcd: &Stats) {
         self.rate.push(own.per_second / etcd.per_second);
         self.p99.push(own.p99 / etcd.p99);
         self.per_cpu.push(own.per_cpu_second / etcd.per_cpu_second);
@@ -199,29 +204,28 @@ impl Ratios {
     }
 }
 
-/// Creates per second of ConfigMaps beside puts of the bytes that are stored for one.
-pub async fn create(sides: &Sides) -> anyhow::Result<()> {
-    let https = sides.https(CLIENTS).await?;
-    let etcds = sides.etcds(CLIENTS).await?;
+/// Compares ConfigMap creates with etcd puts of the same stored bytes.
+pub async fn create(servers: &Servers) -> anyhow::Result<()> {
+    let https = servers.https(CLIENTS).await?;
+    let etcds = servers.etcds(CLIENTS).await?;
     let path = namespace(&https[0], "creates").await?;
     let stored = post(&https[0], &path, config_map("stored")).await?;
     println!("create: {CLIENTS} clients, {} bytes stored an object", stored.len());
     let mut ratios = Ratios::default();
-    // Round 0 warms both sides up and is not counted.
+    // Round 0 is a warm-up and is not counted.
     for round in 0..=ROUNDS {
         let prefix = |client: usize| format!("r{round}-c{client}");
         let clients = https.iter().enumerate();
-        let clients =
-            clients.map(|(at, http)| creates(http.clone(), path.clone(), prefix(at), None));
-        let own = sides.measure(sides.clusterd, clients.collect()).await?;
-        let clients = etcds.iter().enumerate().map(|(at, etcd)| {
-            let prefix = format!("/registry/configmaps/creates/{}", prefix(at));
+        let clients = clients.map(|(i, http)| creates(http.clone(), path.clone(), prefix(i), None));
+        let own = servers.measure(servers.clusterd, clients.collect()).await?;
+        let clients = etcds.iter().enumerate().map(|(i, etcd)| {
+            let prefix = format!("/registry/configmaps/creates/{}", prefix(i));
             puts(etcd.clone(), prefix, stored.clone(), None)
         });
-        let etcd = sides.measure(sides.etcd, clients.collect()).await?;
+        let etcd = servers.measure(servers.etcd, clients.collect()).await?;
         println!("round {round}{}", if round == 0 { " (not counted)" } else { "" });
-        print("clusterd", &own, sides.clusterd);
-        print("etcd", &etcd, sides.etcd);
+        print("clusterd", &own, servers.clusterd);
+        print("etcd", &etcd, servers.etcd);
         if round > 0 {
             ratios.add(&own, &etcd);
         }
@@ -234,69 +238,69 @@ pub async fn create(sides: &Sides) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Reads a whole LIST and drops it frame by frame, so that the client stays small.
-async fn lists(http: Arc<Http>, path: String) -> Done {
+/// Reads a full LIST and discards each frame, to keep the client's memory low.
+async fn lists(http: Arc<Http>, path: String) -> ClientResult {
     let start = Instant::now();
     let request = Request::get(&path).header(header::ACCEPT, "application/json");
-    let answer = http.send(request.body(Full::default())?).await;
-    let answer = answer.map_err(|status| anyhow::anyhow!("{}", status.message))?;
-    anyhow::ensure!(answer.status().is_success(), "LIST answered {}", answer.status());
-    let (mut body, mut bytes) = (answer.into_body(), 0);
+    let response = http.send(request.body(Full::default())?).await;
+    let response = response.map_err(|status| anyhow::anyhow!("{}", status.message))?;
+    anyhow::ensure!(response.status().is_success(), "LIST returned {}", response.status());
+    let (mut body, mut bytes) = (response.into_body(), 0);
     while let Some(frame) = body.frame().await {
         bytes += frame?.data_ref().map_or(0, Bytes::len);
     }
     Ok((vec![start.elapsed()], bytes))
 }
 
-async fn ranges(mut etcd: Etcd) -> Done {
+async fn ranges(mut etcd: Etcd) -> ClientResult {
     let start = Instant::now();
     let prefix = "/registry/configmaps/listed";
     let bytes = etcd.range(&format!("{prefix}/"), &format!("{prefix}0")).await?;
     Ok((vec![start.elapsed()], bytes))
 }
 
-/// Fills both sides with the same objects.
-async fn fill(sides: &Sides, path: &str) -> anyhow::Result<()> {
-    let (https, etcds) = (sides.https(CLIENTS).await?, sides.etcds(CLIENTS).await?);
+/// Fills both servers with the same objects.
+async fn fill(servers: &Servers, path: &str) -> anyhow::Result<()> {
+    let (https, etcds) = (servers.https(CLIENTS).await?, servers.etcds(CLIENTS).await?);
     let stored = post(&https[0], path, config_map("stored")).await?;
     let wanted = |client: usize| Some(LISTED / CLIENTS + usize::from(client < LISTED % CLIENTS));
     let clients = https.into_iter().enumerate();
     let clients =
-        clients.map(|(at, http)| creates(http, path.to_owned(), format!("c{at}"), wanted(at)));
-    sides.measure(sides.clusterd, clients.collect()).await?;
-    let clients = etcds.into_iter().enumerate().map(|(at, etcd)| {
-        let prefix = format!("/registry/configmaps/listed/c{at}");
-        puts(etcd, prefix, stored.clone(), wanted(at))
+        clients.map(|(i, http)| creates(http, path.to_owned(), format!("c{i}"), wanted(i)));
+    servers.measure(servers.clusterd, clients.collect()).await?;
+    let clients = etcds.into_iter().enumerate().map(|(i, etcd)| {
+        let prefix = format!("/registry/configmaps/listed/c{i}");
+        puts(etcd, prefix, stored.clone(), wanted(i))
     });
-    sides.measure(sides.etcd, clients.collect()).await?;
+    servers.measure(servers.etcd, clients.collect()).await?;
     Ok(())
 }
 
-/// LIST of 20,000 objects to 16 clients at once: how long, and what memory it adds.
-pub async fn list(sides: &Sides) -> anyhow::Result<()> {
-    let path = namespace(&*sides.http()?, "listed").await?;
-    fill(sides, &path).await?;
-    let (https, etcds) = (sides.https(READERS).await?, sides.etcds(READERS).await?);
+/// Measures the latency and added memory of 16 concurrent LISTs of 20,000 objects.
+pub async fn list(servers: &Servers) -> anyhow::Result<()> {
+    let path = namespace(&*servers.http()?, "listed").await?;
+    fill(servers, &path).await?;
+    let (https, etcds) = (servers.https(READERS).await?, servers.etcds(READERS).await?);
     println!("list: {LISTED} objects to {READERS} clients at once");
     let (mut times, mut etcd_times, mut ratios) = (Vec::new(), Vec::new(), Vec::new());
     let (mut added, mut etcd_added, mut shares) = (Vec::new(), Vec::new(), Vec::new());
     for round in 1..=ROUNDS {
         let clients = https.iter().map(|http| lists(http.clone(), path.clone())).collect();
-        let (own, more) = with_peak(sides, sides.clusterd, clients).await?;
+        let (own, more) = with_peak(servers, servers.clusterd, clients).await?;
         let clients = etcds.iter().map(|etcd| ranges(etcd.clone())).collect();
-        let (etcd, etcd_more) = with_peak(sides, sides.etcd, clients).await?;
-        let answered = own.bytes as f64 / 1024.0 / 1024.0;
+        let (etcd, etcd_more) = with_peak(servers, servers.etcd, clients).await?;
+        let response_mb = own.bytes as f64 / 1024.0 / 1024.0;
         println!(
-            "round {round}: {answered:.0} MB answered, {more:.0} MB added (etcd {etcd_more:.0})"
+            "round {round}: {response_mb:.0} MB answered, {more:.0} MB added (etcd {etcd_more:.0})"
         );
-        print("clusterd", &own, sides.clusterd);
-        print("etcd", &etcd, sides.etcd);
+        print("clusterd", &own, servers.clusterd);
+        print("etcd", &etcd, servers.etcd);
         times.push(own.p99);
         etcd_times.push(etcd.p99);
         ratios.push(own.p99 / etcd.p99);
         added.push(more);
         etcd_added.push(etcd_more);
-        shares.push(more / answered);
+        shares.push(more / response_mb);
     }
     println!("RESULT list, slowest of {READERS}: clusterd {} ms", meter::spread(&times, 0));
     println!("RESULT range, slowest of {READERS}: etcd {} ms", meter::spread(&etcd_times, 0));
@@ -307,13 +311,13 @@ pub async fn list(sides: &Sides) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Also gives the memory that was added at the peak, in MB.
-async fn with_peak<F>(sides: &Sides, pid: u32, clients: Vec<F>) -> anyhow::Result<(Figures, f64)>
+/// Like `Servers::measure`, but also returns the peak memory increase in MB.
+async fn with_peak<F>(servers: &Servers, pid: u32, clients: Vec<F>) -> anyhow::Result<(Stats, f64)>
 where
-    F: Future<Output = Done> + Send + 'static,
+    F: Future<Output = ClientResult> + Send + 'static,
 {
-    meter::forget_peak(pid)?;
+    meter::reset_peak(pid)?;
     let before = meter::resident_mb(pid);
-    let figures = sides.measure(pid, clients).await?;
-    Ok((figures, meter::peak_mb(pid) - before))
+    let stats = servers.measure(pid, clients).await?;
+    Ok((stats, meter::peak_mb(pid) - before))
 }

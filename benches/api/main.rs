@@ -1,10 +1,10 @@
-//! Measures a running clusterd from outside; `scripts/bench` starts what is measured.
+//! Benchmarks a running clusterd from outside. `scripts/bench` starts the servers.
 //!
-//! Why one program: every figure comes from the same clock, the same client and the same way of
-//! reading `/proc`, for clusterd and for what stands beside it.
+//! One program measures both clusterd and the baseline, so they share the same clock, client and `/proc`
+//! readings.
 //!
-//! `create KUBECONFIG PID ETCD_URL ETCD_PID`, `list` (the same), `deploy KUBECONFIG COUNT`,
-//! `ready KUBECONFIG PROGRAM ARGUMENTS…`, `pods KUBECONFIG`.
+//! Commands: `create KUBECONFIG PID ETCD_URL ETCD_PID`, `list` (same arguments), `deploy KUBECONFIG
+//! COUNT`, `ready KUBECONFIG PROGRAM ARGUMENTS…`, `pods KUBECONFIG`.
 
 mod etcd;
 mod load;
@@ -20,7 +20,7 @@ use clusterd::client::http::Http;
 use clusterd::client::kubeconfig;
 use clusterd::stdx::tasks::Tasks;
 
-/// One user's connection to the server: requests of one `Http` that do not overlap share it.
+/// Creates a client. Its sequential requests share one connection.
 fn connect(kubeconfig: &str, tasks: &Tasks) -> anyhow::Result<Arc<Http>> {
     let access = kubeconfig::load(Path::new(kubeconfig), None)?;
     Ok(Arc::new(Http::new(&access, "bench", tasks.clone())?))
@@ -31,17 +31,17 @@ async fn run(arguments: Vec<String>) -> anyhow::Result<()> {
     let all: Vec<&str> = arguments.iter().map(String::as_str).collect();
     match all[..] {
         ["create", config, pid, url, etcd] => {
-            load::create(&load::Sides::new(config, pid, url, etcd, &tasks)?).await
+            load::create(&load::Servers::new(config, pid, url, etcd, &tasks)?).await
         }
         ["list", config, pid, url, etcd] => {
-            load::list(&load::Sides::new(config, pid, url, etcd, &tasks)?).await
+            load::list(&load::Servers::new(config, pid, url, etcd, &tasks)?).await
         }
         ["deploy", config, count] => {
             pods::deploy(&*connect(config, &tasks)?, count.parse().context("COUNT")?).await
         }
         ["ready", config, program, ref rest @ ..] => ready::run(config, program, rest).await,
         ["pods", config] => pods::run(connect(config, &tasks)?, &tasks).await,
-        // What `cargo test --benches` and `cargo bench` without a command do: nothing to measure.
+        // `cargo test --benches` and a plain `cargo bench` pass no command.
         _ => {
             println!("this needs a running server: use scripts/bench");
             Ok(())

@@ -1,14 +1,14 @@
-//! Medians, and what `/proc` says of a process.
+//! Statistics helpers and process metrics from `/proc`.
 //!
-//! Why a process's own processor time: with client and server on the same cores, work per
-//! processor second shows a loss that the shared client would hide.
+//! Per-process CPU time matters because client and server share cores: throughput per CPU-second reveals
+//! regressions that the client's load would hide.
 
 use std::time::Duration;
 
 /// Clock ticks of `/proc/PID/stat` per second (`USER_HZ`, the same on every Linux).
 const TICKS_PER_SECOND: f64 = 100.0;
 
-/// The middle of the values, or the mean of the two in the middle.
+/// Returns the median, or NaN if there are no values.
 pub fn median(values: &[f64]) -> f64 {
     let mut sorted = values.to_vec();
     sorted.sort_by(f64::total_cmp);
@@ -19,21 +19,21 @@ pub fn median(values: &[f64]) -> f64 {
     }
 }
 
-/// "median (least-most)".
+/// Formats the values as "median (min-max)".
 pub fn spread(values: &[f64], digits: usize) -> String {
-    let least = values.iter().copied().fold(f64::INFINITY, f64::min);
-    let most = values.iter().copied().fold(f64::NEG_INFINITY, f64::max);
-    format!("{:.digits$} ({least:.digits$}-{most:.digits$})", median(values))
+    let min = values.iter().copied().fold(f64::INFINITY, f64::min);
+    let max = values.iter().copied().fold(f64::NEG_INFINITY, f64::max);
+    format!("{:.digits$} ({min:.digits$}-{max:.digits$})", median(values))
 }
 
-/// The share's percentile of the times, in milliseconds.
-pub fn percentile(times: &mut [Duration], share: f64) -> f64 {
+/// Returns the given quantile (0 to 1) of the durations, in milliseconds.
+pub fn percentile(times: &mut [Duration], quantile: f64) -> f64 {
     times.sort();
-    let at = (times.len().saturating_sub(1) as f64 * share) as usize;
-    times.get(at).map_or(f64::NAN, |time| time.as_secs_f64() * 1000.0)
+    let index = (times.len().saturating_sub(1) as f64 * quantile) as usize;
+    times.get(index).map_or(f64::NAN, |time| time.as_secs_f64() * 1000.0)
 }
 
-/// A field of `/proc/PID/status` that is given in kB, in MB (2^20 bytes).
+/// Reads a kB field of `/proc/PID/status` and converts it to MB (2^20 bytes).
 fn status_mb(pid: u32, field: &str) -> f64 {
     let text = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
     let line = text.lines().find_map(|line| line.strip_prefix(field));
@@ -41,25 +41,25 @@ fn status_mb(pid: u32, field: &str) -> f64 {
     kb.and_then(|kb| kb.parse::<f64>().ok()).map_or(f64::NAN, |kb| kb / 1024.0)
 }
 
-/// Resident memory now, in MB.
+/// Returns the current resident set size in MB.
 pub fn resident_mb(pid: u32) -> f64 {
     status_mb(pid, "VmRSS")
 }
 
-/// The most memory that was resident since the start, or since [`forget_peak`], in MB.
+/// Returns the peak resident set size since process start or [`reset_peak`], in MB.
 pub fn peak_mb(pid: u32) -> f64 {
     status_mb(pid, "VmHWM")
 }
 
-/// Lets the kernel count the peak from now on (`/proc/PID/clear_refs`).
-pub fn forget_peak(pid: u32) -> std::io::Result<()> {
+/// Resets the peak resident set size through `/proc/PID/clear_refs`.
+pub fn reset_peak(pid: u32) -> std::io::Result<()> {
     std::fs::write(format!("/proc/{pid}/clear_refs"), "5")
 }
 
-/// Processor time of a process so far, in seconds.
-pub fn processor_seconds(pid: u32) -> f64 {
+/// Returns a process's user and system CPU time in seconds.
+pub fn cpu_seconds(pid: u32) -> f64 {
     let text = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-    // The name in parentheses may hold spaces; the two times are fields 14 and 15.
+    // The command name may contain spaces. utime and stime are fields 14 and 15.
     let rest = text.rsplit_once(')').map_or("", |(_, rest)| rest);
     let ticks: f64 = rest
         .split_whitespace()
@@ -70,7 +70,7 @@ pub fn processor_seconds(pid: u32) -> f64 {
     ticks / TICKS_PER_SECOND
 }
 
-/// The machine's load averages, to be read beside every figure.
+/// Returns the 1- and 5-minute load averages, to be printed with each result.
 pub fn load_averages() -> String {
     let text = std::fs::read_to_string("/proc/loadavg").unwrap_or_default();
     text.split(' ').take(2).collect::<Vec<_>>().join(" ")

@@ -1,7 +1,8 @@
-//! Pods: from create to Running as a watch sees it, beside the same two containers made raw.
+//! Measures pod startup, from create until a watch reports Running, against starting the same two
+//! containers directly in Docker.
 //!
-//! Why beside raw Docker calls: the engine decides most of the time, so what clusterd adds is the
-//! difference between the two at the same width, measured in turns.
+//! Docker accounts for most of the time, so clusterd's overhead is the difference at equal concurrency.
+//! The two are measured alternately.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -22,48 +23,48 @@ use tokio::sync::mpsc;
 use crate::meter;
 
 const ROUNDS: usize = 5;
-/// How many at once; a node takes no more than the last one.
+/// The numbers of pods started concurrently. The last is a node's pod limit.
 const WIDTHS: [usize; 4] = [1, 10, 50, 110];
 const PAUSE: &str = clusterd::runtime::carried::PAUSE_IMAGE;
 const SAMPLE: &str = clusterd::runtime::carried::SAMPLE_IMAGES[0].0;
-/// Pods that take longer will never run.
-const PATIENCE: Duration = Duration::from_secs(300);
-/// Containers that are removed at the same time between two turns.
+/// The timeout for pods to start or to be removed.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(300);
+/// The number of containers removed concurrently between rounds.
 const REMOVALS: usize = 8;
 const NAMESPACE: &str = "default";
 
-fn refused(status: clusterd::object::status::Status) -> anyhow::Error {
+fn api_error(status: clusterd::object::status::Status) -> anyhow::Error {
     anyhow::anyhow!("{}", status.message)
 }
 
-/// Follows the pods of `NAMESPACE` from now on.
+/// Starts a watch on the pods of `NAMESPACE` at the current revision.
 async fn watch(client: &dyn Client) -> anyhow::Result<clusterd::client::Watch> {
     let pods = Target::all(&Gvr::new("", "v1", "pods"), NAMESPACE);
-    let list = client.list(&pods, &ListOptions::default()).await.map_err(refused)?;
+    let list = client.list(&pods, &ListOptions::default()).await.map_err(api_error)?;
     let from = list.resource_version.to_string();
     let options = ListOptions { resource_version: from, ..ListOptions::default() };
-    client.watch(&pods, &options).await.map_err(refused)
+    client.watch(&pods, &options).await.map_err(api_error)
 }
 
-/// Calls `seen` with each change of a pod until it says that it is enough.
-async fn follow(
+/// Calls `on_event` with each pod event and whether the pod still exists, until it returns true.
+async fn watch_until(
     watch: &mut clusterd::client::Watch,
-    mut seen: impl FnMut(bool, &Value) -> bool,
+    mut on_event: impl FnMut(bool, &Value) -> bool,
 ) -> anyhow::Result<()> {
-    let follow = async {
+    let watch_until = async {
         loop {
-            let (there, bytes) = match watch.next().await.context("the watch ended")? {
+            let (exists, bytes) = match watch.next().await.context("the watch ended")? {
                 Ok(WatchEvent::Added(bytes) | WatchEvent::Modified(bytes)) => (true, bytes),
                 Ok(WatchEvent::Deleted(bytes)) => (false, bytes),
                 Ok(WatchEvent::Bookmark { .. }) => continue,
-                Err(status) => return Err(refused(status)),
+                Err(status) => return Err(api_error(status)),
             };
-            if seen(there, &serde_json::from_slice(&bytes)?) {
+            if on_event(exists, &serde_json::from_slice(&bytes)?) {
                 return Ok(());
             }
         }
     };
-    tokio::time::timeout(PATIENCE, follow).await.context("pods did not get there in time")?
+    tokio::time::timeout(WAIT_TIMEOUT, watch_until).await.context("timed out waiting for pods")?
 }
 
 fn is_ready(pod: &Value) -> bool {
@@ -86,17 +87,17 @@ pub async fn deploy(client: &dyn Client, count: usize) -> anyhow::Result<()> {
         },
     });
     let target = Target::all(&Gvr::new("apps", "v1", "deployments"), NAMESPACE);
-    client.create(&target, deployment, &WriteOptions::default()).await.map_err(refused)?;
+    client.create(&target, deployment, &WriteOptions::default()).await.map_err(api_error)?;
     let mut ready = HashMap::new();
-    follow(&mut pods, |there, pod| {
-        ready.insert(meta::name(pod).to_owned(), there && is_ready(pod));
+    watch_until(&mut pods, |exists, pod| {
+        ready.insert(meta::name(pod).to_owned(), exists && is_ready(pod));
         ready.values().filter(|ready| **ready).count() == count
     })
     .await
 }
 
-/// Creates `width` pods at once; gives what each took to Running, and all of them together.
-async fn ours(
+/// Creates `width` pods concurrently. Returns each pod's time to Running and the total time.
+async fn start_pods(
     client: &Arc<Http>,
     tasks: &Tasks,
     prefix: &str,
@@ -105,10 +106,10 @@ async fn ours(
     let mut pods = watch(&**client).await?;
     let began = Instant::now();
     let (failed, mut failures) = mpsc::channel(width);
-    for at in 0..width {
+    for i in 0..width {
         let (client, failed) = (client.clone(), failed.clone());
         let pod = json!({
-            "apiVersion": "v1", "kind": "Pod", "metadata": {"name": format!("{prefix}-{at}")},
+            "apiVersion": "v1", "kind": "Pod", "metadata": {"name": format!("{prefix}-{i}")},
             "spec": {
                 "terminationGracePeriodSeconds": 0,
                 "containers": [{"name": "sample", "image": SAMPLE}],
@@ -117,13 +118,13 @@ async fn ours(
         tasks.spawn_once("create", async move {
             let target = Target::all(&Gvr::new("", "v1", "pods"), NAMESPACE);
             if let Err(status) = client.create(&target, pod, &WriteOptions::default()).await {
-                let _ = failed.send(refused(status)).await;
+                let _ = failed.send(api_error(status)).await;
             }
         });
     }
     drop(failed);
     let mut times: HashMap<String, Duration> = HashMap::new();
-    let running = follow(&mut pods, |_, pod| {
+    let running = watch_until(&mut pods, |_, pod| {
         if pod["status"]["phase"] == "Running" && meta::name(pod).starts_with(prefix) {
             times.entry(meta::name(pod).to_owned()).or_insert_with(|| began.elapsed());
         }
@@ -133,21 +134,21 @@ async fn ours(
         done = running => done?,
         Some(error) = failures.recv() => return Err(error),
     }
-    let whole = began.elapsed();
+    let total = began.elapsed();
     for name in times.keys() {
         let target = Target::object(&Gvr::new("", "v1", "pods"), NAMESPACE, name);
         let options = DeleteOptions { grace_period_seconds: Some(0), ..Default::default() };
-        client.delete(&target, &options).await.map_err(refused)?;
+        client.delete(&target, &options).await.map_err(api_error)?;
     }
-    settle(&times).await?;
-    Ok((times.into_values().collect(), whole))
+    wait_for_removal(&times).await?;
+    Ok((times.into_values().collect(), total))
 }
 
-/// Waits until the deleted pods' containers are gone, so that the next turn has the engine alone.
-async fn settle(pods: &HashMap<String, Duration>) -> anyhow::Result<()> {
+/// Waits until the deleted pods' containers are removed, so that Docker is idle for the next round.
+async fn wait_for_removal(pods: &HashMap<String, Duration>) -> anyhow::Result<()> {
     let docker = Docker::connect_with_defaults()?.negotiate_version().await?;
     let began = Instant::now();
-    while began.elapsed() < PATIENCE {
+    while began.elapsed() < WAIT_TIMEOUT {
         let options = query::ListContainersOptionsBuilder::default().all(true).build();
         let found = docker.list_containers(Some(options)).await?;
         let left = found
@@ -159,7 +160,7 @@ async fn settle(pods: &HashMap<String, Duration>) -> anyhow::Result<()> {
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
-    anyhow::bail!("containers of deleted pods are still there")
+    anyhow::bail!("containers of deleted pods were not removed")
 }
 
 async fn container(docker: &Docker, name: &str, image: &str, network: &str) -> anyhow::Result<()> {
@@ -177,8 +178,8 @@ async fn container(docker: &Docker, name: &str, image: &str, network: &str) -> a
     Ok(())
 }
 
-/// The engine's own time for what a pod is: two containers, the second in the first's network.
-async fn raw(
+/// Measures the Docker baseline: a pause container, and a sample container in its network namespace.
+async fn start_raw_containers(
     docker: &Docker,
     tasks: &Tasks,
     prefix: &str,
@@ -186,11 +187,11 @@ async fn raw(
 ) -> anyhow::Result<(Vec<Duration>, Duration)> {
     let began = Instant::now();
     let (done, mut all) = mpsc::channel(width);
-    let pause = |at: usize| format!("bench-{prefix}-{at}-pause");
-    let sample = |at: usize| format!("bench-{prefix}-{at}-sample");
-    for at in 0..width {
+    let pause = |i: usize| format!("bench-{prefix}-{i}-pause");
+    let sample = |i: usize| format!("bench-{prefix}-{i}-sample");
+    for i in 0..width {
         let (docker, done) = (docker.clone(), done.clone());
-        let (pause, sample) = (pause(at), sample(at));
+        let (pause, sample) = (pause(i), sample(i));
         tasks.spawn_once("raw", async move {
             let result = async {
                 container(&docker, &pause, PAUSE, "none").await?;
@@ -202,49 +203,50 @@ async fn raw(
     }
     drop(done);
     let mut times = Vec::new();
-    while let Some(took) = all.recv().await {
-        times.push(took);
+    while let Some(elapsed) = all.recv().await {
+        times.push(elapsed);
     }
-    let whole = began.elapsed();
-    let made = futures::stream::iter((0..width).flat_map(|at| [sample(at), pause(at)]));
+    let total = began.elapsed();
+    let names = futures::stream::iter((0..width).flat_map(|i| [sample(i), pause(i)]));
     let remove = |name: String| async move {
         let options = query::RemoveContainerOptionsBuilder::default().force(true).v(true).build();
-        // One that was never made can't be removed; the failure to make it is what counts.
+        // Removal fails if creation failed, and that error is the one to report.
         let _ = docker.remove_container(&name, Some(options)).await;
     };
-    made.for_each_concurrent(REMOVALS, remove).await;
-    Ok((times.into_iter().collect::<anyhow::Result<_>>()?, whole))
+    names.for_each_concurrent(REMOVALS, remove).await;
+    Ok((times.into_iter().collect::<anyhow::Result<_>>()?, total))
 }
 
-/// Both sides in turns, for each width.
+/// Measures clusterd and raw Docker alternately at each concurrency.
 pub async fn run(client: Arc<Http>, tasks: &Tasks) -> anyhow::Result<()> {
     let docker = Docker::connect_with_defaults()?.negotiate_version().await?;
-    // Not counted: the node becomes ready and the images are loaded meanwhile.
-    ours(&client, tasks, "warm", 1).await?;
+    // Warm up: the node becomes ready and loads its images.
+    start_pods(&client, tasks, "warm", 1).await?;
     for width in WIDTHS {
         let (mut own, mut engine) = (Vec::new(), Vec::new());
-        let (mut more, mut rates) = (Vec::new(), Vec::new());
+        let (mut overhead, mut rates) = (Vec::new(), Vec::new());
         for round in 1..=ROUNDS {
             let prefix = format!("w{width}r{round}");
-            let (mut times, whole) = ours(&client, tasks, &prefix, width).await?;
-            let (mut raw_times, raw_whole) = raw(&docker, tasks, &prefix, width).await?;
+            let (mut times, total) = start_pods(&client, tasks, &prefix, width).await?;
+            let (mut raw_times, raw_total) =
+                start_raw_containers(&docker, tasks, &prefix, width).await?;
             let (ms, raw_ms) =
                 (meter::percentile(&mut times, 0.5), meter::percentile(&mut raw_times, 0.5));
             let load = meter::load_averages();
             println!(
                 "width {width}, round {round}: pod p50 {ms:.0} ms, all {:.0} ms; \
                  raw p50 {raw_ms:.0} ms, all {:.0} ms  load {load}",
-                whole.as_secs_f64() * 1000.0,
-                raw_whole.as_secs_f64() * 1000.0
+                total.as_secs_f64() * 1000.0,
+                raw_total.as_secs_f64() * 1000.0
             );
             own.push(ms);
             engine.push(raw_ms);
-            more.push(ms - raw_ms);
-            rates.push(raw_whole.as_secs_f64() / whole.as_secs_f64());
+            overhead.push(ms - raw_ms);
+            rates.push(raw_total.as_secs_f64() / total.as_secs_f64());
         }
         println!("RESULT width {width}, create to Running p50: {} ms", meter::spread(&own, 0));
         println!("RESULT width {width}, raw create + start p50: {} ms", meter::spread(&engine, 0));
-        println!("RESULT width {width}, added: {} ms", meter::spread(&more, 0));
+        println!("RESULT width {width}, added: {} ms", meter::spread(&overhead, 0));
         println!("RESULT width {width}, rate beside raw: {}", meter::spread(&rates, 2));
     }
     Ok(())

@@ -1,7 +1,8 @@
-//! From exec to the first 200 of `/readyz`, on a new and on a warm data directory.
+//! Measures the time from exec to the first 200 from `/readyz`, with a new and with an existing data
+//! directory.
 //!
-//! Why by polling: no event says it to a stranger. The kubeconfig, which is removed before each
-//! start, tells whom to ask; a question every two milliseconds costs next to nothing.
+//! There is no readiness event for outside clients, so this polls every 2 ms, which costs very little.
+//! The kubeconfig is deleted before each start and provides the address.
 
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
@@ -17,31 +18,31 @@ use crate::{connect, meter};
 
 const ROUNDS: usize = 5;
 const POLL: Duration = Duration::from_millis(2);
-/// A server that takes longer is broken, not slow.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// The timeout for the server to become ready.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
-async fn answers(http: &Http) -> bool {
+async fn is_ready(http: &Http) -> bool {
     let Ok(request) = Request::get("/readyz").body(Full::default()) else { return false };
     http.call(request).await.is_ok()
 }
 
 async fn until_ready(config: &str, child: &mut Child, began: Instant) -> anyhow::Result<Duration> {
     let tasks = Tasks::new();
-    while began.elapsed() < PATIENCE {
+    while began.elapsed() < WAIT_TIMEOUT {
         if let Some(code) = child.try_wait()? {
-            anyhow::bail!("the server ended with {code}");
+            anyhow::bail!("the server exited with {code}");
         }
         if Path::new(config).exists() {
-            // Half a file, or one from a moment too early, is asked again.
+            // The kubeconfig may be incomplete or written before the server is ready. Retry on any error.
             if let Ok(http) = connect(config, &tasks)
-                && answers(&http).await
+                && is_ready(&http).await
             {
                 return Ok(began.elapsed());
             }
         }
         tokio::time::sleep(POLL).await;
     }
-    anyhow::bail!("not ready after {PATIENCE:?}")
+    anyhow::bail!("not ready after {WAIT_TIMEOUT:?}")
 }
 
 fn stop(mut child: Child) -> anyhow::Result<()> {
@@ -50,7 +51,7 @@ fn stop(mut child: Child) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// `rest` are the server's arguments, with its data directory at `--data-dir`.
+/// `rest` is the server's arguments, which must include `--data-dir`.
 pub async fn run(config: &str, program: &str, rest: &[&str]) -> anyhow::Result<()> {
     let at = rest.iter().position(|argument| *argument == "--data-dir");
     let dir = at.and_then(|at| rest.get(at + 1)).context("--data-dir is missing")?;
@@ -65,9 +66,9 @@ pub async fn run(config: &str, program: &str, rest: &[&str]) -> anyhow::Result<(
             }
             let began = Instant::now();
             let mut child = Command::new(program).args(rest).stderr(Stdio::null()).spawn()?;
-            let took = until_ready(config, &mut child, began).await;
+            let elapsed = until_ready(config, &mut child, began).await;
             stop(child)?;
-            times.push(took?.as_secs_f64() * 1000.0);
+            times.push(elapsed?.as_secs_f64() * 1000.0);
         }
         let (new, warm) = (new[round - 1], warm[round - 1]);
         let load = meter::load_averages();

@@ -1,7 +1,7 @@
-//! One member beside one etcd: writes, reads, watchers, in turns.
+//! Compares one clusterd member with one etcd on writes, reads and watches, in alternating rounds.
 //!
-//! Why a null server and a bare loop of syncs in the same rounds: they say how much of a figure is the
-//! transport's and the disk's.
+//! Each round also measures a null server and a raw fsync loop, to show the cost of the transport and the
+//! disk.
 
 use std::fs::File;
 use std::io::Write;
@@ -11,14 +11,14 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 
-use crate::load::{self, Figures, Work};
+use crate::load::{self, Stats, Work};
 use crate::{meter, watchers};
 
 const ROUNDS: usize = 5;
 const ROUND: Duration = Duration::from_secs(3);
 pub const VALUE_BYTES: usize = 1024;
 
-/// What is measured in turns.
+/// A server under measurement.
 pub struct Side {
     name: &'static str,
     address: SocketAddr,
@@ -31,7 +31,7 @@ impl Side {
     }
 }
 
-/// A side's figures of one round.
+/// One server's results for one round.
 pub struct Row {
     rate: f64,
     p50: f64,
@@ -40,14 +40,13 @@ pub struct Row {
 }
 
 pub async fn measure(side: &Side, work: Work, clients: usize) -> anyhow::Result<Row> {
-    let before = meter::processor_seconds(side.pid);
-    let Figures { per_second, mut times } =
-        load::run(&[side.address], work, clients, ROUND).await?;
+    let before = meter::cpu_seconds(side.pid);
+    let Stats { per_second, mut times } = load::run(&[side.address], work, clients, ROUND).await?;
     let row = Row {
         rate: per_second,
         p50: meter::percentile(&mut times, 0.5),
         p99: meter::percentile(&mut times, 0.99),
-        per_cpu: times.len() as f64 / (meter::processor_seconds(side.pid) - before),
+        per_cpu: times.len() as f64 / (meter::cpu_seconds(side.pid) - before),
     };
     println!(
         "  {:<8} {:>8.0}/s  p50 {:>7.3} ms  p99 {:>7.3} ms  {:>7.0} per CPU-second  {:>4.0} MB",
@@ -61,8 +60,8 @@ pub async fn measure(side: &Side, work: Work, clients: usize) -> anyhow::Result<
     Ok(row)
 }
 
-/// Appends and syncs one value after the other: the median of one round in milliseconds.
-fn bare_syncs(dir: &Path) -> anyhow::Result<f64> {
+/// Appends and syncs values in a loop. Returns the median latency in milliseconds.
+fn raw_fsync_latency(dir: &Path) -> anyhow::Result<f64> {
     let path = dir.join("bare-syncs");
     let mut file = File::create(&path)?;
     let (value, began, mut times) = (vec![b'x'; VALUE_BYTES], Instant::now(), Vec::new());
@@ -76,7 +75,7 @@ fn bare_syncs(dir: &Path) -> anyhow::Result<f64> {
     Ok(meter::percentile(&mut times, 0.5))
 }
 
-/// Ratios of clusterd's figures to another's, one for each round.
+/// Per-round ratios of clusterd's results to the baselines.
 #[derive(Default)]
 struct Ratios {
     own: Vec<f64>,
@@ -90,7 +89,7 @@ struct Ratios {
     sync_ms: Vec<f64>,
 }
 
-/// Every row of one member.
+/// Runs all single-member write and read benchmarks.
 pub async fn run(own: &Side, etcd: &Side, null: SocketAddr, dir: &Path) -> anyhow::Result<()> {
     let rows = [
         ("writes, 1 client", Work::Put(VALUE_BYTES), 1),
@@ -101,10 +100,10 @@ pub async fn run(own: &Side, etcd: &Side, null: SocketAddr, dir: &Path) -> anyho
     ];
     for (name, work, clients) in rows {
         let mut ratios = Ratios::default();
-        // Round 0 warms both sides up and is not counted.
+        // Round 0 is a warm-up and is not counted.
         for round in 0..=ROUNDS {
             println!("{name}, round {round}");
-            let sync = if clients == 1 { bare_syncs(dir)? } else { f64::NAN };
+            let sync = if clients == 1 { raw_fsync_latency(dir)? } else { f64::NAN };
             let ours = measure(own, work, clients).await?;
             let theirs = measure(etcd, work, clients).await?;
             let limit = load::run(&[null], work, clients, ROUND / 3).await?.per_second;
@@ -142,7 +141,7 @@ pub async fn run(own: &Side, etcd: &Side, null: SocketAddr, dir: &Path) -> anyho
     Ok(())
 }
 
-/// A thousand watchers of one key.
+/// Benchmarks 1,000 watchers of one key.
 pub async fn watch(own: SocketAddr, etcd: SocketAddr) -> anyhow::Result<()> {
     let (mut rates, mut others, mut ratios) = (Vec::new(), Vec::new(), Vec::new());
     let (mut singles, mut other_singles, mut single_ratios) = (Vec::new(), Vec::new(), Vec::new());

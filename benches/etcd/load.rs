@@ -1,4 +1,4 @@
-//! Clients that ask again as soon as they are answered, and what they saw.
+//! A closed-loop load generator: each client sends its next request as soon as it has a response.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -8,36 +8,36 @@ use clusterd::etcd::rpc;
 use futures::future::try_join_all;
 use prost::Message;
 
-use crate::wire::{News, Wire};
+use crate::wire::{GrpcConnection, StreamEvent};
 
-/// Clients that share a connection, as those of etcd's own benchmark do (1,000 on 100).
+/// The number of clients per connection, as in etcd's own benchmark (1,000 clients on 100).
 const CLIENTS_PER_CONNECTION: usize = 10;
-/// Keys that are written and read.
+/// The number of distinct keys.
 const KEYS: usize = 10_000;
-/// Puts of one transaction when a store is filled: etcd takes 128.
+/// The number of puts per transaction when filling a store. etcd's limit is 128.
 const FILL_OPS: usize = 100;
-/// Bytes of such a transaction: what every server's first window takes.
+/// The maximum size of a fill transaction. It fits in the initial HTTP/2 window.
 const FILL_BYTES: usize = 50_000;
-/// Such transactions under way at once.
+/// The number of in-flight fill transactions.
 const FILL_WIDTH: usize = 8;
 
-/// What the clients do.
+/// The type of request that clients send.
 #[derive(Clone, Copy)]
 pub enum Work {
-    /// Puts of so many bytes.
+    /// A put with a value of this size.
     Put(usize),
-    /// Reads of one key: linearizable, or from what a member has.
+    /// A linearizable or serializable read of one key.
     Get { linearizable: bool },
 }
 
-/// What one side did in a round.
-pub struct Figures {
+/// One server's results for one round.
+pub struct Stats {
     pub per_second: f64,
     pub times: Vec<Duration>,
 }
 
 fn key(number: usize) -> Vec<u8> {
-    // Spread, so that neighbours in time are no neighbours in order.
+    // Scatter the keys, so that consecutive requests are not adjacent in key order.
     format!("/bench/{:08}", number.wrapping_mul(7_919) % KEYS).into_bytes()
 }
 
@@ -64,9 +64,9 @@ impl Work {
     }
 }
 
-/// One connection with `width` clients, each with one request under way, until `end`.
+/// Runs `width` clients on one connection until `end`, each with one request in flight.
 async fn connection(
-    mut wire: Wire,
+    mut grpc: GrpcConnection,
     work: Work,
     first: usize,
     width: usize,
@@ -77,26 +77,26 @@ async fn connection(
     loop {
         while idle > 0 && Instant::now() < end {
             let message = work.message(number);
-            if !wire.has_room(message.len()) {
+            if !grpc.can_send(message.len()) {
                 break;
             }
-            began.insert(wire.call(&message, false), (Instant::now(), false));
+            began.insert(grpc.call(&message, false), (Instant::now(), false));
             (number, idle) = (number + 1, idle - 1);
         }
         if began.is_empty() && Instant::now() >= end {
-            anyhow::ensure!(failed == 0, "{failed} requests were refused");
+            anyhow::ensure!(failed == 0, "{failed} requests failed");
             return Ok(times);
         }
-        wire.turn(|stream, news| match news {
-            News::Data(_) => {
-                if let Some((_, answered)) = began.get_mut(&stream) {
-                    *answered = true;
+        grpc.poll_events(|stream, event| match event {
+            StreamEvent::Data(_) => {
+                if let Some((_, has_response)) = began.get_mut(&stream) {
+                    *has_response = true;
                 }
             }
-            News::End => {
-                if let Some((start, answered)) = began.remove(&stream) {
+            StreamEvent::End => {
+                if let Some((start, has_response)) = began.remove(&stream) {
                     times.push(start.elapsed());
-                    failed += usize::from(!answered);
+                    failed += usize::from(!has_response);
                     idle += 1;
                 }
             }
@@ -105,53 +105,61 @@ async fn connection(
     }
 }
 
-/// So many clients for so long, spread over the members.
+/// Runs `clients` clients for one round, spread over the members.
 pub async fn run(
     members: &[SocketAddr],
     work: Work,
     clients: usize,
     round: Duration,
-) -> anyhow::Result<Figures> {
-    let mut wires = Vec::new();
-    for at in 0..clients.div_ceil(CLIENTS_PER_CONNECTION) {
-        let width = (clients - at * CLIENTS_PER_CONNECTION).min(CLIENTS_PER_CONNECTION);
-        wires.push((Wire::connect(members[at % members.len()], work.method()).await?, at, width));
+) -> anyhow::Result<Stats> {
+    let mut connections = Vec::new();
+    for i in 0..clients.div_ceil(CLIENTS_PER_CONNECTION) {
+        let width = (clients - i * CLIENTS_PER_CONNECTION).min(CLIENTS_PER_CONNECTION);
+        connections.push((
+            GrpcConnection::connect(members[i % members.len()], work.method()).await?,
+            i,
+            width,
+        ));
     }
     let began = Instant::now();
     let end = began + round;
-    // Far apart: connections that write the same keys in a row would let a store skip most of its work.
-    let apart = KEYS / wires.len();
-    let all =
-        wires.into_iter().map(|(wire, at, width)| connection(wire, work, at * apart, width, end));
+    // Start connections at distant keys. Rewriting the same keys would let a store skip most of its work.
+    let key_stride = KEYS / connections.len();
+    let all = connections
+        .into_iter()
+        .map(|(grpc, i, width)| connection(grpc, work, i * key_stride, width, end));
     let times: Vec<Duration> = try_join_all(all).await?.into_iter().flatten().collect();
-    Ok(Figures { per_second: times.len() as f64 / began.elapsed().as_secs_f64(), times })
+    Ok(Stats { per_second: times.len() as f64 / began.elapsed().as_secs_f64(), times })
 }
 
-/// One call on a connection of its own; `None`: it was refused.
+/// Makes one call on a new connection. Returns `None` if the call failed.
 pub async fn once(
     address: SocketAddr,
     method: &str,
     message: &impl Message,
 ) -> anyhow::Result<Option<Vec<u8>>> {
-    ask(&mut Wire::connect(address, method).await?, message).await
+    call_unary(&mut GrpcConnection::connect(address, method).await?, message).await
 }
 
-/// Waits for one call's answer, joined from its pieces; `None`: it was refused.
-pub async fn ask(wire: &mut Wire, message: &impl Message) -> anyhow::Result<Option<Vec<u8>>> {
-    wire.call(&message.encode_to_vec(), false);
-    let (mut answer, mut ended) = (Vec::new(), false);
+/// Makes one call and returns the response message, or `None` if the call failed.
+pub async fn call_unary(
+    grpc: &mut GrpcConnection,
+    message: &impl Message,
+) -> anyhow::Result<Option<Vec<u8>>> {
+    grpc.call(&message.encode_to_vec(), false);
+    let (mut response, mut ended) = (Vec::new(), false);
     while !ended {
-        wire.turn(|_, news| match news {
-            News::Data(piece) => answer.extend_from_slice(piece),
-            News::End => ended = true,
+        grpc.poll_events(|_, event| match event {
+            StreamEvent::Data(chunk) => response.extend_from_slice(chunk),
+            StreamEvent::End => ended = true,
         })
         .await?;
     }
-    // Behind the five bytes that gRPC puts before a message.
-    Ok((answer.len() >= 5).then(|| answer.split_off(5)))
+    // Strip the 5-byte gRPC message prefix.
+    Ok((response.len() >= 5).then(|| response.split_off(5)))
 }
 
-/// The same call so many times, `width` at once on one connection.
+/// Makes the same call `count` times on one connection, with `width` in flight.
 pub async fn repeat(
     address: SocketAddr,
     method: &str,
@@ -159,28 +167,28 @@ pub async fn repeat(
     count: usize,
     width: usize,
 ) -> anyhow::Result<()> {
-    let mut wire = Wire::connect(address, method).await?;
-    let (mut calls, mut answers, mut ends) = (0, 0, 0);
+    let mut grpc = GrpcConnection::connect(address, method).await?;
+    let (mut calls, mut responses, mut ends) = (0, 0, 0);
     while ends < count {
-        while calls < count && calls - ends < width && wire.has_room(message.len()) {
-            wire.call(message, false);
+        while calls < count && calls - ends < width && grpc.can_send(message.len()) {
+            grpc.call(message, false);
             calls += 1;
         }
-        wire.turn(|_, news| match news {
-            News::Data(_) => answers += 1,
-            News::End => ends += 1,
+        grpc.poll_events(|_, event| match event {
+            StreamEvent::Data(_) => responses += 1,
+            StreamEvent::End => ends += 1,
         })
         .await?;
     }
-    anyhow::ensure!(answers >= count, "{} calls were refused", count - answers);
+    anyhow::ensure!(responses >= count, "{} calls failed", count - responses);
     Ok(())
 }
 
-/// Writes so many keys of so many bytes, many a transaction.
+/// Writes `count` keys with values of size `bytes`, batched in transactions.
 pub async fn fill(address: SocketAddr, count: usize, bytes: usize) -> anyhow::Result<()> {
-    let mut wire = Wire::connect(address, "KV/Txn").await?;
+    let mut grpc = GrpcConnection::connect(address, "KV/Txn").await?;
     let ops = FILL_OPS.min(FILL_BYTES / (bytes + 40)).max(1);
-    let (mut filled, mut calls, mut answers, mut ends) = (0, 0, 0, 0);
+    let (mut filled, mut calls, mut responses, mut ends) = (0, 0, 0, 0);
     while filled < count || ends < calls {
         while filled < count && calls - ends < FILL_WIDTH {
             let until = (filled + ops).min(count);
@@ -193,18 +201,18 @@ pub async fn fill(address: SocketAddr, count: usize, bytes: usize) -> anyhow::Re
             };
             let success = (filled..until).map(put).collect();
             let message = rpc::TxnRequest { success, ..Default::default() }.encode_to_vec();
-            if !wire.has_room(message.len()) {
+            if !grpc.can_send(message.len()) {
                 break;
             }
-            wire.call(&message, false);
+            grpc.call(&message, false);
             (filled, calls) = (until, calls + 1);
         }
-        wire.turn(|_, news| match news {
-            News::Data(_) => answers += 1,
-            News::End => ends += 1,
+        grpc.poll_events(|_, event| match event {
+            StreamEvent::Data(_) => responses += 1,
+            StreamEvent::End => ends += 1,
         })
         .await?;
     }
-    anyhow::ensure!(answers >= calls, "{} transactions were refused", calls - answers);
+    anyhow::ensure!(responses >= calls, "{} transactions failed", calls - responses);
     Ok(())
 }

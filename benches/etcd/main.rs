@@ -1,12 +1,11 @@
-//! Measures clusterd's etcd endpoint beside a real etcd; `scripts/bench store` starts both.
+//! Compares clusterd's etcd endpoint with a real etcd. `scripts/bench store` starts both.
 //!
-//! Why through the endpoint: the same client then speaks the same protocol with both, and what is
-//! measured is what a client gets.
+//! The same client uses the same protocol with both servers, so the results are what clients see.
 //!
-//! `compare CLUSTERD PID ETCD PID NULL DIR` (addresses and process ids), `watch CLUSTERD ETCD`,
-//! `row ADDRESS PID put|get|stale CLIENTS` (one figure, for a look), `fill ADDRESS COUNT BYTES`,
-//! `start ADDRESS PROGRAM ARGUMENTS…`, `members ADDRESS=PID…` (one group), `failover ADDRESS=PID…`,
-//! `medians FILE`, `null ADDRESS`.
+//! Commands: `compare CLUSTERD PID ETCD PID NULL DIR` (addresses and process IDs), `watch CLUSTERD ETCD`,
+//! `row ADDRESS PID put|get|stale CLIENTS` (one quick measurement), `fill ADDRESS COUNT BYTES`, `start
+//! ADDRESS PROGRAM ARGUMENTS…`, `members ADDRESS=PID…` (one cluster), `failover ADDRESS=PID…`, `medians
+//! FILE`, `null ADDRESS`.
 
 mod compare;
 mod load;
@@ -51,7 +50,7 @@ async fn run(arguments: Vec<String>) -> anyhow::Result<()> {
         ["failover", ref members @ ..] => members::failover(&members::parse(members)?).await,
         ["medians", file] => medians::run(file.as_ref()),
         ["null", address] => null::serve(address.parse()?).await,
-        // What `cargo test --benches` and `cargo bench` without a command do: nothing to measure.
+        // `cargo test --benches` and a plain `cargo bench` pass no command.
         _ => {
             println!("this needs running servers: use scripts/bench store");
             Ok(())
@@ -61,7 +60,7 @@ async fn run(arguments: Vec<String>) -> anyhow::Result<()> {
 
 fn main() -> anyhow::Result<()> {
     let arguments = std::env::args().skip(1).filter(|argument| argument != "--bench").collect();
-    // One thread: it is pinned to one core, as the servers are to the other.
+    // Use one thread, because the client is pinned to one core and the servers to the other.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(run(arguments))
 }

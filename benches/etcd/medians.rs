@@ -1,4 +1,4 @@
-//! Sums up rounds whose servers the script starts anew each time.
+//! Summarizes benchmarks for which the script restarts the servers in every round.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -7,20 +7,20 @@ use anyhow::Context as _;
 
 use crate::meter::spread;
 
-/// Reads lines `SIDE VALUE FIGURE`, each side's in the order of the rounds.
+/// Reads `SERVER VALUE METRIC` lines, in round order per server, and prints medians and ratios.
 pub fn run(file: &Path) -> anyhow::Result<()> {
     let text = std::fs::read_to_string(file)?;
-    let mut figures: BTreeMap<&str, [Vec<f64>; 2]> = BTreeMap::new();
+    let mut metrics: BTreeMap<&str, [Vec<f64>; 2]> = BTreeMap::new();
     for line in text.lines() {
-        let (side, rest) = line.split_once(' ').context("SIDE VALUE FIGURE")?;
-        let (value, figure) = rest.split_once(' ').context("SIDE VALUE FIGURE")?;
-        figures.entry(figure).or_default()[usize::from(side == "etcd")].push(value.parse()?);
+        let (side, rest) = line.split_once(' ').context("expected SERVER VALUE METRIC")?;
+        let (value, metric) = rest.split_once(' ').context("expected SERVER VALUE METRIC")?;
+        metrics.entry(metric).or_default()[usize::from(side == "etcd")].push(value.parse()?);
     }
-    for (figure, [own, etcd]) in figures {
-        anyhow::ensure!(own.len() == etcd.len(), "{figure}: a round is missing");
+    for (metric, [own, etcd]) in metrics {
+        anyhow::ensure!(own.len() == etcd.len(), "{metric}: a round is missing");
         let ratios: Vec<f64> = own.iter().zip(&etcd).map(|(own, etcd)| own / etcd).collect();
         let (own, etcd, ratio) = (spread(&own, 0), spread(&etcd, 0), spread(&ratios, 2));
-        println!("RESULT {figure}: clusterd {own}, etcd {etcd}, to etcd {ratio}");
+        println!("RESULT {metric}: clusterd {own}, etcd {etcd}, to etcd {ratio}");
     }
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! From the start of a program to its first linearizable answer.
+//! Measures the time from process start to the first linearizable read.
 
 use std::net::SocketAddr;
 use std::process::{Command, Stdio};
@@ -10,10 +10,10 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use crate::{load, meter};
 
-/// Pause between two questions.
-const PAUSE: Duration = Duration::from_millis(5);
-/// After this long it will not come any more.
-const PATIENCE: Duration = Duration::from_secs(300);
+/// The interval between read attempts.
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// The timeout for the first successful read.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(300);
 
 pub async fn run(address: SocketAddr, program: &str, arguments: &[&str]) -> anyhow::Result<()> {
     let began = Instant::now();
@@ -25,14 +25,14 @@ pub async fn run(address: SocketAddr, program: &str, arguments: &[&str]) -> anyh
         .with_context(|| format!("cannot start {program}"))?;
     let read = rpc::RangeRequest { key: "a".into(), ..Default::default() };
     while !matches!(load::once(address, "KV/Range", &read).await, Ok(Some(_))) {
-        if began.elapsed() > PATIENCE || child.try_wait()?.is_some() {
+        if began.elapsed() > WAIT_TIMEOUT || child.try_wait()?.is_some() {
             let _ = child.kill();
-            anyhow::bail!("{program} does not answer");
+            anyhow::bail!("{program} did not become ready");
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
-    let (took, resident) = (began.elapsed(), meter::resident_mb(child.id()));
-    println!("{} cold start, ms to the first read", took.as_millis());
+    let (elapsed, resident) = (began.elapsed(), meter::resident_mb(child.id()));
+    println!("{} cold start, ms to the first read", elapsed.as_millis());
     println!("{resident:.0} cold start, MB resident");
     let pid = Pid::from_raw(i32::try_from(child.id())?).context("a process id")?;
     kill_process(pid, Signal::TERM)?;

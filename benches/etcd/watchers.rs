@@ -1,4 +1,5 @@
-//! A thousand watchers of one key: events delivered a second, and how long one takes to reach all.
+//! Benchmarks 1,000 watchers of one key: event throughput, and the latency until all have received an
+//! event.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -10,31 +11,31 @@ use prost::Message;
 use tokio::sync::watch;
 
 use crate::load;
-use crate::wire::{News, Wire};
+use crate::wire::{GrpcConnection, StreamEvent};
 
 const WATCHERS: usize = 1_000;
 const WATCHERS_PER_CONNECTION: usize = 10;
 const KEY: &str = "/watched";
-/// Bytes of an event's value.
+/// The size of each event's value.
 const VALUE_BYTES: usize = 128;
-/// Events that are written as fast as the server takes them.
+/// The number of events in the throughput phase.
 const EVENTS: usize = 1_000;
-/// Writers of those.
+/// The number of concurrent writers in the throughput phase.
 const WRITERS: usize = 16;
-/// Events that are written one by one, each when all watchers have the one before.
+/// The number of events in the latency phase. Each is written after all watchers have the previous one.
 const SINGLES: usize = 30;
-/// The tag of an event in an answer: field 11, with a length.
+/// The protobuf tag of `WatchResponse.count_events`: field 11, length-delimited.
 const EVENT: u64 = 11 << 3 | 2;
 
-/// What one side did.
-pub struct Figures {
+/// One server's results.
+pub struct Stats {
     pub per_second: f64,
-    /// From before the write until the last watcher has it.
+    /// The latency of each single event, from before the write until the last watcher has it.
     pub singles: Vec<Duration>,
 }
 
-/// A number of seven bits a byte, and what follows it.
-fn number(bytes: &[u8]) -> Option<(u64, &[u8])> {
+/// Decodes a varint and returns it with the remaining bytes.
+fn read_varint(bytes: &[u8]) -> Option<(u64, &[u8])> {
     let mut sum = 0_u64;
     for (at, byte) in bytes.iter().enumerate().take(10) {
         sum |= u64::from(byte & 0x7f) << (7 * at);
@@ -45,11 +46,11 @@ fn number(bytes: &[u8]) -> Option<(u64, &[u8])> {
     None
 }
 
-/// The events of an answer, without reading them.
-fn events(mut message: &[u8]) -> usize {
+/// Counts the events in a response without decoding them.
+fn count_events(mut message: &[u8]) -> usize {
     let mut count = 0;
-    while let Some((tag, rest)) = number(message) {
-        let Some((length, rest)) = number(rest) else { break };
+    while let Some((tag, rest)) = read_varint(message) {
+        let Some((length, rest)) = read_varint(rest) else { break };
         count += usize::from(tag == EVENT);
         let skipped = if tag & 7 == 2 { length as usize } else { 0 };
         message = &rest[skipped.min(rest.len())..];
@@ -57,49 +58,51 @@ fn events(mut message: &[u8]) -> usize {
     count
 }
 
-/// Watches on one connection, until each has seen so many events. `seen` hears the least of them.
+/// Runs watches on one connection until each has `expected` events. Publishes their lowest count to
+/// `progress`.
 async fn connection(
     address: SocketAddr,
     expected: usize,
-    seen: &watch::Sender<HashMap<usize, usize>>,
+    progress: &watch::Sender<HashMap<usize, usize>>,
     name: usize,
 ) -> anyhow::Result<()> {
-    let mut wire = Wire::connect(address, "Watch/Watch").await?;
+    let mut grpc = GrpcConnection::connect(address, "Watch/Watch").await?;
     let create = rpc::WatchCreateRequest { key: KEY.into(), ..Default::default() };
     let request = Some(rpc::watch_request::Request::Create(create));
     let message = rpc::WatchRequest { request }.encode_to_vec();
-    // Half a message may wait for its rest; the first message only says that the watch is there.
+    // Per stream: the buffered partial message, and the event count, which is `None` until the watch is
+    // created.
     let mut streams: HashMap<u32, (Vec<u8>, Option<usize>)> = HashMap::new();
     for _ in 0..WATCHERS_PER_CONNECTION {
-        streams.insert(wire.call(&message, true), (Vec::new(), None));
+        streams.insert(grpc.call(&message, true), (Vec::new(), None));
     }
-    let mut told = None;
-    while told != Some(expected) {
+    let mut published = None;
+    while published != Some(expected) {
         let mut ended = false;
-        wire.turn(|stream, news| match (news, streams.get_mut(&stream)) {
-            (News::Data(piece), Some((waiting, count))) => {
-                waiting.extend_from_slice(piece);
-                let mut rest = &waiting[..];
+        grpc.poll_events(|stream, event| match (event, streams.get_mut(&stream)) {
+            (StreamEvent::Data(chunk), Some((buffer, count))) => {
+                buffer.extend_from_slice(chunk);
+                let mut rest = &buffer[..];
                 while let Some((head, body)) = rest.split_at_checked(5) {
                     let length = u32::from_be_bytes([head[1], head[2], head[3], head[4]]);
                     let Some((message, next)) = body.split_at_checked(length as usize) else {
                         break;
                     };
-                    *count = Some(count.unwrap_or(0) + events(message));
+                    *count = Some(count.unwrap_or(0) + count_events(message));
                     rest = next;
                 }
                 let left = rest.len();
-                waiting.drain(..waiting.len() - left);
+                buffer.drain(..buffer.len() - left);
             }
             _ => ended = true,
         })
         .await?;
         anyhow::ensure!(!ended, "a watch has ended");
-        let least = streams.values().map(|(_, count)| *count).min().flatten();
-        if least != told {
-            told = least;
-            seen.send_modify(|all| {
-                all.insert(name, least.unwrap_or(0));
+        let lowest = streams.values().map(|(_, count)| *count).min().flatten();
+        if lowest != published {
+            published = lowest;
+            progress.send_modify(|all| {
+                all.insert(name, lowest.unwrap_or(0));
             });
         }
     }
@@ -107,26 +110,26 @@ async fn connection(
 }
 
 /// Starts the watchers, then writes.
-pub async fn run(address: SocketAddr) -> anyhow::Result<Figures> {
-    let seen = watch::Sender::new(HashMap::new());
+pub async fn run(address: SocketAddr) -> anyhow::Result<Stats> {
+    let progress = watch::Sender::new(HashMap::new());
     let connections = WATCHERS / WATCHERS_PER_CONNECTION;
-    let all = (0..connections).map(|name| connection(address, SINGLES + EVENTS, &seen, name));
+    let all = (0..connections).map(|name| connection(address, SINGLES + EVENTS, &progress, name));
     let write = async {
-        let mut heard = seen.subscribe();
+        let mut progress_rx = progress.subscribe();
         let mut reached = async |count: usize| {
             let everyone = |all: &HashMap<usize, usize>| {
-                all.len() == connections && all.values().all(|seen| *seen >= count)
+                all.len() == connections && all.values().all(|received| *received >= count)
             };
-            heard.wait_for(everyone).await.map(drop)
+            progress_rx.wait_for(everyone).await.map(drop)
         };
         reached(0).await?;
         let value = vec![b'x'; VALUE_BYTES];
         let put = rpc::PutRequest { key: KEY.into(), value: value.into(), ..Default::default() };
-        let mut wire = Wire::connect(address, "KV/Put").await?;
+        let mut grpc = GrpcConnection::connect(address, "KV/Put").await?;
         let mut singles = Vec::new();
         for number in 1..=SINGLES {
             let began = Instant::now();
-            load::ask(&mut wire, &put).await?;
+            load::call_unary(&mut grpc, &put).await?;
             reached(number).await?;
             singles.push(began.elapsed());
         }
@@ -134,8 +137,8 @@ pub async fn run(address: SocketAddr) -> anyhow::Result<Figures> {
         load::repeat(address, "KV/Put", &put.encode_to_vec(), EVENTS, WRITERS).await?;
         reached(SINGLES + EVENTS).await?;
         let per_second = (EVENTS * WATCHERS) as f64 / began.elapsed().as_secs_f64();
-        anyhow::Ok(Figures { per_second, singles })
+        anyhow::Ok(Stats { per_second, singles })
     };
-    let (figures, _) = futures::try_join!(write, try_join_all(all))?;
-    Ok(figures)
+    let (stats, _) = futures::try_join!(write, try_join_all(all))?;
+    Ok(stats)
 }

@@ -1,12 +1,11 @@
-//! One Service change at 1,000 and 10,000 Services, the whole load, and the first packet of a
-//! connection, beside kube-proxy's nftables layout loaded with `nft -f`.
+//! Compares the service proxy with kube-proxy's nftables layout, loaded by `nft -f`. Measures a full
+//! load, one Service change and connection latency at 1,000 and 10,000 Services.
 //!
-//! Why in namespaces of its own: both tables see the same packets, none leaves the machine, and
-//! nothing of either is left. `scripts/bench proxy` runs it as root; how to read the figures stands
-//! in `benches/README.md`.
+//! Each side runs in its own network namespace, so no packet leaves the machine and nothing is left
+//! behind. `scripts/bench proxy` runs it as root. `benches/README.md` explains the results.
 
 #[path = "../api/meter.rs"]
-#[allow(dead_code)] // what only the other program needs
+#[allow(dead_code)] // shared with the other benchmarks
 mod meter;
 mod peer;
 mod space;
@@ -19,7 +18,7 @@ use std::time::{Duration, Instant};
 use clusterd::net::podnet::host;
 use clusterd::net::podnet::links::Links;
 use clusterd::net::proxy::Proxy;
-use clusterd::net::proxy::layout::Ranges;
+use clusterd::net::proxy::layout::ClusterCidrs;
 use clusterd::net::proxy::plan::{NodeInfo, ServiceState};
 use clusterd::reconcile::ObjectKey;
 use parking_lot::Mutex;
@@ -27,56 +26,57 @@ use serde_json::json;
 
 use meter::{load_averages, median, percentile, spread};
 use peer::KubeProxy;
-use space::{Space, command};
+use space::{Netns, command};
 
 const SIZES: [u32; 2] = [1_000, 10_000];
-/// Counted rounds; in each both sides take turns.
+/// The number of measured rounds. The two sides alternate within each.
 const ROUNDS: usize = 5;
-/// Service changes of each side in a round.
+/// The number of Service changes per side and round.
 const CHANGES: u32 = 20;
-/// Connections of each side in a round.
+/// The number of connections per side and round.
 const CONNECTIONS: usize = 400;
-/// Where the endpoint that answers listens.
-const ANSWER: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(10, 42, 0, 1), 8080);
+/// The address of the only endpoint that accepts connections.
+const LIVE_ENDPOINT: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(10, 42, 0, 1), 8080);
 
-/// The address of the Service number `n`.
+/// Returns the cluster IP of Service `n`.
 fn address(n: u32) -> Ipv4Addr {
     let first: u32 = Ipv4Addr::new(10, 43, 1, 0).into();
     (first + n).into()
 }
 
-/// The endpoints of the Service number `n` at its `turn`: the first one answers.
-fn endpoints(n: u32, turn: u32) -> [SocketAddrV4; 2] {
+/// Returns the endpoints of Service `n` at `generation`. Only the first one accepts connections.
+fn endpoints(n: u32, generation: u32) -> [SocketAddrV4; 2] {
     let other: u32 = Ipv4Addr::new(10, 42, 100, 0).into();
-    let other = SocketAddrV4::new((other + (n + turn) % 10_000).into(), 8080);
-    if n == 0 { [ANSWER, ANSWER] } else { [ANSWER, other] }
+    let other = SocketAddrV4::new((other + (n + generation) % 10_000).into(), 8080);
+    if n == 0 { [LIVE_ENDPOINT, LIVE_ENDPOINT] } else { [LIVE_ENDPOINT, other] }
 }
 
-/// Something that leads Services to endpoints.
+/// A service proxy under measurement.
 trait Side {
-    /// Loads the Services from 0 to `count`.
+    /// Loads Services `0..count`.
     fn load(&self, count: u32);
-    /// Gives one Service other endpoints.
-    fn change(&self, n: u32, turn: u32);
-    /// Where it does that.
-    fn space(&self) -> &Space;
+    /// Changes the endpoints of Service `n`.
+    fn change(&self, n: u32, generation: u32);
+    /// Returns the proxy's network namespace.
+    fn space(&self) -> &Netns;
 }
 
 struct Clusterd {
-    space: Space,
+    space: Netns,
     proxy: Arc<Mutex<Proxy>>,
 }
 
 impl Clusterd {
     fn new() -> anyhow::Result<Self> {
-        let space = Space::new()?;
-        let ranges = Ranges { cluster: "10.42.0.0/16".parse()?, service: "10.43.0.0/16".parse()? };
+        let space = Netns::new()?;
+        let ranges =
+            ClusterCidrs { cluster: "10.42.0.0/16".parse()?, service: "10.43.0.0/16".parse()? };
         let dns = Ipv4Addr::new(10, 43, 0, 10);
         let proxy = space.run(move || {
             command("ip", &["link", "set", "lo", "up"], "");
             let mut links = Links::open()?;
             host::prepare(&mut links, &ranges, dns)?;
-            host::set_gateway(&mut links, ranges.service, dns, *ANSWER.ip())?;
+            host::set_gateway(&mut links, ranges.service, dns, *LIVE_ENDPOINT.ip())?;
             anyhow::Ok(Proxy::open(ranges, NodeInfo { name: "bench".into(), dns })?)
         })?;
         Ok(Self { space, proxy: Arc::new(Mutex::new(proxy)) })
@@ -88,12 +88,12 @@ impl Clusterd {
     }
 }
 
-fn state(n: u32, turn: u32) -> (ObjectKey, Option<ServiceState>) {
+fn state(n: u32, generation: u32) -> (ObjectKey, Option<ServiceState>) {
     let service = json!({"spec": {"clusterIP": address(n), "ports": [{"port": 80}]}});
-    let endpoints = endpoints(n, turn).map(|at| json!({"addresses": [at.ip()]}));
+    let endpoints = endpoints(n, generation).map(|at| json!({"addresses": [at.ip()]}));
     let slice = json!({"addressType": "IPv4", "endpoints": endpoints,
         "ports": [{"name": "", "port": 8080, "protocol": "TCP"}]});
-    let read = "an object of the API";
+    let read = "valid API object";
     let state = ServiceState {
         service: Arc::new(serde_json::from_value(service).expect(read)),
         slices: vec![Arc::new(serde_json::from_value(slice).expect(read))],
@@ -105,26 +105,26 @@ impl Side for Clusterd {
     fn load(&self, count: u32) {
         self.sync((0..count).map(|n| state(n, 0)).collect());
     }
-    fn change(&self, n: u32, turn: u32) {
-        self.sync(vec![state(n, turn)]);
+    fn change(&self, n: u32, generation: u32) {
+        self.sync(vec![state(n, generation)]);
     }
-    fn space(&self) -> &Space {
+    fn space(&self) -> &Netns {
         &self.space
     }
 }
 
-/// Times of connections through the Service 0: the first packet there and back.
-fn connect(space: &Space) -> Vec<Duration> {
+/// Measures TCP handshake latencies through Service 0.
+fn connect(space: &Netns) -> Vec<Duration> {
     let to = SocketAddr::from((address(0), 80));
     space.run(move || {
         let one = |_| {
             let began = Instant::now();
-            let stream = TcpStream::connect(to).expect("the Service answers");
-            let took = began.elapsed();
-            // No port is kept waiting after the end.
+            let stream = TcpStream::connect(to).expect("connect to the Service");
+            let elapsed = began.elapsed();
+            // Close with RST, so that no port stays in TIME_WAIT.
             let now = Some(Duration::ZERO);
             rustix::net::sockopt::set_socket_linger(&stream, now).expect("linger");
-            took
+            elapsed
         };
         (0..CONNECTIONS).map(one).collect()
     })
@@ -136,7 +136,7 @@ fn timed(work: impl FnOnce()) -> f64 {
     began.elapsed().as_secs_f64() * 1000.0
 }
 
-/// Milliseconds by what was measured and whose they are.
+/// Measurements by metric name and proxy name.
 type Times = BTreeMap<(&'static str, &'static str), Vec<f64>>;
 
 fn measure(sides: &[(&'static str, &dyn Side)], count: u32) -> Times {
@@ -144,7 +144,7 @@ fn measure(sides: &[(&'static str, &dyn Side)], count: u32) -> Times {
     for (name, side) in sides {
         times.insert(("load", name), vec![timed(|| side.load(count))]);
     }
-    // The first round warms up.
+    // Round 0 is a warm-up.
     for round in 0..=ROUNDS as u32 {
         for (name, side) in sides {
             let changes = (0..CHANGES).map(|change| {
@@ -155,10 +155,9 @@ fn measure(sides: &[(&'static str, &dyn Side)], count: u32) -> Times {
             let mut packets = connect(side.space());
             if round > 0 {
                 times.entry(("change", name)).or_default().push(change);
-                let (middle, high) =
-                    (percentile(&mut packets, 0.5), percentile(&mut packets, 0.99));
-                times.entry(("packet p50", name)).or_default().push(middle * 1000.0);
-                times.entry(("packet p99", name)).or_default().push(high * 1000.0);
+                let (p50, p99) = (percentile(&mut packets, 0.5), percentile(&mut packets, 0.99));
+                times.entry(("packet p50", name)).or_default().push(p50 * 1000.0);
+                times.entry(("packet p99", name)).or_default().push(p99 * 1000.0);
             }
         }
     }
@@ -190,10 +189,10 @@ fn main() -> anyhow::Result<()> {
         let (ours, theirs) = (Clusterd::new()?, KubeProxy::new()?);
         let sides: [(&str, &dyn Side); 2] = [("clusterd", &ours), ("kube-proxy", &theirs)];
         for (_, side) in &sides {
-            let listener = side.space().run(|| TcpListener::bind(ANSWER))?;
+            let listener = side.space().run(|| TcpListener::bind(LIVE_ENDPOINT))?;
             std::thread::spawn(move || listener.incoming().for_each(drop));
         }
-        // One Service alone has no other that could change.
+        // Changes need a second Service, because Service 0 is used for connections.
         report(count, &measure(&sides, count.max(2)));
     }
     Ok(())

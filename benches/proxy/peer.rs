@@ -1,16 +1,16 @@
-//! kube-proxy's nftables layout, as far as a packet to a ClusterIP meets it: a verdict map that
-//! leads to one chain for each Service port, and in it one rule that picks an endpoint.
+//! The part of kube-proxy's nftables layout that ClusterIP traffic passes: a verdict map with one chain
+//! per Service port, each with one rule that selects an endpoint.
 //!
-//! Why written here and not kube-proxy itself: it needs an API server and its own image; what costs
-//! is the layout and `nft -f`, which it runs for each change too.
+//! Running kube-proxy itself would need an API server and its image. Its cost comes from the layout and
+//! from `nft -f`, which it also runs for each change.
 
 use std::fmt::Write as _;
 use std::net::Ipv4Addr;
 
-use super::space::{Space, command};
-use super::{ANSWER, Side, address, endpoints};
+use super::space::{Netns, command};
+use super::{LIVE_ENDPOINT, Side, address, endpoints};
 
-const FIXED: &str = "
+const STATIC_RULES: &str = "
 add table ip kube-proxy
 add set ip kube-proxy cluster-ips { type ipv4_addr ; }
 add set ip kube-proxy hairpin-connections { type ipv4_addr . ipv4_addr . inet_proto . inet_service ; }
@@ -46,22 +46,22 @@ add rule ip kube-proxy services ip daddr . meta l4proto . th dport vmap @service
 add rule ip kube-proxy services fib daddr type local ip daddr != 127.0.0.0/8 meta l4proto . th dport vmap @service-nodeports
 ";
 
-/// The layout in a namespace of its own.
+/// kube-proxy's layout in its own network namespace.
 pub struct KubeProxy {
-    space: Space,
+    space: Netns,
 }
 
 impl KubeProxy {
-    /// Its fixed part; the Service range leads to the host itself.
+    /// Installs the static rules and routes the Service CIDR to loopback.
     pub fn new() -> anyhow::Result<Self> {
-        let space = Space::new()?;
+        let space = Netns::new()?;
         space.run(|| {
             command("ip", &["link", "set", "lo", "up"], "");
-            let own = format!("{}/32", ANSWER.ip());
+            let own = format!("{}/32", LIVE_ENDPOINT.ip());
             command("ip", &["addr", "add", &own, "dev", "lo"], "");
-            let gateway = ANSWER.ip().to_string();
+            let gateway = LIVE_ENDPOINT.ip().to_string();
             command("ip", &["route", "add", "10.43.0.0/16", "dev", "lo", "src", &gateway], "");
-            command("nft", &["-f", "-"], FIXED);
+            command("nft", &["-f", "-"], STATIC_RULES);
         });
         Ok(Self { space })
     }
@@ -71,12 +71,12 @@ fn chain(n: u32) -> String {
     format!("service-{n:08X}-default/svc-{n}/tcp/")
 }
 
-/// The rules of one Service, as kube-proxy writes them when its endpoints change.
-fn write_service(text: &mut String, n: u32, turn: u32) {
+/// Writes one Service's rules, as kube-proxy does when its endpoints change.
+fn write_service(text: &mut String, n: u32, generation: u32) {
     let chain = chain(n);
-    let [first, second] = endpoints(n, turn);
+    let [first, second] = endpoints(n, generation);
     let table = "ip kube-proxy";
-    let done = write!(
+    let result = write!(
         text,
         "add chain {table} {chain}\nflush chain {table} {chain}\n\
          add rule {table} {chain} meta l4proto tcp dnat ip addr . port to numgen random mod 2 map \
@@ -86,18 +86,18 @@ fn write_service(text: &mut String, n: u32, turn: u32) {
         second.ip(),
         second.port()
     );
-    done.expect("a text grows");
+    result.expect("writing to a String cannot fail");
 }
 
 fn write_addresses(text: &mut String, n: u32, address: Ipv4Addr) {
     let table = "ip kube-proxy";
-    let done = write!(
+    let result = write!(
         text,
         "add element {table} cluster-ips {{ {address} }}\n\
          add element {table} service-ips {{ {address} . tcp . 80 : goto {} }}\n",
         chain(n)
     );
-    done.expect("a text grows");
+    result.expect("writing to a String cannot fail");
 }
 
 impl Side for KubeProxy {
@@ -109,12 +109,12 @@ impl Side for KubeProxy {
         }
         self.space.run(move || command("nft", &["-f", "-"], &text));
     }
-    fn change(&self, n: u32, turn: u32) {
+    fn change(&self, n: u32, generation: u32) {
         let mut text = String::new();
-        write_service(&mut text, n, turn);
+        write_service(&mut text, n, generation);
         self.space.run(move || command("nft", &["-f", "-"], &text));
     }
-    fn space(&self) -> &Space {
+    fn space(&self) -> &Netns {
         &self.space
     }
 }

@@ -1,4 +1,4 @@
-//! A network namespace that lives as long as a thread in it, and programs that run there.
+//! A network namespace kept alive by a worker thread, and a helper to run commands.
 
 use std::io::Write as _;
 use std::process::{Command, Stdio};
@@ -9,43 +9,43 @@ use rustix::thread::UnshareFlags;
 
 type Job = Box<dyn FnOnce() + Send>;
 
-/// A namespace.
-pub struct Space {
+/// A network namespace with a worker thread that runs closures in it.
+pub struct Netns {
     jobs: mpsc::Sender<Job>,
 }
 
-impl Space {
-    /// Makes one without a way out.
+impl Netns {
+    /// Creates an isolated namespace.
     pub fn new() -> anyhow::Result<Self> {
-        let (jobs, take) = mpsc::channel::<Job>();
-        let (tell, told) = mpsc::channel();
+        let (jobs, job_queue) = mpsc::channel::<Job>();
+        let (sender, receiver) = mpsc::channel();
         std::thread::spawn(move || {
             #[allow(deprecated)] // safe here: no file descriptors or memory are unshared
-            let made = rustix::thread::unshare(UnshareFlags::NEWNET);
-            let _ = tell.send(made);
-            take.into_iter().for_each(|job| job());
+            let result = rustix::thread::unshare(UnshareFlags::NEWNET);
+            let _ = sender.send(result);
+            job_queue.into_iter().for_each(|job| job());
         });
-        told.recv()?.context("make a network namespace (is this process root?)")?;
+        receiver.recv()?.context("failed to create a network namespace (are you root?)")?;
         Ok(Self { jobs })
     }
 
-    /// Runs `work` inside and waits for it.
+    /// Runs `work` in the namespace and returns its result.
     pub fn run<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {
-        let (tell, told) = mpsc::channel();
-        let job = Box::new(move || tell.send(work()).expect("the caller waits"));
-        self.jobs.send(job).expect("the namespace's thread lives");
-        told.recv().expect("the work in the namespace ended well")
+        let (sender, receiver) = mpsc::channel();
+        let job = Box::new(move || sender.send(work()).expect("send the result"));
+        self.jobs.send(job).expect("send the job");
+        receiver.recv().expect("the job panicked")
     }
 }
 
-/// Runs a program that must succeed, with this on its standard input.
+/// Runs a program with `input` on stdin and asserts success.
 pub fn command(program: &str, arguments: &[&str], input: &str) {
     let mut child = Command::new(program)
         .args(arguments)
         .stdin(Stdio::piped())
         .spawn()
         .unwrap_or_else(|error| panic!("{program}: {error}"));
-    let mut stdin = child.stdin.take().expect("a pipe");
+    let mut stdin = child.stdin.job_queue().expect("a pipe");
     stdin.write_all(input.as_bytes()).expect("write");
     drop(stdin);
     assert!(child.wait().expect("wait").success(), "{program} {arguments:?}");

@@ -1,4 +1,4 @@
-//! The API server over HTTPS: what clients rely on, whatever the kind.
+//! Tests of the API server's kind-independent behaviour, over HTTPS.
 
 use clusterd::client::{Client, ListOptions, REVISION, Target, WriteOptions};
 use clusterd::object::{Gvr, Value};
@@ -19,7 +19,7 @@ fn message(value: &Value) -> &str {
 }
 
 #[tokio::test]
-async fn every_kind_is_created_listed_and_deleted_where_discovery_says() {
+async fn every_discovered_resource_can_be_listed() {
     let server = Server::start().await;
     let groups = server.get("/apis").await.value["groups"].clone();
     let mut paths = vec!["/api/v1".to_owned()];
@@ -50,14 +50,14 @@ async fn every_kind_is_created_listed_and_deleted_where_discovery_says() {
 }
 
 #[tokio::test]
-async fn an_object_has_a_life() {
+async fn create_get_update_and_delete() {
     let server = Server::start().await;
-    let made = server.post(MAPS, map("m")).await;
-    assert_eq!(made.code, 201);
-    assert!(!made.value["metadata"]["uid"].as_str().unwrap().is_empty());
-    assert!(made.headers.contains_key("audit-id"));
-    // By it clients know masters that the cluster has left behind.
-    assert!(made.headers.contains_key(REVISION));
+    let created = server.post(MAPS, map("m")).await;
+    assert_eq!(created.code, 201);
+    assert!(!created.value["metadata"]["uid"].as_str().unwrap().is_empty());
+    assert!(created.headers.contains_key("audit-id"));
+    // Clients use this header to detect stale masters.
+    assert!(created.headers.contains_key(REVISION));
     let again = server.post(MAPS, map("m")).await;
     assert_eq!(
         (again.code.as_u16(), message(&again.value)),
@@ -66,7 +66,7 @@ async fn an_object_has_a_life() {
 
     let path = format!("{MAPS}/m");
     let mut object = server.get(&path).await.value;
-    assert_eq!(object, made.value);
+    assert_eq!(object, created.value);
     object["data"]["a"] = json!("2");
     let stale = object.clone();
     let put = server.put(&path, object.clone()).await;
@@ -76,14 +76,17 @@ async fn an_object_has_a_life() {
     assert_eq!(conflict.code, 409);
     assert!(message(&conflict.value).contains("the object has been modified"));
     let same = server.put(&path, put.value.clone()).await;
-    assert_eq!(same.value, put.value, "a write that changes nothing makes no revision");
+    assert_eq!(same.value, put.value, "a no-op update must not create a revision");
     let mut other = put.value.clone();
     other["metadata"]["uid"] = json!("another");
     assert_eq!(server.put(&path, other).await.code, 409);
 
-    let gone = server.delete(&path, Value::Null).await;
-    assert_eq!((&gone.value["kind"], &gone.value["status"]), (&json!("Status"), &json!("Success")));
-    assert_eq!(gone.value["details"]["uid"], made.value["metadata"]["uid"]);
+    let deleted = server.delete(&path, Value::Null).await;
+    assert_eq!(
+        (&deleted.value["kind"], &deleted.value["status"]),
+        (&json!("Status"), &json!("Success"))
+    );
+    assert_eq!(deleted.value["details"]["uid"], created.value["metadata"]["uid"]);
     let missing = server.get(&path).await;
     assert_eq!(
         (missing.code.as_u16(), message(&missing.value)),
@@ -93,24 +96,27 @@ async fn an_object_has_a_life() {
 }
 
 #[tokio::test]
-async fn finalizers_and_preconditions_hold_a_delete() {
+async fn finalizers_and_preconditions_block_deletion() {
     let server = Server::start().await;
     let mut object = map("f");
     object["metadata"]["finalizers"] = json!(["example.com/x"]);
-    let made = server.post(MAPS, object).await.value;
+    let created = server.post(MAPS, object).await.value;
     let path = format!("{MAPS}/f");
     let wrong = json!({"preconditions": {"uid": "other"}});
     assert_eq!(server.delete(&path, wrong).await.code, 409);
-    let ending = server.delete(&path, json!({"propagationPolicy": "Foreground"})).await.value;
-    assert!(ending["metadata"]["deletionTimestamp"].is_string(), "{ending}");
-    assert_eq!(ending["metadata"]["finalizers"], json!(["example.com/x", "foregroundDeletion"]));
+    let terminating = server.delete(&path, json!({"propagationPolicy": "Foreground"})).await.value;
+    assert!(terminating["metadata"]["deletionTimestamp"].is_string(), "{terminating}");
+    assert_eq!(
+        terminating["metadata"]["finalizers"],
+        json!(["example.com/x", "foregroundDeletion"])
+    );
     let patch = json!({"metadata": {"finalizers": ["example.com/y"]}});
     let added = server.patch(&path, "application/merge-patch+json", patch).await;
     assert_eq!(added.code, 422, "{}", added.text);
     let patch = json!({"metadata": {"finalizers": null}});
     let last = server.patch(&path, "application/merge-patch+json", patch).await;
     assert_eq!(last.code, 200);
-    assert_eq!(last.value["metadata"]["uid"], made["metadata"]["uid"]);
+    assert_eq!(last.value["metadata"]["uid"], created["metadata"]["uid"]);
     assert_eq!(server.get(&path).await.code, 404);
     server.stop().await;
 }
@@ -149,7 +155,7 @@ async fn a_watch_delivers_each_matching_change_once() {
 }
 
 #[tokio::test]
-async fn a_watch_list_ends_its_first_part_with_a_bookmark() {
+async fn watch_list_ends_initial_events_with_a_bookmark() {
     let server = Server::start().await;
     server.post(MAPS, map("a")).await;
     let query = format!(
@@ -158,34 +164,34 @@ async fn a_watch_list_ends_its_first_part_with_a_bookmark() {
     );
     let mut events = server.follow(&query).await;
     assert_eq!(events.next().await.unwrap().0, "ADDED");
-    let (kind, mark) = events.next().await.unwrap();
+    let (kind, bookmark) = events.next().await.unwrap();
     assert_eq!(kind, "BOOKMARK");
-    assert_eq!(mark["metadata"]["annotations"]["k8s.io/initial-events-end"], "true");
+    assert_eq!(bookmark["metadata"]["annotations"]["k8s.io/initial-events-end"], "true");
     server.post(MAPS, map("b")).await;
     assert_eq!(events.next().await.unwrap().1["metadata"]["name"], "b");
     let short = server.watch(&format!("{MAPS}?watch=1&timeoutSeconds=1"), 10).await;
-    assert_eq!(short.len(), 2, "the present state, then the end");
+    assert_eq!(short.len(), 2, "expected only the initial events");
     let refused = server.get(&format!("{MAPS}?watch=1&sendInitialEvents=true")).await;
     assert_eq!(refused.code, 422);
     server.stop().await;
 }
 
 #[tokio::test]
-async fn a_kind_is_served_where_it_lives_and_nowhere_else() {
+async fn resources_are_served_only_in_their_scope() {
     let server = Server::start().await;
     let rbac = "/apis/rbac.authorization.k8s.io/v1";
     let role = json!({"apiGroup": "rbac.authorization.k8s.io", "kind": "ClusterRole",
         "name": "cluster-admin"});
     let binding = json!({"metadata": {"name": "b"}, "roleRef": role});
-    let inside = format!("{rbac}/namespaces/default/clusterrolebindings");
-    assert_eq!(server.post(&inside, binding.clone()).await.code, 404);
+    let namespaced = format!("{rbac}/namespaces/default/clusterrolebindings");
+    assert_eq!(server.post(&namespaced, binding.clone()).await.code, 404);
     let all = format!("{rbac}/clusterrolebindings");
     assert_eq!(server.get(&all).await.value["items"], json!([]));
     assert_eq!(server.post(&all, binding).await.code, 201);
     assert_eq!(server.post("/api/v1/nodes", json!({"metadata": {"name": "n"}})).await.code, 201);
     for path in ["nodes", "nodes/n", "nodes/n/status", "nodes/n/proxy/x", "namespaces"] {
-        let answer = server.get(&format!("/api/v1/namespaces/default/{path}")).await;
-        assert_eq!(answer.code, 404, "{path}: {}", answer.text);
+        let response = server.get(&format!("/api/v1/namespaces/default/{path}")).await;
+        assert_eq!(response.code, 404, "{path}: {}", response.text);
     }
     assert_eq!(server.get("/api/v1/watch/namespaces/default/nodes").await.code, 404);
     assert_eq!(server.get("/api/v1/namespaces/default").await.code, 200);
@@ -199,7 +205,7 @@ async fn a_kind_is_served_where_it_lives_and_nowhere_else() {
 }
 
 #[tokio::test]
-async fn a_watch_of_one_name_shows_no_other() {
+async fn watch_by_name_returns_only_that_object() {
     let server = Server::start().await;
     for name in ["a", "b", "c"] {
         server.post(MAPS, map(name)).await;
@@ -214,10 +220,10 @@ async fn a_watch_of_one_name_shows_no_other() {
 }
 
 #[tokio::test]
-async fn pages_show_one_moment() {
+async fn paginated_list_is_a_consistent_snapshot() {
     let server = Server::start().await;
-    for at in 0..5 {
-        server.post(MAPS, map(&format!("m{at}"))).await;
+    for i in 0..5 {
+        server.post(MAPS, map(&format!("m{i}"))).await;
     }
     let first = server.get(&format!("{MAPS}?limit=2")).await.value;
     assert_eq!(first["metadata"]["remainingItemCount"], 3);
@@ -234,26 +240,26 @@ async fn pages_show_one_moment() {
     }
     assert_eq!(names, ["m2", "m3", "m4"]);
     assert_eq!(server.get(&format!("{MAPS}?continue=nonsense")).await.code, 400);
-    // By the local client: kube's own would try again for minutes.
+    // Use the local client, because kube-rs would retry for minutes.
     let future = ListOptions { resource_version: "100000".to_owned(), ..ListOptions::default() };
     let all = Target::all(&Gvr::new("", "v1", "configmaps"), "default");
     let status = server.local("admin").list(&all, &future).await.unwrap_err();
     assert_eq!((status.code, status.reason.as_str()), (504, "Timeout"));
-    let gone = server.call(Method::DELETE, MAPS, &[], "").await;
-    assert_eq!(gone.value["items"].as_array().unwrap().len(), 4);
+    let deleted = server.call(Method::DELETE, MAPS, &[], "").await;
+    assert_eq!(deleted.value["items"].as_array().unwrap().len(), 4);
     assert_eq!(server.get(MAPS).await.value["items"], json!([]));
     server.stop().await;
 }
 
 #[tokio::test]
-async fn all_four_patches_change_an_object() {
+async fn all_four_patch_types_work() {
     let server = Server::start().await;
     let path = "/apis/apps/v1/namespaces/default/deployments";
     let deployment = json!({"metadata": {"name": "d"}, "spec": {"selector": {"matchLabels":
         {"a": "b"}}, "template": {"metadata": {"labels": {"a": "b"}}, "spec": {"containers":
         [{"name": "c", "image": "i:1"}]}}}});
-    let made = server.post(path, deployment.clone()).await;
-    assert_eq!(made.code, 201, "{}", made.text);
+    let created = server.post(path, deployment.clone()).await;
+    assert_eq!(created.code, 201, "{}", created.text);
     let path = format!("{path}/d");
     let containers = json!({"spec": {"template": {"spec": {"containers":
         [{"name": "e", "image": "i:2"}]}}}});
@@ -273,11 +279,11 @@ async fn all_four_patches_change_an_object() {
         json!({"apiVersion": "apps/v1", "kind": "Deployment",
         "metadata": {"name": "d"}, "spec": {"replicas": replicas}})
     };
-    let by = |who: &str| format!("{path}?fieldManager={who}");
+    let by = |manager: &str| format!("{path}?fieldManager={manager}");
     let unnamed = server.patch(&path, apply, config(1)).await;
     assert_eq!(unnamed.code, 422, "{}", unnamed.text);
-    let clash = server.patch(&by("one"), apply, config(1)).await;
-    assert_eq!(clash.code, 409, "{}", clash.text);
+    let conflict = server.patch(&by("one"), apply, config(1)).await;
+    assert_eq!(conflict.code, 409, "{}", conflict.text);
     let forced = server.patch(&format!("{}&force=true", by("one")), apply, config(1)).await;
     assert_eq!((forced.code.as_u16(), &forced.value["spec"]["replicas"]), (200, &json!(1)));
     let managers = forced.value["metadata"]["managedFields"].as_array().unwrap();
@@ -293,7 +299,7 @@ async fn all_four_patches_change_an_object() {
 }
 
 #[tokio::test]
-async fn bad_input_is_refused_and_leaves_nothing() {
+async fn invalid_requests_are_rejected_and_store_nothing() {
     let server = Server::start().await;
     let pods = "/api/v1/namespaces/default/pods";
     let pod = json!({"metadata": {"name": "p"}, "spec": {"containers":
@@ -326,10 +332,10 @@ async fn bad_input_is_refused_and_leaves_nothing() {
         ),
     ] {
         let headers = [("content-type", kind)];
-        let answer = server.call(Method::POST, MAPS, &headers, body.clone()).await;
+        let response = server.call(Method::POST, MAPS, &headers, body.clone()).await;
         let start: String = body.chars().take(60).collect();
-        assert_eq!(answer.code, code, "{start}: {}", answer.text);
-        assert_eq!(answer.value["kind"], "Status", "{start}");
+        assert_eq!(response.code, code, "{start}: {}", response.text);
+        assert_eq!(response.value["kind"], "Status", "{start}");
     }
     assert_eq!(server.get(MAPS).await.value["items"], json!([]));
     let accept = [("accept", "text/plain")];
@@ -343,7 +349,7 @@ async fn bad_input_is_refused_and_leaves_nothing() {
 }
 
 #[tokio::test]
-async fn who_asks_decides_and_health_needs_nobody() {
+async fn requests_are_authenticated_and_authorized() {
     let server = Server::start().await;
     let get = |path: &str| Request::builder().uri(path.to_owned()).body(Vec::new()).unwrap();
     let refused = read(server.send("nobody", get(MAPS)).await).await;
@@ -358,8 +364,8 @@ async fn who_asks_decides_and_health_needs_nobody() {
     let health = server.get("/readyz?verbose").await;
     assert!(health.text.ends_with("readyz check passed\n"), "{}", health.text);
     let impersonated = Request::builder().uri(MAPS).header("impersonate-user", "nobody");
-    let answer = server.send("admin", impersonated.body(Vec::new()).unwrap()).await;
-    assert_eq!(read(answer).await.code, 403);
+    let response = server.send("admin", impersonated.body(Vec::new()).unwrap()).await;
+    assert_eq!(read(response).await.code, 403);
     let version = server.get("/version").await.value;
     assert!(version["gitVersion"].as_str().unwrap().starts_with("v1.36."));
     server.stop().await;
@@ -393,29 +399,29 @@ async fn generated_names_are_unique_and_bindings_happen_once() {
 }
 
 #[tokio::test]
-async fn a_component_in_the_process_sees_the_same() {
+async fn local_client_matches_the_http_api() {
     let server = Server::start().await;
     let client = |name: &str| server.local(name);
     let maps = Gvr::new("", "v1", "configmaps");
     let all = Target::all(&maps, "default");
-    let made = client("admin").create(&all, map("l"), &WriteOptions::default()).await.unwrap();
-    let seen = server.get(&format!("{MAPS}/l")).await.value;
-    assert_eq!(made, seen);
+    let created = client("admin").create(&all, map("l"), &WriteOptions::default()).await.unwrap();
+    let fetched = server.get(&format!("{MAPS}/l")).await.value;
+    assert_eq!(created, fetched);
     let list = client("admin").list(&all, &ListOptions::default()).await.unwrap();
-    assert_eq!(serde_json::from_slice::<Value>(&list.items[0]).unwrap(), seen);
+    assert_eq!(serde_json::from_slice::<Value>(&list.items[0]).unwrap(), fetched);
     let refused = client("nobody").list(&all, &ListOptions::default()).await.unwrap_err();
     assert_eq!(refused.code, 403);
     server.stop().await;
 }
 
 #[tokio::test]
-async fn discovery_is_aggregated_for_who_asks() {
+async fn serves_aggregated_discovery_openapi_and_yaml() {
     let server = Server::start().await;
     let accept =
         [("accept", "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList")];
-    let answer = server.call(Method::GET, "/apis", &accept, "").await;
-    assert_eq!(answer.value["kind"], "APIGroupDiscoveryList");
-    let etag = answer.headers["etag"].to_str().unwrap();
+    let response = server.call(Method::GET, "/apis", &accept, "").await;
+    assert_eq!(response.value["kind"], "APIGroupDiscoveryList");
+    let etag = response.headers["etag"].to_str().unwrap();
     let headers = [accept[0], ("if-none-match", etag)];
     assert_eq!(server.call(Method::GET, "/apis", &headers, "").await.code, 304);
     let index = server.get("/openapi/v3").await.value;
@@ -429,7 +435,7 @@ async fn discovery_is_aggregated_for_who_asks() {
 }
 
 #[tokio::test]
-async fn streams_reach_the_node_without_the_callers_secret() {
+async fn streams_are_proxied_without_the_callers_credentials() {
     let server = Server::start().await;
     let pods = "/api/v1/namespaces/default/pods";
     let pod = json!({"metadata": {"name": "p"}, "spec": {"nodeName": "n", "containers":
@@ -440,7 +446,7 @@ async fn streams_reach_the_node_without_the_callers_secret() {
     let wrong = server.get(&format!("{pods}/p/log?container=x")).await;
     assert_eq!(message(&wrong.value), "container x is not valid for pod p");
 
-    // Every method goes on to the pod, which has no address yet.
+    // Every method is proxied to the pod, which has no IP yet.
     let proxy = format!("{pods}/p/proxy/x");
     let options = server.call(Method::OPTIONS, &proxy, &[], "").await;
     assert_eq!(options.value, server.get(&proxy).await.value);
@@ -448,9 +454,9 @@ async fn streams_reach_the_node_without_the_callers_secret() {
     let exec = format!("{pods}/p/exec?command=sh&command=a%20b&stdin=true&stdout=true");
     let request = Request::builder().uri(&exec).body(Vec::new()).unwrap();
     let mut socket = server.client("admin").connect(request).await.unwrap().into_stream();
-    let told = socket.next().await.unwrap().unwrap().into_text().unwrap();
+    let greeting = socket.next().await.unwrap().unwrap().into_text().unwrap();
     assert_eq!(
-        told.as_str(),
+        greeting.as_str(),
         "n /exec/default/p/a?input=1&output=1&command=sh&command=a%20b secret=false"
     );
     socket.send("hello".into()).await.unwrap();
@@ -461,7 +467,7 @@ async fn streams_reach_the_node_without_the_callers_secret() {
 }
 
 #[tokio::test]
-async fn figures_are_asked_of_the_nodes() {
+async fn node_metrics_are_fetched_from_kubelets() {
     let server = Server::start().await;
     let nodes = "/apis/metrics.k8s.io/v1beta1/nodes";
     for (name, zone) in [("a", "x"), ("b", "y")] {
@@ -480,7 +486,7 @@ async fn figures_are_asked_of_the_nodes() {
     assert_eq!(table["rows"][0]["cells"], json!(["a", "250m", "1Gi", "15s"]));
     let missing = server.get(&format!("{nodes}/c")).await.value;
     assert_eq!(message(&missing), "nodemetrics.metrics.k8s.io \"c\" not found");
-    // A component of the process asks in the same way.
+    // The same request through the in-process client.
     let target = Target::all(&Gvr::new("metrics.k8s.io", "v1beta1", "nodes"), "");
     let found = server.local("someone").list(&target, &ListOptions::default()).await.unwrap();
     assert_eq!(found.items.len(), 2);

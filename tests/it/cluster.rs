@@ -1,7 +1,8 @@
-//! A cluster of several hosts, as `scripts/dev-cluster` makes it: real processes, an engine each.
+//! Multi-host tests on a cluster created by `scripts/dev-cluster`, with real processes and a Docker
+//! Engine per host.
 //!
-//! Why by the script: what people try things out with is then itself tried with every change. The
-//! test takes its time from states; what it made goes also when it fails.
+//! Using the script also tests it. The tests wait for conditions instead of sleeping, and clean up on
+//! failure.
 
 mod volumes;
 
@@ -15,15 +16,15 @@ use crate::support::skipped;
 
 const CLUSTERD: &str = env!("CARGO_BIN_EXE_clusterd");
 const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/scripts/dev-cluster");
-/// How long anything may take before it counts as never; generous, for a loaded machine.
-const PATIENCE: &str = "180s";
+/// The timeout for `ctl wait`, generous enough for a loaded machine.
+const WAIT_TIMEOUT: &str = "180s";
 
 struct Cluster {
     name: String,
     dir: PathBuf,
 }
 
-/// What a command prints, or what it complains of.
+/// Runs a command. Returns its stdout on success and all of its output on failure.
 fn output(command: &mut Command) -> Result<String, String> {
     let output = command.stdin(Stdio::null()).output().map_err(|error| error.to_string())?;
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
@@ -34,11 +35,11 @@ fn output(command: &mut Command) -> Result<String, String> {
 }
 
 impl Cluster {
-    /// `None`, and a word why, where no hosts can be made.
+    /// Starts a cluster. Skips the test and returns `None` if the prerequisites are missing.
     fn named(name: &str, hosts: usize) -> Option<Self> {
-        let can = "command -v dockerd socat && unshare --net --mount --pid --fork true";
+        let prerequisites = "command -v dockerd socat && unshare --net --mount --pid --fork true";
         let path = std::env::var("PATH").unwrap_or_default() + ":/usr/sbin:/sbin";
-        if output(Command::new("sh").args(["-c", can]).env("PATH", path)).is_err() {
+        if output(Command::new("sh").args(["-c", prerequisites]).env("PATH", path)).is_err() {
             skipped("hosts need root, dockerd and socat");
             return None;
         }
@@ -61,7 +62,7 @@ impl Cluster {
             .unwrap_or_else(|error| panic!("dev-cluster {arguments:?}: {error}"))
     }
 
-    /// `clusterd ctl …` from this machine.
+    /// Runs `clusterd ctl` outside the hosts and asserts success.
     fn ctl(&self, line: &str) -> String {
         self.try_ctl(line).unwrap_or_else(|error| panic!("ctl {line}: {error}"))
     }
@@ -95,7 +96,7 @@ impl Drop for Cluster {
     }
 }
 
-/// A pod of the sample on a host of one's choice.
+/// Builds a sample pod bound to `host`.
 fn pod(name: &str, host: &str) -> Value {
     let probe = json!({"httpGet": {"path": "/healthz", "port": 8080}, "periodSeconds": 1});
     json!({"apiVersion": "v1", "kind": "Pod",
@@ -105,7 +106,7 @@ fn pod(name: &str, host: &str) -> Value {
 }
 
 #[test]
-fn pods_of_two_hosts_reach_each_other_and_a_cut_host_comes_back() {
+fn pods_communicate_across_hosts_and_a_partitioned_node_recovers() {
     let Some(cluster) = Cluster::named("network", 2) else { return };
     let nodes = cluster.ctl("get nodes -o jsonpath={.items[*].metadata.name}");
     assert_eq!(nodes, "host1 host2");
@@ -115,30 +116,30 @@ fn pods_of_two_hosts_reach_each_other_and_a_cut_host_comes_back() {
     cluster.apply(&json!({"apiVersion": "v1", "kind": "Service",
         "metadata": {"name": "web", "namespace": "default"},
         "spec": {"selector": {"app": "web"}, "ports": [{"port": 80, "targetPort": 8080}]}}));
-    cluster.ctl(&format!("wait pod/one pod/two --for=condition=Ready --timeout={PATIENCE}"));
+    cluster.ctl(&format!("wait pod/one pod/two --for=condition=Ready --timeout={WAIT_TIMEOUT}"));
 
     let ip = |pod: &str| cluster.ctl(&format!("get pod {pod} -o jsonpath={{.status.podIP}}"));
     for (from, to) in [("one", "two"), ("two", "one")] {
-        let answer = cluster.ctl(&format!("exec {from} -- /sample get http://{}:8080/", ip(to)));
-        assert!(answer.contains(to), "{from} to {to}: {answer}");
+        let response = cluster.ctl(&format!("exec {from} -- /sample get http://{}:8080/", ip(to)));
+        assert!(response.contains(to), "{from} to {to}: {response}");
     }
-    // Each call takes any of the two endpoints; both must answer from either side.
+    // Each request goes to a random endpoint. Both must be reachable from both pods.
     for from in ["one", "two"] {
         let get = format!("exec {from} -- /sample get http://web.default.svc.cluster.local/");
-        let mut left = vec!["one", "two"];
+        let mut remaining = vec!["one", "two"];
         for _ in 0..100 {
-            let answer = cluster.ctl(&get);
-            left.retain(|pod| !answer.contains(pod));
-            if left.is_empty() {
+            let response = cluster.ctl(&get);
+            remaining.retain(|pod| !response.contains(pod));
+            if remaining.is_empty() {
                 break;
             }
         }
-        assert!(left.is_empty(), "{from} never reached {left:?} by the Service");
+        assert!(remaining.is_empty(), "{from} never reached {remaining:?} by the Service");
     }
 
     cluster.script(&["cut", "host2"]);
-    cluster.ctl(&format!("wait node/host2 --for=condition=Ready=Unknown --timeout={PATIENCE}"));
+    cluster.ctl(&format!("wait node/host2 --for=condition=Ready=Unknown --timeout={WAIT_TIMEOUT}"));
     assert!(cluster.ctl("get node host2").contains("NotReady"));
     cluster.script(&["heal", "host2"]);
-    cluster.ctl(&format!("wait node/host2 --for=condition=Ready --timeout={PATIENCE}"));
+    cluster.ctl(&format!("wait node/host2 --for=condition=Ready --timeout={WAIT_TIMEOUT}"));
 }

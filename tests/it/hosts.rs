@@ -1,9 +1,8 @@
-//! `scripts/dev-cluster` as a person uses it: hosts join, are emptied under load, lose their agent,
-//! are cut off and return; afterwards the machine is as it was.
+//! A multi-host lifecycle test through `scripts/dev-cluster`: join, agent restart, drain under load,
+//! partition, recovery and teardown.
 //!
-//! Why one test for all of it: hosts and their engines cost more than what is done with them. The
-//! script runs in a network namespace of its own, so that what is left there can be compared to the
-//! letter, whatever else the machine does.
+//! It is one test because starting hosts and their Docker Engines dominates the cost. The script runs in
+//! its own network namespace, so that the state before and after can be compared exactly.
 
 mod storage;
 
@@ -22,31 +21,31 @@ use crate::support::skipped;
 
 const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/scripts/dev-cluster");
 const SAMPLE: &str = include_str!("../../scripts/sample.yaml");
-/// Seconds after which a command counts as hanging.
-const COMMAND_SECONDS: &str = "300";
-/// Who ask through the Service at the same time.
+/// The timeout of one command, in seconds.
+const COMMAND_TIMEOUT_SECONDS: &str = "300";
+/// The number of concurrent clients of the Service.
 const CLIENTS: usize = 4;
-/// Room for four nodes, so that a fifth one needs a range that was given back.
+/// Pod CIDRs for only four nodes, so that a fifth must reuse a released one.
 const CONFIG: &str = "cluster-cidr: 10.42.0.0/22\n";
-/// Pods of a node that nobody hears from are replaced at once instead of after five minutes.
-const NO_PATIENCE: &str = "    spec:
+/// Evicts pods from an unreachable node immediately instead of after five minutes.
+const EVICT_IMMEDIATELY: &str = "    spec:
       tolerations:
       - {key: node.kubernetes.io/unreachable, effect: NoExecute, tolerationSeconds: 0}
 ";
 
-/// The hosts, and the machine that has them.
+/// A dev cluster and the network namespace that it runs in.
 struct Cluster {
     name: String,
     dir: tempfile::TempDir,
     machine: Namespace,
-    /// The process-id namespaces of the hosts that were there: nobody may be left in them.
-    spaces: BTreeSet<PathBuf>,
+    /// The PID namespaces of the hosts. No process may remain in them after teardown.
+    pid_namespaces: BTreeSet<PathBuf>,
 }
 
 impl Cluster {
     fn new() -> Option<Self> {
         for program in ["dockerd", "socat", "nft"] {
-            // Not all know the flag; that they can be asked is enough.
+            // The exit status is ignored, because not every program supports `--version`.
             if Command::new(program).arg("--version").output().is_err() {
                 skipped(&format!("{program} is not installed"));
                 return None;
@@ -55,42 +54,47 @@ impl Cluster {
         let machine = Namespace::new()?;
         machine.run(|| command("ip link set lo up"));
         let name = format!("hosts-{}", std::process::id());
-        Some(Self { name, dir: tempfile::tempdir().unwrap(), machine, spaces: BTreeSet::new() })
+        Some(Self {
+            name,
+            dir: tempfile::tempdir().unwrap(),
+            machine,
+            pid_namespaces: BTreeSet::new(),
+        })
     }
 
     fn path(&self, name: &str) -> PathBuf {
         self.dir.path().join("state").join(&self.name).join(name)
     }
 
-    /// Runs a program on the machine: what it says, and whether it succeeded.
+    /// Runs a program in the machine's namespace. Returns stdout on success and all output on failure.
     fn run(&self, program: &str, words: &[&str]) -> Result<String, String> {
         let mut command = Command::new("timeout");
-        command.args([COMMAND_SECONDS, program]).args(words).stdin(Stdio::null());
+        command.args([COMMAND_TIMEOUT_SECONDS, program]).args(words).stdin(Stdio::null());
         command.env("CLUSTERD_BIN", env!("CARGO_BIN_EXE_clusterd"));
         command.env("DEV_CLUSTER_DIR", self.dir.path().join("state"));
         command.env("DEV_CLUSTER_CONFIG", self.dir.path().join("config.yaml"));
         command.env("KUBECONFIG", self.path("kubeconfig.yaml")).env_remove("CLUSTERD_CONFIG");
         let output = self.machine.run(move || command.output().unwrap());
-        let said = String::from_utf8_lossy(&output.stdout).into_owned();
+        let printed = String::from_utf8_lossy(&output.stdout).into_owned();
         match output.status.success() {
-            true => Ok(said),
-            false => Err(said + &String::from_utf8_lossy(&output.stderr)),
+            true => Ok(printed),
+            false => Err(printed + &String::from_utf8_lossy(&output.stderr)),
         }
     }
 
-    /// A verb of the script.
+    /// Runs a `dev-cluster` subcommand.
     fn script(&self, words: &[&str]) -> Result<String, String> {
         self.run(SCRIPT, &[&["--name", &self.name], words].concat())
     }
 
     fn must(&self, words: &[&str]) -> String {
-        self.script(words).unwrap_or_else(|said| panic!("dev-cluster {words:?}: {said}"))
+        self.script(words).unwrap_or_else(|printed| panic!("dev-cluster {words:?}: {printed}"))
     }
 
     fn ctl(&self, line: &str) -> String {
         let words: Vec<&str> = ["ctl"].into_iter().chain(line.split_whitespace()).collect();
         let done = self.run(env!("CARGO_BIN_EXE_clusterd"), &words);
-        done.unwrap_or_else(|said| panic!("ctl {line}: {said}"))
+        done.unwrap_or_else(|printed| panic!("ctl {line}: {printed}"))
     }
 
     fn json(&self, line: &str) -> Value {
@@ -101,17 +105,17 @@ impl Cluster {
         self.json("get pods -l app=sample")["items"].as_array().unwrap().clone()
     }
 
-    /// How many pods of the sample each host has.
-    fn spread(&self) -> BTreeMap<String, usize> {
-        let mut spread = BTreeMap::new();
+    /// Returns the number of sample pods on each host.
+    fn pods_per_host(&self) -> BTreeMap<String, usize> {
+        let mut pods_per_host = BTreeMap::new();
         for pod in self.pods() {
-            *spread.entry(host_of(&pod).to_owned()).or_default() += 1;
+            *pods_per_host.entry(host_of(&pod).to_owned()).or_default() += 1;
         }
-        spread
+        pods_per_host
     }
 
-    /// The pods that the engine of a host has containers of, running or not.
-    fn on_engine(&self, host: &str) -> BTreeSet<String> {
+    /// Returns the UIDs of the pods that have containers, running or not, in a host's Docker Engine.
+    fn pods_in_docker(&self, host: &str) -> BTreeSet<String> {
         let format = "{{.Label \"io.kubernetes.pod.uid\"}}";
         let listed = self.must(&["exec", host, "docker", "ps", "-a", "--format", format]);
         listed.lines().map(str::to_owned).collect()
@@ -122,19 +126,21 @@ impl Cluster {
         listed.lines().map(str::to_owned).collect()
     }
 
-    /// Everything that making and removing hosts may change on the machine.
+    /// Captures all machine state that creating and removing hosts may change.
     fn state(&self) -> Vec<String> {
         let (dir, group) = (self.dir.path().display().to_string(), format!("dev-{}", self.name));
         let mounts = std::fs::read_to_string("/proc/self/mountinfo").unwrap();
         let mounts = mounts.lines().filter(|line| line.contains(&dir)).map(str::to_owned);
-        let processes = folders(Path::new("/proc")).into_iter().filter(|process| {
+        let processes = subdirectories(Path::new("/proc")).into_iter().filter(|process| {
             let line = std::fs::read(process.join("cmdline")).unwrap_or_default();
-            let space = std::fs::read_link(process.join("ns/pid")).unwrap_or_default();
-            String::from_utf8_lossy(&line).contains(&dir) || self.spaces.contains(&space)
+            let pid_namespace = std::fs::read_link(process.join("ns/pid")).unwrap_or_default();
+            String::from_utf8_lossy(&line).contains(&dir)
+                || self.pid_namespaces.contains(&pid_namespace)
         });
-        let tops = folders(Path::new("/sys/fs/cgroup"));
-        // One hierarchy for all controllers, or one each.
-        let groups = tops.iter().flat_map(|top| folders(top)).chain(tops.clone());
+        let cgroup_roots = subdirectories(Path::new("/sys/fs/cgroup"));
+        // Covers both cgroup v2 (one hierarchy) and v1 (one per controller).
+        let groups =
+            cgroup_roots.iter().flat_map(|top| subdirectories(top)).chain(cgroup_roots.clone());
         let groups = groups.filter(|path| path.to_string_lossy().contains(&group));
         let network = self.machine.run(|| {
             ["ip -brief link", "ip -4 route show table all", "ip rule", "nft list ruleset"]
@@ -145,77 +151,77 @@ impl Cluster {
         network.into_iter().chain(mounts).chain(others).chain([state.to_string()]).collect()
     }
 
-    fn note_spaces(&mut self) {
-        for host in folders(&self.path("hosts")) {
+    fn record_pid_namespaces(&mut self) {
+        for host in subdirectories(&self.path("hosts")) {
             let pid = std::fs::read_to_string(host.join("pid")).unwrap();
-            let space = std::fs::read_link(format!("/proc/{}/ns/pid", pid.trim())).unwrap();
-            self.spaces.insert(space);
+            let pid_namespace = std::fs::read_link(format!("/proc/{}/ns/pid", pid.trim())).unwrap();
+            self.pid_namespaces.insert(pid_namespace);
         }
     }
 
-    /// Many who ask through the Service from the first host, one request after the other.
+    /// Starts clients that send requests to the Service from the first host in a loop.
     fn load(&self) -> Load {
         let service = self.json("get service sample");
         let address = format!("{}:80", service["spec"]["clusterIP"].as_str().unwrap());
         let pid = std::fs::read_to_string(self.path("hosts/host1/pid")).unwrap();
-        let (over, asked) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)));
+        let (stopped, requests) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)));
         let clients = (0..CLIENTS).map(|_| {
-            let (over, asked, address) = (over.clone(), asked.clone(), address.clone());
+            let (stopped, requests, address) = (stopped.clone(), requests.clone(), address.clone());
             let host = Namespace::of_process(pid.trim());
             std::thread::spawn(move || {
                 let mut failures = Vec::new();
-                while !over.load(Ordering::SeqCst) {
+                while !stopped.load(Ordering::SeqCst) {
                     let address = address.clone();
                     match host.run(move || http_get(&address)) {
-                        Ok(answer) if answer.starts_with("HTTP/1.1 200") => {}
+                        Ok(response) if response.starts_with("HTTP/1.1 200") => {}
                         other => failures.push(format!("{other:?}")),
                     }
-                    asked.fetch_add(1, Ordering::SeqCst);
+                    requests.fetch_add(1, Ordering::SeqCst);
                 }
                 failures
             })
         });
-        Load { clients: clients.collect(), over, asked }
+        Load { clients: clients.collect(), stopped, requests }
     }
 }
 
 impl Drop for Cluster {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            for host in folders(&self.path("hosts")) {
+            for host in subdirectories(&self.path("hosts")) {
                 let log = std::fs::read_to_string(host.join("clusterd.log")).unwrap_or_default();
                 let lines: Vec<&str> = log.lines().collect();
                 let last = lines[lines.len().saturating_sub(30)..].join("\n");
                 println!("{}:\n{last}\n", host.display());
             }
         }
-        if let Err(said) = self.script(&["down"]) {
-            println!("dev-cluster down: {said}");
+        if let Err(printed) = self.script(&["down"]) {
+            println!("dev-cluster down: {printed}");
         }
     }
 }
 
-/// Requests under way.
+/// A running load generator.
 struct Load {
     clients: Vec<JoinHandle<Vec<String>>>,
-    over: Arc<AtomicBool>,
-    asked: Arc<AtomicUsize>,
+    stopped: Arc<AtomicBool>,
+    requests: Arc<AtomicUsize>,
 }
 
 impl Load {
-    /// Ends it: not one request may have failed.
-    fn end(self) {
-        self.over.store(true, Ordering::SeqCst);
+    /// Stops the clients and asserts that no request failed.
+    fn stop(self) {
+        self.stopped.store(true, Ordering::SeqCst);
         let ended = self.clients.into_iter().flat_map(|client| client.join().unwrap());
         let failures: Vec<String> = ended.collect();
-        let asked = self.asked.load(Ordering::SeqCst);
-        assert!(asked > CLIENTS, "nobody asked");
-        assert!(failures.is_empty(), "{} of {asked}: {}", failures.len(), failures[0]);
-        println!("{asked} requests, none failed");
+        let requests = self.requests.load(Ordering::SeqCst);
+        assert!(requests > CLIENTS, "too few requests were sent");
+        assert!(failures.is_empty(), "{} of {requests}: {}", failures.len(), failures[0]);
+        println!("{requests} requests, none failed");
     }
 }
 
-fn folders(path: &Path) -> Vec<PathBuf> {
+fn subdirectories(path: &Path) -> Vec<PathBuf> {
     let entries = std::fs::read_dir(path).into_iter().flatten().flatten();
     entries.map(|entry| entry.path()).filter(|path| path.is_dir()).collect()
 }
@@ -231,34 +237,35 @@ fn is_ready(pod: &Value) -> bool {
 }
 
 #[test]
-fn hosts_join_are_emptied_fail_and_return_and_leave_nothing() {
+fn hosts_join_drain_fail_recover_and_clean_up() {
     let Some(mut cluster) = Cluster::new() else { return };
     std::fs::write(cluster.dir.path().join("config.yaml"), CONFIG).unwrap();
     let before = cluster.state();
     cluster.must(&["3"]);
-    let sample = SAMPLE.replace("replicas: 3", "replicas: 6").replace("    spec:\n", NO_PATIENCE);
+    let sample =
+        SAMPLE.replace("replicas: 3", "replicas: 6").replace("    spec:\n", EVICT_IMMEDIATELY);
     assert!(sample.contains("replicas: 6") && sample.contains("tolerationSeconds"));
     let file = cluster.dir.path().join("sample.yaml");
     std::fs::write(&file, sample).unwrap();
     cluster.ctl(&format!("apply -f {}", file.display()));
     cluster.ctl("rollout status deployment/sample --timeout=120s");
     let even = ["host1", "host2", "host3"].map(|host| (host.to_owned(), 2));
-    assert_eq!(cluster.spread(), even.into());
-    everyone_is_reached(&cluster);
+    assert_eq!(cluster.pods_per_host(), even.into());
+    check_connectivity(&cluster);
 
     let load = cluster.load();
-    an_agent_dies_and_returns(&cluster);
-    a_host_is_replaced(&cluster);
-    load.end();
+    restart_agent(&cluster);
+    replace_host(&cluster);
+    load.stop();
 
-    a_host_is_cut_off_and_returns(&cluster);
-    cluster.note_spaces();
+    partition_and_heal_host(&cluster);
+    cluster.record_pid_namespaces();
     cluster.must(&["down"]);
     assert_eq!(cluster.state(), before);
 }
 
-/// From one pod of each host to every pod by address, and to the Service by name.
-fn everyone_is_reached(cluster: &Cluster) {
+/// Checks that a pod on each host reaches every pod by IP and the Service by name.
+fn check_connectivity(cluster: &Cluster) {
     let pods = cluster.pods();
     let callers: BTreeMap<&str, &str> =
         pods.iter().map(|pod| (host_of(pod), meta::name(pod))).collect();
@@ -273,12 +280,12 @@ fn everyone_is_reached(cluster: &Cluster) {
     }
 }
 
-/// The load tells whether its pods went on answering.
-fn an_agent_dies_and_returns(cluster: &Cluster) {
+/// Restarts an agent. The background load verifies that its pods keep serving.
+fn restart_agent(cluster: &Cluster) {
     let before = cluster.containers("host2");
     assert_eq!(before.len(), 4);
     cluster.must(&["kill", "host2"]);
-    // Who answered names there is away; its pods ask other hosts.
+    // The node's DNS server is down, so its pods fail over to other nodes.
     let named = "label=io.kubernetes.container.name=sample";
     let samples = cluster.must(&["exec", "host2", "docker", "ps", "-q", "--filter", named]);
     let sample = samples.lines().next().unwrap();
@@ -286,42 +293,43 @@ fn an_agent_dies_and_returns(cluster: &Cluster) {
         ["exec", "host2", "docker", "exec", sample, "/sample", "get", "http://sample.default/"];
     assert!(cluster.must(&get).contains("sample-"));
     cluster.must(&["start", "host2"]);
-    // What it answers comes from the agent that stands again.
+    // `logs` only succeeds once the restarted agent has reconnected.
     let pods = cluster.pods();
     let own = pods.iter().find(|pod| host_of(pod) == "host2").unwrap();
     let line = format!("logs {}", meta::name(own));
-    eventually("the agent is reached again", || {
+    eventually("the agent has reconnected", || {
         let words: Vec<&str> = ["ctl"].into_iter().chain(line.split(' ')).collect();
         cluster.run(env!("CARGO_BIN_EXE_clusterd"), &words).ok()
     });
-    assert_eq!(cluster.containers("host2"), before, "no container was touched");
+    assert_eq!(cluster.containers("host2"), before, "containers must survive an agent restart");
 }
 
-/// Another host joins and gets pods; one is emptied, deleted, cleaned; its range serves the next.
-fn a_host_is_replaced(cluster: &Cluster) {
+/// Adds a host, drains and uninstalls another, and checks that the next host reuses its pod CIDR.
+fn replace_host(cluster: &Cluster) {
     cluster.must(&["add"]);
     cluster.ctl("scale deployment/sample --replicas=8");
     cluster.ctl("rollout status deployment/sample --timeout=120s");
-    assert_eq!(cluster.spread().get("host4"), Some(&2));
+    assert_eq!(cluster.pods_per_host().get("host4"), Some(&2));
 
     let range = cluster.json("get node host3")["spec"]["podCIDR"].clone();
     cluster.ctl("drain host3 --ignore-daemonsets");
-    assert_eq!(cluster.spread().get("host3"), None);
+    assert_eq!(cluster.pods_per_host().get("host3"), None);
     cluster.ctl("rollout status deployment/sample --timeout=120s");
     cluster.must(&["kill", "host3"]);
     cluster.ctl("delete node host3");
     cluster.must(&["exec", "host3", "clusterd", "uninstall", "--yes"]);
-    let left = cluster.script(&["exec", "host3", "clusterd", "check"]);
-    let left = left.unwrap_or_else(|said| said);
-    assert!(left.contains("Nothing of clusterd is on this host"), "{left}");
+    let report = cluster.script(&["exec", "host3", "clusterd", "check"]);
+    let report = report.unwrap_or_else(|printed| printed);
+    assert!(report.contains("Nothing of clusterd is on this host"), "{report}");
 
     cluster.must(&["add"]);
     assert_eq!(cluster.json("get node host5")["spec"]["podCIDR"], range);
 }
 
-/// Its pods are made anew elsewhere; when it is back no pod is there twice and none is left over.
-fn a_host_is_cut_off_and_returns(cluster: &Cluster) {
-    let lost = cluster.on_engine("host2");
+/// Partitions a host. Its pods are replaced elsewhere, and after recovery no duplicates or orphans
+/// remain.
+fn partition_and_heal_host(cluster: &Cluster) {
+    let lost = cluster.pods_in_docker("host2");
     cluster.must(&["cut", "host2"]);
     cluster.ctl("wait node/host2 --for=condition=Ready=Unknown --timeout=120s");
     let ready = || cluster.pods().iter().filter(|pod| is_ready(pod)).count();
@@ -329,17 +337,17 @@ fn a_host_is_cut_off_and_returns(cluster: &Cluster) {
         let elsewhere = cluster.pods().iter().all(|pod| !is_ready(pod) || host_of(pod) != "host2");
         (elsewhere && ready() == 8).then_some(())
     });
-    assert_eq!(cluster.on_engine("host2"), lost, "nobody could tell the host");
+    assert_eq!(cluster.pods_in_docker("host2"), lost, "a partitioned host keeps its pods");
     cluster.must(&["heal", "host2"]);
     cluster.ctl("wait node/host2 --for=condition=Ready --timeout=120s");
-    eventually("each pod is there once", || {
+    eventually("the containers match the pods", || {
         let pods = cluster.pods();
-        let at_home = |host: &str| {
+        let matches_docker = |host: &str| {
             let own = pods.iter().filter(|pod| host_of(pod) == host);
             let own: BTreeSet<String> = own.map(|pod| meta::uid(pod).to_owned()).collect();
-            own == cluster.on_engine(host)
+            own == cluster.pods_in_docker(host)
         };
         let hosts = ["host1", "host2", "host4", "host5"];
-        (pods.len() == 8 && ready() == 8 && hosts.into_iter().all(at_home)).then_some(())
+        (pods.len() == 8 && ready() == 8 && hosts.into_iter().all(matches_docker)).then_some(())
     });
 }

@@ -29,7 +29,7 @@ fn expect(response: Answer, code: u16, text: &str) -> Answer {
     response
 }
 
-/// Creates a policy, by default on pods, and its binding.
+/// Creates a policy and its binding. The policy matches pods unless it has `matchConstraints`.
 async fn install(server: &Server, name: &str, mut policy: Value, mut binding: Value) {
     let phase = if policy["mutations"].is_null() { "validating" } else { "mutating" };
     policy.as_object_mut().unwrap().entry("matchConstraints").or_insert(rules("pods"));

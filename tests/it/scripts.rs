@@ -1,13 +1,13 @@
-//! The scripts on hosts that this one is not: who calls them is a user with sudo, and Docker's client
-//! is a package of its own.
+//! Tests the shell scripts on simulated hosts, where the caller is a non-root user with sudo and the
+//! Docker CLI is a separate package.
 //!
-//! Why by stand-ins for what the scripts call: nothing is installed, built or started.
+//! External commands are stubbed, so nothing is installed, built or started.
 
 use std::process::{Command, Stdio};
 
 const SCRIPTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/scripts");
 
-/// Docker answers root alone, and there is no client until its package is asked for.
+/// Simulates a host where only root may use Docker and the CLI is missing until it is installed.
 const NO_CLIENT: &str = r#"
 . "$0/lib.sh"
 PATH=/nowhere
@@ -18,7 +18,8 @@ apt-get() { [[ $* != *docker-cli* ]] || docker() { [ "${AS_ROOT:-}" = 1 ]; }; }
 need_docker
 "#;
 
-/// Runs a script until it asks for root, which fails unless it hands over what it has built.
+/// Runs a script up to its `sudo` call, which fails unless the script passes on the binaries that it
+/// built.
 const NOTHING_BUILT: &str = r#"
 stand_in() { printf '#!/bin/sh\n%s\n' "$2" >"$1" && chmod +x "$1"; }
 stand_in id 'echo 1000'
@@ -37,14 +38,14 @@ export XDG_CACHE_HOME=$PWD CARGO_TARGET_DIR=$PWD/target DEV_CLUSTER_DIR=$PWD/sta
 PATH=$PWD:$PATH "$0/$1" "$2"
 "#;
 
-/// Runs lines of bash in a folder of their own.
+/// Runs a bash snippet in a temporary directory and asserts success.
 fn succeeds(lines: &str, arguments: &[&str]) {
     let dir = tempfile::tempdir().unwrap();
     let mut command = Command::new("bash");
     command.args(["-c", lines, SCRIPTS]).args(arguments);
     let output = command.current_dir(dir.path()).stdin(Stdio::null()).output().unwrap();
-    let said = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "{arguments:?}: {}: {said}", output.status);
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{arguments:?}: {}: {stderr}", output.status);
 }
 
 #[test]
@@ -53,7 +54,7 @@ fn a_user_with_sudo_gets_docker_and_its_client() {
 }
 
 #[test]
-fn what_runs_as_root_is_built_by_the_caller() {
+fn scripts_build_before_they_switch_to_root() {
     succeeds(NOTHING_BUILT, &["dev-cluster", "1"]);
     succeeds(NOTHING_BUILT, &["bench", "startup"]);
 }

@@ -24,7 +24,7 @@ impl Cluster {
                 "volumeMode": mode, "resources": {"requests": {"storage": "16Mi"}}}}));
     }
 
-    /// A claim of a `local` volume on a new, blank loop device.
+    /// Creates a `local` volume on a new, blank loop device, and a claim for it.
     fn disk(&self, name: &str, mode: &str) -> std::fs::File {
         let device =
             self.on_agent(&format!("truncate -s 16M ../{name}; losetup -f --show ../{name}"));
@@ -40,7 +40,7 @@ impl Cluster {
         open
     }
 
-    /// Starts a pod with all four claims and the host's programs.
+    /// Starts a pod that mounts all four claims and the host's binaries.
     fn start_db(&self) {
         let (mut volumes, mut mounts) = (Vec::new(), Vec::new());
         for name in ["bin", "lib", "lib64", "usr"] {
@@ -67,7 +67,7 @@ impl Cluster {
                 "terminationGracePeriodSeconds": 1,
                 "containers": [{"name": "main", "image": "clusterd/sample:v1", "volumeMounts": mounts,
                     "volumeDevices": [{"name": "raw", "devicePath": "/dev/raw"}]}]}}));
-        self.ctl(&format!("wait pod/db --for=condition=Ready --timeout={PATIENCE}"));
+        self.ctl(&format!("wait pod/db --for=condition=Ready --timeout={WAIT_TIMEOUT}"));
     }
 }
 

@@ -12,7 +12,7 @@ fn apply(master: &Master, namespace: &str, objects: &[Value]) -> String {
     text(&master.run(&format!("ctl apply -n {namespace} -f {}", file.display())))
 }
 
-/// Creates a ConfigMap that `owner`, as in `widget/a`, owns.
+/// Creates a ConfigMap owned by `owner`, such as `widget/a`.
 fn add_dependent(master: &Master, name: &str, owner: &str) {
     let owner = master.json(&format!("get {owner}"));
     let reference = json!({"apiVersion": owner["apiVersion"], "kind": owner["kind"],
@@ -23,8 +23,9 @@ fn add_dependent(master: &Master, name: &str, owner: &str) {
 }
 
 fn wait_until_gone(master: &Master, what: &str) {
-    let look = || text(&master.run(&format!("ctl get {what}"))).contains("NotFound").then_some(());
-    eventually(&format!("{what} is gone"), look);
+    let is_gone =
+        || text(&master.run(&format!("ctl get {what}"))).contains("NotFound").then_some(());
+    eventually(&format!("{what} is gone"), is_gone);
 }
 
 #[test]

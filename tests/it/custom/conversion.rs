@@ -1,4 +1,4 @@
-//! Conversion by a webhook on loopback, for which v2 has colors in upper case.
+//! Tests CRD conversion with a webhook on loopback that upper-cases colors in v2.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -59,7 +59,7 @@ impl Converter {
     }
 }
 
-/// A server with the widgets a (red), b (blue) and c (red), stored as v1.
+/// Starts a server with the widgets a (red), b (blue) and c (red), stored as v1.
 async fn start(tasks: &Tasks) -> (Server, Arc<Converter>) {
     let made = rcgen::generate_simple_self_signed(vec!["127.0.0.1".to_owned()]).unwrap();
     let (certificate_pem, key_pem) = (made.cert.pem(), made.signing_key.serialize_pem());
@@ -136,11 +136,11 @@ async fn a_failed_conversion_fails_lists_writes_and_watches() {
     converter.broken.store(true, Ordering::SeqCst);
     let failure = "conversion webhook for example.com/v1, Kind=Widget failed: out of order";
     for path in ["", "/a", "?watch=1", "?labelSelector=a"] {
-        refused(server.get(&format!("{ALL_V2}{path}")).await, 500, failure);
+        assert_fails(server.get(&format!("{ALL_V2}{path}")).await, 500, failure);
     }
     let mut new = widget("d", json!({}));
     new["apiVersion"] = "example.com/v2".into();
-    refused(server.post(ALL_V2, new).await, 500, "out of order");
+    assert_fails(server.post(ALL_V2, new).await, 500, "out of order");
     ok(server.delete(ONE, Value::Null).await);
     let events: Vec<String> = events.map(|(kind, _)| kind).collect().await;
     assert_eq!(events, ["ADDED", "ADDED", "ADDED", "ERROR"]);

@@ -19,7 +19,7 @@ const ONE: &str = "/apis/example.com/v1/namespaces/default/widgets/a";
 const MERGE: &str = "application/merge-patch+json";
 const JSON_PATCH: &str = "application/json-patch+json";
 const APPLY: &str = "application/apply-patch+yaml";
-const PATIENCE: Duration = Duration::from_secs(120);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 
 fn version(name: &str, storage: bool) -> Value {
     let port = json!({"type": "object", "required": ["port"], "properties": {
@@ -53,19 +53,19 @@ fn widget(name: &str, spec: Value) -> Value {
 }
 
 #[track_caller]
-fn ok(answer: Answer) -> Value {
-    assert!(answer.code.is_success(), "{}", answer.text);
-    answer.value
+fn ok(response: Answer) -> Value {
+    assert!(response.code.is_success(), "{}", response.text);
+    response.value
 }
 
 #[track_caller]
-fn refused(answer: Answer, code: u16, text: &str) {
-    let message = meta::text(&answer.value, &["message"]);
-    assert!(answer.code == code && message.contains(text), "{}", answer.text);
+fn assert_fails(response: Answer, code: u16, text: &str) {
+    let message = meta::text(&response.value, &["message"]);
+    assert!(response.code == code && message.contains(text), "{}", response.text);
 }
 
-fn warnings(answer: &Answer) -> Vec<&str> {
-    answer.headers.get_all("warning").iter().map(|value| value.to_str().unwrap()).collect()
+fn warnings(response: &Answer) -> Vec<&str> {
+    response.headers.get_all("warning").iter().map(|value| value.to_str().unwrap()).collect()
 }
 
 async fn until(server: &Server, path: &str, reason: &str) {
@@ -74,7 +74,7 @@ async fn until(server: &Server, path: &str, reason: &str) {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    if tokio::time::timeout(PATIENCE, wait).await.is_err() {
+    if tokio::time::timeout(WAIT_TIMEOUT, wait).await.is_err() {
         panic!("no {reason} in {}", server.get(path).await.text);
     }
 }
@@ -97,14 +97,22 @@ async fn objects_are_pruned_defaulted_validated_selected_and_printed() {
     let mut body = widget("a", json!({"color": "red", "typo": 1, "free": {"any": [null]}}));
     body["metadata"]["typo"] = 1.into();
     let strict = server.post(&format!("{ALL}?fieldValidation=Strict"), body.clone()).await;
-    refused(strict, 400, r#"unknown field "metadata.typo", unknown field "spec.typo""#);
+    assert_fails(strict, 400, r#"unknown field "metadata.typo", unknown field "spec.typo""#);
     let created = server.post(ALL, body).await;
     assert_eq!(warnings(&created).len(), 2);
     assert_eq!(ok(created)["spec"], json!({"color": "red", "size": 1, "free": {"any": [null]}}));
-    refused(server.post(ALL, widget("b", json!({"size": 10}))).await, 422, "spec.size");
-    refused(server.put(ONE, widget("a", json!({}))).await, 422, "must be specified for an update");
-    refused(server.patch(ONE, MERGE, json!({"kind": "Other"})).await, 422, "must be Widget");
-    refused(server.patch(ONE, "application/strategic-merge-patch+json", json!({})).await, 415, "");
+    assert_fails(server.post(ALL, widget("b", json!({"size": 10}))).await, 422, "spec.size");
+    assert_fails(
+        server.put(ONE, widget("a", json!({}))).await,
+        422,
+        "must be specified for an update",
+    );
+    assert_fails(server.patch(ONE, MERGE, json!({"kind": "Other"})).await, 422, "must be Widget");
+    assert_fails(
+        server.patch(ONE, "application/strategic-merge-patch+json", json!({})).await,
+        415,
+        "",
+    );
 
     ok(server.post(ALL, widget("b", json!({"size": 2}))).await);
     let selected = format!("{ALL}?fieldSelector=spec.color!%3Dred");
@@ -114,7 +122,7 @@ async fn objects_are_pruned_defaulted_validated_selected_and_printed() {
     assert_eq!(table["columnDefinitions"][1]["name"], "Size");
     assert_eq!(table["rows"][0]["cells"], json!(["b", 2]));
     let unknown = server.get(&format!("{ALL}?fieldSelector=spec.size%3D1")).await;
-    refused(unknown, 400, "field label not supported: spec.size");
+    assert_fails(unknown, 400, "field label not supported: spec.size");
     server.stop().await;
 }
 
@@ -151,8 +159,12 @@ async fn apply_merges_keyed_lists_and_undeclared_maps() {
     assert_eq!(both["spec"]["ports"].as_array().unwrap().len(), 2);
     assert_eq!(both["spec"]["free"], json!({"in": {"x": 1, "y": 2}}));
     assert_eq!(ok(apply("y", second).await), both, "a repeated apply writes nothing");
-    refused(apply("y", json!({"free": {"in": {"x": 3}}})).await, 409, ".spec.free.in.x");
-    refused(apply("y", json!({"typo": 1})).await, 500, ".spec.typo: field not declared in schema");
+    assert_fails(apply("y", json!({"free": {"in": {"x": 3}}})).await, 409, ".spec.free.in.x");
+    assert_fails(
+        apply("y", json!({"typo": 1})).await,
+        500,
+        ".spec.typo: field not declared in schema",
+    );
     let left =
         json!({"size": 1, "ports": [{"port": 2, "protocol": "TCP"}], "free": {"in": {"y": 2}}});
     assert_eq!(ok(apply("x", json!({})).await)["spec"], left);
@@ -167,17 +179,17 @@ async fn apply_of_a_built_in_kind_needs_a_name_and_known_fields_and_every_write_
         json!({"apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy", "metadata": metadata,
             "spec": {"podSelector": {}}})
     };
-    refused(server.patch(path, APPLY, policy(json!({}))).await, 400, "name must be provided");
+    assert_fails(server.patch(path, APPLY, policy(json!({}))).await, 400, "name must be provided");
     let typo = server.patch(path, APPLY, policy(json!({"name": "a", "typo": 1}))).await;
-    refused(typo, 500, ".metadata.typo: field not declared in schema");
+    assert_fails(typo, 500, ".metadata.typo: field not declared in schema");
     let valid = || policy(json!({"name": "a"}));
-    for answer in [
+    for response in [
         server.patch(path, APPLY, valid()).await,
         server.patch(path, MERGE, valid()).await,
         server.put(path, valid()).await,
     ] {
-        assert_eq!(warnings(&answer).len(), 1, "{answer:?}");
-        ok(answer);
+        assert_eq!(warnings(&response).len(), 1, "{response:?}");
+        ok(response);
     }
     server.stop().await;
 }
@@ -199,7 +211,7 @@ async fn a_changed_definition_ends_watches_and_changes_reads_and_documents() {
     let color = "/properties/spec/properties/color/default";
     let path = format!("/spec/versions/0/schema/openAPIV3Schema{color}");
     set(&server, &[(&path, "blue".into()), ("/spec/versions/0/deprecated", true.into())]).await;
-    assert_eq!(tokio::time::timeout(PATIENCE, events.next()).await.unwrap(), None);
+    assert_eq!(tokio::time::timeout(WAIT_TIMEOUT, events.next()).await.unwrap(), None);
     let read = server.get(ONE).await;
     let warning = "299 - \"example.com/v1 Widget is deprecated; use example.com/v2 Widget\"";
     assert_eq!(warnings(&read), [warning]);
@@ -233,7 +245,7 @@ async fn a_deleted_definition_waits_for_its_objects_and_frees_its_names() {
     ok(server.patch(ONE, MERGE, json!({"metadata": {"finalizers": ["a.b/c"]}})).await);
     let events = server.follow(&format!("{ALL}?watch=1")).await;
     ok(server.delete(CRD, Value::Null).await);
-    refused(server.post(ALL, widget("b", json!({}))).await, 403, "definition is terminating");
+    assert_fails(server.post(ALL, widget("b", json!({}))).await, 403, "definition is terminating");
     until(&server, CRD, "InstanceDeletionInProgress").await;
     ok(server.patch(ONE, MERGE, json!({"metadata": {"finalizers": null}})).await);
     until(&server, CRD, "NotFound").await;

@@ -1,6 +1,6 @@
-//! A client of the etcd endpoint: tonic over one HTTP/2 connection, with the endpoint's own messages.
+//! A minimal etcd client: tonic over one HTTP/2 connection, using the endpoint's message types.
 //!
-//! Why not a ready etcd client: each brings another prost and its own build of the messages.
+//! Existing etcd client crates would add another prost version and a second copy of the messages.
 
 use std::net::SocketAddr;
 use std::task::{Context, Poll};
@@ -16,12 +16,12 @@ use tonic::body::Body;
 use tonic::client::Grpc;
 use tonic::{Request, Status, Streaming};
 
-/// One connection.
+/// A gRPC connection to the endpoint.
 #[derive(Clone)]
 pub struct Client {
     grpc: Grpc<Channel>,
-    /// It wants to be refused where nobody leads.
-    pub wants_leader: bool,
+    /// Whether to send the `hasleader` metadata, which fails requests when there is no leader.
+    pub require_leader: bool,
 }
 
 #[derive(Clone)]
@@ -41,7 +41,7 @@ impl tower::Service<http::Request<Body>> for Channel {
     }
 }
 
-/// `method` as in `KV/Put`, with its package where that is not etcd's main one.
+/// Returns the path of a method such as `KV/Put`. The package defaults to `etcdserverpb`.
 fn path(method: &str) -> PathAndQuery {
     let package = if method.contains('.') { "" } else { "etcdserverpb." };
     format!("/{package}{method}").parse().unwrap()
@@ -56,18 +56,18 @@ impl Client {
             let _ = connection.await;
         });
         let origin = format!("http://{address}").parse().unwrap();
-        Self { grpc: Grpc::with_origin(Channel(sender), origin), wants_leader: false }
+        Self { grpc: Grpc::with_origin(Channel(sender), origin), require_leader: false }
     }
 
     fn request<T>(&self, message: T) -> Request<T> {
         let mut request = Request::new(message);
-        if self.wants_leader {
+        if self.require_leader {
             request.metadata_mut().insert("hasleader", "true".parse().unwrap());
         }
         request
     }
 
-    /// One request, one answer.
+    /// Makes a unary call.
     pub async fn call<Q, A>(&self, method: &str, request: Q) -> Result<A, Status>
     where
         Q: Message + Default + 'static,
@@ -79,7 +79,7 @@ impl Client {
         Ok(grpc.unary(self.request(request), path(method), codec).await?.into_inner())
     }
 
-    /// Many requests, many answers.
+    /// Makes a streaming call.
     pub async fn stream<Q, A>(
         &self,
         method: &str,

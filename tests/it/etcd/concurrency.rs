@@ -1,14 +1,14 @@
-//! Locks and elections as clients find them that let the server build them.
+//! Tests the Lock and Election services.
 //!
-//! Why not by `etcdctl`: it makes its own of plain keys, and never asks these services.
+//! `etcdctl` cannot test them, because it implements locks on the client side.
 
 use clusterd::etcd::rpc;
 use prost::Message;
 use tonic::{Code, Status, Streaming};
 
-use super::{Running, refused, text, watch};
+use super::{TestEtcd, assert_status, text, watch};
 
-impl Running {
+impl TestEtcd {
     async fn lock(&self, lease: i64) -> Result<rpc::LockResponse, Status> {
         let request = rpc::LockRequest { name: text("l"), lease };
         self.client.call("v3lockpb.Lock/Lock", request).await
@@ -38,8 +38,8 @@ impl Running {
 }
 
 #[tokio::test]
-async fn a_lock_goes_to_the_next_in_line_and_never_to_who_has_gone() {
-    let etcd = Running::start().await;
+async fn lock_passes_to_the_next_waiter_and_skips_cancelled_ones() {
+    let etcd = TestEtcd::start().await;
     for lease in 1..=3 {
         etcd.grant(lease, 600).await.unwrap();
     }
@@ -47,70 +47,70 @@ async fn a_lock_goes_to_the_next_in_line_and_never_to_who_has_gone() {
     watches.create(watch("l/", "l0")).await;
     let first = etcd.lock(1).await.unwrap();
     assert_eq!(first.key, text("l/1"));
-    assert_eq!(etcd.lock(1).await.unwrap().key, first.key, "the lease has it already");
+    assert_eq!(etcd.lock(1).await.unwrap().key, first.key, "the lock is reentrant");
     assert_eq!(watches.events(0).await, ["2 Put l/1"]);
 
-    let mut gives_up = Box::pin(etcd.lock(2));
+    let mut cancelled_waiter = Box::pin(etcd.lock(2));
     tokio::select! {
-        early = &mut gives_up => panic!("two hold it: {early:?}"),
+        early = &mut cancelled_waiter => panic!("the lock has two holders: {early:?}"),
         events = watches.events(0) => assert_eq!(events, ["3 Put l/2"]),
     }
-    drop(gives_up);
+    drop(cancelled_waiter);
     assert_eq!(watches.events(0).await, ["4 Delete l/2"]);
 
     let unlock = async {
         assert_eq!(watches.events(0).await, ["5 Put l/3"]);
         let request = rpc::UnlockRequest { key: first.key.clone() };
-        let done: Result<rpc::UnlockResponse, _> =
+        let result: Result<rpc::UnlockResponse, _> =
             etcd.client.call("v3lockpb.Lock/Unlock", request).await;
-        done.unwrap().header.unwrap().revision
+        result.unwrap().header.unwrap().revision
     };
     let (third, unlocked) = tokio::join!(etcd.lock(3), unlock);
     let third = third.unwrap();
     assert_eq!(third.key, text("l/3"));
-    assert!(third.header.unwrap().revision >= unlocked, "two held it");
-    refused(etcd.lock(9).await, Code::NotFound, "etcdserver: requested lease not found");
+    assert!(third.header.unwrap().revision >= unlocked, "acquired before the unlock");
+    assert_status(etcd.lock(9).await, Code::NotFound, "etcdserver: requested lease not found");
     etcd.stop().await;
 }
 
-async fn next(seen: &mut Streaming<rpc::LeaderResponse>) -> String {
-    let leader = seen.message().await.unwrap().expect("the stream goes on").kv.unwrap();
+async fn next(observed: &mut Streaming<rpc::LeaderResponse>) -> String {
+    let leader = observed.message().await.unwrap().expect("the stream ended early").kv.unwrap();
     String::from_utf8(leader.value.to_vec()).unwrap()
 }
 
 #[tokio::test]
-async fn an_election_has_one_leader_whose_words_are_all_seen() {
-    let etcd = Running::start().await;
+async fn election_has_one_leader_and_observers_see_every_value() {
+    let etcd = TestEtcd::start().await;
     for lease in 1..=2 {
         etcd.grant(lease, 600).await.unwrap();
     }
-    let about = || rpc::LeaderRequest { name: text("e") };
-    let nobody: Result<rpc::LeaderResponse, _> = etcd.election("Leader", about()).await;
-    refused(nobody, Code::Unknown, "election: no leader");
-    let once = futures::stream::iter([about()]);
-    let mut seen = etcd.client.stream("v3electionpb.Election/Observe", once).await.unwrap();
+    let leader_request = || rpc::LeaderRequest { name: text("e") };
+    let no_leader: Result<rpc::LeaderResponse, _> = etcd.election("Leader", leader_request()).await;
+    assert_status(no_leader, Code::Unknown, "election: no leader");
+    let once = futures::stream::iter([leader_request()]);
+    let mut observed = etcd.client.stream("v3electionpb.Election/Observe", once).await.unwrap();
 
     let first = etcd.campaign(1, "a").await.leader.unwrap();
     assert_eq!((&first.key, first.rev, first.lease), (&text("e/1"), 2, 1));
-    assert_eq!(next(&mut seen).await, "a");
+    assert_eq!(next(&mut observed).await, "a");
     etcd.proclaim(&first, "b").await.unwrap();
-    assert_eq!(next(&mut seen).await, "b");
-    assert_eq!(etcd.campaign(1, "c").await.leader.unwrap(), first, "it leads already");
-    assert_eq!(next(&mut seen).await, "c");
+    assert_eq!(next(&mut observed).await, "b");
+    assert_eq!(etcd.campaign(1, "c").await.leader.unwrap(), first, "already the leader");
+    assert_eq!(next(&mut observed).await, "c");
 
     let mut watches = etcd.watches().await;
     watches.create(watch("e/", "e0")).await;
     let resign = async {
         assert_eq!(watches.events(0).await, ["5 Put e/2 d"]);
         let request = rpc::ResignRequest { leader: Some(first.clone()) };
-        let done: Result<rpc::ResignResponse, _> = etcd.election("Resign", request).await;
-        done.unwrap().header.unwrap().revision
+        let result: Result<rpc::ResignResponse, _> = etcd.election("Resign", request).await;
+        result.unwrap().header.unwrap().revision
     };
     let (second, resigned) = tokio::join!(etcd.campaign(2, "d"), resign);
-    assert!(second.header.unwrap().revision >= resigned, "two led");
-    assert_eq!(next(&mut seen).await, "d");
-    let leader: rpc::LeaderResponse = etcd.election("Leader", about()).await.unwrap();
+    assert!(second.header.unwrap().revision >= resigned, "elected before the resignation");
+    assert_eq!(next(&mut observed).await, "d");
+    let leader: rpc::LeaderResponse = etcd.election("Leader", leader_request()).await.unwrap();
     assert_eq!(leader.kv.unwrap().key, second.leader.unwrap().key);
-    refused(etcd.proclaim(&first, "late").await, Code::Unknown, "election: not leader");
+    assert_status(etcd.proclaim(&first, "late").await, Code::Unknown, "election: not leader");
     etcd.stop().await;
 }

@@ -1,7 +1,5 @@
-//! `etcdctl` and a real etcd against the endpoint, where they are installed (Debian: `etcd-client`,
-//! `etcd-server`).
-//!
-//! Why: what etcd's own tools accept needs no belief in our reading of its protocol.
+//! Compatibility tests with `etcdctl` and a real etcd, skipped if they are not installed (Debian:
+//! `etcd-client`, `etcd-server`). They check the protocol independently of our own client.
 
 use std::process::{Child, Command, Output, Stdio};
 
@@ -9,7 +7,7 @@ use clusterd::etcd::rpc::TxnRequest;
 use clusterd::etcd::rpc::request_op::Request;
 use tokio::io::{AsyncBufReadExt, BufReader};
 
-use super::Running;
+use super::TestEtcd;
 use crate::support::lan::Lan;
 use crate::support::{installed, wait};
 
@@ -19,7 +17,7 @@ fn etcdctl(endpoint: &str, arguments: &[&str]) -> Command {
     command
 }
 
-/// Runs `etcdctl` against an endpoint, on a thread that may wait.
+/// Runs `etcdctl` against an endpoint on a blocking thread.
 async fn run(endpoint: &str, arguments: &[&str], input: &str) -> Output {
     let mut command = etcdctl(endpoint, arguments);
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
@@ -33,7 +31,7 @@ async fn run(endpoint: &str, arguments: &[&str], input: &str) -> Output {
     tokio::task::spawn_blocking(work).await.unwrap()
 }
 
-/// What a command that must succeed prints.
+/// Runs `etcdctl`, asserts success and returns its trimmed stdout.
 async fn ctl(endpoint: &str, arguments: &[&str], input: &str) -> String {
     let output = run(endpoint, arguments, input).await;
     let errors = String::from_utf8_lossy(&output.stderr);
@@ -42,11 +40,11 @@ async fn ctl(endpoint: &str, arguments: &[&str], input: &str) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn etcdctl_finds_an_etcd() {
+async fn etcdctl_commands_work() {
     if !installed("etcdctl") {
         return;
     }
-    let etcd = Running::start().await;
+    let etcd = TestEtcd::start().await;
     let url = etcd.address.to_string();
     let ctl = async |arguments: &[&str], input: &str| ctl(&url, arguments, input).await;
     assert_eq!(ctl(&["put", "a", "1"], "").await, "OK");
@@ -68,21 +66,26 @@ async fn etcdctl_finds_an_etcd() {
     assert_eq!(ctl(&["lock", "l", "echo", "held"], "").await, "held");
     assert_eq!(ctl(&["del", "a", "b0"], "").await, "2");
     ctl(&["endpoint", "health"], "").await;
-    assert!(ctl(&["endpoint", "status"], "").await.contains("true"), "it leads");
+    assert!(
+        ctl(&["endpoint", "status"], "").await.contains("true"),
+        "the member must be the leader"
+    );
     assert!(ctl(&["member", "list"], "").await.contains("one"));
     assert_eq!(ctl(&["defrag"], "").await, format!("Finished defragmenting etcd member[{url}]"));
     assert_eq!(ctl(&["compact", "6"], "").await, "compacted revision 6");
-    let gone = run(&url, &["get", "--rev=3", "a"], "").await;
-    assert!(String::from_utf8_lossy(&gone.stderr).contains("required revision has been compacted"));
+    let compacted = run(&url, &["get", "--rev=3", "a"], "").await;
+    assert!(
+        String::from_utf8_lossy(&compacted.stderr).contains("required revision has been compacted")
+    );
     etcd.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn etcdctl_watches_what_was_and_what_comes() {
+async fn etcdctl_watch_returns_past_and_new_events() {
     if !installed("etcdctl") {
         return;
     }
-    let etcd = Running::start().await;
+    let etcd = TestEtcd::start().await;
     let from = format!("--rev={}", etcd.put("w/a", "1").await);
     let watch = ["watch", "--prefix", &from, "w/"];
     let mut watch = tokio::process::Command::from(etcdctl(&etcd.address.to_string(), &watch));
@@ -92,7 +95,7 @@ async fn etcdctl_watches_what_was_and_what_comes() {
     let mut next = async || {
         let mut event = Vec::new();
         for _ in ["kind", "key", "value"] {
-            event.push(lines.next_line().await.unwrap().expect("the watch goes on"));
+            event.push(lines.next_line().await.unwrap().expect("the watch ended early"));
         }
         event
     };
@@ -107,7 +110,7 @@ async fn etcdctl_watches_what_was_and_what_comes() {
 }
 
 #[test]
-fn over_the_network_it_opens_to_certificates_of_the_right_group() {
+fn tls_endpoint_requires_a_certificate_of_an_allowed_group() {
     if !installed("etcdctl") {
         return;
     }
@@ -118,36 +121,36 @@ fn over_the_network_it_opens_to_certificates_of_the_right_group() {
     master.ready();
     let file = |name: &str| master.path("data/pki").join(name).display().to_string();
     let authority = file("ca.crt");
-    let put = |shown: &[&str]| {
-        let words = [shown, &["--cacert", &authority, "put", "a", "1"]].concat();
+    let put = |tls_args: &[&str]| {
+        let words = [tls_args, &["--cacert", &authority, "put", "a", "1"]].concat();
         let mut command = etcdctl(&url, &words);
         wait::text(&master.space.run(move || command.stdin(Stdio::null()).output().unwrap()))
     };
-    let as_who = |leaf: &str| {
+    let put_as = |leaf: &str| {
         let [certificate, key] = ["crt", "key"].map(|end| file(&format!("{leaf}.{end}")));
         put(&["--cert", &certificate, "--key", &key])
     };
-    assert_eq!(as_who("admin").trim(), "OK");
-    let node = as_who("kubelet");
+    assert_eq!(put_as("admin").trim(), "OK");
+    let node = put_as("kubelet");
     assert!(node.contains("system:node:m1 is in none of the groups"), "{node}");
-    let nobody = put(&[]);
-    assert!(nobody.contains("show a certificate that the cluster has signed"), "{nobody}");
+    let anonymous = put(&[]);
+    assert!(anonymous.contains("show a certificate that the cluster has signed"), "{anonymous}");
 }
 
-/// What `scripts/chaos perf` runs. It judges by the time that writes take.
+/// Runs `etcdctl check perf`, which is sensitive to write latency. Run by `scripts/chaos perf`.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "takes a minute: scripts/chaos perf"]
-async fn etcds_own_checker_is_content() {
-    let etcd = Running::start().await;
+async fn etcdctl_check_perf_passes() {
+    let etcd = TestEtcd::start().await;
     let output = run(&etcd.address.to_string(), &["check", "perf"], "").await;
     println!("{}", wait::text(&output));
-    assert!(output.status.success(), "it is not");
+    assert!(output.status.success(), "etcdctl check perf failed");
     etcd.stop().await;
 }
 
-struct Killed(Child);
+struct KillOnDrop(Child);
 
-impl Drop for Killed {
+impl Drop for KillOnDrop {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
@@ -155,11 +158,11 @@ impl Drop for Killed {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_real_etcd_goes_on_from_a_snapshot() {
+async fn real_etcd_restores_our_snapshot() {
     if !installed("etcdctl") || !installed("etcd") {
         return;
     }
-    let etcd = Running::start().await;
+    let etcd = TestEtcd::start().await;
     let url = etcd.address.to_string();
     let lease = etcd.grant(77, 600).await.unwrap().id;
     for hundred in 0..30 {
@@ -177,9 +180,9 @@ async fn a_real_etcd_goes_on_from_a_snapshot() {
     let path = |name: &str| dir.path().join(name).to_str().unwrap().to_owned();
     let (file, data) = (path("snapshot.db"), path("data"));
     ctl(&url, &["snapshot", "save", &file], "").await;
-    let about = ctl(&url, &["snapshot", "status", "--write-out=json", &file], "").await;
-    // 2,990 keys and the leased one, the lease, and two rows about the compaction.
-    assert!(about.contains("\"totalKey\":2994"), "{about}");
+    let status = ctl(&url, &["snapshot", "status", "--write-out=json", &file], "").await;
+    // 2,990 keys, the leased key, the lease, and two compaction records.
+    assert!(status.contains("\"totalKey\":2994"), "{status}");
     ctl(&url, &["snapshot", "restore", &file, "--data-dir", &data], "").await;
     let free = || std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
     let (client, peer) = (format!("http://{}", free()), format!("http://{}", free()));
@@ -187,15 +190,15 @@ async fn a_real_etcd_goes_on_from_a_snapshot() {
     command.args(["--data-dir", &data, "--listen-client-urls", &client]);
     command.args(["--advertise-client-urls", &client, "--listen-peer-urls", &peer]);
     command.stdout(Stdio::null()).stderr(Stdio::null());
-    let _real = Killed(command.spawn().unwrap());
+    let _real = KillOnDrop(command.spawn().unwrap());
     ctl(&client, &["endpoint", "health", "--dial-timeout=30s", "--command-timeout=30s"], "").await;
     let everything = ["get", "--prefix", "", "--write-out=fields"];
-    // The same keys, values, revisions, versions and leases; the header is the members' own.
+    // Compare keys, values, revisions, versions and leases. Skip the member-specific header.
     let entries = |text: String| -> Vec<String> {
         text.lines().skip_while(|line| !line.starts_with("\"Key\"")).map(str::to_owned).collect()
     };
     let (theirs, ours) = (ctl(&client, &everything, "").await, ctl(&url, &everything, "").await);
-    assert!(theirs.contains(&format!("\"Revision\" : {deleted}")), "the revision goes on");
-    assert!(entries(theirs) == entries(ours), "another content");
+    assert!(theirs.contains(&format!("\"Revision\" : {deleted}")), "wrong revision");
+    assert!(entries(theirs) == entries(ours), "the restored data differs");
     etcd.stop().await;
 }

@@ -1,4 +1,4 @@
-//! The etcd endpoint over its own protocol, and as `etcdctl` and a real etcd see it.
+//! Tests of the etcd endpoint, over gRPC and with etcd's own tools.
 
 mod client;
 mod concurrency;
@@ -27,8 +27,8 @@ use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::{Code, Status, Streaming};
 
-/// A store with an endpoint on a port of its own.
-struct Running {
+/// A store with an etcd endpoint on an ephemeral port, and a client for it.
+struct TestEtcd {
     address: SocketAddr,
     client: Client,
     store: Store,
@@ -37,7 +37,7 @@ struct Running {
     _dir: tempfile::TempDir,
 }
 
-impl Running {
+impl TestEtcd {
     async fn start() -> Self {
         Self::start_with(|_| {}).await
     }
@@ -47,10 +47,10 @@ impl Running {
         let mut config = Config { ballast_bytes: 0, ..Config::new(dir.path().join("store")) };
         change(&mut config);
         let store = Store::open(config, &storage).await.unwrap();
-        Self::over(store, storage, dir).await
+        Self::with_store(store, storage, dir).await
     }
 
-    async fn over(store: Store, storage: Tasks, dir: tempfile::TempDir) -> Self {
+    async fn with_store(store: Store, storage: Tasks, dir: tempfile::TempDir) -> Self {
         let tasks = Tasks::new();
         let socket = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = socket.local_addr().unwrap();
@@ -103,8 +103,8 @@ impl Running {
     async fn watches(&self) -> Watches {
         let (sender, requests) = unbounded_channel();
         let requests = UnboundedReceiverStream::new(requests);
-        let answers = self.client.stream("Watch/Watch", requests).await.unwrap();
-        Watches { sender, answers }
+        let responses = self.client.stream("Watch/Watch", requests).await.unwrap();
+        Watches { sender, responses }
     }
 }
 
@@ -133,22 +133,22 @@ fn op(request: Request) -> rpc::RequestOp {
 }
 
 #[track_caller]
-fn refused<T: std::fmt::Debug>(result: Result<T, Status>, code: Code, words: &str) {
+fn assert_status<T: std::fmt::Debug>(result: Result<T, Status>, code: Code, message: &str) {
     let status = result.unwrap_err();
-    assert_eq!((status.code(), status.message()), (code, words));
+    assert_eq!((status.code(), status.message()), (code, message));
 }
 
 #[tokio::test]
-async fn ranges_sort_filter_page_and_read_the_past() {
-    let etcd = Running::start().await;
+async fn range_supports_sorting_filters_limits_and_past_revisions() {
+    let etcd = TestEtcd::start().await;
     let (one, two, three) =
         (etcd.put("a", "3").await, etcd.put("b", "1").await, etcd.put("c", "2").await);
-    assert_eq!((one, two, three), (2, 3, 4), "one revision a write, the first is 2");
+    assert_eq!((one, two, three), (2, 3, 4), "each write adds one revision, starting at 2");
     etcd.put("a", "4").await;
     let all = || range("\0", "\0");
-    let answer = etcd.range(all()).await.unwrap();
-    assert_eq!((keys(&answer), answer.count, answer.more), (vec!["a", "b", "c"], 3, false));
-    let a = &answer.kvs[0];
+    let response = etcd.range(all()).await.unwrap();
+    assert_eq!((keys(&response), response.count, response.more), (vec!["a", "b", "c"], 3, false));
+    let a = &response.kvs[0];
     assert_eq!((a.create_revision, a.mod_revision, a.version), (2, 5, 2));
     let page = etcd.range(rpc::RangeRequest { limit: 2, ..all() }).await.unwrap();
     assert_eq!((keys(&page), page.count, page.more), (vec!["a", "b"], 3, true));
@@ -173,20 +173,20 @@ async fn ranges_sort_filter_page_and_read_the_past() {
     let count =
         etcd.range(rpc::RangeRequest { count_only: true, ..range("a", "c") }).await.unwrap();
     assert_eq!((count.count, count.kvs.len()), (2, 0));
-    refused(
+    assert_status(
         etcd.range(range("", "")).await,
         Code::InvalidArgument,
         "etcdserver: key is not provided",
     );
     let future = rpc::RangeRequest { revision: 9, ..all() };
-    let words = "etcdserver: mvcc: required revision is a future revision";
-    refused(etcd.range(future).await, Code::OutOfRange, words);
+    let message = "etcdserver: mvcc: required revision is a future revision";
+    assert_status(etcd.range(future).await, Code::OutOfRange, message);
     etcd.stop().await;
 }
 
 #[tokio::test]
-async fn puts_keep_what_they_are_told_to_and_deletes_tell_what_was_there() {
-    let etcd = Running::start().await;
+async fn put_and_delete_honor_ignore_and_prev_kv_options() {
+    let etcd = TestEtcd::start().await;
     etcd.grant(7, 600).await.unwrap();
     etcd.put_with(rpc::PutRequest { lease: 7, ..put("a", "1") }).await.unwrap();
     let keep_lease = rpc::PutRequest { ignore_lease: true, prev_kv: true, ..put("a", "2") };
@@ -197,23 +197,27 @@ async fn puts_keep_what_they_are_told_to_and_deletes_tell_what_was_there() {
     let now = &etcd.range(range("a", "")).await.unwrap().kvs[0];
     assert_eq!((&now.value[..], now.lease, now.version), (&b"2"[..], 0, 3));
     let missing = rpc::PutRequest { key: text("b"), ..keep_value };
-    refused(etcd.put_with(missing).await, Code::InvalidArgument, "etcdserver: key not found");
+    assert_status(etcd.put_with(missing).await, Code::InvalidArgument, "etcdserver: key not found");
     let no_lease = rpc::PutRequest { lease: 8, ..put("a", "x") };
-    let words = "etcdserver: requested lease not found";
-    refused(etcd.put_with(no_lease).await, Code::NotFound, words);
+    let message = "etcdserver: requested lease not found";
+    assert_status(etcd.put_with(no_lease).await, Code::NotFound, message);
     let large = put("a", &"x".repeat(1536 * 1024));
-    refused(etcd.put_with(large).await, Code::InvalidArgument, "etcdserver: request is too large");
+    assert_status(
+        etcd.put_with(large).await,
+        Code::InvalidArgument,
+        "etcdserver: request is too large",
+    );
     etcd.put("b", "1").await;
-    let gone = etcd.delete("a", "\0").await;
-    assert_eq!((gone.deleted, gone.prev_kvs.len()), (2, 2));
-    let revision = gone.header.unwrap().revision;
+    let deleted = etcd.delete("a", "\0").await;
+    assert_eq!((deleted.deleted, deleted.prev_kvs.len()), (2, 2));
+    let revision = deleted.header.unwrap().revision;
     assert_eq!(etcd.delete("a", "").await.header.unwrap().revision, revision, "nothing changed");
     etcd.stop().await;
 }
 
 #[tokio::test]
 async fn transactions_compare_nest_and_see_their_own_writes() {
-    let etcd = Running::start().await;
+    let etcd = TestEtcd::start().await;
     etcd.put("a", "1").await;
     let compare = |key: &str, target: Target, wanted: Wanted| rpc::Compare {
         result: Relation::Equal as i32,
@@ -236,61 +240,63 @@ async fn transactions_compare_nest_and_see_their_own_writes() {
         ],
         failure: vec![op(Request::Range(range("a", "")))],
     };
-    let done = etcd.txn(outer.clone()).await.unwrap();
-    assert_eq!((done.succeeded, done.header.as_ref().unwrap().revision), (true, 3));
-    let Some(Response::Txn(nested)) = &done.responses[1].response else { panic!("{done:?}") };
-    // `b` is there by now, but the condition speaks of before.
+    let result = etcd.txn(outer.clone()).await.unwrap();
+    assert_eq!((result.succeeded, result.header.as_ref().unwrap().revision), (true, 3));
+    let Some(Response::Txn(nested)) = &result.responses[1].response else { panic!("{result:?}") };
+    // `b` exists by now, but nested compares see the state from before the transaction.
     assert!(nested.succeeded);
-    let Some(Response::Range(seen)) = &nested.responses[1].response else { panic!("{nested:?}") };
-    assert_eq!(keys(seen), ["a", "b", "c"]);
-    let Some(Response::Range(past)) = &done.responses[2].response else { panic!("{done:?}") };
+    let Some(Response::Range(inner_range)) = &nested.responses[1].response else {
+        panic!("{nested:?}")
+    };
+    assert_eq!(keys(inner_range), ["a", "b", "c"]);
+    let Some(Response::Range(past)) = &result.responses[2].response else { panic!("{result:?}") };
     assert_eq!(keys(past), ["a"]);
     etcd.put("a", "2").await;
     let other = etcd.txn(outer).await.unwrap();
-    assert_eq!((other.succeeded, other.header.as_ref().unwrap().revision), (false, 4), "only read");
+    assert_eq!((other.succeeded, other.header.as_ref().unwrap().revision), (false, 4), "read-only");
     let Some(Response::Range(found)) = &other.responses[0].response else { panic!("{other:?}") };
     assert_eq!(&found.kvs[0].value[..], b"2");
     let twice = vec![op(Request::Put(put("d", "1"))), op(Request::Put(put("d", "2")))];
     let twice = rpc::TxnRequest { success: twice, ..Default::default() };
-    let words = "etcdserver: duplicate key given in txn request";
-    refused(etcd.txn(twice).await, Code::InvalidArgument, words);
+    let message = "etcdserver: duplicate key given in txn request";
+    assert_status(etcd.txn(twice).await, Code::InvalidArgument, message);
     etcd.stop().await;
 }
 
-/// A stream of watches.
+/// A Watch stream.
 struct Watches {
     sender: UnboundedSender<rpc::WatchRequest>,
-    answers: Streaming<rpc::WatchResponse>,
+    responses: Streaming<rpc::WatchResponse>,
 }
 
 impl Watches {
-    fn ask(&self, request: watch_request::Request) {
+    fn send(&self, request: watch_request::Request) {
         self.sender.send(rpc::WatchRequest { request: Some(request) }).unwrap();
     }
 
     async fn next(&mut self) -> rpc::WatchResponse {
-        self.answers.message().await.unwrap().expect("the stream goes on")
+        self.responses.message().await.unwrap().expect("the stream ended early")
     }
 
-    /// Its answer, and the watch's id.
+    /// Creates a watch and returns the response, which has its ID.
     async fn create(&mut self, request: rpc::WatchCreateRequest) -> rpc::WatchResponse {
-        self.ask(watch_request::Request::Create(request));
-        let answer = self.next().await;
-        assert!(answer.created, "{answer:?}");
-        answer
+        self.send(watch_request::Request::Create(request));
+        let response = self.next().await;
+        assert!(response.created, "{response:?}");
+        response
     }
 
-    /// The next changes of one watch as "revision kind key value".
+    /// Returns the next events of a watch, formatted as "revision kind key value".
     async fn events(&mut self, id: i64) -> Vec<String> {
-        let answer = self.next().await;
-        assert_eq!((answer.watch_id, answer.canceled), (id, false), "{answer:?}");
+        let response = self.next().await;
+        assert_eq!((response.watch_id, response.canceled), (id, false), "{response:?}");
         let show = |event: &rpc::Event| {
             let kv = event.kv.as_ref().unwrap();
             let (key, value) =
                 (String::from_utf8_lossy(&kv.key), String::from_utf8_lossy(&kv.value));
             format!("{} {:?} {key} {value}", kv.mod_revision, event.r#type()).trim().to_owned()
         };
-        answer.events.iter().map(show).collect()
+        response.events.iter().map(show).collect()
     }
 }
 
@@ -299,8 +305,8 @@ fn watch(key: &str, end: &str) -> rpc::WatchCreateRequest {
 }
 
 #[tokio::test]
-async fn one_stream_carries_many_watches_each_complete_and_in_order() {
-    let etcd = Running::start().await;
+async fn one_stream_multiplexes_watches_in_order() {
+    let etcd = TestEtcd::start().await;
     etcd.put("a", "1").await;
     let mut watches = etcd.watches().await;
     let now = watches.create(watch("a", "b")).await;
@@ -321,15 +327,15 @@ async fn one_stream_carries_many_watches_each_complete_and_in_order() {
     assert_eq!(watches.create(deletions).await.watch_id, 1);
     etcd.put("c", "1").await;
     etcd.delete("c", "").await;
-    let gone = watches.next().await;
-    let before = gone.events[0].prev_kv.as_ref().unwrap();
-    assert_eq!((gone.watch_id, gone.events.len(), &before.value[..]), (1, 1, &b"1"[..]));
-    // All watches of the stream are behind everything up to here.
-    watches.ask(watch_request::Request::Progress(rpc::WatchProgressRequest {}));
+    let deleted = watches.next().await;
+    let before = deleted.events[0].prev_kv.as_ref().unwrap();
+    assert_eq!((deleted.watch_id, deleted.events.len(), &before.value[..]), (1, 1, &b"1"[..]));
+    // The progress response reports a revision that all watches of the stream have reached.
+    watches.send(watch_request::Request::Progress(rpc::WatchProgressRequest {}));
     let progress = watches.next().await;
     assert_eq!((progress.watch_id, progress.header.unwrap().revision), (-1, 5));
     for id in [0, 9] {
-        watches.ask(watch_request::Request::Cancel(rpc::WatchCancelRequest { watch_id: id }));
+        watches.send(watch_request::Request::Cancel(rpc::WatchCancelRequest { watch_id: id }));
         let end = watches.next().await;
         assert_eq!((end.watch_id, end.canceled), (id, true));
     }
@@ -341,19 +347,19 @@ async fn one_stream_carries_many_watches_each_complete_and_in_order() {
 }
 
 #[tokio::test]
-async fn a_watch_goes_on_behind_its_clients_last_request_and_ends_with_the_client() {
-    let etcd = Running::start().await;
+async fn watch_survives_half_close_and_ends_on_reset() {
+    let etcd = TestEtcd::start().await;
     let request = Some(watch_request::Request::Create(watch("a", "")));
     let once = futures::stream::iter([rpc::WatchRequest { request }]);
-    let answers = etcd.client.stream("Watch/Watch", once).await.unwrap();
-    let mut watches = Watches { sender: unbounded_channel().0, answers };
+    let responses = etcd.client.stream("Watch/Watch", once).await.unwrap();
+    let mut watches = Watches { sender: unbounded_channel().0, responses };
     assert!(watches.next().await.created);
     for revision in 2..5 {
         etcd.put("a", "1").await;
         assert_eq!(watches.events(0).await, [format!("{revision} Put a 1")]);
     }
     drop(watches);
-    // The server hears of it on the connection that these go over.
+    // These puts share the connection, so the server sees the stream reset before long.
     while etcd.store.stats().watched_ranges > 0 {
         etcd.put("b", "1").await;
     }
@@ -361,21 +367,21 @@ async fn a_watch_goes_on_behind_its_clients_last_request_and_ends_with_the_clien
 }
 
 #[tokio::test]
-async fn history_that_ends_by_itself_leaves_the_revision_that_clients_know() {
+async fn auto_compaction_retains_the_latest_revision() {
     let clock = ManualClock::at(jiff::Timestamp::UNIX_EPOCH);
-    let etcd = Running::start_with(|config| config.clock = clock.clone()).await;
+    let etcd = TestEtcd::start_with(|config| config.clock = clock.clone()).await;
     etcd.put("a", "1").await;
     let known = etcd.put("a", "2").await;
-    // Once a later write elsewhere is history, so is all that came before it.
+    // Once a later write in another keyspace is compacted, so is everything before it.
     let later = Txn::new(Keyspace::Kubernetes).then(Op::put("later", "1"));
     let later = etcd.store.txn(later).await.unwrap().revision;
     while etcd.store.oldest_revision(Keyspace::Kubernetes) < later {
         clock.advance(HISTORY_AGE_MAX);
         etcd.range(range("a", "")).await.unwrap();
     }
-    let words = "etcdserver: mvcc: required revision has been compacted";
+    let message = "etcdserver: mvcc: required revision has been compacted";
     let at = |revision: i64| rpc::RangeRequest { revision, ..range("a", "") };
-    refused(etcd.range(at(known - 1)).await, Code::OutOfRange, words);
+    assert_status(etcd.range(at(known - 1)).await, Code::OutOfRange, message);
 
     let read = vec![op(Request::Range(at(known)))];
     let read = rpc::TxnRequest { success: read, ..Default::default() };
@@ -393,25 +399,25 @@ async fn history_that_ends_by_itself_leaves_the_revision_that_clients_know() {
 }
 
 #[tokio::test]
-async fn a_compaction_ends_what_it_cuts_off_and_nothing_else() {
-    let etcd = Running::start().await;
+async fn compaction_only_affects_older_revisions() {
+    let etcd = TestEtcd::start().await;
     for value in ["1", "2", "3", "4"] {
         etcd.put("a", value).await;
     }
     etcd.compact(4).await.unwrap();
-    let words = "etcdserver: mvcc: required revision has been compacted";
-    refused(etcd.compact(4).await, Code::OutOfRange, words);
+    let message = "etcdserver: mvcc: required revision has been compacted";
+    assert_status(etcd.compact(4).await, Code::OutOfRange, message);
     let future = "etcdserver: mvcc: required revision is a future revision";
-    refused(etcd.compact(9).await, Code::OutOfRange, future);
+    assert_status(etcd.compact(9).await, Code::OutOfRange, future);
     let at = |revision: i64| rpc::RangeRequest { revision, ..range("a", "") };
-    refused(etcd.range(at(3)).await, Code::OutOfRange, words);
+    assert_status(etcd.range(at(3)).await, Code::OutOfRange, message);
     assert_eq!(&etcd.range(at(4)).await.unwrap().kvs[0].value[..], b"3");
-    // What only reads is refused for the branch that it takes, and not for the other.
-    let gone = || vec![op(Request::Range(at(3)))];
-    let other = rpc::TxnRequest { failure: gone(), ..Default::default() };
+    // A read-only transaction fails only if the executed branch reads a compacted revision.
+    let compacted_read = || vec![op(Request::Range(at(3)))];
+    let other = rpc::TxnRequest { failure: compacted_read(), ..Default::default() };
     assert!(etcd.txn(other).await.unwrap().succeeded);
-    let taken = rpc::TxnRequest { success: gone(), ..Default::default() };
-    refused(etcd.txn(taken).await, Code::OutOfRange, words);
+    let taken = rpc::TxnRequest { success: compacted_read(), ..Default::default() };
+    assert_status(etcd.txn(taken).await, Code::OutOfRange, message);
     let mut watches = etcd.watches().await;
     let from = |start_revision: i64| rpc::WatchCreateRequest { start_revision, ..watch("a", "") };
     watches.create(from(3)).await;
@@ -423,10 +429,14 @@ async fn a_compaction_ends_what_it_cuts_off_and_nothing_else() {
 }
 
 #[tokio::test]
-async fn keys_end_with_their_lease_unless_it_is_renewed() {
-    let etcd = Running::start().await;
-    assert_eq!(etcd.grant(5, 0).await.unwrap().ttl, 2, "the shortest there is");
-    refused(etcd.grant(5, 9).await, Code::FailedPrecondition, "etcdserver: lease already exists");
+async fn keys_expire_with_their_lease() {
+    let etcd = TestEtcd::start().await;
+    assert_eq!(etcd.grant(5, 0).await.unwrap().ttl, 2, "the minimum TTL");
+    assert_status(
+        etcd.grant(5, 9).await,
+        Code::FailedPrecondition,
+        "etcdserver: lease already exists",
+    );
     let long = etcd.grant(0, 600).await.unwrap().id;
     for (key, lease) in [("short", 5), ("long", long)] {
         etcd.put_with(rpc::PutRequest { lease, ..put(key, "1") }).await.unwrap();
@@ -441,12 +451,12 @@ async fn keys_end_with_their_lease_unless_it_is_renewed() {
         assert_eq!(renewed.message().await.unwrap().unwrap().ttl, ttl);
     }
     assert_eq!(watches.events(0).await, ["4 Delete short"]);
-    let about = |id: i64| rpc::LeaseTimeToLiveRequest { id, keys: true };
-    let ask = async |id| -> rpc::LeaseTimeToLiveResponse {
-        etcd.client.call("Lease/LeaseTimeToLive", about(id)).await.unwrap()
+    let ttl_request = |id: i64| rpc::LeaseTimeToLiveRequest { id, keys: true };
+    let time_to_live = async |id| -> rpc::LeaseTimeToLiveResponse {
+        etcd.client.call("Lease/LeaseTimeToLive", ttl_request(id)).await.unwrap()
     };
-    assert_eq!(ask(5).await.ttl, -1);
-    let known = ask(long).await;
+    assert_eq!(time_to_live(5).await.ttl, -1);
+    let known = time_to_live(long).await;
     assert_eq!((known.granted_ttl, known.keys), (600, vec![text("long")]));
     let revoke = rpc::LeaseRevokeRequest { id: long };
     let _: rpc::LeaseRevokeResponse =
@@ -454,26 +464,26 @@ async fn keys_end_with_their_lease_unless_it_is_renewed() {
     assert_eq!(watches.events(0).await, ["5 Delete long"]);
     let again: Result<rpc::LeaseRevokeResponse, _> =
         etcd.client.call("Lease/LeaseRevoke", revoke).await;
-    refused(again, Code::NotFound, "etcdserver: requested lease not found");
+    assert_status(again, Code::NotFound, "etcdserver: requested lease not found");
     etcd.stop().await;
 }
 
 #[tokio::test]
-async fn what_is_not_served_is_refused_in_words_and_a_stop_ends_streams() {
-    let etcd = Running::start().await;
+async fn unsupported_methods_fail_and_shutdown_closes_streams() {
+    let etcd = TestEtcd::start().await;
     let add: Result<rpc::MemberListResponse, _> =
         etcd.client.call("Cluster/MemberAdd", rpc::MemberListRequest::default()).await;
     assert_eq!(add.unwrap_err().code(), Code::Unimplemented);
-    // Any message will do: clients that were given a user's name go on after these words.
+    // The request type does not matter. Clients continue without credentials after this error.
     let user: Result<rpc::StatusResponse, _> =
         etcd.client.call("Auth/Authenticate", rpc::StatusRequest {}).await;
-    refused(user, Code::FailedPrecondition, "etcdserver: authentication is not enabled");
+    assert_status(user, Code::FailedPrecondition, "etcdserver: authentication is not enabled");
     let health = async |service: &str| -> Result<rpc::HealthCheckResponse, Status> {
         let request = rpc::HealthCheckRequest { service: service.to_owned() };
         etcd.client.call("grpc.health.v1.Health/Check", request).await
     };
     assert_eq!(health("").await.unwrap().status(), ServingStatus::Serving);
-    refused(health("other").await, Code::NotFound, "unknown service");
+    assert_status(health("other").await, Code::NotFound, "unknown service");
     let members: rpc::MemberListResponse =
         etcd.client.call("Cluster/MemberList", rpc::MemberListRequest::default()).await.unwrap();
     assert_eq!(members.members[0].client_urls, [format!("http://{}", etcd.address)]);
@@ -483,10 +493,10 @@ async fn what_is_not_served_is_refused_in_words_and_a_stop_ends_streams() {
     let mut watches = etcd.watches().await;
     watches.create(watch("a", "")).await;
     etcd.stop().await;
-    assert_eq!(watches.answers.message().await.unwrap_err().code(), Code::Unavailable);
+    assert_eq!(watches.responses.message().await.unwrap_err().code(), Code::Unavailable);
 }
 
-/// Two members of one process.
+/// An in-process Raft transport between two members.
 struct Pair {
     from: u64,
     members: Arc<Mutex<HashMap<u64, Store>>>,
@@ -500,7 +510,7 @@ impl Transport for Pair {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_without_a_leader_says_so_to_who_asks_and_shows_what_it_has() {
+async fn leaderless_member_serves_only_serializable_reads() {
     let (dir, members) = (tempfile::tempdir().unwrap(), Arc::new(Mutex::new(HashMap::new())));
     let (mut storage, read_timeout) = (Vec::new(), Duration::from_millis(300));
     let mut stores = HashMap::new();
@@ -520,16 +530,16 @@ async fn a_member_without_a_leader_says_so_to_who_asks_and_shows_what_it_has() {
     }
     let store = stores[&1].clone();
     let (other, own) = (storage.pop().unwrap(), storage.pop().unwrap());
-    // The endpoint starts without a majority, and for longer than a read waits.
+    // The endpoint starts while there is no quorum for longer than the read timeout.
     let connect = async {
         tokio::time::sleep(2 * read_timeout).await;
         *members.lock().unwrap() = stores;
     };
-    let (mut etcd, ()) = tokio::join!(Running::over(store.clone(), own, dir), connect);
+    let (mut etcd, ()) = tokio::join!(TestEtcd::with_store(store.clone(), own, dir), connect);
     etcd.put("a", "1").await;
-    let mut patient = etcd.watches().await;
-    patient.create(watch("a", "")).await;
-    etcd.client.wants_leader = true;
+    let mut tolerant = etcd.watches().await;
+    tolerant.create(watch("a", "")).await;
+    etcd.client.require_leader = true;
     let mut watches = etcd.watches().await;
     watches.create(watch("a", "")).await;
 
@@ -537,18 +547,22 @@ async fn a_member_without_a_leader_says_so_to_who_asks_and_shows_what_it_has() {
     other.shutdown().await;
     store.leadership().wait_for(|known| known.leader_id.is_none()).await.unwrap();
     let no_leader = "etcdserver: no leader";
-    refused(etcd.range(range("a", "")).await, Code::Unavailable, no_leader);
-    refused(watches.answers.message().await, Code::Unavailable, no_leader);
+    assert_status(etcd.range(range("a", "")).await, Code::Unavailable, no_leader);
+    assert_status(watches.responses.message().await, Code::Unavailable, no_leader);
 
-    etcd.client.wants_leader = false;
-    refused(etcd.range(range("a", "")).await, Code::Unavailable, "etcdserver: request timed out");
+    etcd.client.require_leader = false;
+    assert_status(
+        etcd.range(range("a", "")).await,
+        Code::Unavailable,
+        "etcdserver: request timed out",
+    );
     let stale = rpc::RangeRequest { serializable: true, ..range("a", "") };
     assert_eq!(keys(&etcd.range(stale.clone()).await.unwrap()), ["a"]);
     let only =
         |range| rpc::TxnRequest { success: vec![op(Request::Range(range))], ..Default::default() };
     assert!(etcd.txn(only(stale)).await.unwrap().succeeded);
     let waits = etcd.txn(only(range("a", ""))).await;
-    refused(waits, Code::Unavailable, "etcdserver: request timed out");
-    assert!(futures::poll!(Box::pin(patient.answers.message())).is_pending());
+    assert_status(waits, Code::Unavailable, "etcdserver: request timed out");
+    assert!(futures::poll!(Box::pin(tolerant.responses.message())).is_pending());
     etcd.stop().await;
 }

@@ -1,16 +1,16 @@
-//! The endpoint over a store that was made from a copy.
+//! Tests the endpoint on a store restored from a snapshot.
 //!
-//! Why by revisions: a client's first read tells it one, at which it reads and watches later.
+//! Clients learn a revision from their first read and must be able to read and watch at it.
 
 use clusterd::etcd::rpc;
 use clusterd::etcd::rpc::request_op::Request;
 use clusterd::stdx::tasks::Tasks;
 use clusterd::store::{Config, Import, Store};
 
-use super::{Running, op, put, range, watch};
+use super::{TestEtcd, op, put, range, watch};
 
-/// Another endpoint, whose store holds what this one's does.
-async fn restore(etcd: Running) -> Running {
+/// Exports the store and starts a new endpoint on a restored copy.
+async fn restore(etcd: TestEtcd) -> TestEtcd {
     let (mut export, mut import) = (etcd.store.export(), Import::default());
     while let Some(part) = export.part(1024).unwrap() {
         import.part(&part).unwrap();
@@ -20,16 +20,16 @@ async fn restore(etcd: Running) -> Running {
     let config = Config { ballast_bytes: 0, ..Config::new(dir.path().join("store")) };
     import.found(&config, &[]).unwrap();
     let store = Store::open(config, &storage).await.unwrap();
-    Running::over(store, storage, dir).await
+    TestEtcd::with_store(store, storage, dir).await
 }
 
 #[tokio::test]
-async fn clients_go_on_from_the_first_revision_that_they_see() {
-    let etcd = Running::start().await;
+async fn first_revision_after_a_restore_is_usable() {
+    let etcd = TestEtcd::start().await;
     etcd.put("a", "1").await;
     let etcd = restore(etcd).await;
 
-    // As etcd's transactional memory does it: all reads at the revision of the first, then a write.
+    // Like etcd's STM: do all reads at the revision of the first one, then write.
     let first = etcd.range(range("a", "")).await.unwrap();
     let known = first.header.unwrap().revision;
     let at = |key: &str| {

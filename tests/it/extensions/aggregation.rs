@@ -13,14 +13,14 @@ use parking_lot::Mutex;
 use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use super::backend::{Backend, Seen, json_reply};
+use super::backend::{Backend, RecordedRequest, json_reply};
 use super::{MAPS, Master, assert_fails, eventually};
 
 const API_SERVICES: &str = "/apis/apiregistration.k8s.io/v1/apiservices";
 const SERVICES: &str = "/api/v1/namespaces/default/services";
 const WIDGETS: &str = "/apis/example.test/v1/namespaces/default/widgets";
 
-/// An API of widgets, without deletecollection.
+/// A fake extension API server for widgets, without deletecollection.
 #[derive(Default)]
 struct Widgets {
     items: Mutex<Vec<Value>>,
@@ -30,18 +30,18 @@ struct Widgets {
 impl Widgets {
     async fn serve() -> (Arc<Self>, Arc<Backend>) {
         let widgets = Arc::new(Self::default());
-        (widgets.clone(), Backend::start(move |seen| widgets.respond(seen)).await)
+        (widgets.clone(), Backend::start(move |recorded| widgets.respond(recorded)).await)
     }
 
-    fn respond(&self, seen: &Seen) -> Option<Reply> {
-        let path: Vec<&str> = seen.path.split('/').skip(1).collect();
+    fn respond(&self, recorded: &RecordedRequest) -> Option<Reply> {
+        let path: Vec<&str> = recorded.path.split('/').skip(1).collect();
         let empty = |code: u16, name: &str, value: &str| {
             Response::builder().status(code).header(name, value).body(body::full("")).ok()
         };
         let mut items = self.items.lock();
-        let value = match (seen.method.as_str(), path.as_slice()) {
+        let value = match (recorded.method.as_str(), path.as_slice()) {
             _ if self.hangs.load(Ordering::Relaxed) => return None,
-            _ if seen.query.contains("watch=true") => {
+            _ if recorded.query.contains("watch=true") => {
                 let object = json!({"metadata": {"resourceVersion": "1"}});
                 let event = format!("{}\n", json!({"type": "BOOKMARK", "object": object}));
                 let events = stream::iter([Ok(event.into())]).chain(stream::pending());
@@ -57,7 +57,7 @@ impl Widgets {
                     "verbs": ["create", "get", "list", "watch", "delete"]}]}),
             (_, [.., "console"]) => return empty(101, "upgrade", "echo"),
             (_, [.., "moved"]) => return empty(302, "location", "https://127.0.0.1/"),
-            ("POST", _) => return json_reply(201, &seen.body),
+            ("POST", _) => return json_reply(201, &recorded.body),
             ("DELETE", [.., "widgets"]) => return json_reply(405, &json!({})),
             (method, [.., "widgets", name]) => {
                 match items.iter().position(|it| it["metadata"]["name"] == *name) {
@@ -156,27 +156,28 @@ async fn the_backend_sees_the_authenticated_user_and_no_other() {
     ];
     assert_eq!(master.get_with(&format!("{WIDGETS}?marked"), &headers).await.code, 403);
     assert_eq!(master.get_with("/apis/example.test/v1?marked", &headers).await.code, 200);
-    let seen: Vec<Seen> = backend.take().into_iter().filter(|it| it.query == "marked").collect();
-    let [seen] = &seen[..] else { panic!("not exactly one request: {seen:?}") };
-    let all = format!("{:?}", seen.headers);
+    let recorded: Vec<RecordedRequest> =
+        backend.take().into_iter().filter(|it| it.query == "marked").collect();
+    let [recorded] = &recorded[..] else { panic!("not exactly one request: {recorded:?}") };
+    let all = format!("{:?}", recorded.headers);
     assert!(!["forged", "impersonate", "connection"].iter().any(|it| all.contains(it)), "{all}");
-    assert_eq!(seen.headers["x-remote-user"], "user");
-    assert_eq!(seen.headers["x-remote-group"], "system:authenticated");
-    assert_eq!(seen.headers["x-remote-extra-a%2fb"], "c");
+    assert_eq!(recorded.headers["x-remote-user"], "user");
+    assert_eq!(recorded.headers["x-remote-group"], "system:authenticated");
+    assert_eq!(recorded.headers["x-remote-extra-a%2fb"], "c");
 
     let path = "/api/v1/namespaces/kube-system/configmaps/extension-apiserver-authentication";
     let published = master.get(path).await.value["data"].take();
     let ca = published["requestheader-client-ca-file"].as_str().unwrap();
     let (_, ca) = x509_parser::pem::parse_x509_pem(ca.as_bytes()).unwrap();
     let (_, leaf) =
-        x509_parser::parse_x509_certificate(seen.certificate.as_ref().unwrap()).unwrap();
+        x509_parser::parse_x509_certificate(recorded.certificate.as_ref().unwrap()).unwrap();
     leaf.verify_signature(Some(ca.parse_x509().unwrap().public_key())).unwrap();
     let name = clusterd::api::pki::common_name(leaf.subject());
     assert_eq!(published["requestheader-allowed-names"], json!([name]).to_string());
 }
 
 #[tokio::test]
-async fn aggregated_objects_go_with_their_namespace_or_owner() {
+async fn aggregated_objects_are_deleted_with_their_namespace_or_owner() {
     let (master, (widgets, backend)) = (Master::start().await, Widgets::serve().await);
     let widget = |namespace: &str, name: &str, owners: Value| {
         json!({"apiVersion": "example.test/v1", "kind": "Widget", "metadata": {"uid": name,

@@ -21,7 +21,7 @@ use tokio_rustls::TlsAcceptor;
 
 /// A request that the backend received.
 #[derive(Clone, Debug)]
-pub struct Seen {
+pub struct RecordedRequest {
     pub method: String,
     pub path: String,
     pub query: String,
@@ -36,9 +36,9 @@ pub struct Seen {
 pub struct Backend {
     pub port: u16,
     pub ca_bundle: String,
-    seen: Mutex<Vec<Seen>>,
+    recorded: Mutex<Vec<RecordedRequest>>,
     /// `None` leaves the request without a response.
-    respond: Box<dyn Fn(&Seen) -> Option<Reply> + Send + Sync>,
+    respond: Box<dyn Fn(&RecordedRequest) -> Option<Reply> + Send + Sync>,
     tasks: Tasks,
 }
 
@@ -52,7 +52,7 @@ pub fn json_reply(code: u16, value: &Value) -> Option<Reply> {
 
 impl Backend {
     pub async fn start(
-        respond: impl Fn(&Seen) -> Option<Reply> + Send + Sync + 'static,
+        respond: impl Fn(&RecordedRequest) -> Option<Reply> + Send + Sync + 'static,
     ) -> Arc<Self> {
         let names = ["127.0.0.1", "backend.default.svc"].map(str::to_owned);
         let made = rcgen::generate_simple_self_signed(names).unwrap();
@@ -64,7 +64,7 @@ impl Backend {
         let backend = Arc::new(Self {
             port: socket.local_addr().unwrap().port(),
             ca_bundle: base64(&made.cert.pem()),
-            seen: Mutex::default(),
+            recorded: Mutex::default(),
             respond: Box::new(respond),
             tasks: Tasks::new(),
         });
@@ -78,8 +78,8 @@ impl Backend {
     }
 
     /// The requests since the last call.
-    pub fn take(&self) -> Vec<Seen> {
-        std::mem::take(&mut self.seen.lock())
+    pub fn take(&self) -> Vec<RecordedRequest> {
+        std::mem::take(&mut self.recorded.lock())
     }
 
     async fn serve(self: Arc<Self>, tls: TlsAcceptor, stream: TcpStream) {
@@ -107,7 +107,7 @@ impl Backend {
         });
         let (parts, body) = request.into_parts();
         let body = body.collect().await.unwrap().to_bytes();
-        let seen = Seen {
+        let recorded = RecordedRequest {
             method: parts.method.to_string(),
             path: parts.uri.path().to_owned(),
             query: parts.uri.query().unwrap_or("").to_owned(),
@@ -116,8 +116,8 @@ impl Backend {
             certificate,
             connection,
         };
-        self.seen.lock().push(seen.clone());
-        match (self.respond)(&seen) {
+        self.recorded.lock().push(recorded.clone());
+        match (self.respond)(&recorded) {
             Some(reply) => Ok(reply),
             None => std::future::pending().await,
         }

@@ -21,11 +21,11 @@ use hyper::body::Incoming;
 use crate::support::api::Answer;
 use crate::support::wait::{PAUSE, show_end};
 
-const PATIENCE: Duration = Duration::from_secs(180);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(180);
 const MAPS: &str = "/api/v1/namespaces/default/configmaps";
 
 async fn eventually(what: &str, mut holds: impl AsyncFnMut() -> bool) {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     while !holds().await {
         assert!(Instant::now() < deadline, "timed out waiting until {what}");
         tokio::time::sleep(PAUSE).await;
@@ -85,7 +85,7 @@ impl Master {
         self.client = Some(Http::new(&self.access(), "test", Tasks::new()).unwrap());
     }
 
-    /// Sends `line`, a method and a path. A null body is none.
+    /// Sends a request for `line` ("METHOD path"). A null `body` is sent as an empty body.
     async fn open(&self, line: &str, headers: &[(&str, &str)], body: Value) -> Response<Incoming> {
         let (method, path) = line.split_once(' ').unwrap();
         let kind = if method == "PATCH" { "merge-patch+json" } else { "json" };
@@ -111,7 +111,7 @@ impl Master {
         self.get_with(path, &[]).await
     }
 
-    /// A request that must succeed.
+    /// Sends a request, asserts success and returns the JSON body.
     async fn must(&self, method: &str, path: &str, body: Value) -> Value {
         let response = self.send(method, path, body).await;
         assert!(response.code.is_success(), "{method} {path}: {}", response.text);

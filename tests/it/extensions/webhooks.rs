@@ -11,7 +11,7 @@ use clusterd::object::{Status, Value};
 use clusterd::stdx::tasks::Tasks;
 use serde_json::json;
 
-use super::backend::{Backend, Seen, base64, json_reply};
+use super::backend::{Backend, RecordedRequest, base64, json_reply};
 use super::{MAPS, Master, assert_fails};
 use crate::support::api::Server;
 
@@ -19,14 +19,14 @@ const MUTATING: &str = "/apis/admissionregistration.k8s.io/v1/mutatingwebhookcon
 const VALIDATING: &str = "/apis/admissionregistration.k8s.io/v1/validatingwebhookconfigurations";
 const PODS: &str = "/api/v1/namespaces/default/pods";
 
-/// The path says what the webhook does.
-fn respond(seen: &Seen) -> Option<Reply> {
-    let request = &seen.body["request"];
+/// The request path selects the webhook's behaviour.
+fn respond(recorded: &RecordedRequest) -> Option<Reply> {
+    let request = &recorded.body["request"];
     let add = |path: &str, value: Value| {
         let patch = json!([{"op": "add", "path": path, "value": value}]).to_string();
         json!({"allowed": true, "patchType": "JSONPatch", "patch": base64(&patch)})
     };
-    let mut response = match seen.path.as_str() {
+    let mut response = match recorded.path.as_str() {
         "/hang" => return None,
         "/crash" => return json_reply(500, &json!("crashed")),
         "/deny" => json!({"status": {"code": 422, "message": "no"}, "warnings": ["careful"]}),
@@ -40,7 +40,7 @@ fn respond(seen: &Seen) -> Option<Reply> {
         _ => json!({"allowed": true}),
     };
     response["uid"] = request["uid"].clone();
-    let review = json!({"apiVersion": seen.body["apiVersion"], "kind": "AdmissionReview",
+    let review = json!({"apiVersion": recorded.body["apiVersion"], "kind": "AdmissionReview",
         "response": response});
     json_reply(200, &review)
 }
@@ -71,7 +71,7 @@ fn generated() -> Value {
     json!({"metadata": {"generateName": "m-"}})
 }
 
-/// The scheduler does not write to it.
+/// Returns a pod that the scheduler ignores.
 fn pod() -> Value {
     json!({"metadata": {"name": "p", "labels": {"a": "b"}},
         "spec": {"schedulerName": "none", "containers": [{"name": "c", "image": "c:1"}]}})
@@ -96,7 +96,7 @@ async fn an_injected_container_is_pruned_defaulted_and_admitted_again() {
     let mut tokenless = pod();
     tokenless["spec"]["automountServiceAccountToken"] = false.into();
     master.must("POST", &format!("{PODS}?dryRun=All"), tokenless).await;
-    let paths: Vec<String> = backend.take().into_iter().map(|seen| seen.path).collect();
+    let paths: Vec<String> = backend.take().into_iter().map(|recorded| recorded.path).collect();
     assert_eq!(paths, ["/before", "/once", "/sidecar", "/after", "/before"]);
 
     configure(&master, MUTATING, &[hook("sidecar", "Never"), hook("after", "IfNeeded")]).await;
@@ -190,13 +190,13 @@ async fn every_operation_is_reviewed_with_its_own_kind() {
             "admission webhook \"deny.example.test\" denied the request: no",
         );
         assert!(denied.headers.values().any(|value| value == "299 - \"careful\""), "{line}");
-        let [seen] = &backend.take()[..] else { panic!("{line}: not exactly one call") };
+        let [recorded] = &backend.take()[..] else { panic!("{line}: not exactly one call") };
         let (request, (operation, kind)) =
-            (&seen.body["request"], expected.split_once(' ').unwrap());
+            (&recorded.body["request"], expected.split_once(' ').unwrap());
         assert_eq!([&request["operation"], &request["kind"]["kind"]], [operation, kind]);
         assert_eq!(request.pointer(pointer), Some(&value), "{line}");
-        assert_eq!(seen.body["apiVersion"], "admission.k8s.io/v1beta1");
-        assert!(seen.certificate.is_none(), "the front-proxy identity is not for webhooks");
+        assert_eq!(recorded.body["apiVersion"], "admission.k8s.io/v1beta1");
+        assert!(recorded.certificate.is_none(), "the front-proxy identity is not for webhooks");
     }
     configure(&master, VALIDATING, &[webhook(&backend, "allow", &resources, Value::Null)]).await;
     master.must("POST", &format!("{PODS}/p/eviction"), named).await;
@@ -232,13 +232,13 @@ async fn scales_and_equivalent_versions_are_patched_in_the_webhooks_kind() {
 }
 
 #[tokio::test]
-async fn selectors_conditions_and_the_failure_policy_decide() {
+async fn selectors_match_conditions_and_failure_policy_are_honored() {
     let (master, backend) = (Master::start().await, Backend::start(respond).await);
     let namespace = |name: &str| json!({"namespaceSelector": {"matchLabels": {"kubernetes.io/metadata.name": name}}});
     let when = |text: &str| json!({"matchConditions": [{"name": "c", "expression": text}]});
     let mut untrusted = webhook(&backend, "allow", &["configmaps"], Value::Null);
     untrusted["clientConfig"]["caBundle"] = Backend::start(respond).await.ca_bundle.as_str().into();
-    // The code with failurePolicy Fail and with Ignore.
+    // `codes` are the expected status codes with failurePolicy Fail and Ignore.
     for (path, overrides, codes, message) in [
         ("deny", namespace("default"), [422, 422], "denied"),
         ("deny", namespace("other"), [201, 201], ""),
@@ -276,7 +276,7 @@ async fn a_broken_webhook_for_everything_survives_a_restart_and_can_be_removed()
     master.must("POST", MAPS, generated()).await;
 }
 
-/// A node on which the pod address 10.42.1.5:8443 leads to a port on loopback.
+/// A fake node tunnel that connects the pod address 10.42.1.5:8443 to a loopback port.
 struct Tunnel(u16);
 
 #[async_trait]
@@ -315,9 +315,9 @@ async fn a_service_is_reached_through_its_node_on_one_connection() {
     for _ in 0..20 {
         assert_eq!(server.post(MAPS, generated()).await.code, 201);
     }
-    let seen = backend.take();
-    let connections: HashSet<u16> = seen.iter().map(|seen| seen.connection).collect();
-    assert_eq!((seen.len(), connections.len()), (20, 1));
+    let recorded = backend.take();
+    let connections: HashSet<u16> = recorded.iter().map(|recorded| recorded.connection).collect();
+    assert_eq!((recorded.len(), connections.len()), (20, 1));
     let unready = json!({"endpoints": [endpoint("10.42.1.5", false)]});
     server.patch(&format!("{slices}/s"), "application/merge-patch+json", unready).await;
     assert_fails(&server.post(MAPS, generated()).await, 500, "no endpoints available");

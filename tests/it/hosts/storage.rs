@@ -1,4 +1,5 @@
-//! A StatefulSet on local-path volumes, on two real hosts, and what a real master permits.
+//! Tests a StatefulSet with local-path volumes on two hosts, the default StorageClass, and node
+//! admission.
 
 use super::{Cluster, eventually, host_of};
 use crate::support::lan::Lan;
@@ -59,7 +60,7 @@ fn volumes_on(cluster: &Cluster, host: &str) -> usize {
 }
 
 #[test]
-fn local_path_data_outlives_pods_and_goes_with_its_claim() {
+fn local_path_data_outlives_pods_and_is_deleted_with_its_claim() {
     let Some(mut cluster) = Cluster::new() else { return };
     cluster.name = format!("storage-{}", std::process::id());
     let manifest = cluster.dir.path().join("db.yaml");
@@ -77,7 +78,7 @@ fn local_path_data_outlives_pods_and_goes_with_its_claim() {
     cluster.ctl("rollout status statefulset/db");
     assert_eq!(PODS.map(|pod| in_volume(&cluster, pod, "cat row")), PODS);
 
-    // The volume of a node that is down waits for that node.
+    // A volume on a stopped node is only deleted once the node is back.
     cluster.ctl("scale statefulset/db --replicas 0");
     wait_for_count(&cluster, "pods", 0);
     cluster.must(&["kill", "host2"]);

@@ -1,4 +1,4 @@
-//! Pods and Services across hosts, over real tunnels and routes.
+//! Tests of pod connectivity across hosts, over real tunnels and routes.
 
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
@@ -8,12 +8,12 @@ use clusterd::net::{PodNetworkMode, inventory, uninstall};
 
 use super::lan::{Host, Lan, until};
 use super::namespace::{Namespace, command};
-use super::podnet::{ask, serve};
+use super::podnet::{fetch, serve};
 
-/// Bytes of a transfer that fills many packets.
-const MUCH: usize = 4 * 1024 * 1024;
+/// The size of a bulk transfer, which spans many packets.
+const TRANSFER_BYTES: usize = 4 * 1024 * 1024;
 
-/// Sends back what comes, by TCP and by UDP.
+/// Starts TCP and UDP echo servers.
 fn echo(space: &Namespace, port: u16) {
     let tcp = space.run(move || TcpListener::bind(("0.0.0.0", port)).unwrap());
     std::thread::spawn(move || {
@@ -34,20 +34,20 @@ fn echo(space: &Namespace, port: u16) {
     });
 }
 
-/// Sends full packets there and back.
+/// Echoes MTU-sized and fragmented packets over TCP and UDP.
 fn transfer(space: &Namespace, to: SocketAddr) {
     space.run(move || {
         let mut stream = TcpStream::connect_timeout(&to, Duration::from_secs(30)).unwrap();
         stream.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
         let mut writer = stream.try_clone().unwrap();
         let sent = std::thread::spawn(move || {
-            writer.write_all(&vec![7; MUCH]).unwrap();
+            writer.write_all(&vec![7; TRANSFER_BYTES]).unwrap();
             writer.shutdown(std::net::Shutdown::Write).unwrap();
         });
-        let mut back = Vec::new();
-        stream.read_to_end(&mut back).unwrap();
+        let mut echoed = Vec::new();
+        stream.read_to_end(&mut echoed).unwrap();
         sent.join().unwrap();
-        assert_eq!(back.len(), MUCH);
+        assert_eq!(echoed.len(), TRANSFER_BYTES);
         let socket = UdpSocket::bind("0.0.0.0:0").unwrap();
         socket.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
         socket.connect(to).unwrap();
@@ -59,8 +59,8 @@ fn transfer(space: &Namespace, to: SocketAddr) {
     });
 }
 
-/// What a connection from `source` gets.
-pub fn ask_from(space: &Namespace, source: Ipv4Addr, to: &str) -> std::io::Result<String> {
+/// Connects from the address `source` and returns the server's response.
+pub fn fetch_from(space: &Namespace, source: Ipv4Addr, to: &str) -> std::io::Result<String> {
     let to: SocketAddr = to.parse().unwrap();
     space.run(move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
@@ -79,7 +79,7 @@ pub fn ask_from(space: &Namespace, source: Ipv4Addr, to: &str) -> std::io::Resul
     })
 }
 
-fn talk_across(mode: PodNetworkMode) {
+fn check_cross_host_traffic(mode: PodNetworkMode) {
     let Some(lan) = Lan::new(mode) else { return };
     let hosts = [lan.host(1), lan.host(2)];
     let (one, one_ip) = hosts[0].pod("one", &[]);
@@ -87,55 +87,56 @@ fn talk_across(mode: PodNetworkMode) {
     serve(&one, "0.0.0.0:80", "one");
     serve(&two, "0.0.0.0:80", "two");
     let [to_one, to_two] = [one_ip, two_ip].map(|ip| format!("{ip}:80"));
-    until(Some(format!("two to {one_ip}")), || ask(&one, &to_two).ok());
-    until(Some(format!("one to {two_ip}")), || ask(&two, &to_one).ok());
-    // A host, as itself or with any of its addresses, also one that the other cannot answer.
-    assert_eq!(ask(&hosts[0].space, &to_two).unwrap(), "two to 10.42.1.1");
+    until(Some(format!("two to {one_ip}")), || fetch(&one, &to_two).ok());
+    until(Some(format!("one to {two_ip}")), || fetch(&two, &to_one).ok());
+    // From a host, with the default source and with explicit ones, including one that the peer cannot
+    // route.
+    assert_eq!(fetch(&hosts[0].space, &to_two).unwrap(), "two to 10.42.1.1");
     hosts[0].space.run(|| command("ip addr add 172.31.0.1/32 dev lo"));
     for source in ["192.168.7.1", "172.31.0.1"].iter().take(match mode {
         PodNetworkMode::Vxlan => 2,
         PodNetworkMode::HostGw => 1,
     }) {
-        let answer = ask_from(&hosts[0].space, source.parse().unwrap(), &to_two);
-        assert!(answer.unwrap().starts_with("two to "), "{source}");
+        let response = fetch_from(&hosts[0].space, source.parse().unwrap(), &to_two);
+        assert!(response.unwrap().starts_with("two to "), "{source}");
     }
-    // A pod on the host's network, from near and far.
+    // A host-network endpoint, from a remote and a local pod.
     serve(&hosts[1].space, "0.0.0.0:81", "host");
-    assert_eq!(ask(&one, "192.168.7.2:81").unwrap(), "host to 192.168.7.1");
-    assert_eq!(ask(&two, "192.168.7.2:81").unwrap(), format!("host to {two_ip}"));
+    assert_eq!(fetch(&one, "192.168.7.2:81").unwrap(), "host to 192.168.7.1");
+    assert_eq!(fetch(&two, "192.168.7.2:81").unwrap(), format!("host to {two_ip}"));
     echo(&two, 7);
     transfer(&one, (two_ip, 7).into());
     transfer(&hosts[0].space, (two_ip, 7).into());
-    // An address that no pod has.
-    let error = ask(&one, "10.42.2.99:80").unwrap_err();
+    // Unallocated pod addresses.
+    let error = fetch(&one, "10.42.2.99:80").unwrap_err();
     assert_eq!(error.kind(), std::io::ErrorKind::HostUnreachable, "{error}");
-    let error = ask(&one, "10.42.9.9:80").unwrap_err();
+    let error = fetch(&one, "10.42.9.9:80").unwrap_err();
     assert_eq!(error.kind(), std::io::ErrorKind::HostUnreachable, "{error}");
 }
 
 #[test]
-fn pods_and_hosts_reach_pods_of_other_hosts_by_tunnel() {
-    talk_across(PodNetworkMode::Vxlan);
+fn remote_pods_are_reachable_over_vxlan() {
+    check_cross_host_traffic(PodNetworkMode::Vxlan);
 }
 
 #[test]
-fn pods_and_hosts_reach_pods_of_other_hosts_by_routes() {
-    talk_across(PodNetworkMode::HostGw);
+fn remote_pods_are_reachable_with_host_gw() {
+    check_cross_host_traffic(PodNetworkMode::HostGw);
 }
 
-/// What a program says; nothing when it fails, as it does for a link that has just gone.
-fn told(line: &str) -> String {
+/// Returns a command's stdout, or "" if it fails, as it does for a link that was just deleted.
+fn stdout_or_empty(line: &str) -> String {
     let words: Vec<&str> = line.split(' ').collect();
     let output = std::process::Command::new(words[0]).args(&words[1..]).output().unwrap();
     if output.status.success() { String::from_utf8(output.stdout).unwrap() } else { String::new() }
 }
 
-/// Routes, neighbours and forwarding entries of a host that concern other nodes, in order.
-fn way(host: &Host) -> Vec<String> {
+/// Returns the host's sorted routes, neighbour entries and FDB entries for other nodes.
+fn peer_routes(host: &Host) -> Vec<String> {
     host.space.run(|| {
-        let routes = told("ip route show proto 201");
-        let neighbours = told("ip neigh show nud permanent dev clusterd-vxlan");
-        let forwards = told("bridge fdb show dev clusterd-vxlan");
+        let routes = stdout_or_empty("ip route show proto 201");
+        let neighbours = stdout_or_empty("ip neigh show nud permanent dev clusterd-vxlan");
+        let forwards = stdout_or_empty("bridge fdb show dev clusterd-vxlan");
         let lines = routes.lines().filter(|line| line.contains("via"));
         let lines = lines.chain(neighbours.lines()).chain(forwards.lines());
         let mut lines: Vec<String> = lines.map(|line| line.trim().to_owned()).collect();
@@ -145,51 +146,51 @@ fn way(host: &Host) -> Vec<String> {
 }
 
 #[test]
-fn nodes_that_move_are_followed_and_those_that_go_leave_nothing() {
+fn routes_follow_node_changes_and_deletions() {
     let Some(lan) = Lan::new(PodNetworkMode::Vxlan) else { return };
     let mut host = lan.host(1);
-    assert!(!host.space.run(|| command("ip link")).contains("clusterd-vxlan"), "nobody is there");
+    assert!(!host.space.run(|| command("ip link")).contains("clusterd-vxlan"), "no peers yet");
     lan.put_node("b", [192, 168, 7, 2].into(), "10.42.2.0/24");
     lan.put_node("c", [192, 168, 7, 3].into(), "10.42.3.0/24");
-    let wanted = |nodes: &[(u8, u8)]| {
+    let expected = |nodes: &[(u8, u8)]| {
         let routes = nodes.iter().map(|(node, range)| {
             format!(
                 "10.42.{range}.0/24 via 192.168.7.{node} dev clusterd-vxlan src 10.42.1.1 onlink"
             )
         });
         let mac = |node: &u8| format!("06:58:c0:a8:07:{node:02x}");
-        let near = nodes
+        let neighbours = nodes
             .iter()
             .map(|(node, _)| format!("192.168.7.{node} lladdr {} PERMANENT", mac(node)));
-        let far = nodes
+        let fdb_entries = nodes
             .iter()
             .map(|(node, _)| format!("{} dst 192.168.7.{node} self permanent", mac(node)));
-        let mut lines: Vec<String> = routes.chain(near).chain(far).collect();
+        let mut lines: Vec<String> = routes.chain(neighbours).chain(fdb_entries).collect();
         lines.sort();
         lines
     };
-    until(wanted(&[(2, 2), (3, 3)]), || way(&host));
-    // Another address, another range.
+    until(expected(&[(2, 2), (3, 3)]), || peer_routes(&host));
+    // Change one node's IP and the other's pod CIDR.
     lan.put_node("b", [192, 168, 7, 4].into(), "10.42.2.0/24");
     lan.put_node("c", [192, 168, 7, 3].into(), "10.42.5.0/24");
-    until(wanted(&[(4, 2), (3, 5)]), || way(&host));
-    // While no process runs one node goes; what is right is left as it is.
+    until(expected(&[(4, 2), (3, 5)]), || peer_routes(&host));
+    // Delete a node while the process is down. Correct state must be left untouched.
     host.stop();
     let index = |host: &Host| host.space.run(|| command("ip -o link show clusterd-vxlan"));
     let before = index(&host);
     lan.delete_node(&host, "c");
-    assert_eq!(way(&host), wanted(&[(4, 2), (3, 5)]), "the kernel goes on without a process");
+    assert_eq!(peer_routes(&host), expected(&[(4, 2), (3, 5)]), "routes must outlive the process");
     host.start(&lan);
-    until(wanted(&[(4, 2)]), || way(&host));
-    assert_eq!(index(&host), before, "the link is the same one");
-    // Somebody else takes away what is needed.
+    until(expected(&[(4, 2)]), || peer_routes(&host));
+    assert_eq!(index(&host), before, "the link must not be recreated");
+    // Delete the link and a route externally.
     host.space.run(|| command("ip link del clusterd-vxlan"));
-    until(wanted(&[(4, 2)]), || way(&host));
+    until(expected(&[(4, 2)]), || peer_routes(&host));
     host.space.run(|| command("ip route del 10.42.2.0/24"));
-    until(wanted(&[(4, 2)]), || way(&host));
+    until(expected(&[(4, 2)]), || peer_routes(&host));
     assert!(host.space.run(|| inventory().unwrap()).iter().any(|line| line.contains("vxlan")));
     lan.delete_node(&host, "b");
-    until(Vec::new(), || way(&host));
+    until(Vec::new(), || peer_routes(&host));
     host.stop();
     host.space.run(|| uninstall().unwrap());
     assert_eq!(host.space.run(|| inventory().unwrap()), Vec::<String>::new());

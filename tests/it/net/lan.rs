@@ -1,5 +1,5 @@
-//! A cluster of namespaces: each a host that runs the whole network as a node does, joined by a
-//! bridge that leads nowhere else, all following one API server in memory.
+//! A simulated cluster for network tests. Each host is a namespace that runs the node's network stack.
+//! The hosts share an isolated bridge and an in-memory API server.
 
 use std::net::Ipv4Addr;
 use std::sync::Arc;
@@ -18,10 +18,10 @@ use tokio::runtime::Runtime;
 
 use super::namespace::{Namespace, command};
 
-/// How long a test waits for a state: far more than any machine needs.
-const PATIENCE: Duration = Duration::from_secs(120);
+/// The timeout for polling, generous enough for a loaded machine.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// The bridge and the API server.
+/// The bridge and the fake API server.
 pub struct Lan {
     pub server: FakeServer,
     switch: Namespace,
@@ -36,16 +36,16 @@ pub fn nodes() -> Gvr {
     Gvr::new("", "v1", "nodes")
 }
 
-/// Asks again until the answer is the wanted one.
-#[allow(clippy::disallowed_methods)] // the kernel announces nothing to wait on
-pub fn until<T: PartialEq + std::fmt::Debug>(want: T, mut ask: impl FnMut() -> T) {
-    let began = Instant::now();
+/// Polls until `poll` returns `want`. Panics on timeout.
+#[allow(clippy::disallowed_methods)] // there is no event to wait for
+pub fn until<T: PartialEq + std::fmt::Debug>(want: T, mut poll: impl FnMut() -> T) {
+    let started = Instant::now();
     loop {
-        let got = ask();
+        let got = poll();
         if got == want {
             return;
         }
-        assert!(began.elapsed() < PATIENCE, "still {got:?} instead of {want:?}");
+        assert!(started.elapsed() < WAIT_TIMEOUT, "still {got:?} instead of {want:?}");
         std::thread::sleep(Duration::from_millis(20));
     }
 }
@@ -75,7 +75,7 @@ impl Lan {
         });
     }
 
-    /// A namespace beside the cluster.
+    /// Creates a namespace on the bridge that is not part of the cluster.
     pub fn outsider(&self) -> Namespace {
         let space = Namespace::new().unwrap();
         self.connect(&space, [192, 168, 7, 200].into());
@@ -94,15 +94,15 @@ impl Lan {
 
     pub fn delete_node(&self, host: &Host, name: &str) {
         let (client, target) = (self.server.client(), Target::object(&nodes(), "", name));
-        let gone = async move { client.delete(&target, &DeleteOptions::default()).await };
-        host.runtime.block_on(gone).unwrap();
+        let delete_request = async move { client.delete(&target, &DeleteOptions::default()).await };
+        host.runtime.block_on(delete_request).unwrap();
     }
 
-    /// A host with the address 192.168.7.`number` whose pods have 10.42.`number`.0/24.
+    /// Starts a host with the address 192.168.7.`number` and the pod CIDR 10.42.`number`.0/24.
     pub fn host(&self, number: u8) -> Host {
         let (space, address) = (Namespace::new().unwrap(), Ipv4Addr::new(192, 168, 7, number));
         self.connect(&space, address);
-        // As many distributions have it: a packet must come by the way that its answer takes.
+        // Enable strict reverse path filtering, as many distributions do.
         let strict = "/proc/sys/net/ipv4/conf/all/rp_filter";
         space.run(move || std::fs::write(strict, "1").unwrap());
         let name = format!("node-{number}");
@@ -117,7 +117,7 @@ impl Lan {
         host
     }
 
-    /// Writes a Service with endpoints (address, node, ready).
+    /// Writes the Service `web` and an EndpointSlice with these endpoint addresses and hosts.
     pub fn service(&self, spec: Value, endpoints: &[(Ipv4Addr, &Host)]) {
         let labels = json!({"kubernetes.io/service-name": "web"});
         let meta = json!({"name": "web", "namespace": "default", "labels": labels});
@@ -141,7 +141,7 @@ impl Lan {
     }
 }
 
-/// A host and what runs on it.
+/// A simulated host and its network stack.
 pub struct Host {
     pub space: Namespace,
     pub runtime: Arc<Runtime>,
@@ -165,10 +165,11 @@ impl Host {
             resolv_conf: "/nowhere".into(),
             pod_network: lan.mode,
         };
-        let (client, own) = (lan.server.client(), tasks.clone());
+        let (client, network_tasks) = (lan.server.client(), tasks.clone());
         let build = async move {
-            let informers = Informers::new(client, &own);
-            let network = Network::build(config, &informers, &own, SystemClock::shared()).await;
+            let informers = Informers::new(client, &network_tasks);
+            let network =
+                Network::build(config, &informers, &network_tasks, SystemClock::shared()).await;
             let network = network.unwrap();
             network.ready().await;
             network
@@ -177,7 +178,7 @@ impl Host {
         self.running = Some((network, tasks));
     }
 
-    /// Ends the process's part; what is in the kernel stays.
+    /// Stops the network tasks. Kernel state is left in place.
     pub fn stop(&mut self) {
         if let Some((network, tasks)) = self.running.take() {
             self.runtime.block_on(async move { tasks.shutdown().await });
@@ -185,7 +186,7 @@ impl Host {
         }
     }
 
-    /// A pod, with ports of the host that lead to it.
+    /// Creates a pod namespace and attaches it with these host ports.
     pub fn pod(&self, uid: &str, ports: &[PortMapping]) -> (Namespace, Ipv4Addr) {
         let space = Namespace::new().unwrap();
         let address = self.attach(&space, uid, ports);

@@ -1,5 +1,5 @@
-//! The network against the real kernel, inside namespaces that each test makes for itself (none
-//! has a default route, so nothing can leave). Needs root; says so and passes otherwise.
+//! Network tests against the real kernel. Each test creates its own namespaces, which have no default
+//! route. They need root and are skipped without it.
 
 mod hosts;
 mod lan;

@@ -1,7 +1,6 @@
-//! Network namespaces that a test makes: one as the host, one for each pod.
+//! Network namespaces for simulated hosts and pods.
 //!
-//! Why threads: a namespace lives as long as a thread that is in it, so nothing is left behind when
-//! a test fails, and no name is taken on the machine.
+//! Each namespace is anonymous and kept alive by a thread, so a failed test leaves nothing behind.
 
 use std::io;
 use std::os::fd::AsFd;
@@ -15,62 +14,63 @@ use crate::support::skipped;
 
 type Job = Box<dyn FnOnce() + Send>;
 
-/// A namespace, and a thread in it that runs what it is given.
+/// A network namespace with a worker thread that runs closures in it.
 pub struct Namespace {
     jobs: Option<mpsc::Sender<Job>>,
     thread: Option<JoinHandle<()>>,
-    /// As in `/proc/PID/task/TID/ns/net`.
+    /// The namespace's path, `/proc/PID/task/TID/ns/net`.
     pub path: PathBuf,
 }
 
 impl Namespace {
-    /// Makes one; `None` (and a word why) when this process may not.
+    /// Creates a namespace. Skips the test and returns `None` without the needed privileges.
     pub fn new() -> Option<Self> {
         #[allow(deprecated)] // safe here: no file descriptors or memory are unshared
-        let made = Self::by(|| rustix::thread::unshare(UnshareFlags::NEWNET));
-        made.inspect_err(|error| {
-            skipped(&format!("this process may not make network namespaces: {error}"));
-        })
-        .ok()
+        let result = Self::spawn(|| rustix::thread::unshare(UnshareFlags::NEWNET));
+        result
+            .inspect_err(|error| {
+                skipped(&format!("this process may not make network namespaces: {error}"));
+            })
+            .ok()
     }
 
-    /// The one of a process that runs.
+    /// Enters the network namespace of a running process.
     pub fn of_process(pid: &str) -> Self {
         let path = format!("/proc/{pid}/ns/net");
         let file = std::fs::File::open(&path).unwrap_or_else(|error| panic!("{path}: {error}"));
         let network = Some(LinkNameSpaceType::Network);
-        Self::by(move || move_into_link_name_space(file.as_fd(), network)).unwrap()
+        Self::spawn(move || move_into_link_name_space(file.as_fd(), network)).unwrap()
     }
 
-    /// A thread that goes to its namespace first.
-    fn by(enter: impl FnOnce() -> rustix::io::Result<()> + Send + 'static) -> io::Result<Self> {
-        let (jobs, take) = mpsc::channel::<Job>();
-        let (tell, told) = mpsc::channel();
+    /// Spawns the worker thread, which calls `enter` first.
+    fn spawn(enter: impl FnOnce() -> rustix::io::Result<()> + Send + 'static) -> io::Result<Self> {
+        let (jobs, job_queue) = mpsc::channel::<Job>();
+        let (sender, receiver) = mpsc::channel();
         let thread = std::thread::spawn(move || {
             let entered = enter();
             let id = rustix::thread::gettid().as_raw_nonzero();
-            tell.send(entered.map(|()| id)).unwrap();
-            while let Ok(job) = take.recv() {
+            sender.send(entered.map(|()| id)).unwrap();
+            while let Ok(job) = job_queue.recv() {
                 job();
             }
         });
-        let id = told.recv().unwrap()?;
+        let id = receiver.recv().unwrap()?;
         let path = format!("/proc/{}/task/{id}/ns/net", std::process::id()).into();
         Ok(Self { jobs: Some(jobs), thread: Some(thread), path })
     }
 
-    /// Begins `work` inside; `join` on the answer waits for it and passes a panic on.
+    /// Starts `work` in the namespace without waiting for it.
     pub fn start<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> Work<T> {
-        let (tell, told) = mpsc::channel();
+        let (sender, receiver) = mpsc::channel();
         let job = move || {
-            let end = std::panic::catch_unwind(std::panic::AssertUnwindSafe(work));
-            let _ = tell.send(end);
+            let outcome = std::panic::catch_unwind(std::panic::AssertUnwindSafe(work));
+            let _ = sender.send(outcome);
         };
         self.jobs.as_ref().unwrap().send(Box::new(job)).unwrap();
-        Work { told }
+        Work { receiver }
     }
 
-    /// Runs `work` inside and waits for it.
+    /// Runs `work` in the namespace and returns its result.
     pub fn run<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {
         self.start(work).join()
     }
@@ -85,22 +85,22 @@ impl Drop for Namespace {
     }
 }
 
-/// Work that runs in a namespace.
+/// A handle to a closure running in a namespace.
 pub struct Work<T> {
-    told: mpsc::Receiver<std::thread::Result<T>>,
+    receiver: mpsc::Receiver<std::thread::Result<T>>,
 }
 
 impl<T> Work<T> {
-    /// Waits for it.
+    /// Waits for the result, propagating a panic.
     pub fn join(self) -> T {
-        match self.told.recv().unwrap() {
+        match self.receiver.recv().unwrap() {
             Ok(value) => value,
             Err(panic) => std::panic::resume_unwind(panic),
         }
     }
 }
 
-/// Runs a program that must succeed; its output.
+/// Runs a command, asserts success and returns its stdout.
 pub fn command(line: &str) -> String {
     let mut words = line.split_whitespace();
     let output = std::process::Command::new(words.next().unwrap()).args(words).output().unwrap();

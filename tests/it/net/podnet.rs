@@ -1,4 +1,4 @@
-//! Pod links: attach, talk, restart, detach, remove.
+//! Tests of pod links: attach, connectivity, restart, detach and removal.
 
 use std::io::{Read, Write};
 use std::net::{IpAddr, Ipv4Addr, TcpListener, TcpStream};
@@ -7,25 +7,28 @@ use std::sync::Arc;
 
 use clusterd::client::node::{PodNetwork, PodRef};
 use clusterd::net::podnet::links::Links;
-use clusterd::net::podnet::{Network, Place, host};
-use clusterd::net::proxy::layout::Ranges;
+use clusterd::net::podnet::{Network, PodSubnet, host};
+use clusterd::net::proxy::layout::ClusterCidrs;
 use clusterd::stdx::cidr::Cidr;
 use tokio::runtime::Runtime;
 use tokio::sync::watch;
 
 use super::namespace::{Namespace, command};
 
-/// A namespace as a host with a prepared pod network, and a runtime whose threads are in it.
+/// A simulated host with a pod network, and a runtime whose workers are in its namespace.
 pub struct Host {
     pub space: Namespace,
     pub runtime: Arc<Runtime>,
     pub network: Network,
     pub data: tempfile::TempDir,
-    place: watch::Sender<Option<Place>>,
+    subnet: watch::Sender<Option<PodSubnet>>,
 }
 
-pub fn ranges() -> Ranges {
-    Ranges { cluster: "10.42.0.0/16".parse().unwrap(), service: "10.43.0.0/16".parse().unwrap() }
+pub fn ranges() -> ClusterCidrs {
+    ClusterCidrs {
+        cluster: "10.42.0.0/16".parse().unwrap(),
+        service: "10.43.0.0/16".parse().unwrap(),
+    }
 }
 
 pub const GATEWAY: Ipv4Addr = Ipv4Addr::new(10, 42, 0, 1);
@@ -36,7 +39,7 @@ impl Host {
         let space = Namespace::new()?;
         let data = tempfile::tempdir().unwrap();
         let pods: Cidr = "10.42.0.0/24".parse().unwrap();
-        let (place, seen) = watch::channel(Some(Place { range: pods, mtu: 1500 }));
+        let (subnet, subnet_rx) = watch::channel(Some(PodSubnet { range: pods, mtu: 1500 }));
         let directory = data.path().to_owned();
         let (runtime, network) = space.run(move || {
             command("ip link set lo up");
@@ -48,23 +51,23 @@ impl Host {
                 .enable_all()
                 .build()
                 .unwrap();
-            (Arc::new(runtime), Network::open(&directory, &mut links, seen).unwrap())
+            (Arc::new(runtime), Network::open(&directory, &mut links, subnet_rx).unwrap())
         });
-        Some(Self { space, runtime, network, data, place })
+        Some(Self { space, runtime, network, data, subnet })
     }
 
-    /// The network as a new process would open it.
+    /// Reopens the pod network, as after a process restart.
     pub fn reopen(&mut self) {
-        let (directory, seen) = (self.data.path().to_owned(), self.place.subscribe());
-        self.network = self
-            .space
-            .run(move || Network::open(&directory, &mut Links::open().unwrap(), seen).unwrap());
+        let (directory, subnet_rx) = (self.data.path().to_owned(), self.subnet.subscribe());
+        self.network = self.space.run(move || {
+            Network::open(&directory, &mut Links::open().unwrap(), subnet_rx).unwrap()
+        });
     }
 
     pub fn attach(&self, uid: &str, netns: &Path) -> anyhow::Result<Ipv4Addr> {
         let (network, netns) = (self.network.clone(), netns.to_owned());
         let pod = PodRef { namespace: "default".into(), name: "web".into(), uid: uid.to_owned() };
-        // The runtime's own threads are in the host's namespace, this one is not.
+        // Spawn on the runtime, because the test thread is not in the host's namespace.
         let handle = self.runtime.spawn(async move { network.attach(&pod, &netns, &[]).await });
         match self.runtime.block_on(handle).unwrap()?.ips[..] {
             [IpAddr::V4(address)] => Ok(address),
@@ -79,8 +82,8 @@ impl Host {
     }
 }
 
-/// Serves `answer` to each connection, as long as the namespace lives.
-pub fn serve(space: &Namespace, address: &str, answer: &'static str) {
+/// Starts a TCP server that writes "`name` to CLIENT_IP" to each connection.
+pub fn serve(space: &Namespace, address: &str, name: &'static str) {
     let listener = {
         let address = address.to_owned();
         space.run(move || TcpListener::bind(address).unwrap())
@@ -89,13 +92,13 @@ pub fn serve(space: &Namespace, address: &str, answer: &'static str) {
         for stream in listener.incoming() {
             let mut stream = stream.unwrap();
             let client = stream.peer_addr().unwrap().ip();
-            let _ = write!(stream, "{answer} to {client}");
+            let _ = write!(stream, "{name} to {client}");
         }
     });
 }
 
-/// What a server answers to a connection from `space`.
-pub fn ask(space: &Namespace, address: impl Into<String>) -> std::io::Result<String> {
+/// Connects from `space` and returns the server's response.
+pub fn fetch(space: &Namespace, address: impl Into<String>) -> std::io::Result<String> {
     let address = address.into();
     space.run(move || {
         let address = address.parse().unwrap();
@@ -109,24 +112,24 @@ pub fn ask(space: &Namespace, address: impl Into<String>) -> std::io::Result<Str
 }
 
 #[test]
-fn pods_reach_each_other_and_the_host_and_keep_their_address() {
+fn pods_are_reachable_and_keep_their_ip_across_restarts() {
     let Some(mut host) = Host::new() else { return };
     let (first, one) = host.pod("uid-1");
     let (second, two) = host.pod("uid-2");
     assert_ne!(one, two);
     serve(&second, "0.0.0.0:80", "second");
     serve(&host.space, "0.0.0.0:81", "host");
-    assert_eq!(ask(&first, format!("{two}:80")).unwrap(), format!("second to {one}"));
-    assert_eq!(ask(&host.space, format!("{two}:80")).unwrap(), format!("second to {GATEWAY}"));
-    assert_eq!(ask(&first, format!("{GATEWAY}:81")).unwrap(), format!("host to {one}"));
+    assert_eq!(fetch(&first, format!("{two}:80")).unwrap(), format!("second to {one}"));
+    assert_eq!(fetch(&host.space, format!("{two}:80")).unwrap(), format!("second to {GATEWAY}"));
+    assert_eq!(fetch(&first, format!("{GATEWAY}:81")).unwrap(), format!("host to {one}"));
 
     host.reopen();
     assert_eq!(host.attach("uid-1", &first.path).unwrap(), one, "after a restart");
-    assert_eq!(ask(&first, format!("{two}:80")).unwrap(), format!("second to {one}"));
+    assert_eq!(fetch(&first, format!("{two}:80")).unwrap(), format!("second to {one}"));
 
-    let anew = Namespace::new().unwrap();
-    let other = host.attach("uid-1", &anew.path).unwrap();
-    assert_eq!(ask(&anew, format!("{two}:80")).unwrap(), format!("second to {other}"));
+    let new_sandbox = Namespace::new().unwrap();
+    let other = host.attach("uid-1", &new_sandbox.path).unwrap();
+    assert_eq!(fetch(&new_sandbox, format!("{two}:80")).unwrap(), format!("second to {other}"));
     assert_eq!(host.runtime.block_on(host.network.list()).len(), 2);
 }
 
@@ -135,32 +138,32 @@ fn unknown_pods_and_other_ranges_are_unreachable_at_once() {
     let Some(host) = Host::new() else { return };
     let (pod, _) = host.pod("uid-1");
     for from in [&pod, &host.space] {
-        let error = ask(from, "10.42.7.7:80").unwrap_err();
+        let error = fetch(from, "10.42.7.7:80").unwrap_err();
         assert_eq!(error.kind(), std::io::ErrorKind::HostUnreachable, "{error}");
     }
-    let gone = host.attach("uid-2", &PathBuf::from("/proc/self/ns/absent"));
-    assert!(gone.is_err());
-    assert_eq!(host.runtime.block_on(host.network.list()), ["uid-1"], "no address is lost");
+    let result = host.attach("uid-2", &PathBuf::from("/proc/self/ns/absent"));
+    assert!(result.is_err());
+    assert_eq!(host.runtime.block_on(host.network.list()), ["uid-1"], "no address may leak");
 }
 
 #[test]
-fn an_attach_that_was_cut_short_is_repaired() {
+fn interrupted_attach_is_repaired() {
     let Some(mut host) = Host::new() else { return };
     let (pod, address) = host.pod("uid-1");
     host.space.run(|| command("ip route del 10.42.0.2"));
     host.space.run(|| command("ip link set cld0a2a0002 down"));
     pod.run(|| command("ip route del default"));
     assert_eq!(host.attach("uid-1", &pod.path).unwrap(), address);
-    let answer = ask(&host.space, format!("{address}:80")).unwrap_err();
-    assert_eq!(answer.kind(), std::io::ErrorKind::ConnectionRefused, "the pod's own refusal");
-    // The namespace goes while no process of ours runs: its address is free after a start.
+    let error = fetch(&host.space, format!("{address}:80")).unwrap_err();
+    assert_eq!(error.kind(), std::io::ErrorKind::ConnectionRefused, "the pod is reachable");
+    // The pod's link disappears while the process is down. Its address is released at startup.
     host.space.run(|| command("ip link del cld0a2a0002"));
     host.reopen();
     assert!(host.runtime.block_on(host.network.list()).is_empty());
 }
 
 #[test]
-fn a_host_route_inside_our_ranges_is_refused_in_words() {
+fn overlapping_host_route_is_reported() {
     let Some(space) = Namespace::new() else { return };
     let error = space.run(|| {
         command("ip link add other0 type veth peer name other1");
@@ -172,7 +175,7 @@ fn a_host_route_inside_our_ranges_is_refused_in_words() {
 }
 
 #[test]
-fn nothing_of_ours_is_left_after_removal() {
+fn removal_restores_the_host() {
     let Some(space) = Namespace::new() else { return };
     let state = || command("ip -br addr") + &command("ip route show table all");
     let before = space.run(state);

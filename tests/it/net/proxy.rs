@@ -1,4 +1,4 @@
-//! Services by ClusterIP, node port and from the host, over real TCP and UDP.
+//! Tests of the service proxy on one node, with real TCP and UDP traffic.
 
 use std::net::{Ipv4Addr, UdpSocket};
 use std::sync::Arc;
@@ -14,11 +14,11 @@ use parking_lot::Mutex;
 use serde_json::{Value, json};
 
 use super::namespace::{Namespace, command};
-use super::podnet::{DNS, GATEWAY, Host, ask, ranges, serve};
+use super::podnet::{DNS, GATEWAY, Host, fetch, ranges, serve};
 
 const SERVICE: &str = "10.43.1.1";
 
-/// A host with a proxy.
+/// A simulated host with a service proxy.
 struct Node {
     host: Host,
     proxy: Arc<Mutex<Proxy>>,
@@ -70,13 +70,13 @@ fn state(spec: Value, endpoints: &[Ipv4Addr]) -> ServiceState {
     ServiceState { service: Arc::new(service), slices }
 }
 
-fn refused(answer: std::io::Result<String>) {
-    let error = answer.unwrap_err();
+fn assert_refused(response: std::io::Result<String>) {
+    let error = response.unwrap_err();
     assert_eq!(error.kind(), std::io::ErrorKind::ConnectionRefused, "{error}");
 }
 
 #[test]
-fn a_cluster_ip_answers_pods_and_the_host_and_spreads() {
+fn cluster_ip_load_balances_for_pods_and_the_host() {
     let Some(node) = Node::new() else { return };
     let (first, one) = node.host.pod("one");
     let (second, two) = node.host.pod("two");
@@ -84,27 +84,30 @@ fn a_cluster_ip_answers_pods_and_the_host_and_spreads() {
     serve(&first, "0.0.0.0:8080", "one");
     serve(&second, "0.0.0.0:8080", "two");
     let service = format!("{SERVICE}:80");
-    refused(ask(&client, &service));
-    refused(ask(&node.host.space, &service));
+    assert_refused(fetch(&client, &service));
+    assert_refused(fetch(&node.host.space, &service));
     node.set(json!({}), &[one, two]);
-    let answers: Vec<_> = (0..40).map(|_| ask(&client, &service).unwrap()).collect();
+    let responses: Vec<_> = (0..40).map(|_| fetch(&client, &service).unwrap()).collect();
     for name in ["one", "two"] {
-        assert!(answers.contains(&format!("{name} to {address}")), "{}", node.rules());
+        assert!(responses.contains(&format!("{name} to {address}")), "{}", node.rules());
     }
-    assert!(ask(&node.host.space, &service).unwrap().ends_with(&format!("to {GATEWAY}")));
-    // A pod that gets itself sees the gateway, never its own address (the answer would be lost).
-    let own: Vec<_> = (0..40).map(|_| ask(&first, &service).unwrap()).collect();
-    assert!(own.contains(&format!("one to {GATEWAY}")) && own.contains(&format!("two to {one}")));
+    assert!(fetch(&node.host.space, &service).unwrap().ends_with(&format!("to {GATEWAY}")));
+    // Hairpin traffic is masqueraded to the gateway address. Otherwise the reply would bypass the host.
+    let hairpin: Vec<_> = (0..40).map(|_| fetch(&first, &service).unwrap()).collect();
+    assert!(
+        hairpin.contains(&format!("one to {GATEWAY}"))
+            && hairpin.contains(&format!("two to {one}"))
+    );
     node.set(json!({}), &[two]);
-    assert!((0..10).all(|_| ask(&client, &service).unwrap().starts_with("two")));
+    assert!((0..10).all(|_| fetch(&client, &service).unwrap().starts_with("two")));
     node.set(json!({}), &[]);
-    refused(ask(&client, &service));
-    refused(ask(&client, "10.43.200.200:80"));
-    refused(ask(&node.host.space, "10.43.200.200:80"));
+    assert_refused(fetch(&client, &service));
+    assert_refused(fetch(&client, "10.43.200.200:80"));
+    assert_refused(fetch(&node.host.space, "10.43.200.200:80"));
 }
 
 #[test]
-fn a_node_port_answers_on_every_address_and_from_outside() {
+fn node_port_works_on_every_node_address() {
     let Some(node) = Node::new() else { return };
     let (pod, one) = node.host.pod("one");
     let (client, address) = node.host.pod("client");
@@ -113,21 +116,21 @@ fn a_node_port_answers_on_every_address_and_from_outside() {
     link(&node.host.space, &outside);
     serve(&outside, "0.0.0.0:8080", "outside");
     node.set(json!({"type": "NodePort"}), &[one]);
-    assert_eq!(ask(&client, "192.168.7.1:30080").unwrap(), format!("one to {address}"));
-    assert_eq!(ask(&outside, "192.168.7.1:30080").unwrap(), "one to 192.168.7.2");
-    assert_eq!(ask(&node.host.space, "192.168.7.1:30080").unwrap(), "one to 192.168.7.1");
-    let local = ask(&node.host.space, "127.0.0.1:30080");
+    assert_eq!(fetch(&client, "192.168.7.1:30080").unwrap(), format!("one to {address}"));
+    assert_eq!(fetch(&outside, "192.168.7.1:30080").unwrap(), "one to 192.168.7.2");
+    assert_eq!(fetch(&node.host.space, "192.168.7.1:30080").unwrap(), "one to 192.168.7.1");
+    let local = fetch(&node.host.space, "127.0.0.1:30080");
     assert_eq!(local.unwrap(), format!("one to {GATEWAY}"), "{}", node.rules());
-    // An endpoint beyond this node: the answer must come back through it.
+    // Traffic to a remote endpoint is masqueraded, so that replies return through this node.
     node.set(json!({"type": "NodePort"}), &[Ipv4Addr::new(192, 168, 7, 2)]);
-    assert_eq!(ask(&outside, "192.168.7.1:30080").unwrap(), "outside to 192.168.7.1");
-    assert_eq!(ask(&client, format!("{SERVICE}:80")).unwrap(), "outside to 192.168.7.1");
+    assert_eq!(fetch(&outside, "192.168.7.1:30080").unwrap(), "outside to 192.168.7.1");
+    assert_eq!(fetch(&client, format!("{SERVICE}:80")).unwrap(), "outside to 192.168.7.1");
     node.set(json!({"type": "NodePort"}), &[]);
-    refused(ask(&outside, "192.168.7.1:30080"));
-    refused(ask(&node.host.space, "127.0.0.1:30080"));
+    assert_refused(fetch(&outside, "192.168.7.1:30080"));
+    assert_refused(fetch(&node.host.space, "127.0.0.1:30080"));
 }
 
-/// A cable from the host (192.168.7.1) to a namespace outside the cluster (192.168.7.2).
+/// Links the host (192.168.7.1) to a namespace outside the cluster (192.168.7.2) with a veth pair.
 fn link(host: &Namespace, outside: &Namespace) {
     let target = outside.path.clone();
     let id = target.iter().nth(4).unwrap().to_str().unwrap().to_owned();
@@ -143,7 +146,7 @@ fn link(host: &Namespace, outside: &Namespace) {
 }
 
 #[test]
-fn a_client_keeps_its_endpoint_until_that_is_gone() {
+fn session_affinity_lasts_until_the_endpoint_is_removed() {
     let Some(node) = Node::new() else { return };
     let pods: Vec<_> = ["a", "b", "c", "d"].iter().map(|uid| node.host.pod(uid)).collect();
     for ((pod, _), name) in pods.iter().zip(["a", "b", "c", "d"]) {
@@ -154,36 +157,36 @@ fn a_client_keeps_its_endpoint_until_that_is_gone() {
     let sticky = json!({"sessionAffinity": "ClientIP"});
     node.set(sticky.clone(), &addresses);
     let service = format!("{SERVICE}:80");
-    let first = ask(&client, &service).unwrap();
+    let first = fetch(&client, &service).unwrap();
     for _ in 0..20 {
-        assert_eq!(ask(&client, &service).unwrap(), first);
+        assert_eq!(fetch(&client, &service).unwrap(), first);
     }
-    let left: Vec<Ipv4Addr> = addresses
+    let remaining: Vec<Ipv4Addr> = addresses
         .iter()
         .zip(["a", "b", "c", "d"])
         .filter(|(_, name)| !first.starts_with(name))
         .map(|(address, _)| *address)
         .collect();
-    node.set(sticky, &left);
-    let second = ask(&client, &service).unwrap();
+    node.set(sticky, &remaining);
+    let second = fetch(&client, &service).unwrap();
     assert_ne!(second, first);
     for _ in 0..20 {
-        assert_eq!(ask(&client, &service).unwrap(), second, "{}", node.rules());
+        assert_eq!(fetch(&client, &service).unwrap(), second, "{}", node.rules());
     }
 }
 
 #[test]
-fn a_udp_client_that_keeps_its_port_follows_a_change() {
+fn udp_flow_follows_endpoint_changes() {
     let Some(node) = Node::new() else { return };
     let (first, one) = node.host.pod("one");
     let (second, two) = node.host.pod("two");
     let (client, _) = node.host.pod("client");
-    for (pod, answer) in [(&first, "one"), (&second, "two")] {
+    for (pod, response) in [(&first, "one"), (&second, "two")] {
         let socket = pod.run(|| UdpSocket::bind("0.0.0.0:5353").unwrap());
         std::thread::spawn(move || {
             let mut buffer = [0; 16];
             while let Ok((_, from)) = socket.recv_from(&mut buffer) {
-                let _ = socket.send_to(answer.as_bytes(), from);
+                let _ = socket.send_to(response.as_bytes(), from);
             }
         });
     }
@@ -210,7 +213,7 @@ fn a_udp_client_that_keeps_its_port_follows_a_change() {
 }
 
 #[test]
-fn rules_outlive_the_process_and_are_mended() {
+fn rules_survive_a_restart_and_are_repaired() {
     let Some(mut node) = Node::new() else { return };
     let (pod, one) = node.host.pod("one");
     let (client, _) = node.host.pod("client");
@@ -218,20 +221,20 @@ fn rules_outlive_the_process_and_are_mended() {
     node.set(json!({}), &[one]);
     node.proxy = Node::open(&node.host);
     let service = format!("{SERVICE}:80");
-    assert!(ask(&client, &service).is_ok(), "before the first sync of the new process");
+    assert!(fetch(&client, &service).is_ok(), "before the first sync of the new process");
     let before = node.rules();
     node.set(json!({}), &[one]);
     assert_eq!(node.rules(), before, "nothing had to change");
-    // Another process that starts where this Service is gone clears it away.
+    // A new process removes the rules of a Service that no longer exists.
     node.proxy = Node::open(&node.host);
     node.sync(Vec::new()).unwrap();
-    refused(ask(&client, &service));
-    // Somebody flushes everything.
+    assert_refused(fetch(&client, &service));
+    // Flush the ruleset externally.
     node.set(json!({}), &[one]);
     node.host.space.run(|| command("nft flush ruleset"));
-    node.proxy.lock().distrust();
+    node.proxy.lock().request_resync();
     node.sync(Vec::new()).unwrap();
-    assert_eq!(ask(&client, &service).unwrap().split(' ').next(), Some("one"));
+    assert_eq!(fetch(&client, &service).unwrap().split(' ').next(), Some("one"));
     assert!(node.host.space.run(|| kernel::remove().unwrap()));
     assert!(!node.rules().contains(TABLE));
 }
@@ -256,13 +259,16 @@ fn thousands_of_services_fit_one_transaction() {
     let one = services([10, 42, 0, 7].into()).take(1).collect();
     let began = std::time::Instant::now();
     node.sync(one).unwrap();
-    println!("one change among 5,000 services, flows looked through: {:?}", began.elapsed());
+    println!(
+        "one change among 5,000 services, including the conntrack scan: {:?}",
+        began.elapsed()
+    );
     node.sync(services([10, 42, 0, 8].into()).map(|(key, _)| (key, None)).collect()).unwrap();
     assert_eq!(count(), 0);
 }
 
 #[test]
-fn dockers_drop_policy_does_not_reach_pods() {
+fn pod_traffic_passes_dockers_drop_policy() {
     for program in ["iptables-nft", "iptables-legacy"] {
         let Some(node) = Node::new() else { return };
         let (_server, one) = node.host.pod("one");
@@ -280,7 +286,7 @@ fn dockers_drop_policy_does_not_reach_pods() {
         });
         assert!(host.run(docker_user::ensure).unwrap(), "{program}");
         assert!(!host.run(docker_user::ensure).unwrap(), "a second time changes nothing");
-        refused(ask(&client, format!("{one}:8080")));
+        assert_refused(fetch(&client, format!("{one}:8080")));
         let listed = host.run(move || command(&format!("{program} -S DOCKER-USER")));
         assert!(listed.contains("-i cld+") && listed.contains("-o cld+"), "{listed}");
         assert!(listed.contains("--mark 0x200000/0x200000"), "{listed}");

@@ -1,4 +1,4 @@
-//! Services and ports of the host across hosts: who answers, and whom the endpoint sees.
+//! Tests of Services and host ports across hosts: which endpoint responds and which source IP it sees.
 
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, TcpStream, UdpSocket};
@@ -8,23 +8,23 @@ use clusterd::client::node::PortMapping;
 use clusterd::net::PodNetworkMode;
 use serde_json::json;
 
-use super::hosts::ask_from;
+use super::hosts::fetch_from;
 use super::lan::{Lan, until};
 use super::namespace::{Namespace, command};
-use super::podnet::{ask, serve};
+use super::podnet::{fetch, serve};
 
-/// Answers each packet with this text.
-fn serve_udp(space: &Namespace, port: u16, answer: &'static str) {
+/// Starts a UDP server that replies to each packet with `response`.
+fn serve_udp(space: &Namespace, port: u16, response: &'static str) {
     let socket = space.run(move || UdpSocket::bind(("0.0.0.0", port)).unwrap());
     std::thread::spawn(move || {
         let mut buffer = [0; 16];
         while let Ok((_, from)) = socket.recv_from(&mut buffer) {
-            let _ = socket.send_to(answer.as_bytes(), from);
+            let _ = socket.send_to(response.as_bytes(), from);
         }
     });
 }
 
-/// A client that keeps its port.
+/// Returns a UDP client that uses the same source port for every request.
 fn udp_client(space: &Namespace, to: &str) -> impl Fn() -> Option<String> + use<> {
     let to = to.to_owned();
     let socket = space.run(move || {
@@ -42,7 +42,7 @@ fn udp_client(space: &Namespace, to: &str) -> impl Fn() -> Option<String> + use<
 }
 
 #[test]
-fn any_node_leads_to_an_endpoint_on_another() {
+fn every_node_forwards_to_remote_endpoints() {
     let Some(lan) = Lan::new(PodNetworkMode::Vxlan) else { return };
     let hosts = [lan.host(1), lan.host(2)];
     let outside = lan.outsider();
@@ -51,26 +51,26 @@ fn any_node_leads_to_an_endpoint_on_another() {
     serve(&pod, "0.0.0.0:8080", "pod");
     serve_udp(&pod, 5353, "pod");
     lan.service(json!({"externalIPs": ["192.168.7.150"]}), &[(pod_ip, &hosts[1])]);
-    // Pods are seen as themselves; who comes from elsewhere by the way that the answer takes.
-    until(Some(format!("pod to {client_ip}")), || ask(&client, "10.43.1.1:80").ok());
-    assert_eq!(ask(&hosts[0].space, "10.43.1.1:80").unwrap(), "pod to 10.42.1.1");
-    let far = "pod to 10.42.1.1";
+    // Pod source IPs are preserved. Other clients are masqueraded so that replies take the same path.
+    until(Some(format!("pod to {client_ip}")), || fetch(&client, "10.43.1.1:80").ok());
+    assert_eq!(fetch(&hosts[0].space, "10.43.1.1:80").unwrap(), "pod to 10.42.1.1");
+    let masqueraded = "pod to 10.42.1.1";
     for port in ["192.168.7.1:30080", "127.0.0.1:30080"] {
-        assert_eq!(ask(&hosts[0].space, port).unwrap(), far, "{port}");
+        assert_eq!(fetch(&hosts[0].space, port).unwrap(), masqueraded, "{port}");
     }
-    assert_eq!(ask(&outside, "192.168.7.1:30080").unwrap(), far);
-    assert_eq!(ask(&client, "192.168.7.1:30080").unwrap(), format!("pod to {client_ip}"));
-    until(Some("pod to 192.168.7.200".to_owned()), || ask(&outside, "192.168.7.2:30080").ok());
-    assert_eq!(ask(&client, "192.168.7.2:30080").unwrap(), "pod to 192.168.7.1");
+    assert_eq!(fetch(&outside, "192.168.7.1:30080").unwrap(), masqueraded);
+    assert_eq!(fetch(&client, "192.168.7.1:30080").unwrap(), format!("pod to {client_ip}"));
+    until(Some("pod to 192.168.7.200".to_owned()), || fetch(&outside, "192.168.7.2:30080").ok());
+    assert_eq!(fetch(&client, "192.168.7.2:30080").unwrap(), "pod to 192.168.7.1");
     outside.run(|| command("ip route add 192.168.7.150/32 via 192.168.7.1"));
-    assert_eq!(ask(&outside, "192.168.7.150:80").unwrap(), far, "an external IP");
-    // A client with a port that it keeps follows the endpoints, also on a node that has none.
+    assert_eq!(fetch(&outside, "192.168.7.150:80").unwrap(), masqueraded, "an external IP");
+    // An existing UDP flow follows endpoint changes, even through a node without endpoints.
     let (second, second_ip) = hosts[0].pod("second", &[]);
     serve_udp(&second, 5353, "second");
     let clients = [udp_client(&outside, "192.168.7.1:30053"), udp_client(&client, "10.43.1.1:53")];
-    clients.iter().for_each(|ask| until(Some("pod".to_owned()), ask));
+    clients.iter().for_each(|client| until(Some("pod".to_owned()), client));
     lan.service(json!({}), &[(second_ip, &hosts[0])]);
-    clients.iter().for_each(|ask| until(Some("second".to_owned()), ask));
+    clients.iter().for_each(|client| until(Some("second".to_owned()), client));
     let through_the_other = udp_client(&outside, "192.168.7.2:30053");
     until(Some("second".to_owned()), &through_the_other);
     lan.service(json!({}), &[(pod_ip, &hosts[1])]);
@@ -78,7 +78,7 @@ fn any_node_leads_to_an_endpoint_on_another() {
 }
 
 #[test]
-fn what_a_service_leads_to_another_host_passes_dockers_drop_policy() {
+fn forwarded_service_traffic_passes_dockers_drop_policy() {
     let Some(lan) = Lan::new(PodNetworkMode::Vxlan) else { return };
     let hosts = [lan.host(1), lan.host(2)];
     let outside = lan.outsider();
@@ -91,20 +91,20 @@ fn what_a_service_leads_to_another_host_passes_dockers_drop_policy() {
         command("iptables-nft -P FORWARD DROP");
     });
     lan.service(json!({}), &[(pod_ip, &hosts[1])]);
-    let asked = || ask(&outside, "192.168.7.1:30080").ok();
-    until(Some("pod to 10.42.1.1".to_owned()), asked);
-    // A pod on the host's network: in by one address of the host, out by the same.
+    let fetch_node_port = || fetch(&outside, "192.168.7.1:30080").ok();
+    until(Some("pod to 10.42.1.1".to_owned()), fetch_node_port);
+    // A host-network endpoint: traffic enters and leaves the first host through the same link.
     lan.service(json!({}), &[(hosts[1].address, &hosts[1])]);
-    until(Some("host to 192.168.7.1".to_owned()), asked);
-    // What no Service leads stays Docker's affair.
+    until(Some("host to 192.168.7.1".to_owned()), fetch_node_port);
+    // Forwarded traffic that is not for a Service is still subject to Docker's policy.
     outside.run(|| command("ip route add 192.168.9.0/24 via 192.168.7.1"));
     hosts[1].space.run(|| command("ip addr add 192.168.9.2/32 dev lo"));
     hosts[0].space.run(|| command("ip route add 192.168.9.0/24 via 192.168.7.2"));
-    let foreign = ask(&outside, "192.168.9.2:8080").unwrap_err();
+    let foreign = fetch(&outside, "192.168.9.2:8080").unwrap_err();
     assert_eq!(foreign.kind(), std::io::ErrorKind::TimedOut, "{foreign}");
 }
 
-/// What a health check answers: its status and the number of endpoints.
+/// Returns the HTTP status and the local endpoint count of a health check.
 fn health(space: &Namespace, address: &'static str) -> Option<(String, String)> {
     space.run(move || {
         let mut stream = TcpStream::connect(address).ok()?;
@@ -118,7 +118,7 @@ fn health(space: &Namespace, address: &'static str) -> Option<(String, String)> 
 }
 
 #[test]
-fn a_local_policy_keeps_clients_from_outside_to_the_node_and_their_address() {
+fn local_traffic_policy_uses_local_endpoints_and_preserves_the_source_ip() {
     let Some(lan) = Lan::new(PodNetworkMode::Vxlan) else { return };
     let hosts = [lan.host(1), lan.host(2)];
     let outside = lan.outsider();
@@ -129,34 +129,34 @@ fn a_local_policy_keeps_clients_from_outside_to_the_node_and_their_address() {
         "healthCheckNodePort": 32000,
         "status": {"loadBalancer": {"ingress": [{"ip": "192.168.7.2", "ipMode": "VIP"}]}}});
     lan.service(spec.clone(), &[(pod_ip, &hosts[1])]);
-    until(Some("pod to 192.168.7.200".to_owned()), || ask(&outside, "192.168.7.2:30080").ok());
-    assert_eq!(ask(&outside, "192.168.7.2:80").unwrap(), "pod to 192.168.7.200");
-    // The other node drops what comes from outside and serves its own.
-    until(Some(format!("pod to {client_ip}")), || ask(&client, "192.168.7.1:30080").ok());
-    assert_eq!(ask(&client, "192.168.7.2:80").unwrap(), format!("pod to {client_ip}"));
-    assert_eq!(ask(&hosts[0].space, "192.168.7.1:30080").unwrap(), "pod to 10.42.1.1");
-    let dropped = ask(&outside, "192.168.7.1:30080").unwrap_err();
+    until(Some("pod to 192.168.7.200".to_owned()), || fetch(&outside, "192.168.7.2:30080").ok());
+    assert_eq!(fetch(&outside, "192.168.7.2:80").unwrap(), "pod to 192.168.7.200");
+    // The node without endpoints drops external traffic but still serves its pods and itself.
+    until(Some(format!("pod to {client_ip}")), || fetch(&client, "192.168.7.1:30080").ok());
+    assert_eq!(fetch(&client, "192.168.7.2:80").unwrap(), format!("pod to {client_ip}"));
+    assert_eq!(fetch(&hosts[0].space, "192.168.7.1:30080").unwrap(), "pod to 10.42.1.1");
+    let dropped = fetch(&outside, "192.168.7.1:30080").unwrap_err();
     assert_eq!(dropped.kind(), std::io::ErrorKind::TimedOut, "{dropped}");
-    let says = |status: &str, count: &str| Some((status.to_owned(), count.to_owned()));
-    until(says("200", "1"), || health(&outside, "192.168.7.2:32000"));
-    until(says("503", "0"), || health(&outside, "192.168.7.1:32000"));
-    // Only some clients are let in, and only at the balancer's address.
-    let mut ranged = spec.clone();
-    ranged["loadBalancerSourceRanges"] = json!(["10.9.0.0/16", "192.168.7.200/32"]);
-    lan.service(ranged.clone(), &[(pod_ip, &hosts[1])]);
-    until(None, || ask(&client, "192.168.7.2:80").ok());
-    assert_eq!(ask(&outside, "192.168.7.2:80").unwrap(), "pod to 192.168.7.200");
-    assert_eq!(ask(&client, "192.168.7.1:30080").unwrap(), format!("pod to {client_ip}"));
-    // Within the cluster: only endpoints of the client's own node.
+    let expected = |status: &str, count: &str| Some((status.to_owned(), count.to_owned()));
+    until(expected("200", "1"), || health(&outside, "192.168.7.2:32000"));
+    until(expected("503", "0"), || health(&outside, "192.168.7.1:32000"));
+    // Source ranges apply only to the load balancer IP.
+    let mut restricted = spec.clone();
+    restricted["loadBalancerSourceRanges"] = json!(["10.9.0.0/16", "192.168.7.200/32"]);
+    lan.service(restricted.clone(), &[(pod_ip, &hosts[1])]);
+    until(None, || fetch(&client, "192.168.7.2:80").ok());
+    assert_eq!(fetch(&outside, "192.168.7.2:80").unwrap(), "pod to 192.168.7.200");
+    assert_eq!(fetch(&client, "192.168.7.1:30080").unwrap(), format!("pod to {client_ip}"));
+    // With `internalTrafficPolicy: Local`, only endpoints on the client's node are used.
     lan.service(json!({"internalTrafficPolicy": "Local"}), &[(pod_ip, &hosts[1])]);
     until(None, || health(&outside, "192.168.7.2:32000"));
     until(Some(std::io::ErrorKind::TimedOut), || {
-        ask(&client, "10.43.1.1:80").err().map(|error| error.kind())
+        fetch(&client, "10.43.1.1:80").err().map(|error| error.kind())
     });
-    assert!(ask(&pod, "10.43.1.1:80").is_ok());
+    assert!(fetch(&pod, "10.43.1.1:80").is_ok());
     lan.service(json!({}), &[]);
     until(Some(std::io::ErrorKind::ConnectionRefused), || {
-        ask(&outside, "192.168.7.1:30080").err().map(|error| error.kind())
+        fetch(&outside, "192.168.7.1:30080").err().map(|error| error.kind())
     });
 }
 
@@ -166,7 +166,7 @@ fn port(host_ip: Option<[u8; 4]>, protocol: &str) -> PortMapping {
 }
 
 #[test]
-fn one_port_of_the_host_leads_to_three_pods_by_address_and_protocol() {
+fn host_port_is_shared_by_host_ip_and_protocol() {
     let Some(lan) = Lan::new(PodNetworkMode::Vxlan) else { return };
     let mut host = lan.host(1);
     let outside = lan.outsider();
@@ -178,35 +178,38 @@ fn one_port_of_the_host_leads_to_three_pods_by_address_and_protocol() {
     serve(&second, "0.0.0.0:8080", "pod2");
     serve_udp(&third, 8080, "pod3");
     let check = |host: &super::lan::Host| {
-        // As upstream's test does: from the node's address to the loopback address.
-        let first = || ask_from(&host.space, node.into(), "127.0.0.1:54323").ok();
+        // As in upstream's conformance test, connect from the node IP to the loopback address.
+        let first = || fetch_from(&host.space, node.into(), "127.0.0.1:54323").ok();
         until(Some("pod1 to 192.168.7.1".to_owned()), first);
-        assert_eq!(ask(&host.space, "127.0.0.1:54323").unwrap(), "pod1 to 10.42.1.1");
-        let to_second = || ask(&host.space, "192.168.7.1:54323").ok();
+        assert_eq!(fetch(&host.space, "127.0.0.1:54323").unwrap(), "pod1 to 10.42.1.1");
+        let to_second = || fetch(&host.space, "192.168.7.1:54323").ok();
         until(Some("pod2 to 192.168.7.1".to_owned()), to_second);
         until(Some("pod3".to_owned()), udp_client(&host.space, "192.168.7.1:54323"));
-        assert_eq!(ask(&outside, "192.168.7.1:54323").unwrap(), "pod2 to 192.168.7.200");
+        assert_eq!(fetch(&outside, "192.168.7.1:54323").unwrap(), "pod2 to 192.168.7.200");
         until(Some("pod3".to_owned()), udp_client(&outside, "192.168.7.1:54323"));
-        assert_eq!(ask(&second, "192.168.7.1:54323").unwrap(), "pod2 to 10.42.1.1", "itself");
+        assert_eq!(fetch(&second, "192.168.7.1:54323").unwrap(), "pod2 to 10.42.1.1", "itself");
     };
     check(&host);
     host.stop();
     check(&host);
     host.start(&lan);
     check(&host);
-    // Another pod takes the port over: a client that keeps its own follows.
+    // Another pod takes over the host port, and an existing UDP flow follows.
     let waiting = udp_client(&outside, "192.168.7.1:54323");
     until(Some("pod3".to_owned()), &waiting);
     host.detach("pod3");
     host.detach("pod2");
     until(Some(std::io::ErrorKind::ConnectionRefused), || {
-        ask(&outside, "192.168.7.1:54323").err().map(|error| error.kind())
+        fetch(&outside, "192.168.7.1:54323").err().map(|error| error.kind())
     });
     let (fourth, fourth_ip) = host.pod("pod4", &[port(None, "TCP"), port(None, "UDP")]);
     assert_ne!(fourth_ip, second_ip);
     serve(&fourth, "0.0.0.0:8080", "pod4");
     serve_udp(&fourth, 8080, "pod4");
     until(Some("pod4".to_owned()), &waiting);
-    until(Some("pod4 to 192.168.7.200".to_owned()), || ask(&outside, "192.168.7.1:54323").ok());
-    assert!(ask(&host.space, "127.0.0.1:54323").unwrap().starts_with("pod1"), "the closer one");
+    until(Some("pod4 to 192.168.7.200".to_owned()), || fetch(&outside, "192.168.7.1:54323").ok());
+    assert!(
+        fetch(&host.space, "127.0.0.1:54323").unwrap().starts_with("pod1"),
+        "the specific host IP wins"
+    );
 }

@@ -1,4 +1,4 @@
-//! The network as the node runs it: it follows an API server and needs nobody's hand.
+//! Tests the node's complete network stack, driven only by an API server.
 
 use std::net::Ipv4Addr;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use clusterd::stdx::tasks::Tasks;
 use serde_json::json;
 
 use super::namespace::{Namespace, command};
-use super::podnet::{ask, serve};
+use super::podnet::{fetch, serve};
 
 async fn create(client: &SharedClient, gvr: Gvr, namespace: &str, body: Value) {
     let target = Target::all(&gvr, namespace);
@@ -35,7 +35,7 @@ fn config(directory: &std::path::Path) -> Config {
 }
 
 #[test]
-fn a_service_answers_by_address_and_name_and_survives_a_flush() {
+fn service_is_reachable_by_ip_and_name_and_survives_a_ruleset_flush() {
     let Some(space) = Namespace::new() else { return };
     let pod = Namespace::new().unwrap();
     let client = Namespace::new().unwrap();
@@ -47,7 +47,7 @@ fn a_service_answers_by_address_and_name_and_survives_a_flush() {
         Arc::new(builder.worker_threads(2).enable_all().build().unwrap())
     });
     let tasks = Tasks::new();
-    let inside = runtime.spawn({
+    let setup = runtime.spawn({
         let tasks = tasks.clone();
         async move {
             let server = FakeServer::new(SystemClock::shared());
@@ -77,28 +77,28 @@ fn a_service_answers_by_address_and_name_and_survives_a_flush() {
             (network, addresses[1])
         }
     });
-    let (network, address) = runtime.block_on(inside).unwrap();
+    let (network, address) = runtime.block_on(setup).unwrap();
     serve(&pod, "0.0.0.0:8080", "web");
     let service = "10.43.1.1:80";
     let eventually = || {
-        // The informer's next event may be on its way; how long that takes is nobody's promise.
-        let tries = (0..1_000).map(|_| ask(&client, service));
-        tries.filter_map(Result::ok).next().expect("the service answers")
+        // Retry, because the informer event may not have arrived yet.
+        let tries = (0..1_000).map(|_| fetch(&client, service));
+        tries.filter_map(Result::ok).next().expect("the Service is unreachable")
     };
     assert_eq!(eventually(), format!("web to {address}"));
     let found = client.run(|| lookup([10, 43, 0, 10].into(), b"\x03web\x07default\x03svc"));
     assert!(found.ends_with(&[10, 43, 1, 1]), "{found:?}");
     space.run(|| command("nft flush ruleset"));
-    assert_eq!(eventually(), format!("web to {address}"), "the rules come back by themselves");
+    assert_eq!(eventually(), format!("web to {address}"), "the rules must be restored");
     assert!(!space.run(|| inventory().unwrap()).is_empty());
     runtime.block_on(async { tasks.shutdown().await });
-    assert_eq!(ask(&client, service).unwrap(), format!("web to {address}"), "without a process");
+    assert_eq!(fetch(&client, service).unwrap(), format!("web to {address}"), "without a process");
     drop(network);
     space.run(|| uninstall().unwrap());
     assert_eq!(space.run(|| inventory().unwrap()), Vec::<String>::new());
 }
 
-/// Asks for the address of a name below cluster.local.
+/// Sends an A query for a name under cluster.local and returns the raw response.
 fn lookup(server: Ipv4Addr, labels: &[u8]) -> Vec<u8> {
     let mut query = vec![0, 1, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0];
     query.extend_from_slice(labels);

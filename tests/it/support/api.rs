@@ -1,6 +1,6 @@
-//! An API server on loopback with a store in a temporary directory, and a plain client for it.
+//! An in-process API server on loopback with a temporary store, and a minimal client for it.
 //!
-//! Why a token is a user here: these tests are about the server's behaviour, not about who may.
+//! The bearer token is used as the user name, because these tests are not about authentication.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -27,24 +27,24 @@ use http_body_util::BodyExt;
 use kube::client::Body;
 use serde_json::json;
 
-/// A token is a user's name; the user "nobody" may nothing.
-struct ByToken;
+/// Authenticates a bearer token as the user of that name. The user "nobody" has no permissions.
+struct TokenAuth;
 
 #[async_trait]
-impl Authenticator for ByToken {
-    async fn authenticate(&self, shown: &Credentials) -> Result<Option<User>> {
+impl Authenticator for TokenAuth {
+    async fn authenticate(&self, credentials: &Credentials) -> Result<Option<User>> {
         let user = |name: &String| User { name: name.clone(), ..User::default() };
-        Ok(shown.bearer.as_ref().filter(|token| *token != "unknown").map(user))
+        Ok(credentials.bearer.as_ref().filter(|token| *token != "unknown").map(user))
     }
 }
 
 #[async_trait]
-impl Authorizer for ByToken {
-    async fn authorize(&self, what: &Attributes) -> Decision {
-        match what.user.name.as_str() {
+impl Authorizer for TokenAuth {
+    async fn authorize(&self, attributes: &Attributes) -> Decision {
+        match attributes.user.name.as_str() {
             "nobody" | "system:anonymous" => Decision::NoOpinion(String::new()),
             "no-secrets"
-                if what
+                if attributes
                     .gvr
                     .as_ref()
                     .is_some_and(|gvr| ["*", "secrets"].contains(&&*gvr.resource)) =>
@@ -56,7 +56,7 @@ impl Authorizer for ByToken {
     }
 }
 
-/// A running server.
+/// A running test API server.
 pub struct Server {
     api: Arc<Api>,
     url: String,
@@ -64,16 +64,16 @@ pub struct Server {
     _dir: tempfile::TempDir,
 }
 
-/// An answer that was read to its end.
+/// A fully read HTTP response.
 #[derive(Debug)]
 pub struct Answer {
-    /// The HTTP status.
+    /// The HTTP status code.
     pub code: StatusCode,
-    /// The headers.
+    /// The response headers.
     pub headers: http::HeaderMap,
-    /// The body; null when it is no JSON.
+    /// The body parsed as JSON, or null if it is not JSON.
     pub value: Value,
-    /// The body.
+    /// The body as text.
     pub text: String,
 }
 
@@ -84,7 +84,7 @@ impl Server {
         Self::with_nodes(Arc::new(super::node::Echo(tasks.clone())), tasks).await
     }
 
-    /// The same with this way to the nodes.
+    /// Like [`Self::start`], with a custom transport to the nodes.
     pub async fn with_nodes(nodes: SharedNodeStreams, tasks: Tasks) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let store = Store::open(Config::new(dir.path().join("store")), &tasks).await.unwrap();
@@ -92,8 +92,8 @@ impl Server {
             data: Data::new(store),
             kinds: resources::all(),
             virtuals: resources::VIRTUAL.to_vec(),
-            authenticator: Arc::new(ByToken),
-            authorizers: vec![Arc::new(ByToken)],
+            authenticator: Arc::new(TokenAuth),
+            authorizers: vec![Arc::new(TokenAuth)],
             admission: Vec::new(),
             create_only: HashMap::new(),
             post_only: HashMap::new(),
@@ -106,14 +106,14 @@ impl Server {
             tasks: tasks.clone(),
         };
         let api = Api::new(parts);
-        let made = rcgen::generate_simple_self_signed(vec!["127.0.0.1".to_owned()]).unwrap();
+        let generated = rcgen::generate_simple_self_signed(vec!["127.0.0.1".to_owned()]).unwrap();
         let identity = pki::Identity {
-            certificate_pem: made.cert.pem(),
-            key_pem: made.signing_key.serialize_pem(),
+            certificate_pem: generated.cert.pem(),
+            key_pem: generated.signing_key.serialize_pem(),
         };
-        let shown = Arc::new(pki::SwapCertificate::default());
-        shown.set(&identity).unwrap();
-        let tls = pki::server_config(shown, &[], &[b"h2", b"http/1.1"]).unwrap();
+        let certificate = Arc::new(pki::SwapCertificate::default());
+        certificate.set(&identity).unwrap();
+        let tls = pki::server_config(certificate, &[], &[b"h2", b"http/1.1"]).unwrap();
         let socket = tokio::net::TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
         let url = format!("https://{}", socket.local_addr().unwrap());
         server::serve(&api, Listener { socket, tls: Arc::new(tls), protocols: Vec::new() });
@@ -123,18 +123,18 @@ impl Server {
         this
     }
 
-    /// Ends it, as SIGTERM does.
+    /// Shuts the server down gracefully.
     pub async fn stop(self) {
         self.tasks.shutdown().await;
     }
 
-    /// A client in the server's own process.
+    /// Returns an in-process client for the user `name`.
     pub fn local(&self, name: &str) -> LocalClient {
         let user = User { name: name.to_owned(), ..User::default() };
         LocalClient::new(self.api.clone(), user, "test")
     }
 
-    /// kube's client as the user `token`.
+    /// Returns a kube-rs client for the user `token`.
     pub fn client(&self, token: &str) -> kube::Client {
         let mut config = kube::Config::new(self.url.parse().unwrap());
         config.accept_invalid_certs = true;
@@ -144,7 +144,7 @@ impl Server {
         kube::Client::try_from(config).unwrap()
     }
 
-    /// Sends one request as `token` and leaves the body to the caller.
+    /// Sends a request as `token` and returns the response without reading its body.
     pub async fn send(&self, token: &str, request: Request<Vec<u8>>) -> Response<Body> {
         self.client(token).send(request.map(Body::from)).await.unwrap()
     }
@@ -164,38 +164,38 @@ impl Server {
         read(self.send("admin", request.body(body.into()).unwrap()).await).await
     }
 
-    /// GET.
+    /// Sends a GET request.
     pub async fn get(&self, path: &str) -> Answer {
         self.call(Method::GET, path, &[], "").await
     }
 
-    /// POST of JSON.
+    /// Sends a POST request with a JSON body.
     pub async fn post(&self, path: &str, body: Value) -> Answer {
         self.call(Method::POST, path, &[JSON], body.to_string()).await
     }
 
-    /// PUT of JSON.
+    /// Sends a PUT request with a JSON body.
     pub async fn put(&self, path: &str, body: Value) -> Answer {
         self.call(Method::PUT, path, &[JSON], body.to_string()).await
     }
 
-    /// PATCH of a content type.
+    /// Sends a PATCH request with the content type `kind`.
     pub async fn patch(&self, path: &str, kind: &str, body: Value) -> Answer {
         self.call(Method::PATCH, path, &[("content-type", kind)], body.to_string()).await
     }
 
-    /// DELETE with options.
+    /// Sends a DELETE request with optional DeleteOptions.
     pub async fn delete(&self, path: &str, options: Value) -> Answer {
         let body = if options.is_null() { String::new() } else { options.to_string() };
         self.call(Method::DELETE, path, &[JSON], body).await
     }
 
-    /// The first `count` events of a watch, as (type, object).
+    /// Returns the type and object of the first `count` events of a watch.
     pub async fn watch(&self, path: &str, count: usize) -> Vec<(String, Value)> {
         self.follow(path).await.take(count).collect().await
     }
 
-    /// The events of a watch.
+    /// Starts a watch and returns its event stream.
     pub async fn follow(
         &self,
         path: &str,
@@ -220,10 +220,10 @@ impl Server {
     }
 }
 
-/// The content type of most bodies.
+/// The JSON content type header.
 pub const JSON: (&str, &str) = ("content-type", "application/json");
 
-/// Reads an answer to its end.
+/// Reads a response's body to the end.
 pub async fn read(reply: Response<Body>) -> Answer {
     let (parts, body) = reply.into_parts();
     let bytes = body.collect().await.unwrap().to_bytes();

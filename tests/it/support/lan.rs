@@ -1,7 +1,6 @@
-//! Masters as processes, each in a network namespace of its own, on one link with a client.
+//! Runs masters as processes, each in its own network namespace, bridged to a client namespace.
 //!
-//! Why processes: only they can be killed, stopped in their steps and cut off as in real life. They
-//! run no pods, so no engine is needed.
+//! Real processes can be killed, paused and partitioned. They run no pods, so Docker is not needed.
 
 use std::fs::File;
 use std::path::PathBuf;
@@ -16,48 +15,48 @@ use rustix::process::{Pid, Signal, kill_process};
 use super::wait::{show_end, text, within};
 use crate::net::namespace::{Namespace, command};
 
-/// The executable. Where times are judged, `scripts/chaos` names a release one.
+/// The path of the executable. `scripts/chaos` sets a release build when it checks timings.
 pub static CLUSTERD: LazyLock<String> = LazyLock::new(|| {
     std::env::var("CLUSTERD_BIN").unwrap_or_else(|_| env!("CARGO_BIN_EXE_clusterd").to_owned())
 });
-/// How long anything may take before it counts as never; generous, for a loaded machine.
+/// The timeout for polling, generous enough for a loaded machine.
 pub const PATIENCE: Duration = Duration::from_secs(180);
-/// The same for one command, which `timeout` ends.
-const COMMAND_SECONDS: &str = "60";
-const LINK: &str = "10.96.8";
-/// The client's place on the link.
-const CLIENT: usize = 200;
+/// The timeout of one command, in seconds.
+const COMMAND_TIMEOUT_SECONDS: &str = "60";
+const SUBNET_PREFIX: &str = "10.96.8";
+/// The last octet of the client's address.
+const CLIENT_OCTET: usize = 200;
 
-/// Looks again and again until there is an answer.
-pub fn eventually<T>(what: &str, look: impl FnMut() -> Option<T>) -> T {
-    within(PATIENCE, what, look)
+/// Polls until `poll` returns a value. Panics on timeout.
+pub fn eventually<T>(what: &str, poll: impl FnMut() -> Option<T>) -> T {
+    within(PATIENCE, what, poll)
 }
 
-/// A master's machine.
+/// A master's simulated machine.
 pub struct Master {
-    /// Its place among the others, from 1; also its name (`m1`).
+    /// The 1-based number used in its name (`m1`) and its initial address.
     pub number: usize,
-    /// Its network.
+    /// Its network namespace.
     pub space: Namespace,
-    /// Its files.
+    /// The directory with its data, kubeconfig and log.
     pub dir: tempfile::TempDir,
-    /// Its address on the link.
+    /// Its IP address on the bridge.
     pub address: String,
     process: Option<Child>,
 }
 
 impl Master {
-    /// A file or folder of its own.
+    /// Returns the path of a file in the master's directory.
     pub fn path(&self, name: &str) -> PathBuf {
         self.dir.path().join(name)
     }
 
-    /// Its name in the cluster.
+    /// Returns the master's node name.
     pub fn name(&self) -> String {
         format!("m{}", self.number)
     }
 
-    /// Where it answers.
+    /// Returns the URL of the master's API server.
     pub fn url(&self) -> String {
         format!("https://{}:6443", self.address)
     }
@@ -70,37 +69,37 @@ impl Master {
         command
     }
 
-    /// Runs the executable to its end.
+    /// Runs a `clusterd` command in the master's namespace and returns its output.
     pub fn run(&self, line: &str) -> Output {
-        let words = [COMMAND_SECONDS, &CLUSTERD].into_iter().chain(line.split_whitespace());
+        let words = [COMMAND_TIMEOUT_SECONDS, &CLUSTERD].into_iter().chain(line.split_whitespace());
         let mut command = self.command("timeout", &words.collect::<Vec<_>>());
-        // Of this master alone: `ctl` would go on with another one, and hide what is wrong here.
+        // Disable client failover, which would hide this master's failures.
         if let Ok(text) = std::fs::read_to_string(self.path("kubeconfig")) {
-            let alone = self.path("kubeconfig-alone");
-            std::fs::write(&alone, text.replace(MASTERS, "unknown")).unwrap();
-            command.env("KUBECONFIG", alone);
+            let single_server = self.path("kubeconfig-alone");
+            std::fs::write(&single_server, text.replace(MASTERS, "unknown")).unwrap();
+            command.env("KUBECONFIG", single_server);
         }
         self.space.run(move || command.output().unwrap())
     }
 
-    /// The same, which must succeed: what it prints.
+    /// Like [`Self::run`], but asserts success and returns stdout.
     pub fn must(&self, line: &str) -> String {
         let output = self.run(line);
         assert!(output.status.success(), "m{}: clusterd {line}: {}", self.number, text(&output));
         String::from_utf8(output.stdout).unwrap()
     }
 
-    /// `ctl …`, as a value.
+    /// Runs a `ctl` command and parses its JSON output.
     pub fn json(&self, line: &str) -> Value {
         serde_json::from_str(&self.must(&format!("ctl {line} -o json"))).unwrap()
     }
 
-    /// The arguments of its server.
-    pub fn arguments(&self, more: &str) -> String {
+    /// Returns the server's command line, followed by `extra_args`.
+    pub fn arguments(&self, extra_args: &str) -> String {
         let (data, kubeconfig) = (self.path("data"), self.path("kubeconfig"));
         format!(
             "server --disable-agent --node-name {} --node-ip {} --data-dir {} --write-kubeconfig {} \
-             {more}",
+             {extra_args}",
             self.name(),
             self.address,
             data.display(),
@@ -108,51 +107,51 @@ impl Master {
         )
     }
 
-    /// Starts its server without waiting for it.
-    pub fn start(&mut self, more: &str) {
+    /// Starts the server without waiting for readiness.
+    pub fn start(&mut self, extra_args: &str) {
         let log = File::options().create(true).append(true).open(self.path("log")).unwrap();
-        let arguments = self.arguments(more);
+        let arguments = self.arguments(extra_args);
         let mut command =
             self.command(&CLUSTERD, &arguments.split_whitespace().collect::<Vec<_>>());
         command.stdout(log.try_clone().unwrap()).stderr(log);
         self.process = Some(self.space.run(move || command.spawn().unwrap()));
     }
 
-    /// Waits until it is ready.
+    /// Waits until `/readyz` succeeds.
     pub fn ready(&mut self) {
         eventually(&format!("m{} is ready", self.number), || {
             let ended = self.process.as_mut().unwrap().try_wait().unwrap();
-            assert!(ended.is_none(), "m{} has ended: {ended:?}", self.number);
+            assert!(ended.is_none(), "m{} exited: {ended:?}", self.number);
             self.run("ctl get --raw /readyz").status.success().then_some(())
         });
     }
 
-    /// Sends its server a signal.
+    /// Sends a signal to the server.
     pub fn signal(&self, signal: Signal) {
         kill_process(Pid::from_child(self.process.as_ref().unwrap()), signal).unwrap();
     }
 
-    /// Ends its server; gives its exit code.
+    /// Sends a signal, waits for the server to exit and returns its exit code.
     pub fn end(&mut self, signal: Signal) -> Option<i32> {
         self.signal(signal);
         self.ended()
     }
 
-    /// Waits until its server has ended; gives its exit code.
+    /// Waits for the server to exit and returns its exit code.
     pub fn ended(&mut self) -> Option<i32> {
         let mut process = self.process.take().unwrap();
         let status =
-            eventually(&format!("m{} has ended", self.number), || process.try_wait().unwrap());
+            eventually(&format!("m{} has exited", self.number), || process.try_wait().unwrap());
         status.code()
     }
 
-    /// How to reach this master as the administrator, from the client's place.
+    /// Returns admin credentials for this master only, at its bridge address.
     pub fn access(&self) -> Access {
         let access = kubeconfig::load(&self.path("kubeconfig"), None).unwrap();
         Access { server: self.url(), others: Vec::new(), ..access }
     }
 
-    /// It hears nothing any more; what it says still arrives.
+    /// Drops all incoming packets. Outgoing packets are still delivered.
     pub fn deafen(&self) {
         self.space.run(|| {
             command("nft add table inet chaos");
@@ -163,17 +162,17 @@ impl Master {
         });
     }
 
-    /// It hears again.
+    /// Stops dropping incoming packets.
     pub fn heal(&self) {
         self.space.run(|| command("nft delete table inet chaos"));
     }
 
-    /// Takes another address on the link.
-    pub fn move_to(&mut self, place: usize) {
-        let (old, new) = (self.address.clone(), format!("{LINK}.{place}"));
+    /// Changes the last octet of the master's IP address.
+    pub fn move_to(&mut self, octet: usize) {
+        let (old, new) = (self.address.clone(), format!("{SUBNET_PREFIX}.{octet}"));
         self.address.clone_from(&new);
         self.space.run(move || {
-            // In this order: a second address of the same range goes with the first.
+            // Delete first: removing a primary address also removes secondary ones in its subnet.
             command(&format!("ip addr del {old}/24 dev cable"));
             command(&format!("ip addr add {new}/24 dev cable"));
         });
@@ -190,17 +189,18 @@ impl Drop for Master {
     }
 }
 
-/// The machines and the link between them.
+/// A bridged network of masters and one client.
 pub struct Lan {
-    /// The masters; the first founds the cluster.
+    /// The masters. The first one bootstraps the cluster.
     pub masters: Vec<Master>,
-    /// Whoever talks to them from outside.
+    /// The network namespace for clients.
     pub client: Namespace,
     switch: Namespace,
 }
 
 impl Lan {
-    /// Machines without a cluster; `None`, and a word why, where none can be made.
+    /// Creates the machines without starting servers. Skips the test and returns `None` without
+    /// privileges.
     pub fn new(masters: usize) -> Option<Self> {
         let (switch, client) = (Namespace::new()?, Namespace::new()?);
         switch.run(|| {
@@ -208,55 +208,55 @@ impl Lan {
             command("ip link set bridge up");
         });
         let mut lan = Self { masters: Vec::new(), client, switch };
-        plug(&lan.switch, &lan.client, CLIENT);
+        plug(&lan.switch, &lan.client, CLIENT_OCTET);
         (0..masters).try_for_each(|_| lan.add())?;
         Some(lan)
     }
 
-    /// One more machine.
+    /// Adds a machine.
     pub fn add(&mut self) -> Option<()> {
         let number = self.masters.len() + 1;
         let (space, dir) = (Namespace::new()?, tempfile::tempdir().unwrap());
         plug(&self.switch, &space, number);
-        let address = format!("{LINK}.{number}");
+        let address = format!("{SUBNET_PREFIX}.{number}");
         self.masters.push(Master { number, space, dir, address, process: None });
         Some(())
     }
 
-    /// A cluster on all machines.
+    /// Creates the machines and starts a cluster on all of them.
     pub fn start(masters: usize) -> Option<Self> {
         let mut lan = Self::new(masters)?;
         lan.masters[0].start("");
         lan.masters[0].ready();
-        for at in 1..masters {
-            lan.join(at);
+        for index in 1..masters {
+            lan.join(index);
         }
         Some(lan)
     }
 
-    /// Has the machine at `at` join the first one's cluster; waits until it is ready.
-    pub fn join(&mut self, at: usize) {
+    /// Joins the master at `index` to the first master's cluster and waits until it is ready.
+    pub fn join(&mut self, index: usize) {
         let token = self.masters[0].must("token create --master");
-        self.join_with(at, &token);
+        self.join_with(index, &token);
     }
 
-    /// The same with a token that was made before.
-    pub fn join_with(&mut self, at: usize, token: &str) {
-        let (url, joining) = (self.masters[0].url(), &mut self.masters[at]);
+    /// Like [`Self::join`], with an existing token.
+    pub fn join_with(&mut self, index: usize, token: &str) {
+        let (url, joining) = (self.masters[0].url(), &mut self.masters[index]);
         std::fs::write(joining.path("token"), token).unwrap();
         let token = joining.path("token").display().to_string();
         joining.start(&format!("--join {url} --token-file {token}"));
         joining.ready();
     }
 
-    /// Gives a machine that is no master a place on the link.
-    pub fn plug(&self, space: &Namespace, place: usize) {
-        plug(&self.switch, space, place);
+    /// Connects another namespace to the bridge, with this last address octet.
+    pub fn plug(&self, space: &Namespace, octet: usize) {
+        plug(&self.switch, space, octet);
     }
 
-    /// The place of the master that leads, as one that answers has it.
+    /// Returns the index of the leader, as reported by any reachable master.
     pub fn leader(&self) -> usize {
-        eventually("somebody leads", || {
+        eventually("a leader is elected", || {
             self.masters.iter().filter(|master| master.process.is_some()).find_map(|master| {
                 let listed = master.run("member list");
                 let listed = String::from_utf8(listed.stdout).unwrap();
@@ -268,15 +268,15 @@ impl Lan {
     }
 }
 
-fn plug(switch: &Namespace, space: &Namespace, place: usize) {
-    let far = space.path.display().to_string();
+fn plug(switch: &Namespace, space: &Namespace, octet: usize) {
+    let netns_path = space.path.display().to_string();
     switch.run(move || {
-        command(&format!("ip link add port{place} type veth peer name cable netns {far}"));
-        command(&format!("ip link set port{place} master bridge up"));
+        command(&format!("ip link add port{octet} type veth peer name cable netns {netns_path}"));
+        command(&format!("ip link set port{octet} master bridge up"));
     });
     space.run(move || {
         command("ip link set lo up");
-        command(&format!("ip addr add {LINK}.{place}/24 dev cable"));
+        command(&format!("ip addr add {SUBNET_PREFIX}.{octet}/24 dev cable"));
         command("ip link set cable up");
     });
 }

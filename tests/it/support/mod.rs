@@ -1,4 +1,4 @@
-//! What several test modules need.
+//! Helpers shared by the integration tests.
 
 pub mod api;
 pub mod lan;
@@ -17,11 +17,11 @@ use clusterd::stdx::tasks::Tasks;
 use http_body_util::Full;
 
 /// Reports that a test, or a part of one, cannot run here. With `CI=true` the test fails instead.
-pub fn skipped(why: &str) {
+pub fn skipped(reason: &str) {
     use std::io::Write;
     let in_ci = std::env::var("CI").is_ok_and(|value| value == "true");
-    assert!(!in_ci, "no test may be skipped when CI=true: {why}");
-    let line = format!("skipped {}: {why}\n", std::thread::current().name().unwrap_or("a test"));
+    assert!(!in_ci, "no test may be skipped when CI=true: {reason}");
+    let line = format!("skipped {}: {reason}\n", std::thread::current().name().unwrap_or("a test"));
     // The harness would hide the output of `eprintln!` for a test that passes.
     let _ = std::io::stderr().write_all(line.as_bytes());
     // `scripts/test` prints this file in its summary.
@@ -49,12 +49,12 @@ pub async fn docker(socket: &str) -> Option<Arc<DockerEngine>> {
     None
 }
 
-/// Creates something as whoever `access` is for; gives the answer.
+/// POSTs a JSON object with the credentials in `access` and returns the response body.
 pub fn post(access: &Access, path: &str, body: &Value) -> Value {
     let http = Http::new(access, "test", Tasks::new()).unwrap();
     let body = Full::new(serde_json::to_vec(body).unwrap().into());
     let request = http::Request::post(path).header("content-type", "application/json");
     let runtime = tokio::runtime::Runtime::new().unwrap();
-    let answer = runtime.block_on(http.call(request.body(body).unwrap())).unwrap();
-    serde_json::from_slice(&answer).unwrap()
+    let response = runtime.block_on(http.call(request.body(body).unwrap())).unwrap();
+    serde_json::from_slice(&response).unwrap()
 }

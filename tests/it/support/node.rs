@@ -1,4 +1,4 @@
-//! A node that repeats what it is asked, and on a WebSocket what it is told. It knows what it uses.
+//! A fake kubelet that echoes request URIs and WebSocket messages, and serves fixed resource usage.
 
 use async_trait::async_trait;
 use clusterd::client::node::{NodeBody, NodeStreams, full_body};
@@ -12,12 +12,12 @@ use tokio_tungstenite::WebSocketStream;
 use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
 use tokio_tungstenite::tungstenite::protocol::Role;
 
-/// A quarter of a processor and a gibibyte, over 15 seconds.
+/// A stats summary with 250m CPU and 1Gi memory over a 15-second window.
 const SUMMARY: &str = r#"{"window": 15.0, "pods": [], "node": {
     "cpu": {"time": "2026-01-01T00:00:00Z", "usageNanoCores": 250000000},
     "memory": {"workingSetBytes": 1073741824}}}"#;
 
-/// See the module.
+/// The fake kubelet. WebSocket sessions run on the given tasks.
 pub struct Echo(pub Tasks);
 
 #[async_trait]

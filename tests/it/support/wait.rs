@@ -1,33 +1,33 @@
-//! Waiting for processes and the kernel, and what they have said.
+//! Helpers for polling and for inspecting process output.
 
 use std::path::Path;
 use std::process::Output;
 use std::time::{Duration, Instant};
 
-/// Between two looks at what nobody announces.
+/// The polling interval.
 pub const PAUSE: Duration = Duration::from_millis(100);
-/// Lines of a log that are shown when a test fails.
+/// The number of log lines printed when a test fails.
 const LOG_LINES: usize = 60;
 
-/// Looks again and again until there is an answer; longer than `patience` counts as never.
-#[allow(clippy::disallowed_methods)] // processes and the kernel announce nothing to wait on
-pub fn within<T>(patience: Duration, what: &str, mut look: impl FnMut() -> Option<T>) -> T {
-    let end = Instant::now() + patience;
+/// Polls until `poll` returns a value. Panics after `timeout`.
+#[allow(clippy::disallowed_methods)] // there is no event to wait for
+pub fn within<T>(timeout: Duration, what: &str, mut poll: impl FnMut() -> Option<T>) -> T {
+    let deadline = Instant::now() + timeout;
     loop {
-        if let Some(found) = look() {
+        if let Some(found) = poll() {
             return found;
         }
-        assert!(Instant::now() < end, "never came true: {what}");
+        assert!(Instant::now() < deadline, "timed out waiting until {what}");
         std::thread::sleep(PAUSE);
     }
 }
 
-/// What a command has said.
+/// Returns a command's stdout followed by its stderr.
 pub fn text(output: &Output) -> String {
     [&output.stdout[..], &output.stderr[..]].map(String::from_utf8_lossy).concat()
 }
 
-/// Shows the end of a process's log if the test has failed.
+/// Prints the tail of a log file if the test is failing.
 pub fn show_end(name: &str, log: &Path) {
     if std::thread::panicking() {
         let log = std::fs::read_to_string(log).unwrap_or_default();

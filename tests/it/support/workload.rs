@@ -1,12 +1,12 @@
-//! Clients that write, count and watch through several masters while these suffer, and a verdict on
-//! what they were told.
+//! A workload that writes and watches through several masters during fault injection, and checks the
+//! results.
 //!
-//! What is checked, whatever happened to the masters:
-//! - each object whose creation was acknowledged is there in the end, on every master;
-//! - a counter is never read lower than the highest value that was acknowledged before the read
-//!   began, and counts each acknowledged step once;
-//! - every watch, resumed wherever it broke, has seen each object come exactly once and in the order
-//!   of revisions, and all watches have seen the same.
+//! These invariants must hold:
+//! - Every acknowledged object exists on every master at the end.
+//! - A read of the counter is never lower than a value acknowledged before the read began, and each
+//!   acknowledged increment counts exactly once.
+//! - Every watch, resumed after each disconnect, sees each creation exactly once and in revision order,
+//!   and all watches see the same events.
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
@@ -24,61 +24,61 @@ use serde_json::json;
 
 const NAMESPACE: &str = "default";
 const COUNTER: &str = "counter";
-/// Between two attempts at a master that does not answer.
-const PAUSE: Duration = Duration::from_millis(20);
-/// How long one request may take; its outcome is unknown then.
-const REQUEST_MAX: Duration = Duration::from_secs(10);
-/// Between two writes of a client: faults are to meet all sorts of moments, not a full queue.
-const PACE: Duration = Duration::from_millis(5);
+/// The delay before retrying a failed request.
+const RETRY_DELAY: Duration = Duration::from_millis(20);
+/// The timeout of one request. After it, the outcome is unknown.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+/// The delay between a client's writes, so that faults hit varied states instead of a saturated queue.
+const WRITE_INTERVAL: Duration = Duration::from_millis(5);
 
-fn maps() -> Gvr {
+fn config_maps() -> Gvr {
     Gvr::new("", "v1", "configmaps")
 }
 
-fn late(_: tokio::time::error::Elapsed) -> Status {
-    Status::timeout("the test's own")
+fn timed_out(_: tokio::time::error::Elapsed) -> Status {
+    Status::timeout("client-side timeout")
 }
 
-/// What the clients share with who torments the masters.
+/// State shared between the workload and the fault injector.
 #[derive(Default)]
 pub struct Shared {
-    /// Objects that each master has acknowledged.
+    /// The number of objects acknowledged by each master.
     pub written: Vec<AtomicUsize>,
-    /// The longest time for which each master acknowledged nothing, in milliseconds.
-    pub longest: Vec<AtomicU64>,
-    over: AtomicBool,
+    /// The longest gap between acknowledged writes on each master, in milliseconds.
+    pub longest_gap: Vec<AtomicU64>,
+    finished: AtomicBool,
     /// The highest acknowledged value of the counter.
     highest: AtomicU64,
-    /// Steps of the counter: acknowledged, and perhaps done.
-    steps: (AtomicU64, AtomicU64),
-    faults: Mutex<Vec<String>>,
+    /// Counter increments that were acknowledged, and those with an unknown outcome.
+    increments: (AtomicU64, AtomicU64),
+    violations: Mutex<Vec<String>>,
 }
 
 impl Shared {
-    /// For so many masters.
+    /// Creates the state for this number of masters.
     pub fn new(masters: usize) -> Arc<Self> {
         let mut this = Self::default();
         this.written.resize_with(masters, AtomicUsize::default);
-        this.longest.resize_with(masters, AtomicU64::default);
+        this.longest_gap.resize_with(masters, AtomicU64::default);
         Arc::new(this)
     }
 
-    /// No more writes; the watches are read to their end.
+    /// Stops the writers. The watches continue until they have caught up.
     pub fn finish(&self) {
-        self.over.store(true, Ordering::SeqCst);
+        self.finished.store(true, Ordering::SeqCst);
     }
 
-    fn is_over(&self) -> bool {
-        self.over.load(Ordering::SeqCst)
+    fn is_finished(&self) -> bool {
+        self.finished.load(Ordering::SeqCst)
     }
 
-    fn fault(&self, what: String) {
-        println!("FAULT: {what}");
-        self.faults.lock().push(what);
+    fn report_violation(&self, what: String) {
+        println!("VIOLATION: {what}");
+        self.violations.lock().push(what);
     }
 }
 
-/// Runs the clients until [`Shared::finish`]; gives what they hold against the masters.
+/// Runs the clients until [`Shared::finish`] and returns the invariant violations.
 pub fn run(accesses: &[Access], shared: &Arc<Shared>) -> Vec<String> {
     let mut runtime = tokio::runtime::Builder::new_multi_thread();
     let runtime = runtime.worker_threads(2).enable_all().build().unwrap();
@@ -88,8 +88,8 @@ pub fn run(accesses: &[Access], shared: &Arc<Shared>) -> Vec<String> {
             .iter()
             .map(|access| Http::new(access, "workload", tasks.clone()).unwrap())
             .collect();
-        let start = begin(&clients[0]).await;
-        let write = clients.iter().enumerate().map(|(at, http)| write(at, http, shared));
+        let start = create_counter(&clients[0]).await;
+        let write = clients.iter().enumerate().map(|(index, http)| write(index, http, shared));
         let count = clients.iter().map(|http| count(http, shared));
         let end = Arc::new(AtomicU64::new(u64::MAX));
         let watch = clients.iter().map(|http| watch(http, start, &end, shared));
@@ -102,123 +102,126 @@ pub fn run(accesses: &[Access], shared: &Arc<Shared>) -> Vec<String> {
             let last = until_ok(|| list(&clients[0])).await.0;
             end.store(last, Ordering::SeqCst);
         };
-        let (seen, ()) = futures::future::join(futures::future::join_all(watch), work).await;
+        let (observed, ()) = futures::future::join(futures::future::join_all(watch), work).await;
         let mut lists = Vec::new();
         for http in &clients {
             lists.push(until_ok(|| list(http)).await.1);
         }
-        judge(shared, &lists, &seen);
-        // Their idle connections would be waited for.
+        check_invariants(shared, &lists, &observed);
+        // Close idle connections, which would delay the shutdown.
         drop(clients);
         tasks.shutdown().await;
     });
-    std::mem::take(&mut *shared.faults.lock())
+    std::mem::take(&mut *shared.violations.lock())
 }
 
-async fn until_ok<T, F: Future<Output = Result<T, Status>>>(ask: impl Fn() -> F) -> T {
+async fn until_ok<T, F: Future<Output = Result<T, Status>>>(request: impl Fn() -> F) -> T {
     loop {
-        match tokio::time::timeout(REQUEST_MAX, ask()).await {
-            Ok(Ok(answer)) => return answer,
-            _ => tokio::time::sleep(PAUSE).await,
+        match tokio::time::timeout(REQUEST_TIMEOUT, request()).await {
+            Ok(Ok(response)) => return response,
+            _ => tokio::time::sleep(RETRY_DELAY).await,
         }
     }
 }
 
-/// Makes the counter; gives the revision behind which everything counts.
-async fn begin(http: &Http) -> u64 {
+/// Creates the counter and returns its revision, from which the watches start.
+async fn create_counter(http: &Http) -> u64 {
     let map = json!({"metadata": {"name": COUNTER, "namespace": NAMESPACE}, "data": {"n": "0"}});
-    let target = Target::all(&maps(), NAMESPACE);
-    let made = http.create(&target, map, &WriteOptions::default()).await.unwrap();
-    meta::resource_version(&made).parse().unwrap()
+    let target = Target::all(&config_maps(), NAMESPACE);
+    let created = http.create(&target, map, &WriteOptions::default()).await.unwrap();
+    meta::resource_version(&created).parse().unwrap()
 }
 
-/// The revision and the names of all maps of the workload.
+/// Lists the workload's ConfigMaps. Returns the revision and their names.
 async fn list(http: &Http) -> Result<(u64, Vec<String>), Status> {
-    let list = http.list(&Target::all(&maps(), NAMESPACE), &ListOptions::default()).await?;
+    let list = http.list(&Target::all(&config_maps(), NAMESPACE), &ListOptions::default()).await?;
     let read = |item: &bytes::Bytes| -> Value { serde_json::from_slice(item).unwrap() };
     let names = list.items.iter().map(|item| meta::name(&read(item)).to_owned());
     Ok((list.resource_version, names.filter(|name| name.starts_with("w-")).collect()))
 }
 
-/// Creates one object after the other; each is tried until it is known to be there.
-async fn write(at: usize, http: &Http, shared: &Shared) {
-    let target = Target::all(&maps(), NAMESPACE);
-    let mut last = Instant::now();
-    while !shared.is_over() {
-        let number = shared.written[at].load(Ordering::SeqCst);
-        let map = json!({"metadata": {"name": format!("w-{at}-{number:06}"),
-            "namespace": NAMESPACE}, "data": {"by": at.to_string()}});
+/// Creates objects sequentially, retrying each until it is known to exist.
+async fn write(index: usize, http: &Http, shared: &Shared) {
+    let target = Target::all(&config_maps(), NAMESPACE);
+    let mut last = Instant::current();
+    while !shared.is_finished() {
+        let number = shared.written[index].load(Ordering::SeqCst);
+        let map = json!({"metadata": {"name": format!("w-{index}-{number:06}"),
+            "namespace": NAMESPACE}, "data": {"by": index.to_string()}});
         let options = WriteOptions::default();
-        let made = tokio::time::timeout(REQUEST_MAX, http.create(&target, map, &options)).await;
-        match made.map_err(late).flatten() {
-            Err(status) if !status.is_already_exists() => tokio::time::sleep(PAUSE).await,
+        let created =
+            tokio::time::timeout(REQUEST_TIMEOUT, http.create(&target, map, &options)).await;
+        match created.map_err(timed_out).flatten() {
+            Err(status) if !status.is_already_exists() => tokio::time::sleep(RETRY_DELAY).await,
             _ => {
                 let gap = last.elapsed().as_millis() as u64;
-                shared.longest[at].fetch_max(gap, Ordering::SeqCst);
-                last = Instant::now();
-                shared.written[at].fetch_add(1, Ordering::SeqCst);
-                tokio::time::sleep(PACE).await;
+                shared.longest_gap[index].fetch_max(gap, Ordering::SeqCst);
+                last = Instant::current();
+                shared.written[index].fetch_add(1, Ordering::SeqCst);
+                tokio::time::sleep(WRITE_INTERVAL).await;
             }
         }
     }
 }
 
-/// Counts on with what it has read, as long as nobody else did.
+/// Increments the counter with optimistic concurrency.
 async fn count(http: &Http, shared: &Shared) {
-    let target = Target::object(&maps(), NAMESPACE, COUNTER);
+    let target = Target::object(&config_maps(), NAMESPACE, COUNTER);
     let value = |map: &Value| -> u64 { map["data"]["n"].as_str().unwrap().parse().unwrap() };
-    while !shared.is_over() {
+    while !shared.is_finished() {
         let floor = shared.highest.load(Ordering::SeqCst);
-        let read = tokio::time::timeout(REQUEST_MAX, http.get(&target)).await;
-        let Ok(mut map) = read.map_err(late).flatten() else {
-            tokio::time::sleep(PAUSE).await;
+        let read = tokio::time::timeout(REQUEST_TIMEOUT, http.get(&target)).await;
+        let Ok(mut map) = read.map_err(timed_out).flatten() else {
+            tokio::time::sleep(RETRY_DELAY).await;
             continue;
         };
-        let now = value(&map);
-        if now < floor {
-            shared.fault(format!("a read gave {now} when {floor} was acknowledged before"));
+        let current = value(&map);
+        if current < floor {
+            shared.report_violation(format!(
+                "stale read: got {current} after {floor} was acknowledged"
+            ));
         }
-        map["data"]["n"] = json!((now + 1).to_string());
+        map["data"]["n"] = json!((current + 1).to_string());
         let options = WriteOptions::default();
-        let put = tokio::time::timeout(REQUEST_MAX, http.update(&target, map, &options)).await;
-        match put.map_err(late).flatten() {
+        let put = tokio::time::timeout(REQUEST_TIMEOUT, http.update(&target, map, &options)).await;
+        match put.map_err(timed_out).flatten() {
             Ok(map) => {
                 shared.highest.fetch_max(value(&map), Ordering::SeqCst);
-                shared.steps.0.fetch_add(1, Ordering::SeqCst);
+                shared.increments.0.fetch_add(1, Ordering::SeqCst);
             }
             Err(status) if status.is_conflict() => {}
             Err(_) => {
-                shared.steps.1.fetch_add(1, Ordering::SeqCst);
+                shared.increments.1.fetch_add(1, Ordering::SeqCst);
             }
         }
-        tokio::time::sleep(PACE).await;
+        tokio::time::sleep(WRITE_INTERVAL).await;
     }
 }
 
-/// Each change as a watch told it: revision and name.
-type Seen = Vec<(u64, String)>;
+/// The revision and object name of each watch event.
+type WatchLog = Vec<(u64, String)>;
 
-/// Follows all maps from `start` up to the revision `end`, once that is known.
-async fn watch(http: &Http, start: u64, end: &AtomicU64, shared: &Shared) -> Seen {
-    let mut seen: Seen = Vec::new();
+/// Watches all ConfigMaps from `start` until revision `end`, which is set when the writers finish.
+async fn watch(http: &Http, start: u64, end: &AtomicU64, shared: &Shared) -> WatchLog {
+    let mut observed: WatchLog = Vec::new();
     let mut reached = start;
     while reached < end.load(Ordering::SeqCst) {
         let options = ListOptions {
             resource_version: reached.to_string(),
             allow_bookmarks: true,
-            // It ends often, so that the end is noticed and resuming is tried.
+            // A short timeout exercises resumption and lets the loop notice `end`.
             timeout_seconds: 3,
             ..ListOptions::default()
         };
-        let target = Target::all(&maps(), NAMESPACE);
+        let target = Target::all(&config_maps(), NAMESPACE);
         let opened = http.watch(&target, &options);
         let Ok(mut events) =
-            tokio::time::timeout(REQUEST_MAX, opened).await.map_err(late).flatten()
+            tokio::time::timeout(REQUEST_TIMEOUT, opened).await.map_err(timed_out).flatten()
         else {
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(RETRY_DELAY).await;
             continue;
         };
-        while let Ok(Some(event)) = tokio::time::timeout(REQUEST_MAX, events.next()).await {
+        while let Ok(Some(event)) = tokio::time::timeout(REQUEST_TIMEOUT, events.next()).await {
             let bytes = match event {
                 Ok(WatchEvent::Bookmark { resource_version, .. }) => {
                     reached = reached.max(resource_version);
@@ -227,57 +230,63 @@ async fn watch(http: &Http, start: u64, end: &AtomicU64, shared: &Shared) -> See
                 Ok(WatchEvent::Added(bytes) | WatchEvent::Modified(bytes)) => bytes,
                 Ok(WatchEvent::Deleted(_)) => continue,
                 Err(status) if status.is_expired() => {
-                    shared.fault(format!("a watch lost its place at {reached}: {status}"));
-                    return seen;
+                    shared.report_violation(format!("watch expired at {reached}: {status}"));
+                    return observed;
                 }
                 Err(_) => break,
             };
             let map: Value = serde_json::from_slice(&bytes).unwrap();
             let revision = meta::resource_version(&map).parse().unwrap();
             if revision <= reached {
-                shared.fault(format!("a watch behind {reached} was told of {revision}"));
+                shared.report_violation(format!(
+                    "watch delivered revision {revision} after {reached}"
+                ));
             }
             reached = revision;
-            seen.push((revision, meta::name(&map).to_owned()));
+            observed.push((revision, meta::name(&map).to_owned()));
         }
     }
     let end = end.load(Ordering::SeqCst);
-    seen.retain(|(revision, _)| *revision <= end);
-    seen
+    observed.retain(|(revision, _)| *revision <= end);
+    observed
 }
 
-fn judge(shared: &Shared, lists: &[Vec<String>], seen: &[Seen]) {
-    let (done, unsure) = (&shared.steps.0, &shared.steps.1);
-    let (done, unsure) = (done.load(Ordering::SeqCst), unsure.load(Ordering::SeqCst));
+fn check_invariants(shared: &Shared, lists: &[Vec<String>], observed: &[WatchLog]) {
+    let (acknowledged, unknown) = (&shared.increments.0, &shared.increments.1);
+    let (acknowledged, unknown) =
+        (acknowledged.load(Ordering::SeqCst), unknown.load(Ordering::SeqCst));
     let highest = shared.highest.load(Ordering::SeqCst);
-    if highest < done || highest > done + unsure {
-        shared.fault(format!("the counter says {highest} after {done} steps and {unsure} unsure"));
+    if highest < acknowledged || highest > acknowledged + unknown {
+        shared.report_violation(format!("counter is {highest} after {acknowledged} acknowledged and {unknown} unknown increments"));
     }
     let mut written = Vec::new();
-    for (at, count) in shared.written.iter().enumerate() {
-        written.extend((0..count.load(Ordering::SeqCst)).map(|n| format!("w-{at}-{n:06}")));
+    for (index, count) in shared.written.iter().enumerate() {
+        written.extend((0..count.load(Ordering::SeqCst)).map(|n| format!("w-{index}-{n:06}")));
     }
     written.sort();
-    for (at, list) in lists.iter().enumerate() {
+    for (index, list) in lists.iter().enumerate() {
         let list: HashSet<&String> = list.iter().collect();
         let missing: Vec<_> = written.iter().filter(|name| !list.contains(name)).collect();
         if !missing.is_empty() {
-            shared.fault(format!("master {at} has lost {} objects: {missing:?}", missing.len()));
+            shared.report_violation(format!(
+                "master {index} has lost {} objects: {missing:?}",
+                missing.len()
+            ));
         }
     }
-    for (at, events) in seen.iter().enumerate() {
-        if *events != seen[0] {
-            shared.fault(format!("watch {at} has seen something else than watch 0"));
+    for (index, events) in observed.iter().enumerate() {
+        if *events != observed[0] {
+            shared.report_violation(format!("watch {index} differs from watch 0"));
         }
-        let mut times: BTreeMap<&str, usize> = BTreeMap::new();
+        let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
         for (_, name) in events {
-            *times.entry(name).or_default() += 1;
+            *counts.entry(name).or_default() += 1;
         }
-        let wrong = written.iter().filter(|name| times.get(name.as_str()) != Some(&1));
+        let wrong = written.iter().filter(|name| counts.get(name.as_str()) != Some(&1));
         let wrong: Vec<_> = wrong.collect();
         if !wrong.is_empty() {
-            shared.fault(format!("watch {at} has not seen once: {wrong:?}"));
+            shared.report_violation(format!("watch {index} missed or repeated: {wrong:?}"));
         }
     }
-    println!("{} objects, {done} steps ({unsure} unsure)", written.len());
+    println!("{} objects, {acknowledged} increments ({unknown} unknown)", written.len());
 }
