@@ -7,8 +7,8 @@
 #[path = "../api/meter.rs"]
 #[allow(dead_code)] // shared with the other benchmarks
 mod meter;
-mod peer;
-mod space;
+mod kube_proxy;
+mod netns;
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4, TcpListener, TcpStream};
@@ -25,8 +25,8 @@ use parking_lot::Mutex;
 use serde_json::json;
 
 use meter::{load_averages, median, percentile, spread};
-use peer::KubeProxy;
-use space::{Netns, command};
+use kube_proxy::KubeProxy;
+use netns::{Netns, command};
 
 const SIZES: [u32; 2] = [1_000, 10_000];
 /// The number of measured rounds. The two sides alternate within each.

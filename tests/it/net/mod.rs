@@ -7,4 +7,4 @@ pub mod namespace;
 mod podnet;
 mod proxy;
 mod services;
-mod whole;
+mod full_stack;

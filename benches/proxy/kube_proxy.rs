@@ -7,7 +7,7 @@
 use std::fmt::Write as _;
 use std::net::Ipv4Addr;
 
-use super::space::{Netns, command};
+use super::netns::{Netns, command};
 use super::{LIVE_ENDPOINT, Side, address, endpoints};
 
 const STATIC_RULES: &str = "
