@@ -4,10 +4,10 @@
 //! Each side runs in its own network namespace, so no packet leaves the machine and nothing is left
 //! behind. `scripts/bench proxy` runs it as root. `benches/README.md` explains the results.
 
+mod kube_proxy;
 #[path = "../api/meter.rs"]
 #[allow(dead_code)] // shared with the other benchmarks
 mod meter;
-mod kube_proxy;
 mod netns;
 
 use std::collections::BTreeMap;
@@ -24,8 +24,8 @@ use clusterd::reconcile::ObjectKey;
 use parking_lot::Mutex;
 use serde_json::json;
 
-use meter::{load_averages, median, percentile, spread};
 use kube_proxy::KubeProxy;
+use meter::{load_averages, median, percentile, spread};
 use netns::{Netns, command};
 
 const SIZES: [u32; 2] = [1_000, 10_000];

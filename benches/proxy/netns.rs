@@ -45,7 +45,7 @@ pub fn command(program: &str, arguments: &[&str], input: &str) {
         .stdin(Stdio::piped())
         .spawn()
         .unwrap_or_else(|error| panic!("{program}: {error}"));
-    let mut stdin = child.stdin.job_queue().expect("a pipe");
+    let mut stdin = child.stdin.take().expect("a pipe");
     stdin.write_all(input.as_bytes()).expect("write");
     drop(stdin);
     assert!(child.wait().expect("wait").success(), "{program} {arguments:?}");

@@ -100,7 +100,7 @@ pub(super) fn observe(
     let observer = Observer { etcd, queue, leader: None, ready: VecDeque::new() };
     stream::try_unfold((observer, end), |(mut observer, mut end)| async move {
         tokio::select! {
-            response = observer.next() => response.map(|response| Some((response, (observer, end)))),
+            result = observer.next() => result.map(|item| Some((item, (observer, end)))),
             reason = &mut end => Err(Status::unavailable(reason)),
         }
     })
@@ -139,16 +139,17 @@ async fn acquire(
 ) -> Result<Arc<Entry>, Status> {
     let (queue, lease) = (waiter_range(name), lease_or_new(etcd, lease).await?);
     let (mut sender, receiver) = oneshot::channel();
-    let task_etcd = etcd.clone();
+    let server = etcd.clone();
     etcd.tasks.spawn_once("etcd lock waiter", async move {
-        let outcome = match enqueue(&task_etcd, &queue, lease, value).await {
+        let outcome = match enqueue(&server, &queue, lease, value).await {
             Ok(own_key) => tokio::select! {
                 biased;
-                first = wait_for_turn(&task_etcd, &queue, &own_key) => first.map(|()| own_key),
-                () = task_etcd.stop.cancelled() => Err(Status::unavailable(status::STOPPED)),
+                first = wait_for_turn(&server, &queue, &own_key) => first.map(|()| own_key),
+                () = server.stop.cancelled() => Err(Status::unavailable(status::STOPPED)),
                 () = sender.closed() => {
                     // If this fails, the key is still deleted when its lease expires.
-                    let _ = task_etcd.store.txn(delete_if_created_at(own_key.key.clone(), own_key.create_revision)).await;
+                    let txn = delete_if_created_at(own_key.key.clone(), own_key.create_revision);
+                    let _ = server.store.txn(txn).await;
                     return;
                 }
             },

@@ -220,10 +220,11 @@ impl ServiceSync {
     /// Returns the DNS failover addresses (pod gateways) of this node and of the other ready nodes.
     fn failover_addresses(&self) -> (Option<Ipv4Addr>, Vec<Ipv4Addr>) {
         let local_node = self.nodes.get("", &self.node);
-let local_gateway = local_node.and_then(|node| Peer::of(&node, self.cluster).gateway());
+        let local_gateway = local_node.and_then(|node| Peer::of(&node, self.cluster).gateway());
         let all = self.nodes.list("");
         let others = all.iter().filter_map(|node| failover_address(node, self.cluster));
-        let others: BTreeSet<Ipv4Addr> = others.filter(|other| Some(*other) != local_gateway).collect();
+        let others: BTreeSet<Ipv4Addr> =
+            others.filter(|other| Some(*other) != local_gateway).collect();
         (local_gateway, others.into_iter().collect())
     }
 

@@ -544,7 +544,8 @@ mod tests {
 
     #[test]
     fn dns_failover_needs_other_nodes() {
-        let [dns, local_gateway, other] = [[10, 43, 0, 10], [10, 42, 0, 1], [10, 42, 1, 1]].map(Into::into);
+        let [dns, local_gateway, other] =
+            [[10, 43, 0, 10], [10, 42, 0, 1], [10, 42, 1, 1]].map(Into::into);
         let lines = format_elements(&resolvers(dns, Some(local_gateway), &[other]));
         let udp = lines.into_iter().filter(|line| line.contains(".17.0.0.0.0.53."));
         assert_eq!(

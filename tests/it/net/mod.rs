@@ -1,10 +1,10 @@
 //! Network tests against the real kernel. Each test creates its own namespaces, which have no default
 //! route. They need root and are skipped without it.
 
+mod full_stack;
 mod hosts;
 mod lan;
 pub mod namespace;
 mod podnet;
 mod proxy;
 mod services;
-mod full_stack;

@@ -143,7 +143,7 @@ async fn list(http: &Http) -> Result<(u64, Vec<String>), Status> {
 /// Creates objects sequentially, retrying each until it is known to exist.
 async fn write(index: usize, http: &Http, shared: &Shared) {
     let target = Target::all(&config_maps(), NAMESPACE);
-    let mut last = Instant::current();
+    let mut last = Instant::now();
     while !shared.is_finished() {
         let number = shared.written[index].load(Ordering::SeqCst);
         let map = json!({"metadata": {"name": format!("w-{index}-{number:06}"),
@@ -156,7 +156,7 @@ async fn write(index: usize, http: &Http, shared: &Shared) {
             _ => {
                 let gap = last.elapsed().as_millis() as u64;
                 shared.longest_gap[index].fetch_max(gap, Ordering::SeqCst);
-                last = Instant::current();
+                last = Instant::now();
                 shared.written[index].fetch_add(1, Ordering::SeqCst);
                 tokio::time::sleep(WRITE_INTERVAL).await;
             }
