@@ -45,36 +45,22 @@
 //! Those of a transaction stand in `txn`, the rest in [`Config`]. History is the only buffer
 //! behind watches: one that falls behind its end gets [`Error::Compacted`].
 
-mod alone;
-mod apply;
-mod codec;
-mod command;
-mod condition;
 mod config;
-mod copy;
-mod damage;
 mod disk;
+mod encoding;
 mod encryption;
 mod error;
-mod expire;
-mod hub;
-mod lease;
-mod machine;
+mod lifecycle;
 mod members;
 mod raft;
-mod retention;
-mod rows;
+mod recovery;
 mod shared;
-mod space;
-mod start;
+mod state;
 mod txn;
-mod unwritten;
-mod vault;
 mod version;
 mod view;
+mod watcher;
 
-#[cfg(test)]
-mod group_tests;
 #[cfg(test)]
 mod sim;
 #[cfg(test)]
@@ -90,28 +76,32 @@ use tokio::sync::{Semaphore, oneshot, watch};
 
 use crate::stdx::tasks::Tasks;
 
-pub use alone::{Position, look_alone, look_without_log, recover_alone, recover_without_log};
-pub use condition::{Field, Nested, Relation};
 pub use config::Config;
-pub use copy::{Export, Import};
-pub use damage::set_aside;
+pub use encryption::keyring::{Encryption, encryption_of};
 pub use error::Error;
-pub use hub::Watcher;
-pub use lease::{Lease, LeaseOp};
 pub use members::{Consistency, Members, Progress};
+pub use recovery::corruption::set_aside;
+pub use recovery::export::{Export, Import};
+pub use recovery::quorum_loss::{
+    Position, look_alone, look_without_log, recover_alone, recover_without_log,
+};
 pub use shared::{Alarm, Leadership, Stats};
+pub use state::condition::{Field, Nested, Relation};
+pub use state::lease::{Lease, LeaseOp};
 pub use txn::{
     Compare, Entry, Event, EventKind, KEY_BYTES_MAX, KeyRange, Keyspace, Op, OpResult, Slot,
     TXN_BYTES_MAX, TXN_OPERATIONS_MAX, Txn, TxnReply, VALUE_BYTES_MAX,
 };
-pub use vault::{Encryption, encryption_of};
 pub use view::View;
+pub use watcher::Watcher;
 
-use machine::State;
+use encoding::command;
 pub use raft::Transport;
 use raft::wire::Wire;
 use raft::{Input, Proposal};
 use shared::{Shared, Waiter};
+use state::machine::{self, State};
+use state::{expiry, lease};
 
 /// Bytes that one permit of the proposal budget stands for.
 const PERMIT_BYTES: usize = 1024;
@@ -133,9 +123,9 @@ impl Store {
     /// Opens the directory and recovers; a group of one has elected itself when this returns. The
     /// store's threads and tasks live under `tasks` and stop with it.
     pub async fn open(config: Config, tasks: &Tasks) -> Result<Store, Error> {
-        let (shared, inputs) = start::start(config.clone(), tasks).await?;
+        let (shared, inputs) = lifecycle::start(config.clone(), tasks).await?;
         let store = Store::over(shared, inputs, &config);
-        expire::spawn(&store, config.clock, tasks);
+        expiry::spawn(&store, config.clock, tasks);
         lease::spawn(&store, tasks);
         encryption::spawn(&store, tasks);
         Ok(store)

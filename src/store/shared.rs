@@ -14,15 +14,15 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, OwnedSemaphorePermit, oneshot, watch};
 
 use super::disk::Disk;
+use super::encryption::keyring::Encryption;
 use super::error::Error;
-use super::hub::Hub;
-use super::lease::Lessor;
-use super::machine::{Space, State};
 use super::members::{Consistency, Members, Progress};
 use super::raft::wire::mark;
+use super::state::lease::Lessor;
+use super::state::machine::{Space, State};
 use super::txn::{Event, EventKind, Keyspace, TxnReply};
-use super::vault::Encryption;
 use super::view::View;
+use super::watcher::Hub;
 
 /// Old revisions kept put together.
 const OLD_VIEWS_MAX: usize = 4;

@@ -8,8 +8,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::condition::{Field, NESTING_MAX, Nested, Relation};
-use super::lease::{Lease, LeaseOp};
+use super::state::condition::{Field, NESTING_MAX, Nested, Relation};
+use super::state::lease::{Lease, LeaseOp};
 use super::view::View;
 use crate::stdx::limits::OBJECT_BYTES_MAX;
 

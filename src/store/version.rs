@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use super::machine::State;
+use super::state::machine::State;
 use super::{Compare, Entry, Error, KeyRange, Keyspace, Op, Store, Txn};
 use crate::stdx::format::INITIAL;
 use crate::stdx::tasks::{RESTART, Tasks};

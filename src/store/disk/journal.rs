@@ -23,7 +23,7 @@ use parking_lot::Mutex;
 use rustix::io::Errno;
 
 use super::{Change, TakeSome};
-use crate::store::codec::{Reader, Writer};
+use crate::store::encoding::codec::{Reader, Writer};
 use crate::store::error::Error;
 
 /// Bytes after which a segment is followed by another; one record may be longer.

@@ -13,8 +13,8 @@ use imbl::OrdMap;
 use parking_lot::Mutex;
 
 use super::{Batch, Change, Disk, Engine, Place, TakeSome};
+use crate::store::encoding::rows::Table;
 use crate::store::error::Error;
-use crate::store::rows::Table;
 
 type Rows = OrdMap<Bytes, Bytes>;
 type State = [Rows; 3];

@@ -11,11 +11,13 @@
 //! only what [`Disk::put`] and [`Disk::open_row`] have passed, so how a value looks on the disk is
 //! decided in one place: encrypted by the keys of `vault`, which `renewal` replaces.
 
+pub(super) mod deferred_writes;
 mod journal;
 #[cfg(test)]
 pub(super) mod memory;
-mod renewal;
+mod reencrypt;
 mod rocks;
+pub(super) mod space;
 
 use std::borrow::Cow;
 use std::path::{Path, PathBuf};
@@ -26,9 +28,9 @@ use parking_lot::Mutex;
 use rocks::Rocks;
 pub(super) use rocks::{JOURNAL_DIR, OLD_LOG_DIR, STATE_DIR};
 
+use super::encoding::rows::{Loader, POSITION_KEY, Row, Table, position_index};
+use super::encryption::keyring::{self, Session, Vault};
 use super::error::Error;
-use super::rows::{Loader, POSITION_KEY, Row, Table, position_index};
-use super::vault::{self, Session, Vault};
 use crate::stdx::format;
 
 const TABLES: [Table; 3] = [Table::State, Table::History, Table::Meta];
@@ -294,8 +296,8 @@ fn has_clear_rows(dir: &Path, engine: &dyn Engine) -> Result<bool, Error> {
     for place in Place::ALL {
         engine.scan(place, &[], &mut |_, stored| {
             clear = true;
-            match vault::is_sealed(stored) {
-                true => Err(vault::missing(dir)),
+            match keyring::is_sealed(stored) {
+                true => Err(keyring::missing(dir)),
                 false => Ok(true),
             }
         })?;

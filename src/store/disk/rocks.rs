@@ -13,8 +13,8 @@ use rocksdb::{
 
 use super::journal::{self, Journal};
 use super::{Batch, Change, Engine, Place, TABLES, TakeSome};
+use crate::store::encoding::rows::Table;
 use crate::store::error::Error;
-use crate::store::rows::Table;
 
 /// Memory of one of the state's column families.
 const MEMTABLE_BYTES: usize = 8 * 1024 * 1024;

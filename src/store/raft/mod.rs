@@ -13,15 +13,15 @@
 //! batch, so the thread needs no timer for group commit. A single member is a group of one voter
 //! with nobody to send to: the same code, no [`Transport`].
 
-mod change;
-mod check;
+mod conf_change;
+mod consistency;
+mod election_timeout;
 pub(super) mod logger;
+mod maintenance;
 pub(super) mod node;
-mod pace;
 mod reads;
 mod snapshot;
 pub(super) mod storage;
-mod upkeep;
 pub(super) mod wire;
 mod writes;
 
@@ -31,9 +31,9 @@ use std::sync::mpsc::Receiver;
 use tokio::sync::oneshot;
 
 use super::error::Error;
-use super::machine::State;
 use super::members::{Goal, Step};
 use super::shared::Waiter;
+use super::state::machine::State;
 use wire::Wire;
 
 pub(super) use ::raft::eraftpb::ConfState;
@@ -42,7 +42,7 @@ pub(super) use ::raft::eraftpb::{Message, MessageType};
 
 /// A transaction on its way into the log.
 pub(super) struct Proposal {
-    /// What [`super::command::encode_txn`] made of it.
+    /// What [`super::encoding::command::encode_txn`] made of it.
     pub(super) bytes: Vec<u8>,
     /// It only removes, so it passes when the disk is nearly full.
     pub(super) only_deletes: bool,
@@ -67,7 +67,7 @@ pub(super) enum Input {
     /// This is the state at a log entry that checks the members.
     Check(Arc<State>),
     /// The hash of such a state, and its entry.
-    Hashed(u64, Result<check::Hash, Error>),
+    Hashed(u64, Result<consistency::Hash, Error>),
     /// The applied state has reached another term, or other members.
     Applied,
     /// End.

@@ -17,26 +17,26 @@ use ::raft::{RawNode, Ready, SnapshotStatus, StateRole};
 use prost::Message as _;
 use tokio::sync::oneshot;
 
-use super::change::Removal;
-use super::check::Checks;
-use super::pace::{self, Pace};
+use super::conf_change::Removal;
+use super::consistency::Checks;
+use super::election_timeout::{self, Pace};
 use super::reads::Reads;
 use super::snapshot::Incoming;
 use super::storage::{LogStore, encode_members, for_state, plain_members};
 use super::wire::{Cutter, Wire};
 use super::writes::Way;
 use super::{Helpers, Input, Proposal, logger};
-use crate::store::apply::Work;
-use crate::store::codec::Writer;
-use crate::store::command;
 use crate::store::config::Config;
+use crate::store::disk::space::Space;
 use crate::store::disk::{Batch, Disk};
+use crate::store::encoding::codec::Writer;
+use crate::store::encoding::command;
 use crate::store::error::Error;
-use crate::store::machine::State;
 use crate::store::members::{Members, Step};
-use crate::store::retention::Retention;
 use crate::store::shared::{Leadership, Shared};
-use crate::store::space::Space;
+use crate::store::state::apply::Work;
+use crate::store::state::machine::State;
+use crate::store::state::retention::Retention;
 
 /// Most inputs taken before a round goes on to the disk.
 const INPUTS_PER_ROUND_MAX: usize = 4096;
@@ -127,7 +127,7 @@ impl Node {
         let raft = ::raft::Config {
             id: config.node_id,
             election_tick: config.election_ticks,
-            max_election_tick: 2 * config.election_ticks * pace::FACTOR_MAX as usize,
+            max_election_tick: 2 * config.election_ticks * election_timeout::FACTOR_MAX as usize,
             heartbeat_tick: config.heartbeat_ticks,
             applied,
             max_size_per_msg: MESSAGE_BYTES_MAX,

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use tokio::sync::oneshot;
 
 use super::node::Node;
-use crate::store::codec::{Reader, Writer};
+use crate::store::encoding::codec::{Reader, Writer};
 use crate::store::error::Error;
 
 type Waiters = Vec<oneshot::Sender<Result<u64, Error>>>;

@@ -16,11 +16,11 @@ use ::raft::{INVALID_INDEX, ProgressState, SnapshotStatus};
 use super::node::Node;
 use super::storage::{decode_members, plain_members};
 use super::wire::Wire;
-use crate::store::apply::Work;
+use crate::store::encoding::rows::{self, Loader};
 use crate::store::error::Error;
-use crate::store::machine::State;
-use crate::store::rows::{self, Loader};
 use crate::store::shared::Shared;
+use crate::store::state::apply::Work;
+use crate::store::state::machine::State;
 
 /// Ticks that an offered state is held for a member that has fallen silent, and what it has got so
 /// far is held there.

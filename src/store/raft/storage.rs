@@ -15,15 +15,15 @@ use ::raft::util::limit_size;
 use ::raft::{GetEntriesContext, RaftState, Storage, StorageError};
 use prost::Message;
 
-use super::check::CONTEXT as CHECK;
+use super::consistency::CONTEXT as CHECK;
 use super::snapshot::Offers;
-use crate::store::apply::Committed;
-use crate::store::codec::{Reader, seal, unseal};
-use crate::store::command::Origin;
 use crate::store::disk::{Batch, Disk};
+use crate::store::encoding::codec::{Reader, seal, unseal};
+use crate::store::encoding::command::Origin;
 use crate::store::error::Error;
 use crate::store::members::Members;
 use crate::store::shared::Shared;
+use crate::store::state::apply::Committed;
 
 /// Bytes of entries kept in memory beyond those still to be committed.
 const CACHE_BYTES_MAX: usize = 1024 * 1024;

@@ -12,10 +12,10 @@ use ::raft::eraftpb::Message;
 use prost::Message as _;
 use sha2::{Digest, Sha256};
 
-use super::check::Hash;
+use super::consistency::Hash;
 use super::snapshot::Piece;
-use crate::store::codec::{Reader, Writer};
-use crate::store::command::{self, Origin};
+use crate::store::encoding::codec::{Reader, Writer};
+use crate::store::encoding::command::{self, Origin};
 use crate::store::error::Error;
 use crate::store::members::{Goal, Step};
 use crate::store::txn::TXN_BYTES_MAX;

@@ -12,7 +12,7 @@ use std::sync::atomic::Ordering;
 use super::Proposal;
 use super::node::{Node, raft_error};
 use super::wire::{Refusal, Wire, Write};
-use crate::store::command::{self, Origin};
+use crate::store::encoding::command::{self, Origin};
 use crate::store::error::Error;
 use crate::store::shared::Group;
 

@@ -12,10 +12,10 @@ use rand::{Rng, SeedableRng};
 
 use super::client::{self, KEYS, Record, Reply, Request};
 use super::faults::{Fault, Kind};
-use super::linear::NEVER;
-use super::watching::Watching;
+use super::linearizability::NEVER;
+use super::watch_client::Watching;
 use super::world::{Alarm, News, TICK_MS, World};
-use crate::store::expire;
+use crate::store::state::expiry;
 use crate::store::{Config, KeyRange, Keyspace, Op, Store, Txn};
 
 /// How long faults come, in milliseconds.
@@ -345,7 +345,7 @@ impl Chaos {
             }
             let expires = async move {
                 // What fails here is tried again with the next look.
-                let _ = expire::pass(&store, leadership.term, now).await;
+                let _ = expiry::pass(&store, leadership.term, now).await;
             };
             self.world.call(id, expires);
         }

@@ -11,8 +11,8 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 
-use super::linear::{self, NEVER, Operation, Value, Wish};
-use super::truth::Truth;
+use super::linearizability::{self, NEVER, Operation, Value, Wish};
+use super::oracle::Truth;
 use crate::store::{
     Compare, Entry, Error, KeyRange, Keyspace, Op, OpResult, Store, Txn, TxnReply, View,
 };
@@ -215,7 +215,7 @@ fn linearizable(records: &[Record]) {
             .map(|(_, operation)| *operation)
             .filter(|operation| operation.ended != NEVER || may_matter(operation, &seen))
             .collect();
-        if let Err(why) = linear::order(&history) {
+        if let Err(why) = linearizability::order(&history) {
             panic!("key {name}: {why}");
         }
     }

@@ -15,15 +15,15 @@ use std::time::Duration;
 use jiff::Timestamp;
 use parking_lot::Mutex;
 
-use super::truth::Truth;
+use super::oracle::Truth;
 use crate::stdx::clock::Clock;
-use crate::store::apply::{Applier, Work};
+use crate::store::disk::deferred_writes::Unwritten;
 use crate::store::disk::memory::Medium;
 use crate::store::error::Error;
+use crate::store::lifecycle::{Recovery, recover};
 use crate::store::raft::node::{Node, Parts};
 use crate::store::raft::{Helpers, Input, Transport};
-use crate::store::start::{Recovery, recover};
-use crate::store::unwritten::Unwritten;
+use crate::store::state::apply::{Applier, Work};
 use crate::store::{Config, Store};
 
 /// Wall time at the beginning of every run, in milliseconds.

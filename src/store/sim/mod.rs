@@ -25,15 +25,15 @@
 
 mod chaos;
 mod client;
-mod corners;
+mod edge_cases;
+mod etcd_regressions;
 mod faults;
-mod linear;
-mod losses;
+mod helpers;
+mod linearizability;
 mod member;
-mod others;
-mod scene;
-mod truth;
-mod watching;
+mod member_loss;
+mod oracle;
+mod watch_client;
 mod world;
 
 use std::panic::AssertUnwindSafe;

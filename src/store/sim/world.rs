@@ -18,7 +18,7 @@ use rand::Rng;
 use rand::rngs::StdRng;
 
 use super::member::{Member, Process};
-use super::truth::Truth;
+use super::oracle::Truth;
 use crate::store::error::Error;
 use crate::store::{Config, Store};
 

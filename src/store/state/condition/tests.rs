@@ -1,0 +1,164 @@
+//! Tests of what the etcd endpoint needs of apply: conditions on ranges, nesting, kept parts, leases.
+//!
+//! Why apart from those of the machine: its own are about equal members, these about one answer.
+
+use super::*;
+use crate::store::encoding::command::Command;
+use crate::store::state::lease::{Lease, LeaseOp};
+use crate::store::state::machine::{Applied, State, apply};
+use crate::store::txn::{EventKind, Keyspace, OpResult, Txn, TxnReply};
+
+const SPACE: Keyspace = Keyspace::Etcd;
+
+fn key(text: &str) -> Bytes {
+    Bytes::copy_from_slice(text.as_bytes())
+}
+
+/// Applies one transaction as the next log entry.
+fn run(state: &mut State, txn: Txn) -> Result<TxnReply, Error> {
+    let command = Command { compact: Vec::new(), txns: vec![txn] };
+    let mut applied = Applied::default();
+    apply(state, (state.index + 1, 1), Some(command), &mut applied);
+    applied.outcomes.remove(0)
+}
+
+fn put(state: &mut State, name: &str, value: &str) -> u64 {
+    let op = Op::put(name.to_owned(), value.to_owned());
+    run(state, Txn::new(SPACE).then(op)).unwrap().revision
+}
+
+fn lease(state: &mut State, op: LeaseOp) -> Option<Lease> {
+    let reply = run(state, Txn::new(SPACE).then(Op::Lease(op))).unwrap();
+    match reply.results[..] {
+        [OpResult::Lease(lease)] => lease,
+        _ => panic!("{:?}", reply.results),
+    }
+}
+
+fn leased(name: &str, value: Option<&str>, lease: Option<i64>) -> Op {
+    Op::PutLeased { key: key(name), value: value.map(key), lease }
+}
+
+#[test]
+fn a_condition_holds_for_each_key_of_its_range() {
+    let mut state = State::default();
+    put(&mut state, "a1", "x");
+    put(&mut state, "a2", "y");
+    put(&mut state, "a2", "y");
+    let range = |text: &str| KeyRange::prefix(key(text));
+    let mut holds = |range: KeyRange, field: Field, relation| {
+        let compare = Compare::Each { range, field, relation };
+        run(&mut state, Txn::new(SPACE).when(compare)).unwrap().succeeded
+    };
+    use Relation::{Equal, Greater, Less, NotEqual};
+    assert!(holds(range("a"), Field::Version(0), Greater));
+    assert!(!holds(range("a"), Field::Version(1), Equal));
+    assert!(holds(range("a"), Field::ModRevision(5), Less));
+    assert!(!holds(range("a"), Field::CreateRevision(2), Greater));
+    assert!(holds(range("a"), Field::Value(key("z")), Less));
+    assert!(holds(range("a"), Field::Lease(0), Equal));
+    // What is absent has zeros, and no value: not even another one.
+    assert!(holds(KeyRange::key("b"), Field::CreateRevision(0), Equal));
+    assert!(holds(range("b"), Field::Version(-1), Greater));
+    assert!(!holds(KeyRange::key("b"), Field::Value(Bytes::new()), Equal));
+    assert!(!holds(KeyRange::key("b"), Field::Value(key("x")), NotEqual));
+}
+
+#[test]
+fn nested_conditions_speak_of_the_state_before_the_whole() {
+    let mut state = State::default();
+    let absent = || Compare::Version { key: key("a"), equals: 0 };
+    let inner = |value: &str| Nested {
+        compares: vec![absent()],
+        success: vec![Op::put(key("b"), key(value)), Op::Look { at: None }],
+        failure: Vec::new(),
+    };
+    let outer = Nested {
+        compares: vec![absent()],
+        success: vec![Op::Nested(Box::new(inner("deep")))],
+        failure: Vec::new(),
+    };
+    let txn = Txn::new(SPACE)
+        .then(Op::put("a", "1"))
+        .then(Op::Nested(Box::new(outer)))
+        .then(Op::Nested(Box::new(inner("flat"))));
+    let reply = run(&mut state, txn.clone()).unwrap();
+    assert_eq!(reply.revision, 2, "one revision for all of it");
+    let OpResult::Nested { succeeded: true, results } = &reply.results[1] else { panic!() };
+    let OpResult::Nested { succeeded: true, results } = &results[0] else { panic!() };
+    let OpResult::Look(view) = &results[1] else { panic!() };
+    assert_eq!(view.get(b"b").unwrap().value, "deep", "as it was at that point");
+    assert_eq!(state.space(SPACE).map.get(&b"b"[..]).unwrap().value, "flat");
+    let reply = run(&mut state, txn).unwrap();
+    assert!(matches!(reply.results[2], OpResult::Nested { succeeded: false, .. }));
+}
+
+#[test]
+fn a_refused_transaction_leaves_nothing_behind() {
+    let mut state = State::default();
+    put(&mut state, "a", "1");
+    let refused = [
+        leased("a", Some("2"), Some(7)),
+        leased("b", None, Some(0)),
+        leased("b", Some("2"), None),
+        Op::Look { at: Some(3) },
+        Op::Compact { revision: 9 },
+        Op::Compact { revision: 1 },
+    ];
+    for op in refused {
+        let nested = Nested { success: vec![op.clone()], ..Nested::default() };
+        for op in [op, Op::Nested(Box::new(nested))] {
+            let txn = Txn::new(SPACE).then(Op::put("a", "lost")).then(op.clone());
+            assert!(run(&mut state, txn).is_err(), "{op:?}");
+            assert_eq!(state.space(SPACE).revision, 2);
+            assert_eq!(state.space(SPACE).map.get(&b"a"[..]).unwrap().value, "1");
+        }
+    }
+}
+
+#[test]
+fn a_lease_takes_its_keys_along_at_one_revision() {
+    let mut state = State::default();
+    let granted = lease(&mut state, LeaseOp::Grant { id: 7, ttl: 60 }).unwrap();
+    assert_eq!(lease(&mut state, LeaseOp::Grant { id: 7, ttl: 5 }), None, "taken");
+    assert_eq!(state.space(SPACE).revision, 1, "a lease is no change of a key");
+    for op in [leased("a", Some("1"), Some(7)), leased("b", Some("1"), Some(7))] {
+        run(&mut state, Txn::new(SPACE).then(op)).unwrap();
+    }
+    run(&mut state, Txn::new(SPACE).then(leased("a", Some("2"), None))).unwrap();
+    run(&mut state, Txn::new(SPACE).then(leased("b", None, Some(0)))).unwrap();
+    run(&mut state, Txn::new(SPACE).then(leased("c", Some("1"), Some(7)))).unwrap();
+    assert_eq!(state.leases.keys(7), ["a", "c"]);
+    assert_eq!(state.space(SPACE).map.get(&b"b"[..]).unwrap().value, "1", "kept");
+    // An end that did not know of the last renewal.
+    let renewed = lease(&mut state, LeaseOp::Renew { id: 7 }).unwrap();
+    assert!(renewed.renewed > granted.renewed);
+    let late = LeaseOp::Revoke { id: 7, renewed: Some(granted.renewed) };
+    assert_eq!(lease(&mut state, late), None);
+    let revision = state.space(SPACE).revision;
+    let end = LeaseOp::Revoke { id: 7, renewed: Some(renewed.renewed) };
+    assert_eq!(lease(&mut state, end), Some(renewed));
+    let gone = state.space(SPACE).history.range((revision + 1, 0)..);
+    let gone: Vec<_> = gone.map(|(place, event)| (place.0, event.kind)).collect();
+    assert_eq!(gone, [(revision + 1, EventKind::Delete); 2]);
+    assert_eq!(state.space(SPACE).map.len(), 1);
+    assert_eq!(lease(&mut state, LeaseOp::Renew { id: 7 }), None);
+}
+
+#[test]
+fn leases_stand_alone_and_only_in_their_keyspace() {
+    let grant = || Op::Lease(LeaseOp::Grant { id: 1, ttl: 9 });
+    assert!(Txn::new(SPACE).then(grant()).check().is_ok());
+    assert!(Txn::new(SPACE).then(grant()).then(Op::delete("a")).check().is_err());
+    assert!(Txn::new(Keyspace::Kubernetes).then(grant()).check().is_err());
+    let nested = |op| Op::Nested(Box::new(Nested { success: vec![op], ..Nested::default() }));
+    assert!(Txn::new(SPACE).then(nested(grant())).check().is_err());
+    let elsewhere = Txn::new(Keyspace::Internal).then(nested(leased("a", None, None)));
+    assert!(elsewhere.check().is_err());
+    let mut deep = Op::Look { at: None };
+    for depth in 0..=NESTING_MAX {
+        assert!(Txn::new(SPACE).then(deep.clone()).check().is_ok(), "{depth} deep");
+        deep = nested(deep);
+    }
+    assert!(Txn::new(SPACE).then(deep).check().is_err());
+}

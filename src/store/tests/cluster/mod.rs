@@ -1,0 +1,204 @@
+//! Several members in one process: the code of one member is the code of many.
+//!
+//! Why beside the simulation: here the real threads, disks and clocks run. The network is a table of
+//! handles; a cut member reaches nobody, and a test may hold back or lose what it likes.
+
+mod consistency;
+mod corruption;
+mod members;
+mod reads;
+mod snapshots;
+mod versions;
+mod writes;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+
+use crate::store::encoding::rows;
+use crate::store::raft::wire::Wire;
+use crate::store::*;
+
+const SPACE: Keyspace = Keyspace::Kubernetes;
+const PATIENCE: Duration = Duration::from_secs(60);
+
+/// Whether a message from one member to another arrives.
+type Filter = Box<dyn Fn(u64, u64, &Wire) -> bool + Send>;
+
+#[derive(Default)]
+struct Network {
+    members: Mutex<BTreeMap<u64, Store>>,
+    cut: Mutex<BTreeSet<u64>>,
+    filter: Mutex<Option<Filter>>,
+    /// The length of each message so far.
+    lengths: Mutex<Vec<usize>>,
+    /// Messages to this member are kept back.
+    paused: Mutex<Option<u64>>,
+    held: tokio::sync::watch::Sender<Vec<(u64, Vec<u8>)>>,
+}
+
+struct Wires {
+    from: u64,
+    network: Arc<Network>,
+}
+
+impl Transport for Wires {
+    fn send(&self, to: u64, message: Vec<u8>) -> bool {
+        let (from, network) = (self.from, &self.network);
+        let cut = network.cut.lock();
+        if cut.contains(&from) || cut.contains(&to) {
+            return false;
+        }
+        drop(cut);
+        let Some(target) = network.members.lock().get(&to).cloned() else { return false };
+        network.lengths.lock().push(message.len());
+        if let Some(arrives) = &*network.filter.lock()
+            && !arrives(from, to, &wire(&target, from, &message))
+        {
+            return true;
+        }
+        if *network.paused.lock() == Some(to) {
+            network.held.send_modify(|held| held.push((from, message)));
+            return true;
+        }
+        target.deliver(from, &message).is_ok()
+    }
+}
+
+fn wire(to: &Store, from: u64, message: &[u8]) -> Wire {
+    Wire::decode(message, to.shared.mark, (from, to.member_id())).expect("a sound message")
+}
+
+struct Group {
+    network: Arc<Network>,
+    dir: PathBuf,
+    change: fn(&mut Config),
+    tasks: Mutex<BTreeMap<u64, Tasks>>,
+}
+
+impl Group {
+    /// Voters 1, 2 and 3.
+    async fn start(dir: &Path, change: fn(&mut Config)) -> Self {
+        let (network, tasks) = (Arc::new(Network::default()), Mutex::default());
+        let group = Self { network, dir: dir.to_owned(), change, tasks };
+        for id in 1..=3 {
+            group.open(id).await;
+        }
+        group
+    }
+
+    /// Starts a member, for the first time or again. One beyond the first three joins.
+    async fn open(&self, id: u64) -> Store {
+        let mut config = Config {
+            node_id: id,
+            cluster_id: "group".to_owned(),
+            voters: vec![1, 2, 3],
+            joining: id > 3,
+            transport: Some(Arc::new(Wires { from: id, network: self.network.clone() })),
+            ballast_bytes: 0,
+            tick: Duration::from_millis(20),
+            txn_timeout: PATIENCE,
+            ..Config::new(self.dir.join(id.to_string()))
+        };
+        (self.change)(&mut config);
+        let tasks = Tasks::new();
+        let store = Store::open(config, &tasks).await.unwrap();
+        self.network.members.lock().insert(id, store.clone());
+        self.tasks.lock().insert(id, tasks);
+        store
+    }
+
+    /// Ends a member in order.
+    async fn stop(&self, id: u64) {
+        let tasks = self.tasks.lock().remove(&id).unwrap();
+        tasks.shutdown().await;
+        assert_eq!(tasks.failure(), None);
+        self.network.members.lock().remove(&id);
+    }
+
+    fn member(&self, id: u64) -> Store {
+        self.network.members.lock()[&id].clone()
+    }
+
+    /// The first member of `among` that leads.
+    async fn leader(&self, among: &[u64]) -> (u64, Store) {
+        let waits = among.iter().map(|id| {
+            let (id, store) = (*id, self.member(*id));
+            Box::pin(async move {
+                store.leadership().wait_for(|known| known.is_self).await.unwrap();
+                (id, store)
+            })
+        });
+        let found = futures::future::select_all(waits);
+        tokio::time::timeout(PATIENCE, found).await.expect("a leader").0
+    }
+
+    fn lose(&self, arrives: impl Fn(u64, u64, &Wire) -> bool + Send + 'static) {
+        *self.network.filter.lock() = Some(Box::new(arrives));
+    }
+
+    fn lose_nothing(&self) {
+        *self.network.filter.lock() = None;
+    }
+
+    async fn end(self) {
+        let tasks = std::mem::take(&mut *self.tasks.lock());
+        let all = tasks.values().map(Tasks::shutdown);
+        futures::future::join_all(all).await;
+        assert!(tasks.values().all(|tasks| tasks.failure().is_none()));
+        self.network.members.lock().clear();
+    }
+}
+
+fn others(id: u64) -> Vec<u64> {
+    (1..=3).filter(|other| *other != id).collect()
+}
+
+async fn put(store: &Store, key: &str, value: &str) -> u64 {
+    let op = Op::put(key.to_owned(), value.to_owned());
+    store.txn(Txn::new(SPACE).then(op)).await.expect("put").revision
+}
+
+fn value(view: &View, key: &str) -> String {
+    String::from_utf8(view.get(key.as_bytes()).expect(key).value.to_vec()).unwrap()
+}
+
+async fn eventually(what: &str, holds: impl Fn() -> bool) {
+    let wait = async {
+        while !holds() {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    };
+    tokio::time::timeout(PATIENCE, wait).await.expect(what);
+}
+
+/// Every row of a state.
+fn bytes(state: &machine::State) -> Vec<(Vec<u8>, Vec<u8>)> {
+    let mut all = Vec::new();
+    rows::all(state, |row| {
+        if let rows::Row::Put(_, key, value) = row {
+            all.push((key, value));
+        }
+    });
+    all
+}
+
+/// Waits until both stand at the same entry, and compares them.
+async fn assert_same(left: &Store, right: &Store) {
+    loop {
+        let (one, two) = (left.shared.state.load_full(), right.shared.state.load_full());
+        if one.index == two.index {
+            let (one, two) = (bytes(&one), bytes(&two));
+            let first = one.iter().zip(&two).find(|(one, two)| one != two);
+            assert_eq!(first, None, "the first difference");
+            return assert_eq!(one.len(), two.len());
+        }
+        let behind = if one.index < two.index { left } else { right };
+        let mut applied = behind.shared.applied.subscribe();
+        let reached = applied.wait_for(|applied| *applied >= one.index.max(two.index));
+        tokio::time::timeout(PATIENCE, reached).await.expect("catches up").unwrap();
+    }
+}
