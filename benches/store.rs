@@ -1,7 +1,7 @@
-//! Store writes per second for 1 to 1,000 clients, beside a bare fdatasync loop on the same disk.
+//! Measures store writes per second for 1 to 1,000 clients, next to a plain fdatasync loop.
 //!
-//! Why beside: the disk decides what one client can have, so the ratio says more than the figure.
-//! Rows are interleaved, and each value is the median of the rounds. `cargo bench --bench store`.
+//! The disk limits a single client, so the ratio is more meaningful than the absolute rate. Measurements
+//! are interleaved, and each value is the median of the rounds. Run `cargo bench --bench store`.
 
 use std::fs::File;
 use std::io::Write;
@@ -13,25 +13,25 @@ use tikv_jemallocator::Jemalloc;
 use clusterd::stdx::tasks::Tasks;
 use clusterd::store::{Config, Keyspace, Op, Store, Txn};
 
-/// The executable's allocator, so that memory is measured as it will be.
+/// The same allocator as the executable, so that memory use is comparable.
 #[global_allocator]
 static ALLOCATOR: Jemalloc = Jemalloc;
 
 const VALUE_BYTES: usize = 1024;
 const ROUND: Duration = Duration::from_secs(1);
 const ROUNDS: usize = 3;
-/// Long enough for a store to find that traffic is low.
+/// Long enough for the store to detect that it is idle.
 const IDLE: Duration = Duration::from_secs(12);
 const KEYS: usize = 10_000;
 const CLIENTS: [usize; 4] = [1, 64, 256, 1000];
 
-/// What a row measured: per second, and the 50th and 99th percentile.
+/// Operations per second, and the 50th and 99th percentile latency.
 type Row = (f64, Duration, Duration);
 
-fn row(mut times: Vec<Duration>, took: Duration) -> Row {
+fn row(mut times: Vec<Duration>, elapsed: Duration) -> Row {
     times.sort();
     let at = |share: f64| times[((times.len() - 1) as f64 * share) as usize];
-    (times.len() as f64 / took.as_secs_f64(), at(0.5), at(0.99))
+    (times.len() as f64 / elapsed.as_secs_f64(), at(0.5), at(0.99))
 }
 
 fn fdatasync(dir: &Path) -> Row {
@@ -39,10 +39,10 @@ fn fdatasync(dir: &Path) -> Row {
     let value = vec![b'x'; VALUE_BYTES];
     let (start, mut times) = (Instant::now(), Vec::new());
     while start.elapsed() < ROUND {
-        let began = Instant::now();
+        let started = Instant::now();
         file.write_all(&value).expect("write");
         file.sync_data().expect("sync");
-        times.push(began.elapsed());
+        times.push(started.elapsed());
     }
     row(times, start.elapsed())
 }
@@ -63,9 +63,9 @@ async fn writes(store: &Store, clients: usize) -> Row {
                     slot: Some(9),
                     expires_at_ms: None,
                 };
-                let began = Instant::now();
+                let started = Instant::now();
                 store.txn(Txn::new(Keyspace::Kubernetes).then(op)).await.expect("write");
-                times.push(began.elapsed());
+                times.push(started.elapsed());
             }
             let _ = done.send(times).await;
         });
@@ -84,8 +84,8 @@ fn resident_mb() -> u64 {
     pages.unwrap_or(0) * 4096 / 1024 / 1024
 }
 
-/// Processor time of all threads so far.
-fn processor_time() -> Duration {
+/// Returns the CPU time of all threads so far.
+fn cpu_time() -> Duration {
     let tasks = std::fs::read_dir("/proc/self/task").into_iter().flatten().flatten();
     let spent = tasks.filter_map(|task| {
         let text = std::fs::read_to_string(task.path().join("schedstat")).ok()?;
@@ -94,11 +94,11 @@ fn processor_time() -> Duration {
     Duration::from_nanos(spent.sum())
 }
 
-/// What an idle store costs: resident memory, and its share of one core.
+/// Prints an idle store's resident memory and CPU use.
 async fn idle(when: &str) {
-    let (began, before) = (Instant::now(), processor_time());
+    let (started, before) = (Instant::now(), cpu_time());
     tokio::time::sleep(IDLE).await;
-    let share = (processor_time() - before).as_secs_f64() / began.elapsed().as_secs_f64();
+    let share = (cpu_time() - before).as_secs_f64() / started.elapsed().as_secs_f64();
     println!("idle {when}: {} MB resident, {:.2} % of a core", resident_mb(), share * 100.0);
 }
 
@@ -112,9 +112,9 @@ fn main() {
     runtime.block_on(async {
         let dir = tempfile::tempdir().expect("dir");
         let tasks = Tasks::new();
-        let began = Instant::now();
+        let started = Instant::now();
         let store = Store::open(Config::new(dir.path().join("store")), &tasks).await.expect("open");
-        println!("open {:?}", began.elapsed());
+        println!("open {:?}", started.elapsed());
         idle("and empty").await;
         let mut rows = vec![Vec::new(); CLIENTS.len() + 1];
         for _ in 0..ROUNDS {
@@ -128,18 +128,18 @@ fn main() {
         let names = names.into_iter().chain(CLIENTS.map(|clients| format!("{clients} clients")));
         for (name, mut row) in names.zip(rows) {
             row.sort_by(|left, right| left.0.total_cmp(&right.0));
-            let (rate, half, most) = row[row.len() / 2];
-            println!("{name:>16} {rate:>12.0} {half:>12.1?} {most:>12.1?}");
+            let (rate, p50, p99) = row[row.len() / 2];
+            println!("{name:>16} {rate:>12.0} {p50:>12.1?} {p99:>12.1?}");
         }
         println!("{} MB resident, {:?}", resident_mb(), store.stats());
         idle("after load").await;
-        let began = Instant::now();
+        let started = Instant::now();
         tasks.shutdown().await;
         drop(store);
-        println!("closed in {:?}", began.elapsed());
-        let (began, tasks) = (Instant::now(), Tasks::new());
+        println!("closed in {:?}", started.elapsed());
+        let (started, tasks) = (Instant::now(), Tasks::new());
         let store = Store::open(Config::new(dir.path().join("store")), &tasks).await.expect("open");
-        println!("open again {:?}, {} keys", began.elapsed(), store.stats().keys);
+        println!("open again {:?}, {} keys", started.elapsed(), store.stats().keys);
         idle("when open again").await;
         tasks.shutdown().await;
     });

@@ -1,7 +1,4 @@
-//! What the store is told at start.
-//!
-//! Why plain fields: the caller (a role, or a test that wants tiny bounds) sets what it cares about
-//! and takes the rest from [`Config::new`].
+//! Store configuration. Callers set the fields they need and take the rest from [`Config::new`].
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -11,87 +8,83 @@ use super::raft::Transport;
 use crate::stdx::clock::{SharedClock, SystemClock};
 use crate::stdx::limits::HISTORY_AGE_MAX;
 
-/// How often Raft's clock ticks.
+/// The Raft tick interval.
 const TICK: Duration = Duration::from_millis(100);
-/// Ticks without a leader before an election (at most twice this).
+/// The election timeout in ticks. The randomized timeout is up to twice this.
 const ELECTION_TICKS: usize = 10;
-/// Ticks between a leader's heartbeats.
+/// Ticks between heartbeats.
 const HEARTBEAT_TICKS: usize = 2;
-/// Ticks between comparisons of all members' states: ten minutes.
+/// Ticks between consistency checks: ten minutes.
 const CHECK_TICKS: u64 = 6_000;
-/// Most bytes of history per keyspace; at it, older history is dropped (watchers get a 410).
+/// Limit on history per keyspace. Older history is compacted, and watchers that need it get a 410.
 const HISTORY_BYTES_MAX: usize = 32 * 1024 * 1024;
-/// Bytes of log beyond which its flushed part is cut: room for all history, which costs no rows as long
-/// as the log holds it.
+/// Log size above which the flushed part of the log is truncated. It matches the history limit, because
+/// history that is still in the log does not have to be written as rows.
 const LOG_BYTES_MAX: u64 = 32 * 1024 * 1024;
-/// Entries of log beyond which its flushed part is cut.
+/// Number of log entries above which the flushed part of the log is truncated.
 const LOG_ENTRIES_MAX: u64 = 20_000;
-/// Bytes after which a piece of the state for another member ends: what the leader's thread encodes
-/// in a fraction of a sync.
-const SNAPSHOT_PIECE_BYTES: usize = 256 * 1024;
-/// Below this many free bytes, writes are refused ([`super::Error::DiskFull`]).
+/// Target size of a snapshot chunk: the leader encodes this much in a fraction of an fsync.
+const SNAPSHOT_CHUNK_BYTES: usize = 256 * 1024;
+/// Below this many free bytes, writes are rejected ([`super::Error::DiskFull`]).
 const DISK_FREE_BYTES_MIN: u64 = 256 * 1024 * 1024;
-/// Bytes kept in a file of no use, given back when the disk runs full so that what is under way
-/// can still end.
+/// Size of the ballast file, which is deleted when the disk fills up so that running flushes can finish.
 const BALLAST_BYTES: u64 = 64 * 1024 * 1024;
-/// Bytes of proposals under way at once; more wait their turn.
+/// Limit on the total size of in-flight proposals. Further proposals wait.
 const PROPOSALS_BYTES_MAX: usize = 32 * 1024 * 1024;
-/// How long a linearizable read may take.
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a transaction may take.
 const TXN_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The store's settings.
+/// Settings for [`super::Store::open`].
 #[derive(Clone)]
 pub struct Config {
-    /// The directory, made if absent.
+    /// The data directory. It is created if it does not exist.
     pub dir: PathBuf,
-    /// This member's id in the Raft group, never 0.
+    /// This member's Raft id. Must not be 0.
     pub node_id: u64,
-    /// The cluster's id. Empty: whatever the directory says, or a new one. A directory that says
-    /// otherwise is refused.
+    /// The expected cluster id; a directory of another cluster is rejected. If empty, the id stored in
+    /// the directory is used, or a new one is generated.
     pub cluster_id: String,
-    /// The group's voters at its first start; empty: this member alone.
+    /// The initial voters of a new cluster. If empty, this member is the only voter.
     pub voters: Vec<u64>,
-    /// At its first start this member joins the group of `cluster_id`: it waits until a leader has
-    /// added it and sent the state. With data in the directory it has no effect.
+    /// Join the existing cluster `cluster_id` on first start: wait until the leader has added this member
+    /// and sent a snapshot. Ignored if the directory already holds data.
     pub joining: bool,
-    /// How to reach the other members.
+    /// Sends messages to the other members.
     pub transport: Option<Arc<dyn Transport>>,
-    /// Time, for expiry.
+    /// The time source for key expiry and history retention.
     pub clock: SharedClock,
-    /// How often Raft's clock ticks.
+    /// The Raft tick interval.
     pub tick: Duration,
-    /// Ticks without a leader before an election.
+    /// The election timeout in ticks.
     pub election_ticks: usize,
     /// Ticks between heartbeats.
     pub heartbeat_ticks: usize,
-    /// Ticks between comparisons of all members' states.
+    /// Ticks between consistency checks, which compare the state hashes of all members.
     pub check_ticks: u64,
-    /// How long history is kept.
+    /// How long history is retained.
     pub history_age_max: Duration,
-    /// How many bytes of history are kept per keyspace.
+    /// How many bytes of history are retained per keyspace.
     pub history_bytes_max: usize,
-    /// Bytes of log beyond which its flushed part is cut.
+    /// Log size in bytes above which the flushed part of the log is truncated.
     pub log_bytes_max: u64,
-    /// Entries of log beyond which its flushed part is cut.
+    /// Number of log entries above which the flushed part of the log is truncated.
     pub log_entries_max: u64,
-    /// Bytes after which a piece of the state for another member ends.
+    /// Target size of a snapshot chunk in bytes.
     pub snapshot_piece_bytes: usize,
-    /// Free bytes below which writes are refused.
+    /// Free disk space in bytes below which writes are rejected.
     pub disk_free_bytes_min: u64,
-    /// Size of the ballast file; 0: none.
+    /// Size of the ballast file, which is deleted when the disk fills up. 0 disables it.
     pub ballast_bytes: u64,
-    /// Bytes of proposals under way at once.
+    /// Limit on the total size of in-flight proposals.
     pub proposals_bytes_max: usize,
-    /// How long a linearizable read may take.
+    /// Timeout of a linearizable read.
     pub read_timeout: Duration,
-    /// How long a transaction may take.
+    /// Timeout of a transaction.
     pub txn_timeout: Duration,
 }
 
 impl Config {
-    /// The usual settings for member 1 with its data in `dir`.
+    /// Returns the default settings for member 1 with its data in `dir`.
     pub fn new(dir: impl Into<PathBuf>) -> Self {
         Self {
             dir: dir.into(),
@@ -109,7 +102,7 @@ impl Config {
             history_bytes_max: HISTORY_BYTES_MAX,
             log_bytes_max: LOG_BYTES_MAX,
             log_entries_max: LOG_ENTRIES_MAX,
-            snapshot_piece_bytes: SNAPSHOT_PIECE_BYTES,
+            snapshot_piece_bytes: SNAPSHOT_CHUNK_BYTES,
             disk_free_bytes_min: DISK_FREE_BYTES_MIN,
             ballast_bytes: BALLAST_BYTES,
             proposals_bytes_max: PROPOSALS_BYTES_MAX,

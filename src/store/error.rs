@@ -1,68 +1,70 @@
-//! What can go wrong in the store, in words for the layer above.
+//! The store's error type.
 //!
-//! Why one enum: the API server maps each case to one Status (410, 504, 507-like, 503), and a
-//! caller must be able to tell "nothing happened" from "the outcome is unknown".
+//! The API server maps each variant to one Status (410, 504, insufficient storage, 503). The variants let
+//! a caller distinguish "nothing was changed" from "the outcome is unknown".
 
 use std::path::PathBuf;
 
-/// A store error.
+/// An error returned by the store.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum Error {
-    /// The history no longer reaches the asked revision (HTTP 410).
-    #[error("revision {requested} is no longer kept, the oldest is {oldest}")]
+    /// The requested revision has been compacted (HTTP 410).
+    #[error("revision {requested} has been compacted, the oldest available is {oldest}")]
     Compacted {
-        /// What was asked for.
+        /// The requested revision.
         requested: u64,
         /// The oldest revision that can be read or watched from.
         oldest: u64,
     },
-    /// The asked revision does not exist yet (HTTP 504, "too large resource version").
+    /// The requested revision does not exist yet (HTTP 504, "too large resource version").
     #[error("revision {requested} is ahead of the current revision {current}")]
     Future {
-        /// What was asked for.
+        /// The requested revision.
         requested: u64,
-        /// The newest revision here.
+        /// The latest revision on this member.
         current: u64,
     },
-    /// The transaction named a term that is over; nothing was changed.
-    #[error("the leadership of term {expected} is over (term {current}); nothing was changed")]
+    /// The transaction was fenced to a term that has ended. Nothing was changed.
+    #[error(
+        "leadership of term {expected} has ended (current term {current}); nothing was changed"
+    )]
     Fenced {
-        /// The term that the transaction carried.
+        /// The term that the transaction required.
         expected: u64,
-        /// The term it would have been applied in.
+        /// The term in which it would have been applied.
         current: u64,
     },
-    /// A learner is too far behind to vote.
+    /// A learner lags too far behind the leader to be promoted.
     #[error("member {id} is still {entries} entries behind")]
     Behind {
-        /// The learner.
+        /// The learner's member id.
         id: u64,
-        /// How many entries it lacks.
+        /// The number of log entries that it is missing.
         entries: u64,
     },
-    /// The store stopped, or got its state anew, with the transaction under way: it may or may not
-    /// have happened.
-    #[error("the store lost sight of the write while it was under way; its outcome is unknown")]
+    /// The store stopped or installed a snapshot while the transaction was in flight. It may or may not
+    /// have been applied.
+    #[error("the write was interrupted while in flight; its outcome is unknown")]
     Unknown,
-    /// Free space is under the watermark; nothing was proposed.
-    #[error("the disk under the store is nearly full ({free} bytes free, {needed} needed)")]
+    /// Free disk space is below the configured minimum. Nothing was proposed.
+    #[error("the store's disk is nearly full ({free} bytes free, {needed} needed)")]
     DiskFull {
-        /// Bytes free.
+        /// Free space in bytes.
         free: u64,
-        /// Bytes that must be free.
+        /// The required free space in bytes.
         needed: u64,
     },
-    /// No quorum answered in time; for a write the outcome is unknown.
+    /// No quorum responded in time. For a write, the outcome is unknown.
     #[error("the store did not answer in time")]
     Timeout,
-    /// The transaction breaks a bound or a form; nothing was proposed.
+    /// The request is malformed or exceeds a limit. Nothing was proposed.
     #[error("invalid transaction: {0}")]
     Invalid(String),
-    /// The transaction names a lease that does not exist; nothing was changed.
+    /// The transaction refers to a lease that does not exist. Nothing was changed.
     #[error("lease {0} does not exist")]
     NoLease(i64),
-    /// The transaction keeps a part of a key that does not exist; nothing was changed.
-    #[error("the key whose value or lease is to be kept does not exist")]
+    /// A put that reuses the key's current value or lease found no such key. Nothing was changed.
+    #[error("cannot reuse the value or lease of a key that does not exist")]
     NoKey,
     /// The store has stopped.
     #[error("the store has stopped")]
@@ -70,31 +72,31 @@ pub enum Error {
     /// The directory belongs to another cluster or member.
     #[error("{dir} belongs to {what} {found:?}, not to {expected:?}", dir = dir.display())]
     Foreign {
-        /// The directory.
+        /// The data directory.
         dir: PathBuf,
-        /// "cluster" or "member".
+        /// Which id differs: "cluster" or "member".
         what: &'static str,
-        /// Whose it is.
+        /// The id stored in the directory.
         found: String,
-        /// Who asked for it.
+        /// The id in the configuration.
         expected: String,
     },
-    /// Another process holds the directory.
+    /// Another process has locked the data directory.
     #[error("{dir} is in use by another process", dir = .0.display())]
     Locked(PathBuf),
-    /// Something on disk is not what was written there.
+    /// Data on disk is corrupt.
     #[error("corrupt store: {0}")]
     Corrupt(String),
-    /// The keys do not fit the data that they encrypted, or are gone.
-    #[error("the store's keys, {path}: {what}", path = path.display())]
+    /// The encryption keys are missing, unreadable or do not match the data.
+    #[error("encryption key file {path}: {what}", path = path.display())]
     Keys {
-        /// Their file.
+        /// The key file.
         path: PathBuf,
-        /// What is wrong, and what to do.
+        /// The problem and how to fix it.
         what: String,
     },
-    /// The disk refused.
-    #[error("store disk: {0}")]
+    /// An I/O operation failed. The text gives the operation, the path and the chain of causes.
+    #[error("store I/O error: {0}")]
     Disk(String),
     /// The described data is intact, but only a newer release can read it.
     #[error("{}", crate::stdx::format::newer_release(.0))]

@@ -1,7 +1,7 @@
-//! Start and end: opens the directory, recovers, starts the threads, and joins them.
+//! Startup and shutdown: opens the data directory, recovers the state, and starts and joins the threads.
 //!
-//! Why threads of our own: they wait for the disk, which a tokio thread never does. Their death is
-//! the process's: a store that no longer applies must not go on answering.
+//! Raft and apply run on dedicated threads because they block on disk I/O. If either fails the process
+//! exits, because a store that no longer applies the log must not keep serving requests.
 
 use std::fs::File;
 use std::panic::AssertUnwindSafe;
@@ -16,45 +16,46 @@ use rustix::fs::FlockOperation;
 use tokio::sync::oneshot;
 
 use super::config::Config;
-use super::disk::deferred_writes::Unwritten;
+use super::disk::deferred_writes::DeferredWrites;
 use super::disk::{Batch, Disk};
 use super::encoding::rows;
 use super::error::Error;
-use super::raft::node::{Node, Parts};
+use super::raft::node::{Node, NodeArgs};
 use super::raft::storage::{
-    FIRST_CUT, Identity, LogStore, add_head, add_identity, add_members, add_wish_for_state,
-    decode_members, encode_members, next_session, plain_members, read_identity,
+    INITIAL_POSITION, Identity, LogStore, add_identity, add_log_start, add_members,
+    add_snapshot_request, decode_members, encode_members, next_session, read_identity, to_members,
 };
-use super::raft::{ConfState, Helpers, Input};
+use super::raft::{ConfState, HelperThreads, Input};
 use super::recovery::corruption;
-use super::shared::{Leadership, Run, Shared};
+use super::shared::{Leadership, SessionInfo, Shared};
 use super::state::apply::{Applier, Work};
 use super::state::machine::State;
 use super::version;
 use crate::stdx::tasks::{Policy, Tasks};
 use crate::stdx::{format, ids};
 
-/// The file whose lock says that a process uses the directory.
+/// The file that a process locks while it uses the directory.
 pub(super) const LOCK_FILE: &str = "lock";
 
-/// Bytes of a new group's state that are written at once.
+/// Write batch size for the initial state of a new cluster.
 const WRITE_BYTES: usize = 1024 * 1024;
 
-/// What the Raft thread tells when it has recovered.
+/// What the Raft thread reports once recovery has finished.
 type Recovered = Result<Arc<Shared>, Error>;
 
-/// Starts everything; returns when recovered, and, in a group of one, when this member leads.
+/// Starts the threads. Returns after recovery and, if this member is the only voter, after it has become
+/// leader.
 pub(super) async fn start(
     config: Config,
     tasks: &Tasks,
 ) -> Result<(Arc<Shared>, Sender<Input>), Error> {
-    let (inputs, from_inputs) = channel();
+    let (inputs, input_rx) = channel();
     let (recovered, recovery) = oneshot::channel();
-    let (ended, end) = oneshot::channel::<()>();
-    let thread = Thread { config, inputs: inputs.clone(), tasks: tasks.clone() };
+    let (exit_tx, end) = oneshot::channel::<()>();
+    let thread = RaftThread { config, inputs: inputs.clone(), tasks: tasks.clone() };
     let body = move || {
-        let _ended = ended;
-        thread.run(&from_inputs, recovered)
+        let _exit_tx = exit_tx;
+        thread.run(&input_rx, recovered)
     };
     spawn_thread("store-raft", tasks, body)?;
     let shared = recovery.await.map_err(|_| Error::Closed)??;
@@ -66,18 +67,18 @@ pub(super) async fn start(
             stop.cancelled().await;
             let _ = inputs.send(Input::Stop);
             if let Some(end) = end {
-                // Ends when the thread drops its sender, the directory closed.
+                // Resolves when the thread has closed the directory and dropped its sender.
                 let _ = end.await;
             }
             Ok(())
         }
     });
-    // Alone, it leads at once. The log may say that others have come since the state was flushed:
-    // then it leads or follows with them, once their messages reach it.
+    // A sole voter becomes leader immediately. But the log may add members that the flushed state does
+    // not know yet. An election then needs their messages, so do not wait for it here.
     let mut leadership = shared.leadership.subscribe();
     let mut members = shared.members.subscribe();
     tokio::select! {
-        led = leadership.wait_for(|known| known.is_self) => drop(led.map_err(|_| Error::Closed)?),
+        won = leadership.wait_for(|now| now.is_self) => drop(won.map_err(|_| Error::Closed)?),
         others = members.wait_for(|members| !members.is_sole_voter(shared.member)) => {
             drop(others.map_err(|_| Error::Closed)?);
         }
@@ -85,7 +86,7 @@ pub(super) async fn start(
     Ok((shared, inputs))
 }
 
-/// Runs `body` on a thread of its own; its failure is fatal.
+/// Runs `body` on a new thread. An error or panic is fatal to the process.
 fn spawn_thread(
     name: &str,
     tasks: &Tasks,
@@ -101,15 +102,15 @@ fn spawn_thread(
     builder.spawn(run).map_err(|error| Error::Disk(format!("thread {name}: {error}")))
 }
 
-/// What the Raft thread starts with.
-struct Thread {
+/// The arguments of the Raft thread.
+struct RaftThread {
     config: Config,
     inputs: Sender<Input>,
     tasks: Tasks,
 }
 
-impl Thread {
-    /// Recovers, tells so, and drives Raft; then ends the apply thread and closes the directory.
+impl RaftThread {
+    /// Recovers, reports the result and runs Raft. Then stops the apply thread and closes the directory.
     fn run(
         self,
         inputs: &Receiver<Input>,
@@ -119,38 +120,38 @@ impl Thread {
         let (_lock, Recovery { disk, log, shared, state, .. }) = match opened {
             Ok(opened) => opened,
             Err(error) => {
-                // The caller's to report: a refusal to start is not a crash.
+                // The caller reports this error: a failure to open is not a crash.
                 let _ = recovered.send(Err(error));
                 return Ok(());
             }
         };
-        let (work, from_work) = channel();
+        let (work, work_rx) = channel();
         let applier = Applier {
             disk: disk.clone(),
             shared: shared.clone(),
             inputs: self.inputs.clone(),
             state,
-            unwritten: Unwritten::default(),
+            deferred_writes: DeferredWrites::default(),
         };
-        let apply = spawn_thread("store-apply", &self.tasks, move || applier.run(&from_work))?;
-        let parts = Parts {
+        let apply = spawn_thread("store-apply", &self.tasks, move || applier.run(&work_rx))?;
+        let args = NodeArgs {
             config: self.config,
             disk,
             log,
             shared: shared.clone(),
             work: work.clone(),
             inputs: self.inputs,
-            helpers: Box::new(Threads),
+            helpers: Box::new(OsThreads),
         };
-        let _end = End(shared.clone());
-        let end = Node::new(parts).and_then(|node| {
+        let _close_guard = CloseGuard(shared.clone());
+        let end = Node::new(args).and_then(|node| {
             let _ = recovered.send(Ok(shared.clone()));
             node.run(inputs)
         });
         let _ = work.send(Work::Stop);
         let _ = apply.join();
         match end {
-            // The apply thread has said why it ended.
+            // The apply thread has already reported its error.
             Err(Error::Closed) => Ok(()),
             other => other,
         }
@@ -158,95 +159,95 @@ impl Thread {
 
     fn open(&self) -> Result<(File, Recovery), Error> {
         let config = &self.config;
-        let lock = prepare(config)?;
+        let lock = create_and_lock(config)?;
         Ok((lock, open(config, rand::rng().random())?))
     }
 }
 
-/// Opens and reads a directory that no other process uses. What is damaged and can be replaced, or done
-/// without, gets new files.
+/// Opens and recovers a directory that the caller has locked. A corrupt state that the leader can
+/// replace, or a corrupt history, is recreated in new files.
 pub(super) fn open(config: &Config, salt: u64) -> Result<Recovery, Error> {
-    let began = Instant::now();
+    let started = Instant::now();
     let disk = Arc::new(corruption::open(config)?);
-    let opened = began.elapsed();
+    let opened = started.elapsed();
     let mut recovery = recover(config, disk, salt)?;
-    if recovery.unreadable {
-        let is_there = recovery.state.index > 0;
-        // Closes it.
+    if recovery.has_corrupt_rows {
+        let has_state = recovery.state.index > 0;
+        // Close the database before its files are moved.
         drop(recovery);
-        let disk = match is_there {
+        let disk = match has_state {
             true => corruption::open_without_history(&config.dir)?,
             false => corruption::open_without_state(&config.dir)?,
         };
         recovery = recover(config, Arc::new(disk), salt)?;
     }
-    let took = began.elapsed();
-    tracing::info!(index = recovery.state.index, ?opened, ?took, "store recovered");
+    let elapsed = started.elapsed();
+    tracing::info!(index = recovery.state.index, ?opened, ?elapsed, "store recovered");
     Ok(recovery)
 }
 
-/// Makes the directory and locks it.
-fn prepare(config: &Config) -> Result<File, Error> {
+/// Creates the directory and locks it.
+fn create_and_lock(config: &Config) -> Result<File, Error> {
     if config.node_id == 0 {
-        return Err(Error::Invalid("member id 0".to_owned()));
+        return Err(Error::Invalid("the member id must not be 0".to_owned()));
     }
     let failed = |error: std::io::Error| Error::Disk(format!("{}: {error}", config.dir.display()));
     std::fs::create_dir_all(&config.dir).map_err(failed)?;
-    // The directory's own name must survive a power cut as surely as what is written into it.
+    // Sync the parent too, so that the directory entry survives a power loss.
     for dir in config.dir.ancestors().take(2).filter(|dir| !dir.as_os_str().is_empty()) {
         File::open(dir).and_then(|dir| dir.sync_all()).map_err(failed)?;
     }
     lock(&config.dir)
 }
 
-/// Founds a group with `contents` in a directory that has none, while no process uses it.
-pub(super) fn found_with(config: &Config, contents: State) -> Result<(), Error> {
-    let _lock = prepare(config)?;
+/// Bootstraps a new cluster with `contents` in a directory that is not in use and holds no store.
+pub(super) fn bootstrap_with(config: &Config, contents: State) -> Result<(), Error> {
+    let _lock = create_and_lock(config)?;
     let disk = Disk::open(&config.dir)?;
     if let Some(found) = read_identity(&disk)? {
-        let what = "is a store already, of cluster";
+        let what = "already holds a store of cluster";
         let found = format!("{} {what} {}", config.dir.display(), found.cluster_id);
         return Err(Error::Invalid(found));
     }
-    found_group(config, &disk, contents).map(drop)
+    bootstrap_cluster(config, &disk, contents).map(drop)
 }
 
-/// What a disk holds, ready to go on.
+/// The log and state recovered from disk.
 pub(super) struct Recovery {
     pub(super) disk: Arc<Disk>,
     pub(super) log: LogStore,
     pub(super) shared: Arc<Shared>,
     pub(super) state: State,
-    /// There are rows of the state that cannot be read.
-    pub(super) unreadable: bool,
+    /// Some rows of the state are corrupt.
+    pub(super) has_corrupt_rows: bool,
 }
 
-/// Reads the disk and checks that everything fits; an empty one gets a new group, or joins one.
-/// `salt` tells this member's election timeouts from those of others.
+/// Loads and validates the log and the state. An empty disk bootstraps a new cluster or joins an existing
+/// one. `salt` randomizes this member's election timeouts.
 pub(super) fn recover(config: &Config, disk: Arc<Disk>, salt: u64) -> Result<Recovery, Error> {
     let identity = match read_identity(&disk)? {
         Some(found) => check_identity(config, found)?,
-        // A state that has moved on without its log is no new directory.
-        None if disk.flushed_index()? > FIRST_CUT.0 => {
+        // The state has advanced, so this is not a new directory: its log was lost.
+        None if disk.flushed_index()? > INITIAL_POSITION.0 => {
             return Err(Error::Corrupt("the log is missing".to_owned()));
         }
-        None if config.joining => join_group(config, &disk)?,
-        None => found_group(config, &disk, State::default())?,
+        None if config.joining => join_cluster(config, &disk)?,
+        None => bootstrap_cluster(config, &disk, State::default())?,
     };
-    let (state, unreadable) = corruption::load_state(config, &disk)?;
-    let members = plain_members(&decode_members(&state.members)?);
+    let (state, has_corrupt_rows) = corruption::load_state(config, &disk)?;
+    let members = to_members(&decode_members(&state.members)?);
     let Identity { cluster_id, node_id: member } = identity;
-    let run = Run { member, session: next_session(&disk)?, salt, cluster_id };
-    let shared = Arc::new(Shared::new(run, members, state.clone()));
+    let session = SessionInfo { member, session: next_session(&disk)?, salt, cluster_id };
+    let shared = Arc::new(Shared::new(session, members, state.clone()));
     let _ = shared.disk.set(Arc::downgrade(&disk));
     let log = LogStore::load(disk.clone(), shared.clone())?;
-    Ok(Recovery { disk, log, shared, state, unreadable })
+    Ok(Recovery { disk, log, shared, state, has_corrupt_rows })
 }
 
-/// The threads that really run.
-struct Threads;
+/// Runs helper jobs on operating system threads.
+struct OsThreads;
 
-impl Helpers for Threads {
+impl HelperThreads for OsThreads {
     fn start(&self, name: &str, job: Box<dyn FnOnce() + Send>) -> Result<(), Error> {
         let builder = std::thread::Builder::new().name(name.to_owned());
         let started = builder.spawn(job);
@@ -258,15 +259,15 @@ impl Helpers for Threads {
     }
 }
 
-/// Tells everyone who waits that nothing comes any more, also when the thread panics.
-struct End(Arc<Shared>);
+/// Fails all pending writes and ends all watches when the Raft thread exits, even on a panic.
+struct CloseGuard(Arc<Shared>);
 
-impl Drop for End {
+impl Drop for CloseGuard {
     fn drop(&mut self) {
-        self.0.alone.store(false, Ordering::SeqCst);
+        self.0.sole_member.store(false, Ordering::SeqCst);
         self.0.leadership.send_replace(Leadership::default());
-        self.0.fail_waiting(&Error::Unknown);
-        self.0.hub.wake_all(true);
+        self.0.fail_pending(&Error::Unknown);
+        self.0.watchers.wake_all(true);
     }
 }
 
@@ -305,23 +306,23 @@ fn check_identity(config: &Config, found: Identity) -> Result<Identity, Error> {
     Ok(found)
 }
 
-/// Makes a member of a group that others lead: without members, log or state.
-fn join_group(config: &Config, disk: &Disk) -> Result<Identity, Error> {
+/// Initializes a member that joins an existing cluster. It starts without membership, log or state.
+fn join_cluster(config: &Config, disk: &Disk) -> Result<Identity, Error> {
     if config.cluster_id.is_empty() {
-        return Err(Error::Invalid("joining a cluster without its id".to_owned()));
+        return Err(Error::Invalid("joining a cluster requires its cluster id".to_owned()));
     }
     let identity = Identity { cluster_id: config.cluster_id.clone(), node_id: config.node_id };
     let mut batch = Batch::default();
     add_identity(disk, &mut batch, &identity);
-    add_head(disk, &mut batch, (0, 0));
-    add_wish_for_state(disk, &mut batch);
+    add_log_start(disk, &mut batch, (0, 0));
+    add_snapshot_request(disk, &mut batch);
     disk.write_log(batch, true)?;
     Ok(identity)
 }
 
-/// Makes a new group that begins with `contents`. Every first member writes the same rows, so they
-/// agree from the start.
-fn found_group(config: &Config, disk: &Disk, contents: State) -> Result<Identity, Error> {
+/// Initializes a new cluster whose state is `contents`. All initial members write identical rows, so they
+/// are consistent from the start.
+fn bootstrap_cluster(config: &Config, disk: &Disk, contents: State) -> Result<Identity, Error> {
     let cluster_id = match config.cluster_id.is_empty() {
         true => ids::uid(),
         false => config.cluster_id.clone(),
@@ -332,24 +333,24 @@ fn found_group(config: &Config, disk: &Disk, contents: State) -> Result<Identity
         false => config.voters.clone(),
     };
     let members = ConfState { voters, ..ConfState::default() };
-    let (index, term) = FIRST_CUT;
+    let (index, term) = INITIAL_POSITION;
     let state = State { index, term, members: encode_members(&members).into(), ..contents };
     disk.mark_version(version::of(&state))?;
-    // The identity comes last: without it, the next start does all of this again.
+    // The identity is written last. Without it, the next start repeats the bootstrap.
     let mut batch = Batch::default();
     disk.add_clear(&mut batch);
     disk.write_state(batch)?;
     let mut rest = Some(Vec::new());
     while let Some(from) = rest {
         let mut batch = Batch::default();
-        rest = rows::after(&state, &from, WRITE_BYTES, |row| disk.add(&mut batch, row))?;
+        rest = rows::page(&state, &from, WRITE_BYTES, |row| disk.add(&mut batch, row))?;
         disk.write_state(batch)?;
     }
     disk.flush_state()?;
     let mut batch = Batch::default();
     add_identity(disk, &mut batch, &identity);
-    add_head(disk, &mut batch, FIRST_CUT);
-    add_members(disk, &mut batch, &members, FIRST_CUT.0);
+    add_log_start(disk, &mut batch, INITIAL_POSITION);
+    add_members(disk, &mut batch, &members, INITIAL_POSITION.0);
     disk.write_log(batch, true)?;
     Ok(identity)
 }

@@ -1,166 +1,166 @@
-//! The group's members: who they are, how far they are, and changing them.
+//! Cluster membership: the member list, replication progress and membership changes.
 //!
-//! Why a goal instead of a command: whoever asks says what should be so and is answered when it is,
-//! as this member has applied it. The leader does one step towards the goal whenever it is asked
-//! (a change at a time, leadership handed over before the leader is removed), so a step that got
-//! lost with a leader is simply asked for again.
+//! A change is expressed as a goal, and the call returns once this member has applied a membership that
+//! satisfies it. Each request makes the leader take one step towards the goal (one configuration change
+//! at a time; a leadership transfer before the leader is removed). A step that is lost with a leader is
+//! simply requested again.
 
 use tokio::sync::oneshot;
 
 use super::error::Error;
 use super::raft::Input;
-use super::raft::storage::{decode_members, plain_members};
+use super::raft::storage::{decode_members, to_members};
 use super::{Leadership, Store};
 
-/// How many intervals between two questions to the leader an answer may take.
-const ANSWER_INTERVALS: u32 = 5;
+/// The timeout of one request to the leader, in multiples of the retry interval.
+const RESPONSE_INTERVALS: u32 = 5;
 
-/// The members as of a log entry.
+/// The cluster membership as of a log entry.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Members {
-    /// Who votes.
+    /// The ids of the voting members.
     pub voters: Vec<u64>,
-    /// While voters change: who voted before. Both majorities are needed until it is empty.
+    /// The previous voters during joint consensus. Until this is empty, both sets need a quorum.
     pub outgoing: Vec<u64>,
-    /// Who only follows.
+    /// The ids of members that replicate the log but do not vote.
     pub learners: Vec<u64>,
 }
 
 impl Members {
-    /// Whether a member is among them in any role.
+    /// Returns whether `id` is a voter, an outgoing voter or a learner.
     pub fn contains(&self, id: u64) -> bool {
         self.ids().any(|member| member == id)
     }
 
-    /// Everyone; who votes before and after a change comes twice.
+    /// Returns all member ids. During joint consensus, a voter in both configurations appears twice.
     pub fn ids(&self) -> impl Iterator<Item = u64> {
         self.voters.iter().chain(&self.outgoing).chain(&self.learners).copied()
     }
 
-    /// Whether `id` alone decides.
     pub(super) fn is_sole_voter(&self, id: u64) -> bool {
         self.voters == [id] && self.outgoing.is_empty()
     }
 }
 
-/// How far a member is, as the leader sees it.
+/// A member's replication progress, as seen by the leader.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Progress {
-    /// The member.
+    /// The member id.
     pub id: u64,
-    /// The last log entry that it is known to hold.
+    /// The last log index known to be replicated to it.
     pub matched: u64,
-    /// How many entries it lacks.
+    /// The number of entries by which it lags behind the leader.
     pub behind: u64,
-    /// It was heard of within an election timeout.
+    /// Whether the leader heard from it within the last election timeout.
     pub active: bool,
 }
 
-/// Whether a member holds what the others hold.
+/// The result of the latest consistency check for one member.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Consistency {
-    /// The member.
+    /// The member id.
     pub id: u64,
-    /// The log entry after which its state was last compared.
+    /// The log index at which its state was last hashed.
     pub index: u64,
-    /// Whether it was the same as that of more than half of the members; `None` while nobody can
-    /// say, and of one that has fallen silent since. Where members differ and no state has such a
-    /// majority, it is `false` of each that was compared.
+    /// Whether its hash matched that of a majority of the members. `None` if that is not known yet, or if
+    /// it matched earlier but sent no hash since. If hashes differ and none has a majority, this is
+    /// `false` for every member that was compared.
     pub agrees: Option<bool>,
 }
 
-/// What should become so.
+/// The desired outcome of a membership change.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Goal {
-    /// It follows.
+pub(super) enum MembershipGoal {
+    /// The member is added as a learner.
     Learner(u64),
-    /// It votes.
+    /// The member is promoted to voter.
     Voter(u64),
-    /// It is no member.
-    Gone(u64),
-    /// It leads; `None`: anyone but who leads now.
+    /// The member is removed.
+    Removed(u64),
+    /// The member becomes leader. `None` means any member but the current leader.
     Leader(Option<u64>),
 }
 
-/// What the leader says to a [`Goal`].
+/// The leader's response to a [`MembershipGoal`].
 #[derive(Clone, PartialEq, Debug)]
-pub(super) enum Step {
-    /// It is so.
-    Reached,
-    /// A step was taken, or has to wait for another: look at the members, ask again.
-    Taken,
-    /// It may not be: the error's text.
-    Refused(String),
-    /// The learner is too far behind to vote.
+pub(super) enum ChangeStatus {
+    /// The goal is already met.
+    Done,
+    /// A step was proposed or has to wait for another. Check the membership and retry.
+    InProgress,
+    /// The change is not allowed, for this reason.
+    Rejected(String),
+    /// The learner lags too far behind to be promoted.
     Behind { id: u64, entries: u64 },
 }
 
 impl Store {
-    /// This member's id.
+    /// Returns this member's Raft id.
     pub fn member_id(&self) -> u64 {
         self.shared.member
     }
 
-    /// The group's members, as applied here: no older than any view that was taken before.
+    /// Returns the membership as applied on this member. It is at least as recent as any earlier view.
     pub fn members(&self) -> Members {
         let state = self.shared.state.load();
-        // Nothing becomes the state whose members cannot be read.
-        plain_members(&decode_members(&state.members).unwrap_or_default())
+        // A state is only published after its membership has been decoded successfully.
+        to_members(&decode_members(&state.members).unwrap_or_default())
     }
 
-    /// The same, now and as it changes.
+    /// Subscribes to the membership as applied on this member.
     pub fn watch_members(&self) -> tokio::sync::watch::Receiver<Members> {
         self.shared.members.subscribe()
     }
 
-    /// How far each member is. Only the leader knows; on others it is empty.
+    /// Returns the replication progress of each member. Empty unless this member is the leader.
     pub fn progress(&self) -> Vec<Progress> {
         self.shared.progress.lock().clone()
     }
 
-    /// What the last comparison of the members' states found, as far as this member has heard.
+    /// Returns the results of the latest consistency check, as far as this member has received them.
     pub fn consistency(&self) -> Vec<Consistency> {
         self.shared.consistency.borrow().clone()
     }
 
-    /// The same, now and as it changes.
+    /// Subscribes to the results of consistency checks.
     pub fn watch_consistency(&self) -> tokio::sync::watch::Receiver<Vec<Consistency>> {
         self.shared.consistency.subscribe()
     }
 
-    /// Adds a member that follows and does not vote. A member already is fine.
+    /// Adds a learner. Succeeds without a change if `id` is already a member.
     pub async fn add_learner(&self, id: u64) -> Result<(), Error> {
-        self.reach(Goal::Learner(id), |members, _| members.contains(id)).await
+        self.change_membership(MembershipGoal::Learner(id), |members, _| members.contains(id)).await
     }
 
-    /// Makes a learner vote; [`Error::Behind`] until it has caught up.
+    /// Promotes a learner to voter. Returns [`Error::Behind`] until it has caught up.
     pub async fn promote(&self, id: u64) -> Result<(), Error> {
-        let votes = |members: &Members, _: &Leadership| {
+        let is_voter = |members: &Members, _: &Leadership| {
             members.voters.contains(&id) && members.outgoing.is_empty()
         };
-        self.reach(Goal::Voter(id), votes).await
+        self.change_membership(MembershipGoal::Voter(id), is_voter).await
     }
 
-    /// Removes a member, also a dead one, or the leader (which hands over first). Refused for the
-    /// last voter, and where the voters that are left could not decide anything.
+    /// Removes a member, even an unreachable one. The leader transfers leadership before it is removed.
+    /// Fails for the last voter, and if the remaining voters would have no quorum.
     pub async fn remove(&self, id: u64) -> Result<(), Error> {
-        self.reach(Goal::Gone(id), |members, _| !members.contains(id)).await
+        self.change_membership(MembershipGoal::Removed(id), |members, _| !members.contains(id))
+            .await
     }
 
-    /// Hands leadership to another voter, the one that is furthest where `to` is `None`.
+    /// Transfers leadership to the voter `to`, or to the most up-to-date voter if `to` is `None`.
     pub async fn transfer_leadership(&self, to: Option<u64>) -> Result<(), Error> {
         let before = self.shared.leadership.borrow().leader_id;
-        let leads = |_: &Members, leadership: &Leadership| match to {
+        let is_leader = |_: &Members, leadership: &Leadership| match to {
             Some(_) => leadership.leader_id == to,
             None => leadership.leader_id.is_some() && leadership.leader_id != before,
         };
-        self.reach(Goal::Leader(to), leads).await
+        self.change_membership(MembershipGoal::Leader(to), is_leader).await
     }
 
-    /// Asks the leader until `reached` holds here.
-    async fn reach(
+    /// Sends the goal to the leader repeatedly until `reached` is true on this member.
+    async fn change_membership(
         &self,
-        goal: Goal,
+        goal: MembershipGoal,
         reached: impl Fn(&Members, &Leadership) -> bool,
     ) -> Result<(), Error> {
         let mut members = self.shared.members.subscribe();
@@ -170,30 +170,34 @@ impl Store {
                 if reached(&members.borrow_and_update(), &leadership.borrow_and_update()) {
                     return Ok(());
                 }
-                match self.ask_step(goal).await? {
-                    // Who has left is not told of it by the log.
-                    Some(Step::Reached) if goal == Goal::Gone(self.shared.member) => return Ok(()),
-                    Some(Step::Refused(why)) => return Err(Error::Invalid(why)),
-                    Some(Step::Behind { id, entries }) => {
+                match self.request_step(goal).await? {
+                    // A removed member may never receive the log entry that removes it.
+                    Some(ChangeStatus::Done)
+                        if goal == MembershipGoal::Removed(self.shared.member) =>
+                    {
+                        return Ok(());
+                    }
+                    Some(ChangeStatus::Rejected(reason)) => return Err(Error::Invalid(reason)),
+                    Some(ChangeStatus::Behind { id, entries }) => {
                         return Err(Error::Behind { id, entries });
                     }
-                    Some(Step::Reached | Step::Taken) | None => {}
+                    Some(ChangeStatus::Done | ChangeStatus::InProgress) | None => {}
                 }
                 tokio::select! {
                     changed = members.changed() => changed.map_err(|_| Error::Closed)?,
                     changed = leadership.changed() => changed.map_err(|_| Error::Closed)?,
-                    () = tokio::time::sleep(self.ask_interval) => {}
+                    () = tokio::time::sleep(self.retry_interval) => {}
                 }
             }
         };
         tokio::time::timeout(self.txn_timeout, work).await.unwrap_or(Err(Error::Timeout))
     }
 
-    /// One question; `None` where no leader answered.
-    async fn ask_step(&self, goal: Goal) -> Result<Option<Step>, Error> {
-        let (reply, answer) = oneshot::channel();
-        self.inputs.send(Input::Reach(goal, reply)).map_err(|_| Error::Closed)?;
-        let patience = self.ask_interval * ANSWER_INTERVALS;
-        Ok(tokio::time::timeout(patience, answer).await.ok().and_then(Result::ok))
+    /// Sends one request. Returns `None` if no leader responded.
+    async fn request_step(&self, goal: MembershipGoal) -> Result<Option<ChangeStatus>, Error> {
+        let (reply, response) = oneshot::channel();
+        self.inputs.send(Input::MembershipRequest(goal, reply)).map_err(|_| Error::Closed)?;
+        let timeout = self.retry_interval * RESPONSE_INTERVALS;
+        Ok(tokio::time::timeout(timeout, response).await.ok().and_then(Result::ok))
     }
 }

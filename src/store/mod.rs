@@ -1,49 +1,50 @@
-//! A replicated, revisioned key-value store with watches: bytes and revisions only.
+//! A replicated key-value store with revisions and watches. It knows nothing about Kubernetes kinds.
 //!
-//! # Purpose
+//! # Design
 //!
-//! The applied Raft state *is* the watch cache and its bytes *are* the response, so the process
-//! holds each object once. A write goes [`Store::txn`] -> Raft thread (`raft::node`: one batch,
-//! one sync) -> apply thread (`apply`: `machine::apply`, publish, reply, rows to disk). A read
-//! loads one pointer ([`View`]). A watch reads history behind a cursor ([`Watcher`]).
+//! The applied Raft state doubles as the watch cache, and its bytes are sent as responses, so the process
+//! holds each object once. A write goes from [`Store::txn`] to the Raft thread (`raft::node`: one batch,
+//! one fsync) and then to the apply thread (`state::apply`: apply, publish, reply, write rows). A read
+//! loads one pointer ([`View`]). A watch reads history from its own cursor ([`Watcher`]).
 //!
-//! | file | what it holds |
+//! The *state* is the state machine's data: keys, history, leases and membership. *History* is the list
+//! of events since the last compaction. A *row* is one key-value record on disk.
+//!
+//! | module | contents |
 //! |---|---|
-//! | `txn` | the vocabulary: keyspaces, entries, transactions, events |
-//! | `machine` | the replicated state and the pure function that moves it |
-//! | `condition`, `lease` | conditions on ranges, nested transactions, keys that end together |
-//! | `command`, `rows`, `codec` | what log entries, disk and snapshots look like in bytes |
-//! | `view`, `hub` | reading and watching the published state |
-//! | `raft`, `apply`, `shared` | the two threads and what they share with the handles |
-//! | `damage` | what a member with a damaged disk gets back from its peers |
-//! | `alone` | going on after a majority, or the only log, is gone for good |
-//! | `members` | who belongs to the group, and changing that |
-//! | `unwritten` | what is applied and has no rows on the disk yet |
-//! | `disk`, `space`, `retention` | rows on disk, the free-space watermark, how long history stays |
-//! | `vault`, `encryption` | the keys that encrypt values on the disk, and their rotation |
+//! | `txn` | keyspaces, entries, transactions and events |
+//! | `view`, `watcher` | reads and watches of the published state |
+//! | `state` | the state machine, the apply thread, leases, key expiry, history retention |
+//! | `raft` | the Raft thread, log storage, snapshots, peer messages, consistency checks |
+//! | `members` | the membership API |
+//! | `encoding` | the binary formats of log entries and rows |
+//! | `disk` | log segments, RocksDB, deferred writes, free-space monitoring |
+//! | `encryption` | encryption at rest and key rotation |
+//! | `recovery` | corruption repair, quorum-loss recovery, export and import |
 //! | `version` | the cluster version, which gates new encodings |
-//! | `copy` | the whole store out of a running one and into an empty directory |
+//! | `lifecycle`, `shared` | startup and shutdown; data shared by the threads and the handles |
+//! | `tests`, `sim` | tests with real threads and disks; deterministic simulation |
 //!
-//! # What failures do
+//! # Failure handling
 //!
-//! - kill -9, power cut: every acknowledged write is in the synced log; the next start reads the
-//!   flushed state and applies the log behind it. Watches resume, history is there too.
-//! - a failed write or sync ends the process through [`Tasks::fail`]; it is never retried.
-//! - disk nearly full: another member leads. Where none has room either, writes are refused with
-//!   [`Error::DiskFull`] (deletes pass), reads go on.
-//! - a torn end of the log is forgotten (it was never acknowledged).
-//! - a flipped bit in the state, or a sector that cannot be read: the leader sends it anew. Without
-//!   peers the store goes on if only history is damaged. All else, and whatever is in the log, is
-//!   [`Error::Corrupt`], and the store does not start (`damage` says why, `alone` what can be done).
-//! - data of a newer release is [`Error::UnsupportedVersion`]: nothing is repaired or discarded.
-//! - members that hold different states are found by a hash, and the odd one out gets it anew.
-//! - the leader lost: what was under way, on any member, goes to the next one and is applied once.
-//! - a snapshot half installed: the member starts without a state and asks the leader for another.
+//! - Crash or power loss: every acknowledged write is in the synced log. The next start loads the flushed
+//!   state and replays the log. History is restored too, so watches can resume.
+//! - A failed write or fsync terminates the process through [`Tasks::fail`]. It is never retried.
+//! - Disk nearly full: the leader transfers leadership. If no member has free space, writes fail with
+//!   [`Error::DiskFull`], while deletes and reads still work.
+//! - A torn write at the end of the log is discarded. It was never acknowledged.
+//! - Corrupt or unreadable state: the member requests a snapshot from the leader. Without peers, the
+//!   store continues if only history is corrupt. Any other corruption, including all corruption of the
+//!   log, is [`Error::Corrupt`] and prevents startup (see `recovery`).
+//! - Data of a newer release is [`Error::UnsupportedVersion`]. Nothing is repaired or discarded.
+//! - Diverged members are detected by comparing hashes, and the minority gets a new snapshot.
+//! - Leader failure: in-flight writes of every member are resent to the new leader and applied once.
+//! - Interrupted snapshot installation: the member starts without state and requests another snapshot.
 //!
 //! # Limits
 //!
-//! Those of a transaction stand in `txn`, the rest in [`Config`]. History is the only buffer
-//! behind watches: one that falls behind its end gets [`Error::Compacted`].
+//! Transaction limits are in `txn`, all others in [`Config`]. History is the only buffer for watches: a
+//! watcher that falls behind compaction gets [`Error::Compacted`].
 
 mod config;
 mod disk;
@@ -80,10 +81,10 @@ pub use config::Config;
 pub use encryption::keyring::{Encryption, encryption_of};
 pub use error::Error;
 pub use members::{Consistency, Members, Progress};
-pub use recovery::corruption::set_aside;
+pub use recovery::corruption::quarantine;
 pub use recovery::export::{Export, Import};
 pub use recovery::quorum_loss::{
-    Position, look_alone, look_without_log, recover_alone, recover_without_log,
+    Position, force_new_cluster, last_flushed_position, last_log_position, recover_without_log,
 };
 pub use shared::{Alarm, Leadership, Stats};
 pub use state::condition::{Field, Nested, Relation};
@@ -97,16 +98,23 @@ pub use watcher::Watcher;
 
 use encoding::command;
 pub use raft::Transport;
-use raft::wire::Wire;
+
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use self::{
+    force_new_cluster as recover_alone, last_flushed_position as look_without_log,
+    last_log_position as look_alone, quarantine as set_aside,
+};
+use raft::wire::PeerMessage;
 use raft::{Input, Proposal};
 use shared::{Shared, Waiter};
 use state::machine::{self, State};
 use state::{expiry, lease};
 
-/// Bytes that one permit of the proposal budget stands for.
+/// Bytes of in-flight proposals per semaphore permit.
 const PERMIT_BYTES: usize = 1024;
 
-/// A handle to the store; clones share it.
+/// A handle to the store. Clones are cheap and refer to the same store.
 #[derive(Clone)]
 pub struct Store {
     shared: Arc<Shared>,
@@ -115,51 +123,54 @@ pub struct Store {
     budget_max: u32,
     read_timeout: Duration,
     txn_timeout: Duration,
-    /// Between two questions to the leader how a change of members goes on.
-    ask_interval: Duration,
+    /// The interval between requests to the leader during a membership change.
+    retry_interval: Duration,
 }
 
 impl Store {
-    /// Opens the directory and recovers; a group of one has elected itself when this returns. The
-    /// store's threads and tasks live under `tasks` and stop with it.
+    /// Opens the data directory and recovers. A single-member cluster has elected itself when this
+    /// returns. The store's threads and tasks are supervised by `tasks` and stop with it.
     pub async fn open(config: Config, tasks: &Tasks) -> Result<Store, Error> {
         let (shared, inputs) = lifecycle::start(config.clone(), tasks).await?;
-        let store = Store::over(shared, inputs, &config);
+        let store = Store::from_parts(shared, inputs, &config);
         expiry::spawn(&store, config.clock, tasks);
         lease::spawn(&store, tasks);
         encryption::spawn(&store, tasks);
         Ok(store)
     }
 
-    /// A handle to what runs behind `inputs`.
-    fn over(shared: Arc<Shared>, inputs: Sender<Input>, config: &Config) -> Self {
+    /// Creates a handle to the Raft thread that receives `inputs`.
+    fn from_parts(shared: Arc<Shared>, inputs: Sender<Input>, config: &Config) -> Self {
         let permits = (config.proposals_bytes_max / PERMIT_BYTES).max(1);
         let budget = Arc::new(Semaphore::new(permits));
         let budget_max = u32::try_from(permits).unwrap_or(u32::MAX);
         let (read_timeout, txn_timeout) = (config.read_timeout, config.txn_timeout);
-        let ask_interval = config.tick * config.heartbeat_ticks as u32;
-        Store { shared, inputs, budget, budget_max, read_timeout, txn_timeout, ask_interval }
+        let retry_interval = config.tick * config.heartbeat_ticks as u32;
+        Store { shared, inputs, budget, budget_max, read_timeout, txn_timeout, retry_interval }
     }
 
-    /// The cluster that the directory belongs to.
+    /// Returns the id of the cluster that the data directory belongs to.
     pub fn cluster_id(&self) -> &str {
         &self.shared.cluster_id
     }
 
-    /// Applies a transaction, whoever leads: it is committed, on disk and visible here when this
-    /// returns. After [`Error::Unknown`] and [`Error::Timeout`] it may have happened; after any
-    /// other error it has not.
+    /// Applies a transaction, forwarding it to the leader if necessary. On success it is committed,
+    /// durable and visible on this member. After [`Error::Unknown`] or [`Error::Timeout`] it may have
+    /// been applied; after any other error it was not.
     pub async fn txn(&self, txn: Txn) -> Result<TxnReply, Error> {
         txn.check().map_err(Error::Invalid)?;
         self.require_version(version::required(&txn.compares, &txn.success, &txn.failure))?;
         let bytes = command::encode_txn(&txn);
         if bytes.len() > TXN_BYTES_MAX {
-            return Err(Error::Invalid(format!("transaction of {} bytes", bytes.len())));
+            return Err(Error::Invalid(format!(
+                "its size of {} bytes exceeds the limit",
+                bytes.len()
+            )));
         }
         let permits = ((bytes.len() / PERMIT_BYTES) as u32 + 1).min(self.budget_max);
         let deadline = tokio::time::Instant::now() + self.txn_timeout;
-        let (only_deletes, patient) = (txn.only_deletes(), txn.patient);
-        // It may hold a buffer of the network, which could be used again meanwhile.
+        let (only_deletes, deferrable) = (txn.only_deletes(), txn.patient);
+        // The transaction may hold a network buffer. Release it for reuse while we wait.
         drop(txn);
         let permit = match self.budget.clone().try_acquire_many_owned(permits) {
             Ok(permit) => permit,
@@ -169,61 +180,63 @@ impl Store {
                 permit.map_err(|_| Error::Timeout)?.map_err(|_| Error::Closed)?
             }
         };
-        let (reply, answer) = oneshot::channel();
+        let (reply, response) = oneshot::channel();
         let waiter = Waiter { reply, _permit: permit };
-        let proposal = Proposal { bytes, only_deletes, patient, waiter };
+        let proposal = Proposal { bytes, only_deletes, deferrable, waiter };
         self.inputs.send(Input::Propose(proposal)).map_err(|_| Error::Closed)?;
-        match tokio::time::timeout_at(deadline, answer).await {
-            Ok(answer) => answer.map_err(|_| Error::Closed)?,
+        match tokio::time::timeout_at(deadline, response).await {
+            Ok(response) => response.map_err(|_| Error::Closed)?,
             Err(_) => Err(Error::Timeout),
         }
     }
 
-    /// What a transaction that only reads answers on what this member has applied, as
-    /// [`Store::view`] does: nothing goes into the log.
+    /// Evaluates a read-only transaction on this member's applied state, without going through the log.
+    /// Like [`Store::view`], the result may be stale.
     pub fn read_txn(&self, txn: Txn) -> Result<TxnReply, Error> {
         if !txn.only_reads() {
-            return Err(Error::Invalid("a transaction that changes something".to_owned()));
+            return Err(Error::Invalid(
+                "a read-only transaction must not contain writes".to_owned(),
+            ));
         }
-        // The state is a few pointers, and what is done to this copy nobody sees.
+        // Cloning the state copies a few pointers, and the clone is never published.
         let mut state = State::clone(&self.shared.state.load());
         machine::dry_run(&mut state, txn)
     }
 
-    /// A lease and what is left of its time, as this member counts it.
+    /// Returns a lease and its remaining TTL according to this member's clock.
     pub fn lease(&self, id: i64) -> Option<(Lease, Duration)> {
         let lease = self.shared.state.load().leases.get(id)?;
-        let whole = Duration::from_secs(lease.ttl);
-        Some((lease, self.shared.lessor.left(id).unwrap_or(whole)))
+        let ttl = Duration::from_secs(lease.ttl);
+        Some((lease, self.shared.lessor.remaining(id).unwrap_or(ttl)))
     }
 
-    /// The keys that a lease ends with.
+    /// Returns the keys attached to a lease.
     pub fn lease_keys(&self, id: i64) -> Vec<Bytes> {
         self.shared.state.load().leases.keys(id)
     }
 
-    /// Every lease.
+    /// Returns all leases, ordered by id.
     pub fn leases(&self) -> Vec<Lease> {
         self.shared.state.load().leases.iter().copied().collect()
     }
 
-    /// What this member has applied, as of now: never waits. It may lag behind the leader.
+    /// Returns this member's applied state without waiting. It may lag behind the leader.
     pub fn view(&self, keyspace: Keyspace) -> View {
         let state = self.shared.state.load();
         let space = state.space(keyspace);
         View { revision: space.revision, map: space.map.clone() }
     }
 
-    /// A view that holds every write acknowledged anywhere before the call.
+    /// Returns a view that includes every write acknowledged by any member before the call.
     pub async fn linearizable_view(&self, keyspace: Keyspace) -> Result<View, Error> {
-        // Every write is acknowledged here, after it was published here.
-        if self.shared.alone.load(Ordering::SeqCst) {
+        // In a single-member cluster, every write is published here before it is acknowledged.
+        if self.shared.sole_member.load(Ordering::SeqCst) {
             return Ok(self.view(keyspace));
         }
         let read = async {
-            let (reply, answer) = oneshot::channel();
+            let (reply, response) = oneshot::channel();
             self.inputs.send(Input::Read(reply)).map_err(|_| Error::Closed)?;
-            let index = answer.await.map_err(|_| Error::Closed)??;
+            let index = response.await.map_err(|_| Error::Closed)??;
             let mut applied = self.shared.applied.subscribe();
             applied.wait_for(|applied| *applied >= index).await.map_err(|_| Error::Closed)?;
             Ok(self.view(keyspace))
@@ -231,19 +244,19 @@ impl Store {
         tokio::time::timeout(self.read_timeout, read).await.unwrap_or(Err(Error::Timeout))
     }
 
-    /// The keyspace as it was after `revision`, as far as history reaches.
+    /// Returns the keyspace as of `revision`. Fails if the revision is compacted or in the future.
     pub fn view_at(&self, keyspace: Keyspace, revision: u64) -> Result<View, Error> {
         let state = self.shared.state.load_full();
         let space = state.space(keyspace);
         let requested = revision;
-        space.reaches(requested)?;
+        space.check_revision(requested)?;
         if requested == space.revision {
             return Ok(View { revision, map: space.map.clone() });
         }
         Ok(self.shared.old_view(keyspace, space, revision))
     }
 
-    /// Waits until this member has applied `revision`; [`Error::Future`] at the timeout.
+    /// Waits until this member has applied `revision`. Returns [`Error::Future`] on timeout.
     pub async fn wait_applied(
         &self,
         keyspace: Keyspace,
@@ -259,41 +272,48 @@ impl Store {
         }
     }
 
-    /// Every change of `range` after the revision `after`, then live; 0: from now on.
+    /// Watches all changes in `range` after the revision `after`. 0 starts at the current revision.
     pub fn watch(&self, keyspace: Keyspace, range: KeyRange, after: u64) -> Result<Watcher, Error> {
         Watcher::new(self.shared.clone(), keyspace, range, after)
     }
 
-    /// Takes a message that a peer's [`Transport`] sent; `from` is who the connection proved to be.
-    /// One of another cluster, for another member or in another's name is refused.
+    /// Delivers a message sent by a peer's [`Transport`]. `from` is the authenticated id of the peer.
+    /// Rejects a message from another cluster, for another member, or with a different sender id.
     pub fn deliver(&self, from: u64, message: &[u8]) -> Result<(), Error> {
-        let wire = Wire::decode(message, self.shared.mark, (from, self.shared.member))?;
+        let wire =
+            PeerMessage::decode(message, self.shared.cluster_tag, (from, self.shared.member))?;
         self.inputs.send(Input::Message(from, wire)).map_err(|_| Error::Closed)
     }
 
-    /// Takes note that a member's process has ended, as its machine says: if it led, another one does
-    /// within a few ticks. Wrong news does no harm but an election.
-    pub fn has_ended(&self, member: u64) {
-        // Without a thread that listens there is nobody to lead.
-        let _ = self.inputs.send(Input::Ended(member));
+    /// Reports that a member's process has exited, as observed from its machine. If it was the leader, a
+    /// new one is elected within a few ticks. A false report costs at most one election.
+    pub fn report_member_down(&self, member: u64) {
+        // If the Raft thread has stopped, there is no election to start.
+        let _ = self.inputs.send(Input::MemberDown(member));
     }
 
-    /// Who leads, now and as it changes.
+    // Former name, kept for compatibility.
+    #[doc(hidden)]
+    pub fn has_ended(&self, member: u64) {
+        self.report_member_down(member);
+    }
+
+    /// Subscribes to leadership changes.
     pub fn leadership(&self) -> watch::Receiver<Leadership> {
         self.shared.leadership.subscribe()
     }
 
-    /// The oldest revision that can be read ([`Store::view_at`]) or watched from.
+    /// Returns the oldest revision that can be read ([`Store::view_at`]) or watched from.
     pub fn oldest_revision(&self, keyspace: Keyspace) -> u64 {
         self.shared.state.load().space(keyspace).compacted
     }
 
-    /// The alarms that are raised, each with its member: everyone's state, and this one's disk.
+    /// Returns the active alarms with their member ids: `CORRUPT` for any member, `NOSPACE` for this one.
     pub fn alarms(&self) -> Vec<(u64, Alarm)> {
         self.shared.alarms()
     }
 
-    /// Figures for metrics.
+    /// Returns the current counters and gauges, for metrics.
     pub fn stats(&self) -> Stats {
         self.shared.stats()
     }

@@ -1,7 +1,6 @@
-//! What the store's threads and its handles share: the published state and who waits for what.
+//! Data shared by the store's threads and handles: the published state and the pending writes.
 //!
-//! Why so little: readers load one pointer; writers leave a one-shot sender. No lock is held while
-//! the disk works.
+//! Readers load one pointer, and writers register a one-shot sender. No lock is held during disk I/O.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -17,70 +16,71 @@ use super::disk::Disk;
 use super::encryption::keyring::Encryption;
 use super::error::Error;
 use super::members::{Consistency, Members, Progress};
-use super::raft::wire::mark;
+use super::raft::wire::cluster_tag;
 use super::state::lease::Lessor;
-use super::state::machine::{Space, State};
+use super::state::machine::{KeyspaceState, State};
 use super::txn::{Event, EventKind, Keyspace, TxnReply};
 use super::view::View;
-use super::watcher::Hub;
+use super::watcher::WatchRegistry;
 
-/// Old revisions kept put together.
+/// The number of views of past revisions that are cached.
 const OLD_VIEWS_MAX: usize = 4;
 
-/// Who leads.
+/// The current Raft leader and term, as known to this member.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Leadership {
-    /// The leader, if one is known.
+    /// The leader's member id, if known.
     pub leader_id: Option<u64>,
-    /// The current term: what a leader-only writer puts into [`super::Txn::term`].
+    /// The current term. Leader-only writers put it in [`super::Txn::term`].
     pub term: u64,
-    /// This member leads and has applied everything that earlier leaders committed.
+    /// Whether this member is the leader and has applied all entries committed by earlier leaders.
     pub is_self: bool,
 }
 
-/// Figures for metrics and tests.
+/// Counters and gauges for metrics and tests.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Stats {
-    /// The last applied log entry.
+    /// The index of the last applied log entry.
     pub applied_index: u64,
-    /// The last log entry whose effects are flushed with the state.
+    /// The index of the last log entry whose effects have been flushed to disk.
     pub flushed_index: u64,
-    /// The first entry that the log still holds.
+    /// The index of the first entry that is still in the log.
     pub log_first_index: u64,
-    /// Bytes of the log.
+    /// The size of the log in bytes.
     pub log_bytes: u64,
-    /// Syncs of the log so far.
+    /// The number of log fsyncs since startup.
     pub syncs: u64,
-    /// Transactions applied so far (since start).
+    /// The number of transactions applied since startup.
     pub txns: u64,
-    /// Keys of all keyspaces.
+    /// The number of keys in all keyspaces.
     pub keys: u64,
-    /// Events in the history of all keyspaces.
+    /// The number of events in the history of all keyspaces.
     pub history_events: u64,
-    /// What history weighs.
+    /// The estimated memory used by history, in bytes.
     pub history_bytes: u64,
-    /// Ranges that are watched.
+    /// The number of distinct key ranges being watched.
     pub watched_ranges: u64,
-    /// Memory that RocksDB holds for unflushed rows and blocks.
+    /// Memory used by RocksDB's memtables and block cache and by the log index, in bytes.
     pub disk_memory_bytes: u64,
-    /// Writes are refused because the disk is nearly full.
+    /// Whether writes are rejected because the disk is nearly full.
     pub disk_full: bool,
 }
 
-/// What a person must look at, in etcd's words. Each ends by itself, once its reason has.
+/// A condition that needs an operator's attention, named as in etcd. An alarm clears automatically once
+/// its cause is gone.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Alarm {
-    /// The disk is nearly full: writes are refused, or left to members that have room.
+    /// The disk is nearly full. Writes are rejected, or leadership moves to a member with free space.
     NoSpace,
-    /// When the members' states were last compared, this one's was another.
+    /// The member's state differed from the others' in the last consistency check.
     Corrupt,
 }
 
 impl Alarm {
-    /// All that there are.
+    /// All alarm types.
     pub const ALL: [Self; 2] = [Self::NoSpace, Self::Corrupt];
 
-    /// As etcd's tools print it.
+    /// Returns the name that etcdctl prints.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::NoSpace => "NOSPACE",
@@ -89,36 +89,36 @@ impl Alarm {
     }
 }
 
-/// Who waits for a transaction.
+/// A caller waiting for the result of a transaction.
 pub(super) struct Waiter {
     pub(super) reply: oneshot::Sender<Result<TxnReply, Error>>,
-    /// Its share of the bytes under way; given back with the reply.
+    /// Its share of the in-flight proposal limit, released with the reply.
     pub(super) _permit: OwnedSemaphorePermit,
 }
 
-/// Transactions that share a log entry, until that entry comes by.
-pub(super) struct Group {
+/// A group of transactions that share one log entry and have not been applied yet.
+pub(super) struct PendingGroup {
     pub(super) waiters: Vec<Waiter>,
     pub(super) only_deletes: bool,
-    /// What is submitted again if it may have got lost; `None` where it cannot.
+    /// The encoded command, for resending. `None` on a sole voter, where it cannot be lost.
     pub(super) data: Option<Arc<Vec<u8>>>,
-    /// How often a leader was given it.
+    /// How many times it was submitted to a leader.
     pub(super) attempts: u64,
-    /// So many of them, from the first on, did not take it.
-    pub(super) refused: u64,
-    /// The tick at which it is submitted again.
-    pub(super) again: u64,
+    /// How many attempts in a row, starting with the first, were rejected.
+    pub(super) rejected: u64,
+    /// The tick at which it is resubmitted.
+    pub(super) retry_at: u64,
 }
 
-impl Group {
-    /// Answers everyone why it is not taken, after so many attempts: if one of them may have reached a
-    /// log, nobody knows what becomes of it.
-    pub(super) fn refuse(self, attempts: u64, why: &Error) {
-        let none_was_taken = self.refused == attempts;
-        self.fail(if none_was_taken { why } else { &Error::Unknown });
+impl PendingGroup {
+    /// Fails all waiters with `reason`. If one of the earlier `attempts` may have reached a log, they get
+    /// [`Error::Unknown`] instead.
+    pub(super) fn reject(self, attempts: u64, reason: &Error) {
+        let all_rejected = self.rejected == attempts;
+        self.fail(if all_rejected { reason } else { &Error::Unknown });
     }
 
-    /// Answers everyone with an error.
+    /// Fails all waiters with `error`.
     pub(super) fn fail(self, error: &Error) {
         for waiter in self.waiters {
             let _ = waiter.reply.send(Err(error.clone()));
@@ -126,18 +126,16 @@ impl Group {
     }
 }
 
-/// Who runs here.
-pub(super) struct Run {
-    /// This member.
+/// Identifies this member and this run of its process.
+pub(super) struct SessionInfo {
     pub(super) member: u64,
-    /// Tells this run's proposals from those of every earlier one.
+    /// Increases with each start, to distinguish this run's proposals from earlier ones.
     pub(super) session: u64,
-    /// Tells this member's election timeouts from those of others.
+    /// Randomizes this member's election timeouts.
     pub(super) salt: u64,
     pub(super) cluster_id: String,
 }
 
-/// What all parts share.
 pub(super) struct Shared {
     /// The newest cluster version that this member supports. Tests raise it to act as a later release.
     pub(super) supported_version: AtomicU32,
@@ -145,35 +143,35 @@ pub(super) struct Shared {
     pub(super) session: u64,
     pub(super) salt: u64,
     pub(super) cluster_id: String,
-    /// The cluster's mark in messages between members.
-    pub(super) mark: [u8; 8],
+    /// Identifies the cluster in peer messages.
+    pub(super) cluster_tag: [u8; 8],
     pub(super) state: ArcSwap<State>,
     pub(super) applied: watch::Sender<u64>,
     pub(super) leadership: watch::Sender<Leadership>,
     pub(super) members: watch::Sender<Members>,
-    /// What the leader knows of the members.
+    /// Replication progress of all members. Empty unless this member is the leader.
     pub(super) progress: Mutex<Vec<Progress>>,
-    /// What is known of the members' states.
+    /// The results of the latest consistency check.
     pub(super) consistency: watch::Sender<Vec<Consistency>>,
-    pub(super) hub: Hub,
-    /// By number.
-    pub(super) waiting: Mutex<BTreeMap<u64, Group>>,
-    pub(super) expiry: Expiry,
+    pub(super) watchers: WatchRegistry,
+    /// Pending groups by group number.
+    pub(super) pending: Mutex<BTreeMap<u64, PendingGroup>>,
+    pub(super) expiry: ExpiryIndex,
     pub(super) lessor: Lessor,
-    /// This member leads and there is no other: its applied state is linearizable as it stands.
-    pub(super) alone: AtomicBool,
+    /// This member is the leader and the only member, so its applied state is linearizable.
+    pub(super) sole_member: AtomicBool,
     pub(super) counters: Counters,
-    /// The directory, while the store's threads have it open.
+    /// The open data directory. It is closed when the store's threads exit.
     pub(super) disk: OnceLock<Weak<Disk>>,
-    /// How that is encrypted.
+    /// The directory's encryption status.
     pub(super) encryption: watch::Sender<Option<Encryption>>,
-    /// The last old revisions that were put together: a paged list asks for the same one often.
+    /// Recently built views of past revisions. A paginated list reads the same revision repeatedly.
     old_views: Mutex<VecDeque<(Keyspace, View)>>,
 }
 
 #[derive(Default)]
 pub(super) struct Counters {
-    /// The last log entry whose effects are among the state's rows, flushed or not.
+    /// The last log index whose effects were written to RocksDB, flushed or not.
     pub(super) written_index: AtomicU64,
     pub(super) flushed_index: AtomicU64,
     pub(super) log_first_index: AtomicU64,
@@ -182,24 +180,24 @@ pub(super) struct Counters {
     pub(super) txns: AtomicU64,
     pub(super) disk_memory_bytes: AtomicU64,
     pub(super) disk_full: AtomicBool,
-    pub(super) disk_cramped: AtomicBool,
+    pub(super) disk_critical: AtomicBool,
 }
 
 impl Shared {
-    pub(super) fn new(run: Run, members: Members, state: State) -> Self {
-        let Run { member, session, salt, cluster_id } = run;
-        let expiry = Expiry::default();
+    pub(super) fn new(info: SessionInfo, members: Members, state: State) -> Self {
+        let SessionInfo { member, session, salt, cluster_id } = info;
+        let expiry = ExpiryIndex::default();
         expiry.load(&state);
         let lessor = Lessor::default();
         lessor.load(&state.leases);
-        let hub = Hub::default();
-        hub.publish(&state, std::iter::empty());
+        let watchers = WatchRegistry::default();
+        watchers.publish(&state, std::iter::empty());
         let counters = Counters { written_index: state.index.into(), ..Counters::default() };
         Self {
             member,
             session,
             salt,
-            mark: mark(&cluster_id),
+            cluster_tag: cluster_tag(&cluster_id),
             cluster_id,
             members: watch::Sender::new(members),
             progress: Mutex::new(Vec::new()),
@@ -207,12 +205,12 @@ impl Shared {
             applied: watch::Sender::new(state.index),
             state: ArcSwap::from_pointee(state),
             leadership: watch::Sender::new(Leadership::default()),
-            hub,
-            waiting: Mutex::new(BTreeMap::new()),
+            watchers,
+            pending: Mutex::new(BTreeMap::new()),
             expiry,
             lessor,
             supported_version: AtomicU32::new(crate::stdx::format::SUPPORTED),
-            alone: AtomicBool::new(false),
+            sole_member: AtomicBool::new(false),
             counters,
             disk: OnceLock::new(),
             encryption: watch::Sender::new(None),
@@ -220,32 +218,38 @@ impl Shared {
         }
     }
 
-    /// Answers everyone who waits for a transaction with an error.
-    pub(super) fn fail_waiting(&self, error: &Error) {
-        let waiting = std::mem::take(&mut *self.waiting.lock());
-        waiting.into_values().for_each(|group| group.fail(error));
+    /// Fails all pending transactions with `error`.
+    pub(super) fn fail_pending(&self, error: &Error) {
+        let pending = std::mem::take(&mut *self.pending.lock());
+        pending.into_values().for_each(|group| group.fail(error));
     }
 
-    /// The keyspace at an old revision that history reaches.
-    pub(super) fn old_view(&self, keyspace: Keyspace, space: &Space, revision: u64) -> View {
-        let known = |kept: &&(Keyspace, View)| kept.0 == keyspace && kept.1.revision == revision;
-        if let Some((_, view)) = self.old_views.lock().iter().find(known) {
+    /// Returns the keyspace at a past revision, which must not be compacted.
+    pub(super) fn old_view(
+        &self,
+        keyspace: Keyspace,
+        space: &KeyspaceState,
+        revision: u64,
+    ) -> View {
+        let is_match =
+            |cached: &&(Keyspace, View)| cached.0 == keyspace && cached.1.revision == revision;
+        if let Some((_, view)) = self.old_views.lock().iter().find(is_match) {
             return view.clone();
         }
         let view = View { revision, map: space.map_at(revision) };
-        let mut kept = self.old_views.lock();
-        kept.truncate(OLD_VIEWS_MAX - 1);
-        kept.push_front((keyspace, view.clone()));
+        let mut cached = self.old_views.lock();
+        cached.truncate(OLD_VIEWS_MAX - 1);
+        cached.push_front((keyspace, view.clone()));
         view
     }
 
-    /// History was dropped: what it kept alive goes too.
-    pub(super) fn forget_views_before(&self, keyspace: Keyspace, revision: u64) {
+    /// Evicts cached views of compacted revisions, so that their memory is freed.
+    pub(super) fn evict_views_before(&self, keyspace: Keyspace, revision: u64) {
         self.old_views.lock().retain(|(of, view)| *of != keyspace || view.revision >= revision);
     }
 
-    /// The state was replaced, and may have been wrong.
-    pub(super) fn forget_old_views(&self) {
+    /// Evicts all cached views after a snapshot has replaced a state that may have been corrupt.
+    pub(super) fn evict_all_views(&self) {
         self.old_views.lock().clear();
     }
 
@@ -253,23 +257,25 @@ impl Shared {
         self.counters.disk_full.load(Ordering::Relaxed)
     }
 
-    /// Whether half of the reserve is gone too. The state's rows wait then: they and the merges that they
-    /// set off can be more than the ballast, and the log holds all that they say.
-    pub(super) fn is_disk_cramped(&self) -> bool {
-        self.counters.disk_cramped.load(Ordering::Relaxed)
+    /// Returns whether free space is below half of the minimum. State writes are paused then: together
+    /// with the compactions that they trigger they could exceed the ballast, and the log has the same
+    /// data.
+    pub(super) fn is_disk_critical(&self) -> bool {
+        self.counters.disk_critical.load(Ordering::Relaxed)
     }
 
     pub(super) fn alarms(&self) -> Vec<(u64, Alarm)> {
         let full = self.is_disk_full().then_some((self.member, Alarm::NoSpace));
         let compared = self.consistency.borrow();
-        let odd = compared.iter().filter(|member| member.agrees == Some(false));
-        full.into_iter().chain(odd.map(|member| (member.id, Alarm::Corrupt))).collect()
+        let diverged = compared.iter().filter(|member| member.agrees == Some(false));
+        full.into_iter().chain(diverged.map(|member| (member.id, Alarm::Corrupt))).collect()
     }
 
     pub(super) fn stats(&self) -> Stats {
         let state = self.state.load();
         let load = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
-        let sum = |of: fn(&Space) -> usize| state.spaces.iter().map(of).sum::<usize>() as u64;
+        let sum =
+            |of: fn(&KeyspaceState) -> usize| state.spaces.iter().map(of).sum::<usize>() as u64;
         Stats {
             applied_index: state.index,
             flushed_index: load(&self.counters.flushed_index),
@@ -280,23 +286,23 @@ impl Shared {
             keys: sum(|space| space.map.len()),
             history_events: sum(|space| space.history.len()),
             history_bytes: sum(|space| space.history_bytes),
-            watched_ranges: self.hub.ranges() as u64,
+            watched_ranges: self.watchers.ranges() as u64,
             disk_memory_bytes: load(&self.counters.disk_memory_bytes),
             disk_full: self.is_disk_full(),
         }
     }
 }
 
-/// Keys that expire, soonest first.
+/// An index of the keys that expire, ordered by expiry time.
 #[derive(Default)]
-pub(super) struct Expiry {
+pub(super) struct ExpiryIndex {
     due: Mutex<BTreeSet<(u64, Keyspace, Bytes)>>,
-    /// Told when something is added that may be sooner than all else.
-    pub(super) sooner: Notify,
+    /// Notified when the earliest expiry time may have moved forward.
+    pub(super) earlier: Notify,
 }
 
-impl Expiry {
-    /// Starts again from a whole state.
+impl ExpiryIndex {
+    /// Rebuilds the index from `state`.
     pub(super) fn load(&self, state: &State) {
         let mut due = self.due.lock();
         due.clear();
@@ -307,11 +313,11 @@ impl Expiry {
             }));
         }
         drop(due);
-        self.sooner.notify_one();
+        self.earlier.notify_one();
     }
 
-    /// Follows a change.
-    pub(super) fn follow(&self, keyspace: Keyspace, event: &Event) {
+    /// Updates the index for one event.
+    pub(super) fn update(&self, keyspace: Keyspace, event: &Event) {
         let before = event.prev.as_ref().and_then(|prev| prev.expires_at_ms);
         let put = event.kind == EventKind::Put;
         let after = if put { event.entry.expires_at_ms } else { None };
@@ -323,24 +329,24 @@ impl Expiry {
             due.remove(&(at, keyspace, event.entry.key.clone()));
         }
         if let Some(at) = after {
-            let sooner = due.first().is_none_or(|first| at < first.0);
+            let earlier = due.first().is_none_or(|first| at < first.0);
             due.insert((at, keyspace, event.entry.key.clone()));
             drop(due);
-            if sooner {
-                self.sooner.notify_one();
+            if earlier {
+                self.earlier.notify_one();
             }
         }
     }
 
-    /// When the next key expires.
+    /// Returns the earliest expiry time.
     pub(super) fn next(&self) -> Option<u64> {
         self.due.lock().first().map(|first| first.0)
     }
 
-    /// Up to `most` keys that are due at `now`.
-    pub(super) fn due(&self, now: u64, most: usize) -> Vec<(Keyspace, Bytes)> {
+    /// Returns up to `limit` keys that have expired at `now`.
+    pub(super) fn due(&self, now: u64, limit: usize) -> Vec<(Keyspace, Bytes)> {
         let due = self.due.lock();
-        let found = due.iter().take_while(|(at, ..)| *at <= now).take(most);
+        let found = due.iter().take_while(|(at, ..)| *at <= now).take(limit);
         found.map(|(_, keyspace, key)| (*keyspace, key.clone())).collect()
     }
 }

@@ -1,7 +1,7 @@
-//! The vocabulary of the store: keyspaces, keys, entries, transactions, events.
+//! The store's data model: keyspaces, keys, entries, transactions and events.
 //!
-//! Why so small: the store knows bytes and revisions only. A Kubernetes update, a lease and an
-//! etcd client's transaction are all "if these hold, do that, else do this".
+//! The store only knows bytes and revisions. A Kubernetes update, a lease operation and an etcd
+//! transaction are all expressed as "if these comparisons hold, do this, else do that".
 
 use std::ops::Bound;
 use std::sync::Arc;
@@ -13,28 +13,28 @@ use super::state::lease::{Lease, LeaseOp};
 use super::view::View;
 use crate::stdx::limits::OBJECT_BYTES_MAX;
 
-/// Independent counters and rules; the first byte of each key on disk.
+/// A set of keys with its own revision counter. Stored as the first byte of each key on disk.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, PartialOrd, Ord)]
 #[repr(u8)]
 pub enum Keyspace {
-    /// API objects: each changed key takes a revision of its own.
+    /// API objects. Each changed key gets its own revision.
     Kubernetes = 1,
-    /// The etcd endpoint: one revision per changing transaction.
+    /// Keys of the etcd endpoint. All changes of a transaction share one revision.
     Etcd = 2,
-    /// clusterd's own bookkeeping: each changed key takes a revision of its own.
+    /// clusterd's own metadata. Each changed key gets its own revision.
     Internal = 3,
 }
 
 impl Keyspace {
-    /// All of them, in the order of their bytes.
+    /// All keyspaces, in the order of their on-disk bytes.
     pub const ALL: [Keyspace; 3] = [Keyspace::Kubernetes, Keyspace::Etcd, Keyspace::Internal];
 
-    /// Its byte on disk.
+    /// Returns the byte that identifies the keyspace on disk.
     pub fn byte(self) -> u8 {
         self as u8
     }
 
-    /// The keyspace of a byte.
+    /// Returns the keyspace with the given on-disk byte, if there is one.
     pub fn from_byte(byte: u8) -> Option<Self> {
         Self::ALL.into_iter().find(|keyspace| keyspace.byte() == byte)
     }
@@ -49,22 +49,22 @@ impl Keyspace {
     }
 }
 
-/// Keys from `start` up to, not including, `end`.
+/// A half-open range of keys: `start` is included, `end` is not.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct KeyRange {
-    /// The first key.
+    /// The inclusive lower bound.
     pub start: Bytes,
-    /// The first key after it; `None`: no end.
+    /// The exclusive upper bound. `None` means unbounded.
     pub end: Option<Bytes>,
 }
 
 impl KeyRange {
-    /// Every key.
+    /// Returns the range of all keys.
     pub fn all() -> Self {
         Self { start: Bytes::new(), end: None }
     }
 
-    /// Exactly one key.
+    /// Returns the range that contains only `key`.
     pub fn key(key: impl Into<Bytes>) -> Self {
         let start = key.into();
         let mut end = start.to_vec();
@@ -72,12 +72,12 @@ impl KeyRange {
         Self { start, end: Some(end.into()) }
     }
 
-    /// From `start` to before `end`.
+    /// Returns the range from `start` (inclusive) to `end` (exclusive).
     pub fn between(start: impl Into<Bytes>, end: impl Into<Bytes>) -> Self {
         Self { start: start.into(), end: Some(end.into()) }
     }
 
-    /// Every key that begins with `prefix`.
+    /// Returns the range of all keys that start with `prefix`.
     pub fn prefix(prefix: impl Into<Bytes>) -> Self {
         let start = prefix.into();
         let mut end = start.to_vec();
@@ -90,23 +90,23 @@ impl KeyRange {
         Self { start, end: None }
     }
 
-    /// Whether it can hold one key only.
+    /// Returns whether the range covers exactly one key.
     pub(super) fn is_key(&self) -> bool {
         let end = self.end.as_ref().and_then(|end| end.strip_suffix(&[0]));
         end == Some(&self.start[..])
     }
 
-    /// Whether it is everything that begins with `start`.
+    /// Returns whether the range covers exactly the keys that start with `start`.
     pub(super) fn is_prefix(&self) -> bool {
         Self::prefix(self.start.clone()).end == self.end
     }
 
-    /// Whether `key` lies within.
+    /// Returns whether `key` is in the range.
     pub fn contains(&self, key: &[u8]) -> bool {
         key >= &self.start[..] && self.end.as_ref().is_none_or(|end| key < &end[..])
     }
 
-    /// Whether no key can lie within.
+    /// Returns whether the range cannot contain any key.
     pub fn is_empty(&self) -> bool {
         self.end.as_ref().is_some_and(|end| *end <= self.start)
     }
@@ -117,49 +117,49 @@ impl KeyRange {
     }
 }
 
-/// What must hold for a transaction's `success` branch.
+/// A condition that must hold for a transaction to take its `success` branch.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Compare {
-    /// The key was last changed at this revision; 0: it is absent.
+    /// The key was last modified at the given revision.
     ModRevision {
-        /// The key.
+        /// The key to compare.
         key: Bytes,
-        /// The revision.
+        /// The expected revision. 0 means that the key does not exist.
         equals: u64,
     },
-    /// The key was created at this revision; 0: it is absent.
+    /// The key was created at the given revision.
     CreateRevision {
-        /// The key.
+        /// The key to compare.
         key: Bytes,
-        /// The revision.
+        /// The expected revision. 0 means that the key does not exist.
         equals: u64,
     },
-    /// The key was written this many times since it was created; 0: it is absent.
+    /// The key has the given version: the number of writes since its creation.
     Version {
-        /// The key.
+        /// The key to compare.
         key: Bytes,
-        /// How many times.
+        /// The expected version. 0 means that the key does not exist.
         equals: u64,
     },
-    /// The key exists and holds exactly these bytes.
+    /// The key exists and has exactly the given value.
     Value {
-        /// The key.
+        /// The key to compare.
         key: Bytes,
-        /// The bytes.
+        /// The expected value.
         equals: Bytes,
     },
-    /// No key of the range exists.
+    /// The range contains no keys.
     RangeEmpty {
-        /// The range.
+        /// The range that must be empty.
         range: KeyRange,
     },
-    /// Each key of the range stands so to the given value; an empty range is one absent key.
+    /// Every key in the range satisfies a comparison. An empty range is treated as one missing key.
     Each {
-        /// The range.
+        /// The keys to compare.
         range: KeyRange,
-        /// What is compared, with what.
+        /// The field to compare and the value to compare it with.
         field: Field,
-        /// How.
+        /// The comparison operator.
         relation: Relation,
     },
 }
@@ -167,89 +167,89 @@ pub enum Compare {
 /// One operation of a transaction.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Op {
-    /// Writes a key.
+    /// Creates or overwrites a key.
     Put {
-        /// The key.
+        /// The key to write.
         key: Bytes,
-        /// The value.
+        /// The new value.
         value: Bytes,
-        /// Offset in the value where apply inserts the decimal digits of the new revision.
+        /// The offset in the value at which the new revision is inserted as decimal digits.
         slot: Option<u32>,
-        /// Wall time in milliseconds at which the leader proposes the key's deletion.
+        /// Unix time in milliseconds at which the leader proposes to delete the key.
         expires_at_ms: Option<u64>,
     },
-    /// Deletes a key; an absent one is no change.
+    /// Deletes a key. Does nothing if the key does not exist.
     Delete {
-        /// The key.
+        /// The key to delete.
         key: Bytes,
     },
-    /// Deletes every key of a range.
+    /// Deletes all keys in a range.
     DeleteRange {
-        /// The range.
+        /// The keys to delete.
         range: KeyRange,
     },
-    /// Reads a key as it is at this point of the transaction.
+    /// Reads a key, including the changes made earlier in the transaction.
     Get {
-        /// The key.
+        /// The key to read.
         key: Bytes,
     },
-    /// Writes a key that a lease may end ([`Keyspace::Etcd`]).
+    /// Writes a key and optionally attaches it to a lease. Only for [`Keyspace::Etcd`].
     PutLeased {
-        /// The key.
+        /// The key to write.
         key: Bytes,
-        /// The value; `None` keeps the one that the key has, and must have.
+        /// The new value. `None` keeps the current value; the key must then exist.
         value: Option<Bytes>,
-        /// The lease, 0: none; `None` keeps the one that the key has, and must have.
+        /// The lease id, or 0 for no lease. `None` keeps the current lease; the key must then exist.
         lease: Option<i64>,
     },
-    /// Gives the keyspace as it is at this point of the transaction.
+    /// Returns a view of the keyspace, including the changes made earlier in the transaction.
     Look {
-        /// Refuses the transaction where history does not reach this revision.
+        /// If set, the transaction fails when this revision is compacted or in the future.
         at: Option<u64>,
     },
-    /// A transaction of its own. Its conditions speak of the state before the outermost one.
+    /// A nested transaction. Its comparisons see the state before the outermost transaction.
     Nested(Box<Nested>),
-    /// Drops history up to and including a revision that it still reaches.
+    /// Compacts history up to and including a revision.
     Compact {
-        /// The revision.
+        /// The revision to compact to. It must not be compacted already.
         revision: u64,
     },
-    /// Grants, renews or ends a lease ([`Keyspace::Etcd`]); a transaction's only operation.
+    /// Grants, renews or revokes a lease ([`Keyspace::Etcd`]). Must be the transaction's only operation.
     Lease(LeaseOp),
 }
 
 /// An atomic "if all compares hold then `success` else `failure`" on one keyspace.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Txn {
-    /// Where.
+    /// The keyspace that all comparisons and operations refer to.
     pub keyspace: Keyspace,
-    /// Fence: apply refuses it in any other term. Leader-only writers set it.
+    /// A fencing token for leader-only writers: the transaction fails in any other term.
     pub term: Option<u64>,
-    /// Makes a repeat harmless: a second transaction with this id changes nothing and answers
-    /// with the first one's outcome (`repeated`). Forwarders set it.
+    /// Makes retries idempotent. A second transaction with this id changes nothing and returns the first
+    /// one's outcome, with `repeated` set.
     pub request_id: Option<u128>,
-    /// What must hold.
+    /// The conditions, all of which must hold.
     pub compares: Vec<Compare>,
-    /// What happens if it does.
+    /// The operations to run if all conditions hold.
     pub success: Vec<Op>,
-    /// What happens if not.
+    /// The operations to run otherwise.
     pub failure: Vec<Op>,
-    /// It may wait up to a tick for company instead of costing a sync of its own. Nothing that the
-    /// log carries.
+    /// Lets the write wait up to one tick to share an fsync with another write. Not stored in the log.
+    /// See [`Txn::deferrable`].
     pub patient: bool,
 }
 
-/// Longest key in bytes.
+/// The maximum length of a key in bytes.
 pub const KEY_BYTES_MAX: usize = 16 * 1024;
-/// Most compares and operations of one transaction.
+/// The maximum number of comparisons and operations in one transaction.
 pub const TXN_OPERATIONS_MAX: usize = 10_000;
-/// Largest transaction in bytes: some objects of the largest size.
+/// The maximum encoded size of a transaction: enough for several objects of the largest size.
 pub const TXN_BYTES_MAX: usize = 16 * 1024 * 1024;
-/// Largest value in bytes: the largest object and what the server adds to it.
+/// The maximum size of a value: the largest object plus what the server adds to it.
 pub const VALUE_BYTES_MAX: usize = OBJECT_BYTES_MAX + 64 * 1024;
 
 impl Txn {
-    /// A transaction without fence and id that does nothing yet.
+    /// Creates an empty transaction without a term or a request id.
     pub fn new(keyspace: Keyspace) -> Self {
         Self {
             keyspace,
@@ -262,7 +262,7 @@ impl Txn {
         }
     }
 
-    /// Adds a compare.
+    /// Adds a comparison.
     #[must_use]
     pub fn when(mut self, compare: Compare) -> Self {
         self.compares.push(compare);
@@ -283,22 +283,29 @@ impl Txn {
         self
     }
 
-    /// Fences it to a term.
+    /// Makes the transaction fail with [`super::Error::Fenced`] unless it is applied in `term`.
     #[must_use]
     pub fn in_term(mut self, term: u64) -> Self {
         self.term = Some(term);
         self
     }
 
-    /// Marks a write that nobody waits for with impatience (a lease's renewal): it goes into the
-    /// log with the next other write, or at the next tick.
+    /// Marks a write that is not latency-sensitive, such as a lease renewal. It is proposed together with
+    /// the next write, or at the next tick.
     #[must_use]
-    pub fn patient(mut self) -> Self {
+    pub fn deferrable(mut self) -> Self {
         self.patient = true;
         self
     }
 
-    /// Whether it can only remove: such transactions pass when the disk is nearly full.
+    // Former name, kept for compatibility.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn patient(self) -> Self {
+        self.deferrable()
+    }
+
+    /// Returns whether the transaction adds no data. Such transactions are allowed on a nearly full disk.
     pub(super) fn only_deletes(&self) -> bool {
         use LeaseOp::Grant;
         let adds =
@@ -306,25 +313,26 @@ impl Txn {
         !self.success.iter().chain(&self.failure).any(|op| op.any(&adds))
     }
 
-    /// Whether it can only read.
     pub(super) fn only_reads(&self) -> bool {
         let writes = |op: &Op| !matches!(op, Op::Get { .. } | Op::Look { .. } | Op::Nested(_));
         !self.success.iter().chain(&self.failure).any(|op| op.any(&writes))
     }
 
-    /// Refuses what breaks a bound, so that apply cannot fail halfway.
+    /// Validates the transaction against all limits, so that applying it cannot fail halfway.
     pub(super) fn check(&self) -> Result<(), String> {
         let ops = || self.success.iter().chain(&self.failure);
         let operations = self.compares.len() + ops().map(|op| op.count(0)).sum::<usize>();
         if operations > TXN_OPERATIONS_MAX {
-            return Err(format!("{operations} operations, at most {TXN_OPERATIONS_MAX}"));
+            return Err(format!(
+                "{operations} operations exceed the limit of {TXN_OPERATIONS_MAX}"
+            ));
         }
         let leased = |op: &Op| matches!(op, Op::Lease(_) | Op::PutLeased { .. });
         if self.keyspace != Keyspace::Etcd && ops().any(|op| op.any(&leased)) {
-            return Err("leases are for the keyspace of the etcd endpoint".to_owned());
+            return Err("leases are only supported in the etcd keyspace".to_owned());
         }
         if operations > 1 && ops().any(|op| op.any(&|op| matches!(op, Op::Lease(_)))) {
-            return Err("an operation on a lease must be the only one".to_owned());
+            return Err("a lease operation must be the only operation".to_owned());
         }
         ops().try_for_each(Op::check)?;
         self.compares.iter().filter_map(Compare::key).try_for_each(check_key)
@@ -334,14 +342,14 @@ impl Txn {
 fn check_key(key: &Bytes) -> Result<(), String> {
     match key.len() {
         0 => Err("empty key".to_owned()),
-        length if length > KEY_BYTES_MAX => Err(format!("key of {length} bytes")),
+        length if length > KEY_BYTES_MAX => Err(format!("key of {length} bytes is too long")),
         _ => Ok(()),
     }
 }
 
 fn check_value(value: &Bytes) -> Result<(), String> {
     match value.len() {
-        length if length > VALUE_BYTES_MAX => Err(format!("value of {length} bytes")),
+        length if length > VALUE_BYTES_MAX => Err(format!("value of {length} bytes is too large")),
         _ => Ok(()),
     }
 }
@@ -359,23 +367,23 @@ impl Compare {
 }
 
 impl Op {
-    /// A plain put.
+    /// Returns a put without a revision slot or an expiry time.
     pub fn put(key: impl Into<Bytes>, value: impl Into<Bytes>) -> Self {
         Op::Put { key: key.into(), value: value.into(), slot: None, expires_at_ms: None }
     }
 
-    /// A delete.
+    /// Returns an operation that deletes `key`.
     pub fn delete(key: impl Into<Bytes>) -> Self {
         Op::Delete { key: key.into() }
     }
 
-    /// Whether `test` holds for it or for one inside it.
+    /// Returns whether `test` holds for this operation or any nested one.
     fn any(&self, test: &dyn Fn(&Op) -> bool) -> bool {
         let inner = |nested: &Nested| nested.ops().any(|op| op.any(test));
         test(self) || matches!(self, Op::Nested(nested) if inner(nested))
     }
 
-    /// How many operations and compares it stands for; far too many where it nests too deep.
+    /// Counts the operations and comparisons. Returns more than the limit if nesting is too deep.
     fn count(&self, depth: usize) -> usize {
         let Op::Nested(nested) = self else { return 1 };
         if depth >= NESTING_MAX {
@@ -396,14 +404,14 @@ impl Op {
                 nested.ops().try_for_each(Op::check)?;
                 nested.compares.iter().filter_map(Compare::key).try_for_each(check_key)
             }
-            Op::Lease(LeaseOp::Grant { id: 0, .. }) => Err("a lease with id 0".to_owned()),
+            Op::Lease(LeaseOp::Grant { id: 0, .. }) => Err("the lease id must not be 0".to_owned()),
             Op::Look { .. } | Op::Compact { .. } | Op::Lease(_) => Ok(()),
             Op::Put { key, value, slot, .. } => {
                 check_key(key)?;
                 check_value(value)?;
                 match slot {
                     Some(slot) if *slot as usize > value.len() => {
-                        Err(format!("slot {slot} outside a value of {} bytes", value.len()))
+                        Err(format!("slot {slot} is outside a value of {} bytes", value.len()))
                     }
                     _ => Ok(()),
                 }
@@ -414,55 +422,55 @@ impl Op {
     }
 }
 
-/// Where the revision's digits stand in a value.
+/// The position of the revision's digits within a value.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct Slot {
-    /// Offset of the first digit.
+    /// The offset of the first digit.
     pub offset: u32,
-    /// How many digits.
+    /// The number of digits.
     pub digits: u8,
 }
 
-/// A key's state at one revision.
+/// A key-value pair and its metadata at one revision.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Entry {
-    /// The key.
+    /// The key, without the keyspace byte.
     pub key: Bytes,
-    /// The value, its revision's digits spliced in where a slot was asked for.
+    /// The value. If the put had a slot, the revision's digits are inserted there.
     pub value: Bytes,
-    /// Where those digits stand.
+    /// The position of the revision's digits in `value`.
     pub slot: Option<Slot>,
-    /// The revision that created the key.
+    /// The revision at which the key was created.
     pub create_revision: u64,
-    /// The revision that wrote this state.
+    /// The revision at which the key was last modified.
     pub mod_revision: u64,
-    /// How many writes since creation, this one included.
+    /// The number of writes since creation, including this one.
     pub version: u64,
-    /// When the leader will propose its deletion (wall time, milliseconds).
+    /// Unix time in milliseconds at which the leader will propose to delete the key.
     pub expires_at_ms: Option<u64>,
-    /// The lease that it ends with; 0: none.
+    /// The id of the attached lease, or 0 for none.
     pub lease: i64,
 }
 
 impl Entry {
-    /// The same bytes with another revision in the slot: what a DELETED event shows is the last
-    /// state with the deletion's revision. Without a slot the value itself.
+    /// Returns the value with `revision` in its slot, or unchanged if it has no slot. A DELETED event
+    /// uses this to show the last value with the revision of the deletion.
     pub fn value_at_revision(&self, revision: u64) -> Bytes {
         let Some(slot) = self.slot else { return self.value.clone() };
         let start = slot.offset as usize;
         splice(&self.value[..start], &self.value[start + slot.digits as usize..], revision).0
     }
 
-    /// Its size for the bounds of history.
-    pub(super) fn weight(&self) -> usize {
+    /// Estimates the entry's memory use, for the history limit.
+    pub(super) fn estimated_size(&self) -> usize {
         self.key.len() + self.value.len() + ENTRY_OVERHEAD_BYTES
     }
 }
 
-/// What an entry costs beside its bytes: two shared buffers, the struct, its place in the map.
+/// Memory per entry in addition to key and value: two shared buffers, the struct and its map slot.
 const ENTRY_OVERHEAD_BYTES: usize = 200;
 
-/// `before`, the digits of `revision`, `after` in one buffer, and how many digits it took.
+/// Concatenates `before`, the digits of `revision` and `after`. Also returns the number of digits.
 pub(super) fn splice(before: &[u8], after: &[u8], revision: u64) -> (Bytes, u8) {
     let digits = revision.to_string();
     let mut value = Vec::with_capacity(before.len() + digits.len() + after.len());
@@ -472,87 +480,87 @@ pub(super) fn splice(before: &[u8], after: &[u8], revision: u64) -> (Bytes, u8) 
     (value.into(), digits.len() as u8)
 }
 
-/// What one operation did.
+/// The result of one operation.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum OpResult {
-    /// A put: the new state and the one before.
+    /// The result of [`Op::Put`] or [`Op::PutLeased`].
     Put {
-        /// The new state.
+        /// The new entry.
         entry: Arc<Entry>,
-        /// The state before.
+        /// The previous entry, if the key existed.
         prev: Option<Arc<Entry>>,
     },
-    /// A delete: what was there.
+    /// The result of [`Op::Delete`].
     Delete {
-        /// What was there.
+        /// The deleted entry, if the key existed.
         prev: Option<Arc<Entry>>,
     },
-    /// A range delete: what was there, in key order.
+    /// The result of [`Op::DeleteRange`].
     DeleteRange {
-        /// What was there.
+        /// The deleted entries in key order.
         prev: Vec<Arc<Entry>>,
     },
-    /// A read.
+    /// The result of [`Op::Get`].
     Get {
-        /// What is there.
+        /// The entry, if the key exists.
         entry: Option<Arc<Entry>>,
     },
-    /// The keyspace at that point of the transaction.
+    /// The result of [`Op::Look`]: the keyspace at that point of the transaction.
     Look(View),
-    /// A transaction inside the transaction.
+    /// The result of [`Op::Nested`].
     Nested {
-        /// Whether its compares held.
+        /// Whether all its comparisons held.
         succeeded: bool,
         /// One result per operation of the branch taken.
         results: Vec<OpResult>,
     },
-    /// History was dropped.
+    /// The result of [`Op::Compact`].
     Compact,
-    /// The lease after a grant or renewal, before its end; `None`: nothing happened.
+    /// The lease after a grant or renewal, or before a revocation. `None` if nothing changed.
     Lease(Option<Lease>),
 }
 
-/// The answer to a transaction that was applied.
+/// The response to an applied transaction.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct TxnReply {
-    /// Whether the compares held.
+    /// Whether all comparisons held.
     pub succeeded: bool,
-    /// The keyspace's revision after it.
+    /// The keyspace's revision after the transaction.
     pub revision: u64,
     /// One result per operation of the branch taken (none when `repeated`).
     pub results: Vec<OpResult>,
-    /// The keys whose compares failed, with what they hold.
+    /// The keys whose comparisons failed, with their current entries.
     pub conflicts: Vec<(Bytes, Option<Arc<Entry>>)>,
-    /// The transaction's id had been applied before: this is the first one's outcome.
+    /// Whether the request id had been applied before. If so, this is the original outcome.
     pub repeated: bool,
 }
 
-/// What happened to a key.
+/// The type of a watch event.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum EventKind {
-    /// It was created or changed.
+    /// The key was created or modified.
     Put,
-    /// It was deleted.
+    /// The key was deleted.
     Delete,
 }
 
-/// One change of one key.
+/// A watch event: one change to one key.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Event {
-    /// The change's revision.
+    /// The revision of the change.
     pub revision: u64,
-    /// What happened.
+    /// Whether the key was written or deleted.
     pub kind: EventKind,
-    /// After a put the new state; of a deletion the last one (see [`Entry::value_at_revision`]).
+    /// The new entry after a put, or the last entry before a delete (see [`Entry::value_at_revision`]).
     pub entry: Arc<Entry>,
-    /// The state before; `None` when the key was created.
+    /// The previous entry. `None` if the key was created.
     pub prev: Option<Arc<Entry>>,
 }
 
 impl Event {
-    /// What it costs to keep, for the history's bound: the new state is usually shared with the
-    /// state, but once replaced it lives only here.
-    pub(super) fn weight(&self) -> usize {
-        ENTRY_OVERHEAD_BYTES + self.prev.as_ref().map_or(0, |prev| prev.weight())
+    /// Estimates the event's memory use, for the history limit. Only the previous entry is counted: the
+    /// new one is shared with the current state, or counted by the event that replaced it.
+    pub(super) fn estimated_size(&self) -> usize {
+        ENTRY_OVERHEAD_BYTES + self.prev.as_ref().map_or(0, |prev| prev.estimated_size())
     }
 }

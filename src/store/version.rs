@@ -31,13 +31,13 @@ fn report_key(member: u64) -> String {
     format!("{REPORT_PREFIX}{member:016x}")
 }
 
-/// The cluster version of a state.
+/// Returns the cluster version of a state.
 pub(super) fn of(state: &State) -> u32 {
     let entry = state.space(SPACE).map.get(CLUSTER_KEY.as_bytes());
     entry.map_or(INITIAL, |entry| number(entry).unwrap_or(u32::MAX))
 }
 
-/// Refuses a state whose cluster version is above `supported`.
+/// Rejects a state whose cluster version is above `supported`.
 pub(super) fn check(state: &State, supported: u32) -> Result<(), Error> {
     match of(state) {
         version if version <= supported => Ok(()),
@@ -76,7 +76,7 @@ impl Store {
         of(&self.shared.state.load())
     }
 
-    /// The gate for an encoding that was introduced in `version`.
+    /// Fails unless the cluster version allows an encoding that was introduced in `version`.
     pub(crate) fn require_version(&self, version: u32) -> Result<(), Error> {
         if version == INITIAL || version <= self.cluster_version() {
             return Ok(());
@@ -87,7 +87,7 @@ impl Store {
         )))
     }
 
-    /// Refuses a member whose release supports versions up to `supported` only.
+    /// Rejects a member whose release does not support the current cluster version.
     pub(crate) fn admit_version(&self, supported: u32) -> Result<(), String> {
         let version = self.cluster_version();
         if supported >= version {
@@ -127,7 +127,7 @@ impl Store {
         Ok(())
     }
 
-    /// Asks all members, learners included, and waits up to `timeout` for their reports.
+    /// Polls all members, including learners, and waits up to `timeout` for their reports.
     pub(crate) async fn poll_versions(&self, timeout: Duration) -> Result<Reports, Error> {
         let clear = Op::DeleteRange { range: KeyRange::prefix(REPORT_PREFIX) };
         self.txn(Txn::new(SPACE).then(clear).then(Op::put(POLL_KEY, ""))).await?;
@@ -138,7 +138,7 @@ impl Store {
         };
         let mut applied = self.shared.applied.subscribe();
         let complete = applied.wait_for(|_| reports().values().all(Option::is_some));
-        // After a timeout the result shows who is missing.
+        // After a timeout, the result shows which members did not report.
         drop(tokio::time::timeout(timeout, complete).await);
         Ok(reports())
     }

@@ -1,7 +1,7 @@
-//! What readers hold: one keyspace as it was after one revision, unchanging and shared.
+//! An immutable snapshot of one keyspace at one revision.
 //!
-//! Why not read from RocksDB: a view is two pointers into the applied state, so a list, a watch's
-//! first page and a controller's cache all look at the same memory, without a lock.
+//! Reads never go to RocksDB. A view points into the applied state, so lists, watches and controller
+//! caches share the same memory without locking.
 
 use std::ops::Bound;
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use imbl::OrdMap;
 
 use super::txn::{Entry, KeyRange};
 
-/// A keyspace at one revision. Clones are cheap.
+/// An immutable snapshot of a keyspace at one revision. Clones are cheap.
 #[derive(Clone, PartialEq, Eq)]
 pub struct View {
     pub(super) revision: u64,
@@ -26,17 +26,17 @@ impl std::fmt::Debug for View {
 }
 
 impl View {
-    /// The revision that this is the state of.
+    /// Returns the revision of this snapshot.
     pub fn revision(&self) -> u64 {
         self.revision
     }
 
-    /// One key.
+    /// Returns the entry for `key`, if it exists.
     pub fn get(&self, key: &[u8]) -> Option<Arc<Entry>> {
         self.map.get(key).cloned()
     }
 
-    /// Entries in key order; those after `start_after` where a page goes on.
+    /// Iterates over the entries of `range` in key order, starting after `start_after` for pagination.
     pub fn range<'a>(
         &'a self,
         range: &'a KeyRange,
@@ -45,7 +45,7 @@ impl View {
         self.entries(range, start_after).cloned()
     }
 
-    /// How many keys the range holds.
+    /// Counts the keys in `range` that come after `start_after`.
     pub fn count(&self, range: &KeyRange, start_after: Option<&[u8]>) -> usize {
         let everything = range.start.is_empty() && range.end.is_none() && start_after.is_none();
         if everything { self.map.len() } else { self.entries(range, start_after).count() }
@@ -60,7 +60,7 @@ impl View {
         if let Some(after) = start_after.filter(|after| *after >= &range.start[..]) {
             lower = Bound::Excluded(after);
         }
-        // The map's range panics on bounds that cross; a page token may well lie behind the end.
+        // `OrdMap::range` panics if start > end, and a continue token can lie past the end of the range.
         let crossed = range.is_empty()
             || matches!((lower, upper), (Bound::Excluded(from), Bound::Excluded(to)) if from >= to);
         let found = (!crossed).then(|| self.map.range::<_, [u8]>((lower, upper)));

@@ -1,10 +1,12 @@
-//! Watches: each watcher reads the history of the published state behind a cursor of its own.
+//! Watches. Each watcher reads the history of the published state from its own cursor.
 //!
-//! Why no queue per watcher: history is the one bounded buffer, shared by all, so a slow watcher
-//! costs nothing but its cursor, and a watcher cannot be skipped: either history still reaches its
-//! cursor, or it ends with [`Error::Compacted`] once. The hub knows whom to wake: watchers of the same
-//! range share a group, and a change wakes the groups whose range holds its key. A group also keeps the
-//! revisions of those changes, so that history which passes by a quiet range ends no watch of it.
+//! There is no queue per watcher. History is the one bounded buffer that all share, so a slow watcher
+//! costs only its cursor and never misses an event: either history still covers its cursor, or it ends
+//! with [`Error::Compacted`].
+//!
+//! Watchers of the same range share a group, and an event wakes the groups whose range contains its key.
+//! A group also records the revisions of its events, so that compaction does not end a watch on a range
+//! that has not changed.
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -17,101 +19,101 @@ use tokio::sync::futures::OwnedNotified;
 
 use super::error::Error;
 use super::shared::Shared;
-use super::state::machine::{Space, State};
+use super::state::machine::{KeyspaceState, State};
 use super::txn::{Event, KeyRange, Keyspace};
 
-/// Most events of one batch: the task that sends them yields between batches.
+/// The maximum number of events per batch. The task that sends them yields between batches.
 const BATCH_EVENTS_MAX: usize = 1_000;
 
-/// Fewer ranges than this are never swept.
+/// Unwatched ranges are not cleaned up while there are fewer ranges than this.
 const SWEEP_RANGES_MIN: usize = 64;
 
 /// The watchers of one range.
-struct Group {
+struct WatchGroup {
     keyspace: Keyspace,
     range: KeyRange,
     wake: Arc<Notify>,
-    /// The last batch that woke it: once is enough.
+    /// The last batch that woke this group, so that it is woken once per batch.
     batch: AtomicU64,
-    past: Mutex<Past>,
+    change_log: Mutex<ChangeLog>,
 }
 
-/// When a range has changed.
-struct Past {
-    /// The last change that history has forgotten, or may have: those before the group's first watcher
-    /// nobody has counted.
-    lost: u64,
-    /// The revisions of all later ones.
+/// The revisions at which a range changed.
+struct ChangeLog {
+    /// The latest change that may have been compacted. Changes from before the group existed are not
+    /// recorded, so this starts at the revision at which it was created.
+    last_compacted: u64,
+    /// The revisions of all later changes.
     changes: VecDeque<u64>,
 }
 
-impl Past {
-    fn forget(&mut self, compacted: u64) {
+impl ChangeLog {
+    fn compact(&mut self, compacted: u64) {
         while let Some(revision) = self.changes.front().filter(|revision| **revision <= compacted) {
-            self.lost = *revision;
+            self.last_compacted = *revision;
             self.changes.pop_front();
         }
     }
 }
 
-/// Whom to wake.
+/// All watched ranges, indexed so that an event wakes only the watchers that it affects.
 #[derive(Default)]
-pub(super) struct Hub {
+pub(super) struct WatchRegistry {
     groups: Mutex<Groups>,
-    /// The revisions up to which the groups know all changes.
-    known: [AtomicU64; 3],
+    /// Per keyspace, the revision up to which all events have been recorded in the groups.
+    recorded: [AtomicU64; 3],
 }
 
 #[derive(Default)]
 struct Groups {
-    /// Ranges of one key.
-    keys: [HashMap<Bytes, Weak<Group>>; 3],
-    /// Prefix ranges, found by cutting a changed key to each length that occurs.
-    prefixes: [HashMap<Bytes, Weak<Group>>; 3],
+    /// Single-key ranges.
+    keys: [HashMap<Bytes, Weak<WatchGroup>>; 3],
+    /// Prefix ranges. They are looked up by truncating the changed key to each length in `lengths`.
+    prefixes: [HashMap<Bytes, Weak<WatchGroup>>; 3],
     /// The lengths of all prefixes.
     lengths: BTreeSet<usize>,
-    /// Every other range.
-    others: Vec<Weak<Group>>,
-    /// How many ranges there may be before those that nobody watches are forgotten.
+    /// All other ranges.
+    others: Vec<Weak<WatchGroup>>,
+    /// The number of ranges at which unwatched ones are next removed.
     sweep_at: usize,
-    /// Batches published so far.
+    /// The number of batches published so far.
     batch: u64,
     closed: bool,
 }
 
-/// One state's changes on their way to the groups.
-struct Round<'a> {
+/// Collects the groups to wake for one published state.
+struct Dispatch<'a> {
     state: &'a State,
     batch: u64,
-    woken: Vec<Arc<Group>>,
+    woken: Vec<Arc<WatchGroup>>,
 }
 
-impl Round<'_> {
-    fn tell(&mut self, group: Arc<Group>, revision: u64) {
-        let mut past = group.past.lock();
-        past.changes.push_back(revision);
+impl Dispatch<'_> {
+    fn record(&mut self, group: Arc<WatchGroup>, revision: u64) {
+        let mut change_log = group.change_log.lock();
+        change_log.changes.push_back(revision);
         if group.batch.swap(self.batch, Ordering::Relaxed) != self.batch {
-            past.forget(self.state.space(group.keyspace).compacted);
-            drop(past);
+            change_log.compact(self.state.space(group.keyspace).compacted);
+            drop(change_log);
             self.woken.push(group);
         }
     }
 }
 
-impl Hub {
-    fn join(&self, keyspace: Keyspace, range: &KeyRange) -> Arc<Group> {
+impl WatchRegistry {
+    fn register(&self, keyspace: Keyspace, range: &KeyRange) -> Arc<WatchGroup> {
         let mut groups = self.groups.lock();
         if let Some(group) = groups.find(keyspace, range) {
             return group;
         }
         groups.sweep();
-        let group = Arc::new(Group {
+        let group = Arc::new(WatchGroup {
             keyspace,
             range: range.clone(),
             wake: Arc::new(Notify::new()),
             batch: AtomicU64::new(0),
-            past: Mutex::new(Past {
-                lost: self.known[keyspace.index()].load(Ordering::Acquire),
+            change_log: Mutex::new(ChangeLog {
+                last_compacted: self.recorded[keyspace.index()].load(Ordering::Acquire),
                 changes: VecDeque::new(),
             }),
         });
@@ -127,8 +129,8 @@ impl Hub {
         group
     }
 
-    /// Wakes the watchers of what changed, given by revision and key. The state that holds the events
-    /// is published before.
+    /// Records events, given by revision and key, and wakes their watchers. The state that contains the
+    /// events must already be published.
     pub(super) fn publish<'a>(
         &self,
         state: &State,
@@ -136,63 +138,64 @@ impl Hub {
     ) {
         let mut groups = self.groups.lock();
         groups.batch += 1;
-        let mut round = Round { state, batch: groups.batch, woken: Vec::new() };
+        let mut dispatch = Dispatch { state, batch: groups.batch, woken: Vec::new() };
         for (keyspace, revision, key) in events {
             if let Some(group) = groups.keys[keyspace.index()].get(key).and_then(Weak::upgrade) {
-                round.tell(group, revision);
+                dispatch.record(group, revision);
             }
             let prefixes = &groups.prefixes[keyspace.index()];
             for length in groups.lengths.iter().take_while(|length| **length <= key.len()) {
                 if let Some(group) = prefixes.get(&key[..*length]).and_then(Weak::upgrade) {
-                    round.tell(group, revision);
+                    dispatch.record(group, revision);
                 }
             }
             let others = groups.others.iter().filter_map(Weak::upgrade);
             others
                 .filter(|group| group.keyspace == keyspace && group.range.contains(key))
-                .for_each(|group| round.tell(group, revision));
+                .for_each(|group| dispatch.record(group, revision));
         }
-        let mut some_waited = false;
-        for (known, space) in self.known.iter().zip(&state.spaces) {
-            some_waited |= known.swap(space.revision, Ordering::AcqRel) < space.compacted;
+        let mut was_behind = false;
+        for (recorded, space) in self.recorded.iter().zip(&state.spaces) {
+            was_behind |= recorded.swap(space.revision, Ordering::AcqRel) < space.compacted;
         }
-        // Who found less known than forgotten waits for this, whether or not its range has changed now.
-        match some_waited {
+        // A watcher that found `recorded` behind the compacted revision is waiting for this call, whether
+        // or not its range has changed.
+        match was_behind {
             true => groups.all().for_each(|group| group.wake.notify_waiters()),
-            false => round.woken.iter().for_each(|group| group.wake.notify_waiters()),
+            false => dispatch.woken.iter().for_each(|group| group.wake.notify_waiters()),
         }
     }
 
-    /// Takes note of a state that did not come change by change, and wakes whom
-    /// it concerns.
+    /// Catches up with a state installed from a snapshot, and wakes the affected watchers.
     pub(super) fn replace(&self, state: &State) {
-        let known = self.known.each_ref().map(|known| known.load(Ordering::Acquire));
+        let recorded = self.recorded.each_ref().map(|recorded| recorded.load(Ordering::Acquire));
         for group in self.groups.lock().all() {
             let compacted = state.space(group.keyspace).compacted;
-            if compacted > known[group.keyspace.index()] {
-                *group.past.lock() = Past { lost: compacted, changes: VecDeque::new() };
+            if compacted > recorded[group.keyspace.index()] {
+                *group.change_log.lock() =
+                    ChangeLog { last_compacted: compacted, changes: VecDeque::new() };
             }
         }
-        let news = Keyspace::ALL.into_iter().flat_map(|keyspace| {
-            let behind = (known[keyspace.index()] + 1, 0);
-            let events = state.space(keyspace).history.range(behind..);
-            events.map(move |(place, event)| (keyspace, place.0, &event.entry.key[..]))
+        let events = Keyspace::ALL.into_iter().flat_map(|keyspace| {
+            let from = (recorded[keyspace.index()] + 1, 0);
+            let events = state.space(keyspace).history.range(from..);
+            events.map(move |(event_id, event)| (keyspace, event_id.0, &event.entry.key[..]))
         });
-        self.publish(state, news);
+        self.publish(state, events);
     }
 
-    /// The last change of a group's range that history up to `compacted` has forgotten; `None` while
-    /// not all of them are known.
-    fn last_lost(&self, group: &Group, compacted: u64) -> Option<u64> {
-        if self.known[group.keyspace.index()].load(Ordering::Acquire) < compacted {
+    /// Returns the latest change to the group's range that was lost by compacting to `compacted`, or
+    /// `None` if the events up to there have not all been recorded yet.
+    fn last_compacted_change(&self, group: &WatchGroup, compacted: u64) -> Option<u64> {
+        if self.recorded[group.keyspace.index()].load(Ordering::Acquire) < compacted {
             return None;
         }
-        let mut past = group.past.lock();
-        past.forget(compacted);
-        Some(past.lost)
+        let mut change_log = group.change_log.lock();
+        change_log.compact(compacted);
+        Some(change_log.last_compacted)
     }
 
-    /// Wakes everyone, also for the end.
+    /// Wakes all watchers. With `closed`, they also end.
     pub(super) fn wake_all(&self, closed: bool) {
         let mut groups = self.groups.lock();
         groups.closed |= closed;
@@ -203,19 +206,19 @@ impl Hub {
         self.groups.lock().closed
     }
 
-    /// How many ranges are watched.
+    /// Returns the number of watched ranges.
     pub(super) fn ranges(&self) -> usize {
         self.groups.lock().all().count()
     }
 }
 
 impl Groups {
-    fn all(&self) -> impl Iterator<Item = Arc<Group>> {
+    fn all(&self) -> impl Iterator<Item = Arc<WatchGroup>> {
         let hashed = self.keys.iter().chain(&self.prefixes).flat_map(HashMap::values);
         hashed.chain(&self.others).filter_map(Weak::upgrade)
     }
 
-    fn find(&self, keyspace: Keyspace, range: &KeyRange) -> Option<Arc<Group>> {
+    fn find(&self, keyspace: Keyspace, range: &KeyRange) -> Option<Arc<WatchGroup>> {
         if range.is_key() {
             return self.keys[keyspace.index()].get(&range.start).and_then(Weak::upgrade);
         }
@@ -231,8 +234,8 @@ impl Groups {
         hashed + self.others.len()
     }
 
-    /// Forgets ranges that nobody watches any more, whenever there are twice as many as were left
-    /// the last time: a hundred thousand watchers that come one by one must not look at all each.
+    /// Removes ranges without watchers each time the number of ranges has doubled. This keeps the cost of
+    /// adding a watcher amortized constant, even with 100,000 of them.
     fn sweep(&mut self) {
         if self.len() < self.sweep_at {
             return;
@@ -246,11 +249,11 @@ impl Groups {
     }
 }
 
-/// The changes of a range, each once and in order.
+/// A watch on a key range. It delivers each event exactly once, in revision order.
 pub struct Watcher {
     shared: Arc<Shared>,
-    group: Arc<Group>,
-    /// Every change of the range up to and including this revision has been handed out.
+    group: Arc<WatchGroup>,
+    /// All events of the range up to and including this revision have been delivered.
     cursor: u64,
     ended: bool,
 }
@@ -262,7 +265,7 @@ impl Watcher {
         range: KeyRange,
         after: u64,
     ) -> Result<Self, Error> {
-        let group = shared.hub.join(keyspace, &range);
+        let group = shared.watchers.register(keyspace, &range);
         let state = shared.state.load();
         let space = state.space(keyspace);
         let cursor = if after == 0 { space.revision } else { after };
@@ -273,8 +276,8 @@ impl Watcher {
         Ok(Self { shared, group, cursor, ended: false })
     }
 
-    /// The next changes, at least one; `None` once the store has stopped or after an error.
-    /// Safe to cancel: what was not returned is returned next time.
+    /// Waits for the next non-empty batch of events. Returns `None` after an error or once the store has
+    /// stopped. This method is cancel safe.
     pub async fn next(&mut self) -> Option<Result<Vec<Event>, Error>> {
         loop {
             if self.ended {
@@ -283,7 +286,7 @@ impl Watcher {
             let group = self.group.clone();
             let woken = group.wake.notified();
             tokio::pin!(woken);
-            // Registered before looking, so a change between the look and the wait is not missed.
+            // Register before checking for events, so that an event between check and wait is not missed.
             woken.as_mut().enable();
             match self.take() {
                 Ok(events) if events.is_empty() => {}
@@ -293,7 +296,7 @@ impl Watcher {
                     return Some(Err(error));
                 }
             }
-            if self.shared.hub.is_closed() {
+            if self.shared.watchers.is_closed() {
                 self.ended = true;
                 return None;
             }
@@ -301,13 +304,19 @@ impl Watcher {
         }
     }
 
-    /// Resolves once something may have happened in the range after this call, or the store has
-    /// stopped. For who keeps many watchers in one task: call this, then [`Self::take`], then wait.
-    pub fn news(&self) -> OwnedNotified {
+    /// Returns a future that resolves when the range may have changed after this call, or the store has
+    /// stopped. To drive many watchers from one task, call this, then [`Self::take`], then await it.
+    pub fn changed(&self) -> OwnedNotified {
         self.group.wake.clone().notified_owned()
     }
 
-    /// The changes that are there already, perhaps none; never waits.
+    // Former name, kept for compatibility.
+    #[doc(hidden)]
+    pub fn news(&self) -> OwnedNotified {
+        self.changed()
+    }
+
+    /// Returns the events that are available now, possibly none, without waiting.
     pub fn take(&mut self) -> Result<Vec<Event>, Error> {
         let state = self.shared.state.load_full();
         self.take_from(&state)
@@ -316,11 +325,11 @@ impl Watcher {
     fn take_from(&mut self, state: &State) -> Result<Vec<Event>, Error> {
         let space = state.space(self.group.keyspace);
         let mut events: Vec<Event> = Vec::new();
-        if !self.keep_up(space)? || self.cursor >= space.revision {
+        if !self.skip_compacted(space)? || self.cursor >= space.revision {
             return Ok(events);
         }
         for ((revision, _), event) in space.history.range((self.cursor + 1, 0)..) {
-            // A batch ends between revisions, never inside one: a transaction is seen whole.
+            // Never split a revision across batches, so that a transaction is seen atomically.
             let full = events.len() >= BATCH_EVENTS_MAX;
             if full && events.last().is_some_and(|last| last.revision < *revision) {
                 self.cursor = revision - 1;
@@ -334,32 +343,35 @@ impl Watcher {
         Ok(events)
     }
 
-    /// Moves the cursor to where history begins now, if the range has not changed in between. False:
-    /// that will be known in a moment, and who has missed something is woken then.
-    fn keep_up(&mut self, space: &Space) -> Result<bool, Error> {
+    /// Advances the cursor past compacted history if the range did not change in it. Returns false if
+    /// that is not known yet; the watcher is woken as soon as it is.
+    fn skip_compacted(&mut self, space: &KeyspaceState) -> Result<bool, Error> {
         if self.cursor >= space.compacted {
             return Ok(true);
         }
-        let Some(lost) = self.shared.hub.last_lost(&self.group, space.compacted) else {
+        let Some(last_compacted) =
+            self.shared.watchers.last_compacted_change(&self.group, space.compacted)
+        else {
             return Ok(false);
         };
-        if lost > self.cursor {
+        if last_compacted > self.cursor {
             return Err(Error::Compacted { requested: self.cursor, oldest: space.compacted });
         }
         self.cursor = space.compacted;
         Ok(true)
     }
 
-    /// The revision up to which every change of the range has been handed out: what a bookmark may
-    /// say. It moves on over changes of other keys, and stands still while some of this range wait.
+    /// Returns the revision up to which all events of the range have been delivered, for use in a
+    /// bookmark. It advances past changes to other keys, but not past undelivered events.
     pub fn progress(&mut self) -> u64 {
         let state = self.shared.state.load_full();
         let space = state.space(self.group.keyspace);
-        if self.keep_up(space).is_ok_and(|known| known) && self.cursor < space.revision {
-            let waiting = space.history.range((self.cursor + 1, 0)..);
-            let mut waiting =
-                waiting.filter(|(_, event)| self.group.range.contains(&event.entry.key));
-            self.cursor = match waiting.next() {
+        if self.skip_compacted(space).is_ok_and(|recorded| recorded) && self.cursor < space.revision
+        {
+            let undelivered = space.history.range((self.cursor + 1, 0)..);
+            let mut undelivered =
+                undelivered.filter(|(_, event)| self.group.range.contains(&event.entry.key));
+            self.cursor = match undelivered.next() {
                 Some(((revision, _), _)) => revision - 1,
                 None => space.revision,
             };

@@ -1,9 +1,9 @@
-//! The store under kill -9: nothing acknowledged is lost, revisions never go back, watches resume.
+//! The store under kill -9: no acknowledged write is lost, revisions never decrease, and watches resume.
 //!
-//! How: this test binary runs itself as a child that writes, watches, and tells each acknowledged
-//! write and each event on a pipe; the parent kills it after a number of acknowledgements that
-//! differs per round, opens the directory itself, and compares. Why not a simulated crash: the
-//! claim is about what RocksDB and the kernel were told, in a real process.
+//! The test binary runs itself as a child that writes and watches, and prints each acknowledged write and
+//! each event to a pipe. The parent kills it after a varying number of acknowledgements, opens the
+//! directory and compares. A real process is used because the result depends on what was actually passed
+//! to RocksDB and the kernel.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Write};
@@ -16,13 +16,13 @@ use clusterd::store::{Config, EventKind, KeyRange, Keyspace, Op, OpResult, Store
 const ROUNDS: u64 = 50;
 const WRITERS: u64 = 8;
 const KEYS_PER_WRITER: u64 = 10;
-/// Numbers that a writer may use in a round.
+/// The number of operation numbers reserved for each writer per round.
 const ROUND_SPAN: u64 = 1_000_000;
 const DIR_VARIABLE: &str = "CLUSTERD_TEST_STORE_DIR";
 const ROUND_VARIABLE: &str = "CLUSTERD_TEST_STORE_ROUND";
 const AFTER_VARIABLE: &str = "CLUSTERD_TEST_STORE_AFTER";
 
-/// Bounds so tight that flushes and log cuts happen all the time.
+/// Returns limits so low that flushes and log truncations happen constantly.
 fn config(dir: &Path) -> Config {
     Config {
         cluster_id: "killed".to_owned(),
@@ -34,7 +34,7 @@ fn config(dir: &Path) -> Config {
     }
 }
 
-/// What a writer's `n`th operation does, known to both sides.
+/// Returns the key and value (`None` to delete) of a writer's `n`th operation, for parent and child.
 fn operation(writer: u64, n: u64) -> (String, Option<String>) {
     let key = format!("w{writer}/{}", n % KEYS_PER_WRITER);
     let value =
@@ -56,7 +56,7 @@ fn transaction(writer: u64, n: u64) -> Txn {
     Txn::new(Keyspace::Kubernetes).then(op)
 }
 
-fn say(line: String) {
+fn print_line(line: String) {
     // One write per line, so that a kill tears at most the last one.
     let mut out = std::io::stdout().lock();
     let _ = out.write_all(line.as_bytes());
@@ -80,7 +80,7 @@ fn writer_child() {
                 for event in events.unwrap() {
                     let key = String::from_utf8_lossy(&event.entry.key).into_owned();
                     let kind = if event.kind == EventKind::Put { "put" } else { "delete" };
-                    say(format!("\nevent {} {kind} {key}\n", event.revision));
+                    print_line(format!("\nevent {} {kind} {key}\n", event.revision));
                 }
             }
         });
@@ -94,41 +94,41 @@ fn writer_child() {
                         OpResult::Delete { prev: Some(_) } => reply.revision,
                         _ => 0,
                     };
-                    say(format!("\nack {writer} {n} {revision}\n"));
+                    print_line(format!("\nack {writer} {n} {revision}\n"));
                 }
             });
         }
         tasks.stop_token().cancelled().await;
-        say(format!("\nfailed {}\n", tasks.failure().unwrap_or_default()));
+        print_line(format!("\nfailed {}\n", tasks.failure().unwrap_or_default()));
     });
 }
 
-struct Killed(Child);
+struct KillOnDrop(Child);
 
-impl Drop for Killed {
+impl Drop for KillOnDrop {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
 }
 
-/// What the parent knows.
+/// What the parent has learned from the child's output.
 #[derive(Default)]
-struct Known {
-    /// What each key held when the directory was last looked at.
+struct Observed {
+    /// The value of each key when the directory was last read.
     keys: BTreeMap<String, String>,
-    /// The last acknowledged number of each writer in this round.
+    /// The last acknowledged operation number of each writer in this round.
     acked: BTreeMap<u64, u64>,
-    /// Acknowledged revisions and their keys, until the watch has shown them.
+    /// Acknowledged revisions and their keys that the watch has not delivered yet.
     unseen: BTreeMap<u64, String>,
-    /// The last revision that the watch has shown.
+    /// The last revision that the watch has delivered.
     watched: u64,
     acks: u64,
-    /// Why the child's store ended by itself.
+    /// The error with which the child's store failed.
     failure: Option<String>,
 }
 
-impl Known {
+impl Observed {
     fn line(&mut self, line: &str) {
         let words: Vec<&str> = line.split(' ').collect();
         let number = |word: &str| word.parse::<u64>().unwrap();
@@ -146,7 +146,7 @@ impl Known {
                 assert_eq!(revision, self.watched + 1, "the watch skipped or went back");
                 self.watched = revision;
                 if let Some(expected) = self.unseen.remove(&revision) {
-                    assert_eq!(expected, key, "another change at revision {revision}");
+                    assert_eq!(expected, key, "unexpected key at revision {revision}");
                 }
             }
             ["failed", ..] => self.failure = Some(line.to_owned()),
@@ -154,11 +154,11 @@ impl Known {
         }
     }
 
-    /// Applies what was acknowledged, then what one write under way may have done; anything else
-    /// that the store holds is wrong.
+    /// Checks that the store holds exactly the acknowledged writes, plus at most one in-flight write per
+    /// writer.
     fn compare(&mut self, round: u64, found: &BTreeMap<String, String>) {
         let mut expected = self.keys.clone();
-        let mut perhaps: BTreeMap<String, Option<String>> = BTreeMap::new();
+        let mut in_flight: BTreeMap<String, Option<String>> = BTreeMap::new();
         for writer in 0..WRITERS {
             let first = round * ROUND_SPAN;
             let next = self.acked.get(&writer).map_or(first, |last| last + 1);
@@ -169,14 +169,14 @@ impl Known {
                 };
             }
             let (key, value) = operation(writer, next);
-            perhaps.insert(key, value);
+            in_flight.insert(key, value);
         }
         for key in (0..WRITERS).flat_map(|w| (0..KEYS_PER_WRITER).map(move |k| format!("w{w}/{k}")))
         {
             let (found, expected) = (found.get(&key), expected.get(&key));
-            let under_way = perhaps.get(&key).is_some_and(|value| value.as_ref() == found);
+            let is_in_flight = in_flight.get(&key).is_some_and(|value| value.as_ref() == found);
             assert!(
-                found == expected || under_way,
+                found == expected || is_in_flight,
                 "round {round}, {key}: found {found:?}, acknowledged {expected:?}"
             );
         }
@@ -185,8 +185,8 @@ impl Known {
     }
 }
 
-/// The keys on disk, their slots checked and cut off, and the revision.
-async fn look(dir: &Path) -> (BTreeMap<String, String>, u64) {
+/// Opens the store and returns its keys and revision. Revision slots are verified and stripped.
+async fn read_store(dir: &Path) -> (BTreeMap<String, String>, u64) {
     let tasks = Tasks::new();
     let store = Store::open(config(dir), &tasks).await.unwrap();
     let view = store.linearizable_view(Keyspace::Kubernetes).await.unwrap();
@@ -202,70 +202,70 @@ async fn look(dir: &Path) -> (BTreeMap<String, String>, u64) {
     (found, view.revision())
 }
 
-fn start(mut command: Command, dir: &Path, round: u64, watched: u64) -> Killed {
+fn start(mut command: Command, dir: &Path, round: u64, watched: u64) -> KillOnDrop {
     command
         .args(["store::writer_child", "--exact", "--ignored", "--nocapture"])
         .env(DIR_VARIABLE, dir)
         .env(ROUND_VARIABLE, round.to_string())
         .env(AFTER_VARIABLE, watched.to_string())
         .stdout(Stdio::piped());
-    Killed(command.spawn().unwrap())
+    KillOnDrop(command.spawn().unwrap())
 }
 
-/// A limit on the size of files makes the log's writes fail, as a broken disk would.
+/// A file size limit makes log writes fail, as a broken disk would.
 #[test]
-fn a_failed_write_ends_the_store_at_once_and_loses_nothing_acknowledged() {
+fn failed_write_stops_the_store_without_losing_acknowledged_writes() {
     let dir = tempfile::tempdir().unwrap();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    let mut known = Known { watched: 1, ..Known::default() };
+    let mut observed = Observed { watched: 1, ..Observed::default() };
     for round in 0..2 {
         let mut command = Command::new("sh");
-        // Blocks of 512 bytes; with the signal ignored, the write gets an error.
+        // The limit is in blocks of 512 bytes. With SIGXFSZ ignored, the write returns an error.
         command.args(["-c", "trap '' XFSZ; ulimit -f 1024; exec \"$0\" \"$@\""]);
         command.arg(std::env::current_exe().unwrap());
-        let mut child = start(command, dir.path(), round, known.watched);
+        let mut child = start(command, dir.path(), round, observed.watched);
         let lines = BufReader::new(child.0.stdout.take().unwrap()).lines();
-        lines.for_each(|line| known.line(&line.unwrap()));
-        let failure = known.failure.take().expect("the store ends when its disk fails");
+        lines.for_each(|line| observed.line(&line.unwrap()));
+        let failure = observed.failure.take().expect("the store stops when its disk fails");
         assert!(failure.contains("File too large"), "{failure}");
         drop(child);
-        let (found, now) = runtime.block_on(look(dir.path()));
-        assert!(now >= known.watched);
-        known.compare(round, &found);
+        let (found, now) = runtime.block_on(read_store(dir.path()));
+        assert!(now >= observed.watched);
+        observed.compare(round, &found);
     }
-    assert!(known.acks > 100);
+    assert!(observed.acks > 100);
 }
 
 #[test]
 fn fifty_kills_lose_nothing_acknowledged_and_watches_resume() {
     let dir = tempfile::tempdir().unwrap();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    let mut known = Known { watched: 1, ..Known::default() };
+    let mut observed = Observed { watched: 1, ..Observed::default() };
     let mut revision = 1;
     for round in 0..ROUNDS {
         let command = Command::new(std::env::current_exe().unwrap());
-        let mut child = start(command, dir.path(), round, known.watched);
+        let mut child = start(command, dir.path(), round, observed.watched);
         let mut lines = BufReader::new(child.0.stdout.take().unwrap());
-        let enough = known.acks + 20 + (round * 7919) % 700;
+        let enough = observed.acks + 20 + (round * 7919) % 700;
         let mut line = String::new();
         let mut killed = false;
         while lines.read_line(&mut line).unwrap() > 0 {
             if line.ends_with('\n') {
-                known.line(line.trim_end());
+                observed.line(line.trim_end());
             }
             line.clear();
-            if known.acks >= enough && !killed {
+            if observed.acks >= enough && !killed {
                 killed = true;
                 child.0.kill().unwrap();
             }
         }
-        assert!(killed, "round {round}: the child ended by itself");
+        assert!(killed, "round {round}: the child exited before it was killed");
         drop(child);
-        let (found, now) = runtime.block_on(look(dir.path()));
-        let acked = known.unseen.keys().next_back().copied().unwrap_or(0).max(known.watched);
+        let (found, now) = runtime.block_on(read_store(dir.path()));
+        let acked = observed.unseen.keys().next_back().copied().unwrap_or(0).max(observed.watched);
         assert!(now >= acked.max(revision), "round {round}: revision {now} after {acked}");
         revision = now;
-        known.compare(round, &found);
+        observed.compare(round, &found);
     }
-    assert!(known.acks > ROUNDS * 20);
+    assert!(observed.acks > ROUNDS * 20);
 }

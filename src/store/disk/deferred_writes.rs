@@ -1,99 +1,100 @@
-//! What has been applied and is not among the state's rows on the disk yet.
+//! Buffers applied changes before they are written to RocksDB.
 //!
-//! Why rows wait: the log holds everything that they say, and most of it is soon of no use. Keys are
-//! written again, history is forgotten. So changes become rows once history has let go of them: a busy
-//! key costs few rows then, and an event none. Only where the log would grow too long, and at the end,
-//! they are written before. A start finds the state as it was minutes ago, or days where little happens,
-//! and the log behind it brings back the rest, history included.
+//! The log already holds these changes, and most of them soon become obsolete as keys are overwritten and
+//! history is compacted. They are therefore written only after their history has been compacted, so a hot
+//! key costs few rows and an event costs none. They are written earlier if the log grows too long, and at
+//! shutdown. After a crash the state on disk may be minutes old (days on an idle cluster), and replaying
+//! the log restores the rest, including history.
 
 use std::collections::VecDeque;
 
 use crate::store::state::machine::{Applied, State};
 use crate::store::txn::Keyspace;
 
-/// Bytes of changes that stay together: few in tests, where few are written.
-const PART_BYTES: usize = if cfg!(test) { 4 * 1024 } else { 512 * 1024 };
-/// Bytes of changes that are written at once: readers of the log wait meanwhile.
+/// The size up to which consecutive changes are merged into one chunk. Small in tests, which write
+/// little.
+const CHUNK_BYTES: usize = if cfg!(test) { 4 * 1024 } else { 512 * 1024 };
+/// The maximum size of one write. Readers of the log are blocked while it runs.
 const WRITE_BYTES_MAX: usize = 4 * 1024 * 1024;
-/// Bytes of changes that wait at most: beyond them the oldest become rows, whatever history holds. A
-/// cramped disk takes no rows, and no changes but removals.
-const WAITING_BYTES_MAX: usize = 32 * 1024 * 1024;
+/// The buffer limit. Above it, the oldest changes are written even if their history is not compacted. A
+/// critically full disk pauses these writes, but then only deletions are applied.
+const BUFFER_BYTES_MAX: usize = 32 * 1024 * 1024;
 
-/// Changes of successive log entries.
-struct Part {
-    /// The state after them, without what its maps hold.
+/// The changes of consecutive log entries.
+struct Chunk {
+    /// The state after these entries, without its keys and history.
     after: State,
     applied: Applied,
     bytes: usize,
 }
 
-/// Changes without rows, oldest first.
+/// Applied changes that have not been written as rows, oldest first.
 #[derive(Default)]
-pub(crate) struct Unwritten(VecDeque<Part>);
+pub(crate) struct DeferredWrites(VecDeque<Chunk>);
 
-impl Unwritten {
-    /// Adds what led to `state`.
+impl DeferredWrites {
+    /// Buffers the changes that led to `state`.
     pub(crate) fn add(&mut self, state: &State, applied: Applied) {
-        let bytes = applied.events.iter().map(|(_, _, event)| event.entry.weight()).sum();
-        let next = Part { after: state.outline(), applied, bytes };
-        match self.0.back_mut().filter(|last| last.bytes < PART_BYTES) {
-            Some(last) => last.join(next),
+        let bytes = applied.events.iter().map(|(_, _, event)| event.entry.estimated_size()).sum();
+        let next = Chunk { after: state.without_data(), applied, bytes };
+        match self.0.back_mut().filter(|last| last.bytes < CHUNK_BYTES) {
+            Some(last) => last.merge(next),
             None => self.0.push_back(next),
         }
     }
 
-    /// The oldest changes that history has let go of by now, or the oldest of `all`; as many as are
-    /// written at once, with the state that they lead to.
+    /// Removes up to one write's worth of the oldest changes, and returns them with the state that they
+    /// lead to. Unless `all` is set, only changes that are due are returned.
     pub(crate) fn take(&mut self, now: &State, all: bool) -> Option<(State, Applied)> {
-        let mut waiting = self.0.iter().map(|part| part.bytes).sum::<usize>();
-        let mut taken: Option<Part> = None;
+        let mut buffered = self.0.iter().map(|chunk| chunk.bytes).sum::<usize>();
+        let mut taken: Option<Chunk> = None;
         while let Some(next) = self.0.pop_front() {
-            let has_room = taken.as_ref().is_none_or(|taken| taken.bytes < WRITE_BYTES_MAX);
-            let is_due = all || waiting > WAITING_BYTES_MAX || next.is_past(now);
-            if !has_room || !is_due {
+            let fits = taken.as_ref().is_none_or(|taken| taken.bytes < WRITE_BYTES_MAX);
+            let is_due = all || buffered > BUFFER_BYTES_MAX || next.is_compacted(now);
+            if !fits || !is_due {
                 self.0.push_front(next);
                 break;
             }
-            waiting -= next.bytes;
+            buffered -= next.bytes;
             match &mut taken {
-                Some(taken) => taken.join(next),
+                Some(taken) => taken.merge(next),
                 None => taken = Some(next),
             }
         }
-        taken.map(|taken| taken.without_past(now))
+        taken.map(|taken| taken.without_compacted(now))
     }
 
-    /// Forgets everything: the whole state has been written.
+    /// Discards all changes, after the entire state has been written.
     pub(crate) fn clear(&mut self) {
         self.0.clear();
     }
 }
 
-impl Part {
-    fn join(&mut self, next: Part) {
+impl Chunk {
+    fn merge(&mut self, next: Chunk) {
         self.after = next.after;
         self.applied.append(next.applied);
         self.bytes += next.bytes;
     }
 
-    /// Whether nothing of it is history any more, but perhaps each keyspace's last change: that one may
-    /// stay for good.
-    fn is_past(&self, now: &State) -> bool {
+    /// Returns whether all its events are compacted, except perhaps the last one of each keyspace, which
+    /// may be retained forever.
+    fn is_compacted(&self, now: &State) -> bool {
         Keyspace::ALL.into_iter().all(|keyspace| {
             self.after.space(keyspace).revision <= now.space(keyspace).compacted + 1
         })
     }
 
-    /// Leaves out the history that is gone by now. Whoever starts from these rows has less of it than
-    /// others had at that entry, until it comes to the one that dropped it: that is in the log. Meanwhile
-    /// transactions are judged by what there was.
-    fn without_past(mut self, now: &State) -> (State, Applied) {
+    /// Omits the history that has been compacted since. A member that restarts from these rows has less
+    /// history than the others had at that index, until it replays the compaction. In the meantime,
+    /// transactions are validated against `logical_compacted`, so their outcomes are the same.
+    fn without_compacted(mut self, now: &State) -> (State, Applied) {
         for keyspace in Keyspace::ALL {
             let space = self.after.space_mut(keyspace);
-            let gone = now.space(keyspace).compacted.min(space.revision);
-            if gone > space.compacted {
-                space.compacted = gone;
-                self.applied.compacted.push((keyspace, gone));
+            let compacted_to = now.space(keyspace).compacted.min(space.revision);
+            if compacted_to > space.compacted {
+                space.compacted = compacted_to;
+                self.applied.compacted.push((keyspace, compacted_to));
             }
         }
         (self.after, self.applied)
@@ -133,17 +134,17 @@ mod tests {
     }
 
     #[test]
-    fn from_whatever_was_written_the_log_leads_to_the_same_state() {
-        let large = Bytes::from("x".repeat(PART_BYTES));
+    fn replay_from_any_written_state_converges() {
+        let large = Bytes::from("x".repeat(CHUNK_BYTES));
         let put = |keyspace| Txn::new(keyspace).then(Op::put("k", large.clone()));
-        let (mut state, mut unwritten) = (State::default(), Unwritten::default());
-        let (mut log, mut disk, mut left) = (Vec::new(), Rows::new(), Vec::new());
+        let (mut state, mut deferred_writes) = (State::default(), DeferredWrites::default());
+        let (mut log, mut disk, mut disk_states) = (Vec::new(), Rows::new(), Vec::new());
         let mut without_history = 0;
         for index in 1..=16_u64 {
-            // Taken only where history reaches back so far.
-            let look = Op::Look { at: Some(state.space(Keyspace::Etcd).compacted) };
-            let looks = Txn::new(Keyspace::Etcd).then(look).then(Op::put("l", "v"));
-            let txns = Keyspace::ALL.into_iter().map(put).chain([looks]).collect();
+            // This only succeeds if the revision is not compacted.
+            let read = Op::Look { at: Some(state.space(Keyspace::Etcd).compacted) };
+            let read_txn = Txn::new(Keyspace::Etcd).then(read).then(Op::put("l", "v"));
+            let txns = Keyspace::ALL.into_iter().map(put).chain([read_txn]).collect();
             let due = |keyspace| (keyspace, state.space(keyspace).revision.saturating_sub(4));
             let is_due = index.is_multiple_of(4);
             let compact = if is_due { Keyspace::ALL.map(due).to_vec() } else { Vec::new() };
@@ -151,22 +152,23 @@ mod tests {
             log.push(command.clone());
             let mut applied = Applied::default();
             apply(&mut state, (index, 1), Some(command), &mut applied);
-            unwritten.add(&state, applied);
-            while let Some((after, applied)) = unwritten.take(&state, index.is_multiple_of(7)) {
+            deferred_writes.add(&state, applied);
+            while let Some((after, applied)) = deferred_writes.take(&state, index.is_multiple_of(7))
+            {
                 let space = after.space(Keyspace::Etcd);
-                without_history += usize::from(space.compacted > space.judged);
+                without_history += usize::from(space.compacted > space.logical_compacted);
                 write(&mut disk, &after, &applied);
-                left.push(disk.clone());
+                disk_states.push(disk.clone());
             }
         }
-        assert!(left.len() > 3 && without_history > 0);
-        for disk in left {
-            let mut again = load(&disk);
-            for command in &log[again.index as usize..] {
-                let position = (again.index + 1, 1);
-                apply(&mut again, position, Some(command.clone()), &mut Applied::default());
+        assert!(disk_states.len() > 3 && without_history > 0);
+        for disk in disk_states {
+            let mut replayed = load(&disk);
+            for command in &log[replayed.index as usize..] {
+                let position = (replayed.index + 1, 1);
+                apply(&mut replayed, position, Some(command.clone()), &mut Applied::default());
             }
-            assert!(again == state);
+            assert!(replayed == state);
         }
     }
 }

@@ -1,16 +1,15 @@
-//! The log's rows in files of our own: appended, synced, and written over once nobody needs them.
+//! The write-ahead log that stores the Raft log's rows in reusable segment files.
 //!
-//! Why no database: rows of the log live for seconds, and a write waits for each of them. A database
-//! writes them into a file that grows, so that every sync has to store the file's new length as well,
-//! and then sorts what is about to be deleted. Here a sync writes one record to a place that exists.
+//! Log rows live for seconds, and every write waits for their fsync. A database would append them to a
+//! growing file, so that each fsync also had to persist the file length, and would then sort rows that
+//! are about to be deleted. Here an fsync writes one record into preallocated space.
 //!
-//! A file is a *segment*: records of one generation from its start on, and behind them what older
-//! generations left there. A record carries the changes that one call wrote, whole or not at all. Its
-//! head says how far the segment had been synced by then. So a start can tell a torn end, which was
-//! never acknowledged, from a damaged record, which may have been: the one is forgotten, with the other
-//! the log is refused. A last record that nothing follows gets an empty one behind it
-//! ([`Journal::vouch`]). Each run begins a segment of its own; what a crash left behind
-//! the last good record can never be taken for its continuation.
+//! A *segment* file holds records of one generation, followed by stale data of older generations. A
+//! record holds the changes of one write and is atomic. Its header stores how far the segment had been
+//! synced, so recovery can distinguish a torn tail, which was never acknowledged and is discarded, from a
+//! corrupt record, which may have been acknowledged and prevents startup. An empty record is appended to
+//! mark the last one as synced ([`Journal::mark_synced`]). Each run starts a new segment, so data that a
+//! crash left after the last valid record is never mistaken for its continuation.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions};
@@ -22,87 +21,90 @@ use std::path::{Path, PathBuf};
 use parking_lot::Mutex;
 use rustix::io::Errno;
 
-use super::{Change, TakeSome};
+use super::{Change, ScanVisitor};
 use crate::store::encoding::codec::{Reader, Writer};
 use crate::store::error::Error;
 
-/// Bytes after which a segment is followed by another; one record may be longer.
+/// The size at which a new segment is started. A single record may be larger.
 const SEGMENT_BYTES: u64 = 2 * 1024 * 1024;
-/// A file grows by so many bytes: only then does a sync store its length.
+/// Files are preallocated in steps of this size, so that few fsyncs have to persist a new length.
 const GROWTH_BYTES: u64 = 256 * 1024;
-/// Rows of the oldest segments that are no more than this are written again into a new one, so that
-/// a few that never change do not keep a file from being used again.
-const CARRIED_BYTES_MAX: u64 = 64 * 1024;
-/// Bytes of rows that are written again at once when all are.
-const RENEWED_BYTES: usize = 1024 * 1024;
-/// More files than this, beside those that are well filled, are not left to a start: each short run adds
-/// one, and a process may open only so many.
-const SCATTERED_FILES_MAX: u64 = 16;
-/// Files without rows that are kept for later.
+/// If the oldest segments hold at most this many live bytes, their rows are copied to the new segment, so
+/// that a few long-lived rows do not prevent the reuse of a file.
+const COPY_FORWARD_BYTES_MAX: u64 = 64 * 1024;
+/// The size of one record when all rows are rewritten.
+const REWRITE_RECORD_BYTES: usize = 1024 * 1024;
+/// The log is rewritten on open if it has more segments than this in addition to the well-filled ones.
+/// Each short run adds a segment, and open files are limited.
+const SPARSE_SEGMENTS_MAX: u64 = 16;
+/// The number of unused files that are retained for reuse.
 const SPARE_FILES_MAX: usize = 2;
-/// Records begin at multiples of this, so that they can be found behind a damaged one.
+/// Records are aligned to this, so that they can be found after a corrupt one.
 const ALIGNMENT: usize = 64;
-const ENDING: &str = "rows";
+const EXTENSION: &str = "rows";
 
 const PUT: u8 = 1;
 const DELETE: u8 = 2;
 const DELETE_RANGE: u8 = 3;
 
-/// What stands before a record's changes, all numbers little-endian.
+/// The header of a record. All numbers are little-endian.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-struct Head {
-    /// Bytes of changes.
+struct Header {
+    /// The payload length in bytes.
     length: u32,
-    /// Of the segment; a later one has a higher number.
+    /// The segment's generation. Later segments have higher generations.
     generation: u64,
-    /// No row of an older generation is needed any more.
+    /// The oldest generation that still holds live rows.
     oldest: u64,
-    /// The segment before this one, and where that ended.
-    before: (u64, u32),
-    /// Everything in this segment up to here was on the disk when this was written.
+    /// The generation and end offset of the previous segment.
+    previous: (u64, u32),
+    /// The offset up to which this segment had been synced when the record was written.
     synced: u32,
 }
 
-impl Head {
-    /// Checksum, then the fields.
+impl Header {
+    /// The encoded size: a CRC-32, then the fields.
     const BYTES: usize = 40;
 
-    /// Makes a record of a buffer that has room for the head before the changes.
-    fn seal(&self, record: &mut [u8]) {
+    /// Writes the header and checksum into the space reserved at the start of `record`.
+    fn write_to(&self, record: &mut [u8]) {
         record[4..8].copy_from_slice(&self.length.to_le_bytes());
         record[8..16].copy_from_slice(&self.generation.to_le_bytes());
         record[16..24].copy_from_slice(&self.oldest.to_le_bytes());
-        record[24..32].copy_from_slice(&self.before.0.to_le_bytes());
-        record[32..36].copy_from_slice(&self.before.1.to_le_bytes());
+        record[24..32].copy_from_slice(&self.previous.0.to_le_bytes());
+        record[32..36].copy_from_slice(&self.previous.1.to_le_bytes());
         record[36..40].copy_from_slice(&self.synced.to_le_bytes());
         let end = Self::BYTES + self.length as usize;
-        let sum = crc32fast::hash(&record[4..end]);
-        record[..4].copy_from_slice(&sum.to_le_bytes());
+        let checksum = crc32fast::hash(&record[4..end]);
+        record[..4].copy_from_slice(&checksum.to_le_bytes());
     }
 
-    /// The head of the record at the start of `bytes`, if there is a sound one.
+    /// Parses the header at the start of `bytes`. Returns `None` unless the record is valid.
     fn read(bytes: &[u8]) -> Option<Self> {
-        let short = |at: usize| Some(u32::from_le_bytes(bytes.get(at..at + 4)?.try_into().ok()?));
-        let long = |at: usize| Some(u64::from_le_bytes(bytes.get(at..at + 8)?.try_into().ok()?));
-        let (length, generation) = (short(4)?, long(8)?);
-        // Most of a file that is not full: no checksum is needed to know that.
+        let read_u32 =
+            |at: usize| Some(u32::from_le_bytes(bytes.get(at..at + 4)?.try_into().ok()?));
+        let read_u64 =
+            |at: usize| Some(u64::from_le_bytes(bytes.get(at..at + 8)?.try_into().ok()?));
+        let (length, generation) = (read_u32(4)?, read_u64(8)?);
+        // Fast path for preallocated space, which is all zeros.
         if generation == 0 {
             return None;
         }
         let record = bytes.get(4..Self::BYTES.checked_add(length as usize)?)?;
-        let sound = crc32fast::hash(record) == short(0)?;
-        let before = (long(24)?, short(32)?);
-        let head = Self { length, generation, oldest: long(16)?, before, synced: short(36)? };
-        sound.then_some(head)
+        let intact = crc32fast::hash(record) == read_u32(0)?;
+        let previous = (read_u64(24)?, read_u32(32)?);
+        let header =
+            Self { length, generation, oldest: read_u64(16)?, previous, synced: read_u32(36)? };
+        intact.then_some(header)
     }
 
-    /// Bytes from this record to the next.
+    /// Returns the distance in bytes from this record to the next.
     fn stride(&self) -> usize {
         (Self::BYTES + self.length as usize).next_multiple_of(ALIGNMENT)
     }
 }
 
-/// Changes that become one record.
+/// Changes that are written as one record.
 #[derive(Default)]
 pub(super) struct Changes(Writer);
 
@@ -110,7 +112,7 @@ impl Changes {
     pub(super) fn add(&mut self, change: &Change) {
         let writer = &mut self.0;
         if writer.0.is_empty() {
-            writer.0.resize(Head::BYTES, 0);
+            writer.0.resize(Header::BYTES, 0);
         }
         let (tag, key, more) = match change {
             Change::Put(key, value) => (PUT, key, Some(value)),
@@ -123,9 +125,9 @@ impl Changes {
     }
 }
 
-/// Where a row's value lies.
+/// The position of a row's value.
 #[derive(Clone, Copy)]
-struct Spot {
+struct RowPosition {
     generation: u64,
     at: u64,
     length: u32,
@@ -134,11 +136,11 @@ struct Spot {
 struct Segment {
     path: PathBuf,
     file: File,
-    /// Bytes of the file.
+    /// The file size in bytes.
     length: u64,
-    /// Where its records end.
+    /// The end offset of the last record.
     end: u64,
-    /// Bytes of its rows that are still there.
+    /// The total size of its live rows.
     live: u64,
 }
 
@@ -151,16 +153,16 @@ impl Segment {
     }
 }
 
-/// A record as it was found: its place and its head.
-type Found = (usize, Head);
+/// A record's offset and header.
+type Record = (usize, Header);
 
-/// What the files hold, as a start finds them.
+/// The result of scanning the segment files on open.
 #[derive(Default)]
-struct Files {
+struct ScanResult {
     /// The records of each generation, up to the first gap.
-    records: BTreeMap<u64, Vec<Found>>,
-    /// The newest generation that lacks what had been synced, and what to say of it.
-    damaged: Option<(u64, String)>,
+    records: BTreeMap<u64, Vec<Record>>,
+    /// The newest generation that is missing synced data, with an error message.
+    corrupt: Option<(u64, String)>,
 }
 
 /// A directory of segments.
@@ -170,39 +172,39 @@ struct Inner {
     dir: PathBuf,
     /// By generation.
     segments: BTreeMap<u64, Segment>,
-    /// Files that may be written over.
+    /// Files that can be reused.
     spare: Vec<Segment>,
-    rows: BTreeMap<Box<[u8]>, Spot>,
-    /// The last segment, and whether it is this run's.
+    rows: BTreeMap<Box<[u8]>, RowPosition>,
+    /// The generation of the last segment, and whether this run created it.
     newest: u64,
-    own: bool,
-    /// What is before it.
-    before: (u64, u32),
-    /// How far it is synced, and how far its last record says so.
+    created_here: bool,
+    /// The generation and end offset of the segment before the last.
+    previous: (u64, u32),
+    /// The offset up to which the last segment is synced, and that offset as stored in its last record.
     synced: u64,
-    told: u64,
-    /// The oldest generation that the last record calls for, and that the last synced one does.
+    marked_synced: u64,
+    /// The oldest generation required by the last record, and by the last synced record.
     oldest: u64,
     needed: u64,
-    /// Every row is being written anew: no file from before may be used again.
-    renewing: bool,
-    /// A write or a sync has failed: what the disk holds is not known any more.
+    /// All rows are being rewritten, so old files must be deleted instead of reused.
+    rewriting: bool,
+    /// A write or fsync has failed, so the contents of the disk are unknown.
     failed: bool,
 }
 
-/// All sound records of a file, also those that older generations left there.
-fn records(bytes: &[u8]) -> Vec<Found> {
+/// Returns all valid records in a file, including stale ones of older generations.
+fn records(bytes: &[u8]) -> Vec<Record> {
     let (mut found, mut at) = (Vec::new(), 0);
     while at < bytes.len() {
-        let head = Head::read(&bytes[at..]);
-        found.extend(head.map(|head| (at, head)));
-        at += head.map_or(ALIGNMENT, |head| head.stride());
+        let header = Header::read(&bytes[at..]);
+        found.extend(header.map(|header| (at, header)));
+        at += header.map_or(ALIGNMENT, |header| header.stride());
     }
     found
 }
 
 impl Journal {
-    /// Opens or makes the directory and reads what is in it.
+    /// Opens or creates the directory and replays its segments.
     pub(super) fn open(dir: &Path) -> Result<Self, Error> {
         let failed = |error: io::Error| Error::Disk(format!("{}: {error}", dir.display()));
         let files = fs::create_dir_all(dir).and_then(|()| fs::read_dir(dir)).map_err(failed)?;
@@ -212,98 +214,100 @@ impl Journal {
             spare: Vec::new(),
             rows: BTreeMap::new(),
             newest: 0,
-            own: false,
-            before: (0, 0),
+            created_here: false,
+            previous: (0, 0),
             synced: 0,
-            told: 0,
+            marked_synced: 0,
             oldest: 0,
             needed: 0,
-            renewing: false,
+            rewriting: false,
             failed: false,
         };
-        let mut found = Files::default();
+        let mut found = ScanResult::default();
         for file in files {
             let path = file.map_err(failed)?.path();
-            if path.extension().is_some_and(|ending| ending == ENDING) {
-                inner.examine(Segment::open(path).map_err(failed)?, &mut found)?;
+            if path.extension().is_some_and(|extension| extension == EXTENSION) {
+                inner.scan_segment(Segment::open(path).map_err(failed)?, &mut found)?;
             }
         }
         inner.replay(found)?;
-        // An earlier run may have made a file, or the directory, and ended before it synced the name.
+        // An earlier run may have created a file or the directory and crashed before syncing its name.
         for dir in dir.ancestors().take(2).filter(|dir| !dir.as_os_str().is_empty()) {
             File::open(dir).and_then(|dir| dir.sync_all()).map_err(failed)?;
         }
         let live = inner.segments.values().map(|segment| segment.live).sum::<u64>();
         let well_filled = 2 * live / SEGMENT_BYTES;
-        let is_scattered = inner.segments.len() as u64 > SCATTERED_FILES_MAX + well_filled;
+        let is_fragmented = inner.segments.len() as u64 > SPARSE_SEGMENTS_MAX + well_filled;
         let journal = Self(Mutex::new(inner));
-        if is_scattered {
-            journal.renew()?;
+        if is_fragmented {
+            journal.rewrite()?;
         }
         Ok(journal)
     }
 
-    /// Writes changes; with `sync` they are on the disk when this returns.
+    /// Appends one record. With `sync`, it is durable when this returns.
     pub(super) fn write(&self, changes: Changes, sync: bool) -> Result<(), Error> {
         self.0.lock().guarded(|inner| inner.write(changes, sync))
     }
 
-    /// Says of the last record that it was synced, unless one behind it does already.
-    pub(super) fn vouch(&self) -> Result<(), Error> {
-        self.0.lock().guarded(|inner| match inner.told < inner.synced {
+    /// Appends an empty record that marks the last one as synced, unless a later record already does.
+    pub(super) fn mark_synced(&self) -> Result<(), Error> {
+        self.0.lock().guarded(|inner| match inner.marked_synced < inner.synced {
             true => inner.append(Changes::default(), false),
             false => Ok(()),
         })
     }
 
-    /// A row's value.
+    /// Returns the value of a row.
     pub(super) fn row(&self, key: &[u8]) -> Result<Option<Vec<u8>>, Error> {
         let inner = self.0.lock();
-        let value = inner.rows.get(key).map(|spot| inner.value(spot)).transpose();
-        value.map_err(|error| inner.unread(&error))
+        let value = inner.rows.get(key).map(|position| inner.value(position)).transpose();
+        value.map_err(|error| inner.read_error(&error))
     }
 
-    /// Rows from a key on, in the order of keys, until `row` has enough.
-    pub(super) fn scan(&self, from: &[u8], row: TakeSome) -> Result<(), Error> {
+    /// Calls `row` for each row from `from` on, in key order, until it returns false.
+    pub(super) fn scan(&self, from: &[u8], row: ScanVisitor) -> Result<(), Error> {
         let inner = self.0.lock();
-        // Neighbours mostly lie in the same segment.
+        // Adjacent rows are usually in the same segment.
         let (mut of, mut bytes) = (0, Vec::new());
-        for (key, spot) in inner.rows.range::<[u8], _>((Bound::Included(from), Bound::Unbounded)) {
-            if of != spot.generation {
-                bytes = inner.read(spot.generation)?;
-                of = spot.generation;
+        for (key, position) in
+            inner.rows.range::<[u8], _>((Bound::Included(from), Bound::Unbounded))
+        {
+            if of != position.generation {
+                bytes = inner.read(position.generation)?;
+                of = position.generation;
             }
-            let at = spot.at as usize;
-            if !row(key, &bytes[at..at + spot.length as usize])? {
+            let at = position.at as usize;
+            if !row(key, &bytes[at..at + position.length as usize])? {
                 break;
             }
         }
         Ok(())
     }
 
-    /// Writes every row anew and removes the files from before, with all that was replaced in them.
-    pub(super) fn renew(&self) -> Result<(), Error> {
+    /// Rewrites all live rows and deletes the old files, along with the stale data in them.
+    pub(super) fn rewrite(&self) -> Result<(), Error> {
         let last = self.0.lock().guarded(|inner| {
-            inner.renewing = true;
+            inner.rewriting = true;
             let last = inner.newest;
-            inner.turn().map(|()| last)
+            inner.rotate().map(|()| last)
         })?;
-        // In steps: a writer must not wait for all of it.
+        // Release the lock between steps, so that writers do not wait for the whole rewrite.
         let step = |inner: &mut Inner| match inner.rows_until(last)? {
             Some(rows) => inner.write(rows, false).map(|()| true),
             None => Ok(false),
         };
         while self.0.lock().guarded(step)? {}
         self.0.lock().guarded(|inner| {
-            // Says that the old segments are not needed.
+            // This record marks the old segments as obsolete.
             inner.append(Changes::default(), true)?;
             inner.release()?;
-            inner.renewing = false;
+            inner.rewriting = false;
             File::open(&inner.dir)?.sync_all()
         })
     }
 
-    /// Memory for the places of rows, roughly.
+    /// Estimates the memory used by the row index.
     pub(super) fn memory_bytes(&self) -> u64 {
         const ROW_BYTES: usize = 64;
         (self.0.lock().rows.len() * ROW_BYTES) as u64
@@ -315,46 +319,46 @@ impl Inner {
         Error::Disk(format!("{}: {error}", self.dir.display()))
     }
 
-    /// The same for what was read: a sector that cannot be is damaged.
-    fn unread(&self, error: &io::Error) -> Error {
+    /// Converts a read error. EIO means an unreadable sector and counts as corruption.
+    fn read_error(&self, error: &io::Error) -> Error {
         match Errno::from_io_error(error) {
             Some(Errno::IO) => Error::Corrupt(format!("{}: {error}", self.dir.display())),
             _ => self.error(error),
         }
     }
 
-    /// Lets nothing be written after a failure.
+    /// Runs a write operation. After the first failure, all further writes fail.
     fn guarded<T>(&mut self, work: impl FnOnce(&mut Self) -> io::Result<T>) -> Result<T, Error> {
         if self.failed {
-            return Err(self.error(&io::Error::other("an earlier write has failed")));
+            return Err(self.error(&io::Error::other("an earlier write failed")));
         }
         let done = work(self);
         self.failed = done.is_err();
         done.map_err(|error| self.error(&error))
     }
 
-    /// Reads the records of a file that belong together.
-    fn examine(&mut self, mut segment: Segment, files: &mut Files) -> Result<(), Error> {
-        let bytes = fs::read(&segment.path).map_err(|error| self.unread(&error))?;
+    /// Finds the records of a file's newest generation.
+    fn scan_segment(&mut self, mut segment: Segment, files: &mut ScanResult) -> Result<(), Error> {
+        let bytes = fs::read(&segment.path).map_err(|error| self.read_error(&error))?;
         let mut found = records(&bytes);
-        let generation = found.iter().map(|(_, head)| head.generation).max().unwrap_or(0);
-        found.retain(|(_, head)| head.generation == generation);
+        let generation = found.iter().map(|(_, header)| header.generation).max().unwrap_or(0);
+        found.retain(|(_, header)| header.generation == generation);
         let mut end = 0;
-        let whole = found.iter().take_while(|(at, head)| {
+        let contiguous = found.iter().take_while(|(at, header)| {
             let follows = *at == end;
-            end += if follows { head.stride() } else { 0 };
+            end += if follows { header.stride() } else { 0 };
             follows
         });
-        let whole = whole.count();
-        // Behind the first gap there may be what was never synced, and nothing else.
-        if found[whole..].iter().any(|(_, head)| head.synced as usize > end) {
+        let contiguous = contiguous.count();
+        // Only unsynced records may follow the first gap.
+        if found[contiguous..].iter().any(|(_, header)| header.synced as usize > end) {
             let text = format!("{}: the record at byte {end} is damaged", segment.path.display());
-            files.damaged = files.damaged.take().max(Some((generation, text)));
+            files.corrupt = files.corrupt.take().max(Some((generation, text)));
         }
-        found.truncate(whole);
+        found.truncate(contiguous);
         segment.end = end as u64;
         self.newest = self.newest.max(generation);
-        match whole {
+        match contiguous {
             0 => self.spare.push(segment),
             _ => {
                 files.records.insert(generation, found);
@@ -364,52 +368,51 @@ impl Inner {
         Ok(())
     }
 
-    /// Checks that every segment that the last record calls for is here, and whole; does again what
-    /// they say.
-    fn replay(&mut self, Files { records, damaged }: Files) -> Result<(), Error> {
+    /// Verifies that all segments required by the last record exist and are complete, then replays them.
+    fn replay(&mut self, ScanResult { records, corrupt }: ScanResult) -> Result<(), Error> {
         let newest =
             records.last_key_value().map(|(last, found)| (*last, found[found.len() - 1].1));
-        self.oldest = newest.map_or(0, |(_, head)| head.oldest);
-        // A file that was about to be used again has a gap where its new first record was torn.
-        if let Some((_, text)) = damaged.filter(|(generation, _)| *generation >= self.oldest) {
+        self.oldest = newest.map_or(0, |(_, header)| header.oldest);
+        // A file that was being reused has a gap if its new first record was torn.
+        if let Some((_, text)) = corrupt.filter(|(generation, _)| *generation >= self.oldest) {
             return Err(Error::Corrupt(text));
         }
-        let Some((last, head)) = newest else { return Ok(()) };
+        let Some((last, header)) = newest else { return Ok(()) };
         let (mut generation, mut chain) = (last, vec![last]);
-        while generation > head.oldest {
-            let (before, end) = records[&generation][0].1.before;
-            if self.segments.get(&before).is_none_or(|segment| segment.end < u64::from(end)) {
-                let text = format!("{}: segment {before} is damaged", self.dir.display());
+        while generation > header.oldest {
+            let (previous, end) = records[&generation][0].1.previous;
+            if self.segments.get(&previous).is_none_or(|segment| segment.end < u64::from(end)) {
+                let text = format!("{}: segment {previous} is damaged", self.dir.display());
                 return Err(Error::Corrupt(text));
             }
-            chain.push(before);
-            generation = before;
+            chain.push(previous);
+            generation = previous;
         }
         for generation in chain.into_iter().rev() {
             let bytes = self.read(generation)?;
-            for (at, head) in &records[&generation] {
-                let from = at + Head::BYTES;
-                self.apply(generation, from, &bytes[from..from + head.length as usize])?;
+            for (at, header) in &records[&generation] {
+                let from = at + Header::BYTES;
+                self.apply(generation, from, &bytes[from..from + header.length as usize])?;
             }
         }
         Ok(())
     }
 
-    /// The records of a segment.
+    /// Reads all records of a segment.
     fn read(&self, generation: u64) -> Result<Vec<u8>, Error> {
         let segment = &self.segments[&generation];
         let mut bytes = vec![0; segment.end as usize];
         let read = segment.file.read_exact_at(&mut bytes, 0);
-        read.map(|()| bytes).map_err(|error| self.unread(&error))
+        read.map(|()| bytes).map_err(|error| self.read_error(&error))
     }
 
-    fn value(&self, spot: &Spot) -> io::Result<Vec<u8>> {
-        let mut value = vec![0; spot.length as usize];
-        self.segments[&spot.generation].file.read_exact_at(&mut value, spot.at)?;
+    fn value(&self, position: &RowPosition) -> io::Result<Vec<u8>> {
+        let mut value = vec![0; position.length as usize];
+        self.segments[&position.generation].file.read_exact_at(&mut value, position.at)?;
         Ok(value)
     }
 
-    /// Notes where the rows of a record lie; its changes begin at `from` in the segment.
+    /// Updates the row index for a record whose payload starts at offset `from` in the segment.
     fn apply(&mut self, generation: u64, from: usize, changes: &[u8]) -> Result<(), Error> {
         let mut reader = Reader(changes);
         while !reader.0.is_empty() {
@@ -418,15 +421,18 @@ impl Inner {
                 PUT => {
                     let length = reader.slice()?.len();
                     let at = (from + changes.len() - reader.0.len() - length) as u64;
-                    self.place(key, Some(Spot { generation, at, length: length as u32 }));
+                    self.update_index(
+                        key,
+                        Some(RowPosition { generation, at, length: length as u32 }),
+                    );
                 }
-                DELETE => self.place(key, None),
+                DELETE => self.update_index(key, None),
                 DELETE_RANGE => {
                     let to = reader.slice()?;
-                    // The map's range panics on bounds that cross.
+                    // `BTreeMap::range` panics if start > end.
                     let range = (Bound::Included(key), Bound::Excluded(to.max(key)));
-                    let gone = self.rows.range::<[u8], _>(range).map(|(key, _)| key.clone());
-                    gone.collect::<Vec<_>>().iter().for_each(|key| self.place(key, None));
+                    let deleted = self.rows.range::<[u8], _>(range).map(|(key, _)| key.clone());
+                    deleted.collect::<Vec<_>>().iter().for_each(|key| self.update_index(key, None));
                 }
                 tag => return Err(Error::unknown_tag("a log record of type", tag)),
             }
@@ -434,46 +440,48 @@ impl Inner {
         Ok(())
     }
 
-    /// Notes a row's new place, or that it is gone.
-    fn place(&mut self, key: &[u8], spot: Option<Spot>) {
-        let weight = |spot: &Spot| key.len() as u64 + u64::from(spot.length);
-        let old = match spot {
-            Some(spot) => self.rows.insert(key.into(), spot),
+    /// Records a row's new position, or its deletion.
+    fn update_index(&mut self, key: &[u8], position: Option<RowPosition>) {
+        let row_size = |position: &RowPosition| key.len() as u64 + u64::from(position.length);
+        let old = match position {
+            Some(position) => self.rows.insert(key.into(), position),
             None => self.rows.remove(key),
         };
-        if let Some(segment) = spot.and_then(|spot| self.segments.get_mut(&spot.generation)) {
-            segment.live += spot.as_ref().map_or(0, weight);
+        if let Some(segment) =
+            position.and_then(|position| self.segments.get_mut(&position.generation))
+        {
+            segment.live += position.as_ref().map_or(0, row_size);
         }
         if let Some(old) = old
             && let Some(segment) = self.segments.get_mut(&old.generation)
         {
-            segment.live -= weight(&old);
+            segment.live -= row_size(&old);
         }
     }
 
     fn write(&mut self, changes: Changes, sync: bool) -> io::Result<()> {
         let end = self.segments.last_key_value().map_or(0, |(_, segment)| segment.end);
-        // Never behind a segment without a record: the next start would miss it.
-        if !self.own || (end > 0 && end + changes.0.0.len() as u64 > SEGMENT_BYTES) {
-            self.turn()?;
+        // Never rotate away from an empty segment: recovery would report it as missing.
+        if !self.created_here || (end > 0 && end + changes.0.0.len() as u64 > SEGMENT_BYTES) {
+            self.rotate()?;
         }
         self.append(changes, sync)
     }
 
-    /// Begins a segment.
-    fn turn(&mut self) -> io::Result<()> {
+    /// Starts a new segment.
+    fn rotate(&mut self) -> io::Result<()> {
         if let Some((generation, last)) = self.segments.last_key_value() {
-            if !self.own {
-                // What an earlier run failed to sync may be in the kernel's memory alone, and count as
-                // clean there. Written again, it is synced for sure.
+            if !self.created_here {
+                // After a failed fsync in an earlier run, pages may exist only in the page cache and be
+                // marked clean. Writing them again makes sure that they are synced.
                 let mut records = vec![0; last.end as usize];
                 last.file.read_exact_at(&mut records, 0)?;
                 last.file.write_all_at(&records, 0)?;
             }
-            if !self.own || self.synced < last.end {
+            if !self.created_here || self.synced < last.end {
                 last.file.sync_data()?;
             }
-            self.before = (*generation, last.end as u32);
+            self.previous = (*generation, last.end as u32);
             self.needed = self.oldest;
         }
         self.release()?;
@@ -481,7 +489,7 @@ impl Inner {
         let mut segment = match self.spare.pop() {
             Some(spare) => Segment { end: 0, live: 0, ..spare },
             None => {
-                let new = Segment::open(self.dir.join(format!("{:08}.{ENDING}", self.newest)))?;
+                let new = Segment::open(self.dir.join(format!("{:08}.{EXTENSION}", self.newest)))?;
                 File::open(&self.dir)?.sync_all()?;
                 new
             }
@@ -490,45 +498,46 @@ impl Inner {
             segment.file.set_len(SEGMENT_BYTES)?;
             segment.length = SEGMENT_BYTES;
         }
-        let mut light = 0;
-        let mut carried = 0;
+        let mut live_bytes = 0;
+        let mut copy_until = 0;
         for (generation, segment) in &self.segments {
-            light += segment.live;
-            if light > CARRIED_BYTES_MAX {
+            live_bytes += segment.live;
+            if live_bytes > COPY_FORWARD_BYTES_MAX {
                 break;
             }
-            carried = *generation;
+            copy_until = *generation;
         }
         self.segments.insert(self.newest, segment);
-        (self.own, self.synced, self.told) = (true, 0, 0);
-        match self.rows_until(carried)? {
+        (self.created_here, self.synced, self.marked_synced) = (true, 0, 0);
+        match self.rows_until(copy_until)? {
             Some(changes) => self.append(changes, false),
             None => Ok(()),
         }
     }
 
-    /// Some of the rows that lie in a segment up to `last`, to be written again.
+    /// Returns the next batch of live rows in generations up to `last`, for rewriting.
     fn rows_until(&self, last: u64) -> io::Result<Option<Changes>> {
         let mut changes = Changes::default();
-        for (key, spot) in self.rows.iter().filter(|(_, spot)| spot.generation <= last) {
-            changes.add(&Change::Put(key, &self.value(spot)?));
-            if changes.0.0.len() > RENEWED_BYTES {
+        for (key, position) in self.rows.iter().filter(|(_, position)| position.generation <= last)
+        {
+            changes.add(&Change::Put(key, &self.value(position)?));
+            if changes.0.0.len() > REWRITE_RECORD_BYTES {
                 break;
             }
         }
         Ok((!changes.0.0.is_empty()).then_some(changes))
     }
 
-    /// Takes back the files of segments that nobody needs, and removes those that are too many.
+    /// Moves obsolete segments to the spare list and deletes the files that exceed its limit.
     fn release(&mut self) -> io::Result<()> {
-        let kept = if self.renewing { 0 } else { SPARE_FILES_MAX };
+        let spare_max = if self.rewriting { 0 } else { SPARE_FILES_MAX };
         let needed = self.segments.split_off(&self.needed);
         self.spare.extend(std::mem::replace(&mut self.segments, needed).into_values());
-        let surplus = self.spare.split_off(kept.min(self.spare.len()));
+        let surplus = self.spare.split_off(spare_max.min(self.spare.len()));
         surplus.iter().try_for_each(|segment| fs::remove_file(&segment.path))
     }
 
-    /// Writes one record behind the last.
+    /// Appends one record to the last segment.
     fn append(&mut self, changes: Changes, sync: bool) -> io::Result<()> {
         let in_use = self.segments.iter().find(|(_, segment)| segment.live > 0);
         self.oldest = in_use.map_or(self.newest, |(generation, _)| *generation);
@@ -537,24 +546,24 @@ impl Inner {
         };
         let segment = segment.get_mut();
         let mut record = changes.0.0;
-        record.resize(record.len().max(Head::BYTES), 0);
-        let changes = Head::BYTES..record.len();
-        let head = Head {
+        record.resize(record.len().max(Header::BYTES), 0);
+        let changes = Header::BYTES..record.len();
+        let header = Header {
             length: changes.len() as u32,
             generation: self.newest,
             oldest: self.oldest,
-            before: self.before,
+            previous: self.previous,
             synced: self.synced as u32,
         };
-        head.seal(&mut record);
-        record.resize(head.stride(), 0);
+        header.write_to(&mut record);
+        record.resize(header.stride(), 0);
         let (at, end) = (segment.end, segment.end + record.len() as u64);
         if end > segment.length {
             segment.length = end.next_multiple_of(GROWTH_BYTES);
             record.resize((segment.length - at) as usize, 0);
         }
         segment.file.write_all_at(&record, at)?;
-        (segment.end, self.told) = (end, self.synced);
+        (segment.end, self.marked_synced) = (end, self.synced);
         if sync {
             segment.file.sync_data()?;
             (self.synced, self.needed) = (end, self.oldest);

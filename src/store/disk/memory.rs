@@ -1,9 +1,9 @@
-//! The disk of a simulated member: what a crash leaves of it is the simulation's choice.
+//! An in-memory disk for the simulation, which chooses what survives a crash.
 //!
-//! It keeps the promises of the real one and no others. The log's writes are read back at once, and after a
-//! power cut some first part of those behind the last sync is there, each write whole or not at all
-//! (a torn one is forgotten by the real one's recovery too). The state is there as it was flushed
-//! last. Why persistent maps: every version that a power cut may leave is a clone of a pointer.
+//! It gives the same guarantees as the real disk and no more. Log writes are readable immediately. After
+//! a power loss, some prefix of the unsynced writes survives, each one atomically (real recovery discards
+//! torn writes too). The state survives as of its last flush. Persistent maps make each version that
+//! might survive cheap to retain.
 
 use std::ops::Bound;
 use std::sync::Arc;
@@ -12,77 +12,76 @@ use bytes::Bytes;
 use imbl::OrdMap;
 use parking_lot::Mutex;
 
-use super::{Batch, Change, Disk, Engine, Place, TakeSome};
+use super::{Batch, Change, Disk, Engine, Location, ScanVisitor};
 use crate::store::encoding::rows::Table;
 use crate::store::error::Error;
 
 type Rows = OrdMap<Bytes, Bytes>;
 type State = [Rows; 3];
 
-/// Changes on their way.
+/// A batch of changes.
 #[derive(Default)]
-pub(super) struct Changes(Vec<Step>);
+pub(super) struct Changes(Vec<OwnedChange>);
 
-enum Step {
-    Put(Place, Bytes, Bytes),
-    Delete(Place, Bytes),
-    DeleteRange(Place, Bytes, Bytes),
+enum OwnedChange {
+    Put(Location, Bytes, Bytes),
+    Delete(Location, Bytes),
+    DeleteRange(Location, Bytes, Bytes),
 }
 
-/// How a synced write of the log fails.
+/// How an fsync of the log fails.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(in crate::store) enum Fault {
-    /// It fails, and nothing of it need be on the disk.
+    /// It fails, and the data may be lost.
     Lost,
-    /// It fails all the same, but everything is on the disk.
-    Kept,
+    /// It fails although the data is durable.
+    Persisted,
 }
 
-/// What a member writes on; outlives the member's process.
+/// A simulated disk. It outlives the member's process.
 #[derive(Default)]
-pub(in crate::store) struct Medium(Mutex<Contents>);
+pub(in crate::store) struct SimDisk(Mutex<Contents>);
 
 #[derive(Default)]
 struct Contents {
     log: Rows,
-    /// What a power cut may leave of the log: as it was synced last, and after each write since.
-    remains: Vec<Rows>,
+    /// The versions of the log that may survive a power loss: after the last sync and each later write.
+    crash_versions: Vec<Rows>,
     state: State,
     flushed: State,
     flushing: Option<State>,
     free: u64,
-    /// How many synced writes still succeed, and how the one after them fails.
+    /// How many more syncs succeed, and how the next one fails.
     fault: Option<(u32, Fault)>,
-    /// A write has failed: the process must not write again.
+    /// A write has failed, so the process must not write again.
     failed: bool,
-    /// Counts the processes that have had it open.
+    /// Counts the processes that have opened the disk.
     run: u64,
 }
 
-/// The medium as one process has it open.
+/// One process's handle to a simulated disk.
 struct Memory {
-    medium: Arc<Medium>,
+    sim_disk: Arc<SimDisk>,
     run: u64,
 }
 
-impl Medium {
-    /// An empty disk with so many bytes free.
+impl SimDisk {
+    /// Creates an empty disk with `free` bytes of free space.
     pub(in crate::store) fn new(free: u64) -> Arc<Self> {
         Arc::new(Self(Mutex::new(Contents {
             free,
-            remains: vec![Rows::new()],
+            crash_versions: vec![Rows::new()],
             ..Contents::default()
         })))
     }
 
-    /// Opens it, as a process does that starts.
+    /// Opens the disk for a starting process.
     pub(in crate::store) fn open(self: &Arc<Self>) -> Disk {
         let run = self.0.lock().run;
-        Disk::on(Box::new(Memory { medium: self.clone(), run }), None)
+        Disk::with_engine(Box::new(Memory { sim_disk: self.clone(), run }), None)
     }
 
-    /// Ends the process that has it open. What was written and not synced stays, except the state's
-    /// rows, which were in the process's memory.
+    /// Simulates a process crash. Unsynced log writes survive; unflushed state rows are lost.
     pub(in crate::store) fn kill(&self) {
         let mut contents = self.0.lock();
         contents.run += 1;
@@ -91,16 +90,16 @@ impl Medium {
         contents.state = contents.flushed.clone();
     }
 
-    /// Cuts the power: `choose` says, of so many possible remains of the log, which is left.
+    /// Simulates a power loss. `choose` picks which of the possible versions of the log survives.
     pub(in crate::store) fn cut_power(&self, choose: impl FnOnce(usize) -> usize) {
         self.kill();
         let mut contents = self.0.lock();
-        let left = choose(contents.remains.len());
-        contents.log = contents.remains[left].clone();
-        contents.remains = vec![contents.log.clone()];
+        let survivor = choose(contents.crash_versions.len());
+        contents.log = contents.crash_versions[survivor].clone();
+        contents.crash_versions = vec![contents.log.clone()];
     }
 
-    /// Starts a flush of the state, as full memory does; false while another one is under way.
+    /// Starts a flush of the state, as a full memtable does. Returns false if one is already running.
     pub(in crate::store) fn begin_flush(&self) -> bool {
         let mut contents = self.0.lock();
         let free = contents.flushing.is_none();
@@ -110,12 +109,11 @@ impl Medium {
         free
     }
 
-    /// Whether a flush of the state is under way.
     pub(in crate::store) fn is_flushing(&self) -> bool {
         self.0.lock().flushing.is_some()
     }
 
-    /// The flush under way has reached the disk.
+    /// Completes the running flush.
     pub(in crate::store) fn end_flush(&self) {
         let mut contents = self.0.lock();
         if let Some(state) = contents.flushing.take() {
@@ -123,34 +121,34 @@ impl Medium {
         }
     }
 
-    /// Lets a synced write fail after so many that succeed.
+    /// Makes a sync fail after `after` more have succeeded.
     pub(in crate::store) fn fail_sync(&self, after: u32, fault: Fault) {
         self.0.lock().fault = Some((after, fault));
     }
 
-    /// Lets nothing fail any more.
+    /// Clears all injected faults and sets the free space.
     pub(in crate::store) fn repair(&self, free: u64) {
         let mut contents = self.0.lock();
         (contents.fault, contents.free) = (None, free);
     }
 
-    /// Sets how many bytes are free; with none, the log cannot be written.
+    /// Sets the free space. At 0, log writes fail.
     pub(in crate::store) fn set_free(&self, bytes: u64) {
         self.0.lock().free = bytes;
     }
 
-    /// Flips a bit of a stored value while no process runs: `choose` picks one of so many. False
-    /// where there is no row.
-    pub(in crate::store) fn flip(
+    /// Flips one bit of a stored value while the member is down. `choose` picks the row and the bit.
+    /// Returns false if there are no rows.
+    pub(in crate::store) fn flip_bit(
         &self,
-        place: Place,
+        location: Location,
         mut choose: impl FnMut(usize) -> usize,
     ) -> bool {
         let mut contents = self.0.lock();
-        let Contents { log, state, flushed, remains, .. } = &mut *contents;
-        let rows = match place {
-            Place::Log => &mut *log,
-            Place::State(table) => &mut flushed[table_index(table)],
+        let Contents { log, state, flushed, crash_versions, .. } = &mut *contents;
+        let rows = match location {
+            Location::Log => &mut *log,
+            Location::State(table) => &mut flushed[table_index(table)],
         };
         if rows.is_empty() {
             return false;
@@ -163,9 +161,9 @@ impl Medium {
         let bit = choose(value.len() * 8);
         value[bit / 8] ^= 1 << (bit % 8);
         rows.insert(key, value.into());
-        match place {
-            Place::Log => *remains = vec![log.clone()],
-            Place::State(_) => *state = flushed.clone(),
+        match location {
+            Location::Log => *crash_versions = vec![log.clone()],
+            Location::State(_) => *state = flushed.clone(),
         }
         true
     }
@@ -176,7 +174,7 @@ fn table_index(table: Table) -> usize {
 }
 
 impl Contents {
-    /// How this synced write fails, if it does.
+    /// Returns the fault to inject into this sync, if any.
     fn next_fault(&mut self) -> Option<Fault> {
         match &mut self.fault {
             Some((after @ 1.., _)) => {
@@ -187,39 +185,40 @@ impl Contents {
         }
     }
 
-    fn rows(&mut self, place: Place) -> &mut Rows {
-        match place {
-            Place::Log => &mut self.log,
-            Place::State(table) => &mut self.state[table_index(table)],
+    fn rows(&mut self, location: Location) -> &mut Rows {
+        match location {
+            Location::Log => &mut self.log,
+            Location::State(table) => &mut self.state[table_index(table)],
         }
     }
 
     fn apply(&mut self, changes: Changes) {
-        for step in changes.0 {
-            match step {
-                Step::Put(place, key, value) => {
-                    self.rows(place).insert(key, value);
+        for change in changes.0 {
+            match change {
+                OwnedChange::Put(location, key, value) => {
+                    self.rows(location).insert(key, value);
                 }
-                Step::Delete(place, key) => {
-                    self.rows(place).remove(&key);
+                OwnedChange::Delete(location, key) => {
+                    self.rows(location).remove(&key);
                 }
-                Step::DeleteRange(place, from, to) if from < to => {
-                    let rows = self.rows(place);
-                    let gone: Vec<_> = rows.range(from..to).map(|(key, _)| key.clone()).collect();
-                    gone.iter().for_each(|key| {
+                OwnedChange::DeleteRange(location, from, to) if from < to => {
+                    let rows = self.rows(location);
+                    let deleted: Vec<_> =
+                        rows.range(from..to).map(|(key, _)| key.clone()).collect();
+                    deleted.iter().for_each(|key| {
                         rows.remove(key);
                     });
                 }
-                Step::DeleteRange(..) => {}
+                OwnedChange::DeleteRange(..) => {}
             }
         }
     }
 }
 
 impl Memory {
-    /// The contents, if this process is the one that runs.
+    /// Locks the contents. Fails if this process has been killed.
     fn contents(&self) -> Result<parking_lot::MutexGuard<'_, Contents>, Error> {
-        let contents = self.medium.0.lock();
+        let contents = self.sim_disk.0.lock();
         match contents.run == self.run {
             true => Ok(contents),
             false => Err(Error::Disk("this process was killed".to_owned())),
@@ -228,12 +227,14 @@ impl Memory {
 }
 
 impl Engine for Memory {
-    fn add(&self, batch: &mut Batch, place: Place, change: Change) {
+    fn add(&self, batch: &mut Batch, location: Location, change: Change) {
         let copy = Bytes::copy_from_slice;
         batch.memory.0.push(match change {
-            Change::Put(key, value) => Step::Put(place, copy(key), copy(value)),
-            Change::Delete(key) => Step::Delete(place, copy(key)),
-            Change::DeleteRange(from, to) => Step::DeleteRange(place, copy(from), copy(to)),
+            Change::Put(key, value) => OwnedChange::Put(location, copy(key), copy(value)),
+            Change::Delete(key) => OwnedChange::Delete(location, copy(key)),
+            Change::DeleteRange(from, to) => {
+                OwnedChange::DeleteRange(location, copy(from), copy(to))
+            }
         });
     }
 
@@ -248,9 +249,9 @@ impl Engine for Memory {
         let log = contents.log.clone();
         let fault = if sync { contents.next_fault() } else { None };
         if sync && fault != Some(Fault::Lost) {
-            contents.remains.clear();
+            contents.crash_versions.clear();
         }
-        contents.remains.push(log);
+        contents.crash_versions.push(log);
         contents.failed = fault.is_some();
         match fault {
             None => Ok(()),
@@ -263,7 +264,7 @@ impl Engine for Memory {
         Ok(())
     }
 
-    fn vouch_for_log(&self) -> Result<(), Error> {
+    fn mark_log_synced(&self) -> Result<(), Error> {
         Ok(())
     }
 
@@ -284,11 +285,11 @@ impl Engine for Memory {
             return Ok(true);
         }
         drop(contents);
-        Ok(self.medium.begin_flush())
+        Ok(self.sim_disk.begin_flush())
     }
 
-    fn scan(&self, place: Place, from: &[u8], row: TakeSome) -> Result<(), Error> {
-        let rows = self.contents()?.rows(place).clone();
+    fn scan(&self, location: Location, from: &[u8], row: ScanVisitor) -> Result<(), Error> {
+        let rows = self.contents()?.rows(location).clone();
         for (key, value) in rows.range::<_, [u8]>((Bound::Included(from), Bound::Unbounded)) {
             if !row(key, value)? {
                 break;
@@ -297,7 +298,7 @@ impl Engine for Memory {
         Ok(())
     }
 
-    fn compact(&self, _: Place) -> Result<(), Error> {
+    fn compact(&self, _: Location) -> Result<(), Error> {
         self.contents().map(drop)
     }
 

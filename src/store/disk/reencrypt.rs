@@ -1,85 +1,87 @@
-//! Rows that an older key has sealed, or none, are written anew until no older key is needed.
+//! Re-encrypts rows that use an old key, or none, until the old keys can be deleted.
 //!
-//! Why under a lock: who writes a row again writes what it read, so nobody may write in between.
-//! The lock is given back after a bounded step, which costs a writer less than its sync. Why the
-//! files are compacted before a key is forgotten: they hold replaced rows until then, also those
-//! from before encryption; and a power cut could bring the last replaced ones back.
+//! Each step reads rows and writes them back, so it holds the write lock. A step is bounded and delays a
+//! writer by less than an fsync. Files are compacted before a key is deleted, because they still hold
+//! overwritten rows (plaintext ones too) that a power loss could bring back.
 
 use std::sync::Arc;
 
 use parking_lot::MutexGuard;
 
-use super::{Batch, Disk, Place};
-use crate::store::encryption::keyring::{Encryption, Session};
+use super::{Batch, Disk, Location};
+use crate::store::encryption::keyring::{Encryption, RowCipher};
 use crate::store::error::Error;
 
-/// Rows looked at in one step.
+/// The maximum number of rows scanned per step.
 const STEP_ROWS_MAX: usize = 256;
-/// Bytes of them.
+/// The maximum number of bytes scanned per step.
 const STEP_BYTES_MAX: usize = 256 * 1024;
 
 impl Disk {
-    /// How the values are encrypted; `None`: not at all.
+    /// Returns the encryption status, or `None` if encryption is disabled.
     pub(in crate::store) fn encryption(&self) -> Option<Encryption> {
-        self.vault.as_ref().map(|vault| vault.describe())
+        self.keyring.as_ref().map(|keyring| keyring.describe())
     }
 
-    /// Everything that is written from now on is sealed with a new key.
-    pub(in crate::store) fn renew_key(&self) -> Result<(), Error> {
-        self.vault.as_ref().map_or(Ok(()), |vault| vault.renew())
+    /// Generates a new key, which encrypts all later writes.
+    pub(in crate::store) fn rotate_key(&self) -> Result<(), Error> {
+        self.keyring.as_ref().map_or(Ok(()), |keyring| keyring.rotate())
     }
 
-    /// Seals every row with the newest key and forgets the older ones. May take long; `pause` is
-    /// asked after each step, and true ends it. Whether it came to its end.
-    pub(in crate::store) fn settle(&self, pause: &dyn Fn() -> bool) -> Result<bool, Error> {
-        let Some(vault) = &self.vault else { return Ok(true) };
-        while !vault.describe().is_settled() {
-            let session = vault.current();
-            // What is written behind the pass's back may still bring older rows; then another
-            // pass follows.
-            let late = vault.late();
-            for place in Place::ALL {
+    /// Re-encrypts all rows with the newest key and deletes the old keys. This can take long. It stops
+    /// early if `should_stop` returns true after a step, and returns whether it finished.
+    pub(in crate::store) fn reencrypt(
+        &self,
+        should_stop: &dyn Fn() -> bool,
+    ) -> Result<bool, Error> {
+        let Some(keyring) = &self.keyring else { return Ok(true) };
+        while !keyring.describe().is_rotation_complete() {
+            let cipher = keyring.current();
+            // A batch in flight may still write rows with an old key behind this pass. In that case
+            // another pass follows.
+            let old_key_in_use = keyring.old_key_in_use();
+            for location in Location::ALL {
                 let mut next = Some(Vec::new());
                 while let Some(from) = next {
-                    next = self.reseal(place, &from, &session)?;
-                    if pause() {
+                    next = self.reencrypt_step(location, &from, &cipher)?;
+                    if should_stop() {
                         return Ok(false);
                     }
                 }
             }
-            if late {
+            if old_key_in_use {
                 continue;
             }
-            for place in Place::ALL {
-                self.engine.compact(place)?;
-                if pause() {
+            for location in Location::ALL {
+                self.engine.compact(location)?;
+                if should_stop() {
                     return Ok(false);
                 }
             }
-            vault.forget_before(&session)?;
+            keyring.delete_keys_before(&cipher)?;
         }
         Ok(true)
     }
 
-    /// One step; gives the key to go on from.
-    fn reseal(
+    /// Re-encrypts one bounded range of rows. Returns the key to continue from.
+    fn reencrypt_step(
         &self,
-        place: Place,
+        location: Location,
         from: &[u8],
-        session: &Arc<Session>,
+        cipher: &Arc<RowCipher>,
     ) -> Result<Option<Vec<u8>>, Error> {
-        let log = place == Place::Log;
-        let writing = self.writing[usize::from(!log)].lock();
-        let mut batch = Batch { session: Some(session.clone()), ..Batch::default() };
+        let log = location == Location::Log;
+        let lock = self.write_locks[usize::from(!log)].lock();
+        let mut batch = Batch { cipher: Some(cipher.clone()), ..Batch::default() };
         let (mut rows, mut bytes, mut any, mut next) = (0, 0, false, None);
-        self.engine.scan(place, from, &mut |key, stored| {
+        self.engine.scan(location, from, &mut |key, stored| {
             if rows == STEP_ROWS_MAX || bytes >= STEP_BYTES_MAX {
                 next = Some(key.to_vec());
                 return Ok(false);
             }
             (rows, bytes) = (rows + 1, bytes + stored.len());
-            if !session.has_sealed(stored) {
-                self.put(&mut batch, place, key, &self.open_row(place, key, stored)?);
+            if !cipher.has_encrypted(stored) {
+                self.put(&mut batch, location, key, &self.decrypt_row(location, key, stored)?);
                 any = true;
             }
             Ok(true)
@@ -90,8 +92,8 @@ impl Disk {
                 false => self.engine.write_state(batch)?,
             }
         }
-        // To whoever waits: a writer must not find the next step in its way.
-        MutexGuard::unlock_fair(writing);
+        // Hand the lock to a waiting writer, so that the next step cannot starve it.
+        MutexGuard::unlock_fair(lock);
         Ok(next)
     }
 }
@@ -107,7 +109,7 @@ mod tests {
     use crate::store::{Config, Encryption, Keyspace, Op, Store, Txn};
 
     const SPACE: Keyspace = Keyspace::Kubernetes;
-    const WORD: &str = "open-sesame";
+    const SECRET: &str = "open-sesame";
 
     async fn open(dir: &Path) -> (Store, Tasks) {
         let tasks = Tasks::new();
@@ -117,7 +119,7 @@ mod tests {
 
     async fn fill(store: &Store, keys: std::ops::Range<usize>) {
         for number in keys {
-            let op = Op::put(format!("secrets/{number:04}"), format!("{WORD}-{number}"));
+            let op = Op::put(format!("secrets/{number:04}"), format!("{SECRET}-{number}"));
             store.txn(Txn::new(SPACE).then(op)).await.unwrap();
         }
     }
@@ -126,33 +128,33 @@ mod tests {
         let view = store.view(SPACE);
         for number in 0..keys {
             let entry = view.get(format!("secrets/{number:04}").as_bytes()).unwrap();
-            assert_eq!(entry.value, format!("{WORD}-{number}"));
+            assert_eq!(entry.value, format!("{SECRET}-{number}"));
         }
     }
 
-    async fn settled(store: &Store) -> Encryption {
+    async fn rotation_complete(store: &Store) -> Encryption {
         let mut state = store.encryption();
-        let settled = |now: &Option<Encryption>| now.as_ref().is_some_and(Encryption::is_settled);
-        state.wait_for(settled).await.unwrap().clone().unwrap()
+        let rotation_complete =
+            |now: &Option<Encryption>| now.as_ref().is_some_and(Encryption::is_rotation_complete);
+        state.wait_for(rotation_complete).await.unwrap().clone().unwrap()
     }
 
-    /// Whether any file below says the word.
-    fn tells(dir: &Path) -> bool {
+    /// Returns whether any file under `dir` contains the secret in plaintext.
+    fn contains_secret(dir: &Path) -> bool {
         std::fs::read_dir(dir).unwrap().any(|file| {
             let path = file.unwrap().path();
-            let says = |path: &Path| {
+            let file_contains_secret = |path: &Path| {
                 let bytes = std::fs::read(path).unwrap();
-                bytes.windows(WORD.len()).any(|part| part == WORD.as_bytes())
+                bytes.windows(SECRET.len()).any(|part| part == SECRET.as_bytes())
             };
-            if path.is_dir() { tells(&path) } else { says(&path) }
+            if path.is_dir() { contains_secret(&path) } else { file_contains_secret(&path) }
         })
     }
 
-    /// Writes what is in one directory into another as it was before encryption, when the log was a
-    /// database too.
-    fn copy_in_clear(from: &Path, to: &Path) {
+    /// Copies a store into the legacy layout: unencrypted, with the log in RocksDB.
+    fn copy_to_legacy_layout(from: &Path, to: &Path) {
         std::fs::create_dir(to).unwrap();
-        let new = Disk::on(Box::new(Rocks::open(to).unwrap()), None);
+        let new = Disk::with_engine(Box::new(Rocks::open(to).unwrap()), None);
         let log = rocksdb::DB::open_default(to.join("log")).unwrap();
         let old = Disk::open(from).unwrap();
         old.load_log(|key, value| {
@@ -163,57 +165,57 @@ mod tests {
         for table in TABLES {
             let mut batch = Batch::default();
             let mut copy = |key: &[u8], value: &[u8]| {
-                new.put(&mut batch, Place::State(table), key, value);
+                new.put(&mut batch, Location::State(table), key, value);
                 Ok(())
             };
-            old.scan(Place::State(table), &mut copy).unwrap();
+            old.scan(Location::State(table), &mut copy).unwrap();
             new.write_state(batch).unwrap();
         }
         new.flush_state().unwrap();
     }
 
     #[tokio::test]
-    async fn a_directory_from_before_encryption_is_encrypted_by_its_next_start() {
+    async fn unencrypted_directory_is_encrypted_on_next_start() {
         let dir = tempfile::tempdir().unwrap();
         let (new, old) = (dir.path().join("new"), dir.path().join("old"));
         let (store, tasks) = open(&new).await;
         fill(&store, 0..600).await;
-        assert!(settled(&store).await.old_keys.is_empty());
+        assert!(rotation_complete(&store).await.old_keys.is_empty());
         tasks.shutdown().await;
-        assert!(!tells(&new));
-        copy_in_clear(&new, &old);
-        assert!(tells(&old));
+        assert!(!contains_secret(&new));
+        copy_to_legacy_layout(&new, &old);
+        assert!(contains_secret(&old));
         let (store, tasks) = open(&old).await;
         check(&store, 600);
-        settled(&store).await;
+        rotation_complete(&store).await;
         tasks.shutdown().await;
-        assert!(!tells(&old));
+        assert!(!contains_secret(&old));
         let (store, tasks) = open(&old).await;
         check(&store, 600);
         tasks.shutdown().await;
     }
 
     #[tokio::test]
-    async fn keys_are_replaced_under_load_and_nothing_is_lost() {
+    async fn key_rotation_under_load_loses_no_data() {
         let dir = tempfile::tempdir().unwrap();
         let (store, tasks) = open(dir.path()).await;
-        let first = settled(&store).await;
+        let first = rotation_complete(&store).await;
         fill(&store, 0..300).await;
         for _ in 0..3 {
             let (rotated, ()) = tokio::join!(store.rotate_key(), fill(&store, 300..600));
             rotated.unwrap();
         }
-        let last = settled(&store).await;
+        let last = rotation_complete(&store).await;
         assert_ne!(first.key, last.key);
         tasks.shutdown().await;
         let (store, tasks) = open(dir.path()).await;
         check(&store, 600);
-        assert_eq!(settled(&store).await, last);
+        assert_eq!(rotation_complete(&store).await, last);
         tasks.shutdown().await;
     }
 
     #[tokio::test]
-    async fn lost_keys_are_named_and_their_return_is_enough() {
+    async fn missing_key_file_is_reported_and_can_be_restored() {
         let dir = tempfile::tempdir().unwrap();
         let (store, tasks) = open(dir.path()).await;
         fill(&store, 0..3).await;
@@ -222,10 +224,10 @@ mod tests {
         std::fs::rename(&keys, &aside).unwrap();
         for _ in 0..2 {
             let tasks = Tasks::new();
-            let refused = Store::open(Config::new(dir.path()), &tasks).await.err().unwrap();
-            assert!(matches!(&refused, Error::Keys { path, .. } if *path == keys), "{refused}");
+            let error = Store::open(Config::new(dir.path()), &tasks).await.err().unwrap();
+            assert!(matches!(&error, Error::Keys { path, .. } if *path == keys), "{error}");
             tasks.shutdown().await;
-            // The second time with those of another store.
+            // The second attempt uses the keys of another store.
             let other = tempfile::tempdir().unwrap();
             open(other.path()).await.1.shutdown().await;
             std::fs::copy(other.path().join("keys"), &keys).unwrap();

@@ -1,6 +1,6 @@
-//! The only file that knows RocksDB, which keeps the state; the log's rows go to `journal`.
+//! The production storage engine: RocksDB for the state and `journal` for the log.
 //!
-//! Why no write-ahead log for the state: what a crash takes of it, the log gives back.
+//! RocksDB's write-ahead log is disabled, because replaying the Raft log restores unflushed state.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -12,50 +12,48 @@ use rocksdb::{
 };
 
 use super::journal::{self, Journal};
-use super::{Batch, Change, Engine, Place, TABLES, TakeSome};
+use super::{Batch, Change, Engine, Location, ScanVisitor, TABLES};
 use crate::store::encoding::rows::Table;
 use crate::store::error::Error;
 
-/// Memory of one of the state's column families.
+/// The memtable size of one column family.
 const MEMTABLE_BYTES: usize = 8 * 1024 * 1024;
-/// Memory of all of the state's unflushed rows: all are flushed at it.
+/// The total memtable size at which all column families are flushed.
 const MEMTABLES_BYTES_MAX: usize = 12 * 1024 * 1024;
-/// Steps in which a memtable takes memory: small, so an idle store stays small.
+/// The allocation unit of memtables. It is small so that an idle store uses little memory.
 const ARENA_BLOCK_BYTES: usize = 128 * 1024;
-/// The block cache: reads come from memory of our own, so it serves start-up and compaction only.
+/// The block cache only serves startup and compaction, because reads use the in-memory state.
 const BLOCK_CACHE_BYTES: usize = 1024 * 1024;
-/// Files that RocksDB keeps open.
 const OPEN_FILES_MAX: i32 = 32;
-/// Threads for flush and compaction.
+/// The number of threads for flushes and compactions.
 const BACKGROUND_JOBS: i32 = 2;
 
-/// Where the log lies.
+/// The subdirectory of the log segments.
 pub(in crate::store) const JOURNAL_DIR: &str = "journal";
-/// Where the state lies.
+/// The subdirectory of the RocksDB database.
 pub(in crate::store) const STATE_DIR: &str = "state";
-/// Where the log was a database once.
+/// The subdirectory in which older releases stored the log, as a RocksDB database.
 pub(in crate::store) const OLD_LOG_DIR: &str = "log";
 
-/// What the system says of a sector that it cannot read, and of a file that is not there.
-const LOST: [&str; 3] = ["Input/output error", "I/O error", "No such file or directory"];
-/// In RocksDB's words for what it did when it did not write.
-const READING: &str = "read";
+/// The OS error texts for an unreadable sector and a missing file.
+const MISSING_DATA_ERRORS: [&str; 3] =
+    ["Input/output error", "I/O error", "No such file or directory"];
+/// Occurs in RocksDB's error text if the failed operation was a read.
+const READ_MARKER: &str = "read";
 
-/// The log's files and the state's database.
+/// The log segments and the state database of one directory.
 pub(super) struct Rocks {
     dir: PathBuf,
-    /// Or what is wrong with it.
+    /// The log, or the error from opening it.
     log: Result<Journal, Error>,
     state: DB,
     cache: Cache,
 }
 
-/// A batch as RocksDB takes it.
 #[derive(Default)]
 pub(super) struct Changes(WriteBatch);
 
 impl Changes {
-    /// With room for so many bytes.
     pub(super) fn with_capacity(bytes: usize) -> Self {
         Self(WriteBatch::with_capacity_bytes(bytes))
     }
@@ -67,17 +65,17 @@ fn failed(error: rocksdb::Error) -> Error {
     if damaged { Error::Corrupt(text) } else { Error::Disk(text) }
 }
 
-/// The same for what was read. A sector that cannot be read is damage like a flipped bit, and so is a
-/// file that is missing: a flipped bit in its name led there.
+/// Converts a read error. An unreadable sector counts as corruption. So does a missing file, whose name
+/// may have been corrupted.
 fn unread(error: rocksdb::Error) -> Error {
     match failed(error) {
-        Error::Disk(text) if is_lost(&text) => Error::Corrupt(text),
+        Error::Disk(text) if is_missing_data(&text) => Error::Corrupt(text),
         other => other,
     }
 }
 
-fn is_lost(text: &str) -> bool {
-    text.contains(READING) && LOST.iter().any(|lost| text.contains(lost))
+fn is_missing_data(text: &str) -> bool {
+    text.contains(READ_MARKER) && MISSING_DATA_ERRORS.iter().any(|error| text.contains(error))
 }
 
 fn table_name(table: Table) -> &'static str {
@@ -88,8 +86,8 @@ fn table_name(table: Table) -> &'static str {
     }
 }
 
-/// A flush that was asked for at a time when writes are held up anyway is no failure.
-fn started(flush: Result<(), rocksdb::Error>) -> Result<bool, Error> {
+/// Returns whether a flush was started. `TryAgain` during a write stall is not an error.
+fn flush_started(flush: Result<(), rocksdb::Error>) -> Result<bool, Error> {
     match flush {
         Ok(()) => Ok(true),
         Err(error) if error.kind() == ErrorKind::TryAgain => Ok(false),
@@ -144,8 +142,8 @@ fn open(
     })
 }
 
-/// For reading everything once.
-fn bulk() -> ReadOptions {
+/// Returns the options for a full scan, which bypasses the block cache.
+fn scan_options() -> ReadOptions {
     let mut options = ReadOptions::default();
     options.fill_cache(false);
     options
@@ -153,14 +151,14 @@ fn bulk() -> ReadOptions {
 
 fn open_log(dir: &Path) -> Result<Journal, Error> {
     let log = Journal::open(&dir.join(JOURNAL_DIR))?;
-    adopt(&dir.join(OLD_LOG_DIR), &log)?;
+    migrate_legacy_log(&dir.join(OLD_LOG_DIR), &log)?;
     Ok(log)
 }
 
-/// Takes over a log from before there was a journal, in one write, and removes it.
-fn adopt(old: &Path, log: &Journal) -> Result<(), Error> {
+/// Migrates a legacy RocksDB log into the journal in one write, then deletes it.
+fn migrate_legacy_log(old: &Path, log: &Journal) -> Result<(), Error> {
     let failed_file = |error: std::io::Error| Error::Disk(format!("{}: {error}", old.display()));
-    // Without this file it is no database: what an interrupted removal left.
+    // Without this file, the directory is only the remainder of an interrupted deletion.
     let current = old.join("CURRENT");
     if current.exists() {
         let database = open(old, &options(), Vec::new())?;
@@ -171,7 +169,7 @@ fn adopt(old: &Path, log: &Journal) -> Result<(), Error> {
         }
         log.write(changes, true)?;
         drop(database);
-        // For good, before anything newer is in the journal.
+        // The deletion must be durable before anything newer is written to the journal.
         fs::remove_file(current).map_err(failed_file)?;
         fs::File::open(old).and_then(|old| old.sync_all()).map_err(failed_file)?;
     }
@@ -179,34 +177,35 @@ fn adopt(old: &Path, log: &Journal) -> Result<(), Error> {
 }
 
 impl Rocks {
-    /// Opens or makes what is in `dir`. The database first: its lock keeps other processes out.
+    /// Opens or creates the store in `dir`. RocksDB is opened first, because its lock excludes other
+    /// processes.
     pub(super) fn open(dir: &Path) -> Result<Self, Error> {
-        let rocks = Self::with(dir, true)?;
+        let rocks = Self::open_with(dir, true)?;
         rocks.log()?;
         Ok(rocks)
     }
 
-    /// The same where files are damaged: who reads them is told, and they are not merged with others.
-    pub(super) fn open_damaged(dir: &Path) -> Result<Self, Error> {
-        Self::with(dir, false)
+    /// Opens a corrupt store. Reads of corrupt files fail, and automatic compaction is disabled.
+    pub(super) fn open_corrupt(dir: &Path) -> Result<Self, Error> {
+        Self::open_with(dir, false)
     }
 
-    fn with(dir: &Path, sound: bool) -> Result<Self, Error> {
+    fn open_with(dir: &Path, intact: bool) -> Result<Self, Error> {
         let cache = Cache::new_lru_cache(BLOCK_CACHE_BYTES);
         let mut state = options();
         state.set_atomic_flush(true);
         state.set_db_write_buffer_size(MEMTABLES_BYTES_MAX);
-        state.set_paranoid_checks(sound);
+        state.set_paranoid_checks(intact);
         let families = TABLES.map(|table| {
             let mut options = family_options(&cache);
-            options.set_disable_auto_compactions(!sound);
+            options.set_disable_auto_compactions(!intact);
             ColumnFamilyDescriptor::new(table_name(table), options)
         });
         let state = open(&dir.join(STATE_DIR), &state, families.into())?;
         Ok(Self { dir: dir.to_owned(), log: open_log(dir), state, cache })
     }
 
-    /// Removes a table with its files, whatever they are like; the next opening makes it anew.
+    /// Drops a column family and its files, even if they are corrupt. The next open recreates it.
     pub(super) fn drop_table(mut self, table: Table) -> Result<(), Error> {
         self.state.drop_cf(table_name(table)).map_err(failed)
     }
@@ -216,14 +215,14 @@ impl Rocks {
     }
 
     fn family(&self, table: Table) -> &ColumnFamily {
-        // Made by `open`; a missing one is a broken build, not a broken disk.
+        // `open` creates all column families, so a missing one is a bug and not a disk failure.
         self.state.cf_handle(table_name(table)).expect("column family")
     }
 }
 
 impl Engine for Rocks {
-    fn add(&self, batch: &mut Batch, place: Place, change: Change) {
-        let Place::State(table) = place else { return batch.journal.add(&change) };
+    fn add(&self, batch: &mut Batch, location: Location, change: Change) {
+        let Location::State(table) = location else { return batch.journal.add(&change) };
         let (rows, family) = (&mut batch.rocks.0, self.family(table));
         match change {
             Change::Put(key, value) => rows.put_cf(family, key, value),
@@ -242,8 +241,8 @@ impl Engine for Rocks {
         self.state.write_opt(batch.rocks.0, &options).map_err(failed)
     }
 
-    fn vouch_for_log(&self) -> Result<(), Error> {
-        self.log()?.vouch()
+    fn mark_log_synced(&self) -> Result<(), Error> {
+        self.log()?.mark_synced()
     }
 
     fn log_row(&self, key: &[u8]) -> Result<Option<Vec<u8>>, Error> {
@@ -261,13 +260,13 @@ impl Engine for Rocks {
         options.set_wait(wait);
         let [state, history, meta] = TABLES.map(|table| self.family(table));
         let flush = self.state.flush_cfs_opt(&[&state, &history, &meta], &options);
-        if wait { flush.map(|()| true).map_err(failed) } else { started(flush) }
+        if wait { flush.map(|()| true).map_err(failed) } else { flush_started(flush) }
     }
 
-    fn scan(&self, place: Place, from: &[u8], row: TakeSome) -> Result<(), Error> {
-        let Place::State(table) = place else { return self.log()?.scan(from, row) };
+    fn scan(&self, location: Location, from: &[u8], row: ScanVisitor) -> Result<(), Error> {
+        let Location::State(table) = location else { return self.log()?.scan(from, row) };
         let from = IteratorMode::From(from, Direction::Forward);
-        for found in self.state.iterator_cf_opt(self.family(table), bulk(), from) {
+        for found in self.state.iterator_cf_opt(self.family(table), scan_options(), from) {
             let (key, value) = found.map_err(unread)?;
             if !row(&key, &value)? {
                 break;
@@ -276,8 +275,8 @@ impl Engine for Rocks {
         Ok(())
     }
 
-    fn compact(&self, place: Place) -> Result<(), Error> {
-        let Place::State(table) = place else { return self.log()?.renew() };
+    fn compact(&self, location: Location) -> Result<(), Error> {
+        let Location::State(table) = location else { return self.log()?.rewrite() };
         let mut options = CompactOptions::default();
         options.set_exclusive_manual_compaction(false);
         options.set_bottommost_level_compaction(BottommostLevelCompaction::Force);
@@ -308,20 +307,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_was_read_is_damage() {
+    fn only_read_errors_count_as_corruption() {
         for text in [
             "IO error: While pread offset 0 len 53: /d/state/000012.sst: Input/output error",
             "IO error: No such file or directory: While opening a file for sequentially reading: \
              /d/state/MANIFEST-000004: No such file or directory",
         ] {
-            assert!(is_lost(text), "{text}");
+            assert!(is_missing_data(text), "{text}");
         }
         for text in [
             "IO error: While fdatasync: /d/state/000012.sst: Input/output error",
             "IO error: No space left on device: While appending to file: /d/state/000012.sst: \
              No space left on device",
         ] {
-            assert!(!is_lost(text), "{text}");
+            assert!(!is_missing_data(text), "{text}");
         }
     }
 }

@@ -1,8 +1,8 @@
-//! Free space: refuses writes while something is left, and keeps a ballast to give back.
+//! Monitors free disk space, rejects writes before it runs out, and manages a ballast file.
 //!
-//! Why: a database that meets ENOSPC in its log must stop, since it cannot know what the disk kept.
-//! Refusing proposals above a watermark keeps that from happening; if the disk fills all the same
-//! (another program's doing), the ballast is given back so that flushes under way can end.
+//! ENOSPC while writing the log is fatal, because it is unknown what reached the disk. Rejecting
+//! proposals below a watermark prevents that. If another program fills the disk anyway, the ballast is
+//! deleted so that running flushes can finish.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -13,47 +13,47 @@ use rustix::fs::{FallocateFlags, Mode, OFlags};
 use super::Disk;
 use crate::stdx::clock::SharedClock;
 
-/// How often free space is looked at under load.
-const LOOK_INTERVAL: Duration = Duration::from_millis(250);
-/// The file of no use.
+/// The minimum interval between checks of the free space.
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// A file that only reserves disk space.
 const BALLAST_FILE: &str = "ballast";
 
-/// Watches the free space under a directory.
-pub(crate) struct Space {
+/// Monitors the free space of the data directory's file system.
+pub(crate) struct SpaceMonitor {
     dir: PathBuf,
     disk: Arc<Disk>,
     clock: SharedClock,
-    /// Bytes below which writes are refused.
+    /// Free bytes below which writes are rejected.
     min: u64,
     ballast_bytes: u64,
     ballast: bool,
-    /// When free space was looked at last (monotonic time).
-    looked: Option<Duration>,
-    /// Bytes free when writes are refused.
+    /// The monotonic time of the last check.
+    last_check: Option<Duration>,
+    /// The free bytes, if writes are being rejected.
     low: Option<u64>,
 }
 
-/// What to do at so many free bytes.
+/// Whether to reject writes and whether the ballast should exist.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct Plan {
-    refuse: bool,
+    reject: bool,
     ballast: bool,
 }
 
-/// Refuse below the minimum, accept again a quarter above it; give the ballast back below a
-/// quarter of the minimum, take it again when both fit.
+/// Rejects writes below the minimum and accepts them again at 125 % of it. Deletes the ballast below 25 %
+/// of the minimum and recreates it once it fits above the 125 % mark.
 fn plan(free: u64, min: u64, ballast_bytes: u64, now: Plan) -> Plan {
     let resume = min.saturating_add(min / 4);
-    let refuse = free < if now.refuse { resume } else { min };
+    let reject = free < if now.reject { resume } else { min };
     let ballast = match now.ballast {
         true => free >= min / 4,
         false => free >= resume.saturating_add(ballast_bytes),
     };
-    Plan { refuse, ballast: ballast && ballast_bytes > 0 }
+    Plan { reject, ballast: ballast && ballast_bytes > 0 }
 }
 
-impl Space {
-    /// Watches the disk under `dir`; the ballast is made at the first look that has room for it.
+impl SpaceMonitor {
+    /// Creates a monitor for `dir`. The first check that finds enough space creates the ballast.
     pub(crate) fn new(
         (dir, disk): (&Path, Arc<Disk>),
         clock: SharedClock,
@@ -61,64 +61,64 @@ impl Space {
         ballast_bytes: u64,
     ) -> Self {
         let ballast = dir.join(BALLAST_FILE).exists();
-        let (dir, looked, low) = (dir.to_owned(), None, None);
-        Self { dir, disk, clock, min, ballast_bytes, ballast, looked, low }
+        let (dir, last_check, low) = (dir.to_owned(), None, None);
+        Self { dir, disk, clock, min, ballast_bytes, ballast, last_check, low }
     }
 
-    /// The least that must be free.
+    /// Returns the required free space in bytes.
     pub(crate) fn needed(&self) -> u64 {
         self.min
     }
 
-    /// The bytes free if writes must be refused now.
-    pub(crate) fn low(&mut self) -> Option<u64> {
+    /// Returns the free bytes if writes must be rejected, and `None` otherwise.
+    pub(crate) fn low_space(&mut self) -> Option<u64> {
         let now = self.clock.monotonic();
-        if self.looked.is_none_or(|at| now.saturating_sub(at) >= LOOK_INTERVAL) {
-            self.looked = Some(now);
-            self.look();
+        if self.last_check.is_none_or(|at| now.saturating_sub(at) >= CHECK_INTERVAL) {
+            self.last_check = Some(now);
+            self.check();
         }
         self.low
     }
 
-    fn look(&mut self) {
+    fn check(&mut self) {
         let free = match self.disk.free_bytes() {
             Ok(free) => free,
             Err(error) => {
-                tracing::warn!("cannot read the free space: {error}");
+                tracing::warn!(%error, "failed to read free disk space");
                 return;
             }
         };
-        let now = Plan { refuse: self.low.is_some(), ballast: self.ballast };
+        let now = Plan { reject: self.low.is_some(), ballast: self.ballast };
         let next = plan(free, self.min, self.ballast_bytes, now);
-        if next.refuse != now.refuse {
+        if next.reject != now.reject {
             let needed = self.min;
-            match next.refuse {
-                true => tracing::error!(free, needed, "disk nearly full: writes are refused"),
-                false => tracing::info!(free, "the disk has room again: writes are accepted"),
+            match next.reject {
+                true => tracing::error!(free, needed, "disk nearly full, rejecting writes"),
+                false => tracing::info!(free, "disk space recovered, accepting writes"),
             }
         }
-        self.low = next.refuse.then_some(free);
+        self.low = next.reject.then_some(free);
         if next.ballast != now.ballast {
-            let changed = if next.ballast { self.take() } else { self.give_back() };
+            let changed = if next.ballast { self.create_ballast() } else { self.delete_ballast() };
             match changed {
                 Ok(()) => self.ballast = next.ballast,
-                Err(error) => tracing::warn!("ballast file: {error}"),
+                Err(error) => tracing::warn!(%error, "failed to create or delete the ballast file"),
             }
         }
     }
 
-    fn take(&self) -> rustix::io::Result<()> {
+    fn create_ballast(&self) -> rustix::io::Result<()> {
         let path = self.dir.join(BALLAST_FILE);
         let flags = OFlags::CREATE | OFlags::WRONLY | OFlags::CLOEXEC;
         let file = rustix::fs::open(&path, flags, Mode::RUSR | Mode::WUSR)?;
         match rustix::fs::fallocate(&file, FallocateFlags::empty(), 0, self.ballast_bytes) {
-            // A file system that cannot reserve: the watermark has to do.
+            // The file system cannot preallocate, so only the watermark protects the store.
             Err(rustix::io::Errno::OPNOTSUPP) => Ok(()),
             other => other,
         }
     }
 
-    fn give_back(&self) -> rustix::io::Result<()> {
+    fn delete_ballast(&self) -> rustix::io::Result<()> {
         match rustix::fs::unlink(self.dir.join(BALLAST_FILE)) {
             Err(rustix::io::Errno::NOENT) => Ok(()),
             other => other,
@@ -131,18 +131,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn refusing_and_ballast_have_a_gap_between_their_edges() {
-        let calm = Plan { refuse: false, ballast: true };
+    fn watermark_and_ballast_have_hysteresis() {
+        let healthy = Plan { reject: false, ballast: true };
         let plan = |free, now| plan(free, 1_000, 500, now);
-        assert_eq!(plan(1_000, calm), calm);
-        let refusing = Plan { refuse: true, ballast: true };
-        assert_eq!(plan(999, calm), refusing);
-        assert_eq!(plan(1_249, refusing), refusing);
-        assert_eq!(plan(1_250, refusing), calm);
-        let bare = Plan { refuse: true, ballast: false };
-        assert_eq!(plan(249, refusing), bare);
-        assert_eq!(plan(1_249, bare), bare);
-        assert_eq!(plan(1_749, bare), Plan { refuse: false, ballast: false });
-        assert_eq!(plan(1_750, bare), calm);
+        assert_eq!(plan(1_000, healthy), healthy);
+        let rejecting = Plan { reject: true, ballast: true };
+        assert_eq!(plan(999, healthy), rejecting);
+        assert_eq!(plan(1_249, rejecting), rejecting);
+        assert_eq!(plan(1_250, rejecting), healthy);
+        let no_ballast = Plan { reject: true, ballast: false };
+        assert_eq!(plan(249, rejecting), no_ballast);
+        assert_eq!(plan(1_249, no_ballast), no_ballast);
+        assert_eq!(plan(1_749, no_ballast), Plan { reject: false, ballast: false });
+        assert_eq!(plan(1_750, no_ballast), healthy);
     }
 }

@@ -1,45 +1,45 @@
-//! Bytes on disk: variable-length numbers, byte strings, and the envelope around each row.
+//! Encoding primitives: varints, byte strings and the checksummed envelope around each row.
 //!
-//! Why our own: a row must be read back by every later version, and a derive macro's format is
-//! nobody's promise. The envelope (format, key id, checksum) makes a flipped bit an error, also on
-//! the way between members; on the disk it lies in another one, encrypted.
+//! The format is hand-written because every later release must be able to read it, which a derive macro
+//! does not guarantee. The envelope detects corruption on disk and between members. On disk, the whole
+//! envelope is additionally encrypted.
 
 use bytes::Bytes;
 
 use crate::store::error::Error;
 
-/// The envelope's format: payload in clear, CRC-32 behind it.
+/// The format byte of an envelope: a plaintext payload followed by a CRC-32.
 const FORMAT_PLAIN: u8 = 1;
-/// What the disk makes of a whole envelope (see `vault`).
-pub(crate) const FORMAT_SEALED: u8 = 2;
-/// The key id of payloads in clear.
+/// The format byte of an encrypted envelope (see `encryption::keyring`).
+pub(crate) const FORMAT_ENCRYPTED: u8 = 2;
+/// The key id of plaintext payloads.
 const KEY_NONE: u8 = 0;
-/// Room that a row begins with: all but its value fits.
+/// The initial buffer capacity of a row: enough for everything but the value.
 const ROW_BYTES: usize = 128;
-/// Room behind a value, for a checksum, a few numbers or the log's hard state.
+/// Extra capacity after a value, for a checksum, a few numbers or the log's hard state.
 const SPARE_BYTES: usize = 192;
-/// Bytes that the envelope adds.
+/// The overhead of the envelope in bytes.
 const ENVELOPE_BYTES: usize = 6;
 
-/// Wraps a payload: `format, key id, payload, crc32`.
-pub(crate) fn seal(payload: impl FnOnce(&mut Writer)) -> Vec<u8> {
+/// Wraps a payload in a checksummed envelope: `format, key id, payload, crc32`.
+pub(crate) fn envelope(payload: impl FnOnce(&mut Writer)) -> Vec<u8> {
     let mut writer = Writer(Vec::with_capacity(ROW_BYTES));
     writer.0.extend_from_slice(&[FORMAT_PLAIN, KEY_NONE]);
     payload(&mut writer);
     let mut bytes = writer.0;
-    let sum = crc32fast::hash(&bytes);
-    bytes.extend_from_slice(&sum.to_le_bytes());
+    let checksum = crc32fast::hash(&bytes);
+    bytes.extend_from_slice(&checksum.to_le_bytes());
     bytes
 }
 
-/// Checks an envelope and gives its payload.
-pub(crate) fn unseal(bytes: &[u8]) -> Result<&[u8], Error> {
+/// Verifies an envelope's checksum and returns its payload.
+pub(crate) fn verify_envelope(bytes: &[u8]) -> Result<&[u8], Error> {
     let corrupt = |what: &str| Error::Corrupt(what.to_owned());
     if bytes.len() < ENVELOPE_BYTES {
         return Err(corrupt("a row is too short"));
     }
-    let (body, sum) = bytes.split_at(bytes.len() - 4);
-    if crc32fast::hash(body).to_le_bytes() != sum {
+    let (body, checksum) = bytes.split_at(bytes.len() - 4);
+    if crc32fast::hash(body).to_le_bytes() != checksum {
         return Err(corrupt("a row's checksum does not match"));
     }
     match body[..2] {
@@ -76,27 +76,27 @@ impl Writer {
         self.0.extend_from_slice(bytes);
     }
 
-    /// Makes room for so many bytes. A buffer that grows for them gets some more: the few that follow
-    /// a long value would have all of it copied again.
+    /// Reserves capacity for `bytes`, plus some spare if the buffer grows. Otherwise the few bytes after
+    /// a large value would cause another reallocation.
     pub(crate) fn reserve(&mut self, bytes: usize) {
         if self.0.capacity() - self.0.len() < bytes {
             self.0.reserve(bytes + SPARE_BYTES);
         }
     }
 
-    /// An optional number: 0 is none, else the number plus one.
-    pub(crate) fn maybe(&mut self, number: Option<u64>) {
+    /// Writes an optional number: 0 for `None`, otherwise the number plus one.
+    pub(crate) fn optional(&mut self, number: Option<u64>) {
         self.number(number.map_or(0, |number| number.saturating_add(1)));
     }
 }
 
-/// Takes values from a buffer; everything that does not fit is [`Error::Corrupt`].
+/// Reads values from a buffer. Malformed input is [`Error::Corrupt`].
 pub(crate) struct Reader<'a>(pub(crate) &'a [u8]);
 
 impl<'a> Reader<'a> {
     pub(crate) fn take(&mut self, length: usize) -> Result<&'a [u8], Error> {
         if length > self.0.len() {
-            return Err(Error::Corrupt("a record ends early".to_owned()));
+            return Err(Error::Corrupt("a record is truncated".to_owned()));
         }
         let (taken, rest) = self.0.split_at(length);
         self.0 = rest;
@@ -116,7 +116,7 @@ impl<'a> Reader<'a> {
                 return Ok(number);
             }
         }
-        Err(Error::Corrupt("a number is too long".to_owned()))
+        Err(Error::Corrupt("a varint is too long".to_owned()))
     }
 
     pub(crate) fn slice(&mut self) -> Result<&'a [u8], Error> {
@@ -124,20 +124,20 @@ impl<'a> Reader<'a> {
         self.take(usize::try_from(length).unwrap_or(usize::MAX))
     }
 
-    /// A byte string in a buffer of its own: a slice would keep the whole record alive.
+    /// Reads a byte string into a new buffer. A slice would keep the whole record in memory.
     pub(crate) fn bytes(&mut self) -> Result<Bytes, Error> {
         Ok(Bytes::copy_from_slice(self.slice()?))
     }
 
-    pub(crate) fn maybe(&mut self) -> Result<Option<u64>, Error> {
+    pub(crate) fn optional(&mut self) -> Result<Option<u64>, Error> {
         Ok(self.number()?.checked_sub(1))
     }
 
-    /// How many items follow; each takes at least a byte, so a lying count is caught here.
+    /// Reads an item count. Each item takes at least one byte, which bounds a valid count.
     pub(crate) fn count(&mut self) -> Result<usize, Error> {
         let count = self.number()?;
         if count > self.0.len() as u64 {
-            return Err(Error::Corrupt("a record counts more items than it holds".to_owned()));
+            return Err(Error::Corrupt("a record's item count exceeds its size".to_owned()));
         }
         Ok(count as usize)
     }
@@ -145,7 +145,7 @@ impl<'a> Reader<'a> {
     pub(crate) fn end(&self) -> Result<(), Error> {
         match self.0.len() {
             0 => Ok(()),
-            more => Err(Error::Corrupt(format!("{more} bytes behind a record"))),
+            more => Err(Error::Corrupt(format!("{more} trailing bytes after a record"))),
         }
     }
 }
@@ -155,33 +155,33 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_and_bytes_come_back() {
+    fn numbers_and_bytes_round_trip() {
         let numbers = [0, 1, 127, 128, 300, u64::from(u32::MAX), u64::MAX];
         let mut writer = Writer::default();
         numbers.iter().for_each(|number| writer.number(*number));
         writer.bytes(b"key");
-        writer.maybe(None);
-        writer.maybe(Some(7));
+        writer.optional(None);
+        writer.optional(Some(7));
         let mut reader = Reader(&writer.0);
         for number in numbers {
             assert_eq!(reader.number().unwrap(), number);
         }
         assert_eq!(reader.bytes().unwrap(), "key");
-        assert_eq!(reader.maybe().unwrap(), None);
-        assert_eq!(reader.maybe().unwrap(), Some(7));
+        assert_eq!(reader.optional().unwrap(), None);
+        assert_eq!(reader.optional().unwrap(), Some(7));
         reader.end().unwrap();
         assert!(reader.byte().is_err());
     }
 
     #[test]
-    fn every_flipped_bit_of_an_envelope_is_found() {
-        let sealed = seal(|writer| writer.bytes(b"payload"));
-        assert_eq!(unseal(&sealed).unwrap(), b"\x07payload");
-        for bit in 0..sealed.len() * 8 {
-            let mut bad = sealed.clone();
+    fn envelope_detects_every_bit_flip() {
+        let encoded = envelope(|writer| writer.bytes(b"payload"));
+        assert_eq!(verify_envelope(&encoded).unwrap(), b"\x07payload");
+        for bit in 0..encoded.len() * 8 {
+            let mut bad = encoded.clone();
             bad[bit / 8] ^= 1 << (bit % 8);
-            assert!(unseal(&bad).is_err(), "bit {bit}");
+            assert!(verify_envelope(&bad).is_err(), "bit {bit}");
         }
-        assert!(unseal(&sealed[..5]).is_err());
+        assert!(verify_envelope(&encoded[..5]).is_err());
     }
 }

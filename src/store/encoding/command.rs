@@ -1,8 +1,8 @@
-//! What one Raft log entry says: a group of independent transactions, and history to drop.
+//! The payload of a Raft log entry: a group of independent transactions, and history to compact.
 //!
-//! Why groups: whatever arrives while the disk syncs becomes one entry, so a thousand clients
-//! share one fsync without knowing of each other. Transactions are encoded by the callers' tasks;
-//! the Raft thread only joins the buffers.
+//! Transactions that arrive during an fsync are grouped into one entry, so that many clients share the
+//! next fsync (group commit). The callers' tasks encode their transactions; the Raft thread only
+//! concatenates the buffers.
 
 use super::codec::{Reader, Writer};
 use crate::store::error::Error;
@@ -16,29 +16,29 @@ const VERSION: u8 = 1;
 /// A decoded log entry.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Command {
-    /// History up to and including these revisions is dropped first.
+    /// History up to and including these revisions is compacted first.
     pub(crate) compact: Vec<(Keyspace, u64)>,
-    /// Independent of each other, applied in order.
+    /// Independent transactions, applied in order.
     pub(crate) txns: Vec<Txn>,
 }
 
 impl Command {
-    /// Whether it can only remove.
+    /// Returns whether the command adds no data.
     pub(crate) fn only_deletes(&self) -> bool {
         self.txns.iter().all(Txn::only_deletes)
     }
 }
 
-/// Whose group of transactions a log entry carries: what its context says.
+/// Identifies the group of transactions in a log entry. Stored as the entry's context.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Origin {
-    /// The member that was asked for them, and answers.
+    /// The member that received the transactions and responds to their callers.
     pub(crate) member: u64,
-    /// That member's run; later runs have higher numbers.
+    /// That member's session number, which increases with each start.
     pub(crate) session: u64,
-    /// The group's number within the run.
+    /// The group's sequence number within the session.
     pub(crate) group: u64,
-    /// No group below this one will be sent again: each is applied, or given up.
+    /// All groups below this number are applied or abandoned, and will not be resent.
     pub(crate) oldest: u64,
 }
 
@@ -58,7 +58,7 @@ impl Origin {
         Ok(Self { member, session, group: reader.number()?, oldest: reader.number()? })
     }
 
-    /// Reads an entry's context; `None` for an entry of no transactions.
+    /// Decodes an entry's context. Returns `None` for an entry without transactions.
     pub(crate) fn decode(context: &[u8]) -> Option<Self> {
         let mut reader = Reader(context);
         let origin = Self::read(&mut reader).ok()?;
@@ -66,7 +66,7 @@ impl Origin {
     }
 }
 
-/// Joins transactions that [`encode_txn`] made into one command.
+/// Concatenates transactions encoded by [`encode_txn`] into one command.
 pub(crate) fn encode<'a>(
     compact: &[(Keyspace, u64)],
     txns: impl ExactSizeIterator<Item = &'a [u8]> + Clone,
@@ -84,7 +84,6 @@ pub(crate) fn encode<'a>(
     writer.0
 }
 
-/// Reads a command.
 pub(crate) fn decode(bytes: &[u8]) -> Result<Command, Error> {
     let mut reader = Reader(bytes);
     let version = reader.byte()?;
@@ -99,11 +98,10 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<Command, Error> {
     Ok(Command { compact, txns })
 }
 
-/// Encodes one transaction.
 pub(crate) fn encode_txn(txn: &Txn) -> Vec<u8> {
     let mut writer = Writer::default();
     writer.byte(txn.keyspace.byte());
-    writer.maybe(txn.term);
+    writer.optional(txn.term);
     match txn.request_id {
         None => writer.byte(0),
         Some(id) => {
@@ -124,7 +122,7 @@ fn write_branches(writer: &mut Writer, compares: &[Compare], success: &[Op], fai
     }
 }
 
-/// `depth` is how many transactions this one is in.
+/// Reads comparisons and both branches. `depth` is the number of enclosing transactions.
 fn branches(reader: &mut Reader, depth: usize) -> Result<Nested, Error> {
     if depth > NESTING_MAX {
         return Err(Error::Corrupt("a transaction is nested too deep".to_owned()));
@@ -142,7 +140,7 @@ fn keyspace(reader: &mut Reader) -> Result<Keyspace, Error> {
 
 fn txn(reader: &mut Reader) -> Result<Txn, Error> {
     let keyspace = keyspace(reader)?;
-    let term = reader.maybe()?;
+    let term = reader.optional()?;
     let request_id = match reader.byte()? {
         0 => None,
         _ => Some(u128::from_be_bytes(reader.take(16)?.try_into().unwrap_or_default())),
@@ -248,8 +246,8 @@ fn write_op(writer: &mut Writer, op: &Op) {
             writer.byte(1);
             writer.bytes(key);
             writer.bytes(value);
-            writer.maybe(slot.map(u64::from));
-            writer.maybe(*expires_at_ms);
+            writer.optional(slot.map(u64::from));
+            writer.optional(*expires_at_ms);
         }
         Op::Delete { key } => {
             writer.byte(2);
@@ -272,7 +270,7 @@ fn write_op(writer: &mut Writer, op: &Op) {
         }
         Op::Look { at } => {
             writer.byte(6);
-            writer.maybe(*at);
+            writer.optional(*at);
         }
         Op::Nested(nested) => {
             writer.byte(7);
@@ -297,17 +295,17 @@ fn write_lease(writer: &mut Writer, op: &LeaseOp) {
     match op {
         LeaseOp::Grant { ttl, .. } => writer.number(*ttl),
         LeaseOp::Renew { .. } => {}
-        LeaseOp::Revoke { renewed, .. } => writer.maybe(*renewed),
+        LeaseOp::Revoke { renewed, .. } => writer.optional(*renewed),
     }
 }
 
-/// What follows the tags of leases.
+/// Reads the lease operation that follows `tag`.
 fn lease(tag: u8, reader: &mut Reader) -> Result<Op, Error> {
     let id = reader.number()?.cast_signed();
     Ok(Op::Lease(match tag {
         9 => LeaseOp::Grant { id, ttl: reader.number()? },
         10 => LeaseOp::Renew { id },
-        _ => LeaseOp::Revoke { id, renewed: reader.maybe()? },
+        _ => LeaseOp::Revoke { id, renewed: reader.optional()? },
     }))
 }
 
@@ -315,9 +313,9 @@ fn op(reader: &mut Reader, depth: usize) -> Result<Op, Error> {
     match reader.byte()? {
         1 => {
             let (key, value) = (reader.bytes()?, reader.bytes()?);
-            let slot = reader.maybe()?.map(u32::try_from).transpose();
+            let slot = reader.optional()?.map(u32::try_from).transpose();
             let slot = slot.map_err(|_| Error::Corrupt("a slot is too large".to_owned()))?;
-            Ok(Op::Put { key, value, slot, expires_at_ms: reader.maybe()? })
+            Ok(Op::Put { key, value, slot, expires_at_ms: reader.optional()? })
         }
         2 => Ok(Op::Delete { key: reader.bytes()? }),
         3 => Ok(Op::DeleteRange { range: range(reader)? }),
@@ -328,7 +326,7 @@ fn op(reader: &mut Reader, depth: usize) -> Result<Op, Error> {
             let lease = if parts & 2 == 0 { None } else { Some(reader.number()?.cast_signed()) };
             Ok(Op::PutLeased { key, value, lease })
         }
-        6 => Ok(Op::Look { at: reader.maybe()? }),
+        6 => Ok(Op::Look { at: reader.optional()? }),
         7 => Ok(Op::Nested(Box::new(branches(reader, depth + 1)?))),
         8 => Ok(Op::Compact { revision: reader.number()? }),
         tag @ 9..=11 => lease(tag, reader),
@@ -342,7 +340,7 @@ mod tests {
     use bytes::Bytes;
 
     #[test]
-    fn a_command_of_every_form_comes_back_and_no_cut_of_it_is_accepted() {
+    fn commands_round_trip_and_truncated_ones_are_rejected() {
         let key = || Bytes::from_static(b"key");
         let mut txn = Txn::new(Keyspace::Kubernetes)
             .when(Compare::ModRevision { key: key(), equals: 4 })
@@ -383,7 +381,7 @@ mod tests {
         let bytes = encode(&compact, encoded.iter().map(|txn| &txn[..]));
         assert_eq!(decode(&bytes).unwrap(), Command { compact, txns: vec![txn, other] });
         for length in 0..bytes.len() {
-            assert!(decode(&bytes[..length]).is_err(), "cut at {length}");
+            assert!(decode(&bytes[..length]).is_err(), "truncated at {length}");
         }
     }
 }

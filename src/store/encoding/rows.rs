@@ -1,8 +1,8 @@
-//! The state as rows: what stands on disk, and what a Raft snapshot carries, is the same.
+//! Converts the state to and from rows. The disk and Raft snapshots use the same rows.
 //!
-//! Why history rows hold only the state *before* a change: the state after it is either the next
-//! change's "before" or what exists now, so each value is written once; loading walks history
-//! backwards and puts them together again.
+//! A history row stores only the entry *before* its event. The entry after it is either the next event's
+//! previous entry or the current one, so each value is written once. Loading walks history backwards to
+//! reconstruct the events.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::ops::Bound;
@@ -10,45 +10,43 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::codec::{Reader, Writer, seal, unseal};
+use super::codec::{Reader, Writer, envelope, verify_envelope};
 use crate::stdx::format;
 use crate::store::error::Error;
 use crate::store::state::lease::Lease;
-use crate::store::state::machine::{Applied, Place, Requested, Settled, State};
+use crate::store::state::machine::{Applied, AppliedGroups, EventId, RequestOutcome, State};
 use crate::store::txn::{Entry, Event, EventKind, Keyspace, Slot};
 use crate::store::version;
 
-/// Which column family a row lives in.
+/// The column family of a row.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, PartialOrd, Ord)]
 #[repr(u8)]
 pub(crate) enum Table {
-    /// What exists: keyspace byte and key -> entry.
+    /// Current entries: keyspace byte and key -> entry.
     State = 1,
-    /// What happened: keyspace byte, revision, number -> event.
+    /// Events: keyspace byte, revision and sub-revision -> event.
     History = 2,
-    /// Position, revisions, members, request ids.
+    /// The log position, revisions, membership, request ids, applied groups and leases.
     Meta = 3,
 }
 
-/// One change of the state on disk.
+/// One change to the state on disk.
 pub(crate) enum Row {
-    /// Writes a row.
     Put(Table, Vec<u8>, Vec<u8>),
-    /// Removes a row.
     Delete(Table, Vec<u8>),
-    /// Removes rows from the first key up to, not including, the second.
+    /// Deletes from the first key (inclusive) to the second (exclusive).
     DeleteRange(Table, Vec<u8>, Vec<u8>),
 }
 
-/// The meta row that says how far the state on disk is.
+/// The key of the metadata row that holds the log position of the state.
 pub(crate) const POSITION_KEY: &[u8] = b"position";
-/// Begins the meta rows of request ids.
+/// The key prefix of the metadata rows for request ids.
 const REQUEST_PREFIX: u8 = b'r';
 const REQUEST_KEY_BYTES: usize = 17;
-/// Begins the meta rows of members whose groups were settled.
-const SETTLED_PREFIX: u8 = b's';
-const SETTLED_KEY_BYTES: usize = 9;
-/// Begins the meta rows of leases.
+/// The key prefix of the metadata rows for each member's applied groups.
+const APPLIED_GROUPS_PREFIX: u8 = b's';
+const APPLIED_GROUPS_KEY_BYTES: usize = 9;
+/// The key prefix of the metadata rows for leases.
 const LEASE_PREFIX: u8 = b'l';
 const LEASE_KEY_BYTES: usize = 9;
 
@@ -59,7 +57,7 @@ fn state_key(keyspace: Keyspace, key: &[u8]) -> Vec<u8> {
     row
 }
 
-fn history_key(keyspace: Keyspace, (revision, sub): Place) -> Vec<u8> {
+fn history_key(keyspace: Keyspace, (revision, sub): EventId) -> Vec<u8> {
     let mut row = Vec::with_capacity(13);
     row.push(keyspace.byte());
     row.extend_from_slice(&revision.to_be_bytes());
@@ -74,9 +72,9 @@ fn request_key(id: u128) -> Vec<u8> {
     row
 }
 
-fn settled_key(member: u64) -> Vec<u8> {
-    let mut row = Vec::with_capacity(SETTLED_KEY_BYTES);
-    row.push(SETTLED_PREFIX);
+fn applied_groups_key(member: u64) -> Vec<u8> {
+    let mut row = Vec::with_capacity(APPLIED_GROUPS_KEY_BYTES);
+    row.push(APPLIED_GROUPS_PREFIX);
     row.extend_from_slice(&member.to_be_bytes());
     row
 }
@@ -85,11 +83,11 @@ fn write_entry(writer: &mut Writer, entry: &Entry) {
     writer.number(entry.create_revision);
     writer.number(entry.mod_revision);
     writer.number(entry.version);
-    writer.maybe(entry.expires_at_ms);
-    writer.maybe(entry.slot.map(|slot| u64::from(slot.offset)));
+    writer.optional(entry.expires_at_ms);
+    writer.optional(entry.slot.map(|slot| u64::from(slot.offset)));
     writer.byte(entry.slot.map_or(0, |slot| slot.digits));
     writer.bytes(&entry.value);
-    // Behind the rest, so that rows from before there were leases still read.
+    // Optional and last, so that rows written before leases existed still decode.
     if entry.lease != 0 {
         writer.number(entry.lease.cast_unsigned());
     }
@@ -99,25 +97,25 @@ fn read_entry(key: Bytes, reader: &mut Reader) -> Result<Entry, Error> {
     let create_revision = reader.number()?;
     let mod_revision = reader.number()?;
     let version = reader.number()?;
-    let expires_at_ms = reader.maybe()?;
-    let offset = reader.maybe()?;
+    let expires_at_ms = reader.optional()?;
+    let offset = reader.optional()?;
     let digits = reader.byte()?;
     let value = reader.bytes()?;
     let lease = if reader.0.is_empty() { 0 } else { reader.number()?.cast_signed() };
     let slot = offset.map(|offset| Slot { offset: offset as u32, digits });
     if slot.is_some_and(|slot| slot.offset as usize + slot.digits as usize > value.len()) {
-        return Err(Error::Corrupt("a slot outside its value".to_owned()));
+        return Err(Error::Corrupt("a revision slot is outside its value".to_owned()));
     }
     Ok(Entry { key, value, slot, create_revision, mod_revision, version, expires_at_ms, lease })
 }
 
 fn entry_row(keyspace: Keyspace, entry: &Entry) -> Row {
-    let value = seal(|writer| write_entry(writer, entry));
+    let value = envelope(|writer| write_entry(writer, entry));
     Row::Put(Table::State, state_key(keyspace, &entry.key), value)
 }
 
-fn event_row(keyspace: Keyspace, place: Place, event: &Event) -> Row {
-    let value = seal(|writer| {
+fn event_row(keyspace: Keyspace, event_id: EventId, event: &Event) -> Row {
+    let value = envelope(|writer| {
         writer.byte(u8::from(event.kind == EventKind::Delete));
         writer.bytes(&event.entry.key);
         writer.byte(u8::from(event.prev.is_some()));
@@ -125,26 +123,26 @@ fn event_row(keyspace: Keyspace, place: Place, event: &Event) -> Row {
             write_entry(writer, prev);
         }
     });
-    Row::Put(Table::History, history_key(keyspace, place), value)
+    Row::Put(Table::History, history_key(keyspace, event_id), value)
 }
 
-fn request_row(id: u128, requested: &Requested) -> Row {
-    let value = seal(|writer| {
-        writer.number(requested.order);
-        writer.byte(u8::from(requested.succeeded));
-        writer.number(requested.revision);
+fn request_row(id: u128, outcome: &RequestOutcome) -> Row {
+    let value = envelope(|writer| {
+        writer.number(outcome.order);
+        writer.byte(u8::from(outcome.succeeded));
+        writer.number(outcome.revision);
     });
     Row::Put(Table::Meta, request_key(id), value)
 }
 
-fn settled_row(member: u64, settled: &Settled) -> Row {
-    let value = seal(|writer| {
-        writer.number(settled.session);
-        writer.number(settled.below);
-        writer.number(settled.ahead.len() as u64);
-        settled.ahead.iter().for_each(|group| writer.number(*group));
+fn applied_groups_row(member: u64, applied_groups: &AppliedGroups) -> Row {
+    let value = envelope(|writer| {
+        writer.number(applied_groups.session);
+        writer.number(applied_groups.below);
+        writer.number(applied_groups.out_of_order.len() as u64);
+        applied_groups.out_of_order.iter().for_each(|group| writer.number(*group));
     });
-    Row::Put(Table::Meta, settled_key(member), value)
+    Row::Put(Table::Meta, applied_groups_key(member), value)
 }
 
 fn lease_key(id: i64) -> Vec<u8> {
@@ -156,11 +154,11 @@ fn lease_key(id: i64) -> Vec<u8> {
 
 fn lease_id(row: &[u8]) -> Result<i64, Error> {
     let id = row.strip_prefix(&[LEASE_PREFIX]).and_then(|id| id.try_into().ok());
-    id.map(i64::from_be_bytes).ok_or_else(|| Error::Corrupt("not a lease's row".to_owned()))
+    id.map(i64::from_be_bytes).ok_or_else(|| Error::Corrupt("invalid lease row key".to_owned()))
 }
 
 fn lease_row(lease: &Lease) -> Row {
-    let value = seal(|writer| {
+    let value = envelope(|writer| {
         writer.number(lease.ttl);
         writer.number(lease.renewed);
     });
@@ -168,7 +166,7 @@ fn lease_row(lease: &Lease) -> Row {
 }
 
 fn position_row(state: &State) -> Row {
-    let value = seal(|writer| {
+    let value = envelope(|writer| {
         writer.number(state.index);
         writer.number(state.term);
         for space in &state.spaces {
@@ -176,26 +174,26 @@ fn position_row(state: &State) -> Row {
             writer.number(space.compacted);
         }
         writer.bytes(&state.members);
-        // Mostly the same, and then members of earlier versions can read the row, and hash it alike.
-        if state.spaces.iter().any(|space| space.judged != space.compacted) {
-            state.spaces.iter().for_each(|space| writer.number(space.judged));
+        // Usually equal and then omitted, so that older releases can read the row and get the same hash.
+        if state.spaces.iter().any(|space| space.logical_compacted != space.compacted) {
+            state.spaces.iter().for_each(|space| writer.number(space.logical_compacted));
         }
     });
     Row::Put(Table::Meta, POSITION_KEY.to_vec(), value)
 }
 
-/// The log index that a position row names.
+/// Returns the log index stored in a position row.
 pub(crate) fn position_index(row: &[u8]) -> Result<u64, Error> {
-    Reader(unseal(row)?).number()
+    Reader(verify_envelope(row)?).number()
 }
 
-/// The rows that change with `applied`; `state` is the one after it. Each once: what was replaced
-/// since, or is history no more, has none.
+/// Emits the row changes for `applied`, where `state` is the resulting state. Overwritten entries and
+/// compacted events are skipped.
 pub(crate) fn changed(state: &State, applied: &Applied, mut emit: impl FnMut(Row)) {
     let mut newer = HashSet::with_capacity(applied.events.len());
-    for (keyspace, place, event) in applied.events.iter().rev() {
-        if place.0 > state.space(*keyspace).compacted {
-            emit(event_row(*keyspace, *place, event));
+    for (keyspace, event_id, event) in applied.events.iter().rev() {
+        if event_id.0 > state.space(*keyspace).compacted {
+            emit(event_row(*keyspace, *event_id, event));
         }
         if !newer.insert((*keyspace, &event.entry.key)) {
             continue;
@@ -212,15 +210,15 @@ pub(crate) fn changed(state: &State, applied: &Applied, mut emit: impl FnMut(Row
         let from = history_key(keyspace, (0, 0));
         emit(Row::DeleteRange(Table::History, from, history_key(keyspace, (revision + 1, 0))));
     }
-    for (id, requested) in &applied.requests {
-        emit(match requested {
-            Some(requested) => request_row(*id, requested),
+    for (id, outcome) in &applied.requests {
+        emit(match outcome {
+            Some(outcome) => request_row(*id, outcome),
             None => Row::Delete(Table::Meta, request_key(*id)),
         });
     }
-    for member in &applied.settled {
-        if let Some(settled) = state.settled.get(member) {
-            emit(settled_row(*member, settled));
+    for member in &applied.applied_groups {
+        if let Some(applied_groups) = state.applied_groups.get(member) {
+            emit(applied_groups_row(*member, applied_groups));
         }
     }
     for (id, lease) in &applied.leases {
@@ -232,25 +230,25 @@ pub(crate) fn changed(state: &State, applied: &Applied, mut emit: impl FnMut(Row
     emit(position_row(state));
 }
 
-/// Every row of a state: a snapshot, and the measure of whether two members are equal.
+/// Emits all rows of a state. Two members are consistent if these rows are equal.
 #[cfg(test)]
 pub(crate) fn all(state: &State, emit: impl FnMut(Row)) {
-    let rest = after(state, &[], usize::MAX, emit);
+    let rest = page(state, &[], usize::MAX, emit);
     assert!(matches!(rest, Ok(None)));
 }
 
-/// The next rows of a state, until they make so many bytes: those behind `cursor`, which is what
-/// the call before gave back, and empty at first. `None` at the end. The position comes with the
-/// last ones: rows without it are no state.
-pub(crate) fn after(
+/// Emits about `bytes_max` bytes of the rows after `cursor`, which is empty on the first call. Returns
+/// the next cursor, or `None` at the end. The position row comes last, so an incomplete set of rows never
+/// loads as a state.
+pub(crate) fn page(
     state: &State,
     cursor: &[u8],
     bytes_max: usize,
     mut emit: impl FnMut(Row),
 ) -> Result<Option<Vec<u8>>, Error> {
     let mut bytes = 0;
-    // Gives the cursor where the rows are enough.
-    let mut tell = |row: Row| {
+    // Emits a row. Returns the cursor once the size limit is reached.
+    let mut push = |row: Row| {
         let Row::Put(table, key, value) = &row else { return None };
         bytes += key.len() + value.len();
         let cursor = (bytes >= bytes_max).then(|| [&[*table as u8], &key[..]].concat());
@@ -271,7 +269,7 @@ pub(crate) fn after(
             let from = key.take().map_or(Bound::Unbounded, Bound::Excluded);
             let map = &state.space(keyspace).map;
             for (_, entry) in map.range::<_, [u8]>((from, Bound::Unbounded)) {
-                if let Some(cursor) = tell(entry_row(keyspace, entry)) {
+                if let Some(cursor) = push(entry_row(keyspace, entry)) {
                     return Ok(Some(cursor));
                 }
             }
@@ -280,40 +278,42 @@ pub(crate) fn after(
     }
     if table <= Table::History as u8 {
         for keyspace in Keyspace::ALL.into_iter().filter(|keyspace| *keyspace >= first) {
-            let from = key.take().map(place_of).transpose()?;
+            let from = key.take().map(parse_event_id).transpose()?;
             let from = from.map_or(Bound::Unbounded, Bound::Excluded);
             let history = &state.space(keyspace).history;
-            for (place, event) in history.range::<_, Place>((from, Bound::Unbounded)) {
-                if let Some(cursor) = tell(event_row(keyspace, *place, event)) {
+            for (event_id, event) in history.range::<_, EventId>((from, Bound::Unbounded)) {
+                if let Some(cursor) = push(event_row(keyspace, *event_id, event)) {
                     return Ok(Some(cursor));
                 }
             }
         }
     }
     if lease.is_none() {
-        // Bounded by the number of requests that are remembered, and by that of members.
+        // These are not paginated: the numbers of request ids and of members are bounded.
         let requests = state.requests.iter();
-        requests.for_each(|(id, requested)| drop(tell(request_row(*id, requested))));
-        let settled = state.settled.iter();
-        settled.for_each(|(member, settled)| drop(tell(settled_row(*member, settled))));
+        requests.for_each(|(id, outcome)| drop(push(request_row(*id, outcome))));
+        let applied_groups = state.applied_groups.iter();
+        applied_groups.for_each(|(member, applied_groups)| {
+            drop(push(applied_groups_row(*member, applied_groups)))
+        });
     }
-    for lease in state.leases.behind(lease) {
-        if let Some(cursor) = tell(lease_row(lease)) {
+    for lease in state.leases.after(lease) {
+        if let Some(cursor) = push(lease_row(lease)) {
             return Ok(Some(cursor));
         }
     }
-    tell(position_row(state));
+    push(position_row(state));
     Ok(None)
 }
 
-/// The next rows of a state as [`after`] gives them, as bytes for [`Loader::rows`], and its cursor.
+/// Like [`page`], but serializes the rows for [`Loader::rows`].
 pub(crate) fn pack(
     state: &State,
     cursor: &[u8],
     bytes_max: usize,
 ) -> Result<(Vec<u8>, Option<Vec<u8>>), Error> {
     let mut writer = Writer::default();
-    let next = after(state, cursor, bytes_max, |row| {
+    let next = page(state, cursor, bytes_max, |row| {
         if let Row::Put(table, key, value) = row {
             writer.byte(table as u8);
             writer.bytes(&key);
@@ -323,12 +323,12 @@ pub(crate) fn pack(
     Ok((writer.0, next))
 }
 
-/// Puts a state together from its rows, whatever their order.
+/// Rebuilds a state from its rows, in any order.
 #[derive(Default)]
 pub(crate) struct Loader {
     state: State,
-    positioned: bool,
-    events: Vec<(Keyspace, Place, RawEvent)>,
+    has_position: bool,
+    events: Vec<(Keyspace, EventId, RawEvent)>,
 }
 
 struct RawEvent {
@@ -338,7 +338,7 @@ struct RawEvent {
 }
 
 impl Loader {
-    /// Takes rows that [`pack`] gave, and checks each.
+    /// Verifies and loads rows serialized by [`pack`].
     pub(crate) fn rows(&mut self, packed: &[u8]) -> Result<(), Error> {
         let mut reader = Reader(packed);
         while !reader.0.is_empty() {
@@ -354,9 +354,9 @@ impl Loader {
         Ok(())
     }
 
-    /// Takes one row.
+    /// Verifies and loads one row.
     pub(crate) fn row(&mut self, table: Table, key: &[u8], value: &[u8]) -> Result<(), Error> {
-        let mut reader = Reader(unseal(value)?);
+        let mut reader = Reader(verify_envelope(value)?);
         let reader = &mut reader;
         match table {
             Table::State => {
@@ -373,7 +373,7 @@ impl Loader {
             Table::History => {
                 let mut row = Reader(key);
                 let keyspace = keyspace_of(&mut row)?;
-                self.events.push((keyspace, place_of(row.0)?, raw_event(reader)?));
+                self.events.push((keyspace, parse_event_id(row.0)?, raw_event(reader)?));
             }
             Table::Meta if key == POSITION_KEY => self.position(reader)?,
             Table::Meta if key.len() == REQUEST_KEY_BYTES && key[0] == REQUEST_PREFIX => {
@@ -381,14 +381,19 @@ impl Loader {
                 let order = reader.number()?;
                 let succeeded = reader.byte()? != 0;
                 let revision = reader.number()?;
-                self.state.requests.insert(id, Requested { order, succeeded, revision });
+                self.state.requests.insert(id, RequestOutcome { order, succeeded, revision });
                 self.state.requests_by_order.insert(order, id);
             }
-            Table::Meta if key.len() == SETTLED_KEY_BYTES && key[0] == SETTLED_PREFIX => {
+            Table::Meta
+                if key.len() == APPLIED_GROUPS_KEY_BYTES && key[0] == APPLIED_GROUPS_PREFIX =>
+            {
                 let member = u64::from_be_bytes(key[1..].try_into().unwrap_or_default());
                 let (session, below) = (reader.number()?, reader.number()?);
-                let ahead = (0..reader.count()?).map(|_| reader.number()).collect::<Result<_, _>>();
-                self.state.settled.insert(member, Settled { session, below, ahead: ahead? });
+                let out_of_order =
+                    (0..reader.count()?).map(|_| reader.number()).collect::<Result<_, _>>();
+                self.state
+                    .applied_groups
+                    .insert(member, AppliedGroups { session, below, out_of_order: out_of_order? });
             }
             Table::Meta if key.len() == LEASE_KEY_BYTES && key[0] == LEASE_PREFIX => {
                 let (ttl, renewed) = (reader.number()?, reader.number()?);
@@ -408,37 +413,39 @@ impl Loader {
         }
         self.state.members = reader.bytes()?;
         for space in &mut self.state.spaces {
-            space.judged = if reader.0.is_empty() { space.compacted } else { reader.number()? };
+            space.logical_compacted =
+                if reader.0.is_empty() { space.compacted } else { reader.number()? };
         }
-        self.positioned = true;
+        self.has_position = true;
         Ok(())
     }
 
-    /// The state, or `None` where no position was among the rows.
+    /// Returns the state, or `None` if there were no rows. Rows without a position row are corrupt.
     pub(crate) fn finish(mut self) -> Result<Option<State>, Error> {
-        if !self.positioned {
+        if !self.has_position {
             let empty = self.events.is_empty()
                 && self.state.spaces.iter().all(|space| space.map.is_empty());
-            let lost = || Error::Corrupt("rows without a position".to_owned());
+            let lost = || Error::Corrupt("the state has rows but no position row".to_owned());
             return if empty { Ok(None) } else { Err(lost()) };
         }
-        self.events.sort_by_key(|(keyspace, place, _)| std::cmp::Reverse((*keyspace, *place)));
+        self.events
+            .sort_by_key(|(keyspace, event_id, _)| std::cmp::Reverse((*keyspace, *event_id)));
         let mut newer: HashMap<(Keyspace, Bytes), Option<Arc<Entry>>> = HashMap::new();
-        for (keyspace, place, raw) in std::mem::take(&mut self.events) {
+        for (keyspace, event_id, raw) in std::mem::take(&mut self.events) {
             let space = self.state.space_mut(keyspace);
             let slot = (keyspace, raw.key.clone());
             let after = newer
                 .insert(slot, raw.prev.clone())
                 .unwrap_or_else(|| space.map.get(&raw.key).cloned());
             let entry = match raw.kind {
-                EventKind::Put => after.filter(|entry| entry.mod_revision == place.0),
+                EventKind::Put => after.filter(|entry| entry.mod_revision == event_id.0),
                 EventKind::Delete => raw.prev.clone(),
             };
             let entry = entry.ok_or_else(|| {
-                Error::Corrupt(format!("history at {} does not match the state", place.0))
+                Error::Corrupt(format!("history at {} does not match the state", event_id.0))
             })?;
-            let event = Event { revision: place.0, kind: raw.kind, entry, prev: raw.prev };
-            space.remember(place, event);
+            let event = Event { revision: event_id.0, kind: raw.kind, entry, prev: raw.prev };
+            space.push_event(event_id, event);
         }
         Ok(Some(self.state))
     }
@@ -449,7 +456,7 @@ fn keyspace_of(row: &mut Reader) -> Result<Keyspace, Error> {
     Keyspace::from_byte(byte).ok_or_else(|| Error::unknown_tag("a row of keyspace", byte))
 }
 
-fn place_of(row: &[u8]) -> Result<Place, Error> {
+fn parse_event_id(row: &[u8]) -> Result<EventId, Error> {
     let mut row = Reader(row);
     let revision = u64::from_be_bytes(row.take(8)?.try_into().unwrap_or_default());
     let sub = u32::from_be_bytes(row.take(4)?.try_into().unwrap_or_default());

@@ -1,9 +1,9 @@
-//! The keys of a store's directory, and what they make of a row's value on the disk.
+//! The keys of a data directory, and the encryption of row values.
 //!
-//! Why below the rows: members exchange and compare rows as they are, so each master has keys of
-//! its own and none is ever sent. Why bound to its key: a value that was moved to another row does
-//! not open there. Why the file lies in the directory: a copy of the store without it is lost, and
-//! one rule finds it. Names of objects are no values: they stand in the rows' keys, in clear.
+//! Encryption happens below the row layer. Members exchange and hash plaintext rows, so each master has
+//! its own keys and never sends them. A value is bound to its row key as associated data, so it does not
+//! decrypt if moved to another row. The key file is inside the data directory so that it is always found
+//! and copied with the data. Row keys, which contain object names, are not encrypted.
 
 use std::borrow::Cow;
 use std::collections::HashMap;
@@ -20,150 +20,155 @@ use sha2::{Digest, Sha256};
 
 use crate::stdx::seal::{self, SALT_BYTES, Salt, Secret};
 use crate::stdx::{files, ids};
-use crate::store::encoding::codec::FORMAT_SEALED;
+use crate::store::encoding::codec::FORMAT_ENCRYPTED;
 use crate::store::error::Error;
 
-/// The file with the keys.
 const KEYS_FILE: &str = "keys";
-/// What it begins with.
-const WARNING: &str = "# The keys of this store, newest last. Without them its data is lost; with \
+/// The comment at the top of the key file.
+const FILE_HEADER: &str = "# The keys of this store, newest last. Without them its data is lost; with \
                        them anybody can read it.\n";
-/// The line that says that rows from before encryption may be there.
-const CLEAR: &str = "clear";
-/// Keeps these keys apart from others made of the same secret.
+/// A line in the key file which means that unencrypted rows may still exist.
+const PLAINTEXT_MARKER: &str = "clear";
+/// The key derivation context, which separates these keys from other uses of the same secret.
 const PURPOSE: &str = "clusterd store row";
 const ID_BYTES: usize = 4;
-/// What stands before a sealed value: format, key id, salt, number.
-const HEAD_BYTES: usize = 1 + ID_BYTES + SALT_BYTES + 8;
-/// Derived keys kept for reading: one for each start of the process whose rows are still there.
+/// The header of an encrypted value: format, key id, salt and nonce counter.
+const HEADER_BYTES: usize = 1 + ID_BYTES + SALT_BYTES + 8;
+/// The size of the cache of derived keys. One is needed for each process start whose rows still exist.
 const DERIVED_MAX: usize = 1000;
 
-/// The first bytes of the key's hash: a damaged key is known by it.
+/// The first bytes of the key's SHA-256 hash, which also detect a corrupt key.
 type KeyId = [u8; ID_BYTES];
 
-/// How a store's directory is encrypted.
+/// The encryption status of a data directory.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Encryption {
-    /// The id of the key for new rows.
+    /// The id of the key that encrypts new rows.
     pub key: String,
-    /// When it was made.
+    /// When that key was created.
     pub since: Timestamp,
     /// The ids of older keys that some rows still need.
     pub old_keys: Vec<String>,
-    /// Rows from before encryption may be there, in clear.
+    /// Whether unencrypted rows from before encryption was enabled may still exist.
     pub clear_rows: bool,
 }
 
 impl Encryption {
-    /// Whether every row is sealed with the newest key.
-    pub fn is_settled(&self) -> bool {
+    /// Returns whether every row is encrypted with the newest key.
+    pub fn is_rotation_complete(&self) -> bool {
         self.old_keys.is_empty() && !self.clear_rows
+    }
+
+    // Former name, kept for compatibility.
+    #[doc(hidden)]
+    pub fn is_settled(&self) -> bool {
+        self.is_rotation_complete()
     }
 }
 
 #[derive(Clone)]
-struct Generation {
+struct StoredKey {
     id: KeyId,
-    made: Timestamp,
+    created: Timestamp,
     secret: Secret,
 }
 
-/// What the file says; never without a key.
+/// The contents of the key file. It always has at least one key.
 #[derive(Clone)]
 struct Keys {
     clear: bool,
-    generations: Vec<Generation>,
+    generations: Vec<StoredKey>,
 }
 
-/// One run's use of a key.
-pub(crate) struct Session {
+/// Encrypts rows with a key that is derived for this process from a stored key and a random salt.
+pub(crate) struct RowCipher {
     id: KeyId,
     salt: Salt,
     key: seal::Key,
     next: AtomicU64,
 }
 
-/// A directory's keys.
-pub(crate) struct Vault {
+/// The encryption keys of a data directory.
+pub(crate) struct Keyring {
     path: PathBuf,
     keys: RwLock<Keys>,
-    current: ArcSwap<Session>,
-    /// Sessions of older keys, which a batch under way may still use.
-    retired: Mutex<Vec<Weak<Session>>>,
+    current: ArcSwap<RowCipher>,
+    /// Ciphers of older keys, which a batch in flight may still use.
+    retired: Mutex<Vec<Weak<RowCipher>>>,
     derived: Mutex<HashMap<(KeyId, Salt), Arc<seal::Key>>>,
 }
 
-impl Generation {
-    fn new(secret: Secret, made: Timestamp) -> Self {
+impl StoredKey {
+    fn new(secret: Secret, created: Timestamp) -> Self {
         let mut id = KeyId::default();
         id.copy_from_slice(&Sha256::digest(secret)[..ID_BYTES]);
-        Self { id, made, secret }
+        Self { id, created, secret }
     }
 
     fn generate() -> Self {
         Self::new(seal::random(), Timestamp::now())
     }
 
-    fn session(&self) -> Session {
+    fn cipher(&self) -> RowCipher {
         let salt = seal::random();
         let key = seal::Key::derive(&self.secret, &salt, PURPOSE);
-        Session { id: self.id, salt, key, next: AtomicU64::new(0) }
+        RowCipher { id: self.id, salt, key, next: AtomicU64::new(0) }
     }
 }
 
 impl Keys {
-    fn newest(&self) -> &Generation {
+    fn newest(&self) -> &StoredKey {
         &self.generations[self.generations.len() - 1]
     }
 
     fn to_text(&self) -> String {
-        let mut text = WARNING.to_owned();
+        let mut text = FILE_HEADER.to_owned();
         if self.clear {
-            text.push_str(CLEAR);
+            text.push_str(PLAINTEXT_MARKER);
             text.push('\n');
         }
-        for one in &self.generations {
-            let (id, secret) = (ids::hex(&one.id), STANDARD.encode(one.secret));
-            text.push_str(&format!("{id} {} {secret}\n", one.made));
+        for stored in &self.generations {
+            let (id, secret) = (ids::hex(&stored.id), STANDARD.encode(stored.secret));
+            text.push_str(&format!("{id} {} {secret}\n", stored.created));
         }
         text
     }
 
-    /// Reads the file's text; an error names the line and nothing of what it holds.
+    /// Parses the key file. Errors give the line number but never the contents.
     fn parse(text: &str) -> Result<Self, String> {
         let mut keys = Self { clear: false, generations: Vec::new() };
         for (at, line) in text.lines().enumerate() {
             if line.is_empty() || line.starts_with('#') {
                 continue;
             }
-            if line == CLEAR {
+            if line == PLAINTEXT_MARKER {
                 keys.clear = true;
                 continue;
             }
-            let wrong = || format!("line {} is damaged", at + 1);
+            let invalid = || format!("line {} is damaged", at + 1);
             let mut words = line.split(' ');
-            let (id, made, secret) = (words.next(), words.next(), words.next());
-            let made = made.and_then(|made| made.parse().ok()).ok_or_else(wrong)?;
+            let (id, created, secret) = (words.next(), words.next(), words.next());
+            let created = created.and_then(|created| created.parse().ok()).ok_or_else(invalid)?;
             let secret = secret.and_then(|secret| STANDARD.decode(secret).ok());
             let secret = secret.and_then(|secret| Secret::try_from(secret).ok());
-            let generation = Generation::new(secret.ok_or_else(wrong)?, made);
+            let generation = StoredKey::new(secret.ok_or_else(invalid)?, created);
             if id != Some(ids::hex(&generation.id).as_str()) {
-                return Err(wrong());
+                return Err(invalid());
             }
             keys.generations.push(generation);
         }
-        if keys.generations.is_empty() { Err("there is no key in it".to_owned()) } else { Ok(keys) }
+        if keys.generations.is_empty() { Err("the file has no keys".to_owned()) } else { Ok(keys) }
     }
 
     fn read(dir: &Path) -> Result<Option<Self>, Error> {
         let path = dir.join(KEYS_FILE);
-        let wrong = |what: String| Error::Keys { path: path.clone(), what };
+        let invalid = |what: String| Error::Keys { path: path.clone(), what };
         match std::fs::read_to_string(&path) {
             Ok(text) => Self::parse(&text)
                 .map(Some)
-                .map_err(|what| wrong(format!("{what}; put back an undamaged copy of the file"))),
+                .map_err(|what| invalid(format!("{what}; restore the file from a backup"))),
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
-            Err(error) => Err(wrong(error.to_string())),
+            Err(error) => Err(invalid(error.to_string())),
         }
     }
 
@@ -176,72 +181,77 @@ impl Keys {
         let (newest, old) = (self.newest(), &self.generations[..self.generations.len() - 1]);
         Encryption {
             key: ids::hex(&newest.id),
-            since: newest.made,
-            old_keys: old.iter().map(|one| ids::hex(&one.id)).collect(),
+            since: newest.created,
+            old_keys: old.iter().map(|stored| ids::hex(&stored.id)).collect(),
             clear_rows: self.clear,
         }
     }
 }
 
-/// How the store in `dir` is encrypted, whether it runs or not; `None` where it is not.
+/// Returns the encryption status of the store in `dir`, whether or not it is running. Returns `None` if
+/// it is not encrypted.
 pub fn encryption_of(dir: &Path) -> Result<Option<Encryption>, Error> {
     Ok(Keys::read(dir)?.map(|keys| keys.describe()))
 }
 
-impl Vault {
-    /// The keys that `dir` holds.
+impl Keyring {
+    /// Loads the keys of `dir`. Returns `None` if there is no key file.
     pub(crate) fn read(dir: &Path) -> Result<Option<Self>, Error> {
-        Ok(Keys::read(dir)?.map(|keys| Self::with(dir, keys)))
+        Ok(Keys::read(dir)?.map(|keys| Self::from_keys(dir, keys)))
     }
 
-    /// Makes the first key of a directory; `clear`: there are rows from before encryption.
-    pub(crate) fn make(dir: &Path, clear: bool) -> Result<Self, Error> {
-        let keys = Keys { clear, generations: vec![Generation::generate()] };
-        let vault = Self::with(dir, keys);
-        vault.keys.read().write(&vault.path)?;
-        Ok(vault)
+    /// Creates the first key of a directory. `clear` means that it already has unencrypted rows.
+    pub(crate) fn create(dir: &Path, clear: bool) -> Result<Self, Error> {
+        let keys = Keys { clear, generations: vec![StoredKey::generate()] };
+        let keyring = Self::from_keys(dir, keys);
+        keyring.keys.read().write(&keyring.path)?;
+        Ok(keyring)
     }
 
-    fn with(dir: &Path, keys: Keys) -> Self {
+    fn from_keys(dir: &Path, keys: Keys) -> Self {
         Self {
             path: dir.join(KEYS_FILE),
-            current: ArcSwap::from_pointee(keys.newest().session()),
+            current: ArcSwap::from_pointee(keys.newest().cipher()),
             keys: RwLock::new(keys),
             retired: Mutex::default(),
             derived: Mutex::default(),
         }
     }
 
-    /// What new rows are sealed with. A batch keeps it until it is written: see [`Self::late`].
-    pub(crate) fn current(&self) -> Arc<Session> {
+    /// Returns the cipher for new rows. A batch holds it until written (see [`Self::old_key_in_use`]).
+    pub(crate) fn current(&self) -> Arc<RowCipher> {
         self.current.load_full()
     }
 
-    /// The value that [`Session::seal`] was given.
-    pub(crate) fn open<'a>(
+    /// Decrypts a value encrypted by [`RowCipher::encrypt`].
+    pub(crate) fn decrypt<'a>(
         &self,
-        place: u8,
+        location: u8,
         key: &[u8],
         stored: &'a [u8],
     ) -> Result<Cow<'a, [u8]>, Error> {
         let corrupt = |what: &str| Err(Error::Corrupt(what.to_owned()));
-        if !is_sealed(stored) {
+        if !is_encrypted(stored) {
             return match self.keys.read().clear {
                 true => Ok(Cow::Borrowed(stored)),
-                false => corrupt("a row in clear among encrypted ones"),
+                false => corrupt("found an unencrypted row in an encrypted store"),
             };
         }
-        let Some((head, sealed)) = stored.split_at_checked(HEAD_BYTES) else {
+        let Some((header, ciphertext)) = stored.split_at_checked(HEADER_BYTES) else {
             return corrupt("an encrypted row is too short");
         };
         let (mut id, mut salt, mut number) = (KeyId::default(), Salt::default(), [0; 8]);
-        id.copy_from_slice(&head[1..=ID_BYTES]);
-        salt.copy_from_slice(&head[1 + ID_BYTES..HEAD_BYTES - 8]);
-        number.copy_from_slice(&head[HEAD_BYTES - 8..]);
-        let opener = self.derive(id, salt)?;
-        match opener.open(u64::from_be_bytes(number), &about(place, key), sealed) {
+        id.copy_from_slice(&header[1..=ID_BYTES]);
+        salt.copy_from_slice(&header[1 + ID_BYTES..HEADER_BYTES - 8]);
+        number.copy_from_slice(&header[HEADER_BYTES - 8..]);
+        let derived_key = self.derive(id, salt)?;
+        match derived_key.open(
+            u64::from_be_bytes(number),
+            &associated_data(location, key),
+            ciphertext,
+        ) {
             Some(value) => Ok(Cow::Owned(value)),
-            None => corrupt("an encrypted row is damaged"),
+            None => corrupt("failed to decrypt a row"),
         }
     }
 
@@ -251,9 +261,9 @@ impl Vault {
         if let Some(known) = derived.get(&(id, salt)) {
             return Ok(known.clone());
         }
-        let Some(generation) = keys.generations.iter().find(|one| one.id == id) else {
+        let Some(generation) = keys.generations.iter().find(|stored| stored.id == id) else {
             let what = format!(
-                "the data needs key {}, which is not in it; put back the file that belongs to \
+                "the data needs key {}, which is not in this file; restore the key file that belongs to \
                  the data",
                 ids::hex(&id)
             );
@@ -267,80 +277,81 @@ impl Vault {
         Ok(key)
     }
 
-    /// How things stand.
+    /// Returns the current encryption status.
     pub(crate) fn describe(&self) -> Encryption {
         self.keys.read().describe()
     }
 
-    /// Makes a key for everything that is sealed from now on.
-    pub(crate) fn renew(&self) -> Result<(), Error> {
+    /// Generates and persists a new key, which encrypts all later writes.
+    pub(crate) fn rotate(&self) -> Result<(), Error> {
         let mut keys = self.keys.write();
-        let mut more = keys.clone();
-        more.generations.push(Generation::generate());
-        more.write(&self.path)?;
-        let old = self.current.swap(Arc::new(more.newest().session()));
+        let mut updated = keys.clone();
+        updated.generations.push(StoredKey::generate());
+        updated.write(&self.path)?;
+        let old = self.current.swap(Arc::new(updated.newest().cipher()));
         self.retired.lock().push(Arc::downgrade(&old));
-        *keys = more;
+        *keys = updated;
         Ok(())
     }
 
-    /// Whether a batch under way may bring rows that an older key has sealed.
-    pub(crate) fn late(&self) -> bool {
+    /// Returns whether a batch in flight may still write rows encrypted with an older key.
+    pub(crate) fn old_key_in_use(&self) -> bool {
         let mut retired = self.retired.lock();
-        retired.retain(|session| session.strong_count() > 0);
+        retired.retain(|cipher| cipher.strong_count() > 0);
         !retired.is_empty()
     }
 
-    /// Forgets what was there before `session`'s key: no row needs it any more.
-    pub(crate) fn forget_before(&self, session: &Session) -> Result<(), Error> {
+    /// Deletes the keys that are older than that of `cipher`. No row may need them any more.
+    pub(crate) fn delete_keys_before(&self, cipher: &RowCipher) -> Result<(), Error> {
         let mut keys = self.keys.write();
-        let mut less = keys.clone();
-        let at = less.generations.iter().position(|one| one.id == session.id).unwrap_or(0);
-        less.generations.drain(..at);
-        less.clear = false;
-        less.write(&self.path)?;
-        *keys = less;
-        self.derived.lock().retain(|(id, _), _| keys.generations.iter().any(|one| one.id == *id));
+        let mut updated = keys.clone();
+        let at = updated.generations.iter().position(|stored| stored.id == cipher.id).unwrap_or(0);
+        updated.generations.drain(..at);
+        updated.clear = false;
+        updated.write(&self.path)?;
+        *keys = updated;
+        self.derived
+            .lock()
+            .retain(|(id, _), _| keys.generations.iter().any(|stored| stored.id == *id));
         Ok(())
     }
 }
 
-/// Whether a stored value is an encrypted one.
-pub(crate) fn is_sealed(stored: &[u8]) -> bool {
-    stored.first() == Some(&FORMAT_SEALED)
+pub(crate) fn is_encrypted(stored: &[u8]) -> bool {
+    stored.first() == Some(&FORMAT_ENCRYPTED)
 }
 
-/// The refusal of an encrypted directory without its keys.
-pub(crate) fn missing(dir: &Path) -> Error {
-    let what = "the data is encrypted and this file is gone; put it back from a copy, or restore a \
-                snapshot into another directory";
+/// Returns the error for an encrypted directory whose key file is missing.
+pub(crate) fn missing_keys_error(dir: &Path) -> Error {
+    let what = "the data is encrypted but this file is missing; restore it from a backup, or \
+                restore a snapshot into another directory";
     Error::Keys { path: dir.join(KEYS_FILE), what: what.to_owned() }
 }
 
-/// What a value is bound to.
-fn about(place: u8, key: &[u8]) -> Vec<u8> {
-    let mut about = Vec::with_capacity(key.len() + 1);
-    about.push(place);
-    about.extend_from_slice(key);
-    about
+/// Returns the associated data that binds a value to its row.
+fn associated_data(location: u8, key: &[u8]) -> Vec<u8> {
+    let mut associated_data = Vec::with_capacity(key.len() + 1);
+    associated_data.push(location);
+    associated_data.extend_from_slice(key);
+    associated_data
 }
 
-impl Session {
-    /// What a row's value looks like on the disk.
-    pub(crate) fn seal(&self, place: u8, key: &[u8], value: &[u8]) -> Vec<u8> {
+impl RowCipher {
+    /// Encrypts a row's value and prepends the header.
+    pub(crate) fn encrypt(&self, location: u8, key: &[u8], value: &[u8]) -> Vec<u8> {
         let number = self.next.fetch_add(1, Ordering::Relaxed);
-        let mut stored = Vec::with_capacity(HEAD_BYTES + value.len() + seal::TAG_BYTES);
-        stored.push(FORMAT_SEALED);
+        let mut stored = Vec::with_capacity(HEADER_BYTES + value.len() + seal::TAG_BYTES);
+        stored.push(FORMAT_ENCRYPTED);
         stored.extend_from_slice(&self.id);
         stored.extend_from_slice(&self.salt);
         stored.extend_from_slice(&number.to_be_bytes());
-        self.key.seal(number, &about(place, key), value, &mut stored);
+        self.key.seal(number, &associated_data(location, key), value, &mut stored);
         stored
     }
 
-    /// Whether a stored value is sealed with this key, in whatever run.
-    pub(crate) fn has_sealed(&self, stored: &[u8]) -> bool {
-        is_sealed(stored) && stored.get(1..=ID_BYTES) == Some(&self.id[..])
+    /// Returns whether a stored value is encrypted with the same stored key, whatever the salt.
+    pub(crate) fn has_encrypted(&self, stored: &[u8]) -> bool {
+        is_encrypted(stored) && stored.get(1..=ID_BYTES) == Some(&self.id[..])
     }
 }
 
@@ -349,57 +360,63 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_value_opens_in_its_own_row_only_and_after_a_restart() {
+    fn value_decrypts_only_in_its_own_row_and_after_reload() {
         let dir = tempfile::tempdir().unwrap();
-        let vault = Vault::make(dir.path(), false).unwrap();
-        let sealed = vault.current().seal(1, b"key", b"value");
-        assert!(!sealed.windows(5).any(|part| part == b"value"));
-        assert_ne!(vault.current().seal(1, b"key", b"value"), sealed, "a number came twice");
-        assert_eq!(vault.open(1, b"key", &sealed).unwrap(), &b"value"[..]);
-        for (place, key) in [(2, &b"key"[..]), (1, b"kex")] {
-            assert!(matches!(vault.open(place, key, &sealed), Err(Error::Corrupt(_))));
+        let keyring = Keyring::create(dir.path(), false).unwrap();
+        let ciphertext = keyring.current().encrypt(1, b"key", b"value");
+        assert!(!ciphertext.windows(5).any(|part| part == b"value"));
+        assert_ne!(
+            keyring.current().encrypt(1, b"key", b"value"),
+            ciphertext,
+            "a nonce was reused"
+        );
+        assert_eq!(keyring.decrypt(1, b"key", &ciphertext).unwrap(), &b"value"[..]);
+        for (location, key) in [(2, &b"key"[..]), (1, b"kex")] {
+            assert!(matches!(keyring.decrypt(location, key, &ciphertext), Err(Error::Corrupt(_))));
         }
-        assert!(matches!(vault.open(1, b"key", &sealed[..20]), Err(Error::Corrupt(_))));
-        let again = Vault::read(dir.path()).unwrap().unwrap();
-        assert_eq!(again.open(1, b"key", &sealed).unwrap(), &b"value"[..]);
-        assert!(matches!(again.open(1, b"key", &[1, 0]), Err(Error::Corrupt(_))));
+        assert!(matches!(keyring.decrypt(1, b"key", &ciphertext[..20]), Err(Error::Corrupt(_))));
+        let reloaded = Keyring::read(dir.path()).unwrap().unwrap();
+        assert_eq!(reloaded.decrypt(1, b"key", &ciphertext).unwrap(), &b"value"[..]);
+        assert!(matches!(reloaded.decrypt(1, b"key", &[1, 0]), Err(Error::Corrupt(_))));
     }
 
     #[test]
-    fn an_older_key_opens_until_it_is_forgotten() {
+    fn old_key_decrypts_until_it_is_deleted() {
         let dir = tempfile::tempdir().unwrap();
-        let vault = Vault::make(dir.path(), true).unwrap();
-        assert_eq!(vault.open(1, b"key", &[1, 0]).unwrap(), &[1, 0][..]);
-        let (before, old) = (vault.current(), vault.describe());
-        let sealed = before.seal(1, b"key", b"value");
-        vault.renew().unwrap();
-        let now = vault.describe();
+        let keyring = Keyring::create(dir.path(), true).unwrap();
+        assert_eq!(keyring.decrypt(1, b"key", &[1, 0]).unwrap(), &[1, 0][..]);
+        let (before, old) = (keyring.current(), keyring.describe());
+        let ciphertext = before.encrypt(1, b"key", b"value");
+        keyring.rotate().unwrap();
+        let now = keyring.describe();
         assert_eq!((now.old_keys.as_slice(), now.clear_rows), (&[old.key][..], true));
-        assert_eq!(vault.open(1, b"key", &sealed).unwrap(), &b"value"[..]);
-        assert!(vault.late() && !vault.current().has_sealed(&sealed));
+        assert_eq!(keyring.decrypt(1, b"key", &ciphertext).unwrap(), &b"value"[..]);
+        assert!(keyring.old_key_in_use() && !keyring.current().has_encrypted(&ciphertext));
         drop(before);
-        assert!(!vault.late());
-        vault.forget_before(&vault.current()).unwrap();
-        assert!(vault.describe().is_settled());
-        assert_eq!(encryption_of(dir.path()).unwrap(), Some(vault.describe()));
-        let refused = vault.open(1, b"key", &sealed).unwrap_err();
-        assert!(matches!(&refused, Error::Keys { what, .. } if what.contains("put back")));
-        assert!(matches!(vault.open(1, b"key", &[1, 0]), Err(Error::Corrupt(_))));
+        assert!(!keyring.old_key_in_use());
+        keyring.delete_keys_before(&keyring.current()).unwrap();
+        assert!(keyring.describe().is_rotation_complete());
+        assert_eq!(encryption_of(dir.path()).unwrap(), Some(keyring.describe()));
+        let error = keyring.decrypt(1, b"key", &ciphertext).unwrap_err();
+        assert!(
+            matches!(&error, Error::Keys { what, .. } if what.contains("restore the key file"))
+        );
+        assert!(matches!(keyring.decrypt(1, b"key", &[1, 0]), Err(Error::Corrupt(_))));
     }
 
     #[test]
-    fn a_damaged_file_is_refused_by_its_line_and_tells_nothing() {
+    fn corrupt_key_file_error_names_the_line_but_not_the_secret() {
         let dir = tempfile::tempdir().unwrap();
-        drop(Vault::make(dir.path(), false).unwrap());
+        drop(Keyring::create(dir.path(), false).unwrap());
         let path = dir.path().join(KEYS_FILE);
         let text = std::fs::read_to_string(&path).unwrap();
         let secret = text.split_whitespace().last().unwrap().to_owned();
         let other = if secret.starts_with('A') { "B" } else { "A" };
         std::fs::write(&path, text.replace(&secret, &format!("{other}{}", &secret[1..]))).unwrap();
-        let error = Vault::read(dir.path()).err().unwrap().to_string();
+        let error = Keyring::read(dir.path()).err().unwrap().to_string();
         assert!(error.contains("line 2 is damaged"), "{error}");
         assert!(!error.contains(&secret[1..20]), "{error}");
         std::fs::write(&path, "").unwrap();
-        assert!(Vault::read(dir.path()).is_err());
+        assert!(Keyring::read(dir.path()).is_err());
     }
 }

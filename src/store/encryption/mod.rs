@@ -1,7 +1,7 @@
-//! Looks after the keys of this member's directory while the store runs.
+//! Encryption at rest: key rotation and background re-encryption.
 //!
-//! Why a task that starts by itself: a rotation that a restart cut off goes on, and a directory from
-//! before encryption is encrypted without anybody asking.
+//! The re-encryption task starts automatically. It resumes a rotation that a restart interrupted, and
+//! encrypts directories that were written without encryption.
 
 pub(super) mod keyring;
 
@@ -16,48 +16,53 @@ use super::encryption::keyring::Encryption;
 use super::error::Error;
 use crate::stdx::tasks::{RESTART, Tasks};
 
-/// How long to wait for room on the disk before more rows are written anew.
-const FULL_PAUSE: Duration = Duration::from_secs(30);
+/// How long re-encryption pauses when the disk is nearly full.
+const DISK_FULL_PAUSE: Duration = Duration::from_secs(30);
 
 impl Store {
-    /// How this member's data is encrypted on its disk, now and as it changes.
+    /// Subscribes to the encryption status of this member's data directory.
     pub fn encryption(&self) -> watch::Receiver<Option<Encryption>> {
         self.shared.encryption.subscribe()
     }
 
-    /// Makes a new key, with which everything is written from now on. What is there is written anew
-    /// in the background; then the older keys are forgotten ([`Encryption::is_settled`]).
+    /// Generates a new key for all later writes. Existing rows are re-encrypted in the background, and
+    /// then the old keys are deleted ([`Encryption::is_rotation_complete`]).
     pub async fn rotate_key(&self) -> Result<(), Error> {
         let disk = self.disk().ok_or(Error::Closed)?;
-        blocking(move || disk.renew_key()).await?;
-        self.tell_encryption();
+        blocking(move || disk.rotate_key()).await?;
+        self.publish_encryption();
         Ok(())
     }
 
-    /// The directory, which closes when the store's threads end and not with the last handle.
+    /// Returns the data directory, or `None` after the store's threads have closed it.
     fn disk(&self) -> Option<Arc<Disk>> {
         self.shared.disk.get().and_then(Weak::upgrade)
     }
 
-    fn tell_encryption(&self) {
+    fn publish_encryption(&self) {
         let Some(disk) = self.disk() else { return };
-        self.shared.encryption.send_if_modified(|known| {
-            // Asked in here: of two who tell at once, the later one knows what the other does.
+        self.shared.encryption.send_if_modified(|current| {
+            // Read the status under the channel's lock, so that concurrent callers cannot publish a stale
+            // one.
             let now = disk.encryption();
-            let changed = *known != now;
-            *known = now;
+            let changed = *current != now;
+            *current = now;
             changed
         });
     }
 
-    /// Writes rows anew until the newest key is the only one; false where the disk has no room.
-    async fn settle(&self, ends: impl Fn() -> bool + Send + 'static) -> Result<bool, Error> {
+    /// Re-encrypts rows until only the newest key is needed. Returns false if it stopped early because
+    /// the disk is nearly full or `cancelled` returned true.
+    async fn reencrypt(
+        &self,
+        cancelled: impl Fn() -> bool + Send + 'static,
+    ) -> Result<bool, Error> {
         let Some(disk) = self.disk() else { return Ok(true) };
         let shared = self.shared.clone();
-        let settle = move || disk.settle(&|| ends() || shared.is_disk_full());
-        let settled = blocking(settle).await?;
-        self.tell_encryption();
-        Ok(settled)
+        let reencrypt = move || disk.reencrypt(&|| cancelled() || shared.is_disk_full());
+        let done = blocking(reencrypt).await?;
+        self.publish_encryption();
+        Ok(done)
     }
 }
 
@@ -67,23 +72,24 @@ async fn blocking<T: Send + 'static>(
     tokio::task::spawn_blocking(work).await.map_err(|error| Error::Disk(error.to_string()))?
 }
 
-/// Starts the task that writes rows anew after a rotation.
+/// Starts the task that re-encrypts rows after a key rotation.
 pub(crate) fn spawn(store: &Store, tasks: &Tasks) {
-    store.tell_encryption();
+    store.publish_encryption();
     let store = store.clone();
     tasks.spawn("store keys", RESTART, move |stop| {
         let store = store.clone();
         async move {
             let mut state = store.encryption();
             loop {
-                let settled = state.borrow_and_update().as_ref().is_none_or(Encryption::is_settled);
+                let done =
+                    state.borrow_and_update().as_ref().is_none_or(Encryption::is_rotation_complete);
                 let mut pause = Duration::MAX;
-                if !settled {
-                    tracing::info!("rows of the store are written anew under its newest key");
-                    let ends = stop.clone();
-                    match store.settle(move || ends.is_cancelled()).await? {
-                        true => tracing::info!("every row is sealed with the store's newest key"),
-                        false => pause = FULL_PAUSE,
+                if !done {
+                    tracing::info!("re-encrypting the store with the newest key");
+                    let cancelled = stop.clone();
+                    match store.reencrypt(move || cancelled.is_cancelled()).await? {
+                        true => tracing::info!("finished re-encrypting the store"),
+                        false => pause = DISK_FULL_PAUSE,
                     }
                 }
                 tokio::select! {

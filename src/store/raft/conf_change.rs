@@ -1,13 +1,13 @@
-//! The leader's steps towards what is wished of the group's members.
+//! The leader's side of membership changes and leadership transfers.
 //!
-//! One change at a time, and only once an entry of the leader's own term is committed: before that,
-//! two leaders could each change the members by a step that the other does not know. Voters change
-//! by joint consensus, which raft-rs leaves by itself; a leader that ends between the two halves
-//! leaves that to the next one. A leader never removes itself: raft-rs 0.7 goes on leading a group
-//! that it is no part of, so another one leads first.
+//! Only one change runs at a time, and only after an entry of the leader's own term is committed. Before
+//! that, two leaders could each make a change that the other does not know about. Voters change by joint
+//! consensus, which raft-rs leaves automatically; if the leader fails in between, the next one completes
+//! the change. A leader transfers leadership before it is removed, because raft-rs 0.7 keeps leading a
+//! cluster that it is no longer a member of.
 //!
-//! A member that has lost its log is another one, and must join as such: it has forgotten what it
-//! acknowledged, and for whom it has voted.
+//! A member that lost its log has forgotten its acknowledgements and its vote, so it must rejoin with a
+//! new id.
 
 use ::raft::ProgressState;
 use ::raft::eraftpb::{
@@ -16,164 +16,182 @@ use ::raft::eraftpb::{
 use tokio::sync::oneshot;
 
 use super::node::{Node, raft_error};
-use super::wire::Wire;
+use super::wire::PeerMessage;
 use crate::store::error::Error;
-use crate::store::members::{Goal, Members, Progress, Step};
+use crate::store::members::{ChangeStatus, Members, MembershipGoal, Progress};
 
-/// Most members of any kind: each costs the leader a copy of every entry.
+/// The limit on voters plus learners. The leader sends every entry to each of them.
 const MEMBERS_MAX: usize = 16;
-/// Entries that a learner may lack to be made a voter: what it catches up with at once.
-const VOTER_BEHIND_MAX: u64 = 500;
+/// The maximum lag in entries at which a learner can be promoted. It catches up that much quickly.
+const PROMOTION_LAG_MAX: u64 = 500;
 
-/// Since when a voter's removal is asked for, in ticks.
-pub(super) struct Removal {
+/// The ticks of the first and the latest request to remove a voter.
+pub(super) struct PendingRemoval {
     first: u64,
     last: u64,
 }
 
-/// What stands against a removal.
-enum Objection {
-    /// For good.
-    Refusal(String),
-    /// Too few of the others have answered since; they still have time.
-    Unheard,
+/// Why a voter cannot be removed.
+enum RemovalBlocker {
+    /// The request fails with this reason.
+    Rejected(String),
+    /// Too few of the other voters have responded since the request, but they still have time.
+    AwaitingResponses,
 }
 
 impl Node {
-    /// Someone here wishes something: the leader takes the next step.
-    pub(super) fn reach(&mut self, goal: Goal, reply: oneshot::Sender<Step>) -> Result<(), Error> {
+    /// Handles a local membership request: takes the next step, or forwards it to the leader.
+    pub(super) fn request_membership_change(
+        &mut self,
+        goal: MembershipGoal,
+        reply: oneshot::Sender<ChangeStatus>,
+    ) -> Result<(), Error> {
         if self.is_leader() {
-            let step = self.step_towards(goal)?;
-            let _ = reply.send(step);
+            let status = self.next_membership_step(goal)?;
+            let _ = reply.send(status);
             return Ok(());
         }
-        // Without a leader the reply is dropped: whoever asks does so again.
+        // Without a leader, drop the reply channel. The caller retries.
         let Some(leader) = self.leader() else { return Ok(()) };
-        let question = self.next_question;
-        self.next_question += 1;
-        self.questions.retain(|_, reply| !reply.is_closed());
-        self.questions.insert(question, reply);
-        self.tell(leader, &Wire::Reach { question, goal });
+        let request_id = self.next_request_id;
+        self.next_request_id += 1;
+        self.membership_requests.retain(|_, reply| !reply.is_closed());
+        self.membership_requests.insert(request_id, reply);
+        self.send_to(leader, &PeerMessage::MembershipRequest { request_id, goal });
         Ok(())
     }
 
-    /// A member passes on such a wish.
-    pub(super) fn reach_for(&mut self, from: u64, question: u64, goal: Goal) -> Result<(), Error> {
+    /// Handles a membership request forwarded by another member.
+    pub(super) fn handle_membership_request(
+        &mut self,
+        from: u64,
+        request_id: u64,
+        goal: MembershipGoal,
+    ) -> Result<(), Error> {
         if self.is_leader() {
-            let step = self.step_towards(goal)?;
-            self.tell(from, &Wire::Step { question, step });
+            let status = self.next_membership_step(goal)?;
+            self.send_to(from, &PeerMessage::MembershipResponse { request_id, status });
         }
         Ok(())
     }
 
-    fn step_towards(&mut self, goal: Goal) -> Result<Step, Error> {
+    fn next_membership_step(&mut self, goal: MembershipGoal) -> Result<ChangeStatus, Error> {
         let members = self.members();
-        let refuse = |why: String| Ok(Step::Refused(why));
+        let reject = |reason: String| Ok(ChangeStatus::Rejected(reason));
         let busy = !self.raw.raft.commit_to_current_term()
             || self.raw.raft.has_pending_conf()
             || !members.outgoing.is_empty()
-            || !self.takes_writes();
-        let (id, kind, votes) = match goal {
-            Goal::Learner(0) => return refuse("0 is no member's id".to_owned()),
-            Goal::Learner(id) if members.contains(id) => return Ok(Step::Reached),
-            Goal::Learner(_) if members.ids().count() >= MEMBERS_MAX => {
-                return refuse(format!("the group has {MEMBERS_MAX} members, which is the most"));
+            || !self.accepts_writes();
+        let (id, kind, changes_voters) = match goal {
+            MembershipGoal::Learner(0) => return reject("the member id must not be 0".to_owned()),
+            MembershipGoal::Learner(id) if members.contains(id) => return Ok(ChangeStatus::Done),
+            MembershipGoal::Learner(_) if members.ids().count() >= MEMBERS_MAX => {
+                return reject(format!(
+                    "the cluster already has the maximum of {MEMBERS_MAX} members"
+                ));
             }
-            Goal::Learner(id) => (id, ConfChangeType::AddLearnerNode, false),
-            Goal::Voter(id) if members.voters.contains(&id) => return Ok(Step::Reached),
-            Goal::Voter(id) if !members.contains(id) => {
-                return refuse(format!("{id} is no member: add it as a learner first"));
+            MembershipGoal::Learner(id) => (id, ConfChangeType::AddLearnerNode, false),
+            MembershipGoal::Voter(id) if members.voters.contains(&id) => {
+                return Ok(ChangeStatus::Done);
             }
-            Goal::Voter(id) => match self.behind(id) {
-                Some(entries) => return Ok(Step::Behind { id, entries }),
+            MembershipGoal::Voter(id) if !members.contains(id) => {
+                return reject(format!("{id} is not a member: add it as a learner first"));
+            }
+            MembershipGoal::Voter(id) => match self.promotion_lag(id) {
+                Some(entries) => return Ok(ChangeStatus::Behind { id, entries }),
                 None => (id, ConfChangeType::AddNode, true),
             },
-            Goal::Gone(id) if !members.contains(id) => return Ok(Step::Reached),
-            Goal::Gone(id) if members.voters.contains(&id) => {
-                match self.objection(&members, id) {
-                    Some(Objection::Refusal(why)) => return refuse(why),
-                    Some(Objection::Unheard) => return Ok(Step::Taken),
+            MembershipGoal::Removed(id) if !members.contains(id) => return Ok(ChangeStatus::Done),
+            MembershipGoal::Removed(id) if members.voters.contains(&id) => {
+                match self.removal_blocker(&members, id) {
+                    Some(RemovalBlocker::Rejected(reason)) => return reject(reason),
+                    Some(RemovalBlocker::AwaitingResponses) => return Ok(ChangeStatus::InProgress),
                     None => {}
                 }
                 if id == self.config.node_id {
-                    return self.hand_over(&members, None);
+                    return self.transfer_leadership(&members, None);
                 }
                 (id, ConfChangeType::RemoveNode, true)
             }
-            Goal::Gone(id) => (id, ConfChangeType::RemoveNode, false),
-            Goal::Leader(to) => return self.hand_over(&members, to),
+            MembershipGoal::Removed(id) => (id, ConfChangeType::RemoveNode, false),
+            MembershipGoal::Leader(to) => return self.transfer_leadership(&members, to),
         };
         if busy {
-            return Ok(Step::Taken);
+            return Ok(ChangeStatus::InProgress);
         }
-        tracing::info!(member = id, ?kind, "changing the group's members");
+        tracing::info!(member = id, ?kind, "proposing membership change");
         let single = ConfChangeSingle { change_type: kind.into(), node_id: id };
         let mut change = ConfChangeV2 { changes: vec![single], ..ConfChangeV2::default() };
-        if votes {
+        if changes_voters {
             change.set_transition(ConfChangeTransition::Implicit);
         }
         match self.raw.propose_conf_change(Vec::new(), change) {
-            Ok(()) | Err(::raft::Error::ProposalDropped) => Ok(Step::Taken),
+            Ok(()) | Err(::raft::Error::ProposalDropped) => Ok(ChangeStatus::InProgress),
             Err(error) => Err(raft_error(error)),
         }
     }
 
-    /// How many entries a learner lacks, where that is too many for a voter.
-    fn behind(&self, id: u64) -> Option<u64> {
+    /// Returns a learner's lag in entries if it is not ready to be promoted.
+    fn promotion_lag(&self, id: u64) -> Option<u64> {
         let progress = self.raw.raft.prs().get(id)?;
         let entries = self.raw.raft.raft_log.last_index().saturating_sub(progress.matched);
-        let follows = progress.state == ProgressState::Replicate && self.is_active(id);
-        (!follows || entries > VOTER_BEHIND_MAX).then_some(entries)
+        let is_replicating = progress.state == ProgressState::Replicate && self.is_active(id);
+        (!is_replicating || entries > PROMOTION_LAG_MAX).then_some(entries)
     }
 
-    /// Why a voter must not be removed, or not yet. Only who has answered since the question counts:
-    /// one that has just died was heard of a moment ago too, and with it goes the majority.
-    fn objection(&mut self, members: &Members, id: u64) -> Option<Objection> {
-        let own = self.config.node_id;
+    /// Checks that the remaining voters have a quorum. Only responses after the request count: a voter
+    /// that has just died was also active recently, and counting it could lose the quorum.
+    fn removal_blocker(&mut self, members: &Members, id: u64) -> Option<RemovalBlocker> {
+        let self_id = self.config.node_id;
         let rest: Vec<u64> = members.voters.iter().copied().filter(|voter| *voter != id).collect();
         if rest.is_empty() {
-            return Some(Objection::Refusal(format!("{id} is the last voter")));
+            return Some(RemovalBlocker::Rejected(format!("{id} is the last voter")));
         }
-        let patience = self.config.election_ticks as u64;
+        let timeout = self.config.election_ticks as u64;
         let now = self.ticks;
-        self.removals.retain(|_, asked| now - asked.last <= patience);
+        self.removals.retain(|_, removal| now - removal.last <= timeout);
         let removal = self.removals.remove(&id).unwrap_or_else(|| {
             self.raw.ping();
-            Removal { first: now, last: now }
+            PendingRemoval { first: now, last: now }
         });
-        // What came within the next tick may have been under way when the question came.
-        let has_answered = |voter: &u64| {
-            *voter == own || self.heard.get(voter).is_some_and(|tick| *tick > removal.first + 1)
+        // A message in the first tick after the request may have been sent before it.
+        let has_responded = |voter: &u64| {
+            *voter == self_id
+                || self.last_heard.get(voter).is_some_and(|tick| *tick > removal.first + 1)
         };
-        let active = rest.iter().filter(|voter| has_answered(voter)).count();
+        let active = rest.iter().filter(|voter| has_responded(voter)).count();
         let (all, needed) = (rest.len(), rest.len() / 2 + 1);
         if active >= needed {
             return None;
         }
-        if now - removal.first <= patience {
-            self.removals.insert(id, Removal { last: now, ..removal });
-            return Some(Objection::Unheard);
+        if now - removal.first <= timeout {
+            self.removals.insert(id, PendingRemoval { last: now, ..removal });
+            return Some(RemovalBlocker::AwaitingResponses);
         }
-        Some(Objection::Refusal(format!(
+        Some(RemovalBlocker::Rejected(format!(
             "without {id} only {active} of {all} voters would answer, and {needed} are needed: \
              remove those that do not answer first"
         )))
     }
 
-    /// Starts to hand leadership to `to`, or to who is furthest.
-    pub(super) fn hand_over(&mut self, members: &Members, to: Option<u64>) -> Result<Step, Error> {
-        let own = self.config.node_id;
-        if to == Some(own) {
-            return Ok(Step::Reached);
+    /// Starts a leadership transfer to `to`, or to the most up-to-date active voter.
+    pub(super) fn transfer_leadership(
+        &mut self,
+        members: &Members,
+        to: Option<u64>,
+    ) -> Result<ChangeStatus, Error> {
+        let self_id = self.config.node_id;
+        if to == Some(self_id) {
+            return Ok(ChangeStatus::Done);
         }
         let matched = |id: u64| self.raw.raft.prs().get(id).map_or(0, |progress| progress.matched);
-        let others = || members.voters.iter().copied().filter(|id| *id != own);
+        let others = || members.voters.iter().copied().filter(|id| *id != self_id);
         let target = match to {
             None if others().next().is_none() => {
-                return Ok(Step::Refused("there is no other voter".to_owned()));
+                return Ok(ChangeStatus::Rejected("there is no other voter".to_owned()));
             }
             Some(id) if !members.voters.contains(&id) => {
-                return Ok(Step::Refused(format!("{id} is no voter")));
+                return Ok(ChangeStatus::Rejected(format!("{id} is not a voter")));
             }
             Some(id) => Some(id),
             None => others().filter(|id| self.is_active(*id)).max_by_key(|id| matched(*id)),
@@ -181,51 +199,53 @@ impl Node {
         if let Some(target) = target {
             self.raw.transfer_leader(target);
         }
-        Ok(Step::Taken)
+        Ok(ChangeStatus::InProgress)
     }
 
-    /// Whether a message is not for this member because its log may be lost: one without any gives
-    /// no vote. Who surely has lost entries must end.
-    pub(super) fn has_forgotten(&self, message: &Message) -> Result<bool, Error> {
+    /// Guards against a lost log. Returns true if the message is a vote request that must be dropped
+    /// because the log is empty. Fails if the message proves that acknowledged entries are missing.
+    pub(super) fn check_lost_log(&self, message: &Message) -> Result<bool, Error> {
         let last = self.raw.raft.raft_log.last_index();
         match message.get_msg_type() {
             MessageType::MsgRequestVote | MessageType::MsgRequestPreVote => Ok(last == 0),
-            // A leader speaks of no more than was acknowledged here. raft-rs would panic.
+            // A heartbeat never commits more than this member acknowledged. raft-rs would panic.
             MessageType::MsgHeartbeat if message.commit > last => Err(Error::Corrupt(format!(
-                "log entry {} was here once, and now the log ends at {last}; remove this member, \
-                 and let it join anew with an empty data directory",
+                "this member acknowledged log entry {}, but its log now ends at {last}; remove the \
+                 member and rejoin it with an empty data directory",
                 message.commit
             ))),
             _ => Ok(false),
         }
     }
 
-    /// The next voter by number that was heard of, going round.
+    /// Returns the next active voter in id order, wrapping around.
     pub(super) fn next_active(&self, members: &Members) -> Option<u64> {
-        let own = self.config.node_id;
-        let others = members.voters.iter().copied().filter(|id| *id != own && self.is_active(*id));
-        others.min_by_key(|id| (*id < own, *id))
+        let self_id = self.config.node_id;
+        let others =
+            members.voters.iter().copied().filter(|id| *id != self_id && self.is_active(*id));
+        others.min_by_key(|id| (*id < self_id, *id))
     }
 
-    /// Whether a member was heard of within an election timeout.
+    /// Returns whether a member sent a message within the last election timeout.
     fn is_active(&self, id: u64) -> bool {
-        let recent = |heard: &u64| self.ticks - heard <= self.config.election_ticks as u64;
-        id == self.config.node_id || self.heard.get(&id).is_some_and(recent)
+        let recent =
+            |last_heard: &u64| self.ticks - last_heard <= self.config.election_ticks as u64;
+        id == self.config.node_id || self.last_heard.get(&id).is_some_and(recent)
     }
 
-    /// Shows how far everyone is.
-    pub(super) fn tell_progress(&self) {
-        let mut shown = Vec::new();
+    /// Publishes the replication progress of all members.
+    pub(super) fn publish_progress(&self) {
+        let mut members = Vec::new();
         if self.is_leader() {
             let last = self.raw.raft.raft_log.last_index();
-            shown.extend(self.raw.raft.prs().iter().map(|(id, progress)| Progress {
+            members.extend(self.raw.raft.prs().iter().map(|(id, progress)| Progress {
                 id: *id,
                 matched: progress.matched,
                 behind: last.saturating_sub(progress.matched),
                 active: self.is_active(*id),
             }));
-            shown.sort_unstable_by_key(|progress| progress.id);
+            members.sort_unstable_by_key(|progress| progress.id);
         }
-        *self.shared.progress.lock() = shown;
+        *self.shared.progress.lock() = members;
     }
 }

@@ -1,11 +1,10 @@
-//! Whether all members hold the same: each hashes its state as it is after the same log entry.
+//! The periodic consistency check: all members hash their state at the same log index and compare.
 //!
-//! Why a log entry: it names a moment that every member comes by. The state at that moment never
-//! changes, so the hash is computed beside everything else. Everyone hears every hash: any member
-//! can tell of a difference, and whoever leads next knows of it. The leader acts. Where more than
-//! half of the members agree, one that does not gets the state anew; a leader that is the odd one
-//! out hands over first. Without such a majority nobody can say who is right: that is only shown,
-//! until one that was away is back and decides it.
+//! The leader proposes a marker entry. The state at that index is immutable, so it is hashed in the
+//! background. Each hash is sent to all members, so that any of them can raise the alarm and the next
+//! leader knows about it. If a majority agrees, the leader tells each diverged member to request a
+//! snapshot; a diverged leader transfers leadership first. Without a majority the mismatch is only
+//! reported, until an absent member returns and breaks the tie.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -13,47 +12,46 @@ use std::sync::Arc;
 use sha2::{Digest, Sha256};
 
 use super::node::{Node, raft_error};
-use super::wire::Wire;
+use super::wire::PeerMessage;
 use crate::store::encoding::rows::{self, Row};
 use crate::store::error::Error;
 use crate::store::members::Consistency;
 use crate::store::raft::Input;
 use crate::store::state::machine::State;
 
-/// The context of the log entry at which everyone looks.
+/// The context of the marker entry at which all members hash their state.
 pub(super) const CONTEXT: &[u8] = b"check";
-/// Bytes of rows hashed at a time.
-const PIECE_BYTES: usize = 256 * 1024;
+/// The number of bytes of rows hashed at a time.
+const CHUNK_BYTES: usize = 256 * 1024;
 
 pub(in crate::store) type Hash = [u8; 32];
 
-/// What a member's state looked like.
-struct Found {
+/// The latest hash reported by a member.
+struct MemberHash {
     index: u64,
     hash: Hash,
     agrees: Option<bool>,
 }
 
-/// Checks of the group.
+/// The state of the consistency checks on this member.
 #[derive(Default)]
-pub(super) struct Checks {
-    /// The tick of the last one.
-    began: u64,
-    /// A hash is being computed here.
+pub(super) struct HashChecks {
+    /// The tick of the last check.
+    last_check_tick: u64,
+    /// Whether this member is computing a hash.
     running: bool,
-    /// By member, as heard here.
-    found: BTreeMap<u64, Found>,
-    /// This member is the odd one out: it wants the state anew.
-    pub(super) distrusted: bool,
-    /// Where the log ended at the start. Before that, this member may have less history than it had
-    /// when it came by for the first time (`unwritten`).
-    started_at: u64,
+    /// The hashes received, by member id.
+    hashes: BTreeMap<u64, MemberHash>,
+    /// This member's state differs from the majority's, so it needs a snapshot.
+    pub(super) diverged: bool,
+    /// The last log index at startup. Earlier markers are skipped, because during replay this member may
+    /// have less history than it originally had (see `disk::deferred_writes`).
+    startup_index: u64,
 }
 
-impl Checks {
-    /// For a member whose log ended there at its start.
-    pub(super) fn new(started_at: u64) -> Self {
-        Self { started_at, ..Self::default() }
+impl HashChecks {
+    pub(super) fn new(startup_index: u64) -> Self {
+        Self { startup_index, ..Self::default() }
     }
 }
 
@@ -61,7 +59,7 @@ fn hash(state: &State) -> Result<Hash, Error> {
     let mut hasher = Sha256::new();
     let mut cursor = Some(Vec::new());
     while let Some(from) = cursor {
-        cursor = rows::after(state, &from, PIECE_BYTES, |row| {
+        cursor = rows::page(state, &from, CHUNK_BYTES, |row| {
             if let Row::Put(table, key, value) = row {
                 hasher.update([table as u8]);
                 for part in [key, value] {
@@ -75,32 +73,32 @@ fn hash(state: &State) -> Result<Hash, Error> {
 }
 
 impl Node {
-    /// Puts the entry into the log at which everyone looks, when it is time.
-    pub(super) fn begin_check(&mut self) -> Result<(), Error> {
-        if self.ticks - self.checks.began < self.config.check_ticks {
+    /// Proposes a marker entry if a check is due.
+    pub(super) fn propose_check(&mut self) -> Result<(), Error> {
+        if self.ticks - self.checks.last_check_tick < self.config.check_ticks {
             return Ok(());
         }
-        if self.compared().len() < 2 {
-            // There is nobody left to differ from.
-            self.checks.found.clear();
-            self.tell_consistency();
+        if self.checked_members().len() < 2 {
+            // There is no other member to compare with.
+            self.checks.hashes.clear();
+            self.publish_consistency();
             return Ok(());
         }
-        if !self.takes_writes() {
+        if !self.accepts_writes() {
             return Ok(());
         }
-        self.checks.began = self.ticks;
+        self.checks.last_check_tick = self.ticks;
         match self.raw.propose(CONTEXT.to_vec(), Vec::new()) {
             Ok(()) | Err(::raft::Error::ProposalDropped) => Ok(()),
             Err(error) => Err(raft_error(error)),
         }
     }
 
-    /// That entry came by: hashes the state after it, on a thread of its own.
-    pub(super) fn check(&mut self, state: Arc<State>) -> Result<(), Error> {
-        // Whoever leads next begins a whole interval later.
-        self.checks.began = self.ticks;
-        if state.index < self.checks.started_at {
+    /// Hashes the state at a marker entry on a helper thread.
+    pub(super) fn hash_state(&mut self, state: Arc<State>) -> Result<(), Error> {
+        // If this member becomes leader, its next check is a full interval from now.
+        self.checks.last_check_tick = self.ticks;
+        if state.index < self.checks.startup_index {
             return Ok(());
         }
         if std::mem::replace(&mut self.checks.running, true) {
@@ -113,96 +111,104 @@ impl Node {
         self.helpers.start("store-check", Box::new(job))
     }
 
-    /// This member's hash is there: for everyone.
-    pub(super) fn hashed(&mut self, index: u64, hash: Result<Hash, Error>) -> Result<(), Error> {
+    /// Sends this member's hash to all others and records it.
+    pub(super) fn broadcast_hash(
+        &mut self,
+        index: u64,
+        hash: Result<Hash, Error>,
+    ) -> Result<(), Error> {
         self.checks.running = false;
-        let (own, hash) = (self.config.node_id, hash?);
-        for id in self.compared().into_iter().filter(|id| *id != own) {
-            self.tell(id, &Wire::Hash { index, hash });
+        let (self_id, hash) = (self.config.node_id, hash?);
+        for id in self.checked_members().into_iter().filter(|id| *id != self_id) {
+            self.send_to(id, &PeerMessage::Hash { index, hash });
         }
-        self.compare(own, index, hash)
+        self.record_hash(self_id, index, hash)
     }
 
-    /// Whose states should be the same.
-    fn compared(&self) -> BTreeSet<u64> {
+    /// Returns the members whose states must match.
+    fn checked_members(&self) -> BTreeSet<u64> {
         self.members().ids().collect()
     }
 
-    /// Hears a member's hash: says of everyone what can be known by now, and the leader mends.
-    pub(super) fn compare(&mut self, id: u64, index: u64, hash: Hash) -> Result<(), Error> {
-        let members = self.compared();
-        let found = &mut self.checks.found;
-        found.retain(|id, _| members.contains(id));
-        // Who was held up or started anew may speak of an entry that the others have left behind.
-        let is_late = found.values().any(|known| known.index > index);
+    /// Records a member's hash and updates all verdicts. On the leader, also repairs diverged members.
+    pub(super) fn record_hash(&mut self, id: u64, index: u64, hash: Hash) -> Result<(), Error> {
+        let members = self.checked_members();
+        let hashes = &mut self.checks.hashes;
+        hashes.retain(|id, _| members.contains(id));
+        // A slow or restarted member may report a hash for an earlier check.
+        let is_late = hashes.values().any(|reported| reported.index > index);
         if is_late || !members.contains(&id) {
             return Ok(());
         }
-        let before = found.get(&id).and_then(|known| known.agrees);
-        found.insert(id, Found { index, hash, agrees: before });
-        let here: Vec<Hash> =
-            found.values().filter(|known| known.index == index).map(|known| known.hash).collect();
-        let count = |hash: &Hash| here.iter().filter(|other| *other == hash).count();
-        let right = here.iter().find(|hash| count(hash) * 2 > members.len());
-        let differ = here.iter().any(|other| *other != hash);
-        let mut odd = Vec::new();
-        for (id, known) in found.iter_mut() {
-            let verdict = match right {
-                Some(right) => Some(known.hash == *right),
-                // Nobody can say who is right, or not yet.
+        let before = hashes.get(&id).and_then(|reported| reported.agrees);
+        hashes.insert(id, MemberHash { index, hash, agrees: before });
+        let current: Vec<Hash> = hashes
+            .values()
+            .filter(|reported| reported.index == index)
+            .map(|reported| reported.hash)
+            .collect();
+        let count = |hash: &Hash| current.iter().filter(|other| *other == hash).count();
+        let majority = current.iter().find(|hash| count(hash) * 2 > members.len());
+        let differ = current.iter().any(|other| *other != hash);
+        let mut mismatched = Vec::new();
+        for (id, reported) in hashes.iter_mut() {
+            let verdict = match majority {
+                Some(majority) => Some(reported.hash == *majority),
+                // No hash has a majority, at least not yet.
                 None => differ.then_some(false),
             };
-            let verdict = verdict.filter(|_| known.index == index);
+            let verdict = verdict.filter(|_| reported.index == index);
             if verdict == Some(false) {
-                odd.push(*id);
+                mismatched.push(*id);
             }
-            // Who was the same and is silent now may be so no more; who was not stays known for it.
-            known.agrees = verdict.or(known.agrees.filter(|same| !same));
+            // Reset a matching member to unknown if it sent no hash. A mismatch stays until it is
+            // disproved.
+            reported.agrees = verdict.or(reported.agrees.filter(|same| !same));
         }
-        let certain = right.is_some();
-        self.tell_consistency();
-        if !self.is_leader() || odd.is_empty() {
+        let has_majority = majority.is_some();
+        self.publish_consistency();
+        if !self.is_leader() || mismatched.is_empty() {
             return Ok(());
         }
-        if !certain {
-            tracing::error!(index, members = ?odd, "states differ: nobody can say who is right");
+        if !has_majority {
+            tracing::error!(index, members = ?mismatched, "state hashes differ and none has a majority");
             return Ok(());
         }
-        for id in odd {
-            tracing::error!(member = id, index, "a member's state differs from the others'");
-            self.mend(id)?;
+        for id in mismatched {
+            tracing::error!(member = id, index, "member's state hash differs from the majority");
+            self.repair(id)?;
         }
         Ok(())
     }
 
-    fn mend(&mut self, id: u64) -> Result<(), Error> {
+    fn repair(&mut self, id: u64) -> Result<(), Error> {
         if id != self.config.node_id {
-            self.tell(id, &Wire::Distrust);
+            self.send_to(id, &PeerMessage::HashMismatch);
             return Ok(());
         }
-        self.checks.distrusted = true;
-        self.hand_over(&self.members(), None).map(|_| ())
+        self.checks.diverged = true;
+        self.transfer_leadership(&self.members(), None).map(|_| ())
     }
 
-    /// The leader says that this member's state differs from the others'.
-    pub(super) fn distrust(&mut self, from: u64) {
+    /// Handles the leader's report that this member's state differs from the majority's.
+    pub(super) fn handle_hash_mismatch(&mut self, from: u64) {
         if self.leader() == Some(from) && !self.is_leader() {
-            tracing::error!("this member's state differs from the others': it is replaced");
-            self.checks.distrusted = true;
+            tracing::error!("local state hash differs from the majority, requesting a snapshot");
+            self.checks.diverged = true;
         }
     }
 
-    fn tell_consistency(&self) {
-        let found = self.checks.found.iter();
-        let shown = found.map(|(id, found)| Consistency {
+    fn publish_consistency(&self) {
+        let hashes = self.checks.hashes.iter();
+        let results = hashes.map(|(id, hashes)| Consistency {
             id: *id,
-            index: found.index,
-            agrees: found.agrees,
+            index: hashes.index,
+            agrees: hashes.agrees,
         });
-        let shown: Vec<Consistency> = shown.collect();
-        self.shared.consistency.send_if_modified(|known| {
-            let changed = *known != shown;
-            *known = shown;
+        let results: Vec<Consistency> = results.collect();
+        self.shared.consistency.send_if_modified(|reported| {
+            let changed = *reported != results;
+            *reported = results;
             changed
         });
     }

@@ -1,54 +1,53 @@
-//! How long a member waits for a leader before it calls an election.
+//! An election timeout that adapts to slow disks and starved machines.
 //!
-//! Why not always the same: where disks stall for a second, a timeout of a second means a new leader
-//! each time, and none gets anything done. A member that is held up itself again and again (slow
-//! syncs, a starved machine), or hears a leader that goes on leading only in long intervals, waits
-//! longer, up to [`FACTOR_MAX`] times. It forgets again within two windows. Why only the third time:
-//! one pause, or a leader that dies, must not make the next failure last longer. A leader gives its
-//! followers the same time before it concludes that it is alone.
+//! If disks stall for a second, a fixed one-second timeout causes endless elections. A member that
+//! repeatedly stalls itself, or sees long gaps between messages from a live leader, therefore raises its
+//! timeout by up to [`FACTOR_MAX`] times. The increase expires within two windows. It takes three delays,
+//! so that a single pause or leader failure does not slow down the next failover. A leader extends its
+//! quorum check by the same factor.
 
-/// How many times longer than usual at most.
+/// The maximum multiplier of the election timeout.
 pub(super) const FACTOR_MAX: u64 = 4;
-/// How many times a silence that was no failure.
+/// The timeout is at least this multiple of the observed delay.
 const MARGIN: u64 = 2;
-/// Silences as long as this many are needed.
-const TIMES: usize = 3;
-/// Ticks over which silences are remembered, once or twice.
+/// The number of delays that must be observed before the timeout grows.
+const SAMPLES: usize = 3;
+/// The length of a window in ticks. Delays count in their own window and the next.
 const WINDOW_TICKS: u64 = 300;
 
-/// What silences a member has seen lately.
+/// Tracks recent delays to derive the election timeout multiplier.
 #[derive(Default)]
-pub(super) struct Pace {
-    /// The longest ones of this window and of the one before, in ticks, longest first.
-    longest: [[u64; TIMES]; 2],
+pub(super) struct AdaptiveTimeout {
+    /// The longest delays in ticks of the current and the previous window, longest first.
+    longest: [[u64; SAMPLES]; 2],
     window: u64,
 }
 
-impl Pace {
-    /// The same leader was heard again, or this member went on, after so many ticks.
-    pub(super) fn note(&mut self, now: u64, silence: u64, usual: u64) {
-        self.turn(now);
+impl AdaptiveTimeout {
+    /// Records a gap between messages of the same leader, or a stall of this member, in ticks.
+    pub(super) fn record(&mut self, now: u64, delay: u64, base: u64) {
+        self.advance_window(now);
         let longest = &mut self.longest[0];
-        // Longer ones are failures, not slowness.
-        if silence <= usual * FACTOR_MAX && silence > longest[TIMES - 1] {
-            longest[TIMES - 1] = silence;
+        // Longer delays are failures, not slowness.
+        if delay <= base * FACTOR_MAX && delay > longest[SAMPLES - 1] {
+            longest[SAMPLES - 1] = delay;
             longest.sort_unstable_by(|one, other| other.cmp(one));
         }
     }
 
-    /// How many times longer than `usual` to wait.
-    pub(super) fn factor(&mut self, now: u64, usual: u64) -> u64 {
-        self.turn(now);
+    /// Returns the multiplier for the `base` timeout.
+    pub(super) fn factor(&mut self, now: u64, base: u64) -> u64 {
+        self.advance_window(now);
         let mut all = self.longest.concat();
         all.sort_unstable_by(|one, other| other.cmp(one));
-        (all[TIMES - 1] * MARGIN).div_ceil(usual).clamp(1, FACTOR_MAX)
+        (all[SAMPLES - 1] * MARGIN).div_ceil(base).clamp(1, FACTOR_MAX)
     }
 
-    fn turn(&mut self, now: u64) {
+    fn advance_window(&mut self, now: u64) {
         let window = now / WINDOW_TICKS;
         match window - self.window {
             0 => {}
-            1 => self.longest = [[0; TIMES], self.longest[0]],
+            1 => self.longest = [[0; SAMPLES], self.longest[0]],
             _ => self.longest = Default::default(),
         }
         self.window = window;
@@ -60,18 +59,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn repeated_silences_widen_the_timeout_up_to_a_bound_and_are_forgotten() {
-        let mut pace = Pace::default();
-        let mut note = |now, silences: &[u64]| {
-            silences.iter().for_each(|silence| pace.note(now, *silence, 10));
-            pace.factor(now, 10)
+    fn repeated_delays_raise_the_timeout_up_to_a_limit_and_expire() {
+        let mut timeout = AdaptiveTimeout::default();
+        let mut record = |now, delays: &[u64]| {
+            delays.iter().for_each(|delay| timeout.record(now, *delay, 10));
+            timeout.factor(now, 10)
         };
-        assert_eq!(note(1, &[2, 2, 2, 3, 5]), 1, "heartbeats as they should be");
-        assert_eq!(note(2, &[30, 30]), 1, "twice is an accident");
-        assert_eq!(note(3, &[8]), 2);
-        assert_eq!(note(4, &[30]), FACTOR_MAX);
-        assert_eq!(note(WINDOW_TICKS + 2, &[]), FACTOR_MAX);
-        assert_eq!(note(2 * WINDOW_TICKS, &[]), 1);
-        assert_eq!(note(2 * WINDOW_TICKS, &[41, 41, 41]), 1, "those were dead");
+        assert_eq!(record(1, &[2, 2, 2, 3, 5]), 1, "normal heartbeat intervals");
+        assert_eq!(record(2, &[30, 30]), 1, "two delays are not enough");
+        assert_eq!(record(3, &[8]), 2);
+        assert_eq!(record(4, &[30]), FACTOR_MAX);
+        assert_eq!(record(WINDOW_TICKS + 2, &[]), FACTOR_MAX);
+        assert_eq!(record(2 * WINDOW_TICKS, &[]), 1);
+        assert_eq!(record(2 * WINDOW_TICKS, &[41, 41, 41]), 1, "very long delays are failures");
     }
 }

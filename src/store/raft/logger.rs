@@ -1,6 +1,4 @@
-//! raft-rs speaks slog; this hands its records to tracing.
-//!
-//! Why not drop them: an election that goes wrong is explained nowhere else.
+//! Forwards the slog records of raft-rs to tracing. They are the only explanation of a failed election.
 
 use slog::{Drain, Level, Logger, Never, OwnedKVList, Record, o};
 
@@ -22,7 +20,7 @@ impl Drain for ToTracing {
     }
 }
 
-/// A logger for a Raft node.
+/// Returns the logger to pass to raft-rs.
 pub(super) fn logger() -> Logger {
     Logger::root(ToTracing, o!())
 }

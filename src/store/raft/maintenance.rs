@@ -1,7 +1,6 @@
-//! Housekeeping of the Raft thread: the log's length, and memory that traffic has left behind.
+//! Periodic work on the Raft thread: log truncation, and flushing memtables when idle.
 //!
-//! Why here and not in the disk layer: only who knows the log's entries knows which part of it is
-//! still needed.
+//! This is not in the disk layer, because only the Raft thread knows which entries are still needed.
 
 use std::sync::atomic::Ordering;
 
@@ -9,78 +8,78 @@ use super::node::Node;
 use crate::store::error::Error;
 use crate::store::state::apply::Work;
 
-/// Entries that stay in the log below the flushed index, for followers a little behind.
+/// The number of flushed entries retained for followers that lag slightly.
 const LOG_TAIL_ENTRIES: u64 = 1_000;
-/// How many times longer the log may grow while a member is being given the state: it goes on from
-/// there.
-const HELD_FACTOR: u64 = 4;
-/// Ticks between looks at the figures while the log is short.
-const LOOK_TICKS: u64 = 10;
-/// How often to look whether traffic is low.
-const CALM_TICKS: u64 = 100;
-/// Transactions between two looks that still count as low traffic.
-const CALM_TXNS_MAX: u64 = 1_000;
-/// Unflushed memory that low traffic may keep.
-const CALM_MEMORY_BYTES: u64 = 3 * 1024 * 1024;
+/// The factor by which the log may exceed its limits during a snapshot transfer. The receiver needs the
+/// entries that follow the snapshot.
+const SNAPSHOT_LOG_FACTOR: u64 = 4;
+/// Ticks between updates of the log metrics while the log is within its limits.
+const METRICS_TICKS: u64 = 10;
+/// Ticks between idle checks.
+const IDLE_CHECK_TICKS: u64 = 100;
+/// The store is idle if it applies fewer transactions than this between two idle checks.
+const IDLE_TXNS_MAX: u64 = 1_000;
+/// The amount of unflushed memory that an idle store may retain.
+const IDLE_MEMORY_BYTES: u64 = 3 * 1024 * 1024;
 
 impl Node {
-    /// Lets go of memtables that little traffic has filled slowly: an idle store stays small.
-    pub(super) fn flush_when_calm(&mut self) -> Result<(), Error> {
-        if !self.ticks.is_multiple_of(CALM_TICKS) {
+    /// Flushes memtables that light traffic has slowly filled, so that an idle store uses little memory.
+    pub(super) fn flush_if_idle(&mut self) -> Result<(), Error> {
+        if !self.ticks.is_multiple_of(IDLE_CHECK_TICKS) {
             return Ok(());
         }
         let txns = self.shared.counters.txns.load(Ordering::Relaxed);
-        let calm = txns - self.calm_txns < CALM_TXNS_MAX;
-        self.calm_txns = txns;
-        if calm && !self.shared.is_disk_cramped() && self.disk.memory_bytes() > CALM_MEMORY_BYTES {
+        let idle = txns - self.idle_check_txns < IDLE_TXNS_MAX;
+        self.idle_check_txns = txns;
+        if idle && !self.shared.is_disk_critical() && self.disk.memory_bytes() > IDLE_MEMORY_BYTES {
             self.disk.start_state_flush()?;
         }
         Ok(())
     }
 
-    /// Cuts the log below what is flushed; asks for a flush where too little is.
-    pub(super) fn cut_log(&mut self) -> Result<(), Error> {
+    /// Truncates the log up to the flushed index, and requests a flush if too little is flushed.
+    pub(super) fn truncate_log(&mut self) -> Result<(), Error> {
         let store = self.raw.store();
         let entries = store.last() + 1 - store.first();
-        let long =
+        let over_limit =
             entries > self.config.log_entries_max || store.bytes() > self.config.log_bytes_max;
-        if !long && !self.ticks.is_multiple_of(LOOK_TICKS) {
+        if !over_limit && !self.ticks.is_multiple_of(METRICS_TICKS) {
             return Ok(());
         }
-        self.disk.vouch_for_log()?;
+        self.disk.mark_log_synced()?;
         let flushed = self.disk.flushed_index()?;
         let counters = &self.shared.counters;
         counters.flushed_index.store(flushed, Ordering::Relaxed);
         counters.log_first_index.store(store.first(), Ordering::Relaxed);
         counters.log_bytes.store(store.bytes(), Ordering::Relaxed);
         counters.disk_memory_bytes.store(self.disk.memory_bytes(), Ordering::Relaxed);
-        if !long {
+        if !over_limit {
             return Ok(());
         }
         let tail = LOG_TAIL_ENTRIES.min(self.config.log_entries_max / 2);
         let mut keep_from = store.tail(tail, self.config.log_bytes_max / 2).min(flushed + 1);
-        let bearable = entries < self.config.log_entries_max * HELD_FACTOR
-            && store.bytes() < self.config.log_bytes_max * HELD_FACTOR;
-        if let Some(oldest) = store.offers.borrow().oldest().filter(|_| bearable) {
+        let can_retain = entries < self.config.log_entries_max * SNAPSHOT_LOG_FACTOR
+            && store.bytes() < self.config.log_bytes_max * SNAPSHOT_LOG_FACTOR;
+        if let Some(oldest) = store.offers.borrow().oldest().filter(|_| can_retain) {
             keep_from = keep_from.min(oldest + 1);
         }
-        // Full memtables are flushed by themselves. Many small entries may fill the log before: one
-        // flush, and no other until it is done, or small files pile up faster than they merge.
-        let far =
+        // Full memtables flush automatically, but many small entries can fill the log first. Run one
+        // flush at a time, or small files pile up faster than they are compacted.
+        let needs_flush =
             entries > self.config.log_entries_max || store.bytes() > self.config.log_bytes_max * 2;
-        if far && !self.shared.is_disk_cramped() {
-            self.shorten(flushed, entries)?;
+        if needs_flush && !self.shared.is_disk_critical() {
+            self.request_flush(flushed, entries)?;
         }
         if keep_from > self.raw.store().first() {
-            self.raw.mut_store().cut(keep_from - 1)?;
+            self.raw.mut_store().truncate(keep_from - 1)?;
         }
         Ok(())
     }
 
-    /// Where most of a long log is not flushed yet: asks for its rows, then for their flush.
-    fn shorten(&mut self, flushed: u64, entries: u64) -> Result<(), Error> {
-        // What is not applied yet cannot be flushed: a flush for it would change nothing, and the
-        // next one would wait for it for ever.
+    /// If most of a long log is unflushed, has the apply thread write its rows and then starts a flush.
+    fn request_flush(&mut self, flushed: u64, entries: u64) -> Result<(), Error> {
+        // Only applied entries can be flushed. A flush for later ones would not advance the flushed
+        // index, and the next flush would wait for it forever.
         let applied = self.shared.state.load().index;
         let written = self.shared.counters.written_index.load(Ordering::Relaxed);
         let unflushed = applied.saturating_sub(flushed);
@@ -88,12 +87,12 @@ impl Node {
             return Ok(());
         }
         if applied.saturating_sub(written) > unflushed / 2 {
-            if written >= self.write_asked {
-                self.write_asked = written + 1;
+            if written >= self.write_target {
+                self.write_target = written + 1;
                 self.work.send(Work::Write).map_err(|_| Error::Closed)?;
             }
-        } else if flushed >= self.flush_asked && self.disk.start_state_flush()? {
-            self.flush_asked = flushed + 1;
+        } else if flushed >= self.flush_target && self.disk.start_state_flush()? {
+            self.flush_target = flushed + 1;
         }
         Ok(())
     }

@@ -1,17 +1,18 @@
-//! Raft: the only folder that imports `raft`.
+//! Raft consensus. This is the only module that uses raft-rs.
 //!
-//! | file | what it holds |
+//! | module | contents |
 //! |---|---|
-//! | `node` | the thread that drives the group: a round of inputs, one sync, what is committed |
-//! | `writes`, `reads` | transactions on their way into the log, questions to the leader |
-//! | `change`, `snapshot` | changing the members, giving one the whole state |
-//! | `check` | whether all members hold the same |
-//! | `storage`, `upkeep`, `pace` | the log on disk, its length, how long to wait for a leader |
-//! | `wire`, `logger` | messages as bytes, raft-rs' voice in our logs |
+//! | `node` | the Raft thread: takes inputs, syncs the log, passes on committed entries |
+//! | `writes`, `reads` | proposing and forwarding transactions; ReadIndex requests |
+//! | `conf_change`, `snapshot` | membership changes; snapshot transfer |
+//! | `consistency` | comparison of the members' state hashes |
+//! | `storage`, `maintenance` | log storage and truncation |
+//! | `election_timeout` | the adaptive election timeout |
+//! | `wire`, `logger` | the encoding of peer messages; the slog adapter |
 //!
-//! Why one thread: raft-rs is a plain state machine. What arrives while the disk syncs is the next
-//! batch, so the thread needs no timer for group commit. A single member is a group of one voter
-//! with nobody to send to: the same code, no [`Transport`].
+//! raft-rs is a plain state machine, so one thread drives it. Whatever arrives during an fsync forms the
+//! next batch, so group commit needs no timer. A single member runs the same code as a cluster of one
+//! voter, without a [`Transport`].
 
 mod conf_change;
 mod consistency;
@@ -31,62 +32,58 @@ use std::sync::mpsc::Receiver;
 use tokio::sync::oneshot;
 
 use super::error::Error;
-use super::members::{Goal, Step};
+use super::members::{ChangeStatus, MembershipGoal};
 use super::shared::Waiter;
 use super::state::machine::State;
-use wire::Wire;
+use wire::PeerMessage;
 
 pub(super) use ::raft::eraftpb::ConfState;
 #[cfg(test)]
 pub(super) use ::raft::eraftpb::{Message, MessageType};
 
-/// A transaction on its way into the log.
+/// A transaction to be proposed.
 pub(super) struct Proposal {
-    /// What [`super::encoding::command::encode_txn`] made of it.
+    /// The transaction, encoded by [`super::encoding::command::encode_txn`].
     pub(super) bytes: Vec<u8>,
-    /// It only removes, so it passes when the disk is nearly full.
+    /// It adds no data, so it is allowed on a nearly full disk.
     pub(super) only_deletes: bool,
-    /// It may wait for company.
-    pub(super) patient: bool,
-    /// Who waits.
+    /// It may wait up to one tick to share an fsync with other writes.
+    pub(super) deferrable: bool,
     pub(super) waiter: Waiter,
 }
 
-/// What the Raft thread is told.
+/// An input to the Raft thread.
 pub(super) enum Input {
-    /// Propose this.
     Propose(Proposal),
-    /// Answer with the log index that a linearizable read must have applied.
+    /// Requests the log index that must be applied before a linearizable read.
     Read(oneshot::Sender<Result<u64, Error>>),
-    /// A member says this.
-    Message(u64, Wire),
-    /// This member's process has ended.
-    Ended(u64),
-    /// Do, or have the leader do, the next step towards this.
-    Reach(Goal, oneshot::Sender<Step>),
-    /// This is the state at a log entry that checks the members.
-    Check(Arc<State>),
-    /// The hash of such a state, and its entry.
+    /// A message from the given peer.
+    Message(u64, PeerMessage),
+    /// The process of the given member has exited.
+    MemberDown(u64),
+    /// Requests the next step of a membership change, locally or from the leader.
+    MembershipRequest(MembershipGoal, oneshot::Sender<ChangeStatus>),
+    /// The state at a consistency check's marker entry, to be hashed.
+    HashState(Arc<State>),
+    /// The log index and hash of such a state.
     Hashed(u64, Result<consistency::Hash, Error>),
-    /// The applied state has reached another term, or other members.
+    /// The term or membership of the applied state has changed.
     Applied,
-    /// End.
     Stop,
 }
 
-/// The threads beside the Raft thread. A simulation has a single one and does their work in turn.
-pub(super) trait Helpers {
-    /// Runs `job` on a thread of its own.
+/// The Raft thread's access to other threads. The simulation runs their work on its single thread.
+pub(super) trait HelperThreads {
+    /// Runs `job` on a new thread.
     fn start(&self, name: &str, job: Box<dyn FnOnce() + Send>) -> Result<(), Error>;
-    /// Waits until the apply thread says that it has done what it was asked.
+    /// Blocks until the apply thread signals `done`.
     fn wait(&self, done: &Receiver<()>) -> Result<(), Error>;
 }
 
-/// Where messages to peers go. The store encodes them; whoever wires it moves the bytes and hands
-/// what arrives to [`super::Store::deliver`].
+/// Carries encoded messages to peers. The receiving side passes them to [`super::Store::deliver`].
 pub trait Transport: Send + Sync {
-    /// Sends to a member without waiting; false where it cannot be reached. Messages are bounded (a
-    /// little more than 1 MiB), and what gets lost is sent again. Those to one member must arrive in
-    /// order, or not at all.
+    /// Sends a message without blocking. Returns false if the member is unreachable. Messages are at most
+    /// slightly larger than 1 MiB. They may be dropped, as the store resends them, but those to one
+    /// member must not be reordered.
     fn send(&self, to: u64, message: Vec<u8>) -> bool;
 }

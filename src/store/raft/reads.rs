@@ -1,7 +1,7 @@
-//! Linearizable reads: which log entry must be applied before one may be answered.
+//! Linearizable reads through Raft's ReadIndex protocol.
 //!
-//! Why a context for one question only (member, run, term, counter): raft-rs knows questions by
-//! these bytes, and a late answer to an earlier one must not confirm a later read.
+//! raft-rs identifies a request by its context. Each one gets a unique context (member, session, term,
+//! counter), so that a late response to an earlier request cannot confirm a later read.
 
 use std::collections::BTreeMap;
 
@@ -13,43 +13,43 @@ use crate::store::error::Error;
 
 type Waiters = Vec<oneshot::Sender<Result<u64, Error>>>;
 
-/// Reads that share a question.
-struct Question {
+/// Reads batched into one ReadIndex request.
+struct ReadRequest {
     term: u64,
-    asked_tick: u64,
+    sent_tick: u64,
     waiters: Waiters,
 }
 
-/// Reads on their way.
+/// The pending linearizable reads.
 #[derive(Default)]
 pub(super) struct Reads {
-    /// Those of this round.
-    pub(super) new: Waiters,
-    /// Those that were asked for, by counter.
-    asked: BTreeMap<u64, Question>,
+    /// Reads for which no request has been sent yet.
+    pub(super) queued: Waiters,
+    /// Requests in flight, by counter.
+    in_flight: BTreeMap<u64, ReadRequest>,
     next: u64,
-    /// A question could not be sent, as when the leader is heard before it is reached.
-    pub(super) unsent: bool,
+    /// A request could not be sent, for example because our connection to the leader is not up yet.
+    pub(super) send_failed: bool,
 }
 
 impl Reads {
-    /// There is another leader, who knows nothing of what was asked before.
-    pub(super) fn ask_anew(&mut self) {
-        let asked = std::mem::take(&mut self.asked);
-        self.new.extend(asked.into_values().flat_map(|question| question.waiters));
+    /// Requeues all requests in flight, after a leader change.
+    pub(super) fn requeue_all(&mut self) {
+        let in_flight = std::mem::take(&mut self.in_flight);
+        self.queued.extend(in_flight.into_values().flat_map(|request| request.waiters));
     }
 }
 
 impl Node {
-    /// All reads of a round share one question.
-    pub(super) fn ask_reads(&mut self) {
-        self.reads.new.retain(|waiter| !waiter.is_closed());
-        if self.reads.new.is_empty() {
+    /// Sends one ReadIndex request for all queued reads.
+    pub(super) fn send_read_index(&mut self) {
+        self.reads.queued.retain(|waiter| !waiter.is_closed());
+        if self.reads.queued.is_empty() {
             return;
         }
         if self.leader().is_none() || (self.is_leader() && !self.raw.raft.commit_to_current_term())
         {
-            // Raft would drop the question without a word; it is asked once there is an answer.
+            // Raft would silently drop the request, so wait until it can be served.
             return;
         }
         let term = self.raw.raft.term;
@@ -57,37 +57,38 @@ impl Node {
         self.reads.next += 1;
         let mut context = Writer::default();
         context.numbers(&[self.config.node_id, self.shared.session, term, counter]);
-        let waiters = std::mem::take(&mut self.reads.new);
-        let question = Question { term, asked_tick: self.ticks, waiters };
-        self.reads.asked.insert(counter, question);
+        let waiters = std::mem::take(&mut self.reads.queued);
+        let request = ReadRequest { term, sent_tick: self.ticks, waiters };
+        self.reads.in_flight.insert(counter, request);
         self.raw.read_index(context.0);
     }
 
-    /// A question can get lost without a word (no leader, nothing committed in its term yet, a
-    /// message dropped): after an election timeout its readers ask anew, in a context of its own.
-    pub(super) fn ask_reads_again(&mut self) {
-        let (now, patience) = (self.ticks, self.config.election_ticks as u64);
-        let unsent = std::mem::take(&mut self.reads.unsent);
-        let Reads { new, asked, .. } = &mut self.reads;
-        asked.retain(|_, question| {
-            let lost = unsent || now - question.asked_tick > patience;
+    /// Requeues reads whose request could not be sent or got no response within an election timeout.
+    /// Requests are lost silently if there is no leader, if it has not committed an entry in its term
+    /// yet, or if a message is dropped. The retry uses a new context.
+    pub(super) fn retry_reads(&mut self) {
+        let (now, timeout) = (self.ticks, self.config.election_ticks as u64);
+        let send_failed = std::mem::take(&mut self.reads.send_failed);
+        let Reads { queued, in_flight, .. } = &mut self.reads;
+        in_flight.retain(|_, request| {
+            let lost = send_failed || now - request.sent_tick > timeout;
             if lost {
-                new.append(&mut question.waiters);
+                queued.append(&mut request.waiters);
             }
             !lost
         });
     }
 
-    pub(super) fn answer_read(&mut self, context: &[u8], index: u64) {
+    pub(super) fn complete_reads(&mut self, context: &[u8], index: u64) {
         let mut reader = Reader(context);
         let mut next = || reader.number().unwrap_or(u64::MAX);
         let ours = (self.config.node_id, self.shared.session) == (next(), next());
         let (term, counter) = (next(), next());
-        let asked = &mut self.reads.asked;
-        if !ours || asked.get(&counter).is_none_or(|question| question.term != term) {
+        let in_flight = &mut self.reads.in_flight;
+        if !ours || in_flight.get(&counter).is_none_or(|request| request.term != term) {
             return;
         }
-        let waiters = asked.remove(&counter).map(|question| question.waiters);
+        let waiters = in_flight.remove(&counter).map(|request| request.waiters);
         for waiter in waiters.into_iter().flatten() {
             let _ = waiter.send(Ok(index));
         }

@@ -1,10 +1,17 @@
-//! The Raft log and hard state on disk, as raft-rs wants to read them.
+//! The Raft log and hard state on disk, behind raft-rs's `Storage` trait.
 //!
-//! Rows of the log: `e` + index -> entry, `h` -> hard state, `t` -> the last entry that was cut
-//! off, `i` -> whose directory this is, `n` -> how often it was opened, `s` -> the snapshot that is
-//! being installed, `m` -> the members and as of which entry, for a member whose state is damaged: it
-//! votes and leads by them until it has another. Why a cache: what was just appended is read again at
-//! once, when it is committed; older entries come from disk (a follower that is behind).
+//! | row key | value |
+//! |---|---|
+//! | `e` + index | a log entry |
+//! | `h` | the hard state |
+//! | `t` | the index and term of the last truncated entry |
+//! | `i` | the member id and cluster id |
+//! | `n` | the session number: how often the directory was opened |
+//! | `s` | the position of the snapshot being installed |
+//! | `m` | the membership and its index, so that a member with a corrupt state can vote and lead |
+//!
+//! New entries are cached because they are read again as soon as they commit. Older ones, for a lagging
+//! follower, are read from disk.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -16,54 +23,54 @@ use ::raft::{GetEntriesContext, RaftState, Storage, StorageError};
 use prost::Message;
 
 use super::consistency::CONTEXT as CHECK;
-use super::snapshot::Offers;
+use super::snapshot::OutgoingSnapshots;
 use crate::store::disk::{Batch, Disk};
-use crate::store::encoding::codec::{Reader, seal, unseal};
+use crate::store::encoding::codec::{Reader, envelope, verify_envelope};
 use crate::store::encoding::command::Origin;
 use crate::store::error::Error;
 use crate::store::members::Members;
 use crate::store::shared::Shared;
 use crate::store::state::apply::Committed;
 
-/// Bytes of entries kept in memory beyond those still to be committed.
+/// The cache limit. Uncommitted entries stay cached even above it.
 const CACHE_BYTES_MAX: usize = 1024 * 1024;
-/// Most entries read at once to bring a state up to the log's end.
+/// The maximum number of entries read at once during offline replay.
 const REPLAY_ENTRIES: u64 = 1_000;
 
 const HARD_STATE_KEY: &[u8] = b"h";
-const CUT_KEY: &[u8] = b"t";
+const TRUNCATED_KEY: &[u8] = b"t";
 const IDENTITY_KEY: &[u8] = b"i";
 const INSTALL_KEY: &[u8] = b"s";
 const SESSION_KEY: &[u8] = b"n";
 const MEMBERS_KEY: &[u8] = b"m";
 const ENTRY_PREFIX: u8 = b'e';
 
-/// A new group's log begins behind this entry, so that a member that joins with an empty log always
-/// gets a snapshot, and with it the members.
-pub(in crate::store) const FIRST_CUT: (u64, u64) = (1, 1);
+/// The index and term after which a new cluster's log starts. Because the index is not 0, a member that
+/// joins with an empty log always gets a snapshot, and with it the membership.
+pub(in crate::store) const INITIAL_POSITION: (u64, u64) = (1, 1);
 
-/// The log.
+/// The persistent Raft log.
 pub(in crate::store) struct LogStore {
     disk: Arc<Disk>,
-    pub(super) hard: HardState,
+    pub(super) hard_state: HardState,
     pub(super) members: ConfState,
-    /// What was known to be committed at the start: a state from before may lack some history.
-    whole_from: u64,
-    /// Without a state: the last committed entry that `members` take into account.
-    pub(super) passed: u64,
-    /// Index and term of the last entry that was cut off.
-    cut: (u64, u64),
-    /// Bytes of each entry's row, from the first on.
+    /// The commit index at startup. Earlier states may lack history and must not be sent as snapshots.
+    replay_end: u64,
+    /// While there is no state: the last committed index that `members` reflects.
+    pub(super) skipped_index: u64,
+    /// The index and term of the last truncated entry.
+    truncated: (u64, u64),
+    /// The row size of each entry, oldest first.
     sizes: VecDeque<u32>,
     bytes: u64,
-    /// The log's newest entries.
+    /// The newest entries.
     cache: VecDeque<Entry>,
     cache_bytes: usize,
-    /// States that are on their way to other members.
-    pub(super) offers: RefCell<Offers>,
+    /// The snapshots being sent to other members.
+    pub(super) offers: RefCell<OutgoingSnapshots>,
 }
 
-/// Whose directory it is.
+/// The cluster and member that a directory belongs to.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(in crate::store) struct Identity {
     pub(in crate::store) cluster_id: String,
@@ -77,19 +84,19 @@ fn entry_key(index: u64) -> [u8; 9] {
 }
 
 fn decode<T: Message + Default>(row: &[u8]) -> Result<T, Error> {
-    T::decode(unseal(row)?).map_err(|error| Error::Corrupt(error.to_string()))
+    T::decode(verify_envelope(row)?).map_err(|error| Error::Corrupt(error.to_string()))
 }
 
 fn encode(message: &impl Message) -> Vec<u8> {
-    seal(|writer| {
+    envelope(|writer| {
         writer.reserve(message.encoded_len());
-        // A vector has room for everything.
+        // Encoding into a `Vec` cannot fail.
         let _ = message.encode(&mut writer.0);
     })
 }
 
-/// The members as the state keeps them: in order, for raft-rs gives them in that of a hash table,
-/// and every member must hold the same bytes.
+/// Encodes the membership for the state. Ids are sorted, because raft-rs returns them in hash order and
+/// all members must store identical bytes.
 pub(in crate::store) fn encode_members(members: &ConfState) -> Vec<u8> {
     let mut members = members.clone();
     members.voters.sort_unstable();
@@ -99,75 +106,74 @@ pub(in crate::store) fn encode_members(members: &ConfState) -> Vec<u8> {
     members.encode_to_vec()
 }
 
-/// The members for those who know no Raft.
-pub(in crate::store) fn plain_members(members: &ConfState) -> Members {
+/// Converts raft-rs's `ConfState` to the public type.
+pub(in crate::store) fn to_members(members: &ConfState) -> Members {
     let ConfState { voters, voters_outgoing, learners, learners_next, .. } = members.clone();
     let learners = [learners, learners_next].concat();
     Members { voters, outgoing: voters_outgoing, learners }
 }
 
-/// The members that a state names.
 pub(in crate::store) fn decode_members(bytes: &[u8]) -> Result<ConfState, Error> {
     ConfState::decode(bytes).map_err(|error| Error::Corrupt(error.to_string()))
 }
 
-/// Reads whose directory it is; `None` for a new one.
+/// Reads the directory's identity. Returns `None` for a new directory.
 pub(in crate::store) fn read_identity(disk: &Disk) -> Result<Option<Identity>, Error> {
     let Some(row) = disk.log_row(IDENTITY_KEY)? else { return Ok(None) };
-    let mut reader = Reader(unseal(&row)?);
+    let mut reader = Reader(verify_envelope(&row)?);
     let node_id = reader.number()?;
     let cluster_id = String::from_utf8_lossy(reader.slice()?).into_owned();
     Ok(Some(Identity { cluster_id, node_id }))
 }
 
-/// Adds whose directory it is.
 pub(in crate::store) fn add_identity(disk: &Disk, batch: &mut Batch, identity: &Identity) {
-    let row = seal(|writer| {
+    let row = envelope(|writer| {
         writer.number(identity.node_id);
         writer.bytes(identity.cluster_id.as_bytes());
     });
     disk.add_log(batch, IDENTITY_KEY, &row);
 }
 
-/// Adds the rows of a log that begins behind `cut`, everything up to there committed.
-pub(in crate::store) fn add_head(disk: &Disk, batch: &mut Batch, cut: (u64, u64)) {
-    add_position(disk, batch, CUT_KEY, cut);
-    let hard = HardState { term: cut.1, commit: cut.0, ..HardState::default() };
-    disk.add_log(batch, HARD_STATE_KEY, &encode(&hard));
+/// Adds the rows of an empty log that starts after the committed entry `truncated`.
+pub(in crate::store) fn add_log_start(disk: &Disk, batch: &mut Batch, truncated: (u64, u64)) {
+    add_position(disk, batch, TRUNCATED_KEY, truncated);
+    let hard_state = HardState { term: truncated.1, commit: truncated.0, ..HardState::default() };
+    disk.add_log(batch, HARD_STATE_KEY, &encode(&hard_state));
 }
 
-/// Adds the members as of entry `at`. The state's own are what counts; these are for when it is lost.
+/// Adds the membership as of index `at`. This copy is only used if the state is lost.
 pub(in crate::store) fn add_members(disk: &Disk, batch: &mut Batch, members: &ConfState, at: u64) {
-    let row = seal(|writer| {
+    let row = envelope(|writer| {
         writer.bytes(&encode_members(members));
         writer.number(at);
     });
     disk.add_log(batch, MEMBERS_KEY, &row);
 }
 
-/// The members that the log knows of.
-pub(in crate::store) fn known_members(disk: &Disk) -> Result<Members, Error> {
-    Ok(plain_members(&members_row(disk)?.0))
+/// Returns the membership stored in the log.
+pub(in crate::store) fn stored_members(disk: &Disk) -> Result<Members, Error> {
+    Ok(to_members(&members_row(disk)?.0))
 }
 
-/// The same, and as of which entry: older versions did not write that.
+/// Returns the membership stored in the log and its index, which older releases did not write.
 fn members_row(disk: &Disk) -> Result<(ConfState, Option<u64>), Error> {
     let Some(row) = disk.log_row(MEMBERS_KEY)? else { return Ok((ConfState::default(), None)) };
-    let mut reader = Reader(unseal(&row)?);
+    let mut reader = Reader(verify_envelope(&row)?);
     let members = decode_members(reader.slice()?)?;
     let at = if reader.0.is_empty() { None } else { Some(reader.number()?) };
     Ok((members, at))
 }
 
-/// Notes that a snapshot has to become the state before anything else: [`awaits_state`].
-pub(in crate::store) fn add_wish_for_state(disk: &Disk, batch: &mut Batch) {
+/// Records that this member needs a snapshot before it can apply anything (see [`awaits_snapshot`]).
+pub(in crate::store) fn add_snapshot_request(disk: &Disk, batch: &mut Batch) {
     add_position(disk, batch, INSTALL_KEY, (0, 0));
 }
 
-/// Counts this run: its number tells its proposals from those of every earlier one.
+/// Increments and persists the session number, which distinguishes this run's proposals from earlier
+/// ones.
 pub(in crate::store) fn next_session(disk: &Disk) -> Result<u64, Error> {
     let session = match disk.log_row(SESSION_KEY)? {
-        Some(row) => Reader(unseal(&row)?).number()? + 1,
+        Some(row) => Reader(verify_envelope(&row)?).number()? + 1,
         None => 1,
     };
     let mut batch = Batch::default();
@@ -176,19 +182,18 @@ pub(in crate::store) fn next_session(disk: &Disk) -> Result<u64, Error> {
     Ok(session)
 }
 
-/// Adds how often the directory was opened.
 pub(in crate::store) fn add_session(disk: &Disk, batch: &mut Batch, session: u64) {
-    disk.add_log(batch, SESSION_KEY, &seal(|writer| writer.number(session)));
+    disk.add_log(batch, SESSION_KEY, &envelope(|writer| writer.number(session)));
 }
 
-/// Whether the state on disk may be missing or half there: this member has never had one, or the
-/// last run ended while a snapshot was being installed.
-pub(in crate::store) fn awaits_state(disk: &Disk) -> Result<bool, Error> {
+/// Returns whether the state on disk may be missing or incomplete, because this member never had one or
+/// crashed while installing a snapshot.
+pub(in crate::store) fn awaits_snapshot(disk: &Disk) -> Result<bool, Error> {
     Ok(disk.log_row(INSTALL_KEY)?.is_some())
 }
 
 fn add_position(disk: &Disk, batch: &mut Batch, key: &[u8], (index, term): (u64, u64)) {
-    let row = seal(|writer| {
+    let row = envelope(|writer| {
         writer.number(index);
         writer.number(term);
     });
@@ -197,14 +202,14 @@ fn add_position(disk: &Disk, batch: &mut Batch, key: &[u8], (index, term): (u64,
 
 fn position(disk: &Disk, key: &[u8]) -> Result<Option<(u64, u64)>, Error> {
     let Some(row) = disk.log_row(key)? else { return Ok(None) };
-    let mut reader = Reader(unseal(&row)?);
+    let mut reader = Reader(verify_envelope(&row)?);
     Ok(Some((reader.number()?, reader.number()?)))
 }
 
-/// Index and term of the log's last entry.
+/// Returns the index and term of the last log entry.
 pub(in crate::store) fn last_entry(disk: &Disk) -> Result<(u64, u64), Error> {
-    let missing = || Error::Corrupt("the log's head is missing".to_owned());
-    let mut last = position(disk, CUT_KEY)?.ok_or_else(missing)?;
+    let missing = || Error::Corrupt("the log's hard state or start position is missing".to_owned());
+    let mut last = position(disk, TRUNCATED_KEY)?.ok_or_else(missing)?;
     disk.load_log(|key, value| {
         if key.first() == Some(&ENTRY_PREFIX) {
             let entry: Entry = decode(value)?;
@@ -216,14 +221,16 @@ pub(in crate::store) fn last_entry(disk: &Disk) -> Result<(u64, u64), Error> {
 }
 
 impl LogStore {
-    /// Reads the log and checks every entry; the published state is the one on disk. One at entry 0
-    /// is none: this member waits for a snapshot.
+    /// Loads the log and verifies every entry. The published state must be the one on disk. A state at
+    /// index 0 means that this member is waiting for a snapshot.
     pub(in crate::store) fn load(disk: Arc<Disk>, shared: Arc<Shared>) -> Result<Self, Error> {
         let state = shared.state.load_full();
         let (members, applied) = (decode_members(&state.members)?, (state.index, state.term));
-        let missing = || Error::Corrupt("the log's head is missing".to_owned());
-        let mut hard: HardState = decode(&disk.log_row(HARD_STATE_KEY)?.ok_or_else(missing)?)?;
-        let cut = position(&disk, CUT_KEY)?.ok_or_else(missing)?;
+        let missing =
+            || Error::Corrupt("the log's hard state or start position is missing".to_owned());
+        let mut hard_state: HardState =
+            decode(&disk.log_row(HARD_STATE_KEY)?.ok_or_else(missing)?)?;
+        let truncated = position(&disk, TRUNCATED_KEY)?.ok_or_else(missing)?;
         let installing = position(&disk, INSTALL_KEY)?;
         let mut sizes = VecDeque::new();
         let mut bytes = 0_u64;
@@ -232,7 +239,7 @@ impl LogStore {
                 return Ok(());
             }
             let entry: Entry = decode(value)?;
-            let expected = cut.0 + 1 + sizes.len() as u64;
+            let expected = truncated.0 + 1 + sizes.len() as u64;
             if entry.index < expected && sizes.is_empty() {
                 return Ok(());
             }
@@ -246,97 +253,98 @@ impl LogStore {
             bytes += value.len() as u64;
             Ok(())
         })?;
-        let last = cut.0 + sizes.len() as u64;
-        // The commit index is written with the next batch, so the flushed state may be ahead of
-        // it; what was applied was committed.
-        hard.commit = hard.commit.max(applied.0);
+        let last = truncated.0 + sizes.len() as u64;
+        // The commit index is only persisted with the next batch, so the flushed state may be ahead of
+        // it. Everything that was applied was committed.
+        hard_state.commit = hard_state.commit.max(applied.0);
         let mut log = Self {
             disk,
-            whole_from: hard.commit,
-            hard,
+            replay_end: hard_state.commit,
+            hard_state,
             members,
-            passed: 0,
-            cut,
+            skipped_index: 0,
+            truncated,
             sizes,
             bytes,
             cache: VecDeque::new(),
             cache_bytes: 0,
-            offers: RefCell::new(Offers::new(shared)),
+            offers: RefCell::new(OutgoingSnapshots::new(shared)),
         };
-        // Where the log holds the entry at which the state stands, nothing is missing: a snapshot
-        // for the same place may have been announced once and never have come.
-        let within = (log.cut.0..=last).contains(&applied.0);
+        // If the log contains the state's position, it is complete. An install marker for that position
+        // may be left over from a snapshot that never arrived.
+        let within = (log.truncated.0..=last).contains(&applied.0);
         if applied.0 == 0 {
-            log.go_without_state()?;
+            log.load_without_state()?;
             return Ok(log);
         }
         if within && log.term_at(applied.0)? == applied.1 {
             let mut batch = Batch::default();
             if installing.is_some() {
-                log.disk.cut_log(&mut batch, INSTALL_KEY, b"t");
+                log.disk.delete_log_range(&mut batch, INSTALL_KEY, b"t");
             }
-            // A power cut may have taken the row that was written with the last change.
+            // A power loss may have dropped the unsynced row of the last membership change.
             add_members(&log.disk, &mut batch, &log.members, applied.0);
             log.disk.write_log(batch, false)?;
             return Ok(log);
         }
         if installing == Some(applied) {
-            // The last run ended between the state's replacement and the log's.
+            // The last run crashed after replacing the state and before resetting the log.
             let members = log.members.clone();
-            log.restart_behind(applied, members)?;
+            log.reset_to_snapshot(applied, members)?;
             return Ok(log);
         }
         Err(Error::Corrupt(format!(
-            "the state stands at entry {} of term {}, the log holds {} to {last}",
+            "the state is at entry {} of term {}, but the log holds entries {} to {last}",
             applied.0,
             applied.1,
             log.first()
         )))
     }
 
-    /// Takes the members from the log, where there is no state: a member without them cannot lead, and
-    /// its log may be the only one that holds all that counts as stored. What was committed since they
-    /// were written down is passed by once more, for their changes. Without that entry they may be
-    /// outdated, and are left out.
-    fn go_without_state(&mut self) -> Result<(), Error> {
-        self.hard.commit = self.hard.commit.max(self.cut.0);
-        self.passed = self.hard.commit;
+    /// Loads the membership from the log when there is no state. A member cannot lead without it, and its
+    /// log may be the only one with all committed entries. Entries committed after the stored index are
+    /// scanned again for membership changes. A membership without an index may be outdated and is
+    /// ignored.
+    fn load_without_state(&mut self) -> Result<(), Error> {
+        self.hard_state.commit = self.hard_state.commit.max(self.truncated.0);
+        self.skipped_index = self.hard_state.commit;
         let (members, Some(at)) = members_row(&self.disk)? else { return Ok(()) };
-        let (passed, last) = (at.max(self.cut.0), self.last());
-        if passed > last {
-            let text = format!("the log ends at entry {last}, and {passed} had been committed");
+        let (skipped_index, last) = (at.max(self.truncated.0), self.last());
+        if skipped_index > last {
+            let text =
+                format!("the log ends at entry {last}, but entry {skipped_index} was committed");
             return Err(Error::Corrupt(text));
         }
-        (self.members, self.passed) = (members, passed);
-        self.hard.commit = self.hard.commit.max(passed);
+        (self.members, self.skipped_index) = (members, skipped_index);
+        self.hard_state.commit = self.hard_state.commit.max(skipped_index);
         Ok(())
     }
 
     pub(super) fn first(&self) -> u64 {
-        self.cut.0 + 1
+        self.truncated.0 + 1
     }
 
     pub(in crate::store) fn last(&self) -> u64 {
-        self.cut.0 + self.sizes.len() as u64
+        self.truncated.0 + self.sizes.len() as u64
     }
 
     pub(super) fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// Takes entries over and adds their rows to a batch; those they replace are gone.
+    /// Appends entries and adds their rows to the batch, replacing any conflicting suffix.
     pub(super) fn append(&mut self, batch: &mut Batch, entries: &[Entry]) {
         let Some(first) = entries.first().map(|entry| entry.index) else { return };
         let old_last = self.last();
         if first <= old_last {
-            let kept = first.saturating_sub(self.first()) as usize;
-            let gone = self.sizes.split_off(kept);
-            self.bytes -= gone.into_iter().map(u64::from).sum::<u64>();
+            let retained = first.saturating_sub(self.first()) as usize;
+            let removed = self.sizes.split_off(retained);
+            self.bytes -= removed.into_iter().map(u64::from).sum::<u64>();
             while self.cache.back().is_some_and(|entry| entry.index >= first) {
-                let gone = self.cache.pop_back();
-                self.cache_bytes -= gone.map_or(0, |entry| entry.data.len());
+                let removed = self.cache.pop_back();
+                self.cache_bytes -= removed.map_or(0, |entry| entry.data.len());
             }
-            self.disk.cut_log(batch, &entry_key(first), &entry_key(old_last + 1));
+            self.disk.delete_log_range(batch, &entry_key(first), &entry_key(old_last + 1));
         }
         for entry in entries {
             let row = encode(entry);
@@ -348,7 +356,8 @@ impl LogStore {
         }
     }
 
-    /// Where the newest entries begin that are no more than so many, nor more than so many bytes.
+    /// Returns the first index of the longest suffix that has at most `entries` entries and `bytes`
+    /// bytes.
     pub(super) fn tail(&self, entries: u64, bytes: u64) -> u64 {
         let mut total = 0;
         let within = self.sizes.iter().rev().take(entries as usize).take_while(|size| {
@@ -358,81 +367,80 @@ impl LogStore {
         self.last() + 1 - within.count() as u64
     }
 
-    /// Adds the hard state to a batch.
-    pub(super) fn add_hard(&self, batch: &mut Batch) {
-        self.disk.add_log(batch, HARD_STATE_KEY, &encode(&self.hard));
+    pub(super) fn add_hard_state(&self, batch: &mut Batch) {
+        self.disk.add_log(batch, HARD_STATE_KEY, &encode(&self.hard_state));
     }
 
-    /// Lets go of cached entries up to `committed` beyond the cache's bound.
+    /// Evicts entries up to `committed` while the cache exceeds its limit.
     pub(super) fn trim_cache(&mut self, committed: u64) {
         while self.cache_bytes > CACHE_BYTES_MAX
             && self.cache.front().is_some_and(|entry| entry.index <= committed)
         {
-            let gone = self.cache.pop_front();
-            self.cache_bytes -= gone.map_or(0, |entry| entry.data.len());
+            let removed = self.cache.pop_front();
+            self.cache_bytes -= removed.map_or(0, |entry| entry.data.len());
         }
     }
 
-    /// Cuts everything up to and including `index`, which must be flushed with the state.
-    pub(super) fn cut(&mut self, index: u64) -> Result<(), Error> {
-        if index <= self.cut.0 || index > self.last() {
+    /// Truncates the log up to and including `index`, whose effects must be flushed.
+    pub(super) fn truncate(&mut self, index: u64) -> Result<(), Error> {
+        if index <= self.truncated.0 || index > self.last() {
             return Ok(());
         }
         let term = self.term_at(index)?;
         let mut batch = Batch::default();
-        self.disk.cut_log(&mut batch, &entry_key(0), &entry_key(index + 1));
-        add_position(&self.disk, &mut batch, CUT_KEY, (index, term));
+        self.disk.delete_log_range(&mut batch, &entry_key(0), &entry_key(index + 1));
+        add_position(&self.disk, &mut batch, TRUNCATED_KEY, (index, term));
         self.disk.write_log(batch, false)?;
-        for size in self.sizes.drain(..(index - self.cut.0) as usize) {
+        for size in self.sizes.drain(..(index - self.truncated.0) as usize) {
             self.bytes -= u64::from(size);
         }
-        self.cut = (index, term);
+        self.truncated = (index, term);
         while self.cache.front().is_some_and(|entry| entry.index <= index) {
-            let gone = self.cache.pop_front();
-            self.cache_bytes -= gone.map_or(0, |entry| entry.data.len());
+            let removed = self.cache.pop_front();
+            self.cache_bytes -= removed.map_or(0, |entry| entry.data.len());
         }
         Ok(())
     }
 
-    /// Notes that the state is about to become a snapshot's, which the log then does not reach.
-    pub(in crate::store) fn announce_install(&self, at: (u64, u64)) -> Result<(), Error> {
+    /// Durably records that a snapshot at `at` is about to replace the state, ahead of the log.
+    pub(in crate::store) fn mark_installing(&self, at: (u64, u64)) -> Result<(), Error> {
         let mut batch = Batch::default();
         add_position(&self.disk, &mut batch, INSTALL_KEY, at);
         self.disk.write_log(batch, true)
     }
 
-    /// Begins again behind a snapshot that has become the state.
-    pub(in crate::store) fn restart_behind(
+    /// Discards all entries and restarts the log after an installed snapshot.
+    pub(in crate::store) fn reset_to_snapshot(
         &mut self,
         (index, term): (u64, u64),
         members: ConfState,
     ) -> Result<(), Error> {
         let mut batch = Batch::default();
-        self.disk.cut_log(&mut batch, &entry_key(0), &entry_key(u64::MAX));
-        self.disk.cut_log(&mut batch, INSTALL_KEY, b"t");
-        add_position(&self.disk, &mut batch, CUT_KEY, (index, term));
+        self.disk.delete_log_range(&mut batch, &entry_key(0), &entry_key(u64::MAX));
+        self.disk.delete_log_range(&mut batch, INSTALL_KEY, b"t");
+        add_position(&self.disk, &mut batch, TRUNCATED_KEY, (index, term));
         add_members(&self.disk, &mut batch, &members, index);
-        self.cut = (index, term);
+        self.truncated = (index, term);
         self.members = members;
-        self.hard.commit = self.hard.commit.max(index);
-        if self.hard.term < term {
-            (self.hard.term, self.hard.vote) = (term, 0);
+        self.hard_state.commit = self.hard_state.commit.max(index);
+        if self.hard_state.term < term {
+            (self.hard_state.term, self.hard_state.vote) = (term, 0);
         }
         self.sizes.clear();
         self.cache.clear();
         (self.bytes, self.cache_bytes) = (0, 0);
-        self.add_hard(&mut batch);
+        self.add_hard_state(&mut batch);
         self.disk.write_log(batch, true)
     }
 
-    /// The next entries behind `index` for the state, committed or not; changes of members in them
-    /// are left out.
-    pub(in crate::store) fn behind(&self, index: u64) -> Result<Vec<Committed>, Error> {
+    /// Returns the next entries after `index` for replay, committed or not. Membership changes are
+    /// ignored.
+    pub(in crate::store) fn entries_after(&self, index: u64) -> Result<Vec<Committed>, Error> {
         let last = self.last().min(index + REPLAY_ENTRIES);
-        (index + 1..=last).map(|index| Ok(for_state(self.entry(index)?, None))).collect()
+        (index + 1..=last).map(|index| Ok(to_committed(self.entry(index)?, None))).collect()
     }
 
-    /// Takes over the members after a change, which entry `at` made.
+    /// Stores the membership that results from the change at index `at`.
     pub(super) fn set_members(&mut self, members: ConfState, at: u64) -> Result<(), Error> {
         let mut batch = Batch::default();
         add_members(&self.disk, &mut batch, &members, at);
@@ -455,15 +463,15 @@ impl LogStore {
 
     fn term_at(&self, index: u64) -> Result<u64, Error> {
         match self.cached(index) {
-            _ if index == self.cut.0 => Ok(self.cut.1),
+            _ if index == self.truncated.0 => Ok(self.truncated.1),
             Some(entry) => Ok(entry.term),
             None => Ok(self.entry(index)?.term),
         }
     }
 }
 
-/// What an entry says to the state, with the members after it where it changes them.
-pub(super) fn for_state(entry: Entry, members: Option<bytes::Bytes>) -> Committed {
+/// Converts an entry for the apply thread. `members` is the new membership if the entry changes it.
+pub(super) fn to_committed(entry: Entry, members: Option<bytes::Bytes>) -> Committed {
     let normal = entry.get_entry_type() == EntryType::EntryNormal;
     let origin = if normal { Origin::decode(&entry.context) } else { None };
     let data = if normal { entry.data } else { Vec::new() };
@@ -471,13 +479,13 @@ pub(super) fn for_state(entry: Entry, members: Option<bytes::Bytes>) -> Committe
     Committed { index: entry.index, term: entry.term, origin, data, members, check }
 }
 
-fn unreadable(error: Error) -> ::raft::Error {
+fn storage_error(error: Error) -> ::raft::Error {
     ::raft::Error::Store(StorageError::Other(Box::new(error)))
 }
 
 impl Storage for LogStore {
     fn initial_state(&self) -> ::raft::Result<RaftState> {
-        Ok(RaftState::new(self.hard.clone(), self.members.clone()))
+        Ok(RaftState::new(self.hard_state.clone(), self.members.clone()))
     }
 
     fn entries(
@@ -497,7 +505,7 @@ impl Storage for LogStore {
         let mut size = 0;
         let mut entries = Vec::new();
         for index in low..high {
-            let entry = self.entry(index).map_err(unreadable)?;
+            let entry = self.entry(index).map_err(storage_error)?;
             size += entry.data.len() as u64;
             entries.push(entry);
             if max_size.is_some_and(|max| size > max) {
@@ -509,13 +517,13 @@ impl Storage for LogStore {
     }
 
     fn term(&self, index: u64) -> ::raft::Result<u64> {
-        if index < self.cut.0 {
+        if index < self.truncated.0 {
             return Err(::raft::Error::Store(StorageError::Compacted));
         }
         if index > self.last() {
             return Err(::raft::Error::Store(StorageError::Unavailable));
         }
-        self.term_at(index).map_err(unreadable)
+        self.term_at(index).map_err(storage_error)
     }
 
     fn first_index(&self) -> ::raft::Result<u64> {
@@ -527,9 +535,9 @@ impl Storage for LogStore {
     }
 
     fn snapshot(&self, request_index: u64, to: u64) -> ::raft::Result<Snapshot> {
-        let needed = request_index.max(self.cut.0).max(self.whole_from);
-        // Where the applied state is not there yet, raft-rs asks again.
+        let needed = request_index.max(self.truncated.0).max(self.replay_end);
+        // If the applied state is not recent enough yet, raft-rs retries.
         let unavailable = ::raft::Error::Store(StorageError::SnapshotTemporarilyUnavailable);
-        self.offers.borrow_mut().offer(to, needed).map_err(unreadable)?.ok_or(unavailable)
+        self.offers.borrow_mut().offer(to, needed).map_err(storage_error)?.ok_or(unavailable)
     }
 }

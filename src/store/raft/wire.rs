@@ -1,9 +1,9 @@
-//! What members say to each other, as bytes.
+//! The encoding of messages between members.
 //!
-//! Each message begins with what it is, the cluster and the member it is for: one that went astray
-//! (an address that now belongs to another cluster, a member that was replaced) is refused before
-//! anything in it is looked at. Why cut: a transaction may be larger than what a connection should
-//! carry in one go, so a long message travels in parts and is put together again here.
+//! Each message starts with its type, the cluster tag and the recipient's id. A misdirected message (to
+//! an address that now belongs to another cluster, or to a replaced member) is rejected before its body
+//! is parsed. A transaction can be larger than a connection should carry at once, so large messages are
+//! fragmented and reassembled here.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -13,123 +13,123 @@ use prost::Message as _;
 use sha2::{Digest, Sha256};
 
 use super::consistency::Hash;
-use super::snapshot::Piece;
+use super::snapshot::Chunk;
 use crate::store::encoding::codec::{Reader, Writer};
 use crate::store::encoding::command::{self, Origin};
 use crate::store::error::Error;
-use crate::store::members::{Goal, Step};
+use crate::store::members::{ChangeStatus, MembershipGoal};
 use crate::store::txn::TXN_BYTES_MAX;
 
-/// Most bytes of a message; longer ones are cut.
-const PART_BYTES_MAX: usize = 1024 * 1024;
-/// Most parts of a message: the largest transaction, and whatever shares its entry.
-const PARTS_MAX: usize = 2 * TXN_BYTES_MAX / PART_BYTES_MAX;
+/// Messages larger than this are fragmented.
+const FRAGMENT_BYTES_MAX: usize = 1024 * 1024;
+/// The maximum number of fragments: enough for the largest transaction and the rest of its entry.
+const FRAGMENTS_MAX: usize = 2 * TXN_BYTES_MAX / FRAGMENT_BYTES_MAX;
 
-/// A group of transactions that a member wants in the log.
+/// A group of transactions that a follower forwards to the leader.
 #[derive(Clone, PartialEq, Debug)]
 pub(in crate::store) struct Write {
     pub(in crate::store) origin: Origin,
-    /// How often it was sent before.
+    /// The number of earlier attempts.
     pub(in crate::store) attempt: u64,
-    /// It only removes, so it passes when the disk is nearly full.
+    /// It adds no data, so it is allowed on a nearly full disk.
     pub(in crate::store) only_deletes: bool,
     /// The encoded command.
     pub(in crate::store) data: Arc<Vec<u8>>,
 }
 
-/// Why a leader does not take a [`Write`].
+/// Why a member rejected a [`Write`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(in crate::store) enum Refusal {
-    /// It does not lead, or is handing over.
-    NotLeading,
+pub(in crate::store) enum RejectReason {
+    /// It is not the leader, or is transferring leadership.
+    NotLeader,
     /// Its disk is nearly full.
     DiskFull { free: u64, needed: u64 },
 }
 
-/// One message.
+/// A message between members.
 #[derive(Clone, PartialEq, Debug)]
-pub(in crate::store) enum Wire {
-    /// Raft's own.
+pub(in crate::store) enum PeerMessage {
+    /// A raft-rs message.
     Raft(Box<Message>),
-    /// To the leader.
+    /// A write forwarded to the leader.
     Write(Write),
-    /// The leader's answer to the group and attempt, where it does not take it.
-    Refused { session: u64, group: u64, attempt: u64, why: Refusal },
-    /// To who offered a state.
-    AskPiece { index: u64, cursor: Vec<u8> },
-    /// The answer.
-    Piece(Piece),
-    /// The answer where that state is no longer held.
-    NoPiece { index: u64 },
-    /// To the leader.
-    Reach { question: u64, goal: Goal },
-    /// The answer.
-    Step { question: u64, step: Step },
-    /// To everyone: the state's hash at an entry.
+    /// The response to a forwarded write that was not accepted.
+    WriteRejected { session: u64, group: u64, attempt: u64, reason: RejectReason },
+    /// Requests the chunk after `cursor` of the snapshot at `index`.
+    ChunkRequest { index: u64, cursor: Vec<u8> },
+    /// The requested snapshot chunk.
+    Chunk(Chunk),
+    /// The requested snapshot is no longer retained.
+    ChunkUnavailable { index: u64 },
+    /// A membership request forwarded to the leader.
+    MembershipRequest { request_id: u64, goal: MembershipGoal },
+    /// The leader's response to a membership request.
+    MembershipResponse { request_id: u64, status: ChangeStatus },
+    /// The sender's state hash at a log index, sent to all members.
     Hash { index: u64, hash: Hash },
-    /// To a member whose hash is another than everyone's.
-    Distrust,
-    /// A part of a message that was cut.
-    Part { message: u64, number: usize, count: usize, bytes: Vec<u8> },
+    /// Tells a member that its state hash differs from the majority's.
+    HashMismatch,
+    /// One fragment of a large message.
+    Fragment { message: u64, number: usize, count: usize, bytes: Vec<u8> },
 }
 
-/// The cluster's mark in each message.
-pub(in crate::store) fn mark(cluster_id: &str) -> [u8; 8] {
-    let mut mark = [0; 8];
-    mark.copy_from_slice(&Sha256::digest(cluster_id)[..8]);
-    mark
+/// Returns the tag that identifies the cluster in each message.
+pub(in crate::store) fn cluster_tag(cluster_id: &str) -> [u8; 8] {
+    let mut cluster_tag = [0; 8];
+    cluster_tag.copy_from_slice(&Sha256::digest(cluster_id)[..8]);
+    cluster_tag
 }
 
-impl Wire {
-    /// The message for a member, whole.
-    pub(in crate::store) fn encode(&self, mark: [u8; 8], to: u64) -> Vec<u8> {
+impl PeerMessage {
+    /// Encodes the message for member `to`, without fragmenting it.
+    pub(in crate::store) fn encode(&self, cluster_tag: [u8; 8], to: u64) -> Vec<u8> {
         let mut writer = Writer(Vec::with_capacity(64));
         writer.byte(self.kind());
-        writer.0.extend_from_slice(&mark);
+        writer.0.extend_from_slice(&cluster_tag);
         writer.number(to);
         match self {
-            Wire::Raft(message) => {
+            PeerMessage::Raft(message) => {
                 writer.0.reserve(message.encoded_len());
-                // A vector has room for everything.
+                // Encoding into a `Vec` cannot fail.
                 let _ = message.encode(&mut writer.0);
             }
-            Wire::Write(write) => {
+            PeerMessage::Write(write) => {
                 write.origin.write(&mut writer);
                 writer.number(write.attempt);
                 writer.byte(u8::from(write.only_deletes));
                 writer.0.extend_from_slice(&write.data);
             }
-            Wire::Refused { session, group, attempt, why } => {
+            PeerMessage::WriteRejected { session, group, attempt, reason } => {
                 writer.numbers(&[*session, *group, *attempt]);
-                if let Refusal::DiskFull { free, needed } = why {
+                if let RejectReason::DiskFull { free, needed } = reason {
                     writer.numbers(&[*free, *needed]);
                 }
             }
-            Wire::AskPiece { index, cursor } => {
+            PeerMessage::ChunkRequest { index, cursor } => {
                 writer.number(*index);
                 writer.bytes(cursor);
             }
-            Wire::Piece(piece) => {
-                writer.number(piece.index);
-                writer.bytes(&piece.cursor);
-                writer.bytes(piece.next.as_deref().unwrap_or_default());
-                writer.0.extend_from_slice(&piece.rows);
+            PeerMessage::Chunk(chunk) => {
+                writer.number(chunk.index);
+                writer.bytes(&chunk.cursor);
+                writer.bytes(chunk.next.as_deref().unwrap_or_default());
+                writer.0.extend_from_slice(&chunk.rows);
             }
-            Wire::NoPiece { index } => writer.number(*index),
-            Wire::Reach { question, goal } => {
-                writer.number(*question);
+            PeerMessage::ChunkUnavailable { index } => writer.number(*index),
+            PeerMessage::MembershipRequest { request_id, goal } => {
+                writer.number(*request_id);
                 write_goal(&mut writer, *goal);
             }
-            Wire::Step { question, step } => {
-                writer.number(*question);
-                write_step(&mut writer, step);
+            PeerMessage::MembershipResponse { request_id, status } => {
+                writer.number(*request_id);
+                write_status(&mut writer, status);
             }
-            Wire::Hash { index, hash } => {
+            PeerMessage::Hash { index, hash } => {
                 writer.number(*index);
                 writer.0.extend_from_slice(hash);
             }
-            Wire::Distrust => {}
-            Wire::Part { message, number, count, bytes } => {
+            PeerMessage::HashMismatch => {}
+            PeerMessage::Fragment { message, number, count, bytes } => {
                 writer.numbers(&[*message, *number as u64, *count as u64]);
                 writer.0.extend_from_slice(bytes);
             }
@@ -139,99 +139,109 @@ impl Wire {
 
     fn kind(&self) -> u8 {
         match self {
-            Wire::Raft(_) => 1,
-            Wire::Write(_) => 2,
-            Wire::Refused { .. } => 3,
-            Wire::AskPiece { .. } => 4,
-            Wire::Piece(_) => 5,
-            Wire::NoPiece { .. } => 6,
-            Wire::Reach { .. } => 7,
-            Wire::Step { .. } => 8,
-            Wire::Part { .. } => 9,
-            Wire::Hash { .. } => 10,
-            Wire::Distrust => 11,
+            PeerMessage::Raft(_) => 1,
+            PeerMessage::Write(_) => 2,
+            PeerMessage::WriteRejected { .. } => 3,
+            PeerMessage::ChunkRequest { .. } => 4,
+            PeerMessage::Chunk(_) => 5,
+            PeerMessage::ChunkUnavailable { .. } => 6,
+            PeerMessage::MembershipRequest { .. } => 7,
+            PeerMessage::MembershipResponse { .. } => 8,
+            PeerMessage::Fragment { .. } => 9,
+            PeerMessage::Hash { .. } => 10,
+            PeerMessage::HashMismatch => 11,
         }
     }
 
-    /// Reads what `from` sent to this member. A group of transactions is read through here, on the
-    /// caller's thread: one that cannot be applied must never reach the log.
+    /// Decodes and validates a message from `from` to `to`. Forwarded transactions are fully parsed here,
+    /// on the caller's thread, so that a malformed one never reaches the log.
     pub(in crate::store) fn decode(
         bytes: &[u8],
-        mark: [u8; 8],
+        cluster_tag: [u8; 8],
         (from, to): (u64, u64),
     ) -> Result<Self, Error> {
         let mut reader = Reader(bytes);
         let kind = reader.byte()?;
-        if reader.take(mark.len())? != mark {
+        if reader.take(cluster_tag.len())? != cluster_tag {
             return Err(Error::Invalid(format!("a message of member {from} of another cluster")));
         }
-        let meant = reader.number()?;
-        if meant != to {
+        let recipient = reader.number()?;
+        if recipient != to {
             return Err(Error::Invalid(format!(
-                "member {from} sent a message for {meant} to {to}"
+                "member {from} sent a message for {recipient} to {to}"
             )));
         }
-        let wire = Self::read(kind, &mut reader)?;
-        let claimed = match &wire {
-            Wire::Raft(message) => message.from,
-            Wire::Write(write) => write.origin.member,
+        let decoded = Self::read(kind, &mut reader)?;
+        let claimed = match &decoded {
+            PeerMessage::Raft(message) => message.from,
+            PeerMessage::Write(write) => write.origin.member,
             _ => from,
         };
         if claimed != from {
             return Err(Error::Invalid(format!("member {from} spoke for member {claimed}")));
         }
-        Ok(wire)
+        Ok(decoded)
     }
 
     fn read(kind: u8, reader: &mut Reader) -> Result<Self, Error> {
-        let unreadable = |error: prost::DecodeError| Error::Invalid(format!("message: {error}"));
-        let wire = match kind {
-            1 => Wire::Raft(Box::new(Message::decode(rest(reader)).map_err(unreadable)?)),
+        let malformed =
+            |error: prost::DecodeError| Error::Invalid(format!("malformed raft message: {error}"));
+        let decoded = match kind {
+            1 => PeerMessage::Raft(Box::new(Message::decode(rest(reader)).map_err(malformed)?)),
             2 => {
                 let (origin, attempt) = (Origin::read(reader)?, reader.number()?);
                 let only_deletes = reader.byte()? != 0;
                 let data = Arc::new(rest(reader).to_vec());
                 command::decode(&data)?;
-                Wire::Write(Write { origin, attempt, only_deletes, data })
+                PeerMessage::Write(Write { origin, attempt, only_deletes, data })
             }
             3 => {
                 let (session, group) = (reader.number()?, reader.number()?);
                 let attempt = reader.number()?;
-                let why = match reader.0.is_empty() {
-                    true => Refusal::NotLeading,
+                let reason = match reader.0.is_empty() {
+                    true => RejectReason::NotLeader,
                     false => {
                         let free = reader.number()?;
-                        Refusal::DiskFull { free, needed: reader.number()? }
+                        RejectReason::DiskFull { free, needed: reader.number()? }
                     }
                 };
-                Wire::Refused { session, group, attempt, why }
+                PeerMessage::WriteRejected { session, group, attempt, reason }
             }
-            4 => Wire::AskPiece { index: reader.number()?, cursor: reader.slice()?.to_vec() },
+            4 => PeerMessage::ChunkRequest {
+                index: reader.number()?,
+                cursor: reader.slice()?.to_vec(),
+            },
             5 => {
                 let (index, cursor) = (reader.number()?, reader.slice()?.to_vec());
                 let next = Some(reader.slice()?.to_vec()).filter(|next| !next.is_empty());
-                Wire::Piece(Piece { index, cursor, next, rows: rest(reader).to_vec() })
+                PeerMessage::Chunk(Chunk { index, cursor, next, rows: rest(reader).to_vec() })
             }
-            6 => Wire::NoPiece { index: reader.number()? },
-            7 => Wire::Reach { question: reader.number()?, goal: read_goal(reader)? },
-            8 => Wire::Step { question: reader.number()?, step: read_step(reader)? },
+            6 => PeerMessage::ChunkUnavailable { index: reader.number()? },
+            7 => PeerMessage::MembershipRequest {
+                request_id: reader.number()?,
+                goal: read_goal(reader)?,
+            },
+            8 => PeerMessage::MembershipResponse {
+                request_id: reader.number()?,
+                status: read_status(reader)?,
+            },
             9 => {
                 let (message, number) = (reader.number()?, reader.number()? as usize);
                 let (count, bytes) = (reader.number()? as usize, rest(reader).to_vec());
-                Wire::Part { message, number, count, bytes }
+                PeerMessage::Fragment { message, number, count, bytes }
             }
             10 => {
                 let index = reader.number()?;
                 let hash = rest(reader).try_into();
                 let hash =
-                    hash.map_err(|_| Error::Invalid("a hash of another length".to_owned()))?;
-                Wire::Hash { index, hash }
+                    hash.map_err(|_| Error::Invalid("invalid state hash length".to_owned()))?;
+                PeerMessage::Hash { index, hash }
             }
-            11 => Wire::Distrust,
-            _ => return Err(Error::Invalid(format!("a message of unknown kind {kind}"))),
+            11 => PeerMessage::HashMismatch,
+            _ => return Err(Error::Invalid(format!("unknown message type {kind}"))),
         };
         reader.end()?;
-        Ok(wire)
+        Ok(decoded)
     }
 }
 
@@ -239,100 +249,101 @@ fn rest<'a>(reader: &mut Reader<'a>) -> &'a [u8] {
     std::mem::take(&mut reader.0)
 }
 
-fn write_goal(writer: &mut Writer, goal: Goal) {
+fn write_goal(writer: &mut Writer, goal: MembershipGoal) {
     let (kind, id) = match goal {
-        Goal::Learner(id) => (1, id),
-        Goal::Voter(id) => (2, id),
-        Goal::Gone(id) => (3, id),
-        Goal::Leader(id) => (4, id.unwrap_or(0)),
+        MembershipGoal::Learner(id) => (1, id),
+        MembershipGoal::Voter(id) => (2, id),
+        MembershipGoal::Removed(id) => (3, id),
+        MembershipGoal::Leader(id) => (4, id.unwrap_or(0)),
     };
     writer.byte(kind);
     writer.number(id);
 }
 
-fn read_goal(reader: &mut Reader) -> Result<Goal, Error> {
+fn read_goal(reader: &mut Reader) -> Result<MembershipGoal, Error> {
     let (kind, id) = (reader.byte()?, reader.number()?);
     match kind {
-        1 => Ok(Goal::Learner(id)),
-        2 => Ok(Goal::Voter(id)),
-        3 => Ok(Goal::Gone(id)),
-        4 => Ok(Goal::Leader(Some(id).filter(|id| *id != 0))),
-        _ => Err(Error::Invalid(format!("unknown goal {kind}"))),
+        1 => Ok(MembershipGoal::Learner(id)),
+        2 => Ok(MembershipGoal::Voter(id)),
+        3 => Ok(MembershipGoal::Removed(id)),
+        4 => Ok(MembershipGoal::Leader(Some(id).filter(|id| *id != 0))),
+        _ => Err(Error::Invalid(format!("unknown membership request type {kind}"))),
     }
 }
 
-fn write_step(writer: &mut Writer, step: &Step) {
-    match step {
-        Step::Reached => writer.byte(1),
-        Step::Taken => writer.byte(2),
-        Step::Refused(why) => {
+fn write_status(writer: &mut Writer, status: &ChangeStatus) {
+    match status {
+        ChangeStatus::Done => writer.byte(1),
+        ChangeStatus::InProgress => writer.byte(2),
+        ChangeStatus::Rejected(reason) => {
             writer.byte(3);
-            writer.bytes(why.as_bytes());
+            writer.bytes(reason.as_bytes());
         }
-        Step::Behind { id, entries } => {
+        ChangeStatus::Behind { id, entries } => {
             writer.byte(4);
             writer.numbers(&[*id, *entries]);
         }
     }
 }
 
-fn read_step(reader: &mut Reader) -> Result<Step, Error> {
+fn read_status(reader: &mut Reader) -> Result<ChangeStatus, Error> {
     match reader.byte()? {
-        1 => Ok(Step::Reached),
-        2 => Ok(Step::Taken),
-        3 => Ok(Step::Refused(String::from_utf8_lossy(reader.slice()?).into_owned())),
-        4 => Ok(Step::Behind { id: reader.number()?, entries: reader.number()? }),
-        kind => Err(Error::Invalid(format!("unknown step {kind}"))),
+        1 => Ok(ChangeStatus::Done),
+        2 => Ok(ChangeStatus::InProgress),
+        3 => Ok(ChangeStatus::Rejected(String::from_utf8_lossy(reader.slice()?).into_owned())),
+        4 => Ok(ChangeStatus::Behind { id: reader.number()?, entries: reader.number()? }),
+        kind => Err(Error::Invalid(format!("unknown membership response type {kind}"))),
     }
 }
 
-/// Cuts what is sent and joins what comes.
-pub(super) struct Cutter {
-    mark: [u8; 8],
+/// Fragments outgoing messages and reassembles incoming ones.
+pub(super) struct Fragmenter {
+    cluster_tag: [u8; 8],
     next: u64,
-    /// By sender: the message under way, its parts so far.
-    open: HashMap<u64, (u64, Vec<Vec<u8>>)>,
+    /// By sender: the id of the message being reassembled and its fragments so far.
+    partial: HashMap<u64, (u64, Vec<Vec<u8>>)>,
 }
 
-impl Cutter {
-    pub(super) fn new(mark: [u8; 8]) -> Self {
-        Self { mark, next: 0, open: HashMap::new() }
+impl Fragmenter {
+    pub(super) fn new(cluster_tag: [u8; 8]) -> Self {
+        Self { cluster_tag, next: 0, partial: HashMap::new() }
     }
 
-    /// The messages that carry this one.
-    pub(super) fn cut(&mut self, to: u64, wire: &Wire) -> Vec<Vec<u8>> {
-        let whole = wire.encode(self.mark, to);
-        if whole.len() <= PART_BYTES_MAX {
-            return vec![whole];
+    /// Encodes a message, in several fragments if it is large.
+    pub(super) fn split(&mut self, to: u64, message: &PeerMessage) -> Vec<Vec<u8>> {
+        let encoded = message.encode(self.cluster_tag, to);
+        if encoded.len() <= FRAGMENT_BYTES_MAX {
+            return vec![encoded];
         }
         self.next += 1;
-        let (message, count) = (self.next, whole.len().div_ceil(PART_BYTES_MAX));
-        let part = |(number, bytes): (usize, &[u8])| {
-            Wire::Part { message, number, count, bytes: bytes.to_vec() }.encode(self.mark, to)
+        let (message, count) = (self.next, encoded.len().div_ceil(FRAGMENT_BYTES_MAX));
+        let fragment = |(number, bytes): (usize, &[u8])| {
+            PeerMessage::Fragment { message, number, count, bytes: bytes.to_vec() }
+                .encode(self.cluster_tag, to)
         };
-        whole.chunks(PART_BYTES_MAX).enumerate().map(part).collect()
+        encoded.chunks(FRAGMENT_BYTES_MAX).enumerate().map(fragment).collect()
     }
 
-    /// Takes a part; the whole message with its last one. Parts come in order or not at all.
-    pub(super) fn join(
+    /// Adds a fragment, and returns the message if it is complete. A gap discards the message.
+    pub(super) fn reassemble(
         &mut self,
         from: u64,
         (message, number, count): (u64, usize, usize),
         bytes: Vec<u8>,
     ) -> Option<Vec<u8>> {
         if number == 0 {
-            self.open.insert(from, (message, Vec::new()));
+            self.partial.insert(from, (message, Vec::new()));
         }
-        let (open, parts) = self.open.get_mut(&from)?;
-        if *open != message || parts.len() != number || count > PARTS_MAX {
-            self.open.remove(&from);
+        let (partial, fragments) = self.partial.get_mut(&from)?;
+        if *partial != message || fragments.len() != number || count > FRAGMENTS_MAX {
+            self.partial.remove(&from);
             return None;
         }
-        parts.push(bytes);
-        if parts.len() < count {
+        fragments.push(bytes);
+        if fragments.len() < count {
             return None;
         }
-        self.open.remove(&from).map(|(_, parts)| parts.concat())
+        self.partial.remove(&from).map(|(_, fragments)| fragments.concat())
     }
 }
 
@@ -341,91 +352,104 @@ mod tests {
     use super::*;
     use crate::store::txn::{Keyspace, Op, Txn};
 
-    const MARK: [u8; 8] = *b"cluster1";
+    const TAG: [u8; 8] = *b"cluster1";
 
-    fn every_kind() -> Vec<Wire> {
+    fn every_kind() -> Vec<PeerMessage> {
         let txn = command::encode_txn(&Txn::new(Keyspace::Etcd).then(Op::put("k", "v")));
         let data = command::encode(&[], [&txn[..]].into_iter());
         let origin = Origin { member: 3, session: 9, group: 300, oldest: 7 };
         let raft = Message { from: 3, to: 4, term: 9, ..Message::default() };
-        let piece = |next: Option<Vec<u8>>| {
-            Wire::Piece(Piece { index: 8, cursor: b"a".to_vec(), next, rows: b"rows".to_vec() })
+        let chunk = |next: Option<Vec<u8>>| {
+            PeerMessage::Chunk(Chunk {
+                index: 8,
+                cursor: b"a".to_vec(),
+                next,
+                rows: b"rows".to_vec(),
+            })
         };
-        let refused = |why| Wire::Refused { session: 1, group: 2, attempt: 3, why };
-        let reach = |goal| Wire::Reach { question: 1, goal };
-        let step = |step| Wire::Step { question: 1, step };
+        let rejected =
+            |reason| PeerMessage::WriteRejected { session: 1, group: 2, attempt: 3, reason };
+        let request = |goal| PeerMessage::MembershipRequest { request_id: 1, goal };
+        let status = |status| PeerMessage::MembershipResponse { request_id: 1, status };
         vec![
-            Wire::Raft(Box::new(raft)),
-            Wire::Write(Write { origin, attempt: 2, only_deletes: true, data: Arc::new(data) }),
-            refused(Refusal::NotLeading),
-            refused(Refusal::DiskFull { free: 1, needed: 2 }),
-            Wire::AskPiece { index: 1, cursor: Vec::new() },
-            piece(None),
-            piece(Some(b"b".to_vec())),
-            Wire::NoPiece { index: 1 },
-            reach(Goal::Learner(5)),
-            reach(Goal::Voter(5)),
-            reach(Goal::Gone(5)),
-            reach(Goal::Leader(None)),
-            reach(Goal::Leader(Some(5))),
-            step(Step::Reached),
-            step(Step::Taken),
-            step(Step::Refused("no".to_owned())),
-            step(Step::Behind { id: 4, entries: 900 }),
-            Wire::Hash { index: 1, hash: [7; 32] },
-            Wire::Distrust,
+            PeerMessage::Raft(Box::new(raft)),
+            PeerMessage::Write(Write {
+                origin,
+                attempt: 2,
+                only_deletes: true,
+                data: Arc::new(data),
+            }),
+            rejected(RejectReason::NotLeader),
+            rejected(RejectReason::DiskFull { free: 1, needed: 2 }),
+            PeerMessage::ChunkRequest { index: 1, cursor: Vec::new() },
+            chunk(None),
+            chunk(Some(b"b".to_vec())),
+            PeerMessage::ChunkUnavailable { index: 1 },
+            request(MembershipGoal::Learner(5)),
+            request(MembershipGoal::Voter(5)),
+            request(MembershipGoal::Removed(5)),
+            request(MembershipGoal::Leader(None)),
+            request(MembershipGoal::Leader(Some(5))),
+            status(ChangeStatus::Done),
+            status(ChangeStatus::InProgress),
+            status(ChangeStatus::Rejected("no".to_owned())),
+            status(ChangeStatus::Behind { id: 4, entries: 900 }),
+            PeerMessage::Hash { index: 1, hash: [7; 32] },
+            PeerMessage::HashMismatch,
         ]
     }
 
     #[test]
-    fn every_message_comes_back_and_no_cut_of_it_panics() {
-        for wire in every_kind() {
-            let bytes = wire.encode(MARK, 4);
-            assert_eq!(Wire::decode(&bytes, MARK, (3, 4)).unwrap(), wire);
+    fn messages_round_trip_and_truncated_ones_do_not_panic() {
+        for message in every_kind() { let bytes = message.encode(TAG, 4);
+            assert_eq!(PeerMessage::decode(&bytes, TAG, (3, 4)).unwrap(), message);
             for length in 0..bytes.len() {
-                let _ = Wire::decode(&bytes[..length], MARK, (3, 4));
+                let _ = PeerMessage::decode(&bytes[..length], TAG, (3, 4));
             }
         }
     }
 
     #[test]
-    fn a_message_of_another_cluster_for_another_member_or_in_anothers_name_is_refused() {
-        let bytes = every_kind()[0].encode(MARK, 4);
-        let refused = |mark, way| matches!(Wire::decode(&bytes, mark, way), Err(Error::Invalid(_)));
-        assert!(refused(*b"cluster2", (3, 4)));
-        assert!(refused(MARK, (3, 5)));
-        assert!(refused(MARK, (2, 4)));
+    fn wrong_cluster_recipient_or_sender_is_rejected() {
+        let bytes = every_kind()[0].encode(TAG, 4);
+        let rejected = |cluster_tag, route| {
+            matches!(PeerMessage::decode(&bytes, cluster_tag, route), Err(Error::Invalid(_)))
+        };
+        assert!(rejected(*b"cluster2", (3, 4)));
+        assert!(rejected(TAG, (3, 5)));
+        assert!(rejected(TAG, (2, 4)));
         let garbage = Write {
             origin: Origin { member: 3, session: 1, group: 1, oldest: 1 },
             attempt: 1,
             only_deletes: false,
             data: Arc::new(b"no command".to_vec()),
         };
-        let bytes = Wire::Write(garbage).encode(MARK, 4);
-        assert!(Wire::decode(&bytes, MARK, (3, 4)).is_err(), "it must never reach the log");
+        let bytes = PeerMessage::Write(garbage).encode(TAG, 4);
+        assert!(PeerMessage::decode(&bytes, TAG, (3, 4)).is_err(), "it must never reach the log");
     }
 
     #[test]
-    fn a_long_message_travels_in_parts_and_a_lost_part_loses_it_alone() {
-        let rows: Vec<u8> = (0..3 * PART_BYTES_MAX).map(|byte| (byte % 251) as u8).collect();
-        let piece = Piece { index: 1, cursor: Vec::new(), next: None, rows };
-        let wire = Wire::Piece(piece);
-        let (mut sender, mut receiver) = (Cutter::new(MARK), Cutter::new(MARK));
-        let join = |receiver: &mut Cutter, bytes: &[u8]| {
-            let Wire::Part { message, number, count, bytes } =
-                Wire::decode(bytes, MARK, (3, 4)).unwrap()
+    fn lost_fragment_discards_only_its_own_message() {
+        let rows: Vec<u8> = (0..3 * FRAGMENT_BYTES_MAX).map(|byte| (byte % 251) as u8).collect();
+        let chunk = Chunk { index: 1, cursor: Vec::new(), next: None, rows };
+        let message = PeerMessage::Chunk(chunk);
+        let (mut sender, mut receiver) = (Fragmenter::new(TAG), Fragmenter::new(TAG));
+        let join = |receiver: &mut Fragmenter, bytes: &[u8]| {
+            let PeerMessage::Fragment { message, number, count, bytes } =
+                PeerMessage::decode(bytes, TAG, (3, 4)).unwrap()
             else {
-                panic!("no part");
+                panic!("expected a fragment");
             };
-            receiver.join(3, (message, number, count), bytes)
+            receiver.reassemble(3, (message, number, count), bytes)
         };
-        let parts = sender.cut(4, &wire);
-        assert_eq!(parts.len(), 4);
-        assert!(parts.iter().all(|part| part.len() < PART_BYTES_MAX + 100));
-        for part in [&parts[0], &parts[2], &parts[3]] {
-            assert_eq!(join(&mut receiver, part), None);
+        let fragments = sender.split(4, &message);
+        assert_eq!(fragments.len(), 4);
+        assert!(fragments.iter().all(|fragment| fragment.len() < FRAGMENT_BYTES_MAX + 100));
+        for fragment in [&fragments[0], &fragments[2], &fragments[3]] {
+            assert_eq!(join(&mut receiver, fragment), None);
         }
-        let whole = sender.cut(4, &wire).iter().find_map(|part| join(&mut receiver, part));
-        assert_eq!(Wire::decode(&whole.unwrap(), MARK, (3, 4)).unwrap(), wire);
+        let encoded =
+            sender.split(4, &message).iter().find_map(|fragment| join(&mut receiver, fragment));
+        assert_eq!(PeerMessage::decode(&encoded.unwrap(), TAG, (3, 4)).unwrap(), message);
     }
 }

@@ -1,121 +1,125 @@
-//! Transactions on their way into the log, through whoever leads.
+//! Proposing transactions, on the leader or forwarded from a follower.
 //!
-//! What arrives in a round becomes a group, and a group one log entry. A follower sends it to the
-//! leader, who proposes it with its origin; the member that was asked answers from its own apply.
-//! Why nothing fails when leadership moves: a group is submitted again, to the new leader or after
-//! silence, until its log entry comes by here or the caller's time is over. The state remembers
-//! which groups it has applied (`machine::settle`), so a repeat changes nothing.
+//! The transactions of a round form a group, and each group becomes one log entry. A follower forwards
+//! its groups to the leader, and responds to its callers when it applies the entry itself. Writes survive
+//! leader changes: a group is resubmitted to a new leader, or after a timeout, until it is applied or its
+//! callers give up. The state machine records the applied groups (`machine::mark_group_applied`), so a
+//! duplicate has no effect.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use super::Proposal;
 use super::node::{Node, raft_error};
-use super::wire::{Refusal, Wire, Write};
+use super::wire::{PeerMessage, RejectReason, Write};
 use crate::store::encoding::command::{self, Origin};
 use crate::store::error::Error;
-use crate::store::shared::Group;
+use crate::store::shared::PendingGroup;
 
-/// Bytes of transactions after which a group becomes an entry.
+/// A group is closed once its transactions reach this size.
 const ENTRY_BYTES_MAX: usize = 1024 * 1024;
-/// Most doublings of the time after which a silent leader is asked again.
-const DOUBLINGS_MAX: u64 = 3;
-/// Ticks between two attempts to let another member lead, for one without room: at first …
-const WAY_TICKS: u64 = 600;
-/// … and at most.
-const WAY_TICKS_MAX: u64 = 36_000;
-/// The tick of those whose entry is in this leader's own log: only another leader can lose it.
+/// How often the retry timeout of a forwarded group is doubled at most.
+const RETRY_DOUBLINGS_MAX: u64 = 3;
+/// The initial backoff in ticks between leadership transfers caused by a full disk.
+const TRANSFER_BACKOFF_TICKS: u64 = 600;
+/// The maximum of that backoff.
+const TRANSFER_BACKOFF_TICKS_MAX: u64 = 36_000;
+/// The retry tick of a group in this leader's own log. Only a leader change can lose it.
 const NEVER: u64 = u64::MAX;
 
-/// When a member without room asks another one to lead.
-pub(super) struct Way {
-    /// The tick from which on it does.
+/// The backoff between leadership transfers caused by a full disk.
+pub(super) struct TransferBackoff {
+    /// The earliest tick for the next transfer.
     due: u64,
-    /// Ticks until the time after that.
-    pause: u64,
+    /// The delay in ticks after the next transfer.
+    delay: u64,
 }
 
-impl Default for Way {
+impl Default for TransferBackoff {
     fn default() -> Self {
-        Self { due: 0, pause: WAY_TICKS }
+        Self { due: 0, delay: TRANSFER_BACKOFF_TICKS }
     }
 }
 
-/// A group on its way.
-struct Due {
+/// One attempt to submit a group.
+struct Submission {
     number: u64,
-    /// How often it was handed to a leader before.
+    /// The number of earlier attempts.
     attempt: u64,
     only_deletes: bool,
     data: Arc<Vec<u8>>,
 }
 
 impl Node {
-    /// Whether this member takes transactions into its log, and changes of members.
-    pub(super) fn takes_writes(&self) -> bool {
-        self.is_leader() && self.raw.raft.lead_transferee.is_none() && !self.awaits_state()
+    /// Returns whether this member currently accepts proposals and membership changes.
+    pub(super) fn accepts_writes(&self) -> bool {
+        self.is_leader() && self.raw.raft.lead_transferee.is_none() && !self.awaits_snapshot()
     }
 
-    /// Makes groups of this round's transactions.
+    /// Groups and submits the transactions of this round.
     pub(super) fn propose(&mut self) -> Result<(), Error> {
         if self.proposals.is_empty() {
             return Ok(());
         }
-        self.end_patience();
-        self.make_way()?;
+        self.release_deferred();
+        self.yield_if_disk_full()?;
         let mut proposals = std::mem::take(&mut self.proposals);
-        if self.takes_writes() {
-            proposals = self.refuse_growth(proposals);
+        if self.accepts_writes() {
+            proposals = self.reject_if_disk_full(proposals);
             return self.group(proposals);
         }
-        // Apart, for a leader whose disk is nearly full takes only the one kind.
+        // Group deletions separately, because a leader with a nearly full disk accepts only those.
         let only_deletes = |proposal: &Proposal| proposal.only_deletes;
         let (deletes, others) = proposals.into_iter().partition(only_deletes);
         self.group(deletes)?;
         self.group(others)
     }
 
-    /// Those that waited for company go first: a lease whose renewal came in time must not end.
-    pub(super) fn end_patience(&mut self) {
-        let later = std::mem::replace(&mut self.proposals, std::mem::take(&mut self.patient));
+    /// Queues deferred proposals ahead of the others, so that a timely lease renewal precedes the expiry.
+    pub(super) fn release_deferred(&mut self) {
+        let later = std::mem::replace(&mut self.proposals, std::mem::take(&mut self.deferrable));
         self.proposals.extend(later);
     }
 
-    /// Lets another member lead where this one's disk is nearly full: it would refuse what the others
-    /// have room for. In turn, so that they find who has; and less and less often, as perhaps nobody has.
-    pub(super) fn make_way(&mut self) -> Result<(), Error> {
-        if self.low().is_none() {
-            self.way = Way::default();
+    /// Transfers leadership if this member's disk is nearly full, because others may have space. It goes
+    /// round-robin to find such a member, and backs off in case there is none.
+    pub(super) fn yield_if_disk_full(&mut self) -> Result<(), Error> {
+        if self.low_space().is_none() {
+            self.transfer_backoff = TransferBackoff::default();
             return Ok(());
         }
-        if self.ticks < self.way.due || !self.takes_writes() || self.is_sole_voter() {
+        if self.ticks < self.transfer_backoff.due || !self.accepts_writes() || self.is_sole_voter()
+        {
             return Ok(());
         }
         let next = self.next_active(&self.members());
         if next.is_some() {
-            self.hand_over(&self.members(), next)?;
-            let pause = self.way.pause;
-            self.way = Way { due: self.ticks + pause, pause: (pause * 2).min(WAY_TICKS_MAX) };
-            tracing::warn!("the disk is nearly full: another member is asked to lead");
+            self.transfer_leadership(&self.members(), next)?;
+            let delay = self.transfer_backoff.delay;
+            self.transfer_backoff = TransferBackoff {
+                due: self.ticks + delay,
+                delay: (delay * 2).min(TRANSFER_BACKOFF_TICKS_MAX),
+            };
+            tracing::warn!("disk nearly full, transferring leadership");
         }
         Ok(())
     }
 
-    /// The bytes free where the disk is too full for more.
-    pub(super) fn low(&mut self) -> Option<u64> {
-        let low = self.space.low();
+    /// Updates the disk flags. Returns the free bytes if the disk is too full to accept writes.
+    pub(super) fn low_space(&mut self) -> Option<u64> {
+        let low = self.space.low_space();
         self.shared.counters.disk_full.store(low.is_some(), Ordering::Relaxed);
-        let cramped = low.is_some_and(|free| free < self.space.needed() / 2);
-        self.shared.counters.disk_cramped.store(cramped, Ordering::Relaxed);
+        let critical = low.is_some_and(|free| free < self.space.needed() / 2);
+        self.shared.counters.disk_critical.store(critical, Ordering::Relaxed);
         low
     }
 
-    fn refuse_growth(&mut self, proposals: Vec<Proposal>) -> Vec<Proposal> {
-        let Some(free) = self.low() else { return proposals };
+    fn reject_if_disk_full(&mut self, proposals: Vec<Proposal>) -> Vec<Proposal> {
+        let Some(free) = self.low_space() else { return proposals };
         let needed = self.space.needed();
-        let (pass, refuse): (Vec<_>, Vec<_>) =
+        let (pass, reject): (Vec<_>, Vec<_>) =
             proposals.into_iter().partition(|proposal| proposal.only_deletes);
-        for proposal in refuse {
+        for proposal in reject {
             let _ = proposal.waiter.reply.send(Err(Error::DiskFull { free, needed }));
         }
         pass
@@ -139,8 +143,8 @@ impl Node {
     }
 
     fn submit_new(&mut self, group: Vec<Proposal>) -> Result<(), Error> {
-        let compact = match self.takes_writes() {
-            // History that is due to go rides along.
+        let compact = match self.accepts_writes() {
+            // Piggyback any compaction that is due.
             true => self.retention.due(&self.shared.state.load()),
             false => Vec::new(),
         };
@@ -149,47 +153,53 @@ impl Node {
         let only_deletes = group.iter().all(|proposal| proposal.only_deletes);
         let number = self.next_group;
         self.next_group += 1;
-        // Who decides alone cannot lose an entry to another leader.
-        let kept = (!self.is_sole_voter()).then(|| data.clone());
+        // A sole voter cannot lose the entry to another leader, so it needs no copy to resend.
+        let copy = (!self.is_sole_voter()).then(|| data.clone());
         let waiters = group.into_iter().map(|proposal| proposal.waiter).collect();
-        let group =
-            Group { waiters, only_deletes, data: kept, attempts: 0, refused: 0, again: NEVER };
-        // Before the proposal: the apply thread may be faster than this one.
-        self.shared.waiting.lock().insert(number, group);
-        self.submit(Due { number, attempt: 0, only_deletes, data })
+        let group = PendingGroup {
+            waiters,
+            only_deletes,
+            data: copy,
+            attempts: 0,
+            rejected: 0,
+            retry_at: NEVER,
+        };
+        // Register before proposing, because the apply thread may be faster than this one.
+        self.shared.pending.lock().insert(number, group);
+        self.submit(Submission { number, attempt: 0, only_deletes, data })
     }
 
-    /// Hands a group to whoever leads; where nobody does, or it gets lost, its time comes again.
-    fn submit(&mut self, due: Due) -> Result<(), Error> {
-        let Due { number, attempt, only_deletes, data } = due;
-        let low = if only_deletes || !self.takes_writes() { None } else { self.low() };
+    /// Proposes a group or forwards it to the leader, and schedules its retry.
+    fn submit(&mut self, due: Submission) -> Result<(), Error> {
+        let Submission { number, attempt, only_deletes, data } = due;
+        let low = if only_deletes || !self.accepts_writes() { None } else { self.low_space() };
         if let Some(free) = low {
-            // It was made when another one led, or was about to.
+            // The group was formed before this member accepted proposals, so it has not been checked.
             let full = Error::DiskFull { free, needed: self.space.needed() };
-            let group = self.shared.waiting.lock().remove(&number);
-            group.into_iter().for_each(|group| group.refuse(attempt, &full));
+            let group = self.shared.pending.lock().remove(&number);
+            group.into_iter().for_each(|group| group.reject(attempt, &full));
             return Ok(());
         }
-        let oldest = self.shared.waiting.lock().keys().next().copied().unwrap_or(number);
+        let oldest = self.shared.pending.lock().keys().next().copied().unwrap_or(number);
         let (member, session) = (self.config.node_id, self.shared.session);
         let origin = Origin { member, session, group: number, oldest: oldest.min(number) };
-        let patience = (self.config.election_ticks as u64) << attempt.min(DOUBLINGS_MAX);
-        let again = if self.takes_writes() {
+        let timeout = (self.config.election_ticks as u64) << attempt.min(RETRY_DOUBLINGS_MAX);
+        let retry_at = if self.accepts_writes() {
             self.append(&origin, data)?.then_some(NEVER)
         } else {
-            let write = Wire::Write(Write { origin, attempt, only_deletes, data });
+            let write = PeerMessage::Write(Write { origin, attempt, only_deletes, data });
             let leader = self.leader().filter(|leader| *leader != member);
-            let sent = leader.is_some_and(|leader| self.tell(leader, &write));
-            sent.then_some(self.ticks + patience)
+            let sent = leader.is_some_and(|leader| self.send_to(leader, &write));
+            sent.then_some(self.ticks + timeout)
         };
-        if let Some(group) = self.shared.waiting.lock().get_mut(&number) {
-            group.attempts = attempt + u64::from(again.is_some());
-            group.again = again.unwrap_or(self.ticks + 1);
+        if let Some(group) = self.shared.pending.lock().get_mut(&number) {
+            group.attempts = attempt + u64::from(retry_at.is_some());
+            group.retry_at = retry_at.unwrap_or(self.ticks + 1);
         }
         Ok(())
     }
 
-    /// Puts a group into this leader's log; false where Raft does not take it now.
+    /// Proposes a group on the leader. Returns false if Raft dropped the proposal.
     fn append(&mut self, origin: &Origin, data: Arc<Vec<u8>>) -> Result<bool, Error> {
         match self.raw.propose(origin.encode(), Arc::unwrap_or_clone(data)) {
             Ok(()) => Ok(true),
@@ -198,11 +208,11 @@ impl Node {
         }
     }
 
-    /// Lets history go that is due, where no transaction takes it along.
+    /// Proposes a history compaction that is due and has not been piggybacked on a write.
     pub(super) fn compact(&mut self) -> Result<(), Error> {
         let state = self.shared.state.load_full();
         self.retention.sample(self.config.clock.monotonic(), &state);
-        if !self.takes_writes() || !self.retention.is_due(&state) {
+        if !self.accepts_writes() || !self.retention.is_due(&state) {
             return Ok(());
         }
         let data = command::encode(&self.retention.due(&state), std::iter::empty());
@@ -212,72 +222,72 @@ impl Node {
         }
     }
 
-    /// Submits what may have got lost: everything to a new leader, and what the present one has been
-    /// silent about for too long. Those whose callers have gone are given up.
-    pub(super) fn submit_again(&mut self, new_leader: bool) -> Result<(), Error> {
+    /// Resubmits all pending groups after a leader change, or else those whose retry is due. Groups whose
+    /// callers have all gone are dropped.
+    pub(super) fn resubmit(&mut self, new_leader: bool) -> Result<(), Error> {
         let now = self.ticks;
-        let leads = self.takes_writes();
+        let is_accepting = self.accepts_writes();
         let mut due = Vec::new();
         let mut lost = Vec::new();
         {
-            let mut waiting = self.shared.waiting.lock();
-            waiting.retain(|_, group| group.waiters.iter().any(|waiter| !waiter.reply.is_closed()));
-            for (number, group) in waiting.iter().filter(|(_, g)| new_leader || g.again <= now) {
+            let mut pending = self.shared.pending.lock();
+            pending.retain(|_, group| group.waiters.iter().any(|waiter| !waiter.reply.is_closed()));
+            for (number, group) in pending.iter().filter(|(_, g)| new_leader || g.retry_at <= now) {
                 let (attempt, only_deletes) = (group.attempts, group.only_deletes);
                 match &group.data {
                     Some(data) => {
                         let data = data.clone();
-                        due.push(Due { number: *number, attempt, only_deletes, data });
+                        due.push(Submission { number: *number, attempt, only_deletes, data });
                     }
-                    None if !leads => lost.push(*number),
-                    // In this member's own log.
+                    None if !is_accepting => lost.push(*number),
+                    // It is in this leader's own log.
                     None => {}
                 }
             }
-            lost.into_iter().filter_map(|number| waiting.remove(&number)).for_each(|group| {
+            lost.into_iter().filter_map(|number| pending.remove(&number)).for_each(|group| {
                 group.fail(&Error::Unknown);
             });
         }
         due.into_iter().try_for_each(|due| self.submit(due))
     }
 
-    /// A follower's group: into the log, or back with the reason.
-    pub(super) fn take_write(&mut self, from: u64, write: Write) -> Result<(), Error> {
+    /// Proposes a group forwarded by a follower, or responds with the reason for rejecting it.
+    pub(super) fn handle_forwarded_write(&mut self, from: u64, write: Write) -> Result<(), Error> {
         let Write { origin, attempt, only_deletes, data } = write;
-        let low = if only_deletes { None } else { self.low() };
-        let why = if !self.takes_writes() {
-            Refusal::NotLeading
+        let low = if only_deletes { None } else { self.low_space() };
+        let reason = if !self.accepts_writes() {
+            RejectReason::NotLeader
         } else if let Some(free) = low {
-            Refusal::DiskFull { free, needed: self.space.needed() }
+            RejectReason::DiskFull { free, needed: self.space.needed() }
         } else if self.append(&origin, data)? {
             return Ok(());
         } else {
-            Refusal::NotLeading
+            RejectReason::NotLeader
         };
         let Origin { session, group, .. } = origin;
-        self.tell(from, &Wire::Refused { session, group, attempt, why });
+        self.send_to(from, &PeerMessage::WriteRejected { session, group, attempt, reason });
         Ok(())
     }
 
-    /// The leader did not take a group.
-    pub(super) fn take_refusal(
+    /// Handles the rejection of a forwarded group.
+    pub(super) fn handle_write_rejected(
         &mut self,
         (session, number, attempt): (u64, u64, u64),
-        why: Refusal,
+        reason: RejectReason,
     ) {
-        let mut waiting = self.shared.waiting.lock();
-        // One of an earlier attempt says nothing about the last.
-        let group = waiting.get_mut(&number).filter(|group| group.attempts == attempt + 1);
+        let mut pending = self.shared.pending.lock();
+        // Ignore rejections of earlier attempts.
+        let group = pending.get_mut(&number).filter(|group| group.attempts == attempt + 1);
         let Some(group) = group.filter(|_| session == self.shared.session) else { return };
-        match why {
-            Refusal::NotLeading => {
-                group.refused += u64::from(group.refused == attempt);
-                group.again = self.ticks + 1;
+        match reason {
+            RejectReason::NotLeader => {
+                group.rejected += u64::from(group.rejected == attempt);
+                group.retry_at = self.ticks + 1;
             }
-            Refusal::DiskFull { free, needed } => {
+            RejectReason::DiskFull { free, needed } => {
                 let full = Error::DiskFull { free, needed };
-                let group = waiting.remove(&number);
-                group.into_iter().for_each(|group| group.refuse(attempt, &full));
+                let group = pending.remove(&number);
+                group.into_iter().for_each(|group| group.reject(attempt, &full));
             }
         }
     }

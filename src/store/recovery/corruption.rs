@@ -1,14 +1,12 @@
-//! A member whose disk holds something else than was written there: what it can get back from its
-//! peers, what it can do without, and what is lost.
+//! Handles a corrupt data directory at startup.
 //!
-//! *The state* is only what the log made of earlier states, so a member with a sound log asks the
-//! leader for another and keeps its id: its votes and everything it acknowledged stand in the log.
-//! *History* is a part of the state that nobody needs to go on. A member that has no peers to ask
-//! begins it anew: who watches from before lists again.
-//! *The log* is another matter. With it a member may have forgotten an entry that counted as stored,
-//! or a vote; going on under its id, it could help to decide otherwise. It must not start. The safe
-//! way is to be a new member: [`set_aside`], join under a new id, and remove the old one. The group's
-//! rules for changing members then hold without exception, for the new id never promised anything.
+//! - The *state* can be rebuilt. A member with an intact log requests a snapshot and keeps its id,
+//!   because its votes and acknowledgements are in the log.
+//! - *History* is not essential. A member without peers discards it, and watchers have to relist.
+//! - The *log* cannot be repaired. The member may have forgotten a committed entry or a vote, so
+//!   continuing under its id could violate Raft's safety. It refuses to start. The safe remedy is to
+//!   [`quarantine`] the data, join with a new id and remove the old member. That is an ordinary
+//!   membership change, because the new id has never voted or acknowledged anything.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -17,10 +15,12 @@ use crate::store::config::Config;
 use crate::store::disk::{Batch, Disk, JOURNAL_DIR, OLD_LOG_DIR, STATE_DIR};
 use crate::store::encoding::rows::{self, Loader};
 use crate::store::error::Error;
-use crate::store::raft::storage::{add_wish_for_state, awaits_state, known_members, read_identity};
+use crate::store::raft::storage::{
+    add_snapshot_request, awaits_snapshot, read_identity, stored_members,
+};
 use crate::store::state::machine::{Applied, State};
 
-/// Opens the directory; a state that cannot even be opened is set aside where others have it.
+/// Opens the directory. A state database that fails to open is quarantined if a peer can replace it.
 pub(crate) fn open(config: &Config) -> Result<Disk, Error> {
     let dir = &config.dir;
     let text = match Disk::open(dir) {
@@ -28,9 +28,9 @@ pub(crate) fn open(config: &Config) -> Result<Disk, Error> {
         other => return other,
     };
     let corrupt = |_: Error| Error::Corrupt(text.clone());
-    if let Ok(disk) = Disk::open_damaged(dir) {
+    if let Ok(disk) = Disk::open_corrupt(dir) {
         let has_peers = has_peers(config, &disk).map_err(corrupt)?;
-        // Closes it.
+        // Close the database before its files are moved.
         drop(disk);
         return match has_peers {
             true => open_without_state(dir),
@@ -38,47 +38,47 @@ pub(crate) fn open(config: &Config) -> Result<Disk, Error> {
         };
     }
     let failed = |error: std::io::Error| Error::Disk(format!("{}: {error}", dir.display()));
-    let (state, aside) = (dir.join(STATE_DIR), free_name(dir)?);
-    fs::rename(&state, &aside).map_err(failed)?;
-    let without = Disk::open(dir).and_then(|disk| match has_peers(config, &disk)? {
+    let (state, target) = (dir.join(STATE_DIR), quarantine_path(dir)?);
+    fs::rename(&state, &target).map_err(failed)?;
+    let reopened = Disk::open(dir).and_then(|disk| match has_peers(config, &disk)? {
         true => Ok(disk),
         false => Err(Error::Corrupt(text.clone())),
     });
-    if without.is_err() {
-        // It was the log, or nobody else has the state: everything stays as it was.
+    if reopened.is_err() {
+        // The log is corrupt, or no peer has the state. Undo the move.
         if state.exists() {
             fs::remove_dir_all(&state).map_err(failed)?;
         }
-        fs::rename(&aside, &state).map_err(failed)?;
+        fs::rename(&target, &state).map_err(failed)?;
     }
-    without.map_err(corrupt)
+    reopened.map_err(corrupt)
 }
 
-/// Opens the directory without its state, which cannot be read and is set aside: another one written
-/// into the same files would be damaged by their damage.
+/// Quarantines the corrupt state and opens the directory without it. A snapshot must not be written to
+/// the same database, whose corrupt files would affect it.
 pub(crate) fn open_without_state(dir: &Path) -> Result<Disk, Error> {
     let failed = |error: std::io::Error| Error::Disk(format!("{}: {error}", dir.display()));
-    fs::rename(dir.join(STATE_DIR), free_name(dir)?).map_err(failed)?;
+    fs::rename(dir.join(STATE_DIR), quarantine_path(dir)?).map_err(failed)?;
     Disk::open(dir)
 }
 
-/// Opens the directory with a new history, which begins where the state stands: the old one cannot be
-/// read. Its files go, as merging them with others would fail too.
+/// Discards corrupt history and opens the directory with everything compacted. The history files are
+/// deleted, because compacting them would fail too.
 pub(crate) fn open_without_history(dir: &Path) -> Result<Disk, Error> {
-    let disk = Disk::open_damaged(dir)?;
+    let disk = Disk::open_corrupt(dir)?;
     let state = without_history(&disk)?;
-    // Before the rows go: history must not seem to reach back to where it has a gap.
+    // Persist the compacted revisions first, so that history never appears to cover the gap.
     let mut batch = Batch::default();
     rows::changed(&state, &Applied::default(), |row| disk.add(&mut batch, row));
     disk.write_state(batch)?;
     disk.flush_state()?;
     drop(disk);
     Disk::drop_history(dir)?;
-    tracing::error!(index = state.index, "history was damaged: it begins anew");
+    tracing::error!(index = state.index, "discarded corrupt history");
     Disk::open(dir)
 }
 
-/// The state but for its history.
+/// Loads the state without its history.
 fn without_history(disk: &Disk) -> Result<State, Error> {
     let mut loader = Loader::default();
     disk.load(false, &mut loader)?;
@@ -90,13 +90,13 @@ fn without_history(disk: &Disk) -> Result<State, Error> {
 }
 
 fn finish(loader: Loader) -> Result<State, Error> {
-    let missing = || Error::Corrupt("the state has no position".to_owned());
+    let missing = || Error::Corrupt("the state has no position row".to_owned());
     loader.finish()?.ok_or_else(missing)
 }
 
-/// The state on disk for who has nobody to ask, without its history where only that cannot be read.
-/// Sound rows that do not fit each other are refused: some may be missing.
-pub(crate) fn own_state(disk: &Disk) -> Result<State, Error> {
+/// Loads the state for a member without peers, omitting history if only that is corrupt. Intact but
+/// inconsistent rows are an error, because some may be missing.
+pub(crate) fn load_local_state(disk: &Disk) -> Result<State, Error> {
     let mut loader = Loader::default();
     match disk.load(true, &mut loader) {
         Err(Error::Corrupt(_)) => without_history(disk),
@@ -104,66 +104,66 @@ pub(crate) fn own_state(disk: &Disk) -> Result<State, Error> {
     }
 }
 
-/// The state on disk; an empty one at entry 0 where the leader has to send it. Says whether there are
-/// rows that cannot be read.
+/// Loads the state, or returns an empty one at index 0 if the leader has to send a snapshot. The flag is
+/// true if some rows are corrupt.
 pub(crate) fn load_state(config: &Config, disk: &Disk) -> Result<(State, bool), Error> {
     let mut loader = Loader::default();
     let read = disk.load(true, &mut loader);
-    // Sound rows that make no state are what an installation leaves that was cut off.
-    let unreadable = matches!(read, Err(Error::Corrupt(_)));
-    let damage = match read.and_then(|()| finish(loader)) {
+    // Intact rows that form no state are left by an interrupted snapshot installation.
+    let has_corrupt_rows = matches!(read, Err(Error::Corrupt(_)));
+    let cause = match read.and_then(|()| finish(loader)) {
         Ok(state) => return Ok((state, false)),
         Err(Error::Corrupt(text)) => text,
         Err(error) => return Err(error),
     };
-    if awaits_state(disk)? {
-        return Ok((State::default(), unreadable));
+    if awaits_snapshot(disk)? {
+        return Ok((State::default(), has_corrupt_rows));
     }
     if !has_peers(config, disk)? {
-        let state = own_state(disk).map_err(|_| Error::Corrupt(damage))?;
+        let state = load_local_state(disk).map_err(|_| Error::Corrupt(cause))?;
         return Ok((state, true));
     }
-    tracing::error!("the state is damaged, the leader will send it anew: {damage}");
+    tracing::error!(%cause, "state is corrupt, requesting a snapshot from the leader");
     let mut batch = Batch::default();
-    add_wish_for_state(disk, &mut batch);
+    add_snapshot_request(disk, &mut batch);
     disk.write_log(batch, true)?;
-    Ok((State::default(), unreadable))
+    Ok((State::default(), has_corrupt_rows))
 }
 
-/// Whether another member can lead, and so send its state: one without a vote cannot. Who goes on alone
-/// has no way to others.
+/// Returns whether there is another voter that could lead and send a snapshot. Offline recovery has no
+/// transport and therefore no peers.
 fn has_peers(config: &Config, disk: &Disk) -> Result<bool, Error> {
     let Some(identity) = read_identity(disk)? else { return Ok(false) };
-    let members = known_members(disk)?;
+    let members = stored_members(disk)?;
     let mut voters = members.voters.iter().chain(&members.outgoing);
     Ok(config.transport.is_some() && voters.any(|id| *id != identity.node_id))
 }
 
-fn free_name(dir: &Path) -> Result<PathBuf, Error> {
+fn quarantine_path(dir: &Path) -> Result<PathBuf, Error> {
     let names = (1..u32::MAX).map(|number| dir.join(format!("damaged-{number}")));
     let free = names.into_iter().find(|name| !name.exists());
     free.ok_or_else(|| Error::Disk(format!("{}: no free name", dir.display())))
 }
 
-/// Moves a store that cannot be opened out of the way, within `dir`, and says where to: what was
-/// there can join anew, with another member id. No process may use the directory.
-pub fn set_aside(dir: &Path) -> Result<PathBuf, Error> {
+/// Moves a store that cannot be opened into a subdirectory of `dir`, and returns its path. The master can
+/// then rejoin with a new member id. The directory must not be in use.
+pub fn quarantine(dir: &Path) -> Result<PathBuf, Error> {
     let _lock = crate::store::lifecycle::lock(dir)?;
-    move_aside(dir, &[JOURNAL_DIR, STATE_DIR, OLD_LOG_DIR])
+    move_to_quarantine(dir, &[JOURNAL_DIR, STATE_DIR, OLD_LOG_DIR])
 }
 
-/// The same with the log alone, for who holds the directory's lock.
-pub(crate) fn set_log_aside(dir: &Path) -> Result<(), Error> {
-    move_aside(dir, &[JOURNAL_DIR, OLD_LOG_DIR]).map(drop)
+/// Quarantines only the log. The caller must hold the directory's lock.
+pub(crate) fn quarantine_log(dir: &Path) -> Result<(), Error> {
+    move_to_quarantine(dir, &[JOURNAL_DIR, OLD_LOG_DIR]).map(drop)
 }
 
-fn move_aside(dir: &Path, parts: &[&str]) -> Result<PathBuf, Error> {
+fn move_to_quarantine(dir: &Path, parts: &[&str]) -> Result<PathBuf, Error> {
     let failed = |error: std::io::Error| Error::Disk(format!("{}: {error}", dir.display()));
-    let aside = free_name(dir)?;
-    fs::create_dir(&aside).map_err(failed)?;
+    let target = quarantine_path(dir)?;
+    fs::create_dir(&target).map_err(failed)?;
     for part in parts.iter().filter(|part| dir.join(part).exists()) {
-        fs::rename(dir.join(part), aside.join(part)).map_err(failed)?;
+        fs::rename(dir.join(part), target.join(part)).map_err(failed)?;
     }
     fs::File::open(dir).and_then(|dir| dir.sync_all()).map_err(failed)?;
-    Ok(aside)
+    Ok(target)
 }

@@ -1,9 +1,9 @@
-//! The whole store as bytes: out of a running one, and into an empty directory as a new group.
+//! Backup and restore: exports a running store, and imports it as a new cluster.
 //!
-//! Why without the past: whoever followed the old group may have seen revisions that the copy never
-//! knew. So a copy goes on far beyond them, and its history begins there: a watch from before ends
-//! with [`Error::Compacted`] and its owner lists anew, instead of waiting for revisions that mean
-//! other things now. By the clock, so that a second copy of the same moment goes on beyond the first.
+//! Clients of the old cluster may have seen revisions that are newer than the backup. A restore therefore
+//! bumps the revision far beyond them and starts with empty history. Old watches then end with
+//! [`Error::Compacted`] and relist, instead of waiting for revisions that now mean something else. The
+//! bump is based on the clock, so a second restore of the same backup ends up ahead of the first.
 
 use bytes::Bytes;
 use imbl::OrdMap;
@@ -12,88 +12,105 @@ use crate::stdx::clock::SharedClock;
 use crate::store::config::Config;
 use crate::store::encoding::rows::{self, Loader};
 use crate::store::error::Error;
-use crate::store::state::machine::{Space, State};
+use crate::store::state::machine::{KeyspaceState, State};
 use crate::store::txn::{KeyRange, Keyspace};
 use crate::store::view::View;
 use crate::store::{Store, lifecycle};
 
-/// Revisions that are left out at least, should the clock be wrong: more than a cluster can have
-/// written between the copy and its end.
-const REVISIONS_SKIPPED: u64 = 1_000_000_000;
+/// The minimum revision bump, in case the clock is wrong. It exceeds what a cluster can have written
+/// since the backup.
+const REVISION_BUMP_MIN: u64 = 1_000_000_000;
 
-/// Moves a keyspace on beyond every revision that anyone can have seen of another future of it. No
-/// cluster writes a million times a second for long, so the microseconds since 1970 are such a one.
-pub(crate) fn leap(space: &mut Space, clock: &SharedClock) -> Result<(), Error> {
-    let least = space.revision.checked_add(REVISIONS_SKIPPED);
-    let least = least.ok_or_else(|| Error::Corrupt("a revision".to_owned()))?;
-    space.revision = least.max(u64::try_from(clock.now().as_microsecond()).unwrap_or(0));
-    // Nothing happened at that revision: who reads at it may watch from it on. etcd's clients do.
-    space.begin_history(space.revision - 1);
+/// Bumps a keyspace's revision beyond any that a client of the old cluster can have seen. No cluster
+/// sustains a million writes per second, so the Unix time in microseconds is high enough.
+pub(crate) fn bump_revision(space: &mut KeyspaceState, clock: &SharedClock) -> Result<(), Error> {
+    let min = space.revision.checked_add(REVISION_BUMP_MIN);
+    let min = min.ok_or_else(|| Error::Corrupt("the revision overflows".to_owned()))?;
+    space.revision = min.max(u64::try_from(clock.now().as_microsecond()).unwrap_or(0));
+    // Leave the new revision uncompacted: etcd clients read at a revision and then watch from it.
+    space.reset_history(space.revision - 1);
     Ok(())
 }
 
-/// One moment of the store, to be read part by part. It holds no lock and does not change.
+/// An immutable point-in-time snapshot of the store that is read in chunks. It holds no lock.
 pub struct Export {
     state: State,
-    /// Where the next part begins; `None` behind the last.
+    /// The cursor of the next chunk. `None` after the last one.
     next: Option<Vec<u8>>,
 }
 
 impl Store {
-    /// The store as this member has applied it.
+    /// Takes a snapshot of this member's applied state, without history.
     pub fn export(&self) -> Export {
         let mut state = State::clone(&self.shared.state.load_full());
         for space in &mut state.spaces {
-            space.begin_history(space.revision);
+            space.reset_history(space.revision);
         }
-        // Of requests that only the old group's members could repeat.
+        // Only members of the old cluster could retry these requests.
         (state.requests, state.requests_by_order) = (OrdMap::new(), OrdMap::new());
-        state.settled = OrdMap::new();
+        state.applied_groups = OrdMap::new();
         Export { state, next: Some(Vec::new()) }
     }
 }
 
 impl Export {
-    /// The same moment, to be looked at.
+    /// Returns a view of one keyspace of the snapshot.
     pub fn view(&self, keyspace: Keyspace) -> View {
         let space = self.state.space(keyspace);
         View { revision: space.revision, map: space.map.clone() }
     }
 
-    /// The next part, of about `bytes`; `None` at the end.
-    pub fn part(&mut self, bytes: usize) -> Result<Option<Vec<u8>>, Error> {
+    /// Returns the next chunk of about `bytes` bytes, or `None` at the end.
+    pub fn next_chunk(&mut self, bytes: usize) -> Result<Option<Vec<u8>>, Error> {
         let Some(from) = self.next.take() else { return Ok(None) };
-        let (part, next) = rows::pack(&self.state, &from, bytes)?;
+        let (chunk, next) = rows::pack(&self.state, &from, bytes)?;
         self.next = next;
-        Ok(Some(part))
+        Ok(Some(chunk))
+    }
+
+    // Former name, kept for compatibility.
+    #[doc(hidden)]
+    pub fn part(&mut self, bytes: usize) -> Result<Option<Vec<u8>>, Error> {
+        self.next_chunk(bytes)
     }
 }
 
-/// Takes the parts of an [`Export`], in their order.
+/// Restores a store from the chunks of an [`Export`].
 #[derive(Default)]
 pub struct Import(Loader);
 
 impl Import {
-    /// Takes a part and checks every row of it.
-    pub fn part(&mut self, bytes: &[u8]) -> Result<(), Error> {
+    /// Verifies and loads the next chunk.
+    pub fn add_chunk(&mut self, bytes: &[u8]) -> Result<(), Error> {
         self.0.rows(bytes)
     }
 
-    /// Makes the directory of `config` a group of its one member that holds everything but the
-    /// ranges in `without`. Nothing is there before everything is.
-    pub fn found(self, config: &Config, without: &[(Keyspace, KeyRange)]) -> Result<(), Error> {
+    /// Creates a single-member cluster in the directory of `config`, with all imported keys except the
+    /// ranges in `without`. The directory only becomes a valid store once everything is written.
+    pub fn restore(self, config: &Config, without: &[(Keyspace, KeyRange)]) -> Result<(), Error> {
         let missing = || Error::Corrupt("the copy is not whole".to_owned());
         let mut state = self.0.finish()?.ok_or_else(missing)?;
         for keyspace in Keyspace::ALL {
             let space = state.space_mut(keyspace);
-            leap(space, &config.clock)?;
+            bump_revision(space, &config.clock)?;
             for (_, range) in without.iter().filter(|(of, _)| *of == keyspace) {
                 let found = space.map.range::<_, [u8]>(range.bounds());
-                let gone: Vec<Bytes> = found.map(|(key, _)| key.clone()).collect();
-                gone.iter().for_each(|key| drop(space.map.remove(key)));
+                let excluded: Vec<Bytes> = found.map(|(key, _)| key.clone()).collect();
+                excluded.iter().for_each(|key| drop(space.map.remove(key)));
             }
         }
-        lifecycle::found_with(config, state)
+        lifecycle::bootstrap_with(config, state)
+    }
+
+    // Former names, kept for compatibility.
+    #[doc(hidden)]
+    pub fn part(&mut self, bytes: &[u8]) -> Result<(), Error> {
+        self.add_chunk(bytes)
+    }
+
+    #[doc(hidden)]
+    pub fn found(self, config: &Config, without: &[(Keyspace, KeyRange)]) -> Result<(), Error> {
+        self.restore(config, without)
     }
 }
 
@@ -122,7 +139,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_copy_holds_one_moment_and_goes_on_beyond_every_revision_seen() {
+    async fn export_is_point_in_time_and_restore_bumps_the_revision() {
         let dir = tempfile::tempdir().unwrap();
         let (store, tasks) = open(config(&dir.path().join("old"), "old")).await;
         for number in 0..500 {
@@ -131,62 +148,62 @@ mod tests {
         put(&store, Keyspace::Internal, "members/1", None).await;
         put(&store, Keyspace::Internal, "kept", None).await;
         let mut export = store.export();
-        // Later writes are none of the copy's business.
+        // Later writes must not appear in the export.
         let seen = put(&store, SPACE, "pods/000", Some(1)).await;
         let before = export.view(SPACE);
-        let (mut import, mut parts) = (Import::default(), 0);
-        while let Some(part) = export.part(1000).unwrap() {
-            import.part(&part).unwrap();
-            parts += 1;
+        let (mut import, mut chunks) = (Import::default(), 0);
+        while let Some(chunk) = export.next_chunk(1000).unwrap() {
+            import.add_chunk(&chunk).unwrap();
+            chunks += 1;
         }
-        assert!(parts > 10, "{parts}");
+        assert!(chunks > 10, "{chunks}");
         tasks.shutdown().await;
 
         let target = config(&dir.path().join("new"), "new");
         let without = [(Keyspace::Internal, KeyRange::prefix("members/"))];
-        import.found(&target, &without).unwrap();
+        import.restore(&target, &without).unwrap();
         let (store, tasks) = open(target.clone()).await;
         let view = store.linearizable_view(SPACE).await.unwrap();
         let all = |view: &View| view.range(&KeyRange::all(), None).collect::<Vec<_>>();
         assert_eq!(all(&view), all(&before));
         assert_eq!(view.get(b"pods/000").unwrap().value, "<2>");
         assert_eq!(store.view(Keyspace::Internal).count(&KeyRange::all(), None), 1);
-        assert!(view.revision() > seen + REVISIONS_SKIPPED / 2);
+        assert!(view.revision() > seen + REVISION_BUMP_MIN / 2);
         assert_eq!(store.oldest_revision(SPACE), view.revision() - 1);
-        // However much was written since, a copy that is made later is further on.
+        // A later restore gets a higher revision, however much was written in between.
         let clock = SystemClock::shared();
         let mut space = State::default().space(SPACE).clone();
-        leap(&mut space, &clock).unwrap();
+        bump_revision(&mut space, &clock).unwrap();
         assert!(space.revision >= view.revision());
         let stale = store.watch(SPACE, KeyRange::all(), seen).map(drop);
         assert!(matches!(stale, Err(Error::Compacted { .. })), "{stale:?}");
         assert_eq!(put(&store, SPACE, "new", None).await, view.revision() + 1);
         tasks.shutdown().await;
 
-        let refused = Import::default().found(&target, &[]).unwrap_err();
-        assert!(refused.to_string().contains("not whole"), "{refused}");
-        assert!(Import::default().part(&[9]).is_err());
+        let error = Import::default().restore(&target, &[]).unwrap_err();
+        assert!(error.to_string().contains("not whole"), "{error}");
+        assert!(Import::default().add_chunk(&[9]).is_err());
     }
 
     #[tokio::test]
-    async fn a_directory_with_a_store_is_left_alone() {
+    async fn restore_does_not_overwrite_an_existing_store() {
         let dir = tempfile::tempdir().unwrap();
-        let there = config(dir.path(), "there");
-        let (store, tasks) = open(there.clone()).await;
+        let existing = config(dir.path(), "there");
+        let (store, tasks) = open(existing.clone()).await;
         put(&store, SPACE, "key", None).await;
         let copy = || {
             let (mut export, mut import) = (store.export(), Import::default());
-            while let Some(part) = export.part(1000).unwrap() {
-                import.part(&part).unwrap();
+            while let Some(chunk) = export.next_chunk(1000).unwrap() {
+                import.add_chunk(&chunk).unwrap();
             }
             import
         };
-        assert!(matches!(copy().found(&there, &[]), Err(Error::Locked(_))));
+        assert!(matches!(copy().restore(&existing, &[]), Err(Error::Locked(_))));
         let import = copy();
         tasks.shutdown().await;
-        let refused = import.found(&there, &[]).unwrap_err();
-        assert!(refused.to_string().contains("is a store already"), "{refused}");
-        let (store, tasks) = open(there).await;
+        let error = import.restore(&existing, &[]).unwrap_err();
+        assert!(error.to_string().contains("already holds a store"), "{error}");
+        let (store, tasks) = open(existing).await;
         assert!(store.view(SPACE).get(b"key").is_some());
         tasks.shutdown().await;
     }

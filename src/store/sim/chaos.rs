@@ -1,7 +1,8 @@
-//! A run of a seed: clients and watchers work while faults come and go, then everything must heal.
+//! One randomized run: clients and watchers work while faults are injected, then the cluster must
+//! recover.
 //!
-//! Each seed picks the kinds of faults that its run has, how often, and the store's bounds: a run
-//! with a few kinds goes deeper than one with all of them.
+//! The seed picks the kinds of faults, their timing and the store's limits. A run with a few kinds of
+//! faults explores deeper than one with all of them.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -13,78 +14,77 @@ use rand::{Rng, SeedableRng};
 use super::client::{self, KEYS, Record, Reply, Request};
 use super::faults::{Fault, Kind};
 use super::linearizability::NEVER;
-use super::watch_client::Watching;
-use super::world::{Alarm, News, TICK_MS, World};
+use super::watch_client::WatchClient;
+use super::world::{Notification, TICK_MS, Timer, World};
 use crate::store::state::expiry;
 use crate::store::{Config, KeyRange, Keyspace, Op, Store, Txn};
 
-/// How long faults come, in milliseconds.
-const STORM_MS: u64 = 12_000;
-/// Ticks after the last fault within which a write must succeed: a few elections.
+/// The duration of the fault injection phase.
+const FAULT_PHASE_MS: u64 = 12_000;
+/// A write must succeed within this many ticks after the last fault. It allows a few elections.
 const WRITABLE_TICKS: u64 = 100;
-/// Milliseconds after which everyone has caught up.
-const SETTLED_MS: u64 = 30_000;
-/// How long a client waits for an answer.
-const PATIENCE_MS: u64 = 4_000;
+/// The time within which all members and watchers must catch up.
+const CONVERGE_MS: u64 = 30_000;
+const TIMEOUT_MS: u64 = 4_000;
 
-/// A client and what it waits for.
+/// A client and its pending request.
 struct Client {
-    waits: Option<Waiting>,
-    /// Who answered it last: it asks the same one again, mostly.
+    pending: Option<PendingRequest>,
+    /// The member that last responded. The client usually sends its next request there too.
     member: Option<u64>,
 }
 
-struct Waiting {
+struct PendingRequest {
     call: u64,
     record: usize,
     reply: Reply,
 }
 
-/// A run under way.
+/// The state of a run.
 pub(super) struct Chaos {
     pub(super) world: World,
     keyspace: Keyspace,
     clients: Vec<Client>,
-    watchings: Vec<Watching>,
+    watch_clients: Vec<WatchClient>,
     records: Vec<Record>,
     next_value: u64,
     kinds: Vec<Kind>,
     faults: Vec<Option<Fault>>,
-    /// Whether members are replaced in this run, and how far the operator is.
-    exchanges: bool,
-    exchange: Option<Exchange>,
+    /// Whether this run replaces members, and the replacement in progress.
+    replaces_members: bool,
+    replacement: Option<Replacement>,
     removed: Vec<u64>,
-    storm: bool,
+    injecting: bool,
 }
 
-/// A member that is being replaced by another.
-struct Exchange {
+/// The replacement of one member by a new one.
+struct Replacement {
     call: u64,
     old: u64,
     new: u64,
     done: Rc<Cell<bool>>,
 }
 
-/// What a run came to.
+/// The result of a run.
 pub(super) struct Outcome {
-    /// A checksum after each step.
+    /// A running checksum after each step.
     pub(super) trace: Vec<u32>,
-    /// Requests that were answered, and all.
+    /// The numbers of answered requests and of all requests.
     pub(super) requests: (usize, usize),
-    /// Changes in the log.
+    /// The final revision.
     pub(super) revision: u64,
 }
 
-/// Runs a seed with so many members; panics where a promise is broken.
-pub(super) fn run(seed: u64, size: u64, tells: bool) -> Outcome {
+/// Runs one seed with `size` members. Panics if an invariant is violated.
+pub(super) fn run(seed: u64, size: u64, verbose: bool) -> Outcome {
     let mut chaos = Chaos::new(seed, size);
-    chaos.world.tells = tells;
-    chaos.storm();
-    chaos.becomes_writable();
-    chaos.settles();
-    chaos.judge();
-    let answered = chaos.records.iter().filter(|record| record.answer.is_some()).count();
-    let revision = chaos.world.truth.borrow().revision(chaos.keyspace);
+    chaos.world.verbose = verbose;
+    chaos.run_fault_phase();
+    chaos.assert_writable();
+    chaos.assert_converges();
+    chaos.verify();
+    let answered = chaos.records.iter().filter(|record| record.response.is_some()).count();
+    let revision = chaos.world.oracle.borrow().revision(chaos.keyspace);
     Outcome { requests: (answered, chaos.records.len()), revision, trace: chaos.world.trace }
 }
 
@@ -100,89 +100,93 @@ impl Chaos {
             ..Config::new("/nowhere")
         };
         let mut world = World::new(random, size, config);
-        let keyspace = [Keyspace::Kubernetes, Keyspace::Etcd][world.between((0, 1)) as usize];
-        let kinds = Kind::some(&mut world);
-        let everything = Watching::new(KeyRange::all());
-        let one = Watching::new(KeyRange::key(KEYS[0]));
+        let keyspace = [Keyspace::Kubernetes, Keyspace::Etcd][world.random_in((0, 1)) as usize];
+        let kinds = Kind::choose(&mut world);
+        let everything = WatchClient::new(KeyRange::all());
+        let one = WatchClient::new(KeyRange::key(KEYS[0]));
         let mut chaos = Self {
             keyspace,
-            clients: (0..4).map(|_| Client { waits: None, member: None }).collect(),
-            watchings: vec![everything, one],
+            clients: (0..4).map(|_| Client { pending: None, member: None }).collect(),
+            watch_clients: vec![everything, one],
             records: Vec::new(),
             next_value: 1,
             kinds,
             faults: Vec::new(),
-            exchanges: seed.is_multiple_of(4),
-            exchange: None,
+            replaces_members: seed.is_multiple_of(4),
+            replacement: None,
             removed: Vec::new(),
-            storm: true,
+            injecting: true,
             world,
         };
-        (0..chaos.clients.len()).for_each(|client| chaos.world.alarm(10, Alarm::Client(client)));
-        (0..chaos.watchings.len()).for_each(|one| chaos.world.alarm(10, Alarm::Watcher(one)));
-        chaos.world.alarm(1_000, Alarm::Fault);
-        chaos.world.alarm(500, Alarm::Care);
-        chaos.world.alarm(STORM_MS, Alarm::Calm);
+        (0..chaos.clients.len())
+            .for_each(|client| chaos.world.set_timer(10, Timer::Client(client)));
+        (0..chaos.watch_clients.len())
+            .for_each(|one| chaos.world.set_timer(10, Timer::Watcher(one)));
+        chaos.world.set_timer(1_000, Timer::Fault);
+        chaos.world.set_timer(500, Timer::Maintenance);
+        chaos.world.set_timer(FAULT_PHASE_MS, Timer::HealAll);
         chaos
     }
 
-    /// Until the last fault has been healed.
-    fn storm(&mut self) {
-        while self.storm {
+    /// Runs until the fault injection phase is over.
+    fn run_fault_phase(&mut self) {
+        while self.injecting {
             self.step();
         }
     }
 
     fn step(&mut self) {
-        let news = self.world.news();
-        match news {
-            News::Alarm(Alarm::Client(client)) if self.storm => self.ask(client),
-            News::Alarm(Alarm::Client(_)) => {}
-            News::Alarm(Alarm::GiveUp(call)) => {
-                let waiting = |client: &Client| {
-                    client.waits.as_ref().is_some_and(|waiting| waiting.call == call)
+        let next_notification = self.world.next_notification();
+        match next_notification {
+            Notification::Timer(Timer::Client(client)) if self.injecting => {
+                self.send_next_request(client)
+            }
+            Notification::Timer(Timer::Client(_)) => {}
+            Notification::Timer(Timer::Timeout(call)) => {
+                let request = |client: &Client| {
+                    client.pending.as_ref().is_some_and(|request| request.call == call)
                 };
-                if self.clients.iter().any(waiting) {
-                    self.world.hang_up(call);
-                    self.ended(call);
+                if self.clients.iter().any(request) {
+                    self.world.cancel_call(call);
+                    self.call_ended(call);
                 }
             }
-            News::Alarm(Alarm::Watcher(number)) => self.watch(number),
-            News::Alarm(Alarm::Fault) => self.fault(),
-            News::Alarm(Alarm::Heal(number)) => {
+            Notification::Timer(Timer::Watcher(number)) => self.watch(number),
+            Notification::Timer(Timer::Fault) => self.fault(),
+            Notification::Timer(Timer::Heal(number)) => {
                 if let Some(fault) = self.faults[number].take() {
-                    fault.end(&mut self.world);
+                    fault.heal(&mut self.world);
                 }
             }
-            News::Alarm(Alarm::Care) => self.care(),
-            News::Alarm(Alarm::Restart(id)) => {
+            Notification::Timer(Timer::Maintenance) => self.maintenance(),
+            Notification::Timer(Timer::Restart(id)) => {
                 if self.world.members.get(&id).is_some_and(|member| member.process.is_none()) {
                     self.world.start(id);
                 }
             }
-            News::Alarm(Alarm::Retire(id)) => self.retire(id),
-            News::Alarm(Alarm::Calm) => self.calm(),
-            News::Ended(call, _) => self.ended(call),
+            Notification::Timer(Timer::Retire(id)) => self.retire(id),
+            Notification::Timer(Timer::HealAll) => self.heal_all(),
+            Notification::CallEnded(call, _) => self.call_ended(call),
         }
     }
 
     fn any_member(&mut self) -> Option<u64> {
         let mut running = self.world.running();
-        if !self.storm || self.world.chance(900) {
-            // Not one that has yet to join, or has left.
-            let voters = self.world.truth.borrow().voters();
+        if !self.injecting || self.world.chance(900) {
+            // Exclude members that have not joined yet or have been removed.
+            let voters = self.world.oracle.borrow().voters();
             running.retain(|id| voters.is_empty() || voters.contains(id));
         }
         let last = (running.len() as u64).checked_sub(1)?;
-        Some(running[self.world.between((0, last)) as usize])
+        Some(running[self.world.random_in((0, last)) as usize])
     }
 
-    /// A client's next request.
-    fn ask(&mut self, client: usize) {
+    /// Sends a client's next request.
+    fn send_next_request(&mut self, client: usize) {
         let known = self.clients[client].member.filter(|id| self.world.store(*id).is_some());
         let same = if self.world.chance(700) { known } else { None };
         let Some(member) = same.or_else(|| self.any_member()) else {
-            return self.world.alarm(200, Alarm::Client(client));
+            return self.world.set_timer(200, Timer::Client(client));
         };
         let request = self.request(member);
         self.send(client, member, request);
@@ -191,21 +195,22 @@ impl Chaos {
     fn send(&mut self, client: usize, member: u64, request: Request) {
         let Some(store) = self.world.store(member).cloned() else { return };
         let reply = Reply::default();
-        let future = request.clone().ask(store, self.keyspace, reply.clone());
+        let future = request.clone().execute(store, self.keyspace, reply.clone());
         let call = self.world.call(member, future);
-        self.world.alarm(PATIENCE_MS, Alarm::GiveUp(call));
-        let asked = (member, self.world.member(member).run);
-        let called = self.world.moment();
-        let record = Record { request, called, ended: NEVER, asked, answer: None };
-        self.clients[client].waits = Some(Waiting { call, record: self.records.len(), reply });
+        self.world.set_timer(TIMEOUT_MS, Timer::Timeout(call));
+        let target = (member, self.world.member(member).run);
+        let invoked = self.world.timestamp();
+        let record = Record { request, invoked, ended: NEVER, target, response: None };
+        self.clients[client].pending =
+            Some(PendingRequest { call, record: self.records.len(), reply });
         self.records.push(record);
     }
 
     fn request(&mut self, member: u64) -> Request {
-        let number = self.world.between((0, KEYS.len() as u64 - 1)) as usize;
+        let number = self.world.random_in((0, KEYS.len() as u64 - 1)) as usize;
         let value = self.next_value;
         self.next_value += 2;
-        match self.world.between((0, 99)) {
+        match self.world.random_in((0, 99)) {
             0..30 => Request::Put(number, value),
             30..42 => Request::Delete(number),
             42..56 => {
@@ -215,75 +220,76 @@ impl Chaos {
             }
             56..66 => Request::Pair(number, value),
             66..88 => Request::Read,
-            88..95 => Request::Glance,
+            88..95 => Request::LocalRead,
             _ => {
-                let newest = self.world.truth.borrow().revision(self.keyspace);
-                Request::Past(self.world.between((1, newest + 1)))
+                let newest = self.world.oracle.borrow().revision(self.keyspace);
+                Request::ReadAt(self.world.random_in((1, newest + 1)))
             }
         }
     }
 
-    /// A call has ended, with an answer or without.
-    fn ended(&mut self, call: u64) {
-        if let Some(watching) = self.watchings.iter_mut().find(|one| one.call == Some(call)) {
-            watching.call = None;
+    /// Handles the end of a call, with or without a response.
+    fn call_ended(&mut self, call: u64) {
+        if let Some(watch_client) = self.watch_clients.iter_mut().find(|one| one.call == Some(call))
+        {
+            watch_client.call = None;
             return;
         }
-        if self.exchange.as_ref().is_some_and(|exchange| exchange.call == call) {
-            return self.exchanged();
+        if self.replacement.as_ref().is_some_and(|replacement| replacement.call == call) {
+            return self.replacement_ended();
         }
-        let waits = |client: &Client| client.waits.as_ref().is_some_and(|w| w.call == call);
-        let Some(client) = self.clients.iter().position(waits) else { return };
-        let Some(waiting) = self.clients[client].waits.take() else { return };
-        let record = &mut self.records[waiting.record];
-        record.answer = waiting.reply.borrow_mut().take();
-        if record.answer.is_some() {
-            record.ended = self.world.moment();
+        let pending = |client: &Client| client.pending.as_ref().is_some_and(|w| w.call == call);
+        let Some(client) = self.clients.iter().position(pending) else { return };
+        let Some(request) = self.clients[client].pending.take() else { return };
+        let record = &mut self.records[request.record];
+        record.response = request.reply.borrow_mut().take();
+        if record.response.is_some() {
+            record.ended = self.world.timestamp();
         }
-        let content = !matches!(record.answer, Some(client::Answer::Failed(_)) | None);
-        self.clients[client].member = content.then_some(record.asked.0);
-        if self.storm {
-            let rest = self.world.between((5, 300));
-            self.world.alarm(rest, Alarm::Client(client));
+        let succeeded = !matches!(record.response, Some(client::Response::Failed(_)) | None);
+        self.clients[client].member = succeeded.then_some(record.target.0);
+        if self.injecting {
+            let delay = self.world.random_in((5, 300));
+            self.world.set_timer(delay, Timer::Client(client));
         }
     }
 
-    /// A watcher's next move: a bookmark, another member, or the next one after an end.
+    /// Makes a watcher request a bookmark, switch members, or resume after its watch has ended.
     fn watch(&mut self, number: usize) {
-        let rest = self.world.between((100, 1_500));
-        self.world.alarm(rest, Alarm::Watcher(number));
-        if let Some(call) = self.watchings[number].call {
+        let delay = self.world.random_in((100, 1_500));
+        self.world.set_timer(delay, Timer::Watcher(number));
+        if let Some(call) = self.watch_clients[number].call {
             if !self.world.chance(200) {
-                return self.watchings[number].ask.notify_one();
+                return self.watch_clients[number].bookmark.notify_one();
             }
-            self.world.hang_up(call);
-            self.watchings[number].call = None;
+            self.world.cancel_call(call);
+            self.watch_clients[number].call = None;
         }
         let Some(member) = self.any_member() else { return };
         let Some(store) = self.world.store(member).cloned() else { return };
-        let watching = &mut self.watchings[number];
-        watching.look(&store, self.keyspace);
-        if let Some(future) = watching.resume(&store, self.keyspace) {
-            watching.call = Some(self.world.call(member, future));
+        let watch_client = &mut self.watch_clients[number];
+        watch_client.relist_if_compacted(&store, self.keyspace);
+        if let Some(future) = watch_client.resume(&store, self.keyspace) {
+            watch_client.call = Some(self.world.call(member, future));
         }
     }
 
-    /// An operator replaces a member by a new one, on and on.
-    fn exchange(&mut self) {
-        let Some(asked) = self.any_member() else { return };
-        let Some(store) = self.world.store(asked).cloned() else { return };
-        let (old, new, done) = match self.exchange.take() {
-            Some(Exchange { old, new, done, .. }) => (old, new, done),
+    /// Starts or resumes the replacement of a member, as an operator would.
+    fn replace_member(&mut self) {
+        let Some(target) = self.any_member() else { return };
+        let Some(store) = self.world.store(target).cloned() else { return };
+        let (old, new, done) = match self.replacement.take() {
+            Some(Replacement { old, new, done, .. }) => (old, new, done),
             None => {
                 let ids: Vec<u64> = self.world.members.keys().copied().collect();
-                let old = ids[self.world.between((0, ids.len() as u64 - 1)) as usize];
+                let old = ids[self.world.random_in((0, ids.len() as u64 - 1)) as usize];
                 let new = ids.iter().max().map_or(1, |id| id + 1);
                 self.world.join(new);
                 (old, new, Rc::default())
             }
         };
-        let call = self.world.call(asked, replace(store, old, new, done.clone()));
-        self.exchange = Some(Exchange { call, old, new, done });
+        let call = self.world.call(target, replace(store, old, new, done.clone()));
+        self.replacement = Some(Replacement { call, old, new, done });
     }
 
     fn retire(&mut self, id: u64) {
@@ -292,46 +298,49 @@ impl Chaos {
         }
     }
 
-    /// The operator is through, or the member that was asked is gone.
-    fn exchanged(&mut self) {
-        if let Some(exchange) = self.exchange.take_if(|exchange| exchange.done.get()) {
-            // It goes on for a while, and must not disturb the others.
-            let after = if self.storm { self.world.between((0, 5_000)) } else { 0 };
-            self.removed.push(exchange.old);
-            self.world.alarm(after, Alarm::Retire(exchange.old));
+    /// Handles the end of a replacement call: it either finished, or its member went down.
+    fn replacement_ended(&mut self) {
+        if let Some(replacement) = self.replacement.take_if(|replacement| replacement.done.get()) {
+            // The removed member keeps running for a while, and must not disrupt the others.
+            let after = if self.injecting { self.world.random_in((0, 5_000)) } else { 0 };
+            self.removed.push(replacement.old);
+            self.world.set_timer(after, Timer::Retire(replacement.old));
         }
     }
 
     fn fault(&mut self) {
-        if !self.storm {
+        if !self.injecting {
             return;
         }
-        let kind = self.kinds[self.world.between((0, self.kinds.len() as u64 - 1)) as usize];
-        let (fault, lasts) = Fault::begin(kind, &mut self.world);
-        self.world.alarm(lasts, Alarm::Heal(self.faults.len()));
+        let kind = self.kinds[self.world.random_in((0, self.kinds.len() as u64 - 1)) as usize];
+        let (fault, duration) = Fault::inject(kind, &mut self.world);
+        self.world.set_timer(duration, Timer::Heal(self.faults.len()));
         self.faults.push(Some(fault));
-        let rest = self.world.between((100, 2_500));
-        self.world.alarm(rest, Alarm::Fault);
+        let delay = self.world.random_in((100, 2_500));
+        self.world.set_timer(delay, Timer::Fault);
     }
 
-    /// What goes on at every member: the dead start again, the leader lets keys expire.
-    fn care(&mut self) {
-        self.world.alarm(500, Alarm::Care);
-        if let Some(call) = self.exchange.as_ref().map(|exchange| exchange.call)
+    /// Periodic work: replaces members, restarts crashed ones and expires keys on the leader.
+    fn maintenance(&mut self) {
+        self.world.set_timer(500, Timer::Maintenance);
+        if let Some(call) = self.replacement.as_ref().map(|replacement| replacement.call)
             && self.world.chance(100)
         {
-            // The member that was asked may be the one that is gone.
-            self.world.hang_up(call);
+            // The call may be stuck on the member that was removed.
+            self.world.cancel_call(call);
         }
-        let idle = self.exchange.as_ref().is_none_or(|exchange| !self.world.goes_on(exchange.call));
-        if self.exchanges && idle && (self.storm || self.exchange.is_some()) {
-            self.exchange();
+        let idle = self
+            .replacement
+            .as_ref()
+            .is_none_or(|replacement| !self.world.is_running(replacement.call));
+        if self.replaces_members && idle && (self.injecting || self.replacement.is_some()) {
+            self.replace_member();
         }
         let ids: Vec<u64> = self.world.members.keys().copied().collect();
         for id in ids {
             let Some(store) = self.world.store(id).cloned() else {
-                let after = if self.storm { self.world.between((0, 3_000)) } else { 0 };
-                self.world.alarm(after, Alarm::Restart(id));
+                let after = if self.injecting { self.world.random_in((0, 3_000)) } else { 0 };
+                self.world.set_timer(after, Timer::Restart(id));
                 continue;
             };
             let leadership = *store.leadership().borrow();
@@ -339,38 +348,38 @@ impl Chaos {
                 continue;
             }
             let now = self.world.member(id).clock.wall_ms() as u64;
-            if self.storm && self.world.chance(300) {
-                let at = now + self.world.between((0, 4_000));
-                self.world.call(id, lease(store.clone(), self.keyspace, at));
+            if self.injecting && self.world.chance(300) {
+                let at = now + self.world.random_in((0, 4_000));
+                self.world.call(id, put_expiring(store.clone(), self.keyspace, at));
             }
             let expires = async move {
-                // What fails here is tried again with the next look.
-                let _ = expiry::pass(&store, leadership.term, now).await;
+                // A failed pass is retried in the next period.
+                let _ = expiry::delete_expired(&store, leadership.term, now).await;
             };
             self.world.call(id, expires);
         }
     }
 
-    /// Ends every fault.
-    fn calm(&mut self) {
-        self.storm = false;
-        self.world.note("calm", [0; 3]);
+    /// Heals all faults and ends the fault injection phase.
+    fn heal_all(&mut self) {
+        self.injecting = false;
+        self.world.trace_step("heal all", [0; 3]);
         for fault in self.faults.iter_mut().filter_map(Option::take) {
-            fault.end(&mut self.world);
+            fault.heal(&mut self.world);
         }
         self.world.heal();
         std::mem::take(&mut self.removed).into_iter().for_each(|id| self.retire(id));
     }
 
-    /// A write succeeds within a bounded time.
-    fn becomes_writable(&mut self) {
+    /// Asserts that a write succeeds within a bounded time.
+    fn assert_writable(&mut self) {
         let end = self.world.now + WRITABLE_TICKS * TICK_MS;
         self.wait_for_clients();
-        let written = |record: &Record| matches!(record.answer, Some(client::Answer::Txn(_)));
-        let calm = self.records.len();
-        while !self.records[calm..].iter().any(written) {
+        let written = |record: &Record| matches!(record.response, Some(client::Response::Txn(_)));
+        let first = self.records.len();
+        while !self.records[first..].iter().any(written) {
             assert!(self.world.now < end, "no write {WRITABLE_TICKS} ticks after the last fault");
-            self.rest(TICK_MS);
+            self.run_for(TICK_MS);
             if let Some(member) = self.any_member() {
                 let value = self.next_value;
                 self.next_value += 2;
@@ -380,71 +389,76 @@ impl Chaos {
         }
     }
 
-    fn rest(&mut self, ms: u64) {
+    fn run_for(&mut self, ms: u64) {
         let end = self.world.now + ms;
-        self.world.alarm(ms, Alarm::Client(0));
+        self.world.set_timer(ms, Timer::Client(0));
         while self.world.now < end {
             self.step();
         }
     }
 
     fn wait_for_clients(&mut self) {
-        while self.clients.iter().any(|client| client.waits.is_some()) {
+        while self.clients.iter().any(|client| client.pending.is_some()) {
             self.step();
         }
     }
 
-    /// Everyone gets everything.
-    fn settles(&mut self) {
-        let end = self.world.now + SETTLED_MS;
-        while !self.is_settled() {
-            assert!(self.world.now < end, "members or watchers stay behind after the last fault");
+    /// Asserts that all members and watchers catch up.
+    fn assert_converges(&mut self) {
+        let end = self.world.now + CONVERGE_MS;
+        while !self.has_converged() {
+            assert!(
+                self.world.now < end,
+                "members or watchers did not catch up after the last fault"
+            );
             self.step();
         }
-        let truth = self.world.truth.clone();
+        let oracle = self.world.oracle.clone();
         for id in self.world.running() {
-            let store = self.world.store(id).expect("it runs");
-            truth.borrow_mut().compare(&store.shared.state.load());
+            let store = self.world.store(id).expect("the member is running");
+            oracle.borrow_mut().compare(&store.shared.state.load());
         }
     }
 
-    fn is_settled(&self) -> bool {
-        let truth = self.world.truth.borrow();
-        let (index, revision) = (truth.last_index(), truth.revision(self.keyspace));
-        if self.exchange.is_some() {
+    fn has_converged(&self) -> bool {
+        let oracle = self.world.oracle.borrow();
+        let (index, revision) = (oracle.last_index(), oracle.revision(self.keyspace));
+        if self.replacement.is_some() {
             return false;
         }
         let applied = |id| self.world.store(id).is_some_and(|s| s.stats().applied_index == index);
-        let told = |one: &Watching| one.stream.borrow().reached() == revision;
-        self.world.members.keys().all(|id| applied(*id)) && self.watchings.iter().all(told)
+        let received = |one: &WatchClient| one.stream.borrow().reached() == revision;
+        self.world.members.keys().all(|id| applied(*id)) && self.watch_clients.iter().all(received)
     }
 
-    fn judge(&self) {
-        let truth = self.world.truth.borrow();
-        client::judge(&self.records, self.keyspace, &truth);
-        self.watchings.iter().for_each(|watching| watching.judge(self.keyspace, &truth));
+    fn verify(&self) {
+        let oracle = self.world.oracle.borrow();
+        client::verify(&self.records, self.keyspace, &oracle);
+        self.watch_clients
+            .iter()
+            .for_each(|watch_client| watch_client.verify(self.keyspace, &oracle));
     }
 }
 
-/// Takes a new member in and removes an old one, as an operator does who tries until it is so.
+/// Adds a new member and removes an old one, retrying each step until it succeeds.
 async fn replace(store: Store, old: u64, new: u64, done: Rc<Cell<bool>>) {
-    let rest = || tokio::time::sleep(Duration::from_millis(TICK_MS));
+    let delay = || tokio::time::sleep(Duration::from_millis(TICK_MS));
     while store.add_learner(new).await.is_err() {
-        rest().await;
+        delay().await;
     }
     while store.promote(new).await.is_err() {
-        rest().await;
+        delay().await;
     }
     while store.remove(old).await.is_err() {
-        rest().await;
+        delay().await;
     }
     done.set(true);
 }
 
 /// Writes a key that expires.
-async fn lease(store: Store, keyspace: Keyspace, expires_at_ms: u64) {
+async fn put_expiring(store: Store, keyspace: Keyspace, expires_at_ms: u64) {
     let (key, value) = ("lease".into(), "held".into());
     let op = Op::Put { key, value, slot: None, expires_at_ms: Some(expires_at_ms) };
-    // Nobody waits for it.
+    // The result does not matter.
     let _ = store.txn(Txn::new(keyspace).then(op)).await;
 }

@@ -1,9 +1,9 @@
-//! Clients that write and read, and what their histories must look like.
+//! Simulated clients, and the checks on their request histories.
 //!
-//! Two judges. One knows nothing but the answers: the history of each key must be linearizable. The
-//! other knows the log: an answer must say what stands there at its revision, and revisions must go
-//! on as the clients' time does, across keys. Each value is written once, so a write that happened
-//! twice, or that was refused and happened, shows.
+//! There are two checks. The first uses only the responses: each key's history must be linearizable. The
+//! second uses the committed log: each response must match the log at its revision, and revisions must
+//! respect real-time order across keys. Every value is written only once, which reveals duplicated writes
+//! and rejected writes that were applied.
 
 use std::cell::RefCell;
 use std::collections::HashSet;
@@ -11,62 +11,59 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 
-use super::linearizability::{self, NEVER, Operation, Value, Wish};
-use super::oracle::Truth;
+use super::linearizability::{self, NEVER, OpKind, Operation, Value};
+use super::oracle::Oracle;
 use crate::store::{
     Compare, Entry, Error, KeyRange, Keyspace, Op, OpResult, Store, Txn, TxnReply, View,
 };
 
-/// The keys that clients share.
+/// The keys that all clients use.
 pub(super) const KEYS: [&str; 4] = ["a", "b", "c", "d"];
 
-/// What a client asks.
+/// A client request. Keys are indexes into [`KEYS`].
 #[derive(Clone, Debug)]
 pub(super) enum Request {
-    /// Writes a key.
     Put(usize, u64),
-    /// Deletes a key.
     Delete(usize),
-    /// Writes a key if it holds this.
+    /// Compare-and-swap: the key, the expected value and the new value.
     Swap(usize, Value, u64),
-    /// Writes a value to one key and the one after it to the next key, at once.
+    /// Atomically writes a value to one key and that value plus one to the next key.
     Pair(usize, u64),
-    /// Reads everything, as of now.
+    /// A linearizable read of all keys.
     Read,
-    /// Reads what the member has, as of whenever.
-    Glance,
-    /// Reads everything as it was at a revision.
-    Past(u64),
+    /// A possibly stale read of the member's local state.
+    LocalRead,
+    /// A read of all keys at a revision.
+    ReadAt(u64),
 }
 
-/// What it is told.
 #[derive(Debug)]
-pub(super) enum Answer {
+pub(super) enum Response {
     Txn(TxnReply),
     View(View),
     Failed(Error),
 }
 
-/// Where a call leaves its answer.
-pub(super) type Reply = Rc<RefCell<Option<Answer>>>;
+/// Where a call stores its response.
+pub(super) type Reply = Rc<RefCell<Option<Response>>>;
 
-/// A request and what became of it.
+/// A request and its outcome.
 pub(super) struct Record {
     pub(super) request: Request,
-    pub(super) called: u64,
-    /// [`NEVER`] where nobody heard.
+    pub(super) invoked: u64,
+    /// [`NEVER`] if there was no response.
     pub(super) ended: u64,
-    /// The member that was asked, and its run.
-    pub(super) asked: (u64, u64),
-    pub(super) answer: Option<Answer>,
+    /// The id and run number of the member that received the request.
+    pub(super) target: (u64, u64),
+    pub(super) response: Option<Response>,
 }
 
 fn key(number: usize) -> Bytes {
     Bytes::from_static(KEYS[number % KEYS.len()].as_bytes())
 }
 
-/// A value as it is stored: its number, and bytes that make it weigh something.
-pub(super) fn stored(value: u64) -> Bytes {
+/// Encodes a value as its number plus padding of varying length.
+pub(super) fn encode_value(value: u64) -> Bytes {
     format!("{value} {}", ".".repeat(value as usize % 50)).into()
 }
 
@@ -75,7 +72,7 @@ fn value_of(entry: Option<&Entry>) -> Value {
     text.split(' ').next().map(|number| number.parse().expect("a number"))
 }
 
-/// What a view holds for a key.
+/// Returns the value of a key in a view.
 pub(super) fn value_in(view: &View, number: usize) -> Value {
     value_of(view.get(&key(number)).as_deref())
 }
@@ -83,7 +80,7 @@ pub(super) fn value_in(view: &View, number: usize) -> Value {
 impl Request {
     fn txn(&self, keyspace: Keyspace) -> Option<Txn> {
         let txn = Txn::new(keyspace);
-        let put = |number, value| Op::put(key(number), stored(value));
+        let put = |number, value| Op::put(key(number), encode_value(value));
         Some(match *self {
             Request::Put(number, value) => txn.then(put(number, value)),
             Request::Delete(number) => txn.then(Op::delete(key(number))),
@@ -91,30 +88,30 @@ impl Request {
                 .when(Compare::ModRevision { key: key(number), equals: 0 })
                 .then(put(number, new)),
             Request::Swap(number, Some(old), new) => txn
-                .when(Compare::Value { key: key(number), equals: stored(old) })
+                .when(Compare::Value { key: key(number), equals: encode_value(old) })
                 .then(put(number, new)),
             Request::Pair(number, value) => {
                 txn.then(put(number, value)).then(put(number + 1, value + 1))
             }
-            Request::Read | Request::Glance | Request::Past(_) => return None,
+            Request::Read | Request::LocalRead | Request::ReadAt(_) => return None,
         })
     }
 
-    /// Asks a member.
-    pub(super) async fn ask(self, store: Store, keyspace: Keyspace, reply: Reply) {
-        let answer = match self {
-            Request::Read => store.linearizable_view(keyspace).await.map(Answer::View),
-            Request::Glance => Ok(Answer::View(store.view(keyspace))),
-            Request::Past(revision) => store.view_at(keyspace, revision).map(Answer::View),
+    /// Executes the request on a member.
+    pub(super) async fn execute(self, store: Store, keyspace: Keyspace, reply: Reply) {
+        let response = match self {
+            Request::Read => store.linearizable_view(keyspace).await.map(Response::View),
+            Request::LocalRead => Ok(Response::View(store.view(keyspace))),
+            Request::ReadAt(revision) => store.view_at(keyspace, revision).map(Response::View),
             _ => {
                 let txn = self.txn(keyspace).expect("everything else is a transaction");
-                store.txn(txn).await.map(Answer::Txn)
+                store.txn(txn).await.map(Response::Txn)
             }
         };
-        *reply.borrow_mut() = Some(answer.unwrap_or_else(Answer::Failed));
+        *reply.borrow_mut() = Some(response.unwrap_or_else(Response::Failed));
     }
 
-    /// The values that it would write.
+    /// Returns the values that the request would write.
     fn writes(&self) -> Vec<u64> {
         match *self {
             Request::Put(_, value) | Request::Swap(_, _, value) => vec![value],
@@ -125,51 +122,51 @@ impl Request {
 }
 
 impl Record {
-    /// Whether it surely did not happen.
-    fn refused(&self) -> bool {
-        let Some(Answer::Failed(error)) = &self.answer else { return false };
+    /// Returns whether the request definitely had no effect.
+    fn was_rejected(&self) -> bool {
+        let Some(Response::Failed(error)) = &self.response else { return false };
         !matches!(error, Error::Unknown | Error::Timeout)
     }
 
-    /// What it was to each key it touched.
+    /// Splits the request into one register operation per key.
     fn operations(&self) -> Vec<(usize, Operation)> {
-        let operation = |wish| {
-            let (called, ended) = (self.called, self.ended);
-            Operation { called, ended, wish, found: None, swapped: None }
+        let operation = |kind| {
+            let (invoked, ended) = (self.invoked, self.ended);
+            Operation { invoked, ended, kind, found: None, swapped: None }
         };
         let mut all = match self.request {
-            Request::Put(number, value) => vec![(number, operation(Wish::Write(Some(value))))],
-            Request::Delete(number) => vec![(number, operation(Wish::Write(None)))],
+            Request::Put(number, value) => vec![(number, operation(OpKind::Write(Some(value))))],
+            Request::Delete(number) => vec![(number, operation(OpKind::Write(None)))],
             Request::Swap(number, old, new) => {
-                vec![(number, operation(Wish::Swap(old, Some(new))))]
+                vec![(number, operation(OpKind::Swap(old, Some(new))))]
             }
             Request::Pair(number, value) => vec![
-                (number, operation(Wish::Write(Some(value)))),
-                (number + 1, operation(Wish::Write(Some(value + 1)))),
+                (number, operation(OpKind::Write(Some(value)))),
+                (number + 1, operation(OpKind::Write(Some(value + 1)))),
             ],
             Request::Read => {
-                let read = operation(Wish::Read);
+                let read = operation(OpKind::Read);
                 (0..KEYS.len()).map(|number| (number, read)).collect()
             }
-            Request::Glance | Request::Past(_) => Vec::new(),
+            Request::LocalRead | Request::ReadAt(_) => Vec::new(),
         };
-        match &self.answer {
-            Some(Answer::View(view)) => {
+        match &self.response {
+            Some(Response::View(view)) => {
                 for (number, operation) in &mut all {
                     operation.found = Some(value_in(view, *number));
                 }
             }
-            Some(Answer::Txn(reply)) => {
-                for (place, (number, operation)) in all.iter_mut().enumerate() {
-                    if matches!(operation.wish, Wish::Swap(..)) {
+            Some(Response::Txn(reply)) => {
+                for (index, (number, operation)) in all.iter_mut().enumerate() {
+                    if matches!(operation.kind, OpKind::Swap(..)) {
                         operation.swapped = Some(reply.succeeded);
                     }
-                    operation.found = found(reply, place, &key(*number));
+                    operation.found = found(reply, index, &key(*number));
                 }
             }
-            // Nobody heard: a read tells nothing, a write may have happened.
-            Some(Answer::Failed(_)) | None => {
-                all.retain(|(_, operation)| operation.wish != Wish::Read);
+            // Without a response, a read proves nothing and a write may have been applied.
+            Some(Response::Failed(_)) | None => {
+                all.retain(|(_, operation)| operation.kind != OpKind::Read);
                 all.iter_mut().for_each(|(_, operation)| operation.ended = NEVER);
             }
         }
@@ -177,34 +174,35 @@ impl Record {
     }
 }
 
-/// What a transaction says that a key held before.
-fn found(reply: &TxnReply, place: usize, key: &Bytes) -> Option<Value> {
+/// Returns the previous value of a key according to a transaction's reply.
+fn found(reply: &TxnReply, index: usize, key: &Bytes) -> Option<Value> {
     let conflict = reply.conflicts.iter().find(|(other, _)| other == key);
     if let Some((_, entry)) = conflict {
         return Some(value_of(entry.as_deref()));
     }
-    match reply.results.get(place)? {
+    match reply.results.get(index)? {
         OpResult::Put { prev, .. } | OpResult::Delete { prev } => Some(value_of(prev.as_deref())),
         _ => None,
     }
 }
 
-/// Checks everything that clients were told.
-pub(super) fn judge(records: &[Record], keyspace: Keyspace, truth: &Truth) {
-    linearizable(records);
-    let mut heard: Vec<&Record> = records.iter().filter(|record| record.answer.is_some()).collect();
-    heard.sort_by_key(|record| record.called);
+/// Checks all responses that clients received.
+pub(super) fn verify(records: &[Record], keyspace: Keyspace, oracle: &Oracle) {
+    check_linearizable(records);
+    let mut completed: Vec<&Record> =
+        records.iter().filter(|record| record.response.is_some()).collect();
+    completed.sort_by_key(|record| record.invoked);
     for record in records {
-        written_once(record, keyspace, truth);
-        if let Some(Answer::View(view)) = &record.answer {
-            shows(view, keyspace, truth);
+        check_written_once(record, keyspace, oracle);
+        if let Some(Response::View(view)) = &record.response {
+            check_view(view, keyspace, oracle);
         }
     }
-    revisions_go_on(&heard);
+    check_revision_order(&completed);
 }
 
-fn linearizable(records: &[Record]) {
-    let happened = records.iter().filter(|record| !record.refused());
+fn check_linearizable(records: &[Record]) {
+    let happened = records.iter().filter(|record| !record.was_rejected());
     let all: Vec<(usize, Operation)> = happened.flat_map(Record::operations).collect();
     let seen = all.iter().flat_map(|(_, operation)| [operation.found, operation.expected()]);
     let seen: HashSet<Value> = seen.flatten().collect();
@@ -215,74 +213,79 @@ fn linearizable(records: &[Record]) {
             .map(|(_, operation)| *operation)
             .filter(|operation| operation.ended != NEVER || may_matter(operation, &seen))
             .collect();
-        if let Err(why) = linearizability::order(&history) {
-            panic!("key {name}: {why}");
+        if let Err(reason) = linearizability::order(&history) {
+            panic!("key {name}: {reason}");
         }
     }
 }
 
-/// A write that nobody heard of and whose value nobody saw or built on explains nothing: whoever
-/// comes behind it says what it found. Leaving it out keeps the search short.
+/// Returns whether an unacknowledged write can affect the result. It cannot if its value was never
+/// observed or expected, because later operations report what they found. Omitting it shortens the
+/// search.
 fn may_matter(operation: &Operation, seen: &HashSet<Value>) -> bool {
-    match operation.wish {
-        Wish::Write(new) | Wish::Swap(_, new) => seen.contains(&new),
-        Wish::Read => false,
+    match operation.kind {
+        OpKind::Write(new) | OpKind::Swap(_, new) => seen.contains(&new),
+        OpKind::Read => false,
     }
 }
 
-/// A write stands in the log once, at the revision that its client was told, or nobody was told.
-fn written_once(record: &Record, keyspace: Keyspace, truth: &Truth) {
-    for (place, value) in record.request.writes().into_iter().enumerate() {
-        let found = truth.written(keyspace, &stored(value));
-        let context = || format!("value {value} was written at {found:?}: {:?}", record.answer);
-        match &record.answer {
-            Some(Answer::Txn(reply)) if reply.succeeded => {
-                let told = match reply.results.get(place) {
+/// Checks that an acknowledged write is in the log once, at the reported revision. A failed write must be
+/// absent, and one with an unknown outcome may occur at most once.
+fn check_written_once(record: &Record, keyspace: Keyspace, oracle: &Oracle) {
+    for (index, value) in record.request.writes().into_iter().enumerate() {
+        let found = oracle.written(keyspace, &encode_value(value));
+        let context = || format!("value {value} was written at {found:?}: {:?}", record.response);
+        match &record.response {
+            Some(Response::Txn(reply)) if reply.succeeded => {
+                let received = match reply.results.get(index) {
                     Some(OpResult::Put { entry, .. }) => entry.mod_revision,
                     _ => reply.revision,
                 };
-                assert_eq!(found, [told], "{}", context());
+                assert_eq!(found, [received], "{}", context());
             }
-            Some(Answer::Txn(_)) => assert!(found.is_empty(), "{}", context()),
-            Some(_) if record.refused() => assert!(found.is_empty(), "{}", context()),
+            Some(Response::Txn(_)) => assert!(found.is_empty(), "{}", context()),
+            Some(_) if record.was_rejected() => assert!(found.is_empty(), "{}", context()),
             _ => assert!(found.len() <= 1, "{}", context()),
         }
     }
 }
 
-/// A view shows the keys as they were at its revision.
-fn shows(view: &View, keyspace: Keyspace, truth: &Truth) {
+/// Checks that a view matches the log at its revision.
+fn check_view(view: &View, keyspace: Keyspace, oracle: &Oracle) {
     for entry in view.range(&KeyRange::all(), None) {
-        let known = truth.value(keyspace, &entry.key, view.revision());
+        let known = oracle.value(keyspace, &entry.key, view.revision());
         assert_eq!(known.as_ref(), Some(&entry.value), "at {}: {entry:?}", view.revision());
     }
     for (number, name) in KEYS.iter().enumerate() {
-        let known = truth.value(keyspace, &key(number), view.revision());
+        let known = oracle.value(keyspace, &key(number), view.revision());
         let shown = view.get(&key(number)).map(|entry| entry.value.clone());
         assert_eq!(shown, known, "key {name} at {}", view.revision());
     }
 }
 
-/// Whoever asks after an answer gets nothing older; a member's own view never goes back.
-fn revisions_go_on(heard: &[&Record]) {
-    let mut ends: Vec<(u64, u64)> = heard
+/// Checks that no request sees an older revision than an earlier response did, and that a member's local
+/// view never goes backwards.
+fn check_revision_order(completed: &[&Record]) {
+    let mut ends: Vec<(u64, u64)> = completed
         .iter()
-        .filter(|record| !matches!(record.request, Request::Glance | Request::Past(_)))
-        .filter_map(|record| Some((record.ended, record.answer.as_ref()?.revision()?)))
+        .filter(|record| !matches!(record.request, Request::LocalRead | Request::ReadAt(_)))
+        .filter_map(|record| Some((record.ended, record.response.as_ref()?.revision()?)))
         .collect();
     ends.sort_unstable();
     let (mut next, mut newest) = (0, 0);
-    let mut glances = std::collections::HashMap::new();
-    for record in heard {
-        while next < ends.len() && ends[next].0 < record.called {
+    let mut local_reads = std::collections::HashMap::new();
+    for record in completed {
+        while next < ends.len() && ends[next].0 < record.invoked {
             newest = newest.max(ends[next].1);
             next += 1;
         }
-        let Some(revision) = record.answer.as_ref().and_then(Answer::revision) else { continue };
+        let Some(revision) = record.response.as_ref().and_then(Response::revision) else {
+            continue;
+        };
         match record.request {
-            Request::Past(_) => {}
-            Request::Glance => {
-                let last = glances.insert(record.asked, revision).unwrap_or(0);
+            Request::ReadAt(_) => {}
+            Request::LocalRead => {
+                let last = local_reads.insert(record.target, revision).unwrap_or(0);
                 assert!(revision >= last, "a member's view went back from {last} to {revision}");
             }
             _ => assert!(
@@ -294,24 +297,29 @@ fn revisions_go_on(heard: &[&Record]) {
     }
 }
 
-impl Answer {
+impl Response {
     fn revision(&self) -> Option<u64> {
         match self {
-            Answer::Txn(reply) => Some(reply.revision),
-            Answer::View(view) => Some(view.revision()),
-            Answer::Failed(_) => None,
+            Response::Txn(reply) => Some(reply.revision),
+            Response::View(view) => Some(view.revision()),
+            Response::Failed(_) => None,
         }
     }
 }
 
 #[test]
-fn a_write_that_only_another_lost_one_built_on_explains_what_is_seen() {
-    let record =
-        |called, ended, request, answer| Record { request, called, ended, asked: (1, 1), answer };
-    let lost = || Some(Answer::Failed(Error::Unknown));
+fn unacknowledged_write_is_kept_if_an_unacknowledged_swap_depends_on_it() {
+    let record = |invoked, ended, request, response| Record {
+        request,
+        invoked,
+        ended,
+        target: (1, 1),
+        response,
+    };
+    let lost = || Some(Response::Failed(Error::Unknown));
     let entry = Entry {
         key: key(0),
-        value: stored(9),
+        value: encode_value(9),
         slot: None,
         create_revision: 2,
         mod_revision: 3,
@@ -320,14 +328,14 @@ fn a_write_that_only_another_lost_one_built_on_explains_what_is_seen() {
         lease: 0,
     };
     let map = [(key(0), std::sync::Arc::new(entry))].into_iter().collect();
-    let seen = Some(Answer::View(View { revision: 3, map }));
+    let seen = Some(Response::View(View { revision: 3, map }));
     let mut records = vec![
         record(1, 2, Request::Put(0, 5), lost()),
         record(3, 4, Request::Swap(0, Some(5), 9), lost()),
         record(5, 6, Request::Read, seen),
     ];
-    linearizable(&records);
-    // Without the first there is no way to the second.
+    check_linearizable(&records);
+    // Without the first write, the swap cannot have succeeded.
     records.remove(0);
-    assert!(std::panic::catch_unwind(|| linearizable(&records)).is_err());
+    assert!(std::panic::catch_unwind(|| check_linearizable(&records)).is_err());
 }

@@ -1,6 +1,7 @@
-//! Corners of Raft and of disks, one test each: what never happens.
+//! Edge cases of Raft and of disk failures, one test each.
 //!
-//! Each has been an outage somewhere. `scripts/mutants` plants the faults and sees the tests fail.
+//! Each has caused an outage in some system. `scripts/mutants` injects the bugs and checks that these
+//! tests fail.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -8,37 +9,37 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use super::helpers::{SPACE, members};
-use super::world::{ROOMY, World};
-use crate::store::disk::Place;
+use super::world::{AMPLE_FREE_BYTES, World};
+use crate::store::disk::Location;
 use crate::store::disk::memory::Fault;
 use crate::store::encoding::rows::Table;
 use crate::store::lifecycle::recover;
-use crate::store::raft::storage::known_members;
+use crate::store::raft::storage::stored_members;
 use crate::store::{Config, Error, Op, Txn};
 
 /// Ten election timeouts in milliseconds.
 const LONG_MS: u64 = 20_000;
 const HOUR_MS: i64 = 3_600_000;
-/// How long a process waits for a processor that is taken: longer than a member waits for a leader.
+/// How long a starved process waits for the CPU: longer than the election timeout.
 const STARVED_MS: u64 = 2_500;
-/// How long it runs then: a few heartbeats.
+/// How long a starved process then runs: a few heartbeats.
 const AWAKE_MS: u64 = 500;
-/// Free bytes that are too few for more, and enough for what others decide.
-const SCANT: u64 = 200_000_000;
+/// Free space that counts as nearly full, but not as critically full.
+const LOW_FREE_BYTES: u64 = 200_000_000;
 
 fn term(world: &World, id: u64) -> u64 {
-    world.store(id).expect("it runs").leadership().borrow().term
+    world.store(id).expect("the member is running").leadership().borrow().term
 }
 
-/// Without a vote before the vote, a member whose link works one way only unseats every leader.
+/// Without pre-vote, a member with a one-way link would depose every leader.
 #[test]
-fn a_member_that_hears_nobody_never_unseats_the_leader() {
+fn member_that_cannot_receive_does_not_depose_the_leader() {
     let mut world = members(3, |_| {});
     let leader = world.leader();
     let before = term(&world, leader);
-    let deaf = world.others(leader)[0];
-    for other in world.others(deaf) {
-        world.network.cut.insert((other, deaf));
+    let one_way = world.others(leader)[0];
+    for other in world.others(one_way) {
+        world.network.cut.insert((other, one_way));
     }
     for _ in 0..20 {
         world.run(LONG_MS / 20, |_| false);
@@ -49,28 +50,28 @@ fn a_member_that_hears_nobody_never_unseats_the_leader() {
     assert_eq!((world.leader(), term(&world, leader)), (leader, before));
 }
 
-/// A leader whose heartbeats arrive and that hears no answers must let others lead.
+/// A leader that can send heartbeats but receives no responses must step down.
 #[test]
-fn a_leader_that_hears_nobody_never_holds_the_group_up() {
+fn leader_that_cannot_receive_steps_down() {
     let mut world = members(3, |_| {});
-    let deaf = world.leader();
-    for other in world.others(deaf) {
-        world.network.cut.insert((other, deaf));
+    let one_way = world.leader();
+    for other in world.others(one_way) {
+        world.network.cut.insert((other, one_way));
     }
     world.run(LONG_MS, |_| false);
     let leader = world.leader();
-    assert_ne!(leader, deaf);
+    assert_ne!(leader, one_way);
     world.put(leader, "a", "v");
 }
 
-/// A leader that stood still and hears nobody does not know of the next one: it must not answer.
+/// A paused and isolated leader does not know about its successor, and must not serve reads.
 #[test]
-fn a_leader_that_stood_still_never_answers_from_its_past() {
+fn paused_leader_serves_no_stale_reads() {
     let mut world = members(3, |_| {});
     let old = world.leader();
     world.put(old, "a", "before");
     world.freeze(old, LONG_MS);
-    world.cut_off(old);
+    world.isolate(old);
     let others = world.others(old);
     let leads =
         |world: &World, id| world.store(id).is_some_and(|s| s.leadership().borrow().is_self);
@@ -80,147 +81,151 @@ fn a_leader_that_stood_still_never_answers_from_its_past() {
     let stale = world.read(old);
     assert!(matches!(stale, Err(Error::Timeout)), "{stale:?}");
     world.network.cut.clear();
-    world.everyone_is_equal();
+    world.assert_converged();
     assert_eq!(world.read(old).expect("a read").revision(), revision);
 }
 
-/// A member that starts may hear the leader a moment before its own connection stands.
+/// A starting member may receive from the leader before its own connection to the leader is up.
 #[test]
-fn a_read_that_could_not_be_sent_never_waits_for_an_election_timeout() {
+fn unsent_read_is_retried_before_the_election_timeout() {
     let mut world = members(3, |config| config.read_timeout = 8 * config.tick);
     let leader = world.leader();
-    world.everyone_is_equal();
+    world.assert_converged();
     let follower = world.others(leader)[0];
-    let process = world.member(follower).process.as_ref().expect("it runs");
+    let process = world.member(follower).process.as_ref().expect("the member is running");
     let (store, outbox) = (process.store.clone(), process.outbox.clone());
     outbox.refusing.lock().push(leader);
     let answered = Rc::new(Cell::new(false));
-    let answer = answered.clone();
-    world.call(follower, async move { answer.set(store.linearizable_view(SPACE).await.is_ok()) });
+    let response = answered.clone();
+    world.call(follower, async move { response.set(store.linearizable_view(SPACE).await.is_ok()) });
     assert!(!world.run(100, |_| answered.get()));
     outbox.refusing.lock().clear();
     assert!(world.run(LONG_MS, |_| answered.get()));
 }
 
-/// A snapshot replaces state and log, which are two databases: a crash between any two writes of
-/// that leaves one of both states, and the member goes on.
+/// A snapshot replaces both the state and the log, which are stored separately. A crash between any two
+/// of its writes must leave either the old or the new state, and the member must recover.
 #[test]
-fn a_crash_while_a_snapshot_comes_in_never_mixes_two_states() {
+fn snapshot_installation_is_atomic_across_crashes() {
     let mut world = members(3, |config| config.log_entries_max = 10);
     let mut crashes = 0;
     for round in 0..12 {
         let leader = world.leader();
         let behind = world.others(leader)[0];
-        world.leave_behind(leader, behind);
-        let fault = if round % 2 == 0 { Fault::Lost } else { Fault::Kept };
-        world.member(behind).medium.fail_sync(round / 2, fault);
+        world.force_snapshot(leader, behind);
+        let fault = if round % 2 == 0 { Fault::Lost } else { Fault::Persisted };
+        world.member(behind).sim_disk.fail_sync(round / 2, fault);
         world.network.cut.clear();
         crashes += u32::from(world.run(LONG_MS, |world| world.member(behind).process.is_none()));
         world.heal();
         if world.member(behind).process.is_none() {
             world.start(behind);
         }
-        world.everyone_is_equal();
+        world.assert_converged();
     }
-    assert!(crashes > 0, "no crash met a snapshot");
+    assert!(crashes > 0, "no crash happened during a snapshot installation");
 }
 
-/// A member announces a snapshot before it takes it in. If it never does, and comes to the same
-/// entry by the log, the entries behind it are acknowledged ones.
+/// A member writes an install marker before it installs a snapshot. If it never installs it and reaches
+/// the same index through the log, the later entries are acknowledged and must be retained.
 #[test]
-fn a_snapshot_that_never_came_never_takes_the_log_along() {
+fn stale_install_marker_does_not_discard_the_log() {
     let mut world = members(1, |_| {});
     world.leader();
     world.put(1, "a", "flushed");
-    let state = world.store(1).expect("it runs").shared.state.load_full();
+    let state = world.store(1).expect("the member is running").shared.state.load_full();
     world.begin_flush(1);
-    world.member(1).medium.end_flush();
+    world.member(1).sim_disk.end_flush();
     let revision = world.put(1, "b", "in the log");
     world.cut_power(1);
-    let disk = Arc::new(world.member(1).medium.open());
+    let disk = Arc::new(world.member(1).sim_disk.open());
     let config = Config::new("/nowhere");
-    let recovery = recover(&config, disk, 1).expect("a sound disk");
-    recovery.log.announce_install((state.index, state.term)).expect("a sound disk");
+    let recovery = recover(&config, disk, 1).expect("an intact disk");
+    recovery.log.mark_installing((state.index, state.term)).expect("an intact disk");
     world.start(1);
     world.leader();
     assert_eq!(world.read(1).expect("a read").revision(), revision);
 }
 
-/// A nearly full disk refuses writes and nothing else, and takes them again without a restart.
+/// A nearly full disk only rejects writes, and accepts them again without a restart.
 #[test]
-fn a_full_disk_never_stops_reads_and_heals_by_itself() {
+fn full_disk_serves_reads_and_recovers_without_a_restart() {
     let mut world = members(3, |_| {});
     let full = world.leader();
     world.put(full, "a", "1");
-    world.member(full).medium.set_free(SCANT);
+    world.member(full).sim_disk.set_free(LOW_FREE_BYTES);
     world.run(1_000, |_| false);
-    // Another one leads.
+    // The write succeeds because leadership moves to another member.
     assert_eq!(world.put(full % 3 + 1, "a", "2"), 3);
     assert_ne!(world.leader(), full);
-    (1..=3).for_each(|id| world.member(id).medium.set_free(SCANT));
+    (1..=3).for_each(|id| world.member(id).sim_disk.set_free(LOW_FREE_BYTES));
     world.run(1_000, |_| false);
     for id in 1..=3 {
         let refused = world.txn(id, Txn::new(SPACE).then(Op::put("b", "1")));
-        assert!(matches!(refused, Err(Error::DiskFull { free: SCANT, .. })), "{refused:?}");
+        assert!(
+            matches!(refused, Err(Error::DiskFull { free: LOW_FREE_BYTES, .. })),
+            "{refused:?}"
+        );
         assert!(world.read(id).expect("a read").get(b"a").is_some());
     }
     world.txn(full, Txn::new(SPACE).then(Op::delete("a"))).expect("a delete");
-    // Where nothing more is taken from others, their questions are.
-    (1..=3).for_each(|id| world.member(id).medium.set_free(1_000_000));
+    // Reads still work when followers have stopped accepting entries.
+    (1..=3).for_each(|id| world.member(id).sim_disk.set_free(1_000_000));
     world.run(1_000, |_| false);
     (1..=3).for_each(|id| drop(world.read(id).expect("a read")));
-    (1..=3).for_each(|id| world.member(id).medium.set_free(ROOMY));
+    (1..=3).for_each(|id| world.member(id).sim_disk.set_free(AMPLE_FREE_BYTES));
     world.run(1_000, |_| false);
     assert_eq!(world.put(full, "b", "1"), 5);
-    assert!((1..=3).all(|id| world.member(id).run == 1), "a member was started again");
+    assert!((1..=3).all(|id| world.member(id).run == 1), "a member was restarted");
 }
 
-/// Rows become due by time alone, when nobody writes any more; a flush without room ends the process.
+/// Deferred writes become due by time alone, even without traffic. A flush to a full disk is fatal.
 #[test]
-fn rows_that_wait_never_go_to_a_full_disk() {
+fn deferred_writes_pause_on_a_full_disk() {
     let mut world = members(1, |config| config.history_age_max = 50 * config.tick);
     world.leader();
-    let store = world.store(1).expect("it runs").clone();
+    let store = world.store(1).expect("the member is running").clone();
     let written = || store.shared.counters.written_index.load(Ordering::Relaxed);
     let revision = (0..5).map(|_| world.put(1, "a", "v")).max();
-    world.member(1).medium.set_free(1_000_000);
+    world.member(1).sim_disk.set_free(1_000_000);
     let before = written();
     world.run(LONG_MS, |_| false);
     assert_eq!((Some(store.oldest_revision(SPACE)), written()), (revision, before));
-    world.member(1).medium.set_free(ROOMY);
+    world.member(1).sim_disk.set_free(AMPLE_FREE_BYTES);
     world.run(1_000, |_| false);
     world.put(1, "a", "v");
     assert!(world.run(LONG_MS, |_| written() > before));
 }
 
-/// A whole state is the largest write that a member makes: it waits until there is room.
+/// A snapshot is the largest write that a member makes, so it waits for free space.
 #[test]
-fn a_snapshot_never_goes_to_a_full_disk() {
+fn snapshot_waits_for_free_disk_space() {
     let mut world = members(3, |config| config.log_entries_max = 10);
     let leader = world.leader();
     let full = world.others(leader)[0];
-    world.member(full).medium.set_free(SCANT);
-    world.leave_behind(leader, full);
-    let revision = |world: &World| world.store(full).expect("it runs").view(SPACE).revision();
+    world.member(full).sim_disk.set_free(LOW_FREE_BYTES);
+    world.force_snapshot(leader, full);
+    let revision =
+        |world: &World| world.store(full).expect("the member is running").view(SPACE).revision();
     let before = revision(&world);
     world.network.cut.clear();
     world.run(LONG_MS, |_| false);
     assert_eq!(revision(&world), before);
-    world.member(full).medium.set_free(ROOMY);
-    world.everyone_is_equal();
+    world.member(full).sim_disk.set_free(AMPLE_FREE_BYTES);
+    world.assert_converged();
 }
 
-/// What a failed sync wrote may be gone though a second one succeeds, so there is no second one.
+/// The data of a failed fsync may be lost even if a retry succeeds, so it is never retried.
 #[test]
-fn a_failed_sync_is_never_tried_again() {
+fn failed_fsync_is_not_retried() {
     let mut world = members(1, |_| {});
-    for (round, fault) in [Fault::Lost, Fault::Kept].into_iter().enumerate() {
+    for (round, fault) in [Fault::Lost, Fault::Persisted].into_iter().enumerate() {
         world.leader();
         let revision = world.put(1, "a", "acknowledged");
-        world.member(1).medium.fail_sync(0, fault);
+        world.member(1).sim_disk.fail_sync(0, fault);
         let unknown = world.txn(1, Txn::new(SPACE).then(Op::put("b", "unknown")));
         assert!(matches!(unknown, Err(Error::Unknown)), "{unknown:?}");
-        assert!(world.member(1).process.is_none(), "the process went on");
+        assert!(world.member(1).process.is_none(), "the process must exit");
         world.start(1);
         world.leader();
         let view = world.read(1).expect("a read");
@@ -229,31 +234,31 @@ fn a_failed_sync_is_never_tried_again() {
     }
 }
 
-/// Elections, history and reads go by monotonic time: a wall clock may be anywhere.
+/// Elections, retention and reads use the monotonic clock and ignore the wall clock.
 #[test]
-fn a_wall_clock_that_jumps_an_hour_never_moves_anything() {
+fn wall_clock_jump_affects_neither_elections_nor_history() {
     let mut world = members(3, |_| {});
     let leader = world.leader();
     let before = term(&world, leader);
-    // History of several ages, none of them old.
+    // Create history of different ages, all within the retention period.
     for _ in 0..3 {
         world.put(leader, "a", "v");
         world.run(LONG_MS, |_| false);
     }
-    for off in [HOUR_MS, -HOUR_MS, 0] {
+    for offset in [HOUR_MS, -HOUR_MS, 0] {
         for id in 1..=3 {
-            world.member(id).clock.put_off(off);
+            world.member(id).clock.set_wall_offset(offset);
             world.put(leader, "a", "v");
             world.run(3_000, |_| false);
         }
     }
     assert_eq!((world.leader(), term(&world, leader)), (leader, before));
-    assert_eq!(world.store(leader).expect("it runs").oldest_revision(SPACE), 1);
+    assert_eq!(world.store(leader).expect("the member is running").oldest_revision(SPACE), 1);
 }
 
-/// Every process killed at once, in the middle of writing: what was acknowledged is there.
+/// Acknowledged writes survive a simultaneous power loss of all members.
 #[test]
-fn a_blackout_never_loses_an_acknowledged_write() {
+fn cluster_wide_power_loss_keeps_acknowledged_writes() {
     let mut world = members(5, |config| config.log_entries_max = 20);
     for round in 0..10 {
         let leader = world.leader();
@@ -265,16 +270,16 @@ fn a_blackout_never_loses_an_acknowledged_write() {
         let view = world.read(leader).expect("a read");
         assert!(view.revision() == revision && view.get(key.as_bytes()).is_some());
     }
-    world.everyone_is_equal();
+    world.assert_converged();
 }
 
-/// A leader whose disk takes longer than an election must not keep the others from writing.
+/// A leader whose fsync takes longer than the election timeout must not block the others' writes.
 #[test]
-fn a_leader_with_a_slow_disk_never_holds_the_group_up() {
+fn leader_with_a_slow_disk_is_replaced() {
     let mut world = members(3, |_| {});
     let slow = world.leader();
     world.with(slow, |member| member.sync_ms = (5_000, 5_000));
-    let store = world.store(slow).expect("it runs").clone();
+    let store = world.store(slow).expect("the member is running").clone();
     let txn = Txn::new(SPACE).then(Op::put("a", "v"));
     world.call(slow, async move { drop(store.txn(txn).await) });
     let others = world.others(slow);
@@ -285,10 +290,10 @@ fn a_leader_with_a_slow_disk_never_holds_the_group_up() {
     world.put(leader, "b", "v");
 }
 
-/// Where the processor is taken all the time, each member stands still again and again. They must
-/// learn that this is no failure, or one leader follows the other for ever.
+/// Under CPU starvation every member stalls repeatedly. The election timeout must adapt, or elections
+/// never end.
 #[test]
-fn members_that_starve_never_unseat_one_leader_after_the_other() {
+fn cpu_starvation_does_not_cause_endless_elections() {
     let mut world = members(3, |_| {});
     let starve = |world: &mut World| {
         for id in 1..=3 {
@@ -306,83 +311,88 @@ fn members_that_starve_never_unseat_one_leader_after_the_other() {
     assert_eq!((world.leader(), term(&world, leader)), (leader, before));
 }
 
-/// A flipped bit is found when the member starts. What the log made it gets anew from its peers; a
-/// log that it cannot trust may lack what it promised, so it does not start.
+/// A flipped bit is detected at startup. A corrupt state is replaced by a snapshot. A corrupt log may
+/// have lost votes or acknowledgements, so the member does not start.
 #[test]
-fn a_flipped_bit_never_gets_into_an_answer() {
-    let tables = [Table::State, Table::History, Table::Meta].map(Place::State);
-    let places = [Place::Log].into_iter().chain(tables);
-    // All over a row: in some of its bytes a flip is noticed without any checksum.
-    for (place, number) in places.flat_map(|place| (0..16).map(move |number| (place, number))) {
+fn flipped_bit_never_reaches_a_response() {
+    let tables = [Table::State, Table::History, Table::Meta].map(Location::State);
+    let places = [Location::Log].into_iter().chain(tables);
+    // Try positions all over the row, because some flips are detected even without a checksum.
+    for (location, number) in
+        places.flat_map(|location| (0..16).map(move |number| (location, number)))
+    {
         let mut world = members(3, |_| {});
         let leader = world.leader();
         for _ in 0..10 {
             world.put(leader, "a", "v");
         }
         let bad = world.others(leader)[0];
-        world.everyone_is_equal();
+        world.assert_converged();
         world.begin_flush(bad);
-        world.member(bad).medium.end_flush();
+        world.member(bad).sim_disk.end_flush();
         world.cut_power(bad);
-        assert!(world.member(bad).medium.flip(place, |choices| choices * number / 16), "{place:?}");
-        // The one row of the log that a start writes anew, from the state, without reading it.
-        let hit_members = known_members(&world.member(bad).medium.open()).is_err();
+        assert!(
+            world.member(bad).sim_disk.flip_bit(location, |choices| choices * number / 16),
+            "{location:?}"
+        );
+        // The membership row is the only log row that startup overwrites without reading it.
+        let hit_members = stored_members(&world.member(bad).sim_disk.open()).is_err();
         let started = world.try_start(bad);
-        // The others go on in any case.
+        // The other members continue either way.
         let leader = world.leader();
         let revision = world.put(leader, "a", "v");
-        if place == Place::Log && !hit_members {
+        if location == Location::Log && !hit_members {
             assert!(matches!(started, Err(Error::Corrupt(_))), "{started:?}");
             continue;
         }
-        started.expect("its peers have the state");
+        started.expect("a member with peers starts despite a corrupt state");
         assert_eq!(world.read(bad).expect("a read").revision(), revision);
-        world.everyone_is_equal();
+        world.assert_converged();
     }
 }
 
-/// A member alone has the last entries, and finds its state damaged. Others need its vote and must not get
-/// it, as what it has may count as stored: it leads until one of them has that too.
+/// The only member with the latest entries has a corrupt state. The others need its vote, but it must not
+/// grant it because those entries may be committed. It leads until another member has them too.
 #[test]
-fn the_longest_log_without_a_state_never_holds_the_group_up() {
+fn member_with_the_longest_log_but_no_state_does_not_block_elections() {
     let mut world = members(3, |_| {});
     let longest = world.leader();
     let [other, gone] = world.others(longest)[..] else { panic!("three members") };
     world.put(longest, "a", "v");
-    world.everyone_is_equal();
+    world.assert_converged();
     world.begin_flush(longest);
-    world.member(longest).medium.end_flush();
-    world.cut_off(longest);
-    let store = world.store(longest).expect("it runs").clone();
+    world.member(longest).sim_disk.end_flush();
+    world.isolate(longest);
+    let store = world.store(longest).expect("the member is running").clone();
     let txn = Txn::new(SPACE).then(Op::put("b", "v"));
     world.call(longest, async move { drop(store.txn(txn).await) });
     world.run(300, |_| false);
     world.cut_power(gone);
     world.cut_power(longest);
-    // Not the position, which comes first: here nobody opens new files for a damaged state.
+    // Avoid the position row, which is first: the simulation does not recreate a corrupt database.
     let last = |choices| choices - 1;
-    assert!(world.member(longest).medium.flip(Place::State(Table::Meta), last));
+    assert!(world.member(longest).sim_disk.flip_bit(Location::State(Table::Meta), last));
     world.network.cut.clear();
     world.start(longest);
     assert_eq!(world.leader(), other);
     assert!(world.read(other).expect("a read").get(b"b").is_some());
     world.start(gone);
-    world.everyone_is_equal();
+    world.assert_converged();
 }
 
-/// A client that never heard sends again, under the same id, perhaps to another leader.
+/// A client without a response retries with the same request id, possibly on another leader.
 #[test]
-fn a_write_that_is_sent_again_never_happens_twice() {
+fn retried_request_is_applied_once() {
     let mut world = members(3, |_| {});
     let mut txn = Txn::new(SPACE).then(Op::put("a", "v"));
     txn.request_id = Some(1);
     let first = world.leader();
-    let told = world.txn(first, txn.clone()).expect("a write");
+    let received = world.txn(first, txn.clone()).expect("a write");
     world.kill(first, true);
     let second = world.leader();
-    let again = world.txn(second, txn.clone()).expect("an answer");
-    assert!(again.repeated && again.revision == told.revision && again.succeeded);
+    let again = world.txn(second, txn.clone()).expect("a response");
+    assert!(again.repeated && again.revision == received.revision && again.succeeded);
     world.start(first);
-    world.everyone_is_equal();
-    assert_eq!(world.read(second).expect("a read").revision(), told.revision);
+    world.assert_converged();
+    assert_eq!(world.read(second).expect("a read").revision(), received.revision);
 }

@@ -1,32 +1,31 @@
-//! What goes wrong, for how long, and how it ends.
+//! The faults that the simulation injects and heals.
 
-use super::world::{ROOMY, World};
+use super::world::{AMPLE_FREE_BYTES, World};
 use crate::store::disk::memory::Fault as DiskFault;
 
-/// Kinds of faults.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Kind {
-    /// kill -9 of a member, or of its machine.
+    /// A member's process is killed, or its machine loses power.
     Crash,
     /// All machines lose power at once.
     Blackout,
-    /// A sync fails; what it wrote may be there.
+    /// An fsync fails. The data may or may not be durable.
     FailedSync,
-    /// A member hears others, who do not hear it, or the other way round.
+    /// A member can send but not receive, or the reverse.
     OneWay,
-    /// A member is cut off.
-    CutOff,
-    /// Two members do not reach each other; others reach both.
-    Bridge,
-    /// The network loses, doubles and delays messages.
+    /// A member is isolated from all others.
+    Isolate,
+    /// Two members cannot reach each other, but the others reach both.
+    PartialPartition,
+    /// The network drops, duplicates and delays messages.
     BadNetwork,
-    /// A process stands still.
+    /// A process is paused.
     Freeze,
-    /// Syncs take long.
+    /// Fsyncs are slow.
     SlowDisk,
-    /// The apply thread gets little time.
+    /// The apply thread is starved.
     SlowApply,
-    /// A disk has little room, or none.
+    /// A disk is nearly or completely full.
     FullDisk,
     /// A wall clock jumps by an hour.
     Clock,
@@ -39,8 +38,8 @@ const KINDS: [Kind; 13] = [
     Kind::Blackout,
     Kind::FailedSync,
     Kind::OneWay,
-    Kind::CutOff,
-    Kind::Bridge,
+    Kind::Isolate,
+    Kind::PartialPartition,
     Kind::BadNetwork,
     Kind::Freeze,
     Kind::SlowDisk,
@@ -50,16 +49,15 @@ const KINDS: [Kind; 13] = [
     Kind::Flush,
 ];
 
-/// Longest standstill in milliseconds: ten election timeouts.
+/// The longest pause: ten election timeouts.
 const FREEZE_MS: u64 = 10_000;
-/// An hour in milliseconds.
 const HOUR_MS: i64 = 3_600_000;
 
-/// A fault under way.
+/// An active fault, with what is needed to heal it.
 pub(super) enum Fault {
-    /// It ends by itself.
+    /// The fault needs no healing.
     Once,
-    /// These ways are cut.
+    /// These directed links are down.
     Cut(Vec<(u64, u64)>),
     BadNetwork,
     SlowDisk(u64),
@@ -68,8 +66,9 @@ pub(super) enum Fault {
 }
 
 impl Kind {
-    /// The kinds of a run: each with even chance, and always one that moves the log on.
-    pub(super) fn some(world: &mut World) -> Vec<Kind> {
+    /// Picks the kinds for a run: each with a probability of 40 %, plus flushes so that the log is
+    /// truncated.
+    pub(super) fn choose(world: &mut World) -> Vec<Kind> {
         let mut kinds: Vec<Kind> = KINDS.into_iter().filter(|_| world.chance(400)).collect();
         kinds.push(Kind::Flush);
         kinds
@@ -77,13 +76,13 @@ impl Kind {
 }
 
 impl Fault {
-    /// Begins one; how long it lasts.
-    pub(super) fn begin(kind: Kind, world: &mut World) -> (Self, u64) {
+    /// Injects a fault. Also returns its duration in milliseconds.
+    pub(super) fn inject(kind: Kind, world: &mut World) -> (Self, u64) {
         let mut others: Vec<u64> = world.members.keys().copied().collect();
-        let id = others.swap_remove(world.between((0, others.len() as u64 - 1)) as usize);
-        let other = others[world.between((0, others.len() as u64 - 1)) as usize];
-        let lasts = world.between((100, 6_000));
-        world.note("fault", [kind as u64, id, lasts]);
+        let id = others.swap_remove(world.random_in((0, others.len() as u64 - 1)) as usize);
+        let other = others[world.random_in((0, others.len() as u64 - 1)) as usize];
+        let duration = world.random_in((100, 6_000));
+        world.trace_step("fault", [kind as u64, id, duration]);
         let fault = match kind {
             Kind::Crash => {
                 let power = world.chance(500);
@@ -97,29 +96,29 @@ impl Fault {
                 Fault::Once
             }
             Kind::FailedSync => {
-                let fault = if world.chance(500) { DiskFault::Kept } else { DiskFault::Lost };
-                world.member(id).medium.fail_sync(0, fault);
+                let fault = if world.chance(500) { DiskFault::Persisted } else { DiskFault::Lost };
+                world.member(id).sim_disk.fail_sync(0, fault);
                 Fault::Once
             }
             Kind::OneWay => {
                 let to = world.chance(500);
-                let way = |other: &u64| if to { (id, *other) } else { (*other, id) };
-                cut(world, others.iter().map(way).collect())
+                let link = |other: &u64| if to { (id, *other) } else { (*other, id) };
+                cut(world, others.iter().map(link).collect())
             }
-            Kind::CutOff => {
+            Kind::Isolate => {
                 let both = others.iter().flat_map(|other| [(id, *other), (*other, id)]);
                 cut(world, both.collect())
             }
-            Kind::Bridge => cut(world, vec![(id, other), (other, id)]),
+            Kind::PartialPartition => cut(world, vec![(id, other), (other, id)]),
             Kind::BadNetwork => {
-                let [lost, twice, late] = [200, 200, 300].map(|most| world.between((0, most)));
+                let [lost, twice, late] = [200, 200, 300].map(|max| world.random_in((0, max)));
                 let network = &mut world.network;
                 (network.lost, network.twice) = (lost as u32, twice as u32);
                 (network.late, network.late_ms) = (late as u32, 3_000);
                 Fault::BadNetwork
             }
             Kind::Freeze => {
-                let ms = world.between((500, FREEZE_MS));
+                let ms = world.random_in((500, FREEZE_MS));
                 world.freeze(id, ms);
                 Fault::Once
             }
@@ -133,12 +132,12 @@ impl Fault {
             }
             Kind::FullDisk => {
                 let free = if world.chance(300) { 0 } else { 1_000_000 };
-                world.member(id).medium.set_free(free);
+                world.member(id).sim_disk.set_free(free);
                 Fault::FullDisk(id)
             }
             Kind::Clock => {
-                let off = [-HOUR_MS, 0, HOUR_MS][world.between((0, 2)) as usize];
-                world.member(id).clock.put_off(off);
+                let offset = [-HOUR_MS, 0, HOUR_MS][world.random_in((0, 2)) as usize];
+                world.member(id).clock.set_wall_offset(offset);
                 Fault::Once
             }
             Kind::Flush => {
@@ -146,15 +145,14 @@ impl Fault {
                 Fault::Once
             }
         };
-        (fault, lasts)
+        (fault, duration)
     }
 
-    /// Ends it.
-    pub(super) fn end(self, world: &mut World) {
+    pub(super) fn heal(self, world: &mut World) {
         match self {
             Fault::Once => {}
-            Fault::Cut(ways) => ways.iter().for_each(|way| {
-                world.network.cut.remove(way);
+            Fault::Cut(links) => links.iter().for_each(|link| {
+                world.network.cut.remove(link);
             }),
             Fault::BadNetwork => {
                 let network = &mut world.network;
@@ -162,12 +160,14 @@ impl Fault {
             }
             Fault::SlowDisk(id) => world.with(id, |member| member.sync_ms = (0, 2)),
             Fault::SlowApply(id) => world.with(id, |member| member.apply_ms = (0, 2)),
-            Fault::FullDisk(id) => world.with(id, |member| member.medium.set_free(ROOMY)),
+            Fault::FullDisk(id) => {
+                world.with(id, |member| member.sim_disk.set_free(AMPLE_FREE_BYTES))
+            }
         }
     }
 }
 
-fn cut(world: &mut World, ways: Vec<(u64, u64)>) -> Fault {
-    world.network.cut.extend(&ways);
-    Fault::Cut(ways)
+fn cut(world: &mut World, links: Vec<(u64, u64)>) -> Fault {
+    world.network.cut.extend(&links);
+    Fault::Cut(links)
 }

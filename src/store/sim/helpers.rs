@@ -1,4 +1,4 @@
-//! What the named tests do with a world: ask, wait, cut off, look at everyone.
+//! Helpers for scripted simulation tests: requests, waiting, partitions and state comparison.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -11,10 +11,10 @@ use super::world::World;
 use crate::store::{Config, Error, Keyspace, Op, Txn, TxnReply, View};
 
 pub(super) const SPACE: Keyspace = Keyspace::Kubernetes;
-/// How long anything may take, in milliseconds of the world.
-const PATIENCE_MS: u64 = 60_000;
+/// The timeout of every helper, in simulated milliseconds.
+const TIMEOUT_MS: u64 = 60_000;
 
-/// So many members with the usual bounds but for `change`.
+/// Starts a cluster of `size` members with the default configuration, modified by `change`.
 pub(super) fn members(size: u64, change: impl FnOnce(&mut Config)) -> World {
     let mut config = Config::new("/nowhere");
     change(&mut config);
@@ -22,56 +22,56 @@ pub(super) fn members(size: u64, change: impl FnOnce(&mut Config)) -> World {
 }
 
 impl World {
-    /// Has a member do something and waits for it; `None` where the member ended first.
-    pub(super) fn ask<T: 'static>(
+    /// Runs `future` on a member and waits for it. Returns `None` if the member crashed or it timed out.
+    pub(super) fn run_on<T: 'static>(
         &mut self,
         member: u64,
         future: impl Future<Output = T> + 'static,
     ) -> Option<T> {
-        let answer = Rc::new(RefCell::new(None));
-        let reply = answer.clone();
+        let response = Rc::new(RefCell::new(None));
+        let reply = response.clone();
         let run = self.member(member).run;
         self.call(member, async move {
-            let told = future.await;
-            *reply.borrow_mut() = Some(told);
+            let received = future.await;
+            *reply.borrow_mut() = Some(received);
         });
-        self.run(PATIENCE_MS, |world| {
+        self.run(TIMEOUT_MS, |world| {
             let member = world.member(member);
-            answer.borrow().is_some() || member.process.is_none() || member.run != run
+            response.borrow().is_some() || member.process.is_none() || member.run != run
         });
-        answer.borrow_mut().take()
+        response.borrow_mut().take()
     }
 
-    /// A transaction at a member.
+    /// Runs a transaction on a member.
     pub(super) fn txn(&mut self, member: u64, txn: Txn) -> Result<TxnReply, Error> {
-        let store = self.store(member).expect("it runs").clone();
-        self.ask(member, async move { store.txn(txn).await }).unwrap_or(Err(Error::Unknown))
+        let store = self.store(member).expect("the member is running").clone();
+        self.run_on(member, async move { store.txn(txn).await }).unwrap_or(Err(Error::Unknown))
     }
 
-    /// Writes a key; its revision.
+    /// Writes a key and returns the new revision.
     pub(super) fn put(&mut self, member: u64, key: &str, value: &str) -> u64 {
         let op = Op::put(key.to_owned(), value.to_owned());
         self.txn(member, Txn::new(SPACE).then(op)).expect("a write").revision
     }
 
-    /// A linearizable read at a member.
+    /// Runs a linearizable read on a member.
     pub(super) fn read(&mut self, member: u64) -> Result<View, Error> {
-        let store = self.store(member).expect("it runs").clone();
-        self.ask(member, async move { store.linearizable_view(SPACE).await })
+        let store = self.store(member).expect("the member is running").clone();
+        self.run_on(member, async move { store.linearizable_view(SPACE).await })
             .unwrap_or(Err(Error::Unknown))
     }
 
-    /// The member that leads and is followed by a majority, once there is one.
+    /// Waits for a leader that a majority follows, and returns its id.
     pub(super) fn leader(&mut self) -> u64 {
         let mut found = None;
-        self.run(PATIENCE_MS, |world| {
-            found = world.leads();
+        self.run(TIMEOUT_MS, |world| {
+            found = world.current_leader();
             found.is_some()
         });
         found.expect("a leader")
     }
 
-    fn leads(&self) -> Option<u64> {
+    fn current_leader(&self) -> Option<u64> {
         let known: Vec<_> = self
             .running()
             .into_iter()
@@ -83,49 +83,50 @@ impl World {
         (followers * 2 > self.members.len()).then_some(*id)
     }
 
-    /// Begins to flush everything that a member has applied.
+    /// Starts a flush of everything that a member has applied.
     pub(super) fn begin_flush(&self, id: u64) {
         let member = self.member(id);
         if let Some(process) = &member.process {
             process.write().expect("a process that runs can write");
         }
-        member.medium.begin_flush();
+        member.sim_disk.begin_flush();
     }
 
-    /// Cuts every way from and to a member.
-    pub(super) fn cut_off(&mut self, id: u64) {
+    /// Partitions a member from all others.
+    pub(super) fn isolate(&mut self, id: u64) {
         let others: Vec<u64> = self.members.keys().copied().filter(|other| *other != id).collect();
         self.network.cut.extend(others.iter().flat_map(|other| [(id, *other), (*other, id)]));
     }
 
-    /// Cuts a member off, and writes until it needs a snapshot.
-    pub(super) fn leave_behind(&mut self, leader: u64, behind: u64) {
-        self.cut_off(behind);
-        let last = self.store(behind).expect("it runs").stats().applied_index;
-        while self.store(leader).expect("it runs").stats().log_first_index <= last + 1 {
+    /// Isolates a member and writes until it needs a snapshot.
+    pub(super) fn force_snapshot(&mut self, leader: u64, behind: u64) {
+        self.isolate(behind);
+        let last = self.store(behind).expect("the member is running").stats().applied_index;
+        while self.store(leader).expect("the member is running").stats().log_first_index <= last + 1
+        {
             self.put(leader, &format!("k{}", last % 5), "more");
             self.begin_flush(leader);
         }
     }
 
-    /// The members but one.
+    /// Returns the ids of all members except `id`.
     pub(super) fn others(&self, id: u64) -> Vec<u64> {
         self.members.keys().copied().filter(|other| *other != id).collect()
     }
 
-    /// Waits until all members have applied the whole log, and compares their bytes.
-    pub(super) fn everyone_is_equal(&mut self) {
+    /// Waits until all members have applied the whole log, and asserts that their states are identical.
+    pub(super) fn assert_converged(&mut self) {
         let index = |world: &Self, id| world.store(id).map(|store| store.stats().applied_index);
-        let settled = self.run(PATIENCE_MS, |world| {
-            let last = world.truth.borrow().last_index();
+        let converged = self.run(TIMEOUT_MS, |world| {
+            let last = world.oracle.borrow().last_index();
             world.members.keys().all(|id| index(world, *id) == Some(last))
         });
-        assert!(settled, "a member stays behind");
-        let sums = self.running().into_iter().map(|id| {
-            let store = self.store(id).expect("it runs");
-            oracle::sum(&store.shared.state.load())
+        assert!(converged, "a member did not catch up");
+        let checksums = self.running().into_iter().map(|id| {
+            let store = self.store(id).expect("the member is running");
+            oracle::checksum(&store.shared.state.load())
         });
-        let sums: Vec<u32> = sums.collect();
-        assert!(sums.windows(2).all(|two| two[0] == two[1]), "members differ: {sums:?}");
+        let checksums: Vec<u32> = checksums.collect();
+        assert!(checksums.windows(2).all(|two| two[0] == two[1]), "members differ: {checksums:?}");
     }
 }

@@ -1,65 +1,62 @@
-//! Whether a history of operations on one key could have happened one after the other.
+//! A linearizability checker for the history of one key.
 //!
-//! Wing and Gong's search with Lowe's memory: take any operation that no other one ended before,
-//! let the register do it, go on with the rest, go back where an answer does not fit; a set of
-//! operations that led to a value once is not tried again. Why per key: operations on other keys
-//! never make a history of this one impossible, and the search is exponential in what overlaps.
+//! This is Wing and Gong's search with Lowe's memoization. It picks an operation that no pending one
+//! precedes, applies it to a register, and backtracks if a response does not match. A set of operations
+//! that already led to the same value is not tried again. Keys are checked separately, because
+//! linearizability is compositional and the search is exponential in the number of concurrent operations.
 
 use std::collections::HashSet;
 
-/// A value written once; `None`: the key is absent.
+/// A unique value. `None` means that the key does not exist.
 pub(super) type Value = Option<u64>;
 
-/// When an operation ended of which nobody heard: it may happen at any later time, or never.
+/// The end time of an operation without a response. It may take effect at any later time, or never.
 pub(super) const NEVER: u64 = u64::MAX;
 
-/// Most steps of a search; histories of the simulation need a few for each operation.
+/// The step limit of a search. Simulation histories need a few steps per operation.
 const STEPS_MAX: usize = 2_000_000;
 
-/// What an operation wants.
+/// The type and arguments of a register operation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Wish {
-    /// Know the value.
+pub(super) enum OpKind {
     Read,
-    /// Set it.
     Write(Value),
-    /// Set it if it is the first.
+    /// Compare-and-swap: the expected value and the new value.
     Swap(Value, Value),
 }
 
-/// An operation as its client saw it.
+/// An operation as observed by its client.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Operation {
-    /// When it was called.
-    pub(super) called: u64,
-    /// When it ended, or [`NEVER`].
+    /// The invocation time.
+    pub(super) invoked: u64,
+    /// The response time, or [`NEVER`].
     pub(super) ended: u64,
-    /// What it wanted.
-    pub(super) wish: Wish,
-    /// The value it found, where it was told.
+    pub(super) kind: OpKind,
+    /// The value that it observed, if the response included one.
     pub(super) found: Option<Value>,
-    /// Whether a swap says that it took place, where it was told.
+    /// Whether a swap succeeded, if there was a response.
     pub(super) swapped: Option<bool>,
 }
 
 impl Operation {
-    /// The value that a swap took for granted.
+    /// Returns the value that a swap expects.
     pub(super) fn expected(&self) -> Option<Value> {
-        match self.wish {
-            Wish::Swap(old, _) => Some(old),
-            Wish::Read | Wish::Write(_) => None,
+        match self.kind {
+            OpKind::Swap(old, _) => Some(old),
+            OpKind::Read | OpKind::Write(_) => None,
         }
     }
 
-    /// The value after this operation; `None` if it cannot have met `value`.
+    /// Returns the register's next value, or `None` if the response is inconsistent with `value`.
     fn after(&self, value: Value) -> Option<Value> {
         if self.found.is_some_and(|found| found != value) {
             return None;
         }
-        match self.wish {
-            Wish::Read => Some(value),
-            Wish::Write(new) => Some(new),
-            Wish::Swap(old, new) => {
+        match self.kind {
+            OpKind::Read => Some(value),
+            OpKind::Write(new) => Some(new),
+            OpKind::Swap(old, new) => {
                 let swaps = old == value;
                 let fits = self.swapped.is_none_or(|swapped| swapped == swaps);
                 fits.then_some(if swaps { new } else { value })
@@ -68,11 +65,11 @@ impl Operation {
     }
 }
 
-/// A set of operations by number.
+/// A bit set of operation indexes.
 #[derive(Clone, PartialEq, Eq, Hash)]
-struct Taken(Vec<u64>);
+struct BitSet(Vec<u64>);
 
-impl Taken {
+impl BitSet {
     fn has(&self, number: usize) -> bool {
         self.0[number / 64] & (1 << (number % 64)) != 0
     }
@@ -82,30 +79,30 @@ impl Taken {
     }
 }
 
-/// An order in which the operations may have happened, of a key that was absent before them. An
-/// operation of which nobody heard may be missing in it. `Err`: there is none.
+/// Finds a linearization of `history` for an initially missing key, or fails if there is none. Operations
+/// without a response may be omitted from it.
 pub(super) fn order(history: &[Operation]) -> Result<Vec<usize>, String> {
     let mut by_call: Vec<usize> = (0..history.len()).collect();
-    by_call.sort_by_key(|number| history[*number].called);
-    let heard = history.iter().filter(|operation| operation.ended != NEVER).count();
+    by_call.sort_by_key(|number| history[*number].invoked);
+    let completed = history.iter().filter(|operation| operation.ended != NEVER).count();
     let mut search = Search {
         history,
         by_call,
-        taken: Taken(vec![0; history.len() / 64 + 1]),
+        taken: BitSet(vec![0; history.len() / 64 + 1]),
         tried: HashSet::new(),
         path: Vec::new(),
     };
-    let (mut value, mut left) = (None, heard);
+    let (mut value, mut left) = (None, completed);
     let mut candidates = search.candidates();
     for _ in 0..STEPS_MAX {
         if left == 0 {
             return Ok(search.path.iter().map(|step| step.number).collect());
         }
         let Some(number) = candidates.pop() else {
-            // Nothing fits: undo the last step and try its next alternative.
+            // No candidate matches. Backtrack and try the previous step's next alternative.
             let Some(step) = search.path.pop() else {
                 let lines = history.iter().map(|operation| format!("\n  {operation:?}"));
-                return Err(format!("no order explains{}", lines.collect::<String>()));
+                return Err(format!("history is not linearizable:{}", lines.collect::<String>()));
             };
             search.taken.flip(step.number);
             left += usize::from(history[step.number].ended != NEVER);
@@ -129,27 +126,27 @@ pub(super) fn order(history: &[Operation]) -> Result<Vec<usize>, String> {
 struct Step {
     number: usize,
     before: Value,
-    /// What else could have come here.
+    /// The untried alternatives for this step.
     others: Vec<usize>,
 }
 
 struct Search<'a> {
     history: &'a [Operation],
     by_call: Vec<usize>,
-    taken: Taken,
-    tried: HashSet<(Taken, Value)>,
+    taken: BitSet,
+    tried: HashSet<(BitSet, Value)>,
     path: Vec<Step>,
 }
 
 impl Search<'_> {
-    /// What may come next: everything called before the first end of what is left. The one that
-    /// ends first comes last, to be tried first.
+    /// Returns the pending operations that were invoked before the earliest pending response. The one
+    /// that ends first is last in the list, so that it is tried first.
     fn candidates(&self) -> Vec<usize> {
         let mut first_end = NEVER;
         let mut found = Vec::new();
         for number in self.by_call.iter().copied().filter(|number| !self.taken.has(*number)) {
             let operation = &self.history[number];
-            if operation.called > first_end {
+            if operation.invoked > first_end {
                 break;
             }
             first_end = first_end.min(operation.ended);
@@ -164,34 +161,34 @@ impl Search<'_> {
 mod tests {
     use super::*;
 
-    fn operation(called: u64, ended: u64, wish: Wish, found: Option<Value>) -> Operation {
-        Operation { called, ended, wish, found, swapped: None }
+    fn operation(invoked: u64, ended: u64, kind: OpKind, found: Option<Value>) -> Operation {
+        Operation { invoked, ended, kind, found, swapped: None }
     }
 
-    fn read(called: u64, ended: u64, found: Value) -> Operation {
-        operation(called, ended, Wish::Read, Some(found))
+    fn read(invoked: u64, ended: u64, found: Value) -> Operation {
+        operation(invoked, ended, OpKind::Read, Some(found))
     }
 
-    fn write(called: u64, ended: u64, value: u64) -> Operation {
-        operation(called, ended, Wish::Write(Some(value)), None)
+    fn write(invoked: u64, ended: u64, value: u64) -> Operation {
+        operation(invoked, ended, OpKind::Write(Some(value)), None)
     }
 
-    fn swap(called: u64, ended: u64, (old, new): (u64, u64), swapped: bool) -> Operation {
-        let wish = Wish::Swap(Some(old), Some(new));
-        Operation { swapped: Some(swapped), ..operation(called, ended, wish, None) }
+    fn swap(invoked: u64, ended: u64, (old, new): (u64, u64), swapped: bool) -> Operation {
+        let kind = OpKind::Swap(Some(old), Some(new));
+        Operation { swapped: Some(swapped), ..operation(invoked, ended, kind, None) }
     }
 
     #[test]
-    fn histories_that_one_register_could_have_made_have_an_order() {
+    fn linearizable_histories_are_accepted() {
         for good in [
             vec![],
             vec![read(1, 2, None), write(3, 4, 1), read(5, 6, Some(1))],
-            // Overlapping: either order.
+            // Concurrent writes can take effect in either order.
             vec![write(1, 10, 1), write(2, 9, 2), read(11, 12, Some(1))],
             vec![write(1, 10, 1), write(2, 9, 2), read(11, 12, Some(2))],
-            // A write is seen before it is acknowledged, and stays seen.
+            // A write is visible before it is acknowledged, and stays visible.
             vec![write(1, 10, 1), read(2, 3, Some(1)), read(4, 5, Some(1))],
-            // Nobody heard of it, and it happened late, or never.
+            // An unacknowledged write takes effect late, or never.
             vec![write(1, NEVER, 1), write(2, 3, 2), read(4, 5, Some(2)), read(6, 7, Some(1))],
             vec![write(1, NEVER, 1), write(2, 3, 2), read(4, 5, Some(2)), read(6, 7, Some(2))],
             vec![write(1, 2, 1), swap(3, 6, (1, 2), true), swap(4, 5, (1, 3), false)],
@@ -202,15 +199,15 @@ mod tests {
     }
 
     #[test]
-    fn histories_that_no_register_could_have_made_are_found() {
+    fn non_linearizable_histories_are_rejected() {
         for bad in [
             // A stale read.
             vec![write(1, 2, 1), write(3, 4, 2), read(5, 6, Some(1))],
             // A lost write.
             vec![write(1, 2, 1), read(3, 4, None)],
-            // A value that nobody wrote.
+            // A value that was never written.
             vec![write(1, 2, 1), read(3, 4, Some(7))],
-            // Seen, and then not any more.
+            // A value is visible and then disappears.
             vec![write(1, 10, 1), read(2, 3, Some(1)), read(4, 5, None)],
             // Two readers disagree on the order of two writes.
             vec![
@@ -220,21 +217,21 @@ mod tests {
                 read(5, 6, Some(2)),
                 read(7, 8, Some(1)),
             ],
-            // Both swaps of one value took place.
+            // Two swaps of the same value both succeeded.
             vec![write(1, 2, 1), swap(3, 6, (1, 2), true), swap(4, 5, (1, 3), true)],
-            // A swap that says it did not take place, though it must have.
+            // A swap reports failure although it must have succeeded.
             vec![write(1, 2, 1), swap(3, 4, (1, 2), false)],
-            // What nobody heard of happened twice.
+            // An unacknowledged write took effect twice.
             vec![write(1, NEVER, 1), read(2, 3, Some(1)), write(4, 5, 2), read(6, 7, Some(1))],
-            // A write that says what it replaced.
-            vec![write(1, 2, 1), operation(3, 4, Wish::Write(None), Some(None))],
+            // A write reports the wrong previous value.
+            vec![write(1, 2, 1), operation(3, 4, OpKind::Write(None), Some(None))],
         ] {
             assert!(order(&bad).is_err(), "{bad:?}");
         }
     }
 
     #[test]
-    fn a_long_history_with_writes_nobody_heard_of_ends_soon() {
+    fn long_history_with_unacknowledged_writes_is_checked_quickly() {
         let mut history: Vec<_> = (0..10).map(|number| write(number, NEVER, number)).collect();
         for number in 0..300 {
             let at = 100 + number * 10;

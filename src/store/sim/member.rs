@@ -1,7 +1,7 @@
-//! One simulated member: its disk, its clock, and the process that runs on them or does not.
+//! One simulated member: its disk, its clock and its process.
 //!
-//! Why all real but the threads: the node, the apply code and the handle are those of a master. What
-//! the Raft thread gives to others waits here in queues until the world lets it happen.
+//! The Raft node, the apply code and the store handle are the production code. Only the threads are
+//! simulated: their work waits in queues until the world schedules it.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -15,25 +15,25 @@ use std::time::Duration;
 use jiff::Timestamp;
 use parking_lot::Mutex;
 
-use super::oracle::Truth;
+use super::oracle::Oracle;
 use crate::stdx::clock::Clock;
-use crate::store::disk::deferred_writes::Unwritten;
-use crate::store::disk::memory::Medium;
+use crate::store::disk::deferred_writes::DeferredWrites;
+use crate::store::disk::memory::SimDisk;
 use crate::store::error::Error;
 use crate::store::lifecycle::{Recovery, recover};
-use crate::store::raft::node::{Node, Parts};
-use crate::store::raft::{Helpers, Input, Transport};
+use crate::store::raft::node::{Node, NodeArgs};
+use crate::store::raft::{HelperThreads, Input, Transport};
 use crate::store::state::apply::{Applier, Work};
 use crate::store::{Config, Store};
 
-/// Wall time at the beginning of every run, in milliseconds.
+/// The Unix time in milliseconds at which every run starts.
 pub(super) const START_MS: i64 = 1_800_000_000_000;
 
-/// A member's clock: monotonic time is the world's, wall time may be elsewhere.
+/// A member's clock. Monotonic time is the simulation's, and wall time has an adjustable offset.
 #[derive(Default)]
 pub(super) struct MemberClock {
     now_ms: AtomicU64,
-    off_ms: AtomicI64,
+    offset_ms: AtomicI64,
 }
 
 impl MemberClock {
@@ -41,13 +41,15 @@ impl MemberClock {
         self.now_ms.store(now_ms, Ordering::Relaxed);
     }
 
-    /// Puts the wall clock so far from where it should be.
-    pub(super) fn put_off(&self, ms: i64) {
-        self.off_ms.store(ms, Ordering::Relaxed);
+    /// Sets the offset of the wall clock.
+    pub(super) fn set_wall_offset(&self, ms: i64) {
+        self.offset_ms.store(ms, Ordering::Relaxed);
     }
 
     pub(super) fn wall_ms(&self) -> i64 {
-        START_MS + self.now_ms.load(Ordering::Relaxed) as i64 + self.off_ms.load(Ordering::Relaxed)
+        START_MS
+            + self.now_ms.load(Ordering::Relaxed) as i64
+            + self.offset_ms.load(Ordering::Relaxed)
     }
 }
 
@@ -60,7 +62,7 @@ impl Clock for MemberClock {
     }
 }
 
-/// Messages that a member has sent in its turn.
+/// The messages that a member sent in its last iteration.
 #[derive(Default)]
 pub(super) struct Outbox {
     pub(super) messages: Mutex<Vec<(u64, Vec<u8>)>>,
@@ -78,18 +80,18 @@ impl Transport for Outbox {
     }
 }
 
-/// The apply thread's place.
-struct Desk {
+/// The simulated apply thread.
+struct ApplyThread {
     applier: Applier,
     work: Receiver<Work>,
     next: Option<Work>,
-    truth: Rc<RefCell<Truth>>,
-    /// Where the log ended at the start: until then the state may lack some history.
-    whole_from: u64,
+    oracle: Rc<RefCell<Oracle>>,
+    /// The last log index at startup. Until it is reached, the state may lack some history.
+    replay_end: u64,
 }
 
-impl Desk {
-    fn waits(&mut self) -> bool {
+impl ApplyThread {
+    fn has_work(&mut self) -> bool {
         if self.next.is_none() {
             self.next = self.work.try_recv().ok();
         }
@@ -97,16 +99,16 @@ impl Desk {
     }
 
     fn step(&mut self) -> Result<bool, Error> {
-        if !self.waits() {
+        if !self.has_work() {
             return Ok(false);
         }
         let Some(work) = self.next.take() else { return Ok(false) };
         if let Work::Entries(entries) = &work {
-            self.truth.borrow_mut().committed(entries);
+            self.oracle.borrow_mut().committed(entries);
         }
-        self.applier.take(work)?;
-        if self.applier.state.index >= self.whole_from {
-            self.truth.borrow_mut().applied(&self.applier.state);
+        self.applier.handle(work)?;
+        if self.applier.state.index >= self.replay_end {
+            self.oracle.borrow_mut().applied(&self.applier.state);
         }
         Ok(true)
     }
@@ -114,109 +116,110 @@ impl Desk {
 
 type Jobs = Rc<RefCell<VecDeque<Box<dyn FnOnce() + Send>>>>;
 
-/// Does in turn what other threads would do.
-struct InTurn {
-    desk: Rc<RefCell<Desk>>,
+/// Runs the work of helper threads on the simulation's thread.
+struct SimThreads {
+    apply_thread: Rc<RefCell<ApplyThread>>,
     jobs: Jobs,
 }
 
-impl Helpers for InTurn {
+impl HelperThreads for SimThreads {
     fn start(&self, _: &str, job: Box<dyn FnOnce() + Send>) -> Result<(), Error> {
         self.jobs.borrow_mut().push_back(job);
         Ok(())
     }
 
     fn wait(&self, done: &Receiver<()>) -> Result<(), Error> {
-        while self.desk.borrow_mut().step()? {}
+        while self.apply_thread.borrow_mut().step()? {}
         done.try_recv().map_err(|_| Error::Closed)
     }
 }
 
-/// A process that runs.
+/// A running member process.
 pub(super) struct Process {
     pub(super) store: Store,
     pub(super) outbox: Arc<Outbox>,
     node: Node,
     inputs: Receiver<Input>,
     next: Option<Input>,
-    desk: Rc<RefCell<Desk>>,
+    apply_thread: Rc<RefCell<ApplyThread>>,
     jobs: Jobs,
 }
 
 impl Process {
-    /// Starts on what the disk holds.
+    /// Recovers from the disk and starts the process.
     pub(super) fn start(
         mut config: Config,
-        medium: &Arc<Medium>,
+        sim_disk: &Arc<SimDisk>,
         session: u64,
-        truth: Rc<RefCell<Truth>>,
+        oracle: Rc<RefCell<Oracle>>,
     ) -> Result<Self, Error> {
         let outbox = Arc::new(Outbox::default());
         config.transport = Some(outbox.clone());
-        // Only the ballast would be there, and a simulated disk has none.
+        // The directory is only used for the ballast, which a simulated disk does not have.
         (config.dir, config.ballast_bytes) = (PathBuf::from("/nowhere"), 0);
-        let disk = Arc::new(medium.open());
+        let disk = Arc::new(sim_disk.open());
         let Recovery { disk, log, shared, state, .. } = recover(&config, disk, session)?;
         let (to_raft, inputs) = channel();
         let (to_apply, work) = channel();
-        let store = Store::over(shared.clone(), to_raft.clone(), &config);
+        let store = Store::from_parts(shared.clone(), to_raft.clone(), &config);
         let applier = Applier {
             disk: disk.clone(),
             shared: shared.clone(),
             inputs: to_raft.clone(),
             state,
-            unwritten: Unwritten::default(),
+            deferred_writes: DeferredWrites::default(),
         };
-        let whole_from = log.last();
-        let desk = Desk { applier, work, next: None, truth, whole_from };
-        let desk = Rc::new(RefCell::new(desk));
+        let replay_end = log.last();
+        let apply_thread = ApplyThread { applier, work, next: None, oracle, replay_end };
+        let apply_thread = Rc::new(RefCell::new(apply_thread));
         let jobs = Jobs::default();
-        let helpers = Box::new(InTurn { desk: desk.clone(), jobs: jobs.clone() });
-        let parts = Parts { config, disk, log, shared, work: to_apply, inputs: to_raft, helpers };
-        let node = Node::new(parts)?;
-        Ok(Self { store, outbox, node, inputs, next: None, desk, jobs })
+        let helpers =
+            Box::new(SimThreads { apply_thread: apply_thread.clone(), jobs: jobs.clone() });
+        let args = NodeArgs { config, disk, log, shared, work: to_apply, inputs: to_raft, helpers };
+        let node = Node::new(args)?;
+        Ok(Self { store, outbox, node, inputs, next: None, apply_thread, jobs })
     }
 
-    /// Whether the Raft thread has something to do.
-    pub(super) fn input_waits(&mut self) -> bool {
+    /// Returns whether the Raft thread has pending input.
+    pub(super) fn has_input(&mut self) -> bool {
         if self.next.is_none() {
             self.next = self.inputs.try_recv().ok();
         }
         self.next.is_some()
     }
 
-    /// Whether the apply thread has something to do.
-    pub(super) fn work_waits(&self) -> bool {
-        self.desk.borrow_mut().waits()
+    /// Returns whether the apply thread has pending work.
+    pub(super) fn has_work(&self) -> bool {
+        self.apply_thread.borrow_mut().has_work()
     }
 
-    /// Writes the rows of everything applied, as a long log makes it do.
+    /// Writes all deferred changes, as happens when the log gets long.
     pub(super) fn write(&self) -> Result<(), Error> {
-        self.desk.borrow_mut().applier.write(true)
+        self.apply_thread.borrow_mut().applier.write(true)
     }
 
-    /// Whether something waits for a thread of its own.
-    pub(super) fn job_waits(&self) -> bool {
+    /// Returns whether a helper job is pending.
+    pub(super) fn has_job(&self) -> bool {
         !self.jobs.borrow().is_empty()
     }
 
-    /// Syncs of its log so far.
+    /// Returns the number of log fsyncs so far.
     pub(super) fn syncs(&self) -> u64 {
         self.store.shared.counters.syncs.load(Ordering::Relaxed)
     }
 
-    /// A turn of the Raft thread.
-    pub(super) fn turn(&mut self, tick: bool) -> Result<(), Error> {
-        self.input_waits();
-        self.node.turn(self.next.take(), &self.inputs, tick).map(|_| ())
+    /// Runs one iteration of the Raft thread.
+    pub(super) fn run_raft(&mut self, tick: bool) -> Result<(), Error> {
+        self.has_input();
+        self.node.run_once(self.next.take(), &self.inputs, tick).map(|_| ())
     }
 
-    /// One piece of the apply thread's work.
+    /// Runs one request on the apply thread.
     pub(super) fn work(&self) -> Result<(), Error> {
-        self.desk.borrow_mut().step().map(|_| ())
+        self.apply_thread.borrow_mut().step().map(|_| ())
     }
 
-    /// One job of another thread.
+    /// Runs one helper job.
     pub(super) fn job(&self) {
         let job = self.jobs.borrow_mut().pop_front();
         if let Some(job) = job {
@@ -228,30 +231,30 @@ impl Process {
 /// A member, running or not.
 pub(super) struct Member {
     pub(super) id: u64,
-    pub(super) medium: Arc<Medium>,
+    pub(super) sim_disk: Arc<SimDisk>,
     pub(super) clock: Arc<MemberClock>,
     pub(super) process: Option<Process>,
-    /// It came when the group was there already.
+    /// Whether it joined an existing cluster.
     pub(super) joined: bool,
-    /// Counts its processes.
+    /// The number of times that its process was started.
     pub(super) run: u64,
-    /// The Raft thread waits for the disk until then.
+    /// The Raft thread is blocked on the disk until this time.
     pub(super) busy_until: u64,
-    /// Nothing of the process runs until then.
+    /// The whole process is paused until this time.
     pub(super) frozen_until: u64,
-    /// How long a sync takes, at least and at most.
+    /// The minimum and maximum duration of an fsync.
     pub(super) sync_ms: (u64, u64),
-    /// How long the apply thread waits before its next piece of work, at least and at most.
+    /// The minimum and maximum delay before the apply thread handles a request.
     pub(super) apply_ms: (u64, u64),
-    /// A turn, a piece of work, a job, the end of a flush are planned.
-    pub(super) planned: [bool; 4],
+    /// Whether an event is scheduled for the Raft thread, the apply thread, a helper job and a flush.
+    pub(super) scheduled: [bool; 4],
 }
 
 impl Member {
     pub(super) fn new(id: u64, free: u64) -> Self {
         Self {
             id,
-            medium: Medium::new(free),
+            sim_disk: SimDisk::new(free),
             clock: Arc::new(MemberClock::default()),
             process: None,
             joined: false,
@@ -260,7 +263,7 @@ impl Member {
             frozen_until: 0,
             sync_ms: (0, 2),
             apply_ms: (0, 2),
-            planned: [false; 4],
+            scheduled: [false; 4],
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Members whose machines are gone, and one that comes back without what it knew.
+//! Tests of permanently lost members, and of a member that returns with an empty disk.
 
 use super::helpers::members;
 use crate::store::Error;
@@ -6,52 +6,52 @@ use crate::store::Error;
 /// Ten election timeouts in milliseconds.
 const LONG_MS: u64 = 20_000;
 
-/// Each removal waits for answers that came after its own question.
+/// Each removal waits for responses that arrived after its own request.
 #[test]
-fn two_removals_at_once_never_hold_each_other_up() {
+fn concurrent_removals_do_not_block_each_other() {
     let mut world = members(5, |_| {});
     let leader = world.leader();
     let others = world.others(leader);
     let (one, two) = (others[0], others[1]);
     world.kill(one, true);
     world.kill(two, true);
-    let store = world.store(leader).expect("it runs").clone();
+    let store = world.store(leader).expect("the member is running").clone();
     let both = async move { tokio::join!(store.remove(one), store.remove(two)) };
-    let removed = world.ask(leader, both).expect("it runs");
+    let removed = world.run_on(leader, both).expect("the member is running");
     assert!(matches!(removed, (Ok(()), Ok(()))), "{removed:?}");
 }
 
-/// Who has forgotten a write could help one to lead that never heard of it.
+/// A member that forgot a write could help to elect a leader that does not have it.
 #[test]
-fn a_member_that_lost_its_log_never_votes() {
+fn member_that_lost_its_log_does_not_vote() {
     let mut world = members(3, |_| {});
     let leader = world.leader();
     let others = world.others(leader);
     let (lost, behind) = (others[0], others[1]);
-    world.cut_off(behind);
+    world.isolate(behind);
     let revision = world.put(leader, "a", "acknowledged");
     world.kill(leader, true);
     world.kill(lost, true);
     world.run(LONG_MS, |_| false);
     world.network.cut.clear();
-    // Under the same number, with nothing on its disk.
+    // Restart it with the same id and an empty disk.
     world.join(lost);
     world.run(LONG_MS, |_| false);
     world.start(leader);
     let leader = world.leader();
     assert_eq!(world.read(leader).expect("a read").revision(), revision);
-    world.everyone_is_equal();
+    world.assert_converged();
 }
 
-/// The state on the disk still names one who was removed: by that, two of four could not go on.
+/// The flushed state still lists the removed member. By that membership, two of four are no quorum.
 #[test]
-fn a_change_of_members_that_only_the_log_holds_is_never_forgotten() {
+fn unflushed_membership_change_survives_a_restart() {
     let mut world = members(4, |_| {});
     let leader = world.leader();
     let [gone, _, other] = world.others(leader)[..] else { panic!("four members") };
-    let store = world.store(leader).expect("it runs").clone();
-    let removed = world.ask(leader, async move { store.remove(gone).await });
-    removed.expect("it runs").expect("three are left");
+    let store = world.store(leader).expect("the member is running").clone();
+    let removed = world.run_on(leader, async move { store.remove(gone).await });
+    removed.expect("the member is running").expect("three are left");
     let revision = world.put(other, "a", "v");
     (1..=4).for_each(|id| world.cut_power(id));
     world.start(leader);
@@ -60,7 +60,7 @@ fn a_change_of_members_that_only_the_log_holds_is_never_forgotten() {
 }
 
 #[test]
-fn seven_go_on_without_three_and_never_without_four() {
+fn seven_members_tolerate_three_failures_but_not_four() {
     let mut world = members(7, |_| {});
     for revision in 2..6 {
         let leader = world.leader();

@@ -1,27 +1,27 @@
-//! The store's members in a simulated world: network, disks and clocks that fail as a seed says.
+//! Deterministic simulation of a cluster with faulty networks, disks and clocks.
 //!
-//! The node, the apply code, the hub and the handles are the real ones; one thread lets them go on
-//! in turn, and every choice comes from the seed. A run is a storm of faults with clients at work,
-//! then calm. It fails where
+//! The Raft node, the apply code, the watches and the store handles are the production code. A single
+//! thread schedules them, and every choice comes from a seed. A run injects faults while clients work,
+//! and then heals them. It fails if
 //!
-//! - the history of a key is not linearizable, or an answer is not what the log says;
-//! - an acknowledged write is missing, or one happened twice, or though it was refused;
-//! - a watch repeats, skips or reorders a change, or a bookmark runs ahead of it;
-//! - two members commit different entries, or differ in a byte after the same entry;
-//! - no write succeeds soon after the last fault, or a member or a watch stays behind.
+//! - a key's history is not linearizable, or a response does not match the log;
+//! - an acknowledged write is missing, a write is applied twice, or a rejected write is applied;
+//! - a watch repeats, skips or reorders an event, or a bookmark overtakes one;
+//! - two members commit different entries, or their states differ at the same index;
+//! - no write succeeds soon after the last fault, or a member or watch does not catch up.
 //!
-//! | file | what it holds |
+//! | module | contents |
 //! |---|---|
-//! | `world`, `member` | time, network, threads in turn; what one member is made of |
-//! | `faults`, `chaos` | what goes wrong, and a run of a seed |
-//! | `client`, `watching` | who uses the store, and what they must have been told |
-//! | `truth`, `linear` | what really happened; whether a history can have an order |
-//! | `others`, `corners`, `scene` | a test for each fault that stores have had, and its words |
-//! | `losses` | members that are gone for good, or come back with nothing |
+//! | `world`, `member` | the scheduler, clock and network; one simulated member |
+//! | `faults`, `chaos` | the injected faults; one randomized run |
+//! | `client`, `watch_client` | the workloads and the checks on what they observed |
+//! | `oracle`, `linearizability` | the reference log; the linearizability checker |
+//! | `etcd_regressions`, `edge_cases`, `member_loss` | scripted tests |
+//! | `helpers` | helpers for the scripted tests |
 //!
-//! `cargo test --lib store::sim` runs [`SEEDS`] of them. More: `SIM_SEEDS=10000`. A failure names its
-//! seed, and `SIM_SEED=n cargo test --lib store::sim::seeds -- --nocapture` runs that one again, step
-//! by step the same, and tells what happens.
+//! `cargo test --lib store::sim` runs [`SEEDS`] seeds; set `SIM_SEEDS=10000` for more. A failure prints
+//! its seed, and `SIM_SEED=n cargo test --lib store::sim::seeds -- --nocapture` replays that run exactly,
+//! with a trace.
 
 mod chaos;
 mod client;
@@ -38,21 +38,21 @@ mod world;
 
 use std::panic::AssertUnwindSafe;
 
-/// How many seeds a test run takes.
+/// The number of seeds that run by default.
 const SEEDS: u64 = 500;
 
-/// Three members, and every third time five.
+/// Returns the cluster size: five for every third seed, otherwise three.
 fn size(seed: u64) -> u64 {
     if seed.is_multiple_of(3) { 5 } else { 3 }
 }
 
 fn from_environment(name: &str) -> Option<u64> {
     let value = std::env::var(name).ok()?;
-    Some(value.parse().unwrap_or_else(|_| panic!("{name}={value} is no number")))
+    Some(value.parse().unwrap_or_else(|_| panic!("{name}={value} is not a number")))
 }
 
 #[test]
-fn seeds_keep_every_promise() {
+fn seeds_preserve_all_invariants() {
     if let Some(seed) = from_environment("SIM_SEED") {
         chaos::run(seed, size(seed), true);
         return;
@@ -73,12 +73,12 @@ fn seeds_keep_every_promise() {
         changes += outcome.revision;
     }
     println!("{steps} steps, {asked} requests, {answered} answered, {changes} changes");
-    // A run in which nothing gets through would prove nothing.
+    // A run in which most requests go unanswered would prove nothing.
     assert!(answered * 2 > asked, "{answered} of {asked} requests were answered");
 }
 
 #[test]
-fn a_seed_runs_the_same_way_twice() {
+fn simulation_is_deterministic() {
     for seed in [3, 4] {
         let [first, second] = [(); 2].map(|()| chaos::run(seed, size(seed), false).trace);
         let step = first.iter().zip(&second).position(|(one, other)| one != other);

@@ -1,7 +1,7 @@
-//! What really happened: the committed log, as the first member that handed it on had it.
+//! The reference copy of the committed log, recorded from the first member that applies each entry.
 //!
-//! Why a copy of its own: members may only ever repeat it. Every other one must hand on the same
-//! entries and come to the same bytes, every answer and every watched event must be in it.
+//! Every other member must apply the same entries and reach the same state. Every response and watch
+//! event is checked against it.
 
 use std::collections::BTreeMap;
 
@@ -14,40 +14,40 @@ use crate::store::state::apply::Committed;
 use crate::store::state::machine::{self, Applied, State};
 use crate::store::{Event, EventKind, KeyRange, Keyspace};
 
-/// The bytes of two members are compared at each entry whose index this divides.
+/// Members' states are compared at each log index that is a multiple of this.
 const COMPARE_EVERY: u64 = 16;
 
-/// The log, and everything that follows from it.
+/// The committed log, and the state and events that result from it.
 #[derive(Default)]
-pub(super) struct Truth {
-    /// Term and checksum of each entry.
+pub(super) struct Oracle {
+    /// The term and checksum of each entry, by index.
     entries: BTreeMap<u64, (u64, u32)>,
-    /// Checksums of members' states.
-    sums: BTreeMap<u64, u32>,
+    /// The checksum of the state, by index.
+    checksums: BTreeMap<u64, u32>,
     state: State,
-    /// Every change since the beginning.
+    /// All events of each keyspace.
     events: [Vec<Event>; 3],
-    /// The same by key.
+    /// All events by key.
     by_key: BTreeMap<(Keyspace, Bytes), Vec<Event>>,
     /// The revisions at which a value was written.
     by_value: BTreeMap<(Keyspace, Bytes), Vec<u64>>,
 }
 
-/// A checksum of everything that a state holds.
-pub(super) fn sum(state: &State) -> u32 {
-    let mut sum = crc32fast::Hasher::new();
+/// Returns a checksum over all rows of a state.
+pub(super) fn checksum(state: &State) -> u32 {
+    let mut checksum = crc32fast::Hasher::new();
     rows::all(state, |row| {
         if let Row::Put(table, key, value) = row {
-            sum.update(&[table as u8]);
-            sum.update(&key);
-            sum.update(&value);
+            checksum.update(&[table as u8]);
+            checksum.update(&key);
+            checksum.update(&value);
         }
     });
-    sum.finalize()
+    checksum.finalize()
 }
 
-impl Truth {
-    /// A member hands on committed entries.
+impl Oracle {
+    /// Records entries that a member is about to apply, or checks them against those already recorded.
     pub(super) fn committed(&mut self, entries: &[Committed]) {
         for entry in entries {
             let found = (entry.term, crc32fast::hash(&entry.data));
@@ -60,11 +60,7 @@ impl Truth {
                 continue;
             }
             if let Some((last, _)) = self.entries.last_key_value() {
-                assert_eq!(
-                    entry.index,
-                    last + 1,
-                    "an entry was committed before the one before it"
-                );
+                assert_eq!(entry.index, last + 1, "entries were committed out of order");
             }
             self.entries.insert(entry.index, found);
             let mut command = (!entry.data.is_empty())
@@ -74,7 +70,7 @@ impl Truth {
             }
             let mut applied = Applied::default();
             if let Some(origin) = &entry.origin
-                && !machine::settle(&mut self.state, origin, &mut applied)
+                && !machine::mark_group_applied(&mut self.state, origin, &mut applied)
             {
                 command = None;
             }
@@ -91,36 +87,36 @@ impl Truth {
         }
     }
 
-    /// A member has come to this state.
+    /// Checks a member's state, if its index is one of those that are compared.
     pub(super) fn applied(&mut self, state: &State) {
         if state.index.is_multiple_of(COMPARE_EVERY) {
             self.compare(state);
         }
     }
 
-    /// Compares with what another member had at the same entry.
+    /// Asserts that the state equals that of other members at the same index.
     pub(super) fn compare(&mut self, state: &State) {
-        let found = sum(state);
-        let known = *self.sums.entry(state.index).or_insert(found);
+        let found = checksum(state);
+        let known = *self.checksums.entry(state.index).or_insert(found);
         assert_eq!(known, found, "two members differ after entry {}", state.index);
     }
 
-    /// Who votes; nobody before the first change.
+    /// Returns the voters. Empty before the first membership change.
     pub(super) fn voters(&self) -> Vec<u64> {
         decode_members(&self.state.members).expect("the members are readable").voters
     }
 
-    /// The last committed entry.
+    /// Returns the last committed index.
     pub(super) fn last_index(&self) -> u64 {
         self.entries.last_key_value().map_or(0, |(index, _)| *index)
     }
 
-    /// The newest revision.
+    /// Returns the latest revision.
     pub(super) fn revision(&self, keyspace: Keyspace) -> u64 {
         self.state.space(keyspace).revision
     }
 
-    /// The changes of a range after one revision and up to another.
+    /// Returns the events of a range with revisions in `(after, until]`.
     pub(super) fn changes(
         &self,
         keyspace: Keyspace,
@@ -133,19 +129,19 @@ impl Truth {
         found.filter(|event| range.contains(&event.entry.key)).cloned().collect()
     }
 
-    /// The change that made a key what it was at a revision.
+    /// Returns a key's last event at or before a revision.
     fn last_change(&self, keyspace: Keyspace, key: &Bytes, revision: u64) -> Option<&Event> {
         let events = self.by_key.get(&(keyspace, key.clone()))?;
         events[..events.partition_point(|event| event.revision <= revision)].last()
     }
 
-    /// A key's value as it was at a revision.
+    /// Returns a key's value at a revision.
     pub(super) fn value(&self, keyspace: Keyspace, key: &Bytes, revision: u64) -> Option<Bytes> {
         let event = self.last_change(keyspace, key, revision)?;
         (event.kind == EventKind::Put).then(|| event.entry.value.clone())
     }
 
-    /// The revisions at which a value was written.
+    /// Returns the revisions at which a value was written.
     pub(super) fn written(&self, keyspace: Keyspace, value: &Bytes) -> Vec<u64> {
         self.by_value.get(&(keyspace, value.clone())).cloned().unwrap_or_default()
     }

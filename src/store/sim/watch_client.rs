@@ -1,8 +1,8 @@
-//! Clients that watch, move on to other members, and begin anew where history has gone.
+//! Simulated watch clients, which switch between members and relist after compaction.
 //!
-//! What a watch promises: every change of its range once and in order, from where it was asked to
-//! begin, whichever member tells it; a bookmark is behind everything it stands for; where that
-//! cannot be, it ends and says so.
+//! A watch must deliver every event of its range exactly once and in order from its start revision, on
+//! whichever member it runs. A bookmark must follow all events that it covers. If that is not possible,
+//! the watch must end with an error.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -10,18 +10,18 @@ use std::rc::Rc;
 use futures::future::{Either, select};
 use tokio::sync::Notify;
 
-use super::oracle::Truth;
+use super::oracle::Oracle;
 use crate::store::{Error, Event, KeyRange, Keyspace, Store, Watcher};
 
-/// What came of a watch since it began anew.
+/// What a watch has received since the last relist.
 #[derive(Default, Debug)]
 pub(super) struct Stream {
-    /// It shows what comes after this revision.
+    /// The watch covers the events after this revision.
     pub(super) start: u64,
     pub(super) events: Vec<Event>,
-    /// Bookmarks: how many events had come, and the revision.
-    marks: Vec<(usize, u64)>,
-    /// Why it ended.
+    /// Each bookmark, as the number of events received before it and its revision.
+    bookmarks: Vec<(usize, u64)>,
+    /// The error that ended the watch.
     pub(super) end: Option<Error>,
 }
 
@@ -30,34 +30,38 @@ impl Stream {
         Rc::new(RefCell::new(Self { start, ..Self::default() }))
     }
 
-    /// Everything up to this revision has come.
+    /// Returns the revision up to which everything has been received.
     pub(super) fn reached(&self) -> u64 {
         let event = self.events.last().map_or(self.start, |event| event.revision);
-        event.max(self.marks.last().map_or(0, |mark| mark.1))
+        event.max(self.bookmarks.last().map_or(0, |entry| entry.1))
     }
 
-    /// Checks it against the log.
-    pub(super) fn judge(&self, keyspace: Keyspace, range: &KeyRange, truth: &Truth) {
-        let expected = truth.changes(keyspace, range, (self.start, self.reached()));
-        for (place, (event, known)) in self.events.iter().zip(&expected).enumerate() {
-            assert_eq!(event, known, "event {place} of a watch after {}", self.start);
+    /// Checks the events and bookmarks against the log.
+    pub(super) fn verify(&self, keyspace: Keyspace, range: &KeyRange, oracle: &Oracle) {
+        let expected = oracle.changes(keyspace, range, (self.start, self.reached()));
+        for (index, (event, known)) in self.events.iter().zip(&expected).enumerate() {
+            assert_eq!(event, known, "event {index} of a watch after {}", self.start);
         }
         assert_eq!(self.events.len(), expected.len(), "events of a watch after {}", self.start);
-        for (events, revision) in &self.marks {
-            let due = truth.changes(keyspace, range, (self.start, *revision)).len();
+        for (events, revision) in &self.bookmarks {
+            let due = oracle.changes(keyspace, range, (self.start, *revision)).len();
             assert_eq!(*events, due, "events before a bookmark at {revision}");
         }
     }
 }
 
-/// Watches on one member until the watch ends; says where it stands when `ask` is told.
-pub(super) async fn follow(mut watcher: Watcher, stream: Rc<RefCell<Stream>>, ask: Rc<Notify>) {
+/// Runs a watch until it ends. Records a bookmark each time `bookmark` is notified.
+pub(super) async fn run_watch(
+    mut watcher: Watcher,
+    stream: Rc<RefCell<Stream>>,
+    bookmark: Rc<Notify>,
+) {
     loop {
         let next = {
             let next = std::pin::pin!(watcher.next());
-            let asked = std::pin::pin!(ask.notified());
-            // The bookmark first: it must be right also while changes wait.
-            match select(asked, next).await {
+            let requested_bookmark = std::pin::pin!(bookmark.notified());
+            // Prefer the bookmark, which must be correct even while events are pending.
+            match select(requested_bookmark, next).await {
                 Either::Left(_) => None,
                 Either::Right((next, _)) => Some(next),
             }
@@ -71,31 +75,31 @@ pub(super) async fn follow(mut watcher: Watcher, stream: Rc<RefCell<Stream>>, as
             }
             Some(None) => return,
             None => {
-                let mark = (stream.events.len(), watcher.progress());
-                stream.marks.push(mark);
+                let entry = (stream.events.len(), watcher.progress());
+                stream.bookmarks.push(entry);
             }
         }
     }
 }
 
-/// A client that watches a range for as long as the run lasts.
-pub(super) struct Watching {
+/// A client that watches a range for the whole run.
+pub(super) struct WatchClient {
     pub(super) range: KeyRange,
-    /// The streams that ended because history had gone.
+    /// Earlier streams, which ended because of compaction.
     pub(super) ended: Vec<Rc<RefCell<Stream>>>,
     pub(super) stream: Rc<RefCell<Stream>>,
-    pub(super) ask: Rc<Notify>,
-    /// The call that follows now.
+    pub(super) bookmark: Rc<Notify>,
+    /// The call that is running the watch.
     pub(super) call: Option<u64>,
 }
 
-impl Watching {
+impl WatchClient {
     pub(super) fn new(range: KeyRange) -> Self {
-        let (stream, ask) = (Stream::after(1), Rc::new(Notify::new()));
-        Self { range, ended: Vec::new(), stream, ask, call: None }
+        let (stream, bookmark) = (Stream::after(1), Rc::new(Notify::new()));
+        Self { range, ended: Vec::new(), stream, bookmark, call: None }
     }
 
-    /// Goes on with a member from where it stands; the future to run there.
+    /// Resumes the watch on a member. Returns the future to run there, or `None` after a relist.
     pub(super) fn resume(
         &mut self,
         store: &Store,
@@ -103,40 +107,40 @@ impl Watching {
     ) -> Option<impl Future<Output = ()> + use<>> {
         let reached = self.stream.borrow().reached();
         match store.watch(keyspace, self.range.clone(), reached) {
-            Ok(watcher) => Some(follow(watcher, self.stream.clone(), self.ask.clone())),
+            Ok(watcher) => Some(run_watch(watcher, self.stream.clone(), self.bookmark.clone())),
             Err(Error::Compacted { requested, oldest }) => {
                 assert!(requested == reached && oldest > reached, "{requested} of {oldest}");
-                self.begin_anew(store, keyspace);
+                self.relist(store, keyspace);
                 None
             }
             Err(error) => panic!("a watch after {reached}: {error}"),
         }
     }
 
-    /// Looks at everything as it is on a member, and will watch from there.
-    fn begin_anew(&mut self, store: &Store, keyspace: Keyspace) {
+    /// Starts a new stream at the member's current revision.
+    fn relist(&mut self, store: &Store, keyspace: Keyspace) {
         let stream = Stream::after(store.view(keyspace).revision());
         self.ended.push(std::mem::replace(&mut self.stream, stream));
     }
 
-    /// Looks at how the last call ended: where history has gone, it begins anew.
-    pub(super) fn look(&mut self, store: &Store, keyspace: Keyspace) {
+    /// Relists if the last call ended because of compaction. Panics on any other error.
+    pub(super) fn relist_if_compacted(&mut self, store: &Store, keyspace: Keyspace) {
         let end = self.stream.borrow_mut().end.take();
         match end {
             None => {}
             Some(Error::Compacted { requested, oldest }) => {
                 let reached = self.stream.borrow().reached();
                 assert!(requested >= reached && requested < oldest, "{requested} of {oldest}");
-                self.begin_anew(store, keyspace);
+                self.relist(store, keyspace);
             }
             Some(error) => panic!("a watch ended: {error}"),
         }
     }
 
-    /// Checks everything that was told.
-    pub(super) fn judge(&self, keyspace: Keyspace, truth: &Truth) {
+    /// Checks all streams against the log.
+    pub(super) fn verify(&self, keyspace: Keyspace, oracle: &Oracle) {
         for stream in self.ended.iter().chain([&self.stream]) {
-            stream.borrow().judge(keyspace, &self.range, truth);
+            stream.borrow().verify(keyspace, &self.range, oracle);
         }
     }
 }

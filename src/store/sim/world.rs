@@ -1,8 +1,8 @@
-//! The world of simulated members: time, network, and what happens next.
+//! The discrete-event simulator: clock, network and scheduler.
 //!
-//! Everything that happens is an event in one queue, and every choice comes from one seeded source,
-//! so a run is a function of its seed. Why events instead of threads: an interleaving that breaks
-//! something is found in milliseconds, and it is found again.
+//! All events go through one queue and all choices come from one seeded RNG, so a run is a function of
+//! its seed. Unlike with real threads, a failing interleaving is found in milliseconds and is
+//! reproducible.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -18,54 +18,54 @@ use rand::Rng;
 use rand::rngs::StdRng;
 
 use super::member::{Member, Process};
-use super::oracle::Truth;
+use super::oracle::Oracle;
 use crate::store::error::Error;
 use crate::store::{Config, Store};
 
-/// Milliseconds of one tick of a member's Raft clock.
+/// The Raft tick interval.
 pub(super) const TICK_MS: u64 = 100;
-/// Bytes free on a disk that is not nearly full.
-pub(super) const ROOMY: u64 = 1 << 40;
+/// The free bytes of a healthy disk.
+pub(super) const AMPLE_FREE_BYTES: u64 = 1 << 40;
 
-/// Most steps of a run; a long one needs a hundredth.
+/// The step limit of a run. A long run needs about a hundredth of it.
 const STEPS_MAX: u64 = 2_000_000;
 
-/// What can happen.
+/// A scheduled event.
 enum Event {
     /// A member's Raft clock ticks (member, run).
     Tick(u64, u64),
-    /// A member's thread goes on (member, run, which).
+    /// One of a member's threads runs (member, run, thread).
     Thread(u64, u64, Thread),
     /// A message arrives (from, to).
     Message(u64, u64, Vec<u8>),
-    /// The caller wanted to know.
-    Alarm(Alarm),
+    /// A timer set by the test fires.
+    Timer(Timer),
 }
 
-/// What a caller wants to be told of when its time has come.
+/// A timer that a test can set.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Alarm {
-    /// A client's next request.
+pub(super) enum Timer {
+    /// Sends this client's next request.
     Client(usize),
-    /// A client has waited long enough for this call.
-    GiveUp(u64),
-    /// A watcher's next move.
+    /// Times out this call.
+    Timeout(u64),
+    /// Runs this watcher's next action.
     Watcher(usize),
-    /// The next fault.
+    /// Injects the next fault.
     Fault,
-    /// The end of this fault.
+    /// Heals this fault.
     Heal(usize),
-    /// A look after members that are down, and keys that have expired.
-    Care,
-    /// A member may start again.
+    /// Restarts crashed members and expires keys.
+    Maintenance,
+    /// Restarts this member.
     Restart(u64),
-    /// The machine of a member that was removed is taken away.
+    /// Shuts down the machine of this removed member.
     Retire(u64),
-    /// The end of all faults.
-    Calm,
+    /// Ends the fault injection phase.
+    HealAll,
 }
 
-/// The threads of a member, by their place in [`Member::planned`].
+/// A member's threads, as indexes into [`Member::scheduled`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Thread {
     Raft = 0,
@@ -74,79 +74,80 @@ enum Thread {
     Flush = 3,
 }
 
-/// What a caller is told.
+/// What the simulator reports to the test.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum News {
-    /// The time of an alarm has come.
-    Alarm(Alarm),
-    /// A call has ended, or its member has (false).
-    Ended(u64, bool),
+pub(super) enum Notification {
+    /// A timer has fired.
+    Timer(Timer),
+    /// A call has completed (true), or its member has crashed (false).
+    CallEnded(u64, bool),
 }
 
-/// How the network treats messages.
+/// The network's latency and faults.
 #[derive(Clone, Debug)]
 pub(super) struct Network {
-    /// Milliseconds on the way, at least and at most.
+    /// The minimum and maximum latency.
     pub(super) delay_ms: (u64, u64),
-    /// Of a thousand messages, how many are lost, arrive twice, take [`Self::late_ms`].
+    /// How many messages per thousand are dropped, duplicated, and delayed by up to [`Self::late_ms`].
     pub(super) lost: u32,
     pub(super) twice: u32,
     pub(super) late: u32,
     pub(super) late_ms: u64,
-    /// From whom to whom nothing arrives.
+    /// The directed links (from, to) that are down.
     pub(super) cut: BTreeSet<(u64, u64)>,
 }
 
 impl Network {
-    /// A network without faults.
-    pub(super) fn calm() -> Self {
+    /// Returns a network without faults.
+    pub(super) fn healthy() -> Self {
         let (lost, twice, late, late_ms) = (0, 0, 0, 0);
         Self { delay_ms: (1, 3), lost, twice, late, late_ms, cut: BTreeSet::new() }
     }
 }
 
-/// Set when a call can go on.
-struct Flag(AtomicBool);
+/// A waker that sets a flag.
+struct FlagWaker(AtomicBool);
 
-impl Wake for Flag {
+impl Wake for FlagWaker {
     fn wake(self: Arc<Self>) {
         self.0.store(true, Ordering::Relaxed);
     }
 }
 
-/// What a client has a member do.
+/// A client's future that runs in a member's process.
 struct Call {
     number: u64,
     member: u64,
     future: Pin<Box<dyn Future<Output = ()>>>,
-    woken: Arc<Flag>,
+    woken: Arc<FlagWaker>,
 }
 
-/// The members and everything between them.
+/// The simulated cluster.
 pub(super) struct World {
     pub(super) now: u64,
-    /// Counts what happened: the time of histories, finer than milliseconds.
+    /// A logical clock for request histories, finer than milliseconds.
     pub(super) steps: u64,
     pub(super) random: StdRng,
     pub(super) members: BTreeMap<u64, Member>,
     pub(super) network: Network,
-    pub(super) truth: Rc<RefCell<Truth>>,
-    /// A checksum after each step: two runs of a seed have the same.
+    pub(super) oracle: Rc<RefCell<Oracle>>,
+    /// A running checksum after each step. Two runs of the same seed produce the same trace.
     pub(super) trace: Vec<u32>,
-    /// Whether to print what happens.
-    pub(super) tells: bool,
+    /// Whether to print each step.
+    pub(super) verbose: bool,
     config: Config,
     queue: BTreeMap<(u64, u64), Event>,
     queued: u64,
     calls: Vec<Call>,
     next_call: u64,
-    news: VecDeque<News>,
-    /// Timers of the store's handles go by it; it stands still but for [`World::pass_time`].
+    notifications: VecDeque<Notification>,
+    /// Drives the timers of the store handles. Its clock is paused, and only [`World::advance_to`] moves
+    /// it.
     runtime: tokio::runtime::Runtime,
 }
 
 impl World {
-    /// Members 1 to `size`, all running and empty. `config` is theirs but for what names them.
+    /// Starts empty members 1 to `size`. They use `config`, except for ids, voters, clock and tick.
     pub(super) fn new(random: StdRng, size: u64, config: Config) -> Self {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_time()
@@ -163,103 +164,104 @@ impl World {
             now: 0,
             steps: 0,
             random,
-            members: (1..=size).map(|id| (id, Member::new(id, ROOMY))).collect(),
-            network: Network::calm(),
-            truth: Rc::default(),
+            members: (1..=size).map(|id| (id, Member::new(id, AMPLE_FREE_BYTES))).collect(),
+            network: Network::healthy(),
+            oracle: Rc::default(),
             trace: Vec::new(),
-            tells: false,
+            verbose: false,
             config,
             queue: BTreeMap::new(),
             queued: 0,
             calls: Vec::new(),
             next_call: 0,
-            news: VecDeque::new(),
+            notifications: VecDeque::new(),
             runtime,
         };
         (1..=size).for_each(|id| world.start(id));
         world
     }
 
-    /// A number from the first to the last.
-    pub(super) fn between(&mut self, (least, most): (u64, u64)) -> u64 {
-        self.random.random_range(least..=most)
+    /// Returns a random number in an inclusive range.
+    pub(super) fn random_in(&mut self, (min, max): (u64, u64)) -> u64 {
+        self.random.random_range(min..=max)
     }
 
-    /// Whether something happens that does so many times in a thousand.
+    /// Returns true with the given probability.
     pub(super) fn chance(&mut self, per_mille: u32) -> bool {
         per_mille > 0 && self.random.random_range(0..1000) < per_mille
     }
 
-    /// A moment of its own in a history.
-    pub(super) fn moment(&mut self) -> u64 {
+    /// Returns a unique logical timestamp.
+    pub(super) fn timestamp(&mut self) -> u64 {
         self.steps += 1;
         self.steps
     }
 
-    /// Notes what happens.
-    pub(super) fn note(&mut self, what: &'static str, numbers: [u64; 3]) {
-        let mut sum = crc32fast::Hasher::new_with_initial(self.trace.last().copied().unwrap_or(0));
-        sum.update(what.as_bytes());
+    /// Adds a step to the trace.
+    pub(super) fn trace_step(&mut self, what: &'static str, numbers: [u64; 3]) {
+        let mut checksum =
+            crc32fast::Hasher::new_with_initial(self.trace.last().copied().unwrap_or(0));
+        checksum.update(what.as_bytes());
         let times = [self.now, numbers[0], numbers[1], numbers[2]];
-        times.iter().for_each(|number| sum.update(&number.to_le_bytes()));
-        self.trace.push(sum.finalize());
-        if self.tells {
+        times.iter().for_each(|number| checksum.update(&number.to_le_bytes()));
+        self.trace.push(checksum.finalize());
+        if self.verbose {
             eprintln!("{:>8} {what} {numbers:?}", self.now);
         }
     }
 
-    fn plan(&mut self, at: u64, event: Event) {
+    fn schedule(&mut self, at: u64, event: Event) {
         self.queued += 1;
         self.queue.insert((at.max(self.now), self.queued), event);
     }
 
-    /// Sounds an alarm after so many milliseconds.
-    pub(super) fn alarm(&mut self, after: u64, alarm: Alarm) {
-        self.plan(self.now + after, Event::Alarm(alarm));
+    /// Sets a timer that fires after `after` milliseconds.
+    pub(super) fn set_timer(&mut self, after: u64, timer: Timer) {
+        self.schedule(self.now + after, Event::Timer(timer));
     }
 
-    /// Starts a member on what its disk holds.
+    /// Starts a member from its disk.
     pub(super) fn try_start(&mut self, id: u64) -> Result<(), Error> {
         let session = self.random.random();
         let config = self.config.clone();
         let member = self.members.get_mut(&id).expect("a member");
-        assert!(member.process.is_none(), "member {id} runs");
+        assert!(member.process.is_none(), "member {id} is already running");
         let joining = member.joined;
         let config = Config { node_id: id, joining, clock: member.clock.clone(), ..config };
         member.run += 1;
-        member.planned = [false; 4];
+        member.scheduled = [false; 4];
         (member.busy_until, member.frozen_until) = (0, 0);
         let run = member.run;
-        match Process::start(config, &member.medium, session, self.truth.clone()) {
+        match Process::start(config, &member.sim_disk, session, self.oracle.clone()) {
             Ok(process) => member.process = Some(process),
             Err(error) => {
                 self.kill(id, true);
                 return Err(error);
             }
         }
-        self.note("start", [id, run, 0]);
-        self.tell_who_refuses();
-        self.plan(self.now, Event::Tick(id, run));
+        self.trace_step("start", [id, run, 0]);
+        self.update_refusing();
+        self.schedule(self.now, Event::Tick(id, run));
         Ok(())
     }
 
-    /// Starts a member that the group has to take in.
+    /// Starts an empty member that waits to be added to the cluster.
     pub(super) fn join(&mut self, id: u64) {
-        let mut member = Member::new(id, ROOMY);
+        let mut member = Member::new(id, AMPLE_FREE_BYTES);
         member.clock.set(self.now);
         member.joined = true;
         self.members.insert(id, member);
         self.start(id);
     }
 
-    /// Takes a member's machine away.
+    /// Removes a member's machine from the simulation.
     pub(super) fn retire(&mut self, id: u64) {
-        self.note("retire", [id, 0, 0]);
+        self.trace_step("retire", [id, 0, 0]);
         self.end_process(id);
         self.members.remove(&id);
     }
 
-    /// Starts a member, unless its disk cannot be written.
+    /// Starts a member. It stays down if its disk cannot be written.
     pub(super) fn start(&mut self, id: u64) {
         match self.try_start(id) {
             Ok(()) | Err(Error::Disk(_)) => {}
@@ -267,7 +269,7 @@ impl World {
         }
     }
 
-    fn tell_who_refuses(&mut self) {
+    fn update_refusing(&mut self) {
         let down = self.members.values().filter(|member| member.process.is_none());
         let down: Vec<u64> = down.map(|member| member.id).collect();
         for process in self.members.values().filter_map(|member| member.process.as_ref()) {
@@ -275,155 +277,157 @@ impl World {
         }
     }
 
-    /// Ends a member's process as kill -9 does, or (`power`) the machine with it.
+    /// Kills a member's process, or with `power` cuts the power of its machine.
     pub(super) fn kill(&mut self, id: u64, power: bool) {
-        self.note("kill", [id, u64::from(power), 0]);
+        self.trace_step("kill", [id, u64::from(power), 0]);
         self.end_process(id);
-        let (medium, random) = (&self.members[&id].medium, &mut self.random);
+        let (sim_disk, random) = (&self.members[&id].sim_disk, &mut self.random);
         match power {
-            true => medium.cut_power(|choices| random.random_range(0..choices)),
-            false => medium.kill(),
+            true => sim_disk.cut_power(|choices| random.random_range(0..choices)),
+            false => sim_disk.kill(),
         }
         if !power {
-            // Its machine tells whoever calls.
+            // The machine is still up, so reachable peers learn that the process has exited.
             let callers = self.running().into_iter().filter(|other| {
-                let ways = [(id, *other), (*other, id)];
-                !ways.iter().any(|way| self.network.cut.contains(way))
+                let links = [(id, *other), (*other, id)];
+                !links.iter().any(|link| self.network.cut.contains(link))
             });
-            callers.filter_map(|other| self.store(other)).for_each(|store| store.has_ended(id));
+            callers
+                .filter_map(|other| self.store(other))
+                .for_each(|store| store.report_member_down(id));
         }
     }
 
-    /// Cuts a member's power; its disk has only what it must have.
+    /// Cuts a member's power and drops all its unsynced writes.
     pub(super) fn cut_power(&mut self, id: u64) {
         self.end_process(id);
-        self.members[&id].medium.cut_power(|_| 0);
+        self.members[&id].sim_disk.cut_power(|_| 0);
     }
 
     fn end_process(&mut self, id: u64) {
         let calls = std::mem::take(&mut self.calls);
-        let (gone, others): (Vec<Call>, Vec<Call>) =
+        let (ended, others): (Vec<Call>, Vec<Call>) =
             calls.into_iter().partition(|call| call.member == id);
         self.calls = others;
-        self.news.extend(gone.iter().map(|call| News::Ended(call.number, false)));
-        drop(gone);
+        self.notifications
+            .extend(ended.iter().map(|call| Notification::CallEnded(call.number, false)));
+        drop(ended);
         self.with(id, |member| member.process = None);
-        self.tell_who_refuses();
+        self.update_refusing();
     }
 
-    /// Holds up everything in a member's process, as SIGSTOP does.
+    /// Pauses a member's process, like SIGSTOP.
     pub(super) fn freeze(&mut self, id: u64, ms: u64) {
-        self.note("freeze", [id, ms, 0]);
+        self.trace_step("freeze", [id, ms, 0]);
         let until = self.now + ms;
         self.with(id, |member| member.frozen_until = until);
     }
 
-    /// Changes a member.
+    /// Modifies a member, if it exists.
     pub(super) fn with(&mut self, id: u64, change: impl FnOnce(&mut Member)) {
         if let Some(member) = self.members.get_mut(&id) {
             change(member);
         }
     }
 
-    /// Ends everything that holds members up; wall clocks stay where they are.
+    /// Heals all network, disk and scheduling faults. Wall clock offsets remain.
     pub(super) fn heal(&mut self) {
-        self.network = Network::calm();
+        self.network = Network::healthy();
         for member in self.members.values_mut() {
-            member.medium.repair(ROOMY);
+            member.sim_disk.repair(AMPLE_FREE_BYTES);
             (member.sync_ms, member.apply_ms) = ((0, 2), (0, 2));
             (member.busy_until, member.frozen_until) = (0, 0);
         }
-        // Whoever was to go on later goes on now.
+        // Reschedule the ticks and threads that faults had delayed.
         for ((at, _), event) in std::mem::take(&mut self.queue) {
-            let goes_on = matches!(event, Event::Tick(..) | Event::Thread(..));
-            self.plan(if goes_on { at.min(self.now + TICK_MS) } else { at }, event);
+            let is_thread = matches!(event, Event::Tick(..) | Event::Thread(..));
+            self.schedule(if is_thread { at.min(self.now + TICK_MS) } else { at }, event);
         }
     }
 
-    /// A member.
     pub(super) fn member(&self, id: u64) -> &Member {
         &self.members[&id]
     }
 
-    /// The handle of a member that runs.
+    /// Returns a member's store handle, if it is running.
     pub(super) fn store(&self, id: u64) -> Option<&Store> {
         self.members.get(&id)?.process.as_ref().map(|process| &process.store)
     }
 
-    /// The members that run.
+    /// Returns the ids of the running members.
     pub(super) fn running(&self) -> Vec<u64> {
         let running = self.members.values().filter(|member| member.process.is_some());
         running.map(|member| member.id).collect()
     }
 
-    /// Has a member do something for a client; [`News::Ended`] tells when it is done.
+    /// Runs a client's future on a member. [`Notification::CallEnded`] reports its completion.
     pub(super) fn call(&mut self, member: u64, future: impl Future<Output = ()> + 'static) -> u64 {
-        let (number, woken) = (self.next_call, Arc::new(Flag(AtomicBool::new(true))));
+        let (number, woken) = (self.next_call, Arc::new(FlagWaker(AtomicBool::new(true))));
         self.next_call += 1;
         self.calls.push(Call { number, member, future: Box::pin(future), woken });
         number
     }
 
-    /// Whether a call has not ended.
-    pub(super) fn goes_on(&self, number: u64) -> bool {
+    /// Returns whether a call is still running.
+    pub(super) fn is_running(&self, number: u64) -> bool {
         self.calls.iter().any(|call| call.number == number)
     }
 
-    /// Forgets a call: its client has gone away.
-    pub(super) fn hang_up(&mut self, number: u64) {
+    /// Cancels a call, as when its client disconnects.
+    pub(super) fn cancel_call(&mut self, number: u64) {
         self.calls.retain(|call| call.number != number);
     }
 
-    /// Lets things happen until there is something to tell.
-    pub(super) fn news(&mut self) -> News {
+    /// Runs the simulation until there is a notification for the test.
+    pub(super) fn next_notification(&mut self) -> Notification {
         loop {
-            if let Some(news) = self.news.pop_front() {
-                return news;
+            if let Some(notification) = self.notifications.pop_front() {
+                return notification;
             }
-            self.settle();
-            if self.news.is_empty() {
-                self.happen();
+            self.poll_ready();
+            if self.notifications.is_empty() {
+                self.next_event();
             }
         }
     }
 
-    /// Lets things happen for so long, or until `done`; whether it was.
+    /// Runs the simulation for `ms` milliseconds or until `done` returns true. Returns whether it did.
     pub(super) fn run(&mut self, ms: u64, mut done: impl FnMut(&Self) -> bool) -> bool {
         let end = self.now + ms;
         loop {
-            self.settle();
+            self.poll_ready();
             if done(self) {
                 return true;
             }
             if self.queue.first_key_value().is_none_or(|((at, _), _)| *at > end) {
-                self.pass_time(end);
+                self.advance_to(end);
                 return false;
             }
-            self.happen();
+            self.next_event();
         }
     }
 
-    /// What follows at once from what happened.
-    fn settle(&mut self) {
+    /// Polls woken calls and schedules threads that have work, without advancing time.
+    fn poll_ready(&mut self) {
         self.poll_calls();
-        self.plan_threads();
+        self.schedule_threads();
     }
 
-    /// The next event.
-    fn happen(&mut self) {
+    /// Advances time to the next event and handles it.
+    fn next_event(&mut self) {
         self.steps += 1;
-        assert!(self.steps < STEPS_MAX, "the run does not end");
-        let ((at, _), event) = self.queue.pop_first().expect("something always happens");
-        self.pass_time(at);
+        assert!(self.steps < STEPS_MAX, "the run exceeded its step limit");
+        let ((at, _), event) = self.queue.pop_first().expect("the event queue is never empty");
+        self.advance_to(at);
         match event {
             Event::Tick(id, run) => self.tick(id, run),
-            Event::Thread(id, run, thread) => self.go_on(id, run, thread),
+            Event::Thread(id, run, thread) => self.run_thread(id, run, thread),
             Event::Message(from, to, message) => self.deliver(from, to, &message),
-            Event::Alarm(alarm) => self.news.push_back(News::Alarm(alarm)),
+            Event::Timer(timer) => self.notifications.push_back(Notification::Timer(timer)),
         }
     }
 
-    fn pass_time(&mut self, at: u64) {
+    fn advance_to(&mut self, at: u64) {
         if at == self.now {
             return;
         }
@@ -434,7 +438,7 @@ impl World {
 
     fn poll_calls(&mut self) {
         let _inside = self.runtime.enter();
-        let (members, news, now) = (&self.members, &mut self.news, self.now);
+        let (members, notifications, now) = (&self.members, &mut self.notifications, self.now);
         self.calls.retain_mut(|call| {
             let frozen = members[&call.member].frozen_until > now;
             if frozen || !call.woken.0.swap(false, Ordering::Relaxed) {
@@ -443,45 +447,45 @@ impl World {
             let waker = call.woken.clone().into();
             let ended = call.future.as_mut().poll(&mut Context::from_waker(&waker)).is_ready();
             if ended {
-                news.push_back(News::Ended(call.number, true));
+                notifications.push_back(Notification::CallEnded(call.number, true));
             }
             !ended
         });
     }
 
-    /// Plans when threads go on that have something to do.
-    fn plan_threads(&mut self) {
-        let mut plans = Vec::new();
+    /// Schedules the threads that have pending work.
+    fn schedule_threads(&mut self) {
+        let mut runnable = Vec::new();
         for member in self.members.values_mut() {
             let Some(process) = &mut member.process else { continue };
-            let waits = [
-                process.input_waits(),
-                process.work_waits(),
-                process.job_waits(),
-                member.medium.is_flushing(),
+            let has_work = [
+                process.has_input(),
+                process.has_work(),
+                process.has_job(),
+                member.sim_disk.is_flushing(),
             ];
             let threads = [Thread::Raft, Thread::Apply, Thread::Job, Thread::Flush];
             for thread in threads {
-                let planned = &mut member.planned[thread as usize];
-                if waits[thread as usize] && !*planned {
-                    *planned = true;
-                    plans.push((member.id, member.run, thread, member.apply_ms));
+                let scheduled = &mut member.scheduled[thread as usize];
+                if has_work[thread as usize] && !*scheduled {
+                    *scheduled = true;
+                    runnable.push((member.id, member.run, thread, member.apply_ms));
                 }
             }
         }
-        for (id, run, thread, apply_ms) in plans {
+        for (id, run, thread, apply_ms) in runnable {
             let after = match thread {
                 Thread::Raft => 0,
-                Thread::Apply => self.between(apply_ms),
-                Thread::Job => self.between((0, 20)),
-                Thread::Flush => self.between((1, 500)),
+                Thread::Apply => self.random_in(apply_ms),
+                Thread::Job => self.random_in((0, 20)),
+                Thread::Flush => self.random_in((1, 500)),
             };
-            self.plan(self.now + after, Event::Thread(id, run, thread));
+            self.schedule(self.now + after, Event::Thread(id, run, thread));
         }
     }
 
-    /// The process of a run, unless it has to wait: then `again` is planned for when it goes on.
-    fn awake(&mut self, id: u64, run: u64, again: Event) -> bool {
+    /// Returns whether this run of the member can proceed. If it is blocked, schedules `again` for later.
+    fn can_run(&mut self, id: u64, run: u64, again: Event) -> bool {
         let member = self.members.get(&id);
         let Some(member) = member.filter(|one| one.run == run && one.process.is_some()) else {
             return false;
@@ -489,62 +493,62 @@ impl World {
         let disk = matches!(again, Event::Tick(..) | Event::Thread(_, _, Thread::Raft));
         let until = member.frozen_until.max(if disk { member.busy_until } else { 0 });
         if until > self.now {
-            self.plan(until, again);
+            self.schedule(until, again);
             return false;
         }
         true
     }
 
     fn tick(&mut self, id: u64, run: u64) {
-        if self.awake(id, run, Event::Tick(id, run)) {
-            self.plan(self.now + TICK_MS, Event::Tick(id, run));
-            self.turn(id, true);
+        if self.can_run(id, run, Event::Tick(id, run)) {
+            self.schedule(self.now + TICK_MS, Event::Tick(id, run));
+            self.run_raft(id, true);
         }
     }
 
-    fn go_on(&mut self, id: u64, run: u64, thread: Thread) {
-        if !self.awake(id, run, Event::Thread(id, run, thread)) {
+    fn run_thread(&mut self, id: u64, run: u64, thread: Thread) {
+        if !self.can_run(id, run, Event::Thread(id, run, thread)) {
             return;
         }
         let member = self.members.get_mut(&id).expect("a member");
-        member.planned[thread as usize] = false;
+        member.scheduled[thread as usize] = false;
         let Some(process) = &mut member.process else { return };
         let end = match thread {
-            Thread::Raft => return self.turn(id, false),
+            Thread::Raft => return self.run_raft(id, false),
             Thread::Apply => process.work(),
             Thread::Job => {
                 process.job();
                 Ok(())
             }
             Thread::Flush => {
-                member.medium.end_flush();
+                member.sim_disk.end_flush();
                 Ok(())
             }
         };
-        self.note("goes on", [id, thread as u64, 0]);
-        self.look_after(id, end);
+        self.trace_step("thread", [id, thread as u64, 0]);
+        self.handle_result(id, end);
     }
 
-    fn turn(&mut self, id: u64, tick: bool) {
+    fn run_raft(&mut self, id: u64, tick: bool) {
         let member = self.members.get_mut(&id).expect("a member");
         let sync_ms = member.sync_ms;
         let Some(process) = &mut member.process else { return };
         let syncs = process.syncs();
-        let end = process.turn(tick);
+        let end = process.run_raft(tick);
         let synced = process.syncs() != syncs;
         let messages = std::mem::take(&mut *process.outbox.messages.lock());
-        let took = if synced { self.between(sync_ms) } else { 0 };
-        let until = self.now + took;
+        let elapsed = if synced { self.random_in(sync_ms) } else { 0 };
+        let until = self.now + elapsed;
         self.with(id, |member| member.busy_until = until);
-        self.note(if tick { "tick" } else { "turn" }, [id, took, messages.len() as u64]);
+        self.trace_step(if tick { "tick" } else { "turn" }, [id, elapsed, messages.len() as u64]);
         for (to, message) in messages {
-            self.send(id, to, message, took);
+            self.send(id, to, message, elapsed);
         }
-        self.look_after(id, end);
+        self.handle_result(id, end);
     }
 
-    /// A process whose disk fails ends at once.
-    fn look_after(&mut self, id: u64, end: Result<(), Error>) {
+    /// Kills a process whose disk has failed. Any other error fails the test.
+    fn handle_result(&mut self, id: u64, end: Result<(), Error>) {
         match end {
             Ok(()) => {}
             Err(Error::Disk(_)) => self.kill(id, true),
@@ -552,17 +556,17 @@ impl World {
         }
     }
 
-    fn send(&mut self, from: u64, to: u64, message: Vec<u8>, took: u64) {
-        self.note("sends", [from, to, u64::from(crc32fast::hash(&message))]);
+    fn send(&mut self, from: u64, to: u64, message: Vec<u8>, elapsed: u64) {
+        self.trace_step("sends", [from, to, u64::from(crc32fast::hash(&message))]);
         let Network { delay_ms, lost, twice, late, late_ms, .. } = self.network;
         let copies = if self.chance(twice) { 2 } else { 1 };
         for _ in 0..copies {
             if self.chance(lost) {
                 continue;
             }
-            let extra = if self.chance(late) { self.between((0, late_ms)) } else { 0 };
-            let at = self.now + took + self.between(delay_ms) + extra;
-            self.plan(at, Event::Message(from, to, message.clone()));
+            let extra = if self.chance(late) { self.random_in((0, late_ms)) } else { 0 };
+            let at = self.now + elapsed + self.random_in(delay_ms) + extra;
+            self.schedule(at, Event::Message(from, to, message.clone()));
         }
     }
 
@@ -573,10 +577,10 @@ impl World {
         if let Some(store) = self.store(to) {
             match store.deliver(from, message) {
                 Ok(()) => {}
-                // raft-rs passes on a read that came to a member which no longer leads, in the name
-                // of who asked. Nobody may do that here, and whoever asked does so again.
-                Err(Error::Invalid(why)) if why.contains(" spoke for ") => {}
-                Err(error) => panic!("member {to} refuses what {from} sent: {error}"),
+                // raft-rs forwards a read that reached a former leader with the original sender's id. The
+                // store rejects that, and the original sender retries.
+                Err(Error::Invalid(reason)) if reason.contains(" spoke for ") => {}
+                Err(error) => panic!("member {to} rejected a message from {from}: {error}"),
             }
         }
     }

@@ -1,8 +1,7 @@
-//! The apply thread: committed log entries in, published states, replies and rows out.
+//! The apply thread: applies committed entries, publishes the new state, replies and writes rows.
 //!
-//! Why replies go out before the rows are written, and mostly minutes before (`unwritten`): an entry is
-//! committed when its log rows are synced; rows of the state only save the next start from reading a
-//! longer log.
+//! Replies are sent before the rows are written, usually minutes before (see `disk::deferred_writes`). An
+//! entry is durable once the log is synced; state rows only shorten the replay at the next start.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -11,90 +10,90 @@ use std::sync::mpsc::{Receiver, Sender};
 use bytes::Bytes;
 
 use super::machine::{self, Applied, State};
-use crate::store::disk::deferred_writes::Unwritten;
+use crate::store::disk::deferred_writes::DeferredWrites;
 use crate::store::disk::{Batch, Disk};
 use crate::store::encoding::command::{self, Origin};
 use crate::store::encoding::rows;
 use crate::store::error::Error;
 use crate::store::raft::Input;
-use crate::store::raft::storage::{decode_members, plain_members};
+use crate::store::raft::storage::{decode_members, to_members};
 use crate::store::shared::Shared;
 use crate::store::txn::TxnReply;
 use crate::store::version;
 
-/// Most entries applied before a state is published.
+/// The maximum number of entries applied before the state is published.
 const ENTRIES_PER_PUBLISH_MAX: usize = 256;
-/// Bytes of rows written at once when the whole state is replaced.
+/// The write batch size when a snapshot is installed.
 const INSTALL_BATCH_BYTES: usize = 4 * 1024 * 1024;
 
 /// A committed log entry.
 pub(crate) struct Committed {
     pub(crate) index: u64,
     pub(crate) term: u64,
-    /// Whose transactions it carries.
+    /// Identifies the group of transactions in the entry.
     pub(crate) origin: Option<Origin>,
-    /// The encoded command; empty for an entry that says nothing to the state.
+    /// The encoded command. Empty for an entry that does not change any keys.
     pub(crate) data: Vec<u8>,
-    /// The members after it, where it changes them.
+    /// The new membership, if the entry changes it.
     pub(crate) members: Option<Bytes>,
-    /// Everyone looks at the state as it is after this.
+    /// Whether this is the marker entry of a consistency check.
     pub(crate) check: bool,
 }
 
-/// What the Raft thread asks of the apply thread.
+/// A request from the Raft thread to the apply thread.
 pub(crate) enum Work {
-    /// Apply these.
+    /// Apply these entries.
     Entries(Vec<Committed>),
-    /// Replace the state by a snapshot's and tell when that is on disk.
+    /// Replace the state with a snapshot, and signal `done` once it is durable.
     Install { state: Box<State>, done: Sender<()> },
-    /// Write rows of what was applied first: the log gets too long.
+    /// Write the oldest deferred changes, because the log is getting too long.
     Write,
-    /// Write what is left and end.
+    /// Write all deferred changes and exit.
     Stop,
 }
 
-/// The apply thread's own things.
+/// The state of the apply thread.
 pub(crate) struct Applier {
     pub(crate) disk: Arc<Disk>,
     pub(crate) shared: Arc<Shared>,
     pub(crate) inputs: Sender<Input>,
     pub(crate) state: State,
-    pub(crate) unwritten: Unwritten,
+    pub(crate) deferred_writes: DeferredWrites,
 }
 
 type Replies = Vec<(u64, Vec<Result<TxnReply, Error>>)>;
 
 impl Applier {
-    /// Runs until told to stop.
+    /// Runs until it receives [`Work::Stop`].
     pub(crate) fn run(mut self, work: &Receiver<Work>) -> Result<(), Error> {
         while let Ok(next) = work.recv() {
-            if !self.take(next)? {
+            if !self.handle(next)? {
                 break;
             }
         }
-        // Where the log has failed, the Raft thread says so.
-        let _ = self.disk.vouch_for_log();
-        if self.shared.is_disk_cramped() {
+        // The Raft thread reports log failures.
+        let _ = self.disk.mark_log_synced();
+        if self.shared.is_disk_critical() {
             return Ok(());
         }
         self.write(true)?;
         self.disk.flush_state()
     }
 
-    /// Does one piece of work; false: it was the last.
-    pub(crate) fn take(&mut self, next: Work) -> Result<bool, Error> {
+    /// Handles one request. Returns false for [`Work::Stop`].
+    pub(crate) fn handle(&mut self, next: Work) -> Result<bool, Error> {
         match next {
             Work::Entries(mut entries) => {
                 while !entries.is_empty() {
                     let rest = entries.split_off(entries.len().min(ENTRIES_PER_PUBLISH_MAX));
-                    self.entries(entries)?;
+                    self.apply_entries(entries)?;
                     entries = rest;
                 }
-                if !self.shared.is_disk_cramped() {
+                if !self.shared.is_disk_critical() {
                     self.write(false)?;
                 }
             }
-            Work::Write => drop(self.write_some(true)?),
+            Work::Write => drop(self.write_batch(true)?),
             Work::Install { state, done } => {
                 self.install(*state)?;
                 let _ = done.send(());
@@ -104,7 +103,7 @@ impl Applier {
         Ok(true)
     }
 
-    fn entries(&mut self, entries: Vec<Committed>) -> Result<(), Error> {
+    fn apply_entries(&mut self, entries: Vec<Committed>) -> Result<(), Error> {
         let mut applied = Applied::default();
         let mut replies: Replies = Vec::new();
         let before = (self.state.term, self.state.members.clone());
@@ -114,7 +113,8 @@ impl Applier {
                 true => None,
                 false => Some(command::decode(&entry.data)?),
             };
-            let repeated = |origin| !machine::settle(&mut self.state, origin, &mut applied);
+            let repeated =
+                |origin| !machine::mark_group_applied(&mut self.state, origin, &mut applied);
             if entry.origin.as_ref().is_some_and(repeated)
                 && let Some(command) = &mut command
             {
@@ -129,7 +129,7 @@ impl Applier {
                 self.state.members = members;
             }
             if entry.check {
-                let _ = self.inputs.send(Input::Check(Arc::new(self.state.clone())));
+                let _ = self.inputs.send(Input::HashState(Arc::new(self.state.clone())));
             }
             let outcomes = std::mem::take(&mut applied.outcomes);
             self.shared.counters.txns.fetch_add(outcomes.len() as u64, Ordering::Relaxed);
@@ -140,26 +140,26 @@ impl Applier {
         }
         self.publish(&applied);
         self.reply(replies);
-        let news = before != (self.state.term, self.state.members.clone());
-        if news {
-            self.tell_members()?;
+        let changed = before != (self.state.term, self.state.members.clone());
+        if changed {
+            self.publish_members()?;
             let _ = self.inputs.send(Input::Applied);
         }
-        self.unwritten.add(&self.state, applied);
+        self.deferred_writes.add(&self.state, applied);
         Ok(())
     }
 
-    /// Writes rows: of what history has let go of, or of everything.
+    /// Writes the deferred changes that are due, or all of them.
     pub(crate) fn write(&mut self, all: bool) -> Result<(), Error> {
-        while self.write_some(all)? {}
+        while self.write_batch(all)? {}
         Ok(())
     }
 
-    /// The same for as much as is written at once; false where nothing is left.
-    fn write_some(&mut self, all: bool) -> Result<bool, Error> {
-        let taken = self.unwritten.take(&self.state, all);
+    /// Writes one batch of deferred changes. Returns false if there was nothing to write.
+    fn write_batch(&mut self, all: bool) -> Result<bool, Error> {
+        let taken = self.deferred_writes.take(&self.state, all);
         let Some((after, applied)) = taken else { return Ok(false) };
-        let bytes = applied.events.iter().map(|(_, _, event)| event.entry.weight()).sum();
+        let bytes = applied.events.iter().map(|(_, _, event)| event.entry.estimated_size()).sum();
         let mut batch = Batch::with_capacity(bytes);
         rows::changed(&after, &applied, |row| self.disk.add(&mut batch, row));
         self.disk.write_state(batch)?;
@@ -170,23 +170,24 @@ impl Applier {
     fn publish(&self, applied: &Applied) {
         self.shared.state.store(Arc::new(self.state.clone()));
         for (keyspace, revision) in &applied.compacted {
-            self.shared.forget_views_before(*keyspace, *revision);
+            self.shared.evict_views_before(*keyspace, *revision);
         }
         for (keyspace, _, event) in &applied.events {
-            self.shared.expiry.follow(*keyspace, event);
+            self.shared.expiry.update(*keyspace, event);
         }
-        self.shared.lessor.follow(&applied.leases);
+        self.shared.lessor.update(&applied.leases);
         let events = applied.events.iter();
-        let changes = events.map(|(space, place, event)| (*space, place.0, &event.entry.key[..]));
-        self.shared.hub.publish(&self.state, changes);
+        let changes =
+            events.map(|(space, event_id, event)| (*space, event_id.0, &event.entry.key[..]));
+        self.shared.watchers.publish(&self.state, changes);
         self.shared.applied.send_replace(self.state.index);
     }
 
-    fn tell_members(&self) -> Result<(), Error> {
-        let now = plain_members(&decode_members(&self.state.members)?);
-        self.shared.members.send_if_modified(|known| {
-            let changed = *known != now;
-            *known = now;
+    fn publish_members(&self) -> Result<(), Error> {
+        let now = to_members(&decode_members(&self.state.members)?);
+        self.shared.members.send_if_modified(|current| {
+            let changed = *current != now;
+            *current = now;
             changed
         });
         Ok(())
@@ -194,19 +195,18 @@ impl Applier {
 
     fn reply(&self, replies: Replies) {
         let mut ready = Vec::with_capacity(replies.len());
-        let mut waiting = self.shared.waiting.lock();
+        let mut pending = self.shared.pending.lock();
         for (group, outcomes) in replies {
-            if let Some(group) = waiting.remove(&group) {
+            if let Some(group) = pending.remove(&group) {
                 ready.push((group, outcomes));
             }
         }
-        drop(waiting);
+        drop(pending);
         for (group, outcomes) in ready {
-            // A repeat has no outcomes. It finds someone waiting only where the first one came with
-            // a snapshot.
+            // A duplicate has no outcomes. It only has waiters if the original was part of a snapshot.
             let outcomes = outcomes.into_iter().chain(std::iter::repeat(Err(Error::Unknown)));
             for (waiter, outcome) in group.waiters.into_iter().zip(outcomes) {
-                // The caller may have gone away; its write stands all the same.
+                // The caller may be gone. The write is applied regardless.
                 let _ = waiter.reply.send(outcome);
             }
         }
@@ -215,25 +215,26 @@ impl Applier {
     fn install(&mut self, state: State) -> Result<(), Error> {
         self.disk.mark_version(version::of(&state))?;
         self.state = state;
-        // In pieces: the position comes last, and a start without it asks for the state again.
+        // The position row is written last. After a crash before that, the member requests a new
+        // snapshot.
         let mut batch = Batch::default();
         self.disk.add_clear(&mut batch);
         let mut cursor = Some(Vec::new());
         while let Some(from) = cursor {
-            cursor = rows::after(&self.state, &from, INSTALL_BATCH_BYTES, |row| {
+            cursor = rows::page(&self.state, &from, INSTALL_BATCH_BYTES, |row| {
                 self.disk.add(&mut batch, row);
             })?;
             self.disk.write_state(std::mem::take(&mut batch))?;
         }
         self.disk.flush_state()?;
-        self.unwritten.clear();
+        self.deferred_writes.clear();
         self.shared.counters.written_index.store(self.state.index, Ordering::Relaxed);
         self.shared.state.store(Arc::new(self.state.clone()));
-        self.shared.forget_old_views();
+        self.shared.evict_all_views();
         self.shared.expiry.load(&self.state);
         self.shared.lessor.load(&self.state.leases);
-        self.shared.hub.replace(&self.state);
+        self.shared.watchers.replace(&self.state);
         self.shared.applied.send_replace(self.state.index);
-        self.tell_members()
+        self.publish_members()
     }
 }

@@ -1,8 +1,8 @@
-//! Conditions on ranges of keys, and what a transaction will do before it does anything.
+//! Range comparisons, nested transactions and the validation that precedes a transaction's writes.
 //!
-//! Why decided first: an error must leave no half of a transaction behind, and every condition, also
-//! one of a nested transaction, speaks of the state before the whole. That is etcd's rule, which its
-//! clients and checkers rely on.
+//! Everything is evaluated before the first write, so that an error leaves no partial changes. All
+//! comparisons, including nested ones, see the state before the outermost transaction. etcd's clients and
+//! checkers rely on this rule.
 
 use std::cmp::Ordering;
 use std::collections::VecDeque;
@@ -10,56 +10,56 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 
 use super::lease::Leases;
-use super::machine::{Space, holds};
+use super::machine::{KeyspaceState, holds};
 use crate::store::error::Error;
 use crate::store::txn::{Compare, Entry, KeyRange, Op};
 
-/// Deepest nesting of transactions: the log's decoder recurses as deep.
+/// The maximum nesting depth of transactions, which bounds the decoder's recursion.
 pub(crate) const NESTING_MAX: usize = 16;
 
-/// What of a key is compared, and with what. Numbers are signed, as etcd's clients send them; an
-/// absent key has zeros, and no value that could compare.
+/// The field of a key to compare, and the value to compare it with. Numbers are signed, as in etcd's API.
+/// For a missing key all numbers are 0, and every value comparison fails.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Field {
-    /// The revision that created it.
+    /// The revision at which the key was created.
     CreateRevision(i64),
-    /// The revision that last wrote it.
+    /// The revision at which the key was last modified.
     ModRevision(i64),
-    /// How many writes since its creation.
+    /// The number of writes since the key was created.
     Version(i64),
-    /// The lease that it ends with.
+    /// The id of the attached lease.
     Lease(i64),
-    /// Its bytes.
+    /// The value, compared bytewise.
     Value(Bytes),
 }
 
-/// How the key's field must stand to the given one.
+/// A comparison operator. The key's field is the left operand.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
 pub enum Relation {
-    /// The same.
+    /// The field equals the given value.
     Equal = 0,
-    /// Larger.
+    /// The field is greater than the given value.
     Greater = 1,
-    /// Smaller.
+    /// The field is less than the given value.
     Less = 2,
-    /// Another.
+    /// The field differs from the given value.
     NotEqual = 3,
 }
 
-/// A transaction inside another.
+/// A transaction nested inside another.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Nested {
-    /// What must hold before the outermost transaction.
+    /// The conditions, evaluated on the state before the outermost transaction.
     pub compares: Vec<Compare>,
-    /// What happens if it does.
+    /// The operations to run if all conditions hold.
     pub success: Vec<Op>,
-    /// What happens if not.
+    /// The operations to run otherwise.
     pub failure: Vec<Op>,
 }
 
 impl Relation {
-    /// The relation of a byte on disk.
+    /// Returns the relation with the given on-disk byte.
     pub(crate) fn from_byte(byte: u8) -> Option<Self> {
         [Self::Equal, Self::Greater, Self::Less, Self::NotEqual].into_iter().nth(usize::from(byte))
     }
@@ -90,26 +90,26 @@ impl Field {
     }
 }
 
-/// The first key of the range that breaks the condition; an empty range is one absent key.
-pub(crate) fn broken_by(
-    space: &Space,
+/// Returns the first key in the range that fails the comparison. An empty range counts as a missing key.
+pub(crate) fn first_mismatch(
+    space: &KeyspaceState,
     range: &KeyRange,
     field: &Field,
     relation: Relation,
 ) -> Option<Bytes> {
-    let good =
+    let matches =
         |entry: Option<&Entry>| field.compare(entry).is_some_and(|found| relation.holds(found));
     let mut found = space.in_range(range).peekable();
     if found.peek().is_none() {
-        return (!good(None)).then(|| range.start.clone());
+        return (!matches(None)).then(|| range.start.clone());
     }
-    found.find(|(_, entry)| !good(Some(entry.as_ref()))).map(|(key, _)| key.clone())
+    found.find(|(_, entry)| !matches(Some(entry.as_ref()))).map(|(key, _)| key.clone())
 }
 
-/// Checks what the operations need and finds out which branches the nested transactions among them
-/// take, in the order in which they run.
-pub(crate) fn foresee(
-    space: &Space,
+/// Checks the preconditions of `ops`, and records the branch that each nested transaction takes, in
+/// execution order.
+pub(crate) fn validate_ops(
+    space: &KeyspaceState,
     leases: &Leases,
     ops: &[Op],
     branches: &mut VecDeque<bool>,
@@ -117,18 +117,18 @@ pub(crate) fn foresee(
     for op in ops {
         match op {
             Op::PutLeased { key, value, lease } => {
-                if let Some(lease) = lease.filter(|lease| *lease != 0 && !leases.holds(*lease)) {
+                if let Some(lease) = lease.filter(|lease| *lease != 0 && !leases.contains(*lease)) {
                     return Err(Error::NoLease(lease));
                 }
                 if (value.is_none() || lease.is_none()) && !space.map.contains_key(key) {
                     return Err(Error::NoKey);
                 }
             }
-            Op::Look { at: Some(revision) } => space.judge(*revision)?,
+            Op::Look { at: Some(revision) } => space.check_txn_revision(*revision)?,
             Op::Compact { revision } => {
-                space.judge(*revision)?;
-                if *revision == space.judged {
-                    let (requested, oldest) = (*revision, space.judged);
+                space.check_txn_revision(*revision)?;
+                if *revision == space.logical_compacted {
+                    let (requested, oldest) = (*revision, space.logical_compacted);
                     return Err(Error::Compacted { requested, oldest });
                 }
             }
@@ -136,7 +136,7 @@ pub(crate) fn foresee(
                 let succeeded =
                     nested.compares.iter().all(|one| holds(space, one, &mut Vec::new()));
                 branches.push_back(succeeded);
-                foresee(space, leases, nested.branch(succeeded), branches)?;
+                validate_ops(space, leases, nested.branch(succeeded), branches)?;
             }
             _ => {}
         }
@@ -145,7 +145,7 @@ pub(crate) fn foresee(
 }
 
 impl Nested {
-    /// The operations of both branches.
+    /// Iterates over the operations of both branches.
     pub(crate) fn ops(&self) -> impl Iterator<Item = &Op> {
         self.success.iter().chain(&self.failure)
     }

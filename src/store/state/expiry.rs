@@ -1,7 +1,7 @@
-//! The leader proposes the deletion of keys whose time has come.
+//! Key expiry: the leader proposes the deletion of expired keys.
 //!
-//! Why a proposal: apply reads no clock, so every member deletes at the same log entry. The
-//! deletion names the revision it saw: a key renewed meanwhile stays.
+//! The state machine reads no clock, so deletions go through the log and happen at the same index on all
+//! members. Each is conditional on the key's revision, so a key that was rewritten in the meantime stays.
 
 use std::time::Duration;
 
@@ -11,9 +11,9 @@ use crate::store::error::Error;
 use crate::store::txn::{Compare, Op, Txn};
 use crate::store::{Leadership, Store};
 
-/// Most keys deleted in one go.
+/// The maximum number of keys deleted per pass.
 const KEYS_PER_PASS_MAX: usize = 500;
-/// Longest sleep before the wall clock is looked at again: it may jump.
+/// The longest sleep between checks, because the wall clock may jump.
 const SLEEP_MAX: Duration = Duration::from_secs(10);
 
 /// Starts the task that expires keys.
@@ -36,7 +36,7 @@ async fn run(store: &Store, clock: &SharedClock) -> Result<(), Error> {
         let leads = leadership.wait_for(|leadership| leadership.is_self).await;
         let Leadership { term, .. } = *leads.map_err(|_| Error::Closed)?;
         let now = u64::try_from(clock.now().as_millisecond()).unwrap_or(0);
-        if pass(store, term, now).await? {
+        if delete_expired(store, term, now).await? {
             continue;
         }
         let sleep = match store.shared.expiry.next() {
@@ -45,18 +45,18 @@ async fn run(store: &Store, clock: &SharedClock) -> Result<(), Error> {
         };
         tokio::select! {
             () = tokio::time::sleep(sleep) => {}
-            () = store.shared.expiry.sooner.notified() => {}
+            () = store.shared.expiry.earlier.notified() => {}
             changed = leadership.changed() => changed.map_err(|_| Error::Closed)?,
         }
     }
 }
 
-/// Deletes what is due; whether there was anything.
-pub(crate) async fn pass(store: &Store, term: u64, now: u64) -> Result<bool, Error> {
+/// Deletes expired keys. Returns whether there were any.
+pub(crate) async fn delete_expired(store: &Store, term: u64, now: u64) -> Result<bool, Error> {
     let due = store.shared.expiry.due(now, KEYS_PER_PASS_MAX);
     let deletions = due.into_iter().filter_map(|(keyspace, key)| {
         let entry = store.view(keyspace).get(&key)?;
-        // It may have been renewed a moment ago.
+        // The key may just have been rewritten.
         entry.expires_at_ms.filter(|at| *at <= now)?;
         let equals = entry.mod_revision;
         let txn = Txn::new(keyspace)
@@ -69,7 +69,7 @@ pub(crate) async fn pass(store: &Store, term: u64, now: u64) -> Result<bool, Err
     let any = !outcomes.is_empty();
     for outcome in outcomes {
         match outcome {
-            // Another leader's work from here on.
+            // Leadership was lost. The next leader takes over.
             Ok(_) | Err(Error::Fenced { .. } | Error::Unknown) => {}
             Err(error) => return Err(error),
         }

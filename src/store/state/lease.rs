@@ -1,9 +1,9 @@
-//! Leases: keys that end together unless somebody renews them in time.
+//! etcd leases: a lease's keys are deleted together unless it is renewed in time.
 //!
-//! Why no time in the state: a wall clock that jumps an hour must end no lease. The log says when a
-//! lease was granted and renewed only by its own position; each member counts the seconds from
-//! when it applied that, and the leader proposes the end, naming the renewal it saw last, so that a
-//! renewal under way wins. A new leader counts anew: without a leader nobody could renew.
+//! The state holds no timestamps, so a wall clock jump cannot expire a lease. It only records the log
+//! index of the last grant or renewal, and each member counts the TTL from when it applied that entry.
+//! The leader proposes the revocation on the condition that there was no later renewal, so a renewal in
+//! flight wins. A new leader restarts all TTLs, because clients could not renew during the election.
 
 use std::collections::{BTreeSet, HashMap};
 use std::ops::Bound;
@@ -20,40 +20,40 @@ use crate::store::error::Error;
 use crate::store::txn::{Event, EventKind, Keyspace, Op, Txn};
 use crate::store::{Leadership, Store};
 
-/// Most leases whose end is proposed in one go.
-const ENDS_PER_PASS_MAX: usize = 500;
+/// The maximum number of leases revoked per pass.
+const REVOCATIONS_PER_PASS_MAX: usize = 500;
 
-/// A lease as the log knows it.
+/// The replicated state of a lease.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Lease {
-    /// Its id, never 0.
+    /// The lease id, never 0.
     pub id: i64,
-    /// Seconds that it lives without a renewal.
+    /// The time to live in seconds.
     pub ttl: u64,
-    /// The log entry that granted or last renewed it.
+    /// The index of the log entry that granted or last renewed it.
     pub renewed: u64,
 }
 
-/// What can happen to a lease. Each is a transaction's only operation.
+/// An operation on a lease. It must be the only operation of its transaction.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum LeaseOp {
-    /// Makes one; nothing happens where the id is taken.
+    /// Creates a lease. Does nothing if the id is already in use.
     Grant {
-        /// Its id, never 0.
+        /// The lease id. Must not be 0.
         id: i64,
-        /// Seconds that it lives without a renewal.
+        /// The time to live in seconds.
         ttl: u64,
     },
-    /// Lets it live for its whole time again.
+    /// Restarts the lease's TTL.
     Renew {
-        /// Its id.
+        /// The lease to renew.
         id: i64,
     },
-    /// Ends it and deletes its keys.
+    /// Deletes the lease and its keys.
     Revoke {
-        /// Its id.
+        /// The lease to revoke.
         id: i64,
-        /// Only if this was its last renewal.
+        /// If set, the lease is only revoked if its last renewal has this log index.
         renewed: Option<u64>,
     },
 }
@@ -62,12 +62,12 @@ pub enum LeaseOp {
 #[derive(Clone, PartialEq, Default)]
 pub(crate) struct Leases {
     all: OrdMap<i64, Lease>,
-    /// Known from the entries; not on disk.
+    /// Derived from the entries and not persisted.
     keys: OrdSet<(i64, Bytes)>,
 }
 
 impl Leases {
-    pub(crate) fn holds(&self, id: i64) -> bool {
+    pub(crate) fn contains(&self, id: i64) -> bool {
         self.all.contains_key(&id)
     }
 
@@ -76,11 +76,11 @@ impl Leases {
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = &Lease> {
-        self.behind(None)
+        self.after(None)
     }
 
-    /// Those with a higher id; `None`: all.
-    pub(crate) fn behind(&self, id: Option<i64>) -> impl Iterator<Item = &Lease> {
+    /// Iterates over the leases with an id above `id`, or over all of them.
+    pub(crate) fn after(&self, id: Option<i64>) -> impl Iterator<Item = &Lease> {
         let from = id.map_or(Bound::Unbounded, Bound::Excluded);
         self.all.range((from, Bound::Unbounded)).map(|(_, lease)| lease)
     }
@@ -104,8 +104,8 @@ impl Leases {
         }
     }
 
-    /// Follows a change of a key.
-    pub(crate) fn follow(&mut self, event: &Event) {
+    /// Updates the index of attached keys for one event.
+    pub(crate) fn update(&mut self, event: &Event) {
         let before = event.prev.as_ref().map_or(0, |prev| prev.lease);
         let after = if event.kind == EventKind::Put { event.entry.lease } else { 0 };
         if before != after {
@@ -117,87 +117,92 @@ impl Leases {
     }
 }
 
-/// When each lease ends, as this member counts.
+/// Tracks when each lease expires according to this member's clock.
 #[derive(Default)]
 pub(crate) struct Lessor {
-    counted: Mutex<Counted>,
+    deadlines: Mutex<Deadlines>,
     changed: Notify,
 }
 
 #[derive(Default)]
-struct Counted {
-    /// What the log said since the last look; `None`: it is gone.
-    news: HashMap<i64, Option<Lease>>,
-    ends: HashMap<i64, (Instant, Lease)>,
+struct Deadlines {
+    /// Lease changes applied since the last check. `None` means revoked.
+    pending: HashMap<i64, Option<Lease>>,
+    by_id: HashMap<i64, (Instant, Lease)>,
     due: BTreeSet<(Instant, i64)>,
 }
 
-impl Counted {
-    fn take_news(&mut self, now: Instant) {
-        for (id, lease) in std::mem::take(&mut self.news) {
+impl Deadlines {
+    fn apply_pending(&mut self, now: Instant) {
+        for (id, lease) in std::mem::take(&mut self.pending) {
             self.set(id, lease, now);
         }
     }
 
     fn set(&mut self, id: i64, lease: Option<Lease>, now: Instant) {
-        if let Some((end, _)) = self.ends.remove(&id) {
-            self.due.remove(&(end, id));
+        if let Some((deadline, _)) = self.by_id.remove(&id) {
+            self.due.remove(&(deadline, id));
         }
         if let Some(lease) = lease {
-            let end = now + Duration::from_secs(lease.ttl);
-            self.ends.insert(id, (end, lease));
-            self.due.insert((end, id));
+            let deadline = now + Duration::from_secs(lease.ttl);
+            self.by_id.insert(id, (deadline, lease));
+            self.due.insert((deadline, id));
         }
     }
 }
 
 impl Lessor {
-    /// Starts again from a whole state.
+    /// Resets the tracker to `leases`.
     pub(crate) fn load(&self, leases: &Leases) {
-        let mut counted = self.counted.lock();
-        *counted = Counted::default();
-        counted.news = leases.iter().map(|lease| (lease.id, Some(*lease))).collect();
-        drop(counted);
+        let mut deadlines = self.deadlines.lock();
+        *deadlines = Deadlines::default();
+        deadlines.pending = leases.iter().map(|lease| (lease.id, Some(*lease))).collect();
+        drop(deadlines);
         self.changed.notify_one();
     }
 
-    /// Takes what a log entry did. It is counted from the next look on, which is soon.
-    pub(crate) fn follow(&self, changes: &[(i64, Option<Lease>)]) {
+    /// Queues applied lease changes. Their TTLs start at the next check, which this triggers.
+    pub(crate) fn update(&self, changes: &[(i64, Option<Lease>)]) {
         if !changes.is_empty() {
-            self.counted.lock().news.extend(changes.iter().copied());
+            self.deadlines.lock().pending.extend(changes.iter().copied());
             self.changed.notify_one();
         }
     }
 
-    /// What is left of a lease's time.
-    pub(crate) fn left(&self, id: i64) -> Option<Duration> {
-        let mut counted = self.counted.lock();
+    /// Returns a lease's remaining TTL.
+    pub(crate) fn remaining(&self, id: i64) -> Option<Duration> {
+        let mut deadlines = self.deadlines.lock();
         let now = Instant::now();
-        counted.take_news(now);
-        counted.ends.get(&id).map(|(end, _)| end.saturating_duration_since(now))
+        deadlines.apply_pending(now);
+        deadlines.by_id.get(&id).map(|(deadline, _)| deadline.saturating_duration_since(now))
     }
 
-    /// Every lease has its whole time again.
-    fn count_anew(&self) {
-        let mut counted = self.counted.lock();
+    /// Restarts the TTL of every lease.
+    fn restart_all(&self) {
+        let mut deadlines = self.deadlines.lock();
         let now = Instant::now();
-        counted.take_news(now);
-        let all: Vec<Lease> = counted.ends.values().map(|(_, lease)| *lease).collect();
-        all.into_iter().for_each(|lease| counted.set(lease.id, Some(lease), now));
+        deadlines.apply_pending(now);
+        let all: Vec<Lease> = deadlines.by_id.values().map(|(_, lease)| *lease).collect();
+        all.into_iter().for_each(|lease| deadlines.set(lease.id, Some(lease), now));
     }
 
-    /// The leases whose time is over, and when the next one's is.
-    fn look(&self) -> (Vec<Lease>, Option<Instant>) {
-        let mut counted = self.counted.lock();
+    /// Returns the expired leases and the earliest deadline.
+    fn expired(&self) -> (Vec<Lease>, Option<Instant>) {
+        let mut deadlines = self.deadlines.lock();
         let now = Instant::now();
-        counted.take_news(now);
-        let over = counted.due.iter().take_while(|(end, _)| *end <= now).take(ENDS_PER_PASS_MAX);
-        let over = over.filter_map(|(_, id)| counted.ends.get(id).map(|(_, lease)| *lease));
-        (over.collect(), counted.due.first().map(|(end, _)| *end))
+        deadlines.apply_pending(now);
+        let expired = deadlines
+            .due
+            .iter()
+            .take_while(|(deadline, _)| *deadline <= now)
+            .take(REVOCATIONS_PER_PASS_MAX);
+        let expired =
+            expired.filter_map(|(_, id)| deadlines.by_id.get(id).map(|(_, lease)| *lease));
+        (expired.collect(), deadlines.due.first().map(|(deadline, _)| *deadline))
     }
 }
 
-/// Starts the task that counts, and ends leases where this member leads.
+/// Starts the task that tracks lease deadlines and, on the leader, revokes expired leases.
 pub(crate) fn spawn(store: &Store, tasks: &Tasks) {
     let store = store.clone();
     tasks.spawn_loop("store leases", RESTART, move || {
@@ -209,16 +214,16 @@ pub(crate) fn spawn(store: &Store, tasks: &Tasks) {
 async fn run(store: &Store) -> Result<(), Error> {
     let mut leadership = store.leadership();
     let lessor = &store.shared.lessor;
-    let mut led = None;
+    let mut leader_term = None;
     loop {
         let Leadership { is_self, term, .. } = *leadership.borrow_and_update();
-        if is_self && led != Some(term) {
-            lessor.count_anew();
-            led = Some(term);
+        if is_self && leader_term != Some(term) {
+            lessor.restart_all();
+            leader_term = Some(term);
         }
-        let (over, next) = lessor.look();
-        if is_self && !over.is_empty() {
-            end(store, term, over).await?;
+        let (expired, next) = lessor.expired();
+        if is_self && !expired.is_empty() {
+            revoke(store, term, expired).await?;
             continue;
         }
         tokio::select! {
@@ -229,21 +234,21 @@ async fn run(store: &Store) -> Result<(), Error> {
     }
 }
 
-async fn sleep_until(end: Option<Instant>) {
-    match end {
-        Some(end) => tokio::time::sleep_until(end).await,
+async fn sleep_until(deadline: Option<Instant>) {
+    match deadline {
+        Some(deadline) => tokio::time::sleep_until(deadline).await,
         None => std::future::pending().await,
     }
 }
 
-async fn end(store: &Store, term: u64, over: Vec<Lease>) -> Result<(), Error> {
-    let ends = over.into_iter().map(|lease| {
+async fn revoke(store: &Store, term: u64, expired: Vec<Lease>) -> Result<(), Error> {
+    let revocations = expired.into_iter().map(|lease| {
         let op = LeaseOp::Revoke { id: lease.id, renewed: Some(lease.renewed) };
         store.txn(Txn::new(Keyspace::Etcd).then(Op::Lease(op)).in_term(term))
     });
-    for outcome in futures::future::join_all(ends).await {
+    for outcome in futures::future::join_all(revocations).await {
         match outcome {
-            // Another leader's work from here on.
+            // Leadership was lost. The next leader takes over.
             Ok(_) | Err(Error::Fenced { .. } | Error::Unknown) => {}
             Err(error) => return Err(error),
         }

@@ -1,9 +1,8 @@
-//! The replicated state and the pure function that moves it: `apply(&mut State, Command)`.
+//! The replicated state machine: the [`State`] and the deterministic [`apply`] function.
 //!
-//! Why pure: two members that read the same log must hold the same bytes, so nothing here reads a
-//! clock, a random source or the environment. Why persistent maps: a clone of the whole state costs
-//! a few pointers, so what readers see is simply the state as it was after a log entry, and it
-//! never changes under them.
+//! Members with the same log must hold identical bytes, so nothing here reads a clock, a random source or
+//! the environment. The maps are persistent: cloning the state copies a few pointers, so readers simply
+//! hold an immutable state as of some log entry.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -11,7 +10,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use imbl::OrdMap;
 
-use super::condition::{broken_by, foresee};
+use super::condition::{first_mismatch, validate_ops};
 use super::lease::{Lease, LeaseOp, Leases};
 use crate::store::encoding::command::{Command, Origin};
 use crate::store::error::Error;
@@ -20,184 +19,186 @@ use crate::store::txn::{
 };
 use crate::store::view::View;
 
-/// How many request ids are remembered; an older repeat would be applied again, so a forwarder
-/// must give up long before that many other writes.
-pub(crate) const REQUESTS_KEPT_MAX: usize = 10_000;
+/// The number of request ids retained for deduplication. An older duplicate would be applied again, so a
+/// client must stop retrying long before that many other requests.
+pub(crate) const REQUEST_IDS_MAX: usize = 10_000;
 /// The revision of an empty keyspace.
 pub(crate) const FIRST_REVISION: u64 = 1;
 
-/// An event's place in history: its revision, and its number among those of the revision.
-pub(crate) type Place = (u64, u32);
+/// Identifies an event in history: its revision and its sub-revision within that revision.
+pub(crate) type EventId = (u64, u32);
 
-/// One keyspace.
+/// The keys and history of one keyspace.
 #[derive(Clone, PartialEq)]
-pub(crate) struct Space {
-    /// The newest revision.
+pub(crate) struct KeyspaceState {
+    /// The latest revision.
     pub(crate) revision: u64,
-    /// History up to and including this revision is gone.
+    /// History up to and including this revision is compacted.
     pub(crate) compacted: u64,
-    /// The same as transactions are judged by: what every member knew at this log entry. Only while a
-    /// start applies the log again it is less, for some history is not there any more.
-    pub(crate) judged: u64,
-    /// What exists now.
+    /// The compacted revision according to the log, which is the same on all members. Transactions are
+    /// validated against it. It is only below `compacted` during replay at startup, when some history is
+    /// already gone.
+    pub(crate) logical_compacted: u64,
+    /// The current entries.
     pub(crate) map: OrdMap<Bytes, Arc<Entry>>,
-    /// What happened after `compacted`.
-    pub(crate) history: OrdMap<Place, Event>,
-    /// What history weighs.
+    /// The events after `compacted`.
+    pub(crate) history: OrdMap<EventId, Event>,
+    /// The estimated memory used by `history`.
     pub(crate) history_bytes: usize,
 }
 
-/// How a request with an id went.
+/// The outcome of a transaction with a request id.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Requested {
-    /// Its number among all requests with ids.
+pub(crate) struct RequestOutcome {
+    /// Its sequence number among all such transactions.
     pub(crate) order: u64,
-    /// Whether its compares held.
+    /// Whether its comparisons held.
     pub(crate) succeeded: bool,
     /// The keyspace's revision after it.
     pub(crate) revision: u64,
 }
 
-/// Which of a member's groups of transactions have been applied. A member sends a group again when
-/// it does not know whether a leader has it, so the log may hold it twice.
+/// Tracks which of a member's transaction groups have been applied. A member resends a group if it does
+/// not know whether a leader received it, so the log can contain duplicates.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub(crate) struct Settled {
-    /// The member's run.
+pub(crate) struct AppliedGroups {
+    /// The member's latest session.
     pub(crate) session: u64,
-    /// Every group below is applied, or given up by its sender.
+    /// All groups below this number are applied, or abandoned by their sender.
     pub(crate) below: u64,
-    /// Those above that have been applied before a lower one, in order.
-    pub(crate) ahead: Vec<u64>,
+    /// The groups above `below` that were applied out of order, sorted.
+    pub(crate) out_of_order: Vec<u64>,
 }
 
-/// Everything that the log describes.
+/// The complete replicated state.
 #[derive(Clone, PartialEq)]
 pub(crate) struct State {
-    /// The last log entry in it.
+    /// The index of the last applied log entry.
     pub(crate) index: u64,
     /// That entry's term.
     pub(crate) term: u64,
-    /// The group's members as of that entry, encoded by the Raft side.
+    /// The membership as of that entry, encoded by the Raft layer.
     pub(crate) members: Bytes,
-    /// By member; one that has left keeps its few bytes, for a late repeat must stay harmless.
-    pub(crate) settled: OrdMap<u64, Settled>,
+    /// By member id. Entries of removed members are retained, so that late duplicates are still detected.
+    pub(crate) applied_groups: OrdMap<u64, AppliedGroups>,
     /// The keyspaces, by [`Keyspace::index`].
-    pub(crate) spaces: [Space; 3],
-    /// Requests with ids, so that a repeat is harmless.
-    pub(crate) requests: OrdMap<u128, Requested>,
-    /// The same in the order of their arrival.
+    pub(crate) spaces: [KeyspaceState; 3],
+    /// The outcomes of recent transactions by request id, for deduplication.
+    pub(crate) requests: OrdMap<u128, RequestOutcome>,
+    /// The request ids in the order in which they were applied.
     pub(crate) requests_by_order: OrdMap<u64, u128>,
     /// The leases of [`Keyspace::Etcd`].
     pub(crate) leases: Leases,
 }
 
-/// What one command did, for disk, watchers and the proposer.
+/// The effects of applied commands, for the disk, the watchers and the callers.
 #[derive(Default)]
 pub(crate) struct Applied {
-    /// One per transaction.
+    /// The result of each transaction.
     pub(crate) outcomes: Vec<Result<TxnReply, Error>>,
-    /// Every change, in order.
-    pub(crate) events: Vec<(Keyspace, Place, Event)>,
-    /// History dropped up to and including these revisions.
+    /// All events, in order.
+    pub(crate) events: Vec<(Keyspace, EventId, Event)>,
+    /// History was compacted up to and including these revisions.
     pub(crate) compacted: Vec<(Keyspace, u64)>,
-    /// Request ids remembered, and forgotten (`None`).
-    pub(crate) requests: Vec<(u128, Option<Requested>)>,
-    /// Members whose groups were settled.
-    pub(crate) settled: BTreeSet<u64>,
-    /// Leases granted or renewed, and ended (`None`).
+    /// Request ids that were recorded or evicted (`None`).
+    pub(crate) requests: Vec<(u128, Option<RequestOutcome>)>,
+    /// The members whose [`AppliedGroups`] changed.
+    pub(crate) applied_groups: BTreeSet<u64>,
+    /// Leases that were granted, renewed or revoked (`None`).
     pub(crate) leases: Vec<(i64, Option<Lease>)>,
 }
 
 impl Applied {
-    /// Adds what came after it. Nobody waits for the outcomes any more.
+    /// Appends later effects. Their outcomes are dropped, because the replies have been sent.
     pub(crate) fn append(&mut self, next: Self) {
         self.events.extend(next.events);
         self.compacted.extend(next.compacted);
         self.requests.extend(next.requests);
-        self.settled.extend(next.settled);
+        self.applied_groups.extend(next.applied_groups);
         self.leases.extend(next.leases);
     }
 }
 
-impl Settled {
-    /// Notes that a group is applied; false where it had been before, or was given up.
-    fn settle(&mut self, origin: &Origin) -> bool {
+impl AppliedGroups {
+    /// Marks a group as applied. Returns false if it was already applied or abandoned.
+    fn mark_applied(&mut self, origin: &Origin) -> bool {
         if origin.session > self.session {
-            *self = Self { session: origin.session, below: origin.oldest, ahead: Vec::new() };
+            *self =
+                Self { session: origin.session, below: origin.oldest, out_of_order: Vec::new() };
         }
-        if !self.is_open(origin) {
+        if !self.is_new(origin) {
             return false;
         }
-        let place = self.ahead.partition_point(|group| *group < origin.group);
-        self.ahead.insert(place, origin.group);
+        let position = self.out_of_order.partition_point(|group| *group < origin.group);
+        self.out_of_order.insert(position, origin.group);
         self.below = self.below.max(origin.oldest);
         let below = &mut self.below;
-        self.ahead.retain(|group| {
+        self.out_of_order.retain(|group| {
             *below += u64::from(*group == *below);
             *group > *below
         });
         true
     }
 
-    fn is_open(&self, origin: &Origin) -> bool {
-        let known = origin.group < self.below || self.ahead.contains(&origin.group);
-        origin.session == self.session && !known
+    fn is_new(&self, origin: &Origin) -> bool {
+        let existing = origin.group < self.below || self.out_of_order.contains(&origin.group);
+        origin.session == self.session && !existing
     }
 }
 
-impl Space {
+impl KeyspaceState {
     fn new() -> Self {
         Self {
             revision: FIRST_REVISION,
             compacted: FIRST_REVISION,
-            judged: FIRST_REVISION,
+            logical_compacted: FIRST_REVISION,
             map: OrdMap::new(),
             history: OrdMap::new(),
             history_bytes: 0,
         }
     }
 
-    pub(crate) fn remember(&mut self, place: Place, event: Event) {
-        self.history_bytes += event.weight();
-        self.history.insert(place, event);
+    pub(crate) fn push_event(&mut self, event_id: EventId, event: Event) {
+        self.history_bytes += event.estimated_size();
+        self.history.insert(event_id, event);
     }
 
-    /// Drops history up to and including `revision`; false if it was gone already.
+    /// Compacts history up to and including `revision`. Returns false if it was already compacted.
     fn compact(&mut self, revision: u64) -> bool {
         let revision = revision.min(self.revision);
-        self.judged = self.judged.max(revision);
+        self.logical_compacted = self.logical_compacted.max(revision);
         if revision <= self.compacted {
             return false;
         }
         self.compacted = revision;
-        while let Some((place, event)) = self.history.get_min() {
-            if place.0 > revision {
+        while let Some((event_id, event)) = self.history.get_min() {
+            if event_id.0 > revision {
                 break;
             }
-            self.history_bytes -= event.weight();
-            let place = *place;
-            self.history.remove(&place);
+            self.history_bytes -= event.estimated_size();
+            let event_id = *event_id;
+            self.history.remove(&event_id);
         }
         true
     }
 
-    /// Begins history anew behind a revision, for everyone.
-    pub(crate) fn begin_history(&mut self, revision: u64) {
+    /// Discards all history and marks `revision` as compacted, also for transactions.
+    pub(crate) fn reset_history(&mut self, revision: u64) {
         (self.history, self.history_bytes) = (OrdMap::new(), 0);
-        (self.compacted, self.judged) = (revision, revision);
+        (self.compacted, self.logical_compacted) = (revision, revision);
     }
 
-    /// Refuses a revision that does not exist yet, or that history no longer reaches.
-    pub(crate) fn reaches(&self, requested: u64) -> Result<(), Error> {
-        self.is_within(requested, self.compacted)
+    /// Fails if a revision is compacted or in the future.
+    pub(crate) fn check_revision(&self, requested: u64) -> Result<(), Error> {
+        self.check_bounds(requested, self.compacted)
     }
 
-    /// The same for a transaction: all members must come to the same answer, whenever they ask.
-    pub(crate) fn judge(&self, requested: u64) -> Result<(), Error> {
-        self.is_within(requested, self.judged)
+    /// Like [`Self::check_revision`], but gives the same result on all members, as transactions require.
+    pub(crate) fn check_txn_revision(&self, requested: u64) -> Result<(), Error> {
+        self.check_bounds(requested, self.logical_compacted)
     }
 
-    fn is_within(&self, requested: u64, oldest: u64) -> Result<(), Error> {
+    fn check_bounds(&self, requested: u64, oldest: u64) -> Result<(), Error> {
         let current = self.revision;
         match requested {
             _ if requested > current => Err(Error::Future { requested, current }),
@@ -206,18 +207,17 @@ impl Space {
         }
     }
 
-    /// What exists of a range.
+    /// Iterates over the current entries in a range.
     pub(crate) fn in_range<'a>(
         &'a self,
         range: &'a KeyRange,
     ) -> impl Iterator<Item = (&'a Bytes, &'a Arc<Entry>)> {
-        // The map's range panics on bounds that cross.
+        // `OrdMap::range` panics if start > end.
         let found = (!range.is_empty()).then(|| self.map.range::<_, [u8]>(range.bounds()));
         found.into_iter().flatten()
     }
 
-    /// The keys as they were after `revision`, which history must reach: the newest state with
-    /// every later change undone.
+    /// Returns the entries as of `revision`, which must not be compacted, by undoing all later events.
     pub(crate) fn map_at(&self, revision: u64) -> OrdMap<Bytes, Arc<Entry>> {
         let mut map = self.map.clone();
         for (_, event) in self.history.range((revision + 1, 0)..).rev() {
@@ -236,8 +236,8 @@ impl Default for State {
             index: 0,
             term: 0,
             members: Bytes::new(),
-            settled: OrdMap::new(),
-            spaces: [Space::new(), Space::new(), Space::new()],
+            applied_groups: OrdMap::new(),
+            spaces: [KeyspaceState::new(), KeyspaceState::new(), KeyspaceState::new()],
             requests: OrdMap::new(),
             requests_by_order: OrdMap::new(),
             leases: Leases::default(),
@@ -246,33 +246,41 @@ impl Default for State {
 }
 
 impl State {
-    pub(crate) fn space(&self, keyspace: Keyspace) -> &Space {
+    pub(crate) fn space(&self, keyspace: Keyspace) -> &KeyspaceState {
         &self.spaces[keyspace.index()]
     }
 
-    pub(crate) fn space_mut(&mut self, keyspace: Keyspace) -> &mut Space {
+    pub(crate) fn space_mut(&mut self, keyspace: Keyspace) -> &mut KeyspaceState {
         &mut self.spaces[keyspace.index()]
     }
 
-    /// Where it stands, without keys, history, requests and leases.
-    pub(crate) fn outline(&self) -> Self {
-        let spaces = self.spaces.each_ref().map(|space| Space {
+    /// Returns a copy without keys, history, request ids and leases.
+    pub(crate) fn without_data(&self) -> Self {
+        let spaces = self.spaces.each_ref().map(|space| KeyspaceState {
             revision: space.revision,
             compacted: space.compacted,
-            judged: space.judged,
-            ..Space::new()
+            logical_compacted: space.logical_compacted,
+            ..KeyspaceState::new()
         });
-        let (members, settled) = (self.members.clone(), self.settled.clone());
-        Self { index: self.index, term: self.term, members, settled, spaces, ..Self::default() }
+        let (members, applied_groups) = (self.members.clone(), self.applied_groups.clone());
+        Self {
+            index: self.index,
+            term: self.term,
+            members,
+            applied_groups,
+            spaces,
+            ..Self::default()
+        }
     }
 
-    fn remember_request(&mut self, id: u128, reply: &TxnReply, applied: &mut Applied) {
+    fn record_request(&mut self, id: u128, reply: &TxnReply, applied: &mut Applied) {
         let order = self.requests_by_order.get_max().map_or(0, |(order, _)| order + 1);
-        let requested = Requested { order, succeeded: reply.succeeded, revision: reply.revision };
-        self.requests.insert(id, requested);
+        let outcome =
+            RequestOutcome { order, succeeded: reply.succeeded, revision: reply.revision };
+        self.requests.insert(id, outcome);
         self.requests_by_order.insert(order, id);
-        applied.requests.push((id, Some(requested)));
-        if self.requests.len() > REQUESTS_KEPT_MAX
+        applied.requests.push((id, Some(outcome)));
+        if self.requests.len() > REQUEST_IDS_MAX
             && let Some((order, oldest)) = self.requests_by_order.get_min().copied()
         {
             self.requests_by_order.remove(&order);
@@ -282,20 +290,23 @@ impl State {
     }
 }
 
-/// Notes that a member's group is being applied. False: its transactions must be skipped, for they
-/// were applied before.
-pub(crate) fn settle(state: &mut State, origin: &Origin, applied: &mut Applied) -> bool {
-    let mut settled = state.settled.get(&origin.member).cloned().unwrap_or_default();
-    let first = settled.settle(origin);
+/// Marks a member's group as applied. Returns false for a duplicate, whose transactions must be skipped.
+pub(crate) fn mark_group_applied(
+    state: &mut State,
+    origin: &Origin,
+    applied: &mut Applied,
+) -> bool {
+    let mut groups = state.applied_groups.get(&origin.member).cloned().unwrap_or_default();
+    let first = groups.mark_applied(origin);
     if first {
-        state.settled.insert(origin.member, settled);
-        applied.settled.insert(origin.member);
+        state.applied_groups.insert(origin.member, groups);
+        applied.applied_groups.insert(origin.member);
     }
     first
 }
 
-/// Moves the state by one log entry. `None` is an entry that says nothing to the state (a new
-/// leader's first one, a change of members).
+/// Applies one log entry. `command` is `None` for a new leader's no-op entry, a membership change or a
+/// consistency check.
 pub(crate) fn apply(
     state: &mut State,
     (index, term): (u64, u64),
@@ -317,7 +328,7 @@ pub(crate) fn apply(
     }
 }
 
-/// What a transaction would do to the state; the caller drops it.
+/// Evaluates a transaction on a state that the caller discards afterwards.
 pub(crate) fn dry_run(state: &mut State, txn: Txn) -> Result<TxnReply, Error> {
     let term = state.term;
     apply_txn(state, term, txn, &mut Applied::default())
@@ -332,16 +343,16 @@ fn apply_txn(
     if let Some(expected) = txn.term.filter(|expected| *expected != term) {
         return Err(Error::Fenced { expected, current: term });
     }
-    if let Some(known) = txn.request_id.and_then(|id| state.requests.get(&id)) {
+    if let Some(existing) = txn.request_id.and_then(|id| state.requests.get(&id)) {
         return Ok(TxnReply {
-            succeeded: known.succeeded,
-            revision: known.revision,
+            succeeded: existing.succeeded,
+            revision: existing.revision,
             results: Vec::new(),
             conflicts: Vec::new(),
             repeated: true,
         });
     }
-    // The proposer checked this too; here it guards the log of a member with other bounds.
+    // The proposer has validated it too, but may run a release with other limits.
     txn.check().map_err(Error::Invalid)?;
     let (index, leases) = (state.index, &mut state.leases);
     let space = &mut state.spaces[txn.keyspace.index()];
@@ -352,25 +363,26 @@ fn apply_txn(
     }
     let branch = if succeeded { txn.success } else { txn.failure };
     let mut nested = VecDeque::new();
-    foresee(space, leases, &branch, &mut nested)?;
+    validate_ops(space, leases, &branch, &mut nested)?;
     let (keyspace, base) = (txn.keyspace, space.revision);
-    let mut run = Run { keyspace, base, sub: 0, index, nested, space, leases, applied };
-    let results = branch.into_iter().map(|op| run.op(op)).collect();
-    let revision = run.space.revision;
+    let mut executor =
+        TxnExecutor { keyspace, base, sub: 0, index, nested, space, leases, applied };
+    let results = branch.into_iter().map(|op| executor.op(op)).collect();
+    let revision = executor.space.revision;
     let reply = TxnReply { succeeded, revision, results, conflicts, repeated: false };
     if let Some(id) = txn.request_id {
-        state.remember_request(id, &reply, applied);
+        state.record_request(id, &reply, applied);
     }
     Ok(reply)
 }
 
 pub(crate) fn holds(
-    space: &Space,
+    space: &KeyspaceState,
     compare: &Compare,
     conflicts: &mut Vec<(Bytes, Option<Arc<Entry>>)>,
 ) -> bool {
     let number = |key: &Bytes, of: fn(&Entry) -> u64| space.map.get(key).map_or(0, |e| of(e));
-    let (key, good) = match compare {
+    let (key, matches) = match compare {
         Compare::ModRevision { key, equals } => (key, number(key, |e| e.mod_revision) == *equals),
         Compare::CreateRevision { key, equals } => {
             (key, number(key, |e| e.create_revision) == *equals)
@@ -385,35 +397,35 @@ pub(crate) fn holds(
             return false;
         }
         Compare::Each { range, field, relation } => {
-            let Some(key) = broken_by(space, range, field, *relation) else { return true };
+            let Some(key) = first_mismatch(space, range, field, *relation) else { return true };
             let entry = space.map.get(&key).cloned();
             conflicts.push((key, entry));
             return false;
         }
     };
-    if !good {
+    if !matches {
         conflicts.push((key.clone(), space.map.get(key).cloned()));
     }
-    good
+    matches
 }
 
-/// One transaction's branch under way.
-struct Run<'a> {
+/// Executes one branch of a transaction.
+struct TxnExecutor<'a> {
     keyspace: Keyspace,
     /// The revision before the transaction.
     base: u64,
-    /// Changes so far that share its revision.
+    /// The next sub-revision, where all changes share one revision.
     sub: u32,
-    /// The log entry.
+    /// The log index.
     index: u64,
-    /// The branches that nested transactions take, in their order.
+    /// The branches that nested transactions take, in execution order.
     nested: VecDeque<bool>,
-    space: &'a mut Space,
+    space: &'a mut KeyspaceState,
     leases: &'a mut Leases,
     applied: &'a mut Applied,
 }
 
-impl Run<'_> {
+impl TxnExecutor<'_> {
     fn op(&mut self, op: Op) -> OpResult {
         match op {
             Op::Put { key, value, slot, expires_at_ms } => {
@@ -421,10 +433,10 @@ impl Run<'_> {
                 OpResult::Put { entry, prev }
             }
             Op::PutLeased { key, value, lease } => {
-                // Of a key that the same transaction deleted nothing is left to keep.
-                let kept = self.space.map.get(&key).cloned();
-                let value = value.or_else(|| kept.as_ref().map(|kept| kept.value.clone()));
-                let lease = lease.or_else(|| kept.as_ref().map(|kept| kept.lease));
+                // If this transaction has already deleted the key, there is no value or lease to reuse.
+                let current = self.space.map.get(&key).cloned();
+                let value = value.or_else(|| current.as_ref().map(|current| current.value.clone()));
+                let lease = lease.or_else(|| current.as_ref().map(|current| current.lease));
                 let (value, lease) = (value.unwrap_or_default(), lease.unwrap_or_default());
                 let (entry, prev) = self.put(key, value, None, None, lease);
                 OpResult::Put { entry, prev }
@@ -458,8 +470,8 @@ impl Run<'_> {
         }
     }
 
-    /// The place of the next change.
-    fn next_place(&mut self) -> Place {
+    /// Allocates the revision and sub-revision of the next event.
+    fn next_event_id(&mut self) -> EventId {
         if !self.keyspace.one_revision_per_txn() {
             self.space.revision += 1;
             return (self.space.revision, 0);
@@ -477,8 +489,8 @@ impl Run<'_> {
         expires_at_ms: Option<u64>,
         lease: i64,
     ) -> (Arc<Entry>, Option<Arc<Entry>>) {
-        let place = self.next_place();
-        let revision = place.0;
+        let event_id = self.next_event_id();
+        let revision = event_id.0;
         let (value, slot) = match slot {
             None => (value, None),
             Some(offset) => {
@@ -488,7 +500,7 @@ impl Run<'_> {
             }
         };
         let prev = self.space.map.get(&key).cloned();
-        // All states of a key share its bytes.
+        // All versions of a key share one key buffer.
         let key = prev.as_ref().map_or(key, |prev| prev.key.clone());
         let entry = Arc::new(Entry {
             create_revision: prev.as_ref().map_or(revision, |prev| prev.create_revision),
@@ -501,32 +513,34 @@ impl Run<'_> {
             lease,
         });
         self.space.map.insert(key, entry.clone());
-        self.record(place, EventKind::Put, entry.clone(), prev.clone());
+        self.record(event_id, EventKind::Put, entry.clone(), prev.clone());
         (entry, prev)
     }
 
     fn delete(&mut self, key: &Bytes) -> Option<Arc<Entry>> {
         let prev = self.space.map.remove(key)?;
-        let place = self.next_place();
-        self.record(place, EventKind::Delete, prev.clone(), Some(prev.clone()));
+        let event_id = self.next_event_id();
+        self.record(event_id, EventKind::Delete, prev.clone(), Some(prev.clone()));
         Some(prev)
     }
 
-    /// Also deletes the keys of a lease that ends, all at one revision.
+    /// Applies a lease operation. A revocation also deletes the lease's keys, all in one revision.
     fn lease(&mut self, op: &LeaseOp) -> Option<Lease> {
         let (LeaseOp::Grant { id, .. } | LeaseOp::Renew { id } | LeaseOp::Revoke { id, .. }) = op;
-        let known = self.leases.get(*id);
+        let existing = self.leases.get(*id);
         let next = match op {
-            LeaseOp::Grant { id, ttl } if known.is_none() => {
+            LeaseOp::Grant { id, ttl } if existing.is_none() => {
                 Some(Lease { id: *id, ttl: *ttl, renewed: self.index })
             }
             LeaseOp::Grant { .. } => return None,
-            LeaseOp::Renew { .. } => Some(Lease { renewed: self.index, ..known? }),
+            LeaseOp::Renew { .. } => Some(Lease { renewed: self.index, ..existing? }),
             LeaseOp::Revoke { renewed, .. } => {
-                if renewed.is_some_and(|last| known.is_none_or(|known| known.renewed != last)) {
+                if renewed
+                    .is_some_and(|last| existing.is_none_or(|existing| existing.renewed != last))
+                {
                     return None;
                 }
-                known?;
+                existing?;
                 for key in self.leases.keys(*id) {
                     self.delete(&key);
                 }
@@ -538,20 +552,20 @@ impl Run<'_> {
             None => self.leases.remove(*id),
         }
         self.applied.leases.push((*id, next));
-        next.or(known)
+        next.or(existing)
     }
 
     fn record(
         &mut self,
-        place: Place,
+        event_id: EventId,
         kind: EventKind,
         entry: Arc<Entry>,
         prev: Option<Arc<Entry>>,
     ) {
-        let event = Event { revision: place.0, kind, entry, prev };
-        self.leases.follow(&event);
-        self.space.remember(place, event.clone());
-        self.applied.events.push((self.keyspace, place, event));
+        let event = Event { revision: event_id.0, kind, entry, prev };
+        self.leases.update(&event);
+        self.space.push_event(event_id, event.clone());
+        self.applied.events.push((self.keyspace, event_id, event));
     }
 }
 

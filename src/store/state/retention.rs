@@ -1,29 +1,29 @@
-//! What history the leader lets go of: older than an age, or more than so many bytes.
+//! The history retention policy: the leader compacts history that exceeds an age or a size.
 //!
-//! Why the leader decides and the log carries it: apply reads no clock. Why monotonic samples
-//! instead of a time in each event: a wall clock that jumps an hour must not drop an hour of
-//! history. After a restart history is kept a little longer than asked for.
+//! The state machine reads no clock, so the leader decides and compactions go through the log. Age is
+//! measured by sampling revisions on the monotonic clock, so a wall clock jump cannot compact history
+//! early. After a restart, history is retained a little longer than configured.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use super::machine::{Space, State};
+use super::machine::{KeyspaceState, State};
 use crate::store::txn::Keyspace;
 
-/// Samples over the whole age: history is let go in steps of a thirtieth of it.
+/// The number of samples per retention period, which is the granularity of compaction by age.
 const SAMPLES: u32 = 30;
-/// How far below its bound a heavy history is cut at most: writes wait while that much is freed.
+/// How far below its size limit history is compacted at most. Writes wait while that much is freed.
 const STEP_BYTES_MAX: usize = 512 * 1024;
 
-/// Decides what to drop.
+/// Decides how far to compact each keyspace.
 pub(crate) struct Retention {
     age_max: Duration,
     bytes_max: usize,
-    /// When (monotonic time), and each keyspace's revision then.
+    /// Pairs of monotonic time and each keyspace's revision at that time.
     samples: VecDeque<(Duration, [u64; 3])>,
-    /// What has been proposed already.
+    /// The revisions for which a compaction has already been proposed.
     proposed: [u64; 3],
-    /// What is old enough.
+    /// The latest revisions that are older than `age_max`.
     aged: [u64; 3],
 }
 
@@ -33,7 +33,7 @@ impl Retention {
         Self { age_max, bytes_max, samples: VecDeque::new(), proposed, aged }
     }
 
-    /// Notes where the revisions stand `now`, a monotonic time.
+    /// Records the current revisions at the monotonic time `now`.
     pub(crate) fn sample(&mut self, now: Duration, state: &State) {
         let step = self.age_max / SAMPLES;
         if self.samples.back().is_none_or(|(at, _)| now.saturating_sub(*at) >= step) {
@@ -47,21 +47,21 @@ impl Retention {
         }
     }
 
-    /// Whether [`Self::due`] would say anything.
+    /// Returns whether [`Self::due`] would return any compaction.
     pub(crate) fn is_due(&self, state: &State) -> bool {
-        Keyspace::ALL.into_iter().any(|keyspace| self.drop_to(state, keyspace).is_some())
+        Keyspace::ALL.into_iter().any(|keyspace| self.compaction_target(state, keyspace).is_some())
     }
 
-    /// Leadership is gone, and perhaps what was proposed with it.
+    /// Forgets the proposed compactions, which may have been lost with leadership.
     pub(crate) fn forget_proposed(&mut self) {
         self.proposed = [0; 3];
     }
 
-    /// What to drop now; each only once.
+    /// Returns the compactions to propose now. Each is returned only once.
     pub(crate) fn due(&mut self, state: &State) -> Vec<(Keyspace, u64)> {
         let mut due = Vec::new();
         for keyspace in Keyspace::ALL {
-            if let Some(revision) = self.drop_to(state, keyspace) {
+            if let Some(revision) = self.compaction_target(state, keyspace) {
                 self.proposed[keyspace.index()] = revision;
                 due.push((keyspace, revision));
             }
@@ -69,32 +69,35 @@ impl Retention {
         due
     }
 
-    fn drop_to(&self, state: &State, keyspace: Keyspace) -> Option<u64> {
+    fn compaction_target(&self, state: &State, keyspace: Keyspace) -> Option<u64> {
         let space = state.space(keyspace);
-        let gone = space.compacted.max(self.proposed[keyspace.index()]);
-        // etcd's clients read at the revision that they saw last, and watch from it on: its change stays
-        // until a later revision is as old, and that of the newest one for good.
-        let kept = u64::from(keyspace == Keyspace::Etcd);
-        let last = space.revision.saturating_sub(kept);
-        let mut revision = self.aged[keyspace.index()].saturating_sub(kept);
-        // A proposal under way will free bytes that are still counted here.
-        if space.history_bytes > self.bytes_max && gone == space.compacted && gone < last {
+        let compacted_to = space.compacted.max(self.proposed[keyspace.index()]);
+        // etcd clients read at the last revision they saw and then watch from it. Its event is therefore
+        // retained until a later revision is old enough, and the latest event is always retained.
+        let retained = u64::from(keyspace == Keyspace::Etcd);
+        let last = space.revision.saturating_sub(retained);
+        let mut revision = self.aged[keyspace.index()].saturating_sub(retained);
+        // Skip this while a proposed compaction is in flight: the bytes it frees are still counted.
+        if space.history_bytes > self.bytes_max
+            && compacted_to == space.compacted
+            && compacted_to < last
+        {
             let bytes = self.bytes_max - (self.bytes_max / 4).min(STEP_BYTES_MAX);
-            revision = revision.max(heavy_until(space, bytes).min(last));
+            revision = revision.max(compaction_for_size(space, bytes).min(last));
         }
-        (revision > gone).then_some(revision)
+        (revision > compacted_to).then_some(revision)
     }
 }
 
-/// The revision up to which history must go to weigh no more than `bytes`.
-fn heavy_until(space: &Space, bytes: usize) -> u64 {
+/// Returns the revision to compact to so that history uses at most `bytes`.
+fn compaction_for_size(space: &KeyspaceState, bytes: usize) -> u64 {
     let mut excess = space.history_bytes.saturating_sub(bytes);
     let mut until = space.compacted;
     for ((revision, _), event) in &space.history {
         if excess == 0 {
             break;
         }
-        excess = excess.saturating_sub(event.weight());
+        excess = excess.saturating_sub(event.estimated_size());
         until = *revision;
     }
     until
@@ -109,7 +112,7 @@ mod tests {
 
     const AGE: Duration = Duration::from_secs(300);
 
-    /// Lets history go, then writes so many times to each keyspace.
+    /// Applies the compactions, then `writes` puts to each keyspace.
     fn run(state: &mut State, compact: Vec<(Keyspace, u64)>, writes: usize) {
         let write = |keyspace| Txn::new(keyspace).then(Op::put("k", "v"));
         let txns = Keyspace::ALL.repeat(writes).into_iter().map(write).collect();
@@ -118,20 +121,27 @@ mod tests {
     }
 
     #[test]
-    fn all_history_goes_but_the_last_that_etcds_clients_know() {
+    fn compaction_retains_only_the_latest_etcd_event() {
         let mut aged = Retention::new(AGE, usize::MAX);
-        let mut heavy = Retention::new(AGE, 0);
+        let mut by_size = Retention::new(AGE, 0);
         let mut state = State::default();
         run(&mut state, Vec::new(), 3);
         aged.sample(Duration::ZERO, &state);
         aged.sample(AGE, &state);
         let due = [(Keyspace::Kubernetes, 4), (Keyspace::Etcd, 3), (Keyspace::Internal, 4)];
         assert_eq!(aged.due(&state), due);
-        assert_eq!(heavy.due(&state), due);
+        assert_eq!(by_size.due(&state), due);
         run(&mut state, due.to_vec(), 0);
-        assert!(!aged.is_due(&state) && !heavy.is_due(&state), "each only once");
+        assert!(
+            !aged.is_due(&state) && !by_size.is_due(&state),
+            "a compaction is proposed only once"
+        );
         run(&mut state, Vec::new(), 1);
-        assert!(!aged.is_due(&state), "what was the newest until now stays for its time");
-        assert_eq!(heavy.due(&state)[1], (Keyspace::Etcd, 4), "a bound of bytes waits for nobody");
+        assert!(!aged.is_due(&state), "the previous latest event is retained for the full period");
+        assert_eq!(
+            by_size.due(&state)[1],
+            (Keyspace::Etcd, 4),
+            "the size limit applies immediately"
+        );
     }
 }

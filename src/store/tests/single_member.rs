@@ -1,6 +1,4 @@
-//! The store from outside: open, write, read, watch, close, open again.
-//!
-//! Why here and not in each file: these promises hold only of all parts together.
+//! End-to-end tests of a single-member store: open, write, read, watch, close and reopen.
 
 use std::time::Duration;
 
@@ -11,7 +9,7 @@ use crate::store::*;
 
 const SPACE: Keyspace = Keyspace::Kubernetes;
 
-/// An open store and what ends it.
+/// An open store and its task supervisor.
 struct Running {
     store: Store,
     tasks: Tasks,
@@ -48,7 +46,7 @@ fn key(text: &str) -> Bytes {
 }
 
 #[tokio::test]
-async fn what_was_written_is_there_after_reopening_with_revisions_going_on() {
+async fn data_and_revisions_survive_reopening() {
     let dir = tempfile::tempdir().unwrap();
     let running = open(config(dir.path())).await;
     let cluster = running.store.cluster_id().to_owned();
@@ -74,8 +72,8 @@ async fn what_was_written_is_there_after_reopening_with_revisions_going_on() {
     running.close().await;
 }
 
-/// Events until one of `revision` has come.
-async fn until(watcher: &mut Watcher, revision: u64) -> Vec<Event> {
+/// Collects events up to and including `revision`.
+async fn events_until(watcher: &mut Watcher, revision: u64) -> Vec<Event> {
     let mut events: Vec<Event> = Vec::new();
     while events.last().is_none_or(|event| event.revision < revision) {
         events.extend(watcher.next().await.expect("open").expect("events"));
@@ -84,7 +82,7 @@ async fn until(watcher: &mut Watcher, revision: u64) -> Vec<Event> {
 }
 
 #[tokio::test]
-async fn a_watch_shows_its_range_once_and_in_order_with_the_state_before() {
+async fn watch_delivers_its_range_in_order_with_previous_values() {
     let dir = tempfile::tempdir().unwrap();
     let running = open(config(dir.path())).await;
     let mut pods = running.store.watch(SPACE, KeyRange::prefix("pods/"), 0).unwrap();
@@ -94,7 +92,7 @@ async fn a_watch_shows_its_range_once_and_in_order_with_the_state_before() {
     running.put("pods/a", "2").await;
     running.put("pods/b", "1").await;
     let deleted = running.store.txn(Txn::new(SPACE).then(Op::delete("pods/a"))).await.unwrap();
-    let events = until(&mut pods, deleted.revision).await;
+    let events = events_until(&mut pods, deleted.revision).await;
     let seen: Vec<_> = events
         .iter()
         .map(|event| (event.revision, event.kind, event.entry.value.clone(), event.prev.is_some()))
@@ -109,19 +107,19 @@ async fn a_watch_shows_its_range_once_and_in_order_with_the_state_before() {
             (6, delete, key("2"), true),
         ]
     );
-    assert_eq!(until(&mut one, 6).await.len(), 3);
+    assert_eq!(events_until(&mut one, 6).await.len(), 3);
     running.put("nodes/b", "1").await;
     assert_eq!(pods.take().unwrap(), []);
     assert_eq!(pods.progress(), 7);
     running.put("pods/c", "1").await;
-    assert_eq!(pods.progress(), 7, "an event of the range waits");
-    assert_eq!(until(&mut pods, 8).await.len(), 1);
+    assert_eq!(pods.progress(), 7, "an event is still undelivered");
+    assert_eq!(events_until(&mut pods, 8).await.len(), 1);
     running.close().await;
     assert!(pods.next().await.is_none());
 }
 
 #[tokio::test]
-async fn a_watcher_that_falls_behind_history_is_told_once_and_ends() {
+async fn watcher_behind_compaction_gets_one_error_and_ends() {
     let dir = tempfile::tempdir().unwrap();
     let bounded = Config { history_bytes_max: 20_000, ..config(dir.path()) };
     let running = open(bounded).await;
@@ -131,7 +129,7 @@ async fn a_watcher_that_falls_behind_history_is_told_once_and_ends() {
     let large = "x".repeat(1_000);
     while running.store.oldest_revision(SPACE) == 1 {
         last = running.put("a", &large).await;
-        if let Some(event) = until(&mut quick, last).await.first() {
+        if let Some(event) = events_until(&mut quick, last).await.first() {
             assert_eq!(event.revision, last);
         }
     }
@@ -146,14 +144,14 @@ async fn a_watcher_that_falls_behind_history_is_told_once_and_ends() {
     let mut edge = store.watch(SPACE, KeyRange::all(), oldest).unwrap();
     assert_eq!(edge.next().await.unwrap().unwrap()[0].revision, oldest + 1);
     running.close().await;
-    // What was dropped stays dropped.
+    // Compaction survives a restart.
     let running = open(config(dir.path())).await;
     assert_eq!(running.store.oldest_revision(SPACE), oldest);
     running.close().await;
 }
 
 #[tokio::test]
-async fn history_that_passes_by_a_quiet_range_ends_no_watch_of_it() {
+async fn compaction_does_not_end_watches_of_unchanged_ranges() {
     let dir = tempfile::tempdir().unwrap();
     let bounded = Config { history_bytes_max: 20_000, ..config(dir.path()) };
     let running = open(bounded).await;
@@ -162,9 +160,9 @@ async fn history_that_passes_by_a_quiet_range_ends_no_watch_of_it() {
     let large = "x".repeat(1_000);
     let mut last = running.put("quiet/a", "1").await;
     for round in 0..3 {
-        // Two changes, so that the first is none that just happened when it is looked for.
+        // Write twice, so that the watcher also has to find an event that is not the latest.
         let count = if round == 0 { 1 } else { 2 };
-        assert_eq!(until(&mut quiet, last).await.len(), count);
+        assert_eq!(events_until(&mut quiet, last).await.len(), count);
         while store.oldest_revision(SPACE) <= last {
             running.put("other", &large).await;
         }
@@ -177,26 +175,32 @@ async fn history_that_passes_by_a_quiet_range_ends_no_watch_of_it() {
     while store.oldest_revision(SPACE) < last {
         running.put("other", &large).await;
     }
-    assert!(matches!(quiet.next().await, Some(Err(Error::Compacted { .. }))), "both are gone");
+    assert!(
+        matches!(quiet.next().await, Some(Err(Error::Compacted { .. }))),
+        "both events are compacted"
+    );
     running.close().await;
 }
 
 #[tokio::test]
-async fn history_of_an_age_is_let_go_also_without_traffic() {
+async fn old_history_is_compacted_without_traffic() {
     let dir = tempfile::tempdir().unwrap();
     let aging = Config { history_age_max: Duration::from_millis(60), ..config(dir.path()) };
     let running = open(aging).await;
     let revision = running.put("a", "1").await;
     let mut applied = running.store.shared.applied.subscribe();
-    let gone = applied.wait_for(|_| running.store.oldest_revision(SPACE) == revision);
-    tokio::time::timeout(Duration::from_secs(20), gone).await.expect("let go").unwrap();
+    let compacted = applied.wait_for(|_| running.store.oldest_revision(SPACE) == revision);
+    tokio::time::timeout(Duration::from_secs(20), compacted)
+        .await
+        .expect("history is compacted")
+        .unwrap();
     assert_eq!(running.store.stats().history_events, 0);
     assert!(running.store.view(SPACE).get(b"a").is_some());
     running.close().await;
 }
 
 #[tokio::test]
-async fn old_revisions_read_as_they_were_and_later_ones_are_waited_for() {
+async fn past_revisions_are_readable_and_future_ones_can_be_awaited() {
     let dir = tempfile::tempdir().unwrap();
     let running = open(config(dir.path())).await;
     for number in 0..20 {
@@ -212,7 +216,7 @@ async fn old_revisions_read_as_they_were_and_later_ones_are_waited_for() {
     assert_eq!(page, ["k08", "k09"]);
     assert_eq!(old.count(&range, Some(b"k07")), 2);
     let again = store.view_at(SPACE, 11).unwrap();
-    assert!(again.map.ptr_eq(&old.map), "the next page is not put together again");
+    assert!(again.map.ptr_eq(&old.map), "the view is cached for the next page");
     assert_eq!(old.count(&KeyRange::between("k03", "k05"), Some(b"k09")), 0);
     assert!(matches!(store.view_at(SPACE, 22), Err(Error::Future { current: 21, .. })));
     let wait = store.wait_applied(SPACE, 22, Duration::from_secs(20));
@@ -221,14 +225,14 @@ async fn old_revisions_read_as_they_were_and_later_ones_are_waited_for() {
     waited.unwrap();
     store.txn(Txn::new(SPACE).then(Op::Compact { revision: 11 })).await.unwrap();
     let again = store.view_at(SPACE, 11).unwrap();
-    assert!(again.map.ptr_eq(&old.map), "nor when older history has gone");
+    assert!(again.map.ptr_eq(&old.map), "compacting older history keeps the cached view");
     let never = store.wait_applied(SPACE, 23, Duration::from_millis(1)).await;
     assert!(matches!(never, Err(Error::Future { requested: 23, current: 22 })));
     running.close().await;
 }
 
 #[tokio::test]
-async fn writes_that_arrive_together_share_syncs() {
+async fn concurrent_writes_share_fsyncs() {
     let dir = tempfile::tempdir().unwrap();
     let running = open(config(dir.path())).await;
     let before = running.store.stats();
@@ -246,16 +250,16 @@ async fn writes_that_arrive_together_share_syncs() {
 }
 
 #[tokio::test]
-async fn a_patient_write_waits_for_another_and_shares_its_sync() {
+async fn deferrable_write_shares_the_next_fsync() {
     let dir = tempfile::tempdir().unwrap();
     let running = open(Config { tick: Duration::from_secs(3_600), ..config(dir.path()) }).await;
     let before = running.store.stats().syncs;
-    let patient = Txn::new(SPACE).then(Op::put("lease", "renewed")).patient();
-    let mut waits = Box::pin(running.store.txn(patient));
+    let deferrable = Txn::new(SPACE).then(Op::put("lease", "renewed")).deferrable();
+    let mut waits = Box::pin(running.store.txn(deferrable));
     assert!(futures::poll!(&mut waits).is_pending());
     let (waited, revision) = tokio::join!(waits, running.put("a", "1"));
     assert!(waited.unwrap().succeeded);
-    assert_eq!(revision, 3, "who has waited goes first");
+    assert_eq!(revision, 3, "the deferred write is applied first");
     assert_eq!(running.store.stats().syncs, before + 1);
     running.close().await;
 }
@@ -275,23 +279,23 @@ async fn keys_expire_by_the_wall_clock_unless_renewed() {
     expiring("stays", 3_000_000).await.unwrap();
     let mut watcher = running.store.watch(SPACE, KeyRange::all(), 0).unwrap();
     clock.advance(Duration::from_secs(10));
-    // Due at once, so the sleeper looks at the clock again.
+    // This key is already expired, which wakes the expiry task to read the clock.
     expiring("soon", 1_005_000).await.unwrap();
-    let events = until(&mut watcher, 6).await;
+    let events = events_until(&mut watcher, 6).await;
     assert_eq!((events[1].kind, &events[1].entry.key[..]), (EventKind::Delete, &b"soon"[..]));
     assert_eq!(running.store.view(SPACE).count(&KeyRange::all(), None), 2);
     running.close().await;
-    // Found again at the next start.
+    // The expiry index is rebuilt at the next start.
     clock.advance(Duration::from_secs(1_500));
     let running = open(timed).await;
     let mut watcher = running.store.watch(SPACE, KeyRange::all(), 6).unwrap();
-    assert_eq!(until(&mut watcher, 7).await[0].entry.key, "later");
+    assert_eq!(events_until(&mut watcher, 7).await[0].entry.key, "later");
     assert!(running.store.view(SPACE).get(b"stays").is_some());
     running.close().await;
 }
 
 #[tokio::test]
-async fn the_log_is_cut_only_below_what_is_flushed() {
+async fn log_is_truncated_only_up_to_the_flushed_index() {
     let dir = tempfile::tempdir().unwrap();
     let short = Config { log_entries_max: 50, ..config(dir.path()) };
     let running = open(short.clone()).await;
@@ -308,37 +312,37 @@ async fn the_log_is_cut_only_below_what_is_flushed() {
 }
 
 #[tokio::test]
-async fn a_directory_in_use_or_of_another_cluster_or_member_is_refused() {
+async fn locked_or_foreign_directory_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let ours = Config { cluster_id: "ours".to_owned(), ..config(dir.path()) };
     let running = open(ours.clone()).await;
-    let refuse = async |config: Config| {
+    let open_error = async |config: Config| {
         let tasks = Tasks::new();
         let error = Store::open(config, &tasks).await.map(|_| ()).unwrap_err();
         tasks.shutdown().await;
-        assert_eq!(tasks.failure(), None, "a refusal is not a crash");
+        assert_eq!(tasks.failure(), None, "a failure to open is not a crash");
         error
     };
-    assert!(matches!(refuse(ours.clone()).await, Error::Locked(_)));
+    assert!(matches!(open_error(ours.clone()).await, Error::Locked(_)));
     running.close().await;
     let theirs = Config { cluster_id: "theirs".to_owned(), ..ours.clone() };
-    let text = refuse(theirs).await.to_string();
+    let text = open_error(theirs).await.to_string();
     assert!(text.contains("\"ours\"") && text.contains("\"theirs\""), "{text}");
     let other = Config { node_id: 2, ..ours.clone() };
-    assert!(matches!(refuse(other).await, Error::Foreign { what: "member", .. }));
+    assert!(matches!(open_error(other).await, Error::Foreign { what: "member", .. }));
     open(ours).await.close().await;
 }
 
 #[tokio::test]
-async fn a_full_disk_refuses_writes_and_lets_deletes_and_reads_pass() {
+async fn full_disk_rejects_puts_but_allows_deletes_and_reads() {
     let dir = tempfile::tempdir().unwrap();
     let running = open(config(dir.path())).await;
     running.put("a", "1").await;
     running.close().await;
     let full = Config { disk_free_bytes_min: u64::MAX / 2, ..config(dir.path()) };
     let running = open(full).await;
-    let refused = running.store.txn(Txn::new(SPACE).then(Op::put("b", "1"))).await;
-    assert!(matches!(refused, Err(Error::DiskFull { .. })), "{refused:?}");
+    let rejected = running.store.txn(Txn::new(SPACE).then(Op::put("b", "1"))).await;
+    assert!(matches!(rejected, Err(Error::DiskFull { .. })), "{rejected:?}");
     assert!(running.store.stats().disk_full);
     assert!(running.store.linearizable_view(SPACE).await.unwrap().get(b"a").is_some());
     running.store.txn(Txn::new(SPACE).then(Op::delete("a"))).await.unwrap();
@@ -349,7 +353,7 @@ async fn a_full_disk_refuses_writes_and_lets_deletes_and_reads_pass() {
 }
 
 #[tokio::test]
-async fn the_term_of_leadership_fences() {
+async fn write_fenced_to_an_old_term_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let running = open(config(dir.path())).await;
     let leadership = *running.store.leadership().borrow();
@@ -358,14 +362,14 @@ async fn the_term_of_leadership_fences() {
     running.store.txn(fenced(leadership.term)).await.unwrap();
     running.close().await;
     let running = open(config(dir.path())).await;
-    let refused = running.store.txn(fenced(leadership.term)).await;
-    assert!(matches!(refused, Err(Error::Fenced { .. })), "{refused:?}");
+    let rejected = running.store.txn(fenced(leadership.term)).await;
+    assert!(matches!(rejected, Err(Error::Fenced { .. })), "{rejected:?}");
     running.close().await;
-    let closed = running_after_close(dir.path()).await;
+    let closed = write_after_close(dir.path()).await;
     assert!(matches!(closed, Err(Error::Closed)), "{closed:?}");
 }
 
-async fn running_after_close(dir: &std::path::Path) -> Result<TxnReply, Error> {
+async fn write_after_close(dir: &std::path::Path) -> Result<TxnReply, Error> {
     let running = open(config(dir)).await;
     let store = running.store.clone();
     running.close().await;
@@ -373,8 +377,8 @@ async fn running_after_close(dir: &std::path::Path) -> Result<TxnReply, Error> {
     store.txn(Txn::new(SPACE).then(Op::put("a", "1"))).await
 }
 
-/// A copy of a live store's directory: what a crash would leave.
-fn crashed(dir: &std::path::Path) -> tempfile::TempDir {
+/// Copies a running store's directory, which gives what a crash would leave.
+fn crash_copy(dir: &std::path::Path) -> tempfile::TempDir {
     let copy = tempfile::tempdir().unwrap();
     std::fs::copy(dir.join("keys"), copy.path().join("keys")).unwrap();
     for part in ["journal", "state"] {
@@ -387,8 +391,8 @@ fn crashed(dir: &std::path::Path) -> tempfile::TempDir {
     copy
 }
 
-/// Changes the records of the copy's log, which lie in one file.
-fn damage(dir: &std::path::Path, change: impl FnOnce(&mut [u8])) {
+/// Modifies the records of a log that has a single segment.
+fn corrupt_log(dir: &std::path::Path, change: impl FnOnce(&mut [u8])) {
     let mut files = std::fs::read_dir(dir.join("journal")).unwrap();
     let log = files.next().unwrap().unwrap().path();
     assert!(files.next().is_none());
@@ -399,36 +403,36 @@ fn damage(dir: &std::path::Path, change: impl FnOnce(&mut [u8])) {
 }
 
 #[tokio::test]
-async fn a_torn_end_of_the_log_is_forgotten_and_a_hole_in_it_is_refused() {
+async fn torn_log_tail_is_discarded_and_a_gap_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let running = open(config(dir.path())).await;
     for number in 0..50 {
         running.put("a", &format!("{number}")).await;
     }
-    let [whole, torn, flipped] = [(); 3].map(|()| crashed(dir.path()));
+    let [complete, torn, flipped] = [(); 3].map(|()| crash_copy(dir.path()));
     running.close().await;
 
-    damage(torn.path(), |log| log.iter_mut().rev().take(3).for_each(|byte| *byte = 0));
-    damage(flipped.path(), |log| {
-        // As many as lie between two records, where nothing is.
+    corrupt_log(torn.path(), |log| log.iter_mut().rev().take(3).for_each(|byte| *byte = 0));
+    corrupt_log(flipped.path(), |log| {
+        // Flip 64 bytes, so that the damage cannot fall entirely into the padding between records.
         let middle = log.len() / 2;
         log[middle..middle + 64].iter_mut().for_each(|byte| *byte ^= 1);
     });
-    for (copy, least) in [(&whole, 51), (&torn, 50)] {
+    for (copy, min) in [(&complete, 51), (&torn, 50)] {
         let running = open(config(copy.path())).await;
         let revision = running.store.view(SPACE).revision();
-        assert!(revision >= least, "{revision} of {least}");
+        assert!(revision >= min, "{revision} of {min}");
         assert_eq!(running.put("a", "more").await, revision + 1);
         running.close().await;
     }
     let tasks = Tasks::new();
-    let refused = Store::open(config(flipped.path()), &tasks).await.map(|_| ());
-    assert!(refused.is_err(), "acknowledged entries behind a hole would be lost in silence");
+    let rejected = Store::open(config(flipped.path()), &tasks).await.map(|_| ());
+    assert!(rejected.is_err(), "acknowledged entries after the gap would be silently lost");
     tasks.shutdown().await;
 }
 
 #[tokio::test]
-async fn a_flipped_bit_in_a_stored_row_is_refused_by_name() {
+async fn corrupt_row_prevents_startup() {
     let dir = tempfile::tempdir().unwrap();
     let running = open(config(dir.path())).await;
     running.put("a", "1").await;
@@ -441,16 +445,16 @@ async fn a_flipped_bit_in_a_stored_row_is_refused_by_name() {
     disk.flush_state().unwrap();
     drop(disk);
     let tasks = Tasks::new();
-    let refused = Store::open(config(dir.path()), &tasks).await.map(|_| ());
-    assert!(matches!(refused, Err(Error::Corrupt(_))), "{refused:?}");
+    let rejected = Store::open(config(dir.path()), &tasks).await.map(|_| ());
+    assert!(matches!(rejected, Err(Error::Corrupt(_))), "{rejected:?}");
     tasks.shutdown().await;
 }
 
 #[tokio::test]
-async fn damage_in_history_alone_costs_a_single_master_nothing_else() {
-    // Where only a reader finds it, and where the table cannot even be opened.
-    let places: [fn(usize) -> usize; 2] = [|length| length / 2, |length| length - 1];
-    for place in places {
+async fn single_member_survives_corrupt_history() {
+    // Corrupt a data block, which only a read detects, and the footer, which prevents opening the table.
+    let offsets: [fn(usize) -> usize; 2] = [|length| length / 2, |length| length - 1];
+    for offset in offsets {
         let dir = tempfile::tempdir().unwrap();
         let running = open(config(dir.path())).await;
         for _ in 0..50 {
@@ -461,11 +465,11 @@ async fn damage_in_history_alone_costs_a_single_master_nothing_else() {
         let files = std::fs::read_dir(dir.path().join("state")).unwrap();
         let tables = files
             .map(|file| file.unwrap().path())
-            .filter(|path| path.extension().is_some_and(|ending| ending == "sst"));
-        // All but the newest value of a key is history.
+            .filter(|path| path.extension().is_some_and(|extension| extension == "sst"));
+        // The largest table is history, which holds all but the latest value of each key.
         let history = tables.max_by_key(|path| path.metadata().unwrap().len()).unwrap();
         let mut bytes = std::fs::read(&history).unwrap();
-        let at = place(bytes.len());
+        let at = offset(bytes.len());
         bytes[at] ^= 1;
         std::fs::write(&history, bytes).unwrap();
         for more in 1..=2 {
@@ -476,30 +480,30 @@ async fn damage_in_history_alone_costs_a_single_master_nothing_else() {
             assert_eq!(store.oldest_revision(SPACE), last);
             assert_eq!(running.put("b", "2").await, last + more);
             let mut watcher = store.watch(SPACE, KeyRange::all(), last).unwrap();
-            assert_eq!(until(&mut watcher, last + more).await.len() as u64, more);
+            assert_eq!(events_until(&mut watcher, last + more).await.len() as u64, more);
             running.close().await;
         }
     }
 }
 
 #[tokio::test]
-async fn without_its_log_a_master_goes_on_from_its_state_as_another_cluster() {
+async fn member_without_a_log_recovers_as_a_new_cluster() {
     let dir = tempfile::tempdir().unwrap();
     let running = open(config(dir.path())).await;
     let cluster = running.store.cluster_id().to_owned();
     running.put("a", "1").await;
-    let young = crashed(dir.path());
+    let young = crash_copy(dir.path());
     running.close().await;
-    // Runs are counted in the log.
+    // Increase the session number, which is stored in the log.
     for _ in 0..3 {
         let running = open(config(dir.path())).await;
         running.put("a", "1").await;
         running.close().await;
     }
-    // As far as a run comes that is cut off in the middle.
+    // Simulate a recovery that was interrupted after it moved the log away.
     std::fs::remove_dir_all(dir.path().join("journal")).unwrap();
-    assert!(matches!(look_alone(dir.path()), Err(Error::Corrupt(_))));
-    assert!(matches!(recover_alone(dir.path()), Err(Error::Corrupt(_))));
+    assert!(matches!(last_log_position(dir.path()), Err(Error::Corrupt(_))));
+    assert!(matches!(force_new_cluster(dir.path()), Err(Error::Corrupt(_))));
     let id = recover_without_log(dir.path(), 1).unwrap();
     assert_ne!(id, cluster);
     let running = open(Config { cluster_id: id, ..config(dir.path()) }).await;
@@ -507,23 +511,23 @@ async fn without_its_log_a_master_goes_on_from_its_state_as_another_cluster() {
     running.put("a", "2").await;
     running.close().await;
 
-    // Of one that has only just begun nothing would be left.
+    // A store that has never flushed would lose all its data.
     std::fs::write(young.path().join("lock"), "").unwrap();
-    let refused = recover_without_log(young.path(), 1).unwrap_err().to_string();
-    assert!(refused.contains("what it began with"), "{refused}");
+    let rejected = recover_without_log(young.path(), 1).unwrap_err().to_string();
+    assert!(rejected.contains("no data was ever flushed"), "{rejected}");
     let running = open(config(young.path())).await;
     assert!(running.store.view(SPACE).get(b"a").is_some());
     running.close().await;
 }
 
-/// Moves the closed store's state ahead of its log, as a snapshot's installation does first.
+/// Moves a closed store's state ahead of its log, like the first step of a snapshot installation.
 fn install_ahead(dir: &std::path::Path, announce: bool) {
     let disk = Arc::new(disk::Disk::open(dir).unwrap());
     let lifecycle::Recovery { disk, log, mut state, .. } =
         lifecycle::recover(&config(dir), disk, 0).unwrap();
     state.index += 1_000;
     if announce {
-        log.announce_install((state.index, state.term)).unwrap();
+        log.mark_installing((state.index, state.term)).unwrap();
     }
     let mut batch = disk::Batch::default();
     rows::all(&state, |row| disk.add(&mut batch, row));
@@ -532,7 +536,7 @@ fn install_ahead(dir: &std::path::Path, announce: bool) {
 }
 
 #[tokio::test]
-async fn an_interrupted_snapshot_is_finished_and_a_lost_log_is_refused() {
+async fn interrupted_snapshot_is_completed_and_a_missing_log_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let running = open(config(dir.path())).await;
     running.put("a", "1").await;
@@ -546,10 +550,10 @@ async fn an_interrupted_snapshot_is_finished_and_a_lost_log_is_refused() {
     }
     install_ahead(dir.path(), false);
     let tasks = Tasks::new();
-    let refused = Store::open(config(dir.path()), &tasks).await.map(|_| ());
-    assert!(matches!(refused, Err(Error::Corrupt(_))), "{refused:?}");
+    let rejected = Store::open(config(dir.path()), &tasks).await.map(|_| ());
+    assert!(matches!(rejected, Err(Error::Corrupt(_))), "{rejected:?}");
     std::fs::remove_dir_all(dir.path().join("journal")).unwrap();
-    let refused = Store::open(config(dir.path()), &tasks).await.map(|_| ());
-    assert!(matches!(refused, Err(Error::Corrupt(_))), "{refused:?}");
+    let rejected = Store::open(config(dir.path()), &tasks).await.map(|_| ());
+    assert!(matches!(rejected, Err(Error::Corrupt(_))), "{rejected:?}");
     tasks.shutdown().await;
 }

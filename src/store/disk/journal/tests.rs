@@ -1,7 +1,5 @@
-//! The log's files after everything that can befall them: cuts of power, torn and damaged records, runs
-//! without end.
-//!
-//! Why on real files: what is left of them is what the next start reads.
+//! Tests of the journal under power loss, torn and corrupt records, and many restarts. They use real
+//! files, because those are what recovery reads.
 
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
@@ -53,7 +51,7 @@ fn refusal(dir: &Path) -> String {
 }
 
 #[test]
-fn rows_come_back_and_files_are_used_again() {
+fn rows_survive_reopening_and_segments_are_reused() {
     let dir = tempfile::tempdir().unwrap();
     let mut journal = Journal::open(dir.path()).unwrap();
     let mut expected = Rows::from([(b"identity".to_vec(), b"me".to_vec())]);
@@ -64,7 +62,7 @@ fn rows_come_back_and_files_are_used_again() {
         put(&journal, &key(number), &value, number % 3 == 0);
         expected.insert(key(number), value);
         if number % 50 == 49 {
-            // All but the last few are cut.
+            // Truncate all but the last few.
             change(&journal, &[Change::DeleteRange(&key(0), &key(number - 5))], false);
             expected.retain(|row, _| row[0] != b'e' || *row >= key(number - 5));
             assert_eq!(rows(&journal), expected);
@@ -75,15 +73,15 @@ fn rows_come_back_and_files_are_used_again() {
             assert_eq!(rows(&journal), expected);
         }
     }
-    let most = 60 * 100_000 / SEGMENT_BYTES as usize + 2 + SPARE_FILES_MAX;
-    assert!(files(dir.path()).len() <= most, "{:?}", files(dir.path()));
+    let max = 60 * 100_000 / SEGMENT_BYTES as usize + 2 + SPARE_FILES_MAX;
+    assert!(files(dir.path()).len() <= max, "{:?}", files(dir.path()));
     change(&journal, &[Change::Delete(b"identity"), Change::DeleteRange(b"z", b"a")], true);
     expected.remove(&b"identity"[..]);
     assert_eq!(rows(&journal), expected);
 }
 
 #[test]
-fn a_record_is_there_whole_or_not_at_all() {
+fn records_are_atomic() {
     let dir = tempfile::tempdir().unwrap();
     let journal = Journal::open(dir.path()).unwrap();
     put(&journal, b"a", b"1", true);
@@ -93,18 +91,18 @@ fn a_record_is_there_whole_or_not_at_all() {
     let after = rows(&journal);
     drop(journal);
     let file = files(dir.path()).remove(0);
-    let whole = fs::read(&file).unwrap();
-    let end = whole.iter().rposition(|byte| *byte != 0).unwrap() + 1;
+    let complete = fs::read(&file).unwrap();
+    let end = complete.iter().rposition(|byte| *byte != 0).unwrap() + 1;
     for cut in from..=end {
         edit(&file, |bytes| bytes[cut..].fill(0));
         let journal = Journal::open(dir.path()).unwrap();
         assert_eq!(rows(&journal), if cut == end { after.clone() } else { before.clone() });
-        fs::write(&file, &whole).unwrap();
+        fs::write(&file, &complete).unwrap();
     }
 }
 
 #[test]
-fn what_lies_behind_a_torn_record_never_comes_back() {
+fn records_after_a_torn_record_stay_discarded() {
     let dir = tempfile::tempdir().unwrap();
     let journal = Journal::open(dir.path()).unwrap();
     put(&journal, b"a", b"1", true);
@@ -120,15 +118,15 @@ fn what_lies_behind_a_torn_record_never_comes_back() {
     assert_eq!(rows(&Journal::open(dir.path()).unwrap()), expected);
 }
 
-/// A power cut keeps what was synced; of every page written since, it keeps either state.
+/// A power loss keeps all synced data. Each page written since has either its old or its new contents.
 #[test]
-fn a_power_cut_leaves_all_that_was_synced_and_no_gaps() {
+fn power_loss_keeps_synced_records_without_gaps() {
     const PAGE_BYTES: usize = 4096;
     let mut random = StdRng::seed_from_u64(4);
     for _ in 0..20 {
         let dir = tempfile::tempdir().unwrap();
         let mut journal = Journal::open(dir.path()).unwrap();
-        // What the disk holds for sure, and the rows after each write from then on.
+        // The durable file contents, and the rows after each write since the last sync.
         let (mut kept, mut possible) = (BTreeMap::new(), vec![Rows::new()]);
         for row in 0..random.random_range(10..200_u64) {
             let mut expected = possible[possible.len() - 1].clone();
@@ -141,7 +139,7 @@ fn a_power_cut_leaves_all_that_was_synced_and_no_gaps() {
             expected.insert(key.to_vec(), value);
             expected.retain(|row, _| row.as_slice() >= gone.as_slice());
             if journal.0.lock().newest != segment {
-                // The segment before was synced.
+                // Rotation synced the previous segment.
                 possible.drain(..possible.len() - 1);
                 let inner = journal.0.lock();
                 if let Some(before) = inner.segments.values().rev().nth(1) {
@@ -171,7 +169,7 @@ fn a_power_cut_leaves_all_that_was_synced_and_no_gaps() {
                 fs::write(&path, &new).unwrap();
                 kept.insert(path, new);
             }
-            // A file's removal need not have reached the disk.
+            // A file's deletion may not have reached the disk.
             kept.iter().for_each(|(path, bytes)| fs::write(path, bytes).unwrap());
             journal = Journal::open(dir.path()).unwrap();
             let found = rows(&journal);
@@ -182,7 +180,7 @@ fn a_power_cut_leaves_all_that_was_synced_and_no_gaps() {
 }
 
 #[test]
-fn damage_before_what_was_synced_is_refused_wherever_it_is() {
+fn corrupt_synced_record_is_rejected_in_any_segment() {
     let dir = tempfile::tempdir().unwrap();
     let journal = Journal::open(dir.path()).unwrap();
     for number in 0..60_u8 {
@@ -193,51 +191,51 @@ fn damage_before_what_was_synced_is_refused_wherever_it_is() {
     let files = files(dir.path());
     assert!(files.len() > 2);
     for file in &files {
-        let whole = fs::read(file).unwrap();
+        let complete = fs::read(file).unwrap();
         edit(file, |bytes| bytes[100] ^= 1);
         let text = refusal(dir.path());
         assert!(text.contains("is damaged"), "{text}");
         fs::remove_file(file).unwrap();
-        // Of the newest nothing but the state's own position can tell.
+        // The journal cannot detect a missing newest segment. Only the state's position can.
         if file != &files[files.len() - 1] {
             refusal(dir.path());
         }
-        fs::write(file, whole).unwrap();
+        fs::write(file, complete).unwrap();
     }
     assert_eq!(rows(&Journal::open(dir.path()).unwrap()), expected);
 }
 
 #[test]
-fn damage_in_the_last_record_is_refused_too_once_it_is_vouched_for() {
+fn corrupt_last_record_is_rejected_once_marked_synced() {
     let dir = tempfile::tempdir().unwrap();
     let journal = Journal::open(dir.path()).unwrap();
     put(&journal, b"a", b"1", true);
     let written = || fs::read(&files(dir.path())[0]).unwrap();
     let before = written();
-    journal.vouch().unwrap();
+    journal.mark_synced().unwrap();
     let after = written();
     assert_ne!(before, after);
-    journal.vouch().unwrap();
-    assert_eq!(written(), after, "once is enough");
+    journal.mark_synced().unwrap();
+    assert_eq!(written(), after, "a second call writes nothing");
     drop(journal);
     edit(&files(dir.path())[0], |bytes| bytes[42] ^= 1);
     refusal(dir.path());
 }
 
 #[test]
-fn a_renewal_that_was_cut_off_leaves_a_sound_log() {
+fn interrupted_rewrite_leaves_a_valid_log() {
     let dir = tempfile::tempdir().unwrap();
     let journal = Journal::open(dir.path()).unwrap();
-    // Together longer than a segment.
+    // Together these are larger than a segment.
     for (number, length) in [(0, 1_000_000), (1, 1_500_000)] {
         put(&journal, &[number], &vec![number; length], true);
     }
     let expected = rows(&journal);
-    // As far as a renewal comes before its first rows are written.
+    // Run a rewrite up to its first batch of rows.
     let mut inner = journal.0.lock();
-    inner.renewing = true;
+    inner.rewriting = true;
     let last = inner.newest;
-    inner.turn().unwrap();
+    inner.rotate().unwrap();
     let first = inner.rows_until(last).unwrap().unwrap();
     inner.write(first, false).unwrap();
     drop(inner);
@@ -246,23 +244,23 @@ fn a_renewal_that_was_cut_off_leaves_a_sound_log() {
 }
 
 #[test]
-fn many_short_runs_leave_few_files() {
+fn many_restarts_leave_few_segments() {
     let dir = tempfile::tempdir().unwrap();
     let mut expected = Rows::new();
     for run in 0..100_u8 {
         let journal = Journal::open(dir.path()).unwrap();
-        // The first row is too large to be carried on.
+        // The first row is too large to be copied forward on rotation.
         let value = vec![run; if run == 0 { 100_000 } else { 10 }];
         put(&journal, &[run], &value, true);
         expected.insert(vec![run], value);
         assert_eq!(rows(&journal), expected);
     }
-    let most = SCATTERED_FILES_MAX as usize + 2 + SPARE_FILES_MAX;
-    assert!(files(dir.path()).len() <= most, "{:?}", files(dir.path()));
+    let max = SPARSE_SEGMENTS_MAX as usize + 2 + SPARE_FILES_MAX;
+    assert!(files(dir.path()).len() <= max, "{:?}", files(dir.path()));
 }
 
 #[test]
-fn renewed_rows_leave_nothing_of_the_old_files() {
+fn rewrite_removes_all_stale_data() {
     let dir = tempfile::tempdir().unwrap();
     let journal = Journal::open(dir.path()).unwrap();
     for number in 0..50_u8 {
@@ -270,7 +268,7 @@ fn renewed_rows_leave_nothing_of_the_old_files() {
         put(&journal, &[number], &[b'n'; 100_000], false);
     }
     let (old, expected) = (files(dir.path()), rows(&journal));
-    journal.renew().unwrap();
+    journal.rewrite().unwrap();
     assert_eq!(rows(&journal), expected);
     let new = files(dir.path());
     assert!(new.iter().all(|file| !old.contains(file)), "{new:?}");
@@ -282,7 +280,7 @@ fn renewed_rows_leave_nothing_of_the_old_files() {
 }
 
 #[test]
-fn nothing_is_written_after_a_write_that_failed() {
+fn writes_fail_after_the_first_failure() {
     let dir = tempfile::tempdir().unwrap();
     let journal = Journal::open(dir.path()).unwrap();
     put(&journal, b"a", b"1", true);
@@ -295,17 +293,17 @@ fn nothing_is_written_after_a_write_that_failed() {
         let mut changes = Changes::default();
         changes.add(&Change::Put(b"b", b"1"));
         assert!(matches!(journal.write(changes, true), Err(Error::Disk(_))));
-        // The second time the disk would take it.
+        // The second write would succeed on disk.
         swap(good.try_clone().unwrap());
     }
     assert_eq!(rows(&journal).len(), 1);
 }
 
 #[test]
-fn a_sector_that_cannot_be_read_is_damage() {
+fn unreadable_sector_counts_as_corruption() {
     let dir = tempfile::tempdir().unwrap();
     drop(Journal::open(dir.path()).unwrap());
-    // At its beginning no process has memory.
+    // Reading this file at offset 0 fails with EIO, because that address is never mapped.
     std::os::unix::fs::symlink("/proc/self/mem", dir.path().join("00000001.rows")).unwrap();
     let text = refusal(dir.path());
     assert!(text.contains("os error 5"), "{text}");

@@ -1,6 +1,5 @@
-//! Tests of what the etcd endpoint needs of apply: conditions on ranges, nesting, kept parts, leases.
-//!
-//! Why apart from those of the machine: its own are about equal members, these about one answer.
+//! Tests of the transaction features that the etcd endpoint needs: range comparisons, nesting, puts that
+//! reuse a value or lease, and leases.
 
 use super::*;
 use crate::store::encoding::command::Command;
@@ -40,7 +39,7 @@ fn leased(name: &str, value: Option<&str>, lease: Option<i64>) -> Op {
 }
 
 #[test]
-fn a_condition_holds_for_each_key_of_its_range() {
+fn range_comparison_applies_to_every_key() {
     let mut state = State::default();
     put(&mut state, "a1", "x");
     put(&mut state, "a2", "y");
@@ -57,7 +56,7 @@ fn a_condition_holds_for_each_key_of_its_range() {
     assert!(!holds(range("a"), Field::CreateRevision(2), Greater));
     assert!(holds(range("a"), Field::Value(key("z")), Less));
     assert!(holds(range("a"), Field::Lease(0), Equal));
-    // What is absent has zeros, and no value: not even another one.
+    // A missing key has zeros in its numeric fields, and even `NotEqual` fails on its value.
     assert!(holds(KeyRange::key("b"), Field::CreateRevision(0), Equal));
     assert!(holds(range("b"), Field::Version(-1), Greater));
     assert!(!holds(KeyRange::key("b"), Field::Value(Bytes::new()), Equal));
@@ -65,7 +64,7 @@ fn a_condition_holds_for_each_key_of_its_range() {
 }
 
 #[test]
-fn nested_conditions_speak_of_the_state_before_the_whole() {
+fn nested_comparisons_see_the_state_before_the_transaction() {
     let mut state = State::default();
     let absent = || Compare::Version { key: key("a"), equals: 0 };
     let inner = |value: &str| Nested {
@@ -83,18 +82,22 @@ fn nested_conditions_speak_of_the_state_before_the_whole() {
         .then(Op::Nested(Box::new(outer)))
         .then(Op::Nested(Box::new(inner("flat"))));
     let reply = run(&mut state, txn.clone()).unwrap();
-    assert_eq!(reply.revision, 2, "one revision for all of it");
+    assert_eq!(reply.revision, 2, "the transaction takes one revision");
     let OpResult::Nested { succeeded: true, results } = &reply.results[1] else { panic!() };
     let OpResult::Nested { succeeded: true, results } = &results[0] else { panic!() };
     let OpResult::Look(view) = &results[1] else { panic!() };
-    assert_eq!(view.get(b"b").unwrap().value, "deep", "as it was at that point");
+    assert_eq!(
+        view.get(b"b").unwrap().value,
+        "deep",
+        "the view is from that point of the transaction"
+    );
     assert_eq!(state.space(SPACE).map.get(&b"b"[..]).unwrap().value, "flat");
     let reply = run(&mut state, txn).unwrap();
     assert!(matches!(reply.results[2], OpResult::Nested { succeeded: false, .. }));
 }
 
 #[test]
-fn a_refused_transaction_leaves_nothing_behind() {
+fn failed_transaction_makes_no_changes() {
     let mut state = State::default();
     put(&mut state, "a", "1");
     let refused = [
@@ -117,11 +120,11 @@ fn a_refused_transaction_leaves_nothing_behind() {
 }
 
 #[test]
-fn a_lease_takes_its_keys_along_at_one_revision() {
+fn revoking_a_lease_deletes_its_keys_in_one_revision() {
     let mut state = State::default();
     let granted = lease(&mut state, LeaseOp::Grant { id: 7, ttl: 60 }).unwrap();
-    assert_eq!(lease(&mut state, LeaseOp::Grant { id: 7, ttl: 5 }), None, "taken");
-    assert_eq!(state.space(SPACE).revision, 1, "a lease is no change of a key");
+    assert_eq!(lease(&mut state, LeaseOp::Grant { id: 7, ttl: 5 }), None, "the id is in use");
+    assert_eq!(state.space(SPACE).revision, 1, "a grant does not take a revision");
     for op in [leased("a", Some("1"), Some(7)), leased("b", Some("1"), Some(7))] {
         run(&mut state, Txn::new(SPACE).then(op)).unwrap();
     }
@@ -129,8 +132,8 @@ fn a_lease_takes_its_keys_along_at_one_revision() {
     run(&mut state, Txn::new(SPACE).then(leased("b", None, Some(0)))).unwrap();
     run(&mut state, Txn::new(SPACE).then(leased("c", Some("1"), Some(7)))).unwrap();
     assert_eq!(state.leases.keys(7), ["a", "c"]);
-    assert_eq!(state.space(SPACE).map.get(&b"b"[..]).unwrap().value, "1", "kept");
-    // An end that did not know of the last renewal.
+    assert_eq!(state.space(SPACE).map.get(&b"b"[..]).unwrap().value, "1", "the value is reused");
+    // A revocation that predates the last renewal has no effect.
     let renewed = lease(&mut state, LeaseOp::Renew { id: 7 }).unwrap();
     assert!(renewed.renewed > granted.renewed);
     let late = LeaseOp::Revoke { id: 7, renewed: Some(granted.renewed) };
@@ -146,7 +149,7 @@ fn a_lease_takes_its_keys_along_at_one_revision() {
 }
 
 #[test]
-fn leases_stand_alone_and_only_in_their_keyspace() {
+fn lease_operation_must_be_alone_and_in_the_etcd_keyspace() {
     let grant = || Op::Lease(LeaseOp::Grant { id: 1, ttl: 9 });
     assert!(Txn::new(SPACE).then(grant()).check().is_ok());
     assert!(Txn::new(SPACE).then(grant()).then(Op::delete("a")).check().is_err());

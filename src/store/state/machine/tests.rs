@@ -1,6 +1,4 @@
-//! Tests of the state machine: equal members, rows, old revisions, compares, fences, slots.
-//!
-//! Why a file of its own: apply is read often, its tests seldom.
+//! Tests of the state machine: determinism, rows, past revisions, comparisons, fencing and slots.
 
 use super::*;
 use crate::store::encoding::rows::{self, Loader, Row, Table};
@@ -38,7 +36,7 @@ fn bytes(state: &State) -> Vec<(Table, Vec<u8>, Vec<u8>)> {
     let mut all = Vec::new();
     rows::all(state, |row| match row {
         Row::Put(table, key, value) => all.push((table, key, value)),
-        _ => panic!("a state is only puts"),
+        _ => panic!("a full dump contains only puts"),
     });
     all
 }
@@ -51,7 +49,7 @@ fn reload(state: &State) -> State {
     loader.finish().unwrap().unwrap()
 }
 
-/// Arbitrary commands from a seed, of every kind, on few keys.
+/// Generates pseudo-random commands of all kinds on a few keys.
 fn commands(seed: u64, count: usize) -> Vec<Command> {
     let mut random = seed;
     let mut next = move |below: u64| {
@@ -115,7 +113,7 @@ fn commands(seed: u64, count: usize) -> Vec<Command> {
 }
 
 #[test]
-fn two_members_with_the_same_log_are_byte_equal_also_across_a_restart() {
+fn same_log_gives_identical_rows_across_restarts() {
     for seed in 0..20 {
         let (mut left, mut right) = (State::default(), State::default());
         for (number, command) in commands(seed, 200).into_iter().enumerate() {
@@ -134,7 +132,7 @@ fn two_members_with_the_same_log_are_byte_equal_also_across_a_restart() {
 }
 
 #[test]
-fn rows_of_changes_add_up_to_the_rows_of_the_whole() {
+fn incremental_rows_match_a_full_dump() {
     let mut state = State::default();
     let mut disk = std::collections::BTreeMap::new();
     for (number, command) in commands(7, 300).into_iter().enumerate() {
@@ -152,14 +150,14 @@ fn rows_of_changes_add_up_to_the_rows_of_the_whole() {
             }
         });
     }
-    let mut whole = bytes(&state);
-    whole.sort();
+    let mut complete = bytes(&state);
+    complete.sort();
     let disk: Vec<_> = disk.into_iter().map(|((t, key), value)| (t, key, value)).collect();
-    assert_eq!(disk, whole);
+    assert_eq!(disk, complete);
 }
 
 #[test]
-fn every_kept_revision_reads_as_it_was() {
+fn every_uncompacted_revision_can_be_read() {
     let mut state = State::default();
     let mut seen = vec![(1, state.space(SPACE).map.clone())];
     for round in 0..30 {
@@ -179,12 +177,12 @@ fn every_kept_revision_reads_as_it_was() {
     for (revision, map) in seen.iter().filter(|(revision, _)| *revision >= 12) {
         assert!(state.space(SPACE).map_at(*revision) == *map, "revision {revision}");
     }
-    let kept: usize = state.space(SPACE).history.values().map(Event::weight).sum();
+    let kept: usize = state.space(SPACE).history.values().map(Event::estimated_size).sum();
     assert_eq!(state.space(SPACE).history_bytes, kept);
 }
 
 #[test]
-fn each_changed_key_takes_a_revision_and_nothing_else_does() {
+fn only_changed_keys_increment_the_revision() {
     let mut state = State::default();
     let txn = Txn::new(SPACE).then(Op::put("a", "1")).then(Op::put("b", "1"));
     assert_eq!(run(&mut state, txn.clone()).unwrap().revision, 3);
@@ -212,7 +210,7 @@ fn versions_count_writes_since_creation() {
 }
 
 #[test]
-fn failed_compares_take_the_other_branch_and_name_what_is_there() {
+fn failed_comparison_takes_the_failure_branch_and_reports_conflicts() {
     let mut state = State::default();
     put(&mut state, "a", "1");
     let txn = Txn::new(SPACE)
@@ -236,7 +234,7 @@ fn failed_compares_take_the_other_branch_and_name_what_is_there() {
 }
 
 #[test]
-fn a_transaction_of_another_term_changes_nothing() {
+fn transaction_fenced_to_another_term_changes_nothing() {
     let mut state = State::default();
     let txn = Txn::new(SPACE).then(Op::put("a", "1")).in_term(3);
     let refused = run_in(&mut state, 4, txn.clone());
@@ -246,7 +244,7 @@ fn a_transaction_of_another_term_changes_nothing() {
 }
 
 #[test]
-fn a_repeated_request_changes_nothing_until_its_id_is_forgotten() {
+fn duplicate_request_is_ignored_until_its_id_is_evicted() {
     let mut state = State::default();
     let mut txn = Txn::new(SPACE).then(Op::put("a", "1"));
     txn.request_id = Some(7);
@@ -254,17 +252,17 @@ fn a_repeated_request_changes_nothing_until_its_id_is_forgotten() {
     let second = run(&mut state, txn.clone()).unwrap();
     assert_eq!((first.revision, first.repeated), (2, false));
     assert_eq!((second.revision, second.repeated, second.succeeded), (2, true, true));
-    for id in 0..REQUESTS_KEPT_MAX as u128 {
+    for id in 0..REQUEST_IDS_MAX as u128 {
         let mut other = Txn::new(SPACE);
         other.request_id = Some(1_000 + id);
         run(&mut state, other).unwrap();
     }
-    assert_eq!(state.requests.len(), REQUESTS_KEPT_MAX);
+    assert_eq!(state.requests.len(), REQUEST_IDS_MAX);
     assert!(!run(&mut state, txn).unwrap().repeated);
 }
 
 #[test]
-fn the_slot_holds_the_revision_also_when_it_grows_a_digit() {
+fn slot_holds_revisions_of_any_length() {
     let mut state = State::default();
     let with_slot = |slot| {
         Txn::new(SPACE).then(Op::Put {
@@ -288,7 +286,7 @@ fn the_slot_holds_the_revision_also_when_it_grows_a_digit() {
 }
 
 #[test]
-fn a_row_that_does_not_fit_the_rest_is_found() {
+fn loader_detects_missing_rows() {
     let mut state = State::default();
     put(&mut state, "a", "1");
     put(&mut state, "a", "2");
@@ -306,7 +304,7 @@ fn a_row_that_does_not_fit_the_rest_is_found() {
 }
 
 #[test]
-fn a_state_comes_back_from_pieces_of_any_size() {
+fn state_round_trips_in_chunks_of_any_size() {
     let mut state = State::default();
     for command in commands(5, 300) {
         let position = (state.index + 1, 1);
@@ -316,17 +314,17 @@ fn a_state_comes_back_from_pieces_of_any_size() {
         let grant = Op::Lease(LeaseOp::Grant { id, ttl: 60 });
         run(&mut state, Txn::new(Keyspace::Etcd).then(grant)).unwrap();
     }
-    let rows = |space: &Space| space.map.len() + space.history.len();
+    let rows = |space: &KeyspaceState| space.map.len() + space.history.len();
     let rows = state.spaces.iter().map(rows).sum::<usize>() + state.leases.iter().count();
     for size in [1, 100, 10_000, usize::MAX] {
-        let (mut loader, mut next, mut pieces) = (Loader::default(), Some(Vec::new()), 0);
+        let (mut loader, mut next, mut chunks) = (Loader::default(), Some(Vec::new()), 0);
         while let Some(from) = next {
-            let piece;
-            (piece, next) = rows::pack(&state, &from, size).unwrap();
-            loader.rows(&piece).unwrap();
-            pieces += 1;
+            let chunk;
+            (chunk, next) = rows::pack(&state, &from, size).unwrap();
+            loader.rows(&chunk).unwrap();
+            chunks += 1;
         }
-        assert!(loader.finish().unwrap().unwrap() == state, "in {pieces} pieces");
-        assert!(size > 1 || pieces == rows + 1, "{pieces} pieces of {rows} rows");
+        assert!(loader.finish().unwrap().unwrap() == state, "in {chunks} pieces");
+        assert!(size > 1 || chunks == rows + 1, "{chunks} pieces of {rows} rows");
     }
 }

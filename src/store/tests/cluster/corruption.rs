@@ -1,4 +1,4 @@
-//! Members whose disk or state is not what it should be, and how they get it back.
+//! Tests of the detection and repair of corrupt or diverged members.
 
 use std::sync::Arc;
 
@@ -8,11 +8,11 @@ use crate::store::encoding::rows::{Row, Table};
 use crate::store::lifecycle::{Recovery, recover};
 use crate::store::state::machine::State;
 
-/// Changes rows of a stopped member's state.
+/// Modifies the state rows of a stopped member.
 fn change(dir: &Path, id: u64, rows: impl FnOnce(State) -> Vec<Row>) {
-    let home = dir.join(id.to_string());
-    let disk = Arc::new(Disk::open(&home).unwrap());
-    let config = Config { node_id: id, ..Config::new(&home) };
+    let member_dir = dir.join(id.to_string());
+    let disk = Arc::new(Disk::open(&member_dir).unwrap());
+    let config = Config { node_id: id, ..Config::new(&member_dir) };
     let Recovery { disk, state, .. } = recover(&config, disk, 0).unwrap();
     let mut batch = Batch::default();
     rows(state).into_iter().for_each(|row| disk.add(&mut batch, row));
@@ -20,7 +20,7 @@ fn change(dir: &Path, id: u64, rows: impl FnOnce(State) -> Vec<Row>) {
     disk.flush_state().unwrap();
 }
 
-/// Gives a stopped member sound rows with another value at `a`: no checksum finds that.
+/// Changes the value of `a` on a stopped member, with valid checksums.
 fn change_value(dir: &Path, id: u64, value: &'static str) {
     change(dir, id, |mut state| {
         let map = &mut state.space_mut(SPACE).map;
@@ -33,56 +33,57 @@ fn change_value(dir: &Path, id: u64, value: &'static str) {
     });
 }
 
-/// A group that holds something, its leader, and a follower that was stopped.
-async fn one_stopped(dir: &Path) -> (Group, Store, u64) {
-    let group = Group::start(dir, |_| {}).await;
-    let (id, leader) = group.leader(&[1, 2, 3]).await;
+/// Starts a cluster, writes a key and stops a follower. Returns cluster, leader and follower id.
+async fn cluster_with_stopped_follower(dir: &Path) -> (Cluster, Store, u64) {
+    let cluster = Cluster::start(dir, |_| {}).await;
+    let (id, leader) = cluster.leader(&[1, 2, 3]).await;
     put(&leader, "a", "1").await;
-    let hurt = others(id)[0];
-    group.stop(hurt).await;
-    (group, leader, hurt)
+    let corrupted = others(id)[0];
+    cluster.stop(corrupted).await;
+    (cluster, leader, corrupted)
 }
 
 async fn assert_follows(store: &Store, leader: &Store) {
     let revision = put(leader, "a", "2").await;
-    store.wait_applied(SPACE, revision, PATIENCE).await.unwrap();
+    store.wait_applied(SPACE, revision, TIMEOUT).await.unwrap();
     assert_same(leader, store).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_that_holds_something_else_is_found_and_gets_the_state_anew() {
+async fn diverged_member_is_detected_and_repaired() {
     let dir = tempfile::tempdir().unwrap();
-    let group = Group::start(dir.path(), |config| config.check_ticks = 20).await;
-    let (id, leader) = group.leader(&[1, 2, 3]).await;
+    let cluster = Cluster::start(dir.path(), |config| config.check_ticks = 20).await;
+    let (id, leader) = cluster.leader(&[1, 2, 3]).await;
     let revision = put(&leader, "a", "right").await;
-    let odd = others(id)[0];
-    group.member(odd).wait_applied(SPACE, revision, PATIENCE).await.unwrap();
-    group.stop(odd).await;
-    change_value(dir.path(), odd, "wrong");
-    let store = group.open(odd).await;
+    let diverged = others(id)[0];
+    cluster.member(diverged).wait_applied(SPACE, revision, TIMEOUT).await.unwrap();
+    cluster.stop(diverged).await;
+    change_value(dir.path(), diverged, "wrong");
+    let store = cluster.open(diverged).await;
     assert_eq!(value(&store.view(SPACE), "a"), "wrong");
-    eventually("found and mended", || value(&store.view(SPACE), "a") == "right").await;
+    eventually("the diverged member is repaired", || value(&store.view(SPACE), "a") == "right")
+        .await;
     let all_agree = || {
-        let found = (1..=3).flat_map(|id| group.member(id).consistency()).collect::<Vec<_>>();
+        let found = (1..=3).flat_map(|id| cluster.member(id).consistency()).collect::<Vec<_>>();
         let last = found.iter().map(|found| found.index).max();
         let newest = found.iter().filter(|found| Some(found.index) == last);
-        // Each of three says so of each.
+        // Each of the three members reports all three as consistent.
         newest.filter(|found| found.agrees == Some(true)).count() == 9
     };
     eventually("all agree", all_agree).await;
-    group.end().await;
+    cluster.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_flipped_bit_in_a_members_state_is_mended_by_the_leader() {
+async fn corrupt_state_row_is_repaired_by_a_snapshot() {
     let dir = tempfile::tempdir().unwrap();
-    let (group, leader, hurt) = one_stopped(dir.path()).await;
-    change(dir.path(), hurt, |_| {
+    let (cluster, leader, corrupted) = cluster_with_stopped_follower(dir.path()).await;
+    change(dir.path(), corrupted, |_| {
         vec![Row::Put(Table::State, b"\x01a".to_vec(), b"\x01\x00garbage".to_vec())]
     });
-    let store = group.open(hurt).await;
+    let store = cluster.open(corrupted).await;
     assert_follows(&store, &leader).await;
-    group.end().await;
+    cluster.shutdown().await;
 }
 
 fn flip(file: &Path, byte: impl FnOnce(usize) -> usize) {
@@ -93,50 +94,51 @@ fn flip(file: &Path, byte: impl FnOnce(usize) -> usize) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_state_that_cannot_even_be_opened_is_set_aside_and_sent_anew() {
+async fn unopenable_state_is_quarantined_and_replaced() {
     let dir = tempfile::tempdir().unwrap();
-    let (group, leader, hurt) = one_stopped(dir.path()).await;
-    let home = dir.path().join(hurt.to_string());
-    let damages: [fn(&Path, &Path); 3] = [
+    let (cluster, leader, corrupted) = cluster_with_stopped_follower(dir.path()).await;
+    let member_dir = dir.path().join(corrupted.to_string());
+    let corruptions: [fn(&Path, &Path); 3] = [
         |manifest, _| flip(manifest, |_| 20),
-        // The last digit of the other's name, before the line's end.
+        // Corrupt the last digit of the manifest name in CURRENT, before the newline.
         |_, current| flip(current, |length| length - 2),
-        // What reading a bad sector is like: at its beginning no process has memory.
+        // Simulate a bad sector: reading this file at offset 0 fails with EIO.
         |manifest, _| {
             std::fs::remove_file(manifest).unwrap();
             std::os::unix::fs::symlink("/proc/self/mem", manifest).unwrap();
         },
     ];
-    for (before, damage) in damages.into_iter().enumerate() {
-        let state = home.join("state");
+    for (before, corrupt) in corruptions.into_iter().enumerate() {
+        let state = member_dir.join("state");
         let current = state.join("CURRENT");
         let manifest = std::fs::read_to_string(&current).unwrap();
-        damage(&state.join(manifest.trim()), &current);
-        let store = group.open(hurt).await;
-        assert!(home.join(format!("damaged-{}", before + 1)).is_dir());
+        corrupt(&state.join(manifest.trim()), &current);
+        let store = cluster.open(corrupted).await;
+        assert!(member_dir.join(format!("damaged-{}", before + 1)).is_dir());
         assert_follows(&store, &leader).await;
-        group.stop(hurt).await;
+        cluster.stop(corrupted).await;
     }
-    group.end().await;
+    cluster.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn damaged_files_of_the_state_are_not_written_to_again() {
+async fn corrupt_state_files_are_not_reused() {
     let dir = tempfile::tempdir().unwrap();
-    let (group, leader, hurt) = one_stopped(dir.path()).await;
-    let store = group.open(hurt).await;
+    let (cluster, leader, corrupted) = cluster_with_stopped_follower(dir.path()).await;
+    let store = cluster.open(corrupted).await;
     let large = "x".repeat(VALUE_BYTES_MAX);
     let revision = put(&leader, "large", &large).await;
-    store.wait_applied(SPACE, revision, PATIENCE).await.unwrap();
+    store.wait_applied(SPACE, revision, TIMEOUT).await.unwrap();
     drop(store);
-    group.stop(hurt).await;
-    let home = dir.path().join(hurt.to_string());
-    let files = std::fs::read_dir(home.join("state")).unwrap().map(|file| file.unwrap().path());
-    let tables = files.filter(|path| path.extension().is_some_and(|ending| ending == "sst"));
+    cluster.stop(corrupted).await;
+    let member_dir = dir.path().join(corrupted.to_string());
+    let files =
+        std::fs::read_dir(member_dir.join("state")).unwrap().map(|file| file.unwrap().path());
+    let tables = files.filter(|path| path.extension().is_some_and(|extension| extension == "sst"));
     let mut count = 0;
     for table in tables {
         let mut bytes = std::fs::read(&table).unwrap();
-        // So far from both ends that the database opens and only its reader notices.
+        // Corrupt the middle of the file, so that the database opens and only a read fails.
         if bytes.len() > VALUE_BYTES_MAX {
             let middle = bytes.len() / 2;
             bytes[middle] ^= 1;
@@ -145,68 +147,68 @@ async fn damaged_files_of_the_state_are_not_written_to_again() {
         }
     }
     assert_eq!(count, 1);
-    let store = group.open(hurt).await;
-    assert!(home.join("damaged-1").is_dir());
+    let store = cluster.open(corrupted).await;
+    assert!(member_dir.join("damaged-1").is_dir());
     assert_follows(&store, &leader).await;
-    group.stop(hurt).await;
-    // The next start finds nothing wrong.
-    group.open(hurt).await;
-    assert!(!home.join("damaged-2").exists());
-    group.end().await;
+    cluster.stop(corrupted).await;
+    // The next start finds no corruption.
+    cluster.open(corrupted).await;
+    assert!(!member_dir.join("damaged-2").exists());
+    cluster.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn of_two_members_that_disagree_nobody_says_who_is_right() {
+async fn two_diverged_members_are_reported_but_not_repaired() {
     let dir = tempfile::tempdir().unwrap();
-    let group = Group::start(dir.path(), |config| config.check_ticks = 20).await;
-    let (id, leader) = group.leader(&[1, 2, 3]).await;
-    let [odd, gone] = others(id)[..] else { panic!("three members") };
+    let cluster = Cluster::start(dir.path(), |config| config.check_ticks = 20).await;
+    let (id, leader) = cluster.leader(&[1, 2, 3]).await;
+    let [diverged, removed] = others(id)[..] else { panic!("three members") };
     let revision = put(&leader, "a", "one").await;
-    leader.remove(gone).await.unwrap();
-    group.member(odd).wait_applied(SPACE, revision, PATIENCE).await.unwrap();
-    group.stop(odd).await;
-    change_value(dir.path(), odd, "other");
-    let store = group.open(odd).await;
-    let leads = || group.member(id).leadership().borrow().is_self;
+    leader.remove(removed).await.unwrap();
+    cluster.member(diverged).wait_applied(SPACE, revision, TIMEOUT).await.unwrap();
+    cluster.stop(diverged).await;
+    change_value(dir.path(), diverged, "other");
+    let store = cluster.open(diverged).await;
+    let leads = || cluster.member(id).leadership().borrow().is_self;
     let shown = || {
         let leading = if leads() { &leader } else { &store };
         let found = leading.consistency();
         found.len() == 2 && found.iter().all(|found| found.agrees == Some(false))
     };
-    eventually("both are shown to differ", shown).await;
+    eventually("both members are reported as mismatched", shown).await;
     assert_eq!(value(&leader.view(SPACE), "a"), "one");
     assert_eq!(value(&store.view(SPACE), "a"), "other");
-    group.end().await;
+    cluster.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_with_a_damaged_log_does_not_vote_again_and_comes_back_as_another() {
+async fn member_with_a_corrupt_log_must_rejoin_with_a_new_id() {
     let dir = tempfile::tempdir().unwrap();
-    let (group, leader, hurt) = one_stopped(dir.path()).await;
-    let home = dir.path().join(hurt.to_string());
+    let (cluster, leader, corrupted) = cluster_with_stopped_follower(dir.path()).await;
+    let member_dir = dir.path().join(corrupted.to_string());
     {
-        let disk = Disk::open(&home).unwrap();
+        let disk = Disk::open(&member_dir).unwrap();
         let mut batch = Batch::default();
         let entry = [&b"e"[..], &3_u64.to_be_bytes()].concat();
         disk.add_log(&mut batch, &entry, b"\x01\x00garbage");
         disk.write_log(batch, true).unwrap();
     }
-    let config = Config { node_id: hurt, ..Config::new(&home) };
+    let config = Config { node_id: corrupted, ..Config::new(&member_dir) };
     let tasks = Tasks::new();
-    let refused = Store::open(config, &tasks).await.map(|_| ());
-    assert!(matches!(refused, Err(Error::Corrupt(_))), "{refused:?}");
+    let rejected = Store::open(config, &tasks).await.map(|_| ());
+    assert!(matches!(rejected, Err(Error::Corrupt(_))), "{rejected:?}");
     tasks.shutdown().await;
 
-    let aside = set_aside(&home).unwrap();
-    assert!(aside.join("journal").is_dir() && aside.join("state").is_dir());
-    std::fs::rename(&home, dir.path().join("4")).unwrap();
-    let store = group.open(4).await;
+    let quarantined = quarantine(&member_dir).unwrap();
+    assert!(quarantined.join("journal").is_dir() && quarantined.join("state").is_dir());
+    std::fs::rename(&member_dir, dir.path().join("4")).unwrap();
+    let store = cluster.open(4).await;
     leader.add_learner(4).await.unwrap();
-    leader.remove(hurt).await.unwrap();
+    leader.remove(corrupted).await.unwrap();
     while let Err(Error::Behind { .. }) = leader.promote(4).await {
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     assert_eq!(value(&store.linearizable_view(SPACE).await.unwrap(), "a"), "1");
     assert_same(&leader, &store).await;
-    group.end().await;
+    cluster.shutdown().await;
 }

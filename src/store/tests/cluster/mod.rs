@@ -1,7 +1,7 @@
-//! Several members in one process: the code of one member is the code of many.
+//! Tests of a multi-member cluster in one process.
 //!
-//! Why beside the simulation: here the real threads, disks and clocks run. The network is a table of
-//! handles; a cut member reaches nobody, and a test may hold back or lose what it likes.
+//! Unlike the simulation, these use real threads, disks and clocks. The network is a table of store
+//! handles, and a test can isolate members and delay or drop messages.
 
 mod consistency;
 mod corruption;
@@ -19,44 +19,44 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use crate::store::encoding::rows;
-use crate::store::raft::wire::Wire;
+use crate::store::raft::wire::PeerMessage;
 use crate::store::*;
 
 const SPACE: Keyspace = Keyspace::Kubernetes;
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Whether a message from one member to another arrives.
-type Filter = Box<dyn Fn(u64, u64, &Wire) -> bool + Send>;
+/// Returns whether a message from one member to another is delivered.
+type Filter = Box<dyn Fn(u64, u64, &PeerMessage) -> bool + Send>;
 
 #[derive(Default)]
 struct Network {
     members: Mutex<BTreeMap<u64, Store>>,
-    cut: Mutex<BTreeSet<u64>>,
+    isolated: Mutex<BTreeSet<u64>>,
     filter: Mutex<Option<Filter>>,
-    /// The length of each message so far.
+    /// The size of each message sent so far.
     lengths: Mutex<Vec<usize>>,
-    /// Messages to this member are kept back.
+    /// Messages to this member are held back.
     paused: Mutex<Option<u64>>,
     held: tokio::sync::watch::Sender<Vec<(u64, Vec<u8>)>>,
 }
 
-struct Wires {
+struct TestTransport {
     from: u64,
     network: Arc<Network>,
 }
 
-impl Transport for Wires {
+impl Transport for TestTransport {
     fn send(&self, to: u64, message: Vec<u8>) -> bool {
         let (from, network) = (self.from, &self.network);
-        let cut = network.cut.lock();
-        if cut.contains(&from) || cut.contains(&to) {
+        let isolated = network.isolated.lock();
+        if isolated.contains(&from) || isolated.contains(&to) {
             return false;
         }
-        drop(cut);
+        drop(isolated);
         let Some(target) = network.members.lock().get(&to).cloned() else { return false };
         network.lengths.lock().push(message.len());
         if let Some(arrives) = &*network.filter.lock()
-            && !arrives(from, to, &wire(&target, from, &message))
+            && !arrives(from, to, &decode(&target, from, &message))
         {
             return true;
         }
@@ -68,39 +68,40 @@ impl Transport for Wires {
     }
 }
 
-fn wire(to: &Store, from: u64, message: &[u8]) -> Wire {
-    Wire::decode(message, to.shared.mark, (from, to.member_id())).expect("a sound message")
+fn decode(to: &Store, from: u64, message: &[u8]) -> PeerMessage {
+    PeerMessage::decode(message, to.shared.cluster_tag, (from, to.member_id()))
+        .expect("a valid message")
 }
 
-struct Group {
+struct Cluster {
     network: Arc<Network>,
     dir: PathBuf,
     change: fn(&mut Config),
     tasks: Mutex<BTreeMap<u64, Tasks>>,
 }
 
-impl Group {
-    /// Voters 1, 2 and 3.
+impl Cluster {
+    /// Starts a cluster with voters 1, 2 and 3.
     async fn start(dir: &Path, change: fn(&mut Config)) -> Self {
         let (network, tasks) = (Arc::new(Network::default()), Mutex::default());
-        let group = Self { network, dir: dir.to_owned(), change, tasks };
+        let cluster = Self { network, dir: dir.to_owned(), change, tasks };
         for id in 1..=3 {
-            group.open(id).await;
+            cluster.open(id).await;
         }
-        group
+        cluster
     }
 
-    /// Starts a member, for the first time or again. One beyond the first three joins.
+    /// Starts or restarts a member. Members with an id above 3 join the existing cluster.
     async fn open(&self, id: u64) -> Store {
         let mut config = Config {
             node_id: id,
             cluster_id: "group".to_owned(),
             voters: vec![1, 2, 3],
             joining: id > 3,
-            transport: Some(Arc::new(Wires { from: id, network: self.network.clone() })),
+            transport: Some(Arc::new(TestTransport { from: id, network: self.network.clone() })),
             ballast_bytes: 0,
             tick: Duration::from_millis(20),
-            txn_timeout: PATIENCE,
+            txn_timeout: TIMEOUT,
             ..Config::new(self.dir.join(id.to_string()))
         };
         (self.change)(&mut config);
@@ -111,7 +112,7 @@ impl Group {
         store
     }
 
-    /// Ends a member in order.
+    /// Shuts a member down gracefully.
     async fn stop(&self, id: u64) {
         let tasks = self.tasks.lock().remove(&id).unwrap();
         tasks.shutdown().await;
@@ -123,7 +124,7 @@ impl Group {
         self.network.members.lock()[&id].clone()
     }
 
-    /// The first member of `among` that leads.
+    /// Waits until one of `among` is the leader.
     async fn leader(&self, among: &[u64]) -> (u64, Store) {
         let waits = among.iter().map(|id| {
             let (id, store) = (*id, self.member(*id));
@@ -133,18 +134,18 @@ impl Group {
             })
         });
         let found = futures::future::select_all(waits);
-        tokio::time::timeout(PATIENCE, found).await.expect("a leader").0
+        tokio::time::timeout(TIMEOUT, found).await.expect("a leader").0
     }
 
-    fn lose(&self, arrives: impl Fn(u64, u64, &Wire) -> bool + Send + 'static) {
+    fn set_filter(&self, arrives: impl Fn(u64, u64, &PeerMessage) -> bool + Send + 'static) {
         *self.network.filter.lock() = Some(Box::new(arrives));
     }
 
-    fn lose_nothing(&self) {
+    fn clear_filter(&self) {
         *self.network.filter.lock() = None;
     }
 
-    async fn end(self) {
+    async fn shutdown(self) {
         let tasks = std::mem::take(&mut *self.tasks.lock());
         let all = tasks.values().map(Tasks::shutdown);
         futures::future::join_all(all).await;
@@ -172,10 +173,10 @@ async fn eventually(what: &str, holds: impl Fn() -> bool) {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    tokio::time::timeout(PATIENCE, wait).await.expect(what);
+    tokio::time::timeout(TIMEOUT, wait).await.expect(what);
 }
 
-/// Every row of a state.
+/// Returns all rows of a state.
 fn bytes(state: &machine::State) -> Vec<(Vec<u8>, Vec<u8>)> {
     let mut all = Vec::new();
     rows::all(state, |row| {
@@ -186,7 +187,7 @@ fn bytes(state: &machine::State) -> Vec<(Vec<u8>, Vec<u8>)> {
     all
 }
 
-/// Waits until both stand at the same entry, and compares them.
+/// Waits until both stores have applied the same index, then compares their rows.
 async fn assert_same(left: &Store, right: &Store) {
     loop {
         let (one, two) = (left.shared.state.load_full(), right.shared.state.load_full());
@@ -199,6 +200,6 @@ async fn assert_same(left: &Store, right: &Store) {
         let behind = if one.index < two.index { left } else { right };
         let mut applied = behind.shared.applied.subscribe();
         let reached = applied.wait_for(|applied| *applied >= one.index.max(two.index));
-        tokio::time::timeout(PATIENCE, reached).await.expect("catches up").unwrap();
+        tokio::time::timeout(TIMEOUT, reached).await.expect("catches up").unwrap();
     }
 }

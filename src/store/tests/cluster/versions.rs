@@ -9,10 +9,10 @@ use crate::store::encoding::rows::{Row, Table};
 const NEXT: u32 = SUPPORTED + 1;
 
 /// Makes a running member act as a release that supports `version`, until it is restarted.
-fn run_release(group: &Group, id: u64, version: u32) {
-    let store = group.member(id);
+fn run_release(cluster: &Cluster, id: u64, version: u32) {
+    let store = cluster.member(id);
     store.shared.supported_version.store(version, Ordering::Relaxed);
-    store.spawn_version_reporter(&group.tasks.lock()[&id]);
+    store.spawn_version_reporter(&cluster.tasks.lock()[&id]);
 }
 
 async fn raise(store: &Store, timeout: Duration) -> u32 {
@@ -30,11 +30,11 @@ fn files(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     paths.flat_map(read).collect()
 }
 
-async fn assert_refused(group: &Group, id: u64) {
+async fn assert_unsupported(cluster: &Cluster, id: u64) {
     let config = Config {
         node_id: id,
-        transport: Some(Arc::new(Wires { from: id, network: group.network.clone() })),
-        ..Config::new(group.dir.join(id.to_string()))
+        transport: Some(Arc::new(TestTransport { from: id, network: cluster.network.clone() })),
+        ..Config::new(cluster.dir.join(id.to_string()))
     };
     let error = Store::open(config, &Tasks::new()).await.err();
     assert!(matches!(error, Some(Error::UnsupportedVersion(_))), "{error:?}");
@@ -43,95 +43,95 @@ async fn assert_refused(group: &Group, id: u64) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_version_rises_only_with_every_member_and_then_prevents_rollback() {
     let dir = tempfile::tempdir().unwrap();
-    let group = Group::start(dir.path(), |_| {}).await;
-    let store = group.member(1);
+    let cluster = Cluster::start(dir.path(), |_| {}).await;
+    let store = cluster.member(1);
     for (id, version) in [(1, NEXT), (2, SUPPORTED), (3, NEXT)] {
-        run_release(&group, id, version);
+        run_release(&cluster, id, version);
     }
-    assert_eq!(raise(&store, PATIENCE).await, SUPPORTED);
+    assert_eq!(raise(&store, TIMEOUT).await, SUPPORTED);
 
     // Member 3 goes back to a release that never reports: its earlier report must not count.
-    group.stop(3).await;
-    group.open(3).await;
-    group.member(2).shared.supported_version.store(NEXT, Ordering::Relaxed);
+    cluster.stop(3).await;
+    cluster.open(3).await;
+    cluster.member(2).shared.supported_version.store(NEXT, Ordering::Relaxed);
     assert_eq!(raise(&store, Duration::from_millis(300)).await, SUPPORTED);
     assert!(store.require_version(NEXT).is_err());
     assert_eq!(store.admit_version(SUPPORTED), Ok(()));
 
-    run_release(&group, 3, NEXT);
-    assert_eq!(raise(&store, PATIENCE).await, NEXT);
+    run_release(&cluster, 3, NEXT);
+    assert_eq!(raise(&store, TIMEOUT).await, NEXT);
     assert!(store.require_version(NEXT).is_ok());
     assert!(store.admit_version(SUPPORTED).is_err());
-    let backup = store.export().part(usize::MAX).unwrap().unwrap();
-    assert!(matches!(Import::default().part(&backup), Err(Error::UnsupportedVersion(_))));
+    let backup = store.export().next_chunk(usize::MAX).unwrap().unwrap();
+    assert!(matches!(Import::default().add_chunk(&backup), Err(Error::UnsupportedVersion(_))));
 
     let revision = store.view(Keyspace::Internal).revision();
-    group.member(3).wait_applied(Keyspace::Internal, revision, PATIENCE).await.unwrap();
-    group.stop(3).await;
+    cluster.member(3).wait_applied(Keyspace::Internal, revision, TIMEOUT).await.unwrap();
+    cluster.stop(3).await;
     let third = dir.path().join("3");
     let before = files(&third);
-    assert_refused(&group, 3).await;
-    assert!(matches!(recover_alone(&third), Err(Error::UnsupportedVersion(_))));
-    assert!(matches!(set_aside(&third), Err(Error::UnsupportedVersion(_))));
+    assert_unsupported(&cluster, 3).await;
+    assert!(matches!(force_new_cluster(&third), Err(Error::UnsupportedVersion(_))));
+    assert!(matches!(quarantine(&third), Err(Error::UnsupportedVersion(_))));
     assert!(files(&third) == before, "the directory was changed");
     std::fs::remove_file(third.join(MARKER)).unwrap();
-    assert_refused(&group, 3).await;
-    group.end().await;
+    assert_unsupported(&cluster, 3).await;
+    cluster.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_older_member_stops_at_a_newer_log_entry_or_snapshot() {
     let dir = tempfile::tempdir().unwrap();
-    let group = Group::start(dir.path(), |_| {}).await;
-    let store = group.member(1);
+    let cluster = Cluster::start(dir.path(), |_| {}).await;
+    let store = cluster.member(1);
     store.add_learner(4).await.unwrap();
-    let by_log = group.open(4).await;
+    let by_log = cluster.open(4).await;
     by_log.watch_members().wait_for(|members| members.contains(4)).await.unwrap();
-    (1..=3).for_each(|id| run_release(&group, id, NEXT));
+    (1..=3).for_each(|id| run_release(&cluster, id, NEXT));
     let raise = Op::put(version::CLUSTER_KEY, NEXT.to_string());
     store.txn(Txn::new(Keyspace::Internal).then(raise)).await.unwrap();
     store.add_learner(5).await.unwrap();
-    let by_snapshot = group.open(5).await;
+    let by_snapshot = cluster.open(5).await;
     for member in [by_log, by_snapshot] {
-        let tasks = group.tasks.lock().remove(&member.member_id()).unwrap();
-        tokio::time::timeout(PATIENCE, tasks.stop_token().cancelled()).await.unwrap();
+        let tasks = cluster.tasks.lock().remove(&member.member_id()).unwrap();
+        tokio::time::timeout(TIMEOUT, tasks.stop_token().cancelled()).await.unwrap();
         tasks.shutdown().await;
         assert!(tasks.failure().unwrap().contains("written by a newer release"));
         assert_eq!(member.cluster_version(), SUPPORTED);
     }
-    group.end().await;
+    cluster.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_row_of_an_unknown_format_does_not_make_a_member_discard_its_state() {
     let dir = tempfile::tempdir().unwrap();
-    let group = Group::start(dir.path(), |_| {}).await;
-    group.member(3).txn(Txn::new(SPACE).then(Op::put("a", "b"))).await.unwrap();
-    group.stop(3).await;
+    let cluster = Cluster::start(dir.path(), |_| {}).await;
+    cluster.member(3).txn(Txn::new(SPACE).then(Op::put("a", "b"))).await.unwrap();
+    cluster.stop(3).await;
     let write = |row| {
         let (disk, mut batch) = (Disk::open(&dir.path().join("3")).unwrap(), Batch::default());
         disk.add(&mut batch, row);
         disk.write_state(batch).unwrap();
         disk.flush_state().unwrap();
     };
-    let envelope = [&[9, 0][..], &crc32fast::hash(&[9, 0]).to_le_bytes()].concat();
+    let unknown_format = [&[9, 0][..], &crc32fast::hash(&[9, 0]).to_le_bytes()].concat();
     for (table, key, value) in [
-        (Table::State, b"\x01new".to_vec(), envelope),
-        (Table::State, b"\x09new".to_vec(), codec::seal(|_| {})),
-        (Table::Meta, b"new".to_vec(), codec::seal(|_| {})),
-        (Table::Meta, b"l12345678".to_vec(), codec::seal(|lease| lease.numbers(&[1, 2, 3]))),
+        (Table::State, b"\x01new".to_vec(), unknown_format),
+        (Table::State, b"\x09new".to_vec(), codec::envelope(|_| {})),
+        (Table::Meta, b"new".to_vec(), codec::envelope(|_| {})),
+        (Table::Meta, b"l12345678".to_vec(), codec::envelope(|lease| lease.numbers(&[1, 2, 3]))),
     ] {
         write(Row::Put(table, key.clone(), value));
-        assert_refused(&group, 3).await;
+        assert_unsupported(&cluster, 3).await;
         write(Row::Delete(table, key));
     }
-    group.network.cut.lock().insert(3);
-    assert_eq!(group.open(3).await.view(SPACE).get(b"a").unwrap().value, "b");
-    group.end().await;
+    cluster.network.isolated.lock().insert(3);
+    assert_eq!(cluster.open(3).await.view(SPACE).get(b"a").unwrap().value, "b");
+    cluster.shutdown().await;
 }
 
 #[test]
-fn unknown_commands_are_told_from_truncated_ones() {
+fn unknown_commands_are_distinguished_from_truncated_ones() {
     for newer in [&[2, 0, 0][..], &[1, 0, 1, 1, 0, 0, 0, 1, 99], &[1, 0, 1, 1, 0, 0, 1, 99]] {
         assert!(matches!(command::decode(newer), Err(Error::UnsupportedVersion(_))), "{newer:?}");
     }
