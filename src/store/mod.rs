@@ -105,7 +105,7 @@ pub use self::{
     force_new_cluster as recover_alone, last_flushed_position as look_without_log,
     last_log_position as look_alone, quarantine as set_aside,
 };
-use raft::wire::PeerMessage;
+use raft::wire::{MessageError, PeerMessage};
 use raft::{Input, Proposal};
 use shared::{Shared, Waiter};
 use state::machine::{self, State};
@@ -280,9 +280,14 @@ impl Store {
     /// Delivers a message sent by a peer's [`Transport`]. `from` is the authenticated id of the peer.
     /// Rejects a message from another cluster, for another member, or with a different sender id.
     pub fn deliver(&self, from: u64, message: &[u8]) -> Result<(), Error> {
+        Ok(self.receive(from, message)?)
+    }
+
+    /// Like [`Self::deliver`], with an error that distinguishes the reasons for a rejection.
+    fn receive(&self, from: u64, message: &[u8]) -> Result<(), MessageError> {
         let wire =
             PeerMessage::decode(message, self.shared.cluster_tag, (from, self.shared.member))?;
-        self.inputs.send(Input::Message(from, wire)).map_err(|_| Error::Closed)
+        self.inputs.send(Input::Message(from, wire)).map_err(|_| Error::Closed.into())
     }
 
     /// Reports that a member's process has exited, as observed from its machine. If it was the leader, a

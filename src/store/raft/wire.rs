@@ -73,6 +73,29 @@ pub(in crate::store) enum PeerMessage {
     Fragment { message: u64, number: usize, count: usize, bytes: Vec<u8> },
 }
 
+/// Why a peer's message was not delivered.
+#[derive(Debug, thiserror::Error)]
+pub(in crate::store) enum MessageError {
+    #[error("member {from} belongs to another cluster")]
+    WrongCluster { from: u64 },
+    #[error("member {from} sent a message for member {recipient} to member {to}")]
+    WrongRecipient { from: u64, recipient: u64, to: u64 },
+    #[error("member {from} sent a message with the sender id {claimed}")]
+    WrongSender { from: u64, claimed: u64 },
+    /// The message is malformed, or the store has stopped.
+    #[error(transparent)]
+    Store(#[from] Error),
+}
+
+impl From<MessageError> for Error {
+    fn from(error: MessageError) -> Self {
+        match error {
+            MessageError::Store(error) => error,
+            misdirected => Error::Invalid(misdirected.to_string()),
+        }
+    }
+}
+
 /// Returns the tag that identifies the cluster in each message.
 pub(in crate::store) fn cluster_tag(cluster_id: &str) -> [u8; 8] {
     let mut cluster_tag = [0; 8];
@@ -159,17 +182,15 @@ impl PeerMessage {
         bytes: &[u8],
         cluster_tag: [u8; 8],
         (from, to): (u64, u64),
-    ) -> Result<Self, Error> {
+    ) -> Result<Self, MessageError> {
         let mut reader = Reader(bytes);
         let kind = reader.byte()?;
         if reader.take(cluster_tag.len())? != cluster_tag {
-            return Err(Error::Invalid(format!("a message of member {from} of another cluster")));
+            return Err(MessageError::WrongCluster { from });
         }
         let recipient = reader.number()?;
         if recipient != to {
-            return Err(Error::Invalid(format!(
-                "member {from} sent a message for {recipient} to {to}"
-            )));
+            return Err(MessageError::WrongRecipient { from, recipient, to });
         }
         let decoded = Self::read(kind, &mut reader)?;
         let claimed = match &decoded {
@@ -178,7 +199,7 @@ impl PeerMessage {
             _ => from,
         };
         if claimed != from {
-            return Err(Error::Invalid(format!("member {from} spoke for member {claimed}")));
+            return Err(MessageError::WrongSender { from, claimed });
         }
         Ok(decoded)
     }
@@ -401,7 +422,8 @@ mod tests {
 
     #[test]
     fn messages_round_trip_and_truncated_ones_do_not_panic() {
-        for message in every_kind() { let bytes = message.encode(TAG, 4);
+        for message in every_kind() {
+            let bytes = message.encode(TAG, 4);
             assert_eq!(PeerMessage::decode(&bytes, TAG, (3, 4)).unwrap(), message);
             for length in 0..bytes.len() {
                 let _ = PeerMessage::decode(&bytes[..length], TAG, (3, 4));
@@ -413,7 +435,8 @@ mod tests {
     fn wrong_cluster_recipient_or_sender_is_rejected() {
         let bytes = every_kind()[0].encode(TAG, 4);
         let rejected = |cluster_tag, route| {
-            matches!(PeerMessage::decode(&bytes, cluster_tag, route), Err(Error::Invalid(_)))
+            let decoded = PeerMessage::decode(&bytes, cluster_tag, route);
+            matches!(decoded.map_err(Error::from), Err(Error::Invalid(_)))
         };
         assert!(rejected(*b"cluster2", (3, 4)));
         assert!(rejected(TAG, (3, 5)));

@@ -20,6 +20,7 @@ use rand::rngs::StdRng;
 use super::member::{Member, Process};
 use super::oracle::Oracle;
 use crate::store::error::Error;
+use crate::store::raft::wire::MessageError;
 use crate::store::{Config, Store};
 
 /// The Raft tick interval.
@@ -575,11 +576,11 @@ impl World {
             return;
         }
         if let Some(store) = self.store(to) {
-            match store.deliver(from, message) {
+            match store.receive(from, message) {
                 Ok(()) => {}
                 // raft-rs forwards a read that reached a former leader with the original sender's id. The
                 // store rejects that, and the original sender retries.
-                Err(Error::Invalid(reason)) if reason.contains(" spoke for ") => {}
+                Err(MessageError::WrongSender { .. }) => {}
                 Err(error) => panic!("member {to} rejected a message from {from}: {error}"),
             }
         }
