@@ -3,7 +3,7 @@
 //! The API server maps each variant to one Status (410, 504, insufficient storage, 503). The variants let
 //! a caller distinguish "nothing was changed" from "the outcome is unknown".
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 /// An error returned by the store.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -104,8 +104,57 @@ pub enum Error {
 }
 
 impl Error {
-    /// For a tag that this release does not know, in data whose checksum is correct.
+    /// Returns the error for a tag that this release does not know, in data with a valid checksum.
     pub(super) fn unknown_tag(what: &str, tag: u8) -> Self {
         Self::UnsupportedVersion(format!("{what} {tag}"))
+    }
+
+    /// Returns an [`Error::Disk`] for a failed `operation` on `path`.
+    pub(super) fn disk(operation: &str, path: &Path, source: &Source) -> Self {
+        Self::Disk(describe_failure(operation, path, source))
+    }
+
+    /// Returns an [`Error::Corrupt`] for an `operation` that failed because the data at `path` is corrupt.
+    pub(super) fn corrupt(operation: &str, path: &Path, source: &Source) -> Self {
+        Self::Corrupt(describe_failure(operation, path, source))
+    }
+}
+
+type Source = dyn std::error::Error + 'static;
+
+/// Formats the whole chain of causes, because [`Error`] is `Clone` and cannot store its source.
+fn describe_failure(operation: &str, path: &Path, source: &Source) -> String {
+    let causes: Vec<String> = anyhow::Chain::new(source).map(ToString::to_string).collect();
+    format!("failed to {operation} {}: {}", path.display(), causes.join(": "))
+}
+
+/// Converts I/O errors to [`Error::Disk`].
+pub(super) trait IoContext<T> {
+    /// Adds the failed `operation` (a verb, such as "create") and the `path` that it was applied to.
+    fn io_context(self, operation: &str, path: &Path) -> Result<T, Error>;
+}
+
+impl<T, E: std::error::Error + 'static> IoContext<T> for Result<T, E> {
+    fn io_context(self, operation: &str, path: &Path) -> Result<T, Error> {
+        self.map_err(|source| Error::disk(operation, path, &source))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[derive(Debug, thiserror::Error)]
+    #[error("write failed")]
+    struct WriteError(#[source] std::io::Error);
+
+    #[test]
+    fn disk_error_includes_operation_path_and_all_causes() {
+        let source = WriteError(std::io::Error::other("no space left"));
+        let error = Err::<(), _>(source).io_context("create", Path::new("/data/keys")).unwrap_err();
+        assert_eq!(
+            error.to_string(),
+            "store I/O error: failed to create /data/keys: write failed: no space left"
+        );
     }
 }

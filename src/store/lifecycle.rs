@@ -19,7 +19,7 @@ use super::config::Config;
 use super::disk::deferred_writes::DeferredWrites;
 use super::disk::{Batch, Disk};
 use super::encoding::rows;
-use super::error::Error;
+use super::error::{Error, IoContext};
 use super::raft::node::{Node, NodeArgs};
 use super::raft::storage::{
     INITIAL_POSITION, Identity, LogStore, add_identity, add_log_start, add_members,
@@ -99,7 +99,9 @@ fn spawn_thread(
         Err(_) => tasks.fail(format!("{label}: panicked")),
     };
     let builder = std::thread::Builder::new().name(name.to_owned());
-    builder.spawn(run).map_err(|error| Error::Disk(format!("thread {name}: {error}")))
+    builder
+        .spawn(run)
+        .map_err(|error| Error::Disk(format!("failed to spawn thread {name}: {error}")))
 }
 
 /// The arguments of the Raft thread.
@@ -191,11 +193,10 @@ fn create_and_lock(config: &Config) -> Result<File, Error> {
     if config.node_id == 0 {
         return Err(Error::Invalid("the member id must not be 0".to_owned()));
     }
-    let failed = |error: std::io::Error| Error::Disk(format!("{}: {error}", config.dir.display()));
-    std::fs::create_dir_all(&config.dir).map_err(failed)?;
+    std::fs::create_dir_all(&config.dir).io_context("create", &config.dir)?;
     // Sync the parent too, so that the directory entry survives a power loss.
     for dir in config.dir.ancestors().take(2).filter(|dir| !dir.as_os_str().is_empty()) {
-        File::open(dir).and_then(|dir| dir.sync_all()).map_err(failed)?;
+        File::open(dir).and_then(|dir| dir.sync_all()).io_context("sync", dir)?;
     }
     lock(&config.dir)
 }
@@ -251,7 +252,9 @@ impl HelperThreads for OsThreads {
     fn start(&self, name: &str, job: Box<dyn FnOnce() + Send>) -> Result<(), Error> {
         let builder = std::thread::Builder::new().name(name.to_owned());
         let started = builder.spawn(job);
-        started.map(|_| ()).map_err(|error| Error::Disk(format!("thread {name}: {error}")))
+        started
+            .map(|_| ())
+            .map_err(|error| Error::Disk(format!("failed to spawn thread {name}: {error}")))
     }
 
     fn wait(&self, done: &Receiver<()>) -> Result<(), Error> {
@@ -272,20 +275,20 @@ impl Drop for CloseGuard {
 }
 
 pub(super) fn lock(dir: &Path) -> Result<File, Error> {
-    let failed = |error: std::io::Error| Error::Disk(format!("{}: {error}", dir.display()));
-    if let Some(what) = format::unsupported(dir).map_err(failed)? {
+    if let Some(what) = format::unsupported(dir).io_context("read the format marker in", dir)? {
         return Err(Error::UnsupportedVersion(what));
     }
+    let path = dir.join(LOCK_FILE);
     let file = File::options()
         .create(true)
         .truncate(false)
         .write(true)
-        .open(dir.join(LOCK_FILE))
-        .map_err(failed)?;
+        .open(&path)
+        .io_context("open", &path)?;
     match rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive) {
         Ok(()) => Ok(file),
         Err(rustix::io::Errno::WOULDBLOCK) => Err(Error::Locked(dir.to_owned())),
-        Err(error) => Err(failed(error.into())),
+        Err(error) => Err(Error::disk("lock", &path, &error)),
     }
 }
 

@@ -23,7 +23,7 @@ use rustix::io::Errno;
 
 use super::{Change, ScanVisitor};
 use crate::store::encoding::codec::{Reader, Writer};
-use crate::store::error::Error;
+use crate::store::error::{Error, IoContext};
 
 /// The size at which a new segment is started. A single record may be larger.
 const SEGMENT_BYTES: u64 = 2 * 1024 * 1024;
@@ -206,8 +206,8 @@ fn records(bytes: &[u8]) -> Vec<Record> {
 impl Journal {
     /// Opens or creates the directory and replays its segments.
     pub(super) fn open(dir: &Path) -> Result<Self, Error> {
-        let failed = |error: io::Error| Error::Disk(format!("{}: {error}", dir.display()));
-        let files = fs::create_dir_all(dir).and_then(|()| fs::read_dir(dir)).map_err(failed)?;
+        fs::create_dir_all(dir).io_context("create", dir)?;
+        let files = fs::read_dir(dir).io_context("list", dir)?;
         let mut inner = Inner {
             dir: dir.to_owned(),
             segments: BTreeMap::new(),
@@ -225,15 +225,16 @@ impl Journal {
         };
         let mut found = ScanResult::default();
         for file in files {
-            let path = file.map_err(failed)?.path();
+            let path = file.io_context("list", dir)?.path();
             if path.extension().is_some_and(|extension| extension == EXTENSION) {
-                inner.scan_segment(Segment::open(path).map_err(failed)?, &mut found)?;
+                let segment = Segment::open(path.clone()).io_context("open", &path)?;
+                inner.scan_segment(segment, &mut found)?;
             }
         }
         inner.replay(found)?;
         // An earlier run may have created a file or the directory and crashed before syncing its name.
         for dir in dir.ancestors().take(2).filter(|dir| !dir.as_os_str().is_empty()) {
-            File::open(dir).and_then(|dir| dir.sync_all()).map_err(failed)?;
+            File::open(dir).and_then(|dir| dir.sync_all()).io_context("sync", dir)?;
         }
         let live = inner.segments.values().map(|segment| segment.live).sum::<u64>();
         let well_filled = 2 * live / SEGMENT_BYTES;
@@ -315,26 +316,26 @@ impl Journal {
 }
 
 impl Inner {
-    fn error(&self, error: &io::Error) -> Error {
-        Error::Disk(format!("{}: {error}", self.dir.display()))
+    fn write_error(&self, error: &io::Error) -> Error {
+        Error::disk("write the log in", &self.dir, error)
     }
 
     /// Converts a read error. EIO means an unreadable sector and counts as corruption.
     fn read_error(&self, error: &io::Error) -> Error {
         match Errno::from_io_error(error) {
-            Some(Errno::IO) => Error::Corrupt(format!("{}: {error}", self.dir.display())),
-            _ => self.error(error),
+            Some(Errno::IO) => Error::corrupt("read the log in", &self.dir, error),
+            _ => Error::disk("read the log in", &self.dir, error),
         }
     }
 
     /// Runs a write operation. After the first failure, all further writes fail.
     fn guarded<T>(&mut self, work: impl FnOnce(&mut Self) -> io::Result<T>) -> Result<T, Error> {
         if self.failed {
-            return Err(self.error(&io::Error::other("an earlier write failed")));
+            return Err(self.write_error(&io::Error::other("an earlier write failed")));
         }
         let done = work(self);
         self.failed = done.is_err();
-        done.map_err(|error| self.error(&error))
+        done.map_err(|error| self.write_error(&error))
     }
 
     /// Finds the records of a file's newest generation.

@@ -28,7 +28,7 @@ pub(super) use rocks::{JOURNAL_DIR, OLD_LOG_DIR, STATE_DIR};
 
 use super::encoding::rows::{Loader, POSITION_KEY, Row, Table, position_index};
 use super::encryption::keyring::{self, Keyring, RowCipher};
-use super::error::Error;
+use super::error::{Error, IoContext};
 use crate::stdx::format;
 
 const TABLES: [Table; 3] = [Table::State, Table::History, Table::Meta];
@@ -156,8 +156,7 @@ impl Disk {
     /// Prevents releases that do not support `version` from opening the directory.
     pub(super) fn mark_version(&self, version: u32) -> Result<(), Error> {
         let Some(dir) = &self.dir else { return Ok(()) };
-        format::mark(dir, version)
-            .map_err(|error| Error::Disk(format!("{}: {error}", dir.display())))
+        format::mark(dir, version).io_context("write the format marker in", dir)
     }
 
     /// Encrypts a value and adds its row to the batch.

@@ -14,7 +14,7 @@ use rocksdb::{
 use super::journal::{self, Journal};
 use super::{Batch, Change, Engine, Location, ScanVisitor, TABLES};
 use crate::store::encoding::rows::Table;
-use crate::store::error::Error;
+use crate::store::error::{Error, IoContext};
 
 /// The memtable size of one column family.
 const MEMTABLE_BYTES: usize = 8 * 1024 * 1024;
@@ -59,21 +59,24 @@ impl Changes {
     }
 }
 
-fn failed(error: rocksdb::Error) -> Error {
-    let damaged = error.kind() == ErrorKind::Corruption;
-    let text = error.into_string();
-    if damaged { Error::Corrupt(text) } else { Error::Disk(text) }
+/// Converts the error of an `operation` on the database at `path`.
+fn db_error(operation: &str, path: &Path, error: &rocksdb::Error) -> Error {
+    match error.kind() {
+        ErrorKind::Corruption => Error::corrupt(operation, path, error),
+        _ => Error::disk(operation, path, error),
+    }
 }
 
 /// Converts a read error. An unreadable sector counts as corruption. So does a missing file, whose name
 /// may have been corrupted.
-fn unread(error: rocksdb::Error) -> Error {
-    match failed(error) {
-        Error::Disk(text) if is_missing_data(&text) => Error::Corrupt(text),
-        other => other,
+fn read_error(operation: &str, path: &Path, error: &rocksdb::Error) -> Error {
+    match is_missing_data(error.as_ref()) {
+        true => Error::corrupt(operation, path, error),
+        false => db_error(operation, path, error),
     }
 }
 
+/// Inspects RocksDB's own message, because its errors do not expose the OS error code.
 fn is_missing_data(text: &str) -> bool {
     text.contains(READ_MARKER) && MISSING_DATA_ERRORS.iter().any(|error| text.contains(error))
 }
@@ -83,15 +86,6 @@ fn table_name(table: Table) -> &'static str {
         Table::State => "state",
         Table::History => "history",
         Table::Meta => "meta",
-    }
-}
-
-/// Returns whether a flush was started. `TryAgain` during a write stall is not an error.
-fn flush_started(flush: Result<(), rocksdb::Error>) -> Result<bool, Error> {
-    match flush {
-        Ok(()) => Ok(true),
-        Err(error) if error.kind() == ErrorKind::TryAgain => Ok(false),
-        Err(error) => Err(failed(error)),
     }
 }
 
@@ -138,7 +132,7 @@ fn open(
     DB::open_cf_descriptors(options, dir, families).map_err(|error| {
         let text = error.to_string();
         let locked = text.contains("lock hold by") || text.contains("While lock file");
-        if locked { Error::Locked(dir.to_owned()) } else { unread(error) }
+        if locked { Error::Locked(dir.to_owned()) } else { read_error("open", dir, &error) }
     })
 }
 
@@ -157,23 +151,22 @@ fn open_log(dir: &Path) -> Result<Journal, Error> {
 
 /// Migrates a legacy RocksDB log into the journal in one write, then deletes it.
 fn migrate_legacy_log(old: &Path, log: &Journal) -> Result<(), Error> {
-    let failed_file = |error: std::io::Error| Error::Disk(format!("{}: {error}", old.display()));
     // Without this file, the directory is only the remainder of an interrupted deletion.
     let current = old.join("CURRENT");
     if current.exists() {
         let database = open(old, &options(), Vec::new())?;
         let mut changes = journal::Changes::default();
         for row in database.iterator(IteratorMode::Start) {
-            let (key, value) = row.map_err(unread)?;
+            let (key, value) = row.map_err(|error| read_error("read", old, &error))?;
             changes.add(&Change::Put(&key, &value));
         }
         log.write(changes, true)?;
         drop(database);
         // The deletion must be durable before anything newer is written to the journal.
-        fs::remove_file(current).map_err(failed_file)?;
-        fs::File::open(old).and_then(|old| old.sync_all()).map_err(failed_file)?;
+        fs::remove_file(&current).io_context("remove", &current)?;
+        fs::File::open(old).and_then(|old| old.sync_all()).io_context("sync", old)?;
     }
-    if old.exists() { fs::remove_dir_all(old).map_err(failed_file) } else { Ok(()) }
+    if old.exists() { fs::remove_dir_all(old).io_context("remove", old) } else { Ok(()) }
 }
 
 impl Rocks {
@@ -207,7 +200,8 @@ impl Rocks {
 
     /// Drops a column family and its files, even if they are corrupt. The next open recreates it.
     pub(super) fn drop_table(mut self, table: Table) -> Result<(), Error> {
-        self.state.drop_cf(table_name(table)).map_err(failed)
+        let result = self.state.drop_cf(table_name(table));
+        result.map_err(|error| db_error("drop a column family of", self.state.path(), &error))
     }
 
     fn log(&self) -> Result<&Journal, Error> {
@@ -238,7 +232,8 @@ impl Engine for Rocks {
     fn write_state(&self, batch: Batch) -> Result<(), Error> {
         let mut options = WriteOptions::default();
         options.disable_wal(true);
-        self.state.write_opt(batch.rocks.0, &options).map_err(failed)
+        let result = self.state.write_opt(batch.rocks.0, &options);
+        result.map_err(|error| db_error("write to", self.state.path(), &error))
     }
 
     fn mark_log_synced(&self) -> Result<(), Error> {
@@ -252,22 +247,28 @@ impl Engine for Rocks {
     fn flushed_meta(&self, key: &[u8]) -> Result<Option<Vec<u8>>, Error> {
         let mut options = ReadOptions::default();
         options.set_read_tier(ReadTier::Persisted);
-        self.state.get_cf_opt(self.family(Table::Meta), key, &options).map_err(unread)
+        let result = self.state.get_cf_opt(self.family(Table::Meta), key, &options);
+        result.map_err(|error| read_error("read", self.state.path(), &error))
     }
 
     fn flush_state(&self, wait: bool) -> Result<bool, Error> {
         let mut options = FlushOptions::default();
         options.set_wait(wait);
         let [state, history, meta] = TABLES.map(|table| self.family(table));
-        let flush = self.state.flush_cfs_opt(&[&state, &history, &meta], &options);
-        if wait { flush.map(|()| true).map_err(failed) } else { flush_started(flush) }
+        match self.state.flush_cfs_opt(&[&state, &history, &meta], &options) {
+            Ok(()) => Ok(true),
+            // Writes are stalled behind earlier flushes.
+            Err(error) if !wait && error.kind() == ErrorKind::TryAgain => Ok(false),
+            Err(error) => Err(db_error("flush", self.state.path(), &error)),
+        }
     }
 
     fn scan(&self, location: Location, from: &[u8], row: ScanVisitor) -> Result<(), Error> {
         let Location::State(table) = location else { return self.log()?.scan(from, row) };
         let from = IteratorMode::From(from, Direction::Forward);
         for found in self.state.iterator_cf_opt(self.family(table), scan_options(), from) {
-            let (key, value) = found.map_err(unread)?;
+            let (key, value) =
+                found.map_err(|error| read_error("read", self.state.path(), &error))?;
             if !row(&key, &value)? {
                 break;
             }
@@ -296,8 +297,8 @@ impl Engine for Rocks {
     }
 
     fn free_bytes(&self) -> Result<u64, Error> {
-        let found = rustix::fs::statvfs(&self.dir)
-            .map_err(|error| Error::Disk(format!("{}: {error}", self.dir.display())))?;
+        let found =
+            rustix::fs::statvfs(&self.dir).io_context("query the free space of", &self.dir)?;
         Ok(found.f_bavail.saturating_mul(found.f_frsize))
     }
 }

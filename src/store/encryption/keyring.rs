@@ -21,7 +21,7 @@ use sha2::{Digest, Sha256};
 use crate::stdx::seal::{self, SALT_BYTES, Salt, Secret};
 use crate::stdx::{files, ids};
 use crate::store::encoding::codec::FORMAT_ENCRYPTED;
-use crate::store::error::Error;
+use crate::store::error::{Error, IoContext};
 
 const KEYS_FILE: &str = "keys";
 /// The comment at the top of the key file.
@@ -173,8 +173,7 @@ impl Keys {
     }
 
     fn write(&self, path: &Path) -> Result<(), Error> {
-        let written = files::replace(path, self.to_text().as_bytes());
-        written.map_err(|error| Error::Disk(format!("{}: {error}", path.display())))
+        files::replace(path, self.to_text().as_bytes()).io_context("write", path)
     }
 
     fn describe(&self) -> Encryption {

@@ -69,7 +69,8 @@ impl Store {
 async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, Error> + Send + 'static,
 ) -> Result<T, Error> {
-    tokio::task::spawn_blocking(work).await.map_err(|error| Error::Disk(error.to_string()))?
+    let result = tokio::task::spawn_blocking(work).await;
+    result.map_err(|error| Error::Disk(format!("encryption task failed: {error}")))?
 }
 
 /// Starts the task that re-encrypts rows after a key rotation.

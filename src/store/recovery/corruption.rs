@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use crate::store::config::Config;
 use crate::store::disk::{Batch, Disk, JOURNAL_DIR, OLD_LOG_DIR, STATE_DIR};
 use crate::store::encoding::rows::{self, Loader};
-use crate::store::error::Error;
+use crate::store::error::{Error, IoContext};
 use crate::store::raft::storage::{
     add_snapshot_request, awaits_snapshot, read_identity, stored_members,
 };
@@ -37,9 +37,8 @@ pub(crate) fn open(config: &Config) -> Result<Disk, Error> {
             false => open_without_history(dir).map_err(corrupt),
         };
     }
-    let failed = |error: std::io::Error| Error::Disk(format!("{}: {error}", dir.display()));
     let (state, target) = (dir.join(STATE_DIR), quarantine_path(dir)?);
-    fs::rename(&state, &target).map_err(failed)?;
+    fs::rename(&state, &target).io_context("quarantine", &state)?;
     let reopened = Disk::open(dir).and_then(|disk| match has_peers(config, &disk)? {
         true => Ok(disk),
         false => Err(Error::Corrupt(text.clone())),
@@ -47,9 +46,9 @@ pub(crate) fn open(config: &Config) -> Result<Disk, Error> {
     if reopened.is_err() {
         // The log is corrupt, or no peer has the state. Undo the move.
         if state.exists() {
-            fs::remove_dir_all(&state).map_err(failed)?;
+            fs::remove_dir_all(&state).io_context("remove", &state)?;
         }
-        fs::rename(&target, &state).map_err(failed)?;
+        fs::rename(&target, &state).io_context("move back", &target)?;
     }
     reopened.map_err(corrupt)
 }
@@ -57,8 +56,8 @@ pub(crate) fn open(config: &Config) -> Result<Disk, Error> {
 /// Quarantines the corrupt state and opens the directory without it. A snapshot must not be written to
 /// the same database, whose corrupt files would affect it.
 pub(crate) fn open_without_state(dir: &Path) -> Result<Disk, Error> {
-    let failed = |error: std::io::Error| Error::Disk(format!("{}: {error}", dir.display()));
-    fs::rename(dir.join(STATE_DIR), quarantine_path(dir)?).map_err(failed)?;
+    let state = dir.join(STATE_DIR);
+    fs::rename(&state, quarantine_path(dir)?).io_context("quarantine", &state)?;
     Disk::open(dir)
 }
 
@@ -142,7 +141,9 @@ fn has_peers(config: &Config, disk: &Disk) -> Result<bool, Error> {
 fn quarantine_path(dir: &Path) -> Result<PathBuf, Error> {
     let names = (1..u32::MAX).map(|number| dir.join(format!("damaged-{number}")));
     let free = names.into_iter().find(|name| !name.exists());
-    free.ok_or_else(|| Error::Disk(format!("{}: no free name", dir.display())))
+    free.ok_or_else(|| {
+        Error::Disk(format!("failed to find an unused quarantine name in {}", dir.display()))
+    })
 }
 
 /// Moves a store that cannot be opened into a subdirectory of `dir`, and returns its path. The master can
@@ -158,12 +159,12 @@ pub(crate) fn quarantine_log(dir: &Path) -> Result<(), Error> {
 }
 
 fn move_to_quarantine(dir: &Path, parts: &[&str]) -> Result<PathBuf, Error> {
-    let failed = |error: std::io::Error| Error::Disk(format!("{}: {error}", dir.display()));
     let target = quarantine_path(dir)?;
-    fs::create_dir(&target).map_err(failed)?;
+    fs::create_dir(&target).io_context("create", &target)?;
     for part in parts.iter().filter(|part| dir.join(part).exists()) {
-        fs::rename(dir.join(part), target.join(part)).map_err(failed)?;
+        let path = dir.join(part);
+        fs::rename(&path, target.join(part)).io_context("quarantine", &path)?;
     }
-    fs::File::open(dir).and_then(|dir| dir.sync_all()).map_err(failed)?;
+    fs::File::open(dir).and_then(|dir| dir.sync_all()).io_context("sync", dir)?;
     Ok(target)
 }
