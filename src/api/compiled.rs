@@ -10,7 +10,7 @@ use arc_swap::ArcSwap;
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use super::{data, storage};
+use super::{object_store, storage};
 use crate::object::Value;
 use crate::store::{KeyRange, View};
 
@@ -57,7 +57,7 @@ impl<T> Compiled<T> {
             let source = (entry.key.clone(), entry.mod_revision);
             items.push(match known.get(&source) {
                 Some(item) => Arc::clone(item),
-                None => Arc::new(compile(&data::decode(&entry.value).unwrap_or_default())),
+                None => Arc::new(compile(&object_store::decode(&entry.value).unwrap_or_default())),
             });
             sources.push(source);
         }

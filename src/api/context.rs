@@ -4,6 +4,9 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use super::body::Body;
+use super::query::Query;
+use super::router::Route;
 use crate::client::User;
 use crate::object::Gvr;
 
@@ -42,4 +45,20 @@ pub struct RequestContext {
     pub user_agent: String,
     /// The leadership in whose name it writes: over means refused. `None` for everybody else.
     pub term: Option<u64>,
+}
+
+/// A request on its way to a handler.
+pub struct Incoming {
+    /// Method, path and headers.
+    pub parts: http::request::Parts,
+    /// The body, not read yet.
+    pub body: Body,
+    /// The query.
+    pub query: Query,
+    /// What the path says.
+    pub route: Route,
+    /// Who, what, where.
+    pub attributes: Attributes,
+    /// The request.
+    pub context: RequestContext,
 }

@@ -13,12 +13,12 @@ use sha2::{Digest, Sha256};
 
 use super::aggregation::Snapshot;
 use super::body::{self, Reply};
-use super::chain::Incoming;
+use super::context::Incoming;
 use super::kind::{Kind, Subresource};
 use super::negotiate::{self, Format};
 use super::registry::Registry;
 use super::resources::Virtual;
-use super::server::Api;
+use super::state::Api;
 use crate::object::schema::encode;
 use crate::object::status::{Result, Status};
 use crate::object::{GroupVersion, Gvk, Value};
@@ -108,7 +108,8 @@ fn aggregated(
     version: &str,
 ) -> Reply {
     let documents = {
-        let mut made = api.discovery.made.lock();
+        let cache = api.extension::<Discovery>();
+        let mut made = cache.made.lock();
         let remote = Snapshot::of(api);
         match &*made {
             Some((of, with, documents)) if Arc::ptr_eq(of, registry) && with.is_same(&remote) => {

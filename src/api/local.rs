@@ -8,13 +8,13 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 
-use super::chain::authorize::authorize;
+use super::authorize::authorize;
 use super::context::{Attributes, RequestContext};
-use super::data;
 use super::handlers::{create, delete, deletecollection, get, list, patch, scale, update, watch};
 use super::kind::Subresource;
-use super::server::{Api, Call};
-use super::{body, chain::identity, custom, metrics, subresources, virtuals};
+use super::object_store;
+use super::state::{Api, Call};
+use super::{authn, body, custom, metrics, subresources, virtual_resources};
 use crate::client::{
     Client, DeleteOptions, List, ListOptions, PatchKind, Target, User, Watch, WriteOptions,
 };
@@ -34,7 +34,7 @@ pub struct LocalClient {
 impl LocalClient {
     /// Acts as `user`; `agent` names the component, also in managedFields.
     pub fn new(api: Arc<Api>, mut user: User, agent: impl Into<String>) -> Self {
-        identity::add_group(&mut user, identity::AUTHENTICATED);
+        authn::add_group(&mut user, authn::AUTHENTICATED);
         Self { api, user: Arc::new(user), agent: agent.into(), term: None }
     }
 
@@ -128,7 +128,7 @@ impl Client for LocalClient {
             return metrics::read(&self.api, &attributes, &context).await;
         }
         let call = self.call(target, "get", None).await?;
-        let object = data::decode(&get::get(&call, "").await?)?;
+        let object = object_store::decode(&get::get(&call, "").await?)?;
         if Self::is_scale(&call) { scale::of(&call, &object) } else { Ok(object) }
     }
 
@@ -158,7 +158,8 @@ impl Client for LocalClient {
             authorize(&self.api, &attributes).await?;
             let request = self.request();
             let dry_run = options.dry_run;
-            let made = virtuals::create(&self.api, &attributes, &request, body, dry_run).await;
+            let made =
+                virtual_resources::create(&self.api, &attributes, &request, body, dry_run).await;
             return made.map(|(_, value)| value);
         }
         let mut call = self.call(target, "create", None).await?;

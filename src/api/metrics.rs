@@ -14,14 +14,15 @@ use http_body_util::{BodyExt, Limited};
 use serde_json::json;
 
 use super::body::Reply;
-use super::chain::Incoming;
+pub use super::built_in::{METRICS_GROUP as GROUP, NODE_METRICS as NODES, POD_METRICS as PODS};
+use super::context::Incoming;
 use super::context::{Attributes, RequestContext};
-use super::data;
 use super::handlers::{encode, get, list};
 use super::negotiate::{self, Format, Shape, Wish};
+use super::object_store;
 use super::query::Query;
 use super::resources::Virtual;
-use super::server::{Api, Call};
+use super::state::{Api, Call};
 use super::table;
 use crate::client::ListOptions;
 use crate::client::node::{SharedNodeStreams, full_body};
@@ -29,8 +30,6 @@ use crate::object::quantity::Quantity;
 use crate::object::status::{Result, Status};
 use crate::object::{Gvk, Gvr, Value, meta, time};
 
-/// The API group.
-pub const GROUP: &str = "metrics.k8s.io";
 /// Nodes that are asked at the same time.
 const NODES_AT_ONCE: usize = 32;
 /// How long a node may take to answer; the figures of one that does not are left out.
@@ -40,19 +39,6 @@ const ANSWER_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// What a node is asked.
 const PATH: &str = "/stats/summary?only_cpu_and_memory=true";
 const FORMATS: &[Format] = &[Format::Json, Format::Yaml];
-
-/// The resources.
-pub const NODES: Virtual = Virtual {
-    gvk: (GROUP, "v1beta1", "NodeMetrics"),
-    resource: "nodes",
-    singular: "",
-    short_names: &[],
-    namespaced: false,
-    verbs: &["get", "list"],
-};
-/// The same of pods.
-pub const PODS: Virtual =
-    Virtual { gvk: (GROUP, "v1beta1", "PodMetrics"), resource: "pods", namespaced: true, ..NODES };
 
 /// Which of the two is asked for.
 fn served(attributes: &Attributes) -> Result<Virtual> {
@@ -162,7 +148,7 @@ pub async fn read(
     let call = call(api, attributes, context, &one)?;
     let object = match get::get(&call, "").await {
         Err(status) if status.is_not_found() => return Err(missing()),
-        found => data::decode(&found?)?,
+        found => object_store::decode(&found?)?,
     };
     measure(api, &one, vec![object]).await?.pop().ok_or_else(missing)
 }
@@ -181,7 +167,7 @@ pub async fn find(
         ..ListOptions::default()
     };
     let page = list::list(&call(api, attributes, context, &one)?, &selectors).await?;
-    let objects = page.items.iter().map(|bytes| data::decode(bytes));
+    let objects = page.items.iter().map(|bytes| object_store::decode(bytes));
     measure(api, &one, objects.collect::<Result<_>>()?).await
 }
 

@@ -17,13 +17,13 @@ use serde_json::json;
 use sha2::{Digest, Sha256};
 
 use super::body::{self, Reply};
-use super::chain::Incoming;
+use super::context::Incoming;
 use super::custom::openapi::{self as custom, Style};
 use super::kind::Subresource;
 use super::negotiate;
 use super::registry::Registry;
 use super::resources::Virtual;
-use super::server::Api;
+use super::state::Api;
 use crate::object::schema::encode::openapi_v2;
 use crate::object::schema::openapi::{self, Resource};
 use crate::object::status::{Result, Status};
@@ -54,7 +54,7 @@ struct Line {
 
 /// [`answer`] on a thread that may block.
 pub(super) async fn serve(api: Arc<Api>, incoming: Incoming) -> Result<Reply> {
-    let turn = api.openapi.working.clone().lock_owned().await;
+    let turn = api.extension::<OpenApi>().working.clone().lock_owned().await;
     let work = move || {
         let _turn = turn;
         answer(&api, &incoming).unwrap_or_else(|| Err(Status::no_such_path()))
@@ -226,7 +226,7 @@ fn with_resources<T>(lines: &[Line], make: impl FnOnce(&[Resource<'_>]) -> T) ->
 }
 
 fn make(api: &Api, registry: &Registry, name: &str) -> Value {
-    let release = super::server::version();
+    let release = super::server_info::version();
     let release = release["gitVersion"].as_str().unwrap_or("");
     if let Some(version) = version_of(name) {
         let lines = lines(api, registry, &version);
@@ -301,7 +301,8 @@ fn document(
 }
 
 fn zipped(api: &Api, registry: &Registry, name: &str, hash: &str) -> Result<Bytes> {
-    if let Some((_, bytes)) = api.openapi.made.lock().get(name).filter(|(of, _)| of == hash) {
+    let cache = api.extension::<OpenApi>();
+    if let Some((_, bytes)) = cache.made.lock().get(name).filter(|(of, _)| of == hash) {
         return Ok(bytes.clone());
     }
     let value = make(api, registry, name);
@@ -309,7 +310,7 @@ fn zipped(api: &Api, registry: &Registry, name: &str, hash: &str) -> Result<Byte
     let plain = if name == V2_PROTOBUF { openapi_v2(&value) } else { body::to_bytes(&value) };
     encoder.write_all(&plain).map_err(Status::internal)?;
     let bytes = Bytes::from(encoder.finish().map_err(Status::internal)?.into_boxed_slice());
-    let mut made = api.openapi.made.lock();
+    let mut made = cache.made.lock();
     let served = versions(api, registry);
     made.retain(|name, _| version_of(name).is_none_or(|version| served.contains(&version)));
     made.insert(name.to_owned(), (hash.to_owned(), bytes.clone()));

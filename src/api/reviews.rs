@@ -14,7 +14,7 @@ use super::authn::review::{self_subject_review, token_review};
 use super::authn::service_account::ServiceAccounts;
 use super::authz::{Authorization, review};
 use super::hooks::{Asked, CreateOnly, PostOnly};
-use super::server::Document;
+use super::state::Document;
 use crate::object::status::Result;
 use crate::object::{Gvk, Value, meta};
 

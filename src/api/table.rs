@@ -6,8 +6,8 @@ use bytes::Bytes;
 use jiff::Timestamp;
 use serde_json::json;
 
-use super::data;
 use super::kind::Kind;
+use super::object_store;
 use crate::object::status::{Result, Status};
 use crate::object::{Value, meta};
 
@@ -98,7 +98,7 @@ pub fn table(
     with_columns: bool,
 ) -> Result<Value> {
     let rows = objects.iter().map(|bytes| {
-        let object = data::decode(bytes)?;
+        let object = object_store::decode(bytes)?;
         Ok(row(kind, object, include, version, now))
     });
     let rows: Vec<Value> = rows.collect::<Result<_>>()?;

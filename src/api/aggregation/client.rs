@@ -12,13 +12,13 @@ use tokio_util::codec::{FramedRead, LinesCodec};
 use tokio_util::io::StreamReader;
 
 use super::{ApiService, proxy};
+use crate::api::authorize::authorize;
 use crate::api::backend::RESPONSE_BYTES_MAX;
 use crate::api::body::{self, Body};
-use crate::api::chain::authorize::authorize;
 use crate::api::context::Attributes;
-use crate::api::data;
 use crate::api::local::LocalClient;
-use crate::api::server::Api;
+use crate::api::object_store;
+use crate::api::state::Api;
 use crate::client::http::{delete_body, event, failure, list_path, object_path, write_path};
 use crate::client::{
     Client, DeleteOptions, List, ListOptions, PatchKind, Target, Watch, WriteOptions,
@@ -83,7 +83,7 @@ impl Remote<'_> {
     async fn call(&self, method: Method, path: String, content: Content) -> Result<Value> {
         let exchange = Box::pin(async {
             let body = self.open(method, path, content).await?;
-            data::decode(&body::read(body, RESPONSE_BYTES_MAX).await?)
+            object_store::decode(&body::read(body, RESPONSE_BYTES_MAX).await?)
         });
         tokio::time::timeout(TIMEOUT, exchange).await.map_err(|_| self.timed_out())?
     }
@@ -203,7 +203,7 @@ impl Client for RoutingClient {
             other => return other.map(drop),
         }
         for item in self.list(target, which).await?.items {
-            let object = data::decode(&item)?;
+            let object = object_store::decode(&item)?;
             let one = Target::object(&target.gvr, meta::namespace(&object), meta::name(&object));
             match self.delete(&one, options).await {
                 Err(status) if !status.is_not_found() => return Err(status),

@@ -8,12 +8,13 @@ use http::StatusCode;
 use serde::Deserialize;
 use serde_json::json;
 
-use super::local::{CUSTOM_PRIORITY, built_in_priority};
-use super::{ApiService, OPENAPI};
+use super::local::CUSTOM_PRIORITY;
+use super::{Aggregator, ApiService, OPENAPI};
 use crate::api::backend;
 use crate::api::body::{self, Reply};
+use crate::api::built_in::built_in_priority;
 use crate::api::registry::version_rank;
-use crate::api::server::Api;
+use crate::api::state::Api;
 use crate::object::status::{Result, Status};
 use crate::object::{GroupVersion, Gvr, Value};
 
@@ -59,7 +60,10 @@ pub(crate) struct Snapshot {
 impl Snapshot {
     /// The current state.
     pub(crate) fn of(api: &Api) -> Self {
-        Self { services: super::services(api), discovered: api.aggregator.discovered.load_full() }
+        Self {
+            services: super::services(api),
+            discovered: api.extension::<Aggregator>().discovered.load_full(),
+        }
     }
 
     /// Whether nothing has changed between the two.
@@ -132,7 +136,7 @@ impl Snapshot {
     }
 
     /// Adds the backends' documents to this server's response to `/openapi/v3`.
-    pub(super) async fn merge_openapi_index(&self, reply: Reply) -> Result<Reply> {
+    pub(crate) async fn merge_openapi_index(&self, reply: Reply) -> Result<Reply> {
         if reply.status() != StatusCode::OK || self.remote().count() == 0 {
             return Ok(reply);
         }

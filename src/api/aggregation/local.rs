@@ -11,9 +11,10 @@ use serde_json::json;
 
 use super::{ApiService, GROUP, RESOURCE, name_of};
 use crate::api::bootstrap::apiserver_user;
+use crate::api::built_in::{built_in_priority, local_condition};
 use crate::api::local::LocalClient;
-use crate::api::server::Api;
-use crate::api::{custom, data, metrics, storage};
+use crate::api::state::Api;
+use crate::api::{custom, metrics, object_store, storage};
 use crate::client::{Client, DeleteOptions, Target, WriteOptions};
 use crate::object::status::Result;
 use crate::object::{GroupVersion, Gvr, Value, meta, time};
@@ -24,45 +25,6 @@ pub(super) const AUTOMANAGED: &str = "kube-aggregator.kubernetes.io/automanaged"
 pub(super) const CUSTOM_PRIORITY: (i64, i64) = (1000, 100);
 /// APIServices that are created at the same time; they share the store's commits.
 const CONCURRENT_WRITES_MAX: usize = 32;
-
-/// The group and version priority of a built-in API; `None` for any other.
-pub(crate) fn built_in_priority(group: &str, version: &str) -> Option<(i64, i64)> {
-    Some(match (group, version) {
-        ("", _) => (18000, 1),
-        (GROUP, "v1") => (18000, 15),
-        ("apps", "v1") => (17800, 15),
-        ("events.k8s.io", "v1") => (17750, 15),
-        ("authentication.k8s.io", "v1") => (17700, 15),
-        ("authorization.k8s.io", "v1") => (17600, 15),
-        ("autoscaling", "v1") => (17500, 15),
-        ("autoscaling", "v2") => (17500, 30),
-        ("batch", "v1") => (17400, 15),
-        ("certificates.k8s.io", "v1") => (17300, 15),
-        ("networking.k8s.io", "v1") => (17200, 15),
-        ("policy", "v1") => (17100, 15),
-        ("rbac.authorization.k8s.io", "v1") => (17000, 15),
-        ("storage.k8s.io", "v1") => (16800, 15),
-        ("admissionregistration.k8s.io" | "apiextensions.k8s.io", "v1") => (16700, 15),
-        ("scheduling.k8s.io", "v1") => (16600, 15),
-        ("coordination.k8s.io", "v1") => (16500, 15),
-        ("node.k8s.io", "v1") => (16300, 15),
-        ("discovery.k8s.io", "v1") => (16200, 15),
-        ("resource.k8s.io", "v1") => (16200, 21),
-        ("flowcontrol.apiserver.k8s.io", "v1") => (16100, 21),
-        _ => return None,
-    })
-}
-
-/// An Available condition without its time.
-pub(super) fn condition(available: bool, reason: &str, message: &str) -> Value {
-    json!({"type": "Available", "status": if available { "True" } else { "False" },
-        "reason": reason, "message": message})
-}
-
-/// The Available condition of a local APIService, without its time.
-pub(crate) fn local_condition() -> Value {
-    condition(true, "Local", "Local APIServices are always available")
-}
 
 /// A client for the current term, if this master is the leader.
 fn leader_client(api: &Arc<Api>) -> Option<LocalClient> {
@@ -139,7 +101,7 @@ pub(super) async fn set_condition(
     let name = service.name();
     let entry = api.data.cached().get(&storage::key(RESOURCE, GROUP, "", &name));
     let Some((client, entry)) = leader_client(api).zip(entry) else { return Ok(()) };
-    let mut object = data::decode(&entry.value)?;
+    let mut object = object_store::decode(&entry.value)?;
     if ApiService::parse(&object).backend != service.backend {
         return Ok(());
     }
@@ -157,20 +119,4 @@ pub(super) async fn set_condition(
     conditions.insert(position.unwrap_or(0), new);
     meta::set(&mut object, &["status", "conditions"], conditions);
     ignore_race(client.update(&target(&name).sub("status"), object, &WriteOptions::default()).await)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn every_built_in_version_has_a_priority() {
-        for kind in crate::api::resources::all() {
-            assert!(
-                built_in_priority(&kind.gvk.group, &kind.gvk.version).is_some(),
-                "{}",
-                kind.gvk
-            );
-        }
-    }
 }

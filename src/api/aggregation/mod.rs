@@ -17,20 +17,19 @@ use arc_swap::ArcSwap;
 pub(crate) use self::client::RoutingClient;
 use self::discovery::Discovered;
 pub(crate) use self::discovery::Snapshot;
-pub(crate) use self::local::{built_in_priority, local_condition};
 pub(crate) use self::monitor::start;
+pub(crate) use self::proxy::forward;
 use super::backend::ClientConfig;
-use super::body::Reply;
-use super::chain::Incoming;
+pub(crate) use super::built_in::{built_in_priority, local_condition};
 use super::compiled::Compiled;
-use super::server::Api;
-use super::{handlers, storage};
-use crate::object::status::Result;
+use super::context::Incoming;
+use super::state::Api;
+use super::storage;
 use crate::object::{GroupVersion, Value, meta};
 
 const GROUP: &str = "apiregistration.k8s.io";
 const RESOURCE: &str = "apiservices";
-const OPENAPI: &str = "/openapi/v3";
+pub(crate) const OPENAPI: &str = "/openapi/v3";
 
 /// The aggregation state of one master.
 #[derive(Default)]
@@ -40,7 +39,7 @@ pub(crate) struct Aggregator {
 }
 
 /// The fields of an APIService that are used.
-struct ApiService {
+pub(crate) struct ApiService {
     version: GroupVersion,
     uid: String,
     /// `None` if this server serves the API itself.
@@ -84,7 +83,12 @@ fn name_of(group: &str, version: &str) -> String {
 }
 
 fn services(api: &Api) -> Arc<[Arc<ApiService>]> {
-    api.aggregator.services.get(&api.data.cached(), RESOURCE, GROUP, &ApiService::parse)
+    api.extension::<Aggregator>().services.get(
+        &api.data.cached(),
+        RESOURCE,
+        GROUP,
+        &ApiService::parse,
+    )
 }
 
 /// The APIService that sends this group and version to a backend, if there is one.
@@ -102,21 +106,13 @@ fn remote(api: &Api, group: &str, version: &str) -> Option<Arc<ApiService>> {
     services(api).iter().find(|it| it.version == version && it.backend.is_some()).cloned()
 }
 
-/// Passes an authorized request to its extension API server, or else to this server's handlers.
-pub(crate) async fn handle(api: &Arc<Api>, incoming: Incoming) -> Result<Reply> {
-    let path = incoming.parts.uri.path().trim_end_matches('/');
-    let is_openapi_index = path == OPENAPI;
-    let service = match &incoming.attributes.gvr {
-        Some(gvr) => remote(api, &gvr.group, &gvr.version),
-        None => {
-            let named = path.strip_prefix(OPENAPI).unwrap_or(path).strip_prefix("/apis/");
-            let named = named.and_then(|rest| rest.split_once('/'));
-            named.and_then(|(group, version)| remote(api, group, version))
-        }
-    };
-    if let Some(service) = service {
-        return Box::pin(proxy::forward(api, &service, incoming)).await;
+/// Returns the APIService whose extension API server must get this request, if there is one.
+pub(crate) fn service_for(api: &Api, incoming: &Incoming) -> Option<Arc<ApiService>> {
+    if let Some(gvr) = &incoming.attributes.gvr {
+        return remote(api, &gvr.group, &gvr.version);
     }
-    let reply = handlers::handle(api, incoming).await?;
-    if is_openapi_index { Snapshot::of(api).merge_openapi_index(reply).await } else { Ok(reply) }
+    let path = incoming.parts.uri.path().trim_end_matches('/');
+    let rest = path.strip_prefix(OPENAPI).unwrap_or(path).strip_prefix("/apis/")?;
+    let (group, version) = rest.split_once('/')?;
+    remote(api, group, version)
 }

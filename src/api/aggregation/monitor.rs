@@ -15,11 +15,12 @@ use tokio_stream::wrappers::WatchStream;
 use tokio_util::sync::DropGuard;
 
 use super::discovery::Discovered;
-use super::local::{self, condition};
-use super::{ApiService, GROUP, OPENAPI, RESOURCE, proxy};
+use super::local;
+use super::{Aggregator, ApiService, GROUP, OPENAPI, RESOURCE, proxy};
 use crate::api::backend::{self, ClientConfig, Service, Unresolved};
+use crate::api::built_in::available_condition;
 use crate::api::pki::Pki;
-use crate::api::server::Api;
+use crate::api::state::Api;
 use crate::api::{authn, body, storage};
 use crate::client::User;
 use crate::object::{GroupVersion, Value, meta};
@@ -40,7 +41,7 @@ const CHANGES_PER_PASS_MAX: usize = 1024;
 
 /// Starts aggregation on this master. `pki` has the front-proxy client certificate.
 pub(crate) fn start(api: &Arc<Api>, pki: Arc<Pki>) {
-    api.backends.set_pki(pki);
+    api.extension::<backend::Pool>().set_pki(pki);
     let shared = api.clone();
     api.tasks.spawn_loop("APIService monitors", RESTART, move || supervise(shared.clone()));
     let shared = api.clone();
@@ -126,14 +127,15 @@ async fn monitor(api: Arc<Api>, service: Arc<ApiService>) -> anyhow::Result<()> 
         match result {
             Ok(discovered) => {
                 publish(&api, &service.version, Some(discovered));
-                status = condition(true, "Passed", "all checks passed");
+                status = available_condition(true, "Passed", "all checks passed");
             }
             Err(_) if endpoints.is_ok() && failures < FAILURE_THRESHOLD => {}
             // The text of an error may differ each time, which must not cause a write each time.
             Err(failed) if failed["reason"] == status["reason"] && failures > FAILURE_THRESHOLD => {
             }
             Err(failed) => {
-                let last = api.aggregator.discovered.load().get(&service.version).cloned();
+                let last =
+                    api.extension::<Aggregator>().discovered.load().get(&service.version).cloned();
                 let stale = last.map(|last| Discovered { current: false, ..(*last).clone() });
                 publish(&api, &service.version, stale);
                 status = failed;
@@ -157,7 +159,8 @@ async fn monitor(api: Arc<Api>, service: Arc<ApiService>) -> anyhow::Result<()> 
 }
 
 fn publish(api: &Api, version: &GroupVersion, discovered: Option<Discovered>) {
-    let (all, discovered) = (&api.aggregator.discovered, discovered.map(Arc::new));
+    let aggregator = api.extension::<Aggregator>();
+    let (all, discovered) = (&aggregator.discovered, discovered.map(Arc::new));
     if all.load().get(version) != discovered.as_ref() {
         all.rcu(|all| {
             let mut all = BTreeMap::clone(all);
@@ -183,7 +186,7 @@ fn unresolved(reference: &Service, why: &Unresolved) -> Value {
             format!("endpointslices for {service} have no addresses with port name {port:?}"),
         ),
     };
-    condition(false, reason, &message)
+    available_condition(false, reason, &message)
 }
 
 /// The backend's resources, or the condition that says why it did not list them.
@@ -195,7 +198,7 @@ async fn fetch(
     let path = format!("/apis/{version}");
     let failed = |why: String| {
         let message = format!("failing or missing response from {}: {why}", backend.url(&path));
-        condition(false, "FailedDiscoveryCheck", &message)
+        available_condition(false, "FailedDiscoveryCheck", &message)
     };
     let mut list = get(api, backend, &path).await.map_err(failed)?;
     let resources = meta::remove(&mut list, &["resources"]).unwrap_or_default();

@@ -7,16 +7,16 @@ use hyper::upgrade::OnUpgrade;
 use super::{ApiService, OPENAPI};
 use crate::api::backend;
 use crate::api::body::{self, Body, Reply};
-use crate::api::chain::Incoming;
+use crate::api::context::Incoming;
 use crate::api::router::percent_decode;
-use crate::api::server::Api;
+use crate::api::state::Api;
 use crate::api::subresources::proxy::{HOP_BY_HOP, join};
 use crate::client::User;
 use crate::client::http::escape;
 use crate::object::status::{Result, Status};
 
 /// Proxies a request from the network, including watches and upgrades.
-pub(super) async fn forward(api: &Api, service: &ApiService, incoming: Incoming) -> Result<Reply> {
+pub(crate) async fn forward(api: &Api, service: &ApiService, incoming: Incoming) -> Result<Reply> {
     let Incoming { mut parts, body, route, attributes, context, .. } = incoming;
     check_path(parts.uri.path(), &route.rest)?;
     let client = parts.extensions.remove::<OnUpgrade>();

@@ -180,6 +180,13 @@ pub fn anonymous(path: &str) -> Option<User> {
     })
 }
 
+/// Adds a group unless the user has it.
+pub fn add_group(user: &mut User, group: &str) {
+    if !user.groups.iter().any(|have| have == group) {
+        user.groups.push(group.to_owned());
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -17,7 +17,7 @@ use self::resolve::Destination;
 pub(crate) use self::resolve::{Service, Unresolved};
 use self::tls::Settings;
 use super::body::{self, Body, Reply};
-use super::server::Api;
+use super::state::Api;
 use crate::client::http::escape;
 use crate::object::{Value, meta};
 
@@ -125,7 +125,7 @@ pub(crate) async fn send(
     let mut failure = String::new();
     for destination in destinations.into_iter().take(ENDPOINTS_TRIED_MAX) {
         let key = pool::Key { destination, tls: config.tls.clone() };
-        match api.backends.send(api, key, request).await {
+        match api.extension::<Pool>().send(api, key, request).await {
             Ok(response) => return Ok(response),
             Err(pool::Failure { why, unsent: Some(unsent) }) => (failure, request) = (why, unsent),
             Err(pool::Failure { why, unsent: None }) => return Err(why),

@@ -20,7 +20,7 @@ use super::resolve::Destination;
 use super::tls::Settings;
 use crate::api::body::{Body, Reply};
 use crate::api::pki::Pki;
-use crate::api::server::Api;
+use crate::api::state::Api;
 use crate::client::node::Connection;
 use crate::stdx::tasks::Tasks;
 

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 
 use rand::seq::SliceRandom;
 
-use crate::api::{data, storage};
+use crate::api::{object_store, storage};
 use crate::object::{Value, meta};
 use crate::store::{KeyRange, View};
 
@@ -73,7 +73,7 @@ impl Service {
     /// At least one destination, in random order.
     pub(crate) fn resolve(&self, view: &View) -> Result<Vec<Destination>, Unresolved> {
         let entry = view.get(&storage::key("services", "", &self.namespace, &self.name));
-        let service = entry.and_then(|entry| data::decode(&entry.value).ok());
+        let service = entry.and_then(|entry| object_store::decode(&entry.value).ok());
         let spec = &service.as_ref().ok_or(Unresolved::Service)?["spec"];
         if spec["type"] == "ExternalName" {
             let host = meta::text(spec, &["externalName"]).to_owned();
@@ -104,7 +104,7 @@ impl Service {
         let quoted = format!("\"{}\"", self.name);
         view.range(&KeyRange::prefix(prefix), None)
             .filter(|entry| std::str::from_utf8(&entry.value).is_ok_and(|it| it.contains(&quoted)))
-            .filter_map(|entry| data::decode(&entry.value).ok())
+            .filter_map(|entry| object_store::decode(&entry.value).ok())
             .filter(|slice| meta::text(slice, &["metadata", "labels", SERVICE_LABEL]) == self.name)
             .collect()
     }

@@ -7,7 +7,8 @@ use http::{HeaderMap, HeaderValue, header};
 
 use super::Peer;
 use crate::api::authn::Credentials;
-use crate::api::server::Api;
+pub use crate::api::authn::add_group;
+use crate::api::state::Api;
 use crate::client::User;
 use crate::object::status::{Result, Status};
 
@@ -47,13 +48,6 @@ pub async fn identify(api: &Api, peer: &Peer, headers: &HeaderMap, _path: &str) 
         groups: vec![UNAUTHENTICATED.to_owned()],
         ..User::default()
     })
-}
-
-/// Adds a group unless the user has it.
-pub fn add_group(user: &mut User, group: &str) {
-    if !user.groups.iter().any(|have| have == group) {
-        user.groups.push(group.to_owned());
-    }
 }
 
 /// Whether anybody may ask for the path, also of a master that is not ready.

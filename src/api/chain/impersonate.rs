@@ -12,7 +12,7 @@ use super::authorize::authorize;
 use super::identity::{ANONYMOUS, AUTHENTICATED, UNAUTHENTICATED, add_group};
 use crate::api::context::Attributes;
 use crate::api::router::percent_decode;
-use crate::api::server::Api;
+use crate::api::state::Api;
 use crate::client::User;
 use crate::object::Gvr;
 use crate::object::status::{Result, Status};

@@ -14,11 +14,8 @@
 //! Why one function that calls them in a row: the order is the security of the server, so it must
 //! be readable in one place.
 
-pub mod authorize;
-pub mod figures;
 pub mod identity;
 pub mod impersonate;
-pub mod seats;
 
 use std::net::IpAddr;
 use std::panic::AssertUnwindSafe;
@@ -29,12 +26,15 @@ use futures::FutureExt;
 use http::{HeaderValue, Request, StatusCode, header};
 use rustls::pki_types::CertificateDer;
 
-use super::aggregation;
+use super::authorize::authorize;
 use super::body::{self, Body, Reply};
+pub use super::context::Incoming;
 use super::context::{Attributes, RequestContext};
+use super::dispatch;
 use super::query::Query;
 use super::router::{self, Route};
-use super::server::Api;
+use super::state::Api;
+use super::state::request_metrics;
 use crate::client::REVISION;
 use crate::object::status::{Result, Status};
 use crate::stdx::ids;
@@ -47,22 +47,6 @@ pub struct Peer {
     pub address: Option<IpAddr>,
     /// The certificates it showed, leaf first.
     pub certificates: Vec<CertificateDer<'static>>,
-}
-
-/// A request on its way to a handler.
-pub struct Incoming {
-    /// Method, path and headers.
-    pub parts: http::request::Parts,
-    /// The body, not read yet.
-    pub body: Body,
-    /// The query.
-    pub query: Query,
-    /// What the path says.
-    pub route: Route,
-    /// Who, what, where.
-    pub attributes: Attributes,
-    /// The request.
-    pub context: RequestContext,
 }
 
 /// Answers one request.
@@ -92,7 +76,7 @@ pub async fn handle(api: Arc<Api>, peer: Arc<Peer>, request: Request<Body>) -> R
     }
     let took = (!long).then(|| api.clock.monotonic().saturating_sub(start));
     let known = route.gvr.as_ref().filter(|gvr| api.is_served(gvr));
-    let known = known.map(|_| figures::subresource(&api.registry.load(), &route));
+    let known = known.map(|_| request_metrics::subresource(&api.registry.load(), &route));
     api.figures.count(&route, known, reply.status().as_u16(), took);
     let headers = reply.headers_mut();
     if let Ok(id) = HeaderValue::from_str(&id) {
@@ -144,7 +128,7 @@ async fn answer(
         field_selector: selector("fieldSelector").to_owned(),
         label_selector: selector("labelSelector").to_owned(),
     };
-    authorize::authorize(api, &attributes).await?;
+    authorize(api, &attributes).await?;
 
     let agent = parts.headers.get(header::USER_AGENT).and_then(|value| value.to_str().ok());
     let context = RequestContext {
@@ -155,7 +139,7 @@ async fn answer(
     };
     let limit = deadline(&query)?;
     let incoming = Incoming { parts, body, query, route, attributes, context };
-    let handler = std::pin::pin!(aggregation::handle(api, incoming));
+    let handler = std::pin::pin!(dispatch::handle(api, incoming));
     let handled = super::offload::run(handler);
     let reply = if long {
         handled.await
@@ -190,6 +174,20 @@ fn deadline(query: &Query) -> Result<Duration> {
             None => Err(Status::bad_request("invalid timeout specified in the request URL")),
         },
     }
+}
+
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub mod authorize {
+    pub use crate::api::authorize::{authorize, forbidden};
+}
+#[doc(hidden)]
+pub mod figures {
+    pub use crate::api::state::request_metrics::{Figures, subresource};
+}
+#[doc(hidden)]
+pub mod seats {
+    pub use crate::api::state::max_in_flight::{READS_MAX, Seats, WRITES_MAX};
 }
 
 #[cfg(test)]

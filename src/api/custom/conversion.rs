@@ -10,8 +10,8 @@ use bytes::Bytes;
 use super::definition::Spec;
 use super::{Definition, Version};
 use crate::api::body::to_bytes;
-use crate::api::data;
-use crate::api::server::{Api, Call};
+use crate::api::object_store;
+use crate::api::state::{Api, Call};
 use crate::api::storage::{Companion, CompanionChange};
 use crate::object::status::{Result, Status};
 use crate::object::{Value, meta};
@@ -31,7 +31,7 @@ fn is_current(spec: &Spec, bytes: &[u8], revision: u64, api_version: &str) -> bo
 }
 
 fn load(spec: &Spec, bytes: &[u8]) -> Result<Value> {
-    let mut object = data::decode(bytes)?;
+    let mut object = object_store::decode(bytes)?;
     spec.prune(&mut object);
     spec.apply_defaults(&mut object);
     Ok(object)
@@ -90,7 +90,7 @@ impl Version {
         if is_current(spec, &entry.value, entry.mod_revision, &spec.storage) {
             return Ok(false);
         }
-        let stored = data::decode(&entry.value)?;
+        let stored = object_store::decode(&entry.value)?;
         Ok(stored["apiVersion"] != spec.storage || stored != load(spec, &entry.value)?)
     }
 

@@ -12,9 +12,9 @@ use tokio_util::sync::CancellationToken;
 use super::columns::PrinterColumn;
 use super::version;
 use super::webhook::Webhook;
-use crate::api::data;
 use crate::api::kind::Kind;
-use crate::api::server::Api;
+use crate::api::object_store;
+use crate::api::state::Api;
 use crate::object::structural::Schema;
 use crate::object::{Value, meta};
 use crate::store::Entry;
@@ -22,7 +22,7 @@ use crate::store::Entry;
 /// `spec.names` or `status.acceptedNames`.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize, Serialize)]
 #[serde(default, rename_all = "camelCase")]
-pub(super) struct Names {
+pub(crate) struct Names {
     pub plural: String,
     #[serde(skip_serializing_if = "String::is_empty")]
     pub singular: String,
@@ -38,7 +38,7 @@ pub(super) struct Names {
 /// The fields of a definition that the server reads.
 #[derive(Default, Deserialize)]
 #[serde(default)]
-pub(super) struct Summary {
+pub(crate) struct Summary {
     pub metadata: Metadata,
     pub spec: DeclaredSpec,
     pub status: DefinitionStatus,
@@ -46,7 +46,7 @@ pub(super) struct Summary {
 
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-pub(super) struct Metadata {
+pub(crate) struct Metadata {
     pub name: String,
     pub uid: String,
     pub generation: i64,
@@ -56,14 +56,14 @@ pub(super) struct Metadata {
 }
 
 #[derive(Default, Deserialize)]
-pub(super) struct Annotations {
+pub(crate) struct Annotations {
     #[serde(rename = "api-approved.kubernetes.io")]
     pub approval: Option<String>,
 }
 
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-pub(super) struct DeclaredSpec {
+pub(crate) struct DeclaredSpec {
     pub group: String,
     pub scope: String,
     pub names: Names,
@@ -74,26 +74,26 @@ pub(super) struct DeclaredSpec {
 
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-pub(super) struct DeclaredVersion {
+pub(crate) struct DeclaredVersion {
     pub name: String,
     pub served: bool,
     pub storage: bool,
     pub deprecated: bool,
     pub deprecation_warning: Option<String>,
     pub subresources: Value,
-    pub additional_printer_columns: Vec<PrinterColumn>,
+    pub(super) additional_printer_columns: Vec<PrinterColumn>,
     pub selectable_fields: Vec<Value>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-pub(super) struct DefinitionStatus {
+pub(crate) struct DefinitionStatus {
     pub accepted_names: Names,
     pub conditions: Option<Vec<Value>>,
 }
 
 impl DefinitionStatus {
-    pub(super) fn is_established(&self) -> bool {
+    pub(crate) fn is_established(&self) -> bool {
         let mut conditions = self.conditions.iter().flatten();
         conditions.any(|one| one["type"] == "Established" && one["status"] == "True")
     }
@@ -101,20 +101,20 @@ impl DefinitionStatus {
 
 /// One revision of a definition.
 pub(crate) struct Definition {
-    pub(super) revision: u64,
-    pub(super) created: u64,
-    pub(super) summary: Summary,
+    pub(crate) revision: u64,
+    pub(crate) created: u64,
+    pub(crate) summary: Summary,
     /// A built-in resource has its name or kind: it is never served, and owns no objects.
-    pub(super) shadowed: bool,
+    pub(crate) shadowed: bool,
     /// `None` until it is established.
-    pub(super) spec: Option<Arc<Spec>>,
+    pub(crate) spec: Option<Arc<Spec>>,
     /// One for each of `spec.versions`, served or not; none until it is established.
-    pub(super) kinds: Vec<Arc<Kind>>,
+    pub(crate) kinds: Vec<Arc<Kind>>,
 }
 
 impl Definition {
     /// Reads an entry. What `before` compiled is kept if only metadata or conditions changed.
-    pub(super) fn read(api: &Api, entry: &Entry, before: Option<&Self>) -> Self {
+    pub(crate) fn read(api: &Api, entry: &Entry, before: Option<&Self>) -> Self {
         let summary: Summary = serde_json::from_slice(&entry.value).unwrap_or_else(|error| {
             tracing::error!(key = ?entry.key, "cannot read a CustomResourceDefinition: {error}");
             Summary::default()
@@ -152,7 +152,7 @@ impl Definition {
         versions.filter(|(_, version)| version.served).map(|(kind, _)| kind)
     }
 
-    pub(super) fn is_terminating(&self) -> bool {
+    pub(crate) fn is_terminating(&self) -> bool {
         self.summary.metadata.deletion_timestamp.is_some()
     }
 }
@@ -166,7 +166,7 @@ fn is_shadowed(api: &Api, spec: &DeclaredSpec) -> bool {
 }
 
 /// One generation of an established definition, shared by its versions.
-pub(super) struct Spec {
+pub(crate) struct Spec {
     /// The definition's key in the store.
     pub key: Bytes,
     pub uid: String,
@@ -176,7 +176,7 @@ pub(super) struct Spec {
     pub since: u64,
     /// The `apiVersion` in which objects are stored.
     pub storage: String,
-    pub webhook: Option<Webhook>,
+    pub(super) webhook: Option<Webhook>,
     /// Cancelled when the definition changes or is removed.
     pub replaced: CancellationToken,
     /// `spec.preserveUnknownFields`, which only definitions from older releases have.
@@ -206,10 +206,10 @@ impl Spec {
     }
 
     /// Decodes the `openAPIV3Schema` of a version.
-    pub(super) fn open_api(&self, api_version: &str) -> Value {
+    pub(crate) fn open_api(&self, api_version: &str) -> Value {
         let name = api_version.rsplit('/').next().unwrap_or("");
         let source = self.source.lock().clone();
-        let mut definition = data::decode(&source).unwrap_or_default();
+        let mut definition = object_store::decode(&source).unwrap_or_default();
         let versions = definition.pointer_mut("/spec/versions").and_then(Value::as_array_mut);
         let version = versions.into_iter().flatten().find(|version| version["name"] == name);
         let schema = version.and_then(|it| meta::remove(it, &["schema", "openAPIV3Schema"]));
@@ -217,20 +217,20 @@ impl Spec {
     }
 
     /// The schema of a version, compiled on first use; `None` if there is no such version.
-    pub(super) fn schema(&self, api_version: &str) -> Option<&Schema> {
+    pub(crate) fn schema(&self, api_version: &str) -> Option<&Schema> {
         let compiled = self.schemas.get(api_version)?;
         Some(compiled.get_or_init(|| Schema::compile(&self.open_api(api_version))))
     }
 
     /// Drops the fields that the object's own version does not declare, and returns their paths.
-    pub(super) fn prune(&self, object: &mut Value) -> Vec<String> {
+    pub(crate) fn prune(&self, object: &mut Value) -> Vec<String> {
         let schema = self.schema(meta::text(object, &["apiVersion"]));
         let schema = schema.filter(|_| !self.preserves_unknown_fields);
         schema.map(|schema| schema.prune(object)).unwrap_or_default()
     }
 
     /// Fills in the defaults of the object's own version.
-    pub(super) fn apply_defaults(&self, object: &mut Value) {
+    pub(crate) fn apply_defaults(&self, object: &mut Value) {
         let schema = self.schema(meta::text(object, &["apiVersion"]));
         if let Some(schema) = schema.filter(|schema| schema.has_defaults()) {
             // An older release accepted defaults for metadata, which nothing would check afterwards.

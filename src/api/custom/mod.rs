@@ -4,13 +4,10 @@
 //! served from the moment that its `Established` condition can be read. Schemas stay in the stored
 //! bytes of their definition until an object needs them.
 
-mod cleanup;
 mod columns;
-mod conditions;
-mod controller;
 pub(crate) mod conversion;
 mod decode;
-mod definition;
+pub(crate) mod definition;
 pub(crate) mod openapi;
 mod version;
 mod webhook;
@@ -20,24 +17,23 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-pub(crate) use controller::start;
 pub(crate) use definition::Definition;
 pub(crate) use version::Version;
 
 use super::kind::Kind;
 use super::registry::Registry;
-use super::server::Api;
+use super::state::Api;
 use super::storage;
 use crate::object::Gvr;
 use crate::store::KeyRange;
 
-const GROUP: &str = "apiextensions.k8s.io";
-const RESOURCE: &str = "customresourcedefinitions";
+pub(crate) const GROUP: &str = "apiextensions.k8s.io";
+pub(crate) const RESOURCE: &str = "customresourcedefinitions";
 
 /// The stored definitions by key.
 pub(crate) type Definitions = BTreeMap<Bytes, Arc<Definition>>;
 
-fn all_keys() -> KeyRange {
+pub(crate) fn all_keys() -> KeyRange {
     KeyRange::prefix(storage::prefix(RESOURCE, GROUP))
 }
 
@@ -83,7 +79,7 @@ pub(crate) async fn catch_up(api: &Api) -> Arc<Registry> {
 }
 
 /// The definition at `key`, as this master has applied it.
-fn current(api: &Api, key: &[u8]) -> Option<Arc<Definition>> {
+pub(crate) fn current(api: &Api, key: &[u8]) -> Option<Arc<Definition>> {
     let revision = api.data.cached().get(key)?.mod_revision;
     let known = api.registry.load().definitions.get(key).cloned();
     known
@@ -110,7 +106,7 @@ pub(crate) async fn find(api: &Api, gvr: &Gvr) -> Option<Arc<Kind>> {
 }
 
 fn is_computed(api: &Api, group: &str, resource: &str) -> bool {
-    group == super::metrics::GROUP
+    group == super::built_in::METRICS_GROUP
         || api.virtuals.iter().any(|one| one.gvk.0 == group && one.resource == resource)
 }
 

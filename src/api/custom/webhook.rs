@@ -6,8 +6,8 @@ use serde_json::json;
 
 use crate::api::backend::{self, ClientConfig};
 use crate::api::body::to_bytes;
-use crate::api::server::Api;
-use crate::api::{data, metadata};
+use crate::api::state::Api;
+use crate::api::{metadata, object_store};
 use crate::object::{Status, Value, meta};
 use crate::stdx::ids;
 
@@ -129,7 +129,7 @@ fn accept(original: &Value, mut converted: Value, to: &str) -> Result<Value, Str
             return Err(error.to_string());
         }
     }
-    if data::is_unreadable(&converted) {
+    if object_store::is_unreadable(&converted) {
         return Err("exceeded max depth".to_owned());
     }
     Ok(converted)

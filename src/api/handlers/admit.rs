@@ -8,7 +8,7 @@ use std::sync::Arc;
 use super::{prepare, scale};
 use crate::api::admission::chain::{self, Context, Options};
 use crate::api::admission::{Operation, Request};
-use crate::api::server::Call;
+use crate::api::state::Call;
 use crate::client::{DeleteOptions, WriteOptions};
 use crate::object::status::Result;
 use crate::object::{Gvk, Value, meta};

@@ -4,7 +4,7 @@
 
 use std::collections::HashSet;
 
-use crate::api::server::Call;
+use crate::api::state::Call;
 use crate::object::schema::decode::{self, Decoded, Validation};
 use crate::object::status::{Result, Status};
 use crate::object::{Value, meta, schema};

@@ -6,9 +6,9 @@
 use bytes::Bytes;
 
 use crate::api::body::to_bytes;
-use crate::api::data;
 use crate::api::kind::Kind;
-use crate::api::server::{Api, Call};
+use crate::api::object_store;
+use crate::api::state::{Api, Call};
 use crate::api::storage::Companion;
 use crate::object::status::Result;
 use crate::object::{Value, meta};
@@ -24,7 +24,7 @@ pub(super) fn built_in_bytes(kind: &Kind, stored: &Bytes) -> Result<Bytes> {
 
 /// The same as a value.
 pub(super) fn built_in_value(kind: &Kind, stored: &[u8]) -> Result<Value> {
-    let value = data::decode(stored)?;
+    let value = object_store::decode(stored)?;
     if kind.is_stored() { Ok(value) } else { kind.strategy.convert(value, &kind.gvk) }
 }
 
@@ -38,7 +38,7 @@ pub(super) async fn bytes(call: &Call, entry: &Entry) -> Result<Bytes> {
 /// An entry as a value in the call's version.
 pub(super) async fn value(call: &Call, entry: &Entry) -> Result<Value> {
     match call.kind.custom() {
-        Some(_) => data::decode(&bytes(call, entry).await?),
+        Some(_) => object_store::decode(&bytes(call, entry).await?),
         None => built_in_value(&call.kind, &entry.value),
     }
 }
@@ -66,7 +66,7 @@ pub(super) async fn written(
 ) -> Result<(Value, Bytes)> {
     let bytes = bytes(call, entry).await?;
     if bytes != entry.value {
-        return Ok((data::decode(&bytes)?, bytes));
+        return Ok((object_store::decode(&bytes)?, bytes));
     }
     meta::set(&mut stored, &["metadata", "resourceVersion"], entry.mod_revision.to_string());
     Ok((stored, bytes))

@@ -3,7 +3,7 @@
 use super::write::{self, Written};
 use super::{fields, prepare};
 use crate::api::metadata;
-use crate::api::server::Call;
+use crate::api::state::Call;
 use crate::client::WriteOptions;
 use crate::object::Value;
 use crate::object::status::Result;

@@ -13,9 +13,9 @@ use super::convert;
 use super::write::{self, Written};
 use crate::api::admission::Operation;
 use crate::api::custom;
-use crate::api::data::{self, Change, Outcome};
 use crate::api::metadata::{FOREGROUND, ORPHAN};
-use crate::api::server::Call;
+use crate::api::object_store::{self, Change, Outcome};
+use crate::api::state::Call;
 use crate::client::{DeleteOptions, Propagation};
 use crate::object::status::{Result, Status};
 use crate::object::{Gvr, Value, meta, time};
@@ -72,7 +72,7 @@ async fn delete_once(
             .without_object()
             .await?;
     }
-    let plan = match data::is_unreadable(&old) {
+    let plan = match object_store::is_unreadable(&old) {
         // Nobody who would have to finish it sees it.
         true => Plan::Remove,
         false => plan(call, options, &old),

@@ -4,7 +4,7 @@ use futures::{TryStreamExt, stream};
 
 use super::delete;
 use super::list::{self, Page};
-use crate::api::server::Call;
+use crate::api::state::Call;
 use crate::client::{DeleteOptions, ListOptions};
 use crate::object::meta;
 use crate::object::status::Result;
@@ -20,7 +20,7 @@ pub async fn delete(call: &Call, options: &DeleteOptions, which: &ListOptions) -
     let kind = &call.kind;
     stream::iter(page.items.iter().map(Ok))
         .try_for_each_concurrent(AT_ONCE, |bytes| async move {
-            let object = crate::api::data::decode(bytes)?;
+            let object = crate::api::object_store::decode(bytes)?;
             let mut one = call.again(meta::name(&object));
             if kind.namespaced {
                 meta::namespace(&object).clone_into(&mut one.attributes.namespace);

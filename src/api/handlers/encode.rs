@@ -11,10 +11,10 @@ use super::delete::Deleted;
 use super::list::Page;
 use super::write::Written;
 use crate::api::body::{self, Reply};
-use crate::api::data;
 use crate::api::negotiate::{Format, Shape, Wish, not_acceptable};
+use crate::api::object_store;
 use crate::api::query::Query;
-use crate::api::server::Call;
+use crate::api::state::Call;
 use crate::api::table::{self, Include};
 use crate::client::{Watch, WatchEvent};
 use crate::object::schema::encode;
@@ -33,15 +33,15 @@ pub fn object(
         Shape::Whole if wish.format == Format::Json && !wish.pretty => {
             Ok(body::reply(code, Format::Json.content_type(), bytes))
         }
-        Shape::Whole => write(wish, code, &call.kind.gvk, data::decode(&bytes)?),
+        Shape::Whole => write(wish, code, &call.kind.gvk, object_store::decode(&bytes)?),
         Shape::Metadata(version) => {
-            let partial = table::metadata(data::decode(&bytes)?, version);
+            let partial = table::metadata(object_store::decode(&bytes)?, version);
             write(wish, code, &partial_gvk(version), partial)
         }
         Shape::Table(version) => {
             let include = Include::parse(query.get("includeObject"))?;
             let now = call.api.clock.now();
-            let object: Value = data::decode(&bytes)?;
+            let object: Value = object_store::decode(&bytes)?;
             let revision = meta::resource_version(&object).to_owned();
             let mut table = table::table(&call.kind, &[bytes], include, version, now, true)?;
             table["metadata"] = json!({ "resourceVersion": revision });
@@ -173,7 +173,7 @@ pub fn page(call: &Call, query: &Query, wish: &Wish, page: Page) -> Result<Reply
             Ok(reply)
         }
         Shape::Whole => {
-            let items = page.items.iter().map(|bytes| data::decode(bytes));
+            let items = page.items.iter().map(|bytes| object_store::decode(bytes));
             let items: Vec<Value> = items.collect::<Result<_>>()?;
             let list = json!({"kind": call.kind.list_kind(), "apiVersion": gvk.api_version(),
                 "metadata": metadata, "items": items});
@@ -181,8 +181,10 @@ pub fn page(call: &Call, query: &Query, wish: &Wish, page: Page) -> Result<Reply
             write(wish, StatusCode::OK, &gvk, list)
         }
         Shape::Metadata(version) => {
-            let items =
-                page.items.iter().map(|bytes| Ok(table::metadata(data::decode(bytes)?, version)));
+            let items = page
+                .items
+                .iter()
+                .map(|bytes| Ok(table::metadata(object_store::decode(bytes)?, version)));
             let items: Vec<Value> = items.collect::<Result<_>>()?;
             let list = json!({"kind": "PartialObjectMetadataList", "metadata": metadata,
                 "apiVersion": format!("meta.k8s.io/{version}"), "items": items});
@@ -200,8 +202,9 @@ pub fn page(call: &Call, query: &Query, wish: &Wish, page: Page) -> Result<Reply
 
 fn protobuf_page(item: &Gvk, metadata: &Value, items: &[Bytes]) -> Result<Reply> {
     let mut decoded = Ok(());
-    let mut items =
-        items.iter().map_while(|bytes| data::decode(bytes).map_err(|e| decoded = Err(e)).ok());
+    let mut items = items
+        .iter()
+        .map_while(|bytes| object_store::decode(bytes).map_err(|e| decoded = Err(e)).ok());
     let bytes = encode::builtin_list(item, metadata, &mut items).ok_or_else(no_protobuf)?;
     decoded.map(|()| body::reply(StatusCode::OK, Format::Protobuf.content_type(), bytes))
 }
@@ -225,7 +228,7 @@ pub fn watch(call: &Call, query: &Query, wish: &Wish, events: Watch) -> Result<R
             Ok(match &shape {
                 Shape::Whole => bytes,
                 Shape::Metadata(version) => {
-                    body::to_bytes(&table::metadata(data::decode(&bytes)?, version)).into()
+                    body::to_bytes(&table::metadata(object_store::decode(&bytes)?, version)).into()
                 }
                 Shape::Table(version) => {
                     let now = clock.now();
@@ -258,7 +261,8 @@ pub fn watch(call: &Call, query: &Query, wish: &Wish, events: Watch) -> Result<R
 
 fn frame(format: Format, name: &str, gvk: &Gvk, object: &[u8]) -> Result<Bytes> {
     if format == Format::Protobuf {
-        let object = encode::builtin(gvk, &data::decode(object)?).ok_or_else(no_protobuf)?;
+        let object =
+            encode::builtin(gvk, &object_store::decode(object)?).ok_or_else(no_protobuf)?;
         return Ok(encode::watch_frame(name, &object).into());
     }
     let mut line = Vec::with_capacity(object.len() + 40);

@@ -4,7 +4,7 @@
 //! the request's to say.
 
 use super::write::{self, Rules, Written};
-use crate::api::server::Call;
+use crate::api::state::Call;
 use crate::client::WriteOptions;
 use crate::object::patch::apply::{self, Manager};
 use crate::object::schema::decode::Validation;

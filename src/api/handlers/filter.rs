@@ -12,9 +12,9 @@ use serde::Deserialize;
 
 use super::convert;
 use crate::api::custom::{self, conversion::Stored};
-use crate::api::data;
 use crate::api::kind::Kind;
-use crate::api::server::{Api, Call};
+use crate::api::object_store;
+use crate::api::state::{Api, Call};
 use crate::api::storage;
 use crate::client::ListOptions;
 use crate::object::selector::{FieldRequirement, Selector, parse_fields};
@@ -114,7 +114,7 @@ impl Filter {
         for bytes in version.read(api, stored).await? {
             let matches = match self.matches_undecoded(&bytes) {
                 Some(matches) => matches,
-                None => self.matches_value(&data::decode(&bytes)?),
+                None => self.matches_value(&object_store::decode(&bytes)?),
             };
             picked.push(matches.then_some(bytes));
             tokio::task::coop::consume_budget().await;
@@ -142,7 +142,7 @@ impl Filter {
         }
         match convert::built_in_value(&self.kind, &entry.value) {
             Ok(object) if !self.matches_value(&object) => false,
-            Ok(object) if data::is_unreadable(&object) => {
+            Ok(object) if object_store::is_unreadable(&object) => {
                 left_out(entry, "it nests too deep for clients");
                 false
             }

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use super::{convert, list};
-use crate::api::server::Call;
+use crate::api::state::Call;
 use crate::object::status::{Result, Status};
 
 /// The object's bytes, at least as new as `resource_version` asks ("": the newest).

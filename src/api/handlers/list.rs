@@ -9,7 +9,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::filter::Filter;
-use crate::api::server::Call;
+use crate::api::state::Call;
 use crate::client::ListOptions;
 use crate::object::status::{Result, Status};
 use crate::store::View;

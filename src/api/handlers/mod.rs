@@ -23,17 +23,13 @@ pub mod update;
 pub mod watch;
 pub mod write;
 
-use std::sync::Arc;
-
 use http::{HeaderValue, StatusCode};
 
 use super::body::{self, Body, Reply};
-use super::chain::Incoming;
-use super::kind::{Kind, Subresource};
+use super::kind::Kind;
 use super::negotiate::{self, Format, Shape, Wish};
 use super::query::Query;
-use super::server::{Api, Call, own};
-use super::{custom, discovery, openapi, subresources, virtuals};
+use super::state::Call;
 use crate::client::PatchKind;
 use crate::object::schema::decode::{self, Validation};
 use crate::object::schema::{self, Root};
@@ -45,42 +41,6 @@ use crate::stdx::limits::REQUEST_BODY_BYTES_MAX;
 const FORMATS: &[Format] = &[Format::Json, Format::Yaml, Format::Protobuf];
 /// Custom resources have no protobuf encoding.
 const TEXT_FORMATS: &[Format] = &[Format::Json, Format::Yaml];
-
-/// Answers an authorized request.
-pub async fn handle(api: &Arc<Api>, incoming: Incoming) -> Result<Reply> {
-    let Some(gvr) = &incoming.attributes.gvr else {
-        let path = incoming.attributes.path.as_str();
-        let is_openapi = path.starts_with("/openapi/");
-        if is_openapi || path.starts_with("/apis") {
-            custom::catch_up(api).await;
-        }
-        if is_openapi {
-            return openapi::serve(api.clone(), incoming).await;
-        }
-        if let Some(reply) = discovery::answer(api, &incoming) {
-            return reply;
-        }
-        if let Some(endpoint) = api.endpoint_at(&incoming.attributes.path) {
-            return own::answer(&*endpoint, incoming).await;
-        }
-        return Ok(super::server::plain(api, incoming.parts).await);
-    };
-    let Some(kind) = custom::find(api, gvr).await else {
-        return virtuals::handle(api, incoming).await;
-    };
-    let Incoming { parts, body, query, route, attributes, context } = incoming;
-    let call = Call::new(api.clone(), kind, attributes, context)?;
-    if let Some(text) = call.kind.custom().and_then(|version| version.deprecation.as_ref()) {
-        call.warn(text);
-    }
-    let mut request = Request { parts, body: Some(body), query, rest: route.rest };
-    let mut reply = match dispatch(&call, &mut request).await {
-        Ok(reply) => reply,
-        Err(status) => body::failure(&status),
-    };
-    add_warnings(&mut reply, &call.warnings.into_inner());
-    Ok(reply)
-}
 
 /// The HTTP side of a request to a served kind.
 pub struct Request {
@@ -94,32 +54,8 @@ pub struct Request {
     pub rest: String,
 }
 
-async fn dispatch(call: &Call, request: &mut Request) -> Result<Reply> {
-    let subresource = call.attributes.subresource.as_str();
-    let verb_fits = |verbs: &[&str]| {
-        // The one method without a verb of its own.
-        let is_for_others = subresource == "proxy" && request.parts.method == http::Method::OPTIONS;
-        is_for_others || verbs.contains(&call.attributes.verb.as_str())
-    };
-    match (subresource, call.kind.subresource(subresource)) {
-        ("", _) => {}
-        (_, None) => return Err(Status::no_such_path()),
-        (_, Some(found)) if !verb_fits(found.verbs()) => {
-            return Err(Status::method_not_supported(&call.kind.gvr(), &call.attributes.verb));
-        }
-        (_, Some(Subresource::Status)) => {}
-        (_, Some(Subresource::Scale { .. })) => return scale::http(call, request).await,
-        (_, Some(Subresource::Special { .. })) => {
-            if let Some(reply) = subresources::handle(call, request).await {
-                return reply;
-            }
-        }
-    }
-    verb(call, request).await
-}
-
 /// The verbs on an object or collection.
-async fn verb(call: &Call, request: &mut Request) -> Result<Reply> {
+pub(super) async fn handle_verb(call: &Call, request: &mut Request) -> Result<Reply> {
     let verb = call.attributes.verb.as_str();
     let special = !call.attributes.subresource.is_empty();
     let allowed = special || call.kind.verbs.iter().any(|one| one == verb);
@@ -375,3 +311,7 @@ pub fn warn_inert(call: &Call, kind: &Kind) {
         call.warn(format!("{}: {why}", kind.gvr().group_resource()));
     }
 }
+
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use super::dispatch::handle_locally as handle;

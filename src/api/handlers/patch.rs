@@ -5,7 +5,7 @@
 
 use super::write::{self, Rules, Written};
 use super::{apply_body, check, fields, validation_of};
-use crate::api::server::Call;
+use crate::api::state::Call;
 use crate::client::{PatchKind, WriteOptions};
 use crate::object::schema::decode::{self, Validation};
 use crate::object::schema::{self, Root};

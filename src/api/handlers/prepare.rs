@@ -8,7 +8,7 @@ use std::collections::{HashMap, HashSet};
 
 use crate::api::kind::Kind;
 use crate::api::metadata;
-use crate::api::server::Call;
+use crate::api::state::Call;
 use crate::object::schema::zeros;
 use crate::object::status::{FieldError, Result, Status};
 use crate::object::{Map, Value, meta, schema, time};
@@ -318,10 +318,9 @@ pub fn vanishes(call: &Call, new: &Value, old: &Value) -> bool {
 }
 
 #[cfg(test)]
-mod write_tests;
-
-#[cfg(test)]
 mod tests {
+    mod writes;
+
     use super::*;
     use serde_json::json;
 

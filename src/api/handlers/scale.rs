@@ -10,7 +10,7 @@ use super::write::{self, Rules, Written};
 use super::{FORMATS, Request, encode, fields, get, patch, patch_kind};
 use crate::api::body::Reply;
 use crate::api::kind::Subresource;
-use crate::api::server::Call;
+use crate::api::state::Call;
 use crate::client::{PatchKind, WriteOptions};
 use crate::object::selector::Selector;
 use crate::object::status::{FieldError, Result, Status};
@@ -127,7 +127,7 @@ pub async fn http(call: &Call, request: &mut Request) -> Result<Reply> {
     let scale = match call.attributes.verb.as_str() {
         "get" => {
             let bytes = get::get(call, request.query.get("resourceVersion")).await?;
-            of(call, &crate::api::data::decode(&bytes)?)?
+            of(call, &crate::api::object_store::decode(&bytes)?)?
         }
         "update" => {
             let options = request.query.write("UpdateOptions")?;

@@ -16,10 +16,10 @@ use crate::api::authn::{Authenticator, Credentials};
 use crate::api::authz::rbac::Rbac;
 use crate::api::authz::{Authorizer, Decision};
 use crate::api::context::Attributes;
-use crate::api::data::Data;
 use crate::api::local::LocalClient;
+use crate::api::object_store::Data;
 use crate::api::objects::{SharedObjects, StoreObjects};
-use crate::api::server::{Api, Parts};
+use crate::api::state::{Api, Parts};
 use crate::api::{body, chain, resources, storage};
 use crate::client::{
     Client, DeleteOptions, ListOptions, PatchKind, Target, User, WatchEvent, WriteOptions,

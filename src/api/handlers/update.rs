@@ -2,7 +2,7 @@
 
 use super::fields;
 use super::write::{self, Rules, Written};
-use crate::api::server::Call;
+use crate::api::state::Call;
 use crate::client::WriteOptions;
 use crate::object::Value;
 use crate::object::status::Result;

@@ -17,7 +17,7 @@ use super::filter::Filter;
 use super::{convert, list};
 use crate::api::custom;
 use crate::api::kind::Kind;
-use crate::api::server::{Api, Call};
+use crate::api::state::{Api, Call};
 use crate::client::{ListOptions, Watch, WatchEvent};
 use crate::object::status::{Result, Status};
 use crate::stdx::limits::{WATCH_BOOKMARK_INTERVAL, WATCH_TIMEOUT_MIN};
@@ -135,7 +135,7 @@ impl Following {
                 events = self.watcher.next() => match events {
                     Some(Ok(events)) => self.take(events).await,
                     Some(Err(error)) => {
-                        self.ready.push_back(Err(crate::api::data::failure(error)));
+                        self.ready.push_back(Err(crate::api::object_store::failure(error)));
                     }
                     None => self.ended = true,
                 },

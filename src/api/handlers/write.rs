@@ -12,10 +12,10 @@ use bytes::Bytes;
 use super::admit::Admission;
 use super::{convert, prepare, warn_inert};
 use crate::api::admission::Operation;
-use crate::api::data::{self, Change, Moment, Outcome};
 use crate::api::metadata;
+use crate::api::object_store::{self, Change, Moment, Outcome};
 use crate::api::quota;
-use crate::api::server::Call;
+use crate::api::state::Call;
 use crate::api::storage::{self, Companion, CompanionChange, Lookup};
 use crate::client::WriteOptions;
 use crate::object::status::{FieldError, Result, Status};
@@ -188,7 +188,7 @@ fn quotas<'a>(
 
 fn exists(call: &Call, name: &str, entry: &Entry) -> Status {
     let mut status = Status::already_exists(&call.kind.gvr(), name);
-    if data::decode(&entry.value).is_ok_and(|old| meta::is_deleting(&old)) {
+    if object_store::decode(&entry.value).is_ok_and(|old| meta::is_deleting(&old)) {
         status.message = format!("object is being deleted: {}", status.message);
     }
     status
@@ -298,7 +298,7 @@ pub async fn update(call: &Call, rules: &Rules<'_>, next: Next<'_>) -> Result<Wr
 async fn create_absent(call: &Call, rules: &Rules<'_>, next: Next<'_>) -> Result<Written> {
     let mut create = call.again(&call.attributes.name);
     "create".clone_into(&mut create.attributes.verb);
-    crate::api::chain::authorize::authorize(&call.api, &create.attributes).await?;
+    crate::api::authorize::authorize(&call.api, &create.attributes).await?;
     let mut body = next(None)?;
     if !meta::uid(&body).is_empty() {
         let why = format!(

@@ -6,11 +6,11 @@
 //! more is a line more. A leaf is renewed when a third of its life is left (or when its names no
 //! longer cover what is configured); the acceptor takes the new one with the next handshake.
 
+pub mod ca_hash;
 mod files;
 mod kubeconfig;
 mod leaf;
 pub mod member;
-pub mod pin;
 pub mod request;
 mod shared;
 mod tls;
@@ -432,3 +432,7 @@ pub mod tests {
         assert!(matches!(error, Error::HalfPair(path) if path.ends_with("ca.crt")));
     }
 }
+
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use self::ca_hash as pin;

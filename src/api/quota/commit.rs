@@ -8,7 +8,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use tokio::sync::Mutex;
 
 use super::Write;
-use crate::api::data::{Change, Data, Moment, Outcome};
+use crate::api::object_store::{Change, Data, Moment, Outcome};
 use crate::api::storage::{self, Companion};
 use crate::object::status::Result;
 

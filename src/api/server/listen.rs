@@ -20,7 +20,7 @@ use tokio::net::TcpListener;
 use tokio_rustls::TlsAcceptor;
 
 use super::Api;
-use super::unread::Unread;
+use super::drain::Unread;
 use crate::api::authn::Credentials;
 use crate::api::chain::{self, Peer};
 use crate::client::User;

@@ -12,7 +12,7 @@ use crate::api::admission::Operation;
 use crate::api::context::{Attributes, RequestContext};
 use crate::api::handlers::admit::Admission;
 use crate::api::handlers::write;
-use crate::api::server::{Api, Call};
+use crate::api::state::{Api, Call};
 use crate::object::status::{FieldError, Result, Status};
 use crate::object::{Gvr, Value, meta, time};
 

@@ -8,7 +8,7 @@ use crate::api::handlers::Request;
 use crate::api::handlers::admit::Admission;
 use crate::api::query::Query;
 use crate::api::router::percent_decode;
-use crate::api::server::Call;
+use crate::api::state::Call;
 use crate::client::http::escape;
 use crate::object::status::{Result, Status};
 use crate::object::{Value, meta};

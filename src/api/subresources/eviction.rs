@@ -8,11 +8,11 @@ use serde_json::json;
 use super::binding::set_condition;
 use crate::api::admission::Operation;
 use crate::api::context::Attributes;
-use crate::api::data;
 use crate::api::handlers::admit::Admission;
 use crate::api::handlers::{delete, get, write};
+use crate::api::object_store;
 use crate::api::query::Query;
-use crate::api::server::Call;
+use crate::api::state::Call;
 use crate::api::storage;
 use crate::client::DeleteOptions;
 use crate::object::selector::Selector;
@@ -45,7 +45,7 @@ pub async fn evict(call: &Call, body: &Value, dry_run: bool) -> Result<Status> {
     let success = || Status { status: "Success".to_owned(), code: 201, ..Status::default() };
     let mut attempts = ATTEMPTS_MAX;
     let pod = loop {
-        let pod = data::decode(&get::get(call, "").await?)?;
+        let pod = object_store::decode(&get::get(call, "").await?)?;
         if !ignores_budgets(&pod) {
             break pod;
         }
@@ -128,7 +128,7 @@ fn budgets_of(call: &Call, pod: &Value) -> Result<Vec<Value>> {
     let range = KeyRange::prefix(at);
     let mut found = Vec::new();
     for entry in call.api.data.cached().range(&range, None) {
-        let budget = data::decode(&entry.value)?;
+        let budget = object_store::decode(&entry.value)?;
         let selector = meta::at(&budget, &["spec", "selector"]).unwrap_or(&Value::Null);
         let selector = Selector::from_label_selector(selector).map_err(Status::internal)?;
         if selector.matches(meta::labels(pod)) {

@@ -16,12 +16,12 @@ use http::StatusCode;
 use super::admission::chain::admit_unstored;
 use super::authn::service_account::DEFAULT_LIFE_SECONDS;
 use super::body::Reply;
-use super::data::Moment;
 use super::handlers::{Request, encode, get};
 use super::hooks::Asked;
 use super::kind::Subresource;
 use super::negotiate::Format;
-use super::server::Call;
+use super::object_store::Moment;
+use super::state::Call;
 use crate::object::status::{Result, Status};
 use crate::object::{Gvk, Value, meta};
 
@@ -89,7 +89,7 @@ pub async fn post(call: &Call, mut body: Value, dry_run: bool) -> Result<Value> 
             let hook = call.api.post_only.get(&at).ok_or_else(|| {
                 Status::failure(501, "NotImplemented", format!("nothing answers {resource}/{name}"))
             })?;
-            let parent = super::data::decode(&get::get(call, "").await?)?;
+            let parent = super::object_store::decode(&get::get(call, "").await?)?;
             let (gvk, mut warnings) = (body_kind(call)?, Vec::new());
             let admitted =
                 admit_unstored(&call.api, &call.attributes, gvk, body, dry_run, &mut warnings)

@@ -24,9 +24,9 @@ use tokio::net::TcpStream;
 use super::rewrite::{self, Place};
 use super::streams::to_node;
 use crate::api::body::{self, Body, Reply};
-use crate::api::data;
 use crate::api::handlers::{Request, get};
-use crate::api::server::{Api, Call};
+use crate::api::object_store;
+use crate::api::state::{Api, Call};
 use crate::api::storage;
 use crate::client::node::Connection;
 use crate::object::status::{Result, Status};
@@ -65,7 +65,7 @@ pub async fn handle(call: &Call, request: &mut Request) -> Result<Reply> {
     super::connect::admit(call, request).await?;
     if call.kind.resource == "nodes" {
         let (_, node, _) = split_id(&name, "node")?;
-        data::decode(&get::get(&call.again(&node), "").await?)?;
+        object_store::decode(&get::get(&call.again(&node), "").await?)?;
         let path = behind(request, if request.rest.is_empty() { "/" } else { &request.rest });
         return to_node(call, request, &node, &path).await;
     }
@@ -115,7 +115,7 @@ fn split_id(id: &str, what: &str) -> Result<(bool, String, String)> {
 
 async fn pod_target(call: &Call, id: &str) -> Result<Target> {
     let (https, name, mut port) = split_id(id, "pod")?;
-    let pod = data::decode(&get::get(&call.again(&name), "").await?)?;
+    let pod = object_store::decode(&get::get(&call.again(&name), "").await?)?;
     if port.is_empty() {
         let containers = meta::at(&pod, &["spec", "containers"]).and_then(Value::as_array);
         let first = containers
@@ -153,7 +153,7 @@ fn is_global_unicast(ip: &IpAddr) -> bool {
 async fn service_target(call: &Call, id: &str) -> Result<Target> {
     let (https, name, mut port) = split_id(id, "service")?;
     if let Ok(number) = port.parse::<u64>() {
-        let service = data::decode(&get::get(&call.again(&name), "").await?)?;
+        let service = object_store::decode(&get::get(&call.again(&name), "").await?)?;
         let ports = meta::at(&service, &["spec", "ports"]).and_then(Value::as_array);
         let found = ports.into_iter().flatten().find(|one| one["port"].as_u64() == Some(number));
         let found = found.ok_or_else(|| {
@@ -165,7 +165,7 @@ async fn service_target(call: &Call, id: &str) -> Result<Target> {
     let key = storage::key("endpoints", "", &call.attributes.namespace, &name);
     let view = call.api.data.fresh().await?;
     let none = |of: &str| Status::unavailable(format!("no endpoints available for service {of:?}"));
-    let endpoints = data::decode(&view.get(&key).ok_or_else(|| none(&name))?.value)?;
+    let endpoints = object_store::decode(&view.get(&key).ok_or_else(|| none(&name))?.value)?;
     let mut found: Vec<(SocketAddr, String)> = Vec::new();
     let subsets = endpoints.get("subsets").and_then(Value::as_array);
     for subset in subsets.into_iter().flatten() {
@@ -202,7 +202,8 @@ fn pod_behind<'a>(address: &'a Value, namespace: &str) -> Option<&'a str> {
 fn node_of_pods(call: &Call, view: &crate::store::View, address: &Value) -> Option<String> {
     let namespace = call.attributes.namespace.as_str();
     let name = pod_behind(address, namespace)?;
-    let pod = data::decode(&view.get(&storage::key("pods", "", namespace, name))?.value).ok()?;
+    let pod =
+        object_store::decode(&view.get(&storage::key("pods", "", namespace, name))?.value).ok()?;
     let wanted = meta::text(address, &["ip"]);
     let ips = meta::at(&pod, &["status", "podIPs"]).and_then(Value::as_array);
     let is_its = meta::text(&pod, &["status", "podIP"]) == wanted

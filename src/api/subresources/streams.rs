@@ -5,13 +5,13 @@
 
 use http::{Request as HttpRequest, Uri};
 
+use crate::api::authorize::authorize;
 use crate::api::body::{self, Reply};
-use crate::api::chain::authorize::authorize;
 use crate::api::context::Attributes;
-use crate::api::data;
 use crate::api::handlers::{Request, get};
+use crate::api::object_store;
 use crate::api::query::Query;
-use crate::api::server::Call;
+use crate::api::state::Call;
 use crate::object::status::{FieldError, Result, Status};
 use crate::object::{Value, meta};
 use crate::stdx::percent;
@@ -25,7 +25,7 @@ pub async fn handle(call: &Call, request: &mut Request) -> Result<Reply> {
         authorize(&call.api, &create).await?;
         super::connect::admit(call, request).await?;
     }
-    let pod = data::decode(&get::get(call, "").await?)?;
+    let pod = object_store::decode(&get::get(call, "").await?)?;
     let (namespace, name) = (meta::namespace(&pod), meta::name(&pod));
     let query = &request.query;
     let path = match subresource {

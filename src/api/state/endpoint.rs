@@ -10,7 +10,7 @@ use async_trait::async_trait;
 use http::{Method, StatusCode};
 
 use crate::api::body::{self, Reply};
-use crate::api::chain::Incoming;
+use crate::api::context::Incoming;
 use crate::api::query::Query;
 use crate::client::User;
 use crate::object::status::{Result, Status};
@@ -53,7 +53,7 @@ impl Question {
 }
 
 /// Answers an authorized request to the path of `endpoint`.
-pub async fn answer(endpoint: &dyn Endpoint, incoming: Incoming) -> Result<Reply> {
+pub async fn handle(endpoint: &dyn Endpoint, incoming: Incoming) -> Result<Reply> {
     let Incoming { parts, body, query, attributes, context, .. } = incoming;
     let bytes = body::read(body, REQUEST_BODY_BYTES_MAX).await?;
     let body = match bytes.is_empty() {

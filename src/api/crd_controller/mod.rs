@@ -3,6 +3,9 @@
 //! This is part of the API server because it works on the registry's summaries: an informer would keep
 //! every schema decoded.
 
+mod conditions;
+mod finalizer;
+
 use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,13 +14,13 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use serde_json::json;
 
-use super::definition::{DefinitionStatus, Names};
-use super::{Definition, cleanup, conditions, refresh};
 use crate::api::bootstrap;
 use crate::api::context::{Attributes, RequestContext};
+use crate::api::custom::definition::{DefinitionStatus, Names};
+use crate::api::custom::{self, Definition, refresh};
 use crate::api::handlers::write;
 use crate::api::kind::Kind;
-use crate::api::server::{Api, Call};
+use crate::api::state::{Api, Call};
 use crate::object::status::{Result, Status};
 use crate::object::{Gvr, Value, meta};
 use crate::stdx::ids;
@@ -46,7 +49,7 @@ async fn run(api: Arc<Api>) -> anyhow::Result<()> {
 
 /// Returns when the watch has fallen behind and must start again.
 async fn follow(api: &Api, leader: Option<&Leader>) -> Result<()> {
-    let mut watcher = api.data.watch(super::all_keys(), 0)?;
+    let mut watcher = api.data.watch(custom::all_keys(), 0)?;
     let (mut finalizing, mut running) = (HashSet::new(), FuturesUnordered::new());
     loop {
         let mut failed = false;
@@ -55,10 +58,10 @@ async fn follow(api: &Api, leader: Option<&Leader>) -> Result<()> {
         }
         for (key, definition) in &refresh(api).definitions {
             if let Some(leader) = leader
-                && cleanup::is_due(definition)
+                && finalizer::is_due(definition)
                 && finalizing.insert(key.clone())
             {
-                running.push(cleanup::finalize(leader, key.clone()));
+                running.push(finalizer::finalize(leader, key.clone()));
             }
         }
         tokio::select! {
@@ -76,7 +79,7 @@ async fn follow(api: &Api, leader: Option<&Leader>) -> Result<()> {
 }
 
 /// Writes as the API server, in one term of leadership.
-pub(super) struct Leader {
+struct Leader {
     pub api: Arc<Api>,
     term: u64,
 }
@@ -121,11 +124,7 @@ impl Leader {
         complete
     }
 
-    pub(super) async fn write_status(
-        &self,
-        definition: &Definition,
-        status: &DefinitionStatus,
-    ) -> Result<()> {
+    async fn write_status(&self, definition: &Definition, status: &DefinitionStatus) -> Result<()> {
         let change = |object: &mut Value| {
             meta::set(object, &["status", "acceptedNames"], json!(status.accepted_names));
             meta::set(object, &["status", "conditions"], json!(status.conditions));
@@ -135,7 +134,7 @@ impl Leader {
 
     /// Changes exactly this revision of a definition. It is not validated, because an invalid one from
     /// an older release must get its status too.
-    pub(super) async fn change(
+    async fn change(
         &self,
         definition: &Definition,
         change: &(dyn Fn(&mut Value) + Send + Sync),
@@ -153,20 +152,14 @@ impl Leader {
     }
 
     /// A request for the definition itself.
-    pub(super) fn call_on(&self, definition: &Definition, verb: &str) -> Result<Call> {
-        let gvr = Gvr::new(super::GROUP, "v1", super::RESOURCE);
+    fn call_on(&self, definition: &Definition, verb: &str) -> Result<Call> {
+        let gvr = Gvr::new(custom::GROUP, "v1", custom::RESOURCE);
         let kind = self.api.registry.load().resource(&gvr).cloned();
         let kind = kind.ok_or_else(Status::no_such_path)?;
         self.call(kind, verb, "", &definition.summary.metadata.name)
     }
 
-    pub(super) fn call(
-        &self,
-        kind: Arc<Kind>,
-        verb: &str,
-        namespace: &str,
-        name: &str,
-    ) -> Result<Call> {
+    fn call(&self, kind: Arc<Kind>, verb: &str, namespace: &str, name: &str) -> Result<Call> {
         let attributes = Attributes {
             user: Arc::new(bootstrap::apiserver_user()),
             verb: verb.to_owned(),

@@ -12,15 +12,15 @@ use tower::ServiceExt;
 use warp::Filter;
 use warp::filters::BoxedFilter;
 
-use super::{Api, Document, Metrics};
-use crate::api::body::Reply;
-use crate::api::query::Query;
+use super::body::Reply;
+use super::query::Query;
+use super::state::{Api, Document, Metrics};
 use crate::object::Value;
 
 pub use crate::object::version::{MINOR, git_version};
 
 /// Answers one of these routes, or 404.
-pub async fn plain(api: &Arc<Api>, parts: http::request::Parts) -> Reply {
+pub async fn handle(api: &Arc<Api>, parts: http::request::Parts) -> Reply {
     let path = parts.uri.path().trim_end_matches('/');
     if let Some(found) = api.documents.get(path).filter(|_| parts.method == http::Method::GET) {
         return document(found).map(|body| body.map_err(|never| match never {}).boxed_unsync());

@@ -10,15 +10,15 @@ use serde_json::json;
 
 use super::admission::chain::admit_unstored;
 use super::body::{self, Reply};
-use super::chain::Incoming;
+use super::context::Incoming;
 use super::context::{Attributes, RequestContext};
-use super::data::Moment;
 use super::handlers::{self, encode};
 use super::hooks::Asked;
 use super::metrics;
 use super::negotiate::{self, Format, Shape};
+use super::object_store::Moment;
 use super::resources::Virtual;
-use super::server::Api;
+use super::state::Api;
 use super::subresources::binding;
 use crate::object::status::{Result, Status};
 use crate::object::{Gvk, Value, meta};

@@ -3,7 +3,7 @@
 
 use serde_json::json;
 
-use super::super::tests::{client, make_namespace};
+use crate::api::handlers::tests::{client, make_namespace};
 use crate::api::kind::{Kind, Subresource};
 use crate::api::local::LocalClient;
 use crate::api::{resources, storage};
@@ -274,7 +274,7 @@ async fn the_number_of_reported_errors_is_limited() {
 #[tokio::test]
 async fn creates_are_answered_as_upstream() {
     let server = Server::start().await;
-    let cases = yaml(include_str!("../../../../tests/creates.yaml"));
+    let cases = yaml(include_str!("../../../../../tests/creates.yaml"));
     for case in cases.as_array().unwrap() {
         let kind = kind(meta::text(case, &["kind"]));
         let expected = |name: &str| case.get(name).cloned().unwrap_or(json!([]));

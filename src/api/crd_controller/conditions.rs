@@ -5,8 +5,8 @@ use std::collections::HashSet;
 use jiff::Timestamp;
 use serde_json::json;
 
-use super::Definition;
-use super::definition::{DefinitionStatus, Names};
+use crate::api::custom::Definition;
+use crate::api::custom::definition::{DefinitionStatus, Names};
 use crate::object::time;
 
 const APPROVAL_POLICY: &str = "https://github.com/kubernetes/enhancements/pull/1111";

@@ -10,10 +10,10 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::histogram::Histogram;
 
+use super::Metrics;
 use crate::api::kind::Subresource;
 use crate::api::registry::Registry;
 use crate::api::router::Route;
-use crate::api::server::Metrics;
 
 /// Upper bounds of the duration histogram in seconds (a part of upstream's).
 const BUCKETS: [f64; 12] = [0.005, 0.025, 0.05, 0.1, 0.2, 0.4, 0.6, 1.0, 2.0, 5.0, 15.0, 60.0];

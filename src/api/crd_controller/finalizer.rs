@@ -6,12 +6,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::join_all;
 
-use super::Definition;
+use super::Leader;
 use super::conditions::Cause;
-use super::controller::Leader;
+use crate::api::custom::{self, Definition};
 use crate::api::handlers::{delete, write};
 use crate::api::kind::Kind;
-use crate::api::{data, storage};
+use crate::api::{object_store, storage};
 use crate::object::status::Result;
 use crate::object::{Value, meta};
 use crate::stdx::backoff::Backoff;
@@ -30,7 +30,7 @@ pub(super) fn is_due(definition: &Definition) -> bool {
 
 /// Works on the definition at `key` until it is released, and returns the key.
 pub(super) async fn finalize(leader: &Leader, key: Bytes) -> Bytes {
-    let due = || super::current(&leader.api, &key).filter(|definition| is_due(definition));
+    let due = || custom::current(&leader.api, &key).filter(|definition| is_due(definition));
     let mut passes = 0_u32;
     while let Some(definition) = due() {
         match pass(leader, &key, &definition).await {
@@ -91,7 +91,7 @@ async fn delete_objects(leader: &Leader, kind: &Arc<Kind>) -> Result<usize> {
 }
 
 async fn delete_object(leader: &Leader, kind: &Arc<Kind>, entry: &Entry) -> Result<()> {
-    let object = data::decode(&entry.value)?;
+    let object = object_store::decode(&entry.value)?;
     if meta::is_deleting(&object) && !meta::finalizers(&object).is_empty() {
         return Ok(());
     }
@@ -108,7 +108,8 @@ async fn release(leader: &Leader, key: &Bytes, definition: &Definition, why: Cau
     finalizers.retain(|name| name != FINALIZER);
     if finalizers.is_empty() {
         let Some(entry) = leader.api.data.cached().get(key) else { return Ok(()) };
-        let (call, old) = (leader.call_on(definition, "delete")?, data::decode(&entry.value)?);
+        let (call, old) =
+            (leader.call_on(definition, "delete")?, object_store::decode(&entry.value)?);
         return write::remove(&call, key, definition.revision, &old).await.map(drop);
     }
     let mut status = definition.summary.status.clone();

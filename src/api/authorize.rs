@@ -3,9 +3,9 @@
 //! Why here and for both ways in: a component in this process is authorized by the very same
 //! function as a request from the network.
 
-use crate::api::authz::Decision;
-use crate::api::context::Attributes;
-use crate::api::server::Api;
+use super::authz::Decision;
+use super::context::Attributes;
+use super::state::Api;
 use crate::object::Gvr;
 use crate::object::status::{Result, Status};
 

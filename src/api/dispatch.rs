@@ -1,0 +1,82 @@
+//! Passes an authorized request to the module that serves it.
+
+use std::sync::Arc;
+
+use super::aggregation::{self, Snapshot};
+use super::body::{self, Reply};
+use super::context::Incoming;
+use super::handlers::{self, Request, scale};
+use super::kind::Subresource;
+use super::state::{Api, Call, endpoint};
+use super::{custom, discovery, openapi, server_info, subresources, virtual_resources};
+use crate::object::status::{Result, Status};
+
+/// Passes a request to its extension API server, or else to this server's handlers.
+pub(super) async fn handle(api: &Arc<Api>, incoming: Incoming) -> Result<Reply> {
+    if let Some(service) = aggregation::service_for(api, &incoming) {
+        return Box::pin(aggregation::forward(api, &service, incoming)).await;
+    }
+    let is_openapi_index = incoming.parts.uri.path().trim_end_matches('/') == aggregation::OPENAPI;
+    let reply = handle_locally(api, incoming).await?;
+    if is_openapi_index { Snapshot::of(api).merge_openapi_index(reply).await } else { Ok(reply) }
+}
+
+/// Serves an authorized request without consulting APIServices.
+pub async fn handle_locally(api: &Arc<Api>, incoming: Incoming) -> Result<Reply> {
+    let Some(gvr) = &incoming.attributes.gvr else {
+        let path = incoming.attributes.path.as_str();
+        let is_openapi = path.starts_with("/openapi/");
+        if is_openapi || path.starts_with("/apis") {
+            custom::catch_up(api).await;
+        }
+        if is_openapi {
+            return openapi::serve(api.clone(), incoming).await;
+        }
+        if let Some(reply) = discovery::answer(api, &incoming) {
+            return reply;
+        }
+        if let Some(endpoint) = api.endpoint_at(&incoming.attributes.path) {
+            return endpoint::handle(&*endpoint, incoming).await;
+        }
+        return Ok(server_info::handle(api, incoming.parts).await);
+    };
+    let Some(kind) = custom::find(api, gvr).await else {
+        return virtual_resources::handle(api, incoming).await;
+    };
+    let Incoming { parts, body, query, route, attributes, context } = incoming;
+    let call = Call::new(api.clone(), kind, attributes, context)?;
+    if let Some(text) = call.kind.custom().and_then(|version| version.deprecation.as_ref()) {
+        call.warn(text);
+    }
+    let mut request = Request { parts, body: Some(body), query, rest: route.rest };
+    let mut reply = match handle_resource(&call, &mut request).await {
+        Ok(reply) => reply,
+        Err(status) => body::failure(&status),
+    };
+    handlers::add_warnings(&mut reply, &call.warnings.into_inner());
+    Ok(reply)
+}
+
+async fn handle_resource(call: &Call, request: &mut Request) -> Result<Reply> {
+    let subresource = call.attributes.subresource.as_str();
+    let verb_fits = |verbs: &[&str]| {
+        // The one method without a verb of its own.
+        let is_for_others = subresource == "proxy" && request.parts.method == http::Method::OPTIONS;
+        is_for_others || verbs.contains(&call.attributes.verb.as_str())
+    };
+    match (subresource, call.kind.subresource(subresource)) {
+        ("", _) => {}
+        (_, None) => return Err(Status::no_such_path()),
+        (_, Some(found)) if !verb_fits(found.verbs()) => {
+            return Err(Status::method_not_supported(&call.kind.gvr(), &call.attributes.verb));
+        }
+        (_, Some(Subresource::Status)) => {}
+        (_, Some(Subresource::Scale { .. })) => return scale::http(call, request).await,
+        (_, Some(Subresource::Special { .. })) => {
+            if let Some(reply) = subresources::handle(call, request).await {
+                return reply;
+            }
+        }
+    }
+    handlers::handle_verb(call, request).await
+}
