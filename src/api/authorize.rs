@@ -1,7 +1,6 @@
-//! The step that asks the authorizers, and the words of a refusal.
+//! Runs the authorizers for a request, and builds the 403 response.
 //!
-//! Why here and for both ways in: a component in this process is authorized by the very same
-//! function as a request from the network.
+//! Requests from the network and from in-process clients both use this module.
 
 use super::authz::Decision;
 use super::context::Attributes;
@@ -9,40 +8,40 @@ use super::state::Api;
 use crate::object::Gvr;
 use crate::object::status::{Result, Status};
 
-/// Asks each authorizer in order; the first that has an opinion decides.
-pub async fn authorize(api: &Api, what: &Attributes) -> Result<()> {
+/// Calls each authorizer in order. The first that allows or denies decides.
+pub async fn authorize(api: &Api, attrs: &Attributes) -> Result<()> {
     let mut reasons: Vec<String> = Vec::new();
     for authorizer in &api.authorizers {
-        match authorizer.authorize(what).await {
+        match authorizer.authorize(attrs).await {
             Decision::Allow(_) => return Ok(()),
-            Decision::Deny(reason) => return Err(forbidden(what, &reason)),
+            Decision::Deny(reason) => return Err(forbidden(attrs, &reason)),
             Decision::NoOpinion(reason) if reason.is_empty() => {}
             Decision::NoOpinion(reason) => reasons.push(reason),
         }
     }
-    Err(forbidden(what, &reasons.join("\n")))
+    Err(forbidden(attrs, &reasons.join("\n")))
 }
 
-/// 403 in upstream's words.
-pub fn forbidden(what: &Attributes, reason: &str) -> Status {
-    let (user, verb) = (&what.user.name, &what.verb);
-    let (gvr, mut text) = match &what.gvr {
+/// Builds a 403 with upstream's message.
+pub fn forbidden(attrs: &Attributes, reason: &str) -> Status {
+    let (user, verb) = (&attrs.user.name, &attrs.verb);
+    let (gvr, mut text) = match &attrs.gvr {
         None => {
-            let text = format!("User {user:?} cannot {verb} path {:?}", what.path);
+            let text = format!("User {user:?} cannot {verb} path {:?}", attrs.path);
             (Gvr::new("", "", ""), text)
         }
         Some(gvr) => {
             let mut resource = gvr.resource.clone();
-            if !what.subresource.is_empty() {
+            if !attrs.subresource.is_empty() {
                 resource.push('/');
-                resource.push_str(&what.subresource);
+                resource.push_str(&attrs.subresource);
             }
-            let place = match what.namespace.as_str() {
+            let scope = match attrs.namespace.as_str() {
                 "" => "at the cluster scope".to_owned(),
                 namespace => format!("in the namespace {namespace:?}"),
             };
             let text = format!(
-                "User {user:?} cannot {verb} resource {resource:?} in API group {:?} {place}",
+                "User {user:?} cannot {verb} resource {resource:?} in API group {:?} {scope}",
                 gvr.group
             );
             (gvr.clone(), text)
@@ -56,7 +55,7 @@ pub fn forbidden(what: &Attributes, reason: &str) -> Status {
     if gvr.resource.is_empty() {
         return Status::failure(403, "Forbidden", format!("forbidden: {text}"));
     }
-    Status::forbidden(&gvr, &what.name, &text)
+    Status::forbidden(&gvr, &attrs.name, &text)
 }
 
 #[cfg(test)]
@@ -66,9 +65,9 @@ mod tests {
     use std::sync::Arc;
 
     #[test]
-    fn a_refusal_reads_as_upstreams() {
+    fn forbidden_message_matches_upstream() {
         let user = User { name: "x".to_owned(), ..User::default() };
-        let mut what = Attributes {
+        let mut attrs = Attributes {
             user: Arc::new(user),
             verb: "list".to_owned(),
             gvr: Some(Gvr::new("", "v1", "pods")),
@@ -80,15 +79,15 @@ mod tests {
             label_selector: String::new(),
         };
         assert_eq!(
-            forbidden(&what, "").message,
+            forbidden(&attrs, "").message,
             "pods is forbidden: User \"x\" cannot list resource \"pods\" in API group \"\" in the \
              namespace \"default\""
         );
-        what.gvr = None;
-        what.verb = "get".to_owned();
-        what.path = "/metrics".to_owned();
+        attrs.gvr = None;
+        attrs.verb = "get".to_owned();
+        attrs.path = "/metrics".to_owned();
         assert_eq!(
-            forbidden(&what, "").message,
+            forbidden(&attrs, "").message,
             "forbidden: User \"x\" cannot get path \"/metrics\""
         );
     }

@@ -1,7 +1,7 @@
-//! Bodies of requests and answers: known bytes, or a stream of them.
+//! HTTP request and response bodies.
 //!
-//! Why one boxed type: a get, a list that is joined while it is sent, a watch and a proxied stream
-//! leave through the same door; and the node's streaming server speaks this very type.
+//! A single boxed body type serves buffered responses, chunked lists, watches and proxied streams. The
+//! node's streaming server uses the same type.
 
 use std::io;
 
@@ -17,15 +17,15 @@ use crate::object::schema::encode;
 use crate::object::status::{Result, Status};
 use crate::object::{Gvk, Value};
 
-/// The body of every request and answer.
+/// The body of every request and response.
 pub type Body = NodeBody;
-/// An answer.
+/// An HTTP response.
 pub type Reply = Response<Body>;
 
-/// Bytes of a joined list that are handed to the connection at once.
+/// The chunk size for streaming a list, in bytes.
 const CHUNK_BYTES: usize = 64 * 1024;
 
-/// A body of known bytes.
+/// Creates a body from a buffer.
 pub fn full(bytes: impl Into<Bytes>) -> Body {
     Full::new(bytes.into()).map_err(|never| match never {}).boxed_unsync()
 }
@@ -35,8 +35,8 @@ pub fn stream(stream: impl Stream<Item = io::Result<Bytes>> + Send + 'static) ->
     StreamBody::new(stream.map(|part| part.map(Frame::data))).boxed_unsync()
 }
 
-/// `head`, the `items` with commas between them, and `tail`, copied chunk by chunk as it is sent:
-/// a long list costs one chunk of memory beside the stored objects.
+/// Creates a body of `head`, the comma-separated `items`, and `tail`. It is copied chunk by chunk while
+/// it is sent, so a long list needs only one chunk of extra memory.
 pub fn joined(head: Vec<u8>, items: Vec<Bytes>, tail: &'static [u8]) -> Body {
     let size = items.iter().map(|item| item.len() + 1).sum::<usize>();
     let parts = items.into_iter().enumerate();
@@ -76,8 +76,8 @@ pub fn joined(head: Vec<u8>, items: Vec<Bytes>, tail: &'static [u8]) -> Body {
     }))
 }
 
-/// Reads a whole body of at most `limit` bytes. As many again are thrown away before a longer one
-/// is refused: some clients (curl on HTTP/2) lose an answer that comes while they still send.
+/// Reads a body of at most `limit` bytes. Before a longer one is rejected, up to `limit` more bytes are
+/// discarded, because some clients (curl on HTTP/2) lose a response that arrives while they are sending.
 pub async fn read(mut body: Body, limit: usize) -> Result<Bytes> {
     match Limited::new(&mut body, limit).collect().await {
         Ok(all) => {
@@ -86,15 +86,15 @@ pub async fn read(mut body: Body, limit: usize) -> Result<Bytes> {
             Ok(bytes)
         }
         Err(error) if error.is::<http_body_util::LengthLimitError>() => {
-            let mut spare = Limited::new(body, limit);
-            while let Some(Ok(_)) = spare.frame().await {}
+            let mut excess = Limited::new(body, limit);
+            while let Some(Ok(_)) = excess.frame().await {}
             Err(Status::too_large(format!("Request entity too large: limit is {limit}")))
         }
         Err(error) => Err(Status::bad_request(format!("error reading the body: {error}"))),
     }
 }
 
-/// An answer of known bytes.
+/// Creates a response from a buffer.
 pub fn reply(code: StatusCode, content_type: &'static str, bytes: impl Into<Bytes>) -> Reply {
     let mut reply = Response::new(full(bytes));
     *reply.status_mut() = code;
@@ -103,17 +103,17 @@ pub fn reply(code: StatusCode, content_type: &'static str, bytes: impl Into<Byte
     reply
 }
 
-/// An answer in JSON.
+/// Creates a JSON response.
 pub fn json(code: StatusCode, value: &Value) -> Reply {
     reply(code, "application/json", to_bytes(value))
 }
 
-/// A value as JSON. (Writing a value to memory cannot fail.)
+/// Serializes a value as JSON. Writing to memory cannot fail.
 pub fn to_bytes(value: &Value) -> Vec<u8> {
     serde_json::to_vec(value).unwrap_or_default()
 }
 
-/// A failure as an answer.
+/// Creates an error response from a Status, with `Retry-After` if it has a delay.
 pub fn failure(status: &Status) -> Reply {
     let mut reply = json(status.http(), &status.to_value());
     let wait = status.details.as_ref().map_or(0, |details| details.retry_after_seconds);
@@ -144,7 +144,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_joined_list_is_the_same_in_one_piece_and_in_chunks() {
+    async fn joined_list_is_identical_buffered_and_chunked() {
         for count in [0, 1, 3, 20_000] {
             let items: Vec<Bytes> = (0..count).map(|n| Bytes::from(format!("{n:06}"))).collect();
             let body = joined(b"[".to_vec(), items, b"]").collect().await.unwrap().to_bytes();

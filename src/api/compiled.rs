@@ -14,7 +14,7 @@ use super::{object_store, storage};
 use crate::object::Value;
 use crate::store::{KeyRange, View};
 
-/// A cache of what a compile function makes of each object.
+/// Caches the result of a compile function for each object.
 pub(crate) struct Compiled<T> {
     current: ArcSwap<Snapshot<T>>,
     /// Held while compiling, so that concurrent requests do not repeat the work.

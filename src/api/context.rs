@@ -1,5 +1,4 @@
-//! What is known of a request once its path and identity are read: the input of authorization,
-//! admission and audit.
+//! Per-request data: the input of authorization, admission and audit.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -10,13 +9,13 @@ use super::router::Route;
 use crate::client::User;
 use crate::object::Gvr;
 
-/// What somebody wants to do (upstream's `authorizer.Attributes`).
+/// The user and the action of a request (upstream's `authorizer.Attributes`).
 #[derive(Clone, Debug)]
 pub struct Attributes {
-    /// Who asks (after impersonation).
+    /// The requesting user, after impersonation.
     pub user: Arc<User>,
-    /// get, list, watch, create, update, patch, delete, deletecollection, or the HTTP method in
-    /// lower case for paths that are no resource.
+    /// get, list, watch, create, update, patch, delete or deletecollection. For non-resource paths, the
+    /// HTTP method in lower case.
     pub verb: String,
     /// The resource; `None` for other paths.
     pub gvr: Option<Gvr>,
@@ -34,31 +33,31 @@ pub struct Attributes {
     pub label_selector: String,
 }
 
-/// What an API handler knows of its request besides [`Attributes`].
+/// Request metadata other than the [`Attributes`].
 #[derive(Clone, Debug, Default)]
 pub struct RequestContext {
     /// A random id, also the audit id.
     pub id: String,
     /// The caller's address; `None` for components of this process.
     pub source: Option<IpAddr>,
-    /// The `User-Agent`, from which a missing field manager's name is taken.
+    /// The `User-Agent`, from which the default field manager is derived.
     pub user_agent: String,
-    /// The leadership in whose name it writes: over means refused. `None` for everybody else.
+    /// For leader-only components, the Raft term of their leadership. Writes fail once it has ended.
     pub term: Option<u64>,
 }
 
-/// A request on its way to a handler.
+/// An authorized HTTP request, ready for dispatch.
 pub struct Incoming {
     /// Method, path and headers.
     pub parts: http::request::Parts,
     /// The body, not read yet.
     pub body: Body,
-    /// The query.
+    /// The parsed query string.
     pub query: Query,
-    /// What the path says.
+    /// The parsed path.
     pub route: Route,
-    /// Who, what, where.
+    /// The user, verb and resource that were authorized.
     pub attributes: Attributes,
-    /// The request.
+    /// The request ID, source address and user agent.
     pub context: RequestContext,
 }

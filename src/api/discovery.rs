@@ -1,7 +1,6 @@
-//! Which groups, versions and resources are served: `/api`, `/apis` and what lies below, plain and
-//! aggregated.
+//! API discovery: `/api`, `/apis` and their subpaths, in the legacy and the aggregated format.
 //!
-//! Why from the registry: what is announced and what is routed cannot differ.
+//! The documents are built from the registry that also routes requests, so the two cannot disagree.
 
 use std::sync::Arc;
 
@@ -23,10 +22,10 @@ use crate::object::schema::encode;
 use crate::object::status::{Result, Status};
 use crate::object::{GroupVersion, Gvk, Value};
 
-/// The aggregated documents, made again when the registry or an APIService changes.
+/// The cache of aggregated discovery documents, rebuilt when the registry or an APIService changes.
 #[derive(Default)]
 pub struct Discovery {
-    made: Mutex<Option<(Arc<Registry>, Snapshot, Arc<Aggregated>)>>,
+    cached: Mutex<Option<(Arc<Registry>, Snapshot, Arc<Aggregated>)>>,
 }
 
 /// A document and its ETag.
@@ -40,8 +39,8 @@ struct Aggregated {
     named: Document,
 }
 
-/// Answers what is a discovery path; `None` for others.
-pub fn answer(api: &Api, incoming: &Incoming) -> Option<Result<Reply>> {
+/// Serves a discovery path. Returns `None` for other paths.
+pub fn handle(api: &Api, incoming: &Incoming) -> Option<Result<Reply>> {
     let path = incoming.parts.uri.path().trim_end_matches('/');
     let parts: Vec<&str> = path.split('/').skip(1).collect();
     if !matches!(parts.first(), Some(&"api" | &"apis")) {
@@ -51,8 +50,9 @@ pub fn answer(api: &Api, incoming: &Incoming) -> Option<Result<Reply>> {
         return None;
     }
     let registry = api.registry.load_full();
-    let all = All { registry: &registry, virtuals: &api.virtuals, remote: Snapshot::of(api) };
-    let plain = match parts.as_slice() {
+    let all =
+        ServedResources { registry: &registry, virtuals: &api.virtuals, remote: Snapshot::of(api) };
+    let document = match parts.as_slice() {
         ["api"] | ["apis"] => {
             let named = parts[0] == "apis";
             if let Some(version) = wants_aggregated(incoming) {
@@ -65,13 +65,13 @@ pub fn answer(api: &Api, incoming: &Incoming) -> Option<Result<Reply>> {
         ["apis", group, version] => all.resource_list(group, version),
         _ => None,
     };
-    let Some(value) = plain else { return Some(Err(Status::no_such_path())) };
-    let wish = negotiate::accepted(
+    let Some(value) = document else { return Some(Err(Status::no_such_path())) };
+    let negotiated = negotiate::accepted(
         &incoming.parts.headers,
         incoming.query.flag("pretty"),
         &[Format::Json, Format::Yaml],
     );
-    Some(wish.map(|wish| match wish.format {
+    Some(negotiated.map(|negotiated| match negotiated.format {
         Format::Yaml => {
             let text = encode::yaml(&value);
             body::reply(StatusCode::OK, "application/yaml", text)
@@ -80,7 +80,7 @@ pub fn answer(api: &Api, incoming: &Incoming) -> Option<Result<Reply>> {
     }))
 }
 
-/// The version of `apidiscovery.k8s.io` that the client wants most, if any before plain JSON.
+/// Returns the accepted version of `apidiscovery.k8s.io`, unless the client prefers plain JSON.
 fn wants_aggregated(incoming: &Incoming) -> Option<String> {
     for clause in negotiate::clauses(&incoming.parts.headers) {
         if clause.kind != "application" || clause.subtype != "json" {
@@ -109,19 +109,19 @@ fn aggregated(
 ) -> Reply {
     let documents = {
         let cache = api.extension::<Discovery>();
-        let mut made = cache.made.lock();
+        let mut cached = cache.cached.lock();
         let remote = Snapshot::of(api);
-        match &*made {
+        match &*cached {
             Some((of, with, documents)) if Arc::ptr_eq(of, registry) && with.is_same(&remote) => {
                 documents.clone()
             }
             _ => {
-                let all = All { registry, virtuals: &api.virtuals, remote };
+                let all = ServedResources { registry, virtuals: &api.virtuals, remote };
                 let documents = Arc::new(Aggregated {
                     core: all.aggregated(false),
                     named: all.aggregated(true),
                 });
-                *made = Some((registry.clone(), all.remote, documents.clone()));
+                *cached = Some((registry.clone(), all.remote, documents.clone()));
                 documents
             }
         }
@@ -155,15 +155,15 @@ fn core_versions() -> Value {
     json!({"kind": "APIVersions", "versions": ["v1"], "serverAddressByClientCIDRs": []})
 }
 
-/// Everything that is served.
-struct All<'a> {
+/// All served resources: stored, virtual and aggregated.
+struct ServedResources<'a> {
     registry: &'a Registry,
     virtuals: &'a [Virtual],
     remote: Snapshot,
 }
 
-impl All<'_> {
-    /// Groups with their versions, also those that only hold computed kinds.
+impl ServedResources<'_> {
+    /// Returns the groups and their versions, including groups with only virtual resources.
     fn groups(&self) -> Vec<(String, Vec<String>)> {
         let mut groups = self.registry.groups();
         for one in self.virtuals {
@@ -353,11 +353,15 @@ fn body_kind(kind: &Kind, one: &Subresource) -> Gvk {
     }
 }
 
-/// Upstream's hash of where objects are stored.
+/// Computes `storageVersionHash` as upstream does.
 fn storage_hash(gvk: &Gvk) -> String {
     let text = format!("{}/{}/{}", gvk.group, gvk.version, gvk.kind);
     base64::engine::general_purpose::STANDARD.encode(&Sha256::digest(text)[..8])
 }
+
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use self::handle as answer;
 
 #[cfg(test)]
 mod tests {
@@ -370,9 +374,9 @@ mod tests {
     }
 
     #[test]
-    fn every_kind_is_announced_where_it_is_routed() {
+    fn every_served_kind_is_in_discovery() {
         let registry = Registry::new(crate::api::resources::all());
-        let all = All {
+        let all = ServedResources {
             registry: &registry,
             virtuals: crate::api::resources::VIRTUAL,
             remote: Snapshot::default(),

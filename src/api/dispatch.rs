@@ -32,7 +32,7 @@ pub async fn handle_locally(api: &Arc<Api>, incoming: Incoming) -> Result<Reply>
         if is_openapi {
             return openapi::serve(api.clone(), incoming).await;
         }
-        if let Some(reply) = discovery::answer(api, &incoming) {
+        if let Some(reply) = discovery::handle(api, &incoming) {
             return reply;
         }
         if let Some(endpoint) = api.endpoint_at(&incoming.attributes.path) {
@@ -59,15 +59,16 @@ pub async fn handle_locally(api: &Arc<Api>, incoming: Incoming) -> Result<Reply>
 
 async fn handle_resource(call: &Call, request: &mut Request) -> Result<Reply> {
     let subresource = call.attributes.subresource.as_str();
-    let verb_fits = |verbs: &[&str]| {
-        // The one method without a verb of its own.
-        let is_for_others = subresource == "proxy" && request.parts.method == http::Method::OPTIONS;
-        is_for_others || verbs.contains(&call.attributes.verb.as_str())
+    let supports_verb = |verbs: &[&str]| {
+        // OPTIONS is the only method that maps to no verb.
+        let is_proxied_options =
+            subresource == "proxy" && request.parts.method == http::Method::OPTIONS;
+        is_proxied_options || verbs.contains(&call.attributes.verb.as_str())
     };
     match (subresource, call.kind.subresource(subresource)) {
         ("", _) => {}
         (_, None) => return Err(Status::no_such_path()),
-        (_, Some(found)) if !verb_fits(found.verbs()) => {
+        (_, Some(found)) if !supports_verb(found.verbs()) => {
             return Err(Status::method_not_supported(&call.kind.gvr(), &call.attributes.verb));
         }
         (_, Some(Subresource::Status)) => {}

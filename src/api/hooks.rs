@@ -1,7 +1,7 @@
-//! Answers that are computed and never stored: review kinds, and token requests on an object.
+//! Hooks for responses that are computed and never stored: reviews and token requests.
 //!
-//! Why traits: what they compute belongs to authentication and authorization; the generic handlers
-//! only decode the body, authorize the request, run admission and encode the answer.
+//! Authentication and authorization implement these traits. The generic handlers only decode the body,
+//! authorize the request, run admission and encode the response.
 
 use async_trait::async_trait;
 use jiff::Timestamp;
@@ -11,31 +11,40 @@ use super::storage::Lookup;
 use crate::object::Value;
 use crate::object::status::Result;
 
-/// What such an answer may be computed from.
-pub struct Asked<'a> {
-    /// Who asks for what.
+/// The request data that is passed to a hook.
+pub struct HookRequest<'a> {
+    /// The user, verb and resource that were authorized.
     pub attributes: &'a Attributes,
-    /// The request.
+    /// The request ID, source address and user agent.
     pub request: &'a RequestContext,
-    /// The store, as it is now.
+    /// An up-to-date view of the store.
     pub view: &'a dyn Lookup,
-    /// Now.
+    /// The time of the request.
     pub now: Timestamp,
-    /// Nothing may be changed.
+    /// If set, the hook must have no side effects.
     pub dry_run: bool,
 }
 
 /// A kind that can only be created and is not stored (TokenReview, SubjectAccessReview, …).
 #[async_trait]
 pub trait CreateOnly: Send + Sync {
-    /// Answers with the object, its `status` filled in.
-    async fn create(&self, asked: &Asked<'_>, object: Value) -> Result<Value>;
+    /// Returns the object with its `status` filled in.
+    async fn create(&self, hook_request: &HookRequest<'_>, object: Value) -> Result<Value>;
 }
 
 /// A subresource of a stored object that takes a POST and stores nothing itself
 /// (`serviceaccounts/token`).
 #[async_trait]
 pub trait PostOnly: Send + Sync {
-    /// Answers the POST of `body` to a subresource of `parent`.
-    async fn post(&self, asked: &Asked<'_>, parent: &Value, body: Value) -> Result<Value>;
+    /// Handles a POST of `body` to the subresource of `parent`.
+    async fn post(
+        &self,
+        hook_request: &HookRequest<'_>,
+        parent: &Value,
+        body: Value,
+    ) -> Result<Value>;
 }
+
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use self::HookRequest as Asked;

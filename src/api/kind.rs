@@ -1,7 +1,7 @@
-//! A served kind: its names, and the small strategy that is all it brings of its own.
+//! A served kind: its names, subresources and [`Strategy`].
 //!
-//! Why a trait of defaults: most kinds need none of these; generic handlers call them at fixed
-//! points of the one write path (upstream's `rest.RESTCreateStrategy` and its kin).
+//! The generic handlers call the strategy at fixed points of the write path, like upstream's
+//! `rest.RESTCreateStrategy` and related interfaces. Most kinds override only a few methods.
 
 use std::any::Any;
 use std::sync::Arc;
@@ -17,10 +17,10 @@ use crate::object::schema::{self, Root};
 use crate::object::status::{FieldError, Result};
 use crate::object::{Gvk, Gvr, Value, meta};
 
-/// A subresource that a kind serves with a body of its own shape or meaning.
+/// A subresource of a kind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Subresource {
-    /// The object; only `status` (and what [`Strategy`] lets through) is written.
+    /// `/status`, which writes only `status` and the metadata that the kind permits.
     Status,
     /// An `autoscaling/v1` Scale over these three paths.
     Scale {
@@ -31,19 +31,19 @@ pub enum Subresource {
         /// As in ["status", "selector"] or ["spec", "selector"].
         selector: &'static [&'static str],
     },
-    /// Served by a handler of its own that knows it by this name (binding, eviction, log, exec,
-    /// token, finalize, approval, …); with the verbs that discovery shows and the kind of its body.
+    /// A subresource with a dedicated handler, such as binding, eviction, log, exec, token, finalize or
+    /// approval.
     Special {
         /// The name in the path.
         name: &'static str,
-        /// As in ["create"].
+        /// The verbs that discovery lists, such as `["create"]`.
         verbs: &'static [&'static str],
         /// Group, version, kind of the body.
         body: (&'static str, &'static str, &'static str),
     },
 }
 
-/// The name and meaning of a table column.
+/// The definition of a Table column.
 #[derive(Clone, Copy, Debug)]
 pub struct Column {
     /// The heading.
@@ -68,17 +68,18 @@ pub struct Kind {
     pub short_names: Vec<String>,
     /// As in "all".
     pub categories: Vec<String>,
-    /// Lives in a namespace?
+    /// Whether objects are namespaced.
     pub namespaced: bool,
     /// The verbs of the resource itself, in discovery's order.
     pub verbs: Vec<String>,
-    /// Beyond the object itself.
+    /// The subresources that are served.
     pub subresources: Vec<Subresource>,
-    /// (resource, group) under which objects are stored, when another kind keeps them.
+    /// The resource and group in the store key. They differ from the kind's if it shares another's
+    /// objects.
     pub storage: (String, String),
     /// The version that is stored; others are converted by the strategy.
     pub storage_version: Gvk,
-    /// What it brings of its own.
+    /// The kind-specific defaulting, validation and columns.
     pub strategy: Arc<dyn Strategy>,
     /// Why objects of this kind have no effect yet (its controller is not built); sent as a warning.
     pub inert: Option<&'static str>,
@@ -90,12 +91,12 @@ impl Kind {
         Gvr::new(self.gvk.group.clone(), self.gvk.version.clone(), self.resource.clone())
     }
 
-    /// What its CustomResourceDefinition says of this version; `None` for a built-in kind.
+    /// Returns this version's part of the CustomResourceDefinition, or `None` for a built-in kind.
     pub(crate) fn custom(&self) -> Option<&custom::Version> {
         self.strategy.as_any()?.downcast_ref()
     }
 
-    /// The type by which its objects are merged.
+    /// Returns the schema that server-side apply merges by.
     pub(crate) fn root(&self) -> Option<Root<'_>> {
         match self.custom() {
             Some(version) => version.root(),
@@ -109,23 +110,23 @@ impl Kind {
     }
 }
 
-/// What a strategy may know of the request.
+/// The request data that is passed to a strategy.
 pub struct Write<'a> {
-    /// The kind.
+    /// The kind that is written.
     pub kind: &'a Kind,
-    /// The request.
+    /// The request ID, source address and user agent.
     pub request: &'a RequestContext,
-    /// Who asks (after impersonation).
+    /// The requesting user, after impersonation.
     pub user: &'a User,
-    /// Now.
+    /// The time of the write.
     pub now: Timestamp,
     /// The subresource that is written, "" for the object.
     pub subresource: &'a str,
 }
 
-/// What a kind brings of its own. Every method has the meaning that suits most kinds.
+/// The kind-specific behavior. The default of each method suits most kinds.
 pub trait Strategy: Send + Sync {
-    /// The strategy itself, for the one of custom resources.
+    /// Allows downcasting to the strategy of a custom resource.
     #[doc(hidden)]
     fn as_any(&self) -> Option<&dyn Any> {
         None
@@ -134,15 +135,15 @@ pub trait Strategy: Send + Sync {
     /// Defaults that the schema table cannot express. Called on writes; must be idempotent.
     fn default(&self, _object: &mut Value) {}
 
-    /// Called before a create is admitted: drop what clients may not set.
+    /// Clears the fields that clients may not set on create. Called before validation.
     fn prepare_create(&self, _write: &Write<'_>, object: &mut Value) {
         meta::remove(object, &["status"]);
     }
 
-    /// Called before an update of the object is admitted. `status` has been put back already.
+    /// Called before an update of the object is validated. `status` has been restored already.
     fn prepare_update(&self, _write: &Write<'_>, _new: &mut Value, _old: &Value) {}
 
-    /// Called before an update of the status; everything but status and metadata has been put back.
+    /// Called before a status update is validated. All but status and metadata has been restored.
     fn prepare_status(&self, _write: &Write<'_>, _new: &mut Value, _old: &Value) {}
 
     /// Whether the object has a `status` that only the subresource may write.
@@ -165,19 +166,19 @@ pub trait Strategy: Send + Sync {
         false
     }
 
-    /// What is wrong with a new object.
+    /// Validates a new object.
     fn validate_create(&self, _write: &Write<'_>, _object: &Value) -> Vec<FieldError> {
         Vec::new()
     }
 
-    /// What is wrong with a change (of the object or, by `write.subresource`, of a part of it).
+    /// Validates an update of the object, or of the subresource `write.subresource`.
     fn validate_update(&self, _write: &Write<'_>, _new: &Value, _old: &Value) -> Vec<FieldError> {
         Vec::new()
     }
 
-    /// How `metadata.name` must look: a function that gives the fault's text.
+    /// Validates `metadata.name`, and returns the error message if it is invalid.
     fn check_name(&self, name: &str) -> Option<String> {
-        super::kind::dns_subdomain_fault(name)
+        super::kind::dns_subdomain_error(name)
     }
 
     /// Warnings for the client about an accepted object.
@@ -185,7 +186,7 @@ pub trait Strategy: Send + Sync {
         Vec::new()
     }
 
-    /// Seconds of grace for a delete that may be graceful; `None`: it is deleted at once.
+    /// Returns the grace period of a delete in seconds, or `None` to delete immediately.
     fn grace_seconds(&self, _object: &Value, _asked: Option<i64>) -> Option<i64> {
         None
     }
@@ -195,7 +196,7 @@ pub trait Strategy: Send + Sync {
         Vec::new()
     }
 
-    /// The names of those fields.
+    /// Returns the names of the fields in [`Strategy::selectable_fields`].
     fn selectable_names(&self) -> &'static [&'static str] {
         &[]
     }
@@ -206,15 +207,15 @@ pub trait Strategy: Send + Sync {
         &[Column { name: "Age", kind: "string", format: "", priority: 0 }]
     }
 
-    /// The cells of those columns.
+    /// Returns an object's cells for [`Strategy::columns`].
     fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {
         vec![age(object, now).into()]
     }
 
-    /// Other keys that must be written in the same transaction as this object: addresses, ports and
-    /// ranges that no two objects may share. `new` is `None` for a delete and `old` for a create;
-    /// what was chosen is written into `new`. Called before validation, and again with a fresh
-    /// `view` when another write took one of the keys meanwhile.
+    /// Returns other keys to write in the object's transaction, to reserve IPs, ports and CIDRs that must
+    /// be unique. `new` is `None` for a delete, and `old` for a create. Allocated values are written into
+    /// `new`. Called before validation, and again with a newer `view` if another write took one of the
+    /// keys.
     fn companions(
         &self,
         _write: &Write<'_>,
@@ -229,30 +230,30 @@ pub trait Strategy: Send + Sync {
     /// `deletionTimestamp` is set already.
     fn prepare_delete(&self, _write: &Write<'_>, _object: &mut Value) {}
 
-    /// Whether an object that is being deleted and has no `metadata.finalizers` may go (a
-    /// namespace waits for `spec.finalizers` too).
+    /// Returns whether a terminating object without `metadata.finalizers` may be removed. A Namespace
+    /// also waits for `spec.finalizers`.
     fn may_vanish(&self, _object: &Value) -> bool {
         true
     }
 
-    /// Whether a delete answers with the object that is gone instead of a Status.
+    /// Returns whether a delete responds with the removed object instead of a Status.
     fn returns_deleted(&self) -> bool {
         false
     }
 
-    /// What happens to dependents when a delete does not say; `None`: the kind owns nothing.
+    /// Returns the default propagation policy, or `None` if the kind has no dependents.
     fn default_propagation(&self) -> Option<Propagation> {
         Some(Propagation::Background)
     }
 
-    /// How long an object lives after its last write (`None`: for good).
+    /// Returns how long after its last write an object expires, or `None` if it never does.
     fn time_to_live(&self, _object: &Value) -> Option<Duration> {
         None
     }
 
-    /// Whether an update may wait a moment to share another write's sync: for what is written all
-    /// the time and that nobody waits for. Creates never do, and no event: recorders write theirs
-    /// one after the other, and whatever stands behind one that waits would come late.
+    /// Returns whether an update may be delayed briefly to share another write's fsync. This suits
+    /// frequent updates that are not latency-sensitive. Creates are never delayed. Neither are Events:
+    /// recorders write them sequentially, so one delay would hold up the rest.
     fn has_patient_updates(&self) -> bool {
         false
     }
@@ -263,13 +264,13 @@ pub trait Strategy: Send + Sync {
     }
 }
 
-/// The strategy of a kind that needs nothing of its own.
-pub struct Plain;
+/// The strategy with all defaults.
+pub struct DefaultStrategy;
 
-impl Strategy for Plain {}
+impl Strategy for DefaultStrategy {}
 
-/// The fault in a name that must be an RFC 1123 subdomain, in upstream's words.
-pub fn dns_subdomain_fault(name: &str) -> Option<String> {
+/// Validates an RFC 1123 subdomain, and returns upstream's error message if it is invalid.
+pub fn dns_subdomain_error(name: &str) -> Option<String> {
     use crate::object::selector::is_dns_subdomain;
     if name.len() > 253 {
         return Some("must be no more than 253 characters".to_owned());
@@ -294,12 +295,16 @@ pub fn age(object: &Value, now: Timestamp) -> String {
 
 pub use crate::object::time::human_duration;
 
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use self::{DefaultStrategy as Plain, dns_subdomain_error as dns_subdomain_fault};
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn ages_are_written_as_upstream_writes_them() {
+    fn ages_are_formatted_as_upstream() {
         for (seconds, text) in [
             (0, "0s"),
             (119, "119s"),

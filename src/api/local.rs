@@ -1,8 +1,7 @@
-//! `Client` without HTTP: the same steps as a request from the network, for a component of this
-//! process, as a given user.
+//! An in-process [`Client`] that calls the handlers without HTTP.
 //!
-//! Why through authorization and admission too: a controller must be able to move out of the
-//! process without becoming weaker or stronger.
+//! Its requests pass authorization and admission as a given user, so a controller has the same
+//! permissions inside and outside the process.
 
 use std::sync::Arc;
 
@@ -38,8 +37,8 @@ impl LocalClient {
         Self { api, user: Arc::new(user), agent: agent.into(), term: None }
     }
 
-    /// The same for a component that only the leader runs: once `term` is over its writes are
-    /// refused, however late they come.
+    /// Ties the client to a Raft term, for leader-only components. Its writes fail once `term` has ended,
+    /// even if they were delayed.
     #[must_use]
     pub fn in_term(self, term: u64) -> Self {
         Self { term: Some(term), ..self }
@@ -91,7 +90,7 @@ impl LocalClient {
         Call::new(self.api.clone(), kind, attributes, self.request())
     }
 
-    /// An authorized question about figures, if it is one; nobody stores them.
+    /// Authorizes a request to `metrics.k8s.io`, which is not stored. Returns `None` for other groups.
     async fn figures(
         &self,
         target: &Target,
@@ -111,7 +110,7 @@ impl LocalClient {
     }
 }
 
-/// A component's object is checked against its type like anybody's.
+/// Checks an object against its schema, as for a request from the network.
 fn conform(call: &Call, mut body: Value, options: &WriteOptions) -> Result<Value> {
     if body.is_null() || body.is_object() {
         body["apiVersion"] = call.kind.gvk.api_version().into();

@@ -1,7 +1,5 @@
-//! What must hold of `metadata`, whatever the kind, in upstream's words
-//! (apimachinery `api/validation/objectmeta.go`).
-//!
-//! Why apart from kinds: clients and controllers rely on these rules for every object alike.
+//! Validates `metadata` for all kinds, with upstream's messages (apimachinery
+//! `api/validation/objectmeta.go`).
 
 use std::collections::{BTreeSet, HashSet};
 
@@ -16,7 +14,7 @@ pub const ORPHAN: &str = "orphan";
 /// The finalizer of a foreground delete.
 pub const FOREGROUND: &str = "foregroundDeletion";
 
-/// What a label's key, an annotation's key and a finalizer must look like.
+/// The error message for an invalid label key, annotation key or finalizer.
 const QUALIFIED_NAME: &str = "name part must consist of alphanumeric characters, '-', '_' or \
     '.', and must start and end with an alphanumeric character (e.g. 'MyName',  or 'my.name',  or \
     '123-abc', regex used for validation is '([A-Za-z0-9][-A-Za-z0-9_.]*)?[A-Za-z0-9]')";
@@ -25,14 +23,16 @@ const LABEL_VALUE: &str = "a valid label must be an empty string or consist of a
     'MyValue',  or 'my_value',  or '12345', regex used for validation is \
     '(([A-Za-z0-9][-A-Za-z0-9_.]*)?[A-Za-z0-9])?')";
 
-/// Faults of a new object's metadata.
+/// Validates the metadata of a new object.
 pub fn validate_create(kind: &Kind, object: &Value) -> Vec<FieldError> {
     let mut errors = Vec::new();
     let name = meta::name(object);
     if name.is_empty() {
         errors.push(FieldError::required("metadata.name", "name or generateName is required"));
-    } else if let Some(fault) = path_fault(name).or_else(|| kind.strategy.check_name(name)) {
-        errors.push(FieldError::invalid("metadata.name", name, fault));
+    } else if let Some(message) =
+        path_segment_error(name).or_else(|| kind.strategy.check_name(name))
+    {
+        errors.push(FieldError::invalid("metadata.name", name, message));
     }
     let prefix = meta::text(object, &["metadata", "generateName"]);
     // A prefix may be a name of full length and a dash, so the last two characters count as one.
@@ -42,9 +42,9 @@ pub fn validate_create(kind: &Kind, object: &Value) -> Vec<FieldError> {
         stem + "a"
     });
     if !prefix.is_empty()
-        && let Some(fault) = kind.strategy.check_name(completed.as_deref().unwrap_or(prefix))
+        && let Some(message) = kind.strategy.check_name(completed.as_deref().unwrap_or(prefix))
     {
-        errors.push(FieldError::invalid("metadata.generateName", prefix, fault));
+        errors.push(FieldError::invalid("metadata.generateName", prefix, message));
     }
     let namespace = meta::namespace(object);
     if kind.namespaced {
@@ -56,7 +56,7 @@ pub fn validate_create(kind: &Kind, object: &Value) -> Vec<FieldError> {
     } else if !namespace.is_empty() {
         errors.push(FieldError::forbidden("metadata.namespace", "not allowed on this type"));
     }
-    common(object, &mut errors);
+    validate_common(object, &mut errors);
     validate_finalizers(kind, object, &mut errors);
     errors
 }
@@ -83,16 +83,20 @@ pub(crate) fn validate_finalizers(kind: &Kind, object: &Value, errors: &mut Vec<
             && !finalizer.contains('/')
             && !["kubernetes", ORPHAN, FOREGROUND].contains(finalizer)
         {
-            let why = "name is neither a standard finalizer name nor is it fully qualified";
-            errors.push(FieldError::invalid(format!("metadata.finalizers[{at}]"), *finalizer, why));
+            let reason = "name is neither a standard finalizer name nor is it fully qualified";
+            errors.push(FieldError::invalid(
+                format!("metadata.finalizers[{at}]"),
+                *finalizer,
+                reason,
+            ));
         }
         if !is_qualified_name(finalizer) {
             errors.push(FieldError::invalid("metadata.finalizers", *finalizer, QUALIFIED_NAME));
         }
     }
     if finalizers.contains(&ORPHAN) && finalizers.contains(&FOREGROUND) {
-        let why = format!("finalizer {ORPHAN} and {FOREGROUND} cannot be both set");
-        errors.push(FieldError::invalid("metadata.finalizers", as_list(&finalizers), why));
+        let reason = format!("finalizer {ORPHAN} and {FOREGROUND} cannot be both set");
+        errors.push(FieldError::invalid("metadata.finalizers", as_list(&finalizers), reason));
     }
 }
 
@@ -100,8 +104,8 @@ const DNS_LABEL: &str = "a lowercase RFC 1123 label must consist of lower case a
     characters or '-', and must start and end with an alphanumeric character (e.g. 'my-name',  or \
     '123-abc', regex used for validation is '[a-z0-9]([-a-z0-9]*[a-z0-9])?')";
 
-/// Names become path segments.
-fn path_fault(name: &str) -> Option<String> {
+/// Validates that a name can be used as a URL path segment.
+fn path_segment_error(name: &str) -> Option<String> {
     if name == "." || name == ".." {
         return Some(format!("may not be '{name}'"));
     }
@@ -113,7 +117,7 @@ fn as_list(texts: &[&str]) -> Value {
     texts.iter().map(|text| Value::from(*text)).collect()
 }
 
-/// Faults of a change of metadata.
+/// Validates an update of the metadata.
 pub fn validate_update(new: &Value, old: &Value) -> Vec<FieldError> {
     let mut errors = Vec::new();
     if meta::is_deleting(old) {
@@ -121,12 +125,12 @@ pub fn validate_update(new: &Value, old: &Value) -> Vec<FieldError> {
         let after: BTreeSet<&str> = meta::finalizers(new).into_iter().collect();
         let added: Vec<String> = after.difference(&before).map(|one| format!("{one:?}")).collect();
         if !added.is_empty() {
-            let why = format!(
+            let reason = format!(
                 "no new finalizers can be added if the object is being deleted, found new \
                  finalizers []string{{{}}}",
                 added.join(", ")
             );
-            errors.push(FieldError::forbidden("metadata.finalizers", why));
+            errors.push(FieldError::forbidden("metadata.finalizers", reason));
         }
     }
     let fields = ["name", "namespace", "uid", "creationTimestamp", "deletionTimestamp"];
@@ -138,20 +142,20 @@ pub fn validate_update(new: &Value, old: &Value) -> Vec<FieldError> {
             errors.push(FieldError::invalid(path, after, "field is immutable"));
         }
     }
-    common(new, &mut errors);
+    validate_common(new, &mut errors);
     errors
 }
 
-fn common(object: &Value, errors: &mut Vec<FieldError>) {
+fn validate_common(object: &Value, errors: &mut Vec<FieldError>) {
     for (key, value) in meta::labels(object).into_iter().flatten() {
         let value = value.as_str().unwrap_or("");
         if !is_qualified_name(key) {
-            let fault = long_name(key).unwrap_or(QUALIFIED_NAME);
-            errors.push(FieldError::invalid("metadata.labels", key.as_str(), fault));
+            let message = name_length_error(key).unwrap_or(QUALIFIED_NAME);
+            errors.push(FieldError::invalid("metadata.labels", key.as_str(), message));
         }
         if value.len() > 63 {
-            let fault = "must be no more than 63 bytes";
-            errors.push(FieldError::invalid("metadata.labels", value, fault));
+            let message = "must be no more than 63 bytes";
+            errors.push(FieldError::invalid("metadata.labels", value, message));
         } else if !is_label_value(value) {
             errors.push(FieldError::invalid("metadata.labels", value, LABEL_VALUE));
         }
@@ -159,8 +163,8 @@ fn common(object: &Value, errors: &mut Vec<FieldError>) {
     let mut size = 0;
     for (key, value) in meta::annotations(object).into_iter().flatten() {
         if !is_qualified_name(&key.to_lowercase()) {
-            let fault = long_name(key).unwrap_or(QUALIFIED_NAME);
-            errors.push(FieldError::invalid("metadata.annotations", key.as_str(), fault));
+            let message = name_length_error(key).unwrap_or(QUALIFIED_NAME);
+            errors.push(FieldError::invalid("metadata.annotations", key.as_str(), message));
         }
         size += key.len() + value.as_str().map_or(0, str::len);
     }
@@ -170,7 +174,7 @@ fn common(object: &Value, errors: &mut Vec<FieldError>) {
     owner_references(object, errors);
 }
 
-fn long_name(key: &str) -> Option<&'static str> {
+fn name_length_error(key: &str) -> Option<&'static str> {
     let name = key.rsplit('/').next().unwrap_or(key);
     (name.len() > 63).then_some("name part must be no more than 63 bytes")
 }
@@ -181,10 +185,10 @@ fn owner_references(object: &Value, errors: &mut Vec<FieldError>) {
     let mut reported = false;
     for owner in meta::owners(object) {
         let text = |field: &str| owner.get(field).and_then(Value::as_str).unwrap_or("").to_owned();
-        let mut check = |field: &str, wrong: bool, why: &str| {
-            if wrong {
+        let mut check = |field: &str, is_invalid: bool, reason: &str| {
+            if is_invalid {
                 let path = format!("{PATH}.{field}");
-                errors.push(FieldError::invalid(path, text(field), why));
+                errors.push(FieldError::invalid(path, text(field), reason));
             }
         };
         let version = GroupVersion::parse(&text("apiVersion"));
@@ -193,20 +197,24 @@ fn owner_references(object: &Value, errors: &mut Vec<FieldError>) {
         check("name", text("name").is_empty(), "must not be empty");
         check("uid", text("uid").is_empty(), "must not be empty");
         if text("kind") == "Event" && text("apiVersion") == "v1" {
-            let why = "/v1, Kind=Event is disallowed from being an owner";
-            errors.push(FieldError::invalid(PATH, owner.clone(), why));
+            let reason = "/v1, Kind=Event is disallowed from being an owner";
+            errors.push(FieldError::invalid(PATH, owner.clone(), reason));
         }
         if !reported && owner.get("controller") == Some(&Value::Bool(true)) {
             let this = format!("{}/{}", text("kind"), text("name"));
             match &controller {
                 None => controller = Some(this),
                 Some(first) => {
-                    let why = format!(
+                    let reason = format!(
                         "Only one reference can have Controller set to true. Found \"true\" in \
                          references for {first} and {this}"
                     );
                     let all = meta::at(object, &["metadata", "ownerReferences"]);
-                    errors.push(FieldError::invalid(PATH, all.cloned().unwrap_or_default(), why));
+                    errors.push(FieldError::invalid(
+                        PATH,
+                        all.cloned().unwrap_or_default(),
+                        reason,
+                    ));
                     // The error quotes the whole list, so it is reported once.
                     reported = true;
                 }
@@ -215,7 +223,7 @@ fn owner_references(object: &Value, errors: &mut Vec<FieldError>) {
     }
 }
 
-/// Removes repeated owner references; the uids that were repeated.
+/// Removes duplicate owner references and returns their UIDs.
 pub fn dedup_owners(object: &mut Value) -> Vec<String> {
     let list = object.get_mut("metadata").and_then(|metadata| metadata.get_mut("ownerReferences"));
     let Some(list) = list.and_then(Value::as_array_mut) else { return Vec::new() };
@@ -242,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn what_may_not_change_is_named() {
+    fn changes_of_immutable_fields_are_reported() {
         let old = json!({"metadata": {"name": "a", "uid": "1", "finalizers": ["x/y"],
             "deletionTimestamp": "2026-01-01T00:00:00Z"}});
         let mut new = old.clone();
@@ -260,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn owners_must_be_whole_and_only_one_controls() {
+    fn owner_references_must_be_complete_with_one_controller() {
         let owner = |name: &str| {
             json!({"apiVersion": "v1", "kind": "Pod", "name": name, "uid": name,
             "controller": true})
@@ -278,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn repeated_owners_are_dropped_once_named() {
+    fn duplicate_owner_references_are_removed_and_reported() {
         let mut object = json!({"metadata": {"ownerReferences": [{"uid": "a"}, {"uid": "a"}]}});
         assert_eq!(dedup_owners(&mut object), ["a"]);
         assert_eq!(object["metadata"]["ownerReferences"], json!([{"uid": "a"}]));

@@ -1,8 +1,7 @@
-//! `metrics.k8s.io`: what nodes and pods use now, for `top` and autoscalers.
+//! The resource metrics API (`metrics.k8s.io`), for `kubectl top` and autoscalers.
 //!
-//! Why computed here and not collected by a service of its own: each node measures when it is asked
-//! and remembers its last sample, so the answer is as fresh as any collector's, and a cluster that
-//! nobody looks at does no work for it.
+//! There is no collector. Each node measures on request and keeps its previous sample, so the data is as
+//! fresh as a collector's and costs nothing while it is not used.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -18,7 +17,7 @@ pub use super::built_in::{METRICS_GROUP as GROUP, NODE_METRICS as NODES, POD_MET
 use super::context::Incoming;
 use super::context::{Attributes, RequestContext};
 use super::handlers::{encode, get, list};
-use super::negotiate::{self, Format, Shape, Wish};
+use super::negotiate::{self, Format, Negotiated, Shape};
 use super::object_store;
 use super::query::Query;
 use super::resources::Virtual;
@@ -30,18 +29,18 @@ use crate::object::quantity::Quantity;
 use crate::object::status::{Result, Status};
 use crate::object::{Gvk, Gvr, Value, meta, time};
 
-/// Nodes that are asked at the same time.
-const NODES_AT_ONCE: usize = 32;
-/// How long a node may take to answer; the figures of one that does not are left out.
+/// The number of nodes that are queried concurrently.
+const CONCURRENT_NODES_MAX: usize = 32;
+/// The timeout for one node. The metrics of a node that times out are omitted.
 const NODE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Largest answer of a node, in bytes.
-const ANSWER_BYTES_MAX: usize = 16 * 1024 * 1024;
-/// What a node is asked.
-const PATH: &str = "/stats/summary?only_cpu_and_memory=true";
+/// The size limit of a node's response, in bytes.
+const RESPONSE_BYTES_MAX: usize = 16 * 1024 * 1024;
+/// The kubelet's Summary API.
+const SUMMARY_PATH: &str = "/stats/summary?only_cpu_and_memory=true";
 const FORMATS: &[Format] = &[Format::Json, Format::Yaml];
 
-/// Which of the two is asked for.
-fn served(attributes: &Attributes) -> Result<Virtual> {
+/// Returns the requested resource: NodeMetrics or PodMetrics.
+fn requested_resource(attributes: &Attributes) -> Result<Virtual> {
     let gvr = attributes.gvr.as_ref().filter(|gvr| gvr.version == "v1beta1");
     let found = match gvr.map(|gvr| gvr.resource.as_str()) {
         Some("nodes") if attributes.namespace.is_empty() => NODES,
@@ -54,23 +53,23 @@ fn served(attributes: &Attributes) -> Result<Virtual> {
     }
 }
 
-/// Answers an authorized request.
+/// Serves an authorized request to the metrics API.
 pub async fn handle(api: &Arc<Api>, incoming: Incoming) -> Result<Reply> {
     let Incoming { parts, query, attributes, context, .. } = incoming;
-    let one = served(&attributes)?;
+    let one = requested_resource(&attributes)?;
     let gvk = Gvk::new(one.gvk.0, one.gvk.1, one.gvk.2);
-    let wish = negotiate::accepted(&parts.headers, query.flag("pretty"), FORMATS)?;
+    let negotiated = negotiate::accepted(&parts.headers, query.flag("pretty"), FORMATS)?;
     match attributes.verb.as_str() {
         "get" => {
             let it = read(api, &attributes, &context).await?;
-            match &wish.shape {
-                Shape::Table(version) => table_of(&query, &wish, version, vec![it]),
-                _ => encode::value(&query, &wish, StatusCode::OK, &gvk, it),
+            match &negotiated.shape {
+                Shape::Table(version) => table_of(&query, &negotiated, version, vec![it]),
+                _ => encode::value(&query, &negotiated, StatusCode::OK, &gvk, it),
             }
         }
         "list" => {
             let items = find(api, &attributes, &context, &query.list()?).await?;
-            reply_list(&query, &wish, &gvk, items)
+            reply_list(&query, &negotiated, &gvk, items)
         }
         verb => {
             let gvr = Gvr::new(one.gvk.0, one.gvk.1, one.resource);
@@ -79,9 +78,14 @@ pub async fn handle(api: &Arc<Api>, incoming: Incoming) -> Result<Reply> {
     }
 }
 
-fn reply_list(query: &Query, wish: &Wish, gvk: &Gvk, items: Vec<Value>) -> Result<Reply> {
-    let (kind, api_version, items) = match &wish.shape {
-        Shape::Table(version) => return table_of(query, wish, version, items),
+fn reply_list(
+    query: &Query,
+    negotiated: &Negotiated,
+    gvk: &Gvk,
+    items: Vec<Value>,
+) -> Result<Reply> {
+    let (kind, api_version, items) = match &negotiated.shape {
+        Shape::Table(version) => return table_of(query, negotiated, version, items),
         Shape::Whole => (format!("{}List", gvk.kind), gvk.api_version(), items),
         Shape::Metadata(version) => {
             let items = items.into_iter().map(|item| table::metadata(item, version));
@@ -90,12 +94,17 @@ fn reply_list(query: &Query, wish: &Wish, gvk: &Gvk, items: Vec<Value>) -> Resul
         }
     };
     let list = json!({"kind": kind, "apiVersion": api_version, "metadata": {}, "items": items});
-    let whole = Wish { shape: Shape::Whole, ..wish.clone() };
-    encode::value(query, &whole, StatusCode::OK, gvk, list)
+    let full = Negotiated { shape: Shape::Whole, ..negotiated.clone() };
+    encode::value(query, &full, StatusCode::OK, gvk, list)
 }
 
-/// The columns of the metrics server.
-fn table_of(query: &Query, wish: &Wish, version: &str, items: Vec<Value>) -> Result<Reply> {
+/// Builds a Table with the columns of metrics-server.
+fn table_of(
+    query: &Query,
+    negotiated: &Negotiated,
+    version: &str,
+    items: Vec<Value>,
+) -> Result<Reply> {
     let column = |name: &str, format: &str| json!({"name": name, "type": "string", "format": format, "description": "", "priority": 0});
     let include = table::Include::parse(query.get("includeObject"))?;
     let rows: Vec<Value> = items
@@ -127,17 +136,17 @@ fn table_of(query: &Query, wish: &Wish, version: &str, items: Vec<Value>) -> Res
     ];
     let table = json!({"kind": "Table", "apiVersion": format!("meta.k8s.io/{version}"),
         "metadata": {}, "columnDefinitions": columns, "rows": rows});
-    let whole = Wish { shape: Shape::Whole, ..wish.clone() };
-    encode::value(query, &whole, StatusCode::OK, &Gvk::new("meta.k8s.io", version, "Table"), table)
+    let full = Negotiated { shape: Shape::Whole, ..negotiated.clone() };
+    encode::value(query, &full, StatusCode::OK, &Gvk::new("meta.k8s.io", version, "Table"), table)
 }
 
-/// The figures of one node or pod.
+/// Returns the metrics of one node or pod.
 pub async fn read(
     api: &Arc<Api>,
     attributes: &Attributes,
     context: &RequestContext,
 ) -> Result<Value> {
-    let one = served(attributes)?;
+    let one = requested_resource(attributes)?;
     let missing = || {
         let (resource, name) = match one.namespaced {
             true => ("podmetrics", format!("{}/{}", attributes.namespace, attributes.name)),
@@ -153,14 +162,14 @@ pub async fn read(
     measure(api, &one, vec![object]).await?.pop().ok_or_else(missing)
 }
 
-/// The figures of all that the selectors mean.
+/// Returns the metrics of the nodes or pods that match the selectors.
 pub async fn find(
     api: &Arc<Api>,
     attributes: &Attributes,
     context: &RequestContext,
     options: &ListOptions,
 ) -> Result<Vec<Value>> {
-    let one = served(attributes)?;
+    let one = requested_resource(attributes)?;
     let selectors = ListOptions {
         label_selector: options.label_selector.clone(),
         field_selector: options.field_selector.clone(),
@@ -171,7 +180,8 @@ pub async fn find(
     measure(api, &one, objects.collect::<Result<_>>()?).await
 }
 
-/// The same request for the objects themselves: who may see figures of pods sees their names only.
+/// Builds a call for the underlying nodes or pods. It is not authorized again, because the response
+/// reveals only their names and labels.
 fn call(
     api: &Arc<Api>,
     attributes: &Attributes,
@@ -184,32 +194,34 @@ fn call(
     Call::new(api.clone(), kind, attributes, context.clone())
 }
 
-/// The figures of these objects; those that nobody has are left out.
+/// Fetches the metrics of `objects`, omitting those for which none are available.
 async fn measure(api: &Arc<Api>, one: &Virtual, objects: Vec<Value>) -> Result<Vec<Value>> {
     let nodes = api.nodes.clone();
-    let nodes = nodes.ok_or_else(|| Status::unavailable("no way to the nodes is set up here"))?;
+    let nodes =
+        nodes.ok_or_else(|| Status::unavailable("this server has no connection to the nodes"))?;
     let node_of = |object: &Value| match one.namespaced {
         true => meta::text(object, &["spec", "nodeName"]).to_owned(),
         false => meta::name(object).to_owned(),
     };
     let names: BTreeSet<String> =
         objects.iter().map(node_of).filter(|name| !name.is_empty()).collect();
-    let asked = futures::stream::iter(names).map(|name| {
+    let requests = futures::stream::iter(names).map(|name| {
         let nodes = nodes.clone();
         async move {
-            let answer = tokio::time::timeout(NODE_TIMEOUT, ask(&nodes, &name)).await;
-            let answer = answer.unwrap_or_else(|_| Err(Status::timeout("no answer in time")));
-            let answer = answer.inspect_err(|status| {
-                tracing::debug!(node = name, "no figures of the node: {}", status.message);
+            let response = tokio::time::timeout(NODE_TIMEOUT, fetch_summary(&nodes, &name)).await;
+            let response = response
+                .unwrap_or_else(|_| Err(Status::timeout("the node did not respond in time")));
+            let response = response.inspect_err(|status| {
+                tracing::debug!(node = name, error = %status, "failed to fetch node metrics");
             });
-            Some((name, answer.ok()?))
+            Some((name, response.ok()?))
         }
     });
-    let answers = asked.buffer_unordered(NODES_AT_ONCE).filter_map(std::future::ready);
-    let answers: HashMap<String, Value> = answers.collect().await;
+    let summaries = requests.buffer_unordered(CONCURRENT_NODES_MAX).filter_map(std::future::ready);
+    let summaries: HashMap<String, Value> = summaries.collect().await;
     let now = time::seconds(api.clock.now());
-    let figures = objects.iter().filter_map(|object| {
-        let summary = answers.get(&node_of(object))?;
+    let items = objects.iter().filter_map(|object| {
+        let summary = summaries.get(&node_of(object))?;
         let found = match one.namespaced {
             true => {
                 let pods = summary.get("pods")?.as_array()?;
@@ -217,23 +229,24 @@ async fn measure(api: &Arc<Api>, one: &Virtual, objects: Vec<Value>) -> Result<V
             }
             false => summary.get("node")?,
         };
-        figures(one, object, summary, found, &now)
+        metrics_object(one, object, summary, found, &now)
     });
-    Ok(figures.collect())
+    Ok(items.collect())
 }
 
-async fn ask(nodes: &SharedNodeStreams, name: &str) -> Result<Value> {
-    let request = Request::builder().uri(PATH).body(full_body("")).map_err(Status::internal)?;
-    let answer = nodes.call(name, request).await?;
-    if !answer.status().is_success() {
-        return Err(Status::unavailable(format!("the node answered {}", answer.status())));
+async fn fetch_summary(nodes: &SharedNodeStreams, name: &str) -> Result<Value> {
+    let request =
+        Request::builder().uri(SUMMARY_PATH).body(full_body("")).map_err(Status::internal)?;
+    let response = nodes.call(name, request).await?;
+    if !response.status().is_success() {
+        return Err(Status::unavailable(format!("the node responded with {}", response.status())));
     }
-    let body = Limited::new(answer.into_body(), ANSWER_BYTES_MAX).collect().await;
+    let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX).collect().await;
     let bytes = body.map_err(Status::internal)?.to_bytes();
     serde_json::from_slice(&bytes).map_err(Status::internal)
 }
 
-fn figures(
+fn metrics_object(
     one: &Virtual,
     object: &Value,
     summary: &Value,
@@ -266,7 +279,7 @@ fn figures(
     Some(it)
 }
 
-/// The time that the figures are averages of, as Go writes a duration.
+/// Returns the sampling window, formatted as a Go duration.
 fn window(summary: &Value) -> String {
     let seconds = summary.get("window").and_then(Value::as_f64).unwrap_or(0.0);
     let rounded = (seconds * 1000.0).round() / 1000.0;
@@ -280,7 +293,7 @@ fn usage(of: &Value) -> Option<Value> {
     let number = |path: &[&str]| meta::at(of, path).and_then(Value::as_u64);
     let cpu = number(&["cpu", "usageNanoCores"])?;
     let memory = number(&["memory", "workingSetBytes"])?;
-    // Rounded down to KiB, as the metrics server's figures look.
+    // Rounded down to KiB, like the values of metrics-server.
     let memory = Quantity::canonical(&format!("{}Ki", memory >> 10))?;
     Some(json!({"cpu": Quantity::canonical(&format!("{cpu}n"))?, "memory": memory}))
 }
@@ -290,14 +303,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn figures_are_the_metrics_servers() {
+    fn output_matches_metrics_server() {
         let of = |cpu: u64, memory: u64| {
             json!({"name": "c", "cpu": {"time": "t", "usageNanoCores": cpu},
                 "memory": {"workingSetBytes": memory}})
         };
         let pod = json!({"metadata": {"name": "p", "namespace": "n", "labels": {"a": "b"}}});
         let found = json!({"cpu": {"time": "t"}, "containers": [of(1_500_123, 12_092 << 10)]});
-        let it = figures(&PODS, &pod, &json!({"window": 15.0004}), &found, "now").unwrap();
+        let it = metrics_object(&PODS, &pod, &json!({"window": 15.0004}), &found, "now").unwrap();
         assert_eq!(it["containers"][0]["usage"], json!({"cpu": "1500123n", "memory": "12092Ki"}));
         assert_eq!((&it["window"], &it["timestamp"]), (&json!("15s"), &json!("t")));
         assert_eq!(it["metadata"]["labels"], json!({"a": "b"}));

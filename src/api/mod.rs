@@ -1,31 +1,30 @@
 //! The API server.
 //!
-//! One request passes one visible chain ([`chain`]): identity, authorization, then a route table,
-//! then a generic handler for its verb. Kinds bring no plumbing: the schema table decodes, defaults
-//! and patches; a kind adds a [`kind::Strategy`] (its own defaults, immutability, validation, table
-//! columns) in `resources/<group>/<kind>.rs` and one line in the list of its group.
+//! A request passes the filter [`chain`] (authentication, authorization, limits) and is then dispatched
+//! to the generic handler for its verb. Decoding, defaulting and patching are driven by the schema table.
+//! A kind only adds a [`kind::Strategy`] (custom defaults, immutability, validation, table columns) in
+//! `resources/<group>/<kind>.rs` and a row in `resources/list.rs`.
 //!
-//! Why one write path: create, update, four patches and apply all end in the same steps (decode,
-//! default, mutate, validate, one transaction on the expected revision, the applied bytes back), so
-//! that a rule holds for all of them or for none.
+//! Create, update and all patch types share one write path (decode, default, mutate, validate, commit one
+//! transaction on the expected revision), so the same rules apply to all of them.
 //!
-//! | file | what it does |
+//! Modules import only from lower rows of this table; `tests/it/api_layers.rs` has the exact order.
+//!
+//! | modules | purpose |
 //! |---|---|
-//! | [`server`] | the parts of a server, TLS and HTTP connections, health and version (by warp) |
-//! | [`chain`] | what every request passes, in order |
-//! | [`router`], [`query`], [`negotiate`] | path, query and media types into typed wishes |
-//! | [`handlers`] | one file a verb; `write` is the one write path |
-//! | [`registry`], [`resources`], [`kind`] | which kinds are served, and what each brings |
-//! | `custom` | the kinds that CustomResourceDefinitions add |
-//! | [`virtuals`], [`hooks`] | kinds that are computed and never stored |
-//! | [`metrics`] | what nodes and pods use, asked of the nodes |
-//! | [`subresources`] | binding, eviction, logs, exec, proxies |
-//! | [`data`], [`storage`], [`objects`] | the store as objects: keys, commits, read-only windows |
-//! | [`table`], [`discovery`], [`openapi`] | what clients print, find and explain |
-//! | [`authn`], [`authz`], [`admission`], [`pki`], [`bootstrap`] | who, may they, shall it be |
-//! | `backend`, `compiled` | HTTPS calls to webhooks and extension servers; their cached configuration |
-//! | `aggregation` | APIServices: proxying, availability, merged discovery |
-//! | [`local`] | `Client` without HTTP, by the same steps |
+//! | [`server`] | startup, TLS and HTTP connections |
+//! | [`chain`], `dispatch` | the filters that every request passes, and the choice of its handler |
+//! | [`discovery`], [`openapi`], `server_info` | discovery, OpenAPI, health, version and `/metrics` |
+//! | `aggregation`, `crd_controller` | APIServices; status and cleanup of CustomResourceDefinitions |
+//! | [`local`] | the in-process `Client` |
+//! | [`virtual_resources`], [`reviews`], [`metrics`] | resources that are computed and never stored |
+//! | [`subresources`] | binding, eviction, logs, exec and proxies |
+//! | [`handlers`], [`table`] | one file per verb; `write` is the write path |
+//! | `state`, [`authz`], [`admission`], `backend` | shared state, authorizers, plugins, webhook calls |
+//! | [`registry`], [`resources`], [`kind`], `custom` | the built-in and custom kinds |
+//! | [`authn`], [`pki`], [`allocate`], [`quota`] | credentials, certificates, IPs, ports and quota |
+//! | [`object_store`], [`objects`], [`storage`] | commits, read-only access and the key layout |
+//! | [`router`], [`query`], [`negotiate`], [`body`] | parsing of paths, queries and media types |
 
 pub mod admission;
 pub(crate) mod aggregation;

@@ -1,14 +1,14 @@
-//! Which form a client sends and wants: JSON, YAML or protobuf; whole, as a table, or metadata only.
+//! Content negotiation: JSON, YAML or protobuf, and full objects, a Table or metadata only.
 //!
-//! Why by a small parser of our own: upstream's rules have parameters (`as`, `g`, `v`, `stream`)
-//! that no general library weighs as clients rely on.
+//! The `Accept` header is parsed here because clients rely on upstream's handling of the parameters `as`,
+//! `g`, `v` and `stream`, which general libraries do not implement.
 
 use http::HeaderMap;
 use http::header::{ACCEPT, CONTENT_TYPE};
 
 use crate::object::status::{Result, Status};
 
-/// How values are written.
+/// A serialization format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Format {
     /// `application/json`.
@@ -30,29 +30,29 @@ impl Format {
     }
 }
 
-/// What of an object is wanted.
+/// The representation of objects in a response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Shape {
-    /// All of it.
+    /// The full object.
     Whole,
     /// Rows of a `meta.k8s.io` Table in this version.
     Table(String),
-    /// Its metadata, in this version of `meta.k8s.io`.
+    /// A PartialObjectMetadata in this version of `meta.k8s.io`.
     Metadata(String),
 }
 
-/// A client's wish.
+/// The result of content negotiation.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Wish {
-    /// How it is written.
+pub struct Negotiated {
+    /// The serialization format.
     pub format: Format,
-    /// What is wanted.
+    /// The representation of objects.
     pub shape: Shape,
-    /// With line breaks and indents.
+    /// Whether to pretty-print JSON.
     pub pretty: bool,
 }
 
-impl Default for Wish {
+impl Default for Negotiated {
     fn default() -> Self {
         Self { format: Format::Json, shape: Shape::Whole, pretty: false }
     }
@@ -64,7 +64,7 @@ pub struct Clause<'a> {
     pub kind: &'a str,
     /// As in "json".
     pub subtype: &'a str,
-    /// Its parameters but `q`.
+    /// The media type parameters, except `q`.
     pub params: Vec<(&'a str, &'a str)>,
     q: f32,
 }
@@ -76,7 +76,7 @@ impl Clause<'_> {
     }
 }
 
-/// The clauses of the `Accept` headers, most wanted first.
+/// Parses the `Accept` headers, sorted by descending preference.
 pub fn clauses(headers: &HeaderMap) -> Vec<Clause<'_>> {
     let texts = headers.get_all(ACCEPT).into_iter().filter_map(|value| value.to_str().ok());
     let mut clauses: Vec<Clause<'_>> =
@@ -99,21 +99,21 @@ fn clause(text: &str) -> Option<Clause<'_>> {
     Some(clause)
 }
 
-/// What the client accepts, given the formats that can be served. JSON is preferred where it is
-/// accepted: it is what is stored.
-pub fn accepted(headers: &HeaderMap, pretty: bool, served: &[Format]) -> Result<Wish> {
+/// Negotiates the response among the `served` formats. JSON is preferred over protobuf if both are
+/// accepted, because objects are stored as JSON.
+pub fn accepted(headers: &HeaderMap, pretty: bool, served: &[Format]) -> Result<Negotiated> {
     accepted_in(headers, pretty, served, |_| true)
 }
 
-/// The same where not every shape can be served.
+/// Like [`accepted`], but limited to the representations for which `has_shape` returns true.
 pub fn accepted_in(
     headers: &HeaderMap,
     pretty: bool,
     served: &[Format],
     has_shape: impl Fn(&Shape) -> bool,
-) -> Result<Wish> {
+) -> Result<Negotiated> {
     if !headers.contains_key(ACCEPT) {
-        return Ok(Wish { pretty, ..Wish::default() });
+        return Ok(Negotiated { pretty, ..Negotiated::default() });
     }
     let mut fallback = None;
     for clause in clauses(headers) {
@@ -124,11 +124,11 @@ pub fn accepted_in(
                 continue;
             }
             let pretty = pretty || clause.param("pretty") == "1";
-            let wish = Wish { format, shape: shape.clone(), pretty };
+            let negotiated = Negotiated { format, shape: shape.clone(), pretty };
             if format == Format::Json || clause.kind != "application" || clause.subtype == "yaml" {
-                return Ok(wish);
+                return Ok(negotiated);
             }
-            fallback.get_or_insert(wish);
+            fallback.get_or_insert(negotiated);
             break;
         }
     }
@@ -142,7 +142,7 @@ pub(crate) fn needs_protobuf(headers: &HeaderMap) -> bool {
     accepts(Format::Protobuf) && !accepts(Format::Json)
 }
 
-/// 406 in upstream's words.
+/// Builds a 406 with upstream's message.
 pub fn not_acceptable(served: &[Format]) -> Status {
     let known: Vec<&str> = served.iter().map(|format| format.content_type()).collect();
     Status::not_acceptable(format!(
@@ -160,7 +160,7 @@ fn matches(clause: &Clause<'_>, format: Format) -> bool {
     }
 }
 
-/// `None` for an `as` that is not known: the clause is passed over.
+/// Returns `None` for an unknown `as` parameter, so that the clause is skipped.
 fn shape(clause: &Clause<'_>) -> Option<Shape> {
     let version = clause.param("v").to_owned();
     let known = clause.param("g") == "meta.k8s.io" && ["v1", "v1beta1"].contains(&&*version);
@@ -190,7 +190,7 @@ pub fn content(headers: &HeaderMap) -> Result<Format> {
     }
 }
 
-/// 415 in upstream's words.
+/// Builds a 415 with upstream's message.
 pub fn unsupported(known: &[&str]) -> Status {
     Status::unsupported_media_type(format!(
         "the body of the request was in an unknown format - accepted media types include: {}",
@@ -198,13 +198,17 @@ pub fn unsupported(known: &[&str]) -> Status {
     ))
 }
 
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use self::Negotiated as Wish;
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     const ALL: &[Format] = &[Format::Json, Format::Yaml, Format::Protobuf];
 
-    fn wish(accept: &str) -> Result<Wish> {
+    fn negotiated(accept: &str) -> Result<Negotiated> {
         let mut headers = HeaderMap::new();
         headers.insert(ACCEPT, accept.parse().unwrap());
         accepted(&headers, false, ALL)
@@ -214,19 +218,22 @@ mod tests {
     fn kubectl_gets_a_table_and_generated_clients_get_json() {
         let kubectl = "application/json;as=Table;v=v1;g=meta.k8s.io,\
                        application/json;as=Table;v=v1beta1;g=meta.k8s.io,application/json";
-        assert_eq!(wish(kubectl).unwrap().shape, Shape::Table("v1".to_owned()));
-        let go = wish("application/vnd.kubernetes.protobuf,application/json").unwrap();
+        assert_eq!(negotiated(kubectl).unwrap().shape, Shape::Table("v1".to_owned()));
+        let go = negotiated("application/vnd.kubernetes.protobuf,application/json").unwrap();
         assert_eq!((go.format, go.shape), (Format::Json, Shape::Whole));
-        let only = wish("application/vnd.kubernetes.protobuf").unwrap();
+        let only = negotiated("application/vnd.kubernetes.protobuf").unwrap();
         assert_eq!(only.format, Format::Protobuf);
-        assert_eq!(wish("*/*").unwrap(), Wish::default());
-        assert_eq!(wish("application/yaml").unwrap().format, Format::Yaml);
+        assert_eq!(negotiated("*/*").unwrap(), Negotiated::default());
+        assert_eq!(negotiated("application/yaml").unwrap().format, Format::Yaml);
     }
 
     #[test]
-    fn an_unknown_form_is_passed_over_or_refused() {
-        assert_eq!(wish("application/json;as=Foo,application/json").unwrap(), Wish::default());
-        let error = wish("text/plain").unwrap_err();
+    fn unknown_media_types_are_skipped_or_rejected() {
+        assert_eq!(
+            negotiated("application/json;as=Foo,application/json").unwrap(),
+            Negotiated::default()
+        );
+        let error = negotiated("text/plain").unwrap_err();
         assert_eq!(error.code, 406);
         assert_eq!(
             error.message,

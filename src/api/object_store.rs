@@ -1,7 +1,7 @@
-//! The store as the API server sees it: objects below keys, fresh or cached views, one commit.
+//! The API server's interface to the store: cached and linearizable reads, watches and commits.
 //!
-//! Why one file: nothing else of the API server but the watch handler touches the store, its errors
-//! become Statuses here, and the revision slot is cut here.
+//! This module also maps store errors to Statuses, and encodes objects with a slot into which the store
+//! writes the resourceVersion.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,25 +18,25 @@ use crate::store::{
 };
 
 /// Objects live in this keyspace.
-const SPACE: Keyspace = Keyspace::Kubernetes;
-/// Deepest nesting of a stored object: what `managedFields` say of a field lies up to five levels
-/// below the field's own.
+const KEYSPACE: Keyspace = Keyspace::Kubernetes;
+/// The maximum nesting depth of a stored object. A field's entry in `managedFields` is up to five levels
+/// deeper than the field itself.
 const OBJECT_DEPTH_MAX: usize = BODY_DEPTH_MAX + 5;
-/// How long a read waits for a revision that is not here yet; then it is a 504.
+/// How long a read waits for a future revision before it fails with 504.
 const FUTURE_WAIT: Duration = Duration::from_secs(3);
-/// How long a refusal may wait for a second look at a newer state.
+/// How long a rejected request may wait for this master to catch up before it is checked again.
 const CATCH_UP_MAX: Duration = Duration::from_secs(1);
 
-/// The objects. Clones share them.
+/// A cheaply clonable handle to the stored Kubernetes objects.
 #[derive(Clone)]
-pub struct Data {
+pub struct ObjectStore {
     store: Store,
 }
 
-/// One moment of the objects, as strategies and plug-ins may look at it.
-pub struct Moment(pub View);
+/// A snapshot of the store at one revision, for strategies and plugins.
+pub struct StoreView(pub View);
 
-impl Lookup for Moment {
+impl Lookup for StoreView {
     fn get(&self, key: &[u8]) -> Option<(Bytes, u64)> {
         self.0.get(key).map(|entry| (entry.value.clone(), entry.mod_revision))
     }
@@ -51,61 +51,60 @@ impl Lookup for Moment {
     }
 }
 
-/// One object's write, with what else must be written.
+/// A conditional write of one object and of the keys that belong to it.
 pub struct Change<'a> {
     /// The object's key.
     pub key: &'a Bytes,
-    /// The revision that it must have; 0: it must not exist.
+    /// The revision that the key must have. 0 means that it must not exist.
     pub expected: u64,
-    /// What is stored; `None`: the key is removed.
+    /// The new object, or `None` to delete the key.
     pub value: Option<&'a Value>,
-    /// When it expires, in milliseconds of wall time.
+    /// The expiry, in Unix milliseconds.
     pub expires_at_ms: Option<u64>,
-    /// The leadership that it belongs to, if to one: refused in any other.
+    /// If set, the write is rejected in any other Raft term.
     pub term: Option<u64>,
-    /// It may wait a moment to share another write's sync.
+    /// Whether the write may be delayed briefly to share another write's fsync.
     pub patient: bool,
-    /// Other keys.
+    /// Other keys to check or write in the same transaction.
     pub companions: Vec<Companion>,
 }
 
-/// How a commit ended.
+/// The result of a commit.
 pub enum Outcome {
-    /// The object is stored: its applied bytes.
+    /// The object was stored as this entry.
     Stored(Arc<Entry>),
-    /// The object is gone; the revision of its end.
+    /// The object was deleted at this revision.
     Removed(u64),
-    /// Another write of the object came first; what is there now.
+    /// The object was modified concurrently. Holds its current entry.
     Conflict(Option<Arc<Entry>>),
-    /// Another write of a companion came first.
+    /// A companion key was modified concurrently.
     Taken,
 }
 
-impl Data {
-    /// The objects of a store.
+impl ObjectStore {
+    /// Wraps the Kubernetes keyspace of `store`.
     pub fn new(store: Store) -> Self {
         Self { store }
     }
 
-    /// The store itself, for what `roles` and health checks ask.
+    /// Returns the underlying store, for leadership and health checks.
     pub fn store(&self) -> &Store {
         &self.store
     }
 
-    /// The state here and now; it may lag behind other members.
+    /// Returns the locally applied state, which may lag behind other members.
     pub fn cached(&self) -> View {
-        self.store.view(SPACE)
+        self.store.view(KEYSPACE)
     }
 
-    /// A state that shows every write that was acknowledged before this call.
+    /// Returns a linearizable view, which has every write that was acknowledged before this call.
     pub async fn fresh(&self) -> Result<View> {
-        self.store.linearizable_view(SPACE).await.map_err(failure)
+        self.store.linearizable_view(KEYSPACE).await.map_err(failure)
     }
 
-    /// Whether a state newer than `revision` can be seen now, one that holds all that was
-    /// acknowledged before this call. For who refuses something because of what this member had
-    /// applied: another one may have been told more.
-    pub async fn has_moved_on(&self, revision: u64) -> bool {
+    /// Catches up with the leader and returns whether the state is now newer than `revision`. Call this
+    /// before rejecting a request based on local state, which may be stale.
+    pub async fn catch_up_past(&self, revision: u64) -> bool {
         let fresh = tokio::time::timeout(CATCH_UP_MAX, self.fresh()).await;
         fresh.is_ok_and(|view| view.is_ok_and(|view| view.revision() > revision))
     }
@@ -116,24 +115,24 @@ impl Data {
         if view.revision() >= revision {
             return Ok(view);
         }
-        self.store.wait_applied(SPACE, revision, FUTURE_WAIT).await.map_err(failure)?;
+        self.store.wait_applied(KEYSPACE, revision, FUTURE_WAIT).await.map_err(failure)?;
         Ok(self.cached())
     }
 
     /// The state at exactly `revision`.
     pub async fn at(&self, revision: u64) -> Result<View> {
         self.not_older_than(revision).await?;
-        self.store.view_at(SPACE, revision).map_err(failure)
+        self.store.view_at(KEYSPACE, revision).map_err(failure)
     }
 
-    /// Follows `range` from behind `after`.
+    /// Watches `range` for changes after the revision `after`.
     pub fn watch(&self, range: KeyRange, after: u64) -> Result<Watcher> {
-        self.store.watch(SPACE, range, after).map_err(failure)
+        self.store.watch(KEYSPACE, range, after).map_err(failure)
     }
 
-    /// Makes one change.
+    /// Commits `change` in one transaction.
     pub async fn commit(&self, change: Change<'_>) -> Result<Outcome> {
-        let mut txn = Txn::new(SPACE)
+        let mut txn = Txn::new(KEYSPACE)
             .when(Compare::ModRevision { key: change.key.clone(), equals: change.expected });
         txn.term = change.term;
         txn.patient = change.patient;
@@ -177,8 +176,8 @@ impl Data {
     }
 }
 
-/// A value as stored bytes, and where apply splices the revision's digits in: the (empty) text of
-/// `metadata.resourceVersion`. A value without metadata has no such place.
+/// Encodes a value for the store. Also returns the offset of the empty `metadata.resourceVersion` string,
+/// where the store inserts the revision, or `None` if the value has no metadata.
 pub fn encode(value: &Value) -> (Bytes, Option<u32>) {
     let mut out = Vec::with_capacity(1024);
     let (Some(object), Some(metadata)) =
@@ -191,10 +190,10 @@ pub fn encode(value: &Value) -> (Bytes, Option<u32>) {
     let mut written = 0;
     for (name, field) in object {
         if name == "metadata" {
-            name_into(&mut out, name, &mut written);
+            write_field_name(&mut out, name, &mut written);
             slot = Some(encode_metadata(&mut out, metadata));
         } else {
-            name_into(&mut out, name, &mut written);
+            write_field_name(&mut out, name, &mut written);
             out.extend_from_slice(&super::body::to_bytes(field));
         }
     }
@@ -208,7 +207,7 @@ fn encode_metadata(out: &mut Vec<u8>, metadata: &Map) -> u32 {
     let mut written = 0;
     out.push(b'{');
     let version = |out: &mut Vec<u8>, written: &mut usize| {
-        name_into(out, VERSION, written);
+        write_field_name(out, VERSION, written);
         out.push(b'"');
         let at = out.len();
         out.push(b'"');
@@ -219,7 +218,7 @@ fn encode_metadata(out: &mut Vec<u8>, metadata: &Map) -> u32 {
             slot = Some(version(out, &mut written));
         }
         if name != VERSION && name != "selfLink" {
-            name_into(out, name, &mut written);
+            write_field_name(out, name, &mut written);
             out.extend_from_slice(&super::body::to_bytes(field));
         }
     }
@@ -228,7 +227,7 @@ fn encode_metadata(out: &mut Vec<u8>, metadata: &Map) -> u32 {
     slot as u32
 }
 
-fn name_into(out: &mut Vec<u8>, name: &str, written: &mut usize) {
+fn write_field_name(out: &mut Vec<u8>, name: &str, written: &mut usize) {
     if *written > 0 {
         out.push(b',');
     }
@@ -237,13 +236,13 @@ fn name_into(out: &mut Vec<u8>, name: &str, written: &mut usize) {
     out.push(b':');
 }
 
-/// Reads stored bytes, also of an object that clients cannot read.
+/// Decodes stored bytes, even if they are nested too deeply for clients.
 pub fn decode(bytes: &[u8]) -> Result<Value> {
     serde_json::from_slice(bytes).or_else(|_| deep_json(bytes)).map_err(Status::internal)
 }
 
-/// Whether an object nests so deep that clients, whose readers end at 128 levels, fail on a list or
-/// watch with it. No body is taken that makes one, but one may have been stored before that was so.
+/// Returns whether an object is nested so deeply that it breaks a list or watch for clients, whose
+/// parsers stop at 128 levels. Such objects are rejected, but an earlier release may have stored one.
 pub fn is_unreadable(object: &Value) -> bool {
     depth(object) > OBJECT_DEPTH_MAX
 }
@@ -262,7 +261,7 @@ pub fn last_bytes(event: &Event, entry: &Entry) -> Bytes {
     entry.value_at_revision(event.revision)
 }
 
-/// A store's error as a Status.
+/// Converts a store error to a Status.
 pub fn failure(error: Error) -> Status {
     match error {
         Error::Compacted { requested, oldest } => {
@@ -288,7 +287,7 @@ pub fn failure(error: Error) -> Status {
     }
 }
 
-/// 504: the client knows a revision that is not here yet.
+/// Builds the 504 for a resourceVersion that this master has not reached yet.
 fn too_new(requested: u64, current: u64) -> Status {
     let text = format!("Too large resource version: {requested}, current: {current}");
     let mut status = Status::timeout(format!("Timeout: {text}"));
@@ -302,13 +301,24 @@ fn too_new(requested: u64, current: u64) -> Status {
     status
 }
 
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use self::{ObjectStore as Data, StoreView as Moment};
+
+impl ObjectStore {
+    #[doc(hidden)]
+    pub async fn has_moved_on(&self, revision: u64) -> bool {
+        self.catch_up_past(revision).await
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use serde_json::json;
 
     #[test]
-    fn the_slot_is_the_place_of_the_resource_version() {
+    fn slot_is_the_offset_of_the_resource_version() {
         for metadata in [
             json!({"name": "a", "resourceVersion": "7", "uid": "u"}),
             json!({"name": "a", "resourceVersion": "7"}),

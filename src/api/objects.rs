@@ -1,8 +1,7 @@
-//! A read-only window on the stored objects, for what decides about requests: authentication,
-//! authorization, admission and allocation.
+//! Read-only access to stored objects, for authentication, authorization, admission and allocation.
 //!
-//! Why a trait: these parts read a handful of kinds by name and follow some of them; with this
-//! window they need neither the store nor a server in their tests.
+//! These components get a few kinds by name and watch some of them. The [`Objects`] trait lets their
+//! tests run without a store or a server.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -18,23 +17,23 @@ use super::storage;
 use crate::object::{Value, meta};
 use crate::store::{Entry, Event, EventKind, KeyRange, Keyspace, Store, Watcher};
 
-/// A step in the life of a followed resource.
+/// An event from [`Objects::follow`].
 #[derive(Clone, Debug)]
 pub enum Change {
-    /// Everything that exists now; what was known before is void.
+    /// The complete current state, which replaces all earlier events.
     Reset(Vec<Arc<Value>>),
     /// A new or changed object.
     Put(Arc<Value>),
-    /// An object's end.
+    /// A deleted object.
     Gone {
-        /// Its namespace.
+        /// The object's namespace, or "" if it is cluster-scoped.
         namespace: String,
-        /// Its name.
+        /// The object's name.
         name: String,
     },
 }
 
-/// Reads of the applied state. None of them waits.
+/// Non-blocking reads of the locally applied state.
 pub trait Objects: Send + Sync + 'static {
     /// One object; `namespace` is "" for cluster-scoped kinds.
     fn get(&self, resource: &str, group: &str, namespace: &str, name: &str) -> Option<Arc<Value>>;
@@ -42,39 +41,39 @@ pub trait Objects: Send + Sync + 'static {
     /// The objects of a resource in one namespace, or in all ("").
     fn list(&self, resource: &str, group: &str, namespace: &str) -> Vec<Arc<Value>>;
 
-    /// The present state as one [`Change::Reset`], then what changes. The stream never ends by
-    /// itself; a gap is closed by another reset.
+    /// Watches a resource: first a [`Change::Reset`], then each change. The stream does not end by
+    /// itself. If events were missed, it sends another reset.
     fn follow(&self, resource: &str, group: &str) -> BoxStream<'static, Change>;
 }
 
-/// A shared window.
+/// A shared handle to an [`Objects`].
 pub type SharedObjects = Arc<dyn Objects>;
 
-/// Decoded objects that are kept; when full, all are forgotten.
+/// The capacity of the cache of decoded objects, which is cleared when full.
 const DECODED_OBJECTS_MAX: usize = 4096;
 
-/// The objects of the store, as this member has applied them.
+/// The objects that this member has applied.
 ///
-/// Single objects are kept decoded by their revision: a token's account and pod are looked at on
-/// every request and change by the hour.
+/// Single objects are cached in decoded form by revision, because a token's service account and pod are
+/// read on every request and rarely change.
 pub struct StoreObjects {
     store: Store,
     decoded: RwLock<HashMap<Bytes, (u64, Arc<Value>)>>,
 }
 
 impl StoreObjects {
-    /// A window on `store`.
+    /// Reads from `store`, with an empty cache.
     pub fn new(store: Store) -> Self {
         Self { store, decoded: RwLock::default() }
     }
 }
 
-/// An entry's object; `None` for what is none, which only a fault could leave there.
+/// Decodes an entry. Logs an error and returns `None` if it is corrupt.
 fn decode(entry: &Entry) -> Option<Arc<Value>> {
     match serde_json::from_slice(&entry.value) {
         Ok(value) => Some(Arc::new(value)),
         Err(error) => {
-            tracing::error!(key = ?entry.key, "a stored object can't be read: {error}");
+            tracing::error!(key = ?entry.key, %error, "failed to decode a stored object");
             None
         }
     }
@@ -115,39 +114,41 @@ impl Objects for StoreObjects {
 
     fn follow(&self, resource: &str, group: &str) -> BoxStream<'static, Change> {
         let prefix = storage::prefix(resource, group);
-        let follower = Follower { store: self.store.clone(), prefix, watcher: None, known: 0 };
-        let step = |mut follower: Follower| async move {
-            let changes = follower.next().await?;
-            Some((stream::iter(changes), follower))
+        let watch =
+            ResourceWatch { store: self.store.clone(), prefix, watcher: None, reset_revision: 0 };
+        let step = |mut watch: ResourceWatch| async move {
+            let changes = watch.next().await?;
+            Some((stream::iter(changes), watch))
         };
-        stream::unfold(follower, step).flatten().boxed()
+        stream::unfold(watch, step).flatten().boxed()
     }
 }
 
-/// A watch that starts anew where history no longer reaches it.
-struct Follower {
+/// A watch that relists after its revision has been compacted.
+struct ResourceWatch {
     store: Store,
     prefix: String,
     watcher: Option<Watcher>,
     /// The revision of the last reset.
-    known: u64,
+    reset_revision: u64,
 }
 
-impl Follower {
+impl ResourceWatch {
     /// The next changes; `None` once the store has stopped.
     async fn next(&mut self) -> Option<Vec<Change>> {
         loop {
             let Some(watcher) = &mut self.watcher else {
-                // The watch first: what happens between it and the list is seen twice, not never.
+                // Start the watch before listing, so that a change in between is duplicated rather than
+                // lost.
                 let range = KeyRange::prefix(self.prefix.clone());
                 self.watcher = Some(self.store.watch(Keyspace::Kubernetes, range, 0).ok()?);
                 let (revision, all) = decode_all(&self.store, self.prefix.clone());
-                self.known = revision;
+                self.reset_revision = revision;
                 return Some(vec![Change::Reset(all)]);
             };
             match watcher.next().await? {
                 Ok(events) => {
-                    let new = events.iter().filter(|event| event.revision > self.known);
+                    let new = events.iter().filter(|event| event.revision > self.reset_revision);
                     return Some(new.filter_map(change_of).collect());
                 }
                 Err(crate::store::Error::Compacted { .. }) => self.watcher = None,
@@ -167,7 +168,7 @@ fn change_of(event: &Event) -> Option<Change> {
     }
 }
 
-/// Changes that a follower of [`MemoryObjects`] may be behind before it starts anew.
+/// How many changes a watcher of [`MemoryObjects`] may lag before it gets a reset.
 const MEMORY_BACKLOG_MAX: usize = 1024;
 
 /// Objects in memory, for tests.
@@ -199,7 +200,7 @@ impl MemoryObjects {
         let object = Arc::new(object);
         let mut state = self.state.write();
         state.insert(key.clone(), object.clone());
-        // Nobody may be following; that is no failure.
+        // Sending fails if there is no watcher, which is fine.
         let _ = self.changes.send((key, Change::Put(object)));
     }
 
@@ -213,7 +214,7 @@ impl MemoryObjects {
     }
 }
 
-fn under(state: &BTreeMap<Bytes, Arc<Value>>, prefix: &str) -> Vec<Arc<Value>> {
+fn with_prefix(state: &BTreeMap<Bytes, Arc<Value>>, prefix: &str) -> Vec<Arc<Value>> {
     state
         .range(Bytes::copy_from_slice(prefix.as_bytes())..)
         .take_while(|(key, _)| key.starts_with(prefix.as_bytes()))
@@ -231,21 +232,21 @@ impl Objects for MemoryObjects {
             "" => storage::prefix(resource, group),
             _ => storage::namespace_prefix(resource, group, namespace),
         };
-        under(&self.state.read(), &prefix)
+        with_prefix(&self.state.read(), &prefix)
     }
 
     fn follow(&self, resource: &str, group: &str) -> BoxStream<'static, Change> {
         let prefix = storage::prefix(resource, group);
-        // Subscribed under the lock, so that nothing falls between the state and the changes.
+        // Subscribe under the lock, so that no change is lost between the list and the watch.
         let guard = self.state.read();
         let changes = BroadcastStream::new(self.changes.subscribe());
-        let first = Change::Reset(under(&guard, &prefix));
+        let first = Change::Reset(with_prefix(&guard, &prefix));
         drop(guard);
         let state = self.state.clone();
         let rest = changes.filter_map(move |change| {
             let change = match change {
                 Ok((key, change)) => key.starts_with(prefix.as_bytes()).then_some(change),
-                Err(_lagged) => Some(Change::Reset(under(&state.read(), &prefix))),
+                Err(_lagged) => Some(Change::Reset(with_prefix(&state.read(), &prefix))),
             };
             async move { change }
         });
@@ -259,7 +260,7 @@ mod tests {
     use serde_json::json;
 
     #[tokio::test]
-    async fn the_stores_window_decodes_follows_and_forgets_what_is_gone() {
+    async fn store_objects_reflect_updates_and_deletes() {
         let dir = tempfile::tempdir().unwrap();
         let tasks = crate::stdx::tasks::Tasks::new();
         let store = Store::open(crate::store::Config::new(dir.path()), &tasks).await.unwrap();
@@ -290,7 +291,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_follower_sees_the_state_and_then_each_change_of_its_resource() {
+    async fn watch_yields_the_state_then_changes_of_its_resource() {
         let objects = MemoryObjects::with([
             ("pods", "", json!({"metadata": {"namespace": "a", "name": "p"}})),
             ("nodes", "", json!({"metadata": {"name": "n"}})),

@@ -1,7 +1,7 @@
-//! `/openapi/v2` and `/openapi/v3`: what `kubectl explain`, validation and apply read.
+//! `/openapi/v2` and `/openapi/v3`, which kubectl uses for `explain`, validation and `apply`.
 //!
-//! Why made when asked and kept compressed: the texts of a thousand fields weigh megabytes, and few
-//! clients ask.
+//! The documents are built on demand and cached compressed, because they are megabytes in size and rarely
+//! requested.
 
 use std::collections::HashMap;
 use std::io::{Read, Write};
@@ -29,41 +29,41 @@ use crate::object::schema::openapi::{self, Resource};
 use crate::object::status::{Result, Status};
 use crate::object::{GroupVersion, Gvk, Value};
 
-/// The documents, made when first asked for.
+/// The cache of OpenAPI documents.
 #[derive(Default)]
 pub struct OpenApi {
-    /// By name: its hash and its compressed bytes.
-    made: Mutex<HashMap<String, (String, Bytes)>>,
-    /// One request works at a time: a document takes tens of megabytes while it is made.
-    working: Arc<tokio::sync::Mutex<()>>,
+    /// The hash and the gzipped bytes of each document, by name.
+    documents: Mutex<HashMap<String, (String, Bytes)>>,
+    /// Serializes requests, because building a document takes tens of megabytes.
+    build_lock: Arc<tokio::sync::Mutex<()>>,
 }
 
-/// The key of the v2 document among those of v3.
+/// The cache key of the v2 document.
 const V2: &str = "v2";
 /// The key of its protobuf form.
 const V2_PROTOBUF: &str = "v2 protobuf";
 const PROTOBUF_TYPE: &str = "application/com.github.proto-openapi.spec.v2.v1.0+protobuf";
 
-/// One line of a document's paths, with owned names.
-struct Line {
+/// An owned form of [`Resource`]: one resource or subresource in a document's paths.
+struct PathEntry {
     path: String,
     kind: Gvk,
     namespaced: bool,
     verbs: Vec<String>,
 }
 
-/// [`answer`] on a thread that may block.
+/// Runs [`handle`] on a blocking thread.
 pub(super) async fn serve(api: Arc<Api>, incoming: Incoming) -> Result<Reply> {
-    let turn = api.extension::<OpenApi>().working.clone().lock_owned().await;
+    let guard = api.extension::<OpenApi>().build_lock.clone().lock_owned().await;
     let work = move || {
-        let _turn = turn;
-        answer(&api, &incoming).unwrap_or_else(|| Err(Status::no_such_path()))
+        let _guard = guard;
+        handle(&api, &incoming).unwrap_or_else(|| Err(Status::no_such_path()))
     };
     tokio::task::spawn_blocking(work).await.map_err(Status::internal)?
 }
 
-/// Answers what is an OpenAPI path; `None` for others.
-pub fn answer(api: &Api, incoming: &Incoming) -> Option<Result<Reply>> {
+/// Serves an OpenAPI path. Returns `None` for other paths.
+pub fn handle(api: &Api, incoming: &Incoming) -> Option<Result<Reply>> {
     let path = incoming.parts.uri.path().trim_end_matches('/');
     let registry = api.registry.load_full();
     if path == "/openapi/v3" {
@@ -76,7 +76,7 @@ pub fn answer(api: &Api, incoming: &Incoming) -> Option<Result<Reply>> {
         let version = version_of(name).filter(|version| is_served(api, &registry, version));
         let Some(version) = version else { return Some(Err(Status::no_such_path())) };
         let hash = hash(api, &registry, Some(&version));
-        if let Some(reply) = moved(incoming, name, &hash) {
+        if let Some(reply) = redirect_outdated(incoming, name, &hash) {
             return Some(Ok(reply));
         }
         (name, hash)
@@ -90,7 +90,7 @@ pub fn answer(api: &Api, incoming: &Incoming) -> Option<Result<Reply>> {
     Some(document(api, &registry, name, &hash, incoming))
 }
 
-/// "api/v1" or "apis/apps/v1".
+/// Parses a document name such as "api/v1" or "apis/apps/v1".
 fn version_of(name: &str) -> Option<GroupVersion> {
     match name.split('/').collect::<Vec<_>>().as_slice() {
         ["api", version] => Some(GroupVersion::new("", *version)),
@@ -128,14 +128,14 @@ fn index(api: &Api, registry: &Registry) -> Value {
     json!({ "paths": paths.collect::<serde_json::Map<_, _>>() })
 }
 
-/// Changes with what is served and with the program, without making the document.
+/// Hashes the served resources and the build, which is cheaper than building the document.
 fn hash(api: &Api, registry: &Registry, version: Option<&GroupVersion>) -> String {
     let mut hasher = Sha256::new();
     hasher.update(concat!(env!("CARGO_PKG_VERSION"), " 1.36 r2 "));
     hasher.update(option_env!("CLUSTERD_COMMIT").unwrap_or(""));
     let mut add = |version: &GroupVersion| {
-        for line in lines(api, registry, version) {
-            hasher.update(format!("{version} {} {} {:?};", line.path, line.kind, line.verbs));
+        for entry in path_entries(api, registry, version) {
+            hasher.update(format!("{version} {} {} {:?};", entry.path, entry.kind, entry.verbs));
         }
         for kind in registry.in_version(&version.group, &version.version) {
             hasher.update(kind.custom().map_or("", |custom| custom.identity()));
@@ -148,10 +148,10 @@ fn hash(api: &Api, registry: &Registry, version: Option<&GroupVersion>) -> Strin
     hasher.finalize().iter().map(|byte| format!("{byte:02X}")).collect()
 }
 
-/// A client that knows an old hash is sent to the new one.
-fn moved(incoming: &Incoming, name: &str, hash: &str) -> Option<Reply> {
-    let asked = incoming.query.get("hash");
-    if asked.is_empty() || asked == hash {
+/// Redirects a request with an outdated hash to the current one.
+fn redirect_outdated(incoming: &Incoming, name: &str, hash: &str) -> Option<Reply> {
+    let requested = incoming.query.get("hash");
+    if requested.is_empty() || requested == hash {
         return None;
     }
     let mut reply = Reply::new(body::full(""));
@@ -176,16 +176,16 @@ fn accepts_json(headers: &HeaderMap) -> bool {
         })
 }
 
-fn lines(api: &Api, registry: &Registry, version: &GroupVersion) -> Vec<Line> {
+fn path_entries(api: &Api, registry: &Registry, version: &GroupVersion) -> Vec<PathEntry> {
     let mut all = Vec::new();
     for kind in registry.in_version(&version.group, &version.version) {
-        let line = |path: String, gvk: Gvk, verbs: Vec<String>| Line {
+        let entry = |path: String, gvk: Gvk, verbs: Vec<String>| PathEntry {
             path,
             kind: gvk,
             namespaced: kind.namespaced,
             verbs,
         };
-        all.push(line(kind.resource.clone(), kind.gvk.clone(), kind.verbs.clone()));
+        all.push(entry(kind.resource.clone(), kind.gvk.clone(), kind.verbs.clone()));
         for one in &kind.subresources {
             let gvk = match one {
                 Subresource::Status => kind.gvk.clone(),
@@ -195,12 +195,12 @@ fn lines(api: &Api, registry: &Registry, version: &GroupVersion) -> Vec<Line> {
                 }
             };
             let verbs = one.verbs().iter().map(|verb| (*verb).to_owned()).collect();
-            all.push(line(format!("{}/{}", kind.resource, one.name()), gvk, verbs));
+            all.push(entry(format!("{}/{}", kind.resource, one.name()), gvk, verbs));
         }
     }
     let virtuals = api.virtuals.iter();
     let here = |one: &&Virtual| (one.gvk.0, one.gvk.1) == (&version.group, &version.version);
-    all.extend(virtuals.filter(here).map(|one| Line {
+    all.extend(virtuals.filter(here).map(|one| PathEntry {
         path: one.resource.to_owned(),
         kind: Gvk::new(one.gvk.0, one.gvk.1, one.gvk.2),
         namespaced: one.namespaced,
@@ -209,28 +209,28 @@ fn lines(api: &Api, registry: &Registry, version: &GroupVersion) -> Vec<Line> {
     all
 }
 
-fn with_resources<T>(lines: &[Line], make: impl FnOnce(&[Resource<'_>]) -> T) -> T {
+fn with_resources<T>(path_entries: &[PathEntry], build: impl FnOnce(&[Resource<'_>]) -> T) -> T {
     let verbs: Vec<Vec<&str>> =
-        lines.iter().map(|line| line.verbs.iter().map(String::as_str).collect()).collect();
-    let resources: Vec<Resource<'_>> = lines
+        path_entries.iter().map(|entry| entry.verbs.iter().map(String::as_str).collect()).collect();
+    let resources: Vec<Resource<'_>> = path_entries
         .iter()
         .zip(&verbs)
-        .map(|(line, verbs)| Resource {
-            path: &line.path,
-            kind: &line.kind,
-            namespaced: line.namespaced,
+        .map(|(entry, verbs)| Resource {
+            path: &entry.path,
+            kind: &entry.kind,
+            namespaced: entry.namespaced,
             verbs,
         })
         .collect();
-    make(&resources)
+    build(&resources)
 }
 
-fn make(api: &Api, registry: &Registry, name: &str) -> Value {
+fn build(api: &Api, registry: &Registry, name: &str) -> Value {
     let release = super::server_info::version();
     let release = release["gitVersion"].as_str().unwrap_or("");
     if let Some(version) = version_of(name) {
-        let lines = lines(api, registry, &version);
-        let mut document = with_resources(&lines, |served| {
+        let entries = path_entries(api, registry, &version);
+        let mut document = with_resources(&entries, |served| {
             openapi::v3_document(&version.group, &version.version, release, served)
         });
         for kind in registry.in_version(&version.group, &version.version) {
@@ -242,8 +242,8 @@ fn make(api: &Api, registry: &Registry, name: &str) -> Value {
     let (mut paths, mut definitions) = (serde_json::Map::new(), openapi::v2_definitions());
     for version in versions(api, registry) {
         let prefix = format!("/{}", name_of(&version));
-        let lines = lines(api, registry, &version);
-        let mut found = with_resources(&lines, |served| openapi::paths(&prefix, served));
+        let entries = path_entries(api, registry, &version);
+        let mut found = with_resources(&entries, |served| openapi::paths(&prefix, served));
         for kind in registry.in_version(&version.group, &version.version) {
             custom::complete_paths(&mut found, kind);
             custom::add_schemas(&mut definitions, kind, Style::V2);
@@ -278,16 +278,16 @@ fn document(
     } else {
         let content_type = if name == V2_PROTOBUF { PROTOBUF_TYPE } else { "application/json" };
         let zipped = zipped(api, registry, name, hash)?;
-        let asked = headers.get(header::ACCEPT_ENCODING).and_then(|value| value.to_str().ok());
-        if asked.is_some_and(|text| text.contains("gzip")) {
+        let requested = headers.get(header::ACCEPT_ENCODING).and_then(|value| value.to_str().ok());
+        if requested.is_some_and(|text| text.contains("gzip")) {
             let mut reply = body::reply(StatusCode::OK, content_type, zipped);
             let gzip = HeaderValue::from_static("gzip");
             reply.headers_mut().insert(header::CONTENT_ENCODING, gzip);
             reply
         } else {
-            let mut plain = Vec::new();
-            GzDecoder::new(&zipped[..]).read_to_end(&mut plain).map_err(Status::internal)?;
-            body::reply(StatusCode::OK, content_type, plain)
+            let mut uncompressed = Vec::new();
+            GzDecoder::new(&zipped[..]).read_to_end(&mut uncompressed).map_err(Status::internal)?;
+            body::reply(StatusCode::OK, content_type, uncompressed)
         }
     };
     let headers = reply.headers_mut();
@@ -302,17 +302,22 @@ fn document(
 
 fn zipped(api: &Api, registry: &Registry, name: &str, hash: &str) -> Result<Bytes> {
     let cache = api.extension::<OpenApi>();
-    if let Some((_, bytes)) = cache.made.lock().get(name).filter(|(of, _)| of == hash) {
+    if let Some((_, bytes)) = cache.documents.lock().get(name).filter(|(of, _)| of == hash) {
         return Ok(bytes.clone());
     }
-    let value = make(api, registry, name);
+    let value = build(api, registry, name);
     let mut encoder = GzEncoder::new(Vec::new(), Compression::default());
-    let plain = if name == V2_PROTOBUF { openapi_v2(&value) } else { body::to_bytes(&value) };
-    encoder.write_all(&plain).map_err(Status::internal)?;
+    let uncompressed =
+        if name == V2_PROTOBUF { openapi_v2(&value) } else { body::to_bytes(&value) };
+    encoder.write_all(&uncompressed).map_err(Status::internal)?;
     let bytes = Bytes::from(encoder.finish().map_err(Status::internal)?.into_boxed_slice());
-    let mut made = cache.made.lock();
+    let mut documents = cache.documents.lock();
     let served = versions(api, registry);
-    made.retain(|name, _| version_of(name).is_none_or(|version| served.contains(&version)));
-    made.insert(name.to_owned(), (hash.to_owned(), bytes.clone()));
+    documents.retain(|name, _| version_of(name).is_none_or(|version| served.contains(&version)));
+    documents.insert(name.to_owned(), (hash.to_owned(), bytes.clone()));
     Ok(bytes)
 }
+
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use self::handle as answer;

@@ -1,7 +1,6 @@
-//! Queries of URLs into the options of each verb, with upstream's checks.
+//! Parses URL queries into the options of each verb, with upstream's validation.
 //!
-//! Why here: a component in the same process hands over the same options without a URL, so verbs
-//! take the typed form only.
+//! Handlers take only the typed options, because in-process clients have no URL.
 
 use super::router::percent_decode;
 use crate::client::{DeleteOptions, ListOptions, Propagation, WriteOptions};
@@ -13,7 +12,7 @@ use crate::object::{Value, meta};
 pub struct Query(Vec<(String, String)>);
 
 impl Query {
-    /// Reads the text behind the question mark.
+    /// Parses a query string without the leading `?`.
     pub fn parse(text: &str) -> Self {
         let pairs = text.split('&').filter(|pair| !pair.is_empty()).map(|pair| {
             let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
@@ -32,7 +31,7 @@ impl Query {
         self.0.iter().filter(move |(key, _)| key == name).map(|(_, value)| value.as_str())
     }
 
-    /// A boolean: a bare parameter is true, as upstream reads it.
+    /// Returns a boolean parameter. One without a value is true, as upstream.
     pub fn flag(&self, name: &str) -> bool {
         let mut values = self.all(name);
         values.next().is_some_and(|value| !matches!(value, "false" | "0" | "False" | "FALSE"))
@@ -43,7 +42,7 @@ impl Query {
         self.0.iter().map(|(key, _)| key.as_str())
     }
 
-    /// Whether the parameter is there at all.
+    /// Returns whether the parameter is present, even without a value.
     pub fn has(&self, name: &str) -> bool {
         self.all(name).next().is_some()
     }
@@ -57,13 +56,13 @@ impl Query {
         }
     }
 
-    /// A number below zero says, as upstream, no more than zero does.
+    /// Parses a number. Negative values are treated as zero, as upstream.
     fn not_negative(&self, name: &str) -> Result<u64> {
         let given = self.number::<i64>(name)?.unwrap_or(0);
         Ok(given.max(0).unsigned_abs())
     }
 
-    /// What a field selector demands `metadata.name` to be.
+    /// Returns the `metadata.name` that the field selector requires, if any.
     pub fn selected_name(&self) -> Option<String> {
         let requirements = crate::object::selector::parse_fields(self.get("fieldSelector")).ok()?;
         let named =
@@ -83,7 +82,7 @@ impl Query {
         Ok(found)
     }
 
-    /// For create, update and patch; `options` is the kind's name in errors.
+    /// Parses the options of a create, update or patch. `options` is their kind, for error messages.
     pub fn write(&self, options: &str) -> Result<WriteOptions> {
         let validation = self.get("fieldValidation");
         let known = ["", "Ignore", "Strict", "Warn"];
@@ -106,7 +105,7 @@ impl Query {
         })
     }
 
-    /// For list, watch and deletecollection.
+    /// Parses the options of a list, watch or deletecollection.
     pub fn list(&self) -> Result<ListOptions> {
         let options = ListOptions {
             label_selector: self.get("labelSelector").to_owned(),
@@ -127,15 +126,16 @@ impl Query {
         let (version, matching) =
             (options.resource_version.as_str(), options.resource_version_match.as_str());
         let watch = self.flag("watch");
-        let forbidden = |why: &str| FieldError::forbidden("resourceVersionMatch", why);
+        let forbidden = |reason: &str| FieldError::forbidden("resourceVersionMatch", reason);
         let mut errors = Vec::new();
         if self.has("sendInitialEvents") {
             if !watch {
-                let why = "sendInitialEvents is forbidden for list";
-                errors.push(FieldError::forbidden("sendInitialEvents", why));
+                let reason = "sendInitialEvents is forbidden for list";
+                errors.push(FieldError::forbidden("sendInitialEvents", reason));
             } else if matching != "NotOlderThan" {
-                let why = "sendInitialEvents requires setting resourceVersionMatch to NotOlderThan";
-                errors.push(forbidden(why));
+                let reason =
+                    "sendInitialEvents requires setting resourceVersionMatch to NotOlderThan";
+                errors.push(forbidden(reason));
             }
         } else if !matching.is_empty() {
             if watch {
@@ -165,7 +165,7 @@ impl Query {
         if errors.is_empty() { Ok(()) } else { Err(invalid("ListOptions", &errors)) }
     }
 
-    /// For delete and deletecollection: the query, overridden by a body of `DeleteOptions`.
+    /// Parses the options of a delete or deletecollection. A `DeleteOptions` body overrides the query.
     pub fn delete(&self, body: Option<&Value>) -> Result<DeleteOptions> {
         let Some(body) = body else {
             return Ok(DeleteOptions {
@@ -212,8 +212,8 @@ fn invalid(options: &str, errors: &[FieldError]) -> Status {
 fn propagation(policy: Option<&str>, orphan: Option<bool>) -> Result<Option<Propagation>> {
     let policy = policy.unwrap_or("");
     if !policy.is_empty() && orphan.is_some() {
-        let why = "orphanDependents and deletionPropagation cannot be both set";
-        let error = FieldError::invalid("propagationPolicy", policy, why);
+        let reason = "orphanDependents and deletionPropagation cannot be both set";
+        let error = FieldError::invalid("propagationPolicy", policy, reason);
         return Err(invalid("DeleteOptions", &[error]));
     }
     Ok(match (policy, orphan) {
@@ -245,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn wrong_options_are_refused_in_upstreams_words() {
+    fn invalid_options_get_upstream_messages() {
         let error = Query::parse("dryRun=Some").write("CreateOptions").unwrap_err();
         assert_eq!(
             error.message,

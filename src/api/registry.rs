@@ -1,7 +1,7 @@
-//! The kinds that are served, found by resource or by kind.
+//! The served kinds, indexed by resource and by kind.
 //!
-//! Why behind one swap: custom resources come and go while requests run; each request keeps the
-//! registry that it began with.
+//! A registry is immutable and is replaced atomically when custom resources change. A request keeps using
+//! the one that it started with.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -21,7 +21,7 @@ pub struct Registry {
     groups: BTreeMap<(String, String), Vec<Arc<Kind>>>,
     /// The stored CustomResourceDefinitions, served or not.
     pub(super) definitions: Definitions,
-    /// Held while a successor is made, and passed on to it.
+    /// Held while the next registry is built, and shared with it.
     pub(super) swap_lock: Arc<parking_lot::Mutex<()>>,
 }
 
@@ -62,7 +62,7 @@ impl Registry {
         self.by_resource.get(gvr)
     }
 
-    /// By group, version and kind.
+    /// Looks up a kind by group, version and kind.
     pub fn kind(&self, gvk: &Gvk) -> Option<&Arc<Kind>> {
         self.by_kind.get(gvk)
     }
@@ -93,13 +93,13 @@ impl Registry {
         self.groups.keys().map(|(group, version)| GroupVersion::new(group, version))
     }
 
-    /// Every kind once.
+    /// Iterates over all kinds, once per served version.
     pub fn all(&self) -> impl Iterator<Item = &Arc<Kind>> {
         self.groups.values().flatten()
     }
 }
 
-/// A group's place in [`GROUP_ORDER`].
+/// Returns a group's position in upstream's discovery order. Unknown groups come last.
 pub fn group_rank(group: &str) -> usize {
     GROUP_ORDER.iter().position(|known| *known == group).unwrap_or(GROUP_ORDER.len())
 }
@@ -158,10 +158,10 @@ impl Kind {
         self.subresources.contains(&Subresource::Status)
     }
 
-    /// 404 or 405 where no object of this kind can be: one of the cluster in a namespace, one of a
-    /// namespace in none. Only lists reach over all namespaces.
-    pub fn check_place(&self, at: &Attributes) -> Result<()> {
-        // A namespace's own path reads as if it lay in itself.
+    /// Returns 404 or 405 if the request's scope does not fit the kind: a cluster-scoped kind in a
+    /// namespace, or a namespaced kind without one. Only list and watch may span all namespaces.
+    pub fn check_scope(&self, at: &Attributes) -> Result<()> {
+        // In the path of a Namespace, its name is also parsed as the namespace.
         let is_itself =
             self.gvk.group.is_empty() && self.resource == "namespaces" && at.namespace == at.name;
         let verb = at.verb.as_str();
@@ -178,14 +178,14 @@ impl Kind {
         }
     }
 
-    /// Whether stored bytes are of this very version.
+    /// Returns whether this is the storage version.
     pub fn is_stored(&self) -> bool {
         self.gvk == self.storage_version
     }
 }
 
 impl Subresource {
-    /// Its name in a path.
+    /// Returns the subresource's name in the URL path.
     pub fn name(&self) -> &'static str {
         match self {
             Self::Status => "status",
@@ -194,12 +194,20 @@ impl Subresource {
         }
     }
 
-    /// What may be done with it.
+    /// Returns the verbs that the subresource supports.
     pub fn verbs(&self) -> &'static [&'static str] {
         match self {
             Self::Status | Self::Scale { .. } => &["get", "patch", "update"],
             Self::Special { verbs, .. } => verbs,
         }
+    }
+}
+
+// Former names, kept for compatibility.
+impl Kind {
+    #[doc(hidden)]
+    pub fn check_place(&self, at: &Attributes) -> Result<()> {
+        self.check_scope(at)
     }
 }
 
@@ -215,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn a_kind_is_found_only_where_it_can_be() {
+    fn request_scope_must_match_the_kind() {
         let registry = Registry::new(crate::api::resources::all());
         for (verb, resource, subresource, namespace, name, code) in [
             ("get", "nodes", "", "", "n", 200),
@@ -247,7 +255,7 @@ mod tests {
                 namespace,
                 name,
             );
-            let found = kind.check_place(&at).map_or_else(|status| status.code, |()| 200);
+            let found = kind.check_scope(&at).map_or_else(|status| status.code, |()| 200);
             assert_eq!(found, code, "{verb} {resource}/{subresource} {name:?} in {namespace:?}");
         }
     }

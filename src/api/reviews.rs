@@ -1,7 +1,6 @@
-//! Authentication's and authorization's computed answers, as the server takes them.
+//! Registers the reviews, token requests and OpenID documents with the server.
 //!
-//! Why one file: the server knows hooks by names of resources; what answers them is spread over
-//! authentication and authorization, and a reader wants to see the whole list.
+//! Their implementations are spread over [`super::authn`] and [`super::authz`]; this is the full list.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -13,12 +12,11 @@ use super::authn::Authentication;
 use super::authn::review::{self_subject_review, token_review};
 use super::authn::service_account::ServiceAccounts;
 use super::authz::{Authorization, review};
-use super::hooks::{Asked, CreateOnly, PostOnly};
+use super::hooks::{CreateOnly, HookRequest, PostOnly};
 use super::state::Document;
 use crate::object::status::Result;
 use crate::object::{Gvk, Value, meta};
 
-/// The reviews.
 #[derive(Clone, Copy, Debug)]
 enum Review {
     Token,
@@ -47,15 +45,15 @@ struct Reviewer {
 
 #[async_trait]
 impl CreateOnly for Reviewer {
-    async fn create(&self, asked: &Asked<'_>, object: Value) -> Result<Value> {
+    async fn create(&self, hook_request: &HookRequest<'_>, object: Value) -> Result<Value> {
         let authorization = &*self.authorization;
-        let (user, namespace) = (&asked.attributes.user, &asked.attributes.namespace);
+        let (user, namespace) = (&hook_request.attributes.user, &hook_request.attributes.namespace);
         match self.review {
             Review::Token => {
                 let accounts = self.authentication.service_accounts();
                 token_review(&self.authentication, accounts.issuer(), object)
             }
-            Review::SelfSubject => Ok(self_subject_review(user, asked.now)),
+            Review::SelfSubject => Ok(self_subject_review(user, hook_request.now)),
             Review::SubjectAccess => review::subject_access_review(authorization, object).await,
             Review::SelfSubjectAccess => {
                 review::self_subject_access_review(authorization, user, object).await
@@ -70,7 +68,7 @@ impl CreateOnly for Reviewer {
     }
 }
 
-/// The kinds that are computed, by (group, resource).
+/// Returns the hooks of the review kinds, by group and resource.
 pub fn create_only(
     authentication: &Arc<Authentication>,
     authorization: &Arc<Authorization>,
@@ -84,8 +82,8 @@ pub fn create_only(
     REVIEWS.into_iter().map(hook).collect()
 }
 
-/// OpenID discovery, with which others check service-account tokens; `server` is the URL under
-/// which they reach this server.
+/// Returns the OpenID discovery documents, which third parties use to verify service account tokens.
+/// `server` is this server's external URL.
 pub fn documents(authentication: &Authentication, server: &str) -> HashMap<String, Document> {
     const KEYS: &str = "/openid/v1/jwks";
     let accounts = authentication.service_accounts();
@@ -109,15 +107,20 @@ struct TokenRequests {
 
 #[async_trait]
 impl PostOnly for TokenRequests {
-    async fn post(&self, asked: &Asked<'_>, parent: &Value, body: Value) -> Result<Value> {
+    async fn post(
+        &self,
+        hook_request: &HookRequest<'_>,
+        parent: &Value,
+        body: Value,
+    ) -> Result<Value> {
         let mut request = Request {
-            attributes: asked.attributes.clone(),
+            attributes: hook_request.attributes.clone(),
             operation: Operation::Create,
             gvk: Gvk::new("authentication.k8s.io", "v1", "TokenRequest"),
             object: Some(body),
             old: None,
             name: meta::name(parent).to_owned(),
-            dry_run: asked.dry_run,
+            dry_run: hook_request.dry_run,
             warnings: Vec::new(),
         };
         // A node must not get tokens of pods that run elsewhere: NodeRestriction sees the body.
@@ -132,7 +135,7 @@ impl PostOnly for TokenRequests {
     }
 }
 
-/// The subresources that are computed, by (group, resource, subresource).
+/// Returns the hooks of computed subresources, by group, resource and subresource.
 pub fn post_only(
     authentication: &Authentication,
     admission: Vec<Arc<dyn Plugin>>,
@@ -159,9 +162,9 @@ mod tests {
     use bytes::Bytes;
     use serde_json::json;
 
-    struct Nothing;
+    struct EmptyStore;
 
-    impl Lookup for Nothing {
+    impl Lookup for EmptyStore {
         fn get(&self, _key: &[u8]) -> Option<(Bytes, u64)> {
             None
         }
@@ -169,7 +172,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn reviews_answer_and_a_nodes_token_request_is_admitted_first() {
+    async fn reviews_are_served_and_token_requests_pass_admission() {
         let named = |name: &str| json!({"namespace": "ns", "name": name, "uid": name});
         let account = json!({"metadata": named("sa")});
         let pod = json!({"metadata": named("pod"),
@@ -192,27 +195,28 @@ mod tests {
         let mut attributes = resource("create", "", "serviceaccounts", "token", "ns", "sa");
         attributes.user = Arc::new(user("root", &[MASTERS]));
         let now = jiff::Timestamp::UNIX_EPOCH;
-        let asked = Asked {
+        let hook_request = HookRequest {
             attributes: &attributes,
             request: &context,
-            view: &Nothing,
+            view: &EmptyStore,
             now,
             dry_run: false,
         };
         let key = |resource: &str| ("authentication.k8s.io".to_owned(), resource.to_owned());
-        let whoami = reviews[&key("selfsubjectreviews")].create(&asked, json!({})).await.unwrap();
+        let whoami =
+            reviews[&key("selfsubjectreviews")].create(&hook_request, json!({})).await.unwrap();
         assert_eq!(whoami["status"]["userInfo"]["username"], "root");
         let at = (String::new(), "serviceaccounts".to_owned(), "token".to_owned());
-        let made = tokens[&at].post(&asked, &account, json!({})).await.unwrap();
+        let made = tokens[&at].post(&hook_request, &account, json!({})).await.unwrap();
         let body = json!({"spec": {"token": made["status"]["token"]}});
-        let review = reviews[&key("tokenreviews")].create(&asked, body).await.unwrap();
+        let review = reviews[&key("tokenreviews")].create(&hook_request, body).await.unwrap();
         assert_eq!(review["status"]["authenticated"], true);
         let mut node = attributes.clone();
         node.user = Arc::new(user("system:node:n1", &[NODES]));
-        let asked = Asked { attributes: &node, ..asked };
+        let hook_request = HookRequest { attributes: &node, ..hook_request };
         let bound = json!({"apiVersion": "v1", "kind": "Pod", "name": "pod", "uid": "pod"});
         let body = json!({"spec": {"boundObjectRef": bound}});
-        let refused = tokens[&at].post(&asked, &account, body).await.unwrap_err();
+        let refused = tokens[&at].post(&hook_request, &account, body).await.unwrap_err();
         assert_eq!(
             refused.message,
             "serviceaccounts \"sa\" is forbidden: node requested token bound to a pod scheduled on \

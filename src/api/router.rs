@@ -1,13 +1,13 @@
-//! From a method and a path to what is asked for.
+//! Parses a request's method and path into verb, resource, namespace and name.
 //!
-//! Why a function over path segments: authorization, admission, metrics and dispatch all need the
-//! same reading of a path (upstream's `RequestInfo`), also for resources that nobody serves.
+//! Authorization, admission, metrics and dispatch must all interpret a path in the same way, even for
+//! resources that are not served (upstream's `RequestInfo`).
 
 use http::Method;
 
 use crate::object::Gvr;
 
-/// What a request asks for.
+/// The verb and target of a request.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Route {
     /// get, list, watch, create, …; the method in lower case for other paths.
@@ -24,11 +24,11 @@ pub struct Route {
     pub rest: String,
 }
 
-/// Subresources of a namespace; anything else behind its name is a resource in it.
+/// The subresources of a Namespace. Any other segment after its name is a namespaced resource.
 const NAMESPACE_SUBRESOURCES: [&str; 2] = ["status", "finalize"];
 
-/// Reads a request line. `watch` is whether the query asks for one, `named` the name that a field
-/// selector demands.
+/// Parses a method and path. `watch` is the query parameter, and `named` is the `metadata.name` that the
+/// field selector requires.
 pub fn route(method: &Method, path: &str, watch: bool, named: Option<&str>) -> Route {
     let other = || Route { verb: method.as_str().to_lowercase(), ..Route::default() };
     let parts: Vec<&str> = path.trim_matches('/').split('/').collect();
@@ -53,7 +53,7 @@ pub fn route(method: &Method, path: &str, watch: bool, named: Option<&str>) -> R
     route.name = parts.get(1).map(|part| decode(part)).unwrap_or_default();
     route.subresource = parts.get(2).map(|part| (*part).to_owned()).unwrap_or_default();
     if parts.len() >= 3 {
-        behind(path, all - parts.len() + 3).clone_into(&mut route.rest);
+        path_after(path, all - parts.len() + 3).clone_into(&mut route.rest);
     }
     if by_path {
         "watch".clone_into(&mut route.verb);
@@ -81,9 +81,8 @@ fn verb(method: &Method) -> &'static str {
     }
 }
 
-/// What is left of a path behind its first `segments`, untouched: a trailing slash matters to who
-/// is proxied to.
-fn behind(path: &str, segments: usize) -> &str {
+/// Returns the path after its first `segments`, unmodified: a trailing slash matters to a proxy target.
+fn path_after(path: &str, segments: usize) -> &str {
     let start = path.len() - path.trim_start_matches('/').len();
     let mut slashes = path[start..].match_indices('/').map(|(at, _)| start + at);
     slashes.nth(segments - 1).map_or("", |at| &path[at..])
@@ -110,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn paths_are_read_as_upstream_reads_them() {
+    fn paths_are_parsed_as_upstream() {
         for (method, path, want) in [
             (Method::GET, "/api/v1/pods", ("list", "pods", "", "", "")),
             (Method::GET, "/api/v1/namespaces/a/pods/b", ("get", "pods", "a", "b", "")),
@@ -144,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn the_path_behind_proxy_keeps_its_shape() {
+    fn proxy_subpath_is_preserved() {
         let rest = |tail: &str| {
             let path = format!("/api/v1/namespaces/proxy/pods/b/proxy{tail}");
             route(&Method::GET, &path, false, None).rest

@@ -1,6 +1,4 @@
-//! The small routes that are no resource: version, health, metrics. warp routes them.
-//!
-//! Why apart: they are text for people and probes, the same whatever the registry holds.
+//! The server's non-resource paths: version, health checks, `/metrics` and static documents.
 
 use std::sync::Arc;
 
@@ -19,7 +17,7 @@ use crate::object::Value;
 
 pub use crate::object::version::{MINOR, git_version};
 
-/// Answers one of these routes, or 404.
+/// Serves one of these paths, or returns 404.
 pub async fn handle(api: &Arc<Api>, parts: http::request::Parts) -> Reply {
     let path = parts.uri.path().trim_end_matches('/');
     if let Some(found) = api.documents.get(path).filter(|_| parts.method == http::Method::GET) {
@@ -33,14 +31,14 @@ pub async fn handle(api: &Arc<Api>, parts: http::request::Parts) -> Reply {
     }
 }
 
-/// A fixed answer, which clients may keep for an hour.
+/// Serves a static document, which clients may cache for an hour.
 fn document(found: &Document) -> Response<Full<Bytes>> {
     let mut reply = Response::new(Full::new(found.bytes.clone()));
     let headers = reply.headers_mut();
     let kind = http::HeaderValue::from_static(found.content_type);
     headers.insert(http::header::CONTENT_TYPE, kind);
-    let keep = http::HeaderValue::from_static("public, max-age=3600");
-    headers.insert(http::header::CACHE_CONTROL, keep);
+    let cache_control = http::HeaderValue::from_static("public, max-age=3600");
+    headers.insert(http::header::CACHE_CONTROL, cache_control);
     reply
 }
 
@@ -59,9 +57,9 @@ fn routes(api: Arc<Api>) -> BoxedFilter<(Text,)> {
     let metrics = warp::path!("metrics").and(warp::get()).and(state.clone()).map(metrics);
     let index = |api: Arc<Api>| json(&paths(&api));
     let paths = warp::path::end().and(warp::get()).and(state).map(index);
-    let nothing =
+    let not_found =
         warp::any().map(|| text(StatusCode::NOT_FOUND, "404 page not found\n".to_owned()));
-    version.or(metrics).unify().or(paths).unify().or(health).unify().or(nothing).unify().boxed()
+    version.or(metrics).unify().or(paths).unify().or(health).unify().or(not_found).unify().boxed()
 }
 
 fn text(code: StatusCode, text: String) -> Text {
@@ -83,7 +81,7 @@ fn json(value: &Value) -> Text {
     reply
 }
 
-/// The answer of `/version`.
+/// Returns the body of `/version`.
 pub fn version() -> Value {
     let platform = match std::env::consts::ARCH {
         "x86_64" => "linux/amd64",
@@ -119,7 +117,7 @@ fn paths(api: &Api) -> Value {
 
 fn metrics(api: Arc<Api>) -> Text {
     let mut out = String::new();
-    Metrics::write(&api.figures, &mut out);
+    Metrics::write(&api.request_metrics, &mut out);
     for part in &api.metrics {
         part.write(&mut out);
     }
@@ -129,7 +127,7 @@ fn metrics(api: Arc<Api>) -> Text {
     reply
 }
 
-/// `/healthz`, `/livez` and `/readyz`, whole, verbose, or one check of them.
+/// Serves `/healthz`, `/livez` and `/readyz`, and their subpaths for single checks.
 async fn health(
     route: String,
     tail: warp::path::Tail,
@@ -163,10 +161,10 @@ async fn health(
         let found = lines.into_iter().find(|(name, _)| name == one);
         return match found {
             Some((_, Ok(()))) => Ok(text(StatusCode::OK, "ok".to_owned())),
-            Some((name, Err(why))) => {
-                tracing::warn!("{route} check {name} failed: {why}");
-                let shown = "internal server error: reason withheld\n".to_owned();
-                Ok(text(StatusCode::INTERNAL_SERVER_ERROR, shown))
+            Some((name, Err(reason))) => {
+                tracing::warn!("{route} check {name} failed: {reason}");
+                let message = "internal server error: reason withheld\n".to_owned();
+                Ok(text(StatusCode::INTERNAL_SERVER_ERROR, message))
             }
             None => Err(warp::reject::not_found()),
         };
@@ -177,19 +175,19 @@ async fn health(
 
 fn summary(route: &str, lines: &[(String, Result<(), String>)], verbose: bool) -> Text {
     let mut all = String::new();
-    let mut well = true;
+    let mut healthy = true;
     for (name, state) in lines {
         match state {
             Ok(()) => all.push_str(&format!("[+]{name} ok\n")),
-            Err(why) => {
-                well = false;
-                // The reason goes to the log: anybody may ask for health.
-                tracing::warn!("{route} check {name} failed: {why}");
+            Err(reason) => {
+                healthy = false;
+                // The reason is only logged, because anonymous users can read the response.
+                tracing::warn!("{route} check {name} failed: {reason}");
                 all.push_str(&format!("[-]{name} failed: reason withheld\n"));
             }
         }
     }
-    if !well {
+    if !healthy {
         all.push_str(&format!("{route} check failed\n"));
         return text(StatusCode::INTERNAL_SERVER_ERROR, all);
     }

@@ -1,40 +1,40 @@
-//! Where objects lie in the store: one key layout for all kinds.
+//! The key layout of objects in the store.
 //!
-//! `RESOURCE.GROUP/NAMESPACE/NAME` (the group's dot is left out for core; the namespace is empty for
-//! cluster-scoped kinds). Why by resource and not by version: all versions of a kind share their
-//! objects, and a list over all namespaces is one range.
+//! A key is `RESOURCE.GROUP/NAMESPACE/NAME`. The core group omits `.GROUP`, and the namespace is empty
+//! for cluster-scoped kinds. Keys have no version, because all versions of a kind share their objects. A
+//! list across all namespaces is a single range.
 
 use bytes::Bytes;
 
 use crate::object::Value;
 
-/// One more key of a transaction, beside its object's.
+/// An additional key that is checked or written in an object's transaction.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Companion {
-    /// Where it is: an object's [`key`], or any text below a prefix that no kind has.
+    /// An object's [`key`], or any key under a prefix that no resource uses.
     pub key: Bytes,
-    /// The revision it must still have; 0: it must not exist.
+    /// The revision that the key must have. 0 means that it must not exist.
     pub expected: u64,
-    /// What happens to it.
+    /// The operation on the key.
     pub change: CompanionChange,
 }
 
-/// What happens to a companion key.
+/// The operation on a [`Companion`] key.
 #[derive(Clone, Debug, PartialEq)]
 pub enum CompanionChange {
-    /// It is written; an object gets its `metadata.resourceVersion` filled in.
+    /// Writes the value. If it is an object, its `metadata.resourceVersion` is filled in.
     Put(Value),
-    /// It is removed.
+    /// Deletes the key.
     Delete,
-    /// It only has to be as expected.
+    /// Only checks the key's revision.
     Keep,
 }
 
-/// Reads of one moment of the store: what strategies, admission and authorization may look at.
+/// Reads from a snapshot of the store, for strategies, admission and authorization.
 pub trait Lookup: Send + Sync {
     /// A value and the revision of its last change.
     fn get(&self, key: &[u8]) -> Option<(Bytes, u64)>;
-    /// Calls `each` with keys below `prefix` and their values, in order, until it gives `false`.
+    /// Calls `each` with every key under `prefix` and its value, in order, until it returns `false`.
     fn scan(&self, prefix: &[u8], each: &mut dyn FnMut(&Bytes, &Bytes) -> bool);
 }
 
@@ -47,7 +47,7 @@ pub fn key(resource: &str, group: &str, namespace: &str, name: &str) -> Bytes {
     Bytes::from(key)
 }
 
-/// The start of the keys of all objects of a resource.
+/// Returns the key prefix of all objects of a resource.
 pub fn prefix(resource: &str, group: &str) -> String {
     let mut prefix = String::with_capacity(64);
     prefix.push_str(resource);
@@ -59,7 +59,7 @@ pub fn prefix(resource: &str, group: &str) -> String {
     prefix
 }
 
-/// The start of the keys of a resource's objects in one namespace.
+/// Returns the key prefix of a resource's objects in one namespace.
 pub fn namespace_prefix(resource: &str, group: &str, namespace: &str) -> String {
     let mut prefix = prefix(resource, group);
     prefix.push_str(namespace);

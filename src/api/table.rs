@@ -1,6 +1,6 @@
-//! Objects as rows: what `kubectl get` prints.
+//! Server-side printing: converts objects to the Table that `kubectl get` shows.
 //!
-//! Why on the server: every client prints the same columns, for kinds it has never heard of too.
+//! This lets every client print the same columns, even for kinds that it does not know.
 
 use bytes::Bytes;
 use jiff::Timestamp;
@@ -11,19 +11,19 @@ use super::object_store;
 use crate::object::status::{Result, Status};
 use crate::object::{Value, meta};
 
-/// Which part of each object goes along in its row (`?includeObject=`).
+/// The part of each object that is included in its row (`?includeObject=`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Include {
-    /// Nothing.
+    /// No object.
     Nothing,
-    /// Its metadata.
+    /// The object's metadata, as a PartialObjectMetadata.
     Metadata,
-    /// All of it.
+    /// The full object.
     Object,
 }
 
 impl Include {
-    /// Reads the query's parameter.
+    /// Parses the `includeObject` parameter, which defaults to `Metadata`.
     pub fn parse(text: &str) -> Result<Self> {
         match text {
             "" | "Metadata" => Ok(Self::Metadata),
@@ -36,7 +36,7 @@ impl Include {
     }
 }
 
-const NAME_IS: &str = "Name must be unique within a namespace. Is required when creating \
+const NAME_DESCRIPTION: &str = "Name must be unique within a namespace. Is required when creating \
     resources, although some resources may allow a client to request the generation of an \
     appropriate name automatically. Name is primarily intended for creation idempotence and \
     configuration definition. Cannot be updated. More info: \
@@ -46,9 +46,9 @@ fn has_own_name(kind: &Kind) -> bool {
     kind.strategy.columns().iter().any(|column| column.name == "Name")
 }
 
-/// The headings.
+/// Returns the `columnDefinitions` of a kind.
 pub fn columns(kind: &Kind) -> Value {
-    let name = json!({"name": "Name", "type": "string", "format": "name", "description": NAME_IS,
+    let name = json!({"name": "Name", "type": "string", "format": "name", "description": NAME_DESCRIPTION,
         "priority": 0});
     if let Some(version) = kind.custom() {
         return std::iter::once(name).chain(version.columns.definitions()).collect();
@@ -67,14 +67,14 @@ pub fn row(kind: &Kind, object: Value, include: Include, version: &str, now: Tim
     if !has_own_name(kind) {
         cells.insert(0, meta::name(&object).into());
     }
-    let shown = match include {
+    let included = match include {
         Include::Nothing => Value::Null,
         Include::Metadata => metadata(object, version),
         Include::Object => object,
     };
     let mut row = json!({ "cells": cells });
-    if !shown.is_null() {
-        row["object"] = shown;
+    if !included.is_null() {
+        row["object"] = included;
     }
     row
 }
@@ -88,7 +88,7 @@ pub fn metadata(mut object: Value, version: &str) -> Value {
     })
 }
 
-/// A table of these objects; without headings where the client has them already.
+/// Builds a Table of `objects`. A watch sets `with_columns` only for its first event.
 pub fn table(
     kind: &Kind,
     objects: &[Bytes],

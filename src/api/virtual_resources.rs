@@ -1,7 +1,7 @@
-//! Resources without objects: reviews, the old `bindings` collection, component statuses.
+//! Resources that are not stored: reviews, the legacy `bindings` collection and ComponentStatuses.
 //!
-//! Why apart from kinds: they have no key, no versions to convert and no write path; they are
-//! decoded, answered by a hook and encoded.
+//! They have no store key, conversion or write path. A request is decoded and passed to a hook, whose
+//! result is the response.
 
 use std::sync::Arc;
 
@@ -13,10 +13,10 @@ use super::body::{self, Reply};
 use super::context::Incoming;
 use super::context::{Attributes, RequestContext};
 use super::handlers::{self, encode};
-use super::hooks::Asked;
+use super::hooks::HookRequest;
 use super::metrics;
 use super::negotiate::{self, Format, Shape};
-use super::object_store::Moment;
+use super::object_store::StoreView;
 use super::resources::Virtual;
 use super::state::Api;
 use super::subresources::binding;
@@ -26,7 +26,7 @@ use crate::stdx::limits::REQUEST_BODY_BYTES_MAX;
 
 const FORMATS: &[Format] = &[Format::Json, Format::Yaml, Format::Protobuf];
 
-/// Answers an authorized request to a resource that has no kind in the registry.
+/// Serves an authorized request to a resource that has no kind in the registry.
 pub async fn handle(api: &Arc<Api>, incoming: Incoming) -> Result<Reply> {
     if incoming.attributes.gvr.as_ref().is_some_and(|gvr| gvr.group == metrics::GROUP) {
         return metrics::handle(api, incoming).await;
@@ -34,18 +34,18 @@ pub async fn handle(api: &Arc<Api>, incoming: Incoming) -> Result<Reply> {
     let Incoming { parts, body, query, attributes, context, .. } = incoming;
     let one = find(api, &attributes).ok_or_else(Status::no_such_path)?;
     let gvk = Gvk::new(one.gvk.0, one.gvk.1, one.gvk.2);
-    // Nobody lists what can only be created, so it has no columns.
+    // A create-only resource has no Table columns.
     let has_rows = one.verbs.contains(&"list");
     let has_shape = |shape: &Shape| has_rows || !matches!(shape, Shape::Table(_));
     let pretty = query.flag("pretty");
-    let wish = negotiate::accepted_in(&parts.headers, pretty, FORMATS, has_shape)?;
+    let negotiated = negotiate::accepted_in(&parts.headers, pretty, FORMATS, has_shape)?;
     match attributes.verb.as_str() {
         verb if !one.verbs.contains(&verb) => {
             let gvr = attributes.gvr.clone().ok_or_else(Status::no_such_path)?;
             Err(Status::method_not_supported(&gvr, verb))
         }
-        // A computed answer has no metadata, so it is no row of a table.
-        "create" if wish.shape != Shape::Whole => Err(negotiate::not_acceptable(FORMATS)),
+        // A computed response has no metadata, so it can only be returned in full.
+        "create" if negotiated.shape != Shape::Whole => Err(negotiate::not_acceptable(FORMATS)),
         "create" => {
             let options = query.write("CreateOptions")?;
             let bytes = body::read(body, REQUEST_BODY_BYTES_MAX).await?;
@@ -56,7 +56,7 @@ pub async fn handle(api: &Arc<Api>, incoming: Incoming) -> Result<Reply> {
             let object =
                 admit_unstored(api, &attributes, gvk, object, dry_run, &mut warnings).await?;
             let (gvk, it) = create(api, &attributes, &context, object, dry_run).await?;
-            let mut reply = encode::value(&query, &wish, StatusCode::CREATED, &gvk, it)?;
+            let mut reply = encode::value(&query, &negotiated, StatusCode::CREATED, &gvk, it)?;
             handlers::add_warnings(&mut reply, &warnings);
             Ok(reply)
         }
@@ -65,14 +65,14 @@ pub async fn handle(api: &Arc<Api>, incoming: Incoming) -> Result<Reply> {
             let list = json!({"kind": format!("{}List", gvk.kind), "metadata": {},
                 "apiVersion": gvk.api_version(), "items": items});
             let list_gvk = Gvk { kind: format!("{}List", gvk.kind), ..gvk };
-            encode::value(&query, &wish, StatusCode::OK, &list_gvk, list)
+            encode::value(&query, &negotiated, StatusCode::OK, &list_gvk, list)
         }
         _ => {
             let name = attributes.name.as_str();
             let found = component_statuses(api).await.into_iter().find(|it| meta::name(it) == name);
             let gvr = attributes.gvr.clone().ok_or_else(Status::no_such_path)?;
             let it = found.ok_or_else(|| Status::not_found(&gvr, name))?;
-            encode::value(&query, &wish, StatusCode::OK, &gvk, it)
+            encode::value(&query, &negotiated, StatusCode::OK, &gvk, it)
         }
     }
 }
@@ -86,7 +86,7 @@ fn find<'a>(api: &'a Api, attributes: &Attributes) -> Option<&'a Virtual> {
     })
 }
 
-/// Creates a computed object: the answer and its kind.
+/// Handles a create, and returns the response object and its kind.
 pub async fn create(
     api: &Arc<Api>,
     attributes: &Attributes,
@@ -102,7 +102,11 @@ pub async fn create(
     let one = find(api, attributes).ok_or_else(Status::no_such_path)?;
     let at = (gvr.group.clone(), gvr.resource.clone());
     let hook = api.create_only.get(&at).ok_or_else(|| {
-        Status::failure(501, "NotImplemented", format!("nothing answers {}", gvr.group_resource()))
+        Status::failure(
+            501,
+            "NotImplemented",
+            format!("no handler is registered for {}", gvr.group_resource()),
+        )
     })?;
     if one.namespaced {
         let (wanted, given) = (attributes.namespace.as_str(), meta::namespace(&object));
@@ -114,20 +118,20 @@ pub async fn create(
         }
         meta::set(&mut object, &["metadata", "namespace"], wanted);
     }
-    let view = Moment(api.data.fresh().await?);
+    let view = StoreView(api.data.fresh().await?);
     let now = api.clock.now();
-    let asked = Asked { attributes, request, view: &view, now, dry_run };
-    let answer = hook.create(&asked, object).await?;
-    Ok((Gvk::new(one.gvk.0, one.gvk.1, one.gvk.2), answer))
+    let hook_request = HookRequest { attributes, request, view: &view, now, dry_run };
+    let response = hook.create(&hook_request, object).await?;
+    Ok((Gvk::new(one.gvk.0, one.gvk.1, one.gvk.2), response))
 }
 
-/// The health of what upstream calls components: here they are parts of this process.
+/// Reports each health check of this process as a ComponentStatus.
 async fn component_statuses(api: &Api) -> Vec<Value> {
     let mut all = Vec::new();
     for check in &api.checks {
         let (status, message) = match check.check().await {
             Ok(()) => ("True", "ok".to_owned()),
-            Err(why) => ("False", why),
+            Err(reason) => ("False", reason),
         };
         all.push(json!({"apiVersion": "v1", "kind": "ComponentStatus",
             "metadata": {"name": check.name()},

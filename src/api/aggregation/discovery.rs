@@ -44,7 +44,7 @@ pub(crate) struct Resource {
 }
 
 impl Resource {
-    /// Whether it has this verb.
+    /// Returns whether the resource supports `verb`.
     pub(crate) fn supports(&self, verb: &str) -> bool {
         self.verbs.iter().flatten().any(|one| one == verb)
     }
@@ -58,7 +58,7 @@ pub(crate) struct Snapshot {
 }
 
 impl Snapshot {
-    /// The current state.
+    /// Takes a snapshot of the current state.
     pub(crate) fn of(api: &Api) -> Self {
         Self {
             services: super::services(api),
@@ -66,7 +66,7 @@ impl Snapshot {
         }
     }
 
-    /// Whether nothing has changed between the two.
+    /// Returns whether both snapshots show the same state.
     pub(crate) fn is_same(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.services, &other.services)
             && Arc::ptr_eq(&self.discovered, &other.discovered)

@@ -38,7 +38,7 @@ fn target(name: &str) -> Target {
     Target::object(&Gvr::new(GROUP, "v1", RESOURCE), "", name)
 }
 
-/// Losing a race is no failure: the other write triggers another pass.
+/// Ignores NotFound and Conflict: the competing write triggers another pass.
 fn ignore_race(result: Result<Value>) -> Result<()> {
     match result {
         Err(status) if !matches!(status.code, 404 | 409) => Err(status),

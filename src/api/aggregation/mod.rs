@@ -46,11 +46,11 @@ pub(crate) struct ApiService {
     backend: Option<ClientConfig>,
     group_priority: i64,
     version_priority: i64,
-    /// Its Available condition is True.
+    /// Whether the Available condition is True.
     available: bool,
     /// The reason of that condition.
     reason: String,
-    /// It was registered for a CustomResourceDefinition.
+    /// Whether the APIService was registered for a CustomResourceDefinition.
     automanaged: bool,
 }
 

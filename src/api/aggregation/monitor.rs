@@ -121,7 +121,7 @@ async fn monitor(api: Arc<Api>, service: Arc<ApiService>) -> anyhow::Result<()> 
         let endpoints = resolve();
         let result = match &endpoints {
             Ok(_) => fetch(&api, backend, &service.version).await,
-            Err(why) => Err(unresolved(reference, why)),
+            Err(reason) => Err(unresolved(reference, reason)),
         };
         failures = if result.is_ok() { 0 } else { failures.saturating_add(1) };
         match result {
@@ -171,9 +171,9 @@ fn publish(api: &Api, version: &GroupVersion, discovered: Option<Discovered>) {
     }
 }
 
-fn unresolved(reference: &Service, why: &Unresolved) -> Value {
+fn unresolved(reference: &Service, reason: &Unresolved) -> Value {
     let service = format!("service/{} in {:?}", reference.name, reference.namespace);
-    let (reason, message) = match why {
+    let (reason, message) = match reason {
         Unresolved::Service => ("ServiceNotFound", format!("{service} is not present")),
         Unresolved::Port => {
             ("ServicePortError", format!("{service} is not listening on port {}", reference.port))
@@ -189,15 +189,15 @@ fn unresolved(reference: &Service, why: &Unresolved) -> Value {
     available_condition(false, reason, &message)
 }
 
-/// The backend's resources, or the condition that says why it did not list them.
+/// Fetches the backend's resources. The error is the Available condition to report.
 async fn fetch(
     api: &Api,
     backend: &ClientConfig,
     version: &GroupVersion,
 ) -> Result<Discovered, Value> {
     let path = format!("/apis/{version}");
-    let failed = |why: String| {
-        let message = format!("failing or missing response from {}: {why}", backend.url(&path));
+    let failed = |reason: String| {
+        let message = format!("failing or missing response from {}: {reason}", backend.url(&path));
         available_condition(false, "FailedDiscoveryCheck", &message)
     };
     let mut list = get(api, backend, &path).await.map_err(failed)?;

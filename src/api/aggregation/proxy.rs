@@ -74,7 +74,7 @@ pub(super) async fn send(
     };
     set_identity(request.headers_mut(), user)?;
     let sent = backend::send(api, backend, request).await;
-    sent.map_err(|why| Status::unavailable(format!("error trying to reach service: {why}")))
+    sent.map_err(|reason| Status::unavailable(format!("error trying to reach service: {reason}")))
 }
 
 /// Replaces all credentials and identity headers by those that name `user`.
@@ -125,8 +125,8 @@ fn check_path(path: &str, rest: &str) -> Result<()> {
     let resource = path.strip_suffix(rest).unwrap_or(path);
     let has_dots = percent_decode(path, false).split('/').any(|it| matches!(it, "." | ".."));
     if has_dots || resource.contains("//") || resource.to_ascii_lowercase().contains("%2f") {
-        let why = "the path may not contain '.', '..' or empty segments, or an encoded '/'";
-        return Err(Status::bad_request(why));
+        let reason = "the path may not contain '.', '..' or empty segments, or an encoded '/'";
+        return Err(Status::bad_request(reason));
     }
     Ok(())
 }
@@ -141,8 +141,8 @@ fn check_redirect(response: &Reply, service: &ApiService) -> Result<()> {
     if location.as_bytes().starts_with(format!("{OPENAPI}/apis/{}?", service.version).as_bytes()) {
         return Ok(());
     }
-    let why = "the backend attempted to redirect this request, which is not permitted";
-    Err(Status::failure(502, "", why))
+    let reason = "the backend attempted to redirect this request, which is not permitted";
+    Err(Status::failure(502, "", reason))
 }
 
 #[cfg(test)]

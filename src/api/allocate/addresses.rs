@@ -1,4 +1,4 @@
-//! Cluster addresses: the ranges of ServiceCIDR objects, and one IPAddress object an address.
+//! Allocates ClusterIPs from the ServiceCIDR objects, with one IPAddress object per address.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -8,30 +8,30 @@ use serde_json::json;
 
 use super::families::family_of;
 use super::spec::Spec;
-use super::{Owner, freed, taken};
+use super::{Owner, create_key, delete_key};
 use crate::api::storage::{self, Companion, Lookup};
 use crate::object::status::{FieldError, Result};
 use crate::object::{Status, Value, meta, time};
 use crate::stdx::ids;
 
 const GROUP: &str = "networking.k8s.io";
-/// The range that the cluster was started with.
+/// The name of the ServiceCIDR that the cluster was created with.
 const DEFAULT_RANGE: &str = "kubernetes";
-/// Addresses at the start of a range are kept for those who ask for one by name: a sixteenth, at
-/// least and at most this many.
+/// The static band at the start of a CIDR is preferred for explicitly requested IPs. It is a sixteenth of
+/// the CIDR, clamped to these bounds.
 const STATIC_BAND_MIN: u128 = 16;
 const STATIC_BAND_MAX: u128 = 256;
 const STATIC_BAND_FRACTION: u128 = 16;
 
-/// The addresses of a range that may be given out.
+/// The allocatable addresses of one service CIDR.
 #[derive(Clone, Debug, PartialEq)]
 struct Range {
     family: &'static str,
     first: u128,
     last: u128,
-    /// Where addresses that nobody asked for by name begin.
+    /// The first address of the dynamic band.
     dynamic: u128,
-    /// The whole network, for what contains an address.
+    /// The first and last address of the CIDR, including the reserved ones.
     network: (u128, u128),
 }
 
@@ -44,7 +44,7 @@ fn number(address: IpAddr) -> u128 {
 
 fn address(family: &str, number: u128) -> IpAddr {
     if family == "IPv4" {
-        // The number came from a V4 range.
+        // The number came from an IPv4 CIDR, so it fits.
         IpAddr::V4(Ipv4Addr::from(number as u32))
     } else {
         IpAddr::V6(Ipv6Addr::from(number))
@@ -61,7 +61,7 @@ impl Range {
         let start = number(base) & !mask;
         let end = start | mask;
         let family = if base.is_ipv4() { "IPv4" } else { "IPv6" };
-        // The network's own address is nobody's, nor is V4's broadcast address.
+        // The network address and the IPv4 broadcast address are never allocated.
         let (first, last) = (start + 1, if base.is_ipv4() { end - 1 } else { end });
         if first > last {
             return None;
@@ -80,7 +80,7 @@ impl Range {
         self.family == family && (self.network.0..=self.network.1).contains(&number)
     }
 
-    /// The first free address from a random start in `from..=to`, round once.
+    /// Returns the first free address in `from..=to`, starting at a random one and wrapping around.
     fn free_between(
         &self,
         from: u128,
@@ -103,22 +103,22 @@ impl Range {
     }
 }
 
-/// The service ranges of the cluster.
+/// The service CIDRs of the cluster.
 pub(super) struct Ranges {
     ranges: Vec<Range>,
 }
 
 impl Ranges {
-    /// From the ServiceCIDR objects: those that are ready and stay, the default one first.
+    /// Reads the ServiceCIDRs, the default one first. Skips those that are terminating or not ready.
     pub(super) fn read(view: &dyn Lookup) -> Self {
         let mut ranges: Vec<(bool, Range)> = Vec::new();
         view.scan(storage::prefix("servicecidrs", GROUP).as_bytes(), &mut |_, bytes| {
             let Ok(object) = serde_json::from_slice::<Value>(bytes) else { return true };
             let conditions = meta::at(&object, &["status", "conditions"]);
-            let is_refused = conditions.and_then(Value::as_array).is_some_and(|list| {
+            let is_not_ready = conditions.and_then(Value::as_array).is_some_and(|list| {
                 list.iter().any(|one| one["type"] == "Ready" && one["status"] == "False")
             });
-            if meta::is_deleting(&object) || is_refused {
+            if meta::is_deleting(&object) || is_not_ready {
                 return true;
             }
             let cidrs = meta::at(&object, &["spec", "cidrs"]).and_then(Value::as_array);
@@ -131,7 +131,7 @@ impl Ranges {
         Self { ranges: ranges.into_iter().map(|(_, range)| range).collect() }
     }
 
-    /// The families that addresses can be had of.
+    /// Returns the configured IP families.
     pub(super) fn families(&self) -> Vec<&'static str> {
         let mut families = Vec::new();
         for range in &self.ranges {
@@ -142,7 +142,7 @@ impl Ranges {
         families
     }
 
-    /// The family of a Service that names none.
+    /// Returns the IP family for a Service that specifies none.
     pub(super) fn default_family(&self) -> &'static str {
         self.ranges.first().map_or("IPv4", |range| range.family)
     }
@@ -152,21 +152,21 @@ fn key(address: &str) -> bytes::Bytes {
     storage::key("ipaddresses", GROUP, "", address)
 }
 
-/// The canonical text of an address, which is its object's name.
+/// Returns the canonical form of an IP, which is the name of its IPAddress object.
 fn canonical(text: &str) -> String {
     text.parse::<IpAddr>().map_or_else(|_| text.to_owned(), |address| address.to_string())
 }
 
-/// Allocation of addresses for one Service.
-pub(super) struct Claims<'a> {
+/// Allocates the ClusterIPs of one Service.
+pub(super) struct IpAllocator<'a> {
     pub(super) owner: &'a Owner,
     pub(super) ranges: &'a Ranges,
     pub(super) view: &'a dyn Lookup,
     pub(super) now: Timestamp,
 }
 
-impl Claims<'_> {
-    /// Fills in addresses, and gives the keys to take and to free.
+impl IpAllocator<'_> {
+    /// Fills in the ClusterIPs of `new`, and appends the keys to create and delete to `changes`.
     pub(super) fn allocate(
         &self,
         new: &mut Spec,
@@ -177,17 +177,17 @@ impl Claims<'_> {
         if !new.is_external_name() && !new.is_headless() {
             let families = new.families.clone();
             for (at, family) in families.iter().enumerate() {
-                let asked = new.cluster_ips.get(at).cloned().unwrap_or_default();
-                if !asked.is_empty() && held.contains(&asked) {
+                let requested = new.cluster_ips.get(at).cloned().unwrap_or_default();
+                if !requested.is_empty() && held.contains(&requested) {
                     continue;
                 }
-                let address = if asked.is_empty() {
-                    self.next(new, family)?
+                let address = if requested.is_empty() {
+                    self.pick_free(new, family)?
                 } else {
-                    self.named(new, &asked)?;
-                    asked
+                    self.check_requested(new, &requested)?;
+                    requested
                 };
-                changes.push(taken(key(&canonical(&address)), self.object(&address)));
+                changes.push(create_key(key(&canonical(&address)), self.object(&address)));
                 if at < new.cluster_ips.len() {
                     new.cluster_ips[at] = address;
                 } else {
@@ -196,9 +196,10 @@ impl Claims<'_> {
             }
             new.cluster_ip = new.cluster_ips.first().cloned().unwrap_or_default();
         }
-        let kept = new.addresses();
-        let gone: Vec<String> = held.into_iter().filter(|one| !kept.contains(one)).collect();
-        release(self.owner, &gone, self.view, changes);
+        let retained = new.addresses();
+        let released: Vec<String> =
+            held.into_iter().filter(|one| !retained.contains(one)).collect();
+        release(self.owner, &released, self.view, changes);
         Ok(())
     }
 
@@ -206,7 +207,7 @@ impl Claims<'_> {
         self.view.get(&key(address)).is_none()
     }
 
-    fn next(&self, new: &Spec, family: &str) -> Result<String> {
+    fn pick_free(&self, new: &Spec, family: &str) -> Result<String> {
         if self.ranges.ranges.is_empty() {
             return Err(self.invalid(new, "failed to allocate IP: allocator not ready"));
         }
@@ -220,11 +221,12 @@ impl Claims<'_> {
         })
     }
 
-    fn named(&self, new: &Spec, asked: &str) -> Result<()> {
-        let refused =
-            |why: &str| Err(self.invalid(new, &format!("failed to allocate IP {asked}: {why}")));
-        let (Ok(parsed), Some(family)) = (asked.parse::<IpAddr>(), family_of(asked)) else {
-            return Err(Status::internal(format!("failed to parse service IP {asked:?}")));
+    fn check_requested(&self, new: &Spec, requested: &str) -> Result<()> {
+        let refused = |reason: &str| {
+            Err(self.invalid(new, &format!("failed to allocate IP {requested}: {reason}")))
+        };
+        let (Ok(parsed), Some(family)) = (requested.parse::<IpAddr>(), family_of(requested)) else {
+            return Err(Status::internal(format!("failed to parse service IP {requested:?}")));
         };
         let number = number(parsed);
         let mut ranges = self.ranges.ranges.iter();
@@ -236,7 +238,7 @@ impl Claims<'_> {
             let width = if family == "IPv4" { 32 } else { 128 };
             let start = address(family, range.network.0);
             return refused(&format!(
-                "the provided IP ({asked}) is not in the valid range. The range of valid IPs is \
+                "the provided IP ({requested}) is not in the valid range. The range of valid IPs is \
                  {start}/{}",
                 width - bits
             ));
@@ -252,7 +254,7 @@ impl Claims<'_> {
         Status::invalid("", "Service", &self.owner.name, &[error])
     }
 
-    /// The IPAddress object that keeps an address for the Service.
+    /// Builds the IPAddress object that reserves `address` for the Service.
     fn object(&self, address: &str) -> Value {
         json!({
             "apiVersion": format!("{GROUP}/v1"),
@@ -272,7 +274,7 @@ impl Claims<'_> {
     }
 }
 
-/// Frees the addresses that are still kept for the Service.
+/// Releases those of `addresses` whose IPAddress object still refers to the Service.
 pub(super) fn release(
     owner: &Owner,
     addresses: &[String],
@@ -287,7 +289,7 @@ pub(super) fn release(
         if (parent("resource"), parent("namespace"), parent("name"))
             == ("services", owner.namespace.as_str(), owner.name.as_str())
         {
-            changes.push(freed(key, revision));
+            changes.push(delete_key(key, revision));
         }
     }
 }

@@ -1,5 +1,7 @@
-//! Address families of a Service: which it gets, which it may ask for, what may change.
-//! Upstream's `initIPFamilyFields` and `ValidateServiceClusterIPsRelatedFields`, with its texts.
+//! Defaults and validates the IP families of a Service.
+//!
+//! Follows upstream's `initIPFamilyFields` and `ValidateServiceClusterIPsRelatedFields`, including their
+//! messages.
 
 use std::net::IpAddr;
 
@@ -14,7 +16,6 @@ const IPS: &str = "spec.clusterIPs";
 const FAMILIES: &str = "spec.ipFamilies";
 const POLICY: &str = "spec.ipFamilyPolicy";
 
-/// The family of an address.
 pub(super) fn family_of(address: &str) -> Option<&'static str> {
     Some(if address.parse::<IpAddr>().ok()?.is_ipv4() { "IPv4" } else { "IPv6" })
 }
@@ -23,28 +24,28 @@ fn other(family: &str) -> String {
     if family == "IPv4" { "IPv6".to_owned() } else { "IPv4".to_owned() }
 }
 
-/// Fills in families and policy, or says what is wrong with what was given.
+/// Defaults `ipFamilies` and `ipFamilyPolicy`, and validates the values that the client set.
 pub(super) fn complete(
     new: &mut Spec,
     old: Option<&Spec>,
     ranges: &Ranges,
 ) -> Result<(), Vec<FieldError>> {
-    if new.is_external_name() || old.is_some_and(|old| keeps_preferred(new, old)) {
+    if new.is_external_name() || old.is_some_and(|old| is_unchanged_prefer_dual_stack(new, old)) {
         return Ok(());
     }
-    let headless_alone = new.cluster_ip == NONE && !new.has_selector;
+    let headless_without_selector = new.cluster_ip == NONE && !new.has_selector;
     if new.policy.is_empty() {
         new.policy = match old.map(|old| old.policy.as_str()).unwrap_or("") {
-            "" if headless_alone => REQUIRE,
+            "" if headless_without_selector => REQUIRE,
             "" => SINGLE,
             policy => policy,
         }
         .to_owned();
     }
-    refuse(check_fields(new))?;
-    refuse(settle_reduction(new, old))?;
-    refuse(add_families_of_addresses(new, ranges))?;
-    if headless_alone {
+    fail_if_any(check_fields(new))?;
+    fail_if_any(handle_downgrade(new, old))?;
+    fail_if_any(add_families_of_addresses(new, ranges))?;
+    if headless_without_selector {
         if new.families.is_empty() {
             new.families = vec![ranges.default_family().to_owned()];
         }
@@ -69,7 +70,7 @@ pub(super) fn complete(
             errors.push(FieldError::invalid(field, family.as_str(), detail));
         }
     }
-    refuse(errors)?;
+    fail_if_any(errors)?;
     if new.families.is_empty() {
         new.families = vec![ranges.default_family().to_owned()];
     }
@@ -79,12 +80,12 @@ pub(super) fn complete(
     Ok(())
 }
 
-fn refuse(errors: Vec<FieldError>) -> Result<(), Vec<FieldError>> {
+fn fail_if_any(errors: Vec<FieldError>) -> Result<(), Vec<FieldError>> {
     if errors.is_empty() { Ok(()) } else { Err(errors) }
 }
 
-/// Whether an update leaves a Service that prefers two families as it is.
-fn keeps_preferred(new: &Spec, old: &Spec) -> bool {
+/// Returns whether an update leaves the addresses and families of a PreferDualStack Service unchanged.
+fn is_unchanged_prefer_dual_stack(new: &Spec, old: &Spec) -> bool {
     new.policy == PREFER
         && (old.policy.is_empty() || old.policy == PREFER)
         && new.kind == old.kind
@@ -92,8 +93,9 @@ fn keeps_preferred(new: &Spec, old: &Spec) -> bool {
         && new.families == old.families
 }
 
-/// Drops the second address and family where the policy says one, or demands that it says so.
-fn settle_reduction(new: &mut Spec, old: Option<&Spec>) -> Vec<FieldError> {
+/// Handles a downgrade from dual-stack: drops the secondary IP and family if the policy is SingleStack,
+/// and otherwise reports that it must be.
+fn handle_downgrade(new: &mut Spec, old: Option<&Spec>) -> Vec<FieldError> {
     let mut errors = Vec::new();
     let policy = |detail: &str, policy: &str| FieldError::invalid(POLICY, policy, detail);
     if let Some(old) = old {
@@ -150,7 +152,7 @@ fn add_families_of_addresses(new: &mut Spec, ranges: &Ranges) -> Vec<FieldError>
     errors
 }
 
-/// What is wrong with addresses, families and policy by themselves.
+/// Validates the ClusterIPs, families and policy, without regard to the cluster's configuration.
 fn check_fields(new: &Spec) -> Vec<FieldError> {
     let mut errors = Vec::new();
     let ips = |detail: &str| FieldError::invalid(IPS, new.cluster_ips.clone(), detail);
@@ -211,7 +213,7 @@ fn check_fields(new: &Spec) -> Vec<FieldError> {
     errors
 }
 
-/// What an update may not do to addresses and families.
+/// Validates an update of the ClusterIPs and IP families.
 pub(super) fn check_change(new: &Spec, old: &Spec) -> Vec<FieldError> {
     let mut errors = Vec::new();
     if new.is_external_name() || old.is_external_name() {
@@ -234,25 +236,25 @@ fn check_list(
     old: &[String],
     spec: &Spec,
 ) {
-    let wrong = |at: usize, detail: &str| {
+    let invalid = |at: usize, detail: &str| {
         FieldError::invalid(format!("{field}[{at}]"), new.to_vec(), detail)
     };
     const FIXED: &str = "may not change once set";
     if new.len() == old.len() {
         for (at, (new, old)) in new.iter().zip(old).enumerate() {
             if new != old {
-                errors.push(wrong(if what == "ipFamily" { 0 } else { at }, FIXED));
+                errors.push(invalid(if what == "ipFamily" { 0 } else { at }, FIXED));
             }
         }
         return;
     }
     if new.len() < old.len() && spec.cluster_ips.is_empty() {
-        errors.push(wrong(0, &format!("primary {what} can not be unset")));
+        errors.push(invalid(0, &format!("primary {what} can not be unset")));
     }
     if let (Some(new), Some(old)) = (new.first(), old.first())
         && new != old
     {
-        errors.push(wrong(0, FIXED));
+        errors.push(invalid(0, FIXED));
     }
     if new.len() < old.len() && new.len() == 1 && spec.policy != SINGLE {
         let detail = format!("must be set to 'SingleStack' when releasing the secondary {what}");

@@ -1,14 +1,13 @@
-//! Addresses and ports that no two Services may share.
+//! Allocates the ClusterIPs and node ports of Services.
 //!
-//! A Service's cluster addresses are IPAddress objects and its node ports plain keys, written in
-//! the *same* transaction as the Service. Why: there is no moment at which an address is taken
-//! without its Service or a Service lives without its address, so nothing has to be repaired; two
-//! creates that pick the same address meet in the store, and the loser picks again.
+//! ClusterIPs are IPAddress objects and node ports are plain keys. Both are written in the *same*
+//! transaction as the Service, so an allocation never exists without its Service or the reverse, and no
+//! repair loop is needed. If two creates pick the same address, one transaction fails and picks again.
 //!
-//! A Service's strategy calls [`prepare_update`] in its `prepare_update` and [`companions`] in its
-//! `companions`; [`check_update`] belongs to its validation.
+//! The Service strategy calls [`prepare_update`] and [`companions`] from its methods of the same names,
+//! and [`check_update`] during validation.
 //!
-//! The pod ranges of Nodes are kept the same way ([`pod_ranges`]).
+//! The pod CIDRs of Nodes are reserved in the same way ([`pod_ranges`]).
 
 mod addresses;
 mod families;
@@ -26,11 +25,11 @@ use crate::api::storage::{Companion, CompanionChange, Lookup};
 use crate::object::status::{FieldError, Result};
 use crate::object::{Status, Value, meta};
 
-/// Prefix of the keys of node ports; no resource has such a name.
+/// The key prefix of node ports. It cannot collide with a resource name.
 const PORTS_PREFIX: &str = "~nodeports/";
 
-/// Carries what was allocated over into an update that does not mention it, and drops what a
-/// change of type makes void (upstream's `patchAllocatedValues`, `normalizeClusterIPs` and
+/// Copies allocated values into an update that omits them, and drops the fields that do not apply to a
+/// new Service type (upstream's `patchAllocatedValues`, `normalizeClusterIPs` and
 /// `dropTypeDependentFields`).
 pub fn prepare_update(new: &mut Value, old: &Value) {
     let before = Spec::read(old);
@@ -41,13 +40,13 @@ pub fn prepare_update(new: &mut Value, old: &Value) {
     after.write(new);
 }
 
-/// What may not change in an update (upstream's `validateUpgradeDowngrade…`).
+/// Validates an update of the ClusterIPs and IP families (upstream's `validateUpgradeDowngrade…`).
 pub fn check_update(new: &Value, old: &Value) -> Vec<FieldError> {
     families::check_change(&Spec::read(new), &Spec::read(old))
 }
 
-/// Chooses what a Service needs, writes it into `new`, and gives the keys that go with it.
-/// `new` is `None` for a delete, `old` for a create.
+/// Allocates the IPs and ports that a Service needs, writes them into `new`, and returns the keys to
+/// write in the same transaction. `new` is `None` for a delete, and `old` for a create.
 pub fn companions(
     new: Option<&mut Value>,
     old: Option<&Value>,
@@ -70,14 +69,14 @@ pub fn companions(
     after.normalize(before.as_ref());
     let fields = |errors: &[FieldError]| Status::invalid("", "Service", &owner.name, errors);
     families::complete(&mut after, before.as_ref(), &ranges).map_err(|list| fields(&list))?;
-    let claims = addresses::Claims { owner: &owner, ranges: &ranges, view, now };
-    claims.allocate(&mut after, before.as_ref(), &mut changes)?;
+    let allocator = addresses::IpAllocator { owner: &owner, ranges: &ranges, view, now };
+    allocator.allocate(&mut after, before.as_ref(), &mut changes)?;
     ports::allocate(&owner, &mut after, before.as_ref(), view, &mut changes)?;
     after.write(new);
     Ok(changes)
 }
 
-/// The Service for which something is kept.
+/// The Service that holds an allocation.
 struct Owner {
     namespace: String,
     name: String,
@@ -90,12 +89,12 @@ impl Owner {
     }
 }
 
-/// A key that must not exist and is written.
-fn taken(key: bytes::Bytes, value: Value) -> Companion {
+/// Creates `key`, on the condition that it does not exist.
+fn create_key(key: bytes::Bytes, value: Value) -> Companion {
     Companion { key, expected: 0, change: CompanionChange::Put(value) }
 }
 
-/// A key that is removed as it was seen.
-fn freed(key: bytes::Bytes, revision: u64) -> Companion {
+/// Deletes `key`, on the condition that it is still at `revision`.
+fn delete_key(key: bytes::Bytes, revision: u64) -> Companion {
     Companion { key, expected: revision, change: CompanionChange::Delete }
 }

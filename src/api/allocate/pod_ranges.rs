@@ -1,18 +1,17 @@
-//! Pod ranges of Nodes: one key a range, written in the same transaction as its Node.
+//! Reserves the pod CIDRs of Nodes: one key per CIDR, written in the same transaction as the Node.
 //!
-//! Why a key and not a careful controller: the one that gives ranges out may die between choosing
-//! and writing, and start again while its write is still under way. With a key whoever comes second
-//! is refused by the store, whatever either believed.
+//! The allocating controller may crash between choosing a CIDR and writing it, and restart while that
+//! write is still in flight. The key makes the store reject the second assignment.
 
 use bytes::Bytes;
 
-use super::{freed, taken};
+use super::{create_key, delete_key};
 use crate::api::storage::{Companion, Lookup};
 use crate::object::status::{FieldError, Result};
 use crate::object::{Status, Value, meta};
 use crate::stdx::cidr::Cidr;
 
-/// Prefix of the keys of pod ranges; no resource has such a name.
+/// The key prefix of pod CIDRs. It cannot collide with a resource name.
 const PREFIX: &str = "~podranges/";
 
 fn ranges(node: Option<&Value>) -> Vec<&str> {
@@ -20,7 +19,7 @@ fn ranges(node: Option<&Value>) -> Vec<&str> {
     list.and_then(Value::as_array).into_iter().flatten().filter_map(Value::as_str).collect()
 }
 
-/// A range holds a slash, which in a key would start another part.
+/// The slash of the CIDR is replaced, because it separates the parts of a key.
 fn key(range: &str) -> Bytes {
     Bytes::from(format!("{PREFIX}{}", range.replace('/', "_")))
 }
@@ -32,13 +31,13 @@ fn overlap(a: &str, b: &str) -> bool {
     }
 }
 
-/// Who holds exactly this range, and since which revision.
+/// Returns the node that holds exactly this CIDR, and the revision of the key.
 fn holder_of(range: &str, view: &dyn Lookup) -> Option<(String, u64)> {
     let (value, revision) = view.get(&key(range))?;
     Some((serde_json::from_slice(&value).ok()?, revision))
 }
 
-/// Who holds an address of `range`, unless that is `node`.
+/// Returns a node other than `node` whose CIDR overlaps `range`.
 fn other_holder(range: &str, node: &str, view: &dyn Lookup) -> Option<String> {
     let mut found = None;
     view.scan(PREFIX.as_bytes(), &mut |key, value| {
@@ -52,7 +51,8 @@ fn other_holder(range: &str, node: &str, view: &dyn Lookup) -> Option<String> {
     found
 }
 
-/// The keys that a Node's ranges take and free. `new` is `None` for a delete, `old` for a create.
+/// Returns the keys that reserve and release a Node's pod CIDRs. `new` is `None` for a delete, and `old`
+/// for a create.
 pub fn companions(
     new: Option<&Value>,
     old: Option<&Value>,
@@ -67,20 +67,20 @@ pub fn companions(
         }
         if let Some(holder) = other_holder(range, name, view) {
             if held.contains(range) {
-                // It stands since before there were keys; every other change must stay possible.
+                // The overlap predates these keys. It must not block other updates of the Node.
                 continue;
             }
-            let why = format!("the range is in use by node {holder:?}");
-            let error = FieldError::invalid(format!("spec.podCIDRs[{at}]"), *range, why);
+            let reason = format!("the range is in use by node {holder:?}");
+            let error = FieldError::invalid(format!("spec.podCIDRs[{at}]"), *range, reason);
             return Err(Status::invalid("", "Node", name, &[error]));
         }
-        changes.push(taken(key(range), Value::from(name)));
+        changes.push(create_key(key(range), Value::from(name)));
     }
     for range in held.iter().filter(|range| !wanted.contains(range)) {
         if let Some((holder, revision)) = holder_of(range, view)
             && holder == name
         {
-            changes.push(freed(key(range), revision));
+            changes.push(delete_key(key(range), revision));
         }
     }
     Ok(changes)

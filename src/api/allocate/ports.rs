@@ -1,4 +1,4 @@
-//! Ports of the nodes: one key a port, whoever asks first has it.
+//! Allocates node ports, with one key per port.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -6,28 +6,27 @@ use bytes::Bytes;
 use rand::Rng;
 
 use super::spec::{Port, Spec};
-use super::{Owner, PORTS_PREFIX, freed, taken};
+use super::{Owner, PORTS_PREFIX, create_key, delete_key};
 use crate::api::storage::{Companion, Lookup};
 use crate::object::status::{FieldError, Result};
 use crate::object::{Status, Value};
 
-/// The first and last port that a Service may have on the nodes.
+/// The node port range, inclusive.
 const RANGE: (i64, i64) = (30_000, 32_767);
-/// Ports from here on go to those who ask for none by name (upstream's static band is a
-/// thirty-second of the range).
+/// The first port of the dynamic band. Upstream's static band is 1/32 of the range.
 const DYNAMIC: i64 = RANGE.0 + 86;
 
 fn key(port: i64) -> Bytes {
     Bytes::from(format!("{PORTS_PREFIX}{port}"))
 }
 
-/// Who has a port, as it is stored.
+/// Returns the stored value of a port's key: the Service's `namespace/name`.
 fn holder(owner: &Owner) -> Value {
     Value::from(format!("{}/{}", owner.namespace, owner.name))
 }
 
-/// The ports that one write takes.
-struct Claims<'a> {
+/// Tracks the node ports that one write allocates.
+struct PortAllocator<'a> {
     view: &'a dyn Lookup,
     held: BTreeSet<i64>,
     /// The health check port that the Service keeps, or 0.
@@ -35,14 +34,14 @@ struct Claims<'a> {
     taken: BTreeSet<i64>,
 }
 
-impl Claims<'_> {
+impl PortAllocator<'_> {
     fn is_free(&self, port: i64) -> bool {
         !self.taken.contains(&port)
             && !self.held.contains(&port)
             && self.view.get(&key(port)).is_none()
     }
 
-    fn named(&mut self, port: i64) -> std::result::Result<(), String> {
+    fn reserve(&mut self, port: i64) -> std::result::Result<(), String> {
         if !(RANGE.0..=RANGE.1).contains(&port) {
             return Err(format!(
                 "provided port is not in the valid range. The range of valid ports is {}-{}",
@@ -56,7 +55,7 @@ impl Claims<'_> {
         Ok(())
     }
 
-    fn next(&mut self) -> std::result::Result<i64, String> {
+    fn reserve_any(&mut self) -> std::result::Result<i64, String> {
         for (from, to) in [(DYNAMIC, RANGE.1), (RANGE.0, DYNAMIC - 1)] {
             let start = rand::rng().random_range(from..=to);
             let found = (start..=to).chain(from..start).find(|port| self.is_free(*port));
@@ -69,7 +68,7 @@ impl Claims<'_> {
     }
 }
 
-/// Fills in node ports, and gives the keys to take and to free.
+/// Fills in the node ports of `new`, and appends the keys to create and delete to `changes`.
 pub(super) fn allocate(
     owner: &Owner,
     new: &mut Spec,
@@ -80,79 +79,88 @@ pub(super) fn allocate(
     let held = old.map(Spec::node_ports).unwrap_or_default();
     let health_port = old.filter(|_| new.needs_health_port()).map_or(0, |old| old.health_port);
     let shared = old.is_some_and(|old| old.ports.iter().any(|port| port.node_port == health_port));
-    // Earlier releases let a port take the same number.
+    // Earlier releases allowed a service port to share its number with the health check port.
     let health_port = if shared { 0 } else { health_port };
-    let mut claims =
-        Claims { view, held: held.iter().copied().collect(), health_port, taken: BTreeSet::new() };
+    let mut allocator = PortAllocator {
+        view,
+        held: held.iter().copied().collect(),
+        health_port,
+        taken: BTreeSet::new(),
+    };
     let every_port = new.needs_node_ports();
-    if new.is_on_nodes() {
+    if new.uses_node_ports() {
         let ports = &mut new.ports;
         match old {
-            None => fill_new(owner, ports, every_port, &mut claims)?,
-            Some(_) => fill_changed(owner, ports, every_port, &mut claims)?,
+            None => allocate_on_create(owner, ports, every_port, &mut allocator)?,
+            Some(_) => allocate_on_update(owner, ports, every_port, &mut allocator)?,
         }
     }
     let had_health_port = old.is_some_and(Spec::needs_health_port);
-    // Validation reports a number that is no port at all.
+    // Numbers outside the TCP port range are left for validation to report.
     if new.needs_health_port() && !had_health_port && (0..=65_535).contains(&new.health_port) {
         let number = new.health_port;
         let result = match number {
-            0 => claims.next().map_err(|why| {
-                format!("failed to allocate a HealthCheck NodePort {number}: {why}")
+            0 => allocator.reserve_any().map_err(|reason| {
+                format!("failed to allocate a HealthCheck NodePort {number}: {reason}")
             }),
-            _ => claims.named(number).map(|()| number).map_err(|why| {
-                format!("failed to allocate requested HealthCheck NodePort {number}: {why}")
+            _ => allocator.reserve(number).map(|()| number).map_err(|reason| {
+                format!("failed to allocate requested HealthCheck NodePort {number}: {reason}")
             }),
         };
         new.health_port = result.map_err(Status::internal)?;
     }
-    changes.extend(claims.taken.iter().map(|port| taken(key(*port), holder(owner))));
-    let kept = if new.is_on_nodes() { new.node_ports() } else { Vec::new() };
-    let gone: Vec<i64> =
-        held.into_iter().filter(|port| kept.binary_search(port).is_err()).collect();
-    release(owner, &gone, view, changes);
+    changes.extend(allocator.taken.iter().map(|port| create_key(key(*port), holder(owner))));
+    let retained = if new.uses_node_ports() { new.node_ports() } else { Vec::new() };
+    let released: Vec<i64> =
+        held.into_iter().filter(|port| retained.binary_search(port).is_err()).collect();
+    release(owner, &released, view, changes);
     Ok(())
 }
 
-fn wrong(owner: &Owner, at: usize, port: i64, why: String) -> Status {
-    let error = FieldError::invalid(format!("spec.ports[{at}].nodePort"), port, why);
+fn invalid_port(owner: &Owner, at: usize, port: i64, reason: String) -> Status {
+    let error = FieldError::invalid(format!("spec.ports[{at}].nodePort"), port, reason);
     Status::invalid("", "Service", &owner.name, &[error])
 }
 
-fn full(why: String) -> Status {
-    Status::internal(format!("failed to allocate a nodePort: {why}"))
+fn range_full(reason: String) -> Status {
+    Status::internal(format!("failed to allocate a nodePort: {reason}"))
 }
 
-/// Ports of a new Service: one number serves all protocols of the same port.
-fn fill_new(
+/// Allocates for a new Service. Entries with the same `port` share a node port across protocols.
+fn allocate_on_create(
     owner: &Owner,
     ports: &mut [Port],
     every_port: bool,
-    claims: &mut Claims<'_>,
+    allocator: &mut PortAllocator<'_>,
 ) -> Result<()> {
     let mut by_port: HashMap<i64, i64> = HashMap::new();
     let named = ports.iter().rev().filter(|port| port.node_port != 0);
-    let first_named: HashMap<i64, i64> = named.map(|port| (port.port, port.node_port)).collect();
+    let first_requested: HashMap<i64, i64> =
+        named.map(|port| (port.port, port.node_port)).collect();
     for (at, entry) in ports.iter_mut().enumerate() {
-        let (port, asked) = (entry.port, entry.node_port);
-        if asked == 0 && !every_port {
+        let (port, requested) = (entry.port, entry.node_port);
+        if requested == 0 && !every_port {
             continue;
         }
         match by_port.get(&port) {
             None => {
-                let number = match first_named.get(&port).copied() {
+                let number = match first_requested.get(&port).copied() {
                     Some(number) => {
-                        claims.named(number).map_err(|why| wrong(owner, at, number, why))?;
+                        allocator
+                            .reserve(number)
+                            .map_err(|reason| invalid_port(owner, at, number, reason))?;
                         number
                     }
-                    None => claims.next().map_err(full)?,
+                    None => allocator.reserve_any().map_err(range_full)?,
                 };
                 entry.node_port = number;
                 by_port.insert(port, number);
             }
-            Some(number) if asked == 0 => entry.node_port = *number,
-            Some(number) if *number != asked => {
-                claims.named(asked).map_err(|why| wrong(owner, at, asked, why))?;
+            Some(number) if requested == 0 => entry.node_port = *number,
+            Some(number) if *number != requested => {
+                allocator
+                    .reserve(requested)
+                    .map_err(|reason| invalid_port(owner, at, requested, reason))?;
             }
             Some(_) => {}
         }
@@ -160,25 +168,27 @@ fn fill_new(
     Ok(())
 }
 
-/// Ports of a changed Service: what it held it keeps, each new one is taken.
-fn fill_changed(
+/// Allocates for an updated Service, which keeps the node ports that it already holds.
+fn allocate_on_update(
     owner: &Owner,
     ports: &mut [Port],
     every_port: bool,
-    claims: &mut Claims<'_>,
+    allocator: &mut PortAllocator<'_>,
 ) -> Result<()> {
     let mut seen = BTreeSet::new();
     for (at, entry) in ports.iter_mut().enumerate() {
-        let asked = entry.node_port;
-        if asked == 0 && !every_port {
+        let requested = entry.node_port;
+        if requested == 0 && !every_port {
             continue;
         }
-        if asked == 0 {
-            entry.node_port = claims.next().map_err(full)?;
-        } else if asked == claims.health_port
-            || (!claims.held.contains(&asked) && !claims.taken.contains(&asked))
+        if requested == 0 {
+            entry.node_port = allocator.reserve_any().map_err(range_full)?;
+        } else if requested == allocator.health_port
+            || (!allocator.held.contains(&requested) && !allocator.taken.contains(&requested))
         {
-            claims.named(asked).map_err(|why| wrong(owner, at, asked, why))?;
+            allocator
+                .reserve(requested)
+                .map_err(|reason| invalid_port(owner, at, requested, reason))?;
         }
         let (number, protocol) = (entry.node_port, entry.protocol.clone());
         if !seen.insert((number, protocol.clone())) {
@@ -188,7 +198,7 @@ fn fill_changed(
     Ok(())
 }
 
-/// Frees the ports that are still kept for the Service.
+/// Releases those of `ports` that the Service still holds.
 pub(super) fn release(
     owner: &Owner,
     ports: &[i64],
@@ -198,7 +208,7 @@ pub(super) fn release(
     for port in ports {
         let Some((bytes, revision)) = view.get(&key(*port)) else { continue };
         if serde_json::from_slice::<Value>(&bytes).ok() == Some(holder(owner)) {
-            changes.push(freed(key(*port), revision));
+            changes.push(delete_key(key(*port), revision));
         }
     }
 }

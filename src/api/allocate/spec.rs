@@ -1,10 +1,10 @@
-//! The part of a Service's spec that allocation is about, as plain values.
+//! The fields of a Service's spec that allocation reads and writes.
 
 use std::collections::{HashMap, HashSet};
 
 use crate::object::{Map, Value, meta};
 
-/// What `clusterIP` says when there is to be no address.
+/// The `clusterIP` of a headless Service.
 pub(super) const NONE: &str = "None";
 
 /// A port of the Service.
@@ -17,7 +17,7 @@ pub(super) struct Port {
     pub(super) node_port: i64,
 }
 
-/// The fields in question.
+/// The allocation-related fields of `spec`.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Spec {
     pub(super) kind: String,
@@ -78,7 +78,7 @@ impl Spec {
         }
     }
 
-    /// Writes the fields back; what is empty is left out.
+    /// Writes the fields back into `object`, omitting empty ones.
     pub(super) fn write(&self, object: &mut Value) {
         let Some(spec) = meta::at_mut(object, &["spec"]) else { return };
         if spec.is_null() {
@@ -97,7 +97,7 @@ impl Spec {
             ("loadBalancerClass", text(&self.balancer_class)),
             ("healthCheckNodePort", (self.health_port != 0).then(|| self.health_port.into())),
         ] {
-            // These are pointers upstream: an empty string is left for validation to refuse.
+            // These are pointers upstream, so an empty string is left for validation to reject.
             if matches!(field, "ipFamilyPolicy" | "loadBalancerClass")
                 && spec.get(field).is_some_and(|given| given == "")
             {
@@ -126,33 +126,33 @@ impl Spec {
         self.cluster_ips.len() == 1 && self.cluster_ips[0] == NONE
     }
 
-    /// Whether ports of the node lead to it.
-    pub(super) fn is_on_nodes(&self) -> bool {
+    /// Returns whether the Service type uses node ports.
+    pub(super) fn uses_node_ports(&self) -> bool {
         matches!(self.kind.as_str(), "NodePort" | "LoadBalancer")
     }
 
-    /// Whether it is reached from outside the cluster, so that it needs a traffic policy.
+    /// Returns whether the Service is reachable from outside and so needs `externalTrafficPolicy`.
     fn is_external(&self) -> bool {
-        self.is_on_nodes() || (self.kind == "ClusterIP" && self.has_external_ips)
+        self.uses_node_ports() || (self.kind == "ClusterIP" && self.has_external_ips)
     }
 
-    /// Whether every port gets a port of the node.
+    /// Returns whether every service port gets a node port automatically.
     pub(super) fn needs_node_ports(&self) -> bool {
         self.kind == "NodePort"
             || (self.kind == "LoadBalancer" && self.allocates_for_balancer.unwrap_or(true))
     }
 
-    /// Whether a port tells balancers which nodes have endpoints.
+    /// Returns whether the Service needs a `healthCheckNodePort`.
     pub(super) fn needs_health_port(&self) -> bool {
         self.kind == "LoadBalancer" && self.traffic_policy == "Local"
     }
 
-    /// The addresses that it holds.
+    /// Returns the allocated ClusterIPs.
     pub(super) fn addresses(&self) -> &[String] {
         if self.is_external_name() || self.is_headless() { &[] } else { &self.cluster_ips }
     }
 
-    /// The ports of nodes that it holds.
+    /// Returns the allocated node ports, sorted and including the health check port.
     pub(super) fn node_ports(&self) -> Vec<i64> {
         let mut ports: Vec<i64> = self.ports.iter().map(|port| port.node_port).collect();
         if self.needs_health_port() {
@@ -168,7 +168,7 @@ impl Spec {
         self.cluster_ips == other.cluster_ips
     }
 
-    /// Takes over what was allocated and is not mentioned.
+    /// Copies allocated values from `old` into the fields that the update left empty.
     pub(super) fn carry_over(&mut self, old: &Self) {
         if !old.is_external_name() && !self.is_external_name() {
             if self.cluster_ip.is_empty() {
@@ -180,7 +180,7 @@ impl Spec {
         }
         if old.needs_node_ports() && self.needs_node_ports() {
             let kept: HashSet<i64> = self.ports.iter().map(|port| port.node_port).collect();
-            // Of several ports of one name the last counts, as in upstream's map.
+            // If several ports have the same name, the last one wins, as in upstream's map.
             let by_name: HashMap<&str, i64> =
                 old.ports.iter().map(|port| (port.name.as_str(), port.node_port)).collect();
             for port in self.ports.iter_mut().filter(|port| port.node_port == 0) {
@@ -195,7 +195,7 @@ impl Spec {
         }
     }
 
-    /// Keeps the singular and the plural of the address in step.
+    /// Keeps `clusterIP` and `clusterIPs` consistent.
     pub(super) fn normalize(&mut self, old: Option<&Self>) {
         let Some(old) = old else {
             if !self.cluster_ip.is_empty() && self.cluster_ips.is_empty() {
@@ -214,7 +214,7 @@ impl Spec {
         }
     }
 
-    /// Drops what the new type has no use for, unless it was changed on purpose.
+    /// Clears the fields that do not apply to the new Service type, unless the update changed them.
     pub(super) fn drop_by_type(&mut self, old: &Self) {
         if !old.is_external_name() && self.is_external_name() {
             if old.cluster_ip == self.cluster_ip && self.same_addresses(old) {
@@ -228,7 +228,7 @@ impl Spec {
                 self.policy.clear();
             }
         }
-        if old.is_on_nodes() && !self.is_on_nodes() {
+        if old.uses_node_ports() && !self.uses_node_ports() {
             let numbers: HashSet<i64> = old.ports.iter().map(|port| port.node_port).collect();
             let all_old = |port: &Port| port.node_port == 0 || numbers.contains(&port.node_port);
             if self.ports.iter().all(all_old) {

@@ -1,4 +1,4 @@
-//! Allocation against a small store that checks companions as the real one does.
+//! Tests allocation against an in-memory store that checks revisions as the real one does.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +8,7 @@ use serde_json::json;
 use super::*;
 use crate::api::storage;
 
-/// Keys with values and revisions, and the transaction's rule.
+/// An in-memory store: values and their revisions by key.
 #[derive(Default)]
 struct Cluster {
     keys: BTreeMap<Bytes, (Bytes, u64)>,
@@ -99,15 +99,15 @@ fn service(name: &str, spec: Value) -> Value {
     json!({"metadata": {"namespace": "ns", "name": name}, "spec": spec})
 }
 
-fn plain() -> Value {
+fn basic_spec() -> Value {
     json!({"selector": {"a": "b"}, "ports": [{"port": 80, "protocol": "TCP"}]})
 }
 
 #[test]
-fn a_service_gets_an_address_object_and_gives_it_back() {
+fn ip_address_object_is_created_and_released_with_the_service() {
     let mut cluster = Cluster::with_range(&["10.43.0.0/16"]);
-    let made = cluster.create("web", plain()).unwrap();
-    let spec = &made["spec"];
+    let created = cluster.create("web", basic_spec()).unwrap();
+    let spec = &created["spec"];
     assert_eq!(spec["ipFamilies"], json!(["IPv4"]));
     assert_eq!(spec["ipFamilyPolicy"], "SingleStack");
     assert_eq!(spec["clusterIPs"], json!([spec["clusterIP"]]));
@@ -119,21 +119,21 @@ fn a_service_gets_an_address_object_and_gives_it_back() {
     assert_eq!(object["metadata"]["labels"]["ipaddress.kubernetes.io/ip-family"], "IPv4");
     let parent = json!({"resource": "services", "namespace": "ns", "name": "web"});
     assert_eq!(object["spec"]["parentRef"], parent);
-    let freed = companions(None, Some(&made), &cluster, Timestamp::UNIX_EPOCH).unwrap();
-    assert!(cluster.commit(freed));
+    let released = companions(None, Some(&created), &cluster, Timestamp::UNIX_EPOCH).unwrap();
+    assert!(cluster.commit(released));
     assert_eq!(cluster.addresses(), 0);
 }
 
 #[test]
-fn addresses_asked_for_are_given_once_and_only_within_the_range() {
+fn requested_ips_must_be_free_and_within_the_cidr() {
     let mut cluster = Cluster::with_range(&["10.43.0.0/16"]);
-    let ask = |address: &str| {
-        let mut spec = plain();
+    let requesting = |address: &str| {
+        let mut spec = basic_spec();
         spec["clusterIP"] = json!(address);
         spec
     };
     assert_eq!(
-        cluster.create("one", ask("10.43.0.10")).unwrap()["spec"]["clusterIPs"],
+        cluster.create("one", requesting("10.43.0.10")).unwrap()["spec"]["clusterIPs"],
         json!(["10.43.0.10"])
     );
     for (address, text) in [
@@ -150,11 +150,11 @@ fn addresses_asked_for_are_given_once_and_only_within_the_range() {
         ),
         ("nonsense", "must be a valid IP address, (e.g. 10.9.8.7 or 2001:db8::ffff)"),
     ] {
-        let status = cluster.create("two", ask(address)).unwrap_err();
+        let status = cluster.create("two", requesting(address)).unwrap_err();
         assert_eq!(status.code, 422);
         assert!(status.message.ends_with(text), "{}", status.message);
     }
-    let status = Cluster::default().create("x", plain()).unwrap_err();
+    let status = Cluster::default().create("x", basic_spec()).unwrap_err();
     assert!(
         status.message.ends_with("not configured on this cluster")
             || status.message.ends_with("allocator not ready"),
@@ -163,13 +163,13 @@ fn addresses_asked_for_are_given_once_and_only_within_the_range() {
 }
 
 #[test]
-fn a_full_range_is_said_to_be_full_and_every_address_is_used() {
+fn every_ip_is_allocated_before_the_range_is_full() {
     let mut cluster = Cluster::with_range(&["10.43.0.0/29"]);
     for number in 0..6 {
-        cluster.create(&format!("s{number}"), plain()).unwrap();
+        cluster.create(&format!("s{number}"), basic_spec()).unwrap();
     }
     assert_eq!(cluster.addresses(), 6);
-    let status = cluster.create("late", plain()).unwrap_err();
+    let status = cluster.create("late", basic_spec()).unwrap_err();
     assert!(
         status
             .message
@@ -178,7 +178,7 @@ fn a_full_range_is_said_to_be_full_and_every_address_is_used() {
 }
 
 #[test]
-fn two_that_meet_in_the_store_do_not_share_and_the_loser_picks_again() {
+fn concurrent_allocations_of_one_ip_conflict() {
     let mut cluster = Cluster::with_range(&["10.43.0.0/30"]);
     let now = Timestamp::UNIX_EPOCH;
     let mut one = service("one", json!({"type": "NodePort", "ports": [{"port": 80}]}));
@@ -196,7 +196,7 @@ fn two_that_meet_in_the_store_do_not_share_and_the_loser_picks_again() {
 }
 
 #[test]
-fn headless_and_external_services_hold_nothing() {
+fn headless_and_external_name_services_get_no_ip() {
     let mut cluster = Cluster::with_range(&["10.43.0.0/16"]);
     let headless = cluster
         .create("h", json!({"clusterIP": "None", "selector": {"a": "b"}, "ports": []}))
@@ -214,22 +214,22 @@ fn headless_and_external_services_hold_nothing() {
 }
 
 #[test]
-fn an_update_keeps_what_was_allocated_and_a_change_of_type_gives_it_back() {
+fn update_keeps_allocations_and_type_change_releases_them() {
     let mut cluster = Cluster::with_range(&["10.43.0.0/16"]);
-    let mut spec = plain();
+    let mut spec = basic_spec();
     spec["type"] = json!("NodePort");
-    let made = cluster.create("web", spec.clone()).unwrap();
+    let created = cluster.create("web", spec.clone()).unwrap();
     assert_eq!((cluster.addresses(), cluster.ports()), (1, 1));
-    let same = cluster.update(&made, spec).unwrap();
-    assert_eq!(same, made, "an update that says nothing changes nothing");
-    let mut moved = made["spec"].clone();
+    let same = cluster.update(&created, spec).unwrap();
+    assert_eq!(same, created, "omitted allocations must be kept");
+    let mut moved = created["spec"].clone();
     moved["clusterIP"] = json!("10.43.0.9");
     moved["clusterIPs"] = json!(["10.43.0.9"]);
-    let status = cluster.update(&made, moved).unwrap_err();
+    let status = cluster.update(&created, moved).unwrap_err();
     assert!(status.message.contains("may not change once set"), "{status}");
-    let mut internal = made["spec"].clone();
+    let mut internal = created["spec"].clone();
     internal["type"] = json!("ClusterIP");
-    let internal = cluster.update(&made, internal).unwrap();
+    let internal = cluster.update(&created, internal).unwrap();
     assert_eq!(internal["spec"]["ports"][0].get("nodePort"), None);
     assert_eq!((cluster.addresses(), cluster.ports()), (1, 0));
     let mut external = internal["spec"].clone();
@@ -237,13 +237,13 @@ fn an_update_keeps_what_was_allocated_and_a_change_of_type_gives_it_back() {
     let external = cluster.update(&internal, external).unwrap();
     assert_eq!(external["spec"].get("clusterIPs"), None);
     assert_eq!(cluster.addresses(), 0);
-    let back = cluster.update(&external, plain()).unwrap();
+    let back = cluster.update(&external, basic_spec()).unwrap();
     assert!(back["spec"]["clusterIP"].is_string());
     assert_eq!(cluster.addresses(), 1);
 }
 
 #[test]
-fn node_ports_are_given_once_and_shared_by_the_protocols_of_a_port() {
+fn node_ports_are_unique_and_shared_across_protocols() {
     let mut cluster = Cluster::with_range(&["10.43.0.0/16"]);
     let dns = json!({"type": "NodePort", "ports": [
         {"name": "tcp", "port": 53, "protocol": "TCP"},
@@ -253,7 +253,7 @@ fn node_ports_are_given_once_and_shared_by_the_protocols_of_a_port() {
     assert!((30_086..=32_767).contains(&port), "{port}");
     assert_eq!(dns["spec"]["ports"][1]["nodePort"], port);
     assert_eq!(cluster.ports(), 1);
-    let ask = |number: i64| {
+    let requesting = |number: i64| {
         let port = json!({"port": 80, "protocol": "TCP", "nodePort": number});
         json!({"type": "NodePort", "ports": [port]})
     };
@@ -265,14 +265,17 @@ fn node_ports_are_given_once_and_shared_by_the_protocols_of_a_port() {
              range. The range of valid ports is 30000-32767",
         ),
     ] {
-        let status = cluster.create("web", ask(number)).unwrap_err();
+        let status = cluster.create("web", requesting(number)).unwrap_err();
         let text = text.replace("NUMBER", &number.to_string());
         assert!(status.message.ends_with(&text), "{}", status.message);
     }
-    let web = cluster.create("web", ask(30_001)).unwrap();
-    let moved = cluster.update(&web, ask(30_002)).unwrap();
+    let web = cluster.create("web", requesting(30_001)).unwrap();
+    let moved = cluster.update(&web, requesting(30_002)).unwrap();
     assert_eq!(moved["spec"]["ports"][0]["nodePort"], 30_002);
-    assert!(cluster.create("next", ask(30_001)).is_ok(), "a port left is free");
+    assert!(
+        cluster.create("next", requesting(30_001)).is_ok(),
+        "a released port can be allocated again"
+    );
 }
 
 #[test]
@@ -282,13 +285,13 @@ fn a_balancer_gets_a_health_port_only_for_local_traffic() {
         json!({"type": "LoadBalancer", "externalTrafficPolicy": policy,
             "allocateLoadBalancerNodePorts": nodes, "ports": [{"port": 80, "protocol": "TCP"}]})
     };
-    let made = cluster.create("lb", spec("Local", true)).unwrap();
-    assert!(made["spec"]["healthCheckNodePort"].is_i64());
+    let created = cluster.create("lb", spec("Local", true)).unwrap();
+    assert!(created["spec"]["healthCheckNodePort"].is_i64());
     assert_eq!(cluster.ports(), 2);
     let changed = {
-        let mut changed = made["spec"].clone();
+        let mut changed = created["spec"].clone();
         changed["externalTrafficPolicy"] = json!("Cluster");
-        cluster.update(&made, changed).unwrap()
+        cluster.update(&created, changed).unwrap()
     };
     assert_eq!(changed["spec"].get("healthCheckNodePort"), None);
     assert_eq!(cluster.ports(), 1);
@@ -297,17 +300,17 @@ fn a_balancer_gets_a_health_port_only_for_local_traffic() {
 }
 
 #[test]
-fn two_families_are_given_where_both_are_configured() {
+fn dual_stack_needs_both_families_configured() {
     let mut cluster = Cluster::with_range(&["10.43.0.0/16", "fd00:43::/112"]);
-    let mut spec = plain();
+    let mut spec = basic_spec();
     spec["ipFamilyPolicy"] = json!("PreferDualStack");
-    let made = cluster.create("both", spec.clone()).unwrap();
-    assert_eq!(made["spec"]["ipFamilies"], json!(["IPv4", "IPv6"]));
-    assert_eq!(made["spec"]["clusterIPs"].as_array().unwrap().len(), 2);
+    let created = cluster.create("both", spec.clone()).unwrap();
+    assert_eq!(created["spec"]["ipFamilies"], json!(["IPv4", "IPv6"]));
+    assert_eq!(created["spec"]["clusterIPs"].as_array().unwrap().len(), 2);
     assert_eq!(cluster.addresses(), 2);
-    let mut single = made["spec"].clone();
+    let mut single = created["spec"].clone();
     single["ipFamilyPolicy"] = json!("SingleStack");
-    let single = cluster.update(&made, single).unwrap();
+    let single = cluster.update(&created, single).unwrap();
     assert_eq!(single["spec"]["ipFamilies"], json!(["IPv4"]));
     assert_eq!(cluster.addresses(), 1);
     let mut alone = Cluster::with_range(&["10.43.0.0/16"]);
@@ -317,19 +320,19 @@ fn two_families_are_given_where_both_are_configured() {
 }
 
 #[test]
-fn no_two_nodes_share_an_address() {
+fn pod_cidrs_of_nodes_cannot_overlap() {
     let mut cluster = Cluster::default();
     let node = |name: &str, range: &str| json!({"metadata": {"name": name}, "spec": {"podCIDRs": [range]}});
     let (a, b) = (node("a", "10.42.0.0/24"), node("b", "10.42.0.0/24"));
     let for_a = pod_ranges::companions(Some(&a), None, &cluster).unwrap();
     let for_b = pod_ranges::companions(Some(&b), None, &cluster).unwrap();
-    assert!(cluster.commit(for_a) && !cluster.commit(for_b), "the second is too late");
+    assert!(cluster.commit(for_a) && !cluster.commit(for_b), "the second commit must conflict");
     let refused = pod_ranges::companions(Some(&b), None, &cluster).unwrap_err();
     assert!(refused.message.contains("in use by node \"a\""), "{}", refused.message);
     let wide = node("b", "10.42.0.0/23");
     assert!(pod_ranges::companions(Some(&wide), None, &cluster).is_err());
     assert_eq!(pod_ranges::companions(Some(&a), Some(&a), &cluster).unwrap(), []);
-    let freed = pod_ranges::companions(None, Some(&a), &cluster).unwrap();
-    assert!(cluster.commit(freed));
+    let released = pod_ranges::companions(None, Some(&a), &cluster).unwrap();
+    assert!(cluster.commit(released));
     assert!(cluster.commit(pod_ranges::companions(Some(&b), None, &cluster).unwrap()));
 }

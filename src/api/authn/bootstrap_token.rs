@@ -1,15 +1,15 @@
-//! Bootstrap tokens: `ID.SECRET`, kept as Secrets in kube-system, with which nodes join.
+//! Bootstrap tokens (`ID.SECRET`), which nodes use to join. They are stored as Secrets in kube-system.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 
-use super::{Accepted, Refusal, TokenAuthenticator};
+use super::{Accepted, AuthnError, TokenAuthenticator};
 use crate::api::objects::SharedObjects;
 use crate::client::User;
 use crate::object::{Value, meta, time};
 use crate::stdx::clock::SharedClock;
 
-/// Judges bootstrap tokens.
+/// Authenticates bootstrap tokens.
 pub struct BootstrapTokens {
     objects: SharedObjects,
     clock: SharedClock,
@@ -26,17 +26,17 @@ impl BootstrapTokens {
             let text = meta::text(secret, &["data", key]);
             STANDARD.decode(text).ok().and_then(|bytes| String::from_utf8(bytes).ok())
         };
-        let is_alive = !meta::is_deleting(secret)
+        let is_usable = !meta::is_deleting(secret)
             && meta::text(secret, &["type"]) == "bootstrap.kubernetes.io/token"
             && data("token-id").as_deref() == Some(id)
             && data("usage-bootstrap-authentication").as_deref() == Some("true");
-        let matches =
-            data("token-secret").is_some_and(|own| equal(own.as_bytes(), given.as_bytes()));
-        let has_ended = data("expiration").is_some_and(|text| {
-            // What can't be read counts as ended, as upstream has it.
+        let matches = data("token-secret")
+            .is_some_and(|own| constant_time_eq(own.as_bytes(), given.as_bytes()));
+        let has_expired = data("expiration").is_some_and(|text| {
+            // An unparsable expiration counts as expired, as upstream.
             !text.is_empty() && time::parse(&text).is_none_or(|end| end < self.clock.now())
         });
-        if !is_alive || !matches || has_ended {
+        if !is_usable || !matches || has_expired {
             return None;
         }
         let mut groups = vec!["system:bootstrappers".to_owned()];
@@ -55,8 +55,8 @@ impl BootstrapTokens {
     }
 }
 
-/// Compares without telling by time where the difference is.
-fn equal(left: &[u8], right: &[u8]) -> bool {
+/// Compares in constant time.
+fn constant_time_eq(left: &[u8], right: &[u8]) -> bool {
     left.len() == right.len()
         && left.iter().zip(right).fold(0, |seen, (left, right)| seen | (left ^ right)) == 0
 }
@@ -64,18 +64,19 @@ fn equal(left: &[u8], right: &[u8]) -> bool {
 /// `system:bootstrappers:[a-z0-9:-]{0,255}[a-z0-9]`.
 fn is_bootstrap_group(group: &str) -> bool {
     let Some(rest) = group.strip_prefix("system:bootstrappers:") else { return false };
-    let plain = |byte: &u8| byte.is_ascii_lowercase() || byte.is_ascii_digit();
+    let is_alphanumeric = |byte: &u8| byte.is_ascii_lowercase() || byte.is_ascii_digit();
     rest.len() <= 256
-        && rest.as_bytes().last().is_some_and(plain)
-        && rest.bytes().all(|byte| plain(&byte) || byte == b':' || byte == b'-')
+        && rest.as_bytes().last().is_some_and(is_alphanumeric)
+        && rest.bytes().all(|byte| is_alphanumeric(&byte) || byte == b':' || byte == b'-')
 }
 
-/// The two halves of a token of this kind.
-fn halves(token: &str) -> Option<(&str, &str)> {
+/// Splits a well-formed bootstrap token into its ID and secret.
+fn split_token(token: &str) -> Option<(&str, &str)> {
     let (id, secret) = token.split_once('.')?;
-    let plain =
+    let is_alphanumeric =
         |text: &str| text.bytes().all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit());
-    (id.len() == 6 && secret.len() == 16 && plain(id) && plain(secret)).then_some((id, secret))
+    (id.len() == 6 && secret.len() == 16 && is_alphanumeric(id) && is_alphanumeric(secret))
+        .then_some((id, secret))
 }
 
 impl TokenAuthenticator for BootstrapTokens {
@@ -83,8 +84,8 @@ impl TokenAuthenticator for BootstrapTokens {
         &self,
         token: &str,
         _audiences: &[String],
-    ) -> Result<Option<Accepted>, Refusal> {
-        let Some((id, given)) = halves(token) else { return Ok(None) };
+    ) -> Result<Option<Accepted>, AuthnError> {
+        let Some((id, given)) = split_token(token) else { return Ok(None) };
         let name = format!("bootstrap-token-{id}");
         let Some(secret) = self.objects.get("secrets", "", "kube-system", &name) else {
             return Ok(None);
@@ -105,7 +106,7 @@ mod tests {
     use std::time::Duration;
 
     #[test]
-    fn a_token_is_good_while_its_secret_says_so() {
+    fn token_must_match_an_unexpired_secret() {
         let encode = |text: &str| STANDARD.encode(text);
         let objects = Arc::new(MemoryObjects::with([(
             "secrets",
@@ -119,14 +120,14 @@ mod tests {
         )]));
         let clock = ManualClock::at("2026-01-01T00:00:00Z".parse().unwrap());
         let tokens = BootstrapTokens::new(objects.clone(), clock.clone());
-        let judge = |token: &str| tokens.authenticate_token(token, &[]).unwrap();
-        let user = judge("abcdef.0123456789abcdef").unwrap().user;
+        let authenticate = |token: &str| tokens.authenticate_token(token, &[]).unwrap();
+        let user = authenticate("abcdef.0123456789abcdef").unwrap().user;
         assert_eq!(user.name, "system:bootstrap:abcdef");
         assert_eq!(user.groups, ["system:bootstrappers", "system:bootstrappers:clusterd"]);
-        assert_eq!(judge("abcdef.0123456789abcdee"), None);
-        assert_eq!(judge("abcdeg.0123456789abcdef"), None);
-        assert_eq!(judge("nonsense"), None);
+        assert_eq!(authenticate("abcdef.0123456789abcdee"), None);
+        assert_eq!(authenticate("abcdeg.0123456789abcdef"), None);
+        assert_eq!(authenticate("nonsense"), None);
         clock.advance(Duration::from_secs(3601));
-        assert_eq!(judge("abcdef.0123456789abcdef"), None);
+        assert_eq!(authenticate("abcdef.0123456789abcdef"), None);
     }
 }

@@ -1,7 +1,7 @@
-//! JSON Web Tokens with ES256, as service-account tokens use them.
+//! JSON Web Tokens signed with ES256, for service account tokens.
 //!
-//! Why by hand: one algorithm, one key, thirty lines; nothing here can be talked into `none` or
-//! into another algorithm, because only one is known.
+//! No JWT library is used: supporting a single algorithm and key takes little code, and rules out `alg:
+//! none` and algorithm confusion attacks.
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
@@ -19,10 +19,10 @@ use crate::object::Value;
 /// The name and uid of an object that a token is bound to.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Reference {
-    /// Its name.
+    /// The object's name.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub name: String,
-    /// Its uid.
+    /// The object's UID.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub uid: String,
 }
@@ -30,45 +30,45 @@ pub struct Reference {
 /// The claims under `kubernetes.io`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Bindings {
-    /// The namespace of the account.
+    /// The namespace of the service account.
     #[serde(default)]
     pub namespace: String,
-    /// The account.
+    /// The service account that the token authenticates as.
     pub serviceaccount: Reference,
-    /// The pod that the token ends with.
+    /// The bound pod. Deleting it revokes the token.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pod: Option<Reference>,
-    /// The secret that the token ends with.
+    /// The bound Secret. Deleting it revokes the token.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub secret: Option<Reference>,
-    /// The node that the token ends with, or that the pod runs on.
+    /// The bound node, or the node of the bound pod.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node: Option<Reference>,
 }
 
-/// What a service-account token says.
+/// The claims of a service account token.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Claims {
-    /// For whom the token is.
+    /// The audiences.
     #[serde(default, deserialize_with = "one_or_many")]
     pub aud: Vec<String>,
-    /// The end, in seconds since 1970.
+    /// The expiry, in Unix seconds.
     pub exp: i64,
-    /// When it was made.
+    /// The time of issue, in Unix seconds.
     #[serde(default)]
     pub iat: i64,
-    /// Who made it.
+    /// The issuer URL.
     pub iss: String,
-    /// Its id.
+    /// The unique ID of the token.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub jti: String,
-    /// Whose and how long.
+    /// The service account and the objects that the token is bound to.
     #[serde(rename = "kubernetes.io")]
     pub kubernetes: Bindings,
-    /// The start.
+    /// The start of validity, in Unix seconds.
     #[serde(default)]
     pub nbf: i64,
-    /// The user's name.
+    /// The subject: the service account's user name.
     pub sub: String,
 }
 
@@ -92,7 +92,7 @@ struct Header {
     kid: String,
 }
 
-/// The pair of keys that signs tokens and checks them.
+/// The key pair that signs and verifies tokens.
 pub struct Signer {
     pair: EcdsaKeyPair,
     random: SystemRandom,
@@ -100,7 +100,7 @@ pub struct Signer {
 }
 
 impl Signer {
-    /// From a P-256 key in PKCS#8 and its public half as SubjectPublicKeyInfo.
+    /// Creates a signer from a P-256 key in PKCS#8 and its public key as SubjectPublicKeyInfo.
     pub fn new(pkcs8: &[u8], spki: &[u8]) -> Result<Self, String> {
         let random = SystemRandom::new();
         let pair = EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, pkcs8, &random)
@@ -109,7 +109,7 @@ impl Signer {
         Ok(Self { pair, random, id })
     }
 
-    /// Signs claims.
+    /// Returns a signed token with these claims.
     pub fn sign(&self, claims: &Claims) -> Result<String, String> {
         let header = json!({"alg": "ES256", "kid": self.id});
         let claims = serde_json::to_vec(claims).map_err(|error| error.to_string())?;
@@ -117,13 +117,13 @@ impl Signer {
         let signature = self
             .pair
             .sign(&self.random, token.as_bytes())
-            .map_err(|_| "the key did not sign".to_owned())?;
+            .map_err(|_| "failed to sign the token".to_owned())?;
         token.push('.');
         token.push_str(&BASE64.encode(signature));
         Ok(token)
     }
 
-    /// The issuer that a token names, unchecked; `None` for what is no token.
+    /// Returns the unverified `iss` claim, or `None` if `token` is not a JWT.
     pub fn issuer_of(token: &str) -> Option<String> {
         let mut parts = token.split('.');
         let (_, payload) = (parts.next()?, parts.next()?);
@@ -132,7 +132,7 @@ impl Signer {
         Some(payload.get("iss")?.as_str()?.to_owned())
     }
 
-    /// The claims of a token with a good signature. What they say is for the caller to judge.
+    /// Verifies the signature and returns the claims. The caller must validate them.
     pub fn verify(&self, token: &str) -> Result<Claims, String> {
         let malformed = || "malformed token".to_owned();
         let (signed, signature) = token.rsplit_once('.').ok_or_else(malformed)?;

@@ -1,9 +1,9 @@
-//! Who is it? Credentials become a [`User`], or 401.
+//! Authentication: maps credentials to a [`User`], or fails with 401.
 //!
-//! Certificates first, then bearer tokens (service accounts, bootstrap tokens). Why a refusal by
-//! one is no end: upstream asks them all, and a good token mends a bad certificate; only when none
-//! accepts and something was offered is it a 401. Nothing offered is anonymous, and anonymous sees
-//! health and version, no more.
+//! Client certificates are tried first, then bearer tokens (service account and bootstrap tokens). As
+//! upstream, one failure does not end the search, so a valid token overrides an invalid certificate. The
+//! result is 401 only if credentials were presented and none was accepted. A request without credentials
+//! is anonymous, and may only read health and version.
 
 pub mod bootstrap_token;
 pub mod jwt;
@@ -26,64 +26,64 @@ use crate::object::Status;
 use crate::object::status::Result;
 use crate::stdx::clock::SharedClock;
 
-/// The key in a user's `extra` that names the credential.
+/// The key in a user's `extra` that identifies the credential.
 pub const CREDENTIAL_ID: &str = "authentication.kubernetes.io/credential-id";
-/// The group of everyone who is known.
+/// The group of all authenticated users.
 pub const AUTHENTICATED: &str = "system:authenticated";
-/// The group of everyone who is not.
+/// The group of anonymous requests.
 pub const UNAUTHENTICATED: &str = "system:unauthenticated";
-/// The name of everyone who is not known.
+/// The user name of anonymous requests.
 pub const ANONYMOUS: &str = "system:anonymous";
-/// The group that may do everything.
+/// The superuser group, which is authorized for everything.
 pub const MASTERS: &str = "system:masters";
 
-/// What a connection and a request offer as proof.
+/// The credentials presented by a connection and its request.
 #[derive(Clone, Debug, Default)]
 pub struct Credentials {
-    /// The client's certificate chain, leaf first; its handshake signature is checked, its issuer
-    /// is not yet.
+    /// The client's certificate chain, leaf first. The TLS handshake has verified possession of the key,
+    /// but not the issuer.
     pub certificates: Vec<CertificateDer<'static>>,
     /// The bearer token.
     pub bearer: Option<String>,
 }
 
-/// Turns credentials into a user. `Ok(None)`: these are not mine; `Err`: they are, and wrong.
+/// Maps credentials to a user.
 #[async_trait]
 pub trait Authenticator: Send + Sync {
-    /// Checks `credentials`.
+    /// Returns `Ok(None)` if no credential is of a supported type, and `Err` if one is invalid.
     async fn authenticate(&self, credentials: &Credentials) -> Result<Option<User>>;
 }
 
-/// Why a credential is not good; for logs and TokenReviews, the client only learns 401.
+/// The reason why a credential was rejected, for logs and TokenReviews. The client only gets a 401.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Refusal(pub String);
+pub struct AuthnError(pub String);
 
-impl From<String> for Refusal {
+impl From<String> for AuthnError {
     fn from(text: String) -> Self {
         Self(text)
     }
 }
 
-/// A token's user, and those of the asked audiences that the token is for.
+/// The result of authenticating a token.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Accepted {
-    /// The user, without the groups that everyone gets.
+    /// The user, without `system:authenticated`.
     pub user: User,
-    /// Empty for tokens that know no audiences.
+    /// The requested audiences that the token is valid for. Empty for token types without audiences.
     pub audiences: Vec<String>,
 }
 
-/// Judges one kind of bearer token. `Ok(None)`: not this kind.
+/// Authenticates one type of bearer token.
 pub trait TokenAuthenticator: Send + Sync {
-    /// `audiences`: who asks; empty for the API server itself.
+    /// Returns `Ok(None)` for a token of another type. Empty `audiences` mean the API server itself.
     fn authenticate_token(
         &self,
         token: &str,
         audiences: &[String],
-    ) -> std::result::Result<Option<Accepted>, Refusal>;
+    ) -> std::result::Result<Option<Accepted>, AuthnError>;
 }
 
-/// All ways to be known.
+/// The union of all authenticators.
 pub struct Authentication {
     certificates: Certificates,
     service_accounts: Arc<ServiceAccounts>,
@@ -91,7 +91,7 @@ pub struct Authentication {
 }
 
 impl Authentication {
-    /// With the PKI's keys; `domain` is the cluster's.
+    /// Creates the authenticators from the keys in `pki`. `domain` is the cluster domain.
     pub fn new(
         pki: &Pki,
         domain: &str,
@@ -106,63 +106,63 @@ impl Authentication {
         })
     }
 
-    /// The maker of service-account tokens.
+    /// Returns the issuer of service account tokens.
     pub fn service_accounts(&self) -> Arc<ServiceAccounts> {
         self.service_accounts.clone()
     }
 
-    /// Judges a bearer token of any kind; the user has the groups that everyone gets.
+    /// Authenticates a bearer token of any type, and adds the group `system:authenticated`.
     pub fn token(
         &self,
         token: &str,
         audiences: &[String],
-    ) -> std::result::Result<Accepted, Refusal> {
+    ) -> std::result::Result<Accepted, AuthnError> {
         let kinds: [&dyn TokenAuthenticator; 2] = [&*self.service_accounts, &self.bootstrap_tokens];
-        let mut refusals = Vec::new();
+        let mut errors = Vec::new();
         for kind in kinds {
             match kind.authenticate_token(token.trim(), audiences) {
                 Ok(Some(mut accepted)) => {
-                    accepted.user = known(accepted.user);
+                    accepted.user = mark_authenticated(accepted.user);
                     return Ok(accepted);
                 }
                 Ok(None) => {}
-                Err(refusal) => refusals.push(refusal.0),
+                Err(refusal) => errors.push(refusal.0),
             }
         }
         let text =
-            if refusals.is_empty() { "invalid bearer token".into() } else { refusals.join(", ") };
-        Err(Refusal(text))
+            if errors.is_empty() { "invalid bearer token".into() } else { errors.join(", ") };
+        Err(AuthnError(text))
     }
 }
 
 #[async_trait]
 impl Authenticator for Authentication {
     async fn authenticate(&self, credentials: &Credentials) -> Result<Option<User>> {
-        let mut refused = None;
+        let mut failure = None;
         match self.certificates.authenticate(&credentials.certificates) {
-            Ok(Some(user)) => return Ok(Some(known(user))),
+            Ok(Some(user)) => return Ok(Some(mark_authenticated(user))),
             Ok(None) => {}
-            Err(refusal) => refused = Some(refusal.0),
+            Err(refusal) => failure = Some(refusal.0),
         }
         if let Some(token) = credentials.bearer.as_deref().filter(|token| !token.trim().is_empty())
         {
             match self.token(token, &[]) {
                 Ok(accepted) => return Ok(Some(accepted.user)),
-                Err(refusal) => refused = Some(refusal.0),
+                Err(refusal) => failure = Some(refusal.0),
             }
         }
-        match refused {
+        match failure {
             None => Ok(None),
             Some(reason) => {
-                tracing::debug!("unable to authenticate the request: {reason}");
+                tracing::debug!(reason, "unable to authenticate the request");
                 Err(Status::unauthorized())
             }
         }
     }
 }
 
-/// Adds the group of everyone who is known.
-fn known(mut user: User) -> User {
+/// Adds `system:authenticated`, unless the user is anonymous.
+fn mark_authenticated(mut user: User) -> User {
     let has = |name: &str| user.groups.iter().any(|group| group == name);
     if !has(AUTHENTICATED) && !has(UNAUTHENTICATED) && user.name != ANONYMOUS {
         user.groups.push(AUTHENTICATED.to_owned());
@@ -170,7 +170,7 @@ fn known(mut user: User) -> User {
     user
 }
 
-/// Who a request without credentials is: nobody, except for health and version.
+/// Returns the anonymous user for the health and version paths, and `None` for all others.
 pub fn anonymous(path: &str) -> Option<User> {
     let open = ["/healthz", "/livez", "/readyz", "/version"].contains(&path.trim_end_matches('/'));
     open.then(|| User {
@@ -187,6 +187,10 @@ pub fn add_group(user: &mut User, group: &str) {
     }
 }
 
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use self::AuthnError as Refusal;
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -196,7 +200,7 @@ mod tests {
     use serde_json::json;
 
     #[tokio::test]
-    async fn a_good_credential_wins_a_bad_one_is_401_and_none_is_nobody() {
+    async fn any_valid_credential_wins_and_only_invalid_ones_give_401() {
         let (_dir, clock, pki) = temporary();
         let (_dir, _, foreign) = temporary();
         let objects = MemoryObjects::with([(

@@ -1,4 +1,4 @@
-//! TokenReview and SelfSubjectReview: answers to "who is this?", never stored.
+//! TokenReview and SelfSubjectReview, which report a user's identity and are never stored.
 
 use serde_json::json;
 
@@ -7,7 +7,7 @@ use crate::client::User;
 use crate::object::status::Result;
 use crate::object::{Map, Status, Value, meta, time};
 
-/// `UserInfo`, as reviews show it.
+/// Converts a user to a `UserInfo`.
 pub fn user_info(user: &User) -> Value {
     let mut info = Map::new();
     info.insert("username".to_owned(), json!(user.name));
@@ -23,21 +23,21 @@ pub fn user_info(user: &User) -> Value {
     Value::Object(info)
 }
 
-/// Answers a POST of a TokenReview.
+/// Handles the creation of a TokenReview.
 pub fn token_review(authentication: &Authentication, issuer: &str, body: Value) -> Result<Value> {
     let token = meta::text(&body, &["spec", "token"]);
     if token.is_empty() {
         return Err(Status::bad_request("token is required for TokenReview in authentication"));
     }
-    let asked: Vec<String> = meta::at(&body, &["spec", "audiences"])
+    let requested: Vec<String> = meta::at(&body, &["spec", "audiences"])
         .and_then(Value::as_array)
         .map(|list| list.iter().filter_map(Value::as_str).map(str::to_owned).collect())
         .unwrap_or_default();
-    let wanted = if asked.is_empty() { vec![issuer.to_owned()] } else { asked };
+    let wanted = if requested.is_empty() { vec![issuer.to_owned()] } else { requested };
     let status = match authentication.token(token, &wanted) {
         Err(refusal) => json!({"user": {}, "error": refusal.0}),
         Ok(accepted) => {
-            // A token that knows no audiences is for the API server.
+            // A token without audiences is valid for the API server only.
             let shared = match accepted.audiences.as_slice() {
                 [] => wanted.iter().filter(|name| *name == issuer).cloned().collect(),
                 some => some.to_vec(),
@@ -49,12 +49,12 @@ pub fn token_review(authentication: &Authentication, issuer: &str, body: Value) 
             json!({"authenticated": true, "user": user, "audiences": shared})
         }
     };
-    let mut answer = body;
-    answer["status"] = status;
-    Ok(answer)
+    let mut response = body;
+    response["status"] = status;
+    Ok(response)
 }
 
-/// Answers a POST of a SelfSubjectReview.
+/// Handles the creation of a SelfSubjectReview.
 pub fn self_subject_review(user: &User, now: jiff::Timestamp) -> Value {
     json!({
         "apiVersion": "authentication.k8s.io/v1",
@@ -72,7 +72,7 @@ mod tests {
     use std::sync::Arc;
 
     #[test]
-    fn a_review_tells_the_user_or_the_reason() {
+    fn token_review_returns_the_user_or_an_error() {
         let (_dir, clock, pki) = temporary();
         let account = json!({"metadata": {"namespace": "ns", "name": "sa", "uid": "u"}});
         let objects = Arc::new(MemoryObjects::with([("serviceaccounts", "", account)]));

@@ -1,8 +1,7 @@
-//! Service-account tokens: made by the TokenRequest subresource, accepted as bearer tokens.
+//! Service account tokens: issued by the TokenRequest subresource and accepted as bearer tokens.
 //!
-//! Why the objects are looked up on every request: a token is as good as the account, pod, secret
-//! or node it is bound to, so deleting that one revokes it at once. Only the signature's check is
-//! remembered, which no later event can undo.
+//! The service account and any bound pod, Secret or node are looked up on every request, so deleting one
+//! revokes the token immediately. Only the signature check is cached, because its result cannot change.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -12,7 +11,7 @@ use serde_json::json;
 use sha2::{Digest, Sha256};
 
 use super::jwt::{Bindings, Claims, Reference, Signer};
-use super::{Accepted, Refusal, TokenAuthenticator};
+use super::{Accepted, AuthnError, TokenAuthenticator};
 use crate::api::objects::SharedObjects;
 use crate::api::pki::Pki;
 use crate::client::User;
@@ -21,21 +20,21 @@ use crate::object::{GroupVersion, Gvr, Status, Value, meta, time};
 use crate::stdx::clock::SharedClock;
 use crate::stdx::ids;
 
-/// How far clocks may differ (go-jose's default leeway), in seconds.
+/// The allowed clock skew in seconds (go-jose's default leeway).
 const LEEWAY_SECONDS: i64 = 60;
-/// A TokenRequest's default life, in seconds.
-pub(crate) const DEFAULT_LIFE_SECONDS: i64 = 3600;
-/// The shortest life that may be asked for, in seconds.
-const LIFE_SECONDS_MIN: i64 = 600;
-/// The longest life that may be asked for, in seconds.
-const LIFE_SECONDS_MAX: i64 = 1 << 32;
-/// Checked signatures that are remembered; when full, all are forgotten.
+/// The default `expirationSeconds` of a TokenRequest.
+pub(crate) const DEFAULT_EXPIRATION_SECONDS: i64 = 3600;
+/// The minimum `expirationSeconds`.
+const EXPIRATION_SECONDS_MIN: i64 = 600;
+/// The maximum `expirationSeconds`.
+const EXPIRATION_SECONDS_MAX: i64 = 1 << 32;
+/// The capacity of the cache of verified tokens, which is cleared when full.
 const VERIFIED_TOKENS_MAX: usize = 4096;
 
-/// The start of a service account's user name.
+/// The prefix of a service account's user name.
 pub const USER_PREFIX: &str = "system:serviceaccount:";
 
-/// The user that a service account is.
+/// Returns the user of a service account, with its groups.
 pub fn user(namespace: &str, name: &str, uid: &str) -> User {
     User {
         name: format!("{USER_PREFIX}{namespace}:{name}"),
@@ -48,7 +47,7 @@ pub fn user(namespace: &str, name: &str, uid: &str) -> User {
     }
 }
 
-/// Makes service-account tokens and judges them.
+/// Issues and authenticates service account tokens.
 pub struct ServiceAccounts {
     signer: Signer,
     issuer: String,
@@ -58,7 +57,7 @@ pub struct ServiceAccounts {
 }
 
 impl ServiceAccounts {
-    /// With the PKI's key, for the cluster's domain.
+    /// Signs with the key in `pki`. The issuer URL is derived from the cluster `domain`.
     pub fn new(
         pki: &Pki,
         domain: &str,
@@ -70,7 +69,7 @@ impl ServiceAccounts {
         Ok(Self { signer, issuer, objects, clock, verified: Mutex::default() })
     }
 
-    /// Who signs, and for whom when nobody is named.
+    /// Returns the issuer URL, which is also the default audience.
     pub fn issuer(&self) -> &str {
         &self.issuer
     }
@@ -91,7 +90,8 @@ impl ServiceAccounts {
         self.signer.key_set()
     }
 
-    /// POST to `serviceaccounts/NAME/token`: a TokenRequest comes back with its token.
+    /// Handles a POST to `serviceaccounts/NAME/token`: returns the TokenRequest with the token in its
+    /// status.
     pub fn request_token(&self, namespace: &str, name: &str, mut body: Value) -> Result<Value> {
         self.check_names(namespace, name, &body)?;
         let accounts = Gvr::new("", "v1", "serviceaccounts");
@@ -100,21 +100,21 @@ impl ServiceAccounts {
             .get("serviceaccounts", "", namespace, name)
             .ok_or_else(|| Status::not_found(&accounts, name))?;
         let uid = meta::uid(&account);
-        let asked = meta::uid(&body).to_owned();
-        if !asked.is_empty() && asked != uid {
+        let requested = meta::uid(&body).to_owned();
+        if !requested.is_empty() && requested != uid {
             let gvr = Gvr::new("authentication.k8s.io", "v1", "TokenRequest");
-            let why = format!(
-                "the UID in the token request ({asked}) does not match the UID of the service \
+            let reason = format!(
+                "the UID in the token request ({requested}) does not match the UID of the service \
                  account ({uid})"
             );
-            return Err(Status::conflict(&gvr, name, &why));
+            return Err(Status::conflict(&gvr, name, &reason));
         }
         let audiences = texts(meta::at(&body, &["spec", "audiences"]));
         let audiences = if audiences.is_empty() { vec![self.issuer.clone()] } else { audiences };
-        let life = meta::at(&body, &["spec", "expirationSeconds"])
+        let lifetime = meta::at(&body, &["spec", "expirationSeconds"])
             .and_then(Value::as_i64)
-            .unwrap_or(DEFAULT_LIFE_SECONDS);
-        check_life(life)?;
+            .unwrap_or(DEFAULT_EXPIRATION_SECONDS);
+        check_expiration(lifetime)?;
         let mut bindings = Bindings {
             namespace: namespace.to_owned(),
             serviceaccount: Reference { name: name.to_owned(), uid: uid.to_owned() },
@@ -130,7 +130,7 @@ impl ServiceAccounts {
         let now = self.clock.now();
         let claims = Claims {
             aud: audiences.clone(),
-            exp: now.as_second() + life,
+            exp: now.as_second() + lifetime,
             iat: now.as_second(),
             iss: self.issuer.clone(),
             jti: ids::uid(),
@@ -144,7 +144,7 @@ impl ServiceAccounts {
         }
         meta::set(&mut body, &["metadata", "creationTimestamp"], time::seconds(now));
         meta::set(&mut body, &["spec", "audiences"], audiences);
-        meta::set(&mut body, &["spec", "expirationSeconds"], life);
+        meta::set(&mut body, &["spec", "expirationSeconds"], lifetime);
         let end = jiff::Timestamp::from_second(claims.exp).map_err(Status::internal)?;
         body["status"] = json!({"token": token, "expirationTimestamp": time::seconds(end)});
         body["apiVersion"] = json!("authentication.k8s.io/v1");
@@ -153,17 +153,17 @@ impl ServiceAccounts {
     }
 
     fn check_names(&self, namespace: &str, name: &str, body: &Value) -> Result<()> {
-        let wrong = |field: &str, value: &str, what: &str| {
+        let mismatch = |field: &str, value: &str, what: &str| {
             let detail = format!("must match the service account {what} if specified");
             let error = FieldError::invalid(field, value, detail);
             Status::invalid("authentication.k8s.io", "TokenRequest", name, &[error])
         };
         match (meta::name(body), meta::namespace(body)) {
             (other, _) if !other.is_empty() && other != name => {
-                Err(wrong("metadata.name", other, "name"))
+                Err(mismatch("metadata.name", other, "name"))
             }
             (_, other) if !other.is_empty() && other != namespace => {
-                Err(wrong("metadata.namespace", other, "namespace"))
+                Err(mismatch("metadata.namespace", other, "namespace"))
             }
             _ => Ok(()),
         }
@@ -201,12 +201,12 @@ impl ServiceAccounts {
         }
         let uid = meta::uid(&object);
         if !text("uid").is_empty() && text("uid") != uid {
-            let why = format!(
+            let reason = format!(
                 "the UID in the bound object reference ({}) does not match the UID in record. The \
                  object might have been deleted and then recreated",
                 text("uid")
             );
-            return Err(Status::conflict(&Gvr::new(group, "v1", kind), name, &why));
+            return Err(Status::conflict(&Gvr::new(group, "v1", kind), name, &reason));
         }
         let bound = Some(Reference { name: name.to_owned(), uid: uid.to_owned() });
         match resource {
@@ -229,7 +229,7 @@ impl ServiceAccounts {
         })
     }
 
-    /// The claims of a token whose signature is good.
+    /// Verifies the token's signature, using the cache, and returns its claims.
     fn verified(&self, token: &str) -> std::result::Result<Arc<Claims>, String> {
         let digest: [u8; 32] = Sha256::digest(token).into();
         if let Some(claims) = self.verified.lock().get(&digest) {
@@ -244,12 +244,12 @@ impl ServiceAccounts {
         Ok(claims)
     }
 
-    /// Whether all that a token is bound to is still there.
+    /// Checks that every object that the token is bound to still exists.
     fn check_bindings(&self, bindings: &Bindings) -> std::result::Result<(), String> {
-        let gone_before = self.clock.now().as_second() - LEEWAY_SECONDS;
-        let ended = |object: &Value| {
+        let deleted_before = self.clock.now().as_second() - LEEWAY_SECONDS;
+        let is_deleted = |object: &Value| {
             let time = meta::text(object, &["metadata", "deletionTimestamp"]);
-            time::parse(time).is_some_and(|time| time.as_second() < gone_before)
+            time::parse(time).is_some_and(|time| time.as_second() < deleted_before)
         };
         let namespace = bindings.namespace.as_str();
         let account = &bindings.serviceaccount;
@@ -264,7 +264,7 @@ impl ServiceAccounts {
                 account.uid
             ));
         }
-        if ended(&object) {
+        if is_deleted(&object) {
             return Err(format!("service account {namespace}/{} has been deleted", account.name));
         }
         let node = bindings.node.as_ref().filter(|_| bindings.pod.is_none());
@@ -286,7 +286,7 @@ impl ServiceAccounts {
                     reference.uid
                 ));
             }
-            if ended(&object) {
+            if is_deleted(&object) {
                 return Err(invalidated());
             }
         }
@@ -299,7 +299,7 @@ impl TokenAuthenticator for ServiceAccounts {
         &self,
         token: &str,
         audiences: &[String],
-    ) -> std::result::Result<Option<Accepted>, Refusal> {
+    ) -> std::result::Result<Option<Accepted>, AuthnError> {
         if Signer::issuer_of(token).as_deref() != Some(self.issuer.as_str()) {
             return Ok(None);
         }
@@ -310,19 +310,19 @@ impl TokenAuthenticator for ServiceAccounts {
         let shared: Vec<String> =
             given.iter().filter(|audience| wanted.contains(audience)).cloned().collect();
         if shared.is_empty() {
-            return Err(Refusal(format!(
+            return Err(AuthnError(format!(
                 "token audiences {given:?} is invalid for the target audiences {wanted:?}"
             )));
         }
         let now = self.clock.now().as_second();
         if now > claims.exp + LEEWAY_SECONDS {
-            return Err(Refusal("service account token has expired".to_owned()));
+            return Err(AuthnError("service account token has expired".to_owned()));
         }
         if now < claims.nbf - LEEWAY_SECONDS {
-            return Err(Refusal("service account token is not valid yet".to_owned()));
+            return Err(AuthnError("service account token is not valid yet".to_owned()));
         }
         if now < claims.iat - LEEWAY_SECONDS {
-            return Err(Refusal("service account token is issued in the future".to_owned()));
+            return Err(AuthnError("service account token is issued in the future".to_owned()));
         }
         let bindings = &claims.kubernetes;
         self.check_bindings(bindings)?;
@@ -349,10 +349,10 @@ impl TokenAuthenticator for ServiceAccounts {
     }
 }
 
-fn check_life(seconds: i64) -> Result<()> {
-    let detail = if seconds < LIFE_SECONDS_MIN {
+fn check_expiration(seconds: i64) -> Result<()> {
+    let detail = if seconds < EXPIRATION_SECONDS_MIN {
         "may not specify a duration less than 10 minutes"
-    } else if seconds > LIFE_SECONDS_MAX {
+    } else if seconds > EXPIRATION_SECONDS_MAX {
         "may not specify a duration larger than 2^32 seconds"
     } else {
         return Ok(());
@@ -409,7 +409,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_is_its_account_and_names_its_pod_and_node() {
+    fn token_identifies_its_service_account_pod_and_node() {
         let setup = setup();
         let bound = json!({"boundObjectRef": {"apiVersion": "v1", "kind": "Pod", "name": "pod"}});
         let accepted =
@@ -426,7 +426,7 @@ mod tests {
     }
 
     #[test]
-    fn tokens_end_with_their_time_and_with_what_they_are_bound_to() {
+    fn tokens_expire_and_are_revoked_with_their_bound_object() {
         let setup = setup();
         let plain = token(&setup, json!({}));
         let of_pod = token(&setup, json!({"boundObjectRef": {"kind": "Pod", "name": "pod"}}));
@@ -462,8 +462,8 @@ mod tests {
         let setup = setup();
         let vault = token(&setup, json!({"audiences": ["vault"]}));
         assert!(refusal(&setup, &vault).starts_with("token audiences [\"vault\"] is invalid"));
-        let asked = ["vault".to_owned()];
-        assert!(setup.accounts.authenticate_token(&vault, &asked).unwrap().is_some());
+        let requested = ["vault".to_owned()];
+        assert!(setup.accounts.authenticate_token(&vault, &requested).unwrap().is_some());
         let foreign = token(&self::setup(), json!({}));
         assert_eq!(refusal(&setup, &foreign), "invalid signature, no keys found");
         let good = token(&setup, json!({}));
@@ -475,21 +475,24 @@ mod tests {
     }
 
     #[test]
-    fn requests_are_checked_in_upstreams_words() {
+    fn invalid_token_requests_get_upstream_messages() {
         let setup = setup();
-        let ask = |name: &str, body: Value| {
+        let error_of = |name: &str, body: Value| {
             setup.accounts.request_token("ns", name, body).unwrap_err().message
         };
-        assert_eq!(ask("nobody", json!({})), "serviceaccounts \"nobody\" not found");
+        assert_eq!(error_of("nobody", json!({})), "serviceaccounts \"nobody\" not found");
         assert!(
-            ask("sa", json!({"spec": {"expirationSeconds": 599}}))
+            error_of("sa", json!({"spec": {"expirationSeconds": 599}}))
                 .ends_with("Invalid value: 599: may not specify a duration less than 10 minutes")
         );
         let wrong_uid = json!({"spec": {"boundObjectRef":
             {"kind": "Pod", "name": "pod", "uid": "old"}}});
-        assert!(ask("sa", wrong_uid).contains("does not match the UID in record"));
+        assert!(error_of("sa", wrong_uid).contains("does not match the UID in record"));
         assert_eq!(
-            ask("sa", json!({"spec": {"boundObjectRef": {"apiVersion": "v1", "kind": "Service"}}})),
+            error_of(
+                "sa",
+                json!({"spec": {"boundObjectRef": {"apiVersion": "v1", "kind": "Service"}}})
+            ),
             "cannot bind token to object of type v1, Kind=Service"
         );
     }

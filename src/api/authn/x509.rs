@@ -11,32 +11,32 @@ use rustls::server::danger::ClientCertVerifier;
 use sha2::{Digest, Sha256};
 use x509_parser::certificate::X509Certificate;
 
-use super::Refusal;
+use super::AuthnError;
 use crate::api::pki::{Authority, common_name, provider};
 use crate::client::User;
 use crate::stdx::clock::SharedClock;
 
 /// Upstream's attribute for a user's uid in a subject (1.3.6.1.4.1.57683.2).
 const UID_OID: &str = "1.3.6.1.4.1.57683.2";
-/// Good certificates that are remembered; when full, all are forgotten.
-const KNOWN_CERTIFICATES_MAX: usize = 4096;
+/// The capacity of the cache of verified certificates, which is cleared when full.
+const VERIFIED_CERTIFICATES_MAX: usize = 4096;
 
-/// A certificate that was found good: its user, and the seconds between which it is.
-struct Known {
+/// A verified certificate's user and validity period, in Unix seconds.
+struct VerifiedCertificate {
     user: User,
     not_before: i64,
     not_after: i64,
 }
 
-/// Judges the chains that clients present.
+/// Authenticates client certificates.
 pub struct Certificates {
     verifier: Arc<dyn ClientCertVerifier>,
     clock: SharedClock,
-    known: Mutex<HashMap<[u8; 32], Arc<Known>>>,
+    verified: Mutex<HashMap<[u8; 32], Arc<VerifiedCertificate>>>,
 }
 
 impl Certificates {
-    /// Believes what one authority signs.
+    /// Trusts the certificates that `authority` signs.
     pub fn new(authority: &Authority, clock: SharedClock) -> Result<Self, String> {
         Self::with_roots(authority.roots().map_err(|error| error.to_string())?, clock)
     }
@@ -49,42 +49,42 @@ impl Certificates {
         let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider())
             .build()
             .map_err(|error| error.to_string())?;
-        Ok(Self { verifier, clock, known: Mutex::default() })
+        Ok(Self { verifier, clock, verified: Mutex::default() })
     }
 
-    /// The user of a chain, leaf first; `None` when there is none or it names nobody.
-    pub fn authenticate(&self, chain: &[CertificateDer<'_>]) -> Result<Option<User>, Refusal> {
+    /// Returns the user of `chain` (leaf first), or `None` if it is empty or has no common name.
+    pub fn authenticate(&self, chain: &[CertificateDer<'_>]) -> Result<Option<User>, AuthnError> {
         let Some((leaf, intermediates)) = chain.split_first() else { return Ok(None) };
         let now = self.clock.now().as_second();
         let digest: [u8; 32] = Sha256::digest(leaf).into();
-        if let Some(known) = self.known.lock().get(&digest).cloned()
-            && (known.not_before..=known.not_after).contains(&now)
+        if let Some(verified) = self.verified.lock().get(&digest).cloned()
+            && (verified.not_before..=verified.not_after).contains(&now)
         {
-            return Ok(Some(known.user.clone()));
+            return Ok(Some(verified.user.clone()));
         }
         let seconds = u64::try_from(now).unwrap_or_default();
         let at = UnixTime::since_unix_epoch(Duration::from_secs(seconds));
         self.verifier
             .verify_client_cert(leaf, intermediates, at)
-            .map_err(|error| Refusal(format!("x509: {error}")))?;
+            .map_err(|error| AuthnError(format!("x509: {error}")))?;
         let (_, parsed) = x509_parser::parse_x509_certificate(leaf)
-            .map_err(|error| Refusal(format!("x509: {error}")))?;
+            .map_err(|error| AuthnError(format!("x509: {error}")))?;
         let Some(user) = user_of(&parsed, &digest)? else { return Ok(None) };
-        let known = Known {
+        let verified = VerifiedCertificate {
             user: user.clone(),
             not_before: parsed.validity().not_before.timestamp(),
             not_after: parsed.validity().not_after.timestamp(),
         };
-        let mut all = self.known.lock();
-        if all.len() >= KNOWN_CERTIFICATES_MAX {
+        let mut all = self.verified.lock();
+        if all.len() >= VERIFIED_CERTIFICATES_MAX {
             all.clear();
         }
-        all.insert(digest, Arc::new(known));
+        all.insert(digest, Arc::new(verified));
         Ok(Some(user))
     }
 }
 
-fn user_of(certificate: &X509Certificate<'_>, digest: &[u8]) -> Result<Option<User>, Refusal> {
+fn user_of(certificate: &X509Certificate<'_>, digest: &[u8]) -> Result<Option<User>, AuthnError> {
     let subject = certificate.subject();
     let Some(name) = common_name(subject).filter(|name| !name.is_empty()) else { return Ok(None) };
     let uids: Vec<&str> = subject
@@ -94,9 +94,9 @@ fn user_of(certificate: &X509Certificate<'_>, digest: &[u8]) -> Result<Option<Us
         .collect();
     let uid = match uids.as_slice() {
         [] => "",
-        [""] => return Err(Refusal("UID cannot be an empty string".to_owned())),
+        [""] => return Err(AuthnError("UID cannot be an empty string".to_owned())),
         [one] => one,
-        many => return Err(Refusal(format!("expected 1 UID, but found multiple: {many:?}"))),
+        many => return Err(AuthnError(format!("expected 1 UID, but found multiple: {many:?}"))),
     };
     let hex: String = digest.iter().map(|byte| format!("{byte:02x}")).collect();
     let groups =
@@ -120,21 +120,21 @@ mod tests {
     }
 
     #[test]
-    fn our_authoritys_certificates_are_users_until_they_end() {
+    fn cluster_ca_certificates_authenticate_until_they_expire() {
         let (_dir, clock, pki) = temporary();
-        let judge = Certificates::new(pki.ca(), clock.clone()).unwrap();
+        let authenticator = Certificates::new(pki.ca(), clock.clone()).unwrap();
         let admin = der(&pki.identity(Leaf::Admin).unwrap());
-        let user = judge.authenticate(std::slice::from_ref(&admin)).unwrap().unwrap();
+        let user = authenticator.authenticate(std::slice::from_ref(&admin)).unwrap().unwrap();
         assert_eq!(
             (user.name.as_str(), user.groups),
             ("kubernetes-admin", vec!["system:masters".to_owned()])
         );
         assert!(user.extra[crate::api::authn::CREDENTIAL_ID][0].starts_with("X509SHA256="));
         let node = der(&pki.identity(Leaf::Node).unwrap());
-        let user = judge.authenticate(&[node]).unwrap().unwrap();
+        let user = authenticator.authenticate(&[node]).unwrap().unwrap();
         assert_eq!(user.name, "system:node:node");
         clock.advance(Duration::from_secs(366 * 86_400));
-        assert!(judge.authenticate(&[admin]).unwrap_err().0.contains("xpired"));
+        assert!(authenticator.authenticate(&[admin]).unwrap_err().0.contains("xpired"));
     }
 
     #[test]
@@ -143,7 +143,7 @@ mod tests {
         let mut params = CertificateParams::default();
         params.distinguished_name = DistinguishedName::new();
         params.distinguished_name.push(DnType::CommonName, "kubernetes-admin");
-        // The same attribute once more, which the library has no other way to say.
+        // rcgen can only repeat an attribute through its OID.
         let again = DnType::CustomDnType(vec![2, 5, 4, 3]);
         params.distinguished_name.push(again, "system:node:a");
         let made = params.self_signed(&KeyPair::generate().unwrap()).unwrap();
@@ -154,16 +154,16 @@ mod tests {
     }
 
     #[test]
-    fn foreign_authorities_and_servers_certificates_are_refused() {
+    fn untrusted_and_serving_certificates_are_rejected() {
         let (_dir, clock, pki) = temporary();
         let (_dir, _, foreign) = temporary();
-        let judge = Certificates::new(pki.ca(), clock).unwrap();
-        let stranger = der(&foreign.identity(Leaf::Admin).unwrap());
-        assert!(judge.authenticate(&[stranger]).is_err());
+        let authenticator = Certificates::new(pki.ca(), clock).unwrap();
+        let untrusted = der(&foreign.identity(Leaf::Admin).unwrap());
+        assert!(authenticator.authenticate(&[untrusted]).is_err());
         let server = der(&pki.identity(Leaf::Server).unwrap());
-        assert!(judge.authenticate(&[server]).is_err());
+        assert!(authenticator.authenticate(&[server]).is_err());
         let proxy = der(&pki.identity(Leaf::FrontProxy).unwrap());
-        assert!(judge.authenticate(&[proxy]).is_err());
-        assert_eq!(judge.authenticate(&[]), Ok(None));
+        assert!(authenticator.authenticate(&[proxy]).is_err());
+        assert_eq!(authenticator.authenticate(&[]), Ok(None));
     }
 }

@@ -1,7 +1,7 @@
-//! May they? The first authorizer that has an opinion decides.
+//! Authorization: `system:masters`, then the Node authorizer, then RBAC.
 //!
-//! The superusers' group, then nodes by what their pods need, then RBAC. Why nobody ever denies:
-//! upstream's default authorizers only allow or pass on, so that roles add up.
+//! The first authorizer with an opinion decides. Like upstream's defaults, these never deny explicitly,
+//! so permissions are purely additive.
 
 pub mod node;
 pub mod rbac;
@@ -21,25 +21,25 @@ use crate::object::selector::parse_fields;
 use crate::object::{Gvr, Status};
 use crate::stdx::tasks::Tasks;
 
-/// An authorizer's answer.
+/// An authorizer's decision, with its reason.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Decision {
-    /// Yes, for this reason.
+    /// The request is allowed.
     Allow(String),
-    /// No, and nobody else is asked.
+    /// The request is denied, and no later authorizer is consulted.
     Deny(String),
-    /// Not mine to say; the reason is shown when nobody allows.
+    /// The next authorizer decides. The reason is shown if none allows the request.
     NoOpinion(String),
 }
 
-/// Decides who may do what.
+/// Decides whether a user may perform a request.
 #[async_trait]
 pub trait Authorizer: Send + Sync {
     /// Decides on one request.
-    async fn authorize(&self, what: &Attributes) -> Decision;
+    async fn authorize(&self, attrs: &Attributes) -> Decision;
 }
 
-/// All authorizers in their order.
+/// The union of all authorizers.
 pub struct Authorization {
     node: NodeAuthorizer,
     rbac: Arc<Rbac>,
@@ -47,20 +47,20 @@ pub struct Authorization {
 }
 
 impl Authorization {
-    /// Over the objects as they are and will be. `node_rules`: the rules of the bootstrap role
-    /// `system:node`.
+    /// Starts the authorizers, which watch `objects` for changes. `node_rules` are the rules of the
+    /// default role `system:node`.
     pub fn start(objects: &SharedObjects, node_rules: Vec<Rule>, tasks: &Tasks) -> Self {
         let graph = Graph::start(objects.clone(), tasks);
         let node = NodeAuthorizer::new(graph.clone(), node_rules);
         Self { node, rbac: Rbac::start(objects, tasks), graph }
     }
 
-    /// The roles and bindings, for escalation checks and rule reviews.
+    /// Returns the RBAC authorizer, for escalation checks and rules reviews.
     pub fn rbac(&self) -> Arc<Rbac> {
         self.rbac.clone()
     }
 
-    /// The nodes' pods.
+    /// Returns the Node authorizer's graph of nodes and the objects that their pods use.
     pub fn graph(&self) -> Arc<Graph> {
         self.graph.clone()
     }
@@ -68,15 +68,15 @@ impl Authorization {
 
 #[async_trait]
 impl Authorizer for Authorization {
-    async fn authorize(&self, what: &Attributes) -> Decision {
-        if what.user.groups.iter().any(|group| group == MASTERS) {
+    async fn authorize(&self, attrs: &Attributes) -> Decision {
+        if attrs.user.groups.iter().any(|group| group == MASTERS) {
             return Decision::Allow(String::new());
         }
-        let named = with_selected_name(what);
-        let what = named.as_ref().unwrap_or(what);
+        let named = with_selected_name(attrs);
+        let attrs = named.as_ref().unwrap_or(attrs);
         let mut reasons = Vec::new();
         for authorizer in [&self.node as &dyn Authorizer, &*self.rbac] {
-            match authorizer.authorize(what).await {
+            match authorizer.authorize(attrs).await {
                 Decision::NoOpinion(reason) if reason.is_empty() => {}
                 Decision::NoOpinion(reason) => reasons.push(reason),
                 decided => return decided,
@@ -86,29 +86,29 @@ impl Authorizer for Authorization {
     }
 }
 
-/// A list or watch of `metadata.name=X` is authorized as one of X (upstream's RequestInfo).
-fn with_selected_name(what: &Attributes) -> Option<Attributes> {
-    let is_read = matches!(what.verb.as_str(), "list" | "watch");
-    if !is_read || !what.name.is_empty() || what.field_selector.is_empty() {
+/// A list or watch with `metadata.name=X` is authorized for the name X (upstream's RequestInfo).
+fn with_selected_name(attrs: &Attributes) -> Option<Attributes> {
+    let is_read = matches!(attrs.verb.as_str(), "list" | "watch");
+    if !is_read || !attrs.name.is_empty() || attrs.field_selector.is_empty() {
         return None;
     }
-    let fields = parse_fields(&what.field_selector).ok()?;
+    let fields = parse_fields(&attrs.field_selector).ok()?;
     let name = fields.into_iter().find(|one| one.field == "metadata.name" && !one.negated)?.value;
-    Some(Attributes { name, ..what.clone() })
+    Some(Attributes { name, ..attrs.clone() })
 }
 
-/// The 403 for a request that nobody allowed, in upstream's words.
-pub fn forbidden(what: &Attributes, reason: &str) -> Status {
-    let user = if what.user.name.is_empty() { ANONYMOUS } else { what.user.name.as_str() };
-    let verb = &what.verb;
-    let mut text = match &what.gvr {
-        None => format!("User {user:?} cannot {verb} path {:?}", what.path),
+/// Builds the 403 for a request that no authorizer allowed, with upstream's message.
+pub fn forbidden(attrs: &Attributes, reason: &str) -> Status {
+    let user = if attrs.user.name.is_empty() { ANONYMOUS } else { attrs.user.name.as_str() };
+    let verb = &attrs.verb;
+    let mut text = match &attrs.gvr {
+        None => format!("User {user:?} cannot {verb} path {:?}", attrs.path),
         Some(gvr) => {
-            let resource = match what.subresource.as_str() {
+            let resource = match attrs.subresource.as_str() {
                 "" => gvr.resource.clone(),
                 subresource => format!("{}/{subresource}", gvr.resource),
             };
-            let scope = match what.namespace.as_str() {
+            let scope = match attrs.namespace.as_str() {
                 "" => "at the cluster scope".to_owned(),
                 namespace => format!("in the namespace {namespace:?}"),
             };
@@ -122,8 +122,8 @@ pub fn forbidden(what: &Attributes, reason: &str) -> Status {
         text.push_str(": ");
         text.push_str(reason);
     }
-    match &what.gvr {
-        Some(gvr) => Status::forbidden(gvr, &what.name, &text),
+    match &attrs.gvr {
+        Some(gvr) => Status::forbidden(gvr, &attrs.name, &text),
         None => {
             // Upstream names no resource here: `forbidden: User … cannot get path …`.
             let mut status = Status::forbidden(&Gvr::new("", "", ""), "", &text);
@@ -177,12 +177,13 @@ pub mod tests {
     }
 
     #[tokio::test]
-    async fn masters_may_everything_and_refusals_are_told_as_upstream_tells_them() {
+    async fn masters_are_allowed_and_denials_match_upstream() {
         let objects: SharedObjects = Arc::new(MemoryObjects::default());
         let tasks = Tasks::new();
         let all = Authorization::start(&objects, Vec::new(), &tasks);
         let delete = resource("delete", "apps", "deployments", "", "ns", "web");
-        let by = |who: User, what: &Attributes| Attributes { user: Arc::new(who), ..what.clone() };
+        let by =
+            |who: User, attrs: &Attributes| Attributes { user: Arc::new(who), ..attrs.clone() };
         let root = all.authorize(&by(user("root", &[MASTERS]), &delete)).await;
         assert_eq!(root, Decision::Allow(String::new()));
         let eve = by(user("eve", &[]), &delete);
@@ -205,10 +206,10 @@ pub mod tests {
     }
 
     #[test]
-    fn a_list_by_name_is_asked_about_as_that_name() {
-        let mut what = resource("list", "", "secrets", "", "ns", "");
-        assert!(with_selected_name(&what).is_none());
-        what.field_selector = "metadata.name=tls".to_owned();
-        assert_eq!(with_selected_name(&what).unwrap().name, "tls");
+    fn list_by_name_is_authorized_for_that_name() {
+        let mut attrs = resource("list", "", "secrets", "", "ns", "");
+        assert!(with_selected_name(&attrs).is_none());
+        attrs.field_selector = "metadata.name=tls".to_owned();
+        assert_eq!(with_selected_name(&attrs).unwrap().name, "tls");
     }
 }

@@ -1,4 +1,4 @@
-//! Access reviews: answers to "may they?", never stored.
+//! The access and rules reviews of `authorization.k8s.io`, which are never stored.
 
 use std::sync::Arc;
 
@@ -14,36 +14,36 @@ use crate::object::{Gvr, Status, Value, meta};
 /// The group of all reviews.
 pub const GROUP: &str = "authorization.k8s.io";
 
-/// Answers a POST of a SubjectAccessReview.
+/// Handles the creation of a SubjectAccessReview.
 pub async fn subject_access_review(authorizer: &dyn Authorizer, body: Value) -> Result<Value> {
     let spec = body.get("spec").unwrap_or(&Value::Null);
     let mut errors = check_attributes(spec);
     errors.extend(check_subject(spec));
-    refuse("SubjectAccessReview", &errors)?;
+    reject_invalid("SubjectAccessReview", &errors)?;
     let user = subject(spec);
-    answer(authorizer, user, body).await
+    evaluate(authorizer, user, body).await
 }
 
-/// Answers a POST of a SelfSubjectAccessReview.
+/// Handles the creation of a SelfSubjectAccessReview.
 pub async fn self_subject_access_review(
     authorizer: &dyn Authorizer,
     user: &Arc<User>,
     body: Value,
 ) -> Result<Value> {
     let errors = check_attributes(body.get("spec").unwrap_or(&Value::Null));
-    refuse("SelfSubjectAccessReview", &errors)?;
-    answer(authorizer, user.clone(), body).await
+    reject_invalid("SelfSubjectAccessReview", &errors)?;
+    evaluate(authorizer, user.clone(), body).await
 }
 
-/// Answers a POST of a LocalSubjectAccessReview.
+/// Handles the creation of a LocalSubjectAccessReview.
 pub async fn local_subject_access_review(
     authorizer: &dyn Authorizer,
     namespace: &str,
     body: Value,
 ) -> Result<Value> {
     let spec = body.get("spec").unwrap_or(&Value::Null);
-    let asked = meta::text(spec, &["resourceAttributes", "namespace"]);
-    if asked != namespace {
+    let requested = meta::text(spec, &["resourceAttributes", "namespace"]);
+    if requested != namespace {
         return Err(Status::bad_request(format!(
             "spec.resourceAttributes.namespace must match namespace: {namespace}"
         )));
@@ -55,12 +55,12 @@ pub async fn local_subject_access_review(
         let detail = "disallowed on this kind of request";
         errors.push(FieldError::invalid("spec.nonResourceAttributes", value, detail));
     }
-    refuse("LocalSubjectAccessReview", &errors)?;
+    reject_invalid("LocalSubjectAccessReview", &errors)?;
     let user = subject(spec);
-    answer(authorizer, user, body).await
+    evaluate(authorizer, user, body).await
 }
 
-/// Answers a POST of a SelfSubjectRulesReview.
+/// Handles the creation of a SelfSubjectRulesReview.
 pub fn self_subject_rules_review(
     authorization: &Authorization,
     user: &User,
@@ -99,7 +99,7 @@ pub fn self_subject_rules_review(
     Ok(body)
 }
 
-fn refuse(kind: &str, errors: &[FieldError]) -> Result<()> {
+fn reject_invalid(kind: &str, errors: &[FieldError]) -> Result<()> {
     if errors.is_empty() { Ok(()) } else { Err(Status::invalid(GROUP, kind, "", errors)) }
 }
 
@@ -128,8 +128,8 @@ fn check_attributes(spec: &Value) -> Vec<FieldError> {
 fn check_subject(spec: &Value) -> Option<FieldError> {
     let has_groups =
         spec.get("groups").and_then(Value::as_array).is_some_and(|list| !list.is_empty());
-    let nobody = meta::text(spec, &["user"]).is_empty() && !has_groups;
-    nobody.then(|| {
+    let no_subject = meta::text(spec, &["user"]).is_empty() && !has_groups;
+    no_subject.then(|| {
         FieldError::invalid("spec.user", "", "at least one of user or group must be specified")
     })
 }
@@ -149,7 +149,7 @@ fn subject(spec: &Value) -> Arc<User> {
     })
 }
 
-/// A field selector's text, from its raw form or from requirements of one value each.
+/// Returns the field selector as a string, from `rawSelector` or from single-valued requirements.
 fn field_selector(attributes: &Value) -> std::result::Result<String, ()> {
     let Some(selector) = attributes.get("fieldSelector").filter(|value| !value.is_null()) else {
         return Ok(String::new());
@@ -181,7 +181,7 @@ fn field_selector(attributes: &Value) -> std::result::Result<String, ()> {
 fn attributes(user: Arc<User>, spec: &Value) -> (Attributes, Option<String>) {
     let text = |field: &str| meta::text(spec, &["resourceAttributes", field]).to_owned();
     let mut error = None;
-    let mut what = Attributes {
+    let mut attrs = Attributes {
         user,
         verb: meta::text(spec, &["nonResourceAttributes", "verb"]).to_owned(),
         gvr: None,
@@ -197,25 +197,25 @@ fn attributes(user: Arc<User>, spec: &Value) -> (Attributes, Option<String>) {
             "" => "*".to_owned(),
             version => version.to_owned(),
         };
-        what.gvr = Some(Gvr::new(text("group"), version, text("resource")));
-        what.verb = text("verb");
-        what.subresource = text("subresource");
-        what.namespace = text("namespace");
-        what.name = text("name");
+        attrs.gvr = Some(Gvr::new(text("group"), version, text("resource")));
+        attrs.verb = text("verb");
+        attrs.subresource = text("subresource");
+        attrs.namespace = text("namespace");
+        attrs.name = text("name");
         match field_selector(&spec["resourceAttributes"]) {
-            Ok(selector) => what.field_selector = selector,
+            Ok(selector) => attrs.field_selector = selector,
             Err(()) => {
                 let text = "spec.resourceAttributes.fieldSelector ignored due to parse error";
                 error = Some(text.to_owned());
             }
         }
     }
-    (what, error)
+    (attrs, error)
 }
 
-async fn answer(authorizer: &dyn Authorizer, user: Arc<User>, mut body: Value) -> Result<Value> {
-    let (what, error) = attributes(user, body.get("spec").unwrap_or(&Value::Null));
-    let mut status = match authorizer.authorize(&what).await {
+async fn evaluate(authorizer: &dyn Authorizer, user: Arc<User>, mut body: Value) -> Result<Value> {
+    let (attrs, error) = attributes(user, body.get("spec").unwrap_or(&Value::Null));
+    let mut status = match authorizer.authorize(&attrs).await {
         Decision::Allow(reason) => json!({"allowed": true, "reason": reason}),
         Decision::Deny(reason) => json!({"allowed": false, "denied": true, "reason": reason}),
         Decision::NoOpinion(reason) => json!({"allowed": false, "reason": reason}),
@@ -257,7 +257,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn reviews_answer_for_the_named_and_for_the_asking() {
+    async fn reviews_evaluate_the_given_subject_or_the_caller() {
         let tasks = Tasks::new();
         let all = authorization(&tasks);
         let attributes = json!({"verb": "get", "resource": "pods", "namespace": "ns"});

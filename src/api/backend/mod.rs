@@ -21,7 +21,7 @@ use super::state::Api;
 use crate::client::http::escape;
 use crate::object::{Value, meta};
 
-/// Largest response that is read whole, in bytes.
+/// The size limit of a buffered response, in bytes.
 pub(crate) const RESPONSE_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// Characters of an error response that are quoted in an error.
 const QUOTED_CHARS_MAX: usize = 512;
@@ -43,7 +43,7 @@ pub(crate) struct ClientConfig {
 enum Address {
     Host(String, u16),
     Service(Service),
-    /// Stored without validation by an earlier release; the reason.
+    /// An invalid configuration that an earlier release stored without validation, with the reason.
     Invalid(String),
 }
 
@@ -75,8 +75,13 @@ impl ClientConfig {
                     (address, host, authority.to_owned(), url.path().to_owned())
                 }
                 _ => {
-                    let why = "clientConfig needs a service or a url like https://host[/path]";
-                    (Address::Invalid(why.to_owned()), String::new(), String::new(), "/".to_owned())
+                    let reason = "clientConfig needs a service or a url like https://host[/path]";
+                    (
+                        Address::Invalid(reason.to_owned()),
+                        String::new(),
+                        String::new(),
+                        "/".to_owned(),
+                    )
                 }
             }
         };
@@ -106,9 +111,9 @@ impl ClientConfig {
         match &self.address {
             Address::Host(host, port) => Ok(vec![Destination::Host(host.clone(), *port)]),
             Address::Service(service) => {
-                service.resolve(&api.data.cached()).map_err(|why| why.message(service))
+                service.resolve(&api.data.cached()).map_err(|reason| reason.message(service))
             }
-            Address::Invalid(why) => Err(why.clone()),
+            Address::Invalid(reason) => Err(reason.clone()),
         }
     }
 }
@@ -127,8 +132,10 @@ pub(crate) async fn send(
         let key = pool::Key { destination, tls: config.tls.clone() };
         match api.extension::<Pool>().send(api, key, request).await {
             Ok(response) => return Ok(response),
-            Err(pool::Failure { why, unsent: Some(unsent) }) => (failure, request) = (why, unsent),
-            Err(pool::Failure { why, unsent: None }) => return Err(why),
+            Err(pool::Failure { reason, unsent: Some(unsent) }) => {
+                (failure, request) = (reason, unsent)
+            }
+            Err(pool::Failure { reason, unsent: None }) => return Err(reason),
         }
     }
     Err(failure)
@@ -154,7 +161,7 @@ pub(crate) async fn post(
     });
     let result = tokio::time::timeout(timeout, exchange).await;
     let result = result.unwrap_or_else(|_| Err("context deadline exceeded".to_owned()));
-    result.map_err(|why| format!("Post {:?}: {why}", config.url(&path)))
+    result.map_err(|reason| format!("Post {:?}: {reason}", config.url(&path)))
 }
 
 /// The JSON body of a successful response.

@@ -24,7 +24,7 @@ use crate::api::state::Api;
 use crate::client::node::Connection;
 use crate::stdx::tasks::Tasks;
 
-/// An unused connection is closed after one to two of these; Go servers usually allow 90 s.
+/// An idle connection is closed after one to two times this duration. Go servers usually allow 90 s.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(40);
 /// Connections kept per endpoint; beyond it the oldest is closed after its response.
 const POOLED_MAX: usize = 32;
@@ -40,7 +40,7 @@ pub(super) struct Key {
 
 /// A failed request.
 pub(super) struct Failure {
-    pub(super) why: String,
+    pub(super) reason: String,
     /// The request, if none of it was sent.
     pub(super) unsent: Option<Request<Body>>,
 }
@@ -77,7 +77,7 @@ impl Pool {
                 Some(sender) => (sender, true),
                 None => match Box::pin(self.connect(api, &key)).await {
                     Ok(sender) => (sender, false),
-                    Err(why) => return Err(Failure { why, unsent: Some(request) }),
+                    Err(reason) => return Err(Failure { reason, unsent: Some(request) }),
                 },
             };
             let mut error = match sender.try_send_request(request).await {
@@ -92,8 +92,9 @@ impl Pool {
                 Some(unsent) if reused => request = unsent,
                 unsent => {
                     let error = error.into_error();
-                    let why = error.source().map_or_else(|| error.to_string(), ToString::to_string);
-                    return Err(Failure { why, unsent });
+                    let reason =
+                        error.source().map_or_else(|| error.to_string(), ToString::to_string);
+                    return Err(Failure { reason, unsent });
                 }
             }
         }
@@ -137,7 +138,7 @@ impl Pool {
             tokio::select! {
                 end = connection.with_upgrades() => {
                     if let Err(error) = end {
-                        tracing::debug!("backend connection: {error}");
+                        tracing::debug!(%error, "connection to a webhook or extension API server failed");
                     }
                 }
                 () = stop.cancelled() => {}

@@ -18,7 +18,7 @@ pub(crate) struct Service {
     pub(crate) port: u16,
 }
 
-/// What a connection is made to.
+/// The target of a connection.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Destination {
     /// A host name or address, reached from the master.
@@ -30,11 +30,11 @@ pub(crate) enum Destination {
 /// Why a Service has no destination.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Unresolved {
-    /// It does not exist.
+    /// The Service does not exist.
     Service,
-    /// It has no such port.
+    /// The Service has no such port.
     Port,
-    /// It has no EndpointSlice.
+    /// The Service has no EndpointSlice.
     Slices,
     /// No endpoint is ready for the port of this name.
     Endpoints(String),

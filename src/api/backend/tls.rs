@@ -86,7 +86,7 @@ impl Settings {
     }
 }
 
-/// A handshake error, in the words that users know from Go where there are some.
+/// Describes a handshake error, with Go's familiar message where there is one.
 pub(super) fn describe(error: &std::io::Error) -> String {
     const PREFIX: &str = "tls: failed to verify certificate: x509:";
     match error.get_ref().and_then(|inner| inner.downcast_ref::<Error>()) {
@@ -96,7 +96,7 @@ pub(super) fn describe(error: &std::io::Error) -> String {
         Some(Error::InvalidCertificate(CertificateError::Expired)) => {
             format!("{PREFIX} certificate has expired or is not yet valid")
         }
-        Some(Error::InvalidCertificate(why)) => format!("{PREFIX} {why}"),
+        Some(Error::InvalidCertificate(reason)) => format!("{PREFIX} {reason}"),
         _ => format!("tls: {error}"),
     }
 }

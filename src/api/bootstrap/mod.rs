@@ -1,10 +1,10 @@
-//! What every cluster starts with: namespaces, default roles and bindings, priority classes, flow
-//! control's mandatory objects, the service range, the Service of the cluster's DNS, the authorities
-//! that extension servers trust.
+//! Creates the objects that every cluster starts with: namespaces, default roles and bindings, priority
+//! classes, the mandatory flow control objects, the ServiceCIDR, the DNS Service, and the CAs that
+//! extension API servers trust.
 //!
-//! Why through a [`Client`]: the objects pass defaults, validation and admission like anyone's.
-//! It runs at each start and converges: what is missing is made, what default roles lack is
-//! added, and what an operator has marked as his (`autoupdate: "false"`) is left alone.
+//! The objects are written through a [`Client`], so they pass defaulting, validation and admission.
+//! Bootstrapping runs at every start and is idempotent: it creates missing objects, adds missing rules to
+//! default roles, and skips objects annotated with `autoupdate: "false"`.
 
 mod table;
 
@@ -23,16 +23,16 @@ use crate::object::{Gvr, Status, Value, meta};
 const OBJECTS: &str = include_str!("../../../embedded/bootstrap/objects.yaml");
 /// Objects that are written at the same time; they share the store's commits.
 const CONCURRENT_WRITES_MAX: usize = 32;
-/// Optimistic attempts at one object before the start fails.
+/// How often a conflicting write of one object is attempted before startup fails.
 const ATTEMPTS_MAX: usize = 5;
-/// Where the nodes' configuration names the address at which each of them answers DNS.
+/// The key in the node configuration that holds the cluster DNS address.
 const DNS_ADDRESS: &str = "clusterDNS";
-/// The codes of an answer to an object that cannot be as it is, or has no room in a quota.
-const REFUSED: [u16; 2] = [422, 403];
-/// Who writes, for managedFields.
+/// The status codes for an invalid object and for an exceeded quota.
+const REJECTED_CODES: [u16; 2] = [422, 403];
+/// The manager name in managedFields.
 const FIELD_MANAGER: &str = "kube-apiserver";
 
-/// The API server itself, as a user.
+/// Returns the user that the API server's own writes run as.
 pub fn apiserver_user() -> User {
     User {
         name: "system:apiserver".to_owned(),
@@ -41,20 +41,20 @@ pub fn apiserver_user() -> User {
     }
 }
 
-/// What the objects depend on.
+/// The cluster settings that the bootstrap objects depend on.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// The service range, as in "10.43.0.0/16".
+    /// The service CIDR, such as "10.43.0.0/16".
     pub service_cidr: String,
     /// The cluster's CA, in PEM.
     pub ca_pem: String,
     /// The front proxies' CA, in PEM.
     pub front_proxy_ca_pem: String,
-    /// The ConfigMap from which nodes learn about the cluster: its name, its data.
+    /// The name and data of the ConfigMap that holds the node configuration.
     pub node_config: (&'static str, Value),
 }
 
-/// (kind, resource) of what is bootstrapped.
+/// The kind and resource of each type of bootstrap object.
 const KINDS: [(&str, &str); 11] = [
     ("Namespace", "namespaces"),
     ("PriorityClass", "priorityclasses"),
@@ -104,8 +104,8 @@ pub fn objects(options: &Options) -> Result<Vec<Value>> {
     Ok(objects)
 }
 
-/// The name by which charts look for the cluster's DNS, with kubeadm's labels. It selects nothing:
-/// each node answers at the address by itself.
+/// Builds the `kube-dns` Service, with kubeadm's labels, which charts use to find the cluster DNS. It has
+/// no selector, because each node serves DNS on that address itself.
 fn dns_service(address: &str) -> Value {
     let port = |name: &str, protocol: &str| json!({"name": name, "port": 53, "protocol": protocol});
     json!({
@@ -117,7 +117,7 @@ fn dns_service(address: &str) -> Value {
     })
 }
 
-/// What has to be there before what: objects need their namespace, and a Service's address its range.
+/// Returns the creation order: namespaces come first, and a Service needs its ServiceCIDR.
 fn stage(object: &Value) -> usize {
     match object["kind"].as_str() {
         Some("Namespace") => 0,
@@ -126,17 +126,17 @@ fn stage(object: &Value) -> usize {
     }
 }
 
-/// Makes what is missing and mends what is short; `client` speaks as [`apiserver_user`].
+/// Creates missing objects and reconciles existing ones. `client` must act as [`apiserver_user`].
 pub async fn run(client: &dyn Client, options: &Options) -> Result<()> {
     let mut batches: [Vec<Value>; 3] = Default::default();
     for object in objects(options)? {
         batches[stage(&object)].push(object);
     }
     for batch in batches {
-        let present = present(client, &batch).await?;
+        let existing = existing(client, &batch).await?;
         stream::iter(batch.into_iter().map(Ok::<_, Status>))
             .try_for_each_concurrent(CONCURRENT_WRITES_MAX, |object| {
-                let old = present.get(&identity(&object)).cloned();
+                let old = existing.get(&identity(&object)).cloned();
                 async move { ensure(client, object, old).await }
             })
             .await?;
@@ -160,11 +160,11 @@ fn gvr(object: &Value) -> Result<Gvr> {
     Ok(Gvr::new(gvk.group, gvk.version, resource))
 }
 
-/// What exists of the resources that the batch names.
-async fn present(client: &dyn Client, batch: &[Value]) -> Result<HashMap<Identity, Value>> {
+/// Lists the existing objects of the resources in `batch`.
+async fn existing(client: &dyn Client, batch: &[Value]) -> Result<HashMap<Identity, Value>> {
     let mut resources: Vec<(Gvr, String)> = Vec::new();
     for object in batch {
-        // Of these there may be many, and only one namespace's are of interest.
+        // There may be many of these, so only the relevant namespace is listed.
         let namespace = match object["kind"].as_str() {
             Some("ConfigMap" | "Service") => meta::namespace(object).to_owned(),
             _ => String::new(),
@@ -179,19 +179,19 @@ async fn present(client: &dyn Client, batch: &[Value]) -> Result<HashMap<Identit
         client.list(&target, &ListOptions::default()).await
     });
     let lists: Vec<_> = lists.buffered(CONCURRENT_WRITES_MAX).try_collect().await?;
-    let mut present = HashMap::new();
+    let mut existing = HashMap::new();
     for item in lists.iter().flat_map(|list| &list.items) {
         let object: Value = serde_json::from_slice(item).map_err(Status::internal)?;
-        present.insert(identity(&object), object);
+        existing.insert(identity(&object), object);
     }
-    Ok(present)
+    Ok(existing)
 }
 
 fn options() -> WriteOptions {
     WriteOptions { field_manager: FIELD_MANAGER.to_owned(), ..WriteOptions::default() }
 }
 
-/// Makes one object, or mends the one there is.
+/// Creates an object, or reconciles the existing one.
 async fn ensure(client: &dyn Client, wanted: Value, mut old: Option<Value>) -> Result<()> {
     let gvr = gvr(&wanted)?;
     let (namespace, name) = (meta::namespace(&wanted), meta::name(&wanted));
@@ -202,10 +202,10 @@ async fn ensure(client: &dyn Client, wanted: Value, mut old: Option<Value>) -> R
                 let collection = Target::all(&gvr, namespace);
                 client.create(&collection, wanted.clone(), &options()).await
             }
-            Some(old) => match mend(&wanted, old) {
-                Mend::Nothing => return after(client, &target, old).await,
-                Mend::Replace(object) => client.update(&target, object, &options()).await,
-                Mend::Recreate => {
+            Some(old) => match plan_reconcile(&wanted, old) {
+                Action::Nothing => return mark_service_cidr_ready(client, &target, old).await,
+                Action::Replace(object) => client.update(&target, object, &options()).await,
+                Action::Recreate => {
                     let delete = DeleteOptions {
                         uid: Some(meta::uid(old).to_owned()),
                         ..DeleteOptions::default()
@@ -218,28 +218,34 @@ async fn ensure(client: &dyn Client, wanted: Value, mut old: Option<Value>) -> R
             },
         };
         match result {
-            Ok(object) => return after(client, &target, &object).await,
+            Ok(object) => return mark_service_cidr_ready(client, &target, &object).await,
             Err(status) if status.is_already_exists() || status.is_conflict() => {
                 old = Some(client.get(&target).await?);
             }
             Err(status) if status.is_not_found() && old.is_some() => old = None,
-            // Somebody's Service has the address, or a quota is used up. The cluster starts all the same:
-            // only then can that be mended.
-            Err(status) if gvr.resource == "services" && REFUSED.contains(&status.code) => {
+            // Another Service has the ClusterIP, or a quota is exhausted. The cluster must still start,
+            // or the operator could not fix that.
+            Err(status) if gvr.resource == "services" && REJECTED_CODES.contains(&status.code) => {
                 tracing::warn!(
-                    "there is no Service {namespace}/{name}: {status}; mend that, and the next start \
-                     makes it"
+                    namespace, name, error = %status, "failed to create the cluster DNS Service; fix the cause and restart the server"
                 );
                 return Ok(());
             }
             Err(status) => return Err(status),
         }
     }
-    Err(Status::internal(format!("{} {name} keeps changing", gvr.resource)))
+    Err(Status::internal(format!(
+        "failed to bootstrap {} {name}: too many conflicts",
+        gvr.resource
+    )))
 }
 
-/// What upstream's controllers say of the default service range.
-async fn after(client: &dyn Client, target: &Target, object: &Value) -> Result<()> {
+/// Sets the Ready condition of the default ServiceCIDR, as upstream's controller does.
+async fn mark_service_cidr_ready(
+    client: &dyn Client,
+    target: &Target,
+    object: &Value,
+) -> Result<()> {
     if target.gvr.resource != "servicecidrs" {
         return Ok(());
     }
@@ -255,38 +261,38 @@ async fn after(client: &dyn Client, target: &Target, object: &Value) -> Result<(
     Ok(())
 }
 
-/// What has to be done to an object that is there.
+/// How to reconcile an existing object.
 #[derive(Debug, PartialEq)]
-enum Mend {
+enum Action {
     Nothing,
     Replace(Value),
     Recreate,
 }
 
-fn mend(wanted: &Value, old: &Value) -> Mend {
+fn plan_reconcile(wanted: &Value, old: &Value) -> Action {
     let mut new = old.clone();
     match wanted["kind"].as_str().unwrap_or("") {
         "ClusterRole" | "Role" => {
-            if is_kept(old) {
-                return Mend::Nothing;
+            if is_opted_out(old) {
+                return Action::Nothing;
             }
-            mend_role(wanted, &mut new);
+            reconcile_role(wanted, &mut new);
         }
         "ClusterRoleBinding" | "RoleBinding" => {
-            if is_kept(old) {
-                return Mend::Nothing;
+            if is_opted_out(old) {
+                return Action::Nothing;
             }
             let role = |object: &Value| {
                 let text = |field: &str| meta::text(object, &["roleRef", field]).to_owned();
                 (text("kind"), text("name"))
             };
             if role(wanted) != role(old) {
-                return Mend::Recreate;
+                return Action::Recreate;
             }
             add_missing(wanted, &mut new, &["subjects"]);
         }
         "ConfigMap" => meta::set(&mut new, &["data"], wanted["data"].clone()),
-        _ => return Mend::Nothing,
+        _ => return Action::Nothing,
     }
     for field in ["labels", "annotations"] {
         let path = ["metadata", field];
@@ -298,29 +304,29 @@ fn mend(wanted: &Value, old: &Value) -> Mend {
             }
         }
     }
-    if new == *old { Mend::Nothing } else { Mend::Replace(new) }
+    if new == *old { Action::Nothing } else { Action::Replace(new) }
 }
 
-/// Whether an operator said that he looks after the object himself.
-fn is_kept(old: &Value) -> bool {
+/// Returns whether the object has opted out of reconciliation.
+fn is_opted_out(old: &Value) -> bool {
     meta::text(old, &["metadata", "annotations", table::AUTOUPDATE]) == "false"
 }
 
-fn mend_role(wanted: &Value, new: &mut Value) {
+fn reconcile_role(wanted: &Value, new: &mut Value) {
     if wanted.get("aggregationRule").is_some() {
-        // The rules are the aggregation loop's.
+        // The aggregation controller owns the rules.
         add_missing(wanted, new, &["aggregationRule", "clusterRoleSelectors"]);
         return;
     }
     let mut rules = rules_of(new);
-    let short = missing(&rules, &rules_of(wanted));
-    if !short.is_empty() {
-        rules.extend(short);
+    let missing_rules = missing(&rules, &rules_of(wanted));
+    if !missing_rules.is_empty() {
+        rules.extend(missing_rules);
         new["rules"] = json!(rules);
     }
 }
 
-/// Appends what the list at `path` lacks.
+/// Appends the items of `wanted` that are missing from the list at `path`.
 fn add_missing(wanted: &Value, new: &mut Value, path: &[&str]) {
     let list = |object: &Value| -> Vec<Value> {
         meta::at(object, path).and_then(Value::as_array).cloned().unwrap_or_default()
@@ -353,7 +359,7 @@ mod tests {
     }
 
     #[test]
-    fn every_object_has_a_resource_and_a_name_of_its_own() {
+    fn every_object_has_a_known_resource_and_a_unique_name() {
         let objects = objects(&options()).unwrap();
         let mut seen = std::collections::HashSet::new();
         for object in &objects {
@@ -366,7 +372,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn dns_gets_its_service_after_the_range_and_a_taken_address_stops_no_start() {
+    async fn dns_service_follows_the_service_cidr_and_its_rejection_is_not_fatal() {
         let server = FakeServer::new(SystemClock::shared());
         let client = server.client();
         server.set_gate(|request, _| {
@@ -385,7 +391,7 @@ mod tests {
     }
 
     #[test]
-    fn default_roles_are_widened_never_narrowed_and_left_alone_on_request() {
+    fn default_roles_only_gain_rules_unless_opted_out() {
         let rule =
             |verbs: Value| json!([{"apiGroups": [""], "resources": ["pods"], "verbs": verbs}]);
         let role = |rules: Value, auto: &str| {
@@ -394,16 +400,18 @@ mod tests {
         };
         let wanted = role(rule(json!(["get", "list"])), "true");
         let wide = role(rule(json!(["get", "list", "delete"])), "true");
-        assert_eq!(mend(&wanted, &wide), Mend::Nothing);
+        assert_eq!(plan_reconcile(&wanted, &wide), Action::Nothing);
         let narrow = role(rule(json!(["get"])), "true");
-        let Mend::Replace(new) = mend(&wanted, &narrow) else { panic!("not mended") };
+        let Action::Replace(new) = plan_reconcile(&wanted, &narrow) else {
+            panic!("expected an update")
+        };
         assert_eq!(new["rules"][1]["verbs"], json!(["list"]));
-        let kept = role(rule(json!(["get"])), "false");
-        assert_eq!(mend(&wanted, &kept), Mend::Nothing);
+        let opted_out = role(rule(json!(["get"])), "false");
+        assert_eq!(plan_reconcile(&wanted, &opted_out), Action::Nothing);
     }
 
     #[test]
-    fn default_bindings_get_their_subjects_back_and_are_made_anew_for_another_role() {
+    fn default_bindings_regain_subjects_and_are_recreated_for_another_role() {
         let binding = |role: &str, subjects: Value| {
             json!({"kind": "ClusterRoleBinding", "metadata": {"name": "b"},
                 "roleRef": {"kind": "ClusterRole", "name": role}, "subjects": subjects})
@@ -411,10 +419,10 @@ mod tests {
         let ours = json!({"kind": "Group", "name": "ours"});
         let theirs = json!({"kind": "User", "name": "theirs"});
         let wanted = binding("r", json!([ours]));
-        let Mend::Replace(new) = mend(&wanted, &binding("r", json!([theirs]))) else {
-            panic!("not mended")
+        let Action::Replace(new) = plan_reconcile(&wanted, &binding("r", json!([theirs]))) else {
+            panic!("expected an update")
         };
         assert_eq!(new["subjects"], json!([theirs, ours]));
-        assert_eq!(mend(&wanted, &binding("other", json!([ours]))), Mend::Recreate);
+        assert_eq!(plan_reconcile(&wanted, &binding("other", json!([ours]))), Action::Recreate);
     }
 }

@@ -1,7 +1,7 @@
-//! Reads the table of default RBAC objects (`embedded/bootstrap/rbac.txt`).
+//! Parses the table of default RBAC objects (`embedded/bootstrap/rbac.txt`).
 //!
-//! Why a table: upstream's defaults are 137 objects of mostly the same shape; as lines a reader
-//! can see who may what, and a difference from one release to the next is a small diff.
+//! Upstream's defaults are 137 objects of mostly the same shape. A line-based table is easier to review
+//! than YAML, and gives small diffs between releases.
 
 use serde_json::json;
 
@@ -11,7 +11,7 @@ use crate::api::authz::rbac::rule::{Rule, rules_of};
 use crate::object::{Value, meta};
 
 const TABLE: &str = include_str!("../../../embedded/bootstrap/rbac.txt");
-/// The annotation that lets an operator keep his hands on a default object.
+/// The annotation that excludes a default object from reconciliation when it is "false".
 pub const AUTOUPDATE: &str = "rbac.authorization.kubernetes.io/autoupdate";
 const AGGREGATE: &str = "rbac.authorization.k8s.io/aggregate-to-";
 const CONTROLLER: &str = "system:controller:";

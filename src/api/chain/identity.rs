@@ -1,7 +1,7 @@
-//! The step that turns a connection's certificate or a request's token into a user.
+//! Authenticates a request by its client certificate or bearer token.
 //!
-//! An invalid credential is a 401. A request without one is `system:anonymous`, whom the default
-//! roles allow only health and version.
+//! An invalid credential is a 401. A request without credentials runs as `system:anonymous`, which the
+//! default roles allow to read only health and version.
 
 use http::{HeaderMap, HeaderValue, header};
 
@@ -14,28 +14,28 @@ use crate::object::status::{Result, Status};
 
 /// The user of a request without credentials.
 pub const ANONYMOUS: &str = "system:anonymous";
-/// Its group.
+/// The group of anonymous requests.
 pub const UNAUTHENTICATED: &str = "system:unauthenticated";
-/// The group of everybody else.
+/// The group of all authenticated users.
 pub const AUTHENTICATED: &str = "system:authenticated";
 
-/// What a WebSocket's subprotocol begins with when it carries a token.
+/// The prefix of a WebSocket subprotocol that carries a bearer token.
 const TOKEN_PROTOCOL: &str = "base64url.bearer.authorization.k8s.io.";
-/// Paths (and what lies below them) that are served while the master is starting.
+/// Paths that are served, with their subpaths, while the master is starting.
 const OPEN_PATHS: [&str; 4] = ["/healthz", "/livez", "/readyz", "/version"];
 
-/// Who sends this request?
+/// Returns the user who sent the request.
 pub async fn identify(api: &Api, peer: &Peer, headers: &HeaderMap, _path: &str) -> Result<User> {
     let credentials =
         Credentials { certificates: peer.certificates.clone(), bearer: bearer(headers) };
-    let shown = credentials.bearer.is_some() || !credentials.certificates.is_empty();
-    if shown {
-        let seen = api.data.cached().revision();
+    let has_credentials = credentials.bearer.is_some() || !credentials.certificates.is_empty();
+    if has_credentials {
+        let revision = api.data.cached().revision();
         let mut found = api.authenticator.authenticate(&credentials).await;
-        // What a token is bound to may have been made a moment ago, through another master.
+        // The token's bound object may have just been created through another master.
         if !matches!(found, Ok(Some(_)))
             && credentials.bearer.is_some()
-            && api.data.has_moved_on(seen).await
+            && api.data.catch_up_past(revision).await
         {
             found = api.authenticator.authenticate(&credentials).await;
         }
@@ -50,14 +50,15 @@ pub async fn identify(api: &Api, peer: &Peer, headers: &HeaderMap, _path: &str) 
     })
 }
 
-/// Whether anybody may ask for the path, also of a master that is not ready.
+/// Returns whether the path is a health or version path, which is served during startup too.
 pub fn is_open(path: &str) -> bool {
     OPEN_PATHS.iter().any(|open| {
         path.strip_prefix(open).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
     })
 }
 
-/// The bearer token of the header, or of a WebSocket's subprotocol (browsers can set no header).
+/// Returns the bearer token from `Authorization` or from a WebSocket subprotocol, which browsers use
+/// because they cannot set headers.
 fn bearer(headers: &HeaderMap) -> Option<String> {
     if let Some(value) = headers.get(header::AUTHORIZATION) {
         let (scheme, token) = value.to_str().ok()?.trim().split_once(' ')?;
@@ -77,9 +78,9 @@ fn protocols(headers: &HeaderMap) -> impl Iterator<Item = &str> {
     values.filter_map(|value| value.to_str().ok()).flat_map(|text| text.split(',')).map(str::trim)
 }
 
-/// Takes out of the headers what tells of the user beside `Authorization`, once it is read: a node or
-/// pod that the request is handed on to must not be able to ask in that name.
-pub fn forget(headers: &mut HeaderMap) {
+/// Removes the impersonation headers and the token subprotocol, so that a node or pod that the request is
+/// proxied to cannot reuse them. The proxies remove `Authorization` themselves.
+pub fn strip_credentials(headers: &mut HeaderMap) {
     let names = headers.keys().filter(|name| name.as_str().starts_with("impersonate-"));
     let names: Vec<_> = names.cloned().collect();
     for name in names {
@@ -94,6 +95,10 @@ pub fn forget(headers: &mut HeaderMap) {
         headers.insert(header::SEC_WEBSOCKET_PROTOCOL, others);
     }
 }
+
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use self::strip_credentials as forget;
 
 #[cfg(test)]
 mod tests {
@@ -114,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn who_asks_is_not_handed_on() {
+    fn credentials_are_stripped_before_proxying() {
         let token = "base64url.bearer.authorization.k8s.io.YWJj";
         let offer = format!("v5.channel.k8s.io, {token},v4.channel.k8s.io");
         let mut headers = HeaderMap::new();
@@ -122,12 +127,12 @@ mod tests {
         headers.insert("impersonate-extra-b", "c".parse().unwrap());
         headers.append(header::SEC_WEBSOCKET_PROTOCOL, offer.parse().unwrap());
         headers.append(header::SEC_WEBSOCKET_PROTOCOL, token.parse().unwrap());
-        forget(&mut headers);
+        strip_credentials(&mut headers);
         assert_eq!(headers.len(), 1, "{headers:?}");
         let left = "v5.channel.k8s.io, v4.channel.k8s.io";
         assert_eq!(headers[header::SEC_WEBSOCKET_PROTOCOL], left);
         headers.insert(header::SEC_WEBSOCKET_PROTOCOL, token.parse().unwrap());
-        forget(&mut headers);
+        strip_credentials(&mut headers);
         assert!(headers.is_empty(), "{headers:?}");
     }
 

@@ -1,7 +1,7 @@
-//! The step behind `--as`: acting as somebody else, for who may.
+//! User impersonation (`kubectl --as`).
 //!
-//! Why before authorization: from here on only the assumed user counts, as upstream does it
-//! (`endpoints/filters/impersonation`).
+//! This runs before authorization, and every later step sees only the impersonated user, as in upstream's
+//! `endpoints/filters/impersonation`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,29 +18,30 @@ use crate::object::Gvr;
 use crate::object::status::{Result, Status};
 
 const SERVICE_ACCOUNT: &str = "system:serviceaccount:";
-/// The headers, and what the names of more of them begin with.
+/// The impersonation headers. `EXTRA` is a prefix.
 const USER: &str = "impersonate-user";
 const UID: &str = "impersonate-uid";
 const GROUPS: &str = "impersonate-group";
 const EXTRA: &str = "impersonate-extra-";
 const GROUP: &str = "authentication.k8s.io";
 
-/// The user to act as: `user` itself when no header asks for another.
+/// Returns the impersonated user after authorizing that, or `user` if the headers request none.
 pub async fn impersonate(api: &Api, user: User, headers: &HeaderMap) -> Result<User> {
-    let Some(mut wanted) = wanted(headers)? else { return Ok(user) };
-    let asker = Arc::new(user);
-    for what in demands(&asker, &wanted) {
-        authorize(api, &what).await?;
+    let Some(mut wanted) = requested_user(headers)? else { return Ok(user) };
+    let requester = Arc::new(user);
+    for permission in required_permissions(&requester, &wanted) {
+        authorize(api, &permission).await?;
     }
-    complete(&mut wanted);
+    add_implied_groups(&mut wanted);
     Ok(wanted)
 }
 
-/// Whom the headers ask for. Any of them, even an empty one, is a wish to be somebody else: passed
-/// over, the request would run with the rights of its sender.
-fn wanted(headers: &HeaderMap) -> Result<Option<User>> {
-    let asks = |name: &str| [USER, UID, GROUPS].contains(&name) || name.starts_with(EXTRA);
-    if !headers.keys().any(|name| asks(name.as_str())) {
+/// Parses the impersonation headers. Even an empty one counts as a request to impersonate: ignoring it
+/// would run the request with the sender's own permissions.
+fn requested_user(headers: &HeaderMap) -> Result<Option<User>> {
+    let is_impersonation =
+        |name: &str| [USER, UID, GROUPS].contains(&name) || name.starts_with(EXTRA);
+    if !headers.keys().any(|name| is_impersonation(name.as_str())) {
         return Ok(None);
     }
     let first = |name: &str| headers.get(name).map_or_else(|| Ok(String::new()), text);
@@ -64,10 +65,10 @@ fn text(value: &HeaderValue) -> Result<String> {
     text.map_err(|_| Status::bad_request("an Impersonate- header is not valid UTF-8"))
 }
 
-/// What `asker` must be allowed to impersonate.
-fn demands(asker: &Arc<User>, wanted: &User) -> Vec<Attributes> {
-    let what = |group: &str, resource: &str, subresource: &str, name: &str| Attributes {
-        user: asker.clone(),
+/// Returns the permissions that `requester` needs to impersonate `wanted`.
+fn required_permissions(requester: &Arc<User>, wanted: &User) -> Vec<Attributes> {
+    let permission = |group: &str, resource: &str, subresource: &str, name: &str| Attributes {
+        user: requester.clone(),
         verb: "impersonate".to_owned(),
         gvr: Some(Gvr::new(group, "v1", resource)),
         subresource: subresource.to_owned(),
@@ -79,23 +80,24 @@ fn demands(asker: &Arc<User>, wanted: &User) -> Vec<Attributes> {
     };
     let account = wanted.name.strip_prefix(SERVICE_ACCOUNT).and_then(|rest| rest.split_once(':'));
     let mut all = vec![match account {
-        Some((namespace, name)) => {
-            Attributes { namespace: namespace.to_owned(), ..what("", "serviceaccounts", "", name) }
-        }
-        None => what("", "users", "", &wanted.name),
+        Some((namespace, name)) => Attributes {
+            namespace: namespace.to_owned(),
+            ..permission("", "serviceaccounts", "", name)
+        },
+        None => permission("", "users", "", &wanted.name),
     }];
     if !wanted.uid.is_empty() {
-        all.push(what(GROUP, "uids", "", &wanted.uid));
+        all.push(permission(GROUP, "uids", "", &wanted.uid));
     }
-    all.extend(wanted.groups.iter().map(|group| what("", "groups", "", group)));
+    all.extend(wanted.groups.iter().map(|group| permission("", "groups", "", group)));
     for (key, values) in &wanted.extra {
-        all.extend(values.iter().map(|value| what(GROUP, "userextras", key, value)));
+        all.extend(values.iter().map(|value| permission(GROUP, "userextras", key, value)));
     }
     all
 }
 
-/// The groups that go without saying.
-fn complete(user: &mut User) {
+/// Adds the groups that are implied by the user name.
+fn add_implied_groups(user: &mut User) {
     if user.groups.is_empty()
         && let Some(rest) = user.name.strip_prefix(SERVICE_ACCOUNT)
         && let Some((namespace, _)) = rest.split_once(':')
@@ -115,15 +117,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_part_of_an_identity_is_demanded() {
+    fn each_part_of_the_identity_is_authorized() {
         let mut headers = HeaderMap::new();
         headers.insert("impersonate-user", "system:serviceaccount:ns:sa".parse().unwrap());
         headers.append("impersonate-group", "g1".parse().unwrap());
         headers.append("impersonate-group", "g2".parse().unwrap());
         headers.append("impersonate-extra-a%2Fb", "x".parse().unwrap());
-        let user = wanted(&headers).unwrap().unwrap();
-        let asker = Arc::new(User::default());
-        let texts: Vec<String> = demands(&asker, &user)
+        let user = requested_user(&headers).unwrap().unwrap();
+        let requester = Arc::new(User::default());
+        let texts: Vec<String> = required_permissions(&requester, &user)
             .into_iter()
             .map(|one| {
                 let gvr = one.gvr.unwrap();
@@ -137,7 +139,7 @@ mod tests {
     #[test]
     fn a_service_account_has_its_groups() {
         let mut user = User { name: "system:serviceaccount:a:b".to_owned(), ..User::default() };
-        complete(&mut user);
+        add_implied_groups(&mut user);
         let want = ["system:serviceaccounts", "system:serviceaccounts:a", AUTHENTICATED];
         assert_eq!(user.groups, want);
     }
@@ -146,16 +148,16 @@ mod tests {
     fn groups_without_a_user_are_refused() {
         let mut headers = HeaderMap::new();
         headers.insert("impersonate-group", "g".parse().unwrap());
-        assert_eq!(wanted(&headers).unwrap_err().code, 400);
-        assert_eq!(wanted(&HeaderMap::new()).unwrap(), None);
+        assert_eq!(requested_user(&headers).unwrap_err().code, 400);
+        assert_eq!(requested_user(&HeaderMap::new()).unwrap(), None);
     }
 
     #[test]
-    fn no_header_is_passed_over() {
+    fn empty_or_invalid_headers_are_rejected() {
         let with = |name: &'static str, value: &[u8]| {
             let mut headers = HeaderMap::new();
             headers.insert(name, HeaderValue::from_bytes(value).unwrap());
-            wanted(&headers)
+            requested_user(&headers)
         };
         let user = with(USER, "jürgen".as_bytes()).unwrap().unwrap();
         assert_eq!(user.name, "jürgen");

@@ -1,18 +1,16 @@
-//! What every request from the network passes, in this order:
+//! The filter chain that every request from the network passes, in this order:
 //!
-//! 1. an id, which is also the audit id;
-//! 2. a net: a panic below becomes a 500 and a line in the log; every answer is counted
-//!    ([`figures`]);
-//! 3. the reading of method, path and query ([`super::router`]);
-//! 4. identity ([`identity`]): certificate or token (401 if invalid), else anonymous;
-//! 5. impersonation ([`impersonate`]), itself authorized;
-//! 6. a seat ([`seats`]), unless the request is long-running;
-//! 7. authorization ([`authorize`](mod@authorize));
-//! 8. a deadline, unless the request is long-running;
-//! 9. an extension API server, or the handler of the verb ([`super::handlers`]).
+//! 1. request ID, which is also the audit ID, and the `request` tracing span;
+//! 2. parsing of method, path and query ([`super::router`]);
+//! 3. panic recovery, which logs and returns a 500, and request metrics;
+//! 4. authentication ([`identity`]): certificate or token (401 if invalid), else anonymous;
+//! 5. impersonation ([`impersonate`]), which is itself authorized;
+//! 6. the max-in-flight limit, unless the request is long-running;
+//! 7. authorization;
+//! 8. a timeout, unless the request is long-running;
+//! 9. dispatch to an extension API server or to a handler ([`super::handlers`]).
 //!
-//! Why one function that calls them in a row: the order is the security of the server, so it must
-//! be readable in one place.
+//! The server's security depends on this order, so the steps are called in sequence in this file.
 
 pub mod identity;
 pub mod impersonate;
@@ -40,16 +38,16 @@ use crate::object::status::{Result, Status};
 use crate::stdx::ids;
 use crate::stdx::limits::REQUEST_TIMEOUT;
 
-/// What is known of a connection.
+/// The client side of a connection.
 #[derive(Clone, Debug)]
 pub struct Peer {
-    /// The other end.
+    /// The client's IP address.
     pub address: Option<IpAddr>,
-    /// The certificates it showed, leaf first.
+    /// The client's certificate chain, leaf first.
     pub certificates: Vec<CertificateDer<'static>>,
 }
 
-/// Answers one request.
+/// Serves one request.
 pub async fn handle(api: Arc<Api>, peer: Arc<Peer>, request: Request<Body>) -> Reply {
     let id = ids::uid();
     let line = format!("{} {}", request.method(), request.uri().path());
@@ -57,12 +55,13 @@ pub async fn handle(api: Arc<Api>, peer: Arc<Peer>, request: Request<Body>) -> R
     let named = query.selected_name();
     let path = request.uri().path();
     let route = router::route(request.method(), path, query.flag("watch"), named.as_deref());
-    let long = is_long_running(&route, &query);
-    let asked = Asked { query, route: route.clone(), long };
+    let long_running = is_long_running(&route, &query);
+    let info = RequestInfo { query, route: route.clone(), long_running };
     let needs_protobuf = super::negotiate::needs_protobuf(request.headers());
     let start = api.clock.monotonic();
-    let answer = AssertUnwindSafe(answer(&api, &peer, request, asked, &id)).catch_unwind().await;
-    let mut reply = match answer {
+    let result =
+        AssertUnwindSafe(run_filters(&api, &peer, request, info, &id)).catch_unwind().await;
+    let mut reply = match result {
         Ok(Ok(reply)) => reply,
         Ok(Err(status)) => body::failure(&status),
         Err(_) => {
@@ -74,10 +73,10 @@ pub async fn handle(api: Arc<Api>, peer: Arc<Peer>, request: Request<Body>) -> R
     if needs_protobuf {
         body::failure_to_protobuf(&mut reply);
     }
-    let took = (!long).then(|| api.clock.monotonic().saturating_sub(start));
+    let latency = (!long_running).then(|| api.clock.monotonic().saturating_sub(start));
     let known = route.gvr.as_ref().filter(|gvr| api.is_served(gvr));
     let known = known.map(|_| request_metrics::subresource(&api.registry.load(), &route));
-    api.figures.count(&route, known, reply.status().as_u16(), took);
+    api.request_metrics.count(&route, known, reply.status().as_u16(), latency);
     let headers = reply.headers_mut();
     if let Ok(id) = HeaderValue::from_str(&id) {
         headers.insert("audit-id", id);
@@ -88,32 +87,34 @@ pub async fn handle(api: Arc<Api>, peer: Arc<Peer>, request: Request<Body>) -> R
     reply
 }
 
-/// What the request line says.
-struct Asked {
+/// The parsed method, path and query.
+struct RequestInfo {
     query: Query,
     route: Route,
-    long: bool,
+    long_running: bool,
 }
 
-async fn answer(
+async fn run_filters(
     api: &Arc<Api>,
     peer: &Peer,
     request: Request<Body>,
-    asked: Asked,
+    info: RequestInfo,
     id: &str,
 ) -> Result<Reply> {
-    let Asked { query, route, long } = asked;
+    let RequestInfo { query, route, long_running } = info;
     let (mut parts, body) = request.into_parts();
     let path = parts.uri.path();
     if api.is_held() && !identity::is_open(path) && !api.is_released_soon().await {
-        return Err(Status::unavailable("this master is still starting; ask another one"));
+        return Err(Status::unavailable(
+            "this master is still starting; retry, or use another master",
+        ));
     }
     let user = identity::identify(api, peer, &parts.headers, path).await?;
     let user = impersonate::impersonate(api, user, &parts.headers).await?;
-    identity::forget(&mut parts.headers);
+    identity::strip_credentials(&mut parts.headers);
 
     let reads = matches!(route.verb.as_str(), "get" | "list" | "watch");
-    let seat = if long { None } else { Some(api.seats.take(reads)?) };
+    let permit = if long_running { None } else { Some(api.in_flight.take(reads)?) };
 
     let selector =
         |name| if reads || route.verb == "deletecollection" { query.get(name) } else { "" };
@@ -141,20 +142,20 @@ async fn answer(
     let incoming = Incoming { parts, body, query, route, attributes, context };
     let handler = std::pin::pin!(dispatch::handle(api, incoming));
     let handled = super::offload::run(handler);
-    let reply = if long {
+    let reply = if long_running {
         handled.await
     } else {
-        let late = || {
+        let timeout_error = || {
             let text = "request did not complete within the allotted timeout";
             Status::timeout(format!("Timeout: {text}"))
         };
-        tokio::time::timeout(limit, handled).await.unwrap_or_else(|_| Err(late()))
+        tokio::time::timeout(limit, handled).await.unwrap_or_else(|_| Err(timeout_error()))
     };
-    drop(seat);
+    drop(permit);
     reply
 }
 
-/// Requests that last as long as their client wants.
+/// Returns whether the request may last indefinitely, as watches and streams do.
 fn is_long_running(route: &Route, query: &Query) -> bool {
     match route.subresource.as_str() {
         "" => route.verb == "watch",
@@ -164,7 +165,7 @@ fn is_long_running(route: &Route, query: &Query) -> bool {
     }
 }
 
-/// The client's own `timeout`, at most ours.
+/// Returns the client's `timeout` parameter, capped at the server's request timeout.
 fn deadline(query: &Query) -> Result<Duration> {
     match query.get("timeout") {
         "" => Ok(REQUEST_TIMEOUT),
@@ -183,11 +184,11 @@ pub mod authorize {
 }
 #[doc(hidden)]
 pub mod figures {
-    pub use crate::api::state::request_metrics::{Figures, subresource};
+    pub use crate::api::state::request_metrics::{RequestMetrics as Figures, subresource};
 }
 #[doc(hidden)]
 pub mod seats {
-    pub use crate::api::state::max_in_flight::{READS_MAX, Seats, WRITES_MAX};
+    pub use crate::api::state::max_in_flight::{InFlightLimiter as Seats, READS_MAX, WRITES_MAX};
 }
 
 #[cfg(test)]
@@ -195,7 +196,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_clients_deadline_is_heard_up_to_ours() {
+    fn client_timeout_is_capped_at_the_server_timeout() {
         let read = |text: &str| deadline(&Query::parse(text));
         assert_eq!(read("timeout=1m30s").unwrap(), REQUEST_TIMEOUT);
         assert_eq!(read("timeout=1.5s").unwrap(), Duration::from_millis(1500));

@@ -16,9 +16,9 @@ pub(super) type Cause = (&'static str, String);
 
 impl DefinitionStatus {
     /// Sets a condition. Its time changes only with its status.
-    pub(super) fn set(&mut self, kind: &str, holds: bool, cause: Cause, now: Timestamp) {
+    pub(super) fn set(&mut self, kind: &str, is_true: bool, cause: Cause, now: Timestamp) {
         let (reason, message) = cause;
-        let status = if holds { "True" } else { "False" };
+        let status = if is_true { "True" } else { "False" };
         let new = json!({"type": kind, "status": status, "reason": reason, "message": message,
             "lastTransitionTime": time::seconds(now)});
         let conditions = self.conditions.get_or_insert_default();
@@ -39,8 +39,8 @@ pub(super) fn plan(definition: &Definition, others: &[&Names], now: Timestamp) -
     let mut status = summary.status.clone();
     let group = format!(".{}", summary.spec.group);
     if group.ends_with(".k8s.io") || group.ends_with(".kubernetes.io") {
-        let (holds, cause) = approval(summary.metadata.annotations.approval.as_deref());
-        status.set("KubernetesAPIApprovalPolicyConformant", holds, cause, now);
+        let (is_true, cause) = approval(summary.metadata.annotations.approval.as_deref());
+        status.set("KubernetesAPIApprovalPolicyConformant", is_true, cause, now);
     }
     let conflict = if definition.shadowed {
         let message = "a built-in resource of this group has the same plural or kind";

@@ -19,18 +19,19 @@ use crate::store::{Entry, KeyRange};
 
 const FINALIZER: &str = "customresourcecleanup.apiextensions.k8s.io";
 /// Deletes in flight for one definition.
-const DELETES_AT_ONCE: usize = 16;
-/// Between passes while objects wait for their own finalizers or cannot be deleted.
+const CONCURRENT_DELETES_MAX: usize = 16;
+/// The backoff between passes while objects wait for their finalizers or cannot be deleted.
 const RECHECK: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(5));
 
-pub(super) fn is_due(definition: &Definition) -> bool {
+pub(super) fn needs_finalizing(definition: &Definition) -> bool {
     let finalizers = &definition.summary.metadata.finalizers;
     definition.is_terminating() && finalizers.iter().any(|name| name == FINALIZER)
 }
 
 /// Works on the definition at `key` until it is released, and returns the key.
 pub(super) async fn finalize(leader: &Leader, key: Bytes) -> Bytes {
-    let due = || custom::current(&leader.api, &key).filter(|definition| is_due(definition));
+    let due =
+        || custom::current(&leader.api, &key).filter(|definition| needs_finalizing(definition));
     let mut passes = 0_u32;
     while let Some(definition) = due() {
         match pass(leader, &key, &definition).await {
@@ -64,7 +65,7 @@ async fn pass(leader: &Leader, key: &Bytes, definition: &Definition) -> Result<(
         }
     };
     let mut status = definition.summary.status.clone();
-    // By reason only: an error text may differ on each attempt.
+    // Only the reason is compared, because the error message may differ on each attempt.
     if status.conditions.iter().flatten().any(|condition| condition["reason"] == cause.0) {
         return Ok(());
     }
@@ -80,7 +81,7 @@ async fn delete_objects(leader: &Leader, kind: &Arc<Kind>) -> Result<usize> {
     entries.retain(|entry| {
         storage::names(&entry.key).is_some_and(|(space, _)| space.is_empty() != kind.namespaced)
     });
-    for chunk in entries.chunks(DELETES_AT_ONCE) {
+    for chunk in entries.chunks(CONCURRENT_DELETES_MAX) {
         let deletes: Vec<_> =
             chunk.iter().map(|entry| delete_object(leader, kind, entry)).collect();
         join_all(deletes).await.into_iter().collect::<Result<()>>()?;

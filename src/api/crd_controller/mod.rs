@@ -1,4 +1,5 @@
-//! Follows the definitions on every master. The leader also writes their status and finalizes them.
+//! Watches CustomResourceDefinitions on every master. The leader also writes their status and finalizes
+//! them.
 //!
 //! This is part of the API server because it works on the registry's summaries: an informer would keep
 //! every schema decoded.
@@ -29,7 +30,7 @@ use crate::stdx::tasks::RESTART;
 /// The delay after a status could not be written.
 const RETRY: Duration = Duration::from_secs(5);
 
-/// Starts the task of this master.
+/// Starts the controller on this master.
 pub(crate) fn start(api: &Arc<Api>) {
     let shared = api.clone();
     api.tasks.spawn_loop("custom resource definitions", RESTART, move || run(shared.clone()));
@@ -41,14 +42,14 @@ async fn run(api: Arc<Api>) -> anyhow::Result<()> {
         let now = *leadership.borrow_and_update();
         let leader = now.is_self.then(|| Leader { api: api.clone(), term: now.term });
         tokio::select! {
-            followed = follow(&api, leader.as_ref()) => followed?,
+            result = watch_definitions(&api, leader.as_ref()) => result?,
             changed = leadership.changed() => changed?,
         }
     }
 }
 
 /// Returns when the watch has fallen behind and must start again.
-async fn follow(api: &Api, leader: Option<&Leader>) -> Result<()> {
+async fn watch_definitions(api: &Api, leader: Option<&Leader>) -> Result<()> {
     let mut watcher = api.data.watch(custom::all_keys(), 0)?;
     let (mut finalizing, mut running) = (HashSet::new(), FuturesUnordered::new());
     loop {
@@ -58,7 +59,7 @@ async fn follow(api: &Api, leader: Option<&Leader>) -> Result<()> {
         }
         for (key, definition) in &refresh(api).definitions {
             if let Some(leader) = leader
-                && finalizer::is_due(definition)
+                && finalizer::needs_finalizing(definition)
                 && finalizing.insert(key.clone())
             {
                 running.push(finalizer::finalize(leader, key.clone()));
@@ -78,15 +79,15 @@ async fn follow(api: &Api, leader: Option<&Leader>) -> Result<()> {
     }
 }
 
-/// Writes as the API server, in one term of leadership.
+/// Writes as the API server's user, within one Raft term.
 struct Leader {
     pub api: Arc<Api>,
     term: u64,
 }
 
 impl Leader {
-    /// One definition at a time and oldest first, so that no name is given twice. False if a write
-    /// failed.
+    /// Updates the status of one definition at a time, oldest first, so that no name is accepted twice.
+    /// Returns false if a write failed.
     async fn update_statuses(&self) -> bool {
         let mut registry = refresh(&self.api);
         let mut all: Vec<_> = registry.definitions.values().cloned().collect();

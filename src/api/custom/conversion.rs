@@ -1,4 +1,4 @@
-//! Custom objects between the store and the requested version.
+//! Converts custom objects between the stored and the requested version.
 //!
 //! Each write is conditional on the revision of the definition that pruned and defaulted it. An object
 //! that is newer than its definition is therefore served as stored; only older ones are decoded.
@@ -56,10 +56,10 @@ impl Version {
     pub(crate) async fn read(&self, api: &Api, stored: Vec<Stored>) -> Result<Vec<Bytes>> {
         let count = stored.len();
         let mut out = Vec::with_capacity(count);
-        let (mut places, mut batch, mut size) = (Vec::new(), Vec::new(), 0);
+        let (mut indices, mut batch, mut size) = (Vec::new(), Vec::new(), 0);
         for (bytes, revision) in stored {
             if !is_current(&self.spec, &bytes, revision, &self.api_version) {
-                places.push(out.len());
+                indices.push(out.len());
                 batch.push(load(&self.spec, &bytes)?);
                 size += bytes.len();
                 tokio::task::coop::consume_budget().await;
@@ -67,8 +67,8 @@ impl Version {
             out.push(bytes);
             if size >= BATCH_BYTES || (size > 0 && out.len() == count) {
                 Box::pin(convert(api, &self.spec, &mut batch, &self.api_version)).await?;
-                for (place, object) in places.drain(..).zip(batch.drain(..)) {
-                    out[place] = to_bytes(&object).into();
+                for (index, object) in indices.drain(..).zip(batch.drain(..)) {
+                    out[index] = to_bytes(&object).into();
                 }
                 size = 0;
             }
@@ -76,7 +76,7 @@ impl Version {
         Ok(out)
     }
 
-    /// An object of any version in this one.
+    /// Converts an object of any version to this one.
     pub(crate) async fn convert_from(&self, api: &Api, mut object: Value) -> Result<Value> {
         let objects = std::slice::from_mut(&mut object);
         Box::pin(convert(api, &self.spec, objects, &self.api_version)).await?;
@@ -94,19 +94,20 @@ impl Version {
         Ok(stored["apiVersion"] != spec.storage || stored != load(spec, &entry.value)?)
     }
 
-    /// The definition as it is now, unless it forbids the write.
+    /// Returns the current definition, or an error if it forbids the write.
     pub(crate) fn check_writable(&self, call: &Call, creates: bool) -> Result<Arc<Definition>> {
         let definition = super::current(&call.api, &self.spec.key)
             .filter(|definition| definition.summary.metadata.uid == self.spec.uid)
             .ok_or_else(Status::no_such_path)?;
         if creates && definition.is_terminating() {
-            let why = "create not allowed while custom resource definition is terminating";
-            return Err(Status::forbidden(&call.kind.gvr(), &call.attributes.name, why));
+            let reason = "create not allowed while custom resource definition is terminating";
+            return Err(Status::forbidden(&call.kind.gvr(), &call.attributes.name, reason));
         }
         Ok(definition)
     }
 
-    /// Makes `object` what is stored, and returns the condition that its definition is unchanged.
+    /// Converts `object` to its stored form, and returns the precondition that its definition is
+    /// unchanged.
     pub(crate) async fn prepare_storage(
         &self,
         call: &Call,

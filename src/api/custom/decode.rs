@@ -1,4 +1,4 @@
-//! From a request body to a pruned custom object, with `fieldValidation`.
+//! Decodes and prunes a custom object from a request body, honoring `fieldValidation`.
 
 use super::Version;
 use crate::api::negotiate::{self, Format};
@@ -9,7 +9,7 @@ use crate::object::{Value, meta, schema};
 /// Unknown and duplicate fields that are reported for one object.
 const FINDINGS_MAX: usize = 100;
 
-/// Collects what `Strict` would refuse, so that all of it is reported together.
+/// Downgrades `Strict` to `Warn`, so that all violations can be collected and reported together.
 fn lenient(how: Validation) -> Validation {
     if how == Validation::Strict { Validation::Warn } else { how }
 }
@@ -39,9 +39,9 @@ impl Version {
                  ({expected})"
             )));
         }
-        self.prune(decoded, how).map_err(|why| {
+        self.prune(decoded, how).map_err(|reason| {
             let text =
-                format!("{kind} in version {version:?} cannot be handled as a {kind}: {why}");
+                format!("{kind} in version {version:?} cannot be handled as a {kind}: {reason}");
             Status::bad_request(text)
         })
     }
@@ -80,5 +80,5 @@ impl Version {
     }
 }
 
-/// The error is the bare text, as that of [`decode::value`].
+/// The error is a bare message, like that of [`decode::value`].
 type Conformed = std::result::Result<Decoded, String>;

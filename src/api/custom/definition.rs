@@ -1,4 +1,4 @@
-//! What is kept of a stored CustomResourceDefinition: everything but its schemas.
+//! The in-memory form of a CustomResourceDefinition. Its schemas are decoded on demand.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
@@ -113,10 +113,10 @@ pub(crate) struct Definition {
 }
 
 impl Definition {
-    /// Reads an entry. What `before` compiled is kept if only metadata or conditions changed.
+    /// Parses an entry. Reuses the compiled state of `before` if only metadata or conditions changed.
     pub(crate) fn read(api: &Api, entry: &Entry, before: Option<&Self>) -> Self {
         let summary: Summary = serde_json::from_slice(&entry.value).unwrap_or_else(|error| {
-            tracing::error!(key = ?entry.key, "cannot read a CustomResourceDefinition: {error}");
+            tracing::error!(key = ?entry.key, %error, "failed to decode a CustomResourceDefinition");
             Summary::default()
         });
         let (revision, created) = (entry.mod_revision, entry.create_revision);

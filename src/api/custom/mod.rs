@@ -57,7 +57,7 @@ pub(crate) fn refresh(api: &Api) -> Arc<Registry> {
             Some(known) if known.revision == entry.mod_revision => known.clone(),
             known => Arc::new(Definition::read(api, &entry, known.map(Arc::as_ref))),
         };
-        // A copy: the entry's key may share its buffer with the value.
+        // Copied, because the entry's key may share its buffer with the value.
         definitions.insert(Bytes::copy_from_slice(&entry.key), definition);
     }
     let new = Arc::new(old.with_definitions(definitions));
@@ -74,7 +74,7 @@ pub(crate) fn refresh(api: &Api) -> Arc<Registry> {
 
 /// [`refresh`], including definitions that another master acknowledged a moment ago.
 pub(crate) async fn catch_up(api: &Api) -> Arc<Registry> {
-    api.data.has_moved_on(0).await;
+    api.data.catch_up_past(0).await;
     refresh(api)
 }
 

@@ -16,7 +16,7 @@ const PRESERVE: &str = "x-kubernetes-preserve-unknown-fields";
 const CONVENTIONS: &str = "More info: https://git.k8s.io/community/contributors/devel/sig-architecture/api-conventions.md";
 const TYPES: [&str; 6] = ["array", "boolean", "integer", "number", "object", "string"];
 /// Keywords that hold no schema and are the same in both versions of OpenAPI.
-const PLAIN: &str = "description title format pattern enum required maximum minimum multipleOf \
+const SCALAR_KEYWORDS: &str = "description title format pattern enum required maximum minimum multipleOf \
     exclusiveMaximum exclusiveMinimum maxLength minLength maxItems minItems uniqueItems \
     maxProperties minProperties";
 
@@ -34,8 +34,8 @@ fn model_name(gvk: &Gvk, kind: &str) -> String {
 }
 
 fn reference(style: Style, name: &str) -> Value {
-    let place = if style == Style::V2 { "definitions" } else { "components/schemas" };
-    json!({"$ref": format!("#/{place}/{name}")})
+    let section = if style == Style::V2 { "definitions" } else { "components/schemas" };
+    json!({"$ref": format!("#/{section}/{name}")})
 }
 
 /// Adds bodies to the v3 operations on a custom kind, and removes the strategic merge patch.
@@ -95,7 +95,7 @@ impl Writer {
         let declared = version.spec.open_api(&version.api_version);
         let is_open = declared[PRESERVE] == true || version.spec.preserves_unknown_fields;
         if self.style == Style::V2 && is_open {
-            // With any property declared, clients of v2 refuse all others.
+            // If any property is declared, v2 clients reject all undeclared ones.
             return json!({"type": "object"});
         }
         let mut schema = self.schema(declared);
@@ -142,7 +142,7 @@ impl Writer {
                 }
                 ("nullable", value) if is_v3 => value,
                 (name, value) if name.starts_with("x-kubernetes-") => value,
-                (name, value) if PLAIN.split(' ').any(|plain| plain == name) => value,
+                (name, value) if SCALAR_KEYWORDS.split(' ').any(|keyword| keyword == name) => value,
                 _ => continue,
             };
             out[name] = value;
@@ -188,7 +188,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_would_break_clients_is_not_published() {
+    fn invalid_keywords_are_not_published() {
         let declared = json!({"type": "object", "required": ["a", "d"], "properties": {
             "a": {"type": "No Such!", "$ref": "#/nowhere", "description": "text"},
             "b": {"type": "array"},

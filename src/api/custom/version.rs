@@ -161,13 +161,13 @@ impl Version {
             if old.and_then(|old| meta::at(old, &steps)) == Some(value) {
                 continue;
             }
-            let why = match (is_count, value.as_i64()) {
+            let reason = match (is_count, value.as_i64()) {
                 (true, None | Some(..0)) => "should be a non-negative integer",
                 (true, Some(2_147_483_648..)) => "should be less than or equal to 2147483647",
                 (false, _) if !value.is_string() => "should be a string",
                 _ => continue,
             };
-            errors.push(FieldError::invalid(path, value.clone(), why));
+            errors.push(FieldError::invalid(path, value.clone(), reason));
         }
     }
 }

@@ -43,17 +43,17 @@ impl Webhook {
         let from = objects.first().and_then(|object| meta::gvk(object));
         let from = from.map(|gvk| gvk.to_string()).unwrap_or_default();
         let failure =
-            |why| Status::failure(500, "", format!("conversion webhook for {from} {why}"));
+            |reason| Status::failure(500, "", format!("conversion webhook for {from} {reason}"));
         let request = json!({"uid": ids::uid(), "desiredAPIVersion": to, "objects": objects});
         let converted =
-            self.call(api, request).await.map_err(|why| failure(format!("failed: {why}")))?;
+            self.call(api, request).await.map_err(|reason| failure(format!("failed: {reason}")))?;
         let (got, expected) = (converted.len(), objects.len());
         if got != expected {
             return Err(failure(format!("returned {got} objects, expected {expected}")));
         }
         for (index, (object, converted)) in objects.iter_mut().zip(converted).enumerate() {
-            **object = accept(object, converted, to).map_err(|why| {
-                failure(format!("returned invalid converted object at index {index}: {why}"))
+            **object = accept(object, converted, to).map_err(|reason| {
+                failure(format!("returned invalid converted object at index {index}: {reason}"))
             })?;
         }
         Ok(())

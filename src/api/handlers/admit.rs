@@ -1,7 +1,6 @@
-//! A write's way through the admission plug-ins.
+//! Runs the admission plugins for a write.
 //!
-//! Why one value: the object changes hands between plug-ins, strategy and validation without being
-//! copied.
+//! The object is moved between the plugins, the strategy and validation without being cloned.
 
 use std::sync::Arc;
 
@@ -21,7 +20,7 @@ pub struct Admission<'a> {
 }
 
 impl<'a> Admission<'a> {
-    /// Of a write of `name`.
+    /// Prepares the admission of `operation` on the object `name`.
     pub fn new(
         call: &'a Call,
         operation: Operation,
@@ -64,9 +63,9 @@ impl<'a> Admission<'a> {
         self
     }
 
-    /// The object as the plug-ins want it.
+    /// Runs mutating admission and returns the mutated object.
     pub async fn mutate(&mut self, object: Value) -> Result<Value> {
-        let scaled = self.present(object)?;
+        let scaled = self.set_request_object(object)?;
         let patched = self.run_mutating().await?;
         let mut object = self.request.object.take().unwrap_or_default();
         if let Some(mut scaled) = scaled {
@@ -77,7 +76,7 @@ impl<'a> Admission<'a> {
         }
         if patched && self.request.gvk == self.call.kind.gvk {
             // A patch may do no more than the client could have done.
-            prepare::place(self.call, &mut object)?;
+            prepare::check_name_and_namespace(self.call, &mut object)?;
             if self.request.operation == Operation::Create {
                 prepare::wipe_system_fields(&mut object);
                 meta::name(&object).clone_into(&mut self.request.name);
@@ -86,16 +85,16 @@ impl<'a> Admission<'a> {
         Ok(object)
     }
 
-    /// Whether no plug-in objects; hands the object back.
+    /// Runs validating admission and returns the object unchanged.
     pub async fn validate(&mut self, object: Value) -> Result<Value> {
-        let scaled = self.present(object)?;
+        let scaled = self.set_request_object(object)?;
         self.run_validating().await?;
         Ok(scaled.or(self.request.object.take()).unwrap_or_default())
     }
 
     /// Puts `object` into the request. A write to `/scale` is admitted as a Scale instead, and the
     /// scaled object is returned.
-    fn present(&mut self, object: Value) -> Result<Option<Value>> {
+    fn set_request_object(&mut self, object: Value) -> Result<Option<Value>> {
         let (call, request) = (self.call, &mut self.request);
         if call.attributes.subresource != "scale" {
             request.object = Some(object);
@@ -110,7 +109,7 @@ impl<'a> Admission<'a> {
         Ok(Some(object))
     }
 
-    /// Both steps for a delete, which brings no object.
+    /// Runs mutating and validating admission for a delete, which has no object.
     pub async fn without_object(&mut self) -> Result<()> {
         // The delete that ends an eviction was admitted as the creation of an Eviction.
         if self.request.is_sub("", "pods", "eviction") {
@@ -123,18 +122,18 @@ impl<'a> Admission<'a> {
     async fn run_mutating(&mut self) -> Result<bool> {
         let plugins = &self.call.api.admission;
         let result = chain::mutate(&self.context, plugins, &mut self.request).await;
-        self.tell();
+        self.forward_warnings();
         result
     }
 
     async fn run_validating(&mut self) -> Result<()> {
         let plugins = &self.call.api.admission;
         let result = chain::validate(&self.context, plugins, &mut self.request).await;
-        self.tell();
+        self.forward_warnings();
         result
     }
 
-    fn tell(&mut self) {
+    fn forward_warnings(&mut self) {
         for text in self.request.warnings.drain(..) {
             self.call.warn(text);
         }

@@ -1,6 +1,6 @@
 //! Reads the body of a server-side apply.
 //!
-//! Unknown fields stay in it whatever `fieldValidation` says: the merge refuses them, as upstream does.
+//! Unknown fields are kept regardless of `fieldValidation`. The merge rejects them, as upstream does.
 
 use std::collections::HashSet;
 
@@ -32,12 +32,13 @@ pub(super) fn read(call: &Call, bytes: &[u8], how: Validation) -> Result<Value> 
     // YAML 1.1 scalars such as `yes` and `0644` are resolved by the type of their field.
     let typed = decode::json(bytes, root, Validation::Warn)
         .or_else(|_| decode::yaml(bytes, root, Validation::Warn));
-    let is_whole = |typed: &Decoded| typed.warnings.iter().all(|it| it.starts_with("duplicate"));
-    Ok(typed.ok().filter(is_whole).map_or(value, |typed| typed.value))
+    let has_no_unknown_fields =
+        |typed: &Decoded| typed.warnings.iter().all(|it| it.starts_with("duplicate"));
+    Ok(typed.ok().filter(has_no_unknown_fields).map_or(value, |typed| typed.value))
 }
 
-/// The parser's findings of duplicate keys with line numbers, which it does not report. They are
-/// returned unchanged unless the indentation shows exactly as many.
+/// Adds line numbers, which the parser does not report, to its duplicate key warnings. Returns the
+/// warnings unchanged unless a scan by indentation finds exactly the same duplicates.
 fn with_lines(text: &str, findings: Vec<String>) -> Vec<String> {
     let mut maps: Vec<(usize, HashSet<&str>)> = Vec::new();
     let mut found = Vec::new();

@@ -1,7 +1,7 @@
-//! Stored bytes into the version that was asked for, and back.
+//! Converts objects between the storage version and the requested version.
 //!
-//! In the storage version, which is nearly always, bytes pass untouched. Custom resources may need a
-//! conversion webhook; its failure fails the request.
+//! In the common case, the storage version is requested and the bytes are passed through. Custom
+//! resources may need a conversion webhook, whose failure fails the request.
 
 use bytes::Bytes;
 
@@ -22,7 +22,7 @@ pub(super) fn built_in_bytes(kind: &Kind, stored: &Bytes) -> Result<Bytes> {
     Ok(to_bytes(&built_in_value(kind, stored)?).into())
 }
 
-/// The same as a value.
+/// Like [`built_in_bytes`], but returns the decoded object.
 pub(super) fn built_in_value(kind: &Kind, stored: &[u8]) -> Result<Value> {
     let value = object_store::decode(stored)?;
     if kind.is_stored() { Ok(value) } else { kind.strategy.convert(value, &kind.gvk) }
@@ -43,7 +43,7 @@ pub(super) async fn value(call: &Call, entry: &Entry) -> Result<Value> {
     }
 }
 
-/// A value in the call's version as it is stored. Adds the conditions that this form depends on.
+/// Converts `value` to the storage version, and adds the preconditions that the result depends on.
 pub(super) async fn stored(
     call: &Call,
     mut value: Value,
@@ -58,7 +58,8 @@ pub(super) async fn stored(
     if kind.is_stored() { Ok(value) } else { kind.strategy.convert(value, &kind.storage_version) }
 }
 
-/// What was written, in the call's version: from the result of [`stored`] and the entry that came of it.
+/// Returns a written object in the call's version, given the result of [`stored`] and the committed
+/// entry.
 pub(super) async fn written(
     call: &Call,
     mut stored: Value,
@@ -72,14 +73,14 @@ pub(super) async fn written(
     Ok((stored, bytes))
 }
 
-/// What a write of `value` would return.
+/// Returns the object that a write of `value` would return.
 pub(super) async fn dry_run(call: &Call, value: Value) -> Result<Value> {
     let Some(version) = call.kind.custom() else { return Ok(value) };
     let stored = stored(call, value, &mut Vec::new()).await?;
     version.convert_from(&call.api, stored).await
 }
 
-/// An object of one served version of a resource in another.
+/// Converts an object between two served versions of a resource.
 pub(crate) async fn to_version(api: &Api, object: Value, from: &Kind, to: &Kind) -> Result<Value> {
     if from.gvk == to.gvk {
         return Ok(object);

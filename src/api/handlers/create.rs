@@ -11,7 +11,7 @@ use crate::object::status::Result;
 /// Stores `body` as a new object.
 pub async fn create(call: &Call, mut body: Value, options: &WriteOptions) -> Result<Written> {
     prepare::wipe_system_fields(&mut body);
-    prepare::place(call, &mut body)?;
+    prepare::check_name_and_namespace(call, &mut body)?;
     let repeated = metadata::dedup_owners(&mut body);
     if !repeated.is_empty() {
         call.warn(write::repeated_owners(&repeated, ""));

@@ -1,7 +1,7 @@
-//! DELETE: at once, with grace, or when the finalizers are done.
+//! DELETE: immediate, graceful, or deferred by finalizers.
 //!
-//! Why as a plan and then one transaction: whether an object goes or only begins to go depends on
-//! its state, so both are decided on the very revision that the transaction expects.
+//! Whether an object is removed or only marked for deletion depends on its state. That decision is made
+//! on one revision, and the transaction is conditional on that revision.
 
 use std::sync::Arc;
 
@@ -22,31 +22,32 @@ use crate::object::{Gvr, Value, meta, time};
 use crate::stdx::limits::PATCH_ATTEMPTS_MAX;
 use crate::store::Entry;
 
-/// What a delete left.
+/// The result of a delete.
 pub enum Deleted {
-    /// It is gone; its last state.
+    /// The object was removed. Holds its last state.
     Gone(Box<Value>),
-    /// It is still there, marked.
+    /// The object is terminating: it has a `deletionTimestamp` and still exists.
     Ending(Box<Written>),
 }
 
 /// Deletes the object that `call` names.
 pub async fn delete(call: &Call, options: &DeleteOptions) -> Result<Deleted> {
-    attempts(call, options, true).await
+    delete_with_retries(call, options, true).await
 }
 
-/// For the objects of a deleted CustomResourceDefinition: their webhooks are often removed with it.
+/// Deletes without admission, for the objects of a deleted CustomResourceDefinition: their webhooks are
+/// often removed with it.
 pub(crate) async fn without_admission(call: &Call) -> Result<Deleted> {
-    attempts(call, &DeleteOptions::default(), false).await
+    delete_with_retries(call, &DeleteOptions::default(), false).await
 }
 
-async fn attempts(call: &Call, options: &DeleteOptions, admit: bool) -> Result<Deleted> {
+async fn delete_with_retries(call: &Call, options: &DeleteOptions, admit: bool) -> Result<Deleted> {
     let name = call.attributes.name.as_str();
     let key = call.key(name);
     let mut entry = call.api.data.fresh().await?.get(&key);
     for _ in 0..PATCH_ATTEMPTS_MAX {
-        let present = entry.ok_or_else(|| Status::not_found(&call.kind.gvr(), name))?;
-        match delete_once(call, options, &key, &present, admit).await? {
+        let current = entry.ok_or_else(|| Status::not_found(&call.kind.gvr(), name))?;
+        match delete_once(call, options, &key, &current, admit).await? {
             Ok(deleted) => return Ok(deleted),
             Err(now) => entry = now,
         }
@@ -54,7 +55,7 @@ async fn attempts(call: &Call, options: &DeleteOptions, admit: bool) -> Result<D
     Err(Status::stale(&call.kind.gvr(), name))
 }
 
-type Again = Option<Arc<Entry>>;
+type CurrentEntry = Option<Arc<Entry>>;
 
 async fn delete_once(
     call: &Call,
@@ -62,7 +63,7 @@ async fn delete_once(
     key: &Bytes,
     entry: &Arc<Entry>,
     admit: bool,
-) -> Result<std::result::Result<Deleted, Again>> {
+) -> Result<std::result::Result<Deleted, CurrentEntry>> {
     let old = Arc::new(convert::value(call, entry).await?);
     check_preconditions(call, options, &old)?;
     let name = call.attributes.name.as_str();
@@ -73,7 +74,7 @@ async fn delete_once(
             .await?;
     }
     let plan = match object_store::is_unreadable(&old) {
-        // Nobody who would have to finish it sees it.
+        // Kubelets and controllers cannot read it, so they would never complete a graceful deletion.
         true => Plan::Remove,
         false => plan(call, options, &old),
     };
@@ -108,7 +109,7 @@ async fn mark(
     key: &Bytes,
     entry: &Arc<Entry>,
     marked: Value,
-) -> Result<std::result::Result<Deleted, Again>> {
+) -> Result<std::result::Result<Deleted, CurrentEntry>> {
     if options.dry_run {
         let bytes = crate::api::body::to_bytes(&marked).into();
         let written = Written { value: marked, bytes, created: false };
@@ -137,9 +138,9 @@ async fn mark(
 
 fn check_preconditions(call: &Call, options: &DeleteOptions, old: &Value) -> Result<()> {
     let gvk = &call.kind.gvk;
-    let conflict = |why: String| {
+    let conflict = |reason: String| {
         let named = Gvr::new(gvk.group.clone(), gvk.version.clone(), gvk.kind.clone());
-        Err(Status::conflict(&named, meta::name(old), &why))
+        Err(Status::conflict(&named, meta::name(old), &reason))
     };
     if let Some(uid) = options.uid.as_deref().filter(|uid| *uid != meta::uid(old)) {
         return conflict(format!(
@@ -159,11 +160,11 @@ fn check_preconditions(call: &Call, options: &DeleteOptions, old: &Value) -> Res
 }
 
 enum Plan {
-    /// It goes now.
+    /// Remove the object now.
     Remove,
-    /// It is on its way already; nothing changes.
+    /// The object is already terminating, and nothing changes.
     Pending,
-    /// It stays for now, changed like this.
+    /// Store this object, which is marked for deletion.
     Mark(Box<Value>),
 }
 
@@ -171,8 +172,9 @@ fn plan(call: &Call, options: &DeleteOptions, old: &Value) -> Plan {
     let strategy = &call.kind.strategy;
     let now = call.api.clock.now();
     let mut object = old.clone();
-    let asked = options.grace_period_seconds.map(|grace| if grace < 0 { 1 } else { grace });
-    let graceful = match grace(&mut object, asked, strategy.grace_seconds(old, asked), now) {
+    let requested = options.grace_period_seconds.map(|grace| if grace < 0 { 1 } else { grace });
+    let graceful = match grace(&mut object, requested, strategy.grace_seconds(old, requested), now)
+    {
         Grace::None => false,
         Grace::Pending => return Plan::Pending,
         Grace::Seconds(seconds) => seconds > 0,
@@ -200,21 +202,22 @@ fn plan(call: &Call, options: &DeleteOptions, old: &Value) -> Plan {
 
 #[derive(Debug, PartialEq)]
 enum Grace {
-    /// The kind knows no grace, or it is over.
+    /// The kind has no graceful deletion, or the grace period is zero already.
     None,
-    /// It is being deleted already and this changes nothing.
+    /// The object is already terminating, and its grace period is unchanged.
     Pending,
-    /// It was marked to end after so many seconds.
+    /// The grace period was set to this many seconds.
     Seconds(i64),
 }
 
-/// Upstream's `rest.BeforeDelete`: a grace that runs may only be shortened.
-fn grace(object: &mut Value, asked: Option<i64>, given: Option<i64>, now: Timestamp) -> Grace {
+/// Sets the deletion timestamp and grace period. An existing grace period can only be shortened
+/// (upstream's `rest.BeforeDelete`).
+fn grace(object: &mut Value, requested: Option<i64>, given: Option<i64>, now: Timestamp) -> Grace {
     const STAMP: [&str; 2] = ["metadata", "deletionTimestamp"];
     const SECONDS: [&str; 2] = ["metadata", "deletionGracePeriodSeconds"];
     let Some(given) = given else { return Grace::None };
     if !meta::is_deleting(object) {
-        // Whatever was asked for, its end must be a time that can be written.
+        // Cap the grace period so that the deletion timestamp stays representable.
         let given = given.min(Timestamp::MAX.as_second() - now.as_second());
         let end = now.checked_add(SignedDuration::from_secs(given)).unwrap_or(Timestamp::MAX);
         meta::set(object, &STAMP, time::seconds(end));
@@ -229,7 +232,9 @@ fn grace(object: &mut Value, asked: Option<i64>, given: Option<i64>, now: Timest
     if running == 0 {
         return Grace::None;
     }
-    let Some(mut period) = asked.filter(|asked| *asked < running) else { return Grace::Pending };
+    let Some(mut period) = requested.filter(|requested| *requested < running) else {
+        return Grace::Pending;
+    };
     let end = time::parse(meta::text(object, &STAMP)).unwrap_or(now);
     let earlier = SignedDuration::from_secs(running - period);
     let mut end = end.checked_sub(earlier).unwrap_or(Timestamp::MIN);
@@ -242,30 +247,30 @@ fn grace(object: &mut Value, asked: Option<i64>, given: Option<i64>, now: Timest
     Grace::Seconds(period)
 }
 
-/// The finalizers after a delete with this wish for the dependents.
+/// Returns the object's finalizers after a delete with this propagation policy.
 fn finalizers(
-    asked: Option<Propagation>,
+    requested: Option<Propagation>,
     default: Option<Propagation>,
     object: &Value,
 ) -> Vec<String> {
     let have = meta::finalizers(object);
-    let mut kept: Vec<String> = have
+    let mut result: Vec<String> = have
         .iter()
         .filter(|one| !matches!(**one, ORPHAN | FOREGROUND))
         .map(|one| (*one).to_owned())
         .collect();
-    let Some(default) = default else { return kept };
-    let present = have.iter().find_map(|one| match *one {
+    let Some(default) = default else { return result };
+    let current = have.iter().find_map(|one| match *one {
         ORPHAN => Some(Propagation::Orphan),
         FOREGROUND => Some(Propagation::Foreground),
         _ => None,
     });
-    match asked.or(present).unwrap_or(default) {
+    match requested.or(current).unwrap_or(default) {
         Propagation::Background => {}
-        Propagation::Orphan => kept.push(ORPHAN.to_owned()),
-        Propagation::Foreground => kept.push(FOREGROUND.to_owned()),
+        Propagation::Orphan => result.push(ORPHAN.to_owned()),
+        Propagation::Foreground => result.push(FOREGROUND.to_owned()),
     }
-    kept
+    result
 }
 
 fn mark_as_deleting(object: &mut Value, now: Timestamp) {
@@ -290,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn a_running_grace_can_only_be_shortened() {
+    fn grace_period_can_only_be_shortened() {
         let mut pod = json!({"metadata": {"generation": 1}});
         assert_eq!(grace(&mut pod, None, Some(30), at(0)), Grace::Seconds(30));
         assert_eq!(pod["metadata"]["deletionTimestamp"], time::seconds(at(30)));
@@ -305,10 +310,10 @@ mod tests {
     }
 
     #[test]
-    fn a_grace_beyond_all_time_ends_with_it() {
+    fn huge_grace_period_is_capped_at_the_maximum_timestamp() {
         let mut pod = json!({"metadata": {}});
         let Grace::Seconds(given) = grace(&mut pod, None, Some(i64::MAX), at(0)) else {
-            panic!("it is graceful");
+            panic!("expected a graceful deletion");
         };
         assert!(given > 200_000_000_000);
         assert_eq!(pod["metadata"]["deletionTimestamp"], "9999-12-30T22:00:00Z");
@@ -319,10 +324,10 @@ mod tests {
     }
 
     #[test]
-    fn a_wish_for_dependents_becomes_a_finalizer() {
+    fn propagation_policy_becomes_a_finalizer() {
         let object = json!({"metadata": {"finalizers": ["orphan", "x/y"]}});
         let background = Some(Propagation::Background);
-        let of = |asked, default| finalizers(asked, default, &object);
+        let of = |requested, default| finalizers(requested, default, &object);
         assert_eq!(of(None, background), ["x/y", "orphan"]);
         assert_eq!(of(Some(Propagation::Foreground), background), ["x/y", "foregroundDeletion"]);
         assert_eq!(of(background, background), ["x/y"]);

@@ -1,4 +1,4 @@
-//! DELETE of a collection: each matching object, as if deleted by itself.
+//! DELETE of a collection, which deletes each matching object individually.
 
 use futures::{TryStreamExt, stream};
 
@@ -9,26 +9,31 @@ use crate::client::{DeleteOptions, ListOptions};
 use crate::object::meta;
 use crate::object::status::Result;
 
-/// Deletes in flight at once (upstream's `--delete-collection-workers`); the rest wait.
-const AT_ONCE: usize = 8;
+/// The number of concurrent deletes (upstream's `--delete-collection-workers`).
+const CONCURRENT_DELETES_MAX: usize = 8;
 /// Warnings in one response; further ones are dropped.
 const WARNINGS_MAX: usize = 16;
 
-/// Deletes what matches; the objects as they were.
+/// Deletes the matching objects and returns them as they were listed.
 pub async fn delete(call: &Call, options: &DeleteOptions, which: &ListOptions) -> Result<Page> {
     let page = list::list(call, which).await?;
     let kind = &call.kind;
     stream::iter(page.items.iter().map(Ok))
-        .try_for_each_concurrent(AT_ONCE, |bytes| async move {
+        .try_for_each_concurrent(CONCURRENT_DELETES_MAX, |bytes| async move {
             let object = crate::api::object_store::decode(bytes)?;
-            let mut one = call.again(meta::name(&object));
+            let mut item_call = call.for_name(meta::name(&object));
             if kind.namespaced {
-                meta::namespace(&object).clone_into(&mut one.attributes.namespace);
+                meta::namespace(&object).clone_into(&mut item_call.attributes.namespace);
             }
-            let deleted = delete::delete(&one, options).await;
+            let deleted = delete::delete(&item_call, options).await;
             // Webhooks may warn about each object.
-            let room = WARNINGS_MAX.saturating_sub(call.warnings.lock().len());
-            one.warnings.into_inner().into_iter().take(room).for_each(|text| call.warn(text));
+            let remaining = WARNINGS_MAX.saturating_sub(call.warnings.lock().len());
+            item_call
+                .warnings
+                .into_inner()
+                .into_iter()
+                .take(remaining)
+                .for_each(|text| call.warn(text));
             match deleted {
                 Ok(_) => Ok(()),
                 Err(status) if status.is_not_found() => Ok(()),

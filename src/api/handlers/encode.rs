@@ -1,6 +1,7 @@
-//! Answers in the form that the client asked for.
+//! Encodes responses in the negotiated format.
 //!
-//! Why bytes in: whole JSON in the storage version, which most answers are, leaves as it is stored.
+//! The functions take stored bytes, so that the common case, a full object as JSON in the storage
+//! version, is sent without being decoded.
 
 use bytes::Bytes;
 use futures::StreamExt;
@@ -11,7 +12,7 @@ use super::delete::Deleted;
 use super::list::Page;
 use super::write::Written;
 use crate::api::body::{self, Reply};
-use crate::api::negotiate::{Format, Shape, Wish, not_acceptable};
+use crate::api::negotiate::{Format, Negotiated, Shape, not_acceptable};
 use crate::api::object_store;
 use crate::api::query::Query;
 use crate::api::state::Call;
@@ -21,22 +22,22 @@ use crate::object::schema::encode;
 use crate::object::status::{Result, Status};
 use crate::object::{Gvk, Value, meta};
 
-/// One object of the call's kind.
+/// Encodes one object of the call's kind.
 pub fn object(
     call: &Call,
     query: &Query,
-    wish: &Wish,
+    negotiated: &Negotiated,
     code: StatusCode,
     bytes: Bytes,
 ) -> Result<Reply> {
-    match &wish.shape {
-        Shape::Whole if wish.format == Format::Json && !wish.pretty => {
+    match &negotiated.shape {
+        Shape::Whole if negotiated.format == Format::Json && !negotiated.pretty => {
             Ok(body::reply(code, Format::Json.content_type(), bytes))
         }
-        Shape::Whole => write(wish, code, &call.kind.gvk, object_store::decode(&bytes)?),
+        Shape::Whole => write(negotiated, code, &call.kind.gvk, object_store::decode(&bytes)?),
         Shape::Metadata(version) => {
             let partial = table::metadata(object_store::decode(&bytes)?, version);
-            write(wish, code, &partial_gvk(version), partial)
+            write(negotiated, code, &partial_gvk(version), partial)
         }
         Shape::Table(version) => {
             let include = Include::parse(query.get("includeObject"))?;
@@ -45,45 +46,61 @@ pub fn object(
             let revision = meta::resource_version(&object).to_owned();
             let mut table = table::table(&call.kind, &[bytes], include, version, now, true)?;
             table["metadata"] = json!({ "resourceVersion": revision });
-            write(wish, code, &table_gvk(version), table)
+            write(negotiated, code, &table_gvk(version), table)
         }
     }
 }
 
-/// What an update, patch or apply left.
-pub fn written(call: &Call, query: &Query, wish: &Wish, written: Written) -> Result<Reply> {
+/// Encodes the result of an update, patch or apply.
+pub fn written(
+    call: &Call,
+    query: &Query,
+    negotiated: &Negotiated,
+    written: Written,
+) -> Result<Reply> {
     let code = if written.created { StatusCode::CREATED } else { StatusCode::OK };
-    object(call, query, wish, code, written.bytes)
+    object(call, query, negotiated, code, written.bytes)
 }
 
-/// What a delete left: the object, or a Status about what is gone.
-pub fn deleted(call: &Call, query: &Query, wish: &Wish, deleted: Deleted) -> Result<Reply> {
+/// Encodes the result of a delete: the object, or a success Status if it was removed.
+pub fn deleted(
+    call: &Call,
+    query: &Query,
+    negotiated: &Negotiated,
+    deleted: Deleted,
+) -> Result<Reply> {
     match deleted {
-        Deleted::Ending(written) => object(call, query, wish, StatusCode::OK, written.bytes),
+        Deleted::Ending(written) => object(call, query, negotiated, StatusCode::OK, written.bytes),
         Deleted::Gone(last) if call.kind.strategy.returns_deleted() => {
             let bytes = body::to_bytes(&last).into();
-            object(call, query, wish, StatusCode::OK, bytes)
+            object(call, query, negotiated, StatusCode::OK, bytes)
         }
         Deleted::Gone(last) => {
             let name = meta::name(&last);
             let status = Status::deleted(&call.kind.gvr(), name, meta::uid(&last));
-            write(wish, StatusCode::OK, &status_gvk(), status.to_value())
+            write(negotiated, StatusCode::OK, &status_gvk(), status.to_value())
         }
     }
 }
 
-/// A value that is no object of the call's kind (a scale, a review).
-pub fn value(query: &Query, wish: &Wish, code: StatusCode, gvk: &Gvk, it: Value) -> Result<Reply> {
-    match &wish.shape {
-        Shape::Whole => write(wish, code, gvk, it),
+/// Encodes a value that is not of the call's kind, such as a Scale or a review.
+pub fn value(
+    query: &Query,
+    negotiated: &Negotiated,
+    code: StatusCode,
+    gvk: &Gvk,
+    it: Value,
+) -> Result<Reply> {
+    match &negotiated.shape {
+        Shape::Whole => write(negotiated, code, gvk, it),
         Shape::Metadata(version) => {
-            write(wish, code, &partial_gvk(version), table::metadata(it, version))
+            write(negotiated, code, &partial_gvk(version), table::metadata(it, version))
         }
         Shape::Table(version) => {
             let include = Include::parse(query.get("includeObject"))?;
             let name = meta::name(&it).to_owned();
-            let born = meta::at(&it, &["metadata", "creationTimestamp"]).cloned();
-            let mut row = json!({"cells": [name, born]});
+            let created = meta::at(&it, &["metadata", "creationTimestamp"]).cloned();
+            let mut row = json!({"cells": [name, created]});
             match include {
                 Include::Nothing => {}
                 Include::Metadata => row["object"] = table::metadata(it, version),
@@ -96,7 +113,7 @@ pub fn value(query: &Query, wish: &Wish, code: StatusCode, gvk: &Gvk, it: Value)
             let table = json!({"kind": "Table", "apiVersion": format!("meta.k8s.io/{version}"),
                 "metadata": {}, "rows": [row], "columnDefinitions": [
                     column("Name", "string", "name"), column("Created At", "date", "")]});
-            write(wish, code, &table_gvk(version), table)
+            write(negotiated, code, &table_gvk(version), table)
         }
     }
 }
@@ -126,19 +143,19 @@ fn table_gvk(version: &str) -> Gvk {
     Gvk::new("meta.k8s.io", version, "Table")
 }
 
-fn write(wish: &Wish, code: StatusCode, gvk: &Gvk, value: Value) -> Result<Reply> {
-    if wish.format != Format::Protobuf {
-        return write_plain(wish, code, value);
+fn write(negotiated: &Negotiated, code: StatusCode, gvk: &Gvk, value: Value) -> Result<Reply> {
+    if negotiated.format != Format::Protobuf {
+        return write_text(negotiated, code, value);
     }
     let bytes = encode::builtin(gvk, &value).ok_or_else(no_protobuf)?;
     Ok(body::reply(code, Format::Protobuf.content_type(), bytes))
 }
 
-fn write_plain(wish: &Wish, code: StatusCode, value: Value) -> Result<Reply> {
-    let content_type = wish.format.content_type();
-    let bytes = match wish.format {
+fn write_text(negotiated: &Negotiated, code: StatusCode, value: Value) -> Result<Reply> {
+    let content_type = negotiated.format.content_type();
+    let bytes = match negotiated.format {
         Format::Yaml => encode::yaml(&value).into_bytes(),
-        _ if wish.pretty => {
+        _ if negotiated.pretty => {
             let mut bytes = serde_json::to_vec_pretty(&value).map_err(Status::internal)?;
             bytes.push(b'\n');
             bytes
@@ -148,8 +165,8 @@ fn write_plain(wish: &Wish, code: StatusCode, value: Value) -> Result<Reply> {
     Ok(body::reply(code, content_type, bytes))
 }
 
-/// A page of a collection.
-pub fn page(call: &Call, query: &Query, wish: &Wish, page: Page) -> Result<Reply> {
+/// Encodes one page of a list.
+pub fn page(call: &Call, query: &Query, negotiated: &Negotiated, page: Page) -> Result<Reply> {
     let mut metadata = json!({ "resourceVersion": page.revision.to_string() });
     if !page.continue_token.is_empty() {
         metadata["continue"] = page.continue_token.into();
@@ -157,12 +174,16 @@ pub fn page(call: &Call, query: &Query, wish: &Wish, page: Page) -> Result<Reply
     if let Some(count) = page.remaining {
         metadata["remainingItemCount"] = count.into();
     }
-    if wish.format == Format::Protobuf {
-        return protobuf_page(&shaped_gvk(&call.kind.gvk, &wish.shape), &metadata, &page.items);
+    if negotiated.format == Format::Protobuf {
+        return protobuf_page(
+            &shaped_gvk(&call.kind.gvk, &negotiated.shape),
+            &metadata,
+            &page.items,
+        );
     }
     let gvk = &call.kind.gvk;
-    match &wish.shape {
-        Shape::Whole if wish.format == Format::Json && !wish.pretty => {
+    match &negotiated.shape {
+        Shape::Whole if negotiated.format == Format::Json && !negotiated.pretty => {
             let head = json!({"kind": call.kind.list_kind(), "apiVersion": gvk.api_version(),
                 "metadata": metadata});
             let mut head = body::to_bytes(&head);
@@ -178,7 +199,7 @@ pub fn page(call: &Call, query: &Query, wish: &Wish, page: Page) -> Result<Reply
             let list = json!({"kind": call.kind.list_kind(), "apiVersion": gvk.api_version(),
                 "metadata": metadata, "items": items});
             let gvk = Gvk { kind: call.kind.list_kind(), ..gvk.clone() };
-            write(wish, StatusCode::OK, &gvk, list)
+            write(negotiated, StatusCode::OK, &gvk, list)
         }
         Shape::Metadata(version) => {
             let items = page
@@ -188,14 +209,14 @@ pub fn page(call: &Call, query: &Query, wish: &Wish, page: Page) -> Result<Reply
             let items: Vec<Value> = items.collect::<Result<_>>()?;
             let list = json!({"kind": "PartialObjectMetadataList", "metadata": metadata,
                 "apiVersion": format!("meta.k8s.io/{version}"), "items": items});
-            write(wish, StatusCode::OK, &partial_gvk(version), list)
+            write(negotiated, StatusCode::OK, &partial_gvk(version), list)
         }
         Shape::Table(version) => {
             let include = Include::parse(query.get("includeObject"))?;
             let now = call.api.clock.now();
             let mut table = table::table(&call.kind, &page.items, include, version, now, true)?;
             table["metadata"] = metadata;
-            write(wish, StatusCode::OK, &table_gvk(version), table)
+            write(negotiated, StatusCode::OK, &table_gvk(version), table)
         }
     }
 }
@@ -209,9 +230,9 @@ fn protobuf_page(item: &Gvk, metadata: &Value, items: &[Bytes]) -> Result<Reply>
     decoded.map(|()| body::reply(StatusCode::OK, Format::Protobuf.content_type(), bytes))
 }
 
-/// A watch: one JSON document a line, or protobuf frames.
-pub fn watch(call: &Call, query: &Query, wish: &Wish, events: Watch) -> Result<Reply> {
-    let (format, gvk) = (wish.format, shaped_gvk(&call.kind.gvk, &wish.shape));
+/// Encodes a watch stream as one JSON document per line, or as protobuf frames.
+pub fn watch(call: &Call, query: &Query, negotiated: &Negotiated, events: Watch) -> Result<Reply> {
+    let (format, gvk) = (negotiated.format, shaped_gvk(&call.kind.gvk, &negotiated.shape));
     let content_type = match format {
         Format::Json => "application/json",
         Format::Protobuf if encode::builtin(&gvk, &Value::Null).is_some() => {
@@ -220,7 +241,8 @@ pub fn watch(call: &Call, query: &Query, wish: &Wish, events: Watch) -> Result<R
         _ => return Err(not_acceptable(&[Format::Json])),
     };
     let include = Include::parse(query.get("includeObject"))?;
-    let (kind, clock, shape) = (call.kind.clone(), call.api.clock.clone(), wish.shape.clone());
+    let (kind, clock, shape) =
+        (call.kind.clone(), call.api.clock.clone(), negotiated.shape.clone());
     let mut first = true;
     let lines = events.map(move |event| {
         let with_columns = std::mem::take(&mut first);

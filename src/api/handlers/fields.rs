@@ -1,7 +1,7 @@
-//! Who owns which field: managedFields of plain writes, and server-side apply.
+//! Field management: managedFields of ordinary writes, and server-side apply.
 //!
-//! Why here: a patch library knows objects only; who writes, when and through which subresource is
-//! the request's to say.
+//! The patch library works on objects only. This module supplies the manager, time and subresource from
+//! the request.
 
 use super::write::{self, Rules, Written};
 use crate::api::state::Call;
@@ -39,7 +39,7 @@ fn manager(call: &Call, options: &WriteOptions) -> Manager {
     }
 }
 
-/// Enters a create, PUT or patch into managedFields.
+/// Returns a function that records a create, update or patch in managedFields.
 pub fn update<'a>(
     call: &'a Call,
     options: &'a WriteOptions,
@@ -52,7 +52,7 @@ pub fn update<'a>(
     }
 }
 
-/// Server-side apply: creates what is missing.
+/// Performs a server-side apply, which creates the object if it does not exist.
 pub async fn apply(call: &Call, config: &Value, options: &WriteOptions) -> Result<Written> {
     let root = call.kind.root().ok_or_else(Status::no_such_path)?;
     let who = manager(call, options);

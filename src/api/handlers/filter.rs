@@ -1,7 +1,6 @@
-//! Which objects of a collection a list, watch or deletecollection means.
+//! Selects the objects of a list, watch or deletecollection.
 //!
-//! Why labels are read without the rest: a list by label looks at every object of its range, and
-//! most of an object's bytes need not become values for that.
+//! A label selector must examine every object in the key range, so only the labels are decoded.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -25,10 +24,10 @@ use crate::store::{Entry, KeyRange};
 /// Entries that are converted and matched together.
 const BATCH_OBJECTS: usize = 512;
 
-/// The range of keys to look at, and what must hold of an object.
+/// A key range with label and field selectors.
 #[derive(Clone)]
 pub struct Filter {
-    /// The keys.
+    /// The keys to scan.
     pub range: KeyRange,
     kind: Arc<Kind>,
     labels: Selector,
@@ -48,7 +47,7 @@ struct Labels<'a> {
 }
 
 impl Filter {
-    /// What `call` and its options mean.
+    /// Builds the filter from the request's path and selectors.
     pub fn new(call: &Call, options: &ListOptions) -> Result<Self> {
         let kind = call.kind.clone();
         let labels = Selector::parse(&options.label_selector).map_err(Status::bad_request)?;
@@ -73,56 +72,56 @@ impl Filter {
         Ok(Self { range, kind, labels, fields })
     }
 
-    /// Whether every object of the range is meant.
+    /// Returns whether every object in the range matches.
     pub fn is_everything(&self) -> bool {
         self.labels.is_everything() && self.fields.is_empty()
     }
 
-    /// How many entries to give to [`Filter::pick`] at once, if `wanted` more objects are needed.
+    /// Returns the batch size for [`Filter::select`] when `wanted` more objects are needed.
     pub fn batch(&self, wanted: usize) -> usize {
         // Each batch of custom objects may cost a call of a webhook.
         let is_sparse = self.kind.custom().is_some() && !self.is_everything();
         if is_sparse { BATCH_OBJECTS } else { wanted.min(BATCH_OBJECTS) }
     }
 
-    /// For each entry its bytes in the version asked for, if it is meant.
-    pub async fn pick(&self, api: &Api, entries: &[Arc<Entry>]) -> Result<Vec<Option<Bytes>>> {
+    /// Returns each entry's bytes in the requested version, or `None` if it does not match.
+    pub async fn select(&self, api: &Api, entries: &[Arc<Entry>]) -> Result<Vec<Option<Bytes>>> {
         if let Some(version) = self.kind.custom() {
             let stored = entries.iter().map(|it| (it.value.clone(), it.mod_revision)).collect();
-            return self.pick_custom(api, version, stored).await;
+            return self.select_custom(api, version, stored).await;
         }
-        let mut picked = Vec::with_capacity(entries.len());
+        let mut matching = Vec::with_capacity(entries.len());
         for entry in entries {
             let bytes = || convert::built_in_bytes(&self.kind, &entry.value);
-            picked.push(self.matches(entry).then(bytes).transpose()?);
+            matching.push(self.matches(entry).then(bytes).transpose()?);
             if !self.is_everything() {
-                // A selector may have to read each of very many objects: others get their turn.
+                // A selector may have to decode very many objects, so yield to other tasks.
                 tokio::task::coop::consume_budget().await;
             }
         }
-        Ok(picked)
+        Ok(matching)
     }
 
-    /// The same for custom objects, which selectors see converted.
-    pub(super) async fn pick_custom(
+    /// Like [`Filter::select`] for custom objects, which are converted before they are matched.
+    pub(super) async fn select_custom(
         &self,
         api: &Api,
         version: &custom::Version,
         stored: Vec<Stored>,
     ) -> Result<Vec<Option<Bytes>>> {
-        let mut picked = Vec::with_capacity(stored.len());
+        let mut matching = Vec::with_capacity(stored.len());
         for bytes in version.read(api, stored).await? {
             let matches = match self.matches_undecoded(&bytes) {
                 Some(matches) => matches,
                 None => self.matches_value(&object_store::decode(&bytes)?),
             };
-            picked.push(matches.then_some(bytes));
+            matching.push(matches.then_some(bytes));
             tokio::task::coop::consume_budget().await;
         }
-        Ok(picked)
+        Ok(matching)
     }
 
-    /// `None` if the whole object must be decoded to tell.
+    /// Matches without fully decoding the object. Returns `None` if that is not possible.
     fn matches_undecoded(&self, bytes: &[u8]) -> Option<bool> {
         if self.is_everything() {
             return Some(true);
@@ -134,8 +133,8 @@ impl Filter {
         Some(self.labels.matches_by(|key| labels.get(key).map(Cow::as_ref)))
     }
 
-    /// Whether an entry of a built-in kind is meant. One that cannot be read is not: it would end
-    /// everybody's lists and watches.
+    /// Returns whether an entry of a built-in kind matches. An unreadable object never matches, because
+    /// it would break the lists and watches of all clients.
     pub fn matches(&self, entry: &Entry) -> bool {
         if let Some(matches) = self.matches_undecoded(&entry.value) {
             return matches;
@@ -143,12 +142,12 @@ impl Filter {
         match convert::built_in_value(&self.kind, &entry.value) {
             Ok(object) if !self.matches_value(&object) => false,
             Ok(object) if object_store::is_unreadable(&object) => {
-                left_out(entry, "it nests too deep for clients");
+                log_unreadable(entry, "it is nested too deeply for clients");
                 false
             }
             Ok(_) => true,
             Err(status) => {
-                left_out(entry, &status.message);
+                log_unreadable(entry, &status.message);
                 false
             }
         }
@@ -162,26 +161,26 @@ impl Filter {
             return true;
         }
         let special = self.kind.strategy.selectable_fields(object);
-        self.fields.iter().all(|need| {
-            let value = match need.field.as_str() {
+        self.fields.iter().all(|requirement| {
+            let value = match requirement.field.as_str() {
                 "metadata.name" => meta::name(object),
                 "metadata.namespace" => meta::namespace(object),
                 field if self.kind.custom().is_some() => {
-                    return (custom::Version::select(object, field) == need.value) != need.negated;
+                    return (custom::Version::select(object, field) == requirement.value)
+                        != requirement.negated;
                 }
                 field => special.iter().find(|(name, _)| *name == field).map_or("", |(_, v)| v),
             };
-            (value == need.value) != need.negated
+            (value == requirement.value) != requirement.negated
         })
     }
 }
 
-/// Tells of an entry that clients do not get to see.
-fn left_out(entry: &Entry, why: &str) {
-    tracing::error!(key = ?entry.key, "left out of a list or watch: {why}; delete the object");
+fn log_unreadable(entry: &Entry, reason: &str) {
+    tracing::error!(key = ?entry.key, reason, "omitted an unreadable object from a list or watch; delete it");
 }
 
-/// A request that names an object in its path means that one alone, and was authorized for it.
+/// Restricts the selector to the name in the request's path, for which it was authorized.
 fn select_name(fields: &mut Vec<FieldRequirement>, name: &str) -> Result<()> {
     const FIELD: &str = "metadata.name";
     let selects = |one: &FieldRequirement| one.field == FIELD && one.value == name && !one.negated;

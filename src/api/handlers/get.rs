@@ -6,7 +6,7 @@ use super::{convert, list};
 use crate::api::state::Call;
 use crate::object::status::{Result, Status};
 
-/// The object's bytes, at least as new as `resource_version` asks ("": the newest).
+/// Returns the object at `resource_version` or newer. "" requests the latest state.
 pub async fn get(call: &Call, resource_version: &str) -> Result<Bytes> {
     let view = list::view(call, resource_version).await?;
     let name = call.attributes.name.as_str();

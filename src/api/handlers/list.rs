@@ -1,7 +1,7 @@
-//! LIST: a page of a collection, as stored bytes.
+//! LIST: returns a page of a collection as stored bytes.
 //!
-//! Why views: each page of a list is cut from the state of one revision, so a client that pages
-//! sees one moment, for as long as history reaches.
+//! All pages of a list are read at the same revision, so a paginated list is consistent until that
+//! revision is compacted.
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -16,17 +16,17 @@ use crate::store::View;
 
 /// A page of a collection.
 pub struct Page {
-    /// The revision that the whole list shows.
+    /// The list's resourceVersion.
     pub revision: u64,
     /// "" on the last page.
     pub continue_token: String,
-    /// How many objects follow, where that is known cheaply.
+    /// The number of remaining objects. Only set for lists without selectors.
     pub remaining: Option<u64>,
-    /// The objects, in the version asked for.
+    /// The objects, in the requested version.
     pub items: Vec<Bytes>,
 }
 
-/// What a `continue` token says (upstream's form).
+/// The content of a `continue` token, in upstream's format.
 #[derive(Serialize, Deserialize)]
 struct Token {
     v: String,
@@ -58,14 +58,14 @@ pub async fn list(call: &Call, options: &ListOptions) -> Result<Page> {
     let mut last: Option<Bytes> = None;
     let mut entries = view.range(&filter.range, after.as_deref());
     loop {
-        // One more than the page holds tells whether another page follows.
+        // Read one extra object to find out whether another page follows.
         let wanted = (limit - page.items.len()).saturating_add(1);
         let batch: Vec<_> = entries.by_ref().take(filter.batch(wanted)).collect();
         if batch.is_empty() {
             return Ok(page);
         }
-        let picked = filter.pick(&call.api, &batch).await?;
-        for (entry, bytes) in batch.iter().zip(picked) {
+        let matching = filter.select(&call.api, &batch).await?;
+        for (entry, bytes) in batch.iter().zip(matching) {
             let Some(bytes) = bytes else { continue };
             if page.items.len() == limit {
                 let last = last.unwrap_or_default();
@@ -81,7 +81,7 @@ pub async fn list(call: &Call, options: &ListOptions) -> Result<Page> {
     }
 }
 
-/// A state as new as a `resourceVersion` asks.
+/// Returns a view at `resource_version` or newer: "" is linearizable, and "0" is any local state.
 pub async fn view(call: &Call, resource_version: &str) -> Result<View> {
     match resource_version {
         "" => call.api.data.fresh().await,
@@ -116,7 +116,8 @@ async fn next_view(
         let text = "specifying resource version is not allowed when using continue";
         return Err(Status::bad_request(text));
     }
-    let invalid = |why: &str| Status::bad_request(format!("continue key is not valid: {why}"));
+    let invalid =
+        |reason: &str| Status::bad_request(format!("continue key is not valid: {reason}"));
     let decoded = URL_SAFE_NO_PAD
         .decode(token_text.trim_end_matches('='))
         .map_err(|_| invalid("illegal base64 data"))?;
@@ -158,7 +159,7 @@ fn encode(token: &Token) -> String {
     URL_SAFE_NO_PAD.encode(serde_json::to_vec(token).unwrap_or_default())
 }
 
-/// Reads a `resourceVersion`.
+/// Parses a `resourceVersion`.
 pub fn revision(text: &str) -> Result<u64> {
     text.parse().map_err(|_| {
         Status::bad_request(format!(

@@ -1,7 +1,7 @@
-//! One file a verb; here: from an authorized HTTP request to its verb, and back to an answer.
+//! The generic handlers, one file per verb. This file decodes HTTP requests and calls them.
 //!
-//! Why verbs take typed options and values: components in this process call the same functions
-//! ([`super::local`]) without HTTP.
+//! The handlers take typed options and values, so that in-process clients ([`super::local`]) can call
+//! them without HTTP.
 
 pub mod admit;
 mod apply_body;
@@ -27,7 +27,7 @@ use http::{HeaderValue, StatusCode};
 
 use super::body::{self, Body, Reply};
 use super::kind::Kind;
-use super::negotiate::{self, Format, Shape, Wish};
+use super::negotiate::{self, Format, Negotiated, Shape};
 use super::query::Query;
 use super::state::Call;
 use crate::client::PatchKind;
@@ -37,7 +37,7 @@ use crate::object::status::{Result, Status};
 use crate::object::{Gvk, Value};
 use crate::stdx::limits::REQUEST_BODY_BYTES_MAX;
 
-/// What objects can be written in.
+/// The response formats of built-in kinds.
 const FORMATS: &[Format] = &[Format::Json, Format::Yaml, Format::Protobuf];
 /// Custom resources have no protobuf encoding.
 const TEXT_FORMATS: &[Format] = &[Format::Json, Format::Yaml];
@@ -46,15 +46,15 @@ const TEXT_FORMATS: &[Format] = &[Format::Json, Format::Yaml];
 pub struct Request {
     /// Method, path and headers.
     pub parts: http::request::Parts,
-    /// The body, until somebody reads it.
+    /// The body, or `None` once it has been read.
     pub body: Option<Body>,
-    /// The query.
+    /// The parsed query string.
     pub query: Query,
-    /// The path behind the subresource.
+    /// The rest of the path after the subresource.
     pub rest: String,
 }
 
-/// The verbs on an object or collection.
+/// Serves a standard verb on an object or collection.
 pub(super) async fn handle_verb(call: &Call, request: &mut Request) -> Result<Reply> {
     let verb = call.attributes.verb.as_str();
     let special = !call.attributes.subresource.is_empty();
@@ -68,29 +68,30 @@ pub(super) async fn handle_verb(call: &Call, request: &mut Request) -> Result<Re
     if !allowed || !fits {
         return Err(Status::method_not_supported(&call.kind.gvr(), verb));
     }
-    let wish = request.wish(if call.kind.custom().is_some() { TEXT_FORMATS } else { FORMATS })?;
+    let negotiated =
+        request.negotiate(if call.kind.custom().is_some() { TEXT_FORMATS } else { FORMATS })?;
     match verb {
         "get" => {
             let bytes = get::get(call, request.query.get("resourceVersion")).await?;
-            encode::object(call, &request.query, &wish, StatusCode::OK, bytes)
+            encode::object(call, &request.query, &negotiated, StatusCode::OK, bytes)
         }
         "list" => {
             let options = request.query.list()?;
             let page = list::list(call, &options).await?;
-            encode::page(call, &request.query, &wish, page)
+            encode::page(call, &request.query, &negotiated, page)
         }
-        "watch" => watch_http(call, &request.query, &wish).await,
+        "watch" => watch_http(call, &request.query, &negotiated).await,
         "create" => {
             let options = request.query.write("CreateOptions")?;
             let body = request.object(call, &options.field_validation).await?;
             let written = create::create(call, body, &options).await?;
-            encode::object(call, &request.query, &wish, StatusCode::CREATED, written.bytes)
+            encode::object(call, &request.query, &negotiated, StatusCode::CREATED, written.bytes)
         }
         "update" => {
             let options = request.query.write("UpdateOptions")?;
             let body = request.object(call, &options.field_validation).await?;
             let written = update::update(call, body, &options).await?;
-            encode::written(call, &request.query, &wish, written)
+            encode::written(call, &request.query, &negotiated, written)
         }
         "patch" => {
             let options = request.query.write("PatchOptions")?;
@@ -98,40 +99,40 @@ pub(super) async fn handle_verb(call: &Call, request: &mut Request) -> Result<Re
             let bytes = request.bytes().await?;
             let body = patch::read(call, kind, &bytes, &options)?;
             let written = patch::patch(call, kind, &body, &options).await?;
-            encode::written(call, &request.query, &wish, written)
+            encode::written(call, &request.query, &negotiated, written)
         }
         "delete" => {
             let body = request.delete_options().await?;
             let options = request.query.delete(body.as_ref())?;
             let deleted = delete::delete(call, &options).await?;
-            encode::deleted(call, &request.query, &wish, deleted)
+            encode::deleted(call, &request.query, &negotiated, deleted)
         }
         "deletecollection" => {
             let body = request.delete_options().await?;
             let options = request.query.delete(body.as_ref())?;
             let which = request.query.list()?;
             let page = deletecollection::delete(call, &options, &which).await?;
-            encode::page(call, &request.query, &wish, page)
+            encode::page(call, &request.query, &negotiated, page)
         }
         other => Err(Status::method_not_supported(&call.kind.gvr(), other)),
     }
 }
 
-async fn watch_http(call: &Call, query: &Query, wish: &Wish) -> Result<Reply> {
+async fn watch_http(call: &Call, query: &Query, negotiated: &Negotiated) -> Result<Reply> {
     let mut options = query.list()?;
     let explicit = query.has("sendInitialEvents");
     if explicit && !options.send_initial_events {
-        // Asked for by name: no present state, only what happens from now on.
+        // With an explicit `sendInitialEvents=false`, send only changes from now on.
         if matches!(options.resource_version.as_str(), "" | "0") {
             options.resource_version = call.api.data.fresh().await?.revision().to_string();
         }
     }
     let events = match watch::watch(call, &options).await {
         Ok(events) => events,
-        Err(status) if status.is_expired() => watch::refused(status),
+        Err(status) if status.is_expired() => watch::error_stream(status),
         Err(status) => return Err(status),
     };
-    encode::watch(call, query, wish, events)
+    encode::watch(call, query, negotiated, events)
 }
 
 fn patch_kind(request: &Request) -> Result<PatchKind> {
@@ -146,12 +147,12 @@ fn patch_kind(request: &Request) -> Result<PatchKind> {
 }
 
 impl Request {
-    /// What the client accepts.
-    pub fn wish(&self, formats: &[Format]) -> Result<Wish> {
+    /// Negotiates the response format among `formats`.
+    pub fn negotiate(&self, formats: &[Format]) -> Result<Negotiated> {
         negotiate::accepted(&self.parts.headers, self.query.flag("pretty"), formats)
     }
 
-    /// The whole body.
+    /// Reads the body, up to the request size limit.
     pub async fn bytes(&mut self) -> Result<bytes::Bytes> {
         match self.body.take() {
             Some(body) => body::read(body, REQUEST_BODY_BYTES_MAX).await,
@@ -159,13 +160,13 @@ impl Request {
         }
     }
 
-    /// The body as an object of the call's kind.
+    /// Decodes the body as an object of the call's kind.
     pub async fn object(&mut self, call: &Call, validation: &str) -> Result<Value> {
         let gvk = call.kind.gvk.clone();
         self.object_of(call, &gvk, validation).await
     }
 
-    /// The body as an object of `gvk`.
+    /// Decodes the body as an object of `gvk`.
     pub async fn object_of(&mut self, call: &Call, gvk: &Gvk, validation: &str) -> Result<Value> {
         let format = negotiate::content(&self.parts.headers)?;
         let bytes = self.bytes().await?;
@@ -182,7 +183,7 @@ impl Request {
         Ok(value)
     }
 
-    /// The body as `DeleteOptions`, if there is one.
+    /// Decodes the body as `DeleteOptions`. Returns `None` if it is empty.
     pub async fn delete_options(&mut self) -> Result<Option<Value>> {
         let bytes = self.bytes().await?;
         if bytes.is_empty() {
@@ -203,7 +204,7 @@ impl Request {
     }
 }
 
-/// DeleteOptions come in the version of whatever group is talked to.
+/// Decodes without checking the kind: clients send DeleteOptions in the resource's group version.
 fn without_kind(
     root: Option<Root<'_>>,
     decode: impl FnOnce(Option<Root<'_>>) -> Result<decode::Decoded>,
@@ -212,7 +213,7 @@ fn without_kind(
     decode(root).map(|decoded| decoded.value)
 }
 
-/// A body as an object of `gvk`, with warnings for its author.
+/// Decodes a body as an object of `gvk`, and returns it with the field validation warnings.
 pub fn decode_body(
     bytes: &[u8],
     format: Format,
@@ -226,11 +227,11 @@ pub fn decode_body(
         Format::Json => decode::json(bytes, root, how)?,
         Format::Yaml => decode::yaml(bytes, root, how)?,
         Format::Protobuf => {
-            let (said, value) = decode::protobuf(bytes, &|said| {
-                if said.kind.is_empty() { root } else { table.root(said) }
+            let (declared, value) = decode::protobuf(bytes, &|declared| {
+                if declared.kind.is_empty() { root } else { table.root(declared) }
             })?;
-            if !said.kind.is_empty() && said != *gvk {
-                return Err(wrong_kind(&said, gvk));
+            if !declared.kind.is_empty() && declared != *gvk {
+                return Err(wrong_kind(&declared, gvk));
             }
             decode::Decoded { value, warnings: Vec::new() }
         }
@@ -243,7 +244,7 @@ pub fn decode_body(
     Ok((value, decoded.warnings))
 }
 
-/// Checks and prunes an object that was made in this process. The error is the bare text.
+/// Checks and prunes an object that was built in this process. The error is a bare message.
 pub(crate) fn check(
     kind: &Kind,
     value: Value,
@@ -256,7 +257,7 @@ pub(crate) fn check(
     }
 }
 
-/// [`check`] without warnings, then the defaults: for what admission made of an object.
+/// Runs [`check`] without warnings and applies defaults, for objects that admission has mutated.
 pub(crate) fn conform(kind: &Kind, object: Value) -> std::result::Result<Value, String> {
     let mut object = check(kind, object, Validation::Ignore)?.value;
     if let Some(root) = schema::builtin().root(&kind.gvk) {
@@ -266,13 +267,13 @@ pub(crate) fn conform(kind: &Kind, object: Value) -> std::result::Result<Value, 
     Ok(object)
 }
 
-fn wrong_kind(said: &Gvk, expected: &Gvk) -> Status {
-    let (have, want) = (said.api_version(), expected.api_version());
+fn wrong_kind(declared: &Gvk, expected: &Gvk) -> Status {
+    let (have, want) = (declared.api_version(), expected.api_version());
     if have == want {
         return Status::bad_request(format!(
             "{} in version {:?} cannot be handled as a {}: converting ({have}.{}) to ({want}.{}): \
              unknown conversion",
-            said.kind, said.version, expected.kind, said.kind, expected.kind
+            declared.kind, declared.version, expected.kind, declared.kind, expected.kind
         ));
     }
     Status::bad_request(format!(
@@ -280,7 +281,7 @@ fn wrong_kind(said: &Gvk, expected: &Gvk) -> Status {
     ))
 }
 
-/// What `fieldValidation` asks for.
+/// Parses the `fieldValidation` parameter, which defaults to `Warn`.
 pub fn validation_of(text: &str) -> Validation {
     match text {
         "Ignore" => Validation::Ignore,
@@ -300,18 +301,28 @@ pub fn add_warnings(reply: &mut Reply, warnings: &[String]) {
     }
 }
 
-/// Whether a wish is for whole objects.
-pub fn is_whole(wish: &Wish) -> bool {
-    wish.shape == Shape::Whole
+/// Returns whether the client wants full objects rather than a Table or metadata.
+pub fn wants_full_objects(negotiated: &Negotiated) -> bool {
+    negotiated.shape == Shape::Whole
 }
 
-/// Whether nothing of this kind has an effect yet, told to who writes one.
+/// Warns the client if objects of this kind have no effect yet.
 pub fn warn_inert(call: &Call, kind: &Kind) {
-    if let Some(why) = kind.inert {
-        call.warn(format!("{}: {why}", kind.gvr().group_resource()));
+    if let Some(reason) = kind.inert {
+        call.warn(format!("{}: {reason}", kind.gvr().group_resource()));
     }
 }
 
 // Former names, kept for compatibility.
 #[doc(hidden)]
 pub use super::dispatch::handle_locally as handle;
+
+#[doc(hidden)]
+pub use self::wants_full_objects as is_whole;
+
+impl Request {
+    #[doc(hidden)]
+    pub fn wish(&self, formats: &[Format]) -> Result<Negotiated> {
+        self.negotiate(formats)
+    }
+}

@@ -1,7 +1,7 @@
-//! PATCH: JSON, merge, strategic merge, and server-side apply.
+//! PATCH: JSON patch, merge patch, strategic merge patch and server-side apply.
 //!
-//! Why as functions of the present object: the write path calls them again when another write came
-//! between.
+//! A patch is passed to the write path as a function of the current object, so that it can be reapplied
+//! after a conflict.
 
 use super::write::{self, Rules, Written};
 use super::{apply_body, check, fields, validation_of};
@@ -16,8 +16,8 @@ use crate::object::{Gvk, Value, patch};
 pub fn read(call: &Call, kind: PatchKind, bytes: &[u8], options: &WriteOptions) -> Result<Value> {
     if kind == PatchKind::Apply {
         if options.field_manager.is_empty() {
-            let why = "is required for apply patch";
-            let error = FieldError::required("fieldManager", why);
+            let reason = "is required for apply patch";
+            let error = FieldError::required("fieldManager", reason);
             return Err(Status::invalid("meta.k8s.io", "PatchOptions", "", &[error]));
         }
         return apply_body::read(call, bytes, validation_of(&options.field_validation));
@@ -33,7 +33,7 @@ pub fn read(call: &Call, kind: PatchKind, bytes: &[u8], options: &WriteOptions) 
     }
 }
 
-/// Changes the object that `call` names.
+/// Patches the object that `call` names.
 pub async fn patch(
     call: &Call,
     kind: PatchKind,
@@ -52,7 +52,7 @@ pub async fn patch(
     write::update(call, &rules, &next).await
 }
 
-/// `old` with the patch applied, checked against its type.
+/// Returns `old` with the patch applied, checked against its schema.
 pub fn changed(
     call: &Call,
     gvk: &Gvk,
@@ -89,8 +89,8 @@ fn checked(
         Some(root) => decode::value(new, root, how),
         None => check(&call.kind, new, how),
     };
-    let decoded = decoded.map_err(|why| {
-        let error = FieldError::invalid("patch", patch::go_print(body), why);
+    let decoded = decoded.map_err(|reason| {
+        let error = FieldError::invalid("patch", patch::go_print(body), reason);
         Status::invalid("", "", "", &[error])
     })?;
     decoded.warnings.into_iter().for_each(|text| call.warn(text));

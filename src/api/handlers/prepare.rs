@@ -1,8 +1,8 @@
-//! The steps that make an object ready to be stored: defaults, system fields, what a subresource
-//! may write, generation, deletion.
+//! Prepares an object for storage: defaults, system fields, subresource restrictions, generation and
+//! deletion.
 //!
-//! Why pure functions of old and new: they are the rules that clients trip over, and tests can call
-//! them without a store.
+//! Clients depend on the details of these rules, so they are functions of the old and new object that can
+//! be tested without a store.
 
 use std::collections::{HashMap, HashSet};
 
@@ -22,7 +22,7 @@ pub fn defaults(call: &Call, object: &mut Value) {
     call.kind.strategy.default(object);
 }
 
-/// [`defaults`] of a changed object. Values that did not change keep the form they are stored in.
+/// Applies [`defaults`] to an updated object. Unchanged values keep their stored form.
 pub fn defaults_of_changed(call: &Call, new: &mut Value, old: &Value) {
     let Some(root) = schema::builtin().root(&call.kind.gvk) else { return defaults(call, new) };
     // A status keeps its zero values: its writer compares it with what is stored.
@@ -88,7 +88,7 @@ pub fn wipe_system_fields(object: &mut Value) {
     }
 }
 
-/// Gives a new object its uid and birthday.
+/// Sets the UID and creation timestamp of a new object.
 pub fn system_fields(call: &Call, object: &mut Value) {
     meta::set(object, &["metadata", "uid"], ids::uid());
     let now = time::seconds(call.api.clock.now());
@@ -97,7 +97,7 @@ pub fn system_fields(call: &Call, object: &mut Value) {
 }
 
 /// Checks that name and namespace are those of the URL, and fills the namespace in.
-pub fn place(call: &Call, object: &mut Value) -> Result<()> {
+pub fn check_name_and_namespace(call: &Call, object: &mut Value) -> Result<()> {
     let (kind, at) = (&call.kind, &call.attributes);
     if meta::at(object, &["metadata"]).is_none_or(|metadata| !metadata.is_object()) {
         meta::set(object, &["metadata"], Map::new());
@@ -148,12 +148,12 @@ pub fn place(call: &Call, object: &mut Value) -> Result<()> {
     Ok(())
 }
 
-/// Puts back what this subresource may not write.
+/// Restores from `old` the fields that this request may not write.
 pub fn carry_over(call: &Call, new: &mut Value, old: &Value) {
     keep_unwritable(&call.kind, &call.attributes.subresource, new, old);
     let fields = ["uid", "creationTimestamp", "deletionTimestamp", "generation"];
     for field in fields.into_iter().chain(["deletionGracePeriodSeconds"]) {
-        put_back(new, old, &["metadata", field]);
+        restore(new, old, &["metadata", field]);
     }
     meta::remove(new, &["metadata", "selfLink"]);
 }
@@ -161,7 +161,7 @@ pub fn carry_over(call: &Call, new: &mut Value, old: &Value) {
 fn keep_unwritable(kind: &Kind, subresource: &str, new: &mut Value, old: &Value) {
     match subresource {
         "" | "scale" if kind.has_status() && kind.strategy.splits_status() => {
-            put_back(new, old, &["status"]);
+            restore(new, old, &["status"]);
         }
         "status" => {
             let written = [new.get("status").cloned(), new.get("metadata").cloned()];
@@ -170,7 +170,7 @@ fn keep_unwritable(kind: &Kind, subresource: &str, new: &mut Value, old: &Value)
             replace(new, "status", status);
             replace(new, "metadata", metadata);
             for field in metadata_closed_to_status(kind) {
-                put_back(new, old, &["metadata", field]);
+                restore(new, old, &["metadata", field]);
             }
         }
         "finalize" => {
@@ -226,22 +226,22 @@ fn metadata_closed_to_status(kind: &Kind) -> &'static [&'static str] {
     }
 }
 
-/// Of a resize only the containers' resources and resize policies are taken.
+/// Reduces `new` to `old` plus the changed container resources and resize policies.
 fn resize(new: &mut Value, old: &Value) {
     let wanted = std::mem::replace(new, old.clone());
     for list in ["containers", "initContainers"] {
         let by_name = |container: &Value| meta::text(container, &["name"]).to_owned();
-        let asked = meta::at(&wanted, &["spec", list]).and_then(Value::as_array);
-        let asked: HashMap<_, _> =
-            asked.into_iter().flatten().map(|one| (by_name(one), one)).collect();
+        let requested = meta::at(&wanted, &["spec", list]).and_then(Value::as_array);
+        let requested: HashMap<_, _> =
+            requested.into_iter().flatten().map(|one| (by_name(one), one)).collect();
         let Some(have) = meta::at_mut(new, &["spec"]).and_then(|spec| spec.get_mut(list)) else {
             continue;
         };
         for container in have.as_array_mut().into_iter().flatten() {
-            let asked = asked.get(&by_name(container));
+            let requested = requested.get(&by_name(container));
             for field in ["resources", "resizePolicy"] {
-                if let Some(asked) = asked.and_then(|asked| asked.get(field)) {
-                    container[field] = asked.clone();
+                if let Some(requested) = requested.and_then(|requested| requested.get(field)) {
+                    container[field] = requested.clone();
                 }
             }
         }
@@ -256,14 +256,14 @@ fn replace(object: &mut Value, field: &str, with: Option<Value>) {
     }
 }
 
-fn put_back(new: &mut Value, old: &Value, path: &[&str]) {
+fn restore(new: &mut Value, old: &Value, path: &[&str]) {
     match meta::at(old, path) {
         Some(value) => meta::set(new, path, value.clone()),
         None => drop(meta::remove(new, path)),
     }
 }
 
-/// The strategy's part of an update, and the generation.
+/// Runs the strategy's update hook, and increments the generation if needed.
 pub fn update(call: &Call, new: &mut Value, old: &Value) {
     carry_over(call, new, old);
     let (kind, write) = (&call.kind, call.write());
@@ -285,11 +285,11 @@ fn differs(new: &Value, old: &Value) -> bool {
     new.keys().chain(old.keys()).filter(counted).any(|name| new.get(name) != old.get(name))
 }
 
-/// When only the times in managedFields differ, the old ones stay: the write changes nothing.
+/// Keeps the old managedFields if only their timestamps changed, so that the write is a no-op.
 pub fn keep_times_of_unchanged(new: &mut Value, old: &Value) {
     const PATH: [&str; 2] = ["metadata", "managedFields"];
     let (Some(after), Some(before)) = (meta::at(new, &PATH), meta::at(old, &PATH)) else { return };
-    if after == before || !same_but_times(after, before) {
+    if after == before || !equal_ignoring_times(after, before) {
         return;
     }
     let before = before.clone();
@@ -300,16 +300,16 @@ pub fn keep_times_of_unchanged(new: &mut Value, old: &Value) {
     }
 }
 
-/// The entries stand in the order of their times, so one with another time may have moved.
-fn same_but_times(a: &Value, b: &Value) -> bool {
+/// Compares regardless of order, because the entries are sorted by their timestamps.
+fn equal_ignoring_times(a: &Value, b: &Value) -> bool {
     let (Some(a), Some(b)) = (a.as_array(), b.as_array()) else { return false };
     let fields = ["manager", "operation", "apiVersion", "subresource", "fieldsType", "fieldsV1"];
     let same = |a: &Value, b: &Value| fields.iter().all(|field| a.get(field) == b.get(field));
     a.len() == b.len() && a.iter().all(|a| b.iter().any(|b| same(a, b)))
 }
 
-/// Whether this update takes the last thing away that a deleted object waited for.
-pub fn vanishes(call: &Call, new: &Value, old: &Value) -> bool {
+/// Returns whether this update removes the last finalizer of a terminating object.
+pub fn completes_deletion(call: &Call, new: &Value, old: &Value) -> bool {
     let grace = meta::at(old, &["metadata", "deletionGracePeriodSeconds"]).and_then(Value::as_i64);
     meta::is_deleting(old)
         && meta::finalizers(new).is_empty()
@@ -325,7 +325,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn only_what_counts_moves_the_generation() {
+    fn metadata_and_status_do_not_change_the_generation() {
         let old = json!({"metadata": {"a": 1}, "spec": {"x": 1}, "status": {"y": 1}});
         let mut new = old.clone();
         new["metadata"]["a"] = json!(2);
@@ -336,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn a_write_that_only_moves_times_is_none() {
+    fn changing_only_managed_fields_times_is_a_no_op() {
         let entry = |time: &str| json!([{"manager": "m", "operation": "Update", "time": time}]);
         let old = json!({"metadata": {"managedFields": entry("1")}, "spec": 1});
         let mut new = json!({"metadata": {"managedFields": entry("2")}, "spec": 1});

@@ -1,7 +1,7 @@
-//! The `scale` subresource: one number of an object, in a kind of its own.
+//! The `scale` subresource, which exposes an object's replicas as an `autoscaling/v1` Scale.
 //!
-//! Why over the object's own write path: a scale is an update of the object, with its validation,
-//! admission and conflicts.
+//! A write to it is an update of the parent object, with the same validation, admission and conflict
+//! handling.
 
 use http::StatusCode;
 use serde_json::json;
@@ -16,12 +16,12 @@ use crate::object::selector::Selector;
 use crate::object::status::{FieldError, Result, Status};
 use crate::object::{Gvk, Value, meta};
 
-/// The kind of the body.
+/// Returns the group, version and kind of Scale.
 pub fn gvk() -> Gvk {
     Gvk::new("autoscaling", "v1", "Scale")
 }
 
-/// Where desired replicas, observed replicas and the selector are.
+/// Returns the paths of the desired replicas, the observed replicas and the selector.
 fn paths(call: &Call) -> Result<[Vec<&str>; 3]> {
     match (call.kind.subresource("scale"), call.kind.custom()) {
         (Some(_), Some(version)) => Ok(version.scale_paths()),
@@ -32,7 +32,7 @@ fn paths(call: &Call) -> Result<[Vec<&str>; 3]> {
     }
 }
 
-/// The object's scale.
+/// Builds the Scale of an object.
 pub fn of(call: &Call, object: &Value) -> Result<Value> {
     let [spec, status, selector] = &paths(call)?;
     let number = |path: &[&str]| meta::at(object, path).and_then(Value::as_i64).unwrap_or(0);
@@ -56,7 +56,7 @@ pub fn of(call: &Call, object: &Value) -> Result<Value> {
     Ok(scale)
 }
 
-/// A LabelSelector or a plain map as text.
+/// Formats a LabelSelector or a label map as a selector string.
 fn selector_text(selector: &Value) -> String {
     let Some(map) = selector.as_object() else {
         return selector.as_str().unwrap_or("").to_owned();
@@ -70,7 +70,7 @@ fn selector_text(selector: &Value) -> String {
     parsed.to_string()
 }
 
-/// Writes what `next` makes of the present scale.
+/// Updates the object with the Scale that `next` computes from the current one.
 pub async fn write(
     call: &Call,
     options: &WriteOptions,
@@ -114,16 +114,16 @@ fn check(call: &Call, scale: &Value) -> Result<()> {
     }
     let replicas = meta::at(scale, &["spec", "replicas"]).and_then(Value::as_i64).unwrap_or(0);
     if replicas < 0 {
-        let why = "must be greater than or equal to 0";
-        let error = FieldError::invalid("spec.replicas", replicas, why);
+        let reason = "must be greater than or equal to 0";
+        let error = FieldError::invalid("spec.replicas", replicas, reason);
         return Err(Status::invalid("autoscaling", "Scale", wanted, &[error]));
     }
     Ok(())
 }
 
-/// GET, PUT and PATCH.
+/// Serves GET, PUT and PATCH of the subresource.
 pub async fn http(call: &Call, request: &mut Request) -> Result<Reply> {
-    let wish = request.wish(FORMATS)?;
+    let negotiated = request.negotiate(FORMATS)?;
     let scale = match call.attributes.verb.as_str() {
         "get" => {
             let bytes = get::get(call, request.query.get("resourceVersion")).await?;
@@ -141,10 +141,10 @@ pub async fn http(call: &Call, request: &mut Request) -> Result<Reply> {
             patch_scale(call, kind, &body, &options).await?
         }
     };
-    encode::value(&request.query, &wish, StatusCode::OK, &gvk(), scale)
+    encode::value(&request.query, &negotiated, StatusCode::OK, &gvk(), scale)
 }
 
-/// A patch of the scale.
+/// Applies a patch to the Scale. Server-side apply is not supported.
 pub async fn patch_scale(
     call: &Call,
     kind: PatchKind,

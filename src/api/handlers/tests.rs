@@ -1,5 +1,5 @@
-//! Verbs in states that no request leads to: an object from before there was a bound, and a master
-//! that is behind the others.
+//! Tests the handlers in states that requests alone cannot produce, such as a stored object that exceeds
+//! a limit, or a master that lags behind the leader.
 
 use std::collections::{BTreeMap, HashMap};
 use std::path::Path;
@@ -17,7 +17,7 @@ use crate::api::authz::rbac::Rbac;
 use crate::api::authz::{Authorizer, Decision};
 use crate::api::context::Attributes;
 use crate::api::local::LocalClient;
-use crate::api::object_store::Data;
+use crate::api::object_store::ObjectStore;
 use crate::api::objects::{SharedObjects, StoreObjects};
 use crate::api::state::{Api, Parts};
 use crate::api::{body, chain, resources, storage};
@@ -30,19 +30,19 @@ use crate::stdx::clock::SystemClock;
 use crate::stdx::tasks::Tasks;
 use crate::store::{Config, Keyspace, Op, Store, Transport, Txn};
 
-/// Knows nobody and lets everybody.
-struct Open;
+/// Treats every request as anonymous and authorizes it.
+struct AllowAll;
 
 #[async_trait]
-impl Authenticator for Open {
-    async fn authenticate(&self, _shown: &Credentials) -> Result<Option<User>> {
+impl Authenticator for AllowAll {
+    async fn authenticate(&self, _credentials: &Credentials) -> Result<Option<User>> {
         Ok(None)
     }
 }
 
 #[async_trait]
-impl Authorizer for Open {
-    async fn authorize(&self, _what: &Attributes) -> Decision {
+impl Authorizer for AllowAll {
+    async fn authorize(&self, _attributes: &Attributes) -> Decision {
         Decision::Allow(String::new())
     }
 }
@@ -54,15 +54,15 @@ pub(super) fn client(store: &Store, tasks: &Tasks) -> LocalClient {
 
 fn api(store: &Store, tasks: &Tasks) -> Arc<Api> {
     let objects: SharedObjects = Arc::new(StoreObjects::new(store.clone()));
-    let authorizer: Arc<dyn Authorizer> = Arc::new(Open);
+    let authorizer: Arc<dyn Authorizer> = Arc::new(AllowAll);
     let rbac = Arc::new(Rbac::load(&objects));
     let mut plugins = admission::plugins(&objects, &authorizer, &rbac);
     plugins.retain(|plugin| plugin.name() == "NamespaceLifecycle");
     Api::new(Parts {
-        data: Data::new(store.clone()),
+        data: ObjectStore::new(store.clone()),
         kinds: resources::all(),
         virtuals: Vec::new(),
-        authenticator: Arc::new(Open),
+        authenticator: Arc::new(AllowAll),
         authorizers: vec![authorizer],
         admission: plugins,
         create_only: HashMap::new(),
@@ -77,7 +77,7 @@ fn api(store: &Store, tasks: &Tasks) -> Arc<Api> {
     })
 }
 
-/// Makes the namespace that the tests' objects are in.
+/// Creates the namespace for the tests' objects.
 pub(super) async fn make_namespace(client: &LocalClient) -> Target {
     let namespaces = Gvr::new("", "v1", "namespaces");
     let object = json!({"metadata": {"name": "a"}});
@@ -87,7 +87,7 @@ pub(super) async fn make_namespace(client: &LocalClient) -> Target {
 }
 
 #[tokio::test]
-async fn an_object_that_nests_too_deep_hides_no_other_and_can_be_deleted() {
+async fn too_deeply_nested_object_is_skipped_and_can_be_deleted() {
     let dir = tempfile::tempdir().unwrap();
     let tasks = Tasks::new();
     let store = Store::open(Config::new(dir.path()), &tasks).await.unwrap();
@@ -121,23 +121,23 @@ async fn an_object_that_nests_too_deep_hides_no_other_and_can_be_deleted() {
     tasks.shutdown().await;
 }
 
-/// The ways between three masters. What is sent to the one that is held back waits.
+/// An in-memory network of three masters, which can delay the messages to one of them.
 #[derive(Default)]
-struct Ways {
+struct Network {
     masters: Mutex<BTreeMap<u64, Store>>,
     held: Mutex<Option<(u64, Vec<(u64, Vec<u8>)>)>>,
 }
 
-/// The way out of one of them.
-struct Way {
+/// One master's connection to the network.
+struct Link {
     id: u64,
-    ways: Arc<Ways>,
+    network: Arc<Network>,
 }
 
-impl Transport for Way {
+impl Transport for Link {
     fn send(&self, to: u64, message: Vec<u8>) -> bool {
-        let target = self.ways.masters.lock().get(&to).cloned();
-        let mut held = self.ways.held.lock();
+        let target = self.network.masters.lock().get(&to).cloned();
+        let mut held = self.network.held.lock();
         if let Some((id, waiting)) = &mut *held
             && *id == to
         {
@@ -148,12 +148,12 @@ impl Transport for Way {
     }
 }
 
-impl Ways {
+impl Network {
     fn hold(&self, id: u64) {
         *self.held.lock() = Some((id, Vec::new()));
     }
 
-    /// Delivers what has waited, in its order.
+    /// Delivers the delayed messages in order.
     async fn release(&self) {
         let mut held = self.held.lock();
         let Some((id, waiting)) = held.take() else { return };
@@ -168,7 +168,7 @@ impl Ways {
             node_id: id,
             cluster_id: "three".to_owned(),
             voters: vec![1, 2, 3],
-            transport: Some(Arc::new(Way { id, ways: self.clone() })),
+            transport: Some(Arc::new(Link { id, network: self.clone() })),
             ballast_bytes: 0,
             tick: Duration::from_millis(50),
             ..Config::new(dir.join(id.to_string()))
@@ -178,15 +178,15 @@ impl Ways {
     }
 }
 
-/// Three masters, one of which can be held back.
+/// Three masters, one of which can be made to lag.
 struct Masters {
-    ways: Arc<Ways>,
-    /// A client of the one that leads.
-    ahead: LocalClient,
-    /// A client of the one that can be held back.
-    behind: LocalClient,
-    late: u64,
-    /// The namespace that is there.
+    network: Arc<Network>,
+    /// A client of the leader.
+    leader: LocalClient,
+    /// A client of the follower that can lag.
+    lagging: LocalClient,
+    lagging_id: u64,
+    /// An existing namespace.
     namespace: Target,
     tasks: [Tasks; 3],
     _dir: tempfile::TempDir,
@@ -195,99 +195,100 @@ struct Masters {
 impl Masters {
     async fn start() -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let ways = Arc::new(Ways::default());
+        let network = Arc::new(Network::default());
         let tasks = [Tasks::new(), Tasks::new(), Tasks::new()];
         for (id, tasks) in (1..).zip(&tasks) {
-            ways.open(dir.path(), id, tasks).await;
+            network.open(dir.path(), id, tasks).await;
         }
-        let masters = ways.masters.lock().clone();
+        let masters = network.masters.lock().clone();
         let mut leadership = masters[&1].leadership();
         let known = leadership.wait_for(|known| known.leader_id.is_some()).await.unwrap().leader_id;
-        let late = if known == Some(1) { 2 } else { 1 };
-        let ahead = client(&masters[&known.unwrap()], &tasks[0]);
-        let behind = client(&masters[&late], &tasks[0]);
-        let namespace = make_namespace(&ahead).await;
-        behind.get(&namespace).await.unwrap();
-        Self { ways, ahead, behind, late, namespace, tasks, _dir: dir }
+        let lagging_id = if known == Some(1) { 2 } else { 1 };
+        let leader = client(&masters[&known.unwrap()], &tasks[0]);
+        let lagging = client(&masters[&lagging_id], &tasks[0]);
+        let namespace = make_namespace(&leader).await;
+        lagging.get(&namespace).await.unwrap();
+        Self { network, leader, lagging, lagging_id, namespace, tasks, _dir: dir }
     }
 
     async fn stop(self) {
         futures::future::join_all(self.tasks.iter().map(Tasks::shutdown)).await;
-        self.ways.masters.lock().clear();
+        self.network.masters.lock().clear();
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_master_that_is_behind_neither_skips_a_write_nor_refuses_it_for_that() {
+async fn lagging_master_neither_skips_nor_rejects_a_write() {
     let masters = Masters::start().await;
-    let Masters { ways, ahead, behind, .. } = &masters;
-    let late = masters.late;
+    let Masters { network, leader, lagging, .. } = &masters;
+    let lagging_id = masters.lagging_id;
     let map = Target::object(&Gvr::new("", "v1", "configmaps"), "a", "m");
     let object = |text: &str| json!({"metadata": {"name": "m"}, "data": {"a": text}});
     let options = WriteOptions::default();
-    ahead.create(&map, object("1"), &options).await.unwrap();
-    behind.get(&map).await.unwrap();
+    leader.create(&map, object("1"), &options).await.unwrap();
+    lagging.get(&map).await.unwrap();
 
-    // For the one that is behind, this changes nothing.
-    ways.hold(late);
-    ahead.update(&map, object("2"), &options).await.unwrap();
-    let (same, ()) = tokio::join!(behind.update(&map, object("1"), &options), ways.release());
+    // On the lagging master, this update looks like a no-op.
+    network.hold(lagging_id);
+    leader.update(&map, object("2"), &options).await.unwrap();
+    let (same, ()) = tokio::join!(lagging.update(&map, object("1"), &options), network.release());
     same.unwrap();
-    assert_eq!(ahead.get(&map).await.unwrap()["data"]["a"], "1");
+    assert_eq!(leader.get(&map).await.unwrap()["data"]["a"], "1");
 
-    // And this cannot be.
-    ways.hold(late);
-    ahead.update(&map, object("3"), &options).await.unwrap();
+    // On the lagging master, the test in this patch fails.
+    network.hold(lagging_id);
+    leader.update(&map, object("3"), &options).await.unwrap();
     let patch = json!([{"op": "test", "path": "/data/a", "value": "3"},
         {"op": "replace", "path": "/data/a", "value": "4"}]);
-    let patched = behind.patch(&map, PatchKind::Json, patch, &options);
-    let (patched, ()) = tokio::join!(patched, ways.release());
+    let patched = lagging.patch(&map, PatchKind::Json, patch, &options);
+    let (patched, ()) = tokio::join!(patched, network.release());
     assert_eq!(patched.unwrap()["data"]["a"], "4");
     masters.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_master_that_is_behind_puts_nothing_into_a_namespace_that_has_ended() {
+async fn lagging_master_creates_nothing_in_a_deleted_namespace() {
     let masters = Masters::start().await;
-    let Masters { ways, ahead, behind, namespace, .. } = &masters;
+    let Masters { network, leader, lagging, namespace, .. } = &masters;
     let options = WriteOptions::default();
     let map = |name: &str| Target::object(&Gvr::new("", "v1", "configmaps"), "a", name);
     let object = |name: &str| json!({"metadata": {"name": name}});
 
-    // One that has only changed is as good as before.
-    ways.hold(masters.late);
+    // An update of the namespace does not prevent the create.
+    network.hold(masters.lagging_id);
     let label = json!({"metadata": {"labels": {"is": "new"}}});
-    ahead.patch(namespace, PatchKind::Merge, label, &options).await.unwrap();
+    leader.patch(namespace, PatchKind::Merge, label, &options).await.unwrap();
     let (first, second) = (map("first"), map("second"));
-    let (made, ()) = tokio::join!(behind.create(&first, object("first"), &options), ways.release());
-    made.unwrap();
+    let (created, ()) =
+        tokio::join!(lagging.create(&first, object("first"), &options), network.release());
+    created.unwrap();
 
-    ways.hold(masters.late);
-    ahead.delete(&first, &DeleteOptions::default()).await.unwrap();
-    let mut ending = ahead.delete(namespace, &DeleteOptions::default()).await.unwrap();
-    ending["spec"]["finalizers"] = json!([]);
-    ahead.update(&namespace.clone().sub("finalize"), ending, &options).await.unwrap();
-    let (made, ()) =
-        tokio::join!(behind.create(&second, object("second"), &options), ways.release());
-    assert_eq!(made.unwrap_err().message, "namespaces \"a\" not found");
-    assert!(ahead.get(&second).await.unwrap_err().is_not_found());
+    network.hold(masters.lagging_id);
+    leader.delete(&first, &DeleteOptions::default()).await.unwrap();
+    let mut terminating = leader.delete(namespace, &DeleteOptions::default()).await.unwrap();
+    terminating["spec"]["finalizers"] = json!([]);
+    leader.update(&namespace.clone().sub("finalize"), terminating, &options).await.unwrap();
+    let (created, ()) =
+        tokio::join!(lagging.create(&second, object("second"), &options), network.release());
+    assert_eq!(created.unwrap_err().message, "namespaces \"a\" not found");
+    assert!(leader.get(&second).await.unwrap_err().is_not_found());
     masters.stop().await;
 }
 
 #[tokio::test]
-async fn a_master_that_starts_lets_a_request_wait_a_moment_before_it_refuses() {
+async fn starting_master_delays_a_request_before_returning_503() {
     let (dir, tasks) = (tempfile::tempdir().unwrap(), Tasks::new());
     let store = Store::open(Config::new(dir.path()), &tasks).await.unwrap();
     let api = api(&store, &tasks);
     let peer = Arc::new(chain::Peer { address: None, certificates: Vec::new() });
-    let ask = async || {
+    let send = async || {
         let request = http::Request::get("/api/v1/pods").body(body::full("")).unwrap();
         chain::handle(api.clone(), peer.clone(), request).await.status()
     };
-    let usual = ask().await;
+    let usual = send().await;
     api.hold();
-    assert_eq!(ask().await, 503);
-    let mut waiting = Box::pin(ask());
+    assert_eq!(send().await, 503);
+    let mut waiting = Box::pin(send());
     assert!(futures::poll!(&mut waiting).is_pending());
     api.release();
     assert_eq!(waiting.await, usual);
@@ -295,10 +296,10 @@ async fn a_master_that_starts_lets_a_request_wait_a_moment_before_it_refuses() {
 }
 
 #[tokio::test]
-async fn a_renewal_shares_the_sync_of_another_write_and_an_event_waits_for_none() {
+async fn lease_renewal_shares_an_fsync_and_events_are_not_delayed() {
     let dir = tempfile::tempdir().unwrap();
     let tasks = Tasks::new();
-    // No tick ends the wait.
+    // A long tick, so that no tick flushes the delayed write.
     let config = Config { tick: Duration::from_secs(3_600), ..Config::new(dir.path()) };
     let store = Store::open(config, &tasks).await.unwrap();
     let client = client(&store, &tasks);
@@ -324,7 +325,7 @@ async fn a_renewal_shares_the_sync_of_another_write_and_an_event_waits_for_none(
 }
 
 #[tokio::test]
-async fn what_a_typed_client_read_and_sends_back_changes_no_template() {
+async fn round_trip_through_a_typed_client_keeps_the_template() {
     let dir = tempfile::tempdir().unwrap();
     let tasks = Tasks::new();
     let store = Store::open(Config::new(dir.path()), &tasks).await.unwrap();
@@ -336,20 +337,20 @@ async fn what_a_typed_client_read_and_sends_back_changes_no_template() {
         "template": {"metadata": {"labels": labels}, "spec": {"hostNetwork": false,
             "containers": [{"name": "c", "image": "i"}]}}}});
     let options = WriteOptions::default();
-    let made = client.create(&web, object, &options).await.unwrap();
-    let mut back = made.clone();
+    let created = client.create(&web, object, &options).await.unwrap();
+    let mut back = created.clone();
     back["spec"]["template"]["spec"].as_object_mut().unwrap().remove("hostNetwork");
     back["metadata"]["annotations"] = json!({"lock": "held"});
     let changed = client.update(&web, back, &options).await.unwrap();
-    assert_eq!(changed["spec"], made["spec"]);
+    assert_eq!(changed["spec"], created["spec"]);
     assert_eq!(changed["metadata"]["generation"], 1);
     tasks.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_master_that_is_behind_serves_an_established_definition_even_an_invalid_one() {
+async fn lagging_master_serves_an_established_crd_even_if_invalid() {
     let masters = Masters::start().await;
-    let Masters { ways, behind, late, .. } = &masters;
+    let Masters { network, lagging, lagging_id, .. } = &masters;
     let metadata = json!({"type": "object", "properties": {"labels": {"default": 5}}});
     let properties = json!({"metadata": metadata, "a": {"type": "No Such!"}, "b": {"default": 1}});
     let version = json!({"name": "v1", "served": true, "storage": true,
@@ -359,15 +360,15 @@ async fn a_master_that_is_behind_serves_an_established_definition_even_an_invali
             "names": {"plural": "things", "kind": "Thing"}},
         "status": {"conditions": [{"type": "Established", "status": "True"}]}});
     let key = storage::key("customresourcedefinitions", "apiextensions.k8s.io", "", "things.a.b");
-    let other = ways.masters.lock()[&3].clone();
-    ways.hold(*late);
+    let other = network.masters.lock()[&3].clone();
+    network.hold(*lagging_id);
     let put = Op::put(key, definition.to_string());
     other.txn(Txn::new(Keyspace::Kubernetes).then(put)).await.unwrap();
 
     let (all, options) =
         (Target::all(&Gvr::new("a.b", "v1", "things"), ""), WriteOptions::default());
-    let create = behind.create(&all, json!({"metadata": {"name": "x"}}), &options);
-    let created = tokio::join!(create, ways.release()).0.unwrap();
+    let create = lagging.create(&all, json!({"metadata": {"name": "x"}}), &options);
+    let created = tokio::join!(create, network.release()).0.unwrap();
     assert_eq!((&created["b"], &created["metadata"]["labels"]), (&json!(1), &Value::Null));
     masters.stop().await;
 }

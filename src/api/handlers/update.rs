@@ -1,4 +1,4 @@
-//! PUT: the whole object, or the part that a subresource writes.
+//! PUT of an object or of a subresource such as `status`.
 
 use super::fields;
 use super::write::{self, Rules, Written};

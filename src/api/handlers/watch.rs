@@ -1,7 +1,7 @@
-//! WATCH: the present state where it is asked for, then each change once and in order.
+//! WATCH: sends the initial state if requested, then each change exactly once and in order.
 //!
-//! Why a stream over the store's cursor: history is the only buffer; a slow client costs nothing
-//! and ends with 410 when it falls behind, and never sees a gap.
+//! A watch is a cursor into the store's history and has no buffer of its own. A slow client therefore
+//! costs no memory: it gets a 410 when it falls behind, and never misses an event.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -23,27 +23,27 @@ use crate::object::status::{Result, Status};
 use crate::stdx::limits::{WATCH_BOOKMARK_INTERVAL, WATCH_TIMEOUT_MIN};
 use crate::store::{Entry, Event, EventKind, Watcher};
 
-/// How long before its end a watch with bookmarks gets a last one.
+/// How long before its timeout a watch sends a final bookmark.
 const LAST_BOOKMARK_BEFORE_END: Duration = Duration::from_secs(2);
 
-struct Following {
+struct WatchState {
     api: Arc<Api>,
     kind: Arc<Kind>,
     filter: Filter,
     watcher: Watcher,
     ready: VecDeque<Result<WatchEvent>>,
     bookmarks: Option<Interval>,
-    /// The revision that the client knows of.
-    told: u64,
+    /// The latest revision that was processed for the client.
+    last_revision: u64,
     last_bookmark: Option<Instant>,
     end: Instant,
     stop: CancellationToken,
-    /// Of a custom resource: cancelled when its definition changes.
+    /// For a custom resource: cancelled when its definition changes.
     replaced: Option<CancellationToken>,
     ended: bool,
 }
 
-/// Follows a collection.
+/// Starts a watch on a collection.
 pub async fn watch(call: &Call, options: &ListOptions) -> Result<Watch> {
     let filter = Filter::new(call, options)?;
     let version = options.resource_version.as_str();
@@ -53,8 +53,8 @@ pub async fn watch(call: &Call, options: &ListOptions) -> Result<Watch> {
         let view = list::view(call, version).await?;
         let entries: Vec<_> = view.range(&filter.range, None).collect();
         for batch in entries.chunks(filter.batch(usize::MAX)) {
-            let picked = filter.pick(&call.api, batch).await?;
-            ready.extend(picked.into_iter().flatten().map(|bytes| Ok(WatchEvent::Added(bytes))));
+            let matching = filter.select(&call.api, batch).await?;
+            ready.extend(matching.into_iter().flatten().map(|bytes| Ok(WatchEvent::Added(bytes))));
         }
         if options.send_initial_events && options.allow_bookmarks {
             let resource_version = view.revision();
@@ -66,11 +66,11 @@ pub async fn watch(call: &Call, options: &ListOptions) -> Result<Watch> {
         list::revision(version)?
     };
     let watcher = call.api.data.watch(filter.range.clone(), after)?;
-    let life = match options.timeout_seconds {
+    let timeout = match options.timeout_seconds {
         0 => WATCH_TIMEOUT_MIN.mul_f64(1.0 + rand::rng().random_range(0.0..1.0)),
         seconds => Duration::from_secs(seconds.min(24 * 60 * 60)),
     };
-    let end = Instant::now() + life;
+    let end = Instant::now() + timeout;
     let bookmarks = options.allow_bookmarks.then(|| {
         let first = Instant::now() + WATCH_BOOKMARK_INTERVAL;
         let mut ticks = tokio::time::interval_at(first, WATCH_BOOKMARK_INTERVAL);
@@ -78,27 +78,27 @@ pub async fn watch(call: &Call, options: &ListOptions) -> Result<Watch> {
         ticks
     });
     let last_bookmark = bookmarks.as_ref().and_then(|_| end.checked_sub(LAST_BOOKMARK_BEFORE_END));
-    let following = Following {
+    let state = WatchState {
         api: call.api.clone(),
         kind: call.kind.clone(),
         filter,
         watcher,
         ready,
         bookmarks,
-        told: after,
+        last_revision: after,
         last_bookmark,
         end,
         stop: call.api.tasks.stop_token(),
         replaced: call.kind.custom().map(custom::Version::replaced),
         ended: false,
     };
-    Ok(futures::stream::unfold(following, |mut this| async move {
+    Ok(futures::stream::unfold(state, |mut this| async move {
         this.next().await.map(|event| (event, this))
     })
     .boxed())
 }
 
-impl Following {
+impl WatchState {
     async fn next(&mut self) -> Option<Result<WatchEvent>> {
         loop {
             if let Some(event) = self.ready.pop_front() {
@@ -133,7 +133,7 @@ impl Following {
                 () = tokio::time::sleep_until(self.end) => self.ended = true,
                 () = replaced => Box::pin(self.finish()).await,
                 events = self.watcher.next() => match events {
-                    Some(Ok(events)) => self.take(events).await,
+                    Some(Ok(events)) => self.enqueue(events).await,
                     Some(Err(error)) => {
                         self.ready.push_back(Err(crate::api::object_store::failure(error)));
                     }
@@ -150,31 +150,36 @@ impl Following {
 
     fn bookmark(&mut self) {
         let resource_version = self.watcher.progress();
-        if resource_version > self.told {
-            self.told = resource_version;
+        if resource_version > self.last_revision {
+            self.last_revision = resource_version;
             let mark = WatchEvent::Bookmark { resource_version, initial_events_end: false };
             self.ready.push_back(Ok(mark));
         }
     }
 
-    /// Ends after what has happened so far, such as the deletions before a definition was removed.
+    /// Ends the watch after the pending events, such as the deletions before a definition was removed.
     async fn finish(&mut self) {
         let last = self.api.data.cached().revision();
-        while !self.ended && self.told < last {
+        while !self.ended && self.last_revision < last {
             let Some(Some(Ok(events))) = self.watcher.next().now_or_never() else { break };
-            self.take(events).await;
+            self.enqueue(events).await;
         }
         self.ended = true;
     }
 
-    async fn take(&mut self, events: Vec<Event>) {
-        self.told = events.iter().map(|event| event.revision).fold(self.told, u64::max);
-        let seen = match self.kind.custom() {
-            Some(version) => Box::pin(seen_custom(&self.api, version, &self.filter, &events)).await,
-            None => events.iter().filter_map(|event| self.seen(event).transpose()).collect(),
+    async fn enqueue(&mut self, events: Vec<Event>) {
+        self.last_revision =
+            events.iter().map(|event| event.revision).fold(self.last_revision, u64::max);
+        let filtered = match self.kind.custom() {
+            Some(version) => {
+                Box::pin(filter_custom_events(&self.api, version, &self.filter, &events)).await
+            }
+            None => {
+                events.iter().filter_map(|event| self.filter_event(event).transpose()).collect()
+            }
         };
-        match seen {
-            Ok(seen) => self.ready.extend(seen.into_iter().map(Ok)),
+        match filtered {
+            Ok(filtered) => self.ready.extend(filtered.into_iter().map(Ok)),
             Err(status) => {
                 self.ready.push_back(Err(status));
                 self.ended = true;
@@ -182,16 +187,16 @@ impl Following {
         }
     }
 
-    /// The event as this client sees it: an object that comes to match is added, one that ceases
-    /// to match is deleted.
-    fn seen(&self, event: &Event) -> Result<Option<WatchEvent>> {
+    /// Applies the filter to an event: an object that starts to match is ADDED, and one that stops
+    /// matching is DELETED.
+    fn filter_event(&self, event: &Event) -> Result<Option<WatchEvent>> {
         let matched =
             |entry: Option<&Arc<Entry>>| entry.is_some_and(|entry| self.filter.matches(entry));
-        let gone = |entry: &Entry| self.bytes(&entry.value_at_revision(event.revision));
+        let last_state = |entry: &Entry| self.bytes(&entry.value_at_revision(event.revision));
         if event.kind == EventKind::Delete {
             let last = &event.entry;
             return Ok(match matched(Some(last)) {
-                true => Some(WatchEvent::Deleted(gone(last)?)),
+                true => Some(WatchEvent::Deleted(last_state(last)?)),
                 false => None,
             });
         }
@@ -199,7 +204,7 @@ impl Following {
         Ok(match (before, after, &event.prev) {
             (false, true, _) => Some(WatchEvent::Added(self.bytes(&event.entry.value)?)),
             (true, true, _) => Some(WatchEvent::Modified(self.bytes(&event.entry.value)?)),
-            (true, false, Some(prev)) => Some(WatchEvent::Deleted(gone(prev)?)),
+            (true, false, Some(prev)) => Some(WatchEvent::Deleted(last_state(prev)?)),
             _ => None,
         })
     }
@@ -209,8 +214,8 @@ impl Following {
     }
 }
 
-/// [`Following::seen`] for custom objects, which are converted together.
-async fn seen_custom(
+/// Like [`WatchState::filter_event`] for custom objects, which are converted in one batch.
+async fn filter_custom_events(
     api: &Api,
     version: &custom::Version,
     filter: &Filter,
@@ -227,9 +232,9 @@ async fn seen_custom(
             stored.push((bytes, entry.mod_revision));
         }
     }
-    let mut picked = filter.pick_custom(api, version, stored).await?.into_iter();
-    let mut next = || picked.next().flatten();
-    let seen = events.iter().filter_map(|event| match (event.kind, &event.prev) {
+    let mut matching = filter.select_custom(api, version, stored).await?.into_iter();
+    let mut next = || matching.next().flatten();
+    let filtered = events.iter().filter_map(|event| match (event.kind, &event.prev) {
         (EventKind::Delete, _) => next().map(WatchEvent::Deleted),
         (EventKind::Put, None) => next().map(WatchEvent::Added),
         (EventKind::Put, Some(_)) if filter.is_everything() => next().map(WatchEvent::Modified),
@@ -239,10 +244,14 @@ async fn seen_custom(
             (Some(old), None) => Some(WatchEvent::Deleted(old)),
         },
     });
-    Ok(seen.collect())
+    Ok(filtered.collect())
 }
 
-/// A watch that only says why it is over (a revision that is too old is told inside the stream).
-pub fn refused(status: Status) -> Watch {
+/// Returns a watch with a single error event. An expired revision is reported inside the stream.
+pub fn error_stream(status: Status) -> Watch {
     futures::stream::once(async move { Err(status) }).boxed()
 }
+
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use self::error_stream as refused;

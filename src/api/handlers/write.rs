@@ -1,9 +1,8 @@
-//! The one write path: default, mutate, prepare, allocate, validate, one transaction on the
-//! expected revision, the applied bytes back.
+//! The write path: default, mutate, prepare, allocate, validate, then commit one transaction on the
+//! expected revision and return the stored bytes.
 //!
-//! Why one: create, PUT, the four patches, apply and every subresource that writes an object end
-//! here, so a rule holds for all of them or for none (upstream's `registry.Store` with
-//! `rest.BeforeCreate` and `BeforeUpdate`).
+//! Create, update, all patch types and every subresource that writes an object use it, so the same rules
+//! apply to all of them (upstream's `registry.Store` with `rest.BeforeCreate` and `BeforeUpdate`).
 
 use std::sync::Arc;
 
@@ -13,7 +12,7 @@ use super::admit::Admission;
 use super::{convert, prepare, warn_inert};
 use crate::api::admission::Operation;
 use crate::api::metadata;
-use crate::api::object_store::{self, Change, Moment, Outcome};
+use crate::api::object_store::{self, Change, Outcome, StoreView};
 use crate::api::quota;
 use crate::api::state::Call;
 use crate::api::storage::{self, Companion, CompanionChange, Lookup};
@@ -26,19 +25,19 @@ use crate::store::Entry;
 
 /// Names that are tried for one `generateName` (upstream's `maxNameGenerationCreateAttempts`).
 const GENERATED_NAMES_MAX: usize = 8;
-/// Longest generated name (upstream's `maxNameLength`); the given start is cut for it.
+/// The maximum length of a generated name (upstream's `maxNameLength`). The prefix is cut to fit.
 const GENERATED_NAME_BYTES_MAX: usize = 63;
-/// Attempts to take addresses, ports or quota that others take at the same moment; then it is a 409.
-/// Each means that another write got through, so a hundred writers at once all do.
+/// How often a create retries after losing a race for an IP, port or quota, before it returns 409. Each
+/// lost race means that another write succeeded, so 100 concurrent writers all succeed.
 const ALLOCATIONS_MAX: usize = 100;
 
-/// What a write left behind.
+/// The result of a write.
 pub struct Written {
     /// The object, its `resourceVersion` included.
     pub value: Value,
-    /// The very bytes that are stored.
+    /// The object as JSON, in the requested version.
     pub bytes: Bytes,
-    /// It is new.
+    /// Whether the write created the object.
     pub created: bool,
 }
 
@@ -49,10 +48,10 @@ impl Written {
     }
 }
 
-/// Who writes, for managedFields.
+/// Records the writer in managedFields, given the old and the new object.
 pub type Track<'a> = &'a (dyn Fn(Option<&Value>, Value) -> Result<Value> + Send + Sync);
 
-/// Stores a new object. `track` enters the writer into managedFields.
+/// Stores a new object. `track` records the writer in managedFields.
 pub async fn create(
     call: &Call,
     body: &Value,
@@ -66,15 +65,15 @@ pub async fn create(
     let start = meta::text(body, &["metadata", "generateName"]);
     let generated = meta::name(body).is_empty() && !start.is_empty();
     let mut attempts = if generated { GENERATED_NAMES_MAX } else { 1 };
-    let mut seen = Some(call.api.data.cached().revision());
+    let mut checked_revision = Some(call.api.data.cached().revision());
     loop {
         let mut object = body.clone();
         if generated {
-            let room = GENERATED_NAME_BYTES_MAX - ids::SUFFIX_LENGTH;
-            let cut = start.char_indices().map(|(at, _)| at).find(|at| *at > room);
+            let prefix_max = GENERATED_NAME_BYTES_MAX - ids::SUFFIX_LENGTH;
+            let cut = start.char_indices().map(|(at, _)| at).find(|at| *at > prefix_max);
             let name = format!(
                 "{}{}",
-                &start[..cut.unwrap_or(start.len()).min(room)],
+                &start[..cut.unwrap_or(start.len()).min(prefix_max)],
                 ids::suffix(ids::SUFFIX_LENGTH)
             );
             meta::set(&mut object, &["metadata", "name"], name);
@@ -82,9 +81,9 @@ pub async fn create(
         attempts -= 1;
         match create_once(call, object, options, track).await {
             Err(status) if status.is_already_exists() && attempts > 0 => {}
-            // The namespace may have been made a moment ago, through another master.
-            Err(status) if matches!(status.code, 403 | 404) => match seen.take() {
-                Some(revision) if call.api.data.has_moved_on(revision).await => attempts += 1,
+            // The namespace may have just been created through another master.
+            Err(status) if matches!(status.code, 403 | 404) => match checked_revision.take() {
+                Some(revision) if call.api.data.catch_up_past(revision).await => attempts += 1,
                 _ => return Err(status),
             },
             other => return other,
@@ -125,16 +124,16 @@ async fn create_once(
         let mut attempt = object.clone();
         let view = call.api.data.cached();
         let write = call.write();
-        let moment = Moment(view.clone());
-        let mut companions = kind.strategy.companions(&write, Some(&mut attempt), None, &moment)?;
-        companions.extend(same_namespace(call, &moment));
+        let view = StoreView(view);
+        let mut companions = kind.strategy.companions(&write, Some(&mut attempt), None, &view)?;
+        companions.extend(namespace_precondition(call, &view));
         let mut errors = metadata::validate_create(kind, &attempt);
         errors.extend(kind.strategy.validate_create(&write, &attempt));
-        refuse(call, &name, &errors)?;
+        reject_invalid(call, &name, &errors)?;
         let attempt = admission.validate(attempt).await?;
-        companions.extend(quotas(call, &key, Some(&attempt), None).companions(&moment)?);
+        companions.extend(quotas(call, &key, Some(&attempt), None).companions(&view)?);
         if options.dry_run {
-            return match view.get(&key) {
+            return match view.0.get(&key) {
                 Some(entry) => Err(exists(call, &name, &entry)),
                 None => Ok(Written::unstored(convert::dry_run(call, attempt).await?, true)),
             };
@@ -159,21 +158,22 @@ async fn create_once(
             Outcome::Conflict(None) | Outcome::Taken | Outcome::Removed(_) => {}
         }
     }
-    let why = "what it needs was taken by other requests meanwhile; please try again";
-    Err(Status::conflict(&kind.gvr(), &name, why))
+    let reason = "concurrent requests took the IPs, ports or quota it needs; please try again";
+    Err(Status::conflict(&kind.gvr(), &name, reason))
 }
 
-/// The Namespace of a new object, which must stay as it is until the object is stored. Plug-ins
-/// judge it after `moment`, and it may have ended since, or where this member does not see it yet.
-fn same_namespace(call: &Call, moment: &Moment) -> Option<Companion> {
+/// Returns the precondition that the new object's Namespace is unchanged since `snapshot`. Admission
+/// checks it later, but it may have been deleted since, or in a write that this master has not applied
+/// yet.
+fn namespace_precondition(call: &Call, snapshot: &StoreView) -> Option<Companion> {
     call.kind.namespaced.then(|| {
         let key = storage::key("namespaces", "", "", &call.attributes.namespace);
-        let expected = moment.get(&key).map_or(0, |(_, revision)| revision);
+        let expected = snapshot.get(&key).map_or(0, |(_, revision)| revision);
         Companion { key, expected, change: CompanionChange::Keep }
     })
 }
 
-/// The write as the namespace's quotas see it.
+/// Describes the write for quota accounting.
 fn quotas<'a>(
     call: &'a Call,
     key: &'a Bytes,
@@ -201,7 +201,7 @@ fn dedup_owners(call: &Call, object: &mut Value, when: &str) {
     }
 }
 
-/// The warning about owners that were named twice.
+/// Returns upstream's warning about duplicate owner references.
 pub fn repeated_owners(uids: &[String], when: &str) -> String {
     let uids = uids.join(", ");
     match when {
@@ -218,8 +218,8 @@ pub fn repeated_owners(uids: &[String], when: &str) -> String {
     }
 }
 
-/// 422, if there is anything to say.
-pub fn refuse(call: &Call, name: &str, errors: &[FieldError]) -> Result<()> {
+/// Returns a 422 unless `errors` is empty.
+pub fn reject_invalid(call: &Call, name: &str, errors: &[FieldError]) -> Result<()> {
     let gvk = &call.kind.gvk;
     match errors {
         [] => Ok(()),
@@ -228,25 +228,25 @@ pub fn refuse(call: &Call, name: &str, errors: &[FieldError]) -> Result<()> {
 }
 
 fn expiry(call: &Call, object: &Value) -> Option<u64> {
-    let life = call.kind.strategy.time_to_live(object)?;
+    let ttl = call.kind.strategy.time_to_live(object)?;
     let now = call.api.clock.now().as_millisecond();
-    Some(u64::try_from(now).unwrap_or(0) + life.as_millis() as u64)
+    Some(u64::try_from(now).unwrap_or(0) + ttl.as_millis() as u64)
 }
 
-/// How an update goes about.
+/// The parameters of an update.
 pub struct Rules<'a> {
-    /// A missing object is created from what `next` makes of nothing.
+    /// Whether a missing object is created from the result of `next(None)`.
     pub create: bool,
-    /// Who writes, for managedFields.
+    /// Records the writer in managedFields.
     pub track: Track<'a>,
-    /// Written as it is, whatever `metadata.resourceVersion` says (internal steps).
+    /// The request's options, such as dry run and the field manager.
     pub options: &'a WriteOptions,
 }
 
-/// Makes the new object from the present one (`None`: there is none).
+/// Computes the new object from the current one, which is `None` if it does not exist.
 pub type Next<'a> = &'a (dyn Fn(Option<&Value>) -> Result<Value> + Send + Sync);
 
-/// Changes the object that `call` names, again and again until no other write comes between.
+/// Updates the object that `call` names, and retries after a conflicting write.
 pub async fn update(call: &Call, rules: &Rules<'_>, next: Next<'_>) -> Result<Written> {
     let name = call.attributes.name.as_str();
     let key = call.key(name);
@@ -258,7 +258,7 @@ pub async fn update(call: &Call, rules: &Rules<'_>, next: Next<'_>) -> Result<Wr
         entry = call.api.data.fresh().await?.get(&key);
     }
     for _ in 0..PATCH_ATTEMPTS_MAX {
-        let Some(present) = entry else {
+        let Some(current) = entry else {
             if !rules.create {
                 return Err(Status::not_found(&call.kind.gvr(), name));
             }
@@ -270,23 +270,25 @@ pub async fn update(call: &Call, rules: &Rules<'_>, next: Next<'_>) -> Result<Wr
                 other => return other,
             }
         };
-        let step = match judge(call, rules, next, &key, &present).await {
-            Ok(Verdict::Store(new, old, companions)) => {
-                store(call, &key, &present, new, &old, companions).await?
+        let step = match plan_update(call, rules, next, &key, &current).await {
+            Ok(UpdatePlan::Store(new, old, companions)) => {
+                store(call, &key, &current, new, &old, companions).await?
             }
-            Ok(Verdict::Vanish(new, old)) => vanish(call, &key, &present, new, &old).await?,
-            Ok(Verdict::Nothing(written)) => Step::Unwritten(Ok(written)),
-            Err(status) => Step::Unwritten(Err(status)),
+            Ok(UpdatePlan::Remove(new, old)) => {
+                remove_finalized(call, &key, &current, new, &old).await?
+            }
+            Ok(UpdatePlan::NoWrite(written)) => Attempt::NotCommitted(Ok(written)),
+            Err(status) => Attempt::NotCommitted(Err(status)),
         };
         match step {
-            Step::Done(written) => return Ok(written),
-            Step::Again(now) => entry = now,
-            Step::Unwritten(answer) => {
-                // What is applied here may be behind what another master has acknowledged: only a
-                // fresh state may say that there is nothing to write, or why it may not be.
+            Attempt::Done(written) => return Ok(written),
+            Attempt::Conflict(now) => entry = now,
+            Attempt::NotCommitted(result) => {
+                // The local state may lag behind writes that another master has acknowledged. A no-op or
+                // a rejection is only valid if a linearizable read confirms the revision.
                 let fresh = call.api.data.fresh().await?.get(&key);
-                if fresh.as_ref().is_some_and(|it| it.mod_revision == present.mod_revision) {
-                    return answer;
+                if fresh.as_ref().is_some_and(|it| it.mod_revision == current.mod_revision) {
+                    return result;
                 }
                 entry = fresh;
             }
@@ -296,19 +298,19 @@ pub async fn update(call: &Call, rules: &Rules<'_>, next: Next<'_>) -> Result<Wr
 }
 
 async fn create_absent(call: &Call, rules: &Rules<'_>, next: Next<'_>) -> Result<Written> {
-    let mut create = call.again(&call.attributes.name);
+    let mut create = call.for_name(&call.attributes.name);
     "create".clone_into(&mut create.attributes.verb);
     crate::api::authorize::authorize(&call.api, &create.attributes).await?;
     let mut body = next(None)?;
     if !meta::uid(&body).is_empty() {
-        let why = format!(
+        let reason = format!(
             "Precondition failed: UID in precondition: {}, UID in object meta: ",
             meta::uid(&body)
         );
-        return Err(Status::conflict(&call.kind.gvr(), &call.attributes.name, &why));
+        return Err(Status::conflict(&call.kind.gvr(), &call.attributes.name, &reason));
     }
     prepare::wipe_system_fields(&mut body);
-    prepare::place(call, &mut body)?;
+    prepare::check_name_and_namespace(call, &mut body)?;
     let written = Box::pin(self::create(&create, &body, rules.options, rules.track)).await;
     for text in create.warnings.into_inner() {
         call.warn(text);
@@ -316,38 +318,38 @@ async fn create_absent(call: &Call, rules: &Rules<'_>, next: Next<'_>) -> Result
     written
 }
 
-/// What an update comes to.
-enum Verdict {
-    /// The new object, the old one, and other keys that change with it.
+/// The action that an update requires.
+enum UpdatePlan {
+    /// Store the new object. Also holds the old object and the other keys to write.
     Store(Value, Arc<Value>, Vec<Companion>),
-    /// It goes: as it would be now, and as it was.
-    Vanish(Value, Arc<Value>),
-    /// Nothing changes, or it was only asked whether it may.
-    Nothing(Written),
+    /// Remove the object, whose last finalizer is gone. Holds the new and the old object.
+    Remove(Value, Arc<Value>),
+    /// Write nothing: the update is a no-op or a dry run.
+    NoWrite(Written),
 }
 
-/// How an attempt ended.
-enum Step {
+/// The result of one update attempt.
+enum Attempt {
     Done(Written),
-    /// Another write came first; what is there now.
-    Again(Option<Arc<Entry>>),
-    /// The store was not asked for anything.
-    Unwritten(Result<Written>),
+    /// Another write came first. Holds the current entry.
+    Conflict(Option<Arc<Entry>>),
+    /// The attempt ended without a transaction.
+    NotCommitted(Result<Written>),
 }
 
-/// Makes the new object of the present one and asks everybody who has a say. Writes nothing.
-async fn judge(
+/// Computes, admits and validates the new object, without writing anything.
+async fn plan_update(
     call: &Call,
     rules: &Rules<'_>,
     next: Next<'_>,
     key: &Bytes,
     entry: &Entry,
-) -> Result<Verdict> {
+) -> Result<UpdatePlan> {
     let (kind, name) = (&call.kind, call.attributes.name.as_str());
     let dry_run = rules.options.dry_run;
     let old = Arc::new(convert::value(call, entry).await?);
     let mut new = next(Some(&old))?;
-    prepare::place(call, &mut new)?;
+    prepare::check_name_and_namespace(call, &mut new)?;
     check_preconditions(call, &mut new, &old)?;
     let is_node_status = kind.gvk.group.is_empty()
         && kind.resource == "nodes"
@@ -358,7 +360,7 @@ async fn judge(
     dedup_owners(call, &mut new, "");
     let mut new = (rules.track)(Some(&old), new)?;
     if let Some(spec) = sent_spec {
-        // NodeRestriction refuses taints sent here. `prepare::update` restores the stored spec.
+        // NodeRestriction rejects taints sent here. `prepare::update` restores the stored spec.
         new["spec"] = spec;
     }
     let mut admission = Admission::new(call, Operation::Update, name, Some(old.clone()), dry_run)
@@ -368,29 +370,29 @@ async fn judge(
     prepare::defaults_of_changed(call, &mut new, &old);
     prepare::update(call, &mut new, &old);
     let write = call.write();
-    let view = Moment(call.api.data.cached());
+    let view = StoreView(call.api.data.cached());
     let mut companions = kind.strategy.companions(&write, Some(&mut new), Some(&old), &view)?;
-    refuse(call, name, &prepare::validate_update(call, &new, &old))?;
+    reject_invalid(call, name, &prepare::validate_update(call, &new, &old))?;
     for text in kind.strategy.warnings(&new, Some(&old)) {
         call.warn(text);
     }
     prepare::keep_times_of_unchanged(&mut new, &old);
     let new = admission.validate(new).await?;
-    if prepare::vanishes(call, &new, &old) {
+    if prepare::completes_deletion(call, &new, &old) {
         return Ok(match dry_run {
-            true => Verdict::Nothing(Written::unstored(new, false)),
-            false => Verdict::Vanish(new, old),
+            true => UpdatePlan::NoWrite(Written::unstored(new, false)),
+            false => UpdatePlan::Remove(new, old),
         });
     }
     companions.extend(quotas(call, key, Some(&new), Some(&old)).companions(&view)?);
     let migrates = || kind.custom().map_or(Ok(false), |version| version.needs_migration(entry));
     if new == *old && companions.is_empty() && !migrates()? {
         let bytes = convert::bytes(call, entry).await?;
-        return Ok(Verdict::Nothing(Written { value: new, bytes, created: false }));
+        return Ok(UpdatePlan::NoWrite(Written { value: new, bytes, created: false }));
     }
     Ok(match dry_run {
-        true => Verdict::Nothing(Written::unstored(convert::dry_run(call, new).await?, false)),
-        false => Verdict::Store(new, old, companions),
+        true => UpdatePlan::NoWrite(Written::unstored(convert::dry_run(call, new).await?, false)),
+        false => UpdatePlan::Store(new, old, companions),
     })
 }
 
@@ -401,7 +403,7 @@ async fn store(
     new: Value,
     old: &Value,
     mut companions: Vec<Companion>,
-) -> Result<Step> {
+) -> Result<Attempt> {
     let stored = convert::stored(call, new, &mut companions).await?;
     let change = Change {
         key,
@@ -415,10 +417,10 @@ async fn store(
     Ok(match quotas(call, key, Some(&stored), Some(old)).commit(&call.api.data, change).await? {
         Outcome::Stored(entry) => {
             let (value, bytes) = convert::written(call, stored, &entry).await?;
-            Step::Done(Written { value, bytes, created: false })
+            Attempt::Done(Written { value, bytes, created: false })
         }
-        Outcome::Conflict(now) => Step::Again(now),
-        Outcome::Taken | Outcome::Removed(_) => Step::Again(Some(entry.clone())),
+        Outcome::Conflict(now) => Attempt::Conflict(now),
+        Outcome::Taken | Outcome::Removed(_) => Attempt::Conflict(Some(entry.clone())),
     })
 }
 
@@ -426,50 +428,50 @@ fn check_preconditions(call: &Call, new: &mut Value, old: &Value) -> Result<()> 
     let (kind, name) = (&call.kind, call.attributes.name.as_str());
     let (want, have) = (meta::uid(new), meta::uid(old));
     if !want.is_empty() && want != have {
-        let why =
+        let reason =
             format!("Precondition failed: UID in precondition: {want}, UID in object meta: {have}");
-        return Err(Status::conflict(&kind.gvr(), name, &why));
+        return Err(Status::conflict(&kind.gvr(), name, &reason));
     }
     let version = meta::resource_version(new).to_owned();
-    let present = meta::resource_version(old);
+    let current = meta::resource_version(old);
     if matches!(version.as_str(), "" | "0") {
         if !kind.strategy.allows_unconditional_update() {
-            let why = "must be specified for an update";
-            let error = FieldError::invalid("metadata.resourceVersion", 0, why);
+            let reason = "must be specified for an update";
+            let error = FieldError::invalid("metadata.resourceVersion", 0, reason);
             return Err(Status::invalid(&kind.gvk.group, &kind.resource, name, &[error]));
         }
-        meta::set(new, &["metadata", "resourceVersion"], present);
+        meta::set(new, &["metadata", "resourceVersion"], current);
     } else if version.parse::<u64>().is_err() {
-        let why = format!("strconv.ParseUint: parsing {version:?}: invalid syntax");
-        let error = FieldError::invalid("metadata.resourceVersion", version, why);
+        let reason = format!("strconv.ParseUint: parsing {version:?}: invalid syntax");
+        let error = FieldError::invalid("metadata.resourceVersion", version, reason);
         return Err(Status::invalid(&kind.gvk.group, &kind.gvk.kind, name, &[error]));
-    } else if version != present {
+    } else if version != current {
         return Err(Status::stale(&kind.gvr(), name));
     }
     Ok(())
 }
 
-/// The last finalizer of an object that is being deleted is gone: so is the object.
-async fn vanish(
+/// Removes a terminating object whose last finalizer was removed.
+async fn remove_finalized(
     call: &Call,
     key: &Bytes,
     entry: &Arc<Entry>,
     mut new: Value,
     old: &Value,
-) -> Result<Step> {
+) -> Result<Attempt> {
     Ok(match remove(call, key, entry.mod_revision, old).await? {
         Outcome::Removed(revision) => {
             meta::set(&mut new, &["metadata", "resourceVersion"], revision.to_string());
-            Step::Done(Written::unstored(new, false))
+            Attempt::Done(Written::unstored(new, false))
         }
-        Outcome::Conflict(now) => Step::Again(now),
-        Outcome::Taken | Outcome::Stored(_) => Step::Again(Some(entry.clone())),
+        Outcome::Conflict(now) => Attempt::Conflict(now),
+        Outcome::Taken | Outcome::Stored(_) => Attempt::Conflict(Some(entry.clone())),
     })
 }
 
-/// Removes an object and what only it needed.
+/// Removes an object and releases its allocations and quota.
 pub async fn remove(call: &Call, key: &Bytes, expected: u64, old: &Value) -> Result<Outcome> {
-    let view = Moment(call.api.data.cached());
+    let view = StoreView(call.api.data.cached());
     let mut companions = call.kind.strategy.companions(&call.write(), None, Some(old), &view)?;
     companions.extend(quotas(call, key, None, Some(old)).companions(&view)?);
     let term = call.request.term;
@@ -478,8 +480,8 @@ pub async fn remove(call: &Call, key: &Bytes, expected: u64, old: &Value) -> Res
     quotas(call, key, None, Some(old)).commit(&call.api.data, change).await
 }
 
-/// Changes a stored object directly: for steps of the server itself (a binding, an eviction's
-/// condition), whose own rules stand in `change` and that no strategy or plug-in judges.
+/// Modifies a stored object without strategy, validation or admission. This is for the server's own
+/// changes, such as a binding or an eviction's condition, where `change` enforces the rules.
 pub async fn rewrite(
     call: &Call,
     name: &str,
@@ -490,8 +492,8 @@ pub async fn rewrite(
     let key = call.key(name);
     let mut entry = call.api.data.fresh().await?.get(&key);
     for _ in 0..PATCH_ATTEMPTS_MAX {
-        let present = entry.ok_or_else(|| Status::not_found(&kind.gvr(), name))?;
-        let old = convert::value(call, &present).await?;
+        let current = entry.ok_or_else(|| Status::not_found(&kind.gvr(), name))?;
+        let old = convert::value(call, &current).await?;
         let mut new = old.clone();
         change(&mut new)?;
         if dry_run || new == old {
@@ -501,9 +503,9 @@ pub async fn rewrite(
         let stored = convert::stored(call, new, &mut companions).await?;
         let change = Change {
             key: &key,
-            expected: present.mod_revision,
+            expected: current.mod_revision,
             value: Some(&stored),
-            expires_at_ms: present.expires_at_ms,
+            expires_at_ms: current.expires_at_ms,
             term: call.request.term,
             patient: false,
             companions,
@@ -511,8 +513,12 @@ pub async fn rewrite(
         match call.api.data.commit(change).await? {
             Outcome::Stored(entry) => return Ok(convert::written(call, stored, &entry).await?.0),
             Outcome::Conflict(now) => entry = now,
-            Outcome::Taken | Outcome::Removed(_) => entry = Some(present),
+            Outcome::Taken | Outcome::Removed(_) => entry = Some(current),
         }
     }
     Err(Status::stale(&kind.gvr(), name))
 }
+
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use self::reject_invalid as refuse;

@@ -1,8 +1,8 @@
-//! Finds the cluster's CA by its hash, in the handshake itself.
+//! Verifies a master by the hash of the cluster CA, during the TLS handshake.
 //!
-//! Why in the handshake: whoever joins knows an address and a hash. The master shows its authority
-//! behind its own certificate; the one with the right hash vouches for the rest of the chain, or
-//! the connection ends before a single byte of ours, and so no token, was sent.
+//! A joining node knows only an address and that hash. The master sends the CA certificate after its own.
+//! If no certificate with that hash has signed the master's, the handshake fails before any application
+//! data, such as the token, is sent.
 
 use std::sync::Arc;
 
@@ -17,12 +17,12 @@ use sha2::{Digest, Sha256};
 use super::tls::provider;
 use crate::stdx::ids::hex;
 
-/// The hash that a token carries: SHA-256 of the certificate's DER, in hexadecimal digits.
-pub fn pin_of(certificate: &CertificateDer<'_>) -> String {
+/// Returns the CA hash for a join token: the SHA-256 of the certificate's DER, in hex.
+pub fn ca_cert_hash(certificate: &CertificateDer<'_>) -> String {
     hex(&Sha256::digest(certificate))
 }
 
-/// Believes the authority of one hash and no other, and remembers it.
+/// A server certificate verifier that trusts only the CA with a given hash.
 #[derive(Debug)]
 pub struct PinnedAuthority {
     pin: String,
@@ -31,18 +31,18 @@ pub struct PinnedAuthority {
 }
 
 impl PinnedAuthority {
-    /// `pin` is what [`pin_of`] gives.
+    /// Trusts the CA whose [`ca_cert_hash`] is `pin`.
     pub fn new(pin: &str) -> Arc<Self> {
         let pin = pin.to_ascii_lowercase();
         Arc::new(Self { pin, found: Mutex::default(), provider: provider() })
     }
 
-    /// The authority, once a handshake has succeeded.
+    /// Returns the CA certificate, once a handshake has succeeded.
     pub fn found(&self) -> Option<CertificateDer<'static>> {
         self.found.lock().clone()
     }
 
-    /// The configuration of a client that shows nothing of itself.
+    /// Returns a TLS client configuration with this verifier and no client certificate.
     pub fn client_config(self: &Arc<Self>) -> Result<rustls::ClientConfig, Error> {
         let builder = rustls::ClientConfig::builder_with_provider(self.provider.clone());
         let builder = builder.with_safe_default_protocol_versions()?;
@@ -62,16 +62,17 @@ impl ServerCertVerifier for PinnedAuthority {
         ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let authority = intermediates.iter().find(|one| pin_of(one) == self.pin);
+        let authority = intermediates.iter().find(|one| ca_cert_hash(one) == self.pin);
         let authority = authority.ok_or(CertificateError::UnknownIssuer)?.clone().into_owned();
         let mut roots = RootCertStore::empty();
         roots.add(authority.clone())?;
-        let judge =
+        let verifier =
             WebPkiServerVerifier::builder_with_provider(roots.into(), self.provider.clone());
-        let judge = judge.build().map_err(|error| Error::General(error.to_string()))?;
-        let verdict = judge.verify_server_cert(end_entity, &[], server_name, ocsp_response, now)?;
+        let verifier = verifier.build().map_err(|error| Error::General(error.to_string()))?;
+        let verified =
+            verifier.verify_server_cert(end_entity, &[], server_name, ocsp_response, now)?;
         *self.found.lock() = Some(authority);
-        Ok(verdict)
+        Ok(verified)
     }
 
     fn verify_tls12_signature(
@@ -98,3 +99,7 @@ impl ServerCertVerifier for PinnedAuthority {
         self.provider.signature_verification_algorithms.supported_schemes()
     }
 }
+
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use self::ca_cert_hash as pin_of;

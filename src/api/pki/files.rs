@@ -1,7 +1,7 @@
-//! The files of `DATA/pki`: keys, certificates, and the errors that name them.
+//! Reads and writes the keys and certificates in `DATA/pki`.
 //!
-//! Why pairs: a certificate without its key is no use, and which of the two is written first decides
-//! what a kill between them costs.
+//! A certificate and its key are handled as a pair, because the order of the two writes determines what
+//! can be recovered after a crash.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -16,12 +16,12 @@ fn failed(path: &Path) -> impl FnOnce(std::io::Error) -> Error {
     move |source| Error::File { path, source }
 }
 
-/// Makes a directory that only its owner may enter.
+/// Creates a directory and its parents with mode 0700.
 pub fn make_dir(path: &Path) -> Result<()> {
     fs::DirBuilder::new().recursive(true).mode(0o700).create(path).map_err(failed(path))
 }
 
-/// The content of a file, `None` when there is none.
+/// Reads a file, or returns `None` if it does not exist.
 pub fn read(path: &Path) -> Result<Option<String>> {
     match fs::read_to_string(path) {
         Ok(text) => Ok(Some(text)),
@@ -46,12 +46,12 @@ impl Pair {
         Self { certificate: dir.join(format!("{stem}.crt")), key: dir.join(format!("{stem}.key")) }
     }
 
-    /// What is there of certificate and key.
+    /// Reads the certificate and the key. Either may be missing.
     pub fn read(&self) -> Result<(Option<String>, Option<String>)> {
         Ok((read(&self.certificate)?, read(&self.key)?))
     }
 
-    /// The key first: of a key alone a certificate can be made again.
+    /// Writes the key first, because a certificate can be reissued from the key alone.
     pub(super) fn write(&self, certificate: &str, key: &str) -> Result<()> {
         write(&self.key, key)?;
         write(&self.certificate, certificate)

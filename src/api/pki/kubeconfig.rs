@@ -1,4 +1,4 @@
-//! Kubeconfig files, as kubectl and our own `ctl` read them.
+//! Writes kubeconfig files for kubectl and `clusterd ctl`.
 
 use std::path::Path;
 
@@ -8,14 +8,14 @@ use base64::engine::general_purpose::STANDARD;
 use super::{Identity, Result, files};
 use crate::client::kubeconfig::MASTERS;
 
-/// What a kubeconfig with one cluster and one user says.
+/// A kubeconfig with one cluster and one user.
 #[derive(Clone, Debug)]
 pub struct Kubeconfig {
     /// The server's URL.
     pub server: String,
-    /// The URLs of all masters, for clients that can change to another.
+    /// The URLs of all masters, for clients that can fail over.
     pub masters: Vec<String>,
-    /// Its CA, in PEM.
+    /// The cluster CA, in PEM.
     pub ca_pem: String,
     /// The user's name in the file.
     pub user: String,
@@ -24,7 +24,7 @@ pub struct Kubeconfig {
 }
 
 impl Kubeconfig {
-    /// The file's text.
+    /// Renders the file as YAML.
     pub fn to_yaml(&self) -> String {
         let Self { server, user, .. } = self;
         let ca = STANDARD.encode(&self.ca_pem);
@@ -49,7 +49,7 @@ impl Kubeconfig {
     }
 }
 
-/// Writes a kubeconfig that only its owner may read; leaves a file alone that says the same.
+/// Writes a kubeconfig with mode 0600, unless the file already has this content.
 pub fn write(path: &Path, kubeconfig: &Kubeconfig) -> Result<()> {
     if let Some(parent) = path.parent().filter(|parent| !parent.as_os_str().is_empty())
         && !parent.exists()

@@ -1,4 +1,4 @@
-//! The leaf certificates as a table: whose they are, what they name, when they are renewed.
+//! The leaf certificates of a master: their subjects, SANs and renewal rules.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -17,8 +17,8 @@ use x509_parser::extensions::GeneralName;
 use super::{BACKDATE, Options, Result, member};
 
 /// How long a leaf is valid.
-pub(super) const LEAF_LIFE: Duration = Duration::from_secs(365 * 86_400);
-/// A leaf is renewed when less than its life divided by this is left.
+pub(super) const LEAF_LIFETIME: Duration = Duration::from_secs(365 * 86_400);
+/// A leaf is renewed when less than 1/N of its lifetime remains.
 const RENEW_BELOW_FRACTION: i64 = 3;
 
 /// A certificate and its key, both in PEM.
@@ -31,7 +31,7 @@ pub struct Identity {
 }
 
 impl Identity {
-    /// The same with its issuer's certificate behind its own.
+    /// Returns this identity with the issuer's certificate appended to the chain.
     pub fn with_issuer(&self, issuer_pem: &str) -> Self {
         let certificate_pem = format!("{}{issuer_pem}", self.certificate_pem);
         Self { certificate_pem, key_pem: self.key_pem.clone() }
@@ -47,24 +47,24 @@ impl std::fmt::Debug for Identity {
 /// The leaf certificates of a master.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Leaf {
-    /// What the API server shows its clients.
+    /// The API server's serving certificate.
     Server,
-    /// What the API server shows kubelets (a client certificate).
+    /// The API server's client certificate for kubelets.
     KubeletClient,
-    /// The administrator.
+    /// The administrator's client certificate.
     Admin,
-    /// This machine's kubelet, as a client: `system:node:NAME`.
+    /// The local kubelet's client certificate, for `system:node:NAME`.
     Node,
-    /// What this machine's kubelet shows those who connect to it.
+    /// The local kubelet's serving certificate.
     KubeletServer,
-    /// What the API server shows aggregated API servers.
+    /// The API server's client certificate for aggregated API servers.
     FrontProxy,
-    /// What masters show one another, on either end of a connection.
+    /// The peer certificate, used as both client and server between masters.
     Member,
 }
 
 impl Leaf {
-    /// All of them.
+    /// Every leaf certificate.
     pub const ALL: [Self; 7] = [
         Self::Server,
         Self::KubeletClient,
@@ -75,7 +75,7 @@ impl Leaf {
         Self::Member,
     ];
 
-    /// The name of its files, without the ending.
+    /// Returns the file name of the certificate and key, without the extension.
     pub const fn stem(self) -> &'static str {
         match self {
             Self::Server => "apiserver",
@@ -115,7 +115,7 @@ impl Leaf {
         }
     }
 
-    /// The names and addresses that a server's certificate covers.
+    /// Returns the subject alternative names: DNS names and IP addresses.
     fn names(self, options: &Options) -> Vec<String> {
         let mut names = vec![options.hostname.clone(), "localhost".to_owned()];
         names.extend(["127.0.0.1".to_owned(), "::1".to_owned()]);
@@ -131,7 +131,7 @@ impl Leaf {
                 names.extend(options.sans.iter().cloned());
             }
             Self::KubeletServer => names.push(options.node_name.clone()),
-            // Whatever its address is today.
+            // No IP addresses, because a master's address may change.
             Self::Member => names = vec![member::host(options.member), member::ANY.to_owned()],
             _ => names.clear(),
         }
@@ -144,7 +144,7 @@ impl Leaf {
         unique
     }
 
-    /// What to put into a new certificate.
+    /// Returns the parameters for issuing this certificate.
     pub(super) fn params(self, options: &Options, now: Timestamp) -> Result<CertificateParams> {
         let mut params = CertificateParams::default();
         for name in self.names(options) {
@@ -153,7 +153,7 @@ impl Leaf {
                 Err(_) => SanType::DnsName(name.as_str().try_into()?),
             });
         }
-        set_life(&mut params, now, LEAF_LIFE);
+        set_validity(&mut params, now, LEAF_LIFETIME);
         let (common_name, organization) = self.subject(options);
         params.distinguished_name = DistinguishedName::new();
         if !organization.is_empty() {
@@ -167,7 +167,7 @@ impl Leaf {
         Ok(params)
     }
 
-    /// Why a certificate must be made anew, if it must.
+    /// Returns the reason why the certificate must be reissued, or `None` if it is still good.
     pub(super) fn needs_renewal(
         self,
         identity: &Identity,
@@ -184,25 +184,25 @@ impl Leaf {
             return Some("it is not a certificate".to_owned());
         };
         if certificate.verify_signature(Some(issuer.public_key())).is_err() {
-            return Some("another authority signed it".to_owned());
+            return Some("it was signed by another CA".to_owned());
         }
         let key = rcgen::KeyPair::from_pem(&identity.key_pem);
         let spki = key.map(|key| rcgen::PublicKeyData::subject_public_key_info(&key));
         if spki.ok().as_deref() != Some(certificate.public_key().raw) {
-            return Some("its key is another".to_owned());
+            return Some("it does not match its private key".to_owned());
         }
         let validity = certificate.validity();
         let (start, end) = (validity.not_before.timestamp(), validity.not_after.timestamp());
         if end - now.as_second() < (end - start) / RENEW_BELOW_FRACTION {
-            return Some("it ends soon".to_owned());
+            return Some("it expires soon".to_owned());
         }
         let (common_name, _) = self.subject(options);
         if super::common_name(certificate.subject()) != Some(common_name.as_str()) {
-            return Some(format!("it is not {common_name}'s"));
+            return Some(format!("its common name is not {common_name}"));
         }
         let covered = names_of(&certificate);
         let missing = self.names(options).into_iter().find(|name| !covered.contains(name));
-        missing.map(|name| format!("it does not name {name}"))
+        missing.map(|name| format!("its SANs do not include {name}"))
     }
 }
 
@@ -220,7 +220,7 @@ fn names_of(certificate: &X509Certificate<'_>) -> Vec<String> {
 }
 
 /// Sets how long a certificate is valid.
-pub(super) fn set_life(params: &mut CertificateParams, now: Timestamp, life: Duration) {
+pub(super) fn set_validity(params: &mut CertificateParams, now: Timestamp, life: Duration) {
     let start = now.as_second() - BACKDATE.as_secs() as i64;
     let at = |second: i64| OffsetDateTime::from_unix_timestamp(second).ok();
     if let (Some(start), Some(end)) = (at(start), at(start + life.as_secs() as i64)) {
@@ -229,7 +229,7 @@ pub(super) fn set_life(params: &mut CertificateParams, now: Timestamp, life: Dur
     }
 }
 
-/// Whether a certificate is a CA's and has this key.
+/// Checks that the certificate is a CA and matches the public key `spki`.
 pub(super) fn check_pair(
     certificate: &CertificateDer<'_>,
     spki: &[u8],

@@ -1,48 +1,48 @@
-//! What a master is called in the certificate that it shows the other masters.
+//! The names in a master's peer certificate.
 //!
-//! Why names without an address: a master that comes back somewhere else is still the same one, and
-//! whoever has taken over its address is not.
+//! They contain the member ID and no address. A master keeps its identity when its address changes, and a
+//! machine that takes over the address does not gain it.
 
 use rustls::pki_types::CertificateDer;
 
 use crate::client::User;
 
-/// The group of the masters among themselves. It has no right in the API; nobody can ask for a
-/// certificate with it.
+/// The group in peer certificates. It has no API permissions and cannot be requested through a
+/// CertificateSigningRequest.
 pub const GROUP: &str = "system:clusterd:members";
-/// What the users' names begin with.
+/// The prefix of a member's user name.
 const USER_PREFIX: &str = "system:clusterd:member:";
-/// The name that each master's certificate has, for who looks for any of them.
+/// A DNS name in every peer certificate, for connecting to a master whose ID is not known.
 pub const ANY: &str = "members.clusterd";
 
-/// A member's number as people read it.
+/// Formats a member ID as 16 hex digits.
 pub fn id_text(id: u64) -> String {
     format!("{id:016x}")
 }
 
-/// Reads that text.
+/// Parses a member ID of 16 hex digits. Zero is invalid.
 pub fn parse_id(text: &str) -> Option<u64> {
     let digits = text.len() == 16 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
     digits.then(|| u64::from_str_radix(text, 16).ok()).flatten().filter(|id| *id != 0)
 }
 
-/// The user that a member is.
+/// Returns the user name of a member.
 pub fn user(id: u64) -> String {
     format!("{USER_PREFIX}{}", id_text(id))
 }
 
-/// The name that a member's certificate has, and no other one's.
+/// Returns the DNS name that is unique to a member's certificate.
 pub fn host(id: u64) -> String {
     format!("{}.{ANY}", id_text(id))
 }
 
-/// Which member a user is, if it is one.
+/// Returns the member ID if the user is a member.
 pub fn of_user(user: &User) -> Option<u64> {
     let is_member = user.groups.iter().any(|group| group == GROUP);
     user.name.strip_prefix(USER_PREFIX).filter(|_| is_member).and_then(parse_id)
 }
 
-/// Which member a certificate is of. Its issuer is the caller's to check.
+/// Returns the member ID of a peer certificate. The caller must verify the issuer.
 pub fn of_certificate(certificate: &CertificateDer<'_>) -> Option<u64> {
     let (_, parsed) = x509_parser::parse_x509_certificate(certificate).ok()?;
     let subject = parsed.subject();
@@ -62,13 +62,13 @@ mod tests {
     use rustls::pki_types::pem::PemObject;
 
     #[test]
-    fn a_member_is_known_by_its_certificate_and_nobody_else_is_one() {
+    fn only_the_peer_certificate_identifies_a_member() {
         let (_dir, clock, pki) = temporary();
-        let judge = Certificates::new(pki.ca(), clock).unwrap();
+        let authenticator = Certificates::new(pki.ca(), clock).unwrap();
         for leaf in Leaf::ALL.into_iter().filter(|leaf| *leaf != Leaf::FrontProxy) {
             let identity = pki.identity(leaf).unwrap();
             let der = CertificateDer::from_pem_slice(identity.certificate_pem.as_bytes()).unwrap();
-            let known = judge.authenticate(std::slice::from_ref(&der)).ok().flatten();
+            let known = authenticator.authenticate(std::slice::from_ref(&der)).ok().flatten();
             let expected = (leaf == Leaf::Member).then_some(7);
             assert_eq!(known.as_ref().and_then(of_user), expected, "{leaf:?}");
             assert_eq!(of_certificate(&der), expected, "{leaf:?}");

@@ -1,10 +1,9 @@
-//! The cluster's keys and certificates: made once, kept as files, renewed while the server runs.
+//! Creates, stores and renews the cluster's keys and certificates.
 //!
-//! `DATA/pki` holds a cluster CA, a CA for front proxies, the key that signs service-account
-//! tokens, and leaf certificates from one table ([`Leaf`]). Why files and a table: an operator can
-//! read, back up or replace each with the tools at hand, under kubeadm's names; and a certificate
-//! more is a line more. A leaf is renewed when a third of its life is left (or when its names no
-//! longer cover what is configured); the acceptor takes the new one with the next handshake.
+//! `DATA/pki` holds the cluster CA, the front-proxy CA, the service account signing key, and the leaf
+//! certificates ([`Leaf`]). They are PEM files with kubeadm's names, so an operator can inspect, back up
+//! or replace them with standard tools. A leaf is renewed when a third of its lifetime remains, or when
+//! its SANs no longer cover the configuration. The next TLS handshake uses the new certificate.
 
 pub mod ca_hash;
 mod files;
@@ -33,52 +32,54 @@ pub use files::{make_dir, read as read_secret, write as write_secret};
 pub use kubeconfig::{Kubeconfig, write as write_kubeconfig};
 pub use leaf::{Identity, Leaf};
 pub use shared::Shared;
-pub use tls::{ByProtocol, Pinned, SwapCertificate, client_config, provider, server_config};
+pub use tls::{
+    ByProtocol, ClientTlsOptions, SwapCertificate, client_config, provider, server_config,
+};
 
 use crate::stdx::clock::SharedClock;
 use crate::stdx::tasks::{RESTART, Tasks};
 
 /// How long a CA is valid.
-const CA_LIFE: Duration = Duration::from_secs(10 * 365 * 86_400);
-/// How often leaves are looked at; far below a third of the shortest life.
+const CA_LIFETIME: Duration = Duration::from_secs(10 * 365 * 86_400);
+/// How often leaves are checked for renewal. Far less than a third of the shortest lifetime.
 const RENEWAL_CHECK_INTERVAL: Duration = Duration::from_secs(3600);
-/// Certificates are valid from a little before they are made, for clocks that are behind.
+/// How far `notBefore` is backdated, to tolerate clock skew.
 const BACKDATE: Duration = Duration::from_secs(5 * 60);
 
-/// What can go wrong with keys and certificates.
+/// An error in reading, writing or issuing keys and certificates.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// A file could not be read or written.
     #[error("{path}: {source}")]
     File {
-        /// Which.
+        /// The file or directory.
         path: PathBuf,
-        /// Why.
+        /// The I/O error.
         source: std::io::Error,
     },
-    /// One of a pair is there, the other is not.
+    /// A certificate exists without its key.
     #[error("{0} exists without its counterpart; restore or remove it")]
     HalfPair(PathBuf),
-    /// A file is not what its name says.
+    /// A file has invalid content.
     #[error("{path}: {why}")]
     Malformed {
-        /// Which.
+        /// The invalid file.
         path: PathBuf,
-        /// Why.
+        /// What is wrong with it.
         why: String,
     },
-    /// A certificate could not be made.
+    /// A key or certificate could not be generated.
     #[error("certificate: {0}")]
     Make(#[from] rcgen::Error),
-    /// TLS refused what we made.
+    /// rustls rejected a key or certificate.
     #[error("tls: {0}")]
     Tls(#[from] rustls::Error),
 }
 
-/// The result of work with keys and certificates.
+/// A result with a PKI [`Error`].
 pub type Result<T> = std::result::Result<T, Error>;
 
-/// What the certificates have to name.
+/// The PKI directory, and the names and addresses that the certificates must cover.
 #[derive(Clone, Debug)]
 pub struct Options {
     /// `DATA/pki`.
@@ -89,13 +90,13 @@ pub struct Options {
     pub node_name: String,
     /// The node's addresses and the one that is advertised.
     pub addresses: Vec<IpAddr>,
-    /// The first address of the service range (`default/kubernetes`).
+    /// The first address of the service CIDR, which is the ClusterIP of `default/kubernetes`.
     pub service_ip: IpAddr,
     /// The cluster's domain, as in "cluster.local".
     pub domain: String,
     /// `--tls-san`: more names or addresses.
     pub sans: Vec<String>,
-    /// This master's number among the cluster's.
+    /// This master's member ID.
     pub member: u64,
 }
 
@@ -112,8 +113,8 @@ impl Authority {
         let (certificate_pem, key_pem) = match paths.read()? {
             (Some(certificate), Some(key)) => (certificate, key),
             (Some(_), None) => return Err(Error::HalfPair(paths.certificate)),
-            // A key alone is what a kill between the two writes leaves; a certificate made of it
-            // anew vouches for the same leaves.
+            // A crash between the two writes leaves only the key. A certificate reissued from it still
+            // verifies the existing leaves.
             (None, key_pem) => {
                 let key = match key_pem {
                     Some(pem) => KeyPair::from_pem(&pem)?,
@@ -139,12 +140,12 @@ impl Authority {
         &self.certificate_pem
     }
 
-    /// The certificate.
+    /// Returns the CA certificate in DER.
     pub fn certificate(&self) -> &CertificateDer<'static> {
         &self.certificate
     }
 
-    /// A store that trusts this authority alone.
+    /// Returns a root store that trusts only this CA.
     pub fn roots(&self) -> Result<RootCertStore> {
         let mut roots = RootCertStore::empty();
         roots.add(self.certificate.clone())?;
@@ -154,7 +155,7 @@ impl Authority {
 
 fn ca_params(common_name: &str, now: jiff::Timestamp) -> CertificateParams {
     let mut params = CertificateParams::default();
-    leaf::set_life(&mut params, now, CA_LIFE);
+    leaf::set_validity(&mut params, now, CA_LIFETIME);
     params.distinguished_name = rcgen::DistinguishedName::new();
     params.distinguished_name.push(DnType::CommonName, common_name);
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -179,7 +180,7 @@ pub struct Pki {
 }
 
 impl Pki {
-    /// Reads what is in the directory and makes what is missing.
+    /// Loads the keys and certificates from the directory, and creates the missing ones.
     pub fn open(options: Options, clock: SharedClock) -> Result<Self> {
         files::make_dir(&options.dir)?;
         let now = clock.now();
@@ -216,32 +217,32 @@ impl Pki {
         self.signing_key.serialized_der()
     }
 
-    /// The public half of that key, as SubjectPublicKeyInfo.
+    /// Returns the public service account key, as SubjectPublicKeyInfo.
     pub fn signing_key_spki(&self) -> Vec<u8> {
         self.signing_key.subject_public_key_info()
     }
 
-    /// The API server's own certificate, always the current one.
+    /// Returns the API server's serving certificate, which is updated on renewal.
     pub fn serving(&self) -> Arc<SwapCertificate> {
         self.serving.clone()
     }
 
-    /// The kubelet's serving certificate, always the current one.
+    /// Returns the kubelet's serving certificate, which is updated on renewal.
     pub fn kubelet_serving(&self) -> Arc<SwapCertificate> {
         self.kubelet_serving.clone()
     }
 
-    /// What this master shows the others, always the current one.
+    /// Returns this master's peer certificate, which is updated on renewal.
     pub fn member(&self) -> Arc<SwapCertificate> {
         self.member.clone()
     }
 
-    /// What all masters of the cluster have in common.
+    /// Reads the keys and CA certificates that all masters share.
     pub fn shared(&self) -> Result<Shared> {
         Shared::read(&self.options.dir)
     }
 
-    /// The certificate and key of a leaf, both in PEM, as they stand now.
+    /// Reads a leaf's certificate and key, and issues them if either is missing.
     pub fn identity(&self, leaf: Leaf) -> Result<Identity> {
         let paths = files::Pair::new(&self.options.dir, leaf.stem());
         match paths.read()? {
@@ -250,8 +251,8 @@ impl Pki {
         }
     }
 
-    /// The administrator's kubeconfig for a server at `server` (as in "https://127.0.0.1:6443");
-    /// `masters` are the URLs of all that the cluster has.
+    /// Builds the administrator's kubeconfig for `server`, such as "https://127.0.0.1:6443". `masters`
+    /// are the URLs of all masters.
     pub fn admin_kubeconfig(&self, server: &str, masters: &[String]) -> Result<Kubeconfig> {
         let identity = self.identity(Leaf::Admin)?;
         Ok(Kubeconfig {
@@ -275,7 +276,7 @@ impl Pki {
         Ok(identity)
     }
 
-    /// Renews the leaves that need it and gives their names.
+    /// Renews the leaves that are due, and returns their file stems.
     pub fn renew(&self) -> Result<Vec<&'static str>> {
         let mut renewed = Vec::new();
         for leaf in Leaf::ALL {
@@ -290,13 +291,13 @@ impl Pki {
             let identity = match reason {
                 None => identity,
                 Some(reason) => {
-                    tracing::info!(certificate = leaf.stem(), "renewing: {reason}");
+                    tracing::info!(certificate = leaf.stem(), reason, "renewing certificate");
                     renewed.push(leaf.stem());
                     self.issue(leaf)?
                 }
             };
             match leaf {
-                // With the authority itself: who joins knows its hash and nothing else.
+                // Include the CA in the chain, because a joining node knows only its hash.
                 Leaf::Server => self.serving.set(&identity.with_issuer(self.ca.pem()))?,
                 Leaf::KubeletServer => self.kubelet_serving.set(&identity)?,
                 Leaf::Member => self.member.set(&identity)?,
@@ -306,7 +307,7 @@ impl Pki {
         Ok(renewed)
     }
 
-    /// Looks after the leaves for as long as the process runs.
+    /// Starts a task that renews the leaves periodically.
     pub fn spawn_renewal(self: &Arc<Self>, tasks: &Tasks) {
         let this = self.clone();
         tasks.spawn("certificate-renewal", RESTART, move |stop| {
@@ -324,7 +325,7 @@ impl Pki {
     }
 }
 
-/// Upstream's `sa.key` and `sa.pub`; ring makes no RSA keys, so P-256 (ES256).
+/// Loads or creates `sa.key` and `sa.pub`. The key is P-256 (ES256): ring cannot generate RSA keys.
 fn open_signing_key(dir: &Path) -> Result<KeyPair> {
     let path = dir.join("sa.key");
     let key = match files::read(&path)? {
@@ -347,6 +348,10 @@ fn open_signing_key(dir: &Path) -> Result<KeyPair> {
     Ok(key)
 }
 
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use self::{ClientTlsOptions as Pinned, ca_hash as pin};
+
 #[cfg(test)]
 #[allow(missing_docs)]
 pub mod tests {
@@ -354,7 +359,7 @@ pub mod tests {
     use crate::stdx::clock::ManualClock;
     use std::os::unix::fs::PermissionsExt;
 
-    /// A PKI in a directory of its own, on a clock that stands in 2026.
+    /// Creates a PKI in a temporary directory, with a manual clock set to 2026.
     pub fn temporary() -> (tempfile::TempDir, Arc<ManualClock>, Pki) {
         let dir = tempfile::tempdir().unwrap();
         let clock = ManualClock::at("2026-01-01T00:00:00Z".parse().unwrap());
@@ -376,7 +381,7 @@ pub mod tests {
     }
 
     #[test]
-    fn what_was_made_is_found_again_and_only_the_owner_may_read_it() {
+    fn files_are_reloaded_and_have_mode_0600() {
         let (dir, clock, pki) = temporary();
         let (ca, admin) = (pki.ca().pem().to_owned(), pki.identity(Leaf::Admin).unwrap());
         let again = Pki::open(options(dir.path()), clock).unwrap();
@@ -391,7 +396,7 @@ pub mod tests {
     }
 
     #[test]
-    fn leaves_are_renewed_in_their_last_third_and_the_acceptor_gets_the_new_one() {
+    fn leaves_are_renewed_and_served_in_the_last_third_of_their_lifetime() {
         let (_dir, clock, pki) = temporary();
         let before = pki.serving().current().unwrap().cert[0].clone();
         clock.advance(Duration::from_secs(240 * 86_400));
@@ -403,7 +408,7 @@ pub mod tests {
     }
 
     #[test]
-    fn a_new_name_renews_the_servers_certificate_alone() {
+    fn new_san_renews_the_serving_certificate() {
         let (dir, clock, _pki) = temporary();
         let mut wider = options(dir.path());
         wider.sans.push("10.9.8.7".to_owned());
@@ -421,7 +426,7 @@ pub mod tests {
     }
 
     #[test]
-    fn a_certificate_without_its_key_is_refused_and_a_key_alone_makes_the_same_authority() {
+    fn ca_is_restored_from_its_key_but_not_from_its_certificate() {
         let (dir, clock, pki) = temporary();
         let admin = pki.identity(Leaf::Admin).unwrap();
         std::fs::remove_file(dir.path().join("pki/ca.crt")).unwrap();
@@ -432,7 +437,3 @@ pub mod tests {
         assert!(matches!(error, Error::HalfPair(path) if path.ends_with("ca.crt")));
     }
 }
-
-// Former names, kept for compatibility.
-#[doc(hidden)]
-pub use self::ca_hash as pin;

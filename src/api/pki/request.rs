@@ -1,8 +1,8 @@
-//! Requests for certificates (PKCS#10): what they ask for, and how the cluster's CA signs them.
+//! Signs certificate requests (PKCS#10) with the cluster CA.
 //!
-//! Why encoded here and not by the library that makes our own certificates: a signer carries
-//! subject, names and key over as they were asked for, byte by byte (two organizations are two
-//! groups), whatever kind of key it is; that library reads them into a model that has less room.
+//! The certificate is DER-encoded here instead of by rcgen. A signer must copy the subject, SANs and
+//! public key byte for byte, for any key type, and rcgen's model loses data such as a second
+//! organization, which is a second group.
 
 use std::time::Duration;
 
@@ -13,14 +13,14 @@ use x509_parser::extensions::ParsedExtension;
 use super::{Authority, BACKDATE};
 pub use crate::object::csr::{SigningRequest, key_id};
 
-/// A certificate that lives shorter than this is not backdated at its end (upstream's).
-const SHORT_LIFE: Duration = Duration::from_secs(8 * 3600);
+/// A certificate with a shorter lifetime does not have its `notAfter` backdated, as upstream.
+const SHORT_LIFETIME: Duration = Duration::from_secs(8 * 3600);
 /// Random bytes in a serial number.
 const SERIAL_BYTES: usize = 16;
 
 impl Authority {
-    /// Makes the certificate that is asked for, in PEM. `usages` are those of a
-    /// CertificateSigningRequest's spec; `life` is cut at the authority's own end.
+    /// Issues the requested certificate in PEM. `usages` are from the CertificateSigningRequest's spec.
+    /// `life` is capped at the CA's expiry.
     pub fn sign(
         &self,
         request: &SigningRequest,
@@ -30,21 +30,21 @@ impl Authority {
     ) -> Result<String, String> {
         let (_, own) = x509_parser::parse_x509_certificate(&self.certificate)
             .map_err(|error| error.to_string())?;
-        let end_of_authority = own.validity().not_after.timestamp();
+        let ca_not_after = own.validity().not_after.timestamp();
         let (now, backdate) = (now.as_second(), BACKDATE.as_secs() as i64);
-        if now >= end_of_authority {
+        if now >= ca_not_after {
             return Err("the signer has expired".to_owned());
         }
         let start = now - backdate;
-        let end = now + life.as_secs() as i64 - if life < SHORT_LIFE { 0 } else { backdate };
+        let end = now + life.as_secs() as i64 - if life < SHORT_LIFETIME { 0 } else { backdate };
         let key = self.issuer.key();
         let algorithm = algorithm(key)?;
-        let key_of_issuer = own.iter_extensions().find_map(|one| match one.parsed_extension() {
+        let issuer_key_id = own.iter_extensions().find_map(|one| match one.parsed_extension() {
             ParsedExtension::SubjectKeyIdentifier(id) => Some(id.0),
             _ => None,
         });
         let mut serial = rand::random::<[u8; SERIAL_BYTES]>();
-        // Positive, and of this length in its shortest form.
+        // Make the serial positive and without a leading zero byte, as DER requires.
         serial[0] = (serial[0] & 0x7f) | 0x40;
         let body = tlv(
             SEQUENCE,
@@ -53,10 +53,10 @@ impl Authority {
                 &tlv(INTEGER, &[&serial]),
                 algorithm,
                 own.subject().as_raw(),
-                &tlv(SEQUENCE, &[&time(start)?, &time(end.min(end_of_authority))?]),
+                &tlv(SEQUENCE, &[&time(start)?, &time(end.min(ca_not_after))?]),
                 &request.subject,
                 &request.public_key,
-                &tlv(0xa3, &[&extensions(request, usages, key_of_issuer)?]),
+                &tlv(0xa3, &[&extensions(request, usages, issuer_key_id)?]),
             ],
         );
         let mut signature = vec![0];
@@ -92,7 +92,7 @@ fn tlv(tag: u8, parts: &[&[u8]]) -> Vec<u8> {
     out
 }
 
-/// The AlgorithmIdentifier of what an authority's key signs with.
+/// Returns the DER AlgorithmIdentifier of the signatures that `key` makes.
 fn algorithm(key: &rcgen::KeyPair) -> Result<&'static [u8], String> {
     const ECDSA_SHA256: &[u8] = b"\x30\x0a\x06\x08\x2a\x86\x48\xce\x3d\x04\x03\x02";
     const ECDSA_SHA384: &[u8] = b"\x30\x0a\x06\x08\x2a\x86\x48\xce\x3d\x04\x03\x03";
@@ -105,13 +105,13 @@ fn algorithm(key: &rcgen::KeyPair) -> Result<&'static [u8], String> {
         (&rcgen::PKCS_RSA_SHA256, RSA_SHA256),
     ];
     let found = known.into_iter().find(|(algorithm, _)| key.is_compatible(algorithm));
-    found.map(|(_, encoded)| encoded).ok_or_else(|| "the CA's key is of an unknown kind".to_owned())
+    found.map(|(_, encoded)| encoded).ok_or_else(|| "the CA's key type is not supported".to_owned())
 }
 
 fn time(second: i64) -> Result<Vec<u8>, String> {
     let at = Timestamp::from_second(second).map_err(|error| error.to_string())?;
     let text = at.strftime("%Y%m%d%H%M%SZ").to_string();
-    // X.509 wants two-digit years up to 2049.
+    // X.509 requires UTCTime, with two-digit years, up to 2049.
     Ok(match text.as_str() < "2050" {
         true => tlv(UTC_TIME, &[&text.as_bytes()[2..]]),
         false => tlv(GENERALIZED_TIME, &[text.as_bytes()]),
@@ -127,7 +127,7 @@ fn extension(id: &[u8], critical: bool, value: &[u8]) -> Vec<u8> {
 fn extensions(
     request: &SigningRequest,
     usages: &[String],
-    key_of_issuer: Option<&[u8]>,
+    issuer_key_id: Option<&[u8]>,
 ) -> Result<Vec<u8>, String> {
     let (mut bits, mut purposes) = (0_u16, Vec::new());
     for usage in usages {
@@ -147,9 +147,9 @@ fn extensions(
         let purposes: Vec<&[u8]> = purposes.iter().map(Vec::as_slice).collect();
         all.push(extension(b"\x55\x1d\x25", false, &tlv(SEQUENCE, &purposes)));
     }
-    // No CA: the empty form of BasicConstraints.
+    // Empty BasicConstraints: the certificate is not a CA.
     all.push(extension(b"\x55\x1d\x13", true, &tlv(SEQUENCE, &[])));
-    if let Some(id) = key_of_issuer {
+    if let Some(id) = issuer_key_id {
         all.push(extension(b"\x55\x1d\x23", false, &tlv(SEQUENCE, &[&tlv(0x80, &[id])])));
     }
     if let Some(names) = &request.alternative_names {
@@ -160,13 +160,13 @@ fn extensions(
 }
 
 enum Usage {
-    /// A bit of KeyUsage, counted from the first.
+    /// A KeyUsage bit, numbered from the most significant.
     Bit(u8),
-    /// An identifier of ExtendedKeyUsage.
+    /// An ExtendedKeyUsage OID.
     Purpose(&'static [u8]),
 }
 
-/// What each of the API's usages is in a certificate.
+/// Maps a CertificateSigningRequest usage to its X.509 form.
 fn usage_of(name: &str) -> Option<Usage> {
     use Usage::{Bit, Purpose};
     Some(match name {
@@ -195,10 +195,10 @@ fn usage_of(name: &str) -> Option<Usage> {
     })
 }
 
-/// Characters of a line of PEM.
+/// The line length of PEM.
 const PEM_COLUMNS: usize = 64;
 
-/// DER as text.
+/// Encodes DER as a PEM block with this label.
 pub fn pem(label: &str, der: &[u8]) -> String {
     use base64::Engine;
     let text = base64::engine::general_purpose::STANDARD.encode(der);
@@ -231,7 +231,7 @@ mod tests {
         params.distinguished_name = rcgen::DistinguishedName::new();
         let value = |text: &str| DnValue::Utf8String(text.to_owned());
         params.distinguished_name.push(DnType::OrganizationName, value("system:nodes"));
-        // The same attribute once more, which the library has no other way to say.
+        // rcgen can only repeat an attribute through its OID.
         params.distinguished_name.push(DnType::CustomDnType(vec![2, 5, 4, 10]), value("more"));
         params.distinguished_name.push(DnType::CommonName, value("system:node:a"));
         let pem = params.serialize_request(&key).unwrap().pem().unwrap();
@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_asked_for_is_signed_and_believed() {
+    fn signed_certificate_matches_the_request_and_authenticates() {
         let (_dir, clock, pki) = temporary();
         let (key, request) = request(&["example.org", "192.0.2.7"]);
         assert_eq!((request.dns_names, request.ip_addresses), (1, 1));
@@ -275,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn no_certificate_outlives_its_authority_and_odd_usages_are_named() {
+    fn lifetime_is_capped_by_the_ca_and_unknown_usages_are_rejected() {
         let (_dir, clock, pki) = temporary();
         let (_, request) = request(&[]);
         let long = Duration::from_secs(20 * 365 * 86_400);

@@ -1,5 +1,5 @@
-//! What all masters of a cluster have in common: the two authorities and the key that signs
-//! service-account tokens. The certificates that these vouch for each master makes for itself.
+//! The PKI files that all masters share: both CAs and the service account signing key. Each master issues
+//! its own leaf certificates from them.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -8,11 +8,10 @@ use serde::{Deserialize, Serialize};
 
 use super::{Error, Result, files};
 
-/// The files, in the order in which they are written: keys first, as of a key alone a certificate
-/// can be made again.
+/// The files in write order. Keys come first, because a certificate can be reissued from its key.
 const FILES: [&str; 5] = ["sa.key", "ca.key", "ca.crt", "front-proxy-ca.key", "front-proxy-ca.crt"];
 
-/// The files' contents by their names: whoever has them is the cluster.
+/// The contents of the shared files by name. They grant full control of the cluster.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Shared(BTreeMap<String, String>);
 
@@ -34,7 +33,7 @@ impl Shared {
         FILES.into_iter().map(read).collect::<Result<_>>().map(Self)
     }
 
-    /// Writes them into a directory that has none or the very same.
+    /// Writes the missing files into `dir`. Fails without writing if an existing file differs.
     pub fn install(&self, dir: &Path) -> Result<()> {
         files::make_dir(dir)?;
         let mut missing = Vec::new();
@@ -44,7 +43,9 @@ impl Shared {
             let text = self.0.get(name).ok_or_else(|| wrong("the other master did not send it"))?;
             match files::read(&path)? {
                 Some(present) if present == *text => {}
-                Some(_) => return Err(wrong("it is another cluster's; it was left as it is")),
+                Some(_) => {
+                    return Err(wrong("the file is another cluster's and was not overwritten"));
+                }
                 None => missing.push((path, text)),
             }
         }
@@ -58,7 +59,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn another_master_gets_the_same_authorities_and_overwrites_none() {
+    fn install_copies_the_cas_and_never_overwrites() {
         let (_dir, _, ours) = temporary();
         let shared = ours.shared().unwrap();
         let dir = tempfile::tempdir().unwrap();

@@ -1,9 +1,9 @@
-//! TLS as Kubernetes does it: client certificates are asked for, not demanded.
+//! TLS configuration. As in Kubernetes, client certificates are requested but not required.
 //!
-//! Why a verifier that checks the handshake's signature alone: a certificate of a foreign or
-//! expired kind must be answered with a 401 Status, not with a broken connection; whether the
-//! chain is good is for authentication to say. The signature still proves that the client holds
-//! the key. The provider is named explicitly everywhere, so that no dependency picks another.
+//! The server verifies only the handshake signature, which proves that the client holds the key.
+//! Authentication verifies the chain later, so that an untrusted or expired certificate gets a 401 Status
+//! instead of a broken connection. The crypto provider is always passed explicitly, so that no dependency
+//! can select another.
 
 use std::sync::Arc;
 
@@ -22,19 +22,19 @@ use rustls::{
 
 use super::{Authority, Identity, Result};
 
-/// The one crypto provider.
+/// Returns the crypto provider (ring) for all TLS configurations.
 pub fn provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }
 
-/// A server's certificate that can be exchanged while the server runs.
+/// A serving certificate that can be replaced while the server runs.
 #[derive(Debug, Default)]
 pub struct SwapCertificate {
     current: ArcSwapOption<CertifiedKey>,
 }
 
 impl SwapCertificate {
-    /// Takes over a certificate for the handshakes to come.
+    /// Replaces the certificate for future handshakes.
     pub fn set(&self, identity: &Identity) -> Result<()> {
         let (chain, key) = decode(identity)?;
         let key = CertifiedKey::from_der(chain, key, &provider())?;
@@ -42,7 +42,7 @@ impl SwapCertificate {
         Ok(())
     }
 
-    /// The certificate that is shown now.
+    /// Returns the current certificate, if one has been set.
     pub fn current(&self) -> Option<Arc<CertifiedKey>> {
         self.current.load_full()
     }
@@ -54,21 +54,22 @@ impl ResolvesServerCert for SwapCertificate {
     }
 }
 
-/// Shows one certificate where a protocol is asked for (ALPN), and another to everybody else.
+/// Selects the serving certificate by the ALPN protocols that the client offers.
 #[derive(Debug)]
 pub struct ByProtocol {
-    /// The protocol.
+    /// The ALPN name that selects `certificate`.
     pub protocol: &'static [u8],
-    /// Its certificate.
+    /// The certificate for clients that offer `protocol`.
     pub certificate: Arc<SwapCertificate>,
-    /// The other.
+    /// The certificate for all other clients.
     pub otherwise: Arc<SwapCertificate>,
 }
 
 impl ResolvesServerCert for ByProtocol {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        let asked = hello.alpn().is_some_and(|mut names| names.any(|name| name == self.protocol));
-        if asked { self.certificate.current() } else { self.otherwise.current() }
+        let requested =
+            hello.alpn().is_some_and(|mut names| names.any(|name| name == self.protocol));
+        if requested { self.certificate.current() } else { self.otherwise.current() }
     }
 }
 
@@ -83,7 +84,7 @@ fn decode(
     Ok((chain, key))
 }
 
-/// Asks for a certificate and checks only that the client holds its key.
+/// Requests a client certificate, and checks only that the client holds its key.
 #[derive(Debug)]
 struct HandshakeOnly {
     hints: Vec<DistinguishedName>,
@@ -133,8 +134,8 @@ impl ClientCertVerifier for HandshakeOnly {
     }
 }
 
-/// The configuration of a server that shows `certificate` and hints at the authorities whose
-/// clients it will believe. `alpn`: as in `[b"h2", b"http/1.1"]`.
+/// Builds a server configuration that presents `certificate` and advertises `authorities` as acceptable
+/// client CAs. `alpn` is a list such as `[b"h2", b"http/1.1"]`.
 pub fn server_config(
     certificate: Arc<dyn ResolvesServerCert>,
     authorities: &[&Authority],
@@ -153,26 +154,26 @@ pub fn server_config(
     Ok(config)
 }
 
-/// Whom a client of ours trusts and who it is.
+/// A TLS client's trusted CA and its own certificate.
 #[derive(Clone, Debug)]
-pub struct Pinned {
-    /// The only authority it believes, in PEM.
+pub struct ClientTlsOptions {
+    /// The only trusted CA, in PEM.
     pub ca_pem: String,
-    /// Its own certificate, if it shows one.
+    /// The client certificate and key, if any.
     pub identity: Option<Identity>,
 }
 
-/// The configuration of a client that believes one authority and no other.
-pub fn client_config(pinned: &Pinned, alpn: &[&[u8]]) -> Result<ClientConfig> {
+/// Builds a client configuration that trusts only the given CA.
+pub fn client_config(options: &ClientTlsOptions, alpn: &[&[u8]]) -> Result<ClientConfig> {
     let mut roots = RootCertStore::empty();
-    for certificate in CertificateDer::pem_slice_iter(pinned.ca_pem.as_bytes()) {
+    for certificate in CertificateDer::pem_slice_iter(options.ca_pem.as_bytes()) {
         let certificate = certificate.map_err(|error| rustls::Error::General(error.to_string()))?;
         roots.add(certificate)?;
     }
     let builder = ClientConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()?
         .with_root_certificates(roots);
-    let mut config = match &pinned.identity {
+    let mut config = match &options.identity {
         None => builder.with_no_client_auth(),
         Some(identity) => {
             let (chain, key) = decode(identity)?;
@@ -190,11 +191,11 @@ mod tests {
     use rustls::pki_types::ServerName;
     use tokio_rustls::{TlsAcceptor, TlsConnector};
 
-    /// Shakes hands; gives what the server saw of the client's chain.
-    async fn shake(server: &Pki, pinned: &Pinned) -> std::io::Result<usize> {
+    /// Performs a handshake and returns the length of the client chain that the server received.
+    async fn handshake(server: &Pki, options: &ClientTlsOptions) -> std::io::Result<usize> {
         let config = server_config(server.serving(), &[server.ca()], &[b"h2"]).unwrap();
         let acceptor = TlsAcceptor::from(Arc::new(config));
-        let connector = TlsConnector::from(Arc::new(client_config(pinned, &[b"h2"]).unwrap()));
+        let connector = TlsConnector::from(Arc::new(client_config(options, &[b"h2"]).unwrap()));
         let (ours, theirs) = tokio::io::duplex(16 * 1024);
         let name = ServerName::try_from("localhost").unwrap();
         let (server, client) = tokio::join!(acceptor.accept(theirs), connector.connect(name, ours));
@@ -202,7 +203,7 @@ mod tests {
         Ok(server?.get_ref().1.peer_certificates().map_or(0, <[_]>::len))
     }
 
-    /// The real clock's certificates: rustls reads the time by itself.
+    /// Creates a PKI that is valid now, because rustls reads the system clock.
     fn now() -> (tempfile::TempDir, Pki) {
         let (dir, clock, _old) = temporary();
         let now = jiff::Timestamp::now().as_second();
@@ -216,22 +217,22 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_certificate_is_asked_for_but_neither_needed_nor_judged() {
+    async fn client_certificate_is_optional_and_not_verified() {
         let (_dir, ours) = now();
         let (_dir, foreign) = now();
         let identity = |pki: &Pki| Some(pki.identity(Leaf::Admin).unwrap());
         let ca_pem = ours.ca().pem().to_owned();
         for (identity, seen) in [(None, 0), (identity(&ours), 1), (identity(&foreign), 1)] {
-            let pinned = Pinned { ca_pem: ca_pem.clone(), identity };
-            assert_eq!(shake(&ours, &pinned).await.unwrap(), seen);
+            let options = ClientTlsOptions { ca_pem: ca_pem.clone(), identity };
+            assert_eq!(handshake(&ours, &options).await.unwrap(), seen);
         }
     }
 
     #[tokio::test]
-    async fn a_client_believes_only_the_authority_it_was_given() {
+    async fn client_trusts_only_the_given_ca() {
         let (_dir, ours) = now();
         let (_dir, foreign) = now();
-        let pinned = Pinned { ca_pem: foreign.ca().pem().to_owned(), identity: None };
-        assert!(shake(&ours, &pinned).await.is_err());
+        let options = ClientTlsOptions { ca_pem: foreign.ca().pem().to_owned(), identity: None };
+        assert!(handshake(&ours, &options).await.is_err());
     }
 }

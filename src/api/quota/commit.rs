@@ -8,7 +8,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use tokio::sync::Mutex;
 
 use super::Write;
-use crate::api::object_store::{Change, Data, Moment, Outcome};
+use crate::api::object_store::{Change, ObjectStore, Outcome, StoreView};
 use crate::api::storage::{self, Companion};
 use crate::object::status::Result;
 
@@ -20,7 +20,11 @@ static QUEUES: [Mutex<()>; 64] = [const { Mutex::const_new(()) }; 64];
 
 impl Write<'_> {
     /// Commits `change`, whose companions include those of [`Self::companions`].
-    pub(crate) async fn commit(&self, data: &Data, mut change: Change<'_>) -> Result<Outcome> {
+    pub(crate) async fn commit(
+        &self,
+        data: &ObjectStore,
+        mut change: Change<'_>,
+    ) -> Result<Outcome> {
         let prefix = storage::namespace_prefix("resourcequotas", "", self.namespace);
         let is_charge = |companion: &Companion| companion.key.starts_with(prefix.as_bytes());
         if !change.companions.iter().any(is_charge) {
@@ -29,7 +33,7 @@ impl Write<'_> {
         change.companions.retain(|companion| !is_charge(companion));
         let mut hasher = DefaultHasher::new();
         (data.store().member_id(), self.namespace).hash(&mut hasher);
-        let _turn = QUEUES[hasher.finish() as usize % QUEUES.len()].lock().await;
+        let _guard = QUEUES[hasher.finish() as usize % QUEUES.len()].lock().await;
         for _ in 0..ATTEMPTS_MAX {
             let view = data.cached();
             let revision = |key: &[u8]| view.get(key).map_or(0, |entry| entry.mod_revision);
@@ -40,7 +44,7 @@ impl Write<'_> {
             if change.companions.iter().any(|other| revision(&other.key) != other.expected) {
                 break;
             }
-            let mut companions = self.companions(&Moment(view))?;
+            let mut companions = self.companions(&StoreView(view))?;
             companions.extend_from_slice(&change.companions);
             match data.commit(Change { companions, ..change }).await? {
                 Outcome::Taken => {}

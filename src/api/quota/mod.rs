@@ -1,9 +1,9 @@
-//! ResourceQuotas: what a write adds to their usage, or that it may not.
+//! Enforces ResourceQuotas and updates their usage.
 //!
-//! Why in the object's own transaction: the usage and the object are written together or not at all,
-//! and two writers at the last place meet in the store. So usage never drifts, and what a delete
-//! frees is free at once (upstream charges in admission and counts anew every five minutes). The
-//! quota controller fills in `status.hard` and the first count.
+//! Usage is written in the object's own transaction, so concurrent writers conflict in the store instead
+//! of exceeding the quota. Usage never drifts, and a delete frees quota immediately. (Upstream charges
+//! during admission and recounts every five minutes.) The quota controller sets `status.hard` and the
+//! initial usage.
 
 mod commit;
 #[cfg(test)]
@@ -21,28 +21,28 @@ use crate::object::quota::{Amounts, amounts, concerns, in_scope, usage};
 use crate::object::status::Result;
 use crate::object::{Gvr, Status, Value, meta};
 
-/// Kinds that no quota counts.
-const FREE: [&str; 1] = ["events"];
+/// Resources that are exempt from quota.
+const EXEMPT_RESOURCES: [&str; 1] = ["events"];
 
-/// A write as quotas see it.
+/// A write to be charged against the quotas of its namespace.
 pub struct Write<'a> {
     /// The kind's group.
     pub group: &'a str,
     /// The kind's plural name.
     pub resource: &'a str,
-    /// Where.
+    /// The object's namespace, or "" if it is cluster-scoped.
     pub namespace: &'a str,
     /// The object's own key.
     pub key: &'a Bytes,
-    /// "", or the part that is written.
+    /// The subresource that is written, or "".
     pub subresource: &'a str,
-    /// The object after it; `None` for a delete.
+    /// The new object, or `None` for a delete.
     pub new: Option<&'a Value>,
-    /// The object before it; `None` for a create.
+    /// The old object, or `None` for a create.
     pub old: Option<&'a Value>,
 }
 
-fn printed(amounts: &Amounts, names: &[&str]) -> String {
+fn format_amounts(amounts: &Amounts, names: &[&str]) -> String {
     let shown = names
         .iter()
         .map(|name| format!("{name}={}", amounts.get(*name).copied().unwrap_or(Quantity::ZERO)));
@@ -50,7 +50,7 @@ fn printed(amounts: &Amounts, names: &[&str]) -> String {
 }
 
 impl Write<'_> {
-    fn refused(&self, why: &str) -> Status {
+    fn forbidden(&self, why: &str) -> Status {
         let object = self.new.or(self.old);
         Status::forbidden(
             &Gvr::new(self.group, "v1", self.resource),
@@ -67,7 +67,7 @@ impl Write<'_> {
         }
     }
 
-    /// The usage of one quota after the write; `None` when it stays as it is.
+    /// Returns a quota's usage after the write, or `None` if it is unchanged.
     fn charge(&self, quota: &Value) -> Result<Option<Amounts>> {
         let hard = amounts(meta::at(quota, &["status", "hard"]));
         let (group, resource) = (self.group, self.resource);
@@ -81,23 +81,24 @@ impl Write<'_> {
         }
         let (after, before) = (self.used_by(quota, self.new), self.used_by(quota, self.old));
         let mut used = amounts(meta::at(quota, &["status", "used"]));
-        let (name, new_here) = (meta::name(quota), before.is_empty() && !after.is_empty());
-        if new_here && self.subresource != "status" {
+        let (name, enters_scope) = (meta::name(quota), before.is_empty() && !after.is_empty());
+        if enters_scope && self.subresource != "status" {
             if let Some(pod) = self.new.filter(|_| group.is_empty() && resource == "pods") {
                 let missing = usage::unstated(pod, &limited);
                 if !missing.is_empty() {
                     let why = format!("failed quota: {name}: must specify {missing}");
-                    return Err(self.refused(&why));
+                    return Err(self.forbidden(&why));
                 }
             }
             if limited.iter().any(|one| !used.contains_key(*one)) {
                 let names: Vec<&str> = limited.iter().copied().collect();
                 let names = names.join(",");
                 let why = format!("status unknown for quota: {name}, resources: {names}");
-                return Err(self.refused(&why));
+                return Err(self.forbidden(&why));
             }
         }
-        let (mut asked, mut exceeded, mut changed) = (Amounts::new(), Vec::new(), Amounts::new());
+        let (mut requested, mut exceeded, mut changed) =
+            (Amounts::new(), Vec::new(), Amounts::new());
         for one in limited {
             let amount = |of: &Amounts| of.get(one).copied().unwrap_or(Quantity::ZERO);
             let delta = amount(&after).minus(&amount(&before));
@@ -108,14 +109,15 @@ impl Write<'_> {
             if !delta.is_negative() && sum > amount(&hard) {
                 exceeded.push(one);
             }
-            asked.insert(one.to_owned(), delta);
+            requested.insert(one.to_owned(), delta);
             changed.insert(one.to_owned(), sum);
         }
         if !exceeded.is_empty() && self.subresource != "status" {
-            let (asked, have) = (printed(&asked, &exceeded), printed(&used, &exceeded));
-            let most = printed(&hard, &exceeded);
-            return Err(self.refused(&format!(
-                "exceeded quota: {name}, requested: {asked}, used: {have}, limited: {most}"
+            let (requested, have) =
+                (format_amounts(&requested, &exceeded), format_amounts(&used, &exceeded));
+            let limits = format_amounts(&hard, &exceeded);
+            return Err(self.forbidden(&format!(
+                "exceeded quota: {name}, requested: {requested}, used: {have}, limited: {limits}"
             )));
         }
         if changed.is_empty() {
@@ -125,9 +127,9 @@ impl Write<'_> {
         Ok(Some(used))
     }
 
-    /// The quotas that go with the write.
+    /// Returns the ResourceQuota updates to commit with the write, or a 403 if a quota is exceeded.
     pub fn companions(&self, view: &dyn Lookup) -> Result<Vec<Companion>> {
-        if self.namespace.is_empty() || FREE.contains(&self.resource) {
+        if self.namespace.is_empty() || EXEMPT_RESOURCES.contains(&self.resource) {
             return Ok(Vec::new());
         }
         let prefix = storage::namespace_prefix("resourcequotas", "", self.namespace);

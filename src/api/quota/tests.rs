@@ -1,11 +1,11 @@
-//! Charging, over a store that holds one quota.
+//! Tests quota accounting against a store with a single ResourceQuota.
 
 use super::*;
 use serde_json::json;
 
-struct One(Bytes, Value);
+struct SingleQuota(Bytes, Value);
 
-impl Lookup for One {
+impl Lookup for SingleQuota {
     fn get(&self, key: &[u8]) -> Option<(Bytes, u64)> {
         (self.0 == key).then(|| (self.1.to_string().into(), 7))
     }
@@ -14,11 +14,11 @@ impl Lookup for One {
     }
 }
 
-fn quota(hard: Value, used: Value, spec: Value) -> One {
+fn quota(hard: Value, used: Value, spec: Value) -> SingleQuota {
     let key = storage::key("resourcequotas", "", "ns", "q");
     let quota = json!({"metadata": {"name": "q"}, "spec": spec,
         "status": {"hard": hard, "used": used}});
-    One(key, quota)
+    SingleQuota(key, quota)
 }
 
 fn pod(resources: Value) -> Value {
@@ -26,9 +26,9 @@ fn pod(resources: Value) -> Value {
         {"name": "c", "resources": resources}]}, "status": {"qosClass": "Burstable"}})
 }
 
-/// `status.used` after the write, or the refusal.
+/// Returns `status.used` after the write, or the error message.
 fn write(
-    quota: &One,
+    quota: &SingleQuota,
     new: Option<&Value>,
     old: Option<&Value>,
 ) -> std::result::Result<Value, String> {
@@ -56,8 +56,8 @@ fn a_pod_is_charged_and_freed_with_its_own_write() {
         "pods \"p\" is forbidden: exceeded quota: q, requested: requests.cpu=700m, \
          used: requests.cpu=400m, limited: requests.cpu=1"
     );
-    let silent = pod(json!({}));
-    let refusal = write(&quota, Some(&silent), None).unwrap_err();
+    let without_requests = pod(json!({}));
+    let refusal = write(&quota, Some(&without_requests), None).unwrap_err();
     assert!(refusal.ends_with("failed quota: q: must specify requests.cpu for: c"), "{refusal}");
     let mut ended = small.clone();
     ended["status"]["phase"] = json!("Succeeded");
@@ -68,19 +68,19 @@ fn a_pod_is_charged_and_freed_with_its_own_write() {
 }
 
 #[test]
-fn scopes_choose_whom_a_quota_sees() {
-    let seen = |scope: Value| {
+fn scopes_select_the_pods_that_are_charged() {
+    let is_charged = |scope: Value| {
         let quota = quota(json!({"pods": "2"}), json!({"pods": "0"}), scope);
         write(&quota, Some(&pod(json!({}))), None).unwrap() != Value::Null
     };
-    assert!(seen(json!({"scopes": ["NotBestEffort", "NotTerminating"]})));
-    assert!(!seen(json!({"scopes": ["Terminating"]})));
+    assert!(is_charged(json!({"scopes": ["NotBestEffort", "NotTerminating"]})));
+    assert!(!is_charged(json!({"scopes": ["Terminating"]})));
     let class = |operator: &str, values: Value| {
         let need = json!({"scopeName": "PriorityClass", "operator": operator, "values": values});
         json!({"scopeSelector": {"matchExpressions": [need]}})
     };
-    assert!(seen(class("NotIn", json!(["high"]))));
-    assert!(!seen(class("In", json!(["high"]))));
+    assert!(is_charged(class("NotIn", json!(["high"]))));
+    assert!(!is_charged(class("In", json!(["high"]))));
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! Reads the rest of a request body that no handler read.
 //!
-//! After an early error such as a 403, hyper would close an HTTP/1.1 connection with unread input
-//! without saying so, and the client's next request on it would fail.
+//! After an early error such as a 403, hyper would silently close an HTTP/1.1 connection that has unread
+//! input, and the client's next request on it would fail.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -20,17 +20,17 @@ use crate::stdx::limits::REQUEST_BODY_BYTES_MAX;
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Receives the request body if it is dropped before its end.
-pub(super) struct Unread {
+pub(super) struct BodyDrain {
     body: oneshot::Receiver<Body>,
     expects_continue: bool,
 }
 
-struct Tracked {
+struct TrackedBody {
     body: Body,
     unread: Option<oneshot::Sender<Body>>,
 }
 
-impl Unread {
+impl BodyDrain {
     /// Tracks the body of an HTTP/1.1 request that has one.
     pub(super) fn track(request: &mut Request<Body>) -> Option<Self> {
         if request.version() != Version::HTTP_11 || request.body().is_end_stream() {
@@ -38,7 +38,7 @@ impl Unread {
         }
         let (sender, receiver) = oneshot::channel();
         let body = std::mem::take(request.body_mut());
-        *request.body_mut() = Tracked { body, unread: Some(sender) }.boxed_unsync();
+        *request.body_mut() = TrackedBody { body, unread: Some(sender) }.boxed_unsync();
         let expects_continue = request.headers().contains_key(header::EXPECT);
         Some(Self { body: receiver, expects_continue })
     }
@@ -61,7 +61,7 @@ impl Unread {
     }
 }
 
-impl http_body::Body for Tracked {
+impl http_body::Body for TrackedBody {
     type Data = Bytes;
     type Error = std::io::Error;
 
@@ -85,7 +85,7 @@ impl http_body::Body for Tracked {
     }
 }
 
-impl Drop for Tracked {
+impl Drop for TrackedBody {
     fn drop(&mut self) {
         if let Some(unread) = self.unread.take() {
             // The receiver is gone if the response was sent while a proxy still read the body.

@@ -1,9 +1,8 @@
-//! The way in from the network: accept, TLS, HTTP/1.1 and HTTP/2, one task a connection.
+//! Accepts TLS connections and serves HTTP/1.1 and HTTP/2, with one task per connection.
 //!
-//! Why hyper and not warp alone: warp cannot stream a body of ours, see a whole request or hand
-//! over an upgraded connection. Client certificates are asked for and never demanded; the handshake
-//! proves that the client holds the key, and the authenticators judge the issuer, so that a bad
-//! certificate is a 401 Status.
+//! This uses hyper directly, because warp cannot stream our body type, expose the full request or hand
+//! over an upgraded connection. Client certificates are optional. The handshake proves possession of the
+//! key and the authenticators verify the issuer, so a bad certificate gets a 401 Status.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -20,7 +19,7 @@ use tokio::net::TcpListener;
 use tokio_rustls::TlsAcceptor;
 
 use super::Api;
-use super::drain::Unread;
+use super::drain::BodyDrain;
 use crate::api::authn::Credentials;
 use crate::api::chain::{self, Peer};
 use crate::client::User;
@@ -38,29 +37,29 @@ const HTTP1_HEAD_BYTES_MAX: usize = 1024 * 1024;
 const HEADER_BYTES_MAX: u32 = 64 * 1024;
 /// Streams of one HTTP/2 connection (upstream's `--http2-max-streams-per-connection`).
 const STREAMS_MAX: u32 = 250;
-/// Resets that a client may leave unanswered before its connection ends (CVE-2023-44487).
+/// The limit of pending stream resets, above which the connection is closed (CVE-2023-44487).
 const RESETS_MAX: usize = 100;
-/// Bytes that an HTTP/2 stream and connection may be ahead of us.
+/// The HTTP/2 flow control window of a stream, in bytes. A connection gets four times as much.
 const WINDOW_BYTES: u32 = 256 * 1024;
-/// A silent HTTP/2 connection is asked for a sign of life this often.
+/// The interval and timeout of HTTP/2 keep-alive pings.
 const KEEP_ALIVE: Duration = Duration::from_secs(30);
 
-/// An address to serve on, and the certificates to show.
+/// A socket to serve on, with its TLS configuration.
 pub struct Listener {
     /// Bound already, so that port 0 works and a port in use fails early.
     pub socket: TcpListener,
-    /// What [`server_config`](crate::api::pki) makes: it asks for certificates, judges none.
+    /// From [`crate::api::pki::server_config`]: requests client certificates without verifying them.
     pub tls: Arc<rustls::ServerConfig>,
-    /// What else is spoken here.
+    /// The protocols other than HTTP that are served on this socket.
     pub protocols: Vec<Arc<dyn Protocol>>,
 }
 
-/// Another protocol than HTTP on the same port, chosen in the TLS handshake (ALPN).
+/// A protocol that shares the API port with HTTP and is selected by ALPN.
 #[async_trait]
 pub trait Protocol: Send + Sync {
-    /// Its name in the handshake; the TLS configuration must offer it.
+    /// Returns the ALPN name, which the TLS configuration must offer.
     fn name(&self) -> &'static [u8];
-    /// Speaks it with `user`, whom the certificate names, until the end.
+    /// Serves one connection until it closes. `user` was authenticated by client certificate.
     async fn serve(&self, user: User, stream: Connection, from: SocketAddr);
 }
 
@@ -82,23 +81,23 @@ async fn handshake(
     stream: tokio::net::TcpStream,
     from: SocketAddr,
 ) {
-    let shaken = accept::handshake("api listener", &acceptor, stream, from).await;
-    let Some(stream) = shaken else { return };
-    let shown = stream.get_ref().1.peer_certificates().unwrap_or_default();
-    let certificates: Vec<_> = shown.iter().map(|one| one.clone().into_owned()).collect();
-    let spoken = stream.get_ref().1.alpn_protocol();
-    if let Some(protocol) = protocols.iter().find(|one| Some(one.name()) == spoken) {
+    let accepted = accept::handshake("api listener", &acceptor, stream, from).await;
+    let Some(stream) = accepted else { return };
+    let presented = stream.get_ref().1.peer_certificates().unwrap_or_default();
+    let certificates: Vec<_> = presented.iter().map(|one| one.clone().into_owned()).collect();
+    let alpn = stream.get_ref().1.alpn_protocol();
+    if let Some(protocol) = protocols.iter().find(|one| Some(one.name()) == alpn) {
         let credentials = Credentials { certificates, bearer: None };
         match api.authenticator.authenticate(&credentials).await {
             Ok(Some(user)) => protocol.serve(user, Box::new(stream), from).await,
-            _ => tracing::warn!(%from, "refused: the client shows no certificate of this cluster"),
+            _ => tracing::debug!(%from, "rejected connection without a valid client certificate"),
         }
         return;
     }
     connection(api, stream, Some(from.ip()), certificates).await;
 }
 
-/// Speaks HTTP on a connection whose TLS is done.
+/// Serves HTTP on a connection that has completed its TLS handshake.
 pub async fn connection(
     api: Arc<Api>,
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
@@ -112,10 +111,10 @@ pub async fn connection(
         async move {
             let mut request =
                 request.map(|body| body.map_err(std::io::Error::other).boxed_unsync());
-            let unread = Unread::track(&mut request);
+            let drain = BodyDrain::track(&mut request);
             let mut reply = chain::handle(api, peer, request).await;
-            if let Some(unread) = unread {
-                unread.finish(&mut reply).await;
+            if let Some(drain) = drain {
+                drain.finish(&mut reply).await;
             }
             Ok::<_, std::convert::Infallible>(reply)
         }
@@ -123,7 +122,7 @@ pub async fn connection(
     let builder = builder();
     let running = builder.serve_connection_with_upgrades(TokioIo::new(stream), service);
     if let Err(error) = speak(running, &stop).await {
-        tracing::debug!("connection from {address:?}: {error}");
+        tracing::debug!(?address, %error, "client connection failed");
     }
 }
 

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 pub use self::listen::{Listener, Protocol, connection, serve};
 pub use super::server_info::{git_version, version};
-pub use super::state::endpoint::{Endpoint, Question};
+pub use super::state::endpoint::{Endpoint, EndpointRequest};
 pub use super::state::{Api, Call, Check, Document, Metrics, Parts};
 use super::{admission, crd_controller};
 
@@ -29,5 +29,7 @@ impl Api {
 pub use super::server_info::handle as plain;
 #[doc(hidden)]
 pub mod own {
-    pub use crate::api::state::endpoint::{Endpoint, Question, handle as answer};
+    pub use crate::api::state::endpoint::{
+        Endpoint, EndpointRequest as Question, handle as answer,
+    };
 }

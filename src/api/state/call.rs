@@ -10,32 +10,32 @@ use crate::object::Status;
 
 /// An authorized request to one served kind.
 pub struct Call {
-    /// The server.
+    /// The server's shared state.
     pub api: Arc<Api>,
-    /// The kind.
+    /// The requested kind, in the requested version.
     pub kind: Arc<Kind>,
-    /// Who, what, where.
+    /// The user, verb and resource that were authorized.
     pub attributes: Attributes,
-    /// The request.
+    /// The request ID, source address and user agent.
     pub request: RequestContext,
     /// Warnings for the client, in order.
     pub warnings: parking_lot::Mutex<Vec<String>>,
 }
 
 impl Call {
-    /// A request to `kind`, unless none of its objects can be where the path says. Why every call is
-    /// made here: authorization has judged that place, and keys are made of the kind's own scope.
+    /// Creates a call, or fails if the request's namespace does not fit the kind's scope. The check is
+    /// essential: authorization used the namespace in the path, while store keys use the kind's scope.
     pub fn new(
         api: Arc<Api>,
         kind: Arc<Kind>,
         attributes: Attributes,
         request: RequestContext,
     ) -> Result<Self, Status> {
-        kind.check_place(&attributes)?;
+        kind.check_scope(&attributes)?;
         Ok(Self { api, kind, attributes, request, warnings: parking_lot::Mutex::default() })
     }
 
-    /// What a strategy may know.
+    /// Returns the request data for the kind's strategy.
     pub fn write(&self) -> Write<'_> {
         Write {
             kind: &self.kind,
@@ -46,7 +46,7 @@ impl Call {
         }
     }
 
-    /// Adds a warning, once.
+    /// Adds a warning to the response, unless it is a duplicate.
     pub fn warn(&self, text: impl Into<String>) {
         let text = text.into();
         let mut warnings = self.warnings.lock();
@@ -55,15 +55,15 @@ impl Call {
         }
     }
 
-    /// The key of the object in question.
+    /// Returns the store key of the object `name` in the request's namespace.
     pub fn key(&self, name: &str) -> bytes::Bytes {
         let (resource, group) = &self.kind.storage;
         let namespace = if self.kind.namespaced { self.attributes.namespace.as_str() } else { "" };
         storage::key(resource, group, namespace, name)
     }
 
-    /// The same request for another subresource or name (steps of one request, not a new one).
-    pub fn again(&self, name: &str) -> Self {
+    /// Returns a copy of this call for the object `name`, without warnings and with the same request ID.
+    pub fn for_name(&self, name: &str) -> Self {
         let mut attributes = self.attributes.clone();
         name.clone_into(&mut attributes.name);
         Self {
@@ -73,5 +73,13 @@ impl Call {
             request: self.request.clone(),
             warnings: parking_lot::Mutex::default(),
         }
+    }
+}
+
+// Former names, kept for compatibility.
+impl Call {
+    #[doc(hidden)]
+    pub fn again(&self, name: &str) -> Self {
+        self.for_name(name)
     }
 }

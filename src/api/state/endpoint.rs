@@ -1,7 +1,7 @@
-//! Paths of clusterd's own beside the API: about the machines of a cluster, not about its objects.
+//! clusterd's own non-resource endpoints, which manage the cluster's machines rather than objects.
 //!
-//! Why behind the same chain as every request: identity, seats, authorization and deadlines hold
-//! for them too, and a client of the API needs nothing new to ask.
+//! They are served behind the same filter chain as the Kubernetes API, so authentication, the
+//! max-in-flight limit, authorization and timeouts apply, and any API client can call them.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -17,51 +17,52 @@ use crate::object::status::{Result, Status};
 use crate::object::{Gvr, Value};
 use crate::stdx::limits::REQUEST_BODY_BYTES_MAX;
 
-/// An authorized request to one of these paths.
+/// An authorized request to an [`Endpoint`].
 #[derive(Clone, Debug)]
-pub struct Question {
-    /// GET, POST, DELETE.
+pub struct EndpointRequest {
+    /// The HTTP method.
     pub method: Method,
-    /// Who asks.
+    /// The requesting user, after impersonation.
     pub user: Arc<User>,
-    /// From where.
+    /// The client's IP address.
     pub source: Option<IpAddr>,
-    /// The query.
+    /// The parsed query string.
     pub query: Query,
-    /// The body in JSON; null for none.
+    /// The JSON body, or null if the body is empty.
     pub body: Value,
 }
 
-/// Answers at one path.
+/// The handler of one non-resource path.
 #[async_trait]
 pub trait Endpoint: Send + Sync {
-    /// The answer, in JSON.
-    async fn answer(&self, question: Question) -> Result<Value>;
+    /// Handles a request and returns the JSON response body.
+    async fn answer(&self, request: EndpointRequest) -> Result<Value>;
 
-    /// The same as a whole reply, for what is no JSON.
-    async fn reply(&self, question: Question) -> Result<Reply> {
-        Ok(body::json(StatusCode::OK, &self.answer(question).await?))
+    /// Handles a request and returns the HTTP response. Override this for responses other than JSON.
+    async fn reply(&self, request: EndpointRequest) -> Result<Reply> {
+        Ok(body::json(StatusCode::OK, &self.answer(request).await?))
     }
 }
 
-impl Question {
-    /// 405, for a method that means nothing here.
+impl EndpointRequest {
+    /// Returns the 405 for a method that the endpoint does not support.
     pub fn unknown_method(&self) -> Status {
-        let nowhere = Gvr::new("", "", "");
-        Status::method_not_supported(&nowhere, &self.method.as_str().to_lowercase())
+        let no_resource = Gvr::new("", "", "");
+        Status::method_not_supported(&no_resource, &self.method.as_str().to_lowercase())
     }
 }
 
-/// Answers an authorized request to the path of `endpoint`.
+/// Decodes an authorized request and passes it to `endpoint`.
 pub async fn handle(endpoint: &dyn Endpoint, incoming: Incoming) -> Result<Reply> {
     let Incoming { parts, body, query, attributes, context, .. } = incoming;
     let bytes = body::read(body, REQUEST_BODY_BYTES_MAX).await?;
     let body = match bytes.is_empty() {
         true => Value::Null,
-        false => serde_json::from_slice(&bytes)
-            .map_err(|error| Status::bad_request(format!("the body is no JSON: {error}")))?,
+        false => serde_json::from_slice(&bytes).map_err(|error| {
+            Status::bad_request(format!("the request body is not valid JSON: {error}"))
+        })?,
     };
     let (method, source) = (parts.method, context.source);
-    let question = Question { method, user: attributes.user, source, query, body };
-    endpoint.reply(question).await
+    let request = EndpointRequest { method, user: attributes.user, source, query, body };
+    endpoint.reply(request).await
 }

@@ -1,7 +1,8 @@
-//! Seats: how many requests run at once.
+//! The max-in-flight limit on concurrent requests.
 //!
-//! Why two kinds: reads must not be starved by writes that wait for the disk, nor the other way
-//! round. Long-running requests (watches, streams) take none: they are bounded where they live.
+//! Reads and writes have separate limits, so that neither can starve the other, for example while writes
+//! wait for the disk. Long-running requests (watches and streams) are exempt and have limits of their
+//! own.
 
 use std::sync::Arc;
 
@@ -9,31 +10,31 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::object::status::{Result, Status};
 
-/// Reads at once (upstream's `--max-requests-inflight`); more is a 429.
+/// The limit of concurrent reads (upstream's `--max-requests-inflight`).
 pub const READS_MAX: usize = 400;
-/// Writes at once (upstream's `--max-mutating-requests-inflight`); more is a 429.
+/// The limit of concurrent writes (upstream's `--max-mutating-requests-inflight`).
 pub const WRITES_MAX: usize = 200;
-/// What a client that was turned away is told to wait, in seconds.
+/// The `Retry-After` of a rejected request.
 const RETRY_AFTER_SECONDS: u32 = 1;
 
-/// The seats of a server.
-pub struct Seats {
+/// Limits the number of concurrent read and write requests.
+pub struct InFlightLimiter {
     reads: Arc<Semaphore>,
     writes: Arc<Semaphore>,
 }
 
-impl Default for Seats {
+impl Default for InFlightLimiter {
     fn default() -> Self {
-        let seats = |count| Arc::new(Semaphore::new(count));
-        Self { reads: seats(READS_MAX), writes: seats(WRITES_MAX) }
+        let semaphore = |count| Arc::new(Semaphore::new(count));
+        Self { reads: semaphore(READS_MAX), writes: semaphore(WRITES_MAX) }
     }
 }
 
-impl Seats {
-    /// Takes a seat for as long as the permit lives, or says 429.
+impl InFlightLimiter {
+    /// Returns a permit to hold while the request runs, or a 429 if the limit is reached.
     pub fn take(&self, reads: bool) -> Result<OwnedSemaphorePermit> {
-        let seats = if reads { &self.reads } else { &self.writes };
-        seats.clone().try_acquire_owned().map_err(|_| {
+        let semaphore = if reads { &self.reads } else { &self.writes };
+        semaphore.clone().try_acquire_owned().map_err(|_| {
             Status::too_many_requests(
                 "Too many requests, please try again later.",
                 RETRY_AFTER_SECONDS,
@@ -47,12 +48,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_full_house_says_429_and_a_seat_comes_back() {
-        let seats = Seats::default();
-        let mut taken: Vec<_> = (0..WRITES_MAX).map(|_| seats.take(false).unwrap()).collect();
-        assert_eq!(seats.take(false).unwrap_err().code, 429);
-        assert!(seats.take(true).is_ok());
+    fn requests_over_the_limit_get_429_until_a_permit_is_released() {
+        let limiter = InFlightLimiter::default();
+        let mut taken: Vec<_> = (0..WRITES_MAX).map(|_| limiter.take(false).unwrap()).collect();
+        assert_eq!(limiter.take(false).unwrap_err().code, 429);
+        assert!(limiter.take(true).is_ok());
         taken.pop();
-        assert!(seats.take(false).is_ok());
+        assert!(limiter.take(false).is_ok());
     }
 }

@@ -18,15 +18,15 @@ use tokio::sync::watch;
 
 pub use self::call::Call;
 use self::endpoint::Endpoint;
-use self::max_in_flight::Seats;
-use self::request_metrics::Figures;
+use self::max_in_flight::InFlightLimiter;
+use self::request_metrics::RequestMetrics;
 use super::admission::Plugin;
 use super::admission::webhook::Webhooks;
 use super::authn::Authenticator;
 use super::authz::Authorizer;
 use super::hooks::{CreateOnly, PostOnly};
 use super::kind::Kind;
-use super::object_store::Data;
+use super::object_store::ObjectStore;
 use super::registry::Registry;
 use super::resources::Virtual;
 use crate::client::node::SharedNodeStreams;
@@ -35,77 +35,77 @@ use crate::stdx::clock::SharedClock;
 use crate::stdx::limits::START_WAIT;
 use crate::stdx::tasks::Tasks;
 
-/// Says whether a part of the process is well, for `/readyz` and `/livez`.
+/// A health check for `/healthz`, `/readyz` and `/livez`.
 #[async_trait]
 pub trait Check: Send + Sync {
-    /// Its name in the verbose answer.
+    /// Returns the name that the verbose response shows.
     fn name(&self) -> &'static str;
-    /// `Err` says what is wrong.
+    /// Runs the check, and returns the reason if it fails.
     async fn check(&self) -> Result<(), String>;
-    /// Whether `/livez` asks it too: only what a restart would mend.
+    /// Returns whether `/livez` includes the check. Only failures that a restart would fix belong there.
     fn for_liveness(&self) -> bool {
         false
     }
 }
 
-/// Gives a part of `/metrics`, in Prometheus' text form.
+/// A source of metrics for `/metrics`.
 pub trait Metrics: Send + Sync {
-    /// Appends its lines.
+    /// Appends the metrics in the Prometheus text format.
     fn write(&self, out: &mut String);
 }
 
-/// Bytes that a path outside of the API answers with, as they are.
+/// A static response for a non-resource path.
 #[derive(Clone, Debug)]
 pub struct Document {
     /// The media type.
     pub content_type: &'static str,
-    /// The content.
+    /// The response body.
     pub bytes: bytes::Bytes,
 }
 
-/// What an API server is made of.
+/// The components from which an API server is built.
 pub struct Parts {
-    /// The objects.
-    pub data: Data,
+    /// The object store.
+    pub data: ObjectStore,
     /// The served kinds.
     pub kinds: Vec<Kind>,
-    /// The resources without objects.
+    /// The resources that are computed rather than stored.
     pub virtuals: Vec<Virtual>,
-    /// Who is it?
+    /// Maps credentials to users.
     pub authenticator: Arc<dyn Authenticator>,
-    /// May they? Asked in this order.
+    /// The authorizers, in the order in which they are consulted.
     pub authorizers: Vec<Arc<dyn Authorizer>>,
-    /// Plug-ins in their order.
+    /// The admission plugins, in the order in which they run.
     pub admission: Vec<Arc<dyn Plugin>>,
     /// Kinds that are computed, by (group, resource).
     pub create_only: HashMap<(String, String), Arc<dyn CreateOnly>>,
     /// Subresources that are computed, by (group, resource, subresource).
     pub post_only: HashMap<(String, String, String), Arc<dyn PostOnly>>,
-    /// Fixed answers, by path (OpenID discovery).
+    /// Static documents by path, for OpenID discovery.
     pub documents: HashMap<String, Document>,
-    /// Answers about the machines of the cluster, by path.
+    /// Handlers of clusterd's own non-resource paths, by path.
     pub endpoints: HashMap<String, Arc<dyn Endpoint>>,
-    /// The way to the nodes, for logs, exec and their kin.
+    /// Connections to the nodes, for logs, exec, port-forward, proxies and metrics.
     pub nodes: Option<SharedNodeStreams>,
-    /// Health.
+    /// The health checks.
     pub checks: Vec<Arc<dyn Check>>,
-    /// Figures.
+    /// Additional sources for `/metrics`.
     pub metrics: Vec<Arc<dyn Metrics>>,
-    /// Time.
+    /// The source of timestamps and latencies.
     pub clock: SharedClock,
-    /// The supervisor.
+    /// The supervisor of the server's tasks.
     pub tasks: Tasks,
 }
 
 /// A running API server, shared by all its requests.
 pub struct Api {
-    /// The objects.
-    pub data: Data,
-    /// The served kinds; a request keeps what it began with.
+    /// The object store.
+    pub data: ObjectStore,
+    /// The served kinds. A request keeps the registry that it started with.
     pub registry: ArcSwap<Registry>,
-    /// Time.
+    /// The source of timestamps and latencies.
     pub clock: SharedClock,
-    /// The supervisor.
+    /// The supervisor of the server's tasks.
     pub tasks: Tasks,
     pub(super) virtuals: Vec<Virtual>,
     pub(super) authenticator: Arc<dyn Authenticator>,
@@ -120,8 +120,8 @@ pub struct Api {
     pub(super) metrics: Vec<Arc<dyn Metrics>>,
     pub(super) webhooks: Webhooks,
     pub(super) policies: super::admission::policy::Policies,
-    pub(super) seats: Seats,
-    pub(super) figures: Figures,
+    pub(super) in_flight: InFlightLimiter,
+    pub(super) request_metrics: RequestMetrics,
     extensions: parking_lot::Mutex<http::Extensions>,
     draining: AtomicBool,
     held: watch::Sender<bool>,
@@ -148,8 +148,8 @@ impl Api {
             metrics: parts.metrics,
             webhooks: Webhooks::default(),
             policies: Default::default(),
-            seats: Seats::default(),
-            figures: Figures::default(),
+            in_flight: InFlightLimiter::default(),
+            request_metrics: RequestMetrics::default(),
             extensions: parking_lot::Mutex::default(),
             draining: AtomicBool::new(false),
             held: watch::Sender::new(false),
@@ -162,13 +162,13 @@ impl Api {
         self.extensions.lock().get_or_insert_default::<Arc<T>>().clone()
     }
 
-    /// Until [`Api::release`], the network is told only about health. For a master that is not
-    /// part of its cluster yet: an empty state must not be taken for the cluster's.
+    /// Serves only health and version to the network until [`Api::release`]. A master that has not joined
+    /// its cluster yet must not present its empty state as the cluster's.
     pub fn hold(&self) {
         self.held.send_replace(true);
     }
 
-    /// From now on requests are answered.
+    /// Starts serving all requests after [`Api::hold`].
     pub fn release(&self) {
         self.held.send_replace(false);
     }
@@ -181,13 +181,13 @@ impl Api {
         *self.held.borrow()
     }
 
-    /// Whether the start that is under way ends within [`START_WAIT`].
+    /// Waits up to [`START_WAIT`] for [`Api::release`], and returns whether it was called.
     pub(super) async fn is_released_soon(&self) -> bool {
         let mut held = self.held.subscribe();
         tokio::time::timeout(START_WAIT, held.wait_for(|held| !held)).await.is_ok()
     }
 
-    /// From now on `/readyz` says no, so that clients go elsewhere before connections end.
+    /// Makes `/readyz` fail, so that clients move to another master before their connections close.
     pub fn begin_shutdown(&self) {
         self.draining.store(true, Ordering::Release);
     }

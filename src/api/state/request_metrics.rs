@@ -1,6 +1,6 @@
-//! Figures of the request chain for `/metrics`, under upstream's names.
+//! Request counts and latencies for `/metrics`, under upstream's metric names.
 //!
-//! Why counted here and not in handlers: every answer leaves through the chain, refusals too.
+//! The filter chain records them, so that rejected requests are counted too.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -17,7 +17,7 @@ use crate::api::router::Route;
 
 /// Upper bounds of the duration histogram in seconds (a part of upstream's).
 const BUCKETS: [f64; 12] = [0.005, 0.025, 0.05, 0.1, 0.2, 0.4, 0.6, 1.0, 2.0, 5.0, 15.0, 60.0];
-/// Series of one figure; the requests beyond share the series of no resource.
+/// The limit of time series. Further requests are counted without resource labels.
 const SERIES_MAX: usize = 2_000;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
@@ -35,15 +35,15 @@ struct Code {
     code: u16,
 }
 
-/// Counters of requests.
-pub struct Figures {
+/// `apiserver_request_total` and `apiserver_request_duration_seconds`.
+pub struct RequestMetrics {
     registry: prometheus_client::registry::Registry,
     totals: Family<(Code, Series), Counter>,
     durations: Family<Series, Histogram, fn() -> Histogram>,
     series_created: AtomicUsize,
 }
 
-impl Default for Figures {
+impl Default for RequestMetrics {
     fn default() -> Self {
         let mut registry = prometheus_client::registry::Registry::default();
         let totals = Family::default();
@@ -57,15 +57,15 @@ impl Default for Figures {
     }
 }
 
-impl Figures {
-    /// Counts one answered request. `known` is its [`subresource`], and `None` when not even the
-    /// resource is served: names that clients make up must not become series.
+impl RequestMetrics {
+    /// Records a completed request. `known` is its [`subresource`], or `None` if the resource is not
+    /// served, so that arbitrary names from clients do not create time series.
     pub fn count(
         &self,
         route: &Route,
         known: Option<&'static str>,
         code: u16,
-        took: Option<Duration>,
+        latency: Option<Duration>,
     ) {
         let mut labels = (Code { code }, series(route, known));
         if self.totals.get(&labels).is_none()
@@ -74,8 +74,8 @@ impl Figures {
             labels.1 = series(&Route { verb: route.verb.clone(), ..Route::default() }, None);
         }
         self.totals.get_or_create(&labels).inc();
-        if let Some(took) = took {
-            self.durations.get_or_create(&labels.1).observe(took.as_secs_f64());
+        if let Some(latency) = latency {
+            self.durations.get_or_create(&labels.1).observe(latency.as_secs_f64());
         }
     }
 }
@@ -110,7 +110,7 @@ fn series(route: &Route, known: Option<&'static str>) -> Series {
     }
 }
 
-impl Metrics for Figures {
+impl Metrics for RequestMetrics {
     fn write(&self, out: &mut String) {
         crate::stdx::metrics::write(&self.registry, out);
     }
@@ -122,20 +122,20 @@ mod tests {
     use crate::object::Gvr;
 
     #[test]
-    fn requests_are_counted_by_resource_and_made_up_names_are_not() {
-        let figures = Figures::default();
+    fn only_served_resources_become_labels() {
+        let metrics = RequestMetrics::default();
         let route = |resource: &str| Route {
             verb: "list".to_owned(),
             gvr: Some(Gvr::new("", "v1", resource)),
             namespace: "a".to_owned(),
             ..Route::default()
         };
-        figures.count(&route("pods"), Some(""), 200, Some(Duration::from_millis(30)));
-        figures.count(&route("pods"), Some(""), 200, None);
-        figures.count(&route("a\"b"), Some("status"), 200, None);
-        figures.count(&route("x1"), None, 404, None);
+        metrics.count(&route("pods"), Some(""), 200, Some(Duration::from_millis(30)));
+        metrics.count(&route("pods"), Some(""), 200, None);
+        metrics.count(&route("a\"b"), Some("status"), 200, None);
+        metrics.count(&route("x1"), None, 404, None);
         let mut out = String::new();
-        figures.write(&mut out);
+        metrics.write(&mut out);
         for line in [
             "apiserver_request_total{code=\"200\",group=\"\",resource=\"pods\",scope=\"namespace\",\
              subresource=\"\",verb=\"LIST\",version=\"v1\"} 2",
@@ -153,12 +153,12 @@ mod tests {
     #[test]
     fn a_subresource_counts_only_where_it_is_served() {
         let registry = Registry::new(crate::api::resources::all());
-        for (resource, asked, counted) in
+        for (resource, requested, counted) in
             [("pods", "status", "status"), ("pods", "x\"y", ""), ("x1", "status", "")]
         {
             let gvr = Some(Gvr::new("", "v1", resource));
-            let route = Route { gvr, subresource: asked.to_owned(), ..Route::default() };
-            assert_eq!(subresource(&registry, &route), counted, "{resource}/{asked}");
+            let route = Route { gvr, subresource: requested.to_owned(), ..Route::default() };
+            assert_eq!(subresource(&registry, &route), counted, "{resource}/{requested}");
         }
     }
 }

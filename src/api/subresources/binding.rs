@@ -1,7 +1,7 @@
-//! Binding a pod to a node: `spec.nodeName`, the scheduled condition and what the scheduler passes
-//! along, in one transaction.
+//! `pods/binding`: sets `spec.nodeName`, the PodScheduled condition, and the Binding's labels and
+//! annotations in one transaction.
 //!
-//! Why not a plain update: nothing else may set the node, and two schedulers must not both win.
+//! An ordinary update may not set the node, and of two concurrent bindings only one may succeed.
 
 use std::sync::Arc;
 
@@ -16,7 +16,7 @@ use crate::api::state::{Api, Call};
 use crate::object::status::{FieldError, Result, Status};
 use crate::object::{Gvr, Value, meta, time};
 
-/// A POST to the old `bindings` collection, which names the pod in its body only.
+/// Handles a POST to the legacy `bindings` collection, which names the pod only in its body.
 pub async fn bind_by_name(
     api: &Arc<Api>,
     attributes: &Attributes,
@@ -36,7 +36,7 @@ pub async fn bind_by_name(
     bind(&call, &body, dry_run).await
 }
 
-/// Binds the pod that `call` names as `body` says.
+/// Binds the pod that `call` names to the target node of the Binding `body`.
 pub async fn bind(call: &Call, body: &Value, dry_run: bool) -> Result<Status> {
     let name = call.attributes.name.as_str();
     if meta::name(body) != name {
@@ -49,9 +49,9 @@ pub async fn bind(call: &Call, body: &Value, dry_run: bool) -> Result<Status> {
     let body = admission.validate(body).await?;
     let now = call.api.clock.now();
     write::rewrite(call, name, dry_run, &|pod| {
-        assign(pod, &body, now).map_err(|why| {
+        assign(pod, &body, now).map_err(|reason| {
             let gvr = Gvr::new("", "v1", "pods/binding");
-            Status::conflict(&gvr, name, &why)
+            Status::conflict(&gvr, name, &reason)
         })
     })
     .await?;
@@ -107,19 +107,19 @@ fn assign(pod: &mut Value, binding: &Value, now: Timestamp) -> std::result::Resu
     Ok(())
 }
 
-/// Sets a condition of a pod's status; its time moves only when its status does.
+/// Sets a pod condition. `lastTransitionTime` changes only if the status does.
 pub fn set_condition(pod: &mut Value, mut condition: Value, now: Timestamp) {
     if !meta::at(pod, &["status", "conditions"]).is_some_and(Value::is_array) {
         meta::set(pod, &["status", "conditions"], json!([]));
     }
     let list = meta::at_mut(pod, &["status", "conditions"]).and_then(Value::as_array_mut);
     let Some(list) = list else { return };
-    let place = list.iter().position(|one| one["type"] == condition["type"]);
-    let same = place.filter(|at| list[*at]["status"] == condition["status"]);
+    let position = list.iter().position(|one| one["type"] == condition["type"]);
+    let same = position.filter(|at| list[*at]["status"] == condition["status"]);
     let since = same.and_then(|at| list[at].get("lastTransitionTime").cloned());
     condition["lastTransitionTime"] = since.unwrap_or_else(|| time::seconds(now).into());
     condition["lastProbeTime"] = Value::Null;
-    match place {
+    match position {
         Some(at) => list[at] = condition,
         None => list.push(condition),
     }

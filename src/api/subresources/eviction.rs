@@ -1,7 +1,7 @@
-//! Eviction: a delete of a pod that asks its disruption budget first.
+//! `pods/eviction`: deletes a pod if its PodDisruptionBudget allows that.
 //!
-//! Why the budget is written before the pod goes: two evictions at once must not both spend the
-//! last disruption that it allows.
+//! The budget is updated before the pod is deleted, so that two concurrent evictions cannot both use the
+//! last allowed disruption.
 
 use serde_json::json;
 
@@ -20,12 +20,12 @@ use crate::object::status::{Cause, Result, Status};
 use crate::object::{Gvr, Value, meta, time};
 use crate::store::KeyRange;
 
-/// Pods that a budget may remember as evicted and not yet gone (upstream's `MaxDisruptedPodSize`).
+/// The size limit of a budget's `status.disruptedPods` (upstream's `MaxDisruptedPodSize`).
 const DISRUPTED_PODS_MAX: usize = 2000;
-/// How often a pod that waits to run is looked at again when it changes meanwhile (upstream's
-/// `EvictionsRetry`); then the client gets the conflict.
+/// How often the eviction of a Pending pod is attempted before a conflict is returned (upstream's
+/// `EvictionsRetry`).
 const ATTEMPTS_MAX: u32 = 20;
-/// What a client that was refused is told to wait, in seconds.
+/// The `Retry-After` while a budget's status is out of date.
 const RETRY_AFTER_SECONDS: u32 = 10;
 
 /// Evicts the pod that `call` names.
@@ -41,7 +41,7 @@ pub async fn evict(call: &Call, body: &Value, dry_run: bool) -> Result<Status> {
     let body = admission.validate(body).await?;
     let mut options = Query::default().delete(body.get("deleteOptions"))?;
     options.dry_run |= dry_run;
-    let free = options.resource_version.is_none();
+    let no_client_precondition = options.resource_version.is_none();
     let success = || Status { status: "Success".to_owned(), code: 201, ..Status::default() };
     let mut attempts = ATTEMPTS_MAX;
     let pod = loop {
@@ -50,19 +50,22 @@ pub async fn evict(call: &Call, body: &Value, dry_run: bool) -> Result<Status> {
             break pod;
         }
         attempts -= 1;
-        // One that waits may have started meanwhile, and then its budget has a say.
-        let waits = meta::text(&pod, &["status", "phase"]) == "Pending" && !meta::is_deleting(&pod);
-        match remove(call, name, pinned(&options, waits.then_some(&pod))).await {
-            Err(status) if status.is_conflict() && free && attempts > 0 => {}
+        // A Pending pod may start running in the meantime, and then its budget applies.
+        let is_pending =
+            meta::text(&pod, &["status", "phase"]) == "Pending" && !meta::is_deleting(&pod);
+        match remove(call, name, with_version_precondition(&options, is_pending.then_some(&pod)))
+            .await
+        {
+            Err(status) if status.is_conflict() && no_client_precondition && attempts > 0 => {}
             other => return other.map(|()| success()),
         }
     };
     let budgets = budgets_of(call, &pod)?;
-    let spared = match budgets.as_slice() {
+    let exempt = match budgets.as_slice() {
         [] => false,
-        [budget] if spares_unhealthy(budget, &pod) => true,
+        [budget] if exempts_unhealthy(budget, &pod) => true,
         [budget] => {
-            spend(call, budget, name, options.dry_run).await?;
+            use_disruption(call, budget, name, options.dry_run).await?;
             false
         }
         _ => {
@@ -71,16 +74,16 @@ pub async fn evict(call: &Call, body: &Value, dry_run: bool) -> Result<Status> {
             return Err(Status::failure(500, "", text));
         }
     };
-    match remove(call, name, pinned(&options, spared.then_some(&pod))).await {
-        Err(status) if status.is_conflict() && spared && free => {
+    match remove(call, name, with_version_precondition(&options, exempt.then_some(&pod))).await {
+        Err(status) if status.is_conflict() && exempt && no_client_precondition => {
             Err(too_many(budgets.first().map_or("", meta::name)))
         }
         other => other.map(|()| success()),
     }
 }
 
-/// The options, held to the very state of `pod` unless the client has named one.
-fn pinned(options: &DeleteOptions, pod: Option<&Value>) -> DeleteOptions {
+/// Adds the resourceVersion of `pod` as a precondition, unless the client has set one.
+fn with_version_precondition(options: &DeleteOptions, pod: Option<&Value>) -> DeleteOptions {
     let mut options = options.clone();
     if let (None, Some(pod)) = (&options.resource_version, pod) {
         options.resource_version = Some(meta::resource_version(pod).to_owned());
@@ -100,11 +103,11 @@ async fn remove(call: &Call, name: &str, mut options: DeleteOptions) -> Result<(
                 ("ResourceVersion", &wanted, meta::resource_version(pod)),
             ] {
                 if let Some(want) = want.as_deref().filter(|want| *want != have) {
-                    let why = format!(
+                    let reason = format!(
                         "the {what} in the precondition ({want}) does not match the {what} in \
                          record ({have}). The object might have been modified"
                     );
-                    return Err(Status::conflict(&call.kind.gvr(), name, &why));
+                    return Err(Status::conflict(&call.kind.gvr(), name, &reason));
                 }
             }
             set_condition(pod, condition.clone(), now);
@@ -138,8 +141,9 @@ fn budgets_of(call: &Call, pod: &Value) -> Result<Vec<Value>> {
     Ok(found)
 }
 
-/// An unready pod may go without spending when the rest is healthy, or when the budget says so.
-fn spares_unhealthy(budget: &Value, pod: &Value) -> bool {
+/// Returns whether the pod is unready and may be evicted without using a disruption: either enough pods
+/// are healthy, or the policy is AlwaysAllow.
+fn exempts_unhealthy(budget: &Value, pod: &Value) -> bool {
     let conditions = meta::at(pod, &["status", "conditions"]).and_then(Value::as_array);
     let ready = conditions
         .into_iter()
@@ -154,8 +158,8 @@ fn spares_unhealthy(budget: &Value, pod: &Value) -> bool {
         || (number("currentHealthy") >= desired && desired > 0)
 }
 
-/// Takes one disruption from the budget, or says 429.
-async fn spend(call: &Call, budget: &Value, pod: &str, dry_run: bool) -> Result<()> {
+/// Decrements the budget's allowed disruptions, or returns 429.
+async fn use_disruption(call: &Call, budget: &Value, pod: &str, dry_run: bool) -> Result<()> {
     let gvr = Gvr::new("policy", "v1", "poddisruptionbudgets");
     let kind = call.api.registry.load().resource(&gvr).cloned();
     let kind = kind.ok_or_else(Status::no_such_path)?;
@@ -168,19 +172,19 @@ async fn spend(call: &Call, budget: &Value, pod: &str, dry_run: bool) -> Result<
     };
     let budgets = Call::new(call.api.clone(), kind, attributes, call.request.clone())?;
     let now = time::seconds(call.api.clock.now());
-    write::rewrite(&budgets, &name, dry_run, &|budget| take_one(budget, pod, &now)).await?;
+    write::rewrite(&budgets, &name, dry_run, &|budget| decrement_budget(budget, pod, &now)).await?;
     Ok(())
 }
 
-fn take_one(budget: &mut Value, pod: &str, now: &str) -> Result<()> {
+fn decrement_budget(budget: &mut Value, pod: &str, now: &str) -> Result<()> {
     let name = meta::name(budget).to_owned();
     let number = |path: &[&str]| meta::at(budget, path).and_then(Value::as_i64).unwrap_or(0);
     let allowed = number(&["status", "disruptionsAllowed"]);
     if number(&["status", "observedGeneration"]) < meta::generation(budget) {
         return Err(too_many(&name));
     }
-    let forbidden = |why: &str| {
-        Err(Status::forbidden(&Gvr::new("policy", "v1", "poddisruptionbudget"), &name, why))
+    let forbidden = |reason: &str| {
+        Err(Status::forbidden(&Gvr::new("policy", "v1", "poddisruptionbudget"), &name, reason))
     };
     if allowed < 0 {
         return forbidden("pdb disruptions allowed is negative");
@@ -195,14 +199,14 @@ fn take_one(budget: &mut Value, pod: &str, now: &str) -> Result<()> {
         let text = "Cannot evict pod as it would violate the pod's disruption budget.";
         let mut status = Status::too_many_requests(text, 0);
         let reason = "DisruptionBudget".to_owned();
-        let cause = Cause { reason, message: refusal(budget), ..Cause::default() };
+        let cause = Cause { reason, message: denial_message(budget), ..Cause::default() };
         status.details.get_or_insert_with(Box::default).causes.push(cause);
         return Err(status);
     }
     meta::set(budget, &["status", "disruptionsAllowed"], allowed - 1);
     meta::set(budget, &["status", "disruptedPods", pod], now);
     if allowed == 1 {
-        exhaust(budget, now);
+        mark_exhausted(budget, now);
     }
     Ok(())
 }
@@ -212,8 +216,8 @@ fn allowed_condition(budget: &Value) -> Option<&Value> {
     conditions.iter().find(|it| it["type"] == "DisruptionAllowed")
 }
 
-/// Why a budget allows nothing.
-fn refusal(budget: &Value) -> String {
+/// Explains why a budget allows no disruption.
+fn denial_message(budget: &Value) -> String {
     let name = meta::name(budget);
     let number = |field| meta::at(budget, &["status", field]).and_then(Value::as_i64).unwrap_or(0);
     let (desired, healthy) = (number("desiredHealthy"), number("currentHealthy"));
@@ -232,8 +236,8 @@ fn refusal(budget: &Value) -> String {
     }
 }
 
-/// Says that the last disruption is spent, as the controller would a moment later.
-fn exhaust(budget: &mut Value, now: &str) {
+/// Sets DisruptionAllowed to False, as the disruption controller would shortly afterwards.
+fn mark_exhausted(budget: &mut Value, now: &str) {
     let known = allowed_condition(budget).filter(|it| it["status"] == "False");
     let since = known.map_or(now, |it| meta::text(it, &["lastTransitionTime"])).to_owned();
     let generation = meta::at(budget, &["status", "observedGeneration"]).cloned();
@@ -265,15 +269,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_budget_is_spent_until_nothing_is_left() {
+    fn evictions_decrement_the_budget_until_it_is_exhausted() {
         let mut budget = json!({"metadata": {"name": "b", "generation": 1}, "status": {
             "observedGeneration": 1, "disruptionsAllowed": 1, "desiredHealthy": 2,
             "currentHealthy": 3}});
-        take_one(&mut budget, "p", "2026-01-01T00:00:00Z").unwrap();
+        decrement_budget(&mut budget, "p", "2026-01-01T00:00:00Z").unwrap();
         assert_eq!(budget["status"]["disruptedPods"], json!({"p": "2026-01-01T00:00:00Z"}));
         assert_eq!(budget["status"]["conditions"][0]["reason"], "InsufficientPods");
         budget["status"]["currentHealthy"] = json!(2);
-        let refused = take_one(&mut budget, "q", "x").unwrap_err();
+        let refused = decrement_budget(&mut budget, "q", "x").unwrap_err();
         assert_eq!(refused.code, 429);
         let cause = &refused.details.unwrap().causes[0];
         assert_eq!(
@@ -282,7 +286,11 @@ mod tests {
         );
         budget["metadata"]["generation"] = json!(2);
         assert_eq!(
-            take_one(&mut budget, "q", "x").unwrap_err().details.unwrap().retry_after_seconds,
+            decrement_budget(&mut budget, "q", "x")
+                .unwrap_err()
+                .details
+                .unwrap()
+                .retry_after_seconds,
             10
         );
     }

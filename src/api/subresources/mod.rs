@@ -1,8 +1,8 @@
-//! Subresources with a meaning of their own, one file each.
+//! Subresources with dedicated handlers.
 //!
-//! Why a table by name: the kinds' list says which kind has which; here stands who answers. What is
-//! not in this table is a plain write of a part of the object ([`super::handlers`]): `status`,
-//! `finalize`, `approval`, `ephemeralcontainers`, `resize`.
+//! Each kind declares its subresources, and this module dispatches them by name. `status`, `finalize`,
+//! `approval`, `ephemeralcontainers` and `resize` are ordinary partial updates, which [`super::handlers`]
+//! serves.
 
 pub mod binding;
 mod connect;
@@ -14,25 +14,25 @@ mod streams;
 use http::StatusCode;
 
 use super::admission::chain::admit_unstored;
-use super::authn::service_account::DEFAULT_LIFE_SECONDS;
+use super::authn::service_account::DEFAULT_EXPIRATION_SECONDS;
 use super::body::Reply;
 use super::handlers::{Request, encode, get};
-use super::hooks::Asked;
+use super::hooks::HookRequest;
 use super::kind::Subresource;
 use super::negotiate::Format;
-use super::object_store::Moment;
+use super::object_store::StoreView;
 use super::state::Call;
 use crate::object::status::{Result, Status};
 use crate::object::{Gvk, Value, meta};
 
 const FORMATS: &[Format] = &[Format::Json, Format::Yaml, Format::Protobuf];
 
-/// Answers a request to a special subresource; `None`: the verb on the object does.
+/// Serves a special subresource. Returns `None` if the generic handlers serve it.
 pub async fn handle(call: &Call, request: &mut Request) -> Option<Result<Reply>> {
     Some(match call.attributes.subresource.as_str() {
         "log" | "exec" | "attach" | "portforward" => streams::handle(call, request).await,
         "proxy" => proxy::handle(call, request).await,
-        "binding" | "eviction" | "token" => posted(call, request).await,
+        "binding" | "eviction" | "token" => handle_post(call, request).await,
         "finalize" | "approval" | "ephemeralcontainers" | "resize" => return None,
         other => Err(Status::failure(
             501,
@@ -42,15 +42,15 @@ pub async fn handle(call: &Call, request: &mut Request) -> Option<Result<Reply>>
     })
 }
 
-/// A POST of a body of another kind.
-async fn posted(call: &Call, request: &mut Request) -> Result<Reply> {
-    let wish = request.wish(FORMATS)?;
+/// Serves an HTTP POST whose body has another kind than the parent, such as an Eviction.
+async fn handle_post(call: &Call, request: &mut Request) -> Result<Reply> {
+    let negotiated = request.negotiate(FORMATS)?;
     let options = request.query.write("CreateOptions")?;
     let gvk = body_kind(call)?;
     let body = request.object_of(call, &gvk, &options.field_validation).await?;
-    let answer = post(call, body, options.dry_run).await?;
-    let gvk = meta::gvk(&answer).unwrap_or(gvk);
-    encode::value(&request.query, &wish, StatusCode::CREATED, &gvk, answer)
+    let response = post(call, body, options.dry_run).await?;
+    let gvk = meta::gvk(&response).unwrap_or(gvk);
+    encode::value(&request.query, &negotiated, StatusCode::CREATED, &gvk, response)
 }
 
 fn body_kind(call: &Call) -> Result<Gvk> {
@@ -72,12 +72,12 @@ fn default(call: &Call, body: &mut Value) {
             meta::set(body, &["metadata", "name"], call.attributes.name.as_str());
         }
         if body["spec"]["expirationSeconds"].is_null() {
-            meta::set(body, &["spec", "expirationSeconds"], DEFAULT_LIFE_SECONDS);
+            meta::set(body, &["spec", "expirationSeconds"], DEFAULT_EXPIRATION_SECONDS);
         }
     }
 }
 
-/// The same for components of this process.
+/// Creates a Binding, Eviction or TokenRequest from a decoded body.
 pub async fn post(call: &Call, mut body: Value, dry_run: bool) -> Result<Value> {
     default(call, &mut body);
     match call.attributes.subresource.as_str() {
@@ -87,7 +87,11 @@ pub async fn post(call: &Call, mut body: Value, dry_run: bool) -> Result<Value> 
             let (resource, group) = &call.kind.storage;
             let at = (group.clone(), resource.clone(), name.to_owned());
             let hook = call.api.post_only.get(&at).ok_or_else(|| {
-                Status::failure(501, "NotImplemented", format!("nothing answers {resource}/{name}"))
+                Status::failure(
+                    501,
+                    "NotImplemented",
+                    format!("no handler is registered for {resource}/{name}"),
+                )
             })?;
             let parent = super::object_store::decode(&get::get(call, "").await?)?;
             let (gvk, mut warnings) = (body_kind(call)?, Vec::new());
@@ -96,15 +100,15 @@ pub async fn post(call: &Call, mut body: Value, dry_run: bool) -> Result<Value> 
                     .await;
             warnings.into_iter().for_each(|text| call.warn(text));
             let body = admitted?;
-            let view = Moment(call.api.data.fresh().await?);
-            let asked = Asked {
+            let view = StoreView(call.api.data.fresh().await?);
+            let hook_request = HookRequest {
                 attributes: &call.attributes,
                 request: &call.request,
                 view: &view,
                 now: call.api.clock.now(),
                 dry_run,
             };
-            hook.post(&asked, &parent, body).await
+            hook.post(&hook_request, &parent, body).await
         }
     }
 }

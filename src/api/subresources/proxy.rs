@@ -1,7 +1,7 @@
-//! The proxy to pods, services and nodes.
+//! The `proxy` subresource of pods, Services and nodes.
 //!
-//! Why by hand over one connection a request: an upgrade must take the connection with it, and a
-//! pool would outlive the pods that it leads to.
+//! Each request uses a new connection: an upgrade takes over its connection, and pooled connections would
+//! outlive their pods.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -21,7 +21,7 @@ use std::io::Read;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 
-use super::rewrite::{self, Place};
+use super::rewrite::{self, LinkContext};
 use super::streams::to_node;
 use crate::api::body::{self, Body, Reply};
 use crate::api::handlers::{Request, get};
@@ -47,7 +47,7 @@ pub(crate) const HOP_BY_HOP: [&str; 7] = [
     "proxy-connection",
 ];
 
-/// Where a request goes.
+/// The pod that a request is proxied to.
 struct Target {
     https: bool,
     at: SocketAddr,
@@ -59,14 +59,14 @@ fn node_of(pod: &Value) -> String {
     meta::text(pod, &["spec", "nodeName"]).to_owned()
 }
 
-/// Answers any method on `pods/proxy`, `services/proxy` and `nodes/proxy`.
+/// Serves any method on `pods/proxy`, `services/proxy` and `nodes/proxy`.
 pub async fn handle(call: &Call, request: &mut Request) -> Result<Reply> {
     let name = call.attributes.name.clone();
     super::connect::admit(call, request).await?;
     if call.kind.resource == "nodes" {
         let (_, node, _) = split_id(&name, "node")?;
-        object_store::decode(&get::get(&call.again(&node), "").await?)?;
-        let path = behind(request, if request.rest.is_empty() { "/" } else { &request.rest });
+        object_store::decode(&get::get(&call.for_name(&node), "").await?)?;
+        let path = with_query(request, if request.rest.is_empty() { "/" } else { &request.rest });
         return to_node(call, request, &node, &path).await;
     }
     let reads = matches!(request.parts.method, http::Method::GET | http::Method::HEAD);
@@ -80,16 +80,16 @@ pub async fn handle(call: &Call, request: &mut Request) -> Result<Reply> {
     forward(call, request, &target).await
 }
 
-fn behind(request: &Request, path: &str) -> String {
+fn with_query(request: &Request, path: &str) -> String {
     match request.parts.uri.query() {
         Some(query) => format!("{path}?{query}"),
         None => path.to_owned(),
     }
 }
 
-/// A page at the root must have a path that ends with a slash, or its links go astray.
+/// Redirects to the path with a trailing slash, which relative links on the root page need.
 fn redirect(request: &Request) -> Reply {
-    let to = behind(request, &format!("{}/", request.parts.uri.path()));
+    let to = with_query(request, &format!("{}/", request.parts.uri.path()));
     let mut reply = Reply::new(body::full(""));
     *reply.status_mut() = StatusCode::MOVED_PERMANENTLY;
     if let Ok(to) = HeaderValue::from_str(&to) {
@@ -115,7 +115,7 @@ fn split_id(id: &str, what: &str) -> Result<(bool, String, String)> {
 
 async fn pod_target(call: &Call, id: &str) -> Result<Target> {
     let (https, name, mut port) = split_id(id, "pod")?;
-    let pod = object_store::decode(&get::get(&call.again(&name), "").await?)?;
+    let pod = object_store::decode(&get::get(&call.for_name(&name), "").await?)?;
     if port.is_empty() {
         let containers = meta::at(&pod, &["spec", "containers"]).and_then(Value::as_array);
         let first = containers
@@ -131,12 +131,13 @@ async fn pod_target(call: &Call, id: &str) -> Result<Target> {
 }
 
 fn pod_ip(pod: &Value) -> Result<IpAddr> {
-    let ip = open_address(meta::text(pod, &["status", "podIP"]));
+    let ip = allowed_ip(meta::text(pod, &["status", "podIP"]));
     ip.ok_or_else(|| Status::bad_request("address not allowed"))
 }
 
-/// An address that may be proxied to. One of IPv4 that is written as IPv6 is judged as what it is.
-fn open_address(text: &str) -> Option<IpAddr> {
+/// Parses an IP address and returns it if it may be proxied to. An IPv4-mapped IPv6 address is checked as
+/// IPv4.
+fn allowed_ip(text: &str) -> Option<IpAddr> {
     let ip: IpAddr = text.parse().ok()?;
     Some(ip.to_canonical()).filter(is_global_unicast)
 }
@@ -153,7 +154,7 @@ fn is_global_unicast(ip: &IpAddr) -> bool {
 async fn service_target(call: &Call, id: &str) -> Result<Target> {
     let (https, name, mut port) = split_id(id, "service")?;
     if let Ok(number) = port.parse::<u64>() {
-        let service = object_store::decode(&get::get(&call.again(&name), "").await?)?;
+        let service = object_store::decode(&get::get(&call.for_name(&name), "").await?)?;
         let ports = meta::at(&service, &["spec", "ports"]).and_then(Value::as_array);
         let found = ports.into_iter().flatten().find(|one| one["port"].as_u64() == Some(number));
         let found = found.ok_or_else(|| {
@@ -177,8 +178,8 @@ async fn service_target(call: &Call, id: &str) -> Result<Target> {
             continue;
         };
         for address in list("addresses") {
-            let ip = open_address(meta::text(address, &["ip"]));
-            if let Some((ip, node)) = ip.zip(node_of_pods(call, &view, address)) {
+            let ip = allowed_ip(meta::text(address, &["ip"]));
+            if let Some((ip, node)) = ip.zip(node_of_endpoint(call, &view, address)) {
                 found.push((SocketAddr::new(ip, number), node));
             }
         }
@@ -190,18 +191,18 @@ async fn service_target(call: &Call, id: &str) -> Result<Target> {
     Ok(Target { https, at, node })
 }
 
-/// The pod that an address says it is of. Who may reach the services of one namespace must not reach
-/// the pods of another.
-fn pod_behind<'a>(address: &'a Value, namespace: &str) -> Option<&'a str> {
+/// Returns the pod name from an endpoint's `targetRef`, if the pod is in `namespace`. Access to one
+/// namespace's Services must not give access to another's pods.
+fn target_pod<'a>(address: &'a Value, namespace: &str) -> Option<&'a str> {
     let target = |field: &str| meta::text(address, &["targetRef", field]);
     (target("kind") == "Pod" && target("namespace") == namespace).then(|| target("name"))
 }
 
-/// The node of the pod that has this address. Only addresses that a pod really has are proxied to:
-/// endpoints may be written by users.
-fn node_of_pods(call: &Call, view: &crate::store::View, address: &Value) -> Option<String> {
+/// Returns the node of an endpoint's pod, if that pod really has the address. Users can write Endpoints,
+/// so other addresses are not proxied to.
+fn node_of_endpoint(call: &Call, view: &crate::store::View, address: &Value) -> Option<String> {
     let namespace = call.attributes.namespace.as_str();
-    let name = pod_behind(address, namespace)?;
+    let name = target_pod(address, namespace)?;
     let pod =
         object_store::decode(&view.get(&storage::key("pods", "", namespace, name))?.value).ok()?;
     let wanted = meta::text(address, &["ip"]);
@@ -218,32 +219,33 @@ async fn forward(call: &Call, request: &mut Request, target: &Target) -> Result<
     let connecting = tokio::time::timeout(CONNECT_TIMEOUT, connect(call, target));
     let stream = match connecting.await {
         Ok(stream) => stream.map_err(|error| unreachable(&error))?,
-        Err(late) => return Err(unreachable(&late)),
+        Err(elapsed) => return Err(unreachable(&elapsed)),
     };
     let client = request.parts.extensions.remove::<OnUpgrade>();
     let outgoing = outgoing(request, target)?;
-    let answer = if target.https {
+    let response = if target.https {
         let name = ServerName::from(target.at.ip());
-        let connector = tokio_rustls::TlsConnector::from(any_server().map_err(Status::internal)?);
+        let connector =
+            tokio_rustls::TlsConnector::from(insecure_tls_config().map_err(Status::internal)?);
         let stream = connector.connect(name, stream).await.map_err(|e| unreachable(&e))?;
         send(call, stream, outgoing).await
     } else {
         send(call, stream, outgoing).await
     };
-    let mut answer = answer.map_err(|error| unreachable(&error))?;
-    if answer.status() == StatusCode::SWITCHING_PROTOCOLS {
-        let server = answer.extensions_mut().remove::<OnUpgrade>();
+    let mut response = response.map_err(|error| unreachable(&error))?;
+    if response.status() == StatusCode::SWITCHING_PROTOCOLS {
+        let server = response.extensions_mut().remove::<OnUpgrade>();
         if let (Some(client), Some(server)) = (client, server) {
             join(&call.api, client, server);
         }
-        return Ok(answer.map(|_| body::full("")));
+        return Ok(response.map(|_| body::full("")));
     }
     let host = request.parts.headers.get(header::HOST).and_then(|host| host.to_str().ok());
     let at = target.at.to_string();
     let path = request.parts.uri.path();
     let prefix = path.strip_suffix(request.rest.as_str()).unwrap_or(path);
-    let place = Place { prefix, target: &at, host: host.unwrap_or("") };
-    rewritten(answer, &place).await
+    let context = LinkContext { prefix, target: &at, host: host.unwrap_or("") };
+    rewrite_response(response, &context).await
 }
 
 async fn connect(call: &Call, target: &Target) -> std::io::Result<Connection> {
@@ -253,10 +255,10 @@ async fn connect(call: &Call, target: &Target) -> std::io::Result<Connection> {
     }
 }
 
-/// The request as the pod sees it.
+/// Builds the request to send to the pod.
 fn outgoing(request: &mut Request, target: &Target) -> Result<HttpRequest<Body>> {
     let body = request.body.take().unwrap_or_else(|| body::full(""));
-    let path = behind(request, if request.rest.is_empty() { "/" } else { &request.rest });
+    let path = with_query(request, if request.rest.is_empty() { "/" } else { &request.rest });
     let mut outgoing = HttpRequest::new(body);
     *outgoing.method_mut() = request.parts.method.clone();
     *outgoing.uri_mut() = path.parse::<Uri>().map_err(|e| Status::bad_request(e.to_string()))?;
@@ -295,14 +297,14 @@ async fn send(
     let (mut sender, connection) = handshake;
     call.api.tasks.spawn_once("api proxy connection", async move {
         if let Err(error) = connection.with_upgrades().await {
-            tracing::debug!("proxied connection: {error}");
+            tracing::debug!(%error, "proxy connection to a pod failed");
         }
     });
-    let answer = sender.send_request(request).await?;
-    Ok(answer.map(|body| body.map_err(std::io::Error::other).boxed_unsync()))
+    let response = sender.send_request(request).await?;
+    Ok(response.map(|body| body.map_err(std::io::Error::other).boxed_unsync()))
 }
 
-/// Passes bytes both ways until one side ends.
+/// Copies bytes in both directions between two upgraded connections until they close.
 pub(crate) fn join(api: &Api, client: OnUpgrade, server: OnUpgrade) {
     let stop = api.tasks.stop_token();
     api.tasks.spawn_once("api proxy stream", async move {
@@ -311,7 +313,7 @@ pub(crate) fn join(api: &Api, client: OnUpgrade, server: OnUpgrade) {
         tokio::select! {
             end = tokio::io::copy_bidirectional(&mut client, &mut server) => {
                 if let Err(error) = end {
-                    tracing::debug!("proxied stream: {error}");
+                    tracing::debug!(%error, "proxied stream failed");
                 }
             }
             () = stop.cancelled() => {}
@@ -319,8 +321,8 @@ pub(crate) fn join(api: &Api, client: OnUpgrade, server: OnUpgrade) {
     });
 }
 
-async fn rewritten(answer: Reply, place: &Place<'_>) -> Result<Reply> {
-    let (mut parts, body) = answer.into_parts();
+async fn rewrite_response(response: Reply, context: &LinkContext<'_>) -> Result<Reply> {
+    let (mut parts, body) = response.into_parts();
     for name in HOP_BY_HOP.into_iter().chain(["connection"]) {
         parts.headers.remove(name);
     }
@@ -329,7 +331,7 @@ async fn rewritten(answer: Reply, place: &Place<'_>) -> Result<Reply> {
     };
     let location = text(header::LOCATION);
     if !location.is_empty() {
-        if let Ok(to) = HeaderValue::from_str(&rewrite::address(place, &location)) {
+        if let Ok(to) = HeaderValue::from_str(&rewrite::address(context, &location)) {
             parts.headers.insert(header::LOCATION, to);
         }
         return Ok(Reply::from_parts(parts, body));
@@ -342,18 +344,18 @@ async fn rewritten(answer: Reply, place: &Place<'_>) -> Result<Reply> {
     }
     let bad = |what: String| Status::failure(502, "", what);
     let bytes = body::read(body, PAGE_BYTES_MAX).await.map_err(|status| bad(status.message))?;
-    let mut plain = Vec::new();
+    let mut decoded = Vec::new();
     if encoding == "gzip" {
         let mut unzipped = GzDecoder::new(&bytes[..]).take(PAGE_BYTES_MAX as u64 + 1);
-        unzipped.read_to_end(&mut plain).map_err(|error| bad(error.to_string()))?;
-        if plain.len() > PAGE_BYTES_MAX {
+        unzipped.read_to_end(&mut decoded).map_err(|error| bad(error.to_string()))?;
+        if decoded.len() > PAGE_BYTES_MAX {
             return Err(bad(format!("the page has more than {PAGE_BYTES_MAX} bytes")));
         }
     } else {
-        plain.extend_from_slice(&bytes);
+        decoded.extend_from_slice(&bytes);
     }
-    let page = match String::from_utf8(plain) {
-        Ok(text) => rewrite::page(&text, place).into_bytes(),
+    let page = match String::from_utf8(decoded) {
+        Ok(text) => rewrite::page(&text, context).into_bytes(),
         Err(other) => other.into_bytes(),
     };
     parts.headers.remove(header::CONTENT_ENCODING);
@@ -361,23 +363,23 @@ async fn rewritten(answer: Reply, place: &Place<'_>) -> Result<Reply> {
     Ok(Reply::from_parts(parts, body::full(page)))
 }
 
-/// A pod's certificate says nothing about who runs it: as upstream, it is not checked.
-fn any_server() -> std::result::Result<Arc<rustls::ClientConfig>, rustls::Error> {
+/// Returns a TLS configuration that accepts any certificate. Upstream does not verify pods either.
+fn insecure_tls_config() -> std::result::Result<Arc<rustls::ClientConfig>, rustls::Error> {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let config = rustls::ClientConfig::builder_with_provider(provider.clone())
         .with_safe_default_protocol_versions()?
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(AnyServer { provider }))
+        .with_custom_certificate_verifier(Arc::new(AcceptAnyCertificate { provider }))
         .with_no_client_auth();
     Ok(Arc::new(config))
 }
 
 #[derive(Debug)]
-struct AnyServer {
+struct AcceptAnyCertificate {
     provider: Arc<CryptoProvider>,
 }
 
-impl ServerCertVerifier for AnyServer {
+impl ServerCertVerifier for AcceptAnyCertificate {
     fn verify_server_cert(
         &self,
         _end_entity: &CertificateDer<'_>,
@@ -430,21 +432,21 @@ mod tests {
     }
 
     #[test]
-    fn the_hosts_own_loopback_is_out_of_reach() {
+    fn loopback_and_link_local_addresses_are_rejected() {
         for ip in ["127.0.0.1", "169.254.1.1", "::1", "::ffff:127.0.0.1", "::ffff:169.254.169.254"]
         {
-            assert_eq!(open_address(ip), None, "{ip}");
+            assert_eq!(allowed_ip(ip), None, "{ip}");
         }
         for ip in ["10.42.0.3", "::ffff:10.42.0.3"] {
-            assert_eq!(open_address(ip), Some("10.42.0.3".parse().unwrap()), "{ip}");
+            assert_eq!(allowed_ip(ip), Some("10.42.0.3".parse().unwrap()), "{ip}");
         }
     }
 
     #[test]
-    fn a_service_leads_to_pods_of_its_namespace_only() {
+    fn service_proxy_targets_only_pods_in_its_namespace() {
         let of = |kind: &str, namespace: &str| {
             let target = json!({"kind": kind, "namespace": namespace, "name": "p"});
-            pod_behind(&json!({ "targetRef": target }), "a").map(str::to_owned)
+            target_pod(&json!({ "targetRef": target }), "a").map(str::to_owned)
         };
         assert_eq!(of("Pod", "a").as_deref(), Some("p"));
         for (kind, namespace) in [("Pod", "b"), ("Pod", ""), ("Node", "a")] {

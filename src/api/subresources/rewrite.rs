@@ -1,9 +1,10 @@
-//! Links in proxied pages, so that they lead through the proxy again.
+//! Rewrites the links in proxied HTML, so that they go through the proxy too.
 //!
-//! Why a small scanner: only the values of a few attributes change; everything else must pass byte
-//! by byte (apimachinery `util/proxy/transport.go` says which attributes).
+//! A small scanner is used instead of an HTML parser, because only a few attribute values may change and
+//! all other bytes must be preserved. The attributes are those of apimachinery's
+//! `util/proxy/transport.go`.
 
-/// Attributes that hold an address, by tag.
+/// The attributes that hold a URL, by tag.
 const LINKS: [(&str, &[&str]); 19] = [
     ("a", &["href"]),
     ("applet", &["codebase"]),
@@ -26,30 +27,30 @@ const LINKS: [(&str, &[&str]); 19] = [
     ("video", &["poster", "src"]),
 ];
 
-/// Where a proxied page comes from and where its links should lead.
-pub struct Place<'a> {
+/// The addresses that are needed to rewrite a link.
+pub struct LinkContext<'a> {
     /// The proxy's path on this server, as in `/api/v1/namespaces/a/pods/b/proxy`.
     pub prefix: &'a str,
     /// The host and port that was dialled.
     pub target: &'a str,
-    /// The host that the client named.
+    /// The client's `Host` header.
     pub host: &'a str,
 }
 
-/// One address of a page or a `Location` header, made to lead through the proxy.
-pub fn address(place: &Place<'_>, text: &str) -> String {
+/// Rewrites one URL from a page or a `Location` header.
+pub fn address(context: &LinkContext<'_>, text: &str) -> String {
     let (host, path) = match split(text) {
         Some(parts) => parts,
         None => return text.to_owned(),
     };
-    let other_host = !host.is_empty() && host != place.target && host != place.host;
-    if other_host || !path.starts_with('/') || path.starts_with(place.prefix) {
+    let other_host = !host.is_empty() && host != context.target && host != context.host;
+    if other_host || !path.starts_with('/') || path.starts_with(context.prefix) {
         return text.to_owned();
     }
-    format!("{}{path}", place.prefix)
+    format!("{}{path}", context.prefix)
 }
 
-/// Host ("" for none) and the rest of an address; `None` for schemes that are no HTTP.
+/// Splits a URL into its host ("" if it has none) and the rest. Returns `None` for non-HTTP schemes.
 fn split(text: &str) -> Option<(&str, &str)> {
     let rest = match text.split_once("://") {
         Some(("http" | "https", rest)) => rest,
@@ -63,8 +64,8 @@ fn split(text: &str) -> Option<(&str, &str)> {
     Some((&rest[..end], if end == rest.len() { "/" } else { &rest[end..] }))
 }
 
-/// A page with its addresses changed.
-pub fn page(html: &str, place: &Place<'_>) -> String {
+/// Rewrites all links in an HTML page.
+pub fn page(html: &str, context: &LinkContext<'_>) -> String {
     let mut out = String::with_capacity(html.len() + html.len() / 8);
     let mut rest = html;
     while let Some(at) = rest.find('<') {
@@ -77,14 +78,14 @@ pub fn page(html: &str, place: &Place<'_>) -> String {
             continue;
         }
         let end = tag_end(rest);
-        out.push_str(&tag(&rest[..end], place));
+        out.push_str(&tag(&rest[..end], context));
         rest = &rest[end..];
     }
     out.push_str(rest);
     out
 }
 
-/// The length of the tag that a text begins with; quotes may hold a `>`.
+/// Returns the length of the tag at the start of `text`. A quoted value may contain `>`.
 fn tag_end(text: &str) -> usize {
     let mut quote = None;
     for (at, character) in text.char_indices() {
@@ -98,7 +99,7 @@ fn tag_end(text: &str) -> usize {
     text.len()
 }
 
-fn tag(text: &str, place: &Place<'_>) -> String {
+fn tag(text: &str, context: &LinkContext<'_>) -> String {
     let name_end =
         text[1..].find(|c: char| !c.is_ascii_alphanumeric()).map_or(text.len(), |end| end + 1);
     let name = text[1..name_end].to_ascii_lowercase();
@@ -119,15 +120,15 @@ fn tag(text: &str, place: &Place<'_>) -> String {
         rest = &rest[spaces..];
         let (open, value, after) = value(rest);
         let quote = open.map(String::from).unwrap_or_default();
-        let shown = if known { address(place, value) } else { value.to_owned() };
-        out.push_str(&format!("{quote}{shown}{quote}"));
+        let rewritten = if known { address(context, value) } else { value.to_owned() };
+        out.push_str(&format!("{quote}{rewritten}{quote}"));
         rest = after;
     }
     out.push_str(rest);
     out
 }
 
-/// An attribute's quote, value, and what follows.
+/// Splits off an attribute value. Returns its quote character, the value and the remaining text.
 fn value(text: &str) -> (Option<char>, &str, &str) {
     match text.chars().next() {
         Some(quote @ ('"' | '\'')) => match text[1..].find(quote) {
@@ -145,12 +146,15 @@ fn value(text: &str) -> (Option<char>, &str, &str) {
 mod tests {
     use super::*;
 
-    const PLACE: Place<'_> =
-        Place { prefix: "/api/v1/namespaces/a/pods/b/proxy", target: "10.42.0.5:80", host: "h:1" };
+    const CONTEXT: LinkContext<'_> = LinkContext {
+        prefix: "/api/v1/namespaces/a/pods/b/proxy",
+        target: "10.42.0.5:80",
+        host: "h:1",
+    };
 
     #[test]
     fn links_of_the_same_host_lead_through_the_proxy() {
-        let prefix = PLACE.prefix;
+        let prefix = CONTEXT.prefix;
         for (page_in, want) in [
             ("<a href=\"/x?y=1\">t</a>", format!("<a href=\"{prefix}/x?y=1\">t</a>")),
             ("<IMG alt='a=b' src='/i.png'/>", format!("<IMG alt='a=b' src='{prefix}/i.png'/>")),
@@ -162,13 +166,13 @@ mod tests {
             ("<!-- <a href=\"/x\"> -->", "<!-- <a href=\"/x\"> -->".to_owned()),
             ("<a href=\"/x", "<a href=\"/x".to_owned()),
         ] {
-            assert_eq!(page(page_in, &PLACE), want, "{page_in}");
+            assert_eq!(page(page_in, &CONTEXT), want, "{page_in}");
         }
     }
 
     #[test]
-    fn what_leads_through_the_proxy_already_stays() {
-        let there = format!("{}/x", PLACE.prefix);
-        assert_eq!(address(&PLACE, &there), there);
+    fn already_proxied_links_are_unchanged() {
+        let there = format!("{}/x", CONTEXT.prefix);
+        assert_eq!(address(&CONTEXT, &there), there);
     }
 }

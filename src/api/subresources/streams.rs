@@ -1,7 +1,7 @@
-//! Logs, exec, attach and port-forward: the request is handed to the pod's node.
+//! Logs, exec, attach and port-forward, which are forwarded to the pod's node.
 //!
-//! Why nothing is translated but path and query: an upgraded connection travels with its request,
-//! so the node speaks to the client itself and no byte is looked at twice.
+//! Only the path and query are translated. The connection upgrade is forwarded with the request, so the
+//! node speaks the streaming protocol with the client directly.
 
 use http::{Request as HttpRequest, Uri};
 
@@ -16,11 +16,11 @@ use crate::object::status::{FieldError, Result, Status};
 use crate::object::{Value, meta};
 use crate::stdx::percent;
 
-/// Answers GET and POST of `log`, `exec`, `attach` and `portforward`.
+/// Serves GET and POST of `log`, `exec`, `attach` and `portforward`.
 pub async fn handle(call: &Call, request: &mut Request) -> Result<Reply> {
     let subresource = call.attributes.subresource.as_str();
     if subresource != "log" {
-        // A WebSocket begins with a GET; that must not need less than the POST of old.
+        // A WebSocket upgrade is a GET, but must require the same `create` permission as a POST.
         let create = Attributes { verb: "create".to_owned(), ..call.attributes.clone() };
         authorize(&call.api, &create).await?;
         super::connect::admit(call, request).await?;
@@ -55,10 +55,11 @@ pub async fn handle(call: &Call, request: &mut Request) -> Result<Reply> {
     to_node(call, request, node, &path).await
 }
 
-/// Hands a request to a node under another path.
+/// Forwards a request to `path` on a node.
 pub async fn to_node(call: &Call, request: &mut Request, node: &str, path: &str) -> Result<Reply> {
     let nodes = call.api.nodes.clone();
-    let nodes = nodes.ok_or_else(|| Status::unavailable("no way to the nodes is set up here"))?;
+    let nodes =
+        nodes.ok_or_else(|| Status::unavailable("this server has no connection to the nodes"))?;
     let uri: Uri = path.trim_end_matches('?').parse().map_err(Status::internal)?;
     let body = request.body.take().unwrap_or_else(|| body::full(""));
     let mut forwarded = HttpRequest::new(body);
@@ -79,17 +80,18 @@ fn names<'a>(pod: &'a Value, list: &str) -> Vec<&'a str> {
     list.into_iter().flatten().map(|one| meta::text(one, &["name"])).collect()
 }
 
-/// The container that is meant, in upstream's words when it is none.
-fn container(pod: &Value, asked: &str) -> Result<String> {
+/// Returns the requested container, or the pod's only one. The errors are upstream's.
+fn container(pod: &Value, requested: &str) -> Result<String> {
     let containers = names(pod, "containers");
     let (init, ephemeral) = (names(pod, "initContainers"), names(pod, "ephemeralContainers"));
     let pod_name = meta::name(pod);
-    if !asked.is_empty() {
-        let known = [&containers, &init, &ephemeral].into_iter().flatten().any(|one| *one == asked);
+    if !requested.is_empty() {
+        let known =
+            [&containers, &init, &ephemeral].into_iter().flatten().any(|one| *one == requested);
         if known {
-            return Ok(asked.to_owned());
+            return Ok(requested.to_owned());
         }
-        let text = format!("container {asked} is not valid for pod {pod_name}");
+        let text = format!("container {requested} is not valid for pod {pod_name}");
         return Err(Status::bad_request(text));
     }
     if let [only] = containers.as_slice() {
@@ -138,21 +140,21 @@ fn check_log_options(pod: &str, query: &Query) -> Result<()> {
             continue;
         }
         let Ok(number) = text.parse::<i64>() else {
-            let why = format!("strconv.ParseInt: parsing {text:?}: invalid syntax");
-            return Err(Status::bad_request(why));
+            let reason = format!("strconv.ParseInt: parsing {text:?}: invalid syntax");
+            return Err(Status::bad_request(reason));
         };
         if number < least {
-            let why = if least == 0 {
+            let reason = if least == 0 {
                 "must be greater than or equal to 0"
             } else {
                 "must be greater than 0"
             };
-            errors.push(FieldError::invalid(name, number, why));
+            errors.push(FieldError::invalid(name, number, reason));
         }
     }
     if query.has("sinceSeconds") && query.has("sinceTime") {
-        let why = "at most one of `sinceTime` or `sinceSeconds` may be specified";
-        errors.push(FieldError::forbidden("", why));
+        let reason = "at most one of `sinceTime` or `sinceSeconds` may be specified";
+        errors.push(FieldError::forbidden("", reason));
     }
     let stream = query.get("stream");
     if !["", "All", "Stdout", "Stderr"].contains(&stream) {
@@ -161,7 +163,7 @@ fn check_log_options(pod: &str, query: &Query) -> Result<()> {
     if errors.is_empty() { Ok(()) } else { Err(Status::invalid("", "PodLogOptions", pod, &errors)) }
 }
 
-/// The client's parameters by the names that nodes use.
+/// Translates the client's query parameters to those of the kubelet API.
 fn stream_query(query: &Query) -> String {
     let flags = [("stdin", "input"), ("stdout", "output"), ("stderr", "error"), ("tty", "tty")];
     let mut parts: Vec<String> = flags
@@ -179,7 +181,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn the_container_is_found_or_asked_for() {
+    fn container_is_defaulted_or_must_be_named() {
         let mut pod = json!({"metadata": {"name": "p"}, "spec": {"containers": [{"name": "a"}],
             "initContainers": [{"name": "i"}]}});
         assert_eq!(container(&pod, "").unwrap(), "a");

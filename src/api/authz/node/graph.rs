@@ -1,8 +1,8 @@
-//! Which objects belong to which node: by its pods, their volumes and their accounts.
+//! Relates nodes to the objects that their pods refer to.
 //!
-//! Why only pods are indexed: everything else hangs on a pod by name and is one look-up away when
-//! asked; and a node has some hundred pods at most. The index is persistent: a change shares all
-//! but a few of its nodes with the one before, and readers swap without a lock.
+//! Only pods are indexed: every other object is one lookup away from a pod, and a node has at most a few
+//! hundred pods. The index is a persistent data structure, so an update shares most of its memory with
+//! the previous version and readers need no lock.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -15,12 +15,12 @@ use crate::api::objects::{Change, SharedObjects};
 use crate::object::{Value, meta};
 use crate::stdx::tasks::{RESTART, Tasks};
 
-/// Changes that are taken in before the index is published.
+/// The maximum number of changes applied before the index is published.
 const CHANGES_PER_INDEX_MAX: usize = 256;
 
-/// A kind of thing that a pod refers to, all in its own namespace.
+/// The kind of an object that a pod refers to in its own namespace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Needs {
+pub enum ReferenceKind {
     /// A Secret.
     Secret,
     /// A ConfigMap.
@@ -33,24 +33,24 @@ pub enum Needs {
     ServiceAccount,
 }
 
-type Names = (String, String);
+type NamespacedName = (String, String);
 
-/// A pod's node, and what the pod needs.
+/// A pod's node and the objects that the pod refers to.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Pod {
     node: String,
-    needs: HashSet<(Needs, String)>,
+    needs: HashSet<(ReferenceKind, String)>,
 }
 
 /// An index of pods by node.
 #[derive(Clone, Default)]
 struct Index {
-    pods: HashMap<Names, Arc<Pod>>,
-    by_node: HashMap<String, OrdMap<Names, Arc<Pod>>>,
+    pods: HashMap<NamespacedName, Arc<Pod>>,
+    by_node: HashMap<String, OrdMap<NamespacedName, Arc<Pod>>>,
 }
 
 impl Index {
-    fn remove(&mut self, names: &Names) {
+    fn remove(&mut self, names: &NamespacedName) {
         let Some(pod) = self.pods.remove(names) else { return };
         if let Some(pods) = self.by_node.get_mut(&pod.node) {
             pods.remove(names);
@@ -89,21 +89,21 @@ impl Index {
     }
 }
 
-/// Answers which objects a node's pods need.
+/// Tracks which objects the pods of each node refer to.
 pub struct Graph {
     index: ArcSwap<Index>,
     objects: SharedObjects,
 }
 
 impl Graph {
-    /// From the objects as they are now.
+    /// Builds the graph once from the current pods.
     pub fn load(objects: SharedObjects) -> Self {
         let mut index = Index::default();
         index.apply(Change::Reset(objects.list("pods", "", "")));
         Self { index: ArcSwap::from_pointee(index), objects }
     }
 
-    /// From the objects as they are now, and as they will be.
+    /// Builds the graph and starts a task that keeps it up to date.
     pub fn start(objects: SharedObjects, tasks: &Tasks) -> Arc<Self> {
         let this = Arc::new(Self::load(objects));
         let graph = this.clone();
@@ -117,7 +117,7 @@ impl Graph {
                         batch = changes.next() => batch,
                         () = stop.cancelled() => return Ok(()),
                     };
-                    let Some(batch) = batch else { anyhow::bail!("the changes ended") };
+                    let Some(batch) = batch else { anyhow::bail!("the pod watch ended") };
                     let mut index = Index::clone(&graph.index.load());
                     for change in batch {
                         index.apply(change);
@@ -129,7 +129,7 @@ impl Graph {
         this
     }
 
-    /// Whether a pod runs on a node.
+    /// Returns whether the pod is bound to `node`.
     pub fn has_pod(&self, node: &str, namespace: &str, name: &str) -> bool {
         let names = (namespace.to_owned(), name.to_owned());
         let indexed = self.index.load().pods.get(&names).is_some_and(|pod| pod.node == node);
@@ -139,61 +139,69 @@ impl Graph {
         }
     }
 
-    /// Whether a pod on the node needs this object.
-    pub fn needs(&self, node: &str, what: Needs, namespace: &str, name: &str) -> bool {
+    /// Returns whether a pod on `node` refers to this object.
+    pub fn needs(&self, node: &str, kind: ReferenceKind, namespace: &str, name: &str) -> bool {
         let index = self.index.load();
-        let key = (what, name.to_owned());
+        let key = (kind, name.to_owned());
         let indexed = index.by_node.get(node).is_some_and(|pods| {
             pods.iter().any(|((at, _), pod)| at == namespace && pod.needs.contains(&key))
-                || (what == Needs::Secret && self.volume_needs(node, pods, namespace, name))
+                || (kind == ReferenceKind::Secret
+                    && self.volumes_use_secret(node, pods, namespace, name))
         });
-        indexed || self.fresh(node, namespace, |pod| pod.needs.contains(&key))
+        indexed || self.scan_namespace(node, namespace, |pod| pod.needs.contains(&key))
     }
 
-    /// Looks at the stored pods of a namespace. A kubelet may ask for a pod's secrets before the
-    /// index has seen the pod; a refusal would cost the pod a back-off, so it is worth a scan.
-    fn fresh(&self, node: &str, namespace: &str, holds: impl Fn(&Pod) -> bool) -> bool {
+    /// Scans the stored pods of a namespace, bypassing the index. A kubelet may request a pod's Secrets
+    /// before the index has the pod, and a denial would put the pod into backoff.
+    fn scan_namespace(
+        &self,
+        node: &str,
+        namespace: &str,
+        predicate: impl Fn(&Pod) -> bool,
+    ) -> bool {
         let pods = self.objects.list("pods", "", namespace);
-        let mine = |pod: &&Arc<Value>| meta::text(pod, &["spec", "nodeName"]) == node;
-        pods.iter().filter(mine).any(|pod| holds(&read(pod)))
+        let is_on_node = |pod: &&Arc<Value>| meta::text(pod, &["spec", "nodeName"]) == node;
+        pods.iter().filter(is_on_node).any(|pod| predicate(&read(pod)))
     }
 
-    /// Whether a pod on the node uses the claim that a volume is bound to.
+    /// Returns whether a pod on `node` uses the claim that the PersistentVolume is bound to.
     pub fn needs_volume(&self, node: &str, name: &str) -> bool {
         let volume = self.objects.get("persistentvolumes", "", "", name);
         volume.is_some_and(|volume| {
             let claim = |field: &str| meta::text(&volume, &["spec", "claimRef", field]).to_owned();
             let (namespace, claim) = (claim("namespace"), claim("name"));
-            !claim.is_empty() && self.needs(node, Needs::Claim, &namespace, &claim)
+            !claim.is_empty() && self.needs(node, ReferenceKind::Claim, &namespace, &claim)
         })
     }
 
-    /// Whether a volume of the node's pods names this secret.
-    fn volume_needs(
+    /// Returns whether a PersistentVolume used by `pods` refers to this Secret.
+    fn volumes_use_secret(
         &self,
         node: &str,
-        pods: &OrdMap<Names, Arc<Pod>>,
+        pods: &OrdMap<NamespacedName, Arc<Pod>>,
         namespace: &str,
         name: &str,
     ) -> bool {
         pods.iter().any(|((at, _), pod)| {
-            pod.needs.iter().filter(|(needs, _)| *needs == Needs::Claim).any(|(_, claim)| {
-                let claim = self.objects.get("persistentvolumeclaims", "", at, claim);
-                let volume = claim
-                    .as_ref()
-                    .map(|claim| meta::text(claim, &["spec", "volumeName"]))
-                    .filter(|volume| !volume.is_empty())
-                    .and_then(|volume| self.objects.get("persistentvolumes", "", "", volume));
-                volume.is_some_and(|volume| {
-                    secrets_of_volume(&volume, at)
-                        .contains(&(namespace.to_owned(), name.to_owned()))
-                        && self.needs_volume(node, meta::name(&volume))
-                })
-            })
+            pod.needs.iter().filter(|(needs, _)| *needs == ReferenceKind::Claim).any(
+                |(_, claim)| {
+                    let claim = self.objects.get("persistentvolumeclaims", "", at, claim);
+                    let volume = claim
+                        .as_ref()
+                        .map(|claim| meta::text(claim, &["spec", "volumeName"]))
+                        .filter(|volume| !volume.is_empty())
+                        .and_then(|volume| self.objects.get("persistentvolumes", "", "", volume));
+                    volume.is_some_and(|volume| {
+                        secrets_of_volume(&volume, at)
+                            .contains(&(namespace.to_owned(), name.to_owned()))
+                            && self.needs_volume(node, meta::name(&volume))
+                    })
+                },
+            )
         })
     }
 
-    /// A field of a cluster-scoped object that names a node.
+    /// Returns whether the object exists and its `spec.nodeName` is `node`.
     pub fn names_node(
         &self,
         node: &str,
@@ -211,9 +219,9 @@ fn list<'a>(object: &'a Value, path: &[&str]) -> impl Iterator<Item = &'a Value>
     meta::at(object, path).and_then(Value::as_array).into_iter().flatten()
 }
 
-/// Secrets that a kubelet must read to mount a volume (upstream's `VisitPVSecretNames`), as
-/// (namespace, name); `claim_namespace` stands in where the reference has none.
-fn secrets_of_volume(volume: &Value, claim_namespace: &str) -> Vec<Names> {
+/// Returns the namespace and name of each Secret that a kubelet needs to mount a volume (upstream's
+/// `VisitPVSecretNames`). `claim_namespace` is the default namespace.
+fn secrets_of_volume(volume: &Value, claim_namespace: &str) -> Vec<NamespacedName> {
     const REFERENCES: [(&str, &str); 9] = [
         ("azureFile", "secretName"),
         ("cephfs", "secretRef"),
@@ -241,59 +249,62 @@ fn secrets_of_volume(volume: &Value, claim_namespace: &str) -> Vec<Names> {
     names
 }
 
-/// What a pod says of itself.
+/// Extracts a pod's node and references.
 fn read(object: &Value) -> Pod {
     let node = meta::text(object, &["spec", "nodeName"]).to_owned();
     let is_mirror = meta::annotations(object)
         .is_some_and(|annotations| annotations.contains_key("kubernetes.io/config.mirror"));
-    // A mirror pod is written by its node, which could name anything in it.
+    // A mirror pod is written by its node, which could refer to any object, so it grants nothing.
     let needs = if is_mirror { HashSet::new() } else { references(object) };
     Pod { node, needs }
 }
 
-/// The objects that a pod names.
-pub fn references(pod: &Value) -> HashSet<(Needs, String)> {
+/// Returns the objects that a pod refers to.
+pub fn references(pod: &Value) -> HashSet<(ReferenceKind, String)> {
     let mut needs = HashSet::new();
-    let mut add = |what: Needs, name: &str| {
+    let mut add = |kind: ReferenceKind, name: &str| {
         if !name.is_empty() {
-            needs.insert((what, name.to_owned()));
+            needs.insert((kind, name.to_owned()));
         }
     };
-    add(Needs::ServiceAccount, meta::text(pod, &["spec", "serviceAccountName"]));
+    add(ReferenceKind::ServiceAccount, meta::text(pod, &["spec", "serviceAccountName"]));
     for secret in list(pod, &["spec", "imagePullSecrets"]) {
-        add(Needs::Secret, meta::text(secret, &["name"]));
+        add(ReferenceKind::Secret, meta::text(secret, &["name"]));
     }
     for containers in ["containers", "initContainers", "ephemeralContainers"] {
         for container in list(pod, &["spec", containers]) {
-            container_needs(container, &mut add);
+            add_container_references(container, &mut add);
         }
     }
     for volume in list(pod, &["spec", "volumes"]) {
-        volume_needs(meta::name(pod), volume, &mut add);
+        add_volume_references(meta::name(pod), volume, &mut add);
     }
     for claim in list(pod, &["spec", "resourceClaims"]) {
-        add(Needs::ResourceClaim, meta::text(claim, &["resourceClaimName"]));
+        add(ReferenceKind::ResourceClaim, meta::text(claim, &["resourceClaimName"]));
     }
     for status in list(pod, &["status", "resourceClaimStatuses"]) {
-        add(Needs::ResourceClaim, meta::text(status, &["resourceClaimName"]));
+        add(ReferenceKind::ResourceClaim, meta::text(status, &["resourceClaimName"]));
     }
     let extended = ["status", "extendedResourceClaimStatus", "resourceClaimName"];
-    add(Needs::ResourceClaim, meta::text(pod, &extended));
+    add(ReferenceKind::ResourceClaim, meta::text(pod, &extended));
     needs
 }
 
-fn container_needs(container: &Value, add: &mut impl FnMut(Needs, &str)) {
+fn add_container_references(container: &Value, add: &mut impl FnMut(ReferenceKind, &str)) {
     for source in list(container, &["envFrom"]) {
-        add(Needs::Secret, meta::text(source, &["secretRef", "name"]));
-        add(Needs::ConfigMap, meta::text(source, &["configMapRef", "name"]));
+        add(ReferenceKind::Secret, meta::text(source, &["secretRef", "name"]));
+        add(ReferenceKind::ConfigMap, meta::text(source, &["configMapRef", "name"]));
     }
     for variable in list(container, &["env"]) {
-        add(Needs::Secret, meta::text(variable, &["valueFrom", "secretKeyRef", "name"]));
-        add(Needs::ConfigMap, meta::text(variable, &["valueFrom", "configMapKeyRef", "name"]));
+        add(ReferenceKind::Secret, meta::text(variable, &["valueFrom", "secretKeyRef", "name"]));
+        add(
+            ReferenceKind::ConfigMap,
+            meta::text(variable, &["valueFrom", "configMapKeyRef", "name"]),
+        );
     }
 }
 
-fn volume_needs(pod: &str, volume: &Value, add: &mut impl FnMut(Needs, &str)) {
+fn add_volume_references(pod: &str, volume: &Value, add: &mut impl FnMut(ReferenceKind, &str)) {
     const SECRETS: [[&str; 2]; 9] = [
         ["secret", "secretName"],
         ["azureFile", "secretName"],
@@ -306,17 +317,17 @@ fn volume_needs(pod: &str, volume: &Value, add: &mut impl FnMut(Needs, &str)) {
         ["storageos", "secretRef"],
     ];
     for path in SECRETS {
-        add(Needs::Secret, meta::text(volume, &path));
-        add(Needs::Secret, meta::text(volume, &[path[0], path[1], "name"]));
+        add(ReferenceKind::Secret, meta::text(volume, &path));
+        add(ReferenceKind::Secret, meta::text(volume, &[path[0], path[1], "name"]));
     }
-    add(Needs::Secret, meta::text(volume, &["csi", "nodePublishSecretRef", "name"]));
-    add(Needs::ConfigMap, meta::text(volume, &["configMap", "name"]));
+    add(ReferenceKind::Secret, meta::text(volume, &["csi", "nodePublishSecretRef", "name"]));
+    add(ReferenceKind::ConfigMap, meta::text(volume, &["configMap", "name"]));
     for source in list(volume, &["projected", "sources"]) {
-        add(Needs::Secret, meta::text(source, &["secret", "name"]));
-        add(Needs::ConfigMap, meta::text(source, &["configMap", "name"]));
+        add(ReferenceKind::Secret, meta::text(source, &["secret", "name"]));
+        add(ReferenceKind::ConfigMap, meta::text(source, &["configMap", "name"]));
     }
-    add(Needs::Claim, meta::text(volume, &["persistentVolumeClaim", "claimName"]));
+    add(ReferenceKind::Claim, meta::text(volume, &["persistentVolumeClaim", "claimName"]));
     if volume.get("ephemeral").is_some_and(Value::is_object) {
-        add(Needs::Claim, &format!("{pod}-{}", meta::text(volume, &["name"])));
+        add(ReferenceKind::Claim, &format!("{pod}-{}", meta::text(volume, &["name"])));
     }
 }

@@ -1,4 +1,4 @@
-//! Tables of what a node may do, after upstream's cases.
+//! Table-driven tests of the Node authorizer, based on upstream's cases.
 
 use serde_json::{Value, json};
 
@@ -72,7 +72,7 @@ const LEASES: &str = "coordination.k8s.io leases kube-node-lease";
 const READ_NS: &str = "can only read namespaced object of this type";
 const GET_ONE: &str = "can only get individual resources of this type";
 
-/// (verb, "group resource[/subresource] namespace", name, refusal); `-` is empty.
+/// (verb, "group resource[/subresource] namespace", name, denial reason). `-` stands for "".
 const CASES: &[(&str, &str, &str, Option<&str>)] = &[
     ("get", "- secrets ns", "pull", None),
     ("get", "- secrets ns", "env-from", None),
@@ -142,22 +142,22 @@ const CASES: &[(&str, &str, &str, Option<&str>)] = &[
 ];
 
 #[tokio::test]
-async fn a_node_reaches_what_its_pods_need_and_nothing_else() {
+async fn node_may_access_only_what_its_pods_refer_to() {
     let authorizer = authorizer(Arc::new(memory()));
     let node = Arc::new(user("system:node:n1", &[NODES]));
-    for (verb, place, name, refusal) in CASES {
+    for (verb, target, name, denial) in CASES {
         let words: Vec<&str> =
-            place.split(' ').map(|word| if word == "-" { "" } else { word }).collect();
+            target.split(' ').map(|word| if word == "-" { "" } else { word }).collect();
         let (kind, sub) = words[1].split_once('/').unwrap_or((words[1], ""));
-        let what = Attributes {
+        let attrs = Attributes {
             user: node.clone(),
             ..resource(verb, words[0], kind, sub, words[2], name)
         };
-        let expected = match refusal {
+        let expected = match denial {
             None => Decision::Allow(String::new()),
             Some(reason) => Decision::NoOpinion((*reason).to_owned()),
         };
-        assert_eq!(authorizer.authorize(&what).await, expected, "{what:?}");
+        assert_eq!(authorizer.authorize(&attrs).await, expected, "{attrs:?}");
     }
     let own_pods = Attributes {
         user: node,
@@ -175,28 +175,28 @@ async fn only_members_of_the_nodes_group_are_nodes() {
         (user("n1", &[NODES]), ""),
         (user("system:node:", &[NODES]), "unknown node for user \"system:node:\""),
     ] {
-        let what = Attributes {
+        let attrs = Attributes {
             user: Arc::new(who),
             ..resource("get", "", "secrets", "", "ns", "volume")
         };
         let expected = Decision::NoOpinion(reason.to_owned());
-        assert_eq!(authorizer.authorize(&what).await, expected);
+        assert_eq!(authorizer.authorize(&attrs).await, expected);
     }
 }
 
 #[tokio::test]
-async fn a_pod_that_comes_or_goes_moves_the_border() {
+async fn graph_tracks_created_and_deleted_pods() {
     let memory = Arc::new(memory());
     let tasks = Tasks::new();
     let graph = Graph::start(memory.clone(), &tasks);
-    let reached = async |expected: bool| {
-        while graph.needs("n3", Needs::ServiceAccount, "ns", "late") != expected {
+    let wait_until = async |expected: bool| {
+        while graph.needs("n3", ReferenceKind::ServiceAccount, "ns", "late") != expected {
             tokio::task::yield_now().await;
         }
     };
     memory.put("pods", "", pod("late", "n3", json!({"serviceAccountName": "late"})));
-    reached(true).await;
+    wait_until(true).await;
     memory.remove("pods", "", "ns", "late");
-    reached(false).await;
+    wait_until(false).await;
     tasks.shutdown().await;
 }

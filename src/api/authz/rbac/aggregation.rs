@@ -1,7 +1,7 @@
-//! Aggregated cluster roles: their rules are those of the roles that their selectors pick.
+//! ClusterRole aggregation: a role's rules are the union of the roles that its selectors match.
 //!
-//! Why written into the role: the rules are read by authorization, by people and by tools alike,
-//! and none of them should have to know how they came about.
+//! The rules are written into the role, so that authorization, users and tools need not know about
+//! aggregation.
 
 use std::collections::BTreeMap;
 
@@ -17,8 +17,8 @@ use crate::object::{Gvr, Value, meta};
 use crate::stdx::backoff::Backoff;
 use crate::stdx::tasks::{RESTART, Tasks};
 
-/// The rules that an aggregating role should have; `None` for a role that does not aggregate.
-/// `all` are all cluster roles, by name.
+/// Returns the desired rules of `role`, or `None` if it has no aggregation rule. `all` are all
+/// ClusterRoles, sorted by name.
 pub fn aggregated<'a>(
     role: &Value,
     all: impl Iterator<Item = &'a Value> + Clone,
@@ -29,7 +29,7 @@ pub fn aggregated<'a>(
     }
     let mut rules: Vec<Rule> = Vec::new();
     for selector in selectors {
-        // A selector that can't be read picks nothing; validation lets none through.
+        // An invalid selector matches nothing. Validation rejects such selectors anyway.
         let Ok(selector) = Selector::from_label_selector(selector) else { continue };
         for other in all.clone() {
             if meta::name(other) == meta::name(role) || !selector.matches(meta::labels(other)) {
@@ -47,7 +47,7 @@ pub fn aggregated<'a>(
 
 /// Fills in the rules of all aggregating roles, which may aggregate one another, in place.
 pub fn fill(roles: &mut [Value]) {
-    // A chain of aggregating roles is as long as there are roles, and each round settles one link.
+    // Each round resolves one level of nesting, and there are at most as many levels as roles.
     for _ in 0..roles.len() {
         let next: Vec<Option<Vec<Rule>>> =
             roles.iter().map(|role| aggregated(role, roles.iter())).collect();
@@ -66,32 +66,32 @@ pub fn fill(roles: &mut [Value]) {
     }
 }
 
-/// Keeps aggregated roles as they should be, for as long as the process runs. `client` speaks as
+/// Starts the aggregation controller. `client` must act as
 /// `system:serviceaccount:kube-system:clusterrole-aggregation-controller`.
 pub fn spawn(tasks: &Tasks, objects: SharedObjects, client: SharedClient) {
     tasks.spawn("clusterrole-aggregation", RESTART, move |stop| {
         let (objects, client) = (objects.clone(), client.clone());
         async move {
             tokio::select! {
-                result = follow(&objects, &client) => result,
+                result = run(&objects, &client) => result,
                 () = stop.cancelled() => Ok(()),
             }
         }
     });
 }
 
-/// Delays between attempts at a role that could not be written.
+/// The backoff after a failed update.
 const RETRY: Backoff =
     Backoff::new(std::time::Duration::from_millis(100), std::time::Duration::from_secs(30));
-/// Changes that are taken in before the roles are looked at.
+/// The maximum number of changes applied before the roles are reconciled.
 const CHANGES_PER_PASS_MAX: usize = 256;
 
-async fn follow(objects: &SharedObjects, client: &SharedClient) -> anyhow::Result<()> {
+async fn run(objects: &SharedObjects, client: &SharedClient) -> anyhow::Result<()> {
     let mut changes = objects.follow("clusterroles", GROUP).ready_chunks(CHANGES_PER_PASS_MAX);
     let mut roles: BTreeMap<String, std::sync::Arc<Value>> = BTreeMap::new();
     let mut failures = 0;
     loop {
-        let again = async {
+        let retry = async {
             match failures {
                 0 => std::future::pending().await,
                 failures => tokio::time::sleep(RETRY.delay(failures)).await,
@@ -100,9 +100,9 @@ async fn follow(objects: &SharedObjects, client: &SharedClient) -> anyhow::Resul
         let batch = tokio::select! {
             batch = changes.next() => match batch {
                 Some(batch) => batch,
-                None => anyhow::bail!("the changes ended"),
+                None => anyhow::bail!("the ClusterRole watch ended"),
             },
-            () = again => Vec::new(),
+            () = retry => Vec::new(),
         };
         for change in batch {
             match change {
@@ -118,12 +118,15 @@ async fn follow(objects: &SharedObjects, client: &SharedClient) -> anyhow::Resul
                 }
             }
         }
-        failures = if write(&roles, client).await { 0 } else { failures + 1 };
+        failures = if update_roles(&roles, client).await { 0 } else { failures + 1 };
     }
 }
 
-/// Writes what differs; whether all of it was accepted.
-async fn write(roles: &BTreeMap<String, std::sync::Arc<Value>>, client: &SharedClient) -> bool {
+/// Updates the roles whose rules are out of date. Returns false if an update must be retried.
+async fn update_roles(
+    roles: &BTreeMap<String, std::sync::Arc<Value>>,
+    client: &SharedClient,
+) -> bool {
     let gvr = Gvr::new(GROUP, "v1", "clusterroles");
     let mut done = true;
     for role in roles.values() {
@@ -131,7 +134,7 @@ async fn write(roles: &BTreeMap<String, std::sync::Arc<Value>>, client: &SharedC
         let Some(rules) = aggregated(role, all).filter(|rules| *rules != rules_of(role)) else {
             continue;
         };
-        // The version guards against a role that changed meanwhile.
+        // The resourceVersion makes the patch fail if the role has changed in the meantime.
         let version = meta::resource_version(role);
         let patch = json!({"metadata": {"resourceVersion": version}, "rules": rules});
         let target = Target::object(&gvr, "", meta::name(role));
@@ -154,16 +157,16 @@ mod tests {
 
     #[test]
     fn roles_gather_rules_through_other_aggregating_roles() {
-        let role = |name: &str, label: &str, picks: &str, resource: &str| {
+        let role = |name: &str, label: &str, selects: &str, resource: &str| {
             let rules = match resource {
                 "" => json!([]),
                 _ => json!([{"apiGroups": [""], "resources": [resource], "verbs": ["get"]}]),
             };
             let mut role = json!({"metadata": {"name": name, "labels": {label: "true"}},
                 "rules": rules});
-            if !picks.is_empty() {
+            if !selects.is_empty() {
                 role["aggregationRule"] =
-                    json!({"clusterRoleSelectors": [{"matchLabels": {picks: "true"}}]});
+                    json!({"clusterRoleSelectors": [{"matchLabels": {selects: "true"}}]});
             }
             role
         };

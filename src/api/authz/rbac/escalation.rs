@@ -1,8 +1,8 @@
-//! Nobody may grant more than they hold.
+//! Prevents privilege escalation through RBAC objects.
 //!
-//! A role is written only by who holds all its rules (or may `escalate`), a binding only by who
-//! holds its role's rules (or may `bind` it). Why as an admission plug-in: the check needs the
-//! object as it will be stored, after defaults and mutation.
+//! A user may write a role only if they hold all its rules or may `escalate`, and a binding only if they
+//! hold its role's rules or may `bind` it. This is an admission plugin because the check needs the object
+//! as it will be stored, after defaulting and mutation.
 
 use std::sync::Arc;
 
@@ -17,7 +17,7 @@ use crate::api::context::Attributes;
 use crate::object::status::Result;
 use crate::object::{Gvr, Status, Value, meta};
 
-/// Refuses roles and bindings that grant more than their writer holds.
+/// Rejects roles and bindings that grant more than the requesting user holds.
 pub struct Escalation {
     rbac: Arc<Rbac>,
     authorizer: Arc<dyn Authorizer>,
@@ -29,8 +29,8 @@ impl Escalation {
         Self { rbac, authorizer }
     }
 
-    async fn may(&self, request: &Request, verb: &str, resource: &str, name: &str) -> bool {
-        let what = Attributes {
+    async fn is_allowed(&self, request: &Request, verb: &str, resource: &str, name: &str) -> bool {
+        let attrs = Attributes {
             verb: verb.to_owned(),
             gvr: Some(Gvr::new(index::GROUP, "*", resource)),
             name: name.to_owned(),
@@ -39,10 +39,10 @@ impl Escalation {
             label_selector: String::new(),
             ..request.attributes.clone()
         };
-        matches!(self.authorizer.authorize(&what).await, Decision::Allow(_))
+        matches!(self.authorizer.authorize(&attrs).await, Decision::Allow(_))
     }
 
-    fn confirm(&self, request: &Request, rules: &[Rule]) -> std::result::Result<(), String> {
+    fn check_covered(&self, request: &Request, rules: &[Rule]) -> std::result::Result<(), String> {
         let user = &request.attributes.user;
         let (held, errors) = self.rbac.rules_for(user, &request.attributes.namespace);
         let missing = missing(&held, rules);
@@ -65,11 +65,11 @@ impl Escalation {
     }
 
     async fn check_role(&self, request: &Request, gvr: &Gvr, role: &Value) -> Result<()> {
-        if self.may(request, "escalate", &gvr.resource, &request.attributes.name).await {
+        if self.is_allowed(request, "escalate", &gvr.resource, &request.attributes.name).await {
             return Ok(());
         }
-        let forbidden = |why: &str| Status::forbidden(gvr, meta::name(role), why);
-        self.confirm(request, &rules_of(role)).map_err(|why| forbidden(&why))?;
+        let forbidden = |reason: &str| Status::forbidden(gvr, meta::name(role), reason);
+        self.check_covered(request, &rules_of(role)).map_err(|reason| forbidden(&reason))?;
         let aggregates = |role: &Value| {
             meta::at(role, &["aggregationRule", "clusterRoleSelectors"])
                 .and_then(Value::as_array)
@@ -86,7 +86,7 @@ impl Escalation {
                 },
                 Rule { verbs: everything(), non_resource_urls: everything(), ..Rule::default() },
             ];
-            self.confirm(request, &full).map_err(|_| {
+            self.check_covered(request, &full).map_err(|_| {
                 forbidden("must have cluster-admin privileges to use the aggregationRule")
             })?;
         }
@@ -97,7 +97,7 @@ impl Escalation {
         let kind = meta::text(binding, &["roleRef", "kind"]);
         let name = meta::text(binding, &["roleRef", "name"]);
         let resource = if kind == "Role" { "roles" } else { "clusterroles" };
-        if self.may(request, "bind", resource, name).await {
+        if self.is_allowed(request, "bind", resource, name).await {
             return Ok(());
         }
         let namespace = &request.attributes.namespace;
@@ -108,21 +108,21 @@ impl Escalation {
                 _ => Status::internal(error),
             }
         })?;
-        self.confirm(request, &rules)
-            .map_err(|why| Status::forbidden(gvr, meta::name(binding), &why))
+        self.check_covered(request, &rules)
+            .map_err(|reason| Status::forbidden(gvr, meta::name(binding), &reason))
     }
 }
 
-/// Whether an update changes nothing but what the garbage collector does.
-fn only_touches_owners(new: &Value, old: &Value) -> bool {
-    let plain = |object: &Value| {
+/// Returns whether an update changes only metadata that the garbage collector writes.
+fn changes_only_gc_fields(new: &Value, old: &Value) -> bool {
+    let stripped = |object: &Value| {
         let mut object = object.clone();
         for field in ["ownerReferences", "finalizers", "resourceVersion", "managedFields"] {
             meta::remove(&mut object, &["metadata", field]);
         }
         object
     };
-    plain(new) == plain(old)
+    stripped(new) == stripped(old)
 }
 
 #[async_trait]
@@ -140,7 +140,7 @@ impl Plugin for Escalation {
         if gvr.group != index::GROUP || !is_write || is_master {
             return Ok(());
         }
-        if request.old.as_ref().is_some_and(|old| only_touches_owners(object, old)) {
+        if request.old.as_ref().is_some_and(|old| changes_only_gc_fields(object, old)) {
             return Ok(());
         }
         match gvr.resource.as_str() {
@@ -198,10 +198,10 @@ mod tests {
             "aggregationRule": {"clusterRoleSelectors": [{}]}});
         let master = user("root", &[MASTERS]);
         let (ada, bob) = (user("ada", &["system:authenticated"]), user("bob", &[]));
-        let lacking = |what: &str| {
+        let lacking = |kind: &str| {
             format!(
                 "user \"ada\" (groups=[\"system:authenticated\"]) is attempting to grant RBAC \
-                 permissions not currently held:\n{{APIGroups:[\"\"], Resources:[\"{what}\"], \
+                 permissions not currently held:\n{{APIGroups:[\"\"], Resources:[\"{kind}\"], \
                  Verbs:[\"get\"]}}"
             )
         };

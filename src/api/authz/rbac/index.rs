@@ -1,8 +1,7 @@
-//! Roles and bindings compiled for questions: from a user and a namespace to rules.
+//! An index from subject and namespace to RBAC rules.
 //!
-//! Why compiled: a request is asked about on every call, and roles change by the hour. The state
-//! keeps each object's few facts; any change makes a new index, and readers swap to it without a
-//! lock.
+//! Every request is authorized, while roles rarely change. [`State`] keeps the relevant fields of each
+//! object. Any change builds a new [`Index`], which readers load without a lock.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -16,7 +15,7 @@ use crate::object::{Value, meta};
 /// The group of all RBAC objects.
 pub const GROUP: &str = "rbac.authorization.k8s.io";
 
-/// The four resources, as followed.
+/// An RBAC resource that the index watches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Source {
     /// `clusterroles`.
@@ -45,39 +44,39 @@ impl Source {
     }
 }
 
-/// Whom a binding means.
+/// The subject of a binding. Service accounts are represented as users.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 enum Subject {
     User(String),
     Group(String),
 }
 
-/// A binding's facts.
+/// The relevant fields of a RoleBinding or ClusterRoleBinding.
 #[derive(Clone, Debug)]
 struct Binding {
-    /// Each subject with its part of the reason's text.
+    /// Each subject, with its description for the decision's reason.
     subjects: Vec<(Subject, String)>,
     role_kind: String,
     role_name: String,
 }
 
-type Names = (String, String);
+type NamespacedName = (String, String);
 
-/// The four resources' facts, from which an [`Index`] is made.
+/// All roles and bindings, from which an [`Index`] is built.
 #[derive(Default)]
 pub struct State {
-    roles: BTreeMap<Names, Arc<[Rule]>>,
-    bindings: BTreeMap<Names, Binding>,
+    roles: BTreeMap<NamespacedName, Arc<[Rule]>>,
+    bindings: BTreeMap<NamespacedName, Binding>,
 }
 
 impl State {
-    /// Takes in one change. Cluster-scoped objects have the namespace "".
+    /// Applies one change. Cluster-scoped objects have the namespace "".
     pub fn apply(&mut self, source: Source, change: Change) {
         let is_cluster = matches!(source, Source::ClusterRoles | Source::ClusterRoleBindings);
         let is_role = matches!(source, Source::ClusterRoles | Source::Roles);
         match change {
             Change::Reset(objects) => {
-                let stays = |(namespace, _): &Names| namespace.is_empty() != is_cluster;
+                let stays = |(namespace, _): &NamespacedName| namespace.is_empty() != is_cluster;
                 if is_role {
                     self.roles.retain(|names, _| stays(names));
                 } else {
@@ -109,7 +108,7 @@ impl State {
         }
     }
 
-    /// The index of the present state.
+    /// Builds an index of the current state.
     pub fn compile(&self) -> Index {
         let mut index = Index { roles: self.roles.clone(), grants: HashMap::new() };
         for ((namespace, name), binding) in &self.bindings {
@@ -137,7 +136,7 @@ impl State {
 }
 
 fn find_rules(
-    roles: &BTreeMap<Names, Arc<[Rule]>>,
+    roles: &BTreeMap<NamespacedName, Arc<[Rule]>>,
     kind: &str,
     namespace: &str,
     name: &str,
@@ -156,10 +155,10 @@ fn binding_of(object: &Value) -> Binding {
     let list = meta::at(object, &["subjects"]).and_then(Value::as_array);
     let subject = |value: &Value| {
         let name = meta::text(value, &["name"]);
-        let plain = |kind: &str| format!("{kind} {name:?}");
+        let describe = |kind: &str| format!("{kind} {name:?}");
         match meta::text(value, &["kind"]) {
-            "User" => Some((Subject::User(name.to_owned()), plain("User"))),
-            "Group" => Some((Subject::Group(name.to_owned()), plain("Group"))),
+            "User" => Some((Subject::User(name.to_owned()), describe("User"))),
+            "Group" => Some((Subject::Group(name.to_owned()), describe("Group"))),
             "ServiceAccount" => {
                 let own = meta::text(value, &["namespace"]);
                 let namespace = if own.is_empty() { namespace } else { own };
@@ -177,18 +176,18 @@ fn binding_of(object: &Value) -> Binding {
     }
 }
 
-/// What one binding gives to one subject.
+/// The rules that one binding grants to one subject.
 pub struct Grant {
     /// As in `ClusterRoleBinding "x" of ClusterRole "y" to Group "z"`.
     pub reason: String,
-    /// The role's rules, or why there are none.
+    /// The role's rules, or the error from resolving the role.
     pub rules: Result<Arc<[Rule]>, String>,
 }
 
-/// Roles and bindings, ready to be asked.
+/// Roles and bindings, indexed for authorization.
 #[derive(Default)]
 pub struct Index {
-    roles: BTreeMap<Names, Arc<[Rule]>>,
+    roles: BTreeMap<NamespacedName, Arc<[Rule]>>,
     /// By namespace ("" for cluster role bindings) and subject.
     grants: HashMap<String, HashMap<Subject, Vec<Grant>>>,
 }

@@ -1,4 +1,4 @@
-//! RBAC: what roles allow, bindings give; nothing is ever denied, only not given.
+//! The RBAC authorizer. Permissions are additive: it allows or has no opinion, and never denies.
 
 pub mod aggregation;
 pub mod escalation;
@@ -20,17 +20,17 @@ use crate::api::objects::{Change, SharedObjects};
 use crate::client::User;
 use crate::stdx::tasks::{RESTART, Tasks};
 
-/// Changes that are taken in before a new index is made.
+/// The maximum number of changes applied before the index is rebuilt.
 const CHANGES_PER_INDEX_MAX: usize = 256;
 
-/// Answers from roles and bindings.
+/// Authorizes requests from roles and bindings.
 #[derive(Default)]
 pub struct Rbac {
     index: ArcSwap<Index>,
 }
 
 impl Rbac {
-    /// From the objects as they are now.
+    /// Builds the index once from the current objects.
     pub fn load(objects: &SharedObjects) -> Self {
         let mut state = State::default();
         for source in Source::ALL {
@@ -40,7 +40,7 @@ impl Rbac {
         Self { index: ArcSwap::from_pointee(state.compile()) }
     }
 
-    /// From the objects as they are now, and as they will be.
+    /// Builds the index and starts a task that keeps it up to date.
     pub fn start(objects: &SharedObjects, tasks: &Tasks) -> Arc<Self> {
         let this = Arc::new(Self::load(objects));
         let (rbac, objects) = (this.clone(), objects.clone());
@@ -53,21 +53,21 @@ impl Rbac {
                 });
                 let mut changes = stream::select_all(streams).ready_chunks(CHANGES_PER_INDEX_MAX);
                 let mut state = State::default();
-                let mut seen = Vec::new();
+                let mut synced = Vec::new();
                 loop {
                     let batch = tokio::select! {
                         batch = changes.next() => batch,
                         () = stop.cancelled() => return Ok(()),
                     };
-                    let Some(batch) = batch else { anyhow::bail!("the changes ended") };
+                    let Some(batch) = batch else { anyhow::bail!("the RBAC watches ended") };
                     for (source, change) in batch {
-                        if !seen.contains(&source) {
-                            seen.push(source);
+                        if !synced.contains(&source) {
+                            synced.push(source);
                         }
                         state.apply(source, change);
                     }
-                    // Half of the resources would be an index that refuses what is allowed.
-                    if seen.len() == Source::ALL.len() {
+                    // An index of only some of the four resources would deny permitted requests.
+                    if synced.len() == Source::ALL.len() {
                         rbac.index.store(Arc::new(state.compile()));
                     }
                 }
@@ -76,12 +76,12 @@ impl Rbac {
         this
     }
 
-    /// The present index.
+    /// Returns the current index.
     pub fn index(&self) -> Arc<Index> {
         self.index.load_full()
     }
 
-    /// All rules that a user has in a namespace, and what could not be resolved.
+    /// Returns all rules that a user has in a namespace, and the errors from resolving roles.
     pub fn rules_for(&self, user: &User, namespace: &str) -> (Vec<Rule>, Vec<String>) {
         let (mut rules, mut errors) = (Vec::new(), Vec::new());
         for grant in self.index.load().grants(user, namespace) {
@@ -95,8 +95,8 @@ impl Rbac {
     }
 }
 
-/// Go's text of several errors.
-fn joined(errors: &[String]) -> String {
+/// Formats several errors as Go's aggregate error does.
+fn join_errors(errors: &[String]) -> String {
     match errors {
         [one] => one.clone(),
         many => format!("[{}]", many.join(", ")),
@@ -105,12 +105,12 @@ fn joined(errors: &[String]) -> String {
 
 #[async_trait]
 impl Authorizer for Rbac {
-    async fn authorize(&self, what: &Attributes) -> Decision {
+    async fn authorize(&self, attrs: &Attributes) -> Decision {
         let index = self.index.load();
         let mut errors = Vec::new();
-        for grant in index.grants(&what.user, &what.namespace) {
+        for grant in index.grants(&attrs.user, &attrs.namespace) {
             match &grant.rules {
-                Ok(rules) if rules.iter().any(|rule| rule.allows(what)) => {
+                Ok(rules) if rules.iter().any(|rule| rule.allows(attrs)) => {
                     return Decision::Allow(format!("RBAC: allowed by {}", grant.reason));
                 }
                 Err(error) if !errors.contains(error) => errors.push(error.clone()),
@@ -120,7 +120,7 @@ impl Authorizer for Rbac {
         if errors.is_empty() {
             return Decision::NoOpinion(String::new());
         }
-        Decision::NoOpinion(format!("RBAC: {}", joined(&errors)))
+        Decision::NoOpinion(format!("RBAC: {}", join_errors(&errors)))
     }
 }
 
@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_matrix_of_users_and_requests_is_decided_in_upstreams_words() {
+    async fn decisions_and_reasons_match_upstream() {
         let objects: SharedObjects = Arc::new(objects());
         let rbac = Rbac::load(&objects);
         let reader = user("ada", &["readers"]);
@@ -187,7 +187,7 @@ mod tests {
                      ServiceAccount \"sa/ns\"";
         let by_map = "RBAC: allowed by RoleBinding \"map/ns\" of Role \"map\" to ServiceAccount \
                       \"sa/ns\"";
-        for (who, what, allowed_by) in [
+        for (who, attrs, allowed_by) in [
             (&reader, resource("get", "", "pods", "", "any", "p"), Some(by_crb)),
             (&reader, resource("get", "", "pods", "log", "any", "p"), Some(by_crb)),
             (&reader, resource("list", "", "pods", "", "", ""), Some(by_crb)),
@@ -205,12 +205,12 @@ mod tests {
             (&sa, resource("create", "", "configmaps", "", "ns", ""), None),
             (&user("sa", &[]), resource("get", "", "pods", "", "ns", "p"), None),
         ] {
-            let what = Attributes { user: Arc::new(who.clone()), ..what };
+            let attrs = Attributes { user: Arc::new(who.clone()), ..attrs };
             let expected = match allowed_by {
                 Some(reason) => Decision::Allow(reason.to_owned()),
                 None => Decision::NoOpinion(String::new()),
             };
-            assert_eq!(rbac.authorize(&what).await, expected, "{what:?}");
+            assert_eq!(rbac.authorize(&attrs).await, expected, "{attrs:?}");
         }
         let lost = Attributes {
             user: Arc::new(user("x", &["lost"])),
@@ -221,17 +221,17 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_new_binding_counts_and_a_deleted_one_does_not() {
+    async fn index_tracks_created_and_deleted_bindings() {
         let memory = Arc::new(objects());
         let shared: SharedObjects = memory.clone();
         let tasks = Tasks::new();
         let rbac = Rbac::start(&shared, &tasks);
-        let ask = |name: &str| Attributes {
+        let request = |name: &str| Attributes {
             user: Arc::new(user(name, &[])),
             ..resource("get", "", "pods", "", "a", "p")
         };
-        let reached = async |allowed: bool| {
-            while matches!(rbac.authorize(&ask("eve")).await, Decision::Allow(_)) != allowed {
+        let wait_until = async |allowed: bool| {
+            while matches!(rbac.authorize(&request("eve")).await, Decision::Allow(_)) != allowed {
                 tokio::task::yield_now().await;
             }
         };
@@ -239,9 +239,9 @@ mod tests {
         let subject = json!({"kind": "User", "name": "eve"});
         let new = binding("ClusterRoleBinding", role, "new", subject);
         memory.put("clusterrolebindings", index::GROUP, new);
-        reached(true).await;
+        wait_until(true).await;
         memory.remove("clusterrolebindings", index::GROUP, "", "new");
-        reached(false).await;
+        wait_until(false).await;
         tasks.shutdown().await;
     }
 }

@@ -1,4 +1,4 @@
-//! A policy rule: what it allows, what it covers, how it reads.
+//! RBAC policy rules: matching, coverage and formatting.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,14 +14,14 @@ pub struct Rule {
     /// Groups, "" for core, "*" for all.
     #[serde(skip_serializing_if = "Vec::is_empty", deserialize_with = "nullable")]
     pub api_groups: Vec<String>,
-    /// Paths that are no resources; may end with `*`.
+    /// Non-resource paths, which may end with `*`.
     #[serde(
         rename = "nonResourceURLs",
         skip_serializing_if = "Vec::is_empty",
         deserialize_with = "nullable"
     )]
     pub non_resource_urls: Vec<String>,
-    /// Names; none means all.
+    /// Object names. An empty list allows all names.
     #[serde(skip_serializing_if = "Vec::is_empty", deserialize_with = "nullable")]
     pub resource_names: Vec<String>,
     /// `pods`, `pods/log`, `*/scale`, `*`.
@@ -36,7 +36,7 @@ fn nullable<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Vec<String>, D:
     Ok(Option::<Vec<String>>::deserialize(from)?.unwrap_or_default())
 }
 
-/// The rules of a role. A rule that can't be read allows nothing.
+/// Returns the rules of a role, skipping malformed ones.
 pub fn rules_of(role: &Value) -> Vec<Rule> {
     let list = meta::at(role, &["rules"]).and_then(Value::as_array);
     list.into_iter().flatten().filter_map(|rule| Rule::deserialize(rule).ok()).collect()
@@ -50,7 +50,7 @@ fn has_or_star(list: &[String], text: &str) -> bool {
     list.iter().any(|item| item == "*" || item == text)
 }
 
-/// Whether a rule's resource (`*`, `pods`, `pods/log`, `*/log`) means `resource/subresource`.
+/// Returns whether `pattern` (`*`, `pods`, `pods/log`, `*/log`) matches `resource/subresource`.
 fn resource_matches(pattern: &str, resource: &str, subresource: &str) -> bool {
     if pattern == "*" {
         return true;
@@ -72,22 +72,22 @@ fn url_matches(pattern: &str, path: &str) -> bool {
 
 impl Rule {
     /// Whether the rule allows a request.
-    pub fn allows(&self, what: &Attributes) -> bool {
-        if !has_or_star(&self.verbs, &what.verb) {
+    pub fn allows(&self, attrs: &Attributes) -> bool {
+        if !has_or_star(&self.verbs, &attrs.verb) {
             return false;
         }
-        let Some(gvr) = &what.gvr else {
-            return self.non_resource_urls.iter().any(|url| url_matches(url, &what.path));
+        let Some(gvr) = &attrs.gvr else {
+            return self.non_resource_urls.iter().any(|url| url_matches(url, &attrs.path));
         };
         has_or_star(&self.api_groups, &gvr.group)
             && self
                 .resources
                 .iter()
-                .any(|pattern| resource_matches(pattern, &gvr.resource, &what.subresource))
-            && (self.resource_names.is_empty() || has(&self.resource_names, &what.name))
+                .any(|pattern| resource_matches(pattern, &gvr.resource, &attrs.subresource))
+            && (self.resource_names.is_empty() || has(&self.resource_names, &attrs.name))
     }
 
-    /// The rule as many rules of one verb, one resource (or one path) and at most one name.
+    /// Splits the rule into rules with one verb, one resource or path, and at most one name.
     fn atoms(&self) -> Vec<Self> {
         let mut atoms = Vec::new();
         for verb in &self.verbs {
@@ -143,7 +143,7 @@ impl Rule {
     }
 }
 
-/// As upstream's escalation messages show a rule.
+/// Formats a rule as in upstream's escalation errors.
 impl std::fmt::Display for Rule {
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let parts: Vec<String> = [
@@ -161,17 +161,17 @@ impl std::fmt::Display for Rule {
     }
 }
 
-/// Go's `%q` of a list of texts.
+/// Formats a list of strings like Go's `%q`.
 pub fn quoted(list: &[String]) -> String {
     let texts: Vec<String> = list.iter().map(|text| format!("{text:?}")).collect();
     format!("[{}]", texts.join(" "))
 }
 
-/// Which of `asked` the rules `held` do not cover, joined by resource.
-pub fn missing(held: &[Rule], asked: &[Rule]) -> Vec<Rule> {
+/// Returns the parts of `requested` that `held` does not cover, grouped by resource.
+pub fn missing(held: &[Rule], requested: &[Rule]) -> Vec<Rule> {
     let mut joined: BTreeMap<(String, String, String), BTreeSet<String>> = BTreeMap::new();
     let mut rest = Vec::new();
-    for atom in asked.iter().flat_map(Rule::atoms) {
+    for atom in requested.iter().flat_map(Rule::atoms) {
         if held.iter().any(|rule| rule.covers(&atom)) {
             continue;
         }
@@ -232,8 +232,9 @@ mod tests {
     }
 
     #[test]
-    fn what_is_missing_is_told_by_resource() {
-        let asked = [rule(json!({"apiGroups": ["", "apps"], "resources": ["pods", "pods/log"],
+    fn missing_rules_are_grouped_by_resource() {
+        let requested =
+            [rule(json!({"apiGroups": ["", "apps"], "resources": ["pods", "pods/log"],
             "verbs": ["get", "create"]}))];
         let held = [
             rule(json!({"apiGroups": [""], "resources": ["pods"], "verbs": ["*"]})),
@@ -241,7 +242,8 @@ mod tests {
             rule(json!({"apiGroups": ["apps"], "resources": ["*"], "resourceNames": ["a"],
                 "verbs": ["*"]})),
         ];
-        let texts: Vec<String> = missing(&held, &asked).iter().map(ToString::to_string).collect();
+        let texts: Vec<String> =
+            missing(&held, &requested).iter().map(ToString::to_string).collect();
         assert_eq!(
             texts,
             [
@@ -254,7 +256,7 @@ mod tests {
             rule(json!({"apiGroups": ["*"], "resources": ["*"], "verbs": ["*"]})),
             rule(json!({"nonResourceURLs": ["/a/*"], "verbs": ["get"]})),
         ];
-        assert!(missing(&all, &asked).is_empty());
+        assert!(missing(&all, &requested).is_empty());
         let urls = [rule(json!({"nonResourceURLs": ["/a/b", "/c"], "verbs": ["get"]}))];
         assert_eq!(missing(&all, &urls).len(), 1);
     }

@@ -272,7 +272,7 @@ async fn the_number_of_reported_errors_is_limited() {
 }
 
 #[tokio::test]
-async fn creates_are_answered_as_upstream() {
+async fn create_responses_match_upstream() {
     let server = Server::start().await;
     let cases = yaml(include_str!("../../../../../tests/creates.yaml"));
     for case in cases.as_array().unwrap() {
