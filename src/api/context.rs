@@ -3,6 +3,8 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use tracing::Span;
+
 use super::body::Body;
 use super::query::Query;
 use super::router::Route;
@@ -60,4 +62,34 @@ pub struct Incoming {
     pub attributes: Attributes,
     /// The request ID, source address and user agent.
     pub context: RequestContext,
+}
+
+/// Creates the `request` span, in which a request from the network or from this process is served.
+///
+/// The caller records `user` once it is known. The span has debug level, so at the default level it
+/// costs one check and its fields are not evaluated; warnings and errors must therefore name their
+/// subject themselves. It never holds the query, headers or body, which may contain secrets.
+pub(crate) fn request_span(
+    audit_id: &str,
+    verb: &str,
+    gvr: Option<&Gvr>,
+    subresource: &str,
+    namespace: &str,
+    name: &str,
+    path: &str,
+) -> Span {
+    fn non_empty(text: &str) -> Option<&str> {
+        (!text.is_empty()).then_some(text)
+    }
+    tracing::debug_span!(
+        "request",
+        verb,
+        resource = gvr.map(Gvr::group_resource),
+        subresource = non_empty(subresource),
+        path = gvr.is_none().then_some(path),
+        namespace = non_empty(namespace),
+        name = non_empty(name),
+        user = tracing::field::Empty,
+        audit_id,
+    )
 }

@@ -3,12 +3,14 @@
 //! Its requests pass authorization and admission as a given user, so a controller has the same
 //! permissions inside and outside the process.
 
+use std::pin::pin;
 use std::sync::Arc;
 
 use async_trait::async_trait;
+use tracing::{Instrument, Span};
 
 use super::authorize::authorize;
-use super::context::{Attributes, RequestContext};
+use super::context::{Attributes, RequestContext, request_span};
 use super::handlers::{create, delete, deletecollection, get, list, patch, scale, update, watch};
 use super::kind::Subresource;
 use super::object_store;
@@ -28,6 +30,12 @@ pub struct LocalClient {
     user: Arc<User>,
     agent: String,
     term: Option<u64>,
+}
+
+/// A request that is not authorized yet.
+struct Request {
+    attributes: Attributes,
+    context: RequestContext,
 }
 
 impl LocalClient {
@@ -60,22 +68,29 @@ impl LocalClient {
         }
     }
 
-    fn request(&self) -> RequestContext {
-        RequestContext {
+    /// Starts a request, and returns it with the span that it must run in.
+    fn begin(&self, target: &Target, verb: &str) -> (Request, Span) {
+        let attributes = self.attributes(target, verb);
+        let context = RequestContext {
             id: ids::uid(),
             source: None,
             user_agent: self.agent.clone(),
             term: self.term,
-        }
+        };
+        let Attributes { gvr, subresource, namespace, name, .. } = &attributes;
+        let span = request_span(&context.id, verb, gvr.as_ref(), subresource, namespace, name, "");
+        span.record("user", self.user.name.as_str());
+        (Request { attributes, context }, span)
     }
 
+    /// Authorizes a request to a stored kind.
     async fn call(
         &self,
         target: &Target,
-        verb: &str,
+        request: Request,
         options: Option<&ListOptions>,
     ) -> Result<Call> {
-        let mut attributes = self.attributes(target, verb);
+        let Request { mut attributes, context } = request;
         if let Some(options) = options {
             attributes.field_selector.clone_from(&options.field_selector);
             attributes.label_selector.clone_from(&options.label_selector);
@@ -87,21 +102,7 @@ impl LocalClient {
         if !name.is_empty() && kind.subresource(name).is_none() {
             return Err(Status::no_such_path());
         }
-        Call::new(self.api.clone(), kind, attributes, self.request())
-    }
-
-    /// Authorizes a request to `metrics.k8s.io`, which is not stored. Returns `None` for other groups.
-    async fn figures(
-        &self,
-        target: &Target,
-        verb: &str,
-    ) -> Result<Option<(Attributes, RequestContext)>> {
-        if target.gvr.group != metrics::GROUP {
-            return Ok(None);
-        }
-        let attributes = self.attributes(target, verb);
-        authorize(&self.api, &attributes).await?;
-        Ok(Some((attributes, self.request())))
+        Call::new(self.api.clone(), kind, attributes, context)
     }
 
     fn is_scale(call: &Call) -> bool {
@@ -123,61 +124,86 @@ fn conform(call: &Call, mut body: Value, options: &WriteOptions) -> Result<Value
 #[async_trait]
 impl Client for LocalClient {
     async fn get(&self, target: &Target) -> Result<Value> {
-        if let Some((attributes, context)) = self.figures(target, "get").await? {
-            return metrics::read(&self.api, &attributes, &context).await;
-        }
-        let call = self.call(target, "get", None).await?;
-        let object = object_store::decode(&get::get(&call, "").await?)?;
-        if Self::is_scale(&call) { scale::of(&call, &object) } else { Ok(object) }
+        let (request, span) = self.begin(target, "get");
+        let handler = pin!(async move {
+            if target.gvr.group == metrics::GROUP {
+                let Request { attributes, context } = request;
+                authorize(&self.api, &attributes).await?;
+                return metrics::read(&self.api, &attributes, &context).await;
+            }
+            let call = self.call(target, request, None).await?;
+            let object = object_store::decode(&get::get(&call, "").await?)?;
+            if Self::is_scale(&call) { scale::of(&call, &object) } else { Ok(object) }
+        });
+        handler.instrument(span).await
     }
 
     async fn list(&self, target: &Target, options: &ListOptions) -> Result<List> {
-        if let Some((attributes, context)) = self.figures(target, "list").await? {
-            let found = metrics::find(&self.api, &attributes, &context, options).await?;
-            let items = found.iter().map(|item| body::to_bytes(item).into()).collect();
-            return Ok(List { items, ..List::default() });
-        }
-        let call = self.call(target, "list", Some(options)).await?;
-        let page = list::list(&call, options).await?;
-        Ok(List {
-            resource_version: page.revision,
-            continue_token: page.continue_token,
-            items: page.items,
-        })
+        let (request, span) = self.begin(target, "list");
+        let handler = pin!(async move {
+            if target.gvr.group == metrics::GROUP {
+                let Request { attributes, context } = request;
+                authorize(&self.api, &attributes).await?;
+                let found = metrics::find(&self.api, &attributes, &context, options).await?;
+                let items = found.iter().map(|item| body::to_bytes(item).into()).collect();
+                return Ok(List { items, ..List::default() });
+            }
+            let call = self.call(target, request, Some(options)).await?;
+            let page = list::list(&call, options).await?;
+            Ok(List {
+                resource_version: page.revision,
+                continue_token: page.continue_token,
+                items: page.items,
+            })
+        });
+        handler.instrument(span).await
     }
 
     async fn watch(&self, target: &Target, options: &ListOptions) -> Result<Watch> {
-        let call = self.call(target, "watch", Some(options)).await?;
-        watch::watch(&call, options).await
+        let (request, span) = self.begin(target, "watch");
+        let handler = pin!(async move {
+            let call = self.call(target, request, Some(options)).await?;
+            watch::watch(&call, options).await
+        });
+        handler.instrument(span).await
     }
 
     async fn create(&self, target: &Target, body: Value, options: &WriteOptions) -> Result<Value> {
-        if custom::find(&self.api, &target.gvr).await.is_none() {
-            let attributes = self.attributes(target, "create");
-            authorize(&self.api, &attributes).await?;
-            let request = self.request();
-            let dry_run = options.dry_run;
-            let made =
-                virtual_resources::create(&self.api, &attributes, &request, body, dry_run).await;
-            return made.map(|(_, value)| value);
-        }
-        let mut call = self.call(target, "create", None).await?;
-        if !target.subresource.is_empty() {
-            return subresources::post(&call, body, options.dry_run).await;
-        }
-        // The name is in the body; the URL of a create has none.
-        call.attributes.name.clear();
-        let body = conform(&call, body, options)?;
-        Ok(create::create(&call, body, options).await?.value)
+        let (request, span) = self.begin(target, "create");
+        let handler = pin!(async move {
+            if custom::find(&self.api, &target.gvr).await.is_none() {
+                let Request { attributes, context } = request;
+                authorize(&self.api, &attributes).await?;
+
+                let dry_run = options.dry_run;
+                let made =
+                    virtual_resources::create(&self.api, &attributes, &context, body, dry_run)
+                        .await;
+                return made.map(|(_, value)| value);
+            }
+            let mut call = self.call(target, request, None).await?;
+            if !target.subresource.is_empty() {
+                return subresources::post(&call, body, options.dry_run).await;
+            }
+            // The name is in the body; the URL of a create has none.
+            call.attributes.name.clear();
+            let body = conform(&call, body, options)?;
+            Ok(create::create(&call, body, options).await?.value)
+        });
+        handler.instrument(span).await
     }
 
     async fn update(&self, target: &Target, body: Value, options: &WriteOptions) -> Result<Value> {
-        let call = self.call(target, "update", None).await?;
-        if Self::is_scale(&call) {
-            return scale::write(&call, options, &|_| Ok(body.clone())).await;
-        }
-        let body = conform(&call, body, options)?;
-        Ok(update::update(&call, body, options).await?.value)
+        let (request, span) = self.begin(target, "update");
+        let handler = pin!(async move {
+            let call = self.call(target, request, None).await?;
+            if Self::is_scale(&call) {
+                return scale::write(&call, options, &|_| Ok(body.clone())).await;
+            }
+            let body = conform(&call, body, options)?;
+            Ok(update::update(&call, body, options).await?.value)
+        });
+        handler.instrument(span).await
     }
 
     async fn patch(
@@ -187,23 +213,31 @@ impl Client for LocalClient {
         body: Value,
         options: &WriteOptions,
     ) -> Result<Value> {
-        let call = self.call(target, "patch", None).await?;
-        if Self::is_scale(&call) {
-            return scale::patch_scale(&call, kind, &body, options).await;
-        }
-        Ok(patch::patch(&call, kind, &body, options).await?.value)
+        let (request, span) = self.begin(target, "patch");
+        let handler = pin!(async move {
+            let call = self.call(target, request, None).await?;
+            if Self::is_scale(&call) {
+                return scale::patch_scale(&call, kind, &body, options).await;
+            }
+            Ok(patch::patch(&call, kind, &body, options).await?.value)
+        });
+        handler.instrument(span).await
     }
 
     async fn delete(&self, target: &Target, options: &DeleteOptions) -> Result<Value> {
-        let call = self.call(target, "delete", None).await?;
-        Ok(match delete::delete(&call, options).await? {
-            delete::Deleted::Ending(written) => written.value,
-            delete::Deleted::Gone(last) if call.kind.strategy.returns_deleted() => *last,
-            delete::Deleted::Gone(last) => {
-                let uid = crate::object::meta::uid(&last);
-                Status::deleted(&call.kind.gvr(), &target.name, uid).to_value()
-            }
-        })
+        let (request, span) = self.begin(target, "delete");
+        let handler = pin!(async move {
+            let call = self.call(target, request, None).await?;
+            Ok(match delete::delete(&call, options).await? {
+                delete::Deleted::Ending(written) => written.value,
+                delete::Deleted::Gone(last) if call.kind.strategy.returns_deleted() => *last,
+                delete::Deleted::Gone(last) => {
+                    let uid = crate::object::meta::uid(&last);
+                    Status::deleted(&call.kind.gvr(), &target.name, uid).to_value()
+                }
+            })
+        });
+        handler.instrument(span).await
     }
 
     async fn delete_collection(
@@ -212,7 +246,11 @@ impl Client for LocalClient {
         options: &DeleteOptions,
         which: &ListOptions,
     ) -> Result<()> {
-        let call = self.call(target, "deletecollection", Some(which)).await?;
-        deletecollection::delete(&call, options, which).await.map(drop)
+        let (request, span) = self.begin(target, "deletecollection");
+        let handler = pin!(async move {
+            let call = self.call(target, request, Some(which)).await?;
+            deletecollection::delete(&call, options, which).await.map(drop)
+        });
+        handler.instrument(span).await
     }
 }

@@ -55,7 +55,9 @@ struct PathEntry {
 /// Runs [`handle`] on a blocking thread.
 pub(super) async fn serve(api: Arc<Api>, incoming: Incoming) -> Result<Reply> {
     let guard = api.extension::<OpenApi>().build_lock.clone().lock_owned().await;
+    let span = tracing::Span::current();
     let work = move || {
+        let _entered = span.enter();
         let _guard = guard;
         handle(&api, &incoming).unwrap_or_else(|| Err(Status::no_such_path()))
     };

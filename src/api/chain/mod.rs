@@ -23,11 +23,12 @@ use std::time::Duration;
 use futures::FutureExt;
 use http::{HeaderValue, Request, StatusCode, header};
 use rustls::pki_types::CertificateDer;
+use tracing::{Instrument, Span};
 
 use super::authorize::authorize;
 use super::body::{self, Body, Reply};
 pub use super::context::Incoming;
-use super::context::{Attributes, RequestContext};
+use super::context::{Attributes, RequestContext, request_span};
 use super::dispatch;
 use super::query::Query;
 use super::router::{self, Route};
@@ -50,22 +51,24 @@ pub struct Peer {
 /// Serves one request.
 pub async fn handle(api: Arc<Api>, peer: Arc<Peer>, request: Request<Body>) -> Reply {
     let id = ids::uid();
-    let line = format!("{} {}", request.method(), request.uri().path());
-    let query = Query::parse(request.uri().query().unwrap_or(""));
+    let uri = request.uri().clone();
+    let query = Query::parse(uri.query().unwrap_or(""));
     let named = query.selected_name();
-    let path = request.uri().path();
+    let path = uri.path();
     let route = router::route(request.method(), path, query.flag("watch"), named.as_deref());
     let long_running = is_long_running(&route, &query);
     let info = RequestInfo { query, route: route.clone(), long_running };
     let needs_protobuf = super::negotiate::needs_protobuf(request.headers());
     let start = api.clock.monotonic();
-    let result =
-        AssertUnwindSafe(run_filters(&api, &peer, request, info, &id)).catch_unwind().await;
+    let Route { verb, gvr, subresource, namespace, name, .. } = &route;
+    let span = request_span(&id, verb, gvr.as_ref(), subresource, namespace, name, path);
+    let filters = std::pin::pin!(run_filters(&api, &peer, request, info, &id, &span));
+    let result = AssertUnwindSafe(filters).catch_unwind().instrument(span.clone()).await;
     let mut reply = match result {
         Ok(Ok(reply)) => reply,
         Ok(Err(status)) => body::failure(&status),
         Err(_) => {
-            tracing::error!(request = %id, %line, "a handler panicked");
+            tracing::error!(parent: &span, audit_id = id, verb, path, "request handler panicked");
             let text = "This request caused apiserver to panic. Look in the logs for details.\n";
             body::reply(StatusCode::INTERNAL_SERVER_ERROR, "text/plain; charset=utf-8", text)
         }
@@ -77,6 +80,7 @@ pub async fn handle(api: Arc<Api>, peer: Arc<Peer>, request: Request<Body>) -> R
     let known = route.gvr.as_ref().filter(|gvr| api.is_served(gvr));
     let known = known.map(|_| request_metrics::subresource(&api.registry.load(), &route));
     api.request_metrics.count(&route, known, reply.status().as_u16(), latency);
+    tracing::trace!(parent: &span, code = reply.status().as_u16(), ?latency, "sending response");
     let headers = reply.headers_mut();
     if let Ok(id) = HeaderValue::from_str(&id) {
         headers.insert("audit-id", id);
@@ -100,6 +104,7 @@ async fn run_filters(
     request: Request<Body>,
     info: RequestInfo,
     id: &str,
+    span: &Span,
 ) -> Result<Reply> {
     let RequestInfo { query, route, long_running } = info;
     let (mut parts, body) = request.into_parts();
@@ -111,6 +116,7 @@ async fn run_filters(
     }
     let user = identity::identify(api, peer, &parts.headers, path).await?;
     let user = impersonate::impersonate(api, user, &parts.headers).await?;
+    span.record("user", user.name.as_str());
     identity::strip_credentials(&mut parts.headers);
 
     let reads = matches!(route.verb.as_str(), "get" | "list" | "watch");

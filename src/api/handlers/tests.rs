@@ -43,6 +43,7 @@ impl Authenticator for AllowAll {
 #[async_trait]
 impl Authorizer for AllowAll {
     async fn authorize(&self, _attributes: &Attributes) -> Decision {
+        tracing::debug!("test authorizer called");
         Decision::Allow(String::new())
     }
 }
@@ -371,4 +372,38 @@ async fn lagging_master_serves_an_established_crd_even_if_invalid() {
     let created = tokio::join!(create, network.release()).0.unwrap();
     assert_eq!((&created["b"], &created["metadata"]["labels"]), (&json!(1), &Value::Null));
     masters.stop().await;
+}
+
+#[tokio::test]
+async fn log_lines_carry_the_request_span_without_query_or_headers() {
+    let (dir, tasks) = (tempfile::tempdir().unwrap(), Tasks::new());
+    let store = Store::open(Config::new(dir.path().join("store")), &tasks).await.unwrap();
+    let api = api(&store, &tasks);
+    let log_path = dir.path().join("log");
+    let subscriber = tracing_subscriber::fmt()
+        .with_max_level(tracing::Level::DEBUG)
+        .with_ansi(false)
+        .with_writer(std::fs::File::create(&log_path).unwrap());
+    // With only one dispatcher, tracing lets a thread that has none disable a call site for all threads.
+    let _second = tracing::Dispatch::new(tracing_subscriber::registry());
+    let _default = tracing::subscriber::set_default(subscriber.finish());
+
+    let peer = Arc::new(chain::Peer { address: None, certificates: Vec::new() });
+    let request = http::Request::get("/api/v1/namespaces/a/pods/p?x=secret").header("x", "secret");
+    let reply = chain::handle(api.clone(), peer, request.body(body::full("")).unwrap()).await;
+    let user = User { name: "ada".to_owned(), ..User::default() };
+    let node = Target::object(&Gvr::new("", "v1", "nodes"), "", "n");
+    LocalClient::new(api, user, "test").get(&node).await.unwrap_err();
+
+    let log = std::fs::read_to_string(log_path).unwrap();
+    let audit_id = format!("audit_id={:?}", reply.headers()["audit-id"].to_str().unwrap());
+    let over_http =
+        [r#"verb="get" resource="pods" namespace="a" name="p""#, "system:anonymous", &audit_id];
+    let in_process = [r#"verb="get" resource="nodes" name="n""#, r#"user="ada""#, "audit_id="];
+    for fields in [over_http, in_process] {
+        let mut lines = log.lines().filter(|line| line.contains("test authorizer called"));
+        assert!(lines.any(|line| fields.iter().all(|field| line.contains(field))), "{log}");
+    }
+    assert!(!log.contains("secret"), "{log}");
+    tasks.shutdown().await;
 }

@@ -12,6 +12,7 @@ use futures::{FutureExt, StreamExt};
 use rand::Rng;
 use tokio::time::{Instant, Interval, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
+use tracing::{Instrument, Span};
 
 use super::filter::Filter;
 use super::{convert, list};
@@ -92,10 +93,12 @@ pub async fn watch(call: &Call, options: &ListOptions) -> Result<Watch> {
         replaced: call.kind.custom().map(custom::Version::replaced),
         ended: false,
     };
-    Ok(futures::stream::unfold(state, |mut this| async move {
-        this.next().await.map(|event| (event, this))
-    })
-    .boxed())
+    // The stream is polled after this function has returned, so it carries the request's span itself.
+    let span = Span::current();
+    let step = move |mut state: WatchState| {
+        async move { state.next().await.map(|event| (event, state)) }.instrument(span.clone())
+    };
+    Ok(futures::stream::unfold(state, step).boxed())
 }
 
 impl WatchState {

@@ -20,6 +20,7 @@ use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use std::io::Read;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
+use tracing::Instrument;
 
 use super::rewrite::{self, LinkContext};
 use super::streams::to_node;
@@ -295,11 +296,12 @@ async fn send(
 ) -> std::result::Result<Reply, hyper::Error> {
     let handshake = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
     let (mut sender, connection) = handshake;
-    call.api.tasks.spawn_once("api proxy connection", async move {
+    let drive = async move {
         if let Err(error) = connection.with_upgrades().await {
             tracing::debug!(%error, "proxy connection to a pod failed");
         }
-    });
+    };
+    call.api.tasks.spawn_once("api proxy connection", drive.in_current_span());
     let response = sender.send_request(request).await?;
     Ok(response.map(|body| body.map_err(std::io::Error::other).boxed_unsync()))
 }
@@ -307,7 +309,7 @@ async fn send(
 /// Copies bytes in both directions between two upgraded connections until they close.
 pub(crate) fn join(api: &Api, client: OnUpgrade, server: OnUpgrade) {
     let stop = api.tasks.stop_token();
-    api.tasks.spawn_once("api proxy stream", async move {
+    let copy = async move {
         let (Ok(client), Ok(server)) = tokio::join!(client, server) else { return };
         let (mut client, mut server) = (TokioIo::new(client), TokioIo::new(server));
         tokio::select! {
@@ -318,7 +320,8 @@ pub(crate) fn join(api: &Api, client: OnUpgrade, server: OnUpgrade) {
             }
             () = stop.cancelled() => {}
         }
-    });
+    };
+    api.tasks.spawn_once("api proxy stream", copy.in_current_span());
 }
 
 async fn rewrite_response(response: Reply, context: &LinkContext<'_>) -> Result<Reply> {
