@@ -157,20 +157,34 @@ async fn health(
         lines.push(("shutdown".to_owned(), state));
     }
     let one = tail.as_str();
+    lines.retain(
+        |(name, _)| if one.is_empty() { !excluded.contains(&name.as_str()) } else { name == one },
+    );
+    log_failures(&api, &route, &lines);
     if !one.is_empty() {
-        let found = lines.into_iter().find(|(name, _)| name == one);
-        return match found {
+        return match lines.first() {
             Some((_, Ok(()))) => Ok(text(StatusCode::OK, "ok".to_owned())),
-            Some((name, Err(reason))) => {
-                tracing::warn!("{route} check {name} failed: {reason}");
+            Some((_, Err(_))) => {
                 let message = "internal server error: reason withheld\n".to_owned();
                 Ok(text(StatusCode::INTERNAL_SERVER_ERROR, message))
             }
             None => Err(warp::reject::not_found()),
         };
     }
-    lines.retain(|(name, _)| !excluded.contains(&name.as_str()));
     Ok(summary(&route, &lines, query.has("verbose")))
+}
+
+/// Logs the reasons of failed checks. The response withholds them, because anonymous users can read it.
+fn log_failures(api: &Api, route: &str, lines: &[(String, Result<(), String>)]) {
+    for (check, state) in lines {
+        let Err(reason) = state else { continue };
+        // Probes are expected to fail during startup and shutdown.
+        if check == "startup" || api.is_held() || api.is_draining() {
+            tracing::debug!(route, check, reason, "health check failed");
+        } else {
+            tracing::warn!(route, check, reason, "health check failed");
+        }
+    }
 }
 
 fn summary(route: &str, lines: &[(String, Result<(), String>)], verbose: bool) -> Text {
@@ -179,10 +193,8 @@ fn summary(route: &str, lines: &[(String, Result<(), String>)], verbose: bool) -
     for (name, state) in lines {
         match state {
             Ok(()) => all.push_str(&format!("[+]{name} ok\n")),
-            Err(reason) => {
+            Err(_) => {
                 healthy = false;
-                // The reason is only logged, because anonymous users can read the response.
-                tracing::warn!("{route} check {name} failed: {reason}");
                 all.push_str(&format!("[-]{name} failed: reason withheld\n"));
             }
         }

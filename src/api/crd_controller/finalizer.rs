@@ -37,7 +37,7 @@ pub(super) async fn finalize(leader: &Leader, key: Bytes) -> Bytes {
         match pass(leader, &key, &definition).await {
             Err(error) if !error.is_conflict() && !error.is_not_found() => {
                 let name = &definition.summary.metadata.name;
-                tracing::warn!(name, "cannot finalize a CustomResourceDefinition: {error}");
+                super::log_failure(name, "finalize", &error);
             }
             _ => {}
         }

@@ -79,6 +79,15 @@ async fn watch_definitions(api: &Api, leader: Option<&Leader>) -> Result<()> {
     }
 }
 
+/// Logs a failed write. A 503 is expected during shutdown and after a change of leader.
+fn log_failure(name: &str, action: &str, error: &Status) {
+    if error.code == 503 {
+        tracing::debug!(name, action, %error, "failed to reconcile CustomResourceDefinition");
+    } else {
+        tracing::warn!(name, action, %error, "failed to reconcile CustomResourceDefinition");
+    }
+}
+
 /// Writes as the API server's user, within one Raft term.
 struct Leader {
     pub api: Arc<Api>,
@@ -111,7 +120,7 @@ impl Leader {
             match self.write_status(&definition, &status).await {
                 Err(error) if !error.is_conflict() && !error.is_not_found() => {
                     let name = &own.metadata.name;
-                    tracing::warn!(name, "cannot update a CustomResourceDefinition: {error}");
+                    log_failure(name, "update status", &error);
                     complete = false;
                     // A write that timed out may have been stored.
                     if self.api.data.fresh().await.is_err() {

@@ -144,7 +144,13 @@ async fn update_roles(
             && !status.is_conflict()
             && !status.is_not_found()
         {
-            tracing::warn!(role = meta::name(role), "aggregating: {status}");
+            let role = meta::name(role);
+            // A 503 is expected during shutdown and after a change of leader.
+            if status.code == 503 {
+                tracing::debug!(role, error = %status, "failed to update aggregated ClusterRole");
+            } else {
+                tracing::warn!(role, error = %status, "failed to update aggregated ClusterRole");
+            }
             done = false;
         }
     }
