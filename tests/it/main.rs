@@ -1,6 +1,7 @@
 //! The one integration binary (each more would link RocksDB again).
 
 mod api;
+mod api_layers;
 mod chaos;
 mod cluster;
 mod controllers;
