@@ -16,6 +16,7 @@ const LAYERS: &[&[&str]] = &[
     &["context"],
     &["hooks"],
     &["pki"],
+    &["masters"],
     &["objects"],
     &["object_store"],
     &["compiled"],
