@@ -17,12 +17,13 @@ use tokio::sync::{mpsc, watch};
 
 use super::engine::{Container, EngineEvent, SharedEngine};
 use super::images::Images;
-use super::listener::{self, Listener};
-use super::log_links::LogLinks;
-use super::sources::Sources;
-use super::turns::Turns;
+use super::images::embedded;
+use super::node::log_links::LogLinks;
+use super::pod::config_cache::Sources;
+use super::server::listener::{self, Listener};
+use super::worker::start_limiter::Turns;
 use super::worker::{Event, Mailbox, Worker};
-use super::{Host, NodeConfig, SharedHost, carried, labels, node, server, volumes};
+use super::{Host, NodeConfig, SharedHost, labels, node, server, volumes};
 use crate::client::node::{SharedNodeStreams, SharedPodNetwork};
 use crate::client::{ListOptions, SharedClient, Target};
 use crate::object::{Status, Value, meta};
@@ -166,7 +167,7 @@ async fn follow_engine(
     let result = async {
         let info = host.engine.info().await?;
         *host.engine_info.write() = info;
-        carried::provide_pause(host.engine.as_ref()).await?;
+        embedded::provide_pause(host.engine.as_ref()).await?;
         let name = &host.config.name;
         let mut events = host.engine.events(labels::NODE, name).await?;
         // After the stream stands: nothing can happen in between unseen.

@@ -10,42 +10,17 @@
 //! Why nothing is kept in memory that matters: containers carry labels that say whose they are and
 //! which attempt, so a new process adopts them as they run.
 
-pub mod admission;
-pub mod assemble;
-pub mod carried;
 pub(crate) mod csi;
-pub mod docker;
 pub mod engine;
-pub mod env;
-pub mod fake;
-pub mod files;
-pub mod hooks;
-pub mod httpget;
 pub mod images;
 pub mod kubelet;
-pub mod leftovers;
-pub mod listener;
-pub(crate) mod log_links;
-pub mod logs;
-mod metrics;
-mod nested_mounts;
 pub mod node;
-pub mod plan;
-pub mod pods;
-pub mod probes;
-pub mod resources;
-pub mod security;
+pub mod pod;
 pub mod server;
-pub mod sources;
 pub mod stats;
-pub mod status;
-pub mod streaming;
-pub mod turns;
 pub mod volumes;
 pub mod worker;
 
-#[cfg(test)]
-mod death_tests;
 #[cfg(test)]
 mod tests;
 
@@ -63,9 +38,26 @@ use crate::reconcile::{EventType, Informer, Object, Recorder};
 use crate::stdx::clock::SharedClock;
 use crate::stdx::tasks::Tasks;
 use engine::{Container, EngineInfo, SharedEngine, State};
-use pods::{Model, Unit};
+use pod::config_cache;
+use pod::model::{Model, Unit};
+use worker::start_limiter;
 
 pub use kubelet::Node;
+
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use self::{
+    engine::{docker, fake},
+    images::embedded as carried,
+    node::cleanup as leftovers,
+    pod::{
+        admission, config_cache as sources, container_spec as assemble, env, etc_files as files,
+        model as pods, resources, security,
+    },
+    server::{listener, logs, streaming},
+    worker::{hooks, http_get as httpget, plan, probes, start_limiter as turns, status},
+};
+pub(crate) use node::log_links;
 
 /// The labels of our containers.
 pub mod labels {
@@ -155,7 +147,7 @@ pub struct Host {
     /// Events about pods and the node.
     pub recorder: Recorder,
     /// ConfigMaps and Secrets.
-    pub sources: sources::Sources,
+    pub sources: config_cache::Sources,
     /// All Services.
     pub services: Informer<core::Service>,
     /// The pods of this node.
@@ -165,7 +157,7 @@ pub struct Host {
     /// Images and their pulls.
     pub images: images::Images,
     /// Whose containers are made now.
-    pub turns: turns::Turns,
+    pub turns: start_limiter::Turns,
     /// What the machine has.
     pub machine: Machine,
     /// What the engine last said of itself.
@@ -179,8 +171,8 @@ pub type SharedHost = Arc<Host>;
 
 impl Host {
     /// What downward references may show of the node.
-    pub fn facts(&self) -> env::NodeFacts {
-        env::NodeFacts {
+    pub fn facts(&self) -> pod::env::NodeFacts {
+        pod::env::NodeFacts {
             name: self.config.name.clone(),
             ip: self.config.ip.to_string(),
             allocatable: node::allocatable(&self.machine),
@@ -199,7 +191,7 @@ impl Host {
                 State::Exited { started_at, .. } => started_at.is_some(),
             }
         });
-        found.sort_by_key(plan::attempt_of);
+        found.sort_by_key(worker::plan::attempt_of);
         Ok(found)
     }
 

@@ -8,10 +8,11 @@ use clusterd::client::node::{SharedNodeStreams, full_body};
 use clusterd::client::{DeleteOptions, SharedClient, Target, WriteOptions};
 use clusterd::object::{Gvr, Value, meta};
 use clusterd::reconcile::Informers;
-use clusterd::runtime::docker::DockerEngine;
 use clusterd::runtime::engine::Engine;
-use clusterd::runtime::fake::FakeNetwork;
-use clusterd::runtime::{Node, NodeConfig, carried, labels};
+use clusterd::runtime::engine::docker::DockerEngine;
+use clusterd::runtime::engine::fake::FakeNetwork;
+use clusterd::runtime::images::embedded;
+use clusterd::runtime::{Node, NodeConfig, labels};
 use clusterd::stdx::clock::SystemClock;
 use clusterd::stdx::tasks::Tasks;
 use serde_json::json;
@@ -33,7 +34,7 @@ impl Rig {
             tracing_subscriber::fmt().with_env_filter(filter).try_init().ok();
         }
         let engine = crate::support::docker(DOCKER).await?;
-        carried::provide_sample(engine.as_ref(), carried::SAMPLE_IMAGES[0].0).await.unwrap();
+        embedded::provide_sample(engine.as_ref(), embedded::SAMPLE_IMAGES[0].0).await.unwrap();
         let client = FakeServer::new(SystemClock::shared()).client();
         let name = format!("{name}-{}", std::process::id());
         Some(Self { client, engine, name, dir: tempfile::tempdir().unwrap() })

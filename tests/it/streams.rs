@@ -13,10 +13,11 @@ use clusterd::client::node::{NodeBody, NodeStreams, SharedNodeStreams};
 use clusterd::object::status::{Result, Status};
 use clusterd::object::{Value, meta};
 use clusterd::reconcile::Informers;
-use clusterd::runtime::docker::DockerEngine;
 use clusterd::runtime::engine::Engine;
-use clusterd::runtime::fake::FakeNetwork;
-use clusterd::runtime::{Node, NodeConfig, carried, labels};
+use clusterd::runtime::engine::docker::DockerEngine;
+use clusterd::runtime::engine::fake::FakeNetwork;
+use clusterd::runtime::images::embedded;
+use clusterd::runtime::{Node, NodeConfig, labels};
 use clusterd::stdx::clock::SystemClock;
 use clusterd::stdx::spdy::{self, Connection, Headers, Side, Stream};
 use clusterd::stdx::tasks::Tasks;
@@ -67,7 +68,7 @@ impl House {
             tracing_subscriber::fmt().with_env_filter(filter).try_init().ok();
         }
         let engine = crate::support::docker(DOCKER).await?;
-        carried::provide_sample(engine.as_ref(), carried::SAMPLE_IMAGES[0].0).await.unwrap();
+        embedded::provide_sample(engine.as_ref(), embedded::SAMPLE_IMAGES[0].0).await.unwrap();
         let late = Arc::new(Late::default());
         let server = Server::with_nodes(late.clone(), Tasks::new()).await;
         let name = format!("streams-{test}-{}", std::process::id());

@@ -26,11 +26,11 @@ const API_USERS: &[&str] = &["api", "membership", "backup", "config", "roles"];
 
 /// (text, the only files that may hold it, what to use instead)
 const OWNED: &[(&str, &[&str], &str)] = &[
-    ("bollard", &["runtime/docker"], "the Engine trait"),
+    ("bollard", &["runtime/engine/docker"], "the Engine trait"),
     ("rocksdb::", &["store/disk"], "store::disk"),
     ("tonic::", &["etcd/"], "the etcd endpoint"),
     ("rtnetlink", &["net/"], "the PodNetwork trait"),
-    ("warp::", &["api/server", "runtime/server"], "the route table"),
+    ("warp::", &["api/server", "runtime/server/mod.rs"], "the route table"),
     (
         "serde_yaml::",
         &["object/schema", "config.rs", "roles/", "ctl/"],

@@ -11,7 +11,7 @@ use anyhow::{Context, Result, ensure};
 use parking_lot::Mutex;
 use rustix::mount::{MountPropagationFlags, UnmountFlags};
 
-use crate::runtime::pods::Model;
+use crate::runtime::pod::model::Model;
 use crate::runtime::volumes::host;
 
 pub(crate) const PATH: &str = "/var/lib/kubelet";

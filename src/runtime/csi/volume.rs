@@ -18,7 +18,7 @@ use crate::client::{Target, WriteOptions};
 use crate::object::{Gvr, Status};
 use crate::reconcile::Object;
 use crate::runtime::Host;
-use crate::runtime::pods::Model;
+use crate::runtime::pod::model::Model;
 use crate::runtime::stats::machine::Disk;
 use crate::runtime::volumes::record::{Record, State};
 use crate::runtime::volumes::resolve::fetch;

@@ -5,6 +5,7 @@
 //! Why asked for and not collected: an idle node does no work for figures that nobody reads.
 
 pub mod cgroup;
+pub(super) mod kubelet;
 pub mod machine;
 pub mod metrics;
 pub mod sample;

@@ -16,7 +16,7 @@ use super::cgroup::Groups;
 use super::machine::{self, Interface};
 use crate::runtime::SharedHost;
 use crate::runtime::engine::{State, Usage};
-use crate::runtime::pods::{Model, Unit};
+use crate::runtime::pod::model::{Model, Unit};
 
 /// Containers that are asked about at the same time.
 const ASKED_AT_ONCE: usize = 8;
@@ -76,7 +76,7 @@ pub struct Rated {
 #[derive(Default)]
 pub struct Sampler {
     /// The counters behind `/metrics/probes`.
-    pub(crate) probes: crate::runtime::metrics::ProbeCounts,
+    pub(crate) probes: super::kubelet::ProbeCounts,
     known: parking_lot::Mutex<HashMap<String, Known>>,
     /// Whoever asks while another measures gets the same answer.
     last: tokio::sync::Mutex<Option<Arc<Rated>>>,

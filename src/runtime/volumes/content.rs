@@ -7,8 +7,8 @@ use k8s_openapi::api::core::v1 as core;
 use super::Tokens;
 use super::atomic::File;
 use crate::reconcile::Object;
-use crate::runtime::env::{self, Snapshot};
-use crate::runtime::pods::{Kind, Model};
+use crate::runtime::pod::env::{self, Snapshot};
+use crate::runtime::pod::model::{Kind, Model};
 
 /// The mode of files whose volume names none.
 const DEFAULT_MODE: i32 = 0o644;
@@ -206,7 +206,7 @@ impl Part<'_> {
 /// The one user that all containers of a pod run as, if there is one: tokens are theirs alone.
 pub fn token_user(model: &Model) -> Option<i64> {
     let of_pod = model.spec().security_context.as_ref().and_then(|context| context.run_as_user);
-    let of = |unit: &crate::runtime::pods::Unit| {
+    let of = |unit: &crate::runtime::pod::model::Unit| {
         unit.spec.security_context.as_ref().and_then(|context| context.run_as_user).or(of_pod)
     };
     let mut users = model.units.iter().filter(|unit| unit.kind != Kind::Ephemeral).map(of);
@@ -217,7 +217,7 @@ pub fn token_user(model: &Model) -> Option<i64> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::runtime::pods::tests::model;
+    use crate::runtime::pod::model::tests::model;
     use serde_json::{Value, json};
     use std::sync::Arc;
 

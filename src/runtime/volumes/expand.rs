@@ -12,7 +12,7 @@ use crate::client::PatchKind;
 use crate::object::time;
 use crate::reconcile::{EventType, Object};
 use crate::runtime::csi::grpc::RpcError;
-use crate::runtime::pods::Model;
+use crate::runtime::pod::model::Model;
 use crate::runtime::{Host, csi};
 
 type Claim = core::PersistentVolumeClaim;

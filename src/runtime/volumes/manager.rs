@@ -21,7 +21,7 @@ use super::{Volumes, local_path, mounter, resolve};
 use crate::client::WriteOptions;
 use crate::reconcile::Object;
 use crate::runtime::engine::Device;
-use crate::runtime::pods::{Model, Unit};
+use crate::runtime::pod::model::{Model, Unit};
 use crate::runtime::{Host, Node, NodeConfig, SharedHost, csi, stats};
 use crate::stdx::backoff::Backoff;
 use crate::stdx::tasks::RESTART;

@@ -23,8 +23,8 @@ use std::path::{Path, PathBuf};
 
 use k8s_openapi::api::core::v1 as core;
 
-use super::env::Snapshot;
-use super::pods::Model;
+use super::pod::env::Snapshot;
+use super::pod::model::Model;
 
 /// The directory of `local-path` volumes, in the data directory.
 pub(crate) const STORAGE: &str = "storage";

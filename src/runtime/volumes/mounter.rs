@@ -16,7 +16,7 @@ use super::record::{Record, Source};
 use super::{Volumes, builtin, expand, resolve, system, tree};
 use crate::reconcile::informer::Subscription;
 use crate::reconcile::{EventType, Informer, Object};
-use crate::runtime::pods::Model;
+use crate::runtime::pod::model::Model;
 use crate::runtime::{Host, SharedHost, csi};
 use crate::stdx::tasks::Tasks;
 

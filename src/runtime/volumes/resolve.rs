@@ -10,7 +10,7 @@ use super::record::{Record, Source, State};
 use crate::client::Target;
 use crate::object::quantity::Quantity;
 use crate::reconcile::{Object, local_path, predicates};
-use crate::runtime::pods::Model;
+use crate::runtime::pod::model::Model;
 use crate::runtime::{Host, csi};
 
 /// Reads one object from a master.

@@ -12,7 +12,7 @@ use rustix::fs::{AtFlags, Dir, FileType, Gid, Mode, OFlags, ResolveFlags, Stat};
 use rustix::io::Errno;
 
 use super::system::blocking;
-use crate::runtime::pods::Model;
+use crate::runtime::pod::model::Model;
 
 /// Levels of directories; each one takes a file descriptor.
 const DEPTH_MAX: usize = 256;

@@ -5,11 +5,11 @@ use std::net::IpAddr;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1 as core;
 
+use super::probes::ProbeKind;
+use super::status::Waiting;
 use crate::object::Status;
 use crate::reconcile::Seen;
 use crate::runtime::engine::{Container, EngineEvent};
-use crate::runtime::probes::ProbeKind;
-use crate::runtime::status::Waiting;
 use crate::runtime::volumes::Volumes;
 
 /// Everything that can happen to a pod.

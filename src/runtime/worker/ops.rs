@@ -12,19 +12,20 @@ use futures::StreamExt;
 use rustix::fs::{Mode, OFlags};
 use tokio_util::sync::CancellationToken;
 
+use super::hooks;
+use super::plan::{self, Failed};
+use super::probes::ProbeKind;
 use super::setup::{remove_named, setup, snapshot};
+use super::status::Waiting;
 use super::{Done, NotStarted, RETRY, Worker};
 use crate::reconcile::informer::Followed;
 use crate::reconcile::{EventType, Object};
-use crate::runtime::assemble::{self, Parts};
 use crate::runtime::engine::{Container, ContainerSpec, EngineError, LogQuery, Output, State};
-use crate::runtime::env::Snapshot;
-use crate::runtime::plan::{self, Failed};
-use crate::runtime::pods::{Model, Unit};
-use crate::runtime::probes::ProbeKind;
-use crate::runtime::status::Waiting;
+use crate::runtime::pod::container_spec::{self, Parts};
+use crate::runtime::pod::env::Snapshot;
+use crate::runtime::pod::model::{Model, Unit};
 use crate::runtime::volumes::{self, Volumes};
-use crate::runtime::{Host, SharedHost, hooks, images, labels};
+use crate::runtime::{Host, SharedHost, images, labels};
 
 /// Bytes of a termination message (upstream's).
 const WORDS_BYTES_MAX: u64 = 4096;
@@ -159,7 +160,7 @@ impl Start {
         }
         if let Some(old) = self.attempt.checked_sub(KEPT_ATTEMPTS as u32) {
             let pod_dir = self.host.config.pod_dir(self.model.pod.uid());
-            let file = assemble::termination_file(&pod_dir, self.unit.name(), old);
+            let file = container_spec::termination_file(&pod_dir, self.unit.name(), old);
             tokio::fs::remove_file(file).await.ok();
         }
         let prepare = async {
@@ -186,7 +187,7 @@ impl Start {
             volumes: &self.volumes,
             target: self.target.as_deref(),
         };
-        let spec = assemble::container(&self.host, &self.model, &self.unit, &parts);
+        let spec = container_spec::container(&self.host, &self.model, &self.unit, &parts);
         let spec = spec.map_err(|error| self.config_error(error))?;
         let turn = tokio::select! {
             turn = self.host.turns.container() => turn,
@@ -354,7 +355,7 @@ pub(super) async fn last_words(
 ) -> Done {
     let pod_dir = host.config.pod_dir(model.pod.uid());
     let attempt = plan::attempt_of(&container);
-    let file = assemble::termination_file(&pod_dir, unit.name(), attempt);
+    let file = container_spec::termination_file(&pod_dir, unit.name(), attempt);
     let read = tokio::task::spawn_blocking(move || end_of(&file, WORDS_BYTES_MAX)).await;
     // Without a file there is nothing to say.
     let bytes = read.ok().and_then(Result::ok).unwrap_or_default();

@@ -8,11 +8,11 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
+use super::plan::{self, Failed};
+use super::probes::{self, ProbeKind, Subject};
 use super::{Event, Worker};
-use crate::runtime::assemble;
 use crate::runtime::engine::State;
-use crate::runtime::plan::{self, Failed};
-use crate::runtime::probes::{self, ProbeKind, Subject};
+use crate::runtime::pod::container_spec;
 
 impl Worker {
     /// Records a changed probe result. The prober stays registered until its container ends.
@@ -34,7 +34,7 @@ impl Worker {
             return;
         }
         for unit in &self.model.units {
-            if !assemble::has_life(unit.kind) || self.busy.contains(unit.name()) {
+            if !container_spec::has_life(unit.kind) || self.busy.contains(unit.name()) {
                 continue;
             }
             let Some(container) = plan::newest(&self.attempts, unit.name()) else { continue };

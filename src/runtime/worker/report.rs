@@ -1,11 +1,11 @@
 //! Writing what happened to the API: the status while the pod lives, the deletion at its end.
 
+use super::plan;
+use super::status::{self, Facts};
 use super::{Done, WRITE_RETRY, Worker, ops};
 use crate::client::{DeleteOptions, PatchKind, Target, WriteOptions};
 use crate::object::{Gvr, Status};
 use crate::reconcile::{Object, Seen};
-use crate::runtime::plan;
-use crate::runtime::status::{self, Facts};
 use k8s_openapi::api::core::v1 as core;
 use std::sync::Arc;
 

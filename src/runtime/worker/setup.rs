@@ -9,16 +9,19 @@ use jiff::Timestamp;
 use serde_json::json;
 use tokio_util::sync::CancellationToken;
 
+use super::plan;
 use super::{RETRY, Ready};
 use crate::client::{Target, WriteOptions};
 use crate::object::{Gvr, meta, time};
 use crate::reconcile::{EventType, Object};
 use crate::runtime::csi::kubelet_dir;
 use crate::runtime::engine::{Container, EngineError, State};
-use crate::runtime::env::Snapshot;
-use crate::runtime::pods::Model;
+use crate::runtime::images::embedded;
+use crate::runtime::pod::env::Snapshot;
+use crate::runtime::pod::model::Model;
+use crate::runtime::pod::{config_cache, container_spec, etc_files};
 use crate::runtime::volumes::{self, Tokens, Volumes};
-use crate::runtime::{Host, SharedHost, assemble, carried, files, labels, plan, sources};
+use crate::runtime::{Host, SharedHost, labels};
 
 /// Everything that a pod's environment and volumes are made of, as it is now.
 pub(super) async fn snapshot(
@@ -26,7 +29,7 @@ pub(super) async fn snapshot(
     model: &Model,
     addresses: &[IpAddr],
 ) -> Result<Snapshot, String> {
-    let wanted = sources::wanted(model);
+    let wanted = config_cache::wanted(model);
     let found = host.sources.read(model.pod.namespace(), &wanted).await?;
     Ok(Snapshot {
         config_maps: found.config_maps,
@@ -116,11 +119,11 @@ async fn provide_sandbox(
 }
 
 async fn make_sandbox(host: &Host, model: &Model, attempt: u32) -> Result<Container, EngineError> {
-    let spec = assemble::sandbox(host, model, attempt, carried::PAUSE_IMAGE);
+    let spec = container_spec::sandbox(host, model, attempt, embedded::PAUSE_IMAGE);
     let id = match host.engine.create(&spec).await {
         Err(EngineError::NotFound(_)) => {
             // Someone removed the image; we carry it.
-            carried::provide_pause(host.engine.as_ref()).await?;
+            embedded::provide_pause(host.engine.as_ref()).await?;
             host.engine.create(&spec).await?
         }
         Err(EngineError::Conflict(_)) => {
@@ -161,11 +164,11 @@ async fn write_files(
         true => tokio::fs::read_to_string("/etc/hosts").await.unwrap_or_default(),
         false => String::new(),
     };
-    let hosts = files::hosts(model, domain, addresses, &own_hosts);
+    let hosts = etc_files::hosts(model, domain, addresses, &own_hosts);
     // In place: containers that run already have this very file mounted.
     tokio::fs::write(pod_dir.join("etc-hosts"), hosts).await?;
     let resolver = tokio::fs::read_to_string("/etc/resolv.conf").await.unwrap_or_default();
-    let resolver = files::resolv_conf(model, host.config.cluster_dns, domain, &resolver);
+    let resolver = etc_files::resolv_conf(model, host.config.cluster_dns, domain, &resolver);
     tokio::fs::write(pod_dir.join("resolv.conf"), resolver).await
 }
 
@@ -251,7 +254,7 @@ mod tests {
 
     use super::*;
     use crate::client::node::{PodAddresses, PodNetwork, PodRef, PortMapping};
-    use crate::runtime::pods::tests::model;
+    use crate::runtime::pod::model::tests::model;
     use crate::runtime::tests::Rig;
     use crate::stdx::tasks::Tasks;
 

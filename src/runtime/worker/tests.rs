@@ -5,7 +5,7 @@ use serde_json::json;
 
 use super::*;
 use crate::runtime::engine::State;
-use crate::runtime::pods::tests::model;
+use crate::runtime::pod::model::tests::model;
 use crate::runtime::tests::Rig;
 use crate::stdx::tasks::Tasks;
 

@@ -1,0 +1,205 @@
+//! `/var/log/pods` and `/var/log/containers`: symbolic links to Docker's log files, for log collectors.
+//!
+//! Another kubelet may use the same directories. So the node records each container's links in its data
+//! directory before it creates them, and removes only what it has recorded.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use crate::runtime::engine::{Container, EngineEvent, EventKind, State};
+use crate::runtime::labels;
+
+/// The longest file name without `.log`.
+const STEM_BYTES_MAX: usize = 251;
+
+/// The log links of one node.
+#[derive(Clone, Debug)]
+pub(crate) struct LogLinks {
+    /// `/var/log`.
+    root: PathBuf,
+    /// Holds a file per container id, with the paths of its links below `root`, one per line.
+    records: PathBuf,
+}
+
+impl LogLinks {
+    /// The links of the node whose `--data-dir` is `data`.
+    pub(crate) fn of(data: &Path) -> Self {
+        Self { root: "/var/log".into(), records: data.join("node/log-links") }
+    }
+
+    /// Makes the links match the node's containers. `docker` is Docker's data root.
+    pub(in crate::runtime) fn sync(&self, docker: &Path, containers: &[Container]) {
+        let directories =
+            [self.records.clone(), self.root.join("pods"), self.root.join("containers")];
+        if let Err(error) = directories.iter().try_for_each(fs::create_dir_all) {
+            return self.warn(Err(error));
+        }
+        let present: BTreeSet<&str> = containers.iter().map(|one| one.id.as_str()).collect();
+        for id in self.recorded().iter().filter(|id| !present.contains(id.as_str())) {
+            self.warn(self.remove(id));
+        }
+        for container in containers {
+            if !matches!(container.state, State::Created | State::Exited { started_at: None, .. }) {
+                self.warn(self.add(docker, &container.id, &container.labels));
+            }
+        }
+    }
+
+    /// Follows one change of a container.
+    pub(in crate::runtime) fn apply(&self, docker: &Path, event: &EngineEvent) {
+        match event.kind {
+            EventKind::Started => self.warn(self.add(docker, &event.id, &event.labels)),
+            EventKind::Removed => self.warn(self.remove(&event.id)),
+            EventKind::Died => {}
+        }
+    }
+
+    /// A line for `clusterd check`, if there are links.
+    pub(crate) fn describe(&self) -> Option<String> {
+        let (count, root) = (self.recorded().len(), self.root.display());
+        (count > 0).then(|| {
+            format!("log links of {count} containers in {root}/pods and {root}/containers")
+        })
+    }
+
+    /// Removes all links, and the two directories if they are empty then.
+    pub(crate) fn remove_all(&self) -> io::Result<()> {
+        self.recorded().iter().try_for_each(|id| self.remove(id))?;
+        if self.records.exists() {
+            for name in ["pods", "containers"] {
+                fs::remove_dir(self.root.join(name)).ok();
+            }
+        }
+        Ok(())
+    }
+
+    fn warn(&self, result: io::Result<()>) {
+        if let Err(error) = result {
+            let root = self.root.display();
+            tracing::warn!("cannot update log links in {root}; collectors may miss logs: {error}");
+        }
+    }
+
+    fn recorded(&self) -> Vec<String> {
+        let entries = fs::read_dir(&self.records).into_iter().flatten().flatten();
+        entries.filter_map(|entry| entry.file_name().into_string().ok()).collect()
+    }
+
+    fn add(&self, docker: &Path, id: &str, labels: &BTreeMap<String, String>) -> io::Result<()> {
+        let Some(paths) = paths(id, labels) else { return Ok(()) };
+        let (record, text) = (self.records.join(id), paths.join("\n"));
+        if !fs::read_to_string(&record).is_ok_and(|old| old == text) {
+            fs::write(record, text)?;
+        }
+        let [in_pods, in_containers] = paths.map(|path| self.root.join(path));
+        link(&docker.join(format!("containers/{id}/{id}-json.log")), &in_pods)?;
+        link(&in_pods, &in_containers)
+    }
+
+    fn remove(&self, id: &str) -> io::Result<()> {
+        let record = self.records.join(id);
+        let text = match fs::read_to_string(&record) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+            text => text?,
+        };
+        for line in text.lines() {
+            let path = self.root.join(line);
+            if path.is_symlink() {
+                fs::remove_file(&path)?;
+            }
+            if line.starts_with("pods/") {
+                // The container's and the pod's directory, once they are empty.
+                for directory in path.ancestors().skip(1).take(2) {
+                    fs::remove_dir(directory).ok();
+                }
+            }
+        }
+        fs::remove_file(record)
+    }
+}
+
+/// The two links of a container under upstream's names; `None` for a sandbox.
+fn paths(id: &str, all: &BTreeMap<String, String>) -> Option<[String; 2]> {
+    let label = |name: &str| {
+        let plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-.".contains(&byte);
+        all.get(name).filter(|value| value.bytes().all(plain) && !value.starts_with('.'))
+    };
+    let container = label(labels::CONTAINER).filter(|name| *name != labels::SANDBOX_NAME)?;
+    let (namespace, pod) = (label(labels::POD_NAMESPACE)?, label(labels::POD_NAME)?);
+    let (uid, attempt) = (label(labels::POD_UID)?, label(labels::ATTEMPT)?);
+    // A long pod name is cut, because collectors match the uid and the container id.
+    let fit = |rest: usize| &pod[..pod.len().min(STEM_BYTES_MAX.saturating_sub(rest))];
+    let tail = format!("_{namespace}_{container}-{id}");
+    let short = fit(namespace.len() + uid.len() + 2);
+    Some([
+        format!("pods/{namespace}_{short}_{uid}/{container}/{attempt}.log"),
+        format!("containers/{}{tail}.log", fit(tail.len())),
+    ])
+}
+
+fn link(target: &Path, path: &Path) -> io::Result<()> {
+    match fs::read_link(path) {
+        Ok(current) if current == target => return Ok(()),
+        Ok(_) => fs::remove_file(path)?,
+        Err(_) => path.parent().map_or(Ok(()), fs::create_dir_all)?,
+    }
+    std::os::unix::fs::symlink(target, path)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn container(id: &str, pod: &str, name: &str) -> Container {
+        let labels = [
+            (labels::POD_NAMESPACE, "ns"),
+            (labels::POD_NAME, pod),
+            (labels::POD_UID, "uid"),
+            (labels::CONTAINER, name),
+            (labels::ATTEMPT, "2"),
+        ];
+        Container {
+            id: id.to_owned(),
+            labels: labels.map(|(key, value)| (key.to_owned(), value.to_owned())).into(),
+            image_id: String::new(),
+            created_at: Default::default(),
+            state: State::Running { pid: 1, started_at: Default::default() },
+        }
+    }
+
+    #[test]
+    fn links_follow_containers_and_foreign_files_stay() {
+        let dir = tempfile::tempdir().unwrap();
+        let (root, docker) = (dir.path().join("log"), dir.path().join("docker"));
+        let links = LogLinks { root: root.clone(), records: dir.path().join("records") };
+        let count = |name: &str| fs::read_dir(root.join(name)).unwrap().count();
+        fs::create_dir_all(docker.join("containers/a1")).unwrap();
+        fs::write(docker.join("containers/a1/a1-json.log"), "hello").unwrap();
+        let all = [
+            container("a1", "web", "main"),
+            container("b2", "web", labels::SANDBOX_NAME),
+            container("c3", &"x".repeat(253), "main"),
+            container("d4", "web", "../.."),
+        ];
+        links.sync(&docker, &all);
+        for path in ["pods/ns_web_uid/main/2.log", "containers/web_ns_main-a1.log"] {
+            assert_eq!(fs::read_to_string(root.join(path)).unwrap(), "hello");
+        }
+        assert_eq!((count("pods"), count("containers")), (2, 2));
+        links.sync(&docker, &all[..1]);
+        assert_eq!((count("pods"), count("containers")), (1, 1));
+        for (kind, left) in [(EventKind::Died, 1), (EventKind::Removed, 0), (EventKind::Started, 1)]
+        {
+            links.apply(
+                &docker,
+                &EngineEvent { id: "a1".into(), labels: all[0].labels.clone(), kind },
+            );
+            assert_eq!((count("pods"), count("containers")), (left, left));
+        }
+        fs::write(root.join("containers/foreign.log"), "").unwrap();
+        links.remove_all().unwrap();
+        assert!(!root.join("pods").exists());
+        assert_eq!((count("containers"), links.describe()), (1, None));
+    }
+}

@@ -1,0 +1,11 @@
+//! Pod configuration: turns a pod spec into the container specs and files that the engine needs.
+
+pub mod admission;
+pub mod config_cache;
+pub mod container_spec;
+pub mod env;
+pub mod etc_files;
+pub mod model;
+mod nested_mounts;
+pub mod resources;
+pub mod security;

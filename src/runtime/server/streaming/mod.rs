@@ -1,0 +1,211 @@
+//! Streams between a client and a pod: exec, attach, port-forward.
+//!
+//! The handshake ([`upgrade`]) finds what the client speaks; [`websocket`] and [`remote`] (SPDY)
+//! turn it into the same [`session::Client`], and [`session`] joins that to a process.
+//! [`forward`] carries connections to the pod's ports. Each session is one task: when its client or
+//! its process goes away, everything that it held is dropped with it.
+
+pub mod forward;
+pub mod netns;
+pub mod remote;
+pub mod session;
+pub mod upgrade;
+pub mod websocket;
+
+use std::sync::Arc;
+
+use http::{Request, Response, StatusCode};
+use k8s_openapi::api::core::v1 as core;
+
+use super::Query;
+use crate::client::node::NodeBody;
+use crate::object::status::{Result, Status};
+use crate::reconcile::Object;
+use crate::runtime::engine::State;
+use crate::runtime::pod::model::Model;
+use crate::runtime::{Host, SharedHost, labels};
+use crate::stdx::spdy::{self, Side};
+use session::{Process, Wiring};
+use upgrade::Upgrade;
+
+/// Whether a request wants a process of its own.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Verb {
+    /// A new process.
+    Exec,
+    /// The container's own.
+    Attach,
+}
+
+fn no_upgrade() -> Status {
+    Status::bad_request("Upgrade request required")
+}
+
+/// exec and attach. The names of the query's switches are the API's or the kubelet's.
+pub async fn remote_command(
+    host: &SharedHost,
+    mut request: Request<NodeBody>,
+    pod: &Arc<core::Pod>,
+    container: &str,
+    query: &Query,
+    verb: Verb,
+) -> Result<Response<NodeBody>> {
+    let on = |names: [&str; 2]| names.iter().any(|name| query.is_set(name));
+    let tty = query.is_set("tty");
+    let wiring = Wiring {
+        stdin: on(["stdin", "input"]),
+        stdout: on(["stdout", "output"]),
+        stderr: on(["stderr", "error"]) && !tty,
+        tty,
+    };
+    if !(wiring.stdin || wiring.stdout || wiring.stderr) {
+        return Err(Status::bad_request("you must specify at least 1 of stdin, stdout, stderr"));
+    }
+    let newest = host.started(pod, container).await.map_err(Status::internal)?.pop();
+    let Some(found) = newest.filter(|one| matches!(one.state, State::Running { .. })) else {
+        let text = format!("container not found ({container:?})");
+        return Ok(upgrade::refusal(StatusCode::INTERNAL_SERVER_ERROR, text));
+    };
+    let process = match verb {
+        Verb::Exec => Process::New { container: found.id, command: query.all("command").to_vec() },
+        Verb::Attach => Process::Own { container: found.id, tty: has_terminal(pod, container) },
+    };
+    let name = format!("{verb:?} in {container}");
+    match upgrade::wanted(request.headers()).ok_or_else(no_upgrade)? {
+        Upgrade::WebSocket => {
+            let offered = upgrade::websocket_protocols(request.headers());
+            let Some(protocol) = websocket::Protocol::choose(&offered, 5) else {
+                return Err(no_subprotocol(&offered));
+            };
+            let response = upgrade::to_websocket(request.headers(), protocol.name())?;
+            let upgraded = hyper::upgrade::on(&mut request);
+            let own = host.clone();
+            spawn(host, name, async move {
+                let Ok(upgraded) = upgraded.await else { return };
+                let work = |client| async { session::run(&own, &process, wiring, client).await };
+                websocket::serve(upgraded, protocol, wiring, work).await;
+            });
+            Ok(response)
+        }
+        Upgrade::Spdy => {
+            let (response, protocol) = upgrade::to_spdy(request.headers(), &remote::PROTOCOLS);
+            let Some(protocol) = protocol else { return Ok(response) };
+            let upgraded = hyper::upgrade::on(&mut request);
+            let own = host.clone();
+            spawn(host, name, async move {
+                let Ok(upgraded) = upgraded.await else { return };
+                let (reader, writer) = tokio::io::split(hyper_util::rt::TokioIo::new(upgraded));
+                let work = |mut connection| async move {
+                    let version = remote::version(protocol);
+                    let client = remote::client(&mut connection, wiring, version).await;
+                    if let Some(client) = client {
+                        session::run(&own, &process, wiring, client).await;
+                    }
+                };
+                spdy::run(reader, writer, Side::Server, work).await;
+            });
+            Ok(response)
+        }
+    }
+}
+
+/// Runs a session until it ends or the node stops: it would not end by itself for that.
+pub(in crate::runtime) fn spawn(host: &Host, name: String, session: impl Future<Output = ()> + Send + 'static) {
+    let stop = host.tasks.stop_token();
+    host.tasks.spawn_once(name, async move {
+        tokio::select! {
+            biased;
+            () = stop.cancelled() => {}
+            () = session => {}
+        }
+    });
+}
+
+fn no_subprotocol(offered: &[String]) -> Status {
+    Status::bad_request(format!("unable to negotiate a subprotocol of {offered:?}"))
+}
+
+fn has_terminal(pod: &Arc<core::Pod>, container: &str) -> bool {
+    Model::new(pod.clone()).unit(container).is_some_and(|unit| unit.spec.tty == Some(true))
+}
+
+/// port-forward.
+pub async fn port_forward(
+    host: &SharedHost,
+    mut request: Request<NodeBody>,
+    pod: &core::Pod,
+    query: &Query,
+) -> Result<Response<NodeBody>> {
+    let wanted = upgrade::wanted(request.headers()).ok_or_else(no_upgrade)?;
+    let name = format!("port-forward to {}", pod.name());
+    let pod = forward::Pod { host: host.clone(), sandbox: sandbox(host, pod).await? };
+    if wanted == Upgrade::Spdy {
+        let (response, protocol) = upgrade::to_spdy(request.headers(), &[forward::PROTOCOL]);
+        if protocol.is_some() {
+            let upgraded = hyper::upgrade::on(&mut request);
+            spawn(host, name, async move {
+                let Ok(upgraded) = upgraded.await else { return };
+                let (reader, writer) = tokio::io::split(hyper_util::rt::TokioIo::new(upgraded));
+                let work = |connection| forward::serve(pod, connection);
+                spdy::run(reader, writer, Side::Server, work).await;
+            });
+        }
+        return Ok(response);
+    }
+    let offered = upgrade::websocket_protocols(request.headers());
+    if offered.iter().any(|name| name == forward::TUNNELLED) {
+        let response = upgrade::to_websocket(request.headers(), forward::TUNNELLED)?;
+        let upgraded = hyper::upgrade::on(&mut request);
+        spawn(host, name, async move {
+            let Ok(upgraded) = upgraded.await else { return };
+            let (reader, writer) = websocket::tunnel(upgraded).await;
+            let work = |connection| forward::serve(pod, connection);
+            spdy::run(reader, writer, Side::Server, work).await;
+        });
+        return Ok(response);
+    }
+    let ports = ports(query)?;
+    let Some(protocol) = websocket::Protocol::choose(&offered, 4) else {
+        return Err(no_subprotocol(&offered));
+    };
+    let response = upgrade::to_websocket(request.headers(), protocol.name())?;
+    let upgraded = hyper::upgrade::on(&mut request);
+    spawn(host, name, async move {
+        let Ok(upgraded) = upgraded.await else { return };
+        let work = |incoming, outgoing| forward::serve_channels(pod, ports, incoming, outgoing);
+        websocket::channels(upgraded, protocol, work).await;
+    });
+    Ok(response)
+}
+
+/// The ports that a WebSocket client names in its query.
+fn ports(query: &Query) -> Result<Vec<u16>> {
+    let texts = query.all("port");
+    if texts.is_empty() {
+        return Err(Status::bad_request("query parameter \"port\" is required"));
+    }
+    if texts.iter().any(String::is_empty) {
+        return Err(Status::bad_request("query parameter \"port\" cannot be empty"));
+    }
+    let each = texts.iter().flat_map(|text| text.split(','));
+    let ports = each.map(forward::parse_port).collect::<std::result::Result<Vec<_>, _>>();
+    let ports = ports.map_err(Status::bad_request)?;
+    if ports.len() > forward::PORTS_MAX {
+        let text = format!("at most {} ports can be forwarded", forward::PORTS_MAX);
+        return Err(Status::bad_request(text));
+    }
+    Ok(ports)
+}
+
+/// The container that holds the pod's network.
+async fn sandbox(host: &SharedHost, pod: &core::Pod) -> Result<String> {
+    let found = host.engine.list(labels::POD_UID, pod.uid()).await.map_err(Status::internal)?;
+    let mut sandboxes = found.into_iter().filter(|one| {
+        let name = one.labels.get(labels::CONTAINER).map(String::as_str);
+        name == Some(labels::SANDBOX_NAME) && matches!(one.state, State::Running { .. })
+    });
+    sandboxes.next().map(|sandbox| sandbox.id).ok_or_else(|| {
+        let text = format!("failed to find sandboxID for pod {:?}", pod.name());
+        Status::failure(500, "InternalError", text)
+    })
+}
