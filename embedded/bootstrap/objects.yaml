@@ -1,4 +1,4 @@
-# Objects that every cluster starts with; those that depend on its configuration are made in code.
+# Objects that every cluster starts with; those that depend on its configuration are built in code.
 {apiVersion: v1, kind: Namespace, metadata: {name: kube-system}}
 ---
 {apiVersion: v1, kind: Namespace, metadata: {name: kube-public}}
@@ -60,7 +60,7 @@ spec:
     - {verbs: ["*"], apiGroups: ["*"], resources: ["*"], clusterScope: true, namespaces: ["*"]}
     nonResourceRules: [{verbs: ["*"], nonResourceURLs: ["*"]}]
 ---
-# How machines join: a token may ask for a node's certificate and read what a node has to know.
+# Node bootstrap: a join token may request a node certificate and read its configuration.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding
 metadata: {name: "clusterd:node-bootstrapper"}
@@ -88,7 +88,7 @@ roleRef:
 subjects:
 - {apiGroup: rbac.authorization.k8s.io, kind: Group, name: "system:nodes"}
 ---
-# The service proxy and the routes of a node are the node's own work here, so its user may read
+# The service proxy and pod routes run inside the node process, so the node's user may read
 # what upstream's kube-proxy reads.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding

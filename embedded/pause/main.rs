@@ -1,12 +1,12 @@
-//! The pause program: holds a pod's namespaces, reaps what its containers leave behind, and ends
-//! at once when asked to. It needs no library at all, so its image is a few kilobytes.
+//! The pause program: holds a pod's namespaces, reaps zombie processes, and exits immediately on SIGTERM
+//! or SIGINT. It links no library, so its image is a few kilobytes.
 #![no_std]
 #![no_main]
 
 use core::arch::{asm, global_asm};
 use core::panic::PanicInfo;
 
-// The kernel's signal set as the system calls take it: one bit a signal.
+// Masks for the kernel's signal set, which has one bit per signal.
 const SIGINT: u64 = 1 << (2 - 1);
 const SIGTERM: u64 = 1 << (15 - 1);
 const SIGCHLD: u64 = 1 << (17 - 1);
@@ -34,7 +34,7 @@ global_asm!(".globl _start", "_start:", "and rsp, -16", "call {main}", main = sy
 #[cfg(target_arch = "aarch64")]
 global_asm!(".globl _start", "_start:", "bl {main}", main = sym main);
 
-/// One system call.
+/// Makes a raw system call.
 unsafe fn call(number: usize, a: usize, b: usize, c: usize, d: usize) -> isize {
     let result;
     #[cfg(target_arch = "x86_64")]
@@ -51,7 +51,7 @@ unsafe fn call(number: usize, a: usize, b: usize, c: usize, d: usize) -> isize {
 }
 
 extern "C" fn main() -> ! {
-    // A blocked signal is never ignored, not even by the first process of a namespace.
+    // A blocked signal is never discarded, even for PID 1 of a namespace.
     let signals = SIGINT | SIGTERM | SIGCHLD;
     let set = &raw const signals as usize;
     unsafe { call(numbers::SIGPROCMASK, SIG_BLOCK, set, 0, size_of::<u64>()) };

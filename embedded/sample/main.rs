@@ -1,15 +1,15 @@
-//! The sample server: answers every request with its host name and version. Asked to end, it goes
-//! on answering for a moment (until no Service sends to it any more), finishes what it has begun,
-//! and ends with 0: a rolling update through it loses no request.
+//! The sample server: responds to every request with its hostname and version. After SIGTERM it keeps
+//! serving until Services have stopped routing to it, finishes the requests in flight and exits with 0,
+//! so a rolling update loses no request.
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::{TcpListener, TcpStream};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
-/// How long it still takes new connections after SIGTERM.
+/// How long new connections are still accepted after SIGTERM.
 const DRAIN: Duration = Duration::from_secs(3);
-/// How long a connection may be silent.
+/// The idle timeout of a connection.
 const IDLE: Duration = Duration::from_secs(30);
 const SIGINT: i32 = 2;
 const SIGTERM: i32 = 15;
@@ -65,7 +65,7 @@ fn main() {
     }
 }
 
-/// `sample get http://HOST[:PORT]/PATH`: a client for trying names and addresses from a pod.
+/// `sample get http://HOST[:PORT]/PATH`: a minimal client for testing DNS and routing from a pod.
 fn get(url: &str) -> std::io::Result<()> {
     let rest = url.strip_prefix("http://").unwrap_or(url);
     let (host, path) = rest.split_once('/').unwrap_or((rest, ""));
@@ -86,7 +86,7 @@ fn hostname() -> String {
     text.trim().to_owned()
 }
 
-/// Answers requests on a connection until it ends.
+/// Serves requests on a connection until it closes.
 fn serve(stream: TcpStream) {
     stream.set_read_timeout(Some(IDLE)).ok();
     stream.set_nodelay(true).ok();

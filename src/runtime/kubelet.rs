@@ -1,8 +1,8 @@
-//! The node loop: pods from the API and events from the engine go to one worker a pod.
+//! The kubelet's sync loop: dispatches pod updates and engine events to one worker per pod.
 //!
-//! Why by level and not by edge: the loop compares what the API and the engine have with what its
-//! workers were last told; a change that was missed is found by the next comparison, and a restart
-//! is just the first one. The engine's events make it fast, its relist (minutes) makes it safe.
+//! The loop is level-triggered. It compares the state in the API and the engine with what each worker
+//! last received, so the next sync picks up any missed change, and a restart is simply the first sync.
+//! Engine events keep latency low; a periodic relist recovers from lost events.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -19,9 +19,9 @@ use super::engine::{Container, EngineEvent, SharedEngine};
 use super::images::Images;
 use super::images::embedded;
 use super::node::log_links::LogLinks;
-use super::pod::config_cache::Sources;
+use super::pod::config_cache::ConfigCache;
 use super::server::listener::{self, Listener};
-use super::worker::start_limiter::Turns;
+use super::worker::start_limiter::StartLimiter;
 use super::worker::{Event, Mailbox, Worker};
 use super::{Host, NodeConfig, SharedHost, labels, node, server, volumes};
 use crate::client::node::{SharedNodeStreams, SharedPodNetwork};
@@ -33,35 +33,35 @@ use crate::stdx::backoff::Backoff;
 use crate::stdx::clock::SharedClock;
 use crate::stdx::tasks::{Policy, Tasks};
 
-/// How often everything on the engine is read anew, in case an event was lost.
-pub(super) const RELIST: Duration = Duration::from_secs(300);
-/// Engine events that wait to be handed to workers; at the bound everything is read anew.
+/// Interval between full lists of the engine's containers, in case an event was lost.
+pub(super) const RELIST_INTERVAL: Duration = Duration::from_secs(300);
+/// Capacity of the channel from the engine watcher to the sync loop.
 const ENGINE_EVENTS_MAX: usize = 4096;
-/// How soon a lost engine is asked again.
+/// Backoff for reconnecting to the engine.
 const ENGINE_RETRY: Policy =
     Policy::Restart(Backoff::new(Duration::from_millis(100), Duration::from_secs(2)));
 
-/// What the engine's task tells the loop.
-enum FromEngine {
-    /// All our containers, after each (re)connection and each relist.
+/// A message from the engine watcher to the sync loop.
+enum EngineUpdate {
+    /// All of this node's containers, sent after each connect and each relist.
     Listed(Vec<Container>),
-    /// One change.
+    /// A single container event.
     Event(EngineEvent),
 }
 
-/// The workers by pod uid.
-type Roster = Arc<Mutex<BTreeMap<String, Mailbox>>>;
+/// The pod workers' mailboxes, by pod uid.
+type Workers = Arc<Mutex<BTreeMap<String, Mailbox>>>;
 
-/// A node.
+/// A kubelet instance.
 pub struct Node {
     pub(super) host: SharedHost,
-    roster: Roster,
+    workers: Workers,
     log_links: Option<LogLinks>,
 }
 
 impl Node {
-    /// A node that does nothing yet. Services and Nodes it reads with others, from `informers`.
-    /// Fails when the machine can't be read.
+    /// Builds a kubelet without starting it. It shares the Service and Node informers in `informers`.
+    /// Fails if the machine's capacity cannot be read.
     pub fn build(
         config: NodeConfig,
         client: SharedClient,
@@ -71,27 +71,27 @@ impl Node {
         clock: SharedClock,
         tasks: &Tasks,
     ) -> anyhow::Result<Self> {
-        // Not a group of its own: who stops these tasks also waits for the node's.
+        // Not a child group, so that the caller's shutdown also waits for the kubelet's tasks.
         let tasks = tasks.clone();
         std::fs::create_dir_all(config.data_dir.join("pods"))?;
         let machine = node::machine(&config.data_dir)?;
-        let roster = Roster::default();
-        let told = roster.clone();
+        let workers = Workers::default();
+        let mailboxes = workers.clone();
         let on_change = Arc::new(move |uid: &str| {
-            if let Some(mailbox) = told.lock().get(uid) {
+            if let Some(mailbox) = mailboxes.lock().get(uid) {
                 mailbox.send(Event::Sources);
             }
         });
         let recorder =
             Recorder::new(client.clone(), clock.clone(), &tasks, "kubelet", &config.name);
-        let own = format!("spec.nodeName={}", config.name);
+        let selector = format!("spec.nodeName={}", config.name);
         let host = Host {
             services: informers.of(),
-            pods: Informer::<core::Pod>::start(&tasks, client.clone(), "", "", &own),
+            pods: Informer::<core::Pod>::start(&tasks, client.clone(), "", "", &selector),
             nodes: informers.of(),
-            sources: Sources::new(client.clone(), tasks.clone(), on_change),
+            sources: ConfigCache::new(client.clone(), tasks.clone(), on_change),
             images: Images::new(clock.clone()),
-            turns: Turns::new(usize::try_from(machine.cpus).unwrap_or(1)),
+            turns: StartLimiter::new(usize::try_from(machine.cpus).unwrap_or(1)),
             engine_info: Default::default(),
             stats: Default::default(),
             config,
@@ -103,15 +103,15 @@ impl Node {
             recorder,
             machine,
         };
-        Ok(Self { host: Arc::new(host), roster, log_links: None })
+        Ok(Self { host: Arc::new(host), workers, log_links: None })
     }
 
-    /// The way to this node's logs, exec and the like.
+    /// Returns an in-process handle to the kubelet API: logs, exec, attach, port-forward and metrics.
     pub fn streams(&self) -> SharedNodeStreams {
         Arc::new(server::LocalNode::new(self.host.clone()))
     }
 
-    /// Answers on the kubelet's port too.
+    /// Also serves the kubelet API on a TLS port.
     pub fn listen(&self, listener: Listener) {
         listener::serve(&self.host, listener);
     }
@@ -121,44 +121,46 @@ impl Node {
         Self { log_links: Some(links), ..self }
     }
 
-    /// Starts the node's tasks; they stop with the supervisor that it was built under.
+    /// Starts the kubelet's tasks. They stop with the supervisor passed to [`Node::build`].
     pub fn start(self) {
         let (tasks, host) = (self.host.tasks.clone(), self.host.clone());
-        let (up, health) = watch::channel(Err("the container engine has not answered yet".into()));
-        let (sender, from_engine) = mpsc::channel(ENGINE_EVENTS_MAX);
-        let (up, links) = (Arc::new(up), self.log_links);
+        let (health_sender, health) =
+            watch::channel(Err("container runtime status check may not have completed yet".into()));
+        let (sender, engine_updates) = mpsc::channel(ENGINE_EVENTS_MAX);
+        let (health_sender, links) = (Arc::new(health_sender), self.log_links);
         tasks.spawn_loop("container engine", ENGINE_RETRY, move || {
-            let (host, up, sender) = (host.clone(), up.clone(), sender.clone());
+            let (host, health_sender, sender) =
+                (host.clone(), health_sender.clone(), sender.clone());
             let links = links.clone();
-            async move { follow_engine(&host, &up, &sender, links.as_ref()).await }
+            async move { watch_engine(&host, &health_sender, &sender, links.as_ref()).await }
         });
         node::start(&self.host, health);
         let tasks = self.host.tasks.clone();
         volumes::manager::start(&self.host);
-        let kubelet = Kubelet {
+        let kubelet = SyncLoop {
             host: self.host,
-            roster: self.roster,
-            known: BTreeMap::new(),
+            workers: self.workers,
+            sent_revisions: BTreeMap::new(),
             containers: None,
-            unconfirmed: Arc::default(),
+            retry_orphans: Arc::default(),
         };
         let stop = tasks.stop_token();
         tasks.spawn_once("kubelet", async move {
             tokio::select! {
-                // First, so that no worker that has just stopped is taken for one that died.
+                // Check shutdown first, so that a stopped worker is not mistaken for a crashed one.
                 biased;
                 () = stop.cancelled() => {}
-                () = kubelet.run(from_engine) => {}
+                () = kubelet.run(engine_updates) => {}
             }
         });
     }
 }
 
-/// Follows the engine until the connection ends.
-async fn follow_engine(
+/// Forwards engine events and periodic relists until the connection fails.
+async fn watch_engine(
     host: &Host,
-    up: &watch::Sender<Result<(), String>>,
-    sender: &mpsc::Sender<FromEngine>,
+    health_sender: &watch::Sender<Result<(), String>>,
+    sender: &mpsc::Sender<EngineUpdate>,
     links: Option<&LogLinks>,
 ) -> anyhow::Result<()> {
     let forward = |message| async move {
@@ -167,29 +169,32 @@ async fn follow_engine(
     let result = async {
         let info = host.engine.info().await?;
         *host.engine_info.write() = info;
-        embedded::provide_pause(host.engine.as_ref()).await?;
+        embedded::ensure_pause_image(host.engine.as_ref()).await?;
         let name = &host.config.name;
         let mut events = host.engine.events(labels::NODE, name).await?;
-        // After the stream stands: nothing can happen in between unseen.
-        forward(FromEngine::Listed(host.engine.list(labels::NODE, name).await?)).await?;
-        let _ = up.send_if_modified(|state| std::mem::replace(state, Ok(())).is_err());
-        let mut relist = tokio::time::interval_at(tokio::time::Instant::now() + RELIST, RELIST);
+        // List after subscribing, so that no change between the two is missed.
+        forward(EngineUpdate::Listed(host.engine.list(labels::NODE, name).await?)).await?;
+        let _ = health_sender.send_if_modified(|state| std::mem::replace(state, Ok(())).is_err());
+        let mut relist = tokio::time::interval_at(
+            tokio::time::Instant::now() + RELIST_INTERVAL,
+            RELIST_INTERVAL,
+        );
         loop {
             tokio::select! {
                 event = events.next() => match event {
-                    Some(event) => forward(FromEngine::Event(event?)).await?,
-                    None => anyhow::bail!("the stream of events ended"),
+                    Some(event) => forward(EngineUpdate::Event(event?)).await?,
+                    None => anyhow::bail!("the engine's event stream ended"),
                 },
                 _ = relist.tick() => {
                     let all = host.engine.list(labels::NODE, name).await?;
-                    forward(FromEngine::Listed(all)).await?;
+                    forward(EngineUpdate::Listed(all)).await?;
                 }
             }
         }
     };
     let end: anyhow::Result<()> = result.await;
     if let Err(error) = &end {
-        let _ = up.send_replace(Err(format!("container runtime is down: {error:#}")));
+        let _ = health_sender.send_replace(Err(format!("container runtime is down: {error:#}")));
     }
     end
 }
@@ -198,108 +203,109 @@ async fn follow_engine(
 async fn link_logs(
     host: &Host,
     links: Option<&LogLinks>,
-    message: FromEngine,
-) -> anyhow::Result<FromEngine> {
+    message: EngineUpdate,
+) -> anyhow::Result<EngineUpdate> {
     let Some(links) = links.cloned() else { return Ok(message) };
     let docker = host.engine_info.read().root.clone();
     let update = move || {
         match &message {
-            FromEngine::Listed(all) => links.sync(Path::new(&docker), all),
-            FromEngine::Event(event) => links.apply(Path::new(&docker), event),
+            EngineUpdate::Listed(all) => links.sync(Path::new(&docker), all),
+            EngineUpdate::Event(event) => links.apply(Path::new(&docker), event),
         }
         message
     };
     Ok(tokio::task::spawn_blocking(update).await?)
 }
 
-/// The loop's own state.
-struct Kubelet {
+/// The state of the sync loop.
+struct SyncLoop {
     host: SharedHost,
-    roster: Roster,
-    /// How new the pod was that each worker was last told of, by uid.
-    known: BTreeMap<String, u64>,
-    /// Containers by pod uid as first listed, until their workers exist.
+    workers: Workers,
+    /// The revision of the last pod update sent to each worker, by uid.
+    sent_revisions: BTreeMap<String, u64>,
+    /// Listed containers by pod uid, held until the pod's worker is created.
     containers: Option<BTreeMap<String, Vec<Container>>>,
-    /// Orphans may be left: no master could say whether their pods are gone.
-    unconfirmed: Arc<AtomicBool>,
+    /// Set when orphan cleanup must be retried because no master was reachable.
+    retry_orphans: Arc<AtomicBool>,
 }
 
-impl Kubelet {
-    async fn run(mut self, mut from_engine: mpsc::Receiver<FromEngine>) {
+impl SyncLoop {
+    async fn run(mut self, mut engine_updates: mpsc::Receiver<EngineUpdate>) {
         self.host.pods.synced().await;
         let mut changes = self.host.pods.changes();
         loop {
             tokio::select! {
-                told = from_engine.recv() => match told {
-                    Some(FromEngine::Listed(all)) => self.listed(all),
-                    Some(FromEngine::Event(event)) => self.dispatch(event),
+                update = engine_updates.recv() => match update {
+                    Some(EngineUpdate::Listed(all)) => self.handle_relist(all),
+                    Some(EngineUpdate::Event(event)) => self.dispatch(event),
                     None => return,
                 },
                 changed = changes.changed() => if changed.is_err() { return },
             }
-            if self.unconfirmed.swap(false, Ordering::AcqRel) {
+            if self.retry_orphans.swap(false, Ordering::AcqRel) {
                 self.remove_orphans(&self.containers.clone().unwrap_or_default());
             }
-            self.compare();
+            self.sync_workers();
         }
     }
 
     fn dispatch(&mut self, event: EngineEvent) {
         let Some(uid) = event.labels.get(labels::POD_UID) else { return };
-        if let Some(mailbox) = self.roster.lock().get(uid) {
+        if let Some(mailbox) = self.workers.lock().get(uid) {
             mailbox.send(Event::Engine(event));
         }
     }
 
-    fn listed(&mut self, all: Vec<Container>) {
+    fn handle_relist(&mut self, all: Vec<Container>) {
         let mut by_pod = BTreeMap::<String, Vec<Container>>::new();
         for container in all {
             let uid = container.labels.get(labels::POD_UID).cloned().unwrap_or_default();
             by_pod.entry(uid).or_default().push(container);
         }
-        // Workers may know more by now than the list, which took its time: each looks for itself.
-        self.roster.lock().values().for_each(|mailbox| mailbox.send(Event::Relisted));
+        // The list may be older than a worker's own state, so each worker relists its own pod.
+        self.workers.lock().values().for_each(|mailbox| mailbox.send(Event::Relisted));
         self.remove_orphans(&by_pod);
         self.containers = Some(by_pod);
     }
 
-    /// Tells workers what the API has, starts missing ones, lets ended ones go.
-    fn compare(&mut self) {
+    /// Sends pod updates to workers, starts missing workers and drops finished ones.
+    fn sync_workers(&mut self) {
         let Some(containers) = &mut self.containers else { return };
         let pods = self.host.pods.seen();
-        let mut roster = self.roster.lock();
+        let mut workers = self.workers.lock();
         let present: BTreeSet<&str> = pods.iter().map(|pod| pod.object.uid()).collect();
-        for (uid, mailbox) in roster.iter() {
-            if !present.contains(uid.as_str()) && self.known.remove(uid).is_some() {
+        for (uid, mailbox) in workers.iter() {
+            if !present.contains(uid.as_str()) && self.sent_revisions.remove(uid).is_some() {
                 mailbox.send(Event::Gone);
             }
         }
-        roster.retain(|uid, mailbox| {
-            let stays = !mailbox.is_closed() || present.contains(uid.as_str());
-            if !stays {
-                // They are gone with it, should a restored cluster have the pod again.
+        workers.retain(|uid, mailbox| {
+            let retain = !mailbox.is_closed() || present.contains(uid.as_str());
+            if !retain {
+                // Forget its removed containers, in case a cluster restore brings the pod back.
                 containers.remove(uid);
             }
-            stays
+            retain
         });
         for pod in &pods {
             let uid = pod.object.uid().to_owned();
-            let told = self.known.insert(uid.clone(), pod.at);
-            // What is over here lives again only in a cluster that was restored.
-            let is_back = !pod.object.is_deleting() && pod.is_listed_after(told.unwrap_or(0));
-            match roster.get(&uid) {
-                Some(mailbox) if mailbox.has_left() && !is_back => {}
-                Some(mailbox) if !mailbox.has_left() && !mailbox.is_closed() => {
-                    if told != Some(pod.at) {
+            let last_sent = self.sent_revisions.insert(uid.clone(), pod.at);
+            // A pod that has finished on this node runs again only after a cluster restore.
+            let is_restored =
+                !pod.object.is_deleting() && pod.is_listed_after(last_sent.unwrap_or(0));
+            match workers.get(&uid) {
+                Some(mailbox) if mailbox.is_finished() && !is_restored => {}
+                Some(mailbox) if !mailbox.is_finished() && !mailbox.is_closed() => {
+                    if last_sent != Some(pod.at) {
                         mailbox.send(Event::Pod(pod.clone()));
                     }
                 }
-                former => {
-                    // A former worker has taken what was first listed; the next one asks anew.
-                    let is_first = former.is_none();
-                    let own = is_first.then(|| containers.remove(&uid).unwrap_or_default());
-                    let (mailbox, worker) = Worker::new(self.host.clone(), pod.clone(), own);
-                    roster.insert(uid, mailbox);
+                previous => {
+                    // Only the first worker gets the listed containers; a replacement lists them itself.
+                    let is_first = previous.is_none();
+                    let existing = is_first.then(|| containers.remove(&uid).unwrap_or_default());
+                    let (mailbox, worker) = Worker::new(self.host.clone(), pod.clone(), existing);
+                    workers.insert(uid, mailbox);
                     let name = format!("pod worker {}", pod.object.name());
                     self.host.tasks.spawn_once(name, worker.run());
                 }
@@ -307,35 +313,35 @@ impl Kubelet {
         }
     }
 
-    /// What belongs to pods that are gone: containers, network, folders.
+    /// Removes the containers, networks and directories of pods that no longer exist.
     fn remove_orphans(&self, by_pod: &BTreeMap<String, Vec<Container>>) {
         let mut alive: BTreeSet<String> =
             self.host.pods.list("").iter().map(|pod| pod.uid().to_owned()).collect();
         let containers: Vec<Container> = by_pod.values().flatten().cloned().collect();
-        let (host, roster) = (self.host.clone(), self.roster.clone());
-        let unconfirmed = self.unconfirmed.clone();
+        let (host, workers) = (self.host.clone(), self.workers.clone());
+        let retry_orphans = self.retry_orphans.clone();
         self.host.tasks.spawn_once("orphans", async move {
-            let mut found = Belongings::find(&host, containers).await;
-            match pods_of_master(&host).await {
+            let mut found = PodResources::find(&host, containers).await;
+            match list_pod_uids(&host).await {
                 Ok(pods) => {
                     alive.extend(pods);
-                    // Pods that have gone a moment ago and still end.
-                    alive.extend(roster.lock().keys().cloned());
-                    found.leave_out(&alive);
+                    // Recently deleted pods whose workers are still terminating them.
+                    alive.extend(workers.lock().keys().cloned());
+                    found.exclude(&alive);
                     found.remove(&host).await;
                 }
                 Err(status) => {
-                    tracing::debug!("pods that seem to be gone are left alone: {status}");
-                    unconfirmed.store(true, Ordering::Release);
+                    tracing::debug!(error = %status, "failed to list pods; orphan cleanup postponed");
+                    retry_orphans.store(true, Ordering::Release);
                 }
             }
         });
     }
 }
 
-/// The uids of this node's pods as the master has them now. Only it can say that a pod is gone: what
-/// a node knows after a start without a master may be old.
-async fn pods_of_master(host: &Host) -> Result<Vec<String>, Status> {
+/// Lists the uids of this node's pods directly from a master. The informer cannot prove that a pod is
+/// gone, because its cache may be stale after a start without a master.
+async fn list_pod_uids(host: &Host) -> Result<Vec<String>, Status> {
     let options = ListOptions {
         field_selector: format!("spec.nodeName={}", host.config.name),
         ..ListOptions::default()
@@ -346,66 +352,67 @@ async fn pods_of_master(host: &Host) -> Result<Vec<String>, Status> {
     uids.collect::<Result<_, _>>().map_err(Status::internal)
 }
 
-/// What pods have on this host. It is read before the master is asked which pods there are: a pod that
-/// comes later has nothing in it, and may be started while the rest is still being removed.
-struct Belongings {
+/// The resources that pods have on this host. They are collected before the pods are listed, so a pod
+/// created later has none in here and can safely start during the cleanup.
+struct PodResources {
     containers: Vec<Container>,
-    /// Uids.
+    /// Uids of pods that have a network attached.
     networks: Vec<String>,
-    /// Uids, too.
-    folders: Vec<String>,
+    /// Uids of pods that have a directory.
+    directories: Vec<String>,
 }
 
-impl Belongings {
+impl PodResources {
     async fn find(host: &Host, containers: Vec<Container>) -> Self {
         let networks = host.network.list().await;
-        let folders = folders(&host.config.data_dir.join("pods")).await.unwrap_or_else(|error| {
-            tracing::warn!("folders of pods cannot be listed: {error}");
-            Vec::new()
-        });
-        Self { containers, networks, folders }
+        let directories =
+            directories(&host.config.data_dir.join("pods")).await.unwrap_or_else(|error| {
+                tracing::warn!(%error, "failed to list pod directories");
+                Vec::new()
+            });
+        Self { containers, networks, directories }
     }
 
-    /// Leaves out what belongs to these pods.
-    fn leave_out(&mut self, alive: &BTreeSet<String>) {
+    /// Excludes the resources of these pods.
+    fn exclude(&mut self, alive: &BTreeSet<String>) {
         let gone = |uid: &String| !alive.contains(uid);
         self.containers.retain(|one| one.labels.get(labels::POD_UID).is_none_or(gone));
         self.networks.retain(gone);
-        self.folders.retain(gone);
+        self.directories.retain(gone);
     }
 
     async fn remove(self, host: &Host) {
         let stops = self.containers.iter().map(|container| async move {
             let grace = container.labels.get(labels::GRACE).and_then(|text| text.parse().ok());
             let grace = Duration::from_secs(grace.unwrap_or(30));
-            tracing::info!(container = %container.id, "its pod is gone: it is stopped and removed");
+            tracing::info!(container = %container.id, "removing orphaned container");
             let stopped = host.engine.stop(&container.id, grace).await;
             if let Err(error) = stopped.and(host.engine.remove(&container.id).await) {
-                tracing::warn!(container = %container.id, "cannot be removed: {error}");
+                tracing::warn!(container = %container.id, %error, "failed to remove orphaned container");
             }
         });
         futures::future::join_all(stops).await;
         for uid in &self.networks {
             if let Err(error) = host.network.detach(uid).await {
-                tracing::warn!(pod = %uid, "its network cannot be given back: {error:#}");
+                tracing::warn!(pod = %uid, "failed to detach orphaned pod network: {error:#}");
             }
         }
-        for uid in &self.folders {
+        for uid in &self.directories {
             if let Err(error) = volumes::manager::release(host, uid).await {
-                tracing::warn!(pod = %uid, "it is gone, but its volumes are still mounted: {error}");
+                tracing::warn!(pod = %uid, %error, "failed to unmount orphaned pod volumes");
                 continue;
             }
             let dir = host.config.pod_dir(uid);
             let cleaned = tokio::task::spawn_blocking(move || volumes::clean(&dir)).await;
             if let Ok(Err(error)) = cleaned {
-                tracing::warn!(pod = %uid, "it is gone, but its folder cannot be removed: {error}");
+                tracing::warn!(pod = %uid, %error, "failed to remove orphaned pod directory");
             }
         }
     }
 }
 
-/// The names in a folder.
-async fn folders(dir: &Path) -> std::io::Result<Vec<String>> {
+/// Returns the entry names of a directory.
+async fn directories(dir: &Path) -> std::io::Result<Vec<String>> {
     let (mut dir, mut names) = (tokio::fs::read_dir(dir).await?, Vec::new());
     while let Some(entry) = dir.next_entry().await? {
         names.push(entry.file_name().to_string_lossy().into_owned());

@@ -1,14 +1,19 @@
-//! The node: runs the pods bound to it on a container engine and says how they are.
+//! The kubelet: runs the pods bound to this node on a container engine and reports their status.
 //!
-//! How it hangs together: [`kubelet`] watches pods and the engine's events and passes both to one
-//! [`worker`] a pod; a worker keeps what it knows, asks [`plan`] (pure) what to do next, carries
-//! the steps out beside itself, and lets [`status`] (pure) say what to report. What a container is made
-//! of comes from small pure parts ([`env`], [`security`], [`resources`], [`files`], [`volumes`]),
-//! and [`engine`] is the only way to the containers. [`node`] keeps the Node object and its lease;
-//! [`server`] answers what a kubelet is asked, with [`streaming`] for exec, attach and port-forward.
+//! | module | purpose |
+//! |---|---|
+//! | [`kubelet`] | the sync loop: dispatches pod updates and engine events to workers |
+//! | [`worker`] | one worker per pod: plans and runs operations, probes and hooks; reports status |
+//! | [`pod`] | pod admission, and the translation of a pod spec into container specs |
+//! | [`engine`] | the container engine trait, with Docker and fake implementations |
+//! | [`images`] | image pulls and the embedded images |
+//! | [`volumes`], `csi` | the volume manager and CSI drivers |
+//! | [`node`] | the Node object and its Lease, log links, host cleanup |
+//! | [`server`] | the kubelet API: logs, exec, attach, port-forward |
+//! | [`stats`] | resource usage and metrics |
 //!
-//! Why nothing is kept in memory that matters: containers carry labels that say whose they are and
-//! which attempt, so a new process adopts them as they run.
+//! No essential state lives only in memory. Container [`labels`] record the pod and attempt, so a
+//! restarted process adopts running containers.
 
 pub(crate) mod csi;
 pub mod engine;
@@ -39,7 +44,7 @@ use crate::stdx::clock::SharedClock;
 use crate::stdx::tasks::Tasks;
 use engine::{Container, EngineInfo, SharedEngine, State};
 use pod::config_cache;
-use pod::model::{Model, Unit};
+use pod::model::{PodContainer, PodModel};
 use worker::start_limiter;
 
 pub use kubelet::Node;
@@ -59,9 +64,9 @@ pub use self::{
 };
 pub(crate) use node::log_links;
 
-/// The labels of our containers.
+/// The Docker labels that the kubelet sets on containers.
 pub mod labels {
-    /// The node that made it; its presence makes a container ours.
+    /// The name of the node that created the container. Only containers with this label are managed.
     pub const NODE: &str = "io.clusterd.node";
     /// The pod's uid.
     pub const POD_UID: &str = "io.kubernetes.pod.uid";
@@ -71,140 +76,145 @@ pub mod labels {
     pub const POD_NAMESPACE: &str = "io.kubernetes.pod.namespace";
     /// The container's name; [`SANDBOX_NAME`] for a sandbox.
     pub const CONTAINER: &str = "io.kubernetes.container.name";
-    /// What the sandbox has as container name, as upstream's Docker runtime did.
+    /// The container name of a sandbox, as in upstream's dockershim.
     pub const SANDBOX_NAME: &str = "POD";
-    /// The sandbox that the container was made for, by id; named as upstream's Docker runtime did.
+    /// The id of the container's sandbox, as in upstream's dockershim.
     pub const SANDBOX_ID: &str = "io.kubernetes.sandbox.id";
-    /// How many of this container (or sandbox) there were before.
+    /// The restart count of the container or sandbox.
     pub const ATTEMPT: &str = "io.clusterd.attempt";
-    /// What the container was made from, to see a changed spec.
+    /// A hash of the container's spec, used to detect changes.
     pub const HASH: &str = "io.clusterd.hash";
-    /// The image as the status shows it.
+    /// The `imageID` to report in the container's status.
     pub const IMAGE: &str = "io.clusterd.image";
-    /// The seconds of grace, for when the pod is no longer known.
+    /// The termination grace period in seconds, used if the pod object no longer exists.
     pub const GRACE: &str = "io.clusterd.grace-seconds";
 }
 
-/// What a node has to know.
+/// The kubelet's configuration.
 #[derive(Clone, Debug)]
 pub struct NodeConfig {
     /// The node's name.
     pub name: String,
-    /// Its address.
+    /// The node's internal IP.
     pub ip: IpAddr,
-    /// Where it keeps its files; volumes are below it.
+    /// The kubelet's root directory, which holds pod directories and volumes.
     pub data_dir: PathBuf,
-    /// The address of the cluster's DNS, if there is one.
+    /// The IP of the cluster DNS Service, if any.
     pub cluster_dns: Option<IpAddr>,
-    /// As in "cluster.local".
+    /// The cluster's DNS domain, such as "cluster.local".
     pub cluster_domain: String,
-    /// Labels of the node beyond the well-known ones.
+    /// Node labels in addition to the well-known ones.
     pub labels: BTreeMap<String, String>,
     /// Annotations of the node.
     pub annotations: BTreeMap<String, String>,
     /// Taints the node registers with.
     pub taints: Vec<core::Taint>,
-    /// The port of the kubelet's server, as the Node object tells it.
+    /// The kubelet port reported in the Node's status.
     pub port: u16,
-    /// `status.nodeInfo.kubeletVersion`, as in "v1.36.2+clusterd".
+    /// `status.nodeInfo.kubeletVersion`, such as "v1.36.2+clusterd".
     pub version: String,
 }
 
 impl NodeConfig {
-    /// The folder of a pod.
+    /// Returns the directory of the pod with this uid.
     pub fn pod_dir(&self, uid: &str) -> PathBuf {
         self.data_dir.join("pods").join(uid)
     }
 }
 
-/// What the machine has.
+/// The machine's capacity.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Machine {
-    /// Processors.
+    /// The number of logical CPUs.
     pub cpus: i64,
     /// Bytes of memory.
     pub memory: i64,
     /// Bytes of the file system that holds the data directory.
     pub disk: i64,
-    /// The lowest `oom_score_adj` that may be set here.
+    /// The lowest `oom_score_adj` that this process is allowed to set.
     pub oom_floor: i64,
 }
 
-/// What all parts of a node share.
+/// The clients, caches and configuration shared by all parts of the kubelet.
 pub struct Host {
-    /// The configuration.
+    /// The kubelet's configuration.
     pub config: NodeConfig,
-    /// The API, as this node.
+    /// An API client with this node's identity.
     pub client: SharedClient,
-    /// The containers.
+    /// The container engine.
     pub engine: SharedEngine,
-    /// The pods' network.
+    /// Attaches sandboxes to the pod network.
     pub network: SharedPodNetwork,
-    /// Time.
+    /// The source of wall-clock and monotonic time.
     pub clock: SharedClock,
-    /// The node's tasks.
+    /// The supervisor of the kubelet's tasks.
     pub tasks: Tasks,
-    /// Events about pods and the node.
+    /// Records events about pods and the node.
     pub recorder: Recorder,
-    /// ConfigMaps and Secrets.
-    pub sources: config_cache::Sources,
-    /// All Services.
+    /// The cache of ConfigMaps and Secrets that pods refer to.
+    pub sources: config_cache::ConfigCache,
+    /// The informer for all Services.
     pub services: Informer<core::Service>,
-    /// The pods of this node.
+    /// The informer for the pods bound to this node.
     pub pods: Informer<core::Pod>,
-    /// The Nodes, this one's among them.
+    /// The informer for Nodes, including this one.
     pub nodes: Informer<core::Node>,
-    /// Images and their pulls.
+    /// Image pull locks and backoff.
     pub images: images::Images,
-    /// Whose containers are made now.
-    pub turns: start_limiter::Turns,
-    /// What the machine has.
+    /// Limits concurrent sandbox and container starts.
+    pub turns: start_limiter::StartLimiter,
+    /// The machine's capacity.
     pub machine: Machine,
-    /// What the engine last said of itself.
+    /// The engine's version and capabilities, as of the last connect.
     pub engine_info: RwLock<EngineInfo>,
-    /// What it and its pods use.
+    /// Samples the resource usage of the node and its pods.
     pub stats: stats::sample::Sampler,
 }
 
-/// A shared host.
+/// A reference-counted [`Host`].
 pub type SharedHost = Arc<Host>;
 
 impl Host {
-    /// What downward references may show of the node.
-    pub fn facts(&self) -> pod::env::NodeFacts {
-        pod::env::NodeFacts {
+    /// Returns the node values that the downward API exposes.
+    pub fn downward_info(&self) -> pod::env::DownwardNodeInfo {
+        pod::env::DownwardNodeInfo {
             name: self.config.name.clone(),
             ip: self.config.ip.to_string(),
             allocatable: node::allocatable(&self.machine),
         }
     }
 
-    /// The containers of this name that were started for a pod, oldest first, as the engine knows
-    /// them: a client may have read a report that has not come back to this node yet.
-    pub async fn started(&self, pod: &core::Pod, name: &str) -> engine::Result<Vec<Container>> {
+    /// Returns the started attempts of a pod's container, oldest first. It queries the engine, because a
+    /// client may have seen a pod status that this node's informer has not received yet.
+    pub async fn started_containers(
+        &self,
+        pod: &core::Pod,
+        name: &str,
+    ) -> engine::Result<Vec<Container>> {
         let mut found = self.engine.list(labels::POD_UID, pod.uid()).await?;
         found.retain(|one| {
-            let own = one.labels.get(labels::CONTAINER).is_some_and(|label| label == name);
-            own && match &one.state {
-                State::Created => false,
-                State::Running { .. } => true,
-                State::Exited { started_at, .. } => started_at.is_some(),
-            }
+            let is_named = one.labels.get(labels::CONTAINER).is_some_and(|label| label == name);
+            is_named
+                && match &one.state {
+                    State::Created => false,
+                    State::Running { .. } => true,
+                    State::Exited { started_at, .. } => started_at.is_some(),
+                }
         });
         found.sort_by_key(worker::plan::attempt_of);
         Ok(found)
     }
 
     /// Records an event about a pod.
-    pub fn pod_event(&self, model: &Model, kind: EventType, reason: &str, message: String) {
+    pub fn pod_event(&self, model: &PodModel, kind: EventType, reason: &str, message: String) {
         self.recorder.event(&reference(model, None), kind, reason, message);
     }
 
     /// Records an event about a container of a pod.
-    pub fn unit_event(
+    pub fn container_event(
         &self,
-        model: &Model,
-        unit: &Unit,
+        model: &PodModel,
+        unit: &PodContainer,
         kind: EventType,
         reason: &str,
         message: String,
@@ -213,15 +223,40 @@ impl Host {
     }
 }
 
-fn reference(model: &Model, unit: Option<&Unit>) -> core::ObjectReference {
+fn reference(model: &PodModel, unit: Option<&PodContainer>) -> core::ObjectReference {
     let metadata = &model.pod.metadata;
     core::ObjectReference {
         api_version: Some("v1".to_owned()),
-        field_path: unit.map(Unit::field_path),
+        field_path: unit.map(PodContainer::field_path),
         kind: Some("Pod".to_owned()),
         name: Some(model.pod.name().to_owned()),
         namespace: Some(model.pod.namespace().to_owned()),
         resource_version: metadata.resource_version.clone(),
         uid: Some(model.pod.uid().to_owned()),
+    }
+}
+
+// Former names, kept for compatibility.
+impl Host {
+    #[doc(hidden)]
+    pub fn facts(&self) -> pod::env::DownwardNodeInfo {
+        self.downward_info()
+    }
+
+    #[doc(hidden)]
+    pub async fn started(&self, pod: &core::Pod, name: &str) -> engine::Result<Vec<Container>> {
+        self.started_containers(pod, name).await
+    }
+
+    #[doc(hidden)]
+    pub fn unit_event(
+        &self,
+        model: &PodModel,
+        unit: &PodContainer,
+        kind: EventType,
+        reason: &str,
+        message: String,
+    ) {
+        self.container_event(model, unit, kind, reason, message);
     }
 }

@@ -1,4 +1,4 @@
-//! The node on a real Docker engine, where one is reachable; the API is the in-memory one.
+//! Tests of the kubelet against a real Docker engine and the fake API server.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,29 +18,29 @@ use clusterd::stdx::tasks::Tasks;
 use serde_json::json;
 
 const DOCKER: &str = "unix:///var/run/docker.sock";
-const PATIENCE: Duration = Duration::from_secs(90);
+const TIMEOUT: Duration = Duration::from_secs(90);
 
-struct Rig {
+struct Fixture {
     client: SharedClient,
     engine: Arc<DockerEngine>,
     name: String,
     dir: tempfile::TempDir,
 }
 
-impl Rig {
-    /// `None` where no engine answers.
+impl Fixture {
+    /// Returns `None` if Docker is unreachable.
     async fn new(name: &str) -> Option<Self> {
         if let Ok(filter) = std::env::var("RUST_LOG") {
             tracing_subscriber::fmt().with_env_filter(filter).try_init().ok();
         }
         let engine = crate::support::docker(DOCKER).await?;
-        embedded::provide_sample(engine.as_ref(), embedded::SAMPLE_IMAGES[0].0).await.unwrap();
+        embedded::ensure_sample_image(engine.as_ref(), embedded::SAMPLE_IMAGES[0].0).await.unwrap();
         let client = FakeServer::new(SystemClock::shared()).client();
         let name = format!("{name}-{}", std::process::id());
         Some(Self { client, engine, name, dir: tempfile::tempdir().unwrap() })
     }
 
-    /// Starts a node over the same engine, API and folder.
+    /// Starts a kubelet with the same engine, API server and data directory.
     fn node(&self) -> Tasks {
         self.node_and_streams().0
     }
@@ -62,8 +62,8 @@ impl Rig {
         let network = Arc::new(FakeNetwork::default());
         let clock = SystemClock::shared();
         let (client, engine) = (self.client.clone(), self.engine.clone());
-        let reads = Informers::new(client.clone(), &tasks);
-        let node = Node::build(config, client, &reads, engine, network, clock, &tasks).unwrap();
+        let informers = Informers::new(client.clone(), &tasks);
+        let node = Node::build(config, client, &informers, engine, network, clock, &tasks).unwrap();
         let streams = node.streams();
         node.start();
         (tasks, streams)
@@ -87,9 +87,9 @@ impl Rig {
         Target::object(&Self::pods(), "default", name)
     }
 
-    /// Waits until the pod is as `wanted`.
-    async fn until(&self, name: &str, wanted: impl Fn(&Value) -> bool) -> Value {
-        let deadline = tokio::time::Instant::now() + PATIENCE;
+    /// Waits until the pod satisfies the condition.
+    async fn wait_for_pod(&self, name: &str, wanted: impl Fn(&Value) -> bool) -> Value {
+        let deadline = tokio::time::Instant::now() + TIMEOUT;
         loop {
             let pod = self.client.get(&Self::target(name)).await.unwrap();
             if wanted(&pod) {
@@ -102,15 +102,15 @@ impl Rig {
 
     async fn delete(&self, name: &str) {
         self.client.delete(&Self::target(name), &DeleteOptions::default()).await.unwrap();
-        let deadline = tokio::time::Instant::now() + PATIENCE;
+        let deadline = tokio::time::Instant::now() + TIMEOUT;
         while self.client.get(&Self::target(name)).await.is_ok() {
             assert!(tokio::time::Instant::now() < deadline, "{name} is still there");
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     }
 
-    async fn none_left(&self) {
-        let deadline = tokio::time::Instant::now() + PATIENCE;
+    async fn wait_for_no_containers(&self) {
+        let deadline = tokio::time::Instant::now() + TIMEOUT;
         while !self.engine.list(labels::NODE, &self.name).await.unwrap().is_empty() {
             assert!(tokio::time::Instant::now() < deadline, "containers are left");
             tokio::time::sleep(Duration::from_millis(20)).await;
@@ -123,30 +123,30 @@ fn phase(pod: &Value) -> &str {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_pod_runs_outlives_its_node_process_and_leaves_nothing() {
-    let Some(rig) = Rig::new("life").await else { return };
-    let node = rig.node();
+async fn a_pod_survives_a_kubelet_restart_and_is_cleaned_up() {
+    let Some(fixture) = Fixture::new("life").await else { return };
+    let node = fixture.node();
     let started = std::time::Instant::now();
     let container = json!({"name": "main", "image": "clusterd/sample:v1"});
-    rig.create("web", json!({"containers": [container]})).await;
-    let pod = rig.until("web", |pod| phase(pod) == "Running").await;
+    fixture.create("web", json!({"containers": [container]})).await;
+    let pod = fixture.wait_for_pod("web", |pod| phase(pod) == "Running").await;
     eprintln!("running after {:?}", started.elapsed());
     let status = &pod["status"]["containerStatuses"][0];
     assert_eq!(status["ready"], true);
     let id = status["containerID"].clone();
     node.shutdown().await;
-    // A new process over the same engine adopts what runs.
-    let node = rig.node();
+    // A restarted kubelet adopts the running containers.
+    let node = fixture.node();
     tokio::time::sleep(Duration::from_millis(500)).await;
-    let pod = rig.until("web", |pod| phase(pod) == "Running").await;
+    let pod = fixture.wait_for_pod("web", |pod| phase(pod) == "Running").await;
     assert_eq!(pod["status"]["containerStatuses"][0]["containerID"], id);
     assert_eq!(pod["status"]["containerStatuses"][0]["restartCount"], 0);
-    rig.delete("web").await;
-    rig.none_left().await;
+    fixture.delete("web").await;
+    fixture.wait_for_no_containers().await;
     node.shutdown().await;
 }
 
-/// A request to the node's server, upgraded to a WebSocket in the same process.
+/// Sends a WebSocket request to the in-process kubelet API and collects the messages.
 async fn exec(node: &SharedNodeStreams, name: &str, path: String) -> Vec<(u8, Vec<u8>)> {
     use futures::StreamExt;
     use hyper::service::service_fn;
@@ -164,7 +164,7 @@ async fn exec(node: &SharedNodeStreams, name: &str, path: String) -> Vec<(u8, Ve
     let serve = hyper::server::conn::http1::Builder::new()
         .serve_connection(TokioIo::new(server), service)
         .with_upgrades();
-    let talk = async {
+    let session = async {
         let request = http::Request::get(format!("ws://node{path}"))
             .header("host", "node")
             .header("connection", "Upgrade")
@@ -174,8 +174,9 @@ async fn exec(node: &SharedNodeStreams, name: &str, path: String) -> Vec<(u8, Ve
             .header("sec-websocket-protocol", "v5.channel.k8s.io")
             .body(())
             .unwrap();
-        let (mut socket, answer) = tokio_tungstenite::client_async(request, client).await.unwrap();
-        assert_eq!(answer.headers()["sec-websocket-protocol"], "v5.channel.k8s.io");
+        let (mut socket, response) =
+            tokio_tungstenite::client_async(request, client).await.unwrap();
+        assert_eq!(response.headers()["sec-websocket-protocol"], "v5.channel.k8s.io");
         let mut messages = Vec::new();
         while let Some(Ok(message)) = socket.next().await {
             if let tokio_tungstenite::tungstenite::Message::Binary(bytes) = message {
@@ -184,20 +185,20 @@ async fn exec(node: &SharedNodeStreams, name: &str, path: String) -> Vec<(u8, Ve
         }
         messages
     };
-    let (messages, _) = tokio::join!(talk, serve);
+    let (messages, _) = tokio::join!(session, serve);
     messages
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_command_runs_in_a_container_and_its_end_is_told() {
-    let Some(rig) = Rig::new("exec").await else { return };
-    let (node, streams) = rig.node_and_streams();
+async fn exec_returns_the_output_and_exit_status() {
+    let Some(fixture) = Fixture::new("exec").await else { return };
+    let (node, streams) = fixture.node_and_streams();
     let container = json!({"name": "main", "image": "clusterd/sample:v2"});
-    rig.create("web", json!({"containers": [container]})).await;
-    rig.until("web", |pod| phase(pod) == "Running").await;
-    // The port is taken: the second server says so and ends with 1.
+    fixture.create("web", json!({"containers": [container]})).await;
+    fixture.wait_for_pod("web", |pod| phase(pod) == "Running").await;
+    // The port is in use, so the second server prints an error and exits with 1.
     let path = "/exec/default/web/main?command=/sample&stdout=true&stderr=true".to_owned();
-    let messages = exec(&streams, &rig.name, path).await;
+    let messages = exec(&streams, &fixture.name, path).await;
     let of = |channel: u8| -> String {
         let all = messages.iter().filter(|(own, _)| *own == channel);
         all.map(|(_, bytes)| String::from_utf8_lossy(bytes).into_owned()).collect()
@@ -206,10 +207,10 @@ async fn a_command_runs_in_a_container_and_its_end_is_told() {
     assert!(of(3).contains(r#""reason":"NonZeroExitCode""#), "{}", of(3));
     let request =
         http::Request::get("/containerLogs/default/web/main?tailLines=1").body(full_body(""));
-    let answer = streams.call(&rig.name, request.unwrap()).await.unwrap();
-    let log = http_body_util::BodyExt::collect(answer.into_body()).await.unwrap().to_bytes();
+    let response = streams.call(&fixture.name, request.unwrap()).await.unwrap();
+    let log = http_body_util::BodyExt::collect(response.into_body()).await.unwrap().to_bytes();
     assert_eq!(log, "listening on 0.0.0.0:8080\n");
-    rig.delete("web").await;
-    rig.none_left().await;
+    fixture.delete("web").await;
+    fixture.wait_for_no_containers().await;
     node.shutdown().await;
 }

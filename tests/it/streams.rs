@@ -1,7 +1,7 @@
-//! exec, attach and port-forward as clients see them: through the API server, to a real engine.
+//! End-to-end tests of exec, attach and port-forward, through the API server to a real Docker engine.
 //!
-//! The containers are the sample's, with the host's programs mounted: that gives a shell without a
-//! registry. Where no engine answers the tests say so and pass.
+//! The containers use the sample image with the host's binaries mounted, which provides a shell without a
+//! registry. The tests are skipped if Docker is unreachable.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -33,27 +33,27 @@ use tokio::sync::mpsc;
 use super::support::api::Server;
 
 const DOCKER: &str = "unix:///var/run/docker.sock";
-/// How long anything may take before it counts as never.
-const PATIENCE: Duration = Duration::from_secs(90);
-/// Between two looks at what nobody announces.
-const PAUSE: Duration = Duration::from_millis(20);
-/// Far more than all buffers on the way hold together.
+/// Timeout of each wait.
+const TIMEOUT: Duration = Duration::from_secs(90);
+/// Interval between polls.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// Much more than the total size of all buffers between client and process.
 const LARGE: usize = 64 << 20;
 
-/// The one node, when it is there.
+/// Forwards to the kubelet, which is created after the API server.
 #[derive(Default)]
-struct Late(RwLock<Option<SharedNodeStreams>>);
+struct DeferredNode(RwLock<Option<SharedNodeStreams>>);
 
 #[async_trait]
-impl NodeStreams for Late {
+impl NodeStreams for DeferredNode {
     async fn call(&self, node: &str, request: Request<NodeBody>) -> Result<Response<NodeBody>> {
         let streams = self.0.read().clone();
         streams.ok_or_else(|| Status::unavailable("no node"))?.call(node, request).await
     }
 }
 
-/// An API server with a node on a real engine.
-struct House {
+/// An API server and a kubelet on a real Docker engine.
+struct Fixture {
     server: Server,
     engine: Arc<DockerEngine>,
     node: Tasks,
@@ -61,16 +61,16 @@ struct House {
     _dir: tempfile::TempDir,
 }
 
-impl House {
-    /// `None` where no engine answers.
+impl Fixture {
+    /// Returns `None` if Docker is unreachable.
     async fn new(test: &str) -> Option<Self> {
         if let Ok(filter) = std::env::var("RUST_LOG") {
             tracing_subscriber::fmt().with_env_filter(filter).try_init().ok();
         }
         let engine = crate::support::docker(DOCKER).await?;
-        embedded::provide_sample(engine.as_ref(), embedded::SAMPLE_IMAGES[0].0).await.unwrap();
-        let late = Arc::new(Late::default());
-        let server = Server::with_nodes(late.clone(), Tasks::new()).await;
+        embedded::ensure_sample_image(engine.as_ref(), embedded::SAMPLE_IMAGES[0].0).await.unwrap();
+        let deferred = Arc::new(DeferredNode::default());
+        let server = Server::with_nodes(deferred.clone(), Tasks::new()).await;
         let name = format!("streams-{test}-{}", std::process::id());
         let dir = tempfile::tempdir().unwrap();
         let config = NodeConfig {
@@ -89,10 +89,10 @@ impl House {
         let network = Arc::new(FakeNetwork::default());
         let node = Tasks::new();
         let clock = SystemClock::shared();
-        let reads = Informers::new(client.clone(), &node);
-        let built = Node::build(config, client, &reads, engine.clone(), network, clock, &node);
+        let informers = Informers::new(client.clone(), &node);
+        let built = Node::build(config, client, &informers, engine.clone(), network, clock, &node);
         let built = built.unwrap();
-        *late.0.write() = Some(built.streams());
+        *deferred.0.write() = Some(built.streams());
         built.start();
         Some(Self { server, engine, node, name, _dir: dir })
     }
@@ -101,11 +101,11 @@ impl House {
         kube::Api::namespaced(self.server.client("admin"), "default")
     }
 
-    /// Runs a pod with the host's programs, and more in its container.
+    /// Runs a pod with the host's binaries mounted; `more` holds additional container fields.
     async fn pod(&self, name: &str, command: &[&str], more: Value) {
-        let folders = ["bin", "lib", "lib64", "usr"];
-        let folders = folders.iter().filter(|name| std::path::Path::new("/").join(name).exists());
-        let (volumes, mounts): (Vec<Value>, Vec<Value>) = folders
+        let dirs = ["bin", "lib", "lib64", "usr"];
+        let dirs = dirs.iter().filter(|name| std::path::Path::new("/").join(name).exists());
+        let (volumes, mounts): (Vec<Value>, Vec<Value>) = dirs
             .map(|name| {
                 let path = format!("/{name}");
                 let mount = json!({"name": name, "mountPath": path, "readOnly": true});
@@ -123,24 +123,24 @@ impl House {
         let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": {
             "nodeName": self.name, "restartPolicy": "Never", "terminationGracePeriodSeconds": 1,
             "containers": [container], "volumes": volumes}});
-        let made = self.server.post("/api/v1/namespaces/default/pods", pod).await;
-        assert_eq!(made.code, 201, "{}", made.text);
+        let created = self.server.post("/api/v1/namespaces/default/pods", pod).await;
+        assert_eq!(created.code, 201, "{}", created.text);
         let path = format!("/api/v1/namespaces/default/pods/{name}");
-        until("the pod runs", async || {
+        wait_until("the pod runs", async || {
             let pod = self.server.get(&path).await.value;
             meta::text(&pod, &["status", "phase"]) == "Running"
         })
         .await;
     }
 
-    /// Takes away what the test made.
-    async fn end(self) {
+    /// Deletes the test's pods and shuts down.
+    async fn shutdown(self) {
         let list = self.server.get("/api/v1/namespaces/default/pods").await.value;
         for pod in list["items"].as_array().unwrap() {
             let path = format!("/api/v1/namespaces/default/pods/{}", meta::name(pod));
             self.server.delete(&path, Value::Null).await;
         }
-        until("no container is left", async || {
+        wait_until("no container is left", async || {
             self.engine.list(labels::NODE, &self.name).await.unwrap().is_empty()
         })
         .await;
@@ -148,7 +148,7 @@ impl House {
         self.server.stop().await;
     }
 
-    /// Upgrades a request to SPDY with one of `protocols`, or gives the refusal.
+    /// Upgrades a request to SPDY with one of `protocols`, or returns the error response.
     async fn spdy(
         &self,
         path: &str,
@@ -159,23 +159,23 @@ impl House {
             .header("upgrade", "SPDY/3.1")
             .header("x-stream-protocol-version", protocols);
         let request = request.body(Vec::new()).unwrap();
-        let answer = self.server.send("admin", request).await;
-        if answer.status() != StatusCode::SWITCHING_PROTOCOLS {
-            let answer = super::support::api::read(answer).await;
-            return Err((answer.code, answer.text));
+        let response = self.server.send("admin", request).await;
+        if response.status() != StatusCode::SWITCHING_PROTOCOLS {
+            let response = super::support::api::read(response).await;
+            return Err((response.code, response.text));
         }
         assert!(
-            protocols.contains(answer.headers()["x-stream-protocol-version"].to_str().unwrap())
+            protocols.contains(response.headers()["x-stream-protocol-version"].to_str().unwrap())
         );
-        Ok(TokioIo::new(hyper::upgrade::on(answer).await.unwrap()))
+        Ok(TokioIo::new(hyper::upgrade::on(response).await.unwrap()))
     }
 }
 
-async fn until(what: &str, mut done: impl AsyncFnMut() -> bool) {
-    let deadline = tokio::time::Instant::now() + PATIENCE;
+async fn wait_until(what: &str, mut done: impl AsyncFnMut() -> bool) {
+    let deadline = tokio::time::Instant::now() + TIMEOUT;
     while !done().await {
-        assert!(tokio::time::Instant::now() < deadline, "never: {what}");
-        tokio::time::sleep(PAUSE).await;
+        assert!(tokio::time::Instant::now() < deadline, "timed out waiting until {what}");
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -185,19 +185,19 @@ async fn text(stream: Option<impl AsyncRead + Unpin>) -> String {
     String::from_utf8(bytes).unwrap()
 }
 
-/// Reads until `wanted` was printed.
-async fn see(stream: &mut (impl AsyncRead + Unpin), wanted: &str) {
-    let mut seen = Vec::new();
-    while !String::from_utf8_lossy(&seen).contains(wanted) {
-        let read = tokio::time::timeout(PATIENCE, stream.read_buf(&mut seen)).await;
-        assert!(read.unwrap().unwrap() > 0, "never printed: {wanted}");
+/// Reads until the output contains `wanted`.
+async fn read_until(stream: &mut (impl AsyncRead + Unpin), wanted: &str) {
+    let mut output = Vec::new();
+    while !String::from_utf8_lossy(&output).contains(wanted) {
+        let read = tokio::time::timeout(TIMEOUT, stream.read_buf(&mut output)).await;
+        assert!(read.unwrap().unwrap() > 0, "output ended without {wanted}");
     }
 }
 
-async fn all(receiver: &mut mpsc::Receiver<Bytes>) -> Vec<u8> {
+async fn read_all(receiver: &mut mpsc::Receiver<Bytes>) -> Vec<u8> {
     let mut bytes = Vec::new();
-    while let Some(piece) = receiver.recv().await {
-        bytes.extend_from_slice(&piece);
+    while let Some(chunk) = receiver.recv().await {
+        bytes.extend_from_slice(&chunk);
     }
     bytes
 }
@@ -207,10 +207,10 @@ fn headers(pairs: &[(&str, &str)]) -> Headers {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn commands_over_a_websocket_read_print_and_end() {
-    let Some(house) = House::new("ws").await else { return };
-    house.pod("p", &["/bin/sleep", "1000"], json!({})).await;
-    let pods = house.pods();
+async fn websocket_exec_handles_stdio_exit_codes_and_resizes() {
+    let Some(fixture) = Fixture::new("ws").await else { return };
+    fixture.pod("p", &["/bin/sleep", "1000"], json!({})).await;
+    let pods = fixture.pods();
     let script = "cat; echo oops >&2; exit 7";
     let wanted = AttachParams::default().stdin(true);
     let mut process = pods.exec("p", ["/bin/sh", "-c", script], &wanted).await.unwrap();
@@ -223,44 +223,44 @@ async fn commands_over_a_websocket_read_print_and_end() {
     let status = process.take_status().unwrap().await.unwrap();
     assert_eq!(status.reason.as_deref(), Some("NonZeroExitCode"));
     assert_eq!(status.details.unwrap().causes.unwrap()[0].message.as_deref(), Some("7"));
-    // A terminal has the size that its client says, and tells its process when that changes.
+    // A resize sets the TTY's size and sends SIGWINCH to the process.
     let script = "trap 'stty size; exit' WINCH; echo ready; while :; do sleep 0.05; done";
     let wanted = AttachParams::interactive_tty();
     let mut process = pods.exec("p", ["/bin/sh", "-c", script], &wanted).await.unwrap();
     let mut sizes = process.terminal_size().unwrap();
     let mut stdout = process.stdout().unwrap();
-    see(&mut stdout, "ready").await;
+    read_until(&mut stdout, "ready").await;
     futures::SinkExt::send(&mut sizes, TerminalSize { width: 91, height: 37 }).await.unwrap();
     assert!(text(Some(stdout)).await.contains("37 91"));
-    house.end().await;
+    fixture.shutdown().await;
 }
 
-/// Streams of a process, by their type.
+/// Opens a SPDY stream of this type.
 async fn open(connection: &mut Connection, kind: &str) -> Stream {
     connection.open(headers(&[("streamtype", kind)])).await.unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn commands_over_spdy_take_and_give_more_than_any_buffer() {
-    let Some(house) = House::new("spdy").await else { return };
-    house.pod("p", &["/bin/sleep", "1000"], json!({})).await;
-    let refused = house.spdy("p/exec?command=true&stdout=true", "v9.channel.k8s.io").await;
-    let (code, why) = refused.err().unwrap();
+async fn spdy_exec_streams_more_data_than_its_buffers_hold() {
+    let Some(fixture) = Fixture::new("spdy").await else { return };
+    fixture.pod("p", &["/bin/sleep", "1000"], json!({})).await;
+    let refused = fixture.spdy("p/exec?command=true&stdout=true", "v9.channel.k8s.io").await;
+    let (code, message) = refused.err().unwrap();
     assert_eq!(code, 403);
-    assert!(why.starts_with("unable to upgrade: unable to negotiate protocol"), "{why}");
+    assert!(message.starts_with("unable to upgrade: unable to negotiate protocol"), "{message}");
     let script = "command=/bin/sh&command=-c&command=cat;exit+3";
     let path = format!("p/exec?{script}&stdin=true&stdout=true&stderr=true");
-    let upgraded = house.spdy(&path, "v4.channel.k8s.io, v3.channel.k8s.io").await.unwrap();
+    let upgraded = fixture.spdy(&path, "v4.channel.k8s.io, v3.channel.k8s.io").await.unwrap();
     let (reader, writer) = tokio::io::split(upgraded);
-    let talk = async |mut connection: Connection| {
+    let session = async |mut connection: Connection| {
         let mut result = open(&mut connection, "error").await;
         let mut stdin = open(&mut connection, "stdin").await;
         let mut stdout = open(&mut connection, "stdout").await;
         let _stderr = open(&mut connection, "stderr").await;
         let send = async {
-            let piece = Bytes::from((0..=255).cycle().take(1 << 20).collect::<Vec<u8>>());
-            for _ in 0..LARGE / piece.len() {
-                stdin.sender.send(piece.clone()).await.unwrap();
+            let chunk = Bytes::from((0..=255).cycle().take(1 << 20).collect::<Vec<u8>>());
+            for _ in 0..LARGE / chunk.len() {
+                stdin.sender.send(chunk.clone()).await.unwrap();
             }
             stdin.sender.finish();
         };
@@ -276,120 +276,120 @@ async fn commands_over_spdy_take_and_give_more_than_any_buffer() {
             count
         };
         let ((), count) = tokio::join!(send, receive);
-        (count, all(&mut result.receiver).await)
+        (count, read_all(&mut result.receiver).await)
     };
-    let (count, result) = spdy::run(reader, writer, Side::Client, talk).await.unwrap();
+    let (count, result) = spdy::run(reader, writer, Side::Client, session).await.unwrap();
     assert_eq!(count, LARGE);
     let result: Value = serde_json::from_slice(&result).unwrap();
     assert_eq!(result["details"]["causes"][0]["message"], "3");
-    house.end().await;
+    fixture.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn clients_share_a_process_and_one_that_leaves_ends_nothing() {
-    let Some(house) = House::new("attach").await else { return };
-    // It prints all the time, which shows a client that it is joined.
+async fn attach_is_shared_and_a_disconnect_does_not_stop_the_process() {
+    let Some(fixture) = Fixture::new("attach").await else { return };
+    // The continuous output shows a client that it is attached.
     let script = "(while :; do echo tick; sleep 0.05; done) & \
                   while read line; do echo \"got $line\"; done";
-    house.pod("p", &["/bin/sh", "-c", script], json!({"stdin": true})).await;
-    let pods = house.pods();
+    fixture.pod("p", &["/bin/sh", "-c", script], json!({"stdin": true})).await;
+    let pods = fixture.pods();
     let mut first = pods.attach("p", &AttachParams::default()).await.unwrap();
     let mut watched = first.stdout().unwrap();
-    see(&mut watched, "tick").await;
+    read_until(&mut watched, "tick").await;
     for word in ["one", "two"] {
         let wanted = AttachParams::default().stdin(true);
         let mut second = pods.attach("p", &wanted).await.unwrap();
         let mut own = second.stdout().unwrap();
-        see(&mut own, "tick").await;
+        read_until(&mut own, "tick").await;
         second.stdin().unwrap().write_all(format!("{word}\n").as_bytes()).await.unwrap();
-        see(&mut own, &format!("got {word}")).await;
-        see(&mut watched, &format!("got {word}")).await;
+        read_until(&mut own, &format!("got {word}")).await;
+        read_until(&mut watched, &format!("got {word}")).await;
         second.abort();
     }
-    house.end().await;
+    fixture.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_client_that_goes_away_takes_the_input_along() {
-    let Some(house) = House::new("gone").await else { return };
-    house.pod("p", &["/bin/sleep", "1000"], json!({})).await;
-    let pods = house.pods();
+async fn a_client_disconnect_closes_stdin_or_hangs_up_the_tty() {
+    let Some(fixture) = Fixture::new("gone").await else { return };
+    fixture.pod("p", &["/bin/sleep", "1000"], json!({})).await;
+    let pods = fixture.pods();
     let (wanted, read) = (AttachParams::default().stdin(true), AttachParams::default());
     let script = "echo ready; cat; echo over > /dev/shm/over; sleep 1000";
     let mut process = pods.exec("p", ["/bin/sh", "-c", script], &wanted).await.unwrap();
-    see(&mut process.stdout().unwrap(), "ready").await;
+    read_until(&mut process.stdout().unwrap(), "ready").await;
     process.abort();
     drop(process);
-    until("the command reads the end of its input", async || {
-        let mut look = pods.exec("p", ["/bin/cat", "/dev/shm/over"], &read).await.unwrap();
-        let (out, _) = tokio::join!(text(look.stdout()), text(look.stderr()));
+    wait_until("the command reads the end of its input", async || {
+        let mut check = pods.exec("p", ["/bin/cat", "/dev/shm/over"], &read).await.unwrap();
+        let (out, _) = tokio::join!(text(check.stdout()), text(check.stderr()));
         out == "over\n"
     })
     .await;
-    // A terminal hangs up, or its shell would wait for ever.
+    // A TTY must get SIGHUP, or its shell would wait forever.
     let wanted = AttachParams::interactive_tty();
     let script = ["/bin/sh", "-c", "echo ready; exec sleep 777"];
     let mut process = pods.exec("p", script, &wanted).await.unwrap();
-    see(&mut process.stdout().unwrap(), "ready").await;
+    read_until(&mut process.stdout().unwrap(), "ready").await;
     process.abort();
     drop(process);
-    until("the command hears that its terminal has hung up", async || {
+    wait_until("the command exits on SIGHUP", async || {
         let script = ["/bin/sh", "-c", "cat /proc/[0-9]*/cmdline"];
-        let mut look = pods.exec("p", script, &read).await.unwrap();
-        let (out, _) = tokio::join!(text(look.stdout()), text(look.stderr()));
+        let mut check = pods.exec("p", script, &read).await.unwrap();
+        let (out, _) = tokio::join!(text(check.stdout()), text(check.stderr()));
         !out.is_empty() && !out.contains("777")
     })
     .await;
-    house.end().await;
+    fixture.shutdown().await;
 }
 
-const ANSWER: &str = "HTTP/1.1 200 OK";
+const OK_RESPONSE: &str = "HTTP/1.1 200 OK";
 
 #[tokio::test(flavor = "multi_thread")]
 async fn ports_are_forwarded_by_every_protocol() {
-    let Some(house) = House::new("forward").await else { return };
-    house.pod("p", &[], json!({})).await;
-    let ask = b"GET / HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n";
-    // The form that names its ports up front.
-    let pods = house.pods();
-    let mut answer = String::new();
-    until("the sample listens", async || {
+    let Some(fixture) = Fixture::new("forward").await else { return };
+    fixture.pod("p", &[], json!({})).await;
+    let http_request = b"GET / HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n";
+    // The WebSocket channel protocol.
+    let pods = fixture.pods();
+    let mut response = String::new();
+    wait_until("the sample listens", async || {
         let mut forwarder = pods.portforward("p", &[8080]).await.unwrap();
         let mut stream = forwarder.take_stream(8080).unwrap();
-        stream.write_all(ask).await.ok();
-        answer.clear();
-        stream.read_to_string(&mut answer).await.ok();
-        !answer.is_empty()
+        stream.write_all(http_request).await.ok();
+        response.clear();
+        stream.read_to_string(&mut response).await.ok();
+        !response.is_empty()
     })
     .await;
-    assert!(answer.starts_with(ANSWER), "{answer}");
+    assert!(response.starts_with(OK_RESPONSE), "{response}");
     let mut forwarder = pods.portforward("p", &[1]).await.unwrap();
     let error = forwarder.take_error(1).unwrap().await.unwrap();
     assert!(error.contains("dial tcp4 127.0.0.1:1: connect: connection refused"), "{error}");
-    // Pairs of streams.
-    let upgraded = house.spdy("p/portforward", "portforward.k8s.io").await.unwrap();
+    // The SPDY protocol.
+    let upgraded = fixture.spdy("p/portforward", "portforward.k8s.io").await.unwrap();
     let (reader, writer) = tokio::io::split(upgraded);
-    let talk = async |mut connection: Connection| {
-        let mut answers = Vec::new();
+    let session = async |mut connection: Connection| {
+        let mut responses = Vec::new();
         for (request, port) in [("0", "8080"), ("1", "1"), ("2", "8080")] {
             let of =
                 |kind| headers(&[("streamtype", kind), ("port", port), ("requestid", request)]);
             let mut errors = connection.open(of("error")).await.unwrap();
             errors.sender.finish();
             let mut data = connection.open(of("data")).await.unwrap();
-            data.sender.send(Bytes::from_static(ask)).await.ok();
-            let answer = all(&mut data.receiver).await;
+            data.sender.send(Bytes::from_static(http_request)).await.ok();
+            let response = read_all(&mut data.receiver).await;
             drop(data);
-            let error = all(&mut errors.receiver).await;
-            answers.push([answer, error].map(|bytes| String::from_utf8(bytes).unwrap()));
+            let error = read_all(&mut errors.receiver).await;
+            responses.push([response, error].map(|bytes| String::from_utf8(bytes).unwrap()));
         }
-        answers
+        responses
     };
-    let answers = spdy::run(reader, writer, Side::Client, talk).await.unwrap();
-    for [answer, error] in [&answers[0], &answers[2]] {
-        assert!(answer.starts_with(ANSWER) && error.is_empty(), "{answers:?}");
+    let responses = spdy::run(reader, writer, Side::Client, session).await.unwrap();
+    for [response, error] in [&responses[0], &responses[2]] {
+        assert!(response.starts_with(OK_RESPONSE) && error.is_empty(), "{responses:?}");
     }
-    assert!(answers[1][0].is_empty());
-    assert!(answers[1][1].starts_with("error forwarding port 1 to pod "), "{answers:?}");
-    house.end().await;
+    assert!(responses[1][0].is_empty());
+    assert!(responses[1][1].starts_with("error forwarding port 1 to pod "), "{responses:?}");
+    fixture.shutdown().await;
 }

@@ -1,5 +1,5 @@
-//! Unary gRPC calls over a Unix socket. Each call has its own connection, so a driver may restart
-//! at any time and an idle node holds nothing open.
+//! Unary gRPC calls over a Unix socket. Each call has its own connection, so a driver may restart at any
+//! time and an idle node keeps no connection open.
 
 use std::os::fd::AsRawFd;
 use std::path::Path;
@@ -58,7 +58,7 @@ impl RpcError {
     }
 }
 
-/// A message with gRPC's prefix: not compressed, and its length.
+/// Encodes a message with gRPC's prefix: the compression flag (0) and the length.
 pub(crate) fn frame(message: &impl Message) -> Bytes {
     let bytes = message.encode_to_vec();
     [&[0][..], &(bytes.len() as u32).to_be_bytes(), &bytes].concat().into()
@@ -81,7 +81,7 @@ pub(super) async fn call<R: Message + Default>(
     R::decode(bytes).with_context(|| format!("invalid response to {method}"))
 }
 
-/// Connects by descriptor: the path may be longer than a socket address.
+/// Connects through `/proc/self/fd`, because the path may exceed the length limit of a socket address.
 async fn connect(socket: &Path) -> std::io::Result<UnixStream> {
     let file = rustix::fs::open(socket, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
     UnixStream::connect(format!("/proc/self/fd/{}", file.as_raw_fd())).await
@@ -106,9 +106,9 @@ async fn exchange(socket: &Path, request: Request<Full<Bytes>>) -> Result<Bytes>
     let body = body.map_err(|error| anyhow!("cannot read the response: {error}"))?;
     check_status(body.trailers().unwrap_or(&head.headers))?;
     let bytes = body.to_bytes();
-    let whole = matches!(&bytes[..], [0, a, b, c, d, rest @ ..]
+    let is_complete = matches!(&bytes[..], [0, a, b, c, d, rest @ ..]
         if u32::from_be_bytes([*a, *b, *c, *d]) as usize == rest.len());
-    ensure!(whole, "the response is not one uncompressed gRPC message");
+    ensure!(is_complete, "the response is not one uncompressed gRPC message");
     Ok(bytes.slice(5..))
 }
 

@@ -1,7 +1,7 @@
-//! Shows the node's directory at `/var/lib/kubelet`, where drivers' manifests expect it.
+//! Bind-mounts the node's directory at `/var/lib/kubelet`, where CSI driver manifests expect it.
 //!
-//! It is a shared bind mount, made when the first pod asks for a host path there. What a driver
-//! mounts below it propagates to the node's directory, and from there into containers.
+//! The mount is shared, and is created when the first pod uses a hostPath under it. A driver's mounts
+//! below it propagate to the node's directory, and from there into containers.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -11,7 +11,7 @@ use anyhow::{Context, Result, ensure};
 use parking_lot::Mutex;
 use rustix::mount::{MountPropagationFlags, UnmountFlags};
 
-use crate::runtime::pod::model::Model;
+use crate::runtime::pod::model::PodModel;
 use crate::runtime::volumes::host;
 
 pub(crate) const PATH: &str = "/var/lib/kubelet";
@@ -21,13 +21,13 @@ pub(super) const PLUGINS: &str = "plugins";
 pub(super) const REGISTRY: &str = "plugins_registry";
 
 /// Whether [`PATH`] is this node's directory.
-pub(crate) fn shows(node_dir: &Path) -> bool {
+pub(crate) fn is_node_dir(node_dir: &Path) -> bool {
     let identity = |path: &Path| path.metadata().map(|found| (found.dev(), found.ino())).ok();
     identity(node_dir).is_some_and(|own| identity(Path::new(PATH)) == Some(own))
 }
 
-/// Makes the mount if the pod needs it.
-pub(crate) fn provide(node_dir: &Path, model: &Model) -> Result<()> {
+/// Creates the bind mount if the pod has a hostPath under [`PATH`].
+pub(crate) fn ensure_mounted(node_dir: &Path, model: &PodModel) -> Result<()> {
     static MOUNTING: Mutex<()> = Mutex::new(());
     let sources = model.spec().volumes.iter().flatten().filter_map(|one| one.host_path.as_ref());
     let paths = sources.filter_map(|source| Path::new(&source.path).strip_prefix(PATH).ok());
@@ -36,12 +36,12 @@ pub(crate) fn provide(node_dir: &Path, model: &Model) -> Result<()> {
         return Ok(());
     }
     let _lock = MOUNTING.lock();
-    if shows(node_dir) {
+    if is_node_dir(node_dir) {
         return Ok(());
     }
     fs::create_dir_all(PATH).with_context(|| format!("cannot create {PATH}"))?;
     if fs::read_dir(PATH)?.next().is_some() {
-        // It may be another kubelet's. Only a driver cannot work with that.
+        // The directory may belong to another kubelet. That is an error only for CSI driver pods.
         ensure!(
             !paths.iter().any(|path| path.starts_with(REGISTRY)),
             "{PATH} holds files that are not this node's: move them away, or set the CSI \
@@ -58,22 +58,25 @@ fn bind(node_dir: &Path) -> Result<()> {
     for name in [PLUGINS, REGISTRY] {
         fs::create_dir_all(node_dir.join(name))?;
     }
-    // systemd has made it shared already; other init systems have not.
-    let holder = node_dir.ancestors().find(|dir| points.iter().any(|point| point == dir));
-    rustix::mount::mount_change(holder.unwrap_or(Path::new("/")), MountPropagationFlags::SHARED)?;
+    // The parent mount must be shared. systemd already makes it so; other init systems do not.
+    let parent_mount = node_dir.ancestors().find(|dir| points.iter().any(|point| point == dir));
+    rustix::mount::mount_change(
+        parent_mount.unwrap_or(Path::new("/")),
+        MountPropagationFlags::SHARED,
+    )?;
     Ok(rustix::mount::mount_bind_recursive(&node_dir, PATH)?)
 }
 
-/// Whether [`remove`] has something to do.
+/// Whether the node's directory is bind-mounted at [`PATH`].
 pub(crate) fn is_mounted(node_dir: &Path) -> bool {
-    shows(node_dir) && host::mount_points().is_ok_and(|points| points.contains(&PATH.into()))
+    is_node_dir(node_dir) && host::mount_points().is_ok_and(|points| points.contains(&PATH.into()))
 }
 
 /// Removes the mount, if it is this node's.
 pub(crate) fn remove(node_dir: &Path) -> std::io::Result<()> {
     if is_mounted(node_dir) {
         rustix::mount::unmount(PATH, UnmountFlags::DETACH | UnmountFlags::NOFOLLOW)?;
-        // It stays if it is a mount point of the user's, too.
+        // Fails harmlessly if the user has also mounted something there.
         fs::remove_dir(PATH).ok();
     }
     Ok(())

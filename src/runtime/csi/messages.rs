@@ -59,7 +59,7 @@ pub(crate) struct NodeInfo {
     pub topology: Option<Topology>,
 }
 
-/// Labels that say where a node is.
+/// The node's topology labels.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Topology {
     #[prost(btree_map = "string, string", tag = "1")]
@@ -87,7 +87,7 @@ pub(crate) struct Enumerated {
     pub value: i32,
 }
 
-/// How a volume is used; either `block` or `mount` is set.
+/// The access type and mode of a volume; either `block` or `mount` is set.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct VolumeCapability {
     #[prost(message, optional, tag = "1")]
@@ -98,7 +98,7 @@ pub(crate) struct VolumeCapability {
     pub access_mode: Option<Enumerated>,
 }
 
-/// Use as a file system.
+/// Mount options of a filesystem volume.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct MountVolume {
     #[prost(string, tag = "1")]
@@ -187,7 +187,7 @@ pub(crate) struct Stats {
     pub usage: Vec<Usage>,
 }
 
-/// Bytes or inodes of a volume.
+/// A volume's usage, in bytes or inodes.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Usage {
     #[prost(int64, tag = "1")]

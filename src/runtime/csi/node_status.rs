@@ -18,11 +18,11 @@ use crate::runtime::volumes::record::Record;
 const NODE_IDS: &str = "csi.volume.kubernetes.io/nodeid";
 const CONTROLLER_ATTACHES: &str = "volumes.kubernetes.io/controller-managed-attach-detach";
 
-/// By driver name, what this process has written and for which Node uid. Entries of a previous
-/// process stay in the CSINode: their drivers may be about to start.
+/// The Node uid and driver that this process has reported, by driver name. CSINode entries written by a
+/// previous process are not removed, because their drivers may be about to start.
 pub(super) type Reported = BTreeMap<String, (String, Arc<Driver>)>;
 
-/// Writes what differs. A node without drivers makes no request.
+/// Updates the Node and CSINode where they are out of date. A node without drivers makes no request.
 pub(crate) async fn sync(host: &Host) -> Result<()> {
     let Some(node) = host.nodes.get("", &host.config.name) else { return Ok(()) };
     let listed = node.status.as_ref().and_then(|status| status.volumes_in_use.clone());
@@ -75,7 +75,7 @@ fn entry(driver: &Driver) -> Value {
     entry
 }
 
-/// Adds, changes or (without `driver`) removes one driver.
+/// Adds or updates one driver's entry, or removes it if `driver` is `None`.
 async fn report_driver(
     host: &Host,
     node: &core::Node,

@@ -23,14 +23,14 @@ use crate::runtime::volumes::manager::RETRY;
 use crate::runtime::{Host, SharedHost};
 use crate::stdx::tasks::RESTART;
 
-/// How long a call to a driver may take (upstream's).
+/// Timeout of a call to a driver (as upstream).
 const CALL_TIMEOUT: Duration = Duration::from_secs(120);
-/// How long a registrar, or the first list of CSIDrivers, may take.
+/// Timeout of a call to a registrar, and of the first list of CSIDrivers.
 const SHORT_TIMEOUT: Duration = Duration::from_secs(10);
-/// Sockets that are looked at.
+/// Maximum number of registration sockets that are scanned.
 const SOCKETS_MAX: usize = 256;
 
-/// A registration socket. One that is replaced under the same name is another one.
+/// A registration socket. The inode and creation time identify a new socket at the same path.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct Socket {
     created: (i64, i64),
@@ -57,13 +57,13 @@ impl Driver {
     }
 }
 
-/// The drivers of a node.
+/// The CSI drivers registered on a node.
 #[derive(Default)]
 pub(crate) struct Drivers {
     registered: Mutex<BTreeMap<Socket, Arc<Driver>>>,
-    /// A driver or a CSIDriver object has changed.
+    /// Notified when a driver or a CSIDriver object changes.
     changed: watch::Sender<()>,
-    /// The sockets that were there at the start have been tried.
+    /// True once registration has been attempted for the sockets that existed at startup.
     scanned: watch::Sender<bool>,
     objects: OnceLock<(Informer<storage::CSIDriver>, Subscription)>,
     pub(super) reported: Mutex<node_status::Reported>,
@@ -74,7 +74,7 @@ impl Drivers {
         self.changed.subscribe()
     }
 
-    /// By name; the newest socket wins.
+    /// Returns the drivers by name; the newest socket wins.
     pub(super) fn all(&self) -> BTreeMap<String, Arc<Driver>> {
         self.registered.lock().values().map(|one| (one.name.clone(), one.clone())).collect()
     }
@@ -129,7 +129,7 @@ async fn watch_sockets(host: &Host) -> Result<()> {
     fs::create_dir_all(&dir)?;
     fs::create_dir_all(host.config.data_dir.join(kubelet_dir::PLUGINS))?;
     inotify::add_watch(&events, &dir, WatchFlags::CREATE | WatchFlags::DELETE | WatchFlags::MOVE)?;
-    // Read like a pipe; any event means another scan.
+    // The inotify descriptor is read like a pipe; any event triggers a rescan.
     let (events, mut buffer) = (pipe::Receiver::from_owned_fd_unchecked(events)?, [0; 1024]);
     let (mut changed, mut failures) = (drivers.subscribe(), 0);
     loop {
@@ -143,9 +143,10 @@ async fn watch_sockets(host: &Host) -> Result<()> {
         drivers.scanned.send_replace(true);
         failures = if results.iter().any(Result::is_err) { failures + 1 } else { 0 };
         for (socket, result) in found.iter().zip(&results) {
-            // A new socket may not listen yet, and an old one is dead until its pod restarts.
+            // Warn only after several failures: a new socket may not be listening yet, and an old one is
+            // dead until its pod restarts.
             if let (Err(error), 7) = (result, failures) {
-                tracing::warn!("cannot register the plugin {}: {error:#}", socket.path.display());
+                tracing::warn!(socket = %socket.path.display(), "failed to register CSI plugin: {error:#}");
             }
         }
         let retry = Some(RETRY.delay(failures));

@@ -1,4 +1,4 @@
-//! The calls to a driver for one volume of one pod: stage, publish, expand, stats, and their reverse.
+//! CSI node calls for one volume of one pod: stage, publish, expand, stats, unpublish and unstage.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -18,13 +18,13 @@ use crate::client::{Target, WriteOptions};
 use crate::object::{Gvr, Status};
 use crate::reconcile::Object;
 use crate::runtime::Host;
-use crate::runtime::pod::model::Model;
+use crate::runtime::pod::model::PodModel;
 use crate::runtime::stats::machine::Disk;
 use crate::runtime::volumes::record::{Record, State};
 use crate::runtime::volumes::resolve::fetch;
 use crate::runtime::volumes::{system, tree};
 
-type Texts = BTreeMap<String, String>;
+type StringMap = BTreeMap<String, String>;
 
 /// The volume's attachment has not finished yet.
 #[derive(Debug, thiserror::Error)]
@@ -64,9 +64,10 @@ impl<'a> Volume<'a> {
 
     /// A path as the driver sees it. Its endpoint shows which directory it was configured with.
     fn for_driver(&self, path: &Path) -> String {
-        let own = &self.host.config.data_dir;
-        let standard = !self.driver.endpoint.starts_with(own) && kubelet_dir::shows(own);
-        let root = if standard { Path::new(kubelet_dir::PATH) } else { own };
+        let node_dir = &self.host.config.data_dir;
+        let standard =
+            !self.driver.endpoint.starts_with(node_dir) && kubelet_dir::is_node_dir(node_dir);
+        let root = if standard { Path::new(kubelet_dir::PATH) } else { node_dir };
         root.join(path).display().to_string()
     }
 
@@ -84,13 +85,13 @@ impl<'a> Volume<'a> {
         if self.record.state.staged { self.for_driver(&self.staging()) } else { String::new() }
     }
 
-    fn capability(&self, model: Option<&Model>) -> Option<VolumeCapability> {
-        let precise = self.supports(messages::SINGLE_NODE_MULTI_WRITER);
+    fn capability(&self, model: Option<&PodModel>) -> Option<VolumeCapability> {
+        let single_node_modes = self.supports(messages::SINGLE_NODE_MULTI_WRITER);
         let mode = match self.record.access_modes.first().map(String::as_str) {
             Some("ReadOnlyMany") => AccessMode::MultiNodeReaderOnly,
             Some("ReadWriteMany") => AccessMode::MultiNodeMultiWriter,
-            Some("ReadWriteOncePod") if precise => AccessMode::SingleNodeSingleWriter,
-            _ if precise => AccessMode::SingleNodeMultiWriter,
+            Some("ReadWriteOncePod") if single_node_modes => AccessMode::SingleNodeSingleWriter,
+            _ if single_node_modes => AccessMode::SingleNodeMultiWriter,
             _ => AccessMode::SingleNodeWriter,
         };
         let group = model.and_then(|model| model.spec().security_context.as_ref()?.fs_group);
@@ -106,21 +107,21 @@ impl<'a> Volume<'a> {
         })
     }
 
-    async fn secrets(&self, reference: &Option<core::SecretReference>) -> Result<Texts> {
-        let Some(reference) = reference.clone() else { return Ok(Texts::new()) };
+    async fn secrets(&self, reference: &Option<core::SecretReference>) -> Result<StringMap> {
+        let Some(reference) = reference.clone() else { return Ok(StringMap::new()) };
         let namespace = reference.namespace.unwrap_or_default();
         let name = reference.name.unwrap_or_default();
         let secret: core::Secret = fetch(self.host, &namespace, &name)
             .await
             .with_context(|| format!("failed to fetch the Secret {namespace}/{name}"))?;
-        let mut texts = Texts::new();
+        let mut values = StringMap::new();
         for (key, value) in secret.data.unwrap_or_default() {
             let Ok(value) = String::from_utf8(value.0) else {
                 bail!("key {key} of the Secret {namespace}/{name} must be UTF-8 text");
             };
-            texts.insert(key, value);
+            values.insert(key, value);
         }
-        Ok(texts)
+        Ok(values)
     }
 
     async fn save(&self) -> Result<()> {
@@ -128,7 +129,7 @@ impl<'a> Volume<'a> {
     }
 
     /// Checks the attachment, stages and publishes; returns the updated record.
-    pub async fn mount(mut self, model: &Model) -> Result<Record> {
+    pub async fn mount(mut self, model: &PodModel) -> Result<Record> {
         let spec = registry::spec(self.host, &self.driver.name).await?;
         let mode = if self.is_inline() { "Ephemeral" } else { "Persistent" };
         let modes = spec.volume_lifecycle_modes.clone().filter(|modes| !modes.is_empty());
@@ -144,7 +145,7 @@ impl<'a> Volume<'a> {
             self.save().await?;
             node_status::report_in_use(self.host).await?;
         }
-        // Read again: only now can the controller no longer detach it.
+        // Re-read the attachment: the controller could have detached it before `volumesInUse` was set.
         let context = self.attachment().await?;
         if !self.is_inline() && self.supports(messages::STAGE_UNSTAGE_VOLUME) {
             self.stage(model, &context).await?;
@@ -154,16 +155,16 @@ impl<'a> Volume<'a> {
     }
 
     /// Publishes again, with fresh secrets and tokens.
-    pub async fn republish(mut self, model: &Model) -> Result<()> {
+    pub async fn republish(mut self, model: &PodModel) -> Result<()> {
         let spec = registry::spec(self.host, &self.driver.name).await?;
         let context = self.attachment().await?;
         self.publish(model, &spec, context).await
     }
 
     /// The publish context of the volume's attachment, if it needs one.
-    async fn attachment(&self) -> Result<Texts> {
+    async fn attachment(&self) -> Result<StringMap> {
         if !self.record.state.in_use {
-            return Ok(Texts::new());
+            return Ok(StringMap::new());
         }
         let id = digest(&[&self.source.volume_handle, &self.driver.name, &self.host.config.name]);
         let name = format!("csi-{id}");
@@ -183,7 +184,7 @@ impl<'a> Volume<'a> {
         }
     }
 
-    /// Makes a call that must be undone later unless it has definitely failed.
+    /// Calls the driver and records that the call must be undone later, unless it definitely failed.
     async fn call_recorded(
         &mut self,
         method: &'static str,
@@ -201,7 +202,7 @@ impl<'a> Volume<'a> {
         Err(error.context(method))
     }
 
-    async fn stage(&mut self, model: &Model, context: &Texts) -> Result<()> {
+    async fn stage(&mut self, model: &PodModel, context: &StringMap) -> Result<()> {
         for other in self.host.volumes().records.sharing(&self.record) {
             if other.state.staged && system::is_mounted(&self.on_host(&other.target())).await? {
                 self.record.state.staged = true;
@@ -220,7 +221,12 @@ impl<'a> Volume<'a> {
         self.call_recorded("NodeStageVolume", &request, |state| &mut state.staged).await
     }
 
-    async fn publish(&mut self, model: &Model, spec: &CSIDriverSpec, context: Texts) -> Result<()> {
+    async fn publish(
+        &mut self,
+        model: &PodModel,
+        spec: &CSIDriverSpec,
+        context: StringMap,
+    ) -> Result<()> {
         let mut request = messages::Publish {
             volume_id: self.source.volume_handle.clone(),
             publish_context: context,
@@ -240,7 +246,7 @@ impl<'a> Volume<'a> {
             _ => request.volume_context.extend(tokens),
         }
         let target = self.on_host(&self.record.target());
-        // The target itself is the driver's to create.
+        // The driver creates the target path itself.
         create_dir(target.parent().unwrap_or(&target)).await?;
         self.call_recorded("NodePublishVolume", &request, |state| &mut state.published).await?;
         if self.needs_fs_group(spec) {
@@ -289,7 +295,7 @@ impl<'a> Volume<'a> {
         }
         let path = self.on_host(path);
         ensure!(!system::is_mounted(&path).await?, "{path:?} is still mounted after {method}");
-        // Only a block volume's mount point and empty directories; most drivers remove the former.
+        // Removes only a block volume's mount point (most drivers already have) and empty directories.
         tokio::fs::remove_file(&path).await.ok();
         let is_shared = |dir: &Path| dir.ends_with("volumeDevices/staging");
         for dir in [path.as_path(), path.parent().unwrap_or(&path)] {
@@ -344,7 +350,7 @@ async fn create_dir(path: &Path) -> Result<()> {
     }
 }
 
-fn account(model: &Model) -> &str {
+fn account(model: &PodModel) -> &str {
     model
         .spec()
         .service_account_name
@@ -353,7 +359,7 @@ fn account(model: &Model) -> &str {
         .unwrap_or("default")
 }
 
-fn pod_info(model: &Model, inline: bool) -> [(String, String); 5] {
+fn pod_info(model: &PodModel, inline: bool) -> [(String, String); 5] {
     let info = [
         ("pod.name", model.pod.name()),
         ("pod.namespace", model.pod.namespace()),
@@ -367,7 +373,7 @@ fn pod_info(model: &Model, inline: bool) -> [(String, String); 5] {
 /// The key and value that carry the driver's `tokenRequests`, if it has any.
 async fn tokens(
     host: &Host,
-    model: &Model,
+    model: &PodModel,
     spec: &CSIDriverSpec,
 ) -> Result<Option<(String, String)>> {
     let (pod, accounts) = (&model.pod, Gvr::new("", "v1", "serviceaccounts"));

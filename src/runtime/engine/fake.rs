@@ -1,7 +1,7 @@
-//! An engine in memory: the twin with which kubelet, controllers and scenarios are tested.
+//! An in-memory container engine and pod network, for kubelet, controller and scenario tests.
 //!
-//! Why not a mock of calls: tests say what processes do (end with a code, print, refuse to start),
-//! and see what is then on the "host", so that a different order of requests breaks no test.
+//! These are fakes, not call mocks. A test controls what processes do (exit, print, fail to start) and
+//! checks the resulting state, so a different order of requests breaks no test.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Read;
@@ -23,17 +23,17 @@ use super::{
 use crate::client::node::{PodAddresses, PodNetwork, PodRef, PortMapping};
 use crate::stdx::clock::SharedClock;
 
-/// Events a reader may be behind; more are lost to it, as with a cut connection.
+/// Capacity of the event channel. A subscriber that lags further loses events, as on a disconnect.
 const EVENTS_MAX: usize = 4096;
 
-/// A pod network in memory: it counts addresses up and remembers who has one.
+/// An in-memory pod network that allocates sequential IPs.
 #[derive(Default)]
 pub struct FakeNetwork {
     attached: Mutex<BTreeMap<String, IpAddr>>,
 }
 
 impl FakeNetwork {
-    /// Who has an address.
+    /// Returns the IPs of attached pods, by pod uid.
     pub fn attached(&self) -> BTreeMap<String, IpAddr> {
         self.attached.lock().clone()
     }
@@ -63,21 +63,21 @@ impl PodNetwork for FakeNetwork {
     }
 }
 
-/// Answers a command: what it prints and its exit code.
+/// Returns the output and exit code of an exec command.
 type ExecHandler = Box<dyn Fn(&ContainerSpec, &[String]) -> (String, i32) + Send + Sync>;
 
-/// The engine in memory.
+/// An in-memory [`Engine`].
 pub struct FakeEngine {
     clock: SharedClock,
-    state: Mutex<Host>,
+    state: Mutex<FakeState>,
     events: broadcast::Sender<EngineEvent>,
-    /// The verb that takes its time at present.
-    held: watch::Sender<&'static str>,
+    /// The name of the operation that is currently blocked, or "".
+    blocked: watch::Sender<&'static str>,
 }
 
 #[derive(Default)]
-struct Host {
-    made: u64,
+struct FakeState {
+    last_id: u64,
     containers: BTreeMap<String, (ContainerSpec, Container)>,
     images: BTreeMap<String, Image>,
     logs: BTreeMap<String, String>,
@@ -91,58 +91,58 @@ struct Host {
 }
 
 impl FakeEngine {
-    /// A host with these images and no container.
+    /// Creates an engine with these images and no containers.
     pub fn new(clock: SharedClock, images: &[&str]) -> Self {
-        let mut host = Host::default();
+        let mut host = FakeState::default();
         for name in images {
             host.add_image(name);
         }
-        let (events, held) = (broadcast::channel(EVENTS_MAX).0, watch::channel("").0);
-        Self { clock, state: Mutex::new(host), events, held }
+        let (events, blocked) = (broadcast::channel(EVENTS_MAX).0, watch::channel("").0);
+        Self { clock, state: Mutex::new(host), events, blocked }
     }
 
-    /// Lets `pull` of this image succeed.
+    /// Makes pulls of this image succeed.
     pub fn allow_pull(&self, name: &str) {
         self.state.lock().pullable.insert(name.to_owned());
     }
 
-    /// What was pulled, with which credentials.
+    /// Returns the image and credentials of each pull so far.
     pub fn pulls(&self) -> Vec<(String, Option<Credentials>)> {
         self.state.lock().pulls.clone()
     }
 
-    /// From now on the engine does not answer, or answers again.
+    /// Makes requests fail with [`EngineError::Unreachable`], or succeed again.
     pub fn set_unreachable(&self, unreachable: bool) {
         self.state.lock().unreachable = unreachable;
     }
 
-    /// From now on "list", "stop" or "exec_exit" does not return, until [`Self::release`]. A list is
-    /// then as old as its request.
-    pub fn hold(&self, verb: &'static str) {
-        self.held.send_replace(verb);
+    /// Blocks "list", "stop" or "exec_exit" until [`Self::release`]. A blocked list returns the state at
+    /// the time of its request.
+    pub fn hold(&self, operation: &'static str) {
+        self.blocked.send_replace(operation);
     }
 
-    /// Lets what was held go on.
+    /// Unblocks the operation blocked by [`Self::hold`].
     pub fn release(&self) {
         self.hold("");
     }
 
-    /// How many requests are held.
+    /// Returns the number of blocked requests.
     pub fn waiting(&self) -> usize {
-        self.held.receiver_count()
+        self.blocked.receiver_count()
     }
 
-    async fn gate(&self, verb: &str) {
-        // It fails when we are gone, and who asks has us.
-        let _ = self.held.subscribe().wait_for(|held| *held != verb).await;
+    async fn wait_while_blocked(&self, operation: &str) {
+        // Cannot fail: `self` owns the sender.
+        let _ = self.blocked.subscribe().wait_for(|blocked| *blocked != operation).await;
     }
 
-    /// The commands that were killed.
+    /// Returns the ids of the execs that were killed.
     pub fn killed(&self) -> Vec<String> {
         self.state.lock().killed.clone()
     }
 
-    /// Commands are answered by `handler`.
+    /// Sets the function that produces the output and exit code of exec commands.
     pub fn on_exec<F>(&self, handler: F)
     where
         F: Fn(&ContainerSpec, &[String]) -> (String, i32) + Send + Sync + 'static,
@@ -150,32 +150,32 @@ impl FakeEngine {
         self.state.lock().exec = Some(Box::new(handler));
     }
 
-    /// Containers of this image fail to start with this text.
+    /// Makes containers of this image fail to start with `error`.
     pub fn refuse_start(&self, image: &str, error: &str) {
         self.state.lock().start_errors.insert(image.to_owned(), error.to_owned());
     }
 
-    /// Adds to what a container printed.
+    /// Appends to a container's log.
     pub fn print(&self, id: &str, text: &str) {
         self.state.lock().logs.entry(id.to_owned()).or_default().push_str(text);
     }
 
-    /// Specs and states of all containers, by name.
+    /// Returns the spec and state of each container, by name.
     pub fn containers(&self) -> BTreeMap<String, (ContainerSpec, Container)> {
         let host = self.state.lock();
-        host.containers.values().map(|both| (both.0.name.clone(), both.clone())).collect()
+        host.containers.values().map(|entry| (entry.0.name.clone(), entry.clone())).collect()
     }
 
-    /// The id of the newest running container whose name begins so.
+    /// Returns the id of the newest running container whose name starts with `prefix`.
     pub fn running(&self, prefix: &str) -> Option<String> {
         let host = self.state.lock();
-        let running = |both: &&(ContainerSpec, Container)| {
-            both.0.name.starts_with(prefix) && matches!(both.1.state, State::Running { .. })
+        let running = |entry: &&(ContainerSpec, Container)| {
+            entry.0.name.starts_with(prefix) && matches!(entry.1.state, State::Running { .. })
         };
-        host.containers.values().filter(running).map(|both| both.1.id.clone()).next_back()
+        host.containers.values().filter(running).map(|entry| entry.1.id.clone()).next_back()
     }
 
-    /// The process of a running container ends by itself.
+    /// Simulates the exit of a running container's process.
     pub fn exit(&self, id: &str, code: i32) {
         self.end(id, code);
     }
@@ -198,11 +198,11 @@ impl FakeEngine {
     }
 
     fn send(&self, event: EngineEvent) {
-        // Nobody listening is fine.
+        // Having no subscribers is not an error.
         self.events.send(event).ok();
     }
 
-    fn reach(&self) -> Result<parking_lot::MutexGuard<'_, Host>> {
+    fn connect(&self) -> Result<parking_lot::MutexGuard<'_, FakeState>> {
         let host = self.state.lock();
         if host.unreachable {
             return Err(EngineError::Unreachable("the engine is down".to_owned()));
@@ -211,7 +211,7 @@ impl FakeEngine {
     }
 }
 
-impl Host {
+impl FakeState {
     fn add_image(&mut self, name: &str) {
         let id = format!("sha256:{name}");
         let tags = vec![name.to_owned()];
@@ -224,7 +224,7 @@ fn event_of(container: &Container, kind: EventKind) -> EngineEvent {
     EngineEvent { id: container.id.clone(), labels: container.labels.clone(), kind }
 }
 
-fn missing(id: &str) -> EngineError {
+fn not_found(id: &str) -> EngineError {
     EngineError::NotFound(format!("No such container: {id}"))
 }
 
@@ -235,7 +235,7 @@ fn matches(labels: &BTreeMap<String, String>, label: &str, value: &str) -> bool 
 #[async_trait]
 impl Engine for FakeEngine {
     async fn info(&self) -> Result<EngineInfo> {
-        drop(self.reach()?);
+        drop(self.connect()?);
         Ok(EngineInfo {
             version: "0.0.0".to_owned(),
             os_image: "Fake OS".to_owned(),
@@ -249,19 +249,19 @@ impl Engine for FakeEngine {
 
     async fn list(&self, label: &str, value: &str) -> Result<Vec<Container>> {
         let mut found: Vec<Container> =
-            self.reach()?.containers.values().map(|both| both.1.clone()).collect();
+            self.connect()?.containers.values().map(|entry| entry.1.clone()).collect();
         found.retain(|container| matches(&container.labels, label, value));
-        self.gate("list").await;
+        self.wait_while_blocked("list").await;
         Ok(found)
     }
 
     async fn inspect(&self, id: &str) -> Result<Container> {
-        let host = self.reach()?;
-        host.containers.get(id).map(|both| both.1.clone()).ok_or_else(|| missing(id))
+        let host = self.connect()?;
+        host.containers.get(id).map(|entry| entry.1.clone()).ok_or_else(|| not_found(id))
     }
 
     async fn create(&self, spec: &ContainerSpec) -> Result<String> {
-        let mut host = self.reach()?;
+        let mut host = self.connect()?;
         if host.containers.values().any(|(known, _)| known.name == spec.name) {
             let text = format!("The container name {:?} is already in use", spec.name);
             return Err(EngineError::Conflict(text));
@@ -273,8 +273,8 @@ impl Engine for FakeEngine {
         let Some(image) = found.cloned() else {
             return Err(EngineError::NotFound(format!("No such image: {}", spec.image)));
         };
-        host.made += 1;
-        let id = format!("{:064x}", host.made);
+        host.last_id += 1;
+        let id = format!("{:064x}", host.last_id);
         let container = Container {
             id: id.clone(),
             labels: spec.labels.clone(),
@@ -288,10 +288,10 @@ impl Engine for FakeEngine {
 
     async fn start(&self, id: &str) -> Result<()> {
         let event = {
-            let mut host = self.reach()?;
+            let mut host = self.connect()?;
             let now = self.clock.now();
             let errors = host.start_errors.clone();
-            let (spec, container) = host.containers.get_mut(id).ok_or_else(|| missing(id))?;
+            let (spec, container) = host.containers.get_mut(id).ok_or_else(|| not_found(id))?;
             if let Some(error) = errors.get(&spec.image) {
                 container.state = State::Exited {
                     code: 127,
@@ -310,23 +310,23 @@ impl Engine for FakeEngine {
     }
 
     async fn stop(&self, id: &str, _grace: Duration) -> Result<()> {
-        drop(self.reach()?);
-        self.gate("stop").await;
+        drop(self.connect()?);
+        self.wait_while_blocked("stop").await;
         self.end(id, 0);
         Ok(())
     }
 
     async fn remove(&self, id: &str) -> Result<()> {
-        drop(self.reach()?);
+        drop(self.connect()?);
         self.end(id, 137);
-        let Some((_, container)) = self.reach()?.containers.remove(id) else { return Ok(()) };
+        let Some((_, container)) = self.connect()?.containers.remove(id) else { return Ok(()) };
         self.send(event_of(&container, EventKind::Removed));
         Ok(())
     }
 
     async fn update(&self, id: &str, resources: &Resources) -> Result<()> {
-        let mut host = self.reach()?;
-        let (spec, _) = host.containers.get_mut(id).ok_or_else(|| missing(id))?;
+        let mut host = self.connect()?;
+        let (spec, _) = host.containers.get_mut(id).ok_or_else(|| not_found(id))?;
         spec.resources = resources.clone();
         Ok(())
     }
@@ -336,21 +336,21 @@ impl Engine for FakeEngine {
         label: &str,
         value: &str,
     ) -> Result<BoxStream<'static, Result<EngineEvent>>> {
-        drop(self.reach()?);
+        drop(self.connect()?);
         let (label, value) = (label.to_owned(), value.to_owned());
-        let ours = move |event: std::result::Result<EngineEvent, _>| {
+        let filter = move |event: std::result::Result<EngineEvent, _>| {
             let event = event.map_err(|error| EngineError::Unreachable(format!("{error:?}")));
-            let wanted = event
+            let is_filtered = event
                 .as_ref()
                 .is_ok_and(|event: &EngineEvent| !matches(&event.labels, &label, &value));
-            std::future::ready((!wanted).then_some(event))
+            std::future::ready((!is_filtered).then_some(event))
         };
-        Ok(BroadcastStream::new(self.events.subscribe()).filter_map(ours).boxed())
+        Ok(BroadcastStream::new(self.events.subscribe()).filter_map(filter).boxed())
     }
 
     async fn logs(&self, id: &str, query: &LogQuery) -> Result<OutputStream> {
-        let host = self.reach()?;
-        host.containers.get(id).ok_or_else(|| missing(id))?;
+        let host = self.connect()?;
+        host.containers.get(id).ok_or_else(|| not_found(id))?;
         let text = host.logs.get(id).cloned().unwrap_or_default();
         let lines: Vec<&str> = text.split_inclusive('\n').collect();
         let skip = query.tail.map_or(0, |tail| lines.len().saturating_sub(tail as usize));
@@ -362,32 +362,32 @@ impl Engine for FakeEngine {
     }
 
     async fn exec(&self, id: &str, spec: &ExecSpec) -> Result<Session> {
-        let mut host = self.reach()?;
-        let (container, _) = host.containers.get(id).ok_or_else(|| missing(id))?;
+        let mut host = self.connect()?;
+        let (container, _) = host.containers.get(id).ok_or_else(|| not_found(id))?;
         let (text, code) =
             host.exec.as_ref().map_or((String::new(), 0), |run| run(container, &spec.command));
-        host.made += 1;
-        let exec = format!("exec-{}", host.made);
+        host.last_id += 1;
+        let exec = format!("exec-{}", host.last_id);
         host.exits.insert(exec.clone(), code);
         let output = futures::stream::iter([Ok(Output::Stdout(Bytes::from(text)))]).boxed();
         Ok(Session { id: exec, output, input: Box::pin(tokio::io::sink()) })
     }
 
     async fn exec_exit(&self, exec: &str) -> Result<i32> {
-        self.gate("exec_exit").await;
-        self.reach()?.exits.get(exec).copied().ok_or_else(|| missing(exec))
+        self.wait_while_blocked("exec_exit").await;
+        self.connect()?.exits.get(exec).copied().ok_or_else(|| not_found(exec))
     }
 
     async fn exec_resize(&self, _exec: &str, _width: u16, _height: u16) -> Result<()> {
-        self.reach().map(drop)
+        self.connect().map(drop)
     }
 
     async fn exec_unread(&self, _exec: &str, _tty: bool) -> Result<()> {
-        self.reach().map(drop)
+        self.connect().map(drop)
     }
 
     async fn exec_kill(&self, exec: &str) -> Result<()> {
-        self.reach()?.killed.push(exec.to_owned());
+        self.connect()?.killed.push(exec.to_owned());
         Ok(())
     }
 
@@ -398,16 +398,16 @@ impl Engine for FakeEngine {
     }
 
     async fn attach_resize(&self, _id: &str, _width: u16, _height: u16) -> Result<()> {
-        self.reach().map(drop)
+        self.connect().map(drop)
     }
 
     async fn usage(&self, id: &str) -> Result<Usage> {
-        self.reach()?.containers.get(id).ok_or_else(|| missing(id))?;
+        self.connect()?.containers.get(id).ok_or_else(|| not_found(id))?;
         Ok(Usage { cpu_nanos: 1_000_000, memory: 4096, working_set: 4096, ..Usage::default() })
     }
 
     async fn image(&self, name: &str) -> Result<Option<Image>> {
-        let host = self.reach()?;
+        let host = self.connect()?;
         let found = host
             .images
             .values()
@@ -416,11 +416,11 @@ impl Engine for FakeEngine {
     }
 
     async fn images(&self) -> Result<Vec<Image>> {
-        Ok(self.reach()?.images.values().cloned().collect())
+        Ok(self.connect()?.images.values().cloned().collect())
     }
 
     async fn pull(&self, name: &str, credentials: Option<&Credentials>) -> Result<()> {
-        let mut host = self.reach()?;
+        let mut host = self.connect()?;
         host.pulls.push((name.to_owned(), credentials.cloned()));
         if !host.pullable.contains(name) {
             return Err(EngineError::NotFound(format!("manifest for {name} not found")));
@@ -444,13 +444,13 @@ impl Engine for FakeEngine {
             let tags = manifest[0]["RepoTags"].as_array().cloned().unwrap_or_default();
             names.extend(tags.iter().filter_map(|tag| tag.as_str()).map(str::to_owned));
         }
-        let mut host = self.reach()?;
+        let mut host = self.connect()?;
         names.iter().for_each(|name| host.add_image(name));
         Ok(())
     }
 
     async fn remove_image(&self, name: &str) -> Result<()> {
-        self.reach()?.images.remove(name);
+        self.connect()?.images.remove(name);
         Ok(())
     }
 }

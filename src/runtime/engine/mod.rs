@@ -1,8 +1,8 @@
-//! The container engine as the node sees it: few verbs over closed types.
+//! The container engine interface, the kubelet's equivalent of the CRI.
 //!
-//! Why a trait: the kubelet's decisions are tested against an in-memory twin, and the engine's own
-//! client library stays in one file. Why closed types: a field that is not here can't be dropped
-//! silently on its way to the engine; it has to be added, or its pod refused.
+//! The [`Engine`] trait lets the kubelet be tested against an in-memory fake, and confines the Docker
+//! client library to one module. Its types list every supported setting, so a pod field cannot be dropped
+//! silently: either it is added here or the pod is rejected.
 
 pub mod docker;
 pub mod fake;
@@ -18,353 +18,353 @@ use futures::stream::BoxStream;
 use jiff::Timestamp;
 use tokio::io::AsyncWrite;
 
-/// Why the engine did not do something.
+/// An error from the container engine.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum EngineError {
     /// No such container or image.
     #[error("{0}")]
     NotFound(String),
-    /// The name is taken, or the container's state forbids it.
+    /// The name is already in use, or the container's state does not allow the operation.
     #[error("{0}")]
     Conflict(String),
-    /// The engine does not answer at all.
+    /// The engine could not be reached, or timed out.
     #[error("{0}")]
     Unreachable(String),
-    /// It answered that it could not.
+    /// The engine returned any other error.
     #[error("{0}")]
     Failed(String),
 }
 
-/// What an engine verb returns.
+/// The result of an engine operation.
 pub type Result<T> = std::result::Result<T, EngineError>;
 
-/// Facts about the engine and its host.
+/// The version and capabilities of the engine and its host.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct EngineInfo {
-    /// As in "20.10.24".
+    /// The engine's version, such as "20.10.24".
     pub version: String,
-    /// As in "Debian GNU/Linux 12 (bookworm)".
+    /// The host's OS, such as "Debian GNU/Linux 12 (bookworm)".
     pub os_image: String,
-    /// Where the engine keeps images and containers.
+    /// The engine's data root, which holds images and containers.
     pub root: String,
-    /// "1" or "2".
+    /// The cgroup version: "1" or "2".
     pub cgroup_version: String,
     /// Whether the default seccomp profile can be used.
     pub seccomp: bool,
     /// Whether AppArmor profiles can be used.
     pub apparmor: bool,
-    /// Whether memory limits work at all.
+    /// Whether the kernel supports memory limits.
     pub memory_limits: bool,
 }
 
-/// Which namespace of its kind a container uses.
+/// Selects a container's network, IPC or PID namespace.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Namespace {
-    /// Its own (for the network: without any interface but loopback).
+    /// A private namespace. A private network namespace has only the loopback interface.
     #[default]
     Own,
-    /// Its own, which others may join.
+    /// A new namespace that other containers may join.
     Shared,
-    /// The host's.
+    /// The host's namespace.
     Host,
-    /// That of another container, by id.
+    /// The namespace of the container with this id.
     Of(String),
 }
 
-/// How mounts below a bind mount travel.
+/// The mount propagation mode of a bind mount.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Propagation {
-    /// Not at all.
+    /// No propagation.
     #[default]
     Private,
-    /// From the host to the container.
+    /// From the host to the container (`HostToContainer`).
     FromHost,
-    /// Both ways.
+    /// In both directions (`Bidirectional`).
     Both,
 }
 
-/// A host path that shows in a container.
+/// A bind mount of a host path into a container.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Mount {
-    /// On the host.
+    /// The path on the host.
     pub source: String,
-    /// In the container.
+    /// The path in the container.
     pub target: String,
-    /// No writes.
+    /// Whether the mount is read-only.
     pub read_only: bool,
-    /// Of mounts below it.
+    /// The mount propagation mode.
     pub propagation: Propagation,
 }
 
 /// A block device of the host that a container may use.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Device {
-    /// On the host.
+    /// The device's path on the host.
     pub source: String,
-    /// In the container.
+    /// The device's path in the container.
     pub target: String,
-    /// No writes.
+    /// Whether the device is read-only.
     pub read_only: bool,
 }
 
-/// What a container may use; 0 is "no limit of our own".
+/// A container's cgroup settings; 0 means unset.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Resources {
     /// Relative weight of CPU time (cgroup v1 scale, 2 to 262144).
     pub cpu_shares: i64,
     /// Microseconds of CPU time in each period.
     pub cpu_quota: i64,
-    /// The period in microseconds.
+    /// The CFS period in microseconds.
     pub cpu_period: i64,
-    /// Bytes.
+    /// The memory limit in bytes.
     pub memory: i64,
-    /// How early the kernel kills it when memory ends.
+    /// The OOM score adjustment; the kernel kills processes with higher values first.
     pub oom_score_adj: i64,
 }
 
-/// What a container's processes may do.
+/// A container's security options.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Security {
-    /// All devices and capabilities, no confinement.
+    /// Grants all devices and capabilities, and disables confinement.
     pub privileged: bool,
-    /// Capabilities beyond the default set (without "CAP_").
+    /// Capabilities added to the default set (without "CAP_").
     pub cap_add: Vec<String>,
-    /// Capabilities less than the default set; "ALL" for none.
+    /// Capabilities dropped from the default set; "ALL" drops all.
     pub cap_drop: Vec<String>,
-    /// No writes to the image's files.
+    /// Mounts the root filesystem read-only.
     pub read_only_root: bool,
     /// setuid and file capabilities have no effect.
     pub no_new_privileges: bool,
-    /// "unconfined", a profile as JSON, or "" for the engine's default.
+    /// The seccomp profile as JSON, "unconfined", or "" for the engine's default.
     pub seccomp: String,
-    /// A profile's name, "unconfined", or "" for the engine's default.
+    /// The AppArmor profile's name, "unconfined", or "" for the engine's default.
     pub apparmor: String,
     /// SELinux labels, as "user:…", "role:…", "type:…", "level:…".
     pub selinux: Vec<String>,
-    /// Nothing under /proc is masked.
+    /// Leaves all paths under /proc unmasked.
     pub unmasked_proc: bool,
 }
 
-/// A container to be made. Empty texts and lists mean the image's own.
+/// The configuration of a new container. Empty strings and lists select the image's defaults.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ContainerSpec {
-    /// Unique on the engine.
+    /// The container's name, unique within the engine.
     pub name: String,
     /// The image's id or name.
     pub image: String,
-    /// How we find it again.
+    /// Labels that identify the container's node and pod.
     pub labels: BTreeMap<String, String>,
-    /// Empty where the network namespace is another's.
+    /// The hostname; empty if the container joins another network namespace.
     pub hostname: String,
-    /// The image's entry point is replaced by this.
+    /// Overrides the image's ENTRYPOINT.
     pub command: Vec<String>,
-    /// The image's arguments are replaced by this.
+    /// Overrides the image's CMD.
     pub args: Vec<String>,
-    /// "NAME=value".
+    /// Environment variables as "NAME=value".
     pub env: Vec<String>,
     /// The working directory.
     pub working_dir: String,
-    /// "uid", "uid:gid" or names.
+    /// The user: "uid", "uid:gid" or names.
     pub user: String,
-    /// Further groups.
+    /// Supplemental groups.
     pub groups: Vec<String>,
-    /// Has a terminal.
+    /// Allocates a TTY.
     pub tty: bool,
     /// Keeps standard input open.
     pub stdin: bool,
     /// Closes standard input after the first attached session.
     pub stdin_once: bool,
-    /// The network.
+    /// The network namespace.
     pub network: Namespace,
-    /// Shared memory and semaphores.
+    /// The IPC namespace.
     pub ipc: Namespace,
-    /// Processes.
+    /// The PID namespace.
     pub pid: Namespace,
-    /// Kernel settings of its namespaces.
+    /// Namespaced sysctls.
     pub sysctls: BTreeMap<String, String>,
-    /// Host paths.
+    /// Bind mounts.
     pub mounts: Vec<Mount>,
-    /// Limits.
+    /// CPU and memory settings.
     pub resources: Resources,
-    /// Confinement.
+    /// Capabilities and security profiles.
     pub security: Security,
-    /// The signal that ends it, or "".
+    /// The stop signal, or "" for the image's.
     pub stop_signal: String,
 }
 
-/// What a container is doing.
+/// A container's lifecycle state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum State {
-    /// Made, never started.
+    /// Created but never started.
     Created,
-    /// Running.
+    /// The container is running.
     Running {
-        /// Its first process on the host.
+        /// The host pid of its main process.
         pid: i64,
-        /// Since.
+        /// The start time.
         started_at: Timestamp,
     },
-    /// Over.
+    /// The container has exited or failed to start.
     Exited {
         /// The exit code; 128 + n for signal n.
         code: i32,
-        /// Since; `None` when it never ran.
+        /// The start time; `None` if it failed to start.
         started_at: Option<Timestamp>,
-        /// Until.
+        /// The exit time.
         finished_at: Timestamp,
-        /// The kernel ended it for want of memory.
+        /// Whether it was OOM-killed.
         oom: bool,
-        /// Why it could not even start.
+        /// The start error, or "".
         error: String,
     },
 }
 
-/// A container as the engine shows it.
+/// A container as reported by the engine.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Container {
-    /// The engine's id.
+    /// The container id.
     pub id: String,
-    /// The labels it was made with.
+    /// The labels it was created with.
     pub labels: BTreeMap<String, String>,
     /// The image's id.
     pub image_id: String,
-    /// When it was made.
+    /// The creation time.
     pub created_at: Timestamp,
-    /// What it does.
+    /// The lifecycle state.
     pub state: State,
 }
 
-/// Something happened to a container of ours.
+/// A container lifecycle event from the engine.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EngineEvent {
-    /// Its id.
+    /// The container id.
     pub id: String,
-    /// Its labels.
+    /// The container's labels.
     pub labels: BTreeMap<String, String>,
-    /// What happened.
+    /// The type of event.
     pub kind: EventKind,
 }
 
-/// The events that matter here.
+/// The engine events that the kubelet subscribes to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum EventKind {
-    /// It started.
+    /// The container started.
     Started,
-    /// It ended.
+    /// The container exited.
     Died,
-    /// It was removed.
+    /// The container was removed.
     Removed,
 }
 
 /// An image on the host.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Image {
-    /// "sha256:…".
+    /// The image id, as "sha256:…".
     pub id: String,
-    /// Names with tags.
+    /// Repository tags.
     pub tags: Vec<String>,
-    /// Names with digests.
+    /// Repository digests.
     pub digests: Vec<String>,
-    /// Bytes.
+    /// The size in bytes.
     pub size: i64,
-    /// The user it runs as, or "".
+    /// The image's USER, or "".
     pub user: String,
-    /// `NAME=value` of the image.
+    /// The image's environment variables, as `NAME=value`.
     pub env: Vec<String>,
-    /// Whether it says what to run.
+    /// Whether the image defines an ENTRYPOINT or CMD.
     pub has_command: bool,
 }
 
-/// How to show oneself to a registry.
+/// Credentials for an image registry.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Credentials {
-    /// The user.
+    /// The user name.
     pub username: String,
     /// The password; never logged.
     pub password: String,
-    /// The registry.
+    /// The registry's address.
     pub server: String,
 }
 
-/// Which part of a log.
+/// Options for reading a container's log.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct LogQuery {
-    /// Go on until the container ends.
+    /// Keeps streaming until the container exits.
     pub follow: bool,
-    /// Only the last lines.
+    /// Returns only this many lines from the end.
     pub tail: Option<u64>,
-    /// Only lines since.
+    /// Returns only lines written since this time.
     pub since: Option<Timestamp>,
-    /// Begin each line with its time.
+    /// Prefixes each line with its timestamp.
     pub timestamps: bool,
-    /// Standard output.
+    /// Includes standard output.
     pub stdout: bool,
-    /// Standard error.
+    /// Includes standard error.
     pub stderr: bool,
 }
 
-/// Bytes of one of the two outputs.
+/// A chunk of a process's output.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Output {
-    /// Standard output, or a terminal.
+    /// Standard output, or TTY output.
     Stdout(Bytes),
     /// Standard error.
     Stderr(Bytes),
 }
 
-/// A command in a running container.
+/// A command to execute in a running container.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ExecSpec {
     /// Program and arguments.
     pub command: Vec<String>,
-    /// Has a terminal.
+    /// Allocates a TTY.
     pub tty: bool,
-    /// Reads from us.
+    /// Attaches standard input.
     pub stdin: bool,
 }
 
-/// A stream of what a process prints.
+/// A process's output, as a stream of chunks.
 pub type OutputStream = BoxStream<'static, Result<Output>>;
 
-/// A process we talk to: started by exec, or the container's own.
+/// The streams of an exec or attach session.
 pub struct Session {
     /// The exec's id, or the container's.
     pub id: String,
-    /// What it prints.
+    /// The process's stdout and stderr.
     pub output: OutputStream,
-    /// What it reads; shut down to send the end of file.
+    /// The process's stdin; shut it down to send EOF.
     pub input: Pin<Box<dyn AsyncWrite + Send>>,
 }
 
-/// What a container uses at a moment.
+/// A container's resource usage at one point in time.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Usage {
-    /// CPU time since its start in nanoseconds.
+    /// Cumulative CPU time in nanoseconds.
     pub cpu_nanos: u64,
-    /// Bytes charged to it.
+    /// Total memory usage in bytes.
     pub memory: u64,
-    /// Bytes that can't be given back at will.
+    /// The working set in bytes: memory usage minus inactive file cache.
     pub working_set: u64,
     /// Bytes of anonymous memory.
     pub rss: u64,
-    /// Page faults.
+    /// Cumulative page faults.
     pub page_faults: u64,
-    /// Page faults that read a disk.
+    /// Cumulative major page faults.
     pub major_page_faults: u64,
-    /// Processes and threads.
+    /// The number of processes and threads.
     pub pids: u64,
 }
 
-/// A container engine.
+/// The container and image operations that the kubelet needs.
 #[async_trait]
 pub trait Engine: Send + Sync + 'static {
-    /// Facts; fails when the engine does not answer.
+    /// Returns the engine's version and capabilities; fails if it is unreachable.
     async fn info(&self) -> Result<EngineInfo>;
-    /// All containers with this label and value ("" for any), running or not, in full.
+    /// Lists and inspects all containers, running or not, that have this label and value ("" for any).
     async fn list(&self, label: &str, value: &str) -> Result<Vec<Container>>;
-    /// One container.
+    /// Returns one container's current state.
     async fn inspect(&self, id: &str) -> Result<Container>;
-    /// Makes a container, without starting it.
+    /// Creates a container without starting it, and returns its id.
     async fn create(&self, spec: &ContainerSpec) -> Result<String>;
     /// Like [`Engine::create`], with block devices.
     async fn create_with_devices(
@@ -377,51 +377,51 @@ pub trait Engine: Send + Sync + 'static {
             _ => Err(EngineError::Failed("this engine does not support volumeDevices".to_owned())),
         }
     }
-    /// Starts it.
+    /// Starts a created container.
     async fn start(&self, id: &str) -> Result<()>;
-    /// Sends its stop signal, and a kill when the grace is over. Returns when it has ended.
+    /// Sends the stop signal, then SIGKILL after the grace period. Returns once the container has exited.
     async fn stop(&self, id: &str, grace: Duration) -> Result<()>;
-    /// Removes it, running or not.
+    /// Removes a container, killing it if it is running.
     async fn remove(&self, id: &str) -> Result<()>;
-    /// Changes its limits while it runs.
+    /// Updates the resource limits of a running container.
     async fn update(&self, id: &str, resources: &Resources) -> Result<()>;
-    /// Follows what happens to containers with this label and value, from now on. The stream ends
-    /// with the connection.
+    /// Streams future events of containers that have this label and value. The stream ends when the
+    /// connection closes.
     async fn events(
         &self,
         label: &str,
         value: &str,
     ) -> Result<BoxStream<'static, Result<EngineEvent>>>;
-    /// What a container printed.
+    /// Streams a container's log.
     async fn logs(&self, id: &str, query: &LogQuery) -> Result<OutputStream>;
-    /// Starts a command in it.
+    /// Starts a command in a running container.
     async fn exec(&self, id: &str, spec: &ExecSpec) -> Result<Session>;
-    /// How a command ended; waits for its end.
+    /// Waits for an exec to finish and returns its exit code.
     async fn exec_exit(&self, exec: &str) -> Result<i32>;
-    /// Sets the size of a command's terminal.
+    /// Resizes an exec's TTY.
     async fn exec_resize(&self, exec: &str, width: u16, height: u16) -> Result<()>;
-    /// Tells a command, if it still runs, that nobody reads it any more: its terminal has hung up,
-    /// or else its pipe is broken.
+    /// Signals an exec, if it is still running, that its client has disconnected: SIGHUP with a TTY,
+    /// otherwise SIGPIPE.
     async fn exec_unread(&self, exec: &str, tty: bool) -> Result<()>;
-    /// Kills a command, if it still runs, and what it has started.
+    /// Kills an exec and its child processes, if it is still running.
     async fn exec_kill(&self, exec: &str) -> Result<()>;
-    /// Talks to its first process, which has a terminal or not.
+    /// Attaches to a container's main process. `tty` must match the container's configuration.
     async fn attach(&self, id: &str, stdin: bool, tty: bool) -> Result<Session>;
-    /// Sets the size of its terminal.
+    /// Resizes a container's TTY.
     async fn attach_resize(&self, id: &str, width: u16, height: u16) -> Result<()>;
-    /// What it uses.
+    /// Returns a container's resource usage.
     async fn usage(&self, id: &str) -> Result<Usage>;
-    /// An image by name or id; `None` when it is not here.
+    /// Returns an image by name or id, or `None` if it is not present.
     async fn image(&self, name: &str) -> Result<Option<Image>>;
-    /// All images with a name.
+    /// Lists all named images.
     async fn images(&self) -> Result<Vec<Image>>;
-    /// Fetches an image.
+    /// Pulls an image from its registry.
     async fn pull(&self, name: &str, credentials: Option<&Credentials>) -> Result<()>;
-    /// Takes in images from an archive (`docker save`'s form).
+    /// Loads images from an archive in `docker save` format.
     async fn load(&self, archive: Bytes) -> Result<()>;
-    /// Removes a name of an image, and the image with its last name.
+    /// Removes an image tag, and the image itself if this was its last tag.
     async fn remove_image(&self, name: &str) -> Result<()>;
 }
 
-/// A shared engine.
+/// A reference-counted [`Engine`].
 pub type SharedEngine = Arc<dyn Engine>;

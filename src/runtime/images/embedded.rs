@@ -1,7 +1,7 @@
-//! The images that clusterd carries: the pause program of sandboxes and the sample server.
+//! The images embedded in the executable: the sandbox's pause image and the sample server.
 //!
-//! Why packed here: a pod must start where no registry answers. `build.rs` compiles the programs;
-//! this file makes image archives of them (the form of `docker save`), which the engine loads once.
+//! They let pods start without access to a registry. `build.rs` compiles the programs, and this module
+//! packs them into archives in `docker save` format, which the engine loads once.
 
 use bytes::Bytes;
 use serde_json::json;
@@ -9,17 +9,17 @@ use sha2::{Digest, Sha256};
 
 use crate::runtime::engine::{Engine, Result};
 
-/// The sandbox's image.
+/// The image of pod sandboxes.
 pub const PAUSE_IMAGE: &str = concat!("clusterd/pause:", env!("CARGO_PKG_VERSION"));
-/// The sample's images: two versions of one program, so that a rollout can be shown.
+/// The sample images and their versions. There are two, to demonstrate a rollout.
 pub const SAMPLE_IMAGES: [(&str, &str); 2] =
     [("clusterd/sample:v1", "v1"), ("clusterd/sample:v2", "v2")];
 
 const PAUSE_PROGRAM: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/pause"));
 const SAMPLE_PROGRAM: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/sample"));
 
-/// A program as an image of its own.
-struct Carried<'a> {
+/// An image that consists of one static executable.
+struct EmbeddedImage<'a> {
     name: &'a str,
     program: &'static [u8],
     path: &'a str,
@@ -27,24 +27,24 @@ struct Carried<'a> {
     user: &'a str,
 }
 
-fn hex(bytes: &[u8]) -> String {
+fn sha256_hex(bytes: &[u8]) -> String {
     Sha256::digest(bytes).iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-fn entry(builder: &mut tar::Builder<Vec<u8>>, path: &str, bytes: &[u8], mode: u32) {
+fn append_file(builder: &mut tar::Builder<Vec<u8>>, path: &str, bytes: &[u8], mode: u32) {
     let mut header = tar::Header::new_gnu();
     header.set_size(bytes.len() as u64);
     header.set_mode(mode);
-    // Fixed times make equal programs equal images.
+    // A fixed mtime makes the image reproducible.
     header.set_mtime(0);
     // Writing to memory can't fail.
     builder.append_data(&mut header, path, bytes).ok();
 }
 
-impl Carried<'_> {
+impl EmbeddedImage<'_> {
     fn archive(&self) -> Bytes {
         let mut layer = tar::Builder::new(Vec::new());
-        entry(&mut layer, self.path.trim_start_matches('/'), self.program, 0o755);
+        append_file(&mut layer, self.path.trim_start_matches('/'), self.program, 0o755);
         let layer = layer.into_inner().unwrap_or_default();
         let config = json!({
             "architecture": match std::env::consts::ARCH { "aarch64" => "arm64", _ => "amd64" },
@@ -56,57 +56,61 @@ impl Carried<'_> {
                 "User": self.user,
                 "Labels": {"io.clusterd.carried": "true"},
             },
-            "rootfs": {"type": "layers", "diff_ids": [format!("sha256:{}", hex(&layer))]},
+            "rootfs": {"type": "layers", "diff_ids": [format!("sha256:{}", sha256_hex(&layer))]},
             "history": [{"created": "1970-01-01T00:00:00Z", "created_by": "clusterd"}],
         })
         .to_string();
-        let config_name = format!("{}.json", hex(config.as_bytes()));
+        let config_name = format!("{}.json", sha256_hex(config.as_bytes()));
         let manifest =
             json!([{"Config": config_name, "RepoTags": [self.name], "Layers": ["layer.tar"]}]);
         let mut archive = tar::Builder::new(Vec::new());
-        entry(&mut archive, &config_name, config.as_bytes(), 0o644);
-        entry(&mut archive, "layer.tar", &layer, 0o644);
-        entry(&mut archive, "manifest.json", manifest.to_string().as_bytes(), 0o644);
+        append_file(&mut archive, &config_name, config.as_bytes(), 0o644);
+        append_file(&mut archive, "layer.tar", &layer, 0o644);
+        append_file(&mut archive, "manifest.json", manifest.to_string().as_bytes(), 0o644);
         Bytes::from(archive.into_inner().unwrap_or_default())
     }
 }
 
-/// Loads an image that is not there under its name.
-async fn provide(engine: &dyn Engine, image: &Carried<'_>) -> Result<()> {
+/// Loads the image unless its tag is already present.
+async fn ensure_loaded(engine: &dyn Engine, image: &EmbeddedImage<'_>) -> Result<()> {
     if engine.image(image.name).await?.is_none() {
         engine.load(image.archive()).await?;
     }
     Ok(())
 }
 
-/// Makes sure that the sandbox's image is there.
-pub async fn provide_pause(engine: &dyn Engine) -> Result<()> {
-    let image = Carried {
+/// Loads the pause image if it is not present.
+pub async fn ensure_pause_image(engine: &dyn Engine) -> Result<()> {
+    let image = EmbeddedImage {
         name: PAUSE_IMAGE,
         program: PAUSE_PROGRAM,
         path: "/pause",
         env: Vec::new(),
         user: "65535:65535",
     };
-    provide(engine, &image).await
+    ensure_loaded(engine, &image).await
 }
 
-/// Answers a pull of one of the sample's images; `false`: it is none of them.
-pub async fn provide_sample(engine: &dyn Engine, name: &str) -> Result<bool> {
+/// Loads a sample image instead of pulling it. Returns `false` if `name` is not a sample image.
+pub async fn ensure_sample_image(engine: &dyn Engine, name: &str) -> Result<bool> {
     let short = name.strip_prefix("docker.io/").unwrap_or(name);
     let Some((name, version)) = SAMPLE_IMAGES.iter().find(|(image, _)| *image == short) else {
         return Ok(false);
     };
     let env = vec![format!("SAMPLE_VERSION={version}")];
     let image =
-        Carried { name, program: SAMPLE_PROGRAM, path: "/sample", env, user: "65534:65534" };
-    provide(engine, &image).await.map(|()| true)
+        EmbeddedImage { name, program: SAMPLE_PROGRAM, path: "/sample", env, user: "65534:65534" };
+    ensure_loaded(engine, &image).await.map(|()| true)
 }
 
-/// The names of all images that clusterd makes on a host.
+/// Returns the names of all embedded images.
 pub fn names() -> Vec<&'static str> {
     std::iter::once(PAUSE_IMAGE).chain(SAMPLE_IMAGES.map(|(name, _)| name)).collect()
 }
+
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use self::{ensure_pause_image as provide_pause, ensure_sample_image as provide_sample};
 
 #[cfg(test)]
 mod tests {
@@ -115,13 +119,13 @@ mod tests {
     use crate::stdx::clock::SystemClock;
 
     #[tokio::test]
-    async fn carried_images_are_loaded_once_under_their_names() {
+    async fn embedded_images_are_loaded_under_their_names() {
         let engine = FakeEngine::new(SystemClock::shared(), &[]);
-        provide_pause(&engine).await.unwrap();
+        ensure_pause_image(&engine).await.unwrap();
         for (name, _) in SAMPLE_IMAGES {
-            assert!(provide_sample(&engine, name).await.unwrap());
+            assert!(ensure_sample_image(&engine, name).await.unwrap());
         }
-        assert!(!provide_sample(&engine, "nginx:latest").await.unwrap());
+        assert!(!ensure_sample_image(&engine, "nginx:latest").await.unwrap());
         for name in names() {
             assert!(engine.image(name).await.unwrap().is_some(), "{name}");
         }

@@ -1,7 +1,7 @@
-//! Is the image here, and if not, may and can it be fetched? In upstream's words and events.
+//! The image manager: applies the pull policy and pulls images, with upstream's events and messages.
 //!
-//! Why a back-off of its own: a registry that says no is asked again later and later, for each pod
-//! and image, whatever the containers do meanwhile.
+//! Failed pulls back off exponentially for each pod and image, independently of the container restart
+//! backoff.
 
 pub mod embedded;
 
@@ -18,57 +18,57 @@ use tokio::sync::OwnedMutexGuard;
 
 use super::Host;
 use super::engine::{Credentials, EngineError, Image};
-use super::pod::model::{Model, Unit};
+use super::pod::model::{PodContainer, PodModel};
 use super::worker::status::Waiting;
 use crate::reconcile::{EventType, Object};
 use crate::stdx::clock::SharedClock;
 
-/// First delay after a failed pull (upstream's).
+/// Initial backoff after a failed pull (as upstream).
 const PULL_DELAY: Duration = Duration::from_secs(10);
-/// No delay is longer.
+/// Maximum backoff after a failed pull.
 const PULL_DELAY_MAX: Duration = Duration::from_secs(300);
-/// How long the plain error is shown before the back-off is.
+/// How long the status shows ErrImagePull before it changes to ImagePullBackOff.
 pub const PULL_ERROR_SHOWN: Duration = Duration::from_secs(2);
-/// Failed pulls that are remembered; at the bound the oldest is forgotten.
+/// Maximum number of tracked pull failures; the oldest is evicted first.
 const FAILURES_MAX: usize = 4096;
 
-/// A container's image can't be had now.
+/// A container's image is not available.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Refused {
-    /// What the status shows.
+pub struct ImageError {
+    /// The waiting reason and message for the container's status.
     pub waiting: Waiting,
-    /// When it makes sense to ask again; `None` when only a change of the pod helps.
+    /// When to retry; `None` if only a change to the pod can fix the error.
     pub retry: Option<Timestamp>,
 }
 
-struct Failure {
+struct PullFailure {
     delay: Duration,
     since: Timestamp,
     error: String,
 }
 
-/// Failed pulls by pod and image, and the pulls under way.
+/// Tracks pull backoff by pod and image, and the pulls in progress.
 pub struct Images {
     clock: SharedClock,
-    failures: Mutex<BTreeMap<(String, String), Failure>>,
-    /// One lock an image that somebody pulls or waits for.
+    failures: Mutex<BTreeMap<(String, String), PullFailure>>,
+    /// One lock for each image that is being pulled or waited for.
     pulls: Mutex<BTreeMap<String, Arc<tokio::sync::Mutex<()>>>>,
 }
 
 impl Images {
-    /// None failed yet.
+    /// Creates a tracker with no failures.
     pub fn new(clock: SharedClock) -> Self {
         Self { clock, failures: Mutex::default(), pulls: Mutex::default() }
     }
 
-    /// The turn to pull an image: when many pods of it start at once, one fetches it for all.
-    async fn turn(&self, image: &str) -> OwnedMutexGuard<()> {
-        let turn = {
+    /// Locks an image for pulling, so that pods that start together pull it only once.
+    async fn lock_pull(&self, image: &str) -> OwnedMutexGuard<()> {
+        let lock = {
             let mut pulls = self.pulls.lock();
-            pulls.retain(|_, turn| Arc::strong_count(turn) > 1);
+            pulls.retain(|_, lock| Arc::strong_count(lock) > 1);
             pulls.entry(image.to_owned()).or_default().clone()
         };
-        turn.lock_owned().await
+        lock.lock_owned().await
     }
 
     fn back_off(&self, key: &(String, String)) -> Option<(Timestamp, String)> {
@@ -78,11 +78,11 @@ impl Images {
         (self.clock.now() < until).then(|| (until, failure.error.clone()))
     }
 
-    fn failed(&self, key: (String, String), error: String) {
+    fn record_failure(&self, key: (String, String), error: String) {
         let mut failures = self.failures.lock();
         let delay = failures.get(&key).map_or(PULL_DELAY, |known| known.delay * 2);
         let since = self.clock.now();
-        failures.insert(key, Failure { delay: delay.min(PULL_DELAY_MAX), since, error });
+        failures.insert(key, PullFailure { delay: delay.min(PULL_DELAY_MAX), since, error });
         if failures.len() > FAILURES_MAX {
             let oldest = failures.iter().min_by_key(|(_, failure)| failure.since);
             if let Some(oldest) = oldest.map(|(key, _)| key.clone()) {
@@ -91,7 +91,7 @@ impl Images {
         }
     }
 
-    /// Forgets what concerns a pod.
+    /// Clears the pull backoff of a pod.
     pub fn forget(&self, uid: &str) {
         self.failures.lock().retain(|(owner, _), _| owner != uid);
     }
@@ -101,7 +101,7 @@ fn waiting(reason: &str, message: impl Into<String>) -> Waiting {
     Waiting { reason: reason.to_owned(), message: message.into() }
 }
 
-/// An image's full name: with the tag that it means.
+/// Validates an image reference and appends `:latest` if it has neither a tag nor a digest.
 pub fn with_tag(image: &str) -> Result<String, String> {
     let invalid = || {
         Err(format!(
@@ -157,8 +157,8 @@ fn is_component(text: &str) -> bool {
         && text.bytes().all(|byte| plain(byte) || b"._-".contains(&byte))
 }
 
-/// The policy that applies when the API server has set none.
-fn policy<'a>(unit: &'a Unit, image: &str) -> &'a str {
+/// Returns the container's `imagePullPolicy`, or the default if it is unset.
+fn policy<'a>(unit: &'a PodContainer, image: &str) -> &'a str {
     match unit.spec.image_pull_policy.as_deref().filter(|policy| !policy.is_empty()) {
         Some(policy) => policy,
         None if image.ends_with(":latest") => "Always",
@@ -166,23 +166,23 @@ fn policy<'a>(unit: &'a Unit, image: &str) -> &'a str {
     }
 }
 
-/// The image of a container, pulled if need be; events tell what happened.
+/// Returns a container's image, pulling it as its pull policy requires, and records events.
 pub async fn ensure(
     host: &Host,
-    model: &Model,
-    unit: &Unit,
+    model: &PodModel,
+    unit: &PodContainer,
     secrets: &BTreeMap<String, Arc<core::Secret>>,
-) -> Result<Image, Refused> {
-    let given = unit.spec.image.as_deref().unwrap_or("");
-    let tell = |kind, reason: &str, message: String| {
-        host.unit_event(model, unit, kind, reason, message);
+) -> Result<Image, ImageError> {
+    let image_ref = unit.spec.image.as_deref().unwrap_or("");
+    let record_event = |kind, reason: &str, message: String| {
+        host.container_event(model, unit, kind, reason, message);
     };
-    let name = match with_tag(given) {
+    let name = match with_tag(image_ref) {
         Ok(name) => name,
         Err(message) => {
-            tell(EventType::Warning, "InspectFailed", message.clone());
-            tell(EventType::Warning, "Failed", "Error: InvalidImageName".to_owned());
-            return Err(Refused { waiting: waiting("InvalidImageName", message), retry: None });
+            record_event(EventType::Warning, "InspectFailed", message.clone());
+            record_event(EventType::Warning, "Failed", "Error: InvalidImageName".to_owned());
+            return Err(ImageError { waiting: waiting("InvalidImageName", message), retry: None });
         }
     };
     let policy = policy(unit, &name);
@@ -190,19 +190,19 @@ pub async fn ensure(
         Ok(present) => present,
         Err(error) => {
             let message = format!("Failed to inspect image {name:?}: {error}");
-            tell(EventType::Warning, "InspectFailed", message.clone());
+            record_event(EventType::Warning, "InspectFailed", message.clone());
             let retry = Some(host.clock.now() + PULL_DELAY);
-            return Err(Refused { waiting: waiting("ImageInspectError", message), retry });
+            return Err(ImageError { waiting: waiting("ImageInspectError", message), retry });
         }
     };
     match (policy, present) {
         ("Never", None) => {
             let message =
-                format!("Container image {given:?} is not present with pull policy of Never");
-            tell(EventType::Warning, "ErrImageNeverPull", message.clone());
-            tell(EventType::Warning, "Failed", "Error: ErrImageNeverPull".to_owned());
+                format!("Container image {image_ref:?} is not present with pull policy of Never");
+            record_event(EventType::Warning, "ErrImageNeverPull", message.clone());
+            record_event(EventType::Warning, "Failed", "Error: ErrImageNeverPull".to_owned());
             let retry = Some(host.clock.now() + PULL_DELAY);
-            Err(Refused { waiting: waiting("ErrImageNeverPull", message), retry })
+            Err(ImageError { waiting: waiting("ErrImageNeverPull", message), retry })
         }
         ("Always", _) | (_, None) => {
             let always = policy == "Always";
@@ -210,10 +210,10 @@ pub async fn ensure(
         }
         (_, Some(image)) => {
             let message = format!(
-                "Container image {given:?} already present on machine and can be accessed by \
+                "Container image {image_ref:?} already present on machine and can be accessed by \
                  the pod"
             );
-            tell(EventType::Normal, "Pulled", message);
+            record_event(EventType::Normal, "Pulled", message);
             Ok(image)
         }
     }
@@ -221,59 +221,59 @@ pub async fn ensure(
 
 async fn pull(
     host: &Host,
-    model: &Model,
-    unit: &Unit,
+    model: &PodModel,
+    unit: &PodContainer,
     name: &str,
     always: bool,
     secrets: &BTreeMap<String, Arc<core::Secret>>,
-) -> Result<Image, Refused> {
-    let tell = |kind, reason: &str, message: String| {
-        host.unit_event(model, unit, kind, reason, message);
+) -> Result<Image, ImageError> {
+    let record_event = |kind, reason: &str, message: String| {
+        host.container_event(model, unit, kind, reason, message);
     };
-    let given = unit.spec.image.as_deref().unwrap_or("");
+    let image_ref = unit.spec.image.as_deref().unwrap_or("");
     let key = (model.pod.uid().to_owned(), name.to_owned());
     if let Some((until, error)) = host.images.back_off(&key) {
-        let message = format!("Back-off pulling image {given:?}");
-        tell(EventType::Normal, "BackOff", message.clone());
-        tell(EventType::Warning, "Failed", "Error: ImagePullBackOff".to_owned());
+        let message = format!("Back-off pulling image {image_ref:?}");
+        record_event(EventType::Normal, "BackOff", message.clone());
+        record_event(EventType::Warning, "Failed", "Error: ImagePullBackOff".to_owned());
         let waiting = waiting("ImagePullBackOff", format!("{message}: {error}"));
-        return Err(Refused { waiting, retry: Some(until) });
+        return Err(ImageError { waiting, retry: Some(until) });
     }
-    tell(EventType::Normal, "Pulling", format!("Pulling image {given:?}"));
-    let asked = host.clock.monotonic();
-    let turn = host.images.turn(name).await;
+    record_event(EventType::Normal, "Pulling", format!("Pulling image {image_ref:?}"));
+    let requested = host.clock.monotonic();
+    let lock = host.images.lock_pull(name).await;
     let started = host.clock.monotonic();
     let result = fetch(host, model, name, always, secrets).await;
-    drop(turn);
+    drop(lock);
     match result {
         Ok(image) => {
             let since = |from: Duration| (host.clock.monotonic() - from).as_millis();
             let message = format!(
-                "Successfully pulled image {given:?} in {}ms ({}ms including waiting). Image size: \
+                "Successfully pulled image {image_ref:?} in {}ms ({}ms including waiting). Image size: \
                  {} bytes.",
                 since(started),
-                since(asked),
+                since(requested),
                 image.size
             );
-            tell(EventType::Normal, "Pulled", message);
+            record_event(EventType::Normal, "Pulled", message);
             Ok(image)
         }
         Err(error) => {
-            let message = format!("Failed to pull image {given:?}: {error}");
-            tell(EventType::Warning, "Failed", message);
-            tell(EventType::Warning, "Failed", "Error: ErrImagePull".to_owned());
-            host.images.failed(key, format!("ErrImagePull: {error}"));
-            // Soon the back-off is shown in its place.
+            let message = format!("Failed to pull image {image_ref:?}: {error}");
+            record_event(EventType::Warning, "Failed", message);
+            record_event(EventType::Warning, "Failed", "Error: ErrImagePull".to_owned());
+            host.images.record_failure(key, format!("ErrImagePull: {error}"));
+            // The retry changes the reason to ImagePullBackOff.
             let retry = Some(host.clock.now() + PULL_ERROR_SHOWN);
-            Err(Refused { waiting: waiting("ErrImagePull", error.to_string()), retry })
+            Err(ImageError { waiting: waiting("ErrImagePull", error.to_string()), retry })
         }
     }
 }
 
-/// Pulls, unless another pod has done so while this one waited for its turn.
+/// Pulls the image, unless another pod did so while this one waited for the lock.
 async fn fetch(
     host: &Host,
-    model: &Model,
+    model: &PodModel,
     name: &str,
     always: bool,
     secrets: &BTreeMap<String, Arc<core::Secret>>,
@@ -281,26 +281,28 @@ async fn fetch(
     if !always && let Some(image) = host.engine.image(name).await? {
         return Ok(image);
     }
-    pull_with(host, model, name, secrets).await?;
+    pull_with_credentials(host, model, name, secrets).await?;
     let image = host.engine.image(name).await?;
-    image.ok_or_else(|| EngineError::NotFound("the image is gone again".to_owned()))
+    image.ok_or_else(|| {
+        EngineError::NotFound("the image was removed right after the pull".to_owned())
+    })
 }
 
-/// Tries each credential that fits the registry, or none.
-async fn pull_with(
+/// Pulls with each matching pull secret in turn, or anonymously if none matches.
+async fn pull_with_credentials(
     host: &Host,
-    model: &Model,
+    model: &PodModel,
     name: &str,
     secrets: &BTreeMap<String, Arc<core::Secret>>,
 ) -> Result<(), EngineError> {
-    // The sample needs no registry: the executable carries it.
-    if embedded::provide_sample(&*host.engine, name).await? {
+    // The sample images are embedded and need no registry.
+    if embedded::ensure_sample_image(&*host.engine, name).await? {
         return Ok(());
     }
-    let (mut fitting, mut missing) = (Vec::new(), Vec::new());
+    let (mut matching, mut missing) = (Vec::new(), Vec::new());
     for reference in model.spec().image_pull_secrets.iter().flatten() {
         match secrets.get(&reference.name) {
-            Some(secret) => fitting.extend(credentials(secret, registry(name))),
+            Some(secret) => matching.extend(credentials(secret, registry(name))),
             None => missing.push(reference.name.clone()),
         }
     }
@@ -312,8 +314,8 @@ async fn pull_with(
         );
         host.pod_event(model, EventType::Warning, "FailedToRetrieveImagePullSecret", message);
     }
-    let Some(last) = fitting.pop() else { return host.engine.pull(name, None).await };
-    for one in &fitting {
+    let Some(last) = matching.pop() else { return host.engine.pull(name, None).await };
+    for one in &matching {
         if host.engine.pull(name, Some(one)).await.is_ok() {
             return Ok(());
         }
@@ -328,7 +330,7 @@ fn registry(image: &str) -> &str {
     }
 }
 
-/// The host of a key of a Docker configuration: "https://index.docker.io/v1/" and the like.
+/// Extracts the registry host from a Docker config key such as "https://index.docker.io/v1/".
 fn key_registry(key: &str) -> &str {
     let bare = key.trim_start_matches("https://").trim_start_matches("http://");
     let host = bare.split('/').next().unwrap_or(bare);
@@ -347,7 +349,7 @@ fn credentials(secret: &core::Secret, registry: &str) -> Vec<Credentials> {
         .and_then(|config| config.get("auths").cloned())
         .or_else(|| data(".dockercfg"))
         .unwrap_or_default();
-    let fits = |key: &str| {
+    let matches_registry = |key: &str| {
         let host = key_registry(key);
         match host.strip_prefix("*.") {
             Some(suffix) => registry.strip_suffix(suffix).is_some_and(|rest| {
@@ -357,7 +359,10 @@ fn credentials(secret: &core::Secret, registry: &str) -> Vec<Credentials> {
         }
     };
     let entries = all.as_object().into_iter().flatten();
-    entries.filter(|(key, _)| fits(key)).filter_map(|(key, entry)| credential(key, entry)).collect()
+    entries
+        .filter(|(key, _)| matches_registry(key))
+        .filter_map(|(key, entry)| credential(key, entry))
+        .collect()
 }
 
 fn credential(key: &str, entry: &Value) -> Option<Credentials> {
@@ -372,13 +377,17 @@ fn credential(key: &str, entry: &Value) -> Option<Credentials> {
     Some(Credentials { username: username?, password: password?, server: key.to_owned() })
 }
 
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use self::ImageError as Refused;
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use serde_json::json;
 
     #[test]
-    fn image_names_get_their_tag_or_are_refused() {
+    fn image_references_are_validated_and_default_to_latest() {
         assert_eq!(with_tag("nginx").unwrap(), "nginx:latest");
         assert_eq!(with_tag("host:5000/a/b").unwrap(), "host:5000/a/b:latest");
         assert_eq!(with_tag("a/b:v1").unwrap(), "a/b:v1");

@@ -1,7 +1,6 @@
-//! What nodes of ours leave on a host: containers, images, mounts; and how to be rid of it.
+//! Finds and removes the containers, images and mounts that clusterd nodes leave on a host.
 //!
-//! Why beside the node and not in it: a host is cleaned when no node runs any more, and what is to
-//! be removed is read from labels and names alone.
+//! Cleanup runs when no kubelet is running, so it relies only on labels and names.
 
 use std::time::Duration;
 
@@ -10,22 +9,22 @@ use crate::runtime::labels;
 
 pub use crate::runtime::volumes::host::{is_mount_point, mounts_below, remove};
 
-/// What the names of images that the executable carries begin with.
-const IMAGES: &str = "clusterd/";
-/// How long a container gets to end before it is killed.
+/// The name prefix of the embedded images.
+const IMAGE_PREFIX: &str = "clusterd/";
+/// The grace period before a container is killed.
 const GRACE: Duration = Duration::from_secs(1);
 
-/// Containers and images of ours.
+/// The containers and images that clusterd has created on a host.
 #[derive(Debug, Default)]
-pub struct Made {
-    /// Containers, of one node or of all.
+pub struct Artifacts {
+    /// The containers of one node, or of all nodes.
     pub containers: Vec<Container>,
     /// Names of images that no node needs any more.
     pub images: Vec<String>,
 }
 
-impl Made {
-    /// Looks; `node` is "" for the nodes of all names.
+impl Artifacts {
+    /// Finds the containers and images of `node`, or of all nodes if it is "".
     pub async fn find(engine: &dyn Engine, node: &str) -> Result<Self> {
         let all = engine.list(labels::NODE, "").await?;
         let of_node = |one: &Container| {
@@ -33,15 +32,15 @@ impl Made {
         };
         let (containers, others): (Vec<_>, Vec<_>) = all.into_iter().partition(of_node);
         let mut images = Vec::new();
-        // Another node's pods may be about to use them.
+        // Keep the images if another node on this host may need them.
         if others.is_empty() {
             let tags = engine.images().await?.into_iter().flat_map(|image| image.tags);
-            images.extend(tags.filter(|tag| tag.starts_with(IMAGES)));
+            images.extend(tags.filter(|tag| tag.starts_with(IMAGE_PREFIX)));
         }
         Ok(Self { containers, images })
     }
 
-    /// One line each.
+    /// Returns one line of description for each container and image.
     pub fn lines(&self) -> Vec<String> {
         let containers = self.containers.iter().map(|one| {
             let label = |name: &str| one.labels.get(name).map_or("", String::as_str);
@@ -52,7 +51,7 @@ impl Made {
         containers.chain(self.images.iter().map(|tag| format!("image {tag}"))).collect()
     }
 
-    /// Removes them: containers first, since they use the images.
+    /// Removes the containers, then the images that they used.
     pub async fn remove(&self, engine: &dyn Engine) -> Result<()> {
         for container in &self.containers {
             engine.stop(&container.id, GRACE).await?;
@@ -60,9 +59,9 @@ impl Made {
         }
         for image in &self.images {
             match engine.remove_image(image).await {
-                // A container that is not this node's uses it.
-                Err(crate::runtime::engine::EngineError::Conflict(why)) => {
-                    tracing::warn!(image, "the image is in use and was not removed: {why}");
+                // The image is used by a container that does not belong to this node.
+                Err(crate::runtime::engine::EngineError::Conflict(error)) => {
+                    tracing::warn!(image, %error, "image is in use and was not removed");
                 }
                 removed => removed?,
             }
@@ -70,3 +69,7 @@ impl Made {
         Ok(())
     }
 }
+
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use self::Artifacts as Made;

@@ -46,7 +46,7 @@ impl LogLinks {
         }
     }
 
-    /// Follows one change of a container.
+    /// Updates the links for one container event.
     pub(in crate::runtime) fn apply(&self, docker: &Path, event: &EngineEvent) {
         match event.kind {
             EventKind::Started => self.warn(self.add(docker, &event.id, &event.labels)),
@@ -77,7 +77,7 @@ impl LogLinks {
     fn warn(&self, result: io::Result<()>) {
         if let Err(error) = result {
             let root = self.root.display();
-            tracing::warn!("cannot update log links in {root}; collectors may miss logs: {error}");
+            tracing::warn!(%root, %error, "failed to update log links; collectors may miss logs");
         }
     }
 
@@ -128,7 +128,7 @@ fn paths(id: &str, all: &BTreeMap<String, String>) -> Option<[String; 2]> {
     let container = label(labels::CONTAINER).filter(|name| *name != labels::SANDBOX_NAME)?;
     let (namespace, pod) = (label(labels::POD_NAMESPACE)?, label(labels::POD_NAME)?);
     let (uid, attempt) = (label(labels::POD_UID)?, label(labels::ATTEMPT)?);
-    // A long pod name is cut, because collectors match the uid and the container id.
+    // Truncate the pod name, not the uid or container id, which collectors match on.
     let fit = |rest: usize| &pod[..pod.len().min(STEM_BYTES_MAX.saturating_sub(rest))];
     let tail = format!("_{namespace}_{container}-{id}");
     let short = fit(namespace.len() + uid.len() + 2);
@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn links_follow_containers_and_foreign_files_stay() {
+    fn links_track_containers_and_other_files_are_preserved() {
         let dir = tempfile::tempdir().unwrap();
         let (root, docker) = (dir.path().join("log"), dir.path().join("docker"));
         let links = LogLinks { root: root.clone(), records: dir.path().join("records") };

@@ -1,7 +1,7 @@
-//! The Node object and its lease: what the machine has, and whether it is well.
+//! Registers the Node object and sends its heartbeats: the Lease and the node status.
 //!
-//! Why two beats: the lease (10 s) says that the node lives and costs little; the status is written
-//! when something changed, or every five minutes, and at once when the engine is lost or back.
+//! The Lease is a cheap liveness signal, renewed every 10 seconds. The status is written when it changes,
+//! at least every five minutes, and immediately when the engine goes down or recovers.
 
 pub mod cleanup;
 pub(crate) mod log_links;
@@ -26,26 +26,26 @@ use crate::reconcile::{EventType, Object};
 use crate::stdx::backoff::Backoff;
 use crate::stdx::tasks::Policy;
 
-/// How often the lease is renewed, and the node looked at.
-const BEAT: Duration = Duration::from_secs(10);
-/// How long a lease holds, in seconds (upstream's).
+/// Interval between Lease renewals, and between node status checks.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
+/// The Lease duration in seconds (as upstream).
 const LEASE_SECONDS: i64 = 40;
-/// How often a status without news is written.
+/// Interval between writes of an unchanged status.
 const STATUS_INTERVAL: Duration = Duration::from_secs(300);
-/// Pods that a node takes (upstream's).
+/// Maximum number of pods on a node (as upstream).
 const PODS_MAX: i64 = 110;
-/// Memory below which a node is under pressure, and that pods don't get (upstream's).
+/// The MemoryPressure threshold, which is also excluded from allocatable memory (as upstream).
 const MEMORY_RESERVE: i64 = 100 << 20;
-/// Images that the Node object lists (upstream's).
+/// Maximum number of images in the Node's status (as upstream).
 const IMAGES_MAX: usize = 50;
-/// Part of the disk below which a node is under pressure, in percent (upstream's).
+/// The DiskPressure threshold, in percent of free space (as upstream).
 const DISK_FREE_MIN_PERCENT: u64 = 10;
-/// The code of the answer to an object with a field that cannot be as it is.
+/// The HTTP status of a validation error.
 const INVALID: u16 = 422;
 const RETRY: Policy =
     Policy::Restart(Backoff::new(Duration::from_millis(200), Duration::from_secs(5)));
 
-/// What the machine has.
+/// Reads the machine's CPU, memory and disk capacity.
 pub fn machine(data_dir: &Path) -> anyhow::Result<Machine> {
     let memory =
         meminfo("MemTotal").ok_or_else(|| anyhow::anyhow!("/proc/meminfo is unreadable"))?;
@@ -58,8 +58,8 @@ pub fn machine(data_dir: &Path) -> anyhow::Result<Machine> {
     })
 }
 
-/// Lowering the score takes CAP_SYS_RESOURCE; some virtual machines and nested hosts have none, and
-/// the engine then starts no container that asks for it.
+/// Returns the lowest allowed `oom_score_adj`. Lowering it requires CAP_SYS_RESOURCE, which some VMs and
+/// nested hosts lack; the engine then fails to start a container that requests a lower score.
 fn oom_floor() -> i64 {
     const SYS_RESOURCE: u64 = 1 << 24;
     let status = read("/proc/self/status");
@@ -68,7 +68,9 @@ fn oom_floor() -> i64 {
     if capabilities.is_some_and(|all| all & SYS_RESOURCE != 0) {
         return -1000;
     }
-    tracing::warn!("no CAP_SYS_RESOURCE: containers keep at least this process's OOM score");
+    tracing::warn!(
+        "CAP_SYS_RESOURCE is missing; container OOM scores cannot be lower than clusterd's"
+    );
     read("/proc/self/oom_score_adj").parse().unwrap_or(0)
 }
 
@@ -78,7 +80,7 @@ fn meminfo(field: &str) -> Option<i64> {
     Some(line.trim().trim_end_matches("kB").trim().parse::<i64>().ok()? << 10)
 }
 
-/// What the machine has, as resources.
+/// Returns the Node's `status.capacity`.
 fn capacity(machine: &Machine) -> BTreeMap<String, Quantity> {
     let list = [
         ("cpu", Quantity::from_units(machine.cpus)),
@@ -89,7 +91,7 @@ fn capacity(machine: &Machine) -> BTreeMap<String, Quantity> {
     list.map(|(name, quantity)| (name.to_owned(), quantity)).into()
 }
 
-/// What pods may use in all.
+/// Returns the Node's `status.allocatable`.
 pub fn allocatable(machine: &Machine) -> BTreeMap<String, Quantity> {
     let mut list = capacity(machine);
     let memory = (machine.memory - MEMORY_RESERVE).max(0);
@@ -99,7 +101,7 @@ pub fn allocatable(machine: &Machine) -> BTreeMap<String, Quantity> {
     list
 }
 
-/// The node's labels.
+/// Returns the configured and the well-known node labels.
 pub fn labels(config: &NodeConfig) -> BTreeMap<String, String> {
     let arch = match std::env::consts::ARCH {
         "x86_64" => "amd64",
@@ -119,19 +121,20 @@ pub fn labels(config: &NodeConfig) -> BTreeMap<String, String> {
     labels
 }
 
-/// Starts the two beats. `health` says whether the engine answers.
+/// Starts the node status and Lease loops. `health` reports whether the engine is reachable.
 pub fn start(host: &SharedHost, health: watch::Receiver<std::result::Result<(), String>>) {
-    let (tell, uid) = watch::channel(String::new());
-    let (own, range) = (host.clone(), Arc::new(PodRange::follow(host)));
+    let (sender, uid) = watch::channel(String::new());
+    let (own, pod_cidr) = (host.clone(), Arc::new(LastPodCidr::watch(host)));
     host.tasks.spawn_loop("node status", RETRY, move || {
         let (host, health) = (own.clone(), health.clone());
-        let keeper = Keeper { host, health, uid: tell.clone(), range: range.clone() };
-        async move { Ok(keeper.run().await?) }
+        let updater =
+            StatusUpdater { host, health, uid: sender.clone(), pod_cidr: pod_cidr.clone() };
+        async move { Ok(updater.run().await?) }
     });
     let own = host.clone();
     host.tasks.spawn_loop("node lease", RETRY, move || {
         let (host, uid) = (own.clone(), uid.clone());
-        async move { Ok(keep_lease(&host, uid).await?) }
+        async move { Ok(renew_lease(&host, uid).await?) }
     });
 }
 
@@ -139,43 +142,43 @@ fn nodes() -> Gvr {
     Gvr::new("", "v1", "nodes")
 }
 
-fn writer() -> WriteOptions {
+fn write_options() -> WriteOptions {
     WriteOptions { field_manager: "kubelet".to_owned(), ..WriteOptions::default() }
 }
 
-/// The pod range that the Node was last seen with, "" before that. It outlives the object: when a
-/// Node is deleted its pods run on with their addresses, which others find only by this range.
-struct PodRange {
-    seen: watch::Receiver<String>,
+/// The Node's last known pod CIDR, or "". It outlives the object: the pods of a deleted Node keep running
+/// with their IPs, and other nodes can route to them only if it gets the same CIDR again.
+struct LastPodCidr {
+    receiver: watch::Receiver<String>,
     _subscription: Subscription,
 }
 
-impl PodRange {
-    /// Reads it where the node's other parts do, so also from what was kept for a start without a
-    /// master.
-    fn follow(host: &Host) -> Self {
-        let (tell, seen) = watch::channel(String::new());
+impl LastPodCidr {
+    /// Tracks the CIDR through the shared Node informer, which is served from the on-disk cache after a
+    /// start without a master.
+    fn watch(host: &Host) -> Self {
+        let (sender, receiver) = watch::channel(String::new());
         let name = host.config.name.clone();
         let subscription = host.nodes.subscribe(move |notice| {
             let own = notice.newest().filter(|node| node.name() == name);
-            let range = own.and_then(|node| node.spec.as_ref()?.pod_cidr.clone());
-            if let Some(range) = range.filter(|range| !range.is_empty()) {
-                tell.send_replace(range);
+            let pod_cidr = own.and_then(|node| node.spec.as_ref()?.pod_cidr.clone());
+            if let Some(pod_cidr) = pod_cidr.filter(|pod_cidr| !pod_cidr.is_empty()) {
+                sender.send_replace(pod_cidr);
             }
         });
-        Self { seen, _subscription: subscription }
+        Self { receiver, _subscription: subscription }
     }
 }
 
-struct Keeper {
+struct StatusUpdater {
     host: SharedHost,
     health: watch::Receiver<std::result::Result<(), String>>,
-    /// Where the Node's uid is told: the lease belongs to it.
+    /// Publishes the Node's uid for the Lease's owner reference.
     uid: watch::Sender<String>,
-    range: Arc<PodRange>,
+    pod_cidr: Arc<LastPodCidr>,
 }
 
-impl Keeper {
+impl StatusUpdater {
     async fn run(mut self) -> Result<()> {
         let mut node = self.register().await?;
         self.uid.send_replace(meta::uid(&node).to_owned());
@@ -183,29 +186,30 @@ impl Keeper {
         loop {
             let status = self.status(&node).await;
             let now = self.host.clock.monotonic();
-            let late = written.is_none_or(|written| now - written >= STATUS_INTERVAL);
-            if late || differs(node.get("status").unwrap_or(&Value::Null), &status) {
+            let is_due = written.is_none_or(|written| now - written >= STATUS_INTERVAL);
+            if is_due || status_changed(node.get("status").unwrap_or(&Value::Null), &status) {
                 self.write(&node, status).await?;
                 written = Some(now);
             }
             tokio::select! {
-                () = tokio::time::sleep(BEAT) => {}
+                () = tokio::time::sleep(HEARTBEAT_INTERVAL) => {}
                 _ = self.health.changed() => {}
             }
-            // Others write there, too: of a node that was silent it is said that nobody knows.
+            // Re-read the Node: the node controller sets its conditions to Unknown after missed
+            // heartbeats.
             let target = Target::object(&nodes(), "", &self.host.config.name);
             node = self.host.client.get(&target).await?;
         }
     }
 
-    /// The Node object, made if it is missing; own labels are kept up.
+    /// Updates the Node's labels and annotations, or creates the Node if it does not exist.
     async fn register(&self) -> Result<Value> {
         let host = &self.host;
         let target = Target::object(&nodes(), "", &host.config.name);
         let labels = labels(&host.config);
         let annotations = &host.config.annotations;
         let patch = json!({"metadata": {"labels": labels, "annotations": annotations}});
-        match host.client.patch(&target, PatchKind::Merge, patch, &writer()).await {
+        match host.client.patch(&target, PatchKind::Merge, patch, &write_options()).await {
             Err(status) if status.is_not_found() => {}
             other => return other,
         }
@@ -221,31 +225,30 @@ impl Keeper {
             "spec": spec,
         });
         body["status"] = self.status(&body).await;
-        let made = self.create(body).await?;
-        self.tell(EventType::Normal, "Starting", "Starting kubelet.");
-        Ok(made)
+        let created = self.create(body).await?;
+        self.record_event(EventType::Normal, "Starting", "Starting kubelet.");
+        Ok(created)
     }
 
-    /// Makes the Node: with the range that its pods still have, unless another node has it by now.
+    /// Creates the Node with its previous pod CIDR, unless that is now assigned to another node.
     async fn create(&self, body: Value) -> Result<Value> {
         let (client, collection) = (&self.host.client, Target::all(&nodes(), ""));
-        let range = self.range.seen.borrow().clone();
-        if !range.is_empty() {
-            let mut same = body.clone();
-            same["spec"]["podCIDR"] = json!(range);
-            match client.create(&collection, same, &writer()).await {
+        let pod_cidr = self.pod_cidr.receiver.borrow().clone();
+        if !pod_cidr.is_empty() {
+            let mut with_cidr = body.clone();
+            with_cidr["spec"]["podCIDR"] = json!(pod_cidr);
+            match client.create(&collection, with_cidr, &write_options()).await {
                 Err(status) if status.code == INVALID => tracing::warn!(
-                    "this node cannot have its former pod range {range} again: other nodes do not \
-                     reach the pods that run here; delete them, and new ones take their place \
-                     ({status})"
+                    %pod_cidr, error = %status, "failed to reclaim the previous pod CIDR; other nodes cannot reach this node's \
+                     pods until they are deleted and recreated"
                 ),
                 other => return other,
             }
         }
-        client.create(&collection, body, &writer()).await
+        client.create(&collection, body, &write_options()).await
     }
 
-    fn tell(&self, kind: EventType, reason: &str, message: &str) {
+    fn record_event(&self, kind: EventType, reason: &str, message: &str) {
         let name = &self.host.config.name;
         let regarding = k8s_openapi::api::core::v1::ObjectReference {
             api_version: Some("v1".to_owned()),
@@ -267,11 +270,11 @@ impl Keeper {
         let target = Target::object(&nodes(), "", &self.host.config.name).sub("status");
         let body = json!({"status": status});
         let client = &self.host.client;
-        let written = client.patch(&target, PatchKind::Strategic, body, &writer()).await?;
+        let written = client.patch(&target, PatchKind::Strategic, body, &write_options()).await?;
         if before != after {
             let reason = if after == Some(json!("True")) { "NodeReady" } else { "NodeNotReady" };
             let message = format!("Node {} status is now: {reason}", self.host.config.name);
-            self.tell(EventType::Normal, reason, &message);
+            self.record_event(EventType::Normal, reason, &message);
         }
         Ok(written)
     }
@@ -292,9 +295,9 @@ impl Keeper {
             "nodeInfo": node_info(host),
             "conditions": self.conditions(node),
         });
-        let foreign = foreign(node, &status["capacity"]);
+        let extended_resources = extended_resources(node, &status["capacity"]);
         if let Some(allocatable) = status["allocatable"].as_object_mut() {
-            allocatable.extend(foreign);
+            allocatable.extend(extended_resources);
         }
         if let Ok(images) = host.engine.images().await {
             status["images"] = image_list(images);
@@ -306,9 +309,9 @@ impl Keeper {
         let now = self.host.clock.now();
         let known = meta::at(node, &["status", "conditions"]).and_then(Value::as_array);
         let known = known.map(Vec::as_slice).unwrap_or_default();
-        let pressure = |name: &str, holds: bool, what: [&str; 4]| {
+        let pressure = |name: &str, under_pressure: bool, what: [&str; 4]| {
             let [bad, bad_text, good, good_text] = what;
-            let (value, reason, text) = match holds {
+            let (value, reason, text) = match under_pressure {
                 true => ("True", bad, bad_text),
                 false => ("False", good, good_text),
             };
@@ -361,9 +364,9 @@ impl Keeper {
     }
 }
 
-/// Resources that others gave the node, as they go into `allocatable`: all of them may be used, and
-/// what was taken back is taken out (`null`).
-fn foreign(node: &Value, own: &Value) -> Map {
+/// Returns the `allocatable` entries of extended resources, which others add to the Node's capacity. They
+/// are fully allocatable; those removed from the capacity are deleted with `null`.
+fn extended_resources(node: &Value, own: &Value) -> Map {
     let of = |field: &str| {
         let list = meta::at(node, &["status", field]).and_then(Value::as_object);
         list.into_iter().flatten().filter(|(name, _)| own.get(name.as_str()).is_none())
@@ -402,8 +405,8 @@ fn condition(
     })
 }
 
-/// Whether a status says something new, heartbeats aside.
-fn differs(old: &Value, new: &Value) -> bool {
+/// Whether the status has changed, ignoring heartbeat times.
+fn status_changed(old: &Value, new: &Value) -> bool {
     let plain = |conditions: &Value| -> Vec<Value> {
         let list = conditions.as_array().into_iter().flatten();
         let bare = |one: &Value| json!([one["type"], one["status"], one["reason"], one["message"]]);
@@ -415,7 +418,7 @@ fn differs(old: &Value, new: &Value) -> bool {
             let old = plain(&old["conditions"]);
             plain(value).iter().any(|one| !old.contains(one))
         }
-        // Others may add resources of their own.
+        // Ignore extended resources that others have added.
         "capacity" | "allocatable" => value
             .as_object()
             .is_some_and(|list| list.iter().any(|(name, text)| old[field].get(name) != Some(text))),
@@ -458,8 +461,8 @@ fn image_list(mut images: Vec<Image>) -> Value {
     shown.take(IMAGES_MAX).collect()
 }
 
-/// Renews the lease for ever, from when the Node is there.
-async fn keep_lease(host: &Arc<Host>, mut uid: watch::Receiver<String>) -> Result<()> {
+/// Waits until the Node is registered, then renews the Lease forever.
+async fn renew_lease(host: &Arc<Host>, mut uid: watch::Receiver<String>) -> Result<()> {
     uid.wait_for(|uid| !uid.is_empty()).await.map_err(Status::internal)?;
     let leases = Gvr::new("coordination.k8s.io", "v1", "leases");
     let name = &host.config.name;
@@ -471,7 +474,7 @@ async fn keep_lease(host: &Arc<Host>, mut uid: watch::Receiver<String>) -> Resul
             "renewTime": time::micros(host.clock.now()),
         }});
         let client = &host.client;
-        match client.patch(&target, PatchKind::Merge, renewed.clone(), &writer()).await {
+        match client.patch(&target, PatchKind::Merge, renewed.clone(), &write_options()).await {
             Err(status) if status.is_not_found() => {
                 let uid = uid.borrow().clone();
                 let mut lease = renewed;
@@ -485,11 +488,11 @@ async fn keep_lease(host: &Arc<Host>, mut uid: watch::Receiver<String>) -> Resul
                     }],
                 });
                 let collection = Target::all(&leases, "kube-node-lease");
-                client.create(&collection, lease, &writer()).await?;
+                client.create(&collection, lease, &write_options()).await?;
             }
             other => drop(other?),
         }
-        tokio::time::sleep(BEAT).await;
+        tokio::time::sleep(HEARTBEAT_INTERVAL).await;
     }
 }
 
@@ -500,39 +503,39 @@ mod tests {
     use crate::client::fake::FakeServer;
     use crate::reconcile::Informers;
     use crate::reconcile::informer::Followed as _;
-    use crate::runtime::tests::Rig;
+    use crate::runtime::tests::Fixture;
     use crate::stdx::tasks::Tasks;
 
     #[tokio::test]
-    async fn a_node_that_was_deleted_comes_back_with_the_range_of_its_pods() {
-        let (rig, tasks) = (Rig::new(), Tasks::new());
-        let mut host = Arc::into_inner(rig.host(&tasks)).unwrap();
+    async fn a_deleted_node_reregisters_with_its_previous_pod_cidr() {
+        let (fixture, tasks) = (Fixture::new(), Tasks::new());
+        let mut host = Arc::into_inner(fixture.host(&tasks)).unwrap();
         let server = FakeServer::new(host.clock.clone());
         host.client = server.client();
         host.nodes = Informers::new(server.client(), &tasks).of();
         let node = json!({"metadata": {"name": "n1"}, "spec": {"podCIDR": "10.42.7.0/24"}});
         server.put(&nodes(), node);
-        let range = Arc::new(PodRange::follow(&host));
+        let pod_cidr = Arc::new(LastPodCidr::watch(&host));
         host.nodes.reached(server.revision()).await;
         let health = watch::channel(Ok(())).1;
         let uid = watch::channel(String::new()).0;
-        let keeper = Keeper { host: Arc::new(host), health, uid, range };
-        let registered_anew = async || {
+        let updater = StatusUpdater { host: Arc::new(host), health, uid, pod_cidr };
+        let reregister = async || {
             let (client, own) = (server.client(), Target::object(&nodes(), "", "n1"));
             client.delete(&own, &DeleteOptions::default()).await.unwrap();
-            keeper.register().await.unwrap()["spec"].clone()
+            updater.register().await.unwrap()["spec"].clone()
         };
-        assert_eq!(registered_anew().await, json!({"podCIDR": "10.42.7.0/24"}));
+        assert_eq!(reregister().await, json!({"podCIDR": "10.42.7.0/24"}));
         server.set_gate(|_, body| {
-            let asks = !meta::text(body, &["spec", "podCIDR"]).is_empty();
-            asks.then(|| Status::invalid("", "Node", "n1", &[]))
+            let has_cidr = !meta::text(body, &["spec", "podCIDR"]).is_empty();
+            has_cidr.then(|| Status::invalid("", "Node", "n1", &[]))
         });
-        assert_eq!(registered_anew().await, json!({}), "another node has it");
+        assert_eq!(reregister().await, json!({}), "the CIDR is assigned to another node");
         tasks.shutdown().await;
     }
 
     #[test]
-    fn a_heartbeat_alone_is_no_news_and_foreign_resources_stay_foreign() {
+    fn heartbeats_and_extended_resources_do_not_count_as_status_changes() {
         let now = Timestamp::from_second(100).unwrap();
         let status = |now, value| {
             json!({"capacity": {"cpu": "2"}, "conditions": [
@@ -542,14 +545,14 @@ mod tests {
         let given = json!({"status": {"capacity": {"cpu": "2", "example.com/foo": "5"},
             "allocatable": {"cpu": "1", "example.com/old": "1"}}});
         let usable = json!({"example.com/foo": "5", "example.com/old": null});
-        assert_eq!(Value::Object(foreign(&given, &own)), usable);
+        assert_eq!(Value::Object(extended_resources(&given, &own)), usable);
         let mut old = status(now, "True");
         old["capacity"]["example.com/foo"] = json!("5");
         let later = Timestamp::from_second(200).unwrap();
-        assert!(!differs(&old, &status(later, "True")));
-        assert!(differs(&old, &status(later, "False")));
+        assert!(!status_changed(&old, &status(later, "True")));
+        assert!(status_changed(&old, &status(later, "False")));
         let known = old["conditions"].as_array().unwrap();
-        let kept = condition(known, "Ready", "True", "", "", later);
-        assert_eq!(kept["lastTransitionTime"], time::seconds(now));
+        let unchanged = condition(known, "Ready", "True", "", "", later);
+        assert_eq!(unchanged["lastTransitionTime"], time::seconds(now));
     }
 }

@@ -1,7 +1,7 @@
-//! The node's own admission: a pod that was bound here but doesn't fit fails, as upstream.
+//! Kubelet admission: as upstream, a pod that is bound to this node but does not fit is failed.
 //!
-//! Why again after the scheduler: pods may be bound by hand, and two schedulers may race. The rules
-//! are the scheduler's own ([`crate::reconcile::predicates`]), so both always agree.
+//! The scheduler's checks are repeated because pods can be bound manually and schedulers can race. Both
+//! use [`crate::reconcile::predicates`], so they always agree.
 
 use std::sync::Arc;
 
@@ -13,28 +13,28 @@ use crate::reconcile::predicates::{
 };
 use crate::runtime::Host;
 
-/// Resources that every node has; of others the scheduler's count holds, as upstream.
-const OWN_RESOURCES: [&str; 3] = ["cpu", "memory", "ephemeral-storage"];
+/// The resources checked here. As upstream, the scheduler's accounting is trusted for all others.
+const CHECKED_RESOURCES: [&str; 3] = ["cpu", "memory", "ephemeral-storage"];
 
-/// Why the node refuses a pod: reason and message.
-pub fn refuse(host: &Host, pod: &core::Pod) -> Option<(String, String)> {
+/// Returns the reason and message if the node must reject the pod.
+pub fn rejection(host: &Host, pod: &core::Pod) -> Option<(String, String)> {
     let others = host
         .pods
         .list("")
         .into_iter()
         .filter(|other| other.uid() != pod.uid() && has_started(other) && !is_terminal(other));
     let others: Vec<Arc<core::Pod>> = others.collect();
-    // Before the Node object is there nothing can have been bound by its labels.
+    // Admit the pod if the Node is not registered yet: it cannot have been scheduled by node labels.
     let node = host.nodes.get("", &host.config.name);
-    refuse_on(pod, &others, node.as_deref()?)
+    rejection_on(pod, &others, node.as_deref()?)
 }
 
-/// Pods that this node has taken in: their status is ours.
+/// Whether the kubelet has admitted the pod, which sets `status.startTime`.
 fn has_started(pod: &core::Pod) -> bool {
     pod.status.as_ref().is_some_and(|status| status.start_time.is_some())
 }
 
-fn refuse_on(
+fn rejection_on(
     pod: &core::Pod,
     others: &[Arc<core::Pod>],
     node: &core::Node,
@@ -44,8 +44,8 @@ fn refuse_on(
             "Predicate NodeAffinity failed: node(s) didn't match Pod's node affinity/selector";
         return Some(("NodeAffinity".to_owned(), text.to_owned()));
     }
-    let taken: Vec<_> = others.iter().flat_map(|other| host_ports(other)).collect();
-    if host_ports(pod).iter().any(|port| taken.iter().any(|other| port.conflicts(other))) {
+    let used_ports: Vec<_> = others.iter().flat_map(|other| host_ports(other)).collect();
+    if host_ports(pod).iter().any(|port| used_ports.iter().any(|other| port.conflicts(other))) {
         let text = "Predicate NodePorts failed: node(s) didn't have free ports for the requested \
                     pod ports";
         return Some(("NodePorts".to_owned(), text.to_owned()));
@@ -56,7 +56,7 @@ fn refuse_on(
     for (name, more) in others.iter().flat_map(|other| pod_requests(other)) {
         *used.entry(name).or_insert(0) += more;
     }
-    let short = |name: &str, wanted: i64, used: i64| {
+    let insufficient = |name: &str, wanted: i64, used: i64| {
         let capacity = capacity.get(name).copied().unwrap_or(0);
         (wanted > 0 && used + wanted > capacity).then(|| {
             let text = format!(
@@ -67,13 +67,17 @@ fn refuse_on(
         })
     };
     let requests = pod_requests(pod);
-    short("pods", 1, others.len() as i64).or_else(|| {
-        OWN_RESOURCES.iter().find_map(|name| {
+    insufficient("pods", 1, others.len() as i64).or_else(|| {
+        CHECKED_RESOURCES.iter().find_map(|name| {
             let of = |amounts: &Amounts| amounts.get(*name).copied().unwrap_or(0);
-            short(name, of(&requests), of(&used))
+            insufficient(name, of(&requests), of(&used))
         })
     })
 }
+
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use self::rejection as refuse;
 
 #[cfg(test)]
 mod tests {
@@ -81,24 +85,27 @@ mod tests {
     use crate::runtime::pod::model::tests::model;
     use serde_json::{Value, json};
 
-    fn refused(spec: Value, other: Value) -> Option<String> {
+    fn rejection_reason(spec: Value, other: Value) -> Option<String> {
         let node = json!({"metadata": {"name": "n1", "labels": {"disk": "ssd"}},
             "status": {"allocatable": {"cpu": "1", "pods": "2"}}});
         let node = serde_json::from_value(node).unwrap();
-        let refusal = refuse_on(&model(spec).pod, &[model(other).pod], &node);
-        refusal.map(|(reason, _)| reason)
+        let rejected = rejection_on(&model(spec).pod, &[model(other).pod], &node);
+        rejected.map(|(reason, _)| reason)
     }
 
     #[test]
-    fn what_does_not_fit_is_refused_with_upstreams_reason() {
+    fn pods_that_do_not_fit_are_rejected_with_upstream_reasons() {
         let pod = |cpu: &str, port: i32| {
             json!({"containers": [{"name": "a", "ports": [{"containerPort": 1, "hostPort": port}],
                 "resources": {"requests": {"cpu": cpu}}}]})
         };
-        assert_eq!(refused(pod("500m", 80), pod("500m", 81)), None);
-        assert_eq!(refused(pod("501m", 80), pod("500m", 81)).as_deref(), Some("OutOfcpu"));
-        assert_eq!(refused(pod("1m", 80), pod("1m", 80)).as_deref(), Some("NodePorts"));
+        assert_eq!(rejection_reason(pod("500m", 80), pod("500m", 81)), None);
+        assert_eq!(rejection_reason(pod("501m", 80), pod("500m", 81)).as_deref(), Some("OutOfcpu"));
+        assert_eq!(rejection_reason(pod("1m", 80), pod("1m", 80)).as_deref(), Some("NodePorts"));
         let selector = json!({"nodeSelector": {"disk": "hdd"}, "containers": []});
-        assert_eq!(refused(selector, json!({"containers": []})).as_deref(), Some("NodeAffinity"));
+        assert_eq!(
+            rejection_reason(selector, json!({"containers": []})).as_deref(),
+            Some("NodeAffinity")
+        );
     }
 }

@@ -1,8 +1,7 @@
-//! The ConfigMaps and Secrets that pods of this node name, each followed by a watch of its own.
+//! A watch-based cache of the ConfigMaps and Secrets that this node's pods refer to.
 //!
-//! Why one watch an object: a node may read only what its pods name (the Node authorizer), and a
-//! change must reach the volumes that show it without polling. What no pod names any more is let
-//! go.
+//! Each object has its own watch, because the Node authorizer allows reading only referenced objects, and
+//! changes must reach volumes without polling. A watch stops when no pod refers to its object any more.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -11,16 +10,16 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1 as core;
 use parking_lot::Mutex;
 
-use super::model::Model;
+use super::model::PodModel;
 use crate::client::SharedClient;
 use crate::reconcile::Informer;
 use crate::reconcile::informer::{Followed, Subscription};
 use crate::stdx::tasks::Tasks;
 
-/// How long a first look at an object may take.
+/// Timeout for the initial sync of an object's watch.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// What of a pod's namespace it needs.
+/// The kind of a cached object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum SourceKind {
     /// A ConfigMap.
@@ -31,122 +30,124 @@ pub enum SourceKind {
 
 type Key = (SourceKind, String, String);
 
-/// Called with a pod's uid when something that it names has changed.
+/// Called with a pod's uid when an object that it refers to has changed.
 pub type OnChange = Arc<dyn Fn(&str) + Send + Sync>;
 
-enum Copy {
+enum ObjectInformer {
     ConfigMap(Informer<core::ConfigMap>),
     Secret(Informer<core::Secret>),
 }
 
-struct Followee {
-    copy: Copy,
+struct Watch {
+    informer: ObjectInformer,
     tasks: Tasks,
     users: Arc<Mutex<BTreeSet<String>>>,
-    _told: Subscription,
+    _subscription: Subscription,
 }
 
-/// The followed objects.
-pub struct Sources {
+/// The watched ConfigMaps and Secrets.
+pub struct ConfigCache {
     client: SharedClient,
     tasks: Tasks,
     on_change: OnChange,
-    followed: Mutex<BTreeMap<Key, Followee>>,
-    /// The claims that pods name, and their mounts.
+    watches: Mutex<BTreeMap<Key, Watch>>,
+    /// The volume manager.
     pub(in crate::runtime) volumes: crate::runtime::volumes::manager::Manager,
 }
 
-impl Sources {
-    /// Nothing followed yet.
+impl ConfigCache {
+    /// Creates an empty cache.
     pub fn new(client: SharedClient, tasks: Tasks, on_change: OnChange) -> Self {
-        Self { client, tasks, on_change, followed: Mutex::default(), volumes: Default::default() }
+        Self { client, tasks, on_change, watches: Mutex::default(), volumes: Default::default() }
     }
 
-    /// From now on `uid` needs exactly these objects.
-    pub fn hold(&self, uid: &str, namespace: &str, wanted: &BTreeSet<(SourceKind, String)>) {
+    /// Sets the objects that the pod `uid` refers to, starting and stopping watches as needed.
+    pub fn register(&self, uid: &str, namespace: &str, wanted: &BTreeSet<(SourceKind, String)>) {
         let key = |(kind, name): &(SourceKind, String)| (*kind, namespace.to_owned(), name.clone());
         let wanted: BTreeSet<Key> = wanted.iter().map(key).collect();
-        let mut followed = self.followed.lock();
+        let mut watches = self.watches.lock();
         for key in &wanted {
-            if !followed.contains_key(key) {
-                followed.insert(key.clone(), self.follow(key));
+            if !watches.contains_key(key) {
+                watches.insert(key.clone(), self.start_watch(key));
             }
-            if let Some(followee) = followed.get(key) {
-                followee.users.lock().insert(uid.to_owned());
+            if let Some(watch) = watches.get(key) {
+                watch.users.lock().insert(uid.to_owned());
             }
         }
-        let mut ended = Vec::new();
-        followed.retain(|key, followee| {
+        let mut unused = Vec::new();
+        watches.retain(|key, watch| {
             if wanted.contains(key) {
                 return true;
             }
-            let mut users = followee.users.lock();
+            let mut users = watch.users.lock();
             users.remove(uid);
             if users.is_empty() {
-                ended.push(followee.tasks.clone());
+                unused.push(watch.tasks.clone());
             }
             !users.is_empty()
         });
-        drop(followed);
-        ended.iter().for_each(|tasks| tasks.stop_token().cancel());
+        drop(watches);
+        unused.iter().for_each(|tasks| tasks.stop_token().cancel());
     }
 
-    /// `uid` needs nothing any more.
+    /// Drops all references of the pod `uid`.
     pub fn release(&self, uid: &str) {
-        self.hold(uid, "", &BTreeSet::new());
+        self.register(uid, "", &BTreeSet::new());
     }
 
-    fn follow(&self, (kind, namespace, name): &Key) -> Followee {
+    fn start_watch(&self, (kind, namespace, name): &Key) -> Watch {
         let tasks = self.tasks.child();
         let users: Arc<Mutex<BTreeSet<String>>> = Arc::default();
-        let (told, on_change) = (users.clone(), self.on_change.clone());
-        let tell = move || {
-            let users: Vec<String> = told.lock().iter().cloned().collect();
+        let (pods, on_change) = (users.clone(), self.on_change.clone());
+        let notify = move || {
+            let users: Vec<String> = pods.lock().iter().cloned().collect();
             users.iter().for_each(|uid| on_change(uid));
         };
         let field = format!("metadata.name={name}");
         let client = self.client.clone();
-        let (copy, told) = match kind {
+        let (informer, subscription) = match kind {
             SourceKind::ConfigMap => {
-                let copy = Informer::start(&tasks, client, namespace, "", &field);
-                let told = copy.subscribe(move |_| tell());
-                (Copy::ConfigMap(copy), told)
+                let informer = Informer::start(&tasks, client, namespace, "", &field);
+                let subscription = informer.subscribe(move |_| notify());
+                (ObjectInformer::ConfigMap(informer), subscription)
             }
             SourceKind::Secret => {
-                let copy = Informer::start(&tasks, client, namespace, "", &field);
-                let told = copy.subscribe(move |_| tell());
-                (Copy::Secret(copy), told)
+                let informer = Informer::start(&tasks, client, namespace, "", &field);
+                let subscription = informer.subscribe(move |_| notify());
+                (ObjectInformer::Secret(informer), subscription)
             }
         };
-        Followee { copy, tasks, users, _told: told }
+        Watch { informer, tasks, users, _subscription: subscription }
     }
 
-    /// The present state of everything that `uid` holds in `namespace`.
+    /// Returns the current state of the given registered objects, waiting for their initial sync.
     pub async fn read(
         &self,
         namespace: &str,
         wanted: &BTreeSet<(SourceKind, String)>,
-    ) -> Result<Found, String> {
-        let mut found = Found::default();
+    ) -> Result<ConfigObjects, String> {
+        let mut found = ConfigObjects::default();
         for (kind, name) in wanted {
             let key = (*kind, namespace.to_owned(), name.clone());
-            let copy = match self.followed.lock().get(&key).map(|followee| &followee.copy) {
-                Some(Copy::ConfigMap(copy)) => Copy::ConfigMap(copy.clone()),
-                Some(Copy::Secret(copy)) => Copy::Secret(copy.clone()),
+            let informer = match self.watches.lock().get(&key).map(|watch| &watch.informer) {
+                Some(ObjectInformer::ConfigMap(informer)) => {
+                    ObjectInformer::ConfigMap(informer.clone())
+                }
+                Some(ObjectInformer::Secret(informer)) => ObjectInformer::Secret(informer.clone()),
                 None => continue,
             };
-            let late = |kind: &str| {
+            let timeout_error = |kind: &str| {
                 format!("failed to sync {kind} cache: timed out waiting for the condition")
             };
-            match copy {
-                Copy::ConfigMap(copy) => {
-                    synced(&copy).await.ok_or_else(|| late("configmap"))?;
-                    let object = copy.get(namespace, name);
+            match informer {
+                ObjectInformer::ConfigMap(informer) => {
+                    synced(&informer).await.ok_or_else(|| timeout_error("configmap"))?;
+                    let object = informer.get(namespace, name);
                     found.config_maps.extend(object.map(|object| (name.clone(), object)));
                 }
-                Copy::Secret(copy) => {
-                    synced(&copy).await.ok_or_else(|| late("secret"))?;
-                    let object = copy.get(namespace, name);
+                ObjectInformer::Secret(informer) => {
+                    synced(&informer).await.ok_or_else(|| timeout_error("secret"))?;
+                    let object = informer.get(namespace, name);
                     found.secrets.extend(object.map(|object| (name.clone(), object)));
                 }
             }
@@ -155,21 +156,21 @@ impl Sources {
     }
 }
 
-async fn synced(copy: &impl Followed) -> Option<()> {
-    tokio::time::timeout(SYNC_TIMEOUT, copy.synced()).await.ok()
+async fn synced(informer: &impl Followed) -> Option<()> {
+    tokio::time::timeout(SYNC_TIMEOUT, informer.synced()).await.ok()
 }
 
-/// The objects that exist, by name.
+/// The referenced objects that exist.
 #[derive(Clone, Debug, Default)]
-pub struct Found {
-    /// ConfigMaps.
+pub struct ConfigObjects {
+    /// ConfigMaps by name.
     pub config_maps: BTreeMap<String, Arc<core::ConfigMap>>,
-    /// Secrets.
+    /// Secrets by name.
     pub secrets: BTreeMap<String, Arc<core::Secret>>,
 }
 
-/// The names of all ConfigMaps and Secrets that a pod may read on this node.
-pub fn wanted(model: &Model) -> BTreeSet<(SourceKind, String)> {
+/// Returns the names of all ConfigMaps and Secrets that a pod refers to.
+pub fn referenced_objects(model: &PodModel) -> BTreeSet<(SourceKind, String)> {
     let mut names = BTreeSet::new();
     let mut add = |kind, name: &str| {
         if !name.is_empty() {
@@ -205,4 +206,15 @@ pub fn wanted(model: &Model) -> BTreeSet<(SourceKind, String)> {
         }
     }
     names
+}
+
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use self::{ConfigCache as Sources, ConfigObjects as Found, referenced_objects as wanted};
+
+impl ConfigCache {
+    #[doc(hidden)]
+    pub fn hold(&self, uid: &str, namespace: &str, wanted: &BTreeSet<(SourceKind, String)>) {
+        self.register(uid, namespace, wanted);
+    }
 }

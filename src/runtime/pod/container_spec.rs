@@ -1,13 +1,13 @@
-//! From a pod to the engine's container specs: where all the pure parts meet.
+//! Builds the engine's sandbox and container specs from a pod.
 //!
-//! Why one place: what a container gets is the sum of image, environment, volumes, identity,
-//! confinement and limits, and a reader must be able to see that nothing is missing.
+//! Image, environment, volumes, user, security options and limits are combined in one place, so that it
+//! is easy to check that nothing is missing.
 
 use std::collections::BTreeMap;
 use std::path::Path;
 
 use super::env::{self, Snapshot};
-use super::model::{Kind, Model, Unit};
+use super::model::{ContainerKind, PodContainer, PodModel};
 use super::{etc_files, resources, security};
 use crate::reconcile::Object;
 use crate::runtime::engine::{
@@ -16,14 +16,14 @@ use crate::runtime::engine::{
 use crate::runtime::volumes::{Volumes, host};
 use crate::runtime::{Host, labels};
 
-/// Where a container writes its last words when its spec names no path.
+/// The default `terminationMessagePath`.
 pub const TERMINATION_LOG: &str = "/dev/termination-log";
 
-/// As upstream: the sandbox outlives everything of its pod.
+/// As upstream, the OOM killer picks the sandbox after the pod's containers.
 const SANDBOX_OOM_SCORE: i64 = -998;
 
-/// Fields that this node can't honour yet; the pod is refused with the first one's name.
-pub fn unsupported(model: &Model) -> Option<String> {
+/// Returns the path of the first field that this node does not support; such a pod is rejected.
+pub fn unsupported(model: &PodModel) -> Option<String> {
     let spec = model.spec();
     let pod = [
         ("spec.hostUsers: false", spec.host_users == Some(false)),
@@ -36,11 +36,11 @@ pub fn unsupported(model: &Model) -> Option<String> {
         return Some((*field).to_owned());
     }
     spec.volumes.iter().flatten().find_map(unsupported_volume).or_else(|| {
-        let of = |unit: &Unit| {
+        let of = |unit: &PodContainer| {
             let claims = unit.spec.resources.as_ref().and_then(|own| own.claims.as_ref());
             let signal = unit.spec.lifecycle.as_ref().and_then(|own| own.stop_signal.as_ref());
             let mut ports = unit.spec.ports.iter().flatten();
-            // On the host's network a host port is the port itself.
+            // A hostNetwork pod binds its ports directly and needs no mapping.
             let own_network = !spec.host_network.unwrap_or(false);
             let ipv6 = |ip: &str| own_network && ip.parse::<std::net::Ipv6Addr>().is_ok();
             let fields = [
@@ -80,7 +80,7 @@ fn unsupported_volume(volume: &k8s_openapi::api::core::v1::Volume) -> Option<Str
     if known {
         return None;
     }
-    // The one source that is set, by its own name.
+    // Report the name of the volume source that is set.
     let value = serde_json::to_value(volume).unwrap_or_default();
     let source = value.as_object().and_then(|all| all.keys().find(|key| *key != "name").cloned());
     Some(format!("spec.volumes[{name}].{}", source.unwrap_or_else(|| "source".to_owned())))
@@ -88,7 +88,7 @@ fn unsupported_volume(volume: &k8s_openapi::api::core::v1::Volume) -> Option<Str
 
 fn base_labels(
     host: &Host,
-    model: &Model,
+    model: &PodModel,
     container: &str,
     attempt: u32,
 ) -> BTreeMap<String, String> {
@@ -104,20 +104,20 @@ fn base_labels(
     pairs.map(|(name, value)| (name.to_owned(), value)).into()
 }
 
-fn container_name(model: &Model, container: &str, attempt: u32) -> String {
+fn container_name(model: &PodModel, container: &str, attempt: u32) -> String {
     let pod = &model.pod;
     let uid = pod.uid();
     format!("k8s_{container}_{}_{}_{uid}_{attempt}", pod.name(), pod.namespace())
 }
 
-/// The sandbox of a pod.
-pub fn sandbox(host: &Host, model: &Model, attempt: u32, image: &str) -> ContainerSpec {
+/// Builds the spec of a pod's sandbox container.
+pub fn sandbox(host: &Host, model: &PodModel, attempt: u32, image: &str) -> ContainerSpec {
     let spec = model.spec();
     let context = spec.security_context.as_ref();
     let host_network = model.host_network();
     let sysctls = context.and_then(|context| context.sysctls.as_ref());
     let sysctls = sysctls.into_iter().flatten().map(|one| (one.name.clone(), one.value.clone()));
-    let space = |host: Option<bool>| match host {
+    let namespace_for = |host: Option<bool>| match host {
         Some(true) => Namespace::Host,
         _ => Namespace::Shared,
     };
@@ -130,7 +130,7 @@ pub fn sandbox(host: &Host, model: &Model, attempt: u32, image: &str) -> Contain
             false => etc_files::kernel_hostname(model, &host.config.cluster_domain),
         },
         network: if host_network { Namespace::Host } else { Namespace::Own },
-        ipc: space(spec.host_ipc),
+        ipc: namespace_for(spec.host_ipc),
         pid: if spec.host_pid == Some(true) { Namespace::Host } else { Namespace::Own },
         sysctls: sysctls.collect(),
         resources: Resources {
@@ -143,51 +143,51 @@ pub fn sandbox(host: &Host, model: &Model, attempt: u32, image: &str) -> Contain
     }
 }
 
-/// What a container is made from besides its spec.
-pub struct Parts<'a> {
-    /// The number of the attempt.
+/// The inputs of a container spec other than the pod.
+pub struct ContainerInputs<'a> {
+    /// The container's restart count.
     pub attempt: u32,
     /// The sandbox's id.
     pub sandbox: &'a str,
-    /// The image.
+    /// The container's image.
     pub image: &'a Image,
-    /// ConfigMaps, Secrets, Services, addresses.
+    /// The ConfigMaps, Secrets, Services and IPs for the environment.
     pub snapshot: &'a Snapshot,
     /// The pod's volumes.
     pub volumes: &'a Volumes,
-    /// The container whose processes are seen (ephemeral containers), by id.
+    /// The id of the container whose PID namespace an ephemeral container joins.
     pub target: Option<&'a str>,
 }
 
-/// A container of a pod, or why it can't be made (upstream's words).
+/// Builds the spec of one container. Errors use upstream's messages.
 pub fn container(
     host: &Host,
-    model: &Model,
-    unit: &Unit,
-    parts: &Parts<'_>,
+    model: &PodModel,
+    unit: &PodContainer,
+    inputs: &ContainerInputs<'_>,
 ) -> Result<ContainerSpec, String> {
     let spec = &unit.spec;
-    let variables = env::environment(model, unit, parts.snapshot)?;
+    let variables = env::environment(model, unit, inputs.snapshot)?;
     let expand = |list: &Option<Vec<String>>| -> Vec<String> {
         let lookup = |name: &str| variables.get(name).cloned();
         list.iter().flatten().map(|text| env::expand(text, lookup)).collect()
     };
-    let identity = security::identity(model, unit, parts.image)?;
+    let identity = security::identity(model, unit, inputs.image)?;
     let engine = host.engine_info.read().clone();
     let seccomp_dir = host.config.data_dir.join("seccomp");
     let (command, args) = (expand(&spec.command), expand(&spec.args));
-    if command.is_empty() && args.is_empty() && !parts.image.has_command {
+    if command.is_empty() && args.is_empty() && !inputs.image.has_command {
         return Err("no command specified".to_owned());
     }
-    let mut all_labels = base_labels(host, model, unit.name(), parts.attempt);
-    all_labels.insert(labels::SANDBOX_ID.to_owned(), parts.sandbox.to_owned());
+    let mut all_labels = base_labels(host, model, unit.name(), inputs.attempt);
+    all_labels.insert(labels::SANDBOX_ID.to_owned(), inputs.sandbox.to_owned());
     all_labels.insert(labels::HASH.to_owned(), unit.hash());
-    let shown = parts.image.digests.first().unwrap_or(&parts.image.id).clone();
-    all_labels.insert(labels::IMAGE.to_owned(), shown);
-    let shared = spec_namespace(model, parts.sandbox);
+    let image_ref = inputs.image.digests.first().unwrap_or(&inputs.image.id).clone();
+    all_labels.insert(labels::IMAGE.to_owned(), image_ref);
+    let shared = pid_namespace(model, inputs.sandbox);
     Ok(ContainerSpec {
-        name: container_name(model, unit.name(), parts.attempt),
-        image: parts.image.id.clone(),
+        name: container_name(model, unit.name(), inputs.attempt),
+        image: inputs.image.id.clone(),
         labels: all_labels,
         hostname: String::new(),
         command,
@@ -201,25 +201,25 @@ pub fn container(
         stdin_once: spec.stdin_once == Some(true),
         network: match model.host_network() {
             true => Namespace::Host,
-            false => Namespace::Of(parts.sandbox.to_owned()),
+            false => Namespace::Of(inputs.sandbox.to_owned()),
         },
         ipc: match model.spec().host_ipc {
             Some(true) => Namespace::Host,
-            _ => Namespace::Of(parts.sandbox.to_owned()),
+            _ => Namespace::Of(inputs.sandbox.to_owned()),
         },
-        pid: match parts.target {
+        pid: match inputs.target {
             Some(id) => Namespace::Of(id.to_owned()),
             None => shared,
         },
         sysctls: BTreeMap::new(),
-        mounts: mounts(host, model, unit, parts, &variables)?,
-        resources: resources::of(model, unit, &host.machine),
-        security: security::confinement(model, unit, &engine, &seccomp_dir)?,
+        mounts: mounts(host, model, unit, inputs, &variables)?,
+        resources: resources::for_container(model, unit, &host.machine),
+        security: security::security_options(model, unit, &engine, &seccomp_dir)?,
         stop_signal: String::new(),
     })
 }
 
-fn spec_namespace(model: &Model, sandbox: &str) -> Namespace {
+fn pid_namespace(model: &PodModel, sandbox: &str) -> Namespace {
     if model.spec().host_pid == Some(true) {
         Namespace::Host
     } else if model.spec().share_process_namespace == Some(true) {
@@ -229,16 +229,16 @@ fn spec_namespace(model: &Model, sandbox: &str) -> Namespace {
     }
 }
 
-/// The file on the host that holds a container's last words.
+/// Returns the host path of a container's termination message file.
 pub fn termination_file(pod_dir: &Path, container: &str, attempt: u32) -> std::path::PathBuf {
     pod_dir.join("containers").join(container).join(attempt.to_string())
 }
 
 fn mounts(
     host: &Host,
-    model: &Model,
-    unit: &Unit,
-    parts: &Parts<'_>,
+    model: &PodModel,
+    unit: &PodContainer,
+    inputs: &ContainerInputs<'_>,
     variables: &BTreeMap<String, String>,
 ) -> Result<Vec<Mount>, String> {
     let pod_dir = host.config.pod_dir(model.pod.uid());
@@ -249,7 +249,7 @@ fn mounts(
                 "volumeMounts[{position}].recursiveReadOnly: Enabled is not supported by this node"
             ));
         }
-        let Some(volume) = parts.volumes.get(&mount.name) else {
+        let Some(volume) = inputs.volumes.get(&mount.name) else {
             return Err(format!(
                 "cannot find volume {:?} to mount into container {:?}",
                 mount.name,
@@ -263,8 +263,8 @@ fn mounts(
         let source = match sub.is_empty() {
             true => volume.clone(),
             false => {
-                let folder = pod_dir.join("volume-subpaths").join(&mount.name).join(unit.name());
-                let target = folder.join(position.to_string());
+                let dir = pod_dir.join("volume-subpaths").join(&mount.name).join(unit.name());
+                let target = dir.join(position.to_string());
                 host::sub_path(volume, &sub, &target)?;
                 target
             }
@@ -281,8 +281,8 @@ fn mounts(
             },
         });
     }
-    own_files(unit, parts, &pod_dir, &mut mounts)?;
-    super::nested_mounts::prepare(model, parts.volumes, &mounts)?;
+    add_managed_mounts(unit, inputs, &pod_dir, &mut mounts)?;
+    super::nested_mounts::prepare(model, inputs.volumes, &mounts)?;
     Ok(mounts)
 }
 
@@ -290,7 +290,7 @@ fn absolute(path: &str) -> String {
     if path.starts_with('/') { path.to_owned() } else { format!("/{path}") }
 }
 
-/// In a subPathExpr an unknown variable is an error, not text.
+/// Expands a `subPathExpr`, in which an undefined variable is an error.
 fn expand_strictly(text: &str, variables: &BTreeMap<String, String>) -> Result<String, String> {
     let missing = std::cell::Cell::new(false);
     let expanded = env::expand(text, |name| {
@@ -304,10 +304,10 @@ fn expand_strictly(text: &str, variables: &BTreeMap<String, String>) -> Result<S
     }
 }
 
-/// `/etc/hosts`, `/etc/resolv.conf` and the file for last words.
-fn own_files(
-    unit: &Unit,
-    parts: &Parts<'_>,
+/// Adds mounts for `/etc/hosts`, `/etc/resolv.conf` and the termination message file.
+fn add_managed_mounts(
+    unit: &PodContainer,
+    inputs: &ContainerInputs<'_>,
     pod_dir: &Path,
     mounts: &mut Vec<Mount>,
 ) -> Result<(), String> {
@@ -320,24 +320,29 @@ fn own_files(
     };
     add(&pod_dir.join("etc-hosts"), "/etc/hosts");
     add(&pod_dir.join("resolv.conf"), "/etc/resolv.conf");
-    let words = termination_file(pod_dir, unit.name(), parts.attempt);
-    make_words(&words).map_err(|error| format!("cannot make {}: {error}", words.display()))?;
+    let message_file = termination_file(pod_dir, unit.name(), inputs.attempt);
+    create_termination_file(&message_file)
+        .map_err(|error| format!("cannot create {}: {error}", message_file.display()))?;
     let path = unit.spec.termination_message_path.as_deref().filter(|path| !path.is_empty());
-    add(&words, path.unwrap_or(TERMINATION_LOG));
+    add(&message_file, path.unwrap_or(TERMINATION_LOG));
     Ok(())
 }
 
-/// An empty file that any user of the container may write.
-fn make_words(path: &Path) -> std::io::Result<()> {
+/// Creates an empty file that any user in the container can write.
+fn create_termination_file(path: &Path) -> std::io::Result<()> {
     use std::os::unix::fs::PermissionsExt;
-    if let Some(above) = path.parent() {
-        std::fs::create_dir_all(above)?;
+    if let Some(parent) = path.parent() {
+        std::fs::create_dir_all(parent)?;
     }
     std::fs::File::create(path)?;
     std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o666))
 }
 
-/// Whether a container of this kind may be probed and hooked.
-pub fn has_life(kind: Kind) -> bool {
-    matches!(kind, Kind::Sidecar | Kind::Regular)
+/// Whether containers of this kind support probes and lifecycle hooks.
+pub fn supports_probes(kind: ContainerKind) -> bool {
+    matches!(kind, ContainerKind::Sidecar | ContainerKind::Regular)
 }
+
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use self::{ContainerInputs as Parts, supports_probes as has_life};

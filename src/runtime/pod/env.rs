@@ -1,7 +1,7 @@
-//! A container's environment: from where each variable comes, and `$(VAR)` references.
+//! Resolves a container's environment variables and expands `$(VAR)` references.
 //!
-//! Why over a snapshot: the order in which sources win and which error names which key is easy to
-//! get wrong and easy to test, once no lookup can wait or fail in between.
+//! These are pure functions of a [`Snapshot`], which makes the precedence of sources and the error
+//! messages easy to test.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -9,47 +9,47 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1 as core;
 
-use super::model::{Model, Unit};
+use super::model::{PodContainer, PodModel};
 use super::resources;
 use crate::object::quantity::Quantity;
 use crate::reconcile::Object;
 
-/// What a downward reference may show of the node.
+/// The node values that the downward API exposes.
 #[derive(Clone, Debug, Default)]
-pub struct NodeFacts {
+pub struct DownwardNodeInfo {
     /// The node's name.
     pub name: String,
-    /// Its address.
+    /// The node's IP.
     pub ip: String,
-    /// What pods may use in all, by resource name.
+    /// Allocatable resources, by name.
     pub allocatable: BTreeMap<String, Quantity>,
 }
 
-/// Everything that an environment is made of.
+/// The cluster state that environment variables and volume contents are resolved from.
 #[derive(Clone, Debug, Default)]
 pub struct Snapshot {
-    /// The ConfigMaps that the pod names and that exist.
+    /// The existing ConfigMaps that the pod refers to.
     pub config_maps: BTreeMap<String, Arc<core::ConfigMap>>,
-    /// The Secrets that the pod names and that exist.
+    /// The existing Secrets that the pod refers to.
     pub secrets: BTreeMap<String, Arc<core::Secret>>,
-    /// All Services.
+    /// The Services for service environment variables.
     pub services: Vec<Arc<core::Service>>,
-    /// The node.
-    pub node: NodeFacts,
-    /// The pod's addresses.
+    /// The node's downward API values.
+    pub node: DownwardNodeInfo,
+    /// The pod's IPs.
     pub addresses: Vec<IpAddr>,
 }
 
-/// A container's variables in a stable order, or why they can't be had (upstream's words).
+/// Returns a container's environment variables, sorted by name. Errors use upstream's messages.
 pub fn environment(
-    model: &Model,
-    unit: &Unit,
+    model: &PodModel,
+    unit: &PodContainer,
     snapshot: &Snapshot,
 ) -> Result<BTreeMap<String, String>, String> {
     let services = service_variables(model, snapshot);
-    let mut known: BTreeMap<String, String> = BTreeMap::new();
+    let mut variables: BTreeMap<String, String> = BTreeMap::new();
     for source in unit.spec.env_from.iter().flatten() {
-        from_source(source, snapshot, &mut known)?;
+        from_source(source, snapshot, &mut variables)?;
     }
     for variable in unit.spec.env.iter().flatten() {
         let literal = variable.value.as_deref().unwrap_or("");
@@ -60,14 +60,16 @@ pub fn environment(
                     None => continue,
                 }
             }
-            _ => expand(literal, |name| known.get(name).or_else(|| services.get(name)).cloned()),
+            _ => {
+                expand(literal, |name| variables.get(name).or_else(|| services.get(name)).cloned())
+            }
         };
-        known.insert(variable.name.clone(), value);
+        variables.insert(variable.name.clone(), value);
     }
     for (name, value) in services {
-        known.entry(name).or_insert(value);
+        variables.entry(name).or_insert(value);
     }
-    Ok(known)
+    Ok(variables)
 }
 
 fn missing(kind: &str, name: &str) -> String {
@@ -77,7 +79,7 @@ fn missing(kind: &str, name: &str) -> String {
 fn from_source(
     source: &core::EnvFromSource,
     snapshot: &Snapshot,
-    known: &mut BTreeMap<String, String>,
+    variables: &mut BTreeMap<String, String>,
 ) -> Result<(), String> {
     let prefix = source.prefix.as_deref().unwrap_or("");
     if let Some(reference) = &source.config_map_ref {
@@ -88,7 +90,7 @@ fn from_source(
             };
         };
         for (key, value) in map.data.iter().flatten() {
-            known.insert(format!("{prefix}{key}"), value.clone());
+            variables.insert(format!("{prefix}{key}"), value.clone());
         }
     }
     if let Some(reference) = &source.secret_ref {
@@ -100,16 +102,16 @@ fn from_source(
         };
         for (key, value) in secret.data.iter().flatten() {
             let value = String::from_utf8_lossy(&value.0).into_owned();
-            known.insert(format!("{prefix}{key}"), value);
+            variables.insert(format!("{prefix}{key}"), value);
         }
     }
     Ok(())
 }
 
-/// The value behind a reference; `None` when it may be missing and is.
+/// Resolves a `valueFrom`; returns `None` if an optional source is missing.
 fn from_reference(
-    model: &Model,
-    unit: &Unit,
+    model: &PodModel,
+    unit: &PodContainer,
     from: &core::EnvVarSource,
     snapshot: &Snapshot,
 ) -> Result<Option<String>, String> {
@@ -148,11 +150,11 @@ fn from_reference(
             value => Ok(value),
         };
     }
-    Err("the source of a variable is not supported by this node".to_owned())
+    Err("the valueFrom source of an environment variable is not supported by this node".to_owned())
 }
 
-/// A field of the pod as the downward API shows it.
-pub fn pod_field(model: &Model, path: &str, snapshot: &Snapshot) -> Result<String, String> {
+/// Resolves a downward API `fieldRef`.
+pub fn pod_field(model: &PodModel, path: &str, snapshot: &Snapshot) -> Result<String, String> {
     let pod = &model.pod;
     let map_key = |list: &str| {
         let inner = path.strip_prefix(list)?.strip_prefix("['")?.strip_suffix("']")?;
@@ -183,7 +185,7 @@ pub fn pod_field(model: &Model, path: &str, snapshot: &Snapshot) -> Result<Strin
     })
 }
 
-/// Go's `%q` for what labels and annotations may hold.
+/// Quotes like Go's `%q`, for the characters that labels and annotations can contain.
 fn quote(text: &str) -> String {
     let mut out = String::from("\"");
     for character in text.chars() {
@@ -206,12 +208,12 @@ fn format_map(map: Option<&BTreeMap<String, String>>) -> String {
     lines.collect::<Vec<_>>().join("\n")
 }
 
-/// A container's request or limit; a missing limit is what the node can give.
+/// Resolves a `resourceFieldRef`. An unset limit defaults to the node's allocatable amount.
 pub fn resource_field(
-    model: &Model,
-    unit: &Unit,
+    model: &PodModel,
+    unit: &PodContainer,
     field: &core::ResourceFieldSelector,
-    node: &NodeFacts,
+    node: &DownwardNodeInfo,
 ) -> Result<String, String> {
     let unit = match field.container_name.as_deref().filter(|name| !name.is_empty()) {
         Some(name) => model.unit(name).ok_or_else(|| format!("container {name} not found"))?,
@@ -243,7 +245,7 @@ fn ceiling(value: i64, by: i64) -> String {
     (i128::from(value) + i128::from(by) - 1).div_euclid(i128::from(by.max(1))).to_string()
 }
 
-/// Replaces `$(NAME)` by its value; `$$` is a dollar; an unknown name stays as it is.
+/// Replaces `$(NAME)` with its value and `$$` with `$`. Undefined references are left unchanged.
 pub fn expand(text: &str, lookup: impl Fn(&str) -> Option<String>) -> String {
     let mut out = String::with_capacity(text.len());
     let mut rest = text;
@@ -269,15 +271,15 @@ pub fn expand(text: &str, lookup: impl Fn(&str) -> Option<String>) -> String {
     out
 }
 
-/// The variables that name Services, as Docker links did.
-fn service_variables(model: &Model, snapshot: &Snapshot) -> BTreeMap<String, String> {
+/// Returns the Docker-link-style service environment variables.
+fn service_variables(model: &PodModel, snapshot: &Snapshot) -> BTreeMap<String, String> {
     let mut variables = BTreeMap::new();
     let links = model.spec().enable_service_links.unwrap_or(true);
     let namespace = model.pod.namespace();
     let is_master = |service: &core::Service| {
         service.namespace() == "default" && service.name() == "kubernetes"
     };
-    // The API server's own service comes last: it wins over one of the same name.
+    // The `kubernetes` Service comes last, so it overrides a Service of the same name.
     let own = snapshot
         .services
         .iter()
@@ -334,6 +336,10 @@ fn add_service(
     }
 }
 
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use self::DownwardNodeInfo as NodeFacts;
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -347,7 +353,7 @@ mod tests {
         Snapshot {
             config_maps: [("m".to_owned(), Arc::new(serde_json::from_value(map).unwrap()))].into(),
             services: vec![Arc::new(serde_json::from_value(service).unwrap())],
-            node: NodeFacts {
+            node: DownwardNodeInfo {
                 name: "n1".into(),
                 ip: "192.0.2.1".into(),
                 allocatable: [("cpu".to_owned(), Quantity::from_millis(1500))].into(),
@@ -363,7 +369,7 @@ mod tests {
     }
 
     #[test]
-    fn later_sources_win_and_references_see_what_came_before() {
+    fn later_sources_override_and_references_expand_earlier_variables() {
         let found = variables(json!({"name": "a",
         "envFrom": [{"prefix": "P_", "configMapRef": {"name": "m"}}],
         "env": [
@@ -385,7 +391,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_missing_is_named() {
+    fn errors_name_the_missing_object_or_key() {
         let key = json!({"name": "A", "valueFrom": {"configMapKeyRef": {"name": "m", "key": "x"}}});
         let error = variables(json!({"name": "a", "env": [key]})).unwrap_err();
         assert_eq!(error, "couldn't find key x in ConfigMap default/m");

@@ -1,24 +1,24 @@
-//! The files that make a pod's name service: `/etc/hosts`, `/etc/resolv.conf`, its host name.
+//! Generates a pod's `/etc/hosts`, `/etc/resolv.conf` and hostname.
 //!
-//! Why our own files and not the engine's: the engine writes what suits its own networks; a pod's
-//! content follows dnsPolicy, dnsConfig and hostAliases.
+//! Docker's own files suit only its own networks. A pod's must follow `dnsPolicy`, `dnsConfig` and
+//! `hostAliases`.
 
 use std::net::IpAddr;
 
 use k8s_openapi::api::core::v1 as core;
 
-use super::model::Model;
+use super::model::PodModel;
 use crate::reconcile::Object;
 
-/// The longest host name that the kernel takes, in bytes.
+/// Maximum length of a hostname in bytes.
 const HOSTNAME_MAX: usize = 63;
-/// Search domains that a resolver reads.
+/// Maximum number of search domains.
 const SEARCHES_MAX: usize = 32;
-/// Name servers that a resolver reads.
+/// Maximum number of name servers.
 const SERVERS_MAX: usize = 3;
 
-/// The pod's host name and, with a subdomain, its domain.
-pub fn hostname(model: &Model, cluster_domain: &str) -> (String, String) {
+/// Returns the pod's hostname and domain. The domain is empty unless `spec.subdomain` is set.
+pub fn hostname(model: &PodModel, cluster_domain: &str) -> (String, String) {
     let spec = model.spec();
     if let Some(name) = &spec.hostname_override {
         return (truncate(name), String::new());
@@ -37,8 +37,8 @@ fn truncate(name: &str) -> String {
     name.get(..end).unwrap_or(name).trim_end_matches(['-', '.']).to_owned()
 }
 
-/// What the kernel is told as host name.
-pub fn kernel_hostname(model: &Model, cluster_domain: &str) -> String {
+/// Returns the hostname for the UTS namespace, which is the FQDN with `setHostnameAsFQDN`.
+pub fn kernel_hostname(model: &PodModel, cluster_domain: &str) -> String {
     let (name, domain) = hostname(model, cluster_domain);
     match model.spec().set_hostname_as_fqdn {
         Some(true) if !domain.is_empty() => format!("{name}.{domain}"),
@@ -47,7 +47,7 @@ pub fn kernel_hostname(model: &Model, cluster_domain: &str) -> String {
 }
 
 /// The content of `/etc/hosts`; `host` is the node's own file, for pods on the host's network.
-pub fn hosts(model: &Model, cluster_domain: &str, addresses: &[IpAddr], host: &str) -> String {
+pub fn hosts(model: &PodModel, cluster_domain: &str, addresses: &[IpAddr], host: &str) -> String {
     let mut text = String::new();
     if model.host_network() {
         text.push_str("# Kubernetes-managed hosts file (host network).\n");
@@ -126,8 +126,8 @@ impl Resolver {
     }
 
     fn text(mut self) -> String {
-        unique(&mut self.servers);
-        unique(&mut self.searches);
+        dedup(&mut self.servers);
+        dedup(&mut self.searches);
         self.servers.truncate(SERVERS_MAX);
         self.searches.truncate(SEARCHES_MAX);
         let mut text = String::new();
@@ -144,21 +144,21 @@ impl Resolver {
     }
 }
 
-fn unique(list: &mut Vec<String>) {
+fn dedup(list: &mut Vec<String>) {
     let mut seen = std::collections::BTreeSet::new();
     list.retain(|item| seen.insert(item.clone()));
 }
 
 /// The content of `/etc/resolv.conf`; `host` is the node's own file.
 pub fn resolv_conf(
-    model: &Model,
+    model: &PodModel,
     cluster_dns: Option<IpAddr>,
     cluster_domain: &str,
     host: &str,
 ) -> String {
     let spec = model.spec();
     let policy = spec.dns_policy.as_deref().unwrap_or("ClusterFirst");
-    let of_cluster = match policy {
+    let uses_cluster_dns = match policy {
         "ClusterFirstWithHostNet" => true,
         "ClusterFirst" => !model.host_network(),
         _ => false,
@@ -167,7 +167,7 @@ pub fn resolv_conf(
         "None" => Resolver::default(),
         _ => Resolver::parse(host),
     };
-    if let (true, Some(server)) = (of_cluster, cluster_dns) {
+    if let (true, Some(server)) = (uses_cluster_dns, cluster_dns) {
         resolver.servers = vec![server.to_string()];
         let namespace = model.pod.namespace();
         let mut searches = vec![
@@ -194,7 +194,7 @@ mod tests {
     const HOST: &str = "# by dhcp\nnameserver 192.0.2.53\nsearch example.org.\noptions edns0\n";
 
     #[test]
-    fn each_dns_policy_has_its_resolver() {
+    fn resolv_conf_follows_the_dns_policy() {
         let text =
             |spec| resolv_conf(&model(spec), "10.43.0.10".parse().ok(), "cluster.local", HOST);
         let cluster = "search default.svc.cluster.local svc.cluster.local cluster.local \
@@ -209,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn hosts_name_the_pod_and_its_aliases() {
+    fn hosts_file_lists_the_pod_and_its_aliases() {
         let model = model(json!({"containers": [], "hostname": "db-0", "subdomain": "db",
             "hostAliases": [{"ip": "192.0.2.9", "hostnames": ["x", "y"]}]}));
         let text = hosts(&model, "cluster.local", &["10.42.0.5".parse().unwrap()], "");

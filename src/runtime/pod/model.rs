@@ -1,7 +1,7 @@
-//! A pod as the node reads it: its containers in one list, their kinds, and what restarts.
+//! The kubelet's view of a pod: all of its containers in one list, and their restart rules.
 //!
-//! Why a model beside the typed pod: init containers, sidecars, containers and ephemeral containers
-//! differ in few ways; those ways are said here once instead of in each loop.
+//! Init, sidecar, regular and ephemeral containers differ in only a few ways, which are defined here
+//! once.
 
 use std::net::Ipv4Addr;
 use std::sync::Arc;
@@ -12,48 +12,47 @@ use serde_json::Value;
 use crate::client::node::{PodRef, PortMapping};
 use crate::reconcile::Object;
 
-/// What becomes of a container when it ends, and what waits for it.
+/// The type of a container, which determines its start order and restart behaviour.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
-    /// Runs to its end before the next one starts.
+pub enum ContainerKind {
+    /// An init container: runs to completion before the next one starts.
     Init,
-    /// An init container that stays: it runs beside the containers and ends after them.
+    /// A restartable init container: runs alongside the regular containers and is stopped after them.
     Sidecar,
-    /// A container of the pod.
+    /// An entry of `spec.containers`.
     Regular,
-    /// Added to a running pod for a look inside; never restarted.
+    /// A debug container added to a running pod; never restarted.
     Ephemeral,
 }
 
-/// One container of a pod.
+/// One container in a pod's spec.
 #[derive(Clone, Debug)]
-pub struct Unit {
-    /// Its kind.
-    pub kind: Kind,
-    /// Its spec; an ephemeral one's, too.
+pub struct PodContainer {
+    /// The type of container.
+    pub kind: ContainerKind,
+    /// The container's spec. Ephemeral containers are converted to this type.
     pub spec: core::Container,
-    /// The container whose processes an ephemeral one sees.
+    /// An ephemeral container's `targetContainerName`.
     pub target: Option<String>,
 }
 
-impl Unit {
-    /// Its name.
+impl PodContainer {
+    /// Returns the container's name.
     pub fn name(&self) -> &str {
         &self.spec.name
     }
 
-    /// Where events about it point.
+    /// Returns the `fieldPath` for events about this container.
     pub fn field_path(&self) -> String {
         let list = match self.kind {
-            Kind::Init | Kind::Sidecar => "initContainers",
-            Kind::Regular => "containers",
-            Kind::Ephemeral => "ephemeralContainers",
+            ContainerKind::Init | ContainerKind::Sidecar => "initContainers",
+            ContainerKind::Regular => "containers",
+            ContainerKind::Ephemeral => "ephemeralContainers",
         };
         format!("spec.{list}{{{}}}", self.name())
     }
 
-    /// What tells whether a running container still is what the spec wants: name and image, as
-    /// upstream.
+    /// Hashes the fields whose change restarts a running container: name and image, as upstream.
     pub fn hash(&self) -> String {
         let image = self.spec.image.as_deref().unwrap_or("");
         format!("{:08x}", crc32fast::hash(format!("{}\n{image}", self.name()).as_bytes()))
@@ -62,25 +61,25 @@ impl Unit {
 
 /// A pod and its containers.
 #[derive(Clone, Debug)]
-pub struct Model {
-    /// The object.
+pub struct PodModel {
+    /// The Pod object.
     pub pod: Arc<core::Pod>,
     /// Init containers and sidecars in their order, then containers, then ephemeral ones.
-    pub units: Vec<Unit>,
+    pub units: Vec<PodContainer>,
 }
 
-impl Model {
-    /// Reads a pod.
+impl PodModel {
+    /// Collects the containers of a pod.
     pub fn new(pod: Arc<core::Pod>) -> Self {
         let mut units = Vec::new();
         if let Some(spec) = &pod.spec {
             for container in spec.init_containers.iter().flatten() {
-                let stays = container.restart_policy.as_deref() == Some("Always");
-                let kind = if stays { Kind::Sidecar } else { Kind::Init };
-                units.push(Unit { kind, spec: container.clone(), target: None });
+                let is_sidecar = container.restart_policy.as_deref() == Some("Always");
+                let kind = if is_sidecar { ContainerKind::Sidecar } else { ContainerKind::Init };
+                units.push(PodContainer { kind, spec: container.clone(), target: None });
             }
-            let regular = |container: &core::Container| Unit {
-                kind: Kind::Regular,
+            let regular = |container: &core::Container| PodContainer {
+                kind: ContainerKind::Regular,
                 spec: container.clone(),
                 target: None,
             };
@@ -90,7 +89,7 @@ impl Model {
         Self { pod, units }
     }
 
-    /// Namespace, name and uid.
+    /// Returns the pod's namespace, name and uid.
     pub fn reference(&self) -> PodRef {
         PodRef {
             namespace: self.pod.namespace().to_owned(),
@@ -99,9 +98,9 @@ impl Model {
         }
     }
 
-    /// The host's ports that lead to the pod's own.
+    /// Returns the `hostPort` mappings of all containers except init containers.
     pub fn host_ports(&self) -> Vec<PortMapping> {
-        let units = self.units.iter().filter(|unit| unit.kind != Kind::Init);
+        let units = self.units.iter().filter(|unit| unit.kind != ContainerKind::Init);
         let ports = units.flat_map(|unit| unit.spec.ports.iter().flatten());
         let mapping = |port: &core::ContainerPort| {
             let number = |port: i32| u16::try_from(port).ok().filter(|port| *port > 0);
@@ -116,26 +115,26 @@ impl Model {
         ports.filter_map(mapping).collect()
     }
 
-    /// "name_namespace(uid)", as upstream's messages name a pod.
+    /// Returns "name_namespace(uid)", the pod's name in upstream's messages.
     pub fn long_name(&self) -> String {
         let pod = &self.pod;
         format!("{}_{}({})", pod.name(), pod.namespace(), pod.uid())
     }
 
-    /// The spec; the API server stores no pod without one.
+    /// Returns the pod's spec. The API server never stores a pod without one.
     pub fn spec(&self) -> &core::PodSpec {
         static EMPTY: std::sync::LazyLock<core::PodSpec> =
             std::sync::LazyLock::new(core::PodSpec::default);
         self.pod.spec.as_ref().unwrap_or(&EMPTY)
     }
 
-    /// A container by name.
-    pub fn unit(&self, name: &str) -> Option<&Unit> {
+    /// Returns the container with this name.
+    pub fn unit(&self, name: &str) -> Option<&PodContainer> {
         self.units.iter().find(|unit| unit.name() == name)
     }
 
-    /// Containers of a kind.
-    pub fn of(&self, kind: Kind) -> impl Iterator<Item = &Unit> {
+    /// Returns the containers of one kind.
+    pub fn of(&self, kind: ContainerKind) -> impl Iterator<Item = &PodContainer> {
         self.units.iter().filter(move |unit| unit.kind == kind)
     }
 
@@ -144,17 +143,17 @@ impl Model {
         self.spec().host_network == Some(true)
     }
 
-    /// `spec.restartPolicy`.
+    /// Returns `spec.restartPolicy`, which defaults to Always.
     pub fn restart_policy(&self) -> &str {
         self.spec().restart_policy.as_deref().unwrap_or("Always")
     }
 
-    /// Whether the container starts again after ending with `code`.
-    pub fn restarts(&self, unit: &Unit, code: i32) -> bool {
+    /// Whether the container is restarted after exiting with `code`.
+    pub fn restarts(&self, unit: &PodContainer, code: i32) -> bool {
         match unit.kind {
-            Kind::Ephemeral => return false,
-            Kind::Sidecar => return true,
-            Kind::Init | Kind::Regular => {}
+            ContainerKind::Ephemeral => return false,
+            ContainerKind::Sidecar => return true,
+            ContainerKind::Init | ContainerKind::Regular => {}
         }
         let policy = match &unit.spec.restart_policy {
             Some(own) => {
@@ -170,12 +169,12 @@ impl Model {
         match policy {
             "Never" => false,
             "OnFailure" => code != 0,
-            // A finished init container is never run again.
-            _ => unit.kind == Kind::Regular || code != 0,
+            // An init container that succeeded is not restarted.
+            _ => unit.kind == ContainerKind::Regular || code != 0,
         }
     }
 
-    /// The seconds that containers get to end by themselves.
+    /// Returns the termination grace period in seconds.
     pub fn grace_seconds(&self) -> i64 {
         let metadata = &self.pod.metadata;
         metadata
@@ -186,7 +185,7 @@ impl Model {
             .unwrap_or(30)
     }
 
-    /// The status that the API server had of a container.
+    /// Returns a container's status as last stored in the API.
     pub fn old_status(&self, name: &str) -> Option<&core::ContainerStatus> {
         let status = self.pod.status.as_ref()?;
         [
@@ -200,12 +199,12 @@ impl Model {
         .find(|status| status.name == name)
     }
 
-    /// Whether the API server knows of a container of this name that was made.
-    pub fn was_made(&self, name: &str) -> bool {
+    /// Whether the status in the API shows that this container was created.
+    pub fn was_created(&self, name: &str) -> bool {
         self.old_status(name).is_some_and(|old| old.container_id.is_some())
     }
 
-    /// The pod's phase in the API is Succeeded or Failed.
+    /// Whether the pod's phase in the API is Succeeded or Failed.
     pub fn is_terminal(&self) -> bool {
         let phase = self.pod.status.as_ref().and_then(|status| status.phase.as_deref());
         matches!(phase, Some("Succeeded" | "Failed"))
@@ -222,12 +221,23 @@ fn rule_matches(rule: &core::ContainerRestartRule, code: i32) -> bool {
     }
 }
 
-/// An ephemeral container has a container's fields and a target.
-fn ephemeral(container: &core::EphemeralContainer) -> Option<Unit> {
+/// Converts an ephemeral container, which has a container's fields plus a target.
+fn ephemeral(container: &core::EphemeralContainer) -> Option<PodContainer> {
     let value: Value = serde_json::to_value(container).ok()?;
     let spec = serde_json::from_value(value).ok()?;
     let target = container.target_container_name.clone().filter(|name| !name.is_empty());
-    Some(Unit { kind: Kind::Ephemeral, spec, target })
+    Some(PodContainer { kind: ContainerKind::Ephemeral, spec, target })
+}
+
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use self::{ContainerKind as Kind, PodContainer as Unit, PodModel as Model};
+
+impl PodModel {
+    #[doc(hidden)]
+    pub fn was_made(&self, name: &str) -> bool {
+        self.was_created(name)
+    }
 }
 
 #[cfg(test)]
@@ -235,17 +245,17 @@ pub(in crate::runtime) mod tests {
     use super::*;
     use serde_json::json;
 
-    /// A pod "web" with this spec.
-    pub(in crate::runtime) fn model(spec: Value) -> Model {
+    /// Returns a pod named "web" with this spec.
+    pub(in crate::runtime) fn model(spec: Value) -> PodModel {
         let pod = json!({
             "metadata": {"name": "web", "namespace": "default", "uid": "u-1"},
             "spec": spec,
         });
-        Model::new(Arc::new(serde_json::from_value(pod).unwrap()))
+        PodModel::new(Arc::new(serde_json::from_value(pod).unwrap()))
     }
 
     #[test]
-    fn restart_rules_come_before_the_containers_policy_and_that_before_the_pods() {
+    fn restart_rules_override_the_container_policy_which_overrides_the_pod_policy() {
         let model = model(json!({
             "restartPolicy": "Never",
             "initContainers": [
@@ -269,7 +279,7 @@ pub(in crate::runtime) mod tests {
     }
 
     #[test]
-    fn host_ports_are_those_of_containers_that_stay() {
+    fn host_ports_exclude_init_containers() {
         let port = |host: i32, ip: &str| {
             json!([{"containerPort": 80, "hostPort": host,
             "hostIP": ip, "protocol": "UDP"}, {"containerPort": 81}])

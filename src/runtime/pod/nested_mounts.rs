@@ -8,12 +8,12 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Component, Path, PathBuf};
 
-use super::model::Model;
+use super::model::PodModel;
 use crate::runtime::engine::Mount;
 use crate::runtime::volumes::Volumes;
 
 /// Creates the missing mount points for the mounts of one container.
-pub(super) fn prepare(model: &Model, volumes: &Volumes, mounts: &[Mount]) -> Result<(), String> {
+pub(super) fn prepare(model: &PodModel, volumes: &Volumes, mounts: &[Mount]) -> Result<(), String> {
     let read_only = model.spec().volumes.iter().flatten().filter(|volume| {
         volume.config_map.is_some()
             || volume.secret.is_some()

@@ -1,39 +1,39 @@
-//! Requests and limits become cgroup figures; also the quality-of-service class they imply.
+//! Converts requests and limits to cgroup settings, and computes a pod's QoS class.
 //!
-//! Why the same arithmetic as upstream: people size nodes by it, and conformance reads the figures
-//! back from inside the container.
+//! The arithmetic matches upstream's, because users size nodes by it and conformance tests read the
+//! values from inside the container.
 
 use std::collections::BTreeMap;
 
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as ApiQuantity;
 
-use super::model::{Model, Unit};
+use super::model::{PodContainer, PodModel};
 use crate::object::quantity::Quantity;
 use crate::runtime::Machine;
 use crate::runtime::engine::Resources;
 
 /// The period of CPU quotas in microseconds.
 const CPU_PERIOD: i64 = 100_000;
-/// The smallest quota that the kernel takes.
+/// The kernel's minimum CPU quota.
 const CPU_QUOTA_MIN: i64 = 1_000;
-/// The weight of no request at all, and the smallest the kernel takes.
+/// The kernel's minimum CPU shares, also used for containers without a request.
 const CPU_SHARES_MIN: i64 = 2;
-/// The largest weight the kernel takes.
+/// The kernel's maximum CPU shares.
 const CPU_SHARES_MAX: i64 = 262_144;
-/// The kernel ends containers of guaranteed pods last.
+/// Containers of Guaranteed pods are OOM-killed last.
 const GUARANTEED_OOM_SCORE: i64 = -997;
-/// And those without any request first.
+/// Containers of BestEffort pods are OOM-killed first.
 const BEST_EFFORT_OOM_SCORE: i64 = 1000;
-/// The priority from which on a pod is critical to its node.
+/// The lowest priority of a system-critical pod.
 const SYSTEM_CRITICAL_PRIORITY: i32 = 2_000_000_000;
 
-/// A quantity of a list, if it is there and readable (the API server stores no other).
+/// Parses one entry of a resource list. The API server stores only valid quantities.
 pub fn quantity(list: Option<&BTreeMap<String, ApiQuantity>>, name: &str) -> Option<Quantity> {
     Quantity::parse(&list?.get(name)?.0).ok()
 }
 
 /// A pod's quality-of-service class.
-pub fn qos(model: &Model) -> &'static str {
+pub fn qos(model: &PodModel) -> &'static str {
     if let Some(known) = model.pod.status.as_ref().and_then(|status| status.qos_class.as_deref()) {
         return match known {
             "Guaranteed" => "Guaranteed",
@@ -42,7 +42,9 @@ pub fn qos(model: &Model) -> &'static str {
         };
     }
     let (mut any, mut all) = (false, true);
-    for unit in model.units.iter().filter(|unit| unit.kind != super::model::Kind::Ephemeral) {
+    for unit in
+        model.units.iter().filter(|unit| unit.kind != super::model::ContainerKind::Ephemeral)
+    {
         let resources = unit.spec.resources.as_ref();
         let limits = resources.and_then(|resources| resources.limits.as_ref());
         let requests = resources.and_then(|resources| resources.requests.as_ref());
@@ -67,13 +69,13 @@ fn shares(millis: i64) -> i64 {
     (millis * 1024 / 1000).clamp(CPU_SHARES_MIN, CPU_SHARES_MAX)
 }
 
-/// The cgroup figures of a container on this machine.
-pub fn of(model: &Model, unit: &Unit, machine: &Machine) -> Resources {
+/// Returns a container's cgroup settings on this machine.
+pub fn for_container(model: &PodModel, unit: &PodContainer, machine: &Machine) -> Resources {
     let resources = unit.spec.resources.as_ref();
     let limits = resources.and_then(|resources| resources.limits.as_ref());
     let requests = resources.and_then(|resources| resources.requests.as_ref());
     let cpu_limit = quantity(limits, "cpu").map_or(0, |limit| limit.millis());
-    // A limit alone is a request, too.
+    // The request defaults to the limit.
     let cpu_request = quantity(requests, "cpu").map_or(cpu_limit, |request| request.millis());
     let cpu_quota = match cpu_limit {
         0 => 0,
@@ -88,7 +90,7 @@ pub fn of(model: &Model, unit: &Unit, machine: &Machine) -> Resources {
     }
 }
 
-fn oom_score(model: &Model, unit: &Unit, memory: i64) -> i64 {
+fn oom_score(model: &PodModel, unit: &PodContainer, memory: i64) -> i64 {
     if model.spec().priority.is_some_and(|priority| priority >= SYSTEM_CRITICAL_PRIORITY) {
         return GUARANTEED_OOM_SCORE;
     }
@@ -105,21 +107,25 @@ fn oom_score(model: &Model, unit: &Unit, memory: i64) -> i64 {
     }
 }
 
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use self::for_container as of;
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::runtime::pod::model::tests::model;
     use serde_json::{Value, json};
 
-    fn figures(resources: Value) -> Resources {
+    fn settings(resources: Value) -> Resources {
         let model = model(json!({"containers": [{"name": "a", "resources": resources}]}));
         let machine = Machine { memory: 1 << 30, oom_floor: -1000, ..Machine::default() };
-        of(&model, &model.units[0], &machine)
+        for_container(&model, &model.units[0], &machine)
     }
 
     #[test]
-    fn limits_and_requests_become_upstreams_figures() {
-        let burstable = figures(json!({"requests": {"cpu": "250m", "memory": "256Mi"},
+    fn limits_and_requests_map_to_upstream_cgroup_values() {
+        let burstable = settings(json!({"requests": {"cpu": "250m", "memory": "256Mi"},
             "limits": {"cpu": "1", "memory": "512Mi"}}));
         assert_eq!(
             burstable,
@@ -131,10 +137,10 @@ mod tests {
                 oom_score_adj: 750,
             }
         );
-        let nothing = figures(json!({}));
+        let nothing = settings(json!({}));
         assert_eq!((nothing.cpu_shares, nothing.oom_score_adj), (2, 1000));
         let both = json!({"cpu": "5m", "memory": "64Mi"});
-        let guaranteed = figures(json!({"requests": both.clone(), "limits": both}));
+        let guaranteed = settings(json!({"requests": both.clone(), "limits": both}));
         assert_eq!((guaranteed.cpu_quota, guaranteed.oom_score_adj), (1000, -997));
     }
 }

@@ -1,29 +1,29 @@
-//! Who a container runs as and what it may do: pod and container security contexts combined.
+//! Merges the pod and container security contexts into a user and security options.
 //!
-//! Why it can refuse: a field that the engine can't honour must fail the container with its name,
-//! never be left out.
+//! A field that the engine cannot enforce is never ignored: it fails the container with an error that
+//! names the field.
 
 use k8s_openapi::api::core::v1 as core;
 
-use super::model::{Model, Unit};
+use super::model::{PodContainer, PodModel};
 use crate::runtime::engine::{EngineInfo, Image, Security};
 
-/// The user part of a container.
+/// The user and groups that a container runs as.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Identity {
     /// "uid", "uid:gid", or "" for the image's.
     pub user: String,
-    /// Further groups.
+    /// Supplemental groups.
     pub groups: Vec<String>,
 }
 
-struct Effective<'a> {
+struct EffectiveContext<'a> {
     pod: Option<&'a core::PodSecurityContext>,
     own: Option<&'a core::SecurityContext>,
 }
 
-impl<'a> Effective<'a> {
-    fn of(model: &'a Model, unit: &'a Unit) -> Self {
+impl<'a> EffectiveContext<'a> {
+    fn of(model: &'a PodModel, unit: &'a PodContainer) -> Self {
         let pod = model.spec().security_context.as_ref();
         Self { pod, own: unit.spec.security_context.as_ref() }
     }
@@ -42,11 +42,11 @@ impl<'a> Effective<'a> {
     }
 }
 
-/// Who the container runs as; refused when it must not be root and would be.
-pub fn identity(model: &Model, unit: &Unit, image: &Image) -> Result<Identity, String> {
-    let effective = Effective::of(model, unit);
+/// Returns the container's user and groups. Fails if they violate `runAsNonRoot`.
+pub fn identity(model: &PodModel, unit: &PodContainer, image: &Image) -> Result<Identity, String> {
+    let effective = EffectiveContext::of(model, unit);
     if effective.non_root() {
-        not_root(model, unit, effective.user(), &image.user)?;
+        verify_non_root(model, unit, effective.user(), &image.user)?;
     }
     let user = match (effective.user(), effective.group()) {
         (Some(user), Some(group)) => format!("{user}:{group}"),
@@ -70,11 +70,16 @@ pub fn identity(model: &Model, unit: &Unit, image: &Image) -> Result<Identity, S
     Ok(Identity { user, groups })
 }
 
-fn not_root(model: &Model, unit: &Unit, user: Option<i64>, image: &str) -> Result<(), String> {
-    let place = format!("(pod: \"{}\", container: {})", model.long_name(), unit.name());
+fn verify_non_root(
+    model: &PodModel,
+    unit: &PodContainer,
+    user: Option<i64>,
+    image: &str,
+) -> Result<(), String> {
+    let location = format!("(pod: \"{}\", container: {})", model.long_name(), unit.name());
     match user {
         Some(0) => {
-            return Err(format!("container's runAsUser breaks non-root policy {place}"));
+            return Err(format!("container's runAsUser breaks non-root policy {location}"));
         }
         Some(_) => return Ok(()),
         None => {}
@@ -82,25 +87,25 @@ fn not_root(model: &Model, unit: &Unit, user: Option<i64>, image: &str) -> Resul
     let name = image.split(':').next().unwrap_or("");
     match name.parse::<i64>() {
         _ if name.is_empty() => {
-            Err(format!("container has runAsNonRoot and image will run as root {place}"))
+            Err(format!("container has runAsNonRoot and image will run as root {location}"))
         }
-        Ok(0) => Err(format!("container has runAsNonRoot and image will run as root {place}")),
+        Ok(0) => Err(format!("container has runAsNonRoot and image will run as root {location}")),
         Ok(_) => Ok(()),
         Err(_) => Err(format!(
             "container has runAsNonRoot and image has non-numeric user ({name}), cannot verify \
-             user is non-root {place}"
+             user is non-root {location}"
         )),
     }
 }
 
-/// What the container may do.
-pub fn confinement(
-    model: &Model,
-    unit: &Unit,
+/// Returns the container's capabilities and its seccomp, AppArmor and SELinux settings.
+pub fn security_options(
+    model: &PodModel,
+    unit: &PodContainer,
     engine: &EngineInfo,
     seccomp_dir: &std::path::Path,
 ) -> Result<Security, String> {
-    let effective = Effective::of(model, unit);
+    let effective = EffectiveContext::of(model, unit);
     let own = effective.own;
     let privileged = own.and_then(|own| own.privileged).unwrap_or(false);
     let capabilities = own.and_then(|own| own.capabilities.as_ref());
@@ -129,7 +134,7 @@ pub fn confinement(
 }
 
 fn seccomp(
-    effective: &Effective<'_>,
+    effective: &EffectiveContext<'_>,
     privileged: bool,
     engine: &EngineInfo,
     dir: &std::path::Path,
@@ -141,13 +146,17 @@ fn seccomp(
     match profile.type_.as_str() {
         "Unconfined" => unconfined(),
         "RuntimeDefault" if engine.seccomp => Ok(String::new()),
-        "RuntimeDefault" => Err("seccompProfile: the engine has no seccomp".to_owned()),
+        "RuntimeDefault" => {
+            Err("seccompProfile: the container engine does not support seccomp".to_owned())
+        }
         "Localhost" => {
             let name = profile.localhost_profile.as_deref().unwrap_or("");
             let relative = std::path::Path::new(name);
             let plain = |part| matches!(part, std::path::Component::Normal(_));
             if name.is_empty() || !relative.components().all(plain) {
-                return Err(format!("seccompProfile: {name:?} is not a path below the node's"));
+                return Err(format!(
+                    "seccompProfile: {name:?} must be a relative path within the node's seccomp directory"
+                ));
             }
             std::fs::read_to_string(dir.join(relative))
                 .map_err(|error| format!("cannot load seccomp profile {name:?}: {error}"))
@@ -156,7 +165,7 @@ fn seccomp(
     }
 }
 
-fn apparmor(effective: &Effective<'_>, engine: &EngineInfo) -> Result<String, String> {
+fn apparmor(effective: &EffectiveContext<'_>, engine: &EngineInfo) -> Result<String, String> {
     let own = effective.own.and_then(|own| own.app_armor_profile.as_ref());
     let profile = own.or(effective.pod.and_then(|pod| pod.app_armor_profile.as_ref()));
     let Some(profile) = profile else { return Ok(String::new()) };
@@ -169,21 +178,21 @@ fn apparmor(effective: &Effective<'_>, engine: &EngineInfo) -> Result<String, St
     let name = profile.localhost_profile.clone().unwrap_or_default();
     if !name.is_empty() && means_unconfined(&name) {
         return Err(format!(
-            "appArmorProfile: {name:?} would confine nothing: name a profile that the node has \
-             loaded, or set type Unconfined"
+            "appArmorProfile: {name:?} is equivalent to unconfined: use a profile that is loaded \
+             on the node, or set type Unconfined"
         ));
     }
     Ok(name)
 }
 
-/// Whether the kernel can take a profile's name for "unconfined". It does so with each beginning of
-/// that word, and with a namespace (`:`) or a stack (`&`) that names no profile.
+/// Whether the kernel could interpret a profile name as "unconfined". It does so for any prefix of that
+/// word, and for a namespace (`:`) or a stack (`&`) that names no profile.
 fn means_unconfined(name: &str) -> bool {
     let first = name.split([':', '&', '\0']).next().unwrap_or("");
     "unconfined".starts_with(first.trim_end_matches('/').trim())
 }
 
-fn selinux(effective: &Effective<'_>) -> Vec<String> {
+fn selinux(effective: &EffectiveContext<'_>) -> Vec<String> {
     let own = effective.own.and_then(|own| own.se_linux_options.as_ref());
     let Some(options) = own.or(effective.pod.and_then(|pod| pod.se_linux_options.as_ref())) else {
         return Vec::new();
@@ -200,47 +209,54 @@ fn selinux(effective: &Effective<'_>) -> Vec<String> {
     parts.into_iter().filter_map(label).collect()
 }
 
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use self::security_options as confinement;
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::runtime::pod::model::tests::model;
     use serde_json::{Value, json};
 
-    fn pod(pod: Value, own: Value) -> Model {
+    fn pod(pod: Value, own: Value) -> PodModel {
         model(json!({"securityContext": pod,
             "containers": [{"name": "a", "securityContext": own}]}))
     }
 
-    fn user(model: &Model, image: &str) -> Result<Identity, String> {
+    fn user(model: &PodModel, image: &str) -> Result<Identity, String> {
         identity(model, &model.units[0], &Image { user: image.to_owned(), ..Image::default() })
     }
 
     #[test]
-    fn the_containers_context_wins_over_the_pods() {
+    fn container_context_overrides_pod_context() {
         let model = pod(
             json!({"runAsUser": 1, "runAsGroup": 2, "fsGroup": 3, "supplementalGroups": [4]}),
             json!({"runAsUser": 5, "capabilities": {"add": ["CAP_NET_ADMIN"], "drop": ["ALL"]},
                 "allowPrivilegeEscalation": false, "seccompProfile": {"type": "RuntimeDefault"}}),
         );
-        let who = user(&model, "").unwrap();
-        assert_eq!((who.user.as_str(), who.groups), ("5:2", vec!["3".to_owned(), "4".to_owned()]));
+        let identity = user(&model, "").unwrap();
+        assert_eq!(
+            (identity.user.as_str(), identity.groups),
+            ("5:2", vec!["3".to_owned(), "4".to_owned()])
+        );
         let engine = EngineInfo { seccomp: true, ..EngineInfo::default() };
         let dir = std::path::Path::new("/none");
-        let may = confinement(&model, &model.units[0], &engine, dir).unwrap();
-        assert_eq!(may.cap_add, ["NET_ADMIN"]);
-        assert!(may.no_new_privileges && may.seccomp.is_empty());
+        let options = security_options(&model, &model.units[0], &engine, dir).unwrap();
+        assert_eq!(options.cap_add, ["NET_ADMIN"]);
+        assert!(options.no_new_privileges && options.seccomp.is_empty());
         let escape = json!({"type": "Localhost", "localhostProfile": "../x"});
         let model = pod(json!({}), json!({ "seccompProfile": escape }));
-        assert!(confinement(&model, &model.units[0], &engine, dir).is_err());
+        assert!(security_options(&model, &model.units[0], &engine, dir).is_err());
     }
 
     #[test]
-    fn a_profile_of_the_node_never_means_unconfined() {
+    fn localhost_apparmor_profiles_that_mean_unconfined_are_rejected() {
         let engine = EngineInfo { apparmor: true, ..EngineInfo::default() };
         let apparmor = |kind: &str, name: Option<&str>| {
             let profile = json!({"type": kind, "localhostProfile": name});
             let model = pod(json!({}), json!({ "appArmorProfile": profile }));
-            apparmor(&Effective::of(&model, &model.units[0]), &engine)
+            apparmor(&EffectiveContext::of(&model, &model.units[0]), &engine)
         };
         for name in ["deny-write", "/usr/bin/a", "a//b"] {
             assert_eq!(apparmor("Localhost", Some(name)).unwrap(), name);
@@ -253,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn root_is_refused_where_it_must_not_be() {
+    fn run_as_non_root_rejects_root() {
         let model = pod(json!({"runAsNonRoot": true}), json!({}));
         assert!(user(&model, "").unwrap_err().contains("image will run as root"));
         assert!(user(&model, "www").unwrap_err().contains("non-numeric user (www)"));

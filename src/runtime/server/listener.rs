@@ -1,9 +1,8 @@
-//! The kubelet's port: the node's server over TLS, for those who ask a node directly (metrics
-//! collectors above all).
+//! Serves the kubelet API over TLS to clients that connect directly, mainly metrics collectors.
 //!
-//! Why the API decides: a node knows its cluster's certificates, but who a token belongs to and what
-//! a user may do is known there, so both are asked as upstream's kubelet does (TokenReview,
-//! SubjectAccessReview on `nodes/…`). Nobody is let in unknown, and no answer is kept.
+//! Client certificates are verified locally. As upstream, bearer tokens and authorization are delegated
+//! to the API server (TokenReview, and SubjectAccessReview on `nodes/…`). Anonymous requests are
+//! rejected, and review results are not cached.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -19,7 +18,7 @@ use serde_json::json;
 use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::TlsAcceptor;
 
-use super::streaming::upgrade::refusal;
+use super::streaming::upgrade::error_response;
 use crate::client::node::NodeBody;
 use crate::client::{SharedClient, Target, User, WriteOptions};
 use crate::object::status::Result;
@@ -28,53 +27,55 @@ use crate::runtime::SharedHost;
 use crate::runtime::server;
 use crate::stdx::accept::accept;
 
-/// How long a client may take for the TLS handshake; longer and it is cut off.
+/// Timeout of the TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a client may take to send the head of a request.
+/// Timeout for reading a request's headers.
 const HEADER_READ_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Judges a chain of client certificates, leaf first: its user, or `None` when it names nobody.
-pub type Judge =
+/// Verifies a client certificate chain, leaf first. Returns its user, or `None` if it names none.
+pub type CertificateAuthenticator =
     Arc<dyn Fn(&[CertificateDer<'_>]) -> std::result::Result<Option<User>, String> + Send + Sync>;
 
-/// Where and how to listen.
+/// The socket and TLS configuration of the kubelet port.
 #[derive(Clone)]
 pub struct Listener {
-    /// Bound already, so that a port in use fails early.
+    /// The socket, bound in advance so that a port conflict fails early.
     pub socket: Arc<TcpListener>,
-    /// It asks for certificates and judges none.
+    /// Requests client certificates but does not verify them.
     pub tls: Arc<rustls::ServerConfig>,
-    /// Judges them.
-    pub certificates: Judge,
+    /// Verifies client certificates.
+    pub certificates: CertificateAuthenticator,
 }
 
-/// What the tasks of the connections share.
-struct Door {
+/// State shared by all connections.
+struct ServerState {
     host: SharedHost,
-    certificates: Judge,
+    certificates: CertificateAuthenticator,
 }
 
-/// Serves until the node's tasks stop.
+/// Accepts connections until the kubelet shuts down.
 pub(in crate::runtime) fn serve(host: &SharedHost, listener: Listener) {
     let acceptor = TlsAcceptor::from(listener.tls);
-    let door = Arc::new(Door { host: host.clone(), certificates: listener.certificates });
+    let state = Arc::new(ServerState { host: host.clone(), certificates: listener.certificates });
     accept("kubelet port", listener.socket, &host.tasks, move |stream, _| {
-        connection(door.clone(), acceptor.clone(), stream)
+        serve_connection(state.clone(), acceptor.clone(), stream)
     });
 }
 
-async fn connection(door: Arc<Door>, acceptor: TlsAcceptor, stream: TcpStream) {
-    let shaken = tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await;
-    let Ok(Ok(stream)) = shaken else { return tracing::debug!("kubelet port: no TLS handshake") };
-    let shown = stream.get_ref().1.peer_certificates().unwrap_or_default();
-    let shown: Arc<[CertificateDer<'static>]> =
-        shown.iter().map(|one| one.clone().into_owned()).collect();
-    let stop = door.host.tasks.stop_token();
+async fn serve_connection(state: Arc<ServerState>, acceptor: TlsAcceptor, stream: TcpStream) {
+    let handshake = tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await;
+    let Ok(Ok(stream)) = handshake else {
+        return tracing::debug!("TLS handshake on the kubelet port failed");
+    };
+    let peer_certs = stream.get_ref().1.peer_certificates().unwrap_or_default();
+    let peer_certs: Arc<[CertificateDer<'static>]> =
+        peer_certs.iter().map(|one| one.clone().into_owned()).collect();
+    let stop = state.host.tasks.stop_token();
     let service = service_fn(move |request: Request<hyper::body::Incoming>| {
-        let (door, shown) = (door.clone(), shown.clone());
+        let (state, peer_certs) = (state.clone(), peer_certs.clone());
         async move {
             let request = request.map(|body| body.map_err(std::io::Error::other).boxed_unsync());
-            Ok::<_, Infallible>(answer(&door, &shown, request).await)
+            Ok::<_, Infallible>(handle_request(&state, &peer_certs, request).await)
         }
     });
     let mut builder = auto::Builder::new(TokioExecutor::new());
@@ -90,46 +91,49 @@ async fn connection(door: Arc<Door>, acceptor: TlsAcceptor, stream: TcpStream) {
         }
     };
     if let Err(error) = end {
-        tracing::debug!("kubelet port: {error}");
+        tracing::debug!(%error, "connection to the kubelet port failed");
     }
 }
 
-/// Answers as a kubelet: refusals are plain texts.
-async fn answer(
-    door: &Door,
-    shown: &[CertificateDer<'_>],
+/// Authenticates, authorizes and handles a request. As upstream, errors are plain text.
+async fn handle_request(
+    state: &ServerState,
+    peer_certs: &[CertificateDer<'_>],
     request: Request<NodeBody>,
 ) -> Response<NodeBody> {
-    let client = &door.host.client;
-    let token = token(request.headers());
-    let user = match identify(door, shown, token.as_deref()).await {
+    let client = &state.host.client;
+    let token = parse_bearer(request.headers());
+    let user = match authenticate(state, peer_certs, token.as_deref()).await {
         Ok(Some(user)) => user,
-        Ok(None) => return refusal(StatusCode::UNAUTHORIZED, "Unauthorized"),
+        Ok(None) => return error_response(StatusCode::UNAUTHORIZED, "Unauthorized"),
         Err(error) => {
-            tracing::warn!("kubelet port: TokenReview: {error}");
-            return refusal(StatusCode::UNAUTHORIZED, "Unauthorized");
+            tracing::warn!(%error, "failed to authenticate a kubelet API request with a TokenReview");
+            return error_response(StatusCode::UNAUTHORIZED, "Unauthorized");
         }
     };
     let verb = verb(request.method());
     let wanted = subresources(request.uri().path());
     for subresource in &wanted {
-        match allowed(client, &user, &door.host.config.name, verb, subresource).await {
+        match authorize(client, &user, &state.host.config.name, verb, subresource).await {
             Ok(false) => {}
             Ok(true) => {
-                let answered = server::answer(&door.host, request).await;
-                return answered.unwrap_or_else(|status| {
+                let result = server::handle(&state.host, request).await;
+                return result.unwrap_or_else(|status| {
                     let code = StatusCode::from_u16(status.code);
-                    refusal(code.unwrap_or(StatusCode::INTERNAL_SERVER_ERROR), status.message)
+                    error_response(
+                        code.unwrap_or(StatusCode::INTERNAL_SERVER_ERROR),
+                        status.message,
+                    )
                 });
             }
             Err(error) => {
-                tracing::warn!("kubelet port: SubjectAccessReview: {error}");
+                tracing::warn!(%error, "failed to authorize a kubelet API request with a SubjectAccessReview");
                 let text = format!(
                     "Authorization error (user={}, verb={verb}, resource=nodes, \
                      subresource={subresource})",
                     user.name
                 );
-                return refusal(StatusCode::INTERNAL_SERVER_ERROR, text);
+                return error_response(StatusCode::INTERNAL_SERVER_ERROR, text);
             }
         }
     }
@@ -138,35 +142,36 @@ async fn answer(
         user.name,
         wanted.join(" ")
     );
-    refusal(StatusCode::FORBIDDEN, text)
+    error_response(StatusCode::FORBIDDEN, text)
 }
 
-fn token(headers: &HeaderMap) -> Option<String> {
+fn parse_bearer(headers: &HeaderMap) -> Option<String> {
     let (scheme, token) = headers.get(header::AUTHORIZATION)?.to_str().ok()?.split_once(' ')?;
     let token = token.trim();
     (scheme.eq_ignore_ascii_case("bearer") && !token.is_empty()).then(|| token.to_owned())
 }
 
-/// Who asks: by certificate, or else by token.
-async fn identify(
-    door: &Door,
-    shown: &[CertificateDer<'_>],
+/// Authenticates the client by its certificate, or else by its bearer token.
+async fn authenticate(
+    state: &ServerState,
+    peer_certs: &[CertificateDer<'_>],
     token: Option<&str>,
 ) -> Result<Option<User>> {
-    match (door.certificates)(shown) {
+    match (state.certificates)(peer_certs) {
         Ok(Some(mut user)) => {
             user.groups.push("system:authenticated".to_owned());
             return Ok(Some(user));
         }
         Ok(None) => {}
-        // A good token mends a bad certificate.
-        Err(error) => tracing::debug!("kubelet port: {error}"),
+        // An invalid certificate falls back to token authentication.
+        Err(error) => tracing::debug!(%error, "invalid client certificate on the kubelet port"),
     }
     let Some(token) = token else { return Ok(None) };
     let review = json!({"apiVersion": "authentication.k8s.io/v1", "kind": "TokenReview",
         "spec": {"token": token}});
-    let answer = create(&door.host.client, "authentication.k8s.io", "tokenreviews", review).await?;
-    let status = &answer["status"];
+    let response =
+        create(&state.host.client, "authentication.k8s.io", "tokenreviews", review).await?;
+    let status = &response["status"];
     if status["authenticated"] != true {
         return Ok(None);
     }
@@ -181,7 +186,7 @@ async fn identify(
     }))
 }
 
-async fn allowed(
+async fn authorize(
     client: &SharedClient,
     user: &User,
     node: &str,
@@ -193,8 +198,8 @@ async fn allowed(
     let review = json!({"apiVersion": "authorization.k8s.io/v1", "kind": "SubjectAccessReview",
         "spec": {"user": user.name, "uid": user.uid, "groups": user.groups, "extra": user.extra,
             "resourceAttributes": attributes}});
-    let answer = create(client, "authorization.k8s.io", "subjectaccessreviews", review).await?;
-    Ok(answer["status"]["allowed"] == true)
+    let response = create(client, "authorization.k8s.io", "subjectaccessreviews", review).await?;
+    Ok(response["status"]["allowed"] == true)
 }
 
 async fn create(client: &SharedClient, group: &str, resource: &str, body: Value) -> Result<Value> {
@@ -213,7 +218,7 @@ fn verb(method: &Method) -> &'static str {
     }
 }
 
-/// The subresources of `nodes` of which one must be allowed.
+/// Returns the `nodes` subresources for a path; the user needs access to any one of them.
 fn subresources(path: &str) -> Vec<&'static str> {
     match path.split('/').nth(1).unwrap_or("") {
         "stats" => vec!["stats"],
@@ -228,6 +233,10 @@ fn subresources(path: &str) -> Vec<&'static str> {
         _ => vec!["proxy"],
     }
 }
+
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use self::CertificateAuthenticator as Judge;
 
 #[cfg(test)]
 mod tests {

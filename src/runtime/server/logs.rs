@@ -1,4 +1,4 @@
-//! What containers printed: `/containerLogs/NAMESPACE/POD/CONTAINER`.
+//! Serves container logs at `/containerLogs/NAMESPACE/POD/CONTAINER`.
 
 use bytes::Bytes;
 use futures::stream::{BoxStream, StreamExt};
@@ -15,27 +15,27 @@ use crate::reconcile::Object;
 use crate::runtime::Host;
 use crate::runtime::engine::{LogQuery, Output};
 
-/// Which log and how much of it.
-struct Wanted {
+/// The query parameters of a log request.
+struct LogRequest {
     query: LogQuery,
     previous: bool,
     limit: Option<u64>,
 }
 
-impl Wanted {
-    fn read(host: &Host, query: &Query) -> Result<Self> {
+impl LogRequest {
+    fn parse(host: &Host, query: &Query) -> Result<Self> {
         let number = |name: &str| -> Result<Option<u64>> {
             let text = query.get(name).filter(|text| !text.is_empty());
             let Some(text) = text else { return Ok(None) };
-            let read = text.parse();
-            read.map(Some).map_err(|_| Status::bad_request(format!("invalid {name}: {text:?}")))
+            let parsed = text.parse();
+            parsed.map(Some).map_err(|_| Status::bad_request(format!("invalid {name}: {text:?}")))
         };
         let ago = number("sinceSeconds")?.map(std::time::Duration::from_secs);
         let since =
             match (query.get("sinceTime").filter(|text| !text.is_empty()), ago) {
                 (Some(text), _) => {
-                    let read = time::parse(text);
-                    Some(read.ok_or_else(|| {
+                    let parsed = time::parse(text);
+                    Some(parsed.ok_or_else(|| {
                         Status::bad_request(format!("invalid sinceTime: {text:?}"))
                     })?)
                 }
@@ -63,8 +63,7 @@ impl Wanted {
     }
 }
 
-/// The id of the container whose log is meant by the pod's status, or upstream's words why there is
-/// none.
+/// Finds the id of the requested container in the pod's status. Errors use upstream's messages.
 fn container_id(
     pod: &core::Pod,
     name: &str,
@@ -77,71 +76,72 @@ fn container_id(
         status.ephemeral_container_statuses,
     ];
     let found = lists.into_iter().flatten().flatten().find(|status| status.name == name);
-    let place = format!("container {name:?} in pod {:?}", pod.name());
-    let Some(found) = found else { return Err(format!("{place} is not available")) };
+    let subject = format!("container {name:?} in pod {:?}", pod.name());
+    let Some(found) = found else { return Err(format!("{subject} is not available")) };
     let (state, last) = (found.state.unwrap_or_default(), found.last_state.unwrap_or_default());
     let before = last.terminated.as_ref().and_then(|ended| ended.container_id.clone());
     let id = if previous {
-        before.ok_or_else(|| format!("previous terminated {place} not found"))?
+        before.ok_or_else(|| format!("previous terminated {subject} not found"))?
     } else if state.running.is_some() {
         found.container_id.unwrap_or_default()
     } else if let Some(ended) = state.terminated {
         let own = ended.container_id.or(before);
-        own.ok_or_else(|| format!("{place} is terminated"))?
+        own.ok_or_else(|| format!("{subject} is terminated"))?
     } else if last.terminated.is_some() {
-        before.ok_or_else(|| format!("{place} is terminated"))?
+        before.ok_or_else(|| format!("{subject} is terminated"))?
     } else {
         let reason = state.waiting.and_then(|waiting| waiting.reason).unwrap_or_default();
         return Err(match reason.as_str() {
-            "ErrImagePull" => format!("{place} is waiting to start: image can't be pulled"),
+            "ErrImagePull" => format!("{subject} is waiting to start: image can't be pulled"),
             "ImagePullBackOff" => {
-                format!("{place} is waiting to start: trying and failing to pull image")
+                format!("{subject} is waiting to start: trying and failing to pull image")
             }
-            "" => format!("{place} is waiting to start - no logs yet"),
-            other => format!("{place} is waiting to start: {other}"),
+            "" => format!("{subject} is waiting to start - no logs yet"),
+            other => format!("{subject} is waiting to start: {other}"),
         });
     };
     Ok(id.trim_start_matches("docker://").to_owned())
 }
 
-/// The bytes of a log; they end when the container does, if it is followed.
+/// Streams a container's log. With `follow`, the stream ends when the container exits.
 pub async fn stream(
     host: &Host,
     pod: &core::Pod,
     container: &str,
     query: &Query,
 ) -> Result<BoxStream<'static, std::io::Result<Bytes>>> {
-    let wanted = Wanted::read(host, query)?;
-    let id = match container_id(pod, container, wanted.previous) {
+    let request = LogRequest::parse(host, query)?;
+    let id = match container_id(pod, container, request.previous) {
         Ok(id) => id,
-        Err(why) => {
-            let mut started = host.started(pod, container).await.map_err(Status::internal)?;
-            if wanted.previous {
+        Err(error) => {
+            let mut started =
+                host.started_containers(pod, container).await.map_err(Status::internal)?;
+            if request.previous {
                 started.pop();
             }
-            started.pop().ok_or_else(|| Status::bad_request(why))?.id
+            started.pop().ok_or_else(|| Status::bad_request(error))?.id
         }
     };
-    let output = host.engine.logs(&id, &wanted.query).await.map_err(Status::internal)?;
-    let mut left = wanted.limit.unwrap_or(u64::MAX);
-    let cut = output.map(move |chunk| {
+    let output = host.engine.logs(&id, &request.query).await.map_err(Status::internal)?;
+    let mut remaining = request.limit.unwrap_or(u64::MAX);
+    let truncated = output.map(move |chunk| {
         let (Output::Stdout(bytes) | Output::Stderr(bytes)) =
             chunk.map_err(std::io::Error::other)?;
-        let room = usize::try_from(left).unwrap_or(usize::MAX).min(bytes.len());
-        left -= room as u64;
-        Ok((bytes.slice(..room), left == 0))
+        let length = usize::try_from(remaining).unwrap_or(usize::MAX).min(bytes.len());
+        remaining -= length as u64;
+        Ok((bytes.slice(..length), remaining == 0))
     });
-    // The chunk that reaches the limit is the last.
-    let mut over = false;
-    let bounded = cut.take_while(move |chunk| {
-        let go_on = !over;
-        over = chunk.as_ref().is_ok_and(|(_, last)| *last);
-        std::future::ready(go_on)
+    // End the stream after the chunk that reaches `limitBytes`.
+    let mut reached_limit = false;
+    let bounded = truncated.take_while(move |chunk| {
+        let take = !reached_limit;
+        reached_limit = chunk.as_ref().is_ok_and(|(_, last)| *last);
+        std::future::ready(take)
     });
     Ok(bounded.map(|chunk| chunk.map(|(bytes, _)| bytes)).boxed())
 }
 
-/// The answer to a plain request.
+/// Wraps a log stream in a plain-text HTTP response.
 pub fn response(stream: BoxStream<'static, std::io::Result<Bytes>>) -> Response<NodeBody> {
     let body = StreamBody::new(stream.map(|chunk| chunk.map(Frame::data))).boxed_unsync();
     let mut response = Response::new(body);
@@ -156,7 +156,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn the_log_asked_for_is_found_by_state() {
+    fn the_container_id_is_selected_by_state() {
         let pod = |status: serde_json::Value| -> core::Pod {
             let body =
                 json!({"metadata": {"name": "p"}, "status": {"containerStatuses": [status]}});

@@ -1,8 +1,8 @@
-//! The node's server: upstream's kubelet paths as one function from request to answer.
+//! The kubelet API: upstream's HTTP paths, served by one request handler.
 //!
-//! Why a function and not a listener: on one machine the API server hands its request over in
-//! process (upgrade included), across machines a connection does; both end here. The caller has
-//! authorized the request.
+//! The handler is independent of the transport. An API server in the same process calls it directly,
+//! including for upgrades; remote requests arrive over a connection. The caller must have authorized the
+//! request.
 
 pub mod listener;
 pub mod logs;
@@ -18,7 +18,7 @@ use serde_json::json;
 
 use self::streaming::upgrade::{self, Upgrade};
 use self::streaming::{Verb, websocket};
-use super::pod::model::Model;
+use super::pod::model::PodModel;
 use super::stats::kubelet;
 use super::{SharedHost, stats};
 use crate::client::node::{NodeBody, NodeStreams, full_body};
@@ -26,14 +26,14 @@ use crate::object::status::{Result, Status};
 use crate::reconcile::Object;
 use crate::stdx::percent;
 
-/// A request's query, names with all their values.
+/// A parsed query string, in which a parameter may have several values.
 #[derive(Clone, Debug, Default)]
 pub struct Query {
     values: BTreeMap<String, Vec<String>>,
 }
 
 impl Query {
-    /// Reads what stands behind the question mark.
+    /// Parses a query string without its leading `?`.
     pub fn parse(text: &str) -> Self {
         let mut values = BTreeMap::<String, Vec<String>>::new();
         for pair in text.split('&').filter(|pair| !pair.is_empty()) {
@@ -46,29 +46,29 @@ impl Query {
         Self { values }
     }
 
-    /// The first value of a name.
+    /// Returns the first value of a parameter.
     pub fn get(&self, name: &str) -> Option<&str> {
         self.all(name).first().map(String::as_str)
     }
 
-    /// All values of a name, in their order.
+    /// Returns all values of a parameter, in order.
     pub fn all(&self, name: &str) -> &[String] {
         self.values.get(name).map(Vec::as_slice).unwrap_or_default()
     }
 
-    /// Whether a switch is on.
+    /// Whether a boolean parameter is "true" or "1".
     pub fn is_set(&self, name: &str) -> bool {
         matches!(self.get(name), Some("true" | "1"))
     }
 }
 
-/// This node, for an API server in the same process.
+/// The kubelet API for an API server in the same process.
 pub struct LocalNode {
     host: SharedHost,
 }
 
 impl LocalNode {
-    /// The way to `host`.
+    /// Creates a handle that serves requests for `host`.
     pub fn new(host: SharedHost) -> Self {
         Self { host }
     }
@@ -82,12 +82,12 @@ impl NodeStreams for LocalNode {
                 format!("this process is the node {:?}, not {node:?}", self.host.config.name);
             return Err(Status::unavailable(message));
         }
-        answer(&self.host, request).await
+        handle(&self.host, request).await
     }
 }
 
-/// Answers a request.
-pub async fn answer(host: &SharedHost, request: Request<NodeBody>) -> Result<Response<NodeBody>> {
+/// Routes a kubelet API request to its handler.
+pub async fn handle(host: &SharedHost, request: Request<NodeBody>) -> Result<Response<NodeBody>> {
     let path: Vec<String> = request
         .uri()
         .path()
@@ -100,12 +100,12 @@ pub async fn answer(host: &SharedHost, request: Request<NodeBody>) -> Result<Res
     match path.as_slice() {
         ["healthz"] => Ok(text("text/plain", "ok")),
         ["containerLogs", namespace, pod, container] => {
-            let pod = find(host, namespace, pod)?;
-            show_log(host, request, &pod, container, &query).await
+            let pod = find_pod(host, namespace, pod)?;
+            container_logs(host, request, &pod, container, &query).await
         }
         // Upstream's paths may carry the pod's uid before the container.
         ["exec", namespace, pod, .., container] => {
-            let pod = find(host, namespace, pod)?;
+            let pod = find_pod(host, namespace, pod)?;
             check_container(&pod, container)?;
             if query.all("command").is_empty() {
                 let text = "you must specify at least one command for the container";
@@ -114,12 +114,12 @@ pub async fn answer(host: &SharedHost, request: Request<NodeBody>) -> Result<Res
             streaming::remote_command(host, request, &pod, container, &query, Verb::Exec).await
         }
         ["attach", namespace, pod, .., container] => {
-            let pod = find(host, namespace, pod)?;
+            let pod = find_pod(host, namespace, pod)?;
             check_container(&pod, container)?;
             streaming::remote_command(host, request, &pod, container, &query, Verb::Attach).await
         }
         ["portForward", namespace, pod] | ["portForward", namespace, pod, _] => {
-            let pod = find(host, namespace, pod)?;
+            let pod = find_pod(host, namespace, pod)?;
             streaming::port_forward(host, request, &pod, &query).await
         }
         ["pods"] => {
@@ -132,21 +132,25 @@ pub async fn answer(host: &SharedHost, request: Request<NodeBody>) -> Result<Res
             let brief = query.is_set("only_cpu_and_memory");
             Ok(text("application/json", stats::summary(host, brief).await.to_string()))
         }
-        ["metrics", "resource"] => Ok(text(METRICS, stats::metrics::resource(host).await)),
-        ["metrics", "cadvisor"] => Ok(text(METRICS, stats::metrics::cadvisor(host).await)),
+        ["metrics", "resource"] => {
+            Ok(text(METRICS_CONTENT_TYPE, stats::metrics::resource(host).await))
+        }
+        ["metrics", "cadvisor"] => {
+            Ok(text(METRICS_CONTENT_TYPE, stats::metrics::cadvisor(host).await))
+        }
         ["metrics"] => Ok(text(
-            METRICS,
+            METRICS_CONTENT_TYPE,
             stats::volumes::metrics(host).await
-                + &stats::metrics::own(host)
-                + &kubelet::kubelet(host),
+                + &stats::metrics::running_pods(host)
+                + &kubelet::process_metrics(host),
         )),
-        ["metrics", "probes"] => Ok(text(METRICS, kubelet::probes(host))),
+        ["metrics", "probes"] => Ok(text(METRICS_CONTENT_TYPE, kubelet::probe_metrics(host))),
         _ => Err(Status::no_such_path()),
     }
 }
 
-/// The exposition format.
-const METRICS: &str = "text/plain; version=0.0.4; charset=utf-8";
+/// The content type of the Prometheus text format.
+const METRICS_CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
 fn text(kind: &'static str, body: impl Into<bytes::Bytes>) -> Response<NodeBody> {
     let mut response = Response::new(full_body(body));
@@ -154,21 +158,21 @@ fn text(kind: &'static str, body: impl Into<bytes::Bytes>) -> Response<NodeBody>
     response
 }
 
-fn find(host: &SharedHost, namespace: &str, name: &str) -> Result<Arc<core::Pod>> {
+fn find_pod(host: &SharedHost, namespace: &str, name: &str) -> Result<Arc<core::Pod>> {
     host.pods
         .get(namespace, name)
         .ok_or_else(|| Status::failure(404, "NotFound", format!("pod {name:?} does not exist")))
 }
 
 fn check_container(pod: &Arc<core::Pod>, name: &str) -> Result<()> {
-    if Model::new(pod.clone()).unit(name).is_some() {
+    if PodModel::new(pod.clone()).unit(name).is_some() {
         return Ok(());
     }
     let message = format!("container {name:?} not found in pod {:?}", pod.name());
     Err(Status::failure(404, "NotFound", message))
 }
 
-async fn show_log(
+async fn container_logs(
     host: &SharedHost,
     mut request: Request<NodeBody>,
     pod: &Arc<core::Pod>,
@@ -177,7 +181,7 @@ async fn show_log(
 ) -> Result<Response<NodeBody>> {
     check_container(pod, container)?;
     let log = logs::stream(host, pod, container, query).await?;
-    if upgrade::wanted(request.headers()) != Some(Upgrade::WebSocket) {
+    if upgrade::requested(request.headers()) != Some(Upgrade::WebSocket) {
         return Ok(logs::response(log));
     }
     let offered = upgrade::websocket_protocols(request.headers());
@@ -194,6 +198,10 @@ async fn show_log(
     });
     Ok(response)
 }
+
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use self::handle as answer;
 
 #[cfg(test)]
 mod tests {

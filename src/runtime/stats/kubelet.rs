@@ -6,14 +6,14 @@ use std::collections::BTreeMap;
 use parking_lot::Mutex;
 
 use crate::reconcile::Object;
-use crate::runtime::worker::probes::{Outcome, ProbeKind, Subject};
+use crate::runtime::worker::probes::{Outcome, ProbeKind, ProbeTarget};
 use crate::runtime::{Host, stats};
 use crate::stdx::metrics::Family;
 
 /// Clock ticks per second in `/proc`.
-const TICKS: f64 = 100.0;
+const TICKS_PER_SECOND: f64 = 100.0;
 
-/// Container, kind of probe, result.
+/// The labels of a probe counter: container, probe kind and result.
 type Series = (String, ProbeKind, &'static str);
 
 /// Probe counts by pod uid.
@@ -22,7 +22,12 @@ pub(crate) struct ProbeCounts(Mutex<BTreeMap<String, BTreeMap<Series, u64>>>);
 
 impl ProbeCounts {
     /// Counts one probe.
-    pub(in crate::runtime) fn record(&self, subject: &Subject, kind: ProbeKind, outcome: &Outcome) {
+    pub(in crate::runtime) fn record(
+        &self,
+        subject: &ProbeTarget,
+        kind: ProbeKind,
+        outcome: &Outcome,
+    ) {
         let result = match outcome {
             Outcome::Success => "successful",
             Outcome::Failure(_) => "failed",
@@ -39,8 +44,8 @@ impl ProbeCounts {
     }
 }
 
-/// `/metrics/probes`.
-pub(in crate::runtime) fn probes(host: &Host) -> String {
+/// Renders `/metrics/probes`.
+pub(in crate::runtime) fn probe_metrics(host: &Host) -> String {
     let help = "Cumulative number of probes of a container by result.";
     let mut family = Family::new("prober_probe_total", help);
     let pods = host.pods.list("");
@@ -64,7 +69,7 @@ pub(in crate::runtime) fn probes(host: &Host) -> String {
 }
 
 /// The part of `/metrics` that describes the kubelet and its process.
-pub(in crate::runtime) fn kubelet(host: &Host) -> String {
+pub(in crate::runtime) fn process_metrics(host: &Host) -> String {
     let mut out = String::new();
     let mut single = |name: &str, help: &str, labels: &[(&'static str, &str)], value: f64| {
         Family::new(name, help).with(labels, value).write(&mut out);
@@ -99,8 +104,9 @@ fn process() -> [(&'static str, &'static str, Option<f64>); 6] {
     let field = |number: usize| -> Option<f64> {
         stat.rsplit_once(')')?.1.split_whitespace().nth(number - 3)?.parse().ok()
     };
-    let cpu = field(14).zip(field(15)).map(|(user, system)| (user + system) / TICKS);
-    let start = field(22).map(|ticks| stats::machine::boot_seconds() as f64 + ticks / TICKS);
+    let cpu = field(14).zip(field(15)).map(|(user, system)| (user + system) / TICKS_PER_SECOND);
+    let start =
+        field(22).map(|ticks| stats::machine::boot_seconds() as f64 + ticks / TICKS_PER_SECOND);
     let resident = status.lines().find_map(|line| {
         let kib: f64 = line.strip_prefix("VmRSS:")?.split_whitespace().next()?.parse().ok()?;
         Some(kib * 1024.0)

@@ -1,41 +1,40 @@
-//! What the machine uses: CPU time, memory, disks, interfaces, from `/proc`.
+//! Reads the machine's CPU, memory, disk and network usage.
 //!
-//! Why the whole machine and not the root control group: version 2 has no figures in its root, and
-//! `/proc` has the same ones everywhere.
+//! It uses `/proc`, which is the same on all hosts; the root cgroup has no usage files in cgroup v2.
 
 use std::path::Path;
 
 use crate::runtime::Host;
 use crate::runtime::engine::Usage;
 
-/// Nanoseconds of a tick in `/proc/stat`.
+/// Nanoseconds per tick in `/proc/stat`.
 const NANOS_PER_TICK: u64 = 10_000_000;
-/// Bytes of a unit in `/proc/meminfo`, as a shift.
+/// The shift that converts the KiB values in `/proc/meminfo` to bytes.
 const KIB: u32 = 10;
 
-/// What went through a network interface.
+/// The traffic counters of a network interface.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Interface {
-    /// As in "eth0".
+    /// The interface name, such as "eth0".
     pub name: String,
-    /// Received: bytes, packets, errors, packets dropped.
+    /// Received bytes, packets, errors and dropped packets.
     pub received: [u64; 4],
-    /// The same, sent.
+    /// Transmitted bytes, packets, errors and dropped packets.
     pub sent: [u64; 4],
 }
 
-/// Room on a file system.
+/// The capacity and usage of a filesystem.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Disk {
-    /// All bytes.
+    /// The total size in bytes.
     pub capacity: u64,
-    /// Bytes that may still be used.
+    /// Available bytes.
     pub available: u64,
     /// Bytes in use.
     pub used: u64,
-    /// All inodes.
+    /// The total number of inodes.
     pub inodes: u64,
-    /// Inodes that may still be used.
+    /// Free inodes.
     pub inodes_free: u64,
 }
 
@@ -48,7 +47,7 @@ pub fn usage(host: &Host) -> Usage {
     let stat = read("/proc/stat");
     let line = stat.lines().next().unwrap_or("");
     let ticks: Vec<u64> = line.split_whitespace().filter_map(|text| text.parse().ok()).collect();
-    // User, nice, system; hardware and software interrupts; stolen.
+    // The user, nice, system, irq, softirq and steal columns.
     let busy: u64 = [0, 1, 2, 5, 6, 7].iter().filter_map(|at| ticks.get(*at)).sum();
     let memory = read("/proc/meminfo");
     let of = |name: &str| -> u64 {
@@ -73,31 +72,31 @@ pub fn usage(host: &Host) -> Usage {
     }
 }
 
-/// Processes and threads of the machine: the second number behind the load averages.
+/// Returns the number of processes and threads, from `/proc/loadavg`.
 fn processes() -> u64 {
     let load = read("/proc/loadavg");
     let counts = load.split_whitespace().nth(3).and_then(|text| text.split_once('/'));
     counts.and_then(|(_, all)| all.parse().ok()).unwrap_or(0)
 }
 
-/// The highest number that a process can have.
+/// Returns the `kernel.pid_max` sysctl.
 pub fn pid_max() -> u64 {
     read("/proc/sys/kernel/pid_max").trim().parse().unwrap_or(0)
 }
 
-/// Seconds since 1970 at which the machine started.
+/// Returns the boot time in seconds since the Unix epoch.
 pub fn boot_seconds() -> i64 {
     let stat = read("/proc/stat");
     let line = stat.lines().find_map(|line| line.strip_prefix("btime "));
     line.and_then(|text| text.parse().ok()).unwrap_or(0)
 }
 
-/// The interfaces that a process sees, without loopback.
+/// Returns the interfaces in a process's network namespace, except loopback.
 pub fn interfaces(pid: i64) -> Vec<Interface> {
     parse_interfaces(&read(&format!("/proc/{pid}/net/dev")))
 }
 
-/// Those of this process, which are the host's.
+/// Returns the host's interfaces, except loopback.
 pub fn own_interfaces() -> Vec<Interface> {
     parse_interfaces(&read("/proc/self/net/dev"))
 }
@@ -113,7 +112,7 @@ fn parse_interfaces(text: &str) -> Vec<Interface> {
     text.lines().filter_map(parse).filter(|one| one.name != "lo").collect()
 }
 
-/// The file system that holds `path`.
+/// Returns the usage of the filesystem that contains `path`.
 pub fn disk(path: &Path) -> Option<Disk> {
     let stat = rustix::fs::statvfs(path).ok()?;
     Some(Disk {

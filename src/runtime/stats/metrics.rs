@@ -3,21 +3,21 @@
 //! The names are the kubelet's and cAdvisor's, so that existing dashboards and alerts work.
 
 use super::machine::Interface;
-use super::sample::{Measured, Sample};
+use super::sample::{ContainerStats, Sample};
 use super::{by_pod, sum};
 use crate::reconcile::Object;
 use crate::runtime::{Host, SharedHost};
 use crate::stdx::metrics::Family;
 
 /// Nanoseconds per second.
-const SECOND: f64 = 1e9;
+const NANOS_PER_SECOND: f64 = 1e9;
 
-fn container_labels(one: &Measured) -> [(&'static str, &str); 3] {
+fn container_labels(one: &ContainerStats) -> [(&'static str, &str); 3] {
     let [namespace, pod] = pod_labels(one);
     [("container", &one.container), namespace, pod]
 }
 
-fn pod_labels(one: &Measured) -> [(&'static str, &str); 2] {
+fn pod_labels(one: &ContainerStats) -> [(&'static str, &str); 2] {
     [("namespace", one.pod.namespace()), ("pod", one.pod.name())]
 }
 
@@ -29,7 +29,7 @@ pub async fn resource(host: &SharedHost) -> String {
     pods(&mut out, &sample);
     let help = "[STABLE] Cumulative cpu time consumed by the node in core-seconds";
     Family::new("node_cpu_usage_seconds_total", help)
-        .with(&[], sample.machine.cpu_nanos as f64 / SECOND)
+        .with(&[], sample.machine.cpu_nanos as f64 / NANOS_PER_SECOND)
         .write_at(&mut out, at);
     let help = "[STABLE] Current working set of the node in bytes";
     Family::new("node_memory_working_set_bytes", help)
@@ -49,9 +49,9 @@ fn containers(out: &mut String, sample: &Sample) {
     let mut started = Family::new("container_start_time_seconds", help);
     for one in &sample.containers {
         let labels = container_labels(one);
-        cpu.add(&labels, one.usage.cpu_nanos as f64 / SECOND);
+        cpu.add(&labels, one.usage.cpu_nanos as f64 / NANOS_PER_SECOND);
         memory.add(&labels, one.usage.working_set as f64);
-        started.add(&labels, one.started.as_nanosecond() as f64 / SECOND);
+        started.add(&labels, one.started.as_nanosecond() as f64 / NANOS_PER_SECOND);
     }
     cpu.write_at(out, sample.at.as_millisecond());
     memory.write_at(out, sample.at.as_millisecond());
@@ -66,7 +66,7 @@ fn pods(out: &mut String, sample: &Sample) {
     let mut memory = Family::new("pod_memory_working_set_bytes", help);
     for all in by_pod(&sample.containers).values() {
         let (labels, usage) = (pod_labels(all[0]), sum(all));
-        cpu.add(&labels, usage.cpu_nanos as f64 / SECOND);
+        cpu.add(&labels, usage.cpu_nanos as f64 / NANOS_PER_SECOND);
         memory.add(&labels, usage.working_set as f64);
     }
     cpu.write_at(out, sample.at.as_millisecond());
@@ -74,11 +74,11 @@ fn pods(out: &mut String, sample: &Sample) {
 }
 
 /// A cAdvisor container metric: name, help and value.
-type ContainerMetric = (&'static str, &'static str, fn(&Measured) -> f64);
+type ContainerMetric = (&'static str, &'static str, fn(&ContainerStats) -> f64);
 
 const CONTAINER_METRICS: [ContainerMetric; 7] = [
     ("container_cpu_usage_seconds_total", "Cumulative cpu time consumed", |one| {
-        one.usage.cpu_nanos as f64 / SECOND
+        one.usage.cpu_nanos as f64 / NANOS_PER_SECOND
     }),
     ("container_memory_usage_bytes", "Current memory usage in bytes", |one| {
         one.usage.memory as f64
@@ -92,7 +92,7 @@ const CONTAINER_METRICS: [ContainerMetric; 7] = [
         one.memory_limit.unwrap_or(0) as f64
     }),
     ("container_start_time_seconds", "Start time since unix epoch", |one| {
-        one.started.as_nanosecond() as f64 / SECOND
+        one.started.as_nanosecond() as f64 / NANOS_PER_SECOND
     }),
 ];
 
@@ -110,7 +110,7 @@ const NETWORK_METRICS: [NetworkMetric; 8] = [
     ("transmit_packets_dropped_total", "packets dropped while transmitting", |one| one.sent[3]),
 ];
 
-/// `/metrics/cadvisor`.
+/// Renders `/metrics/cadvisor`.
 pub async fn cadvisor(host: &SharedHost) -> String {
     let sample = host.stats.sample(host).await;
     let (mut out, at) = (String::new(), sample.at.as_millisecond());
@@ -148,7 +148,7 @@ pub async fn cadvisor(host: &SharedHost) -> String {
 }
 
 /// The part of `/metrics` that counts pods.
-pub fn own(host: &Host) -> String {
+pub fn running_pods(host: &Host) -> String {
     let pods = host.pods.list("");
     let running = pods.iter().filter(|pod| {
         let phase = pod.status.as_ref().and_then(|status| status.phase.as_deref());
@@ -160,3 +160,7 @@ pub fn own(host: &Host) -> String {
         .write(&mut out);
     out
 }
+
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use self::running_pods as own;

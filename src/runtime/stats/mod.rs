@@ -1,8 +1,8 @@
-//! What the node and its pods use: `/stats/summary` and the Prometheus endpoints.
+//! Resource usage of the node and its pods: `/stats/summary` and the Prometheus endpoints.
 //!
-//! How it hangs together: [`sample`] measures when someone asks and makes rates of two samples,
-//! [`cgroup`] and [`machine`] read the kernel's figures, [`metrics`] prints them for Prometheus.
-//! Why asked for and not collected: an idle node does no work for figures that nobody reads.
+//! [`sample`] takes samples and computes rates, [`cgroup`] and [`machine`] read the kernel's counters,
+//! and [`metrics`] renders them for Prometheus. Usage is measured on request, so a node that is not
+//! scraped does no work.
 
 pub mod cgroup;
 pub(super) mod kubelet;
@@ -20,20 +20,20 @@ use super::engine::Usage;
 use crate::object::time;
 use crate::reconcile::Object;
 use machine::{Disk, Interface};
-use sample::{Measured, Rated};
+use sample::{ContainerStats, RatedSample};
 
-/// The containers of each pod, by the pod's uid.
-fn by_pod(containers: &[Measured]) -> BTreeMap<&str, Vec<&Measured>> {
-    let mut pods = BTreeMap::<&str, Vec<&Measured>>::new();
+/// Groups containers by pod uid.
+fn by_pod(containers: &[ContainerStats]) -> BTreeMap<&str, Vec<&ContainerStats>> {
+    let mut pods = BTreeMap::<&str, Vec<&ContainerStats>>::new();
     for one in containers {
         pods.entry(one.pod.uid()).or_default().push(one);
     }
     pods
 }
 
-fn sum(all: &[&Measured]) -> Usage {
+fn sum(all: &[&ContainerStats]) -> Usage {
     let mut total = Usage::default();
-    for Measured { usage, .. } in all {
+    for ContainerStats { usage, .. } in all {
         total.cpu_nanos += usage.cpu_nanos;
         total.memory += usage.memory;
         total.working_set += usage.working_set;
@@ -64,7 +64,7 @@ fn memory(usage: &Usage, limit: Option<u64>, now: &str) -> Value {
     memory
 }
 
-/// The figures of interfaces; the first one stands for all, as upstream's default interface does.
+/// Builds network stats. The first interface is reported as upstream's default interface.
 fn network(interfaces: &[Interface], now: &str) -> Option<Value> {
     let of = |one: &Interface| {
         json!({"name": one.name, "rxBytes": one.received[0], "rxErrors": one.received[2],
@@ -82,10 +82,10 @@ fn disk(disk: Disk, now: &str) -> Value {
         "inodesUsed": disk.inodes.saturating_sub(disk.inodes_free)})
 }
 
-/// `/stats/summary`; `brief` is its `only_cpu_and_memory`. Beside upstream's fields it says of what
-/// time the rates are averages (`window`, in seconds), which the metrics API has to tell.
+/// Builds `/stats/summary`; `brief` is the `only_cpu_and_memory` parameter. In addition to upstream's
+/// fields it has `window`, the averaging period in seconds, which the metrics API reports.
 pub async fn summary(host: &SharedHost, brief: bool) -> Value {
-    let rated = host.stats.rated(host).await;
+    let rated = host.stats.sample_with_rates(host).await;
     let now = time::seconds(rated.sample.at);
     let pods = by_pod(&rated.sample.containers);
     let mut pods: Vec<Value> = pods.values().map(|all| pod(&rated, all, brief, &now)).collect();
@@ -97,16 +97,16 @@ pub async fn summary(host: &SharedHost, brief: bool) -> Value {
         "window": rated.window.as_secs_f64()})
 }
 
-fn pod(rated: &Rated, all: &[&Measured], brief: bool, now: &str) -> Value {
-    let rate = |one: &Measured| rated.containers.get(&one.id).copied().unwrap_or(0);
-    let container = |one: &&Measured| {
+fn pod(rated: &RatedSample, all: &[&ContainerStats], brief: bool, now: &str) -> Value {
+    let rate = |one: &ContainerStats| rated.containers.get(&one.id).copied().unwrap_or(0);
+    let container = |one: &&ContainerStats| {
         json!({"name": one.container, "startTime": time::seconds(one.started),
             "cpu": cpu(&one.usage, rate(one), now),
             "memory": memory(&one.usage, one.memory_limit, now)})
     };
     let containers: Vec<Value> = all.iter().map(container).collect();
     let (total, rates) = (sum(all), all.iter().map(|one| rate(one)).sum());
-    // Never empty: a pod is here because a container of it is.
+    // Never empty: pods are grouped from their containers.
     let of = &all[0].pod;
     let started = of.status.as_ref().and_then(|status| status.start_time.as_ref());
     let started = started.map_or(all[0].started, |at| at.0);
@@ -119,7 +119,7 @@ fn pod(rated: &Rated, all: &[&Measured], brief: bool, now: &str) -> Value {
     });
     if !brief {
         pod["process_stats"] = json!({ "process_count": total.pids });
-        // A pod on the host's network has no figures of its own.
+        // A hostNetwork pod has no network stats of its own.
         let on_host = of.spec.as_ref().is_some_and(|spec| spec.host_network == Some(true));
         if let Some(network) = network(&all[0].interfaces, now).filter(|_| !on_host) {
             pod["network"] = network;
@@ -128,7 +128,7 @@ fn pod(rated: &Rated, all: &[&Measured], brief: bool, now: &str) -> Value {
     pod
 }
 
-fn node(host: &SharedHost, rated: &Rated, brief: bool, now: &str) -> Value {
+fn node(host: &SharedHost, rated: &RatedSample, brief: bool, now: &str) -> Value {
     let usage = &rated.sample.machine;
     let total = u64::try_from(host.machine.memory).ok();
     let started = jiff::Timestamp::from_second(machine::boot_seconds()).unwrap_or_default();

@@ -1,8 +1,7 @@
-//! Samples of what containers and the machine use, and the rates between two of them.
+//! Samples the resource usage of containers and the machine on request, and computes CPU rates.
 //!
-//! Why taken when asked for: an idle node does no work for figures that nobody reads. A rate needs
-//! two samples; the last one serves as the first of the next answer while it is young enough, and
-//! only who asks after a long silence waits a moment for a second one.
+//! A rate needs two samples. The previous request's sample is the baseline if it is recent enough;
+//! otherwise the request takes a baseline and waits briefly for a second sample.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -12,87 +11,87 @@ use futures::StreamExt;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1 as core;
 
-use super::cgroup::Groups;
+use super::cgroup::Cgroups;
 use super::machine::{self, Interface};
 use crate::runtime::SharedHost;
 use crate::runtime::engine::{State, Usage};
-use crate::runtime::pod::model::{Model, Unit};
+use crate::runtime::pod::model::{PodContainer, PodModel};
 
-/// Containers that are asked about at the same time.
-const ASKED_AT_ONCE: usize = 8;
-/// The shortest time between two samples that a rate is made of.
+/// Maximum number of containers that are measured concurrently.
+const CONCURRENT_MEASUREMENTS_MAX: usize = 8;
+/// Minimum time between the two samples of a rate.
 const WINDOW_MIN: Duration = Duration::from_secs(1);
-/// An older sample says nothing about now.
+/// Maximum age of a baseline sample.
 const WINDOW_MAX: Duration = Duration::from_secs(60);
 
-/// A running container and what it uses.
+/// The resource usage of a running container.
 #[derive(Clone, Debug)]
-pub struct Measured {
-    /// The pod.
+pub struct ContainerStats {
+    /// The container's pod.
     pub pod: Arc<core::Pod>,
     /// The container's name.
     pub container: String,
-    /// The engine's id.
+    /// The container id.
     pub id: String,
-    /// The image, as the status has it.
+    /// The image in the container's status.
     pub image: String,
-    /// When it started.
+    /// The container's start time.
     pub started: Timestamp,
     /// Its memory limit in bytes, if it has one.
     pub memory_limit: Option<u64>,
-    /// What it uses.
+    /// CPU, memory and process usage.
     pub usage: Usage,
-    /// The interfaces that it sees, which are its pod's.
+    /// The interfaces of the pod's network namespace.
     pub interfaces: Vec<Interface>,
 }
 
-/// All of a node at one moment.
+/// The usage of a node and its containers at one point in time.
 #[derive(Clone, Debug)]
 pub struct Sample {
-    /// The wall time.
+    /// The wall-clock time.
     pub at: Timestamp,
-    /// The same for differences.
+    /// The monotonic time, for computing rates.
     pub moment: Duration,
-    /// The machine.
+    /// The usage of the whole machine.
     pub machine: Usage,
-    /// The running containers.
-    pub containers: Vec<Measured>,
+    /// The usage of each running container.
+    pub containers: Vec<ContainerStats>,
 }
 
-/// A sample with the rates that lead up to it.
+/// A sample, with CPU rates since the previous one.
 #[derive(Clone, Debug)]
-pub struct Rated {
-    /// The sample.
+pub struct RatedSample {
+    /// The later sample.
     pub sample: Sample,
-    /// The time that the rates are averages of.
+    /// The time between the two samples.
     pub window: Duration,
-    /// Billionths of a processor that the machine uses.
+    /// The machine's CPU usage in nanocores.
     pub machine: u64,
-    /// The same of containers, by the engine's id.
+    /// Each container's CPU usage in nanocores, by container id.
     pub containers: HashMap<String, u64>,
 }
 
-/// Takes samples and remembers the last one.
+/// Takes samples and caches the last one.
 #[derive(Default)]
 pub struct Sampler {
     /// The counters behind `/metrics/probes`.
     pub(crate) probes: super::kubelet::ProbeCounts,
-    known: parking_lot::Mutex<HashMap<String, Known>>,
-    /// Whoever asks while another measures gets the same answer.
-    last: tokio::sync::Mutex<Option<Arc<Rated>>>,
+    processes: parking_lot::Mutex<HashMap<String, ContainerProcess>>,
+    /// Locked while sampling, so that concurrent requests share one result.
+    last: tokio::sync::Mutex<Option<Arc<RatedSample>>>,
 }
 
-/// What does not change while a container runs.
+/// The pid and cgroups of a container, which do not change while it runs.
 #[derive(Clone, Debug)]
-struct Known {
+struct ContainerProcess {
     pid: i64,
-    groups: Option<Groups>,
+    groups: Option<Cgroups>,
 }
 
-/// A container that its pod's status says is running.
+/// A container that is running according to its pod's status.
 struct Running {
     pod: Arc<core::Pod>,
-    unit: Unit,
+    unit: PodContainer,
     status: core::ContainerStatus,
     started: Timestamp,
     id: String,
@@ -101,7 +100,7 @@ struct Running {
 fn running(host: &SharedHost) -> Vec<Running> {
     let mut running = Vec::new();
     for pod in host.pods.list("") {
-        let model = Model::new(pod.clone());
+        let model = PodModel::new(pod.clone());
         for unit in &model.units {
             let Some(status) = model.old_status(unit.name()) else { continue };
             let state = status.state.as_ref().and_then(|state| state.running.as_ref());
@@ -119,15 +118,16 @@ fn running(host: &SharedHost) -> Vec<Running> {
 }
 
 impl Sampler {
-    /// Measures all that runs.
+    /// Measures the machine and all running containers.
     pub async fn sample(&self, host: &SharedHost) -> Sample {
         let running = running(host);
         {
-            let mut known = self.known.lock();
-            known.retain(|id, _| running.iter().any(|one| one.id == *id));
+            let mut process = self.processes.lock();
+            process.retain(|id, _| running.iter().any(|one| one.id == *id));
         }
-        let asked = futures::stream::iter(running).map(|one| self.measure(host, one));
-        let containers = asked.buffered(ASKED_AT_ONCE).filter_map(std::future::ready);
+        let measurements = futures::stream::iter(running).map(|one| self.measure(host, one));
+        let containers =
+            measurements.buffered(CONCURRENT_MEASUREMENTS_MAX).filter_map(std::future::ready);
         let containers = containers.collect().await;
         Sample {
             at: host.clock.now(),
@@ -137,9 +137,10 @@ impl Sampler {
         }
     }
 
-    async fn measure(&self, host: &SharedHost, one: Running) -> Option<Measured> {
-        let known = self.known(host, &one.id).await;
-        let read = known.as_ref().and_then(|known| known.groups.as_ref()).and_then(Groups::usage);
+    async fn measure(&self, host: &SharedHost, one: Running) -> Option<ContainerStats> {
+        let process = self.locate(host, &one.id).await;
+        let read =
+            process.as_ref().and_then(|process| process.groups.as_ref()).and_then(Cgroups::usage);
         let usage = match read {
             Some(usage) => usage,
             None => host.engine.usage(&one.id).await.ok()?,
@@ -147,34 +148,34 @@ impl Sampler {
         let limits = one.unit.spec.resources.as_ref().and_then(|all| all.limits.as_ref());
         let limit = limits.and_then(|limits| limits.get("memory"));
         let limit = limit.and_then(|text| crate::object::quantity::Quantity::parse(&text.0).ok());
-        Some(Measured {
+        Some(ContainerStats {
             container: one.unit.name().to_owned(),
             image: one.status.image.clone(),
             started: one.started,
             memory_limit: limit.and_then(|limit| u64::try_from(limit.units()).ok()),
             usage,
-            interfaces: known.map(|known| machine::interfaces(known.pid)).unwrap_or_default(),
+            interfaces: process.map(|process| machine::interfaces(process.pid)).unwrap_or_default(),
             id: one.id,
             pod: one.pod,
         })
     }
 
-    async fn known(&self, host: &SharedHost, id: &str) -> Option<Known> {
-        if let Some(known) = self.known.lock().get(id) {
-            return Some(known.clone());
+    async fn locate(&self, host: &SharedHost, id: &str) -> Option<ContainerProcess> {
+        if let Some(process) = self.processes.lock().get(id) {
+            return Some(process.clone());
         }
         let State::Running { pid, .. } = host.engine.inspect(id).await.ok()?.state else {
             return None;
         };
-        let known = Known { pid, groups: Groups::of(pid) };
-        self.known.lock().insert(id.to_owned(), known.clone());
-        Some(known)
+        let process = ContainerProcess { pid, groups: Cgroups::of(pid) };
+        self.processes.lock().insert(id.to_owned(), process.clone());
+        Some(process)
     }
 
-    /// A sample with rates; takes a moment when nobody asked lately.
-    pub async fn rated(&self, host: &SharedHost) -> Arc<Rated> {
+    /// Returns a sample with CPU rates. Takes about a second if there is no recent baseline.
+    pub async fn sample_with_rates(&self, host: &SharedHost) -> Arc<RatedSample> {
         let mut last = self.last.lock().await;
-        let age = |rated: &Rated| host.clock.monotonic().saturating_sub(rated.sample.moment);
+        let age = |rated: &RatedSample| host.clock.monotonic().saturating_sub(rated.sample.moment);
         if let Some(rated) = last.as_ref().filter(|rated| age(rated) < WINDOW_MIN) {
             return rated.clone();
         }
@@ -192,8 +193,8 @@ impl Sampler {
     }
 }
 
-/// The rates between two samples. A container that came in between began at nothing.
-fn rates(base: &Sample, sample: Sample) -> Rated {
+/// Computes the rates between two samples. The baseline of a container that started in between is 0.
+fn rates(base: &Sample, sample: Sample) -> RatedSample {
     let window = sample.moment.saturating_sub(base.moment);
     let before: HashMap<&str, u64> =
         base.containers.iter().map(|one| (one.id.as_str(), one.usage.cpu_nanos)).collect();
@@ -201,13 +202,13 @@ fn rates(base: &Sample, sample: Sample) -> Rated {
         let rate = match before.get(one.id.as_str()) {
             Some(before) => rate(one.usage.cpu_nanos.saturating_sub(*before), window),
             None => {
-                let lived = Duration::try_from(sample.at.duration_since(one.started));
-                rate(one.usage.cpu_nanos, lived.unwrap_or(window).min(window))
+                let age = Duration::try_from(sample.at.duration_since(one.started));
+                rate(one.usage.cpu_nanos, age.unwrap_or(window).min(window))
             }
         };
         (one.id.clone(), rate)
     });
-    Rated {
+    RatedSample {
         window,
         machine: rate(sample.machine.cpu_nanos.saturating_sub(base.machine.cpu_nanos), window),
         containers: containers.collect(),
@@ -215,10 +216,21 @@ fn rates(base: &Sample, sample: Sample) -> Rated {
     }
 }
 
-/// Nanoseconds of CPU time in a window, as billionths of a processor.
+/// Converts nanoseconds of CPU time in a window to nanocores.
 fn rate(nanos: u64, window: Duration) -> u64 {
     let window = window.as_nanos().max(1);
     u64::try_from(u128::from(nanos) * 1_000_000_000 / window).unwrap_or(u64::MAX)
+}
+
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use self::{ContainerStats as Measured, RatedSample as Rated};
+
+impl Sampler {
+    #[doc(hidden)]
+    pub async fn rated(&self, host: &SharedHost) -> Arc<RatedSample> {
+        self.sample_with_rates(host).await
+    }
 }
 
 #[cfg(test)]
@@ -227,7 +239,7 @@ mod tests {
 
     fn sample(second: u64, used: &[(&str, u64)]) -> Sample {
         let start = Timestamp::from_second(1_000).unwrap();
-        let container = |(id, seconds): &(&str, u64)| Measured {
+        let container = |(id, seconds): &(&str, u64)| ContainerStats {
             pod: Arc::default(),
             container: (*id).to_owned(),
             id: (*id).to_owned(),
@@ -251,6 +263,9 @@ mod tests {
         assert_eq!(rated.window, Duration::from_secs(10));
         assert_eq!(rated.machine, 500_000_000);
         assert_eq!(rated.containers["a"], 500_000_000);
-        assert_eq!(rated.containers["new"], 1_000_000_000, "it lived for half of the window");
+        assert_eq!(
+            rated.containers["new"], 1_000_000_000,
+            "the container ran for half of the window"
+        );
     }
 }

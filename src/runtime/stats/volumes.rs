@@ -24,7 +24,7 @@ use crate::stdx::metrics::Family;
 const AGE_MAX: Duration = Duration::from_secs(60);
 /// How long a request waits for new measurements.
 const WAIT: Duration = Duration::from_secs(1);
-/// Directories that are walked at once.
+/// Limits concurrent directory walks.
 static WALKS: Semaphore = Semaphore::const_new(2);
 
 /// The last measurements, by volume id.
@@ -34,20 +34,20 @@ pub(crate) struct Cache(Mutex<BTreeMap<String, Entry>>);
 #[derive(Default)]
 struct Entry {
     usage: Option<(Disk, Timestamp)>,
-    /// On the monotonic clock.
+    /// The expiry time on the monotonic clock.
     expires: Duration,
     running: bool,
 }
 
-/// One volume of one pod.
-pub(super) struct Measured {
+/// The usage of one volume of one pod.
+pub(super) struct VolumeStats {
     record: Record,
     namespace: String,
     usage: Disk,
     at: Timestamp,
 }
 
-pub(super) async fn collect(host: &SharedHost) -> Vec<Measured> {
+pub(super) async fn collect(host: &SharedHost) -> Vec<VolumeStats> {
     let records = host.volumes().records.filter(|record| record.state.path.is_some());
     let ids: BTreeSet<String> = records.iter().map(Record::id).collect();
     host.volumes().usage.0.lock().retain(|id, entry| entry.running || ids.contains(id));
@@ -57,12 +57,12 @@ pub(super) async fn collect(host: &SharedHost) -> Vec<Measured> {
     let measured = |record: Record| {
         let (usage, at) = cache.get(&record.id())?.usage?;
         let namespace = pods.iter().find(|pod| pod.uid() == record.pod)?.namespace().to_owned();
-        Some(Measured { record, namespace, usage, at })
+        Some(VolumeStats { record, namespace, usage, at })
     };
     records.into_iter().filter_map(measured).collect()
 }
 
-/// Starts a measurement if one is due; the result signals its end.
+/// Starts a measurement if one is due; the returned channel signals its completion.
 fn refresh(host: &SharedHost, record: &Record) -> Option<oneshot::Receiver<()>> {
     let mut cache = host.volumes().usage.0.lock();
     let entry = cache.entry(record.id()).or_default();
@@ -77,7 +77,7 @@ fn refresh(host: &SharedHost, record: &Record) -> Option<oneshot::Receiver<()>> 
     tasks.spawn_once("volume usage", async move {
         let Some(usage) = stop.run_until_cancelled(measure(&host, &record)).await else { return };
         let usage = usage.unwrap_or_else(|error| {
-            tracing::debug!(volume = %record.name, "cannot measure usage: {error:#}");
+            tracing::debug!(volume = %record.name, "failed to measure volume usage: {error:#}");
             None
         });
         let usage = usage.map(|usage| (usage, host.clock.now()));
@@ -113,8 +113,8 @@ async fn measure(host: &Host, record: &Record) -> Result<Option<Disk>> {
 }
 
 /// Adds `volume` to a pod's entry in the summary.
-pub(super) fn add_to_summary(pod: &mut Value, all: &[Measured]) {
-    let entry = |one: &Measured| {
+pub(super) fn add_to_summary(pod: &mut Value, all: &[VolumeStats]) {
+    let entry = |one: &VolumeStats| {
         let mut entry = super::disk(one.usage, &time::seconds(one.at));
         entry["name"] = json!(one.record.volume);
         if let Some(claim) = &one.record.claim {
@@ -142,7 +142,7 @@ const GAUGES: [(&str, &str, fn(&Disk) -> u64); 6] = [
 
 /// `kubelet_volume_stats_*`, with one series per claim.
 pub(crate) async fn metrics(host: &SharedHost) -> String {
-    let series = |one: Measured| Some(((one.namespace, one.record.claim?), one.usage));
+    let series = |one: VolumeStats| Some(((one.namespace, one.record.claim?), one.usage));
     let claims: BTreeMap<_, _> = collect(host).await.into_iter().filter_map(series).collect();
     let mut text = String::new();
     for (name, help, value) in GAUGES.iter().filter(|_| !claims.is_empty()) {

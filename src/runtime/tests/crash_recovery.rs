@@ -1,8 +1,8 @@
-//! A node that is killed at each of its steps: the next process must find neither leak nor double.
+//! Kills the kubelet at every step, and checks that its successor leaks and duplicates nothing.
 //!
-//! How: everything that leaves the node passes a counter, before and after it takes effect. When
-//! the count is over the process is dead: nothing it says arrives any more. The test goes on with a
-//! longer life each time, until one life is long enough for the whole story.
+//! Each call to the API, engine or network decrements a counter before and after it takes effect. At zero
+//! the process counts as crashed, and all its calls hang. Each iteration allows one more step, until the
+//! scenario completes without a crash.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -33,47 +33,47 @@ use crate::runtime::{Node, NodeConfig, engine, labels};
 use crate::stdx::clock::{SharedClock, TokioClock};
 use crate::stdx::tasks::Tasks;
 
-/// Steps that no story here needs.
-const FOREVER: i64 = 1_000_000;
-/// How long anything may take, in the test's own time.
-const PATIENCE: Duration = Duration::from_secs(600);
+/// More steps than any scenario needs.
+const UNLIMITED: i64 = 1_000_000;
+/// Timeout on the simulated clock.
+const TIMEOUT: Duration = Duration::from_secs(600);
 
-/// The steps that a process has left.
-struct Life {
-    left: AtomicI64,
-    over: CancellationToken,
+/// The number of steps until the simulated crash.
+struct StepBudget {
+    remaining: AtomicI64,
+    crashed: CancellationToken,
 }
 
-impl Life {
+impl StepBudget {
     async fn step(&self) {
-        if self.left.fetch_sub(1, Ordering::SeqCst) <= 0 {
-            self.over.cancel();
+        if self.remaining.fetch_sub(1, Ordering::SeqCst) <= 0 {
+            self.crashed.cancel();
             std::future::pending::<()>().await;
         }
     }
 }
 
-/// Something outside of the node, as a process reaches it that will die.
-struct Mortal<T: ?Sized> {
-    life: Arc<Life>,
-    real: Arc<T>,
+/// Wraps a dependency so that its calls hang after the simulated crash.
+struct Crashing<T: ?Sized> {
+    budget: Arc<StepBudget>,
+    inner: Arc<T>,
 }
 
-macro_rules! mortal {
-    ($trait:ident, $real:ty { $($name:ident($($arg:ident: $type:ty),*) -> $out:ty;)* }) => {
+macro_rules! crashing {
+    ($trait:ident, $inner:ty { $($name:ident($($arg:ident: $type:ty),*) -> $out:ty;)* }) => {
         #[async_trait]
-        impl $trait for Mortal<$real> {
+        impl $trait for Crashing<$inner> {
             $(async fn $name(&self, $($arg: $type),*) -> $out {
-                self.life.step().await;
-                let done = self.real.$name($($arg),*).await;
-                self.life.step().await;
+                self.budget.step().await;
+                let done = self.inner.$name($($arg),*).await;
+                self.budget.step().await;
                 done
             })*
         }
     };
 }
 
-mortal!(Engine, FakeEngine {
+crashing!(Engine, FakeEngine {
     info() -> engine::Result<EngineInfo>;
     list(label: &str, value: &str) -> engine::Result<Vec<Container>>;
     inspect(id: &str) -> engine::Result<Container>;
@@ -100,14 +100,14 @@ mortal!(Engine, FakeEngine {
     remove_image(name: &str) -> engine::Result<()>;
 });
 
-mortal!(PodNetwork, FakeNetwork {
+crashing!(PodNetwork, FakeNetwork {
     attach(pod: &PodRef, netns: &std::path::Path, ports: &[PortMapping])
         -> anyhow::Result<PodAddresses>;
     detach(uid: &str) -> anyhow::Result<()>;
     list() -> Vec<String>;
 });
 
-mortal!(Client, dyn Client {
+crashing!(Client, dyn Client {
     get(target: &Target) -> Result<Value>;
     list(target: &Target, options: &ListOptions) -> Result<List>;
     watch(target: &Target, options: &ListOptions) -> Result<Watch>;
@@ -118,8 +118,8 @@ mortal!(Client, dyn Client {
     delete_collection(target: &Target, options: &DeleteOptions, which: &ListOptions) -> Result<()>;
 });
 
-/// What outlives a process.
-struct World {
+/// The state that survives a kubelet restart.
+struct Fixture {
     client: SharedClient,
     engine: Arc<FakeEngine>,
     network: Arc<FakeNetwork>,
@@ -127,7 +127,7 @@ struct World {
     dir: tempfile::TempDir,
 }
 
-impl World {
+impl Fixture {
     fn new() -> Self {
         let clock = TokioClock::from("2026-01-01T00:00:00Z".parse().unwrap());
         let client = FakeServer::new(clock.clone()).client();
@@ -136,7 +136,7 @@ impl World {
         Self { client, engine, network: Arc::default(), clock, dir }
     }
 
-    /// A process with so many steps to live; the token tells its end.
+    /// Starts a kubelet that crashes after `steps` steps; the token is cancelled when it does.
     fn process(&self, steps: i64) -> (Tasks, CancellationToken) {
         let tasks = Tasks::new();
         let config = NodeConfig {
@@ -151,15 +151,16 @@ impl World {
             port: 10250,
             version: "v1.36.2".into(),
         };
-        let over = CancellationToken::new();
-        let life = Arc::new(Life { left: AtomicI64::new(steps), over: over.clone() });
-        let client = Arc::new(Mortal { life: life.clone(), real: self.client.clone() });
-        let engine = Arc::new(Mortal { life: life.clone(), real: self.engine.clone() });
-        let network = Arc::new(Mortal { life, real: self.network.clone() });
-        let (reads, clock) = (Informers::new(client.clone(), &tasks), self.clock.clone());
-        let node = Node::build(config, client, &reads, engine, network, clock, &tasks);
+        let crashed = CancellationToken::new();
+        let budget =
+            Arc::new(StepBudget { remaining: AtomicI64::new(steps), crashed: crashed.clone() });
+        let client = Arc::new(Crashing { budget: budget.clone(), inner: self.client.clone() });
+        let engine = Arc::new(Crashing { budget: budget.clone(), inner: self.engine.clone() });
+        let network = Arc::new(Crashing { budget, inner: self.network.clone() });
+        let (informers, clock) = (Informers::new(client.clone(), &tasks), self.clock.clone());
+        let node = Node::build(config, client, &informers, engine, network, clock, &tasks);
         node.unwrap().start();
-        (tasks, over)
+        (tasks, crashed)
     }
 
     fn target() -> Target {
@@ -189,76 +190,83 @@ impl World {
     }
 
     async fn is_gone(&self) -> bool {
-        let folders = std::fs::read_dir(self.dir.path().join("pods")).unwrap().count();
+        let dirs = std::fs::read_dir(self.dir.path().join("pods")).unwrap().count();
         self.client.get(&Self::target()).await.is_err()
             && self.engine.containers().is_empty()
             && self.network.attached().is_empty()
-            && folders == 0
+            && dirs == 0
     }
 
-    /// Waits for `wanted`, or for the process's end: false.
-    async fn until(&self, wanted: impl AsyncFn(&Self) -> bool, over: &CancellationToken) -> bool {
-        let look = async {
+    /// Waits until the condition holds; returns false if the kubelet crashes first.
+    async fn until(
+        &self,
+        wanted: impl AsyncFn(&Self) -> bool,
+        crashed: &CancellationToken,
+    ) -> bool {
+        let poll = async {
             while !wanted(self).await {
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
         };
         tokio::select! {
-            found = tokio::time::timeout(PATIENCE, look) => {
+            found = tokio::time::timeout(TIMEOUT, poll) => {
                 assert!(found.is_ok(), "stuck with {:#?}", self.engine.containers());
                 true
             }
-            () = over.cancelled() => false,
+            () = crashed.cancelled() => false,
         }
     }
 
-    /// One sandbox and one container of each name, all running.
-    fn assert_single(&self, life: i64) {
+    /// Asserts that exactly one sandbox and one container of each name exist, all running.
+    fn assert_single(&self, budget: i64) {
         let mut running = Vec::new();
         for (name, (spec, container)) in self.engine.containers() {
-            assert!(matches!(container.state, State::Running { .. }), "{name} after {life} steps");
+            assert!(
+                matches!(container.state, State::Running { .. }),
+                "{name} after {budget} steps"
+            );
             running.push(spec.labels[labels::CONTAINER].clone());
         }
         running.sort();
-        assert_eq!(running, [labels::SANDBOX_NAME, "a", "b"], "after {life} steps");
-        assert_eq!(self.network.attached().len(), 1, "after {life} steps");
+        assert_eq!(running, [labels::SANDBOX_NAME, "a", "b"], "after {budget} steps");
+        assert_eq!(self.network.attached().len(), 1, "after {budget} steps");
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn killed_at_any_step_of_a_pods_start_it_goes_on() {
+async fn pod_start_resumes_after_a_crash_at_any_step() {
     for steps in 1.. {
-        let world = World::new();
-        world.create().await;
-        let (process, over) = world.process(steps);
-        let whole = world.until(World::is_ready, &over).await;
+        let fixture = Fixture::new();
+        fixture.create().await;
+        let (process, crashed) = fixture.process(steps);
+        let completed = fixture.until(Fixture::is_ready, &crashed).await;
         process.shutdown().await;
-        let (process, over) = world.process(FOREVER);
-        assert!(world.until(World::is_ready, &over).await);
-        world.assert_single(steps);
+        let (process, crashed) = fixture.process(UNLIMITED);
+        assert!(fixture.until(Fixture::is_ready, &crashed).await);
+        fixture.assert_single(steps);
         process.shutdown().await;
-        if whole {
+        if completed {
             return;
         }
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn killed_at_any_step_of_a_pods_end_it_leaves_nothing() {
+async fn pod_deletion_leaks_nothing_after_a_crash_at_any_step() {
     for steps in 1.. {
-        let world = World::new();
-        world.create().await;
-        let (process, over) = world.process(FOREVER);
-        assert!(world.until(World::is_ready, &over).await);
+        let fixture = Fixture::new();
+        fixture.create().await;
+        let (process, crashed) = fixture.process(UNLIMITED);
+        assert!(fixture.until(Fixture::is_ready, &crashed).await);
         process.shutdown().await;
-        world.client.delete(&World::target(), &DeleteOptions::default()).await.unwrap();
-        let (process, over) = world.process(steps);
-        let whole = world.until(World::is_gone, &over).await;
+        fixture.client.delete(&Fixture::target(), &DeleteOptions::default()).await.unwrap();
+        let (process, crashed) = fixture.process(steps);
+        let completed = fixture.until(Fixture::is_gone, &crashed).await;
         process.shutdown().await;
-        let (process, over) = world.process(FOREVER);
-        assert!(world.until(World::is_gone, &over).await);
+        let (process, crashed) = fixture.process(UNLIMITED);
+        assert!(fixture.until(Fixture::is_gone, &crashed).await);
         process.shutdown().await;
-        if whole {
+        if completed {
             return;
         }
     }

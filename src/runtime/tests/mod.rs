@@ -1,4 +1,4 @@
-//! The node on the engine in memory: whole stories of pods, with time that waits for no one.
+//! Pod lifecycle tests of the whole kubelet, against the fake engine, network and API server.
 
 mod crash_recovery;
 mod steady_state;
@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 
 use super::engine::fake::{FakeEngine, FakeNetwork};
 use super::engine::{ContainerSpec, Engine, State};
-use super::kubelet::RELIST;
+use super::kubelet::RELIST_INTERVAL;
 use super::worker::hooks;
 use super::{Node, NodeConfig, SharedHost, labels};
 use crate::client::fake::FakeServer;
@@ -29,8 +29,8 @@ use crate::stdx::tasks::Tasks;
 mod mock_driver;
 mod volumes;
 
-/// What a node needs, in memory.
-pub(super) struct Rig {
+/// The kubelet's dependencies, as in-memory fakes.
+pub(super) struct Fixture {
     clock: SharedClock,
     server: FakeServer,
     client: SharedClient,
@@ -39,14 +39,14 @@ pub(super) struct Rig {
     dir: tempfile::TempDir,
 }
 
-impl Drop for Rig {
+impl Drop for Fixture {
     fn drop(&mut self) {
         // Pods that still exist have mounts.
         super::node::cleanup::remove(self.dir.path()).ok();
     }
 }
 
-impl Rig {
+impl Fixture {
     pub(super) fn new() -> Self {
         Self::at(SystemClock::shared())
     }
@@ -59,7 +59,7 @@ impl Rig {
         Self { clock, server, client, engine, network, dir: tempfile::tempdir().unwrap() }
     }
 
-    /// What the parts of a node share that is not started.
+    /// Returns the shared state of a kubelet that has not been started.
     pub(super) fn host(&self, tasks: &Tasks) -> SharedHost {
         self.build(tasks, self.client.clone()).host
     }
@@ -87,11 +87,11 @@ impl Rig {
             version: "v1.36.2".into(),
         };
         let (engine, clock) = (self.engine.clone(), self.clock.clone());
-        let (reads, network) = (Informers::new(client.clone(), tasks), self.network.clone());
-        Node::build(config, client, &reads, engine, network, clock, tasks).unwrap()
+        let (informers, network) = (Informers::new(client.clone(), tasks), self.network.clone());
+        Node::build(config, client, &informers, engine, network, clock, tasks).unwrap()
     }
 
-    /// A running container with these labels.
+    /// Starts a container with these labels and returns its id.
     async fn container(&self, name: &str, labels: &[(&str, &str)]) -> String {
         let labels = labels.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned()));
         let (name, labels) = (name.to_owned(), labels.collect());
@@ -109,9 +109,9 @@ impl Rig {
         self.client.create(&target, pod, &WriteOptions::default()).await.unwrap();
     }
 
-    async fn until(&self, name: &str, wanted: impl Fn(&Value) -> bool) -> Value {
+    async fn wait_for_pod(&self, name: &str, wanted: impl Fn(&Value) -> bool) -> Value {
         let target = Target::object(&core::Pod::gvr(), "default", name);
-        let look = async {
+        let poll = async {
             loop {
                 let pod = self.client.get(&target).await.unwrap();
                 if wanted(&pod) {
@@ -120,19 +120,19 @@ impl Rig {
                 tokio::time::sleep(Duration::from_millis(2)).await;
             }
         };
-        match tokio::time::timeout(Duration::from_secs(20), look).await {
+        match tokio::time::timeout(Duration::from_secs(20), poll).await {
             Ok(pod) => pod,
             Err(_) => panic!("{:#}", self.client.get(&target).await.unwrap()["status"]),
         }
     }
 
-    async fn until_host(&self, wanted: impl Fn(&Self) -> bool) {
-        let look = async {
+    async fn wait_until(&self, wanted: impl Fn(&Self) -> bool) {
+        let poll = async {
             while !wanted(self) {
                 tokio::time::sleep(Duration::from_millis(2)).await;
             }
         };
-        tokio::time::timeout(Duration::from_secs(20), look).await.unwrap();
+        tokio::time::timeout(Duration::from_secs(20), poll).await.unwrap();
     }
 
     fn events(&self) -> Vec<String> {
@@ -153,153 +153,173 @@ fn phase(pod: &Value) -> &str {
     meta::text(pod, &["status", "phase"])
 }
 
-fn first(pod: &Value) -> &Value {
+fn first_status(pod: &Value) -> &Value {
     &pod["status"]["containerStatuses"][0]
 }
 
-fn one(name: &str) -> Value {
+fn pod_spec(name: &str) -> Value {
     json!({"containers": [{"name": name, "image": "app:1"}]})
 }
 
 #[tokio::test]
-async fn a_pod_runs_is_adopted_by_the_next_process_and_leaves_nothing() {
-    let rig = Rig::new();
-    let node = rig.node();
-    rig.create("web", one("main")).await;
-    let pod = rig.until("web", |pod| phase(pod) == "Running").await;
-    let id = first(&pod)["containerID"].clone();
+async fn a_pod_is_adopted_after_a_restart_and_cleaned_up_on_deletion() {
+    let fixture = Fixture::new();
+    let node = fixture.node();
+    fixture.create("web", pod_spec("main")).await;
+    let pod = fixture.wait_for_pod("web", |pod| phase(pod) == "Running").await;
+    let id = first_status(&pod)["containerID"].clone();
     node.shutdown().await;
-    let made = rig.engine.containers().len();
-    let node = rig.node();
-    rig.create("later", one("main")).await;
-    rig.until("later", |pod| phase(pod) == "Running").await;
-    let pod = rig.until("web", |pod| phase(pod) == "Running").await;
-    assert_eq!((&first(&pod)["containerID"], &first(&pod)["restartCount"]), (&id, &json!(0)));
-    assert_eq!(rig.engine.containers().len(), made + 2);
+    let created = fixture.engine.containers().len();
+    let node = fixture.node();
+    fixture.create("later", pod_spec("main")).await;
+    fixture.wait_for_pod("later", |pod| phase(pod) == "Running").await;
+    let pod = fixture.wait_for_pod("web", |pod| phase(pod) == "Running").await;
+    assert_eq!(
+        (&first_status(&pod)["containerID"], &first_status(&pod)["restartCount"]),
+        (&id, &json!(0))
+    );
+    assert_eq!(fixture.engine.containers().len(), created + 2);
     for name in ["web", "later"] {
-        rig.delete(name, None).await;
+        fixture.delete(name, None).await;
     }
-    rig.until_host(|rig| rig.engine.containers().is_empty() && rig.network.attached().is_empty())
+    fixture
+        .wait_until(|fixture| {
+            fixture.engine.containers().is_empty() && fixture.network.attached().is_empty()
+        })
         .await;
-    rig.until_host(|rig| std::fs::read_dir(rig.dir.path().join("pods")).unwrap().next().is_none())
+    fixture
+        .wait_until(|fixture| {
+            std::fs::read_dir(fixture.dir.path().join("pods")).unwrap().next().is_none()
+        })
         .await;
     node.shutdown().await;
 }
 
-/// A worker that has just been stopped must not be replaced by one that knows no containers and
-/// takes the pod for one that has lost them.
+/// A worker stopped by shutdown must not be replaced by one that has no containers and reports them as
+/// lost.
 #[tokio::test(flavor = "multi_thread")]
-async fn stopping_a_node_is_no_end_of_its_pods() {
-    let rig = Rig::new();
-    let mut spec = one("main");
+async fn kubelet_shutdown_does_not_terminate_pods() {
+    let fixture = Fixture::new();
+    let mut spec = pod_spec("main");
     spec["restartPolicy"] = json!("Never");
-    let mut node = rig.node();
-    rig.create("web", spec).await;
-    rig.until("web", |pod| phase(pod) == "Running").await;
+    let mut node = fixture.node();
+    fixture.create("web", spec).await;
+    fixture.wait_for_pod("web", |pod| phase(pod) == "Running").await;
     for _ in 0..30 {
         let ended = node.shutdown();
-        // A change that the node hears of while it stops.
+        // Update the pod while the kubelet shuts down.
         let target = Target::object(&core::Pod::gvr(), "default", "web");
         let label = json!({"metadata": {"labels": {"at": uuid::Uuid::new_v4().to_string()}}});
         let options = WriteOptions::default();
-        let change = rig.client.patch(&target, PatchKind::Merge, label, &options);
+        let change = fixture.client.patch(&target, PatchKind::Merge, label, &options);
         let (_, changed) = tokio::join!(ended, change);
         assert_eq!(phase(&changed.unwrap()), "Running");
-        node = rig.node();
+        node = fixture.node();
     }
-    let pod = rig.until("web", |pod| first(pod)["ready"] == true).await;
-    assert_eq!((phase(&pod), &first(&pod)["restartCount"]), ("Running", &json!(0)));
+    let pod = fixture.wait_for_pod("web", |pod| first_status(pod)["ready"] == true).await;
+    assert_eq!((phase(&pod), &first_status(&pod)["restartCount"]), ("Running", &json!(0)));
     node.shutdown().await;
 }
 
-/// As many as a node takes, of an image that it has yet to fetch.
+/// Starts the maximum number of pods, with an image that is not present.
 #[tokio::test(flavor = "multi_thread")]
-async fn pods_that_start_all_at_once_all_run_and_fetch_their_image_once() {
+async fn concurrently_started_pods_all_run_and_pull_their_image_once() {
     const PODS: usize = 110;
-    let rig = Rig::new();
-    rig.engine.allow_pull("new:1");
-    let node = rig.node();
+    let fixture = Fixture::new();
+    fixture.engine.allow_pull("new:1");
+    let node = fixture.node();
     let spec = json!({"containers": [{"name": "main", "image": "new:1"}]});
     for number in 0..PODS {
-        rig.create(&format!("web-{number}"), spec.clone()).await;
+        fixture.create(&format!("web-{number}"), spec.clone()).await;
     }
     for number in 0..PODS {
-        let pod = rig.until(&format!("web-{number}"), |pod| phase(pod) == "Running").await;
-        assert_eq!(first(&pod)["restartCount"], 0);
+        let pod =
+            fixture.wait_for_pod(&format!("web-{number}"), |pod| phase(pod) == "Running").await;
+        assert_eq!(first_status(&pod)["restartCount"], 0);
     }
-    assert_eq!(rig.engine.pulls().len(), 1);
-    assert_eq!(rig.engine.containers().len(), 2 * PODS);
+    assert_eq!(fixture.engine.pulls().len(), 1);
+    assert_eq!(fixture.engine.containers().len(), 2 * PODS);
     node.shutdown().await;
 }
 
 #[tokio::test]
-async fn a_container_that_ends_restarts_once_at_once_and_then_waits() {
-    let rig = Rig::new();
-    let node = rig.node();
-    rig.create("web", one("main")).await;
-    rig.until("web", |pod| phase(pod) == "Running").await;
+async fn an_exited_container_restarts_immediately_and_then_backs_off() {
+    let fixture = Fixture::new();
+    let node = fixture.node();
+    fixture.create("web", pod_spec("main")).await;
+    fixture.wait_for_pod("web", |pod| phase(pod) == "Running").await;
     for code in [1, 2] {
-        rig.until_host(|rig| rig.engine.running("k8s_main_").is_some()).await;
-        let id = rig.engine.running("k8s_main_").unwrap();
-        rig.engine.exit(&id, code);
-        rig.until_host(|rig| rig.engine.running("k8s_main_").as_ref() != Some(&id)).await;
+        fixture.wait_until(|fixture| fixture.engine.running("k8s_main_").is_some()).await;
+        let id = fixture.engine.running("k8s_main_").unwrap();
+        fixture.engine.exit(&id, code);
+        fixture
+            .wait_until(|fixture| fixture.engine.running("k8s_main_").as_ref() != Some(&id))
+            .await;
     }
-    let reason = |pod: &Value| first(pod)["state"]["waiting"]["reason"] == "CrashLoopBackOff";
-    let pod = rig.until("web", reason).await;
-    assert_eq!(first(&pod)["lastState"]["terminated"]["exitCode"], 2);
-    assert_eq!(first(&pod)["restartCount"], 1);
-    let message = first(&pod)["state"]["waiting"]["message"].as_str().unwrap();
+    let reason =
+        |pod: &Value| first_status(pod)["state"]["waiting"]["reason"] == "CrashLoopBackOff";
+    let pod = fixture.wait_for_pod("web", reason).await;
+    assert_eq!(first_status(&pod)["lastState"]["terminated"]["exitCode"], 2);
+    assert_eq!(first_status(&pod)["restartCount"], 1);
+    let message = first_status(&pod)["state"]["waiting"]["message"].as_str().unwrap();
     assert!(message.starts_with("back-off 10s restarting failed container=main pod=web_default("));
     node.shutdown().await;
 }
 
 #[tokio::test]
-async fn a_missing_image_is_told_and_then_backed_off_and_the_pod_can_be_deleted() {
-    let rig = Rig::new();
-    let node = rig.node();
+async fn a_failed_pull_is_reported_backs_off_and_does_not_block_deletion() {
+    let fixture = Fixture::new();
+    let node = fixture.node();
     let spec = json!({"containers": [
         {"name": "a", "image": "none:1"},
         {"name": "b", "image": "app:1", "imagePullPolicy": "Never"},
         {"name": "c", "image": "NOT VALID"}]});
-    rig.create("web", spec).await;
+    fixture.create("web", spec).await;
     let waits = |pod: &Value, at: usize, reason: &str| {
         pod["status"]["containerStatuses"][at]["state"]["waiting"]["reason"] == reason
     };
-    let pod = rig.until("web", |pod| waits(pod, 0, "ErrImagePull")).await;
+    let pod = fixture.wait_for_pod("web", |pod| waits(pod, 0, "ErrImagePull")).await;
     let pod = match waits(&pod, 2, "InvalidImageName") {
         true => pod,
-        false => rig.until("web", |pod| waits(pod, 2, "InvalidImageName")).await,
+        false => fixture.wait_for_pod("web", |pod| waits(pod, 2, "InvalidImageName")).await,
     };
     assert_eq!(phase(&pod), "Pending");
-    let pod = rig.until("web", |pod| waits(pod, 0, "ImagePullBackOff")).await;
+    let pod = fixture.wait_for_pod("web", |pod| waits(pod, 0, "ImagePullBackOff")).await;
     let message = pod["status"]["containerStatuses"][0]["state"]["waiting"]["message"].clone();
     let wanted = "Back-off pulling image \"none:1\": ErrImagePull: manifest for none:1 not found";
     assert_eq!(message, wanted);
-    let events = rig.events();
-    let told = |text: &str| events.iter().any(|event| event.starts_with(text));
-    assert!(told("Pulling: Pulling image") && told("Failed: Error: ErrImagePull"), "{events:?}");
-    rig.delete("web", None).await;
-    rig.until_host(|rig| rig.server.all(&core::Pod::gvr()).is_empty()).await;
+    let events = fixture.events();
+    let has_event = |text: &str| events.iter().any(|event| event.starts_with(text));
+    assert!(
+        has_event("Pulling: Pulling image") && has_event("Failed: Error: ErrImagePull"),
+        "{events:?}"
+    );
+    fixture.delete("web", None).await;
+    fixture.wait_until(|fixture| fixture.server.all(&core::Pod::gvr()).is_empty()).await;
     node.shutdown().await;
 }
 
 #[tokio::test]
-async fn config_maps_show_in_the_environment_and_in_volumes_that_follow_them() {
-    let rig = Rig::new();
-    let node = rig.node();
+async fn config_maps_populate_the_environment_and_update_volumes() {
+    let fixture = Fixture::new();
+    let node = fixture.node();
     let spec = json!({
         "containers": [{"name": "main", "image": "app:1",
             "env": [{"name": "A", "valueFrom": {"configMapKeyRef": {"name": "m", "key": "a"}}}],
             "volumeMounts": [{"name": "v", "mountPath": "/v"}]}],
         "volumes": [{"name": "v", "configMap": {"name": "m"}}]});
-    rig.create("web", spec).await;
-    rig.until_host(|rig| rig.events().iter().any(|event| event.contains("\"m\" not found"))).await;
+    fixture.create("web", spec).await;
+    fixture
+        .wait_until(|fixture| {
+            fixture.events().iter().any(|event| event.contains("\"m\" not found"))
+        })
+        .await;
     let maps = Gvr::new("", "v1", "configmaps");
     let map = json!({"metadata": {"name": "m", "namespace": "default"}, "data": {"a": "1"}});
     let target = Target::all(&maps, "default");
-    rig.client.create(&target, map, &WriteOptions::default()).await.unwrap();
-    rig.until("web", |pod| phase(pod) == "Running").await;
-    let containers = rig.engine.containers();
+    fixture.client.create(&target, map, &WriteOptions::default()).await.unwrap();
+    fixture.wait_for_pod("web", |pod| phase(pod) == "Running").await;
+    let containers = fixture.engine.containers();
     let spec = &containers.iter().find(|(name, _)| name.starts_with("k8s_main_")).unwrap().1.0;
     assert!(spec.env.contains(&"A=1".to_owned()), "{:?}", spec.env);
     let mount = spec.mounts.iter().find(|mount| mount.target == "/v").unwrap();
@@ -308,237 +328,248 @@ async fn config_maps_show_in_the_environment_and_in_volumes_that_follow_them() {
     assert_eq!(std::fs::read_to_string(&file).unwrap(), "1");
     let target = Target::object(&maps, "default", "m");
     let patch = json!({"data": {"a": "2"}});
-    rig.client.patch(&target, PatchKind::Merge, patch, &WriteOptions::default()).await.unwrap();
-    rig.until_host(|_| std::fs::read_to_string(&file).unwrap() == "2").await;
+    fixture.client.patch(&target, PatchKind::Merge, patch, &WriteOptions::default()).await.unwrap();
+    fixture.wait_until(|_| std::fs::read_to_string(&file).unwrap() == "2").await;
     node.shutdown().await;
 }
 
 #[tokio::test]
-async fn a_lost_engine_makes_the_node_unready_until_it_is_back() {
-    let rig = Rig::new();
-    rig.engine.set_unreachable(true);
-    let node = rig.node();
-    let ready = |rig: &Rig| {
-        let nodes = rig.server.all(&core::Node::gvr());
-        let list = nodes.first().and_then(|node| node["status"]["conditions"].as_array().cloned());
+async fn the_node_is_not_ready_while_the_engine_is_unreachable() {
+    let fixture = Fixture::new();
+    fixture.engine.set_unreachable(true);
+    let node = fixture.node();
+    let ready = |fixture: &Fixture| {
+        let nodes = fixture.server.all(&core::Node::gvr());
+        let list =
+            nodes.first().and_then(|node| node["status"]["conditions"].as_array().cloned());
         let mut list = list.unwrap_or_default().into_iter();
         let found = list.find(|one| one["type"] == "Ready").unwrap_or_default();
         (found["status"].clone(), found["message"].clone())
     };
-    rig.until_host(|rig| ready(rig).0 == "False").await;
-    rig.create("web", one("main")).await;
-    rig.engine.set_unreachable(false);
-    rig.until_host(|rig| ready(rig).0 == "True").await;
-    rig.until("web", |pod| phase(pod) == "Running").await;
+    fixture.wait_until(|fixture| ready(fixture).0 == "False").await;
+    fixture.create("web", pod_spec("main")).await;
+    fixture.engine.set_unreachable(false);
+    fixture.wait_until(|fixture| ready(fixture).0 == "True").await;
+    fixture.wait_for_pod("web", |pod| phase(pod) == "Running").await;
     node.shutdown().await;
 }
 
 #[tokio::test]
-async fn what_the_node_cannot_honour_fails_the_pod_with_the_fields_name() {
-    let rig = Rig::new();
-    let node = rig.node();
-    let mut spec = one("main");
+async fn an_unsupported_field_fails_the_pod_and_is_named() {
+    let fixture = Fixture::new();
+    let node = fixture.node();
+    let mut spec = pod_spec("main");
     spec["volumes"] = json!([{"name": "v", "gitRepo": {"repository": "r"}}]);
-    rig.create("web", spec).await;
-    let pod = rig.until("web", |pod| phase(pod) == "Failed").await;
+    fixture.create("web", spec).await;
+    let pod = fixture.wait_for_pod("web", |pod| phase(pod) == "Failed").await;
     let message = meta::text(&pod, &["status", "message"]);
     assert!(message.contains("spec.volumes[v].gitRepo is not supported"), "{message}");
-    assert!(rig.engine.containers().is_empty());
+    assert!(fixture.engine.containers().is_empty());
     node.shutdown().await;
 }
 
 #[tokio::test]
-async fn a_failed_liveness_probe_restarts_and_a_sandbox_that_died_is_made_anew() {
-    let rig = Rig::new();
-    rig.engine.on_exec(|spec, _| match spec.labels[labels::ATTEMPT].as_str() {
+async fn a_failed_liveness_probe_or_a_dead_sandbox_restarts_the_container() {
+    let fixture = Fixture::new();
+    fixture.engine.on_exec(|spec, _| match spec.labels[labels::ATTEMPT].as_str() {
         "0" => ("sick".to_owned(), 1),
         _ => (String::new(), 0),
     });
-    let node = rig.node();
-    let mut spec = one("main");
+    let node = fixture.node();
+    let mut spec = pod_spec("main");
     spec["containers"][0]["livenessProbe"] =
         json!({"exec": {"command": ["check"]}, "failureThreshold": 1, "periodSeconds": 1});
-    rig.create("web", spec).await;
-    rig.until("web", |pod| first(pod)["restartCount"] == 1 && first(pod)["ready"] == true).await;
-    let events = rig.events();
+    fixture.create("web", spec).await;
+    fixture
+        .wait_for_pod("web", |pod| {
+            first_status(pod)["restartCount"] == 1 && first_status(pod)["ready"] == true
+        })
+        .await;
+    let events = fixture.events();
     assert!(events.contains(&"Unhealthy: Liveness probe failed: sick".to_owned()), "{events:?}");
     let killed = "Killing: Container main failed liveness probe, will be restarted";
     assert!(events.contains(&killed.to_owned()), "{events:?}");
-    let sandbox = rig.engine.running("k8s_POD_").unwrap();
-    rig.engine.remove(&sandbox).await.unwrap();
-    rig.until("web", |pod| first(pod)["restartCount"] == 2).await;
-    assert!(rig.engine.running("k8s_POD_").is_some_and(|id| id != sandbox));
+    let sandbox = fixture.engine.running("k8s_POD_").unwrap();
+    fixture.engine.remove(&sandbox).await.unwrap();
+    fixture.wait_for_pod("web", |pod| first_status(pod)["restartCount"] == 2).await;
+    assert!(fixture.engine.running("k8s_POD_").is_some_and(|id| id != sandbox));
     node.shutdown().await;
 }
 
-/// A restored cluster has its pods as they once were, whatever nodes have said since.
+/// A restore rolls pod statuses back, so the kubelet must report them again.
 #[tokio::test(start_paused = true)]
-async fn a_restored_cluster_is_told_anew_how_its_pods_are() {
-    let rig = Rig::at(TokioClock::from("2026-01-01T00:00:00Z".parse().unwrap()));
-    let mut spec = one("main");
+async fn pod_status_is_reported_again_after_a_cluster_restore() {
+    let fixture = Fixture::at(TokioClock::from("2026-01-01T00:00:00Z".parse().unwrap()));
+    let mut spec = pod_spec("main");
     spec["restartPolicy"] = json!("Never");
-    rig.create("job", spec).await;
-    let waiting = rig.server.moment();
-    let node = rig.node();
-    let before = rig.until("job", |pod| phase(pod) == "Running").await;
-    let running = rig.server.moment();
-    rig.server.restore(&waiting);
-    let after = rig.until("job", |pod| phase(pod) == "Running").await;
-    assert_eq!(first(&after)["containerID"], first(&before)["containerID"]);
+    fixture.create("job", spec).await;
+    let waiting = fixture.server.moment();
+    let node = fixture.node();
+    let before = fixture.wait_for_pod("job", |pod| phase(pod) == "Running").await;
+    let running = fixture.server.moment();
+    fixture.server.restore(&waiting);
+    let after = fixture.wait_for_pod("job", |pod| phase(pod) == "Running").await;
+    assert_eq!(first_status(&after)["containerID"], first_status(&before)["containerID"]);
     assert_eq!(after["status"]["podIP"], before["status"]["podIP"]);
-    rig.engine.exit(&rig.engine.running("k8s_main_").unwrap(), 0);
-    rig.until("job", |pod| phase(pod) == "Succeeded").await;
-    rig.server.restore(&running);
-    let ended = rig.until("job", |pod| phase(pod) == "Succeeded").await;
-    assert_eq!(first(&ended)["containerID"], first(&before)["containerID"]);
+    fixture.engine.exit(&fixture.engine.running("k8s_main_").unwrap(), 0);
+    fixture.wait_for_pod("job", |pod| phase(pod) == "Succeeded").await;
+    fixture.server.restore(&running);
+    let ended = fixture.wait_for_pod("job", |pod| phase(pod) == "Succeeded").await;
+    assert_eq!(first_status(&ended)["containerID"], first_status(&before)["containerID"]);
     node.shutdown().await;
 }
 
 #[tokio::test]
-async fn a_pod_that_was_over_here_runs_again_in_a_restored_cluster() {
-    let rig = Rig::new();
-    let node = rig.node();
-    rig.create("web", one("main")).await;
-    // So that the pod stays in the API when the node is done with it.
+async fn a_deleted_pod_runs_again_after_a_cluster_restore() {
+    let fixture = Fixture::new();
+    let node = fixture.node();
+    fixture.create("web", pod_spec("main")).await;
+    // The finalizer keeps the pod in the API after the kubelet has deleted it.
     let target = Target::object(&core::Pod::gvr(), "default", "web");
     let held = json!({"metadata": {"finalizers": ["example.com/held"]}});
-    rig.client.patch(&target, PatchKind::Merge, held, &WriteOptions::default()).await.unwrap();
-    let old = rig.until("web", |pod| first(pod)["ready"] == true).await;
-    let before = rig.server.moment();
-    rig.delete("web", None).await;
-    rig.until_host(|rig| std::fs::read_dir(rig.dir.path().join("pods")).unwrap().next().is_none())
+    fixture.client.patch(&target, PatchKind::Merge, held, &WriteOptions::default()).await.unwrap();
+    let old = fixture.wait_for_pod("web", |pod| first_status(pod)["ready"] == true).await;
+    let before = fixture.server.moment();
+    fixture.delete("web", None).await;
+    fixture
+        .wait_until(|fixture| {
+            std::fs::read_dir(fixture.dir.path().join("pods")).unwrap().next().is_none()
+        })
         .await;
-    assert!(rig.engine.containers().is_empty());
-    rig.server.restore(&before);
-    let is_new = |pod: &Value| first(pod)["containerID"] != first(&old)["containerID"];
-    rig.until("web", |pod| first(pod)["ready"] == true && is_new(pod)).await;
+    assert!(fixture.engine.containers().is_empty());
+    fixture.server.restore(&before);
+    let is_new =
+        |pod: &Value| first_status(pod)["containerID"] != first_status(&old)["containerID"];
+    fixture.wait_for_pod("web", |pod| first_status(pod)["ready"] == true && is_new(pod)).await;
     node.shutdown().await;
 }
 
-/// A client may know of a container's end before the node's own report has come back to it.
+/// A client may see a container's status before the kubelet's own informer does.
 #[tokio::test]
-async fn a_log_is_there_though_the_pods_status_does_not_tell_of_its_container() {
-    let rig = Rig::new();
+async fn logs_are_served_before_the_container_is_in_the_pod_status() {
+    let fixture = Fixture::new();
     let tasks = Tasks::new();
-    // It is not started, so that nobody reports.
-    let streams = rig.build(&tasks, rig.client.clone()).streams();
-    rig.create("web", one("main")).await;
-    let uid = meta::uid(&rig.until("web", |_| true).await).to_owned();
+    // The kubelet is not started, so the pod's status stays empty.
+    let streams = fixture.build(&tasks, fixture.client.clone()).streams();
+    fixture.create("web", pod_spec("main")).await;
+    let uid = meta::uid(&fixture.wait_for_pod("web", |_| true).await).to_owned();
     for attempt in ["0", "1"] {
         let labels =
             [(labels::POD_UID, &*uid), (labels::CONTAINER, "main"), (labels::ATTEMPT, attempt)];
-        let id = rig.container(&format!("main_{attempt}"), &labels).await;
-        rig.engine.print(&id, &format!("life {attempt}\n"));
-        rig.engine.exit(&id, 0);
+        let id = fixture.container(&format!("main_{attempt}"), &labels).await;
+        fixture.engine.print(&id, &format!("attempt {attempt}\n"));
+        fixture.engine.exit(&id, 0);
     }
     let read = async |query: &str| loop {
         let path = format!("/containerLogs/default/web/main{query}");
         match streams.call("n1", Request::get(path).body(full_body("")).unwrap()).await {
-            // The node has not heard of the pod yet.
+            // The informer has not received the pod yet.
             Err(status) if status.is_not_found() => {
                 tokio::time::sleep(Duration::from_millis(2)).await
             }
-            answer => break answer.unwrap().into_body().collect().await.unwrap().to_bytes(),
+            response => break response.unwrap().into_body().collect().await.unwrap().to_bytes(),
         }
     };
-    assert_eq!(read("").await, "life 1\n");
-    assert_eq!(read("?previous=true").await, "life 0\n");
+    assert_eq!(read("").await, "attempt 1\n");
+    assert_eq!(read("?previous=true").await, "attempt 0\n");
     tasks.shutdown().await;
 }
 
 #[tokio::test]
 async fn without_a_master_no_container_counts_as_an_orphan() {
-    let rig = Rig::new();
-    let cable = Cable::to(rig.client.clone());
-    let kept = rig.dir.path().join("kept");
+    let fixture = Fixture::new();
+    let cable = Cable::to(fixture.client.clone());
+    let kept = fixture.dir.path().join("kept");
     let start = || {
         let tasks = Tasks::new();
         let client = Kept::open(cable.clone(), &kept, &tasks).unwrap();
-        rig.node_of(&tasks, Arc::new(client))
+        fixture.node_of(&tasks, Arc::new(client))
     };
-    // What is kept is from before the pod.
+    // Fill the on-disk cache before the pod exists.
     let node = start();
     let nodes = Gvr::new("", "v1", "nodes");
-    rig.until_host(|rig| !rig.server.all(&nodes).is_empty() && kept_files(&kept) >= 3).await;
+    fixture
+        .wait_until(|fixture| !fixture.server.all(&nodes).is_empty() && cached_watches(&kept) >= 3)
+        .await;
     node.shutdown().await;
-    let node = rig.node();
-    rig.create("web", one("main")).await;
-    let before = rig.until("web", |pod| phase(pod) == "Running").await;
+    let node = fixture.node();
+    fixture.create("web", pod_spec("main")).await;
+    let before = fixture.wait_for_pod("web", |pod| phase(pod) == "Running").await;
     node.shutdown().await;
 
     cable.cut(true);
     let node = start();
-    rig.until_host(|_| cable.refused_lists() > 0).await;
-    let running = rig.engine.containers().len();
+    fixture.wait_until(|_| cable.refused_lists() > 0).await;
+    let running = fixture.engine.containers().len();
     cable.cut(false);
-    // It is found again as it runs, and another pod shows that the node works.
-    rig.create("later", one("main")).await;
-    rig.until("later", |pod| phase(pod) == "Running").await;
-    let after = rig.until("web", |pod| phase(pod) == "Running").await;
-    assert_eq!(first(&after)["containerID"], first(&before)["containerID"]);
-    assert_eq!((running, rig.engine.containers().len()), (2, 4));
+    // The running pod is adopted, and a second pod shows that the kubelet works.
+    fixture.create("later", pod_spec("main")).await;
+    fixture.wait_for_pod("later", |pod| phase(pod) == "Running").await;
+    let after = fixture.wait_for_pod("web", |pod| phase(pod) == "Running").await;
+    assert_eq!(first_status(&after)["containerID"], first_status(&before)["containerID"]);
+    assert_eq!((running, fixture.engine.containers().len()), (2, 4));
     node.shutdown().await;
 }
 
-/// Listing takes its time, and events wait meanwhile.
+/// Engine events are delayed while a slow relist is in progress.
 #[tokio::test(start_paused = true)]
-async fn a_list_that_is_older_than_what_a_pod_did_undoes_nothing() {
-    let rig = Rig::at(TokioClock::from("2026-01-01T00:00:00Z".parse().unwrap()));
-    let node = rig.node();
-    rig.create("first", one("main")).await;
-    rig.until("first", |pod| phase(pod) == "Running").await;
-    rig.engine.hold("list");
-    tokio::time::sleep(RELIST).await;
-    rig.until_host(|rig| rig.engine.waiting() == 1).await;
-    rig.create("second", one("main")).await;
-    rig.until("second", |pod| phase(pod) == "Running").await;
-    rig.engine.release();
-    // This time passes when nobody has anything left to do.
+async fn a_stale_relist_does_not_affect_newer_containers() {
+    let fixture = Fixture::at(TokioClock::from("2026-01-01T00:00:00Z".parse().unwrap()));
+    let node = fixture.node();
+    fixture.create("first", pod_spec("main")).await;
+    fixture.wait_for_pod("first", |pod| phase(pod) == "Running").await;
+    fixture.engine.hold("list");
+    tokio::time::sleep(RELIST_INTERVAL).await;
+    fixture.wait_until(|fixture| fixture.engine.waiting() == 1).await;
+    fixture.create("second", pod_spec("main")).await;
+    fixture.wait_for_pod("second", |pod| phase(pod) == "Running").await;
+    fixture.engine.release();
+    // The paused clock advances only when all tasks are idle.
     tokio::time::sleep(Duration::from_secs(60)).await;
-    let made = rig.engine.containers();
-    let runs = made.values().all(|(_, one)| matches!(one.state, State::Running { .. }));
-    assert!(made.len() == 4 && runs, "{made:#?}");
+    let created = fixture.engine.containers();
+    let runs = created.values().all(|(_, one)| matches!(one.state, State::Running { .. }));
+    assert!(created.len() == 4 && runs, "{created:#?}");
     node.shutdown().await;
 }
 
 #[tokio::test]
-async fn a_pod_that_comes_while_others_are_cleared_away_keeps_what_it_has() {
-    let rig = Rig::new();
+async fn orphan_cleanup_does_not_affect_a_pod_created_meanwhile() {
+    let fixture = Fixture::new();
     let labels = [(labels::NODE, "n1"), (labels::POD_UID, "gone"), (labels::CONTAINER, "main")];
-    rig.container("left", &labels).await;
-    let pods = rig.dir.path().join("pods");
+    fixture.container("left", &labels).await;
+    let pods = fixture.dir.path().join("pods");
     std::fs::create_dir_all(pods.join("gone")).unwrap();
-    rig.engine.hold("stop");
-    let node = rig.node();
-    rig.until_host(|rig| rig.engine.waiting() == 1).await;
-    rig.create("web", one("main")).await;
-    let pod = rig.until("web", |pod| phase(pod) == "Running").await;
-    rig.engine.release();
-    rig.until_host(|_| !pods.join("gone").exists()).await;
+    fixture.engine.hold("stop");
+    let node = fixture.node();
+    fixture.wait_until(|fixture| fixture.engine.waiting() == 1).await;
+    fixture.create("web", pod_spec("main")).await;
+    let pod = fixture.wait_for_pod("web", |pod| phase(pod) == "Running").await;
+    fixture.engine.release();
+    fixture.wait_until(|_| !pods.join("gone").exists()).await;
     let uid = meta::uid(&pod);
-    assert!(rig.network.attached().contains_key(uid) && pods.join(uid).exists());
-    assert_eq!(rig.engine.containers().len(), 2);
+    assert!(fixture.network.attached().contains_key(uid) && pods.join(uid).exists());
+    assert_eq!(fixture.engine.containers().len(), 2);
     node.shutdown().await;
 }
 
 #[tokio::test]
-async fn a_command_that_nobody_waits_for_any_more_is_killed() {
-    let (rig, tasks) = (Rig::new(), Tasks::new());
-    let host = rig.host(&tasks);
-    let id = rig.container("main", &[]).await;
-    rig.engine.hold("exec_exit");
+async fn a_cancelled_exec_command_is_killed() {
+    let (fixture, tasks) = (Fixture::new(), Tasks::new());
+    let host = fixture.host(&tasks);
+    let id = fixture.container("main", &[]).await;
+    fixture.engine.hold("exec_exit");
     let command = ["sleep".to_owned()];
     let run = hooks::run_command(&host, &id, &command);
     assert!(tokio::time::timeout(Duration::ZERO, run).await.is_err());
-    rig.until_host(|rig| rig.engine.killed().len() == 1).await;
-    rig.engine.release();
+    fixture.wait_until(|fixture| fixture.engine.killed().len() == 1).await;
+    fixture.engine.release();
     assert_eq!(hooks::run_command(&host, &id, &command).await, Ok((String::new(), 0)));
-    assert_eq!(rig.engine.killed().len(), 1);
+    assert_eq!(fixture.engine.killed().len(), 1);
     tasks.shutdown().await;
 }
 
-/// How many watches have been written down.
-fn kept_files(dir: &std::path::Path) -> usize {
+/// Returns the number of watches persisted in the on-disk cache.
+fn cached_watches(dir: &std::path::Path) -> usize {
     let files = std::fs::read_dir(dir).into_iter().flatten().flatten();
     files.filter(|file| file.path().extension().is_none()).count()
 }

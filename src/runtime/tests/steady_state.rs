@@ -1,12 +1,12 @@
-//! A node in steady state, on simulated time: probes, tasks and writes are counted.
+//! Counts the probes, tasks and API writes of a node in steady state, on a simulated clock.
 
 use parking_lot::Mutex;
 
 use super::*;
 use crate::runtime::stats::kubelet;
 
-fn rig() -> Rig {
-    Rig::at(TokioClock::from("2026-01-01T00:00:00Z".parse().unwrap()))
+fn fixture() -> Fixture {
+    Fixture::at(TokioClock::from("2026-01-01T00:00:00Z".parse().unwrap()))
 }
 
 fn live_tasks() -> usize {
@@ -15,38 +15,38 @@ fn live_tasks() -> usize {
 
 #[tokio::test(start_paused = true)]
 async fn healthy_probes_run_once_per_period_and_end_with_their_pod() {
-    let (rig, tasks) = (rig(), Tasks::new());
+    let (fixture, tasks) = (fixture(), Tasks::new());
     let runs = Arc::new(Mutex::new(Vec::new()));
     let record = runs.clone();
-    rig.engine.on_exec(move |_, command| {
+    fixture.engine.on_exec(move |_, command| {
         let mut runs = record.lock();
         runs.push(command[0].clone());
         // Failing ends a runaway loop, during which simulated time would stand still.
         (String::new(), i32::from(runs.len() > 200))
     });
-    let node = rig.build(&tasks, rig.client.clone());
+    let node = fixture.build(&tasks, fixture.client.clone());
     let host = node.host.clone();
     node.start();
     tokio::time::sleep(Duration::from_secs(1)).await;
     let idle = live_tasks();
     let kinds = ["startupProbe", "readinessProbe", "livenessProbe"];
-    let mut spec = one("main");
+    let mut spec = pod_spec("main");
     for kind in kinds {
         spec["containers"][0][kind] = json!({"exec": {"command": [kind]}, "periodSeconds": 10});
     }
-    rig.create("web", spec).await;
-    let ready = rig.until("web", |pod| first(pod)["ready"] == true).await;
+    fixture.create("web", spec).await;
+    let ready = fixture.wait_for_pod("web", |pod| first_status(pod)["ready"] == true).await;
     // Longer than the relist interval.
     tokio::time::sleep(Duration::from_secs(395)).await;
     let counts = || kinds.map(|kind| runs.lock().iter().filter(|run| *run == kind).count());
     assert_eq!(counts(), [1, 40, 40]);
     assert_eq!(live_tasks(), idle + 3, "a worker and two probers");
-    assert_eq!(rig.until("web", |_| true).await, ready, "the pod is not written");
-    let page = kubelet::probes(&host);
+    assert_eq!(fixture.wait_for_pod("web", |_| true).await, ready, "the pod is not written");
+    let page = kubelet::probe_metrics(&host);
     assert!(page.contains("probe_type=\"Liveness\",result=\"successful\"} 40\n"), "{page}");
-    let page = kubelet::kubelet(&host);
+    let page = kubelet::process_metrics(&host);
     assert!(page.contains(&format!("\nclusterd_tasks {}\n", idle + 3)), "{page}");
-    rig.delete("web", None).await;
+    fixture.delete("web", None).await;
     tokio::time::sleep(Duration::from_secs(60)).await;
     assert_eq!((counts(), live_tasks()), ([1, 40, 40], idle));
     tasks.shutdown().await;
@@ -54,20 +54,20 @@ async fn healthy_probes_run_once_per_period_and_end_with_their_pod() {
 
 #[tokio::test(start_paused = true)]
 async fn the_backoff_event_stays_recent_while_a_container_keeps_failing() {
-    let rig = rig();
-    rig.engine.on_exec(|_, _| (String::new(), 1));
-    let node = rig.node();
-    let mut spec = one("main");
+    let fixture = fixture();
+    fixture.engine.on_exec(|_, _| (String::new(), 1));
+    let node = fixture.node();
+    let mut spec = pod_spec("main");
     spec["containers"][0]["livenessProbe"] = json!({"exec": {"command": ["false"]}});
-    rig.create("crash", spec).await;
+    fixture.create("crash", spec).await;
     tokio::time::sleep(Duration::from_secs(4 * 3600)).await;
-    let events = rig.server.all(&Gvr::new("", "v1", "events"));
+    let events = fixture.server.all(&Gvr::new("", "v1", "events"));
     let event = events.iter().find(|event| event["reason"] == "BackOff").unwrap();
     let last: jiff::Timestamp = meta::text(event, &["lastTimestamp"]).parse().unwrap();
-    assert!(rig.clock.now().duration_since(last).as_secs() < 360, "{event}");
-    let pod = rig.until("crash", |_| true).await;
-    assert!(first(&pod)["restartCount"].as_u64() > Some(40));
-    let messages = rig.dir.path().join("pods").join(meta::uid(&pod)).join("containers/main");
+    assert!(fixture.clock.now().duration_since(last).as_secs() < 360, "{event}");
+    let pod = fixture.wait_for_pod("crash", |_| true).await;
+    assert!(first_status(&pod)["restartCount"].as_u64() > Some(40));
+    let messages = fixture.dir.path().join("pods").join(meta::uid(&pod)).join("containers/main");
     assert_eq!(std::fs::read_dir(messages).unwrap().count(), 2, "termination message files");
     node.shutdown().await;
 }
@@ -75,15 +75,16 @@ async fn the_backoff_event_stays_recent_while_a_container_keeps_failing() {
 /// The STATUS column prefers a container's waiting reason to the pod's reason.
 #[tokio::test(start_paused = true)]
 async fn a_rejected_pod_has_a_reason_and_no_container_statuses() {
-    let rig = rig();
-    let mut spec = one("main");
+    let fixture = fixture();
+    let mut spec = pod_spec("main");
     spec["os"] = json!({"name": "windows"});
     spec["initContainers"] = json!([{"name": "init", "image": "app:1"}]);
-    rig.create("web", spec).await;
+    fixture.create("web", spec).await;
     for _restart in 0..2 {
-        let node = rig.node();
+        let node = fixture.node();
         tokio::time::sleep(Duration::from_secs(30)).await;
-        let status = rig.until("web", |pod| phase(pod) == "Failed").await["status"].take();
+        let status =
+            fixture.wait_for_pod("web", |pod| phase(pod) == "Failed").await["status"].take();
         assert_eq!(status["reason"], "UnsupportedField");
         assert!(status["containerStatuses"].is_null() && status["initContainerStatuses"].is_null());
         node.shutdown().await;

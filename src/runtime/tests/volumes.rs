@@ -15,30 +15,30 @@ fn gvr(resource: &str) -> Gvr {
 }
 
 /// A pod that mounts this volume on /data.
-fn using(mut volume: Value) -> Value {
+fn pod_with_volume(mut volume: Value) -> Value {
     volume["name"] = json!("v");
-    let mut spec = one("main");
+    let mut spec = pod_spec("main");
     spec["volumes"] = json!([volume]);
     spec["containers"][0]["volumeMounts"] = json!([{"name": "v", "mountPath": "/data"}]);
     spec
 }
 
-fn claiming() -> Value {
-    using(json!({"persistentVolumeClaim": {"claimName": "web-v"}}))
+fn pod_with_claim() -> Value {
+    pod_with_volume(json!({"persistentVolumeClaim": {"claimName": "web-v"}}))
 }
 
 fn local_path(handle: &str, node: &str) -> Value {
     json!({"csi": {"driver": DRIVER, "volumeHandle": handle, "volumeAttributes": {"node": node}}})
 }
 
-impl Rig {
+impl Fixture {
     /// The first object of a resource, or null.
-    fn only(&self, resource: &str) -> Value {
+    fn first_object(&self, resource: &str) -> Value {
         self.server.all(&gvr(resource)).into_iter().next().unwrap_or_default()
     }
 
     fn set(&self, resource: &str, path: &[&str], value: Value) {
-        let mut object = self.only(resource);
+        let mut object = self.first_object(resource);
         meta::set(&mut object, path, value);
         self.server.put(&gvr(resource), object);
     }
@@ -53,7 +53,7 @@ impl Rig {
             .put(&gvr("persistentvolumes"), json!({"metadata": {"name": "pv"}, "spec": spec}));
     }
 
-    /// The mock driver with this CSIDriver spec, and a claim of it.
+    /// Starts the mock driver with this CSIDriver spec, and binds a claim to one of its volumes.
     fn driver(&self, spec: Value) -> Arc<MockDriver> {
         self.server.put(&gvr("csidrivers"), json!({"metadata": {"name": NAME}, "spec": spec}));
         let secret = json!({"name": "login", "namespace": "default"});
@@ -63,13 +63,13 @@ impl Rig {
         MockDriver::start(self.dir.path())
     }
 
-    async fn until_event(&self, text: &str) {
-        self.until_host(|rig| rig.events().iter().any(|event| event.contains(text))).await;
+    async fn wait_for_event(&self, text: &str) {
+        self.wait_until(|fixture| fixture.events().iter().any(|event| event.contains(text))).await;
     }
 
     /// Waits until the pod runs; returns its mount on /data.
     async fn data_mount(&self, name: &str) -> Mount {
-        let pod = self.until(name, |pod| phase(pod) == "Running").await;
+        let pod = self.wait_for_pod(name, |pod| phase(pod) == "Running").await;
         let specs = self.engine.containers().into_values().map(|(spec, _)| spec);
         let own = specs.filter(|spec| spec.labels[labels::POD_UID] == meta::uid(&pod));
         own.flat_map(|spec| spec.mounts).find(|mount| mount.target == "/data").unwrap()
@@ -78,10 +78,10 @@ impl Rig {
     async fn remove_pod(&self, name: &str) {
         self.delete(name, Some(30)).await;
         let is_other = |pod: &Value| meta::name(pod) != name;
-        self.until_host(|rig| rig.server.all(&gvr("pods")).iter().all(is_other)).await;
+        self.wait_until(|fixture| fixture.server.all(&gvr("pods")).iter().all(is_other)).await;
     }
 
-    fn started(&self) -> SharedHost {
+    fn start_kubelet(&self) -> SharedHost {
         let node = self.build(&Tasks::new(), self.client.clone());
         let host = node.host.clone();
         node.start();
@@ -105,30 +105,37 @@ async fn gauge(host: &SharedHost, name: &str) -> u64 {
 
 #[tokio::test]
 async fn a_local_path_volume_outlives_its_pod_until_its_deletion_is_requested() {
-    let rig = Rig::new();
-    let host = rig.started();
-    rig.create("web", claiming()).await;
-    rig.until_event("FailedMount: MountVolume.SetUp failed for volume \"v\"").await;
-    assert_eq!((phase(&rig.only("pods")), rig.engine.containers().len()), ("Pending", 0));
-    rig.bind(local_path("pvc-1", "n1"));
-    let (mount, dir) = (rig.data_mount("web").await, rig.dir.path().join("storage/pvc-1"));
+    let fixture = Fixture::new();
+    let host = fixture.start_kubelet();
+    fixture.create("web", pod_with_claim()).await;
+    fixture.wait_for_event("FailedMount: MountVolume.SetUp failed for volume \"v\"").await;
+    assert_eq!(
+        (phase(&fixture.first_object("pods")), fixture.engine.containers().len()),
+        ("Pending", 0)
+    );
+    fixture.bind(local_path("pvc-1", "n1"));
+    let (mount, dir) = (fixture.data_mount("web").await, fixture.dir.path().join("storage/pvc-1"));
     assert_eq!((mount.source.as_str(), mount.read_only), (dir.to_str().unwrap(), false));
     std::fs::write(dir.join("rows"), "1").unwrap();
     assert_eq!(gauge(&host, "capacity_bytes").await, 1 << 20);
     assert_eq!(gauge(&host, "inodes_used").await, 2);
-    rig.remove_pod("web").await;
+    fixture.remove_pod("web").await;
     assert_eq!(stats::volumes::metrics(&host).await, "");
 
     let source = json!({"persistentVolumeClaim": {"claimName": "web-v", "readOnly": true}});
-    rig.create("reader", using(source)).await;
-    assert!(rig.data_mount("reader").await.read_only);
+    fixture.create("reader", pod_with_volume(source)).await;
+    assert!(fixture.data_mount("reader").await.read_only);
     let key = format!("{DELETE_PREFIX}pvc-1");
     let path = ["metadata", "annotations", &key];
-    rig.set("nodes", &path, json!("requested"));
-    rig.until_host(|rig| meta::text(&rig.only("nodes"), &path).contains("still uses")).await;
+    fixture.set("nodes", &path, json!("requested"));
+    fixture
+        .wait_until(|fixture| {
+            meta::text(&fixture.first_object("nodes"), &path).contains("still uses")
+        })
+        .await;
     assert!(dir.join("rows").exists());
-    rig.remove_pod("reader").await;
-    rig.until_host(|rig| meta::text(&rig.only("nodes"), &path) == "done").await;
+    fixture.remove_pod("reader").await;
+    fixture.wait_until(|fixture| meta::text(&fixture.first_object("nodes"), &path) == "done").await;
     assert!(!dir.exists());
 }
 
@@ -139,92 +146,100 @@ async fn a_pod_with_an_unusable_volume_waits_and_can_be_deleted() {
     let elsewhere =
         json!({"local": local, "nodeAffinity": {"required": {"nodeSelectorTerms": terms}}});
     for (pod, volume, error) in [
-        (claiming(), local_path("../pods", "n1"), "must be a DNS label"),
-        (claiming(), local_path("pvc-1", "n2"), "is on node \"n2\""),
-        (claiming(), json!({"local": local}), "does not exist"),
-        (claiming(), elsewhere, "NodeAffinity check failed"),
-        (claiming(), json!({"local": local, "volumeMode": "Block"}), "specified in volumeMounts"),
-        (claiming(), json!({"fc": {}}), "type is not supported"),
+        (pod_with_claim(), local_path("../pods", "n1"), "must be a DNS label"),
+        (pod_with_claim(), local_path("pvc-1", "n2"), "is on node \"n2\""),
+        (pod_with_claim(), json!({"local": local}), "does not exist"),
+        (pod_with_claim(), elsewhere, "NodeAffinity check failed"),
         (
-            claiming(),
+            pod_with_claim(),
+            json!({"local": local, "volumeMode": "Block"}),
+            "specified in volumeMounts",
+        ),
+        (pod_with_claim(), json!({"fc": {}}), "type is not supported"),
+        (
+            pod_with_claim(),
             json!({"csi": {"driver": "x", "volumeHandle": "h"}}),
             "registered CSI drivers",
         ),
-        (using(json!({"ephemeral": {}})), local_path("pvc-1", "n1"), "pod is not owner"),
+        (pod_with_volume(json!({"ephemeral": {}})), local_path("pvc-1", "n1"), "pod is not owner"),
     ] {
-        let rig = Rig::new();
-        rig.bind(volume);
-        let node = rig.node();
-        rig.create("web", pod).await;
-        rig.until_event(error).await;
-        assert_eq!(phase(&rig.only("pods")), "Pending", "{error}");
-        rig.remove_pod("web").await;
+        let fixture = Fixture::new();
+        fixture.bind(volume);
+        let node = fixture.node();
+        fixture.create("web", pod).await;
+        fixture.wait_for_event(error).await;
+        assert_eq!(phase(&fixture.first_object("pods")), "Pending", "{error}");
+        fixture.remove_pod("web").await;
         node.shutdown().await;
     }
 }
 
 #[tokio::test]
 async fn a_read_write_once_pod_volume_goes_to_one_pod_at_a_time() {
-    let (rig, data) = (Rig::new(), tempfile::tempdir().unwrap());
-    rig.bind(json!({"hostPath": {"path": data.path()}, "accessModes": ["ReadWriteOncePod"]}));
-    let _node = rig.node();
-    rig.create("first", claiming()).await;
-    let mount = rig.data_mount("first").await;
-    rig.create("second", claiming()).await;
-    rig.until_event("already in use by another pod").await;
-    rig.remove_pod("first").await;
-    assert_eq!(rig.data_mount("second").await, mount);
+    let (fixture, data) = (Fixture::new(), tempfile::tempdir().unwrap());
+    fixture.bind(json!({"hostPath": {"path": data.path()}, "accessModes": ["ReadWriteOncePod"]}));
+    let _node = fixture.node();
+    fixture.create("first", pod_with_claim()).await;
+    let mount = fixture.data_mount("first").await;
+    fixture.create("second", pod_with_claim()).await;
+    fixture.wait_for_event("already in use by another pod").await;
+    fixture.remove_pod("first").await;
+    assert_eq!(fixture.data_mount("second").await, mount);
 }
 
 #[tokio::test]
 async fn after_a_host_restart_a_volume_needs_no_api_object_and_is_never_replaced_by_an_empty_one() {
-    let rig = Rig::new();
-    rig.bind(local_path("pvc-1", "n1"));
-    let node = rig.node();
-    rig.create("web", claiming()).await;
-    let (dir, away) = (rig.data_mount("web").await.source, rig.dir.path().join("away"));
+    let fixture = Fixture::new();
+    fixture.bind(local_path("pvc-1", "n1"));
+    let node = fixture.node();
+    fixture.create("web", pod_with_claim()).await;
+    let (dir, away) = (fixture.data_mount("web").await.source, fixture.dir.path().join("away"));
     node.shutdown().await;
-    rig.engine.containers().values().for_each(|(_, one)| rig.engine.exit(&one.id, 255));
-    rig.set("persistentvolumes", &["spec"], json!({}));
+    fixture.engine.containers().values().for_each(|(_, one)| fixture.engine.exit(&one.id, 255));
+    fixture.set("persistentvolumes", &["spec"], json!({}));
     std::fs::rename(&dir, &away).unwrap();
-    let _node = rig.node();
-    rig.until_event("is missing: restore it").await;
+    let _node = fixture.node();
+    fixture.wait_for_event("is missing: restore it").await;
     std::fs::rename(&away, &dir).unwrap();
-    rig.until("web", |pod| first(pod)["restartCount"] == 1).await;
+    fixture.wait_for_pod("web", |pod| first_status(pod)["restartCount"] == 1).await;
 }
 
 #[tokio::test]
 async fn a_driver_is_in_the_csi_node_while_its_socket_exists() {
-    let rig = Rig::new();
-    let _node = rig.node();
-    rig.until_host(|rig| rig.dir.path().join("plugins_registry").exists()).await;
-    let driver = MockDriver::start(rig.dir.path());
+    let fixture = Fixture::new();
+    let _node = fixture.node();
+    fixture.wait_until(|fixture| fixture.dir.path().join("plugins_registry").exists()).await;
+    let driver = MockDriver::start(fixture.dir.path());
     let entries = json!([{"name": NAME, "nodeID": "id-1", "topologyKeys": ["example.com/rack"],
         "allocatable": {"count": 7}}]);
-    rig.until_host(|rig| rig.only("csinodes")["spec"]["drivers"] == entries).await;
-    assert_eq!(rig.only("nodes")["metadata"]["labels"]["example.com/rack"], "r1");
-    let told = driver.requests::<messages::RegistrationStatus>("NotifyRegistrationStatus");
-    assert!(matches!(&told[..], [one] if one.plugin_registered));
+    fixture
+        .wait_until(|fixture| fixture.first_object("csinodes")["spec"]["drivers"] == entries)
+        .await;
+    assert_eq!(fixture.first_object("nodes")["metadata"]["labels"]["example.com/rack"], "r1");
+    let statuses = driver.requests::<messages::RegistrationStatus>("NotifyRegistrationStatus");
+    assert!(matches!(&statuses[..], [one] if one.plugin_registered));
     std::fs::remove_file(&driver.socket).unwrap();
-    rig.until_host(|rig| rig.only("csinodes")["spec"]["drivers"][0].is_null()).await;
+    fixture
+        .wait_until(|fixture| fixture.first_object("csinodes")["spec"]["drivers"][0].is_null())
+        .await;
 }
 
 #[tokio::test]
 async fn a_csi_volume_is_mounted_after_its_attachment_and_unstaged_after_its_last_pod() {
-    let rig = Rig::new();
-    let (driver, host) = (rig.driver(json!({"podInfoOnMount": true})), rig.started());
+    let fixture = Fixture::new();
+    let (driver, host) = (fixture.driver(json!({"podInfoOnMount": true})), fixture.start_kubelet());
     let attachment = json!({"metadata": {"name": format!("csi-{}", digest(&["h1", NAME, "n1"]))},
         "spec": {"attacher": NAME, "nodeName": "n1", "source": {}},
         "status": {"attached": false, "attachError": {"message": "no free slot"}}});
-    rig.server.put(&gvr("volumeattachments"), attachment);
-    let mut spec = claiming();
+    fixture.server.put(&gvr("volumeattachments"), attachment);
+    let mut spec = pod_with_claim();
     spec["securityContext"] = json!({"fsGroup": 2000});
-    rig.create("a", spec).await;
-    rig.until_event("no free slot").await;
+    fixture.create("a", spec).await;
+    fixture.wait_for_event("no free slot").await;
     assert_eq!(driver.counts(), [0; 4]);
     let status = json!({"attached": true, "attachmentMetadata": {"lun": "3"}});
-    rig.set("volumeattachments", &["status"], status);
-    let mount = rig.data_mount("a").await;
+    fixture.set("volumeattachments", &["status"], status);
+    let mount = fixture.data_mount("a").await;
     let stage: messages::Stage = driver.requests("NodeStageVolume").remove(0);
     let publish: messages::Publish = driver.requests("NodePublishVolume").remove(0);
     assert_eq!([&stage.secrets["key"], &stage.publish_context["lun"]], ["sesame", "3"]);
@@ -235,34 +250,35 @@ async fn a_csi_volume_is_mounted_after_its_attachment_and_unstaged_after_its_las
     assert_eq!([&options.mount_flags[0], &options.volume_mount_group], ["noatime", "2000"]);
     assert_eq!(capability.access_mode.unwrap().value, 5);
 
-    rig.create("b", claiming()).await;
-    rig.data_mount("b").await;
+    fixture.create("b", pod_with_claim()).await;
+    fixture.data_mount("b").await;
     assert_eq!(gauge(&host, "used_bytes").await, 30);
-    rig.remove_pod("a").await;
+    fixture.remove_pod("a").await;
     assert_eq!(driver.counts()[1..], [2, 1, 0]);
-    let in_use = |rig: &Rig| rig.only("nodes")["status"]["volumesInUse"].clone();
-    assert_eq!(in_use(&rig), json!([format!("kubernetes.io/csi/{NAME}^h1")]));
+    let in_use =
+        |fixture: &Fixture| fixture.first_object("nodes")["status"]["volumesInUse"].clone();
+    assert_eq!(in_use(&fixture), json!([format!("kubernetes.io/csi/{NAME}^h1")]));
 
     // The last pod is deleted while the node is down, and the driver is not ready at first.
     host.tasks.shutdown().await;
-    rig.delete("b", Some(0)).await;
+    fixture.delete("b", Some(0)).await;
     driver.failures.lock().insert("NodeUnpublishVolume", 14);
-    let _node = rig.node();
-    rig.until_host(|_| driver.counts()[2] > 1).await;
+    let _node = fixture.node();
+    fixture.wait_until(|_| driver.counts()[2] > 1).await;
     driver.failures.lock().clear();
-    rig.until_host(|rig| in_use(rig).is_null()).await;
+    fixture.wait_until(|fixture| in_use(fixture).is_null()).await;
     assert!(matches!(driver.counts(), [_, 2, (3..), 1]));
 }
 
 #[tokio::test]
 async fn a_failed_publish_is_undone_only_if_it_may_have_had_an_effect() {
     for (code, name, unpublished) in [(13, "Internal", 0), (4, "DeadlineExceeded", 1)] {
-        let rig = Rig::new();
-        let (driver, node) = (rig.driver(json!({"attachRequired": false})), rig.node());
+        let fixture = Fixture::new();
+        let (driver, node) = (fixture.driver(json!({"attachRequired": false})), fixture.node());
         driver.failures.lock().insert("NodePublishVolume", code);
-        rig.create("web", claiming()).await;
-        rig.until_event(&format!("rpc error: code = {name} desc = 100% full")).await;
-        rig.remove_pod("web").await;
+        fixture.create("web", pod_with_claim()).await;
+        fixture.wait_for_event(&format!("rpc error: code = {name} desc = 100% full")).await;
+        fixture.remove_pod("web").await;
         assert_eq!(driver.counts()[2..], [unpublished, 1], "{name}");
         node.shutdown().await;
     }
@@ -270,34 +286,37 @@ async fn a_failed_publish_is_undone_only_if_it_may_have_had_an_effect() {
 
 #[tokio::test]
 async fn a_pod_and_its_files_stay_while_its_volume_cannot_be_unpublished() {
-    let rig = Rig::new();
-    let (driver, _node) = (rig.driver(json!({"attachRequired": false})), rig.node());
-    rig.create("web", claiming()).await;
-    let rows = std::path::Path::new(&rig.data_mount("web").await.source).join("rows");
+    let fixture = Fixture::new();
+    let (driver, _node) = (fixture.driver(json!({"attachRequired": false})), fixture.node());
+    fixture.create("web", pod_with_claim()).await;
+    let rows = std::path::Path::new(&fixture.data_mount("web").await.source).join("rows");
     std::fs::create_dir_all(&rows).unwrap();
     driver.failures.lock().insert("NodeUnpublishVolume", 13);
-    rig.delete("web", None).await;
-    rig.until_event("FailedUnMount").await;
-    assert!(rows.exists() && !rig.only("pods").is_null());
+    fixture.delete("web", None).await;
+    fixture.wait_for_event("FailedUnMount").await;
+    assert!(rows.exists() && !fixture.first_object("pods").is_null());
     assert_eq!(driver.counts()[3], 0);
 }
 
 #[tokio::test]
 async fn an_expansion_reports_its_error_and_then_its_result_in_the_claim() {
-    let rig = Rig::new();
-    let (driver, _node) = (rig.driver(json!({"attachRequired": false})), rig.node());
-    rig.create("web", claiming()).await;
-    rig.data_mount("web").await;
+    let fixture = Fixture::new();
+    let (driver, _node) = (fixture.driver(json!({"attachRequired": false})), fixture.node());
+    fixture.create("web", pod_with_claim()).await;
+    fixture.data_mount("web").await;
     driver.failures.lock().insert("NodeExpandVolume", 13);
-    rig.set("persistentvolumes", &["spec", "capacity"], json!({"storage": "2Mi"}));
+    fixture.set("persistentvolumes", &["spec", "capacity"], json!({"storage": "2Mi"}));
     let step = ["status", "allocatedResourceStatuses", "storage"];
-    rig.set(CLAIMS, &step, json!("NodeResizePending"));
-    let status = |rig: &Rig| rig.only(CLAIMS)["status"].clone();
-    rig.until_host(|rig| status(rig)["conditions"][0]["type"] == "NodeResizeError").await;
+    fixture.set(CLAIMS, &step, json!("NodeResizePending"));
+    let status = |fixture: &Fixture| fixture.first_object(CLAIMS)["status"].clone();
+    fixture
+        .wait_until(|fixture| status(fixture)["conditions"][0]["type"] == "NodeResizeError")
+        .await;
     driver.failures.lock().clear();
-    rig.until_host(|rig| status(rig)["capacity"]["storage"] == "2Mi").await;
+    fixture.wait_until(|fixture| status(fixture)["capacity"]["storage"] == "2Mi").await;
     assert!(
-        status(&rig)["conditions"][0].is_null() && meta::at(&rig.only(CLAIMS), &step).is_none()
+        status(&fixture)["conditions"][0].is_null()
+            && meta::at(&fixture.first_object(CLAIMS), &step).is_none()
     );
     let request: messages::Expand = driver.requests("NodeExpandVolume").remove(0);
     assert_eq!(request.capacity.unwrap().required_bytes, 2 << 20);
@@ -305,19 +324,19 @@ async fn an_expansion_reports_its_error_and_then_its_result_in_the_claim() {
 
 #[tokio::test]
 async fn an_inline_volume_needs_the_ephemeral_mode_and_is_republished_with_new_secrets() {
-    let rig = Rig::new();
-    let (driver, _node) = (rig.driver(json!({})), rig.node());
+    let fixture = Fixture::new();
+    let (driver, _node) = (fixture.driver(json!({})), fixture.node());
     let source =
         json!({"driver": NAME, "readOnly": true, "nodePublishSecretRef": {"name": "login"}});
-    rig.create("web", using(json!({"csi": source}))).await;
-    rig.until_event("volume mode \"Ephemeral\" not supported").await;
-    rig.set("csidrivers", &["spec", "volumeLifecycleModes"], json!(["Ephemeral"]));
-    assert!(rig.data_mount("web").await.read_only);
-    rig.set("secrets", &["data", "key"], json!("bmV3"));
-    rig.set("csidrivers", &["spec", "requiresRepublish"], json!(true));
-    rig.until_host(|_| driver.counts()[1] >= 2).await;
+    fixture.create("web", pod_with_volume(json!({"csi": source}))).await;
+    fixture.wait_for_event("volume mode \"Ephemeral\" not supported").await;
+    fixture.set("csidrivers", &["spec", "volumeLifecycleModes"], json!(["Ephemeral"]));
+    assert!(fixture.data_mount("web").await.read_only);
+    fixture.set("secrets", &["data", "key"], json!("bmV3"));
+    fixture.set("csidrivers", &["spec", "requiresRepublish"], json!(true));
+    fixture.wait_until(|_| driver.counts()[1] >= 2).await;
     let sent = driver.requests::<messages::Publish>("NodePublishVolume");
     assert_eq!([&sent[0].secrets["key"], &sent[1].secrets["key"]], ["sesame", "new"]);
-    rig.remove_pod("web").await;
+    fixture.remove_pod("web").await;
     assert_eq!(driver.counts(), [0, 2, 1, 0]);
 }

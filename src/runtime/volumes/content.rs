@@ -1,4 +1,4 @@
-//! Which files a configMap, secret, projected or downward volume shows: a pure function.
+//! Computes the files of a configMap, secret, projected or downwardAPI volume, without any I/O.
 
 use std::collections::BTreeMap;
 
@@ -8,46 +8,47 @@ use super::Tokens;
 use super::atomic::File;
 use crate::reconcile::Object;
 use crate::runtime::pod::env::{self, Snapshot};
-use crate::runtime::pod::model::{Kind, Model};
+use crate::runtime::pod::model::{ContainerKind, PodModel};
 
-/// The mode of files whose volume names none.
+/// The file mode if the volume sets no `defaultMode`.
 const DEFAULT_MODE: i32 = 0o644;
-/// A token's mode when it belongs to one user or group.
+/// The mode of a token file that is owned by the pod's user or `fsGroup`.
 const TOKEN_MODE: u32 = 0o600;
 
-/// Files by path below the volume.
+/// Files by their path relative to the volume.
 pub type Files = BTreeMap<String, File>;
 
-/// The files of a volume, or why they can't be had (upstream's words).
+/// Returns the files of a volume. Errors use upstream's messages.
 pub fn files(
-    model: &Model,
+    model: &PodModel,
     volume: &core::Volume,
     snapshot: &Snapshot,
     tokens: &Tokens,
 ) -> Result<Files, String> {
     let mut files = Files::new();
     if let Some(source) = &volume.config_map {
-        let wanted = Wanted {
+        let projection = KeyProjection {
             name: &source.name,
             items: source.items.as_deref(),
             optional: source.optional,
             mode: source.default_mode,
         };
-        wanted.config_map(model, snapshot, &mut files)?;
+        projection.config_map(model, snapshot, &mut files)?;
     } else if let Some(source) = &volume.secret {
-        let wanted = Wanted {
+        let projection = KeyProjection {
             name: source.secret_name.as_deref().unwrap_or(""),
             items: source.items.as_deref(),
             optional: source.optional,
             mode: source.default_mode,
         };
-        wanted.secret(model, snapshot, &mut files)?;
+        projection.secret(model, snapshot, &mut files)?;
     } else if let Some(source) = &volume.downward_api {
         let items = source.items.as_deref().unwrap_or_default();
         downward(model, items, source.default_mode, snapshot, &mut files)?;
     } else if let Some(source) = &volume.projected {
         for part in source.sources.iter().flatten() {
-            let part = Part { volume: &volume.name, source: part, mode: source.default_mode };
+            let part =
+                ProjectedSource { volume: &volume.name, source: part, mode: source.default_mode };
             part.add(model, snapshot, tokens, &mut files)?;
         }
     } else {
@@ -56,8 +57,8 @@ pub fn files(
     Ok(files)
 }
 
-/// Keys of a ConfigMap or Secret as files.
-struct Wanted<'a> {
+/// A projection of ConfigMap or Secret keys to files.
+struct KeyProjection<'a> {
     name: &'a str,
     items: Option<&'a [core::KeyToPath]>,
     optional: Option<bool>,
@@ -68,10 +69,10 @@ fn mode(own: Option<i32>, default: Option<i32>) -> u32 {
     own.or(default).unwrap_or(DEFAULT_MODE) as u32 & 0o7777
 }
 
-impl Wanted<'_> {
+impl KeyProjection<'_> {
     fn config_map(
         &self,
-        model: &Model,
+        model: &PodModel,
         snapshot: &Snapshot,
         files: &mut Files,
     ) -> Result<(), String> {
@@ -82,21 +83,26 @@ impl Wanted<'_> {
             let binary = binary.map(|(key, value)| (key.clone(), value.0.clone()));
             text.chain(binary).collect()
         });
-        self.place("configmap", model, data, files)
+        self.add_files("configmap", model, data, files)
     }
 
-    fn secret(&self, model: &Model, snapshot: &Snapshot, files: &mut Files) -> Result<(), String> {
+    fn secret(
+        &self,
+        model: &PodModel,
+        snapshot: &Snapshot,
+        files: &mut Files,
+    ) -> Result<(), String> {
         let data = snapshot.secrets.get(self.name).map(|secret| {
             let data = secret.data.iter().flatten();
             data.map(|(key, value)| (key.clone(), value.0.clone())).collect()
         });
-        self.place("secret", model, data, files)
+        self.add_files("secret", model, data, files)
     }
 
-    fn place(
+    fn add_files(
         &self,
         kind: &str,
-        model: &Model,
+        model: &PodModel,
         data: Option<BTreeMap<String, Vec<u8>>>,
         files: &mut Files,
     ) -> Result<(), String> {
@@ -118,8 +124,8 @@ impl Wanted<'_> {
                 if optional {
                     continue;
                 }
-                let place = format!("{}/{}", model.pod.namespace(), self.name);
-                return Err(format!("references non-existent {kind} key: {} ({place})", item.key));
+                let object = format!("{}/{}", model.pod.namespace(), self.name);
+                return Err(format!("references non-existent {kind} key: {} ({object})", item.key));
             };
             let mode = mode(item.mode, self.mode);
             files.insert(item.path.clone(), File { bytes: bytes.clone(), mode, user: false });
@@ -129,7 +135,7 @@ impl Wanted<'_> {
 }
 
 fn downward(
-    model: &Model,
+    model: &PodModel,
     items: &[core::DownwardAPIVolumeFile],
     default: Option<i32>,
     snapshot: &Snapshot,
@@ -152,37 +158,37 @@ fn downward(
 }
 
 /// One source of a projected volume.
-struct Part<'a> {
+struct ProjectedSource<'a> {
     volume: &'a str,
     source: &'a core::VolumeProjection,
     mode: Option<i32>,
 }
 
-impl Part<'_> {
+impl ProjectedSource<'_> {
     fn add(
         &self,
-        model: &Model,
+        model: &PodModel,
         snapshot: &Snapshot,
         tokens: &Tokens,
         files: &mut Files,
     ) -> Result<(), String> {
         if let Some(source) = &self.source.config_map {
-            let wanted = Wanted {
+            let projection = KeyProjection {
                 name: &source.name,
                 items: source.items.as_deref(),
                 optional: source.optional,
                 mode: self.mode,
             };
-            wanted.config_map(model, snapshot, files)?;
+            projection.config_map(model, snapshot, files)?;
         }
         if let Some(source) = &self.source.secret {
-            let wanted = Wanted {
+            let projection = KeyProjection {
                 name: &source.name,
                 items: source.items.as_deref(),
                 optional: source.optional,
                 mode: self.mode,
             };
-            wanted.secret(model, snapshot, files)?;
+            projection.secret(model, snapshot, files)?;
         }
         if let Some(source) = &self.source.downward_api {
             let items = source.items.as_deref().unwrap_or_default();
@@ -203,13 +209,13 @@ impl Part<'_> {
     }
 }
 
-/// The one user that all containers of a pod run as, if there is one: tokens are theirs alone.
-pub fn token_user(model: &Model) -> Option<i64> {
+/// Returns the uid that all of a pod's containers run as, if they share one. It owns token files.
+pub fn token_user(model: &PodModel) -> Option<i64> {
     let of_pod = model.spec().security_context.as_ref().and_then(|context| context.run_as_user);
-    let of = |unit: &crate::runtime::pod::model::Unit| {
+    let of = |unit: &crate::runtime::pod::model::PodContainer| {
         unit.spec.security_context.as_ref().and_then(|context| context.run_as_user).or(of_pod)
     };
-    let mut users = model.units.iter().filter(|unit| unit.kind != Kind::Ephemeral).map(of);
+    let mut users = model.units.iter().filter(|unit| unit.kind != ContainerKind::Ephemeral).map(of);
     let first = users.next()??;
     users.all(|user| user == Some(first)).then_some(first)
 }
@@ -221,7 +227,7 @@ mod tests {
     use serde_json::{Value, json};
     use std::sync::Arc;
 
-    fn shown(volume: Value, pod: Value) -> Result<Files, String> {
+    fn project(volume: Value, pod: Value) -> Result<Files, String> {
         let mut spec = json!({"containers": [{"name": "a", "securityContext": pod}]});
         spec["volumes"] = json!([volume]);
         let model = model(spec);
@@ -236,29 +242,29 @@ mod tests {
 
     #[test]
     fn items_choose_keys_modes_and_paths() {
-        let all = shown(json!({"name": "v", "configMap": {"name": "m"}}), json!({})).unwrap();
+        let all = project(json!({"name": "v", "configMap": {"name": "m"}}), json!({})).unwrap();
         assert_eq!((all["a"].bytes.as_slice(), all["a"].mode), (b"1".as_slice(), 0o644));
         assert_eq!(all["b"].bytes, [0, 1]);
         let items = json!([{"key": "a", "path": "x/y", "mode": 256}]);
         let volume = json!({"name": "v", "configMap": {"name": "m", "items": items}});
-        let some = shown(volume, json!({})).unwrap();
+        let some = project(volume, json!({})).unwrap();
         assert_eq!(some.keys().collect::<Vec<_>>(), ["x/y"]);
         assert_eq!(some["x/y"].mode, 0o400);
         let volume = json!({"name": "v", "configMap": {"name": "no"}});
-        assert_eq!(shown(volume, json!({})).unwrap_err(), "configmap \"no\" not found");
+        assert_eq!(project(volume, json!({})).unwrap_err(), "configmap \"no\" not found");
         let volume = json!({"name": "v", "secret": {"secretName": "no", "optional": true}});
-        assert!(shown(volume, json!({})).unwrap().is_empty());
+        assert!(project(volume, json!({})).unwrap().is_empty());
     }
 
     #[test]
-    fn a_token_belongs_to_the_only_user_of_the_pod() {
+    fn a_token_is_owned_by_the_user_of_the_pod() {
         let sources = json!([{"serviceAccountToken": {"path": "token"}},
             {"downwardAPI": {"items": [
                 {"path": "n", "fieldRef": {"fieldPath": "metadata.name"}}]}}]);
         let volume = json!({"name": "v", "projected": {"sources": sources}});
-        let open = shown(volume.clone(), json!({})).unwrap();
+        let open = project(volume.clone(), json!({})).unwrap();
         assert_eq!((open["token"].mode, open["n"].bytes.as_slice()), (0o644, b"web".as_slice()));
-        let own = shown(volume, json!({"runAsUser": 7})).unwrap();
+        let own = project(volume, json!({"runAsUser": 7})).unwrap();
         assert_eq!((own["token"].mode, own["token"].user), (0o600, true));
     }
 }

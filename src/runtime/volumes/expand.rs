@@ -1,4 +1,4 @@
-//! The node's step of a volume expansion, and its progress in the claim's status.
+//! Node-side volume expansion, with progress reported in the claim's status.
 
 use anyhow::{Context, Result};
 use k8s_openapi::api::core::v1 as core;
@@ -12,7 +12,7 @@ use crate::client::PatchKind;
 use crate::object::time;
 use crate::reconcile::{EventType, Object};
 use crate::runtime::csi::grpc::RpcError;
-use crate::runtime::pod::model::Model;
+use crate::runtime::pod::model::PodModel;
 use crate::runtime::{Host, csi};
 
 type Claim = core::PersistentVolumeClaim;
@@ -42,10 +42,10 @@ fn is_pending(claim: &Claim) -> bool {
     }
 }
 
-/// Expands a mounted volume if its claim asks for that.
+/// Expands a mounted volume if its claim is waiting for node expansion.
 pub(super) async fn sync(
     host: &Host,
-    model: &Model,
+    model: &PodModel,
     mut record: Record,
     cached: &Claim,
 ) -> Result<()> {
@@ -80,7 +80,7 @@ async fn grow(host: &Host, record: &Record, bytes: i64) -> Result<()> {
 }
 
 /// Grows the volume to its PersistentVolume's size and completes the claim; returns that size.
-async fn finish(host: &Host, model: &Model, record: &Record, mut claim: Claim) -> Result<i64> {
+async fn finish(host: &Host, model: &PodModel, record: &Record, mut claim: Claim) -> Result<i64> {
     let volume: core::PersistentVolume = fetch(host, "", &record.name).await?;
     let size = volume.spec.and_then(|spec| spec.capacity).context("the PV has no capacity")?;
     let bytes = storage(Some(&size));

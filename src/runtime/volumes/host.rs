@@ -1,11 +1,10 @@
-//! Volumes that need the kernel: host paths, empty directories (tmpfs among them), subpaths.
+//! Host filesystem operations for volumes: hostPath, emptyDir (including tmpfs) and subPath.
 //!
-//! A subpath is resolved by the kernel below its volume (`openat2`, beneath) and then held by its
-//! descriptor while it is mounted, so a container that swaps a folder for a link in between gets
-//! nothing from the host.
+//! A subPath is resolved with `openat2` and `RESOLVE_BENEATH`, then mounted through its file descriptor.
+//! A container that swaps a directory for a symlink therefore cannot reach host files.
 //!
-//! Why folders are removed here and not by the standard library: below them lie mounts of what is the
-//! user's. They are unmounted first, and the kernel refuses the way into any that is left.
+//! Directories are not removed with `remove_dir_all`, because user data may be mounted below them. Mounts
+//! are removed first, and `RESOLVE_NO_XDEV` prevents entering any that remain.
 
 use std::ffi::{CString, OsStr, OsString};
 use std::fs;
@@ -25,10 +24,10 @@ use tokio::task::block_in_place;
 use crate::object::quantity::Quantity;
 use crate::stdx::ids;
 
-/// Folders that are open at once while one is emptied, each inside the one before.
-const FOLDERS_OPEN_MAX: usize = 64;
+/// Maximum number of nested directories that are open at once during removal.
+const OPEN_DIRS_MAX: usize = 64;
 
-/// The path on the host, checked or made as its type says.
+/// Checks or creates a hostPath according to its `type`, and returns the path.
 pub fn host_path(source: &core::HostPathVolumeSource) -> Result<PathBuf, String> {
     let path = PathBuf::from(&source.path);
     let wanted = source.type_.as_deref().unwrap_or("");
@@ -46,12 +45,16 @@ pub fn host_path(source: &core::HostPathVolumeSource) -> Result<PathBuf, String>
         _ => {}
     }
     let Ok(found) = fs::metadata(&path) else {
-        // With no type nothing is checked; the engine would refuse a missing path.
+        // Without a type nothing is checked, but Docker would reject a missing path.
         if wanted.is_empty() {
             make(fs::create_dir_all(&path))?;
             return Ok(path);
         }
-        return Err(format!("hostPath type check failed: {} is not {}", source.path, a(wanted)));
+        return Err(format!(
+            "hostPath type check failed: {} is not {}",
+            source.path,
+            describe_type(wanted)
+        ));
     };
     let kind = found.file_type();
     let fits = match wanted {
@@ -64,11 +67,15 @@ pub fn host_path(source: &core::HostPathVolumeSource) -> Result<PathBuf, String>
     };
     match fits {
         true => Ok(path),
-        false => Err(format!("hostPath type check failed: {} is not {}", source.path, a(wanted))),
+        false => Err(format!(
+            "hostPath type check failed: {} is not {}",
+            source.path,
+            describe_type(wanted)
+        )),
     }
 }
 
-fn a(wanted: &str) -> &'static str {
+fn describe_type(wanted: &str) -> &'static str {
     match wanted {
         "Directory" | "DirectoryOrCreate" => "a directory",
         "File" | "FileOrCreate" => "a file",
@@ -78,14 +85,14 @@ fn a(wanted: &str) -> &'static str {
     }
 }
 
-/// An empty directory on disk or in memory, kept if it is there.
+/// Creates an emptyDir on disk or in tmpfs, unless it already exists.
 pub fn empty_dir(
     path: &Path,
     source: &core::EmptyDirVolumeSource,
     group: Option<i64>,
 ) -> Result<(), String> {
     let text = |error: std::io::Error| error.to_string();
-    // Memory goes with a reboot, and the folder stays; a mount that failed leaves one, too.
+    // After a reboot or a failed mount, the directory exists without its tmpfs.
     let in_memory = source.medium.as_deref() == Some("Memory");
     if path.is_dir() && (!in_memory || is_mount_point(path).map_err(text)?) {
         return Ok(());
@@ -124,8 +131,7 @@ pub(super) fn keep_in_memory(path: &Path, group: Option<i64>) -> Result<(), Stri
     empty_dir(path, &source, group).map_err(|error| format!("cannot mount a tmpfs: {error}"))
 }
 
-/// Mounts what is at `sub` below `volume` on `target` and returns `target`. A missing folder is
-/// made, as upstream does.
+/// Bind-mounts `sub` within `volume` on `target`. As upstream, missing directories are created.
 pub fn sub_path(volume: &Path, sub: &str, target: &Path) -> Result<(), String> {
     // A network volume blocks while its server is down; other tasks move to another thread.
     match Handle::try_current().map(|runtime| runtime.runtime_flavor()) {
@@ -146,8 +152,8 @@ fn bind_sub_path(volume: &Path, sub: &str, target: &Path) -> Result<(), String> 
     let metadata = rustix::fs::fstat(found.as_fd()).map_err(|error| error.to_string())?;
     let is_dir = metadata.st_mode & 0o170_000 == 0o040_000;
     unmount(target).map_err(text)?;
-    if let Some(above) = target.parent() {
-        fs::create_dir_all(above).map_err(text)?;
+    if let Some(parent) = target.parent() {
+        fs::create_dir_all(parent).map_err(text)?;
     }
     match is_dir {
         true => fs::create_dir_all(target).map_err(text)?,
@@ -157,8 +163,7 @@ fn bind_sub_path(volume: &Path, sub: &str, target: &Path) -> Result<(), String> 
     rustix::mount::mount_bind(source, target).map_err(|error| error.to_string())
 }
 
-/// Opens a path without ever leaving `root`; folders that are missing are made on the way, as open to
-/// the pod's users as `root` is.
+/// Opens a path that must resolve within `root`. Missing directories are created with `root`'s mode.
 fn open_beneath(root: &Path, relative: &Path) -> rustix::io::Result<OwnedFd> {
     let flags = OFlags::PATH | OFlags::CLOEXEC;
     let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_MAGICLINKS;
@@ -170,26 +175,26 @@ fn open_beneath(root: &Path, relative: &Path) -> rustix::io::Result<OwnedFd> {
         let Component::Normal(name) = part else { continue };
         done.push(name);
         at = match rustix::fs::openat2(&root, &done, flags, Mode::empty(), resolve) {
-            Err(Errno::NOENT) => make_folder(&at, name, mode)?,
+            Err(Errno::NOENT) => create_dir_at(&at, name, mode)?,
             other => other?,
         };
     }
     Ok(at)
 }
 
-/// Makes a folder with exactly this mode, whatever the umask is.
-fn make_folder(at: &OwnedFd, name: &OsStr, mode: Mode) -> rustix::io::Result<OwnedFd> {
+/// Creates a directory with exactly this mode, regardless of the umask.
+fn create_dir_at(at: &OwnedFd, name: &OsStr, mode: Mode) -> rustix::io::Result<OwnedFd> {
     match rustix::fs::mkdirat(at, name, Mode::RWXU) {
-        // Containers of a pod start together, and another one may want the same folder.
+        // A pod's containers start concurrently, and another one may have created it.
         Ok(()) | Err(Errno::EXIST) => {}
         Err(error) => return Err(error),
     }
-    // By its descriptor: a container could put a link in its place, and have the mode of what is the
-    // host's changed.
+    // Use the descriptor: a container could replace the directory with a symlink, to have the mode of a
+    // host file changed.
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-    let made = rustix::fs::openat2(at, name, flags, Mode::empty(), ResolveFlags::BENEATH)?;
-    rustix::fs::fchmod(&made, mode)?;
-    Ok(made)
+    let created = rustix::fs::openat2(at, name, flags, Mode::empty(), ResolveFlags::BENEATH)?;
+    rustix::fs::fchmod(&created, mode)?;
+    Ok(created)
 }
 
 fn unmount(path: &Path) -> std::io::Result<()> {
@@ -199,16 +204,16 @@ fn unmount(path: &Path) -> std::io::Result<()> {
     }
 }
 
-/// Where something is mounted, as this process sees it.
+/// Returns the mount points in this process's mount namespace.
 pub(crate) fn mount_points() -> std::io::Result<Vec<PathBuf>> {
     let table = fs::read("/proc/self/mountinfo")?;
     let lines = table.split(|byte| *byte == b'\n');
     let points = lines.filter_map(|line| line.split(|byte| *byte == b' ').nth(4));
-    Ok(points.map(unescaped).collect())
+    Ok(points.map(unescape).collect())
 }
 
-/// A path of that table, which has blanks and the like as a backslash and three octal digits.
-fn unescaped(text: &[u8]) -> PathBuf {
+/// Decodes the octal escapes (such as `\040` for a space) in a `mountinfo` path.
+fn unescape(text: &[u8]) -> PathBuf {
     let (mut path, mut rest) = (Vec::with_capacity(text.len()), text);
     while let [first, after @ ..] = rest {
         let digits = after.get(..3).filter(|_| *first == b'\\');
@@ -220,7 +225,7 @@ fn unescaped(text: &[u8]) -> PathBuf {
     PathBuf::from(OsString::from_vec(path))
 }
 
-/// A folder by the name that the kernel's table has for it, without links; `None`: it is not there.
+/// Canonicalizes a path for comparison with `mountinfo`; returns `None` if it does not exist.
 pub(super) fn resolved(dir: &Path) -> std::io::Result<Option<PathBuf>> {
     match dir.canonicalize() {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
@@ -228,13 +233,13 @@ pub(super) fn resolved(dir: &Path) -> std::io::Result<Option<PathBuf>> {
     }
 }
 
-/// Whether something is mounted on a folder itself.
+/// Whether `dir` is a mount point.
 pub fn is_mount_point(dir: &Path) -> std::io::Result<bool> {
     let Some(dir) = resolved(dir)? else { return Ok(false) };
     Ok(mount_points()?.contains(&dir))
 }
 
-/// What is mounted below a folder, innermost last; not what is mounted on itself.
+/// Returns the mount points strictly below `dir`, innermost last.
 pub fn mounts_below(dir: &Path) -> std::io::Result<Vec<PathBuf>> {
     let Some(dir) = resolved(dir)? else { return Ok(Vec::new()) };
     let mut points = mount_points()?;
@@ -243,8 +248,8 @@ pub fn mounts_below(dir: &Path) -> std::io::Result<Vec<PathBuf>> {
     Ok(points)
 }
 
-/// Removes a folder with all that is in it, after unmounting what is below: nothing of what is mounted
-/// there is touched. A folder on which something is mounted is only emptied.
+/// Unmounts everything below `dir` and removes it recursively, never touching mounted data. If `dir`
+/// itself is a mount point, it is only emptied.
 pub fn remove(dir: &Path) -> std::io::Result<()> {
     let Some(dir) = resolved(dir)? else { return Ok(()) };
     mounts_below(&dir)?.iter().rev().try_for_each(|point| unmount(point))?;
@@ -256,7 +261,7 @@ pub fn remove(dir: &Path) -> std::io::Result<()> {
         )));
     }
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-    let emptied = rustix::fs::open(&dir, flags, Mode::empty()).and_then(empty);
+    let emptied = rustix::fs::open(&dir, flags, Mode::empty()).and_then(remove_contents);
     match emptied {
         Ok(()) if is_mount_point(&dir)? => return Ok(()),
         Ok(()) | Err(Errno::NOENT) => {}
@@ -271,23 +276,23 @@ pub fn remove(dir: &Path) -> std::io::Result<()> {
     }
 }
 
-/// Removes what is in a folder. Links are not followed, and the kernel refuses the way into a mount,
-/// also one that was made a moment ago. Pods nest folders as deep as they like: what lies deep is moved
-/// up, and removed in another pass.
-fn empty(dir: OwnedFd) -> rustix::io::Result<()> {
-    while empty_once(&dir)? {}
+/// Removes a directory's contents without following symlinks or entering mounts, even ones created
+/// concurrently. Pods can nest directories arbitrarily, so deep subtrees are moved to the top and removed
+/// in a later pass.
+fn remove_contents(dir: OwnedFd) -> rustix::io::Result<()> {
+    while remove_contents_pass(&dir)? {}
     Ok(())
 }
 
-/// Removes what is not too deep; whether something was moved up.
-fn empty_once(top: &OwnedFd) -> rustix::io::Result<bool> {
+/// Removes entries up to the depth limit; returns whether deeper ones were moved to the top.
+fn remove_contents_pass(top: &OwnedFd) -> rustix::io::Result<bool> {
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_XDEV;
-    let (mut above, mut at) = (Vec::<(Dir, CString)>::new(), Dir::read_from(top)?);
+    let (mut ancestors, mut at) = (Vec::<(Dir, CString)>::new(), Dir::read_from(top)?);
     let mut moved = false;
     loop {
         let Some(entry) = at.read() else {
-            let Some((outer, name)) = above.pop() else { return Ok(moved) };
+            let Some((outer, name)) = ancestors.pop() else { return Ok(moved) };
             at = outer;
             match rustix::fs::unlinkat(at.fd()?, &name, AtFlags::REMOVEDIR) {
                 Ok(()) | Err(Errno::NOENT) => continue,
@@ -300,13 +305,13 @@ fn empty_once(top: &OwnedFd) -> rustix::io::Result<bool> {
         }
         match rustix::fs::unlinkat(at.fd()?, &name, AtFlags::empty()) {
             Ok(()) | Err(Errno::NOENT) => {}
-            Err(Errno::ISDIR) if above.len() >= FOLDERS_OPEN_MAX => {
+            Err(Errno::ISDIR) if ancestors.len() >= OPEN_DIRS_MAX => {
                 rustix::fs::renameat(at.fd()?, &name, top, ids::uid())?;
                 moved = true;
             }
             Err(Errno::ISDIR) => {
                 let inner = rustix::fs::openat2(at.fd()?, &name, flags, Mode::empty(), resolve)?;
-                above.push((std::mem::replace(&mut at, Dir::new(inner)?), name));
+                ancestors.push((std::mem::replace(&mut at, Dir::new(inner)?), name));
             }
             Err(error) => return Err(error),
         }
@@ -318,7 +323,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_subpath_never_leaves_its_volume() {
+    fn a_subpath_cannot_escape_its_volume() {
         let dir = tempfile::tempdir().unwrap();
         let volume = dir.path().join("volume");
         fs::create_dir_all(volume.join("inner")).unwrap();
@@ -335,7 +340,7 @@ mod tests {
     }
 
     #[test]
-    fn a_folder_made_for_a_subpath_is_as_open_as_its_volume() {
+    fn a_created_subpath_directory_gets_the_mode_of_its_volume() {
         let volume = tempfile::tempdir().unwrap();
         fs::create_dir(volume.path().join("theirs")).unwrap();
         let set = |name: &str, mode: u32| {
@@ -353,26 +358,26 @@ mod tests {
     }
 
     #[test]
-    fn a_folder_that_has_lost_its_memory_is_not_taken_for_the_volume() {
+    fn a_memory_empty_dir_without_its_tmpfs_is_mounted_again() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("volume");
         fs::create_dir(&path).unwrap();
         let medium = Some("Memory".to_owned());
         let source = core::EmptyDirVolumeSource { medium, ..core::EmptyDirVolumeSource::default() };
-        // Only root may mount, and not everywhere; it must not go well without.
+        // Mounting needs privileges. Without them the call must fail, not succeed without a tmpfs.
         if empty_dir(&path, &source, None).is_err() {
             return;
         }
         assert!(is_mount_point(&path).unwrap());
         fs::write(path.join("file"), "").unwrap();
         empty_dir(&path, &source, None).unwrap();
-        let kept = path.join("file").exists();
+        let preserved = path.join("file").exists();
         unmount(&path).unwrap();
-        assert!(kept && !path.join("file").exists());
+        assert!(preserved && !path.join("file").exists());
     }
 
     #[test]
-    fn a_host_path_is_what_its_type_says() {
+    fn a_host_path_is_checked_against_its_type() {
         let dir = tempfile::tempdir().unwrap();
         let source = |name: &str, kind: &str| core::HostPathVolumeSource {
             path: dir.path().join(name).display().to_string(),
@@ -386,9 +391,9 @@ mod tests {
     }
 
     #[test]
-    fn mounts_are_found_through_links_and_by_their_real_names() {
-        assert_eq!(unescaped(br"/a\040b\134c\011"), Path::new("/a b\\c\t"));
-        assert_eq!(unescaped(br"/a\9b\04"), Path::new(r"/a\9b\04"));
+    fn mount_points_are_unescaped_and_found_through_symlinks() {
+        assert_eq!(unescape(br"/a\040b\134c\011"), Path::new("/a b\\c\t"));
+        assert_eq!(unescape(br"/a\9b\04"), Path::new(r"/a\9b\04"));
         let dir = tempfile::tempdir().unwrap();
         let link = dir.path().join("link");
         std::os::unix::fs::symlink("/", &link).unwrap();
@@ -401,22 +406,22 @@ mod tests {
     }
 
     #[test]
-    fn a_folder_goes_with_its_links_but_not_with_what_they_lead_to() {
+    fn remove_deletes_symlinks_but_not_their_targets() {
         let dir = tempfile::tempdir().unwrap();
-        let (pod, theirs) = (dir.path().join("pod"), dir.path().join("theirs"));
+        let (pod, user_data) = (dir.path().join("pod"), dir.path().join("theirs"));
         fs::create_dir_all(pod.join("a/b/c")).unwrap();
-        fs::create_dir(&theirs).unwrap();
-        for file in [pod.join("a/file"), pod.join("a/b/c/file"), theirs.join("letter")] {
+        fs::create_dir(&user_data).unwrap();
+        for file in [pod.join("a/file"), pod.join("a/b/c/file"), user_data.join("letter")] {
             fs::write(file, "").unwrap();
         }
-        std::os::unix::fs::symlink(&theirs, pod.join("a/link")).unwrap();
+        std::os::unix::fs::symlink(&user_data, pod.join("a/link")).unwrap();
         remove(&pod).unwrap();
-        assert!(!pod.exists() && theirs.join("letter").exists());
+        assert!(!pod.exists() && user_data.join("letter").exists());
         remove(&pod).unwrap();
     }
 
     #[test]
-    fn folders_may_nest_deeper_than_files_may_be_open() {
+    fn remove_handles_nesting_deeper_than_the_open_file_limit() {
         let dir = tempfile::tempdir().unwrap();
         let pod = dir.path().join("pod");
         fs::create_dir(&pod).unwrap();
@@ -431,23 +436,23 @@ mod tests {
     }
 
     #[test]
-    fn what_is_mounted_below_a_folder_outlives_it_also_behind_a_link() {
+    fn remove_preserves_mounted_data_even_through_a_symlink() {
         let dir = tempfile::tempdir().unwrap();
-        let (data, theirs) = (dir.path().join("data"), dir.path().join("theirs"));
+        let (data, user_data) = (dir.path().join("data"), dir.path().join("theirs"));
         let inner = data.join("pod/sub path");
         fs::create_dir_all(&inner).unwrap();
-        fs::create_dir(&theirs).unwrap();
-        fs::write(theirs.join("letter"), "").unwrap();
-        // Only root may mount, and not everywhere.
-        if rustix::mount::mount_bind(&theirs, &inner).is_err() {
+        fs::create_dir(&user_data).unwrap();
+        fs::write(user_data.join("letter"), "").unwrap();
+        // Skip the test without the privileges to mount.
+        if rustix::mount::mount_bind(&user_data, &inner).is_err() {
             return;
         }
-        // As if it had come after the look at the table.
+        // Simulate a mount that is created after `mountinfo` was read.
         let opened = rustix::fs::open(data.join("pod"), OFlags::DIRECTORY, Mode::empty()).unwrap();
-        assert_eq!(empty(opened), Err(Errno::XDEV));
+        assert_eq!(remove_contents(opened), Err(Errno::XDEV));
         let link = dir.path().join("link");
         std::os::unix::fs::symlink(&data, &link).unwrap();
         remove(&link.join("pod")).unwrap();
-        assert!(!data.join("pod").exists() && theirs.join("letter").exists());
+        assert!(!data.join("pod").exists() && user_data.join("letter").exists());
     }
 }

@@ -74,11 +74,11 @@ impl Volume {
             tokio::fs::remove_file(&self.partial).await.ok();
             formatted?;
         }
-        // An online resize has failed. If this one does too, the claim's status will report it.
+        // Retry a failed online resize. If it fails again, the claim's status reports it.
         if tokio::fs::try_exists(&self.resizing).await?
             && let Err(error) = self.grow(record.capacity).await
         {
-            tracing::debug!(volume = %record.name, "resize before the mount: {error:#}");
+            tracing::debug!(volume = %record.name, "failed to resize volume before mounting: {error:#}");
         }
         let options = [&["loop".to_owned()], record.options.as_slice()].concat();
         system::mount("ext4", &self.image, &self.mount_point, &options).await?;
@@ -139,7 +139,7 @@ impl Volume {
 async fn open_directory(path: PathBuf) -> Result<PathBuf> {
     blocking(move || {
         if !path.try_exists()? {
-            // Under another name first: a crash must not leave it with the wrong mode.
+            // Create it under a temporary name, so that a crash cannot leave it with the wrong mode.
             let new = path.with_extension("new");
             fs::create_dir_all(&new).with_context(|| format!("cannot create {new:?}"))?;
             fs::set_permissions(&new, fs::Permissions::from_mode(0o777))?;
@@ -194,7 +194,7 @@ pub(super) async fn delete_requested(host: &Host) -> Result<()> {
         };
         result = result.and(deleted);
         if new != *old {
-            // The test keeps a stale cache from adding an annotation that was removed.
+            // The `test` operation prevents a stale cache from re-adding a removed annotation.
             let path = format!("/metadata/annotations/{}", key.replace('/', "~1"));
             let patch = json!([{"op": "test", "path": path, "value": old},
                 {"op": "replace", "path": path, "value": new}]);

@@ -1,7 +1,7 @@
 //! The node's volume manager: claims, generic ephemeral volumes, inline NFS and inline CSI volumes.
 //!
 //! Each pod with such volumes has one task ([`super::mounter`]) from [`prepare`] to [`release`].
-//! Operations on the same storage take turns; a slow volume delays only the pods that use it.
+//! Operations on the same storage are serialized; a slow volume delays only the pods that use it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -21,12 +21,12 @@ use super::{Volumes, local_path, mounter, resolve};
 use crate::client::WriteOptions;
 use crate::reconcile::Object;
 use crate::runtime::engine::Device;
-use crate::runtime::pod::model::{Model, Unit};
+use crate::runtime::pod::model::{PodContainer, PodModel};
 use crate::runtime::{Host, Node, NodeConfig, SharedHost, csi, stats};
 use crate::stdx::backoff::Backoff;
 use crate::stdx::tasks::RESTART;
 
-/// Delays after a failed operation (upstream's).
+/// Backoff after a failed operation (as upstream).
 pub(crate) const RETRY: Backoff =
     Backoff::new(Duration::from_millis(500), Duration::from_secs(120));
 
@@ -82,7 +82,7 @@ impl Manager {
         self.storage_dir.get_or_init(|| config.data_dir.join(super::STORAGE)).clone()
     }
 
-    /// Takes the lock of this name.
+    /// Acquires the lock with this name, creating it on demand.
     pub async fn lock(&self, name: &str) -> OwnedMutexGuard<()> {
         let lock = {
             let mut locks = self.locks.lock();
@@ -94,8 +94,8 @@ impl Manager {
         lock.lock_owned().await
     }
 
-    /// Whether containers get this volume read-only, whatever their mounts say.
-    pub fn is_read_only(&self, model: &Model, name: &str) -> bool {
+    /// Whether the volume is always mounted read-only, regardless of `volumeMounts[].readOnly`.
+    pub fn is_read_only(&self, model: &PodModel, name: &str) -> bool {
         model.spec().volumes.iter().flatten().filter(|one| one.name == name).any(
             |volume| match self.records.get(model.pod.uid(), name) {
                 Some(record) => record.read_only || resolve::claims_read_only(volume),
@@ -105,7 +105,7 @@ impl Manager {
     }
 
     /// A container's `volumeDevices`.
-    pub fn devices(&self, model: &Model, unit: &Unit) -> Result<Vec<Device>, String> {
+    pub fn devices(&self, model: &PodModel, unit: &PodContainer) -> Result<Vec<Device>, String> {
         let device = |wanted: &core::VolumeDevice| {
             let name = &wanted.name;
             let record = self.records.get(model.pod.uid(), name).filter(|record| record.block);
@@ -148,9 +148,9 @@ fn start_loop(host: &SharedHost, name: &'static str, sync: fn(&Host) -> BoxFutur
                 changed.mark_unchanged();
                 let error = sync(&host).await.err();
                 failures = if error.is_some() { failures + 1 } else { 0 };
-                // Once per outage, and not for a conflict that a retry resolves.
+                // Warn once per outage, and not for a conflict that a retry resolves.
                 if let Some(error) = error.filter(|_| failures == 5) {
-                    tracing::warn!("{name}: {error:#}");
+                    tracing::warn!(task = name, "volume manager sync keeps failing: {error:#}");
                 }
                 tokio::select! {
                     woken = changed.changed() => woken?,
@@ -164,7 +164,7 @@ fn start_loop(host: &SharedHost, name: &'static str, sync: fn(&Host) -> BoxFutur
 /// Waits until the pod's managed volumes are mounted, or until `stop`.
 pub(crate) async fn prepare(
     host: &SharedHost,
-    model: &Model,
+    model: &PodModel,
     stop: &CancellationToken,
 ) -> Result<Volumes, String> {
     if !model.spec().volumes.iter().flatten().any(is_managed) {
@@ -183,7 +183,7 @@ pub(crate) async fn prepare(
     mounted.ok_or_else(|| "stopped waiting for the pod's volumes".to_owned())
 }
 
-fn spawn(host: &SharedHost, model: &Model) -> PodTask {
+fn spawn(host: &SharedHost, model: &PodModel) -> PodTask {
     let (sender, mounted) = watch::channel(None);
     let (tasks, shutdown) = (host.tasks.child(), host.tasks.stop_token());
     let stop = tasks.stop_token();
@@ -205,8 +205,8 @@ pub(crate) async fn release(host: &Host, uid: &str) -> Result<(), String> {
     })
 }
 
-/// Retries for pods that no longer exist. After a host restart their driver registers later than
-/// they are found, and their replacements wait for the volumes.
+/// Retries unmounting the volumes of deleted pods. After a reboot they are found before their CSI driver
+/// has registered, and their replacement pods wait for the volumes.
 async fn release_orphans(host: &Host) -> Result<()> {
     let manager = host.volumes();
     let (uids, mut result) = (manager.unreleased.lock().clone(), Ok(()));
@@ -226,7 +226,7 @@ async fn unmount_all(host: &Host, uid: &str) -> Result<(), String> {
     let manager = host.volumes();
     let task = manager.pods.lock().remove(uid);
     if let Some(mut task) = task {
-        // An operation in progress runs to its end, or its mount could outlive the unmount.
+        // Wait for the operation in progress, or its mount could outlive the unmount.
         task.stop.cancel();
         while task.mounted.changed().await.is_ok() {}
     }

@@ -1,9 +1,8 @@
-//! Volumes: what each kind becomes on the host, in a table of kinds.
+//! Sets up and tears down pod volumes.
 //!
-//! Why content apart from placing: which files a configMap, secret, projected or downward volume
-//! shows is a pure function (`content`), how they appear at once is one writer (`atomic`), and what
-//! needs the kernel (`host`: tmpfs, host paths, subpaths) is apart from both. Claims, NFS and CSI
-//! volumes may wait for other systems, and belong to the async `manager`.
+//! [`content`] computes the files of configMap, secret, projected and downwardAPI volumes, and [`atomic`]
+//! writes them. [`host`] handles hostPath, emptyDir and subPath. Claims, NFS and CSI volumes may wait for
+//! other systems, so the async `manager` handles them.
 
 pub mod atomic;
 mod builtin;
@@ -24,29 +23,29 @@ use std::path::{Path, PathBuf};
 use k8s_openapi::api::core::v1 as core;
 
 use super::pod::env::Snapshot;
-use super::pod::model::Model;
+use super::pod::model::PodModel;
 
 /// The directory of `local-path` volumes, in the data directory.
 pub(crate) const STORAGE: &str = "storage";
 
-/// The prepared volumes of a pod, by name.
+/// The host paths of a pod's prepared volumes, by volume name.
 pub type Volumes = BTreeMap<String, PathBuf>;
 
-/// Why a volume could not be prepared.
+/// A volume could not be set up.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("MountVolume.SetUp failed for volume \"{volume}\" : {reason}")]
 pub struct VolumeError {
-    /// Its name.
+    /// The volume's name.
     pub volume: String,
-    /// In upstream's words where upstream has some.
+    /// The cause, in upstream's wording where there is one.
     pub reason: String,
 }
 
-/// A token for a projected volume, by volume and path.
+/// Service account tokens, by projected volume name and path.
 pub type Tokens = BTreeMap<(String, String), String>;
 
-/// The folder of a volume below the pod's own folder, named as upstream names its plug-ins.
-fn folder(pod_dir: &Path, volume: &core::Volume) -> PathBuf {
+/// Returns a volume's directory within the pod's directory, using upstream's plugin names.
+fn volume_dir(pod_dir: &Path, volume: &core::Volume) -> PathBuf {
     let plugin = if volume.config_map.is_some() {
         "kubernetes.io~configmap"
     } else if volume.secret.is_some() {
@@ -61,11 +60,11 @@ fn folder(pod_dir: &Path, volume: &core::Volume) -> PathBuf {
     pod_dir.join("volumes").join(plugin).join(&volume.name)
 }
 
-/// Prepares or refreshes all volumes of a pod. It blocks on the disk; nothing of what is there and
-/// right is touched, so it can be called again at any time. Claims, NFS and CSI volumes are left out.
+/// Sets up or refreshes a pod's volumes, except claims, NFS and CSI volumes. It does blocking I/O and is
+/// idempotent.
 pub fn prepare(
     pod_dir: &Path,
-    model: &Model,
+    model: &PodModel,
     snapshot: &Snapshot,
     tokens: &Tokens,
 ) -> Result<Volumes, VolumeError> {
@@ -80,7 +79,7 @@ pub fn prepare(
 
 fn prepare_one(
     pod_dir: &Path,
-    model: &Model,
+    model: &PodModel,
     volume: &core::Volume,
     snapshot: &Snapshot,
     tokens: &Tokens,
@@ -88,7 +87,7 @@ fn prepare_one(
     if let Some(source) = &volume.host_path {
         return host::host_path(source);
     }
-    let path = folder(pod_dir, volume);
+    let path = volume_dir(pod_dir, volume);
     let group = model.spec().security_context.as_ref().and_then(|context| context.fs_group);
     if let Some(source) = &volume.empty_dir {
         host::empty_dir(&path, source, group)?;
@@ -103,9 +102,9 @@ fn prepare_one(
     Ok(path)
 }
 
-/// Gives back everything of a pod on this host: mounts below its folder, then the folder.
+/// Unmounts everything below a pod's directory, then removes the directory.
 pub fn clean(pod_dir: &Path) -> std::io::Result<()> {
-    // A pod gets a folder and never a link: what one leads to is somebody else's.
+    // The kubelet never creates a symlink here, so its target is not ours to remove.
     match pod_dir.is_symlink() {
         true => std::fs::remove_file(pod_dir),
         false => host::remove(pod_dir),
@@ -117,13 +116,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_link_among_the_pods_is_not_followed() {
+    fn clean_does_not_follow_a_symlinked_pod_directory() {
         let dir = tempfile::tempdir().unwrap();
-        let (theirs, link) = (dir.path().join("theirs"), dir.path().join("pod"));
-        std::fs::create_dir(&theirs).unwrap();
-        std::os::unix::fs::symlink(&theirs, &link).unwrap();
+        let (user_data, link) = (dir.path().join("theirs"), dir.path().join("pod"));
+        std::fs::create_dir(&user_data).unwrap();
+        std::os::unix::fs::symlink(&user_data, &link).unwrap();
         clean(&link).unwrap();
-        assert!(theirs.exists() && !link.is_symlink());
+        assert!(user_data.exists() && !link.is_symlink());
         clean(&link).unwrap();
     }
 }

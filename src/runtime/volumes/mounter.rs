@@ -16,32 +16,32 @@ use super::record::{Record, Source};
 use super::{Volumes, builtin, expand, resolve, system, tree};
 use crate::reconcile::informer::Subscription;
 use crate::reconcile::{EventType, Informer, Object};
-use crate::runtime::pod::model::Model;
+use crate::runtime::pod::model::PodModel;
 use crate::runtime::{Host, SharedHost, csi};
 use crate::stdx::tasks::Tasks;
 
 /// How long an attachment may take before the wait counts as a failure.
-const ATTACH_PATIENCE: Duration = Duration::from_secs(60);
+const ATTACH_TIMEOUT: Duration = Duration::from_secs(60);
 /// How often a driver with `requiresRepublish` is called (upstream's pod sync period).
-const REPUBLISH: Duration = Duration::from_secs(60);
+const REPUBLISH_INTERVAL: Duration = Duration::from_secs(60);
 
 struct Mounter {
     host: SharedHost,
-    model: Model,
-    /// By claim name.
+    model: PodModel,
+    /// A watch on each of the pod's claims, by claim name.
     claims: BTreeMap<String, (Informer<core::PersistentVolumeClaim>, Subscription)>,
     mounted: Volumes,
-    /// By volume name, when it is published again.
+    /// The time of the next republish, by volume name.
     republish: BTreeMap<String, Instant>,
     started: Instant,
-    /// Passes in a row with an error.
+    /// The number of consecutive failed syncs.
     failures: u32,
 }
 
 /// Runs until `tasks` are stopped; sends the paths once all volumes are mounted.
 pub(super) async fn run(
     host: SharedHost,
-    model: Model,
+    model: PodModel,
     tasks: Tasks,
     sender: watch::Sender<Option<Volumes>>,
 ) {
@@ -64,7 +64,7 @@ pub(super) async fn run(
     let mut mounter =
         Mounter { host, model, claims, mounted, republish: BTreeMap::new(), started, failures: 0 };
     while !stop.is_cancelled() {
-        let delay = mounter.pass(&volumes).await;
+        let delay = mounter.sync(&volumes).await;
         if mounter.mounted.len() == volumes.len() {
             sender.send_replace(Some(mounter.mounted.clone()));
         }
@@ -78,8 +78,8 @@ pub(super) async fn run(
 }
 
 impl Mounter {
-    /// Does what is due for each volume; returns the time until the next pass.
-    async fn pass(&mut self, volumes: &[core::Volume]) -> Option<Duration> {
+    /// Mounts, republishes and expands each volume as needed; returns the delay until the next sync.
+    async fn sync(&mut self, volumes: &[core::Volume]) -> Option<Duration> {
         let (mut delays, mut failed) = (Vec::new(), false);
         for volume in volumes {
             let mounted = self.sync_mount(volume).await;
@@ -87,7 +87,7 @@ impl Mounter {
             match mounted {
                 Ok(delay) => delays.extend(delay),
                 // A node may not watch a VolumeAttachment before it exists.
-                Err(error) if error.is::<csi::NotAttached>() && waited < ATTACH_PATIENCE => {
+                Err(error) if error.is::<csi::NotAttached>() && waited < ATTACH_TIMEOUT => {
                     delays.push(Duration::from_millis(100) + waited / 8);
                 }
                 Err(error) => {
@@ -126,8 +126,8 @@ impl Mounter {
             let _lock = host.volumes().lock(&record.id()).await;
             csi::Volume::new(host, &record, source).await?.republish(model).await?;
         }
-        self.republish.insert(volume.name.clone(), Instant::now() + REPUBLISH);
-        Ok(Some(REPUBLISH))
+        self.republish.insert(volume.name.clone(), Instant::now() + REPUBLISH_INTERVAL);
+        Ok(Some(REPUBLISH_INTERVAL))
     }
 
     async fn sync_size(&self, volume: &core::Volume) -> Result<()> {
@@ -147,9 +147,9 @@ impl Mounter {
     }
 }
 
-/// What to mount. Until the first success the API decides, so that a corrected PersistentVolume
-/// takes effect; from then on the record does.
-async fn desired(host: &Host, model: &Model, volume: &core::Volume) -> Result<Record> {
+/// Returns the volume to mount. It is resolved from the API until the first successful mount, so that a
+/// corrected PersistentVolume takes effect; after that the stored record is used.
+async fn desired(host: &Host, model: &PodModel, volume: &core::Volume) -> Result<Record> {
     let known = host.volumes().records.get(model.pod.uid(), &volume.name);
     if let Some(known) = known.as_ref().filter(|known| known.state.path.is_some()) {
         return Ok(known.clone());
@@ -172,7 +172,7 @@ async fn desired(host: &Host, model: &Model, volume: &core::Volume) -> Result<Re
 }
 
 /// Mounts a volume, or finds it mounted; returns the path for containers.
-async fn mount(host: &Host, model: &Model, volume: &core::Volume) -> Result<PathBuf> {
+async fn mount(host: &Host, model: &PodModel, volume: &core::Volume) -> Result<PathBuf> {
     let (mut record, records) = (desired(host, model, volume).await?, &host.volumes().records);
     let _lock = host.volumes().lock(&record.id()).await;
     let others = records.sharing(&record);
@@ -204,7 +204,7 @@ async fn mount(host: &Host, model: &Model, volume: &core::Volume) -> Result<Path
             target
         }
     };
-    // As upstream, only the first pod sets the group: files do not change under a running one.
+    // As upstream, only the first pod applies `fsGroup`, so files do not change under a running pod.
     let is_first = others.iter().chain([&record]).all(|one| one.state.path.is_none());
     let is_local = matches!(record.source, Source::Local(_) | Source::LocalPath { .. });
     if is_first && is_local && !record.block && !record.read_only {

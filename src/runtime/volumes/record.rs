@@ -1,8 +1,8 @@
-//! What the node remembers about each mounted volume, in `pods/UID/mounts.json`.
+//! The persisted state of each mounted volume, in `pods/UID/mounts.json`.
 //!
-//! A record is written before the mount and removed after the unmount. It holds all that either
-//! needs, so both work after a restart, without a master, and when the pod object is gone. It never
-//! holds the content of a Secret.
+//! A record is written before the mount and removed after the unmount. It holds everything that either
+//! needs, so both work after a restart, without a master, and when the pod object is gone. It never holds
+//! the content of a Secret.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -21,7 +21,7 @@ use crate::runtime::NodeConfig;
 
 const FILE: &str = "mounts.json";
 
-/// Where a volume's data is.
+/// The storage behind a volume.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Source {
@@ -32,7 +32,7 @@ pub(crate) enum Source {
     Csi(core::CSIPersistentVolumeSource),
 }
 
-/// One volume of one pod.
+/// The mount state of one volume of one pod.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Record {
     /// The pod's uid.
@@ -53,15 +53,15 @@ pub(crate) struct Record {
     pub state: State,
 }
 
-/// How far a mount has come. A CSI call counts as made until it has definitely failed.
+/// The progress of a mount. A CSI call counts as done unless it has definitely failed.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct State {
-    /// It belongs in the Node's `status.volumesInUse`.
+    /// Whether the volume must be listed in the Node's `status.volumesInUse`.
     pub in_use: bool,
     pub staged: bool,
     pub published: bool,
-    /// What containers mount; set once the first mount has succeeded.
+    /// The host path that containers mount; set after the first successful mount.
     pub path: Option<PathBuf>,
 }
 
@@ -71,7 +71,7 @@ pub(crate) fn csi_id(driver: &str, handle: &str) -> String {
 }
 
 impl Record {
-    /// The same for all pods that use the same storage.
+    /// Identifies the storage; equal for all pods that share it.
     pub fn id(&self) -> String {
         match (&self.source, &self.claim) {
             (Source::Csi(source), _) => csi_id(&source.driver, &source.volume_handle),
@@ -104,7 +104,7 @@ impl Record {
 pub(crate) struct Records(Mutex<BTreeMap<String, Vec<Record>>>);
 
 impl Records {
-    /// Reads what the previous process left.
+    /// Loads the records that the previous process persisted.
     pub fn load(&self, config: &NodeConfig) {
         for entry in fs::read_dir(config.data_dir.join("pods")).into_iter().flatten().flatten() {
             let file = entry.path().join(FILE);
@@ -112,7 +112,9 @@ impl Records {
             match fs::read(&file).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?)) {
                 Ok(records) => drop(self.0.lock().insert(uid, records)),
                 Err(error) if error.kind() == ErrorKind::NotFound => {}
-                Err(error) => tracing::warn!("cannot read {}: {error}", file.display()),
+                Err(error) => {
+                    tracing::warn!(file = %file.display(), %error, "failed to load volume state")
+                }
             }
         }
     }
@@ -155,7 +157,7 @@ impl Records {
         records.retain(|one| one.volume != record.volume);
         let (dir, copy) = (config.pod_dir(&record.pod), records.clone());
         if let Err(error) = blocking(move || write(&dir, &copy)).await {
-            tracing::warn!(pod = %record.pod, "cannot save the state of its mounts: {error:#}");
+            tracing::warn!(volume = %record.name, "failed to persist volume state: {error:#}");
         }
         match records.is_empty() {
             true => self.0.lock().remove(&record.pod),

@@ -1,4 +1,4 @@
-//! From a pod's volume to what must be mounted: follows the claim to its PersistentVolume.
+//! Resolves a pod's volume to the storage to mount, following a claim to its PersistentVolume.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,7 @@ use super::record::{Record, Source, State};
 use crate::client::Target;
 use crate::object::quantity::Quantity;
 use crate::reconcile::{Object, local_path, predicates};
-use crate::runtime::pod::model::Model;
+use crate::runtime::pod::model::PodModel;
 use crate::runtime::{Host, csi};
 
 /// Reads one object from a master.
@@ -24,8 +24,8 @@ pub(super) fn storage(list: Option<&BTreeMap<String, resource::Quantity>>) -> i6
     text.and_then(|text| Quantity::parse(&text.0).ok()).map_or(0, |size| size.units())
 }
 
-/// The claim behind a pod's volume.
-pub(super) fn claim_name(model: &Model, volume: &core::Volume) -> Option<String> {
+/// Returns the name of the claim that a volume uses, if any.
+pub(super) fn claim_name(model: &PodModel, volume: &core::Volume) -> Option<String> {
     let named = volume.persistent_volume_claim.as_ref().map(|source| source.claim_name.clone());
     named.or_else(|| {
         volume.ephemeral.as_ref().map(|_| format!("{}-{}", model.pod.name(), volume.name))
@@ -37,8 +37,12 @@ pub(super) fn claims_read_only(volume: &core::Volume) -> bool {
     volume.persistent_volume_claim.as_ref().is_some_and(|source| source.read_only == Some(true))
 }
 
-/// The record of a volume that is not mounted yet.
-pub(super) async fn resolve(host: &Host, model: &Model, volume: &core::Volume) -> Result<Record> {
+/// Builds the record for a volume that is not mounted yet.
+pub(super) async fn resolve(
+    host: &Host,
+    model: &PodModel,
+    volume: &core::Volume,
+) -> Result<Record> {
     let record = match claim_name(model, volume) {
         Some(claim) => from_claim(host, model, volume, &claim)
             .await
@@ -59,7 +63,7 @@ pub(super) async fn resolve(host: &Host, model: &Model, volume: &core::Volume) -
     Ok(record)
 }
 
-fn new_record(model: &Model, volume: &core::Volume, source: Source) -> Record {
+fn new_record(model: &PodModel, volume: &core::Volume, source: Source) -> Record {
     let read_only = match &source {
         Source::Nfs(source) => source.read_only,
         Source::Csi(source) => source.read_only,
@@ -80,7 +84,7 @@ fn new_record(model: &Model, volume: &core::Volume, source: Source) -> Record {
     }
 }
 
-fn inline(model: &Model, volume: &core::Volume) -> Result<Source> {
+fn inline(model: &PodModel, volume: &core::Volume) -> Result<Source> {
     if let Some(source) = &volume.nfs {
         return Ok(Source::Nfs(source.clone()));
     }
@@ -102,7 +106,7 @@ fn inline(model: &Model, volume: &core::Volume) -> Result<Source> {
 
 async fn from_claim(
     host: &Host,
-    model: &Model,
+    model: &PodModel,
     volume: &core::Volume,
     name: &str,
 ) -> Result<Record> {

@@ -1,4 +1,4 @@
-//! Mounts and the host's storage programs, off the async worker threads.
+//! Runs mounts and the host's storage tools without blocking the async worker threads.
 
 use std::io::ErrorKind;
 use std::path::Path;
@@ -47,7 +47,7 @@ pub(super) async fn run(command: &mut Command, good: &[i32]) -> Result<Output> {
     Ok(output)
 }
 
-/// Does not access `path` itself, which would hang if it is a mount of a dead server.
+/// Checks `mountinfo` without accessing `path`, which would hang on an unresponsive network mount.
 fn has_mount(path: &Path) -> Result<bool> {
     let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else { return Ok(false) };
     let Some(parent) = host::resolved(parent)? else { return Ok(false) };

@@ -12,14 +12,14 @@ use rustix::fs::{AtFlags, Dir, FileType, Gid, Mode, OFlags, ResolveFlags, Stat};
 use rustix::io::Errno;
 
 use super::system::blocking;
-use crate::runtime::pod::model::Model;
+use crate::runtime::pod::model::PodModel;
 
-/// Levels of directories; each one takes a file descriptor.
+/// Maximum directory depth; each level needs a file descriptor.
 const DEPTH_MAX: usize = 256;
-/// Files with several hard links that are remembered in order to count them once.
+/// Maximum number of hard-linked inodes that are tracked to avoid counting them twice.
 const LINKS_MAX: usize = 100_000;
 
-/// Visits every entry, a directory after its content and so `root` last.
+/// Visits every entry in post-order, so `root` comes last.
 fn walk(root: &Path, visit: &mut dyn FnMut(BorrowedFd<'_>, &Stat) -> Result<()>) -> Result<()> {
     let listing = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
     let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
@@ -50,7 +50,7 @@ fn walk(root: &Path, visit: &mut dyn FnMut(BorrowedFd<'_>, &Stat) -> Result<()>)
     Ok(())
 }
 
-/// The bytes and inodes that a directory takes.
+/// Returns the bytes and inodes used by a directory tree.
 pub(crate) fn usage(root: &Path) -> Result<(u64, u64)> {
     let (mut bytes, mut inodes, mut linked) = (0, 0, HashSet::new());
     walk(root, &mut |_, stat| {
@@ -69,7 +69,7 @@ pub(crate) fn usage(root: &Path) -> Result<(u64, u64)> {
 }
 
 /// Gives the pod's `fsGroup`, if it has one, access to all files below `root`.
-pub(crate) async fn apply_fs_group(model: &Model, root: &Path) -> Result<()> {
+pub(crate) async fn apply_fs_group(model: &PodModel, root: &Path) -> Result<()> {
     let Some(context) = &model.spec().security_context else { return Ok(()) };
     let Some(group) = context.fs_group else { return Ok(()) };
     let trust_root = context.fs_group_change_policy.as_deref() == Some("OnRootMismatch");
@@ -96,16 +96,16 @@ fn set_group(root: &Path, group: u32, trust_root: bool) -> Result<()> {
         let mode = Mode::from_raw_mode(stat.st_mode & 0o7777 | mask(stat));
         rustix::fs::chmod(format!("/proc/self/fd/{}", file.as_raw_fd()), mode)
     };
-    let mut refused = None;
+    let mut last_error = None;
     walk(root, &mut |file, stat| {
         if !is_set(stat) {
-            refused = change(file, stat).err().or(refused);
+            last_error = change(file, stat).err().or(last_error);
         }
         Ok(())
     })?;
-    // As upstream, the pod still starts: NFS with root_squash, for one, refuses every change.
-    if let Some(error) = refused {
-        tracing::warn!("fsGroup was not applied to all files in {}: {error}", root.display());
+    // As upstream, the pod still starts. For example, NFS with root_squash rejects every change.
+    if let Some(error) = last_error {
+        tracing::warn!(path = %root.display(), %error, "failed to apply fsGroup to some files");
     }
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! Everything that can happen to a pod, as one closed type.
+//! The events that a pod worker handles, and the results of its operations.
 
 use std::net::IpAddr;
 
@@ -12,90 +12,90 @@ use crate::reconcile::Seen;
 use crate::runtime::engine::{Container, EngineEvent};
 use crate::runtime::volumes::Volumes;
 
-/// Everything that can happen to a pod.
+/// An input to a pod worker.
 #[derive(Debug)]
 pub enum Event {
-    /// The pod as the API has it.
+    /// The pod was added or updated in the API.
     Pod(Seen<core::Pod>),
-    /// The API has the pod no more.
+    /// The pod was removed from the API.
     Gone,
-    /// All containers were listed, because something may have been missed.
+    /// The periodic relist ran; the worker should list its containers in case it missed an event.
     Relisted,
-    /// The engine says that something happened to a container.
+    /// A lifecycle event of one of the pod's containers.
     Engine(EngineEvent),
-    /// A ConfigMap or Secret that the pod names has changed.
+    /// A ConfigMap or Secret that the pod refers to has changed.
     Sources,
-    /// A probe's verdict changed.
+    /// A probe's result has changed.
     Probe {
         /// The container's id.
         id: String,
-        /// Which probe.
+        /// The kind of probe.
         kind: ProbeKind,
-        /// The verdict.
+        /// Whether the probe now succeeds.
         good: bool,
     },
-    /// A step has ended.
-    Done(Done),
+    /// An asynchronous operation has finished.
+    Done(OperationResult),
 }
 
-/// How a step ended.
+/// The result of an asynchronous operation.
 #[derive(Debug)]
-pub enum Done {
-    /// Volumes, sandbox and network.
-    Setup(Result<Ready, String>),
-    /// A container's start.
+pub enum OperationResult {
+    /// The setup of volumes, sandbox and network has finished.
+    Setup(Result<ReadySandbox, String>),
+    /// An attempt to start a container has finished.
     Start {
-        /// Its name.
+        /// The container's name.
         name: String,
-        /// The container, or why there is none.
-        result: Result<Container, NotStarted>,
+        /// The started container, or the error.
+        result: Result<Container, StartError>,
     },
-    /// A container's end.
+    /// An attempt to stop a container has finished.
     Kill {
-        /// Its name.
+        /// The container's name.
         name: String,
-        /// As it is now.
+        /// The container's state afterwards, if it could be inspected.
         container: Option<Container>,
     },
-    /// Sandbox, network and volumes are given back.
+    /// The teardown of sandbox, network and volumes has finished.
     TearDown(Result<(), String>),
-    /// Volumes were refreshed.
+    /// A volume refresh has finished; holds the time of the next token renewal.
     Refresh(Result<Option<Timestamp>, String>),
-    /// A container's last words.
+    /// A container's termination message was read.
     Words {
         /// The container's id.
         id: String,
-        /// What it said.
+        /// The termination message.
         text: String,
     },
-    /// The status was written.
+    /// A status update has finished.
     Written(Result<Box<core::Pod>, Status>),
-    /// The pod was deleted in the API.
+    /// The request to delete the pod has finished.
     Deleted(Result<(), Status>),
-    /// An operation ended without a result (a panic, or the node stops).
+    /// The operation with this key was dropped without a result, by a panic or by shutdown.
     Lost(String),
 }
 
-/// A pod that is ready to have containers.
+/// The result of a successful pod setup.
 #[derive(Clone, Debug)]
-pub struct Ready {
-    /// The sandbox.
+pub struct ReadySandbox {
+    /// The running sandbox container.
     pub sandbox: Container,
-    /// The pod's addresses.
+    /// The pod's IPs.
     pub addresses: Vec<IpAddr>,
-    /// Its volumes.
+    /// The host paths of the pod's volumes.
     pub volumes: Volumes,
-    /// When tokens in its volumes have to be renewed.
+    /// When the projected service account tokens must be renewed.
     pub renew: Option<Timestamp>,
 }
 
-/// Why a container did not start.
+/// A container failed to start.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct NotStarted {
-    /// What the status shows.
+pub struct StartError {
+    /// The waiting reason and message for the container's status.
     pub waiting: Waiting,
-    /// When to try again; `None` when only a change helps.
+    /// When to retry; `None` if only a change to the pod can fix the error.
     pub retry: Option<Timestamp>,
-    /// What is left of it.
+    /// The container, if it was created.
     pub container: Option<Box<Container>>,
 }

@@ -1,19 +1,19 @@
-//! Taking events in: what the engine and the worker's own operations report becomes its state.
+//! Applies engine events and operation results to the pod worker's state.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use super::plan::{self, Health};
-use super::{Done, NotStarted, RETRY, Ready, Worker, ops};
+use super::{OperationResult, RETRY, ReadySandbox, StartError, Worker, ops};
 use crate::reconcile::EventType;
 use crate::runtime::engine::{Container, EngineError, EngineEvent, EventKind, State};
 use crate::runtime::labels;
 use crate::runtime::pod::container_spec;
-use crate::runtime::pod::model::{Model, Unit};
+use crate::runtime::pod::model::{PodContainer, PodModel};
 
 impl Worker {
-    /// Takes in the engine's whole list.
+    /// Replaces the known containers with a full list from the engine.
     pub(super) fn observe(&mut self, containers: Vec<Container>) {
         self.observed = true;
         let (mut sandboxes, mut attempts) = (Vec::new(), BTreeMap::<String, Vec<Container>>::new());
@@ -29,59 +29,59 @@ impl Worker {
         }
         self.attempts = attempts;
         sandboxes.sort_by_key(plan::attempt_of);
-        self.sandboxes = sandboxes
-            .last()
-            .map_or(self.sandboxes, |last| self.sandboxes.max(plan::attempt_of(last) + 1));
+        self.next_sandbox_attempt = sandboxes.last().map_or(self.next_sandbox_attempt, |last| {
+            self.next_sandbox_attempt.max(plan::attempt_of(last) + 1)
+        });
         self.sandbox = sandboxes.pop();
-        self.settle();
+        self.sync_derived_state();
     }
 
-    /// Brings health, sandbox and last words in line with the containers.
-    pub(super) fn settle(&mut self) {
-        if !plan::runs(self.sandbox.as_ref()) {
+    /// Updates the sandbox state, probe results and termination messages to match the containers.
+    pub(super) fn sync_derived_state(&mut self) {
+        if !plan::is_running(self.sandbox.as_ref()) {
             self.sandbox_id = None;
         }
         let mut live = BTreeSet::new();
-        let mut ended = Vec::new();
+        let mut exited = Vec::new();
         for unit in &self.model.units {
             let Some(container) = plan::newest(&self.attempts, unit.name()) else { continue };
-            if plan::runs(Some(container)) {
-                // A step that is under way tells by itself how it ends.
+            if plan::is_running(Some(container)) {
+                // Leave the waiting reason to the operation in progress, if there is one.
                 if !self.busy.contains(unit.name()) {
                     self.waiting.remove(unit.name());
                 }
                 live.insert(container.id.clone());
-                let health = first_health(&self.model, unit, container);
+                let health = initial_health(&self.model, unit, container);
                 self.health.entry(container.id.clone()).or_insert(health);
             } else if plan::exit_code(Some(container)).is_some() {
-                ended.push((unit.clone(), container.clone()));
+                exited.push((unit.clone(), container.clone()));
             }
         }
         self.health.retain(|id, _| live.contains(id));
-        self.probing.retain(|(id, _), _| live.contains(id));
-        for (unit, container) in ended {
-            if !self.words.contains_key(&container.id) {
-                // Only once; the text follows.
-                self.words.insert(container.id.clone(), String::new());
+        self.probers.retain(|(id, _), _| live.contains(id));
+        for (unit, container) in exited {
+            if !self.termination_messages.contains_key(&container.id) {
+                // A placeholder, so that the message is read only once.
+                self.termination_messages.insert(container.id.clone(), String::new());
                 let (host, model) = (self.host.clone(), self.model.clone());
-                self.spawn("", ops::last_words(host, model, unit, container));
+                self.spawn("", ops::read_termination_message(host, model, unit, container));
             }
         }
     }
 
-    pub(super) async fn take_engine(&mut self, event: EngineEvent) {
+    pub(super) async fn handle_engine_event(&mut self, event: EngineEvent) {
         let Some(name) = event.labels.get(labels::CONTAINER).cloned() else { return };
         if event.kind == EventKind::Removed {
             self.forget_container(&name, &event.id);
             return;
         }
         match self.host.engine.inspect(&event.id).await {
-            Ok(container) => self.put(&name, container),
+            Ok(container) => self.update_container(&name, container),
             Err(EngineError::NotFound(_)) => {
                 self.forget_container(&name, &event.id);
             }
             Err(error) => {
-                tracing::debug!(container = %event.id, "cannot be inspected: {error}");
+                tracing::debug!(container = %event.id, %error, "failed to inspect container");
                 self.mailbox.overflow.store(true, Ordering::SeqCst);
             }
         }
@@ -98,14 +98,15 @@ impl Worker {
                 self.attempts.remove(name);
             }
         }
-        self.words.remove(id);
-        self.settle();
+        self.termination_messages.remove(id);
+        self.sync_derived_state();
     }
 
-    /// Takes in one container's new state. A state seen later is never replaced by an earlier one.
-    fn put(&mut self, name: &str, container: Container) {
+    /// Records a container's state. An Exited state is never overwritten by a stale one.
+    fn update_container(&mut self, name: &str, container: Container) {
         if name == labels::SANDBOX_NAME {
-            self.sandboxes = self.sandboxes.max(plan::attempt_of(&container) + 1);
+            self.next_sandbox_attempt =
+                self.next_sandbox_attempt.max(plan::attempt_of(&container) + 1);
             let newer = self
                 .sandbox
                 .as_ref()
@@ -113,7 +114,7 @@ impl Worker {
             if newer {
                 self.sandbox = Some(container);
             }
-            self.settle();
+            self.sync_derived_state();
             return;
         }
         let list = self.attempts.entry(name.to_owned()).or_default();
@@ -125,109 +126,109 @@ impl Worker {
                 list.sort_by_key(plan::attempt_of);
             }
         }
-        self.settle();
+        self.sync_derived_state();
     }
 
-    pub(super) fn take_done(&mut self, done: Done) {
+    pub(super) fn handle_result(&mut self, done: OperationResult) {
         match done {
-            Done::Setup(result) => {
+            OperationResult::Setup(result) => {
                 self.busy.remove("");
-                self.set_up(result);
+                self.handle_setup_result(result);
             }
-            Done::Start { name, result } => {
+            OperationResult::Start { name, result } => {
                 self.busy.remove(&name);
-                self.started(&name, result);
+                self.handle_start_result(&name, result);
             }
-            Done::Kill { name, container } => {
+            OperationResult::Kill { name, container } => {
                 self.busy.remove(&name);
                 if let Some(container) = container {
-                    self.put(&name, container);
+                    self.update_container(&name, container);
                 }
-                // An engine that can't end it would say so again at once.
-                if plan::runs(plan::newest(&self.attempts, &name)) {
-                    self.hold(&name, RETRY);
+                // Delay the next attempt, which would otherwise fail again immediately.
+                if plan::is_running(plan::newest(&self.attempts, &name)) {
+                    self.retry_after(&name, RETRY);
                 }
             }
-            Done::TearDown(result) => {
+            OperationResult::TearDown(result) => {
                 self.busy.remove("");
                 match result {
                     Ok(()) => self.torn_down = true,
                     Err(error) => {
-                        tracing::warn!(pod = %self.model.long_name(), "teardown: {error}");
-                        self.hold("", RETRY);
+                        tracing::warn!(%error, "failed to tear down pod");
+                        self.retry_after("", RETRY);
                     }
                 }
             }
-            Done::Refresh(result) => {
+            OperationResult::Refresh(result) => {
                 self.refreshing = false;
                 match result {
-                    Ok(renew) => self.renew = renew,
+                    Ok(renew) => self.renew_at = renew,
                     Err(error) => {
                         let model = &self.model;
                         self.host.pod_event(model, EventType::Warning, "FailedMount", error);
-                        self.renew = Some(self.host.clock.now() + RETRY);
+                        self.renew_at = Some(self.host.clock.now() + RETRY);
                     }
                 }
             }
-            Done::Words { id, text } => {
-                self.words.insert(id, text);
+            OperationResult::Words { id, text } => {
+                self.termination_messages.insert(id, text);
             }
-            Done::Written(result) => self.written(result),
-            Done::Deleted(result) => self.deleted(result),
-            Done::Lost(key) => {
+            OperationResult::Written(result) => self.handle_status_result(result),
+            OperationResult::Deleted(result) => self.handle_delete_result(result),
+            OperationResult::Lost(key) => {
                 self.busy.remove(&key);
-                self.hold(&key, RETRY);
+                self.retry_after(&key, RETRY);
                 (self.refreshing, self.writing, self.deleting) = (false, false, false);
             }
         }
     }
 
-    fn hold(&mut self, name: &str, delay: Duration) {
-        self.held.insert(name.to_owned(), self.host.clock.now() + delay);
+    fn retry_after(&mut self, name: &str, delay: Duration) {
+        self.retry_at.insert(name.to_owned(), self.host.clock.now() + delay);
     }
 
-    fn set_up(&mut self, result: Result<Ready, String>) {
+    fn handle_setup_result(&mut self, result: Result<ReadySandbox, String>) {
         match result {
             Ok(ready) => {
                 self.sandbox_id = Some(ready.sandbox.id.clone());
-                self.put(labels::SANDBOX_NAME, ready.sandbox);
+                self.update_container(labels::SANDBOX_NAME, ready.sandbox);
                 self.addresses = ready.addresses;
                 self.volumes = ready.volumes;
-                self.renew = ready.renew;
+                self.renew_at = ready.renew;
                 self.torn_down = false;
             }
             Err(error) => {
-                tracing::debug!(pod = %self.model.long_name(), "setup: {error}");
-                // A pod that ends is not set up again, and its teardown has no reason to wait.
-                if self.end().is_none() {
-                    self.hold("", RETRY);
+                tracing::debug!(%error, "failed to set up pod");
+                // Do not delay the teardown of a terminating pod; its setup is not retried.
+                if self.termination().is_none() {
+                    self.retry_after("", RETRY);
                 }
             }
         }
     }
 
-    fn started(&mut self, name: &str, result: Result<Container, NotStarted>) {
+    fn handle_start_result(&mut self, name: &str, result: Result<Container, StartError>) {
         match result {
             Ok(container) => {
                 self.waiting.remove(name);
-                self.held.remove(name);
-                self.put(name, container);
+                self.retry_at.remove(name);
+                self.update_container(name, container);
             }
             Err(failed) => {
                 self.waiting.insert(name.to_owned(), failed.waiting);
                 if let Some(container) = failed.container {
-                    self.put(name, *container);
+                    self.update_container(name, *container);
                 }
                 let retry = failed.retry.unwrap_or_else(|| self.host.clock.now() + RETRY * 30);
-                self.held.insert(name.to_owned(), retry);
+                self.retry_at.insert(name.to_owned(), retry);
             }
         }
     }
 }
 
-/// What is known of a container's health before any probe: an adopted one keeps what the API says.
-fn first_health(model: &Model, unit: &Unit, container: &Container) -> Health {
-    let probed = container_spec::has_life(unit.kind);
+/// Returns a container's health before its first probe. An adopted container keeps its API status.
+fn initial_health(model: &PodModel, unit: &PodContainer, container: &Container) -> Health {
+    let probed = container_spec::supports_probes(unit.kind);
     let old = model.old_status(unit.name()).filter(|old| {
         let id = old.container_id.as_deref().and_then(|id| id.strip_prefix("docker://"));
         id == Some(&container.id)

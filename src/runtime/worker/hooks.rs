@@ -1,7 +1,7 @@
-//! Lifecycle hooks: what runs just after a start and just before a stop.
+//! The postStart and preStop lifecycle hooks, and the helpers that they share with probes.
 //!
-//! Why a command has a task of its own: who waits for it, a hook or a probe, may give up at any moment,
-//! also while the engine is still beginning it. Somebody has to be there then to kill it.
+//! An exec command runs in its own task. The hook or probe can be cancelled at any time, even while the
+//! engine is still starting the command, and the task then kills it.
 
 use std::net::IpAddr;
 use std::pin::pin;
@@ -10,48 +10,50 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1 as core;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
-use super::http_get::Get;
+use super::http_get::HttpGet;
 use crate::runtime::Host;
 use crate::runtime::engine::{EngineError, ExecSpec, Output, Session, SharedEngine};
-use crate::runtime::pod::model::Unit;
+use crate::runtime::pod::model::PodContainer;
 use crate::runtime::server::streaming;
 use futures::StreamExt;
 use tokio::sync::oneshot;
 
-/// How long an HTTP hook may take; exec hooks have the pod's grace.
+/// Timeout of an HTTP hook. Exec hooks are limited by the pod's grace period instead.
 const HTTP_HOOK_TIMEOUT: Duration = Duration::from_secs(120);
-/// How long the engine may take to begin a command; on a busy machine it takes seconds.
-const BEGIN_TIMEOUT: Duration = Duration::from_secs(60);
-/// Output of a command that is kept.
+/// Timeout for the engine to start an exec, which takes seconds on a busy machine.
+const EXEC_START_TIMEOUT: Duration = Duration::from_secs(60);
+/// Maximum amount of a command's output that is retained.
 const OUTPUT_BYTES_MAX: usize = 16 * 1024;
 
-/// What a command printed, and its exit code.
-type Answer = Result<(String, i32), String>;
+/// A command's output and exit code.
+type CommandResult = Result<(String, i32), String>;
 
-/// Runs a command to its end. When this is dropped before, the command is killed: a probe that hangs
-/// would otherwise leave one in each of its periods. Only when the node stops does it go on, as its
-/// container does.
-pub async fn run_command(host: &Host, container: &str, command: &[String]) -> Answer {
+/// Runs a command to completion. Dropping the future kills the command; otherwise a hanging probe would
+/// leak a process every period. On kubelet shutdown it keeps running, like its container.
+pub async fn run_command(host: &Host, container: &str, command: &[String]) -> CommandResult {
     let spec = ExecSpec { command: command.to_vec(), tty: false, stdin: false };
-    let (caller, answer) = oneshot::channel();
-    let work = serve(host.engine.clone(), container.to_owned(), spec, caller);
+    let (caller, result) = oneshot::channel();
+    let work = supervise_command(host.engine.clone(), container.to_owned(), spec, caller);
     streaming::spawn(host, format!("command in {container}"), work);
-    answer.await.unwrap_or_else(|_| Err("the node stops".to_owned()))
+    result.await.unwrap_or_else(|_| Err("the kubelet is shutting down".to_owned()))
 }
 
-/// Runs a command for somebody, and kills it when nobody waits for it any more.
-async fn serve(
+/// Runs a command, and kills it if the caller stops waiting.
+async fn supervise_command(
     engine: SharedEngine,
     container: String,
     spec: ExecSpec,
-    mut caller: oneshot::Sender<Answer>,
+    mut caller: oneshot::Sender<CommandResult>,
 ) {
-    let begun = tokio::time::timeout(BEGIN_TIMEOUT, engine.exec(&container, &spec)).await;
-    let begun = begun.unwrap_or_else(|_| {
-        let text = format!("the engine did not begin it within {}s", BEGIN_TIMEOUT.as_secs());
+    let started = tokio::time::timeout(EXEC_START_TIMEOUT, engine.exec(&container, &spec)).await;
+    let started = started.unwrap_or_else(|_| {
+        let text = format!(
+            "the engine did not start the command within {}s",
+            EXEC_START_TIMEOUT.as_secs()
+        );
         Err(EngineError::Unreachable(text))
     });
-    let session = match begun {
+    let session = match started {
         Ok(session) => session,
         Err(error) => {
             caller.send(Err(error.to_string())).ok();
@@ -59,35 +61,35 @@ async fn serve(
         }
     };
     let id = session.id.clone();
-    let mut end = pin!(finish(&engine, session));
+    let mut end = pin!(collect_result(&engine, session));
     tokio::select! {
-        answer = &mut end => {
-            caller.send(answer).ok();
+        result = &mut end => {
+            caller.send(result).ok();
         }
-        // Its streams last until then: with their end the engine may lose sight of it.
+        // Keep the streams open until the kill: once they close, Docker may lose track of the process.
         () = caller.closed() => {
             if let Err(error) = engine.exec_kill(&id).await {
-                tracing::debug!(%container, "a command that took too long is left: {error}");
+                tracing::debug!(%container, %error, "failed to kill a cancelled exec command");
             }
         }
     }
 }
 
-async fn finish(engine: &SharedEngine, session: Session) -> Answer {
+async fn collect_result(engine: &SharedEngine, session: Session) -> CommandResult {
     let Session { id, mut output, input: _input } = session;
     let mut bytes = Vec::new();
     while let Some(chunk) = output.next().await {
         let (Output::Stdout(chunk) | Output::Stderr(chunk)) =
             chunk.map_err(|error| error.to_string())?;
-        let room = OUTPUT_BYTES_MAX.saturating_sub(bytes.len());
-        bytes.extend_from_slice(&chunk[..chunk.len().min(room)]);
+        let remaining = OUTPUT_BYTES_MAX.saturating_sub(bytes.len());
+        bytes.extend_from_slice(&chunk[..chunk.len().min(remaining)]);
     }
     let code = engine.exec_exit(&id).await.map_err(|error| error.to_string())?;
     Ok((String::from_utf8_lossy(&bytes).into_owned(), code))
 }
 
-/// The number of a port that is given by number or by name.
-pub fn port_of(port: &IntOrString, unit: &Unit) -> Result<u16, String> {
+/// Resolves a numeric or named container port.
+pub fn port_of(port: &IntOrString, unit: &PodContainer) -> Result<u16, String> {
     let number = match port {
         IntOrString::Int(number) => Some(*number),
         IntOrString::String(name) => match name.parse() {
@@ -108,20 +110,20 @@ pub fn port_of(port: &IntOrString, unit: &Unit) -> Result<u16, String> {
         .ok_or_else(|| format!("invalid port number: {port:?}"))
 }
 
-/// The request that an HTTP action means.
+/// Builds the request for an `httpGet` action.
 pub fn request(
     action: &core::HTTPGetAction,
-    unit: &Unit,
+    unit: &PodContainer,
     address: Option<IpAddr>,
     agent: &str,
     timeout: Duration,
-) -> Result<Get, String> {
+) -> Result<HttpGet, String> {
     let own = action.host.clone().filter(|host| !host.is_empty());
     let host = own.or_else(|| address.map(|address| address.to_string())).unwrap_or_default();
     let path = action.path.as_deref().unwrap_or("/");
     let slash = if path.starts_with('/') { "" } else { "/" };
     let headers = action.http_headers.iter().flatten();
-    Ok(Get {
+    Ok(HttpGet {
         scheme: action.scheme.as_deref().unwrap_or("HTTP").to_lowercase(),
         host,
         port: port_of(&action.port, unit)?,
@@ -132,10 +134,10 @@ pub fn request(
     })
 }
 
-/// Runs a hook to its end; the error says what went wrong.
+/// Runs a lifecycle hook to completion.
 pub async fn run(
     host: &Host,
-    unit: &Unit,
+    unit: &PodContainer,
     container: &str,
     address: Option<IpAddr>,
     hook: &core::LifecycleHandler,
@@ -150,10 +152,10 @@ pub async fn run(
     }
     if let Some(action) = &hook.http_get {
         let get = request(action, unit, address, "kube-lifecycle", HTTP_HOOK_TIMEOUT)?;
-        let answer = get.send().await?;
-        return match answer.code {
+        let result = get.send().await?;
+        return match result.code {
             200..400 => Ok(()),
-            code => Err(format!("HTTP hook answered with {code}")),
+            code => Err(format!("HTTP hook failed with status code {code}")),
         };
     }
     if let Some(sleep) = &hook.sleep {

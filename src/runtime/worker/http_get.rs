@@ -1,7 +1,7 @@
-//! A plain HTTP GET for probes and hooks, over TLS without checking who answers (as upstream).
+//! HTTP GET for probes and hooks. As upstream, TLS certificates are not verified.
 //!
-//! Why not a client library: a probe is one request with a deadline on a connection of its own, and
-//! its error texts are part of what users read in events.
+//! No client library is used: a probe is one request with a deadline on a new connection, and its error
+//! messages appear in events, where they should match upstream's.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,42 +15,42 @@ use rustls::{DigitallySignedStruct, SignatureScheme};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 
-/// How much of an answer is read (upstream's 10 KiB).
+/// Maximum size of a response body that is read (10 KiB, as upstream).
 const BODY_BYTES_MAX: usize = 10 * 1024;
-/// Redirects that are followed to the same host.
+/// Maximum number of same-host redirects.
 const REDIRECTS_MAX: usize = 10;
 
-/// What to fetch.
+/// An HTTP GET request.
 #[derive(Clone, Debug, Default)]
-pub struct Get {
-    /// "http" or "https".
+pub struct HttpGet {
+    /// The scheme: "http" or "https".
     pub scheme: String,
-    /// Name or address.
+    /// The host name or IP.
     pub host: String,
-    /// The port.
+    /// The TCP port.
     pub port: u16,
-    /// With its query.
+    /// The path, including any query.
     pub path: String,
-    /// Headers beyond the usual.
+    /// Additional headers, which override the defaults.
     pub headers: Vec<(String, String)>,
-    /// For the user agent: "kube-probe" or "kube-lifecycle".
+    /// The User-Agent product: "kube-probe" or "kube-lifecycle".
     pub agent: String,
-    /// For all of it.
+    /// The overall timeout, including redirects.
     pub timeout: Duration,
 }
 
-/// What came back.
+/// The response to an [`HttpGet`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Answer {
+pub struct HttpResponse {
     /// The status code.
     pub code: u16,
-    /// The beginning of the body.
+    /// The body; empty if it exceeds the size limit.
     pub body: String,
-    /// Where it points elsewhere.
+    /// The `Location` header.
     location: Option<String>,
 }
 
-impl Get {
+impl HttpGet {
     fn url(&self) -> String {
         let host = match self.host.contains(':') {
             true => format!("[{}]", self.host),
@@ -59,13 +59,13 @@ impl Get {
         format!("{}://{host}:{}{}", self.scheme, self.port, self.path)
     }
 
-    /// Sends it, following redirects to the same host. A redirect elsewhere is the answer.
-    pub async fn send(mut self) -> Result<Answer, String> {
+    /// Sends the request and follows same-host redirects. A redirect to another host is returned as is.
+    pub async fn send(mut self) -> Result<HttpResponse, String> {
         let deadline = tokio::time::Instant::now() + self.timeout;
         for _ in 0..=REDIRECTS_MAX {
             let url = self.url();
-            let answer = match tokio::time::timeout_at(deadline, self.once()).await {
-                Ok(answer) => answer.map_err(|error| format!("Get {url:?}: {error}"))?,
+            let response = match tokio::time::timeout_at(deadline, self.send_once()).await {
+                Ok(response) => response.map_err(|error| format!("Get {url:?}: {error}"))?,
                 Err(_) => {
                     return Err(format!(
                         "Get {url:?}: context deadline exceeded (Client.Timeout exceeded while \
@@ -73,38 +73,41 @@ impl Get {
                     ));
                 }
             };
-            let Some(location) = answer.location.clone().filter(|_| answer.code / 100 == 3) else {
-                return Ok(answer);
+            let Some(location) = response.location.clone().filter(|_| response.code / 100 == 3)
+            else {
+                return Ok(response);
             };
-            if let Some(path) = location.strip_prefix('/').filter(|rest| !rest.starts_with('/')) {
+            if let Some(path) =
+                location.strip_prefix('/').filter(|rest| !rest.starts_with('/'))
+            {
                 self.path = format!("/{path}");
                 continue;
             }
-            let Ok(next) = location.parse::<http::Uri>() else { return Ok(answer) };
+            let Ok(next) = location.parse::<http::Uri>() else { return Ok(response) };
             if next.host() != Some(self.host.as_str()) {
-                return Ok(answer);
+                return Ok(response);
             }
             self.scheme = next.scheme_str().unwrap_or("http").to_owned();
-            let usual = if self.scheme == "https" { 443 } else { 80 };
-            self.port = next.port_u16().unwrap_or(usual);
+            let default_port = if self.scheme == "https" { 443 } else { 80 };
+            self.port = next.port_u16().unwrap_or(default_port);
             self.path = next.path_and_query().map_or("/", |path| path.as_str()).to_owned();
         }
         Err(format!("Get {:?}: stopped after {REDIRECTS_MAX} redirects", self.url()))
     }
 
-    async fn once(&self) -> Result<Answer, String> {
+    async fn send_once(&self) -> Result<HttpResponse, String> {
         let stream = dial(&self.host, self.port).await?;
         if self.scheme != "https" {
-            return self.over(stream).await;
+            return self.send_on(stream).await;
         }
         let config = tls_config()?;
         let name = ServerName::try_from(self.host.clone()).map_err(|error| error.to_string())?;
         let connector = tokio_rustls::TlsConnector::from(config);
         let stream = connector.connect(name, stream).await.map_err(|error| error.to_string())?;
-        self.over(stream).await
+        self.send_on(stream).await
     }
 
-    async fn over<S>(&self, stream: S) -> Result<Answer, String>
+    async fn send_on<S>(&self, stream: S) -> Result<HttpResponse, String>
     where
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
@@ -112,19 +115,19 @@ impl Get {
         let (mut sender, connection) =
             hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(text)?;
         let exchange = async move {
-            let response = sender.send_request(self.request()?).await.map_err(text)?;
-            let code = response.status().as_u16();
-            let location = response.headers().get(http::header::LOCATION);
+            let raw = sender.send_request(self.request()?).await.map_err(text)?;
+            let code = raw.status().as_u16();
+            let location = raw.headers().get(http::header::LOCATION);
             let location = location.and_then(|value| value.to_str().ok()).map(str::to_owned);
-            let body = Limited::new(response.into_body(), BODY_BYTES_MAX).collect().await;
-            // A longer body is cut; the code decides.
+            let body = Limited::new(raw.into_body(), BODY_BYTES_MAX).collect().await;
+            // An oversized body is discarded; only the status code matters.
             let body = body.map(|body| body.to_bytes()).unwrap_or_default();
             let body = String::from_utf8_lossy(&body).into_owned();
-            Ok(Answer { code, body, location })
+            Ok(HttpResponse { code, body, location })
         };
-        // The connection is driven beside the exchange and ends with it.
+        // Drive the connection until the exchange completes.
         tokio::select! {
-            answer = exchange => answer,
+            response = exchange => response,
             Err(error) = connection => Err(error.to_string()),
         }
     }
@@ -150,7 +153,7 @@ impl Get {
     }
 }
 
-/// Connects, with Go's words where it fails.
+/// Opens a TCP connection. Errors use Go's wording.
 pub async fn dial(host: &str, port: u16) -> Result<TcpStream, String> {
     TcpStream::connect((host, port)).await.map_err(|error| {
         let reason = match error.kind() {
@@ -168,19 +171,19 @@ fn tls_config() -> Result<Arc<rustls::ClientConfig>, String> {
     let builder = rustls::ClientConfig::builder_with_provider(provider.clone())
         .with_safe_default_protocol_versions()
         .map_err(|error| error.to_string())?;
-    let verifier = Arc::new(Anyone { provider });
+    let verifier = Arc::new(NoVerification { provider });
     Ok(Arc::new(
         builder.dangerous().with_custom_certificate_verifier(verifier).with_no_client_auth(),
     ))
 }
 
-/// Takes any certificate: a probe asks whether something answers, not who.
+/// Accepts any certificate: a probe checks availability, not identity.
 #[derive(Debug)]
-struct Anyone {
+struct NoVerification {
     provider: Arc<rustls::crypto::CryptoProvider>,
 }
 
-impl ServerCertVerifier for Anyone {
+impl ServerCertVerifier for NoVerification {
     fn verify_server_cert(
         &self,
         _: &CertificateDer<'_>,
@@ -215,36 +218,40 @@ impl ServerCertVerifier for Anyone {
     }
 }
 
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use self::{HttpGet as Get, HttpResponse as Answer};
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::stdx::tasks::Tasks;
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-    /// Answers each connection with the next text.
-    async fn server(answers: Vec<&'static str>) -> u16 {
+    /// Starts a server that sends the next response on each connection.
+    async fn server(responses: Vec<&'static str>) -> u16 {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let port = listener.local_addr().unwrap().port();
         Tasks::new().spawn_once("server", async move {
-            for answer in answers {
+            for response in responses {
                 let (mut stream, _) = listener.accept().await.unwrap();
                 let mut buffer = [0; 1024];
                 assert!(stream.read(&mut buffer).await.unwrap() > 0);
-                stream.write_all(answer.as_bytes()).await.unwrap();
+                stream.write_all(response.as_bytes()).await.unwrap();
             }
         });
         port
     }
 
-    fn get(port: u16) -> Get {
-        Get {
+    fn get(port: u16) -> HttpGet {
+        HttpGet {
             scheme: "http".into(),
             host: "127.0.0.1".into(),
             port,
             path: "/".into(),
             agent: "kube-probe".into(),
             timeout: Duration::from_secs(5),
-            ..Get::default()
+            ..HttpGet::default()
         }
     }
 
@@ -252,14 +259,14 @@ mod tests {
     async fn redirects_to_the_same_host_are_followed() {
         let moved = "HTTP/1.1 302 Found\r\nlocation: /there\r\ncontent-length: 0\r\n\r\n";
         let fine = "HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\nok";
-        let answer = get(server(vec![moved, fine]).await).send().await.unwrap();
-        assert_eq!((answer.code, answer.body.as_str()), (200, "ok"));
+        let response = get(server(vec![moved, fine]).await).send().await.unwrap();
+        assert_eq!((response.code, response.body.as_str()), (200, "ok"));
         let away = "HTTP/1.1 302 Found\r\nlocation: http://a.b/\r\ncontent-length: 0\r\n\r\n";
         assert_eq!(get(server(vec![away]).await).send().await.unwrap().code, 302);
     }
 
     #[tokio::test]
-    async fn a_refused_connection_is_told_in_upstreams_words() {
+    async fn a_refused_connection_has_the_upstream_error_message() {
         let error = get(1).send().await.unwrap_err();
         let wanted =
             "Get \"http://127.0.0.1:1/\": dial tcp 127.0.0.1:1: connect: connection refused";

@@ -1,8 +1,8 @@
-//! One pod's worker: keeps what is known of the pod, plans, and carries the steps out.
+//! The pod worker: tracks one pod's state, plans the next operations and runs them.
 //!
-//! Why events and operations: the worker itself never waits for the engine, a registry or the API.
-//! Each step runs beside it and reports its end as an [`Event`]; so a slow pull can't keep a
-//! deletion from being seen, and everything that changes a pod's state passes through one place.
+//! [`plan`] and [`status`] are pure functions of that state. Slow operations (engine, registry and API
+//! calls) run as separate tasks and report their result as an [`Event`]. So a slow pull cannot delay a
+//! deletion, and all state changes go through one event loop.
 
 mod event;
 mod handlers;
@@ -28,139 +28,139 @@ use k8s_openapi::api::core::v1 as core;
 use tokio::sync::mpsc;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use self::plan::{End, Health, Plan, Restarts, Sandbox, Step, View};
+use self::plan::{Health, Plan, PodState, RestartBackoff, Sandbox, Step, TerminationReason};
 use self::probes::ProbeKind;
 use self::status::{REJECTED, Waiting};
 use super::engine::Container;
 use super::pod::config_cache;
-use super::pod::model::Model;
+use super::pod::model::PodModel;
 use super::pod::{admission, container_spec};
 use super::volumes::Volumes;
 use super::{SharedHost, labels};
 use crate::object::Value;
 use crate::reconcile::{EventType, Object, Seen};
 
-pub use event::{Done, Event, NotStarted, Ready};
+pub use event::{Event, OperationResult, ReadySandbox, StartError};
 
-/// Events that wait for one worker; at the bound the worker reads everything anew instead.
+/// Capacity of a worker's event queue. On overflow the worker resyncs from the informer and engine.
 pub const EVENTS_MAX: usize = 256;
-/// When something that failed without a word of its own is tried again.
+/// Default delay before a failed operation is retried.
 const RETRY: Duration = Duration::from_secs(10);
-/// When an API write that failed is tried again.
+/// Delay before a failed API write is retried.
 const WRITE_RETRY: Duration = Duration::from_secs(2);
 
-/// Where a worker's events go in.
+/// The sending half of a worker's event queue.
 #[derive(Clone, Debug)]
 pub struct Mailbox {
     sender: mpsc::Sender<Event>,
     overflow: Arc<AtomicBool>,
-    left: Arc<AtomicBool>,
+    finished: Arc<AtomicBool>,
 }
 
 impl Mailbox {
-    /// Hands over an event without waiting.
+    /// Queues an event without blocking. If the queue is full, the worker resyncs instead.
     pub fn send(&self, event: Event) {
         if self.sender.try_send(event).is_err() {
             self.overflow.store(true, Ordering::SeqCst);
         }
     }
 
-    /// Whether the worker has ended because the pod is over here, though the API may still have it.
-    pub fn has_left(&self) -> bool {
-        self.left.load(Ordering::SeqCst)
+    /// Whether the worker has finished with the pod, which may still exist in the API.
+    pub fn is_finished(&self) -> bool {
+        self.finished.load(Ordering::SeqCst)
     }
 
-    /// Whether the worker has ended.
+    /// Whether the worker has exited, for any reason.
     pub fn is_closed(&self) -> bool {
         self.sender.is_closed()
     }
 }
 
-/// A pod's worker.
+/// Manages one pod on this node.
 pub struct Worker {
     host: SharedHost,
     mailbox: Mailbox,
     events: mpsc::Receiver<Event>,
-    model: Arc<Model>,
-    /// The revision of the cluster at which the pod was as in the model.
-    seen: u64,
+    model: Arc<PodModel>,
+    /// The cluster revision at which `model` was observed.
+    revision: u64,
     gone: bool,
     first_seen: Timestamp,
     sandbox: Option<Container>,
-    sandboxes: u32,
+    next_sandbox_attempt: u32,
     sandbox_id: Option<String>,
     addresses: Vec<IpAddr>,
     volumes: Volumes,
-    renew: Option<Timestamp>,
+    renew_at: Option<Timestamp>,
     attempts: BTreeMap<String, Vec<Container>>,
     health: BTreeMap<String, Health>,
-    probing: BTreeMap<(String, ProbeKind), DropGuard>,
+    probers: BTreeMap<(String, ProbeKind), DropGuard>,
     waiting: BTreeMap<String, Waiting>,
-    restarts: BTreeMap<String, Restarts>,
-    held: BTreeMap<String, Timestamp>,
+    restarts: BTreeMap<String, RestartBackoff>,
+    retry_at: BTreeMap<String, Timestamp>,
     busy: BTreeSet<String>,
-    words: BTreeMap<String, String>,
+    termination_messages: BTreeMap<String, String>,
     failure: Option<(String, String)>,
     torn_down: bool,
     refreshing: bool,
     stale_volumes: bool,
     writing: bool,
     deleting: bool,
-    write_held: Option<Timestamp>,
-    said: Option<(u64, Value)>,
-    starts: CancellationToken,
+    write_retry_at: Option<Timestamp>,
+    last_patch: Option<(u64, Value)>,
+    cancel_starts: CancellationToken,
     grace: i64,
     ended: bool,
-    /// The engine has said once what there is; before that, nothing may be concluded.
+    /// Whether the pod's containers have been listed yet. Nothing is planned before that.
     observed: bool,
 }
 
 impl Worker {
-    /// A worker for a pod, with the containers that are there already; `None` when nobody knows
-    /// them: it then does nothing before the engine has told.
+    /// Creates a worker for a pod and its existing containers. If `containers` is `None`, the worker
+    /// first lists them from the engine.
     pub fn new(
         host: SharedHost,
         pod: Seen<core::Pod>,
         containers: Option<Vec<Container>>,
     ) -> (Mailbox, Self) {
         let (sender, events) = mpsc::channel(EVENTS_MAX);
-        let mailbox = Mailbox { sender, overflow: Arc::default(), left: Arc::default() };
-        let model = Arc::new(Model::new(pod.object));
+        let mailbox = Mailbox { sender, overflow: Arc::default(), finished: Arc::default() };
+        let model = Arc::new(PodModel::new(pod.object));
         let first_seen = host.clock.now();
         let grace = model.grace_seconds();
-        // Containers had a sandbox, also when the engine has forgotten both.
-        let had_sandbox = model.units.iter().any(|unit| model.was_made(unit.name()));
+        // If a container was ever created there was a sandbox, even if the engine has neither any more.
+        let had_sandbox = model.units.iter().any(|unit| model.was_created(unit.name()));
         let mut worker = Self {
             host,
             mailbox: mailbox.clone(),
             events,
             model,
-            seen: pod.at,
+            revision: pod.at,
             gone: false,
             first_seen,
             sandbox: None,
-            sandboxes: u32::from(had_sandbox),
+            next_sandbox_attempt: u32::from(had_sandbox),
             sandbox_id: None,
             addresses: Vec::new(),
             volumes: Volumes::new(),
-            renew: None,
+            renew_at: None,
             attempts: BTreeMap::new(),
             health: BTreeMap::new(),
-            probing: BTreeMap::new(),
+            probers: BTreeMap::new(),
             waiting: BTreeMap::new(),
             restarts: BTreeMap::new(),
-            held: BTreeMap::new(),
+            retry_at: BTreeMap::new(),
             busy: BTreeSet::new(),
-            words: BTreeMap::new(),
+            termination_messages: BTreeMap::new(),
             failure: None,
             torn_down: false,
             refreshing: false,
             stale_volumes: false,
             writing: false,
             deleting: false,
-            write_held: None,
-            said: None,
-            starts: CancellationToken::new(),
+            write_retry_at: None,
+            last_patch: None,
+            cancel_starts: CancellationToken::new(),
             grace,
             ended: false,
             observed: false,
@@ -172,16 +172,16 @@ impl Worker {
         (mailbox, worker)
     }
 
-    /// Works until the pod is gone from the node.
+    /// Runs until the pod is removed from the node or the kubelet shuts down.
     pub async fn run(mut self) {
         let stop = self.host.tasks.stop_token();
-        self.hold_sources();
-        if !self.first_look(&stop).await {
+        self.register_references();
+        if !self.wait_for_initial_list(&stop).await {
             return;
         }
         self.admit();
         loop {
-            let wake = self.step();
+            let wake = self.sync();
             if self.ended {
                 break;
             }
@@ -198,25 +198,25 @@ impl Worker {
                 biased;
                 () = stop.cancelled() => break,
                 event = self.events.recv() => match event {
-                    Some(event) => self.take(event).await,
+                    Some(event) => self.handle_event(event).await,
                     None => break,
                 },
                 () = sleep => {}
             }
-            // What has come meanwhile is one pass, and one status.
+            // Drain the queue, so that a batch of events causes one sync and one status update.
             while let Ok(event) = self.events.try_recv() {
-                self.take(event).await;
+                self.handle_event(event).await;
             }
-            self.catch_up().await;
+            self.resync().await;
         }
-        self.starts.cancel();
+        self.cancel_starts.cancel();
     }
 
-    /// Waits until the engine has said what there is of the pod; false when it is time to stop.
-    async fn first_look(&mut self, stop: &CancellationToken) -> bool {
+    /// Waits until the pod's containers have been listed; returns false on shutdown.
+    async fn wait_for_initial_list(&mut self, stop: &CancellationToken) -> bool {
         while !self.observed {
-            let look = async {
-                self.catch_up().await;
+            let attempt = async {
+                self.resync().await;
                 if !self.observed {
                     tokio::time::sleep(WRITE_RETRY).await;
                 }
@@ -224,45 +224,45 @@ impl Worker {
             tokio::select! {
                 biased;
                 () = stop.cancelled() => return false,
-                () = look => {}
+                () = attempt => {}
             }
         }
         true
     }
 
-    /// Reads everything anew when events were lost.
-    async fn catch_up(&mut self) {
+    /// Re-reads the pod and its containers if events may have been lost.
+    async fn resync(&mut self) {
         if !self.mailbox.overflow.swap(false, Ordering::SeqCst) {
             return;
         }
         let (key, uid) = (self.model.pod.key(), self.model.pod.uid().to_owned());
         match self.host.pods.seen_at(&key).filter(|pod| pod.object.uid() == uid) {
-            Some(pod) => self.take(Event::Pod(pod)).await,
-            None => self.take(Event::Gone).await,
+            Some(pod) => self.handle_event(Event::Pod(pod)).await,
+            None => self.handle_event(Event::Gone).await,
         }
         match self.host.engine.list(labels::POD_UID, &uid).await {
             Ok(containers) => self.observe(containers),
             Err(error) => {
-                tracing::debug!(pod = %self.model.long_name(), "containers not listed: {error}");
+                tracing::debug!(%error, "failed to list the pod's containers");
                 self.mailbox.overflow.store(true, Ordering::SeqCst);
             }
         }
     }
 
-    /// The node's own admission, for pods that have not started here.
+    /// Runs kubelet admission for a pod that has not started on this node.
     fn admit(&mut self) {
         let fresh = self.attempts.is_empty() && self.sandbox.is_none();
         if !fresh || self.model.is_terminal() || self.model.pod.is_deleting() {
             return;
         }
-        let refusal = match container_spec::unsupported(&self.model) {
+        let rejection = match container_spec::unsupported(&self.model) {
             Some(field) => {
                 let message = format!("{field} is not supported by this node");
                 Some(("UnsupportedField".to_owned(), message))
             }
-            None => admission::refuse(&self.host, &self.model.pod),
+            None => admission::rejection(&self.host, &self.model.pod),
         };
-        if let Some((reason, message)) = refusal {
+        if let Some((reason, message)) = rejection {
             let model = &self.model;
             self.host.pod_event(model, EventType::Warning, &reason, message.clone());
             let message = format!("{REJECTED}{message}");
@@ -270,46 +270,49 @@ impl Worker {
         }
     }
 
-    fn hold_sources(&self) {
+    fn register_references(&self) {
         let pod = &self.model.pod;
-        self.host.sources.hold(pod.uid(), pod.namespace(), &config_cache::wanted(&self.model));
+        self.host.sources.register(
+            pod.uid(),
+            pod.namespace(),
+            &config_cache::referenced_objects(&self.model),
+        );
     }
 
-    /// Takes an event in.
-    async fn take(&mut self, event: Event) {
+    async fn handle_event(&mut self, event: Event) {
         match event {
-            Event::Pod(pod) => self.take_pod(pod),
+            Event::Pod(pod) => self.handle_pod_update(pod),
             Event::Gone => {
                 self.gone = true;
-                self.starts.cancel();
+                self.cancel_starts.cancel();
             }
             Event::Relisted => self.mailbox.overflow.store(true, Ordering::SeqCst),
-            Event::Engine(event) => self.take_engine(event).await,
+            Event::Engine(event) => self.handle_engine_event(event).await,
             Event::Sources => {
                 self.stale_volumes = true;
-                // What failed for want of an object may work now.
-                self.held.remove("");
+                // Retry operations that may have failed because of a missing ConfigMap or Secret.
+                self.retry_at.remove("");
                 let config = |waiting: &Waiting| waiting.reason == "CreateContainerConfigError";
                 let waiting = &self.waiting;
-                self.held.retain(|name, _| !waiting.get(name).is_some_and(config));
+                self.retry_at.retain(|name, _| !waiting.get(name).is_some_and(config));
             }
-            Event::Probe { id, kind, good } => self.take_probe(&id, kind, good),
-            Event::Done(done) => self.take_done(done),
+            Event::Probe { id, kind, good } => self.handle_probe_result(&id, kind, good),
+            Event::Done(done) => self.handle_result(done),
         }
     }
 
-    fn take_pod(&mut self, pod: Seen<core::Pod>) {
-        // The informer may be behind what was written here.
-        if pod.at < self.seen {
+    fn handle_pod_update(&mut self, pod: Seen<core::Pod>) {
+        // The informer may lag behind this worker's own status writes.
+        if pod.at < self.revision {
             return;
         }
-        self.gone &= !pod.is_listed_after(self.seen);
-        self.seen = pod.at;
+        self.gone &= !pod.is_listed_after(self.revision);
+        self.revision = pod.at;
         let before = self.model.clone();
-        self.model = Arc::new(Model::new(pod.object));
+        self.model = Arc::new(PodModel::new(pod.object));
         if before.pod.spec != self.model.pod.spec {
-            self.hold_sources();
-            self.held.clear();
+            self.register_references();
+            self.retry_at.clear();
         }
         let (old, new) = (&before.pod.metadata, &self.model.pod.metadata);
         if old.labels != new.labels || old.annotations != new.annotations {
@@ -317,19 +320,20 @@ impl Worker {
         }
         if self.model.pod.is_deleting() {
             if !before.pod.is_deleting() {
-                // What failed and would be tried again need not be waited for.
-                self.held.clear();
+                // Deletion does not wait for retry delays.
+                self.retry_at.clear();
             }
-            self.starts.cancel();
-            self.hurry();
-        } else if self.end().is_none() && self.starts.is_cancelled() {
-            // It was ending, and the cluster was restored to before that.
-            (self.starts, self.grace) = (CancellationToken::new(), self.model.grace_seconds());
+            self.cancel_starts.cancel();
+            self.shorten_grace_period();
+        } else if self.termination().is_none() && self.cancel_starts.is_cancelled() {
+            // The pod was terminating, but a cluster restore has undone its deletion.
+            (self.cancel_starts, self.grace) =
+                (CancellationToken::new(), self.model.grace_seconds());
         }
     }
 
-    /// A shorter grace for a pod that is ending already.
-    fn hurry(&mut self) {
+    /// Applies a shortened grace period to containers that are already being stopped.
+    fn shorten_grace_period(&mut self) {
         let grace = self.model.grace_seconds();
         if grace >= self.grace {
             return;
@@ -337,18 +341,18 @@ impl Worker {
         self.grace = grace;
         for name in &self.busy {
             if let Some(container) = plan::newest(&self.attempts, name)
-                && plan::runs(Some(container))
+                && plan::is_running(Some(container))
             {
                 self.spawn_detached(ops::stop_now(self.host.clone(), container.id.clone(), grace));
             }
         }
     }
 
-    fn end(&self) -> Option<End> {
+    fn termination(&self) -> Option<TerminationReason> {
         if self.gone || self.model.pod.is_deleting() {
-            return Some(End::Deleted);
+            return Some(TerminationReason::Deleted);
         }
-        self.failure.as_ref().map(|_| End::Failed)
+        self.failure.as_ref().map(|_| TerminationReason::Failed)
     }
 
     fn sandbox_state(&self) -> Sandbox {
@@ -356,55 +360,56 @@ impl Worker {
             Some(sandbox) if self.sandbox_id.as_ref() == Some(&sandbox.id) => {
                 Sandbox::Ready { id: sandbox.id.clone(), first: plan::attempt_of(sandbox) == 0 }
             }
-            Some(sandbox) if plan::runs(Some(sandbox)) => Sandbox::Found,
-            _ => Sandbox::None { next: self.sandboxes },
+            Some(sandbox) if plan::is_running(Some(sandbox)) => Sandbox::Found,
+            _ => Sandbox::None { next: self.next_sandbox_attempt },
         }
     }
 
-    /// Plans, starts what is due, reports; returns when to look again.
-    fn step(&mut self) -> Option<Timestamp> {
+    /// Plans, starts the due operations and reports the status. Returns the time of the next sync.
+    fn sync(&mut self) -> Option<Timestamp> {
         let deadline = self.check_deadline();
         let now = self.host.clock.now();
-        self.held.retain(|_, until| *until > now);
-        self.write_held.take_if(|until| *until <= now);
-        let view = View {
+        self.retry_at.retain(|_, until| *until > now);
+        self.write_retry_at.take_if(|until| *until <= now);
+        let state = PodState {
             model: &self.model,
             sandbox: self.sandbox_state(),
             attempts: &self.attempts,
             health: &self.health,
             busy: &self.busy,
             restarts: &self.restarts,
-            held: &self.held,
-            end: self.end(),
+            held: &self.retry_at,
+            end: self.termination(),
             torn_down: self.torn_down,
             now,
         };
-        let Plan { steps, wake } = plan::plan(&view);
+        let Plan { steps, wake } = plan::plan(&state);
         let finished = steps.contains(&Step::Finished);
         for step in steps {
-            self.carry_out(step);
+            self.execute(step);
         }
-        self.probe();
+        self.sync_probers();
         self.refresh(now);
         let idle = self.report();
         if finished && idle {
             self.finish();
         }
-        // The engine could not say what there is.
-        let unsure = self.mailbox.overflow.load(Ordering::SeqCst).then(|| now + RETRY);
-        let times = [wake, deadline, self.renew, self.write_held, unsure];
+        // Retry if the containers could not be listed.
+        let relist_retry = self.mailbox.overflow.load(Ordering::SeqCst).then(|| now + RETRY);
+        let times = [wake, deadline, self.renew_at, self.write_retry_at, relist_retry];
         times.into_iter().flatten().filter(|time| *time > now).min()
     }
 
-    /// `activeDeadlineSeconds`.
+    /// Fails the pod once `activeDeadlineSeconds` is exceeded; otherwise returns the deadline.
     fn check_deadline(&mut self) -> Option<Timestamp> {
         let seconds = self.model.spec().active_deadline_seconds?;
         let status = self.model.pod.status.as_ref();
         let started = status.and_then(|status| status.start_time.as_ref());
         let started = started.map_or(self.first_seen, |time| time.0);
         let deadline = started + Duration::from_secs(u64::try_from(seconds).unwrap_or(0));
-        let over = self.model.is_terminal() || self.failure.is_some() || self.end().is_some();
-        if over || plan::is_over(&self.model, &self.attempts) {
+        let is_terminating =
+            self.model.is_terminal() || self.failure.is_some() || self.termination().is_some();
+        if is_terminating || plan::is_completed(&self.model, &self.attempts) {
             return None;
         }
         if deadline > self.host.clock.now() {
@@ -414,11 +419,11 @@ impl Worker {
         let model = &self.model;
         self.host.pod_event(model, EventType::Normal, "DeadlineExceeded", message.clone());
         self.failure = Some(("DeadlineExceeded".to_owned(), message));
-        self.starts.cancel();
+        self.cancel_starts.cancel();
         None
     }
 
-    fn carry_out(&mut self, step: Step) {
+    fn execute(&mut self, step: Step) {
         match step {
             Step::Setup { attempt } => self.start_setup(attempt),
             Step::Start { name, attempt, restarts } => {
@@ -448,11 +453,11 @@ impl Worker {
         }
         if let Some(unit) = self.model.unit(name) {
             let message = format!("Back-off restarting failed container {name} in pod {pod}");
-            self.host.unit_event(&self.model, unit, EventType::Warning, "BackOff", message);
+            self.host.container_event(&self.model, unit, EventType::Warning, "BackOff", message);
         }
     }
 
-    /// The address at which probes and hooks find the pod.
+    /// Returns the IP that probes and hooks connect to.
     fn address(&self) -> Option<IpAddr> {
         match self.model.host_network() {
             true => Some(self.host.config.ip),
@@ -460,25 +465,27 @@ impl Worker {
         }
     }
 
-    /// Refreshes volumes when what they show has changed or a token grows old.
+    /// Refreshes the volumes if their content is stale or a token is due for renewal.
     fn refresh(&mut self, now: Timestamp) {
-        let due = self.stale_volumes || self.renew.is_some_and(|renew| renew <= now);
-        if !due || self.refreshing || self.sandbox_id.is_none() || self.end().is_some() {
+        let due = self.stale_volumes || self.renew_at.is_some_and(|renew| renew <= now);
+        if !due || self.refreshing || self.sandbox_id.is_none() || self.termination().is_some() {
             return;
         }
-        (self.refreshing, self.stale_volumes, self.renew) = (true, false, None);
+        (self.refreshing, self.stale_volumes, self.renew_at) = (true, false, None);
         let refresh = setup::refresh(self.host.clone(), self.model.clone(), self.addresses.clone());
-        self.spawn("", async move { Done::Refresh(refresh.await) });
+        self.spawn("", async move { OperationResult::Refresh(refresh.await) });
     }
 
-    /// Runs an operation whose end comes back as an event.
-    fn spawn(&self, key: &str, operation: impl Future<Output = Done> + Send + 'static) {
-        let guard = Guard { mailbox: self.mailbox.clone(), key: key.to_owned(), armed: true };
+    /// Spawns an operation whose result comes back as an event.
+    fn spawn(&self, key: &str, operation: impl Future<Output = OperationResult> + Send + 'static) {
+        let guard =
+            LostResultGuard { mailbox: self.mailbox.clone(), key: key.to_owned(), armed: true };
         self.spawn_detached(async move {
             let mut guard = guard;
             let done = operation.await;
             guard.armed = false;
-            // The worker always takes what its own operations report, so this waits shortly.
+            // Wait for queue space, so that the result is never lost. The worker drains the queue
+            // promptly.
             guard.mailbox.sender.send(Event::Done(done)).await.ok();
         });
     }
@@ -495,18 +502,29 @@ impl Worker {
     }
 }
 
-/// Tells the worker when an operation ends without a result.
-struct Guard {
+/// Notifies the worker if an operation is dropped without a result.
+struct LostResultGuard {
     mailbox: Mailbox,
     key: String,
     armed: bool,
 }
 
-impl Drop for Guard {
+impl Drop for LostResultGuard {
     fn drop(&mut self) {
         if self.armed {
-            self.mailbox.send(Event::Done(Done::Lost(self.key.clone())));
+            self.mailbox.send(Event::Done(OperationResult::Lost(self.key.clone())));
         }
+    }
+}
+
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use self::{OperationResult as Done, ReadySandbox as Ready, StartError as NotStarted};
+
+impl Mailbox {
+    #[doc(hidden)]
+    pub fn has_left(&self) -> bool {
+        self.is_finished()
     }
 }
 

@@ -1,5 +1,5 @@
-//! The steps of a pod carried out: setup, start, kill, teardown. Each is one future that ends in a
-//! [`Done`]; none touches the worker.
+//! A pod worker's operations: setup, container start and kill, and teardown. Each is a future that
+//! returns an [`OperationResult`] and has no access to the worker's state.
 
 use std::fs::File;
 use std::io::{Read, Seek, SeekFrom};
@@ -13,41 +13,42 @@ use rustix::fs::{Mode, OFlags};
 use tokio_util::sync::CancellationToken;
 
 use super::hooks;
-use super::plan::{self, Failed};
+use super::plan::{self, FailedProbe};
 use super::probes::ProbeKind;
 use super::setup::{remove_named, setup, snapshot};
 use super::status::Waiting;
-use super::{Done, NotStarted, RETRY, Worker};
+use super::{OperationResult, RETRY, StartError, Worker};
 use crate::reconcile::informer::Followed;
 use crate::reconcile::{EventType, Object};
 use crate::runtime::engine::{Container, ContainerSpec, EngineError, LogQuery, Output, State};
-use crate::runtime::pod::container_spec::{self, Parts};
+use crate::runtime::pod::container_spec::{self, ContainerInputs};
 use crate::runtime::pod::env::Snapshot;
-use crate::runtime::pod::model::{Model, Unit};
+use crate::runtime::pod::model::{PodContainer, PodModel};
 use crate::runtime::volumes::{self, Volumes};
 use crate::runtime::{Host, SharedHost, images, labels};
 
-/// Bytes of a termination message (upstream's).
-const WORDS_BYTES_MAX: u64 = 4096;
-/// Bytes and lines of a log that stand in for one.
-const WORDS_LOG_BYTES_MAX: usize = 2048;
-/// Lines of a log that stand in for one.
-const WORDS_LOG_LINES_MAX: u64 = 80;
-/// The least that a container gets to end after its hook has used up the grace.
+/// Maximum size of a termination message (as upstream).
+const TERMINATION_MESSAGE_BYTES_MAX: u64 = 4096;
+/// Maximum bytes of log used for `FallbackToLogsOnError`.
+const FALLBACK_LOG_BYTES_MAX: usize = 2048;
+/// Maximum lines of log used for `FallbackToLogsOnError`.
+const FALLBACK_LOG_LINES_MAX: u64 = 80;
+/// The minimum grace period that remains after a preStop hook.
 const GRACE_MIN: Duration = Duration::from_secs(2);
-/// How long the first reading of all Services may take.
+/// Timeout for the initial sync of the Service informer.
 const SERVICES_TIMEOUT: Duration = Duration::from_secs(60);
-/// Attempts of a container that are kept: the newest and the one before.
-const KEPT_ATTEMPTS: usize = 2;
+/// The number of attempts retained per container: the current and the previous one.
+const RETAINED_ATTEMPTS: usize = 2;
 
 impl Worker {
     pub(super) fn start_setup(&mut self, attempt: u32) {
         self.busy.insert(String::new());
         let existing = self.sandbox.clone();
-        let (host, model, stop) = (self.host.clone(), self.model.clone(), self.starts.clone());
+        let (host, model, stop) =
+            (self.host.clone(), self.model.clone(), self.cancel_starts.clone());
         self.spawn("", async move {
             let result = setup(&host, &model, attempt, existing, &stop).await;
-            Done::Setup(result)
+            OperationResult::Setup(result)
         });
     }
 
@@ -60,9 +61,10 @@ impl Worker {
             plan::newest(&self.attempts, target).map(|container| container.id.clone())
         });
         let list = self.attempts.get(name).map(Vec::as_slice).unwrap_or_default();
-        let old = list.iter().rev().skip(KEPT_ATTEMPTS - 1).map(|container| container.id.clone());
-        // One that was made but never started has the name that the next one needs.
-        let half = list.last().filter(|last| last.state == State::Created);
+        let old =
+            list.iter().rev().skip(RETAINED_ATTEMPTS - 1).map(|container| container.id.clone());
+        // Remove a container that was created but never started, because the new one needs its name.
+        let unstarted = list.last().filter(|last| last.state == State::Created);
         let start = Start {
             host: self.host.clone(),
             model: self.model.clone(),
@@ -73,13 +75,17 @@ impl Worker {
             volumes: self.volumes.clone(),
             addresses: self.addresses.clone(),
             address: self.address(),
-            remove: half.map(|half| half.id.clone()).into_iter().chain(old).collect(),
-            stop: self.starts.clone(),
+            remove: unstarted
+                .map(|unstarted| unstarted.id.clone())
+                .into_iter()
+                .chain(old)
+                .collect(),
+            stop: self.cancel_starts.clone(),
         };
         let name = name.to_owned();
         self.spawn(&name.clone(), async move {
             let result = start.run().await;
-            Done::Start { name, result }
+            OperationResult::Start { name, result }
         });
     }
 
@@ -88,11 +94,11 @@ impl Worker {
         name: &str,
         id: &str,
         message: String,
-        because: Option<Failed>,
+        because: Option<FailedProbe>,
     ) {
         let Some(unit) = self.model.unit(name) else { return };
         self.busy.insert(name.to_owned());
-        self.host.unit_event(&self.model, unit, EventType::Normal, "Killing", message);
+        self.host.container_event(&self.model, unit, EventType::Normal, "Killing", message);
         let kill = Kill {
             host: self.host.clone(),
             model: self.model.clone(),
@@ -104,7 +110,7 @@ impl Worker {
         let name = name.to_owned();
         self.spawn(&name.clone(), async move {
             let container = kill.run().await;
-            Done::Kill { name, container }
+            OperationResult::Kill { name, container }
         });
     }
 
@@ -113,14 +119,22 @@ impl Worker {
         self.sandbox_id = None;
         let sandbox = self.sandbox.take();
         let (host, model) = (self.host.clone(), self.model.clone());
-        self.spawn("", async move { Done::TearDown(teardown(&host, &model, sandbox).await) });
+        self.spawn(
+            "",
+            async move { OperationResult::TearDown(teardown(&host, &model, sandbox).await) },
+        );
     }
 }
 
-fn grace(model: &Model, unit: &Unit, because: Option<Failed>, grace: i64) -> Duration {
+fn grace(
+    model: &PodModel,
+    unit: &PodContainer,
+    because: Option<FailedProbe>,
+    grace: i64,
+) -> Duration {
     let kind = match because {
-        Some(Failed::Liveness) => Some(ProbeKind::Liveness),
-        Some(Failed::Startup) => Some(ProbeKind::Startup),
+        Some(FailedProbe::Liveness) => Some(ProbeKind::Liveness),
+        Some(FailedProbe::Startup) => Some(ProbeKind::Startup),
         None => None,
     };
     let own = kind
@@ -130,19 +144,19 @@ fn grace(model: &Model, unit: &Unit, because: Option<Failed>, grace: i64) -> Dur
     Duration::from_secs(u64::try_from(own.unwrap_or(grace)).unwrap_or(0))
 }
 
-/// A stop with a shorter grace, beside one that is under way.
+/// Stops a container with a shorter grace period, while an earlier stop is still in progress.
 pub(super) async fn stop_now(host: SharedHost, id: String, grace: i64) {
     let grace = Duration::from_secs(u64::try_from(grace).unwrap_or(0));
     if let Err(error) = host.engine.stop(&id, grace).await {
-        tracing::debug!(container = %id, "stop: {error}");
+        tracing::debug!(container = %id, %error, "failed to stop container");
     }
 }
 
-/// A container's start.
+/// The operation that starts one container.
 struct Start {
     host: SharedHost,
-    model: Arc<Model>,
-    unit: Unit,
+    model: Arc<PodModel>,
+    unit: PodContainer,
     attempt: u32,
     sandbox: String,
     target: Option<String>,
@@ -154,11 +168,11 @@ struct Start {
 }
 
 impl Start {
-    async fn run(self) -> Result<Container, NotStarted> {
+    async fn run(self) -> Result<Container, StartError> {
         for id in &self.remove {
             self.host.engine.remove(id).await.ok();
         }
-        if let Some(old) = self.attempt.checked_sub(KEPT_ATTEMPTS as u32) {
+        if let Some(old) = self.attempt.checked_sub(RETAINED_ATTEMPTS as u32) {
             let pod_dir = self.host.config.pod_dir(self.model.pod.uid());
             let file = container_spec::termination_file(&pod_dir, self.unit.name(), old);
             tokio::fs::remove_file(file).await.ok();
@@ -167,19 +181,19 @@ impl Start {
             let snapshot = self.snapshot().await.map_err(|error| self.config_error(error))?;
             let image =
                 images::ensure(&self.host, &self.model, &self.unit, &snapshot.secrets).await;
-            let image = image.map_err(|refused| NotStarted {
-                waiting: refused.waiting,
-                retry: refused.retry,
+            let image = image.map_err(|error| StartError {
+                waiting: error.waiting,
+                retry: error.retry,
                 container: None,
             })?;
             Ok((snapshot, image))
         };
         let (snapshot, image) = tokio::select! {
             prepared = prepare => prepared?,
-            // The pod ends: what has not been made need not be.
+            // The pod is terminating, so the container is no longer needed.
             () = self.stop.cancelled() => return Err(self.failed("ContainerCreating", "")),
         };
-        let parts = Parts {
+        let parts = ContainerInputs {
             attempt: self.attempt,
             sandbox: &self.sandbox,
             image: &image,
@@ -189,11 +203,11 @@ impl Start {
         };
         let spec = container_spec::container(&self.host, &self.model, &self.unit, &parts);
         let spec = spec.map_err(|error| self.config_error(error))?;
-        let turn = tokio::select! {
-            turn = self.host.turns.container() => turn,
+        let permit = tokio::select! {
+            permit = self.host.turns.container() => permit,
             () = self.stop.cancelled() => return Err(self.failed("ContainerCreating", "")),
         };
-        let id = turn.spend(self.make(&spec)).await?;
+        let id = permit.run(self.create_and_start(&spec)).await?;
         self.post_start(&id).await?;
         self.host
             .engine
@@ -202,25 +216,25 @@ impl Start {
             .map_err(|error| self.failed("ContainerStatusUnknown", &error.to_string()))
     }
 
-    /// Creates and starts it; gives its id.
-    async fn make(&self, spec: &ContainerSpec) -> Result<String, NotStarted> {
+    /// Creates and starts the container, and returns its id.
+    async fn create_and_start(&self, spec: &ContainerSpec) -> Result<String, StartError> {
         let id = match self.create(spec).await {
             Ok(id) => id,
             Err(error) => {
-                self.tell_failure(&error.to_string());
+                self.record_failure(&error.to_string());
                 return Err(self.failed("CreateContainerError", &error.to_string()));
             }
         };
-        self.tell("Created", "Container created");
+        self.record_event("Created", "Container created");
         if let Err(error) = self.host.engine.start(&id).await {
-            self.tell_failure(&error.to_string());
+            self.record_failure(&error.to_string());
             let mut failed = self.failed("RunContainerError", &error.to_string());
             failed.container = self.host.engine.inspect(&id).await.ok().map(Box::new);
-            // It counts as ended, and the restart's own back-off applies.
+            // The container counts as exited, so the restart backoff applies.
             failed.retry = Some(self.host.clock.now());
             return Err(failed);
         }
-        self.tell("Started", "Container started");
+        self.record_event("Started", "Container started");
         Ok(id)
     }
 
@@ -248,7 +262,7 @@ impl Start {
         Ok(found)
     }
 
-    async fn post_start(&self, id: &str) -> Result<(), NotStarted> {
+    async fn post_start(&self, id: &str) -> Result<(), StartError> {
         let lifecycle = self.unit.spec.lifecycle.as_ref();
         let Some(hook) = lifecycle.and_then(|lifecycle| lifecycle.post_start.as_ref()) else {
             return Ok(());
@@ -259,7 +273,7 @@ impl Start {
             () = self.stop.cancelled() => return Ok(()),
         };
         let Err(error) = end else { return Ok(()) };
-        self.host.unit_event(
+        self.host.container_event(
             &self.model,
             &self.unit,
             EventType::Warning,
@@ -280,23 +294,23 @@ impl Start {
         Err(failed)
     }
 
-    fn tell(&self, reason: &str, message: &str) {
+    fn record_event(&self, reason: &str, message: &str) {
         let (model, unit) = (&self.model, &self.unit);
-        self.host.unit_event(model, unit, EventType::Normal, reason, message.to_owned());
+        self.host.container_event(model, unit, EventType::Normal, reason, message.to_owned());
     }
 
-    fn tell_failure(&self, error: &str) {
+    fn record_failure(&self, error: &str) {
         let message = format!("Error: {error}");
-        self.host.unit_event(&self.model, &self.unit, EventType::Warning, "Failed", message);
+        self.host.container_event(&self.model, &self.unit, EventType::Warning, "Failed", message);
     }
 
-    fn config_error(&self, error: String) -> NotStarted {
-        self.tell_failure(&error);
+    fn config_error(&self, error: String) -> StartError {
+        self.record_failure(&error);
         self.failed("CreateContainerConfigError", &error)
     }
 
-    fn failed(&self, reason: &str, message: &str) -> NotStarted {
-        NotStarted {
+    fn failed(&self, reason: &str, message: &str) -> StartError {
+        StartError {
             waiting: Waiting { reason: reason.to_owned(), message: message.to_owned() },
             retry: Some(self.host.clock.now() + RETRY),
             container: None,
@@ -304,11 +318,11 @@ impl Start {
     }
 }
 
-/// A container's end.
+/// The operation that runs a container's preStop hook and stops it.
 struct Kill {
     host: SharedHost,
-    model: Arc<Model>,
-    unit: Unit,
+    model: Arc<PodModel>,
+    unit: PodContainer,
     id: String,
     grace: Duration,
     address: Option<IpAddr>,
@@ -323,8 +337,8 @@ impl Kill {
         if let Some(hook) = hook.filter(|_| !self.grace.is_zero()) {
             let run = hooks::run(&self.host, &self.unit, &self.id, self.address, hook);
             if let Ok(Err(error)) = tokio::time::timeout(self.grace, run).await {
-                tracing::debug!(container = %self.id, "preStop: {error}");
-                self.host.unit_event(
+                tracing::debug!(container = %self.id, %error, "preStop hook failed");
+                self.host.container_event(
                     &self.model,
                     &self.unit,
                     EventType::Warning,
@@ -346,47 +360,48 @@ impl Kill {
     }
 }
 
-/// What a container said at its end.
-pub(super) async fn last_words(
+/// Reads a container's termination message.
+pub(super) async fn read_termination_message(
     host: SharedHost,
-    model: Arc<Model>,
-    unit: Unit,
+    model: Arc<PodModel>,
+    unit: PodContainer,
     container: Container,
-) -> Done {
+) -> OperationResult {
     let pod_dir = host.config.pod_dir(model.pod.uid());
     let attempt = plan::attempt_of(&container);
     let file = container_spec::termination_file(&pod_dir, unit.name(), attempt);
-    let read = tokio::task::spawn_blocking(move || end_of(&file, WORDS_BYTES_MAX)).await;
-    // Without a file there is nothing to say.
+    let read =
+        tokio::task::spawn_blocking(move || read_file_tail(&file, TERMINATION_MESSAGE_BYTES_MAX))
+            .await;
+    // A missing file means an empty message.
     let bytes = read.ok().and_then(Result::ok).unwrap_or_default();
     let mut text = String::from_utf8_lossy(&bytes).into_owned();
     let failed = !matches!(container.state, State::Exited { code: 0, .. });
     let fall_back =
         unit.spec.termination_message_policy.as_deref() == Some("FallbackToLogsOnError");
     if text.is_empty() && failed && fall_back {
-        text = log_end(&host, &container.id).await;
+        text = read_log_tail(&host, &container.id).await;
     }
-    Done::Words { id: container.id, text }
+    OperationResult::Words { id: container.id, text }
 }
 
-/// The last bytes of a file. The container could write to it what it liked, also more than memory
-/// holds.
-fn end_of(path: &Path, most: u64) -> std::io::Result<Vec<u8>> {
+/// Reads the last bytes of a file. The container controls its size, which may exceed memory.
+fn read_file_tail(path: &Path, limit: u64) -> std::io::Result<Vec<u8>> {
     let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
     let mut file = File::from(rustix::fs::open(path, flags, Mode::empty())?);
     let found = file.metadata()?;
     if !found.is_file() {
         return Err(std::io::ErrorKind::InvalidInput.into());
     }
-    file.seek(SeekFrom::Start(found.len().saturating_sub(most)))?;
+    file.seek(SeekFrom::Start(found.len().saturating_sub(limit)))?;
     let mut end = Vec::new();
-    file.take(most).read_to_end(&mut end)?;
+    file.take(limit).read_to_end(&mut end)?;
     Ok(end)
 }
 
-async fn log_end(host: &Host, id: &str) -> String {
+async fn read_log_tail(host: &Host, id: &str) -> String {
     let query = LogQuery {
-        tail: Some(WORDS_LOG_LINES_MAX),
+        tail: Some(FALLBACK_LOG_LINES_MAX),
         stdout: true,
         stderr: true,
         ..LogQuery::default()
@@ -395,14 +410,14 @@ async fn log_end(host: &Host, id: &str) -> String {
     let mut bytes = Vec::new();
     while let Some(Ok(Output::Stdout(chunk) | Output::Stderr(chunk))) = stream.next().await {
         bytes.extend_from_slice(&chunk);
-        let over = bytes.len().saturating_sub(WORDS_LOG_BYTES_MAX);
-        bytes.drain(..over);
+        let excess = bytes.len().saturating_sub(FALLBACK_LOG_BYTES_MAX);
+        bytes.drain(..excess);
     }
     String::from_utf8_lossy(&bytes).into_owned()
 }
 
-/// Gives back sandbox, network and volumes. Containers stay for their logs.
-async fn teardown(host: &Host, model: &Model, sandbox: Option<Container>) -> Result<(), String> {
+/// Releases the pod's sandbox, network and volumes. Containers are retained for their logs.
+async fn teardown(host: &Host, model: &PodModel, sandbox: Option<Container>) -> Result<(), String> {
     let uid = model.pod.uid();
     if !model.host_network() {
         host.network.detach(uid).await.map_err(|error| format!("{error:#}"))?;
@@ -415,7 +430,7 @@ async fn teardown(host: &Host, model: &Model, sandbox: Option<Container>) -> Res
     })?;
     let pod_dir = host.config.pod_dir(uid);
     let clean = move || {
-        // Last words stay as long as their containers.
+        // Termination message files are retained as long as their containers.
         volumes::clean(&pod_dir.join("volume-subpaths"))?;
         volumes::clean(&pod_dir.join("volumes"))
     };
@@ -423,22 +438,22 @@ async fn teardown(host: &Host, model: &Model, sandbox: Option<Container>) -> Res
     cleaned.map_err(|error| error.to_string())
 }
 
-/// Removes all containers and files of a pod that is gone.
-pub(super) async fn forget(host: SharedHost, uid: String) {
+/// Removes all containers and files of a deleted pod.
+pub(super) async fn remove_pod_resources(host: SharedHost, uid: String) {
     match host.engine.list(labels::POD_UID, &uid).await {
         Ok(containers) => {
             for container in containers {
                 if let Err(error) = host.engine.remove(&container.id).await {
-                    tracing::warn!(container = %container.id, "cannot be removed: {error}");
+                    tracing::warn!(container = %container.id, %error, "failed to remove container");
                 }
             }
         }
-        Err(error) => tracing::warn!(pod = %uid, "containers cannot be removed: {error}"),
+        Err(error) => tracing::warn!(%error, "failed to list containers for removal"),
     }
     let pod_dir = host.config.pod_dir(&uid);
     let cleaned = tokio::task::spawn_blocking(move || volumes::clean(&pod_dir)).await;
     if let Ok(Err(error)) = cleaned {
-        tracing::warn!(pod = %uid, "its folder cannot be removed: {error}");
+        tracing::warn!(%error, "failed to remove pod directory");
     }
 }
 
@@ -448,18 +463,18 @@ mod tests {
     use std::io::Write;
 
     #[test]
-    fn of_a_file_that_is_larger_than_memory_the_end_is_read() {
+    fn only_the_tail_of_a_huge_termination_message_is_read() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("words");
-        assert!(end_of(&path, 4).is_err());
+        assert!(read_file_tail(&path, 4).is_err());
         std::fs::write(&path, "no").unwrap();
-        assert_eq!(end_of(&path, 4).unwrap(), b"no");
+        assert_eq!(read_file_tail(&path, 4).unwrap(), b"no");
         let mut file = File::options().append(true).open(&path).unwrap();
         file.set_len(1 << 40).unwrap();
         file.write_all(b"disk full").unwrap();
-        assert_eq!(end_of(&path, 4).unwrap(), b"full");
+        assert_eq!(read_file_tail(&path, 4).unwrap(), b"full");
         let link = dir.path().join("link");
         std::os::unix::fs::symlink(&path, &link).unwrap();
-        assert!(end_of(&link, 4).is_err() && end_of(dir.path(), 4).is_err());
+        assert!(read_file_tail(&link, 4).is_err() && read_file_tail(dir.path(), 4).is_err());
     }
 }

@@ -1,7 +1,7 @@
-//! Startup, readiness and liveness probes: how one is run, and how results become a verdict.
+//! Runs startup, readiness and liveness probes and applies their thresholds.
 //!
-//! Why one task a probe: each has its own period, and a slow one must hold up nothing. A task only
-//! reports when the verdict changes; what follows from it is the plan's business.
+//! Each probe has its own task, because periods differ and a slow probe must not delay others. A task
+//! reports only changes of the result; the planner decides what follows.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -14,31 +14,31 @@ use k8s_openapi::api::core::v1 as core;
 use super::{hooks, http_get};
 use crate::reconcile::EventType;
 use crate::runtime::pod::env;
-use crate::runtime::pod::model::{Model, Unit};
+use crate::runtime::pod::model::{PodContainer, PodModel};
 use crate::runtime::{Host, SharedHost};
 
-/// How often a probe that can't be run at all is tried at once (upstream's).
+/// Attempts per period for a probe that errors (as upstream).
 const ATTEMPTS: usize = 3;
 /// The longest gRPC health response that is read.
 const GRPC_BYTES_MAX: usize = 10 * 1024;
 
-/// Which of the three.
+/// The kind of a container probe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ProbeKind {
-    /// Has it come up?
+    /// Checks that the container has finished starting.
     Startup,
-    /// May it get requests?
+    /// Checks that the container can serve traffic.
     Readiness,
-    /// Does it still work?
+    /// Checks that the container does not need a restart.
     Liveness,
 }
 
 impl ProbeKind {
-    /// All of them.
+    /// Every kind of probe.
     pub const ALL: [Self; 3] = [Self::Startup, Self::Readiness, Self::Liveness];
 
-    /// The probe of this kind that a container has.
-    pub fn of(self, unit: &Unit) -> Option<&core::Probe> {
+    /// Returns the container's probe of this kind, if it has one.
+    pub fn of(self, unit: &PodContainer) -> Option<&core::Probe> {
         match self {
             Self::Startup => unit.spec.startup_probe.as_ref(),
             Self::Readiness => unit.spec.readiness_probe.as_ref(),
@@ -55,69 +55,70 @@ impl ProbeKind {
     }
 }
 
-/// What one run of a probe said.
+/// The outcome of one probe run.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// Fine.
+    /// The probe succeeded.
     Success,
-    /// Not fine, with what it said.
+    /// The probe failed, with this output.
     Failure(String),
-    /// It could not be run; counts for nothing.
+    /// The probe could not be run. This does not count towards either threshold.
     Error(String),
 }
 
-/// Counts outcomes against the thresholds.
+/// Counts consecutive outcomes against `successThreshold` and `failureThreshold`.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Verdict {
+pub struct ThresholdTracker {
     last: Option<bool>,
-    run: i32,
-    told: Option<bool>,
+    consecutive: i32,
+    reported: Option<bool>,
 }
 
-impl Verdict {
-    /// Takes an outcome; a changed verdict is returned once.
-    pub fn take(&mut self, good: bool, probe: &core::Probe) -> Option<bool> {
-        self.run = if self.last == Some(good) { self.run.saturating_add(1) } else { 1 };
+impl ThresholdTracker {
+    /// Records an outcome. Returns the new result if it has just changed.
+    pub fn record(&mut self, good: bool, probe: &core::Probe) -> Option<bool> {
+        self.consecutive =
+            if self.last == Some(good) { self.consecutive.saturating_add(1) } else { 1 };
         self.last = Some(good);
         let wanted = match good {
             true => probe.success_threshold.unwrap_or(1),
             false => probe.failure_threshold.unwrap_or(3),
         };
-        if self.run < wanted || self.told == Some(good) {
+        if self.consecutive < wanted || self.reported == Some(good) {
             return None;
         }
-        self.told = Some(good);
+        self.reported = Some(good);
         Some(good)
     }
 }
 
-/// The container that a probe looks at.
+/// The container to probe.
 #[derive(Clone)]
-pub struct Subject {
-    /// The pod.
-    pub model: std::sync::Arc<Model>,
-    /// The container.
-    pub unit: Unit,
-    /// Its id.
+pub struct ProbeTarget {
+    /// The container's pod.
+    pub model: std::sync::Arc<PodModel>,
+    /// The container's spec.
+    pub unit: PodContainer,
+    /// The container id.
     pub id: String,
-    /// The pod's address.
+    /// The pod's IP.
     pub address: Option<IpAddr>,
-    /// How long it has run already.
+    /// The time since the container started.
     pub age: Duration,
 }
 
-/// Probes until cancelled from outside; each change of the verdict goes to `tell`, which answers
-/// whether to go on.
-pub async fn watch(
+/// Probes periodically until cancelled. Each change of the result is passed to `on_change`, which returns
+/// whether to continue.
+pub async fn run_periodically(
     host: SharedHost,
     kind: ProbeKind,
-    subject: Subject,
-    tell: impl Fn(bool) -> bool + Send + Sync,
+    subject: ProbeTarget,
+    on_change: impl Fn(bool) -> bool + Send + Sync,
 ) {
     let Some(probe) = kind.of(&subject.unit).cloned() else { return };
-    let seconds = |number: Option<i32>, usual: u64| {
+    let seconds = |number: Option<i32>, default: u64| {
         let given = number.and_then(|number| u64::try_from(number).ok());
-        Duration::from_secs(given.filter(|number| *number > 0).unwrap_or(usual))
+        Duration::from_secs(given.filter(|number| *number > 0).unwrap_or(default))
     };
     let delay = probe.initial_delay_seconds.and_then(|delay| u64::try_from(delay).ok());
     let delay = Duration::from_secs(delay.unwrap_or(0)).saturating_sub(subject.age);
@@ -125,15 +126,15 @@ pub async fn watch(
     let mut period = tokio::time::interval(seconds(probe.period_seconds, 10));
     period.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let timeout = seconds(probe.timeout_seconds, 1);
-    let mut verdict = Verdict::default();
+    let mut tracker = ThresholdTracker::default();
     loop {
         period.tick().await;
-        let mut outcome = once(&host, &probe, &subject, timeout).await;
+        let mut outcome = run_once(&host, &probe, &subject, timeout).await;
         for _ in 1..ATTEMPTS {
             if !matches!(outcome, Outcome::Error(_)) {
                 break;
             }
-            outcome = once(&host, &probe, &subject, timeout).await;
+            outcome = run_once(&host, &probe, &subject, timeout).await;
         }
         host.stats.probes.record(&subject, kind, &outcome);
         let title = kind.title();
@@ -146,15 +147,15 @@ pub async fn watch(
         };
         if let Some(message) = message {
             let (model, unit) = (&subject.model, &subject.unit);
-            host.unit_event(model, unit, EventType::Warning, "Unhealthy", message);
+            host.container_event(model, unit, EventType::Warning, "Unhealthy", message);
         }
         let good = match outcome {
             Outcome::Success => true,
             Outcome::Failure(_) => false,
             Outcome::Error(_) => continue,
         };
-        if let Some(good) = verdict.take(good, &probe)
-            && !tell(good)
+        if let Some(good) = tracker.record(good, &probe)
+            && !on_change(good)
         {
             return;
         }
@@ -162,10 +163,10 @@ pub async fn watch(
 }
 
 /// Runs a probe once.
-pub async fn once(
+pub async fn run_once(
     host: &Host,
     probe: &core::Probe,
-    subject: &Subject,
+    subject: &ProbeTarget,
     timeout: Duration,
 ) -> Outcome {
     if let Some(exec) = &probe.exec {
@@ -178,9 +179,9 @@ pub async fn once(
             Err(error) => return Outcome::Error(error),
         };
         return match get.send().await {
-            Ok(answer) if (200..400).contains(&answer.code) => Outcome::Success,
-            Ok(answer) => {
-                Outcome::Failure(format!("HTTP probe failed with statuscode: {}", answer.code))
+            Ok(response) if (200..400).contains(&response.code) => Outcome::Success,
+            Ok(response) => {
+                Outcome::Failure(format!("HTTP probe failed with statuscode: {}", response.code))
             }
             Err(error) => Outcome::Failure(error),
         };
@@ -217,10 +218,10 @@ pub async fn once(
 async fn exec_probe(
     host: &Host,
     exec: &core::ExecAction,
-    subject: &Subject,
+    subject: &ProbeTarget,
     timeout: Duration,
 ) -> Outcome {
-    // Only what the spec says literally can be referred to, as upstream.
+    // As upstream, only environment variables with literal values are expanded.
     let literal = |name: &str| {
         let mut known = subject.unit.spec.env.iter().flatten();
         known
@@ -242,7 +243,7 @@ async fn exec_probe(
     }
 }
 
-/// `grpc.health.v1.Health/Check`: one unary call, its two messages by hand.
+/// Calls `grpc.health.v1.Health/Check`. Its two small messages are encoded by hand.
 async fn grpc(host: &str, port: u16, service: &str) -> Outcome {
     let fail = |error: String| Outcome::Failure(format!("service unhealthy: {error}"));
     let stream = match http_get::dial(host, port).await {
@@ -272,25 +273,39 @@ async fn grpc(host: &str, port: u16, service: &str) -> Outcome {
                 .body(Full::new(Bytes::from(frame)))
                 .map_err(|error| error.to_string())?;
         let response = sender.send_request(request).await.map_err(|error| error.to_string())?;
-        let early = response.headers().get("grpc-status").cloned();
+        let header_status = response.headers().get("grpc-status").cloned();
         let body = Limited::new(response.into_body(), GRPC_BYTES_MAX);
         let body = body.collect().await.map_err(|error| error.to_string())?;
-        let late = body.trailers().and_then(|trailers| trailers.get("grpc-status").cloned());
-        let code = early.or(late).and_then(|code| code.to_str().ok().map(str::to_owned));
+        let trailer_status =
+            body.trailers().and_then(|trailers| trailers.get("grpc-status").cloned());
+        let code =
+            header_status.or(trailer_status).and_then(|code| code.to_str().ok().map(str::to_owned));
         match code.as_deref() {
             None | Some("0") => Ok(body.to_bytes()),
             Some(code) => Err(format!("rpc error: code = {code}")),
         }
     };
-    let answer = tokio::select! {
-        answer = call => answer,
-        end = connection => Err(end.err().map_or("closed".to_owned(), |error| error.to_string())),
+    let result = tokio::select! { result = call => result, end = connection => Err(end.err().map_or("closed".to_owned(), |error| error.to_string())),
     };
-    match answer {
-        // A frame's head, then field 1 with the value SERVING.
+    match result {
+        // The 5-byte frame header, then field 1 with the value SERVING.
         Ok(bytes) if bytes.get(5..7) == Some(&[0x08, 0x01]) => Outcome::Success,
         Ok(_) => fail("responded with \"NOT_SERVING\"".to_owned()),
         Err(error) => fail(error),
+    }
+}
+
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use self::{
+    ProbeTarget as Subject, ThresholdTracker as Verdict, run_once as once,
+    run_periodically as watch,
+};
+
+impl ThresholdTracker {
+    #[doc(hidden)]
+    pub fn take(&mut self, good: bool, probe: &core::Probe) -> Option<bool> {
+        self.record(good, probe)
     }
 }
 
@@ -299,14 +314,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_verdict_needs_its_threshold_in_a_row() {
+    fn the_result_changes_after_consecutive_outcomes_reach_the_threshold() {
         let probe = core::Probe {
             failure_threshold: Some(3),
             success_threshold: Some(2),
             ..core::Probe::default()
         };
-        let mut verdict = Verdict::default();
-        let mut take = |good| verdict.take(good, &probe);
+        let mut tracker = ThresholdTracker::default();
+        let mut take = |good| tracker.record(good, &probe);
         assert_eq!(
             [take(false), take(false), take(true), take(true)],
             [None, None, None, Some(true)]

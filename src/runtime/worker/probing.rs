@@ -8,33 +8,33 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use super::plan::{self, Failed};
-use super::probes::{self, ProbeKind, Subject};
+use super::plan::{self, FailedProbe};
+use super::probes::{self, ProbeKind, ProbeTarget};
 use super::{Event, Worker};
 use crate::runtime::engine::State;
 use crate::runtime::pod::container_spec;
 
 impl Worker {
     /// Records a changed probe result. The prober stays registered until its container ends.
-    pub(super) fn take_probe(&mut self, id: &str, kind: ProbeKind, good: bool) {
+    pub(super) fn handle_probe_result(&mut self, id: &str, kind: ProbeKind, good: bool) {
         let Some(health) = self.health.get_mut(id) else { return };
         match (kind, good) {
             (ProbeKind::Startup, true) => health.started = true,
-            (ProbeKind::Startup, false) => health.failed = Some(Failed::Startup),
+            (ProbeKind::Startup, false) => health.failed = Some(FailedProbe::Startup),
             (ProbeKind::Readiness, good) => health.ready = good,
             (ProbeKind::Liveness, true) => {}
-            (ProbeKind::Liveness, false) => health.failed = Some(Failed::Liveness),
+            (ProbeKind::Liveness, false) => health.failed = Some(FailedProbe::Liveness),
         }
     }
 
     /// Starts the probers that are missing. A terminating pod keeps only its readiness probers.
-    pub(super) fn probe(&mut self) {
-        if self.end().is_some() {
-            self.probing.retain(|(_, kind), _| *kind == ProbeKind::Readiness);
+    pub(super) fn sync_probers(&mut self) {
+        if self.termination().is_some() {
+            self.probers.retain(|(_, kind), _| *kind == ProbeKind::Readiness);
             return;
         }
         for unit in &self.model.units {
-            if !container_spec::has_life(unit.kind) || self.busy.contains(unit.name()) {
+            if !container_spec::supports_probes(unit.kind) || self.busy.contains(unit.name()) {
                 continue;
             }
             let Some(container) = plan::newest(&self.attempts, unit.name()) else { continue };
@@ -46,11 +46,11 @@ impl Worker {
             for kind in ProbeKind::ALL {
                 let due = (kind == ProbeKind::Startup) != health.started;
                 let key = (container.id.clone(), kind);
-                if !due || kind.of(unit).is_none() || self.probing.contains_key(&key) {
+                if !due || kind.of(unit).is_none() || self.probers.contains_key(&key) {
                     continue;
                 }
                 let age = self.host.clock.now().duration_since(started_at);
-                let subject = Subject {
+                let subject = ProbeTarget {
                     model: self.model.clone(),
                     unit: unit.clone(),
                     id: container.id.clone(),
@@ -58,19 +58,19 @@ impl Worker {
                     age: age.try_into().unwrap_or(Duration::ZERO),
                 };
                 let guard = self.start_prober(kind, subject);
-                self.probing.insert(key, guard);
+                self.probers.insert(key, guard);
             }
         }
     }
 
-    fn start_prober(&self, kind: ProbeKind, subject: Subject) -> DropGuard {
+    fn start_prober(&self, kind: ProbeKind, subject: ProbeTarget) -> DropGuard {
         let (events, id) = (self.mailbox.sender.clone(), subject.id.clone());
         let (publish, mut results) = watch::channel(false);
-        let prober = probes::watch(self.host.clone(), kind, subject, move |good| {
+        let prober = probes::run_periodically(self.host.clone(), kind, subject, move |good| {
             publish.send_replace(good);
             kind == ProbeKind::Readiness || (kind == ProbeKind::Liveness && good)
         });
-        // A result is reported only once, so it waits for room in a full mailbox.
+        // A result is reported only once, so wait for queue space instead of dropping it.
         let deliver = async move {
             while results.changed().await.is_ok() {
                 let good = *results.borrow_and_update();

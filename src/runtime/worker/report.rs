@@ -1,8 +1,8 @@
-//! Writing what happened to the API: the status while the pod lives, the deletion at its end.
+//! A pod worker's API writes: status updates, and the final deletion of the pod.
 
 use super::plan;
-use super::status::{self, Facts};
-use super::{Done, WRITE_RETRY, Worker, ops};
+use super::status::{self, StatusInputs};
+use super::{OperationResult, WRITE_RETRY, Worker, ops};
 use crate::client::{DeleteOptions, PatchKind, Target, WriteOptions};
 use crate::object::{Gvr, Status};
 use crate::reconcile::{Object, Seen};
@@ -14,23 +14,23 @@ fn pods() -> Gvr {
 }
 
 impl Worker {
-    /// The status as it should be.
-    fn facts_status(&self) -> core::PodStatus {
+    /// Computes the pod's current status.
+    fn current_status(&self) -> core::PodStatus {
         let running = self
             .attempts
             .values()
             .filter_map(|list| list.last())
-            .any(|container| plan::runs(Some(container)));
-        let over = plan::is_over(&self.model, &self.attempts);
-        let ended = !running && self.busy.is_empty() && (self.end().is_some() || over);
+            .any(|container| plan::is_running(Some(container)));
+        let completed = plan::is_completed(&self.model, &self.attempts);
+        let ended = !running && self.busy.is_empty() && (self.termination().is_some() || completed);
         let sandbox = self.sandbox.as_ref();
-        status::status(&Facts {
+        status::status(&StatusInputs {
             model: &self.model,
             attempts: &self.attempts,
             health: &self.health,
             waiting: &self.waiting,
-            messages: &self.words,
-            sandbox: plan::runs(sandbox)
+            messages: &self.termination_messages,
+            sandbox: plan::is_running(sandbox)
                 && (self.sandbox_id.is_some() || self.addresses.is_empty()),
             addresses: &self.addresses,
             host: self.host.config.ip,
@@ -41,62 +41,62 @@ impl Worker {
         })
     }
 
-    /// Writes the status if it differs; true when there is nothing to write.
+    /// Starts a status update if the status has changed. Returns true if there is nothing to write.
     pub(super) fn report(&mut self) -> bool {
         if self.gone || self.deleting {
             return true;
         }
         let now = self.host.clock.now();
-        if self.writing || self.write_held.is_some_and(|until| until > now) {
+        if self.writing || self.write_retry_at.is_some_and(|until| until > now) {
             return false;
         }
-        self.write_held = None;
+        self.write_retry_at = None;
         let old = self.model.pod.status.clone().unwrap_or_default();
-        let new = self.facts_status();
+        let new = self.current_status();
         let uid = self.model.pod.uid();
         let Some(patch) = status::patch(uid, &old, &new) else { return true };
-        // The server made nothing of these words before; saying them again would not end.
-        let said = (self.seen, patch.clone());
-        if self.said.as_ref() == Some(&said) {
+        // This patch had no effect on the same revision before, so resending it would loop forever.
+        let last_patch = (self.revision, patch.clone());
+        if self.last_patch.as_ref() == Some(&last_patch) {
             return true;
         }
-        self.said = Some(said);
+        self.last_patch = Some(last_patch);
         let pod = &self.model.pod;
-        tracing::trace!(pod = %self.model.long_name(), %patch, "status");
+        tracing::trace!(%patch, "updating pod status");
         let target = Target::object(&pods(), pod.namespace(), pod.name()).sub("status");
         let client = self.host.client.clone();
         self.writing = true;
         self.spawn("", async move {
             let options =
                 WriteOptions { field_manager: "kubelet".to_owned(), ..WriteOptions::default() };
-            let answer = client.patch(&target, PatchKind::Strategic, patch, &options).await;
+            let response = client.patch(&target, PatchKind::Strategic, patch, &options).await;
             let pod =
-                answer.and_then(|value| core::Pod::from_value(value).map_err(Status::internal));
-            Done::Written(pod.map(Box::new))
+                response.and_then(|value| core::Pod::from_value(value).map_err(Status::internal));
+            OperationResult::Written(pod.map(Box::new))
         });
         false
     }
 
-    pub(super) fn written(&mut self, result: Result<Box<core::Pod>, Status>) {
+    pub(super) fn handle_status_result(&mut self, result: Result<Box<core::Pod>, Status>) {
         self.writing = false;
         match result {
-            Ok(pod) => self.take_pod(Seen::changed(Arc::new(*pod))),
+            Ok(pod) => self.handle_pod_update(Seen::changed(Arc::new(*pod))),
             Err(status) if status.is_not_found() => self.gone = true,
             Err(status) => {
-                tracing::debug!(pod = %self.model.long_name(), "status not written: {status}");
-                self.said = None;
-                self.write_held = Some(self.host.clock.now() + WRITE_RETRY);
+                tracing::debug!(error = %status, "failed to update pod status");
+                self.last_patch = None;
+                self.write_retry_at = Some(self.host.clock.now() + WRITE_RETRY);
             }
         }
     }
 
-    /// The last step of a pod: deleted in the API, then forgotten here.
+    /// Deletes a terminated pod from the API if it is marked for deletion, then releases its local state.
     pub(super) fn finish(&mut self) {
         if self.gone {
-            self.leave();
+            self.clean_up();
             return;
         }
-        if !self.model.pod.is_deleting() || self.deleting || self.write_held.is_some() {
+        if !self.model.pod.is_deleting() || self.deleting || self.write_retry_at.is_some() {
             return;
         }
         self.deleting = true;
@@ -108,32 +108,31 @@ impl Worker {
             ..DeleteOptions::default()
         };
         let client = self.host.client.clone();
-        self.spawn(
-            "",
-            async move { Done::Deleted(client.delete(&target, &options).await.map(drop)) },
-        );
+        self.spawn("", async move {
+            OperationResult::Deleted(client.delete(&target, &options).await.map(drop))
+        });
     }
 
-    pub(super) fn deleted(&mut self, result: Result<(), Status>) {
+    pub(super) fn handle_delete_result(&mut self, result: Result<(), Status>) {
         self.deleting = false;
         match result {
-            // Finalizers may keep the object; on this node the pod is over all the same.
-            Ok(()) => self.leave(),
-            Err(status) if status.is_not_found() || status.is_conflict() => self.leave(),
+            // Finalizers may keep the object, but the kubelet is done with the pod.
+            Ok(()) => self.clean_up(),
+            Err(status) if status.is_not_found() || status.is_conflict() => self.clean_up(),
             Err(status) => {
-                tracing::debug!(pod = %self.model.long_name(), "not deleted: {status}");
-                self.write_held = Some(self.host.clock.now() + WRITE_RETRY);
+                tracing::debug!(error = %status, "failed to delete pod");
+                self.write_retry_at = Some(self.host.clock.now() + WRITE_RETRY);
             }
         }
     }
 
-    fn leave(&mut self) {
+    fn clean_up(&mut self) {
         let uid = self.model.pod.uid().to_owned();
         self.host.sources.release(&uid);
         self.host.images.forget(&uid);
         self.host.stats.probes.forget(&uid);
-        self.spawn_detached(ops::forget(self.host.clone(), uid));
-        self.mailbox.left.store(true, std::sync::atomic::Ordering::SeqCst);
+        self.spawn_detached(ops::remove_pod_resources(self.host.clone(), uid));
+        self.mailbox.finished.store(true, std::sync::atomic::Ordering::SeqCst);
         self.ended = true;
     }
 }

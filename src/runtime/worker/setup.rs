@@ -1,4 +1,4 @@
-//! A pod's setup: volumes and tokens, the sandbox, its network, the files of its name service.
+//! Pod setup: volumes and tokens, the sandbox, its network, `/etc/hosts` and `/etc/resolv.conf`.
 
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -10,7 +10,7 @@ use serde_json::json;
 use tokio_util::sync::CancellationToken;
 
 use super::plan;
-use super::{RETRY, Ready};
+use super::{RETRY, ReadySandbox};
 use crate::client::{Target, WriteOptions};
 use crate::object::{Gvr, meta, time};
 use crate::reconcile::{EventType, Object};
@@ -18,38 +18,38 @@ use crate::runtime::csi::kubelet_dir;
 use crate::runtime::engine::{Container, EngineError, State};
 use crate::runtime::images::embedded;
 use crate::runtime::pod::env::Snapshot;
-use crate::runtime::pod::model::Model;
+use crate::runtime::pod::model::PodModel;
 use crate::runtime::pod::{config_cache, container_spec, etc_files};
 use crate::runtime::volumes::{self, Tokens, Volumes};
 use crate::runtime::{Host, SharedHost, labels};
 
-/// Everything that a pod's environment and volumes are made of, as it is now.
+/// Reads the current inputs of a pod's environment and volumes, except Services.
 pub(super) async fn snapshot(
     host: &Host,
-    model: &Model,
+    model: &PodModel,
     addresses: &[IpAddr],
 ) -> Result<Snapshot, String> {
-    let wanted = config_cache::wanted(model);
+    let wanted = config_cache::referenced_objects(model);
     let found = host.sources.read(model.pod.namespace(), &wanted).await?;
     Ok(Snapshot {
         config_maps: found.config_maps,
         secrets: found.secrets,
         services: Vec::new(),
-        node: host.facts(),
+        node: host.downward_info(),
         addresses: addresses.to_vec(),
     })
 }
 
-/// Volumes, sandbox and network of a pod; everything that is there already is kept.
+/// Sets up a pod's volumes, sandbox and network, reusing whatever already exists.
 pub(super) async fn setup(
     host: &SharedHost,
-    model: &Model,
+    model: &PodModel,
     attempt: u32,
     existing: Option<Container>,
     stop: &CancellationToken,
-) -> Result<Ready, String> {
+) -> Result<ReadySandbox, String> {
     let pod_dir = host.config.pod_dir(model.pod.uid());
-    // First, so that a pod that waits for storage holds no sandbox and no address.
+    // Mount these first, so that a pod that waits for storage holds no sandbox or IP.
     let managed = volumes::manager::prepare(host, model, stop).await?;
     let mounts = async {
         let prepared = prepare_volumes(host, model, &[]).await;
@@ -58,9 +58,9 @@ pub(super) async fn setup(
         })
     };
     let sandbox = async {
-        let made = provide_sandbox(host, model, attempt, existing, stop).await;
-        made.inspect_err(|error| {
-            // Nobody misses the sandbox of a pod that ends.
+        let created = ensure_sandbox(host, model, attempt, existing, stop).await;
+        created.inspect_err(|error| {
+            // The failure is not worth an event if the pod is terminating.
             if !stop.is_cancelled() {
                 let message = format!("Failed to create pod sandbox: {error}");
                 host.pod_event(model, EventType::Warning, "FailedCreatePodSandBox", message);
@@ -73,43 +73,43 @@ pub(super) async fn setup(
     let (sandbox, addresses) = sandbox?;
     let text = |error: std::io::Error| format!("cannot write the pod's files: {error}");
     write_files(host, model, &pod_dir, &addresses).await.map_err(text)?;
-    Ok(Ready { sandbox, addresses, volumes, renew })
+    Ok(ReadySandbox { sandbox, addresses, volumes, renew })
 }
 
-async fn provide_sandbox(
+async fn ensure_sandbox(
     host: &Host,
-    model: &Model,
+    model: &PodModel,
     attempt: u32,
     existing: Option<Container>,
     stop: &CancellationToken,
 ) -> Result<(Container, Vec<IpAddr>), String> {
     let (container, is_new) = match existing {
-        Some(running) if plan::runs(Some(&running)) => (running, false),
+        Some(running) if plan::is_running(Some(&running)) => (running, false),
         dead => {
-            // Ended, or made by a process that was killed before it could start it.
+            // The sandbox has exited, or the previous kubelet process died before starting it.
             if let Some(dead) = dead {
                 host.engine.remove(&dead.id).await.map_err(|error| error.to_string())?;
             }
-            let turn = tokio::select! {
-                turn = host.turns.sandbox() => turn,
-                () = stop.cancelled() => return Err("the pod ends already".to_owned()),
+            let permit = tokio::select! {
+                permit = host.turns.sandbox() => permit,
+                () = stop.cancelled() => return Err("the pod is terminating".to_owned()),
             };
-            let made = turn.spend(make_sandbox(host, model, attempt)).await;
-            (made.map_err(|error| error.to_string())?, true)
+            let created = permit.run(create_sandbox(host, model, attempt)).await;
+            (created.map_err(|error| error.to_string())?, true)
         }
     };
     if model.host_network() {
         return Ok((container, Vec::new()));
     }
     let State::Running { pid, .. } = container.state else {
-        return Err("the sandbox ended at once".to_owned());
+        return Err("the sandbox exited immediately after starting".to_owned());
     };
     let netns = PathBuf::from(format!("/proc/{pid}/ns/net"));
     match host.network.attach(&model.reference(), &netns, &model.host_ports()).await {
         Ok(addresses) => Ok((container, addresses.ips)),
         Err(error) => {
-            // A new sandbox without a network is of no use; the next attempt starts afresh. In one that
-            // was there containers may run, and their network may well work.
+            // Remove a new sandbox, so that the retry starts clean. Keep an existing one: its containers
+            // may be running with a working network.
             if is_new {
                 host.engine.remove(&container.id).await.ok();
             }
@@ -118,16 +118,20 @@ async fn provide_sandbox(
     }
 }
 
-async fn make_sandbox(host: &Host, model: &Model, attempt: u32) -> Result<Container, EngineError> {
+async fn create_sandbox(
+    host: &Host,
+    model: &PodModel,
+    attempt: u32,
+) -> Result<Container, EngineError> {
     let spec = container_spec::sandbox(host, model, attempt, embedded::PAUSE_IMAGE);
     let id = match host.engine.create(&spec).await {
         Err(EngineError::NotFound(_)) => {
-            // Someone removed the image; we carry it.
-            embedded::provide_pause(host.engine.as_ref()).await?;
+            // The pause image was removed, so load it again.
+            embedded::ensure_pause_image(host.engine.as_ref()).await?;
             host.engine.create(&spec).await?
         }
         Err(EngineError::Conflict(_)) => {
-            // Left half made by a process that was killed.
+            // The previous kubelet process died after creating a sandbox with this name.
             remove_named(host, model, labels::SANDBOX_NAME, attempt).await?;
             host.engine.create(&spec).await?
         }
@@ -139,7 +143,7 @@ async fn make_sandbox(host: &Host, model: &Model, attempt: u32) -> Result<Contai
 
 pub(super) async fn remove_named(
     host: &Host,
-    model: &Model,
+    model: &PodModel,
     container: &str,
     attempt: u32,
 ) -> Result<(), EngineError> {
@@ -154,7 +158,7 @@ pub(super) async fn remove_named(
 
 async fn write_files(
     host: &Host,
-    model: &Model,
+    model: &PodModel,
     pod_dir: &Path,
     addresses: &[IpAddr],
 ) -> std::io::Result<()> {
@@ -165,7 +169,7 @@ async fn write_files(
         false => String::new(),
     };
     let hosts = etc_files::hosts(model, domain, addresses, &own_hosts);
-    // In place: containers that run already have this very file mounted.
+    // Write in place, because running containers have this inode bind-mounted.
     tokio::fs::write(pod_dir.join("etc-hosts"), hosts).await?;
     let resolver = tokio::fs::read_to_string("/etc/resolv.conf").await.unwrap_or_default();
     let resolver = etc_files::resolv_conf(model, host.config.cluster_dns, domain, &resolver);
@@ -174,7 +178,7 @@ async fn write_files(
 
 async fn prepare_volumes(
     host: &Host,
-    model: &Model,
+    model: &PodModel,
     addresses: &[IpAddr],
 ) -> Result<(Volumes, Option<Timestamp>), String> {
     let pod_dir = host.config.pod_dir(model.pod.uid());
@@ -182,24 +186,24 @@ async fn prepare_volumes(
     let (tokens, renew) = tokens(host, model).await?;
     let (model, node_dir) = (model.clone(), host.config.data_dir.clone());
     let prepare = move || {
-        kubelet_dir::provide(&node_dir, &model).map_err(|error| format!("{error:#}"))?;
+        kubelet_dir::ensure_mounted(&node_dir, &model).map_err(|error| format!("{error:#}"))?;
         volumes::prepare(&pod_dir, &model, &snapshot, &tokens).map_err(|error| error.to_string())
     };
     let prepared = tokio::task::spawn_blocking(prepare).await.map_err(|error| error.to_string())?;
     Ok((prepared?, renew))
 }
 
-/// Volumes again, because something that they show has changed.
+/// Rewrites a pod's volumes with current content; returns the time of the next token renewal.
 pub(super) async fn refresh(
     host: SharedHost,
-    model: Arc<Model>,
+    model: Arc<PodModel>,
     addresses: Vec<IpAddr>,
 ) -> Result<Option<Timestamp>, String> {
     prepare_volumes(&host, &model, &addresses).await.map(|(_, renew)| renew)
 }
 
-/// New tokens for all projected volumes, and when they have to be renewed.
-async fn tokens(host: &Host, model: &Model) -> Result<(Tokens, Option<Timestamp>), String> {
+/// Requests tokens for all projected volumes; also returns the earliest renewal time.
+async fn tokens(host: &Host, model: &PodModel) -> Result<(Tokens, Option<Timestamp>), String> {
     let mut tokens = Tokens::new();
     let mut renew: Option<Timestamp> = None;
     for volume in model.spec().volumes.iter().flatten() {
@@ -215,7 +219,7 @@ async fn tokens(host: &Host, model: &Model) -> Result<(Tokens, Option<Timestamp>
 
 async fn token(
     host: &Host,
-    model: &Model,
+    model: &PodModel,
     source: &k8s_openapi::api::core::v1::ServiceAccountTokenProjection,
 ) -> Result<(String, Timestamp), String> {
     let account = model.spec().service_account_name.as_deref().filter(|name| !name.is_empty());
@@ -236,14 +240,14 @@ async fn token(
     });
     let accounts = Gvr::new("", "v1", "serviceaccounts");
     let target = Target::object(&accounts, pod.namespace(), account).sub("token");
-    let answer = host.client.create(&target, body, &WriteOptions::default()).await;
-    let answer = answer.map_err(|status| format!("failed to fetch token: {status}"))?;
-    let token = meta::text(&answer, &["status", "token"]).to_owned();
+    let response = host.client.create(&target, body, &WriteOptions::default()).await;
+    let response = response.map_err(|status| format!("failed to fetch token: {status}"))?;
+    let token = meta::text(&response, &["status", "token"]).to_owned();
     let now = host.clock.now();
-    let expires = time::parse(meta::text(&answer, &["status", "expirationTimestamp"]));
+    let expires = time::parse(meta::text(&response, &["status", "expirationTimestamp"]));
     let lifetime =
         expires.map_or(RETRY, |expires| expires.duration_since(now).try_into().unwrap_or(RETRY));
-    // At four fifths of its life, and daily, as upstream.
+    // As upstream, renew at 80% of the lifetime, and at least daily.
     let due = lifetime.mul_f64(0.8).min(Duration::from_secs(24 * 3600)).max(RETRY);
     Ok((token, now + due))
 }
@@ -255,21 +259,21 @@ mod tests {
     use super::*;
     use crate::client::node::{PodAddresses, PodNetwork, PodRef, PortMapping};
     use crate::runtime::pod::model::tests::model;
-    use crate::runtime::tests::Rig;
+    use crate::runtime::tests::Fixture;
     use crate::stdx::tasks::Tasks;
 
-    /// A network that takes no pod.
-    struct Closed;
+    /// A pod network whose `attach` always fails.
+    struct FailingNetwork;
 
     #[async_trait]
-    impl PodNetwork for Closed {
+    impl PodNetwork for FailingNetwork {
         async fn attach(
             &self,
             _pod: &PodRef,
             _netns: &Path,
             _ports: &[PortMapping],
         ) -> anyhow::Result<PodAddresses> {
-            anyhow::bail!("the node has no pod range yet")
+            anyhow::bail!("the node has no pod CIDR yet")
         }
 
         async fn detach(&self, _uid: &str) -> anyhow::Result<()> {
@@ -282,16 +286,16 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_network_that_is_not_there_yet_ends_no_sandbox_that_runs() {
-        let (rig, tasks) = (Rig::new(), Tasks::new());
-        let mut host = Arc::into_inner(rig.host(&tasks)).unwrap();
+    async fn a_network_failure_does_not_remove_an_existing_sandbox() {
+        let (fixture, tasks) = (Fixture::new(), Tasks::new());
+        let mut host = Arc::into_inner(fixture.host(&tasks)).unwrap();
         let model = model(json!({"containers": [{"name": "main"}]}));
         let stop = CancellationToken::new();
-        let (sandbox, _) = provide_sandbox(&host, &model, 0, None, &stop).await.unwrap();
-        host.network = Arc::new(Closed);
+        let (sandbox, _) = ensure_sandbox(&host, &model, 0, None, &stop).await.unwrap();
+        host.network = Arc::new(FailingNetwork);
         for (attempt, existing) in [(0, Some(sandbox.clone())), (1, None)] {
-            let error = provide_sandbox(&host, &model, attempt, existing, &stop).await.unwrap_err();
-            assert!(error.contains("no pod range"), "{error}");
+            let error = ensure_sandbox(&host, &model, attempt, existing, &stop).await.unwrap_err();
+            assert!(error.contains("no pod CIDR"), "{error}");
             let left = host.engine.list(labels::POD_UID, model.pod.uid()).await.unwrap();
             assert_eq!(left, std::slice::from_ref(&sandbox), "after attempt {attempt}");
         }

@@ -1,64 +1,75 @@
-//! Whose containers are made now: as many as the machine makes well, the others in their order.
+//! Limits concurrent sandbox and container starts; the others wait in FIFO order.
 //!
-//! Why: an engine that is asked for a hundred containers at once works on all of them, so the first
-//! runs when the last one does, and on a slow machine each takes longer than a request may. In turns
-//! the first pods run at once, and the last no later.
+//! Docker works on all requests at once, so with a hundred starts the first finishes as late as the last,
+//! and on a slow machine they all time out. With a limit the first pods start immediately and the last no
+//! later.
 //!
-//! Why two rows: a pod needs its sandbox and then its containers. In one row the first container
-//! would wait for the last sandbox.
+//! Sandboxes and containers have separate queues. With one queue, the first pod's container would wait
+//! behind the last pod's sandbox.
 
 use std::pin::pin;
 use std::time::Duration;
 
 use tokio::sync::{Semaphore, SemaphorePermit};
 
-/// Turns in each row for each processor: what waits for a disk leaves its processor to another.
-const TURNS_PER_CPU: usize = 2;
-/// The longest turn. A start may hang (on a mount that doesn't answer); it goes on then, but must
-/// not hold up the pods that have nothing to do with it.
-const TURN_MAX: Duration = Duration::from_secs(20);
+/// Permits per CPU in each queue. More than one, because starts also wait for the disk.
+const PERMITS_PER_CPU: usize = 2;
+/// How long a permit is held at most. A start that hangs, for example on an unresponsive mount, continues
+/// without it so that it does not block other pods.
+const PERMIT_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The turns of a node.
+/// Limits the concurrent sandbox and container starts of a node.
 #[derive(Debug)]
-pub struct Turns {
+pub struct StartLimiter {
     sandboxes: Semaphore,
     containers: Semaphore,
 }
 
-impl Turns {
-    /// For a machine with so many processors.
+impl StartLimiter {
+    /// Creates a limiter sized for this number of CPUs.
     pub fn new(cpus: usize) -> Self {
-        let row = || Semaphore::new(cpus.max(1) * TURNS_PER_CPU);
-        Self { sandboxes: row(), containers: row() }
+        let queue = || Semaphore::new(cpus.max(1) * PERMITS_PER_CPU);
+        Self { sandboxes: queue(), containers: queue() }
     }
 
-    /// Waits for the turn to make a sandbox.
-    pub async fn sandbox(&self) -> Turn<'_> {
-        Turn { _permit: self.sandboxes.acquire().await.ok() }
+    /// Waits for a permit to start a sandbox.
+    pub async fn sandbox(&self) -> StartPermit<'_> {
+        StartPermit { _permit: self.sandboxes.acquire().await.ok() }
     }
 
-    /// Waits for the turn to make a container.
-    pub async fn container(&self) -> Turn<'_> {
-        Turn { _permit: self.containers.acquire().await.ok() }
+    /// Waits for a permit to start a container.
+    pub async fn container(&self) -> StartPermit<'_> {
+        StartPermit { _permit: self.containers.acquire().await.ok() }
     }
 }
 
-/// The right to make something now. It ends when this is dropped.
+/// A permit for one start, released on drop.
 #[derive(Debug)]
 #[must_use]
-pub struct Turn<'a> {
+pub struct StartPermit<'a> {
     _permit: Option<SemaphorePermit<'a>>,
 }
 
-impl Turn<'_> {
-    /// Does the work of this turn. Work that takes too long is finished without it.
-    pub async fn spend<T>(self, work: impl Future<Output = T>) -> T {
+impl StartPermit<'_> {
+    /// Runs `work` under the permit. If it takes too long, the permit is released and `work` continues.
+    pub async fn run<T>(self, work: impl Future<Output = T>) -> T {
         let mut work = pin!(work);
-        if let Ok(done) = tokio::time::timeout(TURN_MAX, &mut work).await {
+        if let Ok(done) = tokio::time::timeout(PERMIT_TIMEOUT, &mut work).await {
             return done;
         }
         drop(self);
         work.await
+    }
+}
+
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use self::{StartLimiter as Turns, StartPermit as Turn};
+
+impl StartPermit<'_> {
+    #[doc(hidden)]
+    pub async fn spend<T>(self, work: impl Future<Output = T>) -> T {
+        self.run(work).await
     }
 }
 
@@ -68,19 +79,19 @@ mod tests {
     use futures::FutureExt;
 
     #[tokio::test(start_paused = true)]
-    async fn who_comes_late_waits_but_not_for_work_that_hangs() {
-        let turns = Turns::new(1);
-        let first = turns.sandbox().await;
-        let second = turns.sandbox().await;
-        assert!(turns.sandbox().now_or_never().is_none(), "both turns are taken");
-        assert!(turns.container().now_or_never().is_some(), "containers have a row of their own");
+    async fn starts_queue_at_the_limit_and_a_hanging_start_releases_its_permit() {
+        let limiter = StartLimiter::new(1);
+        let first = limiter.sandbox().await;
+        let second = limiter.sandbox().await;
+        assert!(limiter.sandbox().now_or_never().is_none(), "both permits are taken");
+        assert!(limiter.container().now_or_never().is_some(), "containers have their own queue");
         drop(first);
-        let third = turns.sandbox().now_or_never();
+        let third = limiter.sandbox().now_or_never();
         assert!(third.is_some());
-        let hangs = second.spend(std::future::pending::<()>());
+        let hangs = second.run(std::future::pending::<()>());
         tokio::select! {
-            () = hangs => unreachable!("it hangs"),
-            _ = turns.sandbox() => {}
+            () = hangs => unreachable!("the work never completes"),
+            _ = limiter.sandbox() => {}
         }
     }
 }

@@ -1,4 +1,4 @@
-//! What a worker concludes from what it is told. It does not run here: nothing is carried out.
+//! Tests of the pod worker's state transitions. Its event loop does not run here.
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use serde_json::json;
@@ -6,7 +6,7 @@ use serde_json::json;
 use super::*;
 use crate::runtime::engine::State;
 use crate::runtime::pod::model::tests::model;
-use crate::runtime::tests::Rig;
+use crate::runtime::tests::Fixture;
 use crate::stdx::tasks::Tasks;
 
 /// The only container of the pod.
@@ -21,25 +21,25 @@ fn running() -> Container {
     }
 }
 
-fn worker(rig: &Rig, tasks: &Tasks) -> Worker {
+fn worker(fixture: &Fixture, tasks: &Tasks) -> Worker {
     let pod = model(json!({"containers": [{"name": "main"}]})).pod;
-    Worker::new(rig.host(tasks), Seen::changed(pod), Some(vec![running()])).1
+    Worker::new(fixture.host(tasks), Seen::changed(pod), Some(vec![running()])).1
 }
 
 #[tokio::test]
-async fn a_container_that_could_not_be_killed_is_not_tried_again_at_once() {
-    let (rig, tasks) = (Rig::new(), Tasks::new());
-    let mut worker = worker(&rig, &tasks);
+async fn a_failed_kill_is_not_retried_immediately() {
+    let (fixture, tasks) = (Fixture::new(), Tasks::new());
+    let mut worker = worker(&fixture, &tasks);
     worker.busy.insert("main".to_owned());
-    worker.take_done(Done::Kill { name: "main".to_owned(), container: None });
-    assert!(worker.busy.is_empty() && worker.held.contains_key("main"));
+    worker.handle_result(OperationResult::Kill { name: "main".to_owned(), container: None });
+    assert!(worker.busy.is_empty() && worker.retry_at.contains_key("main"));
     tasks.shutdown().await;
 }
 
 #[tokio::test]
-async fn a_container_that_runs_after_all_waits_for_nothing() {
-    let (rig, tasks) = (Rig::new(), Tasks::new());
-    let mut worker = worker(&rig, &tasks);
+async fn a_running_container_has_its_waiting_reason_cleared() {
+    let (fixture, tasks) = (Fixture::new(), Tasks::new());
+    let mut worker = worker(&fixture, &tasks);
     let waiting = Waiting { reason: "CrashLoopBackOff".to_owned(), message: String::new() };
     worker.waiting.insert("main".to_owned(), waiting);
     worker.busy.insert("main".to_owned());
@@ -52,30 +52,35 @@ async fn a_container_that_runs_after_all_waits_for_nothing() {
 }
 
 #[tokio::test]
-async fn a_pod_that_was_ending_lives_on_when_the_cluster_is_restored() {
-    let (rig, tasks) = (Rig::new(), Tasks::new());
-    let mut worker = worker(&rig, &tasks);
+async fn a_cluster_restore_cancels_the_termination_of_a_pod() {
+    let (fixture, tasks) = (Fixture::new(), Tasks::new());
+    let mut worker = worker(&fixture, &tasks);
     let alive = worker.model.pod.clone();
-    let mut ending = (*alive).clone();
-    ending.metadata.deletion_timestamp = Some(Time(Timestamp::UNIX_EPOCH));
-    ending.metadata.deletion_grace_period_seconds = Some(1);
-    worker.take(Event::Pod(Seen { object: Arc::new(ending), at: 7 })).await;
-    worker.take(Event::Gone).await;
-    worker.take(Event::Pod(Seen { object: alive.clone(), at: 6 })).await;
-    assert_eq!((worker.end(), worker.grace), (Some(End::Deleted), 1), "that was older");
-    worker.take(Event::Pod(Seen { object: alive, at: 8 })).await;
-    assert_eq!((worker.end(), worker.grace), (None, 30));
-    assert!(!worker.starts.is_cancelled());
+    let mut terminating = (*alive).clone();
+    terminating.metadata.deletion_timestamp = Some(Time(Timestamp::UNIX_EPOCH));
+    terminating.metadata.deletion_grace_period_seconds = Some(1);
+    worker.handle_event(Event::Pod(Seen { object: Arc::new(terminating), at: 7 })).await;
+    worker.handle_event(Event::Gone).await;
+    worker.handle_event(Event::Pod(Seen { object: alive.clone(), at: 6 })).await;
+    assert_eq!(
+        (worker.termination(), worker.grace),
+        (Some(TerminationReason::Deleted), 1),
+        "a stale update is ignored"
+    );
+    worker.handle_event(Event::Pod(Seen { object: alive, at: 8 })).await;
+    assert_eq!((worker.termination(), worker.grace), (None, 30));
+    assert!(!worker.cancel_starts.is_cancelled());
     tasks.shutdown().await;
 }
 
 #[tokio::test]
 async fn a_retry_time_that_has_passed_does_not_make_the_worker_spin() {
-    let (rig, tasks) = (Rig::new(), Tasks::new());
-    let mut worker = worker(&rig, &tasks);
+    let (fixture, tasks) = (Fixture::new(), Tasks::new());
+    let mut worker = worker(&fixture, &tasks);
     worker.busy.insert("main".to_owned());
-    (worker.write_held, worker.renew) = (Some(Timestamp::UNIX_EPOCH), Some(Timestamp::UNIX_EPOCH));
-    worker.take(Event::Gone).await;
-    assert_eq!(worker.step(), None);
+    (worker.write_retry_at, worker.renew_at) =
+        (Some(Timestamp::UNIX_EPOCH), Some(Timestamp::UNIX_EPOCH));
+    worker.handle_event(Event::Gone).await;
+    assert_eq!(worker.sync(), None);
     tasks.shutdown().await;
 }

@@ -1,7 +1,6 @@
-//! Translation between the node's types and the Docker Engine API's.
+//! Pure conversions between the kubelet's types and the Docker Engine API's.
 //!
-//! Why apart: these are pure functions, and a mistake here is what "dropped silently" looks like;
-//! so each direction has one place and a test.
+//! A mistake here would drop a field silently, so each conversion is defined once and tested.
 
 use std::collections::HashMap;
 
@@ -14,7 +13,7 @@ use crate::runtime::engine::{
     Mount, Namespace, Propagation, Resources, Result, Security, State, Usage,
 };
 
-/// The engine's text without the client library's frame around it.
+/// Converts a bollard error, keeping Docker's message without bollard's prefix.
 pub(super) fn error(error: Error) -> EngineError {
     match error {
         Error::DockerResponseServerError { status_code, message } => match status_code {
@@ -27,7 +26,7 @@ pub(super) fn error(error: Error) -> EngineError {
             EngineError::Unreachable(format!("no Docker socket at {path}"))
         }
         Error::RequestTimeoutError => {
-            EngineError::Unreachable("the Docker engine did not answer in time".to_owned())
+            EngineError::Unreachable("request to the Docker engine timed out".to_owned())
         }
         other @ (Error::HyperResponseError { .. }
         | Error::HyperLegacyError { .. }
@@ -65,7 +64,7 @@ pub(super) fn info(info: models::SystemInfo) -> EngineInfo {
 }
 
 fn time(text: Option<&str>) -> Option<Timestamp> {
-    // The engine writes the year 1 for "never".
+    // Docker reports an unset time as the year 1.
     text.filter(|text| !text.starts_with("0001")).and_then(|text| text.parse().ok())
 }
 
@@ -119,13 +118,14 @@ pub(super) fn event(event: models::EventMessage) -> Option<EngineEvent> {
 
 pub(super) fn image(image: models::ImageInspect) -> Image {
     let config = image.config.unwrap_or_default();
-    let filled = |list: &Option<Vec<String>>| list.as_ref().is_some_and(|list| !list.is_empty());
+    let is_non_empty =
+        |list: &Option<Vec<String>>| list.as_ref().is_some_and(|list| !list.is_empty());
     Image {
         id: image.id.unwrap_or_default(),
         tags: image.repo_tags.unwrap_or_default(),
         digests: image.repo_digests.unwrap_or_default(),
         size: image.size.unwrap_or(0),
-        has_command: filled(&config.cmd) || filled(&config.entrypoint),
+        has_command: is_non_empty(&config.cmd) || is_non_empty(&config.entrypoint),
         user: config.user.unwrap_or_default(),
         env: config.env.unwrap_or_default(),
     }
@@ -162,7 +162,7 @@ pub(super) fn usage(stats: models::ContainerStatsResponse) -> Usage {
     }
 }
 
-fn some(list: &[String]) -> Option<Vec<String>> {
+fn non_empty_list(list: &[String]) -> Option<Vec<String>> {
     (!list.is_empty()).then(|| list.to_vec())
 }
 
@@ -170,8 +170,8 @@ fn text(text: &str) -> Option<String> {
     (!text.is_empty()).then(|| text.to_owned())
 }
 
-fn number(number: i64) -> Option<i64> {
-    (number != 0).then_some(number)
+fn non_zero(value: i64) -> Option<i64> {
+    (value != 0).then_some(value)
 }
 
 fn namespace(namespace: &Namespace, own: &str, shared: &str) -> Option<String> {
@@ -238,12 +238,12 @@ fn host_config(spec: &ContainerSpec) -> models::HostConfig {
     let Resources { cpu_shares, cpu_quota, cpu_period, memory, oom_score_adj } = spec.resources;
     let security = &spec.security;
     models::HostConfig {
-        cpu_shares: number(cpu_shares),
-        cpu_quota: number(cpu_quota),
-        cpu_period: number(cpu_period),
-        memory: number(memory),
-        // Equal to the memory limit: no swap beyond it, as upstream's default.
-        memory_swap: number(memory),
+        cpu_shares: non_zero(cpu_shares),
+        cpu_quota: non_zero(cpu_quota),
+        cpu_period: non_zero(cpu_period),
+        memory: non_zero(memory),
+        // Equal to the memory limit, which disables swap, as upstream does by default.
+        memory_swap: non_zero(memory),
         oom_score_adj: Some(oom_score_adj),
         log_config: Some(log_config()),
         network_mode: namespace(&spec.network, "none", "none"),
@@ -251,9 +251,9 @@ fn host_config(spec: &ContainerSpec) -> models::HostConfig {
         pid_mode: namespace(&spec.pid, "", ""),
         uts_mode: (spec.network == Namespace::Host).then(|| "host".to_owned()),
         mounts: Some(spec.mounts.iter().map(mount).collect()),
-        cap_add: some(&security.cap_add),
-        cap_drop: some(&security.cap_drop),
-        group_add: some(&spec.groups),
+        cap_add: non_empty_list(&security.cap_add),
+        cap_drop: non_empty_list(&security.cap_drop),
+        group_add: non_empty_list(&spec.groups),
         privileged: Some(security.privileged),
         readonly_rootfs: Some(security.read_only_root),
         security_opt: Some(security_options(security)),
@@ -271,14 +271,14 @@ pub(super) fn create_body(spec: &ContainerSpec) -> models::ContainerCreateBody {
         tty: Some(spec.tty),
         open_stdin: Some(spec.stdin),
         stdin_once: Some(spec.stdin_once),
-        env: some(&spec.env),
-        cmd: some(&spec.args),
-        entrypoint: some(&spec.command),
+        env: non_empty_list(&spec.env),
+        cmd: non_empty_list(&spec.args),
+        entrypoint: non_empty_list(&spec.command),
         image: Some(spec.image.clone()),
         working_dir: text(&spec.working_dir),
         labels: Some(spec.labels.clone().into_iter().collect()),
         stop_signal: text(&spec.stop_signal),
-        // The node probes by itself; an image's own health check would only cost.
+        // The kubelet runs its own probes, so the image's HEALTHCHECK would only waste resources.
         healthcheck: Some(models::HealthConfig {
             test: Some(vec!["NONE".to_owned()]),
             ..Default::default()
@@ -306,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_of_a_spec_is_dropped() {
+    fn create_body_includes_every_spec_field() {
         let spec = ContainerSpec {
             name: "n".into(),
             image: "i".into(),
@@ -363,7 +363,7 @@ mod tests {
     }
 
     #[test]
-    fn a_container_that_never_ran_is_told_from_one_that_ended() {
+    fn created_state_is_distinguished_from_a_start_failure() {
         let never = models::ContainerState {
             running: Some(false),
             started_at: Some("0001-01-01T00:00:00Z".into()),

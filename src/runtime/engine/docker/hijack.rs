@@ -1,7 +1,8 @@
-//! Talking to a process through the engine: the connection itself, after its upgrade.
+//! Hijacked (upgraded) Docker connections, which carry the streams of exec and attach.
 //!
-//! Why not bollard's: it guesses from the first byte of what arrives whether a terminal speaks or
-//! two framed outputs, so a terminal that prints a control character stalls. We know which it is.
+//! bollard's implementation guesses from the first byte whether the output is raw TTY data or multiplexed
+//! stdout and stderr, so it stalls on a TTY that prints a control character. Here the caller specifies
+//! the format.
 
 use std::io;
 
@@ -17,18 +18,18 @@ use tokio::net::UnixStream;
 
 use super::{EngineError, Output, OutputStream, Result, Session};
 
-/// Bytes that are read from a process at once.
+/// Size of the read buffer.
 const READ_BYTES: usize = 32 * 1024;
-/// Before each part of framed output: its kind, and its length in the last four bytes.
-const FRAME_BYTES: usize = 8;
+/// Size of the header of a multiplexed frame: the stream type, then the length in the last four bytes.
+const FRAME_HEADER_BYTES: usize = 8;
 const STDERR: u8 = 2;
 
 fn unreachable(error: impl std::fmt::Display) -> EngineError {
     EngineError::Unreachable(error.to_string())
 }
 
-/// Posts `body` to `path` of the engine at `socket` and turns the connection into the streams of a
-/// process. `id` is how the process is called later.
+/// POSTs `body` to `path` on the Docker socket and upgrades the connection to a process's streams. `id`
+/// is the exec or container id.
 pub async fn session(
     socket: &str,
     path: &str,
@@ -46,30 +47,30 @@ pub async fn session(
         .header(header::UPGRADE, "tcp")
         .body(Full::new(body))
         .map_err(unreachable)?;
-    // It takes the sender along: the connection ends with it.
-    let answer = async move {
-        let answer = sender.send_request(request).await.map_err(unreachable)?;
-        if answer.status() == StatusCode::SWITCHING_PROTOCOLS {
-            return hyper::upgrade::on(answer).await.map_err(unreachable);
+    // `sender` moves into this future, so that the connection closes when the request is done.
+    let response = async move {
+        let response = sender.send_request(request).await.map_err(unreachable)?;
+        if response.status() == StatusCode::SWITCHING_PROTOCOLS {
+            return hyper::upgrade::on(response).await.map_err(unreachable);
         }
-        let code = answer.status();
-        let body = answer.into_body().collect().await.map_err(unreachable)?.to_bytes();
-        Err(refused(code, &body))
+        let code = response.status();
+        let body = response.into_body().collect().await.map_err(unreachable)?.to_bytes();
+        Err(status_error(code, &body))
     };
-    // The connection's future does the work of both and ends with the upgrade.
+    // The connection future drives the request and completes with the upgrade.
     let (upgraded, connection) = {
         let connection = connection.with_upgrades();
-        tokio::join!(answer, connection)
+        tokio::join!(response, connection)
     };
     if let Err(error) = connection {
-        tracing::debug!("connection to the engine: {error}");
+        tracing::debug!(%error, "hijacked Docker connection failed");
     }
     let (reader, writer) = tokio::io::split(TokioIo::new(upgraded?));
-    let output = if tty { plain(reader) } else { framed(reader) };
+    let output = if tty { raw_output(reader) } else { demultiplex(reader) };
     Ok(Session { id, output, input: Box::pin(writer) })
 }
 
-fn refused(code: StatusCode, body: &[u8]) -> EngineError {
+fn status_error(code: StatusCode, body: &[u8]) -> EngineError {
     let message = serde_json::from_slice::<serde_json::Value>(body).ok();
     let message = message.as_ref().and_then(|body| body["message"].as_str().map(str::to_owned));
     let text = message.unwrap_or_else(|| String::from_utf8_lossy(body).trim().to_owned());
@@ -82,18 +83,18 @@ fn refused(code: StatusCode, body: &[u8]) -> EngineError {
 
 type Reader = ReadHalf<TokioIo<Upgraded>>;
 
-/// More of what the process prints; `false` at the end.
+/// Reads more output into `buffer`; returns `false` at EOF.
 async fn fill(reader: &mut Reader, buffer: &mut BytesMut) -> Result<bool> {
     buffer.reserve(READ_BYTES);
     match reader.read_buf(buffer).await {
         Ok(read) => Ok(read > 0),
-        // The engine ends a connection so when the container is gone.
+        // Docker resets the connection when the container is gone.
         Err(error) if error.kind() == io::ErrorKind::ConnectionReset => Ok(false),
         Err(error) => Err(unreachable(error)),
     }
 }
 
-fn plain(reader: Reader) -> OutputStream {
+fn raw_output(reader: Reader) -> OutputStream {
     futures::stream::unfold(reader, |mut reader| async move {
         let mut buffer = BytesMut::new();
         match fill(&mut reader, &mut buffer).await {
@@ -105,45 +106,45 @@ fn plain(reader: Reader) -> OutputStream {
     .boxed()
 }
 
-/// Parts are passed on as they arrive, whole or not.
-fn framed(reader: Reader) -> OutputStream {
-    let state = (reader, BytesMut::new(), Part::default());
-    futures::stream::unfold(state, |(mut reader, mut buffer, mut part)| async move {
+/// Demultiplexes stdout and stderr. Partial frames are forwarded as they arrive.
+fn demultiplex(reader: Reader) -> OutputStream {
+    let state = (reader, BytesMut::new(), FrameDecoder::default());
+    futures::stream::unfold(state, |(mut reader, mut buffer, mut decoder)| async move {
         loop {
-            if let Some(output) = part.take(&mut buffer) {
-                return Some((Ok(output), (reader, buffer, part)));
+            if let Some(output) = decoder.take(&mut buffer) {
+                return Some((Ok(output), (reader, buffer, decoder)));
             }
             match fill(&mut reader, &mut buffer).await {
                 Ok(true) => {}
                 Ok(false) => return None,
-                Err(error) => return Some((Err(error), (reader, buffer, part))),
+                Err(error) => return Some((Err(error), (reader, buffer, decoder))),
             }
         }
     })
     .boxed()
 }
 
-/// The part that is being read.
+/// Decoder state for the current frame.
 #[derive(Default)]
-struct Part {
+struct FrameDecoder {
     kind: u8,
-    left: usize,
+    remaining: usize,
 }
 
-impl Part {
+impl FrameDecoder {
     fn take(&mut self, buffer: &mut BytesMut) -> Option<Output> {
-        while self.left == 0 {
-            let head = buffer.get(..FRAME_BYTES)?;
+        while self.remaining == 0 {
+            let head = buffer.get(..FRAME_HEADER_BYTES)?;
             self.kind = head[0];
             let length = head[4..].try_into().map_or(0, u32::from_be_bytes);
-            self.left = usize::try_from(length).unwrap_or(usize::MAX);
-            buffer.advance(FRAME_BYTES);
+            self.remaining = usize::try_from(length).unwrap_or(usize::MAX);
+            buffer.advance(FRAME_HEADER_BYTES);
         }
         if buffer.is_empty() {
             return None;
         }
-        let bytes = buffer.split_to(buffer.len().min(self.left)).freeze();
-        self.left -= bytes.len();
+        let bytes = buffer.split_to(buffer.len().min(self.remaining)).freeze();
+        self.remaining -= bytes.len();
         Some(if self.kind == STDERR { Output::Stderr(bytes) } else { Output::Stdout(bytes) })
     }
 }
@@ -153,14 +154,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn framed_output_is_told_apart_at_any_border() {
+    fn frames_are_demultiplexed_at_any_chunk_boundary() {
         let bytes = b"\x01\0\0\0\0\0\0\x02ab\x02\0\0\0\0\0\0\0\x02\0\0\0\0\0\0\x01!";
         for step in 1..bytes.len() {
-            let (mut part, mut buffer) = (Part::default(), BytesMut::new());
+            let (mut decoder, mut buffer) = (FrameDecoder::default(), BytesMut::new());
             let (mut out, mut err) = (Vec::new(), Vec::new());
-            for piece in bytes.chunks(step) {
-                buffer.extend_from_slice(piece);
-                while let Some(output) = part.take(&mut buffer) {
+            for chunk in bytes.chunks(step) {
+                buffer.extend_from_slice(chunk);
+                while let Some(output) = decoder.take(&mut buffer) {
                     match output {
                         Output::Stdout(bytes) => out.extend_from_slice(&bytes),
                         Output::Stderr(bytes) => err.extend_from_slice(&bytes),

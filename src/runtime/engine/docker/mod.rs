@@ -1,7 +1,7 @@
-//! The engine trait over the Docker Engine API; with `docker/` the only place that knows bollard.
+//! The [`Engine`] implementation for the Docker Engine API. Only this module uses bollard.
 //!
-//! Why one client a request class: bollard has a single timeout per client, and a stop with a long
-//! grace or a pull may rightly take longer than any question about state.
+//! bollard has a single timeout per client, so requests that may take long (a pull, or a stop with a long
+//! grace period) use a clone of the client with a longer timeout.
 
 mod convert;
 mod hijack;
@@ -27,28 +27,28 @@ use super::{
 };
 use crate::stdx::backoff::Backoff;
 
-/// How long a question about state may take.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long a pull or load may take to begin its answer.
-const LONG_TIMEOUT: Duration = Duration::from_secs(3600);
-/// What a stop may take beyond its grace.
+/// Timeout of ordinary requests.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
+/// Timeout for the response headers of an image pull or load.
+const IMAGE_TIMEOUT: Duration = Duration::from_secs(3600);
+/// Added to the grace period to get the timeout of a stop request.
 const STOP_MARGIN: Duration = Duration::from_secs(30);
-/// Containers that are asked about at the same time when listing.
-const INSPECTS_AT_ONCE: usize = 8;
-/// How often the engine is asked whether a command has ended.
+/// Maximum number of concurrent inspect requests while listing containers.
+const CONCURRENT_INSPECTS_MAX: usize = 8;
+/// Backoff for polling the state of an exec.
 const EXIT_BACKOFF: Backoff = Backoff::new(Duration::from_millis(2), Duration::from_secs(1));
-/// The keys that make the engine leave a terminal. They can't be switched off, and the usual ones
-/// (ctrl-p first) would be swallowed; nobody types these.
+/// Docker's detach key sequence. It cannot be disabled, and the default would swallow ctrl-p, so it is
+/// set to keys that nobody types.
 const NO_DETACH_KEYS: &str = "ctrl-^,ctrl-@,ctrl-^,ctrl-@";
 
-/// A Docker Engine behind a unix socket.
+/// A client for the Docker Engine on a Unix socket.
 pub struct DockerEngine {
     path: String,
     client: OnceCell<Docker>,
 }
 
 impl DockerEngine {
-    /// An engine at `host`, as in `unix:///var/run/docker.sock`. Nothing is sent yet.
+    /// Creates a client for `host`, such as `unix:///var/run/docker.sock`. It connects on first use.
     pub fn new(host: &str) -> Result<Self> {
         let Some(path) = host.strip_prefix("unix://") else {
             let text = format!("docker host {host:?}: only unix:// sockets are supported");
@@ -57,10 +57,10 @@ impl DockerEngine {
         Ok(Self { path: path.to_owned(), client: OnceCell::new() })
     }
 
-    /// The client, with the API version that both sides know.
+    /// Returns the client, negotiating the API version on first use.
     async fn client(&self) -> Result<&Docker> {
         let connect = || async {
-            let seconds = ANSWER_TIMEOUT.as_secs();
+            let seconds = REQUEST_TIMEOUT.as_secs();
             let docker = Docker::connect_with_unix(&self.path, seconds, API_DEFAULT_VERSION)
                 .map_err(convert::error)?;
             docker.negotiate_version().await.map_err(convert::error)
@@ -68,21 +68,21 @@ impl DockerEngine {
         self.client.get_or_try_init(connect).await
     }
 
-    /// The streams of a process, by a request that becomes them.
+    /// Sends a request whose connection is upgraded to a process's streams.
     async fn hijack(&self, path: &str, body: String, tty: bool, id: String) -> Result<Session> {
         let version = self.client().await?.client_version();
         hijack::session(&self.path, &format!("/v{version}{path}"), body.into(), tty, id).await
     }
 
-    /// A client that waits longer.
-    async fn patient(&self, timeout: Duration) -> Result<Docker> {
+    /// Returns a client with a different timeout.
+    async fn client_with_timeout(&self, timeout: Duration) -> Result<Docker> {
         Ok(self.client().await?.clone().with_timeout(timeout))
     }
 
-    /// Sends a signal to a command, if it still runs, and to what it has started.
+    /// Sends a signal to an exec's process group, if it is still running.
     async fn exec_signal(&self, exec: &str, signal: Signal) -> Result<()> {
         let client = self.client().await?;
-        // A command may speak, and lose its client, a moment before the engine knows its pid.
+        // A command can produce output and lose its client just before Docker knows its pid.
         let mut attempt = 1;
         let pid = loop {
             let found = client.inspect_exec(exec).await.map_err(convert::error)?;
@@ -95,10 +95,11 @@ impl DockerEngine {
             tokio::time::sleep(EXIT_BACKOFF.delay(attempt)).await;
             attempt += 1;
         };
-        // The engine has no way to do it. Each command leads a process group, and process ids are the
-        // host's.
-        kill_process_group(pid, signal)
-            .map_err(|error| EngineError::Failed(format!("{signal:?} to {pid:?}: {error}")))
+        // Docker has no API to signal an exec. Each exec leads a process group, and Docker reports host
+        // pids.
+        kill_process_group(pid, signal).map_err(|error| {
+            EngineError::Failed(format!("cannot send {signal:?} to {pid:?}: {error}"))
+        })
     }
 }
 
@@ -107,7 +108,7 @@ fn filter(label: &str, value: &str) -> HashMap<String, Vec<String>> {
     HashMap::from([("label".to_owned(), vec![wanted])])
 }
 
-/// Standard input never comes back as output.
+/// Converts bollard's log stream, dropping stdin frames.
 fn outputs(
     stream: impl futures::Stream<Item = std::result::Result<LogOutput, bollard::errors::Error>>
     + Send
@@ -146,7 +147,7 @@ impl Engine for DockerEngine {
         };
         futures::stream::iter(found)
             .map(inspect)
-            .buffer_unordered(INSPECTS_AT_ONCE)
+            .buffer_unordered(CONCURRENT_INSPECTS_MAX)
             .try_filter_map(|container| std::future::ready(Ok(container)))
             .try_collect()
             .await
@@ -173,11 +174,11 @@ impl Engine for DockerEngine {
         let mut body = convert::create_body(spec);
         body.host_config.get_or_insert_default().devices =
             Some(devices.iter().map(convert::device).collect());
-        let made = client.create_container(Some(options), body).await.map_err(convert::error)?;
-        for warning in made.warnings {
-            tracing::debug!(container = %spec.name, "engine: {warning}");
+        let created = client.create_container(Some(options), body).await.map_err(convert::error)?;
+        for warning in created.warnings {
+            tracing::debug!(container = %spec.name, %warning, "Docker warned on container create");
         }
-        Ok(made.id)
+        Ok(created.id)
     }
 
     async fn start(&self, id: &str) -> Result<()> {
@@ -186,11 +187,11 @@ impl Engine for DockerEngine {
     }
 
     async fn stop(&self, id: &str, grace: Duration) -> Result<()> {
-        let client = self.patient(grace + STOP_MARGIN).await?;
+        let client = self.client_with_timeout(grace + STOP_MARGIN).await?;
         let seconds = i32::try_from(grace.as_secs()).unwrap_or(i32::MAX);
         let options = query::StopContainerOptionsBuilder::default().t(seconds).build();
         match client.stop_container(id, Some(options)).await {
-            // 304: it has ended already.
+            // 304: the container has already stopped.
             Err(bollard::errors::Error::DockerResponseServerError { status_code: 304, .. }) => {
                 Ok(())
             }
@@ -202,7 +203,7 @@ impl Engine for DockerEngine {
         let options = query::RemoveContainerOptionsBuilder::default().force(true).v(true).build();
         let client = self.client().await?;
         match client.remove_container(id, Some(options)).await.map_err(convert::error) {
-            // Gone already, or another removal is at it.
+            // Already removed, or another removal is in progress.
             Err(EngineError::NotFound(_)) => Ok(()),
             Err(EngineError::Conflict(text)) if text.contains("already in progress") => Ok(()),
             other => other,
@@ -233,8 +234,8 @@ impl Engine for DockerEngine {
         let kinds = ["start", "die", "destroy"];
         filters.insert("event".to_owned(), kinds.map(str::to_owned).to_vec());
         let options = query::EventsOptionsBuilder::default().filters(&filters).build();
-        // The engine answers the head of the stream at once, so a question that is answered after
-        // this one shows that the stream stands.
+        // Docker sends the stream's response headers immediately, so a successful later request shows
+        // that the stream is established.
         let stream = client.events(Some(options));
         client.ping().await.map_err(convert::error)?;
         let convert = |event: std::result::Result<_, _>| match event {
@@ -270,16 +271,16 @@ impl Engine for DockerEngine {
             cmd: Some(spec.command.clone()),
             ..CreateExecOptions::default()
         };
-        let made = client.create_exec(id, config).await.map_err(convert::error)?;
-        let path = format!("/exec/{}/start", made.id);
+        let created = client.create_exec(id, config).await.map_err(convert::error)?;
+        let path = format!("/exec/{}/start", created.id);
         let body = serde_json::json!({"Detach": false, "Tty": spec.tty}).to_string();
-        self.hijack(&path, body, spec.tty, made.id).await
+        self.hijack(&path, body, spec.tty, created.id).await
     }
 
     async fn exec_exit(&self, exec: &str) -> Result<i32> {
         let client = self.client().await?;
-        // Its output ends a moment before the engine knows how it ended, or long before when it
-        // closed its output itself. The engine has no way to wait for a command.
+        // Poll, because Docker has no API to wait for an exec. Its output ends just before Docker knows
+        // the exit code, or much earlier if the process closes stdout itself.
         let mut attempt = 1;
         loop {
             let found = client.inspect_exec(exec).await.map_err(convert::error)?;
@@ -299,7 +300,7 @@ impl Engine for DockerEngine {
     }
 
     async fn exec_unread(&self, exec: &str, tty: bool) -> Result<()> {
-        // The engine keeps the pipes open, so the kernel does not say it.
+        // Docker keeps the pipes open, so the kernel does not send these signals itself.
         self.exec_signal(exec, if tty { Signal::HUP } else { Signal::PIPE }).await
     }
 
@@ -348,7 +349,7 @@ impl Engine for DockerEngine {
     }
 
     async fn pull(&self, name: &str, credentials: Option<&Credentials>) -> Result<()> {
-        let client = self.patient(LONG_TIMEOUT).await?;
+        let client = self.client_with_timeout(IMAGE_TIMEOUT).await?;
         let client = client.with_request_modifier(convert::url_safe_auth);
         let options = query::CreateImageOptionsBuilder::default().from_image(name).build();
         let credentials = credentials.map(|known| DockerCredentials {
@@ -365,7 +366,7 @@ impl Engine for DockerEngine {
     }
 
     async fn load(&self, archive: Bytes) -> Result<()> {
-        let client = self.patient(LONG_TIMEOUT).await?;
+        let client = self.client_with_timeout(IMAGE_TIMEOUT).await?;
         let options = query::ImportImageOptionsBuilder::default().quiet(true).build();
         let mut progress = client.import_image(options, bollard::body_full(archive), None);
         while let Some(step) = progress.next().await {

@@ -1,8 +1,8 @@
-//! port-forward: connections to ports on a pod's own loopback.
+//! Port forwarding to the loopback interface of a pod.
 //!
-//! Over SPDY (also when that is tunnelled in a WebSocket) each connection is a pair of streams, one
-//! for data and one for errors, told apart by a request id. The older WebSocket form names its
-//! ports up front and has a pair of channels for each.
+//! Over SPDY (also when tunnelled in a WebSocket), each connection is a data stream and an error stream
+//! with the same request id. The older WebSocket protocol lists its ports in the query and uses a pair of
+//! channels for each.
 
 use std::collections::HashMap;
 use std::io;
@@ -22,26 +22,26 @@ use crate::runtime::SharedHost;
 use crate::runtime::engine::State;
 use crate::stdx::spdy::{Connection, Stream};
 
-/// The protocol over SPDY.
+/// The port-forward protocol over SPDY.
 pub const PROTOCOL: &str = "portforward.k8s.io";
-/// The same, tunnelled in a WebSocket.
+/// The WebSocket subprotocol that tunnels SPDY port forwarding.
 pub const TUNNELLED: &str = "SPDY/3.1+portforward.k8s.io";
-/// Bytes that are read from a pod at once.
+/// Size of the buffer for reading from a pod.
 const READ_BYTES: usize = 32 * 1024;
-/// Ports of one WebSocket: a channel's number is a byte, and a port has two channels.
+/// Maximum number of ports per WebSocket: channel numbers are one byte, and each port uses two.
 pub const PORTS_MAX: usize = 128;
 
-/// The pod's sandbox: its container keeps the network namespace.
+/// The target of port forwarding: the sandbox that holds a pod's network namespace.
 #[derive(Clone)]
 pub struct Pod {
-    /// The node.
+    /// The kubelet's shared state.
     pub host: SharedHost,
-    /// The sandbox's container.
+    /// The sandbox's container id.
     pub sandbox: String,
 }
 
 impl Pod {
-    /// Connects to a port; the error is the one that clients are told.
+    /// Connects to a port in the pod. The error is sent to the client.
     async fn connect(&self, port: u16) -> Result<TcpStream, String> {
         let pid = match self.host.engine.inspect(&self.sandbox).await {
             Ok(found) => match found.state {
@@ -61,7 +61,7 @@ impl Pod {
     }
 }
 
-/// Which port a stream is for, or why it is refused.
+/// Validates a stream's headers and returns its port.
 fn port(stream: &Stream) -> Result<u16, String> {
     let text = stream.header("port");
     if text.is_empty() {
@@ -75,23 +75,23 @@ fn port(stream: &Stream) -> Result<u16, String> {
     }
 }
 
-/// A port as upstream reads it, with its errors.
+/// Parses a port number, with upstream's error messages.
 pub fn parse_port(text: &str) -> Result<u16, String> {
     match text.parse::<u16>() {
         Ok(0) => Err(format!("port {text:?} must be > 0")),
         Ok(port) => Ok(port),
         Err(_) => {
             let digits = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
-            let why = if digits { "value out of range" } else { "invalid syntax" };
+            let cause = if digits { "value out of range" } else { "invalid syntax" };
             Err(format!(
-                "unable to parse {text:?} as a port: strconv.ParseUint: parsing {text:?}: {why}"
+                "unable to parse {text:?} as a port: strconv.ParseUint: parsing {text:?}: {cause}"
             ))
         }
     }
 }
 
-/// The request that a stream belongs to. Old clients give no id, and open the stream for errors just
-/// before the one for data.
+/// Returns a stream's request id. Old clients send none, and open the error stream immediately before the
+/// data stream.
 fn request(stream: &Stream) -> String {
     match (stream.header("requestID"), stream.header("streamType")) {
         ("", "data") => stream.id.saturating_sub(2).to_string(),
@@ -100,18 +100,18 @@ fn request(stream: &Stream) -> String {
     }
 }
 
-/// Half of a pair, and until when the other may come.
-struct Half {
+/// The first stream of a pair, and the deadline for the second.
+struct PendingStream {
     stream: Stream,
     deadline: Instant,
 }
 
-/// Answers a client until it goes away.
+/// Serves port forwarding over SPDY until the client disconnects.
 pub async fn serve(pod: Pod, mut connection: Connection) {
-    let mut halves = HashMap::<String, Half>::new();
+    let mut unpaired = HashMap::<String, PendingStream>::new();
     let mut running = FuturesUnordered::new();
     loop {
-        let next = halves.values().map(|half| half.deadline).min();
+        let next = unpaired.values().map(|pending| pending.deadline).min();
         let expiry = async {
             match next {
                 Some(deadline) => tokio::time::sleep_until(deadline).await,
@@ -122,7 +122,7 @@ pub async fn serve(pod: Pod, mut connection: Connection) {
             stream = connection.next() => stream,
             Some(()) = running.next() => continue,
             () = expiry => {
-                expire(&mut halves).await;
+                expire(&mut unpaired).await;
                 continue;
             }
         };
@@ -130,7 +130,7 @@ pub async fn serve(pod: Pod, mut connection: Connection) {
         let port = match port(&stream) {
             Ok(port) => port,
             Err(error) => {
-                tracing::debug!("port-forward stream refused: {error}");
+                tracing::debug!(%error, "rejected port-forward stream");
                 stream.refuse();
                 continue;
             }
@@ -139,23 +139,23 @@ pub async fn serve(pod: Pod, mut connection: Connection) {
             return;
         }
         let request = request(&stream);
-        match halves.remove(&request) {
+        match unpaired.remove(&request) {
             None => {
                 let deadline = Instant::now() + STREAMS_DEADLINE;
-                halves.insert(request, Half { stream, deadline });
+                unpaired.insert(request, PendingStream { stream, deadline });
             }
-            Some(half) if half.stream.header("streamType") == stream.header("streamType") => {
+            Some(pending) if pending.stream.header("streamType") == stream.header("streamType") => {
                 let kind = stream.header("streamType");
                 let text = format!(
                     "error processing stream for request {request}: {kind} stream already assigned"
                 );
-                tell(if kind == "error" { &half.stream } else { &stream }, text).await;
-                halves.insert(request, half);
+                report_error(if kind == "error" { &pending.stream } else { &stream }, text).await;
+                unpaired.insert(request, pending);
             }
-            Some(half) => {
+            Some(pending) => {
                 let (data, errors) = match stream.header("streamType") {
-                    "data" => (stream, half.stream),
-                    _ => (half.stream, stream),
+                    "data" => (stream, pending.stream),
+                    _ => (pending.stream, stream),
                 };
                 running.push(forward(&pod, port, data, errors));
             }
@@ -163,51 +163,51 @@ pub async fn serve(pod: Pod, mut connection: Connection) {
     }
 }
 
-async fn tell(errors: &Stream, text: String) {
-    tracing::debug!("{text}");
+async fn report_error(errors: &Stream, text: String) {
+    tracing::debug!(error = %text, "port forwarding failed");
     if errors.header("streamType") == "error" {
         errors.sender.send(text.into()).await.ok();
     }
 }
 
-/// Gives up pairs whose other half did not come.
-async fn expire(halves: &mut HashMap<String, Half>) {
+/// Closes streams whose counterpart did not arrive in time.
+async fn expire(unpaired: &mut HashMap<String, PendingStream>) {
     let now = Instant::now();
-    let late: Vec<String> = halves
+    let expired: Vec<String> = unpaired
         .iter()
-        .filter(|(_, half)| half.deadline <= now)
+        .filter(|(_, pending)| pending.deadline <= now)
         .map(|(request, _)| request.clone())
         .collect();
-    for request in late {
-        let Some(mut half) = halves.remove(&request) else { continue };
+    for request in expired {
+        let Some(mut pending) = unpaired.remove(&request) else { continue };
         let text = format!("(request={request}) timed out waiting for streams");
-        tell(&half.stream, text).await;
-        half.stream.sender.finish();
+        report_error(&pending.stream, text).await;
+        pending.stream.sender.finish();
     }
 }
 
-/// One connection, from its first byte to its last.
+/// Forwards one connection until it closes.
 async fn forward(pod: &Pod, port: u16, data: Stream, mut errors: Stream) {
     match pod.connect(port).await {
-        Ok(socket) => pump(socket, data).await,
-        // The data stream is cut off, so that the client's end closes too.
-        Err(error) => tell(&errors, error).await,
+        Ok(socket) => copy_bidirectional(socket, data).await,
+        // Dropping the data stream resets it, so the client closes its end too.
+        Err(error) => report_error(&errors, error).await,
     }
     errors.sender.finish();
 }
 
-/// Copies both ways. Each way ends by itself; a stream that is cut off ends both.
-async fn pump(mut socket: TcpStream, data: Stream) {
+/// Copies data in both directions. Each direction closes independently; a stream reset ends both.
+async fn copy_bidirectional(mut socket: TcpStream, data: Stream) {
     let Stream { mut receiver, mut sender, .. } = data;
     let (mut from_pod, mut to_pod) = socket.split();
-    let up = async {
+    let inbound = async {
         while let Some(bytes) = receiver.recv().await {
             to_pod.write_all(&bytes).await?;
         }
         to_pod.shutdown().await
     };
     let cut_off = sender.cut_off();
-    let down = async {
+    let outbound = async {
         while let Some(bytes) = read(&mut from_pod).await? {
             sender.send(bytes).await?;
         }
@@ -215,14 +215,14 @@ async fn pump(mut socket: TcpStream, data: Stream) {
         io::Result::Ok(())
     };
     let both = async {
-        // What the pod has said goes out even when it takes nothing any more.
-        let (up, down) = tokio::join!(up, down);
-        up.and(down)
+        // Keep forwarding the pod's output even if writing to the pod has failed.
+        let (inbound, outbound) = tokio::join!(inbound, outbound);
+        inbound.and(outbound)
     };
     tokio::select! {
         ended = both => {
             if let Err(error) = ended {
-                tracing::debug!("forwarded connection ended: {error}");
+                tracing::debug!(%error, "forwarded connection closed");
             }
         }
         () = cut_off => {}
@@ -235,7 +235,7 @@ async fn read(from: &mut (impl AsyncReadExt + Unpin)) -> io::Result<Option<Bytes
     Ok((read > 0).then(|| buffer.freeze()))
 }
 
-/// The form that names its ports up front: for port n of them, channel 2n is data and 2n+1 errors.
+/// Serves the WebSocket channel protocol: for the nth port, channel 2n carries data and 2n+1 errors.
 pub async fn serve_channels(
     pod: Pod,
     ports: Vec<u16>,
@@ -250,7 +250,7 @@ pub async fn serve_channels(
         running.push(forward_channel(&pod, port, channel, receiver, outgoing.clone()));
     }
     drop(outgoing);
-    let sort = async {
+    let dispatch = async {
         while let Some((channel, bytes)) = incoming.recv().await {
             if let Some(input) = inputs.get(usize::from(channel / 2))
                 && channel % 2 == 0
@@ -261,7 +261,7 @@ pub async fn serve_channels(
     };
     tokio::select! {
         () = async { while running.next().await.is_some() {} } => {}
-        () = sort => {}
+        () = dispatch => {}
     }
 }
 
@@ -272,20 +272,20 @@ async fn forward_channel(
     mut input: mpsc::Receiver<Bytes>,
     outgoing: Outgoing,
 ) {
-    // Each channel begins with its port.
+    // The first message on each channel is the port number.
     for channel in [channel, channel + 1] {
         outgoing.send(channel, &port.to_le_bytes()).await.ok();
     }
     let mut socket = match pod.connect(port).await {
         Ok(socket) => socket,
         Err(error) => {
-            tracing::debug!("{error}");
+            tracing::debug!(%error, "port forwarding failed");
             outgoing.send(channel + 1, error.as_bytes()).await.ok();
             return;
         }
     };
     let (mut from_pod, mut to_pod) = socket.split();
-    let up = async {
+    let inbound = async {
         while let Some(bytes) = input.recv().await {
             if to_pod.write_all(&bytes).await.is_err() {
                 break;
@@ -293,7 +293,7 @@ async fn forward_channel(
         }
         std::future::pending().await
     };
-    let down = async {
+    let outbound = async {
         while let Ok(Some(bytes)) = read(&mut from_pod).await {
             if outgoing.send(channel, &bytes).await.is_err() {
                 return;
@@ -301,8 +301,8 @@ async fn forward_channel(
         }
     };
     tokio::select! {
-        () = up => {}
-        () = down => {}
+        () = inbound => {}
+        () = outbound => {}
     }
 }
 
@@ -311,7 +311,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ports_are_read_with_upstreams_errors() {
+    fn ports_are_parsed_with_upstream_errors() {
         assert_eq!(parse_port("8080"), Ok(8080));
         assert_eq!(parse_port("0").unwrap_err(), "port \"0\" must be > 0");
         assert!(

@@ -1,9 +1,9 @@
-//! Streams between a client and a pod: exec, attach, port-forward.
+//! Streaming requests: exec, attach and port-forward.
 //!
-//! The handshake ([`upgrade`]) finds what the client speaks; [`websocket`] and [`remote`] (SPDY)
-//! turn it into the same [`session::Client`], and [`session`] joins that to a process.
-//! [`forward`] carries connections to the pod's ports. Each session is one task: when its client or
-//! its process goes away, everything that it held is dropped with it.
+//! [`upgrade`] negotiates the protocol. [`websocket`] and [`remote`] (SPDY) both produce a
+//! [`session::Client`], which [`session`] connects to a process. [`forward`] forwards connections to a
+//! pod's ports. Each session is one task, which releases all its resources when the client disconnects or
+//! the process exits.
 
 pub mod forward;
 pub mod netns;
@@ -22,26 +22,26 @@ use crate::client::node::NodeBody;
 use crate::object::status::{Result, Status};
 use crate::reconcile::Object;
 use crate::runtime::engine::State;
-use crate::runtime::pod::model::Model;
+use crate::runtime::pod::model::PodModel;
 use crate::runtime::{Host, SharedHost, labels};
 use crate::stdx::spdy::{self, Side};
-use session::{Process, Wiring};
+use session::{Process, StreamOptions};
 use upgrade::Upgrade;
 
-/// Whether a request wants a process of its own.
+/// The type of a remote command request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verb {
-    /// A new process.
+    /// Starts a new process in the container.
     Exec,
-    /// The container's own.
+    /// Attaches to the container's main process.
     Attach,
 }
 
-fn no_upgrade() -> Status {
+fn upgrade_required() -> Status {
     Status::bad_request("Upgrade request required")
 }
 
-/// exec and attach. The names of the query's switches are the API's or the kubelet's.
+/// Handles exec and attach. Accepts the query parameter names of both the API server and the kubelet.
 pub async fn remote_command(
     host: &SharedHost,
     mut request: Request<NodeBody>,
@@ -50,40 +50,41 @@ pub async fn remote_command(
     query: &Query,
     verb: Verb,
 ) -> Result<Response<NodeBody>> {
-    let on = |names: [&str; 2]| names.iter().any(|name| query.is_set(name));
+    let is_set = |names: [&str; 2]| names.iter().any(|name| query.is_set(name));
     let tty = query.is_set("tty");
-    let wiring = Wiring {
-        stdin: on(["stdin", "input"]),
-        stdout: on(["stdout", "output"]),
-        stderr: on(["stderr", "error"]) && !tty,
+    let options = StreamOptions {
+        stdin: is_set(["stdin", "input"]),
+        stdout: is_set(["stdout", "output"]),
+        stderr: is_set(["stderr", "error"]) && !tty,
         tty,
     };
-    if !(wiring.stdin || wiring.stdout || wiring.stderr) {
+    if !(options.stdin || options.stdout || options.stderr) {
         return Err(Status::bad_request("you must specify at least 1 of stdin, stdout, stderr"));
     }
-    let newest = host.started(pod, container).await.map_err(Status::internal)?.pop();
+    let newest = host.started_containers(pod, container).await.map_err(Status::internal)?.pop();
     let Some(found) = newest.filter(|one| matches!(one.state, State::Running { .. })) else {
         let text = format!("container not found ({container:?})");
-        return Ok(upgrade::refusal(StatusCode::INTERNAL_SERVER_ERROR, text));
+        return Ok(upgrade::error_response(StatusCode::INTERNAL_SERVER_ERROR, text));
     };
     let process = match verb {
         Verb::Exec => Process::New { container: found.id, command: query.all("command").to_vec() },
         Verb::Attach => Process::Own { container: found.id, tty: has_terminal(pod, container) },
     };
     let name = format!("{verb:?} in {container}");
-    match upgrade::wanted(request.headers()).ok_or_else(no_upgrade)? {
+    match upgrade::requested(request.headers()).ok_or_else(upgrade_required)? {
         Upgrade::WebSocket => {
             let offered = upgrade::websocket_protocols(request.headers());
             let Some(protocol) = websocket::Protocol::choose(&offered, 5) else {
-                return Err(no_subprotocol(&offered));
+                return Err(unsupported_subprotocol(&offered));
             };
             let response = upgrade::to_websocket(request.headers(), protocol.name())?;
             let upgraded = hyper::upgrade::on(&mut request);
-            let own = host.clone();
+            let session_host = host.clone();
             spawn(host, name, async move {
                 let Ok(upgraded) = upgraded.await else { return };
-                let work = |client| async { session::run(&own, &process, wiring, client).await };
-                websocket::serve(upgraded, protocol, wiring, work).await;
+                let work =
+                    |client| async { session::run(&session_host, &process, options, client).await };
+                websocket::serve(upgraded, protocol, options, work).await;
             });
             Ok(response)
         }
@@ -91,15 +92,15 @@ pub async fn remote_command(
             let (response, protocol) = upgrade::to_spdy(request.headers(), &remote::PROTOCOLS);
             let Some(protocol) = protocol else { return Ok(response) };
             let upgraded = hyper::upgrade::on(&mut request);
-            let own = host.clone();
+            let session_host = host.clone();
             spawn(host, name, async move {
                 let Ok(upgraded) = upgraded.await else { return };
                 let (reader, writer) = tokio::io::split(hyper_util::rt::TokioIo::new(upgraded));
                 let work = |mut connection| async move {
                     let version = remote::version(protocol);
-                    let client = remote::client(&mut connection, wiring, version).await;
+                    let client = remote::client(&mut connection, options, version).await;
                     if let Some(client) = client {
-                        session::run(&own, &process, wiring, client).await;
+                        session::run(&session_host, &process, options, client).await;
                     }
                 };
                 spdy::run(reader, writer, Side::Server, work).await;
@@ -109,8 +110,12 @@ pub async fn remote_command(
     }
 }
 
-/// Runs a session until it ends or the node stops: it would not end by itself for that.
-pub(in crate::runtime) fn spawn(host: &Host, name: String, session: impl Future<Output = ()> + Send + 'static) {
+/// Spawns a session and cancels it when the kubelet shuts down.
+pub(in crate::runtime) fn spawn(
+    host: &Host,
+    name: String,
+    session: impl Future<Output = ()> + Send + 'static,
+) {
     let stop = host.tasks.stop_token();
     host.tasks.spawn_once(name, async move {
         tokio::select! {
@@ -121,22 +126,22 @@ pub(in crate::runtime) fn spawn(host: &Host, name: String, session: impl Future<
     });
 }
 
-fn no_subprotocol(offered: &[String]) -> Status {
+fn unsupported_subprotocol(offered: &[String]) -> Status {
     Status::bad_request(format!("unable to negotiate a subprotocol of {offered:?}"))
 }
 
 fn has_terminal(pod: &Arc<core::Pod>, container: &str) -> bool {
-    Model::new(pod.clone()).unit(container).is_some_and(|unit| unit.spec.tty == Some(true))
+    PodModel::new(pod.clone()).unit(container).is_some_and(|unit| unit.spec.tty == Some(true))
 }
 
-/// port-forward.
+/// Handles port-forward over SPDY, tunnelled SPDY or WebSocket channels.
 pub async fn port_forward(
     host: &SharedHost,
     mut request: Request<NodeBody>,
     pod: &core::Pod,
     query: &Query,
 ) -> Result<Response<NodeBody>> {
-    let wanted = upgrade::wanted(request.headers()).ok_or_else(no_upgrade)?;
+    let wanted = upgrade::requested(request.headers()).ok_or_else(upgrade_required)?;
     let name = format!("port-forward to {}", pod.name());
     let pod = forward::Pod { host: host.clone(), sandbox: sandbox(host, pod).await? };
     if wanted == Upgrade::Spdy {
@@ -166,7 +171,7 @@ pub async fn port_forward(
     }
     let ports = ports(query)?;
     let Some(protocol) = websocket::Protocol::choose(&offered, 4) else {
-        return Err(no_subprotocol(&offered));
+        return Err(unsupported_subprotocol(&offered));
     };
     let response = upgrade::to_websocket(request.headers(), protocol.name())?;
     let upgraded = hyper::upgrade::on(&mut request);
@@ -178,7 +183,7 @@ pub async fn port_forward(
     Ok(response)
 }
 
-/// The ports that a WebSocket client names in its query.
+/// Parses the `port` query parameters of a WebSocket request.
 fn ports(query: &Query) -> Result<Vec<u16>> {
     let texts = query.all("port");
     if texts.is_empty() {
@@ -197,7 +202,7 @@ fn ports(query: &Query) -> Result<Vec<u16>> {
     Ok(ports)
 }
 
-/// The container that holds the pod's network.
+/// Returns the id of the pod's running sandbox.
 async fn sandbox(host: &SharedHost, pod: &core::Pod) -> Result<String> {
     let found = host.engine.list(labels::POD_UID, pod.uid()).await.map_err(Status::internal)?;
     let mut sandboxes = found.into_iter().filter(|one| {

@@ -1,8 +1,8 @@
-//! Sockets inside a pod's network namespace.
+//! Opens sockets inside a pod's network namespace.
 //!
-//! Why a thread of its own: a namespace belongs to a thread, and one of the runtime's must never be
-//! left in a foreign one. Only the socket is made there; it stays in its namespace wherever it is
-//! used, so connecting is an ordinary asynchronous call.
+//! `setns` affects the calling thread, and a tokio thread must never be left in a pod's namespace, so
+//! each socket is created on a short-lived thread. A socket stays in the namespace it was created in, so
+//! connecting is an ordinary async call.
 
 use std::fs::File;
 use std::io;
@@ -14,9 +14,9 @@ use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::sync::oneshot;
 
-/// A TCP socket of each family in the namespace at `path`.
+/// Creates an IPv4 and an IPv6 TCP socket in the network namespace at `path`.
 async fn sockets(path: String) -> io::Result<[io::Result<OwnedFd>; 2]> {
-    let (done, made) = oneshot::channel();
+    let (done, result) = oneshot::channel();
     let make = move || -> io::Result<_> {
         let namespace = File::open(path)?;
         move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network))?;
@@ -28,47 +28,47 @@ async fn sockets(path: String) -> io::Result<[io::Result<OwnedFd>; 2]> {
         Ok([socket(AddressFamily::INET), socket(AddressFamily::INET6)])
     };
     std::thread::Builder::new().name("pod socket".to_owned()).spawn(move || {
-        // The caller may have gone away.
+        // The caller may have been cancelled.
         done.send(make()).ok();
     })?;
-    made.await.map_err(io::Error::other)?
+    result.await.map_err(io::Error::other)?
 }
 
-/// Connects to a port on the loopback of the process `pid`, by IPv4 or else by IPv6. The error is
-/// in the words of upstream's runtime.
+/// Connects to a loopback port in the network namespace of `pid`, trying IPv4 and then IPv6. The error
+/// message matches that of upstream's container runtime.
 pub async fn connect(pid: i64, port: u16) -> Result<TcpStream, String> {
     let path = format!("/proc/{pid}/ns/net");
     let failed = |error: String| {
         format!("failed to execute portforward in network namespace {path:?}: {error}")
     };
-    let [four, six] = sockets(path.clone()).await.map_err(|error| failed(error.to_string()))?;
-    let four = match dial(four, Ipv4Addr::LOCALHOST.into(), port).await {
+    let [ipv4, ipv6] = sockets(path.clone()).await.map_err(|error| failed(error.to_string()))?;
+    let ipv4 = match dial(ipv4, Ipv4Addr::LOCALHOST.into(), port).await {
         Ok(stream) => return Ok(stream),
         Err(error) => error,
     };
-    let six = match dial(six, Ipv6Addr::LOCALHOST.into(), port).await {
+    let ipv6 = match dial(ipv6, Ipv6Addr::LOCALHOST.into(), port).await {
         Ok(stream) => return Ok(stream),
         Err(error) => error,
     };
     Err(failed(format!(
         "failed to connect to localhost:{port} inside namespace {path:?}, IPv4: dial tcp4 \
-         127.0.0.1:{port}: {four} IPv6 dial tcp6 [::1]:{port}: {six} "
+         127.0.0.1:{port}: {ipv4} IPv6 dial tcp6 [::1]:{port}: {ipv6} "
     )))
 }
 
 async fn dial(socket: io::Result<OwnedFd>, ip: IpAddr, port: u16) -> Result<TcpStream, String> {
-    let socket = socket.map_err(|error| format!("socket: {}", words(&error)))?;
+    let socket = socket.map_err(|error| format!("socket: {}", go_error_text(&error)))?;
     let socket = TcpSocket::from_std_stream(std::net::TcpStream::from(socket));
     let stream = socket
         .connect(SocketAddr::new(ip, port))
         .await
-        .map_err(|error| format!("connect: {}", words(&error)))?;
+        .map_err(|error| format!("connect: {}", go_error_text(&error)))?;
     stream.set_nodelay(true).ok();
     Ok(stream)
 }
 
-/// The error as C, and Go, say it: in lower case and without its number.
-fn words(error: &io::Error) -> String {
+/// Formats an OS error like Go: in lower case and without the error number.
+fn go_error_text(error: &io::Error) -> String {
     let text = error.to_string();
     text.split(" (os error").next().unwrap_or_default().to_lowercase()
 }
@@ -79,7 +79,7 @@ mod tests {
     use tokio::net::TcpListener;
 
     #[tokio::test]
-    async fn a_refused_connection_is_told_in_upstreams_words() {
+    async fn a_refused_connection_has_the_upstream_error_message() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let port = listener.local_addr().unwrap().port();
         let pid = i64::from(std::process::id());

@@ -1,7 +1,7 @@
-//! exec and attach over SPDY: a stream each for stdin, stdout, stderr, the result and sizes.
+//! Exec and attach over SPDY, with one stream each for stdin, stdout, stderr, errors and resizes.
 //!
-//! Why it waits for all streams first: clients open them one by one, and what a process prints must
-//! not be lost before its stream is there.
+//! Clients open the streams one by one. The process starts only when all are open, so that no output is
+//! lost.
 
 use std::io;
 use std::time::Duration;
@@ -13,19 +13,19 @@ use futures::stream::BoxStream;
 use serde_json::Value;
 use tokio::sync::mpsc;
 
-use super::session::{self, Channel, Client, Outputs, Size, Wiring};
+use super::session::{self, Channel, Client, Outputs, Size, StreamOptions};
 use crate::stdx::spdy::{Connection, Sender, Stream};
 
-/// How long a client may take to open its streams (upstream's).
+/// Timeout for a client to open its streams (as upstream).
 pub const STREAMS_DEADLINE: Duration = Duration::from_secs(30);
-/// Bytes of a terminal's size that is not complete yet; more is dropped.
+/// Maximum size of an incomplete resize message; a longer one is discarded.
 const SIZE_BYTES_MAX: usize = 4096;
 
-/// The protocols, the newest first; the number in a name is its version.
+/// The supported protocols, newest first.
 pub const PROTOCOLS: [&str; 4] =
     ["v4.channel.k8s.io", "v3.channel.k8s.io", "v2.channel.k8s.io", "channel.k8s.io"];
 
-/// The version of a protocol.
+/// Returns the version number in a protocol name.
 pub fn version(protocol: &str) -> u8 {
     match protocol.as_bytes() {
         [b'v', digit, b'.', ..] => digit - b'0',
@@ -33,20 +33,24 @@ pub fn version(protocol: &str) -> u8 {
     }
 }
 
-/// The streams of a session by their type; `None` when the client goes away or takes too long.
-pub async fn client(connection: &mut Connection, wiring: Wiring, version: u8) -> Option<Client> {
+/// Accepts the streams of a session. Returns `None` if the client disconnects or times out.
+pub async fn client(
+    connection: &mut Connection,
+    options: StreamOptions,
+    version: u8,
+) -> Option<Client> {
     let mut wanted = vec!["error"];
-    wanted.extend(wiring.stdin.then_some("stdin"));
-    wanted.extend(wiring.stdout.then_some("stdout"));
-    wanted.extend(wiring.stderr.then_some("stderr"));
-    wanted.extend((wiring.tty && version >= 3).then_some("resize"));
+    wanted.extend(options.stdin.then_some("stdin"));
+    wanted.extend(options.stdout.then_some("stdout"));
+    wanted.extend(options.stderr.then_some("stderr"));
+    wanted.extend((options.tty && version >= 3).then_some("resize"));
     let mut streams = Vec::<Stream>::new();
     let collect = async {
         while !wanted.is_empty() {
             let stream = connection.next().await?;
             let kind = stream.header("streamType");
             let Some(at) = wanted.iter().position(|name| *name == kind) else {
-                tracing::debug!("unexpected stream type: {kind:?}");
+                tracing::debug!(kind, "rejected SPDY stream of an unexpected type");
                 stream.refuse();
                 continue;
             };
@@ -61,21 +65,21 @@ pub async fn client(connection: &mut Connection, wiring: Wiring, version: u8) ->
         let at = streams.iter().position(|stream| stream.header("streamType") == kind)?;
         Some(streams.swap_remove(at))
     };
-    let (typed, stdin) = match take("stdin") {
+    let (stdin_sender, stdin) = match take("stdin") {
         Some(stream) => (Some(stream.sender), stream.receiver),
         None => (None, mpsc::channel(1).1),
     };
-    let (resized, sizes) = match take("resize") {
+    let (resize_sender, sizes) = match take("resize") {
         Some(stream) => (Some(stream.sender), sizes(stream.receiver)),
         None => (None, futures::stream::empty().boxed()),
     };
     let [stdout, stderr, result] =
         ["stdout", "stderr", "error"].map(|kind| take(kind).map(|stream| stream.sender));
-    let outputs = Streams { stdout, stderr, result, _inputs: [typed, resized] };
+    let outputs = Streams { stdout, stderr, result, _inputs: [stdin_sender, resize_sender] };
     Some(Client { stdin, sizes, outputs: Box::new(outputs), version })
 }
 
-/// Sizes come as one JSON text after the other, without borders.
+/// Decodes terminal sizes from concatenated JSON objects without delimiters.
 fn sizes(receiver: mpsc::Receiver<Bytes>) -> BoxStream<'static, Size> {
     let state = (receiver, BytesMut::new());
     futures::stream::unfold(state, |(mut receiver, mut buffer)| async move {
@@ -99,12 +103,12 @@ fn sizes(receiver: mpsc::Receiver<Bytes>) -> BoxStream<'static, Size> {
     .boxed()
 }
 
-/// What the client reads. Dropping it ends the streams in order.
+/// The output streams to the client. Dropping this closes them gracefully.
 struct Streams {
     stdout: Option<Sender>,
     stderr: Option<Sender>,
     result: Option<Sender>,
-    /// Held to the end: clients take their close for the session's.
+    /// Kept open, because clients treat the close of an input stream as the end of the session.
     _inputs: [Option<Sender>; 2],
 }
 
@@ -135,7 +139,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn sizes_are_read_without_borders() {
+    async fn resize_messages_are_decoded_across_chunks() {
         let (sender, receiver) = mpsc::channel(8);
         let parts = [r#"{"Width":80,"Hei"#, r#"ght":24}{"Width":1,"Height":2}"#, "\n{}"];
         for part in parts {
@@ -146,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn a_protocols_name_tells_its_version() {
+    fn the_version_is_parsed_from_the_protocol_name() {
         assert_eq!(PROTOCOLS.map(version), [4, 3, 2, 1]);
     }
 }

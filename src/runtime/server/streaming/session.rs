@@ -1,7 +1,7 @@
-//! A session: a process in a container and a client, joined until one of them ends.
+//! Connects a client to a process in a container until the process exits or the client disconnects.
 //!
-//! Why it knows no protocol: WebSocket messages and SPDY streams differ in framing only, and what
-//! must never differ (order, back-pressure, who ends whom) is here once.
+//! WebSocket and SPDY differ only in framing, so ordering, backpressure and shutdown are implemented here
+//! once for both.
 
 use std::io;
 use std::pin::Pin;
@@ -19,106 +19,106 @@ use crate::runtime::SharedHost;
 use crate::runtime::engine::{EngineError, ExecSpec, Output, OutputStream, Session, SharedEngine};
 use crate::stdx::backoff::Backoff;
 
-/// How often a terminal's size is set again: the engine answers before the process has begun.
+/// Maximum number of attempts to resize a TTY; Docker responds before the process has started.
 const RESIZE_ATTEMPTS: u32 = 10;
 const RESIZE_BACKOFF: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(500));
 
-/// How long output that a client did not wait for may be on its way from the process.
-const ON_THE_WAY: Duration = Duration::from_secs(1);
+/// Output within this time after a disconnect is assumed to have been written before it.
+const IN_FLIGHT_WINDOW: Duration = Duration::from_secs(1);
 
 type Input = Pin<Box<dyn AsyncWrite + Send>>;
 
-/// Where bytes for the client go.
+/// An output channel to the client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Channel {
-    /// Standard output, or the terminal.
+    /// Standard output, or TTY output.
     Stdout,
     /// Standard error.
     Stderr,
-    /// The result.
+    /// The exit status; upstream calls it the error stream.
     Result,
 }
 
-/// The way to a client.
+/// Sends output to a client, independently of the protocol.
 #[async_trait]
 pub trait Outputs: Send {
-    /// Sends bytes; waits while the client is slow.
+    /// Sends bytes on a channel, waiting if the client applies backpressure.
     async fn send(&mut self, channel: Channel, bytes: Bytes) -> io::Result<()>;
 }
 
 /// Columns and rows of a terminal.
 pub type Size = (u16, u16);
 
-/// Reads a size as clients send it.
+/// Parses a resize message such as `{"Width":80,"Height":24}`.
 pub fn size(value: &Value) -> Option<Size> {
     let of = |name: &str| value.get(name)?.as_u64().and_then(|number| u16::try_from(number).ok());
     Some((of("Width")?, of("Height")?))
 }
 
-/// A client.
+/// The streams of an exec or attach client.
 pub struct Client {
-    /// What it types; ends with the end of its input.
+    /// The client's stdin; closed at EOF.
     pub stdin: mpsc::Receiver<Bytes>,
-    /// How large its terminal is.
+    /// Terminal resize events.
     pub sizes: BoxStream<'static, Size>,
-    /// What it gets.
+    /// The client's output channels.
     pub outputs: Box<dyn Outputs>,
-    /// The version of its protocol: from 4 on the result is a Status.
+    /// The protocol version. From version 4, the exit status is sent as a Status object.
     pub version: u8,
 }
 
-/// What a session connects.
+/// The streams that a client has requested.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Wiring {
-    /// The client sends input.
+pub struct StreamOptions {
+    /// The client sends stdin.
     pub stdin: bool,
-    /// It wants output.
+    /// The client receives stdout.
     pub stdout: bool,
-    /// It wants errors.
+    /// The client receives stderr.
     pub stderr: bool,
-    /// It has a terminal.
+    /// The client requests a TTY.
     pub tty: bool,
 }
 
-/// The process to talk to.
+/// The process that a session connects to.
 #[derive(Clone, Debug)]
 pub enum Process {
-    /// A new one.
+    /// A new process (exec).
     New {
-        /// In this container.
+        /// The container id.
         container: String,
-        /// This command.
+        /// The program and its arguments.
         command: Vec<String>,
     },
-    /// The container's own.
+    /// The container's main process (attach).
     Own {
-        /// The container.
+        /// The container id.
         container: String,
-        /// It runs in a terminal, whatever the client thinks.
+        /// Whether the container has a TTY, regardless of what the client requested.
         tty: bool,
     },
 }
 
-/// How a session ended.
+/// The outcome of a session.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum End {
-    /// The process ended with this code.
+pub enum SessionOutcome {
+    /// The process exited with this code.
     Code(i32),
-    /// It could not be talked to.
+    /// Starting the process or reading its output failed.
     Failed(String),
 }
 
-fn nonzero(code: i32) -> String {
+fn nonzero_exit_message(code: i32) -> String {
     format!("command terminated with non-zero exit code: exit status {code}")
 }
 
-impl End {
-    /// The result as a client of this version expects it; `None` for "nothing to say".
+impl SessionOutcome {
+    /// Encodes the outcome for a protocol version. Returns `None` if nothing is to be sent.
     pub fn result(&self, version: u8) -> Option<Vec<u8>> {
         match (version, self) {
             (4.., end) => Some(end.status().to_string().into_bytes()),
             (_, Self::Code(0)) => None,
-            (_, Self::Code(code)) => Some(nonzero(*code).into_bytes()),
+            (_, Self::Code(code)) => Some(nonzero_exit_message(*code).into_bytes()),
             (_, Self::Failed(error)) => Some(error.clone().into_bytes()),
         }
     }
@@ -129,7 +129,7 @@ impl End {
             Self::Code(code) => json!({
                 "metadata": {},
                 "status": "Failure",
-                "message": nonzero(*code),
+                "message": nonzero_exit_message(*code),
                 "reason": "NonZeroExitCode",
                 "details": {"causes": [{"reason": "ExitCode", "message": code.to_string()}]},
             }),
@@ -145,23 +145,24 @@ impl End {
     }
 }
 
-/// Joins the process and the client until the process, or its output, ends.
-pub async fn run(host: &SharedHost, process: &Process, wiring: Wiring, client: Client) {
+/// Runs a session until the process's output ends or the client disconnects.
+pub async fn run(host: &SharedHost, process: &Process, options: StreamOptions, client: Client) {
     let Client { mut stdin, mut sizes, mut outputs, version } = client;
-    let end = match start(host, process, wiring).await {
+    let end = match start(host, process, options).await {
         Ok(session) => {
             let id = session.id.clone();
-            let mut joined = Joined::new(host, process, wiring, session);
-            let (output, input) = (&mut joined.output, &mut joined.input);
-            let feed = async {
+            let mut streams = ProcessStreams::new(host, process, options, session);
+            let (output, input) = (&mut streams.output, &mut streams.input);
+            let copy_input = async {
                 while let Some(bytes) = stdin.recv().await {
-                    // A process that reads no more may still print; what it would get is dropped.
-                    if wiring.stdin && input.write_all(&bytes).await.is_ok() {
+                    // Discard input after a write error: a process that has closed stdin may still write
+                    // output.
+                    if options.stdin && input.write_all(&bytes).await.is_ok() {
                         input.flush().await.ok();
                     }
                 }
-                // A terminal knows no end of input; the engine would take it for the command's end.
-                if wiring.stdin && !wiring.tty {
+                // Do not send EOF to a TTY: Docker would treat it as the end of the command.
+                if options.stdin && !options.tty {
                     input.shutdown().await.ok();
                 }
             };
@@ -170,19 +171,19 @@ pub async fn run(host: &SharedHost, process: &Process, wiring: Wiring, client: C
                     resize(host, process, &id, size).await;
                 }
             };
-            let print = print(output, wiring, outputs.as_mut());
-            let both = async { tokio::join!(feed, resize, std::future::pending::<()>()) };
-            let printed = tokio::select! {
-                printed = print => printed,
+            let copy_output = copy_output(output, options, outputs.as_mut());
+            let both = async { tokio::join!(copy_input, resize, std::future::pending::<()>()) };
+            let copied = tokio::select! {
+                copied = copy_output => copied,
                 _ = both => return,
             };
-            match printed {
-                // The client is gone.
+            match copied {
+                // The client has disconnected.
                 Err(None) => return,
                 Err(Some(error)) => failed(process, &error),
                 Ok(()) => {
-                    joined.exec = None;
-                    exit(host, process, &id).await
+                    streams.exec = None;
+                    wait_for_exit(host, process, &id).await
                 }
             }
         }
@@ -193,10 +194,9 @@ pub async fn run(host: &SharedHost, process: &Process, wiring: Wiring, client: C
     }
 }
 
-/// The streams of a process. Dropped while a new process runs, which is when its client has gone
-/// away, they tell it: a shell would wait for ever for what nobody can type, and a writer for
-/// somebody who reads.
-struct Joined {
+/// The streams of a process. If they are dropped while an exec is running, its client has disconnected
+/// and the process is notified. Otherwise it could block forever on stdin or stdout.
+struct ProcessStreams {
     host: SharedHost,
     exec: Option<String>,
     tty: bool,
@@ -204,30 +204,30 @@ struct Joined {
     input: Input,
 }
 
-impl Joined {
-    fn new(host: &SharedHost, process: &Process, wiring: Wiring, session: Session) -> Self {
+impl ProcessStreams {
+    fn new(host: &SharedHost, process: &Process, options: StreamOptions, session: Session) -> Self {
         let Session { id, output, input } = session;
         let exec = matches!(process, Process::New { .. }).then_some(id);
-        Self { host: host.clone(), exec, tty: wiring.tty, output, input }
+        Self { host: host.clone(), exec, tty: options.tty, output, input }
     }
 }
 
-impl Drop for Joined {
+impl Drop for ProcessStreams {
     fn drop(&mut self) {
         let Some(exec) = self.exec.take() else { return };
         let output = std::mem::replace(&mut self.output, futures::stream::empty().boxed());
         let input = std::mem::replace(&mut self.input, Box::pin(tokio::io::sink()));
         let (engine, tty) = (self.host.engine.clone(), self.tty);
-        super::spawn(&self.host, "command without a client".to_owned(), async move {
-            if let Err(error) = leave(engine, &exec, tty, output, input).await {
-                tracing::debug!("command without a client: {error}");
+        super::spawn(&self.host, "exec hangup".to_owned(), async move {
+            if let Err(error) = hang_up(engine, &exec, tty, output, input).await {
+                tracing::debug!(%error, "failed to signal an exec after its client disconnected");
             }
         });
     }
 }
 
-/// Ends the streams as the kernel would: the next write after the client has gone fails.
-async fn leave(
+/// Emulates a disconnect as the kernel would: the process's next write fails.
+async fn hang_up(
     engine: SharedEngine,
     exec: &str,
     tty: bool,
@@ -235,15 +235,15 @@ async fn leave(
     mut input: Input,
 ) -> Result<(), EngineError> {
     if tty {
-        // Before its streams end: the engine then may count the command as over, and lose its pid.
+        // Signal before closing the streams: Docker may then consider the exec finished and lose its pid.
         return engine.exec_unread(exec, tty).await;
     }
     input.shutdown().await.ok();
     let since = tokio::time::Instant::now();
     loop {
         match output.next().await {
-            // Written before, and still on its way.
-            Some(Ok(_)) if since.elapsed() < ON_THE_WAY => {}
+            // Output written before the disconnect.
+            Some(Ok(_)) if since.elapsed() < IN_FLIGHT_WINDOW => {}
             Some(Ok(_)) => return engine.exec_unread(exec, tty).await,
             _ => return Ok(()),
         }
@@ -253,34 +253,34 @@ async fn leave(
 async fn start(
     host: &SharedHost,
     process: &Process,
-    wiring: Wiring,
+    options: StreamOptions,
 ) -> Result<Session, EngineError> {
     match process {
         Process::New { container, command } => {
-            let (command, tty) = (command.clone(), wiring.tty);
-            host.engine.exec(container, &ExecSpec { command, tty, stdin: wiring.stdin }).await
+            let (command, tty) = (command.clone(), options.tty);
+            host.engine.exec(container, &ExecSpec { command, tty, stdin: options.stdin }).await
         }
-        Process::Own { container, tty } => host.engine.attach(container, wiring.stdin, *tty).await,
+        Process::Own { container, tty } => host.engine.attach(container, options.stdin, *tty).await,
     }
 }
 
-fn failed(process: &Process, error: &EngineError) -> End {
-    End::Failed(match process {
+fn failed(process: &Process, error: &EngineError) -> SessionOutcome {
+    SessionOutcome::Failed(match process {
         Process::New { .. } => format!("error executing command in container: {error}"),
         Process::Own { .. } => format!("error attaching to container: {error}"),
     })
 }
 
-/// Passes on what the process prints. `Err(None)` when the client takes no more.
-async fn print(
+/// Copies the process's output to the client.
+async fn copy_output(
     output: &mut OutputStream,
-    wiring: Wiring,
+    options: StreamOptions,
     outputs: &mut dyn Outputs,
 ) -> Result<(), Option<EngineError>> {
-    while let Some(piece) = output.next().await {
-        let (wanted, channel, bytes) = match piece.map_err(Some)? {
-            Output::Stdout(bytes) => (wiring.stdout, Channel::Stdout, bytes),
-            Output::Stderr(bytes) => (wiring.stderr, Channel::Stderr, bytes),
+    while let Some(chunk) = output.next().await {
+        let (wanted, channel, bytes) = match chunk.map_err(Some)? {
+            Output::Stdout(bytes) => (options.stdout, Channel::Stdout, bytes),
+            Output::Stderr(bytes) => (options.stderr, Channel::Stderr, bytes),
         };
         if wanted {
             outputs.send(channel, bytes).await.map_err(|_| None)?;
@@ -289,11 +289,11 @@ async fn print(
     Ok(())
 }
 
-async fn exit(host: &SharedHost, process: &Process, id: &str) -> End {
+async fn wait_for_exit(host: &SharedHost, process: &Process, id: &str) -> SessionOutcome {
     match process {
-        Process::Own { .. } => End::Code(0),
+        Process::Own { .. } => SessionOutcome::Code(0),
         Process::New { .. } => match host.engine.exec_exit(id).await {
-            Ok(code) => End::Code(code),
+            Ok(code) => SessionOutcome::Code(code),
             Err(error) => failed(process, &error),
         },
     }
@@ -306,23 +306,28 @@ async fn resize(host: &SharedHost, process: &Process, id: &str, (width, height):
             Process::Own { .. } => host.engine.attach_resize(id, width, height).await,
         };
         let Err(error) = done else { return };
-        tracing::debug!("a terminal could not be resized: {error}");
+        tracing::debug!(%error, "failed to resize TTY");
         tokio::time::sleep(RESIZE_BACKOFF.delay(attempt)).await;
     }
 }
+
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use self::{SessionOutcome as End, StreamOptions as Wiring};
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn results_are_what_each_version_expects() {
-        assert_eq!(End::Code(0).result(1), None);
-        assert!(End::Code(3).result(1).unwrap().ends_with(b"exit status 3"));
-        let status: Value = serde_json::from_slice(&End::Code(3).result(5).unwrap()).unwrap();
+    fn the_exit_status_is_encoded_for_each_protocol_version() {
+        assert_eq!(SessionOutcome::Code(0).result(1), None);
+        assert!(SessionOutcome::Code(3).result(1).unwrap().ends_with(b"exit status 3"));
+        let status: Value =
+            serde_json::from_slice(&SessionOutcome::Code(3).result(5).unwrap()).unwrap();
         assert_eq!(status["reason"], "NonZeroExitCode");
         assert_eq!(status["details"]["causes"][0], json!({"reason": "ExitCode", "message": "3"}));
-        let success = End::Code(0).result(4).unwrap();
+        let success = SessionOutcome::Code(0).result(4).unwrap();
         assert_eq!(success, br#"{"metadata":{},"status":"Success"}"#);
     }
 }

@@ -1,7 +1,7 @@
-//! The handshakes: which protocol a client offers, and the answer that switches to it.
+//! WebSocket and SPDY upgrade handshakes, including protocol negotiation.
 //!
-//! Why plain texts for some refusals: clients print them after "unable to upgrade connection", so
-//! they are upstream's.
+//! Some errors are plain text with upstream's wording, because clients print them after "unable to
+//! upgrade connection".
 
 use http::{HeaderMap, HeaderValue, Response, StatusCode, header};
 use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
@@ -9,25 +9,25 @@ use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
 use crate::client::node::{NodeBody, full_body};
 use crate::object::status::{Result, Status};
 
-/// The token of SPDY in `Upgrade`.
+/// The `Upgrade` header value for SPDY.
 const SPDY: &str = "SPDY/3.1";
-/// Which of the protocols over SPDY a client knows, and which was chosen.
+/// The header with the client's offered SPDY protocols, and with the server's choice.
 const STREAM_PROTOCOL: &str = "x-stream-protocol-version";
-/// Which protocols over SPDY we know, when none is common.
+/// The header that lists the supported protocols when negotiation fails.
 const ACCEPTED_PROTOCOLS: &str = "x-accepted-stream-protocol-versions";
 
-/// What a connection can become.
+/// A protocol that a connection can be upgraded to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Upgrade {
-    /// Messages.
+    /// WebSocket (RFC 6455).
     WebSocket,
-    /// Streams.
+    /// SPDY/3.1.
     Spdy,
 }
 
-/// What a request wants its connection to become, if anything we know.
-pub fn wanted(headers: &HeaderMap) -> Option<Upgrade> {
-    let offered = listed(headers, header::UPGRADE.as_str());
+/// Returns the protocol in the request's `Upgrade` header, if it is supported.
+pub fn requested(headers: &HeaderMap) -> Option<Upgrade> {
+    let offered = header_values(headers, header::UPGRADE.as_str());
     let named = |token: &str| offered.iter().any(|value| value.eq_ignore_ascii_case(token));
     if named("websocket") {
         Some(Upgrade::WebSocket)
@@ -38,8 +38,8 @@ pub fn wanted(headers: &HeaderMap) -> Option<Upgrade> {
     }
 }
 
-/// The names in a header that lists them.
-fn listed(headers: &HeaderMap, name: &str) -> Vec<String> {
+/// Returns the values of a comma-separated header.
+fn header_values(headers: &HeaderMap, name: &str) -> Vec<String> {
     let texts = headers.get_all(name).iter().filter_map(|value| value.to_str().ok());
     let names = texts.flat_map(|text| text.split(',')).map(|name| name.trim().to_owned());
     names.filter(|name| !name.is_empty()).collect()
@@ -47,10 +47,10 @@ fn listed(headers: &HeaderMap, name: &str) -> Vec<String> {
 
 /// The subprotocols that a WebSocket client offers.
 pub fn websocket_protocols(headers: &HeaderMap) -> Vec<String> {
-    listed(headers, header::SEC_WEBSOCKET_PROTOCOL.as_str())
+    header_values(headers, header::SEC_WEBSOCKET_PROTOCOL.as_str())
 }
 
-/// The answer that turns a connection into a WebSocket.
+/// Builds the response that completes a WebSocket handshake.
 pub fn to_websocket(headers: &HeaderMap, protocol: &str) -> Result<Response<NodeBody>> {
     let Some(key) = headers.get(header::SEC_WEBSOCKET_KEY) else {
         return Err(Status::bad_request("missing Sec-WebSocket-Key"));
@@ -75,8 +75,8 @@ fn switching(to: &'static str) -> Response<NodeBody> {
     response
 }
 
-/// The answer that turns a connection into SPDY with the client's first protocol among `known`, and
-/// that protocol; `None` when the answer refuses.
+/// Builds the response to a SPDY upgrade, selecting the client's first protocol that is in `known`. The
+/// returned protocol is `None` if the response is an error.
 pub fn to_spdy(
     headers: &HeaderMap,
     known: &[&'static str],
@@ -87,9 +87,9 @@ pub fn to_spdy(
              {} headers",
             headers.keys_len()
         );
-        return (refusal(StatusCode::BAD_REQUEST, text), None);
+        return (error_response(StatusCode::BAD_REQUEST, text), None);
     }
-    let offered = listed(headers, STREAM_PROTOCOL);
+    let offered = header_values(headers, STREAM_PROTOCOL);
     let common = offered.iter().find_map(|offer| known.iter().find(|name| *name == offer));
     let Some(protocol) = common else {
         let text = format!(
@@ -98,7 +98,7 @@ pub fn to_spdy(
             offered.join(" "),
             known.join(" ")
         );
-        let mut response = refusal(StatusCode::FORBIDDEN, text);
+        let mut response = error_response(StatusCode::FORBIDDEN, text);
         for name in known {
             response.headers_mut().append(ACCEPTED_PROTOCOLS, HeaderValue::from_static(name));
         }
@@ -109,8 +109,8 @@ pub fn to_spdy(
     (response, Some(protocol))
 }
 
-/// A refusal in plain text.
-pub fn refusal(code: StatusCode, text: impl Into<String>) -> Response<NodeBody> {
+/// Builds a plain-text error response.
+pub fn error_response(code: StatusCode, text: impl Into<String>) -> Response<NodeBody> {
     let mut response = Response::new(full_body(text.into() + "\n"));
     *response.status_mut() = code;
     let plain = HeaderValue::from_static("text/plain; charset=utf-8");
@@ -118,15 +118,19 @@ pub fn refusal(code: StatusCode, text: impl Into<String>) -> Response<NodeBody> 
     response
 }
 
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use self::{error_response as refusal, requested as wanted};
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn the_clients_first_common_protocol_wins() {
+    fn the_first_supported_client_protocol_is_selected() {
         let mut headers = HeaderMap::new();
         headers.insert(header::UPGRADE, HeaderValue::from_static("SPDY/3.1"));
-        assert_eq!(wanted(&headers), Some(Upgrade::Spdy));
+        assert_eq!(requested(&headers), Some(Upgrade::Spdy));
         let known = ["v4.channel.k8s.io", "v3.channel.k8s.io"];
         assert_eq!(to_spdy(&headers, &known).0.status(), 400);
         for offer in ["v9.channel.k8s.io", "v3.channel.k8s.io, v4.channel.k8s.io"] {

@@ -1,8 +1,8 @@
-//! Kubernetes' channel protocols over a WebSocket, and WebSockets that carry plain bytes.
+//! The Kubernetes channel protocols over WebSocket, and WebSockets that carry a plain byte stream.
 //!
-//! A message begins with the number of its channel. In exec and attach these are 0 stdin, 1 stdout,
-//! 2 stderr, 3 the result, 4 the terminal's size; version 5 adds a way to close stdin, version 4
-//! made the result a Status. The base64 forms are for clients that can't send binary messages.
+//! The first byte of a message is its channel. For exec and attach these are 0 stdin, 1 stdout, 2 stderr,
+//! 3 exit status and 4 resize. Version 4 sends the exit status as a Status object, and version 5 adds a
+//! message to close stdin. The base64 variants are for clients that cannot send binary messages.
 
 use std::future::Future;
 use std::io;
@@ -29,13 +29,13 @@ use tokio_util::io::StreamReader;
 use super::session::{self, Channel, Client, Outputs};
 use crate::stdx::spdy::LINGER;
 
-/// The largest message that is taken from a client, in bytes (upstream's).
+/// Maximum size of a client's message in bytes (as upstream).
 const MESSAGE_BYTES_MAX: usize = 32 << 20;
-/// Messages that wait to be sent to a client; a slow client slows the process.
+/// Capacity of the send queue; a slow client applies backpressure to the process.
 const OUTGOING_MAX: usize = 16;
-/// Messages of a client that wait for their reader; more stop the connection.
+/// Capacity of the receive queue; reading from the socket pauses while it is full.
 const INCOMING_MAX: usize = 4;
-/// How often the client is asked for a sign of life: a gone one fails the write.
+/// Interval between pings, which detect a dead client through a failed write.
 const PING_INTERVAL: Duration = Duration::from_secs(30);
 
 const STDIN: u8 = 0;
@@ -45,16 +45,16 @@ const RESULT: u8 = 3;
 const RESIZE: u8 = 4;
 const CLOSE: u8 = 255;
 
-/// How messages are framed.
+/// A channel subprotocol, which determines how messages are framed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Protocol {
     name: &'static str,
     base64: bool,
-    /// 1, 4 or 5.
+    /// The protocol version: 1, 4 or 5.
     version: u8,
 }
 
-/// In the order of preference.
+/// The supported subprotocols, in order of preference.
 const PROTOCOLS: [Protocol; 5] = [
     Protocol { name: "v5.channel.k8s.io", base64: false, version: 5 },
     Protocol { name: "v4.channel.k8s.io", base64: false, version: 4 },
@@ -64,7 +64,7 @@ const PROTOCOLS: [Protocol; 5] = [
 ];
 
 impl Protocol {
-    /// The best protocol of at most `version` that a client offers; without an offer the oldest.
+    /// Selects the best offered protocol up to `version`. With no offer, it selects version 1.
     pub fn choose(offered: &[String], version: u8) -> Option<Self> {
         if offered.is_empty() {
             return Some(Self { name: "", ..PROTOCOLS[3] });
@@ -74,7 +74,7 @@ impl Protocol {
         PROTOCOLS.iter().find(known).copied()
     }
 
-    /// As the answer names it; "" for none.
+    /// Returns the subprotocol name for the handshake response, or "" if the client offered none.
     pub const fn name(self) -> &'static str {
         self.name
     }
@@ -112,12 +112,12 @@ async fn socket(upgraded: Upgraded) -> Socket {
     WebSocketStream::from_raw_socket(TokioIo::new(upgraded), Role::Server, Some(config)).await
 }
 
-/// Says that all is said. client-go takes any other code, also none, for a broken connection.
-fn last_word() -> Message {
+/// A close frame with the Normal code. client-go treats any other code, or none, as an error.
+fn normal_close() -> Message {
     Message::Close(Some(CloseFrame { code: CloseCode::Normal, reason: Default::default() }))
 }
 
-/// The sending end of a socket with channels.
+/// The sending half of a WebSocket with channels.
 #[derive(Clone)]
 pub struct Outgoing {
     queue: mpsc::Sender<Message>,
@@ -125,15 +125,15 @@ pub struct Outgoing {
 }
 
 impl Outgoing {
-    /// Sends bytes on a channel; waits while the client is slow.
+    /// Sends bytes on a channel, waiting while the send queue is full.
     pub async fn send(&self, channel: u8, bytes: &[u8]) -> io::Result<()> {
         let sent = self.queue.send(self.protocol.frame(channel, bytes)).await;
         sent.map_err(|_| io::ErrorKind::BrokenPipe.into())
     }
 }
 
-/// Speaks in channels while `work` runs, and sends the rest when it has ended. A client that goes
-/// away ends the work.
+/// Runs `work` over the channel protocol, then flushes the send queue. A client disconnect cancels
+/// `work`.
 pub async fn channels<F: Future<Output = ()>>(
     upgraded: Upgraded,
     protocol: Protocol,
@@ -152,7 +152,7 @@ pub async fn channels<F: Future<Output = ()>>(
             () = &mut write => return,
         }
     }
-    // Reading goes on: a client that cannot get rid of its bytes may not take ours.
+    // Keep reading: a client that is blocked on a write may not read our remaining output.
     tokio::select! {
         () = &mut read => {}
         () = &mut write => drop(tokio::time::timeout(LINGER, read).await),
@@ -169,7 +169,7 @@ async fn receive(
             return;
         }
         if let Some(message) = protocol.read(&message) {
-            // After the work has ended, what still comes is dropped.
+            // Messages that arrive after `work` has finished are discarded.
             received.send(message).await.ok();
         }
     }
@@ -180,7 +180,7 @@ async fn transmit(mut sink: SplitSink<Socket, Message>, mut outgoing: mpsc::Rece
     let mut ping = tokio::time::interval_at(first, PING_INTERVAL);
     loop {
         let next = tokio::select! {
-            next = outgoing.recv() => next.unwrap_or_else(last_word),
+            next = outgoing.recv() => next.unwrap_or_else(normal_close),
             _ = ping.tick() => Message::Ping(Bytes::new()),
         };
         let last = next.is_close();
@@ -202,38 +202,40 @@ impl Outputs for Outgoing {
     }
 }
 
-/// exec and attach.
+/// Serves exec or attach over a WebSocket.
 pub async fn serve<F: Future<Output = ()>>(
     upgraded: Upgraded,
     protocol: Protocol,
-    wiring: session::Wiring,
+    options: session::StreamOptions,
     work: impl FnOnce(Client) -> F,
 ) {
     channels(upgraded, protocol, |mut incoming, outgoing| async move {
-        // An empty message tells the client that the session stands.
-        let first = match (wiring.stdout, wiring.stderr) {
+        // An empty message tells the client that the session is established.
+        let first = match (options.stdout, options.stderr) {
             (true, _) => STDOUT,
             (false, true) => STDERR,
             (false, false) => RESULT,
         };
         outgoing.send(first, &[]).await.ok();
-        let (typed, stdin) = mpsc::channel(1);
-        let (resized, sizes) = mpsc::channel(1);
+        let (stdin_sender, stdin) = mpsc::channel(1);
+        let (resize_sender, sizes) = mpsc::channel(1);
         let sizes = ReceiverStream::new(sizes).boxed();
         let version = protocol.version;
         let client = Client { stdin, sizes, outputs: Box::new(outgoing), version };
-        let sort = async {
-            let mut typed = Some(typed);
+        let dispatch = async {
+            let mut stdin_sender = Some(stdin_sender);
             while let Some((channel, bytes)) = incoming.recv().await {
-                match (channel, &typed) {
+                match (channel, &stdin_sender) {
                     (STDIN, Some(to)) if !bytes.is_empty() => drop(to.send(bytes).await),
                     (RESIZE, _) => {
                         let size = serde_json::from_slice(&bytes).ok();
                         if let Some(size) = size.as_ref().and_then(session::size) {
-                            resized.send(size).await.ok();
+                            resize_sender.send(size).await.ok();
                         }
                     }
-                    (CLOSE, _) if version >= 5 && bytes.first() == Some(&STDIN) => typed = None,
+                    (CLOSE, _) if version >= 5 && bytes.first() == Some(&STDIN) => {
+                        stdin_sender = None
+                    }
                     _ => {}
                 }
             }
@@ -241,13 +243,13 @@ pub async fn serve<F: Future<Output = ()>>(
         };
         tokio::select! {
             () = work(client) => {}
-            () = sort => {}
+            () = dispatch => {}
         }
     })
     .await;
 }
 
-/// Sends a log as messages without channels, until it or the client ends.
+/// Streams a log as messages without a channel byte, until it ends or the client disconnects.
 pub async fn send_log(
     upgraded: Upgraded,
     base64: bool,
@@ -264,7 +266,7 @@ pub async fn send_log(
                 return;
             }
         }
-        sink.send(last_word()).await.ok();
+        sink.send(normal_close()).await.ok();
     };
     let listen = async { while let Some(Ok(_)) = source.next().await {} };
     tokio::select! {
@@ -273,7 +275,7 @@ pub async fn send_log(
     }
 }
 
-/// A WebSocket whose binary messages are a stream of bytes, whatever their borders.
+/// Adapts a WebSocket to a byte stream, ignoring message boundaries.
 pub async fn tunnel(upgraded: Upgraded) -> (impl AsyncRead + Unpin, impl AsyncWrite + Unpin) {
     let (sink, source) = socket(upgraded).await.split();
     let bytes = source.filter_map(|message| {
@@ -311,7 +313,7 @@ impl AsyncWrite for TunnelWriter {
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         if !self.closing {
             ready!(self.sink.poll_ready_unpin(context)).map_err(io::Error::other)?;
-            self.sink.start_send_unpin(last_word()).map_err(io::Error::other)?;
+            self.sink.start_send_unpin(normal_close()).map_err(io::Error::other)?;
             self.closing = true;
         }
         Pin::new(&mut self.sink).poll_flush(context).map_err(io::Error::other)

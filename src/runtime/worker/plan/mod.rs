@@ -1,7 +1,7 @@
-//! What to do next for a pod: a pure function of its spec, its containers, its probes and the time.
+//! Computes a pod's next operations from its spec, containers, probe results and the time.
 //!
-//! Why pure: every rule about order, restarts, back-off and ends is here and nowhere else, so a
-//! test can put a pod into any state and read the answer. The worker only carries out.
+//! All rules for start order, restarts, backoff and termination are in this pure function, so a test can
+//! check any state. The worker only executes the plan.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -10,145 +10,145 @@ use jiff::Timestamp;
 
 use crate::runtime::engine::{Container, State};
 use crate::runtime::labels;
-use crate::runtime::pod::model::{Kind, Model, Unit};
+use crate::runtime::pod::model::{ContainerKind, PodContainer, PodModel};
 
-/// First delay of a container that keeps ending (upstream's).
+/// The initial CrashLoopBackOff delay (as upstream).
 pub const RESTART_DELAY: Duration = Duration::from_secs(10);
-/// No delay is longer.
+/// The maximum CrashLoopBackOff delay.
 pub const RESTART_DELAY_MAX: Duration = Duration::from_secs(300);
-/// A container that ran this long starts with the first delay again.
-pub const RESTART_FORGET: Duration = Duration::from_secs(600);
+/// The backoff is reset once a container has run for this long.
+pub const RESTART_BACKOFF_RESET: Duration = Duration::from_secs(600);
 
-/// The pod's sandbox.
+/// The state of a pod's sandbox.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Sandbox {
-    /// There is none; the next one has this number.
+    /// No sandbox is running.
     None {
-        /// The number.
+        /// The attempt number of the next sandbox.
         next: u32,
     },
-    /// It stands, but this process has not looked at its network and volumes yet.
+    /// A sandbox is running, but this process has not yet set up its network and volumes.
     Found,
-    /// It holds the namespaces, and the network is attached.
+    /// The sandbox is running and its network is attached.
     Ready {
-        /// Its id; containers carry that of the one they were made for.
+        /// The sandbox id, which its containers have as a label.
         id: String,
-        /// The pod never had another.
+        /// Whether this is the pod's first sandbox.
         first: bool,
     },
 }
 
-/// What probes say of a running container.
+/// The probe results of a running container.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Health {
     /// The startup probe, if any, has succeeded.
     pub started: bool,
     /// The readiness probe, if any, succeeds.
     pub ready: bool,
-    /// A probe demands its end.
-    pub failed: Option<Failed>,
+    /// The failed probe that requires the container to be killed, if any.
+    pub failed: Option<FailedProbe>,
 }
 
-/// The probe that demands a container's end.
+/// A probe whose failure kills the container.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Failed {
-    /// It is no longer alive.
+pub enum FailedProbe {
+    /// The liveness probe failed.
     Liveness,
-    /// It did not come up.
+    /// The startup probe failed.
     Startup,
 }
 
-/// How long restarts of a container wait.
+/// A container's restart backoff.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Restarts {
-    /// The present delay.
+pub struct RestartBackoff {
+    /// The current delay.
     pub delay: Duration,
-    /// When it was set.
+    /// When the delay was set.
     pub since: Timestamp,
 }
 
-/// Why everything of the pod has to end.
+/// The reason for terminating a whole pod.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum End {
-    /// The pod is deleted, or gone.
+pub enum TerminationReason {
+    /// The pod is being deleted, or no longer exists.
     Deleted,
-    /// It failed as a whole: deadline, admission, unsupported field.
+    /// The pod has failed: it exceeded its deadline, failed admission or has an unsupported field.
     Failed,
 }
 
-/// Everything that a plan looks at.
-pub struct View<'a> {
-    /// The pod.
-    pub model: &'a Model,
-    /// Its sandbox.
+/// The input of [`plan`].
+pub struct PodState<'a> {
+    /// The pod and its containers.
+    pub model: &'a PodModel,
+    /// The state of the sandbox.
     pub sandbox: Sandbox,
-    /// The containers of each name, oldest first.
+    /// Each container's attempts by name, oldest first.
     pub attempts: &'a BTreeMap<String, Vec<Container>>,
-    /// What probes say, by container id.
+    /// Probe results, by container id.
     pub health: &'a BTreeMap<String, Health>,
-    /// Containers with a step under way; "" is the pod itself.
+    /// Containers with an operation in progress; "" stands for the pod itself.
     pub busy: &'a BTreeSet<String>,
-    /// Restart delays, by container name.
-    pub restarts: &'a BTreeMap<String, Restarts>,
-    /// Steps that failed and may be tried again from a time on, by container name; "" is the pod.
+    /// Restart backoff, by container name.
+    pub restarts: &'a BTreeMap<String, RestartBackoff>,
+    /// The earliest retry time of failed operations, by container name; "" stands for the pod.
     pub held: &'a BTreeMap<String, Timestamp>,
-    /// Why the pod has to end, if it has to.
-    pub end: Option<End>,
-    /// The volumes and network have been given back.
+    /// Set if the pod must terminate.
+    pub end: Option<TerminationReason>,
+    /// Whether the sandbox, network and volumes have been released.
     pub torn_down: bool,
-    /// Now.
+    /// The current time.
     pub now: Timestamp,
 }
 
-/// Something to do.
+/// An operation for the worker to run.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// Prepare volumes, make the sandbox, attach the network.
+    /// Set up the volumes, create the sandbox and attach the network.
     Setup {
-        /// The sandbox's number.
+        /// The sandbox's attempt number.
         attempt: u32,
     },
     /// Start a container.
     Start {
-        /// Its name.
+        /// The container's name.
         name: String,
-        /// How many there were before.
+        /// The container's restart count.
         attempt: u32,
-        /// The delay of the next restart.
-        restarts: Option<Restarts>,
+        /// The backoff for the next restart.
+        restarts: Option<RestartBackoff>,
     },
-    /// End a container.
+    /// Stop a container.
     Kill {
-        /// Its name.
+        /// The container's name.
         name: String,
-        /// Its id.
+        /// The container id.
         id: String,
-        /// Why, in upstream's words.
+        /// The message of the Killing event, in upstream's wording.
         message: String,
-        /// A probe asked for it.
-        because: Option<Failed>,
+        /// The failed probe that caused the kill, if any.
+        because: Option<FailedProbe>,
     },
-    /// A container waits for its restart.
+    /// Report that a container is in CrashLoopBackOff.
     BackOff {
-        /// Its name.
+        /// The container's name.
         name: String,
-        /// The delay.
+        /// The backoff delay.
         delay: Duration,
-        /// Until then.
+        /// The time of the restart.
         until: Timestamp,
     },
-    /// Remove the sandbox, give back network and volumes.
+    /// Remove the sandbox and release the network and volumes.
     TearDown,
-    /// Nothing of the pod is left to do.
+    /// The pod has terminated and its resources are released.
     Finished,
 }
 
-/// The next steps, and when to look again even if nothing happens.
+/// The operations to run now, and the time of the next sync.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Plan {
-    /// May be carried out all at once.
+    /// The operations, which may run concurrently.
     pub steps: Vec<Step>,
-    /// The next time at which something is due.
+    /// When to plan again even if no event arrives.
     pub wake: Option<Timestamp>,
 }
 
@@ -158,7 +158,7 @@ impl Plan {
     }
 }
 
-/// The newest container of a name.
+/// Returns the latest attempt of a container.
 pub fn newest<'a>(
     attempts: &'a BTreeMap<String, Vec<Container>>,
     name: &str,
@@ -166,29 +166,30 @@ pub fn newest<'a>(
     attempts.get(name).and_then(|list| list.last())
 }
 
-/// Whether a restart waits, or the delay that the next one gets.
+/// Returns the next backoff if the container may restart now, or else the current delay and its end.
 pub fn back_off(
-    known: Option<Restarts>,
+    known: Option<RestartBackoff>,
     finished_at: Timestamp,
     now: Timestamp,
-) -> Result<Restarts, (Duration, Timestamp)> {
-    let Some(known) = known.filter(|known| finished_at <= known.since + RESTART_FORGET) else {
-        return Ok(Restarts { delay: RESTART_DELAY, since: now });
+) -> Result<RestartBackoff, (Duration, Timestamp)> {
+    let Some(known) = known.filter(|known| finished_at <= known.since + RESTART_BACKOFF_RESET)
+    else {
+        return Ok(RestartBackoff { delay: RESTART_DELAY, since: now });
     };
     let until = finished_at + known.delay;
     if now < until {
         return Err((known.delay, until));
     }
-    Ok(Restarts { delay: (known.delay * 2).min(RESTART_DELAY_MAX), since: now })
+    Ok(RestartBackoff { delay: (known.delay * 2).min(RESTART_DELAY_MAX), since: now })
 }
 
-/// The number that the next container of this name gets.
-fn next_attempt(view: &View<'_>, name: &str) -> u32 {
-    match newest(view.attempts, name) {
+/// Returns the attempt number for the next container of this name.
+fn next_attempt(state: &PodState<'_>, name: &str) -> u32 {
+    match newest(state.attempts, name) {
         Some(container) if container.state == State::Created => attempt_of(container),
         Some(container) => attempt_of(container) + 1,
-        // The engine has forgotten it, the API server has not.
-        None => match view.model.old_status(name) {
+        // The engine no longer has the container, so use the restart count in the API.
+        None => match state.model.old_status(name) {
             Some(old) if old.container_id.is_some() => old.restart_count as u32 + 1,
             Some(old) => old.restart_count as u32,
             None => 0,
@@ -196,13 +197,13 @@ fn next_attempt(view: &View<'_>, name: &str) -> u32 {
     }
 }
 
-/// The attempt that a container's label tells.
+/// Returns the attempt number in a container's label.
 pub fn attempt_of(container: &Container) -> u32 {
     let label = container.labels.get(labels::ATTEMPT);
     label.and_then(|text| text.parse().ok()).unwrap_or(0)
 }
 
-/// How a container ended, if it did.
+/// Returns a container's exit code, if it has exited.
 pub fn exit_code(container: Option<&Container>) -> Option<i32> {
     match container.map(|container| &container.state) {
         Some(State::Exited { code, .. }) => Some(*code),
@@ -210,17 +211,18 @@ pub fn exit_code(container: Option<&Container>) -> Option<i32> {
     }
 }
 
-/// Whether a container runs.
-pub fn runs(container: Option<&Container>) -> bool {
+/// Whether the container exists and is running.
+pub fn is_running(container: Option<&Container>) -> bool {
     matches!(container.map(|container| &container.state), Some(State::Running { .. }))
 }
 
-/// All containers have ended for good: the pod is over by itself.
-pub fn is_over(model: &Model, attempts: &BTreeMap<String, Vec<Container>>) -> bool {
-    let gone = |unit: &Unit| {
+/// Whether the pod has completed: all regular containers have exited, or an init container has failed,
+/// and none of them will be restarted.
+pub fn is_completed(model: &PodModel, attempts: &BTreeMap<String, Vec<Container>>) -> bool {
+    let is_done = |unit: &PodContainer| {
         let code = match newest(attempts, unit.name()) {
             Some(container) => exit_code(Some(container)),
-            // Removed, but the API server remembers how it ended.
+            // The container was removed, so use the exit code in the API.
             None => model
                 .old_status(unit.name())
                 .and_then(|old| old.state.as_ref()?.terminated.as_ref())
@@ -228,105 +230,115 @@ pub fn is_over(model: &Model, attempts: &BTreeMap<String, Vec<Container>>) -> bo
         };
         code.is_some_and(|code| !model.restarts(unit, code))
     };
-    let failed_init = model.of(Kind::Init).any(|unit| {
+    let failed_init = model.of(ContainerKind::Init).any(|unit| {
         let code = exit_code(newest(attempts, unit.name()));
         code.is_some_and(|code| code != 0 && !model.restarts(unit, code))
     });
-    failed_init || model.of(Kind::Regular).all(gone)
+    failed_init || model.of(ContainerKind::Regular).all(is_done)
 }
 
-/// Whether a container was made for the present sandbox. One that does not tell counts: an older
-/// version made it.
-fn is_present(view: &View<'_>, container: &Container) -> bool {
-    match (&view.sandbox, container.labels.get(labels::SANDBOX_ID)) {
+/// Whether a container belongs to the current sandbox. Containers created by older versions have no
+/// sandbox label and are assumed to.
+fn is_in_current_sandbox(state: &PodState<'_>, container: &Container) -> bool {
+    match (&state.sandbox, container.labels.get(labels::SANDBOX_ID)) {
         (Sandbox::Ready { id, .. }, Some(of)) => of == id,
         _ => true,
     }
 }
 
-/// Whether init containers are behind us: a regular container has been made once. What they did for
-/// an earlier sandbox, to its network or in memory, is gone with it.
-fn initialized(view: &View<'_>) -> bool {
-    let first = matches!(view.sandbox, Sandbox::Ready { first: true, .. });
-    view.model.of(Kind::Regular).any(|unit| {
-        let mut made = view.attempts.get(unit.name()).into_iter().flatten();
-        made.any(|container| is_present(view, container))
-            || (first && view.model.was_made(unit.name()))
+/// Whether initialization is complete, which is the case once a regular container has been created. Init
+/// containers run again for a new sandbox, because their network and in-memory changes are lost.
+fn initialized(state: &PodState<'_>) -> bool {
+    let first = matches!(state.sandbox, Sandbox::Ready { first: true, .. });
+    state.model.of(ContainerKind::Regular).any(|unit| {
+        let mut attempts = state.attempts.get(unit.name()).into_iter().flatten();
+        attempts.any(|container| is_in_current_sandbox(state, container))
+            || (first && state.model.was_created(unit.name()))
     })
 }
 
-/// Whether a step failed a moment ago and has to wait; the plan then looks again in time.
-fn waits(view: &View<'_>, name: &str, plan: &mut Plan) -> bool {
-    let until = view.held.get(name).filter(|until| **until > view.now);
+/// Whether a failed operation must still wait for its retry; if so, schedules a wake-up for it.
+fn is_retry_pending(state: &PodState<'_>, name: &str, plan: &mut Plan) -> bool {
+    let until = state.held.get(name).filter(|until| **until > state.now);
     if let Some(until) = until {
         plan.wake_at(*until);
     }
     until.is_some()
 }
 
-/// The next steps of a pod.
-pub fn plan(view: &View<'_>) -> Plan {
+/// Returns the next operations for a pod.
+pub fn plan(state: &PodState<'_>) -> Plan {
     let mut plan = Plan::default();
-    if view.busy.contains("") {
+    if state.busy.contains("") {
         return plan;
     }
-    if view.end.is_some() || is_over(view.model, view.attempts) || view.model.is_terminal() {
-        end(view, &mut plan);
+    if state.end.is_some() || is_completed(state.model, state.attempts) || state.model.is_terminal()
+    {
+        plan_termination(state, &mut plan);
         return plan;
     }
-    if view.sandbox == Sandbox::Found {
-        if !waits(view, "", &mut plan) {
+    if state.sandbox == Sandbox::Found {
+        if !is_retry_pending(state, "", &mut plan) {
             plan.steps.push(Step::Setup { attempt: 0 });
         }
         return plan;
     }
-    if let Sandbox::None { next } = view.sandbox {
-        // Containers of a dead sandbox lost their network: they go first.
-        for unit in &view.model.units {
-            kill(view, unit, "Pod sandbox changed, it will be killed and re-created.", &mut plan);
+    if let Sandbox::None { next } = state.sandbox {
+        // Stop the containers of a dead sandbox first, because they have lost their network.
+        for unit in &state.model.units {
+            kill(state, unit, "Pod sandbox changed, it will be killed and re-created.", &mut plan);
         }
-        let running = |unit: &Unit| runs(newest(view.attempts, unit.name()));
-        let quiet = view.busy.is_empty() && !view.model.units.iter().any(running);
-        if quiet && !waits(view, "", &mut plan) {
+        let running = |unit: &PodContainer| is_running(newest(state.attempts, unit.name()));
+        let is_idle = state.busy.is_empty() && !state.model.units.iter().any(running);
+        if is_idle && !is_retry_pending(state, "", &mut plan) {
             plan.steps.push(Step::Setup { attempt: next });
         }
         return plan;
     }
-    if init(view, &mut plan) {
-        for unit in view.model.of(Kind::Regular).chain(view.model.of(Kind::Ephemeral)) {
-            advance(view, unit, &mut plan);
+    if plan_init_containers(state, &mut plan) {
+        for unit in
+            state.model.of(ContainerKind::Regular).chain(state.model.of(ContainerKind::Ephemeral))
+        {
+            plan_container(state, unit, &mut plan);
         }
     }
     plan
 }
 
-/// Ends what runs: containers first, then sidecars in reverse order, then the rest.
-fn end(view: &View<'_>, plan: &mut Plan) {
-    let running = |unit: &&Unit| runs(newest(view.attempts, unit.name()));
-    let (sidecars, others): (Vec<&Unit>, Vec<&Unit>) =
-        view.model.units.iter().filter(running).partition(|unit| unit.kind == Kind::Sidecar);
+/// Plans termination: containers first, then sidecars in reverse order, then the teardown.
+fn plan_termination(state: &PodState<'_>, plan: &mut Plan) {
+    let running = |unit: &&PodContainer| is_running(newest(state.attempts, unit.name()));
+    let (sidecars, others): (Vec<&PodContainer>, Vec<&PodContainer>) = state
+        .model
+        .units
+        .iter()
+        .filter(running)
+        .partition(|unit| unit.kind == ContainerKind::Sidecar);
     if !others.is_empty() {
-        others.iter().for_each(|unit| kill(view, unit, "", plan));
+        others.iter().for_each(|unit| kill(state, unit, "", plan));
         return;
     }
     if let Some(last) = sidecars.last() {
-        kill(view, last, "", plan);
+        kill(state, last, "", plan);
         return;
     }
-    if !view.busy.is_empty() {
+    if !state.busy.is_empty() {
         return;
     }
-    if view.torn_down {
+    if state.torn_down {
         plan.steps.push(Step::Finished);
-    } else if !waits(view, "", plan) {
+    } else if !is_retry_pending(state, "", plan) {
         plan.steps.push(Step::TearDown);
     }
 }
 
-fn kill(view: &View<'_>, unit: &Unit, message: &str, plan: &mut Plan) {
-    let Some(container) = newest(view.attempts, unit.name()) else { return };
+fn kill(state: &PodState<'_>, unit: &PodContainer, message: &str, plan: &mut Plan) {
+    let Some(container) = newest(state.attempts, unit.name()) else { return };
     let name = unit.name();
-    if !runs(Some(container)) || view.busy.contains(name) || waits(view, name, plan) {
+    if !is_running(Some(container))
+        || state.busy.contains(name)
+        || is_retry_pending(state, name, plan)
+    {
         return;
     }
     let message = match message {
@@ -337,24 +349,27 @@ fn kill(view: &View<'_>, unit: &Unit, message: &str, plan: &mut Plan) {
     plan.steps.push(Step::Kill { name, id, message, because: None });
 }
 
-/// Goes on with init containers and sidecars; true when the containers may run.
-fn init(view: &View<'_>, plan: &mut Plan) -> bool {
-    let done = initialized(view);
-    for unit in
-        view.model.units.iter().filter(|unit| matches!(unit.kind, Kind::Init | Kind::Sidecar))
+/// Plans init containers and sidecars; returns true once regular containers may start.
+fn plan_init_containers(state: &PodState<'_>, plan: &mut Plan) -> bool {
+    let done = initialized(state);
+    for unit in state
+        .model
+        .units
+        .iter()
+        .filter(|unit| matches!(unit.kind, ContainerKind::Init | ContainerKind::Sidecar))
     {
-        let container =
-            newest(view.attempts, unit.name()).filter(|container| is_present(view, container));
-        if unit.kind == Kind::Init {
+        let container = newest(state.attempts, unit.name())
+            .filter(|container| is_in_current_sandbox(state, container));
+        if unit.kind == ContainerKind::Init {
             if done || exit_code(container) == Some(0) {
                 continue;
             }
-            advance(view, unit, plan);
+            plan_container(state, unit, plan);
             return false;
         }
-        advance(view, unit, plan);
-        let health = container.and_then(|container| view.health.get(&container.id));
-        let started = runs(container) && health.is_some_and(|health| health.started);
+        plan_container(state, unit, plan);
+        let health = container.and_then(|container| state.health.get(&container.id));
+        let started = is_running(container) && health.is_some_and(|health| health.started);
         if !started && !done {
             return false;
         }
@@ -362,35 +377,36 @@ fn init(view: &View<'_>, plan: &mut Plan) -> bool {
     true
 }
 
-/// What one container needs.
-fn advance(view: &View<'_>, unit: &Unit, plan: &mut Plan) {
+/// Plans the start, restart or kill of one container.
+fn plan_container(state: &PodState<'_>, unit: &PodContainer, plan: &mut Plan) {
     let name = unit.name();
-    if view.busy.contains(name) || waits(view, name, plan) {
+    if state.busy.contains(name) || is_retry_pending(state, name, plan) {
         return;
     }
     let start = |restarts| Step::Start {
         name: name.to_owned(),
-        attempt: next_attempt(view, name),
+        attempt: next_attempt(state, name),
         restarts,
     };
-    match newest(view.attempts, name) {
+    match newest(state.attempts, name) {
         None => plan.steps.push(start(None)),
         Some(container) => match &container.state {
-            // Left by a process that was killed between two requests.
+            // The previous kubelet process died between create and start.
             State::Created => plan.steps.push(start(None)),
             State::Running { .. } => {
-                if let Some((message, because)) = unfit(view, unit, container) {
+                if let Some((message, because)) = kill_reason(state, unit, container) {
                     let (name, id) = (name.to_owned(), container.id.clone());
                     plan.steps.push(Step::Kill { name, id, message, because });
                 }
             }
             State::Exited { code, finished_at, .. } => {
-                // A new sandbox needs what an init container did for the one before.
-                let again = unit.kind == Kind::Init && !is_present(view, container);
-                if !again && !view.model.restarts(unit, *code) {
+                // Init containers run again for a new sandbox.
+                let rerun =
+                    unit.kind == ContainerKind::Init && !is_in_current_sandbox(state, container);
+                if !rerun && !state.model.restarts(unit, *code) {
                     return;
                 }
-                match back_off(view.restarts.get(name).copied(), *finished_at, view.now) {
+                match back_off(state.restarts.get(name).copied(), *finished_at, state.now) {
                     Ok(restarts) => plan.steps.push(start(Some(restarts))),
                     Err((delay, until)) => {
                         plan.steps.push(Step::BackOff { name: name.to_owned(), delay, until });
@@ -402,26 +418,38 @@ fn advance(view: &View<'_>, unit: &Unit, plan: &mut Plan) {
     }
 }
 
-/// Why a running container has to be replaced.
-fn unfit(view: &View<'_>, unit: &Unit, container: &Container) -> Option<(String, Option<Failed>)> {
+/// Returns the event message and the failed probe if a running container must be killed.
+fn kill_reason(
+    state: &PodState<'_>,
+    unit: &PodContainer,
+    container: &Container,
+) -> Option<(String, Option<FailedProbe>)> {
     let name = unit.name();
-    let restarted = |text: String| match view.model.restarts(unit, 137) {
+    let restarted = |text: String| match state.model.restarts(unit, 137) {
         true => format!("{text}, will be restarted"),
         false => text,
     };
-    if unit.kind == Kind::Ephemeral {
+    if unit.kind == ContainerKind::Ephemeral {
         return None;
     }
     if container.labels.get(labels::HASH).is_some_and(|hash| *hash != unit.hash()) {
         return Some((format!("Container {name} definition changed, will be restarted"), None));
     }
-    let failed = view.health.get(&container.id)?.failed?;
+    let failed = state.health.get(&container.id)?.failed?;
     let probe = match failed {
-        Failed::Liveness => "liveness",
-        Failed::Startup => "startup",
+        FailedProbe::Liveness => "liveness",
+        FailedProbe::Startup => "startup",
     };
     Some((restarted(format!("Container {name} failed {probe} probe")), Some(failed)))
 }
+
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use self::{
+    FailedProbe as Failed, PodState as View, RESTART_BACKOFF_RESET as RESTART_FORGET,
+    RestartBackoff as Restarts, TerminationReason as End, is_completed as is_over,
+    is_running as runs,
+};
 
 #[cfg(test)]
 mod tests;

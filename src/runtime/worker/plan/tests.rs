@@ -1,4 +1,4 @@
-//! Tests of the plan: a pod is put into a state, and the next steps are read.
+//! Planner tests: each puts a pod into a state and checks the planned steps.
 
 use super::*;
 use crate::runtime::labels;
@@ -7,13 +7,13 @@ use serde_json::json;
 use std::sync::Arc;
 
 struct Case {
-    model: Model,
+    model: PodModel,
     attempts: BTreeMap<String, Vec<Container>>,
     health: BTreeMap<String, Health>,
     busy: BTreeSet<String>,
     held: BTreeMap<String, Timestamp>,
-    restarts: BTreeMap<String, Restarts>,
-    end: Option<End>,
+    restarts: BTreeMap<String, RestartBackoff>,
+    end: Option<TerminationReason>,
     sandbox: Sandbox,
     now: Timestamp,
     torn_down: bool,
@@ -23,7 +23,7 @@ fn at(second: i64) -> Timestamp {
     Timestamp::from_second(second).unwrap()
 }
 
-/// The sandbox of this number, with its network.
+/// Returns a ready sandbox with this attempt number.
 fn ready(number: u32) -> Sandbox {
     Sandbox::Ready { id: format!("s-{number}"), first: number == 0 }
 }
@@ -44,9 +44,11 @@ impl Case {
         }
     }
 
-    fn has(mut self, name: &str, state: State) -> Self {
+    fn with(mut self, name: &str, state: State) -> Self {
         let unit = self.model.unit(name).unwrap();
-        let Sandbox::Ready { id, .. } = &self.sandbox else { panic!("nothing runs without one") };
+        let Sandbox::Ready { id, .. } = &self.sandbox else {
+            panic!("containers need a ready sandbox")
+        };
         let list = self.attempts.entry(name.to_owned()).or_default();
         let labels = [
             (labels::ATTEMPT, list.len().to_string()),
@@ -64,7 +66,7 @@ impl Case {
     }
 
     fn plan(&self) -> Plan {
-        plan(&View {
+        plan(&PodState {
             model: &self.model,
             sandbox: self.sandbox.clone(),
             attempts: &self.attempts,
@@ -116,31 +118,31 @@ fn a_new_pod_gets_a_sandbox_then_all_containers_at_once() {
 }
 
 #[test]
-fn init_containers_run_one_after_the_other_and_sidecars_hold_up_until_started() {
+fn init_containers_run_in_order_and_wait_for_sidecars_to_start() {
     let spec = json!({
         "initContainers": [{"name": "i"}, {"name": "s", "restartPolicy": "Always"}],
         "containers": [{"name": "c"}],
     });
     let case = Case::new(spec.clone());
     assert_eq!(case.steps(), ["start i 0"]);
-    let case = Case::new(spec.clone()).has("i", running());
+    let case = Case::new(spec.clone()).with("i", running());
     assert!(case.steps().is_empty());
-    let mut case = Case::new(spec.clone()).has("i", exited(0, 990));
+    let mut case = Case::new(spec.clone()).with("i", exited(0, 990));
     assert_eq!(case.steps(), ["start s 0"]);
-    case = case.has("s", running());
+    case = case.with("s", running());
     assert!(case.steps().is_empty());
     case.health.insert("s-0".to_owned(), Health { started: true, ..Health::default() });
     assert_eq!(case.steps(), ["start c 0"]);
-    // Once containers run, a sidecar that ended starts again beside them.
-    let case = Case::new(spec).has("i", exited(0, 900)).has("s", exited(1, 950));
-    assert_eq!(case.has("c", running()).steps(), ["start s 1"]);
+    // After initialization, an exited sidecar restarts alongside the regular containers.
+    let case = Case::new(spec).with("i", exited(0, 900)).with("s", exited(1, 950));
+    assert_eq!(case.with("c", running()).steps(), ["start s 1"]);
 }
 
 #[test]
-fn a_container_that_keeps_ending_waits_longer_each_time() {
-    let mut case = Case::new(json!({"containers": [{"name": "a"}]})).has("a", exited(1, 999));
+fn restart_backoff_doubles_is_capped_and_resets() {
+    let mut case = Case::new(json!({"containers": [{"name": "a"}]})).with("a", exited(1, 999));
     let Step::Start { restarts: Some(first), .. } = case.plan().steps[0].clone() else {
-        panic!("the first restart is at once");
+        panic!("the first restart must be immediate");
     };
     assert_eq!(first.delay, RESTART_DELAY);
     case.restarts.insert("a".to_owned(), first);
@@ -149,17 +151,17 @@ fn a_container_that_keeps_ending_waits_longer_each_time() {
     assert_eq!(case.plan().wake, Some(at(1009)));
     case.now = at(1009);
     let Step::Start { restarts: Some(second), .. } = case.plan().steps[0].clone() else {
-        panic!("the wait is over");
+        panic!("the backoff must have expired");
     };
     assert_eq!(second.delay, RESTART_DELAY * 2);
-    let long = Restarts { delay: RESTART_DELAY_MAX, since: at(1000) };
+    let long = RestartBackoff { delay: RESTART_DELAY_MAX, since: at(1000) };
     assert_eq!(back_off(Some(long), at(1100), at(1500)).unwrap().delay, RESTART_DELAY_MAX);
     assert_eq!(back_off(Some(long), at(9000), at(9000)).unwrap().delay, RESTART_DELAY);
 }
 
 #[test]
-fn a_dead_sandbox_takes_its_containers_along_before_the_next() {
-    let mut case = Case::new(json!({"containers": [{"name": "a"}]})).has("a", running());
+fn containers_of_a_dead_sandbox_are_killed_before_it_is_recreated() {
+    let mut case = Case::new(json!({"containers": [{"name": "a"}]})).with("a", running());
     case.sandbox = Sandbox::None { next: 1 };
     let message = "Pod sandbox changed, it will be killed and re-created.";
     assert_eq!(case.steps(), [format!("kill a-0: {message}")]);
@@ -168,17 +170,17 @@ fn a_dead_sandbox_takes_its_containers_along_before_the_next() {
 }
 
 #[test]
-fn a_new_sandbox_has_its_init_containers_run_again() {
+fn init_containers_rerun_in_a_new_sandbox() {
     let spec = json!({"initContainers": [{"name": "i"}], "containers": [{"name": "c"}]});
-    let mut case = Case::new(spec).has("i", exited(0, 900)).has("c", exited(137, 950));
+    let mut case = Case::new(spec).with("i", exited(0, 900)).with("c", exited(137, 950));
     assert_eq!(case.steps(), ["start c 1"]);
     case.sandbox = ready(1);
     assert_eq!(case.steps(), ["start i 1"]);
-    case = case.has("i", running());
+    case = case.with("i", running());
     assert!(case.steps().is_empty());
     case.attempts.get_mut("i").unwrap()[1].state = exited(0, 999);
     assert_eq!(case.steps(), ["start c 1"]);
-    // A version that did not note the sandbox must not have them run beside its containers.
+    // Containers from a version without the sandbox label must not cause init containers to rerun.
     for container in case.attempts.values_mut().flatten() {
         container.labels.remove(labels::SANDBOX_ID);
     }
@@ -187,35 +189,35 @@ fn a_new_sandbox_has_its_init_containers_run_again() {
 }
 
 #[test]
-fn what_only_the_api_server_remembers_counts_for_the_first_sandbox() {
+fn api_status_proves_initialization_only_for_the_first_sandbox() {
     let spec = json!({"initContainers": [{"name": "i"}], "containers": [{"name": "c"}]});
     let mut case = Case::new(spec);
     let mut pod = (*case.model.pod).clone();
     let status = json!({"containerStatuses": [{"name": "c", "containerID": "docker://c-0"}]});
     pod.status = Some(serde_json::from_value(status).unwrap());
-    case.model = Model::new(Arc::new(pod));
+    case.model = PodModel::new(Arc::new(pod));
     assert_eq!(case.steps(), ["start c 1"]);
     case.sandbox = ready(1);
     assert_eq!(case.steps(), ["start i 0"]);
 }
 
 #[test]
-fn a_container_that_could_not_be_killed_is_left_alone_for_a_while() {
-    let mut case = Case::new(json!({"containers": [{"name": "a"}]})).has("a", running());
+fn a_failed_kill_waits_for_its_retry_time() {
+    let mut case = Case::new(json!({"containers": [{"name": "a"}]})).with("a", running());
     case.held.insert("a".to_owned(), at(1010));
     let waits = Plan { steps: Vec::new(), wake: Some(at(1010)) };
     case.sandbox = Sandbox::None { next: 1 };
-    assert_eq!(case.plan(), waits, "and no new sandbox is made beside it");
-    case.end = Some(End::Deleted);
+    assert_eq!(case.plan(), waits, "no new sandbox is created meanwhile");
+    case.end = Some(TerminationReason::Deleted);
     assert_eq!(case.plan(), waits);
     case.now = at(1010);
     assert_eq!(case.steps(), ["kill a-0: Stopping container a"]);
 }
 
 #[test]
-fn probes_and_a_new_image_end_a_running_container() {
-    let mut case = Case::new(json!({"containers": [{"name": "a"}]})).has("a", running());
-    let failed = Health { failed: Some(Failed::Liveness), ..Health::default() };
+fn a_failed_probe_or_a_new_image_kills_the_container() {
+    let mut case = Case::new(json!({"containers": [{"name": "a"}]})).with("a", running());
+    let failed = Health { failed: Some(FailedProbe::Liveness), ..Health::default() };
     case.health.insert("a-0".to_owned(), failed);
     let message = "Container a failed liveness probe, will be restarted";
     assert_eq!(case.steps(), [format!("kill a-0: {message}")]);
@@ -226,7 +228,7 @@ fn probes_and_a_new_image_end_a_running_container() {
 }
 
 #[test]
-fn an_ending_pod_stops_containers_then_sidecars_backwards_then_the_sandbox() {
+fn termination_stops_containers_then_sidecars_in_reverse_then_the_sandbox() {
     let spec = json!({
         "initContainers": [
             {"name": "s", "restartPolicy": "Always"}, {"name": "t", "restartPolicy": "Always"},
@@ -234,13 +236,13 @@ fn an_ending_pod_stops_containers_then_sidecars_backwards_then_the_sandbox() {
         "containers": [{"name": "a"}],
     });
     let base = || {
-        let mut case = Case::new(spec.clone()).has("s", running()).has("t", running());
-        case.end = Some(End::Deleted);
+        let mut case = Case::new(spec.clone()).with("s", running()).with("t", running());
+        case.end = Some(TerminationReason::Deleted);
         case
     };
-    let case = base().has("a", running());
+    let case = base().with("a", running());
     assert_eq!(case.steps(), ["kill a-0: Stopping container a"]);
-    let mut case = base().has("a", exited(0, 999));
+    let mut case = base().with("a", exited(0, 999));
     assert_eq!(case.steps(), ["kill t-0: Stopping container t"]);
     case.attempts.get_mut("t").unwrap()[0].state = exited(0, 999);
     case.attempts.get_mut("s").unwrap()[0].state = exited(0, 999);
@@ -250,28 +252,28 @@ fn an_ending_pod_stops_containers_then_sidecars_backwards_then_the_sandbox() {
 }
 
 #[test]
-fn a_pod_whose_containers_are_done_is_taken_down_by_itself() {
+fn a_completed_pod_is_torn_down() {
     let spec = json!({"restartPolicy": "OnFailure", "containers": [{"name": "a"}]});
-    let case = Case::new(spec.clone()).has("a", exited(0, 999));
+    let case = Case::new(spec.clone()).with("a", exited(0, 999));
     assert_eq!(case.steps(), ["TearDown"]);
-    assert_eq!(Case::new(spec).has("a", exited(3, 999)).steps(), ["start a 1"]);
+    assert_eq!(Case::new(spec).with("a", exited(3, 999)).steps(), ["start a 1"]);
     let spec = json!({"restartPolicy": "Never", "initContainers": [{"name": "i"}],
         "containers": [{"name": "a"}]});
-    assert_eq!(Case::new(spec).has("i", exited(1, 999)).steps(), ["TearDown"]);
+    assert_eq!(Case::new(spec).with("i", exited(1, 999)).steps(), ["TearDown"]);
 }
 
 #[test]
-fn what_a_killed_process_left_half_made_is_made_again_under_its_number() {
+fn an_unstarted_container_is_recreated_with_the_same_attempt() {
     let case = Case::new(json!({"containers": [{"name": "a"}]}));
-    let case = case.has("a", exited(1, 900)).has("a", State::Created);
+    let case = case.with("a", exited(1, 900)).with("a", State::Created);
     assert_eq!(case.steps(), ["start a 1"]);
 }
 
 #[test]
-fn a_teardown_that_failed_is_tried_again_by_itself() {
+fn a_failed_teardown_is_retried() {
     let spec = json!({"containers": [{"name": "a"}]});
     let mut case = Case::new(spec);
-    case.end = Some(End::Deleted);
+    case.end = Some(TerminationReason::Deleted);
     case.held.insert(String::new(), at(1010));
     assert_eq!(case.plan(), Plan { steps: Vec::new(), wake: Some(at(1010)) });
     case.now = at(1010);

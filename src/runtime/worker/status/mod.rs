@@ -1,8 +1,8 @@
-//! The pod status that the node reports: a pure function of what is known about a pod.
+//! Computes a pod's status as a pure function of the worker's state.
 //!
-//! Why pure and whole: the status is computed anew from facts each time and only the difference is
-//! written, so a lost write, a restart or a race heals with the next one. The rules (phase,
-//! conditions, waiting and last states) are upstream's.
+//! The whole status is recomputed each time and only the difference is written, so the next update
+//! repairs a lost write, a restart or a race. The rules for the phase, conditions and container states
+//! are upstream's.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -12,84 +12,84 @@ use k8s_openapi::api::core::v1 as core;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use serde_json::{Value, json};
 
-use super::plan::{Health, attempt_of, is_over};
+use super::plan::{Health, attempt_of, is_completed};
 use crate::runtime::engine::{Container, State};
 use crate::runtime::labels;
-use crate::runtime::pod::model::{Kind, Model, Unit};
+use crate::runtime::pod::model::{ContainerKind, PodContainer, PodModel};
 
-/// Conditions that the node owns; others are left alone.
+/// The conditions that the kubelet owns; it preserves all others.
 const OWN_CONDITIONS: [&str; 5] =
     ["PodReadyToStartContainers", "Initialized", "Ready", "ContainersReady", "PodScheduled"];
 
 /// The start of `status.message` of a pod that the node has not admitted.
 pub(in crate::runtime) const REJECTED: &str = "Pod was rejected: ";
 
-/// Why a container waits.
+/// The reason and message of a container's Waiting state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Waiting {
-    /// As in "CrashLoopBackOff".
+    /// The reason, such as "CrashLoopBackOff".
     pub reason: String,
-    /// For people.
+    /// The human-readable message.
     pub message: String,
 }
 
-/// Everything that a status is made of.
-pub struct Facts<'a> {
-    /// The pod.
-    pub model: &'a Model,
-    /// The containers of each name, oldest first.
+/// The input of [`status`].
+pub struct StatusInputs<'a> {
+    /// The pod and its containers.
+    pub model: &'a PodModel,
+    /// Each container's attempts by name, oldest first.
     pub attempts: &'a BTreeMap<String, Vec<Container>>,
-    /// What probes say, by container id.
+    /// Probe results, by container id.
     pub health: &'a BTreeMap<String, Health>,
-    /// Why containers wait, by name.
+    /// Waiting reasons, by container name.
     pub waiting: &'a BTreeMap<String, Waiting>,
     /// Termination messages, by container id.
     pub messages: &'a BTreeMap<String, String>,
-    /// The sandbox stands and has its network.
+    /// Whether the sandbox is running with its network attached.
     pub sandbox: bool,
-    /// The pod's own addresses.
+    /// The pod's IPs.
     pub addresses: &'a [IpAddr],
-    /// The node's address.
+    /// The node's IP.
     pub host: IpAddr,
-    /// The pod as a whole failed: reason and message.
+    /// The reason and message if the whole pod has failed.
     pub failure: Option<&'a (String, String)>,
-    /// All containers have ended and none will start again, whatever the policy says.
+    /// Whether all containers have exited and none will restart, regardless of the restart policy.
     pub ended: bool,
     /// When the node first saw the pod.
     pub first_seen: Timestamp,
-    /// Now.
+    /// The current time.
     pub now: Timestamp,
 }
 
-/// The status of the pod.
-pub fn status(facts: &Facts<'_>) -> core::PodStatus {
-    let pod = &facts.model.pod;
+/// Computes the pod's status.
+pub fn status(inputs: &StatusInputs<'_>) -> core::PodStatus {
+    let pod = &inputs.model.pod;
     let old = pod.status.clone().unwrap_or_default();
     let mut status = core::PodStatus {
         observed_generation: pod.metadata.generation,
-        start_time: old.start_time.clone().or(Some(Time(facts.first_seen))),
-        host_ip: Some(facts.host.to_string()),
-        host_ips: Some(vec![core::HostIP { ip: facts.host.to_string() }]),
+        start_time: old.start_time.clone().or(Some(Time(inputs.first_seen))),
+        host_ip: Some(inputs.host.to_string()),
+        host_ips: Some(vec![core::HostIP { ip: inputs.host.to_string() }]),
         ..old.clone()
     };
-    let of = |kinds: &[Kind]| -> Option<Vec<core::ContainerStatus>> {
-        let units = facts.model.units.iter().filter(|unit| kinds.contains(&unit.kind));
-        let list: Vec<_> = units.map(|unit| container(facts, unit)).collect();
+    let of = |kinds: &[ContainerKind]| -> Option<Vec<core::ContainerStatus>> {
+        let units = inputs.model.units.iter().filter(|unit| kinds.contains(&unit.kind));
+        let list: Vec<_> = units.map(|unit| container(inputs, unit)).collect();
         (!list.is_empty()).then_some(list)
     };
-    status.init_container_statuses = of(&[Kind::Init, Kind::Sidecar]);
-    status.container_statuses = of(&[Kind::Regular]);
-    status.ephemeral_container_statuses = of(&[Kind::Ephemeral]);
+    status.init_container_statuses = of(&[ContainerKind::Init, ContainerKind::Sidecar]);
+    status.container_statuses = of(&[ContainerKind::Regular]);
+    status.ephemeral_container_statuses = of(&[ContainerKind::Ephemeral]);
     if let Some(list) = &mut status.container_statuses {
         list.sort_by(|a, b| a.name.cmp(&b.name));
     }
-    let was_terminal = facts.model.is_terminal();
-    let phase = match facts.failure {
+    let was_terminal = inputs.model.is_terminal();
+    let phase = match inputs.failure {
         _ if was_terminal => old.phase.clone().unwrap_or_default(),
         Some(_) => "Failed".to_owned(),
-        None => phase(facts, &status).to_owned(),
+        None => phase(inputs, &status).to_owned(),
     };
-    match facts.failure {
+    match inputs.failure {
         Some((reason, message)) if !was_terminal => {
             status.reason = Some(reason.clone());
             status.message = Some(message.clone()).filter(|message| !message.is_empty());
@@ -97,31 +97,34 @@ pub fn status(facts: &Facts<'_>) -> core::PodStatus {
         _ if old.phase.as_deref() == Some(&phase) => {}
         _ => (status.reason, status.message) = (None, None),
     }
-    addresses(facts, &mut status);
-    let conditions = conditions(facts, &status, &phase, &old);
+    addresses(inputs, &mut status);
+    let conditions = conditions(inputs, &status, &phase, &old);
     status.conditions = Some(conditions);
     status.phase = Some(phase);
     let rejected = status.message.as_deref().is_some_and(|text| text.starts_with(REJECTED));
-    if rejected && !facts.model.units.iter().any(|unit| facts.model.was_made(unit.name())) {
+    if rejected && !inputs.model.units.iter().any(|unit| inputs.model.was_created(unit.name())) {
         // As upstream. A waiting container would hide the pod's reason in the STATUS column.
         (status.init_container_statuses, status.container_statuses) = (None, None);
     }
     status
 }
 
-fn addresses(facts: &Facts<'_>, status: &mut core::PodStatus) {
-    let own: Vec<String> = match facts.model.host_network() {
-        true => vec![facts.host.to_string()],
-        false => facts.addresses.iter().map(ToString::to_string).collect(),
+fn addresses(inputs: &StatusInputs<'_>, status: &mut core::PodStatus) {
+    let own: Vec<String> = match inputs.model.host_network() {
+        true => vec![inputs.host.to_string()],
+        false => inputs.addresses.iter().map(ToString::to_string).collect(),
     };
-    // A pod keeps showing its addresses when its sandbox is gone.
+    // The status retains the pod's IPs after its sandbox is removed.
     if let Some(first) = own.first() {
         status.pod_ip = Some(first.clone());
         status.pod_ips = Some(own.into_iter().map(|ip| core::PodIP { ip }).collect());
     }
 }
 
-fn terminated(facts: &Facts<'_>, container: &Container) -> Option<core::ContainerStateTerminated> {
+fn terminated(
+    inputs: &StatusInputs<'_>,
+    container: &Container,
+) -> Option<core::ContainerStateTerminated> {
     let State::Exited { code, started_at, finished_at, oom, error } = &container.state else {
         return None;
     };
@@ -131,7 +134,7 @@ fn terminated(facts: &Facts<'_>, container: &Container) -> Option<core::Containe
         0 => "Completed",
         _ => "Error",
     };
-    let message = facts.messages.get(&container.id).cloned().filter(|text| !text.is_empty());
+    let message = inputs.messages.get(&container.id).cloned().filter(|text| !text.is_empty());
     let message = message.or_else(|| Some(error.clone()).filter(|text| !text.is_empty()));
     Some(core::ContainerStateTerminated {
         container_id: Some(format!("docker://{}", container.id)),
@@ -144,7 +147,7 @@ fn terminated(facts: &Facts<'_>, container: &Container) -> Option<core::Containe
     })
 }
 
-fn state(facts: &Facts<'_>, container: &Container) -> core::ContainerState {
+fn state(inputs: &StatusInputs<'_>, container: &Container) -> core::ContainerState {
     let mut state = core::ContainerState::default();
     match &container.state {
         State::Created => state.waiting = Some(core::ContainerStateWaiting::default()),
@@ -152,23 +155,30 @@ fn state(facts: &Facts<'_>, container: &Container) -> core::ContainerState {
             let started_at = Some(Time(*started_at));
             state.running = Some(core::ContainerStateRunning { started_at });
         }
-        State::Exited { .. } => state.terminated = terminated(facts, container),
+        State::Exited { .. } => state.terminated = terminated(inputs, container),
     }
     state
 }
 
-/// The state of a container that the engine does not have.
-fn absent(facts: &Facts<'_>, unit: &Unit, status: &mut core::ContainerStatus) {
-    let initializing =
-        facts.model.units.iter().any(|unit| matches!(unit.kind, Kind::Init | Kind::Sidecar));
-    let reason = if initializing && unit.kind != Kind::Ephemeral {
+/// Sets the status of a container that does not exist in the engine.
+fn missing_container_status(
+    inputs: &StatusInputs<'_>,
+    unit: &PodContainer,
+    status: &mut core::ContainerStatus,
+) {
+    let initializing = inputs
+        .model
+        .units
+        .iter()
+        .any(|unit| matches!(unit.kind, ContainerKind::Init | ContainerKind::Sidecar));
+    let reason = if initializing && unit.kind != ContainerKind::Ephemeral {
         "PodInitializing"
     } else {
         "ContainerCreating"
     };
     let waiting = core::ContainerStateWaiting { message: None, reason: Some(reason.to_owned()) };
     let waits = core::ContainerState { waiting: Some(waiting), ..core::ContainerState::default() };
-    let Some(old) = facts.model.old_status(unit.name()) else {
+    let Some(old) = inputs.model.old_status(unit.name()) else {
         status.state = Some(waits);
         return;
     };
@@ -190,7 +200,7 @@ fn absent(facts: &Facts<'_>, unit: &Unit, status: &mut core::ContainerStatus) {
             ..core::ContainerStateTerminated::default()
         };
         let terminated = Some(lost);
-        if facts.ended {
+        if inputs.ended {
             status.container_id = old.container_id.clone();
             status.state =
                 Some(core::ContainerState { terminated, ..core::ContainerState::default() });
@@ -202,23 +212,23 @@ fn absent(facts: &Facts<'_>, unit: &Unit, status: &mut core::ContainerStatus) {
 }
 
 /// One container's status.
-fn container(facts: &Facts<'_>, unit: &Unit) -> core::ContainerStatus {
+fn container(inputs: &StatusInputs<'_>, unit: &PodContainer) -> core::ContainerStatus {
     let image = unit.spec.image.clone().unwrap_or_default();
     let mut status =
         core::ContainerStatus { name: unit.spec.name.clone(), image, ..Default::default() };
     status.volume_mounts = volume_mounts(unit);
-    let list = facts.attempts.get(unit.name()).map(Vec::as_slice).unwrap_or_default();
+    let list = inputs.attempts.get(unit.name()).map(Vec::as_slice).unwrap_or_default();
     match list.split_last() {
-        None => absent(facts, unit, &mut status),
+        None => missing_container_status(inputs, unit, &mut status),
         Some((newest, before)) => {
             status.restart_count = attempt_of(newest) as i32;
             status.container_id = Some(format!("docker://{}", newest.id));
             let reference = newest.labels.get(labels::IMAGE).unwrap_or(&newest.image_id);
             status.image_id = reference.clone();
-            status.state = Some(state(facts, newest));
+            status.state = Some(state(inputs, newest));
             status.last_state = match before.last() {
-                Some(previous) => Some(state(facts, previous)),
-                None => facts
+                Some(previous) => Some(state(inputs, previous)),
+                None => inputs
                     .model
                     .old_status(unit.name())
                     .filter(|old| old.restart_count == status.restart_count)
@@ -229,7 +239,7 @@ fn container(facts: &Facts<'_>, unit: &Unit) -> core::ContainerStatus {
                 unit.spec.resources.as_ref().and_then(|resources| resources.requests.clone());
         }
     }
-    if let Some(waiting) = facts.waiting.get(unit.name()).filter(|_| !facts.ended) {
+    if let Some(waiting) = inputs.waiting.get(unit.name()).filter(|_| !inputs.ended) {
         let now = status.state.take().unwrap_or_default();
         if now.terminated.is_some() {
             status.last_state = Some(now);
@@ -238,32 +248,32 @@ fn container(facts: &Facts<'_>, unit: &Unit) -> core::ContainerStatus {
         let waiting = core::ContainerStateWaiting { message, reason: Some(waiting.reason.clone()) };
         status.state = Some(core::ContainerState { waiting: Some(waiting), ..Default::default() });
     }
-    readiness(facts, unit, &mut status);
+    readiness(inputs, unit, &mut status);
     status.last_state = Some(status.last_state.take().unwrap_or_default());
     status
 }
 
-fn readiness(facts: &Facts<'_>, unit: &Unit, status: &mut core::ContainerStatus) {
+fn readiness(inputs: &StatusInputs<'_>, unit: &PodContainer, status: &mut core::ContainerStatus) {
     let state = status.state.as_ref();
     let runs = state.is_some_and(|state| state.running.is_some());
     let id = status.container_id.as_deref().and_then(|id| id.strip_prefix("docker://"));
-    let health = id.and_then(|id| facts.health.get(id)).copied().unwrap_or_default();
+    let health = id.and_then(|id| inputs.health.get(id)).copied().unwrap_or_default();
     let started = runs && health.started;
     status.started = Some(started);
     status.ready = match unit.kind {
-        Kind::Init => {
+        ContainerKind::Init => {
             let ended = state.and_then(|state| state.terminated.as_ref());
             ended.is_some_and(|ended| ended.exit_code == 0)
         }
-        Kind::Sidecar | Kind::Regular => started && health.ready,
-        Kind::Ephemeral => false,
+        ContainerKind::Sidecar | ContainerKind::Regular => started && health.ready,
+        ContainerKind::Ephemeral => false,
     };
-    if unit.kind == Kind::Ephemeral {
+    if unit.kind == ContainerKind::Ephemeral {
         status.started = None;
     }
 }
 
-fn volume_mounts(unit: &Unit) -> Option<Vec<core::VolumeMountStatus>> {
+fn volume_mounts(unit: &PodContainer) -> Option<Vec<core::VolumeMountStatus>> {
     let mounts = unit.spec.volume_mounts.as_ref()?;
     let status = |mount: &core::VolumeMount| core::VolumeMountStatus {
         mount_path: mount.mount_path.clone(),
@@ -278,7 +288,7 @@ fn volume_mounts(unit: &Unit) -> Option<Vec<core::VolumeMountStatus>> {
     Some(mounts.iter().map(status).collect())
 }
 
-/// Counts for the phase.
+/// Container counts from which the pod's phase is derived.
 #[derive(Default)]
 struct Counts {
     pending_init: usize,
@@ -292,15 +302,20 @@ struct Counts {
 }
 
 impl Counts {
-    fn init(&mut self, facts: &Facts<'_>, unit: &Unit, status: &core::ContainerStatus) {
+    fn init(
+        &mut self,
+        inputs: &StatusInputs<'_>,
+        unit: &PodContainer,
+        status: &core::ContainerStatus,
+    ) {
         let state = status.state.clone().unwrap_or_default();
         let last = status.last_state.as_ref().and_then(|state| state.terminated.as_ref());
         let ended = state.terminated.as_ref().or(state.waiting.as_ref().and(last));
         match ended {
             None => self.pending_init += 1,
             Some(ended) if ended.exit_code == 0 => {}
-            Some(ended) if facts.model.restarts(unit, ended.exit_code) => {
-                // It will run again; upstream counts it as neither pending nor failed for good.
+            Some(ended) if inputs.model.restarts(unit, ended.exit_code) => {
+                // It will restart; upstream counts it as neither pending nor permanently failed.
                 self.waiting += 1;
             }
             Some(_) => self.failed_init += 1,
@@ -320,7 +335,12 @@ impl Counts {
         }
     }
 
-    fn regular(&mut self, facts: &Facts<'_>, unit: &Unit, status: &core::ContainerStatus) {
+    fn regular(
+        &mut self,
+        inputs: &StatusInputs<'_>,
+        unit: &PodContainer,
+        status: &core::ContainerStatus,
+    ) {
         let state = status.state.clone().unwrap_or_default();
         let last = status.last_state.as_ref().and_then(|state| state.terminated.clone());
         if state.running.is_some() {
@@ -334,20 +354,20 @@ impl Counts {
         };
         self.stopped += 1;
         self.succeeded += usize::from(!waits && ended.exit_code == 0);
-        self.stays_stopped += usize::from(!facts.model.restarts(unit, ended.exit_code));
+        self.stays_stopped += usize::from(!inputs.model.restarts(unit, ended.exit_code));
     }
 }
 
-fn phase(facts: &Facts<'_>, status: &core::PodStatus) -> &'static str {
+fn phase(inputs: &StatusInputs<'_>, status: &core::PodStatus) -> &'static str {
     let mut counts = Counts::default();
     let all = [&status.init_container_statuses, &status.container_statuses];
     for found in all.into_iter().flatten().flatten() {
-        let Some(unit) = facts.model.unit(&found.name) else { continue };
+        let Some(unit) = inputs.model.unit(&found.name) else { continue };
         match unit.kind {
-            Kind::Init => counts.init(facts, unit, found),
-            Kind::Sidecar => counts.sidecar(found),
-            Kind::Regular => counts.regular(facts, unit, found),
-            Kind::Ephemeral => {}
+            ContainerKind::Init => counts.init(inputs, unit, found),
+            ContainerKind::Sidecar => counts.sidecar(found),
+            ContainerKind::Regular => counts.regular(inputs, unit, found),
+            ContainerKind::Ephemeral => {}
         }
     }
     let initialized = has_started_regular(status);
@@ -366,8 +386,8 @@ fn phase(facts: &Facts<'_>, status: &core::PodStatus) -> &'static str {
     if counts.stopped == 0 {
         return "Pending";
     }
-    let over = facts.ended || counts.stopped == counts.stays_stopped;
-    match (over, counts.stopped == counts.succeeded) {
+    let is_final = inputs.ended || counts.stopped == counts.stays_stopped;
+    match (is_final, counts.stopped == counts.succeeded) {
         (false, _) => "Running",
         (true, true) => "Succeeded",
         (true, false) => "Failed",
@@ -383,54 +403,54 @@ fn has_started_regular(status: &core::PodStatus) -> bool {
     })
 }
 
-/// A condition before it has its times.
-struct Draft {
+/// A pod condition without its timestamps.
+struct ConditionDraft {
     name: &'static str,
-    holds: bool,
+    is_true: bool,
     reason: &'static str,
     message: String,
 }
 
-impl Draft {
-    fn new(name: &'static str, holds: bool, reason: &'static str, message: String) -> Self {
-        Self { name, holds, reason, message }
+impl ConditionDraft {
+    fn new(name: &'static str, is_true: bool, reason: &'static str, message: String) -> Self {
+        Self { name, is_true, reason, message }
     }
 }
 
 fn conditions(
-    facts: &Facts<'_>,
+    inputs: &StatusInputs<'_>,
     status: &core::PodStatus,
     phase: &str,
     old: &core::PodStatus,
 ) -> Vec<core::PodCondition> {
     let before = old.conditions.as_deref().unwrap_or_default();
-    let foreign = before.iter().filter(|known| !OWN_CONDITIONS.contains(&known.type_.as_str()));
-    let mut all: Vec<core::PodCondition> = foreign.cloned().collect();
-    let (ready, reason, message) = containers_ready(facts, status, phase);
-    let gates = if ready { closed_gates(facts, &all) } else { Vec::new() };
+    let others = before.iter().filter(|known| !OWN_CONDITIONS.contains(&known.type_.as_str()));
+    let mut all: Vec<core::PodCondition> = others.cloned().collect();
+    let (ready, reason, message) = containers_ready(inputs, status, phase);
+    let gates = if ready { unmet_readiness_gates(inputs, &all) } else { Vec::new() };
     let pod_ready = match gates.is_empty() {
-        true => Draft::new("Ready", ready, reason, message.clone()),
-        false => Draft::new("Ready", false, "ReadinessGatesNotReady", gates.join(", ")),
+        true => ConditionDraft::new("Ready", ready, reason, message.clone()),
+        false => ConditionDraft::new("Ready", false, "ReadinessGatesNotReady", gates.join(", ")),
     };
     let drafts = [
-        Draft::new("PodReadyToStartContainers", facts.sandbox, "", String::new()),
-        initialized(facts, status, phase),
+        ConditionDraft::new("PodReadyToStartContainers", inputs.sandbox, "", String::new()),
+        initialized(inputs, status, phase),
         pod_ready,
-        Draft::new("ContainersReady", ready, reason, message),
-        Draft::new("PodScheduled", true, "", String::new()),
+        ConditionDraft::new("ContainersReady", ready, reason, message),
+        ConditionDraft::new("PodScheduled", true, "", String::new()),
     ];
     for draft in drafts {
         let text = |text: &str| Some(text.to_owned()).filter(|text| !text.is_empty());
-        let value = if draft.holds { "True" } else { "False" };
+        let value = if draft.is_true { "True" } else { "False" };
         let known = before.iter().find(|known| known.type_ == draft.name);
         let since = known.filter(|known| known.status == value);
         all.push(core::PodCondition {
             last_probe_time: None,
             last_transition_time: since
                 .and_then(|known| known.last_transition_time.clone())
-                .or(Some(Time(facts.now))),
+                .or(Some(Time(inputs.now))),
             message: text(&draft.message),
-            observed_generation: facts.model.pod.metadata.generation,
+            observed_generation: inputs.model.pod.metadata.generation,
             reason: text(draft.reason),
             status: value.to_owned(),
             type_: draft.name.to_owned(),
@@ -439,8 +459,11 @@ fn conditions(
     all
 }
 
-fn closed_gates(facts: &Facts<'_>, conditions: &[core::PodCondition]) -> Vec<String> {
-    let gates = facts.model.spec().readiness_gates.as_deref().unwrap_or_default();
+fn unmet_readiness_gates(
+    inputs: &StatusInputs<'_>,
+    conditions: &[core::PodCondition],
+) -> Vec<String> {
+    let gates = inputs.model.spec().readiness_gates.as_deref().unwrap_or_default();
     let closed = |gate: &core::PodReadinessGate| {
         let name = &gate.condition_type;
         match conditions.iter().find(|condition| condition.type_ == *name) {
@@ -457,13 +480,13 @@ fn closed_gates(facts: &Facts<'_>, conditions: &[core::PodCondition]) -> Vec<Str
     gates.iter().filter_map(closed).collect()
 }
 
-/// Go's way to print a list of names.
+/// Formats names like a Go slice.
 fn go_list(names: &[&str]) -> String {
     format!("[{}]", names.join(" "))
 }
 
 fn containers_ready(
-    facts: &Facts<'_>,
+    inputs: &StatusInputs<'_>,
     status: &core::PodStatus,
     phase: &str,
 ) -> (bool, &'static str, String) {
@@ -475,9 +498,12 @@ fn containers_ready(
     let lists = [&status.init_container_statuses, &status.container_statuses];
     let statuses: Vec<_> = lists.into_iter().flatten().flatten().collect();
     let ready = |name: &str| statuses.iter().any(|status| status.name == name && status.ready);
-    let counted =
-        facts.model.units.iter().filter(|unit| matches!(unit.kind, Kind::Sidecar | Kind::Regular));
-    let unready: Vec<&str> = counted.map(Unit::name).filter(|name| !ready(name)).collect();
+    let counted = inputs
+        .model
+        .units
+        .iter()
+        .filter(|unit| matches!(unit.kind, ContainerKind::Sidecar | ContainerKind::Regular));
+    let unready: Vec<&str> = counted.map(PodContainer::name).filter(|name| !ready(name)).collect();
     if unready.is_empty() {
         return (true, "", String::new());
     }
@@ -485,39 +511,42 @@ fn containers_ready(
     (false, "ContainersNotReady", message)
 }
 
-fn initialized(facts: &Facts<'_>, status: &core::PodStatus, phase: &str) -> Draft {
+fn initialized(inputs: &StatusInputs<'_>, status: &core::PodStatus, phase: &str) -> ConditionDraft {
     let name = "Initialized";
     if phase == "Succeeded" {
-        return Draft::new(name, true, "PodCompleted", String::new());
+        return ConditionDraft::new(name, true, "PodCompleted", String::new());
     }
     let statuses = status.init_container_statuses.as_deref().unwrap_or_default();
-    let complete = |unit: &&Unit| {
+    let complete = |unit: &&PodContainer| {
         let found = statuses.iter().find(|status| status.name == unit.name());
         found.is_some_and(|status| match unit.kind {
-            Kind::Sidecar => status.started == Some(true),
+            ContainerKind::Sidecar => status.started == Some(true),
             _ => status.ready,
         })
     };
-    let units =
-        facts.model.units.iter().filter(|unit| matches!(unit.kind, Kind::Init | Kind::Sidecar));
-    let missing: Vec<&str> = units.filter(|unit| !complete(unit)).map(Unit::name).collect();
+    let units = inputs
+        .model
+        .units
+        .iter()
+        .filter(|unit| matches!(unit.kind, ContainerKind::Init | ContainerKind::Sidecar));
+    let missing: Vec<&str> = units.filter(|unit| !complete(unit)).map(PodContainer::name).collect();
     if missing.is_empty() || has_started_regular(status) {
-        return Draft::new(name, true, "", String::new());
+        return ConditionDraft::new(name, true, "", String::new());
     }
     let message = format!("containers with incomplete status: {}", go_list(&missing));
-    Draft::new(name, false, "ContainersNotInitialized", message)
+    ConditionDraft::new(name, false, "ContainersNotInitialized", message)
 }
 
-/// Whether all containers of the pod have ended and none will start again.
-pub fn has_ended(model: &Model, attempts: &BTreeMap<String, Vec<Container>>) -> bool {
+/// Whether all of the pod's containers have exited and none will restart.
+pub fn has_ended(model: &PodModel, attempts: &BTreeMap<String, Vec<Container>>) -> bool {
     let any_runs = attempts
         .values()
         .filter_map(|list| list.last())
         .any(|container| matches!(container.state, State::Running { .. }));
-    is_over(model, attempts) && !any_runs
+    is_completed(model, attempts) && !any_runs
 }
 
-/// A condition as a patch of itself: what it no longer says is taken away.
+/// Builds the patch for a condition, setting removed fields to `null`.
 fn changed_condition(before: &[Value], condition: &Value) -> Value {
     let mut patch = condition.clone();
     let old = before.iter().find(|old| old["type"] == condition["type"]);
@@ -528,7 +557,7 @@ fn changed_condition(before: &[Value], condition: &Value) -> Value {
     patch
 }
 
-/// The strategic merge patch from `old` to `new`; `None` when nothing differs.
+/// Returns the strategic merge patch from `old` to `new`, or `None` if they are equal.
 pub fn patch(uid: &str, old: &core::PodStatus, new: &core::PodStatus) -> Option<Value> {
     let (Ok(Value::Object(old)), Ok(Value::Object(new))) =
         (serde_json::to_value(old), serde_json::to_value(new))
@@ -542,18 +571,18 @@ pub fn patch(uid: &str, old: &core::PodStatus, new: &core::PodStatus) -> Option<
             continue;
         }
         let change = match (field.as_str(), value, before) {
-            // Lists that merge by key: only what changed, or all of it anew.
+            // These lists merge by key: send only changed conditions, and replace IP lists entirely.
             ("conditions", Value::Array(list), Some(Value::Array(before))) => {
-                let news: Vec<Value> = list
+                let changed: Vec<Value> = list
                     .iter()
                     .filter(|one| !before.contains(one))
                     .map(|one| changed_condition(before, one))
                     .collect();
-                // In another order it is the same.
-                if news.is_empty() {
+                // Only the order differs.
+                if changed.is_empty() {
                     continue;
                 }
-                Value::Array(news)
+                Value::Array(changed)
             }
             ("podIPs" | "hostIPs", Value::Array(list), Some(_)) => {
                 let replace = std::iter::once(json!({"$patch": "replace"}));
@@ -568,6 +597,10 @@ pub fn patch(uid: &str, old: &core::PodStatus, new: &core::PodStatus) -> Option<
     }
     (!changes.is_empty()).then(|| json!({"metadata": {"uid": uid}, "status": changes}))
 }
+
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use self::StatusInputs as Facts;
 
 #[cfg(test)]
 mod tests;

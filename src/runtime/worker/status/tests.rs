@@ -5,7 +5,7 @@ use crate::runtime::pod::model::tests::model;
 use serde_json::json;
 
 struct Case {
-    model: Model,
+    model: PodModel,
     attempts: BTreeMap<String, Vec<Container>>,
     health: BTreeMap<String, Health>,
     waiting: BTreeMap<String, Waiting>,
@@ -29,7 +29,7 @@ impl Case {
         }
     }
 
-    fn has(mut self, name: &str, state: State) -> Self {
+    fn with(mut self, name: &str, state: State) -> Self {
         let list = self.attempts.entry(name.to_owned()).or_default();
         let id = format!("{name}-{}", list.len());
         if matches!(state, State::Running { .. }) {
@@ -48,7 +48,7 @@ impl Case {
     }
 
     fn status(&self) -> core::PodStatus {
-        status(&Facts {
+        status(&StatusInputs {
             model: &self.model,
             attempts: &self.attempts,
             health: &self.health,
@@ -78,7 +78,7 @@ fn exited(code: i32) -> State {
     State::Exited { code, started_at, finished_at, oom: false, error: String::new() }
 }
 
-fn holds(status: &core::PodStatus, name: &str) -> (String, String) {
+fn condition_status(status: &core::PodStatus, name: &str) -> (String, String) {
     let list = status.conditions.as_ref().unwrap();
     let found = list.iter().find(|condition| condition.type_ == name).unwrap();
     (found.status.clone(), found.reason.clone().unwrap_or_default())
@@ -91,8 +91,8 @@ fn phases_follow_containers_and_policy() {
         json!({"restartPolicy": policy, "containers": containers})
     };
     assert_eq!(Case::new(pod("Always")).phase(), "Pending");
-    assert_eq!(Case::new(pod("Always")).has("a", running()).phase(), "Pending");
-    let both = |policy: &str, a: State, b: State| Case::new(pod(policy)).has("a", a).has("b", b);
+    assert_eq!(Case::new(pod("Always")).with("a", running()).phase(), "Pending");
+    let both = |policy: &str, a: State, b: State| Case::new(pod(policy)).with("a", a).with("b", b);
     assert_eq!(both("Always", running(), running()).phase(), "Running");
     assert_eq!(both("Always", exited(0), exited(0)).phase(), "Running");
     assert_eq!(both("OnFailure", exited(0), exited(1)).phase(), "Running");
@@ -104,27 +104,33 @@ fn phases_follow_containers_and_policy() {
     assert_eq!(ending.phase(), "Failed");
     let init = json!({"restartPolicy": "Never", "initContainers": [{"name": "i"}],
         "containers": [{"name": "a"}]});
-    assert_eq!(Case::new(init.clone()).has("i", exited(2)).phase(), "Failed");
-    assert_eq!(Case::new(init).has("i", running()).phase(), "Pending");
+    assert_eq!(Case::new(init.clone()).with("i", exited(2)).phase(), "Failed");
+    assert_eq!(Case::new(init).with("i", running()).phase(), "Pending");
 }
 
 #[test]
-fn conditions_say_what_is_missing() {
+fn conditions_report_why_a_pod_is_not_ready() {
     let spec = json!({"initContainers": [{"name": "i"}], "containers": [{"name": "a"}],
         "readinessGates": [{"conditionType": "example.com/lb"}]});
-    let status = Case::new(spec.clone()).has("i", running()).status();
-    assert_eq!(holds(&status, "Initialized"), ("False".into(), "ContainersNotInitialized".into()));
-    assert_eq!(holds(&status, "Ready"), ("False".into(), "ContainersNotReady".into()));
-    let status = Case::new(spec).has("i", exited(0)).has("a", running()).status();
-    assert_eq!(holds(&status, "Initialized").0, "True");
-    assert_eq!(holds(&status, "ContainersReady").0, "True");
-    assert_eq!(holds(&status, "Ready"), ("False".into(), "ReadinessGatesNotReady".into()));
+    let status = Case::new(spec.clone()).with("i", running()).status();
+    assert_eq!(
+        condition_status(&status, "Initialized"),
+        ("False".into(), "ContainersNotInitialized".into())
+    );
+    assert_eq!(condition_status(&status, "Ready"), ("False".into(), "ContainersNotReady".into()));
+    let status = Case::new(spec).with("i", exited(0)).with("a", running()).status();
+    assert_eq!(condition_status(&status, "Initialized").0, "True");
+    assert_eq!(condition_status(&status, "ContainersReady").0, "True");
+    assert_eq!(
+        condition_status(&status, "Ready"),
+        ("False".into(), "ReadinessGatesNotReady".into())
+    );
     assert_eq!(status.pod_ip.as_deref(), Some("10.42.0.2"));
 }
 
 #[test]
-fn a_crash_loop_shows_the_wait_and_how_the_last_run_ended() {
-    let mut case = Case::new(json!({"containers": [{"name": "a"}]})).has("a", exited(3));
+fn a_crash_loop_reports_the_waiting_reason_and_last_state() {
+    let mut case = Case::new(json!({"containers": [{"name": "a"}]})).with("a", exited(3));
     let waiting = Waiting { reason: "CrashLoopBackOff".into(), message: "back-off 10s".into() };
     case.waiting.insert("a".into(), waiting);
     let status = case.status();
@@ -136,11 +142,11 @@ fn a_crash_loop_shows_the_wait_and_how_the_last_run_ended() {
 }
 
 #[test]
-fn a_patch_holds_only_what_changed() {
+fn a_patch_contains_only_changed_fields() {
     let case = Case::new(json!({"containers": [{"name": "a"}]}));
     let before = case.status();
     assert_eq!(patch("u-1", &before, &before), None);
-    let after = case.has("a", running()).status();
+    let after = case.with("a", running()).status();
     let patch = patch("u-1", &before, &after).unwrap();
     assert_eq!(patch["metadata"]["uid"], "u-1");
     let conditions = patch["status"]["conditions"].as_array().unwrap();
