@@ -16,45 +16,79 @@ use tokio::net::UnixStream;
 
 /// The largest response (gRPC's default).
 const RESPONSE_BYTES_MAX: usize = 4 << 20;
-/// The names of gRPC's status codes, by number.
-const CODES: [&str; 17] = [
-    "OK",
-    "Canceled",
-    "Unknown",
-    "InvalidArgument",
-    "DeadlineExceeded",
-    "NotFound",
-    "AlreadyExists",
-    "PermissionDenied",
-    "ResourceExhausted",
-    "FailedPrecondition",
-    "Aborted",
-    "OutOfRange",
-    "Unimplemented",
-    "Internal",
-    "Unavailable",
-    "DataLoss",
-    "Unauthenticated",
-];
+/// A gRPC error code. The variant names are those that Go prints.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Code {
+    Canceled,
+    Unknown,
+    InvalidArgument,
+    DeadlineExceeded,
+    NotFound,
+    AlreadyExists,
+    PermissionDenied,
+    ResourceExhausted,
+    FailedPrecondition,
+    Aborted,
+    OutOfRange,
+    Unimplemented,
+    Internal,
+    Unavailable,
+    DataLoss,
+    Unauthenticated,
+}
+
+impl Code {
+    /// Converts a non-zero `grpc-status`.
+    fn from_number(number: usize) -> Self {
+        match number {
+            1 => Self::Canceled,
+            3 => Self::InvalidArgument,
+            4 => Self::DeadlineExceeded,
+            5 => Self::NotFound,
+            6 => Self::AlreadyExists,
+            7 => Self::PermissionDenied,
+            8 => Self::ResourceExhausted,
+            9 => Self::FailedPrecondition,
+            10 => Self::Aborted,
+            11 => Self::OutOfRange,
+            12 => Self::Unimplemented,
+            13 => Self::Internal,
+            14 => Self::Unavailable,
+            15 => Self::DataLoss,
+            16 => Self::Unauthenticated,
+            _ => Self::Unknown,
+        }
+    }
+}
 
 /// An error status from the server.
 #[derive(Debug, thiserror::Error)]
-#[error("rpc error: code = {code} desc = {message}")]
+#[error("rpc error: code = {code:?} desc = {message}")]
 pub(crate) struct RpcError {
-    pub code: &'static str,
+    code: Code,
     message: String,
 }
 
 impl RpcError {
     /// Whether the operation is known not to be running any more.
     pub fn is_final(&self) -> bool {
-        !["Canceled", "DeadlineExceeded", "Unavailable", "ResourceExhausted", "Aborted"]
-            .contains(&self.code)
+        !matches!(
+            self.code,
+            Code::Canceled
+                | Code::DeadlineExceeded
+                | Code::Unavailable
+                | Code::ResourceExhausted
+                | Code::Aborted
+        )
     }
 
     /// Whether the same request can never succeed.
     pub fn is_infeasible(&self) -> bool {
-        ["InvalidArgument", "OutOfRange", "NotFound"].contains(&self.code)
+        matches!(self.code, Code::InvalidArgument | Code::OutOfRange | Code::NotFound)
+    }
+
+    pub fn is_not_found(&self) -> bool {
+        self.code == Code::NotFound
     }
 }
 
@@ -120,5 +154,5 @@ fn check_status(headers: &HeaderMap) -> Result<()> {
     }
     let message = headers.get("grpc-message").map(|text| text.as_bytes()).unwrap_or_default();
     let message = percent_encoding::percent_decode(message).decode_utf8_lossy().into_owned();
-    Err(RpcError { code: CODES.get(code).unwrap_or(&"Unknown"), message }.into())
+    Err(RpcError { code: Code::from_number(code), message }.into())
 }

@@ -289,8 +289,7 @@ impl<'a> Volume<'a> {
 
     async fn undo(&self, method: &'static str, path: &Path) -> Result<()> {
         match self.driver.call::<()>(method, &self.at(path)).await {
-            Err(error) if error.downcast_ref().is_some_and(|e: &RpcError| e.code == "NotFound") => {
-            }
+            Err(error) if error.downcast_ref().is_some_and(RpcError::is_not_found) => {}
             done => done.context(method)?,
         }
         let path = self.on_host(path);

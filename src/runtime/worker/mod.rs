@@ -44,6 +44,8 @@ pub use event::{Event, OperationResult, ReadySandbox, StartError};
 
 /// Capacity of a worker's event queue. On overflow the worker resyncs from the informer and engine.
 pub const EVENTS_MAX: usize = 256;
+/// The waiting reason of a container whose environment or mounts cannot be resolved.
+const CONFIG_ERROR: &str = "CreateContainerConfigError";
 /// Default delay before a failed operation is retried.
 const RETRY: Duration = Duration::from_secs(10);
 /// Delay before a failed API write is retried.
@@ -292,7 +294,7 @@ impl Worker {
                 self.stale_volumes = true;
                 // Retry operations that may have failed because of a missing ConfigMap or Secret.
                 self.retry_at.remove("");
-                let config = |waiting: &Waiting| waiting.reason == "CreateContainerConfigError";
+                let config = |waiting: &Waiting| waiting.reason == CONFIG_ERROR;
                 let waiting = &self.waiting;
                 self.retry_at.retain(|name, _| !waiting.get(name).is_some_and(config));
             }

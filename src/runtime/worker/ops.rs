@@ -306,7 +306,7 @@ impl Start {
 
     fn config_error(&self, error: String) -> StartError {
         self.record_failure(&error);
-        self.failed("CreateContainerConfigError", &error)
+        self.failed(super::CONFIG_ERROR, &error)
     }
 
     fn failed(&self, reason: &str, message: &str) -> StartError {

@@ -178,9 +178,8 @@ pub async fn run(host: &SharedHost, process: &Process, options: StreamOptions, c
                 _ = both => return,
             };
             match copied {
-                // The client has disconnected.
-                Err(None) => return,
-                Err(Some(error)) => failed(process, &error),
+                Err(CopyError::ClientDisconnected) => return,
+                Err(CopyError::Engine(error)) => failed(process, &error),
                 Ok(()) => {
                     streams.exec = None;
                     wait_for_exit(host, process, &id).await
@@ -271,19 +270,28 @@ fn failed(process: &Process, error: &EngineError) -> SessionOutcome {
     })
 }
 
+/// Why a process's output could not be copied to the client.
+#[derive(Debug, thiserror::Error)]
+enum CopyError {
+    #[error("the client disconnected")]
+    ClientDisconnected,
+    #[error(transparent)]
+    Engine(#[from] EngineError),
+}
+
 /// Copies the process's output to the client.
 async fn copy_output(
     output: &mut OutputStream,
     options: StreamOptions,
     outputs: &mut dyn Outputs,
-) -> Result<(), Option<EngineError>> {
+) -> Result<(), CopyError> {
     while let Some(chunk) = output.next().await {
-        let (wanted, channel, bytes) = match chunk.map_err(Some)? {
+        let (wanted, channel, bytes) = match chunk? {
             Output::Stdout(bytes) => (options.stdout, Channel::Stdout, bytes),
             Output::Stderr(bytes) => (options.stderr, Channel::Stderr, bytes),
         };
         if wanted {
-            outputs.send(channel, bytes).await.map_err(|_| None)?;
+            outputs.send(channel, bytes).await.map_err(|_| CopyError::ClientDisconnected)?;
         }
     }
     Ok(())
