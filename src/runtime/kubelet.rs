@@ -14,6 +14,7 @@ use futures::StreamExt;
 use k8s_openapi::api::core::v1 as core;
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
+use tracing::Instrument;
 
 use super::engine::{Container, EngineEvent, SharedEngine};
 use super::images::Images;
@@ -24,6 +25,7 @@ use super::server::listener::{self, Listener};
 use super::worker::start_limiter::StartLimiter;
 use super::worker::{Event, Mailbox, Worker};
 use super::{Host, NodeConfig, SharedHost, labels, node, server, volumes};
+use super::{orphan_span, pod_span};
 use crate::client::node::{SharedNodeStreams, SharedPodNetwork};
 use crate::client::{ListOptions, SharedClient, Target};
 use crate::object::{Status, Value, meta};
@@ -382,32 +384,46 @@ impl PodResources {
     }
 
     async fn remove(self, host: &Host) {
-        let stops = self.containers.iter().map(|container| async move {
-            let grace = container.labels.get(labels::GRACE).and_then(|text| text.parse().ok());
-            let grace = Duration::from_secs(grace.unwrap_or(30));
-            tracing::info!(container = %container.id, "removing orphaned container");
-            let stopped = host.engine.stop(&container.id, grace).await;
-            if let Err(error) = stopped.and(host.engine.remove(&container.id).await) {
-                tracing::warn!(container = %container.id, %error, "failed to remove orphaned container");
-            }
+        let removals = self.containers.iter().map(|container| {
+            let label = |name: &str| container.labels.get(name).map_or("", String::as_str);
+            let span = pod_span(label(labels::POD_NAMESPACE), label(labels::POD_NAME));
+            remove_orphaned_container(host, container).instrument(span)
         });
-        futures::future::join_all(stops).await;
+        futures::future::join_all(removals).await;
         for uid in &self.networks {
-            if let Err(error) = host.network.detach(uid).await {
-                tracing::warn!(pod = %uid, "failed to detach orphaned pod network: {error:#}");
-            }
+            detach_orphaned_network(host, uid).instrument(orphan_span(uid)).await;
         }
         for uid in &self.directories {
-            if let Err(error) = volumes::manager::release(host, uid).await {
-                tracing::warn!(pod = %uid, %error, "failed to unmount orphaned pod volumes");
-                continue;
-            }
-            let dir = host.config.pod_dir(uid);
-            let cleaned = tokio::task::spawn_blocking(move || volumes::clean(&dir)).await;
-            if let Ok(Err(error)) = cleaned {
-                tracing::warn!(pod = %uid, %error, "failed to remove orphaned pod directory");
-            }
+            remove_orphaned_directory(host, uid).instrument(orphan_span(uid)).await;
         }
+    }
+}
+
+async fn remove_orphaned_container(host: &Host, container: &Container) {
+    let grace = container.labels.get(labels::GRACE).and_then(|text| text.parse().ok());
+    let grace = Duration::from_secs(grace.unwrap_or(30));
+    tracing::info!(container = %container.id, "removing orphaned container");
+    let stopped = host.engine.stop(&container.id, grace).await;
+    if let Err(error) = stopped.and(host.engine.remove(&container.id).await) {
+        tracing::warn!(container = %container.id, %error, "failed to remove orphaned container");
+    }
+}
+
+async fn detach_orphaned_network(host: &Host, uid: &str) {
+    if let Err(error) = host.network.detach(uid).await {
+        tracing::warn!("failed to detach orphaned pod network: {error:#}");
+    }
+}
+
+async fn remove_orphaned_directory(host: &Host, uid: &str) {
+    if let Err(error) = volumes::manager::release(host, uid).await {
+        tracing::warn!(%error, "failed to unmount orphaned pod volumes");
+        return;
+    }
+    let dir = host.config.pod_dir(uid);
+    let cleaned = tokio::task::spawn_blocking(move || volumes::clean(&dir)).await;
+    if let Ok(Err(error)) = cleaned {
+        tracing::warn!(%error, "failed to remove orphaned pod directory");
     }
 }
 

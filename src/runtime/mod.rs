@@ -223,6 +223,18 @@ impl Host {
     }
 }
 
+/// Returns the span that adds a pod's "namespace/name" to every log line inside it.
+///
+/// The field is called `key` because the JSON log format uses `name` for the span's own name.
+fn pod_span(namespace: &str, name: &str) -> tracing::Span {
+    tracing::info_span!(parent: None, "pod", key = %format_args!("{namespace}/{name}"))
+}
+
+/// Like [`pod_span`], for a deleted pod of which only the uid is known.
+fn orphan_span(uid: &str) -> tracing::Span {
+    tracing::info_span!(parent: None, "pod", %uid)
+}
+
 fn reference(model: &PodModel, unit: Option<&PodContainer>) -> core::ObjectReference {
     let metadata = &model.pod.metadata;
     core::ObjectReference {

@@ -15,10 +15,12 @@ use async_trait::async_trait;
 use http::{HeaderValue, Request, Response, header};
 use k8s_openapi::api::core::v1 as core;
 use serde_json::json;
+use tracing::Instrument;
 
 use self::streaming::upgrade::{self, Upgrade};
 use self::streaming::{Verb, websocket};
 use super::pod::model::PodModel;
+use super::pod_span;
 use super::stats::kubelet;
 use super::{SharedHost, stats};
 use crate::client::node::{NodeBody, NodeStreams, full_body};
@@ -100,27 +102,35 @@ pub async fn handle(host: &SharedHost, request: Request<NodeBody>) -> Result<Res
     match path.as_slice() {
         ["healthz"] => Ok(text("text/plain", "ok")),
         ["containerLogs", namespace, pod, container] => {
+            let span = pod_span(namespace, pod);
             let pod = find_pod(host, namespace, pod)?;
-            container_logs(host, request, &pod, container, &query).await
+            container_logs(host, request, &pod, container, &query).instrument(span).await
         }
         // Upstream's paths may carry the pod's uid before the container.
         ["exec", namespace, pod, .., container] => {
+            let span = pod_span(namespace, pod);
             let pod = find_pod(host, namespace, pod)?;
             check_container(&pod, container)?;
             if query.all("command").is_empty() {
                 let text = "you must specify at least one command for the container";
                 return Err(Status::bad_request(text));
             }
-            streaming::remote_command(host, request, &pod, container, &query, Verb::Exec).await
+            streaming::remote_command(host, request, &pod, container, &query, Verb::Exec)
+                .instrument(span)
+                .await
         }
         ["attach", namespace, pod, .., container] => {
+            let span = pod_span(namespace, pod);
             let pod = find_pod(host, namespace, pod)?;
             check_container(&pod, container)?;
-            streaming::remote_command(host, request, &pod, container, &query, Verb::Attach).await
+            streaming::remote_command(host, request, &pod, container, &query, Verb::Attach)
+                .instrument(span)
+                .await
         }
         ["portForward", namespace, pod] | ["portForward", namespace, pod, _] => {
+            let span = pod_span(namespace, pod);
             let pod = find_pod(host, namespace, pod)?;
-            streaming::port_forward(host, request, &pod, &query).await
+            streaming::port_forward(host, request, &pod, &query).instrument(span).await
         }
         ["pods"] => {
             let items: Vec<_> = host.pods.list("").iter().map(|pod| pod.to_value()).collect();

@@ -77,7 +77,8 @@ fn refresh(host: &SharedHost, record: &Record) -> Option<oneshot::Receiver<()>> 
     tasks.spawn_once("volume usage", async move {
         let Some(usage) = stop.run_until_cancelled(measure(&host, &record)).await else { return };
         let usage = usage.unwrap_or_else(|error| {
-            tracing::debug!(volume = %record.name, "failed to measure volume usage: {error:#}");
+            let (pod_uid, volume) = (&record.pod, &record.name);
+            tracing::debug!(%pod_uid, %volume, "failed to measure volume usage: {error:#}");
             None
         });
         let usage = usage.map(|usage| (usage, host.clock.now()));

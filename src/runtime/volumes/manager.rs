@@ -15,12 +15,14 @@ use k8s_openapi::api::core::v1 as core;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedMutexGuard, watch};
 use tokio_util::sync::CancellationToken;
+use tracing::Instrument;
 
 use super::record::Records;
 use super::{Volumes, local_path, mounter, resolve};
 use crate::client::WriteOptions;
 use crate::reconcile::Object;
 use crate::runtime::engine::Device;
+use crate::runtime::orphan_span;
 use crate::runtime::pod::model::{PodContainer, PodModel};
 use crate::runtime::{Host, Node, NodeConfig, SharedHost, csi, stats};
 use crate::stdx::backoff::Backoff;
@@ -187,7 +189,7 @@ fn spawn(host: &SharedHost, model: &PodModel) -> PodTask {
     let (sender, mounted) = watch::channel(None);
     let (tasks, shutdown) = (host.tasks.child(), host.tasks.stop_token());
     let stop = tasks.stop_token();
-    let run = mounter::run(host.clone(), model.clone(), tasks, sender);
+    let run = mounter::run(host.clone(), model.clone(), tasks, sender).in_current_span();
     host.tasks.spawn_once(format!("volumes {}", model.pod.name()), async move {
         shutdown.run_until_cancelled(run).await;
     });
@@ -216,7 +218,8 @@ async fn release_orphans(host: &Host) -> Result<()> {
         }
         let _lock = manager.lock(&uid).await;
         if manager.unreleased.lock().contains(&uid) {
-            result = result.and(unmount_all(host, &uid).await);
+            let unmounted = unmount_all(host, &uid).instrument(orphan_span(&uid)).await;
+            result = result.and(unmounted.map_err(|error| format!("pod {uid}: {error}")));
         }
     }
     result.map_err(anyhow::Error::msg)

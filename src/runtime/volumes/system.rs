@@ -14,10 +14,12 @@ use super::host;
 /// How long `mount` may take. Programs that write to a file system are never interrupted.
 const MOUNT_TIMEOUT: Duration = Duration::from_secs(120);
 
+/// Runs `work` on a blocking thread, in the current span.
 pub(crate) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T> + Send + 'static,
 ) -> Result<T> {
-    tokio::task::spawn_blocking(work).await?
+    let span = tracing::Span::current();
+    tokio::task::spawn_blocking(move || span.in_scope(work)).await?
 }
 
 /// A host program, also found when `PATH` lacks the `sbin` directories.

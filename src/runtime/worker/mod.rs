@@ -27,6 +27,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1 as core;
 use tokio::sync::mpsc;
 use tokio_util::sync::{CancellationToken, DropGuard};
+use tracing::{Instrument, Span};
 
 use self::plan::{Health, Plan, PodState, RestartBackoff, Sandbox, Step, TerminationReason};
 use self::probes::ProbeKind;
@@ -36,7 +37,7 @@ use super::pod::config_cache;
 use super::pod::model::PodModel;
 use super::pod::{admission, container_spec};
 use super::volumes::Volumes;
-use super::{SharedHost, labels};
+use super::{SharedHost, labels, pod_span};
 use crate::object::Value;
 use crate::reconcile::{EventType, Object, Seen};
 
@@ -84,6 +85,8 @@ pub struct Worker {
     mailbox: Mailbox,
     events: mpsc::Receiver<Event>,
     model: Arc<PodModel>,
+    /// Names the pod in the logs of the worker and of the tasks that it starts.
+    span: Span,
     /// The cluster revision at which `model` was observed.
     revision: u64,
     gone: bool,
@@ -136,6 +139,7 @@ impl Worker {
             host,
             mailbox: mailbox.clone(),
             events,
+            span: pod_span(model.pod.namespace(), model.pod.name()),
             model,
             revision: pod.at,
             gone: false,
@@ -176,6 +180,11 @@ impl Worker {
 
     /// Runs until the pod is removed from the node or the kubelet shuts down.
     pub async fn run(mut self) {
+        let span = self.span.clone();
+        self.event_loop().instrument(span).await;
+    }
+
+    async fn event_loop(&mut self) {
         let stop = self.host.tasks.stop_token();
         self.register_references();
         if !self.wait_for_initial_list(&stop).await {
@@ -494,6 +503,7 @@ impl Worker {
 
     fn spawn_detached(&self, operation: impl Future<Output = ()> + Send + 'static) {
         let stop = self.host.tasks.stop_token();
+        let operation = operation.instrument(self.span.clone());
         self.host.tasks.spawn_once(format!("pod {}", self.model.pod.name()), async move {
             tokio::select! {
                 biased;

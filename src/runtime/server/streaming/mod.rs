@@ -16,6 +16,7 @@ use std::sync::Arc;
 
 use http::{Request, Response, StatusCode};
 use k8s_openapi::api::core::v1 as core;
+use tracing::Instrument;
 
 use super::Query;
 use crate::client::node::NodeBody;
@@ -110,13 +111,13 @@ pub async fn remote_command(
     }
 }
 
-/// Spawns a session and cancels it when the kubelet shuts down.
+/// Spawns a session in the current span, and cancels it when the kubelet shuts down.
 pub(in crate::runtime) fn spawn(
     host: &Host,
     name: String,
     session: impl Future<Output = ()> + Send + 'static,
 ) {
-    let stop = host.tasks.stop_token();
+    let (stop, session) = (host.tasks.stop_token(), session.in_current_span());
     host.tasks.spawn_once(name, async move {
         tokio::select! {
             biased;
