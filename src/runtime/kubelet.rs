@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 use tracing::Instrument;
 
-use super::engine::{Container, EngineEvent, SharedEngine};
+use super::engine::{Container, EngineError, EngineEvent, SharedEngine};
 use super::images::Images;
 use super::images::embedded;
 use super::node::log_links::LogLinks;
@@ -403,7 +403,11 @@ async fn remove_orphaned_container(host: &Host, container: &Container) {
     let grace = container.labels.get(labels::GRACE).and_then(|text| text.parse().ok());
     let grace = Duration::from_secs(grace.unwrap_or(30));
     tracing::info!(container = %container.id, "removing orphaned container");
-    let stopped = host.engine.stop(&container.id, grace).await;
+    let stopped = match host.engine.stop(&container.id, grace).await {
+        // Its worker removed it after it was listed.
+        Err(EngineError::NotFound(_)) => Ok(()),
+        stopped => stopped,
+    };
     if let Err(error) = stopped.and(host.engine.remove(&container.id).await) {
         tracing::warn!(container = %container.id, %error, "failed to remove orphaned container");
     }
@@ -417,7 +421,8 @@ async fn detach_orphaned_network(host: &Host, uid: &str) {
 
 async fn remove_orphaned_directory(host: &Host, uid: &str) {
     if let Err(error) = volumes::manager::release(host, uid).await {
-        tracing::warn!(%error, "failed to unmount orphaned pod volumes");
+        // Expected until the CSI driver has registered. The volume manager retries, and warns itself.
+        tracing::debug!(%error, "failed to unmount orphaned pod volumes");
         return;
     }
     let dir = host.config.pod_dir(uid);

@@ -42,8 +42,13 @@ const IMAGES_MAX: usize = 50;
 const DISK_FREE_MIN_PERCENT: u64 = 10;
 /// The HTTP status of a validation error.
 const INVALID: u16 = 422;
-const RETRY: Policy =
-    Policy::Restart(Backoff::new(Duration::from_millis(200), Duration::from_secs(5)));
+/// Backoff after a failed heartbeat.
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(5));
+const RETRY: Policy = Policy::Restart(BACKOFF);
+/// A heartbeat loop that has run for this long starts with the first backoff delay again.
+const BACKOFF_RESET: Duration = Duration::from_secs(60);
+/// The number of consecutive transient failures that are not logged as warnings.
+const QUIET_FAILURES_MAX: u32 = 5;
 
 /// Reads the machine's CPU, memory and disk capacity.
 pub fn machine(data_dir: &Path) -> anyhow::Result<Machine> {
@@ -68,7 +73,7 @@ fn oom_floor() -> i64 {
     if capabilities.is_some_and(|all| all & SYS_RESOURCE != 0) {
         return -1000;
     }
-    tracing::warn!(
+    tracing::info!(
         "CAP_SYS_RESOURCE is missing; container OOM scores cannot be lower than clusterd's"
     );
     read("/proc/self/oom_score_adj").parse().unwrap_or(0)
@@ -129,13 +134,38 @@ pub fn start(host: &SharedHost, health: watch::Receiver<std::result::Result<(), 
         let (host, health) = (own.clone(), health.clone());
         let updater =
             StatusUpdater { host, health, uid: sender.clone(), pod_cidr: pod_cidr.clone() };
-        async move { Ok(updater.run().await?) }
+        retry_heartbeat("status", move || updater.clone().run())
     });
     let own = host.clone();
     host.tasks.spawn_loop("node lease", RETRY, move || {
         let (host, uid) = (own.clone(), uid.clone());
-        async move { Ok(renew_lease(&host, uid).await?) }
+        retry_heartbeat("lease", move || renew_lease(host.clone(), uid.clone()))
     });
+}
+
+/// Restarts a heartbeat loop with backoff after API errors.
+async fn retry_heartbeat<F>(heartbeat: &'static str, run: impl Fn() -> F) -> anyhow::Result<()>
+where
+    F: Future<Output = Result<()>>,
+{
+    let mut failures = 0_u32;
+    loop {
+        let started = tokio::time::Instant::now();
+        let Err(error) = run().await else { return Ok(()) };
+        failures = if started.elapsed() > BACKOFF_RESET { 1 } else { failures.saturating_add(1) };
+        if is_transient(&error) && failures <= QUIET_FAILURES_MAX {
+            tracing::debug!(heartbeat, %error, "node heartbeat failed; retrying");
+        } else {
+            tracing::warn!(heartbeat, %error, "node heartbeat failed; retrying");
+        }
+        tokio::time::sleep(BACKOFF.delay(failures)).await;
+    }
+}
+
+/// Whether a healthy cluster can briefly return this error. During startup the Node, the Lease
+/// namespace, the node's permissions or a leader may not exist yet, and a create may conflict.
+fn is_transient(error: &Status) -> bool {
+    matches!(error.code, 403 | 404 | 409 | 503)
 }
 
 fn nodes() -> Gvr {
@@ -170,6 +200,7 @@ impl LastPodCidr {
     }
 }
 
+#[derive(Clone)]
 struct StatusUpdater {
     host: SharedHost,
     health: watch::Receiver<std::result::Result<(), String>>,
@@ -462,7 +493,7 @@ fn image_list(mut images: Vec<Image>) -> Value {
 }
 
 /// Waits until the Node is registered, then renews the Lease forever.
-async fn renew_lease(host: &Arc<Host>, mut uid: watch::Receiver<String>) -> Result<()> {
+async fn renew_lease(host: Arc<Host>, mut uid: watch::Receiver<String>) -> Result<()> {
     uid.wait_for(|uid| !uid.is_empty()).await.map_err(Status::internal)?;
     let leases = Gvr::new("coordination.k8s.io", "v1", "leases");
     let name = &host.config.name;
@@ -505,6 +536,21 @@ mod tests {
     use crate::reconcile::informer::Followed as _;
     use crate::runtime::tests::Fixture;
     use crate::stdx::tasks::Tasks;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_failed_heartbeat_is_retried() {
+        let calls = std::cell::Cell::new(0);
+        let run = || {
+            calls.set(calls.get() + 1);
+            let is_missing = calls.get() < 3;
+            std::future::ready(if is_missing { Err(Status::no_such_path()) } else { Ok(()) })
+        };
+        retry_heartbeat("lease", run).await.unwrap();
+        assert_eq!(calls.get(), 3);
+        assert!(
+            is_transient(&Status::no_such_path()) && !is_transient(&Status::internal("disk full"))
+        );
+    }
 
     #[tokio::test]
     async fn a_deleted_node_reregisters_with_its_previous_pod_cidr() {
