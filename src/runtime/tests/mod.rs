@@ -340,8 +340,7 @@ async fn the_node_is_not_ready_while_the_engine_is_unreachable() {
     let node = fixture.node();
     let ready = |fixture: &Fixture| {
         let nodes = fixture.server.all(&core::Node::gvr());
-        let list =
-            nodes.first().and_then(|node| node["status"]["conditions"].as_array().cloned());
+        let list = nodes.first().and_then(|node| node["status"]["conditions"].as_array().cloned());
         let mut list = list.unwrap_or_default().into_iter();
         let found = list.find(|one| one["type"] == "Ready").unwrap_or_default();
         (found["status"].clone(), found["message"].clone())

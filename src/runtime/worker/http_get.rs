@@ -77,9 +77,7 @@ impl HttpGet {
             else {
                 return Ok(response);
             };
-            if let Some(path) =
-                location.strip_prefix('/').filter(|rest| !rest.starts_with('/'))
-            {
+            if let Some(path) = location.strip_prefix('/').filter(|rest| !rest.starts_with('/')) {
                 self.path = format!("/{path}");
                 continue;
             }

@@ -1,0 +1,146 @@
+//! Computes the pod conditions that the kubelet owns, such as Initialized and Ready.
+
+use k8s_openapi::api::core::v1 as core;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+
+use super::{StatusInputs, has_started_regular};
+use crate::runtime::pod::model::{ContainerKind, PodContainer};
+
+/// The conditions that the kubelet owns; it preserves all others.
+const OWN_CONDITIONS: [&str; 5] =
+    ["PodReadyToStartContainers", "Initialized", "Ready", "ContainersReady", "PodScheduled"];
+
+/// A pod condition without its timestamps.
+struct ConditionDraft {
+    name: &'static str,
+    is_true: bool,
+    reason: &'static str,
+    message: String,
+}
+
+impl ConditionDraft {
+    fn new(name: &'static str, is_true: bool, reason: &'static str, message: String) -> Self {
+        Self { name, is_true, reason, message }
+    }
+}
+
+/// Returns the pod's conditions, keeping the transition times of those that have not changed.
+pub(super) fn conditions(
+    inputs: &StatusInputs<'_>,
+    status: &core::PodStatus,
+    phase: &str,
+    old: &core::PodStatus,
+) -> Vec<core::PodCondition> {
+    let before = old.conditions.as_deref().unwrap_or_default();
+    let others = before.iter().filter(|known| !OWN_CONDITIONS.contains(&known.type_.as_str()));
+    let mut all: Vec<core::PodCondition> = others.cloned().collect();
+    let (ready, reason, message) = containers_ready(inputs, status, phase);
+    let gates = if ready { unmet_readiness_gates(inputs, &all) } else { Vec::new() };
+    let pod_ready = match gates.is_empty() {
+        true => ConditionDraft::new("Ready", ready, reason, message.clone()),
+        false => ConditionDraft::new("Ready", false, "ReadinessGatesNotReady", gates.join(", ")),
+    };
+    let drafts = [
+        ConditionDraft::new("PodReadyToStartContainers", inputs.sandbox, "", String::new()),
+        initialized(inputs, status, phase),
+        pod_ready,
+        ConditionDraft::new("ContainersReady", ready, reason, message),
+        ConditionDraft::new("PodScheduled", true, "", String::new()),
+    ];
+    for draft in drafts {
+        let text = |text: &str| Some(text.to_owned()).filter(|text| !text.is_empty());
+        let value = if draft.is_true { "True" } else { "False" };
+        let known = before.iter().find(|known| known.type_ == draft.name);
+        let since = known.filter(|known| known.status == value);
+        all.push(core::PodCondition {
+            last_probe_time: None,
+            last_transition_time: since
+                .and_then(|known| known.last_transition_time.clone())
+                .or(Some(Time(inputs.now))),
+            message: text(&draft.message),
+            observed_generation: inputs.model.pod.metadata.generation,
+            reason: text(draft.reason),
+            status: value.to_owned(),
+            type_: draft.name.to_owned(),
+        });
+    }
+    all
+}
+
+fn unmet_readiness_gates(
+    inputs: &StatusInputs<'_>,
+    conditions: &[core::PodCondition],
+) -> Vec<String> {
+    let gates = inputs.model.spec().readiness_gates.as_deref().unwrap_or_default();
+    let closed = |gate: &core::PodReadinessGate| {
+        let name = &gate.condition_type;
+        match conditions.iter().find(|condition| condition.type_ == *name) {
+            None => Some(format!(
+                "corresponding condition of pod readiness gate {name:?} does not exist."
+            )),
+            Some(found) if found.status == "True" => None,
+            Some(found) => Some(format!(
+                "the status of pod readiness gate {name:?} is not \"True\", but {}",
+                found.status
+            )),
+        }
+    };
+    gates.iter().filter_map(closed).collect()
+}
+
+/// Formats names like a Go slice.
+fn go_list(names: &[&str]) -> String {
+    format!("[{}]", names.join(" "))
+}
+
+fn containers_ready(
+    inputs: &StatusInputs<'_>,
+    status: &core::PodStatus,
+    phase: &str,
+) -> (bool, &'static str, String) {
+    match phase {
+        "Succeeded" => return (false, "PodCompleted", String::new()),
+        "Failed" => return (false, "PodFailed", String::new()),
+        _ => {}
+    }
+    let lists = [&status.init_container_statuses, &status.container_statuses];
+    let statuses: Vec<_> = lists.into_iter().flatten().flatten().collect();
+    let ready = |name: &str| statuses.iter().any(|status| status.name == name && status.ready);
+    let counted = inputs
+        .model
+        .units
+        .iter()
+        .filter(|unit| matches!(unit.kind, ContainerKind::Sidecar | ContainerKind::Regular));
+    let unready: Vec<&str> = counted.map(PodContainer::name).filter(|name| !ready(name)).collect();
+    if unready.is_empty() {
+        return (true, "", String::new());
+    }
+    let message = format!("containers with unready status: {}", go_list(&unready));
+    (false, "ContainersNotReady", message)
+}
+
+fn initialized(inputs: &StatusInputs<'_>, status: &core::PodStatus, phase: &str) -> ConditionDraft {
+    let name = "Initialized";
+    if phase == "Succeeded" {
+        return ConditionDraft::new(name, true, "PodCompleted", String::new());
+    }
+    let statuses = status.init_container_statuses.as_deref().unwrap_or_default();
+    let complete = |unit: &&PodContainer| {
+        let found = statuses.iter().find(|status| status.name == unit.name());
+        found.is_some_and(|status| match unit.kind {
+            ContainerKind::Sidecar => status.started == Some(true),
+            _ => status.ready,
+        })
+    };
+    let units = inputs
+        .model
+        .units
+        .iter()
+        .filter(|unit| matches!(unit.kind, ContainerKind::Init | ContainerKind::Sidecar));
+    let missing: Vec<&str> = units.filter(|unit| !complete(unit)).map(PodContainer::name).collect();
+    if missing.is_empty() || has_started_regular(status) {
+        return ConditionDraft::new(name, true, "", String::new());
+    }
+    let message = format!("containers with incomplete status: {}", go_list(&missing));
+    ConditionDraft::new(name, false, "ContainersNotInitialized", message)
+}
