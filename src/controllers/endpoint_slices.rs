@@ -11,8 +11,8 @@ use async_trait::async_trait;
 use k8s_openapi::api::core::v1::{Node, Pod, Service};
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointConditions, EndpointPort, EndpointSlice};
 
-use super::pods::{is_ready, namespace_is_ending, node_name};
-use super::service_pods::{self, HEADLESS, Port, TRIGGER_TIME};
+use super::common::pods::{is_ready, namespace_is_ending, node_name};
+use super::common::service_pods::{self, HEADLESS, Port, TRIGGER_TIME};
 use crate::object::status::Result;
 use crate::reconcile::change::Pass;
 use crate::reconcile::driver::{Action, Controller};

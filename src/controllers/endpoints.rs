@@ -11,8 +11,8 @@ use k8s_openapi::api::core::v1::{
     EndpointAddress, EndpointPort, EndpointSubset, Endpoints, Pod, Service,
 };
 
-use super::pods::{is_ready, namespace_is_ending, node_name};
-use super::service_pods::{self, HEADLESS, Port, TRIGGER_TIME};
+use super::common::pods::{is_ready, namespace_is_ending, node_name};
+use super::common::service_pods::{self, HEADLESS, Port, TRIGGER_TIME};
 use crate::client::{DeleteOptions, Target};
 use crate::object::status::Result;
 use crate::reconcile::change::Pass;

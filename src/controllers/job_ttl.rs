@@ -10,7 +10,7 @@ use async_trait::async_trait;
 use jiff::Timestamp;
 use k8s_openapi::api::batch::v1::Job;
 
-use super::delay;
+use super::common::duration;
 use crate::client::{DeleteOptions, Propagation};
 use crate::object::Status;
 use crate::object::status::Result;
@@ -41,7 +41,7 @@ fn expires_at(job: &Job) -> Option<Timestamp> {
     let finished =
         conditions.find(|it| matches!(&*it.type_, "Complete" | "Failed") && it.status == "True")?;
     let at = finished.last_transition_time.as_ref()?.0;
-    Some(at + delay::of_seconds(life))
+    Some(at + duration::of_seconds(life))
 }
 
 #[async_trait]

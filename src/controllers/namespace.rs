@@ -11,7 +11,8 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Namespace, NamespaceCondition, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
-use super::{Kinds, ServedKind, delay, pods};
+use super::common::{duration, pods};
+use super::{Kinds, ServedKind};
 use crate::client::{DeleteOptions, ListOptions, Propagation, Target};
 use crate::object::status::Result;
 use crate::object::{Gvr, Status, Value, meta};
@@ -297,7 +298,7 @@ impl Controller for Namespaces {
         }
         let grace = GRACE_SECONDS - self.seconds_deleting(&namespace);
         if grace > 0 {
-            return Ok(Action::After(delay::of_seconds(grace)));
+            return Ok(Action::After(duration::of_seconds(grace)));
         }
         let remains = self.empty(pass, &namespace).await;
         let mut changed = (*namespace).clone();
@@ -319,7 +320,7 @@ impl Controller for Namespaces {
         if remains.estimate > 0 {
             // Most finalizers are done within a moment, so the first checks come early.
             let seconds = remains.estimate.min(self.seconds_deleting(&namespace)) / 2 + 1;
-            return Ok(Action::After(delay::of_seconds(seconds)));
+            return Ok(Action::After(duration::of_seconds(seconds)));
         }
         if let Some(finalizers) = changed.spec.as_mut().and_then(|spec| spec.finalizers.as_mut()) {
             finalizers.retain(|name| name != FINALIZER);

@@ -14,7 +14,7 @@ use k8s_openapi::api::core::v1::{Node, Pod};
 use parking_lot::Mutex;
 use serde_json::json;
 
-use super::pods::{self, is_terminal, node_name};
+use super::common::pods::{self, is_terminal, node_name};
 use crate::client::{DeleteOptions, PatchKind};
 use crate::object::status::Result;
 use crate::reconcile::change::Pass;

@@ -14,9 +14,9 @@ use k8s_openapi::api::core::v1::{
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
-use super::claim::{claim, selector_of};
-use super::failure_backoff::{self, FailureBackoff};
-use super::pods::{self, is_active, until_available};
+use super::common::controller_ref::{claim, selector_of};
+use super::common::failure_backoff::{self, FailureBackoff};
+use super::common::pods::{self, is_active, until_available};
 use crate::object::selector::Selector;
 use crate::object::status::Result;
 use crate::reconcile::change::Pass;

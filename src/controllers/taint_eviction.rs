@@ -12,7 +12,7 @@ use async_trait::async_trait;
 use k8s_openapi::api::core::v1::{Node, Pod, Taint, Toleration};
 use parking_lot::Mutex;
 
-use super::{delay, pods};
+use super::common::{duration, pods};
 use crate::object::status::Result;
 use crate::reconcile::change::Pass;
 use crate::reconcile::driver::{Action, Controller};
@@ -60,7 +60,7 @@ fn stay(taints: &[Taint], tolerations: &[Toleration]) -> Option<Duration> {
             return Some(Duration::ZERO);
         };
         if let Some(seconds) = covers.toleration_seconds {
-            let time = delay::of_seconds(seconds);
+            let time = duration::of_seconds(seconds);
             shortest = Some(shortest.map_or(time, |least: Duration| least.min(time)));
         }
     }

@@ -9,10 +9,10 @@ use std::sync::Arc;
 
 use super::class::{Class, Refused};
 use super::cluster::Cluster;
+use super::cycle_state::Trial;
 use super::framework::Plugin;
 use super::pod::PodInfo;
 use super::preemption::{self, Preemption};
-use super::trial::Trial;
 
 /// What came of a cycle.
 #[derive(Clone, Debug)]

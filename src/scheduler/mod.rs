@@ -26,7 +26,8 @@
 pub mod class;
 pub mod cluster;
 pub mod cycle;
-mod feed;
+pub mod cycle_state;
+mod event_handlers;
 pub mod framework;
 pub mod plugins;
 pub mod pod;
@@ -35,6 +36,8 @@ pub mod queue;
 pub mod run;
 #[cfg(test)]
 mod testing;
-pub mod trial;
 mod volumes;
 mod writes;
+
+#[doc(hidden)]
+pub use cycle_state as trial;

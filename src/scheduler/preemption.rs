@@ -13,9 +13,9 @@ use jiff::Timestamp;
 use super::class::Refused;
 use super::cluster::workloads::Budget;
 use super::cycle::Refusals;
+use super::cycle_state::Trial;
 use super::framework::Refusal;
 use super::pod::PodInfo;
-use super::trial::Trial;
 
 /// Nodes with victims that are compared: this share of those that may help, in percent,
 const CANDIDATES_PERCENT: usize = 10;

@@ -1,4 +1,4 @@
-//! The scheduler's loop: what informers tell goes into cluster and queue ([`super::feed`]), decisions
+//! The scheduler's loop: what informers tell goes into cluster and queue ([`super::event_handlers`]), decisions
 //! go out as bindings, refusals and preemptions ([`super::writes`]).
 //!
 //! Why one loop and many writes: deciding is serial (each decision sees the one before), binding is

@@ -3,7 +3,7 @@
 //! Why a Job's name is made of its time: two controllers, or one that died between creating and
 //! writing the status, make the same Job once (upstream's `cronjob_controllerv2.go`).
 
-mod times;
+mod schedule;
 
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use k8s_openapi::api::batch::v1::{CronJob, CronJobSpec, CronJobStatus, Job};
 use k8s_openapi::api::core::v1::ObjectReference;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 
-use super::pods::namespace_is_ending;
+use super::common::pods::namespace_is_ending;
 use crate::client::{DeleteOptions, Propagation};
 use crate::object::schedule::Schedule;
 use crate::object::status::Result;
@@ -26,7 +26,7 @@ use crate::reconcile::informer::{Followed, Informer, Informers, Subscription};
 use crate::reconcile::queue::Queue;
 use crate::reconcile::{Change, EventType, Object, ObjectKey};
 use crate::stdx::clock::SharedClock;
-use times::Plan;
+use schedule::Plan;
 
 /// The annotation with the time that a Job is for.
 const SCHEDULED_AT: &str = "batch.kubernetes.io/cronjob-scheduled-timestamp";

@@ -4,7 +4,7 @@
 //! pods and the time (`place.rs`, `plan.rs`, `update.rs`); this file gathers and writes, and keeps
 //! the history of templates (upstream's `pkg/controller/daemon`).
 
-mod place;
+mod placement;
 mod plan;
 #[cfg(test)]
 mod tests;
@@ -21,8 +21,8 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use parking_lot::Mutex;
 use serde_json::json;
 
-use super::claim::{claim, selector_of};
-use super::{pods, revisions};
+use super::common::controller_ref::{claim, selector_of};
+use super::common::{pods, revisions};
 use crate::object::Status;
 use crate::object::status::Result;
 use crate::reconcile::change::Pass;
@@ -31,7 +31,7 @@ use crate::reconcile::informer::{Followed, Informer, Informers, Subscription};
 use crate::reconcile::queue::Queue;
 use crate::reconcile::{Change, EventType, Object, ObjectKey};
 use crate::stdx::clock::SharedClock;
-use place::{Fit, Placement};
+use placement::{Fit, Placement};
 use plan::{ByNode, Daemon, Failures, Steps};
 
 /// Pods made or deleted in one step of a pass (upstream's `BurstReplicas`).
@@ -299,7 +299,7 @@ impl Controller for DaemonSets {
             place: &place,
             now: self.clock.now(),
         };
-        let by_node = place::by_node(&own);
+        let by_node = placement::by_node(&own);
         let managed = self.manage(pass, &set, &daemon, &by_node).await;
         let forgotten = self.forget(pass, spec, &history.old, &own).await;
         let status = self.count(&set, &daemon, &by_node);

@@ -10,8 +10,8 @@ use std::time::Duration;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Node, Pod};
 
-use super::place::{Fit, Placement};
-use crate::controllers::pods::{is_ready, node_name, phase, until_available};
+use super::placement::{Fit, Placement};
+use crate::controllers::common::pods::{is_ready, node_name, phase, until_available};
 use crate::reconcile::{EventType, Object};
 
 /// How long a node's second failed pod stays; twice as long each time after.

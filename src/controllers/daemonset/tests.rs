@@ -61,13 +61,13 @@ impl Case {
     fn plan(&mut self, nodes: &[Arc<Node>], pods: &[Arc<Pod>], second: u64) -> Steps {
         let mut failures = std::mem::take(&mut self.failures);
         let clock = Duration::from_secs(second);
-        let steps = self.daemon().plan(nodes, &place::by_node(pods), &mut failures, clock);
+        let steps = self.daemon().plan(nodes, &placement::by_node(pods), &mut failures, clock);
         self.failures = failures;
         steps
     }
 
     fn roll(&self, nodes: &[Arc<Node>], pods: &[Arc<Pod>]) -> (Vec<String>, Vec<String>) {
-        names(&self.daemon().roll(&self.set, nodes, &place::by_node(pods)))
+        names(&self.daemon().roll(&self.set, nodes, &placement::by_node(pods)))
     }
 }
 
@@ -99,7 +99,7 @@ fn each_fitting_node_runs_one() {
     assert_eq!(names(&steps), (own(&["free", "cordoned"]), own(&["cleared", "second"])));
     let made = case.place.pod_for("free");
     assert!(case.place.is_updated(&made));
-    let target = place::by_node(&[Arc::new(made)]);
+    let target = placement::by_node(&[Arc::new(made)]);
     assert_eq!(target.keys().collect::<Vec<_>>(), ["free"]);
 }
 

@@ -8,9 +8,9 @@ use std::sync::Arc;
 use k8s_openapi::api::apps::v1::DaemonSet;
 use k8s_openapi::api::core::v1::{Node, Pod};
 
-use super::place::Fit;
+use super::placement::Fit;
 use super::plan::{ByNode, Daemon, Steps};
-use crate::controllers::portion::scaled;
+use crate::controllers::common::int_or_percent::scaled;
 use crate::reconcile::Object;
 
 /// Whether pods are replaced without being deleted by hand.

@@ -18,8 +18,8 @@ use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 
-use super::claim::{claim, selector_of};
-use super::pods;
+use super::common::controller_ref::{claim, selector_of};
+use super::common::pods;
 use crate::object::Status;
 use crate::object::status::Result;
 use crate::reconcile::change::Pass;

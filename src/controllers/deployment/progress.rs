@@ -10,7 +10,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
 use super::scale::{max_unavailable, replicas};
 use super::sets::{available, size};
-use crate::controllers::delay;
+use crate::controllers::common::duration;
 use crate::reconcile::Object;
 
 /// The deadline that means none.
@@ -162,7 +162,7 @@ fn timed_out(deployment: &Deployment, status: &DeploymentStatus, now: Timestamp)
         "ProgressDeadlineExceeded" => true,
         _ => {
             let from = condition.last_update_time.as_ref();
-            from.is_some_and(|from| from.0 + delay::of_seconds(seconds) < now)
+            from.is_some_and(|from| from.0 + duration::of_seconds(seconds) < now)
         }
     }
 }
@@ -249,7 +249,7 @@ pub fn next_check(
         return None;
     }
     let from = condition.last_update_time.as_ref()?.0;
-    let end = from + delay::of_seconds(seconds) + Duration::from_secs(1);
+    let end = from + duration::of_seconds(seconds) + Duration::from_secs(1);
     Some(
         Duration::try_from(end.duration_since(now)).unwrap_or_default().max(Duration::from_secs(1)),
     )

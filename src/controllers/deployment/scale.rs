@@ -6,8 +6,8 @@
 use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet, RollingUpdateDeployment};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
-use super::super::portion::scaled;
 use super::sets::{self, MAX_REPLICAS, size};
+use crate::controllers::common::int_or_percent::scaled;
 
 /// `spec.replicas`.
 pub fn replicas(deployment: &Deployment) -> i32 {

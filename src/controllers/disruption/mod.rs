@@ -22,9 +22,10 @@ use k8s_openapi::api::policy::v1::{
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, LabelSelector, Time};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
-use super::claim::selector_of;
-use super::portion::scaled;
-use super::{Kinds, pods};
+use super::Kinds;
+use super::common::controller_ref::selector_of;
+use super::common::int_or_percent::scaled;
+use super::common::pods;
 use crate::object::selector::Selector;
 use crate::object::status::Result;
 use crate::reconcile::change::Pass;

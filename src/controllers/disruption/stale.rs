@@ -11,7 +11,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
 use serde_json::json;
 
-use crate::controllers::pods;
+use crate::controllers::common::pods;
 use crate::object::status::Result;
 use crate::object::time;
 use crate::reconcile::change::Pass;

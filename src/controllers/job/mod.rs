@@ -5,7 +5,7 @@
 //! gathers and writes, in the order that makes a crash harmless.
 
 mod index;
-mod make;
+mod job_pods;
 mod plan;
 mod policy;
 #[cfg(test)]
@@ -19,9 +19,9 @@ use k8s_openapi::api::batch::v1::Job;
 use k8s_openapi::api::core::v1::Pod;
 use serde_json::json;
 
-use super::claim::{claim, selector_of, with_finalizer};
-use super::failure_backoff::{self, FailureBackoff};
-use super::pods;
+use super::common::controller_ref::{claim, selector_of, with_finalizer};
+use super::common::failure_backoff::{self, FailureBackoff};
+use super::common::pods;
 use crate::object::status::Result;
 use crate::reconcile::change::Pass;
 use crate::reconcile::driver::{Action, Controller};
@@ -29,7 +29,7 @@ use crate::reconcile::informer::{Followed, Informer, Informers, Subscription};
 use crate::reconcile::queue::Queue;
 use crate::reconcile::{Change, EventType, Object, ObjectKey};
 use crate::stdx::clock::SharedClock;
-use make::FINALIZER;
+use job_pods::FINALIZER;
 use plan::{Plan, is_finished, is_tracked, number, some};
 
 /// The label with the Job's name on its pods.

@@ -13,10 +13,10 @@ use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
 use super::index::{Indexes, index_of};
-use super::make::{self, FINALIZER};
+use super::job_pods::{self, FINALIZER};
 use super::policy::{self, Verdict};
-use crate::controllers::delay;
-use crate::controllers::pods::{self, is_active, is_terminal, phase};
+use crate::controllers::common::duration;
+use crate::controllers::common::pods::{self, is_active, is_terminal, phase};
 use crate::reconcile::{EventType, Object};
 use crate::stdx::backoff::Backoff;
 
@@ -250,7 +250,7 @@ impl<'a> World<'a> {
     fn deadline_left(&self) -> Option<Duration> {
         let seconds = self.spec.active_deadline_seconds.filter(|_| !suspended(self.spec))?;
         let start = self.plan.status.start_time.as_ref()?.0;
-        let end = start + delay::of_seconds(seconds);
+        let end = start + duration::of_seconds(seconds);
         Some(Duration::try_from(end.duration_since(self.now)).unwrap_or(Duration::ZERO))
     }
 
@@ -294,7 +294,7 @@ impl<'a> World<'a> {
             let mut failed = Indexes::parse(text, completions);
             for (index, pod) in tracked.iter().filter(|(_, pod)| self.is_failed(pod)) {
                 let verdict = policy::judge(self.job, pod);
-                let spent = verdict.counts() && make::failures(pod).0 >= limit;
+                let spent = verdict.counts() && job_pods::failures(pod).0 >= limit;
                 if verdict == Verdict::FailIndex || spent {
                     failed.insert(*index);
                 }
@@ -331,8 +331,8 @@ impl<'a> World<'a> {
                 continue;
             }
             let rank = |pod: &Pod| {
-                let (counted, ignored) = make::failures(pod);
-                (counted + ignored, make::finished_at(pod))
+                let (counted, ignored) = job_pods::failures(pod);
+                (counted + ignored, job_pods::finished_at(pod))
             };
             if replaced.get(index).is_none_or(|other| rank(other) <= rank(pod)) {
                 replaced.insert(*index, pod.clone());
@@ -405,7 +405,7 @@ impl<'a> World<'a> {
         if self.is_indexed() {
             self.create_indexed(lacking);
         } else {
-            self.plan.create = vec![make::pod(self.job, self.spec, None, None); lacking];
+            self.plan.create = vec![job_pods::pod(self.job, self.spec, None, None); lacking];
         }
     }
 
@@ -438,7 +438,7 @@ impl<'a> World<'a> {
 
     /// How long to wait after the failures since the last success.
     fn backoff_left(&self) -> Duration {
-        let finished = |pod: &Arc<Pod>| make::finished_at(pod);
+        let finished = |pod: &Arc<Pod>| job_pods::finished_at(pod);
         let done = self.pods.iter().filter(|pod| phase(pod) == "Succeeded").map(finished).max();
         let failures = self.pods.iter().filter(|pod| self.is_failed(pod)).map(finished);
         let after: Vec<Timestamp> =
@@ -469,11 +469,11 @@ impl<'a> World<'a> {
         for index in taken.first_missing(lacking, self.completions()) {
             let replaced = self.replaced.get(&index).map(|pod| &**pod);
             let wait = replaced.map_or(Duration::ZERO, |pod| {
-                let (counted, ignored) = make::failures(pod);
-                self.wait_after(make::finished_at(pod), counted + ignored + 1)
+                let (counted, ignored) = job_pods::failures(pod);
+                self.wait_after(job_pods::finished_at(pod), counted + ignored + 1)
             });
             if wait.is_zero() {
-                let pod = make::pod(self.job, self.spec, Some(index), replaced);
+                let pod = job_pods::pod(self.job, self.spec, Some(index), replaced);
                 self.plan.create.push(pod);
             } else {
                 soonest = Some(soonest.map_or(wait, |other: Duration| other.min(wait)));

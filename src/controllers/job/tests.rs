@@ -201,7 +201,7 @@ fn times_that_no_clock_can_show_end_nothing() {
     ending.metadata.deletion_timestamp = Some(now().into());
     ending.metadata.deletion_grace_period_seconds = Some(i64::MAX);
     let born = ending.metadata.creation_timestamp.clone().unwrap();
-    assert_eq!(make::finished_at(&ending), born.0);
+    assert_eq!(job_pods::finished_at(&ending), born.0);
 }
 
 #[tokio::test(start_paused = true)]

@@ -13,7 +13,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use super::index::index_of;
 use super::plan::{World, condition, find, is_tracked, number, some};
 use super::policy;
-use crate::controllers::pods::{is_ready, phase};
+use crate::controllers::common::pods::{is_ready, phase};
 use crate::reconcile::{EventType, Object};
 
 /// Uids of pods that wait in the status to be counted; more wait for the next pass.

@@ -23,7 +23,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use parking_lot::Mutex;
 use serde_json::json;
 
-use super::pods;
+use super::common::pods;
 use crate::client::PatchKind;
 use crate::object::status::Result;
 use crate::object::time;

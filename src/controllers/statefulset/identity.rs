@@ -8,7 +8,7 @@ use k8s_openapi::api::core::v1::{
     PersistentVolumeClaim, PersistentVolumeClaimVolumeSource, Pod, Volume,
 };
 
-use crate::controllers::{pods, revisions};
+use crate::controllers::common::{pods, revisions};
 use crate::reconcile::Object;
 
 /// The label with the pod's name, by which a Service can select one pod.

@@ -16,9 +16,9 @@ use async_trait::async_trait;
 use k8s_openapi::api::apps::v1::{ControllerRevision, StatefulSet, StatefulSetSpec};
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 
-use super::claim::{claim, selector_of};
-use super::failure_backoff::{self, FailureBackoff};
-use super::{pods, revisions};
+use super::common::controller_ref::{claim, selector_of};
+use super::common::failure_backoff::{self, FailureBackoff};
+use super::common::{pods, revisions};
 use crate::object::Status;
 use crate::object::status::Result;
 use crate::reconcile::change::Pass;

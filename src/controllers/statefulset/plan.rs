@@ -12,8 +12,8 @@ use k8s_openapi::api::apps::v1::{ControllerRevision, StatefulSet, StatefulSetSta
 use k8s_openapi::api::core::v1::Pod;
 
 use super::identity::{self, is_identified, is_wanted, ordinal, replicas, start};
-use crate::controllers::pods::{is_ready, is_terminal, phase, until_available};
-use crate::controllers::revisions::HASH;
+use crate::controllers::common::pods::{is_ready, is_terminal, phase, until_available};
+use crate::controllers::common::revisions::HASH;
 use crate::reconcile::Object;
 
 /// Pods made in one pass; the others of a `Parallel` set wait for the next.

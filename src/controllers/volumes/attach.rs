@@ -14,7 +14,7 @@ use sha2::{Digest, Sha256};
 
 use super::{Loop, Plan, State, Triggers, normal, warning};
 use crate::client::{PatchKind, Target};
-use crate::controllers::pods::{is_terminal, node_name};
+use crate::controllers::common::pods::{is_terminal, node_name};
 use crate::reconcile::informer::IndexBy;
 use crate::reconcile::storage::{Bindable, claim_key, claim_uid, claims_of, csi, uses};
 use crate::reconcile::{Change, Notice, Object, ObjectKey, local_path};

@@ -5,7 +5,7 @@
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 
 use super::{Guard, Loop, Plan, State, own_key, set_finalizer};
-use crate::controllers::pods::node_name;
+use crate::controllers::common::pods::node_name;
 use crate::reconcile::storage::{Bindable, claims_of, uses};
 use crate::reconcile::{Object, ObjectKey};
 

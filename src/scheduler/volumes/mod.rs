@@ -21,7 +21,7 @@ use tokio::sync::Semaphore;
 use super::class::Class;
 use super::cluster::Cluster;
 use super::cycle::{Decision, Nominate, Unschedulable};
-use super::feed::Following;
+use super::event_handlers::Following;
 use super::framework::{ClusterEvent, EventKind, Plugin, Span};
 use super::pod::PodInfo;
 use super::run::{Scheduler, WRITES_MAX};

@@ -11,7 +11,7 @@ use k8s_openapi::api::core::v1::{
 
 use super::index::INDEX;
 use super::policy;
-use crate::controllers::pods;
+use crate::controllers::common::pods;
 use crate::reconcile::Object;
 
 /// The finalizer that keeps a pod until it has been counted.

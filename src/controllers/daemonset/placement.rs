@@ -12,8 +12,8 @@ use k8s_openapi::api::core::v1::{
     Node, NodeSelector, NodeSelectorRequirement, NodeSelectorTerm, Pod, PodSpec, Toleration,
 };
 
-use crate::controllers::pods::{self, node_name};
-use crate::controllers::revisions::HASH;
+use crate::controllers::common::pods::{self, node_name};
+use crate::controllers::common::revisions::HASH;
 use crate::reconcile::Object;
 use crate::reconcile::predicates::{node_affinity_matches, untolerated};
 

@@ -39,25 +39,25 @@ struct Streak {
 
 /// Early failures by owner uid. After a restart the delays are reset.
 #[derive(Clone)]
-pub(super) struct FailureBackoff {
+pub struct FailureBackoff {
     streaks: Arc<Mutex<HashMap<String, Streak>>>,
     clock: SharedClock,
 }
 
 /// Why a pod is evicted by a taint, if it is.
-pub(super) fn eviction(pod: &Pod) -> Option<&str> {
+pub fn eviction(pod: &Pod) -> Option<&str> {
     let reason = condition(pod, "DisruptionTarget")?.reason.as_deref();
     reason.filter(|reason| *reason == "DeletionByTaintManager")
 }
 
 /// Why a pod that should run for ever has ended, unless it was simply deleted.
-pub(super) fn failure(pod: &Pod) -> Option<&str> {
+pub fn failure(pod: &Pod) -> Option<&str> {
     let status = pod.status.as_ref().filter(|_| is_terminal(pod) && !pod.is_deleting());
     status.and_then(|it| it.reason.as_deref().or(it.phase.as_deref())).or(eviction(pod))
 }
 
 /// An owner's failed pods, except the newest few.
-pub(super) fn surplus(pods: &Informer<Pod>, owner: &str) -> Vec<Arc<Pod>> {
+pub fn surplus(pods: &Informer<Pod>, owner: &str) -> Vec<Arc<Pod>> {
     let mut failed = pods.owned_by(owner);
     failed.retain(|pod| {
         is_terminal(pod) && !pod.is_deleting() && pod.controller().is_some_and(|it| it.uid == owner)
@@ -68,12 +68,12 @@ pub(super) fn surplus(pods: &Informer<Pod>, owner: &str) -> Vec<Arc<Pod>> {
 }
 
 impl FailureBackoff {
-    pub(super) fn new(clock: SharedClock) -> Self {
+    pub fn new(clock: SharedClock) -> Self {
         Self { streaks: Arc::default(), clock }
     }
 
     /// Counts the pods of owners of `kind` for which `cause` begins to give a reason.
-    pub(super) fn watch(
+    pub fn watch(
         &self,
         pods: &Informer<Pod>,
         kind: &'static str,
@@ -108,7 +108,7 @@ impl FailureBackoff {
     }
 
     /// How long the owner must wait before it creates pods. One event reports each delay.
-    pub(super) fn wait<T: Object>(&self, pass: &Pass, owner: &T) -> Option<Duration> {
+    pub fn wait<T: Object>(&self, pass: &Pass, owner: &T) -> Option<Duration> {
         let mut streaks = self.streaks.lock();
         let streak = streaks.get_mut(owner.uid())?;
         let generation = owner.metadata().generation.unwrap_or(0);

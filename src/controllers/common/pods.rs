@@ -14,7 +14,7 @@ use k8s_openapi::api::core::v1::{ContainerStatus, Pod, PodCondition, PodTemplate
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde_json::json;
 
-use super::delay;
+use super::duration;
 use crate::client::PatchKind;
 use crate::object::status::Result;
 use crate::object::{Status, Value, meta, time};
@@ -99,7 +99,7 @@ pub fn until_available(pod: &Pod, min_ready_seconds: i32, now: Timestamp) -> Opt
         // Whatever the clock of its node says.
         return Some(Duration::ZERO);
     }
-    let at = since + delay::of_seconds(min_ready_seconds);
+    let at = since + duration::of_seconds(min_ready_seconds);
     Some(Duration::try_from(at.duration_since(now)).unwrap_or(Duration::ZERO))
 }
 

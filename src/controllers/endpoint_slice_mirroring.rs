@@ -11,8 +11,8 @@ use async_trait::async_trait;
 use k8s_openapi::api::core::v1::{EndpointAddress, EndpointSubset, Endpoints, Service};
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointConditions, EndpointPort, EndpointSlice};
 
-use super::pods::namespace_is_ending;
-use super::service_pods::TRIGGER_TIME;
+use super::common::pods::namespace_is_ending;
+use super::common::service_pods::TRIGGER_TIME;
 use crate::object::status::Result;
 use crate::reconcile::change::Pass;
 use crate::reconcile::driver::{Action, Controller};

@@ -9,7 +9,7 @@ use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::batch::v1::CronJob;
 
-use crate::controllers::delay;
+use crate::controllers::common::duration;
 use crate::object::schedule::Schedule;
 
 /// How long after a start it is looked for, so that it has surely come.
@@ -49,7 +49,7 @@ impl Plan<'_> {
         let mut since = last.map_or(Timestamp::UNIX_EPOCH, |time| time.0);
         let deadline = self.cron.spec.starting_deadline_seconds;
         if let Some(seconds) = deadline.filter(|_| within_deadline) {
-            since = since.max(now - delay::of_seconds(seconds));
+            since = since.max(now - duration::of_seconds(seconds));
         }
         let none = Missed { since, latest: None, count: 0 };
         let Some(first) = self.next(since).filter(|first| *first <= now) else { return Ok(none) };

@@ -5,8 +5,8 @@
 //! an object reads it and its owners from the API, by name and uid, and each write is bound to the
 //! uid and revision that were read (upstream's `garbagecollector.go`).
 
-mod feeds;
 mod graph;
+mod monitors;
 #[cfg(test)]
 mod tests;
 
@@ -30,8 +30,8 @@ use crate::reconcile::informer::{Followed, Subscription};
 use crate::reconcile::queue::Queue;
 use crate::reconcile::{Change, ObjectKey};
 use crate::stdx::tasks::Tasks;
-use feeds::{Feeds, is_extension, unversioned};
 use graph::{FOREGROUND, Graph, Node, ORPHAN, Place, Uid};
+use monitors::{Feeds, is_extension, unversioned};
 
 /// How often new and vanished kinds are looked for (upstream's figure).
 const KINDS_PERIOD: Duration = Duration::from_secs(30);
@@ -136,7 +136,7 @@ impl GarbageCollector {
         let kinds = (self.kinds)();
         let served = kinds.iter().map(|kind| (unversioned(&kind.gvr), kind.clone()));
         self.served.store(Arc::new(served.collect()));
-        if feeds.follow(kinds.iter()) { feeds::LINGER } else { KINDS_PERIOD }
+        if feeds.follow(kinds.iter()) { monitors::LINGER } else { KINDS_PERIOD }
     }
 
     /// Reads an object. A 404 means that the object is gone, never that its resource is not served.

@@ -1,0 +1,9 @@
+//! Helpers that several controllers share.
+
+pub(super) mod controller_ref;
+pub(super) mod duration;
+pub(super) mod failure_backoff;
+pub(super) mod int_or_percent;
+pub(super) mod pods;
+pub(super) mod revisions;
+pub(super) mod service_pods;
