@@ -1,9 +1,9 @@
-//! Pods placed per second on 5,000 nodes, in the shapes of upstream's `scheduler_perf`.
+//! Pods scheduled per second on 5,000 nodes, for workloads from upstream's `scheduler_perf`.
 //!
-//! Why two parts: first decisions alone, in memory, with the time told apart; then the whole loop
-//! against an API server of this process and a store that syncs each write. Beside each figure
-//! stands upstream's threshold, the least that its own scheduler must reach on 16 cores.
-//! `cargo bench --bench scheduler [-- SHAPE…]`; `small` among the words takes 200 nodes.
+//! The first part measures scheduling cycles in memory, broken down by phase. The second measures the
+//! whole loop against an in-process API server whose store syncs each write. Each result is compared with
+//! upstream's threshold, the minimum that its scheduler must reach on 16 cores. Run `cargo bench --bench
+//! scheduler [-- WORKLOAD…]`; the argument `small` uses 200 nodes.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -36,54 +36,58 @@ use serde_json::json;
 use tikv_jemallocator::Jemalloc;
 use tokio::sync::Notify;
 
-/// The executable's allocator.
+/// The same allocator as the executable.
 #[global_allocator]
 static ALLOCATOR: Jemalloc = Jemalloc;
 
 const ZONES: usize = 3;
-/// Clients that create pods and nodes at once.
+/// The number of concurrent requests that create pods and nodes.
 const CREATORS: usize = 64;
 
-/// One sort of pods to place.
-struct Shape {
+/// One benchmark case.
+struct Workload {
     name: &'static str,
-    /// Pods a second that upstream's scheduler must reach.
+    /// The pods per second that upstream's scheduler must reach.
     threshold: f64,
-    /// Pods to place for each node.
-    share: f64,
-    /// What the pods' `spec` has beside their container.
+    /// The number of pods to schedule per node.
+    pods_per_node: f64,
+    /// Extra fields of the pods' `spec`.
     spec: Value,
-    /// CPU of each.
+    /// The CPU request of each pod.
     cpu: &'static str,
-    /// Pods that run on each node before.
-    before: usize,
+    /// The number of low-priority pods that already run on each node.
+    existing_per_node: usize,
 }
 
-fn shapes() -> Vec<Shape> {
+fn workloads() -> Vec<Workload> {
     let host = "kubernetes.io/hostname";
-    let ours = json!({"matchLabels": {"app": "bench"}});
+    let selector = json!({"matchLabels": {"app": "bench"}});
     let spread = json!([{"maxSkew": 5, "topologyKey": "topology.kubernetes.io/zone",
-        "whenUnsatisfiable": "DoNotSchedule", "labelSelector": ours}]);
-    let term = json!({"topologyKey": host, "labelSelector": ours});
-    let alone = json!({"podAntiAffinity":
+        "whenUnsatisfiable": "DoNotSchedule", "labelSelector": selector}]);
+    let term = json!({"topologyKey": host, "labelSelector": selector});
+    let required = json!({"podAntiAffinity":
         {"requiredDuringSchedulingIgnoredDuringExecution": [term]}});
-    let wish = json!({"podAntiAffinity": {"preferredDuringSchedulingIgnoredDuringExecution":
+    let preferred = json!({"podAntiAffinity": {"preferredDuringSchedulingIgnoredDuringExecution":
         [{"weight": 1, "podAffinityTerm": term}]}});
-    let shape = |name, threshold, share, spec| Shape {
+    let workload = |name, threshold, pods_per_node, spec| Workload {
         name,
         threshold,
-        share,
+        pods_per_node,
         spec,
         cpu: "100m",
-        before: 0,
+        existing_per_node: 0,
     };
     vec![
-        shape("basic", 680.0, 2.0, json!({})),
-        shape("spread", 460.0, 1.0, json!({"topologySpreadConstraints": spread})),
-        shape("default-spread", 160.0, 2.0, json!({})),
-        shape("anti-affinity", 90.0, 0.8, json!({"affinity": alone})),
-        shape("preferred-anti-affinity", 90.0, 1.0, json!({"affinity": wish})),
-        Shape { cpu: "3", before: 4, ..shape("preemption", 570.0, 0.2, json!({"priority": 10})) },
+        workload("basic", 680.0, 2.0, json!({})),
+        workload("spread", 460.0, 1.0, json!({"topologySpreadConstraints": spread})),
+        workload("default-spread", 160.0, 2.0, json!({})),
+        workload("anti-affinity", 90.0, 0.8, json!({"affinity": required})),
+        workload("preferred-anti-affinity", 90.0, 1.0, json!({"affinity": preferred})),
+        Workload {
+            cpu: "3",
+            existing_per_node: 4,
+            ..workload("preemption", 570.0, 0.2, json!({"priority": 10}))
+        },
     ]
 }
 
@@ -91,20 +95,20 @@ fn node(at: usize) -> Value {
     let zone = format!("zone{}", at % ZONES);
     let name = format!("node-{at}");
     let labels = json!({"kubernetes.io/hostname": name, "topology.kubernetes.io/zone": zone});
-    let room = json!({"cpu": "4", "memory": "32Gi", "pods": "110"});
+    let resources = json!({"cpu": "4", "memory": "32Gi", "pods": "110"});
     json!({"metadata": {"name": name, "labels": labels},
-        "status": {"capacity": room, "allocatable": room}})
+        "status": {"capacity": resources, "allocatable": resources}})
 }
 
 fn pod(name: &str, cpu: &str, spec: &Value) -> Value {
     let resources = json!({"requests": {"cpu": cpu, "memory": "500Mi"}});
     let container = json!({"name": "pause", "image": "pause", "resources": resources});
-    let mut whole = json!({"containers": [container]});
-    if let (Some(whole), Some(more)) = (whole.as_object_mut(), spec.as_object()) {
-        whole.extend(more.clone());
+    let mut full_spec = json!({"containers": [container]});
+    if let (Some(full_spec), Some(more)) = (full_spec.as_object_mut(), spec.as_object()) {
+        full_spec.extend(more.clone());
     }
     json!({"metadata": {"name": name, "namespace": "default", "labels": {"app": "bench"}},
-        "spec": whole})
+        "spec": full_spec})
 }
 
 fn info(name: &str, cpu: &str, spec: &Value) -> anyhow::Result<Arc<PodInfo>> {
@@ -113,17 +117,17 @@ fn info(name: &str, cpu: &str, spec: &Value) -> anyhow::Result<Arc<PodInfo>> {
     Ok(Arc::new(PodInfo::new(Arc::new(serde_json::from_value(value)?))))
 }
 
-/// Decisions alone.
-fn decisions(shape: &Shape, nodes: usize) -> anyhow::Result<()> {
+/// Measures scheduling cycles without an API server.
+fn decisions(workload: &Workload, nodes: usize) -> anyhow::Result<()> {
     let (mut cluster, plugins) = (Cluster::default(), plugins::all());
     for at in 0..nodes {
         cluster.set_node(Arc::new(serde_json::from_value(node(at))?));
-        for low in 0..shape.before {
+        for low in 0..workload.existing_per_node {
             let low = info(&format!("low-{at}-{low}"), "900m", &json!({}))?;
             cluster.add_pod(low, &format!("node-{at}"));
         }
     }
-    if shape.name == "default-spread" {
+    if workload.name == "default-spread" {
         let labels = Selector::from_pairs([("app", "bench")]);
         cluster.workloads.set_service(
             "default",
@@ -132,13 +136,13 @@ fn decisions(shape: &Shape, nodes: usize) -> anyhow::Result<()> {
         );
         cluster.workloads.set_owner("ReplicaSet", "default", "bench", Some(labels));
     }
-    let pods = (nodes as f64 * shape.share) as usize;
+    let pods = (nodes as f64 * workload.pods_per_node) as usize;
     let (mut preparing, mut deciding, mut counting) =
         (Duration::ZERO, Duration::ZERO, Duration::ZERO);
     let (mut placed, mut preempted) = (0, 0);
     for at in 0..pods {
         let start = Instant::now();
-        let pod = info(&format!("pod-{at}"), shape.cpu, &shape.spec)?;
+        let pod = info(&format!("pod-{at}"), workload.cpu, &workload.spec)?;
         let prepared = Instant::now();
         let mut decision = schedule(&pod, &mut cluster, &plugins, at as u64);
         if let Decision::Unschedulable(why) = &decision
@@ -162,8 +166,8 @@ fn decisions(shape: &Shape, nodes: usize) -> anyhow::Result<()> {
     println!(
         "RESULT {}: {rate:.0} decisions/s ({:.0}x upstream's threshold); a pod: {:.1} us to \
          prepare, {:.1} to decide, {:.1} to count; {placed} of {pods} placed, {preempted} preempted",
-        shape.name,
-        rate / shape.threshold,
+        workload.name,
+        rate / workload.threshold,
         each(preparing),
         each(deciding),
         each(counting),
@@ -171,18 +175,18 @@ fn decisions(shape: &Shape, nodes: usize) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Everyone may do everything: who may is not what is measured.
-struct Anyone;
+/// Authenticates and authorizes every request, since auth is not being measured.
+struct AllowAll;
 
 #[async_trait]
-impl Authenticator for Anyone {
+impl Authenticator for AllowAll {
     async fn authenticate(&self, _: &Credentials) -> Result<Option<User>> {
         Ok(Some(User::default()))
     }
 }
 
 #[async_trait]
-impl Authorizer for Anyone {
+impl Authorizer for AllowAll {
     async fn authorize(&self, _: &Attributes) -> Permission {
         Permission::Allow(String::new())
     }
@@ -194,8 +198,8 @@ async fn api(directory: &std::path::Path, tasks: &Tasks) -> anyhow::Result<Share
         data: Data::new(store),
         kinds: resources::all(),
         virtuals: resources::VIRTUAL.to_vec(),
-        authenticator: Arc::new(Anyone),
-        authorizers: vec![Arc::new(Anyone)],
+        authenticator: Arc::new(AllowAll),
+        authorizers: vec![Arc::new(AllowAll)],
         admission: Vec::new(),
         create_only: HashMap::new(),
         post_only: HashMap::new(),
@@ -222,24 +226,24 @@ async fn create(client: &SharedClient, resource: &str, bodies: Vec<Value>) -> an
     Ok(())
 }
 
-/// The whole loop: from the scheduler's start until the last of the waiting pods is bound.
-async fn bindings(shape: &Shape, nodes: usize) -> anyhow::Result<()> {
+/// Measures the time from the scheduler's start until all pending pods are bound.
+async fn bindings(workload: &Workload, nodes: usize) -> anyhow::Result<()> {
     let directory = tempfile::tempdir()?;
     let tasks = Tasks::new();
     let client = api(directory.path(), &tasks).await?;
     create(&client, "namespaces", vec![json!({"metadata": {"name": "default"}})]).await?;
     create(&client, "nodes", (0..nodes).map(node).collect()).await?;
-    let pods = (nodes as f64 * shape.share) as usize;
-    let waiting = (0..pods).map(|at| pod(&format!("pod-{at}"), shape.cpu, &shape.spec));
+    let pods = (nodes as f64 * workload.pods_per_node) as usize;
+    let waiting = (0..pods).map(|at| pod(&format!("pod-{at}"), workload.cpu, &workload.spec));
     create(&client, "pods", waiting.collect()).await?;
     let informers = Informers::new(client.clone(), &tasks);
     let (bound, done) = (Arc::new(AtomicUsize::new(0)), Arc::new(Notify::new()));
     let (count, finished) = (bound.clone(), done.clone());
-    let _subscription = informers.of::<Pod>().subscribe(move |notice| {
+    let _subscription = informers.of::<Pod>().subscribe(move |event| {
         let placed =
             |pod: &&Arc<Pod>| pod.spec.as_ref().is_some_and(|spec| spec.node_name.is_some());
-        let news = notice.new.filter(placed).is_some() && notice.old.filter(placed).is_none();
-        if news && count.fetch_add(1, Ordering::Relaxed) + 1 == pods {
+        let newly_bound = event.new.filter(placed).is_some() && event.old.filter(placed).is_none();
+        if newly_bound && count.fetch_add(1, Ordering::Relaxed) + 1 == pods {
             finished.notify_one();
         }
     });
@@ -249,27 +253,27 @@ async fn bindings(shape: &Shape, nodes: usize) -> anyhow::Result<()> {
     let rate = pods as f64 / start.elapsed().as_secs_f64();
     println!(
         "RESULT {}: {rate:.0} durable bindings/s ({:.0}x upstream's threshold)",
-        shape.name,
-        rate / shape.threshold
+        workload.name,
+        rate / workload.threshold
     );
     tasks.shutdown().await;
     Ok(())
 }
 
 fn main() -> anyhow::Result<()> {
-    let mut words: Vec<String> = std::env::args().skip(1).collect();
-    // `cargo test --benches` runs this too, to see that it works.
-    let measured = words.iter().any(|word| word == "--bench");
-    words.retain(|word| word != "--bench");
-    let small = !measured || words.iter().any(|word| word == "small");
+    let mut args: Vec<String> = std::env::args().skip(1).collect();
+    // `cargo test --benches` also runs this, as a smoke test.
+    let measured = args.iter().any(|arg| arg == "--bench");
+    args.retain(|arg| arg != "--bench");
+    let small = !measured || args.iter().any(|arg| arg == "small");
     let nodes = if small { 200 } else { 5_000 };
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
-    let names: Vec<&String> = words.iter().filter(|word| *word != "small").collect();
-    for shape in shapes() {
-        if names.is_empty() || names.iter().any(|name| *name == shape.name) {
-            decisions(&shape, nodes)?;
-            if shape.before == 0 && shape.name != "default-spread" {
-                runtime.block_on(bindings(&shape, nodes))?;
+    let names: Vec<&String> = args.iter().filter(|arg| *arg != "small").collect();
+    for workload in workloads() {
+        if names.is_empty() || names.iter().any(|name| *name == workload.name) {
+            decisions(&workload, nodes)?;
+            if workload.existing_per_node == 0 && workload.name != "default-spread" {
+                runtime.block_on(bindings(&workload, nodes))?;
             }
         }
     }

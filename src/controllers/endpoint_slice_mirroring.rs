@@ -1,7 +1,7 @@
-//! Copies Endpoints that people keep by hand into EndpointSlices, which are what nodes read.
+//! Mirrors user-managed Endpoints into EndpointSlices, which are what nodes read.
 //!
-//! Why only those of Services without a selector: all others get their slices from their pods
-//! (upstream's `endpointslicemirroring`).
+//! Only Services without a selector are mirrored; the others get their slices from their pods (upstream's
+//! `endpointslicemirroring`).
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -11,29 +11,29 @@ use async_trait::async_trait;
 use k8s_openapi::api::core::v1::{EndpointAddress, EndpointSubset, Endpoints, Service};
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointConditions, EndpointPort, EndpointSlice};
 
-use super::common::pods::namespace_is_ending;
+use super::common::pods::is_namespace_terminating;
 use super::common::service_pods::TRIGGER_TIME;
 use crate::object::status::Result;
 use crate::reconcile::change::Pass;
 use crate::reconcile::driver::{Action, Controller};
-use crate::reconcile::informer::{Followed, IndexBy, Informer, Informers, Subscription};
+use crate::reconcile::informer::{CacheSync, IndexBy, Informer, Informers, Subscription};
 use crate::reconcile::queue::Queue;
 use crate::reconcile::{Change, EventType, Object, ObjectKey};
 
-/// Addresses of one subset that are copied (upstream's `--mirroring-max-endpoints-per-subset`).
+/// Maximum number of mirrored addresses per subset (upstream's `--mirroring-max-endpoints-per-subset`).
 const SUBSET_ENDPOINTS_MAX: usize = 1000;
 const CONTROLLER: &str = "endpointslicemirroring-controller.k8s.io";
 const MANAGED_BY: &str = "endpointslice.kubernetes.io/managed-by";
 const SERVICE_NAME: &str = "kubernetes.io/service-name";
 const SKIP: &str = "endpointslice.kubernetes.io/skip-mirror";
-/// Endpoints with this annotation are somebody's lock.
+/// Endpoints with this annotation are a leader election lock.
 const LEADER: &str = "control-plane.alpha.kubernetes.io/leader";
 const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
 /// The index of mirrored slices by "namespace/service".
 static BY_SERVICE: IndexBy<EndpointSlice> =
     IndexBy(|slice| service_of(slice).map(|key| key.to_string()).into_iter().collect());
 
-/// Family, and the ports as text that sorts.
+/// An address type and its sorted ports.
 type PortKey = (String, Vec<(String, i32, String, Option<String>)>);
 
 fn port_key(family: &str, ports: &[EndpointPort]) -> PortKey {
@@ -75,9 +75,9 @@ fn endpoint(address: &EndpointAddress, ready: bool) -> Option<(IpAddr, Endpoint)
     Some((ip, endpoint))
 }
 
-/// The slices that should be, without names, and how many addresses were left out: those that are
-/// none, and those beyond the limit.
-fn wanted(endpoints: &Endpoints) -> (BTreeMap<PortKey, EndpointSlice>, usize, usize) {
+/// Returns the desired slices, without names, and the numbers of addresses skipped as invalid and as over
+/// the limit.
+fn desired_slices(endpoints: &Endpoints) -> (BTreeMap<PortKey, EndpointSlice>, usize, usize) {
     let (mut slices, mut invalid, mut surplus) = (BTreeMap::new(), 0, 0);
     for subset in endpoints.subsets.iter().flatten() {
         let ports = ports_of(subset);
@@ -135,13 +135,13 @@ fn is_same(old: &EndpointSlice, new: &EndpointSlice) -> bool {
         && old.metadata.owner_references == new.metadata.owner_references
 }
 
-/// A slice takes over the name of one that stands.
-fn heir(old: &EndpointSlice, mut new: EndpointSlice) -> EndpointSlice {
-    let wanted = std::mem::take(&mut new.metadata);
+/// Returns `new` as an update of the existing slice `old`.
+fn reuse_slice(old: &EndpointSlice, mut new: EndpointSlice) -> EndpointSlice {
+    let metadata = std::mem::take(&mut new.metadata);
     new.metadata = old.metadata.clone();
-    new.metadata.labels = wanted.labels;
-    new.metadata.annotations = wanted.annotations;
-    new.metadata.owner_references = wanted.owner_references;
+    new.metadata.labels = metadata.labels;
+    new.metadata.annotations = metadata.annotations;
+    new.metadata.owner_references = metadata.owner_references;
     new
 }
 
@@ -149,53 +149,52 @@ fn plan(
     mut wanted: BTreeMap<PortKey, EndpointSlice>,
     present: &[Arc<EndpointSlice>],
 ) -> Vec<Change> {
-    let (mut changes, mut spare) = (Vec::new(), Vec::new());
+    let (mut changes, mut unused) = (Vec::new(), Vec::new());
     for old in present {
         let ports = old.ports.as_deref().unwrap_or_default();
         match wanted.remove(&port_key(&old.address_type, ports)) {
             Some(new) if is_same(old, &new) => {}
-            Some(new) => changes.push(Change::update(&heir(old, new))),
-            None => spare.push(old),
+            Some(new) => changes.push(Change::update(&reuse_slice(old, new))),
+            None => unused.push(old),
         }
     }
     for new in wanted.into_values() {
-        // The type of a slice can't be changed.
-        let at = spare.iter().position(|old| old.address_type == new.address_type);
+        // `addressType` is immutable.
+        let at = unused.iter().position(|old| old.address_type == new.address_type);
         changes.push(match at {
-            Some(at) => Change::update(&heir(spare.remove(at), new)),
+            Some(at) => Change::update(&reuse_slice(unused.remove(at), new)),
             None => Change::create(&new),
         });
     }
-    changes.extend(spare.into_iter().map(|old| Change::delete(&**old)));
+    changes.extend(unused.into_iter().map(|old| Change::delete(&**old)));
     changes
 }
 
-/// The controller.
-pub struct Mirrors {
+/// The EndpointSlice mirroring controller.
+pub struct EndpointSliceMirroring {
     endpoints: Informer<Endpoints>,
     services: Informer<Service>,
     slices: Informer<EndpointSlice>,
 }
 
-/// The Service of a slice that is ours.
+/// The Service of a slice that this controller manages.
 fn service_of(slice: &EndpointSlice) -> Option<ObjectKey> {
     let ours = slice.label(MANAGED_BY) == Some(CONTROLLER);
     let name = slice.label(SERVICE_NAME).filter(|_| ours)?;
     Some(ObjectKey::new(slice.namespace(), name))
 }
 
-impl Mirrors {
-    /// Over shared informers.
+impl EndpointSliceMirroring {
     pub fn new(informers: &Informers) -> Self {
         let slices: Informer<EndpointSlice> = informers.of();
         slices.add_index(&BY_SERVICE);
         Self { endpoints: informers.of(), services: informers.of(), slices }
     }
 
-    /// The Endpoints, if they are to be copied.
+    /// The Endpoints at `key`, if they should be mirrored.
     fn source(&self, key: &ObjectKey) -> Option<Arc<Endpoints>> {
-        let endpoints = self.endpoints.at(key).filter(|it| !it.is_deleting())?;
-        let service = self.services.at(key)?;
+        let endpoints = self.endpoints.get_by_key(key).filter(|it| !it.is_deleting())?;
+        let service = self.services.get_by_key(key)?;
         let selector = service.spec.as_ref().and_then(|spec| spec.selector.as_ref());
         let skipped =
             endpoints.label(SKIP) == Some("true") || endpoints.annotation(LEADER).is_some();
@@ -204,12 +203,12 @@ impl Mirrors {
 }
 
 #[async_trait]
-impl Controller for Mirrors {
+impl Controller for EndpointSliceMirroring {
     fn name(&self) -> &'static str {
         "endpointslicemirroring"
     }
 
-    fn reads(&self) -> Vec<Arc<dyn Followed>> {
+    fn reads(&self) -> Vec<Arc<dyn CacheSync>> {
         vec![
             Arc::new(self.endpoints.clone()),
             Arc::new(self.services.clone()),
@@ -223,21 +222,21 @@ impl Controller for Mirrors {
 
     fn watch(&self, queue: &Queue<ObjectKey>) -> Vec<Subscription> {
         let own = queue.clone();
-        let endpoints = self.endpoints.subscribe(move |notice| {
-            own.add(notice.newest().map(|it| it.key()).unwrap_or_default());
+        let endpoints = self.endpoints.subscribe(move |event| {
+            own.add(event.newest().map(|it| it.key()).unwrap_or_default());
         });
         let of_services = queue.clone();
-        let services = self.services.subscribe(move |notice| {
+        let services = self.services.subscribe(move |event| {
             let selector = |service: &Arc<Service>| {
                 service.spec.as_ref().is_some_and(|spec| spec.selector.is_some())
             };
-            if notice.old.map(selector) != notice.new.map(selector) {
-                of_services.add(notice.newest().map(|it| it.key()).unwrap_or_default());
+            if event.old.map(selector) != event.new.map(selector) {
+                of_services.add(event.newest().map(|it| it.key()).unwrap_or_default());
             }
         });
         let queue = queue.clone();
-        let slices = self.slices.subscribe(move |notice| {
-            for key in notice.both().filter_map(|slice| service_of(slice)) {
+        let slices = self.slices.subscribe(move |event| {
+            for key in event.old_and_new().filter_map(|slice| service_of(slice)) {
                 queue.add(key);
             }
         });
@@ -245,31 +244,31 @@ impl Controller for Mirrors {
     }
 
     async fn reconcile(&self, key: &ObjectKey, pass: &Pass) -> Result<Action> {
-        let present = self.slices.by(&BY_SERVICE, &key.to_string());
+        let present = self.slices.by_index(&BY_SERVICE, &key.to_string());
         let wanted = match self.source(key) {
             None => BTreeMap::new(),
             Some(endpoints) => {
-                let (wanted, invalid, surplus) = wanted(&endpoints);
-                let tell = |reason, text| {
+                let (wanted, invalid, surplus) = desired_slices(&endpoints);
+                let warn = |reason, text| {
                     pass.event(&*endpoints, EventType::Warning, reason, text);
                 };
                 if invalid > 0 {
                     let text = "invalid IP addresses when mirroring to EndpointSlices";
-                    tell("InvalidIPAddress", format!("Skipped {invalid} {text}"));
+                    warn("InvalidIPAddress", format!("Skipped {invalid} {text}"));
                 }
                 if surplus > 0 {
                     let text = format!(
                         "A max of {SUBSET_ENDPOINTS_MAX} addresses can be mirrored to \
                          EndpointSlices per Endpoints subset. {surplus} addresses were skipped"
                     );
-                    tell("TooManyAddressesToMirror", text);
+                    warn("TooManyAddressesToMirror", text);
                 }
                 wanted
             }
         };
         for change in plan(wanted, &present) {
             match pass.apply(change).await {
-                Err(status) if namespace_is_ending(&status) => return Ok(Action::Await),
+                Err(status) if is_namespace_terminating(&status) => return Ok(Action::Await),
                 other => other?,
             };
         }
@@ -295,7 +294,7 @@ mod tests {
              "notReadyAddresses": [{"ip": "10.0.0.2"}], "ports": [{"port": 80}]},
             {"addresses": [{"ip": "10.0.0.3"}], "ports": [{"port": 81}]},
         ]);
-        let (slices, invalid, surplus) = wanted(&endpoints(subsets));
+        let (slices, invalid, surplus) = desired_slices(&endpoints(subsets));
         assert_eq!((slices.len(), invalid, surplus), (3, 1, 0));
         let first = slices.values().next().unwrap();
         let ready =
@@ -305,14 +304,14 @@ mod tests {
     }
 
     #[test]
-    fn a_slice_is_changed_rather_than_made_anew() {
+    fn a_slice_is_updated_instead_of_recreated() {
         let at = |port: i32, ip: &str| {
             let subset = json!({"addresses": [{"ip": ip}], "ports": [{"port": port}]});
-            wanted(&endpoints(json!([subset]))).0
+            desired_slices(&endpoints(json!([subset]))).0
         };
-        let mut standing = at(80, "10.0.0.1").into_values().next().unwrap();
-        standing.metadata.name = Some("db-x".to_owned());
-        let present = [Arc::new(standing)];
+        let mut existing = at(80, "10.0.0.1").into_values().next().unwrap();
+        existing.metadata.name = Some("db-x".to_owned());
+        let present = [Arc::new(existing)];
         assert_eq!(plan(at(80, "10.0.0.1"), &present), []);
         for changed in [at(80, "10.0.0.2"), at(81, "10.0.0.1")] {
             let changes = plan(changed, &present);

@@ -1,8 +1,7 @@
-//! Keeps the EndpointSlices of each Service with a selector: at most a hundred endpoints a slice,
-//! as few slices touched as can be.
+//! The EndpointSlice controller: maintains the slices of each Service with a selector.
 //!
-//! Why so careful: a slice goes to every node, so a change of one pod should cost one slice
-//! (upstream's `endpointslice/reconciler.go`).
+//! Every slice update is sent to every node, so it minimizes the number of changed slices: one pod change
+//! should update one slice (upstream's `endpointslice/reconciler.go`).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,16 +10,16 @@ use async_trait::async_trait;
 use k8s_openapi::api::core::v1::{Node, Pod, Service};
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointConditions, EndpointPort, EndpointSlice};
 
-use super::common::pods::{is_ready, namespace_is_ending, node_name};
+use super::common::pods::{is_namespace_terminating, is_ready, node_name};
 use super::common::service_pods::{self, HEADLESS, Port, TRIGGER_TIME};
 use crate::object::status::Result;
 use crate::reconcile::change::Pass;
 use crate::reconcile::driver::{Action, Controller};
-use crate::reconcile::informer::{Followed, IndexBy, Informer, Informers, Subscription};
+use crate::reconcile::informer::{CacheSync, IndexBy, Informer, Informers, Subscription};
 use crate::reconcile::queue::Queue;
 use crate::reconcile::{Change, Object, ObjectKey};
 
-/// Endpoints in one slice; the rest goes into further slices.
+/// Maximum number of endpoints in one slice.
 const SLICE_ENDPOINTS_MAX: usize = 100;
 const MANAGED_BY: &str = "endpointslice.kubernetes.io/managed-by";
 const CONTROLLER: &str = "endpointslice-controller.k8s.io";
@@ -65,13 +64,13 @@ fn endpoint(service: &Service, pod: &Pod, zone: Option<String>, family: &str) ->
     })
 }
 
-/// What makes an endpoint the same one after a change of its conditions.
+/// The fields that identify an endpoint across changes of its conditions.
 fn identity(endpoint: &Endpoint) -> (Vec<String>, Option<String>, Option<String>) {
     let uid = endpoint.target_ref.as_ref().and_then(|reference| reference.uid.clone());
     (endpoint.addresses.clone(), endpoint.node_name.clone(), uid)
 }
 
-fn list(slice: &EndpointSlice) -> &[Endpoint] {
+fn endpoints_of(slice: &EndpointSlice) -> &[Endpoint] {
     slice.endpoints.as_deref().unwrap_or_default()
 }
 
@@ -85,7 +84,7 @@ fn slice_ports(ports: &[Port]) -> Vec<EndpointPort> {
     ports.iter().map(convert).collect()
 }
 
-/// A slice's ports in a form that compares without order.
+/// A slice's ports, sorted for comparison.
 fn port_key(slice: &EndpointSlice) -> Vec<Port> {
     let mut ports: Vec<Port> = slice
         .ports
@@ -105,7 +104,7 @@ fn port_key(slice: &EndpointSlice) -> Vec<Port> {
 fn labels(service: &Service) -> BTreeMap<String, String> {
     let mut labels = service.metadata.labels.clone().unwrap_or_default();
     labels.retain(|key, _| key != SERVICE_NAME && key != MANAGED_BY && key != HEADLESS);
-    if !service_pods::has_address(service) {
+    if !service_pods::has_cluster_ip(service) {
         labels.insert(HEADLESS.to_owned(), String::new());
     }
     labels.insert(SERVICE_NAME.to_owned(), service.name().to_owned());
@@ -113,7 +112,7 @@ fn labels(service: &Service) -> BTreeMap<String, String> {
     labels
 }
 
-/// What a Service's slices should be.
+/// Collects the slices to create, update and delete for one Service.
 struct Planner<'a> {
     service: &'a Service,
     labels: BTreeMap<String, String>,
@@ -138,9 +137,9 @@ impl Planner<'_> {
         slice
     }
 
-    /// Fits the wanted endpoints of one set of ports into its slices: those that must change
-    /// anyway are filled first, then one with room for all that is left, then new ones.
-    fn fit(
+    /// Distributes the endpoints of one port set. It first fills the slices that must be updated anyway,
+    /// then one with capacity for all remaining endpoints, then new slices.
+    fn distribute(
         &mut self,
         present: Vec<Arc<EndpointSlice>>,
         wanted: Vec<Endpoint>,
@@ -151,54 +150,57 @@ impl Planner<'_> {
             wanted.into_iter().map(|endpoint| (identity(&endpoint), endpoint)).collect();
         let (mut touched, mut untouched) = (Vec::new(), Vec::new());
         for old in present {
-            let kept: Vec<Endpoint> =
-                list(&old).iter().filter_map(|it| wanted.remove(&identity(it))).collect();
+            let retained: Vec<Endpoint> =
+                endpoints_of(&old).iter().filter_map(|it| wanted.remove(&identity(it))).collect();
             let mut slice = (*old).clone();
             slice.metadata.labels = Some(self.labels.clone());
             let relabelled = slice.metadata.labels != old.metadata.labels;
-            if kept == list(&old) {
+            if retained == endpoints_of(&old) {
                 let list = if relabelled { &mut touched } else { &mut untouched };
                 list.push(slice);
-            } else if kept.is_empty() {
+            } else if retained.is_empty() {
                 self.delete.push((*old).clone());
             } else {
-                slice.endpoints = Some(kept);
+                slice.endpoints = Some(retained);
                 touched.push(slice);
             }
         }
-        let mut left: Vec<Endpoint> = wanted.into_values().collect();
-        touched.sort_by_key(|slice| std::cmp::Reverse(list(slice).len()));
+        let mut remaining: Vec<Endpoint> = wanted.into_values().collect();
+        touched.sort_by_key(|slice| std::cmp::Reverse(endpoints_of(slice).len()));
         for slice in &mut touched {
-            let room = SLICE_ENDPOINTS_MAX.saturating_sub(list(slice).len()).min(left.len());
-            slice.endpoints.get_or_insert_default().extend(left.drain(..room));
+            let free =
+                SLICE_ENDPOINTS_MAX.saturating_sub(endpoints_of(slice).len()).min(remaining.len());
+            slice.endpoints.get_or_insert_default().extend(remaining.drain(..free));
         }
         self.update.append(&mut touched);
-        while !left.is_empty() {
-            let fits =
-                |slice: &EndpointSlice| list(slice).len() + left.len() <= SLICE_ENDPOINTS_MAX;
+        while !remaining.is_empty() {
+            let fits = |slice: &EndpointSlice| {
+                endpoints_of(slice).len() + remaining.len() <= SLICE_ENDPOINTS_MAX
+            };
             let fullest = (0..untouched.len())
                 .filter(|at| fits(&untouched[*at]))
-                .max_by_key(|at| list(&untouched[*at]).len());
+                .max_by_key(|at| endpoints_of(&untouched[*at]).len());
             if let Some(at) = fullest {
                 let mut slice = untouched.swap_remove(at);
-                slice.endpoints.get_or_insert_default().append(&mut left);
+                slice.endpoints.get_or_insert_default().append(&mut remaining);
                 self.update.push(slice);
                 return;
             }
             let mut slice = self.new_slice(ports, family);
-            slice.endpoints = Some(left.drain(..left.len().min(SLICE_ENDPOINTS_MAX)).collect());
+            slice.endpoints =
+                Some(remaining.drain(..remaining.len().min(SLICE_ENDPOINTS_MAX)).collect());
             self.create.push(slice);
         }
     }
 
-    /// A slice to delete that a slice to make could take over is changed instead.
+    /// Returns the changes. A deletion and a creation are merged into an update where possible.
     fn finish(mut self) -> Vec<Change> {
         let mut deletes = Vec::new();
         for old in std::mem::take(&mut self.delete) {
             let owned = old.controller().is_some_and(|owner| owner.uid == self.service.uid());
-            let heir = self.create.last().filter(|new| new.address_type == old.address_type);
+            let replacement = self.create.last().filter(|new| new.address_type == old.address_type);
             if owned
-                && heir.is_some()
+                && replacement.is_some()
                 && let Some(mut new) = self.create.pop()
             {
                 new.metadata = old.metadata;
@@ -209,7 +211,7 @@ impl Planner<'_> {
             }
         }
         let deleting = self.service.is_deleting();
-        let stamp = |mut slice: EndpointSlice| {
+        let annotate = |mut slice: EndpointSlice| {
             let annotations = slice.metadata.annotations.get_or_insert_default();
             match &self.trigger {
                 Some(time) => annotations.insert(TRIGGER_TIME.to_owned(), time.clone()),
@@ -217,15 +219,15 @@ impl Planner<'_> {
             };
             slice
         };
-        let creates = self.create.into_iter().filter(|_| !deleting).map(stamp);
+        let creates = self.create.into_iter().filter(|_| !deleting).map(annotate);
         let creates: Vec<Change> = creates.map(|slice| Change::create(&slice)).collect();
-        let updates = self.update.into_iter().map(stamp).map(|slice| Change::update(&slice));
+        let updates = self.update.into_iter().map(annotate).map(|slice| Change::update(&slice));
         creates.into_iter().chain(updates).chain(deletes).collect()
     }
 }
 
-/// The changes that make `present` (slices of ours) what the Service's pods call for. `zone_of`
-/// answers `None` for a node that does not exist.
+/// Plans the changes that make the managed slices, `present`, match the Service's pods. `zone_of` returns
+/// `None` for a node that does not exist.
 fn plan(
     service: &Service,
     pods: &[Arc<Pod>],
@@ -242,11 +244,12 @@ fn plan(
         delete: Vec::new(),
     };
     let families = families(service);
-    let stray = present.iter().filter(|slice| !families.contains(&slice.address_type.as_str()));
-    planner.delete.extend(stray.map(|slice| (**slice).clone()));
+    let wrong_family =
+        present.iter().filter(|slice| !families.contains(&slice.address_type.as_str()));
+    planner.delete.extend(wrong_family.map(|slice| (**slice).clone()));
     for family in families {
         let mut wanted: BTreeMap<Vec<Port>, Vec<Endpoint>> = BTreeMap::new();
-        for pod in pods.iter().filter(|pod| service_pods::may_serve(pod, true)) {
+        for pod in pods.iter().filter(|pod| service_pods::can_be_endpoint(pod, true)) {
             let zone = zone_of(node_name(pod));
             if zone.is_none() && !service_pods::publishes_not_ready(service) {
                 continue;
@@ -256,12 +259,12 @@ fn plan(
             }
         }
         let mut by_ports: BTreeMap<Vec<Port>, Vec<Arc<EndpointSlice>>> = BTreeMap::new();
-        let mine = present.iter().filter(|slice| slice.address_type == family);
-        let (mut kept, before) = (0, planner.create.len());
-        for slice in mine {
+        let of_family = present.iter().filter(|slice| slice.address_type == family);
+        let (mut retained, before) = (0, planner.create.len());
+        for slice in of_family {
             if slice.controller().is_some_and(|owner| owner.uid == service.uid()) {
                 by_ports.entry(port_key(slice)).or_default().push(slice.clone());
-                kept += 1;
+                retained += 1;
             } else {
                 planner.delete.push((**slice).clone());
             }
@@ -269,43 +272,45 @@ fn plan(
         let deleted = planner.delete.len();
         for (ports, endpoints) in wanted {
             let present = by_ports.remove(&ports).unwrap_or_default();
-            planner.fit(present, endpoints, &ports, family);
+            planner.distribute(present, endpoints, &ports, family);
         }
-        // What is left has ports that nobody serves; an empty one without ports is the placeholder
-        // that says "this Service has no endpoints", of which one stays.
+        // The remaining slices have ports that no pod serves. A Service without endpoints keeps one
+        // placeholder slice, which has no endpoints and no ports.
         let leftover: Vec<_> = by_ports.into_values().flatten().collect();
-        let gone = planner.delete.len() - deleted;
-        let alone = planner.create.len() == before && kept == gone + leftover.len();
+        let emptied = planner.delete.len() - deleted;
+        let needs_placeholder =
+            planner.create.len() == before && retained == emptied + leftover.len();
         let placeholder = |slice: &EndpointSlice| {
-            list(slice).is_empty() && slice.ports.iter().flatten().next().is_none()
+            endpoints_of(slice).is_empty() && slice.ports.iter().flatten().next().is_none()
         };
-        let stays = alone.then(|| leftover.iter().position(|slice| placeholder(slice))).flatten();
-        if let Some(at) = stays {
+        let placeholder_index = needs_placeholder
+            .then(|| leftover.iter().position(|slice| placeholder(slice)))
+            .flatten();
+        if let Some(at) = placeholder_index {
             let mut slice = (*leftover[at]).clone();
             if slice.metadata.labels.as_ref() != Some(&planner.labels) {
                 slice.metadata.labels = Some(planner.labels.clone());
                 planner.update.push(slice);
             }
-        } else if alone {
+        } else if needs_placeholder {
             let slice = planner.new_slice(&[], family);
             planner.create.push(slice);
         }
-        let doomed = leftover.iter().enumerate().filter(|(at, _)| Some(*at) != stays);
-        planner.delete.extend(doomed.map(|(_, slice)| (**slice).clone()));
+        let obsolete = leftover.iter().enumerate().filter(|(at, _)| Some(*at) != placeholder_index);
+        planner.delete.extend(obsolete.map(|(_, slice)| (**slice).clone()));
     }
     planner.finish()
 }
 
-/// The controller.
-pub struct Slices {
+/// The EndpointSlice controller.
+pub struct EndpointSlices {
     services: Informer<Service>,
     pods: Informer<Pod>,
     nodes: Informer<Node>,
     slices: Informer<EndpointSlice>,
 }
 
-impl Slices {
-    /// Over shared informers.
+impl EndpointSlices {
     pub fn new(informers: &Informers) -> Self {
         let slices: Informer<EndpointSlice> = informers.of();
         slices.add_index(&BY_SERVICE);
@@ -313,7 +318,7 @@ impl Slices {
     }
 }
 
-/// The Service of a slice that is ours.
+/// The Service of a slice that this controller manages.
 fn service_of(slice: &EndpointSlice) -> Option<ObjectKey> {
     let ours = slice.label(MANAGED_BY) == Some(CONTROLLER);
     let name = slice.label(SERVICE_NAME).filter(|_| ours)?;
@@ -321,12 +326,12 @@ fn service_of(slice: &EndpointSlice) -> Option<ObjectKey> {
 }
 
 #[async_trait]
-impl Controller for Slices {
+impl Controller for EndpointSlices {
     fn name(&self) -> &'static str {
         "endpointslice"
     }
 
-    fn reads(&self) -> Vec<Arc<dyn Followed>> {
+    fn reads(&self) -> Vec<Arc<dyn CacheSync>> {
         vec![
             Arc::new(self.services.clone()),
             Arc::new(self.pods.clone()),
@@ -342,16 +347,16 @@ impl Controller for Slices {
     fn watch(&self, queue: &Queue<ObjectKey>) -> Vec<Subscription> {
         let mut subscriptions = service_pods::watch(&self.services, &self.pods, queue);
         let own = queue.clone();
-        subscriptions.push(self.slices.subscribe(move |notice| {
-            for key in notice.both().filter_map(|slice| service_of(slice)) {
+        subscriptions.push(self.slices.subscribe(move |event| {
+            for key in event.old_and_new().filter_map(|slice| service_of(slice)) {
                 own.add(key);
             }
         }));
-        // A node that comes, goes or moves to another zone concerns every Service.
+        // Adding or deleting a node, or changing its zone, may affect every Service.
         let (services, queue) = (self.services.clone(), queue.clone());
-        subscriptions.push(self.nodes.subscribe(move |notice| {
+        subscriptions.push(self.nodes.subscribe(move |event| {
             let zone = |node: &Arc<Node>| node.label(ZONE).map(str::to_owned);
-            if notice.old.map(zone) != notice.new.map(zone) {
+            if event.old.map(zone) != event.new.map(zone) {
                 for key in services.keys() {
                     queue.add(key);
                 }
@@ -361,17 +366,17 @@ impl Controller for Slices {
     }
 
     async fn reconcile(&self, key: &ObjectKey, pass: &Pass) -> Result<Action> {
-        // Slices of a Service that is gone are the garbage collector's.
-        let Some(service) = self.services.at(key) else { return Ok(Action::Await) };
+        // The garbage collector deletes the slices of a deleted Service.
+        let Some(service) = self.services.get_by_key(key) else { return Ok(Action::Await) };
         let Some(selector) = service_pods::selector(&service) else { return Ok(Action::Await) };
         let mut pods = self.pods.list(&key.namespace);
         pods.retain(|pod| selector.matches_labels(pod.metadata.labels.as_ref()));
-        let present = self.slices.by(&BY_SERVICE, &key.to_string());
+        let present = self.slices.by_index(&BY_SERVICE, &key.to_string());
         let zone_of =
             |name: &str| self.nodes.get("", name).map(|node| node.label(ZONE).map(str::to_owned));
         for change in plan(&service, &pods, &present, zone_of) {
             match pass.apply(change).await {
-                Err(status) if namespace_is_ending(&status) => return Ok(Action::Await),
+                Err(status) if is_namespace_terminating(&status) => return Ok(Action::Await),
                 other => other?,
             };
         }
@@ -405,7 +410,7 @@ mod tests {
         Some(Some("z".to_owned()))
     }
 
-    /// Does what the changes say, as a server would.
+    /// Applies the changes as the API server would.
     fn apply(mut slices: Vec<Arc<EndpointSlice>>, changes: &[Change]) -> Vec<Arc<EndpointSlice>> {
         for (at, change) in changes.iter().enumerate() {
             let read =
@@ -429,7 +434,7 @@ mod tests {
     }
 
     fn sizes(slices: &[Arc<EndpointSlice>]) -> Vec<usize> {
-        slices.iter().map(|slice| list(slice).len()).collect()
+        slices.iter().map(|slice| endpoints_of(slice).len()).collect()
     }
 
     #[test]
@@ -442,7 +447,7 @@ mod tests {
         let changes = plan(&service, &[pod(1, true)], &none, zone);
         let one = apply(none, &changes);
         assert_eq!((changes.len(), sizes(&one)), (1, vec![1]));
-        let endpoint = &list(&one[0])[0];
+        let endpoint = &endpoints_of(&one[0])[0];
         assert_eq!(endpoint.zone.as_deref(), Some("z"));
         assert_eq!(endpoint.conditions.as_ref().unwrap().ready, Some(true));
         assert_eq!(one[0].ports.as_ref().unwrap()[0].port, Some(8080));
@@ -464,17 +469,17 @@ mod tests {
         pods.remove(8);
         pods.push(pod(999, true));
         let changes = plan(&service, &pods, &slices, zone);
-        assert_eq!(changes.len(), 1, "the new one takes the freed place");
+        assert_eq!(changes.len(), 1, "the new endpoint fills the same slice");
         assert_eq!(sizes(&apply(slices, &changes)), [100, 100, 50]);
     }
 
     #[test]
     fn a_terminating_pod_serves_but_is_not_ready() {
-        let mut ending = (*pod(1, true)).clone();
-        ending.metadata.deletion_timestamp =
+        let mut terminating = (*pod(1, true)).clone();
+        terminating.metadata.deletion_timestamp =
             serde_json::from_value(json!("2026-01-01T00:00:00Z")).unwrap();
-        let slices = apply(Vec::new(), &plan(&service(), &[Arc::new(ending)], &[], zone));
-        let conditions = list(&slices[0])[0].conditions.clone().unwrap();
+        let slices = apply(Vec::new(), &plan(&service(), &[Arc::new(terminating)], &[], zone));
+        let conditions = endpoints_of(&slices[0])[0].conditions.clone().unwrap();
         assert_eq!(conditions.ready, Some(false));
         assert_eq!(conditions.serving, Some(true));
         assert_eq!(conditions.terminating, Some(true));

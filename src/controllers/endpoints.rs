@@ -1,6 +1,6 @@
-//! Keeps the Endpoints of each Service with a selector.
+//! The Endpoints controller: maintains the Endpoints of each Service with a selector.
 //!
-//! Why still: the kind is deprecated, and old clients and people read it. New ones read the slices
+//! The kind is deprecated but older clients still read it. Newer ones read EndpointSlices
 //! (`endpoint_slices.rs`).
 
 use std::collections::BTreeMap;
@@ -11,34 +11,33 @@ use k8s_openapi::api::core::v1::{
     EndpointAddress, EndpointPort, EndpointSubset, Endpoints, Pod, Service,
 };
 
-use super::common::pods::{is_ready, namespace_is_ending, node_name};
+use super::common::pods::{is_namespace_terminating, is_ready, node_name};
 use super::common::service_pods::{self, HEADLESS, Port, TRIGGER_TIME};
 use crate::client::{DeleteOptions, Target};
 use crate::object::status::Result;
 use crate::reconcile::change::Pass;
 use crate::reconcile::driver::{Action, Controller};
-use crate::reconcile::informer::{Followed, Informer, Informers, Subscription};
+use crate::reconcile::informer::{CacheSync, Informer, Informers, Subscription};
 use crate::reconcile::queue::Queue;
 use crate::reconcile::{Change, EventType, Object, ObjectKey};
 
-/// Addresses in one Endpoints object; more are cut and the annotation says so.
+/// Maximum number of addresses in one Endpoints object. Truncation is marked with an annotation.
 const ADDRESSES_MAX: usize = 1000;
 const OVER_CAPACITY: &str = "endpoints.kubernetes.io/over-capacity";
 const MANAGED_BY: &str = "endpoints.kubernetes.io/managed-by";
 const CONTROLLER: &str = "endpoint-controller";
 
-/// The subsets of a Service: the addresses with the same ports stand together. Whether some were
-/// cut is the second part.
+/// Groups a Service's addresses into subsets by their ports. Also returns whether they were truncated.
 fn subsets(service: &Service, pods: &[Arc<Pod>]) -> (Vec<EndpointSubset>, bool) {
-    let tolerant = service_pods::publishes_not_ready(service);
+    let publish_not_ready = service_pods::publishes_not_ready(service);
     let mut by_ports: BTreeMap<Vec<Port>, [Vec<EndpointAddress>; 2]> = BTreeMap::new();
-    for pod in pods.iter().filter(|pod| service_pods::may_serve(pod, tolerant)) {
+    for pod in pods.iter().filter(|pod| service_pods::can_be_endpoint(pod, publish_not_ready)) {
         let Some(ip) = address(service, pod) else { continue };
         let ports = service_pods::ports(service, pod);
-        let asked = service.spec.as_ref().and_then(|spec| spec.ports.as_ref());
-        let portless = asked.is_none_or(Vec::is_empty);
-        // Without ports only a headless Service has endpoints.
-        if ports.is_empty() && (!portless || service_pods::has_address(service)) {
+        let service_ports = service.spec.as_ref().and_then(|spec| spec.ports.as_ref());
+        let portless = service_ports.is_none_or(Vec::is_empty);
+        // A Service without ports has endpoints only if it is headless.
+        if ports.is_empty() && (!portless || service_pods::has_cluster_ip(service)) {
             continue;
         }
         let address = EndpointAddress {
@@ -47,31 +46,32 @@ fn subsets(service: &Service, pods: &[Arc<Pod>]) -> (Vec<EndpointSubset>, bool) 
             node_name: Some(node_name(pod).to_owned()).filter(|name| !name.is_empty()),
             target_ref: Some(service_pods::target_ref(pod)),
         };
-        let ready = tolerant || is_ready(pod);
+        let ready = publish_not_ready || is_ready(pod);
         by_ports.entry(ports).or_default()[usize::from(!ready)].push(address);
     }
     let total = |side: usize| by_ports.values().map(|both| both[side].len()).sum::<usize>();
-    let cut = total(0) + total(1) > ADDRESSES_MAX;
-    // The ready ones first: what serves must not give way to what does not.
-    let mut room = [ADDRESSES_MAX, ADDRESSES_MAX.saturating_sub(total(0))];
+    let truncated = total(0) + total(1) > ADDRESSES_MAX;
+    // Ready addresses take precedence when truncating.
+    let mut remaining = [ADDRESSES_MAX, ADDRESSES_MAX.saturating_sub(total(0))];
     let subsets = by_ports.into_iter().map(|(ports, mut both)| {
         for (side, addresses) in both.iter_mut().enumerate() {
             addresses.sort_by(|a, b| a.ip.cmp(&b.ip));
-            addresses.truncate(room[side]);
-            room[side] -= addresses.len();
+            addresses.truncate(remaining[side]);
+            remaining[side] -= addresses.len();
         }
         let [ready, not_ready] = both;
         EndpointSubset {
-            addresses: some(ready),
-            not_ready_addresses: some(not_ready),
-            ports: some(ports.into_iter().map(endpoint_port).collect()),
+            addresses: non_empty(ready),
+            not_ready_addresses: non_empty(not_ready),
+            ports: non_empty(ports.into_iter().map(endpoint_port).collect()),
         }
     });
-    let full = |it: &EndpointSubset| it.addresses.is_some() || it.not_ready_addresses.is_some();
-    (subsets.filter(full).collect(), cut)
+    let has_addresses =
+        |it: &EndpointSubset| it.addresses.is_some() || it.not_ready_addresses.is_some();
+    (subsets.filter(has_addresses).collect(), truncated)
 }
 
-fn some<T>(list: Vec<T>) -> Option<Vec<T>> {
+fn non_empty<T>(list: Vec<T>) -> Option<Vec<T>> {
     (!list.is_empty()).then_some(list)
 }
 
@@ -84,28 +84,28 @@ fn endpoint_port(port: Port) -> EndpointPort {
     }
 }
 
-/// The pod's address of the Service's first family.
+/// The pod's IP in the Service's primary IP family.
 fn address(service: &Service, pod: &Pod) -> Option<String> {
     let families = service.spec.as_ref().and_then(|spec| spec.ip_families.as_ref());
-    let six = families.and_then(|list| list.first()).is_some_and(|family| family == "IPv6");
+    let is_ipv6 = families.and_then(|list| list.first()).is_some_and(|family| family == "IPv6");
     let addresses = service_pods::addresses(pod);
-    addresses.into_iter().find(|address| address.is_ipv6() == six).map(|it| it.to_string())
+    addresses.into_iter().find(|address| address.is_ipv6() == is_ipv6).map(|it| it.to_string())
 }
 
-/// The wanted object, or `None` when the present one is right.
+/// Returns the desired Endpoints, or `None` if the existing object is up to date.
 fn plan(service: &Service, pods: &[Arc<Pod>], present: Option<&Endpoints>) -> Option<Endpoints> {
-    let (subsets, cut) = subsets(service, pods);
-    let subsets = some(subsets);
+    let (subsets, truncated) = subsets(service, pods);
+    let subsets = non_empty(subsets);
     let mut labels = service.metadata.labels.clone().unwrap_or_default();
     labels.remove(HEADLESS);
-    if !service_pods::has_address(service) {
+    if !service_pods::has_cluster_ip(service) {
         labels.insert(HEADLESS.to_owned(), String::new());
     }
     labels.insert(MANAGED_BY.to_owned(), CONTROLLER.to_owned());
     let mut wanted = present.cloned().unwrap_or_default();
-    let said = wanted.annotation(OVER_CAPACITY).is_some();
+    let marked_truncated = wanted.annotation(OVER_CAPACITY).is_some();
     let same = wanted.subsets == subsets && wanted.metadata.labels.as_ref() == Some(&labels);
-    if present.is_some() && same && said == cut {
+    if present.is_some() && same && marked_truncated == truncated {
         return None;
     }
     wanted.metadata.name = service.metadata.name.clone();
@@ -114,7 +114,7 @@ fn plan(service: &Service, pods: &[Arc<Pod>], present: Option<&Endpoints>) -> Op
     wanted.subsets = subsets;
     let annotations = wanted.metadata.annotations.get_or_insert_default();
     annotations.remove(OVER_CAPACITY);
-    if cut {
+    if truncated {
         annotations.insert(OVER_CAPACITY.to_owned(), "truncated".to_owned());
     }
     if let Some(time) = service_pods::trigger_time(service, pods.iter().map(|pod| &**pod)) {
@@ -123,27 +123,26 @@ fn plan(service: &Service, pods: &[Arc<Pod>], present: Option<&Endpoints>) -> Op
     Some(wanted)
 }
 
-/// The controller.
-pub struct EndpointsOfServices {
+/// The Endpoints controller.
+pub struct EndpointsController {
     services: Informer<Service>,
     pods: Informer<Pod>,
     endpoints: Informer<Endpoints>,
 }
 
-impl EndpointsOfServices {
-    /// Over shared informers.
+impl EndpointsController {
     pub fn new(informers: &Informers) -> Self {
         Self { services: informers.of(), pods: informers.of(), endpoints: informers.of() }
     }
 }
 
 #[async_trait]
-impl Controller for EndpointsOfServices {
+impl Controller for EndpointsController {
     fn name(&self) -> &'static str {
         "endpoints"
     }
 
-    fn reads(&self) -> Vec<Arc<dyn Followed>> {
+    fn reads(&self) -> Vec<Arc<dyn CacheSync>> {
         vec![
             Arc::new(self.services.clone()),
             Arc::new(self.pods.clone()),
@@ -152,7 +151,7 @@ impl Controller for EndpointsOfServices {
     }
 
     fn keys(&self) -> Vec<ObjectKey> {
-        // Endpoints that outlived their Service while nobody looked are visited, too.
+        // Include Endpoints whose Service was deleted while the controller was not running.
         let ours = self.endpoints.list("").into_iter();
         let ours = ours.filter(|it| it.label(MANAGED_BY) == Some(CONTROLLER)).map(|it| it.key());
         self.services.keys().into_iter().chain(ours).collect()
@@ -161,8 +160,8 @@ impl Controller for EndpointsOfServices {
     fn watch(&self, queue: &Queue<ObjectKey>) -> Vec<Subscription> {
         let mut subscriptions = service_pods::watch(&self.services, &self.pods, queue);
         let queue = queue.clone();
-        subscriptions.push(self.endpoints.subscribe(move |notice| {
-            if let Some(endpoints) = notice.newest() {
+        subscriptions.push(self.endpoints.subscribe(move |event| {
+            if let Some(endpoints) = event.newest() {
                 queue.add(endpoints.key());
             }
         }));
@@ -170,8 +169,8 @@ impl Controller for EndpointsOfServices {
     }
 
     async fn reconcile(&self, key: &ObjectKey, pass: &Pass) -> Result<Action> {
-        let present = self.endpoints.at(key);
-        let Some(service) = self.services.at(key) else {
+        let present = self.endpoints.get_by_key(key);
+        let Some(service) = self.services.get_by_key(key) else {
             if present.is_some_and(|it| it.label(MANAGED_BY) == Some(CONTROLLER)) {
                 let target = Target::object(&Endpoints::gvr(), &key.namespace, &key.name);
                 let options = DeleteOptions::default();
@@ -191,7 +190,7 @@ impl Controller for EndpointsOfServices {
         };
         match pass.apply(change).await {
             Ok(_) => Ok(Action::Await),
-            Err(status) if namespace_is_ending(&status) => Ok(Action::Await),
+            Err(status) if is_namespace_terminating(&status) => Ok(Action::Await),
             Err(status) => {
                 let object = if verb == "create" { "endpoint for service" } else { "endpoint" };
                 let message = format!("Failed to {verb} {object} {key}: {status}");
@@ -229,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_stand_together_by_their_ports() {
+    fn addresses_are_grouped_by_ports() {
         let service = service(json!({}));
         let pods = [
             pod("b", "10.0.0.2", 8080, true),
@@ -250,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn what_serves_is_not_cut_for_what_does_not() {
+    fn truncation_drops_not_ready_addresses_first() {
         let service = service(json!({"clusterIP": "None"}));
         let mut pods: Vec<_> = (0..900)
             .map(|at| pod(&format!("r{at}"), &format!("10.0.{}.{}", at / 250, at % 250), 80, true))

@@ -1,6 +1,6 @@
-//! Deletes finished Jobs when their `ttlSecondsAfterFinished` is over.
+//! Deletes finished Jobs when their `ttlSecondsAfterFinished` has elapsed.
 //!
-//! Why it asks again before it deletes: somebody may have raised the time a moment ago (upstream's
+//! The Job is reread before the deletion, because the TTL may just have been raised (upstream's
 //! `ttlafterfinished_controller.go`).
 
 use std::sync::Arc;
@@ -16,32 +16,31 @@ use crate::object::Status;
 use crate::object::status::Result;
 use crate::reconcile::change::Pass;
 use crate::reconcile::driver::{Action, Controller};
-use crate::reconcile::informer::{Followed, Informer, Informers, Subscription};
+use crate::reconcile::informer::{CacheSync, Informer, Informers, Subscription};
 use crate::reconcile::queue::Queue;
 use crate::reconcile::{Change, Object, ObjectKey};
 use crate::stdx::clock::SharedClock;
 
-/// The controller.
+/// The TTL-after-finished controller.
 pub struct JobTtl {
     jobs: Informer<Job>,
     clock: SharedClock,
 }
 
 impl JobTtl {
-    /// Over the Jobs of `informers`.
     pub fn new(informers: &Informers, clock: SharedClock) -> Self {
         Self { jobs: informers.of(), clock }
     }
 }
 
-/// When a Job may go; `None` while it runs, and for one that stays.
+/// When a Job expires; `None` if it is unfinished, has no TTL or is already being deleted.
 fn expires_at(job: &Job) -> Option<Timestamp> {
-    let life = job.spec.as_ref()?.ttl_seconds_after_finished.filter(|_| !job.is_deleting())?;
+    let ttl = job.spec.as_ref()?.ttl_seconds_after_finished.filter(|_| !job.is_deleting())?;
     let mut conditions = job.status.as_ref()?.conditions.iter().flatten();
     let finished =
         conditions.find(|it| matches!(&*it.type_, "Complete" | "Failed") && it.status == "True")?;
     let at = finished.last_transition_time.as_ref()?.0;
-    Some(at + duration::of_seconds(life))
+    Some(at + duration::from_seconds(ttl))
 }
 
 #[async_trait]
@@ -50,7 +49,7 @@ impl Controller for JobTtl {
         "ttl-after-finished"
     }
 
-    fn reads(&self) -> Vec<Arc<dyn Followed>> {
+    fn reads(&self) -> Vec<Arc<dyn CacheSync>> {
         vec![Arc::new(self.jobs.clone())]
     }
 
@@ -61,15 +60,15 @@ impl Controller for JobTtl {
 
     fn watch(&self, queue: &Queue<ObjectKey>) -> Vec<Subscription> {
         let queue = queue.clone();
-        vec![self.jobs.subscribe(move |notice| {
-            if let Some(job) = notice.new.filter(|job| expires_at(job).is_some()) {
+        vec![self.jobs.subscribe(move |event| {
+            if let Some(job) = event.new.filter(|job| expires_at(job).is_some()) {
                 queue.add(job.key());
             }
         })]
     }
 
     async fn reconcile(&self, key: &ObjectKey, pass: &Pass) -> Result<Action> {
-        let Some(job) = self.jobs.at(key) else { return Ok(Action::Await) };
+        let Some(job) = self.jobs.get_by_key(key) else { return Ok(Action::Await) };
         let left = |job: &Job| {
             let left = expires_at(job)?.duration_since(self.clock.now());
             Some(Duration::try_from(left).unwrap_or_default())
@@ -104,9 +103,9 @@ mod tests {
     use serde_json::{Value, json};
 
     #[test]
-    fn only_finished_jobs_with_a_time_expire() {
-        let expires = |life: Value, kind: &str, status: &str| {
-            let job = json!({"spec": {"ttlSecondsAfterFinished": life}, "status": {"conditions": [
+    fn only_finished_jobs_with_a_ttl_expire() {
+        let expires = |ttl: Value, kind: &str, status: &str| {
+            let job = json!({"spec": {"ttlSecondsAfterFinished": ttl}, "status": {"conditions": [
                 {"type": kind, "status": status, "lastTransitionTime": "2026-01-01T00:00:00Z"}]}});
             expires_at(&serde_json::from_value(job).unwrap()).map(|at| at.to_string())
         };

@@ -1,8 +1,7 @@
-//! Keeps what every cluster starts with: the system namespaces, and the Service `kubernetes` with
-//! the API servers' addresses behind it.
+//! Maintains the system namespaces, and the `kubernetes` Service with the API servers as its endpoints.
 //!
-//! Why a controller: the API server itself does this upstream; here it is a loop like any other that
-//! writes through a client with the API server's identity.
+//! Upstream does this inside the API server. Here it is an ordinary controller that uses the API server's
+//! identity.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -19,26 +18,26 @@ use crate::object::Status;
 use crate::object::status::Result;
 use crate::reconcile::change::Pass;
 use crate::reconcile::driver::{Action, Controller};
-use crate::reconcile::informer::{Followed, Subscription};
+use crate::reconcile::informer::{CacheSync, Subscription};
 use crate::reconcile::queue::Queue;
 use crate::reconcile::{Change, Object, ObjectKey};
 use crate::stdx::tasks::Tasks;
 
-/// How often it looks (upstream's figure).
+/// The resync period (upstream's value).
 const PERIOD: Duration = Duration::from_secs(10);
 const NAMESPACE: &str = "default";
 const NAME: &str = "kubernetes";
 /// The namespaces that every cluster has.
 const NAMESPACES: &[&str] = &["default", "kube-system", "kube-public", "kube-node-lease"];
 
-/// Where the API servers are.
+/// The addresses of the API servers.
 #[derive(Clone)]
 pub struct ApiServers {
-    /// The Service's own address, the first of its range.
+    /// The ClusterIP of the Service: the first address of the service CIDR.
     pub service_ip: IpAddr,
-    /// The addresses of the masters that are there, now and as they change.
+    /// The current addresses of the live masters.
     pub addresses: watch::Receiver<Vec<IpAddr>>,
-    /// Their port.
+    /// The port that the API servers listen on.
     pub port: u16,
 }
 
@@ -53,8 +52,8 @@ impl ApiServers {
                     "targetPort": self.port}]}})
     }
 
-    /// The addresses of the Service's family, in order. A loopback address means another host to
-    /// each client, and the API refuses it.
+    /// The sorted addresses in the Service's IP family. Loopback addresses are excluded, because the API
+    /// rejects them as endpoints.
     fn same_family(&self) -> Vec<String> {
         let mut addresses = self.addresses.borrow().clone();
         let family = self.service_ip.is_ipv4();
@@ -88,21 +87,21 @@ impl ApiServers {
     }
 }
 
-/// The controller.
+/// The controller of the `kubernetes` Service.
 pub struct KubernetesService {
     servers: ApiServers,
     tasks: Tasks,
 }
 
 impl KubernetesService {
-    /// For these API servers; follows them under `tasks`.
+    /// The task that watches the addresses runs under `tasks`.
     pub fn new(servers: ApiServers, tasks: &Tasks) -> Self {
         Self { servers, tasks: tasks.clone() }
     }
 }
 
-/// Creates an object that lacks, or brings `parts` of it up to date.
-async fn keep<T: Object>(pass: &Pass, wanted: Value, parts: &[&str]) -> Result<()> {
+/// Creates the object if it is missing, or else updates its top-level `fields`.
+async fn ensure<T: Object>(pass: &Pass, wanted: Value, fields: &[&str]) -> Result<()> {
     let object: T = T::from_value(wanted.clone()).map_err(Status::internal)?;
     let mut present = match pass.client().get(&object.target()).await {
         Ok(present) => present,
@@ -116,8 +115,8 @@ async fn keep<T: Object>(pass: &Pass, wanted: Value, parts: &[&str]) -> Result<(
         Err(status) => return Err(status),
     };
     let before = present.clone();
-    for part in parts {
-        present[*part] = wanted[*part].clone();
+    for field in fields {
+        present[*field] = wanted[*field].clone();
     }
     if present != before {
         pass.apply(Change::Update { target: object.target(), object: present }).await?;
@@ -139,7 +138,7 @@ impl Controller for KubernetesService {
         PERIOD
     }
 
-    fn reads(&self) -> Vec<Arc<dyn Followed>> {
+    fn reads(&self) -> Vec<Arc<dyn CacheSync>> {
         Vec::new()
     }
 
@@ -149,34 +148,34 @@ impl Controller for KubernetesService {
 
     fn watch(&self, queue: &Queue<ObjectKey>) -> Vec<Subscription> {
         let (queue, mut addresses) = (queue.clone(), self.servers.addresses.clone());
-        let ended = self.tasks.stop_token().child_token();
-        let end = ended.clone();
-        self.tasks.spawn_once("masters' addresses", async move {
-            let told = async {
+        let stop = self.tasks.stop_token().child_token();
+        let cancel = stop.clone();
+        self.tasks.spawn_once("API server addresses", async move {
+            let enqueue_changes = async {
                 while addresses.changed().await.is_ok() {
                     queue.add(ObjectKey::new(NAMESPACE, NAME));
                 }
             };
             tokio::select! {
-                () = told => {}
-                () = ended.cancelled() => {}
+                () = enqueue_changes => {}
+                () = stop.cancelled() => {}
             }
         });
-        vec![Subscription::ending(move || end.cancel())]
+        vec![Subscription::on_drop(move || cancel.cancel())]
     }
 
     async fn reconcile(&self, _key: &ObjectKey, pass: &Pass) -> Result<Action> {
         for name in NAMESPACES {
             let wanted = json!({"apiVersion": "v1", "kind": "Namespace",
                 "metadata": {"name": name}});
-            keep::<Namespace>(pass, wanted, &[]).await?;
+            ensure::<Namespace>(pass, wanted, &[]).await?;
         }
-        keep::<Service>(pass, self.servers.service(), &[]).await?;
+        ensure::<Service>(pass, self.servers.service(), &[]).await?;
         if self.servers.same_family().is_empty() {
             return Ok(Action::Await);
         }
-        keep::<Endpoints>(pass, self.servers.endpoints(), &["subsets"]).await?;
-        keep::<EndpointSlice>(pass, self.servers.slice(), &["endpoints", "ports"]).await?;
+        ensure::<Endpoints>(pass, self.servers.endpoints(), &["subsets"]).await?;
+        ensure::<EndpointSlice>(pass, self.servers.slice(), &["endpoints", "ports"]).await?;
         Ok(Action::Await)
     }
 }
@@ -189,7 +188,7 @@ mod tests {
     use crate::stdx::clock::SystemClock;
 
     #[tokio::test(start_paused = true)]
-    async fn the_service_stands_and_follows_the_masters() {
+    async fn the_service_is_created_and_tracks_the_masters() {
         let server = FakeServer::new(SystemClock::shared());
         let tasks = Tasks::new();
         let (masters, addresses) = watch::channel(vec!["192.0.2.1".parse().unwrap()]);
@@ -204,7 +203,7 @@ mod tests {
         controller.reconcile(&key, &executor.pass()).await.unwrap();
         let written = server.revision();
         controller.reconcile(&key, &executor.pass()).await.unwrap();
-        assert_eq!(server.revision(), written, "nothing to do twice");
+        assert_eq!(server.revision(), written, "a second reconcile writes nothing");
         let queue = Queue::new();
         let subscriptions = controller.watch(&queue);
         masters.send_modify(|all| all.push("192.0.2.2".parse().unwrap()));

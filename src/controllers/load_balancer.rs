@@ -1,10 +1,9 @@
-//! Gives Services of type LoadBalancer the addresses of the nodes, where no cloud gives others.
+//! The built-in load balancer: publishes node addresses as the ingress of LoadBalancer Services.
 //!
-//! Why this is enough: every node's proxy answers on a Service's ingress addresses, so a node's own
-//! address is a load balancer that needs no further machine. A Service that names a
-//! `loadBalancerClass` is left to whoever owns that class (upstream's cloud-provider service
-//! controller, whose user and events these are). Two Services cannot share a port of the same
-//! addresses: the older one has it, the other waits and says for what.
+//! Every node's proxy accepts traffic for a Service's ingress addresses, so no external load balancer is
+//! needed. Services with a `loadBalancerClass` are left to that class's controller. The user and the
+//! events are those of upstream's cloud-provider service controller. Two Services cannot share a port:
+//! the older one gets it, and the other gets a warning event.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -18,18 +17,18 @@ use crate::client::PatchKind;
 use crate::object::status::Result;
 use crate::reconcile::change::Pass;
 use crate::reconcile::driver::{Action, Controller};
-use crate::reconcile::informer::{Followed, IndexBy, Informer, Informers, Subscription};
+use crate::reconcile::informer::{CacheSync, IndexBy, Informer, Informers, Subscription};
 use crate::reconcile::queue::Queue;
 use crate::reconcile::recorder::EventType;
 use crate::reconcile::{Change, Object, ObjectKey};
 use crate::stdx::limits::RESERVED_PORTS;
 
-/// Addresses in one status; more nodes serve too but are not named, so that the object stays small.
+/// Maximum number of ingress addresses, to keep the object small. Further nodes also accept traffic.
 const ADDRESSES_MAX: usize = 64;
-/// A node with this label is left out, unless its value is one of [`NOT`].
+/// Nodes with this label are excluded, unless its value is one of [`FALSE_VALUES`].
 const EXCLUDED: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
-/// What Go reads as false.
-const NOT: [&str; 6] = ["0", "f", "F", "false", "False", "FALSE"];
+/// The strings that Go's `ParseBool` reads as false.
+const FALSE_VALUES: [&str; 6] = ["0", "f", "F", "false", "False", "FALSE"];
 /// The autoscaler is about to remove a node with this taint.
 const TO_BE_DELETED: &str = "ToBeDeletedByClusterAutoscaler";
 const SERVICE_NAME: &str = "kubernetes.io/service-name";
@@ -39,10 +38,10 @@ static BY_SERVICE: IndexBy<EndpointSlice> = IndexBy(|slice| {
     name.map(|name| ObjectKey::new(slice.namespace(), name).to_string()).into_iter().collect()
 });
 
-/// A port by its protocol and number.
+/// Protocol and port number.
 type Port = (String, i32);
 
-/// What a node contributes.
+/// The load balancer's view of a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Host {
     name: String,
@@ -53,7 +52,7 @@ struct Host {
 }
 
 fn host(node: &Node) -> Option<Host> {
-    let excluded = node.label(EXCLUDED).is_some_and(|value| !NOT.contains(&value));
+    let excluded = node.label(EXCLUDED).is_some_and(|value| !FALSE_VALUES.contains(&value));
     let taints = node.spec.as_ref().and_then(|spec| spec.taints.as_ref()).into_iter().flatten();
     let leaving = node.is_deleting() || taints.into_iter().any(|taint| taint.key == TO_BE_DELETED);
     let status = node.status.as_ref()?;
@@ -72,8 +71,8 @@ fn host(node: &Node) -> Option<Host> {
     })
 }
 
-/// Whether the Service wants a load balancer of ours.
-fn is_ours(service: &Service) -> bool {
+/// Whether the Service is a LoadBalancer without a class.
+fn is_managed(service: &Service) -> bool {
     service.spec.as_ref().is_some_and(|spec| {
         spec.type_.as_deref() == Some("LoadBalancer") && spec.load_balancer_class.is_none()
     })
@@ -94,38 +93,39 @@ fn nodes_with_endpoints(slices: &[Arc<EndpointSlice>]) -> BTreeSet<String> {
     ready.filter_map(|endpoint| endpoint.node_name.clone()).collect()
 }
 
-/// What a plan looks at.
-struct View<'a> {
+/// The planning inputs for one Service.
+struct PlanInput<'a> {
     service: &'a Service,
-    /// All Services that want a load balancer of ours.
+    /// All Services that this controller manages.
     others: &'a [Arc<Service>],
     hosts: &'a [Host],
     /// The nodes with ready endpoints of the Service.
     serving: BTreeSet<String>,
-    /// The port of the API servers, which stand on nodes too.
+    /// The API server port, which is also bound on node addresses.
     api_port: i32,
 }
 
-/// The addresses that the Service should have, or why it has none.
-fn plan(view: &View<'_>) -> std::result::Result<Vec<String>, String> {
-    let spec = view.service.spec.as_ref();
-    let wanted = ports(view.service);
-    let servers = view.hosts.iter().filter_map(|host| host.kubelet).chain([view.api_port]);
+/// Returns the Service's ingress addresses, or the reason why it cannot have any.
+fn plan(input: &PlanInput<'_>) -> std::result::Result<Vec<String>, String> {
+    let spec = input.service.spec.as_ref();
+    let wanted = ports(input.service);
+    let servers = input.hosts.iter().filter_map(|host| host.kubelet).chain([input.api_port]);
     for port in servers {
         if wanted.contains(&("TCP".to_owned(), port)) {
-            return Err(format!("port {port}/TCP belongs to the nodes themselves"));
+            return Err(format!("port {port}/TCP is reserved by the nodes; use another port"));
         }
     }
-    // Beside others such a port is only left out by the proxy: a forge has 22 behind 80 and 443.
-    let fixed = RESERVED_PORTS.map(|(protocol, port)| (protocol.to_owned(), i32::from(port)));
+    // If the Service has other ports too, the proxy just skips the reserved ones: a Git server has 22
+    // next to 80 and 443.
+    let reserved = RESERVED_PORTS.map(|(protocol, port)| (protocol.to_owned(), i32::from(port)));
     if let Some((protocol, port)) =
-        wanted.first().filter(|_| wanted.iter().all(|one| fixed.contains(one)))
+        wanted.first().filter(|_| wanted.iter().all(|one| reserved.contains(one)))
     {
-        return Err(format!("port {port}/{protocol} belongs to the nodes themselves"));
+        return Err(format!("port {port}/{protocol} is reserved by the nodes; use another port"));
     }
     let age = |service: &Service| (service.metadata.creation_timestamp.clone(), service.key());
-    let own = age(view.service);
-    let mut older: Vec<_> = view.others.iter().filter(|other| age(other) < own).collect();
+    let own = age(input.service);
+    let mut older: Vec<_> = input.others.iter().filter(|other| age(other) < own).collect();
     older.sort_by_key(|other| age(other));
     for other in older {
         if let Some((protocol, port)) = ports(other).intersection(&wanted).next() {
@@ -133,27 +133,29 @@ fn plan(view: &View<'_>) -> std::result::Result<Vec<String>, String> {
         }
     }
     let local = spec.and_then(|spec| spec.external_traffic_policy.as_deref()) == Some("Local");
-    let serves = |host: &&Host| !local || view.serving.contains(&host.name);
-    let any_ready = view.hosts.iter().any(|host| host.ready);
-    let hosts = view.hosts.iter().filter(|host| host.ready || !any_ready).filter(serves);
+    let serves = |host: &&Host| !local || input.serving.contains(&host.name);
+    let any_ready = input.hosts.iter().any(|host| host.ready);
+    let hosts = input.hosts.iter().filter(|host| host.ready || !any_ready).filter(serves);
     let addresses: Vec<String> = hosts.map(|host| host.address.clone()).collect();
     match spec.and_then(|spec| spec.load_balancer_ip.as_deref()).filter(|ip| !ip.is_empty()) {
-        Some(asked) if view.hosts.iter().all(|host| host.address != asked) => {
-            Err(format!("loadBalancerIP {asked} is no address of a node"))
+        Some(requested) if input.hosts.iter().all(|host| host.address != requested) => {
+            Err(format!("loadBalancerIP {requested} is not the address of a node"))
         }
-        Some(asked) => Ok(addresses.into_iter().filter(|address| address == asked).collect()),
+        Some(requested) => {
+            Ok(addresses.into_iter().filter(|address| address == requested).collect())
+        }
         None => Ok(addresses.into_iter().take(ADDRESSES_MAX).collect()),
     }
 }
 
-fn present(service: &Service) -> Vec<String> {
+fn current_ingress(service: &Service) -> Vec<String> {
     let status = service.status.as_ref().and_then(|status| status.load_balancer.as_ref());
     let ingress = status.and_then(|status| status.ingress.as_ref()).into_iter().flatten();
     let name = |one: &LoadBalancerIngress| one.ip.clone().or_else(|| one.hostname.clone());
     ingress.filter_map(name).collect()
 }
 
-/// The controller.
+/// The built-in load balancer controller.
 pub struct LoadBalancers {
     services: Informer<Service>,
     nodes: Informer<Node>,
@@ -162,7 +164,7 @@ pub struct LoadBalancers {
 }
 
 impl LoadBalancers {
-    /// Over shared informers; `api_port` is never given away.
+    /// No Service may use `api_port`.
     pub fn new(informers: &Informers, api_port: u16) -> Self {
         let slices = informers.of::<EndpointSlice>();
         slices.add_index(&BY_SERVICE);
@@ -170,9 +172,9 @@ impl LoadBalancers {
     }
 }
 
-/// All Services that want a load balancer of ours.
-fn ours(services: &Informer<Service>) -> Vec<Arc<Service>> {
-    services.list("").into_iter().filter(|service| is_ours(service)).collect()
+/// All Services that this controller manages.
+fn managed_services(services: &Informer<Service>) -> Vec<Arc<Service>> {
+    services.list("").into_iter().filter(|service| is_managed(service)).collect()
 }
 
 #[async_trait]
@@ -181,7 +183,7 @@ impl Controller for LoadBalancers {
         "service"
     }
 
-    fn reads(&self) -> Vec<Arc<dyn Followed>> {
+    fn reads(&self) -> Vec<Arc<dyn CacheSync>> {
         vec![
             Arc::new(self.services.clone()),
             Arc::new(self.nodes.clone()),
@@ -191,34 +193,39 @@ impl Controller for LoadBalancers {
 
     fn keys(&self) -> Vec<ObjectKey> {
         let services = self.services.list("").into_iter();
-        services.filter(|it| is_ours(it) || !present(it).is_empty()).map(|it| it.key()).collect()
+        services
+            .filter(|it| is_managed(it) || !current_ingress(it).is_empty())
+            .map(|it| it.key())
+            .collect()
     }
 
     fn watch(&self, queue: &Queue<ObjectKey>) -> Vec<Subscription> {
         let all = {
             let (services, queue) = (self.services.clone(), queue.clone());
-            move || ours(&services).iter().for_each(|service| queue.add(service.key()))
+            move || managed_services(&services).iter().for_each(|service| queue.add(service.key()))
         };
-        let (of_service, of_slice, all_again) = (queue.clone(), queue.clone(), all.clone());
+        let (of_service, of_slice, enqueue_all_for_node) =
+            (queue.clone(), queue.clone(), all.clone());
         vec![
-            self.services.subscribe(move |notice| {
-                if notice.both().any(|service| is_ours(service)) {
-                    notice.new.into_iter().for_each(|service| of_service.add(service.key()));
-                    // A port that one gives up is another's chance.
-                    let facts = |service: &Arc<Service>| is_ours(service).then(|| ports(service));
-                    if notice.old.map(facts) != notice.new.map(facts) {
+            self.services.subscribe(move |event| {
+                if event.old_and_new().any(|service| is_managed(service)) {
+                    event.new.into_iter().for_each(|service| of_service.add(service.key()));
+                    // A port that one Service releases may unblock another.
+                    let relevant_fields =
+                        |service: &Arc<Service>| is_managed(service).then(|| ports(service));
+                    if event.old.map(relevant_fields) != event.new.map(relevant_fields) {
                         all();
                     }
                 }
             }),
-            self.nodes.subscribe(move |notice| {
-                let facts = |node: &Arc<Node>| host(node);
-                if notice.old.and_then(facts) != notice.new.and_then(facts) {
-                    all_again();
+            self.nodes.subscribe(move |event| {
+                let relevant_fields = |node: &Arc<Node>| host(node);
+                if event.old.and_then(relevant_fields) != event.new.and_then(relevant_fields) {
+                    enqueue_all_for_node();
                 }
             }),
-            self.slices.subscribe(move |notice| {
-                for slice in notice.both() {
+            self.slices.subscribe(move |event| {
+                for slice in event.old_and_new() {
                     if let Some(name) = slice.label(SERVICE_NAME) {
                         of_slice.add(ObjectKey::new(slice.namespace(), name));
                     }
@@ -228,10 +235,10 @@ impl Controller for LoadBalancers {
     }
 
     async fn reconcile(&self, key: &ObjectKey, pass: &Pass) -> Result<Action> {
-        let Some(service) = self.services.at(key) else { return Ok(Action::Await) };
-        let (now, wants) = (present(&service), is_ours(&service));
+        let Some(service) = self.services.get_by_key(key) else { return Ok(Action::Await) };
+        let (current, wants) = (current_ingress(&service), is_managed(&service));
         let foreign = service.spec.as_ref().is_some_and(|spec| spec.load_balancer_class.is_some());
-        if foreign || service.is_deleting() || (!wants && now.is_empty()) {
+        if foreign || service.is_deleting() || (!wants && current.is_empty()) {
             return Ok(Action::Await);
         }
         let addresses = if wants { self.addresses(&service, key) } else { Ok(Vec::new()) };
@@ -240,7 +247,7 @@ impl Controller for LoadBalancers {
             pass.event(&*service, EventType::Warning, "SyncLoadBalancerFailed", message);
             Vec::new()
         });
-        if addresses == now {
+        if addresses == current {
             return Ok(Action::Await);
         }
         let ingress: Vec<Value> = addresses.iter().map(|ip| json!({"ip": ip})).collect();
@@ -249,7 +256,7 @@ impl Controller for LoadBalancers {
             "status": {"loadBalancer": {"ingress": ingress}}});
         let target = service.target().sub("status");
         pass.apply(Change::Patch { target, kind: PatchKind::Merge, body }).await?;
-        let (reason, message) = match (now.is_empty(), addresses.is_empty()) {
+        let (reason, message) = match (current.is_empty(), addresses.is_empty()) {
             (_, true) => ("DeletedLoadBalancer", "Deleted load balancer"),
             (true, false) => ("EnsuredLoadBalancer", "Ensured load balancer"),
             (false, false) => ("UpdatedLoadBalancer", "Updated load balancer with new hosts"),
@@ -266,11 +273,11 @@ impl LoadBalancers {
         key: &ObjectKey,
     ) -> std::result::Result<Vec<String>, String> {
         let hosts: Vec<Host> = self.nodes.list("").iter().filter_map(|node| host(node)).collect();
-        plan(&View {
+        plan(&PlanInput {
             service,
-            others: &ours(&self.services),
+            others: &managed_services(&self.services),
             hosts: &hosts,
-            serving: nodes_with_endpoints(&self.slices.by(&BY_SERVICE, &key.to_string())),
+            serving: nodes_with_endpoints(&self.slices.by_index(&BY_SERVICE, &key.to_string())),
             api_port: self.api_port.into(),
         })
     }
@@ -307,12 +314,12 @@ mod tests {
         ];
         let hosts: Vec<Host> = nodes.iter().filter_map(host).collect();
         let serving = BTreeSet::from(["b".to_owned()]);
-        let view = View { service, others, hosts: &hosts, serving, api_port: 6443 };
-        plan(&view).map(|addresses| addresses.join(" "))
+        let input = PlanInput { service, others, hosts: &hosts, serving, api_port: 6443 };
+        plan(&input).map(|addresses| addresses.join(" "))
     }
 
     #[test]
-    fn ready_nodes_answer_and_with_a_local_policy_those_that_have_endpoints() {
+    fn ingress_has_ready_nodes_and_honors_the_local_policy() {
         let plain = service("web", 80, json!({}));
         assert_eq!(
             planned(&plain, std::slice::from_ref(&plain)).unwrap(),
@@ -320,10 +327,10 @@ mod tests {
         );
         let local = service("web", 80, json!({"externalTrafficPolicy": "Local"}));
         assert_eq!(planned(&local, &[]).unwrap(), "192.168.0.2");
-        let asked = |ip: &str| planned(&service("web", 80, json!({"loadBalancerIP": ip})), &[]);
-        assert_eq!(asked("192.168.0.1").unwrap(), "192.168.0.1");
-        assert!(asked("8.8.8.8").unwrap_err().contains("no address of a node"));
-        assert!(!is_ours(&service("web", 80, json!({"loadBalancerClass": "example.org/lb"}))));
+        let requested = |ip: &str| planned(&service("web", 80, json!({"loadBalancerIP": ip})), &[]);
+        assert_eq!(requested("192.168.0.1").unwrap(), "192.168.0.1");
+        assert!(requested("8.8.8.8").unwrap_err().contains("not the address of a node"));
+        assert!(!is_managed(&service("web", 80, json!({"loadBalancerClass": "example.org/lb"}))));
     }
 
     #[test]
@@ -339,8 +346,8 @@ mod tests {
         assert!(planned(&service("c", 22, json!({})), &[]).is_err());
         assert!(planned(&service("c", 8472, json!({})), &[]).is_ok());
         let tunnel = service("c", 8472, json!({"ports": [{"port": 8472, "protocol": "UDP"}]}));
-        assert!(planned(&tunnel, &[]).unwrap_err().contains("8472/UDP belongs to the nodes"));
-        let forge = service("c", 22, json!({"ports": [{"port": 22}, {"port": 443}]}));
-        assert!(planned(&forge, &[]).is_ok());
+        assert!(planned(&tunnel, &[]).unwrap_err().contains("8472/UDP is reserved by the nodes"));
+        let git_server = service("c", 22, json!({"ports": [{"port": 22}, {"port": 443}]}));
+        assert!(planned(&git_server, &[]).is_ok());
     }
 }

@@ -1,7 +1,7 @@
-//! The controllers: one file or folder each and one line in the list.
+//! The controllers of kube-controller-manager, one module each, registered in [`all`].
 //!
-//! Why each has a user of its own: a controller passes admission and authorization like anyone,
-//! under upstream's service-account name for it, so the bootstrap roles are tested by use.
+//! Each runs under upstream's service account for it and passes authorization and admission like any
+//! client, which also exercises the bootstrap RBAC roles.
 
 mod certificates;
 mod common;
@@ -42,17 +42,17 @@ use crate::stdx::tasks::Tasks;
 use k8s_openapi::api::apps::v1::ReplicaSet;
 use k8s_openapi::api::core::v1::ReplicationController;
 
-/// Makes a client that acts as the user of this name.
+/// Creates a client that is authenticated as the given user.
 pub type ClientFor = Arc<dyn Fn(&str) -> SharedClient + Send + Sync>;
 
 /// A kind that the API serves.
 #[derive(Clone, Debug)]
 pub struct ServedKind {
-    /// The resource.
+    /// The group, version and resource.
     pub gvr: Gvr,
-    /// The kind's name.
+    /// The kind, such as "Deployment".
     pub kind: String,
-    /// Whether its objects are in namespaces.
+    /// Whether its objects are namespaced.
     pub namespaced: bool,
     /// Whether it can be listed, watched and deleted.
     pub deletable: bool,
@@ -68,79 +68,78 @@ pub use kubernetes_service::ApiServers;
 use cronjob::CronJobs;
 use daemonset::DaemonSets;
 use deployment::Deployments;
-use disruption::{Budgets, StaleDisruptions};
-use endpoint_slice_mirroring::Mirrors;
-use endpoint_slices::Slices;
-use endpoints::EndpointsOfServices;
+use disruption::{DisruptionController, StaleDisruptions};
+use endpoint_slice_mirroring::EndpointSliceMirroring;
+use endpoint_slices::EndpointSlices;
+use endpoints::EndpointsController;
 use garbage_collector::GarbageCollector;
 use job::Jobs;
 use job_ttl::JobTtl;
 use kubernetes_service::KubernetesService;
 use load_balancer::LoadBalancers;
 use namespace::Namespaces;
-use node_ipam::NodeRanges;
+use node_ipam::NodeIpam;
 use node_lifecycle::NodeLifecycle;
 use node_taints::NodeTaints;
-use podgc::PodGarbage;
+use podgc::PodGc;
 use replicas::Replicas;
 use resource_quota::Quotas;
 use statefulset::StatefulSets;
 use taint_eviction::TaintEviction;
 use token_cleaner::TokenCleaner;
 
-/// What controllers are made from.
+/// The dependencies of the controllers.
 #[derive(Clone)]
 pub struct ControllerContext {
-    /// The shared copies of what they read.
+    /// The shared informer factory.
     pub informers: Informers,
-    /// Their clients, by user name.
+    /// Creates each controller's client.
     pub client_for: ClientFor,
-    /// Time, for deadlines and what is written into objects.
+    /// The clock for deadlines and object timestamps.
     pub clock: SharedClock,
-    /// What there is to collect and to empty namespaces of.
+    /// Discovery, for the garbage collector and the namespace, quota and disruption controllers.
     pub kinds: Kinds,
     /// The cluster's CA certificate (PEM), published in each namespace.
     pub root_ca: String,
-    /// Where the API servers are, for the Service `kubernetes`.
+    /// The endpoints of the `kubernetes` Service.
     pub servers: ApiServers,
-    /// The addresses of all pods; each node gets a part.
+    /// The cluster CIDR, from which each node gets its pod CIDR.
     pub cluster_cidr: Cidr,
-    /// Signs certificates that were asked for.
+    /// Signs approved CSRs with the cluster CA.
     pub sign: Sign,
 }
 
-/// A line of the list.
+/// A registered controller and its identity.
 pub struct Entry {
-    /// The user it acts as.
+    /// The user that its client is authenticated as.
     pub user: String,
-    /// The component that its events name.
+    /// The source component of its Events.
     pub component: &'static str,
-    /// The loop.
+    /// The control loop.
     pub controller: Arc<dyn Controller>,
 }
 
-/// `component` is "" where events name the account.
+/// An empty `component` defaults to the service account name.
 fn entry(account: &'static str, component: &'static str, controller: impl Controller) -> Entry {
     let user = format!("{ACCOUNTS}{account}");
     let component = if component.is_empty() { account } else { component };
     Entry { user, component, controller: Arc::new(controller) }
 }
 
-/// What the user names of controllers begin with.
+/// The user name prefix of the controllers' service accounts.
 const ACCOUNTS: &str = "system:serviceaccount:kube-system:";
 /// The API server's own user.
 const API_SERVER: &str = "system:apiserver";
 const COLLECTOR: &str = "generic-garbage-collector";
 const MIRRORING: &str = "endpointslicemirroring-controller";
 
-/// All controllers. To add one: its file, its `mod` line and its line here. What some need to run
-/// besides their loop runs under `tasks`.
+/// Builds all controllers. Their background tasks run under `tasks`.
 pub fn all(context: &ControllerContext, tasks: &Tasks) -> Vec<Entry> {
     entries(context, true, tasks)
 }
 
 fn entries(context: &ControllerContext, local_storage: bool, tasks: &Tasks) -> Vec<Entry> {
-    let (reads, clock) = (&context.informers, || context.clock.clone());
+    let (informers, clock) = (&context.informers, || context.clock.clone());
     let (kinds, root_ca) = (|| context.kinds.clone(), context.root_ca.clone());
     let sign = context.sign.clone();
     let collector = (context.client_for)(&format!("{ACCOUNTS}{COLLECTOR}"));
@@ -148,45 +147,65 @@ fn entries(context: &ControllerContext, local_storage: bool, tasks: &Tasks) -> V
     let kubernetes = Arc::new(kubernetes) as Arc<dyn Controller>;
     let mut all = vec![
         Entry { user: API_SERVER.to_owned(), component: "apiserver", controller: kubernetes },
-        entry("namespace-controller", "", Namespaces::new(reads, kinds(), clock())),
-        entry("service-account-controller", "", service_account::default_accounts(reads)),
-        entry("root-ca-cert-publisher", "", service_account::root_ca(reads, root_ca)),
+        entry("namespace-controller", "", Namespaces::new(informers, kinds(), clock())),
+        entry("service-account-controller", "", service_account::default_accounts(informers)),
+        entry("root-ca-cert-publisher", "", service_account::root_ca(informers, root_ca)),
         entry(COLLECTOR, "", GarbageCollector::new(collector, kinds(), tasks)),
-        entry("resourcequota-controller", "", Quotas::new(reads, kinds(), clock())),
-        entry("endpoint-controller", "", EndpointsOfServices::new(reads)),
-        entry("endpointslice-controller", "endpoint-slice-controller", Slices::new(reads)),
-        entry(MIRRORING, "endpoint-slice-mirroring-controller", Mirrors::new(reads)),
-        entry("replication-controller", "", Replicas::<ReplicationController>::new(reads, clock())),
-        entry("replicaset-controller", "", Replicas::<ReplicaSet>::new(reads, clock())),
-        entry("deployment-controller", "", Deployments::new(reads, clock())),
-        entry("daemon-set-controller", "daemonset-controller", DaemonSets::new(reads, clock())),
-        entry("statefulset-controller", "", StatefulSets::new(reads, clock())),
-        entry("job-controller", "", Jobs::new(reads, clock())),
-        entry("cronjob-controller", "", CronJobs::new(reads, clock())),
-        entry("ttl-after-finished-controller", "", JobTtl::new(reads, clock())),
-        entry("disruption-controller", "controllermanager", Budgets::new(reads, kinds(), clock())),
-        entry("disruption-controller", "", StaleDisruptions::new(reads, clock())),
-        entry("node-controller", "cidrAllocator", NodeRanges::new(reads, context.cluster_cidr)),
-        entry("service-controller", "", LoadBalancers::new(reads, context.servers.port)),
-        entry("node-controller", "", NodeTaints::new(reads, clock())),
-        entry("node-controller", "", NodeLifecycle::new(reads, clock())),
-        entry("node-controller", "taint-eviction-controller", TaintEviction::new(reads, clock())),
-        entry("pod-garbage-collector", "", PodGarbage::new(reads, clock())),
-        entry("certificate-controller", "", certificates::Approver::new(reads)),
-        entry("certificate-controller", "", certificates::Signer::new(reads, sign, clock())),
-        entry("certificate-controller", "", certificates::Cleaner::new(reads, clock())),
-        entry("token-cleaner", "", TokenCleaner::new(reads, clock())),
+        entry("resourcequota-controller", "", Quotas::new(informers, kinds(), clock())),
+        entry("endpoint-controller", "", EndpointsController::new(informers)),
+        entry(
+            "endpointslice-controller",
+            "endpoint-slice-controller",
+            EndpointSlices::new(informers),
+        ),
+        entry(
+            MIRRORING,
+            "endpoint-slice-mirroring-controller",
+            EndpointSliceMirroring::new(informers),
+        ),
+        entry(
+            "replication-controller",
+            "",
+            Replicas::<ReplicationController>::new(informers, clock()),
+        ),
+        entry("replicaset-controller", "", Replicas::<ReplicaSet>::new(informers, clock())),
+        entry("deployment-controller", "", Deployments::new(informers, clock())),
+        entry("daemon-set-controller", "daemonset-controller", DaemonSets::new(informers, clock())),
+        entry("statefulset-controller", "", StatefulSets::new(informers, clock())),
+        entry("job-controller", "", Jobs::new(informers, clock())),
+        entry("cronjob-controller", "", CronJobs::new(informers, clock())),
+        entry("ttl-after-finished-controller", "", JobTtl::new(informers, clock())),
+        entry(
+            "disruption-controller",
+            "controllermanager",
+            DisruptionController::new(informers, kinds(), clock()),
+        ),
+        entry("disruption-controller", "", StaleDisruptions::new(informers, clock())),
+        entry("node-controller", "cidrAllocator", NodeIpam::new(informers, context.cluster_cidr)),
+        entry("service-controller", "", LoadBalancers::new(informers, context.servers.port)),
+        entry("node-controller", "", NodeTaints::new(informers, clock())),
+        entry("node-controller", "", NodeLifecycle::new(informers, clock())),
+        entry(
+            "node-controller",
+            "taint-eviction-controller",
+            TaintEviction::new(informers, clock()),
+        ),
+        entry("pod-garbage-collector", "", PodGc::new(informers, clock())),
+        entry("certificate-controller", "", certificates::Approver::new(informers)),
+        entry("certificate-controller", "", certificates::Signer::new(informers, sign, clock())),
+        entry("certificate-controller", "", certificates::Cleaner::new(informers, clock())),
+        entry("token-cleaner", "", TokenCleaner::new(informers, clock())),
     ];
     all.extend(volumes::all(context, local_storage));
     all
 }
 
-/// Starts all controllers under `tasks`; stopping these stops them (leadership is the caller's).
+/// Runs all controllers until `tasks` shut down. The caller is responsible for leader election.
 pub fn run(context: &ControllerContext, tasks: &Tasks) {
     run_with(context, true, tasks);
 }
 
-/// As [`run`], with or without the built-in provisioner.
+/// Like [`run`], but the built-in volume provisioner can be disabled.
 pub(crate) fn run_with(context: &ControllerContext, local_storage: bool, tasks: &Tasks) {
     for Entry { user, component, controller } in entries(context, local_storage, tasks) {
         let client = (context.client_for)(&user);

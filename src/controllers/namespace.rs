@@ -1,7 +1,8 @@
-//! Empties namespaces that are being deleted, pods first, then lets them go.
+//! The namespace controller: deletes the content of terminating namespaces, then removes their finalizer.
 //!
-//! Why pods first: what pods use (secrets, network policies) must outlive them. What remains, and
-//! why, is told in the namespace's conditions (upstream's `namespaced_resources_deleter.go`).
+//! Pods are deleted first, because the Secrets and NetworkPolicies that they use must outlive them.
+//! Remaining content is reported in the namespace's conditions (upstream's
+//! `namespaced_resources_deleter.go`).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,22 +19,22 @@ use crate::object::status::Result;
 use crate::object::{Gvr, Status, Value, meta};
 use crate::reconcile::change::Pass;
 use crate::reconcile::driver::{Action, Controller};
-use crate::reconcile::informer::{Followed, Informer, Informers, Subscription};
+use crate::reconcile::informer::{CacheSync, Informer, Informers, Subscription};
 use crate::reconcile::queue::Queue;
 use crate::reconcile::{Change, Object, ObjectKey};
 use crate::stdx::clock::SharedClock;
 
-/// The finalizer that stands for this controller.
+/// This controller's entry in `spec.finalizers`.
 const FINALIZER: &str = "kubernetes";
-/// Seconds that objects with finalizers are given before the next look.
+/// The estimated seconds until objects with finalizers are gone.
 const FINALIZERS_SECONDS: i64 = 15;
-/// Seconds before a deleted namespace is emptied, as upstream. `kubectl delete -f` goes on to the
-/// objects in it and fails if they are gone.
+/// Seconds before a deleted namespace is emptied, as upstream. `kubectl delete -f` deletes the objects in
+/// it next, and fails if they are already gone.
 const GRACE_SECONDS: i64 = 5;
-/// Objects listed at once.
+/// The page size of lists.
 const PAGE_OBJECTS: u64 = 500;
 
-/// Type, and reason and message of all being well.
+/// Each condition type with its reason and message for the False (healthy) status.
 const CONDITIONS: &[(&str, &str, &str)] = &[
     (
         "NamespaceDeletionDiscoveryFailure",
@@ -58,34 +59,35 @@ const CONDITIONS: &[(&str, &str, &str)] = &[
     ),
 ];
 
-/// What is left of a namespace.
+/// The content that remains in a terminating namespace.
 #[derive(Debug, Default)]
-struct Remains {
+struct RemainingContent {
     errors: Vec<String>,
     objects: BTreeMap<Gvr, usize>,
     finalizers: BTreeMap<String, usize>,
-    /// Seconds that what is left may take.
+    /// The estimated seconds until the remaining content is gone.
     estimate: i64,
     only_pods_tried: bool,
 }
 
-impl Remains {
-    fn add(&mut self, gvr: &Gvr, left: &[Value], grace: i64) {
-        if left.is_empty() {
+impl RemainingContent {
+    fn add(&mut self, gvr: &Gvr, objects: &[Value], grace: i64) {
+        if objects.is_empty() {
             return;
         }
-        self.objects.insert(gvr.clone(), left.len());
-        // An object that is being deleted waits for a finalizer or for its node: that is no error.
-        let held = left.iter().any(|it| meta::is_deleting(it) || !meta::finalizers(it).is_empty());
-        for finalizer in left.iter().flat_map(meta::finalizers) {
+        self.objects.insert(gvr.clone(), objects.len());
+        // A terminating object waits for a finalizer or for its node, which is not an error.
+        let finalizing =
+            objects.iter().any(|it| meta::is_deleting(it) || !meta::finalizers(it).is_empty());
+        for finalizer in objects.iter().flat_map(meta::finalizers) {
             *self.finalizers.entry(finalizer.to_owned()).or_default() += 1;
         }
-        let estimate = match (grace, held) {
+        let estimate = match (grace, finalizing) {
             (0, true) => FINALIZERS_SECONDS,
             (0, false) => {
                 self.errors.push(format!(
                     "unexpected items still remain in namespace: {} for gvr: {gvr}",
-                    meta::namespace(&left[0])
+                    meta::namespace(&objects[0])
                 ));
                 0
             }
@@ -94,9 +96,9 @@ impl Remains {
         self.estimate = self.estimate.max(estimate);
     }
 
-    /// The conditions that say so, in place of those of all being well.
-    fn told(&self) -> BTreeMap<&'static str, (&'static str, String)> {
-        let mut told = BTreeMap::new();
+    /// The reason and message of each condition that is True, by type.
+    fn true_conditions(&self) -> BTreeMap<&'static str, (&'static str, String)> {
+        let mut by_type = BTreeMap::new();
         let count =
             |(what, number): (String, &usize), word: &str| format!("{what} {word} {number}");
         let list = |parts: Vec<String>| parts.join(", ");
@@ -108,11 +110,11 @@ impl Remains {
                 errors.len(),
                 list(errors)
             );
-            told.insert("NamespaceDeletionContentFailure", ("ContentDeletionFailed", message));
+            by_type.insert("NamespaceDeletionContentFailure", ("ContentDeletionFailed", message));
         }
-        // While only pods have been tried, what else there is, is not known.
+        // Only pods have been deleted so far, so the remaining content is unknown.
         if self.only_pods_tried {
-            return told;
+            return by_type;
         }
         if !self.objects.is_empty() {
             let mut parts: Vec<String> = self
@@ -125,7 +127,7 @@ impl Remains {
                 .collect();
             parts.sort();
             let message = format!("Some resources are remaining: {}", list(parts));
-            told.insert("NamespaceContentRemaining", ("SomeResourcesRemain", message));
+            by_type.insert("NamespaceContentRemaining", ("SomeResourcesRemain", message));
         }
         if !self.finalizers.is_empty() {
             let parts = self.finalizers.iter().map(|(name, number)| {
@@ -135,18 +137,18 @@ impl Remains {
                 "Some content in the namespace has finalizers remaining: {}",
                 list(parts.collect())
             );
-            told.insert("NamespaceFinalizersRemaining", ("SomeFinalizersRemain", message));
+            by_type.insert("NamespaceFinalizersRemaining", ("SomeFinalizersRemain", message));
         }
-        told
+        by_type
     }
 
     fn conditions(&self, old: &[NamespaceCondition], now: Timestamp) -> Vec<NamespaceCondition> {
-        let told = self.told();
+        let by_type = self.true_conditions();
         let mut conditions = old.to_vec();
-        for (kind, well, text) in CONDITIONS {
-            let (status, reason, message) = match told.get(kind) {
+        for (kind, ok_reason, text) in CONDITIONS {
+            let (status, reason, message) = match by_type.get(kind) {
                 Some((reason, message)) => ("True", *reason, message.clone()),
-                None => ("False", *well, (*text).to_owned()),
+                None => ("False", *ok_reason, (*text).to_owned()),
             };
             let mut new = NamespaceCondition {
                 type_: (*kind).to_owned(),
@@ -169,7 +171,7 @@ impl Remains {
     }
 }
 
-/// The controller.
+/// The namespace controller.
 pub struct Namespaces {
     namespaces: Informer<Namespace>,
     pods: Informer<Pod>,
@@ -178,12 +180,13 @@ pub struct Namespaces {
 }
 
 impl Namespaces {
-    /// Over shared informers; `kinds` are those to be emptied.
+    /// `kinds` lists the resources to delete from a namespace.
     pub fn new(informers: &Informers, kinds: Kinds, clock: SharedClock) -> Self {
         Self { namespaces: informers.of(), pods: informers.of(), kinds, clock }
     }
 
-    /// The longest that live pods may still take, counted from the namespace's deletion.
+    /// The longest grace period of the running pods, or 0 if that has elapsed since the namespace was
+    /// deleted.
     fn pod_grace(&self, namespace: &Namespace) -> i64 {
         let pods = self.pods.list(namespace.name());
         let live = pods.iter().filter(|pod| !pods::is_terminal(pod));
@@ -197,8 +200,8 @@ impl Namespaces {
         since.map_or(0, |since| self.clock.now().duration_since(since).as_secs().max(0))
     }
 
-    async fn empty(&self, pass: &Pass, namespace: &Namespace) -> Remains {
-        let mut remains = Remains::default();
+    async fn delete_content(&self, pass: &Pass, namespace: &Namespace) -> RemainingContent {
+        let mut remaining = RemainingContent::default();
         let served = (self.kinds)();
         let mut kinds: Vec<&ServedKind> =
             served.iter().filter(|kind| kind.namespaced && kind.deletable).collect();
@@ -207,19 +210,19 @@ impl Namespaces {
         for kind in kinds {
             let grace = if is_pods(kind) { self.pod_grace(namespace) } else { 0 };
             match delete_all(pass, &kind.gvr, namespace.name()).await {
-                Ok(left) => remains.add(&kind.gvr, &left, grace),
-                Err(status) => remains.errors.push(status.message),
+                Ok(objects) => remaining.add(&kind.gvr, &objects, grace),
+                Err(status) => remaining.errors.push(status.message),
             }
-            if is_pods(kind) && !remains.objects.is_empty() {
-                remains.only_pods_tried = true;
+            if is_pods(kind) && !remaining.objects.is_empty() {
+                remaining.only_pods_tried = true;
                 break;
             }
         }
-        remains
+        remaining
     }
 }
 
-/// Deletes all objects of a resource in a namespace; the answer is what is left of them.
+/// Deletes all objects of a resource in a namespace. Returns those that remain.
 async fn delete_all(pass: &Pass, gvr: &Gvr, namespace: &str) -> Result<Vec<Value>> {
     let target = Target::all(gvr, namespace);
     if list(pass, &target).await?.is_empty() {
@@ -239,7 +242,7 @@ async fn list(pass: &Pass, target: &Target) -> Result<Vec<Value>> {
     loop {
         let page = match pass.client().list(target, &options).await {
             Ok(page) => page,
-            // The kind went while its namespace did.
+            // The resource was removed in the meantime.
             Err(status) if status.is_not_found() => return Ok(items),
             Err(status) => return Err(status),
         };
@@ -263,7 +266,7 @@ impl Controller for Namespaces {
         10
     }
 
-    fn reads(&self) -> Vec<Arc<dyn Followed>> {
+    fn reads(&self) -> Vec<Arc<dyn CacheSync>> {
         vec![Arc::new(self.namespaces.clone()), Arc::new(self.pods.clone())]
     }
 
@@ -273,15 +276,15 @@ impl Controller for Namespaces {
 
     fn watch(&self, queue: &Queue<ObjectKey>) -> Vec<Subscription> {
         let own = queue.clone();
-        let namespaces = self.namespaces.subscribe(move |notice| {
-            if let Some(namespace) = notice.new.filter(|namespace| namespace.is_deleting()) {
+        let namespaces = self.namespaces.subscribe(move |event| {
+            if let Some(namespace) = event.new.filter(|namespace| namespace.is_deleting()) {
                 own.add(namespace.key());
             }
         });
-        // The last pod's end is what an ending namespace waits for.
+        // A terminating namespace waits for its last pod to be deleted.
         let (all, queue) = (self.namespaces.clone(), queue.clone());
-        let pods = self.pods.subscribe(move |notice| {
-            if let (None, Some(pod)) = (notice.new, notice.old)
+        let pods = self.pods.subscribe(move |event| {
+            if let (None, Some(pod)) = (event.new, event.old)
                 && all.get("", pod.namespace()).is_some_and(|namespace| namespace.is_deleting())
             {
                 queue.add(ObjectKey::new("", pod.namespace()));
@@ -291,21 +294,21 @@ impl Controller for Namespaces {
     }
 
     async fn reconcile(&self, key: &ObjectKey, pass: &Pass) -> Result<Action> {
-        let Some(namespace) = self.namespaces.at(key) else { return Ok(Action::Await) };
+        let Some(namespace) = self.namespaces.get_by_key(key) else { return Ok(Action::Await) };
         let finalizers = namespace.spec.clone().unwrap_or_default().finalizers;
         if !namespace.is_deleting() || finalizers.is_none_or(|list| list.is_empty()) {
             return Ok(Action::Await);
         }
         let grace = GRACE_SECONDS - self.seconds_deleting(&namespace);
         if grace > 0 {
-            return Ok(Action::After(duration::of_seconds(grace)));
+            return Ok(Action::After(duration::from_seconds(grace)));
         }
-        let remains = self.empty(pass, &namespace).await;
+        let remaining = self.delete_content(pass, &namespace).await;
         let mut changed = (*namespace).clone();
         let status = changed.status.get_or_insert_default();
         status.phase = Some("Terminating".to_owned());
         let old = status.conditions.take().unwrap_or_default();
-        status.conditions = Some(remains.conditions(&old, self.clock.now()));
+        status.conditions = Some(remaining.conditions(&old, self.clock.now()));
         if changed.status != namespace.status {
             match pass.apply(Change::update_status(&changed)).await {
                 Err(status) if status.is_not_found() => return Ok(Action::Await),
@@ -314,13 +317,13 @@ impl Controller for Namespaces {
                 }
             }
         }
-        if !remains.errors.is_empty() {
-            return Err(Status::internal(remains.errors.join(", ")));
+        if !remaining.errors.is_empty() {
+            return Err(Status::internal(remaining.errors.join(", ")));
         }
-        if remains.estimate > 0 {
-            // Most finalizers are done within a moment, so the first checks come early.
-            let seconds = remains.estimate.min(self.seconds_deleting(&namespace)) / 2 + 1;
-            return Ok(Action::After(duration::of_seconds(seconds)));
+        if remaining.estimate > 0 {
+            // Most finalizers complete quickly, so the first checks come early.
+            let seconds = remaining.estimate.min(self.seconds_deleting(&namespace)) / 2 + 1;
+            return Ok(Action::After(duration::from_seconds(seconds)));
         }
         if let Some(finalizers) = changed.spec.as_mut().and_then(|spec| spec.finalizers.as_mut()) {
             finalizers.retain(|name| name != FINALIZER);
@@ -342,22 +345,22 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn a_pod_that_outlasts_its_grace_period_is_no_error() {
+    fn a_pod_that_outlasts_its_grace_period_is_not_an_error() {
         let pod = json!({"metadata": {"deletionTimestamp": "2026-01-01T00:00:00Z"}});
-        let mut remains = Remains::default();
-        remains.add(&Pod::gvr(), &[pod], 0);
-        assert_eq!((remains.errors.len(), remains.estimate), (0, FINALIZERS_SECONDS));
+        let mut remaining = RemainingContent::default();
+        remaining.add(&Pod::gvr(), &[pod], 0);
+        assert_eq!((remaining.errors.len(), remaining.estimate), (0, FINALIZERS_SECONDS));
     }
 
     #[test]
-    fn what_remains_is_told_in_upstreams_words() {
+    fn remaining_content_conditions_match_upstream() {
         let pods = Gvr::new("", "v1", "pods");
-        let held = json!({"metadata": {"namespace": "ns", "finalizers": ["a/b"]}});
-        let mut remains = Remains::default();
-        remains.add(&pods, &[held.clone(), held], 0);
-        assert_eq!(remains.estimate, FINALIZERS_SECONDS);
+        let finalizing = json!({"metadata": {"namespace": "ns", "finalizers": ["a/b"]}});
+        let mut remaining = RemainingContent::default();
+        remaining.add(&pods, &[finalizing.clone(), finalizing], 0);
+        assert_eq!(remaining.estimate, FINALIZERS_SECONDS);
         let now = Timestamp::UNIX_EPOCH;
-        let conditions = remains.conditions(&[], now);
+        let conditions = remaining.conditions(&[], now);
         assert_eq!(conditions.len(), 5);
         let message = |at: usize| conditions[at].message.as_deref().unwrap();
         assert_eq!(message(3), "Some resources are remaining: pods. has 2 resource instances");
@@ -366,11 +369,11 @@ mod tests {
             "Some content in the namespace has finalizers remaining: a/b in 2 resource instances"
         );
         let later = now + Duration::from_secs(9);
-        let well = Remains::default().conditions(&conditions, later);
-        assert_eq!(well[3].status, "False");
-        assert_eq!(well[3].last_transition_time, Some(Time(later)));
-        assert_eq!(well[0].last_transition_time, Some(Time(now)));
-        remains.add(&pods, &[json!({"metadata": {"namespace": "ns"}})], 0);
-        assert_eq!(remains.errors.len(), 1);
+        let healthy = RemainingContent::default().conditions(&conditions, later);
+        assert_eq!(healthy[3].status, "False");
+        assert_eq!(healthy[3].last_transition_time, Some(Time(later)));
+        assert_eq!(healthy[0].last_transition_time, Some(Time(now)));
+        remaining.add(&pods, &[json!({"metadata": {"namespace": "ns"}})], 0);
+        assert_eq!(remaining.errors.len(), 1);
     }
 }

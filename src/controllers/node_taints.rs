@@ -1,8 +1,8 @@
-//! Keeps the `NoSchedule` taints that stand for a node's conditions and for `spec.unschedulable`.
+//! Maintains the `NoSchedule` taints that mirror a node's conditions and `spec.unschedulable`.
 //!
-//! Why: a new node is admitted with `not-ready`, so that no pod comes before its first status; this
-//! takes it away again (upstream's node lifecycle controller, `doNoScheduleTaintingPass`). What looks
-//! at all nodes at once is `node_lifecycle`.
+//! Admission taints a new node `not-ready` so that no pod is scheduled before its first status; this
+//! controller removes the taint (upstream's `doNoScheduleTaintingPass`). `NoExecute` taints are in
+//! `node_lifecycle`.
 
 use std::sync::Arc;
 
@@ -15,12 +15,12 @@ use serde_json::json;
 use crate::object::status::Result;
 use crate::reconcile::change::Pass;
 use crate::reconcile::driver::{Action, Controller};
-use crate::reconcile::informer::{Followed, Informer, Informers, Subscription};
+use crate::reconcile::informer::{CacheSync, Informer, Informers, Subscription};
 use crate::reconcile::queue::Queue;
 use crate::reconcile::{Change, Object, ObjectKey};
 use crate::stdx::clock::SharedClock;
 
-/// (condition, its status, the taint's key)
+/// Condition type, condition status, and the taint key that they imply.
 const CONDITIONS: [(&str, &str, &str); 6] = [
     ("Ready", "False", "node.kubernetes.io/not-ready"),
     ("Ready", "Unknown", "node.kubernetes.io/unreachable"),
@@ -32,27 +32,26 @@ const CONDITIONS: [(&str, &str, &str); 6] = [
 const UNSCHEDULABLE: &str = "node.kubernetes.io/unschedulable";
 const EFFECT: &str = "NoSchedule";
 
-/// The controller.
+/// The controller of condition-based `NoSchedule` taints.
 pub struct NodeTaints {
     nodes: Informer<Node>,
     clock: SharedClock,
 }
 
 impl NodeTaints {
-    /// Over the nodes of `informers`.
     pub fn new(informers: &Informers, clock: SharedClock) -> Self {
         Self { nodes: informers.of(), clock }
     }
 }
 
-/// The keys of the taints that the node should have of ours.
+/// The keys of the managed taints that the node should have.
 fn wanted(node: &Node) -> Vec<&'static str> {
     let conditions = node.status.as_ref().and_then(|status| status.conditions.as_deref());
     let conditions = conditions.unwrap_or_default();
-    let holds = |kind: &str, status: &str| {
+    let has_condition = |kind: &str, status: &str| {
         conditions.iter().any(|one| one.type_ == kind && one.status == status)
     };
-    let of_conditions = CONDITIONS.iter().filter(|(kind, status, _)| holds(kind, status));
+    let of_conditions = CONDITIONS.iter().filter(|(kind, status, _)| has_condition(kind, status));
     let mut keys: Vec<&str> = of_conditions.map(|(_, _, key)| *key).collect();
     // Before its first status a node is not ready.
     if !conditions.iter().any(|one| one.type_ == "Ready") {
@@ -65,16 +64,16 @@ fn wanted(node: &Node) -> Vec<&'static str> {
     keys
 }
 
-/// All taints the node should have; `None` when it has them. New ones are added at `now`.
+/// The node's desired taints, or `None` if it already has them. New taints get `now` as `timeAdded`.
 fn plan(node: &Node, now: Timestamp) -> Option<Vec<Taint>> {
     let present = node.spec.as_ref().and_then(|spec| spec.taints.as_deref()).unwrap_or_default();
     let wanted = wanted(node);
-    let ours = |taint: &Taint| {
+    let is_managed = |taint: &Taint| {
         let known = CONDITIONS.iter().any(|(_, _, key)| *key == taint.key);
         taint.effect == EFFECT && (known || taint.key == UNSCHEDULABLE)
     };
-    let stays = |taint: &&Taint| !ours(taint) || wanted.contains(&taint.key.as_str());
-    let mut taints: Vec<Taint> = present.iter().filter(stays).cloned().collect();
+    let keep = |taint: &&Taint| !is_managed(taint) || wanted.contains(&taint.key.as_str());
+    let mut taints: Vec<Taint> = present.iter().filter(keep).cloned().collect();
     for key in wanted {
         if !taints.iter().any(|taint| taint.key == key && taint.effect == EFFECT) {
             let (key, effect) = (key.to_owned(), EFFECT.to_owned());
@@ -90,7 +89,7 @@ impl Controller for NodeTaints {
         "node-taints"
     }
 
-    fn reads(&self) -> Vec<Arc<dyn Followed>> {
+    fn reads(&self) -> Vec<Arc<dyn CacheSync>> {
         vec![Arc::new(self.nodes.clone())]
     }
 
@@ -100,9 +99,8 @@ impl Controller for NodeTaints {
 
     fn watch(&self, queue: &Queue<ObjectKey>) -> Vec<Subscription> {
         let queue = queue.clone();
-        vec![self.nodes.subscribe(move |notice| {
-            if let Some(node) =
-                notice.new.filter(|node| plan(node, Timestamp::UNIX_EPOCH).is_some())
+        vec![self.nodes.subscribe(move |event| {
+            if let Some(node) = event.new.filter(|node| plan(node, Timestamp::UNIX_EPOCH).is_some())
             {
                 queue.add(node.key());
             }
@@ -110,7 +108,7 @@ impl Controller for NodeTaints {
     }
 
     async fn reconcile(&self, key: &ObjectKey, pass: &Pass) -> Result<Action> {
-        let Some(node) = self.nodes.at(key) else { return Ok(Action::Await) };
+        let Some(node) = self.nodes.get_by_key(key) else { return Ok(Action::Await) };
         if let Some(taints) = plan(&node, self.clock.now()) {
             let body = json!({"spec": {"taints": taints}});
             pass.apply(Change::merge_exact(&*node, body)).await?;

@@ -1,8 +1,8 @@
-//! Removes pods that nobody will: of nodes that are gone, ending on nodes that are declared out of
-//! service, ending before they had a node, and the oldest finished ones beyond a threshold.
+//! The pod garbage collector. It deletes pods on deleted nodes, terminating pods that are unscheduled or
+//! on out-of-service nodes, and the oldest terminated pods above a threshold.
 //!
-//! Why a loop over everything: each rule is about absence, which no single event tells
-//! (upstream's `gc_controller.go`).
+//! It scans all pods periodically, because no single event signals these states (upstream's
+//! `gc_controller.go`).
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -19,19 +19,19 @@ use crate::client::{DeleteOptions, PatchKind};
 use crate::object::status::Result;
 use crate::reconcile::change::Pass;
 use crate::reconcile::driver::{Action, Controller};
-use crate::reconcile::informer::{Followed, Informer, Informers, Subscription};
+use crate::reconcile::informer::{CacheSync, Informer, Informers, Subscription};
 use crate::reconcile::queue::Queue;
 use crate::reconcile::{Change, Object, ObjectKey};
 use crate::stdx::clock::SharedClock;
 
-/// Finished pods that are kept (upstream's `--terminated-pod-gc-threshold`).
+/// The number of terminated pods to retain (upstream's `--terminated-pod-gc-threshold`).
 const TERMINATED_PODS_MAX: usize = 12_500;
-/// How often it looks.
+/// The scan period.
 const PERIOD: Duration = Duration::from_secs(20);
-/// How long a node must have been missing before its pods are taken for lost.
+/// How long a node must be missing before its pods are deleted.
 const QUARANTINE: Duration = Duration::from_secs(40);
 
-/// The taint by which a person says that a node will not come back by itself.
+/// The taint with which an administrator declares a node shut down.
 const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service";
 
 /// A pod to remove, with the message of its DisruptionTarget condition if it gets one.
@@ -41,7 +41,7 @@ struct Removal {
     disruption: Option<&'static str>,
 }
 
-/// Whether nobody on the node will ever end a pod: it is not ready, and a person has said so.
+/// Whether the node is not ready and has the out-of-service taint.
 fn is_out_of_service(node: &Node) -> bool {
     let conditions = node.status.iter().flat_map(|status| status.conditions.iter().flatten());
     let ready = conditions.into_iter().any(|it| it.type_ == "Ready" && it.status == "True");
@@ -49,21 +49,21 @@ fn is_out_of_service(node: &Node) -> bool {
     !ready && taints.any(|taint| taint.key == OUT_OF_SERVICE)
 }
 
-/// `lost` are the nodes missing for long enough, `dead` those that are out of service.
+/// `deleted` has the nodes that are missing beyond the quarantine.
 fn plan(
     pods: &[Arc<Pod>],
-    lost: &BTreeSet<String>,
-    dead: &BTreeSet<String>,
+    deleted: &BTreeSet<String>,
+    out_of_service: &BTreeSet<String>,
     threshold: usize,
 ) -> Vec<Removal> {
     let mut removals = Vec::new();
     let mut finished: Vec<&Arc<Pod>> = Vec::new();
     for pod in pods {
         let node = node_name(pod);
-        if lost.contains(node) {
+        if deleted.contains(node) {
             let disruption = (!is_terminal(pod)).then_some("PodGC: node no longer exists");
             removals.push(Removal { pod: pod.clone(), disruption });
-        } else if pod.is_deleting() && (node.is_empty() || dead.contains(node)) {
+        } else if pod.is_deleting() && (node.is_empty() || out_of_service.contains(node)) {
             removals.push(Removal { pod: pod.clone(), disruption: None });
         } else if is_terminal(pod) && !pod.is_deleting() {
             finished.push(pod);
@@ -71,8 +71,8 @@ fn plan(
     }
     finished.sort_by_key(|pod| {
         let reason = pod.status.as_ref().and_then(|status| status.reason.as_deref());
-        let born = pod.metadata.creation_timestamp.as_ref().map(|at| at.0);
-        (reason != Some("Evicted"), born, pod.name().to_owned())
+        let created = pod.metadata.creation_timestamp.as_ref().map(|at| at.0);
+        (reason != Some("Evicted"), created, pod.name().to_owned())
     });
     let surplus = finished.len().saturating_sub(threshold);
     removals.extend(
@@ -81,24 +81,23 @@ fn plan(
     removals
 }
 
-/// The controller.
-pub struct PodGarbage {
+/// The pod garbage collector.
+pub struct PodGc {
     pods: Informer<Pod>,
     nodes: Informer<Node>,
     clock: SharedClock,
-    /// Since when a node that pods name is missing. Lost with the process, which delays only.
+    /// When each node that pods reference was first found missing. A restart only delays the deletion.
     missing: Mutex<HashMap<String, Duration>>,
 }
 
-impl PodGarbage {
-    /// Over shared informers.
+impl PodGc {
     pub fn new(informers: &Informers, clock: SharedClock) -> Self {
         let (pods, nodes) = (informers.of(), informers.of());
         Self { pods, nodes, clock, missing: Mutex::default() }
     }
 
-    /// The nodes that have been missing for the quarantine; asked of the API before they count.
-    async fn lost(&self, pass: &Pass, pods: &[Arc<Pod>]) -> BTreeSet<String> {
+    /// The nodes that have been missing for [`QUARANTINE`], confirmed by a live read.
+    async fn deleted_nodes(&self, pass: &Pass, pods: &[Arc<Pod>]) -> BTreeSet<String> {
         let now = self.clock.monotonic();
         let named: BTreeSet<&str> = pods.iter().map(|pod| node_name(pod)).collect();
         let absent: BTreeSet<&str> = named
@@ -114,14 +113,14 @@ impl PodGarbage {
             let due = missing.iter().filter(|(_, since)| now.saturating_sub(**since) >= QUARANTINE);
             due.map(|(name, _)| name.clone()).collect()
         };
-        let mut lost = BTreeSet::new();
+        let mut deleted = BTreeSet::new();
         for name in due {
             let target = crate::client::Target::object(&Node::gvr(), "", &name);
             if pass.client().get(&target).await.is_err_and(|status| status.is_not_found()) {
-                lost.insert(name);
+                deleted.insert(name);
             }
         }
-        lost
+        deleted
     }
 
     async fn remove(&self, pass: &Pass, removal: &Removal, now: Timestamp) -> Result<()> {
@@ -150,7 +149,7 @@ impl PodGarbage {
 }
 
 #[async_trait]
-impl Controller for PodGarbage {
+impl Controller for PodGc {
     fn name(&self) -> &'static str {
         "pod-garbage-collector"
     }
@@ -163,11 +162,11 @@ impl Controller for PodGarbage {
         PERIOD
     }
 
-    fn reads(&self) -> Vec<Arc<dyn Followed>> {
+    fn reads(&self) -> Vec<Arc<dyn CacheSync>> {
         vec![Arc::new(self.pods.clone()), Arc::new(self.nodes.clone())]
     }
 
-    /// One key stands for everything.
+    /// A single key represents all pods.
     fn keys(&self) -> Vec<ObjectKey> {
         vec![ObjectKey::default()]
     }
@@ -178,12 +177,12 @@ impl Controller for PodGarbage {
 
     async fn reconcile(&self, _key: &ObjectKey, pass: &Pass) -> Result<Action> {
         let pods = self.pods.list("");
-        let lost = self.lost(pass, &pods).await;
+        let deleted = self.deleted_nodes(pass, &pods).await;
         let nodes = self.nodes.list("");
-        let dead = nodes.iter().filter(|node| is_out_of_service(node));
-        let dead = dead.map(|node| node.name().to_owned()).collect();
+        let out_of_service = nodes.iter().filter(|node| is_out_of_service(node));
+        let out_of_service = out_of_service.map(|node| node.name().to_owned()).collect();
         let mut failure = Ok(());
-        for removal in plan(&pods, &lost, &dead, TERMINATED_PODS_MAX) {
+        for removal in plan(&pods, &deleted, &out_of_service, TERMINATED_PODS_MAX) {
             failure = failure.and(self.remove(pass, &removal, self.clock.now()).await);
         }
         failure.map(|()| Action::Await)
@@ -195,15 +194,15 @@ mod tests {
     use super::*;
 
     fn pod(name: &str, node: &str, phase: &str, deleting: bool) -> Arc<Pod> {
-        let deleted = deleting.then_some("2026-01-01T00:00:00Z");
-        let pod = json!({"metadata": {"name": name, "deletionTimestamp": deleted,
+        let deleted_at = deleting.then_some("2026-01-01T00:00:00Z");
+        let pod = json!({"metadata": {"name": name, "deletionTimestamp": deleted_at,
             "creationTimestamp": format!("2026-01-01T00:00:{:02}Z", name.len())},
             "spec": {"containers": [], "nodeName": node}, "status": {"phase": phase}});
         Arc::new(serde_json::from_value(pod).unwrap())
     }
 
     #[test]
-    fn only_what_nobody_else_removes_goes() {
+    fn orphaned_stuck_and_surplus_pods_are_removed() {
         let pods = [
             pod("lost", "gone", "Running", false),
             pod("never-placed", "", "Pending", true),
@@ -214,9 +213,9 @@ mod tests {
             pod("a", "n", "Succeeded", false),
             pod("ab", "n", "Failed", false),
         ];
-        let lost = BTreeSet::from(["gone".to_owned()]);
-        let dead = BTreeSet::from(["dead".to_owned()]);
-        let removals = plan(&pods, &lost, &dead, 1);
+        let deleted = BTreeSet::from(["gone".to_owned()]);
+        let out_of_service = BTreeSet::from(["dead".to_owned()]);
+        let removals = plan(&pods, &deleted, &out_of_service, 1);
         let names: Vec<&str> = removals.iter().map(|it| it.pod.name()).collect();
         assert_eq!(names, ["lost", "never-placed", "stuck", "a"]);
         assert_eq!(removals[0].disruption, Some("PodGC: node no longer exists"));

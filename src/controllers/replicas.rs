@@ -1,7 +1,7 @@
-//! ReplicaSets and ReplicationControllers: as many matching pods as asked for.
+//! The ReplicaSet and ReplicationController controllers.
 //!
-//! Why one loop for both: they differ in the shape of their selector and status only
-//! (upstream's replication controller converts, too).
+//! They share one implementation, as upstream, because the kinds differ only in their selector and status
+//! types.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,12 +21,12 @@ use crate::object::selector::Selector;
 use crate::object::status::Result;
 use crate::reconcile::change::Pass;
 use crate::reconcile::driver::{Action, Controller};
-use crate::reconcile::informer::{Followed, Informer, Informers, Subscription};
+use crate::reconcile::informer::{CacheSync, Informer, Informers, Subscription};
 use crate::reconcile::queue::Queue;
 use crate::reconcile::{Change, Object, ObjectKey};
 use crate::stdx::clock::SharedClock;
 
-/// Pods made or deleted in one pass (upstream's `BurstReplicas`).
+/// Maximum number of pods created or deleted in one reconcile (upstream's `BurstReplicas`).
 const BURST_PODS: usize = 500;
 
 /// A condition of either kind.
@@ -41,7 +41,7 @@ pub struct Condition {
 
 /// The status of either kind.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Counts {
+pub struct ReplicaStatus {
     replicas: i32,
     fully_labeled: i32,
     ready: i32,
@@ -63,15 +63,15 @@ pub trait Replicated: Object {
     /// `spec.minReadySeconds`.
     fn min_ready_seconds(&self) -> i32;
     /// `status`.
-    fn counts(&self) -> Counts;
-    /// The same object with another status.
-    fn with_counts(&self, counts: &Counts) -> Self;
+    fn counts(&self) -> ReplicaStatus;
+    /// Returns a copy with this status.
+    fn with_counts(&self, counts: &ReplicaStatus) -> Self;
 }
 
 macro_rules! status_of {
     ($status:expr) => {{
         let status = $status;
-        Counts {
+        ReplicaStatus {
             replicas: status.replicas,
             fully_labeled: status.fully_labeled_replicas.unwrap_or(0),
             ready: status.ready_replicas.unwrap_or(0),
@@ -97,7 +97,7 @@ macro_rules! fill_status {
     ($object:expr, $counts:expr, $condition:ident) => {{
         let (mut object, counts) = ($object.clone(), $counts);
         let status = object.status.get_or_insert_default();
-        // Upstream leaves zeros out.
+        // Upstream omits zero counts.
         let some = |number: i32| (number != 0).then_some(number);
         status.replicas = counts.replicas;
         status.fully_labeled_replicas = some(counts.fully_labeled);
@@ -134,10 +134,10 @@ impl Replicated for ReplicaSet {
     fn min_ready_seconds(&self) -> i32 {
         self.spec.as_ref().and_then(|spec| spec.min_ready_seconds).unwrap_or(0)
     }
-    fn counts(&self) -> Counts {
+    fn counts(&self) -> ReplicaStatus {
         status_of!(self.status.clone().unwrap_or_default())
     }
-    fn with_counts(&self, counts: &Counts) -> Self {
+    fn with_counts(&self, counts: &ReplicaStatus) -> Self {
         fill_status!(self, counts, ReplicaSetCondition)
     }
 }
@@ -160,23 +160,23 @@ impl Replicated for ReplicationController {
     fn min_ready_seconds(&self) -> i32 {
         self.spec.as_ref().and_then(|spec| spec.min_ready_seconds).unwrap_or(0)
     }
-    fn counts(&self) -> Counts {
+    fn counts(&self) -> ReplicaStatus {
         status_of!(self.status.clone().unwrap_or_default())
     }
-    fn with_counts(&self, counts: &Counts) -> Self {
+    fn with_counts(&self, counts: &ReplicaStatus) -> Self {
         fill_status!(self, counts, ReplicationControllerCondition)
     }
 }
 
-/// What a set's pods call for.
+/// The pods to create or delete.
 #[derive(Debug, PartialEq)]
 enum Plan {
-    Enough,
+    Nothing,
     Create(usize),
     Delete(Vec<Arc<Pod>>),
 }
 
-/// `related` are the pods of all sets of the same owner, for ranking.
+/// `related` has the pods of all ReplicaSets with the same owner, for ranking.
 fn plan(wanted: i32, mut active: Vec<Arc<Pod>>, related: &[Arc<Pod>], now: Timestamp) -> Plan {
     let wanted = usize::try_from(wanted).unwrap_or(0);
     if active.len() < wanted {
@@ -184,24 +184,24 @@ fn plan(wanted: i32, mut active: Vec<Arc<Pod>>, related: &[Arc<Pod>], now: Times
     }
     let surplus = (active.len() - wanted).min(BURST_PODS);
     if surplus == 0 {
-        return Plan::Enough;
+        return Plan::Nothing;
     }
     pods::rank_for_deletion(&mut active, related, now);
     active.truncate(surplus);
     Plan::Delete(active)
 }
 
-/// The status that follows from the pods; `failure` is what kept the plan from being done.
-fn count<T: Replicated>(
+/// Computes the status. `failure` is the error from creating or deleting pods, if any.
+fn compute_status<T: Replicated>(
     set: &T,
     active: &[Arc<Pod>],
     failure: Option<String>,
     now: Timestamp,
-) -> Counts {
+) -> ReplicaStatus {
     let labels = set.template().and_then(|template| template.metadata.as_ref()?.labels.clone());
     let template = Selector::from_pairs(labels.unwrap_or_default());
-    let number = |holds: &dyn Fn(&Pod) -> bool| {
-        i32::try_from(active.iter().filter(|pod| holds(pod)).count()).unwrap_or(i32::MAX)
+    let number = |predicate: &dyn Fn(&Pod) -> bool| {
+        i32::try_from(active.iter().filter(|pod| predicate(pod)).count()).unwrap_or(i32::MAX)
     };
     let mut counts = set.counts();
     let failed = counts.conditions.iter().any(|it| it.kind == "ReplicaFailure");
@@ -229,7 +229,7 @@ fn count<T: Replicated>(
     counts
 }
 
-/// The controller of one of the two kinds.
+/// The controller for ReplicaSets or for ReplicationControllers.
 pub struct Replicas<T: Replicated> {
     sets: Informer<T>,
     pods: Informer<Pod>,
@@ -238,7 +238,6 @@ pub struct Replicas<T: Replicated> {
 }
 
 impl<T: Replicated> Replicas<T> {
-    /// Over shared informers.
     pub fn new(informers: &Informers, clock: SharedClock) -> Self {
         Self {
             sets: informers.of(),
@@ -248,11 +247,11 @@ impl<T: Replicated> Replicas<T> {
         }
     }
 
-    /// The pods of all sets that have the same managing owner as this one.
+    /// The pods of all ReplicaSets that have the same controller as this one.
     fn related(&self, set: &T) -> Vec<Arc<Pod>> {
         let siblings = match set.controller() {
             Some(owner) => self.sets.owned_by(&owner.uid),
-            None => self.sets.at(&set.key()).into_iter().collect(),
+            None => self.sets.get_by_key(&set.key()).into_iter().collect(),
         };
         let uids = siblings.iter().map(|sibling| sibling.uid());
         uids.flat_map(|uid| self.pods.owned_by(uid)).collect()
@@ -262,14 +261,14 @@ impl<T: Replicated> Replicas<T> {
         let now = self.clock.now();
         let related = self.related(set);
         match plan(set.replicas(), active.to_vec(), &related, now) {
-            Plan::Enough => Ok(()),
+            Plan::Nothing => Ok(()),
             Plan::Create(_) if delayed => Ok(()),
             Plan::Create(number) => {
                 let Some(template) = set.template() else { return Ok(()) };
                 let pod = pods::from_template(template, set);
-                let answers = pods::create(pass, set, vec![pod; number]).await;
-                match answers.into_iter().find_map(Result::err) {
-                    Some(status) if !pods::namespace_is_ending(&status) => Err(status),
+                let results = pods::create(pass, set, vec![pod; number]).await;
+                match results.into_iter().find_map(Result::err) {
+                    Some(status) if !pods::is_namespace_terminating(&status) => Err(status),
                     _ => Ok(()),
                 }
             }
@@ -284,7 +283,7 @@ impl<T: Replicated> Controller for Replicas<T> {
         T::CONTROLLER
     }
 
-    fn reads(&self) -> Vec<Arc<dyn Followed>> {
+    fn reads(&self) -> Vec<Arc<dyn CacheSync>> {
         vec![Arc::new(self.sets.clone()), Arc::new(self.pods.clone())]
     }
 
@@ -295,12 +294,12 @@ impl<T: Replicated> Controller for Replicas<T> {
     fn watch(&self, queue: &Queue<ObjectKey>) -> Vec<Subscription> {
         let failures = self.backoff.watch(&self.pods, T::KIND, failure_backoff::failure);
         let own = queue.clone();
-        let sets = self.sets.subscribe(move |notice| {
-            own.add(notice.newest().map(|set| set.key()).unwrap_or_default());
+        let sets = self.sets.subscribe(move |event| {
+            own.add(event.newest().map(|set| set.key()).unwrap_or_default());
         });
         let (sets_of_pods, queue) = (self.sets.clone(), queue.clone());
-        let pods = self.pods.subscribe(move |notice| {
-            for pod in notice.both() {
+        let pods = self.pods.subscribe(move |event| {
+            for pod in event.old_and_new() {
                 match pod.controller() {
                     Some(owner) if owner.kind == T::KIND => {
                         queue.add(ObjectKey::new(pod.namespace(), owner.name.as_str()));
@@ -321,7 +320,7 @@ impl<T: Replicated> Controller for Replicas<T> {
     }
 
     async fn reconcile(&self, key: &ObjectKey, pass: &Pass) -> Result<Action> {
-        let Some(set) = self.sets.at(key) else { return Ok(Action::Await) };
+        let Some(set) = self.sets.get_by_key(key) else { return Ok(Action::Await) };
         let mut candidates = self.pods.list(&key.namespace);
         candidates.retain(|pod| is_active(pod));
         let active = claim(pass, &*set, &set.selector(), candidates, None).await?;
@@ -332,10 +331,10 @@ impl<T: Replicated> Controller for Replicas<T> {
         };
         let now = self.clock.now();
         let failure = managed.as_ref().err().map(|status| status.message.clone());
-        let counts = count(&*set, &active, failure, now);
+        let counts = compute_status(&*set, &active, failure, now);
         if counts != set.counts() {
             match pass.apply(Change::update_status(&set.with_counts(&counts))).await {
-                // Gone meanwhile: nothing to tell.
+                // The object was deleted in the meantime.
                 Err(status) if status.is_not_found() => return Ok(Action::Await),
                 other => other?,
             };
@@ -369,11 +368,11 @@ mod tests {
     }
 
     #[test]
-    fn a_plan_makes_what_lacks_and_takes_the_unready_first() {
+    fn plan_creates_missing_pods_and_deletes_unready_ones_first() {
         let now = "2026-01-01T00:01:00Z".parse().unwrap();
         let pods = vec![pod("a", true), pod("b", false), pod("c", true)];
         assert_eq!(plan(5, pods.clone(), &[], now), Plan::Create(2));
-        assert_eq!(plan(3, pods.clone(), &[], now), Plan::Enough);
+        assert_eq!(plan(3, pods.clone(), &[], now), Plan::Nothing);
         assert_eq!(plan(2, pods.clone(), &[], now), Plan::Delete(vec![pods[1].clone()]));
         assert_eq!(plan(9_000, pods, &[], now), Plan::Create(BURST_PODS));
     }
@@ -386,17 +385,17 @@ mod tests {
             "template": {"metadata": {"labels": {"app": "web"}}}}});
         let set: ReplicaSet = serde_json::from_value(set).unwrap();
         let active = [pod("a", true), pod("b", false)];
-        let counts = count(&set, &active, Some("no quota".to_owned()), now);
+        let counts = compute_status(&set, &active, Some("no quota".to_owned()), now);
         assert_eq!((counts.replicas, counts.fully_labeled, counts.ready), (2, 2, 1));
         assert_eq!(counts.available, 0);
         assert_eq!(counts.conditions[0].reason.as_deref(), Some("FailedCreate"));
         let later = now + Duration::from_secs(60);
         let failed = set.with_counts(&counts);
         assert_eq!(failed.counts(), counts);
-        let again = count(&failed, &active, Some("other".to_owned()), later);
-        assert_eq!(again.conditions, counts.conditions);
-        let mended = count(&failed, &active, None, later);
-        assert!(mended.conditions.is_empty());
-        assert_eq!(mended.available, 1);
+        let requeue_after = compute_status(&failed, &active, Some("other".to_owned()), later);
+        assert_eq!(requeue_after.conditions, counts.conditions);
+        let recovered = compute_status(&failed, &active, None, later);
+        assert!(recovered.conditions.is_empty());
+        assert_eq!(recovered.available, 1);
     }
 }

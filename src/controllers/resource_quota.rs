@@ -1,8 +1,9 @@
-//! Counts what a namespace uses when a ResourceQuota is new or asks for something else.
+//! The ResourceQuota controller: recalculates a namespace's usage when a quota is created or its limits
+//! change.
 //!
-//! Why only then: from the moment that `status.hard` names an amount, each write charges it in its
-//! own transaction (`api::quota`). What was written between the count and that moment is found by a
-//! second count right after; one more every few minutes would find a fault of ours.
+//! Once a resource is in `status.hard`, the API server charges every write in its own transaction
+//! (`api::quota`). A second count shortly afterwards catches the writes between the first count and that
+//! update, and a periodic resync repairs any drift.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -21,27 +22,26 @@ use crate::object::status::Result;
 use crate::object::{Status, Value};
 use crate::reconcile::change::Pass;
 use crate::reconcile::driver::{Action, Controller};
-use crate::reconcile::informer::{Followed, Informer, Informers, Subscription};
+use crate::reconcile::informer::{CacheSync, Informer, Informers, Subscription};
 use crate::reconcile::queue::Queue;
 use crate::reconcile::{Change, Object, ObjectKey};
 use crate::stdx::clock::SharedClock;
 
-/// How often everything is counted without a reason (upstream's `ResourceQuotaSyncPeriod`).
+/// The resync period (upstream's `ResourceQuotaSyncPeriod`).
 const PERIOD: Duration = Duration::from_secs(5 * 60);
-/// When the second count comes.
-const SECOND_LOOK: Duration = Duration::from_secs(1);
+/// The delay before the second count.
+const SECOND_COUNT_DELAY: Duration = Duration::from_secs(1);
 /// The delay after a resource could not be listed.
-const RECOUNT: Duration = Duration::from_secs(30);
+const LIST_RETRY: Duration = Duration::from_secs(30);
 
 type Hard = BTreeMap<String, ApiQuantity>;
 
-/// The controller.
+/// The ResourceQuota controller.
 pub struct Quotas {
     quotas: Informer<ResourceQuota>,
     kinds: Kinds,
     clock: SharedClock,
-    /// The amounts that a quota was last counted for, of which uid, and when. Lost with the
-    /// process, which costs a count.
+    /// The uid, limits and time of each quota's last count. Losing this costs one recount.
     counted: Mutex<HashMap<ObjectKey, (String, Hard, Duration)>>,
 }
 
@@ -49,13 +49,13 @@ fn hard(quota: &ResourceQuota) -> Hard {
     quota.spec.as_ref().and_then(|spec| spec.hard.clone()).unwrap_or_default()
 }
 
-fn is_told(quota: &ResourceQuota) -> bool {
-    let told = quota.status.as_ref().and_then(|status| status.hard.as_ref());
-    told.is_some_and(|told| *told == hard(quota))
+fn has_current_limits(quota: &ResourceQuota) -> bool {
+    let published = quota.status.as_ref().and_then(|status| status.hard.as_ref());
+    published.is_some_and(|limits| *limits == hard(quota))
 }
 
 impl Quotas {
-    /// Over the quotas of `informers`; `kinds` is what can be counted.
+    /// `kinds` lists the resources that can be counted.
     pub fn new(informers: &Informers, kinds: Kinds, clock: SharedClock) -> Self {
         Self { quotas: informers.of(), kinds, clock, counted: Mutex::default() }
     }
@@ -68,8 +68,8 @@ impl Quotas {
         })
     }
 
-    /// What is used now of each amount that the quota names, and whether all could be counted. A
-    /// resource that cannot be listed keeps its amounts from `before`.
+    /// Returns the current usage of each limited resource, and whether the count is complete. A resource
+    /// that cannot be listed keeps its usage from `before`.
     async fn count(
         &self,
         pass: &Pass,
@@ -92,7 +92,7 @@ impl Quotas {
                 Err(status) if group.is_empty() => return Err(status),
                 Err(status) => {
                     if !status.is_not_found() {
-                        tracing::warn!(quota = %quota.key(), "cannot count {gvr}: {status}");
+                        tracing::warn!(quota = %quota.key(), resource = %gvr, error = %status, "failed to count quota usage");
                     }
                     used.retain(|name, _| !concerns(group, resource, name));
                     let known = before.iter().filter(|(name, _)| concerns(group, resource, name));
@@ -127,7 +127,7 @@ impl Controller for Quotas {
         PERIOD
     }
 
-    fn reads(&self) -> Vec<Arc<dyn Followed>> {
+    fn reads(&self) -> Vec<Arc<dyn CacheSync>> {
         vec![Arc::new(self.quotas.clone())]
     }
 
@@ -137,23 +137,22 @@ impl Controller for Quotas {
 
     fn watch(&self, queue: &Queue<ObjectKey>) -> Vec<Subscription> {
         let queue = queue.clone();
-        vec![self.quotas.subscribe(move |notice| {
-            if let Some(quota) = notice
-                .newest()
-                .filter(|quota| notice.old.is_none() || notice.new.is_none() || !is_told(quota))
-            {
+        vec![self.quotas.subscribe(move |event| {
+            if let Some(quota) = event.newest().filter(|quota| {
+                event.old.is_none() || event.new.is_none() || !has_current_limits(quota)
+            }) {
                 queue.add(quota.key());
             }
         })]
     }
 
     async fn reconcile(&self, key: &ObjectKey, pass: &Pass) -> Result<Action> {
-        let Some(quota) = self.quotas.at(key) else {
+        let Some(quota) = self.quotas.get_by_key(key) else {
             self.counted.lock().remove(key);
             return Ok(Action::Await);
         };
-        let told = is_told(&quota);
-        if told && self.is_counted(key, &quota) {
+        let limits_current = has_current_limits(&quota);
+        if limits_current && self.is_counted(key, &quota) {
             return Ok(Action::Await);
         }
         let before = quota.status.as_ref().and_then(|status| status.used.as_ref());
@@ -165,9 +164,9 @@ impl Controller for Quotas {
             })
             .collect();
         let (used, complete) = self.count(pass, &quota, &before).await?;
-        if told && before == used {
+        if limits_current && before == used {
             if !complete {
-                return Ok(Action::After(RECOUNT));
+                return Ok(Action::After(LIST_RETRY));
             }
             let entry = (quota.uid().to_owned(), hard(&quota), self.clock.monotonic());
             self.counted.lock().insert(key.clone(), entry);
@@ -175,11 +174,11 @@ impl Controller for Quotas {
         }
         let used = used.into_iter().map(|(name, amount)| (name, ApiQuantity(amount.to_string())));
         let status = ResourceQuotaStatus { hard: Some(hard(&quota)), used: Some(used.collect()) };
-        // Held to the revision that was read: whatever was charged since makes this a conflict.
+        // The update has the cached resourceVersion, so any charge since then causes a conflict.
         let changed = ResourceQuota { status: Some(status), ..(*quota).clone() };
         match pass.apply(Change::update_status(&changed)).await {
             Err(status) if status.is_not_found() => Ok(Action::Await),
-            other => other.map(|_| Action::After(SECOND_LOOK)),
+            other => other.map(|_| Action::After(SECOND_COUNT_DELAY)),
         }
     }
 }

@@ -1,19 +1,18 @@
-//! Keeps two things in each namespace: the service account `default` and the ConfigMap
-//! `kube-root-ca.crt`.
+//! Ensures that every active namespace has the `default` ServiceAccount and the `kube-root-ca.crt`
+//! ConfigMap.
 //!
-//! Why together: both are "this one object stands in every live namespace as it should", with
-//! another object and another user.
+//! Both use one generic controller, with a different object and user.
 
 use std::sync::Arc;
 
 use async_trait::async_trait;
 use k8s_openapi::api::core::v1::{ConfigMap, Namespace, ServiceAccount};
 
-use super::common::pods::namespace_is_ending;
+use super::common::pods::is_namespace_terminating;
 use crate::object::status::Result;
 use crate::reconcile::change::Pass;
 use crate::reconcile::driver::{Action, Controller};
-use crate::reconcile::informer::{Followed, Informer, Informers, Subscription};
+use crate::reconcile::informer::{CacheSync, Informer, Informers, Subscription};
 use crate::reconcile::queue::Queue;
 use crate::reconcile::{Change, Object, ObjectKey};
 
@@ -24,21 +23,21 @@ const ROOT_CA_DESCRIPTION: &str = "Contains a CA bundle that can be used to veri
     kubernetes.default.svc. No other usage is guaranteed across distributions of Kubernetes \
     clusters.";
 
-/// The wanted object of a namespace, given the one that stands; `None` when that is right.
-type Wanted<T> = Box<dyn Fn(&str, Option<&T>) -> Option<T> + Send + Sync>;
+/// Given a namespace and its existing object, returns the desired object, or `None` if it is up to date.
+type DesiredObject<T> = Box<dyn Fn(&str, Option<&T>) -> Option<T> + Send + Sync>;
 
-/// The controller of one object a namespace.
-pub struct InEachNamespace<T: Object> {
+/// A controller that maintains one object in each namespace.
+pub struct PerNamespaceObject<T: Object> {
     name: &'static str,
     object: &'static str,
     namespaces: Informer<Namespace>,
     objects: Informer<T>,
-    wanted: Wanted<T>,
+    wanted: DesiredObject<T>,
 }
 
-/// Keeps the service account `default`.
-pub fn default_accounts(informers: &Informers) -> InEachNamespace<ServiceAccount> {
-    InEachNamespace {
+/// The controller of the `default` ServiceAccount.
+pub fn default_accounts(informers: &Informers) -> PerNamespaceObject<ServiceAccount> {
+    PerNamespaceObject {
         name: "serviceaccount",
         object: "default",
         namespaces: informers.of(),
@@ -52,13 +51,13 @@ pub fn default_accounts(informers: &Informers) -> InEachNamespace<ServiceAccount
     }
 }
 
-/// Keeps the ConfigMap with the CA's certificate (PEM).
-pub fn root_ca(informers: &Informers, certificate: String) -> InEachNamespace<ConfigMap> {
-    InEachNamespace {
+/// The root CA publisher. `certificate` is in PEM format.
+pub fn root_ca(informers: &Informers, certificate: String) -> PerNamespaceObject<ConfigMap> {
+    PerNamespaceObject {
         name: "root-ca-certificate-publisher",
         object: ROOT_CA,
         namespaces: informers.of(),
-        // Only these: nobody here needs all ConfigMaps of the cluster in memory.
+        // Use a field selector to avoid caching all ConfigMaps.
         objects: informers.selected("", &format!("metadata.name={ROOT_CA}")),
         wanted: Box::new(move |namespace, present| {
             let data = std::collections::BTreeMap::from([("ca.crt".into(), certificate.clone())]);
@@ -80,12 +79,12 @@ pub fn root_ca(informers: &Informers, certificate: String) -> InEachNamespace<Co
 }
 
 #[async_trait]
-impl<T: Object> Controller for InEachNamespace<T> {
+impl<T: Object> Controller for PerNamespaceObject<T> {
     fn name(&self) -> &'static str {
         self.name
     }
 
-    fn reads(&self) -> Vec<Arc<dyn Followed>> {
+    fn reads(&self) -> Vec<Arc<dyn CacheSync>> {
         vec![Arc::new(self.namespaces.clone()), Arc::new(self.objects.clone())]
     }
 
@@ -95,12 +94,12 @@ impl<T: Object> Controller for InEachNamespace<T> {
 
     fn watch(&self, queue: &Queue<ObjectKey>) -> Vec<Subscription> {
         let own = queue.clone();
-        let namespaces = self.namespaces.subscribe(move |notice| {
-            own.add(notice.newest().map(|namespace| namespace.key()).unwrap_or_default());
+        let namespaces = self.namespaces.subscribe(move |event| {
+            own.add(event.newest().map(|namespace| namespace.key()).unwrap_or_default());
         });
         let (queue, name) = (queue.clone(), self.object);
-        let objects = self.objects.subscribe(move |notice| {
-            if let Some(object) = notice.newest().filter(|object| object.name() == name) {
+        let objects = self.objects.subscribe(move |event| {
+            if let Some(object) = event.newest().filter(|object| object.name() == name) {
                 queue.add(ObjectKey::new("", object.namespace()));
             }
         });
@@ -108,7 +107,7 @@ impl<T: Object> Controller for InEachNamespace<T> {
     }
 
     async fn reconcile(&self, key: &ObjectKey, pass: &Pass) -> Result<Action> {
-        let live = self.namespaces.at(key).filter(|namespace| !namespace.is_deleting());
+        let live = self.namespaces.get_by_key(key).filter(|namespace| !namespace.is_deleting());
         if live.is_none() {
             return Ok(Action::Await);
         }
@@ -121,7 +120,7 @@ impl<T: Object> Controller for InEachNamespace<T> {
             None => Change::create(&wanted),
         };
         match pass.apply(change).await {
-            Err(status) if status.is_already_exists() || namespace_is_ending(&status) => {}
+            Err(status) if status.is_already_exists() || is_namespace_terminating(&status) => {}
             Err(status) => return Err(status),
             Ok(_) => {}
         }
@@ -149,9 +148,9 @@ mod tests {
         let mut edited = first.clone();
         edited.data.as_mut().unwrap().insert("ca.crt".to_owned(), "other".to_owned());
         edited.metadata.labels = serde_json::from_value(json!({"mine": "yes"})).unwrap();
-        let mended = (publisher.wanted)("ns", Some(&edited)).unwrap();
-        assert_eq!(mended.data, first.data);
-        assert_eq!(mended.label("mine"), Some("yes"));
+        let repaired = (publisher.wanted)("ns", Some(&edited)).unwrap();
+        assert_eq!(repaired.data, first.data);
+        assert_eq!(repaired.label("mine"), Some("yes"));
         tasks.shutdown().await;
     }
 }

@@ -1,8 +1,9 @@
-//! Deletes the pods that do not tolerate a `NoExecute` taint of their node, or no longer.
+//! Deletes pods that do not tolerate a `NoExecute` taint of their node, or whose `tolerationSeconds` have
+//! elapsed.
 //!
-//! Why the time is counted from when this first saw the pod under the taint, not from when the taint
-//! was set: after an outage of the masters every pod has its whole time again, and nodes may come
-//! back within it (upstream's `taint_eviction.go`).
+//! The time counts from when this controller first saw the pod under the taint, not from `timeAdded`.
+//! After a control plane outage every pod gets its full time again, and its node may recover within it
+//! (upstream's `taint_eviction.go`).
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -16,7 +17,7 @@ use super::common::{duration, pods};
 use crate::object::status::Result;
 use crate::reconcile::change::Pass;
 use crate::reconcile::driver::{Action, Controller};
-use crate::reconcile::informer::{Followed, Informer, Informers, Subscription};
+use crate::reconcile::informer::{CacheSync, Informer, Informers, Subscription};
 use crate::reconcile::predicates::tolerates;
 use crate::reconcile::queue::Queue;
 use crate::reconcile::{Change, EventType, Object, ObjectKey};
@@ -24,43 +25,42 @@ use crate::stdx::clock::SharedClock;
 
 const EFFECT: &str = "NoExecute";
 
-/// The controller.
+/// The taint eviction controller.
 pub struct TaintEviction {
     nodes: Informer<Node>,
     pods: Informer<Pod>,
     clock: SharedClock,
-    /// Since when a pod's time runs, with its uid.
-    running: Mutex<HashMap<ObjectKey, (String, Duration)>>,
+    /// The uid of each pod with a running toleration timer, and the timer's start.
+    timers: Mutex<HashMap<ObjectKey, (String, Duration)>>,
 }
 
 impl TaintEviction {
-    /// Over shared informers.
     pub fn new(informers: &Informers, clock: SharedClock) -> Self {
         let (nodes, pods) = (informers.of(), informers.of());
         pods::index_by_node(&pods);
-        Self { nodes, pods, clock, running: Mutex::default() }
+        Self { nodes, pods, clock, timers: Mutex::default() }
     }
 
-    fn taints_under(&self, pod: &Pod) -> Vec<Taint> {
+    fn node_taints(&self, pod: &Pod) -> Vec<Taint> {
         let node = self.nodes.get("", pods::node_name(pod));
-        node.map(|node| evicting(&node).cloned().collect()).unwrap_or_default()
+        node.map(|node| no_execute_taints(&node).cloned().collect()).unwrap_or_default()
     }
 }
 
-fn evicting(node: &Node) -> impl Iterator<Item = &Taint> {
+fn no_execute_taints(node: &Node) -> impl Iterator<Item = &Taint> {
     let taints = node.spec.iter().flat_map(|spec| spec.taints.iter().flatten());
     taints.filter(|taint| taint.effect == EFFECT)
 }
 
-/// How long a pod may stay under these taints; `None`: for ever.
-fn stay(taints: &[Taint], tolerations: &[Toleration]) -> Option<Duration> {
+/// How long a pod tolerates these taints; `None` means forever.
+fn toleration_time(taints: &[Taint], tolerations: &[Toleration]) -> Option<Duration> {
     let mut shortest = None;
     for taint in taints {
-        let Some(covers) = tolerations.iter().find(|it| tolerates(it, taint)) else {
+        let Some(toleration) = tolerations.iter().find(|it| tolerates(it, taint)) else {
             return Some(Duration::ZERO);
         };
-        if let Some(seconds) = covers.toleration_seconds {
-            let time = duration::of_seconds(seconds);
+        if let Some(seconds) = toleration.toleration_seconds {
+            let time = duration::from_seconds(seconds);
             shortest = Some(shortest.map_or(time, |least: Duration| least.min(time)));
         }
     }
@@ -73,23 +73,23 @@ impl Controller for TaintEviction {
         "taint-eviction"
     }
 
-    fn reads(&self) -> Vec<Arc<dyn Followed>> {
+    fn reads(&self) -> Vec<Arc<dyn CacheSync>> {
         vec![Arc::new(self.nodes.clone()), Arc::new(self.pods.clone())]
     }
 
     fn keys(&self) -> Vec<ObjectKey> {
-        let mut under = self.pods.list("");
-        under.retain(|pod| !self.taints_under(pod).is_empty());
-        under.iter().map(|pod| pod.key()).collect()
+        let mut tainted = self.pods.list("");
+        tainted.retain(|pod| !self.node_taints(pod).is_empty());
+        tainted.iter().map(|pod| pod.key()).collect()
     }
 
     fn watch(&self, queue: &Queue<ObjectKey>) -> Vec<Subscription> {
         let (pods, of_nodes) = (self.pods.clone(), queue.clone());
-        let nodes = self.nodes.subscribe(move |notice| {
+        let nodes = self.nodes.subscribe(move |event| {
             let taints = |node: Option<&Arc<Node>>| -> Vec<Taint> {
-                node.map(|node| evicting(node).cloned().collect()).unwrap_or_default()
+                node.map(|node| no_execute_taints(node).cloned().collect()).unwrap_or_default()
             };
-            let Some(node) = notice.newest().filter(|_| taints(notice.old) != taints(notice.new))
+            let Some(node) = event.newest().filter(|_| taints(event.old) != taints(event.new))
             else {
                 return;
             };
@@ -98,10 +98,10 @@ impl Controller for TaintEviction {
             }
         });
         let (all, queue) = (self.nodes.clone(), queue.clone());
-        let pods = self.pods.subscribe(move |notice| {
-            let Some(pod) = notice.newest() else { return };
+        let pods = self.pods.subscribe(move |event| {
+            let Some(pod) = event.newest() else { return };
             let node = all.get("", pods::node_name(pod));
-            if node.is_some_and(|node| evicting(&node).next().is_some()) {
+            if node.is_some_and(|node| no_execute_taints(&node).next().is_some()) {
                 queue.add(pod.key());
             }
         });
@@ -109,14 +109,15 @@ impl Controller for TaintEviction {
     }
 
     async fn reconcile(&self, key: &ObjectKey, pass: &Pass) -> Result<Action> {
-        let Some(pod) = self.pods.at(key).filter(|pod| !pod.is_deleting()) else {
-            self.running.lock().remove(key);
+        let Some(pod) = self.pods.get_by_key(key).filter(|pod| !pod.is_deleting()) else {
+            self.timers.lock().remove(key);
             return Ok(Action::Await);
         };
-        let taints = self.taints_under(&pod);
+        let taints = self.node_taints(&pod);
         let tolerations = pod.spec.as_ref().and_then(|spec| spec.tolerations.as_deref());
-        let Some(stay) = stay(&taints, tolerations.unwrap_or_default()) else {
-            if self.running.lock().remove(key).is_some() {
+        let Some(toleration_time) = toleration_time(&taints, tolerations.unwrap_or_default())
+        else {
+            if self.timers.lock().remove(key).is_some() {
                 let message = format!("Cancelling deletion of Pod {key}");
                 pass.event(&*pod, EventType::Normal, "TaintManagerEviction", message);
             }
@@ -124,14 +125,14 @@ impl Controller for TaintEviction {
         };
         let now = self.clock.monotonic();
         let since = {
-            let mut running = self.running.lock();
-            let entry = running.entry(key.clone()).or_insert_with(|| (pod.uid().to_owned(), now));
+            let mut timers = self.timers.lock();
+            let entry = timers.entry(key.clone()).or_insert_with(|| (pod.uid().to_owned(), now));
             if entry.0 != pod.uid() {
                 *entry = (pod.uid().to_owned(), now);
             }
             entry.1
         };
-        let left = (since + stay).saturating_sub(now);
+        let left = (since + toleration_time).saturating_sub(now);
         if !left.is_zero() {
             return Ok(Action::After(left));
         }
@@ -144,7 +145,7 @@ impl Controller for TaintEviction {
             _ => {}
         }
         pass.apply(Change::delete(&*pod)).await?;
-        self.running.lock().remove(key);
+        self.timers.lock().remove(key);
         Ok(Action::Await)
     }
 }
@@ -160,18 +161,18 @@ mod tests {
         let read = |value: Value| -> Vec<Taint> { serde_json::from_value(value).unwrap() };
         let taints = read(json!([{"key": "a", "effect": "NoExecute"},
             {"key": "b", "effect": "NoExecute"}]));
-        let stays = |tolerations: Value| {
+        let tolerated_seconds = |tolerations: Value| {
             let tolerations: Vec<Toleration> = serde_json::from_value(tolerations).unwrap();
-            stay(&taints, &tolerations).map(|time| time.as_secs())
+            toleration_time(&taints, &tolerations).map(|time| time.as_secs())
         };
         let all = |seconds: Value| json!({"operator": "Exists", "tolerationSeconds": seconds});
         let only_a = json!({"key": "a", "operator": "Exists", "tolerationSeconds": 5});
-        assert_eq!(stays(json!([])), Some(0));
-        assert_eq!(stays(json!([only_a])), Some(0));
-        assert_eq!(stays(json!([only_a, all(json!(60))])), Some(5));
-        assert_eq!(stays(json!([all(json!(-3))])), Some(0));
-        assert_eq!(stays(json!([all(json!(i64::MAX))])), Some(DELAY_MAX.as_secs()));
-        assert_eq!(stays(json!([all(Value::Null)])), None);
-        assert_eq!(stay(&[], &[]), None);
+        assert_eq!(tolerated_seconds(json!([])), Some(0));
+        assert_eq!(tolerated_seconds(json!([only_a])), Some(0));
+        assert_eq!(tolerated_seconds(json!([only_a, all(json!(60))])), Some(5));
+        assert_eq!(tolerated_seconds(json!([all(json!(-3))])), Some(0));
+        assert_eq!(tolerated_seconds(json!([all(json!(i64::MAX))])), Some(DELAY_MAX.as_secs()));
+        assert_eq!(tolerated_seconds(json!([all(Value::Null)])), None);
+        assert_eq!(toleration_time(&[], &[]), None);
     }
 }

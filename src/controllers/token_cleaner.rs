@@ -1,4 +1,4 @@
-//! Deletes bootstrap tokens whose time is over (upstream's `tokencleaner`).
+//! Deletes expired bootstrap tokens (upstream's `tokencleaner`).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,29 +11,28 @@ use crate::object::status::Result;
 use crate::object::time;
 use crate::reconcile::change::Pass;
 use crate::reconcile::driver::{Action, Controller};
-use crate::reconcile::informer::{Followed, Subscription};
+use crate::reconcile::informer::{CacheSync, Subscription};
 use crate::reconcile::{Change, Informer, Informers, Object, ObjectKey, Queue};
 use crate::stdx::clock::SharedClock;
 
-/// Where tokens are, and of which type.
+/// The namespace of bootstrap token Secrets.
 const NAMESPACE: &str = "kube-system";
 const TYPE: &str = "bootstrap.kubernetes.io/token";
 
-/// The controller.
+/// The token cleaner controller.
 pub struct TokenCleaner {
     tokens: Informer<Secret>,
     clock: SharedClock,
 }
 
 impl TokenCleaner {
-    /// Over the tokens that `informers` see.
     pub fn new(informers: &Informers, clock: SharedClock) -> Self {
         Self { tokens: informers.selected("", &format!("type={TYPE}")), clock }
     }
 }
 
-/// When a token ends; `None`: never. What can't be read counts as ended, as upstream has it.
-fn end(secret: &Secret) -> Option<Timestamp> {
+/// A token's expiration time, if it has one. As upstream, an invalid time counts as expired.
+fn expiration(secret: &Secret) -> Option<Timestamp> {
     let text = &secret.data.as_ref()?.get("expiration")?.0;
     if text.is_empty() {
         return None;
@@ -48,7 +47,7 @@ impl Controller for TokenCleaner {
         "tokencleaner"
     }
 
-    fn reads(&self) -> Vec<Arc<dyn Followed>> {
+    fn reads(&self) -> Vec<Arc<dyn CacheSync>> {
         vec![Arc::new(self.tokens.clone())]
     }
 
@@ -58,19 +57,19 @@ impl Controller for TokenCleaner {
 
     fn watch(&self, queue: &Queue<ObjectKey>) -> Vec<Subscription> {
         let queue = queue.clone();
-        vec![self.tokens.subscribe(move |notice| {
-            notice.new.into_iter().for_each(|token| queue.add(token.key()));
+        vec![self.tokens.subscribe(move |event| {
+            event.new.into_iter().for_each(|token| queue.add(token.key()));
         })]
     }
 
     async fn reconcile(&self, key: &ObjectKey, pass: &Pass) -> Result<Action> {
-        let Some(token) = self.tokens.at(key).filter(|_| key.namespace == NAMESPACE) else {
+        let Some(token) = self.tokens.get_by_key(key).filter(|_| key.namespace == NAMESPACE) else {
             return Ok(Action::Await);
         };
-        let Some(end) = end(&token).filter(|_| !token.is_deleting()) else {
+        let Some(expiration) = expiration(&token).filter(|_| !token.is_deleting()) else {
             return Ok(Action::Await);
         };
-        let left = end.duration_since(self.clock.now());
+        let left = expiration.duration_since(self.clock.now());
         if left.is_positive() {
             let left = Duration::from_secs(left.as_secs().unsigned_abs() + 1);
             return Ok(Action::After(left));
@@ -86,14 +85,17 @@ mod tests {
     use k8s_openapi::ByteString;
 
     #[test]
-    fn an_end_is_read_and_nonsense_has_ended() {
+    fn an_invalid_expiration_counts_as_expired() {
         let secret = |text: &str| {
             let data = [("expiration".to_owned(), ByteString(text.as_bytes().to_vec()))];
             Secret { data: Some(data.into()), ..Secret::default() }
         };
-        assert_eq!(end(&Secret::default()), None);
-        assert_eq!(end(&secret("")), None);
-        assert_eq!(end(&secret("2026-01-01T00:00:00Z")), "2026-01-01T00:00:00Z".parse().ok());
-        assert_eq!(end(&secret("soon")), Some(Timestamp::UNIX_EPOCH));
+        assert_eq!(expiration(&Secret::default()), None);
+        assert_eq!(expiration(&secret("")), None);
+        assert_eq!(
+            expiration(&secret("2026-01-01T00:00:00Z")),
+            "2026-01-01T00:00:00Z".parse().ok()
+        );
+        assert_eq!(expiration(&secret("soon")), Some(Timestamp::UNIX_EPOCH));
     }
 }

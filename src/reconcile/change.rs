@@ -1,8 +1,7 @@
-//! What a plan may ask for, and the one place that does it.
+//! API writes as values, and the executor that applies them.
 //!
-//! Why values: a plan that returns changes can be tested without a server, and everything a
-//! component writes goes through one executor that sets preconditions and remembers the revisions
-//! written.
+//! A plan that returns changes can be tested without a server. All writes go through one executor, which
+//! records their revisions so that the next reconcile can wait for its caches.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,24 +18,24 @@ use crate::client::{DeleteOptions, PatchKind, SharedClient, Target, WriteOptions
 use crate::object::status::Result;
 use crate::object::{Gvr, Value, meta};
 
-/// How long a key waits for its informers to see its own writes; then it goes on, as upstream's
-/// expectations expire.
-const OWN_WRITES_WAIT_MAX: Duration = Duration::from_secs(30);
-/// Writes of one pass that are under way at once.
+/// How long a key waits for the caches to contain its own writes. After that it is reconciled anyway, as
+/// when upstream's expectations expire.
+const CACHE_WAIT_MAX: Duration = Duration::from_secs(30);
+/// Maximum number of concurrent writes in one reconcile pass.
 pub const CONCURRENT_WRITES_MAX: usize = 64;
 
-/// One write, or one event.
+/// An API write, or an Event to record.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Change {
-    /// Makes an object; `target` is its collection.
+    /// Creates an object.
     Create {
-        /// The collection.
+        /// The collection to create it in.
         target: Target,
-        /// The object.
+        /// The request body.
         object: Value,
     },
-    /// Replaces an object or a subresource (`status`, `finalize`). The body's resourceVersion is
-    /// the precondition.
+    /// Replaces an object or a subresource (`status`, `finalize`). The body's resourceVersion is the
+    /// precondition.
     Update {
         /// The object or subresource.
         target: Target,
@@ -47,32 +46,32 @@ pub enum Change {
     Patch {
         /// The object or subresource.
         target: Target,
-        /// The kind of patch.
+        /// The patch type.
         kind: PatchKind,
-        /// The patch.
+        /// The patch document.
         body: Value,
     },
-    /// Deletes an object. That it is gone already is a success.
+    /// Deletes an object. NotFound counts as success.
     Delete {
-        /// The object.
+        /// The object to delete.
         target: Target,
-        /// Grace, propagation, preconditions.
+        /// Grace period, propagation policy and preconditions.
         options: DeleteOptions,
     },
-    /// Evicts a pod.
+    /// Evicts a pod through the Eviction API.
     Evict {
-        /// The pod.
+        /// The pod to evict.
         target: Target,
     },
-    /// Tells people.
+    /// Records an Event.
     Event {
-        /// About what.
+        /// The involved object.
         regarding: ObjectReference,
         /// Normal or Warning.
         kind: EventType,
-        /// A word, as in "SuccessfulCreate".
+        /// A CamelCase reason, such as "SuccessfulCreate".
         reason: String,
-        /// A sentence.
+        /// The human-readable message.
         message: String,
     },
 }
@@ -94,28 +93,28 @@ impl Change {
         Self::Update { target: object.target().sub("status"), object: object.to_value() }
     }
 
-    /// Merges `body` into an object, which must still be the one of this uid.
+    /// Builds a merge patch with the object's uid as precondition.
     pub fn merge<T: Object>(object: &T, mut body: Value) -> Self {
         meta::set(&mut body, &["metadata", "uid"], object.uid());
         Self::Patch { target: object.target(), kind: PatchKind::Merge, body }
     }
 
-    /// Merges `body` into an object, which must still be at this very revision: for lists, which a
-    /// merge replaces as a whole.
+    /// Builds a merge patch with the object's uid and resourceVersion as preconditions. Use it for lists,
+    /// which a merge patch replaces entirely.
     pub fn merge_exact<T: Object>(object: &T, mut body: Value) -> Self {
         let revision = object.metadata().resource_version.as_deref().unwrap_or("");
         meta::set(&mut body, &["metadata", "resourceVersion"], revision);
         Self::merge(object, body)
     }
 
-    /// Deletes exactly this object, with its own grace.
+    /// Deletes the object with its default grace period and its uid as precondition.
     pub fn delete<T: Object>(object: &T) -> Self {
         let options =
             DeleteOptions { uid: Some(object.uid().to_owned()), ..DeleteOptions::default() };
         Self::Delete { target: object.target(), options }
     }
 
-    /// An event about a typed object.
+    /// Records an Event about a typed object.
     pub fn event<T: Object>(
         object: &T,
         kind: EventType,
@@ -127,7 +126,7 @@ impl Change {
     }
 }
 
-/// A reference to a typed object, as events carry it.
+/// Builds the `involvedObject` reference of an Event.
 pub fn reference_to<T: Object>(object: &T) -> ObjectReference {
     ObjectReference {
         api_version: Some(T::API_VERSION.to_owned()),
@@ -140,7 +139,7 @@ pub fn reference_to<T: Object>(object: &T) -> ObjectReference {
     }
 }
 
-/// Writes changes as one user.
+/// Applies changes under one client identity.
 #[derive(Clone)]
 pub struct Executor {
     client: SharedClient,
@@ -149,12 +148,12 @@ pub struct Executor {
 }
 
 impl Executor {
-    /// An executor that writes through `client` and waits for what `informers` see.
+    /// Creates an executor that writes through `client` and waits for the caches of `informers`.
     pub fn new(client: SharedClient, informers: Informers, recorder: Recorder) -> Self {
         Self { client, informers, recorder }
     }
 
-    /// A new pass.
+    /// Starts a reconcile pass.
     pub fn pass(&self) -> Pass {
         Pass { executor: Arc::new(self.clone()), written: Mutex::default() }
     }
@@ -162,43 +161,44 @@ impl Executor {
 
 enum Written {
     Revision(Gvr, u64),
-    Gone(Gvr, ObjectKey, String),
+    Deleted(Gvr, ObjectKey, String),
 }
 
-/// One pass of one key: writes, and remembers what its informers must have seen before the next.
+/// One reconcile of one key. Applies changes and records what the caches must contain before the next
+/// reconcile.
 pub struct Pass {
     executor: Arc<Executor>,
     written: Mutex<Vec<Written>>,
 }
 
 impl Pass {
-    /// The client, for reads that must not be cached. Writes go through [`Pass::apply`].
+    /// The client, for reads that must bypass the cache. Writes go through [`Pass::apply`].
     pub fn client(&self) -> &SharedClient {
         &self.executor.client
     }
 
-    /// Applies one change; the answer is the object as written, null for events and for deletions
-    /// of what was gone.
+    /// Applies one change. Returns the API's response, or null for an Event or if the object to delete
+    /// was not found.
     pub async fn apply(&self, change: Change) -> Result<Value> {
         let client = &self.executor.client;
         let write = WriteOptions::default();
         match change {
             Change::Create { target, object } => {
-                let made = client.create(&target, object, &write).await?;
-                Ok(self.wrote(&target, made))
+                let response = client.create(&target, object, &write).await?;
+                Ok(self.record_write(&target, response))
             }
             Change::Update { target, object } => {
-                let made = client.update(&target, object, &write).await?;
-                Ok(self.wrote(&target, made))
+                let response = client.update(&target, object, &write).await?;
+                Ok(self.record_write(&target, response))
             }
             Change::Patch { target, kind, body } => {
-                let made = client.patch(&target, kind, body, &write).await?;
-                Ok(self.wrote(&target, made))
+                let response = client.patch(&target, kind, body, &write).await?;
+                Ok(self.record_write(&target, response))
             }
             Change::Delete { target, options } => match client.delete(&target, &options).await {
-                Ok(answer) => {
-                    self.deleted(&target, &options, &answer);
-                    Ok(answer)
+                Ok(response) => {
+                    self.record_delete(&target, &options, &response);
+                    Ok(response)
                 }
                 Err(status) if status.is_not_found() => Ok(Value::Null),
                 Err(status) => Err(status),
@@ -215,7 +215,7 @@ impl Pass {
         }
     }
 
-    /// Applies changes in order; the first error ends it.
+    /// Applies changes in order and stops at the first error.
     pub async fn apply_all(&self, changes: impl IntoIterator<Item = Change>) -> Result<()> {
         for change in changes {
             self.apply(change).await?;
@@ -223,30 +223,30 @@ impl Pass {
         Ok(())
     }
 
-    /// Applies independent changes side by side; the answers are in their order.
+    /// Applies independent changes concurrently. Returns the results in the order of `changes`.
     pub async fn apply_each(&self, changes: Vec<Change>) -> Vec<Result<Value>> {
         let writes = changes.into_iter().map(|change| self.apply(change));
         futures::stream::iter(writes).buffered(CONCURRENT_WRITES_MAX).collect().await
     }
 
-    /// Applies independent changes in batches of 1, 2, 4, …, and stops after a batch with a
-    /// failure: what is refused once is refused often, and need not be asked a thousand times. The
-    /// answers are those of the changes that were tried.
+    /// Applies independent changes in batches of 1, 2, 4, … and stops after a batch with a failure, since
+    /// the remaining requests would probably fail too (upstream's `slowStartBatch`). Returns the results
+    /// of the attempted changes.
     pub async fn slow_start(&self, changes: Vec<Change>) -> Vec<Result<Value>> {
         let mut changes = changes.into_iter();
-        let mut answers = Vec::with_capacity(changes.len());
+        let mut responses = Vec::with_capacity(changes.len());
         let mut batch = 1;
         while changes.len() > 0 {
             let writes = changes.by_ref().take(batch).map(|change| self.apply(change));
             let results = join_all(writes.collect::<Vec<_>>()).await;
             let failed = results.iter().any(Result::is_err);
-            answers.extend(results);
+            responses.extend(results);
             if failed {
                 break;
             }
             batch = (batch * 2).min(CONCURRENT_WRITES_MAX);
         }
-        answers
+        responses
     }
 
     /// Records an event.
@@ -254,49 +254,57 @@ impl Pass {
         self.executor.recorder.event(&reference_to(object), kind, reason, message);
     }
 
-    /// Waits until the informers have seen all that was written.
-    pub async fn settle(&self) {
+    /// Waits until the informer caches contain all writes of this pass.
+    pub async fn wait_for_caches(&self) {
         let written = std::mem::take(&mut *self.written.lock());
         let wait = async {
-            for one in &written {
-                match one {
+            for write in &written {
+                match write {
                     Written::Revision(gvr, revision) => {
-                        if let Some(informer) = self.executor.informers.following(gvr) {
+                        if let Some(informer) = self.executor.informers.for_resource(gvr) {
                             informer.reached(*revision).await;
                         }
                     }
-                    Written::Gone(gvr, key, uid) => {
-                        if let Some(informer) = self.executor.informers.following(gvr) {
+                    Written::Deleted(gvr, key, uid) => {
+                        if let Some(informer) = self.executor.informers.for_resource(gvr) {
                             informer.gone(key, uid).await;
                         }
                     }
                 }
             }
         };
-        if tokio::time::timeout(OWN_WRITES_WAIT_MAX, wait).await.is_err() {
-            tracing::warn!("informers have not seen own writes for {OWN_WRITES_WAIT_MAX:?}");
+        if tokio::time::timeout(CACHE_WAIT_MAX, wait).await.is_err() {
+            tracing::warn!(timeout = ?CACHE_WAIT_MAX, "timed out waiting for informer caches to catch up");
         }
     }
 
-    fn wrote(&self, target: &Target, object: Value) -> Value {
+    fn record_write(&self, target: &Target, object: Value) -> Value {
         if let Ok(revision) = meta::resource_version(&object).parse() {
             self.written.lock().push(Written::Revision(target.gvr.clone(), revision));
         }
         object
     }
 
-    fn deleted(&self, target: &Target, options: &DeleteOptions, answer: &Value) {
+    fn record_delete(&self, target: &Target, options: &DeleteOptions, response: &Value) {
         if options.dry_run {
             return;
         }
-        // Either the object, still ending, or a Status that names its uid.
-        if let Ok(revision) = meta::resource_version(answer).parse() {
+        // The response is either the terminating object or a Status with its uid.
+        if let Ok(revision) = meta::resource_version(response).parse() {
             self.written.lock().push(Written::Revision(target.gvr.clone(), revision));
             return;
         }
-        let uid = options.uid.as_deref().unwrap_or(meta::text(answer, &["details", "uid"]));
+        let uid = options.uid.as_deref().unwrap_or(meta::text(response, &["details", "uid"]));
         let namespace = target.namespace.as_deref().unwrap_or("");
         let key = ObjectKey::new(namespace, target.name.as_str());
-        self.written.lock().push(Written::Gone(target.gvr.clone(), key, uid.to_owned()));
+        self.written.lock().push(Written::Deleted(target.gvr.clone(), key, uid.to_owned()));
+    }
+}
+
+// Former names, kept for compatibility.
+impl Pass {
+    #[doc(hidden)]
+    pub async fn settle(&self) {
+        self.wait_for_caches().await
     }
 }

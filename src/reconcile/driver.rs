@@ -1,8 +1,9 @@
-//! Runs a controller: wakes it on changes and on a period, one key at a time, with back-off.
+//! Runs a controller: waits for cache sync, then reconciles queued keys and retries failures with
+//! backoff.
 //!
-//! Why both wake-ups: events make it fast, the period makes it right; a key refused at the queue's
-//! bound or a notice lost to a bug costs a delay, never a divergence. A pass never sleeps: it ends
-//! with what should happen next.
+//! Informer events give low latency and the periodic resync guarantees convergence: a key dropped by a
+//! full queue, or a missed event, only causes a delay. A reconcile never sleeps; it returns when it wants
+//! to be requeued.
 
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
@@ -15,56 +16,57 @@ use tokio_util::sync::CancellationToken;
 
 use super::ObjectKey;
 use super::change::{Executor, Pass};
-use super::informer::{Followed, Subscription};
+use super::informer::{CacheSync, Subscription};
 use super::queue::Queue;
 use crate::object::status::{Result, Status};
 use crate::stdx::tasks::{RESTART, Tasks};
 
-/// Keys that a controller works at once, unless it says otherwise (upstream's default).
+/// Default number of keys that a controller reconciles concurrently (upstream's default).
 const WORKERS: usize = 5;
-/// How often a controller is given all its keys, unless it says otherwise.
+/// Default resync period.
 const PERIOD: Duration = Duration::from_secs(10 * 60);
 
-/// What should happen to a key after a pass that went well.
+/// Whether to requeue a key after a successful reconcile.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Action {
-    /// Nothing until something changes.
+    /// Do not requeue; wait for the next event or resync.
     Await,
-    /// It should be looked at again after this time.
+    /// Requeue after this delay.
     After(Duration),
 }
 
-/// A loop over keys. Its state is in the API; its memory may be lost at any time.
+/// A control loop over object keys. Durable state lives in the API; in-memory state may be lost at any
+/// time.
 #[async_trait]
 pub trait Controller: Send + Sync + 'static {
-    /// Its name, as upstream names it.
+    /// The controller's name, the same as upstream's.
     fn name(&self) -> &'static str;
 
-    /// How many keys are worked at once.
+    /// The number of keys that are reconciled concurrently.
     fn workers(&self) -> usize {
         WORKERS
     }
 
-    /// How often all keys are looked at without a reason.
+    /// The resync period: how often all keys are enqueued.
     fn period(&self) -> Duration {
         PERIOD
     }
 
-    /// The informers it reads; it starts when all have synced.
-    fn reads(&self) -> Vec<Arc<dyn Followed>>;
+    /// The caches that must sync before the controller starts.
+    fn reads(&self) -> Vec<Arc<dyn CacheSync>>;
 
-    /// Subscribes to changes and puts the keys they concern into the queue.
+    /// Registers the event handlers that enqueue keys.
     fn watch(&self, queue: &Queue<ObjectKey>) -> Vec<Subscription>;
 
-    /// All keys there are.
+    /// The keys to enqueue at each resync.
     fn keys(&self) -> Vec<ObjectKey>;
 
-    /// Makes the world a little more as the object of `key` wants it.
+    /// Moves the actual state of the object at `key` towards its desired state.
     async fn reconcile(&self, key: &ObjectKey, pass: &Pass) -> Result<Action>;
 }
 
-/// Runs a controller under `tasks` until they stop. A pass that panics has failed like any other;
-/// after a panic elsewhere the controller starts afresh.
+/// Runs a controller until `tasks` shut down. A panic in a reconcile counts as a failure of that key; a
+/// panic elsewhere restarts the controller.
 pub fn start(tasks: &Tasks, controller: Arc<dyn Controller>, executor: Executor) {
     let name = format!("controller {}", controller.name());
     tasks.spawn(name, RESTART, move |stop| {
@@ -109,10 +111,10 @@ async fn work(controller: &dyn Controller, executor: &Executor, queue: &Queue<Ob
     loop {
         let key = queue.next().await;
         let pass = executor.pass();
-        // An object that makes a pass panic must not hold up all others.
-        let end = AssertUnwindSafe(controller.reconcile(&key, &pass)).catch_unwind().await;
-        pass.settle().await;
-        match end.unwrap_or_else(|_| Err(Status::internal("the pass panicked"))) {
+        // One object that causes a panic must not block all other keys.
+        let result = AssertUnwindSafe(controller.reconcile(&key, &pass)).catch_unwind().await;
+        pass.wait_for_caches().await;
+        match result.unwrap_or_else(|_| Err(Status::internal("the pass panicked"))) {
             Ok(Action::Await) => queue.forget(&key),
             Ok(Action::After(delay)) => {
                 queue.forget(&key);
@@ -144,8 +146,8 @@ mod tests {
     use serde_json::json;
     use std::sync::atomic::{AtomicU32, Ordering};
 
-    /// Makes a Secret for each ConfigMap, with a generated name: a pass that does not see what the
-    /// one before wrote would make a second.
+    /// Creates a Secret with a generated name for each ConfigMap, so a reconcile from a stale cache would
+    /// create a duplicate.
     struct Mirror {
         maps: Informer<ConfigMap>,
         secrets: Informer<Secret>,
@@ -157,13 +159,13 @@ mod tests {
         fn name(&self) -> &'static str {
             "mirror"
         }
-        fn reads(&self) -> Vec<Arc<dyn Followed>> {
+        fn reads(&self) -> Vec<Arc<dyn CacheSync>> {
             vec![Arc::new(self.maps.clone()), Arc::new(self.secrets.clone())]
         }
         fn watch(&self, queue: &Queue<ObjectKey>) -> Vec<Subscription> {
             let queue = queue.clone();
-            vec![self.maps.subscribe(move |notice| {
-                queue.add(notice.newest().map(|map| map.key()).unwrap_or_default());
+            vec![self.maps.subscribe(move |event| {
+                queue.add(event.newest().map(|map| map.key()).unwrap_or_default());
             })]
         }
         fn keys(&self) -> Vec<ObjectKey> {
@@ -174,7 +176,7 @@ mod tests {
                 *self.fail.lock() -= 1;
                 return Err(Status::unavailable("not yet"));
             }
-            let Some(map) = self.maps.at(key) else { return Ok(Action::Await) };
+            let Some(map) = self.maps.get_by_key(key) else { return Ok(Action::Await) };
             if self.secrets.owned_by(map.uid()).is_empty() {
                 let mut secret = Secret::default();
                 secret.metadata.generate_name = Some("s-".to_owned());
@@ -190,7 +192,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_pass_sees_what_the_one_before_wrote_and_failures_come_back() {
+    async fn reconcile_sees_its_own_writes_and_failures_are_retried() {
         let clock = SystemClock::shared();
         let server = FakeServer::new(clock.clone());
         let tasks = Tasks::new();
@@ -205,7 +207,7 @@ mod tests {
             let body = json!({"metadata": {"name": name}});
             server.client().create(&target, body, &WriteOptions::default()).await.unwrap();
         }
-        // Virtual time: several passes of each key, and the retries before them.
+        // In virtual time this covers the retries and several reconciles of each key.
         tokio::time::sleep(Duration::from_secs(5)).await;
         assert_eq!(server.all(&Secret::gvr()).len(), 2);
         group.shutdown().await;
@@ -214,18 +216,18 @@ mod tests {
 
     /// Panics on one of its two keys.
     #[derive(Default)]
-    struct Delicate {
+    struct Panicking {
         starts: AtomicU32,
         bad: AtomicU32,
         good: AtomicU32,
     }
 
     #[async_trait]
-    impl Controller for Delicate {
+    impl Controller for Panicking {
         fn name(&self) -> &'static str {
-            "delicate"
+            "panicking"
         }
-        fn reads(&self) -> Vec<Arc<dyn Followed>> {
+        fn reads(&self) -> Vec<Arc<dyn CacheSync>> {
             Vec::new()
         }
         fn watch(&self, _queue: &Queue<ObjectKey>) -> Vec<Subscription> {
@@ -238,7 +240,7 @@ mod tests {
         async fn reconcile(&self, key: &ObjectKey, _pass: &Pass) -> Result<Action> {
             let count = if key.name == "good" { &self.good } else { &self.bad };
             count.fetch_add(1, Ordering::Relaxed);
-            assert!(key.name == "good", "nobody thought of this one");
+            assert!(key.name == "good", "simulated bug");
             Ok(Action::Await)
         }
         fn workers(&self) -> usize {
@@ -247,20 +249,20 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_panic_puts_off_its_key_alone() {
+    async fn a_panic_delays_only_its_own_key() {
         let clock = SystemClock::shared();
         let server = FakeServer::new(clock.clone());
         let tasks = Tasks::new();
         let informers = Informers::new(server.client(), &tasks);
-        let recorder = Recorder::new(server.client(), clock, &tasks, "delicate", "");
+        let recorder = Recorder::new(server.client(), clock, &tasks, "panicking", "");
         let executor = Executor::new(server.client(), informers, recorder);
-        let delicate = Arc::new(Delicate::default());
-        start(&tasks, delicate.clone(), executor);
-        // Virtual time, shorter than the period.
+        let panicking = Arc::new(Panicking::default());
+        start(&tasks, panicking.clone(), executor);
+        // Virtual time, shorter than the resync period.
         tokio::time::sleep(Duration::from_secs(5)).await;
         let count = |of: &AtomicU32| of.load(Ordering::Relaxed);
-        assert_eq!((count(&delicate.starts), count(&delicate.good)), (1, 1));
-        assert!(count(&delicate.bad) > 1, "it is tried again");
+        assert_eq!((count(&panicking.starts), count(&panicking.good)), (1, 1));
+        assert!(count(&panicking.bad) > 1, "the failed key is retried");
         tasks.shutdown().await;
     }
 }

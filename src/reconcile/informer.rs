@@ -1,8 +1,7 @@
-//! A decoded copy of a collection, indexed, that tells subscribers about changes.
+//! Informers: indexed caches of decoded objects that notify event handlers of changes.
 //!
-//! Why shared: one copy of each type serves all components of the process. Bytes are decoded once,
-//! when they arrive, and handed around as `Arc<T>`; `managedFields`, which no component reads, is
-//! dropped.
+//! One cache per type is shared by all components of the process. Objects are decoded once and shared as
+//! `Arc<T>`. `managedFields` is dropped because no component reads it.
 
 use std::any::{Any, TypeId};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -20,68 +19,68 @@ use crate::client::{SharedClient, Target};
 use crate::object::Gvr;
 use crate::stdx::tasks::Tasks;
 
-/// A change as subscribers see it. `old` alone: it is gone; `new` alone: it came to be.
+/// An add (only `new`), update (both) or delete (only `old`) notification.
 #[derive(Debug)]
-pub struct Notice<'a, T> {
-    /// The object before.
+pub struct InformerEvent<'a, T> {
+    /// The object before the change.
     pub old: Option<&'a Arc<T>>,
-    /// The object now.
+    /// The object after the change.
     pub new: Option<&'a Arc<T>>,
 }
 
-impl<T> Clone for Notice<'_, T> {
+impl<T> Clone for InformerEvent<'_, T> {
     fn clone(&self) -> Self {
         *self
     }
 }
-impl<T> Copy for Notice<'_, T> {}
+impl<T> Copy for InformerEvent<'_, T> {}
 
-impl<'a, T> Notice<'a, T> {
-    /// The newest state there is.
+impl<'a, T> InformerEvent<'a, T> {
+    /// The new object, or the final state of a deleted one.
     pub fn newest(&self) -> Option<&'a Arc<T>> {
         self.new.or(self.old)
     }
 
-    /// Old and new, those there are.
-    pub fn both(&self) -> impl Iterator<Item = &'a Arc<T>> {
+    /// Iterates over the old and the new object, where present.
+    pub fn old_and_new(&self) -> impl Iterator<Item = &'a Arc<T>> {
         self.old.into_iter().chain(self.new)
     }
 }
 
-/// An object and how new that is.
+/// A cached object and the cluster revision at which it was current.
 ///
-/// Why not by the object's own revision: a cluster that was restored has older objects under later
-/// revisions, and who compared those would hold on to what is no more.
+/// The object's own resourceVersion cannot order cache entries: after a restore from a snapshot, older
+/// objects are served at later cluster revisions.
 #[derive(Debug)]
-pub struct Seen<T> {
-    /// The object.
+pub struct CacheEntry<T> {
+    /// The decoded object.
     pub object: Arc<T>,
-    /// It was so at this revision of the cluster.
+    /// The cluster revision at which this state was current.
     pub at: u64,
 }
 
-impl<T> Clone for Seen<T> {
+impl<T> Clone for CacheEntry<T> {
     fn clone(&self) -> Self {
         Self { object: self.object.clone(), at: self.at }
     }
 }
 
-impl<T: Object> Seen<T> {
-    /// As a change of the object itself shows it: an event of a watch, the answer to a write.
+impl<T: Object> CacheEntry<T> {
+    /// Creates an entry from a watch event or a write response, at the object's own revision.
     pub fn changed(object: Arc<T>) -> Self {
         Self { at: object.revision(), object }
     }
 
-    /// Whether it comes from a list that is later than `known`. If the object was gone by then, it is
-    /// back: the cluster was restored.
+    /// Whether the entry comes from a list taken after revision `known`. If the object had been deleted
+    /// by then, the cluster was restored from a snapshot.
     pub fn is_listed_after(&self, known: u64) -> bool {
         self.at > known && self.at > self.object.revision()
     }
 }
 
-type Callback<T> = Box<dyn Fn(Notice<'_, T>) + Send + Sync>;
-/// What an index puts objects under. Always a `static`: which one it is says which index is meant,
-/// so that two components that share an informer never read each other's by accident.
+type Callback<T> = Box<dyn Fn(InformerEvent<'_, T>) + Send + Sync>;
+/// An index function. It must be a `static`, because its address identifies the index. Components that
+/// share an informer therefore cannot collide on an index name.
 pub struct IndexBy<T>(pub fn(&T) -> Vec<String>);
 
 impl<T> IndexBy<T> {
@@ -90,25 +89,25 @@ impl<T> IndexBy<T> {
     }
 }
 
-/// How far an informer is.
+/// The sync state of an informer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Progress {
-    /// The present state has been read once.
+    /// Whether the initial list has completed.
     pub synced: bool,
-    /// Everything up to this revision is in it, and subscribers have been told.
+    /// All events up to this revision are cached and have been delivered to the handlers.
     pub revision: u64,
 }
 
-/// What can be asked of any informer, whatever its type.
+/// Waits on an informer's cache, independent of its object type.
 #[async_trait]
-pub trait Followed: Send + Sync + 'static {
-    /// How far it is.
+pub trait CacheSync: Send + Sync + 'static {
+    /// Returns the current sync state.
     fn progress(&self) -> Progress;
-    /// Waits until the present state has been read once.
+    /// Waits until the initial list has completed.
     async fn synced(&self);
-    /// Waits until it has seen `revision`.
+    /// Waits until the cache has reached `revision`.
     async fn reached(&self, revision: u64);
-    /// Waits until it holds no live object of this key and uid.
+    /// Waits until the object with this key and uid is deleted or terminating.
     async fn gone(&self, key: &ObjectKey, uid: &str);
 }
 
@@ -118,8 +117,8 @@ struct Index<T> {
 }
 
 struct Contents<T> {
-    objects: BTreeMap<ObjectKey, Seen<T>>,
-    /// By the uid of each owner; every informer has it.
+    objects: BTreeMap<ObjectKey, CacheEntry<T>>,
+    /// The built-in index by owner uid.
     owned: Index<T>,
     indexes: HashMap<usize, Index<T>>,
 }
@@ -131,7 +130,7 @@ struct Inner<T> {
     progress: watch::Sender<Progress>,
 }
 
-/// A handle to the copy; clones share it.
+/// A handle to an informer cache. Clones share the cache.
 pub struct Informer<T> {
     inner: Arc<Inner<T>>,
 }
@@ -147,14 +146,14 @@ fn owner_uids<T: Object>(object: &T) -> Vec<String> {
     owners.map(|owner| owner.uid.clone()).collect()
 }
 
-/// Ends a subscription when dropped. Never drop one inside a callback of the same informer.
+/// Removes an event handler when dropped. Dropping it inside a handler of the same informer deadlocks.
 pub struct Subscription {
     end: Option<Box<dyn FnOnce() + Send + Sync>>,
 }
 
 impl Subscription {
-    /// To something that is no informer; `end` is called once.
-    pub fn ending(end: impl FnOnce() + Send + Sync + 'static) -> Self {
+    /// Creates a subscription to another event source. `end` is called once, on drop.
+    pub fn on_drop(end: impl FnOnce() + Send + Sync + 'static) -> Self {
         Self { end: Some(Box::new(end)) }
     }
 }
@@ -168,7 +167,7 @@ impl Drop for Subscription {
 }
 
 impl<T: Object> Informer<T> {
-    /// An informer that nothing feeds yet; a test may feed it as a [`Sink`].
+    /// Creates an informer without a reflector. Tests fill it through [`Sink`].
     pub fn detached() -> Self {
         let contents = Contents {
             objects: BTreeMap::new(),
@@ -184,7 +183,7 @@ impl<T: Object> Informer<T> {
         Self { inner: Arc::new(inner) }
     }
 
-    /// An informer of a part of a collection, not shared by the factory; "" for no selector.
+    /// Starts an unshared informer for a namespace and selectors; "" selects everything.
     pub fn start(
         tasks: &Tasks,
         client: SharedClient,
@@ -202,37 +201,37 @@ impl<T: Object> Informer<T> {
         informer
     }
 
-    /// The object of this name; `namespace` is "" for cluster-scoped ones.
+    /// Looks up an object by name. `namespace` is "" for cluster-scoped objects.
     pub fn get(&self, namespace: &str, name: &str) -> Option<Arc<T>> {
-        self.at(&ObjectKey::new(namespace, name))
+        self.get_by_key(&ObjectKey::new(namespace, name))
     }
 
-    /// The object of this key.
-    pub fn at(&self, key: &ObjectKey) -> Option<Arc<T>> {
-        self.seen_at(key).map(|seen| seen.object)
+    /// Looks up an object by key.
+    pub fn get_by_key(&self, key: &ObjectKey) -> Option<Arc<T>> {
+        self.entry(key).map(|entry| entry.object)
     }
 
-    /// The object of this key, and how new that is.
-    pub fn seen_at(&self, key: &ObjectKey) -> Option<Seen<T>> {
+    /// Looks up an object by key, with the revision at which it was current.
+    pub fn entry(&self, key: &ObjectKey) -> Option<CacheEntry<T>> {
         self.inner.contents.read().objects.get(key).cloned()
     }
 
-    /// All objects, and how new each of them is.
-    pub fn seen(&self) -> Vec<Seen<T>> {
+    /// Returns all objects, each with the revision at which it was current.
+    pub fn entries(&self) -> Vec<CacheEntry<T>> {
         self.inner.contents.read().objects.values().cloned().collect()
     }
 
-    /// The objects of a namespace, or all for "", in order of namespace and name.
+    /// Lists the objects of a namespace, or of all for "", sorted by namespace and name.
     pub fn list(&self, namespace: &str) -> Vec<Arc<T>> {
         let contents = self.inner.contents.read();
         if namespace.is_empty() {
-            return contents.objects.values().map(|seen| seen.object.clone()).collect();
+            return contents.objects.values().map(|entry| entry.object.clone()).collect();
         }
         let start = ObjectKey::new(namespace, "");
         let range = contents.objects.range(start..);
         range
             .take_while(|(key, _)| key.namespace == namespace)
-            .map(|(_, seen)| seen.object.clone())
+            .map(|(_, entry)| entry.object.clone())
             .collect()
     }
 
@@ -241,53 +240,53 @@ impl<T: Object> Informer<T> {
         self.inner.contents.read().objects.keys().cloned().collect()
     }
 
-    /// How many objects there are.
+    /// The number of cached objects.
     pub fn len(&self) -> usize {
         self.inner.contents.read().objects.len()
     }
 
-    /// Whether there is none.
+    /// Whether the cache is empty.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// Adds an index, unless it is there.
+    /// Adds an index, unless it already exists.
     pub fn add_index(&self, by: &'static IndexBy<T>) {
         let mut contents = self.inner.contents.write();
         if contents.indexes.contains_key(&by.id()) {
             return;
         }
         let mut index = Index { of: by.0, keys: HashMap::new() };
-        for (key, seen) in &contents.objects {
-            index.insert(key, &seen.object);
+        for (key, entry) in &contents.objects {
+            index.insert(key, &entry.object);
         }
         contents.indexes.insert(by.id(), index);
     }
 
-    /// The objects that an index has under `value`; none for one that was not added.
-    pub fn by(&self, index: &'static IndexBy<T>, value: &str) -> Vec<Arc<T>> {
+    /// Returns the objects indexed under `value`, or nothing if the index was never added.
+    pub fn by_index(&self, index: &'static IndexBy<T>, value: &str) -> Vec<Arc<T>> {
         let contents = self.inner.contents.read();
         contents
             .indexes
             .get(&index.id())
-            .map_or_else(Vec::new, |index| contents.under(index, value))
+            .map_or_else(Vec::new, |index| contents.lookup(index, value))
     }
 
-    /// The objects that have an owner of this uid.
+    /// Returns the objects with an owner reference to `uid`.
     pub fn owned_by(&self, uid: &str) -> Vec<Arc<T>> {
         let contents = self.inner.contents.read();
-        contents.under(&contents.owned, uid)
+        contents.lookup(&contents.owned, uid)
     }
 
-    /// Calls `callback` for each object there is now, then for each change, in order. It runs on the
-    /// informer's task: it must be quick and not block.
+    /// Registers an event handler. It receives an add for each cached object, then every change in order.
+    /// It runs on the informer's task and must not block.
     pub fn subscribe(
         &self,
-        callback: impl Fn(Notice<'_, T>) + Send + Sync + 'static,
+        callback: impl Fn(InformerEvent<'_, T>) + Send + Sync + 'static,
     ) -> Subscription {
         let mut subscribers = self.inner.subscribers.write();
         for object in self.list("") {
-            callback(Notice { old: None, new: Some(&object) });
+            callback(InformerEvent { old: None, new: Some(&object) });
         }
         let id = self.inner.next_subscriber.fetch_add(1, Ordering::Relaxed);
         subscribers.insert(id, Box::new(callback));
@@ -298,7 +297,7 @@ impl<T: Object> Informer<T> {
         Subscription { end: Some(end) }
     }
 
-    /// Changes with each new revision; for those who only want to be woken.
+    /// Returns a receiver that is notified of each new revision, for callers that only need a wake-up.
     pub fn changes(&self) -> watch::Receiver<Progress> {
         self.inner.progress.subscribe()
     }
@@ -307,7 +306,7 @@ impl<T: Object> Informer<T> {
         let mut object = match T::from_json(bytes) {
             Ok(object) => object,
             Err(error) => {
-                tracing::error!(kind = T::KIND, "an object can't be decoded: {error}");
+                tracing::error!(kind = T::KIND, %error, "failed to decode watched object");
                 return None;
             }
         };
@@ -320,15 +319,15 @@ impl<T: Object> Informer<T> {
             return;
         }
         for callback in self.inner.subscribers.read().values() {
-            callback(Notice { old, new });
+            callback(InformerEvent { old, new });
         }
     }
 
     fn advance(&self, revision: u64) {
         self.inner.progress.send_if_modified(|progress| {
-            let further = revision > progress.revision;
+            let advanced = revision > progress.revision;
             progress.revision = progress.revision.max(revision);
-            further
+            advanced
         });
     }
 }
@@ -353,18 +352,18 @@ impl<T> Index<T> {
 }
 
 impl<T> Contents<T> {
-    fn under(&self, index: &Index<T>, value: &str) -> Vec<Arc<T>> {
+    fn lookup(&self, index: &Index<T>, value: &str) -> Vec<Arc<T>> {
         let keys = index.keys.get(value).into_iter().flatten();
         keys.filter_map(|key| Some(self.objects.get(key)?.object.clone())).collect()
     }
 
-    fn put(&mut self, key: ObjectKey, seen: Option<Seen<T>>) -> Option<Arc<T>> {
-        let object = seen.as_ref().map(|seen| seen.object.clone());
-        let old = match seen {
-            Some(seen) => self.objects.insert(key.clone(), seen),
+    fn put(&mut self, key: ObjectKey, entry: Option<CacheEntry<T>>) -> Option<Arc<T>> {
+        let object = entry.as_ref().map(|entry| entry.object.clone());
+        let old = match entry {
+            Some(entry) => self.objects.insert(key.clone(), entry),
             None => self.objects.remove(&key),
         };
-        let old = old.map(|seen| seen.object);
+        let old = old.map(|entry| entry.object);
         for index in self.indexes.values_mut().chain([&mut self.owned]) {
             if let Some(old) = &old {
                 index.remove(&key, old);
@@ -383,8 +382,8 @@ impl<T: Object> Sink for Informer<T> {
         for bytes in items {
             let Some((key, object)) = Self::decode(&bytes) else { continue };
             missing.remove(&key);
-            let seen = Seen { object: object.clone(), at: revision };
-            let old = self.inner.contents.write().put(key, Some(seen));
+            let entry = CacheEntry { object: object.clone(), at: revision };
+            let old = self.inner.contents.write().put(key, Some(entry));
             let unchanged = old.as_ref().is_some_and(|old| {
                 let (old, new) = (old.metadata(), object.metadata());
                 old.uid == new.uid && old.resource_version == new.resource_version
@@ -402,8 +401,8 @@ impl<T: Object> Sink for Informer<T> {
 
     fn upsert(&self, object: Bytes) {
         let Some((key, object)) = Self::decode(&object) else { return };
-        let seen = Seen::changed(object.clone());
-        let old = self.inner.contents.write().put(key, Some(seen));
+        let entry = CacheEntry::changed(object.clone());
+        let old = self.inner.contents.write().put(key, Some(entry));
         self.notify(old.as_ref(), Some(&object));
         self.advance(object.revision());
     }
@@ -411,7 +410,7 @@ impl<T: Object> Sink for Informer<T> {
     fn remove(&self, object: Bytes) {
         let Some((key, object)) = Self::decode(&object) else { return };
         self.inner.contents.write().put(key, None);
-        // The last state: what was set just before the end (a deletion time) may be news.
+        // Deliver the final state, which may contain new fields such as the deletion timestamp.
         self.notify(Some(&object), None);
         self.advance(object.revision());
     }
@@ -427,13 +426,13 @@ impl<T: Object> Sink for Informer<T> {
 }
 
 #[async_trait]
-impl<T: Object> Followed for Informer<T> {
+impl<T: Object> CacheSync for Informer<T> {
     fn progress(&self) -> Progress {
         *self.inner.progress.borrow()
     }
 
     async fn synced(&self) {
-        // The sender lives as long as self: an error can't happen.
+        // This cannot fail: the sender lives as long as `self`.
         let _ = self.inner.progress.subscribe().wait_for(|progress| progress.synced).await;
     }
 
@@ -445,14 +444,14 @@ impl<T: Object> Followed for Informer<T> {
     async fn gone(&self, key: &ObjectKey, uid: &str) {
         let mut progress = self.inner.progress.subscribe();
         let live = |_: &Progress| {
-            let found = self.at(key);
+            let found = self.get_by_key(key);
             found.is_some_and(|object| object.uid() == uid && !object.is_deleting())
         };
         let _ = progress.wait_for(|progress| !live(progress)).await;
     }
 }
 
-/// The informers of a process: one for each type, started when first asked for.
+/// The shared informer factory: one informer per type, started on first use.
 #[derive(Clone)]
 pub struct Informers {
     inner: Arc<Factory>,
@@ -461,62 +460,109 @@ pub struct Informers {
 struct Factory {
     client: SharedClient,
     tasks: Tasks,
-    made: Mutex<Made>,
+    started: Mutex<Started>,
 }
 
 #[derive(Default)]
-struct Made {
+struct Started {
     by_type: HashMap<TypeId, Box<dyn Any + Send + Sync>>,
-    by_resource: HashMap<Gvr, Arc<dyn Followed>>,
+    by_resource: HashMap<Gvr, Arc<dyn CacheSync>>,
     selected: HashMap<(TypeId, String, String), Box<dyn Any + Send + Sync>>,
 }
 
 impl Informers {
-    /// Informers that read through `client` and run under `tasks`.
+    /// Creates a factory whose informers read through `client` and run under `tasks`.
     pub fn new(client: SharedClient, tasks: &Tasks) -> Self {
-        let made = Mutex::default();
-        Self { inner: Arc::new(Factory { client, tasks: tasks.clone(), made }) }
+        let started = Mutex::default();
+        Self { inner: Arc::new(Factory { client, tasks: tasks.clone(), started }) }
     }
 
-    /// The informer of a type, over all namespaces.
+    /// Returns the shared informer of a type, for all namespaces.
     pub fn of<T: Object>(&self) -> Informer<T> {
-        let mut made = self.inner.made.lock();
-        if let Some(found) = made.by_type.get(&TypeId::of::<T>())
+        let mut started = self.inner.started.lock();
+        if let Some(found) = started.by_type.get(&TypeId::of::<T>())
             && let Some(informer) = found.downcast_ref::<Informer<T>>()
         {
             return informer.clone();
         }
         let informer =
             Informer::<T>::start(&self.inner.tasks, self.inner.client.clone(), "", "", "");
-        made.by_type.insert(TypeId::of::<T>(), Box::new(informer.clone()));
-        made.by_resource.insert(T::gvr(), Arc::new(informer.clone()));
+        started.by_type.insert(TypeId::of::<T>(), Box::new(informer.clone()));
+        started.by_resource.insert(T::gvr(), Arc::new(informer.clone()));
         informer
     }
 
-    /// The informer of the part of a type, over all namespaces, that a label and a field selector
-    /// let through; for those who need few of many. Executors do not wait for it.
+    /// Returns a shared informer for all namespaces that caches only objects matching a label and a field
+    /// selector. Executors do not wait for their writes to appear in it.
     pub fn selected<T: Object>(&self, labels: &str, fields: &str) -> Informer<T> {
         let key = (TypeId::of::<T>(), labels.to_owned(), fields.to_owned());
-        let mut made = self.inner.made.lock();
-        if let Some(found) = made.selected.get(&key)
+        let mut started = self.inner.started.lock();
+        if let Some(found) = started.selected.get(&key)
             && let Some(informer) = found.downcast_ref::<Informer<T>>()
         {
             return informer.clone();
         }
         let client = self.inner.client.clone();
         let informer = Informer::<T>::start(&self.inner.tasks, client, "", labels, fields);
-        made.selected.insert(key, Box::new(informer.clone()));
+        started.selected.insert(key, Box::new(informer.clone()));
         informer
     }
 
-    /// The informer that follows a resource, if anyone asked for one.
-    pub fn following(&self, gvr: &Gvr) -> Option<Arc<dyn Followed>> {
-        self.inner.made.lock().by_resource.get(gvr).cloned()
+    /// Returns the shared informer of a resource, if one was started.
+    pub fn for_resource(&self, gvr: &Gvr) -> Option<Arc<dyn CacheSync>> {
+        self.inner.started.lock().by_resource.get(gvr).cloned()
     }
 
-    /// The client that they read through.
+    /// The client that the informers list and watch with.
     pub fn client(&self) -> SharedClient {
         self.inner.client.clone()
+    }
+}
+
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use self::{CacheEntry as Seen, CacheSync as Followed, InformerEvent as Notice};
+
+impl<'a, T> InformerEvent<'a, T> {
+    #[doc(hidden)]
+    pub fn both(&self) -> impl Iterator<Item = &'a Arc<T>> {
+        self.old_and_new()
+    }
+}
+
+impl Subscription {
+    #[doc(hidden)]
+    pub fn ending(end: impl FnOnce() + Send + Sync + 'static) -> Self {
+        Self::on_drop(end)
+    }
+}
+
+impl<T: Object> Informer<T> {
+    #[doc(hidden)]
+    pub fn at(&self, key: &ObjectKey) -> Option<Arc<T>> {
+        self.get_by_key(key)
+    }
+
+    #[doc(hidden)]
+    pub fn seen_at(&self, key: &ObjectKey) -> Option<CacheEntry<T>> {
+        self.entry(key)
+    }
+
+    #[doc(hidden)]
+    pub fn seen(&self) -> Vec<CacheEntry<T>> {
+        self.entries()
+    }
+
+    #[doc(hidden)]
+    pub fn by(&self, index: &'static IndexBy<T>, value: &str) -> Vec<Arc<T>> {
+        self.by_index(index, value)
+    }
+}
+
+impl Informers {
+    #[doc(hidden)]
+    pub fn following(&self, gvr: &Gvr) -> Option<Arc<dyn CacheSync>> {
+        self.for_resource(gvr)
     }
 }
 
@@ -533,12 +579,12 @@ mod tests {
         let body = json!({"metadata": {"name": name, "ownerReferences": [{"uid": "u",
             "apiVersion": "v1", "kind": "Pod", "name": "p"}]}});
         let target = Target::all(&ConfigMap::gvr(), namespace);
-        let made = client.create(&target, body, &WriteOptions::default()).await.unwrap();
-        made["metadata"]["resourceVersion"].as_str().unwrap().parse().unwrap()
+        let created = client.create(&target, body, &WriteOptions::default()).await.unwrap();
+        created["metadata"]["resourceVersion"].as_str().unwrap().parse().unwrap()
     }
 
     #[tokio::test(start_paused = true)]
-    async fn it_follows_indexes_tells_and_survives_a_compaction() {
+    async fn informer_indexes_notifies_and_survives_compaction() {
         let server = FakeServer::new(SystemClock::shared());
         let client = server.client();
         let tasks = Tasks::new();
@@ -546,11 +592,11 @@ mod tests {
         let informers = Informers::new(client.clone(), &tasks);
         let maps = informers.of::<ConfigMap>();
         maps.synced().await;
-        let seen = Arc::new(Mutex::new(Vec::new()));
-        let log = seen.clone();
-        let subscription = maps.subscribe(move |notice| {
-            let name = notice.newest().map(|map| map.key().to_string());
-            log.lock().push((name.unwrap_or_default(), notice.new.is_some()));
+        let events = Arc::new(Mutex::new(Vec::new()));
+        let log = events.clone();
+        let subscription = maps.subscribe(move |event| {
+            let name = event.newest().map(|map| map.key().to_string());
+            log.lock().push((name.unwrap_or_default(), event.new.is_some()));
         });
         static BY_NAMESPACE: IndexBy<ConfigMap> = IndexBy(|map| vec![map.namespace().to_owned()]);
         static BY_NAME: IndexBy<ConfigMap> = IndexBy(|map| vec![map.name().to_owned()]);
@@ -559,8 +605,11 @@ mod tests {
         let revision = create(&client, "b", "two").await;
         informers.of::<ConfigMap>().reached(revision).await;
         assert_eq!(maps.list("a").len(), 1);
-        assert_eq!(maps.by(&BY_NAMESPACE, "b").len(), 1);
-        assert_eq!((maps.by(&BY_NAME, "b").len(), maps.by(&BY_NAME, "two").len()), (0, 1));
+        assert_eq!(maps.by_index(&BY_NAMESPACE, "b").len(), 1);
+        assert_eq!(
+            (maps.by_index(&BY_NAME, "b").len(), maps.by_index(&BY_NAME, "two").len()),
+            (0, 1)
+        );
         assert_eq!(maps.owned_by("u").len(), 2);
         server.compact();
         let one = Target::object(&ConfigMap::gvr(), "a", "one");
@@ -575,14 +624,14 @@ mod tests {
         drop(subscription);
         create(&client, "c", "three").await;
         maps.reached(server.revision()).await;
-        let seen = seen.lock().clone();
-        let told: Vec<_> = seen.iter().map(|(name, new)| (name.as_str(), *new)).collect();
-        assert_eq!(told, [("a/one", true), ("b/two", true), ("a/one", false), ("b/two", true)]);
+        let events = events.lock().clone();
+        let received: Vec<_> = events.iter().map(|(name, new)| (name.as_str(), *new)).collect();
+        assert_eq!(received, [("a/one", true), ("b/two", true), ("a/one", false), ("b/two", true)]);
         tasks.shutdown().await;
     }
 
     #[tokio::test(start_paused = true)]
-    async fn an_older_object_in_a_later_list_is_news() {
+    async fn a_restored_object_replaces_a_newer_cached_one() {
         let server = FakeServer::new(SystemClock::shared());
         let (client, tasks) = (server.client(), Tasks::new());
         let first = create(&client, "a", "one").await;
@@ -593,12 +642,12 @@ mod tests {
         let body = json!({"data": {"since": "then"}});
         client.patch(&one, PatchKind::Merge, body, &WriteOptions::default()).await.unwrap();
         maps.reached(server.revision()).await;
-        let changed = maps.seen_at(&ObjectKey::new("a", "one")).unwrap();
+        let changed = maps.entry(&ObjectKey::new("a", "one")).unwrap();
         assert_eq!(changed.at, server.revision());
         assert!(!changed.is_listed_after(first));
         server.restore(&before);
         maps.reached(server.revision()).await;
-        let restored = maps.seen_at(&ObjectKey::new("a", "one")).unwrap();
+        let restored = maps.entry(&ObjectKey::new("a", "one")).unwrap();
         assert_eq!((restored.object.revision(), restored.at), (first, server.revision()));
         assert!(restored.is_listed_after(changed.at));
         tasks.shutdown().await;

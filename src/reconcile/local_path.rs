@@ -1,8 +1,8 @@
-//! What the built-in `local-path` provisioner and the nodes agree on.
+//! The contract between the built-in `local-path` provisioner and the nodes.
 //!
 //! The provisioner creates a PersistentVolume with a CSI source of [`DRIVER`]; the node creates the
-//! storage at the first mount. Deletion is requested and confirmed in an annotation of the Node,
-//! so nodes need no right to write PersistentVolumes.
+//! storage at the first mount. Deletion is requested and confirmed in an annotation of the Node, so nodes
+//! need no permission to write PersistentVolumes.
 
 /// The provisioner in StorageClasses, and the CSI driver in PersistentVolumes.
 pub const DRIVER: &str = crate::object::storage_class::PROVISIONER;

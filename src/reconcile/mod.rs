@@ -1,11 +1,10 @@
-//! Informers, work queue, controller driver, change executor and event recorder; knows no
-//! controller.
+//! The controller runtime: informers, work queue, controller driver, change executor and event recorder.
+//! It contains no controller itself.
 //!
-//! The shape of every loop built on it: informers keep a decoded copy of what the loop reads, their
-//! notices become keys in a queue, a worker takes a key, plans from what the informers hold, and an
-//! executor writes the changes through a `Client`. A key is put back only when the informers have
-//! seen what was written for it, so the next pass never plans from before its own writes: that is
-//! what upstream's "expectations" are for, without counting.
+//! Every control loop has the same shape. Informers cache decoded objects, their events enqueue keys, a
+//! worker takes a key and computes a plan from the caches, and an executor applies the changes through a
+//! `Client`. A key is not reconciled again until the caches contain the writes of its last pass. This
+//! replaces upstream's controller expectations.
 
 pub mod change;
 pub mod driver;
@@ -29,11 +28,15 @@ use crate::object::{Gvk, Gvr, Value};
 
 pub use change::{Change, Executor};
 pub use driver::{Action, Controller};
-pub use informer::{Informer, Informers, Notice, Seen};
+pub use informer::{CacheEntry, Informer, InformerEvent, Informers};
 pub use queue::Queue;
 pub use recorder::{EventType, Recorder};
 
-/// A typed Kubernetes object. Everything of `k8s_openapi` that has metadata is one.
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use informer::{Notice, Seen};
+
+/// A typed Kubernetes object. Implemented for every `k8s_openapi` type that has `ObjectMeta`.
 pub trait Object:
     k8s_openapi::Metadata<Ty = ObjectMeta>
     + Serialize
@@ -64,55 +67,56 @@ pub trait Object:
         self.metadata().uid.as_deref().unwrap_or("")
     }
 
-    /// `metadata.resourceVersion` as a number, or 0: when it last changed. How new a copy is says
-    /// [`Seen::at`].
+    /// `metadata.resourceVersion` as a number, or 0. This is when the object last changed;
+    /// [`CacheEntry::at`] is the revision at which a cached copy was current.
     fn revision(&self) -> u64 {
         let version = self.metadata().resource_version.as_deref();
         version.and_then(|text| text.parse().ok()).unwrap_or(0)
     }
 
-    /// Namespace and name.
+    /// The object's key in caches and work queues.
     fn key(&self) -> ObjectKey {
         ObjectKey::of(self.metadata())
     }
 
-    /// Whether it is being deleted.
+    /// Whether `metadata.deletionTimestamp` is set.
     fn is_deleting(&self) -> bool {
         self.metadata().deletion_timestamp.is_some()
     }
 
-    /// A label's value.
+    /// Returns the value of a label.
     fn label(&self, key: &str) -> Option<&str> {
         self.metadata().labels.as_ref()?.get(key).map(String::as_str)
     }
 
-    /// An annotation's value.
+    /// Returns the value of an annotation.
     fn annotation(&self, key: &str) -> Option<&str> {
         self.metadata().annotations.as_ref()?.get(key).map(String::as_str)
     }
 
-    /// The owner that manages it.
+    /// The ControllerRef: the owner reference with `controller: true`.
     fn controller(&self) -> Option<&OwnerReference> {
         let owners = self.metadata().owner_references.as_deref().unwrap_or_default();
         owners.iter().find(|owner| owner.controller == Some(true))
     }
 
-    /// Where the API serves it.
+    /// The API request target of this object.
     fn target(&self) -> Target {
         Target::object(&Self::gvr(), self.namespace(), self.name())
     }
 
-    /// The untyped form. Types of the API always have one; null would be refused by any server.
+    /// Converts to untyped JSON. This cannot fail for API types; the null fallback would be rejected by
+    /// the API server.
     fn to_value(&self) -> Value {
         serde_json::to_value(self).unwrap_or_default()
     }
 
-    /// Reads the untyped form.
+    /// Decodes from untyped JSON.
     fn from_value(value: Value) -> serde_json::Result<Self> {
         Self::from_json(&serde_json::to_vec(&value)?)
     }
 
-    /// Reads JSON as the API serves it.
+    /// Decodes JSON as the API serves it, filling in zero values that `k8s_openapi` requires.
     fn from_json(bytes: &[u8]) -> serde_json::Result<Self> {
         serde_json::from_slice(bytes).or_else(|_| {
             let mut value = serde_json::from_slice(bytes)?;
@@ -121,7 +125,7 @@ pub trait Object:
         })
     }
 
-    /// A reference that makes this object the managing owner of another.
+    /// Builds a ControllerRef that points to this object.
     fn owner_reference(&self) -> OwnerReference {
         OwnerReference {
             api_version: Self::API_VERSION.to_owned(),
@@ -146,7 +150,7 @@ impl<T> Object for T where
 {
 }
 
-/// Namespace ("" for cluster-scoped objects) and name; ordered so that a namespace is a range.
+/// Namespace ("" for cluster-scoped objects) and name. Keys of one namespace sort next to each other.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct ObjectKey {
     /// `metadata.namespace`, or "".
@@ -156,12 +160,12 @@ pub struct ObjectKey {
 }
 
 impl ObjectKey {
-    /// From its parts.
+    /// Creates a key from a namespace and a name.
     pub fn new(namespace: impl Into<String>, name: impl Into<String>) -> Self {
         Self { namespace: namespace.into(), name: name.into() }
     }
 
-    /// Of an object.
+    /// Returns the key of the object with this metadata.
     pub fn of(metadata: &ObjectMeta) -> Self {
         Self::new(
             metadata.namespace.as_deref().unwrap_or(""),

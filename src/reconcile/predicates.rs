@@ -1,9 +1,8 @@
-//! Facts about pods and nodes that several components must agree on: requests, tolerations, node
-//! affinity, host ports.
+//! Pod and node predicates: resource requests, tolerations, node affinity and host ports.
 //!
-//! Why below them: the scheduler, the node's own admission and the DaemonSet controller would each
-//! write them again, and a pod that one lets through and another refuses loops for ever
-//! (upstream's `component-helpers` and `kubelet/lifecycle/predicate.go`).
+//! The scheduler, kubelet admission and the DaemonSet controller share this code because they must agree:
+//! a pod that one accepts and another rejects is recreated forever (upstream's `component-helpers` and
+//! `kubelet/lifecycle/predicate.go`).
 
 use std::collections::BTreeMap;
 
@@ -14,16 +13,16 @@ use k8s_openapi::apimachinery::pkg::api::resource::Quantity as ApiQuantity;
 
 use crate::object::quantity::Quantity;
 
-/// Amounts by resource name; CPU in millis, all else in whole units.
+/// Amounts by resource name: millicores for CPU, whole units otherwise.
 pub type Amounts = BTreeMap<String, i64>;
 
-/// The number that a resource is counted in: millis of CPU, units of all else.
+/// Converts a quantity to millicores for CPU and to whole units otherwise.
 pub fn amount(resource: &str, quantity: &ApiQuantity) -> i64 {
     let parsed = Quantity::parse(&quantity.0).unwrap_or(Quantity::ZERO);
     if resource == "cpu" { parsed.millis() } else { parsed.units() }
 }
 
-/// A resource list as amounts.
+/// Converts a `ResourceList` with [`amount`].
 pub fn amounts(list: Option<&BTreeMap<String, ApiQuantity>>) -> Amounts {
     list.into_iter().flatten().map(|(name, have)| (name.clone(), amount(name, have))).collect()
 }
@@ -32,21 +31,21 @@ fn container_requests(container: &Container) -> Amounts {
     amounts(container.resources.as_ref().and_then(|all| all.requests.as_ref()))
 }
 
-fn add(into: &mut Amounts, what: &Amounts) {
-    for (name, more) in what {
+fn add(into: &mut Amounts, other: &Amounts) {
+    for (name, more) in other {
         *into.entry(name.clone()).or_insert(0) += more;
     }
 }
 
-fn raise(into: &mut Amounts, what: &Amounts) {
-    for (name, floor) in what {
+fn max_into(into: &mut Amounts, other: &Amounts) {
+    for (name, floor) in other {
         let have = into.entry(name.clone()).or_insert(0);
         *have = (*have).max(*floor);
     }
 }
 
-/// What a pod asks for: the larger of its containers together and each step of its init containers,
-/// sidecars counted from their start on, pod-level requests over both, overhead added
+/// The effective requests of a pod: the maximum of the sum of its containers and of each init container
+/// plus the sidecars started before it. Pod-level requests override this, and the overhead is added
 /// (component-helpers `resource.PodRequests`).
 pub fn pod_requests(pod: &Pod) -> Amounts {
     let Some(spec) = &pod.spec else { return Amounts::new() };
@@ -65,9 +64,9 @@ pub fn pod_requests(pod: &Pod) -> Amounts {
         } else {
             add(&mut step, &sidecars);
         }
-        raise(&mut peak, &step);
+        max_into(&mut peak, &step);
     }
-    raise(&mut total, &peak);
+    max_into(&mut total, &peak);
     if let Some(level) = spec.resources.as_ref().and_then(|all| all.requests.as_ref()) {
         total.extend(amounts(Some(level)));
     }
@@ -75,7 +74,7 @@ pub fn pod_requests(pod: &Pod) -> Amounts {
     total
 }
 
-/// Whether a toleration covers a taint (core/v1 `Toleration.ToleratesTaint`).
+/// Whether a toleration matches a taint (core/v1 `Toleration.ToleratesTaint`).
 pub fn tolerates(toleration: &Toleration, taint: &Taint) -> bool {
     let effect = toleration.effect.as_deref().unwrap_or("");
     let key = toleration.key.as_deref().unwrap_or("");
@@ -91,7 +90,7 @@ pub fn tolerates(toleration: &Toleration, taint: &Taint) -> bool {
     }
 }
 
-/// The first taint with one of `effects` that no toleration covers.
+/// Returns the first untolerated taint that has one of `effects`.
 pub fn untolerated<'a>(
     taints: &'a [Taint],
     tolerations: &[Toleration],
@@ -103,14 +102,14 @@ pub fn untolerated<'a>(
         .find(|taint| !tolerations.iter().any(|toleration| tolerates(toleration, taint)))
 }
 
-fn requirement_matches(need: &NodeSelectorRequirement, value: Option<&str>) -> bool {
-    let operands = need.values.as_deref().unwrap_or_default();
+fn requirement_matches(requirement: &NodeSelectorRequirement, value: Option<&str>) -> bool {
+    let operands = requirement.values.as_deref().unwrap_or_default();
     let number = |text: &str| text.parse::<i64>().ok();
-    let compare = |holds: fn(i64, i64) -> bool| {
+    let compare = |predicate: fn(i64, i64) -> bool| {
         let want = operands.first().and_then(|text| number(text));
-        matches!((value.and_then(number), want), (Some(have), Some(want)) if holds(have, want))
+        matches!((value.and_then(number), want), (Some(have), Some(want)) if predicate(have, want))
     };
-    match need.operator.as_str() {
+    match requirement.operator.as_str() {
         "In" => value.is_some_and(|value| operands.iter().any(|one| one == value)),
         "NotIn" => value.is_none_or(|value| !operands.iter().any(|one| one == value)),
         "Exists" => value.is_some(),
@@ -121,7 +120,7 @@ fn requirement_matches(need: &NodeSelectorRequirement, value: Option<&str>) -> b
     }
 }
 
-/// Whether a node meets one term: all its expressions and fields; an empty term meets nothing.
+/// Whether a node matches all expressions and fields of a term. An empty term matches no node.
 pub fn term_matches(term: &NodeSelectorTerm, node: &Node) -> bool {
     let expressions = term.match_expressions.as_deref().unwrap_or_default();
     let fields = term.match_fields.as_deref().unwrap_or_default();
@@ -133,11 +132,13 @@ pub fn term_matches(term: &NodeSelectorTerm, node: &Node) -> bool {
         "metadata.name" => node.metadata.name.as_deref(),
         _ => None,
     };
-    expressions.iter().all(|need| requirement_matches(need, label(&need.key)))
-        && fields.iter().all(|need| requirement_matches(need, field(&need.key)))
+    expressions.iter().all(|requirement| requirement_matches(requirement, label(&requirement.key)))
+        && fields
+            .iter()
+            .all(|requirement| requirement_matches(requirement, field(&requirement.key)))
 }
 
-/// Whether a node meets `spec.nodeSelector` and the required node affinity of a pod.
+/// Whether a node matches a pod's `spec.nodeSelector` and required node affinity.
 pub fn node_affinity_matches(pod: &Pod, node: &Node) -> bool {
     let Some(spec) = &pod.spec else { return true };
     let labels = node.metadata.labels.as_ref();
@@ -156,19 +157,19 @@ pub fn node_affinity_matches(pod: &Pod, node: &Node) -> bool {
         })
 }
 
-/// A host port that a pod claims.
+/// A host port that a pod requests.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct HostPort {
     /// "0.0.0.0" for every address.
     pub ip: String,
     /// "TCP", "UDP" or "SCTP".
     pub protocol: String,
-    /// The port.
+    /// The port number on the host.
     pub port: i32,
 }
 
 impl HostPort {
-    /// Whether both cannot be on one node.
+    /// Whether the two ports cannot be bound on the same node.
     pub fn conflicts(&self, other: &Self) -> bool {
         self.port == other.port
             && self.protocol == other.protocol
@@ -195,7 +196,7 @@ pub fn host_ports(pod: &Pod) -> Vec<HostPort> {
         .collect()
 }
 
-/// Whether a pod has ended (its resources are free again).
+/// Whether a pod is Succeeded or Failed, and so no longer uses resources.
 pub fn is_terminal(pod: &Pod) -> bool {
     let phase = pod.status.as_ref().and_then(|status| status.phase.as_deref());
     matches!(phase, Some("Succeeded" | "Failed"))
@@ -211,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn init_containers_raise_and_sidecars_add() {
+    fn requests_include_init_containers_and_sidecars() {
         let cpu = |name: &str, cpu: &str| json!({"name": name, "image": "i", "resources": {"requests": {"cpu": cpu}}});
         let mut sidecar = cpu("side", "100m");
         sidecar["restartPolicy"] = json!("Always");
@@ -220,12 +221,12 @@ mod tests {
             "containers": [cpu("a", "500m"), cpu("b", "500m")],
             "overhead": {"cpu": "10m"},
         }));
-        // last: 2000 beside the sidecar's 100, above 500 + 500 + 100; plus overhead
+        // 2000 for `last` plus 100 for the sidecar exceeds 500 + 500 + 100; the overhead adds 10.
         assert_eq!(pod_requests(&pod)["cpu"], 2110);
     }
 
     #[test]
-    fn tolerations_cover_by_key_value_and_effect() {
+    fn tolerations_match_by_key_value_and_effect() {
         let taint: Taint =
             serde_json::from_value(json!({"key": "k", "value": "v", "effect": "NoSchedule"}))
                 .unwrap();

@@ -1,9 +1,8 @@
-//! A queue of keys: each is in it once, is worked once at a time, and comes back after a delay that
-//! grows with its failures.
+//! A work queue with deduplication, delays and per-key exponential backoff, like client-go's `workqueue`.
+//! A key is processed by one worker at a time.
 //!
-//! Why keys, not events: a worker reads the newest state when it starts, so a hundred changes cost
-//! one pass. At the bound a new key is refused and counted; the driver's periodic pass over all keys
-//! brings it back.
+//! It holds keys, not events: a worker reads the latest state, so many changes cost one reconcile. When
+//! the queue is full, new keys are dropped and counted; the next resync enqueues them again.
 
 use std::collections::{BTreeSet, HashMap, HashSet, VecDeque};
 use std::hash::Hash;
@@ -16,22 +15,22 @@ use tokio::time::Instant;
 
 use crate::stdx::backoff::Backoff;
 
-/// Keys that one queue holds, waiting and delayed each.
+/// Maximum number of ready keys, and of delayed keys.
 pub const QUEUE_KEYS_MAX: usize = 200_000;
-/// How long a failed key waits.
+/// The default backoff for failed keys.
 pub const RETRY: Backoff = Backoff::new(Duration::from_millis(5), Duration::from_secs(60));
-/// No key is delayed for longer: a hundred years. Users may ask for times that no clock can show.
+/// The longest delay: 100 years. Users can specify delays that would overflow an `Instant`.
 pub const DELAY_MAX: Duration = Duration::from_secs(100 * 365 * 86_400);
 
 struct State<K> {
     ready: VecDeque<K>,
-    /// In `ready`, or asked for while being worked.
+    /// Keys in `ready`, and keys that were added while being processed.
     dirty: HashSet<K>,
-    working: HashSet<K>,
+    processing: HashSet<K>,
     delayed: BTreeSet<(Instant, K)>,
     due: HashMap<K, Instant>,
     failures: HashMap<K, u32>,
-    refused: u64,
+    dropped: u64,
 }
 
 struct Inner<K> {
@@ -40,7 +39,7 @@ struct Inner<K> {
     retry: Backoff,
 }
 
-/// A handle to a queue; clones share it.
+/// A handle to a work queue. Clones share the queue.
 pub struct Queue<K> {
     inner: Arc<Inner<K>>,
 }
@@ -58,33 +57,33 @@ impl<K: Clone + Ord + Hash> Default for Queue<K> {
 }
 
 impl<K: Clone + Ord + Hash> Queue<K> {
-    /// An empty queue with the usual back-off.
+    /// Creates a queue with the default backoff, [`RETRY`].
     pub fn new() -> Self {
         Self::with_retry(RETRY)
     }
 
-    /// An empty queue.
+    /// Creates a queue with a custom backoff.
     pub fn with_retry(retry: Backoff) -> Self {
         let state = State {
             ready: VecDeque::new(),
             dirty: HashSet::new(),
-            working: HashSet::new(),
+            processing: HashSet::new(),
             delayed: BTreeSet::new(),
             due: HashMap::new(),
             failures: HashMap::new(),
-            refused: 0,
+            dropped: 0,
         };
         Self { inner: Arc::new(Inner { state: Mutex::new(state), wake: Notify::new(), retry }) }
     }
 
-    /// Asks for a key to be worked.
+    /// Enqueues a key, unless it is already queued.
     pub fn add(&self, key: K) {
-        if self.inner.state.lock().mark(key) {
+        if self.inner.state.lock().enqueue(key) {
             self.inner.wake.notify_one();
         }
     }
 
-    /// Asks for a key to be worked after a delay; an earlier time that it has already stays.
+    /// Enqueues a key after a delay. If it is already scheduled, the earlier time wins.
     pub fn add_after(&self, key: K, delay: Duration) {
         if delay.is_zero() {
             return self.add(key);
@@ -92,12 +91,12 @@ impl<K: Clone + Ord + Hash> Queue<K> {
         let mut state = self.inner.state.lock();
         let at = Instant::now() + delay.min(DELAY_MAX);
         match state.due.get(&key).copied() {
-            Some(present) if present <= at => return,
-            Some(present) => {
-                state.delayed.remove(&(present, key.clone()));
+            Some(scheduled) if scheduled <= at => return,
+            Some(scheduled) => {
+                state.delayed.remove(&(scheduled, key.clone()));
             }
             None if state.due.len() >= QUEUE_KEYS_MAX => {
-                state.refused += 1;
+                state.dropped += 1;
                 return;
             }
             None => {}
@@ -108,7 +107,7 @@ impl<K: Clone + Ord + Hash> Queue<K> {
         self.inner.wake.notify_one();
     }
 
-    /// Asks for a key again after the back-off of one more failure; the answer is that delay.
+    /// Counts a failure and requeues the key with backoff. Returns the delay.
     pub fn retry(&self, key: K) -> Duration {
         let failures = {
             let mut state = self.inner.state.lock();
@@ -121,30 +120,30 @@ impl<K: Clone + Ord + Hash> Queue<K> {
         delay
     }
 
-    /// Forgets a key's failures.
+    /// Resets a key's backoff.
     pub fn forget(&self, key: &K) {
         self.inner.state.lock().failures.remove(key);
     }
 
-    /// How often a key has failed in a row.
+    /// The number of consecutive failures of a key.
     pub fn failures(&self, key: &K) -> u32 {
         self.inner.state.lock().failures.get(key).copied().unwrap_or(0)
     }
 
-    /// The next key. It is nobody else's until [`Queue::done`].
+    /// Waits for the next key. No other worker receives it until [`Queue::done`] is called.
     pub async fn next(&self) -> K {
         loop {
             let wake = self.inner.wake.notified();
             let due = {
                 let mut state = self.inner.state.lock();
-                state.ripen(Instant::now());
+                state.promote_due(Instant::now());
                 if let Some(key) = state.ready.pop_front() {
                     state.dirty.remove(&key);
-                    state.working.insert(key.clone());
+                    state.processing.insert(key.clone());
                     let more = !state.ready.is_empty() || !state.delayed.is_empty();
                     drop(state);
                     if more {
-                        // Another worker may sleep on a wake-up that this one has swallowed.
+                        // This worker may have consumed a notification that another one needs.
                         self.inner.wake.notify_one();
                     }
                     return key;
@@ -161,10 +160,10 @@ impl<K: Clone + Ord + Hash> Queue<K> {
         }
     }
 
-    /// Gives a key back; if it was asked for meanwhile it is ready again.
+    /// Marks a key as processed, and requeues it if it was added in the meantime.
     pub fn done(&self, key: &K) {
         let mut state = self.inner.state.lock();
-        state.working.remove(key);
+        state.processing.remove(key);
         if state.dirty.contains(key) {
             state.ready.push_back(key.clone());
             drop(state);
@@ -172,48 +171,56 @@ impl<K: Clone + Ord + Hash> Queue<K> {
         }
     }
 
-    /// How many keys wait or are being worked; delayed ones do not count.
+    /// The number of keys that are ready or being processed, excluding delayed keys.
     pub fn len(&self) -> usize {
         let state = self.inner.state.lock();
-        state.dirty.union(&state.working).count()
+        state.dirty.union(&state.processing).count()
     }
 
-    /// Whether no key waits or is being worked.
+    /// Whether no key is ready or being processed.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// How many keys were refused at the bound.
-    pub fn refused(&self) -> u64 {
-        self.inner.state.lock().refused
+    /// The number of keys dropped because the queue was full.
+    pub fn dropped(&self) -> u64 {
+        self.inner.state.lock().dropped
     }
 }
 
 impl<K: Clone + Ord + Hash> State<K> {
-    fn mark(&mut self, key: K) -> bool {
+    fn enqueue(&mut self, key: K) -> bool {
         if self.dirty.contains(&key) {
             return false;
         }
         if self.dirty.len() >= QUEUE_KEYS_MAX {
-            self.refused += 1;
+            self.dropped += 1;
             return false;
         }
         self.dirty.insert(key.clone());
-        if self.working.contains(&key) {
+        if self.processing.contains(&key) {
             return false;
         }
         self.ready.push_back(key);
         true
     }
 
-    fn ripen(&mut self, now: Instant) {
+    fn promote_due(&mut self, now: Instant) {
         while let Some((at, _)) = self.delayed.first()
             && *at <= now
             && let Some((_, key)) = self.delayed.pop_first()
         {
             self.due.remove(&key);
-            self.mark(key);
+            self.enqueue(key);
         }
+    }
+}
+
+// Former names, kept for compatibility.
+impl<K: Clone + Ord + Hash> Queue<K> {
+    #[doc(hidden)]
+    pub fn refused(&self) -> u64 {
+        self.dropped()
     }
 }
 
@@ -222,7 +229,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_key_waits_once_and_is_never_worked_twice_at_once() {
+    async fn keys_are_deduplicated_and_never_processed_concurrently() {
         let queue = Queue::new();
         queue.add("a");
         queue.add("a");
@@ -231,7 +238,7 @@ mod tests {
         queue.add("a");
         assert_eq!(queue.next().await, "b");
         let early = tokio::time::timeout(Duration::from_secs(1), queue.next()).await;
-        assert!(early.is_err(), "a is still being worked");
+        assert!(early.is_err(), "a is still being processed");
         queue.done(&"a");
         assert_eq!(queue.next().await, "a");
     }
@@ -256,7 +263,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_delay_that_no_clock_can_show_is_cut() {
+    async fn an_overflowing_delay_is_clamped() {
         let queue = Queue::new();
         queue.add_after("a", Duration::MAX);
         queue.add_after("a", Duration::from_secs(3));

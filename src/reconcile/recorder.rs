@@ -1,8 +1,8 @@
-//! Records Events: repeated ones are counted, similar ones combined, floods cut.
+//! Records Events, with deduplication, aggregation and rate limiting.
 //!
-//! Why so much care for a message: an Event is what a user reads first when something is wrong, and
-//! a crash loop must not fill the store. The rules and figures are client-go's
-//! `tools/record/events_cache.go`, except that each reason has its own rate limit.
+//! Events are what a user reads first when something is wrong, but a crash loop must not fill the store.
+//! The rules and limits are those of client-go's `tools/record/events_cache.go`, except that each reason
+//! has its own rate limit.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -17,30 +17,30 @@ use crate::client::{PatchKind, SharedClient, Target, WriteOptions};
 use crate::stdx::clock::SharedClock;
 use crate::stdx::tasks::Tasks;
 
-/// Events that wait to be written; more are dropped.
-const WAITING_EVENTS_MAX: usize = 1_000;
-/// Keys that the correlator remembers of each sort; at the bound the oldest are forgotten.
-const REMEMBERED_KEYS_MAX: usize = 4_096;
-/// Different messages of one reason before they are combined.
+/// Capacity of the queue of unwritten events; further events are dropped.
+const QUEUED_EVENTS_MAX: usize = 1_000;
+/// Capacity of each correlator cache; the oldest entries are evicted.
+const CACHE_KEYS_MAX: usize = 4_096;
+/// Number of distinct messages with one reason at which events are aggregated.
 const SIMILAR_EVENTS_MAX: usize = 10;
-/// How long messages count as similar.
+/// The aggregation window.
 const SIMILAR_WINDOW: SignedDuration = SignedDuration::from_mins(10);
-/// Events of one reason about one object that may come at once.
+/// Burst size of the rate limit, per object and reason.
 const BURST_EVENTS: f64 = 25.0;
-/// Seconds after which one more such event may come.
+/// Seconds to refill one token of the rate limit.
 const REFILL_SECONDS: f64 = 300.0;
 
-/// The two types of Event.
+/// The `type` of an Event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum EventType {
-    /// As it should be.
+    /// Informational.
     Normal,
-    /// Someone may want to look.
+    /// Something may be wrong.
     Warning,
 }
 
 impl EventType {
-    /// As in `type`.
+    /// The value of the `type` field.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Normal => "Normal",
@@ -49,13 +49,13 @@ impl EventType {
     }
 }
 
-/// Records events as one component; clones share it.
+/// Records events for one component. Clones share the queue.
 #[derive(Clone)]
 pub struct Recorder {
-    queue: mpsc::Sender<Draft>,
+    queue: mpsc::Sender<PendingEvent>,
 }
 
-struct Draft {
+struct PendingEvent {
     regarding: ObjectReference,
     kind: EventType,
     reason: String,
@@ -63,7 +63,7 @@ struct Draft {
 }
 
 impl Recorder {
-    /// A recorder for `component` (as in "deployment-controller"), on `host` or "".
+    /// Creates a recorder for `component`, such as "deployment-controller". `host` may be "".
     pub fn new(
         client: SharedClient,
         clock: SharedClock,
@@ -71,18 +71,18 @@ impl Recorder {
         component: &str,
         host: &str,
     ) -> Self {
-        let (queue, mut drafts) = mpsc::channel(WAITING_EVENTS_MAX);
-        let source = EventSource { component: some(component), host: some(host) };
+        let (queue, mut receiver) = mpsc::channel(QUEUED_EVENTS_MAX);
+        let source = EventSource { component: non_empty(component), host: non_empty(host) };
         let stop = tasks.stop_token();
         tasks.spawn_once(format!("events of {component}"), async move {
             let mut correlator = Correlator::new(source);
             loop {
-                let draft = tokio::select! {
-                    draft = drafts.recv() => draft,
+                let pending = tokio::select! {
+                    pending = receiver.recv() => pending,
                     () = stop.cancelled() => return,
                 };
-                let Some(draft) = draft else { return };
-                if let Some(write) = correlator.observe(draft, clock.now()) {
+                let Some(pending) = pending else { return };
+                if let Some(write) = correlator.observe(pending, clock.now()) {
                     send(&client, write).await;
                 }
             }
@@ -90,7 +90,7 @@ impl Recorder {
         Self { queue }
     }
 
-    /// Records that something happened. It never waits: at the bound the event is dropped.
+    /// Queues an event without blocking. The event is dropped if the queue is full.
     pub fn event(
         &self,
         regarding: &ObjectReference,
@@ -98,27 +98,27 @@ impl Recorder {
         reason: &str,
         message: impl Into<String>,
     ) {
-        let draft = Draft {
+        let pending = PendingEvent {
             regarding: regarding.clone(),
             kind,
             reason: reason.to_owned(),
             message: message.into(),
         };
-        if let Err(error) = self.queue.try_send(draft) {
-            tracing::debug!("an event is dropped: {error}");
+        if let Err(error) = self.queue.try_send(pending) {
+            tracing::debug!(%error, "dropped an event");
         }
     }
 }
 
-fn some(text: &str) -> Option<String> {
+fn non_empty(text: &str) -> Option<String> {
     (!text.is_empty()).then(|| text.to_owned())
 }
 
-/// What the correlator makes of an event.
+/// The correlator's result for one event.
 #[derive(Clone, Debug)]
 struct Write {
     event: Event,
-    /// It stands already, under this name: only count, time and message change.
+    /// The Event already exists, so only its count, time and message are patched.
     repeated: bool,
 }
 
@@ -129,19 +129,19 @@ async fn send(client: &SharedClient, write: Write) {
             "lastTimestamp": event.last_timestamp});
         let options = WriteOptions::default();
         match client.patch(&event.target(), PatchKind::Merge, body, &options).await {
-            // It has expired: written anew, with its count.
+            // The Event has expired: recreate it with its count.
             Err(status) if status.is_not_found() => {}
-            Err(status) => return tracing::debug!("an event can't be counted: {status}"),
+            Err(status) => return tracing::debug!(error = %status, "failed to update event"),
             Ok(_) => return,
         }
     }
     let target = Target::all(&Event::gvr(), event.namespace());
     if let Err(status) = client.create(&target, event.to_value(), &WriteOptions::default()).await {
-        tracing::debug!("an event can't be written: {status}");
+        tracing::debug!(error = %status, "failed to create event");
     }
 }
 
-/// Everything that makes events alike but the message.
+/// The aggregation key: involved object, type and reason.
 type SimilarKey = (String, String, String);
 
 struct Similar {
@@ -149,7 +149,7 @@ struct Similar {
     last: Timestamp,
 }
 
-struct Standing {
+struct Recorded {
     name: String,
     count: i32,
     first: Timestamp,
@@ -162,44 +162,49 @@ struct Bucket {
 
 struct Correlator {
     source: EventSource,
-    /// The last stamp in an event's name, in nanoseconds; each is later, so no two names are equal.
-    stamp: i128,
-    similar: Remembered<SimilarKey, Similar>,
-    standing: Remembered<(SimilarKey, String), Standing>,
-    buckets: Remembered<String, Bucket>,
+    /// The last timestamp used in an Event name, in nanoseconds. It strictly increases, so names are
+    /// unique.
+    name_timestamp: i128,
+    similar: LruMap<SimilarKey, Similar>,
+    recorded: LruMap<(SimilarKey, String), Recorded>,
+    buckets: LruMap<String, Bucket>,
 }
 
 impl Correlator {
     fn new(source: EventSource) -> Self {
         Self {
             source,
-            stamp: 0,
-            similar: Remembered::default(),
-            standing: Remembered::default(),
-            buckets: Remembered::default(),
+            name_timestamp: 0,
+            similar: LruMap::default(),
+            recorded: LruMap::default(),
+            buckets: LruMap::default(),
         }
     }
 
-    fn observe(&mut self, draft: Draft, now: Timestamp) -> Option<Write> {
-        let about = identity(&draft.regarding);
-        let alike: SimilarKey =
-            (about.clone(), draft.kind.as_str().to_owned(), draft.reason.clone());
+    fn observe(&mut self, pending: PendingEvent, now: Timestamp) -> Option<Write> {
+        let object_key = identity(&pending.regarding);
+        let similar_key: SimilarKey =
+            (object_key.clone(), pending.kind.as_str().to_owned(), pending.reason.clone());
         // Limited per container and reason, so that frequent events cannot starve a rare warning.
-        let path = draft.regarding.field_path.as_deref().unwrap_or("");
-        let bucket = format!("{about}\0{path}\0{}", draft.reason);
-        let combined = self.combines(&alike, &draft.message, now);
+        let path = pending.regarding.field_path.as_deref().unwrap_or("");
+        let bucket = format!("{object_key}\0{path}\0{}", pending.reason);
+        let combined = self.should_aggregate(&similar_key, &pending.message, now);
         let (message, detail) = if combined {
-            (format!("(combined from similar events): {}", draft.message), String::new())
+            (format!("(combined from similar events): {}", pending.message), String::new())
         } else {
-            (draft.message.clone(), format!("{path}\0{}", draft.message))
+            (pending.message.clone(), format!("{path}\0{}", pending.message))
         };
-        self.stamp = now.as_nanosecond().max(self.stamp + 1);
-        let name = format!("{}.{:x}", draft.regarding.name.as_deref().unwrap_or(""), self.stamp);
-        let fresh = || Standing { name, count: 0, first: now };
-        let standing = self.standing.entry((alike, detail), fresh);
-        standing.count = standing.count.saturating_add(1);
-        let (name, count, first) = (standing.name.clone(), standing.count, standing.first);
-        if !self.may_pass(bucket, now) {
+        self.name_timestamp = now.as_nanosecond().max(self.name_timestamp + 1);
+        let name = format!(
+            "{}.{:x}",
+            pending.regarding.name.as_deref().unwrap_or(""),
+            self.name_timestamp
+        );
+        let create = || Recorded { name, count: 0, first: now };
+        let recorded = self.recorded.entry((similar_key, detail), create);
+        recorded.count = recorded.count.saturating_add(1);
+        let (name, count, first) = (recorded.name.clone(), recorded.count, recorded.first);
+        if !self.take_token(bucket, now) {
             return None;
         }
         let mut event = Event {
@@ -207,24 +212,29 @@ impl Correlator {
             first_timestamp: Some(Time(first)),
             last_timestamp: Some(Time(now)),
             message: Some(message),
-            reason: Some(draft.reason),
-            type_: Some(draft.kind.as_str().to_owned()),
+            reason: Some(pending.reason),
+            type_: Some(pending.kind.as_str().to_owned()),
             reporting_component: self.source.component.clone(),
             reporting_instance: self.source.host.clone(),
             source: Some(self.source.clone()),
             ..Event::default()
         };
         event.metadata.name = Some(name);
-        let namespace = draft.regarding.namespace.clone();
+        let namespace = pending.regarding.namespace.clone();
         event.metadata.namespace = Some(namespace.unwrap_or_else(|| "default".to_owned()));
-        event.involved_object = draft.regarding;
+        event.involved_object = pending.regarding;
         Some(Write { event, repeated: count > 1 })
     }
 
-    /// Whether there were too many different messages of this sort lately.
-    fn combines(&mut self, alike: &SimilarKey, message: &str, now: Timestamp) -> bool {
-        let fresh = || Similar { messages: BTreeSet::new(), last: now };
-        let similar = self.similar.entry(alike.clone(), fresh);
+    /// Records the message and returns whether the event should be aggregated.
+    fn should_aggregate(
+        &mut self,
+        similar_key: &SimilarKey,
+        message: &str,
+        now: Timestamp,
+    ) -> bool {
+        let create = || Similar { messages: BTreeSet::new(), last: now };
+        let similar = self.similar.entry(similar_key.clone(), create);
         if now.duration_since(similar.last) > SIMILAR_WINDOW {
             similar.messages.clear();
         }
@@ -237,8 +247,8 @@ impl Correlator {
         true
     }
 
-    fn may_pass(&mut self, about: String, now: Timestamp) -> bool {
-        let bucket = self.buckets.entry(about, || Bucket { tokens: BURST_EVENTS, last: now });
+    fn take_token(&mut self, object_key: String, now: Timestamp) -> bool {
+        let bucket = self.buckets.entry(object_key, || Bucket { tokens: BURST_EVENTS, last: now });
         let waited = now.duration_since(bucket.last).as_secs_f64().max(0.0);
         bucket.tokens = (bucket.tokens + waited / REFILL_SECONDS).min(BURST_EVENTS);
         bucket.last = now;
@@ -261,25 +271,25 @@ fn identity(reference: &ObjectReference) -> String {
     parts.map(|part| part.as_deref().unwrap_or("")).join("\0")
 }
 
-/// A map that forgets: when the newer half is full, the older half goes.
-struct Remembered<K, V> {
+/// An approximate LRU map with two generations: when the new one is full, the old one is dropped.
+struct LruMap<K, V> {
     new: HashMap<K, V>,
     old: HashMap<K, V>,
 }
 
-impl<K, V> Default for Remembered<K, V> {
+impl<K, V> Default for LruMap<K, V> {
     fn default() -> Self {
         Self { new: HashMap::new(), old: HashMap::new() }
     }
 }
 
-impl<K: std::hash::Hash + Eq + Clone, V> Remembered<K, V> {
-    fn entry(&mut self, key: K, fresh: impl FnOnce() -> V) -> &mut V {
-        if self.new.len() >= REMEMBERED_KEYS_MAX / 2 && !self.new.contains_key(&key) {
+impl<K: std::hash::Hash + Eq + Clone, V> LruMap<K, V> {
+    fn entry(&mut self, key: K, create: impl FnOnce() -> V) -> &mut V {
+        if self.new.len() >= CACHE_KEYS_MAX / 2 && !self.new.contains_key(&key) {
             self.old = std::mem::take(&mut self.new);
         }
         let old = self.old.remove(&key);
-        self.new.entry(key).or_insert_with(|| old.unwrap_or_else(fresh))
+        self.new.entry(key).or_insert_with(|| old.unwrap_or_else(create))
     }
 }
 
@@ -287,7 +297,7 @@ impl<K: std::hash::Hash + Eq + Clone, V> Remembered<K, V> {
 mod tests {
     use super::*;
 
-    fn draft(message: &str) -> Draft {
+    fn pending(message: &str) -> PendingEvent {
         let regarding = ObjectReference {
             kind: Some("Pod".to_owned()),
             namespace: Some("ns".to_owned()),
@@ -295,20 +305,20 @@ mod tests {
             ..ObjectReference::default()
         };
         let message = message.to_owned();
-        Draft { regarding, kind: EventType::Warning, reason: "BackOff".to_owned(), message }
+        PendingEvent { regarding, kind: EventType::Warning, reason: "BackOff".to_owned(), message }
     }
 
     fn correlator() -> Correlator {
-        Correlator::new(EventSource { component: some("kubelet"), host: None })
+        Correlator::new(EventSource { component: non_empty("kubelet"), host: None })
     }
 
     #[test]
-    fn the_same_event_is_counted_under_its_first_name() {
+    fn a_repeated_event_increments_the_count() {
         let mut correlator = correlator();
         let now = Timestamp::from_second(1_700_000_000).unwrap();
-        let first = correlator.observe(draft("again"), now).unwrap();
+        let first = correlator.observe(pending("again"), now).unwrap();
         let later = now + SignedDuration::from_secs(5);
-        let second = correlator.observe(draft("again"), later).unwrap();
+        let second = correlator.observe(pending("again"), later).unwrap();
         assert!(!first.repeated && second.repeated);
         assert_eq!(first.event.metadata.name, second.event.metadata.name);
         assert_eq!(first.event.name(), format!("p.{:x}", now.as_nanosecond()));
@@ -318,12 +328,12 @@ mod tests {
     }
 
     #[test]
-    fn many_similar_events_are_combined_and_floods_are_cut() {
+    fn similar_events_are_aggregated_and_rate_limited() {
         let mut correlator = correlator();
         let now = Timestamp::from_second(1_700_000_000).unwrap();
         let mut written = Vec::new();
         for number in 0..40 {
-            written.extend(correlator.observe(draft(&format!("try {number}")), now));
+            written.extend(correlator.observe(pending(&format!("try {number}")), now));
         }
         assert_eq!(written.len(), 25);
         let combined = written.iter().filter(|write| {
@@ -332,7 +342,7 @@ mod tests {
         assert_eq!(combined.count(), 25 - 9);
         assert_eq!(written[24].event.count, Some(16));
         let later = now + SignedDuration::from_secs(300);
-        assert!(correlator.observe(draft("more"), later).is_some());
-        assert!(correlator.observe(draft("more"), later).is_none());
+        assert!(correlator.observe(pending("more"), later).is_some());
+        assert!(correlator.observe(pending("more"), later).is_none());
     }
 }

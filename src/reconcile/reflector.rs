@@ -1,9 +1,8 @@
-//! Follows a collection for ever: the present state, then each change, resumed by revision.
+//! Lists and watches a collection, resuming from the last seen revision.
 //!
-//! Why apart from the informer: this loop is the same for each type and each cache, so it is written
-//! once over bytes, and what is made of the bytes is a [`Sink`]'s business. It never retries by
-//! itself: a failed session ends with an error and its supervisor starts the next after a back-off;
-//! the revision reached is kept, so nothing is read twice.
+//! The loop works on raw bytes so that it is shared by all types and caches; a [`Sink`] decodes them.
+//! After a failure the task ends with an error and the supervisor restarts it with backoff. The sink
+//! keeps its revision, so the restarted watch resumes without a relist.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,26 +18,26 @@ use crate::client::{ListOptions, SharedClient, Target, Watch, WatchEvent};
 use crate::object::Status;
 use crate::stdx::tasks::{RESTART, Tasks};
 
-/// Objects asked for at once where the server can't stream the present state.
+/// Page size of the initial list, if the server does not support streaming lists.
 const PAGE_OBJECTS: u64 = 500;
 
-/// A watch that stood this long was a good one: when it breaks, the next is begun at once.
-const GOOD_AFTER: Duration = Duration::from_secs(1);
+/// A watch that was open this long is restarted without backoff when it breaks.
+const STABLE_WATCH_AGE: Duration = Duration::from_secs(1);
 
 /// The delay before a resource that is not served is requested again.
 const NOT_SERVED_RETRY: Duration = Duration::from_secs(1);
 
-/// Takes what a reflector reads.
+/// Receives the objects that a reflector reads (client-go's `Store`).
 pub trait Sink: Send + Sync + 'static {
-    /// The whole collection as it was at `revision`.
+    /// Replaces the contents with a list taken at `revision`.
     fn replace(&self, items: Vec<Bytes>, revision: u64);
-    /// An object came to be or changed.
+    /// An object was added or modified.
     fn upsert(&self, object: Bytes);
-    /// An object is gone; this is its last state.
+    /// An object was deleted; `object` is its final state.
     fn remove(&self, object: Bytes);
-    /// Nothing up to this revision is missing.
+    /// A bookmark: all events up to `revision` have been delivered.
     fn progress(&self, revision: u64);
-    /// The revision up to which everything was given to this sink; 0 for none.
+    /// The revision to resume the watch from, or 0 before the initial list.
     fn revision(&self) -> u64;
     /// Whether the resource may cease to be served, so that a 404 is expected and not logged.
     fn may_be_removed(&self) -> bool {
@@ -46,19 +45,19 @@ pub trait Sink: Send + Sync + 'static {
     }
 }
 
-/// What a reflector follows.
+/// The collection and selectors that a reflector watches.
 #[derive(Clone, Debug)]
 pub struct Scope {
-    /// The collection.
+    /// The resource and namespace.
     pub target: Target,
-    /// As in a URL; "" for all.
+    /// A label selector in query syntax; "" selects everything.
     pub label_selector: String,
-    /// As in a URL; "" for all.
+    /// A field selector in query syntax; "" selects everything.
     pub field_selector: String,
 }
 
 impl Scope {
-    /// All of a collection.
+    /// Selects every object of a collection.
     pub fn all(target: Target) -> Self {
         Self { target, label_selector: String::new(), field_selector: String::new() }
     }
@@ -73,44 +72,43 @@ impl Scope {
     }
 }
 
-/// Follows `scope` under `tasks` until they stop.
+/// Keeps `sink` up to date with `scope` until `tasks` shut down.
 pub fn start(tasks: &Tasks, client: SharedClient, scope: Scope, sink: Arc<dyn Sink>) {
     let name = format!("informer {}", scope.target.gvr.group_resource());
-    let session = Arc::new(Session { client, scope, sink, must_list: Mutex::new(false) });
+    let reflector = Arc::new(Reflector { client, scope, sink, must_list: Mutex::new(false) });
     tasks.spawn(name, RESTART, move |stop| {
-        let session = session.clone();
-        async move { Ok(session.run(stop).await?) }
+        let reflector = reflector.clone();
+        async move { Ok(reflector.run(stop).await?) }
     });
 }
 
-struct Session {
+struct Reflector {
     client: SharedClient,
     scope: Scope,
     sink: Arc<dyn Sink>,
-    /// The server has no `sendInitialEvents`.
+    /// Set once the server has rejected `sendInitialEvents`.
     must_list: Mutex<bool>,
 }
 
-impl Session {
-    /// Watches, again whenever the server ends a watch in time. An expired revision means reading
-    /// the present state again.
+impl Reflector {
+    /// Restarts the watch whenever the server closes it, and relists when its revision has expired.
     async fn run(&self, stop: CancellationToken) -> Result<(), Status> {
-        let mut fresh = self.sink.revision() == 0;
+        let mut needs_list = self.sink.revision() == 0;
         loop {
             let pass = async {
-                let watch = match fresh {
-                    true => self.present().await?,
+                let watch = match needs_list {
+                    true => self.list_and_watch().await?,
                     false => self.resume().await?,
                 };
-                self.follow(watch).await
+                self.consume(watch).await
             };
             let end = tokio::select! {
                 end = pass => end,
                 () = stop.cancelled() => return Ok(()),
             };
             match end {
-                Ok(()) => fresh = false,
-                Err(status) if status.is_expired() && !fresh => fresh = true,
+                Ok(()) => needs_list = false,
+                Err(status) if status.is_expired() && !needs_list => needs_list = true,
                 Err(status) if status.is_not_found() && self.sink.may_be_removed() => {
                     stop.run_until_cancelled(tokio::time::sleep(NOT_SERVED_RETRY)).await;
                 }
@@ -127,10 +125,10 @@ impl Session {
         self.client.watch(&self.scope.target, &options).await
     }
 
-    /// Gives the present state to the sink; the answer continues from there.
-    async fn present(&self) -> Result<Watch, Status> {
+    /// Fills the sink with the current state and returns a watch that continues from there.
+    async fn list_and_watch(&self) -> Result<Watch, Status> {
         if !*self.must_list.lock() {
-            match self.stream_present().await {
+            match self.watch_list().await {
                 Err(status) if matches!(status.code, 400 | 405 | 422) => {
                     tracing::debug!("{}: lists instead: {status}", self.scope.target.gvr);
                     *self.must_list.lock() = true;
@@ -138,11 +136,11 @@ impl Session {
                 other => return other,
             }
         }
-        self.list_present().await?;
+        self.paginated_list().await?;
         self.resume().await
     }
 
-    async fn stream_present(&self) -> Result<Watch, Status> {
+    async fn watch_list(&self) -> Result<Watch, Status> {
         let options = ListOptions {
             send_initial_events: true,
             resource_version_match: "NotOlderThan".to_owned(),
@@ -157,14 +155,15 @@ impl Session {
                     self.replace(items, resource_version);
                     return Ok(watch);
                 }
-                // While the present state is sent there is nothing to delete or to resume from.
+                // The initial events contain no deletions, and a bookmark among them cannot be resumed
+                // from.
                 WatchEvent::Deleted(_) | WatchEvent::Bookmark { .. } => {}
             }
         }
         Err(Status::unavailable("the watch ended before it had sent the present state"))
     }
 
-    async fn list_present(&self) -> Result<(), Status> {
+    async fn paginated_list(&self) -> Result<(), Status> {
         let mut items = Vec::new();
         let mut options = ListOptions { limit: PAGE_OBJECTS, ..self.scope.options() };
         loop {
@@ -178,8 +177,8 @@ impl Session {
         }
     }
 
-    /// Decoding many objects can take a second. The tasks that would wait behind it, a new leader's
-    /// scheduler among them, move to another thread first.
+    /// Decoding a large list can take a second, so other tasks on this worker thread, such as a new
+    /// leader's scheduler, are moved to another thread first.
     fn replace(&self, items: Vec<Bytes>, revision: u64) {
         let can_move = Handle::current().runtime_flavor() == RuntimeFlavor::MultiThread;
         match can_move && items.len() as u64 > PAGE_OBJECTS {
@@ -188,12 +187,12 @@ impl Session {
         }
     }
 
-    async fn follow(&self, mut watch: Watch) -> Result<(), Status> {
-        let began = Instant::now();
+    async fn consume(&self, mut watch: Watch) -> Result<(), Status> {
+        let started = Instant::now();
         while let Some(event) = watch.next().await {
             let event = match event {
-                // The server is gone, perhaps another goes on from here: no failure of this task.
-                Err(status) if status.code >= 500 && began.elapsed() > GOOD_AFTER => {
+                // The server went away and another may take over. This is not a failure of the task.
+                Err(status) if status.code >= 500 && started.elapsed() > STABLE_WATCH_AGE => {
                     tracing::debug!(resource = %self.scope.target.gvr, "a watch broke: {status}");
                     return Ok(());
                 }

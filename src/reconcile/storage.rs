@@ -1,7 +1,7 @@
-//! Claims and volumes as both the scheduler and the volume controllers see them.
+//! PersistentVolume and claim helpers shared by the scheduler and the volume controllers.
 //!
-//! The scheduler selects volumes that the binder must then accept, so they share the matching
-//! rules, the annotations and the indexes.
+//! The scheduler selects volumes that the binder must then accept, so they share the matching rules, the
+//! annotations and the indexes.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use k8s_openapi::api::core::v1::{
 use k8s_openapi::api::storage::v1::{CSIDriver, StorageClass, VolumeAttachment};
 
 use super::change::reference_to;
-use super::informer::{Followed, IndexBy, Informer, Informers};
+use super::informer::{CacheSync, IndexBy, Informer, Informers};
 use super::{Object, ObjectKey};
 use crate::object::quantity::Quantity;
 use crate::object::selector::Selector;
@@ -73,11 +73,11 @@ macro_rules! bindable {
 bindable!(PersistentVolume);
 bindable!(PersistentVolumeClaim);
 
-/// A size from the API; zero if there is none.
+/// Parses a storage quantity; zero if it is absent or invalid.
 pub(crate) fn size(
-    given: Option<&k8s_openapi::apimachinery::pkg::api::resource::Quantity>,
+    quantity: Option<&k8s_openapi::apimachinery::pkg::api::resource::Quantity>,
 ) -> Quantity {
-    given.and_then(|given| Quantity::parse(&given.0).ok()).unwrap_or(Quantity::ZERO)
+    quantity.and_then(|quantity| Quantity::parse(&quantity.0).ok()).unwrap_or(Quantity::ZERO)
 }
 
 /// The size that a claim requests.
@@ -135,12 +135,12 @@ pub(crate) fn bound_to(
     bound
 }
 
-/// Why a volume cannot serve a claim. One that is reserved for it may be of another class.
+/// Returns the reason why a volume cannot be bound to a claim. A pre-bound volume may have another class.
 pub(crate) fn mismatch(
     volume: &PersistentVolume,
     claim: &PersistentVolumeClaim,
 ) -> Option<&'static str> {
-    let faults = [
+    let checks = [
         (volume.is_deleting(), "the volume is marked for deletion"),
         (capacity(volume) < request(claim), "requested PV is too small"),
         (
@@ -157,7 +157,7 @@ pub(crate) fn mismatch(
             "incompatible accessMode",
         ),
     ];
-    faults.into_iter().find_map(|(holds, fault)| holds.then_some(fault))
+    checks.into_iter().find_map(|(failed, reason)| failed.then_some(reason))
 }
 
 /// Whether claims of a class are bound only once a pod is scheduled.
@@ -187,7 +187,7 @@ pub(crate) fn check_owner(claim: &PersistentVolumeClaim, pod: &Pod) -> Result<()
     Err(format!("PVC {} was not created for pod {} (pod is not owner)", claim.key(), pod.key()))
 }
 
-/// Whether a pod names this claim and may use it.
+/// Whether a pod references this claim and may use it.
 pub(crate) fn uses(pod: &Pod, claim: &PersistentVolumeClaim) -> bool {
     let claims = claims_of(pod);
     claims.contains(&(claim.key(), false))
@@ -236,8 +236,8 @@ impl Caches {
         caches
     }
 
-    /// All of them, to wait until they have synced.
-    pub(crate) fn all(&self) -> Vec<Arc<dyn Followed>> {
+    /// The caches to wait for before starting.
+    pub(crate) fn all(&self) -> Vec<Arc<dyn CacheSync>> {
         vec![
             Arc::new(self.claims.clone()),
             Arc::new(self.volumes.clone()),
@@ -249,19 +249,19 @@ impl Caches {
         ]
     }
 
-    /// The pods that name a claim.
+    /// The pods that reference a claim.
     pub(crate) fn pods_naming(&self, claim: &ObjectKey) -> Vec<Arc<Pod>> {
-        self.pods.by(&PODS_BY_CLAIM, &claim.to_string())
+        self.pods.by_index(&PODS_BY_CLAIM, &claim.to_string())
     }
 
-    /// The volumes that name a claim, whatever its uid.
+    /// The volumes whose `claimRef` has this key, regardless of its uid.
     pub(crate) fn volumes_naming(&self, claim: &ObjectKey) -> Vec<Arc<PersistentVolume>> {
-        self.volumes.by(&VOLUMES_BY_CLAIM, &claim.to_string())
+        self.volumes.by_index(&VOLUMES_BY_CLAIM, &claim.to_string())
     }
 
     /// The attachments of a node.
     pub(crate) fn attachments_on(&self, node: &str) -> Vec<Arc<VolumeAttachment>> {
-        self.attachments.by(&ATTACHMENTS_BY_NODE, node)
+        self.attachments.by_index(&ATTACHMENTS_BY_NODE, node)
     }
 
     /// The volume of an attachment.
@@ -272,12 +272,12 @@ impl Caches {
         self.volumes.get("", attachment.spec.source.persistent_volume_name.as_ref()?)
     }
 
-    /// The volume of a claim, if each names the other.
+    /// The volume of a claim, if the two reference each other.
     pub(crate) fn volume_of(&self, claim: &PersistentVolumeClaim) -> Option<Arc<PersistentVolume>> {
         self.volumes.get("", volume_name(claim)).filter(|volume| claim_uid(volume) == claim.uid())
     }
 
-    /// A suitable volume that is reserved for the claim; one that has its uid comes first.
+    /// A matching volume that is pre-bound to the claim, preferring one that has the claim's uid.
     pub(crate) fn reserved_for(
         &self,
         claim: &PersistentVolumeClaim,
@@ -287,7 +287,7 @@ impl Caches {
         volumes.into_iter().min_by_key(|volume| claim_uid(volume).is_empty())
     }
 
-    /// The available volumes that suit a claim: fewest access modes first, then smallest.
+    /// The available volumes that match a claim: fewest access modes first, then smallest.
     pub(crate) fn available_for(
         &self,
         claim: &PersistentVolumeClaim,
@@ -297,7 +297,7 @@ impl Caches {
                 .unwrap_or_else(|_| Selector::nothing()),
             None => Selector::everything(),
         };
-        let mut volumes = self.volumes.by(&FREE_BY_CLASS, claim.class());
+        let mut volumes = self.volumes.by_index(&FREE_BY_CLASS, claim.class());
         volumes.retain(|volume| {
             selector.matches_labels(volume.metadata.labels.as_ref())
                 && mismatch(volume, claim).is_none()

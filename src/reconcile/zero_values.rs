@@ -1,7 +1,7 @@
-//! Makes every object that the API accepts readable as a `k8s_openapi` type.
+//! Makes every object that the API accepts decodable as a `k8s_openapi` type.
 //!
-//! Go reads a missing required time and a `null` list as zero values, and upstream accepts both.
-//! `k8s_openapi` refuses them, so they are spelled out before typed decoding.
+//! Go decodes a missing required time and a `null` list as zero values, and upstream accepts both.
+//! `k8s_openapi` rejects them, so the zero values are filled in before typed decoding.
 
 use crate::object::schema::{self, Schemas, Type};
 use crate::object::{Gvk, Value};

@@ -1,92 +1,99 @@
-//! Answers of the plug-ins that judge a node by itself, kept for all equal pods.
+//! The equivalence cache: results of node-local filter and score plugins, shared by equivalent pods.
 //!
-//! Why: the thousand pods of a workload ask the same questions of the same nodes, and between two
-//! of them one node has changed. Only changed nodes are asked again, which turns a decision among
-//! thousands of nodes into a walk over arrays.
+//! The pods of a workload get the same results on the same nodes, and between two of them usually only
+//! one node changes. Only changed nodes are evaluated again, so a cycle over thousands of nodes is a scan
+//! of arrays.
 
 use std::collections::HashMap;
 
 use super::cluster::table::NodeTable;
-use super::framework::{Plugin, Refusal, SCORE_MAX, Scale};
+use super::framework::{FilterFailure, Normalization, Plugin, SCORE_MAX};
 use super::pod::PodInfo;
 
-/// Classes that are kept; at the bound the one used longest ago goes. One takes about 40 bytes a
+/// Maximum number of cached classes; the least recently used is evicted. A class takes about 40 bytes per
 /// node.
 pub const CLASSES_MAX: usize = 32;
 
-/// A refusal and the plug-in that gave it.
+/// A filter failure and the plugin that reported it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Refused {
-    /// The plug-in's name.
+pub struct PluginFailure {
+    /// The name of the plugin.
     pub plugin: &'static str,
-    /// What it said.
-    pub refusal: Refusal,
+    /// The plugin's reasons.
+    pub refusal: FilterFailure,
 }
 
-/// The node can take the pod.
+/// The verdict of a node that passed all filters.
 const FITS: u16 = 0;
 
-/// The answers for one class of pods.
+/// The cached plugin results for one class of equivalent pods.
 #[derive(Debug, Default)]
-pub struct Class {
+pub struct EquivalenceClass {
     key: Vec<u8>,
-    /// By row: the table's count of changes when the node was asked; 0 for never.
-    asked: Vec<u64>,
-    /// By row: [`FITS`], or one more than the place of its refusal.
+    /// By row: the node's generation when it was last evaluated, or 0.
+    generations: Vec<u64>,
+    /// By row: [`FITS`], or the index into `failures` plus one.
     verdicts: Vec<u16>,
     /// By row: the weighted sum of absolute scores.
     base: Vec<i64>,
-    /// For each plug-in with a relative score: weight, whether less is better, raw scores by row.
-    relative: Vec<(i64, Scale, Vec<i64>)>,
-    /// The different refusals.
-    refusals: Vec<Refused>,
-    used: u64,
+    /// For each plugin with a normalized score: its weight, its normalization and the raw scores by row.
+    relative: Vec<(i64, Normalization, Vec<i64>)>,
+    /// The distinct filter failures.
+    failures: Vec<PluginFailure>,
+    last_used: u64,
 }
 
-impl Class {
-    /// Whether the node at `row` can take such a pod.
+impl EquivalenceClass {
+    /// Whether the node at `row` passed the node-local filters.
     pub fn fits(&self, row: usize) -> bool {
         self.verdicts[row] == FITS
     }
 
-    /// Why it cannot: a place in [`Class::refusals`].
-    pub fn refusal(&self, row: usize) -> Option<usize> {
+    /// The index in [`EquivalenceClass::failures`] of the node's filter failure, if it has one.
+    pub fn failure_index(&self, row: usize) -> Option<usize> {
         usize::from(self.verdicts[row]).checked_sub(1)
     }
 
-    /// The different refusals there are.
-    pub fn refusals(&self) -> &[Refused] {
-        &self.refusals
+    /// The distinct filter failures of this class.
+    pub fn failures(&self) -> &[PluginFailure] {
+        &self.failures
     }
 
-    /// Asks the nodes that changed since they were asked.
+    /// Evaluates the nodes that changed since the last call.
     pub fn refresh(&mut self, pod: &PodInfo, table: &NodeTable, plugins: &[Box<dyn Plugin>]) {
         let end = table.rows_end();
-        self.asked.resize(end, 0);
+        self.generations.resize(end, 0);
         self.verdicts.resize(end, FITS);
         self.base.resize(end, 0);
         if self.relative.is_empty() {
             let relative = plugins
                 .iter()
-                .filter(|plugin| plugin.weight() > 0 && plugin.scale() != Scale::Absolute);
+                .filter(|plugin| plugin.weight() > 0 && plugin.scale() != Normalization::Absolute);
             self.relative =
                 relative.map(|plugin| (plugin.weight(), plugin.scale(), Vec::new())).collect();
         }
         self.relative.iter_mut().for_each(|(_, _, scores)| scores.resize(end, 0));
         for row in table.rows() {
-            let changed = table.row(row).changed();
-            if self.asked[row] != changed {
-                self.asked[row] = changed;
-                self.ask(pod, table, row, plugins);
+            let generation = table.row(row).generation();
+            if self.generations[row] != generation {
+                self.generations[row] = generation;
+                self.evaluate(pod, table, row, plugins);
             }
         }
     }
 
-    fn ask(&mut self, pod: &PodInfo, table: &NodeTable, row: usize, plugins: &[Box<dyn Plugin>]) {
+    fn evaluate(
+        &mut self,
+        pod: &PodInfo,
+        table: &NodeTable,
+        row: usize,
+        plugins: &[Box<dyn Plugin>],
+    ) {
         let node = table.row(row);
         for plugin in plugins {
             if let Err(refusal) = plugin.filter(pod, &node) {
-                self.verdicts[row] = self.place(Refused { plugin: plugin.name(), refusal });
+                self.verdicts[row] =
+                    self.intern_failure(PluginFailure { plugin: plugin.name(), refusal });
                 return;
             }
         }
@@ -95,7 +102,7 @@ impl Class {
         let mut relative = self.relative.iter_mut();
         for plugin in plugins.iter().filter(|plugin| plugin.weight() > 0) {
             let score = plugin.score(pod, &node);
-            if plugin.scale() == Scale::Absolute {
+            if plugin.scale() == Normalization::Absolute {
                 self.base[row] += plugin.weight() * score;
             } else if let Some((_, _, scores)) = relative.next() {
                 scores[row] = score;
@@ -103,28 +110,28 @@ impl Class {
         }
     }
 
-    fn place(&mut self, refused: Refused) -> u16 {
-        let known = self.refusals.iter().position(|other| *other == refused);
-        let place = known.unwrap_or_else(|| {
-            self.refusals.push(refused);
-            self.refusals.len() - 1
+    fn intern_failure(&mut self, failure: PluginFailure) -> u16 {
+        let known = self.failures.iter().position(|other| *other == failure);
+        let index = known.unwrap_or_else(|| {
+            self.failures.push(failure);
+            self.failures.len() - 1
         });
-        // A handful of plug-ins has a handful of texts; should there ever be more, the last serves.
-        u16::try_from(place + 1).unwrap_or(u16::MAX)
+        // There are only a few distinct messages, so the index fits; saturate if it ever does not.
+        u16::try_from(index + 1).unwrap_or(u16::MAX)
     }
 
-    /// The scores of feasible nodes, all plug-ins that judge nodes by themselves together.
+    /// Returns the total of the node-local score plugins for each of `rows`.
     pub fn scores(&self, rows: &[usize]) -> Vec<i64> {
         let mut totals: Vec<i64> = rows.iter().map(|row| self.base[*row]).collect();
         for (weight, scale, scores) in &self.relative {
             let max = rows.iter().map(|row| scores[*row]).max().unwrap_or(0);
             if max == 0 {
-                // All the same, whichever way it is read.
+                // All nodes score the same, in either direction.
                 continue;
             }
             for (total, row) in totals.iter_mut().zip(rows) {
                 let share = SCORE_MAX * scores[*row] / max;
-                let score = if *scale == Scale::Less { SCORE_MAX - share } else { share };
+                let score = if *scale == Normalization::Less { SCORE_MAX - share } else { share };
                 *total += weight * score;
             }
         }
@@ -132,30 +139,56 @@ impl Class {
     }
 }
 
-/// The classes in use.
+/// An LRU cache of equivalence classes.
 #[derive(Debug, Default)]
-pub struct Classes {
-    kept: HashMap<Vec<u8>, Class>,
+pub struct EquivalenceCache {
+    classes: HashMap<Vec<u8>, EquivalenceClass>,
     uses: u64,
 }
 
-impl Classes {
-    /// Takes out the class of a pod, or a new one; [`Classes::give_back`] keeps it.
-    pub fn take(&mut self, pod: &PodInfo) -> Class {
+impl EquivalenceCache {
+    /// Removes and returns the pod's class, or an empty one. Return it with
+    /// [`EquivalenceCache::put_back`].
+    pub fn take(&mut self, pod: &PodInfo) -> EquivalenceClass {
         let key = pod.class_key();
-        self.kept.remove(&key).unwrap_or_else(|| Class { key, ..Class::default() })
+        self.classes
+            .remove(&key)
+            .unwrap_or_else(|| EquivalenceClass { key, ..EquivalenceClass::default() })
     }
 
-    /// Keeps a class for the next equal pod.
-    pub fn give_back(&mut self, mut class: Class) {
-        if self.kept.len() >= CLASSES_MAX
-            && let Some(oldest) = self.kept.values().min_by_key(|class| class.used)
+    /// Caches a class for the next equivalent pod.
+    pub fn put_back(&mut self, mut class: EquivalenceClass) {
+        if self.classes.len() >= CLASSES_MAX
+            && let Some(oldest) = self.classes.values().min_by_key(|class| class.last_used)
         {
             let key = oldest.key.clone();
-            self.kept.remove(&key);
+            self.classes.remove(&key);
         }
         self.uses += 1;
-        class.used = self.uses;
-        self.kept.insert(class.key.clone(), class);
+        class.last_used = self.uses;
+        self.classes.insert(class.key.clone(), class);
+    }
+}
+
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use self::{EquivalenceCache as Classes, EquivalenceClass as Class, PluginFailure as Refused};
+
+impl EquivalenceClass {
+    #[doc(hidden)]
+    pub fn refusal(&self, row: usize) -> Option<usize> {
+        self.failure_index(row)
+    }
+
+    #[doc(hidden)]
+    pub fn refusals(&self) -> &[PluginFailure] {
+        self.failures()
+    }
+}
+
+impl EquivalenceCache {
+    #[doc(hidden)]
+    pub fn give_back(&mut self, class: EquivalenceClass) {
+        self.put_back(class)
     }
 }

@@ -1,95 +1,94 @@
-//! One decision: filter, score, choose, and if nothing fits see whose place could be taken. Pure but
-//! for the tie-break that is handed in.
+//! One scheduling cycle: filter, score and select a node, or look for preemption victims if none fits.
 //!
-//! Why the tie-break is a number from outside: equal nodes must share the load, and a test must get
-//! the same answer twice.
+//! The cycle is deterministic. The caller passes the tie-break, so that equal nodes share the load and
+//! tests are repeatable.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
 
-use super::class::{Class, Refused};
+use super::class::{EquivalenceClass, PluginFailure};
 use super::cluster::Cluster;
-use super::cycle_state::Trial;
+use super::cycle_state::CycleState;
 use super::framework::Plugin;
 use super::pod::PodInfo;
 use super::preemption::{self, Preemption};
 
-/// What came of a cycle.
+/// The result of a scheduling cycle.
 #[derive(Clone, Debug)]
 pub enum Decision {
     /// Bind the pod to this node.
     Bind(String),
-    /// No node can take it.
+    /// No node is feasible.
     Unschedulable(Unschedulable),
 }
 
-/// Why no node can take a pod, and what is done about it.
+/// Why a pod is unschedulable, and the result of preemption.
 #[derive(Clone, Debug)]
 pub struct Unschedulable {
-    /// As the event and the condition say it.
+    /// The message of the FailedScheduling event and the PodScheduled condition.
     pub message: String,
-    /// The plug-ins that refused.
+    /// The plugins that rejected at least one node.
     pub refused_by: Vec<&'static str>,
-    /// What becomes of `status.nominatedNodeName`.
-    pub nominate: Nominate,
-    /// Pods that must go, the most important first.
+    /// The update to `status.nominatedNodeName`.
+    pub nominate: Nomination,
+    /// The pods to preempt, most important first.
     pub victims: Vec<Arc<PodInfo>>,
 }
 
-/// What becomes of `status.nominatedNodeName`.
+/// An update to `status.nominatedNodeName`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Nominate {
-    /// It stays as it is.
+pub enum Nomination {
+    /// Leave it unchanged.
     Keep,
-    /// Room is being made on this node.
+    /// Set it to this node, on which victims are preempted.
     Node(String),
-    /// No room can be made.
+    /// Clear it, because preemption cannot help.
     Nowhere,
 }
 
-/// The refusals of a scan, by node.
+/// The filter failure of each rejected node.
 #[derive(Debug, Default)]
-pub struct Refusals {
-    kinds: Vec<Refused>,
-    /// Rows and places in `kinds`.
+pub struct Diagnosis {
+    failures: Vec<PluginFailure>,
+    /// Pairs of node row and index into `failures`.
     rows: Vec<(usize, usize)>,
 }
 
-impl Refusals {
-    /// One more node refused.
-    pub fn push(&mut self, row: usize, refused: Refused) {
-        let known = self.kinds.iter().position(|other| *other == refused);
-        let kind = known.unwrap_or_else(|| {
-            self.kinds.push(refused);
-            self.kinds.len() - 1
+impl Diagnosis {
+    /// Records the filter failure of a node.
+    pub fn push(&mut self, row: usize, failure: PluginFailure) {
+        let known = self.failures.iter().position(|other| *other == failure);
+        let index = known.unwrap_or_else(|| {
+            self.failures.push(failure);
+            self.failures.len() - 1
         });
-        self.rows.push((row, kind));
+        self.rows.push((row, index));
     }
 
-    /// How many nodes refused.
+    /// The number of rejected nodes.
     pub fn len(&self) -> usize {
         self.rows.len()
     }
 
-    /// Whether none did.
+    /// Whether no node was rejected.
     pub fn is_empty(&self) -> bool {
         self.rows.is_empty()
     }
 
-    /// The nodes on which the removal of pods may help.
+    /// The rows of the nodes on which preemption might help.
     pub fn resolvable(&self) -> Vec<usize> {
-        let resolvable = |(_, kind): &&(usize, usize)| !self.kinds[*kind].refusal.unresolvable;
+        let resolvable = |(_, index): &&(usize, usize)| !self.failures[*index].refusal.unresolvable;
         self.rows.iter().filter(resolvable).map(|(row, _)| *row).collect()
     }
 
-    /// Upstream's `FitError`: how many nodes refused for which reason, the texts sorted. `rest` is
-    /// said of the nodes that are not in here.
+    /// Formats upstream's `FitError` message: the number of nodes per reason, sorted. `rest` is the
+    /// reason given for nodes without a recorded failure.
     pub fn explain(&self, nodes: usize, rest: &str) -> String {
-        let mut counts = vec![0_usize; self.kinds.len()];
-        self.rows.iter().for_each(|(_, kind)| counts[*kind] += 1);
+        let mut counts = vec![0_usize; self.failures.len()];
+        self.rows.iter().for_each(|(_, index)| counts[*index] += 1);
         let mut reasons: BTreeMap<&str, usize> = BTreeMap::new();
-        for (refused, count) in self.kinds.iter().zip(counts) {
-            for reason in refused.refusal.texts() {
+        for (failure, count) in self.failures.iter().zip(counts) {
+            for reason in failure.refusal.texts() {
                 *reasons.entry(reason).or_insert(0) += count;
             }
         }
@@ -104,8 +103,8 @@ impl Refusals {
     }
 
     fn plugins(&self) -> Vec<&'static str> {
-        let kinds: BTreeSet<usize> = self.rows.iter().map(|(_, kind)| *kind).collect();
-        let mut names: Vec<_> = kinds.iter().map(|kind| self.kinds[*kind].plugin).collect();
+        let failures: BTreeSet<usize> = self.rows.iter().map(|(_, index)| *index).collect();
+        let mut names: Vec<_> = failures.iter().map(|index| self.failures[*index].plugin).collect();
         names.sort_unstable();
         names.dedup();
         names
@@ -123,7 +122,7 @@ pub fn schedule(
         return Decision::Unschedulable(Unschedulable {
             message: "no nodes available to schedule pods".to_owned(),
             refused_by: Vec::new(),
-            nominate: Nominate::Nowhere,
+            nominate: Nomination::Nowhere,
             victims: Vec::new(),
         });
     }
@@ -131,7 +130,7 @@ pub fn schedule(
     let mut class = cluster.classes.take(pod);
     class.refresh(pod, &cluster.table, plugins);
     let decision = decide(pod, cluster, plugins, &class, tie_break);
-    cluster.classes.give_back(class);
+    cluster.classes.put_back(class);
     decision
 }
 
@@ -139,69 +138,78 @@ fn decide(
     pod: &Arc<PodInfo>,
     cluster: &mut Cluster,
     plugins: &[Box<dyn Plugin>],
-    class: &Class,
+    class: &EquivalenceClass,
     tie_break: u64,
 ) -> Decision {
-    let mut trial = Trial::new(pod, cluster, plugins, class);
-    // Room was made for it there: no other node is looked at while that one will do.
-    let nominated = trial.cluster.nominated.node_of(&pod.uid);
-    if let Some(row) = nominated.and_then(|node| trial.cluster.table.find(node))
-        && trial.fits(row).is_ok()
+    let mut state = CycleState::new(pod, cluster, plugins, class);
+    // Try the nominated node first, and use it without scoring if it is feasible.
+    let nominated = state.cluster.nominated.node_of(&pod.uid);
+    if let Some(row) = nominated.and_then(|node| state.cluster.table.find(node))
+        && state.fits(row).is_ok()
     {
-        return Decision::Bind(trial.cluster.table.row(row).name().to_owned());
+        return Decision::Bind(state.cluster.table.row(row).name().to_owned());
     }
-    let mut refusals = Refusals { kinds: class.refusals().to_vec(), rows: Vec::new() };
-    let feasible = scan(&mut trial, class, &mut refusals);
+    let mut diagnosis = Diagnosis { failures: class.failures().to_vec(), rows: Vec::new() };
+    let feasible = find_feasible(&mut state, class, &mut diagnosis);
     if feasible.is_empty() {
-        return Decision::Unschedulable(unschedulable(trial, &refusals, tie_break));
+        return Decision::Unschedulable(unschedulable(state, &diagnosis, tie_break));
     }
-    drop(trial);
-    Decision::Bind(best(pod, cluster, plugins, class, &feasible, tie_break))
+    drop(state);
+    Decision::Bind(select_node(pod, cluster, plugins, class, &feasible, tie_break))
 }
 
-/// The rows that can take the pod.
-fn scan(trial: &mut Trial<'_>, class: &Class, refusals: &mut Refusals) -> Vec<usize> {
-    let (nominated, table) = (&trial.cluster.nominated, &trial.cluster.table);
-    let reserved: HashSet<usize> = nominated.nodes().filter_map(|node| table.find(node)).collect();
+/// Returns the rows of the feasible nodes and records the failures of the others.
+fn find_feasible(
+    state: &mut CycleState<'_>,
+    class: &EquivalenceClass,
+    diagnosis: &mut Diagnosis,
+) -> Vec<usize> {
+    let (nominated, table) = (&state.cluster.nominated, &state.cluster.table);
+    let has_nominated: HashSet<usize> =
+        nominated.nodes().filter_map(|node| table.find(node)).collect();
     let rows: Vec<usize> = table.rows().collect();
     let mut feasible = Vec::with_capacity(rows.len());
     for row in rows {
-        if let Some(kind) = class.refusal(row) {
-            refusals.rows.push((row, kind));
+        if let Some(index) = class.failure_index(row) {
+            diagnosis.rows.push((row, index));
             continue;
         }
-        let reserved = !reserved.is_empty() && reserved.contains(&row);
-        let answer = if reserved { trial.fits(row) } else { trial.across(row) };
-        match answer {
+        let has_nominated = !has_nominated.is_empty() && has_nominated.contains(&row);
+        let result = if has_nominated { state.fits(row) } else { state.run_stateful_filters(row) };
+        match result {
             Ok(()) => feasible.push(row),
-            Err(refused) => refusals.push(row, refused),
+            Err(failure) => diagnosis.push(row, failure),
         }
     }
     feasible
 }
 
-fn unschedulable(mut trial: Trial<'_>, refusals: &Refusals, tie_break: u64) -> Unschedulable {
-    let nodes = trial.cluster.table.len();
-    let mut message = refusals.explain(nodes, "");
-    let (nominate, victims) = match preemption::preempt(&mut trial, refusals, tie_break) {
-        Preemption::Possible { node, victims } => (Nominate::Node(node), victims),
+fn unschedulable(
+    mut state: CycleState<'_>,
+    diagnosis: &Diagnosis,
+    tie_break: u64,
+) -> Unschedulable {
+    let nodes = state.cluster.table.len();
+    let mut message = diagnosis.explain(nodes, "");
+    let (nominate, victims) = match preemption::preempt(&mut state, diagnosis, tie_break) {
+        Preemption::Possible { node, victims } => (Nomination::Node(node), victims),
         Preemption::Useless(why) => {
             message += &format!(" preemption: {why}");
-            (Nominate::Nowhere, Vec::new())
+            (Nomination::Nowhere, Vec::new())
         }
         Preemption::NotAllowed(why) => {
             message += &format!(" preemption: {why}");
-            (Nominate::Keep, Vec::new())
+            (Nomination::Keep, Vec::new())
         }
     };
-    Unschedulable { message, refused_by: refusals.plugins(), nominate, victims }
+    Unschedulable { message, refused_by: diagnosis.plugins(), nominate, victims }
 }
 
-fn best(
+fn select_node(
     pod: &PodInfo,
     cluster: &mut Cluster,
     plugins: &[Box<dyn Plugin>],
-    class: &Class,
+    class: &EquivalenceClass,
     feasible: &[usize],
     tie_break: u64,
 ) -> String {
@@ -222,6 +230,10 @@ fn best(
     let chosen = winners.nth(winner).map_or(feasible[0], |(row, _)| *row);
     cluster.table.row(chosen).name().to_owned()
 }
+
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use self::{Diagnosis as Refusals, Nomination as Nominate};
 
 #[cfg(test)]
 mod tests;

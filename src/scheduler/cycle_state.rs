@@ -1,88 +1,103 @@
-//! Asks whether a node could take a pod if others came or left: all filters, by one rule.
+//! The state of one scheduling cycle, which runs all filters on a node with pods added or removed.
 //!
-//! Why apart from the plain scan: nominated pods and preemption ask "what if" about single nodes.
-//! Changes are made to the table and to the plug-ins' preparations in place and taken back; nothing
-//! is copied.
+//! Nominated pods and preemption need such dry runs on single nodes. The node table and the PreFilter
+//! states are modified in place and reverted, so nothing is copied.
 
 use std::sync::Arc;
 
-use super::class::{Class, Refused};
+use super::class::{EquivalenceClass, PluginFailure};
 use super::cluster::Cluster;
-use super::framework::{Plugin, Span};
+use super::framework::{Plugin, PreFilterState};
 use super::pod::PodInfo;
 
-/// One pod's questions to the nodes.
-pub struct Trial<'a> {
-    /// The pod.
+/// The state of one pod's scheduling cycle.
+pub struct CycleState<'a> {
+    /// The pod being scheduled.
     pub pod: &'a Arc<PodInfo>,
-    /// The cluster.
+    /// The scheduler cache.
     pub cluster: &'a mut Cluster,
     plugins: &'a [Box<dyn Plugin>],
-    spans: Vec<(&'static str, Box<dyn Span>)>,
+    states: Vec<(&'static str, Box<dyn PreFilterState>)>,
 }
 
-impl<'a> Trial<'a> {
-    /// Lets the plug-ins that look at other nodes prepare.
+impl<'a> CycleState<'a> {
+    /// Runs the PreFilter plugins.
     pub fn new(
         pod: &'a Arc<PodInfo>,
         cluster: &'a mut Cluster,
         plugins: &'a [Box<dyn Plugin>],
-        class: &Class,
+        class: &EquivalenceClass,
     ) -> Self {
-        let mut spans = Vec::new();
+        let mut states = Vec::new();
         for plugin in plugins {
-            if let Some(span) = plugin.span(pod, cluster, class) {
-                spans.push((plugin.name(), span));
+            if let Some(state) = plugin.span(pod, cluster, class) {
+                states.push((plugin.name(), state));
             }
         }
-        Self { pod, cluster, plugins, spans }
+        Self { pod, cluster, plugins, states }
     }
 
-    /// Goes on as if `other` ran on the node at `row`.
+    /// Simulates adding `other` to the node at `row`.
     pub fn add(&mut self, row: usize, other: &PodInfo) {
         self.shift(row, other, 1);
     }
 
-    /// Goes on as if `other` did not run on the node at `row`.
-    pub fn lift(&mut self, row: usize, other: &PodInfo) {
+    /// Simulates removing `other` from the node at `row`.
+    pub fn remove(&mut self, row: usize, other: &PodInfo) {
         self.shift(row, other, -1);
     }
 
     fn shift(&mut self, row: usize, other: &PodInfo, sign: i64) {
-        self.cluster.table.weigh(row, other, sign);
-        for (_, span) in &mut self.spans {
-            span.shift(self.cluster, row, other, sign);
+        self.cluster.table.adjust_requested(row, other, sign);
+        for (_, state) in &mut self.states {
+            state.shift(self.cluster, row, other, sign);
         }
     }
 
-    /// What the plug-ins that look at other nodes say to a node.
-    pub fn across(&self, row: usize) -> Result<(), Refused> {
-        for (plugin, span) in &self.spans {
-            span.filter(self.cluster, row).map_err(|refusal| Refused { plugin, refusal })?;
+    /// Runs the filters that have PreFilter state on the node at `row`.
+    pub fn run_stateful_filters(&self, row: usize) -> Result<(), PluginFailure> {
+        for (plugin, state) in &self.states {
+            state.filter(self.cluster, row).map_err(|refusal| PluginFailure { plugin, refusal })?;
         }
         Ok(())
     }
 
-    fn filter(&self, row: usize) -> Result<(), Refused> {
+    fn filter(&self, row: usize) -> Result<(), PluginFailure> {
         let node = self.cluster.table.row(row);
         for plugin in self.plugins {
-            let answer = plugin.filter(self.pod, &node);
-            answer.map_err(|refusal| Refused { plugin: plugin.name(), refusal })?;
+            let result = plugin.filter(self.pod, &node);
+            result.map_err(|refusal| PluginFailure { plugin: plugin.name(), refusal })?;
         }
-        self.across(row)
+        self.run_stateful_filters(row)
     }
 
-    /// All filters, with the pods that are nominated for the node counted in and then without: the
-    /// pod must leave them their room, and must not rely on them either.
-    pub fn fits(&mut self, row: usize) -> Result<(), Refused> {
+    /// Runs all filters twice, with and without the pods nominated for the node. The pod must leave their
+    /// resources free, and must not depend on them for affinity.
+    pub fn fits(&mut self, row: usize) -> Result<(), PluginFailure> {
         let name = self.cluster.table.row(row).name();
-        let ahead = self.cluster.nominated.before(self.pod, name);
-        if !ahead.is_empty() {
-            ahead.iter().for_each(|other| self.add(row, other));
-            let answer = self.filter(row);
-            ahead.iter().for_each(|other| self.lift(row, other));
-            answer?;
+        let nominated = self.cluster.nominated.with_priority_at_least(self.pod, name);
+        if !nominated.is_empty() {
+            nominated.iter().for_each(|other| self.add(row, other));
+            let result = self.filter(row);
+            nominated.iter().for_each(|other| self.remove(row, other));
+            result?;
         }
         self.filter(row)
+    }
+}
+
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use self::CycleState as Trial;
+
+impl<'a> CycleState<'a> {
+    #[doc(hidden)]
+    pub fn across(&self, row: usize) -> Result<(), PluginFailure> {
+        self.run_stateful_filters(row)
+    }
+
+    #[doc(hidden)]
+    pub fn lift(&mut self, row: usize, other: &PodInfo) {
+        self.remove(row, other)
     }
 }

@@ -1,51 +1,51 @@
-//! What a plug-in is, and what it may say.
+//! The plugin interface, modelled on the Kubernetes scheduling framework.
 //!
-//! Why two sorts of answers: most plug-ins judge a node by itself, so their answers hold for every
-//! equal pod until the node changes ([`super::class`] keeps them). Those that look at pods elsewhere
-//! prepare once for each decision ([`Plugin::span`], [`Plugin::rank`]). A refusal carries its reason
-//! and whether taking pods off the node could help; [`Plugin::helps`] says which events may, so that
-//! the queue needs no knowledge of any plug-in.
+//! Most plugins are node-local: their results depend only on the pod and one node, and [`super::class`]
+//! caches them until the node changes. Plugins that depend on pods on other nodes run once per cycle, in
+//! [`Plugin::span`] (PreFilter) and [`Plugin::rank`] (PreScore and Score). A filter failure says whether
+//! preemption could help, and [`Plugin::helps`] (QueueingHint) says which events could, so the queue is
+//! independent of the plugins.
 
 use k8s_openapi::api::core::v1::Node;
 
-use super::class::Class;
+use super::class::EquivalenceClass;
 use super::cluster::Cluster;
 use super::cluster::table::NodeRow;
 use super::pod::PodInfo;
 
-/// The highest score of one plug-in for one node (upstream's `MaxNodeScore`).
+/// The highest score that a plugin can give a node (upstream's `MaxNodeScore`).
 pub const SCORE_MAX: i64 = 100;
 
-/// The texts of a refusal.
+/// The reason messages of a filter failure.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reasons {
-    /// One that never varies.
+    /// One fixed message.
     One(&'static str),
-    /// One for each thing that is missing.
+    /// Several messages, such as one per insufficient resource.
     Many(Vec<String>),
 }
 
-/// Why a node cannot take a pod.
+/// Why a filter rejected a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Refusal {
-    /// In upstream's words, as in "Insufficient cpu".
+pub struct FilterFailure {
+    /// Upstream's messages, such as "Insufficient cpu".
     pub reasons: Reasons,
-    /// No removal of pods from the node would help.
+    /// Preemption cannot help (upstream's `UnschedulableAndUnresolvable`).
     pub unresolvable: bool,
 }
 
-impl Refusal {
-    /// Refused for a reason that removing pods may mend.
+impl FilterFailure {
+    /// A failure that preemption might resolve.
     pub fn resolvable(reason: &'static str) -> Self {
         Self { reasons: Reasons::One(reason), unresolvable: false }
     }
 
-    /// Refused for a reason that only a change of the node or of the pod can mend.
+    /// A failure that only a change to the node or the pod can resolve.
     pub fn unresolvable(reason: &'static str) -> Self {
         Self { reasons: Reasons::One(reason), unresolvable: true }
     }
 
-    /// Each reason.
+    /// Returns the reason messages.
     pub fn texts(&self) -> Vec<&str> {
         match &self.reasons {
             Reasons::One(reason) => vec![reason],
@@ -54,38 +54,39 @@ impl Refusal {
     }
 }
 
-/// Sorts of [`ClusterEvent`], to find those who care for one without asking all.
+/// The kinds of [`ClusterEvent`], by which the queue indexes unschedulable pods.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum EventKind {
-    /// A node came, changed or went.
+    /// A node was added, updated or deleted.
     Node,
-    /// A running pod came or changed.
+    /// An assigned pod was added or updated.
     PodCame,
-    /// A running pod is gone, has ended, or changed.
+    /// An assigned pod was deleted, has finished, or was updated.
     PodLeft,
 }
 
-/// What happened in the cluster that may make a waiting pod fit.
+/// A cluster change that may make an unschedulable pod schedulable.
 #[derive(Clone, Copy, Debug)]
 pub enum ClusterEvent<'a> {
-    /// A node came (`old` is none), changed, or went (`new` is none).
+    /// A node was added, updated or deleted.
     Node {
-        /// Before.
+        /// The previous state; `None` for an add.
         old: Option<&'a Node>,
-        /// Now.
+        /// The current state; `None` for a delete.
         new: Option<&'a Node>,
     },
-    /// A pod on a node came, changed its labels or began to end, or is gone or has ended.
+    /// An assigned pod was added, relabelled, resized or marked for deletion, or was deleted or has
+    /// finished.
     Pod {
-        /// Before.
+        /// The previous state; `None` for an add.
         old: Option<&'a PodInfo>,
-        /// Now.
+        /// The current state; `None` for a delete.
         new: Option<&'a PodInfo>,
     },
 }
 
 impl ClusterEvent<'_> {
-    /// Its kinds: a changed pod is both one that came and one that left.
+    /// The kinds that the event belongs to. A pod update counts as both an add and a delete.
     pub fn kinds(&self) -> &'static [EventKind] {
         match self {
             Self::Node { .. } => &[EventKind::Node],
@@ -96,95 +97,104 @@ impl ClusterEvent<'_> {
     }
 }
 
-/// How raw scores become scores from 0 to [`SCORE_MAX`].
+/// How raw scores are normalized to the range from 0 to [`SCORE_MAX`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Scale {
-    /// They are such scores.
+pub enum Normalization {
+    /// The raw scores are already in range.
     Absolute,
-    /// The highest of the feasible nodes becomes [`SCORE_MAX`].
+    /// Higher is better: the highest raw score among feasible nodes becomes [`SCORE_MAX`].
     More,
-    /// The highest becomes 0, and 0 becomes [`SCORE_MAX`].
+    /// Lower is better: the highest raw score becomes 0, and 0 becomes [`SCORE_MAX`].
     Less,
 }
 
-/// A plug-in's preparation for one decision, when it looks at pods on other nodes too.
-pub trait Span {
-    /// Whether the node at `row` can take the pod.
-    fn filter(&self, cluster: &Cluster, row: usize) -> Result<(), Refusal>;
+/// The state that a plugin computes in PreFilter for one scheduling cycle.
+pub trait PreFilterState {
+    /// Filter: checks whether the pod can run on the node at `row`.
+    fn filter(&self, cluster: &Cluster, row: usize) -> Result<(), FilterFailure>;
 
-    /// Goes on as if `other` had come to `row` (`sign` 1) or left it (-1).
+    /// AddPod (`sign` 1) and RemovePod (-1): updates the state as if `other` were added to or removed
+    /// from the node at `row`.
     fn shift(&mut self, cluster: &Cluster, row: usize, other: &PodInfo, sign: i64);
 }
 
-/// A scheduling plug-in. It implements the points it needs.
+/// A scheduler plugin. All extension points are optional.
 pub trait Plugin: Send + Sync {
-    /// Upstream's name.
+    /// The plugin's upstream name.
     fn name(&self) -> &'static str;
 
-    /// Keeps a pod out of the queue, with the reason (scheduling gates).
+    /// PreEnqueue: returns the reason if the pod is gated.
     fn pre_enqueue(&self, _pod: &PodInfo) -> Option<String> {
         None
     }
 
-    /// Whether `node` can take `pod`, judged by the node, the pods on it and what
-    /// [`PodInfo::class_key`] holds.
-    fn filter(&self, _pod: &PodInfo, _node: &NodeRow<'_>) -> Result<(), Refusal> {
+    /// Node-local Filter. The result is cached, so it may depend only on the node, its pods and the
+    /// fields in [`PodInfo::class_key`].
+    fn filter(&self, _pod: &PodInfo, _node: &NodeRow<'_>) -> Result<(), FilterFailure> {
         Ok(())
     }
 
-    /// The weight of this plug-in's score; 0 for plug-ins that do not score.
+    /// The weight of this plugin's score; 0 if it does not score.
     fn weight(&self) -> i64 {
         0
     }
 
-    /// The raw score of a node that can take the pod, judged as in [`Plugin::filter`].
+    /// Node-local Score: the raw score of a feasible node. It is cached like [`Plugin::filter`].
     fn score(&self, _pod: &PodInfo, _node: &NodeRow<'_>) -> i64 {
         0
     }
 
-    /// How raw scores are read.
-    fn scale(&self) -> Scale {
-        Scale::Absolute
+    /// NormalizeScore: how the results of [`Plugin::score`] are normalized.
+    fn scale(&self) -> Normalization {
+        Normalization::Absolute
     }
 
-    /// Prepares filtering by pods on other nodes; none: it has nothing to refuse.
+    /// PreFilter, for filters that are not node-local. Returns `None` to skip the filter for this pod.
     fn span(
         &self,
         _pod: &PodInfo,
         _cluster: &mut Cluster,
-        _class: &Class,
-    ) -> Option<Box<dyn Span>> {
+        _class: &EquivalenceClass,
+    ) -> Option<Box<dyn PreFilterState>> {
         None
     }
 
-    /// Scores the feasible nodes by pods on other nodes, from 0 to [`SCORE_MAX`]; none: all the
-    /// same.
+    /// PreScore and Score, for scores that are not node-local. Returns a score from 0 to [`SCORE_MAX`]
+    /// for each of `rows`, or `None` to skip scoring.
     fn rank(
         &self,
         _pod: &PodInfo,
         _cluster: &mut Cluster,
-        _class: &Class,
+        _class: &EquivalenceClass,
         _rows: &[usize],
     ) -> Option<Vec<i64>> {
         None
     }
 
-    /// The kinds of events that may end a refusal of this plug-in.
+    /// EventsToRegister: the kinds of events that may resolve this plugin's failures.
     fn wakes_on(&self) -> &'static [EventKind] {
         &[EventKind::Node]
     }
 
-    /// Whether this very event may make `pod`, which this plug-in refused, fit. Being wrong costs a
-    /// useless attempt one way and up to five minutes the other.
+    /// QueueingHint: whether the event may make `pod`, which this plugin rejected, schedulable. A false
+    /// positive costs one attempt; a false negative delays the pod by up to five minutes.
     fn helps(&self, _pod: &PodInfo, _event: &ClusterEvent<'_>, _cluster: &Cluster) -> bool {
         true
     }
 }
 
-/// For plug-ins that judge the node object alone: whether it came or changed to be accepted.
-pub fn became(event: &ClusterEvent<'_>, accepted: impl Fn(&Node) -> bool) -> bool {
+/// A QueueingHint for filters on the Node object alone: whether the node is accepted now and was not
+/// before.
+pub fn node_became_feasible(event: &ClusterEvent<'_>, accepted: impl Fn(&Node) -> bool) -> bool {
     match event {
         ClusterEvent::Node { old, new: Some(new) } => accepted(new) && !old.is_some_and(&accepted),
         _ => false,
     }
 }
+
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use self::{
+    FilterFailure as Refusal, Normalization as Scale, PreFilterState as Span,
+    node_became_feasible as became,
+};

@@ -1,26 +1,25 @@
-//! The scheduler: which node runs which pod.
+//! The scheduler: assigns pods to nodes.
 //!
-//! A pod waits in the [`queue`]; [`cycle::schedule`] is a function of the pod and the [`cluster`];
-//! the winner is *assumed* there at once and bound by a request of its own, so that the next
-//! decision never waits for the store. [`plugins`] filter and score, and each explains its own
-//! refusal in upstream's words. Where nothing fits, [`preemption`] looks for pods that matter less.
+//! Pending pods wait in the [`queue`]. [`cycle::schedule`] is a function of the pod and the [`cluster`]
+//! cache. The pod is *assumed* on the selected node at once and bound asynchronously, so the next cycle
+//! never waits for the store. [`plugins`] filter and score nodes and report failures with upstream's
+//! messages. If no node fits, [`preemption`] looks for lower-priority victims.
 //!
-//! # Why it is fast
-//! - What pods are compared with lies in columns ([`cluster::table`]).
-//! - Equal pods share their answers; only nodes that changed are asked again ([`class`]).
-//! - "How many such pods are in this zone" is counted as pods come and go ([`cluster::groups`]), and
-//!   the affinity terms of running pods are found by the labels that they name ([`cluster::terms`]).
+//! # Performance
+//! - Node resources are stored in columns ([`cluster::table`]).
+//! - Equivalent pods share plugin results, and only changed nodes are evaluated again ([`class`]).
+//! - Matching pods are counted incrementally ([`cluster::groups`]), and the affinity terms of assigned
+//!   pods are indexed by label ([`cluster::terms`]).
 //!
-//! # Adding a plug-in
-//! One file in `plugins/` that implements [`framework::Plugin`], and one line in `plugins::all`.
+//! # Adding a plugin
+//! Add a file in `plugins/` that implements [`framework::Plugin`], and a line in `plugins::all`.
 //!
-//! # What happens when …
-//! - a bind is refused: the assumption is forgotten and the pod goes back with back-off;
-//! - the process dies: nothing is lost, the truth is `spec.nodeName` and `status.nominatedNodeName`
-//!   in the store;
-//! - nothing fits: the pod waits until an event that may help one of the plug-ins that refused it,
-//!   and at the latest [`queue::UNSCHEDULABLE_MAX`];
-//! - a preempted pod takes long to end: the node stays kept for the one that waits
+//! # Failure handling
+//! - If a binding fails, the assumed pod is forgotten and requeued with backoff.
+//! - A crash loses nothing: the durable state is `spec.nodeName` and `status.nominatedNodeName`.
+//! - An unschedulable pod is retried after an event that matters to a plugin that rejected it, or after
+//!   [`queue::UNSCHEDULABLE_MAX`].
+//! - While victims terminate, their resources stay reserved for the nominated pod
 //!   ([`cluster::nominated`]).
 
 pub mod class;
@@ -39,5 +38,6 @@ mod testing;
 mod volumes;
 mod writes;
 
+// Former names, kept for compatibility.
 #[doc(hidden)]
 pub use cycle_state as trial;

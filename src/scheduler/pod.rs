@@ -1,6 +1,6 @@
-//! A pod as the scheduler sees it: everything a plug-in asks of it, worked out once.
+//! A pod with the values that plugins need precomputed.
 //!
-//! Why: a pod is compared with thousands of nodes; parsing its quantities once is enough.
+//! A pod is compared with thousands of nodes, so its quantities and selectors are parsed only once.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,16 +10,16 @@ use k8s_openapi::api::core::v1::{Pod, Toleration};
 use super::cluster::terms::Affinity;
 use crate::reconcile::predicates::{self, Amounts, HostPort};
 
-/// CPU (millis) that a container without a request counts for in scoring (upstream's
+/// The CPU request, in millicores, that scoring assumes for a container without one (upstream's
 /// `DefaultMilliCPURequest`).
 pub const SCORE_CPU_MILLIS: i64 = 100;
-/// Bytes that a container without a memory request counts for in scoring.
+/// The memory request, in bytes, that scoring assumes for a container without one.
 pub const SCORE_MEMORY_BYTES: i64 = 200 * 1024 * 1024;
 
-/// A pod, prepared for comparison with nodes.
+/// A pod and its precomputed scheduling inputs.
 #[derive(Clone, Debug)]
 pub struct PodInfo {
-    /// The object.
+    /// The Pod object.
     pub pod: Arc<Pod>,
     /// `metadata.uid`.
     pub uid: String,
@@ -27,20 +27,20 @@ pub struct PodInfo {
     pub key: (String, String),
     /// `spec.priority`.
     pub priority: i32,
-    /// What it asks for, by resource.
+    /// The effective resource requests.
     pub requests: Amounts,
-    /// (CPU millis, memory bytes) for scoring, containers without requests counted at a default.
+    /// The non-zero requests for scoring: CPU in millicores and memory in bytes.
     pub weighed: (i64, i64),
-    /// The host ports it claims.
+    /// The requested host ports.
     pub host_ports: Vec<HostPort>,
-    /// Its pod affinity, if it has any.
+    /// The parsed pod affinity and anti-affinity, if any.
     pub affinity: Option<Box<Affinity>>,
-    /// It is being deleted.
+    /// Whether `metadata.deletionTimestamp` is set.
     pub terminating: bool,
 }
 
 impl PodInfo {
-    /// Prepares `pod`.
+    /// Precomputes the scheduling inputs of `pod`.
     pub fn new(pod: Arc<Pod>) -> Self {
         let spec = pod.spec.as_ref();
         let meta = &pod.metadata;
@@ -52,7 +52,7 @@ impl PodInfo {
             ),
             priority: spec.and_then(|spec| spec.priority).unwrap_or(0),
             requests: predicates::pod_requests(&pod),
-            weighed: weighed(&pod),
+            weighed: non_zero_requests(&pod),
             host_ports: predicates::host_ports(&pod),
             affinity: Affinity::of(&pod).map(Box::new),
             terminating: meta.deletion_timestamp.is_some(),
@@ -71,7 +71,7 @@ impl PodInfo {
         self.pod.metadata.labels.as_ref()
     }
 
-    /// What it tolerates.
+    /// `spec.tolerations`.
     pub fn tolerations(&self) -> &[Toleration] {
         let spec = self.pod.spec.as_ref();
         spec.and_then(|spec| spec.tolerations.as_deref()).unwrap_or_default()
@@ -83,7 +83,7 @@ impl PodInfo {
         status.and_then(|status| status.nominated_node_name.as_deref()).unwrap_or("")
     }
 
-    /// Whether the scheduler deleted it for another.
+    /// Whether its DisruptionTarget condition says that the scheduler preempted it.
     pub fn was_preempted(&self) -> bool {
         let conditions = self.pod.status.as_ref().and_then(|status| status.conditions.as_ref());
         conditions.into_iter().flatten().any(|condition| {
@@ -93,8 +93,9 @@ impl PodInfo {
         })
     }
 
-    /// Whether both count the same on a node and in every group: only status differs.
-    pub fn weighs_as(&self, other: &Self) -> bool {
+    /// Whether both have the same requests, labels, priority and deletion state, so that replacing one
+    /// with the other changes no counts.
+    pub fn has_same_footprint(&self, other: &Self) -> bool {
         let same_object = Arc::ptr_eq(&self.pod, &other.pod);
         same_object
             || (self.terminating == other.terminating
@@ -104,36 +105,45 @@ impl PodInfo {
                 && self.weighed == other.weighed)
     }
 
-    /// All that plug-ins look at that judge a node by itself: pods with the same text get the same
-    /// answers.
+    /// The equivalence class: all pod fields that node-local plugins read. Pods with equal keys get equal
+    /// results.
     pub fn class_key(&self) -> Vec<u8> {
         let spec = self.pod.spec.as_ref();
         let affinity = spec.and_then(|spec| spec.affinity.as_ref()?.node_affinity.as_ref());
         let selector = spec.and_then(|spec| spec.node_selector.as_ref());
         let port = |port: &HostPort| (port.ip.clone(), port.protocol.clone(), port.port);
         let ports: Vec<_> = self.host_ports.iter().map(port).collect();
-        let whole = (
+        let fields = (
             (self.node(), self.tolerations(), selector, affinity),
             (ports, &self.requests, self.weighed),
         );
-        // These types always have a JSON form.
-        serde_json::to_vec(&whole).unwrap_or_default()
+        // Serializing these types cannot fail.
+        serde_json::to_vec(&fields).unwrap_or_default()
     }
 }
 
-/// The pod's requests with a default for each container that has none; inits raise the sum.
-fn weighed(pod: &Pod) -> (i64, i64) {
+/// The pod's requests with defaults for missing values: the maximum of the container sum and each init
+/// container.
+fn non_zero_requests(pod: &Pod) -> (i64, i64) {
     let Some(spec) = &pod.spec else { return (0, 0) };
     let of = |container: &k8s_openapi::api::core::v1::Container| {
         let requests = container.resources.as_ref().and_then(|all| all.requests.as_ref());
-        let ask = |name: &str, default| {
+        let request = |name: &str, default| {
             let given = requests.and_then(|all| all.get(name));
             given.map_or(default, |have| predicates::amount(name, have))
         };
-        (ask("cpu", SCORE_CPU_MILLIS), ask("memory", SCORE_MEMORY_BYTES))
+        (request("cpu", SCORE_CPU_MILLIS), request("memory", SCORE_MEMORY_BYTES))
     };
     let sum = |(cpu, memory): (i64, i64), (more, bytes)| (cpu + more, memory + bytes);
-    let together = spec.containers.iter().map(of).fold((0, 0), sum);
+    let total = spec.containers.iter().map(of).fold((0, 0), sum);
     let inits = spec.init_containers.iter().flatten().map(of);
-    inits.fold(together, |(cpu, memory), (more, bytes)| (cpu.max(more), memory.max(bytes)))
+    inits.fold(total, |(cpu, memory), (more, bytes)| (cpu.max(more), memory.max(bytes)))
+}
+
+// Former names, kept for compatibility.
+impl PodInfo {
+    #[doc(hidden)]
+    pub fn weighs_as(&self, other: &Self) -> bool {
+        self.has_same_footprint(other)
+    }
 }

@@ -1,45 +1,44 @@
-//! Whose place a pod of higher priority may take: the fewest and least important pods of one node.
+//! Preemption: selects the node on which the fewest and least important pods must be deleted.
 //!
-//! Why a dry run on every likely node: which pods must go follows from all filters together (room,
-//! ports, affinity, spread), so each node is tried with its lower pods gone, and then as many as
-//! possible are put back, those that a PodDisruptionBudget guards first (upstream's
-//! `DefaultPreemption`).
+//! The victims depend on all filters together (resources, ports, affinity, spreading), so each candidate
+//! node gets a dry run. All lower-priority pods are removed, then as many as possible are added back,
+//! starting with those that would violate a PodDisruptionBudget (upstream's `DefaultPreemption`).
 
 use std::cmp::Reverse;
 use std::sync::Arc;
 
 use jiff::Timestamp;
 
-use super::class::Refused;
+use super::class::PluginFailure;
 use super::cluster::workloads::Budget;
-use super::cycle::Refusals;
-use super::cycle_state::Trial;
-use super::framework::Refusal;
+use super::cycle::Diagnosis;
+use super::cycle_state::CycleState;
+use super::framework::FilterFailure;
 use super::pod::PodInfo;
 
-/// Nodes with victims that are compared: this share of those that may help, in percent,
+/// The percentage of potential nodes to collect as candidates.
 const CANDIDATES_PERCENT: usize = 10;
-/// but at least so many (upstream's `minCandidateNodesAbsolute`).
+/// The minimum number of candidates to collect (upstream's `minCandidateNodesAbsolute`).
 const CANDIDATES_MIN: usize = 100;
 
-/// The name under which upstream has this.
+/// The upstream plugin name.
 const NAME: &str = "DefaultPreemption";
-/// Said of nodes on which no removal helps.
+/// The reason reported for nodes with an unresolvable filter failure.
 const NOT_HELPFUL: &str = "Preemption is not helpful for scheduling";
 
-/// What a preemption would do.
+/// The result of a preemption dry run.
 #[derive(Clone, Debug)]
 pub enum Preemption {
     /// The pod fits on `node` without `victims`.
     Possible {
-        /// The node's name.
+        /// The node to nominate.
         node: String,
-        /// The most important first; never empty.
+        /// The pods to delete, most important first; never empty.
         victims: Vec<Arc<PodInfo>>,
     },
-    /// It fits nowhere, whoever goes.
+    /// Preemption cannot make the pod fit; holds the message.
     Useless(String),
-    /// This pod may not (again) take another's place.
+    /// The pod is not eligible to preempt; holds the message.
     NotAllowed(String),
 }
 
@@ -49,21 +48,21 @@ struct Candidate {
     violations: usize,
 }
 
-/// Looks for pods of lower priority whose removal lets the trial's pod in.
-pub fn preempt(trial: &mut Trial<'_>, refusals: &Refusals, tie_break: u64) -> Preemption {
-    let potential = refusals.resolvable();
-    if let Some(why) = forbidden(trial, &potential) {
-        return Preemption::NotAllowed(why.to_owned());
+/// Looks for lower-priority pods whose removal makes the pod schedulable.
+pub fn preempt(state: &mut CycleState<'_>, diagnosis: &Diagnosis, tie_break: u64) -> Preemption {
+    let potential = diagnosis.resolvable();
+    if let Some(reason) = ineligibility(state, &potential) {
+        return Preemption::NotAllowed(reason.to_owned());
     }
     let enough = (potential.len() * CANDIDATES_PERCENT / 100).max(CANDIDATES_MIN);
-    let budgets: Vec<Budget> = trial.cluster.budgets.values().cloned().collect();
+    let budgets: Vec<Budget> = state.cluster.budgets.values().cloned().collect();
     let mut candidates: Vec<Candidate> = Vec::new();
     let mut without_violation = false;
-    let mut refused = Refusals::default();
-    // Each search begins elsewhere, or the first nodes would give up their pods every time.
+    let mut failed = Diagnosis::default();
+    // Start at a varying offset, so that the same nodes are not always the candidates.
     let offset = (tie_break % potential.len().max(1) as u64) as usize;
     for row in potential.iter().cycle().skip(offset).take(potential.len()) {
-        match victims_on(trial, *row, &budgets) {
+        match select_victims(state, *row, &budgets) {
             Ok(candidate) if candidate.victims.is_empty() => {}
             Ok(candidate) => {
                 without_violation |= candidate.violations == 0;
@@ -72,33 +71,34 @@ pub fn preempt(trial: &mut Trial<'_>, refusals: &Refusals, tie_break: u64) -> Pr
                     break;
                 }
             }
-            Err(refusal) => refused.push(*row, refusal),
+            Err(refusal) => failed.push(*row, refusal),
         }
     }
     match candidates.into_iter().min_by_key(Candidate::cost) {
         Some(best) => {
-            let node = trial.cluster.table.row(best.row).name().to_owned();
+            let node = state.cluster.table.row(best.row).name().to_owned();
             Preemption::Possible { node, victims: best.victims }
         }
-        None => Preemption::Useless(refused.explain(trial.cluster.table.len(), NOT_HELPFUL)),
+        None => Preemption::Useless(failed.explain(state.cluster.table.len(), NOT_HELPFUL)),
     }
 }
 
-/// Why the pod may not preempt. One that has a node on which pods are already ending for it waits
-/// for them; `potential` are the rows on which removals help.
-fn forbidden(trial: &Trial<'_>, potential: &[usize]) -> Option<&'static str> {
-    let (pod, cluster) = (trial.pod, &trial.cluster);
+/// Returns the reason if the pod is not eligible to preempt. A pod whose victims are still terminating on
+/// its nominated node waits for them. `potential` has the rows where preemption might help.
+fn ineligibility(state: &CycleState<'_>, potential: &[usize]) -> Option<&'static str> {
+    let (pod, cluster) = (state.pod, &state.cluster);
     let policy = pod.pod.spec.as_ref().and_then(|spec| spec.preemption_policy.as_deref());
     if policy == Some("Never") {
         return Some("not eligible due to preemptionPolicy=Never.");
     }
     let row = cluster.table.find(cluster.nominated.node_of(&pod.uid)?)?;
-    let ending = |other: &Arc<PodInfo>| other.priority < pod.priority && cluster.makes_room(other);
-    (potential.contains(&row) && cluster.table.row(row).pods().any(ending))
+    let is_terminating_victim =
+        |other: &Arc<PodInfo>| other.priority < pod.priority && cluster.is_preemption_victim(other);
+    (potential.contains(&row) && cluster.table.row(row).pods().any(is_terminating_victim))
         .then_some("not eligible due to a terminating pod on the nominated node.")
 }
 
-/// When a pod started; one that has not counts as the youngest.
+/// The pod's start time. A pod that has not started sorts as the newest.
 fn started(pod: &PodInfo) -> Timestamp {
     let status = pod.pod.status.as_ref();
     status.and_then(|status| status.start_time.as_ref()).map_or(Timestamp::MAX, |time| time.0)
@@ -110,11 +110,12 @@ fn importance(pod: &Arc<PodInfo>) -> (Reverse<i32>, Timestamp, String) {
 }
 
 impl Candidate {
-    /// Upstream's order of `pickOneNodeForPreemption`: budgets broken, the highest priority, the sum
-    /// of priorities, the number of pods, and last the node whose most important victim is youngest.
+    /// The order of upstream's `pickOneNodeForPreemption`: fewest budget violations, lowest highest
+    /// priority, lowest sum of priorities, fewest victims, then latest start of the highest-priority
+    /// victims.
     fn cost(&self) -> (usize, i32, i64, usize, Reverse<Timestamp>) {
         let highest = self.victims.iter().map(|pod| pod.priority).max().unwrap_or(i32::MIN);
-        // Shifted above zero, so that more pods of a negative priority do not count as fewer.
+        // Offset to be non-negative, so that more victims with negative priorities do not lower the sum.
         let sum = |pod: &Arc<PodInfo>| i64::from(pod.priority) + i64::from(i32::MAX) + 1;
         let top = self.victims.iter().filter(|pod| pod.priority == highest);
         let earliest = top.map(|pod| started(pod)).min().unwrap_or(Timestamp::MAX);
@@ -123,52 +124,56 @@ impl Candidate {
     }
 }
 
-/// The fewest pods that must leave the node at `row`. The trial is afterwards as it was.
-fn victims_on(trial: &mut Trial<'_>, row: usize, budgets: &[Budget]) -> Result<Candidate, Refused> {
-    let lower = |other: &&Arc<PodInfo>| other.priority < trial.pod.priority;
-    let pods = trial.cluster.table.row(row).pods().filter(lower);
+/// Selects a minimal set of victims on the node at `row`. Leaves `state` unchanged.
+fn select_victims(
+    state: &mut CycleState<'_>,
+    row: usize,
+    budgets: &[Budget],
+) -> Result<Candidate, PluginFailure> {
+    let lower = |other: &&Arc<PodInfo>| other.priority < state.pod.priority;
+    let pods = state.cluster.table.row(row).pods().filter(lower);
     let mut lower: Vec<Arc<PodInfo>> = pods.cloned().collect();
     if lower.is_empty() {
-        let refusal = Refusal::unresolvable("No preemption victims found for incoming pod");
-        return Err(Refused { plugin: NAME, refusal });
+        let refusal = FilterFailure::unresolvable("No preemption victims found for incoming pod");
+        return Err(PluginFailure { plugin: NAME, refusal });
     }
-    lower.iter().for_each(|other| trial.lift(row, other));
-    if let Err(refused) = trial.fits(row) {
-        lower.iter().for_each(|other| trial.add(row, other));
-        return Err(refused);
+    lower.iter().for_each(|other| state.remove(row, other));
+    if let Err(failed) = state.fits(row) {
+        lower.iter().for_each(|other| state.add(row, other));
+        return Err(failed);
     }
     lower.sort_by_cached_key(importance);
-    let (guarded, free) = split_by_budget(lower, budgets);
+    let (violating, non_violating) = split_by_budget(lower, budgets);
     let (mut victims, mut violations) = (Vec::new(), 0);
-    let guarded = guarded.into_iter().map(|other| (other, 1));
-    for (other, violation) in guarded.chain(free.into_iter().map(|other| (other, 0))) {
-        trial.add(row, &other);
-        if trial.fits(row).is_err() {
-            trial.lift(row, &other);
+    let violating = violating.into_iter().map(|other| (other, 1));
+    for (other, violation) in violating.chain(non_violating.into_iter().map(|other| (other, 0))) {
+        state.add(row, &other);
+        if state.fits(row).is_err() {
+            state.remove(row, &other);
             violations += violation;
             victims.push(other);
         }
     }
-    victims.iter().for_each(|other| trial.add(row, other));
+    victims.iter().for_each(|other| state.add(row, other));
     victims.sort_by_cached_key(importance);
     Ok(Candidate { row, victims, violations })
 }
 
-/// (pods whose removal breaks a budget, the others), each in order.
+/// Partitions pods into those whose removal violates a budget and the rest, preserving order.
 fn split_by_budget(
     pods: Vec<Arc<PodInfo>>,
     budgets: &[Budget],
 ) -> (Vec<Arc<PodInfo>>, Vec<Arc<PodInfo>>) {
     let mut allowed: Vec<i32> = budgets.iter().map(|budget| budget.allowed).collect();
     pods.into_iter().partition(|pod| {
-        let mut broken = false;
+        let mut violates = false;
         for (budget, allowed) in budgets.iter().zip(&mut allowed) {
-            if budget.guards(pod) {
+            if budget.covers(pod) {
                 *allowed -= 1;
-                broken |= *allowed < 0;
+                violates |= *allowed < 0;
             }
         }
-        broken
+        violates
     })
 }
 

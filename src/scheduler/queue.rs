@@ -1,9 +1,9 @@
-//! Pods that wait for a node: ready ones by priority and age, refused ones until something helps.
+//! The scheduling queue: active pods ordered by priority and arrival, pods in backoff, and unschedulable
+//! pods.
 //!
-//! Why several places: a pod that was refused must not be tried again before something happened that
-//! one of the plug-ins that refused it cares for, and then not before its back-off is over while
-//! others are ready; one whose binding failed waits for its back-off in any case (upstream's
-//! scheduling queue, KEP-4247 and KEP-5142).
+//! An unschedulable pod is retried after an event that matters to a plugin that rejected it. It may then
+//! skip its backoff only if no other pod is active. A pod whose binding failed always waits for its
+//! backoff (upstream's scheduling queue, KEP-4247 and KEP-5142).
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
@@ -14,18 +14,18 @@ use super::framework::EventKind;
 use super::pod::PodInfo;
 use crate::stdx::backoff::Backoff;
 
-/// How soon a refused pod is tried again, once something happened.
+/// The backoff between scheduling attempts of one pod.
 pub const POD_BACKOFF: Backoff =
     Backoff { base: Duration::from_secs(1), max: Duration::from_secs(10), jitter: 0.0 };
 
-/// A refused pod is tried again after this time even if nothing happened.
+/// An unschedulable pod is retried after this time even without an event.
 pub const UNSCHEDULABLE_MAX: Duration = Duration::from_secs(5 * 60);
 
-/// (priority first, then arrival)
+/// The sort key: descending priority, then arrival order.
 type Rank = (Reverse<i32>, u64);
 
 #[derive(Debug)]
-struct Waiting {
+struct QueuedPod {
     info: Arc<PodInfo>,
     arrival: u64,
     failures: u32,
@@ -34,124 +34,126 @@ struct Waiting {
 
 #[derive(Debug, Clone)]
 enum State {
-    /// In `active`, at this place.
+    /// In `active`, under this rank.
     Ready(Rank),
-    /// Handed out by `pop`.
+    /// Returned by `pop` and being scheduled.
     InFlight,
-    /// Not before this time; at this place in `early` it may go before, if no other is ready.
+    /// In backoff. If it has a rank in `early`, it may be popped sooner while `active` is empty.
     Backoff { until: Duration, early: Option<Rank> },
-    /// Until an event of these kinds that helps one of these plug-ins, or this time.
-    Refused { by: Vec<&'static str>, wakes: Vec<EventKind>, until: Duration },
-    /// Kept out by a plug-in.
+    /// Waits for an event of these kinds that matters to one of these plugins, or until the deadline.
+    Unschedulable { by: Vec<&'static str>, wakes: Vec<EventKind>, until: Duration },
+    /// Gated by a PreEnqueue plugin.
     Gated,
 }
 
-/// The queue; time is the clock's monotonic reading, handed in.
+/// The scheduling queue. Times are monotonic clock readings passed in by the caller.
 #[derive(Debug, Default)]
 pub struct Queue {
-    pods: HashMap<String, Waiting>,
+    pods: HashMap<String, QueuedPod>,
     active: BTreeMap<Rank, String>,
     early: BTreeMap<Rank, String>,
     timers: BTreeSet<(Duration, String)>,
-    /// Refused pods by what may help them.
-    listening: HashMap<EventKind, HashSet<String>>,
+    /// Unschedulable pods by the event kinds that they wait for.
+    by_event_kind: HashMap<EventKind, HashSet<String>>,
     arrivals: u64,
 }
 
 impl Queue {
-    /// A pod without a node came or changed. `gated` keeps it out until the next change.
+    /// Adds or updates an unassigned pod. A `gated` pod is not scheduled until its next update.
     pub fn put(&mut self, info: Arc<PodInfo>, gated: bool) {
         let uid = info.uid.clone();
-        if let Some(waiting) = self.pods.get_mut(&uid) {
-            waiting.info = info;
-            match (&waiting.state, gated) {
+        if let Some(queued) = self.pods.get_mut(&uid) {
+            queued.info = info;
+            match (&queued.state, gated) {
                 (State::InFlight | State::Backoff { .. }, false) => {}
                 (_, true) => self.transition(&uid, State::Gated),
-                // A change of the pod itself may be all it needed, and its priority may be new.
+                // The update may have made the pod schedulable or changed its priority.
                 (_, false) => self.make_ready(&uid),
             }
             return;
         }
         self.arrivals += 1;
         let state = State::Gated;
-        let waiting = Waiting { info, arrival: self.arrivals, failures: 0, state };
-        self.pods.insert(uid.clone(), waiting);
+        let queued = QueuedPod { info, arrival: self.arrivals, failures: 0, state };
+        self.pods.insert(uid.clone(), queued);
         if !gated {
             self.make_ready(&uid);
         }
     }
 
-    /// The object of a waiting pod changed in a way that no plug-in looks at.
-    pub fn renew(&mut self, info: Arc<PodInfo>) {
-        if let Some(waiting) = self.pods.get_mut(&info.uid) {
-            waiting.info = info;
+    /// Replaces the queued object after an update that does not affect scheduling.
+    pub fn update(&mut self, info: Arc<PodInfo>) {
+        if let Some(queued) = self.pods.get_mut(&info.uid) {
+            queued.info = info;
         }
     }
 
-    /// A pod is gone or has a node.
+    /// Removes a pod that was deleted or bound.
     pub fn remove(&mut self, uid: &str) {
         self.transition(uid, State::Gated);
         self.pods.remove(uid);
     }
 
-    /// The next pod to try; it is in flight until `refused`, `failed` or `remove`.
+    /// Returns the next pod to schedule. It is in flight until `mark_unschedulable`, `mark_failed` or
+    /// `remove`.
     pub fn pop(&mut self, now: Duration) -> Option<Arc<PodInfo>> {
-        self.wake_timers(now);
+        self.expire_timers(now);
         let next = self.active.first_key_value().or_else(|| self.early.first_key_value());
         let uid = next?.1.clone();
         self.transition(&uid, State::InFlight);
-        self.pods.get(&uid).map(|waiting| waiting.info.clone())
+        self.pods.get(&uid).map(|queued| queued.info.clone())
     }
 
-    /// No node took it; `wakes` are the kinds of events that may help the plug-ins in `by`.
-    pub fn refused(
+    /// Marks a pod as unschedulable. `by` has the rejecting plugins, and `wakes` the event kinds that
+    /// they registered.
+    pub fn mark_unschedulable(
         &mut self,
         uid: &str,
         by: Vec<&'static str>,
         wakes: Vec<EventKind>,
         now: Duration,
     ) {
-        let Some(waiting) = self.pods.get_mut(uid) else { return };
-        waiting.failures += 1;
-        self.transition(uid, State::Refused { by, wakes, until: now + UNSCHEDULABLE_MAX });
+        let Some(queued) = self.pods.get_mut(uid) else { return };
+        queued.failures += 1;
+        self.transition(uid, State::Unschedulable { by, wakes, until: now + UNSCHEDULABLE_MAX });
     }
 
-    /// Binding it failed; it is tried again after its back-off.
-    pub fn failed(&mut self, uid: &str, now: Duration) {
-        let Some(waiting) = self.pods.get_mut(uid) else { return };
-        waiting.failures += 1;
-        let until = now + POD_BACKOFF.exact(waiting.failures);
+    /// Requeues a pod with backoff after its binding failed.
+    pub fn mark_failed(&mut self, uid: &str, now: Duration) {
+        let Some(queued) = self.pods.get_mut(uid) else { return };
+        queued.failures += 1;
+        let until = now + POD_BACKOFF.exact(queued.failures);
         self.transition(uid, State::Backoff { until, early: None });
     }
 
-    /// Something of these kinds happened; `helps` says whether it may help a pod that these plug-ins
-    /// refused.
-    pub fn happened(
+    /// Requeues the unschedulable pods that wait for one of `kinds`, if the queueing hint `helps` returns
+    /// true for the pod and its rejecting plugins.
+    pub fn on_cluster_event(
         &mut self,
         kinds: &[EventKind],
         now: Duration,
         helps: impl Fn(&PodInfo, &[&'static str]) -> bool,
     ) {
-        let listening = kinds.iter().filter_map(|kind| self.listening.get(kind)).flatten();
-        let refused = |uid: &&String| match self.pods.get(*uid) {
-            Some(Waiting { info, state: State::Refused { by, .. }, .. }) => helps(info, by),
+        let by_event_kind = kinds.iter().filter_map(|kind| self.by_event_kind.get(kind)).flatten();
+        let may_fit = |uid: &&String| match self.pods.get(*uid) {
+            Some(QueuedPod { info, state: State::Unschedulable { by, .. }, .. }) => helps(info, by),
             _ => false,
         };
-        let woken: Vec<String> = listening.filter(refused).cloned().collect();
+        let woken: Vec<String> = by_event_kind.filter(may_fit).cloned().collect();
         woken.iter().for_each(|uid| self.wake(uid, now));
     }
 
-    /// A refused pod has a new chance.
+    /// Moves an unschedulable pod to backoff.
     pub fn wake(&mut self, uid: &str, now: Duration) {
-        let Some(waiting) = self.pods.get(uid) else { return };
-        if let State::Refused { .. } = waiting.state {
-            let until = now + POD_BACKOFF.exact(waiting.failures);
-            let early = Some(waiting.rank());
+        let Some(queued) = self.pods.get(uid) else { return };
+        if let State::Unschedulable { .. } = queued.state {
+            let until = now + POD_BACKOFF.exact(queued.failures);
+            let early = Some(queued.rank());
             self.transition(uid, State::Backoff { until, early });
         }
     }
 
-    /// When `pop` may have something again without a new event; `None`: only after an event.
+    /// The next time at which `pop` can return a pod without a new event, if any.
     pub fn next_wake(&self) -> Option<Duration> {
         if !self.active.is_empty() || !self.early.is_empty() {
             return Some(Duration::ZERO);
@@ -159,17 +161,17 @@ impl Queue {
         self.timers.first().map(|(at, _)| *at)
     }
 
-    /// How many pods wait, gated ones included.
+    /// The number of queued pods, including gated ones.
     pub fn len(&self) -> usize {
         self.pods.len()
     }
 
-    /// Does none wait?
+    /// Whether no pod is queued.
     pub fn is_empty(&self) -> bool {
         self.pods.is_empty()
     }
 
-    fn wake_timers(&mut self, now: Duration) {
+    fn expire_timers(&mut self, now: Duration) {
         while let Some((at, uid)) = self.timers.first().cloned() {
             if at > now {
                 return;
@@ -179,14 +181,14 @@ impl Queue {
     }
 
     fn make_ready(&mut self, uid: &str) {
-        let Some(waiting) = self.pods.get(uid) else { return };
-        self.transition(uid, State::Ready(waiting.rank()));
+        let Some(queued) = self.pods.get(uid) else { return };
+        self.transition(uid, State::Ready(queued.rank()));
     }
 
-    /// Moves a pod to a state and keeps all indexes true.
+    /// Moves a pod to a new state and updates the indexes.
     fn transition(&mut self, uid: &str, next: State) {
-        let Some(waiting) = self.pods.get_mut(uid) else { return };
-        match std::mem::replace(&mut waiting.state, next.clone()) {
+        let Some(queued) = self.pods.get_mut(uid) else { return };
+        match std::mem::replace(&mut queued.state, next.clone()) {
             State::Ready(rank) => {
                 self.active.remove(&rank);
             }
@@ -194,10 +196,10 @@ impl Queue {
                 self.timers.remove(&(until, uid.to_owned()));
                 early.map(|rank| self.early.remove(&rank));
             }
-            State::Refused { until, wakes, .. } => {
+            State::Unschedulable { until, wakes, .. } => {
                 self.timers.remove(&(until, uid.to_owned()));
                 for kind in wakes {
-                    self.listening.entry(kind).or_default().remove(uid);
+                    self.by_event_kind.entry(kind).or_default().remove(uid);
                 }
             }
             State::InFlight | State::Gated => {}
@@ -210,10 +212,10 @@ impl Queue {
                 self.timers.insert((until, uid.to_owned()));
                 early.map(|rank| self.early.insert(rank, uid.to_owned()));
             }
-            State::Refused { until, wakes, .. } => {
+            State::Unschedulable { until, wakes, .. } => {
                 self.timers.insert((until, uid.to_owned()));
                 for kind in wakes {
-                    self.listening.entry(kind).or_default().insert(uid.to_owned());
+                    self.by_event_kind.entry(kind).or_default().insert(uid.to_owned());
                 }
             }
             State::InFlight | State::Gated => {}
@@ -221,9 +223,43 @@ impl Queue {
     }
 }
 
-impl Waiting {
+impl QueuedPod {
     fn rank(&self) -> Rank {
         (Reverse(self.info.priority), self.arrival)
+    }
+}
+
+// Former names, kept for compatibility.
+impl Queue {
+    #[doc(hidden)]
+    pub fn happened(
+        &mut self,
+        kinds: &[EventKind],
+        now: Duration,
+        helps: impl Fn(&PodInfo, &[&'static str]) -> bool,
+    ) {
+        self.on_cluster_event(kinds, now, helps)
+    }
+
+    #[doc(hidden)]
+    pub fn renew(&mut self, info: Arc<PodInfo>) {
+        self.update(info)
+    }
+
+    #[doc(hidden)]
+    pub fn refused(
+        &mut self,
+        uid: &str,
+        by: Vec<&'static str>,
+        wakes: Vec<EventKind>,
+        now: Duration,
+    ) {
+        self.mark_unschedulable(uid, by, wakes, now)
+    }
+
+    #[doc(hidden)]
+    pub fn failed(&mut self, uid: &str, now: Duration) {
+        self.mark_failed(uid, now)
     }
 }
 
@@ -240,10 +276,10 @@ mod tests {
 
     const T0: Duration = Duration::ZERO;
 
-    fn refuse(queue: &mut Queue, name: &str, wakes: &[EventKind]) {
+    fn add_unschedulable(queue: &mut Queue, name: &str, wakes: &[EventKind]) {
         queue.put(pod(name, 0), false);
         assert_eq!(queue.pop(T0).unwrap().uid, name);
-        queue.refused(name, vec!["Fit"], wakes.to_vec(), T0);
+        queue.mark_unschedulable(name, vec!["Fit"], wakes.to_vec(), T0);
     }
 
     #[test]
@@ -258,22 +294,23 @@ mod tests {
     }
 
     #[test]
-    fn a_refused_pod_waits_for_an_event_that_helps() {
+    fn an_unschedulable_pod_waits_for_a_relevant_event() {
         let mut queue = Queue::default();
-        refuse(&mut queue, "a", &[EventKind::Node]);
+        add_unschedulable(&mut queue, "a", &[EventKind::Node]);
         let later = Duration::from_secs(60);
-        queue.happened(&[EventKind::PodLeft], later, |_, _| true);
-        queue.happened(&[EventKind::Node], later, |_, by| by == ["Ports"]);
+        queue.on_cluster_event(&[EventKind::PodLeft], later, |_, _| true);
+        queue.on_cluster_event(&[EventKind::Node], later, |_, by| by == ["Ports"]);
         assert!(queue.pop(later).is_none());
-        queue.happened(&[EventKind::Node], later, |pod, by| pod.uid == "a" && by == ["Fit"]);
+        queue
+            .on_cluster_event(&[EventKind::Node], later, |pod, by| pod.uid == "a" && by == ["Fit"]);
         assert!(queue.pop(later).is_some());
     }
 
     #[test]
-    fn a_woken_pod_lets_ready_ones_pass_until_its_backoff_is_over() {
+    fn active_pods_go_before_pods_in_backoff() {
         let mut queue = Queue::default();
-        refuse(&mut queue, "a", &[EventKind::Node]);
-        queue.happened(&[EventKind::Node], T0, |_, _| true);
+        add_unschedulable(&mut queue, "a", &[EventKind::Node]);
+        queue.on_cluster_event(&[EventKind::Node], T0, |_, _| true);
         queue.put(pod("b", 0), false);
         queue.put(pod("c", 0), false);
         assert_eq!(queue.pop(T0).unwrap().uid, "b");
@@ -285,21 +322,21 @@ mod tests {
         let mut queue = Queue::default();
         queue.put(pod("a", 0), false);
         queue.pop(T0).unwrap();
-        queue.failed("a", T0);
+        queue.mark_failed("a", T0);
         assert!(queue.pop(Duration::from_millis(999)).is_none());
         assert!(queue.pop(Duration::from_secs(1)).is_some());
     }
 
     #[test]
-    fn refused_pods_are_tried_again_in_the_end() {
+    fn unschedulable_pods_are_retried_after_a_timeout() {
         let mut queue = Queue::default();
-        refuse(&mut queue, "a", &[]);
+        add_unschedulable(&mut queue, "a", &[]);
         assert_eq!(queue.next_wake(), Some(UNSCHEDULABLE_MAX));
         assert!(queue.pop(UNSCHEDULABLE_MAX).is_some());
     }
 
     #[test]
-    fn a_gated_pod_waits_for_its_own_change() {
+    fn a_gated_pod_waits_until_it_is_updated() {
         let mut queue = Queue::default();
         queue.put(pod("a", 0), true);
         assert!(queue.pop(T0).is_none());

@@ -1,9 +1,8 @@
-//! The scheduler's loop: what informers tell goes into cluster and queue ([`super::event_handlers`]), decisions
-//! go out as bindings, refusals and preemptions ([`super::writes`]).
+//! The scheduling loop. Event handlers update the cache and the queue ([`super::event_handlers`]), and
+//! decisions become bindings, status updates and preemptions ([`super::writes`]).
 //!
-//! Why one loop and many writes: deciding is serial (each decision sees the one before), binding is
-//! a write that waits for the disk, so up to [`WRITES_MAX`] of them run beside it and group
-//! themselves in the store.
+//! Scheduling cycles are serial, because each depends on the previous one. Writes wait for the disk, so
+//! up to [`WRITES_MAX`] run concurrently and the store commits them in batches.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,7 +15,7 @@ use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
 use super::cluster::Cluster;
-use super::cycle::{Decision, Nominate, Unschedulable, schedule};
+use super::cycle::{Decision, Nomination, Unschedulable, schedule};
 use super::framework::{ClusterEvent, EventKind, Plugin};
 use super::plugins;
 use super::pod::PodInfo;
@@ -28,23 +27,23 @@ use crate::reconcile::recorder::Recorder;
 use crate::stdx::clock::SharedClock;
 use crate::stdx::tasks::{RESTART, Tasks};
 
-/// Upstream's name of this scheduler; pods that name another are left alone.
+/// The scheduler's name. Pods with another `spec.schedulerName` are ignored.
 pub const NAME: &str = "default-scheduler";
 /// The user the scheduler acts as.
 pub const USER: &str = "system:kube-scheduler";
-/// Writes on their way at once; at the bound the next decision waits for one to end.
+/// Maximum number of in-flight writes. At the limit, the next cycle waits for one to finish.
 pub const WRITES_MAX: usize = 256;
-/// Decisions between two looks at the writes on their way.
-const DECISIONS_AT_ONCE: usize = 16;
+/// Number of scheduling cycles between two polls of the in-flight writes.
+const CYCLES_PER_POLL: usize = 16;
 
-/// What the scheduler needs.
+/// The scheduler's dependencies.
 #[derive(Clone)]
 pub struct Context {
-    /// As [`USER`].
+    /// A client authenticated as [`USER`].
     pub client: SharedClient,
-    /// Shared copies of what is read.
+    /// The shared informer factory.
     pub informers: Informers,
-    /// Time.
+    /// The clock for backoff and condition timestamps.
     pub clock: SharedClock,
 }
 
@@ -62,16 +61,16 @@ pub(super) struct Scheduler {
     pub(super) volumes: Arc<Volumes>,
 }
 
-/// What a decision leads to.
+/// The asynchronous work that follows a scheduling cycle.
 enum Work {
     /// Writes, which count towards [`WRITES_MAX`].
     Write(BoxFuture<'static, ()>),
-    /// A wait for volumes. It may take minutes and must not hold up other pods; the room on the
-    /// nodes bounds their number.
+    /// A wait for volumes. It may take minutes and must not block other pods; node capacity limits the
+    /// number of these.
     Wait(BoxFuture<'static, ()>),
 }
 
-/// Runs the scheduler until `tasks` stop.
+/// Runs the scheduler until `tasks` shut down.
 pub fn start(context: Context, tasks: &Tasks) {
     let recorder = Recorder::new(context.client.clone(), context.clock.clone(), tasks, NAME, "");
     tasks.spawn("scheduler", RESTART, move |stop| {
@@ -93,17 +92,17 @@ pub fn start(context: Context, tasks: &Tasks) {
 
 impl Scheduler {
     async fn run(self: Arc<Self>, stop: CancellationToken) {
-        let following = self.follow();
-        // Deciding before the first full picture would overfill nodes.
-        following.synced().await;
+        let handlers = self.add_event_handlers();
+        // Scheduling before the caches have synced would overcommit nodes.
+        handlers.synced().await;
         let mut writes: FuturesUnordered<BoxFuture<'static, ()>> = FuturesUnordered::new();
         let mut waits = FuturesUnordered::new();
         let mut tie_break = 0_u64;
         loop {
             let mut decided = 0;
-            while writes.len() < WRITES_MAX && decided < DECISIONS_AT_ONCE {
+            while writes.len() < WRITES_MAX && decided < CYCLES_PER_POLL {
                 tie_break = tie_break.wrapping_add(1);
-                let Some(work) = self.clone().step(tie_break) else { break };
+                let Some(work) = self.clone().schedule_one(tie_break) else { break };
                 match work {
                     Work::Write(write) => writes.push(write),
                     Work::Wait(wait) => waits.push(wait),
@@ -128,13 +127,13 @@ impl Scheduler {
         wake.map_or(LONG, |at| at.saturating_sub(now))
     }
 
-    /// One decision; what it leads to is the future.
-    fn step(self: Arc<Self>, tie_break: u64) -> Option<Work> {
+    /// Runs one scheduling cycle, if a pod is ready, and returns the work that follows from it.
+    fn schedule_one(self: Arc<Self>, tie_break: u64) -> Option<Work> {
         let now = self.context.clock.monotonic();
         let mut state = self.state.lock();
         let pod = state.queue.pop(now)?;
-        let refused = self.volumes.pre_filter(&pod, &state.cluster);
-        match refused
+        let rejected = self.volumes.pre_filter(&pod, &state.cluster);
+        match rejected
             .unwrap_or_else(|| schedule(&pod, &mut state.cluster, &self.plugins, tie_break))
         {
             Decision::Bind(node) => {
@@ -151,19 +150,27 @@ impl Scheduler {
                 })
             }
             Decision::Unschedulable(why) => {
-                state.queue.refused(&pod.uid, why.refused_by.clone(), self.wakes(&why), now);
+                state.queue.mark_unschedulable(
+                    &pod.uid,
+                    why.refused_by.clone(),
+                    self.registered_events(&why),
+                    now,
+                );
                 let displaced = state.nominate(&pod, &why, now);
                 drop(state);
-                Some(Work::Write(Box::pin(async move { self.refuse(pod, why, displaced).await })))
+                Some(Work::Write(Box::pin(async move {
+                    self.handle_unschedulable(pod, why, displaced).await
+                })))
             }
         }
     }
 
-    /// The kinds of events that may help a refused pod.
-    fn wakes(&self, why: &Unschedulable) -> Vec<EventKind> {
-        let refusing = self.plugins.iter().filter(|plugin| why.refused_by.contains(&plugin.name()));
+    /// The kinds of events that may make the pod schedulable.
+    fn registered_events(&self, why: &Unschedulable) -> Vec<EventKind> {
+        let rejecting =
+            self.plugins.iter().filter(|plugin| why.refused_by.contains(&plugin.name()));
         let mut wakes: Vec<EventKind> =
-            refusing.flat_map(|plugin| plugin.wakes_on()).copied().collect();
+            rejecting.flat_map(|plugin| plugin.wakes_on()).copied().collect();
         if why.refused_by.is_empty() {
             wakes.push(EventKind::Node);
         }
@@ -173,22 +180,22 @@ impl Scheduler {
 }
 
 impl State {
-    /// Something happened: refused pods that it may help are tried again.
-    pub(super) fn happened(
+    /// Requeues the unschedulable pods that the event may help.
+    pub(super) fn on_cluster_event(
         &mut self,
         event: &ClusterEvent<'_>,
         plugins: &[Box<dyn Plugin>],
         now: Duration,
     ) {
         let cluster = &self.cluster;
-        self.queue.happened(event.kinds(), now, |pod, by| {
-            let mut refusing = plugins.iter().filter(|plugin| by.contains(&plugin.name()));
-            by.is_empty() || refusing.any(|plugin| plugin.helps(pod, event, cluster))
+        self.queue.on_cluster_event(event.kinds(), now, |pod, by| {
+            let mut rejecting = plugins.iter().filter(|plugin| by.contains(&plugin.name()));
+            by.is_empty() || rejecting.any(|plugin| plugin.helps(pod, event, cluster))
         });
     }
 
-    /// Takes note of the node on which room is made. The answer are pods of lower priority that
-    /// waited for the same node: they must look for another.
+    /// Records the nomination. Returns the lower-priority pods that lose their nomination for the same
+    /// node.
     fn nominate(
         &mut self,
         pod: &Arc<PodInfo>,
@@ -197,12 +204,12 @@ impl State {
     ) -> Vec<Arc<PodInfo>> {
         let nominated = &mut self.cluster.nominated;
         match &why.nominate {
-            Nominate::Keep => Vec::new(),
-            Nominate::Nowhere => {
+            Nomination::Keep => Vec::new(),
+            Nomination::Nowhere => {
                 nominated.remove(&pod.uid);
                 Vec::new()
             }
-            Nominate::Node(node) => {
+            Nomination::Node(node) => {
                 let lower = nominated.on(node).iter().filter(|other| other.priority < pod.priority);
                 let lower: Vec<_> = lower.cloned().collect();
                 lower.iter().for_each(|other| nominated.remove(&other.uid));
@@ -226,7 +233,7 @@ mod tests {
     use k8s_openapi::api::core::v1::Pod;
     use serde_json::{Value, json};
 
-    const PATIENCE: Duration = Duration::from_secs(60);
+    const TIMEOUT: Duration = Duration::from_secs(60);
 
     fn node(name: &str, cpu: &str) -> Value {
         json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": name},
@@ -240,24 +247,24 @@ mod tests {
                 "resources": {"requests": {"cpu": cpu}}}]}})
     }
 
-    async fn until(pods: &Informer<Pod>, name: &str, holds: impl Fn(&Value) -> bool) -> Value {
+    async fn until(pods: &Informer<Pod>, name: &str, predicate: impl Fn(&Value) -> bool) -> Value {
         let changed = Arc::new(Notify::new());
-        let told = changed.clone();
-        let _subscription = pods.subscribe(move |_| told.notify_one());
-        let came = async {
+        let notify = changed.clone();
+        let _subscription = pods.subscribe(move |_| notify.notify_one());
+        let wait = async {
             loop {
                 let pod = pods.get("default", name).map(|pod| json!(*pod));
-                if let Some(pod) = pod.filter(&holds) {
+                if let Some(pod) = pod.filter(&predicate) {
                     return pod;
                 }
                 changed.notified().await;
             }
         };
-        tokio::time::timeout(PATIENCE, came).await.expect("the pod comes to what is waited for")
+        tokio::time::timeout(TIMEOUT, wait).await.expect("timed out waiting for the pod")
     }
 
     #[tokio::test]
-    async fn a_pod_that_fits_nowhere_says_why_and_is_bound_when_room_appears() {
+    async fn an_unschedulable_pod_gets_a_condition_and_binds_when_a_node_is_added() {
         let client = FakeServer::new(SystemClock::shared()).client();
         let tasks = Tasks::new();
         let context = Context {
@@ -265,21 +272,21 @@ mod tests {
             informers: Informers::new(client.clone(), &tasks),
             clock: SystemClock::shared(),
         };
-        let seen = context.informers.of::<Pod>();
+        let informer = context.informers.of::<Pod>();
         start(context, &tasks);
         let options = WriteOptions::default();
         let pods = Target::all(&Gvr::new("", "v1", "pods"), "default");
         let nodes = Target::all(&Gvr::new("", "v1", "nodes"), "");
         client.create(&nodes, node("small", "500m"), &options).await.unwrap();
         client.create(&pods, pod("a", "1"), &options).await.unwrap();
-        let refused = until(&seen, "a", |pod| pod["status"]["conditions"].is_array()).await;
+        let rejected = until(&informer, "a", |pod| pod["status"]["conditions"].is_array()).await;
         assert_eq!(
-            refused["status"]["conditions"][0]["message"],
+            rejected["status"]["conditions"][0]["message"],
             "0/1 nodes are available: 1 Insufficient cpu. preemption: 0/1 nodes are available: \
              1 Preemption is not helpful for scheduling."
         );
         client.create(&nodes, node("big", "4"), &options).await.unwrap();
-        let bound = until(&seen, "a", |pod| pod["spec"]["nodeName"].is_string()).await;
+        let bound = until(&informer, "a", |pod| pod["spec"]["nodeName"].is_string()).await;
         assert_eq!(bound["spec"]["nodeName"], "big");
         tasks.shutdown().await;
     }

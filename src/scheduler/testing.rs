@@ -1,6 +1,4 @@
-//! A cluster to decide on in tests, built from short JSON.
-//!
-//! Why: decisions are functions of values, so a test writes the values down and asks.
+//! Test fixtures: nodes, pods and a scheduler cache built from short JSON.
 
 use std::sync::Arc;
 
@@ -21,7 +19,7 @@ use crate::reconcile::{Informers, Recorder};
 use crate::stdx::clock::SystemClock;
 use crate::stdx::tasks::Tasks;
 
-/// A node with its name as host label, room for ten pods and 1 GiB; `more` replaces whole fields.
+/// A node with a hostname label, ten pod slots and 1 GiB. `more` replaces top-level fields.
 pub fn node(name: &str, cpu: &str, more: Value) -> Arc<Node> {
     let mut node = json!({
         "metadata": {"name": name, "labels": {"kubernetes.io/hostname": name}},
@@ -32,7 +30,7 @@ pub fn node(name: &str, cpu: &str, more: Value) -> Arc<Node> {
     Arc::new(serde_json::from_value(node).unwrap())
 }
 
-/// A pod of the namespace "default" with its name as uid and label `name`.
+/// A pod in the namespace "default" whose uid and `name` label equal its name.
 pub fn pod(name: &str, cpu: &str, spec: Value) -> Arc<PodInfo> {
     labelled(name, cpu, json!({"name": name}), spec)
 }
@@ -40,19 +38,19 @@ pub fn pod(name: &str, cpu: &str, spec: Value) -> Arc<PodInfo> {
 /// A pod with these labels.
 pub fn labelled(name: &str, cpu: &str, labels: Value, spec: Value) -> Arc<PodInfo> {
     let container = json!({"name": "c", "image": "i", "resources": {"requests": {"cpu": cpu}}});
-    let mut whole = json!({"containers": [container]});
-    whole.as_object_mut().unwrap().extend(spec.as_object().unwrap().clone());
+    let mut full_spec = json!({"containers": [container]});
+    full_spec.as_object_mut().unwrap().extend(spec.as_object().unwrap().clone());
     let meta = json!({"name": name, "namespace": "default", "uid": name, "labels": labels});
-    made(json!({"metadata": meta, "spec": whole}))
+    pod_from_json(json!({"metadata": meta, "spec": full_spec}))
 }
 
-/// A pod from its whole object.
-pub fn made(pod: Value) -> Arc<PodInfo> {
+/// Builds a pod from a complete JSON object.
+pub fn pod_from_json(pod: Value) -> Arc<PodInfo> {
     Arc::new(PodInfo::new(Arc::new(serde_json::from_value(pod).unwrap())))
 }
 
-/// A scheduler without its loop: the test says what informers tell and what comes of writes.
-pub(super) fn idle(tasks: &Tasks) -> Scheduler {
+/// A scheduler whose loop is not running. The test calls its handlers directly.
+pub(super) fn idle_scheduler(tasks: &Tasks) -> Scheduler {
     let clock = SystemClock::shared();
     let client = FakeServer::new(clock.clone()).client();
     let informers = Informers::new(client.clone(), tasks);
@@ -66,14 +64,14 @@ pub(super) fn idle(tasks: &Tasks) -> Scheduler {
     }
 }
 
-/// A cluster and the plug-ins.
+/// A scheduler cache with the default plugins.
 pub struct World {
     pub cluster: Cluster,
     plugins: Vec<Box<dyn Plugin>>,
 }
 
 impl World {
-    /// With nodes of 4 CPUs; a name "a/x" is the node "x" in zone "a".
+    /// Creates a cluster of 4-CPU nodes. The name "a/x" is the node "x" in zone "a".
     pub fn with(nodes: &[&str]) -> Self {
         let mut world = Self { cluster: Cluster::default(), plugins: plugins::all() };
         for name in nodes {
@@ -88,17 +86,17 @@ impl World {
         world
     }
 
-    /// Runs a pod on a node.
+    /// Adds a running pod to a node.
     pub fn run(&mut self, pod: Arc<PodInfo>, node: &str) {
         self.cluster.add_pod(pod, node);
     }
 
-    /// A decision; equal nodes are chosen by `tie_break`.
+    /// Runs one scheduling cycle.
     pub fn decide(&mut self, pod: &Arc<PodInfo>, tie_break: u64) -> Decision {
         schedule(pod, &mut self.cluster, &self.plugins, tie_break)
     }
 
-    /// The node that is chosen whatever the tie-break, or "" if it depends on it.
+    /// Returns the node that wins for every tie-break, or "" if there is a tie.
     pub fn choice(&mut self, pod: &Arc<PodInfo>) -> String {
         let choose = |tie_break| match self.decide(pod, tie_break) {
             Decision::Bind(node) => node,
@@ -110,7 +108,7 @@ impl World {
         if nodes.len() == 1 { nodes.remove(0) } else { String::new() }
     }
 
-    /// Places a pod where it belongs, as the loop does.
+    /// Schedules a pod and assumes it on the selected node.
     pub fn place(&mut self, pod: Arc<PodInfo>, tie_break: u64) -> String {
         match self.decide(&pod, tie_break) {
             Decision::Bind(node) => {
@@ -121,8 +119,8 @@ impl World {
         }
     }
 
-    /// Why a pod fits nowhere.
-    pub fn refusal(&mut self, pod: &Arc<PodInfo>) -> Unschedulable {
+    /// Runs a cycle that must find the pod unschedulable.
+    pub fn unschedulable(&mut self, pod: &Arc<PodInfo>) -> Unschedulable {
         match self.decide(pod, 0) {
             Decision::Unschedulable(why) => why,
             Decision::Bind(node) => panic!("bound to {node}"),

@@ -1,7 +1,7 @@
-//! What decisions lead to: bindings, conditions and events, and the end of preempted pods.
+//! The scheduler's API writes: bindings, pod conditions, events and the deletion of preemption victims.
 //!
-//! Why apart from deciding: these wait for the store. A write that fails puts back what was assumed,
-//! and the pod is tried again.
+//! They wait for the store, so they run outside the scheduling cycle. A failed binding forgets the
+//! assumed pod and requeues it.
 
 use std::sync::Arc;
 
@@ -9,7 +9,7 @@ use futures::future::join_all;
 use k8s_openapi::api::core::v1::PodCondition;
 use serde_json::{Value, json};
 
-use super::cycle::{Nominate, Unschedulable};
+use super::cycle::{Nomination, Unschedulable};
 use super::framework::ClusterEvent;
 use super::pod::PodInfo;
 use super::run::{NAME, Scheduler};
@@ -19,7 +19,7 @@ use crate::object::{Gvr, time};
 use crate::reconcile::change::reference_to;
 use crate::reconcile::recorder::EventType;
 
-/// Bytes of an event's message (upstream's `NoteLengthLimit`); longer ones end in " ...".
+/// Maximum size of an event message (upstream's `NoteLengthLimit`); longer ones are truncated.
 const MESSAGE_BYTES_MAX: usize = 1024;
 
 fn target(pod: &PodInfo) -> Target {
@@ -48,8 +48,8 @@ impl Scheduler {
         match self.context.client.create(&target, body, &WriteOptions::default()).await {
             Ok(_) => {
                 let message = format!("Successfully assigned {namespace}/{name} to {node}");
-                let about = reference_to(&*pod.pod);
-                self.recorder.event(&about, EventType::Normal, "Scheduled", message);
+                let regarding = reference_to(&*pod.pod);
+                self.recorder.event(&regarding, EventType::Normal, "Scheduled", message);
             }
             Err(status) => self.bind_failed(&pod, &node, &status),
         }
@@ -60,68 +60,68 @@ impl Scheduler {
         self.forget_assumed(pod, status.is_not_found());
     }
 
-    /// Frees the room of a pod that was not bound, and queues it again unless it is deleted.
+    /// Removes an assumed pod from the cache, and requeues it unless it was deleted.
     pub(super) fn forget_assumed(&self, pod: &PodInfo, is_deleted: bool) {
         let now = self.context.clock.monotonic();
         let mut state = self.state.lock();
-        // The informer may have shown it bound by someone else meanwhile: then that counts.
-        let counted = state.cluster.table.counted(&pod.uid);
+        // The informer may have reported the pod as bound in the meantime; then it stays in the cache.
+        let counted = state.cluster.table.pod(&pod.uid);
         let is_assumed = counted.is_some_and(|counted| counted.node().is_empty());
-        let gone = if is_assumed { state.cluster.remove_pod(&pod.uid) } else { None };
+        let removed = if is_assumed { state.cluster.remove_pod(&pod.uid) } else { None };
         if is_deleted {
             state.queue.remove(&pod.uid);
         } else {
-            state.queue.failed(&pod.uid, now);
+            state.queue.mark_failed(&pod.uid, now);
         }
-        // Its room is free again, and nobody else will tell those who wait for it.
-        if gone.is_some() {
-            let event = ClusterEvent::Pod { old: gone.as_deref(), new: None };
-            state.happened(&event, &self.plugins, now);
+        // No informer event will announce the freed resources, so notify the queue here.
+        if removed.is_some() {
+            let event = ClusterEvent::Pod { old: removed.as_deref(), new: None };
+            state.on_cluster_event(&event, &self.plugins, now);
         }
         drop(state);
         self.wake.notify_one();
     }
 
-    /// Says why a pod waits, and makes room for it where that was decided. `displaced` lose the node
-    /// that was kept for them.
-    pub(super) async fn refuse(
+    /// Reports an unschedulable pod and preempts its victims, if any. Clears the nomination of the
+    /// `displaced` pods.
+    pub(super) async fn handle_unschedulable(
         &self,
         pod: Arc<PodInfo>,
         why: Unschedulable,
         displaced: Vec<Arc<PodInfo>>,
     ) {
-        let about = reference_to(&*pod.pod);
+        let regarding = reference_to(&*pod.pod);
         let message = truncated(&why.message);
-        self.recorder.event(&about, EventType::Warning, "FailedScheduling", message);
-        self.write_refusal(&pod, &why).await;
-        let Nominate::Node(node) = &why.nominate else { return };
+        self.recorder.event(&regarding, EventType::Warning, "FailedScheduling", message);
+        self.write_unschedulable(&pod, &why).await;
+        let Nomination::Node(node) = &why.nominate else { return };
         for other in displaced {
             let status = json!({"nominatedNodeName": null});
-            self.logged(&other, self.patch_status(&other, status).await);
+            self.log_patch_error(&other, self.patch_status(&other, status).await);
         }
-        let ends = why.victims.iter().map(|victim| self.preempt(victim, &pod, node));
-        if join_all(ends).await.contains(&false) {
+        let deletions = why.victims.iter().map(|victim| self.preempt(victim, &pod, node));
+        if join_all(deletions).await.contains(&false) {
             let now = self.context.clock.monotonic();
             self.state.lock().queue.wake(&pod.uid, now);
             self.wake.notify_one();
         }
     }
 
-    async fn write_refusal(&self, pod: &PodInfo, why: &Unschedulable) {
+    async fn write_unschedulable(&self, pod: &PodInfo, why: &Unschedulable) {
         let status = pod.pod.status.as_ref();
         let conditions = status.and_then(|status| status.conditions.as_ref());
-        let said = |condition: &PodCondition| {
+        let is_current = |condition: &PodCondition| {
             condition.type_ == "PodScheduled"
                 && condition.reason.as_deref() == Some("Unschedulable")
                 && condition.message.as_deref() == Some(why.message.as_str())
         };
         let nominated = match &why.nominate {
-            Nominate::Keep => None,
-            Nominate::Node(node) => Some(node.as_str()),
-            Nominate::Nowhere => Some(""),
+            Nomination::Keep => None,
+            Nomination::Node(node) => Some(node.as_str()),
+            Nomination::Nowhere => Some(""),
         };
         let nominated = nominated.filter(|node| *node != pod.nominated_node());
-        if nominated.is_none() && conditions.into_iter().flatten().any(said) {
+        if nominated.is_none() && conditions.into_iter().flatten().any(is_current) {
             return;
         }
         let mut status = json!({"conditions": [self.condition(
@@ -130,7 +130,7 @@ impl Scheduler {
         if let Some(node) = nominated {
             status["nominatedNodeName"] = if node.is_empty() { Value::Null } else { json!(node) };
         }
-        self.logged(pod, self.patch_status(pod, status).await);
+        self.log_patch_error(pod, self.patch_status(pod, status).await);
     }
 
     fn condition(
@@ -161,7 +161,7 @@ impl Scheduler {
         self.context.client.patch(&target, PatchKind::Strategic, body, &options).await
     }
 
-    fn logged(&self, pod: &PodInfo, written: Result<Value>) {
+    fn log_patch_error(&self, pod: &PodInfo, written: Result<Value>) {
         if let Err(status) = written
             && !status.is_not_found()
         {
@@ -169,7 +169,7 @@ impl Scheduler {
         }
     }
 
-    /// Ends a pod, gracefully, in favour of another. `false`: it runs on.
+    /// Deletes a victim gracefully. Returns false if that failed.
     async fn preempt(&self, victim: &PodInfo, preemptor: &PodInfo, node: &str) -> bool {
         if victim.terminating {
             return true;
@@ -179,15 +179,15 @@ impl Scheduler {
         let condition = self.condition(victim, "DisruptionTarget", "True", reason, &message);
         let marked = self.patch_status(victim, json!({"conditions": [condition]})).await;
         let options = DeleteOptions { uid: Some(victim.uid.clone()), ..DeleteOptions::default() };
-        let ended = match marked {
+        let deleted = match marked {
             Ok(_) => self.context.client.delete(&target(victim), &options).await,
             Err(status) => Err(status),
         };
-        match ended {
+        match deleted {
             Ok(_) => {
                 let message = format!("Preempted by pod {} on node {node}", preemptor.uid);
-                let about = reference_to(&*victim.pod);
-                self.recorder.event(&about, EventType::Normal, "Preempted", message);
+                let regarding = reference_to(&*victim.pod);
+                self.recorder.event(&regarding, EventType::Normal, "Preempted", message);
                 true
             }
             Err(status) if status.is_not_found() => true,
@@ -206,13 +206,13 @@ mod tests {
 
     use super::*;
     use crate::scheduler::framework::EventKind;
-    use crate::scheduler::testing::{idle, node, pod};
+    use crate::scheduler::testing::{idle_scheduler, node, pod};
     use crate::stdx::tasks::Tasks;
 
     #[tokio::test]
-    async fn the_room_of_a_failed_binding_is_offered_to_those_who_wait() {
+    async fn a_failed_binding_requeues_unschedulable_pods() {
         const T0: Duration = Duration::ZERO;
-        let scheduler = idle(&Tasks::new());
+        let scheduler = idle_scheduler(&Tasks::new());
         let bound = pod("bound", "1", json!({}));
         {
             let mut state = scheduler.state.lock();
@@ -221,10 +221,10 @@ mod tests {
             state.queue.put(pod("waits", "1", json!({})), false);
             state.queue.pop(T0).unwrap();
             let by = vec!["NodeResourcesFit"];
-            state.queue.refused("waits", by, vec![EventKind::PodLeft], T0);
+            state.queue.mark_unschedulable("waits", by, vec![EventKind::PodLeft], T0);
             assert!(state.queue.pop(T0).is_none());
         }
-        scheduler.bind_failed(&bound, "n", &Status::unavailable("no master leads"));
+        scheduler.bind_failed(&bound, "n", &Status::unavailable("no leader"));
         let next = scheduler.state.lock().queue.pop(T0);
         assert_eq!(next.unwrap().uid, "waits");
     }

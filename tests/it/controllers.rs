@@ -1,7 +1,7 @@
-//! Controllers on the real API server: what only its transactions can promise.
+//! Tests of controllers against the real API server, for guarantees that depend on its transactions.
 //!
-//! Why apart from the scenarios: those run in virtual time on a server in memory, which neither
-//! validates nor charges quotas.
+//! The scenarios cannot cover these: they run in virtual time on a fake server that neither validates nor
+//! charges quotas.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,8 +16,8 @@ use serde_json::json;
 
 use crate::support::api::Server;
 
-/// How long a state may take to come.
-const PATIENCE: Duration = Duration::from_secs(120);
+/// The timeout for reaching an expected state.
+const TIMEOUT: Duration = Duration::from_secs(120);
 const MERGE: &str = "application/merge-patch+json";
 
 fn start(server: &Server, tasks: &Tasks) {
@@ -42,58 +42,58 @@ fn start(server: &Server, tasks: &Tasks) {
             port: 6443,
         },
         cluster_cidr: "10.42.0.0/16".parse().unwrap(),
-        sign: Arc::new(|_, _, _| Err("there is no CA here".to_owned())),
+        sign: Arc::new(|_, _, _| Err("this test has no CA".to_owned())),
     };
     controllers::run(&context, tasks);
 }
 
-/// The object as soon as it is as it should be.
-async fn until(server: &Server, path: &str, holds: impl Fn(&Value) -> bool) -> Value {
+/// Polls an object until `predicate` holds, and returns it.
+async fn until(server: &Server, path: &str, predicate: impl Fn(&Value) -> bool) -> Value {
     let wait = async {
         loop {
             let object = server.get(path).await.value;
-            if holds(&object) {
+            if predicate(&object) {
                 return object;
             }
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     };
-    match tokio::time::timeout(PATIENCE, wait).await {
+    match tokio::time::timeout(TIMEOUT, wait).await {
         Ok(object) => object,
-        Err(_) => panic!("{path} stays {}", server.get(path).await.text),
+        Err(_) => panic!("timed out waiting for {path}: {}", server.get(path).await.text),
     }
 }
 
 #[tokio::test]
-async fn nodes_made_at_once_get_ranges_of_their_own() {
+async fn concurrently_created_nodes_get_distinct_pod_cidrs() {
     const NODES: usize = 12;
     let (server, tasks) = (Server::start().await, Tasks::new());
     start(&server, &tasks);
-    let make = |number: usize| {
+    let create = |number: usize| {
         let server = &server;
         async move {
             let node = json!({"metadata": {"name": format!("n{number}")}});
             assert_eq!(server.post("/api/v1/nodes", node).await.code, 201);
         }
     };
-    futures::future::join_all((0..NODES).map(make)).await;
-    let given = |node: &Value| node["spec"]["podCIDR"].is_string();
+    futures::future::join_all((0..NODES).map(create)).await;
+    let has_cidr = |node: &Value| node["spec"]["podCIDR"].is_string();
     let list = until(&server, "/api/v1/nodes", |list| {
-        list["items"].as_array().is_some_and(|nodes| nodes.iter().all(given))
+        list["items"].as_array().is_some_and(|nodes| nodes.iter().all(has_cidr))
     });
     let list = list.await;
     let nodes = list["items"].as_array().unwrap();
-    let mut ranges: Vec<&str> =
+    let mut cidrs: Vec<&str> =
         nodes.iter().map(|node| node["spec"]["podCIDR"].as_str().unwrap()).collect();
-    ranges.sort_unstable();
-    ranges.dedup();
-    assert_eq!(ranges.len(), NODES);
-    let thief = json!({"metadata": {"name": "thief"}, "spec": {"podCIDR": ranges[0]}});
-    assert_eq!(server.post("/api/v1/nodes", thief.clone()).await.code, 422);
-    let holder = nodes.iter().find(|node| node["spec"]["podCIDR"] == ranges[0]).unwrap();
+    cidrs.sort_unstable();
+    cidrs.dedup();
+    assert_eq!(cidrs.len(), NODES);
+    let duplicate = json!({"metadata": {"name": "thief"}, "spec": {"podCIDR": cidrs[0]}});
+    assert_eq!(server.post("/api/v1/nodes", duplicate.clone()).await.code, 422);
+    let holder = nodes.iter().find(|node| node["spec"]["podCIDR"] == cidrs[0]).unwrap();
     let path = format!("/api/v1/nodes/{}", holder["metadata"]["name"].as_str().unwrap());
     assert_eq!(server.delete(&path, Value::Null).await.code, 200);
-    assert_eq!(server.post("/api/v1/nodes", thief).await.code, 201);
+    assert_eq!(server.post("/api/v1/nodes", duplicate).await.code, 201);
     tasks.shutdown().await;
     server.stop().await;
 }
@@ -108,17 +108,20 @@ async fn a_quota_is_never_exceeded() {
     assert_eq!(server.post("/api/v1/namespaces/default/resourcequotas", quota).await.code, 201);
     let path = "/api/v1/namespaces/default/resourcequotas/q";
     until(&server, path, |quota| quota["status"]["used"]["secrets"] == "1").await;
-    let make = |number: usize| {
+    let create = |number: usize| {
         let server = &server;
         async move {
             let secret = json!({"metadata": {"name": format!("s{number}")}});
-            let answer = server.post(SECRETS, secret).await;
-            assert!(answer.code == 201 || answer.text.contains("exceeded quota: q"), "{answer:?}");
-            answer.code == 201
+            let response = server.post(SECRETS, secret).await;
+            assert!(
+                response.code == 201 || response.text.contains("exceeded quota: q"),
+                "{response:?}"
+            );
+            response.code == 201
         }
     };
-    let made = futures::future::join_all((0..20).map(make)).await;
-    assert_eq!(made.iter().filter(|made| **made).count(), 4);
+    let created = futures::future::join_all((0..20).map(create)).await;
+    assert_eq!(created.iter().filter(|created| **created).count(), 4);
     assert_eq!(server.get(path).await.value["status"]["used"]["secrets"], "5");
     assert_eq!(server.delete(&format!("{SECRETS}/before"), Value::Null).await.code, 200);
     assert_eq!(server.get(path).await.value["status"]["used"]["secrets"], "4");
@@ -127,7 +130,7 @@ async fn a_quota_is_never_exceeded() {
 }
 
 #[tokio::test]
-async fn an_eviction_spends_what_the_budget_allows() {
+async fn evictions_are_limited_by_the_disruption_budget() {
     const PODS: &str = "/api/v1/namespaces/default/pods";
     let (server, tasks) = (Server::start().await, Tasks::new());
     start(&server, &tasks);
@@ -145,7 +148,7 @@ async fn an_eviction_spends_what_the_budget_allows() {
     assert_eq!(server.post(budgets, budget).await.code, 201);
     let path = format!("{budgets}/b");
     until(&server, &path, |budget| budget["status"]["disruptionsAllowed"] == 1).await;
-    // Not over HTTP: kube's client would ask again and again after a 429.
+    // Use the in-process client, because kube's HTTP client retries after a 429.
     let client = server.local("admin");
     let evict = |name: &str| {
         let body = json!({"apiVersion": "policy/v1", "kind": "Eviction",
@@ -156,11 +159,11 @@ async fn an_eviction_spends_what_the_budget_allows() {
         async move { client.create(&target, body, &WriteOptions::default()).await }
     };
     evict("a").await.unwrap();
-    let refused = evict("b").await.unwrap_err();
-    assert_eq!(refused.code, 429, "{refused}");
-    assert_eq!(refused.details.unwrap().causes[0].reason, "DisruptionBudget");
-    let ending = server.get(&format!("{PODS}/a")).await.value;
-    assert!(ending["metadata"]["deletionTimestamp"].is_string(), "{ending}");
+    let rejected = evict("b").await.unwrap_err();
+    assert_eq!(rejected.code, 429, "{rejected}");
+    assert_eq!(rejected.details.unwrap().causes[0].reason, "DisruptionBudget");
+    let terminating = server.get(&format!("{PODS}/a")).await.value;
+    assert!(terminating["metadata"]["deletionTimestamp"].is_string(), "{terminating}");
     until(&server, &path, |budget| budget["status"]["currentHealthy"] == 1).await;
     tasks.shutdown().await;
     server.stop().await;

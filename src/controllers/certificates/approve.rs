@@ -1,12 +1,12 @@
-//! Approves nodes' requests for client certificates, and guards nodes' names.
+//! Approves kubelet client CSRs and prevents one machine from taking another's node name.
 //!
-//! Who may have one is upstream's rule (`csrapproving`): the requester must be allowed to create
-//! `certificatesigningrequests/selfnodeclient` for its own name, or `…/nodeclient` for any.
+//! Authorization follows upstream's `csrapproving`: the requester must be allowed to create
+//! `certificatesigningrequests/selfnodeclient` for its own name, or `…/nodeclient` for any name.
 //!
-//! Why more than upstream: there, any bootstrap token is good for the name of any node, and so for
-//! the secrets of its pods. Here a token alone gets a name only while nobody has it. A Node carries
-//! the hash of its owner's key ([`IDENTITY_KEY`]); a machine that still has this key may come back
-//! with a token, any other is denied until the Node object is deleted.
+//! Upstream, a bootstrap token can obtain the certificate of any node, and so the Secrets of its pods.
+//! Here a token is enough only for an unused name. A Node is annotated with the hash of its key
+//! ([`IDENTITY_KEY`]). A machine that still has this key can rejoin with a token; any other is denied
+//! until the Node is deleted.
 
 use std::sync::Arc;
 
@@ -15,35 +15,40 @@ use k8s_openapi::api::certificates::v1::CertificateSigningRequest;
 use k8s_openapi::api::core::v1::Node;
 use serde_json::{Value, json};
 
-use super::{KUBELET_CLIENT, NODE_PREFIX, has, is_issued, kubelet_client_fault, parse, usages};
+use super::{
+    KUBELET_CLIENT, NODE_PREFIX, has_condition, is_issued, kubelet_client_error, parse, usages,
+};
 use crate::client::{Target, WriteOptions};
 use crate::object::csr::SigningRequest;
 use crate::object::status::Result;
 use crate::object::{Gvr, meta};
 use crate::reconcile::change::Pass;
 use crate::reconcile::driver::{Action, Controller};
-use crate::reconcile::informer::{Followed, Subscription};
+use crate::reconcile::informer::{CacheSync, Subscription};
 use crate::reconcile::{Change, Informer, Informers, Object, ObjectKey, Queue};
 
-/// A Node's annotation: the hash of the key that its certificates are made for.
+/// The Node annotation with the hash of the public key in its client certificates.
 pub const IDENTITY_KEY: &str = "clusterd.io/identity-key";
-/// The namespace of queue keys that name a Node; no real namespace has a dot.
+/// The namespace of queue keys that refer to a Node. The dot makes it invalid as a real namespace.
 const NODE: &str = "a.node";
 
-/// The controller.
+/// The CSR approval controller.
 pub struct Approver {
     requests: Informer<CertificateSigningRequest>,
     nodes: Informer<Node>,
 }
 
 impl Approver {
-    /// Over the requests and nodes of `informers`.
     pub fn new(informers: &Informers) -> Self {
         Self { requests: informers.of(), nodes: informers.of() }
     }
 
-    /// Why a token alone does not get the name that it asks for.
-    fn taken(&self, own: &CertificateSigningRequest, request: &SigningRequest) -> Option<String> {
+    /// Returns the denial message if the requested node name belongs to another machine.
+    fn name_conflict(
+        &self,
+        own: &CertificateSigningRequest,
+        request: &SigningRequest,
+    ) -> Option<String> {
         let name = request.common_name.strip_prefix(NODE_PREFIX)?;
         let key = request.key_id();
         if let Some(node) = self.nodes.get("", name) {
@@ -55,34 +60,34 @@ impl Approver {
                  --node-name, or delete the Node object first if this machine replaces it"
             ));
         }
-        // Approved a moment ago, and the machine has not made its Node yet.
-        let promised = self.requests.list("").into_iter().any(|other| {
+        // Another CSR for this name was approved, and that machine has not registered its Node yet.
+        let reserved = self.requests.list("").into_iter().any(|other| {
             let same = |other: &SigningRequest| {
                 other.common_name == request.common_name && other.key_id() != key
             };
             other.uid() != own.uid()
                 && other.spec.signer_name == KUBELET_CLIENT
-                && has(&other, "Approved")
+                && has_condition(&other, "Approved")
                 && parse(&other).is_ok_and(|other| same(&other))
         });
-        promised.then(|| {
+        reserved.then(|| {
             format!(
                 "another machine is joining as node {name:?} right now: choose another --node-name"
             )
         })
     }
 
-    /// A request that was approved for a token holds the name until the Node is there to hold it.
-    /// From then on it would only be in the way of the next owner, so it goes.
-    async fn fulfil(&self, name: &str, pass: &Pass) -> Result<()> {
+    /// Deletes the issued bootstrap CSRs for a node name. They reserve the name until the Node exists,
+    /// and would later block a replacement machine.
+    async fn delete_bootstrap_csrs(&self, name: &str, pass: &Pass) -> Result<()> {
         let common_name = format!("{NODE_PREFIX}{name}");
         for csr in self.requests.list("") {
             let by_token = csr.spec.username.as_ref() != Some(&common_name);
-            let is_its = by_token
+            let is_for_node = by_token
                 && csr.spec.signer_name == KUBELET_CLIENT
                 && is_issued(&csr)
                 && parse(&csr).is_ok_and(|parsed| parsed.common_name == common_name);
-            if is_its {
+            if is_for_node {
                 pass.apply(Change::delete(&*csr)).await?;
             }
         }
@@ -90,8 +95,12 @@ impl Approver {
     }
 }
 
-/// Asks whether the requester may create `subresource`.
-async fn may(csr: &CertificateSigningRequest, subresource: &str, pass: &Pass) -> Result<bool> {
+/// Checks with a SubjectAccessReview whether the requester may create `subresource`.
+async fn is_authorized(
+    csr: &CertificateSigningRequest,
+    subresource: &str,
+    pass: &Pass,
+) -> Result<bool> {
     let spec = &csr.spec;
     let review = json!({
         "apiVersion": "authorization.k8s.io/v1",
@@ -112,11 +121,11 @@ async fn may(csr: &CertificateSigningRequest, subresource: &str, pass: &Pass) ->
     });
     let reviews = Gvr::new("authorization.k8s.io", "v1", "subjectaccessreviews");
     let target = Target::all(&reviews, "");
-    let answer = pass.client().create(&target, review, &WriteOptions::default()).await?;
-    Ok(meta::at(&answer, &["status", "allowed"]) == Some(&Value::Bool(true)))
+    let response = pass.client().create(&target, review, &WriteOptions::default()).await?;
+    Ok(meta::at(&response, &["status", "allowed"]) == Some(&Value::Bool(true)))
 }
 
-/// Adds a decision to a request.
+/// Adds an Approved or Denied condition to a CSR.
 pub(super) async fn decide(
     csr: &CertificateSigningRequest,
     kind: &str,
@@ -142,12 +151,12 @@ impl Controller for Approver {
         "csrapproving"
     }
 
-    /// One: of two requests for one name the second must see the first.
+    /// A single worker, so that the second of two CSRs for one name sees the approval of the first.
     fn workers(&self) -> usize {
         1
     }
 
-    fn reads(&self) -> Vec<Arc<dyn Followed>> {
+    fn reads(&self) -> Vec<Arc<dyn CacheSync>> {
         vec![Arc::new(self.requests.clone()), Arc::new(self.nodes.clone())]
     }
 
@@ -158,11 +167,11 @@ impl Controller for Approver {
     fn watch(&self, queue: &Queue<ObjectKey>) -> Vec<Subscription> {
         let (of_requests, of_nodes) = (queue.clone(), queue.clone());
         vec![
-            self.requests.subscribe(move |notice| {
-                notice.new.into_iter().for_each(|request| of_requests.add(request.key()));
+            self.requests.subscribe(move |event| {
+                event.new.into_iter().for_each(|request| of_requests.add(request.key()));
             }),
-            self.nodes.subscribe(move |notice| {
-                if let (Some(node), None) | (None, Some(node)) = (notice.old, notice.new) {
+            self.nodes.subscribe(move |event| {
+                if let (Some(node), None) | (None, Some(node)) = (event.old, event.new) {
                     of_nodes.add(ObjectKey::new(NODE, node.name()));
                 }
             }),
@@ -171,26 +180,27 @@ impl Controller for Approver {
 
     async fn reconcile(&self, key: &ObjectKey, pass: &Pass) -> Result<Action> {
         if key.namespace == NODE {
-            self.fulfil(&key.name, pass).await?;
+            self.delete_bootstrap_csrs(&key.name, pass).await?;
             return Ok(Action::Await);
         }
-        let Some(csr) = self.requests.at(key) else { return Ok(Action::Await) };
-        let decided = is_issued(&csr) || has(&csr, "Approved") || has(&csr, "Denied");
+        let Some(csr) = self.requests.get_by_key(key) else { return Ok(Action::Await) };
+        let decided =
+            is_issued(&csr) || has_condition(&csr, "Approved") || has_condition(&csr, "Denied");
         if decided || csr.spec.signer_name != KUBELET_CLIENT {
             return Ok(Action::Await);
         }
         let Ok(request) = parse(&csr) else { return Ok(Action::Await) };
-        if kubelet_client_fault(&request, usages(&csr)).is_some() {
+        if kubelet_client_error(&request, usages(&csr)).is_some() {
             return Ok(Action::Await);
         }
-        let of_itself = csr.spec.username.as_deref() == Some(&request.common_name);
-        if of_itself && may(&csr, "selfnodeclient", pass).await? {
+        let is_renewal = csr.spec.username.as_deref() == Some(&request.common_name);
+        if is_renewal && is_authorized(&csr, "selfnodeclient", pass).await? {
             let message =
                 "Auto approving self kubelet client certificate after SubjectAccessReview.";
             decide(&csr, "Approved", "AutoApproved", message, pass).await?;
-        } else if may(&csr, "nodeclient", pass).await? {
-            if let Some(why) = self.taken(&csr, &request) {
-                decide(&csr, "Denied", "NodeNameTaken", &why, pass).await?;
+        } else if is_authorized(&csr, "nodeclient", pass).await? {
+            if let Some(message) = self.name_conflict(&csr, &request) {
+                decide(&csr, "Denied", "NodeNameTaken", &message, pass).await?;
                 return Ok(Action::Await);
             }
             let message = "Auto approving kubelet client certificate after SubjectAccessReview.";
@@ -227,28 +237,30 @@ mod tests {
     }
 
     #[test]
-    fn a_name_belongs_to_the_key_that_has_it() {
+    fn a_node_name_is_bound_to_its_key() {
         let (ours, theirs) = (KeyPair::generate().unwrap(), KeyPair::generate().unwrap());
         let approver = Approver { requests: Informer::detached(), nodes: Informer::detached() };
-        let taken = |node: &str, key: &KeyPair| {
+        let name_conflict = |node: &str, key: &KeyPair| {
             let csr = csr("new", node, key, false);
-            approver.taken(&csr, &parse(&csr).unwrap())
+            approver.name_conflict(&csr, &parse(&csr).unwrap())
         };
-        assert_eq!(taken("a", &theirs), None);
-        // Promised to one machine that has not made its Node yet.
-        let promised = csr("old", "a", &ours, true).to_value().to_string();
-        approver.requests.upsert(Bytes::from(promised));
-        assert!(taken("a", &theirs).unwrap().contains("joining as node \"a\" right now"));
-        assert_eq!(taken("a", &ours), None);
-        assert_eq!(taken("b", &theirs), None);
-        // The Node is there and says whose it is.
+        assert_eq!(name_conflict("a", &theirs), None);
+        // The name is reserved for a machine that has not registered its Node yet.
+        let reserved = csr("old", "a", &ours, true).to_value().to_string();
+        approver.requests.upsert(Bytes::from(reserved));
+        assert!(name_conflict("a", &theirs).unwrap().contains("joining as node \"a\" right now"));
+        assert_eq!(name_conflict("a", &ours), None);
+        assert_eq!(name_conflict("b", &theirs), None);
+        // The Node exists and is annotated with its key.
         let id = parse(&csr("x", "b", &ours, false)).unwrap().key_id();
         for (name, annotations) in [("b", json!({IDENTITY_KEY: id})), ("master", json!({}))] {
             let node = json!({"metadata": {"name": name, "annotations": annotations}});
             approver.nodes.upsert(Bytes::from(node.to_string()));
         }
-        assert_eq!(taken("b", &ours), None);
-        assert!(taken("b", &theirs).unwrap().contains("another machine holds its identity"));
-        assert!(taken("master", &ours).is_some());
+        assert_eq!(name_conflict("b", &ours), None);
+        assert!(
+            name_conflict("b", &theirs).unwrap().contains("another machine holds its identity")
+        );
+        assert!(name_conflict("master", &ours).is_some());
     }
 }

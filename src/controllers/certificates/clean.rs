@@ -1,5 +1,5 @@
-//! Clears old certificate requests away (upstream's `csrcleaner`): an hour after a decision was
-//! carried out, a day after nobody decided.
+//! Deletes old CSRs (upstream's `csrcleaner`): an hour after they were issued, denied or failed, and
+//! after a day if they are still pending.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,31 +12,30 @@ use super::is_issued;
 use crate::object::status::Result;
 use crate::reconcile::change::Pass;
 use crate::reconcile::driver::{Action, Controller};
-use crate::reconcile::informer::{Followed, Subscription};
+use crate::reconcile::informer::{CacheSync, Subscription};
 use crate::reconcile::{Change, Informer, Informers, ObjectKey, Queue};
 use crate::stdx::clock::SharedClock;
 
-/// How often all requests are looked at.
+/// The resync period.
 const PERIOD: Duration = Duration::from_secs(3600);
-/// How long a request stays after it was answered.
-const ANSWERED_MAX: SignedDuration = SignedDuration::from_hours(1);
-/// How long one stays that nobody answers.
-const PENDING_MAX: SignedDuration = SignedDuration::from_hours(24);
+/// How long an issued, denied or failed CSR is retained.
+const FINISHED_TTL: SignedDuration = SignedDuration::from_hours(1);
+/// How long a pending CSR is retained.
+const PENDING_TTL: SignedDuration = SignedDuration::from_hours(24);
 
-/// The controller.
+/// The CSR cleaner controller.
 pub struct Cleaner {
     requests: Informer<CertificateSigningRequest>,
     clock: SharedClock,
 }
 
 impl Cleaner {
-    /// Over the requests of `informers`.
     pub fn new(informers: &Informers, clock: SharedClock) -> Self {
         Self { requests: informers.of(), clock }
     }
 }
 
-fn has_ended(request: &CertificateSigningRequest, now: Timestamp) -> bool {
+fn is_certificate_expired(request: &CertificateSigningRequest, now: Timestamp) -> bool {
     let certificate = request.status.as_ref().and_then(|status| status.certificate.as_ref());
     certificate.is_some_and(|pem| {
         let Ok((_, pem)) = x509_parser::pem::parse_x509_pem(&pem.0) else { return false };
@@ -45,24 +44,24 @@ fn has_ended(request: &CertificateSigningRequest, now: Timestamp) -> bool {
     })
 }
 
-fn is_due(request: &CertificateSigningRequest, now: Timestamp) -> bool {
-    let older = |than: SignedDuration, since: Option<Timestamp>| {
-        since.is_some_and(|since| now.duration_since(since) > than)
+fn should_delete(request: &CertificateSigningRequest, now: Timestamp) -> bool {
+    let older = |age: SignedDuration, since: Option<Timestamp>| {
+        since.is_some_and(|since| now.duration_since(since) > age)
     };
     let conditions = request.status.as_ref().and_then(|status| status.conditions.as_deref());
     let conditions = conditions.unwrap_or_default();
     if conditions.is_empty() {
         let created = request.metadata.creation_timestamp.as_ref();
-        return older(PENDING_MAX, created.map(|time| time.0));
+        return older(PENDING_TTL, created.map(|time| time.0));
     }
     conditions.iter().any(|one| {
         let since = one.last_update_time.as_ref().map(|time| time.0);
         match one.type_.as_str() {
-            "Denied" | "Failed" => older(ANSWERED_MAX, since),
+            "Denied" | "Failed" => older(FINISHED_TTL, since),
             "Approved" if is_issued(request) => {
-                older(ANSWERED_MAX, since) || has_ended(request, now)
+                older(FINISHED_TTL, since) || is_certificate_expired(request, now)
             }
-            "Approved" => older(PENDING_MAX, since),
+            "Approved" => older(PENDING_TTL, since),
             _ => false,
         }
     })
@@ -78,7 +77,7 @@ impl Controller for Cleaner {
         PERIOD
     }
 
-    fn reads(&self) -> Vec<Arc<dyn Followed>> {
+    fn reads(&self) -> Vec<Arc<dyn CacheSync>> {
         vec![Arc::new(self.requests.clone())]
     }
 
@@ -91,8 +90,8 @@ impl Controller for Cleaner {
     }
 
     async fn reconcile(&self, key: &ObjectKey, pass: &Pass) -> Result<Action> {
-        let Some(request) = self.requests.at(key) else { return Ok(Action::Await) };
-        if is_due(&request, self.clock.now()) {
+        let Some(request) = self.requests.get_by_key(key) else { return Ok(Action::Await) };
+        if should_delete(&request, self.clock.now()) {
             pass.apply(Change::delete(&*request)).await?;
         }
         Ok(Action::Await)
@@ -105,7 +104,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn requests_go_when_their_time_is_over() {
+    fn old_csrs_are_deleted() {
         let now: Timestamp = "2026-01-02T12:00:00Z".parse().unwrap();
         let request = |kind: &str, since: &str, issued: bool| -> CertificateSigningRequest {
             let conditions = match kind {
@@ -129,7 +128,7 @@ mod tests {
             ("Failed", "2026-01-02T11:00:01Z", false, false),
         ] {
             let request = request(kind, since, issued);
-            assert_eq!(is_due(&request, now), due, "{kind} since {since}, issued: {issued}");
+            assert_eq!(should_delete(&request, now), due, "{kind} since {since}, issued: {issued}");
         }
     }
 }

@@ -1,8 +1,8 @@
-//! Certificates on request: nodes' requests are approved ([`approve`]), approved ones signed
-//! ([`sign`]), old ones cleared away ([`clean`]).
+//! The CertificateSigningRequest controllers: approval ([`approve`]), signing ([`sign`]) and cleanup
+//! ([`clean`]).
 //!
-//! Why three loops as upstream has them: an administrator may stand in for the first
-//! (`kubectl certificate approve`), or an own signer for the second.
+//! They are separate, as upstream, so that an administrator can approve by hand (`kubectl certificate
+//! approve`) and an external signer can sign.
 
 mod approve;
 mod clean;
@@ -19,10 +19,10 @@ use crate::object::csr::SigningRequest;
 
 /// The signer of nodes' client certificates.
 pub const KUBELET_CLIENT: &str = "kubernetes.io/kube-apiserver-client-kubelet";
-/// What the common name of a node's certificate begins with.
+/// The prefix of the common name in a node's certificate.
 pub const NODE_PREFIX: &str = "system:node:";
 
-fn has(request: &CertificateSigningRequest, condition: &str) -> bool {
+fn has_condition(request: &CertificateSigningRequest, condition: &str) -> bool {
     let conditions = request.status.as_ref().and_then(|status| status.conditions.as_deref());
     let mut conditions = conditions.unwrap_or_default().iter();
     conditions.any(|one| one.type_ == condition && one.status == "True")
@@ -41,26 +41,27 @@ fn usages(request: &CertificateSigningRequest) -> &[String] {
     request.spec.usages.as_deref().unwrap_or_default()
 }
 
-/// Whether exactly these usages are asked for; an RSA key may encipher keys besides.
+/// Whether the usages are exactly digital signature and `purpose`, plus optional key encipherment for RSA
+/// keys.
 fn has_usages(given: &[String], purpose: &str) -> bool {
     let known = |one: &str| ["digital signature", "key encipherment", purpose].contains(&one);
     let has = |name: &str| given.iter().any(|one| one == name);
     has("digital signature") && has(purpose) && given.iter().all(|one| known(one))
 }
 
-/// What is wrong with a request for a node's client certificate, in upstream's words.
-fn kubelet_client_fault(request: &SigningRequest, usages: &[String]) -> Option<&'static str> {
+/// Validates a kubelet client CSR and returns upstream's error message.
+fn kubelet_client_error(request: &SigningRequest, usages: &[String]) -> Option<&'static str> {
     if request.organizations != ["system:nodes"] {
         return Some("subject organization is not system:nodes");
     }
-    for (names, fault) in [
+    for (names, error) in [
         (request.dns_names, "DNS subjectAltNames are not allowed"),
         (request.email_addresses, "Email subjectAltNames are not allowed"),
         (request.ip_addresses, "IP subjectAltNames are not allowed"),
         (request.uris, "URI subjectAltNames are not allowed"),
     ] {
         if names > 0 {
-            return Some(fault);
+            return Some(error);
         }
     }
     if !request.common_name.starts_with(NODE_PREFIX) {

@@ -11,19 +11,19 @@ use async_trait::async_trait;
 use k8s_openapi::api::certificates::v1::CertificateSigningRequest;
 use k8s_openapi::api::core::v1::Node;
 
-use super::{NODE_PREFIX, approve, has, has_usages, parse, usages};
+use super::{NODE_PREFIX, approve, has_condition, has_usages, parse, usages};
 use crate::controllers::{ACCOUNTS, ControllerContext};
 use crate::object::status::Result;
 use crate::reconcile::change::Pass;
 use crate::reconcile::driver::{self, Action, Controller};
-use crate::reconcile::informer::{Followed, Subscription};
+use crate::reconcile::informer::{CacheSync, Subscription};
 use crate::reconcile::{Executor, Informer, Object, ObjectKey, Queue, Recorder};
 use crate::stdx::tasks::Tasks;
 
 /// The signer of kubelet serving certificates.
 pub(crate) const SIGNER: &str = "kubernetes.io/kubelet-serving";
 
-/// Whether clients may expect an API server at an address.
+/// Whether an address is reserved because clients may expect an API server there.
 pub(crate) type Reserved = Box<dyn Fn(Ipv4Addr) -> bool + Send + Sync>;
 
 struct Approver {
@@ -32,7 +32,7 @@ struct Approver {
     reserved: Reserved,
 }
 
-/// Runs the approver until `tasks` stop.
+/// Runs the approver until `tasks` shut down.
 pub(crate) fn start(context: &ControllerContext, reserved: Reserved, tasks: &Tasks) {
     let (account, informers) = ("certificate-controller", &context.informers);
     let client = (context.client_for)(&format!("{ACCOUNTS}{account}"));
@@ -48,7 +48,7 @@ fn internal_ip(node: &Node) -> Option<Ipv4Addr> {
 
 fn is_pending(csr: &CertificateSigningRequest) -> bool {
     csr.spec.signer_name == SIGNER
-        && !["Approved", "Denied", "Failed"].iter().any(|condition| has(csr, condition))
+        && !["Approved", "Denied", "Failed"].iter().any(|condition| has_condition(csr, condition))
 }
 
 impl Approver {
@@ -77,7 +77,7 @@ impl Controller for Approver {
         1
     }
 
-    fn reads(&self) -> Vec<Arc<dyn Followed>> {
+    fn reads(&self) -> Vec<Arc<dyn CacheSync>> {
         vec![Arc::new(self.requests.clone()), Arc::new(self.nodes.clone())]
     }
 
@@ -89,12 +89,12 @@ impl Controller for Approver {
         let (of_requests, of_nodes) = (queue.clone(), queue.clone());
         let requests = self.requests.clone();
         vec![
-            self.requests.subscribe(move |notice| {
-                notice.new.into_iter().for_each(|request| of_requests.add(request.key()));
+            self.requests.subscribe(move |event| {
+                event.new.into_iter().for_each(|request| of_requests.add(request.key()));
             }),
             // A request may arrive before its Node, or before the Node's new address.
-            self.nodes.subscribe(move |notice| {
-                let [old, new] = [notice.old, notice.new].map(|node| internal_ip(node?));
+            self.nodes.subscribe(move |event| {
+                let [old, new] = [event.old, event.new].map(|node| internal_ip(node?));
                 if old != new {
                     let pending = requests.list("").into_iter().filter(|csr| is_pending(csr));
                     pending.for_each(|csr| of_nodes.add(csr.key()));
@@ -104,7 +104,9 @@ impl Controller for Approver {
     }
 
     async fn reconcile(&self, key: &ObjectKey, pass: &Pass) -> Result<Action> {
-        if let Some(csr) = self.requests.at(key).filter(|csr| is_pending(csr) && self.allows(csr)) {
+        if let Some(csr) =
+            self.requests.get_by_key(key).filter(|csr| is_pending(csr) && self.allows(csr))
+        {
             let message = "Auto approving kubelet serving certificate for the node's own address.";
             approve::decide(&csr, "Approved", "AutoApproved", message, pass).await?;
         }
@@ -134,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_gets_a_certificate_only_for_an_address_that_is_its_alone() {
+    fn only_the_nodes_own_unshared_address_is_approved() {
         let approver = Approver {
             requests: Informer::detached(),
             nodes: Informer::detached(),

@@ -1,7 +1,7 @@
-//! Signs approved requests with the cluster's CA (upstream's `csrsigning`).
+//! Signs approved CSRs with the cluster CA (upstream's `csrsigning`).
 //!
-//! Why the key is behind a function: no controller needs to hold it, and one in a process of its
-//! own would ask somebody else.
+//! Signing goes through a callback, so the controller never holds the CA key and could use a remote
+//! signer.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,30 +10,32 @@ use async_trait::async_trait;
 use k8s_openapi::api::certificates::v1::CertificateSigningRequest;
 use serde_json::json;
 
-use super::{KUBELET_CLIENT, NODE_PREFIX, has, has_usages, is_issued, kubelet_client_fault};
+use super::{
+    KUBELET_CLIENT, NODE_PREFIX, has_condition, has_usages, is_issued, kubelet_client_error,
+};
 use super::{parse, usages};
 use crate::object::csr::SigningRequest;
 use crate::object::status::Result;
 use crate::object::{Value, meta, time};
 use crate::reconcile::change::Pass;
 use crate::reconcile::driver::{Action, Controller};
-use crate::reconcile::informer::{Followed, Subscription};
+use crate::reconcile::informer::{CacheSync, Subscription};
 use crate::reconcile::{Change, Informer, Informers, Object, ObjectKey, Queue};
 use crate::stdx::clock::SharedClock;
 
-/// Makes a certificate (PEM) of a request, for these usages and at most this long.
+/// Signs a CSR with the given usages and maximum lifetime, and returns the certificate as PEM.
 pub type Sign = Arc<
     dyn Fn(&SigningRequest, &[String], Duration) -> std::result::Result<String, String>
         + Send
         + Sync,
 >;
 
-/// The longest life that is given (upstream's `--cluster-signing-duration`).
-const LIFE_MAX: Duration = Duration::from_secs(365 * 86_400);
-/// The shortest, whatever is asked for (upstream's).
-const LIFE_MIN: Duration = Duration::from_secs(600);
+/// The maximum certificate lifetime (upstream's `--cluster-signing-duration`).
+const LIFETIME_MAX: Duration = Duration::from_secs(365 * 86_400);
+/// The minimum certificate lifetime, as upstream.
+const LIFETIME_MIN: Duration = Duration::from_secs(600);
 
-/// The controller.
+/// The CSR signing controller.
 pub struct Signer {
     requests: Informer<CertificateSigningRequest>,
     sign: Sign,
@@ -41,29 +43,28 @@ pub struct Signer {
 }
 
 impl Signer {
-    /// Signs with `sign`.
     pub fn new(informers: &Informers, sign: Sign, clock: SharedClock) -> Self {
         Self { requests: informers.of(), sign, clock }
     }
 }
 
-/// What stands against signing; `None` for a signer that is not ours.
-fn judge(
+/// Validates a CSR against its signer's rules. Returns `None` for a signer that is not built in.
+fn validate(
     signer: &str,
     request: &SigningRequest,
     usages: &[String],
 ) -> Option<std::result::Result<(), String>> {
-    let fault = match signer {
-        KUBELET_CLIENT => kubelet_client_fault(request, usages).map(str::to_owned),
-        "kubernetes.io/kubelet-serving" => kubelet_serving_fault(request, usages),
-        "kubernetes.io/kube-apiserver-client" => client_fault(usages),
+    let error = match signer {
+        KUBELET_CLIENT => kubelet_client_error(request, usages).map(str::to_owned),
+        "kubernetes.io/kubelet-serving" => kubelet_serving_error(request, usages),
+        "kubernetes.io/kube-apiserver-client" => client_error(usages),
         _ => return None,
     };
-    Some(fault.map_or(Ok(()), Err))
+    Some(error.map_or(Ok(()), Err))
 }
 
-fn kubelet_serving_fault(request: &SigningRequest, usages: &[String]) -> Option<String> {
-    let fault = if request.organizations != ["system:nodes"] {
+fn kubelet_serving_error(request: &SigningRequest, usages: &[String]) -> Option<String> {
+    let error = if request.organizations != ["system:nodes"] {
         "subject organization is not system:nodes"
     } else if request.dns_names + request.ip_addresses == 0 {
         "DNS or IP subjectAltName is required"
@@ -78,21 +79,22 @@ fn kubelet_serving_fault(request: &SigningRequest, usages: &[String]) -> Option<
     } else {
         return None;
     };
-    Some(fault.to_owned())
+    Some(error.to_owned())
 }
 
-fn client_fault(usages: &[String]) -> Option<String> {
+fn client_error(usages: &[String]) -> Option<String> {
     let known = ["digital signature", "key encipherment", "client auth"];
-    if let Some(odd) = usages.iter().find(|usage| !known.contains(&usage.as_str())) {
-        return Some(format!("invalid usage for client certificate: {odd}"));
+    if let Some(invalid) = usages.iter().find(|usage| !known.contains(&usage.as_str())) {
+        return Some(format!("invalid usage for client certificate: {invalid}"));
     }
     let has = usages.iter().any(|usage| usage == "client auth");
     (!has).then(|| "missing required usage for client certificate: client auth".to_owned())
 }
 
-fn life(asked: Option<i32>) -> Duration {
-    let asked = asked.and_then(|seconds| u64::try_from(seconds).ok()).map(Duration::from_secs);
-    asked.map_or(LIFE_MAX, |asked| asked.clamp(LIFE_MIN, LIFE_MAX))
+fn lifetime(requested: Option<i32>) -> Duration {
+    let requested =
+        requested.and_then(|seconds| u64::try_from(seconds).ok()).map(Duration::from_secs);
+    requested.map_or(LIFETIME_MAX, |requested| requested.clamp(LIFETIME_MIN, LIFETIME_MAX))
 }
 
 #[async_trait]
@@ -101,7 +103,7 @@ impl Controller for Signer {
         "csrsigning"
     }
 
-    fn reads(&self) -> Vec<Arc<dyn Followed>> {
+    fn reads(&self) -> Vec<Arc<dyn CacheSync>> {
         vec![Arc::new(self.requests.clone())]
     }
 
@@ -111,31 +113,33 @@ impl Controller for Signer {
 
     fn watch(&self, queue: &Queue<ObjectKey>) -> Vec<Subscription> {
         let queue = queue.clone();
-        vec![self.requests.subscribe(move |notice| {
-            notice.new.into_iter().for_each(|request| queue.add(request.key()));
+        vec![self.requests.subscribe(move |event| {
+            event.new.into_iter().for_each(|request| queue.add(request.key()));
         })]
     }
 
     async fn reconcile(&self, key: &ObjectKey, pass: &Pass) -> Result<Action> {
-        let Some(csr) = self.requests.at(key) else { return Ok(Action::Await) };
-        let is_due = has(&csr, "Approved") && !has(&csr, "Denied") && !has(&csr, "Failed");
-        if !is_due || is_issued(&csr) {
+        let Some(csr) = self.requests.get_by_key(key) else { return Ok(Action::Await) };
+        let is_approved = has_condition(&csr, "Approved")
+            && !has_condition(&csr, "Denied")
+            && !has_condition(&csr, "Failed");
+        if !is_approved || is_issued(&csr) {
             return Ok(Action::Await);
         }
         let Ok(request) = parse(&csr) else { return Ok(Action::Await) };
-        let verdict = judge(&csr.spec.signer_name, &request, usages(&csr));
-        let Some(verdict) = verdict else { return Ok(Action::Await) };
-        let life = life(csr.spec.expiration_seconds);
-        let made = verdict.and_then(|()| (self.sign)(&request, usages(&csr), life));
+        let validation = validate(&csr.spec.signer_name, &request, usages(&csr));
+        let Some(validation) = validation else { return Ok(Action::Await) };
+        let lifetime = lifetime(csr.spec.expiration_seconds);
+        let signed = validation.and_then(|()| (self.sign)(&request, usages(&csr), lifetime));
         let mut object = csr.to_value();
-        match made {
+        match signed {
             Ok(pem) => {
                 use base64::Engine;
                 let text = base64::engine::general_purpose::STANDARD.encode(pem);
                 meta::set(&mut object, &["status", "certificate"], text);
             }
-            Err(why) => {
-                let failed = json!({"type": "Failed", "status": "True", "message": why,
+            Err(message) => {
+                let failed = json!({"type": "Failed", "status": "True", "message": message,
                     "reason": "SignerValidationFailure",
                     "lastUpdateTime": time::seconds(self.clock.now())});
                 let conditions = meta::at(&object, &["status", "conditions"]);
@@ -157,17 +161,17 @@ mod tests {
     #[test]
     #[allow(clippy::field_reassign_with_default)] // some fields are the parser's own
     fn each_signer_has_its_rules() {
-        let words = |list: &[&str]| list.iter().map(|one| (*one).to_owned()).collect::<Vec<_>>();
-        let client = words(&["digital signature", "client auth"]);
-        let server = words(&["digital signature", "key encipherment", "server auth"]);
+        let strings = |list: &[&str]| list.iter().map(|one| (*one).to_owned()).collect::<Vec<_>>();
+        let client = strings(&["digital signature", "client auth"]);
+        let server = strings(&["digital signature", "key encipherment", "server auth"]);
         let mut user = SigningRequest::default();
         user.common_name = "eve".to_owned();
         let mut node = SigningRequest::default();
         node.common_name = "system:node:a".to_owned();
-        node.organizations = words(&["system:nodes"]);
+        node.organizations = strings(&["system:nodes"]);
         let mut named = node.clone();
         named.dns_names = 1;
-        for (signer, request, usages, good) in [
+        for (signer, request, usages, valid) in [
             (KUBELET_CLIENT, &node, &client, Some(true)),
             (KUBELET_CLIENT, &node, &server, Some(false)),
             (KUBELET_CLIENT, &named, &client, Some(false)),
@@ -178,11 +182,11 @@ mod tests {
             ("kubernetes.io/kube-apiserver-client", &user, &server, Some(false)),
             ("example.com/own", &user, &client, None),
         ] {
-            let verdict = judge(signer, request, usages).map(|verdict| verdict.is_ok());
-            assert_eq!(verdict, good, "{signer} {request:?} {usages:?}");
+            let validation = validate(signer, request, usages).map(|validation| validation.is_ok());
+            assert_eq!(validation, valid, "{signer} {request:?} {usages:?}");
         }
-        assert_eq!(life(Some(60)), LIFE_MIN);
-        assert_eq!(life(Some(i32::MAX)), LIFE_MAX);
-        assert_eq!(life(Some(3600)), Duration::from_secs(3600));
+        assert_eq!(lifetime(Some(60)), LIFETIME_MIN);
+        assert_eq!(lifetime(Some(i32::MAX)), LIFETIME_MAX);
+        assert_eq!(lifetime(Some(3600)), Duration::from_secs(3600));
     }
 }

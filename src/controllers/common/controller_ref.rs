@@ -1,8 +1,7 @@
-//! Which objects belong to a controller: adopts matching orphans, lets go of those that no longer
-//! match.
+//! ControllerRef management: adopts matching orphans and releases owned objects that no longer match.
 //!
-//! Why patches carry the revision: a merge replaces the whole list of owners, so it must be the list
-//! that was read (upstream's `controller_ref_manager.go` merges by uid instead).
+//! A merge patch replaces the whole `ownerReferences` list, so each patch has the resourceVersion as
+//! precondition (upstream's `controller_ref_manager.go` merges by uid instead).
 
 use std::sync::Arc;
 
@@ -15,11 +14,11 @@ use crate::object::{Status, Value, meta};
 use crate::reconcile::change::Pass;
 use crate::reconcile::{Change, Object};
 
-/// What should happen to one object.
+/// The relation between a controller and one object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Claim {
-    Mine,
-    NotMine,
+    Owned,
+    Ignore,
     Adopt,
     Release,
 }
@@ -27,17 +26,17 @@ enum Claim {
 fn decide<C: Object, T: Object>(owner: &C, selector: &Selector, object: &T) -> Claim {
     let matches = selector.matches_labels(object.metadata().labels.as_ref());
     match object.controller() {
-        Some(controller) if controller.uid != owner.uid() => Claim::NotMine,
-        Some(_) if matches => Claim::Mine,
-        Some(_) if owner.is_deleting() => Claim::NotMine,
+        Some(controller) if controller.uid != owner.uid() => Claim::Ignore,
+        Some(_) if matches => Claim::Owned,
+        Some(_) if owner.is_deleting() => Claim::Ignore,
         Some(_) => Claim::Release,
         None if matches && !owner.is_deleting() && !object.is_deleting() => Claim::Adopt,
-        None => Claim::NotMine,
+        None => Claim::Ignore,
     }
 }
 
-/// The objects among `objects` (of the owner's namespace) that are the owner's, after adopting and
-/// releasing. `finalizer` is put on adopted objects and taken from released ones.
+/// Adopts and releases among `objects`, which are in the owner's namespace, and returns the ones it then
+/// controls. `finalizer` is added on adoption and removed on release.
 pub async fn claim<C: Object, T: Object>(
     pass: &Pass,
     owner: &C,
@@ -45,29 +44,29 @@ pub async fn claim<C: Object, T: Object>(
     objects: Vec<Arc<T>>,
     finalizer: Option<&str>,
 ) -> Result<Vec<Arc<T>>> {
-    let mut mine = Vec::new();
+    let mut owned = Vec::new();
     let mut checked = false;
     for object in objects {
         match decide(owner, selector, &*object) {
-            Claim::Mine => mine.push(object),
-            Claim::NotMine => {}
+            Claim::Owned => owned.push(object),
+            Claim::Ignore => {}
             Claim::Adopt => {
                 if !checked {
-                    check_alive(pass, owner).await?;
+                    check_can_adopt(pass, owner).await?;
                     checked = true;
                 }
                 if let Some(adopted) = adopt(pass, owner, &*object, finalizer).await? {
-                    mine.push(adopted);
+                    owned.push(adopted);
                 }
             }
             Claim::Release => release(pass, owner, &*object, finalizer).await?,
         }
     }
-    Ok(mine)
+    Ok(owned)
 }
 
-/// Before the first adoption: the owner may have been deleted since it was cached.
-async fn check_alive<C: Object>(pass: &Pass, owner: &C) -> Result<()> {
+/// Rereads the owner before the first adoption, since it may have been deleted after it was cached.
+async fn check_can_adopt<C: Object>(pass: &Pass, owner: &C) -> Result<()> {
     let fresh = pass.client().get(&owner.target()).await?;
     let key = owner.key();
     if meta::uid(&fresh) != owner.uid() {
@@ -122,7 +121,7 @@ async fn release<C: Object, T: Object>(
     }
 }
 
-/// An object's finalizers with, or without, one of them, as a merge patch wants it.
+/// The object's finalizers with one added or removed, as a merge patch value.
 pub fn with_finalizer<T: Object>(object: &T, finalizer: &str, present: bool) -> Value {
     let mut finalizers = object.metadata().finalizers.clone().unwrap_or_default();
     finalizers.retain(|name| name != finalizer);
@@ -132,7 +131,7 @@ pub fn with_finalizer<T: Object>(object: &T, finalizer: &str, present: bool) -> 
     if finalizers.is_empty() { Value::Null } else { json!(finalizers) }
 }
 
-/// A typed selector as one that matches. Invalid ones, which validation keeps out, match nothing.
+/// Converts a `LabelSelector`. An invalid one, which validation rejects, matches nothing.
 pub fn selector_of(selector: &LabelSelector) -> Selector {
     let value = serde_json::to_value(selector).unwrap_or_default();
     Selector::from_label_selector(&value).unwrap_or_else(|_| Selector::nothing())
@@ -157,23 +156,23 @@ mod tests {
     }
 
     #[test]
-    fn ownership_follows_the_selector_and_spares_what_others_own() {
+    fn ownership_follows_the_selector_and_ignores_other_owners() {
         let mut set = ReplicaSet::default();
         set.metadata.uid = Some("me".to_owned());
         let selector = Selector::parse("a=b").unwrap();
         let cases = [
-            (json!({"a": "b"}), Some("me"), Claim::Mine),
+            (json!({"a": "b"}), Some("me"), Claim::Owned),
             (json!({"a": "c"}), Some("me"), Claim::Release),
-            (json!({"a": "b"}), Some("other"), Claim::NotMine),
+            (json!({"a": "b"}), Some("other"), Claim::Ignore),
             (json!({"a": "b"}), None, Claim::Adopt),
-            (json!({}), None, Claim::NotMine),
+            (json!({}), None, Claim::Ignore),
         ];
         for (labels, owner, expected) in cases {
             assert_eq!(decide(&set, &selector, &pod(labels.clone(), owner)), expected, "{labels}");
         }
         set.metadata.deletion_timestamp =
             Some(k8s_openapi::apimachinery::pkg::apis::meta::v1::Time(jiff::Timestamp::UNIX_EPOCH));
-        assert_eq!(decide(&set, &selector, &pod(json!({"a": "b"}), None)), Claim::NotMine);
-        assert_eq!(decide(&set, &selector, &pod(json!({}), Some("me"))), Claim::NotMine);
+        assert_eq!(decide(&set, &selector, &pod(json!({"a": "b"}), None)), Claim::Ignore);
+        assert_eq!(decide(&set, &selector, &pod(json!({}), Some("me"))), Claim::Ignore);
     }
 }

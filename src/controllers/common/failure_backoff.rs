@@ -20,7 +20,7 @@ use crate::stdx::clock::SharedClock;
 /// The delay from the second failure on; the first pod is replaced at once.
 const DELAY: Backoff =
     Backoff { base: Duration::from_secs(1), max: Duration::from_secs(300), jitter: 0.0 };
-/// The failure of an older pod is no sign of a loop.
+/// Only pods younger than this count, since a later failure does not indicate a loop.
 const EARLY_SECONDS: i64 = 120;
 /// Failures are forgotten this long after the last delay has ended.
 const FORGET_AFTER: Duration = Duration::from_secs(300);
@@ -28,10 +28,10 @@ const FORGET_AFTER: Duration = Duration::from_secs(300);
 const FAILED_PODS_MAX: usize = 5;
 
 #[derive(Default)]
-struct Streak {
+struct OwnerBackoff {
     failures: u32,
     until: Duration,
-    /// The owner's generation: a changed spec is tried at once.
+    /// The owner's generation. A spec change resets the backoff.
     generation: Option<i64>,
     /// The last failure, until an event has reported it.
     unreported: Option<String>,
@@ -40,17 +40,17 @@ struct Streak {
 /// Early failures by owner uid. After a restart the delays are reset.
 #[derive(Clone)]
 pub struct FailureBackoff {
-    streaks: Arc<Mutex<HashMap<String, Streak>>>,
+    by_owner: Arc<Mutex<HashMap<String, OwnerBackoff>>>,
     clock: SharedClock,
 }
 
-/// Why a pod is evicted by a taint, if it is.
+/// The DisruptionTarget reason of a pod that a taint evicts.
 pub fn eviction(pod: &Pod) -> Option<&str> {
     let reason = condition(pod, "DisruptionTarget")?.reason.as_deref();
     reason.filter(|reason| *reason == "DeletionByTaintManager")
 }
 
-/// Why a pod that should run for ever has ended, unless it was simply deleted.
+/// The reason why a long-running pod has terminated or is evicted; `None` for an ordinary deletion.
 pub fn failure(pod: &Pod) -> Option<&str> {
     let status = pod.status.as_ref().filter(|_| is_terminal(pod) && !pod.is_deleting());
     status.and_then(|it| it.reason.as_deref().or(it.phase.as_deref())).or(eviction(pod))
@@ -69,10 +69,10 @@ pub fn surplus(pods: &Informer<Pod>, owner: &str) -> Vec<Arc<Pod>> {
 
 impl FailureBackoff {
     pub fn new(clock: SharedClock) -> Self {
-        Self { streaks: Arc::default(), clock }
+        Self { by_owner: Arc::default(), clock }
     }
 
-    /// Counts the pods of owners of `kind` for which `cause` begins to give a reason.
+    /// Records a failure whenever `cause` first returns a reason for a pod of a `kind` owner.
     pub fn watch(
         &self,
         pods: &Informer<Pod>,
@@ -80,11 +80,11 @@ impl FailureBackoff {
         cause: fn(&Pod) -> Option<&str>,
     ) -> Subscription {
         let this = self.clone();
-        pods.subscribe(move |notice| {
-            if let Some(pod) = notice.new
+        pods.subscribe(move |event| {
+            if let Some(pod) = event.new
                 && let Some(owner) = pod.controller().filter(|owner| owner.kind == kind)
                 && let Some(reason) = cause(pod)
-                && notice.old.is_none_or(|old| old.uid() != pod.uid() || cause(old).is_none())
+                && event.old.is_none_or(|old| old.uid() != pod.uid() || cause(old).is_none())
                 && let Some(created) = &pod.metadata.creation_timestamp
                 && this.clock.now().duration_since(created.0).as_secs() < EARLY_SECONDS
             {
@@ -94,30 +94,30 @@ impl FailureBackoff {
     }
 
     fn record(&self, owner: &str, reason: &str) {
-        let (now, mut streaks) = (self.clock.monotonic(), self.streaks.lock());
-        streaks.retain(|_, streak| now < streak.until + FORGET_AFTER);
-        let streak = streaks.entry(owner.to_owned()).or_default();
+        let (now, mut by_owner) = (self.clock.monotonic(), self.by_owner.lock());
+        by_owner.retain(|_, backoff| now < backoff.until + FORGET_AFTER);
+        let backoff = by_owner.entry(owner.to_owned()).or_default();
         // Pods that were created together count as one failure.
-        if now >= streak.until {
+        if now >= backoff.until {
             let delay =
-                if streak.failures == 0 { Duration::ZERO } else { DELAY.exact(streak.failures) };
-            streak.until = now + delay;
-            streak.failures += 1;
-            streak.unreported = Some(reason.to_owned());
+                if backoff.failures == 0 { Duration::ZERO } else { DELAY.exact(backoff.failures) };
+            backoff.until = now + delay;
+            backoff.failures += 1;
+            backoff.unreported = Some(reason.to_owned());
         }
     }
 
     /// How long the owner must wait before it creates pods. One event reports each delay.
     pub fn wait<T: Object>(&self, pass: &Pass, owner: &T) -> Option<Duration> {
-        let mut streaks = self.streaks.lock();
-        let streak = streaks.get_mut(owner.uid())?;
+        let mut by_owner = self.by_owner.lock();
+        let backoff = by_owner.get_mut(owner.uid())?;
         let generation = owner.metadata().generation.unwrap_or(0);
-        if *streak.generation.get_or_insert(generation) != generation {
-            streaks.remove(owner.uid());
+        if *backoff.generation.get_or_insert(generation) != generation {
+            by_owner.remove(owner.uid());
             return None;
         }
-        let wait = streak.until.checked_sub(self.clock.monotonic()).filter(|it| !it.is_zero())?;
-        if let Some(reason) = streak.unreported.take() {
+        let wait = backoff.until.checked_sub(self.clock.monotonic()).filter(|it| !it.is_zero())?;
+        if let Some(reason) = backoff.unreported.take() {
             let message =
                 format!("Back-off replacing pods that fail right after creation: {reason}");
             pass.event(owner, EventType::Warning, "BackOff", message);

@@ -1,8 +1,5 @@
-//! What controllers ask of pods: are they active, ready, available; which go first; how they are
-//! made from a template and deleted, with upstream's events.
-//!
-//! Why one place: ReplicaSet, ReplicationController and Job must agree (upstream's
-//! `controller_utils.go`).
+//! Pod helpers: readiness and availability, deletion order, and creation and deletion with upstream's
+//! events (upstream's `controller_utils.go`).
 
 use std::cmp::{Ordering, Reverse};
 use std::collections::HashMap;
@@ -22,9 +19,9 @@ use crate::reconcile::change::Pass;
 use crate::reconcile::informer::{IndexBy, Informer};
 use crate::reconcile::{Change, EventType, Object};
 
-/// The annotation by which users say which pod to delete first.
+/// The annotation with which users rank pods for scale-down.
 const DELETION_COST: &str = "controller.kubernetes.io/pod-deletion-cost";
-/// Longest name prefix (upstream cuts generated names at 63 - 5 in the API server).
+/// Maximum length of an object name. The API server truncates `generateName` further, to 58.
 const NAME_BYTES_MAX: usize = 253;
 
 /// `status.phase`, or "".
@@ -37,69 +34,68 @@ pub fn node_name(pod: &Pod) -> &str {
     pod.spec.as_ref().and_then(|spec| spec.node_name.as_deref()).unwrap_or("")
 }
 
-/// The index of pods by the node that they are on.
+/// The index of pods by `spec.nodeName`.
 static BY_NODE: IndexBy<Pod> = IndexBy(|pod| {
     let node = node_name(pod);
     if node.is_empty() { Vec::new() } else { vec![node.to_owned()] }
 });
 
-/// Makes [`on_node`] work.
+/// Adds the index that [`on_node`] needs.
 pub fn index_by_node(pods: &Informer<Pod>) {
     pods.add_index(&BY_NODE);
 }
 
 /// The pods of a node, in all namespaces.
 pub fn on_node(pods: &Informer<Pod>, node: &str) -> Vec<Arc<Pod>> {
-    pods.by(&BY_NODE, node)
+    pods.by_index(&BY_NODE, node)
 }
 
-/// Sets these conditions and leaves the others.
+/// A strategic merge patch that sets these conditions and keeps the others.
 pub fn set_conditions(pod: &Pod, conditions: &[Value]) -> Change {
     let body = json!({"metadata": {"uid": pod.uid()}, "status": {"conditions": conditions}});
     Change::Patch { target: pod.target().sub("status"), kind: PatchKind::Strategic, body }
 }
 
-/// The condition that tells why a pod is taken away.
+/// Builds a DisruptionTarget condition.
 pub fn disruption(reason: &str, message: &str, now: Timestamp) -> Value {
     json!({"type": "DisruptionTarget", "status": "True", "reason": reason, "message": message,
         "lastTransitionTime": time::seconds(now)})
 }
 
-/// Whether it has succeeded or failed for good.
+/// Whether the pod is Succeeded or Failed.
 pub fn is_terminal(pod: &Pod) -> bool {
     matches!(phase(pod), "Succeeded" | "Failed")
 }
 
-/// Whether it runs or will run.
+/// Whether the pod is neither terminal nor terminating.
 pub fn is_active(pod: &Pod) -> bool {
     !is_terminal(pod) && !pod.is_deleting()
 }
 
-/// One of its conditions.
+/// Returns the pod's condition of this type.
 pub fn condition<'a>(pod: &'a Pod, kind: &str) -> Option<&'a PodCondition> {
     let conditions = pod.status.as_ref()?.conditions.as_ref()?;
     conditions.iter().find(|condition| condition.type_ == kind)
 }
 
-/// Since when it is ready; `None` when it is not.
+/// When the pod became ready; `None` if it is not ready.
 pub fn ready_since(pod: &Pod) -> Option<Timestamp> {
     let ready = condition(pod, "Ready").filter(|ready| ready.status == "True")?;
     Some(ready.last_transition_time.as_ref().map_or(Timestamp::UNIX_EPOCH, |time| time.0))
 }
 
-/// Whether it is ready.
 pub fn is_ready(pod: &Pod) -> bool {
     ready_since(pod).is_some()
 }
 
-/// How long until a ready pod counts as available: zero when it does, `None` when it is not ready.
+/// The time until the pod is available: zero if it is, `None` if it is not ready.
 pub fn until_available(pod: &Pod, min_ready_seconds: i32, now: Timestamp) -> Option<Duration> {
     let since = ready_since(pod)?;
     if min_ready_seconds <= 0 {
-        // Whatever the clock of its node says.
+        // Available even if the node's clock is ahead.
         return Some(Duration::ZERO);
     }
-    let at = since + duration::of_seconds(min_ready_seconds);
+    let at = since + duration::from_seconds(min_ready_seconds);
     Some(Duration::try_from(at.duration_since(now)).unwrap_or(Duration::ZERO))
 }
 
@@ -107,24 +103,24 @@ fn deletion_cost(pod: &Pod) -> i32 {
     pod.annotation(DELETION_COST).and_then(|cost| cost.parse().ok()).unwrap_or(0)
 }
 
-/// Most restarts of a container, and of an init container.
+/// The highest restart counts among the containers and among the init containers.
 fn restarts(pod: &Pod) -> (i32, i32) {
     let Some(status) = &pod.status else { return (0, 0) };
-    let most = |list: &Option<Vec<ContainerStatus>>| {
+    let highest = |list: &Option<Vec<ContainerStatus>>| {
         list.iter().flatten().map(|status| status.restart_count).max().unwrap_or(0)
     };
-    (most(&status.container_statuses), most(&status.init_container_statuses))
+    (highest(&status.container_statuses), highest(&status.init_container_statuses))
 }
 
-/// Ages compare by their magnitude only, so that which of two old pods goes is not always the same.
-fn magnitude(since: Option<Timestamp>, now: Timestamp) -> i64 {
+/// The base-2 logarithm of an age, so that pods of similar age tie and are deleted in random order.
+fn log_age(since: Option<Timestamp>, now: Timestamp) -> i64 {
     let Some(since) = since else { return -1 };
     let age = now.duration_since(since).as_nanos();
     if age <= 0 { -1 } else { i64::from(127 - age.leading_zeros()) }
 }
 
-/// Sorts pods so that those to delete first come first (upstream's `ActivePodsWithRanks`).
-/// `related` are the active pods of all sets with the same owner.
+/// Sorts pods in deletion order (upstream's `ActivePodsWithRanks`). `related` has the pods of all
+/// ReplicaSets with the same owner.
 pub fn rank_for_deletion(pods: &mut [Arc<Pod>], related: &[Arc<Pod>], now: Timestamp) {
     let mut on_node: HashMap<&str, usize> = HashMap::new();
     for pod in related.iter().filter(|pod| is_active(pod)) {
@@ -139,24 +135,24 @@ pub fn rank_for_deletion(pods: &mut [Arc<Pod>], related: &[Arc<Pod>], now: Times
     pods.sort_by(|a, b| {
         let ready = (is_ready(a), is_ready(b));
         let created = |pod: &Pod| pod.metadata.creation_timestamp.as_ref().map(|time| time.0);
-        let crowd = |pod: &Pod| on_node.get(node_name(pod)).copied().unwrap_or(0);
+        let colocated = |pod: &Pod| on_node.get(node_name(pod)).copied().unwrap_or(0);
         (!node_name(a).is_empty())
             .cmp(&!node_name(b).is_empty())
             .then_with(|| phase_order(a).cmp(&phase_order(b)))
             .then_with(|| ready.0.cmp(&ready.1))
             .then_with(|| deletion_cost(a).cmp(&deletion_cost(b)))
-            .then_with(|| Reverse(crowd(a)).cmp(&Reverse(crowd(b))))
+            .then_with(|| Reverse(colocated(a)).cmp(&Reverse(colocated(b))))
             .then_with(|| match ready {
-                (true, true) => magnitude(ready_since(a), now).cmp(&magnitude(ready_since(b), now)),
+                (true, true) => log_age(ready_since(a), now).cmp(&log_age(ready_since(b), now)),
                 _ => Ordering::Equal,
             })
             .then_with(|| Reverse(restarts(a)).cmp(&Reverse(restarts(b))))
-            .then_with(|| magnitude(created(a), now).cmp(&magnitude(created(b), now)))
+            .then_with(|| log_age(created(a), now).cmp(&log_age(created(b), now)))
             .then_with(|| a.uid().cmp(b.uid()))
     });
 }
 
-/// A pod as `owner` wants it.
+/// Builds a pod from a template, with a ControllerRef to `owner`.
 pub fn from_template<C: Object>(template: &PodTemplateSpec, owner: &C) -> Pod {
     let given = template.metadata.clone().unwrap_or_default();
     let prefix: String = format!("{}-", owner.name()).chars().take(NAME_BYTES_MAX - 5).collect();
@@ -176,36 +172,36 @@ pub fn from_template<C: Object>(template: &PodTemplateSpec, owner: &C) -> Pod {
 }
 
 /// Whether a write was refused because its namespace is ending: not worth telling anyone.
-pub fn namespace_is_ending(status: &Status) -> bool {
+pub fn is_namespace_terminating(status: &Status) -> bool {
     let mut causes = status.details.iter().flat_map(|details| &details.causes);
     causes.any(|cause| cause.reason == "NamespaceTerminating")
 }
 
-/// Creates pods with a slow start; the answers are those of the attempts made.
+/// Creates pods in slow-start batches and records events. Returns the results of the attempted creations.
 pub async fn create<C: Object>(pass: &Pass, owner: &C, pods: Vec<Pod>) -> Vec<Result<Value>> {
-    let answers = pass.slow_start(pods.iter().map(Change::create).collect()).await;
-    for answer in &answers {
-        match answer {
+    let results = pass.slow_start(pods.iter().map(Change::create).collect()).await;
+    for result in &results {
+        match result {
             Ok(pod) => {
                 let message = format!("Created pod: {}", meta::name(pod));
                 pass.event(owner, EventType::Normal, "SuccessfulCreate", message);
             }
-            Err(status) if namespace_is_ending(status) => {}
+            Err(status) if is_namespace_terminating(status) => {}
             Err(status) => {
                 let message = format!("Error creating: {status}");
                 pass.event(owner, EventType::Warning, "FailedCreate", message);
             }
         }
     }
-    answers
+    results
 }
 
-/// Deletes pods side by side; the first failure is the answer.
+/// Deletes pods concurrently and records events. Returns the first error.
 pub async fn delete<C: Object>(pass: &Pass, owner: &C, pods: &[Arc<Pod>]) -> Result<()> {
-    let answers = pass.apply_each(pods.iter().map(|pod| Change::delete(&**pod)).collect()).await;
+    let results = pass.apply_each(pods.iter().map(|pod| Change::delete(&**pod)).collect()).await;
     let mut failure = Ok(());
-    for (pod, answer) in pods.iter().zip(answers) {
-        match answer {
+    for (pod, result) in pods.iter().zip(results) {
+        match result {
             Ok(Value::Null) => {}
             Ok(_) => {
                 let message = format!("Deleted pod: {}", pod.name());
@@ -214,8 +210,9 @@ pub async fn delete<C: Object>(pass: &Pass, owner: &C, pods: &[Arc<Pod>]) -> Res
             Err(status) => {
                 let message = format!("Error deleting: {status}");
                 pass.event(owner, EventType::Warning, "FailedDelete", message);
-                let told = Status { message: format!("unable to delete pods: {status}"), ..status };
-                failure = failure.and(Err(told));
+                let wrapped =
+                    Status { message: format!("unable to delete pods: {status}"), ..status };
+                failure = failure.and(Err(wrapped));
             }
         }
     }
@@ -235,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn the_least_useful_pods_go_first() {
+    fn pods_are_ranked_for_deletion_like_upstream() {
         let ready = |since: &str| {
             json!({"phase": "Running", "conditions": [
                 {"type": "Ready", "status": "True", "lastTransitionTime": since}]})

@@ -1,6 +1,6 @@
-//! ControllerRevisions: the templates that a DaemonSet or StatefulSet has had, numbered.
+//! ControllerRevisions: the numbered template history of a DaemonSet or StatefulSet.
 //!
-//! Why the data is a patch: `kubectl rollout undo` applies it to the object as it stands (upstream's
+//! The data is a patch, because `kubectl rollout undo` applies it to the live object (upstream's
 //! `pkg/controller/history`).
 
 use std::sync::Arc;
@@ -17,30 +17,30 @@ use crate::reconcile::change::Pass;
 use crate::reconcile::{Change, Object};
 use crate::stdx::ids;
 
-/// The label that tells pods of one template from those of another: a DaemonSet's have the revision's
-/// hash there, which the revision carries too, a StatefulSet's its name.
+/// The pod label that identifies its revision. It has the revision's hash for a DaemonSet, whose
+/// revisions carry the same label, and the revision's name for a StatefulSet.
 pub const HASH: &str = "controller-revision-hash";
-/// Longest part of the owner's name in a revision's.
-const STEM_BYTES_MAX: usize = 223;
+/// Maximum length of the owner's name within a revision's name.
+const PREFIX_BYTES_MAX: usize = 223;
 
-/// What a revision of this template holds.
+/// The patch that restores this template.
 pub fn data(template: &PodTemplateSpec) -> Value {
     let mut template = serde_json::to_value(template).unwrap_or_default();
     template["$patch"] = json!("replace");
     json!({"spec": {"template": template}})
 }
 
-/// Whether a revision is of this data.
-pub fn holds(revision: &ControllerRevision, data: &Value) -> bool {
-    revision.data.as_ref().is_some_and(|held| held.0 == *data)
+/// Whether a revision contains this data.
+pub fn has_data(revision: &ControllerRevision, data: &Value) -> bool {
+    revision.data.as_ref().is_some_and(|stored| stored.0 == *data)
 }
 
-/// A revision's hash.
+/// The value of a revision's [`HASH`] label.
 pub fn hash(revision: &ControllerRevision) -> &str {
     revision.label(HASH).unwrap_or("")
 }
 
-/// FNV-1a over the data and the collision count, in the alphabet of names.
+/// FNV-1a of the data and the collision count, encoded for use in a name.
 fn hash_of(data: &Value, collisions: Option<i32>) -> String {
     let json = serde_json::to_vec(data).unwrap_or_default();
     let collisions = collisions.filter(|count| *count > 0).map(|count| count.to_string());
@@ -50,15 +50,15 @@ fn hash_of(data: &Value, collisions: Option<i32>) -> String {
     ids::safe_encode(&hash.to_string())
 }
 
-/// The template that a revision holds.
+/// Extracts the pod template from a revision.
 pub fn template(revision: &ControllerRevision) -> PodTemplateSpec {
     let data = revision.data.as_ref().map(|data| &data.0);
     let template = data.and_then(|data| data.get("spec")?.get("template")).cloned();
     serde_json::from_value(template.unwrap_or_default()).unwrap_or_default()
 }
 
-/// The next revision of `owner`, not yet stored; its hash stands in `label`.
-pub fn make<C: Object>(
+/// Builds a revision of `owner`, with its hash in the label `label`.
+pub fn new_revision<C: Object>(
     owner: &C,
     template: &PodTemplateSpec,
     revision: i64,
@@ -67,13 +67,13 @@ pub fn make<C: Object>(
 ) -> ControllerRevision {
     let data = data(template);
     let hash = hash_of(&data, collisions);
-    let stem: String = owner.name().chars().take(STEM_BYTES_MAX).collect();
+    let prefix: String = owner.name().chars().take(PREFIX_BYTES_MAX).collect();
     let given = template.metadata.as_ref().and_then(|metadata| metadata.labels.clone());
     let mut labels = given.unwrap_or_default();
     labels.insert(label.to_owned(), hash.clone());
     ControllerRevision {
         metadata: ObjectMeta {
-            name: Some(format!("{stem}-{hash}")),
+            name: Some(format!("{prefix}-{hash}")),
             namespace: owner.metadata().namespace.clone(),
             labels: Some(labels),
             annotations: owner.metadata().annotations.clone(),
@@ -85,9 +85,9 @@ pub fn make<C: Object>(
     }
 }
 
-/// Stores a revision; `None` when its name is taken by one with other data, and the owner's
-/// collision count has to go up.
-pub async fn store(
+/// Creates a revision, or returns an identical existing one. Returns `None` on a hash collision; the
+/// owner's `collisionCount` must then be incremented.
+pub async fn create(
     pass: &Pass,
     revision: &ControllerRevision,
 ) -> Result<Option<Arc<ControllerRevision>>> {
@@ -95,26 +95,26 @@ pub async fn store(
         |value| ControllerRevision::from_value(value).map(Arc::new).map_err(Status::internal);
     match pass.apply(Change::create(revision)).await {
         Err(status) if status.is_already_exists() => {
-            let standing = read(pass.client().get(&revision.target()).await?)?;
-            let same = revision.data.as_ref().is_some_and(|data| holds(&standing, &data.0));
-            Ok(same.then_some(standing))
+            let existing = read(pass.client().get(&revision.target()).await?)?;
+            let same = revision.data.as_ref().is_some_and(|data| has_data(&existing, &data.0));
+            Ok(same.then_some(existing))
         }
         other => read(other?).map(Some),
     }
 }
 
-/// Gives a revision another number.
+/// Changes the number of a revision.
 pub async fn renumber(pass: &Pass, revision: &ControllerRevision, number: i64) -> Result<()> {
     pass.apply(Change::merge(revision, json!({"revision": number}))).await.map(drop)
 }
 
-/// The numbers' greatest; 0 without any.
-pub fn newest(revisions: &[Arc<ControllerRevision>]) -> i64 {
+/// The highest revision number, or 0.
+pub fn highest_number(revisions: &[Arc<ControllerRevision>]) -> i64 {
     revisions.iter().map(|revision| revision.revision).max().unwrap_or(0)
 }
 
-/// Deletes the oldest revisions beyond `limit`, but none that `is_live`. `revisions` are all but the
-/// present one.
+/// Deletes the oldest revisions beyond `limit`, except those that are live. `revisions` must not include
+/// the current one.
 pub async fn truncate(
     pass: &Pass,
     revisions: &[Arc<ControllerRevision>],

@@ -1,7 +1,5 @@
-//! What the endpoint controllers share: which pods stand behind a Service, by which addresses and
-//! ports, and which Services a pod's change concerns.
-//!
-//! Why shared: Endpoints and EndpointSlices of one Service must never disagree.
+//! Logic shared by the Endpoints and EndpointSlice controllers, which must agree on a Service's pods,
+//! addresses and ports.
 
 use std::net::IpAddr;
 
@@ -15,12 +13,12 @@ use crate::reconcile::informer::{Informer, Subscription};
 use crate::reconcile::queue::Queue;
 use crate::reconcile::{Object, ObjectKey};
 
-/// The label of what belongs to a Service without an address.
+/// The label on the Endpoints and slices of a headless Service.
 pub const HEADLESS: &str = "service.kubernetes.io/headless";
-/// The annotation with the time of the change that made an update necessary.
+/// The annotation with the time of the change that triggered an update.
 pub const TRIGGER_TIME: &str = "endpoints.kubernetes.io/last-change-trigger-time";
 
-/// The selector of a Service whose endpoints are kept here; `None` for those that people keep.
+/// The Service's selector, or `None` if its endpoints are user-managed or it is an ExternalName.
 pub fn selector(service: &Service) -> Option<Selector> {
     let spec = service.spec.as_ref()?;
     let external = spec.type_.as_deref() == Some("ExternalName");
@@ -28,20 +26,20 @@ pub fn selector(service: &Service) -> Option<Selector> {
     Some(Selector::from_pairs(pairs))
 }
 
-/// Whether it has an address of its own.
-pub fn has_address(service: &Service) -> bool {
+/// Whether the Service has a ClusterIP.
+pub fn has_cluster_ip(service: &Service) -> bool {
     let address = service.spec.as_ref().and_then(|spec| spec.cluster_ip.as_deref()).unwrap_or("");
     !matches!(address, "" | "None")
 }
 
-/// Whether pods that are not ready are published, too.
+/// `spec.publishNotReadyAddresses`.
 pub fn publishes_not_ready(service: &Service) -> bool {
     service.spec.as_ref().and_then(|spec| spec.publish_not_ready_addresses).unwrap_or(false)
 }
 
-/// Whether a pod may stand behind a Service at all.
-pub fn may_serve(pod: &Pod, terminating_too: bool) -> bool {
-    !is_terminal(pod) && !addresses(pod).is_empty() && (terminating_too || !pod.is_deleting())
+/// Whether a pod can be an endpoint at all, ready or not.
+pub fn can_be_endpoint(pod: &Pod, include_terminating: bool) -> bool {
+    !is_terminal(pod) && !addresses(pod).is_empty() && (include_terminating || !pod.is_deleting())
 }
 
 /// `status.podIPs`.
@@ -52,14 +50,14 @@ pub fn addresses(pod: &Pod) -> Vec<IpAddr> {
     many.chain(one).filter_map(|text| text.parse().ok()).collect()
 }
 
-/// The pod's host name, where the Service is the one that its subdomain names.
+/// The pod's hostname, if its subdomain is the Service's name.
 pub fn hostname(service: &Service, pod: &Pod) -> Option<String> {
     let spec = pod.spec.as_ref()?;
     let ours = spec.subdomain.as_deref() == Some(service.name());
     spec.hostname.clone().filter(|name| ours && !name.is_empty())
 }
 
-/// A reference to a pod as endpoints carry it.
+/// The `targetRef` of a pod's endpoint.
 pub fn target_ref(pod: &Pod) -> ObjectReference {
     ObjectReference {
         kind: Some("Pod".to_owned()),
@@ -83,7 +81,7 @@ pub struct Port {
     pub app_protocol: Option<String>,
 }
 
-/// The ports that a pod serves for a Service; those whose name it lacks are left out.
+/// Resolves the Service's target ports on a pod. Named ports that the pod lacks are omitted.
 pub fn ports(service: &Service, pod: &Pod) -> Vec<Port> {
     let spec = service.spec.as_ref();
     let mut ports: Vec<Port> = spec
@@ -132,41 +130,42 @@ fn find_port(pod: &Pod, wanted: &ServicePort) -> Option<i32> {
     found.map(|port| port.container_port)
 }
 
-/// When what is published now came to be: the latest of the Service's creation and its pods' last
-/// steps. (Upstream remembers each pod's time instead; the figure feeds one latency metric.)
+/// The latest of the Service's creation time and its pods' readiness transitions. Upstream tracks each
+/// pod's time instead; the value is only used for a latency metric.
 pub fn trigger_time<'a>(
     service: &Service,
     pods: impl Iterator<Item = &'a Pod>,
 ) -> Option<Timestamp> {
-    let steps = pods.filter_map(|pod| {
+    let transitions = pods.filter_map(|pod| {
         let ready = pods::condition(pod, "Ready");
         let since = ready.and_then(|ready| ready.last_transition_time.as_ref());
         since.or(pod.metadata.creation_timestamp.as_ref()).map(|time| time.0)
     });
-    steps.chain(service.metadata.creation_timestamp.as_ref().map(|time| time.0)).max()
+    transitions.chain(service.metadata.creation_timestamp.as_ref().map(|time| time.0)).max()
 }
 
-/// Puts into `queue` the Services that are changed and those whose pods are.
+/// Registers handlers that enqueue a Service when it or one of its pods changes.
 pub fn watch(
     services: &Informer<Service>,
     pods: &Informer<Pod>,
     queue: &Queue<ObjectKey>,
 ) -> Vec<Subscription> {
     let own = queue.clone();
-    let of_services = services.subscribe(move |notice| {
-        own.add(notice.newest().map(|service| service.key()).unwrap_or_default());
+    let of_services = services.subscribe(move |event| {
+        own.add(event.newest().map(|service| service.key()).unwrap_or_default());
     });
     let (services, queue) = (services.clone(), queue.clone());
-    let of_pods = pods.subscribe(move |notice| {
-        if let (Some(old), Some(new)) = (notice.old, notice.new)
-            && matters(old) == matters(new)
+    let of_pods = pods.subscribe(move |event| {
+        if let (Some(old), Some(new)) = (event.old, event.new)
+            && endpoint_fields(old) == endpoint_fields(new)
         {
             return;
         }
-        let Some(namespace) = notice.newest().map(|pod| pod.namespace()) else { return };
+        let Some(namespace) = event.newest().map(|pod| pod.namespace()) else { return };
         for service in services.list(namespace) {
             let Some(selector) = selector(&service) else { continue };
-            if notice.both().any(|pod| selector.matches_labels(pod.metadata.labels.as_ref())) {
+            if event.old_and_new().any(|pod| selector.matches_labels(pod.metadata.labels.as_ref()))
+            {
                 queue.add(service.key());
             }
         }
@@ -174,8 +173,8 @@ pub fn watch(
     vec![of_services, of_pods]
 }
 
-/// All of a pod that endpoints show.
-fn matters(pod: &Pod) -> impl PartialEq {
+/// The pod fields that affect endpoints.
+fn endpoint_fields(pod: &Pod) -> impl PartialEq {
     let spec = pod.spec.as_ref();
     (
         (pod.uid().to_owned(), pod.metadata.labels.clone(), pod.is_deleting()),

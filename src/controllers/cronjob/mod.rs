@@ -1,7 +1,7 @@
-//! CronJobs: a Job at each time of a schedule.
+//! The CronJob controller: creates a Job at each scheduled time.
 //!
-//! Why a Job's name is made of its time: two controllers, or one that died between creating and
-//! writing the status, make the same Job once (upstream's `cronjob_controllerv2.go`).
+//! A Job's name is derived from its scheduled time, so it is created only once even if the controller
+//! crashes before it writes the status (upstream's `cronjob_controllerv2.go`).
 
 mod schedule;
 
@@ -15,38 +15,38 @@ use k8s_openapi::api::batch::v1::{CronJob, CronJobSpec, CronJobStatus, Job};
 use k8s_openapi::api::core::v1::ObjectReference;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 
-use super::common::pods::namespace_is_ending;
+use super::common::pods::is_namespace_terminating;
 use crate::client::{DeleteOptions, Propagation};
 use crate::object::schedule::Schedule;
 use crate::object::status::Result;
 use crate::object::{Status, meta};
 use crate::reconcile::change::{Pass, reference_to};
 use crate::reconcile::driver::{Action, Controller};
-use crate::reconcile::informer::{Followed, Informer, Informers, Subscription};
+use crate::reconcile::informer::{CacheSync, Informer, Informers, Subscription};
 use crate::reconcile::queue::Queue;
 use crate::reconcile::{Change, EventType, Object, ObjectKey};
 use crate::stdx::clock::SharedClock;
-use schedule::Plan;
+use schedule::CronSchedule;
 
-/// The annotation with the time that a Job is for.
+/// The Job annotation with its scheduled time.
 const SCHEDULED_AT: &str = "batch.kubernetes.io/cronjob-scheduled-timestamp";
 
-/// The controller.
+/// The CronJob controller.
 pub struct CronJobs {
     crons: Informer<CronJob>,
     jobs: Informer<Job>,
     clock: SharedClock,
 }
 
-/// "Complete" or "Failed"; `None` while it runs.
-fn end(job: &Job) -> Option<&str> {
+/// The Job's terminal condition, "Complete" or "Failed"; `None` while it is running.
+fn finished_condition(job: &Job) -> Option<&str> {
     let mut conditions = job.status.as_ref()?.conditions.iter().flatten();
-    let ended =
+    let finished =
         conditions.find(|it| matches!(&*it.type_, "Complete" | "Failed") && it.status == "True")?;
-    Some(&ended.type_)
+    Some(&finished.type_)
 }
 
-fn plan(cron: &CronJob) -> std::result::Result<Plan<'_>, (&'static str, String)> {
+fn parse_schedule(cron: &CronJob) -> std::result::Result<CronSchedule<'_>, (&'static str, String)> {
     let text = cron.spec.schedule.as_str();
     let zone = match cron.spec.time_zone.as_deref() {
         None => TimeZone::UTC,
@@ -56,20 +56,20 @@ fn plan(cron: &CronJob) -> std::result::Result<Plan<'_>, (&'static str, String)>
     let schedule = Schedule::parse(text).map_err(|error| {
         ("UnparseableSchedule", format!("unparseable schedule: {text:?} : {error}"))
     })?;
-    Ok(Plan { cron, schedule, zone })
+    Ok(CronSchedule { cron, schedule, zone })
 }
 
-/// The Job of a time.
+/// Builds the Job for a scheduled time.
 fn job_for(cron: &CronJob, spec: &CronJobSpec, at: Timestamp, zone: &TimeZone) -> Job {
     let template = spec.job_template.clone();
     let given = template.metadata.unwrap_or_default();
     let local = at.to_zoned(zone.clone());
-    let stamp = match local.offset().seconds() {
+    let timestamp = match local.offset().seconds() {
         0 => local.strftime("%Y-%m-%dT%H:%M:%SZ"),
         _ => local.strftime("%Y-%m-%dT%H:%M:%S%:z"),
     };
     let mut annotations = given.annotations.unwrap_or_default();
-    annotations.insert(SCHEDULED_AT.to_owned(), stamp.to_string());
+    annotations.insert(SCHEDULED_AT.to_owned(), timestamp.to_string());
     Job {
         metadata: ObjectMeta {
             name: Some(format!("{}-{}", cron.name(), at.as_second().div_euclid(60))),
@@ -84,15 +84,15 @@ fn job_for(cron: &CronJob, spec: &CronJobSpec, at: Timestamp, zone: &TimeZone) -
     }
 }
 
-/// One pass over one CronJob, with the status as it becomes.
-struct Turn<'a> {
+/// One reconcile of a CronJob, with the status being built.
+struct CronJobSync<'a> {
     pass: &'a Pass,
     cron: &'a CronJob,
     status: CronJobStatus,
 }
 
-impl Turn<'_> {
-    fn tell(&self, kind: EventType, reason: &str, message: String) {
+impl CronJobSync<'_> {
+    fn record_event(&self, kind: EventType, reason: &str, message: String) {
         self.pass.event(self.cron, kind, reason, message);
     }
 
@@ -104,7 +104,7 @@ impl Turn<'_> {
         self.status.active.iter().flatten().any(|job| job.uid.as_deref() == Some(uid))
     }
 
-    fn forget(&mut self, uid: &str) {
+    fn remove_active(&mut self, uid: &str) {
         self.active().retain(|job| job.uid.as_deref() != Some(uid));
     }
 
@@ -116,57 +116,63 @@ impl Turn<'_> {
         };
         match self.pass.apply(Change::Delete { target: job.target(), options }).await {
             Ok(_) => {
-                self.forget(job.uid());
+                self.remove_active(job.uid());
                 let text = format!("Deleted job {}", job.name());
-                self.tell(EventType::Normal, "SuccessfulDelete", text);
+                self.record_event(EventType::Normal, "SuccessfulDelete", text);
                 Ok(())
             }
             Err(status) => {
                 let text = format!("Deleted job: {status}");
-                self.tell(EventType::Warning, "FailedDelete", text);
+                self.record_event(EventType::Warning, "FailedDelete", text);
                 Err(status)
             }
         }
     }
 
-    /// Deletes the oldest finished Jobs beyond the limits.
-    async fn clean(&mut self, spec: &CronJobSpec, jobs: &[Arc<Job>]) -> Result<()> {
+    /// Deletes the oldest finished Jobs that exceed the history limits.
+    async fn enforce_history_limits(
+        &mut self,
+        spec: &CronJobSpec,
+        jobs: &[Arc<Job>],
+    ) -> Result<()> {
         for (kind, limit) in [
             ("Complete", spec.successful_jobs_history_limit),
             ("Failed", spec.failed_jobs_history_limit),
         ] {
             let Some(limit) = limit else { continue };
-            let mut ended: Vec<&Arc<Job>> =
-                jobs.iter().filter(|job| end(job) == Some(kind) && !job.is_deleting()).collect();
-            // The newest first; those that never started count as newest.
-            ended.sort_by_key(|job| {
+            let mut finished: Vec<&Arc<Job>> = jobs
+                .iter()
+                .filter(|job| finished_condition(job) == Some(kind) && !job.is_deleting())
+                .collect();
+            // Newest first; Jobs that never started sort as newest.
+            finished.sort_by_key(|job| {
                 let start = job.status.as_ref().and_then(|status| status.start_time.as_ref());
                 Reverse((start.map_or(Timestamp::MAX, |time| time.0), job.name().to_owned()))
             });
-            for job in ended.into_iter().skip(usize::try_from(limit).unwrap_or(0)) {
+            for job in finished.into_iter().skip(usize::try_from(limit).unwrap_or(0)) {
                 self.delete(job).await?;
             }
         }
         Ok(())
     }
 
-    /// Takes notice of Jobs that ended, and of those that are gone.
-    async fn follow(&mut self, jobs: &[Arc<Job>]) -> Result<()> {
+    /// Removes finished and missing Jobs from `status.active`.
+    async fn update_active(&mut self, jobs: &[Arc<Job>]) -> Result<()> {
         for job in jobs {
             let known = self.is_active(job.uid());
-            let Some(condition) = end(job) else {
+            let Some(condition) = finished_condition(job) else {
                 if !known {
                     let text = "Saw a job that the controller did not create or forgot";
                     let text = format!("{text}: {}", job.name());
-                    self.tell(EventType::Warning, "UnexpectedJob", text);
+                    self.record_event(EventType::Warning, "UnexpectedJob", text);
                 }
                 continue;
             };
             if known {
-                self.forget(job.uid());
+                self.remove_active(job.uid());
                 let name = job.name();
                 let text = format!("Saw completed job: {name}, condition: {condition}");
-                self.tell(EventType::Normal, "SawCompletedJob", text);
+                self.record_event(EventType::Normal, "SawCompletedJob", text);
             }
             let done = job.status.as_ref().and_then(|status| status.completion_time.clone());
             if let Some(done) = done.filter(|_| condition == "Complete")
@@ -185,8 +191,8 @@ impl Turn<'_> {
             match self.pass.client().get(&target).await {
                 Err(status) if status.is_not_found() => {
                     let text = format!("Active job went missing: {name}");
-                    self.tell(EventType::Normal, "MissingJob", text);
-                    self.forget(uid);
+                    self.record_event(EventType::Normal, "MissingJob", text);
+                    self.remove_active(uid);
                 }
                 other => drop(other?),
             }
@@ -194,7 +200,7 @@ impl Turn<'_> {
         Ok(())
     }
 
-    /// Starts the Job of `at` if nothing speaks against it.
+    /// Creates the Job for time `at`, subject to the starting deadline and the concurrency policy.
     async fn start(
         &mut self,
         spec: &CronJobSpec,
@@ -209,7 +215,7 @@ impl Turn<'_> {
         if late {
             let time = at.strftime("%a, %d %b %Y %H:%M:%S +0000");
             let text = format!("Missed scheduled time to start a job: {time}");
-            self.tell(EventType::Warning, "MissSchedule", text);
+            self.record_event(EventType::Warning, "MissSchedule", text);
             return Ok(());
         }
         let job = job_for(self.cron, spec, at, zone);
@@ -223,7 +229,7 @@ impl Turn<'_> {
             Some("Forbid") if !running.is_empty() => {
                 let text = "Not starting job because prior execution is running and concurrency \
                             policy is Forbid";
-                self.tell(EventType::Normal, "JobAlreadyActive", text.to_owned());
+                self.record_event(EventType::Normal, "JobAlreadyActive", text.to_owned());
                 return Ok(());
             }
             Some("Replace") => {
@@ -231,7 +237,7 @@ impl Turn<'_> {
                     let uid = old.uid.unwrap_or_default();
                     match jobs.iter().find(|job| job.uid() == uid) {
                         Some(job) => self.delete(job).await?,
-                        None => self.forget(&uid),
+                        None => self.remove_active(&uid),
                     }
                 }
             }
@@ -241,29 +247,29 @@ impl Turn<'_> {
     }
 
     async fn create(&mut self, job: &Job, at: Timestamp) -> Result<()> {
-        let made = match self.pass.apply(Change::create(job)).await {
-            Ok(made) => {
-                let text = format!("Created job {}", meta::name(&made));
-                self.tell(EventType::Normal, "SuccessfulCreate", text);
-                made
+        let created = match self.pass.apply(Change::create(job)).await {
+            Ok(created) => {
+                let text = format!("Created job {}", meta::name(&created));
+                self.record_event(EventType::Normal, "SuccessfulCreate", text);
+                created
             }
-            // A pass before this one made it and died before it could say so.
+            // An earlier reconcile created the Job but did not record it in the status.
             Err(status) if status.is_already_exists() => {
                 self.pass.client().get(&job.target()).await?
             }
             Err(status) => {
-                if !namespace_is_ending(&status) {
+                if !is_namespace_terminating(&status) {
                     let text = format!("Error creating job: {status}");
-                    self.tell(EventType::Warning, "FailedCreate", text);
+                    self.record_event(EventType::Warning, "FailedCreate", text);
                 }
                 return Err(status);
             }
         };
-        let made = Job::from_value(made).map_err(Status::internal)?;
-        let ours = made.controller().is_some_and(|owner| owner.uid == self.cron.uid());
-        if ours && !self.is_active(made.uid()) {
-            if end(&made).is_none() {
-                self.active().push(reference_to(&made));
+        let created = Job::from_value(created).map_err(Status::internal)?;
+        let ours = created.controller().is_some_and(|owner| owner.uid == self.cron.uid());
+        if ours && !self.is_active(created.uid()) {
+            if finished_condition(&created).is_none() {
+                self.active().push(reference_to(&created));
             }
             self.status.last_schedule_time = Some(Time(at));
         }
@@ -272,20 +278,19 @@ impl Turn<'_> {
 }
 
 impl CronJobs {
-    /// Over shared informers.
     pub fn new(informers: &Informers, clock: SharedClock) -> Self {
         Self { crons: informers.of(), jobs: informers.of(), clock }
     }
 
     async fn run(
         &self,
-        turn: &mut Turn<'_>,
+        sync: &mut CronJobSync<'_>,
         spec: &CronJobSpec,
         jobs: &[Arc<Job>],
     ) -> Result<Action> {
-        turn.clean(spec, jobs).await?;
-        turn.follow(jobs).await?;
-        if turn.cron.is_deleting() || spec.suspend == Some(true) {
+        sync.enforce_history_limits(spec, jobs).await?;
+        sync.update_active(jobs).await?;
+        if sync.cron.is_deleting() || spec.suspend == Some(true) {
             return Ok(Action::Await);
         }
         if spec.schedule.contains("TZ") {
@@ -295,33 +300,33 @@ impl CronJobs {
                  details",
                 spec.schedule
             );
-            turn.tell(EventType::Warning, "UnsupportedSchedule", text);
+            sync.record_event(EventType::Warning, "UnsupportedSchedule", text);
         }
-        let plan = match plan(turn.cron) {
-            Ok(plan) => plan,
+        let schedule = match parse_schedule(sync.cron) {
+            Ok(schedule) => schedule,
             Err((reason, text)) => {
-                turn.tell(EventType::Warning, reason, text);
+                sync.record_event(EventType::Warning, reason, text);
                 return Ok(Action::Await);
             }
         };
         let now = self.clock.now();
-        match plan.due(now) {
+        match schedule.due(now) {
             Ok(None) => {}
-            Ok(Some((at, many))) => {
-                if many {
+            Ok(Some((at, too_many_missed))) => {
+                if too_many_missed {
                     let text = "too many missed start times. Set or decrease \
                                 .spec.startingDeadlineSeconds or check clock skew";
-                    turn.tell(EventType::Warning, "TooManyMissedTimes", text.to_owned());
+                    sync.record_event(EventType::Warning, "TooManyMissedTimes", text.to_owned());
                 }
-                turn.start(spec, jobs, at, now, &plan.zone).await?;
+                sync.start(spec, jobs, at, now, &schedule.zone).await?;
             }
             Err(error) => {
                 let text = format!("invalid schedule: {} : {error}", spec.schedule);
-                turn.tell(EventType::Warning, "InvalidSchedule", text);
+                sync.record_event(EventType::Warning, "InvalidSchedule", text);
                 return Ok(Action::Await);
             }
         }
-        Ok(plan.wait(now).map_or(Action::Await, Action::After))
+        Ok(schedule.wait(now).map_or(Action::Await, Action::After))
     }
 }
 
@@ -331,7 +336,7 @@ impl Controller for CronJobs {
         "cronjob"
     }
 
-    fn reads(&self) -> Vec<Arc<dyn Followed>> {
+    fn reads(&self) -> Vec<Arc<dyn CacheSync>> {
         vec![Arc::new(self.crons.clone()), Arc::new(self.jobs.clone())]
     }
 
@@ -341,20 +346,20 @@ impl Controller for CronJobs {
 
     fn watch(&self, queue: &Queue<ObjectKey>) -> Vec<Subscription> {
         let (own, clock) = (queue.clone(), self.clock.clone());
-        let crons = self.crons.subscribe(move |notice| {
-            let Some(cron) = notice.newest() else { return };
+        let crons = self.crons.subscribe(move |event| {
+            let Some(cron) = event.newest() else { return };
             let times = |cron: &CronJob| (cron.spec.schedule.clone(), cron.spec.time_zone.clone());
-            // A new schedule starts with its next time, not with one that it would have had.
-            let changed = notice.old.is_some_and(|old| times(old) != times(cron));
-            let wait = plan(cron).ok().and_then(|plan| plan.wait(clock.now()));
-            match wait.filter(|_| changed && notice.new.is_some()) {
+            // A changed schedule starts at its next time, not at one in the past.
+            let changed = event.old.is_some_and(|old| times(old) != times(cron));
+            let wait = parse_schedule(cron).ok().and_then(|schedule| schedule.wait(clock.now()));
+            match wait.filter(|_| changed && event.new.is_some()) {
                 Some(wait) => own.add_after(cron.key(), wait),
                 None => own.add(cron.key()),
             }
         });
         let queue = queue.clone();
-        let jobs = self.jobs.subscribe(move |notice| {
-            for job in notice.both() {
+        let jobs = self.jobs.subscribe(move |event| {
+            for job in event.old_and_new() {
                 if let Some(owner) = job.controller().filter(|owner| owner.kind == "CronJob") {
                     queue.add(ObjectKey::new(job.namespace(), owner.name.as_str()));
                 }
@@ -364,12 +369,12 @@ impl Controller for CronJobs {
     }
 
     async fn reconcile(&self, key: &ObjectKey, pass: &Pass) -> Result<Action> {
-        let Some(cron) = self.crons.at(key) else { return Ok(Action::Await) };
+        let Some(cron) = self.crons.get_by_key(key) else { return Ok(Action::Await) };
         let jobs = self.jobs.owned_by(cron.uid());
         let before = cron.status.clone().unwrap_or_default();
-        let mut turn = Turn { pass, cron: &cron, status: before.clone() };
-        let end = self.run(&mut turn, &cron.spec, &jobs).await;
-        let mut status = turn.status;
+        let mut sync = CronJobSync { pass, cron: &cron, status: before.clone() };
+        let result = self.run(&mut sync, &cron.spec, &jobs).await;
+        let mut status = sync.status;
         status.active = status.active.filter(|active| !active.is_empty());
         if status != before {
             let changed = CronJob { status: Some(status), ..(*cron).clone() };
@@ -378,6 +383,6 @@ impl Controller for CronJobs {
                 other => other?,
             };
         }
-        end
+        result
     }
 }

@@ -1,7 +1,7 @@
-//! Which start of a CronJob is due, and when to look again.
+//! Computes the most recent due time of a CronJob and the delay until the next one.
 //!
-//! Why only the latest start counts: after a night without masters a Job for each missed minute would
-//! help nobody (upstream's `mostRecentScheduleTime`).
+//! Only the latest missed time is run, so a control plane outage does not cause a burst of Jobs
+//! (upstream's `mostRecentScheduleTime`).
 
 use std::time::Duration;
 
@@ -12,32 +12,30 @@ use k8s_openapi::api::batch::v1::CronJob;
 use crate::controllers::common::duration;
 use crate::object::schedule::Schedule;
 
-/// How long after a start it is looked for, so that it has surely come.
+/// Added to the requeue delay so that the scheduled time has certainly passed.
 const DELTA: Duration = Duration::from_millis(100);
-/// Missed starts above which people are told.
+/// The number of missed times above which a warning event is recorded.
 const MISSED_MAX: i64 = 100;
 
-/// A CronJob's schedule with its zone.
-pub struct Plan<'a> {
-    /// The object.
+/// A CronJob with its parsed schedule and time zone.
+pub struct CronSchedule<'a> {
     pub cron: &'a CronJob,
-    /// Its parsed schedule.
     pub schedule: Schedule,
-    /// Its zone, or UTC.
+    /// `spec.timeZone`, or UTC.
     pub zone: TimeZone,
 }
 
-/// What has been missed since the last start.
+/// The scheduled times that have passed since the last run.
 #[derive(Debug, PartialEq)]
 struct Missed {
-    /// From when on starts were looked for.
+    /// The start of the period that was searched.
     since: Timestamp,
-    /// The latest start that is due.
+    /// The most recent scheduled time.
     latest: Option<Timestamp>,
     count: i64,
 }
 
-impl Plan<'_> {
+impl CronSchedule<'_> {
     fn next(&self, after: Timestamp) -> Option<Timestamp> {
         self.schedule.next(after, &self.zone)
     }
@@ -49,14 +47,14 @@ impl Plan<'_> {
         let mut since = last.map_or(Timestamp::UNIX_EPOCH, |time| time.0);
         let deadline = self.cron.spec.starting_deadline_seconds;
         if let Some(seconds) = deadline.filter(|_| within_deadline) {
-            since = since.max(now - duration::of_seconds(seconds));
+            since = since.max(now - duration::from_seconds(seconds));
         }
         let none = Missed { since, latest: None, count: 0 };
         let Some(first) = self.next(since).filter(|first| *first <= now) else { return Ok(none) };
         let Some(second) = self.next(first).filter(|second| *second <= now) else {
             return Ok(Missed { since, latest: Some(first), count: 1 });
         };
-        // Many may have been missed: jump near the end, then look closely.
+        // Many times may have been missed, so skip close to `now` and iterate from there.
         let between = second.duration_since(first).as_secs();
         if between < 1 {
             return Err("time difference between two schedules is less than 1 second".to_owned());
@@ -71,13 +69,13 @@ impl Plan<'_> {
         Ok(Missed { since, latest, count })
     }
 
-    /// The start that is due, and whether many before it were missed.
+    /// Returns the most recent due time, and whether too many were missed before it.
     pub fn due(&self, now: Timestamp) -> Result<Option<(Timestamp, bool)>, String> {
         let missed = self.missed(now, true)?;
         Ok(missed.latest.map(|latest| (latest, missed.count > MISSED_MAX)))
     }
 
-    /// How long until the next start; `None` when there will be none.
+    /// The delay until the next scheduled time, or `None` if there is none.
     pub fn wait(&self, now: Timestamp) -> Option<Duration> {
         let from = match self.missed(now, false) {
             Ok(Missed { latest: Some(latest), .. }) => latest,
@@ -100,8 +98,8 @@ mod tests {
                 "jobTemplate": {}}, "status": {"lastScheduleTime": last}});
         let cron = serde_json::from_value(cron).unwrap();
         let schedule = Schedule::parse(schedule).unwrap();
-        let plan = Plan { cron: &cron, schedule, zone: TimeZone::UTC };
-        let due = plan.due("2026-01-01T03:00:10Z".parse().unwrap()).unwrap()?;
+        let cron_schedule = CronSchedule { cron: &cron, schedule, zone: TimeZone::UTC };
+        let due = cron_schedule.due("2026-01-01T03:00:10Z".parse().unwrap()).unwrap()?;
         Some((due.0.to_string(), due.1))
     }
 
@@ -117,13 +115,13 @@ mod tests {
     }
 
     #[test]
-    fn the_next_look_is_just_after_the_next_start() {
+    fn requeue_is_just_after_the_next_scheduled_time() {
         let cron = json!({"metadata": {"creationTimestamp": "2026-01-01T00:00:30Z"},
             "spec": {"schedule": "", "jobTemplate": {}}});
         let cron = serde_json::from_value(cron).unwrap();
         let schedule = Schedule::parse("*/5 * * * *").unwrap();
-        let plan = Plan { cron: &cron, schedule, zone: TimeZone::UTC };
-        let wait = plan.wait("2026-01-01T01:01:00Z".parse().unwrap());
+        let cron_schedule = CronSchedule { cron: &cron, schedule, zone: TimeZone::UTC };
+        let wait = cron_schedule.wait("2026-01-01T01:01:00Z".parse().unwrap());
         assert_eq!(wait, Some(Duration::from_secs(240) + DELTA));
     }
 }

@@ -1,8 +1,8 @@
-//! DaemonSets: one pod on each node that fits.
+//! The DaemonSet controller: runs one pod on each eligible node.
 //!
-//! Why a plan apart: which pods are missing, too many or outdated is a function of the nodes, the
-//! pods and the time (`place.rs`, `plan.rs`, `update.rs`); this file gathers and writes, and keeps
-//! the history of templates (upstream's `pkg/controller/daemon`).
+//! Which pods to create and delete is a function of the nodes, the pods and the time (`placement.rs`,
+//! `plan.rs`, `update.rs`). This file reads the caches, applies the result and maintains the
+//! ControllerRevisions (upstream's `pkg/controller/planner`).
 
 mod placement;
 mod plan;
@@ -27,34 +27,33 @@ use crate::object::Status;
 use crate::object::status::Result;
 use crate::reconcile::change::Pass;
 use crate::reconcile::driver::{Action, Controller};
-use crate::reconcile::informer::{Followed, Informer, Informers, Subscription};
+use crate::reconcile::informer::{CacheSync, Informer, Informers, Subscription};
 use crate::reconcile::queue::Queue;
 use crate::reconcile::{Change, EventType, Object, ObjectKey};
 use crate::stdx::clock::SharedClock;
 use placement::{Fit, Placement};
-use plan::{ByNode, Daemon, Failures, Steps};
+use plan::{ByNode, FailedPodBackoff, Planner, Steps};
 
-/// Pods made or deleted in one step of a pass (upstream's `BurstReplicas`).
+/// Maximum number of pods created or deleted in one reconcile (upstream's `BurstReplicas`).
 const BURST_PODS: usize = 250;
 
-/// The controller.
+/// The DaemonSet controller.
 pub struct DaemonSets {
     sets: Informer<DaemonSet>,
     revisions: Informer<ControllerRevision>,
     pods: Informer<Pod>,
     nodes: Informer<Node>,
     clock: SharedClock,
-    failures: Mutex<Failures>,
+    failures: Mutex<FailedPodBackoff>,
 }
 
-/// The revision of the present template, and those of earlier ones.
+/// The ControllerRevisions of the current template and of earlier ones.
 struct History {
     current: Arc<ControllerRevision>,
     old: Vec<Arc<ControllerRevision>>,
 }
 
 impl DaemonSets {
-    /// Over shared informers.
     pub fn new(informers: &Informers, clock: SharedClock) -> Self {
         Self {
             sets: informers.of(),
@@ -66,7 +65,7 @@ impl DaemonSets {
         }
     }
 
-    /// The history, with a revision of the present template as its newest.
+    /// Returns the revision history, after making the current template its newest revision.
     async fn history(
         &self,
         pass: &Pass,
@@ -78,22 +77,23 @@ impl DaemonSets {
         let all = claim(pass, set, &selector_of(&spec.selector), candidates, None).await?;
         let data = revisions::data(&spec.template);
         let (mut same, old): (Vec<_>, Vec<_>) =
-            all.into_iter().partition(|revision| revisions::holds(revision, &data));
-        let next = revisions::newest(&old) + 1;
+            all.into_iter().partition(|revision| revisions::has_data(revision, &data));
+        let next = revisions::highest_number(&old) + 1;
         same.sort_by_key(|revision| revision.revision);
         let Some(current) = same.pop() else {
-            let current = self.remember(pass, set, spec, next).await?;
+            let current = self.create_revision(pass, set, spec, next).await?;
             return Ok(History { current, old });
         };
-        // Several of one template: their pods are told apart for nothing.
-        for double in same {
-            for pod in
-                own.iter().filter(|pod| pod.label(revisions::HASH) == double.label(revisions::HASH))
+        // Merge duplicate revisions of the current template: relabel their pods and delete them.
+        for duplicate in same {
+            for pod in own
+                .iter()
+                .filter(|pod| pod.label(revisions::HASH) == duplicate.label(revisions::HASH))
             {
                 let labels = json!({revisions::HASH: revisions::hash(&current)});
                 pass.apply(Change::merge(&**pod, json!({"metadata": {"labels": labels}}))).await?;
             }
-            pass.apply(Change::delete(&*double)).await?;
+            pass.apply(Change::delete(&*duplicate)).await?;
         }
         if current.revision < next {
             revisions::renumber(pass, &current, next).await?;
@@ -101,7 +101,7 @@ impl DaemonSets {
         Ok(History { current, old })
     }
 
-    async fn remember(
+    async fn create_revision(
         &self,
         pass: &Pass,
         set: &DaemonSet,
@@ -109,8 +109,9 @@ impl DaemonSets {
         number: i64,
     ) -> Result<Arc<ControllerRevision>> {
         let collisions = set.status.as_ref().and_then(|status| status.collision_count);
-        let revision = revisions::make(set, &spec.template, number, collisions, revisions::HASH);
-        if let Some(stored) = revisions::store(pass, &revision).await? {
+        let revision =
+            revisions::new_revision(set, &spec.template, number, collisions, revisions::HASH);
+        if let Some(stored) = revisions::create(pass, &revision).await? {
             return Ok(stored);
         }
         let mut changed = set.clone();
@@ -120,78 +121,85 @@ impl DaemonSets {
         Err(Status::already_exists(&ControllerRevision::gvr(), revision.name()))
     }
 
-    async fn carry_out(
+    async fn apply_steps(
         &self,
         pass: &Pass,
         set: &DaemonSet,
-        place: &Placement,
+        placement: &Placement,
         steps: Steps,
     ) -> Result<()> {
         for (kind, reason, message) in steps.events {
             pass.event(set, kind, reason, message);
         }
         let nodes = steps.create.iter().take(BURST_PODS);
-        let made = pods::create(pass, set, nodes.map(|node| place.pod_for(node)).collect()).await;
-        let refused = made.into_iter().find_map(Result::err);
-        let refused = refused.filter(|status| !pods::namespace_is_ending(status));
+        let results =
+            pods::create(pass, set, nodes.map(|node| placement.pod_for(node)).collect()).await;
+        let create_error = results.into_iter().find_map(Result::err);
+        let create_error = create_error.filter(|status| !pods::is_namespace_terminating(status));
         let surplus = &steps.delete[..steps.delete.len().min(BURST_PODS)];
-        pods::delete(pass, set, surplus).await.and(refused.map_or(Ok(()), Err))
+        pods::delete(pass, set, surplus).await.and(create_error.map_or(Ok(()), Err))
     }
 
-    /// Everything but the status.
+    /// Creates and deletes pods. Returns the requeue delay, if a failed pod is in backoff.
     async fn manage(
         &self,
         pass: &Pass,
         set: &DaemonSet,
-        daemon: &Daemon<'_>,
+        planner: &Planner<'_>,
         by_node: &ByNode,
     ) -> Result<Option<Duration>> {
         let nodes = self.nodes.list("");
         let clock = self.clock.monotonic();
-        let steps = daemon.plan(&nodes, by_node, &mut self.failures.lock(), clock);
-        let again = steps.again;
+        let steps = planner.plan(&nodes, by_node, &mut self.failures.lock(), clock);
+        let requeue_after = steps.requeue_after;
         if !steps.is_empty() {
-            // An update counts pods: it waits until these are seen.
-            self.carry_out(pass, set, daemon.place, steps).await?;
+            // The rolling update counts pods, so it waits until these changes are in the cache.
+            self.apply_steps(pass, set, planner.placement, steps).await?;
         } else if update::is_rolling(set) {
-            let steps = daemon.roll(set, &nodes, by_node);
-            self.carry_out(pass, set, daemon.place, steps).await?;
+            let steps = planner.rolling_update(set, &nodes, by_node);
+            self.apply_steps(pass, set, planner.placement, steps).await?;
         }
-        Ok(again)
+        Ok(requeue_after)
     }
 
-    fn count(&self, set: &DaemonSet, daemon: &Daemon<'_>, by_node: &ByNode) -> DaemonSetStatus {
-        let [mut wanted, mut there, mut misplaced, mut ready, mut updated, mut available] = [0; 6];
+    fn compute_status(
+        &self,
+        set: &DaemonSet,
+        planner: &Planner<'_>,
+        by_node: &ByNode,
+    ) -> DaemonSetStatus {
+        let [mut desired, mut scheduled, mut misscheduled, mut ready, mut updated, mut available] =
+            [0; 6];
         for node in self.nodes.list("") {
-            let first = by_node.get(node.name()).and_then(|pods| pods.first());
-            if daemon.place.fit(&node) != Fit::Run {
-                misplaced += i32::from(first.is_some());
+            let oldest = by_node.get(node.name()).and_then(|pods| pods.first());
+            if planner.placement.fit(&node) != Fit::Run {
+                misscheduled += i32::from(oldest.is_some());
                 continue;
             }
-            wanted += 1;
-            let Some(pod) = first else { continue };
-            there += 1;
+            desired += 1;
+            let Some(pod) = oldest else { continue };
+            scheduled += 1;
             ready += i32::from(pods::is_ready(pod));
-            available += i32::from(daemon.is_available(pod));
-            updated += i32::from(daemon.place.is_updated(pod));
+            available += i32::from(planner.is_available(pod));
+            updated += i32::from(planner.placement.is_updated(pod));
         }
         let some = |number: i32| (number != 0).then_some(number);
         let present = set.status.clone().unwrap_or_default();
         DaemonSetStatus {
-            desired_number_scheduled: wanted,
-            current_number_scheduled: there,
-            number_misscheduled: misplaced,
+            desired_number_scheduled: desired,
+            current_number_scheduled: scheduled,
+            number_misscheduled: misscheduled,
             number_ready: ready,
             updated_number_scheduled: some(updated),
             number_available: some(available),
-            number_unavailable: some(wanted - available),
+            number_unavailable: some(desired - available),
             observed_generation: set.metadata.generation,
             ..present
         }
     }
 
-    /// Deletes revisions beyond the limit that no pod is of.
-    async fn forget(
+    /// Deletes the revisions beyond the history limit that no pod uses.
+    async fn truncate_history(
         &self,
         pass: &Pass,
         spec: &DaemonSetSpec,
@@ -224,8 +232,8 @@ impl DaemonSets {
     }
 }
 
-/// What of a node decides about daemons.
-fn traits(node: &Node) -> (Option<BTreeMap<String, String>>, Option<Vec<Taint>>) {
+/// The node fields that decide whether it runs a daemon pod.
+fn placement_inputs(node: &Node) -> (Option<BTreeMap<String, String>>, Option<Vec<Taint>>) {
     (node.metadata.labels.clone(), node.spec.as_ref().and_then(|spec| spec.taints.clone()))
 }
 
@@ -235,7 +243,7 @@ impl Controller for DaemonSets {
         "daemonset"
     }
 
-    fn reads(&self) -> Vec<Arc<dyn Followed>> {
+    fn reads(&self) -> Vec<Arc<dyn CacheSync>> {
         vec![
             Arc::new(self.sets.clone()),
             Arc::new(self.revisions.clone()),
@@ -250,27 +258,29 @@ impl Controller for DaemonSets {
 
     fn watch(&self, queue: &Queue<ObjectKey>) -> Vec<Subscription> {
         let own = queue.clone();
-        let sets = self.sets.subscribe(move |notice| {
-            own.add(notice.newest().map(|set| set.key()).unwrap_or_default());
+        let sets = self.sets.subscribe(move |event| {
+            own.add(event.newest().map(|set| set.key()).unwrap_or_default());
         });
         let (all, of_pods) = (self.sets.clone(), queue.clone());
-        let pods = self.pods.subscribe(move |notice| {
-            let concerned = notice.both().flat_map(|pod| Self::concerned(&all, &**pod));
+        let pods = self.pods.subscribe(move |event| {
+            let concerned = event.old_and_new().flat_map(|pod| Self::concerned(&all, &**pod));
             concerned.for_each(|key| of_pods.add(key));
         });
         let (all, of_revisions) = (self.sets.clone(), queue.clone());
-        let revisions = self.revisions.subscribe(move |notice| {
-            // A new one with an owner is our own, or one that somebody is about to work with.
-            let owned = notice.new.is_some_and(|revision| revision.controller().is_some());
-            if notice.old.is_none() && owned {
+        let revisions = self.revisions.subscribe(move |event| {
+            // A new revision with a controller was created by this controller or belongs to another one.
+            let owned = event.new.is_some_and(|revision| revision.controller().is_some());
+            if event.old.is_none() && owned {
                 return;
             }
-            let concerned = notice.both().flat_map(|it| Self::concerned(&all, &**it));
+            let concerned = event.old_and_new().flat_map(|it| Self::concerned(&all, &**it));
             concerned.for_each(|key| of_revisions.add(key));
         });
         let (all, queue) = (self.sets.clone(), queue.clone());
-        let nodes = self.nodes.subscribe(move |notice| {
-            if notice.old.map(|node| traits(node)) != notice.new.map(|node| traits(node)) {
+        let nodes = self.nodes.subscribe(move |event| {
+            if event.old.map(|node| placement_inputs(node))
+                != event.new.map(|node| placement_inputs(node))
+            {
                 all.keys().into_iter().for_each(|key| queue.add(key));
             }
         });
@@ -278,7 +288,7 @@ impl Controller for DaemonSets {
     }
 
     async fn reconcile(&self, key: &ObjectKey, pass: &Pass) -> Result<Action> {
-        let Some(set) = self.sets.at(key).filter(|set| !set.is_deleting()) else {
+        let Some(set) = self.sets.get_by_key(key).filter(|set| !set.is_deleting()) else {
             return Ok(Action::Await);
         };
         let Some(spec) = &set.spec else { return Ok(Action::Await) };
@@ -290,32 +300,32 @@ impl Controller for DaemonSets {
         let candidates = self.pods.list(&key.namespace);
         let own = claim(pass, &*set, &selector_of(&spec.selector), candidates, None).await?;
         let history = self.history(pass, &set, spec, &own).await?;
-        let place = Placement::new(&set, revisions::hash(&history.current));
-        let daemon = Daemon {
+        let placement = Placement::new(&set, revisions::hash(&history.current));
+        let planner = Planner {
             uid: set.uid(),
             generation: set.metadata.generation.unwrap_or(0),
             min_ready_seconds: spec.min_ready_seconds.unwrap_or(0),
-            surges: update::bounds(&set, 1).0 > 0,
-            place: &place,
+            surges: update::update_limits(&set, 1).0 > 0,
+            placement: &placement,
             now: self.clock.now(),
         };
         let by_node = placement::by_node(&own);
-        let managed = self.manage(pass, &set, &daemon, &by_node).await;
-        let forgotten = self.forget(pass, spec, &history.old, &own).await;
-        let status = self.count(&set, &daemon, &by_node);
+        let managed = self.manage(pass, &set, &planner, &by_node).await;
+        let truncated = self.truncate_history(pass, spec, &history.old, &own).await;
+        let status = self.compute_status(&set, &planner, &by_node);
         if set.status.as_ref() != Some(&status) {
             let changed = DaemonSet { status: Some(status), ..(*set).clone() };
             match pass.apply(Change::update_status(&changed)).await {
-                // Gone meanwhile: nothing to tell.
+                // The DaemonSet was deleted in the meantime.
                 Err(status) if status.is_not_found() => return Ok(Action::Await),
                 other => other?,
             };
         }
-        let again = managed?;
-        forgotten?;
+        let requeue_after = managed?;
+        truncated?;
         let until =
-            |pod: &Arc<Pod>| pods::until_available(pod, daemon.min_ready_seconds, daemon.now);
+            |pod: &Arc<Pod>| pods::until_available(pod, planner.min_ready_seconds, planner.now);
         let waits = own.iter().filter_map(until).filter(|wait| !wait.is_zero());
-        Ok(waits.chain(again).min().map_or(Action::Await, Action::After))
+        Ok(waits.chain(requeue_after).min().map_or(Action::Await, Action::After))
     }
 }

@@ -1,8 +1,7 @@
-//! Where pods of a DaemonSet belong: which nodes should run one, which may keep theirs, and the pod
-//! as it is made for a node.
+//! Decides which nodes should run a DaemonSet's pod, and builds the pod for a node.
 //!
-//! Why a pod per node and not a count: the scheduler binds it by an affinity to the node's name, so
-//! that what it refuses is told like any other refusal (upstream's `daemonset_util.go`).
+//! The pod is pinned by node affinity and bound by the scheduler, so a pod that does not fit is reported
+//! like any other unschedulable pod (upstream's `daemonset_util.go`).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,15 +16,15 @@ use crate::controllers::common::revisions::HASH;
 use crate::reconcile::Object;
 use crate::reconcile::predicates::{node_affinity_matches, untolerated};
 
-/// The label with the number of template changes that a pod is of; older than the hash.
+/// The pod label with the template generation, which predates the revision hash.
 const GENERATION_LABEL: &str = "pod-template-generation";
-/// The annotation that counts them.
+/// The DaemonSet annotation with the template generation.
 const GENERATION: &str = "deprecated.daemonset.template.generation";
-/// The field by which a pod says where it belongs.
+/// The node field that a daemon pod's affinity matches.
 const NODE_FIELD: &str = "metadata.name";
 const NO_EXECUTE: &str = "NoExecute";
 const NO_SCHEDULE: &str = "NoSchedule";
-/// What a daemon's pod tolerates, whatever its template says.
+/// Tolerations that are added to every daemon pod.
 const TOLERATED: [(&str, &str); 6] = [
     ("node.kubernetes.io/not-ready", NO_EXECUTE),
     ("node.kubernetes.io/unreachable", NO_EXECUTE),
@@ -37,14 +36,14 @@ const TOLERATED: [(&str, &str); 6] = [
 const TOLERATED_ON_HOST_NETWORK: (&str, &str) =
     ("node.kubernetes.io/network-unavailable", NO_SCHEDULE);
 
-/// What a node is to a DaemonSet.
+/// Whether a node should run a pod of the DaemonSet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fit {
     /// It should run a pod.
     Run,
-    /// It gets no new pod, but one that is there stays.
+    /// It gets no new pod, but an existing one keeps running.
     Keep,
-    /// It should have none.
+    /// It must not run a pod.
     None,
 }
 
@@ -64,18 +63,18 @@ fn tolerate(spec: &mut PodSpec, (key, effect): (&str, &str)) {
     }
 }
 
-/// The pods of one DaemonSet and its present template.
+/// The pod template of a DaemonSet, prepared for matching against nodes.
 pub struct Placement {
-    /// As it is made, for no node yet.
+    /// The pod without its node affinity.
     pod: Pod,
     /// `spec.template.spec.nodeName`, or "".
-    fixed: String,
+    pinned_node: String,
     hash: String,
     generation: Option<String>,
 }
 
 impl Placement {
-    /// `hash` is that of the present revision.
+    /// `hash` is the hash of the current revision.
     pub fn new(set: &DaemonSet, hash: &str) -> Self {
         let template = set.spec.as_ref().map(|spec| spec.template.clone()).unwrap_or_default();
         let mut pod = pods::from_template(&template, set);
@@ -84,36 +83,36 @@ impl Placement {
         if spec.host_network == Some(true) {
             tolerate(spec, TOLERATED_ON_HOST_NETWORK);
         }
-        let fixed = spec.node_name.clone().unwrap_or_default();
+        let pinned_node = spec.node_name.clone().unwrap_or_default();
         let generation = set.annotation(GENERATION).map(str::to_owned);
         let labels = pod.metadata.labels.get_or_insert_default();
         if let Some(generation) = &generation {
             labels.insert(GENERATION_LABEL.to_owned(), generation.clone());
         }
         labels.insert(HASH.to_owned(), hash.to_owned());
-        Self { pod, fixed, hash: hash.to_owned(), generation }
+        Self { pod, pinned_node, hash: hash.to_owned(), generation }
     }
 
-    /// What a node is to it.
+    /// Checks the node's name, labels and taints against the pod.
     pub fn fit(&self, node: &Node) -> Fit {
-        let elsewhere = !self.fixed.is_empty() && self.fixed != node.name();
+        let elsewhere = !self.pinned_node.is_empty() && self.pinned_node != node.name();
         if elsewhere || !node_affinity_matches(&self.pod, node) {
             return Fit::None;
         }
         let taints = node.spec.as_ref().and_then(|spec| spec.taints.as_deref());
         let tolerations = self.pod.spec.as_ref().and_then(|spec| spec.tolerations.as_deref());
-        let refused = |effects: &[&str]| {
+        let has_untolerated = |effects: &[&str]| {
             let (taints, tolerations) = (taints.unwrap_or_default(), tolerations);
             untolerated(taints, tolerations.unwrap_or_default(), effects).is_some()
         };
-        match (refused(&[NO_EXECUTE]), refused(&[NO_SCHEDULE])) {
+        match (has_untolerated(&[NO_EXECUTE]), has_untolerated(&[NO_SCHEDULE])) {
             (true, _) => Fit::None,
             (false, true) => Fit::Keep,
             (false, false) => Fit::Run,
         }
     }
 
-    /// A pod for this node.
+    /// Builds the pod that is pinned to `node`.
     pub fn pod_for(&self, node: &str) -> Pod {
         let mut pod = self.pod.clone();
         let affinity = pod.spec.get_or_insert_default().affinity.get_or_insert_default();
@@ -132,7 +131,7 @@ impl Placement {
         pod
     }
 
-    /// Whether a pod is of the present template.
+    /// Whether a pod was created from the current template.
     pub fn is_updated(&self, pod: &Pod) -> bool {
         let generation = self.generation.as_deref();
         pod.label(HASH) == Some(self.hash.as_str())
@@ -140,8 +139,8 @@ impl Placement {
     }
 }
 
-/// The node that a pod is on, or is meant for.
-fn target(pod: &Pod) -> Option<&str> {
+/// The node that a pod is bound or pinned to.
+fn target_node(pod: &Pod) -> Option<&str> {
     if !node_name(pod).is_empty() {
         return Some(node_name(pod));
     }
@@ -156,21 +155,21 @@ fn target(pod: &Pod) -> Option<&str> {
     }
 }
 
-/// Pods by their node, the first of each scheduled before others and older than them.
+/// Groups pods by node. Within a node, scheduled pods come first, then older ones.
 pub fn by_node(pods: &[Arc<Pod>]) -> BTreeMap<String, Vec<Arc<Pod>>> {
     let mut nodes: BTreeMap<String, Vec<Arc<Pod>>> = BTreeMap::new();
     for pod in pods {
         if pods::is_terminal(pod) && pod.is_deleting() {
             continue;
         }
-        if let Some(node) = target(pod) {
+        if let Some(node) = target_node(pod) {
             nodes.entry(node.to_owned()).or_default().push(pod.clone());
         }
     }
     for list in nodes.values_mut() {
         list.sort_by_key(|pod| {
-            let born = pod.metadata.creation_timestamp.as_ref().map(|time| time.0);
-            (node_name(pod).is_empty(), born, pod.name().to_owned())
+            let created = pod.metadata.creation_timestamp.as_ref().map(|time| time.0);
+            (node_name(pod).is_empty(), created, pod.name().to_owned())
         });
     }
     nodes

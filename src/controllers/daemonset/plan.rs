@@ -1,7 +1,7 @@
-//! What to make and what to delete, so that each node that should run a pod runs one.
+//! Plans the pod creations and deletions that leave one daemon pod on each eligible node.
 //!
-//! Why failed pods wait: a daemon that fails at once on each node of a large cluster would otherwise
-//! keep the API server busy with its pods (upstream's `podsShouldBeOnNode`).
+//! Failed pods are replaced with backoff, because a daemon that fails at once on every node of a large
+//! cluster would overload the API server (upstream's `podsShouldBeOnNode`).
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -14,26 +14,26 @@ use super::placement::{Fit, Placement};
 use crate::controllers::common::pods::{is_ready, node_name, phase, until_available};
 use crate::reconcile::{EventType, Object};
 
-/// How long a node's second failed pod stays; twice as long each time after.
+/// The initial backoff for replacing a failed pod on one node. It doubles with each failure.
 const RETRY_MIN: Duration = Duration::from_secs(1);
-/// The longest that it stays; after twice this without a failure all is forgiven.
+/// The maximum backoff. It is reset after twice this time without a failure.
 const RETRY_MAX: Duration = Duration::from_secs(15 * 60);
 
-/// Pods of a set by the node that they are on or meant for.
+/// A DaemonSet's pods by the node that they are bound or pinned to.
 pub type ByNode = BTreeMap<String, Vec<Arc<Pod>>>;
 
-/// Which DaemonSet, at which generation, on which node.
+/// DaemonSet uid, generation and node name.
 pub type FailureKey = (String, i64, String);
 
-/// When pods failed. Lost with the process: then they are tried again sooner.
+/// The backoff state of failed pods. It is in memory only, so a restart resets the backoff.
 #[derive(Default)]
-pub struct Failures {
+pub struct FailedPodBackoff {
     entries: HashMap<FailureKey, (Duration, Duration)>,
 }
 
-impl Failures {
-    /// Notes a failure that is acted upon now, or says how long it must wait. Times are monotonic.
-    fn act(&mut self, key: FailureKey, now: Duration) -> Result<(), Duration> {
+impl FailedPodBackoff {
+    /// Records a replacement, or returns the remaining backoff as the error. `now` is monotonic.
+    fn try_replace(&mut self, key: FailureKey, now: Duration) -> Result<(), Duration> {
         self.entries.retain(|_, (_, last)| now.saturating_sub(*last) <= 2 * RETRY_MAX);
         let delay = match self.entries.get(&key) {
             Some((delay, last)) if now.saturating_sub(*last) < *delay => {
@@ -47,17 +47,17 @@ impl Failures {
     }
 }
 
-/// What a pass does.
+/// The changes of one reconcile.
 #[derive(Debug, Default)]
 pub struct Steps {
-    /// The nodes that get a pod.
+    /// The nodes to create a pod on.
     pub create: Vec<String>,
-    /// The pods that go.
+    /// The pods to delete.
     pub delete: Vec<Arc<Pod>>,
     /// Events: type, reason, message.
     pub events: Vec<(EventType, &'static str, String)>,
-    /// When a failed pod may be replaced.
-    pub again: Option<Duration>,
+    /// The delay until a failed pod may be replaced.
+    pub requeue_after: Option<Duration>,
 }
 
 impl Steps {
@@ -67,79 +67,82 @@ impl Steps {
     }
 }
 
-/// The set, as the plan needs it.
-pub struct Daemon<'a> {
-    /// Its uid.
+/// The planning inputs of one DaemonSet.
+pub struct Planner<'a> {
     pub uid: &'a str,
-    /// Its `metadata.generation`.
     pub generation: i64,
-    /// `spec.minReadySeconds`.
     pub min_ready_seconds: i32,
-    /// Whether an update runs the new pod beside the old.
+    /// Whether `maxSurge` is positive, so that a new pod starts next to the old one.
     pub surges: bool,
-    /// Where its pods belong.
-    pub place: &'a Placement,
-    /// Wall time.
+    pub placement: &'a Placement,
+    /// Wall-clock time.
     pub now: Timestamp,
 }
 
-impl Daemon<'_> {
-    /// Whether a pod has been ready for long enough.
+impl Planner<'_> {
+    /// Whether a pod has been ready for `minReadySeconds`.
     pub fn is_available(&self, pod: &Pod) -> bool {
         until_available(pod, self.min_ready_seconds, self.now) == Some(Duration::ZERO)
     }
 
-    /// What should be where; `clock` is monotonic.
+    /// Plans the creations and deletions for all nodes. `clock` is monotonic.
     pub fn plan(
         &self,
         nodes: &[Arc<Node>],
         pods: &ByNode,
-        failures: &mut Failures,
+        failures: &mut FailedPodBackoff,
         clock: Duration,
     ) -> Steps {
         let mut steps = Steps::default();
         for node in nodes {
-            let here = pods.get(node.name());
-            match self.place.fit(node) {
-                Fit::Run if here.is_none() => steps.create.push(node.name().to_owned()),
+            let node_pods = pods.get(node.name());
+            match self.placement.fit(node) {
+                Fit::Run if node_pods.is_none() => steps.create.push(node.name().to_owned()),
                 Fit::None => {
-                    let live = here.into_iter().flatten().filter(|pod| !pod.is_deleting());
+                    let live = node_pods.into_iter().flatten().filter(|pod| !pod.is_deleting());
                     steps.delete.extend(live.cloned());
                 }
                 fit => {
-                    let here = here.map(Vec::as_slice).unwrap_or_default();
-                    let running = self.sort_out(node, here, failures, clock, &mut steps);
+                    let node_pods = node_pods.map(Vec::as_slice).unwrap_or_default();
+                    let running =
+                        self.delete_finished(node, node_pods, failures, clock, &mut steps);
                     if self.surges && running.is_empty() && fit == Fit::Run {
                         steps.create.push(node.name().to_owned());
                     }
-                    self.thin_out(&running, &mut steps);
+                    self.delete_duplicates(&running, &mut steps);
                 }
             }
         }
-        // Pods that wait for a node that is gone.
-        let gone = pods.iter().filter(|(name, _)| !nodes.iter().any(|node| node.name() == *name));
-        let waiting = gone.flat_map(|(_, pods)| pods).filter(|pod| node_name(pod).is_empty());
+        // Delete unscheduled pods that are pinned to a deleted node.
+        let on_deleted_nodes =
+            pods.iter().filter(|(name, _)| !nodes.iter().any(|node| node.name() == *name));
+        let waiting =
+            on_deleted_nodes.flat_map(|(_, pods)| pods).filter(|pod| node_name(pod).is_empty());
         steps.delete.extend(waiting.cloned());
         steps
     }
 
-    /// Lets finished pods go; the others are the answer.
-    fn sort_out(
+    /// Plans the deletion of failed and succeeded pods, and returns the others.
+    fn delete_finished(
         &self,
         node: &Node,
-        here: &[Arc<Pod>],
-        failures: &mut Failures,
+        node_pods: &[Arc<Pod>],
+        failures: &mut FailedPodBackoff,
         clock: Duration,
         steps: &mut Steps,
     ) -> Vec<Arc<Pod>> {
         let mut running = Vec::new();
-        for pod in here.iter().filter(|pod| !pod.is_deleting()) {
+        for pod in node_pods.iter().filter(|pod| !pod.is_deleting()) {
             let (key, node) = (pod.key(), node.name());
             match phase(pod) {
                 "Failed" => {
-                    let place = (self.uid.to_owned(), self.generation, node.to_owned());
-                    if let Err(wait) = failures.act(place, clock) {
-                        steps.again = Some(steps.again.map_or(wait, |again| again.min(wait)));
+                    let failure_key = (self.uid.to_owned(), self.generation, node.to_owned());
+                    if let Err(wait) = failures.try_replace(failure_key, clock) {
+                        steps.requeue_after = Some(
+                            steps
+                                .requeue_after
+                                .map_or(wait, |requeue_after| requeue_after.min(wait)),
+                        );
                         continue;
                     }
                     let text = format!(
@@ -161,17 +164,18 @@ impl Daemon<'_> {
         running
     }
 
-    /// One pod stays on a node; with surge one of each template, until the new one is available.
-    fn thin_out(&self, running: &[Arc<Pod>], steps: &mut Steps) {
+    /// Keeps one pod per node. With surge it keeps one old and one new pod until the new one is
+    /// available.
+    fn delete_duplicates(&self, running: &[Arc<Pod>], steps: &mut Steps) {
         if !self.surges {
             steps.delete.extend(running.iter().skip(1).cloned());
             return;
         }
         let (mut new, mut old) = (None, None);
         for pod in running {
-            let kept = if self.place.is_updated(pod) { &mut new } else { &mut old };
-            match kept {
-                None => *kept = Some(pod),
+            let slot = if self.placement.is_updated(pod) { &mut new } else { &mut old };
+            match slot {
+                None => *slot = Some(pod),
                 Some(_) => steps.delete.push(pod.clone()),
             }
         }

@@ -1,4 +1,4 @@
-//! The plans, as functions.
+//! Tests of the DaemonSet planner and of rolling updates.
 
 use super::*;
 use serde_json::Value;
@@ -36,24 +36,24 @@ fn pod(node: &str, name: &str, hash: &str, phase: &str) -> Arc<Pod> {
 
 struct Case {
     set: DaemonSet,
-    place: Placement,
-    failures: Failures,
+    placement: Placement,
+    failures: FailedPodBackoff,
 }
 
 impl Case {
     fn new(rolling: Value) -> Self {
         let set = set(rolling);
-        let place = Placement::new(&set, "new");
-        Self { set, place, failures: Failures::default() }
+        let placement = Placement::new(&set, "new");
+        Self { set, placement, failures: FailedPodBackoff::default() }
     }
 
-    fn daemon(&self) -> Daemon<'_> {
-        Daemon {
+    fn planner(&self) -> Planner<'_> {
+        Planner {
             uid: "u",
             generation: 1,
             min_ready_seconds: 0,
-            surges: update::bounds(&self.set, 1).0 > 0,
-            place: &self.place,
+            surges: update::update_limits(&self.set, 1).0 > 0,
+            placement: &self.placement,
             now: NOW.parse().unwrap(),
         }
     }
@@ -61,13 +61,13 @@ impl Case {
     fn plan(&mut self, nodes: &[Arc<Node>], pods: &[Arc<Pod>], second: u64) -> Steps {
         let mut failures = std::mem::take(&mut self.failures);
         let clock = Duration::from_secs(second);
-        let steps = self.daemon().plan(nodes, &placement::by_node(pods), &mut failures, clock);
+        let steps = self.planner().plan(nodes, &placement::by_node(pods), &mut failures, clock);
         self.failures = failures;
         steps
     }
 
-    fn roll(&self, nodes: &[Arc<Node>], pods: &[Arc<Pod>]) -> (Vec<String>, Vec<String>) {
-        names(&self.daemon().roll(&self.set, nodes, &placement::by_node(pods)))
+    fn rolling_update(&self, nodes: &[Arc<Node>], pods: &[Arc<Pod>]) -> (Vec<String>, Vec<String>) {
+        names(&self.planner().rolling_update(&self.set, nodes, &placement::by_node(pods)))
     }
 }
 
@@ -75,12 +75,12 @@ fn names(steps: &Steps) -> (Vec<String>, Vec<String>) {
     (steps.create.clone(), steps.delete.iter().map(|pod| pod.name().to_owned()).collect())
 }
 
-fn own(list: &[&str]) -> Vec<String> {
+fn strings(list: &[&str]) -> Vec<String> {
     list.iter().map(|it| (*it).to_owned()).collect()
 }
 
 #[test]
-fn each_fitting_node_runs_one() {
+fn each_eligible_node_runs_one_pod() {
     let mut case = Case::new(json!({"maxUnavailable": 1, "maxSurge": 0}));
     let nodes = [
         node("free", "", ""),
@@ -96,15 +96,15 @@ fn each_fitting_node_runs_one() {
         pod("twice", "second", "new", "Ready"),
     ];
     let steps = case.plan(&nodes, &pods, 0);
-    assert_eq!(names(&steps), (own(&["free", "cordoned"]), own(&["cleared", "second"])));
-    let made = case.place.pod_for("free");
-    assert!(case.place.is_updated(&made));
-    let target = placement::by_node(&[Arc::new(made)]);
+    assert_eq!(names(&steps), (strings(&["free", "cordoned"]), strings(&["cleared", "second"])));
+    let pod_for_node = case.placement.pod_for("free");
+    assert!(case.placement.is_updated(&pod_for_node));
+    let target = placement::by_node(&[Arc::new(pod_for_node)]);
     assert_eq!(target.keys().collect::<Vec<_>>(), ["free"]);
 }
 
 #[test]
-fn failed_pods_are_replaced_ever_more_slowly() {
+fn failed_pods_are_replaced_with_backoff() {
     let mut case = Case::new(json!({"maxUnavailable": 1}));
     let (nodes, pods) = ([node("n", "", "")], [pod("n", "p", "new", "Failed")]);
     let mut replaced = Vec::new();
@@ -115,33 +115,37 @@ fn failed_pods_are_replaced_ever_more_slowly() {
             let text = "Found failed daemon pod ns/p on node n, will try to kill it";
             assert_eq!(steps.events[0].2, text);
         } else {
-            assert!(steps.again.is_some());
+            assert!(steps.requeue_after.is_some());
         }
     }
     assert_eq!(replaced, [0, 1, 3, 7, 15, 31]);
 }
 
 #[test]
-fn an_update_keeps_to_its_bounds() {
+fn an_update_respects_max_unavailable() {
     let case = Case::new(json!({"maxUnavailable": "50%", "maxSurge": 0}));
     let nodes: Vec<_> = ["a", "b", "c", "d"].map(|name| node(name, "", "")).into();
     let mut pods: Vec<_> = ["a", "b", "c", "d"].map(|name| pod(name, name, "old", "Ready")).into();
-    assert_eq!(case.roll(&nodes, &pods), (vec![], own(&["a", "b"])));
+    assert_eq!(case.rolling_update(&nodes, &pods), (vec![], strings(&["a", "b"])));
     pods[2] = pod("c", "c", "old", "Running");
-    assert_eq!(case.roll(&nodes, &pods), (vec![], own(&["c", "a"])), "the broken one goes anyway");
+    assert_eq!(
+        case.rolling_update(&nodes, &pods),
+        (vec![], strings(&["c", "a"])),
+        "an unavailable pod is always replaced"
+    );
     pods[0] = pod("a", "a", "new", "Running");
-    assert_eq!(case.roll(&nodes, &pods), (vec![], own(&["c"])));
+    assert_eq!(case.rolling_update(&nodes, &pods), (vec![], strings(&["c"])));
 }
 
 #[test]
-fn surge_makes_the_new_pod_first() {
+fn surge_creates_the_new_pod_first() {
     let mut case = Case::new(json!({"maxUnavailable": 0, "maxSurge": 1}));
     let nodes = [node("a", "", ""), node("b", "", "")];
     let mut pods = vec![pod("a", "a", "old", "Ready"), pod("b", "b", "old", "Ready")];
-    assert_eq!(case.roll(&nodes, &pods), (own(&["a"]), vec![]));
+    assert_eq!(case.rolling_update(&nodes, &pods), (strings(&["a"]), vec![]));
     pods.push(pod("a", "a2", "new", "Running"));
-    assert_eq!(case.roll(&nodes, &pods), (vec![], vec![]));
+    assert_eq!(case.rolling_update(&nodes, &pods), (vec![], vec![]));
     assert!(case.plan(&nodes, &pods, 0).is_empty());
     pods[2] = pod("a", "a2", "new", "Ready");
-    assert_eq!(names(&case.plan(&nodes, &pods, 0)), (vec![], own(&["a"])));
+    assert_eq!(names(&case.plan(&nodes, &pods, 0)), (vec![], strings(&["a"])));
 }

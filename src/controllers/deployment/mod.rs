@@ -1,8 +1,8 @@
-//! Deployments: replaces pods of an old template by those of a new one, at a bounded pace.
+//! The Deployment controller: rolls out template changes by scaling ReplicaSets.
 //!
-//! Why a plan apart: what to do is a pure function of the Deployment, its ReplicaSets and the time
-//! (`plan.rs`, with the arithmetic in `scale.rs` and the status in `progress.rs`); this file only
-//! gathers and writes.
+//! The decisions are a pure function of the Deployment, its ReplicaSets and the time (`plan.rs`, with the
+//! arithmetic in `scale.rs` and the status in `progress.rs`). This file reads the caches and applies the
+//! plan.
 
 mod plan;
 mod progress;
@@ -24,13 +24,13 @@ use crate::object::Status;
 use crate::object::status::Result;
 use crate::reconcile::change::Pass;
 use crate::reconcile::driver::{Action, Controller};
-use crate::reconcile::informer::{Followed, Informer, Informers, Notice, Subscription};
+use crate::reconcile::informer::{CacheSync, Informer, InformerEvent, Informers, Subscription};
 use crate::reconcile::queue::Queue;
 use crate::reconcile::{Change, EventType, Object, ObjectKey};
 use crate::stdx::clock::SharedClock;
 use plan::{Plan, Step};
 
-/// The controller.
+/// The Deployment controller.
 pub struct Deployments {
     deployments: Informer<Deployment>,
     sets: Informer<ReplicaSet>,
@@ -39,19 +39,18 @@ pub struct Deployments {
 }
 
 impl Deployments {
-    /// Over shared informers.
     pub fn new(informers: &Informers, clock: SharedClock) -> Self {
         let (deployments, sets, pods) = (informers.of(), informers.of(), informers.of());
         Self { deployments, sets, pods, clock }
     }
 
-    /// Whether a pod of another template than the newest still runs; only Recreate asks.
+    /// Whether an old ReplicaSet still has running pods. Only the Recreate strategy needs this.
     fn old_pods_run(&self, sets: &[Arc<ReplicaSet>], newest: Option<&str>) -> bool {
         let old = sets.iter().map(|set| set.uid()).filter(|uid| Some(*uid) != newest);
         old.flat_map(|uid| self.pods.owned_by(uid)).any(|pod| !pods::is_terminal(&pod))
     }
 
-    async fn carry_out(&self, pass: &Pass, deployment: &Deployment, plan: Plan) -> Result<()> {
+    async fn apply_plan(&self, pass: &Pass, deployment: &Deployment, plan: Plan) -> Result<()> {
         for step in plan.steps {
             let Step { change, event } = step;
             let creates = match &change {
@@ -83,8 +82,8 @@ impl Deployments {
         Ok(())
     }
 
-    /// A name that is taken by a set with another template gets another hash next time; any other
-    /// refusal is shown as a condition.
+    /// Handles a failure to create a ReplicaSet. A hash collision increments `collisionCount`, which
+    /// changes the next name; other errors are reported in a condition.
     async fn create_failed(
         &self,
         pass: &Pass,
@@ -96,17 +95,17 @@ impl Deployments {
         let now = self.clock.now();
         if status.is_already_exists() {
             let set: ReplicaSet = serde_json::from_value(set.clone()).map_err(Status::internal)?;
-            let standing = pass.client().get(&set.target()).await?;
-            let standing = ReplicaSet::from_value(standing).map_err(Status::internal)?;
-            let ours = standing.controller().is_some_and(|owner| owner.uid == deployment.uid());
-            if !(ours && sets::is_of_template(&standing, deployment)) {
+            let existing = pass.client().get(&set.target()).await?;
+            let existing = ReplicaSet::from_value(existing).map_err(Status::internal)?;
+            let ours = existing.controller().is_some_and(|owner| owner.uid == deployment.uid());
+            if !(ours && sets::has_template(&existing, deployment)) {
                 let inner = changed.status.get_or_insert_default();
                 inner.collision_count = Some(inner.collision_count.unwrap_or(0) + 1);
                 pass.apply(Change::update_status(&changed)).await?;
             }
             return Err(status);
         }
-        if pods::namespace_is_ending(&status) {
+        if pods::is_namespace_terminating(&status) {
             return Ok(());
         }
         let name = crate::object::meta::name(set);
@@ -153,7 +152,7 @@ impl Controller for Deployments {
         "deployment"
     }
 
-    fn reads(&self) -> Vec<Arc<dyn Followed>> {
+    fn reads(&self) -> Vec<Arc<dyn CacheSync>> {
         vec![
             Arc::new(self.deployments.clone()),
             Arc::new(self.sets.clone()),
@@ -167,27 +166,27 @@ impl Controller for Deployments {
 
     fn watch(&self, queue: &Queue<ObjectKey>) -> Vec<Subscription> {
         let own = queue.clone();
-        let deployments = self.deployments.subscribe(move |notice| {
-            own.add(notice.newest().map(|it| it.key()).unwrap_or_default());
+        let deployments = self.deployments.subscribe(move |event| {
+            own.add(event.newest().map(|it| it.key()).unwrap_or_default());
         });
         let (all, of_sets) = (self.deployments.clone(), queue.clone());
-        let sets = self.sets.subscribe(move |notice: Notice<'_, ReplicaSet>| {
-            for key in notice.both().flat_map(|set| Self::concerned(&all, set)) {
+        let sets = self.sets.subscribe(move |event: InformerEvent<'_, ReplicaSet>| {
+            for key in event.old_and_new().flat_map(|set| Self::concerned(&all, set)) {
                 of_sets.add(key);
             }
         });
-        // Recreate goes on when the last old pod has ended.
+        // A Recreate rollout continues when the last old pod has terminated.
         let (all, sets_of_pods, queue) =
             (self.deployments.clone(), self.sets.clone(), queue.clone());
-        let pods = self.pods.subscribe(move |notice| {
-            let ended = notice.new.is_none_or(|pod| pods::is_terminal(pod));
-            let pod = notice.newest().filter(|_| ended);
+        let pods = self.pods.subscribe(move |event| {
+            let terminated = event.new.is_none_or(|pod| pods::is_terminal(pod));
+            let pod = event.newest().filter(|_| terminated);
             let owner = pod.and_then(|pod| {
                 let owner = pod.controller().filter(|owner| owner.kind == "ReplicaSet")?;
                 sets_of_pods.get(pod.namespace(), &owner.name)
             });
             for key in owner.iter().flat_map(|set| Self::concerned(&all, set)) {
-                if all.at(&key).is_some_and(|deployment| is_recreate(&deployment)) {
+                if all.get_by_key(&key).is_some_and(|deployment| is_recreate(&deployment)) {
                     queue.add(key);
                 }
             }
@@ -196,7 +195,7 @@ impl Controller for Deployments {
     }
 
     async fn reconcile(&self, key: &ObjectKey, pass: &Pass) -> Result<Action> {
-        let Some(deployment) = self.deployments.at(key) else { return Ok(Action::Await) };
+        let Some(deployment) = self.deployments.get_by_key(key) else { return Ok(Action::Await) };
         let Some(spec) = &deployment.spec else { return Ok(Action::Await) };
         if spec.selector == LabelSelector::default() {
             let text = "This deployment is selecting all pods. A non-empty selector is required.";
@@ -209,8 +208,8 @@ impl Controller for Deployments {
         let newest = sets::newest(&deployment, &owned).map(|set| set.uid().to_owned());
         let old_pods_run = is_recreate(&deployment) && self.old_pods_run(&owned, newest.as_deref());
         let plan = plan::plan(&deployment, &owned, old_pods_run, self.clock.now());
-        let again = plan.again;
-        self.carry_out(pass, &deployment, plan).await?;
-        Ok(again.map_or(Action::Await, Action::After))
+        let requeue_after = plan.requeue_after;
+        self.apply_plan(pass, &deployment, plan).await?;
+        Ok(requeue_after.map_or(Action::Await, Action::After))
     }
 }

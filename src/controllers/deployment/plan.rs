@@ -1,8 +1,8 @@
-//! Decides the next step of a Deployment: which sets to make, scale or delete, and what to tell.
+//! Plans the next step of a Deployment: the ReplicaSets to create, scale or delete, and the new status.
 //!
-//! Why on a copy: the rules read the sizes that earlier rules of the same pass have set, so the plan
-//! works on copies of the sets and its steps are the difference at the end. The rules and their
-//! order are upstream's (`sync.go`, `rolling.go`, `recreate.go`).
+//! Later rules read the sizes that earlier ones have set, so the planner modifies copies of the
+//! ReplicaSets and emits the differences at the end. The rules and their order are upstream's (`sync.go`,
+//! `rolling.go`, `recreate.go`).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,85 +16,84 @@ use super::scale::{self, replicas};
 use super::sets::{self, DESIRED_REPLICAS, REVISION, available, size};
 use crate::reconcile::{Change, Object};
 
-/// A write, and the event that follows when it is done.
+/// A write, and the event to record if it succeeds.
 #[derive(Debug, PartialEq)]
 pub struct Step {
-    /// The write.
     pub change: Change,
-    /// The text of a ScalingReplicaSet event.
+    /// The message of a ScalingReplicaSet event.
     pub event: Option<String>,
 }
 
-/// What a pass should do.
+/// The changes of one reconcile.
 #[derive(Debug, Default)]
 pub struct Plan {
-    /// In this order; after a failure the rest waits.
+    /// Applied in order, up to the first failure.
     pub steps: Vec<Step>,
     /// The Deployment's new revision annotation.
     pub revision: Option<String>,
     /// The Deployment's new status.
     pub status: Option<DeploymentStatus>,
-    /// When to look again although nothing changes.
-    pub again: Option<Duration>,
+    /// The delay after which to requeue, for the progress deadline.
+    pub requeue_after: Option<Duration>,
 }
 
-/// Plans from the sets that the Deployment owns. `old_pods_run` matters to Recreate only.
+/// Plans from the ReplicaSets that the Deployment owns. Only Recreate uses `old_pods_run`.
 pub fn plan(
     deployment: &Deployment,
     owned: &[Arc<ReplicaSet>],
     old_pods_run: bool,
     now: Timestamp,
 ) -> Plan {
-    let mut world = World::new(deployment, owned, now);
+    let mut planner = Planner::new(deployment, owned, now);
     let paused = deployment.spec.as_ref().and_then(|spec| spec.paused).unwrap_or(false);
-    let rolls = if deployment.is_deleting() {
-        world.take_newest();
+    let is_rolling_out = if deployment.is_deleting() {
+        planner.sync_newest();
         false
     } else {
-        progress::note_pause(deployment, &mut world.status, now);
-        world.take_newest();
-        if paused || world.is_rescaled() {
-            world.rescale();
+        progress::sync_paused_condition(deployment, &mut planner.status, now);
+        planner.sync_newest();
+        if paused || planner.is_scaling_event() {
+            planner.scale_proportionally();
             if paused {
-                world.clean_up();
+                planner.clean_up();
             }
             false
         } else {
             if is_recreate(deployment) {
-                world.recreate(old_pods_run);
+                planner.recreate(old_pods_run);
             } else {
-                world.roll();
+                planner.rolling_update();
             }
             true
         }
     };
-    world.finish(rolls)
+    planner.finish(is_rolling_out)
 }
 
-struct Work {
-    /// As it stands; `None` for one to be made.
+struct PlannedSet {
+    /// The stored object; `None` if it is to be created.
     before: Option<Arc<ReplicaSet>>,
     set: ReplicaSet,
     event: Option<String>,
     delete: bool,
 }
 
-struct World<'a> {
+struct Planner<'a> {
     deployment: &'a Deployment,
     now: Timestamp,
     /// Oldest first.
-    sets: Vec<Work>,
+    sets: Vec<PlannedSet>,
     newest: Option<usize>,
-    /// The present status with the conditions that this pass sets.
+    /// The current status, with the conditions that this reconcile has set.
     status: DeploymentStatus,
     revision: Option<String>,
 }
 
-impl<'a> World<'a> {
+impl<'a> Planner<'a> {
     fn new(deployment: &'a Deployment, owned: &[Arc<ReplicaSet>], now: Timestamp) -> Self {
-        let mut sets: Vec<Work> = owned
+        let mut sets: Vec<PlannedSet> = owned
             .iter()
-            .map(|set| Work {
+            .map(|set| PlannedSet {
                 before: Some(set.clone()),
                 set: (**set).clone(),
                 event: None,
@@ -102,37 +101,37 @@ impl<'a> World<'a> {
             })
             .collect();
         sets.sort_by(|a, b| sets::by_age(&a.set, &b.set));
-        let newest = sets.iter().position(|work| sets::is_of_template(&work.set, deployment));
+        let newest = sets.iter().position(|planned| sets::has_template(&planned.set, deployment));
         let status = deployment.status.clone().unwrap_or_default();
         Self { deployment, now, sets, newest, status, revision: None }
     }
 
     fn old(&self) -> Vec<usize> {
-        (0..self.sets.len()).filter(|at| Some(*at) != self.newest).collect()
+        (0..self.sets.len()).filter(|index| Some(*index) != self.newest).collect()
     }
 
     fn active_old(&self) -> Vec<usize> {
-        self.old().into_iter().filter(|at| self.size(*at) > 0).collect()
+        self.old().into_iter().filter(|index| self.size(*index) > 0).collect()
     }
 
-    fn size(&self, at: usize) -> i32 {
-        size(&self.sets[at].set)
+    fn size(&self, index: usize) -> i32 {
+        size(&self.sets[index].set)
     }
 
     fn total(&self) -> i32 {
-        self.sets.iter().map(|work| size(&work.set)).sum()
+        self.sets.iter().map(|planned| size(&planned.set)).sum()
     }
 
     fn next_revision(&self) -> i64 {
-        let old = self.old().into_iter().map(|at| sets::revision(&self.sets[at].set));
+        let old = self.old().into_iter().map(|index| sets::revision(&self.sets[index].set));
         old.max().unwrap_or(0) + 1
     }
 
-    /// Brings the newest set's annotations up to date, and the Deployment's revision.
-    fn take_newest(&mut self) {
-        let Some(at) = self.newest else { return };
+    /// Syncs the annotations of the new ReplicaSet and the revision of the Deployment.
+    fn sync_newest(&mut self) {
+        let Some(index) = self.newest else { return };
         let revision = self.next_revision();
-        let set = &mut self.sets[at].set;
+        let set = &mut self.sets[index].set;
         sets::annotate_newest(self.deployment, set, revision, false);
         if let (Some(set), Some(spec)) = (&mut set.spec, &self.deployment.spec) {
             set.min_ready_seconds = spec.min_ready_seconds;
@@ -141,7 +140,7 @@ impl<'a> World<'a> {
         self.set_revision(revision);
         let unknown = find(&self.status, "Progressing").is_none();
         if progress::deadline(self.deployment).is_some() && unknown {
-            self.note_progress("FoundNewReplicaSet", &format!("Found new replica set {name:?}"));
+            self.set_progressing("FoundNewReplicaSet", &format!("Found new replica set {name:?}"));
         }
     }
 
@@ -150,18 +149,18 @@ impl<'a> World<'a> {
         self.revision = revision.filter(|revision| Some(revision.as_str()) != present);
     }
 
-    fn note_progress(&mut self, reason: &str, message: &str) {
+    fn set_progressing(&mut self, reason: &str, message: &str) {
         let new = condition("Progressing", "True", reason, message, self.now);
         set_condition(&mut self.status.conditions, new);
     }
 
-    fn make_newest(&mut self) {
+    fn create_newest(&mut self) {
         let Some(spec) = &self.deployment.spec else { return };
         if self.newest.is_some() {
             return;
         }
         let revision = self.next_revision();
-        let mut set = sets::make(self.deployment, spec);
+        let mut set = sets::new_replica_set(self.deployment, spec);
         let number = scale::newest_size(self.deployment, self.total(), 0);
         if let Some(spec) = &mut set.spec {
             spec.replicas = Some(number);
@@ -170,51 +169,52 @@ impl<'a> World<'a> {
         let name = set.name().to_owned();
         let event =
             (number > 0).then(|| format!("Scaled up replica set {name} from 0 to {number}"));
-        self.sets.push(Work { before: None, set, event, delete: false });
+        self.sets.push(PlannedSet { before: None, set, event, delete: false });
         self.newest = Some(self.sets.len() - 1);
         self.set_revision(Some(revision.to_string()));
         if progress::deadline(self.deployment).is_some() {
             let message = format!("Created new replica set {name:?}");
-            self.note_progress("NewReplicaSetCreated", &message);
+            self.set_progressing("NewReplicaSetCreated", &message);
         }
     }
 
-    /// Whether the set's size changes.
-    fn scale(&mut self, at: usize, number: i32) -> bool {
-        let old = self.size(at);
+    /// Sets the replicas of a ReplicaSet. Returns whether they changed.
+    fn scale(&mut self, index: usize, number: i32) -> bool {
+        let old = self.size(index);
         if old == number {
             return false;
         }
-        let work = &mut self.sets[at];
-        if let Some(spec) = &mut work.set.spec {
+        let planned = &mut self.sets[index];
+        if let Some(spec) = &mut planned.set.spec {
             spec.replicas = Some(number);
         }
-        sets::annotate_scale(self.deployment, &mut work.set);
-        // A set that is scaled twice in a pass is written once: the event tells the whole way.
-        let from = work.before.as_ref().map_or(0, |before| size(before));
+        sets::annotate_scale(self.deployment, &mut planned.set);
+        // A ReplicaSet that is scaled twice is written once, so the event reports the total change.
+        let from = planned.before.as_ref().map_or(0, |before| size(before));
         let direction = if from < number { "up" } else { "down" };
-        let name = work.set.name();
-        work.event = Some(format!("Scaled {direction} replica set {name} from {from} to {number}"));
+        let name = planned.set.name();
+        planned.event =
+            Some(format!("Scaled {direction} replica set {name} from {from} to {number}"));
         true
     }
 
-    /// Whether `spec.replicas` is not what the sets were last scaled for.
-    fn is_rescaled(&self) -> bool {
-        let active = self.sets.iter().filter(|work| size(&work.set) > 0);
+    /// Whether `spec.replicas` has changed since the ReplicaSets were last scaled.
+    fn is_scaling_event(&self) -> bool {
+        let active = self.sets.iter().filter(|planned| size(&planned.set) > 0);
         let desired = active.filter_map(|it| sets::annotated_number(&it.set, DESIRED_REPLICAS));
         desired.into_iter().any(|desired| desired != replicas(self.deployment))
     }
 
-    /// Follows a change of `spec.replicas`, all sets in proportion.
-    fn rescale(&mut self) {
+    /// Applies a change of `spec.replicas` to the ReplicaSets proportionally.
+    fn scale_proportionally(&mut self) {
         let wanted = replicas(self.deployment);
-        if let Some(at) = self.only_active_or_latest() {
-            self.scale(at, wanted);
+        if let Some(index) = self.only_active_or_latest() {
+            self.scale(index, wanted);
             return;
         }
         if self.is_saturated() {
-            for at in self.active_old() {
-                self.scale(at, 0);
+            for index in self.active_old() {
+                self.scale(index, 0);
             }
             return;
         }
@@ -223,29 +223,31 @@ impl<'a> World<'a> {
         }
         let allowed = if wanted > 0 { wanted + scale::max_surge(self.deployment) } else { 0 };
         let to_add = allowed - self.total();
-        let mut active: Vec<usize> = (0..self.sets.len()).filter(|at| self.size(*at) > 0).collect();
-        // Largest first; of equals the newer when growing, the older when shrinking.
-        let age = |at: &usize| if to_add > 0 { usize::MAX - *at } else { *at };
-        active.sort_by_key(|at| (-self.size(*at), age(at)));
+        let mut active: Vec<usize> =
+            (0..self.sets.len()).filter(|index| self.size(*index) > 0).collect();
+        // Largest first; ties go to the newer when scaling up and to the older when scaling down.
+        let age = |index: &usize| if to_add > 0 { usize::MAX - *index } else { *index };
+        active.sort_by_key(|index| (-self.size(*index), age(index)));
         let mut added = 0;
         let mut sizes = Vec::with_capacity(active.len());
-        for at in &active {
-            let share = scale::proportion(self.deployment, &self.sets[*at].set, to_add, added);
+        for index in &active {
+            let share = scale::proportion(self.deployment, &self.sets[*index].set, to_add, added);
             added += share;
-            sizes.push(self.size(*at) + share);
+            sizes.push(self.size(*index) + share);
         }
         if let Some(first) = sizes.first_mut() {
             *first = (*first + to_add - added).max(0);
         }
-        for (at, number) in active.into_iter().zip(sizes) {
-            self.scale(at, number);
-            sets::annotate_scale(self.deployment, &mut self.sets[at].set);
+        for (index, number) in active.into_iter().zip(sizes) {
+            self.scale(index, number);
+            sets::annotate_scale(self.deployment, &mut self.sets[index].set);
         }
     }
 
-    /// The one active set, or the latest where none is active.
+    /// The only active ReplicaSet, or the latest if none is active.
     fn only_active_or_latest(&self) -> Option<usize> {
-        let active: Vec<usize> = (0..self.sets.len()).filter(|at| self.size(*at) > 0).collect();
+        let active: Vec<usize> =
+            (0..self.sets.len()).filter(|index| self.size(*index) > 0).collect();
         match active.as_slice() {
             [] => self.newest.or_else(|| self.sets.len().checked_sub(1)),
             [one] => Some(*one),
@@ -255,23 +257,23 @@ impl<'a> World<'a> {
 
     fn is_saturated(&self) -> bool {
         let wanted = replicas(self.deployment);
-        self.newest.is_some_and(|at| {
-            let set = &self.sets[at].set;
+        self.newest.is_some_and(|index| {
+            let set = &self.sets[index].set;
             size(set) == wanted
                 && sets::annotated_number(set, DESIRED_REPLICAS) == Some(wanted)
                 && available(set) == wanted
         })
     }
 
-    fn roll(&mut self) {
-        self.make_newest();
+    fn rolling_update(&mut self) {
+        self.create_newest();
         let Some(newest) = self.newest else { return };
-        if !self.grow_newest(newest) && !self.shrink_old(newest) {
+        if !self.scale_up_newest(newest) && !self.scale_down_old(newest) {
             self.clean_up_if_complete();
         }
     }
 
-    fn grow_newest(&mut self, newest: usize) -> bool {
+    fn scale_up_newest(&mut self, newest: usize) -> bool {
         let (present, wanted) = (self.size(newest), replicas(self.deployment));
         if present >= wanted {
             return self.scale(newest, wanted);
@@ -280,36 +282,37 @@ impl<'a> World<'a> {
         self.scale(newest, number)
     }
 
-    /// Takes old pods away: those that serve nobody first, then as many as may lack.
-    fn shrink_old(&mut self, newest: usize) -> bool {
+    /// Scales down old ReplicaSets: unavailable replicas first, then as many as `maxUnavailable` allows.
+    fn scale_down_old(&mut self, newest: usize) -> bool {
         let old = self.active_old();
-        // A set that was shrunk a moment ago still counts pods that are going: they can't stand in
-        // for others, so its status must follow first.
-        let follows = |at: &usize| available(&self.sets[*at].set) <= self.size(*at);
-        if old.is_empty() || !old.iter().chain([&newest]).all(follows) {
+        // A ReplicaSet that was just scaled down still counts terminating pods as available, so wait for
+        // its status to catch up.
+        let status_is_current =
+            |index: &usize| available(&self.sets[*index].set) <= self.size(*index);
+        if old.is_empty() || !old.iter().chain([&newest]).all(status_is_current) {
             return false;
         }
-        let floor = replicas(self.deployment) - scale::max_unavailable(self.deployment);
+        let min_available = replicas(self.deployment) - scale::max_unavailable(self.deployment);
         let unavailable_new = self.size(newest) - available(&self.sets[newest].set);
-        let allowance = self.total() - floor - unavailable_new;
+        let allowance = self.total() - min_available - unavailable_new;
         if allowance <= 0 {
             return false;
         }
         let mut unhealthy = allowance;
         let mut scaled = false;
-        for at in &old {
-            let lame = self.size(*at) - available(&self.sets[*at].set);
-            let number = lame.min(unhealthy);
+        for index in &old {
+            let unavailable = self.size(*index) - available(&self.sets[*index].set);
+            let number = unavailable.min(unhealthy);
             unhealthy -= number;
-            scaled |= self.scale(*at, self.size(*at) - number);
+            scaled |= self.scale(*index, self.size(*index) - number);
         }
         let counted = old.iter().chain([&newest]);
-        let standing: i32 = counted.map(|at| available(&self.sets[*at].set)).sum();
-        let mut surplus = (standing - floor).max(0);
-        for at in old {
-            let number = self.size(at).min(surplus);
+        let total_available: i32 = counted.map(|index| available(&self.sets[*index].set)).sum();
+        let mut surplus = (total_available - min_available).max(0);
+        for index in old {
+            let number = self.size(index).min(surplus);
             surplus -= number;
-            scaled |= self.scale(at, self.size(at) - number);
+            scaled |= self.scale(index, self.size(index) - number);
         }
         scaled
     }
@@ -317,19 +320,18 @@ impl<'a> World<'a> {
     fn recreate(&mut self, old_pods_run: bool) {
         let active = self.active_old();
         if !active.is_empty() {
-            for at in active {
-                self.scale(at, 0);
+            for index in active {
+                self.scale(index, 0);
             }
             return;
         }
-        let counted = self
-            .old()
-            .into_iter()
-            .any(|at| self.sets[at].set.status.as_ref().is_some_and(|status| status.replicas > 0));
+        let counted = self.old().into_iter().any(|index| {
+            self.sets[index].set.status.as_ref().is_some_and(|status| status.replicas > 0)
+        });
         if counted || old_pods_run {
             return;
         }
-        self.make_newest();
+        self.create_newest();
         if let Some(newest) = self.newest {
             self.scale(newest, replicas(self.deployment));
         }
@@ -343,41 +345,44 @@ impl<'a> World<'a> {
         }
     }
 
-    /// Deletes the oldest empty sets beyond the history's limit.
+    /// Deletes the oldest empty ReplicaSets beyond `revisionHistoryLimit`.
     fn clean_up(&mut self) {
         let limit = self.deployment.spec.as_ref().and_then(|it| it.revision_history_limit);
         let Some(limit) = limit.filter(|limit| *limit != i32::MAX) else { return };
         let mut old = self.old();
-        old.retain(|at| !self.sets[*at].set.is_deleting());
+        old.retain(|index| !self.sets[*index].set.is_deleting());
         let surplus = old.len().saturating_sub(usize::try_from(limit).unwrap_or(0));
-        old.sort_by_key(|at| sets::revision(&self.sets[*at].set));
-        for at in old.into_iter().take(surplus) {
-            let set = &self.sets[at].set;
+        old.sort_by_key(|index| sets::revision(&self.sets[*index].set));
+        for index in old.into_iter().take(surplus) {
+            let set = &self.sets[index].set;
             let status = set.status.clone().unwrap_or_default();
             let behind = set.metadata.generation > status.observed_generation;
             if status.replicas == 0 && size(set) == 0 && !behind {
-                self.sets[at].delete = true;
+                self.sets[index].delete = true;
             }
         }
     }
 
-    fn finish(self, rolls: bool) -> Plan {
-        let all: Vec<&ReplicaSet> = self.sets.iter().map(|work| &work.set).collect();
-        let newest = self.newest.map(|at| all[at]);
-        let status = match rolls {
+    fn finish(self, is_rolling_out: bool) -> Plan {
+        let all: Vec<&ReplicaSet> = self.sets.iter().map(|planned| &planned.set).collect();
+        let newest = self.newest.map(|index| all[index]);
+        let status = match is_rolling_out {
             true => progress::rollout_status(self.deployment, &self.status, &all, newest, self.now),
-            false => progress::count(self.deployment, &self.status, &all, newest, self.now),
+            false => {
+                progress::compute_status(self.deployment, &self.status, &all, newest, self.now)
+            }
         };
-        let again = progress::next_check(self.deployment, &status, self.now);
+        let requeue_after = progress::next_check(self.deployment, &status, self.now);
         let changed = self.deployment.status.as_ref() != Some(&status);
-        let mut steps: Vec<Step> = self.sets.into_iter().filter_map(Work::into_step).collect();
-        // The new set first: if it is refused, by a quota say, the old pods stay.
+        let mut steps: Vec<Step> =
+            self.sets.into_iter().filter_map(PlannedSet::into_step).collect();
+        // Create the new ReplicaSet first: if that fails, for example on quota, the old pods stay.
         steps.sort_by_key(|step| !matches!(step.change, Change::Create { .. }));
-        Plan { steps, revision: self.revision, status: changed.then_some(status), again }
+        Plan { steps, revision: self.revision, status: changed.then_some(status), requeue_after }
     }
 }
 
-impl Work {
+impl PlannedSet {
     fn into_step(self) -> Option<Step> {
         let change = match &self.before {
             None => Change::create(&self.set),

@@ -1,6 +1,7 @@
-//! A Deployment's status: counts, Available, Progressing and its deadline, ReplicaFailure.
+//! A Deployment's status: replica counts and the Available, Progressing and ReplicaFailure conditions.
 //!
-//! Why exact: `kubectl rollout status`, `wait` and people's alerts read these reasons and texts.
+//! Reasons and messages match upstream exactly, because `kubectl rollout status`, `kubectl wait` and
+//! alerting rules read them.
 
 use std::time::Duration;
 
@@ -13,10 +14,10 @@ use super::sets::{available, size};
 use crate::controllers::common::duration;
 use crate::reconcile::Object;
 
-/// The deadline that means none.
+/// The value of `progressDeadlineSeconds` that disables the deadline.
 const NO_DEADLINE: i32 = i32::MAX;
 
-/// A new condition.
+/// Builds a condition with both times set to `now`.
 pub fn condition(
     kind: &str,
     status: &str,
@@ -34,12 +35,12 @@ pub fn condition(
     }
 }
 
-/// A condition of this type.
+/// Returns the condition of this type.
 pub fn find<'a>(status: &'a DeploymentStatus, kind: &str) -> Option<&'a DeploymentCondition> {
     status.conditions.iter().flatten().find(|condition| condition.type_ == kind)
 }
 
-/// Sets a condition; the same status with the same reason stays as it is.
+/// Sets a condition, unless it already has the same status and reason.
 pub fn set_condition(
     conditions: &mut Option<Vec<DeploymentCondition>>,
     mut new: DeploymentCondition,
@@ -66,7 +67,7 @@ fn remove_condition(status: &mut DeploymentStatus, kind: &str) {
     }
 }
 
-/// `spec.progressDeadlineSeconds`, unless it means none.
+/// `spec.progressDeadlineSeconds`, unless the deadline is disabled.
 pub fn deadline(deployment: &Deployment) -> Option<i32> {
     let seconds = deployment.spec.as_ref()?.progress_deadline_seconds?;
     (seconds != NO_DEADLINE).then_some(seconds)
@@ -76,8 +77,13 @@ fn reason(condition: Option<&DeploymentCondition>) -> &str {
     condition.and_then(|condition| condition.reason.as_deref()).unwrap_or("")
 }
 
-/// Pausing stops the deadline's clock, resuming starts it anew.
-pub fn note_pause(deployment: &Deployment, status: &mut DeploymentStatus, now: Timestamp) {
+/// Records a pause or resume in the Progressing condition. Pausing suspends the deadline and resuming
+/// restarts it.
+pub fn sync_paused_condition(
+    deployment: &Deployment,
+    status: &mut DeploymentStatus,
+    now: Timestamp,
+) {
     if deadline(deployment).is_none() {
         return;
     }
@@ -96,8 +102,8 @@ pub fn note_pause(deployment: &Deployment, status: &mut DeploymentStatus, now: T
     set_condition(&mut status.conditions, new);
 }
 
-/// Counts, and Available. `base` carries the conditions so far.
-pub fn count(
+/// Computes the replica counts and the Available condition. Other conditions come from `base`.
+pub fn compute_status(
     deployment: &Deployment,
     base: &DeploymentStatus,
     sets: &[&ReplicaSet],
@@ -121,7 +127,7 @@ pub fn count(
         ..base.clone()
     };
     let enough = available >= replicas(deployment) - max_unavailable(deployment);
-    let (word, reason, message) = match enough {
+    let (condition_status, reason, message) = match enough {
         true => ("True", "MinimumReplicasAvailable", "Deployment has minimum availability."),
         false => (
             "False",
@@ -129,12 +135,12 @@ pub fn count(
             "Deployment does not have minimum availability.",
         ),
     };
-    let new = condition("Available", word, reason, message, now);
+    let new = condition("Available", condition_status, reason, message, now);
     set_condition(&mut status.conditions, new);
     status
 }
 
-/// Whether all pods are of the newest template, and available.
+/// Whether all replicas are updated and available.
 pub fn is_complete(deployment: &Deployment, status: &DeploymentStatus) -> bool {
     let wanted = replicas(deployment);
     let all = [status.updated_replicas, status.replicas, status.available_replicas];
@@ -142,7 +148,7 @@ pub fn is_complete(deployment: &Deployment, status: &DeploymentStatus) -> bool {
         && status.observed_generation >= deployment.metadata.generation
 }
 
-fn advanced(old: &DeploymentStatus, new: &DeploymentStatus) -> bool {
+fn has_progressed(old: &DeploymentStatus, new: &DeploymentStatus) -> bool {
     let number = |value: Option<i32>| value.unwrap_or(0);
     let outdated =
         |status: &DeploymentStatus| number(status.replicas) - number(status.updated_replicas);
@@ -162,13 +168,13 @@ fn timed_out(deployment: &Deployment, status: &DeploymentStatus, now: Timestamp)
         "ProgressDeadlineExceeded" => true,
         _ => {
             let from = condition.last_update_time.as_ref();
-            from.is_some_and(|from| from.0 + duration::of_seconds(seconds) < now)
+            from.is_some_and(|from| from.0 + duration::from_seconds(seconds) < now)
         }
     }
 }
 
-/// Counts, conditions and progress while a rollout is under way. `base` is the status with the
-/// conditions that this pass has set already.
+/// Computes the full status during a rollout. `base` has the conditions that this reconcile has already
+/// set.
 pub fn rollout_status(
     deployment: &Deployment,
     base: &DeploymentStatus,
@@ -176,30 +182,30 @@ pub fn rollout_status(
     newest: Option<&ReplicaSet>,
     now: Timestamp,
 ) -> DeploymentStatus {
-    let mut status = count(deployment, base, sets, newest, now);
+    let mut status = compute_status(deployment, base, sets, newest, now);
     if deadline(deployment).is_none() {
         remove_condition(&mut status, "Progressing");
     }
     let present = find(base, "Progressing").cloned();
-    let settled = status.replicas == status.updated_replicas
+    let is_rolled_out = status.replicas == status.updated_replicas
         && reason(present.as_ref()) == "NewReplicaSetAvailable";
-    if deadline(deployment).is_some() && !settled {
+    if deadline(deployment).is_some() && !is_rolled_out {
         let subject = match newest {
             Some(set) => format!("ReplicaSet {:?}", set.name()),
             None => format!("Deployment {:?}", deployment.name()),
         };
-        let new = |word: &str, reason: &str, tail: &str| {
-            condition("Progressing", word, reason, &format!("{subject} {tail}"), now)
+        let new = |condition_status: &str, reason: &str, tail: &str| {
+            condition("Progressing", condition_status, reason, &format!("{subject} {tail}"), now)
         };
         if is_complete(deployment, &status) {
             let new = new("True", "NewReplicaSetAvailable", "has successfully progressed.");
             set_condition(&mut status.conditions, new);
-        } else if advanced(base, &status) {
+        } else if has_progressed(base, &status) {
             let mut new = new("True", "ReplicaSetUpdated", "is progressing.");
             if let Some(present) = present.filter(|present| present.status == "True") {
                 new.last_transition_time = present.last_transition_time;
             }
-            // Removed first: the time of the last update must move even if nothing else does.
+            // Remove it first, so that `lastUpdateTime` advances even if status and reason are unchanged.
             remove_condition(&mut status, "Progressing");
             set_condition(&mut status.conditions, new);
         } else if timed_out(deployment, &status, now) {
@@ -233,7 +239,7 @@ fn replica_failure(
     })
 }
 
-/// When the deadline must be looked at again, if it can still pass.
+/// The delay until the progress deadline must be checked, if it can still be exceeded.
 pub fn next_check(
     deployment: &Deployment,
     status: &DeploymentStatus,
@@ -241,15 +247,15 @@ pub fn next_check(
 ) -> Option<Duration> {
     let seconds = deadline(deployment)?;
     let condition = find(status, "Progressing")?;
-    let over = matches!(
+    let is_final = matches!(
         reason(Some(condition)),
         "ProgressDeadlineExceeded" | "DeploymentPaused" | "NewReplicaSetAvailable"
     );
-    if over || is_complete(deployment, status) {
+    if is_final || is_complete(deployment, status) {
         return None;
     }
     let from = condition.last_update_time.as_ref()?.0;
-    let end = from + duration::of_seconds(seconds) + Duration::from_secs(1);
+    let end = from + duration::from_seconds(seconds) + Duration::from_secs(1);
     Some(
         Duration::try_from(end.duration_since(now)).unwrap_or_default().max(Duration::from_secs(1)),
     )

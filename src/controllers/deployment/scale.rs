@@ -1,7 +1,5 @@
-//! The arithmetic of surge, unavailability and proportional scaling.
-//!
-//! Why apart: these few rules decide whether a rollout keeps its promises, so they stand alone with
-//! nothing but numbers (upstream's `deployment_util.go`).
+//! The arithmetic of `maxSurge`, `maxUnavailable` and proportional scaling (upstream's
+//! `deployment_util.go`).
 
 use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet, RollingUpdateDeployment};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
@@ -32,13 +30,13 @@ pub fn is_rolling(deployment: &Deployment) -> bool {
     rolling(deployment).is_some()
 }
 
-/// Pods there may be beyond `spec.replicas`.
+/// `maxSurge` as a number of pods.
 pub fn max_surge(deployment: &Deployment) -> i32 {
     let Some(rolling) = rolling(deployment) else { return 0 };
     scaled(rolling.max_surge.as_ref(), replicas(deployment), true)
 }
 
-/// Pods that may lack.
+/// `maxUnavailable` as a number of pods.
 pub fn max_unavailable(deployment: &Deployment) -> i32 {
     let (Some(rolling), replicas) = (rolling(deployment), replicas(deployment)) else { return 0 };
     if replicas == 0 {
@@ -46,25 +44,26 @@ pub fn max_unavailable(deployment: &Deployment) -> i32 {
     }
     let surge = scaled(rolling.max_surge.as_ref(), replicas, true);
     let unavailable = scaled(rolling.max_unavailable.as_ref(), replicas, false);
-    // Both may round to nothing; then nothing could ever move.
+    // Both may round to 0, in which case the rollout could never progress.
     let unavailable = if surge == 0 && unavailable == 0 { 1 } else { unavailable };
     unavailable.min(replicas)
 }
 
-/// The size that the newest set may grow to; `total` is the size of all sets, its own included.
+/// The size that the new ReplicaSet may be scaled up to. `total` is the size of all ReplicaSets,
+/// including it.
 pub fn newest_size(deployment: &Deployment, total: i32, present: i32) -> i32 {
     let wanted = replicas(deployment);
     if !is_rolling(deployment) {
         return wanted;
     }
-    let most = wanted + max_surge(deployment);
-    if total >= most {
+    let max_total = wanted + max_surge(deployment);
+    if total >= max_total {
         return present;
     }
-    present + (most - total).min(wanted - present)
+    present + (max_total - total).min(wanted - present)
 }
 
-/// How much of a change of the whole Deployment's size falls to one set.
+/// One ReplicaSet's share of `to_add` replicas, of which `added` are already distributed.
 pub fn proportion(deployment: &Deployment, set: &ReplicaSet, to_add: i32, added: i32) -> i32 {
     if size(set) == 0 || to_add == 0 || to_add == added {
         return 0;
@@ -94,7 +93,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn percentages_round_up_for_surge_and_down_for_lack() {
+    fn surge_rounds_up_and_unavailable_rounds_down() {
         let quarter = IntOrString::String("25%".to_owned());
         assert_eq!(scaled(Some(&quarter), 10, true), 3);
         assert_eq!(scaled(Some(&quarter), 10, false), 2);
@@ -102,9 +101,9 @@ mod tests {
     }
 
     #[test]
-    fn something_may_always_move() {
-        let deployment = |surge: &str, lack: &str, replicas: i32| -> Deployment {
-            let rolling = json!({"maxSurge": surge, "maxUnavailable": lack});
+    fn a_rollout_can_always_progress() {
+        let deployment = |surge: &str, unavailable: &str, replicas: i32| -> Deployment {
+            let rolling = json!({"maxSurge": surge, "maxUnavailable": unavailable});
             let spec = json!({"replicas": replicas, "selector": {}, "template": {},
                 "strategy": {"type": "RollingUpdate", "rollingUpdate": rolling}});
             serde_json::from_value(json!({"metadata": {}, "spec": spec})).unwrap()

@@ -1,6 +1,7 @@
-//! The ReplicaSets of a Deployment: which is the newest, its name, hash, revision and annotations.
+//! The ReplicaSets of a Deployment: finding the new one, and their names, hashes, revisions and
+//! annotations.
 //!
-//! Why annotations: revision and history are what `kubectl rollout history` and `undo` read.
+//! `kubectl rollout history` and `undo` read the revision annotations.
 
 use std::sync::Arc;
 
@@ -13,19 +14,19 @@ use crate::object::schema;
 use crate::reconcile::Object;
 use crate::stdx::ids;
 
-/// The label that tells the pods of one template from those of another.
+/// The label that distinguishes the pods of different templates.
 pub const HASH: &str = "pod-template-hash";
-/// The annotation with the rollout's number.
+/// The annotation with the revision number.
 pub const REVISION: &str = "deployment.kubernetes.io/revision";
-/// The annotation with the numbers that a set had before it was rolled back to.
+/// The annotation with a ReplicaSet's earlier revisions, set by rollbacks to it.
 const REVISION_HISTORY: &str = "deployment.kubernetes.io/revision-history";
-/// The annotation with the Deployment's replicas when the set was last scaled.
+/// The annotation with the Deployment's replicas when the ReplicaSet was last scaled.
 pub const DESIRED_REPLICAS: &str = "deployment.kubernetes.io/desired-replicas";
-/// The annotation with the most pods there could be when the set was last scaled.
+/// The annotation with replicas plus `maxSurge` when the ReplicaSet was last scaled.
 pub const MAX_REPLICAS: &str = "deployment.kubernetes.io/max-replicas";
-/// Bytes of the revision history; the oldest revisions are cut.
+/// Maximum size of the revision history annotation; the oldest revisions are dropped.
 const REVISION_HISTORY_BYTES_MAX: usize = 2000;
-/// Annotations of a Deployment that its sets do not get.
+/// Deployment annotations that are not copied to its ReplicaSets.
 const NOT_COPIED: &[&str] = &[
     "kubectl.kubernetes.io/last-applied-configuration",
     REVISION,
@@ -57,8 +58,8 @@ fn without_hash(template: &PodTemplateSpec) -> PodTemplateSpec {
     template
 }
 
-/// Whether a set has the Deployment's template, the hash label aside.
-pub fn is_of_template(set: &ReplicaSet, deployment: &Deployment) -> bool {
+/// Whether a ReplicaSet has the Deployment's template, ignoring the hash label.
+pub fn has_template(set: &ReplicaSet, deployment: &Deployment) -> bool {
     let theirs = set.spec.as_ref().and_then(|spec| spec.template.as_ref());
     let ours = deployment.spec.as_ref().map(|spec| &spec.template);
     theirs.zip(ours).is_some_and(|(a, b)| is_same_template(&without_hash(a), &without_hash(b)))
@@ -80,10 +81,10 @@ fn is_same_template(a: &PodTemplateSpec, b: &PodTemplateSpec) -> bool {
     a == b || (images(a).eq(images(b)) && normalized(a) == normalized(b))
 }
 
-/// The set of the Deployment's template; the oldest where there are several.
+/// The new ReplicaSet: the oldest one that has the Deployment's template.
 pub fn newest<'a>(deployment: &Deployment, sets: &'a [Arc<ReplicaSet>]) -> Option<&'a ReplicaSet> {
     let mut matching: Vec<&ReplicaSet> =
-        sets.iter().map(|set| &**set).filter(|set| is_of_template(set, deployment)).collect();
+        sets.iter().map(|set| &**set).filter(|set| has_template(set, deployment)).collect();
     matching.sort_by(|a, b| by_age(a, b));
     matching.first().copied()
 }
@@ -101,7 +102,7 @@ pub fn revision(set: &ReplicaSet) -> i64 {
     set.annotation(REVISION).and_then(|text| text.parse().ok()).unwrap_or(0)
 }
 
-/// FNV-1a over the template's JSON and the collision count, in the alphabet of names.
+/// FNV-1a of the template's JSON and the collision count, encoded for use in a name.
 fn template_hash(template: &PodTemplateSpec, collisions: Option<i32>) -> String {
     let json = serde_json::to_vec(template).unwrap_or_default();
     let collisions = collisions.map(i32::to_le_bytes).unwrap_or_default();
@@ -112,8 +113,8 @@ fn template_hash(template: &PodTemplateSpec, collisions: Option<i32>) -> String 
     ids::safe_encode(&hash.to_string())
 }
 
-/// The set that a Deployment's present template needs, with no pods yet.
-pub fn make(deployment: &Deployment, spec: &DeploymentSpec) -> ReplicaSet {
+/// Builds the ReplicaSet for a Deployment's current template, with zero replicas.
+pub fn new_replica_set(deployment: &Deployment, spec: &DeploymentSpec) -> ReplicaSet {
     let collisions = deployment.status.as_ref().and_then(|status| status.collision_count);
     let hash = template_hash(&spec.template, collisions);
     let mut template = spec.template.clone();
@@ -122,10 +123,10 @@ pub fn make(deployment: &Deployment, spec: &DeploymentSpec) -> ReplicaSet {
     let labels = labels.clone();
     let mut selector = spec.selector.clone();
     selector.match_labels.get_or_insert_default().insert(HASH.to_owned(), hash.clone());
-    let stem: String = deployment.name().chars().take(253 - 1 - hash.len()).collect();
+    let prefix: String = deployment.name().chars().take(253 - 1 - hash.len()).collect();
     ReplicaSet {
         metadata: ObjectMeta {
-            name: Some(format!("{stem}-{hash}")),
+            name: Some(format!("{prefix}-{hash}")),
             namespace: deployment.metadata.namespace.clone(),
             labels: Some(labels),
             owner_references: Some(vec![deployment.owner_reference()]),
@@ -141,8 +142,8 @@ pub fn make(deployment: &Deployment, spec: &DeploymentSpec) -> ReplicaSet {
     }
 }
 
-/// Writes annotations, revision and history of the newest set.
-pub fn annotate_newest(deployment: &Deployment, set: &mut ReplicaSet, revision: i64, fresh: bool) {
+/// Sets the copied annotations, the revision and the revision history of the new ReplicaSet.
+pub fn annotate_newest(deployment: &Deployment, set: &mut ReplicaSet, revision: i64, is_new: bool) {
     let annotations = set.metadata.annotations.get_or_insert_default();
     for (key, value) in deployment.metadata.annotations.iter().flatten() {
         if !NOT_COPIED.contains(&key.as_str()) {
@@ -152,7 +153,7 @@ pub fn annotate_newest(deployment: &Deployment, set: &mut ReplicaSet, revision: 
     let old = annotations.get(REVISION).cloned();
     let number: i64 = match old.as_deref() {
         None | Some("") => 0,
-        // A revision that is no number is somebody's own; it stays.
+        // Leave a non-numeric revision unchanged.
         Some(text) => text.parse().unwrap_or(i64::MAX),
     };
     if number < revision {
@@ -163,7 +164,7 @@ pub fn annotate_newest(deployment: &Deployment, set: &mut ReplicaSet, revision: 
             annotations.insert(REVISION_HISTORY.to_owned(), history);
         }
     }
-    if fresh {
+    if is_new {
         annotate_scale(deployment, set);
     }
 }
@@ -179,7 +180,7 @@ fn append_history(history: &str, revision: &str) -> String {
     joined
 }
 
-/// Writes what the set was scaled for; whether that is new.
+/// Sets the desired and max replicas annotations. Returns whether they changed.
 pub fn annotate_scale(deployment: &Deployment, set: &mut ReplicaSet) -> bool {
     let replicas = super::scale::replicas(deployment);
     let annotations = set.metadata.annotations.get_or_insert_default();
@@ -193,7 +194,7 @@ pub fn annotate_scale(deployment: &Deployment, set: &mut ReplicaSet) -> bool {
     changed
 }
 
-/// A number in one of a set's annotations.
+/// Parses a non-negative integer annotation.
 pub fn annotated_number(set: &ReplicaSet, key: &str) -> Option<i32> {
     set.annotation(key)?.parse().ok().filter(|number| *number >= 0)
 }
@@ -204,7 +205,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn zero_values_do_not_tell_templates_apart() {
+    fn template_comparison_ignores_zero_values() {
         let template = |spec| serde_json::from_value(json!({ "spec": spec })).unwrap();
         let plain = template(json!({}));
         assert!(is_same_template(&plain, &template(json!({"hostPID": false}))));

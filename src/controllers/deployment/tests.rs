@@ -1,4 +1,4 @@
-//! The plan, step by step: each test is a moment of a rollout.
+//! Tests of the Deployment planner at different stages of a rollout.
 
 use serde_json::{Value, json};
 
@@ -22,9 +22,9 @@ fn deployment(replicas: i32, image: &str, more: Value) -> Deployment {
     serde_json::from_value(json!({"metadata": metadata, "spec": spec})).unwrap()
 }
 
-/// A set as the API would hold it, of a Deployment's template.
+/// A stored ReplicaSet with the template of `of`.
 fn set(of: &Deployment, size: i32, available: i32, revision: i64) -> Arc<ReplicaSet> {
-    let mut set = sets::make(of, of.spec.as_ref().unwrap());
+    let mut set = sets::new_replica_set(of, of.spec.as_ref().unwrap());
     sets::annotate_newest(of, &mut set, revision, true);
     set.metadata.uid = Some(format!("rs{revision}"));
     set.metadata.creation_timestamp =
@@ -40,7 +40,7 @@ fn events(plan: &Plan) -> Vec<&str> {
     plan.steps.iter().filter_map(|step| step.event.as_deref()).collect()
 }
 
-fn shape(plan: &Plan) -> Vec<(&'static str, i64)> {
+fn summary(plan: &Plan) -> Vec<(&'static str, i64)> {
     let of = |step: &Step| match &step.change {
         Change::Create { object, .. } => ("create", object["spec"]["replicas"].as_i64().unwrap()),
         Change::Update { object, .. } => ("update", object["spec"]["replicas"].as_i64().unwrap()),
@@ -54,9 +54,9 @@ fn shape(plan: &Plan) -> Vec<(&'static str, i64)> {
 fn a_new_deployment_gets_one_set_of_full_size() {
     let new = deployment(3, "one", json!({}));
     let plan = plan::plan(&new, &[], false, now());
-    assert_eq!(shape(&plan), [("create", 3)]);
-    let made = sets::make(&new, new.spec.as_ref().unwrap());
-    let name = made.name();
+    assert_eq!(summary(&plan), [("create", 3)]);
+    let expected = sets::new_replica_set(&new, new.spec.as_ref().unwrap());
+    let name = expected.name();
     assert_eq!(events(&plan), [format!("Scaled up replica set {name} from 0 to 3")]);
     assert_eq!(plan.revision.as_deref(), Some("1"));
     let status = plan.status.unwrap();
@@ -73,36 +73,36 @@ fn a_rollout_surges_then_shrinks_and_a_bad_image_stops_it() {
     let new = deployment(10, "two", json!({}));
     let first = set(&old, 10, 10, 1);
     let start = plan::plan(&new, std::slice::from_ref(&first), false, now());
-    // Surge 3, and 2 may lack: the old set shrinks in the same pass, once there is a new one.
-    assert_eq!(shape(&start), [("create", 3), ("update", 8)]);
+    // maxSurge is 3 and maxUnavailable 2, so the old ReplicaSet is scaled down in the same reconcile.
+    assert_eq!(summary(&start), [("create", 3), ("update", 8)]);
     assert_eq!(start.revision.as_deref(), Some("2"));
     let stuck = plan::plan(&new, &[set(&old, 8, 8, 1), set(&new, 5, 0, 2)], false, now());
-    assert_eq!(shape(&stuck), []);
+    assert_eq!(summary(&stuck), []);
     let moving = plan::plan(&new, &[set(&old, 8, 8, 1), set(&new, 5, 3, 2)], false, now());
-    assert_eq!(shape(&moving), [("update", 5)]);
+    assert_eq!(summary(&moving), [("update", 5)]);
 }
 
 #[test]
-fn unhealthy_old_pods_go_first() {
+fn unhealthy_old_pods_are_deleted_first() {
     let old = deployment(10, "one", json!({}));
     let new = deployment(10, "two", json!({}));
-    // Half of the old pods are broken; the two that may lack lack already.
+    // Half of the old pods are unavailable, which already uses up maxUnavailable.
     let plan = plan::plan(&new, &[set(&old, 10, 5, 1), set(&new, 3, 3, 2)], false, now());
-    assert_eq!(shape(&plan), [("update", 5)]);
+    assert_eq!(summary(&plan), [("update", 5)]);
 }
 
 #[test]
-fn pods_that_are_going_stand_in_for_none() {
+fn terminating_pods_do_not_count_as_available() {
     let old = deployment(10, "one", json!({}));
     let new = deployment(10, "two", json!({}));
-    // The old set was shrunk from 10 to 8, and its status does not know yet.
+    // The old ReplicaSet was scaled from 10 to 8, and its status is stale.
     let late = plan::plan(&new, &[set(&old, 8, 10, 1), set(&new, 5, 1, 2)], false, now());
-    assert_eq!(shape(&late), []);
-    // Nor do those of an empty set count.
+    assert_eq!(summary(&late), []);
+    // The stale status of a ReplicaSet with zero replicas is ignored.
     let oldest = deployment(10, "zero", json!({}));
     let sets = [set(&oldest, 0, 4, 1), set(&old, 8, 8, 2), set(&new, 5, 3, 3)];
     let moving = plan::plan(&new, &sets, false, now());
-    assert_eq!(shape(&moving), [("update", 5)]);
+    assert_eq!(summary(&moving), [("update", 5)]);
 }
 
 #[test]
@@ -126,8 +126,8 @@ fn scaling_during_a_rollout_is_proportional() {
     let mut larger = deployment(20, "two", json!({}));
     larger.status = None;
     let plan = plan::plan(&larger, &sets, false, now());
-    // 25 in all, from 13: shares 8 and 5 of 13.
-    assert_eq!(shape(&plan), [("update", 15), ("update", 10)]);
+    // 25 replicas instead of 13, split 8 to 5.
+    assert_eq!(summary(&plan), [("update", 15), ("update", 10)]);
 }
 
 #[test]
@@ -136,11 +136,11 @@ fn recreate_waits_for_the_last_old_pod() {
     let old = deployment(3, "one", more.clone());
     let new = deployment(3, "two", more);
     let first = plan::plan(&new, &[set(&old, 3, 3, 1)], true, now());
-    assert_eq!(shape(&first), [("update", 0)]);
+    assert_eq!(summary(&first), [("update", 0)]);
     let waiting = plan::plan(&new, &[set(&old, 0, 0, 1)], true, now());
-    assert_eq!(shape(&waiting), []);
+    assert_eq!(summary(&waiting), []);
     let then = plan::plan(&new, &[set(&old, 0, 0, 1)], false, now());
-    assert_eq!(shape(&then), [("create", 3)]);
+    assert_eq!(summary(&then), [("create", 3)]);
 }
 
 #[test]
@@ -148,7 +148,7 @@ fn a_paused_deployment_scales_but_does_not_roll() {
     let old = deployment(3, "one", json!({}));
     let paused = deployment(5, "two", json!({"paused": true}));
     let plan = plan::plan(&paused, &[set(&old, 3, 3, 1)], false, now());
-    assert_eq!(shape(&plan), [("update", 5)]);
+    assert_eq!(summary(&plan), [("update", 5)]);
     let status = plan.status.unwrap();
     let progressing = progress::find(&status, "Progressing").unwrap();
     assert_eq!(progressing.reason.as_deref(), Some("DeploymentPaused"));
@@ -164,7 +164,7 @@ fn the_deadline_passes_and_completion_cleans_the_history() {
         .collect();
     let before = plan::plan(&new, &sets, false, now());
     new.status = before.status;
-    let wait = before.again.unwrap();
+    let wait = before.requeue_after.unwrap();
     assert_eq!(wait.as_secs(), 601);
     let late = plan::plan(&new, &sets, false, now() + wait);
     let status = late.status.unwrap();
@@ -180,7 +180,7 @@ fn the_deadline_passes_and_completion_cleans_the_history() {
     assert_eq!(progressing.reason.as_deref(), Some("NewReplicaSetAvailable"));
     new.status = Some(status);
     let settled = plan::plan(&new, &sets, false, now() + wait);
-    assert_eq!(shape(&settled), [("delete", 0), ("delete", 0)]);
+    assert_eq!(summary(&settled), [("delete", 0), ("delete", 0)]);
     assert_eq!(settled.status, None);
-    assert_eq!(settled.again, None);
+    assert_eq!(settled.requeue_after, None);
 }

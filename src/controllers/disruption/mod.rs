@@ -1,8 +1,8 @@
-//! PodDisruptionBudgets: how many of their pods are healthy, and how many may be taken away.
+//! The disruption controller: computes the status of PodDisruptionBudgets.
 //!
-//! Why the eviction API writes here, too: it takes a disruption from the status before it deletes a
-//! pod, and notes the pod; this counts such a pod as gone until it is, or until it is clear that it
-//! stays (upstream's `disruption.go`).
+//! The Eviction API also writes the status: it decrements `disruptionsAllowed` and adds the pod to
+//! `disruptedPods` before deleting it. Such a pod counts as unhealthy until it is deleted or the deletion
+//! times out (upstream's `disruption.go`).
 
 mod scale;
 mod stale;
@@ -30,22 +30,22 @@ use crate::object::selector::Selector;
 use crate::object::status::Result;
 use crate::reconcile::change::Pass;
 use crate::reconcile::driver::{Action, Controller};
-use crate::reconcile::informer::{Followed, Informer, Informers, Subscription};
+use crate::reconcile::informer::{CacheSync, Informer, Informers, Subscription};
 use crate::reconcile::queue::Queue;
 use crate::reconcile::{Change, EventType, Object, ObjectKey};
 use crate::stdx::clock::SharedClock;
-use scale::Scales;
+use scale::ScaleFinder;
 pub use stale::StaleDisruptions;
 
-/// How long a pod that was evicted may take to be marked for deletion.
+/// How long an evicted pod may take to get its deletion timestamp.
 const DELETION_TIMEOUT: Duration = Duration::from_secs(2 * 60);
 const ALLOWED: &str = "DisruptionAllowed";
 
-/// The controller.
-pub struct Budgets {
+/// The disruption controller.
+pub struct DisruptionController {
     budgets: Informer<PodDisruptionBudget>,
     pods: Informer<Pod>,
-    scales: Scales,
+    scales: ScaleFinder,
     clock: SharedClock,
 }
 
@@ -54,15 +54,15 @@ fn selector(budget: &PodDisruptionBudget) -> Selector {
     selector.map_or_else(Selector::nothing, selector_of)
 }
 
-/// The budgets that a pod counts for.
+/// The budgets that select a pod.
 fn budgets_of(budgets: &Informer<PodDisruptionBudget>, pod: &Pod) -> Vec<Arc<PodDisruptionBudget>> {
     let mut matching = budgets.list(pod.namespace());
     matching.retain(|budget| selector(budget).matches_labels(pod.metadata.labels.as_ref()));
     matching
 }
 
-/// As Go prints it; it stands in an event.
-fn printed(selector: Option<&LabelSelector>) -> String {
+/// Formats a selector as Go does, for an upstream event message.
+fn format_selector(selector: Option<&LabelSelector>) -> String {
     let Some(selector) = selector else { return "nil".to_owned() };
     let labels = selector.match_labels.iter().flatten();
     let labels: String = labels.map(|(key, value)| format!("{key}: {value},")).collect();
@@ -80,47 +80,48 @@ fn printed(selector: Option<&LabelSelector>) -> String {
     )
 }
 
-/// What a budget asks for, of pods of which there should be `expected`.
+/// The number of healthy pods that a budget requires out of `expected`.
 fn desired(spec: &PodDisruptionBudgetSpec, expected: i32) -> i32 {
     match (&spec.max_unavailable, &spec.min_available) {
-        (Some(most), _) => (expected - scaled(Some(most), expected, true)).max(0),
-        (None, least) => scaled(least.as_ref(), expected, true),
+        (Some(max_unavailable), _) => {
+            (expected - scaled(Some(max_unavailable), expected, true)).max(0)
+        }
+        (None, min_available) => scaled(min_available.as_ref(), expected, true),
     }
 }
 
-/// How many pods there should be, and how many of them healthy, where no owner need be asked for its
-/// scale.
-fn plain(spec: &PodDisruptionBudgetSpec, pods: usize) -> Option<(i32, i32)> {
+/// The expected and desired healthy counts, for budgets that do not depend on a controller's scale.
+fn counts_without_scale(spec: &PodDisruptionBudgetSpec, pods: usize) -> Option<(i32, i32)> {
     match (&spec.max_unavailable, &spec.min_available) {
-        // Who sets no limit has not said that all may go: without expected pods none may.
+        // Without either limit, zero pods are expected, so no disruption is allowed.
         (None, None) => Some((0, 0)),
-        (None, Some(IntOrString::Int(least))) => {
-            Some((i32::try_from(pods).unwrap_or(i32::MAX), *least))
+        (None, Some(IntOrString::Int(min_available))) => {
+            Some((i32::try_from(pods).unwrap_or(i32::MAX), *min_available))
         }
         _ => None,
     }
 }
 
-/// The evicted pods that still live, with when; and those that should be gone by now.
+/// Splits `disruptedPods` into the entries that are still pending and the pods whose deletion timed out.
 fn disrupted(
     budget: &PodDisruptionBudget,
     pods: &[Arc<Pod>],
     now: Timestamp,
 ) -> (BTreeMap<String, Time>, Vec<Arc<Pod>>) {
-    let noted = budget.status.as_ref().and_then(|status| status.disrupted_pods.as_ref());
-    let (mut waiting, mut late) = (BTreeMap::new(), Vec::new());
+    let recorded = budget.status.as_ref().and_then(|status| status.disrupted_pods.as_ref());
+    let (mut waiting, mut timed_out) = (BTreeMap::new(), Vec::new());
     for pod in pods.iter().filter(|pod| !pod.is_deleting()) {
-        let Some(since) = noted.and_then(|noted| noted.get(pod.name())) else { continue };
+        let Some(since) = recorded.and_then(|recorded| recorded.get(pod.name())) else { continue };
         if since.0 + DELETION_TIMEOUT < now {
-            late.push(pod.clone());
+            timed_out.push(pod.clone());
         } else {
             waiting.insert(pod.name().to_owned(), since.clone());
         }
     }
-    (waiting, late)
+    (waiting, timed_out)
 }
 
-/// Sets the condition; its time changes only with its status.
+/// Sets a condition. The transition time changes only with the status.
 fn set_condition(status: &mut PodDisruptionBudgetStatus, mut condition: Condition) {
     let conditions = status.conditions.get_or_insert_default();
     match conditions.iter_mut().find(|it| it.type_ == condition.type_) {
@@ -151,7 +152,7 @@ fn condition(
     }
 }
 
-/// The whole status; `expected` and `desired` as [`desired`] has them.
+/// Computes the budget's status from the expected and desired healthy counts.
 fn status(
     budget: &PodDisruptionBudget,
     pods: &[Arc<Pod>],
@@ -174,21 +175,26 @@ fn status(
         observed_generation: Some(generation),
         conditions: budget.status.as_ref().and_then(|status| status.conditions.clone()),
     };
-    let (holds, reason) =
+    let (condition_status, reason) =
         if allowed > 0 { ("True", "SufficientPods") } else { ("False", "InsufficientPods") };
-    set_condition(&mut status, condition(holds, reason, "", generation, now));
+    set_condition(&mut status, condition(condition_status, reason, "", generation, now));
     status
 }
 
-impl Budgets {
-    /// Over shared informers; `kinds` is what the API serves.
+impl DisruptionController {
+    /// `kinds` lists the served kinds, for scale lookups.
     pub fn new(informers: &Informers, kinds: Kinds, clock: SharedClock) -> Self {
         let (budgets, pods) = (informers.of(), informers.of());
-        Self { budgets, pods, scales: Scales::new(informers, kinds), clock }
+        Self { budgets, pods, scales: ScaleFinder::new(informers, kinds), clock }
     }
 
-    /// Says of pods with several budgets that the eviction API will refuse them.
-    fn tell_of_doubles(&self, pass: &Pass, budget: &PodDisruptionBudget, pods: &[Arc<Pod>]) {
+    /// Records a warning on pods with several budgets, which the Eviction API rejects.
+    fn warn_of_multiple_budgets(
+        &self,
+        pass: &Pass,
+        budget: &PodDisruptionBudget,
+        pods: &[Arc<Pod>],
+    ) {
         if self.budgets.list(budget.namespace()).len() < 2 {
             return;
         }
@@ -206,16 +212,16 @@ impl Budgets {
         }
     }
 
-    /// How many pods there should be, and how many of them healthy.
-    async fn wanted(
+    /// Returns the expected and desired healthy counts.
+    async fn expected_counts(
         &self,
         pass: &Pass,
         budget: &PodDisruptionBudget,
         pods: &[Arc<Pod>],
     ) -> Result<(i32, i32)> {
         let spec = budget.spec.clone().unwrap_or_default();
-        if let Some(wanted) = plain(&spec, pods.len()) {
-            return Ok(wanted);
+        if let Some(expected_counts) = counts_without_scale(&spec, pods.len()) {
+            return Ok(expected_counts);
         }
         let (expected, unmanaged) = match self.scales.expected(pass.client(), pods).await {
             Ok(found) => found,
@@ -232,7 +238,7 @@ impl Budgets {
                  unmanaged. As a result, the status of the PDB cannot be calculated correctly, \
                  which may result in undefined behavior. To account for these pods please set \
                  \".spec.minAvailable\" field of the PDB to an integer value.",
-                printed(spec.selector.as_ref())
+                format_selector(spec.selector.as_ref())
             );
             pass.event(budget, EventType::Warning, "UnmanagedPods", text);
         }
@@ -257,12 +263,12 @@ impl Budgets {
 }
 
 #[async_trait]
-impl Controller for Budgets {
+impl Controller for DisruptionController {
     fn name(&self) -> &'static str {
         "disruption"
     }
 
-    fn reads(&self) -> Vec<Arc<dyn Followed>> {
+    fn reads(&self) -> Vec<Arc<dyn CacheSync>> {
         let mut all = self.scales.reads();
         all.push(Arc::new(self.budgets.clone()));
         all.push(Arc::new(self.pods.clone()));
@@ -275,12 +281,12 @@ impl Controller for Budgets {
 
     fn watch(&self, queue: &Queue<ObjectKey>) -> Vec<Subscription> {
         let own = queue.clone();
-        let budgets = self.budgets.subscribe(move |notice| {
-            own.add(notice.newest().map(|budget| budget.key()).unwrap_or_default());
+        let budgets = self.budgets.subscribe(move |event| {
+            own.add(event.newest().map(|budget| budget.key()).unwrap_or_default());
         });
         let (all, queue) = (self.budgets.clone(), queue.clone());
-        let pods = self.pods.subscribe(move |notice| {
-            for budget in notice.both().flat_map(|pod| budgets_of(&all, pod)) {
+        let pods = self.pods.subscribe(move |event| {
+            for budget in event.old_and_new().flat_map(|pod| budgets_of(&all, pod)) {
                 queue.add(budget.key());
             }
         });
@@ -288,7 +294,7 @@ impl Controller for Budgets {
     }
 
     async fn reconcile(&self, key: &ObjectKey, pass: &Pass) -> Result<Action> {
-        let Some(budget) = self.budgets.at(key) else { return Ok(Action::Await) };
+        let Some(budget) = self.budgets.get_by_key(key) else { return Ok(Action::Await) };
         let selector = selector(&budget);
         let mut pods = self.pods.list(&key.namespace);
         pods.retain(|pod| selector.matches_labels(pod.metadata.labels.as_ref()));
@@ -296,12 +302,12 @@ impl Controller for Budgets {
             let text = "No matching pods found".to_owned();
             pass.event(&*budget, EventType::Normal, "NoPods", text);
         }
-        self.tell_of_doubles(pass, &budget, &pods);
+        self.warn_of_multiple_budgets(pass, &budget, &pods);
         let now = self.clock.now();
-        let wanted = match self.wanted(pass, &budget, &pods).await {
-            Ok(wanted) => wanted,
+        let expected_counts = match self.expected_counts(pass, &budget, &pods).await {
+            Ok(expected_counts) => expected_counts,
             Err(failure) => {
-                // What can't be counted allows nothing.
+                // Fail safe: allow no disruptions if the pods cannot be counted.
                 let mut safe = budget.status.clone().unwrap_or_default();
                 let generation = safe.observed_generation.unwrap_or(0);
                 safe.disruptions_allowed = Some(0);
@@ -311,15 +317,15 @@ impl Controller for Budgets {
                 return Ok(Action::Await);
             }
         };
-        let (waiting, late) = disrupted(&budget, &pods, now);
-        for pod in late {
+        let (waiting, timed_out) = disrupted(&budget, &pods, now);
+        for pod in timed_out {
             let text = format!("Pod was expected by PDB {key} to be deleted but it wasn't");
             pass.event(&*pod, EventType::Warning, "NotDeleted", text);
         }
         let next = waiting.values().map(|since| since.0 + DELETION_TIMEOUT).min();
-        self.write(pass, &budget, status(&budget, &pods, wanted, waiting, now)).await?;
+        self.write(pass, &budget, status(&budget, &pods, expected_counts, waiting, now)).await?;
         let wait = next.map(|at| Duration::try_from(at.duration_since(now)).unwrap_or_default());
-        // A moment later, so that the time is over and not just reached.
+        // Add a second so that the timeout has certainly passed.
         Ok(wait.map_or(Action::Await, |wait| Action::After(wait + Duration::from_secs(1))))
     }
 }

@@ -1,6 +1,6 @@
-//! How many pods there should be, by what made them.
+//! Computes a budget's expected pod count from the scale of the pods' controllers.
 //!
-//! Why not count the pods: a budget of "half of them" must not shrink with each pod that is lost.
+//! Counting the pods would not work: a percentage budget must not shrink with each pod that is lost.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,11 +13,12 @@ use crate::client::{SharedClient, Target};
 use crate::controllers::Kinds;
 use crate::object::meta;
 use crate::object::status::{Result, Status};
-use crate::reconcile::informer::Followed;
+use crate::reconcile::informer::CacheSync;
 use crate::reconcile::{Informer, Informers, Object};
 
-/// The kinds whose scale is known here; others are asked for theirs.
-pub struct Scales {
+/// Finds the scale of a controller: in the caches for built-in kinds, otherwise through the scale
+/// subresource.
+pub struct ScaleFinder {
     replications: Informer<ReplicationController>,
     sets: Informer<ReplicaSet>,
     deployments: Informer<Deployment>,
@@ -25,11 +26,11 @@ pub struct Scales {
     kinds: Kinds,
 }
 
-/// Uid and scale of what manages a pod.
+/// The uid and replicas of a pod's controller.
 type Scale = (String, i32);
 
-impl Scales {
-    /// Over shared informers; `kinds` is what the API serves.
+impl ScaleFinder {
+    /// `kinds` lists the served kinds.
     pub fn new(informers: &Informers, kinds: Kinds) -> Self {
         Self {
             replications: informers.of(),
@@ -40,8 +41,8 @@ impl Scales {
         }
     }
 
-    /// What must have synced first.
-    pub fn reads(&self) -> Vec<Arc<dyn Followed>> {
+    /// The caches that must have synced.
+    pub fn reads(&self) -> Vec<Arc<dyn CacheSync>> {
         vec![
             Arc::new(self.replications.clone()),
             Arc::new(self.sets.clone()),
@@ -50,7 +51,7 @@ impl Scales {
         ]
     }
 
-    /// The sum over the managers of `pods`, and the names of pods that have none.
+    /// Returns the total scale of the controllers of `pods`, and the names of unmanaged pods.
     pub async fn expected(
         &self,
         client: &SharedClient,
@@ -66,9 +67,9 @@ impl Scales {
             if scales.contains_key(&owner.uid) {
                 continue;
             }
-            let found = match self.known(pod.namespace(), owner) {
+            let found = match self.cached_scale(pod.namespace(), owner) {
                 Some(found) => Some(found),
-                None => self.ask(client, pod.namespace(), owner).await?,
+                None => self.fetch_scale(client, pod.namespace(), owner).await?,
             };
             let Some((uid, scale)) = found else {
                 let text = format!("found no controllers for pod {:?}", pod.name());
@@ -79,7 +80,7 @@ impl Scales {
         Ok((scales.values().fold(0, |sum, scale| sum.saturating_add(*scale)), unmanaged))
     }
 
-    fn known(&self, namespace: &str, owner: &OwnerReference) -> Option<Scale> {
+    fn cached_scale(&self, namespace: &str, owner: &OwnerReference) -> Option<Scale> {
         let group = owner.api_version.split_once('/').map_or("", |(group, _)| group);
         match (group, owner.kind.as_str()) {
             ("", "ReplicationController") => {
@@ -97,11 +98,12 @@ impl Scales {
                 if set.uid() != owner.uid {
                     return None;
                 }
-                if let Some(above) = set.controller().filter(|above| above.kind == "Deployment") {
-                    let found = self.deployments.get(namespace, &above.name)?;
+                if let Some(parent) = set.controller().filter(|parent| parent.kind == "Deployment")
+                {
+                    let found = self.deployments.get(namespace, &parent.name)?;
                     let replicas = found.spec.as_ref().and_then(|spec| spec.replicas);
-                    return (found.uid() == above.uid)
-                        .then(|| (above.uid.clone(), replicas.unwrap_or(1)));
+                    return (found.uid() == parent.uid)
+                        .then(|| (parent.uid.clone(), replicas.unwrap_or(1)));
                 }
                 let replicas = set.spec.as_ref().and_then(|spec| spec.replicas);
                 Some((owner.uid.clone(), replicas.unwrap_or(1)))
@@ -110,8 +112,8 @@ impl Scales {
         }
     }
 
-    /// Any other kind may have a scale, too.
-    async fn ask(
+    /// Reads the scale subresource of any other kind.
+    async fn fetch_scale(
         &self,
         client: &SharedClient,
         namespace: &str,

@@ -1,7 +1,7 @@
-//! Takes back the announcement that a pod will be disrupted when it was not.
+//! Resets the DisruptionTarget condition of pods that were not deleted after all.
 //!
-//! Why: a Job's policy may spare pods that were disrupted; one that only was to be must not count
-//! (upstream's `syncStalePodDisruption`).
+//! A Job's pod failure policy may ignore disrupted pods, so a stale condition must not remain (upstream's
+//! `syncStalePodDisruption`).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,34 +16,33 @@ use crate::object::status::Result;
 use crate::object::time;
 use crate::reconcile::change::Pass;
 use crate::reconcile::driver::{Action, Controller};
-use crate::reconcile::informer::{Followed, Informer, Informers, Subscription};
+use crate::reconcile::informer::{CacheSync, Informer, Informers, Subscription};
 use crate::reconcile::queue::Queue;
 use crate::reconcile::{Object, ObjectKey};
 use crate::stdx::clock::SharedClock;
 
-/// How long a pod may be announced and not deleted.
+/// How long a pod may have the condition without being deleted.
 const TIMEOUT: Duration = Duration::from_secs(2 * 60);
 
-/// The controller.
+/// The controller for stale DisruptionTarget conditions.
 pub struct StaleDisruptions {
     pods: Informer<Pod>,
     clock: SharedClock,
 }
 
 impl StaleDisruptions {
-    /// Over the pods of `informers`.
     pub fn new(informers: &Informers, clock: SharedClock) -> Self {
         Self { pods: informers.of(), clock }
     }
 }
 
-/// Since when a pod that lives is announced.
-fn announced(pod: &Pod) -> Option<Timestamp> {
+/// The time at which an active pod got the condition, unless the kubelet set it.
+fn disruption_time(pod: &Pod) -> Option<Timestamp> {
     let condition = pods::condition(pod, "DisruptionTarget").filter(|it| it.status == "True")?;
-    let by_node = condition.reason.as_deref() == Some("TerminationByKubelet");
-    let lives = !pod.is_deleting() && !pods::is_terminal(pod);
+    let by_kubelet = condition.reason.as_deref() == Some("TerminationByKubelet");
+    let is_active = !pod.is_deleting() && !pods::is_terminal(pod);
     let since = condition.last_transition_time.as_ref().map(|time| time.0);
-    (lives && !by_node).then(|| since.unwrap_or(Timestamp::UNIX_EPOCH))
+    (is_active && !by_kubelet).then(|| since.unwrap_or(Timestamp::UNIX_EPOCH))
 }
 
 #[async_trait]
@@ -56,27 +55,27 @@ impl Controller for StaleDisruptions {
         1
     }
 
-    fn reads(&self) -> Vec<Arc<dyn Followed>> {
+    fn reads(&self) -> Vec<Arc<dyn CacheSync>> {
         vec![Arc::new(self.pods.clone())]
     }
 
     fn keys(&self) -> Vec<ObjectKey> {
         let pods = self.pods.list("");
-        pods.iter().filter(|pod| announced(pod).is_some()).map(|pod| pod.key()).collect()
+        pods.iter().filter(|pod| disruption_time(pod).is_some()).map(|pod| pod.key()).collect()
     }
 
     fn watch(&self, queue: &Queue<ObjectKey>) -> Vec<Subscription> {
         let queue = queue.clone();
-        vec![self.pods.subscribe(move |notice| {
-            if let Some(pod) = notice.new.filter(|pod| announced(pod).is_some()) {
+        vec![self.pods.subscribe(move |event| {
+            if let Some(pod) = event.new.filter(|pod| disruption_time(pod).is_some()) {
                 queue.add(pod.key());
             }
         })]
     }
 
     async fn reconcile(&self, key: &ObjectKey, pass: &Pass) -> Result<Action> {
-        let Some(pod) = self.pods.at(key) else { return Ok(Action::Await) };
-        let Some(since) = announced(&pod) else { return Ok(Action::Await) };
+        let Some(pod) = self.pods.get_by_key(key) else { return Ok(Action::Await) };
+        let Some(since) = disruption_time(&pod) else { return Ok(Action::Await) };
         let now = self.clock.now();
         let left = Duration::try_from((since + TIMEOUT).duration_since(now)).unwrap_or_default();
         if !left.is_zero() {

@@ -1,4 +1,4 @@
-//! The arithmetic of budgets.
+//! Tests of PodDisruptionBudget status computation.
 
 use super::*;
 use serde_json::{Value, json};
@@ -22,7 +22,7 @@ fn pods(ready: usize, not: usize) -> Vec<Arc<Pod>> {
 }
 
 #[test]
-fn percentages_are_of_what_there_should_be() {
+fn percentages_apply_to_the_expected_pods() {
     let wanted = |spec: Value, expected| desired(&serde_json::from_value(spec).unwrap(), expected);
     assert_eq!(wanted(json!({"minAvailable": 2}), 9), 2);
     assert_eq!(wanted(json!({"minAvailable": "50%"}), 5), 3);
@@ -32,7 +32,7 @@ fn percentages_are_of_what_there_should_be() {
 
 #[test]
 fn a_budget_without_a_limit_allows_nothing() {
-    let counted = |spec: Value| plain(&serde_json::from_value(spec).unwrap(), 3);
+    let counted = |spec: Value| counts_without_scale(&serde_json::from_value(spec).unwrap(), 3);
     assert_eq!(counted(json!({"minAvailable": 2})), Some((3, 2)));
     assert_eq!(counted(json!({"minAvailable": "50%"})), None);
     assert_eq!(counted(json!({"maxUnavailable": 1})), None);
@@ -44,17 +44,17 @@ fn a_budget_without_a_limit_allows_nothing() {
 }
 
 #[test]
-fn an_evicted_pod_counts_as_gone_until_it_should_be() {
-    let noted = json!({"p0": "2026-01-01T00:09:00Z", "p1": "2026-01-01T00:07:59Z",
+fn an_evicted_pod_is_unhealthy_until_the_deletion_timeout() {
+    let recorded = json!({"p0": "2026-01-01T00:09:00Z", "p1": "2026-01-01T00:07:59Z",
         "gone": "2026-01-01T00:09:00Z"});
     let budget = budget(
         json!({"minAvailable": 2}),
-        json!({"disruptedPods": noted,
+        json!({"disruptedPods": recorded,
         "currentHealthy": 0, "desiredHealthy": 0, "disruptionsAllowed": 0, "expectedPods": 0}),
     );
     let (pods, now) = (pods(4, 1), NOW.parse().unwrap());
-    let (waiting, late) = disrupted(&budget, &pods, now);
-    assert_eq!(late[0].name(), "p1");
+    let (waiting, timed_out) = disrupted(&budget, &pods, now);
+    assert_eq!(timed_out[0].name(), "p1");
     let status = status(&budget, &pods, (5, 2), waiting, now);
     assert_eq!((status.current_healthy, status.disruptions_allowed), (Some(3), Some(1)));
     assert_eq!(status.disrupted_pods.as_ref().unwrap().len(), 1);
@@ -67,7 +67,7 @@ fn an_evicted_pod_counts_as_gone_until_it_should_be() {
 fn a_selector_is_printed_as_go_does() {
     let selector = json!({"matchLabels": {"foo": "bar"}});
     assert_eq!(
-        printed(Some(&serde_json::from_value(selector).unwrap())),
+        format_selector(Some(&serde_json::from_value(selector).unwrap())),
         "&LabelSelector{MatchLabels:map[string]string{foo: bar,},\
          MatchExpressions:[]LabelSelectorRequirement{},}"
     );

@@ -1,8 +1,8 @@
-//! Who owns whom: a graph over the metadata of all objects, fed by watches.
+//! The garbage collector's dependency graph, built from the owner references of all objects.
 //!
-//! Why a graph in memory: the API knows an object's owners but not its dependents. It is only a
-//! hint about what to look at: nothing is deleted before the API itself has been asked. An owner
-//! that is named but was never seen stands as a virtual node until the API says whether it exists.
+//! The API gives an object's owners but not its dependents. The graph only selects what to check: nothing
+//! is deleted without a live read from the API. An owner that is referenced but has not been observed is
+//! a virtual node until the API confirms whether it exists.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -12,60 +12,46 @@ use serde::Deserialize;
 
 use crate::object::Gvr;
 
-/// The finalizer of an owner whose dependents go first.
+/// The finalizer of an owner whose dependents are deleted first.
 pub const FOREGROUND: &str = "foregroundDeletion";
-/// The finalizer of an owner whose dependents stay.
+/// The finalizer of an owner whose dependents are orphaned.
 pub const ORPHAN: &str = "orphan";
 
-/// A uid.
 pub type Uid = Arc<str>;
 
-/// All that matters of an object here.
+/// An object of which only the metadata is decoded.
 #[derive(Debug, Deserialize)]
-pub struct Seen {
-    /// `metadata`.
-    pub metadata: SeenMeta,
+pub struct PartialObject {
+    pub metadata: PartialMeta,
 }
 
-/// All that matters of an object's metadata here.
+/// The metadata fields that the garbage collector needs.
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-pub struct SeenMeta {
-    /// The name.
+pub struct PartialMeta {
     pub name: String,
-    /// The namespace, or "".
     pub namespace: String,
-    /// The uid.
     pub uid: String,
-    /// The revision.
     pub resource_version: String,
-    /// Set when it is being deleted.
     pub deletion_timestamp: Option<String>,
-    /// What keeps it from going.
     pub finalizers: Vec<String>,
-    /// Its owners.
     pub owner_references: Vec<OwnerReference>,
 }
 
-/// Where an object is.
+/// How to address an object in the API.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Place {
-    /// Seen there.
-    Real {
-        /// The resource.
+pub enum Identity {
+    /// An object that was observed in a watch.
+    Observed {
+        /// The group and resource, without a version.
         gvr: Arc<Gvr>,
-        /// The namespace, or "".
         namespace: String,
-        /// The name.
         name: String,
     },
-    /// Named by a dependent, not seen yet.
+    /// An owner that is known only from a dependent's owner reference.
     Virtual {
-        /// As in the reference.
         api_version: String,
-        /// As in the reference.
         kind: String,
-        /// As in the reference.
         name: String,
         /// The namespace of the dependent.
         namespace: String,
@@ -82,48 +68,46 @@ struct Edge {
 /// An object in the graph.
 #[derive(Clone, Debug)]
 pub struct Node {
-    /// Where it is.
-    pub place: Place,
+    pub identity: Identity,
     owners: Vec<Edge>,
     dependents: BTreeSet<Uid>,
-    /// It is being deleted.
+    /// It has a deletion timestamp.
     pub deleting: bool,
-    /// It waits for its dependents' end.
+    /// It is in foreground deletion and waits for its dependents.
     pub foreground: bool,
-    /// Its dependents are to be set free.
+    /// It is being deleted and its dependents must be orphaned.
     pub orphans: bool,
 }
 
-/// The graph.
+/// All objects by uid, with edges between owners and dependents.
 #[derive(Debug, Default)]
 pub struct Graph {
     nodes: HashMap<Uid, Node>,
 }
 
 impl Graph {
-    /// A node.
     pub fn get(&self, uid: &str) -> Option<Node> {
         self.nodes.get(uid).cloned()
     }
 
-    /// The objects that name `uid` as an owner.
+    /// The objects with an owner reference to `uid`.
     pub fn dependents(&self, uid: &str) -> Vec<(Uid, Node)> {
         let uids = self.nodes.get(uid).map(|node| node.dependents.clone()).unwrap_or_default();
         uids.into_iter().filter_map(|it| Some((it.clone(), self.get(&it)?))).collect()
     }
 
-    /// The dependents that keep an owner in foreground deletion waiting.
+    /// The dependents with `blockOwnerDeletion`, which foreground deletion waits for.
     pub fn blocking(&self, uid: &str) -> Vec<(Uid, Node)> {
         let mut dependents = self.dependents(uid);
         dependents.retain(|(_, node)| node.owners.iter().any(|it| &*it.owner == uid && it.blocks));
         dependents
     }
 
-    /// Takes in an object as it is now; the answer is what should be looked at.
-    pub fn upsert(&mut self, gvr: &Arc<Gvr>, seen: &SeenMeta) -> Vec<Uid> {
-        let uid: Uid = seen.uid.as_str().into();
-        let mut wake = Vec::new();
-        let owners: Vec<Edge> = seen
+    /// Adds or updates an object. Returns the uids to enqueue.
+    pub fn upsert(&mut self, gvr: &Arc<Gvr>, metadata: &PartialMeta) -> Vec<Uid> {
+        let uid: Uid = metadata.uid.as_str().into();
+        let mut to_enqueue = Vec::new();
+        let owners: Vec<Edge> = metadata
             .owner_references
             .iter()
             .map(|it| Edge {
@@ -131,17 +115,19 @@ impl Graph {
                 blocks: it.block_owner_deletion == Some(true),
             })
             .collect();
-        let deleting = seen.deletion_timestamp.is_some();
-        let has = |finalizer: &str| deleting && seen.finalizers.iter().any(|it| it == finalizer);
+        let deleting = metadata.deletion_timestamp.is_some();
+        let has =
+            |finalizer: &str| deleting && metadata.finalizers.iter().any(|it| it == finalizer);
         let old = self.nodes.remove(&uid);
-        let fresh = old.as_ref().is_none_or(|old| matches!(old.place, Place::Virtual { .. }));
+        let is_new =
+            old.as_ref().is_none_or(|old| matches!(old.identity, Identity::Virtual { .. }));
         let was = old.as_ref().map(|old| (old.foreground, old.orphans)).unwrap_or_default();
         let (before, dependents) = old.map(|old| (old.owners, old.dependents)).unwrap_or_default();
         let node = Node {
-            place: Place::Real {
+            identity: Identity::Observed {
                 gvr: gvr.clone(),
-                namespace: seen.namespace.clone(),
-                name: seen.name.clone(),
+                namespace: metadata.namespace.clone(),
+                name: metadata.name.clone(),
             },
             owners: owners.clone(),
             dependents,
@@ -150,71 +136,71 @@ impl Graph {
             orphans: has(ORPHAN),
         };
         if node.orphans && !was.1 {
-            wake.push(uid.clone());
+            to_enqueue.push(uid.clone());
         }
-        if node.foreground && (!was.0 || fresh) {
-            wake.extend(node.dependents.iter().cloned());
-            wake.push(uid.clone());
+        if node.foreground && (!was.0 || is_new) {
+            to_enqueue.extend(node.dependents.iter().cloned());
+            to_enqueue.push(uid.clone());
         }
-        if fresh && !seen.namespace.is_empty() {
-            // Now that it is known where the owner is: dependents elsewhere named it wrongly.
+        if is_new && !metadata.namespace.is_empty() {
+            // The owner's namespace is now known, so references from other namespaces are invalid.
             let elsewhere = |it: &&Uid| {
-                let place = self.nodes.get(*it).map(|dependent| &dependent.place);
-                matches!(place, Some(Place::Real { namespace, .. }) if *namespace != seen.namespace)
+                let identity = self.nodes.get(*it).map(|dependent| &dependent.identity);
+                matches!(identity, Some(Identity::Observed { namespace, .. }) if *namespace != metadata.namespace)
             };
-            wake.extend(node.dependents.iter().filter(elsewhere).cloned());
+            to_enqueue.extend(node.dependents.iter().filter(elsewhere).cloned());
         }
         self.nodes.insert(uid.clone(), node);
-        self.relink(&uid, seen, &before, &owners, &mut wake);
-        wake
+        self.relink(&uid, metadata, &before, &owners, &mut to_enqueue);
+        to_enqueue
     }
 
     /// Moves an object's edges from its old owners to its new ones.
     fn relink(
         &mut self,
         uid: &Uid,
-        seen: &SeenMeta,
+        metadata: &PartialMeta,
         before: &[Edge],
         now: &[Edge],
-        wake: &mut Vec<Uid>,
+        to_enqueue: &mut Vec<Uid>,
     ) {
         for edge in before {
-            let kept = now.iter().find(|it| it.owner == edge.owner);
-            if kept.is_none() {
+            let retained = now.iter().find(|it| it.owner == edge.owner);
+            if retained.is_none() {
                 self.unlink(uid, &edge.owner);
             }
-            // An owner in foreground deletion waits for one less.
-            let freed = edge.blocks && kept.is_none_or(|it| !it.blocks);
-            if freed && self.nodes.get(&edge.owner).is_some_and(|owner| owner.foreground) {
-                wake.push(edge.owner.clone());
+            // An owner in foreground deletion has one blocking dependent less.
+            let unblocked = edge.blocks && retained.is_none_or(|it| !it.blocks);
+            if unblocked && self.nodes.get(&edge.owner).is_some_and(|owner| owner.foreground) {
+                to_enqueue.push(edge.owner.clone());
             }
         }
-        for reference in &seen.owner_references {
+        for reference in &metadata.owner_references {
             let owner: Uid = reference.uid.as_str().into();
-            let fresh = !before.iter().any(|it| it.owner == owner);
+            let is_new = !before.iter().any(|it| it.owner == owner);
             match self.nodes.get_mut(&owner) {
                 Some(node) => {
                     node.dependents.insert(uid.clone());
-                    // The reference may name another object than the one of this uid, or one that
-                    // is on its way out: the API will tell.
-                    let fits = match &node.place {
-                        Place::Real { name, namespace, .. } => {
+                    // The reference may not match the object with this uid, or the owner may be in
+                    // foreground deletion. The worker checks this against the API.
+                    let matches = match &node.identity {
+                        Identity::Observed { name, namespace, .. } => {
                             *name == reference.name
-                                && (namespace.is_empty() || *namespace == seen.namespace)
+                                && (namespace.is_empty() || *namespace == metadata.namespace)
                         }
-                        Place::Virtual { .. } => true,
+                        Identity::Virtual { .. } => true,
                     };
-                    if fresh && (!fits || node.foreground) {
-                        wake.push(uid.clone());
+                    if is_new && (!matches || node.foreground) {
+                        to_enqueue.push(uid.clone());
                     }
                 }
                 None => {
                     let node = Node {
-                        place: Place::Virtual {
+                        identity: Identity::Virtual {
                             api_version: reference.api_version.clone(),
                             kind: reference.kind.clone(),
                             name: reference.name.clone(),
-                            namespace: seen.namespace.clone(),
+                            namespace: metadata.namespace.clone(),
                         },
                         owners: Vec::new(),
                         dependents: BTreeSet::from([uid.clone()]),
@@ -223,7 +209,7 @@ impl Graph {
                         orphans: false,
                     };
                     self.nodes.insert(owner.clone(), node);
-                    wake.push(owner);
+                    to_enqueue.push(owner);
                 }
             }
         }
@@ -232,36 +218,39 @@ impl Graph {
     fn unlink(&mut self, uid: &Uid, owner: &Uid) {
         let Some(node) = self.nodes.get_mut(owner) else { return };
         node.dependents.remove(uid);
-        // A virtual owner that nobody names any longer need not be known.
-        if node.dependents.is_empty() && matches!(node.place, Place::Virtual { .. }) {
+        // Drop a virtual owner that has no dependents left.
+        if node.dependents.is_empty() && matches!(node.identity, Identity::Virtual { .. }) {
             self.nodes.remove(owner);
         }
     }
 
-    /// Takes out an object that is gone; the answer is what should be looked at.
+    /// Removes a deleted object. Returns the uids to enqueue.
     pub fn remove(&mut self, uid: &str) -> Vec<Uid> {
         let Some((uid, node)) = self.nodes.remove_entry(uid) else { return Vec::new() };
-        let mut wake: Vec<Uid> = node.dependents.into_iter().collect();
+        let mut to_enqueue: Vec<Uid> = node.dependents.into_iter().collect();
         for edge in &node.owners {
             self.unlink(&uid, &edge.owner);
             if self.nodes.get(&edge.owner).is_some_and(|owner| owner.foreground) {
-                wake.push(edge.owner.clone());
+                to_enqueue.push(edge.owner.clone());
             }
         }
-        wake
+        to_enqueue
     }
 
-    /// What should be looked at when nothing has been yet: objects that end in a way
-    /// of their own, owners that were named but not seen, and objects with an owner that went while
-    /// nobody listened. (`watch` comes after all feeds have synced, so the latter two are few.)
+    /// The uids to enqueue at startup: objects in foreground or orphan deletion, virtual owners, and
+    /// dependents of owners that were deleted before the queue existed. The last two are rare, because
+    /// the queue is created after all monitors have synced.
     pub fn pending(&self) -> Vec<Uid> {
         let mut pending = Vec::new();
-        let real = self.nodes.iter().filter(|(_, node)| matches!(node.place, Place::Real { .. }));
+        let real = self
+            .nodes
+            .iter()
+            .filter(|(_, node)| matches!(node.identity, Identity::Observed { .. }));
         for (uid, node) in real {
             for edge in &node.owners {
-                match self.nodes.get(&edge.owner).map(|owner| &owner.place) {
-                    Some(Place::Real { .. }) => {}
-                    Some(Place::Virtual { .. }) => pending.push(edge.owner.clone()),
+                match self.nodes.get(&edge.owner).map(|owner| &owner.identity) {
+                    Some(Identity::Observed { .. }) => {}
+                    Some(Identity::Virtual { .. }) => pending.push(edge.owner.clone()),
                     None => pending.push(uid.clone()),
                 }
             }
@@ -275,7 +264,7 @@ impl Graph {
 
     /// The uids of all objects of a resource.
     pub fn of_resource(&self, wanted: &Gvr) -> BTreeSet<Uid> {
-        let is = |node: &Node| matches!(&node.place, Place::Real { gvr, .. } if **gvr == *wanted);
+        let is = |node: &Node| matches!(&node.identity, Identity::Observed { gvr, .. } if **gvr == *wanted);
         self.nodes.iter().filter(|(_, node)| is(node)).map(|(uid, _)| uid.clone()).collect()
     }
 }
@@ -285,7 +274,7 @@ mod tests {
     use super::*;
     use serde_json::{Value, json};
 
-    fn seen(uid: &str, owners: &[(&str, bool)], more: Value) -> SeenMeta {
+    fn metadata(uid: &str, owners: &[(&str, bool)], more: Value) -> PartialMeta {
         let references: Vec<Value> = owners
             .iter()
             .map(|(uid, blocks)| {
@@ -301,55 +290,58 @@ mod tests {
         serde_json::from_value(value).unwrap()
     }
 
-    fn texts(uids: Vec<Uid>) -> Vec<String> {
+    fn strings(uids: Vec<Uid>) -> Vec<String> {
         uids.iter().map(ToString::to_string).collect()
     }
 
     #[test]
-    fn an_owner_never_seen_is_asked_about_once() {
+    fn a_virtual_owner_is_enqueued_once() {
         let (mut graph, gvr) = (Graph::default(), Arc::new(Gvr::new("", "v1", "pods")));
-        assert_eq!(texts(graph.upsert(&gvr, &seen("a", &[("gone", true)], json!({})))), ["gone"]);
-        assert!(graph.upsert(&gvr, &seen("b", &[("gone", true)], json!({}))).is_empty());
-        assert!(matches!(graph.get("gone").unwrap().place, Place::Virtual { .. }));
-        assert_eq!(texts(graph.remove("gone")), ["a", "b"]);
+        assert_eq!(
+            strings(graph.upsert(&gvr, &metadata("a", &[("gone", true)], json!({})))),
+            ["gone"]
+        );
+        assert!(graph.upsert(&gvr, &metadata("b", &[("gone", true)], json!({}))).is_empty());
+        assert!(matches!(graph.get("gone").unwrap().identity, Identity::Virtual { .. }));
+        assert_eq!(strings(graph.remove("gone")), ["a", "b"]);
     }
 
     #[test]
-    fn what_was_noticed_before_anybody_listened_is_pending() {
+    fn changes_before_startup_are_pending() {
         let (mut graph, gvr) = (Graph::default(), Arc::new(Gvr::new("", "v1", "pods")));
-        graph.upsert(&gvr, &seen("owner", &[], json!({})));
-        graph.upsert(&gvr, &seen("a", &[("owner", true)], json!({})));
+        graph.upsert(&gvr, &metadata("owner", &[], json!({})));
+        graph.upsert(&gvr, &metadata("a", &[("owner", true)], json!({})));
         assert!(graph.pending().is_empty());
         graph.remove("owner");
-        assert_eq!(texts(graph.pending()), ["a"]);
-        graph.upsert(&gvr, &seen("b", &[("unseen", true)], json!({})));
-        assert_eq!(texts(graph.pending()), ["a", "unseen"]);
+        assert_eq!(strings(graph.pending()), ["a"]);
+        graph.upsert(&gvr, &metadata("b", &[("unseen", true)], json!({})));
+        assert_eq!(strings(graph.pending()), ["a", "unseen"]);
     }
 
     #[test]
-    fn foreground_deletion_wakes_dependents_and_then_the_owner() {
+    fn foreground_deletion_enqueues_dependents_then_the_owner() {
         let (mut graph, gvr) = (Graph::default(), Arc::new(Gvr::new("", "v1", "pods")));
-        graph.upsert(&gvr, &seen("owner", &[], json!({})));
-        graph.upsert(&gvr, &seen("a", &[("owner", true)], json!({})));
-        graph.upsert(&gvr, &seen("b", &[("owner", false)], json!({})));
-        let ending = json!({"deletionTimestamp": "2026-01-01T00:00:00Z",
+        graph.upsert(&gvr, &metadata("owner", &[], json!({})));
+        graph.upsert(&gvr, &metadata("a", &[("owner", true)], json!({})));
+        graph.upsert(&gvr, &metadata("b", &[("owner", false)], json!({})));
+        let terminating = json!({"deletionTimestamp": "2026-01-01T00:00:00Z",
             "finalizers": [FOREGROUND]});
-        let woken = graph.upsert(&gvr, &seen("owner", &[], ending.clone()));
-        assert_eq!(texts(woken), ["a", "b", "owner"]);
-        assert!(graph.upsert(&gvr, &seen("owner", &[], ending)).is_empty());
+        let enqueued = graph.upsert(&gvr, &metadata("owner", &[], terminating.clone()));
+        assert_eq!(strings(enqueued), ["a", "b", "owner"]);
+        assert!(graph.upsert(&gvr, &metadata("owner", &[], terminating)).is_empty());
         assert_eq!(graph.blocking("owner").len(), 1);
-        assert_eq!(texts(graph.remove("a")), ["owner"]);
+        assert_eq!(strings(graph.remove("a")), ["owner"]);
         assert!(graph.blocking("owner").is_empty());
         assert_eq!(graph.dependents("owner").len(), 1);
-        assert_eq!(texts(graph.remove("owner")), ["b"]);
+        assert_eq!(strings(graph.remove("owner")), ["b"]);
     }
 
     #[test]
-    fn released_objects_are_no_dependents_any_more() {
+    fn released_objects_are_not_dependents() {
         let (mut graph, gvr) = (Graph::default(), Arc::new(Gvr::new("", "v1", "pods")));
-        graph.upsert(&gvr, &seen("owner", &[], json!({})));
-        graph.upsert(&gvr, &seen("a", &[("owner", true)], json!({})));
-        graph.upsert(&gvr, &seen("a", &[], json!({})));
+        graph.upsert(&gvr, &metadata("owner", &[], json!({})));
+        graph.upsert(&gvr, &metadata("a", &[("owner", true)], json!({})));
+        graph.upsert(&gvr, &metadata("a", &[], json!({})));
         assert!(graph.remove("owner").is_empty());
     }
 }

@@ -1,9 +1,9 @@
-//! The garbage collector: deletes what has lost its last owner, and ends foreground and orphaning
+//! The garbage collector: deletes objects whose owners are all gone, and completes foreground and orphan
 //! deletions.
 //!
-//! Why it asks before it acts: the graph is fed by watches and may be behind, so each decision about
-//! an object reads it and its owners from the API, by name and uid, and each write is bound to the
-//! uid and revision that were read (upstream's `garbagecollector.go`).
+//! The graph is built from watches and may be stale. So before each decision the object and its owners
+//! are read from the API, and each write has the uid and resourceVersion that were read as preconditions
+//! (upstream's `garbagecollector.go`).
 
 mod graph;
 mod monitors;
@@ -26,33 +26,33 @@ use crate::object::status::Result;
 use crate::object::{GroupVersion, Gvr, Status, Value, meta};
 use crate::reconcile::change::Pass;
 use crate::reconcile::driver::{Action, Controller};
-use crate::reconcile::informer::{Followed, Subscription};
+use crate::reconcile::informer::{CacheSync, Subscription};
 use crate::reconcile::queue::Queue;
 use crate::reconcile::{Change, ObjectKey};
 use crate::stdx::tasks::Tasks;
-use graph::{FOREGROUND, Graph, Node, ORPHAN, Place, Uid};
-use monitors::{Feeds, is_extension, unversioned};
+use graph::{FOREGROUND, Graph, Identity, Node, ORPHAN, Uid};
+use monitors::{Monitors, is_extension, unversioned};
 
-/// How often new and vanished kinds are looked for (upstream's figure).
-const KINDS_PERIOD: Duration = Duration::from_secs(30);
-/// The key of the pass that looks for kinds.
+/// How often discovery is resynced (upstream's value).
+const DISCOVERY_PERIOD: Duration = Duration::from_secs(30);
+/// The queue key that triggers a discovery resync.
 const KINDS_KEY: &str = "kinds";
-/// Objects worked at once (upstream's `--concurrent-gc-syncs`).
+/// Number of concurrent workers (upstream's `--concurrent-gc-syncs`).
 const WORKERS: usize = 20;
-/// How long a worker waits for an object of a custom or aggregated resource.
+/// The timeout for reading an object of a custom or aggregated resource.
 const EXTENSION_READ_MAX: Duration = Duration::from_secs(5);
-/// Deleted owners that are remembered, at least.
+/// The minimum number of deleted owners that are cached.
 const DELETED_OWNERS: usize = 4096;
 
-/// Owners of custom and aggregated kinds that were seen being deleted. The API cannot confirm that once
-/// their kind is removed too.
+/// Owners of custom and aggregated kinds whose deletion was observed. The API cannot confirm the deletion
+/// once their kind is removed too.
 #[derive(Default)]
-struct Deleted {
+struct DeletedOwners {
     recent: HashSet<Uid>,
     older: HashSet<Uid>,
 }
 
-impl Deleted {
+impl DeletedOwners {
     fn insert(&mut self, uid: &str) {
         if self.recent.len() >= DELETED_OWNERS {
             self.older = std::mem::take(&mut self.recent);
@@ -68,7 +68,7 @@ impl Deleted {
 #[derive(Default)]
 struct Shared {
     graph: Mutex<Graph>,
-    deleted: Mutex<Deleted>,
+    deleted: Mutex<DeletedOwners>,
     /// Set while the controller runs.
     queue: Mutex<Option<Queue<ObjectKey>>>,
 }
@@ -80,7 +80,7 @@ impl Shared {
         }
     }
 
-    fn wake(&self, uids: Vec<Uid>) {
+    fn enqueue(&self, uids: Vec<Uid>) {
         if let Some(queue) = &*self.queue.lock() {
             for uid in uids {
                 queue.add(ObjectKey::new("", &*uid));
@@ -92,51 +92,51 @@ impl Shared {
 /// The served kinds by [`unversioned`] resource.
 type Served = HashMap<Gvr, ServedKind>;
 
-/// Nothing can be known about an object for now, least of all that it is gone.
+/// The error for a kind that is not served or does not respond. It must not be taken as a deletion.
 fn no_match(text: String) -> Status {
     Status::failure(503, "NoMatch", text)
 }
 
-/// The controller.
+/// The garbage collector controller.
 pub struct GarbageCollector {
     shared: Arc<Shared>,
     kinds: Kinds,
-    /// What `kinds` said last: it is asked about for each owner of each object.
+    /// The last result of `kinds`, cached because every owner reference is resolved against it.
     served: ArcSwap<Served>,
-    feeds: Mutex<Feeds>,
+    monitors: Mutex<Monitors>,
     /// Resources whose read timed out, and when: they must not occupy all workers.
     unresponsive: Mutex<HashMap<Gvr, Instant>>,
 }
 
-/// What an object's owners mean for it.
+/// An object's owner uids, classified as in upstream's `classifyReferences`.
 #[derive(Debug, Default)]
 struct Owners {
-    /// There, and staying.
+    /// Owners that exist and are not in foreground deletion.
     solid: Vec<String>,
-    /// Gone.
+    /// Owners that do not exist.
     dangling: Vec<String>,
-    /// There, and waiting for its dependents to go.
+    /// Owners in foreground deletion, which wait for their dependents.
     waiting: Vec<String>,
 }
 
 impl GarbageCollector {
-    /// Over all `kinds`, which it watches through `client`, under `tasks`.
+    /// Starts a monitor for each of `kinds`, through `client` and under `tasks`.
     pub fn new(client: SharedClient, kinds: Kinds, tasks: &Tasks) -> Self {
         let shared = Arc::new(Shared::default());
-        let feeds = Mutex::new(Feeds::new(shared.clone(), client, tasks.child()));
+        let monitors = Mutex::new(Monitors::new(shared.clone(), client, tasks.child()));
         let (served, unresponsive) = (ArcSwap::default(), Mutex::default());
-        let collector = Self { shared, kinds, served, feeds, unresponsive };
-        collector.follow_kinds();
+        let collector = Self { shared, kinds, served, monitors, unresponsive };
+        collector.resync_monitors();
         collector
     }
 
-    /// Asks for the kinds again; returns when to do that next.
-    fn follow_kinds(&self) -> Duration {
-        let mut feeds = self.feeds.lock();
+    /// Resyncs the monitors with discovery. Returns the delay until the next resync.
+    fn resync_monitors(&self) -> Duration {
+        let mut monitors = self.monitors.lock();
         let kinds = (self.kinds)();
         let served = kinds.iter().map(|kind| (unversioned(&kind.gvr), kind.clone()));
         self.served.store(Arc::new(served.collect()));
-        if feeds.follow(kinds.iter()) { monitors::LINGER } else { KINDS_PERIOD }
+        if monitors.sync(kinds.iter()) { monitors::DRAIN_PERIOD } else { DISCOVERY_PERIOD }
     }
 
     /// Reads an object. A 404 means that the object is gone, never that its resource is not served.
@@ -145,13 +145,13 @@ impl GarbageCollector {
         if self.served.load().get(&unversioned(gvr)).is_some_and(|kind| !is_extension(kind)) {
             return pass.client().get(target).await;
         }
-        self.unresponsive.lock().retain(|_, since| since.elapsed() < KINDS_PERIOD);
+        self.unresponsive.lock().retain(|_, since| since.elapsed() < DISCOVERY_PERIOD);
         if self.unresponsive.lock().contains_key(gvr) {
             return Err(no_match(format!("{gvr} does not respond")));
         }
-        let names_nothing = |it: &Status| it.details.as_ref().is_none_or(|it| it.name.is_empty());
+        let has_no_name = |it: &Status| it.details.as_ref().is_none_or(|it| it.name.is_empty());
         match tokio::time::timeout(EXTENSION_READ_MAX, pass.client().get(target)).await {
-            Ok(Err(status)) if status.is_not_found() && names_nothing(&status) => {
+            Ok(Err(status)) if status.is_not_found() && has_no_name(&status) => {
                 Err(no_match(format!("{gvr} is not served")))
             }
             Ok(read) => read,
@@ -162,8 +162,8 @@ impl GarbageCollector {
         }
     }
 
-    /// Where an owner or a virtual node is, by its kind. `None`: a namespaced owner of an object
-    /// without namespace, which can't exist.
+    /// Resolves an owner reference to an API target. Returns `None` for a namespaced owner of a
+    /// cluster-scoped object, which is invalid.
     fn resolve(
         &self,
         api_version: &str,
@@ -187,12 +187,12 @@ impl GarbageCollector {
     }
 
     fn target_of(&self, node: &Node) -> Result<Option<Target>> {
-        match &node.place {
-            Place::Real { gvr, namespace, name } => match self.served.load().get(&**gvr) {
+        match &node.identity {
+            Identity::Observed { gvr, namespace, name } => match self.served.load().get(&**gvr) {
                 Some(kind) => Ok(Some(Target::object(&kind.gvr, namespace, name))),
                 None => Err(no_match(format!("{} is not served", gvr.group_resource()))),
             },
-            Place::Virtual { api_version, kind, name, namespace } => {
+            Identity::Virtual { api_version, kind, name, namespace } => {
                 self.resolve(api_version, kind, name, namespace)
             }
         }
@@ -214,7 +214,7 @@ impl GarbageCollector {
                     target => target?,
                 };
             let Some(target) = target else {
-                // It is invalid, and its dependent must not be deleted for that.
+                // An invalid reference must not cause the dependent to be deleted.
                 owners.solid.push(uid);
                 continue;
             };
@@ -234,10 +234,10 @@ impl GarbageCollector {
         Ok(owners)
     }
 
-    /// Forgets a node that the API does not have.
-    fn absent(&self, uid: &str) -> Result<()> {
-        let woken = self.shared.graph.lock().remove(uid);
-        self.shared.wake(woken);
+    /// Removes a graph node whose object does not exist.
+    fn remove_node(&self, uid: &str) -> Result<()> {
+        let uids = self.shared.graph.lock().remove(uid);
+        self.shared.enqueue(uids);
         Ok(())
     }
 
@@ -252,29 +252,29 @@ impl GarbageCollector {
         let Some(target) = self.target_of(&node)? else { return Ok(()) };
         let object = match self.get(pass, &target).await {
             Ok(object) if meta::uid(&object) == uid => object,
-            Ok(_) => return self.absent(uid),
-            Err(status) if status.is_not_found() => return self.absent(uid),
+            Ok(_) => return self.remove_node(uid),
+            Err(status) if status.is_not_found() => return self.remove_node(uid),
             Err(status) => return Err(status),
         };
-        if matches!(node.place, Place::Virtual { .. }) {
-            // It exists; its feed will bring it.
+        if matches!(node.identity, Identity::Virtual { .. }) {
+            // The owner exists, so its monitor will replace the virtual node.
             return Ok(());
         }
         if node.foreground {
-            return self.end_foreground(pass, uid, &target, &object).await;
+            return self.finish_foreground(pass, uid, &target, &object).await;
         }
         if meta::owners(&object).is_empty() {
             return Ok(());
         }
         let owners = self.classify(pass, &object).await?;
         if !owners.solid.is_empty() {
-            let lost: Vec<String> = owners.dangling.into_iter().chain(owners.waiting).collect();
-            return remove_owners(pass, &target, &object, &lost).await;
+            let removed: Vec<String> = owners.dangling.into_iter().chain(owners.waiting).collect();
+            return remove_owners(pass, &target, &object, &removed).await;
         }
         let dependents = self.shared.graph.lock().dependents(uid);
         let waits = !owners.waiting.is_empty() && !dependents.is_empty();
         if waits && dependents.iter().any(|(_, dependent)| dependent.foreground) {
-            // A circle of waiting objects would wait for ever.
+            // Break a possible cycle of foreground deletions, which would deadlock.
             unblock(pass, &target, &object).await?;
             let object = self.get(pass, &target).await?;
             return delete(pass, &target, &object, Propagation::Foreground).await;
@@ -290,7 +290,7 @@ impl GarbageCollector {
         delete(pass, &target, &object, propagation).await
     }
 
-    async fn end_foreground(
+    async fn finish_foreground(
         &self,
         pass: &Pass,
         uid: &str,
@@ -302,11 +302,11 @@ impl GarbageCollector {
             return remove_finalizer(pass, target, object, FOREGROUND).await;
         }
         let waiting = blocking.into_iter().filter(|(_, dependent)| !dependent.foreground);
-        self.shared.wake(waiting.map(|(uid, _)| uid).collect());
+        self.shared.enqueue(waiting.map(|(uid, _)| uid).collect());
         Ok(())
     }
 
-    /// Sets the dependents free, then lets the owner go.
+    /// Removes the owner reference from all dependents, then the orphan finalizer from the owner.
     async fn orphan(&self, pass: &Pass, uid: &str, node: &Node) -> Result<()> {
         let dependents = self.shared.graph.lock().dependents(uid);
         for (dependent_uid, dependent) in dependents {
@@ -331,7 +331,7 @@ impl GarbageCollector {
     }
 }
 
-/// Patches metadata of exactly the object that was read.
+/// Patches metadata, with the uid and resourceVersion of `object` as preconditions.
 async fn patch(pass: &Pass, target: &Target, object: &Value, metadata: Value) -> Result<()> {
     let mut body = json!({ "metadata": metadata });
     meta::set(&mut body, &["metadata", "uid"], meta::uid(object));
@@ -361,16 +361,16 @@ async fn remove_owners(
     pass: &Pass,
     target: &Target,
     object: &Value,
-    lost: &[String],
+    removed: &[String],
 ) -> Result<()> {
-    let is_lost = |owner: &Value| lost.iter().any(|uid| meta::text(owner, &["uid"]) == uid);
+    let is_removed = |owner: &Value| removed.iter().any(|uid| meta::text(owner, &["uid"]) == uid);
     let owners = meta::owners(object);
-    if !owners.iter().any(is_lost) {
+    if !owners.iter().any(is_removed) {
         return Ok(());
     }
-    let left: Vec<&Value> = owners.iter().filter(|owner| !is_lost(owner)).collect();
-    let left = if left.is_empty() { Value::Null } else { json!(left) };
-    patch(pass, target, object, json!({ "ownerReferences": left })).await
+    let remaining: Vec<&Value> = owners.iter().filter(|owner| !is_removed(owner)).collect();
+    let remaining = if remaining.is_empty() { Value::Null } else { json!(remaining) };
+    patch(pass, target, object, json!({ "ownerReferences": remaining })).await
 }
 
 async fn unblock(pass: &Pass, target: &Target, object: &Value) -> Result<()> {
@@ -406,8 +406,8 @@ impl Controller for GarbageCollector {
         WORKERS
     }
 
-    fn reads(&self) -> Vec<Arc<dyn Followed>> {
-        self.feeds.lock().all()
+    fn reads(&self) -> Vec<Arc<dyn CacheSync>> {
+        self.monitors.lock().all()
     }
 
     fn keys(&self) -> Vec<ObjectKey> {
@@ -416,21 +416,21 @@ impl Controller for GarbageCollector {
 
     fn watch(&self, queue: &Queue<ObjectKey>) -> Vec<Subscription> {
         *self.shared.queue.lock() = Some(queue.clone());
-        // What was noticed before there was a queue: everything is looked at once.
+        // Enqueue the work that the monitors found before the queue existed.
         let uids = self.shared.graph.lock().pending();
-        self.shared.wake(uids);
+        self.shared.enqueue(uids);
         Vec::new()
     }
 
     async fn reconcile(&self, key: &ObjectKey, pass: &Pass) -> Result<Action> {
         if key.namespace == KINDS_KEY {
-            return Ok(Action::After(self.follow_kinds()));
+            return Ok(Action::After(self.resync_monitors()));
         }
         match self.collect(pass, &key.name).await {
-            // An owner of a kind that is not served (yet): nothing is known about it.
+            // The owner's kind is not served, at least for now, so retry after the next discovery.
             Err(status) if status.reason == "NoMatch" => {
-                tracing::debug!(uid = %key.name, "an owner can't be looked up: {status}");
-                Ok(Action::After(KINDS_PERIOD))
+                tracing::debug!(uid = %key.name, error = %status, "failed to look up owner");
+                Ok(Action::After(DISCOVERY_PERIOD))
             }
             other => other.map(|()| Action::Await),
         }

@@ -1,4 +1,5 @@
-//! One watch for each resource feeds the graph, while resources come, go and change their version.
+//! One watch per resource keeps the dependency graph up to date, as resources are added, removed or
+//! change their version (upstream's `GraphBuilder` monitors).
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -10,28 +11,28 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::Shared;
-use super::graph::Seen;
+use super::graph::PartialObject;
 use crate::client::{SharedClient, Target};
 use crate::controllers::ServedKind;
 use crate::object::{Gvk, Gvr, schema};
 use crate::reconcile::ObjectKey;
-use crate::reconcile::informer::{Followed, Progress};
+use crate::reconcile::informer::{CacheSync, Progress};
 use crate::reconcile::reflector::{self, Scope, Sink};
 use crate::stdx::tasks::Tasks;
 
 /// How long the collector's start waits for the first list of a custom or aggregated resource.
 const EXTENSION_SYNC_MAX: Duration = Duration::from_secs(5);
 /// How long the watch of a removed resource may still deliver its last deletions.
-pub(super) const LINGER: Duration = Duration::from_secs(2);
+pub(super) const DRAIN_PERIOD: Duration = Duration::from_secs(2);
 
 /// Whether a kind is custom or aggregated, and so may depend on a server that is down.
 pub(super) fn is_extension(kind: &ServedKind) -> bool {
     schema::builtin().root(&Gvk::new(&kind.gvr.group, &kind.gvr.version, &kind.kind)).is_none()
 }
 
-/// Feeds the objects of one resource into the graph.
-struct Feed {
-    /// Without a version.
+/// Writes the watch events of one resource into the graph.
+struct Monitor {
+    /// The group and resource, without a version.
     gvr: Arc<Gvr>,
     shared: Arc<Shared>,
     progress: watch::Sender<Progress>,
@@ -39,13 +40,13 @@ struct Feed {
     deadline: Option<Instant>,
 }
 
-impl Feed {
-    fn decode(&self, bytes: &[u8]) -> Option<Seen> {
+impl Monitor {
+    fn decode(&self, bytes: &[u8]) -> Option<PartialObject> {
         match serde_json::from_slice(bytes) {
-            Ok(seen) => Some(seen),
+            Ok(partial) => Some(partial),
             Err(error) => {
                 let resource = self.gvr.group_resource();
-                tracing::error!(resource, "an object can't be decoded: {error}");
+                tracing::error!(resource, %error, "failed to decode watched object");
                 None
             }
         }
@@ -55,55 +56,55 @@ impl Feed {
         self.progress.send_modify(|it| it.revision = it.revision.max(revision));
     }
 
-    fn changed(&self, seen: &Seen) {
-        self.advance(seen.metadata.resource_version.parse().unwrap_or(0));
+    fn changed(&self, partial: &PartialObject) {
+        self.advance(partial.metadata.resource_version.parse().unwrap_or(0));
         if matches!(self.gvr.resource.as_str(), "customresourcedefinitions" | "apiservices") {
             self.shared.kinds_changed();
         }
     }
 }
 
-impl Sink for Feed {
+impl Sink for Monitor {
     fn replace(&self, items: Vec<Bytes>, revision: u64) {
-        // Before the collector runs nothing can have gone, and each kind would look through all objects.
+        // Before the collector starts no object can be missing, so skip the scan of the whole graph.
         let is_late = self.revision() == 0 && self.shared.queue.lock().is_some();
         let known = || self.shared.graph.lock().of_resource(&self.gvr);
-        let mut gone = (is_late || self.revision() > 0).then(known).unwrap_or_default();
+        let mut missing = (is_late || self.revision() > 0).then(known).unwrap_or_default();
         for bytes in items {
-            if let Some(seen) = self.decode(&bytes) {
-                gone.remove(seen.metadata.uid.as_str());
-                let woken = self.shared.graph.lock().upsert(&self.gvr, &seen.metadata);
-                self.shared.wake(woken);
+            if let Some(partial) = self.decode(&bytes) {
+                missing.remove(partial.metadata.uid.as_str());
+                let uids = self.shared.graph.lock().upsert(&self.gvr, &partial.metadata);
+                self.shared.enqueue(uids);
             }
         }
-        for uid in gone {
-            let woken = self.shared.graph.lock().remove(&uid);
-            self.shared.wake(woken);
+        for uid in missing {
+            let uids = self.shared.graph.lock().remove(&uid);
+            self.shared.enqueue(uids);
         }
         if is_late {
-            // An owner of this kind may have come and gone before its watch began.
+            // An owner of this kind may have been created and deleted before its watch started.
             let pending = self.shared.graph.lock().pending();
-            self.shared.wake(pending);
+            self.shared.enqueue(pending);
         }
         self.progress.send_replace(Progress { synced: true, revision });
     }
 
     fn upsert(&self, object: Bytes) {
-        if let Some(seen) = self.decode(&object) {
-            let woken = self.shared.graph.lock().upsert(&self.gvr, &seen.metadata);
-            self.shared.wake(woken);
-            self.changed(&seen);
+        if let Some(partial) = self.decode(&object) {
+            let uids = self.shared.graph.lock().upsert(&self.gvr, &partial.metadata);
+            self.shared.enqueue(uids);
+            self.changed(&partial);
         }
     }
 
     fn remove(&self, object: Bytes) {
-        if let Some(seen) = self.decode(&object) {
-            let woken = self.shared.graph.lock().remove(&seen.metadata.uid);
-            if self.deadline.is_some() && !woken.is_empty() {
-                self.shared.deleted.lock().insert(&seen.metadata.uid);
+        if let Some(partial) = self.decode(&object) {
+            let uids = self.shared.graph.lock().remove(&partial.metadata.uid);
+            if self.deadline.is_some() && !uids.is_empty() {
+                self.shared.deleted.lock().insert(&partial.metadata.uid);
             }
-            self.shared.wake(woken);
-            self.changed(&seen);
+            self.shared.enqueue(uids);
+            self.changed(&partial);
         }
     }
 
@@ -122,7 +123,7 @@ impl Sink for Feed {
 }
 
 #[async_trait]
-impl Followed for Feed {
+impl CacheSync for Monitor {
     fn progress(&self) -> Progress {
         *self.progress.borrow()
     }
@@ -134,7 +135,7 @@ impl Followed for Feed {
         };
         if !is_synced {
             let resource = self.gvr.group_resource();
-            tracing::warn!(resource, "garbage collection starts without a list of this resource");
+            tracing::warn!(resource, "starting garbage collection before this resource has synced");
         }
     }
     async fn reached(&self, revision: u64) {
@@ -147,39 +148,40 @@ impl Followed for Feed {
 }
 
 struct Running {
-    feed: Arc<Feed>,
-    /// The version that is watched.
+    monitor: Arc<Monitor>,
+    /// The API version that is watched.
     version: String,
     tasks: Tasks,
     unserved_since: Option<Instant>,
 }
 
-/// The running feeds.
-pub(super) struct Feeds {
+/// The running monitors.
+pub(super) struct Monitors {
     shared: Arc<Shared>,
     client: SharedClient,
     tasks: Tasks,
     running: HashMap<Gvr, Running>,
 }
 
-/// A resource whatever its version.
+/// Strips the version from a resource.
 pub(super) fn unversioned(gvr: &Gvr) -> Gvr {
     Gvr::new(&gvr.group, "", &gvr.resource)
 }
 
-impl Feeds {
+impl Monitors {
     pub(super) fn new(shared: Arc<Shared>, client: SharedClient, tasks: Tasks) -> Self {
         Self { shared, client, tasks, running: HashMap::new() }
     }
 
-    pub(super) fn all(&self) -> Vec<Arc<dyn Followed>> {
-        self.running.values().map(|it| it.feed.clone() as Arc<dyn Followed>).collect()
+    pub(super) fn all(&self) -> Vec<Arc<dyn CacheSync>> {
+        self.running.values().map(|it| it.monitor.clone() as Arc<dyn CacheSync>).collect()
     }
 
-    /// Starts and stops feeds. True while that of a removed resource lingers.
-    pub(super) fn follow<'a>(&mut self, served: impl Iterator<Item = &'a ServedKind>) -> bool {
+    /// Starts and stops monitors to match `served`. Returns true while that of a removed resource is
+    /// draining.
+    pub(super) fn sync<'a>(&mut self, served: impl Iterator<Item = &'a ServedKind>) -> bool {
         let mut wanted = HashSet::new();
-        // Events own nothing and are owned by nothing: not worth following.
+        // Events have no owners or dependents, so they are not watched.
         let is_event = |kind: &ServedKind| kind.gvr.resource == "events" && !is_extension(kind);
         for kind in served.filter(|kind| kind.deletable && !is_event(kind)) {
             let gvr = unversioned(&kind.gvr);
@@ -192,16 +194,18 @@ impl Feeds {
         let shared = &self.shared;
         self.running.retain(|gvr, running| {
             let since = &mut running.unserved_since;
-            if wanted.contains(gvr) || since.get_or_insert_with(Instant::now).elapsed() < LINGER {
+            if wanted.contains(gvr)
+                || since.get_or_insert_with(Instant::now).elapsed() < DRAIN_PERIOD
+            {
                 return true;
             }
             running.tasks.stop_token().cancel();
             let known = shared.graph.lock().of_resource(gvr);
             for uid in known {
-                // An owner may still exist and be served again: it keeps its edges.
+                // An owner may still exist and be served again, so it keeps its edges.
                 if shared.graph.lock().dependents(&uid).is_empty() {
-                    let woken = shared.graph.lock().remove(&uid);
-                    shared.wake(woken);
+                    let uids = shared.graph.lock().remove(&uid);
+                    shared.enqueue(uids);
                 }
             }
             false
@@ -209,15 +213,15 @@ impl Feeds {
         self.running.len() > wanted.len()
     }
 
-    /// Watches a resource. A feed of another version of it continues where it was.
+    /// Starts watching a resource. A monitor of another version of it resumes from its revision.
     fn start(&mut self, kind: &ServedKind) {
         let gvr = unversioned(&kind.gvr);
-        let feed = match self.running.remove(&gvr) {
+        let monitor = match self.running.remove(&gvr) {
             Some(before) => {
                 before.tasks.stop_token().cancel();
-                before.feed
+                before.monitor
             }
-            None => Arc::new(Feed {
+            None => Arc::new(Monitor {
                 gvr: Arc::new(gvr.clone()),
                 shared: self.shared.clone(),
                 progress: watch::channel(Progress::default()).0,
@@ -226,7 +230,7 @@ impl Feeds {
         };
         let (tasks, version) = (self.tasks.child(), kind.gvr.version.clone());
         let scope = Scope::all(Target::all(&kind.gvr, ""));
-        reflector::start(&tasks, self.client.clone(), scope, feed.clone());
-        self.running.insert(gvr, Running { feed, version, tasks, unserved_since: None });
+        reflector::start(&tasks, self.client.clone(), scope, monitor.clone());
+        self.running.insert(gvr, Running { monitor, version, tasks, unserved_since: None });
     }
 }

@@ -1,4 +1,5 @@
-//! The three cascades and the absent owner, against the fake server.
+//! Tests of background, foreground and orphan deletion and of missing owners, against the fake API
+//! server.
 
 use k8s_openapi::api::core::v1::{ConfigMap, Pod};
 
@@ -18,12 +19,12 @@ fn kinds() -> Kinds {
     Arc::new(move || vec![served(Pod::gvr(), "Pod"), served(ConfigMap::gvr(), "ConfigMap")])
 }
 
-struct Bench {
+struct Fixture {
     server: FakeServer,
     tasks: Tasks,
 }
 
-impl Bench {
+impl Fixture {
     fn new() -> Self {
         Self { server: FakeServer::new(SystemClock::shared()), tasks: Tasks::new() }
     }
@@ -37,8 +38,8 @@ impl Bench {
         driver::start(&self.tasks, Arc::new(collector), executor);
     }
 
-    async fn settle(&self) {
-        // Virtual time: passes before all tasks are idle do not count.
+    async fn run_until_idle(&self) {
+        // Virtual time advances only when all tasks are idle.
         tokio::time::sleep(Duration::from_secs(2)).await;
     }
 
@@ -53,8 +54,8 @@ impl Bench {
         let body = json!({"apiVersion": "v1", "kind": "ConfigMap",
             "metadata": {"name": name, "ownerReferences": owners}});
         let target = Target::all(&ConfigMap::gvr(), "ns");
-        let made = self.server.client().create(&target, body, &WriteOptions::default()).await;
-        meta::uid(&made.unwrap()).to_owned()
+        let created = self.server.client().create(&target, body, &WriteOptions::default()).await;
+        meta::uid(&created.unwrap()).to_owned()
     }
 
     async fn delete(&self, name: &str, propagation: Propagation) {
@@ -70,70 +71,70 @@ impl Bench {
 }
 
 #[tokio::test(start_paused = true)]
-async fn background_takes_dependents_after_their_last_owner() {
-    let bench = Bench::new();
-    let (a, b) = (bench.map("a", &[]).await, bench.map("b", &[]).await);
-    let child = bench.map("child", &[("a", &a, true)]).await;
-    bench.map("grandchild", &[("child", &child, true)]).await;
-    bench.map("shared", &[("a", &a, true), ("b", &b, true)]).await;
-    bench.start();
-    bench.settle().await;
-    bench.delete("a", Propagation::Background).await;
-    bench.settle().await;
-    assert_eq!(bench.names(), ["b", "shared"]);
-    let shared = bench.server.all(&ConfigMap::gvr()).pop().unwrap();
-    assert_eq!(meta::owners(&shared).len(), 1, "the lost owner is forgotten");
-    bench.tasks.shutdown().await;
+async fn background_deletes_dependents_after_their_last_owner() {
+    let fixture = Fixture::new();
+    let (a, b) = (fixture.map("a", &[]).await, fixture.map("b", &[]).await);
+    let child = fixture.map("child", &[("a", &a, true)]).await;
+    fixture.map("grandchild", &[("child", &child, true)]).await;
+    fixture.map("shared", &[("a", &a, true), ("b", &b, true)]).await;
+    fixture.start();
+    fixture.run_until_idle().await;
+    fixture.delete("a", Propagation::Background).await;
+    fixture.run_until_idle().await;
+    assert_eq!(fixture.names(), ["b", "shared"]);
+    let shared = fixture.server.all(&ConfigMap::gvr()).pop().unwrap();
+    assert_eq!(meta::owners(&shared).len(), 1, "the dangling owner reference is removed");
+    fixture.tasks.shutdown().await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn foreground_takes_dependents_first() {
-    let bench = Bench::new();
-    let a = bench.map("a", &[]).await;
-    let child = bench.map("child", &[("a", &a, true)]).await;
-    bench.map("grandchild", &[("child", &child, true)]).await;
-    bench.start();
-    bench.settle().await;
+async fn foreground_deletes_dependents_first() {
+    let fixture = Fixture::new();
+    let a = fixture.map("a", &[]).await;
+    let child = fixture.map("child", &[("a", &a, true)]).await;
+    fixture.map("grandchild", &[("child", &child, true)]).await;
+    fixture.start();
+    fixture.run_until_idle().await;
     let gate = |request: &crate::client::fake::Request, _: &Value| {
         let held = request.verb == "delete" && request.target.name == "grandchild";
         held.then(|| Status::unavailable("held"))
     };
-    bench.server.set_gate(gate);
-    bench.delete("a", Propagation::Foreground).await;
-    bench.settle().await;
-    assert_eq!(bench.names(), ["a", "child", "grandchild"]);
-    bench.server.clear_gate();
+    fixture.server.set_gate(gate);
+    fixture.delete("a", Propagation::Foreground).await;
+    fixture.run_until_idle().await;
+    assert_eq!(fixture.names(), ["a", "child", "grandchild"]);
+    fixture.server.clear_gate();
     tokio::time::sleep(Duration::from_secs(120)).await;
-    assert_eq!(bench.names(), [""; 0]);
-    bench.tasks.shutdown().await;
+    assert_eq!(fixture.names(), [""; 0]);
+    fixture.tasks.shutdown().await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn orphaning_sets_dependents_free() {
-    let bench = Bench::new();
-    let a = bench.map("a", &[]).await;
-    bench.map("child", &[("a", &a, true)]).await;
-    bench.start();
-    bench.settle().await;
-    bench.delete("a", Propagation::Orphan).await;
-    bench.settle().await;
-    assert_eq!(bench.names(), ["child"]);
-    assert!(meta::owners(&bench.server.all(&ConfigMap::gvr())[0]).is_empty());
-    bench.tasks.shutdown().await;
+async fn orphan_deletion_removes_owner_references() {
+    let fixture = Fixture::new();
+    let a = fixture.map("a", &[]).await;
+    fixture.map("child", &[("a", &a, true)]).await;
+    fixture.start();
+    fixture.run_until_idle().await;
+    fixture.delete("a", Propagation::Orphan).await;
+    fixture.run_until_idle().await;
+    assert_eq!(fixture.names(), ["child"]);
+    assert!(meta::owners(&fixture.server.all(&ConfigMap::gvr())[0]).is_empty());
+    fixture.tasks.shutdown().await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_owner_of_another_uid_is_no_owner_and_an_unknown_kind_is_left_alone() {
-    let bench = Bench::new();
-    let a = bench.map("a", &[]).await;
-    bench.map("imposter", &[("a", "another-uid", true)]).await;
-    bench.map("mine", &[("a", &a, true)]).await;
+async fn a_wrong_uid_is_dangling_and_an_unknown_kind_is_ignored() {
+    let fixture = Fixture::new();
+    let a = fixture.map("a", &[]).await;
+    fixture.map("imposter", &[("a", "another-uid", true)]).await;
+    fixture.map("mine", &[("a", &a, true)]).await;
     let target = Target::all(&ConfigMap::gvr(), "ns");
     let body = json!({"metadata": {"name": "strange", "ownerReferences": [
         {"apiVersion": "x.io/v1", "kind": "Unknown", "name": "u", "uid": "u"}]}});
-    bench.server.client().create(&target, body, &WriteOptions::default()).await.unwrap();
-    bench.start();
-    bench.settle().await;
-    assert_eq!(bench.names(), ["a", "mine", "strange"]);
-    bench.tasks.shutdown().await;
+    fixture.server.client().create(&target, body, &WriteOptions::default()).await.unwrap();
+    fixture.start();
+    fixture.run_until_idle().await;
+    assert_eq!(fixture.names(), ["a", "mine", "strange"]);
+    fixture.tasks.shutdown().await;
 }

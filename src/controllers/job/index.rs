@@ -1,6 +1,6 @@
-//! Sets of completion indexes as ordered intervals: "0,2-5,7".
+//! Sets of completion indexes, stored as sorted intervals and formatted as "0,2-5,7".
 //!
-//! Why intervals: a Job may have a hundred thousand indexes, and its status carries this text.
+//! A Job may have 100,000 indexes, and its status contains them in this format.
 
 use std::fmt;
 
@@ -19,12 +19,12 @@ pub fn index_of(pod: &Pod) -> Option<i32> {
 /// A set of indexes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Indexes {
-    /// First and last of each interval; ordered, apart by at least one.
+    /// Inclusive bounds, sorted, neither overlapping nor adjacent.
     intervals: Vec<(i32, i32)>,
 }
 
 impl Indexes {
-    /// Reads a text; indexes from `completions` on and what can't be read are left out.
+    /// Parses the status format. Invalid parts and indexes of `completions` or more are ignored.
     pub fn parse(text: &str, completions: i32) -> Self {
         let mut all = Self::default();
         for part in text.split(',') {
@@ -38,7 +38,6 @@ impl Indexes {
         all
     }
 
-    /// Adds one index.
     pub fn insert(&mut self, index: i32) {
         self.insert_interval(index, index);
     }
@@ -54,37 +53,36 @@ impl Indexes {
         self.intervals.splice(start..end, [(first, last)]);
     }
 
-    /// Adds all of another set.
+    /// Adds all indexes of another set.
     pub fn merge(&mut self, other: &Self) {
         for (first, last) in &other.intervals {
             self.insert_interval(*first, *last);
         }
     }
 
-    /// Whether an index is in it.
-    pub fn has(&self, index: i32) -> bool {
+    pub fn contains(&self, index: i32) -> bool {
         let at = self.intervals.partition_point(|it| it.1 < index);
         self.intervals.get(at).is_some_and(|it| it.0 <= index)
     }
 
-    /// How many there are.
+    /// The number of indexes.
     pub fn len(&self) -> i32 {
         self.intervals.iter().map(|(first, last)| last - first + 1).sum()
     }
 
-    /// How many are in both.
-    pub fn common(&self, other: &Self) -> i32 {
-        let mut common = 0;
+    /// The size of the intersection.
+    pub fn intersection_len(&self, other: &Self) -> i32 {
+        let mut total = 0;
         for (first, last) in &self.intervals {
             let start = other.intervals.partition_point(|it| it.1 < *first);
             for (from, to) in other.intervals[start..].iter().take_while(|it| it.0 <= *last) {
-                common += last.min(to) - first.max(from) + 1;
+                total += last.min(to) - first.max(from) + 1;
             }
         }
-        common
+        total
     }
 
-    /// The first `count` indexes below `completions` that are not in it.
+    /// The first `count` indexes below `completions` that are not in the set.
     pub fn first_missing(&self, count: usize, completions: i32) -> Vec<i32> {
         let mut missing = Vec::with_capacity(count);
         let mut candidate = 0;
@@ -118,7 +116,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn intervals_grow_together() {
+    fn adjacent_intervals_are_merged() {
         let mut set = Indexes::default();
         for index in [7, 3, 5, 4, 0, 3] {
             set.insert(index);
@@ -128,11 +126,11 @@ mod tests {
         set.insert(1);
         assert_eq!(set.to_string(), "0,1,3-7");
         assert_eq!(set.len(), 7);
-        assert!(set.has(4) && !set.has(2) && !set.has(8));
+        assert!(set.contains(4) && !set.contains(2) && !set.contains(8));
         assert_eq!(Indexes::parse("0,1,3-7,oops,9-12", 11).to_string(), "0,1,3-7,9,10");
         assert_eq!(set.first_missing(3, 20), [2, 8, 9]);
         assert_eq!(set.first_missing(9, 9), [2, 8]);
-        assert_eq!(set.common(&Indexes::parse("1-4,7-9", 20)), 4);
+        assert_eq!(set.intersection_len(&Indexes::parse("1-4,7-9", 20)), 4);
         assert_eq!(Indexes::parse("", 5), Indexes::default());
     }
 }

@@ -1,7 +1,7 @@
-//! Pods of a Job: how they are made, how often their index has failed, when they finished.
+//! Builds the pods of a Job, and reads their failure counts and finish times.
 //!
-//! Why annotations on pods: an index's failures are told from each pod to the one that replaces it,
-//! so they survive everything but the pods themselves.
+//! The failure count of an index is passed from each pod to its replacement in an annotation, so it
+//! survives controller restarts.
 
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::batch::v1::{Job, JobSpec};
@@ -19,16 +19,16 @@ pub const FINALIZER: &str = "batch.kubernetes.io/job-tracking";
 const FAILURES: &str = "batch.kubernetes.io/job-index-failure-count";
 const IGNORED_FAILURES: &str = "batch.kubernetes.io/job-index-ignored-failure-count";
 const INDEX_VARIABLE: &str = "JOB_COMPLETION_INDEX";
-/// Longest prefix of a generated name.
+/// Maximum length of `generateName`.
 const PREFIX_BYTES_MAX: usize = 58;
 
-/// How often a pod's index failed before it: counted failures, ignored ones.
+/// The numbers of counted and of ignored failures of the pod's index before this pod.
 pub fn failures(pod: &Pod) -> (i32, i32) {
     let read = |key: &str| pod.annotation(key).and_then(|it| it.parse().ok()).unwrap_or(0);
     (read(FAILURES), read(IGNORED_FAILURES))
 }
 
-/// A pod of the Job; one with an index may take the place of one that failed.
+/// Builds a pod of the Job. `replaced` is the failed pod of the same index, if any.
 pub fn pod(job: &Job, spec: &JobSpec, index: Option<i32>, replaced: Option<&Pod>) -> Pod {
     let mut pod = pods::from_template(&spec.template, job);
     let finalizers = pod.metadata.finalizers.get_or_insert_default();
@@ -42,7 +42,7 @@ pub fn pod(job: &Job, spec: &JobSpec, index: Option<i32>, replaced: Option<&Pod>
     if spec.backoff_limit_per_index.is_some() {
         let (mut counted, mut ignored) = replaced.map(failures).unwrap_or_default();
         if let Some(replaced) = replaced {
-            match policy::judge(job, replaced).counts() {
+            match policy::match_policy(job, replaced).counts() {
                 true => counted += 1,
                 false => ignored += 1,
             }
@@ -53,9 +53,9 @@ pub fn pod(job: &Job, spec: &JobSpec, index: Option<i32>, replaced: Option<&Pod>
         }
     }
     pod.metadata.labels.get_or_insert_default().insert(INDEX.to_owned(), number.clone());
-    let tail = format!("-{number}-");
-    let stem: String = job.name().chars().take(PREFIX_BYTES_MAX - tail.len()).collect();
-    pod.metadata.generate_name = Some(stem + &tail);
+    let suffix = format!("-{number}-");
+    let prefix: String = job.name().chars().take(PREFIX_BYTES_MAX - suffix.len()).collect();
+    pod.metadata.generate_name = Some(prefix + &suffix);
     let inner = pod.spec.get_or_insert_default();
     inner.hostname = Some(format!("{}-{number}", job.name()));
     let init = inner.init_containers.iter_mut().flatten();
@@ -80,7 +80,7 @@ fn add_index_variable(container: &mut Container) {
     });
 }
 
-/// When a pod finished: by its containers, or else by its Ready condition, its deletion, its birth.
+/// A pod's finish time: from its containers, or else its Ready condition, deletion time or creation time.
 pub fn finished_at(pod: &Pod) -> Timestamp {
     let not_ready = || {
         let ready = pods::condition(pod, "Ready").filter(|ready| ready.status == "False")?;
@@ -89,18 +89,19 @@ pub fn finished_at(pod: &Pod) -> Timestamp {
     let deleted = || {
         let at = pod.metadata.deletion_timestamp.as_ref()?.0;
         let grace = pod.metadata.deletion_grace_period_seconds.unwrap_or(0);
-        // A grace that reaches back beyond all dates says nothing; the birth tells more.
+        // If the grace period is so large that this overflows, fall back to the creation time.
         at.checked_sub(SignedDuration::from_secs(grace)).ok()
     };
-    let born = || pod.metadata.creation_timestamp.as_ref().map(|time| time.0);
+    let created = || pod.metadata.creation_timestamp.as_ref().map(|time| time.0);
     containers_finished_at(pod)
         .or_else(not_ready)
         .or_else(deleted)
-        .or_else(born)
+        .or_else(created)
         .unwrap_or(Timestamp::UNIX_EPOCH)
 }
 
-/// `None` while one of them has not finished. Sidecars count, other init containers do not.
+/// The latest container finish time, or `None` if one is still running. Sidecars count; other init
+/// containers do not.
 fn containers_finished_at(pod: &Pod) -> Option<Timestamp> {
     let status = pod.status.as_ref()?;
     let init = pod.spec.iter().flat_map(|spec| spec.init_containers.iter().flatten());
@@ -109,10 +110,10 @@ fn containers_finished_at(pod: &Pod) -> Option<Timestamp> {
         .map(|container| container.name.as_str())
         .collect();
     let is_sidecar = |it: &&ContainerStatus| sidecars.contains(&it.name.as_str());
-    let beside = status.init_container_statuses.iter().flatten().filter(is_sidecar);
-    let all = status.container_statuses.iter().flatten().chain(beside);
-    let ends: Option<Vec<Timestamp>> = all
+    let sidecar_statuses = status.init_container_statuses.iter().flatten().filter(is_sidecar);
+    let all = status.container_statuses.iter().flatten().chain(sidecar_statuses);
+    let finish_times: Option<Vec<Timestamp>> = all
         .map(|it| Some(it.state.as_ref()?.terminated.as_ref()?.finished_at.as_ref()?.0))
         .collect();
-    ends?.into_iter().max()
+    finish_times?.into_iter().max()
 }

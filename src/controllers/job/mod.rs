@@ -1,8 +1,8 @@
-//! Jobs: pods that run to their end, counted exactly once.
+//! The Job controller: runs pods to completion and counts each exactly once.
 //!
-//! Why a plan apart: all decisions are a pure function of the Job, its pods and the time
-//! (`plan.rs`, with the user's policies in `policy.rs` and index sets in `index.rs`); this file
-//! gathers and writes, in the order that makes a crash harmless.
+//! The decisions are a pure function of the Job, its pods and the time (`plan.rs`, with failure and
+//! success policies in `policy.rs` and index sets in `index.rs`). This file reads the caches and applies
+//! the plan in a crash-safe order.
 
 mod index;
 mod job_pods;
@@ -21,23 +21,24 @@ use serde_json::json;
 
 use super::common::controller_ref::{claim, selector_of, with_finalizer};
 use super::common::failure_backoff::{self, FailureBackoff};
+use super::common::handlers;
 use super::common::pods;
 use crate::object::status::Result;
 use crate::reconcile::change::Pass;
 use crate::reconcile::driver::{Action, Controller};
-use crate::reconcile::informer::{Followed, Informer, Informers, Subscription};
+use crate::reconcile::informer::{CacheSync, Informer, Informers, Subscription};
 use crate::reconcile::queue::Queue;
 use crate::reconcile::{Change, EventType, Object, ObjectKey};
 use crate::stdx::clock::SharedClock;
 use job_pods::FINALIZER;
-use plan::{Plan, is_finished, is_tracked, number, some};
+use plan::{Plan, is_finished, is_tracked, non_zero, saturating_i32};
 
 /// The label with the Job's name on its pods.
 const JOB_NAME: &str = "batch.kubernetes.io/job-name";
 /// The value of `spec.managedBy` that means this controller.
 const MANAGED_BY_US: &str = "kubernetes.io/job-controller";
 
-/// The controller.
+/// The Job controller.
 pub struct Jobs {
     jobs: Informer<Job>,
     pods: Informer<Pod>,
@@ -47,7 +48,6 @@ pub struct Jobs {
 }
 
 impl Jobs {
-    /// Over shared informers.
     pub fn new(informers: &Informers, clock: SharedClock) -> Self {
         Self {
             jobs: informers.of(),
@@ -57,9 +57,9 @@ impl Jobs {
         }
     }
 
-    /// Pods that say they are of this Job and that nobody will count any more: of a Job that is
-    /// gone or finished, or set free.
-    fn strays(&self, key: &ObjectKey, job: Option<&Job>) -> Vec<Arc<Pod>> {
+    /// Pods of this Job name whose tracking finalizer will never be removed by counting: their Job is
+    /// deleted or finished, or they were orphaned.
+    fn abandoned_pods(&self, key: &ObjectKey, job: Option<&Job>) -> Vec<Arc<Pod>> {
         let live = job.filter(|job| !is_finished(job)).map(|job| job.uid());
         let mut pods = self.pods.list(&key.namespace);
         pods.retain(|pod| {
@@ -69,29 +69,29 @@ impl Jobs {
                 None => pod.label(JOB_NAME) == Some(key.name.as_str()),
             };
             let counted = owner.is_some_and(|owner| Some(owner.uid.as_str()) == live);
-            // What matches the selector of a live Job without an owner will be adopted.
+            // An orphan that matches a running Job will be adopted.
             let adopted = owner.is_none() && live.is_some();
             ours && is_tracked(pod) && !counted && !adopted
         });
         pods
     }
 
-    async fn carry_out(&self, pass: &Pass, job: &Job, mut plan: Plan) -> Result<()> {
+    async fn apply_plan(&self, pass: &Pass, job: &Job, mut plan: Plan) -> Result<()> {
         let mut failure = Ok(());
         if plan.uncounted_delete {
-            failure = release(pass, &plan.delete).await;
+            failure = remove_finalizers(pass, &plan.delete).await;
         }
-        // The status would tell of what did not happen: the next pass counts afresh.
+        // On failure, skip the status, which assumes these deletions. The next reconcile recounts.
         failure.and(pods::delete(pass, job, &plan.delete).await)?;
         let planned = plan.create.len();
-        let answers = pods::create(pass, job, plan.create).await;
-        let made = answers.iter().filter(|answer| answer.is_ok()).count();
-        let refused = answers.into_iter().find_map(Result::err);
-        let refused = refused.filter(|status| !pods::namespace_is_ending(status));
-        // Pods that a quota keeps out, say, must not keep the Job from its start, and so from its
-        // deadline, nor the finished ones from being counted.
-        let active = plan.status.active.unwrap_or(0) - number(planned - made);
-        plan.status.active = some(active);
+        let results = pods::create(pass, job, plan.create).await;
+        let created = results.iter().filter(|result| result.is_ok()).count();
+        let create_error = results.into_iter().find_map(Result::err);
+        let create_error = create_error.filter(|status| !pods::is_namespace_terminating(status));
+        // A failure to create pods, for example on quota, must not prevent the status update: it sets the
+        // start time for the deadline and counts finished pods.
+        let active = plan.status.active.unwrap_or(0) - saturating_i32(planned - created);
+        plan.status.active = non_zero(active);
         if job.status.as_ref() != Some(&plan.status) {
             let changed = Job { status: Some(plan.status), ..job.clone() };
             pass.apply(Change::update_status(&changed)).await?;
@@ -99,20 +99,20 @@ impl Jobs {
         for (kind, reason, message) in plan.events {
             pass.event(job, kind, &reason, message);
         }
-        release(pass, &plan.release).await.and(refused.map_or(Ok(()), Err))
+        remove_finalizers(pass, &plan.release).await.and(create_error.map_or(Ok(()), Err))
     }
 }
 
-/// Takes the tracking finalizer from pods.
-async fn release(pass: &Pass, pods: &[Arc<Pod>]) -> Result<()> {
+/// Removes the tracking finalizer from pods.
+async fn remove_finalizers(pass: &Pass, pods: &[Arc<Pod>]) -> Result<()> {
     let tracked = pods.iter().filter(|pod| is_tracked(pod));
     let changes = tracked.map(|pod| {
         let finalizers = with_finalizer(&**pod, FINALIZER, false);
         Change::merge_exact(&**pod, json!({"metadata": {"finalizers": finalizers}}))
     });
     let mut failure = Ok(());
-    for answer in pass.apply_each(changes.collect()).await {
-        match answer {
+    for result in pass.apply_each(changes.collect()).await {
+        match result {
             Err(status) if !status.is_not_found() => failure = failure.and(Err(status)),
             _ => {}
         }
@@ -126,7 +126,7 @@ impl Controller for Jobs {
         "job"
     }
 
-    fn reads(&self) -> Vec<Arc<dyn Followed>> {
+    fn reads(&self) -> Vec<Arc<dyn CacheSync>> {
         vec![Arc::new(self.jobs.clone()), Arc::new(self.pods.clone())]
     }
 
@@ -139,12 +139,12 @@ impl Controller for Jobs {
     fn watch(&self, queue: &Queue<ObjectKey>) -> Vec<Subscription> {
         let evictions = self.evictions.watch(&self.pods, "Job", failure_backoff::eviction);
         let own = queue.clone();
-        let jobs = self.jobs.subscribe(move |notice| {
-            own.add(notice.newest().map(|job| job.key()).unwrap_or_default());
+        let jobs = self.jobs.subscribe(move |event| {
+            own.add(event.newest().map(|job| job.key()).unwrap_or_default());
         });
         let (all, queue) = (self.jobs.clone(), queue.clone());
-        let pods = self.pods.subscribe(move |notice| {
-            for pod in notice.both() {
+        let pods = self.pods.subscribe(move |event| {
+            for pod in event.old_and_new() {
                 if let Some(key) = job_of(pod) {
                     queue.add(key);
                 } else if pod.controller().is_none() {
@@ -162,12 +162,12 @@ impl Controller for Jobs {
     }
 
     async fn reconcile(&self, key: &ObjectKey, pass: &Pass) -> Result<Action> {
-        let job = self.jobs.at(key);
+        let job = self.jobs.get_by_key(key);
         let external = job.as_ref().and_then(|job| job.spec.as_ref()?.managed_by.as_deref());
         if external.is_some_and(|manager| manager != MANAGED_BY_US) {
             return Ok(Action::Await);
         }
-        release(pass, &self.strays(key, job.as_deref())).await?;
+        remove_finalizers(pass, &self.abandoned_pods(key, job.as_deref())).await?;
         let Some(job) = job.filter(|job| !is_finished(job)) else { return Ok(Action::Await) };
         let Some(spec) = &job.spec else { return Ok(Action::Await) };
         let known = ["NonIndexed", "Indexed"];
@@ -183,16 +183,17 @@ impl Controller for Jobs {
         let mut plan = plan::plan(&job, spec, &pods, self.clock.now());
         let delay = self.evictions.wait(pass, &*job);
         if delay.is_some() {
-            plan.status.active = some(plan.status.active.unwrap_or(0) - number(plan.create.len()));
+            plan.status.active =
+                non_zero(plan.status.active.unwrap_or(0) - saturating_i32(plan.create.len()));
             plan.create.clear();
         }
-        let again = plan.again.into_iter().chain(delay).min();
-        self.carry_out(pass, &job, plan).await?;
-        Ok(again.map_or(Action::Await, Action::After))
+        let requeue_after = plan.requeue_after.into_iter().chain(delay).min();
+        self.apply_plan(pass, &job, plan).await?;
+        Ok(requeue_after.map_or(Action::Await, Action::After))
     }
 }
 
-/// The Job that a pod is of, or says it is of.
+/// The Job that owns a pod, or that a tracked orphan's label names.
 fn job_of(pod: &Pod) -> Option<ObjectKey> {
     let name = match pod.controller() {
         Some(owner) if owner.kind == "Job" => owner.name.as_str(),

@@ -1,7 +1,7 @@
-//! Decides the next step of a Job from its status and its pods.
+//! Plans the next step of a Job from its status and its pods.
 //!
-//! Why so many rules: when a Job ends is the user's choice of limits, deadlines and policies; they
-//! are asked in upstream's order (`job_controller.go`), and the first that holds decides.
+//! Limits, deadlines and policies are checked in upstream's order (`job_controller.go`), and the first
+//! that applies decides how the Job finishes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -14,38 +14,39 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
 use super::index::{Indexes, index_of};
 use super::job_pods::{self, FINALIZER};
-use super::policy::{self, Verdict};
+use super::policy::{self, PolicyAction};
 use crate::controllers::common::duration;
 use crate::controllers::common::pods::{self, is_active, is_terminal, phase};
 use crate::reconcile::{EventType, Object};
 use crate::stdx::backoff::Backoff;
 
-/// Pods made or deleted in one pass.
+/// Maximum number of pods created or deleted in one reconcile.
 const BURST_PODS: usize = 500;
-/// How long a Job waits after failures before it makes pods again.
+/// The backoff before new pods are created after failures.
 const POD_BACKOFF: Backoff =
     Backoff { base: Duration::from_secs(10), max: Duration::from_secs(600), jitter: 0.0 };
 
-/// What a pass should do, in this order.
+/// The changes of one reconcile, in the order in which they are applied.
 #[derive(Debug, Default)]
 pub struct Plan {
-    /// Pods to delete; those of a Job that goes on lose their finalizer first.
+    /// Pods to delete.
     pub delete: Vec<Arc<Pod>>,
-    /// Whether `delete` is of a Job that goes on.
+    /// The Job keeps running, so the pods in `delete` lose their finalizer first and do not count as
+    /// failed.
     pub uncounted_delete: bool,
-    /// Pods to make.
+    /// Pods to create.
     pub create: Vec<Pod>,
     /// The new status.
     pub status: JobStatus,
-    /// What to tell when the status stands.
+    /// Events to record once the status is written: type, reason and message.
     pub events: Vec<(EventType, String, String)>,
-    /// Pods whose finalizer may go when the status stands.
+    /// Pods whose finalizer can be removed once the status is written.
     pub release: Vec<Arc<Pod>>,
-    /// When to look again although nothing changes.
-    pub again: Option<Duration>,
+    /// The delay after which to requeue, for a deadline or a backoff.
+    pub requeue_after: Option<Duration>,
 }
 
-/// A condition of a Job.
+/// Builds a condition with both times set to `now`.
 pub fn condition(
     kind: &str,
     status: &str,
@@ -63,7 +64,7 @@ pub fn condition(
     }
 }
 
-/// A condition that is true.
+/// Returns the condition of this type if its status is True.
 pub fn find<'a>(status: &'a JobStatus, kind: &str) -> Option<&'a JobCondition> {
     let mut conditions = status.conditions.iter().flatten();
     conditions.find(|condition| condition.type_ == kind && condition.status == "True")
@@ -83,28 +84,28 @@ pub fn is_tracked(pod: &Pod) -> bool {
 
 /// Plans the next step. `pods` are all pods of the Job.
 pub fn plan(job: &Job, spec: &JobSpec, pods: &[Arc<Pod>], now: Timestamp) -> Plan {
-    let mut world = World::new(job, spec, pods, now);
-    world.count();
-    world.decide_end();
-    world.read_indexes();
-    if world.end.is_some() {
-        world.stop();
+    let mut planner = Planner::new(job, spec, pods, now);
+    planner.count();
+    planner.decide_outcome();
+    planner.read_indexes();
+    if planner.outcome.is_some() {
+        planner.delete_active();
     } else {
-        world.go_on();
+        planner.sync_running();
     }
-    world.track();
-    world.plan
+    planner.track();
+    planner.plan
 }
 
-/// Why a Job ends: the condition that says so first, then comes Complete or Failed.
+/// How a Job finishes. It first gets SuccessCriteriaMet or FailureTarget, and later Complete or Failed.
 #[derive(Clone, Debug)]
-pub(super) struct End {
+pub(super) struct Outcome {
     pub(super) success: bool,
     pub(super) reason: String,
     pub(super) message: String,
 }
 
-pub(super) struct World<'a> {
+pub(super) struct Planner<'a> {
     pub(super) job: &'a Job,
     pub(super) spec: &'a JobSpec,
     pub(super) pods: &'a [Arc<Pod>],
@@ -114,16 +115,16 @@ pub(super) struct World<'a> {
     pub(super) terminating: usize,
     pub(super) succeeded: i32,
     pub(super) failed: i32,
-    /// Indexes as the status has them, and with the pods that have just succeeded.
+    /// The completed indexes in the status. `succeeded_indexes` also has those of uncounted pods.
     pub(super) counted_indexes: Indexes,
     pub(super) succeeded_indexes: Indexes,
     pub(super) failed_indexes: Option<Indexes>,
-    /// Of each index that is to be tried again, the failed pod that the next one replaces.
+    /// For each index that will be retried, the failed pod to replace.
     pub(super) replaced: BTreeMap<i32, Arc<Pod>>,
-    pub(super) end: Option<End>,
+    pub(super) outcome: Option<Outcome>,
 }
 
-impl<'a> World<'a> {
+impl<'a> Planner<'a> {
     fn new(job: &'a Job, spec: &'a JobSpec, pods: &'a [Arc<Pod>], now: Timestamp) -> Self {
         let mut status = job.status.clone().unwrap_or_default();
         status.uncounted_terminated_pods.get_or_insert_default();
@@ -132,8 +133,8 @@ impl<'a> World<'a> {
         }
         let plan = Plan { status, ..Plan::default() };
         let active = pods.iter().filter(|pod| is_active(pod)).cloned().collect();
-        let ending = |pod: &&Arc<Pod>| pod.is_deleting() && !is_terminal(pod);
-        let terminating = pods.iter().filter(ending).count();
+        let is_terminating = |pod: &&Arc<Pod>| pod.is_deleting() && !is_terminal(pod);
+        let terminating = pods.iter().filter(is_terminating).count();
         Self {
             job,
             spec,
@@ -148,7 +149,7 @@ impl<'a> World<'a> {
             succeeded_indexes: Indexes::default(),
             failed_indexes: None,
             replaced: BTreeMap::new(),
-            end: None,
+            outcome: None,
         }
     }
 
@@ -160,15 +161,15 @@ impl<'a> World<'a> {
         self.spec.completions.unwrap_or(0)
     }
 
-    /// The uids that wait in the status: succeeded, failed.
+    /// The succeeded and failed uids in `status.uncountedTerminatedPods`.
     pub(super) fn uncounted(&self) -> (BTreeSet<String>, BTreeSet<String>) {
         let uncounted = self.plan.status.uncounted_terminated_pods.clone().unwrap_or_default();
         let set = |list: Option<Vec<String>>| list.unwrap_or_default().into_iter().collect();
         (set(uncounted.succeeded), set(uncounted.failed))
     }
 
-    /// A pod whose index the Job has, or any pod of a Job without indexes.
-    pub(super) fn has_place(&self, pod: &Pod) -> bool {
+    /// Whether the pod's index is in range. Always true for a non-indexed Job.
+    pub(super) fn has_valid_index(&self, pod: &Pod) -> bool {
         !self.is_indexed() || index_of(pod).is_some_and(|index| index < self.completions())
     }
 
@@ -177,7 +178,7 @@ impl<'a> World<'a> {
             || (!self.only_replaces_failed() && pod.is_deleting() && phase(pod) != "Succeeded")
     }
 
-    /// Whether a pod that is ending still holds its place until it has failed.
+    /// Whether a terminating pod is replaced only once it has failed.
     fn only_replaces_failed(&self) -> bool {
         self.spec.pod_replacement_policy.as_deref() == Some("Failed")
             || self.spec.pod_failure_policy.is_some()
@@ -187,75 +188,78 @@ impl<'a> World<'a> {
         let (succeeded, failed) = self.uncounted();
         let status = &self.plan.status;
         let counts = (status.succeeded.unwrap_or(0), status.failed.unwrap_or(0));
-        let fresh = self.pods.iter().filter(|pod| is_tracked(pod) && self.has_place(pod));
+        let tracked = self.pods.iter().filter(|pod| is_tracked(pod) && self.has_valid_index(pod));
         let (mut more_succeeded, mut more_failed) = (succeeded.len(), failed.len());
-        for pod in fresh {
+        for pod in tracked {
             let done = phase(pod) == "Succeeded";
             more_succeeded += usize::from(done && !succeeded.contains(pod.uid()));
-            let lost = self.is_failed(pod) && !failed.contains(pod.uid());
-            more_failed += usize::from(lost && policy::judge(self.job, pod).counts());
+            let newly_failed = self.is_failed(pod) && !failed.contains(pod.uid());
+            more_failed +=
+                usize::from(newly_failed && policy::match_policy(self.job, pod).counts());
         }
-        self.succeeded = counts.0.saturating_add(number(more_succeeded));
-        self.failed = counts.1.saturating_add(number(more_failed));
+        self.succeeded = counts.0.saturating_add(saturating_i32(more_succeeded));
+        self.failed = counts.1.saturating_add(saturating_i32(more_failed));
     }
 
     fn backoff_limit(&self) -> i32 {
-        // With a limit per index the API server sets none for the whole.
+        // With `backoffLimitPerIndex`, the overall limit defaults to unlimited.
         let default = if self.spec.backoff_limit_per_index.is_some() { i32::MAX } else { 6 };
         self.spec.backoff_limit.unwrap_or(default)
     }
 
-    fn decide_end(&mut self) {
+    fn decide_outcome(&mut self) {
         let status = &self.plan.status;
-        let words = |it: &JobCondition| {
+        let reason_and_message = |it: &JobCondition| {
             (it.reason.clone().unwrap_or_default(), it.message.clone().unwrap_or_default())
         };
-        if let Some((reason, message)) = find(status, "SuccessCriteriaMet").map(words) {
-            self.end = Some(End { success: true, reason, message });
+        if let Some((reason, message)) = find(status, "SuccessCriteriaMet").map(reason_and_message)
+        {
+            self.outcome = Some(Outcome { success: true, reason, message });
             return;
         }
-        if let Some((reason, message)) = find(status, "FailureTarget").map(words) {
-            self.end = Some(End { success: false, reason, message });
+        if let Some((reason, message)) = find(status, "FailureTarget").map(reason_and_message) {
+            self.outcome = Some(Outcome { success: false, reason, message });
             return;
         }
         let failed = self.pods.iter().filter(|pod| self.is_failed(pod));
         let fatal = failed.filter(|_| self.spec.pod_failure_policy.is_some()).find_map(|pod| {
-            match policy::judge(self.job, pod) {
-                Verdict::FailJob(message) => Some(message),
+            match policy::match_policy(self.job, pod) {
+                PolicyAction::FailJob(message) => Some(message),
                 _ => None,
             }
         });
         if let Some(message) = fatal {
             self.fail("PodFailurePolicy", &message);
-        } else if self.failed > self.backoff_limit() || self.restarts_exceed() {
+        } else if self.failed > self.backoff_limit() || self.restarts_exceed_limit() {
             self.fail("BackoffLimitExceeded", "Job has reached the specified backoff limit");
         } else if let Some(left) = self.deadline_left() {
             if left.is_zero() {
                 self.fail("DeadlineExceeded", "Job was active longer than specified deadline");
             } else {
-                self.look_again(left);
+                self.requeue_within(left);
             }
         }
     }
 
     fn fail(&mut self, reason: &str, message: &str) {
         let (reason, message) = (reason.to_owned(), message.to_owned());
-        self.end = Some(End { success: false, reason, message });
+        self.outcome = Some(Outcome { success: false, reason, message });
     }
 
-    fn look_again(&mut self, after: Duration) {
-        self.plan.again = Some(self.plan.again.map_or(after, |present| present.min(after)));
+    fn requeue_within(&mut self, after: Duration) {
+        self.plan.requeue_after =
+            Some(self.plan.requeue_after.map_or(after, |present| present.min(after)));
     }
 
     fn deadline_left(&self) -> Option<Duration> {
         let seconds = self.spec.active_deadline_seconds.filter(|_| !suspended(self.spec))?;
         let start = self.plan.status.start_time.as_ref()?.0;
-        let end = start + duration::of_seconds(seconds);
-        Some(Duration::try_from(end.duration_since(self.now)).unwrap_or(Duration::ZERO))
+        let deadline = start + duration::from_seconds(seconds);
+        Some(Duration::try_from(deadline.duration_since(self.now)).unwrap_or(Duration::ZERO))
     }
 
-    /// With `restartPolicy: OnFailure` the restarts of running pods count as failures.
-    fn restarts_exceed(&self) -> bool {
+    /// With `restartPolicy: OnFailure`, container restarts count towards the backoff limit.
+    fn restarts_exceed_limit(&self) -> bool {
         let policy = self.spec.template.spec.as_ref().and_then(|it| it.restart_policy.as_deref());
         if policy != Some("OnFailure") {
             return false;
@@ -282,7 +286,7 @@ impl<'a> World<'a> {
         let tracked: Vec<(i32, Arc<Pod>)> = self
             .pods
             .iter()
-            .filter(|pod| is_tracked(pod) && self.has_place(pod))
+            .filter(|pod| is_tracked(pod) && self.has_valid_index(pod))
             .filter_map(|pod| Some((index_of(pod)?, pod.clone())))
             .collect();
         for (index, _) in tracked.iter().filter(|(_, pod)| phase(pod) == "Succeeded") {
@@ -293,32 +297,33 @@ impl<'a> World<'a> {
             let text = self.plan.status.failed_indexes.as_deref().unwrap_or("");
             let mut failed = Indexes::parse(text, completions);
             for (index, pod) in tracked.iter().filter(|(_, pod)| self.is_failed(pod)) {
-                let verdict = policy::judge(self.job, pod);
-                let spent = verdict.counts() && job_pods::failures(pod).0 >= limit;
-                if verdict == Verdict::FailIndex || spent {
+                let action = policy::match_policy(self.job, pod);
+                let exhausted = action.counts() && job_pods::failures(pod).0 >= limit;
+                if action == PolicyAction::FailIndex || exhausted {
                     failed.insert(*index);
                 }
             }
-            self.end_by_failed_indexes(&failed);
+            self.check_failed_indexes(&failed);
             self.find_replaced(&tracked, &failed);
             self.failed_indexes = Some(failed);
         }
-        if self.end.is_none()
+        if self.outcome.is_none()
             && let Some(message) = policy::success(self.job, &self.succeeded_indexes)
         {
-            self.end = Some(End { success: true, reason: "SuccessPolicy".to_owned(), message });
+            self.outcome =
+                Some(Outcome { success: true, reason: "SuccessPolicy".to_owned(), message });
         }
     }
 
-    fn end_by_failed_indexes(&mut self, failed: &Indexes) {
-        if self.end.is_some() {
+    fn check_failed_indexes(&mut self, failed: &Indexes) {
+        if self.outcome.is_some() {
             return;
         }
-        let (lost, done) = (failed.len(), self.succeeded_indexes.len());
-        if self.spec.max_failed_indexes.is_some_and(|most| lost > most) {
+        let (failed_count, done) = (failed.len(), self.succeeded_indexes.len());
+        if self.spec.max_failed_indexes.is_some_and(|limit| failed_count > limit) {
             let text = "Job has exceeded the specified maximal number of failed indexes";
             self.fail("MaxFailedIndexesExceeded", text);
-        } else if lost > 0 && lost + done >= self.completions() {
+        } else if failed_count > 0 && failed_count + done >= self.completions() {
             self.fail("FailedIndexes", "Job has failed indexes");
         }
     }
@@ -327,7 +332,10 @@ impl<'a> World<'a> {
         let active: BTreeSet<i32> = self.active.iter().filter_map(|pod| index_of(pod)).collect();
         let mut replaced: BTreeMap<i32, Arc<Pod>> = BTreeMap::new();
         for (index, pod) in tracked.iter().filter(|(_, pod)| self.is_failed(pod)) {
-            if self.succeeded_indexes.has(*index) || failed.has(*index) || active.contains(index) {
+            if self.succeeded_indexes.contains(*index)
+                || failed.contains(*index)
+                || active.contains(index)
+            {
                 continue;
             }
             let rank = |pod: &Pod| {
@@ -341,12 +349,12 @@ impl<'a> World<'a> {
         self.replaced = replaced;
     }
 
-    /// The Job ends: what still runs is deleted.
-    fn stop(&mut self) {
+    /// The Job is finishing, so delete all active pods.
+    fn delete_active(&mut self) {
         self.plan.delete = std::mem::take(&mut self.active);
     }
 
-    fn go_on(&mut self) {
+    fn sync_running(&mut self) {
         if self.job.is_deleting() {
             return;
         }
@@ -358,17 +366,17 @@ impl<'a> World<'a> {
         };
         if complete {
             self.plan.create.clear();
-            self.end = Some(End {
+            self.outcome = Some(Outcome {
                 success: true,
                 reason: "CompletionsReached".to_owned(),
                 message: "Reached expected number of succeeded pods".to_owned(),
             });
         } else {
-            self.note_suspension();
+            self.sync_suspended_condition();
         }
-        let gone: BTreeSet<String> =
+        let deleted: BTreeSet<String> =
             self.plan.delete.iter().map(|pod| pod.uid().to_owned()).collect();
-        self.active.retain(|pod| !gone.contains(pod.uid()));
+        self.active.retain(|pod| !deleted.contains(pod.uid()));
     }
 
     fn manage(&mut self) {
@@ -377,7 +385,7 @@ impl<'a> World<'a> {
         let parallelism = self.spec.parallelism.unwrap_or(1);
         let wanted = match self.spec.completions {
             _ if suspended(self.spec) => 0,
-            None if self.succeeded > 0 => number(active),
+            None if self.succeeded > 0 => saturating_i32(active),
             None => parallelism,
             Some(completions) => (completions - self.succeeded).clamp(0, parallelism.max(0)),
         };
@@ -390,39 +398,40 @@ impl<'a> World<'a> {
             self.plan.delete = surplus;
             return;
         }
-        let held = if self.only_replaces_failed() { self.terminating } else { 0 };
-        let lacking = wanted.saturating_sub(held + active).min(BURST_PODS);
-        if lacking == 0 || suspended(self.spec) {
+        let not_yet_replaced = if self.only_replaces_failed() { self.terminating } else { 0 };
+        let missing = wanted.saturating_sub(not_yet_replaced + active).min(BURST_PODS);
+        if missing == 0 || suspended(self.spec) {
             return;
         }
         if self.spec.backoff_limit_per_index.is_none() {
             let wait = self.backoff_left();
             if !wait.is_zero() {
-                self.look_again(wait);
+                self.requeue_within(wait);
                 return;
             }
         }
         if self.is_indexed() {
-            self.create_indexed(lacking);
+            self.create_indexed(missing);
         } else {
-            self.plan.create = vec![job_pods::pod(self.job, self.spec, None, None); lacking];
+            self.plan.create = vec![job_pods::pod(self.job, self.spec, None, None); missing];
         }
     }
 
-    /// At least `least` active pods to take away: those with an index twice or out of range first.
-    fn surplus(&self, least: usize) -> Vec<Arc<Pod>> {
+    /// Selects at least `minimum` active pods to delete, starting with duplicate and out-of-range
+    /// indexes.
+    fn surplus(&self, minimum: usize) -> Vec<Arc<Pod>> {
         let mut left = self.active.clone();
         let mut surplus = Vec::new();
         pods::rank_for_deletion(&mut left, &[], self.now);
         if self.is_indexed() {
             let mut seen = BTreeSet::new();
-            // From the best on: the one that stays of each index is the one worth most.
+            // Iterate from the last to delete, so that the best pod of each index is kept.
             left = left
                 .into_iter()
                 .rev()
                 .filter(|pod| {
-                    let keep =
-                        self.has_place(pod) && index_of(pod).is_some_and(|it| seen.insert(it));
+                    let keep = self.has_valid_index(pod)
+                        && index_of(pod).is_some_and(|it| seen.insert(it));
                     if !keep {
                         surplus.push(pod.clone());
                     }
@@ -431,12 +440,12 @@ impl<'a> World<'a> {
                 .collect();
             left.reverse();
         }
-        let more = least.saturating_sub(surplus.len());
+        let more = minimum.saturating_sub(surplus.len());
         surplus.extend(left.into_iter().take(more));
         surplus
     }
 
-    /// How long to wait after the failures since the last success.
+    /// The remaining backoff for the failures since the last success.
     fn backoff_left(&self) -> Duration {
         let finished = |pod: &Arc<Pod>| job_pods::finished_at(pod);
         let done = self.pods.iter().filter(|pod| phase(pod) == "Succeeded").map(finished).max();
@@ -444,7 +453,7 @@ impl<'a> World<'a> {
         let after: Vec<Timestamp> =
             failures.filter(|at| done.is_none_or(|done| *at > done)).collect();
         let Some(last) = after.iter().max() else { return Duration::ZERO };
-        self.wait_after(*last, number(after.len()))
+        self.wait_after(*last, saturating_i32(after.len()))
     }
 
     fn wait_after(&self, last: Timestamp, failures: i32) -> Duration {
@@ -453,20 +462,20 @@ impl<'a> World<'a> {
         Duration::try_from(left).unwrap_or(Duration::ZERO)
     }
 
-    fn create_indexed(&mut self, lacking: usize) {
+    fn create_indexed(&mut self, missing: usize) {
         let mut taken = self.succeeded_indexes.clone();
-        let holds = |pod: &&Arc<Pod>| {
+        let occupies_index = |pod: &&Arc<Pod>| {
             is_active(pod)
                 || (self.only_replaces_failed() && pod.is_deleting() && !is_terminal(pod))
         };
-        for index in self.pods.iter().filter(holds).filter_map(|pod| index_of(pod)) {
+        for index in self.pods.iter().filter(occupies_index).filter_map(|pod| index_of(pod)) {
             taken.insert(index);
         }
         if let Some(failed) = &self.failed_indexes {
             taken.merge(failed);
         }
         let mut soonest = None;
-        for index in taken.first_missing(lacking, self.completions()) {
+        for index in taken.first_missing(missing, self.completions()) {
             let replaced = self.replaced.get(&index).map(|pod| &**pod);
             let wait = replaced.map_or(Duration::ZERO, |pod| {
                 let (counted, ignored) = job_pods::failures(pod);
@@ -480,27 +489,27 @@ impl<'a> World<'a> {
             }
         }
         if let Some(wait) = soonest {
-            self.look_again(wait);
+            self.requeue_within(wait);
         }
     }
 
-    fn note_suspension(&mut self) {
-        let is = suspended(self.spec);
-        let (word, reason, text) = match is {
+    fn sync_suspended_condition(&mut self) {
+        let is_suspended = suspended(self.spec);
+        let (condition_status, reason, text) = match is_suspended {
             true => ("True", "JobSuspended", "Job suspended"),
             false => ("False", "JobResumed", "Job resumed"),
         };
         let conditions = self.plan.status.conditions.get_or_insert_default();
-        let new = condition("Suspended", word, reason, text, self.now);
+        let new = condition("Suspended", condition_status, reason, text, self.now);
         match conditions.iter_mut().find(|it| it.type_ == "Suspended") {
-            Some(present) if present.status == word => return,
+            Some(present) if present.status == condition_status => return,
             Some(present) => *present = new,
-            None if is => conditions.push(new),
+            None if is_suspended => conditions.push(new),
             None => return,
         }
-        let event = if is { "Suspended" } else { "Resumed" };
+        let event = if is_suspended { "Suspended" } else { "Resumed" };
         self.plan.events.push((EventType::Normal, event.to_owned(), text.to_owned()));
-        self.plan.status.start_time = (!is).then_some(Time(self.now));
+        self.plan.status.start_time = (!is_suspended).then_some(Time(self.now));
     }
 }
 
@@ -508,11 +517,11 @@ fn suspended(spec: &JobSpec) -> bool {
     spec.suspend == Some(true)
 }
 
-pub(super) fn number(count: usize) -> i32 {
+pub(super) fn saturating_i32(count: usize) -> i32 {
     i32::try_from(count).unwrap_or(i32::MAX)
 }
 
-/// Upstream leaves zeros out.
-pub(super) fn some(count: i32) -> Option<i32> {
+/// Omits a zero count, as upstream does.
+pub(super) fn non_zero(count: i32) -> Option<i32> {
     (count != 0).then_some(count)
 }

@@ -1,6 +1,4 @@
-//! What a failed pod means for its Job, and when enough indexes have succeeded.
-//!
-//! Why apart: both are the user's rules over pods, in order, the first match counts.
+//! Evaluates a Job's `podFailurePolicy` and `successPolicy`. In both, the first matching rule applies.
 
 use k8s_openapi::api::batch::v1::{Job, PodFailurePolicy, PodFailurePolicyOnExitCodesRequirement};
 use k8s_openapi::api::core::v1::{ContainerStatus, Pod};
@@ -8,35 +6,35 @@ use k8s_openapi::api::core::v1::{ContainerStatus, Pod};
 use super::index::Indexes;
 use crate::reconcile::Object;
 
-/// What a failure policy makes of a failed pod.
+/// The action of the pod failure policy for a failed pod.
 #[derive(Debug, PartialEq)]
-pub enum Verdict {
-    /// It counts towards the back-off limit.
+pub enum PolicyAction {
+    /// The failure counts towards the backoff limit.
     Count,
-    /// It does not.
+    /// The failure is not counted.
     Ignore,
-    /// Its index fails at once.
+    /// The pod's index fails without a retry.
     FailIndex,
     /// The whole Job fails, with this message.
     FailJob(String),
 }
 
-impl Verdict {
+impl PolicyAction {
     /// Whether the failure is counted.
     pub fn counts(&self) -> bool {
         *self != Self::Ignore
     }
 }
 
-/// Judges a failed pod by the Job's policy; without one each failure counts.
-pub fn judge(job: &Job, pod: &Pod) -> Verdict {
+/// Matches a failed pod against the Job's policy. Without a policy, every failure counts.
+pub fn match_policy(job: &Job, pod: &Pod) -> PolicyAction {
     let policy = job.spec.as_ref().and_then(|spec| spec.pod_failure_policy.as_ref());
-    policy.map_or(Verdict::Count, |policy| judge_by(policy, pod))
+    policy.map_or(PolicyAction::Count, |policy| match_rules(policy, pod))
 }
 
-fn judge_by(policy: &PodFailurePolicy, pod: &Pod) -> Verdict {
+fn match_rules(policy: &PodFailurePolicy, pod: &Pod) -> PolicyAction {
     for (at, rule) in policy.rules.iter().enumerate() {
-        let what = if let Some(codes) = &rule.on_exit_codes {
+        let description = if let Some(codes) = &rule.on_exit_codes {
             matching_container(pod, codes).map(|(container, code)| {
                 format!("Container {container} for pod {} failed with exit code {code}", pod.key())
             })
@@ -51,16 +49,18 @@ fn judge_by(policy: &PodFailurePolicy, pod: &Pod) -> Verdict {
             });
             met.next().map(|met| format!("Pod {} has condition {}", pod.key(), met.type_))
         };
-        let Some(what) = what else { continue };
+        let Some(description) = description else { continue };
         let action = rule.action.as_str();
         return match action {
-            "Ignore" => Verdict::Ignore,
-            "FailIndex" => Verdict::FailIndex,
-            "FailJob" => Verdict::FailJob(format!("{what} matching {action} rule at index {at}")),
-            _ => Verdict::Count,
+            "Ignore" => PolicyAction::Ignore,
+            "FailIndex" => PolicyAction::FailIndex,
+            "FailJob" => {
+                PolicyAction::FailJob(format!("{description} matching {action} rule at index {at}"))
+            }
+            _ => PolicyAction::Count,
         };
     }
-    Verdict::Count
+    PolicyAction::Count
 }
 
 fn matching_container(
@@ -72,12 +72,12 @@ fn matching_container(
         let code = container.state.as_ref()?.terminated.as_ref()?.exit_code;
         let named = wanted.container_name.as_ref().is_none_or(|name| *name == container.name);
         let listed = wanted.values.contains(&code);
-        let holds = match wanted.operator.as_str() {
+        let satisfied = match wanted.operator.as_str() {
             "In" => listed,
             "NotIn" => !listed,
             _ => false,
         };
-        (code != 0 && named && holds).then(|| (container.name.clone(), code))
+        (code != 0 && named && satisfied).then(|| (container.name.clone(), code))
     };
     let regular = status.container_statuses.iter().flatten();
     let mut all = regular.chain(status.init_container_statuses.iter().flatten());
@@ -95,9 +95,10 @@ pub fn success(job: &Job, succeeded: &Indexes) -> Option<String> {
     let met = policy.rules.iter().position(|rule| match &rule.succeeded_indexes {
         Some(text) => {
             let required = Indexes::parse(text, completions);
-            let common = required.common(succeeded);
+            let matched = required.intersection_len(succeeded);
             let all = required.len();
-            all > 0 && (common == all || rule.succeeded_count.is_some_and(|count| common >= count))
+            all > 0
+                && (matched == all || rule.succeeded_count.is_some_and(|count| matched >= count))
         }
         None => rule.succeeded_count.is_some_and(|count| succeeded.len() >= count),
     });
@@ -110,11 +111,11 @@ mod tests {
     use serde_json::{Value, json};
 
     fn job(spec: Value) -> Job {
-        let mut whole = json!({"template": {"spec": {"containers": []}}, "completions": 10});
+        let mut full_spec = json!({"template": {"spec": {"containers": []}}, "completions": 10});
         for (key, value) in spec.as_object().unwrap() {
-            whole[key] = value.clone();
+            full_spec[key] = value.clone();
         }
-        serde_json::from_value(json!({"metadata": {"name": "j"}, "spec": whole})).unwrap()
+        serde_json::from_value(json!({"metadata": {"name": "j"}, "spec": full_spec})).unwrap()
     }
 
     #[test]
@@ -134,10 +135,10 @@ mod tests {
         };
         let text = "Container c for pod ns/p failed with exit code 42 matching FailJob rule at \
                     index 0";
-        assert_eq!(judge(&job, &pod(42, true)), Verdict::FailJob(text.to_owned()));
-        assert_eq!(judge(&job, &pod(7, true)), Verdict::Ignore);
-        assert_eq!(judge(&job, &pod(7, false)), Verdict::FailIndex);
-        assert_eq!(judge(&job, &pod(1, false)), Verdict::Count);
+        assert_eq!(match_policy(&job, &pod(42, true)), PolicyAction::FailJob(text.to_owned()));
+        assert_eq!(match_policy(&job, &pod(7, true)), PolicyAction::Ignore);
+        assert_eq!(match_policy(&job, &pod(7, false)), PolicyAction::FailIndex);
+        assert_eq!(match_policy(&job, &pod(1, false)), PolicyAction::Count);
     }
 
     #[test]

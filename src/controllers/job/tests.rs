@@ -1,5 +1,4 @@
-//! The plan, step by step: each test is a moment of a Job. One runs the controller against the fake
-//! server.
+//! Tests of the Job planner, and one of the controller against the fake API server.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -22,17 +21,18 @@ fn now() -> Timestamp {
 }
 
 fn job(spec: Value, status: Value) -> Job {
-    let mut whole = json!({"completions": 3, "parallelism": 2, "backoffLimit": 2,
+    let mut full_spec = json!({"completions": 3, "parallelism": 2, "backoffLimit": 2,
         "completionMode": "NonIndexed", "template": {"metadata": {"labels": {"job": "j"}},
             "spec": {"containers": [{"name": "c", "image": "i"}], "restartPolicy": "Never"}}});
     for (key, value) in spec.as_object().unwrap() {
-        whole[key] = value.clone();
+        full_spec[key] = value.clone();
     }
     let metadata = json!({"name": "j", "namespace": "ns", "uid": "j"});
-    serde_json::from_value(json!({"metadata": metadata, "spec": whole, "status": status})).unwrap()
+    serde_json::from_value(json!({"metadata": metadata, "spec": full_spec, "status": status}))
+        .unwrap()
 }
 
-/// A pod that finished, or was made, at a minute of the hour before `now`.
+/// A pod that was created, and finished if its phase is terminal, at `minute` of the hour before `now`.
 fn pod(name: &str, phase: &str, minute: u32, index: Option<i32>) -> Arc<Pod> {
     let at = format!("2026-01-01T00:{minute:02}:00Z");
     let annotations = index.map(|index| json!({index::INDEX: index.to_string()}));
@@ -88,7 +88,7 @@ fn a_pod_is_counted_after_its_finalizer_is_gone() {
 }
 
 #[test]
-fn completion_is_told_first_and_then_enacted() {
+fn success_criteria_met_precedes_complete() {
     let pods: Vec<_> =
         ["a", "b", "c"].iter().map(|name| pod(name, "Succeeded", 50, None)).collect();
     let new = job(json!({}), json!({}));
@@ -107,7 +107,7 @@ fn completion_is_told_first_and_then_enacted() {
 fn failures_wait_longer_each_time_until_the_limit() {
     let failed = |minute| pod(&format!("f{minute}"), "Failed", minute, None);
     let new = job(json!({"parallelism": 1}), json!({}));
-    // The back-off after one failure is 10 s, and the pod failed a minute ago.
+    // The backoff after one failure is 10 s, and the pod failed a minute ago.
     assert_eq!(next(&new, &[failed(59)]).create.len(), 1);
     let mut recent = (*failed(59)).clone();
     let state = json!({"terminated": {"exitCode": 1, "finishedAt": "2026-01-01T00:59:55Z"}});
@@ -115,7 +115,7 @@ fn failures_wait_longer_each_time_until_the_limit() {
         serde_json::from_value(state).unwrap();
     let waiting = next(&new, &[failed(58), Arc::new(recent)]);
     assert!(waiting.create.is_empty());
-    assert_eq!(waiting.again.unwrap().as_secs(), 15);
+    assert_eq!(waiting.requeue_after.unwrap().as_secs(), 15);
     let running = pod("r", "Running", 59, None);
     let over = next(&new, &[failed(56), failed(57), failed(58), running.clone()]);
     assert_eq!(reasons(&over.status), [("FailureTarget", "BackoffLimitExceeded")]);
@@ -133,7 +133,7 @@ fn failures_wait_longer_each_time_until_the_limit() {
 }
 
 #[test]
-fn indexes_are_tried_apart_and_their_failures_told_on() {
+fn indexes_are_retried_with_their_failure_count() {
     let spec = json!({"completionMode": "Indexed", "completions": 4, "parallelism": 4,
         "backoffLimit": null, "backoffLimitPerIndex": 1});
     let new = job(spec, json!({}));
@@ -151,15 +151,15 @@ fn indexes_are_tried_apart_and_their_failures_told_on() {
     let second = next(&new, &pods);
     assert_eq!(second.status.completed_indexes.as_deref(), Some("0,3"));
     assert_eq!(second.create.len(), 1);
-    let heir = second.create[0].clone();
-    assert_eq!(heir.annotation("batch.kubernetes.io/job-index-failure-count"), Some("1"));
-    assert!(!second.release.contains(&pods[1]), "it stays until its heir is there");
-    let mut again = heir;
-    again.metadata.name = Some("e".to_owned());
-    again.metadata.uid = Some("e".to_owned());
-    again.status = pod("x", "Failed", 55, None).status.clone();
+    let replacement = second.create[0].clone();
+    assert_eq!(replacement.annotation("batch.kubernetes.io/job-index-failure-count"), Some("1"));
+    assert!(!second.release.contains(&pods[1]), "it is tracked until its replacement exists");
+    let mut retried = replacement;
+    retried.metadata.name = Some("e".to_owned());
+    retried.metadata.uid = Some("e".to_owned());
+    retried.status = pod("x", "Failed", 55, None).status.clone();
     let mut pods = pods.to_vec();
-    pods.push(Arc::new(again));
+    pods.push(Arc::new(retried));
     let third = next(&new, &pods);
     assert_eq!(third.status.failed_indexes.as_deref(), Some("1"));
     assert!(third.create.is_empty());
@@ -169,7 +169,7 @@ fn indexes_are_tried_apart_and_their_failures_told_on() {
 }
 
 #[test]
-fn suspension_takes_pods_away_and_resuming_starts_the_clock() {
+fn suspend_deletes_pods_and_resume_resets_the_start_time() {
     let running = pod("r", "Running", 50, None);
     let paused = job(json!({"suspend": true, "activeDeadlineSeconds": 60}), json!({}));
     let first = next(&paused, std::slice::from_ref(&running));
@@ -182,7 +182,7 @@ fn suspension_takes_pods_away_and_resuming_starts_the_clock() {
     let second = next(&resumed, &[]);
     assert_eq!(second.events[0].1, "Resumed");
     assert_eq!(second.status.start_time, Some(now().into()));
-    assert_eq!(second.again.unwrap().as_secs(), 60);
+    assert_eq!(second.requeue_after.unwrap().as_secs(), 60);
     assert_eq!(second.create.len(), 2);
     let late = plan(
         &with_status(&resumed, second),
@@ -194,26 +194,26 @@ fn suspension_takes_pods_away_and_resuming_starts_the_clock() {
 }
 
 #[test]
-fn times_that_no_clock_can_show_end_nothing() {
+fn huge_deadlines_and_grace_periods_do_not_overflow() {
     let new = job(json!({"activeDeadlineSeconds": i64::MAX}), json!({}));
-    assert_eq!(next(&new, &[]).again, Some(DELAY_MAX));
-    let mut ending = (*pod("a", "Running", 50, None)).clone();
-    ending.metadata.deletion_timestamp = Some(now().into());
-    ending.metadata.deletion_grace_period_seconds = Some(i64::MAX);
-    let born = ending.metadata.creation_timestamp.clone().unwrap();
-    assert_eq!(job_pods::finished_at(&ending), born.0);
+    assert_eq!(next(&new, &[]).requeue_after, Some(DELAY_MAX));
+    let mut terminating = (*pod("a", "Running", 50, None)).clone();
+    terminating.metadata.deletion_timestamp = Some(now().into());
+    terminating.metadata.deletion_grace_period_seconds = Some(i64::MAX);
+    let created = terminating.metadata.creation_timestamp.clone().unwrap();
+    assert_eq!(job_pods::finished_at(&terminating), created.0);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_refused_pod_keeps_a_job_from_nothing_else() {
+async fn a_failed_pod_creation_does_not_block_the_status() {
     let (clock, tasks) = (SystemClock::shared(), Tasks::new());
     let server = FakeServer::new(clock.clone());
     let client = server.client();
     // A quota of one pod.
     let full = AtomicBool::new(false);
     server.set_gate(move |request, _| {
-        let asks = request.verb == "create" && request.target.gvr == Pod::gvr();
-        (asks && full.swap(true, Ordering::Relaxed)).then(|| Status::unavailable("no quota"))
+        let creates_pod = request.verb == "create" && request.target.gvr == Pod::gvr();
+        (creates_pod && full.swap(true, Ordering::Relaxed)).then(|| Status::unavailable("no quota"))
     });
     let informers = Informers::new(client.clone(), &tasks);
     let recorder = Recorder::new(client.clone(), clock.clone(), &tasks, "job", "");
@@ -221,7 +221,7 @@ async fn a_refused_pod_keeps_a_job_from_nothing_else() {
     driver::start(&tasks, controller, Executor::new(client.clone(), informers, recorder));
     let (target, body) = (Target::all(&Job::gvr(), "ns"), job(json!({}), Value::Null).to_value());
     client.create(&target, body, &WriteOptions::default()).await.unwrap();
-    // Virtual time: many passes.
+    // In virtual time this covers many reconciles.
     tokio::time::sleep(Duration::from_secs(2)).await;
     let status = || {
         let job = Job::from_value(server.all(&Job::gvr()).remove(0)).unwrap();

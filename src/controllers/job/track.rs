@@ -1,9 +1,8 @@
-//! Counts finished pods and ends a Job when nothing is left to count.
+//! Counts finished pods exactly once and finishes the Job when all are counted.
 //!
-//! Why finalizers: a pod that finished must be counted exactly once, even if it is deleted or this
-//! process dies. A finished pod's uid is first written into the status (`uncountedTerminatedPods`),
-//! then its finalizer goes, and when it is seen to be gone the uid becomes a number. Each pass does
-//! what can be done of this, and the pods' changes bring the next.
+//! Counting must survive pod deletion and controller crashes, so it takes three steps. The pod's uid is
+//! added to `status.uncountedTerminatedPods`, then its finalizer is removed, and then the uid is moved
+//! into the counter. Each reconcile takes the steps that it can, and the pod updates trigger the next.
 
 use std::collections::BTreeSet;
 
@@ -11,16 +10,16 @@ use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
 use super::index::index_of;
-use super::plan::{World, condition, find, is_tracked, number, some};
+use super::plan::{Planner, condition, find, is_tracked, non_zero, saturating_i32};
 use super::policy;
 use crate::controllers::common::pods::{is_ready, phase};
 use crate::reconcile::{EventType, Object};
 
-/// Uids of pods that wait in the status to be counted; more wait for the next pass.
+/// Maximum number of uncounted uids in the status. Further pods wait for the next reconcile.
 const UNCOUNTED_PODS_MAX: usize = 500;
 
-impl World<'_> {
-    /// Counts finished pods and ends the Job when nothing is left to count.
+impl Planner<'_> {
+    /// Counts finished pods, and finishes the Job when all are counted.
     pub(super) fn track(&mut self) {
         let tracked: BTreeSet<String> = self
             .pods
@@ -28,12 +27,12 @@ impl World<'_> {
             .filter(|pod| is_tracked(pod))
             .map(|pod| pod.uid().to_owned())
             .collect();
-        self.settle_counted(&tracked);
-        let full = self.take_finished();
+        self.flush_uncounted(&tracked);
+        let full = self.record_finished();
         if self.is_indexed() {
             let text = self.counted_indexes.to_string();
             let status = &mut self.plan.status;
-            status.succeeded = some(self.counted_indexes.len());
+            status.succeeded = non_zero(self.counted_indexes.len());
             status.completed_indexes = Some(text).filter(|text| !text.is_empty());
             status.failed_indexes = self.failed_indexes.as_ref().map(ToString::to_string);
         }
@@ -41,15 +40,15 @@ impl World<'_> {
         let created = self.plan.create.len();
         let status = &mut self.plan.status;
         let ready = self.active.iter().filter(|pod| is_ready(pod)).count();
-        status.active = some(number(self.active.len() + created));
-        status.ready = Some(number(ready));
-        status.terminating = Some(number(self.terminating + deleted));
+        status.active = non_zero(saturating_i32(self.active.len() + created));
+        status.ready = Some(saturating_i32(ready));
+        status.terminating = Some(saturating_i32(self.terminating + deleted));
         let waits = full || !self.plan.release.is_empty() || self.terminating + deleted > 0;
-        self.tell_end(waits);
+        self.set_final_conditions(waits);
     }
 
-    /// Uids whose pods have lost their finalizer become numbers.
-    fn settle_counted(&mut self, tracked: &BTreeSet<String>) {
+    /// Moves the uids of pods without the finalizer into the counters.
+    fn flush_uncounted(&mut self, tracked: &BTreeSet<String>) {
         let status = &mut self.plan.status;
         let uncounted = status.uncounted_terminated_pods.get_or_insert_default();
         for (list, total) in [
@@ -59,9 +58,9 @@ impl World<'_> {
             let Some(uids) = list else { continue };
             let before = uids.len();
             uids.retain(|uid| tracked.contains(uid));
-            let settled = before - uids.len();
-            if settled > 0 {
-                *total = some(total.unwrap_or(0).saturating_add(number(settled)));
+            let counted = before - uids.len();
+            if counted > 0 {
+                *total = non_zero(total.unwrap_or(0).saturating_add(saturating_i32(counted)));
             }
             if uids.is_empty() {
                 *list = None;
@@ -69,15 +68,15 @@ impl World<'_> {
         }
     }
 
-    /// Puts finished pods into the status. Whether there was no room for all is the answer.
-    fn take_finished(&mut self) -> bool {
+    /// Adds finished pods to `uncountedTerminatedPods`. Returns whether the limit was reached.
+    fn record_finished(&mut self) -> bool {
         let (mut succeeded, mut failed) = self.uncounted();
-        let mut fresh_indexes = 0;
+        let mut new_indexes = 0;
         let mut full = false;
-        let failing = self.end.as_ref().is_some_and(|end| !end.success);
+        let failing = self.outcome.as_ref().is_some_and(|outcome| !outcome.success);
         for pod in self.pods.iter().filter(|pod| is_tracked(pod)) {
-            let lost = self.is_failed(pod);
-            if !self.may_release(pod, lost) {
+            let pod_failed = self.is_failed(pod);
+            if !self.may_release(pod, pod_failed) {
                 continue;
             }
             self.plan.release.push(pod.clone());
@@ -85,19 +84,19 @@ impl World<'_> {
             if phase(pod) == "Succeeded" && !failed.contains(uid) {
                 if !self.is_indexed() {
                     succeeded.insert(uid.to_owned());
-                } else if self.has_place(pod)
+                } else if self.has_valid_index(pod)
                     && let Some(index) = index_of(pod)
                 {
-                    fresh_indexes += usize::from(!self.counted_indexes.has(index));
+                    new_indexes += usize::from(!self.counted_indexes.contains(index));
                     self.counted_indexes.insert(index);
                 }
-            } else if (lost || failing)
-                && self.has_place(pod)
-                && policy::judge(self.job, pod).counts()
+            } else if (pod_failed || failing)
+                && self.has_valid_index(pod)
+                && policy::match_policy(self.job, pod).counts()
             {
                 failed.insert(uid.to_owned());
             }
-            if fresh_indexes + succeeded.len() + failed.len() >= UNCOUNTED_PODS_MAX {
+            if new_indexes + succeeded.len() + failed.len() >= UNCOUNTED_PODS_MAX {
                 full = true;
                 break;
             }
@@ -112,35 +111,36 @@ impl World<'_> {
         full
     }
 
-    fn may_release(&self, pod: &Pod, lost: bool) -> bool {
-        if self.job.is_deleting() || self.end.is_some() || phase(pod) == "Succeeded" {
+    fn may_release(&self, pod: &Pod, pod_failed: bool) -> bool {
+        if self.job.is_deleting() || self.outcome.is_some() || phase(pod) == "Succeeded" {
             return true;
         }
-        // The failed pod that is to be replaced tells its heir how often the index has failed.
+        // A failed pod keeps its finalizer until its replacement has inherited the failure count.
         let awaited =
             index_of(pod).and_then(|index| self.replaced.get(&index)).map(|pod| pod.uid());
-        lost && awaited != Some(pod.uid())
+        pod_failed && awaited != Some(pod.uid())
     }
 
-    fn tell_end(&mut self, waits: bool) {
-        let Some(end) = self.end.clone() else { return };
+    fn set_final_conditions(&mut self, waits: bool) {
+        let Some(outcome) = self.outcome.clone() else { return };
         let status = &mut self.plan.status;
-        let (first, last) = match end.success {
+        let (interim, terminal) = match outcome.success {
             true => ("SuccessCriteriaMet", "Complete"),
             false => ("FailureTarget", "Failed"),
         };
         let uncounted = status.uncounted_terminated_pods.clone().unwrap_or_default();
         let counting = uncounted.succeeded.is_some() || uncounted.failed.is_some();
-        let known = find(status, first).is_some();
-        let make = |kind: &str| condition(kind, "True", &end.reason, &end.message, self.now);
+        let known = find(status, interim).is_some();
+        let new_condition =
+            |kind: &str| condition(kind, "True", &outcome.reason, &outcome.message, self.now);
         if !known {
-            status.conditions.get_or_insert_default().push(make(first));
+            status.conditions.get_or_insert_default().push(new_condition(interim));
         }
         if waits || counting {
             return;
         }
-        status.conditions.get_or_insert_default().push(make(last));
-        if end.success {
+        status.conditions.get_or_insert_default().push(new_condition(terminal));
+        if outcome.success {
             status.completion_time = Some(Time(self.now));
             let done = status.succeeded.unwrap_or(0);
             if self.spec.completions.is_some_and(|wanted| done > wanted) {
@@ -152,7 +152,7 @@ impl World<'_> {
             let event = (EventType::Normal, "Completed".to_owned(), "Job completed".to_owned());
             self.plan.events.push(event);
         } else {
-            self.plan.events.push((EventType::Warning, end.reason, end.message));
+            self.plan.events.push((EventType::Warning, outcome.reason, outcome.message));
         }
     }
 }

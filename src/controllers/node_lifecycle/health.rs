@@ -1,7 +1,7 @@
-//! Which nodes have gone silent, and what is then said of them.
+//! Detects nodes that have stopped sending heartbeats, and builds their `Unknown` conditions.
 //!
-//! Why only changes count, not the times that nodes write: their clocks may be wrong. A sign of life
-//! is a lease or a status that differs from the one seen before, at the time when it was seen.
+//! A heartbeat is any change of the Lease's renew time or the status heartbeat time. It is timed by the
+//! local clock when it is observed, because node clocks may be wrong.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -13,72 +13,75 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
 use crate::reconcile::Object;
 
-/// How long a node may be silent (upstream's `--node-monitor-grace-period`).
+/// How long a node may go without a heartbeat (upstream's `--node-monitor-grace-period`).
 const GRACE: Duration = Duration::from_secs(50);
-/// How long a new node may take to its first status (`--node-startup-grace-period`).
+/// How long a new node may take to post its first status (`--node-startup-grace-period`).
 const STARTUP_GRACE: Duration = Duration::from_secs(60);
-/// What nobody knows of a silent node.
-const UNKNOWN_WHEN_SILENT: [&str; 4] = ["Ready", "MemoryPressure", "DiskPressure", "PIDPressure"];
+/// The conditions that are set to `Unknown` on an unresponsive node.
+const MONITORED_CONDITIONS: [&str; 4] = ["Ready", "MemoryPressure", "DiskPressure", "PIDPressure"];
 
-/// One of a node's conditions.
+/// Returns the node's condition of this type.
 pub fn condition<'a>(node: &'a Node, kind: &str) -> Option<&'a NodeCondition> {
     let conditions = node.status.as_ref()?.conditions.as_ref()?;
     conditions.iter().find(|condition| condition.type_ == kind)
 }
 
 #[derive(PartialEq)]
-struct Signs {
+struct Heartbeat {
     uid: String,
     heartbeat: Option<Timestamp>,
     renewed: Option<Timestamp>,
 }
 
-/// The last signs of life of each node, and when they were seen. Lost with the process: then each
-/// node gets its grace anew.
+/// The last heartbeat of each node and when it was observed. It is in memory only, so after a restart
+/// every node gets a full grace period.
 #[derive(Default)]
 pub struct Health {
-    nodes: HashMap<String, (Signs, Duration)>,
+    nodes: HashMap<String, (Heartbeat, Duration)>,
 }
 
 impl Health {
-    /// Looks at a node; the answer is whether it has been silent for too long. Times are monotonic.
-    pub fn is_silent(&mut self, node: &Node, lease: Option<&Lease>, now: Duration) -> bool {
+    /// Records the node's heartbeat and returns whether its grace period has expired. `now` is monotonic.
+    pub fn is_unresponsive(&mut self, node: &Node, lease: Option<&Lease>, now: Duration) -> bool {
         let ready = condition(node, "Ready");
         let renewed = lease.and_then(|lease| lease.spec.as_ref()?.renew_time.as_ref());
-        let signs = Signs {
+        let current = Heartbeat {
             uid: node.uid().to_owned(),
             heartbeat: ready.and_then(|it| it.last_heartbeat_time.as_ref()).map(|time| time.0),
             renewed: renewed.map(|time| time.0),
         };
         let grace = if ready.is_some() { GRACE } else { STARTUP_GRACE };
         match self.nodes.get(node.name()) {
-            Some((known, seen)) if *known == signs => now.saturating_sub(*seen) > grace,
+            Some((known, observed_at)) if *known == current => {
+                now.saturating_sub(*observed_at) > grace
+            }
             _ => {
-                self.nodes.insert(node.name().to_owned(), (signs, now));
+                self.nodes.insert(node.name().to_owned(), (current, now));
                 false
             }
         }
     }
 
-    /// Forgets nodes that are gone.
+    /// Drops the state of deleted nodes.
     pub fn retain(&mut self, exists: impl Fn(&str) -> bool) {
         self.nodes.retain(|name, _| exists(name));
     }
 
-    /// Gives every node its grace anew: after an outage of all, which was rather ours.
-    pub fn forgive(&mut self, now: Duration) {
-        self.nodes.values_mut().for_each(|(_, seen)| *seen = now);
+    /// Restarts every node's grace period. Used after all nodes were down, which usually means that the
+    /// control plane was partitioned.
+    pub fn reset_grace_periods(&mut self, now: Duration) {
+        self.nodes.values_mut().for_each(|(_, observed_at)| *observed_at = now);
     }
 }
 
-/// All conditions of a node that is silent; `None` when they say so already.
-pub fn conditions_of_silent(node: &Node, now: Timestamp) -> Option<Vec<NodeCondition>> {
+/// The new conditions of an unresponsive node; `None` if Ready is already `Unknown`.
+pub fn unknown_conditions(node: &Node, now: Timestamp) -> Option<Vec<NodeCondition>> {
     if condition(node, "Ready").is_some_and(|ready| ready.status == "Unknown") {
         return None;
     }
     let present = node.status.as_ref().and_then(|status| status.conditions.clone());
     let mut conditions = present.unwrap_or_default();
-    for kind in UNKNOWN_WHEN_SILENT {
+    for kind in MONITORED_CONDITIONS {
         let unknown = |reason: &str, message: &str, heartbeat| NodeCondition {
             type_: kind.to_owned(),
             status: "Unknown".to_owned(),
@@ -95,9 +98,9 @@ pub fn conditions_of_silent(node: &Node, now: Timestamp) -> Option<Vec<NodeCondi
             }
             Some(_) => {}
             None => {
-                let born = node.metadata.creation_timestamp.clone();
+                let created = node.metadata.creation_timestamp.clone();
                 let text = "Kubelet never posted node status.";
-                conditions.push(unknown("NodeStatusNeverUpdated", text, born));
+                conditions.push(unknown("NodeStatusNeverUpdated", text, created));
             }
         }
     }

@@ -1,10 +1,9 @@
-//! Watches over nodes: a silent one becomes `Unknown`, its pods not ready, and nodes that are not
-//! well get the `NoExecute` taints by which their pods are moved, at a bounded pace.
+//! The node lifecycle controller: marks unresponsive nodes `Unknown` and their pods not ready, and adds
+//! `NoExecute` taints to unhealthy nodes at a limited rate.
 //!
-//! Why a plan over all nodes at once: how fast one may be emptied depends on how many others are
-//! down. `health.rs` says who is silent, `zones.rs` how fast; this file puts both together and
-//! writes. The `NoSchedule` taints follow from each node alone (`node_taints.rs`), the moving is
-//! `taint_eviction.rs` (upstream has all three in `nodelifecycle` and `tainteviction`).
+//! All nodes are planned together, because the eviction rate depends on how many are down. `health.rs`
+//! tracks heartbeats and `zones.rs` the rate limits. `NoSchedule` taints are in `node_taints.rs` and pod
+//! deletion is in `taint_eviction.rs` (upstream's `nodelifecycle` and `tainteviction`).
 
 mod health;
 #[cfg(test)]
@@ -29,47 +28,48 @@ use crate::object::status::Result;
 use crate::object::time;
 use crate::reconcile::change::Pass;
 use crate::reconcile::driver::{Action, Controller};
-use crate::reconcile::informer::{Followed, Informer, Informers, Subscription};
+use crate::reconcile::informer::{CacheSync, Informer, Informers, Subscription};
 use crate::reconcile::queue::Queue;
 use crate::reconcile::{Change, EventType, Object, ObjectKey};
 use crate::stdx::clock::SharedClock;
-use health::{Health, condition, conditions_of_silent};
-use zones::{Outage, Tally, ZoneKey, Zones, zone_of};
+use health::{Health, condition, unknown_conditions};
+use zones::{Outage, ZoneHealth, ZoneKey, Zones, zone_of};
 
-/// How often all nodes are looked at (upstream's `--node-monitor-period`).
+/// How often all nodes are checked (upstream's `--node-monitor-period`).
 const PERIOD: Duration = Duration::from_secs(5);
-/// Where nodes renew their leases.
+/// The namespace of the node Leases.
 const LEASES: &str = "kube-node-lease";
 const NOT_READY: &str = "node.kubernetes.io/not-ready";
 const UNREACHABLE: &str = "node.kubernetes.io/unreachable";
 const EFFECT: &str = "NoExecute";
 
-/// What is remembered from pass to pass; losing it costs a delay.
+/// In-memory state between reconciles. Losing it only delays evictions.
 #[derive(Default)]
-struct Memory {
+struct MonitorState {
     health: Health,
     zones: Zones,
-    /// Name and uid of the nodes that have been greeted.
+    /// Name and uid of the nodes for which RegisteredNode was recorded.
     known: BTreeMap<String, String>,
 }
 
-/// What one pass should do.
+/// The changes of one reconcile.
 #[derive(Default)]
 struct Plan {
-    /// (node's name, its uid, reason, message)
+    /// Node name, node uid, reason and message.
     events: Vec<(String, String, &'static str, String)>,
-    /// Nodes that have gone silent, with their new conditions.
-    silenced: Vec<(Arc<Node>, Vec<NodeCondition>)>,
-    /// Nodes whose pods can't be ready.
-    silent: Vec<String>,
-    /// Nodes with their new taints, and the zone that paid for them.
+    /// Nodes that have just become unresponsive, with their new conditions.
+    newly_unknown: Vec<(Arc<Node>, Vec<NodeCondition>)>,
+    /// All unresponsive nodes, whose pods are marked not ready.
+    unresponsive: Vec<String>,
+    /// Nodes with their new taints, and the zone whose rate limit was charged.
     taints: Vec<(Arc<Node>, Vec<Taint>, Option<ZoneKey>)>,
-    /// When a node that waits for its turn may have it.
-    again: Option<Duration>,
+    /// The delay until the rate limit allows the next node to be tainted.
+    requeue_after: Option<Duration>,
 }
 
-/// The taints of a node with `key` as the only one of ours that evicts; `None` when it is so.
-fn evicting(node: &Node, key: Option<&str>, now: Timestamp) -> Option<Vec<Taint>> {
+/// The node's taints with `key` as the only not-ready or unreachable `NoExecute` taint; `None` if they
+/// are already so.
+fn with_eviction_taint(node: &Node, key: Option<&str>, now: Timestamp) -> Option<Vec<Taint>> {
     let present = node.spec.as_ref().and_then(|spec| spec.taints.clone()).unwrap_or_default();
     let ours = |it: &Taint| it.effect == EFFECT && [NOT_READY, UNREACHABLE].contains(&&*it.key);
     let mut taints = present.clone();
@@ -83,14 +83,15 @@ fn evicting(node: &Node, key: Option<&str>, now: Timestamp) -> Option<Vec<Taint>
     (taints != present).then_some(taints)
 }
 
-fn is_evicting(node: &Node) -> bool {
+fn has_eviction_taint(node: &Node) -> bool {
     let taints = node.spec.iter().flat_map(|spec| spec.taints.iter().flatten());
     let mut ours = taints.filter(|taint| [NOT_READY, UNREACHABLE].contains(&&*taint.key));
     ours.any(|taint| taint.effect == EFFECT)
 }
 
-/// The taint that a node should have by its condition `Ready`: `None` without that condition.
-fn due_taint(node: &Node) -> Option<Option<&'static str>> {
+/// The `NoExecute` taint key that the Ready condition requires, if any. The outer `None` means that there
+/// is no Ready condition.
+fn required_taint(node: &Node) -> Option<Option<&'static str>> {
     match condition(node, "Ready")?.status.as_str() {
         "True" => Some(None),
         "False" => Some(Some(NOT_READY)),
@@ -98,8 +99,8 @@ fn due_taint(node: &Node) -> Option<Option<&'static str>> {
     }
 }
 
-impl Memory {
-    /// `lease` gives the lease of a node. `now` is monotonic, `time` is what gets written.
+impl MonitorState {
+    /// `lease` looks up a node's Lease. `now` is monotonic; `time` is the wall-clock time to write.
     fn plan(
         &mut self,
         nodes: &[Arc<Node>],
@@ -108,101 +109,106 @@ impl Memory {
         time: Timestamp,
     ) -> Plan {
         let mut plan = Plan::default();
-        self.greet(nodes, &mut plan);
-        let mut tallies: BTreeMap<ZoneKey, Tally> = BTreeMap::new();
-        let mut spoken = Vec::new();
+        self.record_membership(nodes, &mut plan);
+        let mut health_by_zone: BTreeMap<ZoneKey, ZoneHealth> = BTreeMap::new();
+        let mut up_to_date = Vec::new();
         for node in nodes {
-            let silent = self.health.is_silent(node, lease(node.name()).as_deref(), now);
+            let unresponsive =
+                self.health.is_unresponsive(node, lease(node.name()).as_deref(), now);
             let ready = condition(node, "Ready").is_some_and(|ready| ready.status == "True");
-            let tally = tallies.entry(zone_of(node)).or_default();
-            if zones::counts(node) {
-                *(if ready && !silent { &mut tally.ready } else { &mut tally.down }) += 1;
+            let zone_health = health_by_zone.entry(zone_of(node)).or_default();
+            if zones::is_counted(node) {
+                *(if ready && !unresponsive {
+                    &mut zone_health.ready
+                } else {
+                    &mut zone_health.down
+                }) += 1;
             }
-            if silent {
-                plan.silent.push(node.name().to_owned());
-                if let Some(conditions) = conditions_of_silent(node, time) {
-                    // Its taints come when this is written: the next pass sees what it says.
-                    plan.silenced.push((node.clone(), conditions));
+            if unresponsive {
+                plan.unresponsive.push(node.name().to_owned());
+                if let Some(conditions) = unknown_conditions(node, time) {
+                    // The next reconcile taints the node, once these conditions are written.
+                    plan.newly_unknown.push((node.clone(), conditions));
                     continue;
                 }
             }
-            spoken.push(node);
+            up_to_date.push(node);
         }
-        let outage = self.zones.update(&tallies, now);
+        let outage = self.zones.update(&health_by_zone, now);
         if outage == Outage::Over {
-            self.health.forgive(now);
+            self.health.reset_grace_periods(now);
         }
-        for node in spoken {
+        for node in up_to_date {
             self.taint(node, outage, time, &mut plan);
         }
         plan
     }
 
-    fn greet(&mut self, nodes: &[Arc<Node>], plan: &mut Plan) {
+    fn record_membership(&mut self, nodes: &[Arc<Node>], plan: &mut Plan) {
         let present: BTreeMap<&str, &str> = nodes.iter().map(|it| (it.name(), it.uid())).collect();
         self.health.retain(|name| present.contains_key(name));
-        let mut tell = |name: &str, uid: &str, reason, text: String| {
+        let mut add_event = |name: &str, uid: &str, reason, text: String| {
             let message = format!("Node {name} event: {text}");
             plan.events.push((name.to_owned(), uid.to_owned(), reason, message));
         };
         self.known.retain(|name, uid| {
-            let stays = present.contains_key(name.as_str());
-            if !stays {
+            let exists = present.contains_key(name.as_str());
+            if !exists {
                 let text = format!("Removing Node {name} from Controller");
-                tell(name, uid, "RemovingNode", text);
+                add_event(name, uid, "RemovingNode", text);
             }
-            stays
+            exists
         });
         for (name, uid) in present {
             if self.known.insert(name.to_owned(), uid.to_owned()).is_none() {
                 let text = format!("Registered Node {name} in Controller");
-                tell(name, uid, "RegisteredNode", text);
+                add_event(name, uid, "RegisteredNode", text);
             }
         }
     }
 
     fn taint(&mut self, node: &Arc<Node>, outage: Outage, now: Timestamp, plan: &mut Plan) {
-        let Some(mut key) = due_taint(node) else { return };
+        let Some(mut key) = required_taint(node) else { return };
         if outage == Outage::Full {
-            // When no node is well, nothing is won by moving pods.
+            // Evicting pods is pointless when no node is ready.
             key = None;
         }
-        let Some(taints) = evicting(node, key, now) else { return };
-        // One taint for the other, or none for one, moves no further pod.
-        let free = key.is_none() || is_evicting(node);
+        let Some(taints) = with_eviction_taint(node, key, now) else { return };
+        // Swapping or removing the taint evicts no further pods, so it is not rate limited.
+        let is_exempt = key.is_none() || has_eviction_taint(node);
         let zone = zone_of(node);
-        if free || self.zones.take(&zone) {
-            plan.taints.push((node.clone(), taints, (!free).then_some(zone)));
+        if is_exempt || self.zones.take(&zone) {
+            plan.taints.push((node.clone(), taints, (!is_exempt).then_some(zone)));
         } else if let Some(wait) = self.zones.wait(&zone) {
-            plan.again = Some(plan.again.map_or(wait, |again| again.min(wait)));
+            plan.requeue_after =
+                Some(plan.requeue_after.map_or(wait, |requeue_after| requeue_after.min(wait)));
         }
     }
 }
 
-/// The controller.
+/// The node lifecycle controller.
 pub struct NodeLifecycle {
     nodes: Informer<Node>,
     leases: Informer<Lease>,
     pods: Informer<Pod>,
     clock: SharedClock,
-    memory: Mutex<Memory>,
+    state: Mutex<MonitorState>,
 }
 
 impl NodeLifecycle {
-    /// Over shared informers.
     pub fn new(informers: &Informers, clock: SharedClock) -> Self {
         let (nodes, leases, pods) = (informers.of(), informers.of(), informers.of());
         pods::index_by_node(&pods);
-        Self { nodes, leases, pods, clock, memory: Mutex::default() }
+        Self { nodes, leases, pods, clock, state: Mutex::default() }
     }
 
-    /// Writes that nodes are silent; the answers to failed writes are in order of the list.
-    async fn silence(
+    /// Writes the `Unknown` conditions of unresponsive nodes. Tries all and returns the first error.
+    async fn mark_unknown(
         &self,
         pass: &Pass,
-        silenced: &[(Arc<Node>, Vec<NodeCondition>)],
+        newly_unknown: &[(Arc<Node>, Vec<NodeCondition>)],
     ) -> Result<()> {
-        let changes = silenced.iter().map(|(node, conditions)| {
+        let changes = newly_unknown.iter().map(|(node, conditions)| {
             let body = json!({"metadata": {"uid": node.uid(),
                 "resourceVersion": node.metadata.resource_version},
                 "status": {"conditions": conditions}});
@@ -210,8 +216,10 @@ impl NodeLifecycle {
             Change::Patch { target, kind: PatchKind::Merge, body }
         });
         let mut failure = Ok(());
-        for ((node, _), answer) in silenced.iter().zip(pass.apply_each(changes.collect()).await) {
-            match answer {
+        for ((node, _), result) in
+            newly_unknown.iter().zip(pass.apply_each(changes.collect()).await)
+        {
+            match result {
                 Ok(_) if condition(node, "Ready").is_some_and(|ready| ready.status == "True") => {
                     let message = format!("Node {} status is now: NodeNotReady", node.name());
                     pass.event(&**node, EventType::Normal, "NodeNotReady", message);
@@ -223,18 +231,18 @@ impl NodeLifecycle {
         failure
     }
 
-    /// Says of the pods of silent nodes that they are not ready, so that Services leave them out.
-    async fn unready(&self, pass: &Pass, nodes: &[String]) -> Result<()> {
-        let on_them = nodes.iter().flat_map(|node| pods::on_node(&self.pods, node));
-        let ready: Vec<Arc<Pod>> = on_them.filter(|pod| pods::is_ready(pod)).collect();
+    /// Marks the pods of unresponsive nodes as not ready, which removes them from Service endpoints.
+    async fn mark_pods_not_ready(&self, pass: &Pass, nodes: &[String]) -> Result<()> {
+        let node_pods = nodes.iter().flat_map(|node| pods::on_node(&self.pods, node));
+        let ready: Vec<Arc<Pod>> = node_pods.filter(|pod| pods::is_ready(pod)).collect();
         let now = time::seconds(self.clock.now());
         let changes = ready.iter().map(|pod| {
             let condition = json!({"type": "Ready", "status": "False", "lastTransitionTime": now});
             pods::set_conditions(pod, &[condition])
         });
         let mut failure = Ok(());
-        for (pod, answer) in ready.iter().zip(pass.apply_each(changes.collect()).await) {
-            match answer {
+        for (pod, result) in ready.iter().zip(pass.apply_each(changes.collect()).await) {
+            match result {
                 Ok(_) => {
                     let text = "Node is not ready".to_owned();
                     pass.event(&**pod, EventType::Warning, "NodeNotReady", text);
@@ -255,10 +263,10 @@ impl NodeLifecycle {
             Change::merge_exact(&**node, json!({"spec": {"taints": taints}}))
         });
         let mut failure = Ok(());
-        for ((_, _, paid), answer) in plan.iter().zip(pass.apply_each(changes.collect()).await) {
-            if let Err(status) = answer {
-                if let Some(zone) = paid {
-                    self.memory.lock().zones.refund(zone);
+        for ((_, _, charged), result) in plan.iter().zip(pass.apply_each(changes.collect()).await) {
+            if let Err(status) = result {
+                if let Some(zone) = charged {
+                    self.state.lock().zones.refund(zone);
                 }
                 if !status.is_not_found() {
                     failure = failure.and(Err(status));
@@ -283,7 +291,7 @@ impl Controller for NodeLifecycle {
         PERIOD
     }
 
-    fn reads(&self) -> Vec<Arc<dyn Followed>> {
+    fn reads(&self) -> Vec<Arc<dyn CacheSync>> {
         vec![
             Arc::new(self.nodes.clone()),
             Arc::new(self.leases.clone()),
@@ -291,17 +299,20 @@ impl Controller for NodeLifecycle {
         ]
     }
 
-    /// One key stands for all nodes.
+    /// A single key represents all nodes.
     fn keys(&self) -> Vec<ObjectKey> {
         vec![ObjectKey::default()]
     }
 
-    /// A node that is well again should not wait for its pods' sake.
+    /// Reconciles at once when a node's taint and readiness disagree, so that a recovered node keeps its
+    /// pods.
     fn watch(&self, queue: &Queue<ObjectKey>) -> Vec<Subscription> {
         let queue = queue.clone();
-        vec![self.nodes.subscribe(move |notice| {
-            let Some(node) = notice.new else { return };
-            if due_taint(node).is_some_and(|due| due.is_some() != is_evicting(node)) {
+        vec![self.nodes.subscribe(move |event| {
+            let Some(node) = event.new else { return };
+            if required_taint(node)
+                .is_some_and(|required| required.is_some() != has_eviction_taint(node))
+            {
                 queue.add(ObjectKey::default());
             }
         })]
@@ -310,16 +321,16 @@ impl Controller for NodeLifecycle {
     async fn reconcile(&self, _key: &ObjectKey, pass: &Pass) -> Result<Action> {
         let lease = |name: &str| self.leases.get(LEASES, name);
         let (now, time) = (self.clock.monotonic(), self.clock.now());
-        let plan = self.memory.lock().plan(&self.nodes.list(""), lease, now, time);
+        let plan = self.state.lock().plan(&self.nodes.list(""), lease, now, time);
         for (name, uid, reason, message) in plan.events {
             let mut node = Node::default();
             (node.metadata.name, node.metadata.uid) = (Some(name), Some(uid));
             pass.event(&node, EventType::Normal, reason, message);
         }
-        let silenced = self.silence(pass, &plan.silenced).await;
-        let unready = self.unready(pass, &plan.silent).await;
+        let newly_unknown = self.mark_unknown(pass, &plan.newly_unknown).await;
+        let not_ready = self.mark_pods_not_ready(pass, &plan.unresponsive).await;
         let tainted = self.taint(pass, plan.taints).await;
-        silenced.and(unready).and(tainted)?;
-        Ok(plan.again.map_or(Action::Await, Action::After))
+        newly_unknown.and(not_ready).and(tainted)?;
+        Ok(plan.requeue_after.map_or(Action::Await, Action::After))
     }
 }

@@ -1,4 +1,4 @@
-//! The plan over nodes, as a function.
+//! Tests of the node lifecycle planner.
 
 use super::*;
 use serde_json::Value;
@@ -10,15 +10,15 @@ fn node(name: &str, ready: &str, heartbeat: &str, taints: Value) -> Arc<Node> {
     Arc::new(serde_json::from_value(node).unwrap())
 }
 
-const BORN: &str = "2026-01-01T00:00:00Z";
+const CREATED: &str = "2026-01-01T00:00:00Z";
 
-struct Watcher {
-    memory: Memory,
+struct Fixture {
+    state: MonitorState,
     leases: BTreeMap<String, i64>,
 }
 
-impl Watcher {
-    fn see(&mut self, nodes: &[Arc<Node>], second: u64) -> Plan {
+impl Fixture {
+    fn plan_at(&mut self, nodes: &[Arc<Node>], second: u64) -> Plan {
         let leases = self.leases.clone();
         let lease = move |name: &str| {
             let at = Timestamp::from_second(*leases.get(name)?).unwrap();
@@ -26,8 +26,8 @@ impl Watcher {
                 json!({"metadata": {"name": name}, "spec": {"renewTime": time::micros(at)}});
             Some(Arc::new(serde_json::from_value(lease).unwrap()))
         };
-        let time = BORN.parse::<Timestamp>().unwrap() + Duration::from_secs(second);
-        self.memory.plan(nodes, lease, Duration::from_secs(second), time)
+        let time = CREATED.parse::<Timestamp>().unwrap() + Duration::from_secs(second);
+        self.state.plan(nodes, lease, Duration::from_secs(second), time)
     }
 }
 
@@ -37,45 +37,48 @@ fn taints_of(plan: &Plan) -> Vec<(&str, Vec<String>)> {
 }
 
 #[test]
-fn a_lease_or_a_status_that_changes_is_a_sign_of_life() {
-    let mut watcher = Watcher { memory: Memory::default(), leases: BTreeMap::new() };
+fn a_lease_or_status_change_is_a_heartbeat() {
+    let mut fixture = Fixture { state: MonitorState::default(), leases: BTreeMap::new() };
     let nodes = [
-        node("leases", "True", BORN, json!([])),
-        node("talks", "True", BORN, json!([])),
-        node("silent", "True", BORN, json!([])),
+        node("leases", "True", CREATED, json!([])),
+        node("posts-status", "True", CREATED, json!([])),
+        node("silent", "True", CREATED, json!([])),
     ];
-    assert_eq!(watcher.see(&nodes, 0).events.len(), 3);
-    watcher.leases.insert("leases".into(), 7);
+    assert_eq!(fixture.plan_at(&nodes, 0).events.len(), 3);
+    fixture.leases.insert("leases".into(), 7);
     let mut later = nodes.clone();
-    later[1] = node("talks", "True", "2020-01-01T00:00:00Z", json!([]));
-    assert!(watcher.see(&later, 40).silenced.is_empty());
-    assert!(watcher.see(&later, 50).silenced.is_empty());
-    let plan = watcher.see(&later, 51);
-    assert_eq!(plan.silent, ["silent"]);
-    let (silent, conditions) = &plan.silenced[0];
-    assert_eq!((silent.name(), conditions.len()), ("silent", 4));
+    later[1] = node("posts-status", "True", "2020-01-01T00:00:00Z", json!([]));
+    assert!(fixture.plan_at(&later, 40).newly_unknown.is_empty());
+    assert!(fixture.plan_at(&later, 50).newly_unknown.is_empty());
+    let plan = fixture.plan_at(&later, 51);
+    assert_eq!(plan.unresponsive, ["silent"]);
+    let (unresponsive, conditions) = &plan.newly_unknown[0];
+    assert_eq!((unresponsive.name(), conditions.len()), ("silent", 4));
     let ready = &conditions[0];
     assert_eq!(ready.message.as_deref(), Some("Kubelet stopped posting node status."));
-    assert_eq!(ready.last_heartbeat_time, condition(silent, "Ready").unwrap().last_heartbeat_time);
+    assert_eq!(
+        ready.last_heartbeat_time,
+        condition(unresponsive, "Ready").unwrap().last_heartbeat_time
+    );
     assert_eq!(conditions[1].reason.as_deref(), Some("NodeStatusNeverUpdated"));
-    let gone = watcher.see(&later[..2], 52);
+    let gone = fixture.plan_at(&later[..2], 52);
     assert_eq!(gone.events[0].3, "Node silent event: Removing Node silent from Controller");
 }
 
 #[test]
-fn taints_that_evict_come_slowly_and_go_at_once() {
-    let mut watcher = Watcher { memory: Memory::default(), leases: BTreeMap::new() };
+fn adding_eviction_taints_is_rate_limited_but_removing_is_not() {
+    let mut fixture = Fixture { state: MonitorState::default(), leases: BTreeMap::new() };
     let evicting = json!([{"key": "mine", "effect": "NoExecute"},
         {"key": NOT_READY, "effect": "NoExecute"}]);
     let nodes = [
-        node("a", "True", BORN, json!([])),
-        node("b", "False", BORN, json!([])),
-        node("c", "Unknown", BORN, json!([])),
-        node("d", "Unknown", BORN, evicting.clone()),
-        node("e", "True", BORN, evicting.clone()),
-        node("f", "True", BORN, json!([])),
+        node("a", "True", CREATED, json!([])),
+        node("b", "False", CREATED, json!([])),
+        node("c", "Unknown", CREATED, json!([])),
+        node("d", "Unknown", CREATED, evicting.clone()),
+        node("e", "True", CREATED, evicting.clone()),
+        node("f", "True", CREATED, json!([])),
     ];
-    let plan = watcher.see(&nodes, 0);
+    let plan = fixture.plan_at(&nodes, 0);
     assert_eq!(
         taints_of(&plan),
         [
@@ -84,14 +87,17 @@ fn taints_that_evict_come_slowly_and_go_at_once() {
             ("e", vec!["mine".to_owned()])
         ]
     );
-    assert_eq!(plan.again, Some(Duration::from_secs(10)));
-    assert!(taints_of(&watcher.see(&nodes[1..3], 1)).is_empty(), "all that there is is down");
+    assert_eq!(plan.requeue_after, Some(Duration::from_secs(10)));
+    assert!(
+        taints_of(&fixture.plan_at(&nodes[1..3], 1)).is_empty(),
+        "no taints are added while all nodes are down"
+    );
 }
 
 #[test]
 fn nothing_is_evicted_while_no_node_is_ready() {
-    let mut watcher = Watcher { memory: Memory::default(), leases: BTreeMap::new() };
+    let mut fixture = Fixture { state: MonitorState::default(), leases: BTreeMap::new() };
     let evicting = json!([{"key": UNREACHABLE, "effect": "NoExecute"}]);
-    let nodes = [node("a", "Unknown", BORN, evicting), node("b", "False", BORN, json!([]))];
-    assert_eq!(taints_of(&watcher.see(&nodes, 0)), [("a", vec![])]);
+    let nodes = [node("a", "Unknown", CREATED, evicting), node("b", "False", CREATED, json!([]))];
+    assert_eq!(taints_of(&fixture.plan_at(&nodes, 0)), [("a", vec![])]);
 }

@@ -1,7 +1,7 @@
-//! How fast nodes may be emptied: slower where much of a zone is down, never when everything is.
+//! Per-zone eviction rate limits: slower if much of a zone is down, and none if all nodes are.
 //!
-//! Why: many nodes that fall silent at once are more likely cut off than dead, and moving all their
-//! pods would be the greater harm (upstream's `handleDisruption`).
+//! Many nodes that become unresponsive together are more likely partitioned than dead, and evicting all
+//! their pods would do more harm (upstream's `handleDisruption`).
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,56 +10,53 @@ use k8s_openapi::api::core::v1::Node;
 
 use crate::reconcile::Object;
 
-/// Nodes a second that are emptied in a zone (upstream's `--node-eviction-rate`).
+/// Nodes per second that are tainted in a zone (upstream's `--node-eviction-rate`).
 const RATE: f64 = 0.1;
-/// The same where a large zone is in part down (`--secondary-node-eviction-rate`).
+/// The rate in a large, partially disrupted zone (`--secondary-node-eviction-rate`).
 const SECONDARY_RATE: f64 = 0.01;
-/// Nodes of a zone above which it is large (`--large-cluster-size-threshold`); a smaller one that is
-/// in part down is left alone.
+/// A zone with more nodes than this is large (`--large-cluster-size-threshold`). Evictions stop in a
+/// smaller zone that is partially disrupted.
 const LARGE_ZONE_NODES: usize = 50;
-/// Part of a zone that is down from which on it counts (`--unhealthy-zone-threshold`).
-const UNHEALTHY_PART: f64 = 0.55;
-/// Nodes that must be down for it to count.
+/// The fraction of unready nodes at which a zone is partially disrupted (`--unhealthy-zone-threshold`).
+const UNHEALTHY_FRACTION: f64 = 0.55;
+/// The minimum number of unready nodes for a partial disruption.
 const UNHEALTHY_NODES_MIN: usize = 3;
-/// Nodes that may be emptied at once.
+/// The token bucket size, in nodes.
 const BURST: f64 = 1.0;
-/// What many small sums may lack to a whole node.
+/// Tolerance for the floating-point error of repeated refills.
 const ROUNDING: f64 = 1e-6;
 
-/// The label that takes a node out of this reckoning.
+/// The label that excludes a node from zone health.
 const EXCLUDED: &str = "node.kubernetes.io/exclude-disruption";
 
 /// Region and zone of a node.
 pub type ZoneKey = (String, String);
 
-/// The zone of a node.
 pub fn zone_of(node: &Node) -> ZoneKey {
     let label = |key| node.label(key).unwrap_or("").to_owned();
     (label("topology.kubernetes.io/region"), label("topology.kubernetes.io/zone"))
 }
 
-/// Whether a node counts for its zone's health.
-pub fn counts(node: &Node) -> bool {
+/// Whether a node counts towards its zone's health.
+pub fn is_counted(node: &Node) -> bool {
     node.label(EXCLUDED).is_none()
 }
 
-/// Nodes of a zone.
+/// The numbers of ready and unready nodes in a zone.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Tally {
-    /// Those that are ready.
+pub struct ZoneHealth {
     pub ready: usize,
-    /// All others.
     pub down: usize,
 }
 
-impl Tally {
-    /// Nodes a second that may be emptied.
+impl ZoneHealth {
+    /// The eviction rate in nodes per second.
     fn rate(self) -> f64 {
         let nodes = self.ready + self.down;
-        let partly = self.ready > 0
+        let partially_disrupted = self.ready > 0
             && self.down >= UNHEALTHY_NODES_MIN
-            && self.down as f64 / nodes as f64 >= UNHEALTHY_PART;
-        match partly {
+            && self.down as f64 / nodes as f64 >= UNHEALTHY_FRACTION;
+        match partially_disrupted {
             false => RATE,
             true if nodes > LARGE_ZONE_NODES => SECONDARY_RATE,
             true => 0.0,
@@ -75,24 +72,24 @@ struct Bucket {
 
 impl Bucket {
     fn refill(&mut self, now: Duration) {
-        let passed = now.saturating_sub(self.at).as_secs_f64();
-        self.tokens = (self.tokens + passed * self.rate).min(BURST);
+        let elapsed = now.saturating_sub(self.at).as_secs_f64();
+        self.tokens = (self.tokens + elapsed * self.rate).min(BURST);
         self.at = now;
     }
 }
 
-/// What becomes of the cluster as a whole.
+/// Whether the whole cluster is disrupted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outage {
-    /// Some node is ready.
+    /// At least one node is ready.
     None,
-    /// Some node is ready again: the first pass after everything was down.
+    /// A node is ready again; returned once after a full outage.
     Over,
     /// No node is ready.
     Full,
 }
 
-/// The zones, each with what it may still spend. Lost with the process, which costs one node.
+/// A token bucket for each zone. A restart refills them, which allows one extra eviction.
 #[derive(Default)]
 pub struct Zones {
     buckets: BTreeMap<ZoneKey, Bucket>,
@@ -100,18 +97,23 @@ pub struct Zones {
 }
 
 impl Zones {
-    /// Takes notice of how many nodes are ready in each zone there is. Times are monotonic.
-    pub fn update(&mut self, tallies: &BTreeMap<ZoneKey, Tally>, now: Duration) -> Outage {
-        self.buckets.retain(|zone, _| tallies.contains_key(zone));
-        for (zone, tally) in tallies {
+    /// Refills the buckets and sets their rates from the health of each zone. `now` is monotonic.
+    pub fn update(
+        &mut self,
+        health_by_zone: &BTreeMap<ZoneKey, ZoneHealth>,
+        now: Duration,
+    ) -> Outage {
+        self.buckets.retain(|zone, _| health_by_zone.contains_key(zone));
+        for (zone, zone_health) in health_by_zone {
             let fresh = || Bucket { tokens: BURST, at: now, rate: RATE };
             let bucket = self.buckets.entry(zone.clone()).or_insert_with(fresh);
             bucket.refill(now);
-            bucket.rate = tally.rate();
+            bucket.rate = zone_health.rate();
         }
         let was = self.all_down;
-        let down: usize = tallies.values().map(|tally| tally.down).sum();
-        self.all_down = down > 0 && tallies.values().all(|tally| tally.ready == 0);
+        let down: usize = health_by_zone.values().map(|zone_health| zone_health.down).sum();
+        self.all_down =
+            down > 0 && health_by_zone.values().all(|zone_health| zone_health.ready == 0);
         match (was, self.all_down) {
             (_, true) => Outage::Full,
             (true, false) => Outage::Over,
@@ -119,23 +121,23 @@ impl Zones {
         }
     }
 
-    /// When the zone may be asked again, if ever.
+    /// The delay until the zone has a token, or `None` if its rate is zero.
     pub fn wait(&self, zone: &ZoneKey) -> Option<Duration> {
         let bucket = self.buckets.get(zone).filter(|bucket| bucket.rate > 0.0)?;
         Some(Duration::from_secs_f64((1.0 - bucket.tokens).max(0.0) / bucket.rate))
     }
 
-    /// Whether one more node of the zone may be emptied now.
+    /// Takes a token for tainting one node, if the zone has one.
     pub fn take(&mut self, zone: &ZoneKey) -> bool {
         let Some(bucket) = self.buckets.get_mut(zone) else { return false };
-        let may = bucket.rate > 0.0 && bucket.tokens >= 1.0 - ROUNDING;
-        if may {
+        let available = bucket.rate > 0.0 && bucket.tokens >= 1.0 - ROUNDING;
+        if available {
             bucket.tokens = (bucket.tokens - 1.0).max(0.0);
         }
-        may
+        available
     }
 
-    /// Gives back what [`Zones::take`] took: it was not used.
+    /// Returns a token from [`Zones::take`] that was not used.
     pub fn refund(&mut self, zone: &ZoneKey) {
         if let Some(bucket) = self.buckets.get_mut(zone) {
             bucket.tokens = (bucket.tokens + 1.0).min(BURST);
@@ -147,38 +149,39 @@ impl Zones {
 mod tests {
     use super::*;
 
-    fn tally(ready: usize, down: usize) -> BTreeMap<ZoneKey, Tally> {
-        BTreeMap::from([(ZoneKey::default(), Tally { ready, down })])
+    fn zone_health(ready: usize, down: usize) -> BTreeMap<ZoneKey, ZoneHealth> {
+        BTreeMap::from([(ZoneKey::default(), ZoneHealth { ready, down })])
     }
 
-    /// How many nodes are emptied in ten minutes of passes.
-    fn emptied(ready: usize, down: usize) -> usize {
+    /// The number of nodes tainted in ten minutes.
+    fn evicted_nodes(ready: usize, down: usize) -> usize {
         let (mut zones, zone) = (Zones::default(), ZoneKey::default());
         let passes = (0..600).map(|second| {
-            zones.update(&tally(ready, down), Duration::from_secs(second));
+            zones.update(&zone_health(ready, down), Duration::from_secs(second));
             zones.take(&zone)
         });
-        passes.filter(|took| *took).count()
+        passes.filter(|taken| *taken).count()
     }
 
     #[test]
-    fn the_pace_follows_the_health_of_the_zone() {
-        assert_eq!(emptied(10, 2), 60);
-        assert_eq!(emptied(4, 6), 0, "small and in part down");
-        assert_eq!(emptied(40, 60), 6, "large and in part down");
-        assert_eq!(emptied(1, 2), 60, "two nodes are too few to tell");
+    fn the_eviction_rate_depends_on_zone_health() {
+        assert_eq!(evicted_nodes(10, 2), 60);
+        assert_eq!(evicted_nodes(4, 6), 0, "small and partially disrupted");
+        assert_eq!(evicted_nodes(40, 60), 6, "large and partially disrupted");
+        assert_eq!(evicted_nodes(1, 2), 60, "two unready nodes are below the minimum");
     }
 
     #[test]
-    fn everything_down_is_an_outage_until_one_is_back() {
+    fn a_full_outage_ends_when_one_node_is_ready() {
         let mut zones = Zones::default();
-        let mut see =
-            |ready, down, second| zones.update(&tally(ready, down), Duration::from_secs(second));
-        assert_eq!(see(0, 0, 0), Outage::None);
-        assert_eq!(see(2, 1, 0), Outage::None);
-        assert_eq!(see(0, 3, 1), Outage::Full);
-        assert_eq!(see(0, 3, 2), Outage::Full);
-        assert_eq!(see(1, 2, 3), Outage::Over);
-        assert_eq!(see(1, 2, 4), Outage::None);
+        let mut update = |ready, down, second| {
+            zones.update(&zone_health(ready, down), Duration::from_secs(second))
+        };
+        assert_eq!(update(0, 0, 0), Outage::None);
+        assert_eq!(update(2, 1, 0), Outage::None);
+        assert_eq!(update(0, 3, 1), Outage::Full);
+        assert_eq!(update(0, 3, 2), Outage::Full);
+        assert_eq!(update(1, 2, 3), Outage::Over);
+        assert_eq!(update(1, 2, 4), Outage::None);
     }
 }

@@ -1,48 +1,47 @@
-//! Who owns a pod's claims: what owns them takes them along when it goes.
+//! Sets the owner references that implement `persistentVolumeClaimRetentionPolicy`.
 //!
-//! Why owners and not deletes: the garbage collector keeps the promise of
-//! `persistentVolumeClaimRetentionPolicy` even when nobody watches (upstream's
+//! The garbage collector then deletes the claims, even if this controller is not running (upstream's
 //! `isClaimOwnerUpToDate`).
 
 use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 
-use super::identity::{is_wanted, ordinal};
+use super::identity::{is_in_range, ordinal};
 use crate::reconcile::Object;
 
-/// Whether claims go with the set, and whether they go with a pod that scaling took away.
+/// Whether `whenDeleted` and `whenScaled` are `Delete`.
 fn policy(set: &StatefulSet) -> (bool, bool) {
     let policy =
         set.spec.as_ref().and_then(|spec| spec.persistent_volume_claim_retention_policy.as_ref());
-    let deletes = |word: Option<&String>| word.is_some_and(|word| word == "Delete");
+    let deletes = |value: Option<&String>| value.is_some_and(|value| value == "Delete");
     policy.map_or((false, false), |policy| {
         (deletes(policy.when_deleted.as_ref()), deletes(policy.when_scaled.as_ref()))
     })
 }
 
-/// Whether a reference names `object`, of whatever uid.
-fn names<T: Object>(reference: &OwnerReference, object: &T) -> bool {
+/// Whether a reference has the kind and name of `object`, regardless of the uid.
+fn refers_to<T: Object>(reference: &OwnerReference, object: &T) -> bool {
     reference.kind == T::KIND
         && reference.api_version == T::API_VERSION
         && reference.name == object.name()
 }
 
-/// Whether the claim belongs to an earlier object of this name, and will go with it.
+/// Whether the claim is owned by an earlier object of the same name, and so will be garbage collected.
 pub fn is_stale<T: Object>(claim: &PersistentVolumeClaim, object: &T) -> bool {
     let owners = claim.metadata.owner_references.as_deref().unwrap_or_default();
-    let named = owners.iter().find(|owner| names(owner, object));
+    let named = owners.iter().find(|owner| refers_to(owner, object));
     named.is_some_and(|owner| owner.uid != object.uid())
 }
 
-/// Whether something else manages the claim; its owners are then left to that.
+/// Whether another controller manages the claim, in which case the retention policy is ignored.
 pub fn is_foreign(claim: &PersistentVolumeClaim, set: &StatefulSet, pod: &Pod) -> bool {
     let owners = claim.metadata.owner_references.as_deref().unwrap_or_default();
     policy(set) != (false, false)
         && owners.iter().any(|owner| {
-            if names(owner, set) {
+            if refers_to(owner, set) {
                 owner.uid != set.uid()
-            } else if names(owner, pod) {
+            } else if refers_to(owner, pod) {
                 owner.uid != pod.uid()
             } else {
                 owner.controller == Some(true)
@@ -50,7 +49,7 @@ pub fn is_foreign(claim: &PersistentVolumeClaim, set: &StatefulSet, pod: &Pod) -
         })
 }
 
-/// The owners that the claim of this pod should have; `None` when it has them.
+/// The desired owners of a pod's claim, or `None` if it already has them.
 pub fn owners(
     claim: &PersistentVolumeClaim,
     set: &StatefulSet,
@@ -61,10 +60,10 @@ pub fn owners(
     }
     let present = claim.metadata.owner_references.clone().unwrap_or_default();
     let mut wanted = present.clone();
-    wanted.retain(|owner| !names(owner, set) && !names(owner, pod));
+    wanted.retain(|owner| !refers_to(owner, set) && !refers_to(owner, pod));
     if !is_foreign(claim, set, pod) {
         let (when_deleted, when_scaled) = policy(set);
-        let scaled_down = !ordinal(set, pod).is_some_and(|ordinal| is_wanted(set, ordinal));
+        let scaled_down = !ordinal(set, pod).is_some_and(|ordinal| is_in_range(set, ordinal));
         if when_scaled && scaled_down {
             wanted.push(pod.owner_reference());
         } else if when_deleted {

@@ -1,7 +1,7 @@
-//! Who a pod of a StatefulSet is: its number, name, labels, and the claims that are its own.
+//! The stable identity of a StatefulSet pod: its ordinal, name, labels and claims.
 //!
-//! Why the name decides: a pod that comes back must find the same volumes and the same DNS name, and
-//! nothing else of it survives (upstream's `stateful_set_utils.go`).
+//! All of it derives from the pod's name, so a recreated pod gets the same volumes and DNS name
+//! (upstream's `stateful_set_utils.go`).
 
 use k8s_openapi::api::apps::v1::{ControllerRevision, StatefulSet};
 use k8s_openapi::api::core::v1::{
@@ -13,20 +13,20 @@ use crate::reconcile::Object;
 
 /// The label with the pod's name, by which a Service can select one pod.
 const POD_NAME: &str = "statefulset.kubernetes.io/pod-name";
-/// The label with the pod's number.
+/// The label with the pod's ordinal.
 const POD_INDEX: &str = "apps.kubernetes.io/pod-index";
 
-/// The number at the end of a pod's name, if the rest is the set's.
+/// The ordinal in a pod's name, if the name belongs to the set.
 pub fn ordinal(set: &StatefulSet, pod: &Pod) -> Option<i32> {
-    let (stem, number) = pod.name().rsplit_once('-')?;
+    let (prefix, number) = pod.name().rsplit_once('-')?;
     let digits = !number.is_empty() && number.bytes().all(|byte| byte.is_ascii_digit());
-    if stem != set.name() || !digits {
+    if prefix != set.name() || !digits {
         return None;
     }
     number.parse().ok()
 }
 
-/// The first number.
+/// `spec.ordinals.start`.
 pub fn start(set: &StatefulSet) -> i32 {
     let ordinals = set.spec.as_ref().and_then(|spec| spec.ordinals.as_ref());
     ordinals.and_then(|ordinals| ordinals.start).unwrap_or(0)
@@ -37,12 +37,12 @@ pub fn replicas(set: &StatefulSet) -> i32 {
     set.spec.as_ref().and_then(|spec| spec.replicas).unwrap_or(1)
 }
 
-/// Whether a pod of this number should be.
-pub fn is_wanted(set: &StatefulSet, ordinal: i32) -> bool {
+/// Whether the ordinal is in the desired range.
+pub fn is_in_range(set: &StatefulSet, ordinal: i32) -> bool {
     ordinal >= start(set) && ordinal - start(set) < replicas(set)
 }
 
-/// The claims of the pod of this number, each with the name of its volume.
+/// The claims of the pod with this ordinal, each with its volume name.
 pub fn claims(set: &StatefulSet, ordinal: i32) -> Vec<(String, PersistentVolumeClaim)> {
     let Some(spec) = &set.spec else { return Vec::new() };
     let templates = spec.volume_claim_templates.iter().flatten();
@@ -59,8 +59,8 @@ pub fn claims(set: &StatefulSet, ordinal: i32) -> Vec<(String, PersistentVolumeC
         .collect()
 }
 
-/// Gives a pod the labels of its identity and the volumes of its claims.
-pub fn identify(set: &StatefulSet, ordinal: i32, pod: &mut Pod) {
+/// Sets a pod's identity labels and claim volumes.
+pub fn set_identity(set: &StatefulSet, ordinal: i32, pod: &mut Pod) {
     let name = pod.name().to_owned();
     let labels = pod.metadata.labels.get_or_insert_default();
     labels.insert(POD_NAME.to_owned(), name);
@@ -79,8 +79,8 @@ pub fn identify(set: &StatefulSet, ordinal: i32, pod: &mut Pod) {
     volumes.splice(0..0, own);
 }
 
-/// Whether a pod is who it should be.
-pub fn is_identified(set: &StatefulSet, ordinal: i32, pod: &Pod) -> bool {
+/// Whether a pod has its name label and claim volumes.
+pub fn has_identity(set: &StatefulSet, ordinal: i32, pod: &Pod) -> bool {
     let volumes = pod.spec.as_ref().and_then(|spec| spec.volumes.as_deref()).unwrap_or_default();
     pod.label(POD_NAME) == Some(pod.name())
         && claims(set, ordinal).iter().all(|(name, claim)| {
@@ -90,13 +90,13 @@ pub fn is_identified(set: &StatefulSet, ordinal: i32, pod: &Pod) -> bool {
         })
 }
 
-/// The pod of this number, of a revision's template.
-pub fn make(set: &StatefulSet, revision: &ControllerRevision, ordinal: i32) -> Pod {
+/// Builds the pod with this ordinal from a revision's template.
+pub fn new_pod(set: &StatefulSet, revision: &ControllerRevision, ordinal: i32) -> Pod {
     let mut pod = pods::from_template(&revisions::template(revision), set);
     let name = format!("{}-{ordinal}", set.name());
     pod.metadata.generate_name = None;
     pod.metadata.name = Some(name.clone());
-    identify(set, ordinal, &mut pod);
+    set_identity(set, ordinal, &mut pod);
     let labels = pod.metadata.labels.get_or_insert_default();
     labels.insert(revisions::HASH.to_owned(), revision.name().to_owned());
     let spec = pod.spec.get_or_insert_default();

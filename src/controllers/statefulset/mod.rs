@@ -1,8 +1,8 @@
-//! StatefulSets: pods with names, volumes and an order of their own.
+//! The StatefulSet controller: manages pods with stable names, their own volumes and ordered rollout.
 //!
-//! Why a plan apart: what may happen next is a function of the set, its two revisions, its pods and
-//! the time (`plan.rs`); who a pod is stands in `identity.rs`, whose its claims are in `claims.rs`;
-//! this file gathers and writes.
+//! The next steps are a function of the set, its two revisions, its pods and the time (`plan.rs`). Pod
+//! identity is in `identity.rs` and claim ownership in `claims.rs`. This file reads the caches and
+//! applies the plan.
 
 mod claims;
 mod identity;
@@ -23,17 +23,17 @@ use crate::object::Status;
 use crate::object::status::Result;
 use crate::reconcile::change::Pass;
 use crate::reconcile::driver::{Action, Controller};
-use crate::reconcile::informer::{Followed, Informer, Informers, Subscription};
+use crate::reconcile::informer::{CacheSync, Informer, Informers, Subscription};
 use crate::reconcile::queue::Queue;
 use crate::reconcile::{Change, EventType, Object, ObjectKey};
 use crate::stdx::clock::SharedClock;
 use identity::ordinal;
-use plan::{Stateful, Step};
+use plan::{Planner, Step};
 
 /// The label with the hash of a StatefulSet's revision.
 const REVISION_HASH: &str = "controller.kubernetes.io/hash";
 
-/// The controller.
+/// The StatefulSet controller.
 pub struct StatefulSets {
     sets: Informer<StatefulSet>,
     revisions: Informer<ControllerRevision>,
@@ -43,31 +43,30 @@ pub struct StatefulSets {
     clock: SharedClock,
 }
 
-/// The revision that pods come from, the one they go to, and all there are.
+/// The current revision, the update revision, and all revisions of a set.
 struct History {
     current: Arc<ControllerRevision>,
     update: Arc<ControllerRevision>,
     all: Vec<Arc<ControllerRevision>>,
 }
 
-/// What is told of a step on a pod.
-fn tell(pass: &Pass, set: &StatefulSet, verb: &str, what: &str, result: &Result<()>) {
+/// Records upstream's event for an operation on a pod or claim.
+fn record_event(pass: &Pass, set: &StatefulSet, verb: &str, subject: &str, result: &Result<()>) {
     match result {
         Ok(()) => {
-            let end = if what.starts_with("Claim") { "success" } else { "successful" };
-            let message = format!("{verb} {what} in StatefulSet {} {end}", set.name());
+            let suffix = if subject.starts_with("Claim") { "success" } else { "successful" };
+            let message = format!("{verb} {subject} in StatefulSet {} {suffix}", set.name());
             pass.event(set, EventType::Normal, &format!("Successful{verb}"), message);
         }
         Err(status) => {
             let name = set.name();
-            let message = format!("{verb} {what} in StatefulSet {name} failed error: {status}");
+            let message = format!("{verb} {subject} in StatefulSet {name} failed error: {status}");
             pass.event(set, EventType::Warning, &format!("Failed{verb}"), message);
         }
     }
 }
 
 impl StatefulSets {
-    /// Over shared informers.
     pub fn new(informers: &Informers, clock: SharedClock) -> Self {
         Self {
             sets: informers.of(),
@@ -90,8 +89,8 @@ impl StatefulSets {
         let mut all = claim(pass, set, &selector, candidates, None).await?;
         all.sort_by_key(|revision| revision.revision);
         let data = revisions::data(&spec.template);
-        let next = revisions::newest(&all) + 1;
-        let equal = all.iter().rposition(|revision| revisions::holds(revision, &data));
+        let next = revisions::highest_number(&all) + 1;
+        let equal = all.iter().rposition(|revision| revisions::has_data(revision, &data));
         let update = match equal {
             Some(at) => {
                 if at + 1 < all.len() {
@@ -99,14 +98,14 @@ impl StatefulSets {
                 }
                 all[at].clone()
             }
-            None => self.remember(pass, set, spec, next).await?,
+            None => self.create_revision(pass, set, spec, next).await?,
         };
         let named = set.status.as_ref().and_then(|status| status.current_revision.as_deref());
         let current = all.iter().find(|revision| Some(revision.name()) == named);
         Ok(History { current: current.unwrap_or(&update).clone(), update, all })
     }
 
-    async fn remember(
+    async fn create_revision(
         &self,
         pass: &Pass,
         set: &StatefulSet,
@@ -114,8 +113,9 @@ impl StatefulSets {
         number: i64,
     ) -> Result<Arc<ControllerRevision>> {
         let collisions = set.status.as_ref().and_then(|status| status.collision_count);
-        let revision = revisions::make(set, &spec.template, number, collisions, REVISION_HASH);
-        if let Some(stored) = revisions::store(pass, &revision).await? {
+        let revision =
+            revisions::new_revision(set, &spec.template, number, collisions, REVISION_HASH);
+        if let Some(stored) = revisions::create(pass, &revision).await? {
             return Ok(stored);
         }
         let mut changed = set.clone();
@@ -125,38 +125,38 @@ impl StatefulSets {
         Err(Status::already_exists(&ControllerRevision::gvr(), revision.name()))
     }
 
-    /// Makes the claims that a pod lacks.
-    async fn make_claims(&self, pass: &Pass, set: &StatefulSet, pod: &Pod) -> Result<()> {
-        let number = ordinal(set, pod).unwrap_or(0);
-        for (_, claim) in identity::claims(set, number) {
-            match self.claims.at(&claim.key()) {
+    /// Creates the missing claims of a pod.
+    async fn create_claims(&self, pass: &Pass, set: &StatefulSet, pod: &Pod) -> Result<()> {
+        let pod_ordinal = ordinal(set, pod).unwrap_or(0);
+        for (_, claim) in identity::claims(set, pod_ordinal) {
+            match self.claims.get_by_key(&claim.key()) {
                 Some(present) if present.is_deleting() => {
                     let text = format!("pvc {} is being deleted", claim.name());
                     return Err(Status::failure(500, "", text));
                 }
                 Some(_) => {}
                 None => {
-                    let made = pass.apply(Change::create(&claim)).await.map(drop);
-                    if made.as_ref().is_err_and(Status::is_already_exists) {
+                    let created = pass.apply(Change::create(&claim)).await.map(drop);
+                    if created.as_ref().is_err_and(Status::is_already_exists) {
                         continue;
                     }
-                    let what = format!("Claim {} Pod {}", claim.name(), pod.name());
-                    tell(pass, set, "Create", &what, &made);
-                    made?;
+                    let subject = format!("Claim {} Pod {}", claim.name(), pod.name());
+                    record_event(pass, set, "Create", &subject, &created);
+                    created?;
                 }
             }
         }
         Ok(())
     }
 
-    /// The claims of a pod that there are.
+    /// The existing claims of a pod.
     fn claims_of(&self, set: &StatefulSet, pod: &Pod) -> Vec<Arc<PersistentVolumeClaim>> {
-        let number = ordinal(set, pod).unwrap_or(0);
-        let all = identity::claims(set, number);
-        all.iter().filter_map(|(_, claim)| self.claims.at(&claim.key())).collect()
+        let pod_ordinal = ordinal(set, pod).unwrap_or(0);
+        let all = identity::claims(set, pod_ordinal);
+        all.iter().filter_map(|(_, claim)| self.claims.get_by_key(&claim.key())).collect()
     }
 
-    async fn own_claims(&self, pass: &Pass, set: &StatefulSet, pod: &Pod) -> Result<()> {
+    async fn update_claim_owners(&self, pass: &Pass, set: &StatefulSet, pod: &Pod) -> Result<()> {
         for claim in self.claims_of(set, pod) {
             if claims::is_foreign(&claim, set, pod) {
                 let text = format!(
@@ -175,46 +175,46 @@ impl StatefulSets {
         Ok(())
     }
 
-    async fn amend(&self, pass: &Pass, set: &StatefulSet, pod: &Pod) -> Result<()> {
-        self.make_claims(pass, set, pod).await?;
-        self.own_claims(pass, set, pod).await?;
-        let (number, mut changed) = (ordinal(set, pod).unwrap_or(0), pod.clone());
-        if !identity::is_identified(set, number, pod) {
-            identity::identify(set, number, &mut changed);
+    async fn update_pod(&self, pass: &Pass, set: &StatefulSet, pod: &Pod) -> Result<()> {
+        self.create_claims(pass, set, pod).await?;
+        self.update_claim_owners(pass, set, pod).await?;
+        let (pod_ordinal, mut changed) = (ordinal(set, pod).unwrap_or(0), pod.clone());
+        if !identity::has_identity(set, pod_ordinal, pod) {
+            identity::set_identity(set, pod_ordinal, &mut changed);
             pass.apply(Change::update(&changed)).await?;
         }
         Ok(())
     }
 
-    async fn take(&self, pass: &Pass, set: &StatefulSet, step: Step) -> Result<()> {
+    async fn apply_step(&self, pass: &Pass, set: &StatefulSet, step: Step) -> Result<()> {
         match step {
             Step::Create(pod) => {
-                let made = match self.make_claims(pass, set, &pod).await {
+                let created = match self.create_claims(pass, set, &pod).await {
                     Ok(()) => pass.apply(Change::create(&*pod)).await.map(drop),
                     Err(status) => Err(status),
                 };
-                // A pod of this name that nobody owns, or one that is not seen yet.
-                if !made.as_ref().is_err_and(Status::is_already_exists) {
-                    tell(pass, set, "Create", &format!("Pod {}", pod.name()), &made);
+                // AlreadyExists means that an unowned pod has this name, or that the cache is stale.
+                if !created.as_ref().is_err_and(Status::is_already_exists) {
+                    record_event(pass, set, "Create", &format!("Pod {}", pod.name()), &created);
                 }
-                made.or_else(|status| match pods::namespace_is_ending(&status) {
+                created.or_else(|status| match pods::is_namespace_terminating(&status) {
                     true => Ok(()),
                     false => Err(status),
                 })
             }
             Step::Delete(pod) => {
-                let gone = pass.apply(Change::delete(&*pod)).await.map(drop);
-                tell(pass, set, "Delete", &format!("Pod {}", pod.name()), &gone);
-                gone
+                let deleted = pass.apply(Change::delete(&*pod)).await.map(drop);
+                record_event(pass, set, "Delete", &format!("Pod {}", pod.name()), &deleted);
+                deleted
             }
             Step::Claims(pod) => {
-                self.make_claims(pass, set, &pod).await?;
-                self.own_claims(pass, set, &pod).await
+                self.create_claims(pass, set, &pod).await?;
+                self.update_claim_owners(pass, set, &pod).await
             }
-            Step::Amend(pod) => {
-                let done = self.amend(pass, set, &pod).await;
-                tell(pass, set, "Update", &format!("Pod {}", pod.name()), &done);
-                done
+            Step::Update(pod) => {
+                let result = self.update_pod(pass, set, &pod).await;
+                record_event(pass, set, "Update", &format!("Pod {}", pod.name()), &result);
+                result
             }
         }
     }
@@ -244,7 +244,7 @@ impl Controller for StatefulSets {
         "statefulset"
     }
 
-    fn reads(&self) -> Vec<Arc<dyn Followed>> {
+    fn reads(&self) -> Vec<Arc<dyn CacheSync>> {
         vec![
             Arc::new(self.sets.clone()),
             Arc::new(self.revisions.clone()),
@@ -260,26 +260,26 @@ impl Controller for StatefulSets {
     fn watch(&self, queue: &Queue<ObjectKey>) -> Vec<Subscription> {
         let failures = self.backoff.watch(&self.pods, "StatefulSet", failure_backoff::failure);
         let own = queue.clone();
-        let sets = self.sets.subscribe(move |notice| {
-            own.add(notice.newest().map(|set| set.key()).unwrap_or_default());
+        let sets = self.sets.subscribe(move |event| {
+            own.add(event.newest().map(|set| set.key()).unwrap_or_default());
         });
         let (all, of_pods) = (self.sets.clone(), queue.clone());
-        let pods = self.pods.subscribe(move |notice| {
-            let concerned = notice.both().flat_map(|pod| Self::concerned(&all, pod));
+        let pods = self.pods.subscribe(move |event| {
+            let concerned = event.old_and_new().flat_map(|pod| Self::concerned(&all, pod));
             concerned.for_each(|key| of_pods.add(key));
         });
-        // A pod may wait for the claims of an earlier one to go.
+        // A pod may be waiting for the claims of its predecessor to be deleted.
         let (all, queue) = (self.sets.clone(), queue.clone());
-        let claims = self.claims.subscribe(move |notice| {
-            if let (Some(gone), None) = (notice.old, notice.new) {
-                all.list(gone.namespace()).iter().for_each(|set| queue.add(set.key()));
+        let claims = self.claims.subscribe(move |event| {
+            if let (Some(deleted), None) = (event.old, event.new) {
+                all.list(deleted.namespace()).iter().for_each(|set| queue.add(set.key()));
             }
         });
         vec![failures, sets, pods, claims]
     }
 
     async fn reconcile(&self, key: &ObjectKey, pass: &Pass) -> Result<Action> {
-        let Some(set) = self.sets.at(key) else { return Ok(Action::Await) };
+        let Some(set) = self.sets.get_by_key(key) else { return Ok(Action::Await) };
         let Some(spec) = &set.spec else { return Ok(Action::Await) };
         let mut candidates = self.pods.list(&key.namespace);
         candidates.retain(|pod| ordinal(&set, pod).is_some());
@@ -295,7 +295,7 @@ impl Controller for StatefulSets {
         };
         let now = self.clock.now();
         let (steps, status) = {
-            let stateful = Stateful {
+            let planner = Planner {
                 set: &set,
                 current: &history.current,
                 update: &history.update,
@@ -303,13 +303,13 @@ impl Controller for StatefulSets {
                 stale: &stale,
                 now,
             };
-            (stateful.plan(&own), stateful.status(&own))
+            (planner.plan(&own), planner.status(&own))
         };
-        let mut done = Ok(());
+        let mut result = Ok(());
         let delay = self.backoff.wait(pass, &*set);
         for step in steps.into_iter().filter(|step| delay.is_none() || !step.replaces()) {
-            done = self.take(pass, &set, step).await;
-            if done.is_err() {
+            result = self.apply_step(pass, &set, step).await;
+            if result.is_err() {
                 break;
             }
         }
@@ -320,7 +320,7 @@ impl Controller for StatefulSets {
                 other => other?,
             };
         }
-        done?;
+        result?;
         let live = [history.current.name(), history.update.name()];
         let mut old = history.all;
         old.retain(|it| {

@@ -1,7 +1,7 @@
-//! The next steps of a StatefulSet, in the order that it promises.
+//! Plans the next steps of a StatefulSet.
 //!
-//! Why at most one pod a pass, unless it is `Parallel`: each waits for the one before it to be
-//! available, up when pods are made, down when they go (upstream's `stateful_set_control.go`).
+//! Unless the policy is `Parallel`, each pod waits for the previous one: pods are created in ascending
+//! order and deleted in descending order (upstream's `stateful_set_control.go`).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,29 +11,29 @@ use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::{ControllerRevision, StatefulSet, StatefulSetStatus};
 use k8s_openapi::api::core::v1::Pod;
 
-use super::identity::{self, is_identified, is_wanted, ordinal, replicas, start};
+use super::identity::{self, has_identity, is_in_range, ordinal, replicas, start};
 use crate::controllers::common::pods::{is_ready, is_terminal, phase, until_available};
 use crate::controllers::common::revisions::HASH;
 use crate::reconcile::Object;
 
-/// Pods made in one pass; the others of a `Parallel` set wait for the next.
+/// Maximum number of pods that a `Parallel` set creates in one reconcile.
 const BURST_PODS: usize = 500;
 
-/// The pods that there are of those that should be, by their numbers: a user may ask for more than
-/// there is room to list.
-type Wanted<'a> = BTreeMap<i32, &'a Arc<Pod>>;
+/// The existing pods in the desired range, by ordinal. It is a map because `spec.replicas` can be too
+/// large for a vector.
+type Replicas<'a> = BTreeMap<i32, &'a Arc<Pod>>;
 
-/// One step.
+/// An operation on one pod.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Step {
-    /// Makes a pod, its claims first.
+    /// Creates the pod's claims, then the pod.
     Create(Box<Pod>),
-    /// Deletes a pod.
+    /// Deletes the pod.
     Delete(Arc<Pod>),
-    /// Makes the claims of a pod that waits, and sets their owners.
+    /// Creates the claims of a pending or condemned pod and updates their owners.
     Claims(Arc<Pod>),
-    /// Gives a pod back what makes it who it is.
-    Amend(Arc<Pod>),
+    /// Repairs the pod's identity and the owners of its claims.
+    Update(Arc<Pod>),
 }
 
 impl Step {
@@ -43,19 +43,18 @@ impl Step {
     }
 }
 
-/// A set with all that a plan needs.
-pub struct Stateful<'a> {
-    /// The set.
+/// The planning inputs of one StatefulSet.
+pub struct Planner<'a> {
     pub set: &'a StatefulSet,
-    /// The revision that it comes from.
+    /// The revision in `status.currentRevision`.
     pub current: &'a ControllerRevision,
-    /// The revision of its present template.
+    /// The revision of the current template.
     pub update: &'a ControllerRevision,
-    /// Whether the claims of a pod have the owners that they should have.
+    /// Whether the owner references of a pod's claims are up to date.
     pub owned: &'a dyn Fn(&Pod) -> bool,
-    /// Whether a pod of this name must wait for claims of an earlier one to go.
+    /// Whether a pod must wait for the claims of its predecessor to be deleted.
     pub stale: &'a dyn Fn(&Pod) -> bool,
-    /// Wall time.
+    /// Wall-clock time.
     pub now: Timestamp,
 }
 
@@ -77,7 +76,7 @@ fn is_running_and_ready(pod: &Pod) -> bool {
     phase(pod) == "Running" && is_ready(pod)
 }
 
-impl Stateful<'_> {
+impl Planner<'_> {
     fn is_available(&self, pod: &Pod) -> bool {
         until_available(pod, min_ready_seconds(self.set), self.now) == Some(Duration::ZERO)
     }
@@ -91,31 +90,32 @@ impl Stateful<'_> {
         policy == Some("Parallel")
     }
 
-    /// A pod that is missing; behind the partition it is of the new template.
-    fn make(&self, ordinal: i32) -> Pod {
-        let kept = match partition(self.set) {
+    /// Builds a missing pod: from the update revision at or above the partition, otherwise from the
+    /// current one.
+    fn new_pod(&self, ordinal: i32) -> Pod {
+        let old_replicas = match partition(self.set) {
             Some(None) => {
                 self.set.status.as_ref().and_then(|status| status.current_replicas).unwrap_or(0)
             }
             Some(Some(partition)) => partition,
             None => 0,
         };
-        let old = ordinal < start(self.set).saturating_add(kept);
-        identity::make(self.set, if old { self.current } else { self.update }, ordinal)
+        let old = ordinal < start(self.set).saturating_add(old_replicas);
+        identity::new_pod(self.set, if old { self.current } else { self.update }, ordinal)
     }
 
-    /// What to do with these pods (in any order), all of the set's.
+    /// Plans the steps for all pods of the set, which may be in any order.
     pub fn plan(&self, pods: &[Arc<Pod>]) -> Vec<Step> {
         let mut steps = Vec::new();
         if self.set.is_deleting() {
             return steps;
         }
         let number = |pod: &Arc<Pod>| ordinal(self.set, pod);
-        let mut wanted = Wanted::new();
+        let mut wanted = Replicas::new();
         let mut condemned: Vec<&Arc<Pod>> = Vec::new();
         for pod in pods {
             match number(pod) {
-                Some(ordinal) if is_wanted(self.set, ordinal) => {
+                Some(ordinal) if is_in_range(self.set, ordinal) => {
                     wanted.insert(ordinal, pod);
                 }
                 Some(_) => condemned.push(pod),
@@ -123,37 +123,39 @@ impl Stateful<'_> {
             }
         }
         condemned.sort_by_key(|pod| std::cmp::Reverse(number(pod)));
-        if self.fill(&wanted, &mut steps) || self.scale_down(&wanted, &condemned, &mut steps) {
+        if self.process_replicas(&wanted, &mut steps)
+            || self.scale_down(&wanted, &condemned, &mut steps)
+        {
             return steps;
         }
-        self.roll(&wanted, &mut steps);
+        self.rolling_update(&wanted, &mut steps);
         steps
     }
 
-    /// Steps for the pods that should be; whether all else must wait.
-    fn fill(&self, wanted: &Wanted<'_>, steps: &mut Vec<Step>) -> bool {
-        let (first, mut made) = (start(self.set), 0);
+    /// Plans the steps for the desired replicas. Returns whether all later steps must wait.
+    fn process_replicas(&self, wanted: &Replicas<'_>, steps: &mut Vec<Step>) -> bool {
+        let (first, mut created) = (start(self.set), 0);
         for ordinal in first..first.saturating_add(replicas(self.set)) {
             let waits = match wanted.get(&ordinal) {
-                Some(pod) => self.keep(pod, ordinal, steps),
+                Some(pod) => self.process_replica(pod, ordinal, steps),
                 None => {
-                    let pod = self.make(ordinal);
+                    let pod = self.new_pod(ordinal);
                     if !(self.stale)(&pod) {
                         steps.push(Step::Create(Box::new(pod)));
-                        made += 1;
+                        created += 1;
                     }
                     true
                 }
             };
-            if made == BURST_PODS || (waits && !self.is_parallel()) {
+            if created == BURST_PODS || (waits && !self.is_parallel()) {
                 return true;
             }
         }
         false
     }
 
-    /// Steps for one pod that is there and should be; whether those behind it must wait.
-    fn keep(&self, pod: &Arc<Pod>, ordinal: i32, steps: &mut Vec<Step>) -> bool {
+    /// Plans the steps for one existing replica. Returns whether higher ordinals must wait.
+    fn process_replica(&self, pod: &Arc<Pod>, ordinal: i32, steps: &mut Vec<Step>) -> bool {
         if is_terminal(pod) {
             if !pod.is_deleting() {
                 steps.push(Step::Delete(pod.clone()));
@@ -163,39 +165,40 @@ impl Stateful<'_> {
         if phase(pod) == "Pending" {
             steps.push(Step::Claims(pod.clone()));
         }
-        let settled = !pod.is_deleting() && is_running_and_ready(pod) && self.is_available(pod);
-        if !settled && !self.is_parallel() {
+        let available = !pod.is_deleting() && is_running_and_ready(pod) && self.is_available(pod);
+        if !available && !self.is_parallel() {
             return true;
         }
-        if !is_identified(self.set, ordinal, pod) || !(self.owned)(pod) {
-            steps.push(Step::Amend(pod.clone()));
+        if !has_identity(self.set, ordinal, pod) || !(self.owned)(pod) {
+            steps.push(Step::Update(pod.clone()));
         }
-        !settled
+        !available
     }
 
-    /// Lets surplus pods go, the last first; whether the update must wait.
+    /// Deletes condemned pods, highest ordinal first. Returns whether the update must wait.
     fn scale_down(
         &self,
-        wanted: &Wanted<'_>,
+        wanted: &Replicas<'_>,
         condemned: &[&Arc<Pod>],
         steps: &mut Vec<Step>,
     ) -> bool {
         for pod in condemned.iter().filter(|pod| !(self.owned)(pod)) {
             steps.push(Step::Claims((*pod).clone()));
         }
-        // The one pod that may go although it is broken: none would ever follow.
-        let sick = wanted.values().chain(condemned.iter().rev());
-        let sick = sick.copied().find(|pod| !self.is_healthy(pod));
+        // The first unhealthy pod may be deleted while unready, or it would block the scale-down forever.
+        let first_unhealthy = wanted.values().chain(condemned.iter().rev());
+        let first_unhealthy = first_unhealthy.copied().find(|pod| !self.is_healthy(pod));
         for pod in condemned {
-            let is_sick = sick.is_some_and(|sick| sick.uid() == pod.uid());
+            let is_first_unhealthy =
+                first_unhealthy.is_some_and(|first_unhealthy| first_unhealthy.uid() == pod.uid());
             if pod.is_deleting() {
                 if self.is_parallel() {
                     continue;
                 }
                 return true;
             }
-            let well = is_running_and_ready(pod) && self.is_available(pod);
-            if !self.is_parallel() && !well && !is_sick {
+            let available = is_running_and_ready(pod) && self.is_available(pod);
+            if !self.is_parallel() && !available && !is_first_unhealthy {
                 return true;
             }
             steps.push(Step::Delete((*pod).clone()));
@@ -206,18 +209,17 @@ impl Stateful<'_> {
         false
     }
 
-    /// Replaces one pod of an old template, from the last down to the partition.
-    fn roll(&self, wanted: &Wanted<'_>, steps: &mut Vec<Step>) {
+    /// Deletes one outdated pod, going from the highest ordinal down to the partition.
+    fn rolling_update(&self, wanted: &Replicas<'_>, steps: &mut Vec<Step>) {
         let Some(partition) = partition(self.set) else { return };
-        let (first, least) = (start(self.set), partition.unwrap_or(0).max(0));
-        for place in (least..replicas(self.set)).rev() {
-            let Some(pod) = wanted.get(&first.saturating_add(place)) else { return };
+        let (first, lowest) = (start(self.set), partition.unwrap_or(0).max(0));
+        for offset in (lowest..replicas(self.set)).rev() {
+            let Some(pod) = wanted.get(&first.saturating_add(offset)) else { return };
             let updated = pod.label(HASH) == Some(self.update.name());
             if !updated && !pod.is_deleting() {
-                // One that has finished goes already.
-                let goes =
-                    |step: &Step| matches!(step, Step::Delete(gone) if gone.uid() == pod.uid());
-                if !steps.iter().any(goes) {
+                // A terminal pod may already have a delete step.
+                let deletes_pod = |step: &Step| matches!(step, Step::Delete(deleted) if deleted.uid() == pod.uid());
+                if !steps.iter().any(deletes_pod) {
                     steps.push(Step::Delete((*pod).clone()));
                 }
                 return;
@@ -228,25 +230,25 @@ impl Stateful<'_> {
         }
     }
 
-    /// The status that follows from the pods.
+    /// Computes the status from the pods.
     pub fn status(&self, pods: &[Arc<Pod>]) -> StatefulSetStatus {
-        let count = |holds: &dyn Fn(&Pod) -> bool| {
-            i32::try_from(pods.iter().filter(|pod| holds(pod)).count()).unwrap_or(i32::MAX)
+        let count = |predicate: &dyn Fn(&Pod) -> bool| {
+            i32::try_from(pods.iter().filter(|pod| predicate(pod)).count()).unwrap_or(i32::MAX)
         };
         let of = |revision: &ControllerRevision| {
             count(&|pod| !pod.is_deleting() && pod.label(HASH) == Some(revision.name()))
         };
-        let (there, ready) = (count(&|_| true), count(&is_running_and_ready));
+        let (total, ready) = (count(&|_| true), count(&is_running_and_ready));
         let updated = of(self.update);
         let (mut current, mut revision) = (of(self.current), self.current.name());
         let wanted = replicas(self.set);
-        if partition(self.set).is_some() && [updated, ready, there] == [wanted; 3] {
+        if partition(self.set).is_some() && [updated, ready, total] == [wanted; 3] {
             (current, revision) = (updated, self.update.name());
         }
         let some = |number: i32| (number != 0).then_some(number);
         let present = self.set.status.clone().unwrap_or_default();
         StatefulSetStatus {
-            replicas: there,
+            replicas: total,
             ready_replicas: some(ready),
             available_replicas: Some(count(&|pod| {
                 is_running_and_ready(pod) && self.is_available(pod)

@@ -1,28 +1,28 @@
-//! The plan, as a function.
+//! Tests of the StatefulSet planner.
 
 use super::*;
 use serde_json::{Value, json};
 
 fn set(spec: Value) -> StatefulSet {
-    let mut whole = json!({"replicas": 3, "serviceName": "db",
+    let mut full_spec = json!({"replicas": 3, "serviceName": "db",
         "selector": {"matchLabels": {"app": "db"}}, "updateStrategy": {"type": "RollingUpdate",
         "rollingUpdate": {"partition": 0}}, "template": {"metadata": {"labels": {"app": "db"}},
         "spec": {"containers": []}}});
     for (field, value) in spec.as_object().unwrap() {
-        whole[field] = value.clone();
+        full_spec[field] = value.clone();
     }
-    let set = json!({"metadata": {"name": "db", "namespace": "ns", "uid": "u"}, "spec": whole});
+    let set = json!({"metadata": {"name": "db", "namespace": "ns", "uid": "u"}, "spec": full_spec});
     serde_json::from_value(set).unwrap()
 }
 
-/// `state` is a phase, or "Ready" or "Ending".
+/// `state` is a pod phase, "Ready" or "Terminating".
 fn pod(number: i32, revision: &str, state: &str) -> Arc<Pod> {
-    let ready = if matches!(state, "Ready" | "Ending") { "True" } else { "False" };
-    let phase = if matches!(state, "Ready" | "Ending") { "Running" } else { state };
-    let ending = (state == "Ending").then_some("2026-01-01T00:00:00Z");
+    let ready = if matches!(state, "Ready" | "Terminating") { "True" } else { "False" };
+    let phase = if matches!(state, "Ready" | "Terminating") { "Running" } else { state };
+    let deleted_at = (state == "Terminating").then_some("2026-01-01T00:00:00Z");
     let name = format!("db-{number}");
     let pod = json!({"metadata": {"name": name, "namespace": "ns", "uid": name,
-        "deletionTimestamp": ending, "labels": {"controller-revision-hash": revision,
+        "deletionTimestamp": deleted_at, "labels": {"controller-revision-hash": revision,
             "statefulset.kubernetes.io/pod-name": name}},
         "status": {"phase": phase, "conditions": [{"type": "Ready", "status": ready,
             "lastTransitionTime": "2026-01-01T00:00:00Z"}]}});
@@ -35,9 +35,9 @@ fn revision(name: &str) -> ControllerRevision {
     serde_json::from_value(revision).unwrap()
 }
 
-/// The steps as words, as in "+0 new" or "-2".
+/// Formats the planned steps, such as "+0 new" or "-2".
 fn steps(set: &StatefulSet, pods: &[Arc<Pod>]) -> Vec<String> {
-    let stateful = Stateful {
+    let planner = Planner {
         set,
         current: &revision("old"),
         update: &revision("new"),
@@ -46,19 +46,19 @@ fn steps(set: &StatefulSet, pods: &[Arc<Pod>]) -> Vec<String> {
         now: "2026-01-01T01:00:00Z".parse().unwrap(),
     };
     let number = |pod: &Pod| ordinal(set, pod).unwrap();
-    let word = |step: Step| match step {
+    let describe = |step: Step| match step {
         Step::Create(pod) => {
             format!("+{} {}", number(&pod), pod.label(revisions::HASH).unwrap())
         }
         Step::Delete(pod) => format!("-{}", number(&pod)),
         Step::Claims(pod) => format!("claims {}", number(&pod)),
-        Step::Amend(pod) => format!("amend {}", number(&pod)),
+        Step::Update(pod) => format!("amend {}", number(&pod)),
     };
-    stateful.plan(pods).into_iter().map(word).collect()
+    planner.plan(pods).into_iter().map(describe).collect()
 }
 
 #[test]
-fn pods_come_one_by_one_and_go_in_reverse() {
+fn pods_are_created_in_order_and_deleted_in_reverse() {
     let three = set(json!({}));
     assert_eq!(steps(&three, &[]), ["+0 new"]);
     assert_eq!(steps(&three, &[pod(0, "new", "Pending")]), ["claims 0"]);
@@ -67,9 +67,12 @@ fn pods_come_one_by_one_and_go_in_reverse() {
     let one = set(json!({"replicas": 1}));
     let all = [0, 1, 2].map(|number| pod(number, "new", "Ready"));
     assert_eq!(steps(&one, &all), ["-2"]);
-    assert_eq!(steps(&one, &[all[0].clone(), all[1].clone(), pod(2, "new", "Ending")]), [""; 0]);
+    assert_eq!(
+        steps(&one, &[all[0].clone(), all[1].clone(), pod(2, "new", "Terminating")]),
+        [""; 0]
+    );
     let halted = [pod(0, "new", "Running"), all[1].clone()];
-    assert_eq!(steps(&one, &halted), [""; 0], "none goes while one that stays is not ready");
+    assert_eq!(steps(&one, &halted), [""; 0], "scale-down waits for unready replicas");
     let moved = set(json!({"replicas": 2, "ordinals": {"start": 1}}));
     assert_eq!(steps(&moved, &[pod(0, "new", "Ready"), pod(1, "new", "Ready")]), ["+2 new"]);
 }
@@ -83,11 +86,11 @@ fn parallel_sets_do_not_wait() {
 }
 
 #[test]
-fn however_many_are_asked_for_a_pass_makes_a_bounded_number() {
+fn pod_creation_per_reconcile_is_limited() {
     let many = set(json!({"podManagementPolicy": "Parallel", "replicas": 1200}));
     let first = steps(&many, &[]);
     assert_eq!((first.len(), first[499].as_str()), (500, "+499 new"));
-    // Pods that wait for a node do not keep the others from being made.
+    // Pending pods do not block the creation of the others.
     let pods: Vec<_> = (0..500).map(|number| pod(number, "new", "Pending")).collect();
     let next = steps(&many, &pods);
     assert_eq!((next.len(), next[999].as_str()), (1000, "+999 new"));
@@ -112,26 +115,26 @@ fn updates_go_from_the_last_to_the_partition() {
 }
 
 #[test]
-fn claims_go_with_what_owns_them() {
+fn claim_owners_follow_the_retention_policy() {
     let template = json!([{"metadata": {"name": "data"}}]);
     let with = |policy: Value| {
         set(json!({"volumeClaimTemplates": template,
             "persistentVolumeClaimRetentionPolicy": policy}))
     };
-    let kept = with(json!({"whenDeleted": "Retain", "whenScaled": "Retain"}));
-    let (_, claim) = identity::claims(&kept, 0).remove(0);
+    let retaining = with(json!({"whenDeleted": "Retain", "whenScaled": "Retain"}));
+    let (_, claim) = identity::claims(&retaining, 0).remove(0);
     assert_eq!(claim.name(), "data-db-0");
     let (inside, outside) = (pod(0, "new", "Ready"), pod(7, "new", "Ready"));
     let owners = |set: &StatefulSet, claim: &PersistentVolumeClaim, pod: &Pod| {
         let owners = claims::owners(claim, set, pod)?;
         Some(owners.into_iter().map(|owner| owner.kind).collect::<Vec<_>>())
     };
-    assert_eq!(owners(&kept, &claim, &inside), None);
-    let dropped = with(json!({"whenDeleted": "Delete", "whenScaled": "Delete"}));
-    assert_eq!(owners(&dropped, &claim, &inside).unwrap(), ["StatefulSet"]);
-    assert_eq!(owners(&dropped, &claim, &outside).unwrap(), ["Pod"]);
+    assert_eq!(owners(&retaining, &claim, &inside), None);
+    let deleting = with(json!({"whenDeleted": "Delete", "whenScaled": "Delete"}));
+    assert_eq!(owners(&deleting, &claim, &inside).unwrap(), ["StatefulSet"]);
+    assert_eq!(owners(&deleting, &claim, &outside).unwrap(), ["Pod"]);
     let mut owned = claim.clone();
-    owned.metadata.owner_references = claims::owners(&claim, &dropped, &inside);
-    assert_eq!(owners(&dropped, &owned, &inside), None);
-    assert_eq!(owners(&kept, &owned, &inside).unwrap(), [""; 0]);
+    owned.metadata.owner_references = claims::owners(&claim, &deleting, &inside);
+    assert_eq!(owners(&deleting, &owned, &inside), None);
+    assert_eq!(owners(&retaining, &owned, &inside).unwrap(), [""; 0]);
 }

@@ -17,7 +17,7 @@ use crate::client::{PatchKind, Target};
 use crate::controllers::common::pods::{is_terminal, node_name};
 use crate::reconcile::informer::IndexBy;
 use crate::reconcile::storage::{Bindable, claim_key, claim_uid, claims_of, csi, uses};
-use crate::reconcile::{Change, Notice, Object, ObjectKey, local_path};
+use crate::reconcile::{Change, InformerEvent, Object, ObjectKey, local_path};
 use crate::stdx::ids;
 
 /// How long a node that is not ready may keep a volume that no pod needs (upstream's value).
@@ -45,7 +45,7 @@ pub(super) const NODE_STATUS: Loop = Loop {
             |state, volume| {
                 state
                     .attachments
-                    .by(&BY_VOLUME, volume.name())
+                    .by_index(&BY_VOLUME, volume.name())
                     .iter()
                     .map(|it| node_key(it))
                     .collect()
@@ -92,11 +92,11 @@ fn of_attachment(state: &State, attachment: &VolumeAttachment) -> Option<ObjectK
     key_of(&*state.attached_volume(attachment)?)
 }
 
-fn attachment_changed(state: &State, notice: Notice<'_, VolumeAttachment>) -> Vec<ObjectKey> {
-    if let (Some(gone), None) = (notice.old, notice.new) {
-        state.unneeded_since.lock().remove(gone.uid());
+fn attachment_changed(state: &State, event: InformerEvent<'_, VolumeAttachment>) -> Vec<ObjectKey> {
+    if let (Some(deleted), None) = (event.old, event.new) {
+        state.unneeded_since.lock().remove(deleted.uid());
     }
-    Vec::from_iter(notice.newest().and_then(|attachment| of_attachment(state, attachment)))
+    Vec::from_iter(event.newest().and_then(|attachment| of_attachment(state, attachment)))
 }
 
 fn watch(on: &mut Triggers) {
@@ -105,11 +105,12 @@ fn watch(on: &mut Triggers) {
     on.object(|state| &state.volumes, |_, volume| Vec::from_iter(key_of(volume)));
     on.object(|state| &state.claims, of_claim);
     on.object(|state| &state.drivers, |state, _| all_keys(state));
-    on.notice(|state| &state.attachments, attachment_changed);
+    on.event(|state| &state.attachments, attachment_changed);
     on.object(
         |state| &state.pods,
         |state, pod| {
-            let claims = claims_of(pod).into_iter().filter_map(|(key, _)| state.claims.at(&key));
+            let claims =
+                claims_of(pod).into_iter().filter_map(|(key, _)| state.claims.get_by_key(&key));
             claims.flat_map(|claim| of_claim(state, &claim)).collect()
         },
     );
@@ -125,14 +126,14 @@ fn watch(on: &mut Triggers) {
     );
 }
 
-/// Whether an attachment is named as this controller names them. Others are left alone.
+/// Whether the attachment has a name that this controller generates. Others are ignored.
 fn is_managed(attachment: &VolumeAttachment) -> bool {
     attachment.name().strip_prefix("csi-").is_some_and(|hash| hash.len() == 64)
 }
 
 /// The pods that need a volume on their node.
 fn consumers(state: &State, volume: &PersistentVolume) -> Vec<Arc<Pod>> {
-    let claim = claim_key(volume).and_then(|key| state.claims.at(&key));
+    let claim = claim_key(volume).and_then(|key| state.claims.get_by_key(&key));
     let claim = claim.filter(|claim| claim.uid() == claim_uid(volume) && volume.phase() == "Bound");
     let Some(claim) = claim else { return Vec::new() };
     let mut pods = state.pods_naming(&claim.key());
@@ -141,8 +142,9 @@ fn consumers(state: &State, volume: &PersistentVolume) -> Vec<Arc<Pod>> {
 }
 
 fn plan(state: &State, key: &ObjectKey) -> Option<Plan> {
-    let volumes = state.volumes.by(&BY_UNIQUE_NAME, &key.name);
-    let present = volumes.iter().flat_map(|volume| state.attachments.by(&BY_VOLUME, volume.name()));
+    let volumes = state.volumes.by_index(&BY_UNIQUE_NAME, &key.name);
+    let present =
+        volumes.iter().flat_map(|volume| state.attachments.by_index(&BY_VOLUME, volume.name()));
     let present: BTreeMap<String, Arc<VolumeAttachment>> =
         present.filter(|it| is_managed(it)).map(|it| (it.spec.node_name.clone(), it)).collect();
     let driver = state.drivers.get("", &csi(volumes.first()?)?.driver);
@@ -156,7 +158,7 @@ fn plan(state: &State, key: &ObjectKey) -> Option<Plan> {
         for pod in consumers(state, volume) {
             let (node, name) = (node_name(&pod), volume.name());
             wanted.insert(node.to_owned());
-            let fault = if occupied.contains(node) {
+            let failure = if occupied.contains(node) {
                 let status = present.get(node).and_then(|it| it.status.as_ref());
                 let error = status.and_then(|it| it.attach_error.as_ref()?.message.as_ref());
                 error.map(|error| {
@@ -172,7 +174,8 @@ fn plan(state: &State, key: &ObjectKey) -> Option<Plan> {
                      attached to one node and can't be attached to another"
                 ))
             };
-            plan.changes.extend(fault.map(|fault| warning(&*pod, "FailedAttachVolume", &fault)));
+            plan.changes
+                .extend(failure.map(|failure| warning(&*pod, "FailedAttachVolume", &failure)));
         }
     }
     for attachment in live {
@@ -190,7 +193,7 @@ fn attach(volume: &PersistentVolume, node: &str) -> Option<Change> {
     let object = json!({
         "apiVersion": "storage.k8s.io/v1",
         "kind": "VolumeAttachment",
-        "metadata": {"name": name_on(&unique_name(volume)?, node)?},
+        "metadata": {"name": attachment_name(&unique_name(volume)?, node)?},
         "spec": {"attacher": source.driver, "nodeName": node,
             "source": {"persistentVolumeName": volume.name()}},
     });
@@ -205,7 +208,9 @@ fn is_mounted(node: &Node, volume: &str) -> bool {
 }
 
 fn detach(state: &State, attachment: &VolumeAttachment, volume: &str, plan: &mut Plan) {
-    if let Some(node) = state.nodes.at(&node_key(attachment)).filter(|it| is_mounted(it, volume)) {
+    if let Some(node) =
+        state.nodes.get_by_key(&node_key(attachment)).filter(|it| is_mounted(it, volume))
+    {
         let now = state.clock.monotonic();
         let since = *state.unneeded_since.lock().entry(attachment.uid().to_owned()).or_insert(now);
         let mut conditions = node.status.iter().flat_map(|it| it.conditions.iter().flatten());
@@ -214,7 +219,7 @@ fn detach(state: &State, attachment: &VolumeAttachment, volume: &str, plan: &mut
         }
         let left = (since + UNMOUNT_WAIT_MAX).saturating_sub(now);
         if !left.is_zero() {
-            return plan.again_within(left);
+            return plan.requeue_within(left);
         }
     }
     plan.changes.push(Change::delete(attachment));
@@ -222,7 +227,7 @@ fn detach(state: &State, attachment: &VolumeAttachment, volume: &str, plan: &mut
 
 fn plan_status(state: &State, key: &ObjectKey) -> Option<Plan> {
     let (mut plan, mut attached) = (Plan::default(), BTreeMap::new());
-    let node = state.nodes.at(key);
+    let node = state.nodes.get_by_key(key);
     let status = node.as_ref().and_then(|node| node.status.as_ref());
     let in_use = status.and_then(|it| it.volumes_in_use.as_deref()).unwrap_or_default();
     for attachment in state.attachments_on(&key.name) {
@@ -233,10 +238,10 @@ fn plan_status(state: &State, key: &ObjectKey) -> Option<Plan> {
             Some(volume) if attachment.status.as_ref().is_some_and(|it| it.attached) => {
                 attached.extend(unique_name(&volume).map(|name| (name, volume)));
             }
-            // Its PersistentVolume is gone, so no other pass will find it.
+            // Its PersistentVolume is gone, so the attachment loop cannot find it.
             None if !in_use
                 .iter()
-                .any(|it| name_on(it, &key.name).as_deref() == Some(attachment.name())) =>
+                .any(|it| attachment_name(it, &key.name).as_deref() == Some(attachment.name())) =>
             {
                 plan.changes.push(Change::delete(&*attachment));
             }
@@ -265,7 +270,7 @@ fn plan_status(state: &State, key: &ObjectKey) -> Option<Plan> {
 }
 
 /// The name of the attachment of a volume, given by its unique name, to a node.
-fn name_on(volume: &str, node: &str) -> Option<String> {
+fn attachment_name(volume: &str, node: &str) -> Option<String> {
     let (driver, handle) = volume.strip_prefix(PLUGIN)?.split_once('^')?;
     Some(format!("csi-{}", ids::hex(&Sha256::digest(format!("{handle}{driver}{node}")))))
 }

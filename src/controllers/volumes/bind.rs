@@ -33,21 +33,21 @@ static BY_VOLUME: IndexBy<PersistentVolumeClaim> =
 fn watch(on: &mut Triggers) {
     on.state.claims.add_index(&BY_VOLUME);
     on.object(|state| &state.claims, own_key);
-    on.object(|state| &state.classes, |state, _| keys_of(&state.claims.by(&BY_VOLUME, "")));
-    on.object(|state| &state.volumes, claims_concerned);
+    on.object(|state| &state.classes, |state, _| keys_of(&state.claims.by_index(&BY_VOLUME, "")));
+    on.object(|state| &state.volumes, affected_claims);
 }
 
-fn claims_concerned(state: &State, volume: &PersistentVolume) -> Vec<ObjectKey> {
-    let mut claims = state.claims.by(&BY_VOLUME, volume.name());
+fn affected_claims(state: &State, volume: &PersistentVolume) -> Vec<ObjectKey> {
+    let mut claims = state.claims.by_index(&BY_VOLUME, volume.name());
     if claim_key(volume).is_none() && volume.phase() == "Available" {
-        let unbound = state.claims.by(&BY_VOLUME, "").into_iter();
+        let unbound = state.claims.by_index(&BY_VOLUME, "").into_iter();
         claims.extend(unbound.filter(|claim| claim.class() == volume.class()));
     }
     keys_of(&claims).into_iter().chain(claim_key(volume)).collect()
 }
 
 fn plan(state: &State, key: &ObjectKey) -> Option<Plan> {
-    let claim = &*state.claims.at(key)?;
+    let claim = &*state.claims.get_by_key(key)?;
     if claim.annotation(BIND_COMPLETED).is_some() {
         return verify(state, claim);
     }
@@ -78,10 +78,10 @@ fn find_volume(state: &State, claim: &PersistentVolumeClaim) -> Option<Change> {
         let message = "waiting for first consumer to be created before binding";
         return Some(normal(claim, "WaitForFirstConsumer", message));
     }
-    ask_provisioner(claim, &class.provisioner)
+    request_provisioning(claim, &class.provisioner)
 }
 
-/// Gives the default class to a claim that was created while there was none.
+/// Assigns the default class to a claim that was created before one existed.
 fn assign_default(state: &State, claim: &PersistentVolumeClaim) -> Option<Change> {
     if claim.spec.as_ref()?.storage_class_name.is_some() || claim.annotation(BETA_CLASS).is_some() {
         return None;
@@ -91,7 +91,7 @@ fn assign_default(state: &State, claim: &PersistentVolumeClaim) -> Option<Change
     Some(Change::update(&changed))
 }
 
-fn ask_provisioner(claim: &PersistentVolumeClaim, provisioner: &str) -> Option<Change> {
+fn request_provisioning(claim: &PersistentVolumeClaim, provisioner: &str) -> Option<Change> {
     if provisioner.starts_with("kubernetes.io/") {
         let message = format!("no volume plugin matched name: {provisioner}");
         return Some(warning(claim, "ProvisioningFailed", &message));
@@ -110,7 +110,7 @@ fn ask_provisioner(claim: &PersistentVolumeClaim, provisioner: &str) -> Option<C
     (provisioner != local_path::DRIVER).then(|| normal(claim, "ExternalProvisioning", &message))
 }
 
-/// A claim whose user has named the volume.
+/// Binds a claim that has `spec.volumeName` set.
 fn bind_named(state: &State, claim: &PersistentVolumeClaim, name: &str) -> Option<Change> {
     let Some(volume) = state.volumes.get("", name) else {
         return Some(normal(claim, "FailedBinding", &format!("volume {name:?} does not exist")));
@@ -122,36 +122,38 @@ fn bind_named(state: &State, claim: &PersistentVolumeClaim, name: &str) -> Optio
         let message = format!("volume {name:?} already bound to a different claim.");
         return Some(warning(claim, "FailedBinding", &message));
     }
-    let Some(fault) = mismatch(&volume, claim) else { return bind(&volume, claim) };
-    let message = format!("Cannot bind to requested volume {name:?}: {fault}");
+    let Some(reason) = mismatch(&volume, claim) else { return bind(&volume, claim) };
+    let message = format!("Cannot bind to requested volume {name:?}: {reason}");
     Some(warning(claim, "VolumeMismatch", &message))
 }
 
-/// A claim that has been bound: completes its status, or marks it as lost.
+/// Completes the status of a bound claim, or marks it as Lost.
 fn verify(state: &State, claim: &PersistentVolumeClaim) -> Option<Plan> {
     let name = volume_name(claim);
     match state.volumes.get("", name) {
         None if name.is_empty() => {
             let message =
                 "Bound claim has lost reference to PersistentVolume. Data on the volume is lost!";
-            lose(claim, "ClaimLost", message)
+            mark_lost(claim, "ClaimLost", message)
         }
         None => {
             let message = "Bound claim has lost its PersistentVolume. Data on the volume is lost!";
             let target = Target::object(&PersistentVolume::gvr(), "", name);
-            Some(lose(claim, "ClaimLost", message)?.guarded(Guard::Gone(target, String::new())))
+            Some(
+                mark_lost(claim, "ClaimLost", message)?.guarded(Guard::Gone(target, String::new())),
+            )
         }
         Some(volume) if claim_key(&volume).is_none() || is_for(&volume, claim) => {
             Some(Plan::of(bind(&volume, claim)))
         }
         Some(_) => {
             let message = "Two claims are bound to the same volume, this one is bound incorrectly";
-            lose(claim, "ClaimMisbound", message)
+            mark_lost(claim, "ClaimMisbound", message)
         }
     }
 }
 
-fn lose(claim: &PersistentVolumeClaim, reason: &str, message: &str) -> Option<Plan> {
+fn mark_lost(claim: &PersistentVolumeClaim, reason: &str, message: &str) -> Option<Plan> {
     if claim.phase() == "Lost" {
         return None;
     }
@@ -163,7 +165,7 @@ fn lose(claim: &PersistentVolumeClaim, reason: &str, message: &str) -> Option<Pl
     Some(Plan::of([Change::update_status(&lost), warning(claim, reason, message)]))
 }
 
-/// The next write of a binding.
+/// Returns the next write of a binding.
 fn bind(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> Option<Change> {
     if claim_uid(volume) != claim.uid() {
         return Some(Change::update(&bound_to(volume, claim)));

@@ -1,4 +1,4 @@
-//! Creates the claims of generic ephemeral volumes. The pod owns them, so they go with it.
+//! Creates the claims of generic ephemeral volumes. The pod owns them, so they are deleted with it.
 
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
@@ -10,29 +10,29 @@ use crate::reconcile::{Change, Object, ObjectKey};
 pub(super) const LOOP: Loop = Loop {
     name: "ephemeral-volume-controller",
     account: "ephemeral-volume-controller",
-    keys: |state| state.pods.list("").iter().flat_map(|pod| if_concerned(state, pod)).collect(),
+    keys: |state| state.pods.list("").iter().flat_map(|pod| key_if_ephemeral(state, pod)).collect(),
     watch: |on| {
-        on.object(|state| &state.pods, if_concerned);
+        on.object(|state| &state.pods, key_if_ephemeral);
         on.object(|state| &state.claims, |state, claim| keys_of(&state.pods_naming(&claim.key())));
     },
     plan,
 };
 
-fn if_concerned(_: &State, pod: &Pod) -> Vec<ObjectKey> {
+fn key_if_ephemeral(_: &State, pod: &Pod) -> Vec<ObjectKey> {
     Vec::from_iter(claims_of(pod).iter().any(|(_, ephemeral)| *ephemeral).then(|| pod.key()))
 }
 
 fn plan(state: &State, key: &ObjectKey) -> Option<Plan> {
-    let pod = &*state.pods.at(key).filter(|pod| !pod.is_deleting())?;
+    let pod = &*state.pods.get_by_key(key).filter(|pod| !pod.is_deleting())?;
     let changes = pod.spec.as_ref()?.volumes.iter().flatten().filter_map(|volume| {
         let template = volume.ephemeral.as_ref()?.volume_claim_template.as_ref()?;
         let name = format!("{}-{}", pod.name(), volume.name);
         if let Some(claim) = state.claims.get(pod.namespace(), &name) {
-            let fault = check_owner(&claim, pod).err()?;
+            let error = check_owner(&claim, pod).err()?;
             return Some(warning(
                 pod,
                 "FailedBinding",
-                &format!("ephemeral volume {}: {fault}", volume.name),
+                &format!("ephemeral volume {}: {error}", volume.name),
             ));
         }
         let given = template.metadata.clone().unwrap_or_default();

@@ -22,7 +22,7 @@ pub(super) const LOOP: Loop = Loop {
 };
 
 fn plan(state: &State, key: &ObjectKey) -> Option<Plan> {
-    let claim = &*state.claims.at(key).filter(|claim| claim.phase() == "Bound")?;
+    let claim = &*state.claims.get_by_key(key).filter(|claim| claim.phase() == "Bound")?;
     let (status, wanted) = (claim.status.as_ref()?, request(claim));
     if wanted <= size(status.capacity.as_ref()?.get("storage")) {
         return None;
@@ -35,7 +35,7 @@ fn plan(state: &State, key: &ObjectKey) -> Option<Plan> {
         return waits.then(|| Plan::of([normal(claim, "ExternalExpanding", message)]));
     }
     let storage = json!({"storage": wanted.to_string()});
-    // Also downwards: a user may lower a request that the node had no room for.
+    // This may also shrink the volume: a user can lower a request that the node had no space for.
     if capacity(volume) != wanted {
         return Some(Plan::of([Change::merge_exact(
             volume,

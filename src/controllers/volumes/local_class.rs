@@ -12,13 +12,14 @@ use crate::client::{PatchKind, Target};
 use crate::object::storage_class::{BUILT_IN, IS_DEFAULT, PROVISIONER};
 use crate::reconcile::{Change, Object, ObjectKey};
 
-/// Time to create another class of this name, and for clients to see the deletion.
+/// The delay before a deleted class is recreated, so that users can replace it and clients see the
+/// deletion.
 const RECREATE_AFTER: Duration = Duration::from_secs(60);
 
 pub(super) const LOOP: Loop = Loop {
     name: "local-path-class-controller",
     account: super::local_provision::ACCOUNT,
-    // The subscription queues the key: a periodic pass would cut the delay short.
+    // The event handler enqueues the key. A resync would cut the delay short.
     keys: |_| Vec::new(),
     watch,
     plan,
@@ -27,17 +28,17 @@ pub(super) const LOOP: Loop = Loop {
 fn watch(on: &mut Triggers) {
     let queue = on.queue.clone();
     queue.add(ObjectKey::new("", BUILT_IN));
-    on.subscriptions.push(on.state.classes.subscribe(move |notice| {
-        if let (Some(gone), None) = (notice.old, notice.new)
-            && gone.name() == BUILT_IN
+    on.subscriptions.push(on.state.classes.subscribe(move |event| {
+        if let (Some(deleted), None) = (event.old, event.new)
+            && deleted.name() == BUILT_IN
         {
-            queue.add_after(gone.key(), RECREATE_AFTER);
+            queue.add_after(deleted.key(), RECREATE_AFTER);
         }
     }));
 }
 
 fn plan(state: &State, key: &ObjectKey) -> Option<Plan> {
-    match (state.classes.at(key), state.local_storage) {
+    match (state.classes.get_by_key(key), state.local_storage) {
         (None, true) => Some(create(state.default_class().is_none())),
         (Some(class), false) if class.provisioner == PROVISIONER => {
             Some(Plan::of([Change::delete(&*class)]))
@@ -56,8 +57,8 @@ fn create(is_default: bool) -> Plan {
         "volumeBindingMode": "WaitForFirstConsumer",
         "allowVolumeExpansion": true,
     });
-    // Gives up the fields, so that a server-side apply of another class has no conflicts. One
-    // entry must stay: without any, an apply assigns all fields to `before-first-apply`.
+    // Drop field ownership, so that a server-side apply of another class has no conflicts. One entry must
+    // stay: without any, an apply assigns all fields to `before-first-apply`.
     let body = json!({"metadata": {"managedFields": [{
         "manager": "clusterd", "operation": "Update", "apiVersion": "storage.k8s.io/v1",
         "fieldsType": "FieldsV1", "fieldsV1": {"f:metadata": {"f:annotations": {}}},

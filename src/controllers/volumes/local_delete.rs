@@ -1,7 +1,7 @@
-//! Has nodes delete the data of released local-path volumes, then deletes the volumes.
+//! Requests that nodes delete the data of released local-path volumes, then deletes the volumes.
 //!
-//! The key is the node. Its annotations are made to match the volumes that are to go, so a request
-//! that a node has not seen yet is withdrawn when the policy changes to `Retain`.
+//! The key is the node. Its annotations are synced with the volumes to delete, so a request that the node
+//! has not seen yet is withdrawn when the policy changes to `Retain`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -17,9 +17,9 @@ use crate::reconcile::local_path::{
     DELETE_DONE, DELETE_FAILED, DELETE_PREFIX, DELETE_REQUESTED, is_handle,
 };
 use crate::reconcile::storage::{Bindable, claim_key, claim_uid, csi, volume_name};
-use crate::reconcile::{Change, Notice, Object, ObjectKey};
+use crate::reconcile::{Change, InformerEvent, Object, ObjectKey};
 
-/// Requests in one Node at a time.
+/// Maximum number of deletion requests in one Node's annotations.
 const REQUESTS_MAX: usize = 32;
 /// How long a released volume waits for a deleted Node to register again.
 const NODE_WAIT: Duration = Duration::from_secs(5 * 60);
@@ -33,7 +33,7 @@ pub(super) const LOOP: Loop = Loop {
     watch: |on| {
         on.state.volumes.add_index(&BY_NODE);
         on.object(|state| &state.volumes, node_key);
-        on.notice(|state| &state.nodes, node_changed);
+        on.event(|state| &state.nodes, node_changed);
     },
     plan,
 };
@@ -45,9 +45,9 @@ fn node_key(_: &State, volume: &PersistentVolume) -> Vec<ObjectKey> {
     Vec::from_iter(node_of(volume).map(|node| ObjectKey::new("", node)))
 }
 
-fn node_changed(_: &State, notice: Notice<'_, Node>) -> Vec<ObjectKey> {
-    let changed = notice.old.map(|node| requests(node)) != notice.new.map(|node| requests(node));
-    Vec::from_iter(notice.newest().filter(|_| changed).map(|node| node.key()))
+fn node_changed(_: &State, event: InformerEvent<'_, Node>) -> Vec<ObjectKey> {
+    let changed = event.old.map(|node| requests(node)) != event.new.map(|node| requests(node));
+    Vec::from_iter(event.newest().filter(|_| changed).map(|node| node.key()))
 }
 
 /// The state of each request, by volume handle.
@@ -61,21 +61,21 @@ fn handle(volume: &PersistentVolume) -> &str {
     csi(volume).map_or("", |source| &source.volume_handle)
 }
 
-/// Whether the data goes when the volume is released.
+/// Whether the data is deleted when the volume is released.
 fn deletes_data(volume: &PersistentVolume) -> bool {
     policy(volume) == "Delete" && !claim_uid(volume).is_empty()
 }
 
-/// Whether it is released. The phase alone lags when an administrator assigns another claim.
+/// Whether the volume is released. The phase alone lags when an administrator assigns another claim.
 fn is_released(state: &State, volume: &PersistentVolume) -> bool {
-    let claim = claim_key(volume).and_then(|key| state.claims.at(&key));
+    let claim = claim_key(volume).and_then(|key| state.claims.get_by_key(&key));
     let wanted = claim.is_some_and(|claim| {
         claim.uid() == claim_uid(volume) && ["", volume.name()].contains(&volume_name(&claim))
     });
     volume.phase() == "Released" && !wanted
 }
 
-/// The next step in removing the object.
+/// Returns the next write that removes the PersistentVolume.
 fn remove(volume: &PersistentVolume) -> Option<Change> {
     if volume.is_deleting() {
         set_finalizer(volume, FINALIZER, false)
@@ -85,29 +85,29 @@ fn remove(volume: &PersistentVolume) -> Option<Change> {
 }
 
 fn plan(state: &State, key: &ObjectKey) -> Option<Plan> {
-    let volumes = state.volumes.by(&BY_NODE, &key.name);
-    let (released, kept): (Vec<&PersistentVolume>, Vec<_>) =
+    let volumes = state.volumes.by_index(&BY_NODE, &key.name);
+    let (released, remaining): (Vec<&PersistentVolume>, Vec<_>) =
         volumes.iter().map(|it| &**it).partition(|it| deletes_data(it) && is_released(state, it));
-    let retained = kept.iter().filter(|it| it.is_deleting() && !deletes_data(it));
+    let retained = remaining.iter().filter(|it| it.is_deleting() && !deletes_data(it));
     let mut plan = Plan::of(retained.filter_map(|volume| remove(volume)));
-    let Some(node) = state.nodes.at(key) else {
+    let Some(node) = state.nodes.get_by_key(key) else {
         released.iter().for_each(|volume| abandon(state, volume, &key.name, &mut plan));
         return Some(plan);
     };
-    let kept: BTreeSet<&str> = kept.iter().map(|volume| handle(volume)).collect();
+    let remaining: BTreeSet<&str> = remaining.iter().map(|volume| handle(volume)).collect();
     let (requests, mut open, mut patch) = (requests(&node), BTreeSet::new(), Map::new());
     for volume in released {
         let handle = handle(volume);
-        // Another volume refers to the same data, or no node can have any.
-        if kept.contains(handle) || !is_handle(handle) {
+        // Another volume refers to the same data, or the handle is invalid and so has no data.
+        if remaining.contains(handle) || !is_handle(handle) {
             plan.changes.extend(remove(volume));
             continue;
         }
         open.insert(handle);
         match requests.get(handle).copied() {
             Some(DELETE_DONE) => plan.changes.extend(remove(volume)),
-            Some(answer) => {
-                let error = answer.strip_prefix(DELETE_FAILED);
+            Some(response) => {
+                let error = response.strip_prefix(DELETE_FAILED);
                 plan.changes
                     .extend(error.map(|error| warning(volume, "VolumeFailedDelete", error)));
             }
@@ -132,7 +132,7 @@ fn abandon(state: &State, volume: &PersistentVolume, node: &str, plan: &mut Plan
     let waited =
         since.map_or(NODE_WAIT, |since| state.clock.now().duration_since(since.0).unsigned_abs());
     if waited < NODE_WAIT {
-        return plan.again_within(NODE_WAIT - waited);
+        return plan.requeue_within(NODE_WAIT - waited);
     }
     plan.changes.extend(remove(volume));
     if !volume.is_deleting() {

@@ -13,7 +13,7 @@ use crate::reconcile::{Change, Object, ObjectKey};
 
 /// The provisioner's service account.
 pub(super) const ACCOUNT: &str = "clusterd-local-path";
-/// Keeps a volume until its reclaim policy is carried out, also if it is deleted before its claim.
+/// Keeps a volume until its reclaim policy has been applied, even if it is deleted before its claim.
 pub(super) const FINALIZER: &str = "local-path.clusterd.io/reclaim";
 const HOSTNAME: &str = "kubernetes.io/hostname";
 
@@ -40,7 +40,8 @@ pub(super) fn node_of(volume: &PersistentVolume) -> Option<&str> {
 }
 
 fn plan(state: &State, key: &ObjectKey) -> Option<Plan> {
-    let claim = &*state.claims.at(key).filter(|it| it.annotation(PROVISIONER) == Some(DRIVER))?;
+    let claim =
+        &*state.claims.get_by_key(key).filter(|it| it.annotation(PROVISIONER) == Some(DRIVER))?;
     let name = format!("pvc-{}", claim.uid());
     if claim.is_deleting()
         || !volume_name(claim).is_empty()
@@ -51,11 +52,11 @@ fn plan(state: &State, key: &ObjectKey) -> Option<Plan> {
     let class = state.classes.get("", claim.class()).filter(|class| class.provisioner == DRIVER)?;
     let failed = format!("failed to provision volume with StorageClass {:?}", class.name());
     let disabled = (!state.local_storage).then_some("the server runs with --disable local-storage");
-    if let Some(fault) = disabled.or(unsupported(claim)) {
+    if let Some(reason) = disabled.or(unsupported(claim)) {
         return Some(Plan::of([warning(
             claim,
             "ProvisioningFailed",
-            &format!("{failed}: {fault}"),
+            &format!("{failed}: {reason}"),
         )]));
     }
     let Some(node) = state.nodes.get("", claim.annotation(SELECTED_NODE)?) else {
@@ -75,7 +76,7 @@ fn plan(state: &State, key: &ObjectKey) -> Option<Plan> {
 fn unsupported(claim: &PersistentVolumeClaim) -> Option<&'static str> {
     let spec = claim.spec.as_ref()?;
     let selects = spec.selector.as_ref().is_some_and(|selector| *selector != Default::default());
-    let faults = [
+    let checks = [
         (claim.is_multi_node(), "the volume is on one node: use ReadWriteOnce or ReadWriteOncePod"),
         (claim.is_block(), "volumeMode Block is not supported: use Filesystem"),
         (selects, "a claim with a selector can only bind to an existing volume"),
@@ -85,7 +86,7 @@ fn unsupported(claim: &PersistentVolumeClaim) -> Option<&'static str> {
         ),
         (!claim.attributes_class().is_empty(), "volumeAttributesClassName is not supported"),
     ];
-    faults.into_iter().find_map(|(holds, fault)| holds.then_some(fault))
+    checks.into_iter().find_map(|(applies, reason)| applies.then_some(reason))
 }
 
 fn create(name: &str, claim: &PersistentVolumeClaim, class: &StorageClass, node: &Node) -> Change {

@@ -1,7 +1,7 @@
-//! The controllers of persistent storage.
+//! The PersistentVolume controllers.
 //!
-//! Each is a [`Loop`] whose plan is a function of the caches. A plan writes an object at most
-//! once; that write queues the key again, and the next pass takes the next step.
+//! Each is a [`Loop`] whose plan is a function of the caches. A plan writes an object at most once; that
+//! write requeues the key, and the next reconcile takes the next step.
 
 mod attach;
 mod bind;
@@ -29,28 +29,28 @@ use crate::client::{ListOptions, Target};
 use crate::object::status::Result;
 use crate::object::{Value, meta, storage_class};
 use crate::reconcile::change::Pass;
-use crate::reconcile::informer::{Followed, Subscription};
+use crate::reconcile::informer::{CacheSync, Subscription};
 use crate::reconcile::storage::Caches;
 use crate::reconcile::{
-    Action, Change, Controller, EventType, Informer, Notice, Object, ObjectKey, Queue,
+    Action, Change, Controller, EventType, Informer, InformerEvent, Object, ObjectKey, Queue,
 };
 use crate::stdx::clock::SharedClock;
 
-/// On a claim: the provisioner that is asked for a volume.
+/// On a claim: the provisioner that should create its volume.
 const PROVISIONER: &str = "volume.kubernetes.io/storage-provisioner";
 /// On a volume: the provisioner that created it and will delete it.
 const PROVISIONED_BY: &str = "pv.kubernetes.io/provisioned-by";
-/// When to plan again after a [`Guard`] has found a cache out of date.
+/// The requeue delay after a [`Guard`] has found a stale cache.
 const STALE_RETRY: Duration = Duration::from_secs(1);
 
-/// What plans read.
+/// The caches and settings that plans read.
 struct State {
     caches: Caches,
     attributes_classes: Informer<VolumeAttributesClass>,
     clock: SharedClock,
     /// Whether the built-in provisioner is enabled.
     local_storage: bool,
-    /// Since when no pod needs an attachment, by its uid. Losing it delays a forced detach.
+    /// By attachment uid: when the last pod stopped needing it. Losing this delays a forced detach.
     unneeded_since: Mutex<HashMap<String, Duration>>,
 }
 
@@ -68,7 +68,7 @@ impl State {
     }
 }
 
-/// What the API must confirm before a step that may cost data: one cache can lag behind another.
+/// A live check before a step that may lose data, since one cache can lag behind another.
 enum Guard {
     /// The object of this uid ("" for any) does not exist.
     Gone(Target, String),
@@ -77,7 +77,7 @@ enum Guard {
 }
 
 impl Guard {
-    async fn holds(&self, pass: &Pass) -> Result<bool> {
+    async fn is_satisfied(&self, pass: &Pass) -> Result<bool> {
         match self {
             Self::Gone(target, uid) => match pass.client().get(target).await {
                 Err(status) if status.is_not_found() => Ok(true),
@@ -86,7 +86,7 @@ impl Guard {
             Self::Unused(claim) => {
                 let target = Target::all(&Pod::gvr(), claim.namespace());
                 let pods = pass.client().list(&target, &ListOptions::default()).await?;
-                Ok(!pods.items.iter().any(|pod| protection::json_holds(pod, claim)))
+                Ok(!pods.items.iter().any(|pod| protection::json_blocks_deletion(pod, claim)))
             }
         }
     }
@@ -100,7 +100,7 @@ struct Plan {
     changes: Vec<Change>,
     /// An event to record if a write fails; the error is appended to its message.
     on_failure: Option<Change>,
-    again: Option<Duration>,
+    requeue_after: Option<Duration>,
 }
 
 impl Plan {
@@ -112,12 +112,12 @@ impl Plan {
         Self { guard: Some(guard), ..self }
     }
 
-    fn again_within(&mut self, delay: Duration) {
-        self.again = Some(self.again.map_or(delay, |known| known.min(delay)));
+    fn requeue_within(&mut self, delay: Duration) {
+        self.requeue_after = Some(self.requeue_after.map_or(delay, |known| known.min(delay)));
     }
 }
 
-/// One controller.
+/// The definition of one volume controller.
 struct Loop {
     name: &'static str,
     /// Its service account.
@@ -125,11 +125,11 @@ struct Loop {
     keys: fn(&State) -> Vec<ObjectKey>,
     /// Adds the indexes that it needs and subscribes to changes.
     watch: fn(&mut Triggers),
-    /// `None`: nothing to do.
+    /// Returns `None` if there is nothing to do.
     plan: fn(&State, &ObjectKey) -> Option<Plan>,
 }
 
-/// The subscriptions of one controller.
+/// The event handlers of one controller.
 struct Triggers {
     state: Arc<State>,
     queue: Queue<ObjectKey>,
@@ -137,42 +137,43 @@ struct Triggers {
 }
 
 impl Triggers {
-    /// Queues the keys that a change concerns.
-    fn notice<T: Object>(
+    /// Enqueues the keys that `keys` returns for each informer event.
+    fn event<T: Object>(
         &mut self,
         informer: fn(&State) -> &Informer<T>,
-        keys: fn(&State, Notice<'_, T>) -> Vec<ObjectKey>,
+        keys: fn(&State, InformerEvent<'_, T>) -> Vec<ObjectKey>,
     ) {
         let (state, queue) = (self.state.clone(), self.queue.clone());
-        self.subscriptions.push(informer(&self.state).subscribe(move |notice| {
-            keys(&state, notice).into_iter().for_each(|key| queue.add(key));
+        self.subscriptions.push(informer(&self.state).subscribe(move |event| {
+            keys(&state, event).into_iter().for_each(|key| queue.add(key));
         }));
     }
 
-    /// Queues the keys that an object concerns, before or after its change.
+    /// Enqueues the keys that `keys` returns for the old and the new object of each event.
     fn object<T: Object>(
         &mut self,
         informer: fn(&State) -> &Informer<T>,
         keys: fn(&State, &T) -> Vec<ObjectKey>,
     ) {
         let (state, queue) = (self.state.clone(), self.queue.clone());
-        self.subscriptions.push(informer(&self.state).subscribe(move |notice| {
-            let mut keys: Vec<_> = notice.both().flat_map(|object| keys(&state, object)).collect();
+        self.subscriptions.push(informer(&self.state).subscribe(move |event| {
+            let mut keys: Vec<_> =
+                event.old_and_new().flat_map(|object| keys(&state, object)).collect();
             keys.dedup();
             keys.into_iter().for_each(|key| queue.add(key));
         }));
     }
 }
 
-struct Running(Loop, Arc<State>);
+struct VolumeController(Loop, Arc<State>);
 
 #[async_trait]
-impl Controller for Running {
+impl Controller for VolumeController {
     fn name(&self) -> &'static str {
         self.0.name
     }
 
-    fn reads(&self) -> Vec<Arc<dyn Followed>> {
+    fn reads(&self) -> Vec<Arc<dyn CacheSync>> {
         let mut all = self.1.all();
         all.push(Arc::new(self.1.attributes_classes.clone()));
         all
@@ -192,12 +193,12 @@ impl Controller for Running {
     async fn reconcile(&self, key: &ObjectKey, pass: &Pass) -> Result<Action> {
         let Some(plan) = (self.0.plan)(&self.1, key) else { return Ok(Action::Await) };
         if let Some(guard) = &plan.guard
-            && !guard.holds(pass).await?
+            && !guard.is_satisfied(pass).await?
         {
             return Ok(Action::After(STALE_RETRY));
         }
         match pass.apply_all(plan.changes).await {
-            Ok(()) => Ok(plan.again.map_or(Action::Await, Action::After)),
+            Ok(()) => Ok(plan.requeue_after.map_or(Action::Await, Action::After)),
             Err(status) if status.is_not_found() => Ok(Action::After(STALE_RETRY)),
             Err(status) => {
                 if let Some(Change::Event { regarding, kind, reason, message }) = plan.on_failure {
@@ -233,7 +234,10 @@ pub(super) fn all(context: &ControllerContext, local_storage: bool) -> Vec<Entry
         local_provision::LOOP,
         local_delete::LOOP,
     ];
-    loops.into_iter().map(|it| entry(it.account, it.name, Running(it, state.clone()))).collect()
+    loops
+        .into_iter()
+        .map(|it| entry(it.account, it.name, VolumeController(it, state.clone())))
+        .collect()
 }
 
 fn own_key<T: Object>(_: &State, object: &T) -> Vec<ObjectKey> {

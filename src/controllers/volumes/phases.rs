@@ -33,13 +33,13 @@ pub(super) fn policy(volume: &PersistentVolume) -> &str {
 }
 
 fn plan(state: &State, key: &ObjectKey) -> Option<Plan> {
-    let volume = &*state.volumes.at(key)?;
+    let volume = &*state.volumes.get_by_key(key)?;
     let uid = claim_uid(volume);
     if uid.is_empty() {
-        return enter(state, volume, "Available", None);
+        return set_phase(state, volume, "Available", None);
     }
     let key = claim_key(volume)?;
-    let Some(claim) = state.claims.at(&key).filter(|claim| claim.uid() == uid) else {
+    let Some(claim) = state.claims.get_by_key(&key).filter(|claim| claim.uid() == uid) else {
         let plan = release(state, volume)?;
         if key.namespace.is_empty() || key.name.is_empty() {
             return Some(plan);
@@ -49,11 +49,11 @@ fn plan(state: &State, key: &ObjectKey) -> Option<Plan> {
     };
     match volume_name(&claim) {
         "" => {
-            let fault = mismatch(volume, &claim)?;
-            let message = format!("Cannot bind PersistentVolume {:?}: {fault}", volume.name());
+            let reason = mismatch(volume, &claim)?;
+            let message = format!("Cannot bind PersistentVolume {:?}: {reason}", volume.name());
             Some(Plan::of([warning(&*claim, "VolumeMismatch", &message)]))
         }
-        name if name == volume.name() => enter(state, volume, "Bound", None),
+        name if name == volume.name() => set_phase(state, volume, "Bound", None),
         // The claim got another volume while this one was provisioned.
         _ if volume.annotation(PROVISIONED_BY).is_some() && policy(volume) == "Delete" => {
             release(state, volume)
@@ -62,7 +62,7 @@ fn plan(state: &State, key: &ObjectKey) -> Option<Plan> {
     }
 }
 
-fn enter(
+fn set_phase(
     state: &State,
     volume: &PersistentVolume,
     phase: &str,
@@ -91,14 +91,14 @@ fn release(state: &State, volume: &PersistentVolume) -> Option<Plan> {
             "VolumeFailedDelete",
             "no provisioner can delete this volume: remove the data, then the volume",
         ),
-        _ => return enter(state, volume, "Released", None),
+        _ => return set_phase(state, volume, "Released", None),
     };
-    let mut plan = enter(state, volume, "Failed", Some(message))?;
+    let mut plan = set_phase(state, volume, "Failed", Some(message))?;
     plan.changes.push(warning(volume, reason, message));
     Some(plan)
 }
 
-/// Frees a volume whose claim is bound elsewhere. A reservation by the user stays.
+/// Frees a volume whose claim is bound elsewhere. A user's pre-binding is kept.
 fn unbind(volume: &PersistentVolume) -> Option<Plan> {
     let mut freed = volume.clone();
     let spec = freed.spec.as_mut()?;

@@ -29,7 +29,7 @@ pub(super) const VOLUMES: Loop = Loop {
     keys: |state| state.volumes.keys(),
     watch: |on| on.object(|state| &state.volumes, own_key),
     plan: |state, key| {
-        let volume = &*state.volumes.at(key)?;
+        let volume = &*state.volumes.get_by_key(key)?;
         protect(volume, "kubernetes.io/pv-protection", &|| volume.phase() == "Bound")
     },
 };
@@ -45,14 +45,18 @@ pub(super) const ATTRIBUTES_CLASSES: Loop = Loop {
     },
     plan: |state, key| {
         let name = key.name.as_str();
-        protect(&*state.attributes_classes.at(key)?, "kubernetes.io/vac-protection", &|| {
-            state.volumes.list("").iter().any(|volume| volume.attributes_class() == name)
-                || state
-                    .claims
-                    .list("")
-                    .iter()
-                    .any(|claim| attributes_classes(claim).contains(&name))
-        })
+        protect(
+            &*state.attributes_classes.get_by_key(key)?,
+            "kubernetes.io/vac-protection",
+            &|| {
+                state.volumes.list("").iter().any(|volume| volume.attributes_class() == name)
+                    || state
+                        .claims
+                        .list("")
+                        .iter()
+                        .any(|claim| attributes_classes(claim).contains(&name))
+            },
+        )
     },
 };
 
@@ -62,14 +66,14 @@ fn protect<T: Object>(object: &T, finalizer: &str, in_use: &dyn Fn() -> bool) ->
 }
 
 fn plan_claim(state: &State, key: &ObjectKey) -> Option<Plan> {
-    let claim = state.claims.at(key)?;
-    let in_use = || state.pods_naming(key).iter().any(|pod| holds(pod, &claim));
+    let claim = state.claims.get_by_key(key)?;
+    let in_use = || state.pods_naming(key).iter().any(|pod| blocks_deletion(pod, &claim));
     let plan = protect(&*claim, "kubernetes.io/pvc-protection", &in_use)?;
     Some(if claim.is_deleting() { plan.guarded(Guard::Unused(claim)) } else { plan })
 }
 
 /// Whether a pod keeps a claim from being deleted.
-fn holds(pod: &Pod, claim: &PersistentVolumeClaim) -> bool {
+fn blocks_deletion(pod: &Pod, claim: &PersistentVolumeClaim) -> bool {
     // In a foreground deletion the stopped pod waits for the claims that it owns.
     let owners = claim.metadata.owner_references.as_deref().unwrap_or_default();
     let stopped = pod.is_deleting() && pod.metadata.deletion_grace_period_seconds == Some(0);
@@ -77,11 +81,11 @@ fn holds(pod: &Pod, claim: &PersistentVolumeClaim) -> bool {
     !node_name(pod).is_empty() && !waits && uses(pod, claim)
 }
 
-/// [`holds`] for a pod in JSON, which is decoded only if it mentions the claim or owns it.
-pub(super) fn json_holds(pod: &[u8], claim: &PersistentVolumeClaim) -> bool {
+/// [`blocks_deletion`] for a pod in JSON, which is decoded only if it mentions the claim or owns it.
+pub(super) fn json_blocks_deletion(pod: &[u8], claim: &PersistentVolumeClaim) -> bool {
     let text = std::str::from_utf8(pod).unwrap_or("");
     (text.contains(claim.name()) || claim.controller().is_some_and(|it| text.contains(&it.uid)))
-        && serde_json::from_slice::<Pod>(pod).is_ok_and(|pod| holds(&pod, claim))
+        && serde_json::from_slice::<Pod>(pod).is_ok_and(|pod| blocks_deletion(&pod, claim))
 }
 
 /// The requested, current and target attributes class of a claim.

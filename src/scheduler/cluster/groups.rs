@@ -1,122 +1,121 @@
-//! How many pods of a set run on each node, kept as pods come and go.
+//! Per-node counts of the pods that match a selector, updated incrementally.
 //!
-//! Why: topology spread and pod affinity ask "how many such pods are in this zone" for every pod
-//! that is scheduled. A group is counted once in full, when it is first asked for; from then on
-//! each pod that comes or goes changes the groups that hold it by one.
+//! Topology spread and pod affinity need the number of matching pods in each domain for every scheduling
+//! cycle. A group is counted in full on first use; after that, adding or removing a pod adjusts only the
+//! groups that match it.
 
 use std::collections::HashMap;
 
 use super::podset::{NamespaceLabels, PodSet, SetIndex};
 use crate::scheduler::pod::PodInfo;
 
-/// Groups that are counted at once; at the bound the one that was asked for longest ago is dropped,
-/// and counted again when it is needed.
+/// Maximum number of groups. The least recently used is evicted and recounted when needed.
 pub const GROUPS_MAX: usize = 4_096;
 
-/// Pods of a group on one node.
+/// The number of a group's pods on one node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Held {
-    /// All of them.
+pub struct PodCounts {
+    /// All matching pods.
     pub all: i64,
-    /// Those that are not being deleted.
+    /// Matching pods that are not terminating.
     pub staying: i64,
 }
 
 #[derive(Debug)]
 struct Group {
-    /// A pod belongs to the group if each of these holds it.
+    /// A pod belongs to the group if it matches all of these.
     sets: Vec<PodSet>,
-    rows: HashMap<usize, Held>,
-    asked: u64,
+    rows: HashMap<usize, PodCounts>,
+    last_used: u64,
 }
 
-/// The counted groups.
+/// An LRU cache of pod groups with their per-node counts.
 #[derive(Debug, Default)]
 pub struct Groups {
-    held: Vec<Option<Group>>,
+    groups: Vec<Option<Group>>,
     free: Vec<usize>,
     ids: HashMap<Vec<PodSet>, usize>,
     index: SetIndex,
-    questions: u64,
+    uses: u64,
 }
 
 impl Groups {
-    /// The group of the pods that all of `sets` hold, if it is counted already.
+    /// Returns the id of the group of pods that match all of `sets`, if it is cached.
     pub fn find(&mut self, sets: &[PodSet]) -> Option<usize> {
         let id = *self.ids.get(sets)?;
-        self.questions += 1;
-        if let Some(group) = &mut self.held[id] {
-            group.asked = self.questions;
+        self.uses += 1;
+        if let Some(group) = &mut self.groups[id] {
+            group.last_used = self.uses;
         }
         Some(id)
     }
 
-    /// Begins to count a group; `pods` are all that run, with the rows of their nodes.
-    pub fn begin<'a>(
+    /// Counts a new group and returns its id. `pods` are all assigned pods with their node rows.
+    pub fn insert<'a>(
         &mut self,
         sets: Vec<PodSet>,
         pods: impl Iterator<Item = (usize, &'a PodInfo)>,
         namespaces: &NamespaceLabels,
     ) -> usize {
         if self.ids.len() >= GROUPS_MAX {
-            self.drop_oldest();
+            self.evict_oldest();
         }
-        self.questions += 1;
-        let mut group = Group { sets, rows: HashMap::new(), asked: self.questions };
+        self.uses += 1;
+        let mut group = Group { sets, rows: HashMap::new(), last_used: self.uses };
         for (row, pod) in pods {
-            if group.sets.iter().all(|set| set.holds(pod, namespaces)) {
+            if group.sets.iter().all(|set| set.matches(pod, namespaces)) {
                 group.count(row, pod, 1);
             }
         }
         let id = self.free.pop().unwrap_or_else(|| {
-            self.held.push(None);
-            self.held.len() - 1
+            self.groups.push(None);
+            self.groups.len() - 1
         });
         if let Some(first) = group.sets.first() {
             self.index.insert(id, first);
         }
         self.ids.insert(group.sets.clone(), id);
-        self.held[id] = Some(group);
+        self.groups[id] = Some(group);
         id
     }
 
-    /// The nodes (rows) that run pods of a group.
-    pub fn rows(&self, id: usize) -> impl Iterator<Item = (usize, Held)> {
-        let group = self.held.get(id).and_then(Option::as_ref);
-        group.into_iter().flat_map(|group| group.rows.iter().map(|(row, held)| (*row, *held)))
+    /// Iterates over the node rows that have pods of a group.
+    pub fn rows(&self, id: usize) -> impl Iterator<Item = (usize, PodCounts)> {
+        let group = self.groups.get(id).and_then(Option::as_ref);
+        group.into_iter().flat_map(|group| group.rows.iter().map(|(row, counts)| (*row, *counts)))
     }
 
-    /// A pod came to a node (`sign` 1) or left it (-1).
+    /// Updates the counts for a pod that was added to (`sign` 1) or removed from (-1) a node.
     pub fn count(&mut self, row: usize, pod: &PodInfo, sign: i64, namespaces: &NamespaceLabels) {
         for id in self.index.candidates(pod) {
-            if let Some(group) = &mut self.held[id]
-                && group.sets.iter().all(|set| set.holds(pod, namespaces))
+            if let Some(group) = &mut self.groups[id]
+                && group.sets.iter().all(|set| set.matches(pod, namespaces))
             {
                 group.count(row, pod, sign);
             }
         }
     }
 
-    /// Labels of a namespace changed: what chose namespaces by label must be counted again.
+    /// Evicts the groups that use a namespace selector. Called when namespace labels change.
     pub fn forget_selected_namespaces(&mut self) {
         let by_label = |group: &Group| group.sets.iter().any(|set| !set.namespace_selector.nothing);
         let stale = |(id, group): (usize, &Option<Group>)| {
             group.as_ref().is_some_and(by_label).then_some(id)
         };
-        let stale: Vec<usize> = self.held.iter().enumerate().filter_map(stale).collect();
+        let stale: Vec<usize> = self.groups.iter().enumerate().filter_map(stale).collect();
         stale.into_iter().for_each(|id| self.forget(id));
     }
 
-    fn drop_oldest(&mut self) {
-        let groups = self.held.iter().enumerate();
-        let asked = groups.filter_map(|(id, group)| Some((group.as_ref()?.asked, id)));
-        if let Some((_, id)) = asked.min() {
+    fn evict_oldest(&mut self) {
+        let groups = self.groups.iter().enumerate();
+        let last_used = groups.filter_map(|(id, group)| Some((group.as_ref()?.last_used, id)));
+        if let Some((_, id)) = last_used.min() {
             self.forget(id);
         }
     }
 
     fn forget(&mut self, id: usize) {
-        let Some(group) = self.held[id].take() else { return };
+        let Some(group) = self.groups[id].take() else { return };
         if let Some(first) = group.sets.first() {
             self.index.remove(id, first);
         }
@@ -127,11 +126,27 @@ impl Groups {
 
 impl Group {
     fn count(&mut self, row: usize, pod: &PodInfo, sign: i64) {
-        let held = self.rows.entry(row).or_default();
-        held.all += sign;
-        held.staying += if pod.terminating { 0 } else { sign };
-        if *held == Held::default() {
+        let counts = self.rows.entry(row).or_default();
+        counts.all += sign;
+        counts.staying += if pod.terminating { 0 } else { sign };
+        if *counts == PodCounts::default() {
             self.rows.remove(&row);
         }
+    }
+}
+
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use self::PodCounts as Held;
+
+impl Groups {
+    #[doc(hidden)]
+    pub fn begin<'a>(
+        &mut self,
+        sets: Vec<PodSet>,
+        pods: impl Iterator<Item = (usize, &'a PodInfo)>,
+        namespaces: &NamespaceLabels,
+    ) -> usize {
+        self.insert(sets, pods, namespaces)
     }
 }

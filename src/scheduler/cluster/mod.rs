@@ -1,7 +1,8 @@
-//! All that a decision looks at: nodes with their pods, counted groups, terms, selectors, budgets.
+//! The scheduler cache: nodes with their pods, pod counts, affinity terms, selectors and disruption
+//! budgets.
 //!
-//! Why one value: a pod that comes or goes changes the table, the groups and the terms together,
-//! and a test builds a cluster by the same calls as the informers do.
+//! Adding or removing a pod updates the node table, the groups and the terms together. Tests build a
+//! cluster with the same calls as the event handlers.
 
 pub mod groups;
 pub mod nominated;
@@ -16,21 +17,21 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Node;
 
-use super::class::Classes;
+use super::class::EquivalenceCache;
 use super::pod::PodInfo;
 use groups::Groups;
-use nominated::Nominated;
+use nominated::Nominator;
 use podset::{NamespaceLabels, PodSet};
 use table::NodeTable;
 use terms::Terms;
 use workloads::{Budget, Workloads};
 
-/// The cluster as the scheduler sees it.
+/// The scheduler's view of the cluster.
 #[derive(Debug, Default)]
 pub struct Cluster {
-    /// Nodes and what they hold.
+    /// Nodes and their assigned pods.
     pub table: NodeTable,
-    /// Pods of a set, counted by node.
+    /// Per-node counts of pods that match a selector.
     pub groups: Groups,
     /// Affinity terms of running pods.
     pub terms: Terms,
@@ -40,22 +41,22 @@ pub struct Cluster {
     pub workloads: Workloads,
     /// PodDisruptionBudgets, by namespace and name.
     pub budgets: HashMap<(String, String), Budget>,
-    /// Pods for which room is being made.
-    pub nominated: Nominated,
-    /// Running pods that are being deleted to make room, until their deletion is seen.
+    /// Pods that are nominated for a node after preemption.
+    pub nominated: Nominator,
+    /// The uids of preemption victims whose deletion has not been observed yet.
     pub doomed: HashSet<String>,
-    /// Answers of plug-ins that can be used again.
-    pub classes: Classes,
+    /// Cached results of node-local plugins.
+    pub classes: EquivalenceCache,
 }
 
 impl Cluster {
-    /// Counts a pod on a node: bound, or assumed to be soon. Counting it again replaces it.
+    /// Adds a bound or assumed pod to a node, replacing an earlier version of the pod.
     pub fn add_pod(&mut self, info: Arc<PodInfo>, node: &str) {
-        let known = self.table.counted(&info.uid);
-        let same = known.is_some_and(|known| known.weighs_as(&info))
-            && self.table.place_of(&info.uid) == Some(node);
+        let known = self.table.pod(&info.uid);
+        let same = known.is_some_and(|known| known.has_same_footprint(&info))
+            && self.table.node_of(&info.uid) == Some(node);
         if same {
-            self.table.renew_pod(info);
+            self.table.update_pod(info);
             return;
         }
         self.remove_pod(&info.uid);
@@ -64,7 +65,7 @@ impl Cluster {
         self.terms.count(row, &info, 1);
     }
 
-    /// A pod is gone, has ended, or was not bound after all. The answer is what was counted.
+    /// Removes a pod that was deleted, has finished, or failed to bind. Returns the cached pod.
     pub fn remove_pod(&mut self, uid: &str) -> Option<Arc<PodInfo>> {
         let (row, info) = self.table.remove_pod(uid)?;
         self.groups.count(row, &info, -1, &self.namespaces);
@@ -72,12 +73,12 @@ impl Cluster {
         Some(info)
     }
 
-    /// A node came or changed.
+    /// Adds or updates a node.
     pub fn set_node(&mut self, node: Arc<Node>) {
         self.table.set_node(node);
     }
 
-    /// A namespace came, changed or (`None`) went.
+    /// Sets the labels of a namespace; `None` removes it.
     pub fn set_namespace(&mut self, name: &str, labels: Option<BTreeMap<String, String>>) {
         if self.namespaces.get(name) == labels.as_ref() {
             return;
@@ -89,16 +90,24 @@ impl Cluster {
         self.groups.forget_selected_namespaces();
     }
 
-    /// The group of the pods that all of `sets` hold.
+    /// Returns the id of the group of pods that match all of `sets`, counting it if needed.
     pub fn group(&mut self, sets: Vec<PodSet>) -> usize {
         match self.groups.find(&sets) {
             Some(id) => id,
-            None => self.groups.begin(sets, self.table.pods(), &self.namespaces),
+            None => self.groups.insert(sets, self.table.pods(), &self.namespaces),
         }
     }
 
-    /// Whether a pod is being deleted to make room for another.
-    pub fn makes_room(&self, pod: &PodInfo) -> bool {
+    /// Whether a pod is being deleted because it was preempted.
+    pub fn is_preemption_victim(&self, pod: &PodInfo) -> bool {
         self.doomed.contains(&pod.uid) || (pod.terminating && pod.was_preempted())
+    }
+}
+
+// Former names, kept for compatibility.
+impl Cluster {
+    #[doc(hidden)]
+    pub fn makes_room(&self, pod: &PodInfo) -> bool {
+        self.is_preemption_victim(pod)
     }
 }

@@ -1,7 +1,7 @@
-//! Pods for which room is being made on a node: they count there before they are bound.
+//! Pods that are nominated for a node, and count against it before they are bound.
 //!
-//! Why: between the preemption and the end of its victims another pod of the same or a lower
-//! priority would take the room (upstream's nominator).
+//! Otherwise a pod of equal or lower priority could take the freed resources while the victims terminate
+//! (upstream's nominator).
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -10,22 +10,22 @@ use crate::scheduler::pod::PodInfo;
 
 /// The nominated pods by node.
 #[derive(Debug, Default)]
-pub struct Nominated {
+pub struct Nominator {
     nodes: HashMap<String, Vec<Arc<PodInfo>>>,
-    places: HashMap<String, String>,
+    node_by_pod: HashMap<String, String>,
 }
 
-impl Nominated {
-    /// Nominates a pod for a node, instead of any before.
+impl Nominator {
+    /// Nominates a pod for a node, replacing any earlier nomination.
     pub fn set(&mut self, pod: Arc<PodInfo>, node: &str) {
         self.remove(&pod.uid);
-        self.places.insert(pod.uid.clone(), node.to_owned());
+        self.node_by_pod.insert(pod.uid.clone(), node.to_owned());
         self.nodes.entry(node.to_owned()).or_default().push(pod);
     }
 
-    /// A pod is bound, gone, or waits for room no more.
+    /// Removes the nomination of a pod.
     pub fn remove(&mut self, uid: &str) {
-        let Some(node) = self.places.remove(uid) else { return };
+        let Some(node) = self.node_by_pod.remove(uid) else { return };
         if let Some(pods) = self.nodes.get_mut(&node) {
             pods.retain(|pod| pod.uid != uid);
             if pods.is_empty() {
@@ -36,7 +36,7 @@ impl Nominated {
 
     /// The node that a pod is nominated for.
     pub fn node_of(&self, uid: &str) -> Option<&str> {
-        self.places.get(uid).map(String::as_str)
+        self.node_by_pod.get(uid).map(String::as_str)
     }
 
     /// The pods that are nominated for a node.
@@ -44,19 +44,30 @@ impl Nominated {
         self.nodes.get(node).map(Vec::as_slice).unwrap_or_default()
     }
 
-    /// Those that `pod` must leave room for.
-    pub fn before(&self, pod: &PodInfo, node: &str) -> Vec<Arc<PodInfo>> {
+    /// The other pods nominated for `node` whose priority is at least that of `pod`.
+    pub fn with_priority_at_least(&self, pod: &PodInfo, node: &str) -> Vec<Arc<PodInfo>> {
         let ahead = |other: &&Arc<PodInfo>| other.priority >= pod.priority && other.uid != pod.uid;
         self.on(node).iter().filter(ahead).cloned().collect()
     }
 
-    /// All of them.
+    /// All nominated pods.
     pub fn pods(&self) -> Vec<Arc<PodInfo>> {
         self.nodes.values().flatten().cloned().collect()
     }
 
-    /// The nodes that have any.
+    /// The nodes that have nominated pods.
     pub fn nodes(&self) -> impl Iterator<Item = &str> {
         self.nodes.keys().map(String::as_str)
+    }
+}
+
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use self::Nominator as Nominated;
+
+impl Nominator {
+    #[doc(hidden)]
+    pub fn before(&self, pod: &PodInfo, node: &str) -> Vec<Arc<PodInfo>> {
+        self.with_priority_at_least(pod, node)
     }
 }

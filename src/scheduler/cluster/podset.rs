@@ -1,8 +1,7 @@
-//! Sets of pods that selectors name, and an index from a pod to the sets that hold it.
+//! Pod selectors with their namespaces, and an index from a pod to the selectors that may match it.
 //!
-//! Why an index: a cluster holds thousands of selectors (one for each workload), and a pod that
-//! comes or goes must not be tried against all of them. Nearly every selector asks for one exact
-//! label, so it is filed under that label and found by the pod's own.
+//! A cluster has thousands of selectors, one per workload, and a pod event must not be tested against all
+//! of them. Nearly every selector requires one exact label, so it is indexed by that label.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -14,26 +13,26 @@ use crate::scheduler::pod::PodInfo;
 /// The labels of each namespace, by its name.
 pub type NamespaceLabels = HashMap<String, BTreeMap<String, String>>;
 
-/// Pods of some namespaces with some labels.
+/// Selects pods by namespace and labels.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct PodSet {
     /// Namespaces by name.
     pub namespaces: BTreeSet<String>,
-    /// And those whose labels match this.
+    /// Additional namespaces, by label.
     pub namespace_selector: Selector,
-    /// What the pod's labels must match.
+    /// The selector for the pod's labels.
     pub labels: Selector,
 }
 
 impl PodSet {
-    /// The pods of one namespace that match.
-    pub fn within(namespace: &str, labels: Selector) -> Self {
+    /// Selects matching pods in one namespace.
+    pub fn in_namespace(namespace: &str, labels: Selector) -> Self {
         let namespaces = BTreeSet::from([namespace.to_owned()]);
         Self { namespaces, namespace_selector: Selector::nothing(), labels }
     }
 
-    /// Whether `pod` is one of them.
-    pub fn holds(&self, pod: &PodInfo, namespaces: &NamespaceLabels) -> bool {
+    /// Whether `pod` is in the set.
+    pub fn matches(&self, pod: &PodInfo, namespaces: &NamespaceLabels) -> bool {
         let namespace = &pod.key.0;
         let inside = self.namespaces.contains(namespace)
             || self.namespace_selector.matches_labels(namespaces.get(namespace));
@@ -41,52 +40,54 @@ impl PodSet {
     }
 }
 
-/// The selector that a typed `LabelSelector` means; none matches nothing, an empty one everything.
+/// Converts a `LabelSelector`. `None` matches nothing; an empty selector matches everything.
 pub fn selector_of(selector: Option<&LabelSelector>) -> Selector {
     let Some(selector) = selector else { return Selector::nothing() };
     let mut result = Selector::from_pairs(selector.match_labels.iter().flatten());
-    for need in selector.match_expressions.iter().flatten() {
-        let operator = match need.operator.as_str() {
+    for requirement in selector.match_expressions.iter().flatten() {
+        let operator = match requirement.operator.as_str() {
             "In" => Operator::In,
             "NotIn" => Operator::NotIn,
             "Exists" => Operator::Exists,
             "DoesNotExist" => Operator::DoesNotExist,
-            // The API server lets no other pass.
+            // Validation rejects other operators.
             _ => return Selector::nothing(),
         };
-        let values = need.values.iter().flatten().cloned().collect();
-        result.requirements.push(Requirement { key: need.key.clone(), operator, values });
+        let values = requirement.values.iter().flatten().cloned().collect();
+        result.requirements.push(Requirement { key: requirement.key.clone(), operator, values });
     }
     result
 }
 
-/// The one label that all pods of a selector have.
-fn anchor(selector: &Selector) -> Option<(&str, &str)> {
-    let exact = |need: &&Requirement| need.operator == Operator::In && need.values.len() == 1;
-    let need = selector.requirements.iter().find(exact)?;
-    Some((&need.key, need.values.first()?))
+/// Returns a label that every matching pod must have.
+fn required_label(selector: &Selector) -> Option<(&str, &str)> {
+    let exact = |requirement: &&Requirement| {
+        requirement.operator == Operator::In && requirement.values.len() == 1
+    };
+    let requirement = selector.requirements.iter().find(exact)?;
+    Some((&requirement.key, requirement.values.first()?))
 }
 
 #[derive(Debug, Default)]
-struct Shelf {
+struct LabelIndex {
     by_label: HashMap<String, HashMap<String, Vec<usize>>>,
-    rest: Vec<usize>,
+    unindexed: Vec<usize>,
 }
 
-impl Shelf {
-    fn place(&mut self, selector: &Selector) -> &mut Vec<usize> {
-        match anchor(selector) {
+impl LabelIndex {
+    fn bucket(&mut self, selector: &Selector) -> &mut Vec<usize> {
+        match required_label(selector) {
             Some((key, value)) => {
                 let values = self.by_label.entry(key.to_owned()).or_default();
                 values.entry(value.to_owned()).or_default()
             }
-            None => &mut self.rest,
+            None => &mut self.unindexed,
         }
     }
 
     fn remove(&mut self, id: usize, selector: &Selector) {
-        self.place(selector).retain(|held| *held != id);
-        if let Some((key, value)) = anchor(selector)
+        self.bucket(selector).retain(|other| *other != id);
+        if let Some((key, value)) = required_label(selector)
             && let Some(values) = self.by_label.get_mut(key)
         {
             if values.get(value).is_some_and(Vec::is_empty) {
@@ -99,7 +100,7 @@ impl Shelf {
     }
 
     fn collect(&self, pod: &PodInfo, into: &mut Vec<usize>) {
-        into.extend(&self.rest);
+        into.extend(&self.unindexed);
         for (key, value) in pod.labels().into_iter().flatten() {
             let found = self.by_label.get(key).and_then(|values| values.get(value));
             into.extend(found.into_iter().flatten());
@@ -107,48 +108,62 @@ impl Shelf {
     }
 }
 
-/// From a pod to the ids of the sets that may hold it.
+/// An index from a pod to the ids of the sets that may match it.
 #[derive(Debug, Default)]
 pub struct SetIndex {
-    namespaces: HashMap<String, Shelf>,
-    /// Sets that choose namespaces by label.
-    anywhere: Shelf,
+    namespaces: HashMap<String, LabelIndex>,
+    /// Sets with a namespace selector.
+    any_namespace: LabelIndex,
 }
 
 impl SetIndex {
-    /// Files a set under `id`.
+    /// Indexes a set under `id`.
     pub fn insert(&mut self, id: usize, set: &PodSet) {
         if !set.namespace_selector.nothing {
-            self.anywhere.place(&set.labels).push(id);
+            self.any_namespace.bucket(&set.labels).push(id);
             return;
         }
         for namespace in &set.namespaces {
-            self.namespaces.entry(namespace.clone()).or_default().place(&set.labels).push(id);
+            self.namespaces.entry(namespace.clone()).or_default().bucket(&set.labels).push(id);
         }
     }
 
-    /// Takes it out again.
+    /// Removes a set from the index.
     pub fn remove(&mut self, id: usize, set: &PodSet) {
         if !set.namespace_selector.nothing {
-            self.anywhere.remove(id, &set.labels);
+            self.any_namespace.remove(id, &set.labels);
             return;
         }
         for namespace in &set.namespaces {
-            let Some(shelf) = self.namespaces.get_mut(namespace) else { continue };
-            shelf.remove(id, &set.labels);
-            if shelf.by_label.is_empty() && shelf.rest.is_empty() {
+            let Some(index) = self.namespaces.get_mut(namespace) else { continue };
+            index.remove(id, &set.labels);
+            if index.by_label.is_empty() && index.unindexed.is_empty() {
                 self.namespaces.remove(namespace);
             }
         }
     }
 
-    /// The sets that may hold `pod`, each once; the caller asks [`PodSet::holds`].
+    /// Returns the ids of the sets that may match `pod`, without duplicates. Confirm each with
+    /// [`PodSet::matches`].
     pub fn candidates(&self, pod: &PodInfo) -> Vec<usize> {
         let mut found = Vec::new();
-        self.anywhere.collect(pod, &mut found);
-        if let Some(shelf) = self.namespaces.get(&pod.key.0) {
-            shelf.collect(pod, &mut found);
+        self.any_namespace.collect(pod, &mut found);
+        if let Some(index) = self.namespaces.get(&pod.key.0) {
+            index.collect(pod, &mut found);
         }
         found
+    }
+}
+
+// Former names, kept for compatibility.
+impl PodSet {
+    #[doc(hidden)]
+    pub fn holds(&self, pod: &PodInfo, namespaces: &NamespaceLabels) -> bool {
+        self.matches(pod, namespaces)
+    }
+
+    #[doc(hidden)]
+    pub fn within(namespace: &str, labels: Selector) -> Self {
+        Self::in_namespace(namespace, labels)
     }
 }

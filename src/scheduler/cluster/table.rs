@@ -1,8 +1,8 @@
-//! The node table: what each node can hold and what it holds, assumed pods included.
+//! The node table: allocatable and requested resources of each node, including assumed pods.
 //!
-//! Why columns beside rows: resource checks walk arrays of numbers; labels, taints and ports are
-//! reached through the row only when a plug-in asks. Each row carries the time of its last change,
-//! so that what was worked out for it can be used again.
+//! Resources are stored in columns so that fit checks scan arrays of numbers; labels, taints and ports
+//! are read through the row only when a plugin needs them. Each row has a generation, which tells whether
+//! cached results for it are still valid.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -13,12 +13,12 @@ use super::topology::Topology;
 use crate::reconcile::predicates::{self, Amounts, HostPort};
 use crate::scheduler::pod::PodInfo;
 
-/// CPU, memory and ephemeral storage lie in columns of their own.
+/// The resources that have their own columns.
 const COLUMNS: [&str; 3] = ["cpu", "memory", "ephemeral-storage"];
 
-/// What lies beside the columns for one node.
+/// The data of one node that is not stored in columns.
 #[derive(Debug, Default)]
-struct Side {
+struct NodeDetails {
     node: Option<Arc<Node>>,
     name: String,
     /// Extended resources and huge pages: allocatable and requested.
@@ -28,7 +28,7 @@ struct Side {
     pods: HashMap<String, Arc<PodInfo>>,
 }
 
-/// An image that some nodes have.
+/// A container image that is present on at least one node.
 #[derive(Debug, Default)]
 pub struct Image {
     /// Its size in bytes.
@@ -37,29 +37,29 @@ pub struct Image {
     pub rows: HashSet<usize>,
 }
 
-/// The table of nodes; a row is an index that stays with its node for the node's life.
+/// The table of nodes. A node keeps its row index for its lifetime.
 #[derive(Debug, Default)]
 pub struct NodeTable {
     names: HashMap<String, usize>,
     free_rows: Vec<usize>,
-    side: Vec<Side>,
-    /// Whether the row's node exists; pods may outlive it.
+    details: Vec<NodeDetails>,
+    /// Whether the row's node exists; its pods may outlive it.
     present: Vec<bool>,
     allocatable: [Vec<i64>; 3],
     requested: [Vec<i64>; 3],
-    weighed: [Vec<i64>; 2],
+    non_zero_requested: [Vec<i64>; 2],
     pods_max: Vec<i64>,
     pods: Vec<i64>,
-    /// When each row last changed, on the table's own count of changes.
-    changed: Vec<u64>,
-    changes: u64,
-    /// Where each pod is counted, by uid.
-    places: HashMap<String, usize>,
+    /// By row: the value of `generation` at its last change.
+    generations: Vec<u64>,
+    generation: u64,
+    /// The row of each pod, by uid.
+    row_by_pod: HashMap<String, usize>,
     images: HashMap<String, Image>,
     topology: Topology,
 }
 
-/// One node of the table.
+/// A view of one node in the table.
 #[derive(Clone, Copy)]
 pub struct NodeRow<'a> {
     table: &'a NodeTable,
@@ -70,75 +70,75 @@ pub struct NodeRow<'a> {
 impl<'a> NodeRow<'a> {
     /// The node's name.
     pub fn name(&self) -> &'a str {
-        &self.table.side[self.index].name
+        &self.table.details[self.index].name
     }
 
-    /// The node object.
+    /// The Node object, or `None` if it was deleted or has not been seen yet.
     pub fn node(&self) -> Option<&'a Arc<Node>> {
-        self.table.side[self.index].node.as_ref()
+        self.table.details[self.index].node.as_ref()
     }
 
-    /// What the node can hold of a resource.
+    /// The node's allocatable amount of a resource.
     pub fn allocatable(&self, resource: &str) -> i64 {
         match COLUMNS.iter().position(|name| *name == resource) {
             Some(column) => self.table.allocatable[column][self.index],
-            None => self.table.side[self.index].scalars.get(resource).copied().unwrap_or(0),
+            None => self.table.details[self.index].scalars.get(resource).copied().unwrap_or(0),
         }
     }
 
-    /// What its pods ask for of a resource.
+    /// The sum of its pods' requests for a resource.
     pub fn requested(&self, resource: &str) -> i64 {
         match COLUMNS.iter().position(|name| *name == resource) {
             Some(column) => self.table.requested[column][self.index],
-            None => self.table.side[self.index].scalars_used.get(resource).copied().unwrap_or(0),
+            None => self.table.details[self.index].scalars_used.get(resource).copied().unwrap_or(0),
         }
     }
 
-    /// (CPU millis, memory bytes) its pods count for in scoring.
-    pub fn weighed(&self) -> (i64, i64) {
-        (self.table.weighed[0][self.index], self.table.weighed[1][self.index])
+    /// The requested CPU (millicores) and memory (bytes) for scoring, with defaults for missing requests.
+    pub fn non_zero_requested(&self) -> (i64, i64) {
+        (self.table.non_zero_requested[0][self.index], self.table.non_zero_requested[1][self.index])
     }
 
-    /// How many pods it may hold.
+    /// The allocatable number of pods.
     pub fn pods_max(&self) -> i64 {
         self.table.pods_max[self.index]
     }
 
-    /// How many it holds.
+    /// The number of bound and assumed pods.
     pub fn pod_count(&self) -> i64 {
         self.table.pods[self.index]
     }
 
-    /// The pods it holds.
+    /// The bound and assumed pods.
     pub fn pods(self) -> impl Iterator<Item = &'a Arc<PodInfo>> {
-        self.table.side[self.index].pods.values()
+        self.table.details[self.index].pods.values()
     }
 
     /// The host ports in use.
     pub fn host_ports(&self) -> impl Iterator<Item = &'a HostPort> {
-        self.table.side[self.index].ports.iter().map(|(_, port)| port)
+        self.table.details[self.index].ports.iter().map(|(_, port)| port)
     }
 
-    /// When it last changed, on the table's own count of changes; never 0.
-    pub fn changed(&self) -> u64 {
-        self.table.changed[self.index]
+    /// A number that increases whenever the node or its pods change; never 0.
+    pub fn generation(&self) -> u64 {
+        self.table.generations[self.index]
     }
 }
 
 impl NodeTable {
-    /// How many nodes there are.
+    /// The number of nodes.
     pub fn len(&self) -> usize {
         self.present.iter().filter(|present| **present).count()
     }
 
-    /// No node at all?
+    /// Whether the cluster has no nodes.
     pub fn is_empty(&self) -> bool {
         !self.present.contains(&true)
     }
 
-    /// Rows are numbers below this.
+    /// The exclusive upper bound of row indexes.
     pub fn rows_end(&self) -> usize {
-        self.side.len()
+        self.details.len()
     }
 
     /// The rows of all nodes.
@@ -151,7 +151,7 @@ impl NodeTable {
         NodeRow { table: self, index }
     }
 
-    /// The row of a node that exists.
+    /// Returns the row of an existing node.
     pub fn find(&self, name: &str) -> Option<usize> {
         self.names.get(name).copied().filter(|row| self.present[*row])
     }
@@ -162,24 +162,24 @@ impl NodeTable {
         }
         let row = self.free_rows.pop().unwrap_or_else(|| {
             let numbers = self.allocatable.iter_mut().chain(&mut self.requested);
-            let numbers = numbers.chain(&mut self.weighed);
+            let numbers = numbers.chain(&mut self.non_zero_requested);
             numbers.chain([&mut self.pods_max, &mut self.pods]).for_each(|column| column.push(0));
-            self.changed.push(0);
+            self.generations.push(0);
             self.present.push(false);
-            self.side.push(Side::default());
-            self.side.len() - 1
+            self.details.push(NodeDetails::default());
+            self.details.len() - 1
         });
-        self.side[row].name = name.to_owned();
+        self.details[row].name = name.to_owned();
         self.names.insert(name.to_owned(), row);
         row
     }
 
-    fn touch(&mut self, row: usize) {
-        self.changes += 1;
-        self.changed[row] = self.changes;
+    fn bump_generation(&mut self, row: usize) {
+        self.generation += 1;
+        self.generations[row] = self.generation;
     }
 
-    /// A node came or changed.
+    /// Adds or updates a node.
     pub fn set_node(&mut self, node: Arc<Node>) {
         let name = node.metadata.name.clone().unwrap_or_default();
         let row = self.row_of(&name);
@@ -190,22 +190,22 @@ impl NodeTable {
         }
         self.pods_max[row] = allocatable.remove("pods").unwrap_or(0);
         self.present[row] = true;
-        let before = self.side[row].node.replace(node.clone());
+        let before = self.details[row].node.replace(node.clone());
         self.set_images(row, before.as_deref(), Some(&node));
-        self.side[row].scalars = allocatable;
+        self.details[row].scalars = allocatable;
         let labels = node.metadata.labels.as_ref();
         self.topology.set(row, |key| labels?.get(key).map(String::as_str));
-        self.touch(row);
+        self.bump_generation(row);
     }
 
-    /// A node is gone; its pods stay counted until they go.
+    /// Removes a node. Its pods stay in the table until they are deleted.
     pub fn remove_node(&mut self, name: &str) {
         let Some(row) = self.names.get(name).copied() else { return };
-        let before = self.side[row].node.take();
+        let before = self.details[row].node.take();
         self.set_images(row, before.as_deref(), None);
         self.present[row] = false;
         self.topology.set(row, |_| None);
-        self.touch(row);
+        self.bump_generation(row);
         self.release_if_empty(row);
     }
 
@@ -235,75 +235,74 @@ impl NodeTable {
     }
 
     fn release_if_empty(&mut self, row: usize) {
-        let side = &self.side[row];
-        if side.node.is_none() && side.pods.is_empty() {
-            self.names.remove(&side.name);
-            self.side[row] = Side::default();
+        let details = &self.details[row];
+        if details.node.is_none() && details.pods.is_empty() {
+            self.names.remove(&details.name);
+            self.details[row] = NodeDetails::default();
             self.free_rows.push(row);
         }
     }
 
-    /// Counts a pod on a node: bound, or assumed to be soon. It must not be counted yet. The answer
-    /// is the node's row.
+    /// Adds a bound or assumed pod that is not in the table yet. Returns the node's row.
     pub fn add_pod(&mut self, info: Arc<PodInfo>, node: &str) -> usize {
         let row = self.row_of(node);
-        self.weigh(row, &info, 1);
-        self.places.insert(info.uid.clone(), row);
-        self.side[row].pods.insert(info.uid.clone(), info);
-        self.touch(row);
+        self.adjust_requested(row, &info, 1);
+        self.row_by_pod.insert(info.uid.clone(), row);
+        self.details[row].pods.insert(info.uid.clone(), info);
+        self.bump_generation(row);
         row
     }
 
-    /// A pod is gone, has ended, or was not bound after all. The answer is where it was counted.
+    /// Removes a pod. Returns its row and the cached pod.
     pub fn remove_pod(&mut self, uid: &str) -> Option<(usize, Arc<PodInfo>)> {
-        let row = self.places.remove(uid)?;
-        let info = self.side[row].pods.remove(uid)?;
-        self.weigh(row, &info, -1);
-        self.touch(row);
+        let row = self.row_by_pod.remove(uid)?;
+        let info = self.details[row].pods.remove(uid)?;
+        self.adjust_requested(row, &info, -1);
+        self.bump_generation(row);
         self.release_if_empty(row);
         Some((row, info))
     }
 
-    /// Replaces the object of a counted pod whose weight is the same.
-    pub fn renew_pod(&mut self, info: Arc<PodInfo>) {
-        if let Some(row) = self.places.get(&info.uid) {
-            self.side[*row].pods.insert(info.uid.clone(), info);
+    /// Replaces a cached pod with a version that has the same footprint.
+    pub fn update_pod(&mut self, info: Arc<PodInfo>) {
+        if let Some(row) = self.row_by_pod.get(&info.uid) {
+            self.details[*row].pods.insert(info.uid.clone(), info);
         }
     }
 
-    /// The node a pod is counted on.
-    pub fn place_of(&self, uid: &str) -> Option<&str> {
-        self.places.get(uid).map(|row| self.side[*row].name.as_str())
+    /// The name of the node that a pod is bound to or assumed on.
+    pub fn node_of(&self, uid: &str) -> Option<&str> {
+        self.row_by_pod.get(uid).map(|row| self.details[*row].name.as_str())
     }
 
-    /// A counted pod.
-    pub fn counted(&self, uid: &str) -> Option<&Arc<PodInfo>> {
-        let row = self.places.get(uid)?;
-        self.side[*row].pods.get(uid)
+    /// Looks up a bound or assumed pod by uid.
+    pub fn pod(&self, uid: &str) -> Option<&Arc<PodInfo>> {
+        let row = self.row_by_pod.get(uid)?;
+        self.details[*row].pods.get(uid)
     }
 
-    /// All counted pods with their rows.
+    /// All bound and assumed pods with their rows.
     pub fn pods(&self) -> impl Iterator<Item = (usize, &PodInfo)> {
-        let sides = self.side.iter().enumerate();
-        sides.flat_map(|(row, side)| side.pods.values().map(move |pod| (row, &**pod)))
+        let rows = self.details.iter().enumerate();
+        rows.flat_map(|(row, details)| details.pods.values().map(move |pod| (row, &**pod)))
     }
 
-    /// Adds what a pod takes to a node's numbers (`sign` 1) or takes it off (-1), as add and remove
-    /// do; alone it serves to try something that is undone at once.
-    pub fn weigh(&mut self, row: usize, info: &PodInfo, sign: i64) {
-        for (resource, more) in &info.requests {
+    /// Adds (`sign` 1) or subtracts (-1) a pod's requests and host ports without changing the generation.
+    /// Called directly only for dry runs that are reverted at once.
+    pub fn adjust_requested(&mut self, row: usize, info: &PodInfo, sign: i64) {
+        for (resource, amount) in &info.requests {
             match COLUMNS.iter().position(|name| name == resource) {
-                Some(column) => self.requested[column][row] += sign * more,
+                Some(column) => self.requested[column][row] += sign * amount,
                 None => {
-                    let used = &mut self.side[row].scalars_used;
-                    *used.entry(resource.clone()).or_insert(0) += sign * more;
+                    let used = &mut self.details[row].scalars_used;
+                    *used.entry(resource.clone()).or_insert(0) += sign * amount;
                 }
             }
         }
-        self.weighed[0][row] += sign * info.weighed.0;
-        self.weighed[1][row] += sign * info.weighed.1;
+        self.non_zero_requested[0][row] += sign * info.weighed.0;
+        self.non_zero_requested[1][row] += sign * info.weighed.1;
         self.pods[row] += sign;
-        let ports = &mut self.side[row].ports;
+        let ports = &mut self.details[row].ports;
         if sign > 0 {
             ports.extend(info.host_ports.iter().map(|port| (info.uid.clone(), port.clone())));
         } else if !info.host_ports.is_empty() {
@@ -311,32 +310,67 @@ impl NodeTable {
         }
     }
 
-    /// An image that some node has.
+    /// Looks up an image by name.
     pub fn image(&self, name: &str) -> Option<&Image> {
         self.images.get(name)
     }
 
-    /// The number of a topology key, for this decision.
+    /// Returns the index of a topology key, valid for the current scheduling cycle.
     pub fn topology_key(&mut self, key: &str) -> usize {
         if let Some(found) = self.topology.find(key) {
             return found;
         }
-        let side = &self.side;
-        let label = |side: &'_ Side| -> Option<String> {
-            side.node.as_ref()?.metadata.labels.as_ref()?.get(key).cloned()
+        let details = &self.details;
+        let label = |details: &'_ NodeDetails| -> Option<String> {
+            details.node.as_ref()?.metadata.labels.as_ref()?.get(key).cloned()
         };
-        let labels: Vec<Option<String>> = side.iter().map(label).collect();
+        let labels: Vec<Option<String>> = details.iter().map(label).collect();
         let values = labels.iter().enumerate().map(|(row, label)| (row, label.as_deref()));
-        self.topology.begin(key, values)
+        self.topology.insert(key, values)
     }
 
-    /// The domains of nodes by topology keys.
+    /// The topology domains of all nodes.
     pub fn topology(&self) -> &Topology {
         &self.topology
     }
 
-    /// Begins a new decision: numbers of topology keys end here.
+    /// Starts a scheduling cycle, which may invalidate topology key indexes.
     pub fn begin_decision(&mut self) {
         self.topology.trim();
+    }
+}
+
+// Former names, kept for compatibility.
+impl<'a> NodeRow<'a> {
+    #[doc(hidden)]
+    pub fn weighed(&self) -> (i64, i64) {
+        self.non_zero_requested()
+    }
+
+    #[doc(hidden)]
+    pub fn changed(&self) -> u64 {
+        self.generation()
+    }
+}
+
+impl NodeTable {
+    #[doc(hidden)]
+    pub fn counted(&self, uid: &str) -> Option<&Arc<PodInfo>> {
+        self.pod(uid)
+    }
+
+    #[doc(hidden)]
+    pub fn place_of(&self, uid: &str) -> Option<&str> {
+        self.node_of(uid)
+    }
+
+    #[doc(hidden)]
+    pub fn renew_pod(&mut self, info: Arc<PodInfo>) {
+        self.update_pod(info)
+    }
+
+    #[doc(hidden)]
+    pub fn weigh(&mut self, row: usize, info: &PodInfo, sign: i64) {
+        self.adjust_requested(row, info, sign)
     }
 }

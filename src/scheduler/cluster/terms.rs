@@ -1,8 +1,8 @@
-//! The affinity terms of the pods that run, by node, found by the pods that they speak of.
+//! The pod affinity terms of assigned pods, indexed by the pods that they select.
 //!
-//! Why: affinity is symmetric. A new pod must keep away from pods that want to be without it, and
-//! is drawn to those that would have it near; asking each running pod would cost a scan of all.
-//! Equal terms (those of a workload's replicas) are one entry with a weight for each node.
+//! Affinity is symmetric: the terms of existing pods also repel or attract an incoming pod, and checking
+//! every existing pod would be a full scan. Identical terms, such as those of a workload's replicas,
+//! share one entry with a weight per node.
 
 use std::collections::HashMap;
 
@@ -11,14 +11,13 @@ use crate::scheduler::pod::PodInfo;
 use k8s_openapi::api::core::v1::{Pod, PodAffinityTerm, WeightedPodAffinityTerm};
 use std::collections::BTreeSet;
 
-/// What a required affinity term of a running pod weighs for a new pod that it matches (upstream's
-/// `hardPodAffinityWeight`).
+/// The score weight of an existing pod's required affinity term (upstream's `hardPodAffinityWeight`).
 const REQUIRED_AFFINITY_WEIGHT: i64 = 1;
 
-/// Pods, near or far by a topology key.
+/// A parsed `PodAffinityTerm`.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Term {
-    /// The pods it speaks of.
+    /// The pods that the term selects.
     pub pods: PodSet,
     /// The node label whose values are the domains.
     pub topology_key: String,
@@ -27,40 +26,41 @@ pub struct Term {
 /// `spec.affinity.podAffinity` and `podAntiAffinity`, parsed.
 #[derive(Clone, Debug, Default)]
 pub struct Affinity {
-    /// Each must have a match in the node's domain.
+    /// Required affinity: each term needs a matching pod in the node's domain.
     pub required: Vec<Term>,
-    /// None may have.
+    /// Required anti-affinity: no term may have a matching pod in the node's domain.
     pub forbidden: Vec<Term>,
-    /// Wishes; negative weights for anti-affinity.
+    /// Preferred terms with their weights, which are negative for anti-affinity.
     pub preferred: Vec<(i64, Term)>,
 }
 
 impl Affinity {
-    /// What `pod` asks for; none for pods without pod affinity.
+    /// Parses a pod's terms. Returns `None` if it has none.
     pub fn of(pod: &Pod) -> Option<Self> {
         let affinity = pod.spec.as_ref()?.affinity.as_ref()?;
-        let (near, far) = (affinity.pod_affinity.as_ref(), affinity.pod_anti_affinity.as_ref());
+        let (attract, repel) =
+            (affinity.pod_affinity.as_ref(), affinity.pod_anti_affinity.as_ref());
         let namespace = pod.metadata.namespace.as_deref().unwrap_or("");
         let terms = |all: Option<&Vec<PodAffinityTerm>>| -> Vec<Term> {
             all.into_iter().flatten().map(|one| term(namespace, one)).collect()
         };
         let weighted = |all: Option<&Vec<WeightedPodAffinityTerm>>, sign: i64| {
             let all: Vec<_> = all.into_iter().flatten().collect();
-            let weighed = move |one: &&WeightedPodAffinityTerm| {
+            let with_weight = move |one: &&WeightedPodAffinityTerm| {
                 (sign * i64::from(one.weight), term(namespace, &one.pod_affinity_term))
             };
-            all.iter().map(weighed).collect::<Vec<_>>()
+            all.iter().map(with_weight).collect::<Vec<_>>()
         };
-        let required =
-            near.and_then(|all| all.required_during_scheduling_ignored_during_execution.as_ref());
+        let required = attract
+            .and_then(|all| all.required_during_scheduling_ignored_during_execution.as_ref());
         let forbidden =
-            far.and_then(|all| all.required_during_scheduling_ignored_during_execution.as_ref());
-        let wished =
-            near.and_then(|all| all.preferred_during_scheduling_ignored_during_execution.as_ref());
-        let unwished =
-            far.and_then(|all| all.preferred_during_scheduling_ignored_during_execution.as_ref());
-        let mut preferred = weighted(wished, 1);
-        preferred.extend(weighted(unwished, -1));
+            repel.and_then(|all| all.required_during_scheduling_ignored_during_execution.as_ref());
+        let preferred_affinity = attract
+            .and_then(|all| all.preferred_during_scheduling_ignored_during_execution.as_ref());
+        let preferred_anti_affinity =
+            repel.and_then(|all| all.preferred_during_scheduling_ignored_during_execution.as_ref());
+        let mut preferred = weighted(preferred_affinity, 1);
+        preferred.extend(weighted(preferred_anti_affinity, -1));
         let all = Self { required: terms(required), forbidden: terms(forbidden), preferred };
         let none = all.required.is_empty() && all.forbidden.is_empty() && all.preferred.is_empty();
         (!none).then_some(all)
@@ -80,96 +80,114 @@ fn term(namespace: &str, term: &PodAffinityTerm) -> Term {
     Term { pods, topology_key: term.topology_key.clone() }
 }
 
-/// What a term of running pods does to a new pod that it matches.
+/// The effect of an existing pod's term on an incoming pod that it selects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Effect {
-    /// It keeps it out of the domain.
+    /// The incoming pod is filtered out of the domain.
     Forbids,
-    /// It counts for or against the domain.
+    /// The domain's score goes up or down.
     Weighs,
 }
 
-/// A term and where the pods that hold it run.
+/// A term and the nodes of the pods that declare it.
 #[derive(Debug)]
-pub struct HeldTerm {
-    /// The term.
+pub struct IndexedTerm {
+    /// The selector and topology key.
     pub term: Term,
     effect: Effect,
-    /// The sum of the weights of the holders on each node (row).
+    /// By node row: the sum of the term's weights over the pods that declare it.
     pub rows: HashMap<usize, i64>,
-    holders: usize,
+    pod_count: usize,
 }
 
-/// The terms of all pods that run.
+/// The affinity terms of all assigned pods.
 #[derive(Debug, Default)]
 pub struct Terms {
-    held: Vec<Option<HeldTerm>>,
+    entries: Vec<Option<IndexedTerm>>,
     free: Vec<usize>,
     ids: HashMap<(Term, Effect), usize>,
     index: SetIndex,
 }
 
 impl Terms {
-    /// A pod came to a node (`sign` 1) or left it (-1).
+    /// Updates the terms for a pod that was added to (`sign` 1) or removed from (-1) a node.
     pub fn count(&mut self, row: usize, pod: &PodInfo, sign: i64) {
         let Some(affinity) = &pod.affinity else { return };
         for term in &affinity.forbidden {
-            self.shift(row, term, Effect::Forbids, 1, sign);
+            self.adjust(row, term, Effect::Forbids, 1, sign);
         }
         for term in &affinity.required {
-            self.shift(row, term, Effect::Weighs, REQUIRED_AFFINITY_WEIGHT, sign);
+            self.adjust(row, term, Effect::Weighs, REQUIRED_AFFINITY_WEIGHT, sign);
         }
         for (weight, term) in &affinity.preferred {
-            self.shift(row, term, Effect::Weighs, *weight, sign);
+            self.adjust(row, term, Effect::Weighs, *weight, sign);
         }
     }
 
-    fn shift(&mut self, row: usize, term: &Term, effect: Effect, weight: i64, sign: i64) {
+    fn adjust(&mut self, row: usize, term: &Term, effect: Effect, weight: i64, sign: i64) {
         let key = (term.clone(), effect);
         let id = match self.ids.get(&key) {
             Some(id) => *id,
             None if sign < 0 => return,
-            None => self.begin(key.clone()),
+            None => self.insert(key.clone()),
         };
-        let Some(held) = &mut self.held[id] else { return };
-        let sum = held.rows.entry(row).or_insert(0);
+        let Some(entry) = &mut self.entries[id] else { return };
+        let sum = entry.rows.entry(row).or_insert(0);
         *sum += sign * weight;
         if *sum == 0 {
-            held.rows.remove(&row);
+            entry.rows.remove(&row);
         }
-        held.holders = held.holders.saturating_add_signed(sign as isize);
-        if held.holders == 0 {
+        entry.pod_count = entry.pod_count.saturating_add_signed(sign as isize);
+        if entry.pod_count == 0 {
             self.index.remove(id, &term.pods);
-            self.held[id] = None;
+            self.entries[id] = None;
             self.free.push(id);
             self.ids.remove(&key);
         }
     }
 
-    fn begin(&mut self, key: (Term, Effect)) -> usize {
+    fn insert(&mut self, key: (Term, Effect)) -> usize {
         let (term, effect) = key.clone();
         let id = self.free.pop().unwrap_or_else(|| {
-            self.held.push(None);
-            self.held.len() - 1
+            self.entries.push(None);
+            self.entries.len() - 1
         });
         self.index.insert(id, &term.pods);
-        self.held[id] = Some(HeldTerm { term, effect, rows: HashMap::new(), holders: 0 });
+        self.entries[id] = Some(IndexedTerm { term, effect, rows: HashMap::new(), pod_count: 0 });
         self.ids.insert(key, id);
         id
     }
 
-    /// The terms of running pods that speak of `pod`.
+    /// Returns the terms of assigned pods that select `pod` and have this effect.
+    pub fn matching(
+        &self,
+        pod: &PodInfo,
+        effect: Effect,
+        namespaces: &NamespaceLabels,
+    ) -> Vec<&IndexedTerm> {
+        if self.ids.is_empty() {
+            return Vec::new();
+        }
+        let candidates = self.index.candidates(pod).into_iter();
+        let entry = candidates.filter_map(|id| self.entries[id].as_ref());
+        entry
+            .filter(|entry| entry.effect == effect && entry.term.pods.matches(pod, namespaces))
+            .collect()
+    }
+}
+
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use self::IndexedTerm as HeldTerm;
+
+impl Terms {
+    #[doc(hidden)]
     pub fn about(
         &self,
         pod: &PodInfo,
         effect: Effect,
         namespaces: &NamespaceLabels,
-    ) -> Vec<&HeldTerm> {
-        if self.ids.is_empty() {
-            return Vec::new();
-        }
-        let candidates = self.index.candidates(pod).into_iter();
-        let held = candidates.filter_map(|id| self.held[id].as_ref());
-        held.filter(|held| held.effect == effect && held.term.pods.holds(pod, namespaces)).collect()
+    ) -> Vec<&IndexedTerm> {
+        self.matching(pod, effect, namespaces)
     }
 }

@@ -1,23 +1,23 @@
-//! Which domain of a topology key each node is in, as small numbers.
+//! Maps each node to its domain for each topology key, as small integers.
 //!
-//! Why: spreading and affinity compare domains of thousands of nodes for each pod; label strings are
-//! looked at when a node changes, and never in between.
+//! Topology spread and pod affinity compare the domains of thousands of nodes for each pod, so label
+//! strings are interned when a node changes.
 
 use std::collections::HashMap;
 
-/// Topology keys that are held at once. They come from pods; at the bound all are forgotten (between
-/// two decisions) and built again as they are asked for.
+/// Maximum number of cached topology keys. Users choose the keys, so at the limit all are dropped between
+/// two cycles and rebuilt on demand.
 pub const TOPOLOGY_KEYS_MAX: usize = 64;
 
-/// Stands for "this node has no such label".
+/// The domain of a node that does not have the label.
 const NONE: u32 = u32::MAX;
 
 #[derive(Debug, Default)]
 struct Column {
-    /// By row.
+    /// The domain of each node row.
     domains: Vec<u32>,
     ids: HashMap<String, u32>,
-    /// Nodes in each domain.
+    /// The number of nodes in each domain.
     nodes: Vec<u32>,
     free: Vec<u32>,
 }
@@ -55,7 +55,7 @@ impl Column {
     }
 }
 
-/// The domains of all nodes by all keys that pods ask for.
+/// The domains of all nodes for the topology keys that pods use.
 #[derive(Debug, Default)]
 pub struct Topology {
     keys: HashMap<String, usize>,
@@ -63,13 +63,13 @@ pub struct Topology {
 }
 
 impl Topology {
-    /// The number of a key, if it is held.
+    /// Returns the index of a key, if it is cached.
     pub fn find(&self, key: &str) -> Option<usize> {
         self.keys.get(key).copied()
     }
 
-    /// Begins to hold a key; `values` are the rows of all nodes with their label.
-    pub fn begin<'a>(
+    /// Adds a key and returns its index. `values` has each node's row and label value.
+    pub fn insert<'a>(
         &mut self,
         key: &str,
         values: impl Iterator<Item = (usize, Option<&'a str>)>,
@@ -81,29 +81,41 @@ impl Topology {
         self.columns.len() - 1
     }
 
-    /// A node came, changed or went.
+    /// Updates the domains of a node that was added, changed or removed.
     pub fn set<'a>(&mut self, row: usize, label: impl Fn(&str) -> Option<&'a str>) {
         for (key, column) in &self.keys {
             self.columns[*column].set(row, label(key));
         }
     }
 
-    /// The domain of a node by a key's number.
+    /// The domain of a node for a key index, or `None` if it lacks the label.
     pub fn domain(&self, key: usize, row: usize) -> Option<usize> {
         let domain = self.columns[key].domains.get(row).copied()?;
         (domain != NONE).then_some(domain as usize)
     }
 
-    /// Domains are numbers below this.
+    /// The exclusive upper bound of domain ids for a key index.
     pub fn domains(&self, key: usize) -> usize {
         self.columns[key].nodes.len()
     }
 
-    /// Keeps the number of keys below its bound. Numbers of keys end here.
+    /// Drops all keys if [`TOPOLOGY_KEYS_MAX`] is reached, which invalidates key indexes.
     pub fn trim(&mut self) {
         if self.columns.len() >= TOPOLOGY_KEYS_MAX {
             *self = Self::default();
         }
+    }
+}
+
+// Former names, kept for compatibility.
+impl Topology {
+    #[doc(hidden)]
+    pub fn begin<'a>(
+        &mut self,
+        key: &str,
+        values: impl Iterator<Item = (usize, Option<&'a str>)>,
+    ) -> usize {
+        self.insert(key, values)
     }
 }
 
@@ -112,9 +124,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn domains_end_with_their_last_node_and_their_numbers_are_used_again() {
+    fn ids_of_empty_domains_are_reused() {
         let mut topology = Topology::default();
-        let zone = topology.begin("zone", [(0, Some("a")), (1, Some("b")), (2, None)].into_iter());
+        let zone = topology.insert("zone", [(0, Some("a")), (1, Some("b")), (2, None)].into_iter());
         assert_ne!(topology.domain(zone, 0), topology.domain(zone, 1));
         assert_eq!(topology.domain(zone, 2), None);
         topology.set(1, |_| Some("a"));

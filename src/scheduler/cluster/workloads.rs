@@ -1,7 +1,8 @@
-//! The selectors of Services, ReplicaSets, StatefulSets and ReplicationControllers, and
-//! PodDisruptionBudgets: whose pods belong together, and how many of them may go.
+//! The selectors of Services, ReplicaSets, StatefulSets and ReplicationControllers, for default
+//! spreading, and PodDisruptionBudgets, for preemption.
 //!
-//! Why copies and not informers: a decision is a function of values that a test can write down.
+//! They are copied out of the informers so that a scheduling cycle is a function of plain values, which
+//! tests can construct.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -21,7 +22,7 @@ struct Service {
     set: PodSet,
 }
 
-/// What is known of the objects that pods belong to.
+/// The selectors of Services and of pod controllers.
 #[derive(Debug, Default)]
 pub struct Workloads {
     services: Vec<Option<Service>>,
@@ -32,7 +33,7 @@ pub struct Workloads {
 }
 
 impl Workloads {
-    /// A Service came or changed; without a selector it has no pods of its own.
+    /// Sets the selector of a Service; `None` or an empty selector removes it.
     pub fn set_service(
         &mut self,
         namespace: &str,
@@ -51,13 +52,13 @@ impl Workloads {
             self.services.push(None);
             self.services.len() - 1
         });
-        let set = PodSet::within(namespace, Selector::from_pairs(labels));
+        let set = PodSet::in_namespace(namespace, Selector::from_pairs(labels));
         self.index.insert(id, &set);
         self.services[id] = Some(Service { labels: labels.clone(), set });
         self.service_ids.insert(key, id);
     }
 
-    /// An owner of pods came, changed or (`None`) went.
+    /// Sets the selector of a pod controller; `None` removes it.
     pub fn set_owner(
         &mut self,
         kind: &str,
@@ -72,15 +73,15 @@ impl Workloads {
         };
     }
 
-    /// What the pods have in common that `pod` should be spread among: the selectors of its
-    /// Services and of its owner together (upstream's `DefaultSelector`). Everything: nothing known.
+    /// The selector for default spreading: those of the pod's Services and of its controller combined
+    /// (upstream's `DefaultSelector`). It matches everything if there are none.
     pub fn selector_for(&self, pod: &PodInfo) -> Selector {
         let mut labels = BTreeMap::new();
-        // Services choose within their own namespace: labels of namespaces play no part.
+        // Services select within their own namespace, so namespace labels are irrelevant.
         let namespaces = NamespaceLabels::new();
         let candidates = self.index.candidates(pod).into_iter();
         let services = candidates.filter_map(|id| self.services[id].as_ref());
-        for service in services.filter(|service| service.set.holds(pod, &namespaces)) {
+        for service in services.filter(|service| service.set.matches(pod, &namespaces)) {
             labels.extend(service.labels.clone());
         }
         let mut selector = Selector::from_pairs(&labels);
@@ -93,7 +94,7 @@ impl Workloads {
         if let Some(of_owner) = self.owners.get(&key)
             && owner.api_version == version
         {
-            let new = |need: &&_| !selector.requirements.contains(need);
+            let new = |requirement: &&_| !selector.requirements.contains(requirement);
             let more: Vec<_> = of_owner.requirements.iter().filter(new).cloned().collect();
             selector.requirements.extend(more);
         }
@@ -101,37 +102,45 @@ impl Workloads {
     }
 }
 
-/// What a PodDisruptionBudget says at present.
+/// The selector and status of a PodDisruptionBudget.
 #[derive(Clone, Debug)]
 pub struct Budget {
     pods: PodSet,
-    /// How many more of its pods may go.
+    /// `status.disruptionsAllowed`.
     pub allowed: i32,
-    /// Pods that are going already, by name.
+    /// The pod names in `status.disruptedPods`.
     disrupted: BTreeSet<String>,
 }
 
 impl Budget {
-    /// From the object.
+    /// Extracts the fields that preemption needs.
     pub fn of(budget: &PodDisruptionBudget) -> Self {
         let spec = budget.spec.as_ref();
         let labels = selector_of(spec.and_then(|spec| spec.selector.as_ref()));
         let status = budget.status.as_ref();
         let disrupted = status.and_then(|status| status.disrupted_pods.as_ref());
         Self {
-            pods: PodSet::within(budget.namespace(), labels),
+            pods: PodSet::in_namespace(budget.namespace(), labels),
             allowed: status.and_then(|status| status.disruptions_allowed).unwrap_or(0),
             disrupted: disrupted.into_iter().flatten().map(|(name, _)| name.clone()).collect(),
         }
     }
 
-    /// Whether taking `pod` away counts against it. An empty selector holds no pod here, as
-    /// upstream has it.
-    pub fn guards(&self, pod: &PodInfo) -> bool {
+    /// Whether preempting `pod` counts against the budget. As upstream, an empty selector matches no pod
+    /// here.
+    pub fn covers(&self, pod: &PodInfo) -> bool {
         let labelled = pod.labels().is_some_and(|labels| !labels.is_empty());
         labelled
             && !self.pods.labels.is_everything()
-            && self.pods.holds(pod, &NamespaceLabels::new())
+            && self.pods.matches(pod, &NamespaceLabels::new())
             && !self.disrupted.contains(&pod.key.1)
+    }
+}
+
+// Former names, kept for compatibility.
+impl Budget {
+    #[doc(hidden)]
+    pub fn guards(&self, pod: &PodInfo) -> bool {
+        self.covers(pod)
     }
 }

@@ -1,27 +1,27 @@
-//! Decisions on small clusters: words of refusals, room, spreading, affinity.
+//! Tests of scheduling cycles on small clusters: failure messages, resource fit, spreading and affinity.
 
 use super::*;
 use crate::object::selector::Selector;
-use crate::scheduler::testing::{World, labelled, made, node, pod};
+use crate::scheduler::testing::{World, labelled, node, pod, pod_from_json};
 use serde_json::{Value, json};
 
-/// The first sentence: what the nodes said.
-fn said(world: &mut World, pod: &Arc<PodInfo>) -> String {
-    let message = world.refusal(pod).message;
+/// The `FitError` message without its preemption part.
+fn fit_error(world: &mut World, pod: &Arc<PodInfo>) -> String {
+    let message = world.unschedulable(pod).message;
     message.split(" preemption:").next().unwrap_or("").to_owned()
 }
 
 #[test]
-fn refusals_are_counted_and_worded_as_upstream() {
+fn fit_errors_match_upstream() {
     let mut world = World::with(&[]);
-    let asks = pod("p", "1", json!({}));
-    assert_eq!(world.refusal(&asks).message, "no nodes available to schedule pods");
+    let incoming = pod("p", "1", json!({}));
+    assert_eq!(world.unschedulable(&incoming).message, "no nodes available to schedule pods");
     world.cluster.set_node(node("a", "500m", json!({})));
     world.cluster.set_node(node("b", "500m", json!({})));
     let taint = json!({"taints": [{"key": "k", "effect": "NoSchedule"}]});
     world.cluster.set_node(node("c", "4", json!({"spec": taint})));
     world.cluster.set_node(node("d", "4", json!({"spec": {"unschedulable": true}})));
-    let why = world.refusal(&asks);
+    let why = world.unschedulable(&incoming);
     assert_eq!(
         why.message,
         "0/4 nodes are available: 1 node(s) had untolerated taint(s), 1 node(s) were \
@@ -31,7 +31,8 @@ fn refusals_are_counted_and_worded_as_upstream() {
     assert_eq!(why.refused_by, ["NodeResourcesFit", "NodeUnschedulable", "TaintToleration"]);
     let selector = pod("p", "100m", json!({"nodeSelector": {"disk": "ssd"}}));
     assert!(
-        said(&mut world, &selector).contains("2 node(s) didn't match Pod's node affinity/selector")
+        fit_error(&mut world, &selector)
+            .contains("2 node(s) didn't match Pod's node affinity/selector")
     );
     let field = json!({"key": "metadata.name", "operator": "In", "values": ["a"]});
     let required = json!({"nodeSelectorTerms": [{"matchFields": [field]}]});
@@ -39,25 +40,26 @@ fn refusals_are_counted_and_worded_as_upstream() {
         json!({"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": required}});
     let daemon = pod("p", "1", json!({"affinity": affinity}));
     assert!(
-        said(&mut world, &daemon).contains("1 node(s) didn't satisfy plugin(s) [NodeAffinity]")
+        fit_error(&mut world, &daemon)
+            .contains("1 node(s) didn't satisfy plugin(s) [NodeAffinity]")
     );
 }
 
 #[test]
-fn assumed_pods_count_and_leave_again() {
+fn assumed_pods_use_resources_until_removed() {
     let mut world = World::with(&[]);
     world.cluster.set_node(node("a", "1", json!({})));
     let first = pod("first", "800m", json!({}));
     assert_eq!(world.choice(&first), "a");
     world.run(first, "a");
     let second = pod("second", "800m", json!({}));
-    assert_eq!(said(&mut world, &second), "0/1 nodes are available: 1 Insufficient cpu.");
+    assert_eq!(fit_error(&mut world, &second), "0/1 nodes are available: 1 Insufficient cpu.");
     assert!(world.cluster.remove_pod("first").is_some());
     assert_eq!(world.choice(&second), "a");
     for at in 0..10 {
         world.run(pod(&format!("p{at}"), "0", json!({})), "a");
     }
-    assert_eq!(said(&mut world, &second), "0/1 nodes are available: 1 Too many pods.");
+    assert_eq!(fit_error(&mut world, &second), "0/1 nodes are available: 1 Too many pods.");
 }
 
 #[test]
@@ -79,7 +81,7 @@ fn host_ports_collide_by_address_and_protocol() {
     assert_eq!(world.choice(&with_port("p", "127.0.0.1", "UDP")), "a");
     assert_eq!(world.choice(&with_port("p", "10.0.0.1", "TCP")), "a");
     assert_eq!(
-        said(&mut world, &with_port("p", "", "TCP")),
+        fit_error(&mut world, &with_port("p", "", "TCP")),
         "0/1 nodes are available: 1 node(s) didn't have free ports for the requested pod ports."
     );
 }
@@ -89,16 +91,16 @@ fn a_removed_node_takes_no_pod_and_its_row_is_used_again() {
     let mut world = World::with(&["a"]);
     world.run(pod("old", "1", json!({})), "a");
     world.cluster.table.remove_node("a");
-    let asks = pod("p", "1", json!({}));
-    world.refusal(&asks);
+    let incoming = pod("p", "1", json!({}));
+    world.unschedulable(&incoming);
     world.cluster.remove_pod("old");
     world.cluster.set_node(node("b", "4", json!({})));
     assert_eq!((world.cluster.table.len(), world.cluster.table.rows_end()), (1, 1));
-    assert_eq!(world.choice(&asks), "b");
+    assert_eq!(world.choice(&incoming), "b");
 }
 
 #[test]
-fn soft_taints_and_preferred_node_affinity_weigh() {
+fn prefer_no_schedule_taints_lower_the_score() {
     let mut world = World::with(&["a"]);
     let soft = json!({"taints": [{"key": "k", "effect": "PreferNoSchedule"}]});
     world.cluster.set_node(node("b", "4", json!({"spec": soft})));
@@ -128,21 +130,21 @@ fn hard_spread_keeps_zones_even() {
     assert_eq!(world.choice(&web("2", hard(json!({})))), "b1");
     world.run(labelled("other", "10m", json!({"app": "db"}), json!({})), "b1");
     assert_eq!(world.choice(&web("2", hard(json!({})))), "b1");
-    // Nodes that the pod cannot use do not count, unless the policy says so.
+    // Nodes that fail the pod's node selector are excluded, unless `nodeAffinityPolicy` is `Ignore`.
     let mut narrow = hard(json!({}));
     narrow["nodeSelector"] = json!({ZONE: "a"});
     assert!(["a1", "a2"].contains(&world.place(web("3", narrow.clone()), 0).as_str()));
     narrow["topologySpreadConstraints"][0]["nodeAffinityPolicy"] = json!("Ignore");
     assert_eq!(
-        said(&mut world, &web("4", narrow)),
+        fit_error(&mut world, &web("4", narrow)),
         "0/4 nodes are available: 2 node(s) didn't match Pod's node affinity/selector, 2 node(s) \
          didn't match pod topology spread constraints."
     );
-    // Too few domains: each counts as if an empty one stood beside it.
+    // With fewer domains than `minDomains`, the global minimum is 0.
     world.run(web("2", json!({})), "b1");
-    let text = said(&mut world, &web("4", hard(json!({"minDomains": 3}))));
+    let text = fit_error(&mut world, &web("4", hard(json!({"minDomains": 3}))));
     assert!(text.contains("1 node(s) didn't match pod topology spread constraints (missing"));
-    // Two to one; for a version of its own a pod finds none.
+    // Zone a has two pods and zone b one; with `matchLabelKeys` none of them matches.
     world.cluster.remove_pod("3");
     world.run(web("6", json!({})), "a1");
     assert_eq!(world.choice(&web("5", hard(json!({})))), "b1");
@@ -158,7 +160,7 @@ fn tainted_nodes_count_unless_taints_are_honoured() {
     world.cluster.set_node(node("b1", "4", tainted));
     world.run(web("1", json!({})), "a1");
     let hard = |more: Value| web("2", spread(ZONE, "DoNotSchedule", more));
-    assert!(said(&mut world, &hard(json!({}))).contains("topology spread constraints"));
+    assert!(fit_error(&mut world, &hard(json!({}))).contains("topology spread constraints"));
     assert_eq!(world.choice(&hard(json!({"nodeTaintsPolicy": "Honor"}))), "a1");
 }
 
@@ -166,13 +168,15 @@ fn tainted_nodes_count_unless_taints_are_honoured() {
 fn pods_of_a_workload_spread_by_default() {
     let nodes = ["a/a1", "a/a2", "b/b1", "b/b2"];
     let mut world = World::with(&nodes);
-    // Without a workload it is free room alone that counts, and these ask for none.
+    // The pods have no requests, so only default spreading separates the nodes.
     let owner = json!([{"apiVersion": "apps/v1", "kind": "ReplicaSet", "name": "web", "uid": "u",
         "controller": true}]);
     let replica = |name: &str| {
         let meta = json!({"name": name, "namespace": "default", "uid": name,
             "labels": {"app": "web"}, "ownerReferences": owner});
-        made(json!({"metadata": meta, "spec": {"containers": [{"name": "c", "image": "i"}]}}))
+        pod_from_json(
+            json!({"metadata": meta, "spec": {"containers": [{"name": "c", "image": "i"}]}}),
+        )
     };
     let selector = Selector::from_pairs([("app", "web")]);
     world.cluster.workloads.set_owner("ReplicaSet", "default", "web", Some(selector));
@@ -180,7 +184,7 @@ fn pods_of_a_workload_spread_by_default() {
         (0..4).map(|at| world.place(replica(&at.to_string()), 0)).collect();
     placed.sort();
     assert_eq!(placed, ["a1", "a2", "b1", "b2"]);
-    // A full zone a: the next goes to zone b although a2 is the emptiest node.
+    // Zone a has many replicas, so the next goes to zone b although a2 is the emptiest node.
     for name in ["0", "1", "2", "3"] {
         world.cluster.remove_pod(name);
     }
@@ -202,79 +206,82 @@ fn services_make_pods_spread_too() {
     assert_eq!(world.choice(&web("2", json!({}))), "a");
 }
 
-fn near(which: &str, app: &str, key: &str, more: Value) -> Value {
+fn affinity_spec(which: &str, app: &str, key: &str, more: Value) -> Value {
     let mut term = json!({"topologyKey": key, "labelSelector": {"matchLabels": {"app": app}}});
     term.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
     json!({"affinity": {which: {"requiredDuringSchedulingIgnoredDuringExecution": [term]}}})
 }
 
 #[test]
-fn required_affinity_follows_and_its_first_pod_may_begin() {
+fn required_affinity_colocates_and_admits_the_first_pod() {
     let mut world = World::with(&["a/a1", "a/a2", "b/b1"]);
-    let follows = near("podAffinity", "db", ZONE, json!({}));
+    let with_affinity = affinity_spec("podAffinity", "db", ZONE, json!({}));
     assert_eq!(
-        said(&mut world, &web("1", follows.clone())),
+        fit_error(&mut world, &web("1", with_affinity.clone())),
         "0/3 nodes are available: 3 node(s) didn't match pod affinity rules."
     );
-    let itself = near("podAffinity", "web", ZONE, json!({}));
+    let itself = affinity_spec("podAffinity", "web", ZONE, json!({}));
     let first = world.place(web("1", itself.clone()), 2);
     let zone = first[..1].to_owned();
     assert!(
         (0..4).all(|at| world.place(web(&format!("w{at}"), itself.clone()), at).starts_with(&zone))
     );
     world.run(labelled("db", "10m", json!({"app": "db"}), json!({})), "b1");
-    assert_eq!(world.choice(&web("2", follows)), "b1");
+    assert_eq!(world.choice(&web("2", with_affinity)), "b1");
 }
 
 #[test]
-fn anti_affinity_holds_both_ways() {
+fn anti_affinity_is_symmetric() {
     let mut world = World::with(&["a/a1", "a/a2", "b/b1"]);
-    let alone = near("podAntiAffinity", "web", ZONE, json!({}));
-    world.run(labelled("db", "10m", json!({"app": "db"}), alone.clone()), "a1");
-    // The web pod says nothing; the database wants no web pod in its zone.
+    let anti_affinity = affinity_spec("podAntiAffinity", "web", ZONE, json!({}));
+    world.run(labelled("db", "10m", json!({"app": "db"}), anti_affinity.clone()), "a1");
+    // The web pod has no terms, but the database has anti-affinity to it.
     assert_eq!(world.choice(&web("1", json!({}))), "b1");
     world.run(web("1", json!({})), "b1");
     assert_eq!(
-        said(&mut world, &web("2", alone)),
+        fit_error(&mut world, &web("2", anti_affinity)),
         "0/3 nodes are available: 1 node(s) didn't match pod anti-affinity rules, 2 node(s) \
          didn't satisfy existing pods anti-affinity rules."
     );
     world.cluster.remove_pod("db");
-    assert_eq!(world.choice(&web("2", near("podAntiAffinity", "web", ZONE, json!({})))), "");
+    assert_eq!(
+        world.choice(&web("2", affinity_spec("podAntiAffinity", "web", ZONE, json!({})))),
+        ""
+    );
 }
 
 #[test]
 fn affinity_reaches_other_namespaces_by_name_and_by_label() {
     let mut world = World::with(&["a", "b"]);
     let meta = json!({"name": "db", "namespace": "data", "uid": "db", "labels": {"app": "db"}});
-    let db = made(json!({"metadata": meta, "spec": {"containers": []}}));
+    let db = pod_from_json(json!({"metadata": meta, "spec": {"containers": []}}));
     world.run(db, "b");
     let host = "kubernetes.io/hostname";
-    let follows = |more: Value| web("1", near("podAffinity", "db", host, more));
-    world.refusal(&follows(json!({})));
-    assert_eq!(world.choice(&follows(json!({"namespaces": ["data"]}))), "b");
-    let by_label = || follows(json!({"namespaceSelector": {"matchLabels": {"team": "x"}}}));
-    world.refusal(&by_label());
+    let with_affinity = |more: Value| web("1", affinity_spec("podAffinity", "db", host, more));
+    world.unschedulable(&with_affinity(json!({})));
+    assert_eq!(world.choice(&with_affinity(json!({"namespaces": ["data"]}))), "b");
+    let by_label = || with_affinity(json!({"namespaceSelector": {"matchLabels": {"team": "x"}}}));
+    world.unschedulable(&by_label());
     let labels = [("team".to_owned(), "x".to_owned())].into();
     world.cluster.set_namespace("data", Some(labels));
     assert_eq!(world.choice(&by_label()), "b");
-    assert_eq!(world.choice(&follows(json!({"namespaceSelector": {}}))), "b");
+    assert_eq!(world.choice(&with_affinity(json!({"namespaceSelector": {}}))), "b");
 }
 
 #[test]
-fn preferred_affinity_weighs_both_ways() {
+fn preferred_affinity_is_symmetric() {
     let mut world = World::with(&["a", "b"]);
     let term = json!({"topologyKey": "kubernetes.io/hostname",
         "labelSelector": {"matchLabels": {"app": "web"}}});
-    let wish = json!([{"weight": 50, "podAffinityTerm": term}]);
-    let wish = |which: &str| json!({"affinity": {which: {"preferredDuringSchedulingIgnoredDuringExecution": wish}}});
-    world.run(labelled("db", "10m", json!({"app": "db"}), wish("podAntiAffinity")), "a");
+    let preferred = json!([{"weight": 50, "podAffinityTerm": term}]);
+    let preferred = |which: &str| json!({"affinity": {which: {"preferredDuringSchedulingIgnoredDuringExecution": preferred}}});
+    world.run(labelled("db", "10m", json!({"app": "db"}), preferred("podAntiAffinity")), "a");
     world.run(pod("big", "100m", json!({})), "b");
     assert_eq!(world.choice(&web("1", json!({}))), "b");
     world.cluster.remove_pod("db");
     world.run(web("1", json!({})), "b");
-    assert_eq!(world.choice(&labelled("p", "10m", json!({}), wish("podAffinity"))), "b");
-    assert_eq!(world.choice(&labelled("p", "10m", json!({}), wish("podAntiAffinity"))), "a");
+    assert_eq!(world.choice(&labelled("p", "10m", json!({}), preferred("podAffinity"))), "b");
+    assert_eq!(world.choice(&labelled("p", "10m", json!({}), preferred("podAntiAffinity"))), "a");
 }
 
 #[test]

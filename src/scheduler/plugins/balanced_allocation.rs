@@ -1,7 +1,7 @@
-//! Prefers nodes whose CPU and memory would be used evenly with the pod on them.
+//! Prefers nodes whose CPU and memory utilization the pod would balance.
 //!
-//! Why before and after: what counts is whether the pod improves the balance (upstream's
-//! `balancedResourceScorer`, since 1.35).
+//! The score compares the balance with and without the pod (upstream's `balancedResourceScorer`, since
+//! 1.35).
 
 use crate::scheduler::cluster::table::NodeRow;
 use crate::scheduler::framework::{Plugin, SCORE_MAX};
@@ -19,28 +19,28 @@ impl Plugin for BalancedAllocation {
     }
 
     fn score(&self, pod: &PodInfo, node: &NodeRow<'_>) -> i64 {
-        let ask = |name: &str| pod.requests.get(name).copied().unwrap_or(0);
-        let (cpu, memory) = (ask("cpu"), ask("memory"));
+        let request = |name: &str| pod.requests.get(name).copied().unwrap_or(0);
+        let (cpu, memory) = (request("cpu"), request("memory"));
         if cpu == 0 && memory == 0 {
             return 0;
         }
-        let all = [node.allocatable("cpu"), node.allocatable("memory")];
+        let allocatable = [node.allocatable("cpu"), node.allocatable("memory")];
         let used = [node.requested("cpu"), node.requested("memory")];
-        let with = balance([used[0] + cpu, used[1] + memory], all);
-        let without = balance(used, all);
+        let with = balance([used[0] + cpu, used[1] + memory], allocatable);
+        let without = balance(used, allocatable);
         SCORE_MAX / 2 + (SCORE_MAX / 2 + with - without) / 2
     }
 }
 
-/// One less the standard deviation of the used shares, of [`SCORE_MAX`].
-fn balance(used: [i64; 2], all: [i64; 2]) -> i64 {
+/// One minus the standard deviation of the utilizations, scaled to [`SCORE_MAX`].
+fn balance(used: [i64; 2], allocatable: [i64; 2]) -> i64 {
     let shares: Vec<f64> = used
         .iter()
-        .zip(all)
-        .filter(|(_, all)| *all > 0)
-        .map(|(used, all)| (*used as f64 / all as f64).min(1.0))
+        .zip(allocatable)
+        .filter(|(_, allocatable)| *allocatable > 0)
+        .map(|(used, allocatable)| (*used as f64 / allocatable as f64).min(1.0))
         .collect();
-    // Of two values the deviation is half their distance.
+    // The standard deviation of two values is half their difference.
     let deviation = match shares.as_slice() {
         [one, other] => (one - other).abs() / 2.0,
         _ => 0.0,

@@ -1,22 +1,22 @@
-//! Prefers nodes that have the pod's images, the more the larger they are.
+//! Prefers nodes that already have the pod's images, in proportion to their size.
 //!
-//! Why weighed by how many nodes have an image: one that only one node has would draw all pods there
-//! (upstream's `ImageLocality`).
+//! Each size is scaled by the fraction of nodes that have the image, so that a single node with a large
+//! image does not attract all pods (upstream's `ImageLocality`).
 
-use crate::scheduler::class::Class;
+use crate::scheduler::class::EquivalenceClass;
 use crate::scheduler::cluster::Cluster;
 use crate::scheduler::framework::{Plugin, SCORE_MAX};
 use crate::scheduler::pod::PodInfo;
 
 const MIB: i64 = 1024 * 1024;
-/// Images that are smaller together do not count,
+/// Total image sizes up to this score 0.
 const BYTES_MIN: i64 = 23 * MIB;
-/// and more than this for each container counts no more.
+/// The total image size per container at which the score reaches its maximum.
 const CONTAINER_BYTES_MAX: i64 = 1000 * MIB;
 
 pub struct ImageLocality;
 
-/// The name with ":latest" where it has neither tag nor digest.
+/// Appends ":latest" to a name without a tag or digest.
 fn full_name(image: &str) -> String {
     if image.rfind(':') <= image.rfind('/') { format!("{image}:latest") } else { image.to_owned() }
 }
@@ -34,7 +34,7 @@ impl Plugin for ImageLocality {
         &self,
         pod: &PodInfo,
         cluster: &mut Cluster,
-        _class: &Class,
+        _class: &EquivalenceClass,
         rows: &[usize],
     ) -> Option<Vec<i64>> {
         let spec = pod.pod.spec.as_ref()?;
@@ -44,16 +44,17 @@ impl Plugin for ImageLocality {
         let names = names.chain(volumes.filter_map(|image| image.reference.as_deref()));
         let known = names.filter_map(|name| cluster.table.image(&full_name(name)));
         let nodes = cluster.table.len() as f64;
-        let worth = |size: i64, having: usize| (size as f64 * (having as f64 / nodes)) as i64;
+        let scaled_size =
+            |size: i64, with_image: usize| (size as f64 * (with_image as f64 / nodes)) as i64;
         let known: Vec<_> =
-            known.map(|image| (worth(image.size, image.rows.len()), &image.rows)).collect();
+            known.map(|image| (scaled_size(image.size, image.rows.len()), &image.rows)).collect();
         if known.is_empty() {
             return None;
         }
         let max = CONTAINER_BYTES_MAX * containers.count() as i64;
         let score = |row: &usize| {
-            let there = known.iter().filter(|(_, having)| having.contains(row));
-            let bytes: i64 = there.map(|(worth, _)| worth).sum();
+            let present = known.iter().filter(|(_, with_image)| with_image.contains(row));
+            let bytes: i64 = present.map(|(scaled_size, _)| scaled_size).sum();
             SCORE_MAX * (bytes.clamp(BYTES_MIN, max) - BYTES_MIN) / (max - BYTES_MIN)
         };
         Some(rows.iter().map(score).collect())

@@ -1,35 +1,37 @@
-//! Keeps pods near to or away from other pods, as they or the others ask for it.
+//! Filters and scores nodes by pod affinity and anti-affinity.
 //!
-//! Why both directions: a pod that wants to be alone in its zone must be left alone by those who
-//! come later and know nothing of it.
+//! The terms of existing pods apply too: a pod's anti-affinity must also keep out pods that are scheduled
+//! later.
 
 use k8s_openapi::api::core::v1::Node;
 
-use crate::scheduler::class::Class;
+use crate::scheduler::class::EquivalenceClass;
 use crate::scheduler::cluster::Cluster;
 use crate::scheduler::cluster::terms::{Affinity, Effect, Term};
-use crate::scheduler::framework::{ClusterEvent, EventKind, Plugin, Refusal, SCORE_MAX, Span};
+use crate::scheduler::framework::{
+    ClusterEvent, EventKind, FilterFailure, Plugin, PreFilterState, SCORE_MAX,
+};
 use crate::scheduler::pod::PodInfo;
 
 pub struct InterPodAffinity;
 
-/// Numbers by domain, for several topology keys.
+/// Counts by topology key and domain.
 #[derive(Default)]
-struct Tallies {
+struct DomainCounts {
     keys: Vec<(usize, Vec<i64>)>,
-    /// All numbers together: 0 if pods were counted and there is none.
+    /// The sum of all counts.
     total: i64,
 }
 
-impl Tallies {
+impl DomainCounts {
     fn add(&mut self, cluster: &Cluster, key: usize, row: usize, amount: i64) {
         let topology = cluster.table.topology();
         let Some(domain) = topology.domain(key, row) else { return };
-        let place = self.keys.iter().position(|(known, _)| *known == key).unwrap_or_else(|| {
+        let index = self.keys.iter().position(|(known, _)| *known == key).unwrap_or_else(|| {
             self.keys.push((key, vec![0; topology.domains(key)]));
             self.keys.len() - 1
         });
-        self.keys[place].1[domain] += amount;
+        self.keys[index].1[domain] += amount;
         self.total += amount;
     }
 
@@ -55,50 +57,50 @@ impl Tallies {
     }
 }
 
-struct Near {
+struct AffinityState {
     pod: PodInfo,
     affinity: Affinity,
-    /// The numbers of the topology keys of `affinity.required` and `affinity.forbidden`.
+    /// The topology key indexes of `affinity.required` and `affinity.forbidden`.
     required: Vec<usize>,
     forbidden: Vec<usize>,
-    /// Pods that all required terms match.
-    wanted: Tallies,
-    /// Pods that a forbidden term matches.
-    unwanted: Tallies,
-    /// Pods that forbid this one.
-    forbidding: Tallies,
+    /// Existing pods that match all required affinity terms.
+    affinity_counts: DomainCounts,
+    /// Existing pods that match an anti-affinity term.
+    anti_affinity_counts: DomainCounts,
+    /// Existing pods whose anti-affinity matches the incoming pod.
+    existing_anti_affinity: DomainCounts,
 }
 
 fn matches_all(terms: &[Term], other: &PodInfo, cluster: &Cluster) -> bool {
-    !terms.is_empty() && terms.iter().all(|term| term.pods.holds(other, &cluster.namespaces))
+    !terms.is_empty() && terms.iter().all(|term| term.pods.matches(other, &cluster.namespaces))
 }
 
-impl Near {
-    fn affinity_holds(&self, cluster: &Cluster, row: usize) -> bool {
+impl AffinityState {
+    fn satisfies_affinity(&self, cluster: &Cluster, row: usize) -> bool {
         let topology = cluster.table.topology();
         let labelled = |key: &usize| topology.domain(*key, row).is_some();
         if !self.required.iter().all(labelled) {
             return false;
         }
-        if self.required.iter().all(|key| self.wanted.at(cluster, *key, row) > 0) {
+        if self.required.iter().all(|key| self.affinity_counts.at(cluster, *key, row) > 0) {
             return true;
         }
-        // The first of a group that wants its own company must be able to begin somewhere.
-        self.wanted.total == 0 && matches_all(&self.affinity.required, &self.pod, cluster)
+        // The first pod of a group with affinity to itself may be scheduled anywhere.
+        self.affinity_counts.total == 0 && matches_all(&self.affinity.required, &self.pod, cluster)
     }
 }
 
-impl Span for Near {
-    fn filter(&self, cluster: &Cluster, row: usize) -> Result<(), Refusal> {
-        if !self.affinity_holds(cluster, row) {
-            return Err(Refusal::unresolvable("node(s) didn't match pod affinity rules"));
+impl PreFilterState for AffinityState {
+    fn filter(&self, cluster: &Cluster, row: usize) -> Result<(), FilterFailure> {
+        if !self.satisfies_affinity(cluster, row) {
+            return Err(FilterFailure::unresolvable("node(s) didn't match pod affinity rules"));
         }
-        if self.forbidden.iter().any(|key| self.unwanted.at(cluster, *key, row) > 0) {
-            return Err(Refusal::resolvable("node(s) didn't match pod anti-affinity rules"));
+        if self.forbidden.iter().any(|key| self.anti_affinity_counts.at(cluster, *key, row) > 0) {
+            return Err(FilterFailure::resolvable("node(s) didn't match pod anti-affinity rules"));
         }
-        if self.forbidding.any(cluster, row) {
+        if self.existing_anti_affinity.any(cluster, row) {
             let reason = "node(s) didn't satisfy existing pods anti-affinity rules";
-            return Err(Refusal::resolvable(reason));
+            return Err(FilterFailure::resolvable(reason));
         }
         Ok(())
     }
@@ -106,30 +108,34 @@ impl Span for Near {
     fn shift(&mut self, cluster: &Cluster, row: usize, other: &PodInfo, sign: i64) {
         if matches_all(&self.affinity.required, other, cluster) {
             for key in &self.required {
-                self.wanted.add(cluster, *key, row, sign);
+                self.affinity_counts.add(cluster, *key, row, sign);
             }
         }
         for (term, key) in self.affinity.forbidden.iter().zip(&self.forbidden) {
-            if term.pods.holds(other, &cluster.namespaces) {
-                self.unwanted.add(cluster, *key, row, sign);
+            if term.pods.matches(other, &cluster.namespaces) {
+                self.anti_affinity_counts.add(cluster, *key, row, sign);
             }
         }
         let theirs = other.affinity.iter().flat_map(|affinity| &affinity.forbidden);
-        for term in theirs.filter(|term| term.pods.holds(&self.pod, &cluster.namespaces)) {
+        for term in theirs.filter(|term| term.pods.matches(&self.pod, &cluster.namespaces)) {
             if let Some(key) = cluster.table.topology().find(&term.topology_key) {
-                self.forbidding.add(cluster, key, row, sign);
+                self.existing_anti_affinity.add(cluster, key, row, sign);
             }
         }
     }
 }
 
-/// (topology key, weights by row) of the terms of running pods that speak of `pod`.
-fn others(pod: &PodInfo, cluster: &Cluster, effect: Effect) -> Vec<(String, Vec<(usize, i64)>)> {
-    let about = cluster.terms.about(pod, effect, &cluster.namespaces).into_iter();
+/// Returns the topology key and the weights by row of each term of existing pods that selects `pod`.
+fn existing_terms(
+    pod: &PodInfo,
+    cluster: &Cluster,
+    effect: Effect,
+) -> Vec<(String, Vec<(usize, i64)>)> {
+    let terms = cluster.terms.matching(pod, effect, &cluster.namespaces).into_iter();
     let weights = |rows: &std::collections::HashMap<usize, i64>| {
         rows.iter().map(|(row, weight)| (*row, *weight)).collect()
     };
-    about.map(|held| (held.term.topology_key.clone(), weights(&held.rows))).collect()
+    terms.map(|entry| (entry.term.topology_key.clone(), weights(&entry.rows))).collect()
 }
 
 fn keys(terms: &[Term], cluster: &mut Cluster) -> Vec<usize> {
@@ -141,40 +147,55 @@ impl Plugin for InterPodAffinity {
         "InterPodAffinity"
     }
 
-    fn span(&self, pod: &PodInfo, cluster: &mut Cluster, _class: &Class) -> Option<Box<dyn Span>> {
+    fn span(
+        &self,
+        pod: &PodInfo,
+        cluster: &mut Cluster,
+        _class: &EquivalenceClass,
+    ) -> Option<Box<dyn PreFilterState>> {
         let affinity = pod.affinity.as_deref().cloned().unwrap_or_default();
-        let mut forbidding = Tallies::default();
-        for (key, rows) in others(pod, cluster, Effect::Forbids) {
+        let mut existing_anti_affinity = DomainCounts::default();
+        for (key, rows) in existing_terms(pod, cluster, Effect::Forbids) {
             let key = cluster.table.topology_key(&key);
-            rows.iter().for_each(|(row, holders)| forbidding.add(cluster, key, *row, *holders));
+            rows.iter()
+                .for_each(|(row, count)| existing_anti_affinity.add(cluster, key, *row, *count));
         }
-        let indifferent = affinity.required.is_empty() && affinity.forbidden.is_empty();
-        if indifferent && forbidding.is_empty() {
+        let no_required_terms = affinity.required.is_empty() && affinity.forbidden.is_empty();
+        if no_required_terms && existing_anti_affinity.is_empty() {
             return None;
         }
         let (required, forbidden) =
             (keys(&affinity.required, cluster), keys(&affinity.forbidden, cluster));
-        // Nominated pods may come to a node in a trial: their keys need numbers too.
+        // Nominated pods may be added during the cycle, so their topology keys need indexes too.
         for other in cluster.nominated.pods() {
             other.affinity.iter().for_each(|theirs| drop(keys(&theirs.forbidden, cluster)));
         }
-        let (mut wanted, mut unwanted) = (Tallies::default(), Tallies::default());
+        let (mut affinity_counts, mut anti_affinity_counts) =
+            (DomainCounts::default(), DomainCounts::default());
         if !affinity.required.is_empty() {
             let sets = affinity.required.iter().map(|term| term.pods.clone()).collect();
             let group = cluster.group(sets);
-            for (row, held) in cluster.groups.rows(group) {
-                required.iter().for_each(|key| wanted.add(cluster, *key, row, held.all));
+            for (row, entry) in cluster.groups.rows(group) {
+                required.iter().for_each(|key| affinity_counts.add(cluster, *key, row, entry.all));
             }
         }
         for (term, key) in affinity.forbidden.iter().zip(&forbidden) {
             let group = cluster.group(vec![term.pods.clone()]);
-            for (row, held) in cluster.groups.rows(group) {
-                unwanted.add(cluster, *key, row, held.all);
+            for (row, entry) in cluster.groups.rows(group) {
+                anti_affinity_counts.add(cluster, *key, row, entry.all);
             }
         }
         let pod = pod.clone();
-        let near = Near { pod, affinity, required, forbidden, wanted, unwanted, forbidding };
-        Some(Box::new(near))
+        let state = AffinityState {
+            pod,
+            affinity,
+            required,
+            forbidden,
+            affinity_counts,
+            anti_affinity_counts,
+            existing_anti_affinity,
+        };
+        Some(Box::new(state))
     }
 
     fn weight(&self) -> i64 {
@@ -185,20 +206,20 @@ impl Plugin for InterPodAffinity {
         &self,
         pod: &PodInfo,
         cluster: &mut Cluster,
-        _class: &Class,
+        _class: &EquivalenceClass,
         rows: &[usize],
     ) -> Option<Vec<i64>> {
-        let mut sums = Tallies::default();
-        for (key, weights) in others(pod, cluster, Effect::Weighs) {
+        let mut sums = DomainCounts::default();
+        for (key, weights) in existing_terms(pod, cluster, Effect::Weighs) {
             let key = cluster.table.topology_key(&key);
             weights.iter().for_each(|(row, weight)| sums.add(cluster, key, *row, *weight));
         }
-        let wishes = pod.affinity.iter().flat_map(|affinity| &affinity.preferred);
-        for (weight, term) in wishes {
+        let preferred = pod.affinity.iter().flat_map(|affinity| &affinity.preferred);
+        for (weight, term) in preferred {
             let key = cluster.table.topology_key(&term.topology_key);
             let group = cluster.group(vec![term.pods.clone()]);
-            for (row, held) in cluster.groups.rows(group) {
-                sums.add(cluster, key, row, weight * held.all);
+            for (row, entry) in cluster.groups.rows(group) {
+                sums.add(cluster, key, row, weight * entry.all);
             }
         }
         if sums.is_empty() {
@@ -216,37 +237,37 @@ impl Plugin for InterPodAffinity {
 
     fn helps(&self, pod: &PodInfo, event: &ClusterEvent<'_>, cluster: &Cluster) -> bool {
         match event {
-            ClusterEvent::Node { old, new } => node_matters(pod, *old, *new),
-            ClusterEvent::Pod { old, new } => pod_matters(pod, *old, *new, cluster),
+            ClusterEvent::Node { old, new } => node_event_may_help(pod, *old, *new),
+            ClusterEvent::Pod { old, new } => pod_event_may_help(pod, *old, *new, cluster),
         }
     }
 }
 
-fn pod_matters(
+fn pod_event_may_help(
     pod: &PodInfo,
     old: Option<&PodInfo>,
     new: Option<&PodInfo>,
     cluster: &Cluster,
 ) -> bool {
     let own = pod.affinity.as_deref();
-    let wanted = |other: Option<&PodInfo>| {
+    let attracts = |other: Option<&PodInfo>| {
         let required = own.map(|own| own.required.as_slice()).unwrap_or_default();
         other.is_some_and(|other| matches_all(required, other, cluster))
     };
-    let unwanted = |other: Option<&PodInfo>| {
-        let names = |term: &Term, pod: &PodInfo| term.pods.holds(pod, &cluster.namespaces);
+    let repels = |other: Option<&PodInfo>| {
+        let selects = |term: &Term, pod: &PodInfo| term.pods.matches(pod, &cluster.namespaces);
         other.is_some_and(|other| {
             let mut theirs = other.affinity.iter().flat_map(|affinity| &affinity.forbidden);
             let mut ours = own.into_iter().flat_map(|own| &own.forbidden);
-            ours.any(|term| names(term, other)) || theirs.any(|term| names(term, pod))
+            ours.any(|term| selects(term, other)) || theirs.any(|term| selects(term, pod))
         })
     };
-    (wanted(new) && !wanted(old)) || (unwanted(old) && !unwanted(new))
+    (attracts(new) && !attracts(old)) || (repels(old) && !repels(new))
 }
 
-/// Whether a node came or moved to another domain of the pod's terms. A pod without terms of its own
-/// was refused for those of others, and any domain may be free of them.
-fn node_matters(pod: &PodInfo, old: Option<&Node>, new: Option<&Node>) -> bool {
+/// Whether a node was added or moved to another domain of the pod's terms. A pod without terms was
+/// rejected by those of existing pods, so any label change may help it.
+fn node_event_may_help(pod: &PodInfo, old: Option<&Node>, new: Option<&Node>) -> bool {
     let Some(new) = new else { return false };
     let Some(old) = old else { return true };
     let value = |node: &Node, key: &str| node.metadata.labels.as_ref()?.get(key).cloned();

@@ -1,6 +1,6 @@
-//! The plug-ins, in the order in which filters run (upstream's default profile).
+//! The plugins of upstream's default profile, in filter order.
 //!
-//! Why cheap ones first: the first refusal ends a node's turn, and it is the one that is shown.
+//! Cheap filters come first. The first failure rejects the node and is the one reported.
 
 mod balanced_allocation;
 mod image_locality;
@@ -16,7 +16,7 @@ mod taint_toleration;
 
 use super::framework::Plugin;
 
-/// Every plug-in, in order. Adding one is its file, its `mod` line and its line here.
+/// Returns the built-in plugins in filter order. Register a new plugin here.
 pub fn all() -> Vec<Box<dyn Plugin>> {
     vec![
         Box::new(scheduling_gates::SchedulingGates),
@@ -36,7 +36,7 @@ pub fn all() -> Vec<Box<dyn Plugin>> {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn each_plugin_has_a_name_of_its_own() {
+    fn plugin_names_are_unique() {
         let names: Vec<_> = super::all().iter().map(|plugin| plugin.name()).collect();
         let unique: std::collections::HashSet<_> = names.iter().collect();
         assert_eq!(unique.len(), names.len());

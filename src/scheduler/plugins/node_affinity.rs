@@ -1,6 +1,5 @@
-//! Node selector and node affinity: required terms refuse, preferred terms score.
-//!
-//! Why one plug-in for both: they answer the same question about the same labels.
+//! Filters nodes by `nodeSelector` and required node affinity, and scores them by preferred node
+//! affinity.
 
 use std::collections::BTreeSet;
 
@@ -9,27 +8,37 @@ use k8s_openapi::api::core::v1::NodeSelectorTerm;
 use crate::reconcile::predicates::{node_affinity_matches, term_matches};
 use crate::scheduler::cluster::Cluster;
 use crate::scheduler::cluster::table::NodeRow;
-use crate::scheduler::framework::{ClusterEvent, Plugin, Refusal, Scale, became};
+use crate::scheduler::framework::{
+    ClusterEvent, FilterFailure, Normalization, Plugin, node_became_feasible,
+};
 use crate::scheduler::pod::PodInfo;
 
 pub struct NodeAffinity;
 
-/// The names of the only nodes that can match, if every term names some (pods of a DaemonSet).
-/// Upstream leaves out all others before it filters, and says so in other words.
-fn only_nodes(pod: &PodInfo) -> Option<BTreeSet<&str>> {
+/// Returns the node names that the pod is restricted to, if every term selects by `metadata.name`, as for
+/// DaemonSet pods. Upstream excludes all other nodes in PreFilter, with a different message.
+fn pinned_nodes(pod: &PodInfo) -> Option<BTreeSet<&str>> {
     let affinity = pod.pod.spec.as_ref()?.affinity.as_ref()?.node_affinity.as_ref()?;
     let required = affinity.required_during_scheduling_ignored_during_execution.as_ref()?;
     let named = |term: &'_ NodeSelectorTerm| {
         let fields = term.match_fields.iter().flatten();
-        fields.clone().any(|need| need.key == "metadata.name" && need.operator == "In")
+        fields
+            .clone()
+            .any(|requirement| requirement.key == "metadata.name" && requirement.operator == "In")
     };
     let terms = &required.node_selector_terms;
     if terms.is_empty() || !terms.iter().all(named) {
         return None;
     }
     let fields = terms.iter().flat_map(|term| term.match_fields.iter().flatten());
-    let names = fields.filter(|need| need.key == "metadata.name" && need.operator == "In");
-    Some(names.flat_map(|need| need.values.iter().flatten()).map(String::as_str).collect())
+    let names = fields
+        .filter(|requirement| requirement.key == "metadata.name" && requirement.operator == "In");
+    Some(
+        names
+            .flat_map(|requirement| requirement.values.iter().flatten())
+            .map(String::as_str)
+            .collect(),
+    )
 }
 
 impl Plugin for NodeAffinity {
@@ -37,14 +46,16 @@ impl Plugin for NodeAffinity {
         "NodeAffinity"
     }
 
-    fn filter(&self, pod: &PodInfo, node: &NodeRow<'_>) -> Result<(), Refusal> {
+    fn filter(&self, pod: &PodInfo, node: &NodeRow<'_>) -> Result<(), FilterFailure> {
         if node.node().is_some_and(|node| node_affinity_matches(&pod.pod, node)) {
             return Ok(());
         }
-        if only_nodes(pod).is_some_and(|names| !names.contains(node.name())) {
-            return Err(Refusal::unresolvable("node(s) didn't satisfy plugin(s) [NodeAffinity]"));
+        if pinned_nodes(pod).is_some_and(|names| !names.contains(node.name())) {
+            return Err(FilterFailure::unresolvable(
+                "node(s) didn't satisfy plugin(s) [NodeAffinity]",
+            ));
         }
-        Err(Refusal::unresolvable("node(s) didn't match Pod's node affinity/selector"))
+        Err(FilterFailure::unresolvable("node(s) didn't match Pod's node affinity/selector"))
     }
 
     fn weight(&self) -> i64 {
@@ -58,15 +69,15 @@ impl Plugin for NodeAffinity {
             .and_then(|all| all.preferred_during_scheduling_ignored_during_execution.as_deref())
             .unwrap_or_default();
         let Some(node) = node.node() else { return 0 };
-        let met = terms.iter().filter(|term| term_matches(&term.preference, node));
-        met.map(|term| i64::from(term.weight)).sum()
+        let matching = terms.iter().filter(|term| term_matches(&term.preference, node));
+        matching.map(|term| i64::from(term.weight)).sum()
     }
 
-    fn scale(&self) -> Scale {
-        Scale::More
+    fn scale(&self) -> Normalization {
+        Normalization::More
     }
 
     fn helps(&self, pod: &PodInfo, event: &ClusterEvent<'_>, _cluster: &Cluster) -> bool {
-        became(event, |node| node_affinity_matches(&pod.pod, node))
+        node_became_feasible(event, |node| node_affinity_matches(&pod.pod, node))
     }
 }

@@ -1,9 +1,9 @@
-//! Refuses every node but the one that the pod names.
+//! Rejects every node except the one in `spec.nodeName`.
 //!
-//! Why a filter although such a pod is bound already: it is part of what a node's admission checks.
+//! Such a pod is already bound, but the check is one of those that kubelet admission makes.
 
 use crate::scheduler::cluster::table::NodeRow;
-use crate::scheduler::framework::{Plugin, Refusal};
+use crate::scheduler::framework::{FilterFailure, Plugin};
 use crate::scheduler::pod::PodInfo;
 
 pub struct NodeName;
@@ -13,10 +13,10 @@ impl Plugin for NodeName {
         "NodeName"
     }
 
-    fn filter(&self, pod: &PodInfo, node: &NodeRow<'_>) -> Result<(), Refusal> {
+    fn filter(&self, pod: &PodInfo, node: &NodeRow<'_>) -> Result<(), FilterFailure> {
         if pod.node().is_empty() || pod.node() == node.name() {
             return Ok(());
         }
-        Err(Refusal::unresolvable("node(s) didn't match the requested node name"))
+        Err(FilterFailure::unresolvable("node(s) didn't match the requested node name"))
     }
 }

@@ -1,10 +1,10 @@
-//! Refuses nodes on which a host port of the pod is taken.
+//! Rejects nodes on which one of the pod's host ports is in use.
 //!
-//! Why by address too: the same port on two addresses of a node is no conflict.
+//! The same port on two different host IPs is not a conflict.
 
 use crate::scheduler::cluster::Cluster;
 use crate::scheduler::cluster::table::NodeRow;
-use crate::scheduler::framework::{ClusterEvent, EventKind, Plugin, Refusal};
+use crate::scheduler::framework::{ClusterEvent, EventKind, FilterFailure, Plugin};
 use crate::scheduler::pod::PodInfo;
 
 pub struct NodePorts;
@@ -14,11 +14,11 @@ impl Plugin for NodePorts {
         "NodePorts"
     }
 
-    fn filter(&self, pod: &PodInfo, node: &NodeRow<'_>) -> Result<(), Refusal> {
+    fn filter(&self, pod: &PodInfo, node: &NodeRow<'_>) -> Result<(), FilterFailure> {
         let taken = |port| node.host_ports().any(|used| used.conflicts(port));
         if pod.host_ports.iter().any(taken) {
             let reason = "node(s) didn't have free ports for the requested pod ports";
-            return Err(Refusal::resolvable(reason));
+            return Err(FilterFailure::resolvable(reason));
         }
         Ok(())
     }
@@ -30,9 +30,9 @@ impl Plugin for NodePorts {
     fn helps(&self, pod: &PodInfo, event: &ClusterEvent<'_>, _cluster: &Cluster) -> bool {
         match event {
             ClusterEvent::Node { old, .. } => old.is_none(),
-            ClusterEvent::Pod { old: Some(gone), new: None } => {
-                let held = |port| gone.host_ports.iter().any(|used| used.conflicts(port));
-                pod.host_ports.iter().any(held)
+            ClusterEvent::Pod { old: Some(deleted), new: None } => {
+                let freed = |port| deleted.host_ports.iter().any(|used| used.conflicts(port));
+                pod.host_ports.iter().any(freed)
             }
             ClusterEvent::Pod { .. } => false,
         }

@@ -1,13 +1,11 @@
-//! Refuses nodes that are cordoned, unless the pod tolerates the taint that stands for it.
-//!
-//! Why by a toleration: daemon pods run on cordoned nodes.
+//! Rejects cordoned nodes, unless the pod tolerates the `unschedulable` taint, as DaemonSet pods do.
 
 use k8s_openapi::api::core::v1::{Node, Taint};
 
 use crate::reconcile::predicates::tolerates;
 use crate::scheduler::cluster::Cluster;
 use crate::scheduler::cluster::table::NodeRow;
-use crate::scheduler::framework::{ClusterEvent, Plugin, Refusal, became};
+use crate::scheduler::framework::{ClusterEvent, FilterFailure, Plugin, node_became_feasible};
 use crate::scheduler::pod::PodInfo;
 
 pub struct NodeUnschedulable;
@@ -29,14 +27,14 @@ impl Plugin for NodeUnschedulable {
         "NodeUnschedulable"
     }
 
-    fn filter(&self, pod: &PodInfo, node: &NodeRow<'_>) -> Result<(), Refusal> {
+    fn filter(&self, pod: &PodInfo, node: &NodeRow<'_>) -> Result<(), FilterFailure> {
         if node.node().is_none_or(|node| accepts(pod, node)) {
             return Ok(());
         }
-        Err(Refusal::unresolvable("node(s) were unschedulable"))
+        Err(FilterFailure::unresolvable("node(s) were unschedulable"))
     }
 
     fn helps(&self, pod: &PodInfo, event: &ClusterEvent<'_>, _cluster: &Cluster) -> bool {
-        became(event, |node| accepts(pod, node))
+        node_became_feasible(event, |node| accepts(pod, node))
     }
 }

@@ -1,6 +1,5 @@
-//! Keeps pods with `spec.schedulingGates` out of the queue.
-//!
-//! Why before the queue: a gated pod must cost nothing until its gates are gone (KEP-3521).
+//! Keeps pods with `spec.schedulingGates` out of the active queue, so that they cost no scheduling cycles
+//! until the gates are removed (KEP-3521).
 
 use crate::scheduler::framework::Plugin;
 use crate::scheduler::pod::PodInfo;

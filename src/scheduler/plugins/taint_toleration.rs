@@ -1,13 +1,14 @@
-//! Refuses nodes with taints that the pod does not tolerate, and prefers those with fewer soft ones.
-//!
-//! Why two parts: `NoSchedule` and `NoExecute` are hard, `PreferNoSchedule` is a wish.
+//! Rejects nodes with untolerated `NoSchedule` or `NoExecute` taints, and prefers nodes with fewer
+//! untolerated `PreferNoSchedule` taints.
 
 use k8s_openapi::api::core::v1::{Node, Taint};
 
 use crate::reconcile::predicates::{tolerates, untolerated};
 use crate::scheduler::cluster::Cluster;
 use crate::scheduler::cluster::table::NodeRow;
-use crate::scheduler::framework::{ClusterEvent, Plugin, Refusal, Scale, became};
+use crate::scheduler::framework::{
+    ClusterEvent, FilterFailure, Normalization, Plugin, node_became_feasible,
+};
 use crate::scheduler::pod::PodInfo;
 
 pub struct TaintToleration;
@@ -16,7 +17,7 @@ fn taints(node: &Node) -> &[Taint] {
     node.spec.as_ref().and_then(|spec| spec.taints.as_deref()).unwrap_or_default()
 }
 
-/// Whether the pod tolerates all hard taints of a node.
+/// Whether the pod tolerates all `NoSchedule` and `NoExecute` taints of a node.
 pub(super) fn tolerated(pod: &PodInfo, node: &Node) -> bool {
     untolerated(taints(node), pod.tolerations(), &["NoSchedule", "NoExecute"]).is_none()
 }
@@ -26,11 +27,11 @@ impl Plugin for TaintToleration {
         "TaintToleration"
     }
 
-    fn filter(&self, pod: &PodInfo, node: &NodeRow<'_>) -> Result<(), Refusal> {
+    fn filter(&self, pod: &PodInfo, node: &NodeRow<'_>) -> Result<(), FilterFailure> {
         if node.node().is_none_or(|node| tolerated(pod, node)) {
             return Ok(());
         }
-        Err(Refusal::unresolvable("node(s) had untolerated taint(s)"))
+        Err(FilterFailure::unresolvable("node(s) had untolerated taint(s)"))
     }
 
     fn weight(&self) -> i64 {
@@ -44,11 +45,11 @@ impl Plugin for TaintToleration {
             as i64
     }
 
-    fn scale(&self) -> Scale {
-        Scale::Less
+    fn scale(&self) -> Normalization {
+        Normalization::Less
     }
 
     fn helps(&self, pod: &PodInfo, event: &ClusterEvent<'_>, _cluster: &Cluster) -> bool {
-        became(event, |node| tolerated(pod, node))
+        node_became_feasible(event, |node| tolerated(pod, node))
     }
 }

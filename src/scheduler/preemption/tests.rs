@@ -1,18 +1,18 @@
-//! Whose place is taken, in what order, and what is said when nobody's can be.
+//! Tests of victim selection and of the messages when preemption is not possible.
 
 use super::*;
-use crate::scheduler::cycle::{Decision, Nominate, Unschedulable};
-use crate::scheduler::testing::{World, labelled, made, pod};
+use crate::scheduler::cycle::{Decision, Nomination, Unschedulable};
+use crate::scheduler::testing::{World, labelled, pod, pod_from_json};
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use serde_json::{Value, json};
 
-fn ranked(name: &str, cpu: &str, priority: i32) -> Arc<PodInfo> {
+fn with_priority(name: &str, cpu: &str, priority: i32) -> Arc<PodInfo> {
     pod(name, cpu, json!({"priority": priority}))
 }
 
 /// The node and the victims, as in "a: first second".
 fn outcome(why: &Unschedulable) -> String {
-    let Nominate::Node(node) = &why.nominate else { panic!("{why:?}") };
+    let Nomination::Node(node) = &why.nominate else { panic!("{why:?}") };
     let victims: Vec<&str> = why.victims.iter().map(|victim| victim.uid.as_str()).collect();
     format!("{node}: {}", victims.join(" "))
 }
@@ -20,31 +20,31 @@ fn outcome(why: &Unschedulable) -> String {
 #[test]
 fn the_node_with_the_least_important_victims_is_chosen() {
     let mut world = World::with(&["a", "b", "c"]);
-    world.run(ranked("a1", "2", 10), "a");
-    world.run(ranked("a2", "2", 1), "a");
-    world.run(ranked("b1", "4", 5), "b");
-    world.run(ranked("c1", "4", 1000), "c");
-    let asks = ranked("p", "2", 100);
-    let why = world.refusal(&asks);
+    world.run(with_priority("a1", "2", 10), "a");
+    world.run(with_priority("a2", "2", 1), "a");
+    world.run(with_priority("b1", "4", 5), "b");
+    world.run(with_priority("c1", "4", 1000), "c");
+    let incoming = with_priority("p", "2", 100);
+    let why = world.unschedulable(&incoming);
     assert_eq!(why.message, "0/3 nodes are available: 3 Insufficient cpu.");
     assert_eq!(outcome(&why), "a: a2");
-    // All of a must go for this one: b's highest is lower.
-    assert_eq!(outcome(&world.refusal(&ranked("p", "4", 100))), "b: b1");
-    let why = world.refusal(&ranked("p", "2", 1));
+    // This pod needs a whole node, and b's highest victim priority is lower than a's.
+    assert_eq!(outcome(&world.unschedulable(&with_priority("p", "4", 100))), "b: b1");
+    let why = world.unschedulable(&with_priority("p", "2", 1));
     assert_eq!(
         why.message,
         "0/3 nodes are available: 3 Insufficient cpu. preemption: 0/3 nodes are available: 3 No \
          preemption victims found for incoming pod."
     );
-    assert_eq!(why.nominate, Nominate::Nowhere);
-    // A dry run leaves no trace.
+    assert_eq!(why.nominate, Nomination::Nowhere);
+    // The dry run leaves the cache unchanged.
     let table = &world.cluster.table;
     let used: Vec<i64> = table.rows().map(|row| table.row(row).requested("cpu")).collect();
     assert_eq!(used, [4000, 4000, 4000]);
 }
 
 #[test]
-fn extended_resources_are_made_free_like_any_other() {
+fn preemption_frees_extended_resources() {
     let mut world = World::with(&[]);
     let status = json!({"allocatable": {"cpu": "4", "memory": "1Gi", "pods": "10",
         "example.com/foo": "5"}});
@@ -57,19 +57,19 @@ fn extended_resources_are_made_free_like_any_other() {
     };
     world.run(with_foo("low", 1), "a");
     world.run(with_foo("medium", 100), "a");
-    let why = world.refusal(&with_foo("high", 1000));
+    let why = world.unschedulable(&with_foo("high", 1000));
     assert!(why.message.starts_with("0/1 nodes are available: 1 Insufficient example.com/foo."));
     assert_eq!(outcome(&why), "a: low");
 }
 
 #[test]
-fn budgets_are_kept_where_another_victim_will_do() {
+fn budgets_are_respected_if_another_victim_exists() {
     let mut world = World::with(&["a", "b"]);
     let guarded = |name: &str, priority: i32| {
         labelled(name, "4", json!({"app": "web"}), json!({"priority": priority}))
     };
     world.run(guarded("web", 1), "a");
-    world.run(ranked("other", "4", 50), "b");
+    world.run(with_priority("other", "4", 50), "b");
     let budget = |allowed: i32| -> PodDisruptionBudget {
         let status = json!({"disruptionsAllowed": allowed, "currentHealthy": 1,
             "desiredHealthy": 1, "expectedPods": 1});
@@ -79,16 +79,16 @@ fn budgets_are_kept_where_another_victim_will_do() {
     };
     let key = ("default".to_owned(), "web".to_owned());
     world.cluster.budgets.insert(key.clone(), Budget::of(&budget(0)));
-    assert_eq!(outcome(&world.refusal(&ranked("p", "1", 100))), "b: other");
+    assert_eq!(outcome(&world.unschedulable(&with_priority("p", "1", 100))), "b: other");
     world.cluster.budgets.insert(key.clone(), Budget::of(&budget(1)));
-    assert_eq!(outcome(&world.refusal(&ranked("p", "1", 100))), "a: web");
-    // With no other way the budget gives way.
+    assert_eq!(outcome(&world.unschedulable(&with_priority("p", "1", 100))), "a: web");
+    // The budget is violated if there is no other candidate.
     world.cluster.budgets.insert(key, Budget::of(&budget(0)));
-    world.run(ranked("other", "4", 500), "b");
-    assert_eq!(outcome(&world.refusal(&ranked("p", "1", 100))), "a: web");
+    world.run(with_priority("other", "4", 500), "b");
+    assert_eq!(outcome(&world.unschedulable(&with_priority("p", "1", 100))), "a: web");
 }
 
-/// Upstream's end-to-end case: room needs one victim, the spread of the pods a second one.
+/// From upstream's e2e test: resources require one victim and topology spread a second.
 #[test]
 fn victims_are_chosen_by_all_filters_together() {
     let mut world = World::with(&["a", "b"]);
@@ -100,46 +100,46 @@ fn victims_are_chosen_by_all_filters_together() {
     let constraint = json!({"maxSkew": 1, "topologyKey": "kubernetes.io/hostname",
         "whenUnsatisfiable": "DoNotSchedule", "labelSelector": {"matchLabels": {"app": "web"}}});
     let spec = json!({"priority": 100, "topologySpreadConstraints": [constraint]});
-    let why = world.refusal(&web("medium", "1200m", spec));
-    assert_eq!((&why.nominate, why.victims.len()), (&Nominate::Node("b".into()), 2));
+    let why = world.unschedulable(&web("medium", "1200m", spec));
+    assert_eq!((&why.nominate, why.victims.len()), (&Nomination::Node("b".into()), 2));
 }
 
 #[test]
-fn the_room_of_a_nominated_pod_is_kept_for_it() {
+fn resources_are_reserved_for_a_nominated_pod() {
     let mut world = World::with(&["a"]);
-    world.run(ranked("low", "4", 1), "a");
-    let high = ranked("high", "3", 100);
-    assert_eq!(outcome(&world.refusal(&high)), "a: low");
+    world.run(with_priority("low", "4", 1), "a");
+    let high = with_priority("high", "3", 100);
+    assert_eq!(outcome(&world.unschedulable(&high)), "a: low");
     world.cluster.nominated.set(high.clone(), "a");
     world.cluster.doomed.insert("low".to_owned());
-    // Its victim still runs: it waits and takes no other's place.
-    let why = world.refusal(&high);
+    // While its victim is terminating, the pod does not preempt again.
+    let why = world.unschedulable(&high);
     assert!(
         why.message
             .ends_with("preemption: not eligible due to a terminating pod on the nominated node.")
     );
-    assert_eq!(why.nominate, Nominate::Keep);
+    assert_eq!(why.nominate, Nomination::Keep);
     world.cluster.remove_pod("low");
-    world.refusal(&ranked("rival", "2", 50));
-    assert!(matches!(world.decide(&ranked("small", "1", 50), 0), Decision::Bind(_)));
-    assert!(matches!(world.decide(&ranked("above", "4", 500), 0), Decision::Bind(_)));
+    world.unschedulable(&with_priority("rival", "2", 50));
+    assert!(matches!(world.decide(&with_priority("small", "1", 50), 0), Decision::Bind(_)));
+    assert!(matches!(world.decide(&with_priority("above", "4", 500), 0), Decision::Bind(_)));
     assert!(matches!(world.decide(&high, 0), Decision::Bind(_)));
 }
 
 #[test]
-fn a_pod_may_be_told_never_to_preempt() {
+fn preemption_policy_never_is_respected() {
     let mut world = World::with(&["a"]);
-    world.run(ranked("low", "4", 1), "a");
-    let polite = pod("p", "1", json!({"priority": 100, "preemptionPolicy": "Never"}));
+    world.run(with_priority("low", "4", 1), "a");
+    let non_preempting = pod("p", "1", json!({"priority": 100, "preemptionPolicy": "Never"}));
     assert_eq!(
-        world.refusal(&polite).message,
+        world.unschedulable(&non_preempting).message,
         "0/1 nodes are available: 1 Insufficient cpu. preemption: not eligible due to \
          preemptionPolicy=Never."
     );
 }
 
 #[test]
-fn of_equals_the_youngest_goes() {
+fn the_newest_of_equal_priority_pods_is_preempted() {
     let mut world = World::with(&["a"]);
     for (name, start) in [("old", "2026-01-01T00:00:00Z"), ("young", "2026-01-02T00:00:00Z")] {
         let resources = json!({"requests": {"cpu": "2"}});
@@ -147,7 +147,7 @@ fn of_equals_the_youngest_goes() {
         let meta = json!({"name": name, "namespace": "default", "uid": name});
         let pod = json!({"metadata": meta, "spec": {"containers": containers},
             "status": {"startTime": start}});
-        world.run(made(pod), "a");
+        world.run(pod_from_json(pod), "a");
     }
-    assert_eq!(outcome(&world.refusal(&ranked("p", "2", 100))), "a: young");
+    assert_eq!(outcome(&world.unschedulable(&with_priority("p", "2", 100))), "a: young");
 }

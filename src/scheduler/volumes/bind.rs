@@ -1,7 +1,7 @@
 //! Starts the binding or provisioning of a pod's claims, and binds the pod once they are bound.
 //!
-//! The pod keeps its room on the node meanwhile. If a provisioner gives up by removing the selected
-//! node from a claim, the pod is rescheduled.
+//! The pod stays assumed on the node meanwhile. If a provisioner gives up by removing the selected node
+//! from a claim, the pod is rescheduled.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,7 +9,7 @@ use std::time::Duration;
 use serde_json::json;
 use tokio::sync::Notify;
 
-use super::needs::{Choice, reaches};
+use super::needs::{Choice, check_reachable};
 use super::{BINDING, Volumes};
 use crate::client::{PatchKind, WriteOptions};
 use crate::object::meta;
@@ -22,7 +22,8 @@ use crate::scheduler::run::Scheduler;
 
 /// How long a pod waits for its volumes before it is rescheduled (upstream's default).
 const BIND_TIMEOUT: Duration = Duration::from_secs(600);
-/// After this time an event says what the pod waits for. Its node is checked as often.
+/// After this time an event reports the claim that the pod waits for. Also the period for rechecking its
+/// node.
 const CHECK_PERIOD: Duration = Duration::from_secs(10);
 
 /// The volumes chosen for an assumed pod.
@@ -42,7 +43,7 @@ impl Volumes {
         if claims_of(&pod.pod).is_empty() {
             return None;
         }
-        // If the caches have changed since the filters ran, `pending` finds the fault.
+        // If the caches have changed since the filters ran, `pending` reports the error.
         let choices = self
             .caches
             .nodes
@@ -55,14 +56,15 @@ impl Volumes {
         Some(reservation)
     }
 
-    /// Makes a pod that waits for volumes look again.
+    /// Wakes a pod that waits for volumes, so that it checks its claims again.
     pub(in crate::scheduler) fn notify(&self, pod: &str) {
         if let Some(reservation) = self.reservations.lock().get(pod) {
             reservation.changed.notify_one();
         }
     }
 
-    /// A claim that is not bound yet. `written` has the revision of each choice's write.
+    /// Returns the name of a claim that is still unbound. `written` has the revision of each choice's
+    /// write.
     fn pending(
         &self,
         pod: &PodInfo,
@@ -71,19 +73,21 @@ impl Volumes {
     ) -> Result<Option<String>, String> {
         let node = self.caches.nodes.get("", &reservation.node).ok_or("the node was deleted")?;
         let claims = self.claims(&pod.pod)?;
-        claims.bound.iter().try_for_each(|volume| reaches(&node, volume))?;
+        claims.bound.iter().try_for_each(|volume| check_reachable(&node, volume))?;
         for (claim, _) in &claims.unbound {
             let mut choices = reservation.choices.iter().zip(written);
-            let under_way = match choices.find(|((chosen, _), _)| chosen.uid() == claim.uid()) {
-                Some(((_, Some(volume)), written)) => (self.caches.volumes.at(&volume.key()))
-                    .is_some_and(|it| it.revision() < *written || claim_uid(&it) == claim.uid()),
+            let in_progress = match choices.find(|((chosen, _), _)| chosen.uid() == claim.uid()) {
+                Some(((_, Some(volume)), written)) => {
+                    (self.caches.volumes.get_by_key(&volume.key()))
+                        .is_some_and(|it| it.revision() < *written || claim_uid(&it) == claim.uid())
+                }
                 Some(((_, None), written)) => {
                     claim.revision() < *written
                         || claim.annotation(SELECTED_NODE) == Some(node.name())
                 }
                 None => false,
             };
-            if !under_way {
+            if !in_progress {
                 return Err(format!("provisioning failed for PVC {:?}", claim.name()));
             }
         }
@@ -100,12 +104,12 @@ impl Scheduler {
     ) {
         let bound = self.bind_claims(&pod, reservation).await;
         self.volumes.reservations.lock().remove(&pod.uid);
-        let Err(fault) = bound else {
+        let Err(error) = bound else {
             let _permit = self.volumes.writes.acquire().await;
             return self.bind(pod, reservation.node.clone()).await;
         };
         if self.is_assumed(&pod) {
-            let message = format!("running PreBind plugin {BINDING:?}: binding volumes: {fault}");
+            let message = format!("running PreBind plugin {BINDING:?}: binding volumes: {error}");
             self.recorder.event(
                 &reference_to(&*pod.pod),
                 EventType::Warning,
@@ -114,11 +118,11 @@ impl Scheduler {
             );
         }
         self.forget_assumed(&pod, false);
-        self.retry_refused(BINDING);
+        self.requeue_rejected_by(BINDING);
     }
 
     fn is_assumed(&self, pod: &PodInfo) -> bool {
-        self.state.lock().cluster.table.counted(&pod.uid).is_some_and(|it| it.node().is_empty())
+        self.state.lock().cluster.table.pod(&pod.uid).is_some_and(|it| it.node().is_empty())
     }
 
     async fn bind_claims(&self, pod: &PodInfo, reservation: &Reservation) -> Result<(), String> {
@@ -149,7 +153,7 @@ impl Scheduler {
             }
             let _ = tokio::time::timeout(CHECK_PERIOD, reservation.changed.notified()).await;
         }
-        Err("the pod no longer waits for a node".to_owned())
+        Err("the pod was deleted or is already bound".to_owned())
     }
 
     /// Reserves the volume, or selects the node for the provisioner. Returns the new revision.

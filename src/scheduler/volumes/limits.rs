@@ -9,22 +9,23 @@ use super::Volumes;
 use crate::reconcile::storage::{Bindable, claims_of, csi};
 use crate::reconcile::{Object, ObjectKey, local_path};
 use crate::scheduler::cluster::Cluster;
-use crate::scheduler::framework::{Refusal, Span};
+use crate::scheduler::framework::{FilterFailure, PreFilterState};
 use crate::scheduler::pod::PodInfo;
 
-/// A pod's ReadWriteOncePod claims, and how often other pods use them.
-struct Exclusive {
+/// A pod's ReadWriteOncePod claims, and the number of uses by other pods.
+struct ReadWriteOncePod {
     claims: BTreeSet<ObjectKey>,
     uses: i64,
 }
 
-pub(super) fn exclusive(
+pub(super) fn read_write_once_pod(
     volumes: &Arc<Volumes>,
     pod: &PodInfo,
     cluster: &Cluster,
-) -> Option<Box<dyn Span>> {
+) -> Option<Box<dyn PreFilterState>> {
     let caches = &volumes.caches;
-    let claims = claims_of(&pod.pod).into_iter().filter_map(|(key, _)| caches.claims.at(&key));
+    let claims =
+        claims_of(&pod.pod).into_iter().filter_map(|(key, _)| caches.claims.get_by_key(&key));
     let claims: BTreeSet<_> = claims
         .filter(|claim| claim.modes().iter().any(|mode| mode == "ReadWriteOncePod"))
         .map(|claim| claim.key())
@@ -33,16 +34,16 @@ pub(super) fn exclusive(
         return None;
     }
     let users = claims.iter().flat_map(|claim| caches.pods_naming(claim));
-    let uses = users.map(|user| i64::from(cluster.table.counted(user.uid()).is_some())).sum();
-    Some(Box::new(Exclusive { claims, uses }))
+    let uses = users.map(|user| i64::from(cluster.table.pod(user.uid()).is_some())).sum();
+    Some(Box::new(ReadWriteOncePod { claims, uses }))
 }
 
-impl Span for Exclusive {
-    fn filter(&self, _: &Cluster, _: usize) -> Result<(), Refusal> {
+impl PreFilterState for ReadWriteOncePod {
+    fn filter(&self, _: &Cluster, _: usize) -> Result<(), FilterFailure> {
         if self.uses <= 0 {
             return Ok(());
         }
-        Err(Refusal::resolvable(
+        Err(FilterFailure::resolvable(
             "node(s) unavailable due to PersistentVolumeClaim with ReadWriteOncePod access mode \
              already in-use by another pod",
         ))
@@ -65,7 +66,7 @@ fn id_of(volume: &PersistentVolume) -> Option<VolumeId> {
 impl Volumes {
     fn csi_volumes(&self, pod: &PodInfo) -> BTreeSet<VolumeId> {
         let ids = claims_of(&pod.pod).into_iter().filter_map(|(key, _)| {
-            let claim = self.caches.claims.at(&key)?;
+            let claim = self.caches.claims.get_by_key(&key)?;
             if let Some(volume) = self.caches.volume_of(&claim) {
                 return id_of(&volume);
             }
@@ -76,24 +77,28 @@ impl Volumes {
     }
 }
 
-/// A pod's CSI volumes.
-struct Counted {
+/// The PreFilter state of NodeVolumeLimits: the pod's CSI volumes.
+struct VolumeLimits {
     volumes: Arc<Volumes>,
     own: BTreeSet<VolumeId>,
-    /// By row: users that preemption and nomination have added or removed.
-    shifted: HashMap<usize, HashMap<VolumeId, i64>>,
+    /// By row: changes in each volume's user count from preemption and nominated pods.
+    deltas: HashMap<usize, HashMap<VolumeId, i64>>,
 }
 
-pub(super) fn counted(volumes: &Arc<Volumes>, pod: &PodInfo, _: &Cluster) -> Option<Box<dyn Span>> {
+pub(super) fn volume_limits(
+    volumes: &Arc<Volumes>,
+    pod: &PodInfo,
+    _: &Cluster,
+) -> Option<Box<dyn PreFilterState>> {
     let own = volumes.csi_volumes(pod);
     if own.is_empty() {
         return None;
     }
-    Some(Box::new(Counted { volumes: volumes.clone(), own, shifted: HashMap::new() }))
+    Some(Box::new(VolumeLimits { volumes: volumes.clone(), own, deltas: HashMap::new() }))
 }
 
-impl Counted {
-    /// The volumes that take a slot on a node.
+impl VolumeLimits {
+    /// The volumes that count against a node's attach limit.
     fn in_use(&self, cluster: &Cluster, row: usize) -> BTreeSet<VolumeId> {
         let (node, caches) = (cluster.table.row(row), &self.volumes.caches);
         let mut users: HashMap<VolumeId, i64> = HashMap::new();
@@ -104,15 +109,15 @@ impl Counted {
         for id in attachments.iter().filter_map(|it| id_of(&*caches.attached_volume(it)?)) {
             users.entry(id).or_insert(1);
         }
-        for (id, change) in self.shifted.get(&row).into_iter().flatten() {
+        for (id, change) in self.deltas.get(&row).into_iter().flatten() {
             *users.entry(id.clone()).or_default() += change;
         }
         users.into_iter().filter_map(|(id, users)| (users > 0).then_some(id)).collect()
     }
 }
 
-impl Span for Counted {
-    fn filter(&self, cluster: &Cluster, row: usize) -> Result<(), Refusal> {
+impl PreFilterState for VolumeLimits {
+    fn filter(&self, cluster: &Cluster, row: usize) -> Result<(), FilterFailure> {
         let Some(node) = self.volumes.csi_nodes.get("", cluster.table.row(row).name()) else {
             return Ok(());
         };
@@ -125,7 +130,7 @@ impl Span for Counted {
             let in_use = self.in_use(cluster, row);
             let new = self.own.difference(&in_use).filter(of_driver).count();
             if new > 0 && new + in_use.iter().filter(of_driver).count() > limit {
-                return Err(Refusal::resolvable("node(s) exceed max volume count"));
+                return Err(FilterFailure::resolvable("node(s) exceed max volume count"));
             }
         }
         Ok(())
@@ -133,7 +138,7 @@ impl Span for Counted {
 
     fn shift(&mut self, _: &Cluster, row: usize, other: &PodInfo, sign: i64) {
         for id in self.volumes.csi_volumes(other) {
-            *self.shifted.entry(row).or_default().entry(id).or_default() += sign;
+            *self.deltas.entry(row).or_default().entry(id).or_default() += sign;
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Volume-aware scheduling: upstream's VolumeBinding, VolumeZone, VolumeRestrictions and
 //! NodeVolumeLimits.
 //!
-//! These plug-ins read the storage informers directly, and cost nothing for pods without claims.
+//! These plugins read the storage informers directly, and cost nothing for pods without claims.
 //! A pod with unbound claims is assumed on its node until they are bound ([`bind`]).
 
 mod bind;
@@ -18,11 +18,11 @@ use k8s_openapi::api::storage::v1::{
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
-use super::class::Class;
+use super::class::EquivalenceClass;
 use super::cluster::Cluster;
-use super::cycle::{Decision, Nominate, Unschedulable};
-use super::event_handlers::Following;
-use super::framework::{ClusterEvent, EventKind, Plugin, Span};
+use super::cycle::{Decision, Nomination, Unschedulable};
+use super::event_handlers::EventHandlers;
+use super::framework::{ClusterEvent, EventKind, Plugin, PreFilterState};
 use super::pod::PodInfo;
 use super::run::{Scheduler, WRITES_MAX};
 use crate::reconcile::storage::{Caches, claim_key, claims_of};
@@ -32,14 +32,14 @@ use bind::Reservation;
 const BINDING: &str = "VolumeBinding";
 const LIMITS: &str = "NodeVolumeLimits";
 
-/// What the volume plug-ins share.
+/// State shared by the volume plugins.
 pub(super) struct Volumes {
     caches: Caches,
     csi_nodes: Informer<CSINode>,
     capacities: Informer<CSIStorageCapacity>,
-    /// By pod uid: choices that the caches may not show yet.
+    /// By pod uid: assumed volume bindings that the caches may not contain yet.
     reservations: Mutex<HashMap<String, Arc<Reservation>>>,
-    /// Bounds the writes of pods that wait for volumes.
+    /// Limits the concurrent writes of pods that wait for volumes.
     writes: Semaphore,
 }
 
@@ -59,25 +59,25 @@ impl Volumes {
             Box::new(VolumePlugin { name, prepare, volumes: self.clone() })
         };
         [
-            plugin(BINDING, needs::span),
-            plugin("VolumeRestrictions", limits::exclusive),
-            plugin(LIMITS, limits::counted),
+            plugin(BINDING, needs::pre_filter),
+            plugin("VolumeRestrictions", limits::read_write_once_pod),
+            plugin(LIMITS, limits::volume_limits),
         ]
     }
 
-    /// Refuses a pod whose claims keep it off every node.
+    /// Rejects a pod whose claims make it unschedulable on every node.
     pub(super) fn pre_filter(&self, pod: &PodInfo, cluster: &Cluster) -> Option<Decision> {
-        let fault = self.claims(&pod.pod).err()?;
+        let error = self.claims(&pod.pod).err()?;
         Some(Decision::Unschedulable(Unschedulable {
-            message: format!("0/{} nodes are available: {fault}.", cluster.table.len()),
+            message: format!("0/{} nodes are available: {error}.", cluster.table.len()),
             refused_by: vec![BINDING],
-            nominate: Nominate::Nowhere,
+            nominate: Nomination::Nowhere,
             victims: Vec::new(),
         }))
     }
 }
 
-type Prepare = fn(&Arc<Volumes>, &PodInfo, &Cluster) -> Option<Box<dyn Span>>;
+type Prepare = fn(&Arc<Volumes>, &PodInfo, &Cluster) -> Option<Box<dyn PreFilterState>>;
 
 struct VolumePlugin {
     name: &'static str,
@@ -90,7 +90,12 @@ impl Plugin for VolumePlugin {
         self.name
     }
 
-    fn span(&self, pod: &PodInfo, cluster: &mut Cluster, _: &Class) -> Option<Box<dyn Span>> {
+    fn span(
+        &self,
+        pod: &PodInfo,
+        cluster: &mut Cluster,
+        _: &EquivalenceClass,
+    ) -> Option<Box<dyn PreFilterState>> {
         (self.prepare)(&self.volumes, pod, cluster)
     }
 
@@ -107,33 +112,35 @@ impl Plugin for VolumePlugin {
             ClusterEvent::Node { old, new } => {
                 old.map(|it| &it.metadata.labels) != new.map(|it| &it.metadata.labels)
             }
-            ClusterEvent::Pod { old: Some(gone), new: None } => !claims_of(&gone.pod).is_empty(),
+            ClusterEvent::Pod { old: Some(deleted), new: None } => {
+                !claims_of(&deleted.pod).is_empty()
+            }
             ClusterEvent::Pod { .. } => false,
         }
     }
 }
 
 impl Scheduler {
-    /// Subscribes to the storage objects whose changes may help a pod.
-    pub(super) fn follow_storage(self: &Arc<Self>, all: &mut Following) {
-        self.on::<PersistentVolumeClaim>(all, |this, notice| {
-            if let Some(claim) = notice.newest() {
+    /// Registers the event handlers for storage objects.
+    pub(super) fn add_storage_handlers(self: &Arc<Self>, handlers: &mut EventHandlers) {
+        self.on::<PersistentVolumeClaim>(handlers, |this, event| {
+            if let Some(claim) = event.newest() {
                 this.claim_changed(&claim.key());
             }
         });
-        self.on::<PersistentVolume>(all, |this, notice| {
-            match notice.newest().and_then(|it| claim_key(it)) {
+        self.on::<PersistentVolume>(handlers, |this, event| {
+            match event.newest().and_then(|it| claim_key(it)) {
                 Some(claim) => this.claim_changed(&claim),
-                None => this.retry_refused(BINDING),
+                None => this.requeue_rejected_by(BINDING),
             }
         });
-        self.on::<StorageClass>(all, |this, _| this.retry_refused(BINDING));
-        self.on::<CSIDriver>(all, |this, _| this.retry_refused(BINDING));
-        self.on::<CSIStorageCapacity>(all, |this, _| this.retry_refused(BINDING));
-        self.on::<CSINode>(all, |this, _| this.retry_refused(LIMITS));
-        self.on::<VolumeAttachment>(all, |this, notice| {
-            if notice.new.is_none() {
-                this.retry_refused(LIMITS);
+        self.on::<StorageClass>(handlers, |this, _| this.requeue_rejected_by(BINDING));
+        self.on::<CSIDriver>(handlers, |this, _| this.requeue_rejected_by(BINDING));
+        self.on::<CSIStorageCapacity>(handlers, |this, _| this.requeue_rejected_by(BINDING));
+        self.on::<CSINode>(handlers, |this, _| this.requeue_rejected_by(LIMITS));
+        self.on::<VolumeAttachment>(handlers, |this, event| {
+            if event.new.is_none() {
+                this.requeue_rejected_by(LIMITS);
             }
         });
     }
@@ -147,14 +154,14 @@ impl Scheduler {
         }
     }
 
-    fn retry_refused(&self, plugin: &'static str) {
+    fn requeue_rejected_by(&self, plugin: &'static str) {
         let now = self.context.clock.monotonic();
         let queue = &mut self.state.lock().queue;
         if queue.is_empty() {
             return;
         }
-        // Every volume plug-in listens for node events, so that list has all of their pods.
-        queue.happened(&[EventKind::Node], now, |_, by| by.contains(&plugin));
+        // Every volume plugin registers for node events, so this reaches all pods that they rejected.
+        queue.on_cluster_event(&[EventKind::Node], now, |_, by| by.contains(&plugin));
         self.wake.notify_one();
     }
 }

@@ -17,7 +17,7 @@ use crate::reconcile::storage::{
 };
 use crate::scheduler::cluster::Cluster;
 use crate::scheduler::cluster::podset::selector_of;
-use crate::scheduler::framework::{Refusal, Span};
+use crate::scheduler::framework::{FilterFailure, PreFilterState};
 use crate::scheduler::pod::PodInfo;
 
 const NO_VOLUME: &str = "node(s) didn't find available persistent volumes to bind";
@@ -39,21 +39,21 @@ pub(super) struct Claims {
     pub(super) unbound: Vec<(Arc<PersistentVolumeClaim>, Arc<StorageClass>)>,
 }
 
-/// The ways in which an unbound claim can get a volume.
+/// The ways in which an unbound claim can be satisfied.
 struct Options {
     claim: Arc<PersistentVolumeClaim>,
     /// Existing volumes, the best first.
     volumes: Vec<Arc<PersistentVolume>>,
     /// The class, if it may provision one.
     class: Option<Arc<StorageClass>>,
-    /// The node for which provisioning has begun.
+    /// The node selected for provisioning, if it has started.
     selected: Option<String>,
     /// Topologies with enough capacity, if the driver reports capacity.
-    room: Option<Vec<Selector>>,
+    with_capacity: Option<Vec<Selector>>,
 }
 
 /// A pod's claims, prepared for comparison with nodes.
-pub(super) struct Needs {
+pub(super) struct VolumeRequirements {
     bound: Vec<Arc<PersistentVolume>>,
     unbound: Vec<Options>,
 }
@@ -64,7 +64,7 @@ impl Volumes {
         let mut claims = Claims::default();
         for (key, ephemeral) in claims_of(pod) {
             let named = format!("persistentvolumeclaim {:?}", key.name);
-            let claim = self.caches.claims.at(&key).ok_or_else(|| match ephemeral {
+            let claim = self.caches.claims.get_by_key(&key).ok_or_else(|| match ephemeral {
                 true => format!("waiting for ephemeral volume controller to create the {named}"),
                 false => format!("{named} not found"),
             })?;
@@ -90,19 +90,19 @@ impl Volumes {
         Ok(claims)
     }
 
-    pub(super) fn needs(&self, pod: &Pod) -> Result<Needs, String> {
+    pub(super) fn needs(&self, pod: &Pod) -> Result<VolumeRequirements, String> {
         let Claims { bound, mut unbound } = self.claims(pod)?;
         unbound.sort_by_cached_key(|(claim, _)| request(claim));
         let unbound =
             unbound.into_iter().map(|(claim, class)| self.options(claim, class)).collect();
-        Ok(Needs { bound, unbound })
+        Ok(VolumeRequirements { bound, unbound })
     }
 
     fn options(&self, claim: Arc<PersistentVolumeClaim>, class: Arc<StorageClass>) -> Options {
         let mut reserved =
             self.caches.volume_of(&claim).or_else(|| self.caches.reserved_for(&claim));
         let selected = claim.annotation(SELECTED_NODE);
-        // A node that was deleted must not hold the claim for ever.
+        // Ignore a deleted node, or the claim would be stuck forever.
         let mut selected = selected.filter(|node| self.caches.nodes.get("", node).is_some());
         let (reservations, mut taken) = (self.reservations.lock(), HashSet::new());
         for reservation in reservations.values() {
@@ -116,17 +116,21 @@ impl Volumes {
         }
         let provisions = reserved.is_none() && class.provisioner != NO_PROVISIONER;
         let mut volumes = Vec::from_iter(reserved);
-        let mut room = None;
+        let mut with_capacity = None;
         if volumes.is_empty() && selected.is_none() {
             volumes = self.caches.available_for(&claim);
             volumes.retain(|volume| !taken.contains(volume.name()));
-            room = self.room(&claim, &class);
+            with_capacity = self.with_capacity(&claim, &class);
         }
         let selected = selected.map(str::to_owned);
-        Options { claim, volumes, class: provisions.then_some(class), selected, room }
+        Options { claim, volumes, class: provisions.then_some(class), selected, with_capacity }
     }
 
-    fn room(&self, claim: &PersistentVolumeClaim, class: &StorageClass) -> Option<Vec<Selector>> {
+    fn with_capacity(
+        &self,
+        claim: &PersistentVolumeClaim,
+        class: &StorageClass,
+    ) -> Option<Vec<Selector>> {
         let driver = self.caches.drivers.get("", &class.provisioner)?;
         if driver.spec.storage_capacity != Some(true) {
             return None;
@@ -142,7 +146,7 @@ impl Volumes {
 }
 
 /// Whether a node can reach a volume.
-pub(super) fn reaches(node: &Node, volume: &PersistentVolume) -> Result<(), &'static str> {
+pub(super) fn check_reachable(node: &Node, volume: &PersistentVolume) -> Result<(), &'static str> {
     let required = volume.spec.as_ref().and_then(|it| it.node_affinity.as_ref()?.required.as_ref());
     if required
         .is_some_and(|it| !it.node_selector_terms.iter().any(|term| term_matches(term, node)))
@@ -154,7 +158,7 @@ pub(super) fn reaches(node: &Node, volume: &PersistentVolume) -> Result<(), &'st
             !zones.split("__").any(|zone| node.label(key).or(node.label(current)) == Some(zone))
         })
     });
-    // A node without any such label is in a cluster of one zone.
+    // A node without zone labels is assumed to be in a single-zone cluster.
     if elsewhere && ZONE_LABELS.iter().any(|(key, _)| node.label(key).is_some()) {
         return Err("node(s) had no available volume zone");
     }
@@ -175,23 +179,27 @@ impl Options {
             return Err(NO_VOLUME);
         }
         let labels = node.metadata.labels.as_ref();
-        if self.room.as_ref().is_some_and(|room| !room.iter().any(|it| it.matches_labels(labels))) {
+        if self
+            .with_capacity
+            .as_ref()
+            .is_some_and(|with_capacity| !with_capacity.iter().any(|it| it.matches_labels(labels)))
+        {
             return Err("node(s) did not have enough free storage");
         }
         Ok(())
     }
 }
 
-impl Needs {
-    /// How the unbound claims are served on a node, or why the pod cannot run there.
+impl VolumeRequirements {
+    /// Chooses volumes for the unbound claims on a node, or returns why the pod cannot run there.
     pub(super) fn choose(&self, node: &Node) -> Result<Vec<Choice>, &'static str> {
-        self.bound.iter().try_for_each(|volume| reaches(node, volume))?;
+        self.bound.iter().try_for_each(|volume| check_reachable(node, volume))?;
         let (mut choices, mut taken) = (Vec::new(), HashSet::new());
         for options in &self.unbound {
             let volume = options
                 .volumes
                 .iter()
-                .find(|it| reaches(node, it).is_ok() && !taken.contains(it.name()));
+                .find(|it| check_reachable(node, it).is_ok() && !taken.contains(it.name()));
             if let Some(volume) = volume {
                 taken.insert(volume.name());
             } else {
@@ -203,7 +211,11 @@ impl Needs {
     }
 }
 
-pub(super) fn span(volumes: &Arc<Volumes>, pod: &PodInfo, _: &Cluster) -> Option<Box<dyn Span>> {
+pub(super) fn pre_filter(
+    volumes: &Arc<Volumes>,
+    pod: &PodInfo,
+    _: &Cluster,
+) -> Option<Box<dyn PreFilterState>> {
     let needs = volumes.needs(&pod.pod).ok()?;
     if needs.bound.is_empty() && needs.unbound.is_empty() {
         return None;
@@ -211,10 +223,10 @@ pub(super) fn span(volumes: &Arc<Volumes>, pod: &PodInfo, _: &Cluster) -> Option
     Some(Box::new(needs))
 }
 
-impl Span for Needs {
-    fn filter(&self, cluster: &Cluster, row: usize) -> Result<(), Refusal> {
+impl PreFilterState for VolumeRequirements {
+    fn filter(&self, cluster: &Cluster, row: usize) -> Result<(), FilterFailure> {
         let node = cluster.table.row(row).node().ok_or(NO_VOLUME);
-        node.and_then(|node| self.choose(node)).map(drop).map_err(Refusal::unresolvable)
+        node.and_then(|node| self.choose(node)).map(drop).map_err(FilterFailure::unresolvable)
     }
 
     fn shift(&mut self, _: &Cluster, _: usize, _: &PodInfo, _: i64) {}

@@ -1,10 +1,10 @@
-//! Runs the conversations of `tests/scenarios/*.txt` against real controllers, an API server in
-//! memory and a node that only pretends, in virtual time.
+//! Runs the scripts in `tests/scenarios/*.txt` against the real controllers, a fake API server and
+//! simulated nodes, in virtual time.
 //!
-//! A file is a list of blocks: a command, its input, `----`, the expected answer, an empty line.
-//! With `REWRITE=1` the answers are written instead of compared; read the difference. The commands
-//! are the arms of `World::command`. Generated parts of names are shown as `*`, the hash of a
-//! ReplicaSet as `<n>`, n counting templates in order of appearance.
+//! A file is a list of blocks: a command, its input, `----`, the expected output and an empty line. With
+//! `REWRITE=1` the output is written instead of compared; review the diff. The commands are the arms of
+//! `World::command`. Generated name suffixes are shown as `*`, and the hash of a ReplicaSet as `<n>`,
+//! where n numbers the templates in order of appearance.
 
 mod node;
 mod rejected;
@@ -25,7 +25,7 @@ use clusterd::stdx::clock::TokioClock;
 use clusterd::stdx::tasks::Tasks;
 use serde::Deserialize;
 
-/// group, version, plural, kind, namespaced
+/// Group, version, plural, kind, and whether it is namespaced.
 const KINDS: &[(&str, &str, &str, &str, bool)] = &[
     ("", "v1", "pods", "Pod", true),
     ("", "v1", "nodes", "Node", false),
@@ -55,7 +55,7 @@ const KINDS: &[(&str, &str, &str, &str, bool)] = &[
     ("storage.k8s.io", "v1", "volumeattachments", "VolumeAttachment", false),
 ];
 
-/// A cluster in a test.
+/// A simulated cluster.
 pub struct World {
     server: FakeServer,
     client: SharedClient,
@@ -85,7 +85,7 @@ impl World {
                 port: 6443,
             },
             cluster_cidr: "10.42.0.0/16".parse().unwrap(),
-            sign: Arc::new(|_, _, _| Err("there is no CA here".to_owned())),
+            sign: Arc::new(|_, _, _| Err("this test has no CA".to_owned())),
         };
         controllers::run(&context, &tasks);
         let nodes = node::Nodes::start(&server, &informers, &clock, &tasks);
@@ -97,21 +97,21 @@ impl World {
         world
     }
 
-    /// Lets all tasks run until only timers are left, and time pass.
+    /// Advances virtual time, running all tasks until they are idle.
     async fn advance(&self, by: Duration) {
         tokio::time::sleep(by).await;
     }
 
     async fn command(&mut self, line: &str, input: &str) -> String {
         let words: Vec<&str> = line.split_whitespace().collect();
-        let answer = match words.as_slice() {
+        let output = match words.as_slice() {
             ["apply"] => self.apply(input).await,
             ["patch", resource, name] => self.patch(&target(resource, name), input).await,
             ["status", resource, name] => {
                 self.patch(&target(resource, name).sub("status"), input).await
             }
-            ["delete", resource, name, how @ ..] => {
-                self.delete(resource, name, how.first().copied()).await
+            ["delete", resource, name, policy @ ..] => {
+                self.delete(resource, name, policy.first().copied()).await
             }
             ["schedule", nodes @ ..] => {
                 self.schedule(nodes);
@@ -144,9 +144,9 @@ impl World {
             }
             _ => panic!("no such command: {line}"),
         };
-        // What the command set off, but nothing that takes time.
+        // Let the controllers react to the command, but not long enough for their timers to fire.
         self.advance(Duration::from_millis(100)).await;
-        answer
+        output
     }
 
     /// Runs commands without input, separated by semicolons.
@@ -161,8 +161,8 @@ impl World {
         object["apiVersion"] = gvr(resource_of(kind)).group_version().to_string().into();
         object["kind"] = kind.into();
         object["metadata"]["name"] = name.into();
-        let answer = self.command("apply", &object.to_string()).await;
-        assert!(answer.ends_with(" created\n") || answer.ends_with(" configured\n"), "{answer}");
+        let output = self.command("apply", &object.to_string()).await;
+        assert!(output.ends_with(" created\n") || output.ends_with(" configured\n"), "{output}");
     }
 
     /// The value at a JSON pointer; null if it or the object is missing.
@@ -178,13 +178,13 @@ impl World {
     }
 
     fn get(&mut self, resource: &str) -> String {
-        // Sets are told apart by the order in which they appeared.
-        self.names.learn(&self.server.all(&gvr("replicasets")));
+        // ReplicaSets are numbered in order of appearance.
+        self.names.record_hashes(&self.server.all(&gvr("replicasets")));
         self.names.table(resource, &self.server.all(&gvr(resource)))
     }
 
     async fn apply(&self, input: &str) -> String {
-        let mut told = String::new();
+        let mut output = String::new();
         for document in serde_yaml::Deserializer::from_str(input) {
             let object = Value::deserialize(document).unwrap();
             let resource = resource_of(meta::gvk(&object).unwrap().kind.as_str());
@@ -199,14 +199,14 @@ impl World {
                 }
                 Err(_) => {
                     let all = Target::all(&gvr(resource), namespace);
-                    let made = self.client.create(&all, object.clone(), &options).await;
-                    made.map(|_| "created")
+                    let created = self.client.create(&all, object.clone(), &options).await;
+                    created.map(|_| "created")
                 }
             };
             let done = done.map_or_else(|status| status.message, str::to_owned);
-            told += &format!("{resource}/{name} {done}\n");
+            output += &format!("{resource}/{name} {done}\n");
         }
-        told
+        output
     }
 
     async fn patch(&self, target: &Target, input: &str) -> String {
@@ -216,8 +216,8 @@ impl World {
         done.map_or_else(|status| status.message + "\n", |_| String::new())
     }
 
-    async fn delete(&self, resource: &str, name: &str, how: Option<&str>) -> String {
-        let propagation = match how.unwrap_or("background") {
+    async fn delete(&self, resource: &str, name: &str, policy: Option<&str>) -> String {
+        let propagation = match policy.unwrap_or("background") {
             "background" => Propagation::Background,
             "foreground" => Propagation::Foreground,
             "orphan" => Propagation::Orphan,
@@ -228,7 +228,7 @@ impl World {
         done.map_or_else(|status| status.message + "\n", |_| String::new())
     }
 
-    /// From now on the scheduler places pods, on these nodes of 4 CPUs; "a/x" is "x" in zone "a".
+    /// Adds these 4-CPU nodes and starts the real scheduler. "a/x" is the node "x" in zone "a".
     fn schedule(&self, nodes: &[&str]) {
         for name in nodes {
             let (zone, name) = name.split_once('/').unwrap_or(("", name));
@@ -239,7 +239,7 @@ impl World {
         scheduler::run::start(self.scheduling.clone(), &self.tasks);
     }
 
-    /// As `kubectl rollout undo --to-revision` does it.
+    /// Does what `kubectl rollout undo --to-revision` does.
     async fn undo(&self, name: &str, revision: &str) -> String {
         let annotation = "deployment.kubernetes.io/revision";
         let sets = self.server.all(&gvr("replicasets"));
@@ -298,7 +298,7 @@ fn duration(text: &str) -> Duration {
     }
 }
 
-/// One command of a file with its input and its expected answer.
+/// One command of a script, with its input and expected output.
 struct Block {
     /// Comments and empty lines before it.
     before: String,
@@ -333,14 +333,14 @@ fn blocks(text: &str) -> Vec<Block> {
     blocks
 }
 
-/// Plays one file; the answer is what it should be.
-async fn play(text: &str) -> String {
+/// Runs one script and returns its text with the actual output.
+async fn run_script(text: &str) -> String {
     let mut world = World::start().await;
     let mut actual = String::new();
     for block in blocks(text) {
-        let answer = world.command(&block.command, &block.input).await;
+        let output = world.command(&block.command, &block.input).await;
         let Block { before, command, input, .. } = block;
-        actual += &format!("{before}{command}\n{input}----\n{answer}\n");
+        actual += &format!("{before}{command}\n{input}----\n{output}\n");
     }
     world.tasks.shutdown().await;
     actual
@@ -350,7 +350,7 @@ fn compare(path: &Path) -> Result<(), String> {
     let expected = std::fs::read_to_string(path).unwrap();
     let mut builder = tokio::runtime::Builder::new_current_thread();
     let runtime = builder.enable_all().start_paused(true).build().unwrap();
-    let actual = runtime.block_on(play(&expected));
+    let actual = runtime.block_on(run_script(&expected));
     if std::env::var_os("REWRITE").is_some() {
         std::fs::write(path, actual).unwrap();
         return Ok(());
@@ -370,12 +370,12 @@ fn compare(path: &Path) -> Result<(), String> {
 }
 
 #[test]
-fn scenarios_go_as_written() {
+fn scenarios_match_their_expected_output() {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/scenarios");
     let mut paths: Vec<PathBuf> = std::fs::read_dir(folder)
         .unwrap()
         .map(|entry| entry.unwrap().path())
-        .filter(|path| path.extension().is_some_and(|ending| ending == "txt"))
+        .filter(|path| path.extension().is_some_and(|extension| extension == "txt"))
         .collect();
     paths.sort();
     assert!(!paths.is_empty());

@@ -1,10 +1,9 @@
-//! Nodes that pretend: they take each pod, and let it run, finish or fail as its image says.
+//! Simulated nodes, on which a pod's image name decides what happens to it.
 //!
-//! Why so simple: scenarios are about controllers. The image decides: `bad…` is never pulled,
-//! `rejected…` fails without having run,
-//! `done…` succeeds and `fail…` fails after a second, `sick…` runs and is never ready, all others run
-//! and become ready after one. A pod goes to the emptiest node that its spec and the node's taints
-//! allow. A node that is stopped is silent: its pods stay as they are.
+//! `bad…` is never pulled, `rejected…` fails admission, `done…` succeeds and `fail…` fails after a
+//! second, `sick…` runs but never becomes ready, and all others become ready after a second. Without a
+//! scheduler, a pod is bound to the emptiest node that its affinity and tolerations allow. A stopped node
+//! sends no heartbeats and does not update its pods.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
@@ -18,7 +17,7 @@ use clusterd::client::{DeleteOptions, PatchKind, Target, WriteOptions};
 use clusterd::object::status::Result;
 use clusterd::object::{Gvr, Value, time};
 use clusterd::reconcile::change::Pass;
-use clusterd::reconcile::informer::{Followed, Subscription};
+use clusterd::reconcile::informer::{CacheSync, Subscription};
 use clusterd::reconcile::{
     Action, Change, Controller, Executor, Informer, Informers, Object, ObjectKey, Queue, Recorder,
     driver, predicates,
@@ -29,11 +28,11 @@ use k8s_openapi::api::core::v1::{Node, Pod};
 use parking_lot::Mutex;
 use serde_json::json;
 
-/// How long each step of a pod takes.
+/// The time between two state changes of a pod.
 const STEP: Duration = Duration::from_secs(1);
 /// How often nodes renew their leases.
-const BEAT: Duration = Duration::from_secs(10);
-const KEEPS_PODS_AWAY: [&str; 2] = ["NoSchedule", "NoExecute"];
+const HEARTBEAT_PERIOD: Duration = Duration::from_secs(10);
+const HARD_TAINT_EFFECTS: [&str; 2] = ["NoSchedule", "NoExecute"];
 
 struct Inner {
     server: FakeServer,
@@ -46,7 +45,7 @@ struct Inner {
     queue: Mutex<Option<Queue<ObjectKey>>>,
 }
 
-/// All nodes of a world.
+/// All simulated nodes of a cluster.
 #[derive(Clone)]
 pub struct Nodes {
     inner: Arc<Inner>,
@@ -57,7 +56,7 @@ fn nodes() -> Gvr {
 }
 
 impl Nodes {
-    /// A world of one node, `node-1`.
+    /// Starts with one node, `node-1`.
     pub fn start(
         server: &FakeServer,
         informers: &Informers,
@@ -77,17 +76,17 @@ impl Nodes {
             queue: Mutex::default(),
         };
         let all = Self { inner: Arc::new(inner) };
-        // It has no room to tell of: a scheduler leaves it empty.
+        // It has no allocatable resources, so the real scheduler never uses it.
         all.put("node-1", &[], json!({}));
         let executor = Executor::new(client, informers.clone(), recorder);
         driver::start(tasks, Arc::new(all.clone()), executor);
-        let (beating, stop) = (all.clone(), tasks.stop_token());
+        let (cluster, stop) = (all.clone(), tasks.stop_token());
         tasks.spawn_once("leases", async move {
             while !stop.is_cancelled() {
-                let names: Vec<String> = beating.inner.running.lock().iter().cloned().collect();
-                names.iter().for_each(|name| beating.renew(name));
+                let names: Vec<String> = cluster.inner.running.lock().iter().cloned().collect();
+                names.iter().for_each(|name| cluster.renew(name));
                 tokio::select! {
-                    () = tokio::time::sleep(BEAT) => {}
+                    () = tokio::time::sleep(HEARTBEAT_PERIOD) => {}
                     () = stop.cancelled() => {}
                 }
             }
@@ -95,15 +94,15 @@ impl Nodes {
         all
     }
 
-    /// Adds a node of 4 CPUs that runs.
+    /// Adds a running node with 4 CPUs.
     pub fn add(&self, name: &str, labels: &[(&str, &str)]) {
         self.put(name, labels, json!({"cpu": "4", "memory": "8Gi", "pods": "110"}));
     }
 
-    fn put(&self, name: &str, labels: &[(&str, &str)], room: Value) {
+    fn put(&self, name: &str, labels: &[(&str, &str)], allocatable: Value) {
         let labels: BTreeMap<&str, &str> = labels.iter().copied().collect();
         let mut status = self.status();
-        status["allocatable"] = room;
+        status["allocatable"] = allocatable;
         let node = json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": name,
             "labels": labels}, "status": status});
         self.inner.server.put(&nodes(), node);
@@ -111,17 +110,17 @@ impl Nodes {
         self.renew(name);
     }
 
-    /// Places no more pods: a scheduler does.
+    /// Stops binding pods, because the real scheduler does.
     pub fn leave_to_scheduler(&self) {
         self.inner.scheduled.store(true, Ordering::Relaxed);
     }
 
-    /// Cuts a node off.
+    /// Stops a node's heartbeats and pod updates.
     pub fn stop(&self, name: &str) {
         self.inner.running.lock().remove(name);
     }
 
-    /// Lets a node speak again.
+    /// Resumes a node's heartbeats and pod updates.
     pub async fn resume(&self, name: &str) {
         self.inner.running.lock().insert(name.to_owned());
         self.renew(name);
@@ -155,7 +154,7 @@ impl Nodes {
             let (taints, tolerations) =
                 (taints.unwrap_or_default(), tolerations.unwrap_or_default());
             predicates::node_affinity_matches(pod, node)
-                && predicates::untolerated(taints, tolerations, &KEEPS_PODS_AWAY).is_none()
+                && predicates::untolerated(taints, tolerations, &HARD_TAINT_EFFECTS).is_none()
         });
         let on = |node: &str| {
             let pods = self.inner.pods.list("");
@@ -167,7 +166,7 @@ impl Nodes {
         pass.client().create(&target, body, &WriteOptions::default()).await.map(|_| ())
     }
 
-    /// The next status of a pod that has been where it is for a step.
+    /// The pod's next status, one [`STEP`] after its last change.
     fn next(&self, pod: &Pod) -> Option<Value> {
         let spec = pod.spec.as_ref()?;
         let image = spec.containers.first()?.image.clone().unwrap_or_default();
@@ -178,7 +177,7 @@ impl Nodes {
             let status = if ready { "True" } else { "False" };
             json!([{"type": "Ready", "status": status, "lastTransitionTime": now}])
         };
-        let ended = |phase: &str, code: i32| {
+        let terminated = |phase: &str, code: i32| {
             let state = json!({"terminated": {"exitCode": code, "finishedAt": now}});
             let container = json!({"name": "c", "image": image, "imageID": "", "ready": false,
                 "restartCount": 0, "state": state});
@@ -197,8 +196,8 @@ impl Nodes {
                 Some(json!({"phase": "Running", "podIP": ip, "podIPs": [{"ip": ip}],
                     "conditions": ready(!is(&["done", "fail", "sick"]))}))
             }
-            "Running" if is(&["done"]) => Some(ended("Succeeded", 0)),
-            "Running" if is(&["fail"]) => Some(ended("Failed", 1)),
+            "Running" if is(&["done"]) => Some(terminated("Succeeded", 0)),
+            "Running" if is(&["fail"]) => Some(terminated("Failed", 1)),
             "Running" if !is_ready && !is(&["sick"]) => Some(json!({"conditions": ready(true)})),
             _ => None,
         }
@@ -231,7 +230,7 @@ impl Controller for Nodes {
         "node"
     }
 
-    fn reads(&self) -> Vec<Arc<dyn Followed>> {
+    fn reads(&self) -> Vec<Arc<dyn CacheSync>> {
         vec![Arc::new(self.inner.pods.clone()), Arc::new(self.inner.nodes.clone())]
     }
 
@@ -239,19 +238,20 @@ impl Controller for Nodes {
         Vec::new()
     }
 
-    /// Every change is seen a step later, and the image's pull and the process take that long.
+    /// A bound pod is reconciled one [`STEP`] after each change, to simulate the image pull and the
+    /// process.
     fn watch(&self, queue: &Queue<ObjectKey>) -> Vec<Subscription> {
         *self.inner.queue.lock() = Some(queue.clone());
         let own = queue.clone();
-        let pods = self.inner.pods.subscribe(move |notice| {
-            if let Some(pod) = notice.new {
+        let pods = self.inner.pods.subscribe(move |event| {
+            if let Some(pod) = event.new {
                 own.add_after(
                     pod.key(),
                     if node_of(pod).is_empty() { Duration::ZERO } else { STEP },
                 );
             }
         });
-        // Those that found no place try again.
+        // Retry the unscheduled pods.
         let (all, queue) = (self.inner.pods.clone(), queue.clone());
         let nodes = self.inner.nodes.subscribe(move |_| {
             let waiting = all.list("").into_iter().filter(|pod| node_of(pod).is_empty());
@@ -261,13 +261,13 @@ impl Controller for Nodes {
     }
 
     async fn reconcile(&self, key: &ObjectKey, pass: &Pass) -> Result<Action> {
-        let Some(pod) = self.inner.pods.at(key) else { return Ok(Action::Await) };
+        let Some(pod) = self.inner.pods.get_by_key(key) else { return Ok(Action::Await) };
         let node = node_of(&pod);
         if !node.is_empty() && !self.inner.running.lock().contains(node) {
             return Ok(Action::Await);
         }
         if pod.is_deleting() {
-            // A finalizer may hold it longer; it is over all the same.
+            // A finalizer may keep the object, but the pod has already stopped.
             if pod.metadata.deletion_grace_period_seconds != Some(0) {
                 self.finish(&pod, pass).await?;
             }

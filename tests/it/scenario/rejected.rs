@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 use super::{World, gvr};
 
-/// A workload of one pod on `node-1` that never gives up.
+/// A single-pod workload that is pinned to `node-1` and retries forever.
 fn workload(kind: &str, image: &str) -> Value {
     let mut spec = json!({"selector": {"matchLabels": {"app": "w"}}, "template": {
         "metadata": {"labels": {"app": "w"}},

@@ -1,4 +1,4 @@
-//! How scenarios show objects: one line each, without what differs from run to run.
+//! Formats objects for scenarios: one line each, without the parts that differ between runs.
 
 use std::collections::BTreeMap;
 
@@ -12,10 +12,10 @@ pub struct Names {
 }
 
 impl Names {
-    /// Notes the hashes of sets.
-    pub fn learn(&mut self, sets: &[Value]) {
+    /// Records the template hashes of ReplicaSets.
+    pub fn record_hashes(&mut self, sets: &[Value]) {
         let mut sets: Vec<&Value> = sets.iter().collect();
-        let born = |set: &&Value| {
+        let first_revision = |set: &&Value| {
             let labels = ["metadata", "annotations", "deployment.kubernetes.io/revision"];
             let first = ["metadata", "annotations", "deployment.kubernetes.io/revision-history"];
             let history = meta::text(set, &first).split(',').next().unwrap_or("").to_owned();
@@ -23,7 +23,7 @@ impl Names {
             let text = if history.is_empty() { revision } else { history };
             text.parse::<i64>().unwrap_or(0)
         };
-        sets.sort_by_key(born);
+        sets.sort_by_key(first_revision);
         for set in sets {
             let hash = meta::text(set, &["metadata", "labels", "pod-template-hash"]);
             if !hash.is_empty() && !self.hashes.iter().any(|known| known == hash) {
@@ -40,7 +40,7 @@ impl Names {
         text
     }
 
-    /// A list of objects; pods of one origin and state share a line.
+    /// Formats a list of objects. Pods with the same name prefix and state share a line.
     pub fn table(&self, resource: &str, objects: &[Value]) -> String {
         let mut lines: Vec<(String, usize)> = Vec::new();
         for object in objects {
@@ -58,7 +58,7 @@ impl Names {
         lines.into_iter().map(show).collect()
     }
 
-    /// All events, in order of the first of their kind, with how often each came.
+    /// Formats all events with their counts, in order of first occurrence.
     pub fn events(&self, events: &[Value]) -> String {
         let mut sorted: Vec<&Value> = events.iter().collect();
         sorted.sort_by_key(|event| {
@@ -68,15 +68,15 @@ impl Names {
         let mut counts: BTreeMap<String, i64> = BTreeMap::new();
         let mut order = Vec::new();
         for event in sorted {
-            let about = &event["involvedObject"];
+            let involved = &event["involvedObject"];
             let text = |path: &[&str]| meta::text(event, path).to_owned();
             let message = mask(&text(&["message"]));
             let line = self.stable(&format!(
                 "{} {} {}/{}: {message}",
                 text(&["type"]),
                 text(&["reason"]),
-                meta::text(about, &["kind"]).to_lowercase(),
-                meta::text(about, &["name"]),
+                meta::text(involved, &["kind"]).to_lowercase(),
+                meta::text(involved, &["name"]),
             ));
             if !counts.contains_key(&line) {
                 order.push(line.clone());
@@ -91,7 +91,7 @@ impl Names {
     }
 }
 
-/// The name in "Created pod: NAME" and the like without its generated end, and uids.
+/// Masks uids, and the generated suffix of the name in messages such as "Created pod: NAME".
 fn mask(message: &str) -> String {
     if let Some(rest) = message.strip_prefix("Preempted by pod ") {
         let node = rest.split_once(' ').map_or("", |(_, node)| node);
@@ -99,8 +99,8 @@ fn mask(message: &str) -> String {
     }
     for start in ["Created pod: ", "Deleted pod: "] {
         if let Some(name) = message.strip_prefix(start) {
-            let stem = name.rsplit_once('-').map_or(name, |(stem, _)| stem);
-            return format!("{start}{stem}-*");
+            let prefix = name.rsplit_once('-').map_or(name, |(prefix, _)| prefix);
+            return format!("{start}{prefix}-*");
         }
     }
     message.to_owned()
@@ -111,10 +111,10 @@ fn name(object: &Value) -> String {
         "" | "default" => String::new(),
         namespace => format!("{namespace}/"),
     };
-    // The end is a hash.
+    // The suffix is a hash.
     if meta::text(object, &["kind"]) == "ControllerRevision" {
-        let stem = meta::name(object).rsplit_once('-').map_or("", |(stem, _)| stem);
-        return format!("{namespace}{stem}-*");
+        let prefix = meta::name(object).rsplit_once('-').map_or("", |(prefix, _)| prefix);
+        return format!("{namespace}{prefix}-*");
     }
     match meta::text(object, &["metadata", "generateName"]) {
         "" => format!("{namespace}{}", meta::name(object)),
@@ -137,12 +137,12 @@ fn conditions(object: &Value) -> String {
 
 fn state(resource: &str, object: &Value) -> String {
     let status = |field: &str| number(object, &["status", field]);
-    let ending = if meta::is_deleting(object) { " deleting" } else { "" };
+    let suffix = if meta::is_deleting(object) { " deleting" } else { "" };
     let text = match resource {
         "pods" => {
             let ready = conditions(object).contains("Ready=True");
             let ready = if ready { " ready" } else { "" };
-            // Only a scheduler gives it another than the first.
+            // Omit the default node, `node-1`.
             let node = match meta::text(object, &["spec", "nodeName"]) {
                 "" | "node-1" => String::new(),
                 node => format!(" on {node}"),
@@ -232,10 +232,10 @@ fn state(resource: &str, object: &Value) -> String {
             )
         }
         "namespaces" => {
-            let told = conditions(object);
-            let told: Vec<&str> =
-                told.split_whitespace().filter(|it| it.contains("=True:")).collect();
-            format!("{} {}", meta::text(object, &["status", "phase"]), told.join(" "))
+            let shown = conditions(object);
+            let shown: Vec<&str> =
+                shown.split_whitespace().filter(|it| it.contains("=True:")).collect();
+            format!("{} {}", meta::text(object, &["status", "phase"]), shown.join(" "))
         }
         "services" => {
             let ingress = meta::at(object, &["status", "loadBalancer", "ingress"]);
@@ -248,7 +248,7 @@ fn state(resource: &str, object: &Value) -> String {
                 let key = meta::text(it, &["key"]).rsplit('/').next().unwrap_or("").to_owned();
                 format!(" {key}:{}", meta::text(it, &["effect"]))
             };
-            // Two controllers write them, in no order.
+            // Two controllers write the taints, so their order varies.
             let mut taints: Vec<String> = taints.iter().map(taint).collect();
             taints.sort();
             let taints = taints.concat();
@@ -271,5 +271,5 @@ fn state(resource: &str, object: &Value) -> String {
         }
         _ => String::new(),
     };
-    text + ending
+    text + suffix
 }

@@ -44,7 +44,7 @@ impl World {
     }
 
     /// A pod that uses a claim, on `node` unless that is "".
-    async fn user(&mut self, name: &str, claim: &str, node: &str) {
+    async fn consumer(&mut self, name: &str, claim: &str, node: &str) {
         let mut spec = json!({"containers": [{"name": "c", "image": "i"}],
             "volumes": [{"name": "v", "persistentVolumeClaim": {"claimName": claim}}]});
         if !node.is_empty() {
@@ -56,7 +56,7 @@ impl World {
     /// Provisions a local-path volume on `x` for the claim and pod `name`. Returns its name.
     async fn local(&mut self, name: &str) -> String {
         self.claim(name, json!({})).await;
-        self.user(name, name, "x").await;
+        self.consumer(name, name, "x").await;
         self.field(CLAIMS, name, "/spec/volumeName").as_str().unwrap().to_owned()
     }
 
@@ -118,7 +118,7 @@ async fn local_data_is_deleted_only_after_its_pod_and_claim() {
     let volume = world.local("db").await;
     assert_eq!(world.node_of("db"), "x");
     world.assert_at_rest().await;
-    world.user("elsewhere", "db", "y").await;
+    world.consumer("elsewhere", "db", "y").await;
     world.assert_event("didn't match PersistentVolume's node affinity");
     world.run(&format!("delete {VOLUMES} {volume}; delete {CLAIMS} db; advance 5s")).await;
     assert!(world.phase(CLAIMS, "db") == "Bound" && world.deletion(&volume).is_null());
@@ -199,12 +199,13 @@ async fn an_external_provisioner_gets_a_node_with_topology_and_capacity_and_may_
     world
         .add("CSIDriver", "d", json!({"spec": {"storageCapacity": true, "attachRequired": false}}))
         .await;
-    world.user("p", "c", "").await;
+    world.consumer("p", "c", "").await;
     world.assert_event("persistentvolumeclaim \"c\" not found");
     world.claim("c", json!({"storageClassName": "late"})).await;
     world.assert_event("1 node(s) did not have enough free storage");
-    let room = json!({"storageClassName": "late", "capacity": "2Gi", "nodeTopology": {}});
-    world.add("CSIStorageCapacity", "room", room).await;
+    let capacity_object =
+        json!({"storageClassName": "late", "capacity": "2Gi", "nodeTopology": {}});
+    world.add("CSIStorageCapacity", "room", capacity_object).await;
     world.run("advance 15s").await;
     assert!(selected(&world) == "y" && world.node_of("p").is_null());
     world.assert_event("external provisioner 'd'");
@@ -231,7 +232,7 @@ async fn pods_that_race_for_a_zonal_volume_get_one_each() {
     world.command("patch storageclasses late", "provisioner: kubernetes.io/no-provisioner").await;
     for name in ["p", "q"] {
         world.claim(name, json!({"storageClassName": "late"})).await;
-        world.user(name, name, "").await;
+        world.consumer(name, name, "").await;
     }
     for (zone, expected) in [("b", [json!("y"), json!(null)]), ("a", [json!("y"), json!("x")])] {
         world.volume(zone, "2Gi", json!({})).await;
@@ -250,9 +251,9 @@ async fn exclusive_claims_and_driver_limits_hold_pods_back_until_another_goes() 
     for name in ["one", "two"] {
         world.volume(name, "2Gi", json!({"accessModes": ["ReadWriteOncePod"]})).await;
         world.claim(name, json!({"accessModes": ["ReadWriteOncePod"], "volumeName": name})).await;
-        world.user(name, name, "x").await;
+        world.consumer(name, name, "x").await;
     }
-    world.user("rival", "one", "y").await;
+    world.consumer("rival", "one", "y").await;
     world.assert_event("exceed max volume count");
     world.assert_event("ReadWriteOncePod access mode");
     assert!(world.node_of("two").is_null() && world.node_of("rival").is_null());
@@ -265,7 +266,7 @@ async fn a_volume_moves_only_when_unmounted_or_its_node_has_failed() {
     let mut world = world().await;
     world.volume("v", "2Gi", json!({})).await;
     world.claim("c", json!({"volumeName": "v"})).await;
-    world.user("first", "c", "x").await;
+    world.consumer("first", "c", "x").await;
     // The SHA-256 of "vdx": handle, driver, node.
     let name = "csi-533506f16d4253800bd0b068a1633efcd6bb72816765b91ce8d6ece00c04962d";
     world.command(&format!("status {ATTACHMENTS} {name}"), "status: {attached: true}").await;
@@ -276,8 +277,8 @@ async fn a_volume_moves_only_when_unmounted_or_its_node_has_failed() {
     let mounted = "status: {volumesInUse: [kubernetes.io/csi/d^v]}";
     world.command("status nodes x", mounted).await;
     world.assert_at_rest().await;
-    world.user("second", "c", "y").await;
-    // Events of one virtual instant get the same name, so have this one recorded again.
+    world.consumer("second", "c", "y").await;
+    // Events at the same virtual instant get the same name, so trigger this one again.
     world.command("patch pods second", "metadata: {labels: {a: b}}").await;
     world.assert_event("Multi-Attach error");
     world.run("delete pods first; advance 7m").await;
