@@ -11,6 +11,7 @@ use async_trait::async_trait;
 use k8s_openapi::api::core::v1::{EndpointAddress, EndpointSubset, Endpoints, Service};
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointConditions, EndpointPort, EndpointSlice};
 
+use super::common::handlers;
 use super::common::pods::is_namespace_terminating;
 use super::common::service_pods::TRIGGER_TIME;
 use crate::object::status::Result;
@@ -221,10 +222,7 @@ impl Controller for EndpointSliceMirroring {
     }
 
     fn watch(&self, queue: &Queue<ObjectKey>) -> Vec<Subscription> {
-        let own = queue.clone();
-        let endpoints = self.endpoints.subscribe(move |event| {
-            own.add(event.newest().map(|it| it.key()).unwrap_or_default());
-        });
+        let endpoints = handlers::enqueue_self(&self.endpoints, queue);
         let of_services = queue.clone();
         let services = self.services.subscribe(move |event| {
             let selector = |service: &Arc<Service>| {

@@ -16,6 +16,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
 use super::common::controller_ref::{claim, selector_of};
 use super::common::failure_backoff::{self, FailureBackoff};
+use super::common::handlers;
 use super::common::pods::{self, is_active, until_available};
 use crate::object::selector::Selector;
 use crate::object::status::Result;
@@ -293,29 +294,8 @@ impl<T: Replicated> Controller for Replicas<T> {
 
     fn watch(&self, queue: &Queue<ObjectKey>) -> Vec<Subscription> {
         let failures = self.backoff.watch(&self.pods, T::KIND, failure_backoff::failure);
-        let own = queue.clone();
-        let sets = self.sets.subscribe(move |event| {
-            own.add(event.newest().map(|set| set.key()).unwrap_or_default());
-        });
-        let (sets_of_pods, queue) = (self.sets.clone(), queue.clone());
-        let pods = self.pods.subscribe(move |event| {
-            for pod in event.old_and_new() {
-                match pod.controller() {
-                    Some(owner) if owner.kind == T::KIND => {
-                        queue.add(ObjectKey::new(pod.namespace(), owner.name.as_str()));
-                    }
-                    Some(_) => {}
-                    // An orphan may be wanted by any set that matches it.
-                    None => {
-                        for set in sets_of_pods.list(pod.namespace()) {
-                            if set.selector().matches_labels(pod.metadata.labels.as_ref()) {
-                                queue.add(set.key());
-                            }
-                        }
-                    }
-                }
-            }
-        });
+        let sets = handlers::enqueue_self(&self.sets, queue);
+        let pods = handlers::enqueue_owners(&self.pods, &self.sets, T::selector, queue);
         vec![failures, sets, pods]
     }
 

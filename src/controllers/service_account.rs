@@ -8,6 +8,7 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use k8s_openapi::api::core::v1::{ConfigMap, Namespace, ServiceAccount};
 
+use super::common::handlers;
 use super::common::pods::is_namespace_terminating;
 use crate::object::status::Result;
 use crate::reconcile::change::Pass;
@@ -93,10 +94,7 @@ impl<T: Object> Controller for PerNamespaceObject<T> {
     }
 
     fn watch(&self, queue: &Queue<ObjectKey>) -> Vec<Subscription> {
-        let own = queue.clone();
-        let namespaces = self.namespaces.subscribe(move |event| {
-            own.add(event.newest().map(|namespace| namespace.key()).unwrap_or_default());
-        });
+        let namespaces = handlers::enqueue_self(&self.namespaces, queue);
         let (queue, name) = (queue.clone(), self.object);
         let objects = self.objects.subscribe(move |event| {
             if let Some(object) = event.newest().filter(|object| object.name() == name) {

@@ -3,6 +3,7 @@
 pub(super) mod controller_ref;
 pub(super) mod duration;
 pub(super) mod failure_backoff;
+pub(super) mod handlers;
 pub(super) mod int_or_percent;
 pub(super) mod pods;
 pub(super) mod revisions;

@@ -7,6 +7,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{ObjectReference, Pod, Service, ServicePort};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
+use super::handlers;
 use super::pods::{self, is_ready, is_terminal};
 use crate::object::selector::Selector;
 use crate::reconcile::informer::{Informer, Subscription};
@@ -150,10 +151,7 @@ pub fn watch(
     pods: &Informer<Pod>,
     queue: &Queue<ObjectKey>,
 ) -> Vec<Subscription> {
-    let own = queue.clone();
-    let of_services = services.subscribe(move |event| {
-        own.add(event.newest().map(|service| service.key()).unwrap_or_default());
-    });
+    let of_services = handlers::enqueue_self(services, queue);
     let (services, queue) = (services.clone(), queue.clone());
     let of_pods = pods.subscribe(move |event| {
         if let (Some(old), Some(new)) = (event.old, event.new)

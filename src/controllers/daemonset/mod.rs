@@ -22,8 +22,10 @@ use parking_lot::Mutex;
 use serde_json::json;
 
 use super::common::controller_ref::{claim, selector_of};
+use super::common::handlers;
 use super::common::{pods, revisions};
 use crate::object::Status;
+use crate::object::selector::Selector;
 use crate::object::status::Result;
 use crate::reconcile::change::Pass;
 use crate::reconcile::driver::{Action, Controller};
@@ -211,25 +213,10 @@ impl DaemonSets {
         let limit = spec.revision_history_limit.unwrap_or(10);
         revisions::truncate(pass, old, limit, |it| live.contains(revisions::hash(it))).await
     }
+}
 
-    /// The DaemonSets that an object concerns: its owner, or for an orphan all that match.
-    fn concerned<T: Object>(sets: &Informer<DaemonSet>, object: &T) -> Vec<ObjectKey> {
-        match object.controller() {
-            Some(owner) if owner.kind == "DaemonSet" => {
-                vec![ObjectKey::new(object.namespace(), owner.name.as_str())]
-            }
-            Some(_) => Vec::new(),
-            None => {
-                let mut matching = sets.list(object.namespace());
-                matching.retain(|set| {
-                    let selector = set.spec.as_ref().map(|spec| selector_of(&spec.selector));
-                    let labels = object.metadata().labels.as_ref();
-                    selector.is_some_and(|selector| selector.matches_labels(labels))
-                });
-                matching.iter().map(|set| set.key()).collect()
-            }
-        }
-    }
+fn selector(set: &DaemonSet) -> Selector {
+    set.spec.as_ref().map_or_else(Selector::nothing, |spec| selector_of(&spec.selector))
 }
 
 /// The node fields that decide whether it runs a daemon pod.
@@ -257,15 +244,8 @@ impl Controller for DaemonSets {
     }
 
     fn watch(&self, queue: &Queue<ObjectKey>) -> Vec<Subscription> {
-        let own = queue.clone();
-        let sets = self.sets.subscribe(move |event| {
-            own.add(event.newest().map(|set| set.key()).unwrap_or_default());
-        });
-        let (all, of_pods) = (self.sets.clone(), queue.clone());
-        let pods = self.pods.subscribe(move |event| {
-            let concerned = event.old_and_new().flat_map(|pod| Self::concerned(&all, &**pod));
-            concerned.for_each(|key| of_pods.add(key));
-        });
+        let sets = handlers::enqueue_self(&self.sets, queue);
+        let pods = handlers::enqueue_owners(&self.pods, &self.sets, selector, queue);
         let (all, of_revisions) = (self.sets.clone(), queue.clone());
         let revisions = self.revisions.subscribe(move |event| {
             // A new revision with a controller was created by this controller or belongs to another one.
@@ -273,8 +253,9 @@ impl Controller for DaemonSets {
             if event.old.is_none() && owned {
                 return;
             }
-            let concerned = event.old_and_new().flat_map(|it| Self::concerned(&all, &**it));
-            concerned.for_each(|key| of_revisions.add(key));
+            let keys =
+                event.old_and_new().flat_map(|it| handlers::owner_keys(&**it, &all, selector));
+            keys.for_each(|key| of_revisions.add(key));
         });
         let (all, queue) = (self.sets.clone(), queue.clone());
         let nodes = self.nodes.subscribe(move |event| {

@@ -19,12 +19,14 @@ use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 
 use super::common::controller_ref::{claim, selector_of};
+use super::common::handlers;
 use super::common::pods;
 use crate::object::Status;
+use crate::object::selector::Selector;
 use crate::object::status::Result;
 use crate::reconcile::change::Pass;
 use crate::reconcile::driver::{Action, Controller};
-use crate::reconcile::informer::{CacheSync, Informer, InformerEvent, Informers, Subscription};
+use crate::reconcile::informer::{CacheSync, Informer, Informers, Subscription};
 use crate::reconcile::queue::Queue;
 use crate::reconcile::{Change, EventType, Object, ObjectKey};
 use crate::stdx::clock::SharedClock;
@@ -120,25 +122,10 @@ impl Deployments {
         pass.event(deployment, EventType::Warning, "ReplicaSetCreateError", message);
         Err(status)
     }
+}
 
-    /// The Deployments that a ReplicaSet concerns: its owner, or for an orphan all that match.
-    fn concerned(deployments: &Informer<Deployment>, set: &ReplicaSet) -> Vec<ObjectKey> {
-        match set.controller() {
-            Some(owner) if owner.kind == "Deployment" => {
-                vec![ObjectKey::new(set.namespace(), owner.name.as_str())]
-            }
-            Some(_) => Vec::new(),
-            None => deployments
-                .list(set.namespace())
-                .iter()
-                .filter(|deployment| {
-                    let selector = deployment.spec.as_ref().map(|spec| selector_of(&spec.selector));
-                    selector.is_some_and(|it| it.matches_labels(set.metadata.labels.as_ref()))
-                })
-                .map(|deployment| deployment.key())
-                .collect(),
-        }
-    }
+fn selector(deployment: &Deployment) -> Selector {
+    deployment.spec.as_ref().map_or_else(Selector::nothing, |spec| selector_of(&spec.selector))
 }
 
 fn is_recreate(deployment: &Deployment) -> bool {
@@ -165,16 +152,8 @@ impl Controller for Deployments {
     }
 
     fn watch(&self, queue: &Queue<ObjectKey>) -> Vec<Subscription> {
-        let own = queue.clone();
-        let deployments = self.deployments.subscribe(move |event| {
-            own.add(event.newest().map(|it| it.key()).unwrap_or_default());
-        });
-        let (all, of_sets) = (self.deployments.clone(), queue.clone());
-        let sets = self.sets.subscribe(move |event: InformerEvent<'_, ReplicaSet>| {
-            for key in event.old_and_new().flat_map(|set| Self::concerned(&all, set)) {
-                of_sets.add(key);
-            }
-        });
+        let deployments = handlers::enqueue_self(&self.deployments, queue);
+        let sets = handlers::enqueue_owners(&self.sets, &self.deployments, selector, queue);
         // A Recreate rollout continues when the last old pod has terminated.
         let (all, sets_of_pods, queue) =
             (self.deployments.clone(), self.sets.clone(), queue.clone());
@@ -185,7 +164,7 @@ impl Controller for Deployments {
                 let owner = pod.controller().filter(|owner| owner.kind == "ReplicaSet")?;
                 sets_of_pods.get(pod.namespace(), &owner.name)
             });
-            for key in owner.iter().flat_map(|set| Self::concerned(&all, set)) {
+            for key in owner.iter().flat_map(|set| handlers::owner_keys(&**set, &all, selector)) {
                 if all.get_by_key(&key).is_some_and(|deployment| is_recreate(&deployment)) {
                     queue.add(key);
                 }

@@ -24,6 +24,7 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
 use super::Kinds;
 use super::common::controller_ref::selector_of;
+use super::common::handlers;
 use super::common::int_or_percent::scaled;
 use super::common::pods;
 use crate::object::selector::Selector;
@@ -280,10 +281,7 @@ impl Controller for DisruptionController {
     }
 
     fn watch(&self, queue: &Queue<ObjectKey>) -> Vec<Subscription> {
-        let own = queue.clone();
-        let budgets = self.budgets.subscribe(move |event| {
-            own.add(event.newest().map(|budget| budget.key()).unwrap_or_default());
-        });
+        let budgets = handlers::enqueue_self(&self.budgets, queue);
         let (all, queue) = (self.budgets.clone(), queue.clone());
         let pods = self.pods.subscribe(move |event| {
             for budget in event.old_and_new().flat_map(|pod| budgets_of(&all, pod)) {

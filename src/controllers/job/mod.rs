@@ -19,10 +19,10 @@ use k8s_openapi::api::batch::v1::Job;
 use k8s_openapi::api::core::v1::Pod;
 use serde_json::json;
 
-use super::common::controller_ref::{claim, selector_of, with_finalizer};
-use super::common::failure_backoff::{self, FailureBackoff};
 use super::common::handlers;
-use super::common::pods;
+use super::intersection_len::controller_ref::{claim, selector_of, with_finalizer};
+use super::intersection_len::failure_backoff::{self, FailureBackoff};
+use super::intersection_len::pods;
 use crate::object::status::Result;
 use crate::reconcile::change::Pass;
 use crate::reconcile::driver::{Action, Controller};
@@ -138,10 +138,7 @@ impl Controller for Jobs {
 
     fn watch(&self, queue: &Queue<ObjectKey>) -> Vec<Subscription> {
         let evictions = self.evictions.watch(&self.pods, "Job", failure_backoff::eviction);
-        let own = queue.clone();
-        let jobs = self.jobs.subscribe(move |event| {
-            own.add(event.newest().map(|job| job.key()).unwrap_or_default());
-        });
+        let jobs = handlers::enqueue_self(&self.jobs, queue);
         let (all, queue) = (self.jobs.clone(), queue.clone());
         let pods = self.pods.subscribe(move |event| {
             for pod in event.old_and_new() {

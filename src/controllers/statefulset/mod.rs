@@ -18,8 +18,10 @@ use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 
 use super::common::controller_ref::{claim, selector_of};
 use super::common::failure_backoff::{self, FailureBackoff};
+use super::common::handlers;
 use super::common::{pods, revisions};
 use crate::object::Status;
+use crate::object::selector::Selector;
 use crate::object::status::Result;
 use crate::reconcile::change::Pass;
 use crate::reconcile::driver::{Action, Controller};
@@ -218,24 +220,10 @@ impl StatefulSets {
             }
         }
     }
+}
 
-    /// The StatefulSets that a pod concerns: its owner, or for an orphan all that match.
-    fn concerned(sets: &Informer<StatefulSet>, pod: &Pod) -> Vec<ObjectKey> {
-        match pod.controller() {
-            Some(owner) if owner.kind == "StatefulSet" => {
-                vec![ObjectKey::new(pod.namespace(), owner.name.as_str())]
-            }
-            Some(_) => Vec::new(),
-            None => {
-                let mut matching = sets.list(pod.namespace());
-                matching.retain(|set| {
-                    let selector = set.spec.as_ref().map(|spec| selector_of(&spec.selector));
-                    selector.is_some_and(|it| it.matches_labels(pod.metadata.labels.as_ref()))
-                });
-                matching.iter().map(|set| set.key()).collect()
-            }
-        }
-    }
+fn selector(set: &StatefulSet) -> Selector {
+    set.spec.as_ref().map_or_else(Selector::nothing, |spec| selector_of(&spec.selector))
 }
 
 #[async_trait]
@@ -259,15 +247,8 @@ impl Controller for StatefulSets {
 
     fn watch(&self, queue: &Queue<ObjectKey>) -> Vec<Subscription> {
         let failures = self.backoff.watch(&self.pods, "StatefulSet", failure_backoff::failure);
-        let own = queue.clone();
-        let sets = self.sets.subscribe(move |event| {
-            own.add(event.newest().map(|set| set.key()).unwrap_or_default());
-        });
-        let (all, of_pods) = (self.sets.clone(), queue.clone());
-        let pods = self.pods.subscribe(move |event| {
-            let concerned = event.old_and_new().flat_map(|pod| Self::concerned(&all, pod));
-            concerned.for_each(|key| of_pods.add(key));
-        });
+        let sets = handlers::enqueue_self(&self.sets, queue);
+        let pods = handlers::enqueue_owners(&self.pods, &self.sets, selector, queue);
         // A pod may be waiting for the claims of its predecessor to be deleted.
         let (all, queue) = (self.sets.clone(), queue.clone());
         let claims = self.claims.subscribe(move |event| {
