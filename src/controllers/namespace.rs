@@ -19,6 +19,7 @@ use crate::object::status::Result;
 use crate::object::{Gvr, Status, Value, meta};
 use crate::reconcile::change::Pass;
 use crate::reconcile::driver::{Action, Controller};
+use crate::reconcile::errors::{is_transient, transient_conflict};
 use crate::reconcile::informer::{CacheSync, Informer, Informers, Subscription};
 use crate::reconcile::queue::Queue;
 use crate::reconcile::{Change, Object, ObjectKey};
@@ -62,7 +63,7 @@ const CONDITIONS: &[(&str, &str, &str)] = &[
 /// The content that remains in a terminating namespace.
 #[derive(Debug, Default)]
 struct RemainingContent {
-    errors: Vec<String>,
+    errors: Vec<Status>,
     objects: BTreeMap<Gvr, usize>,
     finalizers: BTreeMap<String, usize>,
     /// The estimated seconds until the remaining content is gone.
@@ -85,15 +86,22 @@ impl RemainingContent {
         let estimate = match (grace, finalizing) {
             (0, true) => FINALIZERS_SECONDS,
             (0, false) => {
-                self.errors.push(format!(
+                self.errors.push(transient_conflict(format!(
                     "unexpected items still remain in namespace: {} for gvr: {gvr}",
                     meta::namespace(&objects[0])
-                ));
+                )));
                 0
             }
             (grace, _) => grace,
         };
         self.estimate = self.estimate.max(estimate);
+    }
+
+    /// Combines all errors into one, which is transient only if each of them is.
+    fn error(&self) -> Option<Status> {
+        let worst = self.errors.iter().find(|it| !is_transient(it)).or(self.errors.first())?;
+        let messages: Vec<&str> = self.errors.iter().map(|it| it.message.as_str()).collect();
+        Some(Status { message: messages.join(", "), ..worst.clone() })
     }
 
     /// The reason and message of each condition that is True, by type.
@@ -103,7 +111,7 @@ impl RemainingContent {
             |(what, number): (String, &usize), word: &str| format!("{what} {word} {number}");
         let list = |parts: Vec<String>| parts.join(", ");
         if !self.errors.is_empty() {
-            let mut errors = self.errors.clone();
+            let mut errors: Vec<_> = self.errors.iter().map(|it| it.message.clone()).collect();
             errors.sort();
             let message = format!(
                 "Failed to delete all resource types, {} remaining: {}",
@@ -211,7 +219,7 @@ impl Namespaces {
             let grace = if is_pods(kind) { self.pod_grace(namespace) } else { 0 };
             match delete_all(pass, &kind.gvr, namespace.name()).await {
                 Ok(objects) => remaining.add(&kind.gvr, &objects, grace),
-                Err(status) => remaining.errors.push(status.message),
+                Err(status) => remaining.errors.push(status),
             }
             if is_pods(kind) && !remaining.objects.is_empty() {
                 remaining.only_pods_tried = true;
@@ -317,8 +325,8 @@ impl Controller for Namespaces {
                 }
             }
         }
-        if !remaining.errors.is_empty() {
-            return Err(Status::internal(remaining.errors.join(", ")));
+        if let Some(status) = remaining.error() {
+            return Err(status);
         }
         if remaining.estimate > 0 {
             // Most finalizers complete quickly, so the first checks come early.
@@ -350,6 +358,18 @@ mod tests {
         let mut remaining = RemainingContent::default();
         remaining.add(&Pod::gvr(), &[pod], 0);
         assert_eq!((remaining.errors.len(), remaining.estimate), (0, FINALIZERS_SECONDS));
+    }
+
+    #[test]
+    fn the_combined_error_is_transient_unless_a_deletion_really_failed() {
+        let mut remaining = RemainingContent::default();
+        assert_eq!(remaining.error(), None);
+        remaining.add(&Pod::gvr(), &[json!({"metadata": {"namespace": "ns"}})], 0);
+        remaining.errors.push(Status::unavailable("leadership lost"));
+        let error = remaining.error().unwrap();
+        assert!(is_transient(&error) && !error.message.contains("Internal error"), "{error}");
+        remaining.errors.push(Status::forbidden(&Pod::gvr(), "p", "denied by a webhook"));
+        assert!(!is_transient(&remaining.error().unwrap()));
     }
 
     #[test]

@@ -22,6 +22,7 @@ use crate::object::selector::Selector;
 use crate::object::status::Result;
 use crate::reconcile::change::Pass;
 use crate::reconcile::driver::{Action, Controller};
+use crate::reconcile::errors::is_namespace_terminating;
 use crate::reconcile::informer::{CacheSync, Informer, Informers, Subscription};
 use crate::reconcile::queue::Queue;
 use crate::reconcile::{Change, Object, ObjectKey};
@@ -269,7 +270,7 @@ impl<T: Replicated> Replicas<T> {
                 let pod = pods::from_template(template, set);
                 let results = pods::create(pass, set, vec![pod; number]).await;
                 match results.into_iter().find_map(Result::err) {
-                    Some(status) if !pods::is_namespace_terminating(&status) => Err(status),
+                    Some(status) if !is_namespace_terminating(&status) => Err(status),
                     _ => Ok(()),
                 }
             }

@@ -9,10 +9,10 @@ use async_trait::async_trait;
 use k8s_openapi::api::core::v1::{ConfigMap, Namespace, ServiceAccount};
 
 use super::common::handlers;
-use super::common::pods::is_namespace_terminating;
 use crate::object::status::Result;
 use crate::reconcile::change::Pass;
 use crate::reconcile::driver::{Action, Controller};
+use crate::reconcile::errors::is_namespace_terminating;
 use crate::reconcile::informer::{CacheSync, Informer, Informers, Subscription};
 use crate::reconcile::queue::Queue;
 use crate::reconcile::{Change, Object, ObjectKey};

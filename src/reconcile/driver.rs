@@ -16,6 +16,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::ObjectKey;
 use super::change::{Executor, Pass};
+use super::errors::log_failure;
 use super::informer::{CacheSync, Subscription};
 use super::queue::Queue;
 use crate::object::status::{Result, Status};
@@ -25,6 +26,8 @@ use crate::stdx::tasks::{RESTART, Tasks};
 const WORKERS: usize = 5;
 /// Default resync period.
 const PERIOD: Duration = Duration::from_secs(10 * 60);
+/// Consecutive failures of a key at which transient errors become warnings: about 10 s of backoff.
+const PERSISTENT_FAILURES: u32 = 12;
 
 /// Whether to requeue a key after a successful reconcile.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -114,7 +117,7 @@ async fn work(controller: &dyn Controller, executor: &Executor, queue: &Queue<Ob
         // One object that causes a panic must not block all other keys.
         let result = AssertUnwindSafe(controller.reconcile(&key, &pass)).catch_unwind().await;
         pass.wait_for_caches().await;
-        match result.unwrap_or_else(|_| Err(Status::internal("the pass panicked"))) {
+        match result.unwrap_or_else(|_| Err(Status::internal("reconcile panicked"))) {
             Ok(Action::Await) => queue.forget(&key),
             Ok(Action::After(delay)) => {
                 queue.forget(&key);
@@ -122,12 +125,9 @@ async fn work(controller: &dyn Controller, executor: &Executor, queue: &Queue<Ob
             }
             Err(status) => {
                 let delay = queue.retry(key.clone());
-                let name = controller.name();
-                if status.is_conflict() {
-                    tracing::debug!(controller = name, %key, ?delay, "will be retried: {status}");
-                } else {
-                    tracing::warn!(controller = name, %key, ?delay, "will be retried: {status}");
-                }
+                let failures = queue.failures(&key);
+                let is_persistent = failures >= PERSISTENT_FAILURES;
+                log_failure!(&status, is_persistent, controller = controller.name(), %key, error = %status, failures, ?delay, "reconcile failed");
             }
         }
         queue.done(&key);

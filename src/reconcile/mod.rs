@@ -8,6 +8,7 @@
 
 pub mod change;
 pub mod driver;
+pub(crate) mod errors;
 pub mod informer;
 pub mod local_path;
 pub mod predicates;

@@ -28,7 +28,9 @@ type Rank = (Reverse<i32>, u64);
 struct QueuedPod {
     info: Arc<PodInfo>,
     arrival: u64,
+    /// All failed attempts, for the backoff.
     failures: u32,
+    failed_bindings: u32,
     state: State,
 }
 
@@ -74,7 +76,8 @@ impl Queue {
         }
         self.arrivals += 1;
         let state = State::Gated;
-        let queued = QueuedPod { info, arrival: self.arrivals, failures: 0, state };
+        let queued =
+            QueuedPod { info, arrival: self.arrivals, failures: 0, failed_bindings: 0, state };
         self.pods.insert(uid.clone(), queued);
         if !gated {
             self.make_ready(&uid);
@@ -122,8 +125,14 @@ impl Queue {
     pub fn mark_failed(&mut self, uid: &str, now: Duration) {
         let Some(queued) = self.pods.get_mut(uid) else { return };
         queued.failures += 1;
+        queued.failed_bindings += 1;
         let until = now + POD_BACKOFF.exact(queued.failures);
         self.transition(uid, State::Backoff { until, early: None });
+    }
+
+    /// The number of times that binding a queued pod has failed.
+    pub(super) fn failed_bindings(&self, uid: &str) -> u32 {
+        self.pods.get(uid).map_or(0, |queued| queued.failed_bindings)
     }
 
     /// Requeues the unschedulable pods that wait for one of `kinds`, if the queueing hint `helps` returns

@@ -16,11 +16,15 @@ use super::run::{NAME, Scheduler};
 use crate::client::{DeleteOptions, PatchKind, Target, WriteOptions};
 use crate::object::status::{Result, Status};
 use crate::object::{Gvr, time};
+use crate::reconcile::Object;
 use crate::reconcile::change::reference_to;
+use crate::reconcile::errors::log_failure;
 use crate::reconcile::recorder::EventType;
 
 /// Maximum size of an event message (upstream's `NoteLengthLimit`); longer ones are truncated.
 const MESSAGE_BYTES_MAX: usize = 1024;
+/// Failed bindings of a pod at which transient errors become warnings.
+const PERSISTENT_FAILURES: u32 = 5;
 
 fn target(pod: &PodInfo) -> Target {
     Target::object(&Gvr::new("", "v1", "pods"), &pod.key.0, &pod.key.1)
@@ -56,8 +60,11 @@ impl Scheduler {
     }
 
     fn bind_failed(&self, pod: &PodInfo, node: &str, status: &Status) {
-        tracing::warn!(pod = ?pod.key, node, "binding failed: {status}");
         self.forget_assumed(pod, status.is_not_found());
+        let is_persistent =
+            self.state.lock().queue.failed_bindings(&pod.uid) >= PERSISTENT_FAILURES;
+        let pod = pod.pod.key();
+        log_failure!(status, is_persistent, %pod, node, error = %status, "failed to bind pod");
     }
 
     /// Removes an assumed pod from the cache, and requeues it unless it was deleted.
@@ -165,7 +172,8 @@ impl Scheduler {
         if let Err(status) = written
             && !status.is_not_found()
         {
-            tracing::warn!(pod = ?pod.key, "the pod's status can't be written: {status}");
+            let pod = pod.pod.key();
+            log_failure!(&status, false, %pod, error = %status, "failed to update pod status");
         }
     }
 
@@ -192,7 +200,8 @@ impl Scheduler {
             }
             Err(status) if status.is_not_found() => true,
             Err(status) => {
-                tracing::warn!(pod = ?victim.key, "the pod can't be preempted: {status}");
+                let key = victim.pod.key();
+                log_failure!(&status, false, victim = %key, error = %status, "failed to preempt pod");
                 self.state.lock().cluster.doomed.remove(&victim.uid);
                 false
             }

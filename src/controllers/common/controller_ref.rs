@@ -12,6 +12,7 @@ use crate::object::selector::Selector;
 use crate::object::status::Result;
 use crate::object::{Status, Value, meta};
 use crate::reconcile::change::Pass;
+use crate::reconcile::errors::transient_conflict;
 use crate::reconcile::{Change, Object};
 
 /// The relation between a controller and one object.
@@ -70,10 +71,10 @@ async fn check_can_adopt<C: Object>(pass: &Pass, owner: &C) -> Result<()> {
     let fresh = pass.client().get(&owner.target()).await?;
     let key = owner.key();
     if meta::uid(&fresh) != owner.uid() {
-        return Err(Status::internal(format!("original {} {key} is gone", C::KIND)));
+        return Err(transient_conflict(format!("original {} {key} is gone", C::KIND)));
     }
     if meta::is_deleting(&fresh) {
-        return Err(Status::internal(format!("{key} has just been deleted")));
+        return Err(transient_conflict(format!("{key} has just been deleted")));
     }
     Ok(())
 }

@@ -16,6 +16,7 @@ use crate::client::PatchKind;
 use crate::object::status::Result;
 use crate::object::{Status, Value, meta, time};
 use crate::reconcile::change::Pass;
+use crate::reconcile::errors::is_namespace_terminating;
 use crate::reconcile::informer::{IndexBy, Informer};
 use crate::reconcile::{Change, EventType, Object};
 
@@ -169,12 +170,6 @@ pub fn from_template<C: Object>(template: &PodTemplateSpec, owner: &C) -> Pod {
         spec: template.spec.clone(),
         status: None,
     }
-}
-
-/// Whether a write was refused because its namespace is ending: not worth telling anyone.
-pub fn is_namespace_terminating(status: &Status) -> bool {
-    let mut causes = status.details.iter().flat_map(|details| &details.causes);
-    causes.any(|cause| cause.reason == "NamespaceTerminating")
 }
 
 /// Creates pods in slow-start batches and records events. Returns the results of the attempted creations.

@@ -15,13 +15,13 @@ use k8s_openapi::api::batch::v1::{CronJob, CronJobSpec, CronJobStatus, Job};
 use k8s_openapi::api::core::v1::ObjectReference;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 
-use super::common::pods::is_namespace_terminating;
 use crate::client::{DeleteOptions, Propagation};
 use crate::object::schedule::Schedule;
 use crate::object::status::Result;
 use crate::object::{Status, meta};
 use crate::reconcile::change::{Pass, reference_to};
 use crate::reconcile::driver::{Action, Controller};
+use crate::reconcile::errors::is_namespace_terminating;
 use crate::reconcile::informer::{CacheSync, Informer, Informers, Subscription};
 use crate::reconcile::queue::Queue;
 use crate::reconcile::{Change, EventType, Object, ObjectKey};

@@ -29,6 +29,7 @@ use crate::object::selector::Selector;
 use crate::object::status::Result;
 use crate::reconcile::change::Pass;
 use crate::reconcile::driver::{Action, Controller};
+use crate::reconcile::errors::is_namespace_terminating;
 use crate::reconcile::informer::{CacheSync, Informer, Informers, Subscription};
 use crate::reconcile::queue::Queue;
 use crate::reconcile::{Change, EventType, Object, ObjectKey};
@@ -137,7 +138,7 @@ impl DaemonSets {
         let results =
             pods::create(pass, set, nodes.map(|node| placement.pod_for(node)).collect()).await;
         let create_error = results.into_iter().find_map(Result::err);
-        let create_error = create_error.filter(|status| !pods::is_namespace_terminating(status));
+        let create_error = create_error.filter(|status| !is_namespace_terminating(status));
         let surplus = &steps.delete[..steps.delete.len().min(BURST_PODS)];
         pods::delete(pass, set, surplus).await.and(create_error.map_or(Ok(()), Err))
     }

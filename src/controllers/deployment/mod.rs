@@ -26,6 +26,7 @@ use crate::object::selector::Selector;
 use crate::object::status::Result;
 use crate::reconcile::change::Pass;
 use crate::reconcile::driver::{Action, Controller};
+use crate::reconcile::errors::is_namespace_terminating;
 use crate::reconcile::informer::{CacheSync, Informer, Informers, Subscription};
 use crate::reconcile::queue::Queue;
 use crate::reconcile::{Change, EventType, Object, ObjectKey};
@@ -107,7 +108,7 @@ impl Deployments {
             }
             return Err(status);
         }
-        if pods::is_namespace_terminating(&status) {
+        if is_namespace_terminating(&status) {
             return Ok(());
         }
         let name = crate::object::meta::name(set);

@@ -26,6 +26,7 @@ use super::intersection_len::pods;
 use crate::object::status::Result;
 use crate::reconcile::change::Pass;
 use crate::reconcile::driver::{Action, Controller};
+use crate::reconcile::errors::is_namespace_terminating;
 use crate::reconcile::informer::{CacheSync, Informer, Informers, Subscription};
 use crate::reconcile::queue::Queue;
 use crate::reconcile::{Change, EventType, Object, ObjectKey};
@@ -87,7 +88,7 @@ impl Jobs {
         let results = pods::create(pass, job, plan.create).await;
         let created = results.iter().filter(|result| result.is_ok()).count();
         let create_error = results.into_iter().find_map(Result::err);
-        let create_error = create_error.filter(|status| !pods::is_namespace_terminating(status));
+        let create_error = create_error.filter(|status| !is_namespace_terminating(status));
         // A failure to create pods, for example on quota, must not prevent the status update: it sets the
         // start time for the deadline and counts finished pods.
         let active = plan.status.active.unwrap_or(0) - saturating_i32(planned - created);

@@ -25,6 +25,7 @@ use crate::object::selector::Selector;
 use crate::object::status::Result;
 use crate::reconcile::change::Pass;
 use crate::reconcile::driver::{Action, Controller};
+use crate::reconcile::errors::{is_namespace_terminating, transient_conflict};
 use crate::reconcile::informer::{CacheSync, Informer, Informers, Subscription};
 use crate::reconcile::queue::Queue;
 use crate::reconcile::{Change, EventType, Object, ObjectKey};
@@ -134,7 +135,7 @@ impl StatefulSets {
             match self.claims.get_by_key(&claim.key()) {
                 Some(present) if present.is_deleting() => {
                     let text = format!("pvc {} is being deleted", claim.name());
-                    return Err(Status::failure(500, "", text));
+                    return Err(transient_conflict(text));
                 }
                 Some(_) => {}
                 None => {
@@ -199,7 +200,7 @@ impl StatefulSets {
                 if !created.as_ref().is_err_and(Status::is_already_exists) {
                     record_event(pass, set, "Create", &format!("Pod {}", pod.name()), &created);
                 }
-                created.or_else(|status| match pods::is_namespace_terminating(&status) {
+                created.or_else(|status| match is_namespace_terminating(&status) {
                     true => Ok(()),
                     false => Err(status),
                 })
