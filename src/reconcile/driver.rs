@@ -13,6 +13,7 @@ use async_trait::async_trait;
 use futures::FutureExt;
 use futures::future::join_all;
 use tokio_util::sync::CancellationToken;
+use tracing::Instrument;
 
 use super::ObjectKey;
 use super::change::{Executor, Pass};
@@ -113,24 +114,36 @@ async fn run(controller: &dyn Controller, executor: &Executor) {
 async fn work(controller: &dyn Controller, executor: &Executor, queue: &Queue<ObjectKey>) {
     loop {
         let key = queue.next().await;
-        let pass = executor.pass();
-        // One object that causes a panic must not block all other keys.
-        let result = AssertUnwindSafe(controller.reconcile(&key, &pass)).catch_unwind().await;
-        pass.wait_for_caches().await;
-        match result.unwrap_or_else(|_| Err(Status::internal("reconcile panicked"))) {
-            Ok(Action::Await) => queue.forget(&key),
-            Ok(Action::After(delay)) => {
-                queue.forget(&key);
-                queue.add_after(key.clone(), delay);
-            }
-            Err(status) => {
-                let delay = queue.retry(key.clone());
-                let failures = queue.failures(&key);
-                let is_persistent = failures >= PERSISTENT_FAILURES;
-                log_failure!(&status, is_persistent, controller = controller.name(), %key, error = %status, failures, ?delay, "reconcile failed");
-            }
-        }
+        // At warn level, so that any filter that shows a warning also shows which object it is about.
+        let span = tracing::warn_span!("reconcile", controller = controller.name(), %key);
+        process(controller, executor, queue, &key).instrument(span).await;
         queue.done(&key);
+    }
+}
+
+/// Reconciles one key and requeues it as the result requires.
+async fn process(
+    controller: &dyn Controller,
+    executor: &Executor,
+    queue: &Queue<ObjectKey>,
+    key: &ObjectKey,
+) {
+    let pass = executor.pass();
+    // One object that causes a panic must not block all other keys.
+    let result = AssertUnwindSafe(controller.reconcile(key, &pass)).catch_unwind().await;
+    pass.wait_for_caches().await;
+    match result.unwrap_or_else(|_| Err(Status::internal("reconcile panicked"))) {
+        Ok(Action::Await) => queue.forget(key),
+        Ok(Action::After(delay)) => {
+            queue.forget(key);
+            queue.add_after(key.clone(), delay);
+        }
+        Err(error) => {
+            let delay = queue.retry(key.clone());
+            let failures = queue.failures(key);
+            let is_persistent = failures >= PERSISTENT_FAILURES;
+            log_failure!(&error, is_persistent, %error, failures, ?delay, "reconcile failed");
+        }
     }
 }
 

@@ -13,6 +13,7 @@ use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
+use tracing::Instrument;
 
 use super::cluster::Cluster;
 use super::cycle::{Decision, Nomination, Unschedulable, schedule};
@@ -22,6 +23,7 @@ use super::pod::PodInfo;
 use super::queue::Queue;
 use super::volumes::Volumes;
 use crate::client::SharedClient;
+use crate::reconcile::Object;
 use crate::reconcile::informer::Informers;
 use crate::reconcile::recorder::Recorder;
 use crate::stdx::clock::SharedClock;
@@ -132,35 +134,33 @@ impl Scheduler {
         let now = self.context.clock.monotonic();
         let mut state = self.state.lock();
         let pod = state.queue.pop(now)?;
-        let rejected = self.volumes.pre_filter(&pod, &state.cluster);
-        match rejected
-            .unwrap_or_else(|| schedule(&pod, &mut state.cluster, &self.plugins, tie_break))
-        {
+        // Debug level keeps it disabled by default: this runs tens of thousands of times a second.
+        let span = tracing::debug_span!("schedule", pod = %pod.pod.key());
+        let decision = span.in_scope(|| {
+            let rejected = self.volumes.pre_filter(&pod, &state.cluster);
+            rejected.unwrap_or_else(|| schedule(&pod, &mut state.cluster, &self.plugins, tie_break))
+        });
+        match decision {
             Decision::Bind(node) => {
+                tracing::debug!(parent: &span, node, "selected a node");
                 state.cluster.nominated.remove(&pod.uid);
                 state.cluster.add_pod(pod.clone(), &node);
                 drop(state);
-                Some(match self.volumes.reserve(&pod, &node) {
-                    Some(reserved) => {
-                        Work::Wait(Box::pin(
-                            async move { self.bind_with_volumes(pod, &reserved).await },
-                        ))
-                    }
-                    None => Work::Write(Box::pin(async move { self.bind(pod, node).await })),
-                })
+                let Some(reserved) = self.volumes.reserve(&pod, &node) else {
+                    let bind = async move { self.bind(pod, node).await };
+                    return Some(Work::Write(Box::pin(bind.instrument(span))));
+                };
+                let bind = async move { self.bind_with_volumes(pod, &reserved).await };
+                Some(Work::Wait(Box::pin(bind.instrument(span))))
             }
             Decision::Unschedulable(why) => {
-                state.queue.mark_unschedulable(
-                    &pod.uid,
-                    why.refused_by.clone(),
-                    self.registered_events(&why),
-                    now,
-                );
+                tracing::debug!(parent: &span, reason = why.message, "pod is unschedulable");
+                let events = self.registered_events(&why);
+                state.queue.mark_unschedulable(&pod.uid, why.refused_by.clone(), events, now);
                 let displaced = state.nominate(&pod, &why, now);
                 drop(state);
-                Some(Work::Write(Box::pin(async move {
-                    self.handle_unschedulable(pod, why, displaced).await
-                })))
+                let report = async move { self.handle_unschedulable(pod, why, displaced).await };
+                Some(Work::Write(Box::pin(report.instrument(span))))
             }
         }
     }
