@@ -306,7 +306,7 @@ impl<T: Object> Informer<T> {
         let mut object = match T::from_json(bytes) {
             Ok(object) => object,
             Err(error) => {
-                tracing::error!(kind = T::KIND, %error, "failed to decode watched object");
+                reflector::Error::Decode(error).log(&T::gvr(), 1);
                 return None;
             }
         };

@@ -1,8 +1,7 @@
 //! Lists and watches a collection, resuming from the last seen revision.
 //!
 //! The loop works on raw bytes so that it is shared by all types and caches; a [`Sink`] decodes them.
-//! After a failure the task ends with an error and the supervisor restarts it with backoff. The sink
-//! keeps its revision, so the restarted watch resumes without a relist.
+//! Failures are retried with backoff. The sink keeps its revision, so the watch resumes without a relist.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,10 +11,11 @@ use futures::StreamExt;
 use parking_lot::Mutex;
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::time::Instant;
-use tokio_util::sync::CancellationToken;
 
+use super::errors::log_failure;
 use crate::client::{ListOptions, SharedClient, Target, Watch, WatchEvent};
-use crate::object::Status;
+use crate::object::{Gvr, Status};
+use crate::stdx::backoff::Backoff;
 use crate::stdx::tasks::{RESTART, Tasks};
 
 /// Page size of the initial list, if the server does not support streaming lists.
@@ -26,6 +26,60 @@ const STABLE_WATCH_AGE: Duration = Duration::from_secs(1);
 
 /// The delay before a resource that is not served is requested again.
 const NOT_SERVED_RETRY: Duration = Duration::from_secs(1);
+
+/// The backoff after a failed list or watch.
+const RETRY: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(30));
+
+/// The backoff is reset after this long without a failure.
+const RETRY_RESET_AFTER: Duration = Duration::from_secs(60);
+
+/// Consecutive failures at which transient errors become warnings: about 13 s of backoff.
+const PERSISTENT_FAILURES: u32 = 8;
+
+/// The ways in which a reflector can fail.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Error {
+    #[error("failed to perform the initial list: {0}")]
+    InitialList(#[source] Status),
+    #[error("failed to start the watch: {0}")]
+    WatchStart(#[source] Status),
+    #[error("the watch stream failed: {0}")]
+    WatchStream(#[source] Status),
+    /// The revision to resume from has been compacted, so a relist is needed.
+    #[error("the watch has expired: {0}")]
+    Expired(#[source] Status),
+    /// A [`Sink`] could not decode an object. The sink skips it and the watch continues.
+    #[error("failed to decode an object: {0}")]
+    Decode(#[from] serde_json::Error),
+}
+
+impl Error {
+    /// Classifies a watch failure: [`Error::Expired`] for 410 Gone, and `otherwise` for the rest.
+    fn of_watch(status: Status, otherwise: fn(Status) -> Self) -> Self {
+        if status.is_expired() { Self::Expired(status) } else { otherwise(status) }
+    }
+
+    /// The API server's response, if the failure has one.
+    fn status(&self) -> Option<&Status> {
+        match self {
+            Self::InitialList(status)
+            | Self::WatchStart(status)
+            | Self::WatchStream(status)
+            | Self::Expired(status) => Some(status),
+            Self::Decode(_) => None,
+        }
+    }
+
+    /// Logs the error, which is the last of `failures` consecutive ones.
+    pub(crate) fn log(&self, gvr: &Gvr, failures: u32) {
+        let (resource, error) = (gvr.group_resource(), self);
+        let Some(status) = self.status() else {
+            return tracing::error!(resource, %error, "skipped a watched object");
+        };
+        let is_persistent = failures >= PERSISTENT_FAILURES;
+        log_failure!(status, is_persistent, resource, %error, failures, "list or watch failed");
+    }
+}
 
 /// Receives the objects that a reflector reads (client-go's `Store`).
 pub trait Sink: Send + Sync + 'static {
@@ -78,7 +132,10 @@ pub fn start(tasks: &Tasks, client: SharedClient, scope: Scope, sink: Arc<dyn Si
     let reflector = Arc::new(Reflector { client, scope, sink, must_list: Mutex::new(false) });
     tasks.spawn(name, RESTART, move |stop| {
         let reflector = reflector.clone();
-        async move { Ok(reflector.run(stop).await?) }
+        async move {
+            stop.run_until_cancelled(reflector.run()).await;
+            Ok(())
+        }
     });
 }
 
@@ -92,51 +149,63 @@ struct Reflector {
 
 impl Reflector {
     /// Restarts the watch whenever the server closes it, and relists when its revision has expired.
-    async fn run(&self, stop: CancellationToken) -> Result<(), Status> {
+    async fn run(&self) {
         let mut needs_list = self.sink.revision() == 0;
+        let (mut failures, mut last_retry) = (0_u32, Instant::now());
         loop {
-            let pass = async {
-                let watch = match needs_list {
-                    true => self.list_and_watch().await?,
-                    false => self.resume().await?,
-                };
-                self.consume(watch).await
-            };
-            let end = tokio::select! {
-                end = pass => end,
-                () = stop.cancelled() => return Ok(()),
-            };
-            match end {
+            match self.watch_once(needs_list).await {
                 Ok(()) => needs_list = false,
-                Err(status) if status.is_expired() && !needs_list => needs_list = true,
-                Err(status) if status.is_not_found() && self.sink.may_be_removed() => {
-                    stop.run_until_cancelled(tokio::time::sleep(NOT_SERVED_RETRY)).await;
+                Err(Error::Expired(_)) if !needs_list => needs_list = true,
+                Err(error) if self.is_removed(&error) => tokio::time::sleep(NOT_SERVED_RETRY).await,
+                Err(error) => {
+                    if last_retry.elapsed() > RETRY_RESET_AFTER {
+                        failures = 0;
+                    }
+                    failures = failures.saturating_add(1);
+                    error.log(&self.scope.target.gvr, failures);
+                    tokio::time::sleep(RETRY.delay(failures)).await;
+                    (needs_list, last_retry) = (self.sink.revision() == 0, Instant::now());
                 }
-                Err(status) => return Err(status),
             }
         }
     }
 
-    async fn resume(&self) -> Result<Watch, Status> {
+    /// Whether the error only means that a removable resource is not served.
+    fn is_removed(&self, error: &Error) -> bool {
+        self.sink.may_be_removed() && error.status().is_some_and(Status::is_not_found)
+    }
+
+    /// Runs one watch until it ends.
+    async fn watch_once(&self, needs_list: bool) -> Result<(), Error> {
+        let watch = match needs_list {
+            true => self.list_and_watch().await?,
+            false => self.resume().await?,
+        };
+        self.consume(watch).await.map_err(|status| Error::of_watch(status, Error::WatchStream))
+    }
+
+    async fn resume(&self) -> Result<Watch, Error> {
         let options = ListOptions {
             resource_version: self.sink.revision().to_string(),
             ..self.scope.options()
         };
-        self.client.watch(&self.scope.target, &options).await
+        let watch = self.client.watch(&self.scope.target, &options).await;
+        watch.map_err(|status| Error::of_watch(status, Error::WatchStart))
     }
 
     /// Fills the sink with the current state and returns a watch that continues from there.
-    async fn list_and_watch(&self) -> Result<Watch, Status> {
+    async fn list_and_watch(&self) -> Result<Watch, Error> {
         if !*self.must_list.lock() {
             match self.watch_list().await {
                 Err(status) if matches!(status.code, 400 | 405 | 422) => {
-                    tracing::debug!("{}: lists instead: {status}", self.scope.target.gvr);
+                    let resource = self.scope.target.gvr.group_resource();
+                    tracing::debug!(resource, error = %status, "falling back to a paginated list");
                     *self.must_list.lock() = true;
                 }
-                other => return other,
+                other => return other.map_err(Error::InitialList),
             }
         }
-        self.paginated_list().await?;
+        self.paginated_list().await.map_err(Error::InitialList)?;
         self.resume().await
     }
 
@@ -160,7 +229,7 @@ impl Reflector {
                 WatchEvent::Deleted(_) | WatchEvent::Bookmark { .. } => {}
             }
         }
-        Err(Status::unavailable("the watch ended before it had sent the present state"))
+        Err(Status::unavailable("the watch ended before its initial events were complete"))
     }
 
     async fn paginated_list(&self) -> Result<(), Status> {
@@ -191,9 +260,10 @@ impl Reflector {
         let started = Instant::now();
         while let Some(event) = watch.next().await {
             let event = match event {
-                // The server went away and another may take over. This is not a failure of the task.
+                // The server went away and another may take over. Resume without backoff.
                 Err(status) if status.code >= 500 && started.elapsed() > STABLE_WATCH_AGE => {
-                    tracing::debug!(resource = %self.scope.target.gvr, "a watch broke: {status}");
+                    let resource = self.scope.target.gvr.group_resource();
+                    tracing::debug!(resource, error = %status, "resuming an interrupted watch");
                     return Ok(());
                 }
                 event => event?,
@@ -207,5 +277,20 @@ impl Reflector {
             }
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_gone_is_an_expired_watch_and_the_source_is_kept() {
+        let expired = Error::of_watch(Status::expired("compacted"), Error::WatchStream);
+        assert!(matches!(expired, Error::Expired(_)), "{expired}");
+        let denied = Error::of_watch(Status::unauthorized(), Error::WatchStart);
+        assert!(matches!(denied, Error::WatchStart(_)), "{denied}");
+        let source = std::error::Error::source(&denied).and_then(|it| it.downcast_ref::<Status>());
+        assert_eq!(source, Some(&Status::unauthorized()));
     }
 }

@@ -45,8 +45,7 @@ impl Monitor {
         match serde_json::from_slice(bytes) {
             Ok(partial) => Some(partial),
             Err(error) => {
-                let resource = self.gvr.group_resource();
-                tracing::error!(resource, %error, "failed to decode watched object");
+                reflector::Error::Decode(error).log(&self.gvr, 1);
                 None
             }
         }
