@@ -281,11 +281,8 @@ fn plan(
         let emptied = planner.delete.len() - deleted;
         let needs_placeholder =
             planner.create.len() == before && retained == emptied + leftover.len();
-        let placeholder = |slice: &EndpointSlice| {
-            endpoints_of(slice).is_empty() && slice.ports.iter().flatten().next().is_none()
-        };
         let placeholder_index = needs_placeholder
-            .then(|| leftover.iter().position(|slice| placeholder(slice)))
+            .then(|| leftover.iter().position(|slice| is_placeholder(slice)))
             .flatten();
         if let Some(at) = placeholder_index {
             let mut slice = (*leftover[at]).clone();
@@ -301,6 +298,10 @@ fn plan(
         planner.delete.extend(obsolete.map(|(_, slice)| (**slice).clone()));
     }
     planner.finish()
+}
+
+fn is_placeholder(slice: &EndpointSlice) -> bool {
+    endpoints_of(slice).is_empty() && slice.ports.iter().flatten().next().is_none()
 }
 
 /// The EndpointSlice controller.

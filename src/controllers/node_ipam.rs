@@ -112,8 +112,8 @@ impl Controller for NodeIpam {
         let Some((number, cidr)) = next_free(self.cluster, &self.nodes.list(""), last) else {
             let message = format!("Node {} status is now: CIDRNotAvailable", node.name());
             pass.event(&*node, EventType::Normal, "CIDRNotAvailable", message);
-            let message = "CIDR allocation failed; there are no remaining CIDRs left to allocate in \
-                       the accepted range";
+            let message = "CIDR allocation failed; there are no remaining CIDRs left to \
+                           allocate in the accepted range";
             return Err(Status::internal(message));
         };
         // Advance before the write, so that a rejected CIDR is not chosen again at once.

@@ -92,7 +92,8 @@ impl Quotas {
                 Err(status) if group.is_empty() => return Err(status),
                 Err(status) => {
                     if !status.is_not_found() {
-                        tracing::warn!(quota = %quota.key(), resource = %gvr, error = %status, "failed to count quota usage");
+                        let resource = gvr.group_resource();
+                        tracing::warn!(resource, error = %status, "failed to count quota usage");
                     }
                     used.retain(|name, _| !concerns(group, resource, name));
                     let known = before.iter().filter(|(name, _)| concerns(group, resource, name));

@@ -274,7 +274,7 @@ impl Pass {
             }
         };
         if tokio::time::timeout(CACHE_WAIT_MAX, wait).await.is_err() {
-            tracing::warn!(timeout = ?CACHE_WAIT_MAX, "timed out waiting for informer caches to catch up");
+            tracing::warn!(timeout = ?CACHE_WAIT_MAX, "informer caches did not catch up in time");
         }
     }
 

@@ -200,8 +200,8 @@ impl Scheduler {
             }
             Err(status) if status.is_not_found() => true,
             Err(status) => {
-                let key = victim.pod.key();
-                log_failure!(&status, false, victim = %key, error = %status, "failed to preempt pod");
+                let pod = victim.pod.key();
+                log_failure!(&status, false, %pod, error = %status, "failed to preempt pod");
                 self.state.lock().cluster.doomed.remove(&victim.uid);
                 false
             }

@@ -146,7 +146,8 @@ impl Graph {
             // The owner's namespace is now known, so references from other namespaces are invalid.
             let elsewhere = |it: &&Uid| {
                 let identity = self.nodes.get(*it).map(|dependent| &dependent.identity);
-                matches!(identity, Some(Identity::Observed { namespace, .. }) if *namespace != metadata.namespace)
+                matches!(identity, Some(Identity::Observed { namespace, .. })
+                    if *namespace != metadata.namespace)
             };
             to_enqueue.extend(node.dependents.iter().filter(elsewhere).cloned());
         }
@@ -264,8 +265,15 @@ impl Graph {
 
     /// The uids of all objects of a resource.
     pub fn of_resource(&self, wanted: &Gvr) -> BTreeSet<Uid> {
-        let is = |node: &Node| matches!(&node.identity, Identity::Observed { gvr, .. } if **gvr == *wanted);
-        self.nodes.iter().filter(|(_, node)| is(node)).map(|(uid, _)| uid.clone()).collect()
+        let is_of_resource = |node: &Node| match &node.identity {
+            Identity::Observed { gvr, .. } => **gvr == *wanted,
+            Identity::Virtual { .. } => false,
+        };
+        self.nodes
+            .iter()
+            .filter(|(_, node)| is_of_resource(node))
+            .map(|(uid, _)| uid.clone())
+            .collect()
     }
 }
 

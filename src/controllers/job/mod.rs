@@ -19,10 +19,10 @@ use k8s_openapi::api::batch::v1::Job;
 use k8s_openapi::api::core::v1::Pod;
 use serde_json::json;
 
+use super::common::controller_ref::{claim, selector_of, with_finalizer};
+use super::common::failure_backoff::{self, FailureBackoff};
 use super::common::handlers;
-use super::intersection_len::controller_ref::{claim, selector_of, with_finalizer};
-use super::intersection_len::failure_backoff::{self, FailureBackoff};
-use super::intersection_len::pods;
+use super::common::pods;
 use crate::object::status::Result;
 use crate::reconcile::change::Pass;
 use crate::reconcile::driver::{Action, Controller};

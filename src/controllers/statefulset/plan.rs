@@ -218,7 +218,8 @@ impl Planner<'_> {
             let updated = pod.label(HASH) == Some(self.update.name());
             if !updated && !pod.is_deleting() {
                 // A terminal pod may already have a delete step.
-                let deletes_pod = |step: &Step| matches!(step, Step::Delete(deleted) if deleted.uid() == pod.uid());
+                let deletes_pod =
+                    |step: &Step| matches!(step, Step::Delete(it) if it.uid() == pod.uid());
                 if !steps.iter().any(deletes_pod) {
                     steps.push(Step::Delete((*pod).clone()));
                 }
