@@ -14,8 +14,8 @@ use async_trait::async_trait;
 use clusterd::api::authn::{Authenticator, Credentials};
 use clusterd::api::authz::{Authorizer, Decision as Permission};
 use clusterd::api::context::Attributes;
-use clusterd::api::data::Data;
 use clusterd::api::local::LocalClient;
+use clusterd::api::object_store::ObjectStore;
 use clusterd::api::resources;
 use clusterd::api::server::{Api, Parts};
 use clusterd::client::{SharedClient, Target, User, WriteOptions};
@@ -195,7 +195,7 @@ impl Authorizer for AllowAll {
 async fn api(directory: &std::path::Path, tasks: &Tasks) -> anyhow::Result<SharedClient> {
     let store = Store::open(Config::new(directory.join("store")), tasks).await?;
     let api = Api::new(Parts {
-        data: Data::new(store),
+        data: ObjectStore::new(store),
         kinds: resources::all(),
         virtuals: resources::VIRTUAL.to_vec(),
         authenticator: Arc::new(AllowAll),

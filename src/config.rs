@@ -229,7 +229,7 @@ impl Server {
             return invalid("--snapshot-retention 0 would delete each snapshot at once".to_owned());
         }
         let name = self.node_name()?;
-        if let Some(problem) = crate::api::kind::dns_subdomain_fault(&name) {
+        if let Some(problem) = crate::api::kind::dns_subdomain_error(&name) {
             return invalid(format!("--node-name {name:?}: {problem}"));
         }
         Ok(())

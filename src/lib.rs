@@ -1,115 +1,118 @@
-//! clusterd: Kubernetes in one executable, at the weight of Swarm.
+//! clusterd: Kubernetes in one executable.
 //!
-//! # Bird's eye
+//! # Overview
 //!
-//! A stock control plane keeps each object in etcd, in the API server's cache and in each
-//! controller's informer, and encodes it again at each border. clusterd keeps it once: the applied
-//! Raft state *is* the watch cache and its bytes *are* the response. One table of types drives
-//! everything that upstream generates code for. And every component decides purely (`plan` of a
-//! snapshot gives changes) and acts in one place.
+//! Upstream Kubernetes holds each object in etcd, in the API server's watch cache and in each component's
+//! informers, and re-encodes it between them. In clusterd the applied Raft state is the watch cache, and
+//! its bytes are the response. Components in one process share their informers, which hold a decoded copy.
+//! One schema table replaces upstream's generated code. Components compute their changes in pure `plan`
+//! functions, and one executor applies them.
 //!
 //! # Layers
 //!
-//! Imports go downward only; `tests/it/tidy.rs` holds this, and who may use which outside crate.
+//! Imports go downward only. `tests/it/tidy.rs` checks this, and which module may use which external crate.
 //!
-//! | layer | folder | what it is |
+//! | layer | folder | contents |
 //! |---|---|---|
-//! | L0 | [`stdx`] | clock, task supervisor, back-off, limits, ids, address ranges, SPDY: cluster-blind |
-//! | L1 | [`object`] | objects as pure values: meta, selectors, Status, schemas, patches, CEL |
-//! | L2 | [`store`] | revisioned key-value store on Raft and RocksDB: bytes and revisions only |
-//! | L2 | [`client`] | the `Client` trait through which components meet; over HTTPS; kept on disk; a fake |
-//! | L3 | [`api`] | the API server: chain, router, a handler a verb, a small strategy a kind |
-//! | L3 | [`etcd`] | etcd's v3 API on a keyspace of its own, for its clients and checkers; opt-in |
+//! | L0 | [`stdx`] | clock, task supervisor, backoff, limits, metrics, durations, CIDRs, SPDY |
+//! | L1 | [`object`] | objects as plain values: metadata, selectors, Status, schemas, patches, CEL |
+//! | L2 | [`store`] | revisioned key-value store on Raft and RocksDB; knows no Kubernetes kind |
+//! | L2 | [`client`] | the `Client` trait: over HTTPS, with a persistent watch cache, and a fake |
+//! | L3 | [`api`] | the API server: filter chain, a handler per verb, a strategy per kind |
+//! | L3 | [`etcd`] | the optional etcd v3 API, on a separate keyspace |
 //! | L4 | [`reconcile`] | informers, work queue, controller driver, change executor, events |
-//! | L5 | [`controllers`] | one file or folder each and one line in a list |
-//! | L5 | [`scheduler`] | queue, node table, pure cycle, plug-ins, preemption |
-//! | L5 | [`runtime`] | the node: pod workers over a container engine (Docker), volumes, exec, metrics |
-//! | L5 | [`net`] | the node's links, the way to other nodes, Service rules in nftables, DNS |
-//! | L6 | [`roles`] [`config`] | the command line and what runs where: server, agent, `clusterd ctl` |
+//! | L5 | [`controllers`] | the controller manager: one file or folder per controller |
+//! | L5 | [`scheduler`] | scheduling queue, node cache, plugins, preemption |
+//! | L5 | [`runtime`] | the kubelet: pod workers on Docker, volumes, exec, metrics |
+//! | L5 | [`net`] | pod network, routes between nodes, Service proxy in nftables, DNS |
+//! | L5 | `membership` | joining masters and agents, tokens, Raft transport, tunnels |
+//! | L5 | `backup` | cluster snapshots: format, storage, schedule, restore |
+//! | L5 | `ctl` | the command-line client |
+//! | L6 | [`roles`] [`config`] | command line, configuration and wiring |
 //!
-//! Siblings of L5 never import each other: they meet in API objects, or in the few traits of
-//! [`client::node`] and the shared facts of [`reconcile::predicates`].
+//! L5 modules never import each other. They communicate through API objects and the traits of
+//! [`client::node`], and share helpers such as [`reconcile::predicates`].
 //!
-//! # One request, walked: `kubectl apply -f deployment.yaml`
+//! # One request: `kubectl apply -f deployment.yaml`
 //!
-//! 1. [`api::server`] takes the TLS connection; [`api::chain`] runs in its printed order: id,
-//!    identity, impersonation, seats, authorization; [`api::router`] finds verb and resource.
-//! 2. [`api::handlers`] decodes the body against [`object::schema`], patches, defaults, admits
-//!    ([`api::admission`]), lets the kind's [`api::kind::Strategy`] prepare and validate, and takes
-//!    along what must be written with it (a Service's address).
-//! 3. [`store`]: one transaction on the expected revision; a group of them shares one fsync; apply
-//!    puts the revision into the bytes that reply, watchers and disk share.
-//! 4. [`reconcile`]'s informer decodes them once; `controllers::deployment` plans a ReplicaSet,
-//!    `controllers::replicas` plans pods; the executor writes through [`api::local`], which passes
-//!    authorization and admission like everyone.
-//! 5. [`scheduler`] decides on its node table and binds beside deciding.
-//! 6. On the chosen machine [`runtime`]'s worker plans the pod's next steps; [`net`] links it; status
-//!    goes back.
-//! 7. Endpoint slices follow; on every node [`net`] changes set elements in one netlink transaction
-//!    and swaps the DNS snapshot. A curl to the ClusterIP lands in a container.
+//! 1. [`api::server`] accepts the TLS connection, and [`api::router`] parses the verb and resource.
+//!    [`api::chain`] runs authentication, impersonation, the max-in-flight limit and authorization.
+//! 2. [`api::handlers`] decodes the body with [`object::schema`], applies the patch and defaults, and runs
+//!    [`api::admission`]. The kind's [`api::kind::Strategy`] prepares and validates the object.
+//!    Allocations, such as a Service's cluster IP, join the same transaction.
+//! 3. [`store`] commits the transaction if the revision still matches. Concurrent transactions share one
+//!    fsync. The response, the watchers and the disk share the resulting bytes.
+//! 4. The informer in [`reconcile`] decodes them once. `controllers::deployment` plans a ReplicaSet and
+//!    `controllers::replicas` plans pods. The executor writes through [`api::local`], which passes
+//!    authorization and admission like any other client.
+//! 5. [`scheduler`] selects a node, and binds the pod asynchronously.
+//! 6. On that node, a pod worker in [`runtime`] starts the containers and reports status. [`net`] creates
+//!    the pod's interface.
+//! 7. EndpointSlices are updated. On every node, [`net`] changes nftables set elements in one netlink
+//!    transaction and swaps the DNS snapshot.
 //!
-//! # More than one machine
+//! # Several hosts
 //!
-//! A server is a master with a node beside it; an agent is that node alone. `roles::node` starts both,
-//! and they differ in their [`client::Client`]: in process, or over HTTPS. What an agent adds:
+//! A server is a master plus a node; an agent is only a node. `roles::node` starts the node in both cases,
+//! with an in-process or an HTTPS [`client::Client`].
 //!
-//! - **Joining** (`roles::agent`): the token names the hash of the cluster's CA, so the master proves
-//!   itself first. Then a CertificateSigningRequest, which `controllers::certificates` approves and
-//!   signs; a Node's name belongs to the machine that holds its key.
-//! - **More masters** (`roles::masters`): one that joins gets the cluster's keys for a token of their
-//!   own kind, then a vote. Each serves the API from its own applied state; `roles::components` says
-//!   what runs on the one that leads, and `roles::leader` starts and stops that with the store's
-//!   leadership. Its writes name their term, so that late ones change nothing.
-//! - **Being reached** (`roles::tunnel`): the agent opens a connection to each master, and masters ask
-//!   on it for logs, exec, port-forward and metrics. A node needs no open port for them.
-//! - **Any master** (`client::connections`): who asks over HTTPS knows all masters and goes on with
-//!   another when one dies. `roles::apiservers` reads from an EndpointSlice who there is.
-//! - **All masters lost** (`roles::snapshot`): a copy of one moment becomes a new first master, the same
-//!   cluster to its clients and another one to its former masters.
-//! - **Other nodes' pods**: `controllers::node_ranges` gives each Node its addresses, and [`net::peers`]
-//!   turns the Node objects into routes, over VXLAN or straight.
-//! - **No master**: [`client::kept`] shows informers what they saw last, also after a restart, so
-//!   nothing above them needs to know.
-//! - **No node**: `controllers::node_lifecycle` marks and taints the silent one at a bounded pace,
-//!   `controllers::taint_eviction` deletes its pods, and their owners make others.
+//! - **Joining an agent** (`membership::agent`): the token contains the CA's hash, so the agent verifies
+//!   the master first. It then sends a CertificateSigningRequest, which `controllers::certificates`
+//!   approves and signs. A node name is bound to the node's key.
+//! - **Joining a master** (`membership::join`): a master token obtains the cluster's keys. The new member
+//!   starts as a learner and is then promoted. Every master serves the API from its own state.
+//! - **Leadership** (`membership::leader`): the components in `roles::server::components` run only on the
+//!   Raft leader. Their writes carry its term, so the store rejects writes from a former leader.
+//! - **Tunnels** (`membership::tunnel`): an agent connects to each master, and masters send logs, exec,
+//!   port-forward and metrics requests over that connection. Nodes need no open port for them.
+//! - **Failover** (`client::connections`): HTTPS clients know all masters and switch when one fails.
+//!   `membership::discovery` reads the list from an EndpointSlice.
+//! - **Restore** (`backup`): a snapshot becomes a new first master, with the same keys and a new cluster ID.
+//! - **Routing**: `controllers::node_ipam` assigns pod CIDRs, and [`net::peers`] turns Node objects into
+//!   VXLAN or direct routes.
+//! - **No master reachable**: [`client::watch_cache`] serves informers the last known objects, also after
+//!   a restart.
+//! - **Node failure**: `controllers::node_lifecycle` taints nodes that miss heartbeats, at a limited rate,
+//!   and `controllers::taint_eviction` deletes their pods.
 //!
 //! # Extensions and volumes
 //!
 //! - **Custom resources**: `api::custom` turns stored definitions into kinds of the same registry, on
 //!   every master. `object::structural` prunes, defaults and validates them; `object::cel` runs their rules.
-//! - **Admission**: built-in plug-ins, then policies, then webhooks (`api::admission`). Webhooks and
+//! - **Admission**: built-in plugins, then policies, then webhooks (`api::admission`). Webhooks and
 //!   aggregated APIs (`api::aggregation`) are called through `api::backend`.
 //! - **Volumes**: controllers bind, provision and attach, the scheduler selects the node, and
 //!   `runtime::volumes` mounts, through `runtime::csi` for CSI drivers.
 //! - **Formats**: a new encoding must wait for the cluster version (`store::version`, docs/upgrades.md).
 //!
-//! # Adding things
+//! # Where to add things
 //!
 //! - **A kind**: a strategy in `api/resources/<group>/` (often only data, see
 //!   `apps/controllerrevision.rs`) and its row in `api/resources/list.rs`.
 //! - **A controller**: a file in `controllers/` (see `node_taints.rs`) and its line in `all`.
-//! - **A scheduler plug-in**: a file in `scheduler/plugins/` (see `node_name.rs`) and its line.
-//! - **A ctl verb**: a file in `ctl/` and its line in `verbs!`.
+//! - **A scheduler plugin**: a file in `scheduler/plugins/` (see `node_name.rs`) and its line in `mod.rs`.
+//! - **A ctl command**: a file in `ctl/commands/` and its line in `commands!`.
 //!
-//! # What never happens (a test holds each as far as it can)
+//! # Invariants
 //!
-//! - An acknowledged write is lost, or a watch skips an event: it ends with 410 instead.
-//! - A component holds truth in memory: kill any at any time, the next pass converges.
-//! - Killing clusterd, or losing the master, touches a running pod.
-//! - Two nodes get one range of pod addresses, or a token alone gets the name of a node that exists.
-//! - A failed fsync is retried: the process ends, and start-up reads what is really there.
-//! - A task runs unsupervised; a queue, body, loop or cache has no bound ([`stdx::limits`]).
+//! - No acknowledged write is lost. A watch delivers every event or ends with 410.
+//! - Components keep no state that exists only in memory. Any of them can be killed, and converges after a
+//!   restart.
+//! - Killing clusterd, or losing the masters, does not affect running pods.
+//! - No two nodes get the same pod CIDR, and a token alone cannot take over an existing node's name.
+//! - A failed fsync is never retried: the process exits, and recovery reads what is on disk.
+//! - Every task is supervised, and every queue, body, loop and cache is bounded.
 //!
-//! # Where this differs from the first design
+//! # Design decisions
 //!
-//! - The Raft log lies in files of our own (`store::disk::journal`), the state in RocksDB: rows that live
-//!   for seconds need no database, and a sync that stores no file length is the faster one.
-//! - The state's rows are not written with each entry, but once history has let go of them or the log is
-//!   long (`store::unwritten`): many are of no use by then, and a start applies the log again.
-//! - The dev profile compiles our code at opt-level 0: on two cores that is what a build costs.
-//! - Bodies may nest 120 levels: what is stored must be readable by every JSON reader we use.
-//! - Links and routes go through `rtnetlink`; nf_tables and conntrack messages through a small
-//!   writer of our own in `net::netlink`, which knows the expressions that no crate has.
+//! - The Raft log is in our own files (`store::disk::journal`) and the state in RocksDB. Short-lived
+//!   entries need no database, and a sync is faster when the file's length does not change.
+//! - State rows are written only when they leave the watch history or the log grows long
+//!   (`store::disk::deferred_writes`). Many are obsolete by then, and a restart replays the log.
+//! - The dev profile does not optimize this crate, to keep builds short on two cores.
+//! - Bodies may nest 120 levels, so that every JSON parser we use can read what is stored.
+//! - Links and routes use `rtnetlink`. nf_tables and conntrack messages use our own encoder in
+//!   `net::netlink`, because no crate supports the expressions that we need.
 
 pub mod api;
 mod backup;

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 
 use bytes::Bytes;
 use clusterd::stdx::accept::accept;
-use clusterd::stdx::streams::Streams;
+use clusterd::stdx::http2::InlineExecutor;
 use clusterd::stdx::tasks::Tasks;
 use http::HeaderMap;
 use http_body_util::{BodyExt, Full};
@@ -38,7 +38,7 @@ pub async fn serve(address: SocketAddr) -> anyhow::Result<()> {
     let socket = tokio::net::TcpListener::bind(address).await?;
     accept("null server", socket, &tasks, |stream, _| async move {
         // Use the same stream executor as the real endpoint, which is faster than a task per call.
-        let streams = Streams::default();
+        let streams = InlineExecutor::default();
         let builder = hyper::server::conn::http2::Builder::new(streams.clone());
         let running = builder.serve_connection(TokioIo::new(stream), service_fn(respond));
         let _ = streams.run(running).await;

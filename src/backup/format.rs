@@ -18,9 +18,9 @@ use ring::pbkdf2;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
+use crate::stdx::aead::{Key, SALT_BYTES, Secret, random};
 use crate::stdx::format::newer_release;
 use crate::stdx::ids;
-use crate::stdx::seal::{Key, SALT_BYTES, Secret, random};
 
 const FIRST_LINE: &str = "clusterd snapshot, format 1\n";
 const HEADER_BYTES_MAX: u64 = 64 * 1024;

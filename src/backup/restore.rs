@@ -138,7 +138,7 @@ fn build(
     // These keys describe the old masters, which are not members of the new cluster.
     let without = [records::PREFIX, ENCRYPTION_PREFIX]
         .map(|prefix| (Keyspace::Internal, KeyRange::prefix(prefix)));
-    Ok(import.found(&config, &without)?)
+    Ok(import.restore(&config, &without)?)
 }
 
 /// Moves a committed restore into the data directory. Idempotent.
@@ -186,7 +186,7 @@ fn read(reader: &mut Reader<Box<dyn Read + Send>>) -> anyhow::Result<(Import, Fi
     while let Some(part) = reader.part()? {
         match part {
             Part::Store(rows) => {
-                import.part(&rows).map_err(|error| reader.unless_corrupt(error.into()))?
+                import.add_chunk(&rows).map_err(|error| reader.unless_corrupt(error.into()))?
             }
             Part::File(name, text) => match name.as_str() {
                 KEYS => files.keys = Some(serde_json::from_str(&text)?),
@@ -265,7 +265,7 @@ mod tests {
         std::fs::create_dir(data.join(STORE)).unwrap();
         let rejected =
             restore(input(without_store(&complete)), None, data, |_| Ok(())).unwrap_err();
-        assert!(rejected.to_string().contains("not whole"), "{rejected}");
+        assert!(rejected.to_string().contains("snapshot is incomplete"), "{rejected}");
         assert!(old.into_iter().all(|name| read(name).as_deref() == Some("old")));
         assert_eq!(
             std::fs::read_dir(data).unwrap().count(),

@@ -22,11 +22,11 @@ use super::storage::Name;
 use super::{chunks, restore};
 use crate::api::authn::MASTERS;
 use crate::api::body::{self, Reply};
-use crate::api::data::failure;
 use crate::api::masters::records;
+use crate::api::object_store::failure;
 use crate::api::pki::Pki;
-use crate::api::pki::pin::pin_of;
-use crate::api::server::own::{Endpoint, Question};
+use crate::api::pki::ca_hash::ca_cert_hash;
+use crate::api::server::{Endpoint, EndpointRequest};
 use crate::object::status::{Result, Status};
 use crate::object::version::git_version;
 use crate::object::{Value, time};
@@ -105,7 +105,7 @@ impl Source {
             *objects.entry(resource).or_insert(0) += 1;
         }
         let header = Header {
-            cluster: pin_of(self.pki.ca().certificate()),
+            cluster: ca_cert_hash(self.pki.ca().certificate()),
             cluster_id: Some(self.store.cluster_id().to_owned()),
             names: self.names(),
             taken_at: time::seconds(now),
@@ -129,7 +129,7 @@ impl Snapshot {
         for (name, text) in self.files {
             writer.part(&Part::File(name.to_owned(), text))?;
         }
-        while let Some(rows) = self.export.part(PART_BYTES)? {
+        while let Some(rows) = self.export.next_chunk(PART_BYTES)? {
             writer.part(&Part::Store(rows))?;
         }
         writer.part(&Part::End)?;
@@ -139,11 +139,11 @@ impl Snapshot {
 
 #[async_trait]
 impl Endpoint for Source {
-    async fn answer(&self, request: Question) -> Result<Value> {
+    async fn answer(&self, request: EndpointRequest) -> Result<Value> {
         Err(request.unknown_method())
     }
 
-    async fn reply(&self, request: Question) -> Result<Reply> {
+    async fn reply(&self, request: EndpointRequest) -> Result<Reply> {
         if request.method != Method::GET {
             return Err(request.unknown_method());
         }

@@ -19,7 +19,7 @@ use super::format::Header;
 use super::s3::Bucket;
 use crate::api::pki::make_dir;
 use crate::object::time;
-use crate::stdx::files::{Fresh, sweep};
+use crate::stdx::files::{AtomicFile, remove_stale_temp_files};
 
 const PREFIX: &str = "clusterd-";
 const SUFFIX: &str = ".snapshot";
@@ -207,22 +207,22 @@ fn write_file(
 ) -> anyhow::Result<()> {
     make_dir(dir)?;
     let is_snapshot = |name: &str| Name::parse(name).is_some();
-    if let Err(error) = sweep(dir, PARTIAL_FILE_MAX_AGE, is_snapshot) {
+    if let Err(error) = remove_stale_temp_files(dir, PARTIAL_FILE_MAX_AGE, is_snapshot) {
         tracing::warn!(dir = %dir.display(), %error, "failed to remove partial snapshot files");
     }
     let path = dir.join(name);
     let failed = || format!("cannot write {path:?}");
-    let file = Fresh::begin(&path).with_context(failed)?;
+    let file = AtomicFile::create(&path).with_context(failed)?;
     let file = FreeSpaceGuard { file, dir: dir.to_owned(), free_bytes_min };
     let mut out = BufWriter::with_capacity(WRITE_BYTES, file);
     produce(&mut out).with_context(failed)?;
     let written = out.into_inner().map_err(io::IntoInnerError::into_error);
-    written.and_then(|written| written.file.keep()).with_context(failed)
+    written.and_then(|written| written.file.commit()).with_context(failed)
 }
 
 /// A file writer that fails when free space drops below a minimum.
 struct FreeSpaceGuard {
-    file: Fresh,
+    file: AtomicFile,
     dir: PathBuf,
     free_bytes_min: u64,
 }

@@ -83,7 +83,7 @@ impl Agent {
             }
         }
         let name = self.node_name()?;
-        if let Some(problem) = crate::api::kind::dns_subdomain_fault(&name) {
+        if let Some(problem) = crate::api::kind::dns_subdomain_error(&name) {
             return invalid(format!("--node-name {name:?}: {problem}"));
         }
         self.labels()?;

@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 use super::{Kinds, ServedKind};
 use crate::client::{ListOptions, Target};
 use crate::object::quantity::Quantity;
-use crate::object::quota::{Amounts, concerns, in_scope, usage};
+use crate::object::quota::{Amounts, consumes, in_scope, usage};
 use crate::object::status::Result;
 use crate::object::{Status, Value};
 use crate::reconcile::change::Pass;
@@ -82,7 +82,7 @@ impl Quotas {
         let as_value = quota.to_value();
         for ServedKind { gvr, namespaced, deletable, .. } in (self.kinds)() {
             let (group, resource) = (gvr.group.as_str(), gvr.resource.as_str());
-            let named = names.keys().any(|name| concerns(group, resource, name));
+            let named = names.keys().any(|name| consumes(group, resource, name));
             if !(namespaced && deletable && named) {
                 continue;
             }
@@ -95,8 +95,8 @@ impl Quotas {
                         let resource = gvr.group_resource();
                         tracing::warn!(resource, error = %status, "failed to count quota usage");
                     }
-                    used.retain(|name, _| !concerns(group, resource, name));
-                    let known = before.iter().filter(|(name, _)| concerns(group, resource, name));
+                    used.retain(|name, _| !consumes(group, resource, name));
+                    let known = before.iter().filter(|(name, _)| consumes(group, resource, name));
                     used.extend(known.map(|(name, amount)| (name.clone(), *amount)));
                     complete = false;
                     continue;

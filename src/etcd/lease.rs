@@ -30,7 +30,7 @@ async fn apply_lease_op(etcd: &Etcd, op: LeaseOp) -> Result<(Option<Lease>, u64)
     let renews = matches!(op, LeaseOp::Renew { .. });
     let txn = Txn::new(KEYSPACE).then(Op::Lease(op));
     // A renewal may be delayed to share an fsync with other writes.
-    let txn = if renews { txn.patient() } else { txn };
+    let txn = if renews { txn.deferrable() } else { txn };
     let reply = etcd.store.txn(txn).await.map_err(status::from_store)?;
     match reply.results.into_iter().next() {
         Some(OpResult::Lease(lease)) => Ok((lease, reply.revision)),

@@ -19,8 +19,8 @@ use tokio_rustls::TlsAcceptor;
 use tonic::Status;
 
 use super::{Etcd, route};
-use crate::stdx::accept::{self, accept, speak};
-use crate::stdx::streams::Streams;
+use crate::stdx::accept::{self, accept, serve_until_shutdown};
+use crate::stdx::http2::InlineExecutor;
 use crate::stdx::tasks::Tasks;
 
 /// Timeout for reading the headers of an HTTP/1 request.
@@ -100,15 +100,15 @@ async fn connection(
             })
         }
     });
-    let streams = Streams::default();
+    let streams = InlineExecutor::default();
     let builder = builder(streams.clone());
     let running = builder.serve_connection(TokioIo::new(stream), service);
-    if let Err(error) = streams.run(speak(running, &stop)).await {
+    if let Err(error) = streams.run(serve_until_shutdown(running, &stop)).await {
         tracing::debug!(%from, %error, "etcd client connection failed");
     }
 }
 
-fn builder(streams: Streams) -> auto::Builder<Streams> {
+fn builder(streams: InlineExecutor) -> auto::Builder<InlineExecutor> {
     let mut builder = auto::Builder::new(streams);
     builder
         .http1()

@@ -231,7 +231,7 @@ impl WatchStream {
     fn poll_watch(&mut self, id: i64) -> bool {
         let Some(watch) = self.watches.get_mut(&id) else { return false };
         // Register before polling, so that a concurrent change is not missed.
-        let changed = watch.watcher.news();
+        let changed = watch.watcher.changed();
         match watch.watcher.take() {
             Ok(events) if events.is_empty() => {
                 if watch.wakeup.is_none() {

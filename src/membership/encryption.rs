@@ -9,9 +9,9 @@ use http::Method;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use crate::api::data::failure;
+use crate::api::object_store::failure;
 use crate::api::pki::member::parse_id;
-use crate::api::server::own::{Endpoint, Question};
+use crate::api::server::{Endpoint, EndpointRequest};
 use crate::object::status::{Result, Status};
 use crate::object::{Value, time};
 use crate::stdx::ids;
@@ -97,7 +97,7 @@ async fn report(
         request_id,
         key: now.key.clone(),
         since: time::seconds(now.since),
-        settled: now.is_settled(),
+        settled: now.is_rotation_complete(),
     };
     let new = serde_json::to_string(&report)?;
     if read_value(store, report_key) != new {
@@ -111,7 +111,7 @@ pub struct EncryptionEndpoint(pub Store);
 
 #[async_trait]
 impl Endpoint for EncryptionEndpoint {
-    async fn answer(&self, request: Question) -> Result<Value> {
+    async fn answer(&self, request: EndpointRequest) -> Result<Value> {
         let store = &self.0;
         match request.method {
             Method::GET => {}
@@ -142,8 +142,8 @@ mod tests {
     use crate::api::pki::member::id_text;
     use std::sync::Arc;
 
-    fn request(method: Method) -> Question {
-        Question {
+    fn request(method: Method) -> EndpointRequest {
+        EndpointRequest {
             method,
             user: Arc::default(),
             source: None,

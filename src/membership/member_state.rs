@@ -19,7 +19,7 @@ use crate::api::masters::files::{
     ignore_not_found, member_id, read_or_generate_id, remove_peer_state,
 };
 use crate::api::masters::records::MemberRecord;
-use crate::api::pki::pin::pin_of;
+use crate::api::pki::ca_hash::ca_cert_hash;
 use crate::api::pki::{read_secret, write_secret};
 use crate::membership::agent::identity::read_token;
 use crate::membership::token::JoinToken;
@@ -150,7 +150,7 @@ fn check_cluster(dir: &Path, token: &JoinToken) -> anyhow::Result<()> {
     let authority = CertificateDer::from_pem_slice(pem.as_bytes());
     let authority = authority.map_err(|error| anyhow::anyhow!("ca.crt: {error}"))?;
     anyhow::ensure!(
-        pin_of(&authority) == token.pin,
+        ca_cert_hash(&authority) == token.pin,
         "{} belongs to another cluster than the token; nothing was changed. Choose another \
          --data-dir, or remove this one with `clusterd uninstall`",
         dir.display()
@@ -273,7 +273,7 @@ mod tests {
     async fn a_token_of_another_cluster_is_rejected() {
         let (dir, _, _ours) = temporary();
         let (_foreign, _, foreign) = temporary();
-        let token = JoinToken::generate(&pin_of(foreign.ca().certificate()));
+        let token = JoinToken::generate(&ca_cert_hash(foreign.ca().certificate()));
         let file = dir.path().join("token");
         std::fs::write(&file, token.reveal()).unwrap();
         let mut options = options(dir.path());

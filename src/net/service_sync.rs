@@ -25,7 +25,7 @@ use super::podnet;
 use super::proxy::Proxy;
 use super::proxy::health::HealthChecks;
 use super::proxy::plan::{ReservedPorts, ServiceState};
-use crate::reconcile::informer::{Followed, IndexBy, Subscription};
+use crate::reconcile::informer::{CacheSync, IndexBy, Subscription};
 use crate::reconcile::{Informer, Informers, Object, ObjectKey};
 use crate::stdx::cidr::Cidr;
 
@@ -100,7 +100,10 @@ impl ServiceSync {
             }),
             slices.subscribe(move |event| {
                 // The slice's Service label may have changed, so mark the old and the new Service.
-                event.both().filter_map(|slice| service_of(slice)).for_each(|k| on_slice.add(k));
+                event
+                    .old_and_new()
+                    .filter_map(|slice| service_of(slice))
+                    .for_each(|k| on_slice.add(k));
             }),
             nodes.subscribe(move |event| {
                 let relevant_fields = |node: &Arc<Node>| {
@@ -193,7 +196,7 @@ impl ServiceSync {
     /// Recomputes the reserved node addresses and ports. If they changed, adds all Services with external
     /// addresses to `keys`.
     fn update_reserved(&self, keys: &mut BTreeSet<ObjectKey>) -> ReservedPorts {
-        let servers = self.slices.by(&BY_SERVICE, API_SERVER_SERVICE);
+        let servers = self.slices.by_index(&BY_SERVICE, API_SERVER_SERVICE);
         let reserved = ReservedPorts::of(&self.nodes.list(""), &servers);
         let before = std::mem::replace(&mut *self.reserved.lock(), reserved.clone());
         if before != reserved {
@@ -229,8 +232,8 @@ impl ServiceSync {
     }
 
     fn state(&self, key: &ObjectKey) -> Option<ServiceState> {
-        let service = self.services.at(key)?;
-        Some(ServiceState { service, slices: self.slices.by(&BY_SERVICE, &key.to_string()) })
+        let service = self.services.get_by_key(key)?;
+        Some(ServiceState { service, slices: self.slices.by_index(&BY_SERVICE, &key.to_string()) })
     }
 }
 

@@ -635,7 +635,7 @@ mod tests {
         let server = FakeServer::new(SystemClock::shared());
         let (client, tasks) = (server.client(), Tasks::new());
         let first = create(&client, "a", "one").await;
-        let before = server.moment();
+        let before = server.snapshot();
         let maps = Informers::new(client.clone(), &tasks).of::<ConfigMap>();
         maps.synced().await;
         let one = Target::object(&ConfigMap::gvr(), "a", "one");

@@ -31,7 +31,7 @@ pub struct Options {
     pub annotations: BTreeMap<String, String>,
     pub taints: Vec<Taint>,
     /// The listener of the kubelet port, if it is enabled.
-    pub kubelet: Option<runtime::listener::Listener>,
+    pub kubelet: Option<runtime::server::listener::Listener>,
     pub cluster: ClusterSettings,
     /// A client with the node's identity.
     pub client: SharedClient,
@@ -80,7 +80,7 @@ pub async fn start(options: Options, tasks: &Tasks) -> anyhow::Result<Started> {
         port: options.kubelet_port,
         version: crate::object::version::git_version(),
     };
-    let engine = Arc::new(runtime::docker::DockerEngine::new(&options.docker_host)?);
+    let engine = Arc::new(runtime::engine::docker::DockerEngine::new(&options.docker_host)?);
     let pods = network.pods();
     let (client, informers, clock) = (options.client, &options.informers, options.clock);
     let node = runtime::Node::build(config, client, informers, engine, pods, clock, tasks)?;
@@ -89,6 +89,6 @@ pub async fn start(options: Options, tasks: &Tasks) -> anyhow::Result<Started> {
         node.listen(listener);
     }
     node.set_storage_dir(options.data_dir.join(runtime::volumes::STORAGE));
-    node.with_log_links(runtime::log_links::LogLinks::of(&options.data_dir)).start();
+    node.with_log_links(runtime::node::log_links::LogLinks::of(&options.data_dir)).start();
     Ok(Started { streams, network })
 }

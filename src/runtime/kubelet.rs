@@ -29,7 +29,7 @@ use super::{orphan_span, pod_span};
 use crate::client::node::{SharedNodeStreams, SharedPodNetwork};
 use crate::client::{ListOptions, SharedClient, Target};
 use crate::object::{Status, Value, meta};
-use crate::reconcile::informer::Followed;
+use crate::reconcile::informer::CacheSync;
 use crate::reconcile::{Informer, Informers, Object, Recorder};
 use crate::stdx::backoff::Backoff;
 use crate::stdx::clock::SharedClock;
@@ -273,7 +273,7 @@ impl SyncLoop {
     /// Sends pod updates to workers, starts missing workers and drops finished ones.
     fn sync_workers(&mut self) {
         let Some(containers) = &mut self.containers else { return };
-        let pods = self.host.pods.seen();
+        let pods = self.host.pods.entries();
         let mut workers = self.workers.lock();
         let present: BTreeSet<&str> = pods.iter().map(|pod| pod.object.uid()).collect();
         for (uid, mailbox) in workers.iter() {

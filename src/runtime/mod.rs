@@ -62,7 +62,6 @@ pub use self::{
     server::{listener, logs, streaming},
     worker::{hooks, http_get as httpget, plan, probes, start_limiter as turns, status},
 };
-pub(crate) use node::log_links;
 
 /// The Docker labels that the kubelet sets on containers.
 pub mod labels {

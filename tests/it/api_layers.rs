@@ -56,19 +56,12 @@ const LAYERS: &[&[&str]] = &[
     &["server"],
 ];
 
-/// Former module names that still resolve, with their current names.
-const ALIASES: &[(&str, &str)] = &[("data", "object_store"), ("virtuals", "virtual_resources")];
-
 /// The upward imports that remain, as (importer, imported). Do not add to this list.
 const EXCEPTIONS: &[(&str, &str)] = &[
     // Webhooks and policies convert and default objects with the handlers' functions.
     ("admission", "handlers"),
     // The controller that writes a policy's status is a client of the API.
     ("admission", "local"),
-    // Re-exports of items from `state` and `built_in`.
-    ("admission", "server"),
-    ("resources", "aggregation"),
-    ("resources", "metrics"),
 ];
 
 /// Collects the module path below `api` and the text of every source file that is not a test.
@@ -157,7 +150,6 @@ fn api_modules_import_only_from_lower_layers() {
             continue;
         };
         for name in imports(&production_code(text), module.len()) {
-            let name = ALIASES.iter().find(|(old, _)| *old == name).map_or(name, |(_, new)| *new);
             if layer(name) > Some(own_layer) && !EXCEPTIONS.contains(&(importer, name)) {
                 errors.push(format!("api::{path} must not import api::{name}"));
             }

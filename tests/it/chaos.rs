@@ -148,7 +148,7 @@ fn inject_fault(
             master.signal(Signal::CONT);
         }
         "deafen" => {
-            master.deafen();
+            master.drop_incoming();
             sleep(FAULT_DURATION);
             master.heal();
         }

@@ -24,7 +24,7 @@ use serde_json::json;
 use tokio::runtime::Runtime;
 
 use super::net::namespace::{Namespace, command};
-use super::support::wait::{PAUSE, show_end, within};
+use super::support::wait::{PAUSE, print_log_on_failure, within};
 use crate::support::skipped;
 
 const CLUSTERD: &str = env!("CARGO_BIN_EXE_clusterd");
@@ -194,7 +194,7 @@ impl Drop for TestHost {
             let _ = server.kill();
             let _ = server.wait();
         }
-        show_end(&self.name, &self.log());
+        print_log_on_failure(&self.name, &self.log());
         let node = format!("label=io.clusterd.node={}", self.name);
         let listed = Command::new("docker").args(["ps", "-aq", "--filter", &node]).output();
         let ids = listed.map(|output| String::from_utf8_lossy(&output.stdout).into_owned());

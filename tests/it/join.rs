@@ -15,7 +15,7 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use super::e2e::http_get;
 use super::net::namespace::{Namespace, command};
-use super::support::wait::{show_end, text, within};
+use super::support::wait::{print_log_on_failure, text, within};
 use crate::support::skipped;
 
 mod identity;
@@ -174,7 +174,7 @@ impl Drop for Machine {
             let _ = process.kill();
             let _ = process.wait();
         }
-        show_end(&self.node, &self.path("log"));
+        print_log_on_failure(&self.node, &self.path("log"));
         let data = self.path("data").display().to_string();
         let uninstall = ["uninstall", "--yes", "--node-name", &self.node, "--data-dir", &data];
         let kubeconfig = self.path("kubeconfig").display().to_string();

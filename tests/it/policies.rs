@@ -3,7 +3,7 @@
 use clusterd::object::Value;
 use serde_json::json;
 
-use crate::support::api::{Answer, JSON, Server, read};
+use crate::support::api::{ApiResponse, JSON, Server, read};
 
 const GROUP: &str = "/apis/admissionregistration.k8s.io/v1";
 const MAPS: &str = "/api/v1/namespaces/default/configmaps";
@@ -19,7 +19,7 @@ fn rules(resource: &str) -> Value {
 }
 
 #[track_caller]
-fn expect(response: Answer, code: u16, text: &str) -> Answer {
+fn expect(response: ApiResponse, code: u16, text: &str) -> ApiResponse {
     assert!(
         response.code == code && response.text.contains(text),
         "{}: {}",
@@ -45,7 +45,7 @@ async fn change(server: &Server, path: &str, spec: Value) {
     expect(server.patch(&format!("{GROUP}/{path}"), MERGE, json!({"spec": spec})).await, 200, "");
 }
 
-async fn try_pod(server: &Server, image: &str) -> Answer {
+async fn try_pod(server: &Server, image: &str) -> ApiResponse {
     let pod = named("web", json!({"containers": [{"name": "app", "image": image}]}));
     server.post(&format!("{PODS}?dryRun=All"), pod).await
 }

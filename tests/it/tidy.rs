@@ -1,7 +1,6 @@
-//! Holds the house rules that no compiler knows: layers, `//!`, banned calls, lengths.
+//! Checks project rules that the compiler cannot: layers, module docs, banned calls and lengths.
 //!
-//! Why a test: a rule that nothing checks is true until the first hurried day. Lengths are a
-//! ratchet: what `tidy_debt.txt` lists may shrink and never grow, and nothing may be added to it.
+//! The exceptions to the length limits in `tidy_debt.txt` may shrink but not grow. Do not add any.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -18,7 +17,7 @@ const LAYERS: &[&[&str]] = &[
     &["config", "roles", "main", "lib"],
 ];
 
-/// Among the components only these may use the store (design: "store knows no kind").
+/// The only folders that may import `store`.
 const STORE_USERS: &[&str] = &["store", "api", "etcd", "membership", "backup", "roles"];
 
 /// The only folders that may import `api`. Other components reach it through a `Client`.
@@ -30,7 +29,7 @@ const OWNED: &[(&str, &[&str], &str)] = &[
     ("rocksdb::", &["store/disk"], "store::disk"),
     ("tonic::", &["etcd/"], "the etcd endpoint"),
     ("rtnetlink", &["net/"], "the PodNetwork trait"),
-    ("warp::", &["api/server", "runtime/server/mod.rs"], "the route table"),
+    ("warp::", &["api/server/", "api/server_info.rs", "runtime/server/mod.rs"], "the route table"),
     (
         "serde_yaml::",
         &["object/schema", "config.rs", "roles/", "ctl/"],
@@ -39,7 +38,7 @@ const OWNED: &[(&str, &[&str], &str)] = &[
     ("tokio::spawn(", &["stdx/tasks.rs"], "stdx::tasks::Tasks::spawn"),
     ("std::process::exit", &["main.rs"], "a returned error"),
     ("todo!(", &[], "the real thing"),
-    ("unimplemented!(", &[], "the real thing or a refusal in words"),
+    ("unimplemented!(", &[], "the real thing or a clear error"),
     ("dbg!(", &[], "tracing"),
 ];
 
@@ -72,8 +71,8 @@ fn sources() -> Vec<(String, String)> {
     paths.iter().map(|path| (short(path), fs::read_to_string(path).unwrap())).collect()
 }
 
-fn report(faults: Vec<String>) {
-    assert!(faults.is_empty(), "\n{}\n", faults.join("\n"));
+fn report(errors: Vec<String>) {
+    assert!(errors.is_empty(), "\n{}\n", errors.join("\n"));
 }
 
 fn layer(module: &str) -> Option<usize> {
@@ -82,11 +81,11 @@ fn layer(module: &str) -> Option<usize> {
 
 #[test]
 fn imports_go_downward_only() {
-    let mut faults = Vec::new();
+    let mut errors = Vec::new();
     for (path, text) in sources() {
         let own = path.split(['/', '.']).next().unwrap();
         let Some(own_layer) = layer(own) else {
-            faults.push(format!("{path}: {own} is in no layer"));
+            errors.push(format!("{path}: {own} is in no layer"));
             continue;
         };
         for (number, line) in text.lines().enumerate() {
@@ -98,38 +97,38 @@ fn imports_go_downward_only() {
                 let store = used == "store" && !STORE_USERS.contains(&own);
                 let api = used == "api" && !API_USERS.contains(&own);
                 if used_layer > own_layer || sibling || store || api {
-                    faults.push(format!("{path}:{}: {own} may not use {used}", number + 1));
+                    errors.push(format!("{path}:{}: {own} may not use {used}", number + 1));
                 }
             }
         }
     }
-    report(faults);
+    report(errors);
 }
 
 #[test]
-fn every_file_says_what_it_does() {
-    let untold = |(path, text): (String, String)| (!text.starts_with("//! ")).then_some(path);
-    report(sources().into_iter().filter_map(untold).collect());
+fn every_file_has_module_docs() {
+    let undocumented = |(path, text): (String, String)| (!text.starts_with("//! ")).then_some(path);
+    report(sources().into_iter().filter_map(undocumented).collect());
 }
 
 #[test]
-fn each_outside_thing_has_one_owner() {
-    let mut faults = Vec::new();
+fn each_external_crate_has_one_owner() {
+    let mut errors = Vec::new();
     for (path, text) in sources() {
         for (number, line) in text.lines().enumerate() {
             let code = line.split("//").next().unwrap_or("");
             for (banned, owners, instead) in OWNED {
                 let owned = owners.iter().any(|owner| path.starts_with(owner));
                 if code.contains(banned) && !owned {
-                    faults.push(format!("{path}:{}: {banned}: use {instead}", number + 1));
+                    errors.push(format!("{path}:{}: {banned}: use {instead}", number + 1));
                 }
             }
             if line.contains(concat!("FIX", "ME")) || line.contains(concat!("XX", "X:")) {
-                faults.push(format!("{path}:{}: unfinished business", number + 1));
+                errors.push(format!("{path}:{}: unresolved marker", number + 1));
             }
         }
     }
-    report(faults);
+    report(errors);
 }
 
 /// The lengths measured, by what they measure: "path" for files, "path::function" for functions.
@@ -192,37 +191,37 @@ fn files_and_functions_stay_short() {
 }
 
 #[test]
-fn lines_fit_a_screen() {
-    let mut faults = Vec::new();
+fn lines_fit_the_width_limit() {
+    let mut errors = Vec::new();
     for (path, text) in sources() {
         for (number, line) in text.lines().enumerate() {
             let comment = line.trim_start().starts_with("//");
             let max = if comment { COMMENT_COLUMNS_MAX } else { COLUMNS_MAX };
-            // A text that must stay greppable may be longer.
+            // String literals may be longer, so that they stay searchable.
             if line.chars().count() > max && !line.contains('"') {
-                faults.push(format!("{path}:{}: over {max} columns", number + 1));
+                errors.push(format!("{path}:{}: over {max} columns", number + 1));
             }
         }
     }
-    report(faults);
+    report(errors);
 }
 
-/// `scripts/mutants` takes minutes, so few would notice that its list has fallen behind the code.
+/// `scripts/mutants` takes minutes, so a stale list would otherwise go unnoticed.
 #[test]
-fn every_mutant_has_its_place_and_its_test() {
+fn every_mutant_matches_once_and_names_a_test() {
     let list = fs::read_to_string(root().join("tests/mutants.txt")).unwrap();
     let lines = list.lines().filter(|line| !line.is_empty() && !line.starts_with('#'));
-    let (sources, mut faults) = (sources(), Vec::new());
+    let (sources, mut errors) = (sources(), Vec::new());
     for mutant in lines.collect::<Vec<_>>().chunks(4) {
         let [test, file, old, _] = mutant else { panic!("{mutant:?} lacks a line") };
         let old = old.strip_prefix("- ").expect(old);
         let found = fs::read_to_string(root().join(file)).expect(file).matches(old).count();
         if found != 1 {
-            faults.push(format!("{file} has {old:?} {found} times"));
+            errors.push(format!("{file} has {old:?} {found} times"));
         }
         if !sources.iter().any(|(_, text)| text.contains(&format!("fn {test}("))) {
-            faults.push(format!("there is no test {test}"));
+            errors.push(format!("there is no test {test}"));
         }
     }
-    report(faults);
+    report(errors);
 }

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use super::{Operation, Plugin, Request, policy, webhook};
 use crate::api::bootstrap::apiserver_user;
 use crate::api::context::Attributes;
-use crate::api::server::Api;
+use crate::api::state::Api;
 use crate::client::{DeleteOptions, WriteOptions};
 use crate::object::status::Result;
 use crate::object::{Gvk, Value, meta};

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use super::chain::Context;
 use super::{Operation, Request, list, review};
-use crate::api::{data, storage};
+use crate::api::{object_store, storage};
 use crate::object::selector::Selector;
 use crate::object::status::{Result, Status};
 use crate::object::{Gvk, Gvr, Value, meta};
@@ -186,7 +186,7 @@ pub(crate) async fn namespace(cx: &Context<'_>, name: &str) -> Result<Arc<Value>
         entry = Box::pin(cx.api.data.fresh()).await?.get(&key);
     }
     let entry = entry.ok_or_else(|| Status::not_found(&Gvr::new("", "v1", "namespaces"), name))?;
-    data::decode(&entry.value).map(Arc::new)
+    object_store::decode(&entry.value).map(Arc::new)
 }
 
 #[cfg(test)]

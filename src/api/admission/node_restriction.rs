@@ -10,7 +10,7 @@ use std::sync::Arc;
 use async_trait::async_trait;
 
 use super::{Operation, Plugin, Request, list};
-use crate::api::authz::node::{NODE_PREFIX, Needs, node_of, references};
+use crate::api::authz::node::{NODE_PREFIX, ReferenceKind, node_of, references};
 use crate::api::authz::{Authorizer, Decision};
 use crate::api::context::Attributes;
 use crate::api::objects::SharedObjects;
@@ -297,11 +297,11 @@ fn referenced_resource(pod: &Value) -> Option<&'static str> {
     let needs: BTreeSet<&str> = references(pod)
         .into_iter()
         .map(|(needs, _)| match needs {
-            Needs::ServiceAccount => "serviceaccounts",
-            Needs::Secret => "secrets",
-            Needs::ConfigMap => "configmaps",
-            Needs::Claim => "persistentvolumeclaims",
-            Needs::ResourceClaim => "resourceclaims",
+            ReferenceKind::ServiceAccount => "serviceaccounts",
+            ReferenceKind::Secret => "secrets",
+            ReferenceKind::ConfigMap => "configmaps",
+            ReferenceKind::Claim => "persistentvolumeclaims",
+            ReferenceKind::ResourceClaim => "resourceclaims",
         })
         .chain(projects_token.then_some("serviceaccounts"))
         .collect();

@@ -9,7 +9,7 @@ use futures::StreamExt;
 use serde_json::json;
 
 use super::{Operation, Plugin, Request, list, push};
-use crate::api::authz::node::{Needs, references};
+use crate::api::authz::node::{ReferenceKind, references};
 use crate::api::objects::{Change, SharedObjects};
 use crate::object::status::Result;
 use crate::object::{Value, meta};
@@ -199,7 +199,7 @@ fn check_mirror(pod: &Value) -> std::result::Result<(), String> {
     if !meta::text(pod, &["spec", "serviceAccountName"]).is_empty() {
         return Err("a mirror pod may not reference service accounts".to_owned());
     }
-    if references(pod).iter().any(|(needs, _)| *needs == Needs::Secret) {
+    if references(pod).iter().any(|(needs, _)| *needs == ReferenceKind::Secret) {
         return Err("a mirror pod may not reference secrets".to_owned());
     }
     let projects_token = list(pod, &["spec", "volumes"])

@@ -19,7 +19,9 @@ use crate::api::context::Attributes;
 use crate::api::local::LocalClient;
 use crate::api::object_store;
 use crate::api::state::Api;
-use crate::client::http::{delete_body, event, failure, list_path, object_path, write_path};
+use crate::client::http::{
+    delete_body, event, list_path, object_path, status_from_response, write_path,
+};
 use crate::client::{
     Client, DeleteOptions, List, ListOptions, PatchKind, Target, Watch, WriteOptions,
 };
@@ -77,7 +79,7 @@ impl Remote<'_> {
         if code.is_success() {
             return Ok(body);
         }
-        Err(failure(code.as_u16(), &body::read(body, RESPONSE_BYTES_MAX).await?))
+        Err(status_from_response(code.as_u16(), &body::read(body, RESPONSE_BYTES_MAX).await?))
     }
 
     async fn call(&self, method: Method, path: String, content: Content) -> Result<Value> {

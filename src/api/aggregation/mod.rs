@@ -20,7 +20,7 @@ pub(crate) use self::discovery::Snapshot;
 pub(crate) use self::monitor::start;
 pub(crate) use self::proxy::forward;
 use super::backend::ClientConfig;
-pub(crate) use super::built_in::{built_in_priority, local_condition};
+use super::built_in::built_in_priority;
 use super::compiled::Compiled;
 use super::context::Incoming;
 use super::state::Api;

@@ -62,7 +62,7 @@ impl Columns {
 fn cell(kind: &str, value: &Value, now: Timestamp) -> Option<Value> {
     Some(match (kind, value) {
         (_, Value::Null) => return None,
-        ("string", value) => jsonpath::shown(value).into(),
+        ("string", value) => jsonpath::to_text(value).into(),
         ("integer", value) => value.as_i64().or(value.as_f64().map(|it| it as i64))?.into(),
         ("number", Value::Number(_)) | ("boolean", Value::Bool(_)) => value.clone(),
         ("date", Value::String(text)) => match time::parse(text) {

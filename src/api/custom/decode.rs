@@ -54,7 +54,7 @@ impl Version {
     fn prune(&self, decoded: Decoded, how: Validation) -> Conformed {
         let Decoded { mut value, mut warnings } = decoded;
         if !value.is_object() {
-            return Err(format!("expected an object, got {}", decode::json_word(&value)));
+            return Err(format!("expected an object, got {}", decode::json_type_name(&value)));
         }
         if let Some(metadata) = value.get_mut("metadata")
             && let Some(root) = schema::builtin().root_by_name(schema::custom::OBJECT_META)

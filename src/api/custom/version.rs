@@ -136,7 +136,7 @@ impl Version {
     /// The value of a selectable field; "" if it is absent.
     pub(crate) fn select(object: &Value, field: &str) -> String {
         let value = meta::at(object, &steps(field)).filter(|value| !value.is_null());
-        value.map(jsonpath::shown).unwrap_or_default()
+        value.map(jsonpath::to_text).unwrap_or_default()
     }
 
     fn validate(&self, new: &Value, old: Option<&Value>) -> Vec<FieldError> {

@@ -17,7 +17,7 @@ use super::storage::{self, Companion, CompanionChange, Lookup};
 use crate::object::quantity::Quantity;
 #[doc(hidden)]
 pub use crate::object::quota as usage;
-use crate::object::quota::{Amounts, amounts, concerns, in_scope, usage};
+use crate::object::quota::{Amounts, amounts, consumes, in_scope, usage};
 use crate::object::status::Result;
 use crate::object::{Gvr, Status, Value, meta};
 
@@ -74,7 +74,7 @@ impl Write<'_> {
         let limited: BTreeSet<&str> = hard
             .keys()
             .map(String::as_str)
-            .filter(|name| concerns(group, resource, name))
+            .filter(|name| consumes(group, resource, name))
             .collect();
         if limited.is_empty() {
             return Ok(None);
@@ -84,7 +84,7 @@ impl Write<'_> {
         let (name, enters_scope) = (meta::name(quota), before.is_empty() && !after.is_empty());
         if enters_scope && self.subresource != "status" {
             if let Some(pod) = self.new.filter(|_| group.is_empty() && resource == "pods") {
-                let missing = usage::unstated(pod, &limited);
+                let missing = crate::object::quota::missing_resources(pod, &limited);
                 if !missing.is_empty() {
                     let why = format!("failed quota: {name}: must specify {missing}");
                     return Err(self.forbidden(&why));

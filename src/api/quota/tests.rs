@@ -104,10 +104,10 @@ fn services_and_claims_are_counted_by_their_kind() {
             "requests.storage=1Gi",
         ]
     );
-    assert!(concerns(
+    assert!(consumes(
         "",
         "persistentvolumeclaims",
         "gold.storageclass.storage.k8s.io/requests.storage"
     ));
-    assert!(!concerns("apps", "deployments", "pods"));
+    assert!(!consumes("apps", "deployments", "pods"));
 }

@@ -35,8 +35,8 @@ mod validate;
 
 use std::sync::Arc;
 
+use super::built_in;
 use super::kind::{Kind, Strategy, Subresource};
-use super::metrics;
 use crate::object::{Gvk, names};
 
 /// The verbs of a persisted resource, in discovery's order.
@@ -221,8 +221,8 @@ pub const VIRTUAL: &[Virtual] = &[
         "subjectaccessreviews",
         "subjectaccessreview",
     ),
-    metrics::NODES,
-    metrics::PODS,
+    built_in::NODE_METRICS,
+    built_in::POD_METRICS,
 ];
 
 const fn review(

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crate::api::context::RequestContext;
-use crate::api::kind::{Kind, Plain, Strategy, Write};
+use crate::api::kind::{DefaultStrategy, Kind, Strategy, Write};
 use crate::client::User;
 use crate::object::{Gvk, Value};
 
@@ -21,7 +21,7 @@ fn with_write<T>(subresource: &str, call: impl FnOnce(&Write<'_>) -> T) -> T {
         subresources: Vec::new(),
         storage: ("things".to_owned(), String::new()),
         storage_version: gvk,
-        strategy: Arc::new(Plain),
+        strategy: Arc::new(DefaultStrategy),
         inert: None,
     };
     let request = RequestContext::default();

@@ -24,7 +24,7 @@ use crate::api::authn::Credentials;
 use crate::api::chain::{self, Peer};
 use crate::client::User;
 use crate::client::node::Connection;
-use crate::stdx::accept::{self, accept, speak};
+use crate::stdx::accept::{self, accept, serve_until_shutdown};
 
 /// How long a client may take to send the head of an HTTP/1 request.
 const HEADER_READ_TIMEOUT: Duration = Duration::from_secs(30);
@@ -121,7 +121,7 @@ pub async fn connection(
     });
     let builder = builder();
     let running = builder.serve_connection_with_upgrades(TokioIo::new(stream), service);
-    if let Err(error) = speak(running, &stop).await {
+    if let Err(error) = serve_until_shutdown(running, &stop).await {
         tracing::debug!(?address, %error, "client connection failed");
     }
 }

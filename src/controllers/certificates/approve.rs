@@ -20,6 +20,7 @@ use super::{
 };
 use crate::client::{Target, WriteOptions};
 use crate::object::csr::SigningRequest;
+pub use crate::object::node_identity::IDENTITY_KEY;
 use crate::object::status::Result;
 use crate::object::{Gvr, meta};
 use crate::reconcile::change::Pass;
@@ -27,8 +28,6 @@ use crate::reconcile::driver::{Action, Controller};
 use crate::reconcile::informer::{CacheSync, Subscription};
 use crate::reconcile::{Change, Informer, Informers, Object, ObjectKey, Queue};
 
-/// The Node annotation with the hash of the public key in its client certificates.
-pub const IDENTITY_KEY: &str = "clusterd.io/identity-key";
 /// The namespace of queue keys that refer to a Node. The dot makes it invalid as a real namespace.
 const NODE: &str = "a.node";
 

@@ -13,15 +13,13 @@ use k8s_openapi::api::core::v1::Node;
 
 use super::{NODE_PREFIX, approve, has_condition, has_usages, parse, usages};
 use crate::controllers::{ACCOUNTS, ControllerContext};
+use crate::object::node_identity::SERVING_SIGNER as SIGNER;
 use crate::object::status::Result;
 use crate::reconcile::change::Pass;
 use crate::reconcile::driver::{self, Action, Controller};
 use crate::reconcile::informer::{CacheSync, Subscription};
 use crate::reconcile::{Executor, Informer, Object, ObjectKey, Queue, Recorder};
 use crate::stdx::tasks::Tasks;
-
-/// The signer of kubelet serving certificates.
-pub(crate) const SIGNER: &str = "kubernetes.io/kubelet-serving";
 
 /// Whether an address is reserved because clients may expect an API server there.
 pub(crate) type Reserved = Box<dyn Fn(Ipv4Addr) -> bool + Send + Sync>;

@@ -116,7 +116,7 @@ fn path_met(object: &Value, path: &Template, value: Option<&str>) -> anyhow::Res
         !found.is_object() && !found.is_array(),
         "jsonpath leads to a nested object or list which is not supported"
     );
-    Ok(jsonpath::shown(found).trim() == value)
+    Ok(jsonpath::to_text(found).trim() == value)
 }
 
 /// Describes the current state of an object, for the progress line.
@@ -141,7 +141,7 @@ fn progress(object: &Value, state: &State) -> String {
         State::Path(path, _) => {
             let found = path.find(object).unwrap_or_default();
             match found.first() {
-                Some(value) => format!("is {}", jsonpath::shown(value)),
+                Some(value) => format!("is {}", jsonpath::to_text(value)),
                 None => "has no value at the JSONPath yet".to_owned(),
             }
         }

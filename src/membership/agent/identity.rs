@@ -15,7 +15,7 @@ use rcgen::{CertificateParams, DistinguishedName, DnType, KeyPair, PublicKeyData
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 
-use crate::api::pki::{self, Pinned, request::key_id};
+use crate::api::pki::{self, ClientTlsOptions, request::key_id};
 use crate::client::http::Http;
 use crate::client::kubeconfig::Access;
 use crate::object::Status;
@@ -173,8 +173,11 @@ impl Identity {
     }
 
     /// Returns the CA and client certificate for TLS connections.
-    pub fn pinned(&self) -> Pinned {
-        Pinned { ca_pem: self.ca_pem.clone(), identity: Some(self.current.read().clone()) }
+    pub fn pinned(&self) -> ClientTlsOptions {
+        ClientTlsOptions {
+            ca_pem: self.ca_pem.clone(),
+            identity: Some(self.current.read().clone()),
+        }
     }
 
     /// Returns the credentials for an API client, without a server address.
@@ -221,7 +224,7 @@ impl Identity {
         let pem = join::certificate(http, &self.node, &self.key).await?;
         self.files.store(&pem, &self.ca_pem)?;
         self.current.write().certificate_pem = pem;
-        http.identify_as(&self.access())?;
+        http.set_credentials(&self.access())?;
         tracing::info!("renewed the node's client certificate");
         let left = self.info()?.until_renewal(clock.now());
         // If a new certificate is already due, a clock is wrong and retrying sooner would not help.

@@ -17,11 +17,11 @@ use serde_json::json;
 use tokio_rustls::TlsConnector;
 
 use super::identity;
-use crate::api::pki::pin::PinnedAuthority;
+use crate::api::pki::ca_hash::PinnedAuthority;
 use crate::api::pki::request::pem;
 use crate::client::http::Http;
 use crate::client::kubeconfig::Access;
-use crate::client::servers::{Server, in_turn};
+use crate::client::servers::{Server, hedge};
 use crate::client::{Client, ListOptions, Target, WatchEvent, WriteOptions};
 use crate::membership::outage::Outage;
 use crate::membership::token::JoinToken;
@@ -101,7 +101,7 @@ async fn attempt<T>(
     token: &JoinToken,
     what: &impl AsyncFn(&Http) -> anyhow::Result<T>,
 ) -> Result<(T, String), JoinError> {
-    let probing = in_turn(servers.to_vec(), FAILOVER_DELAY, |server| async move {
+    let probing = hedge(servers.to_vec(), FAILOVER_DELAY, |server| async move {
         find_authority(&server, &token.pin).await.map(|ca_pem| (server, ca_pem))
     });
     let (server, ca_pem) = probing.await.map_err(combine_errors)?;

@@ -12,10 +12,10 @@ use serde_json::json;
 use super::EndpointState;
 use crate::api::authz::{Authorizer, Decision};
 use crate::api::context::Attributes;
-use crate::api::data::failure;
 use crate::api::masters::records::{self, MemberRecord};
+use crate::api::object_store::failure;
 use crate::api::pki::member::{id_text, parse_id};
-use crate::api::server::own::{Endpoint, Question};
+use crate::api::server::{Endpoint, EndpointRequest};
 use crate::membership::addresses;
 use crate::membership::join::{JoinRequest, JoinResponse};
 use crate::object::node_identity::IDENTITY_KEY;
@@ -55,7 +55,7 @@ pub struct JoinEndpoint(pub Arc<EndpointState>);
 
 #[async_trait]
 impl Endpoint for JoinEndpoint {
-    async fn answer(&self, request: Question) -> Result<Value> {
+    async fn answer(&self, request: EndpointRequest) -> Result<Value> {
         if request.method != Method::POST {
             return Err(request.unknown_method());
         }

@@ -13,11 +13,11 @@ use http_body_util::Full;
 use serde_json::json;
 
 use super::EndpointState;
-use crate::api::data::failure;
 use crate::api::masters::records;
+use crate::api::object_store::failure;
 use crate::api::pki::Leaf;
 use crate::api::pki::member::{id_text, parse_id};
-use crate::api::server::own::{Endpoint, Question};
+use crate::api::server::{Endpoint, EndpointRequest};
 use crate::client::http::Http;
 use crate::client::kubeconfig::Access;
 use crate::membership::addresses::{self, member_ids};
@@ -88,7 +88,7 @@ impl EndpointState {
         }
     }
 
-    async fn change(&self, request: &Question) -> Result<Value> {
+    async fn change(&self, request: &EndpointRequest) -> Result<Value> {
         let member = |field: &str| self.find(meta::text(&request.body, &[field]));
         if request.method == Method::DELETE {
             let id = member("member")?;
@@ -122,7 +122,7 @@ impl EndpointState {
     }
 
     /// Forwards a request to the leader.
-    async fn forward_to_leader(&self, leader: u64, request: &Question) -> Result<Value> {
+    async fn forward_to_leader(&self, leader: u64, request: &EndpointRequest) -> Result<Value> {
         let unreachable_leader = |reason: String| {
             let text = format!("the leader ({}) is unreachable: {reason}", id_text(leader));
             Status::unavailable(text)
@@ -164,7 +164,7 @@ pub struct MembersEndpoint(pub Arc<EndpointState>);
 
 #[async_trait]
 impl Endpoint for MembersEndpoint {
-    async fn answer(&self, request: Question) -> Result<Value> {
+    async fn answer(&self, request: EndpointRequest) -> Result<Value> {
         let masters = &*self.0;
         let is_read = request.method == Method::GET;
         if !is_read && ![Method::POST, Method::DELETE].contains(&request.method) {

@@ -6,10 +6,10 @@ use async_trait::async_trait;
 use http::Method;
 use serde_json::json;
 
-use crate::api::data::failure;
 use crate::api::masters::records;
+use crate::api::object_store::failure;
 use crate::api::pki::member::id_text;
-use crate::api::server::own::{Endpoint, Question};
+use crate::api::server::{Endpoint, EndpointRequest};
 use crate::object::Value;
 use crate::object::status::{Result, Status};
 use crate::store::Store;
@@ -24,7 +24,7 @@ pub(crate) struct VersionEndpoint(pub(crate) Store);
 
 #[async_trait]
 impl Endpoint for VersionEndpoint {
-    async fn answer(&self, request: Question) -> Result<Value> {
+    async fn answer(&self, request: EndpointRequest) -> Result<Value> {
         if request.method != Method::POST {
             return Err(request.unknown_method());
         }

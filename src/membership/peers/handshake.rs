@@ -15,7 +15,7 @@ use tokio_rustls::client::TlsStream;
 use super::{ALPN, Peers, wire};
 use crate::api::masters::records::MemberRecord;
 use crate::api::pki::member;
-use crate::api::pki::{self, Leaf, Pinned};
+use crate::api::pki::{self, ClientTlsOptions, Leaf};
 use crate::stdx::format;
 
 /// TCP connect timeout. It is short because masters are expected to be close to each other.
@@ -104,7 +104,7 @@ impl Peers {
             .with_context(|| format!("timed out connecting to {host}:{port}"))??;
         tcp.set_nodelay(true)?;
         let identity = Some(pki.identity(Leaf::Member)?);
-        let config = Pinned { ca_pem: pki.ca().pem().to_owned(), identity };
+        let config = ClientTlsOptions { ca_pem: pki.ca().pem().to_owned(), identity };
         let config = pki::client_config(&config, &[ALPN])?;
         let handshake = async {
             let connector = TlsConnector::from(Arc::new(config));

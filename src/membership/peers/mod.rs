@@ -240,7 +240,7 @@ impl Peers {
                         // The host is up but the process has exited; the store need not wait for a
                         // timeout.
                         if let Some((store, _)) = self.started.get() {
-                            store.has_ended(id);
+                            store.report_member_down(id);
                         }
                     }
                     let is_mismatch = error.is::<ClusterMismatch>();

@@ -15,7 +15,7 @@ use super::{JoinToken, NAMESPACE, secrets};
 use crate::api::pki::write_secret;
 use crate::client::{ListOptions, SharedClient, Target, WriteOptions};
 use crate::object::{Value, meta};
-use crate::reconcile::informer::Followed;
+use crate::reconcile::informer::CacheSync;
 use crate::reconcile::{Informer, Informers, Object};
 use crate::stdx::tasks::{RESTART, Tasks};
 

@@ -19,7 +19,7 @@ use super::{
 use crate::api::authz::node::node_of;
 use crate::api::server::Protocol;
 use crate::client::User;
-use crate::client::http::failure;
+use crate::client::http::status_from_response;
 use crate::client::node::{Connection, NodeBody, NodeStreams, full_body};
 use crate::object::status::{Result, Status};
 use crate::stdx::tasks::Tasks;
@@ -167,7 +167,7 @@ impl NodeStreams for TunnelledNode {
         if kind.is_some_and(|kind| kind == STATUS_MEDIA_TYPE) {
             let code = response.status().as_u16();
             let body = Limited::new(response.into_body(), ERROR_BYTES_MAX).collect().await;
-            return Err(failure(code, &body.map_err(connection_failed)?.to_bytes()));
+            return Err(status_from_response(code, &body.map_err(connection_failed)?.to_bytes()));
         }
         Ok(response.map(|body| body.map_err(std::io::Error::other).boxed_unsync()))
     }

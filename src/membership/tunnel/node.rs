@@ -21,7 +21,7 @@ use tokio::sync::watch;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
-use crate::api::pki::{self, Pinned};
+use crate::api::pki::{self, ClientTlsOptions};
 use crate::client::node::{ByteStream, NodeBody, SharedNodeStreams, full_body};
 use crate::client::servers::Server;
 use crate::membership::outage::Outage;
@@ -53,7 +53,7 @@ struct Service {
 }
 
 /// Returns the CA and client certificate. It is called for each connection, to pick up renewals.
-pub type Credentials = Arc<dyn Fn() -> anyhow::Result<Pinned> + Send + Sync>;
+pub type Credentials = Arc<dyn Fn() -> anyhow::Result<ClientTlsOptions> + Send + Sync>;
 
 /// Maintains a tunnel to each of `masters` until `tasks` stop.
 pub fn start(
@@ -159,7 +159,7 @@ async fn serve(service: Service, stream: impl ByteStream) -> hyper::Result<()> {
         .await
 }
 
-async fn open(url: &str, credentials: &Pinned) -> anyhow::Result<TlsStream<TcpStream>> {
+async fn open(url: &str, credentials: &ClientTlsOptions) -> anyhow::Result<TlsStream<TcpStream>> {
     let master = Server::parse(url, None)?;
     let config = pki::client_config(credentials, &[ALPN])?;
     let tcp = master.connect().await?;
@@ -426,7 +426,7 @@ mod tests {
         let (sender, masters) =
             watch::channel(vec!["https://127.0.0.1:1".to_owned(), first.clone()]);
         let credentials: Credentials =
-            Arc::new(move || Ok(Pinned { ca_pem: certificate.pem(), identity: None }));
+            Arc::new(move || Ok(ClientTlsOptions { ca_pem: certificate.pem(), identity: None }));
         start("a", Arc::new(EchoNode(tasks.clone())), credentials, masters, &tasks);
         let until = async |nodes: &NodeRegistry, there: bool| {
             while nodes.has("a") != there {

@@ -25,7 +25,7 @@ use super::cidr::Cidr;
 use super::podnet::PodSubnet;
 use super::podnet::connection::{NotificationStream, listen};
 use super::podnet::links::concerns_peers;
-use crate::reconcile::informer::{Followed as _, Informer, Informers, Subscription};
+use crate::reconcile::informer::{CacheSync as _, Informer, Informers, Subscription};
 use crate::stdx::backoff::Backoff;
 use crate::stdx::tasks::{RESTART, Tasks};
 

@@ -16,7 +16,7 @@ use tokio::net::TcpListener;
 use crate::api::authn::x509::Certificates;
 use crate::api::pki;
 use crate::membership::agent::serving_certificate::{Owner, ServingCertificate};
-use crate::runtime::listener::Listener;
+use crate::runtime::server::listener::Listener;
 use crate::stdx::backoff::Backoff;
 use crate::stdx::tasks::{Policy, Tasks};
 

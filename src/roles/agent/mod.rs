@@ -13,8 +13,8 @@ use super::process::{Signals, notify_systemd};
 use super::{node, settings};
 use crate::client::SharedClient;
 use crate::client::http::Http;
-use crate::client::kept::Kept;
 use crate::client::kubeconfig::Access;
+use crate::client::watch_cache::CachingClient;
 use crate::config::Agent;
 use crate::membership::agent::identity::Files;
 use crate::membership::agent::masters::MasterList;
@@ -79,7 +79,7 @@ async fn start(options: &Agent, port: u16, tasks: &Tasks) -> anyhow::Result<()> 
     let access = Access { server, others: urls.collect(), ..identity.access() };
     let http = Http::new(&access, agent, tasks.clone())?;
     identity.spawn_renewal(http.clone(), clock.clone(), tasks);
-    let cached = Kept::open(Arc::new(http.clone()), &directory.join(CACHE), tasks)?;
+    let cached = CachingClient::open(Arc::new(http.clone()), &directory.join(CACHE), tasks)?;
     let client: SharedClient = Arc::new(cached);
     let informers = Informers::new(client.clone(), tasks);
     let masters = masters.spawn_updater(

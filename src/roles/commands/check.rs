@@ -9,8 +9,8 @@ use super::inventory::Inventory;
 use crate::net;
 use crate::roles::EXIT_FAILURE;
 use crate::roles::cli::{CheckOptions, HostOptions};
-use crate::runtime::docker::DockerEngine;
 use crate::runtime::engine::Engine;
+use crate::runtime::engine::docker::DockerEngine;
 use crate::store::encryption_of;
 
 /// Minimum free space for the data directory: the store's reserve plus some writable container layers.
@@ -192,7 +192,7 @@ fn encryption(data: &Path) -> Option<Result<String, String>> {
         return None;
     }
     let message = match encryption_of(&store) {
-        Ok(Some(found)) if found.is_settled() => {
+        Ok(Some(found)) if found.is_rotation_complete() => {
             format!("all data is encrypted with key {}", found.key)
         }
         Ok(Some(found)) => format!("re-encrypting data with key {}", found.key),

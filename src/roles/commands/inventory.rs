@@ -6,9 +6,9 @@ use std::path::{Path, PathBuf};
 
 use crate::roles::cli::HostOptions;
 use crate::runtime::csi::kubelet_dir;
-use crate::runtime::docker::DockerEngine;
-use crate::runtime::leftovers::{self, Made};
-use crate::runtime::log_links::LogLinks;
+use crate::runtime::engine::docker::DockerEngine;
+use crate::runtime::node::cleanup::{self, Artifacts};
+use crate::runtime::node::log_links::LogLinks;
 use crate::runtime::volumes::STORAGE;
 use crate::{backup, net};
 
@@ -38,14 +38,14 @@ impl Inventory {
     pub(super) async fn find(options: &HostOptions, preserved: &[PathBuf]) -> Self {
         let mut found = Self::default();
         let resources = match DockerEngine::new(&options.docker_host) {
-            Ok(engine) => Made::find(&engine, &options.node_name).await,
+            Ok(engine) => Artifacts::find(&engine, &options.node_name).await,
             Err(error) => Err(error),
         };
         match resources {
             Ok(resources) => found.lines.extend(resources.lines()),
             Err(error) => found.unknown.push(format!("containers and images: {error}")),
         }
-        match leftovers::mounts_below(&options.data_dir) {
+        match cleanup::mounts_below(&options.data_dir) {
             Ok(mounts) => {
                 let preserved: Vec<PathBuf> =
                     preserved.iter().flat_map(|dir| dir.canonicalize()).collect();
@@ -104,7 +104,7 @@ pub(super) fn preserved(dir: &Path, snapshots: bool, volumes: bool) -> Vec<PathB
 
 /// Describes the data directory. A mount point belongs to the user, so only its content is listed.
 pub(super) fn data_line(dir: &Path) -> Option<String> {
-    let mounted = leftovers::is_mount_point(dir).unwrap_or_default();
+    let mounted = cleanup::is_mount_point(dir).unwrap_or_default();
     let (names, preserved): (Vec<&str>, Vec<PathBuf>) = user_data(dir).into_iter().unzip();
     let except = (!names.is_empty()).then(|| format!(" except its {}", names.join(" and ")));
     let is_empty = || entries_except(dir, &preserved).is_ok_and(|paths| paths.is_empty());

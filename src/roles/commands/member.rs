@@ -127,7 +127,7 @@ struct Recovery {
 impl Recovery {
     /// Reads the position of the flushed state, for a store whose log is corrupt.
     fn without_log(dir: &Path, log_error: String) -> anyhow::Result<Self> {
-        let position = store::look_without_log(dir)
+        let position = store::last_flushed_position(dir)
             .context("the state cannot be read either: restore a snapshot")?;
         Ok(Self { position, log_error: Some(log_error), cluster_id: None })
     }
@@ -168,7 +168,7 @@ impl Recovery {
 fn recover(options: &Recover) -> anyhow::Result<Recovery> {
     crate::stdx::format::check(&options.data_dir)?;
     let dir = options.data_dir.join(STORE);
-    let mut recovery = match store::look_alone(&dir) {
+    let mut recovery = match store::last_log_position(&dir) {
         Err(store::Error::Corrupt(error)) => Recovery::without_log(&dir, error.to_string())?,
         position => Recovery { position: position?, log_error: None, cluster_id: None },
     };
@@ -176,7 +176,7 @@ fn recover(options: &Recover) -> anyhow::Result<Recovery> {
         return Ok(recovery);
     }
     files::prepare_recovery(&options.data_dir)?;
-    let id = match store::recover_alone(&dir) {
+    let id = match store::force_new_cluster(&dir) {
         Err(store::Error::Corrupt(error)) if options.without_log => {
             recovery = Recovery::without_log(&dir, error.to_string())?;
             store::recover_without_log(&dir, files::member_id(&options.data_dir)?)?

@@ -18,7 +18,7 @@ use crate::backup::format::{Header, Reader, Writer, passphrase};
 use crate::backup::s3::reader;
 use crate::backup::storage::{Input, Name, Storage, open_file};
 use crate::backup::{self, restore};
-use crate::client::http::{Http, failure};
+use crate::client::http::{Http, status_from_response};
 use crate::config::LocalPaths;
 use crate::ctl::Global;
 use crate::object::Value;
@@ -156,7 +156,7 @@ async fn save(
     if !code.is_success() {
         let body = Limited::new(response.into_body(), REQUEST_BODY_BYTES_MAX).collect().await;
         let body = body.map_err(|error| anyhow::anyhow!("failed to read the response: {error}"))?;
-        return Err(failure(code.as_u16(), &body.to_bytes()).into());
+        return Err(status_from_response(code.as_u16(), &body.to_bytes()).into());
     }
     // The download is streamed to the storage, so this bar also tracks an upload to S3.
     let bar = progress::bytes("Saving snapshot", None);

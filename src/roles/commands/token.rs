@@ -11,7 +11,7 @@ use serde_json::json;
 
 use super::output::Output;
 use crate::api::kind::human_duration;
-use crate::api::pki::pin::pin_of;
+use crate::api::pki::ca_hash::ca_cert_hash;
 use crate::client::http::Http;
 use crate::client::{Client, DeleteOptions, ListOptions, Target, WriteOptions};
 use crate::ctl::Global;
@@ -100,7 +100,7 @@ pub async fn run(options: Token) -> anyhow::Result<i32> {
     let agent = concat!("clusterd-token/", env!("CARGO_PKG_VERSION"));
     let cluster = TokenClient {
         http: Http::new(&access, agent, Tasks::new())?,
-        pin: pin_of(&authority),
+        pin: ca_cert_hash(&authority),
         output: options.output,
     };
     match options.action {

@@ -14,9 +14,9 @@ use crate::membership::agent;
 use crate::roles::EXIT_FAILURE;
 use crate::roles::cli::{HostOptions, UninstallOptions};
 use crate::runtime::csi::kubelet_dir;
-use crate::runtime::docker::DockerEngine;
-use crate::runtime::leftovers::{self, Made};
-use crate::runtime::log_links::LogLinks;
+use crate::runtime::engine::docker::DockerEngine;
+use crate::runtime::node::cleanup::{self, Artifacts};
+use crate::runtime::node::log_links::LogLinks;
 use crate::runtime::volumes::STORAGE;
 use crate::{backup, net};
 
@@ -57,7 +57,7 @@ async fn remove(host: &HostOptions, preserved: &[PathBuf]) {
     report_error("log links", LogLinks::of(&host.data_dir).remove_all());
     let engine = match DockerEngine::new(&host.docker_host) {
         Ok(engine) => {
-            Made::find(&engine, &host.node_name).await.map(|resources| (engine, resources))
+            Artifacts::find(&engine, &host.node_name).await.map(|resources| (engine, resources))
         }
         Err(error) => Err(error),
     };
@@ -89,7 +89,7 @@ fn remove_data(dir: &Path, preserved: &[PathBuf]) -> std::io::Result<()> {
     if !preserved.is_empty() {
         return entries_except(dir, preserved)?.iter().try_for_each(|path| remove_entry(path));
     }
-    leftovers::remove(dir)?;
+    cleanup::remove(dir)?;
     match dir.is_symlink() {
         true => std::fs::remove_file(dir),
         false => Ok(()),
@@ -99,11 +99,11 @@ fn remove_data(dir: &Path, preserved: &[PathBuf]) -> std::io::Result<()> {
 /// Removes one entry of the data directory.
 fn remove_entry(path: &Path) -> std::io::Result<()> {
     let kind = path.symlink_metadata()?.file_type();
-    while !kind.is_symlink() && leftovers::is_mount_point(path)? {
+    while !kind.is_symlink() && cleanup::is_mount_point(path)? {
         rustix::mount::unmount(path, UnmountFlags::DETACH | UnmountFlags::NOFOLLOW)?;
     }
     match kind.is_dir() {
-        true => leftovers::remove(path),
+        true => cleanup::remove(path),
         false => std::fs::remove_file(path),
     }
 }

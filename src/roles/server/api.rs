@@ -7,9 +7,9 @@ use async_trait::async_trait;
 use super::{Master, advertised_url, components, source};
 use crate::api::authn::Authentication;
 use crate::api::authz::{Authorization, Authorizer};
-use crate::api::data::Data;
 use crate::api::local::LocalClient;
-use crate::api::server::own::Endpoint;
+use crate::api::object_store::ObjectStore;
+use crate::api::server::Endpoint;
 use crate::api::server::{Api, Check, Parts};
 use crate::api::{admission, aggregation, bootstrap, resources, reviews};
 use crate::backup;
@@ -46,7 +46,7 @@ pub(super) fn build_api(master: &Master, tasks: &Tasks) -> anyhow::Result<Arc<Ap
         (encryption::PATH, Arc::new(encryption::EncryptionEndpoint(store.clone()))),
     ];
     Ok(Api::new(Parts {
-        data: Data::new(store.clone()),
+        data: ObjectStore::new(store.clone()),
         kinds: resources::all(),
         virtuals: resources::VIRTUAL.to_vec(),
         create_only: reviews::create_only(&authentication, &authorization),

@@ -58,7 +58,7 @@ pub struct Dependencies {
     /// The local node's credentials for those tunnels.
     pub node_credentials: tunnel::node::Credentials,
     /// The kubelet's listener, unless `--disable-agent` is set.
-    pub kubelet: Option<runtime::listener::Listener>,
+    pub kubelet: Option<runtime::server::listener::Listener>,
     /// The addresses of the reachable masters.
     pub masters: watch::Receiver<Vec<IpAddr>>,
     /// Inputs for creating the default objects.

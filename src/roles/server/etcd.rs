@@ -12,7 +12,7 @@ use tokio::net::TcpListener;
 use crate::api::authn::x509::Certificates;
 use crate::api::pki;
 use crate::config::{EtcdListen, Server};
-use crate::etcd::{self, Judge, Listener, Options, Tls};
+use crate::etcd::{self, ClientVerifier, Listener, Options, Tls};
 use crate::stdx::clock::SharedClock;
 use crate::stdx::tasks::Tasks;
 use crate::store::Store;
@@ -68,7 +68,7 @@ pub async fn start(
     etcd::serve(store.clone(), endpoint_options, Listener { socket, tls }, tasks).await
 }
 
-fn client_verifier(pki: &pki::Pki, clock: &SharedClock) -> anyhow::Result<Judge> {
+fn client_verifier(pki: &pki::Pki, clock: &SharedClock) -> anyhow::Result<ClientVerifier> {
     let certificates = Certificates::new(pki.ca(), clock.clone()).map_err(anyhow::Error::msg)?;
     Ok(Arc::new(move |presented| {
         let user = certificates.authenticate(presented).map_err(|refusal| refusal.0)?;

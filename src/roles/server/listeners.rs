@@ -41,10 +41,10 @@ pub(super) fn kubelet_listener(
     socket: TcpListener,
     pki: &pki::Pki,
     clock: &SharedClock,
-) -> anyhow::Result<runtime::listener::Listener> {
+) -> anyhow::Result<runtime::server::listener::Listener> {
     let tls = pki::server_config(pki.kubelet_serving(), &[pki.ca()], HTTP_PROTOCOLS)?;
     let verifier = Certificates::new(pki.ca(), clock.clone()).map_err(anyhow::Error::msg)?;
-    Ok(runtime::listener::Listener {
+    Ok(runtime::server::listener::Listener {
         socket: Arc::new(socket),
         tls: Arc::new(tls),
         certificates: Arc::new(move |presented| {

@@ -203,7 +203,7 @@ async fn wait_for_bootstrap(
 fn dependencies(
     master: &Master,
     api: &Arc<Api>,
-    (kubelet, plan): (Option<runtime::listener::Listener>, Option<backup::ScheduleConfig>),
+    (kubelet, plan): (Option<runtime::server::listener::Listener>, Option<backup::ScheduleConfig>),
     disabled: Vec<components::Feature>,
     slice: &Informer<EndpointSlice>,
     tasks: &Tasks,
@@ -232,7 +232,7 @@ fn dependencies(
             node_config: (settings::CONFIG_MAP, settings::ClusterSettings::of(options).to_data()),
         },
         bootstrapped: Arc::default(),
-        pin: pki::pin::pin_of(pki.ca().certificate()),
+        pin: pki::ca_hash::ca_cert_hash(pki.ca().certificate()),
         sign: signer(pki.clone(), clock),
         kinds: served_kinds(api),
         snapshots: plan.map(|plan| (source(master), plan)),
@@ -283,7 +283,7 @@ fn node_credentials(pki: &Arc<pki::Pki>) -> Credentials {
     let pki = pki.clone();
     Arc::new(move || {
         let identity = Some(pki.identity(pki::Leaf::Node)?);
-        Ok(pki::Pinned { ca_pem: pki.ca().pem().to_owned(), identity })
+        Ok(pki::ClientTlsOptions { ca_pem: pki.ca().pem().to_owned(), identity })
     })
 }
 

@@ -17,7 +17,7 @@ use tokio::sync::watch;
 
 use super::messages::{Capabilities, NodeInfo, PluginInfo, RegistrationStatus};
 use super::{grpc, kubelet_dir, node_status};
-use crate::reconcile::informer::{Followed, Subscription};
+use crate::reconcile::informer::{CacheSync, Subscription};
 use crate::reconcile::{Informer, Object, local_path};
 use crate::runtime::volumes::manager::RETRY;
 use crate::runtime::{Host, SharedHost};

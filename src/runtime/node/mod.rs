@@ -533,7 +533,7 @@ mod tests {
     use crate::client::DeleteOptions;
     use crate::client::fake::FakeServer;
     use crate::reconcile::Informers;
-    use crate::reconcile::informer::Followed as _;
+    use crate::reconcile::informer::CacheSync as _;
     use crate::runtime::tests::Fixture;
     use crate::stdx::tasks::Tasks;
 

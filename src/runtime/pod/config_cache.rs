@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use super::model::PodModel;
 use crate::client::SharedClient;
 use crate::reconcile::Informer;
-use crate::reconcile::informer::{Followed, Subscription};
+use crate::reconcile::informer::{CacheSync, Subscription};
 use crate::stdx::tasks::Tasks;
 
 /// Timeout for the initial sync of an object's watch.
@@ -156,7 +156,7 @@ impl ConfigCache {
     }
 }
 
-async fn synced(informer: &impl Followed) -> Option<()> {
+async fn synced(informer: &impl CacheSync) -> Option<()> {
     tokio::time::timeout(SYNC_TIMEOUT, informer.synced()).await.ok()
 }
 

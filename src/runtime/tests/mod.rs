@@ -17,9 +17,9 @@ use super::kubelet::RELIST_INTERVAL;
 use super::worker::hooks;
 use super::{Node, NodeConfig, SharedHost, labels};
 use crate::client::fake::FakeServer;
-use crate::client::fake::cable::Cable;
-use crate::client::kept::Kept;
+use crate::client::fake::flaky::FlakyClient;
 use crate::client::node::full_body;
+use crate::client::watch_cache::CachingClient;
 use crate::client::{DeleteOptions, PatchKind, SharedClient, Target, WriteOptions};
 use crate::object::{Gvr, meta};
 use crate::reconcile::{Informers, Object};
@@ -402,10 +402,10 @@ async fn pod_status_is_reported_again_after_a_cluster_restore() {
     let mut spec = pod_spec("main");
     spec["restartPolicy"] = json!("Never");
     fixture.create("job", spec).await;
-    let waiting = fixture.server.moment();
+    let waiting = fixture.server.snapshot();
     let node = fixture.node();
     let before = fixture.wait_for_pod("job", |pod| phase(pod) == "Running").await;
-    let running = fixture.server.moment();
+    let running = fixture.server.snapshot();
     fixture.server.restore(&waiting);
     let after = fixture.wait_for_pod("job", |pod| phase(pod) == "Running").await;
     assert_eq!(first_status(&after)["containerID"], first_status(&before)["containerID"]);
@@ -428,7 +428,7 @@ async fn a_deleted_pod_runs_again_after_a_cluster_restore() {
     let held = json!({"metadata": {"finalizers": ["example.com/held"]}});
     fixture.client.patch(&target, PatchKind::Merge, held, &WriteOptions::default()).await.unwrap();
     let old = fixture.wait_for_pod("web", |pod| first_status(pod)["ready"] == true).await;
-    let before = fixture.server.moment();
+    let before = fixture.server.snapshot();
     fixture.delete("web", None).await;
     fixture
         .wait_until(|fixture| {
@@ -477,11 +477,11 @@ async fn logs_are_served_before_the_container_is_in_the_pod_status() {
 #[tokio::test]
 async fn without_a_master_no_container_counts_as_an_orphan() {
     let fixture = Fixture::new();
-    let cable = Cable::to(fixture.client.clone());
+    let cable = FlakyClient::new(fixture.client.clone());
     let kept = fixture.dir.path().join("kept");
     let start = || {
         let tasks = Tasks::new();
-        let client = Kept::open(cable.clone(), &kept, &tasks).unwrap();
+        let client = CachingClient::open(cable.clone(), &kept, &tasks).unwrap();
         fixture.node_of(&tasks, Arc::new(client))
     };
     // Fill the on-disk cache before the pod exists.
@@ -496,11 +496,11 @@ async fn without_a_master_no_container_counts_as_an_orphan() {
     let before = fixture.wait_for_pod("web", |pod| phase(pod) == "Running").await;
     node.shutdown().await;
 
-    cable.cut(true);
+    cable.set_offline(true);
     let node = start();
     fixture.wait_until(|_| cable.refused_lists() > 0).await;
     let running = fixture.engine.containers().len();
-    cable.cut(false);
+    cable.set_offline(false);
     // The running pod is adopted, and a second pod shows that the kubelet works.
     fixture.create("later", pod_spec("main")).await;
     fixture.wait_for_pod("later", |pod| phase(pod) == "Running").await;

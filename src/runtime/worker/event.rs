@@ -8,7 +8,7 @@ use k8s_openapi::api::core::v1 as core;
 use super::probes::ProbeKind;
 use super::status::Waiting;
 use crate::object::Status;
-use crate::reconcile::Seen;
+use crate::reconcile::CacheEntry;
 use crate::runtime::engine::{Container, EngineEvent};
 use crate::runtime::volumes::Volumes;
 
@@ -16,7 +16,7 @@ use crate::runtime::volumes::Volumes;
 #[derive(Debug)]
 pub enum Event {
     /// The pod was added or updated in the API.
-    Pod(Seen<core::Pod>),
+    Pod(CacheEntry<core::Pod>),
     /// The pod was removed from the API.
     Gone,
     /// The periodic relist ran; the worker should list its containers in case it missed an event.

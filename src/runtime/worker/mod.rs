@@ -39,7 +39,7 @@ use super::pod::{admission, container_spec};
 use super::volumes::Volumes;
 use super::{SharedHost, labels, pod_span};
 use crate::object::Value;
-use crate::reconcile::{EventType, Object, Seen};
+use crate::reconcile::{CacheEntry, EventType, Object};
 
 pub use event::{Event, OperationResult, ReadySandbox, StartError};
 
@@ -125,7 +125,7 @@ impl Worker {
     /// first lists them from the engine.
     pub fn new(
         host: SharedHost,
-        pod: Seen<core::Pod>,
+        pod: CacheEntry<core::Pod>,
         containers: Option<Vec<Container>>,
     ) -> (Mailbox, Self) {
         let (sender, events) = mpsc::channel(EVENTS_MAX);
@@ -247,7 +247,7 @@ impl Worker {
             return;
         }
         let (key, uid) = (self.model.pod.key(), self.model.pod.uid().to_owned());
-        match self.host.pods.seen_at(&key).filter(|pod| pod.object.uid() == uid) {
+        match self.host.pods.entry(&key).filter(|pod| pod.object.uid() == uid) {
             Some(pod) => self.handle_event(Event::Pod(pod)).await,
             None => self.handle_event(Event::Gone).await,
         }
@@ -312,7 +312,7 @@ impl Worker {
         }
     }
 
-    fn handle_pod_update(&mut self, pod: Seen<core::Pod>) {
+    fn handle_pod_update(&mut self, pod: CacheEntry<core::Pod>) {
         // The informer may lag behind this worker's own status writes.
         if pod.at < self.revision {
             return;

@@ -18,7 +18,7 @@ use super::probes::ProbeKind;
 use super::setup::{remove_named, setup, snapshot};
 use super::status::Waiting;
 use super::{OperationResult, RETRY, StartError, Worker};
-use crate::reconcile::informer::Followed;
+use crate::reconcile::informer::CacheSync;
 use crate::reconcile::{EventType, Object};
 use crate::runtime::engine::{Container, ContainerSpec, EngineError, LogQuery, Output, State};
 use crate::runtime::pod::container_spec::{self, ContainerInputs};

@@ -5,7 +5,7 @@ use super::status::{self, StatusInputs};
 use super::{OperationResult, WRITE_RETRY, Worker, ops};
 use crate::client::{DeleteOptions, PatchKind, Target, WriteOptions};
 use crate::object::{Gvr, Status};
-use crate::reconcile::{Object, Seen};
+use crate::reconcile::{CacheEntry, Object};
 use k8s_openapi::api::core::v1 as core;
 use std::sync::Arc;
 
@@ -80,7 +80,7 @@ impl Worker {
     pub(super) fn handle_status_result(&mut self, result: Result<Box<core::Pod>, Status>) {
         self.writing = false;
         match result {
-            Ok(pod) => self.handle_pod_update(Seen::changed(Arc::new(*pod))),
+            Ok(pod) => self.handle_pod_update(CacheEntry::changed(Arc::new(*pod))),
             Err(status) if status.is_not_found() => self.gone = true,
             Err(status) => {
                 tracing::debug!(error = %status, "failed to update pod status");

@@ -23,7 +23,7 @@ fn running() -> Container {
 
 fn worker(fixture: &Fixture, tasks: &Tasks) -> Worker {
     let pod = model(json!({"containers": [{"name": "main"}]})).pod;
-    Worker::new(fixture.host(tasks), Seen::changed(pod), Some(vec![running()])).1
+    Worker::new(fixture.host(tasks), CacheEntry::changed(pod), Some(vec![running()])).1
 }
 
 #[tokio::test]
@@ -59,15 +59,15 @@ async fn a_cluster_restore_cancels_the_termination_of_a_pod() {
     let mut terminating = (*alive).clone();
     terminating.metadata.deletion_timestamp = Some(Time(Timestamp::UNIX_EPOCH));
     terminating.metadata.deletion_grace_period_seconds = Some(1);
-    worker.handle_event(Event::Pod(Seen { object: Arc::new(terminating), at: 7 })).await;
+    worker.handle_event(Event::Pod(CacheEntry { object: Arc::new(terminating), at: 7 })).await;
     worker.handle_event(Event::Gone).await;
-    worker.handle_event(Event::Pod(Seen { object: alive.clone(), at: 6 })).await;
+    worker.handle_event(Event::Pod(CacheEntry { object: alive.clone(), at: 6 })).await;
     assert_eq!(
         (worker.termination(), worker.grace),
         (Some(TerminationReason::Deleted), 1),
         "a stale update is ignored"
     );
-    worker.handle_event(Event::Pod(Seen { object: alive, at: 8 })).await;
+    worker.handle_event(Event::Pod(CacheEntry { object: alive, at: 8 })).await;
     assert_eq!((worker.termination(), worker.grace), (None, 30));
     assert!(!worker.cancel_starts.is_cancelled());
     tasks.shutdown().await;

@@ -18,7 +18,7 @@ use jiff::Timestamp;
 use parking_lot::{Mutex, RwLock};
 use sha2::{Digest, Sha256};
 
-use crate::stdx::seal::{self, SALT_BYTES, Salt, Secret};
+use crate::stdx::aead::{self, SALT_BYTES, Salt, Secret};
 use crate::stdx::{files, ids};
 use crate::store::encoding::codec::FORMAT_ENCRYPTED;
 use crate::store::error::{Error, IoContext};
@@ -84,7 +84,7 @@ struct Keys {
 pub(crate) struct RowCipher {
     id: KeyId,
     salt: Salt,
-    key: seal::Key,
+    key: aead::Key,
     next: AtomicU64,
 }
 
@@ -95,7 +95,7 @@ pub(crate) struct Keyring {
     current: ArcSwap<RowCipher>,
     /// Ciphers of older keys, which a batch in flight may still use.
     retired: Mutex<Vec<Weak<RowCipher>>>,
-    derived: Mutex<HashMap<(KeyId, Salt), Arc<seal::Key>>>,
+    derived: Mutex<HashMap<(KeyId, Salt), Arc<aead::Key>>>,
 }
 
 impl StoredKey {
@@ -106,12 +106,12 @@ impl StoredKey {
     }
 
     fn generate() -> Self {
-        Self::new(seal::random(), Timestamp::now())
+        Self::new(aead::random(), Timestamp::now())
     }
 
     fn cipher(&self) -> RowCipher {
-        let salt = seal::random();
-        let key = seal::Key::derive(&self.secret, &salt, PURPOSE);
+        let salt = aead::random();
+        let key = aead::Key::derive(&self.secret, &salt, PURPOSE);
         RowCipher { id: self.id, salt, key, next: AtomicU64::new(0) }
     }
 }
@@ -254,7 +254,7 @@ impl Keyring {
         }
     }
 
-    fn derive(&self, id: KeyId, salt: Salt) -> Result<Arc<seal::Key>, Error> {
+    fn derive(&self, id: KeyId, salt: Salt) -> Result<Arc<aead::Key>, Error> {
         let keys = self.keys.read();
         let mut derived = self.derived.lock();
         if let Some(known) = derived.get(&(id, salt)) {
@@ -268,7 +268,7 @@ impl Keyring {
             );
             return Err(Error::Keys { path: self.path.clone(), what });
         };
-        let key = Arc::new(seal::Key::derive(&generation.secret, &salt, PURPOSE));
+        let key = Arc::new(aead::Key::derive(&generation.secret, &salt, PURPOSE));
         if derived.len() >= DERIVED_MAX {
             derived.clear();
         }
@@ -339,7 +339,7 @@ impl RowCipher {
     /// Encrypts a row's value and prepends the header.
     pub(crate) fn encrypt(&self, location: u8, key: &[u8], value: &[u8]) -> Vec<u8> {
         let number = self.next.fetch_add(1, Ordering::Relaxed);
-        let mut stored = Vec::with_capacity(HEADER_BYTES + value.len() + seal::TAG_BYTES);
+        let mut stored = Vec::with_capacity(HEADER_BYTES + value.len() + aead::TAG_BYTES);
         stored.push(FORMAT_ENCRYPTED);
         stored.extend_from_slice(&self.id);
         stored.extend_from_slice(&self.salt);

@@ -88,7 +88,7 @@ impl Import {
     /// Creates a single-member cluster in the directory of `config`, with all imported keys except the
     /// ranges in `without`. The directory only becomes a valid store once everything is written.
     pub fn restore(self, config: &Config, without: &[(Keyspace, KeyRange)]) -> Result<(), Error> {
-        let missing = || Error::Corrupt("the copy is not whole".to_owned());
+        let missing = || Error::Corrupt("the snapshot is incomplete".to_owned());
         let mut state = self.0.finish()?.ok_or_else(missing)?;
         for keyspace in Keyspace::ALL {
             let space = state.space_mut(keyspace);
@@ -181,7 +181,7 @@ mod tests {
         tasks.shutdown().await;
 
         let error = Import::default().restore(&target, &[]).unwrap_err();
-        assert!(error.to_string().contains("not whole"), "{error}");
+        assert!(error.to_string().contains("snapshot is incomplete"), "{error}");
         assert!(Import::default().add_chunk(&[9]).is_err());
     }
 

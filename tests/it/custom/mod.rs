@@ -10,7 +10,7 @@ use futures::StreamExt;
 use http::Method;
 use serde_json::json;
 
-use crate::support::api::{Answer, Server};
+use crate::support::api::{ApiResponse, Server};
 
 const CRDS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
 const CRD: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions/widgets.example.com";
@@ -53,18 +53,18 @@ fn widget(name: &str, spec: Value) -> Value {
 }
 
 #[track_caller]
-fn ok(response: Answer) -> Value {
+fn ok(response: ApiResponse) -> Value {
     assert!(response.code.is_success(), "{}", response.text);
     response.value
 }
 
 #[track_caller]
-fn assert_fails(response: Answer, code: u16, text: &str) {
+fn assert_fails(response: ApiResponse, code: u16, text: &str) {
     let message = meta::text(&response.value, &["message"]);
     assert!(response.code == code && message.contains(text), "{}", response.text);
 }
 
-fn warnings(response: &Answer) -> Vec<&str> {
+fn warnings(response: &ApiResponse) -> Vec<&str> {
     response.headers.get_all("warning").iter().map(|value| value.to_str().unwrap()).collect()
 }
 

@@ -12,13 +12,13 @@ use super::{TestEtcd, op, put, range, watch};
 /// Exports the store and starts a new endpoint on a restored copy.
 async fn restore(etcd: TestEtcd) -> TestEtcd {
     let (mut export, mut import) = (etcd.store.export(), Import::default());
-    while let Some(part) = export.part(1024).unwrap() {
-        import.part(&part).unwrap();
+    while let Some(part) = export.next_chunk(1024).unwrap() {
+        import.add_chunk(&part).unwrap();
     }
     etcd.stop().await;
     let (dir, storage) = (tempfile::tempdir().unwrap(), Tasks::new());
     let config = Config { ballast_bytes: 0, ..Config::new(dir.path().join("store")) };
-    import.found(&config, &[]).unwrap();
+    import.restore(&config, &[]).unwrap();
     let store = Store::open(config, &storage).await.unwrap();
     TestEtcd::with_store(store, storage, dir).await
 }

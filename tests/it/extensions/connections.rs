@@ -1,6 +1,6 @@
 //! Requests that the server refuses before it has read them.
 
-use clusterd::api::pki::{self, Pinned};
+use clusterd::api::pki::{self, ClientTlsOptions};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio_rustls::TlsConnector;
 
@@ -9,7 +9,8 @@ use super::{MAPS, Master};
 /// Sends raw HTTP/1.1 without credentials and returns the status code of each response.
 async fn exchange(master: &Master, requests: &str) -> Vec<String> {
     let access = master.access();
-    let pinned = Pinned { ca_pem: String::from_utf8(access.authority).unwrap(), identity: None };
+    let pinned =
+        ClientTlsOptions { ca_pem: String::from_utf8(access.authority).unwrap(), identity: None };
     let tls = TlsConnector::from(std::sync::Arc::new(pki::client_config(&pinned, &[]).unwrap()));
     let address = access.server.trim_start_matches("https://");
     let stream = tokio::net::TcpStream::connect(address).await.unwrap();

@@ -18,8 +18,8 @@ use http::{Request, Response};
 use http_body_util::{BodyExt, Full};
 use hyper::body::Incoming;
 
-use crate::support::api::Answer;
-use crate::support::wait::{PAUSE, show_end};
+use crate::support::api::ApiResponse;
+use crate::support::wait::{PAUSE, print_log_on_failure};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(180);
 const MAPS: &str = "/api/v1/namespaces/default/configmaps";
@@ -99,15 +99,15 @@ impl Master {
         self.client.as_ref().unwrap().send(request).await.unwrap()
     }
 
-    async fn send(&self, method: &str, path: &str, body: Value) -> Answer {
+    async fn send(&self, method: &str, path: &str, body: Value) -> ApiResponse {
         read(self.open(&format!("{method} {path}"), &[], body).await).await
     }
 
-    async fn get_with(&self, path: &str, headers: &[(&str, &str)]) -> Answer {
+    async fn get_with(&self, path: &str, headers: &[(&str, &str)]) -> ApiResponse {
         read(self.open(&format!("GET {path}"), headers, Value::Null).await).await
     }
 
-    async fn get(&self, path: &str) -> Answer {
+    async fn get(&self, path: &str) -> ApiResponse {
         self.get_with(path, &[]).await
     }
 
@@ -126,15 +126,15 @@ impl Master {
 
 impl Drop for Master {
     fn drop(&mut self) {
-        show_end("server", &self.path("log"));
+        print_log_on_failure("server", &self.path("log"));
         self.kill();
     }
 }
 
-async fn read(response: Response<Incoming>) -> Answer {
+async fn read(response: Response<Incoming>) -> ApiResponse {
     let (parts, body) = response.into_parts();
     let bytes = body.collect().await.unwrap().to_bytes();
-    Answer {
+    ApiResponse {
         code: parts.status,
         headers: parts.headers,
         value: serde_json::from_slice(&bytes).unwrap_or_default(),
@@ -143,7 +143,7 @@ async fn read(response: Response<Incoming>) -> Answer {
 }
 
 #[track_caller]
-fn assert_fails(response: &Answer, code: u16, text: &str) {
+fn assert_fails(response: &ApiResponse, code: u16, text: &str) {
     let message = response.value["message"].as_str().unwrap_or("");
     assert!(response.code == code && message.contains(text), "{}", response.text);
 }

@@ -9,8 +9,8 @@ use async_trait::async_trait;
 use clusterd::api::authn::{Authenticator, Credentials};
 use clusterd::api::authz::{Authorizer, Decision};
 use clusterd::api::context::Attributes;
-use clusterd::api::data::Data;
 use clusterd::api::local::LocalClient;
+use clusterd::api::object_store::ObjectStore;
 use clusterd::api::pki;
 use clusterd::api::resources;
 use clusterd::api::server::{self, Api, Listener, Parts};
@@ -66,7 +66,7 @@ pub struct Server {
 
 /// A fully read HTTP response.
 #[derive(Debug)]
-pub struct Answer {
+pub struct ApiResponse {
     /// The HTTP status code.
     pub code: StatusCode,
     /// The response headers.
@@ -89,7 +89,7 @@ impl Server {
         let dir = tempfile::tempdir().unwrap();
         let store = Store::open(Config::new(dir.path().join("store")), &tasks).await.unwrap();
         let parts = Parts {
-            data: Data::new(store),
+            data: ObjectStore::new(store),
             kinds: resources::all(),
             virtuals: resources::VIRTUAL.to_vec(),
             authenticator: Arc::new(TokenAuth),
@@ -156,7 +156,7 @@ impl Server {
         path: &str,
         headers: &[(&str, &str)],
         body: impl Into<Vec<u8>>,
-    ) -> Answer {
+    ) -> ApiResponse {
         let mut request = Request::builder().method(method).uri(path);
         for (name, value) in headers {
             request = request.header(*name, *value);
@@ -165,27 +165,27 @@ impl Server {
     }
 
     /// Sends a GET request.
-    pub async fn get(&self, path: &str) -> Answer {
+    pub async fn get(&self, path: &str) -> ApiResponse {
         self.call(Method::GET, path, &[], "").await
     }
 
     /// Sends a POST request with a JSON body.
-    pub async fn post(&self, path: &str, body: Value) -> Answer {
+    pub async fn post(&self, path: &str, body: Value) -> ApiResponse {
         self.call(Method::POST, path, &[JSON], body.to_string()).await
     }
 
     /// Sends a PUT request with a JSON body.
-    pub async fn put(&self, path: &str, body: Value) -> Answer {
+    pub async fn put(&self, path: &str, body: Value) -> ApiResponse {
         self.call(Method::PUT, path, &[JSON], body.to_string()).await
     }
 
     /// Sends a PATCH request with the content type `kind`.
-    pub async fn patch(&self, path: &str, kind: &str, body: Value) -> Answer {
+    pub async fn patch(&self, path: &str, kind: &str, body: Value) -> ApiResponse {
         self.call(Method::PATCH, path, &[("content-type", kind)], body.to_string()).await
     }
 
     /// Sends a DELETE request with optional DeleteOptions.
-    pub async fn delete(&self, path: &str, options: Value) -> Answer {
+    pub async fn delete(&self, path: &str, options: Value) -> ApiResponse {
         let body = if options.is_null() { String::new() } else { options.to_string() };
         self.call(Method::DELETE, path, &[JSON], body).await
     }
@@ -224,10 +224,10 @@ impl Server {
 pub const JSON: (&str, &str) = ("content-type", "application/json");
 
 /// Reads a response's body to the end.
-pub async fn read(reply: Response<Body>) -> Answer {
+pub async fn read(reply: Response<Body>) -> ApiResponse {
     let (parts, body) = reply.into_parts();
     let bytes = body.collect().await.unwrap().to_bytes();
-    Answer {
+    ApiResponse {
         code: parts.status,
         headers: parts.headers,
         value: serde_json::from_slice(&bytes).unwrap_or_default(),

@@ -12,7 +12,7 @@ use clusterd::client::kubeconfig::{self, Access, MASTERS};
 use clusterd::object::Value;
 use rustix::process::{Pid, Signal, kill_process};
 
-use super::wait::{show_end, text, within};
+use super::wait::{print_log_on_failure, text, within};
 use crate::net::namespace::{Namespace, command};
 
 /// The path of the executable. `scripts/chaos` sets a release build when it checks timings.
@@ -20,7 +20,7 @@ pub static CLUSTERD: LazyLock<String> = LazyLock::new(|| {
     std::env::var("CLUSTERD_BIN").unwrap_or_else(|_| env!("CARGO_BIN_EXE_clusterd").to_owned())
 });
 /// The timeout for polling, generous enough for a loaded machine.
-pub const PATIENCE: Duration = Duration::from_secs(180);
+pub const WAIT_TIMEOUT: Duration = Duration::from_secs(180);
 /// The timeout of one command, in seconds.
 const COMMAND_TIMEOUT_SECONDS: &str = "60";
 const SUBNET_PREFIX: &str = "10.96.8";
@@ -29,7 +29,7 @@ const CLIENT_OCTET: usize = 200;
 
 /// Polls until `poll` returns a value. Panics on timeout.
 pub fn eventually<T>(what: &str, poll: impl FnMut() -> Option<T>) -> T {
-    within(PATIENCE, what, poll)
+    within(WAIT_TIMEOUT, what, poll)
 }
 
 /// A master's simulated machine.
@@ -152,7 +152,7 @@ impl Master {
     }
 
     /// Drops all incoming packets. Outgoing packets are still delivered.
-    pub fn deafen(&self) {
+    pub fn drop_incoming(&self) {
         self.space.run(|| {
             command("nft add table inet chaos");
             command(
@@ -185,7 +185,7 @@ impl Drop for Master {
             let _ = process.kill();
             let _ = process.wait();
         }
-        show_end(&self.name(), &self.path("log"));
+        print_log_on_failure(&self.name(), &self.path("log"));
     }
 }
 

@@ -11,8 +11,8 @@ use std::sync::Arc;
 use clusterd::client::http::Http;
 use clusterd::client::kubeconfig::Access;
 use clusterd::object::Value;
-use clusterd::runtime::docker::DockerEngine;
 use clusterd::runtime::engine::Engine;
+use clusterd::runtime::engine::docker::DockerEngine;
 use clusterd::stdx::tasks::Tasks;
 use http_body_util::Full;
 

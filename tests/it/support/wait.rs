@@ -28,7 +28,7 @@ pub fn text(output: &Output) -> String {
 }
 
 /// Prints the tail of a log file if the test is failing.
-pub fn show_end(name: &str, log: &Path) {
+pub fn print_log_on_failure(name: &str, log: &Path) {
     if std::thread::panicking() {
         let log = std::fs::read_to_string(log).unwrap_or_default();
         let lines: Vec<&str> = log.lines().collect();

@@ -7,8 +7,8 @@ use crate::api::admission::Request;
 use crate::api::authn::service_account;
 use crate::api::authz::Decision;
 use crate::api::context::Attributes;
-use crate::api::server::Api;
-use crate::api::{data, storage};
+use crate::api::state::Api;
+use crate::api::{object_store, storage};
 use crate::client::User;
 use crate::object::cel::{Access, Verdict};
 use crate::object::selector::{Selector, parse_fields};
@@ -85,7 +85,8 @@ pub(super) async fn check_param_access(api: &Api, request: &Request) -> Result<(
             let key =
                 storage::key(resources.policies, GROUP, "", meta::text(spec, &["policyName"]));
             let entry = api.data.fresh().await?.get(&key);
-            let policy = entry.map_or(Ok(Value::Null), |entry| data::decode(&entry.value))?;
+            let policy =
+                entry.map_or(Ok(Value::Null), |entry| object_store::decode(&entry.value))?;
             let text = |field| meta::text(spec, &["paramRef", field]);
             let access = read_access(api, &policy["spec"], text("namespace"), text("name"));
             let target = match access.resource.as_str() {

@@ -8,8 +8,8 @@ use parking_lot::Mutex;
 
 use super::{Binding, Policy};
 use crate::api::kind::Kind;
-use crate::api::server::Api;
-use crate::api::{custom, data, storage};
+use crate::api::state::Api;
+use crate::api::{custom, object_store, storage};
 use crate::object::selector::Selector;
 use crate::object::{Status, Value, meta};
 use crate::store::{Entry, KeyRange};
@@ -107,10 +107,10 @@ impl Cache {
             Some(version) => {
                 let mut read =
                     version.read(api, vec![(entry.value.clone(), entry.mod_revision)]).await?;
-                data::decode(&read.pop().unwrap_or_default())?
+                object_store::decode(&read.pop().unwrap_or_default())?
             }
-            None if kind.is_stored() => data::decode(&entry.value)?,
-            None => kind.strategy.convert(data::decode(&entry.value)?, &kind.gvk)?,
+            None if kind.is_stored() => object_store::decode(&entry.value)?,
+            None => kind.strategy.convert(object_store::decode(&entry.value)?, &kind.gvk)?,
         };
         let param = selector.matches(meta::labels(&object)).then(|| Arc::new(object));
         let mut decoded = self.of(kind);

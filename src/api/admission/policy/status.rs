@@ -12,8 +12,8 @@ use serde_json::json;
 use super::{GROUP, VALIDATING, typecheck};
 use crate::api::authn::service_account;
 use crate::api::local::LocalClient;
-use crate::api::server::Api;
-use crate::api::{custom, data, storage};
+use crate::api::state::Api;
+use crate::api::{custom, object_store, storage};
 use crate::client::{Client, PatchKind, Target, WriteOptions};
 use crate::object::status::Result;
 use crate::object::{Gvr, Status, Value, meta};
@@ -55,7 +55,7 @@ async fn watch_policies(api: &Arc<Api>, term: u64) -> Result<()> {
         for entry in entries {
             let version = (entry.key.clone(), entry.mod_revision);
             if !before.contains(&version)
-                && let Err(error) = update(api, &client, data::decode(&entry.value)?).await
+                && let Err(error) = update(api, &client, object_store::decode(&entry.value)?).await
                 && !error.is_conflict()
                 && !error.is_not_found()
             {

@@ -7,7 +7,7 @@ use super::super::columns::{AGE, Cell, cells, col, condition};
 use super::super::defaulting::{child_mut, set_default};
 use super::super::field::{Errors, Field};
 use super::super::{names, validate};
-use crate::api::aggregation::{built_in_priority, local_condition};
+use crate::api::built_in::{built_in_priority, local_condition};
 use crate::api::kind::{Column, Strategy, Write};
 use crate::object::status::FieldError;
 use crate::object::{Value, meta, time};

@@ -206,7 +206,7 @@ async fn copy_bidirectional(mut socket: TcpStream, data: Stream) {
         }
         to_pod.shutdown().await
     };
-    let cut_off = sender.cut_off();
+    let cut_off = sender.closed();
     let outbound = async {
         while let Some(bytes) = read(&mut from_pod).await? {
             sender.send(bytes).await?;
