@@ -1,8 +1,7 @@
-//! Compiles the programs that clusterd carries (`embedded/`) into static executables for images, and
-//! the messages of the etcd endpoint into Rust.
+//! Compiles the embedded programs (`embedded/`) into static executables, and generates the protobuf
+//! messages of the etcd endpoint.
 //!
-//! Why here: an image that is built from source with the program itself needs no registry, no
-//! download and no binary in the repository.
+//! Building the embedded images from source avoids a registry, a download and binaries in the repository.
 
 use std::path::Path;
 use std::process::Command;
@@ -22,7 +21,7 @@ fn main() {
     compile_messages("src/etcd/rpc.proto", "src/etcd");
 }
 
-/// Bytes are shared buffers, not vectors: a value is not copied on its way to the store or back.
+/// Uses `Bytes` instead of `Vec<u8>`, so that values are not copied to or from the store.
 fn compile_messages(file: &str, folder: &str) {
     println!("cargo::rerun-if-changed={file}");
     let made = prost_build::Config::new().bytes(["."]).compile_protos(&[file], &[folder]);
@@ -31,7 +30,7 @@ fn compile_messages(file: &str, folder: &str) {
     }
 }
 
-/// The machine that builds is the one that runs: images are for its architecture.
+/// Compiles `embedded/NAME/main.rs` for the target architecture into `OUT_DIR`.
 fn compile(name: &str, options: &[&str]) {
     let variable = |name: &str| std::env::var(name).unwrap_or_else(|_| panic!("{name} is not set"));
     let source = format!("embedded/{name}/main.rs");
