@@ -243,6 +243,16 @@ async fn exec_probe(
     }
 }
 
+/// Encodes a `HealthCheckRequest` as an uncompressed gRPC frame.
+fn health_check_request(service: &str) -> Vec<u8> {
+    let mut message = Vec::new();
+    if !service.is_empty() {
+        prost::encoding::string::encode(1, &service.to_owned(), &mut message);
+    }
+    let length = u32::try_from(message.len()).unwrap_or(0).to_be_bytes();
+    [&[0][..], &length, &message].concat()
+}
+
 /// Calls `grpc.health.v1.Health/Check`. Its two small messages are encoded by hand.
 async fn grpc(host: &str, port: u16, service: &str) -> Outcome {
     let fail = |error: String| Outcome::Failure(format!("service unhealthy: {error}"));
@@ -257,20 +267,12 @@ async fn grpc(host: &str, port: u16, service: &str) -> Outcome {
         Err(error) => return fail(error.to_string()),
     };
     let call = async move {
-        let mut message = Vec::new();
-        if !service.is_empty() {
-            message.extend([0x0a, u8::try_from(service.len()).unwrap_or(u8::MAX)]);
-            message.extend(service.as_bytes());
-        }
-        let mut frame = vec![0];
-        frame.extend(u32::try_from(message.len()).unwrap_or(0).to_be_bytes());
-        frame.extend(message);
         let request =
             http::Request::post(format!("http://{host}:{port}/grpc.health.v1.Health/Check"))
                 .header("content-type", "application/grpc")
                 .header("te", "trailers")
                 .header("user-agent", "kube-probe/1.36")
-                .body(Full::new(Bytes::from(frame)))
+                .body(Full::new(Bytes::from(health_check_request(service))))
                 .map_err(|error| error.to_string())?;
         let response = sender.send_request(request).await.map_err(|error| error.to_string())?;
         let header_status = response.headers().get("grpc-status").cloned();
@@ -312,6 +314,13 @@ impl ThresholdTracker {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_long_grpc_service_name_has_a_varint_length() {
+        assert_eq!(health_check_request(""), [0; 5]);
+        assert_eq!(health_check_request("a"), [0, 0, 0, 0, 3, 0x0a, 1, b'a']);
+        assert_eq!(health_check_request(&"a".repeat(200))[..8], [0, 0, 0, 0, 203, 0x0a, 0xc8, 1]);
+    }
 
     #[test]
     fn the_result_changes_after_consecutive_outcomes_reach_the_threshold() {
