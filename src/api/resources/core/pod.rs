@@ -216,6 +216,22 @@ mod tests {
     }
 
     #[test]
+    fn host_namespace_sysctls_are_refused_with_either_separator() {
+        for (host, name) in [
+            ("hostNetwork", "net.ipv4.ip_forward"),
+            ("hostNetwork", "net/ipv4/ip_forward"),
+            ("hostIPC", "kernel/shmmax"),
+        ] {
+            let mut object = simple();
+            object["spec"]["securityContext"] = json!({"sysctls": [{"name": name, "value": "1"}]});
+            assert!(create_errors(&Pod, &object).is_empty(), "{name}");
+            object["spec"][host] = true.into();
+            let errors = create_errors(&Pod, &object);
+            assert!(errors.len() == 1 && errors[0].contains("sysctls[0].name"), "{errors:?}");
+        }
+    }
+
+    #[test]
     fn new_pod_is_pending_with_a_qos_class() {
         let pod = simple();
         assert_eq!(pod["status"], json!({"phase": "Pending", "qosClass": "BestEffort"}));

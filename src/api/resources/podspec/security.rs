@@ -61,11 +61,13 @@ fn validate_sysctls(spec: &Field, list: &Field, out: &mut Errors) {
         } else if seen.contains(&text) {
             out.push(name.duplicate());
         }
-        if spec.get("hostNetwork").flag() && text.starts_with("net.") {
+        // Segments may be separated by dots or slashes.
+        let dotted = text.replace('/', ".");
+        if spec.get("hostNetwork").flag() && dotted.starts_with("net.") {
             out.push(name.invalid("may not be specified when 'hostNetwork' is true"));
         }
-        let ipc = text.starts_with("fs.mqueue.")
-            || ["kernel.shm", "kernel.msg", "kernel.sem"].iter().any(|it| text.starts_with(it));
+        let ipc = dotted.starts_with("fs.mqueue.")
+            || ["kernel.shm", "kernel.msg", "kernel.sem"].iter().any(|it| dotted.starts_with(it));
         if spec.get("hostIPC").flag() && ipc {
             out.push(name.invalid("may not be specified when 'hostIPC' is true"));
         }
