@@ -125,6 +125,28 @@ fn writable(kind: &str, subresource: &str) -> (&'static [&'static str], &'static
     }
 }
 
+/// Returns the object just before and after a patch. The server's own controllers write the status of some
+/// kinds concurrently, so the patch is conditional on the resource version.
+async fn patch_in_isolation(
+    server: &Server,
+    target: &Target,
+    subresource: &str,
+    mut patch: Value,
+) -> (Value, Value) {
+    for _ in 0..10 {
+        let before = server.client.get(target).await.unwrap();
+        patch["metadata"]["resourceVersion"] = before["metadata"]["resourceVersion"].clone();
+        match server.patch(target, subresource, patch.clone()).await {
+            Err(status) => assert_eq!(status.code, 409, "{target:?}: {status}"),
+            Ok(_) if subresource == "scale" => {
+                return (before, server.client.get(target).await.unwrap());
+            }
+            Ok(after) => return (before, after),
+        }
+    }
+    panic!("{target:?} keeps changing");
+}
+
 #[tokio::test]
 async fn every_subresource_writes_only_its_own_fields() {
     let server = Server::start().await;
@@ -151,7 +173,6 @@ async fn every_subresource_writes_only_its_own_fields() {
             let target = server.put(kind, object).await;
             // An empty write first, so that what the server adds by itself is in `before`.
             server.patch(&target, subresource, json!({})).await.expect(case.0);
-            let before = server.client.get(&target).await.unwrap();
             let (own, metadata) = writable(case.0, subresource);
             let mut patch = sample(&Type::Struct(root.id), 3);
             for path in [own, &["kind"], &["apiVersion"]] {
@@ -163,8 +184,7 @@ async fn every_subresource_writes_only_its_own_fields() {
                 deletionTimestamp: '2020-01-01T00:00:00Z', deletionGracePeriodSeconds: 1,
                 creationTimestamp: '2020-01-01T00:00:00Z'}",
             );
-            server.patch(&target, subresource, patch).await.expect(case.0);
-            let after = server.client.get(&target).await.unwrap();
+            let (before, after) = patch_in_isolation(&server, &target, subresource, patch).await;
             assert_eq!(after["spec"], before["spec"], "{case:?}");
             assert_eq!(after["status"], before["status"], "{case:?}");
             let names = after["metadata"].as_object().unwrap().keys();
