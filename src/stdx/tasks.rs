@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt;
+use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
@@ -85,7 +86,11 @@ impl Tasks {
         F: FnMut(CancellationToken) -> Fut + Send + 'static,
         Fut: Future<Output = anyhow::Result<()>> + Send + 'static,
     {
-        let name = name.into();
+        self.supervise(name.into(), policy, Box::new(move |stop| make(stop).boxed()));
+    }
+
+    /// Not generic, so that the supervisor and tokio's task code are compiled once instead of per caller.
+    fn supervise(&self, name: String, policy: Policy, mut make: Factory) {
         let tasks = self.clone();
         let label = name.clone();
         let run = async move {
@@ -139,16 +144,7 @@ impl Tasks {
         F: FnMut() -> Fut + Send + 'static,
         Fut: Future<Output = anyhow::Result<()>> + Send + 'static,
     {
-        self.spawn(name, policy, move |stop| {
-            let run = make();
-            async move {
-                tokio::select! {
-                    biased;
-                    () = stop.cancelled() => Ok(()),
-                    result = run => result,
-                }
-            }
-        });
+        self.spawn(name, policy, move |stop| until_stopped(make().boxed(), stop));
     }
 
     /// Runs a future once, under [`Policy::Once`].
@@ -156,6 +152,10 @@ impl Tasks {
     where
         Fut: Future<Output = ()> + Send + 'static,
     {
+        self.supervise_once(name.into(), future.boxed());
+    }
+
+    fn supervise_once(&self, name: String, future: BoxFuture<'static, ()>) {
         let mut slot = Some(future);
         self.spawn(name, Policy::Once, move |_| {
             let future = slot.take();
@@ -196,6 +196,16 @@ impl Tasks {
     }
 }
 
+async fn until_stopped(run: TaskFuture, stop: CancellationToken) -> anyhow::Result<()> {
+    tokio::select! {
+        biased;
+        () = stop.cancelled() => Ok(()),
+        result = run => result,
+    }
+}
+
+type TaskFuture = BoxFuture<'static, anyhow::Result<()>>;
+type Factory = Box<dyn FnMut(CancellationToken) -> TaskFuture + Send>;
 type TaskResult = Result<anyhow::Result<()>, Box<dyn std::any::Any + Send>>;
 
 fn describe(result: TaskResult) -> Result<(), String> {
