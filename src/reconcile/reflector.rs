@@ -257,8 +257,9 @@ impl Reflector {
     }
 
     async fn consume(&self, mut watch: Watch) -> Result<(), Status> {
-        let started = Instant::now();
+        let (started, mut had_events) = (Instant::now(), false);
         while let Some(event) = watch.next().await {
+            had_events = true;
             let event = match event {
                 // The server went away and another may take over. Resume without backoff.
                 Err(status) if status.code >= 500 && started.elapsed() > STABLE_WATCH_AGE => {
@@ -276,6 +277,11 @@ impl Reflector {
                 }
             }
         }
+        // A server that is shutting down closes every new watch at once. Reconnecting without backoff
+        // would spin, and in process would never yield.
+        if !had_events && started.elapsed() < STABLE_WATCH_AGE {
+            return Err(Status::unavailable("the watch was closed immediately"));
+        }
         Ok(())
     }
 }
@@ -283,6 +289,8 @@ impl Reflector {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::client::fake::FakeServer;
+    use crate::stdx::clock::SystemClock;
 
     #[test]
     fn only_gone_is_an_expired_watch_and_the_source_is_kept() {
@@ -292,5 +300,33 @@ mod tests {
         assert!(matches!(denied, Error::WatchStart(_)), "{denied}");
         let source = std::error::Error::source(&denied).and_then(|it| it.downcast_ref::<Status>());
         assert_eq!(source, Some(&Status::unauthorized()));
+    }
+
+    struct Discard;
+
+    impl Sink for Discard {
+        fn replace(&self, _: Vec<Bytes>, _: u64) {}
+        fn upsert(&self, _: Bytes) {}
+        fn remove(&self, _: Bytes) {}
+        fn progress(&self, _: u64) {}
+        fn revision(&self) -> u64 {
+            1
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_watch_that_closes_at_once_without_events_is_a_failure() {
+        let reflector = Reflector {
+            client: FakeServer::new(SystemClock::shared()).client(),
+            scope: Scope::all(Target::all(&Gvr::new("", "v1", "pods"), "")),
+            sink: Arc::new(Discard),
+            must_list: Mutex::new(false),
+        };
+        let closed = futures::stream::empty().boxed();
+        assert_eq!(reflector.consume(closed).await.unwrap_err().code, 503);
+        let one_event = futures::stream::iter([Ok(WatchEvent::Added(Bytes::new()))]).boxed();
+        reflector.consume(one_event).await.unwrap();
+        let idle = futures::stream::pending().take_until(tokio::time::sleep(STABLE_WATCH_AGE));
+        reflector.consume(idle.boxed()).await.unwrap();
     }
 }
