@@ -449,7 +449,10 @@ fn startup_failures_have_actionable_messages() {
     let holder = host.netns.run(|| TcpListener::bind("0.0.0.0:6443").unwrap());
     let (code, text) = host.start_and_fail(&["--disable-agent"]);
     assert_eq!(code, Some(1), "{text}");
-    assert!(text.contains("cannot listen on 0.0.0.0:6443: stop what uses the port"), "{text}");
+    assert!(
+        text.contains("cannot listen on 0.0.0.0:6443: stop the process that uses the port"),
+        "{text}"
+    );
     assert!(!host.data().exists(), "the data directory must not be created");
     drop(holder);
 
@@ -457,7 +460,7 @@ fn startup_failures_have_actionable_messages() {
     let flag = format!("--config={}", file.display());
     for (content, words) in [
         (None, "cannot read the configuration file"),
-        (Some("https-port: [1"), "no valid YAML"),
+        (Some("https-port: [1"), "invalid YAML"),
         (Some("https-prot: 1"), "unknown key \"https-prot\""),
         (Some("service-cidr: 10.42.0.0/16\ncluster-dns: 10.42.0.10"), "overlap"),
     ] {

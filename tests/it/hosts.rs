@@ -320,7 +320,7 @@ fn replace_host(cluster: &Cluster) {
     cluster.must(&["exec", "host3", "clusterd", "uninstall", "--yes"]);
     let report = cluster.script(&["exec", "host3", "clusterd", "check"]);
     let report = report.unwrap_or_else(|printed| printed);
-    assert!(report.contains("Nothing of clusterd is on this host"), "{report}");
+    assert!(report.contains("No clusterd resources found on this host"), "{report}");
 
     cluster.must(&["add"]);
     assert_eq!(cluster.json("get node host5")["spec"]["podCIDR"], range);

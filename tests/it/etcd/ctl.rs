@@ -134,7 +134,10 @@ fn tls_endpoint_requires_a_certificate_of_an_allowed_group() {
     let node = put_as("kubelet");
     assert!(node.contains("system:node:m1 is in none of the groups"), "{node}");
     let anonymous = put(&[]);
-    assert!(anonymous.contains("show a certificate that the cluster has signed"), "{anonymous}");
+    assert!(
+        anonymous.contains("a client certificate signed by the cluster CA is required"),
+        "{anonymous}"
+    );
 }
 
 /// Runs `etcdctl check perf`, which is sensitive to write latency. Run by `scripts/chaos perf`.
