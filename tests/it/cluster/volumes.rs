@@ -137,7 +137,7 @@ fn volume_data_survives_expansion_a_restart_without_a_master_and_uninstall() {
     until("the pod runs again", || cluster.in_pod(READ).as_deref() == Ok("abcd"));
 
     cluster.script(&["kill", "host2"]);
-    assert!(cluster.on_agent("clusterd uninstall --yes").contains("--volumes removes them"));
+    assert!(cluster.on_agent("clusterd uninstall --yes").contains("use --volumes to remove them"));
     assert_eq!(cluster.on_agent("ls; ls /var/lib/kubelet"), "storage");
     let read =
         "cat storage/*/sub/f; debugfs -R 'cat data/f' storage/*.img; debugfs -R 'cat f' ../disk";
