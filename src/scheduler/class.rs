@@ -23,20 +23,21 @@ pub struct PluginFailure {
     pub refusal: FilterFailure,
 }
 
-/// The verdict of a node that passed all filters.
+/// The value in `verdicts` for a node that passed all filters.
 const FITS: u16 = 0;
 
 /// The cached plugin results for one class of equivalent pods.
 #[derive(Debug, Default)]
 pub struct EquivalenceClass {
     key: Vec<u8>,
-    /// By row: the node's generation when it was last evaluated, or 0.
+    /// Per node index: the node's generation when it was last evaluated, or 0.
     generations: Vec<u64>,
-    /// By row: [`FITS`], or the index into `failures` plus one.
+    /// Per node index: [`FITS`], or the index into `failures` plus one.
     verdicts: Vec<u16>,
-    /// By row: the weighted sum of absolute scores.
+    /// Per node index: the weighted sum of the scores that need no normalization.
     base: Vec<i64>,
-    /// For each plugin with a normalized score: its weight, its normalization and the raw scores by row.
+    /// For each plugin with a normalized score: its weight, its normalization and the raw score of each
+    /// node.
     relative: Vec<(i64, Normalization, Vec<i64>)>,
     /// The distinct filter failures.
     failures: Vec<PluginFailure>,
@@ -120,13 +121,13 @@ impl EquivalenceClass {
         u16::try_from(index + 1).unwrap_or(u16::MAX)
     }
 
-    /// Returns the total of the node-local score plugins for each of `rows`.
+    /// Returns the total score from node-local plugins for each node index in `rows`.
     pub fn scores(&self, rows: &[usize]) -> Vec<i64> {
         let mut totals: Vec<i64> = rows.iter().map(|row| self.base[*row]).collect();
         for (weight, scale, scores) in &self.relative {
             let max = rows.iter().map(|row| scores[*row]).max().unwrap_or(0);
             if max == 0 {
-                // All nodes score the same, in either direction.
+                // This plugin gives all nodes the same score, so it cannot affect the ranking.
                 continue;
             }
             for (total, row) in totals.iter_mut().zip(rows) {

@@ -50,7 +50,7 @@ pub enum Nomination {
 #[derive(Debug, Default)]
 pub struct Diagnosis {
     failures: Vec<PluginFailure>,
-    /// Pairs of node row and index into `failures`.
+    /// Pairs of node index and index into `failures`.
     rows: Vec<(usize, usize)>,
 }
 
@@ -75,7 +75,7 @@ impl Diagnosis {
         self.rows.is_empty()
     }
 
-    /// The rows of the nodes on which preemption might help.
+    /// The indexes of the nodes on which preemption might help.
     pub fn resolvable(&self) -> Vec<usize> {
         let resolvable = |(_, index): &&(usize, usize)| !self.failures[*index].refusal.unresolvable;
         self.rows.iter().filter(resolvable).map(|(row, _)| *row).collect()
@@ -158,7 +158,7 @@ fn decide(
     Decision::Bind(select_node(pod, cluster, plugins, class, &feasible, tie_break))
 }
 
-/// Returns the rows of the feasible nodes and records the failures of the others.
+/// Returns the indexes of the feasible nodes, and records why each other node was rejected.
 fn find_feasible(
     state: &mut CycleState<'_>,
     class: &EquivalenceClass,

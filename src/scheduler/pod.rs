@@ -93,8 +93,8 @@ impl PodInfo {
         })
     }
 
-    /// Whether both have the same requests, labels, priority and deletion state, so that replacing one
-    /// with the other changes no counts.
+    /// Whether both pods have the same requests, labels, priority and deletion state, so that replacing
+    /// one with the other changes no totals in the scheduler cache.
     pub fn has_same_footprint(&self, other: &Self) -> bool {
         let same_object = Arc::ptr_eq(&self.pod, &other.pod);
         same_object

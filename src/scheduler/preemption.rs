@@ -99,26 +99,26 @@ fn ineligibility(state: &CycleState<'_>, potential: &[usize]) -> Option<&'static
 }
 
 /// The pod's start time. A pod that has not started sorts as the newest.
-fn started(pod: &PodInfo) -> Timestamp {
+fn start_time(pod: &PodInfo) -> Timestamp {
     let status = pod.pod.status.as_ref();
     status.and_then(|status| status.start_time.as_ref()).map_or(Timestamp::MAX, |time| time.0)
 }
 
 /// Orders the most important pod first (upstream's `MoreImportantPod`).
 fn importance(pod: &Arc<PodInfo>) -> (Reverse<i32>, Timestamp, String) {
-    (Reverse(pod.priority), started(pod), pod.uid.clone())
+    (Reverse(pod.priority), start_time(pod), pod.uid.clone())
 }
 
 impl Candidate {
-    /// The order of upstream's `pickOneNodeForPreemption`: fewest budget violations, lowest highest
-    /// priority, lowest sum of priorities, fewest victims, then latest start of the highest-priority
-    /// victims.
+    /// The sort key of a candidate node, as in upstream's `pickOneNodeForPreemption`. It prefers the
+    /// fewest PDB violations, then the lowest maximum victim priority, the lowest sum of priorities, the
+    /// fewest victims, and the latest start time of the highest-priority victims.
     fn cost(&self) -> (usize, i32, i64, usize, Reverse<Timestamp>) {
         let highest = self.victims.iter().map(|pod| pod.priority).max().unwrap_or(i32::MIN);
         // Offset to be non-negative, so that more victims with negative priorities do not lower the sum.
         let sum = |pod: &Arc<PodInfo>| i64::from(pod.priority) + i64::from(i32::MAX) + 1;
         let top = self.victims.iter().filter(|pod| pod.priority == highest);
-        let earliest = top.map(|pod| started(pod)).min().unwrap_or(Timestamp::MAX);
+        let earliest = top.map(|pod| start_time(pod)).min().unwrap_or(Timestamp::MAX);
         let sum = self.victims.iter().map(sum).sum();
         (self.violations, highest, sum, self.victims.len(), Reverse(earliest))
     }

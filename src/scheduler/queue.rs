@@ -36,13 +36,15 @@ struct QueuedPod {
 
 #[derive(Debug, Clone)]
 enum State {
-    /// In `active`, under this rank.
+    /// In the active queue, with this sort key.
     Ready(Rank),
     /// Returned by `pop` and being scheduled.
     InFlight,
-    /// In backoff. If it has a rank in `early`, it may be popped sooner while `active` is empty.
+    /// In the backoff queue. If `early` holds a sort key, the pod may be popped before `until` while the
+    /// active queue is empty.
     Backoff { until: Duration, early: Option<Rank> },
-    /// Waits for an event of these kinds that matters to one of these plugins, or until the deadline.
+    /// Waits until `until`, or for an event of a kind in `wakes` that matters to one of the rejecting
+    /// plugins in `by`.
     Unschedulable { by: Vec<&'static str>, wakes: Vec<EventKind>, until: Duration },
     /// Gated by a PreEnqueue plugin.
     Gated,

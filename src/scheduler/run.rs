@@ -65,10 +65,10 @@ pub(super) struct Scheduler {
 
 /// The asynchronous work that follows a scheduling cycle.
 enum Work {
-    /// Writes, which count towards [`WRITES_MAX`].
+    /// API writes, which count towards [`WRITES_MAX`].
     Write(BoxFuture<'static, ()>),
-    /// A wait for volumes. It may take minutes and must not block other pods; node capacity limits the
-    /// number of these.
+    /// Waiting for a pod's PVCs to be bound. This may take minutes, so it does not count towards
+    /// [`WRITES_MAX`]; node capacity limits the number of waiting pods.
     Wait(BoxFuture<'static, ()>),
 }
 

@@ -23,7 +23,7 @@ use crate::reconcile::recorder::EventType;
 
 /// Maximum size of an event message (upstream's `NoteLengthLimit`); longer ones are truncated.
 const MESSAGE_BYTES_MAX: usize = 1024;
-/// Failed bindings of a pod at which transient errors become warnings.
+/// After this many failed bindings of one pod, transient errors are logged as warnings.
 const PERSISTENT_FAILURES: u32 = 5;
 
 fn target(pod: &PodInfo) -> Target {

@@ -12,7 +12,7 @@ use super::files;
 pub(crate) const INITIAL: u32 = 1;
 /// The newest version that this release reads and writes.
 pub(crate) const SUPPORTED: u32 = 1;
-/// The marker's name. It holds the version as a decimal number.
+/// The name of the marker file, which holds the format version as a decimal number.
 pub(crate) const MARKER: &str = "format-version";
 
 /// The error message for data, described by `what`, that only a newer release can read.
@@ -23,7 +23,8 @@ pub(crate) fn newer_release(what: &str) -> String {
     )
 }
 
-/// Describes `dir` for [`newer_release`] if its marker names an unsupported version.
+/// If `dir` is marked with an unsupported format version, returns a description of it to pass to
+/// [`newer_release`].
 pub(crate) fn unsupported(dir: &Path) -> io::Result<Option<String>> {
     let version = read(dir)?;
     Ok((version > SUPPORTED).then(|| format!("{} (format version {version})", dir.display())))

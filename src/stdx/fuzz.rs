@@ -6,9 +6,9 @@ use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
 
-/// Inputs of one target in an ordinary test run.
+/// The default number of inputs per fuzz target.
 const CASES: u64 = 3_000;
-/// Failing inputs after which a target stops.
+/// A fuzz target stops after this many failing inputs.
 const FAILURES_MAX: usize = 5;
 
 fn setting(name: &str, default: u64) -> u64 {

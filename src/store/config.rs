@@ -18,12 +18,12 @@ const HEARTBEAT_TICKS: usize = 2;
 const CHECK_TICKS: u64 = 6_000;
 /// Limit on history per keyspace. Older history is compacted, and watchers that need it get a 410.
 const HISTORY_BYTES_MAX: usize = 32 * 1024 * 1024;
-/// Log size above which the flushed part of the log is truncated. It matches the history limit, because
-/// history that is still in the log does not have to be written as rows.
+/// Raft log size above which the entries already flushed to RocksDB are truncated. It equals the history
+/// limit, because history that is still in the log does not have to be written to RocksDB.
 const LOG_BYTES_MAX: u64 = 32 * 1024 * 1024;
-/// Number of log entries above which the flushed part of the log is truncated.
+/// Number of Raft log entries above which the entries already flushed to RocksDB are truncated.
 const LOG_ENTRIES_MAX: u64 = 20_000;
-/// Target size of a snapshot chunk: the leader encodes this much in a fraction of an fsync.
+/// Target size of a snapshot chunk. Encoding one takes the leader much less time than an fsync.
 const SNAPSHOT_CHUNK_BYTES: usize = 256 * 1024;
 /// Below this many free bytes, writes are rejected ([`super::Error::DiskFull`]).
 const DISK_FREE_BYTES_MIN: u64 = 256 * 1024 * 1024;

@@ -113,7 +113,7 @@ async fn measure(host: &Host, record: &Record) -> Result<Option<Disk>> {
     }
 }
 
-/// Adds `volume` to a pod's entry in the summary.
+/// Sets the `volume` field of a pod's `/stats/summary` entry to the usage of that pod's volumes.
 pub(super) fn add_to_summary(pod: &mut Value, all: &[VolumeStats]) {
     let entry = |one: &VolumeStats| {
         let mut entry = super::disk(one.usage, &time::seconds(one.at));
@@ -141,7 +141,7 @@ const GAUGES: [(&str, &str, fn(&Disk) -> u64); 6] = [
     ("used_bytes", "Number of used bytes in", |disk| disk.used),
 ];
 
-/// `kubelet_volume_stats_*`, with one series per claim.
+/// Renders the `kubelet_volume_stats_*` metrics, with one series per PersistentVolumeClaim.
 pub(crate) async fn metrics(host: &SharedHost) -> String {
     let series = |one: VolumeStats| Some(((one.namespace, one.record.claim?), one.usage));
     let claims: BTreeMap<_, _> = collect(host).await.into_iter().filter_map(series).collect();

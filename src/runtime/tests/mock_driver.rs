@@ -56,7 +56,7 @@ impl MockDriver {
         own.map(|(_, bytes)| M::decode(bytes.clone()).unwrap()).collect()
     }
 
-    /// The calls of stage, publish, unpublish and unstage.
+    /// The number of NodeStageVolume, NodePublishVolume, NodeUnpublishVolume and NodeUnstageVolume calls.
     pub fn counts(&self) -> [usize; 4] {
         ["Stage", "Publish", "Unpublish", "Unstage"]
             .map(|verb| self.requests::<()>(&format!("Node{verb}Volume")).len())

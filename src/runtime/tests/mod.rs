@@ -41,7 +41,7 @@ pub(super) struct Fixture {
 
 impl Drop for Fixture {
     fn drop(&mut self) {
-        // Pods that still exist have mounts.
+        // Unmount the volumes of pods that still exist, so that the temporary directory can be removed.
         super::node::cleanup::remove(self.dir.path()).ok();
     }
 }
@@ -65,10 +65,10 @@ impl Fixture {
     }
 
     fn node(&self) -> Tasks {
-        self.node_of(&Tasks::new(), self.client.clone())
+        self.start_node_with(&Tasks::new(), self.client.clone())
     }
 
-    fn node_of(&self, tasks: &Tasks, client: SharedClient) -> Tasks {
+    fn start_node_with(&self, tasks: &Tasks, client: SharedClient) -> Tasks {
         self.build(tasks, client).start();
         tasks.clone()
     }
@@ -482,7 +482,7 @@ async fn without_a_master_no_container_counts_as_an_orphan() {
     let start = || {
         let tasks = Tasks::new();
         let client = CachingClient::open(cable.clone(), &kept, &tasks).unwrap();
-        fixture.node_of(&tasks, Arc::new(client))
+        fixture.start_node_with(&tasks, Arc::new(client))
     };
     // Fill the on-disk cache before the pod exists.
     let node = start();

@@ -21,7 +21,8 @@ async fn healthy_probes_run_once_per_period_and_end_with_their_pod() {
     fixture.engine.on_exec(move |_, command| {
         let mut runs = record.lock();
         runs.push(command[0].clone());
-        // Failing ends a runaway loop, during which simulated time would stand still.
+        // Fail the probe after 200 runs to end a runaway loop, during which simulated time would stand
+        // still.
         (String::new(), i32::from(runs.len() > 200))
     });
     let node = fixture.build(&tasks, fixture.client.clone());

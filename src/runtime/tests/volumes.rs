@@ -43,7 +43,7 @@ impl Fixture {
         self.server.put(&gvr(resource), object);
     }
 
-    /// The claim `web-v`, bound to the volume `pv` with this spec.
+    /// Creates the PVC `web-v`, bound to a PersistentVolume `pv` with this spec.
     fn bind(&self, mut spec: Value) {
         let claim = json!({"metadata": {"name": "web-v", "namespace": "default"},
             "spec": {"volumeName": "pv"},

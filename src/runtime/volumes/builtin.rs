@@ -13,7 +13,8 @@ fn options(record: &Record, more: Option<&str>) -> Vec<String> {
     record.options.iter().map(String::as_str).chain(more).map(str::to_owned).collect()
 }
 
-/// A directory of the host. It needs a mount of its own only for mount options.
+/// Returns the path of a host directory for containers to mount. The directory is bind-mounted on
+/// `target` only if the volume has mount options.
 pub(super) async fn directory(record: &Record, dir: PathBuf, target: PathBuf) -> Result<PathBuf> {
     if record.options.is_empty() {
         return Ok(dir);
@@ -22,7 +23,7 @@ pub(super) async fn directory(record: &Record, dir: PathBuf, target: PathBuf) ->
     Ok(target)
 }
 
-/// A `local` volume: a directory, a raw block device, or a file system on a block device.
+/// Sets up a `local` volume: a directory, a raw block device, or a file system on a block device.
 pub(super) async fn local(
     record: &Record,
     source: &core::LocalVolumeSource,
@@ -49,7 +50,8 @@ pub(super) async fn local(
         ensure!(kind.bytes().all(|c| c.is_ascii_alphanumeric()), "invalid fsType {kind:?}");
         run(program(&format!("mkfs.{kind}")).arg(&path), &[0]).await?;
     }
-    // Containers get it read-only; the kernel refuses to mount one device both ways.
+    // Read-only access is applied to the container's mount instead, because the kernel refuses to mount
+    // one device both read-only and read-write.
     system::mount(wanted.unwrap_or("auto"), &path, &target, &record.options).await?;
     Ok(target)
 }
@@ -64,7 +66,7 @@ async fn is_blank(device: &Path) -> Result<bool> {
     Ok(output.status.code() == Some(2) && output.stderr.is_empty())
 }
 
-/// An NFS export, through the host's `mount.nfs`.
+/// Mounts an NFS export with the host's `mount.nfs`.
 pub(super) async fn nfs(
     record: &Record,
     source: &core::NFSVolumeSource,
@@ -79,7 +81,8 @@ pub(super) async fn nfs(
     Ok(target)
 }
 
-/// `server:/path`. `mount` passes it on to its helper without `--`, so it must not be an option.
+/// Builds the NFS source `server:/path`. It must not look like a command-line option, because `mount`
+/// passes it to `mount.nfs` without `--`.
 fn export(source: &core::NFSVolumeSource) -> Result<String> {
     let (server, path) = (&source.server, &source.path);
     let allowed = |c: char| c.is_ascii_alphanumeric() || ".-_:[]%".contains(c);

@@ -44,7 +44,7 @@ pub fn files(
         projection.secret(model, snapshot, &mut files)?;
     } else if let Some(source) = &volume.downward_api {
         let items = source.items.as_deref().unwrap_or_default();
-        downward(model, items, source.default_mode, snapshot, &mut files)?;
+        add_downward_api_files(model, items, source.default_mode, snapshot, &mut files)?;
     } else if let Some(source) = &volume.projected {
         for part in source.sources.iter().flatten() {
             let part =
@@ -134,7 +134,7 @@ impl KeyProjection<'_> {
     }
 }
 
-fn downward(
+fn add_downward_api_files(
     model: &PodModel,
     items: &[core::DownwardAPIVolumeFile],
     default: Option<i32>,
@@ -192,7 +192,7 @@ impl ProjectedSource<'_> {
         }
         if let Some(source) = &self.source.downward_api {
             let items = source.items.as_deref().unwrap_or_default();
-            downward(model, items, self.mode, snapshot, files)?;
+            add_downward_api_files(model, items, self.mode, snapshot, files)?;
         }
         if let Some(source) = &self.source.service_account_token {
             let key = (self.volume.to_owned(), source.path.clone());

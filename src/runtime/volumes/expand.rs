@@ -22,7 +22,7 @@ const ERROR: &str = "NodeResizeError";
 const IN_PROGRESS: &str = "NodeResizeInProgress";
 const NOT_REQUIRED: &str = "volume.kubernetes.io/node-expand-not-required";
 
-fn step(claim: &Claim) -> Option<&str> {
+fn resize_status(claim: &Claim) -> Option<&str> {
     Some(claim.status.as_ref()?.allocated_resource_statuses.as_ref()?.get("storage")?.as_str())
 }
 
@@ -34,9 +34,10 @@ fn capacity(claim: &Claim) -> i64 {
     storage(claim.status.as_ref().and_then(|status| status.capacity.as_ref()))
 }
 
-/// Whether the claim waits for a node. Older resizers set only the condition.
+/// Whether the PVC is waiting for node expansion. Older resizers signal this only with a condition, not
+/// in `allocatedResourceStatuses`.
 fn is_pending(claim: &Claim) -> bool {
-    match step(claim) {
+    match resize_status(claim) {
         Some(step) => ["NodeResizePending", IN_PROGRESS].contains(&step),
         None => conditions(claim).iter().any(|one| one.type_ == PENDING),
     }
@@ -58,7 +59,8 @@ pub(super) async fn sync(
         record.capacity = finish(host, model, &record, claim).await?;
     } else if capacity(&claim) > record.capacity {
         record.capacity = capacity(&claim);
-        // Another node has updated the claim, but a shared volume grows on each of them.
+        // Another node has already updated the PVC's capacity, but a ReadWriteMany volume must be
+        // expanded on every node.
         if record.has_mode("ReadWriteMany") && claim.annotation(NOT_REQUIRED).is_none() {
             grow(host, &record, record.capacity).await?;
         }
@@ -79,12 +81,13 @@ async fn grow(host: &Host, record: &Record, bytes: i64) -> Result<()> {
     }
 }
 
-/// Grows the volume to its PersistentVolume's size and completes the claim; returns that size.
+/// Expands the volume to its PersistentVolume's size, marks the resize as finished in the PVC's status,
+/// and returns that size.
 async fn finish(host: &Host, model: &PodModel, record: &Record, mut claim: Claim) -> Result<i64> {
     let volume: core::PersistentVolume = fetch(host, "", &record.name).await?;
     let size = volume.spec.and_then(|spec| spec.capacity).context("the PV has no capacity")?;
     let bytes = storage(Some(&size));
-    if step(&claim).is_some_and(|step| step != IN_PROGRESS) {
+    if resize_status(&claim).is_some_and(|step| step != IN_PROGRESS) {
         let status = json!({"allocatedResourceStatuses": {"storage": IN_PROGRESS}});
         claim = patch(host, &claim, status).await?;
     }
@@ -105,7 +108,8 @@ async fn finish(host: &Host, model: &PodModel, record: &Record, mut claim: Claim
 
 async fn report_failure(host: &Host, claim: &Claim, error: &anyhow::Error) -> Result<()> {
     let infeasible = error.downcast_ref::<RpcError>().is_some_and(RpcError::is_infeasible);
-    // Written once: every write wakes the pod's task, which would bypass its backoff.
+    // Write the error condition only once: each PVC update wakes the pod's volume task, which would
+    // bypass its backoff.
     if !infeasible && conditions(claim).iter().any(|one| one.type_ == ERROR) {
         return Ok(());
     }

@@ -119,11 +119,12 @@ pub fn empty_dir(
     fs::set_permissions(path, fs::Permissions::from_mode(mode)).map_err(text)
 }
 
-/// Mounts a tmpfs for secret data, unless the directory has files: then it is a tmpfs already, or an
-/// earlier release wrote it to disk and running containers would not see a new mount.
+/// Mounts a tmpfs for secret data on an empty directory. A non-empty directory is left alone: either it
+/// is already a tmpfs, or an earlier release wrote the files to disk and running containers would not see
+/// a new mount.
 pub(super) fn keep_in_memory(path: &Path, group: Option<i64>) -> Result<(), String> {
     let has_files = fs::read_dir(path).is_ok_and(|mut entries| entries.next().is_some());
-    // A node runs as root; other callers of the library cannot mount.
+    // Mounting requires root. The kubelet runs as root, but other users of this library may not.
     if has_files || !rustix::process::geteuid().is_root() {
         return Ok(());
     }
@@ -133,7 +134,8 @@ pub(super) fn keep_in_memory(path: &Path, group: Option<i64>) -> Result<(), Stri
 
 /// Bind-mounts `sub` within `volume` on `target`. As upstream, missing directories are created.
 pub fn sub_path(volume: &Path, sub: &str, target: &Path) -> Result<(), String> {
-    // A network volume blocks while its server is down; other tasks move to another thread.
+    // This blocks while a network volume's server is down, so let tokio move other tasks to another
+    // thread.
     match Handle::try_current().map(|runtime| runtime.runtime_flavor()) {
         Ok(RuntimeFlavor::MultiThread) => block_in_place(|| bind_sub_path(volume, sub, target)),
         _ => bind_sub_path(volume, sub, target),

@@ -1,7 +1,8 @@
-//! The node's side of the built-in `local-path` class: creates, grows and deletes its volumes.
+//! The node side of the built-in `local-path` StorageClass: creates, expands and deletes its volumes.
 //!
-//! A volume is the directory `HANDLE` in the storage directory or, with an enforced size, an ext4
-//! file system in the file `HANDLE.img`. [`crate::reconcile::local_path`] has the protocol.
+//! A volume is the directory `HANDLE` in the storage directory or, with an enforced size, an ext4 file
+//! system in the file `HANDLE.img`. [`crate::reconcile::local_path`] describes the protocol between the
+//! provisioner and the node.
 
 use std::fs;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
@@ -29,7 +30,7 @@ pub(super) struct Volume {
     image: PathBuf,
     /// The image while it is being formatted.
     partial: PathBuf,
-    /// Exists while the file system may be smaller than the image.
+    /// A marker file that exists during a resize, while the file system may be smaller than the image.
     resizing: PathBuf,
     mount_point: PathBuf,
 }
@@ -60,13 +61,14 @@ impl Volume {
         blocking(|| Ok(fs::DirBuilder::new().recursive(true).mode(0o700).create(storage)?)).await
     }
 
-    /// The volume as a plain directory.
+    /// Returns the path of a volume that is a plain directory, creating it on first use.
     pub async fn directory(&self, record: &Record) -> Result<PathBuf> {
         self.prepare(record, &self.directory).await?;
-        open_directory(self.directory.clone()).await
+        ensure_world_writable_dir(self.directory.clone()).await
     }
 
-    /// The volume as a file system. Pods get a subdirectory: databases refuse `lost+found`.
+    /// Mounts the volume's ext4 image and returns a subdirectory for pods, because databases refuse a
+    /// data directory that contains `lost+found`.
     pub async fn mount(&self, record: &Record) -> Result<PathBuf> {
         self.prepare(record, &self.image).await?;
         if !tokio::fs::try_exists(&self.image).await? {
@@ -82,7 +84,7 @@ impl Volume {
         }
         let options = [&["loop".to_owned()], record.options.as_slice()].concat();
         system::mount("ext4", &self.image, &self.mount_point, &options).await?;
-        open_directory(self.mount_point.join("data")).await
+        ensure_world_writable_dir(self.mount_point.join("data")).await
     }
 
     pub async fn unmount(&self) -> Result<()> {
@@ -105,7 +107,8 @@ impl Volume {
         }
         tokio::fs::File::create(&self.resizing).await?.sync_all().await?;
         reserve(&self.image, bytes).await?;
-        // The loop device also shows a mount that only another mount namespace still has.
+        // Check for a loop device to tell whether the image is mounted. This also detects mounts in other
+        // mount namespaces.
         let list = ["--noheadings", "--output", "NAME", "--associated"];
         let devices = run(program("losetup").args(list).arg(&self.image), &[0]).await?.stdout;
         if let Some(device) = String::from_utf8(devices)?.split_whitespace().next() {
@@ -136,7 +139,7 @@ impl Volume {
 }
 
 /// Creates a directory that every user may write to, unless it exists.
-async fn open_directory(path: PathBuf) -> Result<PathBuf> {
+async fn ensure_world_writable_dir(path: PathBuf) -> Result<PathBuf> {
     blocking(move || {
         if !path.try_exists()? {
             // Create it under a temporary name, so that a crash cannot leave it with the wrong mode.
@@ -179,7 +182,8 @@ async fn reserve(path: &Path, capacity: i64) -> Result<()> {
     .await
 }
 
-/// Deletes the volumes that the Node's annotations name, and writes each result there.
+/// Deletes the `local-path` volumes whose deletion is requested by a Node annotation, and writes each
+/// result back to that annotation.
 pub(super) async fn delete_requested(host: &Host) -> Result<()> {
     let Some(node) = host.nodes.get("", &host.config.name) else { return Ok(()) };
     let mut result = Ok(());

@@ -38,7 +38,7 @@ pub(crate) struct Manager {
     pub records: Records,
     pub drivers: csi::registry::Drivers,
     pub usage: stats::volumes::Cache,
-    /// Wakes the node-wide loops.
+    /// Wakes the volume manager's node-wide sync loops.
     pub changed: watch::Sender<()>,
     pods: Mutex<BTreeMap<String, PodTask>>,
     /// The uids of pods whose last [`release`] has failed.
@@ -163,7 +163,7 @@ fn start_loop(host: &SharedHost, name: &'static str, sync: fn(&Host) -> BoxFutur
     });
 }
 
-/// Waits until the pod's managed volumes are mounted, or until `stop`.
+/// Waits until the pod's PVC, NFS and CSI volumes are mounted, or until `stop` is cancelled.
 pub(crate) async fn prepare(
     host: &SharedHost,
     model: &PodModel,
@@ -173,7 +173,8 @@ pub(crate) async fn prepare(
         return Ok(Volumes::new());
     }
     let mut task = {
-        // A restored cluster may bring a deleted pod back.
+        // A cluster restore may bring back a deleted pod, so wait for any unmount of its volumes to
+        // finish.
         let _lock = host.volumes().lock(model.pod.uid()).await;
         host.volumes().unreleased.lock().remove(model.pod.uid());
         let mut pods = host.volumes().pods.lock();

@@ -1,4 +1,5 @@
-//! One pod's volume task: mounts with backoff, then expands and republishes while the pod runs.
+//! The task that mounts one pod's volumes, retrying with backoff, and then expands and republishes them
+//! while the pod runs.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -20,7 +21,7 @@ use crate::runtime::pod::model::PodModel;
 use crate::runtime::{Host, SharedHost, csi};
 use crate::stdx::tasks::Tasks;
 
-/// How long an attachment may take before the wait counts as a failure.
+/// How long to wait for a CSI volume to be attached before reporting a failure.
 const ATTACH_TIMEOUT: Duration = Duration::from_secs(60);
 /// How often a driver with `requiresRepublish` is called (upstream's pod sync period).
 const REPUBLISH_INTERVAL: Duration = Duration::from_secs(60);
@@ -86,7 +87,8 @@ impl Mounter {
             let waited = self.started.elapsed();
             match mounted {
                 Ok(delay) => delays.extend(delay),
-                // A node may not watch a VolumeAttachment before it exists.
+                // Poll, because a node is not authorized to watch a VolumeAttachment that does not exist
+                // yet.
                 Err(error) if error.is::<csi::NotAttached>() && waited < ATTACH_TIMEOUT => {
                     delays.push(Duration::from_millis(100) + waited / 8);
                 }
@@ -149,7 +151,7 @@ impl Mounter {
 
 /// Returns the volume to mount. It is resolved from the API until the first successful mount, so that a
 /// corrected PersistentVolume takes effect; after that the stored record is used.
-async fn desired(host: &Host, model: &PodModel, volume: &core::Volume) -> Result<Record> {
+async fn desired_record(host: &Host, model: &PodModel, volume: &core::Volume) -> Result<Record> {
     let known = host.volumes().records.get(model.pod.uid(), &volume.name);
     if let Some(known) = known.as_ref().filter(|known| known.state.path.is_some()) {
         return Ok(known.clone());
@@ -173,7 +175,7 @@ async fn desired(host: &Host, model: &PodModel, volume: &core::Volume) -> Result
 
 /// Mounts a volume, or finds it mounted; returns the path for containers.
 async fn mount(host: &Host, model: &PodModel, volume: &core::Volume) -> Result<PathBuf> {
-    let (mut record, records) = (desired(host, model, volume).await?, &host.volumes().records);
+    let (mut record, records) = (desired_record(host, model, volume).await?, &host.volumes().records);
     let _lock = host.volumes().lock(&record.id()).await;
     let others = records.sharing(&record);
     ensure!(
@@ -197,7 +199,8 @@ async fn mount(host: &Host, model: &PodModel, volume: &core::Volume) -> Result<P
             builtin::directory(&record, dir, target).await?
         }
         Source::Csi(source) => {
-            // A mount that outlived the previous process needs neither its driver nor a master.
+            // A volume that is still mounted after a kubelet restart needs no calls to the CSI driver or
+            // the API server.
             if record.state.path.is_none() || !system::is_mounted(&target).await? {
                 record = csi::Volume::new(host, &record, &source).await?.mount(model).await?;
             }

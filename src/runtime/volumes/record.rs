@@ -48,12 +48,13 @@ pub(crate) struct Record {
     pub read_only: bool,
     pub options: Vec<String>,
     pub access_modes: Vec<String>,
-    /// The size in bytes that this node has last provided.
+    /// The volume's size in bytes when this node last mounted or expanded it.
     pub capacity: i64,
     pub state: State,
 }
 
-/// The progress of a mount. A CSI call counts as done unless it has definitely failed.
+/// The progress of a mount. `staged` and `published` assume that the CSI call took effect unless it has
+/// definitely failed.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct State {
@@ -71,7 +72,7 @@ pub(crate) fn csi_id(driver: &str, handle: &str) -> String {
 }
 
 impl Record {
-    /// Identifies the storage; equal for all pods that share it.
+    /// Identifies the underlying volume. All pods that share the volume get the same id.
     pub fn id(&self) -> String {
         match (&self.source, &self.claim) {
             (Source::Csi(source), _) => csi_id(&source.driver, &source.volume_handle),
@@ -99,7 +100,7 @@ impl Record {
     }
 }
 
-/// All records, by pod uid. Only one task at a time changes those of a pod.
+/// All mount records, by pod uid. Only one task at a time modifies a given pod's records.
 #[derive(Default)]
 pub(crate) struct Records(Mutex<BTreeMap<String, Vec<Record>>>);
 
@@ -131,7 +132,7 @@ impl Records {
         self.0.lock().values().flatten().filter(|one| wanted(one)).cloned().collect()
     }
 
-    /// The other records of the same storage.
+    /// Returns the other mount records that refer to the same underlying volume.
     pub fn sharing(&self, record: &Record) -> Vec<Record> {
         let id = record.id();
         self.filter(|one| (one.pod != record.pod || one.volume != record.volume) && one.id() == id)

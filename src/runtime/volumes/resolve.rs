@@ -13,7 +13,7 @@ use crate::reconcile::{Object, local_path, predicates};
 use crate::runtime::pod::model::PodModel;
 use crate::runtime::{Host, csi};
 
-/// Reads one object from a master.
+/// Gets one object from the API server.
 pub(crate) async fn fetch<T: Object>(host: &Host, namespace: &str, name: &str) -> Result<T> {
     Ok(T::from_value(host.client.get(&Target::object(&T::gvr(), namespace, name)).await?)?)
 }

@@ -22,7 +22,7 @@ pub(crate) async fn blocking<T: Send + 'static>(
     tokio::task::spawn_blocking(move || span.in_scope(work)).await?
 }
 
-/// A host program, also found when `PATH` lacks the `sbin` directories.
+/// Builds the command for a host program, which is found even if `PATH` lacks the `sbin` directories.
 pub(super) fn program(name: &str) -> Command {
     let mut path = std::env::var_os("PATH").unwrap_or_else(|| "/usr/bin:/bin".into());
     path.push(":/usr/sbin:/sbin");

@@ -85,7 +85,7 @@ pub struct Worker {
     mailbox: Mailbox,
     events: mpsc::Receiver<Event>,
     model: Arc<PodModel>,
-    /// Names the pod in the logs of the worker and of the tasks that it starts.
+    /// The tracing span that adds the pod's name to the logs of the worker and its tasks.
     span: Span,
     /// The cluster revision at which `model` was observed.
     revision: u64,
@@ -468,7 +468,7 @@ impl Worker {
         }
     }
 
-    /// Returns the IP that probes and hooks connect to.
+    /// Returns the pod IP that probes and lifecycle hooks connect to.
     fn address(&self) -> Option<IpAddr> {
         match self.model.host_network() {
             true => Some(self.host.config.ip),

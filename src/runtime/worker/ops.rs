@@ -37,7 +37,7 @@ const FALLBACK_LOG_LINES_MAX: u64 = 80;
 const GRACE_MIN: Duration = Duration::from_secs(2);
 /// Timeout for the initial sync of the Service informer.
 const SERVICES_TIMEOUT: Duration = Duration::from_secs(60);
-/// The number of attempts retained per container: the current and the previous one.
+/// The number of container instances retained per container name: the current and the previous one.
 const RETAINED_ATTEMPTS: usize = 2;
 
 impl Worker {

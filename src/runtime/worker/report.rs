@@ -55,7 +55,8 @@ impl Worker {
         let new = self.current_status();
         let uid = self.model.pod.uid();
         let Some(patch) = status::patch(uid, &old, &new) else { return true };
-        // This patch had no effect on the same revision before, so resending it would loop forever.
+        // Skip a patch that was already sent at this revision and changed nothing; resending it would
+        // loop forever.
         let last_patch = (self.revision, patch.clone());
         if self.last_patch.as_ref() == Some(&last_patch) {
             return true;

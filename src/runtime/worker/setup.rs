@@ -49,7 +49,7 @@ pub(super) async fn setup(
     stop: &CancellationToken,
 ) -> Result<ReadySandbox, String> {
     let pod_dir = host.config.pod_dir(model.pod.uid());
-    // Mount these first, so that a pod that waits for storage holds no sandbox or IP.
+    // Mount PVC, NFS and CSI volumes first, so that a pod that waits for storage holds no sandbox or IP.
     let managed = volumes::manager::prepare(host, model, stop).await?;
     let mounts = async {
         let prepared = prepare_volumes(host, model, &[]).await;

@@ -12,10 +12,11 @@ use std::time::Duration;
 
 use tokio::sync::{Semaphore, SemaphorePermit};
 
-/// Permits per CPU in each queue. More than one, because starts also wait for the disk.
+/// Concurrent sandbox starts, and container starts, allowed per CPU. More than one, because starting also
+/// waits for disk I/O.
 const PERMITS_PER_CPU: usize = 2;
-/// How long a permit is held at most. A start that hangs, for example on an unresponsive mount, continues
-/// without it so that it does not block other pods.
+/// The longest time a permit is held. If starting a sandbox or container hangs, for example on an
+/// unresponsive mount, the permit is released so that other pods are not blocked.
 const PERMIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Limits the concurrent sandbox and container starts of a node.
@@ -43,7 +44,7 @@ impl StartLimiter {
     }
 }
 
-/// A permit for one start, released on drop.
+/// A permit to start one sandbox or container, released on drop.
 #[derive(Debug)]
 #[must_use]
 pub struct StartPermit<'a> {

@@ -1,8 +1,8 @@
 //! Per-node counts of the pods that match a selector, updated incrementally.
 //!
-//! Topology spread and pod affinity need the number of matching pods in each domain for every scheduling
-//! cycle. A group is counted in full on first use; after that, adding or removing a pod adjusts only the
-//! groups that match it.
+//! Topology spread and pod affinity need the number of matching pods in each topology domain for every
+//! scheduling cycle. A *group* is the set of pods that match one list of selectors. It is counted in full
+//! on first use; after that, adding or removing a pod adjusts only the groups that match it.
 
 use std::collections::HashMap;
 
@@ -12,7 +12,7 @@ use crate::scheduler::pod::PodInfo;
 /// Maximum number of groups. The least recently used is evicted and recounted when needed.
 pub const GROUPS_MAX: usize = 4_096;
 
-/// The number of a group's pods on one node.
+/// The number of pods on one node that match a group's selectors.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PodCounts {
     /// All matching pods.
@@ -50,7 +50,8 @@ impl Groups {
         Some(id)
     }
 
-    /// Counts a new group and returns its id. `pods` are all assigned pods with their node rows.
+    /// Caches the per-node counts of the pods that match `sets`, and returns the new group's id. `pods`
+    /// yields all assigned pods with their node indexes.
     pub fn insert<'a>(
         &mut self,
         sets: Vec<PodSet>,
@@ -79,7 +80,7 @@ impl Groups {
         id
     }
 
-    /// Iterates over the node rows that have pods of a group.
+    /// Iterates over the node index and pod counts of each node that has pods in group `id`.
     pub fn rows(&self, id: usize) -> impl Iterator<Item = (usize, PodCounts)> {
         let group = self.groups.get(id).and_then(Option::as_ref);
         group.into_iter().flat_map(|group| group.rows.iter().map(|(row, counts)| (*row, *counts)))

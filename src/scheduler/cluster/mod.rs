@@ -1,8 +1,8 @@
-//! The scheduler cache: nodes with their pods, pod counts, affinity terms, selectors and disruption
-//! budgets.
+//! The scheduler cache: nodes with their pods, pod counts, affinity terms, selectors and
+//! PodDisruptionBudgets.
 //!
-//! Adding or removing a pod updates the node table, the groups and the terms together. Tests build a
-//! cluster with the same calls as the event handlers.
+//! Adding or removing a pod updates the node table, the per-selector pod counts and the affinity term
+//! index together. Tests build a cluster with the same calls as the event handlers.
 
 pub mod groups;
 pub mod nominated;
@@ -37,7 +37,7 @@ pub struct Cluster {
     pub terms: Terms,
     /// Labels of namespaces.
     pub namespaces: NamespaceLabels,
-    /// Selectors of Services and owners.
+    /// Label selectors of Services and workload controllers, for default topology spreading.
     pub workloads: Workloads,
     /// PodDisruptionBudgets, by namespace and name.
     pub budgets: HashMap<(String, String), Budget>,

@@ -108,7 +108,7 @@ impl LabelIndex {
     }
 }
 
-/// An index from a pod to the ids of the sets that may match it.
+/// An index from a pod's namespace and labels to the ids of the [`PodSet`] selectors that may match it.
 #[derive(Debug, Default)]
 pub struct SetIndex {
     namespaces: HashMap<String, LabelIndex>,

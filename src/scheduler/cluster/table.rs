@@ -1,8 +1,9 @@
 //! The node table: allocatable and requested resources of each node, including assumed pods.
 //!
-//! Resources are stored in columns so that fit checks scan arrays of numbers; labels, taints and ports
-//! are read through the row only when a plugin needs them. Each row has a generation, which tells whether
-//! cached results for it are still valid.
+//! Each node is one *row*, and the scheduler refers to a node by its row index. Resources are stored in
+//! columns so that fit checks scan arrays of numbers; labels, taints and ports are read only when a
+//! plugin needs them. Each row has a generation, which tells whether cached plugin results for the node
+//! are still valid.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -33,7 +34,7 @@ struct NodeDetails {
 pub struct Image {
     /// Its size in bytes.
     pub size: i64,
-    /// The rows of the nodes that have it.
+    /// The indexes of the nodes that have the image.
     pub rows: HashSet<usize>,
 }
 
@@ -43,17 +44,18 @@ pub struct NodeTable {
     names: HashMap<String, usize>,
     free_rows: Vec<usize>,
     details: Vec<NodeDetails>,
-    /// Whether the row's node exists; its pods may outlive it.
+    /// Per node index: whether the Node object exists. A deleted node keeps its index while it still has
+    /// pods.
     present: Vec<bool>,
     allocatable: [Vec<i64>; 3],
     requested: [Vec<i64>; 3],
     non_zero_requested: [Vec<i64>; 2],
     pods_max: Vec<i64>,
     pods: Vec<i64>,
-    /// By row: the value of `generation` at its last change.
+    /// Per node index: the value of `generation` when the node or its pods last changed.
     generations: Vec<u64>,
     generation: u64,
-    /// The row of each pod, by uid.
+    /// The index of each pod's node, by pod uid.
     row_by_pod: HashMap<String, usize>,
     images: HashMap<String, Image>,
     topology: Topology,
@@ -63,7 +65,7 @@ pub struct NodeTable {
 #[derive(Clone, Copy)]
 pub struct NodeRow<'a> {
     table: &'a NodeTable,
-    /// The row's index.
+    /// The node's index in the table.
     pub index: usize,
 }
 
@@ -136,22 +138,22 @@ impl NodeTable {
         !self.present.contains(&true)
     }
 
-    /// The exclusive upper bound of row indexes.
+    /// The exclusive upper bound of node indexes.
     pub fn rows_end(&self) -> usize {
         self.details.len()
     }
 
-    /// The rows of all nodes.
+    /// Iterates over the indexes of all existing nodes.
     pub fn rows(&self) -> impl Iterator<Item = usize> {
         self.present.iter().enumerate().filter_map(|(row, present)| present.then_some(row))
     }
 
-    /// The row at `index`.
+    /// Returns a view of the node at `index`.
     pub fn row(&self, index: usize) -> NodeRow<'_> {
         NodeRow { table: self, index }
     }
 
-    /// Returns the row of an existing node.
+    /// Returns the index of the node with this name, if it exists.
     pub fn find(&self, name: &str) -> Option<usize> {
         self.names.get(name).copied().filter(|row| self.present[*row])
     }
@@ -263,7 +265,8 @@ impl NodeTable {
         Some((row, info))
     }
 
-    /// Replaces a cached pod with a version that has the same footprint.
+    /// Replaces a cached pod with a version that has the same requests, labels, priority and deletion
+    /// state.
     pub fn update_pod(&mut self, info: Arc<PodInfo>) {
         if let Some(row) = self.row_by_pod.get(&info.uid) {
             self.details[*row].pods.insert(info.uid.clone(), info);
@@ -281,7 +284,7 @@ impl NodeTable {
         self.details[*row].pods.get(uid)
     }
 
-    /// All bound and assumed pods with their rows.
+    /// All bound and assumed pods, each with the index of its node.
     pub fn pods(&self) -> impl Iterator<Item = (usize, &PodInfo)> {
         let rows = self.details.iter().enumerate();
         rows.flat_map(|(row, details)| details.pods.values().map(move |pod| (row, &**pod)))

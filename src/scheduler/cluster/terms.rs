@@ -19,7 +19,7 @@ const REQUIRED_AFFINITY_WEIGHT: i64 = 1;
 pub struct Term {
     /// The pods that the term selects.
     pub pods: PodSet,
-    /// The node label whose values are the domains.
+    /// The `topologyKey`: the node label whose values define the topology domains.
     pub topology_key: String,
 }
 
@@ -89,13 +89,13 @@ pub enum Effect {
     Weighs,
 }
 
-/// A term and the nodes of the pods that declare it.
+/// A pod affinity term, and the nodes that run pods with this term.
 #[derive(Debug)]
 pub struct IndexedTerm {
     /// The selector and topology key.
     pub term: Term,
     effect: Effect,
-    /// By node row: the sum of the term's weights over the pods that declare it.
+    /// Per node index: the sum of the term's weights over the node's pods that declare it.
     pub rows: HashMap<usize, i64>,
     pod_count: usize,
 }

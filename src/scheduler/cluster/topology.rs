@@ -9,12 +9,13 @@ use std::collections::HashMap;
 /// two cycles and rebuilt on demand.
 pub const TOPOLOGY_KEYS_MAX: usize = 64;
 
-/// The domain of a node that does not have the label.
-const NONE: u32 = u32::MAX;
+/// The domain id of a node that lacks the topology label.
+const NO_DOMAIN: u32 = u32::MAX;
 
 #[derive(Debug, Default)]
-struct Column {
-    /// The domain of each node row.
+struct KeyDomains {
+    /// Per node index: the id of the node's topology domain, that is, of its value for the topology
+    /// label.
     domains: Vec<u32>,
     ids: HashMap<String, u32>,
     /// The number of nodes in each domain.
@@ -22,18 +23,18 @@ struct Column {
     free: Vec<u32>,
 }
 
-impl Column {
+impl KeyDomains {
     fn set(&mut self, row: usize, value: Option<&str>) {
         if self.domains.len() <= row {
-            self.domains.resize(row + 1, NONE);
+            self.domains.resize(row + 1, NO_DOMAIN);
         }
         let before = self.domains[row];
-        let now = value.map_or(NONE, |value| self.id(value));
-        if now != NONE {
+        let now = value.map_or(NO_DOMAIN, |value| self.id(value));
+        if now != NO_DOMAIN {
             self.nodes[now as usize] += 1;
         }
         self.domains[row] = now;
-        if before != NONE {
+        if before != NO_DOMAIN {
             self.nodes[before as usize] -= 1;
             if self.nodes[before as usize] == 0 {
                 self.ids.retain(|_, id| *id != before);
@@ -59,22 +60,23 @@ impl Column {
 #[derive(Debug, Default)]
 pub struct Topology {
     keys: HashMap<String, usize>,
-    columns: Vec<Column>,
+    columns: Vec<KeyDomains>,
 }
 
 impl Topology {
-    /// Returns the index of a key, if it is cached.
+    /// Returns the index of a topology key, if it is cached.
     pub fn find(&self, key: &str) -> Option<usize> {
         self.keys.get(key).copied()
     }
 
-    /// Adds a key and returns its index. `values` has each node's row and label value.
+    /// Adds a topology key and returns its index. `values` yields each node's index and its value for
+    /// that label.
     pub fn insert<'a>(
         &mut self,
         key: &str,
         values: impl Iterator<Item = (usize, Option<&'a str>)>,
     ) -> usize {
-        let mut column = Column::default();
+        let mut column = KeyDomains::default();
         values.for_each(|(row, value)| column.set(row, value));
         self.columns.push(column);
         self.keys.insert(key.to_owned(), self.columns.len() - 1);
@@ -88,10 +90,11 @@ impl Topology {
         }
     }
 
-    /// The domain of a node for a key index, or `None` if it lacks the label.
+    /// Returns the id of the topology domain of the node at `row` for topology key `key`, or `None` if
+    /// the node lacks the label.
     pub fn domain(&self, key: usize, row: usize) -> Option<usize> {
         let domain = self.columns[key].domains.get(row).copied()?;
-        (domain != NONE).then_some(domain as usize)
+        (domain != NO_DOMAIN).then_some(domain as usize)
     }
 
     /// The exclusive upper bound of domain ids for a key index.

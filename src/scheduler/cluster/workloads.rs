@@ -73,8 +73,9 @@ impl Workloads {
         };
     }
 
-    /// The selector for default spreading: those of the pod's Services and of its controller combined
-    /// (upstream's `DefaultSelector`). It matches everything if there are none.
+    /// Returns the selector for default topology spreading, which combines the selectors of the pod's
+    /// Services and its controller (upstream's `DefaultSelector`). It matches everything if there are
+    /// none.
     pub fn selector_for(&self, pod: &PodInfo) -> Selector {
         let mut labels = BTreeMap::new();
         // Services select within their own namespace, so namespace labels are irrelevant.

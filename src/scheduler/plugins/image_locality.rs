@@ -9,7 +9,7 @@ use crate::scheduler::framework::{Plugin, SCORE_MAX};
 use crate::scheduler::pod::PodInfo;
 
 const MIB: i64 = 1024 * 1024;
-/// Total image sizes up to this score 0.
+/// A node whose matching images total at most this size scores 0.
 const BYTES_MIN: i64 = 23 * MIB;
 /// The total image size per container at which the score reaches its maximum.
 const CONTAINER_BYTES_MAX: i64 = 1000 * MIB;

@@ -41,7 +41,7 @@ impl DomainCounts {
         counts.zip(domain).map_or(0, |((_, counts), domain)| counts[domain])
     }
 
-    /// The sum over all keys for a node.
+    /// Sums the counts of the node's topology domains over all topology keys.
     fn sum(&self, cluster: &Cluster, row: usize) -> i64 {
         let topology = cluster.table.topology();
         let at = |(key, counts): &(usize, Vec<i64>)| Some(counts[topology.domain(*key, row)?]);
@@ -125,7 +125,8 @@ impl PreFilterState for AffinityState {
     }
 }
 
-/// Returns the topology key and the weights by row of each term of existing pods that selects `pod`.
+/// For each affinity term of existing pods that selects `pod`, returns its topology key and its weight
+/// per node.
 fn existing_terms(
     pod: &PodInfo,
     cluster: &Cluster,
@@ -265,8 +266,8 @@ fn pod_event_may_help(
     (attracts(new) && !attracts(old)) || (repels(old) && !repels(new))
 }
 
-/// Whether a node was added or moved to another domain of the pod's terms. A pod without terms was
-/// rejected by those of existing pods, so any label change may help it.
+/// Whether a node was added, or changed a topology label used by the pod's affinity terms. A pod without
+/// terms was rejected by the anti-affinity of existing pods, so any label change may help it.
 fn node_event_may_help(pod: &PodInfo, old: Option<&Node>, new: Option<&Node>) -> bool {
     let Some(new) = new else { return false };
     let Some(old) = old else { return true };

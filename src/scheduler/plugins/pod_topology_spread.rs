@@ -33,7 +33,8 @@ struct Constraint {
     max_skew: i64,
     min_domains: usize,
     pods: PodSet,
-    /// The id of its pod group. `None` for an empty selector, which matches no pods here.
+    /// The id of the cached pod counts for its selector. `None` for an empty selector, which matches no
+    /// pods here.
     group: Option<usize>,
     honors_affinity: bool,
     honors_taints: bool,
@@ -79,7 +80,7 @@ impl Constraint {
         }
     }
 
-    fn of(constraint: &TopologySpreadConstraint, pod: &PodInfo, cluster: &mut Cluster) -> Self {
+    fn from_spec(constraint: &TopologySpreadConstraint, pod: &PodInfo, cluster: &mut Cluster) -> Self {
         let (key, skew) = (constraint.topology_key.as_str(), i64::from(constraint.max_skew));
         let base = Self::new(key, skew, selector(constraint, pod), pod, cluster);
         Self {
@@ -91,11 +92,11 @@ impl Constraint {
     }
 
     /// The pod's `ScheduleAnyway` constraints, or the defaults if it has no constraints at all.
-    fn soft(pod: &PodInfo, cluster: &mut Cluster) -> Vec<Self> {
+    fn soft_constraints(pod: &PodInfo, cluster: &mut Cluster) -> Vec<Self> {
         let own = own_constraints(pod);
         if !own.is_empty() {
             let soft = own.iter().filter(|one| one.when_unsatisfiable == "ScheduleAnyway");
-            return soft.map(|one| Self::of(one, pod, cluster)).collect();
+            return soft.map(|one| Self::from_spec(one, pod, cluster)).collect();
         }
         let labels = cluster.workloads.selector_for(pod);
         if labels.is_everything() {
@@ -124,12 +125,12 @@ fn has_all_keys(topology: &Topology, constraints: &[Constraint], row: usize) -> 
     constraints.iter().all(|one| topology.domain(one.key, row).is_some())
 }
 
-/// The PreFilter state of one hard constraint.
-struct Domains {
+/// The PreFilter state of one `DoNotSchedule` constraint.
+struct ConstraintState {
     constraint: Constraint,
     /// 1 if the incoming pod matches the constraint's selector, otherwise 0.
     self_match: i64,
-    /// By row: whether the node is eligible.
+    /// Per node index: whether the node is counted when computing the skew.
     rows: Vec<bool>,
     /// Matching pods by domain; `None` for a domain without eligible nodes.
     pods: Vec<Option<i64>>,
@@ -137,7 +138,7 @@ struct Domains {
     global_min: i64,
 }
 
-impl Domains {
+impl ConstraintState {
     fn update_min(&mut self) {
         let known = self.pods.iter().flatten();
         let enough = known.clone().count() >= self.constraint.min_domains;
@@ -145,7 +146,7 @@ impl Domains {
     }
 }
 
-struct SpreadState(Vec<Domains>);
+struct SpreadState(Vec<ConstraintState>);
 
 impl PreFilterState for SpreadState {
     fn filter(&self, cluster: &Cluster, row: usize) -> Result<(), FilterFailure> {
@@ -192,7 +193,7 @@ impl Plugin for PodTopologySpread {
         cluster: &mut Cluster,
         class: &EquivalenceClass,
     ) -> Option<Box<dyn PreFilterState>> {
-        let all: Vec<_> = hard(pod).map(|one| Constraint::of(one, pod, cluster)).collect();
+        let all: Vec<_> = hard(pod).map(|one| Constraint::from_spec(one, pod, cluster)).collect();
         if all.is_empty() {
             return None;
         }
@@ -218,7 +219,7 @@ impl Plugin for PodTopologySpread {
             }
             let self_match = i64::from(constraint.pods.labels.matches_labels(pod.labels()));
             let mut domains =
-                Domains { constraint, self_match, rows: counted, pods, global_min: 0 };
+                ConstraintState { constraint, self_match, rows: counted, pods, global_min: 0 };
             domains.update_min();
             domains
         });
@@ -236,7 +237,7 @@ impl Plugin for PodTopologySpread {
         class: &EquivalenceClass,
         rows: &[usize],
     ) -> Option<Vec<i64>> {
-        let constraints = Constraint::soft(pod, cluster);
+        let constraints = Constraint::soft_constraints(pod, cluster);
         if constraints.is_empty() {
             return None;
         }
@@ -308,7 +309,8 @@ fn count_distinct(domains: impl Iterator<Item = Option<usize>>, all: usize) -> u
     seen.iter().filter(|seen| **seen).count()
 }
 
-/// Normalizes sums, of which lower is better, to scores. Ignored nodes score 0.
+/// Normalizes raw scores, where lower is better, to the range from 0 to [`SCORE_MAX`]. Ignored nodes
+/// score 0.
 fn normalize(sums: &[f64], scored: &[bool]) -> Vec<i64> {
     let sums: Vec<i64> = sums.iter().map(|sum| sum.round() as i64).collect();
     let known = sums.iter().zip(scored).filter_map(|(sum, scored)| scored.then_some(*sum));
@@ -321,7 +323,7 @@ fn normalize(sums: &[f64], scored: &[bool]) -> Vec<i64> {
     sums.iter().zip(scored).map(score).collect()
 }
 
-/// Whether a node event changes the domains of the pod's hard constraints.
+/// Whether a node event changes the topology domains of the pod's `DoNotSchedule` constraints.
 fn node_event_may_help(pod: &PodInfo, old: Option<&Node>, new: Option<&Node>) -> bool {
     let value = |node: Option<&Node>, key: &str| -> Option<String> {
         node?.metadata.labels.as_ref()?.get(key).cloned()

@@ -22,8 +22,8 @@ use crate::scheduler::run::Scheduler;
 
 /// How long a pod waits for its volumes before it is rescheduled (upstream's default).
 const BIND_TIMEOUT: Duration = Duration::from_secs(600);
-/// After this time an event reports the claim that the pod waits for. Also the period for rechecking its
-/// node.
+/// How long a pod waits before an event reports its unbound PVC. Also the interval for rechecking the
+/// selected node.
 const CHECK_PERIOD: Duration = Duration::from_secs(10);
 
 /// The volumes chosen for an assumed pod.
@@ -43,7 +43,7 @@ impl Volumes {
         if claims_of(&pod.pod).is_empty() {
             return None;
         }
-        // If the caches have changed since the filters ran, `pending` reports the error.
+        // If the caches have changed since the filters ran, `unbound_claim` reports the error.
         let choices = self
             .caches
             .nodes
@@ -63,9 +63,9 @@ impl Volumes {
         }
     }
 
-    /// Returns the name of a claim that is still unbound. `written` has the revision of each choice's
-    /// write.
-    fn pending(
+    /// Returns the name of a PVC that is still unbound, or an error if binding can no longer succeed.
+    /// `written` holds the revision of the API write for each entry of `reservation.choices`.
+    fn unbound_claim(
         &self,
         pod: &PodInfo,
         reservation: &Reservation,
@@ -132,7 +132,7 @@ impl Scheduler {
         }
         let (start, mut reported) = (self.context.clock.monotonic(), false);
         while self.is_assumed(pod) {
-            let Some(claim) = self.volumes.pending(pod, reservation, &written)? else {
+            let Some(claim) = self.volumes.unbound_claim(pod, reservation, &written)? else {
                 return Ok(());
             };
             let waited = self.context.clock.monotonic().saturating_sub(start);
@@ -156,7 +156,8 @@ impl Scheduler {
         Err("the pod was deleted or is already bound".to_owned())
     }
 
-    /// Reserves the volume, or selects the node for the provisioner. Returns the new revision.
+    /// Pre-binds the chosen PersistentVolume to the PVC, or sets the PVC's selected-node annotation for
+    /// the provisioner. Returns the revision of the write.
     async fn write_choice(&self, (claim, volume): &Choice, node: &str) -> ApiResult<u64> {
         let _permit = self.volumes.writes.acquire().await;
         let (client, options) = (&self.context.client, WriteOptions::default());

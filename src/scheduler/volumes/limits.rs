@@ -56,10 +56,11 @@ impl PreFilterState for ReadWriteOncePod {
     }
 }
 
-/// A driver, and a volume handle or the uid of a claim that has no volume yet.
+/// Identifies a CSI volume: the driver name, and the volume handle or the uid of a PVC that is not bound
+/// yet.
 type VolumeId = (String, String);
 
-fn id_of(volume: &PersistentVolume) -> Option<VolumeId> {
+fn csi_volume_id(volume: &PersistentVolume) -> Option<VolumeId> {
     csi(volume).map(|source| (source.driver.clone(), source.volume_handle.clone()))
 }
 
@@ -68,7 +69,7 @@ impl Volumes {
         let ids = claims_of(&pod.pod).into_iter().filter_map(|(key, _)| {
             let claim = self.caches.claims.get_by_key(&key)?;
             if let Some(volume) = self.caches.volume_of(&claim) {
-                return id_of(&volume);
+                return csi_volume_id(&volume);
             }
             let class = self.caches.classes.get("", claim.class())?;
             Some((class.provisioner.clone(), claim.uid().to_owned()))
@@ -81,7 +82,8 @@ impl Volumes {
 struct VolumeLimits {
     volumes: Arc<Volumes>,
     own: BTreeSet<VolumeId>,
-    /// By row: changes in each volume's user count from preemption and nominated pods.
+    /// Per node index: the change in the number of pods that use each volume, from preemption dry runs
+    /// and nominated pods.
     deltas: HashMap<usize, HashMap<VolumeId, i64>>,
 }
 
@@ -106,7 +108,7 @@ impl VolumeLimits {
             *users.entry(id).or_default() += 1;
         }
         let attachments = caches.attachments_on(node.name());
-        for id in attachments.iter().filter_map(|it| id_of(&*caches.attached_volume(it)?)) {
+        for id in attachments.iter().filter_map(|it| csi_volume_id(&*caches.attached_volume(it)?)) {
             users.entry(id).or_insert(1);
         }
         for (id, change) in self.deltas.get(&row).into_iter().flatten() {

@@ -21,7 +21,8 @@ use crate::scheduler::framework::{FilterFailure, PreFilterState};
 use crate::scheduler::pod::PodInfo;
 
 const NO_VOLUME: &str = "node(s) didn't find available persistent volumes to bind";
-/// Labels that tie a volume to zones or regions, each with its current name.
+/// The zone and region labels of a volume, including the deprecated beta ones, each paired with its GA
+/// equivalent.
 const ZONE_LABELS: [(&str, &str); 4] = [
     ("topology.kubernetes.io/zone", "topology.kubernetes.io/zone"),
     ("topology.kubernetes.io/region", "topology.kubernetes.io/region"),
@@ -40,11 +41,11 @@ pub(super) struct Claims {
 }
 
 /// The ways in which an unbound claim can be satisfied.
-struct Options {
+struct BindingOptions {
     claim: Arc<PersistentVolumeClaim>,
     /// Existing volumes, the best first.
     volumes: Vec<Arc<PersistentVolume>>,
-    /// The class, if it may provision one.
+    /// The StorageClass, if it can provision a volume dynamically.
     class: Option<Arc<StorageClass>>,
     /// The node selected for provisioning, if it has started.
     selected: Option<String>,
@@ -55,11 +56,11 @@ struct Options {
 /// A pod's claims, prepared for comparison with nodes.
 pub(super) struct VolumeRequirements {
     bound: Vec<Arc<PersistentVolume>>,
-    unbound: Vec<Options>,
+    unbound: Vec<BindingOptions>,
 }
 
 impl Volumes {
-    /// The claims of a pod, or why no node can take it.
+    /// Looks up a pod's PVCs. An error explains why the pod is unschedulable on every node.
     pub(super) fn claims(&self, pod: &Pod) -> Result<Claims, String> {
         let mut claims = Claims::default();
         for (key, ephemeral) in claims_of(pod) {
@@ -98,7 +99,7 @@ impl Volumes {
         Ok(VolumeRequirements { bound, unbound })
     }
 
-    fn options(&self, claim: Arc<PersistentVolumeClaim>, class: Arc<StorageClass>) -> Options {
+    fn options(&self, claim: Arc<PersistentVolumeClaim>, class: Arc<StorageClass>) -> BindingOptions {
         let mut reserved =
             self.caches.volume_of(&claim).or_else(|| self.caches.reserved_for(&claim));
         let selected = claim.annotation(SELECTED_NODE);
@@ -123,7 +124,7 @@ impl Volumes {
             with_capacity = self.with_capacity(&claim, &class);
         }
         let selected = selected.map(str::to_owned);
-        Options { claim, volumes, class: provisions.then_some(class), selected, with_capacity }
+        BindingOptions { claim, volumes, class: provisions.then_some(class), selected, with_capacity }
     }
 
     fn with_capacity(
@@ -165,7 +166,7 @@ pub(super) fn check_reachable(node: &Node, volume: &PersistentVolume) -> Result<
     Ok(())
 }
 
-impl Options {
+impl BindingOptions {
     fn can_provision(&self, node: &Node) -> Result<(), &'static str> {
         let terms =
             self.class.as_ref().ok_or(NO_VOLUME)?.allowed_topologies.as_deref().unwrap_or_default();

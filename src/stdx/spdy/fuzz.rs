@@ -6,7 +6,8 @@ use tokio::io::{AsyncRead, AsyncReadExt};
 use super::frame::{Frame, FrameReader, FrameWriter};
 use crate::stdx::fuzz::run;
 
-/// The frames, with one data frame per byte and lower-case header names, and whether all were valid.
+/// Decodes `input`. Returns the frames, normalized to one data frame per byte and lower-case header
+/// names, and whether all were valid.
 fn read(input: impl AsyncRead + Unpin) -> (Vec<Frame>, bool) {
     let (mut reader, mut frames) = (FrameReader::new(input), Vec::new());
     loop {

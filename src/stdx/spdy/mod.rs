@@ -59,7 +59,7 @@ impl Side {
 type Outgoing = (Frame, Option<OwnedSemaphorePermit>);
 
 /// The connection's state for one stream.
-struct Entry {
+struct StreamState {
     /// `None` once the peer has sent FIN.
     unread: Option<mpsc::Sender<Bytes>>,
     /// Whether we have sent FIN.
@@ -69,7 +69,7 @@ struct Entry {
 
 /// State shared by a connection and its streams.
 struct Shared {
-    streams: Mutex<HashMap<u32, Entry>>,
+    streams: Mutex<HashMap<u32, StreamState>>,
     /// One permit per chunk that may be queued for sending.
     send_permits: Arc<Semaphore>,
     ended: CancellationToken,
@@ -98,9 +98,9 @@ impl Shared {
 }
 
 /// Resets all streams when the connection ends or its future is dropped.
-struct Guard(Arc<Shared>);
+struct ResetStreamsOnDrop(Arc<Shared>);
 
-impl Guard {
+impl ResetStreamsOnDrop {
     /// Resets all streams. Data that was already received can still be read.
     fn end(&self) {
         self.0.ended.cancel();
@@ -109,7 +109,7 @@ impl Guard {
     }
 }
 
-impl Drop for Guard {
+impl Drop for ResetStreamsOnDrop {
     fn drop(&mut self) {
         self.end();
     }
@@ -272,7 +272,7 @@ fn stream(
 ) -> Stream {
     let (unread, receiver) = mpsc::channel(UNREAD_CHUNKS_MAX);
     let closed = CancellationToken::new();
-    let entry = Entry { unread: Some(unread), finished: false, closed: closed.clone() };
+    let entry = StreamState { unread: Some(unread), finished: false, closed: closed.clone() };
     shared.streams.lock().insert(id, entry);
     let sender =
         Sender { id, queue: queue.clone(), shared: shared.clone(), closed, finished: false };
@@ -304,7 +304,7 @@ where
     let shared = Arc::new(Shared { streams: Mutex::default(), send_permits, ended });
     let weak = queue.downgrade();
     let connection = Connection { queue, incoming, shared: shared.clone(), next: side.first_id() };
-    let guard = Guard(shared.clone());
+    let guard = ResetStreamsOnDrop(shared.clone());
     let mut read = pin!(read(FrameReader::new(reader), weak, incoming_sender, &shared, side));
     let mut write = pin!(write(FrameWriter::new(writer), outgoing, side));
     let result = {

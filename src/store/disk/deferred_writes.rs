@@ -28,7 +28,7 @@ struct Chunk {
     bytes: usize,
 }
 
-/// Applied changes that have not been written as rows, oldest first.
+/// Applied changes that have not been written to RocksDB yet, oldest first.
 #[derive(Default)]
 pub(crate) struct DeferredWrites(VecDeque<Chunk>);
 
@@ -43,8 +43,9 @@ impl DeferredWrites {
         }
     }
 
-    /// Removes up to one write's worth of the oldest changes, and returns them with the state that they
-    /// lead to. Unless `all` is set, only changes that are due are returned.
+    /// Removes about [`WRITE_BYTES_MAX`] of the oldest changes at most, and returns them with the
+    /// resulting state. Unless `all` is set, changes are taken only if their history is compacted or the
+    /// buffer is over its limit.
     pub(crate) fn take(&mut self, now: &State, all: bool) -> Option<(State, Applied)> {
         let mut buffered = self.0.iter().map(|chunk| chunk.bytes).sum::<usize>();
         let mut taken: Option<Chunk> = None;
@@ -77,8 +78,8 @@ impl Chunk {
         self.bytes += next.bytes;
     }
 
-    /// Returns whether all its events are compacted, except perhaps the last one of each keyspace, which
-    /// may be retained forever.
+    /// Whether all of this chunk's events are compacted, except perhaps the last one of each keyspace,
+    /// which may be retained forever.
     fn is_compacted(&self, now: &State) -> bool {
         Keyspace::ALL.into_iter().all(|keyspace| {
             self.after.space(keyspace).revision <= now.space(keyspace).compacted + 1

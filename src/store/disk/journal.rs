@@ -34,8 +34,8 @@ const GROWTH_BYTES: u64 = 256 * 1024;
 const COPY_FORWARD_BYTES_MAX: u64 = 64 * 1024;
 /// The size of one record when all rows are rewritten.
 const REWRITE_RECORD_BYTES: usize = 1024 * 1024;
-/// The log is rewritten on open if it has more segments than this in addition to the well-filled ones.
-/// Each short run adds a segment, and open files are limited.
+/// The log is rewritten on open if it has more than this many segments beyond those that its data would
+/// fill. Each process start adds a segment, and each segment needs a file descriptor.
 const SPARSE_SEGMENTS_MAX: u64 = 16;
 /// The number of unused files that are retained for reuse.
 const SPARE_FILES_MAX: usize = 2;
@@ -125,7 +125,7 @@ impl Changes {
     }
 }
 
-/// The position of a row's value.
+/// The location of a row's value in the segment files.
 #[derive(Clone, Copy)]
 struct RowPosition {
     generation: u64,
@@ -170,20 +170,22 @@ pub(super) struct Journal(Mutex<Inner>);
 
 struct Inner {
     dir: PathBuf,
-    /// By generation.
+    /// The segments in use, by generation.
     segments: BTreeMap<u64, Segment>,
     /// Files that can be reused.
     spare: Vec<Segment>,
     rows: BTreeMap<Box<[u8]>, RowPosition>,
-    /// The generation of the last segment, and whether this run created it.
+    /// The generation of the newest segment. `created_here` says whether this process created it.
     newest: u64,
     created_here: bool,
     /// The generation and end offset of the segment before the last.
     previous: (u64, u32),
-    /// The offset up to which the last segment is synced, and that offset as stored in its last record.
+    /// The offset up to which the newest segment is synced. `marked_synced` is the synced offset stored
+    /// in that segment's last record header.
     synced: u64,
     marked_synced: u64,
-    /// The oldest generation required by the last record, and by the last synced record.
+    /// The oldest segment generation that the last record requires. `needed` is the same for the last
+    /// synced record.
     oldest: u64,
     needed: u64,
     /// All rows are being rewritten, so old files must be deleted instead of reused.
@@ -251,7 +253,8 @@ impl Journal {
         self.0.lock().guarded(|inner| inner.write(changes, sync))
     }
 
-    /// Appends an empty record that marks the last one as synced, unless a later record already does.
+    /// Persists the synced offset by appending an empty record, so that recovery treats damage before
+    /// that offset as corruption. Does nothing if a record header already holds the current offset.
     pub(super) fn mark_synced(&self) -> Result<(), Error> {
         self.0.lock().guarded(|inner| match inner.marked_synced < inner.synced {
             true => inner.append(Changes::default(), false),
@@ -294,7 +297,7 @@ impl Journal {
             inner.rotate().map(|()| last)
         })?;
         // Release the lock between steps, so that writers do not wait for the whole rewrite.
-        let step = |inner: &mut Inner| match inner.rows_until(last)? {
+        let step = |inner: &mut Inner| match inner.next_rewrite_batch(last)? {
             Some(rows) => inner.write(rows, false).map(|()| true),
             None => Ok(false),
         };
@@ -510,14 +513,14 @@ impl Inner {
         }
         self.segments.insert(self.newest, segment);
         (self.created_here, self.synced, self.marked_synced) = (true, 0, 0);
-        match self.rows_until(copy_until)? {
+        match self.next_rewrite_batch(copy_until)? {
             Some(changes) => self.append(changes, false),
             None => Ok(()),
         }
     }
 
     /// Returns the next batch of live rows in generations up to `last`, for rewriting.
-    fn rows_until(&self, last: u64) -> io::Result<Option<Changes>> {
+    fn next_rewrite_batch(&self, last: u64) -> io::Result<Option<Changes>> {
         let mut changes = Changes::default();
         for (key, position) in self.rows.iter().filter(|(_, position)| position.generation <= last)
         {

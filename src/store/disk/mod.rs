@@ -36,9 +36,9 @@ const TABLES: [Table; 3] = [Table::State, Table::History, Table::Meta];
 /// Where a row is stored.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Location {
-    /// The log: entries, hard state and the member's identity.
+    /// The Raft log: entries, hard state and the member's identity.
     Log,
-    /// A table of the state.
+    /// A table of the state machine's data in RocksDB.
     State(Table),
 }
 

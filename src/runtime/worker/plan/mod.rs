@@ -82,11 +82,12 @@ pub struct PodState<'a> {
     pub model: &'a PodModel,
     /// The state of the sandbox.
     pub sandbox: Sandbox,
-    /// Each container's attempts by name, oldest first.
+    /// The current and previous instances of each container, by container name, oldest first.
     pub attempts: &'a BTreeMap<String, Vec<Container>>,
     /// Probe results, by container id.
     pub health: &'a BTreeMap<String, Health>,
-    /// Containers with an operation in progress; "" stands for the pod itself.
+    /// The names of containers with an operation in progress. The empty name denotes a pod-level
+    /// operation.
     pub busy: &'a BTreeSet<String>,
     /// Restart backoff, by container name.
     pub restarts: &'a BTreeMap<String, RestartBackoff>,
@@ -158,7 +159,7 @@ impl Plan {
     }
 }
 
-/// Returns the latest attempt of a container.
+/// Returns the most recent instance of the named container.
 pub fn newest<'a>(
     attempts: &'a BTreeMap<String, Vec<Container>>,
     name: &str,
@@ -166,7 +167,8 @@ pub fn newest<'a>(
     attempts.get(name).and_then(|list| list.last())
 }
 
-/// Returns the next backoff if the container may restart now, or else the current delay and its end.
+/// Checks CrashLoopBackOff. Returns the next backoff if the container may restart now; otherwise returns
+/// the current delay and the time it expires.
 pub fn back_off(
     known: Option<RestartBackoff>,
     finished_at: Timestamp,
@@ -391,7 +393,7 @@ fn plan_container(state: &PodState<'_>, unit: &PodContainer, plan: &mut Plan) {
     match newest(state.attempts, name) {
         None => plan.steps.push(start(None)),
         Some(container) => match &container.state {
-            // The previous kubelet process died between create and start.
+            // The kubelet crashed after creating this container and before starting it.
             State::Created => plan.steps.push(start(None)),
             State::Running { .. } => {
                 if let Some((message, because)) = kill_reason(state, unit, container) {

@@ -35,7 +35,7 @@ pub struct Waiting {
 pub struct StatusInputs<'a> {
     /// The pod and its containers.
     pub model: &'a PodModel,
-    /// Each container's attempts by name, oldest first.
+    /// The current and previous instances of each container, by container name, oldest first.
     pub attempts: &'a BTreeMap<String, Vec<Container>>,
     /// Probe results, by container id.
     pub health: &'a BTreeMap<String, Health>,
@@ -209,7 +209,7 @@ fn missing_container_status(
     }
 }
 
-/// One container's status.
+/// Computes the `ContainerStatus` of one container.
 fn container(inputs: &StatusInputs<'_>, unit: &PodContainer) -> core::ContainerStatus {
     let image = unit.spec.image.clone().unwrap_or_default();
     let mut status =
@@ -313,7 +313,8 @@ impl Counts {
             None => self.pending_init += 1,
             Some(ended) if ended.exit_code == 0 => {}
             Some(ended) if inputs.model.restarts(unit, ended.exit_code) => {
-                // It will restart; upstream counts it as neither pending nor permanently failed.
+                // The init container will restart; upstream counts it as neither pending nor permanently
+                // failed.
                 self.waiting += 1;
             }
             Some(_) => self.failed_init += 1,

@@ -196,7 +196,8 @@ fn corrupt_synced_record_is_rejected_in_any_segment() {
         let text = refusal(dir.path());
         assert!(text.contains("is damaged"), "{text}");
         fs::remove_file(file).unwrap();
-        // The journal cannot detect a missing newest segment. Only the state's position can.
+        // The journal cannot detect a missing newest segment; only a comparison with the state's applied
+        // index can.
         if file != &files[files.len() - 1] {
             refusal(dir.path());
         }
@@ -236,7 +237,7 @@ fn interrupted_rewrite_leaves_a_valid_log() {
     inner.rewriting = true;
     let last = inner.newest;
     inner.rotate().unwrap();
-    let first = inner.rows_until(last).unwrap().unwrap();
+    let first = inner.next_rewrite_batch(last).unwrap().unwrap();
     inner.write(first, false).unwrap();
     drop(inner);
     drop(journal);
