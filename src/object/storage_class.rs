@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 
 use super::{Value, meta};
 
-/// The name of the class that every cluster starts with.
+/// The name of the built-in StorageClass that every cluster starts with.
 pub(crate) const BUILT_IN: &str = "local-path";
 /// The provisioner of the built-in class.
 pub(crate) const PROVISIONER: &str = "local-path.clusterd.io";
@@ -25,7 +25,8 @@ pub(crate) fn is_default(class: &Value) -> bool {
     marked(IS_DEFAULT) || marked(BETA_IS_DEFAULT)
 }
 
-/// The name of the newest default class. The built-in one counts only if there is no other.
+/// The name of the newest StorageClass marked as default. The built-in class is chosen only if no other
+/// class is marked.
 pub(crate) fn default_of<'a>(classes: impl Iterator<Item = &'a Value>) -> Option<&'a str> {
     let ranked = classes.filter(|class| is_default(class)).map(|class| {
         let created = meta::text(class, &["metadata", "creationTimestamp"]);

@@ -1,7 +1,8 @@
-//! API writes as values, and the executor that applies them.
+//! API writes described as data ([`Change`]), and the executor that sends them.
 //!
-//! A plan that returns changes can be tested without a server. All writes go through one executor, which
-//! records their revisions so that the next reconcile can wait for its caches.
+//! A controller function that returns changes can be tested without a server. All writes go through one
+//! executor, which records their revisions so that the next reconcile can wait until the informer caches
+//! contain them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,8 +19,8 @@ use crate::client::{DeleteOptions, PatchKind, SharedClient, Target, WriteOptions
 use crate::object::status::Result;
 use crate::object::{Gvr, Value, meta};
 
-/// How long a key waits for the caches to contain its own writes. After that it is reconciled anyway, as
-/// when upstream's expectations expire.
+/// How long a reconcile waits for its writes to appear in the informer caches. After that the object may
+/// be reconciled again anyway, as when upstream's controller expectations expire.
 const CACHE_WAIT_MAX: Duration = Duration::from_secs(30);
 /// Maximum number of concurrent writes in one reconcile pass.
 pub const CONCURRENT_WRITES_MAX: usize = 64;

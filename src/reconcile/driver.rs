@@ -27,7 +27,8 @@ use crate::stdx::tasks::{RESTART, Tasks};
 const WORKERS: usize = 5;
 /// Default resync period.
 const PERIOD: Duration = Duration::from_secs(10 * 60);
-/// Consecutive failures of a key at which transient errors become warnings: about 10 s of backoff.
+/// After this many consecutive failures of a key (about 10 s of backoff), transient errors are logged as
+/// warnings.
 const PERSISTENT_FAILURES: u32 = 12;
 
 /// Whether to requeue a key after a successful reconcile.
@@ -114,7 +115,8 @@ async fn run(controller: &dyn Controller, executor: &Executor) {
 async fn work(controller: &dyn Controller, executor: &Executor, queue: &Queue<ObjectKey>) {
     loop {
         let key = queue.next().await;
-        // At warn level, so that any filter that shows a warning also shows which object it is about.
+        // The span has warn level, so that every log filter that shows a warning also shows the
+        // controller and key.
         let span = tracing::warn_span!("reconcile", controller = controller.name(), %key);
         process(controller, executor, queue, &key).instrument(span).await;
         queue.done(&key);

@@ -39,7 +39,8 @@ pub(crate) fn should_warn(status: &Status, is_persistent: bool) -> bool {
     !is_namespace_terminating(status) && (is_persistent || !is_transient(status))
 }
 
-/// A Conflict for a state that is about to change, such as an object that is being deleted.
+/// Builds a 409 Conflict for a condition that resolves by itself, such as an object that is still being
+/// deleted.
 pub(crate) fn transient_conflict(message: impl Into<String>) -> Status {
     Status::failure(409, "Conflict", message)
 }

@@ -71,8 +71,8 @@ impl<T: Object> CacheEntry<T> {
         Self { at: object.revision(), object }
     }
 
-    /// Whether the entry comes from a list taken after revision `known`. If the object had been deleted
-    /// by then, the cluster was restored from a snapshot.
+    /// Whether this entry comes from a relist at a revision later than `known`. If the caller saw the
+    /// object deleted at `known`, its reappearance means that the cluster was restored from a snapshot.
     pub fn is_listed_after(&self, known: u64) -> bool {
         self.at > known && self.at > self.object.revision()
     }
@@ -460,11 +460,11 @@ pub struct Informers {
 struct Factory {
     client: SharedClient,
     tasks: Tasks,
-    started: Mutex<Started>,
+    started: Mutex<StartedInformers>,
 }
 
 #[derive(Default)]
-struct Started {
+struct StartedInformers {
     by_type: HashMap<TypeId, Box<dyn Any + Send + Sync>>,
     by_resource: HashMap<Gvr, Arc<dyn CacheSync>>,
     selected: HashMap<(TypeId, String, String), Box<dyn Any + Send + Sync>>,

@@ -10,13 +10,15 @@ pub const DRIVER: &str = crate::object::storage_class::PROVISIONER;
 pub const NODE_ATTRIBUTE: &str = "node";
 /// Class parameter and volume attribute: if `true`, the volume cannot grow beyond its capacity.
 pub const ENFORCE_SIZE: &str = crate::object::storage_class::ENFORCE_SIZE;
-/// Followed by a volume handle, the Node annotation that tracks the deletion of that volume.
+/// Prefix of the Node annotation that tracks the deletion of a volume. The volume handle completes the
+/// key.
 pub const DELETE_PREFIX: &str = "delete.local-path.clusterd.io/";
-/// The annotation's value as the provisioner writes it.
+/// The deletion annotation's value when the provisioner asks the node to remove the data.
 pub const DELETE_REQUESTED: &str = "requested";
-/// The annotation's value once the node has removed the data.
+/// The deletion annotation's value once the node has removed the data.
 pub const DELETE_DONE: &str = "done";
-/// Followed by the error, the annotation's value while the node retries.
+/// Prefix of the deletion annotation's value while the node retries a failed removal. The error follows
+/// it.
 pub const DELETE_FAILED: &str = "failed: ";
 
 /// Whether `handle` is a DNS label, and so safe as a file name and in an annotation key.

@@ -143,7 +143,8 @@ impl<K: Clone + Ord + Hash> Queue<K> {
                     let more = !state.ready.is_empty() || !state.delayed.is_empty();
                     drop(state);
                     if more {
-                        // This worker may have consumed a notification that another one needs.
+                        // Wake another worker: this one may have consumed the notification for a key that
+                        // is still ready.
                         self.inner.wake.notify_one();
                     }
                     return key;

@@ -21,7 +21,7 @@ use crate::stdx::tasks::Tasks;
 const QUEUED_EVENTS_MAX: usize = 1_000;
 /// Capacity of each correlator cache; the oldest entries are evicted.
 const CACHE_KEYS_MAX: usize = 4_096;
-/// Number of distinct messages with one reason at which events are aggregated.
+/// Events of one object and reason are aggregated once they have this many distinct messages.
 const SIMILAR_EVENTS_MAX: usize = 10;
 /// The aggregation window.
 const SIMILAR_WINDOW: SignedDuration = SignedDuration::from_mins(10);
@@ -105,7 +105,7 @@ impl Recorder {
             message: message.into(),
         };
         if let Err(error) = self.queue.try_send(pending) {
-            tracing::debug!(%error, "dropped an event");
+            tracing::debug!(%error, "failed to queue an Event; dropping it");
         }
     }
 }
@@ -114,15 +114,15 @@ fn non_empty(text: &str) -> Option<String> {
     (!text.is_empty()).then(|| text.to_owned())
 }
 
-/// The correlator's result for one event.
+/// The Event to create or patch after deduplication and aggregation.
 #[derive(Clone, Debug)]
-struct Write {
+struct EventWrite {
     event: Event,
     /// The Event already exists, so only its count, time and message are patched.
     repeated: bool,
 }
 
-async fn send(client: &SharedClient, write: Write) {
+async fn send(client: &SharedClient, write: EventWrite) {
     let event = &write.event;
     if write.repeated {
         let body = json!({"count": event.count, "message": event.message,
@@ -144,18 +144,18 @@ async fn send(client: &SharedClient, write: Write) {
 /// The aggregation key: involved object, type and reason.
 type SimilarKey = (String, String, String);
 
-struct Similar {
+struct SimilarEvents {
     messages: BTreeSet<String>,
     last: Timestamp,
 }
 
-struct Recorded {
+struct RecordedEvent {
     name: String,
     count: i32,
     first: Timestamp,
 }
 
-struct Bucket {
+struct TokenBucket {
     tokens: f64,
     last: Timestamp,
 }
@@ -165,9 +165,9 @@ struct Correlator {
     /// The last timestamp used in an Event name, in nanoseconds. It strictly increases, so names are
     /// unique.
     name_timestamp: i128,
-    similar: LruMap<SimilarKey, Similar>,
-    recorded: LruMap<(SimilarKey, String), Recorded>,
-    buckets: LruMap<String, Bucket>,
+    similar: LruMap<SimilarKey, SimilarEvents>,
+    recorded: LruMap<(SimilarKey, String), RecordedEvent>,
+    buckets: LruMap<String, TokenBucket>,
 }
 
 impl Correlator {
@@ -181,7 +181,7 @@ impl Correlator {
         }
     }
 
-    fn observe(&mut self, pending: PendingEvent, now: Timestamp) -> Option<Write> {
+    fn observe(&mut self, pending: PendingEvent, now: Timestamp) -> Option<EventWrite> {
         let object_key = identity(&pending.regarding);
         let similar_key: SimilarKey =
             (object_key.clone(), pending.kind.as_str().to_owned(), pending.reason.clone());
@@ -200,7 +200,7 @@ impl Correlator {
             pending.regarding.name.as_deref().unwrap_or(""),
             self.name_timestamp
         );
-        let create = || Recorded { name, count: 0, first: now };
+        let create = || RecordedEvent { name, count: 0, first: now };
         let recorded = self.recorded.entry((similar_key, detail), create);
         recorded.count = recorded.count.saturating_add(1);
         let (name, count, first) = (recorded.name.clone(), recorded.count, recorded.first);
@@ -223,7 +223,7 @@ impl Correlator {
         let namespace = pending.regarding.namespace.clone();
         event.metadata.namespace = Some(namespace.unwrap_or_else(|| "default".to_owned()));
         event.involved_object = pending.regarding;
-        Some(Write { event, repeated: count > 1 })
+        Some(EventWrite { event, repeated: count > 1 })
     }
 
     /// Records the message and returns whether the event should be aggregated.
@@ -233,7 +233,7 @@ impl Correlator {
         message: &str,
         now: Timestamp,
     ) -> bool {
-        let create = || Similar { messages: BTreeSet::new(), last: now };
+        let create = || SimilarEvents { messages: BTreeSet::new(), last: now };
         let similar = self.similar.entry(similar_key.clone(), create);
         if now.duration_since(similar.last) > SIMILAR_WINDOW {
             similar.messages.clear();
@@ -248,7 +248,7 @@ impl Correlator {
     }
 
     fn take_token(&mut self, object_key: String, now: Timestamp) -> bool {
-        let bucket = self.buckets.entry(object_key, || Bucket { tokens: BURST_EVENTS, last: now });
+        let bucket = self.buckets.entry(object_key, || TokenBucket { tokens: BURST_EVENTS, last: now });
         let waited = now.duration_since(bucket.last).as_secs_f64().max(0.0);
         bucket.tokens = (bucket.tokens + waited / REFILL_SECONDS).min(BURST_EVENTS);
         bucket.last = now;

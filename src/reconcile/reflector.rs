@@ -33,7 +33,7 @@ const RETRY: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_s
 /// The backoff is reset after this long without a failure.
 const RETRY_RESET_AFTER: Duration = Duration::from_secs(60);
 
-/// Consecutive failures at which transient errors become warnings: about 13 s of backoff.
+/// After this many consecutive failures (about 13 s of backoff), transient errors are logged as warnings.
 const PERSISTENT_FAILURES: u32 = 8;
 
 /// The ways in which a reflector can fail.
@@ -55,7 +55,7 @@ pub(crate) enum Error {
 
 impl Error {
     /// Classifies a watch failure: [`Error::Expired`] for 410 Gone, and `otherwise` for the rest.
-    fn of_watch(status: Status, otherwise: fn(Status) -> Self) -> Self {
+    fn from_watch_status(status: Status, otherwise: fn(Status) -> Self) -> Self {
         if status.is_expired() { Self::Expired(status) } else { otherwise(status) }
     }
 
@@ -74,7 +74,7 @@ impl Error {
     pub(crate) fn log(&self, gvr: &Gvr, failures: u32) {
         let (resource, error) = (gvr.group_resource(), self);
         let Some(status) = self.status() else {
-            return tracing::error!(resource, %error, "skipped a watched object");
+            return tracing::error!(resource, %error, "skipped a watched object that cannot be decoded");
         };
         let is_persistent = failures >= PERSISTENT_FAILURES;
         log_failure!(status, is_persistent, resource, %error, failures, "list or watch failed");
@@ -93,7 +93,8 @@ pub trait Sink: Send + Sync + 'static {
     fn progress(&self, revision: u64);
     /// The revision to resume the watch from, or 0 before the initial list.
     fn revision(&self) -> u64;
-    /// Whether the resource may cease to be served, so that a 404 is expected and not logged.
+    /// Whether the API may stop serving the resource, as when a CRD is deleted. A 404 is then expected
+    /// and not logged.
     fn may_be_removed(&self) -> bool {
         false
     }
@@ -170,7 +171,8 @@ impl Reflector {
         }
     }
 
-    /// Whether the error only means that a removable resource is not served.
+    /// Whether the error only means that the API no longer serves the resource, and the sink expects
+    /// that.
     fn is_removed(&self, error: &Error) -> bool {
         self.sink.may_be_removed() && error.status().is_some_and(Status::is_not_found)
     }
@@ -181,7 +183,7 @@ impl Reflector {
             true => self.list_and_watch().await?,
             false => self.resume().await?,
         };
-        self.consume(watch).await.map_err(|status| Error::of_watch(status, Error::WatchStream))
+        self.consume(watch).await.map_err(|status| Error::from_watch_status(status, Error::WatchStream))
     }
 
     async fn resume(&self) -> Result<Watch, Error> {
@@ -190,7 +192,7 @@ impl Reflector {
             ..self.scope.options()
         };
         let watch = self.client.watch(&self.scope.target, &options).await;
-        watch.map_err(|status| Error::of_watch(status, Error::WatchStart))
+        watch.map_err(|status| Error::from_watch_status(status, Error::WatchStart))
     }
 
     /// Fills the sink with the current state and returns a watch that continues from there.
@@ -278,7 +280,7 @@ impl Reflector {
             }
         }
         // A server that is shutting down closes every new watch at once. Reconnecting without backoff
-        // would spin, and in process would never yield.
+        // would busy-loop, and with an in-process client would never yield to other tasks.
         if !had_events && started.elapsed() < STABLE_WATCH_AGE {
             return Err(Status::unavailable("the watch was closed immediately"));
         }
@@ -294,9 +296,9 @@ mod tests {
 
     #[test]
     fn only_gone_is_an_expired_watch_and_the_source_is_kept() {
-        let expired = Error::of_watch(Status::expired("compacted"), Error::WatchStream);
+        let expired = Error::from_watch_status(Status::expired("compacted"), Error::WatchStream);
         assert!(matches!(expired, Error::Expired(_)), "{expired}");
-        let denied = Error::of_watch(Status::unauthorized(), Error::WatchStart);
+        let denied = Error::from_watch_status(Status::unauthorized(), Error::WatchStart);
         assert!(matches!(denied, Error::WatchStart(_)), "{denied}");
         let source = std::error::Error::source(&denied).and_then(|it| it.downcast_ref::<Status>());
         assert_eq!(source, Some(&Status::unauthorized()));

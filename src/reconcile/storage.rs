@@ -17,11 +17,11 @@ use super::{Object, ObjectKey};
 use crate::object::quantity::Quantity;
 use crate::object::selector::Selector;
 
-/// On a claim: the node for which its volume is to be provisioned.
+/// PVC annotation: the node that the scheduler selected, for which the volume is to be provisioned.
 pub(crate) const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
-/// On a claim: the binder has bound it.
+/// PVC annotation: the volume binder has completed the binding.
 pub(crate) const BIND_COMPLETED: &str = "pv.kubernetes.io/bind-completed";
-/// On a claim or volume: its counterpart was not chosen by the user.
+/// PVC and PV annotation: the binding was chosen by the control plane, not pre-bound by the user.
 pub(crate) const BOUND_BY_CONTROLLER: &str = "pv.kubernetes.io/bound-by-controller";
 /// The deprecated form of `spec.storageClassName`, which takes precedence.
 pub(crate) const BETA_CLASS: &str = "volume.beta.kubernetes.io/storage-class";
@@ -38,10 +38,10 @@ pub(crate) trait Bindable {
     fn attributes_class(&self) -> &str;
     /// `spec.accessModes`.
     fn modes(&self) -> &[String];
-    /// Whether it is a raw block device.
+    /// Whether `spec.volumeMode` is `Block`.
     fn is_block(&self) -> bool;
 
-    /// Whether several nodes may mount it at once.
+    /// Whether the access modes allow several nodes to mount the volume at once.
     fn is_multi_node(&self) -> bool {
         self.modes().iter().any(|mode| mode.ends_with("Many"))
     }
@@ -111,7 +111,7 @@ pub(crate) fn claim_key(volume: &PersistentVolume) -> Option<ObjectKey> {
     Some(ObjectKey::new(namespace.as_deref().unwrap_or(""), name.as_deref().unwrap_or("")))
 }
 
-/// The uid of that claim; "" while the volume is free or only reserved by name.
+/// The uid in the volume's `claimRef`; "" while the volume is unbound or pre-bound by name only.
 pub(crate) fn claim_uid(volume: &PersistentVolume) -> &str {
     claim_ref(volume).and_then(|claim| claim.uid.as_deref()).unwrap_or("")
 }
@@ -121,7 +121,7 @@ pub(crate) fn is_for(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -
     claim_key(volume) == Some(claim.key()) && ["", claim.uid()].contains(&claim_uid(volume))
 }
 
-/// The volume with its half of the binding set.
+/// Returns a copy of the volume with `spec.claimRef` set to the claim.
 pub(crate) fn bound_to(
     volume: &PersistentVolume,
     claim: &PersistentVolumeClaim,
@@ -160,7 +160,7 @@ pub(crate) fn mismatch(
     checks.into_iter().find_map(|(failed, reason)| failed.then_some(reason))
 }
 
-/// Whether claims of a class are bound only once a pod is scheduled.
+/// Whether the class has `volumeBindingMode: WaitForFirstConsumer`.
 pub(crate) fn waits_for_consumer(class: &StorageClass) -> bool {
     class.volume_binding_mode.as_deref() == Some("WaitForFirstConsumer")
 }
@@ -199,7 +199,8 @@ static PODS_BY_CLAIM: IndexBy<Pod> =
 static VOLUMES_BY_CLAIM: IndexBy<PersistentVolume> =
     IndexBy(|volume| claim_key(volume).iter().map(ObjectKey::to_string).collect());
 static FREE_BY_CLASS: IndexBy<PersistentVolume> = IndexBy(|volume| {
-    // New volumes count too, or a claim would get the default class before they are `Available`.
+    // Include Pending volumes. Otherwise a claim could be assigned the default StorageClass just before a
+    // matching volume becomes Available.
     let free = claim_ref(volume).is_none() && matches!(volume.phase(), "Available" | "Pending");
     Vec::from_iter(free.then(|| volume.class().to_owned()))
 });
@@ -259,12 +260,12 @@ impl Caches {
         self.volumes.by_index(&VOLUMES_BY_CLAIM, &claim.to_string())
     }
 
-    /// The attachments of a node.
+    /// The VolumeAttachments of a node.
     pub(crate) fn attachments_on(&self, node: &str) -> Vec<Arc<VolumeAttachment>> {
         self.attachments.by_index(&ATTACHMENTS_BY_NODE, node)
     }
 
-    /// The volume of an attachment.
+    /// The PersistentVolume that a VolumeAttachment refers to.
     pub(crate) fn attached_volume(
         &self,
         attachment: &VolumeAttachment,

@@ -50,7 +50,8 @@ mod tests {
     use crate::object::schema::decode::{self, Validation};
     use crate::reconcile::Object;
 
-    /// Every struct, list and map of a type, with `null` for each scalar and as an extra item.
+    /// Builds a value with every struct, list and map of `ty`. Each scalar is `null`, and each list and
+    /// map has an extra `null` entry.
     fn skeleton(ty: &Type) -> Value {
         match ty {
             Type::Struct(id) => {

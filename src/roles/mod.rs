@@ -74,11 +74,11 @@ pub fn main(arguments: Vec<OsString>) -> i32 {
 }
 
 fn bad_config(error: &dyn std::error::Error) -> i32 {
-    eprintln!("error: {}", chain(error));
+    eprintln!("error: {}", format_error_chain(error));
     EXIT_BAD_CONFIG
 }
 
-fn chain(error: &dyn std::error::Error) -> String {
+fn format_error_chain(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut source = error.source();
     while let Some(inner) = source {

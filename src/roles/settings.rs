@@ -101,8 +101,8 @@ pub fn adopt(options: &mut Server, cluster: &ClusterSettings) -> anyhow::Result<
     Ok(())
 }
 
-/// Fails if this master's settings differ from the other masters'. Otherwise they would change with every
-/// new leader.
+/// Fails if this master's cluster settings differ from the other masters'. Otherwise the effective
+/// settings would depend on which master is the leader.
 pub fn check_settings(
     options: &Server,
     objects: &SharedObjects,

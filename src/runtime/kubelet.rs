@@ -51,7 +51,7 @@ enum EngineUpdate {
     Event(EngineEvent),
 }
 
-/// The pod workers' mailboxes, by pod uid.
+/// The channel for sending events to each pod worker, by pod uid.
 type Workers = Arc<Mutex<BTreeMap<String, Mailbox>>>;
 
 /// A kubelet instance.
@@ -73,7 +73,8 @@ impl Node {
         clock: SharedClock,
         tasks: &Tasks,
     ) -> anyhow::Result<Self> {
-        // Not a child group, so that the caller's shutdown also waits for the kubelet's tasks.
+        // Use the caller's task supervisor rather than a child, so that the caller's shutdown also waits
+        // for the kubelet's tasks.
         let tasks = tasks.clone();
         std::fs::create_dir_all(config.data_dir.join("pods"))?;
         let machine = node::machine(&config.data_dir)?;
@@ -118,7 +119,7 @@ impl Node {
         listener::serve(&self.host, listener);
     }
 
-    /// Also maintains links to the containers' log files.
+    /// Also maintains the container log symlinks under `/var/log/pods` and `/var/log/containers`.
     pub(crate) fn with_log_links(self, links: LogLinks) -> Self {
         Self { log_links: Some(links), ..self }
     }
@@ -201,7 +202,8 @@ async fn watch_engine(
     end
 }
 
-/// Updates the log links for a message from the engine, and returns the message.
+/// Updates the container log symlinks under `/var/log` for a container event or relist, and passes the
+/// update on.
 async fn link_logs(
     host: &Host,
     links: Option<&LogLinks>,
@@ -284,7 +286,7 @@ impl SyncLoop {
         workers.retain(|uid, mailbox| {
             let retain = !mailbox.is_closed() || present.contains(uid.as_str());
             if !retain {
-                // Forget its removed containers, in case a cluster restore brings the pod back.
+                // Drop the pod's stale container list, in case a snapshot restore brings the pod back.
                 containers.remove(uid);
             }
             retain
@@ -303,7 +305,8 @@ impl SyncLoop {
                     }
                 }
                 previous => {
-                    // Only the first worker gets the listed containers; a replacement lists them itself.
+                    // A pod's first worker gets its containers from the last relist; a replacement worker
+                    // queries the engine itself.
                     let is_first = previous.is_none();
                     let existing = is_first.then(|| containers.remove(&uid).unwrap_or_default());
                     let (mailbox, worker) = Worker::new(self.host.clone(), pod.clone(), existing);
@@ -354,8 +357,9 @@ async fn list_pod_uids(host: &Host) -> Result<Vec<String>, Status> {
     uids.collect::<Result<_, _>>().map_err(Status::internal)
 }
 
-/// The resources that pods have on this host. They are collected before the pods are listed, so a pod
-/// created later has none in here and can safely start during the cleanup.
+/// The containers, networks and directories of pods on this host, as candidates for orphan cleanup. They
+/// are collected before the pods are listed from the API, so a pod that starts during the cleanup is
+/// never affected.
 struct PodResources {
     containers: Vec<Container>,
     /// Uids of pods that have a network attached.
@@ -375,7 +379,7 @@ impl PodResources {
         Self { containers, networks, directories }
     }
 
-    /// Excludes the resources of these pods.
+    /// Removes the resources of the pods in `alive` from the cleanup candidates.
     fn exclude(&mut self, alive: &BTreeSet<String>) {
         let gone = |uid: &String| !alive.contains(uid);
         self.containers.retain(|one| one.labels.get(labels::POD_UID).is_none_or(gone));
@@ -404,7 +408,7 @@ async fn remove_orphaned_container(host: &Host, container: &Container) {
     let grace = Duration::from_secs(grace.unwrap_or(30));
     tracing::info!(container = %container.id, "removing orphaned container");
     let stopped = match host.engine.stop(&container.id, grace).await {
-        // Its worker removed it after it was listed.
+        // The pod worker has removed the container since it was listed.
         Err(EngineError::NotFound(_)) => Ok(()),
         stopped => stopped,
     };

@@ -183,8 +183,9 @@ impl Host {
         }
     }
 
-    /// Returns the started attempts of a pod's container, oldest first. It queries the engine, because a
-    /// client may have seen a pod status that this node's informer has not received yet.
+    /// Returns the instances of a pod's container (one per restart) that were started, oldest first. It
+    /// queries the engine, because a client may have seen a pod status that this node's informer has not
+    /// received yet.
     pub async fn started_containers(
         &self,
         pod: &core::Pod,

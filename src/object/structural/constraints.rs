@@ -114,7 +114,8 @@ impl Constraint {
         })
     }
 
-    /// Returns the error about the value itself; errors about its parts go to `errors`.
+    /// Returns the violation of this constraint by `value` itself. Errors about its fields or subschemas,
+    /// such as a missing required field, are appended to `errors`.
     fn check(
         &self,
         value: &Value,
@@ -202,8 +203,8 @@ impl Constraint {
         }
     }
 
-    /// Returns the "must ..." message if the value violates a logical operator. Also reports the errors
-    /// of the closest alternative.
+    /// Returns the "must ..." message if the value violates a logical operator such as `anyOf` or
+    /// `oneOf`. Also reports the errors of the subschema that came closest to matching.
     fn check_operator(
         &self,
         value: &Value,

@@ -6,10 +6,10 @@ use base64::Engine as _;
 
 use crate::object::selector::{is_dns_label, is_dns_subdomain};
 
-/// Whether a string has a format.
+/// A validator that returns whether a string is valid in one OpenAPI `format`.
 pub(crate) type Check = fn(&str) -> bool;
 
-/// The check of a format. Dashes in its name are ignored: `date-time` is `datetime`.
+/// Returns the validator for an OpenAPI `format` name. Dashes are ignored: `date-time` is `datetime`.
 pub(crate) fn find(name: &str) -> Option<Check> {
     let check: Check = match name.replace('-', "").as_str() {
         "bsonobjectid" => |text| is_hex(text, 24),
@@ -57,7 +57,7 @@ fn is_date(text: &str) -> bool {
 fn is_date_time(text: &str) -> bool {
     let Some((date, time)) = text.split_once(['T', 't']) else { return false };
     let has_zone = time.ends_with(['Z', 'z']) || time.bytes().nth_back(2) == Some(b':');
-    // The time is parsed on a fixed day, since `Timestamp` ends before the last day of 9999.
+    // Parse the time of day with a fixed date, because `Timestamp` cannot represent all of 9999-12-31.
     is_date(date)
         && has_zone
         && time.as_bytes().get(5) == Some(&b':')
@@ -135,7 +135,7 @@ fn is_isbn13(text: &str) -> bool {
     all.len() == 13 && weighted_sum(&all, [1, 3].into_iter().cycle()).is_multiple_of(10)
 }
 
-/// By length and Luhn checksum.
+/// Validates a credit card number by its length and Luhn checksum.
 fn is_credit_card(text: &str) -> bool {
     let Some(all) = digits(text).filter(|all| (13..=16).contains(&all.len())) else { return false };
     let products = all.iter().rev().zip([1, 2].iter().cycle()).map(|(digit, by)| digit * by);

@@ -52,7 +52,7 @@ enum ListType {
     #[default]
     Atomic,
     Set,
-    /// With the names of the key fields.
+    /// A `map` list, with the field names from `x-kubernetes-list-map-keys`.
     Map(Box<[Box<str>]>),
 }
 
@@ -62,7 +62,8 @@ impl Schema {
         Self::node(source, true, None)
     }
 
-    /// `cel_type` is this node's part of an ancestor's type, so that each type is built once.
+    /// Compiles one schema node. `cel_type` is its CEL type if that was already built as part of an
+    /// ancestor's, so that each type is built once.
     fn node(source: &Value, is_root: bool, cel_type: Option<cel::Type>) -> Self {
         let rules = list(source, "x-kubernetes-validations");
         let cel_type = match cel_type {
@@ -150,7 +151,8 @@ impl Schema {
         errors
     }
 
-    /// Validates a default of this node. All defaults of a definition share one CEL `budget`.
+    /// Validates a `default` value against this schema node. All defaults of a CRD share one CEL cost
+    /// `budget`.
     pub(crate) fn validate_default(&self, default: &Value, budget: &mut u64) -> Vec<FieldError> {
         let mut errors = Vec::new();
         validate::value(self, default, None, &Path::Root, &mut errors);
@@ -168,7 +170,7 @@ fn type_name(source: &Value) -> &'static str {
     TYPES.into_iter().find(|name| source["type"] == *name).unwrap_or("")
 }
 
-/// The types that a schema may name.
+/// The valid values of the OpenAPI `type` keyword.
 pub(crate) const TYPES: [&str; 6] = ["array", "boolean", "integer", "number", "object", "string"];
 
 fn list<'a>(source: &'a Value, keyword: &str) -> &'a [Value] {

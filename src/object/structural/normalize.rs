@@ -5,7 +5,8 @@ use super::{RESOURCE_FIELDS, Schema};
 use crate::object::schema::decode::{self, Decoded, Validation};
 use crate::object::{Value, schema};
 
-/// `preserve` is inherited by the items of a list that preserves unknown fields.
+/// Removes fields that the schema does not declare and appends their paths to `unknown`. `preserve`
+/// passes a list's `x-kubernetes-preserve-unknown-fields` down to its items.
 pub(super) fn prune(
     schema: &Schema,
     value: &mut Value,
@@ -64,8 +65,8 @@ fn prune_metadata(metadata: &mut Value, path: &Path<'_>, unknown: &mut Vec<Strin
     *metadata = decoded.value;
 }
 
-/// Defaults multiply in lists, so a small request could otherwise fill the memory. An object with
-/// more bytes of defaults than this is too large to be stored in any case.
+/// Limit on the bytes that defaulting adds to one object. Defaults apply to every list item, so a small
+/// request could otherwise exhaust memory. An object over this limit is too large to store anyway.
 const DEFAULT_BYTES_MAX: usize = 4 << 20;
 
 pub(super) fn apply_defaults(schema: &Schema, value: &mut Value) -> bool {

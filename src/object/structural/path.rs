@@ -4,7 +4,7 @@ use std::fmt;
 
 use crate::object::Value;
 
-/// The position of a value. It lives on the stack and becomes text only for an error.
+/// The field path of a value, as a linked list on the stack. It is formatted only when an error needs it.
 pub(super) enum Path<'a> {
     Root,
     Field(&'a Path<'a>, &'a str),
@@ -16,7 +16,7 @@ pub(super) enum Path<'a> {
 pub(crate) const ROOT_FIELD: &str = "<nil>";
 
 impl Path<'_> {
-    /// The path as the field of an error.
+    /// Formats the path for the `field` of a validation error.
     pub(super) fn field(&self) -> String {
         if matches!(self, Self::Root) { ROOT_FIELD.to_owned() } else { self.to_string() }
     }

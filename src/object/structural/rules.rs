@@ -18,7 +18,8 @@ pub(super) struct Rule {
     message: Box<str>,
     message_expression: Box<str>,
     reason: ErrorType,
-    /// The field that an error names, relative to the rule's node.
+    /// The rule's `fieldPath`: the field that a failure is reported on, relative to the rule's schema
+    /// node.
     field_path: Box<str>,
     optional_old_self: bool,
     self_type: Option<cel::Type>,
@@ -54,7 +55,7 @@ impl Rule {
     }
 
     /// The error for a value that the rule rejects.
-    fn failure(&self, at: Values<'_>, path: &Path<'_>, budget: &mut u64) -> FieldError {
+    fn failure(&self, at: NewAndOld<'_>, path: &Path<'_>, budget: &mut u64) -> FieldError {
         let compile = || self.compile(&self.message_expression, Expected::String).ok();
         let program = self.message_program.get_or_init(compile).as_ref();
         let computed = program.and_then(|one| one.eval_message(at.new, at.old, budget).ok());
@@ -93,8 +94,8 @@ impl Rule {
     }
 }
 
-/// Adds the errors of all rules, unless `errors` shows that the object lacks the types and sizes
-/// that the rules were checked against.
+/// Evaluates all CEL rules and appends their failures to `errors`. Skips them if `errors` already has a
+/// type, required, enum or size violation, because the rules assume that those constraints hold.
 pub(super) fn validate(
     schema: &Schema,
     new: &Value,
@@ -110,19 +111,19 @@ pub(super) fn validate(
         errors.push(FieldError::invalid(ROOT_FIELD, Value::Null, detail));
         return;
     }
-    let values = Values { new, old, unchanged: old == Some(new) };
+    let values = NewAndOld { new, old, unchanged: old == Some(new) };
     let _ = Evaluation { budget, errors }.visit(schema, values, &Path::Root);
 }
 
 #[derive(Clone, Copy)]
-struct Values<'a> {
+struct NewAndOld<'a> {
     new: &'a Value,
     old: Option<&'a Value>,
     /// Whether the value or one of its ancestors is unchanged, for ratcheting.
     unchanged: bool,
 }
 
-impl<'a> Values<'a> {
+impl<'a> NewAndOld<'a> {
     fn child(self, new: &'a Value, old: Option<&'a Value>) -> Self {
         let old = old.filter(|old| !old.is_null());
         Self { new, old, unchanged: self.unchanged || old == Some(new) }
@@ -135,8 +136,9 @@ struct Evaluation<'a> {
 }
 
 impl Evaluation<'_> {
-    /// Breaks at a cost limit.
-    fn visit(&mut self, schema: &Schema, at: Values<'_>, path: &Path<'_>) -> ControlFlow<()> {
+    /// Evaluates the rules of this schema node and its descendants. Returns `Break` when a CEL cost limit
+    /// is exceeded.
+    fn visit(&mut self, schema: &Schema, at: NewAndOld<'_>, path: &Path<'_>) -> ControlFlow<()> {
         if at.new.is_null() || self.errors.len() >= ERRORS_MAX {
             return ControlFlow::Continue(());
         }
@@ -162,7 +164,7 @@ impl Evaluation<'_> {
         &mut self,
         rule: &Rule,
         schema: &Schema,
-        at: Values<'_>,
+        at: NewAndOld<'_>,
         path: &Path<'_>,
     ) -> ControlFlow<()> {
         let invalid = |detail| FieldError::invalid(path.field(), schema.type_name, detail);

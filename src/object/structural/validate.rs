@@ -101,7 +101,8 @@ fn duplicates(schema: &Schema, list: &Value) -> Vec<(usize, Value)> {
     found
 }
 
-/// The old items of a list, by key. Only the items of a map list have an old value.
+/// The items of a list before an update, by key. Old and new items are correlated only if
+/// `x-kubernetes-list-type` is `map`.
 #[derive(Default)]
 pub(super) struct OldItems<'a> {
     keys: &'a [Box<str>],

@@ -1,8 +1,8 @@
 //! The kubelet port of an agent, and its serving certificate.
 //!
-//! Masters reach an agent through its tunnel; this port is for metrics collectors. So the agent never
-//! waits for it: it runs without the port if that is taken, and serves a self-signed certificate, as
-//! upstream's kubelet does by default, until the cluster has signed one.
+//! Masters reach an agent through its tunnel, so this port is only for metrics collectors and never
+//! delays startup. If the port is in use, the agent runs without it. Until the cluster has signed a
+//! serving certificate, the agent uses a self-signed one, as upstream's kubelet does by default.
 
 use std::net::Ipv4Addr;
 use std::path::Path;

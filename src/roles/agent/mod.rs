@@ -47,7 +47,7 @@ pub async fn run(options: Agent, kubelet_port: u16) -> anyhow::Result<i32> {
         () = tasks.shutdown() => {}
         () = signals.next() => tracing::warn!("received a second signal, exiting without graceful shutdown"),
     }
-    // A task failure is the root cause of any error in `end`.
+    // If a background task failed, report that failure: it is the root cause of any other error here.
     match tasks.failure() {
         Some(reason) => anyhow::bail!(reason),
         None => end.map(|()| 0),

@@ -21,13 +21,13 @@ const CLOCK_MIN_SECONDS: i64 = 1_767_225_600;
 const CONTROLLERS: [&str; 3] = ["cpu", "memory", "pids"];
 
 /// The name and result of one check.
-struct Finding {
+struct CheckResult {
     what: &'static str,
     state: Result<String, String>,
 }
 
-fn finding(what: &'static str, state: Result<String, String>) -> Finding {
-    Finding { what, state }
+fn finding(what: &'static str, state: Result<String, String>) -> CheckResult {
+    CheckResult { what, state }
 }
 
 /// Runs `clusterd check` and returns the exit code.
@@ -51,7 +51,7 @@ pub async fn check(check: CheckOptions) -> anyhow::Result<i32> {
     findings.push(finding("disk", disk(&options.data_dir)));
     findings.extend(encryption(&options.data_dir).map(|state| finding("encryption", state)));
     let mut text = String::new();
-    for Finding { what, state } in &findings {
+    for CheckResult { what, state } in &findings {
         let (mark, message) = match state {
             Ok(message) => ("ok  ", message),
             Err(message) => ("FAIL", message),

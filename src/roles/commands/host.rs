@@ -36,7 +36,8 @@ pub(super) fn is_running(data: &Path) -> anyhow::Result<bool> {
     Ok(running(data)?.is_some())
 }
 
-/// Returns the role that is running on `data`. A server holds the store's lock, and an agent its own.
+/// Returns whether a server or an agent is running on `data`, if either is. A server holds the store's
+/// lock file, and an agent holds a separate one.
 pub(super) fn running(data: &Path) -> anyhow::Result<Option<Role>> {
     if agent::is_running(data)? {
         return Ok(Some(Role::Agent));

@@ -102,7 +102,8 @@ pub(super) fn preserved(dir: &Path, snapshots: bool, volumes: bool) -> Vec<PathB
     user_data(dir).into_iter().filter(|(what, _)| !is_selected(what)).map(|(_, dir)| dir).collect()
 }
 
-/// Describes the data directory. A mount point belongs to the user, so only its content is listed.
+/// Returns the inventory line for the data directory. If the directory is a mount point, it belongs to
+/// the user, so only its contents are listed.
 pub(super) fn data_line(dir: &Path) -> Option<String> {
     let mounted = cleanup::is_mount_point(dir).unwrap_or_default();
     let (names, preserved): (Vec<&str>, Vec<PathBuf>) = user_data(dir).into_iter().unzip();

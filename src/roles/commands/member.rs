@@ -74,11 +74,11 @@ struct Recover {
     without_log: bool,
 }
 
-/// The next steps if the log is intact.
+/// Instructions printed by `member recover` if the Raft log is intact.
 const NEXT_STEPS: &str = "\
     Run this command on each remaining master. Choose the one with the highest term, and among \
     those the highest index. With all others stopped, run it there again with --others-are-gone.";
-/// The next steps if the log is corrupt.
+/// Instructions printed by `member recover` if the Raft log is corrupt.
 const NEXT_STEPS_WITHOUT_LOG: &str = "\
     If other masters are running, remove this one and join it again. If no master has an intact \
     log, run this again with --others-are-gone --without-log; writes after that index are lost. \

@@ -27,7 +27,8 @@ use crate::stdx::tasks::Tasks;
 use crate::store::Store;
 use crate::{backup, runtime, scheduler};
 
-/// Creates a client for the named user. With a Raft term, its writes fail once that term has ended.
+/// Creates an API client for the named user. If a Raft term is given, the client's writes are fenced:
+/// they fail once that term has ended.
 pub type Clients = Arc<dyn Fn(&str, Option<u64>) -> SharedClient + Send + Sync>;
 
 /// A built-in feature that `--disable` turns off.
@@ -170,7 +171,8 @@ async fn controllers(deps: &Dependencies, tasks: &Tasks) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Returns a predicate for the addresses that an agent's serving certificate must not contain.
+/// Returns a predicate for the IPs that a kubelet serving certificate must not contain: Service, pod and
+/// API server addresses.
 fn api_addresses(deps: &Dependencies) -> controllers::kubelet_serving::Reserved {
     let (options, store) = (deps.options.clone(), deps.store.clone());
     Box::new(move |ip| {
@@ -201,7 +203,7 @@ async fn snapshots(deps: &Dependencies, tasks: &Tasks) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Each master reports its own alarms.
+/// Starts alarm reporting. Each master reports its own alarms.
 async fn alarms(deps: &Dependencies, tasks: &Tasks) -> anyhow::Result<()> {
     let (store, name) = (&deps.store, deps.options.node_name()?);
     let client = deps.client(&bootstrap::apiserver_user().name);
@@ -238,7 +240,7 @@ async fn node(deps: &Dependencies, tasks: &Tasks) -> anyhow::Result<()> {
     deps.nodes.register(&name, started.streams.clone());
     let (credentials, masters) = (deps.node_credentials.clone(), deps.other_masters.clone());
     tunnel::node::start(&name, started.streams.clone(), credentials, masters, tasks);
-    // The node is ready once Services work.
+    // Wait until the Service proxy has programmed its rules.
     started.ready().await;
     Ok(())
 }

@@ -17,8 +17,8 @@ use crate::stdx::clock::SharedClock;
 const HTTP_PROTOCOLS: &[&[u8]] = &[b"h2", b"http/1.1"];
 const API_PROTOCOLS: &[&[u8]] = &[b"h2", b"http/1.1", tunnel::ALPN, peers::ALPN];
 
-/// Returns the TLS configuration of the API port. Peers are served the member certificate and all other
-/// clients the serving certificate.
+/// Returns the TLS configuration of the API port. Raft peers, recognized by ALPN, are presented the
+/// member certificate; all other clients get the API serving certificate.
 pub(super) fn tls(pki: &pki::Pki) -> anyhow::Result<rustls::ServerConfig> {
     let presented = pki::ByProtocol {
         protocol: peers::ALPN,

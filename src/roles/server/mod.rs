@@ -42,9 +42,9 @@ use crate::stdx::tasks::Tasks;
 use crate::store::Store;
 use crate::{backup, runtime};
 
-/// The task groups, in shutdown order.
+/// The server's background tasks, in three groups that shut down in this order.
 #[derive(Default)]
-struct Groups {
+struct TaskGroups {
     /// Everything that uses the store.
     components: Tasks,
     /// The store. Components still write to it while they drain.
@@ -53,7 +53,7 @@ struct Groups {
     peers: Tasks,
 }
 
-impl Groups {
+impl TaskGroups {
     async fn shutdown(&self) {
         self.components.shutdown().await;
         self.storage.shutdown().await;
@@ -70,7 +70,8 @@ impl Groups {
         }
     }
 
-    /// Returns the root cause: a failure in a lower group explains those above it.
+    /// Returns the fatal task error, if any. Store and peer errors take precedence, because they also
+    /// make the components fail.
     fn failure(&self) -> Option<String> {
         let found = self.storage.failure().or_else(|| self.peers.failure());
         found.or_else(|| self.components.failure())
@@ -79,7 +80,7 @@ impl Groups {
 
 /// Runs until a signal or a fatal error. A second signal skips the graceful shutdown.
 pub async fn run(options: Server, disabled: Vec<components::Feature>) -> anyhow::Result<i32> {
-    let groups = Groups::default();
+    let groups = TaskGroups::default();
     let mut signals = Signals::new()?;
     let master = tokio::select! {
         started = start(options, disabled, &groups) => started.map(Some),
@@ -122,7 +123,7 @@ struct Master {
 }
 
 /// The handles that a graceful shutdown needs.
-struct Running {
+struct RunningServer {
     api: Arc<Api>,
     store: Store,
 }
@@ -130,8 +131,8 @@ struct Running {
 async fn start(
     options: Server,
     disabled: Vec<components::Feature>,
-    groups: &Groups,
-) -> anyhow::Result<Running> {
+    groups: &TaskGroups,
+) -> anyhow::Result<RunningServer> {
     let started_at = std::time::Instant::now();
     let tasks = &groups.components;
     let plan = snapshot_plan(&options)?;
@@ -180,7 +181,7 @@ async fn start(
     components::start(Placement::ControlPlane, &deps, tasks).await?;
     components::start(Placement::Node, &deps, tasks).await?;
     announce_ready(options, started_at);
-    Ok(Running { api, store: store.clone() })
+    Ok(RunningServer { api, store: store.clone() })
 }
 
 /// Waits until this master has created the default objects, or another master is the leader and therefore
@@ -199,7 +200,7 @@ async fn wait_for_bootstrap(
     }
 }
 
-/// What components are made from.
+/// Collects the clients, stores and configuration that the server's components need to start.
 fn dependencies(
     master: &Master,
     api: &Arc<Api>,

@@ -70,7 +70,8 @@ pub(crate) struct RpcError {
 }
 
 impl RpcError {
-    /// Whether the operation is known not to be running any more.
+    /// Whether the CSI operation has definitely ended. After a timeout, for example, the driver may still
+    /// be running it.
     pub fn is_final(&self) -> bool {
         !matches!(
             self.code,
@@ -82,7 +83,7 @@ impl RpcError {
         )
     }
 
-    /// Whether the same request can never succeed.
+    /// Whether the error is permanent, so that retrying the same request cannot succeed.
     pub fn is_infeasible(&self) -> bool {
         matches!(self.code, Code::InvalidArgument | Code::OutOfRange | Code::NotFound)
     }

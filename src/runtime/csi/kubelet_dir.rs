@@ -1,7 +1,7 @@
-//! Bind-mounts the node's directory at `/var/lib/kubelet`, where CSI driver manifests expect it.
+//! Bind-mounts the kubelet's root directory at `/var/lib/kubelet`, where CSI driver manifests expect it.
 //!
-//! The mount is shared, and is created when the first pod uses a hostPath under it. A driver's mounts
-//! below it propagate to the node's directory, and from there into containers.
+//! The mount has shared propagation, and is created when the first pod uses a hostPath under it. A
+//! driver's mounts below it propagate to the kubelet's root directory, and from there into containers.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -15,12 +15,12 @@ use crate::runtime::pod::model::PodModel;
 use crate::runtime::volumes::host;
 
 pub(crate) const PATH: &str = "/var/lib/kubelet";
-/// Below the node's directory: drivers' sockets and staged volumes.
+/// The subdirectory of the kubelet's root that holds CSI driver sockets and staged volumes.
 pub(super) const PLUGINS: &str = "plugins";
-/// Below the node's directory: registration sockets.
+/// The subdirectory of the kubelet's root that holds plugin registration sockets.
 pub(super) const REGISTRY: &str = "plugins_registry";
 
-/// Whether [`PATH`] is this node's directory.
+/// Whether `/var/lib/kubelet` and `node_dir` are the same directory (same device and inode).
 pub(crate) fn is_node_dir(node_dir: &Path) -> bool {
     let identity = |path: &Path| path.metadata().map(|found| (found.dev(), found.ino())).ok();
     identity(node_dir).is_some_and(|own| identity(Path::new(PATH)) == Some(own))
@@ -67,12 +67,12 @@ fn bind(node_dir: &Path) -> Result<()> {
     Ok(rustix::mount::mount_bind_recursive(&node_dir, PATH)?)
 }
 
-/// Whether the node's directory is bind-mounted at [`PATH`].
+/// Whether `node_dir` is bind-mounted at `/var/lib/kubelet`.
 pub(crate) fn is_mounted(node_dir: &Path) -> bool {
     is_node_dir(node_dir) && host::mount_points().is_ok_and(|points| points.contains(&PATH.into()))
 }
 
-/// Removes the mount, if it is this node's.
+/// Unmounts `/var/lib/kubelet` if it is a bind mount of `node_dir`.
 pub(crate) fn remove(node_dir: &Path) -> std::io::Result<()> {
     if is_mounted(node_dir) {
         rustix::mount::unmount(PATH, UnmountFlags::DETACH | UnmountFlags::NOFOLLOW)?;

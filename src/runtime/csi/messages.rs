@@ -1,4 +1,5 @@
-//! The protobuf messages of plugin registration and of the CSI v1 node service, as far as used.
+//! The subset of the kubelet plugin registration and CSI v1 node service protobuf messages that clusterd
+//! uses.
 //!
 //! Requests hold secrets and tokens: never log one.
 

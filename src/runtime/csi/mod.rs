@@ -15,7 +15,8 @@ use sha2::{Digest, Sha256};
 
 pub(crate) use volume::{NotAttached, Volume};
 
-/// The SHA-256 of the joined parts, from which upstream derives names and paths.
+/// The hex SHA-256 of the concatenated strings, as upstream uses in VolumeAttachment names and staging
+/// paths.
 pub(crate) fn digest(parts: &[&str]) -> String {
     Sha256::digest(parts.concat()).iter().map(|byte| format!("{byte:02x}")).collect()
 }

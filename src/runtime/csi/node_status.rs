@@ -18,8 +18,8 @@ use crate::runtime::volumes::record::Record;
 const NODE_IDS: &str = "csi.volume.kubernetes.io/nodeid";
 const CONTROLLER_ATTACHES: &str = "volumes.kubernetes.io/controller-managed-attach-detach";
 
-/// The Node uid and driver that this process has reported, by driver name. CSINode entries written by a
-/// previous process are not removed, because their drivers may be about to start.
+/// For each driver name, the Node uid and driver details that this process last wrote to the API. CSINode
+/// entries written by a previous process are not removed, because their drivers may be about to start.
 pub(super) type Reported = BTreeMap<String, (String, Arc<Driver>)>;
 
 /// Updates the Node and CSINode where they are out of date. A node without drivers makes no request.
@@ -75,7 +75,7 @@ fn entry(driver: &Driver) -> Value {
     entry
 }
 
-/// Adds or updates one driver's entry, or removes it if `driver` is `None`.
+/// Adds or updates one driver's entry in the CSINode, or removes it if `driver` is `None`.
 async fn report_driver(
     host: &Host,
     node: &core::Node,
@@ -101,7 +101,7 @@ async fn report_driver(
         listed.into_iter().partition(|one| one["name"] == name);
     let patch = |entries: &[Value]| json!({"metadata": {"ownerReferences": owners}, "spec": {"drivers": entries}});
     let new = driver.map(entry);
-    // These fields are immutable, so the entry is removed first.
+    // The fields of a CSINode driver entry are immutable, so a changed entry is removed and added again.
     if let (Some(old), Some(new)) = (old.first(), &new)
         && (old["nodeID"] != new["nodeID"] || old["topologyKeys"] != new["topologyKeys"])
     {
@@ -109,7 +109,8 @@ async fn report_driver(
     }
     entries.extend(new);
     entries.sort_by_key(|one| one["name"].to_string());
-    // Labels come first: a provisioner reads them as soon as it sees the entry.
+    // Write the Node's topology labels first: a provisioner reads them as soon as the driver appears in
+    // the CSINode.
     let ids: BTreeMap<&str, &Value> =
         entries.iter().filter_map(|one| Some((one["name"].as_str()?, &one["nodeID"]))).collect();
     let ids = (!ids.is_empty()).then(|| json!(ids).to_string());

@@ -25,12 +25,13 @@ use crate::stdx::tasks::RESTART;
 
 /// Timeout of a call to a driver (as upstream).
 const CALL_TIMEOUT: Duration = Duration::from_secs(120);
-/// Timeout of a call to a registrar, and of the first list of CSIDrivers.
+/// Timeout of a call to a plugin registration socket, and of the CSIDriver informer's initial list.
 const SHORT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of registration sockets that are scanned.
 const SOCKETS_MAX: usize = 256;
 
-/// A registration socket. The inode and creation time identify a new socket at the same path.
+/// A plugin registration socket. The inode and creation time distinguish it from an earlier socket at the
+/// same path.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct Socket {
     created: (i64, i64),
@@ -74,7 +75,7 @@ impl Drivers {
         self.changed.subscribe()
     }
 
-    /// Returns the drivers by name; the newest socket wins.
+    /// Returns the registered drivers by name. If a driver has several sockets, the newest is used.
     pub(super) fn all(&self) -> BTreeMap<String, Arc<Driver>> {
         self.registered.lock().values().map(|one| (one.name.clone(), one.clone())).collect()
     }
@@ -89,7 +90,7 @@ impl Drivers {
     }
 }
 
-/// The CSIDriver objects, watched from their first use.
+/// Returns the CSIDriver informer, which is started on first use.
 fn objects(host: &Host) -> &Informer<storage::CSIDriver> {
     let drivers = &host.volumes().drivers;
     let start = || {
@@ -173,7 +174,8 @@ fn sockets(dir: &Path) -> Result<BTreeSet<Socket>> {
     Ok(fs::read_dir(dir)?.flatten().filter_map(socket).take(SOCKETS_MAX).collect())
 }
 
-/// Registers a socket, or refreshes its driver's volume limit; returns when to refresh next.
+/// Registers the CSI driver behind a socket, or refreshes its volume limit. Returns the delay until the
+/// next refresh.
 async fn sync(host: &Host, socket: &Socket) -> Result<Option<Duration>> {
     let period = |driver: &Driver| {
         let object = objects(host).get("", &driver.name)?;
@@ -210,7 +212,7 @@ async fn register(host: &Host, socket: &Path) -> Result<Driver> {
 async fn probe(host: &Host, socket: &Path, plugin: PluginInfo) -> Result<Driver> {
     let PluginInfo { kind, name, endpoint, supported_versions: versions } = plugin;
     ensure!(kind == "CSIPlugin", "plugin type {kind:?} is not supported");
-    // The name becomes part of a path.
+    // Validate the driver name, because it is used in file paths.
     let valid = name.len() <= 63 && name.to_ascii_lowercase().split('.').all(local_path::is_handle);
     ensure!(valid && name != local_path::DRIVER, "invalid driver name {name:?}");
     ensure!(

@@ -40,7 +40,7 @@ pub(crate) struct Volume<'a> {
 }
 
 impl<'a> Volume<'a> {
-    /// Fails if the driver is not registered.
+    /// Looks up the volume's CSI driver; fails if it is not registered.
     pub async fn new(
         host: &'a Host,
         record: &Record,
@@ -62,7 +62,8 @@ impl<'a> Volume<'a> {
         self.host.config.data_dir.join(path)
     }
 
-    /// A path as the driver sees it. Its endpoint shows which directory it was configured with.
+    /// Resolves a path under the kubelet's root as the CSI driver sees it. The driver's socket path shows
+    /// whether it uses `/var/lib/kubelet` or the real root directory.
     fn for_driver(&self, path: &Path) -> String {
         let node_dir = &self.host.config.data_dir;
         let standard =
@@ -128,7 +129,8 @@ impl<'a> Volume<'a> {
         self.host.volumes().records.put(&self.host.config, &self.record).await
     }
 
-    /// Checks the attachment, stages and publishes; returns the updated record.
+    /// Checks the VolumeAttachment, then calls `NodeStageVolume` and `NodePublishVolume` as needed.
+    /// Returns the volume's updated state record.
     pub async fn mount(mut self, model: &PodModel) -> Result<Record> {
         let spec = registry::spec(self.host, &self.driver.name).await?;
         let mode = if self.is_inline() { "Ephemeral" } else { "Persistent" };
@@ -154,14 +156,14 @@ impl<'a> Volume<'a> {
         Ok(self.record)
     }
 
-    /// Publishes again, with fresh secrets and tokens.
+    /// Calls `NodePublishVolume` again, with fresh secrets and ServiceAccount tokens.
     pub async fn republish(mut self, model: &PodModel) -> Result<()> {
         let spec = registry::spec(self.host, &self.driver.name).await?;
         let context = self.attachment().await?;
         self.publish(model, &spec, context).await
     }
 
-    /// The publish context of the volume's attachment, if it needs one.
+    /// Returns the CSI publish context from the VolumeAttachment, if the volume requires attachment.
     async fn attachment(&self) -> Result<StringMap> {
         if !self.record.state.in_use {
             return Ok(StringMap::new());
@@ -184,7 +186,8 @@ impl<'a> Volume<'a> {
         }
     }
 
-    /// Calls the driver and records that the call must be undone later, unless it definitely failed.
+    /// Sets `flag` in the saved volume state and then calls the driver, so that the stage or publish is
+    /// undone later even after a crash. Restores the flag if the call definitely failed.
     async fn call_recorded(
         &mut self,
         method: &'static str,
@@ -274,10 +277,10 @@ impl<'a> Volume<'a> {
     pub async fn unmount(self) -> Result<()> {
         let others = self.host.volumes().records.sharing(&self.record);
         if self.record.state.published {
-            self.undo("NodeUnpublishVolume", &self.record.target()).await?;
+            self.unpublish_or_unstage("NodeUnpublishVolume", &self.record.target()).await?;
         }
         if self.record.state.staged && !others.iter().any(|other| other.state.staged) {
-            self.undo("NodeUnstageVolume", &self.staging()).await?;
+            self.unpublish_or_unstage("NodeUnstageVolume", &self.staging()).await?;
         }
         Ok(())
     }
@@ -287,7 +290,7 @@ impl<'a> Volume<'a> {
         messages::VolumeAt { volume_id, path: self.for_driver(path) }
     }
 
-    async fn undo(&self, method: &'static str, path: &Path) -> Result<()> {
+    async fn unpublish_or_unstage(&self, method: &'static str, path: &Path) -> Result<()> {
         match self.driver.call::<()>(method, &self.at(path)).await {
             Err(error) if error.downcast_ref().is_some_and(RpcError::is_not_found) => {}
             done => done.context(method)?,
@@ -343,13 +346,13 @@ impl<'a> Volume<'a> {
 
 async fn create_dir(path: &Path) -> Result<()> {
     match tokio::fs::DirBuilder::new().recursive(true).mode(0o750).create(path).await {
-        // A broken mount, which the driver repairs.
+        // The path is a broken mount point, which the CSI driver repairs.
         Err(error) if error.kind() == std::io::ErrorKind::AlreadyExists => Ok(()),
         done => done.with_context(|| format!("cannot create {}", path.display())),
     }
 }
 
-fn account(model: &PodModel) -> &str {
+fn service_account_name(model: &PodModel) -> &str {
     model
         .spec()
         .service_account_name
@@ -363,20 +366,21 @@ fn pod_info(model: &PodModel, inline: bool) -> [(String, String); 5] {
         ("pod.name", model.pod.name()),
         ("pod.namespace", model.pod.namespace()),
         ("pod.uid", model.pod.uid()),
-        ("serviceAccount.name", account(model)),
+        ("serviceAccount.name", service_account_name(model)),
         ("ephemeral", if inline { "true" } else { "false" }),
     ];
     info.map(|(key, value)| (format!("csi.storage.k8s.io/{key}"), value.to_owned()))
 }
 
-/// The key and value that carry the driver's `tokenRequests`, if it has any.
+/// Returns the volume context entry with the ServiceAccount tokens that the CSIDriver's `tokenRequests`
+/// ask for, if any.
 async fn tokens(
     host: &Host,
     model: &PodModel,
     spec: &CSIDriverSpec,
 ) -> Result<Option<(String, String)>> {
     let (pod, accounts) = (&model.pod, Gvr::new("", "v1", "serviceaccounts"));
-    let target = Target::object(&accounts, pod.namespace(), account(model)).sub("token");
+    let target = Target::object(&accounts, pod.namespace(), service_account_name(model)).sub("token");
     let mut tokens = BTreeMap::new();
     for wanted in spec.token_requests.as_deref().unwrap_or_default() {
         let audience = Some(&wanted.audience).filter(|audience| !audience.is_empty());

@@ -71,7 +71,7 @@ impl Images {
         lock.lock_owned().await
     }
 
-    fn back_off(&self, key: &(String, String)) -> Option<(Timestamp, String)> {
+    fn current_backoff(&self, key: &(String, String)) -> Option<(Timestamp, String)> {
         let failures = self.failures.lock();
         let failure = failures.get(key)?;
         let until = failure.since + failure.delay;
@@ -136,7 +136,7 @@ pub fn with_tag(image: &str) -> Result<String, String> {
         let hex = digest.split_once(':').map_or("", |(_, hex)| hex);
         hex.len() >= 32 && hex.bytes().all(|byte| byte.is_ascii_hexdigit())
     });
-    if !good_domain || !good_tag || !good_digest || !path.split('/').all(is_component) {
+    if !good_domain || !good_tag || !good_digest || !path.split('/').all(is_path_component) {
         return invalid();
     }
     Ok(match (tag, digest) {
@@ -149,7 +149,7 @@ fn is_domain(first: &str) -> bool {
     first.contains(['.', ':']) || first == "localhost"
 }
 
-fn is_component(text: &str) -> bool {
+fn is_path_component(text: &str) -> bool {
     let plain = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit();
     !text.is_empty()
         && text.bytes().next().is_some_and(plain)
@@ -232,7 +232,7 @@ async fn pull(
     };
     let image_ref = unit.spec.image.as_deref().unwrap_or("");
     let key = (model.pod.uid().to_owned(), name.to_owned());
-    if let Some((until, error)) = host.images.back_off(&key) {
+    if let Some((until, error)) = host.images.current_backoff(&key) {
         let message = format!("Back-off pulling image {image_ref:?}");
         record_event(EventType::Normal, "BackOff", message.clone());
         record_event(EventType::Warning, "Failed", "Error: ImagePullBackOff".to_owned());
@@ -263,7 +263,8 @@ async fn pull(
             record_event(EventType::Warning, "Failed", message);
             record_event(EventType::Warning, "Failed", "Error: ErrImagePull".to_owned());
             host.images.record_failure(key, format!("ErrImagePull: {error}"));
-            // The retry changes the reason to ImagePullBackOff.
+            // Sync the pod again shortly, to change the waiting reason from ErrImagePull to
+            // ImagePullBackOff.
             let retry = Some(host.clock.now() + PULL_ERROR_SHOWN);
             Err(ImageError { waiting: waiting("ErrImagePull", error.to_string()), retry })
         }

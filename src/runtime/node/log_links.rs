@@ -10,25 +10,26 @@ use std::{fs, io};
 use crate::runtime::engine::{Container, EngineEvent, EventKind, State};
 use crate::runtime::labels;
 
-/// The longest file name without `.log`.
+/// Maximum length of a symlink's file name, excluding `.log` (Linux allows 255 bytes in total).
 const STEM_BYTES_MAX: usize = 251;
 
-/// The log links of one node.
+/// Manages one node's container log symlinks under `/var/log/pods` and `/var/log/containers`.
 #[derive(Clone, Debug)]
 pub(crate) struct LogLinks {
     /// `/var/log`.
     root: PathBuf,
-    /// Holds a file per container id, with the paths of its links below `root`, one per line.
+    /// A directory with one file per container id, listing that container's symlinks relative to `root`,
+    /// one per line.
     records: PathBuf,
 }
 
 impl LogLinks {
-    /// The links of the node whose `--data-dir` is `data`.
+    /// Creates the symlink manager for the node whose `--data-dir` is `data`.
     pub(crate) fn of(data: &Path) -> Self {
         Self { root: "/var/log".into(), records: data.join("node/log-links") }
     }
 
-    /// Makes the links match the node's containers. `docker` is Docker's data root.
+    /// Creates and removes log symlinks to match the node's containers. `docker` is Docker's data root.
     pub(in crate::runtime) fn sync(&self, docker: &Path, containers: &[Container]) {
         let directories =
             [self.records.clone(), self.root.join("pods"), self.root.join("containers")];
@@ -55,7 +56,7 @@ impl LogLinks {
         }
     }
 
-    /// A line for `clusterd check`, if there are links.
+    /// Describes this node's log symlinks for `clusterd check`; `None` if there are none.
     pub(crate) fn describe(&self) -> Option<String> {
         let (count, root) = (self.recorded().len(), self.root.display());
         (count > 0).then(|| {
@@ -63,7 +64,8 @@ impl LogLinks {
         })
     }
 
-    /// Removes all links, and the two directories if they are empty then.
+    /// Removes this node's log symlinks, then `/var/log/pods` and `/var/log/containers` if they are
+    /// empty.
     pub(crate) fn remove_all(&self) -> io::Result<()> {
         self.recorded().iter().try_for_each(|id| self.remove(id))?;
         if self.records.exists() {
@@ -109,7 +111,7 @@ impl LogLinks {
                 fs::remove_file(&path)?;
             }
             if line.starts_with("pods/") {
-                // The container's and the pod's directory, once they are empty.
+                // Remove the container's and the pod's log directories if they are now empty.
                 for directory in path.ancestors().skip(1).take(2) {
                     fs::remove_dir(directory).ok();
                 }
@@ -119,7 +121,8 @@ impl LogLinks {
     }
 }
 
-/// The two links of a container under upstream's names; `None` for a sandbox.
+/// Returns a container's symlink paths under `/var/log/pods` and `/var/log/containers`, named as
+/// upstream; `None` for a sandbox.
 fn paths(id: &str, all: &BTreeMap<String, String>) -> Option<[String; 2]> {
     let label = |name: &str| {
         let plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-.".contains(&byte);

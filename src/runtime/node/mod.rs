@@ -45,7 +45,7 @@ const INVALID: u16 = 422;
 /// Backoff after a failed heartbeat.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(5));
 const RETRY: Policy = Policy::Restart(BACKOFF);
-/// A heartbeat loop that has run for this long starts with the first backoff delay again.
+/// The heartbeat backoff is reset after this long without a failure.
 const BACKOFF_RESET: Duration = Duration::from_secs(60);
 /// The number of consecutive transient failures that are not logged as warnings.
 const QUIET_FAILURES_MAX: u32 = 5;
@@ -176,8 +176,9 @@ fn write_options() -> WriteOptions {
     WriteOptions { field_manager: "kubelet".to_owned(), ..WriteOptions::default() }
 }
 
-/// The Node's last known pod CIDR, or "". It outlives the object: the pods of a deleted Node keep running
-/// with their IPs, and other nodes can route to them only if it gets the same CIDR again.
+/// The Node's last known pod CIDR, or "". It is remembered after the Node is deleted: the pods keep
+/// running with their IPs, and other nodes can route to them only if the recreated Node gets the same
+/// CIDR.
 struct LastPodCidr {
     receiver: watch::Receiver<String>,
     _subscription: Subscription,
@@ -395,8 +396,9 @@ impl StatusUpdater {
     }
 }
 
-/// Returns the `allocatable` entries of extended resources, which others add to the Node's capacity. They
-/// are fully allocatable; those removed from the capacity are deleted with `null`.
+/// Returns the `status.allocatable` patch for extended resources, which API clients add to
+/// `status.capacity`. Each is fully allocatable; one that is no longer in the capacity is deleted with
+/// `null`.
 fn extended_resources(node: &Value, own: &Value) -> Map {
     let of = |field: &str| {
         let list = meta::at(node, &["status", field]).and_then(Value::as_object);

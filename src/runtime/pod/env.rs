@@ -235,13 +235,13 @@ pub fn resource_field(
     Ok(match name {
         "cpu" => {
             let by = divisor.map_or(1000, |divisor| divisor.millis());
-            ceiling(value.millis(), by)
+            divide_rounding_up(value.millis(), by)
         }
-        _ => ceiling(value.units(), divisor.map_or(1, |divisor| divisor.units())),
+        _ => divide_rounding_up(value.units(), divisor.map_or(1, |divisor| divisor.units())),
     })
 }
 
-fn ceiling(value: i64, by: i64) -> String {
+fn divide_rounding_up(value: i64, by: i64) -> String {
     (i128::from(value) + i128::from(by) - 1).div_euclid(i128::from(by.max(1))).to_string()
 }
 
@@ -271,7 +271,7 @@ pub fn expand(text: &str, lookup: impl Fn(&str) -> Option<String>) -> String {
     out
 }
 
-/// Returns the Docker-link-style service environment variables.
+/// Returns the environment variables for Services, such as `NAME_SERVICE_HOST` and `NAME_PORT`.
 fn service_variables(model: &PodModel, snapshot: &Snapshot) -> BTreeMap<String, String> {
     let mut variables = BTreeMap::new();
     let links = model.spec().enable_service_links.unwrap_or(true);

@@ -58,7 +58,8 @@ fn create(path: &Path, is_directory: bool) -> std::io::Result<()> {
             fs::File::options().create(true).append(true).open(next)?;
         } else {
             fs::create_dir_all(next)?;
-            // Whatever the umask is, the container's user must be able to enter it.
+            // Set the mode explicitly, so that the container's user can enter the directory regardless of
+            // the umask.
             fs::set_permissions(next, fs::Permissions::from_mode(0o755))?;
         }
     }

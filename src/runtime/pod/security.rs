@@ -23,7 +23,7 @@ struct EffectiveContext<'a> {
 }
 
 impl<'a> EffectiveContext<'a> {
-    fn of(model: &'a PodModel, unit: &'a PodContainer) -> Self {
+    fn new(model: &'a PodModel, unit: &'a PodContainer) -> Self {
         let pod = model.spec().security_context.as_ref();
         Self { pod, own: unit.spec.security_context.as_ref() }
     }
@@ -44,7 +44,7 @@ impl<'a> EffectiveContext<'a> {
 
 /// Returns the container's user and groups. Fails if they violate `runAsNonRoot`.
 pub fn identity(model: &PodModel, unit: &PodContainer, image: &Image) -> Result<Identity, String> {
-    let effective = EffectiveContext::of(model, unit);
+    let effective = EffectiveContext::new(model, unit);
     if effective.non_root() {
         verify_non_root(model, unit, effective.user(), &image.user)?;
     }
@@ -105,7 +105,7 @@ pub fn security_options(
     engine: &EngineInfo,
     seccomp_dir: &std::path::Path,
 ) -> Result<Security, String> {
-    let effective = EffectiveContext::of(model, unit);
+    let effective = EffectiveContext::new(model, unit);
     let own = effective.own;
     let privileged = own.and_then(|own| own.privileged).unwrap_or(false);
     let capabilities = own.and_then(|own| own.capabilities.as_ref());
@@ -256,7 +256,7 @@ mod tests {
         let apparmor = |kind: &str, name: Option<&str>| {
             let profile = json!({"type": kind, "localhostProfile": name});
             let model = pod(json!({}), json!({ "appArmorProfile": profile }));
-            apparmor(&EffectiveContext::of(&model, &model.units[0]), &engine)
+            apparmor(&EffectiveContext::new(&model, &model.units[0]), &engine)
         };
         for name in ["deny-write", "/usr/bin/a", "a//b"] {
             assert_eq!(apparmor("Localhost", Some(name)).unwrap(), name);

@@ -32,7 +32,8 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for reading a request's headers.
 const HEADER_READ_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Verifies a client certificate chain, leaf first. Returns its user, or `None` if it names none.
+/// Verifies a client certificate chain, leaf first. Returns the authenticated user, or `None` if the
+/// certificate has no user name.
 pub type CertificateAuthenticator =
     Arc<dyn Fn(&[CertificateDer<'_>]) -> std::result::Result<Option<User>, String> + Send + Sync>;
 

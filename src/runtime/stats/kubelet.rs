@@ -100,7 +100,8 @@ pub(in crate::runtime) fn process_metrics(host: &Host) -> String {
 fn process() -> [(&'static str, &'static str, Option<f64>); 6] {
     let read = |path: &str| std::fs::read_to_string(path).unwrap_or_default();
     let (stat, status) = (read("/proc/self/stat"), read("/proc/self/status"));
-    // Numbered as in proc(5). Field 2 is the command, which may contain spaces.
+    // Fields of `/proc/PID/stat` are numbered as in proc(5). Field 2 is the command, which may contain
+    // spaces.
     let field = |number: usize| -> Option<f64> {
         stat.rsplit_once(')')?.1.split_whitespace().nth(number - 3)?.parse().ok()
     };

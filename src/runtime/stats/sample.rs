@@ -138,7 +138,7 @@ impl Sampler {
     }
 
     async fn measure(&self, host: &SharedHost, one: Running) -> Option<ContainerStats> {
-        let process = self.locate(host, &one.id).await;
+        let process = self.find_process(host, &one.id).await;
         let read =
             process.as_ref().and_then(|process| process.groups.as_ref()).and_then(Cgroups::usage);
         let usage = match read {
@@ -160,7 +160,7 @@ impl Sampler {
         })
     }
 
-    async fn locate(&self, host: &SharedHost, id: &str) -> Option<ContainerProcess> {
+    async fn find_process(&self, host: &SharedHost, id: &str) -> Option<ContainerProcess> {
         if let Some(process) = self.processes.lock().get(id) {
             return Some(process.clone());
         }

@@ -186,7 +186,8 @@ fn namespace(namespace: &Namespace, own: &str, shared: &str) -> Option<String> {
 fn mount(mount: &Mount) -> models::Mount {
     use models::MountBindOptionsPropagationEnum as Mode;
     let propagation = match mount.propagation {
-        // Docker chooses rprivate, but rslave above or below its data root, where it refuses rprivate.
+        // Leave the mode to Docker: it uses rprivate, except for paths that contain or lie inside its
+        // data root, where it requires rslave.
         Propagation::Private => None,
         Propagation::FromHost => Some(Mode::RSLAVE),
         Propagation::Both => Some(Mode::RSHARED),
@@ -224,7 +225,7 @@ fn security_options(security: &Security) -> Vec<String> {
     options
 }
 
-/// The log driver whose files `logs` reads, with upstream's rotation (10 MiB, 5 files).
+/// The Docker log driver configuration, with upstream's log rotation (10 MiB, 5 files).
 fn log_config() -> models::HostConfigLogConfig {
     let options = [("max-size", "10m"), ("max-file", "5")];
     let options = options.map(|(name, value)| (name.to_owned(), value.to_owned()));

@@ -82,7 +82,7 @@ impl DockerEngine {
     /// Sends a signal to an exec's process group, if it is still running.
     async fn exec_signal(&self, exec: &str, signal: Signal) -> Result<()> {
         let client = self.client().await?;
-        // A command can produce output and lose its client just before Docker knows its pid.
+        // Retry: an exec can write output, and its client can disconnect, before Docker reports its pid.
         let mut attempt = 1;
         let pid = loop {
             let found = client.inspect_exec(exec).await.map_err(convert::error)?;

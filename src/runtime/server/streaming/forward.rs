@@ -100,7 +100,7 @@ fn request(stream: &Stream) -> String {
     }
 }
 
-/// The first stream of a pair, and the deadline for the second.
+/// A data or error stream that waits, until a deadline, for the other stream with the same request id.
 struct PendingStream {
     stream: Stream,
     deadline: Instant,
@@ -170,7 +170,7 @@ async fn report_error(errors: &Stream, text: String) {
     }
 }
 
-/// Closes streams whose counterpart did not arrive in time.
+/// Closes data and error streams whose other half, with the same request id, did not arrive in time.
 async fn expire(unpaired: &mut HashMap<String, PendingStream>) {
     let now = Instant::now();
     let expired: Vec<String> = unpaired

@@ -23,7 +23,8 @@ use crate::stdx::backoff::Backoff;
 const RESIZE_ATTEMPTS: u32 = 10;
 const RESIZE_BACKOFF: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(500));
 
-/// Output within this time after a disconnect is assumed to have been written before it.
+/// Process output that arrives within this time after the client disconnects is assumed to have been
+/// written before the disconnect.
 const IN_FLIGHT_WINDOW: Duration = Duration::from_secs(1);
 
 type Input = Pin<Box<dyn AsyncWrite + Send>>;
@@ -225,7 +226,8 @@ impl Drop for ProcessStreams {
     }
 }
 
-/// Emulates a disconnect as the kernel would: the process's next write fails.
+/// Signals an exec whose client has disconnected, as the kernel would: SIGHUP with a TTY, otherwise
+/// SIGPIPE at its next write.
 async fn hang_up(
     engine: SharedEngine,
     exec: &str,

@@ -55,7 +55,7 @@ pub fn to_websocket(headers: &HeaderMap, protocol: &str) -> Result<Response<Node
     let Some(key) = headers.get(header::SEC_WEBSOCKET_KEY) else {
         return Err(Status::bad_request("missing Sec-WebSocket-Key"));
     };
-    let mut response = switching("websocket");
+    let mut response = switching_protocols_response("websocket");
     let accept = derive_accept_key(key.as_bytes());
     let accept = HeaderValue::from_str(&accept).map_err(Status::internal)?;
     response.headers_mut().insert(header::SEC_WEBSOCKET_ACCEPT, accept);
@@ -66,7 +66,7 @@ pub fn to_websocket(headers: &HeaderMap, protocol: &str) -> Result<Response<Node
     Ok(response)
 }
 
-fn switching(to: &'static str) -> Response<NodeBody> {
+fn switching_protocols_response(to: &'static str) -> Response<NodeBody> {
     let mut response = Response::new(full_body(""));
     *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
     let headers = response.headers_mut();
@@ -104,7 +104,7 @@ pub fn to_spdy(
         }
         return (response, None);
     };
-    let mut response = switching(SPDY);
+    let mut response = switching_protocols_response(SPDY);
     response.headers_mut().insert(STREAM_PROTOCOL, HeaderValue::from_static(protocol));
     (response, Some(protocol))
 }
