@@ -52,7 +52,7 @@ pub type SharedObjects = Arc<dyn Objects>;
 /// The capacity of the cache of decoded objects, which is cleared when full.
 const DECODED_OBJECTS_MAX: usize = 4096;
 
-/// The objects that this member has applied.
+/// Implements [`Objects`] on this master's local copy of the store.
 ///
 /// Single objects are cached in decoded form by revision, because a token's service account and pod are
 /// read on every request and rarely change.
@@ -129,7 +129,7 @@ struct ResourceWatch {
     store: Store,
     prefix: String,
     watcher: Option<Watcher>,
-    /// The revision of the last reset.
+    /// The store revision of the last list, which was sent as a [`Change::Reset`].
     reset_revision: u64,
 }
 
@@ -185,7 +185,7 @@ impl Default for MemoryObjects {
 }
 
 impl MemoryObjects {
-    /// With these objects, each given as (resource, group, object).
+    /// Creates an in-memory store with these objects, each given as (resource, group, object).
     pub fn with(objects: impl IntoIterator<Item = (&'static str, &'static str, Value)>) -> Self {
         let this = Self::default();
         for (resource, group, object) in objects {
@@ -194,7 +194,7 @@ impl MemoryObjects {
         this
     }
 
-    /// Stores an object under the names in its metadata.
+    /// Stores an object under its `metadata.namespace` and `metadata.name`.
     pub fn put(&self, resource: &str, group: &str, object: Value) {
         let key = storage::key(resource, group, meta::namespace(&object), meta::name(&object));
         let object = Arc::new(object);

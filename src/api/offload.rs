@@ -15,7 +15,8 @@ use tokio::sync::Semaphore;
 /// Bodies up to this size are handled on the worker threads.
 const INLINE_BYTES_MAX: usize = 64 * 1024;
 
-/// Bounds the threads and the memory of large requests. A request that waits holds no permit.
+/// Limits how many handlers of large requests run at once, which bounds threads and memory. A handler
+/// holds a permit only while it is polled.
 static THREADS: LazyLock<Semaphore> =
     LazyLock::new(|| Semaphore::new(std::thread::available_parallelism().map_or(1, usize::from)));
 
@@ -23,7 +24,8 @@ tokio::task_local! {
     static LARGE: Cell<bool>;
 }
 
-/// Drives a request's handler.
+/// Runs a request's handler to completion. After [`if_large`] has flagged the request, the handler is
+/// polled in `block_in_place`.
 pub(crate) async fn run<T>(mut handler: Pin<&mut (dyn Future<Output = T> + Send + '_)>) -> T {
     let driver = async {
         loop {
@@ -45,7 +47,8 @@ pub(crate) async fn run<T>(mut handler: Pin<&mut (dyn Future<Output = T> + Send 
     LARGE.scope(Cell::new(false), driver).await
 }
 
-/// Moves the rest of the current request off the workers if it is about to process many bytes.
+/// Moves the rest of the current request off the async worker threads if `bytes` exceeds
+/// `INLINE_BYTES_MAX`.
 pub(crate) async fn if_large(bytes: usize) {
     if bytes > INLINE_BYTES_MAX
         && Handle::current().runtime_flavor() == RuntimeFlavor::MultiThread
@@ -72,7 +75,7 @@ mod tests {
             body::read(body::full(vec![0; INLINE_BYTES_MAX + 1]), usize::MAX).await.unwrap();
             let (ran, wait) = std::sync::mpsc::channel();
             others.spawn_once("other", async move { ran.send(()).unwrap() });
-            // Blocks what was the only worker.
+            // Blocks the thread that was the runtime's only worker.
             done.send(wait.recv_timeout(Duration::from_secs(60))).unwrap();
         };
         tasks.spawn_once("request", async move { run(std::pin::pin!(handler)).await });

@@ -40,7 +40,7 @@ pub struct OpenApi {
 
 /// The cache key of the v2 document.
 const V2: &str = "v2";
-/// The key of its protobuf form.
+/// The cache key of the v2 document in protobuf encoding.
 const V2_PROTOBUF: &str = "v2 protobuf";
 const PROTOBUF_TYPE: &str = "application/com.github.proto-openapi.spec.v2.v1.0+protobuf";
 
@@ -75,7 +75,7 @@ pub fn handle(api: &Api, incoming: &Incoming) -> Option<Result<Reply>> {
         (V2, hash(api, &registry, None))
     } else {
         let name = path.strip_prefix("/openapi/v3/")?;
-        let version = version_of(name).filter(|version| is_served(api, &registry, version));
+        let version = parse_group_version(name).filter(|version| is_served(api, &registry, version));
         let Some(version) = version else { return Some(Err(Status::no_such_path())) };
         let hash = hash(api, &registry, Some(&version));
         if let Some(reply) = redirect_outdated(incoming, name, &hash) {
@@ -93,7 +93,7 @@ pub fn handle(api: &Api, incoming: &Incoming) -> Option<Result<Reply>> {
 }
 
 /// Parses a document name such as "api/v1" or "apis/apps/v1".
-fn version_of(name: &str) -> Option<GroupVersion> {
+fn parse_group_version(name: &str) -> Option<GroupVersion> {
     match name.split('/').collect::<Vec<_>>().as_slice() {
         ["api", version] => Some(GroupVersion::new("", *version)),
         ["apis", group, version] => Some(GroupVersion::new(*group, *version)),
@@ -101,7 +101,7 @@ fn version_of(name: &str) -> Option<GroupVersion> {
     }
 }
 
-fn name_of(version: &GroupVersion) -> String {
+fn document_name(version: &GroupVersion) -> String {
     match version.group.as_str() {
         "" => format!("api/{}", version.version),
         group => format!("apis/{group}/{}", version.version),
@@ -122,7 +122,7 @@ fn is_served(api: &Api, registry: &Registry, version: &GroupVersion) -> bool {
 
 fn index(api: &Api, registry: &Registry) -> Value {
     let paths = versions(api, registry).into_iter().map(|version| {
-        let name = name_of(&version);
+        let name = document_name(&version);
         let hash = hash(api, registry, Some(&version));
         let url = format!("/openapi/v3/{name}?hash={hash}");
         (name, json!({ "serverRelativeURL": url }))
@@ -130,7 +130,8 @@ fn index(api: &Api, registry: &Registry) -> Value {
     json!({ "paths": paths.collect::<serde_json::Map<_, _>>() })
 }
 
-/// Hashes the served resources and the build, which is cheaper than building the document.
+/// Returns a document's hash. It is computed from the served resources and the clusterd version, which is
+/// cheaper than building the document.
 fn hash(api: &Api, registry: &Registry, version: Option<&GroupVersion>) -> String {
     let mut hasher = Sha256::new();
     hasher.update(concat!(env!("CARGO_PKG_VERSION"), " 1.36 r2 "));
@@ -163,7 +164,8 @@ fn redirect_outdated(incoming: &Incoming, name: &str, hash: &str) -> Option<Repl
     Some(reply)
 }
 
-/// client-go sends an older spelling of the type, with an `@`.
+/// Returns whether the `Accept` header prefers protobuf. client-go sends an older spelling of that media
+/// type, with an `@`.
 fn prefers_protobuf(headers: &HeaderMap) -> bool {
     negotiate::clauses(headers).first().is_some_and(|first| {
         format!("{}/{}", first.kind, first.subtype.replace('@', ".")) == PROTOBUF_TYPE
@@ -230,7 +232,7 @@ fn with_resources<T>(path_entries: &[PathEntry], build: impl FnOnce(&[Resource<'
 fn build(api: &Api, registry: &Registry, name: &str) -> Value {
     let release = super::server_info::version();
     let release = release["gitVersion"].as_str().unwrap_or("");
-    if let Some(version) = version_of(name) {
+    if let Some(version) = parse_group_version(name) {
         let entries = path_entries(api, registry, &version);
         let mut document = with_resources(&entries, |served| {
             openapi::v3_document(&version.group, &version.version, release, served)
@@ -243,7 +245,7 @@ fn build(api: &Api, registry: &Registry, name: &str) -> Value {
     }
     let (mut paths, mut definitions) = (serde_json::Map::new(), openapi::v2_definitions());
     for version in versions(api, registry) {
-        let prefix = format!("/{}", name_of(&version));
+        let prefix = format!("/{}", document_name(&version));
         let entries = path_entries(api, registry, &version);
         let mut found = with_resources(&entries, |served| openapi::paths(&prefix, served));
         for kind in registry.in_version(&version.group, &version.version) {
@@ -315,7 +317,7 @@ fn zipped(api: &Api, registry: &Registry, name: &str, hash: &str) -> Result<Byte
     let bytes = Bytes::from(encoder.finish().map_err(Status::internal)?.into_boxed_slice());
     let mut documents = cache.documents.lock();
     let served = versions(api, registry);
-    documents.retain(|name, _| version_of(name).is_none_or(|version| served.contains(&version)));
+    documents.retain(|name, _| parse_group_version(name).is_none_or(|version| served.contains(&version)));
     documents.insert(name.to_owned(), (hash.to_owned(), bytes.clone()));
     Ok(bytes)
 }

@@ -57,7 +57,7 @@ impl Query {
     }
 
     /// Parses a number. Negative values are treated as zero, as upstream.
-    fn not_negative(&self, name: &str) -> Result<u64> {
+    fn non_negative_number(&self, name: &str) -> Result<u64> {
         let given = self.number::<i64>(name)?.unwrap_or(0);
         Ok(given.max(0).unsigned_abs())
     }
@@ -112,11 +112,11 @@ impl Query {
             field_selector: self.get("fieldSelector").to_owned(),
             resource_version: self.get("resourceVersion").to_owned(),
             resource_version_match: self.get("resourceVersionMatch").to_owned(),
-            limit: self.not_negative("limit")?,
+            limit: self.non_negative_number("limit")?,
             continue_token: self.get("continue").to_owned(),
             send_initial_events: self.flag("sendInitialEvents"),
             allow_bookmarks: self.flag("allowWatchBookmarks"),
-            timeout_seconds: self.not_negative("timeoutSeconds")?,
+            timeout_seconds: self.non_negative_number("timeoutSeconds")?,
         };
         self.check_list(&options)?;
         Ok(options)

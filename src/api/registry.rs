@@ -17,24 +17,24 @@ use crate::object::{GroupVersion, Gvk, Gvr};
 pub struct Registry {
     by_resource: HashMap<Gvr, Arc<Kind>>,
     by_kind: HashMap<Gvk, Arc<Kind>>,
-    /// Sorted by resource within a group and version.
+    /// The kinds by (group, version), each list sorted by resource name.
     groups: BTreeMap<(String, String), Vec<Arc<Kind>>>,
     /// The stored CustomResourceDefinitions, served or not.
     pub(super) definitions: Definitions,
-    /// Held while the next registry is built, and shared with it.
+    /// Serializes registry replacements. Every new registry inherits this lock.
     pub(super) swap_lock: Arc<parking_lot::Mutex<()>>,
 }
 
 impl Registry {
     /// A registry of these kinds.
     pub fn new(kinds: impl IntoIterator<Item = Kind>) -> Self {
-        Self::of(kinds.into_iter().map(Arc::new).collect())
+        Self::from_kinds(kinds.into_iter().map(Arc::new).collect())
     }
 
-    /// The same built-in kinds with the kinds of these definitions.
+    /// Returns a new registry with the same built-in kinds, plus the kinds that these CRDs serve.
     pub(super) fn with_definitions(&self, definitions: Definitions) -> Self {
         let custom = definitions.values().flat_map(|definition| definition.served());
-        let kinds = Self::of(self.built_in().chain(custom).cloned().collect());
+        let kinds = Self::from_kinds(self.built_in().chain(custom).cloned().collect());
         Self { definitions, swap_lock: self.swap_lock.clone(), ..kinds }
     }
 
@@ -43,7 +43,7 @@ impl Registry {
         self.all().filter(|kind| kind.custom().is_none())
     }
 
-    fn of(kinds: Vec<Arc<Kind>>) -> Self {
+    fn from_kinds(kinds: Vec<Arc<Kind>>) -> Self {
         let mut this = Self::default();
         for kind in kinds {
             this.by_resource.insert(kind.gvr(), kind.clone());
@@ -131,7 +131,8 @@ const GROUP_ORDER: [&str; 23] = [
     "metrics.k8s.io",
 ];
 
-/// GA before beta before alpha, then the higher number (apimachinery `CompareKubeAwareVersionStrings`).
+/// Returns the sort key of an API version: GA before beta before alpha, then the higher number
+/// (apimachinery `CompareKubeAwareVersionStrings`).
 pub(super) fn version_rank(version: &str) -> (u8, u32, u32) {
     let Some(rest) = version.strip_prefix('v') else { return (0, 0, 0) };
     let digits = rest.find(|c: char| !c.is_ascii_digit()).unwrap_or(rest.len());
@@ -161,7 +162,7 @@ impl Kind {
     /// Returns 404 or 405 if the request's scope does not fit the kind: a cluster-scoped kind in a
     /// namespace, or a namespaced kind without one. Only list and watch may span all namespaces.
     pub fn check_scope(&self, at: &Attributes) -> Result<()> {
-        // In the path of a Namespace, its name is also parsed as the namespace.
+        // In `/api/v1/namespaces/NAME`, NAME is parsed as both the object name and the namespace.
         let is_itself =
             self.gvk.group.is_empty() && self.resource == "namespaces" && at.namespace == at.name;
         let verb = at.verb.as_str();

@@ -1,6 +1,7 @@
-//! Registers the reviews, token requests and OpenID documents with the server.
+//! Registers TokenReview, the access reviews, TokenRequest and the OpenID discovery documents with the
+//! API server.
 //!
-//! Their implementations are spread over [`super::authn`] and [`super::authz`]; this is the full list.
+//! They are implemented in [`super::authn`] and [`super::authz`].
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -68,7 +69,7 @@ impl CreateOnly for Reviewer {
     }
 }
 
-/// Returns the hooks of the review kinds, by group and resource.
+/// Returns the create handlers of TokenReview and the other review kinds, by group and resource.
 pub fn create_only(
     authentication: &Arc<Authentication>,
     authorization: &Arc<Authorization>,
@@ -99,7 +100,7 @@ pub fn documents(authentication: &Authentication, server: &str) -> HashMap<Strin
     ])
 }
 
-/// `serviceaccounts/token`.
+/// The handler of the `serviceaccounts/token` subresource.
 struct TokenRequests {
     accounts: Arc<ServiceAccounts>,
     admission: Vec<Arc<dyn Plugin>>,
@@ -123,7 +124,7 @@ impl PostOnly for TokenRequests {
             dry_run: hook_request.dry_run,
             warnings: Vec::new(),
         };
-        // A node must not get tokens of pods that run elsewhere: NodeRestriction sees the body.
+        // Run admission, so that NodeRestriction can deny a kubelet the tokens of pods on other nodes.
         for plugin in &self.admission {
             plugin.admit(&mut request).await?;
         }
@@ -135,7 +136,8 @@ impl PostOnly for TokenRequests {
     }
 }
 
-/// Returns the hooks of computed subresources, by group, resource and subresource.
+/// Returns the handlers of POST-only subresources (`serviceaccounts/token`), by group, resource and
+/// subresource.
 pub fn post_only(
     authentication: &Authentication,
     admission: Vec<Arc<dyn Plugin>>,

@@ -10,15 +10,15 @@ use crate::object::Gvr;
 /// The verb and target of a request.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Route {
-    /// get, list, watch, create, …; the method in lower case for other paths.
+    /// The API verb, such as get, list or watch. For a non-resource path, the HTTP method in lower case.
     pub verb: String,
-    /// The resource; `None` for other paths.
+    /// The group, version and resource, or `None` for a non-resource path.
     pub gvr: Option<Gvr>,
-    /// "" for cluster scope.
+    /// The namespace, or "" for a cluster-scoped or all-namespaces request.
     pub namespace: String,
-    /// "" for collections.
+    /// The object name, or "" for a collection.
     pub name: String,
-    /// "" or the subresource.
+    /// The subresource, or "" if there is none.
     pub subresource: String,
     /// What follows the subresource (the path behind `…/proxy`), with its leading slash.
     pub rest: String,

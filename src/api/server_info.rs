@@ -17,7 +17,7 @@ use crate::object::Value;
 
 pub use crate::object::version::{MINOR, git_version};
 
-/// Serves one of these paths, or returns 404.
+/// Serves a version, health, metrics or static document path. Returns 404 for an unknown path.
 pub async fn handle(api: &Arc<Api>, parts: http::request::Parts) -> Reply {
     let path = parts.uri.path().trim_end_matches('/');
     if let Some(found) = api.documents.get(path).filter(|_| parts.method == http::Method::GET) {

@@ -67,7 +67,7 @@ pub fn namespace_prefix(resource: &str, group: &str, namespace: &str) -> String 
     prefix
 }
 
-/// (namespace, name) of a key.
+/// Parses a store key into the object's (namespace, name).
 pub fn names(key: &[u8]) -> Option<(&str, &str)> {
     let text = std::str::from_utf8(key).ok()?;
     let mut parts = text.rsplitn(3, '/');

@@ -1,7 +1,8 @@
-//! Resources that are not stored: reviews, the legacy `bindings` collection and ComponentStatuses.
+//! Resources that are not stored: TokenReviews, access reviews, the legacy `bindings` collection and
+//! ComponentStatuses.
 //!
-//! They have no store key, conversion or write path. A request is decoded and passed to a hook, whose
-//! result is the response.
+//! They have no store key, conversion or write path. A request is decoded and passed to the resource's
+//! handler, whose result is the response.
 
 use std::sync::Arc;
 
@@ -44,7 +45,8 @@ pub async fn handle(api: &Arc<Api>, incoming: Incoming) -> Result<Reply> {
             let gvr = attributes.gvr.clone().ok_or_else(Status::no_such_path)?;
             Err(Status::method_not_supported(&gvr, verb))
         }
-        // A computed response has no metadata, so it can only be returned in full.
+        // The result of a create has no metadata, so it cannot be returned as a Table or
+        // PartialObjectMetadata.
         "create" if negotiated.shape != Shape::Whole => Err(negotiate::not_acceptable(FORMATS)),
         "create" => {
             let options = query.write("CreateOptions")?;

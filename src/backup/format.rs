@@ -26,11 +26,12 @@ const FIRST_LINE: &str = "clusterd snapshot, format 1\n";
 const HEADER_BYTES_MAX: u64 = 64 * 1024;
 /// Maximum size of a part, before and after compression. The store's parts are much smaller.
 const PART_BYTES_MAX: u64 = 64 * 1024 * 1024;
-/// At this level one core compresses more than 100 MB/s.
+/// The compression level. At level 3, one core compresses more than 100 MB/s.
 const LEVEL: Compression = Compression::new(3);
 /// PBKDF2 iterations for new snapshots.
 const ROUNDS: u32 = 600_000;
-/// Caps the iterations taken from a header, which could otherwise occupy a reader for an hour.
+/// Maximum PBKDF2 iterations accepted from a snapshot header. A larger count could keep the reader busy
+/// for an hour.
 const ROUNDS_MAX: u32 = 100 * ROUNDS;
 /// Domain separation label for the key derivation.
 const PURPOSE: &str = "clusterd snapshot";
@@ -48,7 +49,7 @@ pub struct Header {
     /// The host names and addresses by which clients reach the masters.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub names: BTreeSet<String>,
-    /// RFC 3339 time.
+    /// When the snapshot was taken, in RFC 3339 format.
     pub taken_at: String,
     /// The version of clusterd that took the snapshot.
     pub version: String,
@@ -64,7 +65,7 @@ pub struct Header {
 /// The parameters for deriving a key from a passphrase.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct KeyDerivation {
-    /// 16 bytes, hex-encoded.
+    /// The PBKDF2 salt: 16 bytes, hex-encoded.
     salt: String,
     /// Iterations of PBKDF2 with HMAC-SHA-256.
     rounds: u32,
@@ -93,7 +94,7 @@ impl Passphrase {
     }
 
     fn key(&self, derivation: &KeyDerivation) -> anyhow::Result<Key> {
-        let salt = unhex(&derivation.salt).context("the snapshot's header has an invalid salt")?;
+        let salt = decode_salt(&derivation.salt).context("the snapshot's header has an invalid salt")?;
         let rounds = NonZeroU32::new(derivation.rounds.min(ROUNDS_MAX)).unwrap_or(NonZeroU32::MIN);
         let mut secret = Secret::default();
         pbkdf2::derive(pbkdf2::PBKDF2_HMAC_SHA256, rounds, &salt, &self.0, &mut secret);
@@ -109,7 +110,7 @@ pub fn passphrase(file: Option<&Path>) -> anyhow::Result<Option<Passphrase>> {
     Passphrase::of_text(&text).with_context(|| file.display().to_string()).map(Some)
 }
 
-fn unhex(text: &str) -> Option<[u8; SALT_BYTES]> {
+fn decode_salt(text: &str) -> Option<[u8; SALT_BYTES]> {
     let mut bytes = [0; SALT_BYTES];
     for (at, byte) in bytes.iter_mut().enumerate() {
         *byte = u8::from_str_radix(text.get(2 * at..2 * at + 2)?, 16).ok()?;

@@ -65,7 +65,7 @@ impl HttpClient {
             let (mut sender, connection) = http1::handshake(self.connect(&uri).await?).await?;
             self.tasks.spawn_once("HTTP connection", async move {
                 if let Err(error) = connection.await {
-                    tracing::debug!(%error, "HTTP connection failed");
+                    tracing::debug!(%error, "HTTP connection to the snapshot storage server failed");
                 }
             });
             anyhow::Ok(sender.send_request(request).await?)

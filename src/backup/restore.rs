@@ -21,14 +21,14 @@ use crate::object::Value;
 use crate::stdx::format;
 use crate::store::{self, Import, KeyRange, Keyspace};
 
-/// The snapshot file with the CAs and the service account signing key.
+/// The file inside a snapshot that holds the CAs and the service account signing key.
 pub const KEYS: &str = "keys.json";
-/// The snapshot file with the cluster settings.
+/// The file inside a snapshot that holds the cluster settings.
 pub const SETTINGS: &str = "settings.json";
 /// The configuration file of the master that took the snapshot.
 pub const CONFIG: &str = "config.yaml";
-/// Where that file is restored. It is never loaded automatically, because it may refer to another
-/// machine.
+/// The name under which the old master's configuration file is restored. It is never loaded
+/// automatically, because it may refer to another machine.
 const OLD_CONFIG: &str = "restored-config.yaml";
 /// The names and addresses of the old masters, one per line.
 const OLD_NAMES: &str = "restored-names";
@@ -106,7 +106,7 @@ pub fn restore(
     remove_dir(&committed)?;
     remove_dir(&staging)?;
     let built = build(data, &staging, import, &settings, reader.header(), files.config.as_deref())
-        // This rejects a directory with another cluster's keys, and checks all keys before writing any.
+        // `install` fails if `pki` holds another cluster's keys. It checks all files before writing any.
         .and_then(|()| Ok(keys.install(&data.join("pki"))?));
     if built.is_err() {
         remove_dir(&staging)?;
@@ -135,7 +135,7 @@ fn build(
         write_secret(&staging.join(OLD_CONFIG), text)?;
     }
     let config = store::Config { node_id, cluster_id, ..store::Config::new(staging.join(STORE)) };
-    // These keys describe the old masters, which are not members of the new cluster.
+    // Omit the store entries that describe the old masters, which are not members of the new cluster.
     let without = [records::PREFIX, ENCRYPTION_PREFIX]
         .map(|prefix| (Keyspace::Internal, KeyRange::prefix(prefix)));
     Ok(import.restore(&config, &without)?)

@@ -211,7 +211,8 @@ impl Bucket {
             let action = self.bucket.put_object(Some(&credentials), &key);
             return self.send_action(Method::PUT, action, first).await.map(drop);
         };
-        // The crate's action sends `uploads=1`, and some servers reject a value for that parameter.
+        // Sign the URL here, because the S3 crate's action sends `uploads=1` and some servers reject a
+        // value for that parameter.
         let url = sign(
             &Timestamp::now(),
             rusty_s3::Method::Post,

@@ -48,7 +48,7 @@ pub struct ScheduleConfig {
     pub passphrase_file: Option<PathBuf>,
 }
 
-/// Takes snapshots as the leader of `term`, until `tasks` stop.
+/// Starts taking scheduled snapshots as the Raft leader of `term`, until `tasks` stop.
 pub fn start(source: Source, plan: ScheduleConfig, term: u64, tasks: &Tasks) {
     tasks.spawn_loop("snapshots", RESTART, move || {
         let (source, plan) = (source.clone(), plan.clone());
@@ -123,7 +123,7 @@ async fn ensure_snapshot(
     term: u64,
 ) -> anyhow::Result<Timestamp> {
     let (cluster, now) = (source.store.cluster_id(), source.clock.now());
-    // Write-only credentials must not prevent snapshots.
+    // Continue if listing fails, because the bucket credentials may be write-only.
     let existing = plan.storage.list().await.unwrap_or_else(|error| {
         let storage = &plan.storage;
         tracing::warn!(%storage, "failed to list snapshots, taking a new one: {error:#}");
@@ -133,7 +133,7 @@ async fn ensure_snapshot(
     let existing = existing.filter(|name| name.is_of(cluster) && !name.manual);
     match newest(existing.map(|name| name.taken_at), now) {
         Some(last) if time_until_due(Some(last), &plan.schedule, now) != Some(Duration::ZERO) => {
-            tracing::info!(storage = %plan.storage, taken_at = %last, "found a recent snapshot, skipping");
+            tracing::info!(storage = %plan.storage, taken_at = %last, "skipping the scheduled snapshot because the storage has a recent one");
             Ok(last)
         }
         _ => take(source, plan, term).await,

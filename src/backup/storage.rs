@@ -23,9 +23,9 @@ use crate::stdx::files::{AtomicFile, remove_stale_temp_files};
 
 const PREFIX: &str = "clusterd-";
 const SUFFIX: &str = ".snapshot";
-/// For example 20261231T235959Z.
+/// The timestamp format in snapshot names, such as 20261231T235959Z.
 const TIME: &str = "%Y%m%dT%H%M%SZ";
-/// Follows the revision in the name of a manual snapshot.
+/// The marker after the revision in the name of a manual snapshot.
 const MANUAL: &str = "manual";
 /// Length of the cluster ID prefix in a name.
 const CLUSTER_DIGITS: usize = 8;
@@ -179,7 +179,8 @@ impl Storage {
         let mut deleted = Vec::new();
         for group in names.chunk_by(|left, correct| left.cluster == correct.cluster) {
             let old = &group[..group.len().saturating_sub(keep)];
-            // At equal revisions the order depends on the clock, so the new snapshot may sort as old.
+            // Never delete the new snapshot: at equal revisions the order depends on the clock, so it may
+            // sort before older ones.
             for name in old.iter().filter(|name| taken != Some(*name)) {
                 self.delete(name).await?;
                 deleted.push(name.clone());
@@ -231,7 +232,7 @@ impl Write for FreeSpaceGuard {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let disk = rustix::fs::statvfs(&self.dir)?;
         let free = disk.f_bavail * disk.f_frsize;
-        // Some network file systems report zero blocks.
+        // Skip the free space check on network file systems that report a size of zero blocks.
         if free < self.free_bytes_min && disk.f_blocks > 0 {
             return Err(io::Error::other(format!(
                 "only {} MiB are free and {} MiB must stay free: free up space, or store snapshots elsewhere",

@@ -11,14 +11,14 @@ use std::path::{Path, PathBuf};
 use super::{Error, Result};
 use crate::stdx::files::replace;
 
-fn failed(path: &Path) -> impl FnOnce(std::io::Error) -> Error {
+fn file_error(path: &Path) -> impl FnOnce(std::io::Error) -> Error {
     let path = path.to_owned();
     move |source| Error::File { path, source }
 }
 
 /// Creates a directory and its parents with mode 0700.
 pub fn make_dir(path: &Path) -> Result<()> {
-    fs::DirBuilder::new().recursive(true).mode(0o700).create(path).map_err(failed(path))
+    fs::DirBuilder::new().recursive(true).mode(0o700).create(path).map_err(file_error(path))
 }
 
 /// Reads a file, or returns `None` if it does not exist.
@@ -26,13 +26,13 @@ pub fn read(path: &Path) -> Result<Option<String>> {
     match fs::read_to_string(path) {
         Ok(text) => Ok(Some(text)),
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(failed(path)(error)),
+        Err(error) => Err(file_error(path)(error)),
     }
 }
 
 /// Replaces a file by `text`, mode 0600.
 pub fn write(path: &Path, text: &str) -> Result<()> {
-    replace(path, text.as_bytes()).map_err(failed(path))
+    replace(path, text.as_bytes()).map_err(file_error(path))
 }
 
 /// A certificate and its key, `STEM.crt` and `STEM.key`.

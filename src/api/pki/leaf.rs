@@ -88,7 +88,7 @@ impl Leaf {
         }
     }
 
-    /// Whether the front-proxy CA signs it.
+    /// Returns whether the front-proxy CA, rather than the cluster CA, signs this certificate.
     pub(super) const fn is_front_proxy(self) -> bool {
         matches!(self, Self::FrontProxy)
     }
@@ -102,7 +102,7 @@ impl Leaf {
         }
     }
 
-    /// (common name, organization).
+    /// Returns the certificate's subject as (common name, organization).
     fn subject(self, options: &Options) -> (String, &'static str) {
         let node = || format!("system:node:{}", options.node_name);
         match self {
@@ -200,13 +200,13 @@ impl Leaf {
         if super::common_name(certificate.subject()) != Some(common_name.as_str()) {
             return Some(format!("its common name is not {common_name}"));
         }
-        let covered = names_of(&certificate);
+        let covered = subject_alt_names(&certificate);
         let missing = self.names(options).into_iter().find(|name| !covered.contains(name));
         missing.map(|name| format!("its SANs do not include {name}"))
     }
 }
 
-fn names_of(certificate: &X509Certificate<'_>) -> Vec<String> {
+fn subject_alt_names(certificate: &X509Certificate<'_>) -> Vec<String> {
     let Ok(Some(names)) = certificate.subject_alternative_name() else { return Vec::new() };
     let text = |name: &GeneralName<'_>| match name {
         GeneralName::DNSName(name) => Some((*name).to_owned()),

@@ -41,7 +41,8 @@ use crate::stdx::tasks::{RESTART, Tasks};
 
 /// How long a CA is valid.
 const CA_LIFETIME: Duration = Duration::from_secs(10 * 365 * 86_400);
-/// How often leaves are checked for renewal. Far less than a third of the shortest lifetime.
+/// How often leaf certificates are checked for renewal. Far less than a third of the shortest certificate
+/// lifetime.
 const RENEWAL_CHECK_INTERVAL: Duration = Duration::from_secs(3600);
 /// How far `notBefore` is backdated, to tolerate clock skew.
 const BACKDATE: Duration = Duration::from_secs(5 * 60);
@@ -113,8 +114,8 @@ impl Authority {
         let (certificate_pem, key_pem) = match paths.read()? {
             (Some(certificate), Some(key)) => (certificate, key),
             (Some(_), None) => return Err(Error::HalfPair(paths.certificate)),
-            // A crash between the two writes leaves only the key. A certificate reissued from it still
-            // verifies the existing leaves.
+            // A crash between writing the CA key and the CA certificate leaves only the key. A CA
+            // certificate reissued from it still verifies the existing leaf certificates.
             (None, key_pem) => {
                 let key = match key_pem {
                     Some(pem) => KeyPair::from_pem(&pem)?,
@@ -207,7 +208,7 @@ impl Pki {
         &self.ca
     }
 
-    /// The CA of front proxies.
+    /// The front-proxy CA, which signs the API server's client certificate for aggregated API servers.
     pub fn front_proxy_ca(&self) -> &Authority {
         &self.front_proxy_ca
     }
@@ -276,7 +277,7 @@ impl Pki {
         Ok(identity)
     }
 
-    /// Renews the leaves that are due, and returns their file stems.
+    /// Renews the leaf certificates that need it, and returns their file names without the extension.
     pub fn renew(&self) -> Result<Vec<&'static str>> {
         let mut renewed = Vec::new();
         for leaf in Leaf::ALL {
@@ -307,7 +308,7 @@ impl Pki {
         Ok(renewed)
     }
 
-    /// Starts a task that renews the leaves periodically.
+    /// Starts a task that renews the leaf certificates periodically.
     pub fn spawn_renewal(self: &Arc<Self>, tasks: &Tasks) {
         let this = self.clone();
         tasks.spawn("certificate-renewal", RESTART, move |stop| {

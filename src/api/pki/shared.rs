@@ -22,7 +22,7 @@ impl std::fmt::Debug for Shared {
 }
 
 impl Shared {
-    /// Reads them from `DATA/pki`.
+    /// Reads the shared CA and key files from `DATA/pki`.
     pub(super) fn read(dir: &Path) -> Result<Self> {
         let read = |name: &str| {
             let path = dir.join(name);

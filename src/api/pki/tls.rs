@@ -86,12 +86,12 @@ fn decode(
 
 /// Requests a client certificate, and checks only that the client holds its key.
 #[derive(Debug)]
-struct HandshakeOnly {
+struct KeyPossessionVerifier {
     hints: Vec<DistinguishedName>,
     provider: Arc<CryptoProvider>,
 }
 
-impl ClientCertVerifier for HandshakeOnly {
+impl ClientCertVerifier for KeyPossessionVerifier {
     fn client_auth_mandatory(&self) -> bool {
         false
     }
@@ -145,7 +145,7 @@ pub fn server_config(
     for authority in authorities {
         roots.add(authority.certificate().clone())?;
     }
-    let verifier = HandshakeOnly { hints: roots.subjects(), provider: provider() };
+    let verifier = KeyPossessionVerifier { hints: roots.subjects(), provider: provider() };
     let mut config = ServerConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()?
         .with_client_cert_verifier(Arc::new(verifier))

@@ -1,7 +1,8 @@
-//! Commits a write together with its quota charges, one write per namespace at a time.
+//! Commits an object write together with its ResourceQuota usage updates, one write per namespace at a
+//! time.
 //!
-//! All writes under a quota update the same key, so of N concurrent transactions only one can
-//! succeed. They queue here, and each is charged against the usage that its predecessor left.
+//! All writes under a quota update the same ResourceQuota object, so of N concurrent transactions only
+//! one can succeed. They queue here, and each is charged against the usage after the previous write.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 
@@ -12,14 +13,17 @@ use crate::api::object_store::{Change, ObjectStore, Outcome, StoreView};
 use crate::api::storage::{self, Companion};
 use crate::object::status::Result;
 
-/// Attempts against writers on other masters. Each failure means that one of theirs succeeded.
+/// Maximum commit attempts when the quota update conflicts. Each conflict means that a write on another
+/// master succeeded.
 const ATTEMPTS_MAX: usize = 100;
 
-/// Namespaces share these locks by hash. The transaction, not the lock, enforces the quota.
+/// Locks that serialize quota updates, selected by a hash of the namespace. The store transaction, not
+/// the lock, enforces the quota.
 static QUEUES: [Mutex<()>; 64] = [const { Mutex::const_new(()) }; 64];
 
 impl Write<'_> {
-    /// Commits `change`, whose companions include those of [`Self::companions`].
+    /// Commits `change`, which includes the ResourceQuota updates from [`Self::companions`]. If a quota
+    /// has changed concurrently, its update is recomputed and the commit retried.
     pub(crate) async fn commit(
         &self,
         data: &ObjectStore,

@@ -32,7 +32,7 @@ pub struct Write<'a> {
     pub resource: &'a str,
     /// The object's namespace, or "" if it is cluster-scoped.
     pub namespace: &'a str,
-    /// The object's own key.
+    /// The store key of the object that is written.
     pub key: &'a Bytes,
     /// The subresource that is written, or "".
     pub subresource: &'a str,

@@ -157,7 +157,7 @@ pub(super) fn selector(object: &Value, path: &[&str]) -> Value {
     match Selector::from_label_selector(value) {
         Ok(selector) if selector.nothing || selector.is_everything() => "<none>".into(),
         Ok(selector) => {
-            // Expressions keep their set notation, even with one value.
+            // Print `matchExpressions` in set notation, such as `a in (b)`, even with one value.
             let labels = count(value, &["matchLabels"]);
             let mut requirements: Vec<_> = selector.requirements.iter().enumerate().collect();
             requirements.sort_by(|a, b| a.1.key.cmp(&b.1.key));

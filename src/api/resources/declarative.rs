@@ -33,7 +33,7 @@ pub(super) struct DeclarativeStrategy {
     pub(super) unconditional: bool,
     /// Whether a PUT creates a missing object.
     pub(super) create_on_update: bool,
-    /// Whether an update may be delayed briefly to share another write's fsync.
+    /// Whether an update may be delayed briefly, so that it is batched into another write's fsync.
     pub(super) patient_updates: bool,
     /// Returns the initial status of a new object, if the kind has one.
     pub(super) new_status: fn() -> Option<Value>,

@@ -14,7 +14,7 @@ pub(super) type Errors = Vec<FieldError>;
 static NULL: Value = Value::Null;
 
 #[derive(Clone, Copy)]
-enum Step<'p> {
+enum PathElement<'p> {
     Name(&'p str),
     Index(usize),
     Key(&'p str),
@@ -24,38 +24,38 @@ enum Step<'p> {
 #[derive(Clone, Copy)]
 pub(super) struct Field<'p, 'v> {
     parent: Option<&'p Field<'p, 'v>>,
-    step: Step<'p>,
+    step: PathElement<'p>,
     value: &'v Value,
 }
 
 impl<'p, 'v> Field<'p, 'v> {
     /// Starts at the top of an object, with an empty path.
     pub(super) fn root(value: &'v Value) -> Self {
-        Self { parent: None, step: Step::Name(""), value }
+        Self { parent: None, step: PathElement::Name(""), value }
     }
 
     /// Returns the child field `name`. Its value is null if it is missing.
     pub(super) fn get<'q>(&'q self, name: &'q str) -> Field<'q, 'v> {
         let value = self.value.get(name).unwrap_or(&NULL);
-        Field { parent: Some(self), step: Step::Name(name), value }
+        Field { parent: Some(self), step: PathElement::Name(name), value }
     }
 
     /// Returns a child with an explicit path element and value, for errors whose upstream path differs
     /// from the real one.
     pub(super) fn named<'q>(&'q self, name: &'q str, value: &'v Value) -> Field<'q, 'v> {
-        Field { parent: Some(self), step: Step::Name(name), value }
+        Field { parent: Some(self), step: PathElement::Name(name), value }
     }
 
     /// Returns the map entry `key`, whose path element is `[key]`.
     pub(super) fn key<'q>(&'q self, key: &'q str) -> Field<'q, 'v> {
         let value = self.value.get(key).unwrap_or(&NULL);
-        Field { parent: Some(self), step: Step::Key(key), value }
+        Field { parent: Some(self), step: PathElement::Key(key), value }
     }
 
     /// Returns a list item by index. Its value is null if it is out of range.
     pub(super) fn index(&self, at: usize) -> Field<'_, 'v> {
         let value = self.value.get(at).unwrap_or(&NULL);
-        Field { parent: Some(self), step: Step::Index(at), value }
+        Field { parent: Some(self), step: PathElement::Index(at), value }
     }
 
     /// Iterates over the items of a list.
@@ -63,7 +63,7 @@ impl<'p, 'v> Field<'p, 'v> {
         let list = self.value.as_array().map(Vec::as_slice).unwrap_or_default();
         list.iter().enumerate().map(|(at, value)| Field {
             parent: Some(self),
-            step: Step::Index(at),
+            step: PathElement::Index(at),
             value,
         })
     }
@@ -71,7 +71,7 @@ impl<'p, 'v> Field<'p, 'v> {
     /// Iterates over the entries of a map.
     pub(super) fn entries(&self) -> impl Iterator<Item = (&'v str, Field<'_, 'v>)> {
         self.value.as_object().into_iter().flatten().map(|(key, value)| {
-            (key.as_str(), Field { parent: Some(self), step: Step::Key(key.as_str()), value })
+            (key.as_str(), Field { parent: Some(self), step: PathElement::Key(key.as_str()), value })
         })
     }
 
@@ -123,17 +123,17 @@ impl<'p, 'v> Field<'p, 'v> {
     pub(super) fn path(&self) -> String {
         let mut text = self.parent.map(Field::path).unwrap_or_default();
         match self.step {
-            Step::Name("") => {}
-            Step::Name(name) => {
+            PathElement::Name("") => {}
+            PathElement::Name(name) => {
                 if !text.is_empty() {
                     text.push('.');
                 }
                 text.push_str(name);
             }
-            Step::Index(at) => {
+            PathElement::Index(at) => {
                 let _ = write!(text, "[{at}]");
             }
-            Step::Key(key) => {
+            PathElement::Key(key) => {
                 let _ = write!(text, "[{key}]");
             }
         }

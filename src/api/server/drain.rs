@@ -19,7 +19,7 @@ use crate::stdx::limits::REQUEST_BODY_BYTES_MAX;
 /// How long a response waits for the rest of the request; then the connection is closed.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Receives the request body if it is dropped before its end.
+/// Takes over a request body that the handler dropped before reading all of it.
 pub(super) struct BodyDrain {
     body: oneshot::Receiver<Body>,
     expects_continue: bool,
@@ -43,7 +43,8 @@ impl BodyDrain {
         Some(Self { body: receiver, expects_continue })
     }
 
-    /// Discards what is left of the body, or announces in `reply` that the connection ends.
+    /// Reads and discards the rest of the request body. If it cannot, sets `Connection: close` on
+    /// `reply`.
     pub(super) async fn finish(mut self, reply: &mut Reply) {
         let Ok(body) = self.body.try_recv() else { return };
         let mut body = Limited::new(body, REQUEST_BODY_BYTES_MAX);
@@ -88,7 +89,7 @@ impl http_body::Body for TrackedBody {
 impl Drop for TrackedBody {
     fn drop(&mut self) {
         if let Some(unread) = self.unread.take() {
-            // The receiver is gone if the response was sent while a proxy still read the body.
+            // Sending fails if the response went out while a proxy handler was still reading the body.
             let _ = unread.send(std::mem::take(&mut self.body));
         }
     }

@@ -28,14 +28,15 @@ use crate::stdx::accept::{self, accept, serve_until_shutdown};
 
 /// How long a client may take to send the head of an HTTP/1 request.
 const HEADER_READ_TIMEOUT: Duration = Duration::from_secs(30);
-/// Header fields of one request; more is a 431.
+/// Maximum number of header fields in a request. A request with more gets a 431.
 const HEADERS_MAX: usize = 256;
-/// Bytes of the head of an HTTP/1 request, as upstream; more is a 431. The `http` crate limits the
-/// URL to 64 KiB. A longer one must still be read, or the client gets a reset instead of the 414.
+/// Maximum size of an HTTP/1 request line and headers, as upstream; a larger request gets a 431. The
+/// `http` crate limits the URL to 64 KiB. A longer URL must still be read, or the client gets a
+/// connection reset instead of the 414.
 const HTTP1_HEAD_BYTES_MAX: usize = 1024 * 1024;
-/// Bytes of the head of an HTTP/2 request, decoded from HPACK; more is a 431.
+/// Maximum size of an HTTP/2 request's headers after HPACK decoding. A larger request gets a 431.
 const HEADER_BYTES_MAX: u32 = 64 * 1024;
-/// Streams of one HTTP/2 connection (upstream's `--http2-max-streams-per-connection`).
+/// Maximum concurrent streams per HTTP/2 connection (upstream's `--http2-max-streams-per-connection`).
 const STREAMS_MAX: u32 = 250;
 /// The limit of pending stream resets, above which the connection is closed (CVE-2023-44487).
 const RESETS_MAX: usize = 100;
@@ -46,7 +47,7 @@ const KEEP_ALIVE: Duration = Duration::from_secs(30);
 
 /// A socket to serve on, with its TLS configuration.
 pub struct Listener {
-    /// Bound already, so that port 0 works and a port in use fails early.
+    /// The listening socket. The caller binds it, so that port 0 works and a port in use fails early.
     pub socket: TcpListener,
     /// From [`crate::api::pki::server_config`]: requests client certificates without verifying them.
     pub tls: Arc<rustls::ServerConfig>,
@@ -63,7 +64,7 @@ pub trait Protocol: Send + Sync {
     async fn serve(&self, user: User, stream: Connection, from: SocketAddr);
 }
 
-/// Serves the API on `listener` until the tasks stop.
+/// Serves the API on `listener` until shutdown.
 pub fn serve(api: &Arc<Api>, listener: Listener) {
     let acceptor = TlsAcceptor::from(listener.tls);
     let protocols: Arc<[Arc<dyn Protocol>]> = listener.protocols.into();

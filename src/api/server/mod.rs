@@ -1,7 +1,7 @@
 //! Starts an API server and serves it on the network.
 //!
-//! `roles` builds the [`Parts`], so this layer knows nothing of the components above it. Tests build
-//! the same struct with fewer parts.
+//! The `roles` module supplies the server's dependencies as [`Parts`], so this module does not depend on
+//! their implementations. Tests supply only the ones they need.
 
 mod drain;
 mod listen;

@@ -23,8 +23,9 @@ pub struct Call {
 }
 
 impl Call {
-    /// Creates a call, or fails if the request's namespace does not fit the kind's scope. The check is
-    /// essential: authorization used the namespace in the path, while store keys use the kind's scope.
+    /// Creates the request context, or fails if the request's namespace does not match the kind's scope
+    /// (namespaced or cluster). The check is essential: authorization used the namespace in the path,
+    /// while store keys use the kind's scope.
     pub fn new(
         api: Arc<Api>,
         kind: Arc<Kind>,

@@ -77,9 +77,10 @@ pub struct Parts {
     pub authorizers: Vec<Arc<dyn Authorizer>>,
     /// The admission plugins, in the order in which they run.
     pub admission: Vec<Arc<dyn Plugin>>,
-    /// Kinds that are computed, by (group, resource).
+    /// Handlers of create-only kinds that are never stored, such as TokenReview, by (group, resource).
     pub create_only: HashMap<(String, String), Arc<dyn CreateOnly>>,
-    /// Subresources that are computed, by (group, resource, subresource).
+    /// Handlers of POST-only subresources, such as `serviceaccounts/token`, by (group, resource,
+    /// subresource).
     pub post_only: HashMap<(String, String, String), Arc<dyn PostOnly>>,
     /// Static documents by path, for OpenID discovery.
     pub documents: HashMap<String, Document>,
@@ -162,8 +163,8 @@ impl Api {
         self.extensions.lock().get_or_insert_default::<Arc<T>>().clone()
     }
 
-    /// Serves only health and version to the network until [`Api::release`]. A master that has not joined
-    /// its cluster yet must not present its empty state as the cluster's.
+    /// Restricts network clients to the health and version endpoints until [`Api::release`]. A master
+    /// that has not joined its cluster yet must not serve its empty store as the cluster state.
     pub fn hold(&self) {
         self.held.send_replace(true);
     }
@@ -192,7 +193,7 @@ impl Api {
         self.draining.store(true, Ordering::Release);
     }
 
-    /// Whether the resource is served, stored or computed.
+    /// Returns whether the server serves this resource, as either a stored or a virtual one.
     pub(super) fn is_served(&self, gvr: &Gvr) -> bool {
         let computed = |one: &Virtual| {
             (one.gvk.0, one.gvk.1, one.resource) == (&*gvr.group, &*gvr.version, &*gvr.resource)

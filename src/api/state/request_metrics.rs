@@ -15,7 +15,7 @@ use crate::api::kind::Subresource;
 use crate::api::registry::Registry;
 use crate::api::router::Route;
 
-/// Upper bounds of the duration histogram in seconds (a part of upstream's).
+/// Upper bounds of the duration histogram's buckets in seconds (a subset of upstream's).
 const BUCKETS: [f64; 12] = [0.005, 0.025, 0.05, 0.1, 0.2, 0.4, 0.6, 1.0, 2.0, 5.0, 15.0, 60.0];
 /// The limit of time series. Further requests are counted without resource labels.
 const SERIES_MAX: usize = 2_000;
@@ -31,14 +31,14 @@ struct Series {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct Code {
+struct StatusCodeLabel {
     code: u16,
 }
 
 /// `apiserver_request_total` and `apiserver_request_duration_seconds`.
 pub struct RequestMetrics {
     registry: prometheus_client::registry::Registry,
-    totals: Family<(Code, Series), Counter>,
+    totals: Family<(StatusCodeLabel, Series), Counter>,
     durations: Family<Series, Histogram, fn() -> Histogram>,
     series_created: AtomicUsize,
 }
@@ -67,7 +67,7 @@ impl RequestMetrics {
         code: u16,
         latency: Option<Duration>,
     ) {
-        let mut labels = (Code { code }, series(route, known));
+        let mut labels = (StatusCodeLabel { code }, series(route, known));
         if self.totals.get(&labels).is_none()
             && self.series_created.fetch_add(1, Ordering::Relaxed) >= SERIES_MAX
         {

@@ -13,7 +13,8 @@ use crate::client::http::escape;
 use crate::object::status::{Result, Status};
 use crate::object::{Value, meta};
 
-/// Admits an exec, attach, port-forward or proxy request and applies changes to its options.
+/// Runs admission for an exec, attach, port-forward or proxy request, and applies any mutation of its
+/// options to the request.
 pub(super) async fn admit(call: &Call, request: &mut Request) -> Result<()> {
     let gvk = super::body_kind(call)?;
     let mut options = options(&call.attributes.subresource, request)?;

@@ -76,7 +76,7 @@ pub async fn evict(call: &Call, body: &Value, dry_run: bool) -> Result<Status> {
     };
     match remove(call, name, with_version_precondition(&options, exempt.then_some(&pod))).await {
         Err(status) if status.is_conflict() && exempt && no_client_precondition => {
-            Err(too_many(budgets.first().map_or("", meta::name)))
+            Err(budget_violation(budgets.first().map_or("", meta::name)))
         }
         other => other.map(|()| success()),
     }
@@ -181,7 +181,7 @@ fn decrement_budget(budget: &mut Value, pod: &str, now: &str) -> Result<()> {
     let number = |path: &[&str]| meta::at(budget, path).and_then(Value::as_i64).unwrap_or(0);
     let allowed = number(&["status", "disruptionsAllowed"]);
     if number(&["status", "observedGeneration"]) < meta::generation(budget) {
-        return Err(too_many(&name));
+        return Err(budget_violation(&name));
     }
     let forbidden = |reason: &str| {
         Err(Status::forbidden(&Gvr::new("policy", "v1", "poddisruptionbudget"), &name, reason))
@@ -253,7 +253,7 @@ fn mark_exhausted(budget: &mut Value, now: &str) {
     meta::set(budget, &["status", "conditions"], conditions);
 }
 
-fn too_many(budget: &str) -> Status {
+fn budget_violation(budget: &str) -> Status {
     let mut status = Status::too_many_requests(
         "Cannot evict pod as it would violate the pod's disruption budget.",
         RETRY_AFTER_SECONDS,

@@ -62,8 +62,9 @@ fn body_kind(call: &Call) -> Result<Gvk> {
     }
 }
 
-/// Fills in what webhooks and policies expect to find in a posted object.
-fn default(call: &Call, body: &mut Value) {
+/// Defaults the posted object's namespace, and a TokenRequest's name and expiration, because admission
+/// webhooks and policies expect them.
+fn default_posted_object(call: &Call, body: &mut Value) {
     if meta::namespace(body).is_empty() {
         meta::set(body, &["metadata", "namespace"], call.attributes.namespace.as_str());
     }
@@ -79,7 +80,7 @@ fn default(call: &Call, body: &mut Value) {
 
 /// Creates a Binding, Eviction or TokenRequest from a decoded body.
 pub async fn post(call: &Call, mut body: Value, dry_run: bool) -> Result<Value> {
-    default(call, &mut body);
+    default_posted_object(call, &mut body);
     match call.attributes.subresource.as_str() {
         "binding" => Ok(binding::bind(call, &body, dry_run).await?.to_value()),
         "eviction" => Ok(eviction::evict(call, &body, dry_run).await?.to_value()),

@@ -37,7 +37,7 @@ use crate::object::{Value, meta};
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Largest page whose links are rewritten, in bytes; a larger one is a 502.
 const PAGE_BYTES_MAX: usize = 16 * 1024 * 1024;
-/// Headers that belong to one connection and are not passed on.
+/// Hop-by-hop headers, which a proxy must not forward.
 pub(crate) const HOP_BY_HOP: [&str; 7] = [
     "keep-alive",
     "proxy-authenticate",
@@ -52,7 +52,7 @@ pub(crate) const HOP_BY_HOP: [&str; 7] = [
 struct Target {
     https: bool,
     at: SocketAddr,
-    /// The pod's node, which may be the only one that reaches it.
+    /// The pod's node. The pod's IP may be reachable only from there.
     node: String,
 }
 
@@ -65,7 +65,7 @@ pub async fn handle(call: &Call, request: &mut Request) -> Result<Reply> {
     let name = call.attributes.name.clone();
     super::connect::admit(call, request).await?;
     if call.kind.resource == "nodes" {
-        let (_, node, _) = split_id(&name, "node")?;
+        let (_, node, _) = parse_target_name(&name, "node")?;
         object_store::decode(&get::get(&call.for_name(&node), "").await?)?;
         let path = with_query(request, if request.rest.is_empty() { "/" } else { &request.rest });
         return to_node(call, request, &node, &path).await;
@@ -99,8 +99,8 @@ fn redirect(request: &Request) -> Reply {
     reply
 }
 
-/// `[scheme:]name[:port]`.
-fn split_id(id: &str, what: &str) -> Result<(bool, String, String)> {
+/// Parses a proxy target `[scheme:]name[:port]` into (is HTTPS, name, port).
+fn parse_target_name(id: &str, what: &str) -> Result<(bool, String, String)> {
     let parts: Vec<&str> = id.split(':').collect();
     let (scheme, name, port) = match parts.as_slice() {
         [name] => ("", *name, ""),
@@ -115,7 +115,7 @@ fn split_id(id: &str, what: &str) -> Result<(bool, String, String)> {
 }
 
 async fn pod_target(call: &Call, id: &str) -> Result<Target> {
-    let (https, name, mut port) = split_id(id, "pod")?;
+    let (https, name, mut port) = parse_target_name(id, "pod")?;
     let pod = object_store::decode(&get::get(&call.for_name(&name), "").await?)?;
     if port.is_empty() {
         let containers = meta::at(&pod, &["spec", "containers"]).and_then(Value::as_array);
@@ -153,7 +153,7 @@ fn is_global_unicast(ip: &IpAddr) -> bool {
 }
 
 async fn service_target(call: &Call, id: &str) -> Result<Target> {
-    let (https, name, mut port) = split_id(id, "service")?;
+    let (https, name, mut port) = parse_target_name(id, "service")?;
     if let Ok(number) = port.parse::<u64>() {
         let service = object_store::decode(&get::get(&call.for_name(&name), "").await?)?;
         let ports = meta::at(&service, &["spec", "ports"]).and_then(Value::as_array);
@@ -426,7 +426,7 @@ mod tests {
 
     #[test]
     fn ids_have_scheme_name_and_port() {
-        let read = |id: &str| split_id(id, "pod").ok();
+        let read = |id: &str| parse_target_name(id, "pod").ok();
         assert_eq!(read("a"), Some((false, "a".to_owned(), String::new())));
         assert_eq!(read("a:80"), Some((false, "a".to_owned(), "80".to_owned())));
         assert_eq!(read("https:a:x"), Some((true, "a".to_owned(), "x".to_owned())));

@@ -31,7 +31,7 @@ const LINKS: [(&str, &[&str]); 19] = [
 pub struct LinkContext<'a> {
     /// The proxy's path on this server, as in `/api/v1/namespaces/a/pods/b/proxy`.
     pub prefix: &'a str,
-    /// The host and port that was dialled.
+    /// The host and port of the proxy's backend.
     pub target: &'a str,
     /// The client's `Host` header.
     pub host: &'a str,

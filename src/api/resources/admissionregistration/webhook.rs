@@ -122,7 +122,7 @@ fn check_url(url: &Field, out: &mut Errors) {
 }
 
 fn check_path(path: &Field, out: &mut Errors) {
-    /// Each error quotes the whole path, so their number is limited.
+    /// Maximum number of errors for one webhook service path, because each error quotes the whole path.
     const ERRORS_MAX: usize = 16;
     if matches!(path.text(), "" | "/") {
         return;

@@ -32,7 +32,8 @@ const ANNOTATION: &str = "deprecated.daemonset.template.generation";
 
 impl Strategy for DaemonSet {
     fn default(&self, object: &mut Value) {
-        // Set here so that the creator owns it; the real value is set when the write is prepared.
+        // Set the template generation annotation during defaulting, so that the creating field manager
+        // owns it. The real value is set when the write is prepared.
         if meta::uid(object).is_empty() {
             meta::set(object, &["metadata", "annotations", ANNOTATION], "1");
         }

@@ -82,8 +82,8 @@ impl Strategy for CertificateSigningRequest {
     }
 
     fn prepare_status(&self, write: &Write<'_>, new: &mut Value, old: &Value) {
-        // Only `/approval` may write these conditions. Edits are reverted here, and validation rejects
-        // additions and removals.
+        // Only `/approval` may write the Approved and Denied conditions. Edits are reverted here, and
+        // validation rejects additions and removals.
         for kind in DECISIONS {
             let Some(status) = child_mut(new, &["status"]) else { continue };
             let sent = list_mut(status, "conditions").filter(|item| item["type"] == kind);

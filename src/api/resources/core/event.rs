@@ -18,7 +18,7 @@ use crate::object::{Gvk, Map, Value, meta};
 use crate::stdx::limits::EVENT_TTL;
 
 pub(in super::super) struct Event {
-    /// Served as `events.k8s.io/v1`.
+    /// True for `events.k8s.io/v1`, false for core `v1`.
     pub(in super::super) events_api: bool,
 }
 

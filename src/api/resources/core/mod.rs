@@ -1,4 +1,4 @@
-//! The core group, and the Event of events.k8s.io, which shares its objects.
+//! The core API group. It also has the events.k8s.io Event, which shares storage with the core Event.
 
 pub(super) mod configmap;
 pub(super) mod endpoints;

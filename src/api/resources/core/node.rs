@@ -179,7 +179,7 @@ fn address<'a>(object: &'a Value, kind: &str) -> &'a str {
 fn check(object: &Value, out: &mut Errors) {
     let root = Field::root(object);
     let (spec, status) = (root.get("spec"), root.get("status"));
-    // Upstream reports these errors under metadata.taints.
+    // Upstream reports taint errors under `metadata.taints`, not `spec.taints`.
     let metadata = root.get("metadata");
     scheduling::validate_taints(&metadata.named("taints", spec.get("taints").value()), out);
     for list in ["capacity", "allocatable"] {

@@ -192,7 +192,8 @@ fn validate_status(status: &Field, out: &mut Errors) {
     }
 }
 
-/// The class annotation may only move into the spec, and an applied attributes class cannot be unset.
+/// Rejects changes to the beta storage class annotation, except moving its value to
+/// `spec.storageClassName`. Also rejects unsetting a VolumeAttributesClass that has been applied.
 fn validate_class_update(new: &Value, old: &Value, out: &mut Errors) {
     let path = ["metadata", "annotations", CLASS_ANNOTATION];
     let (now, before) = (meta::text(new, &path), meta::text(old, &path));

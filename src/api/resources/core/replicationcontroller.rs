@@ -19,7 +19,7 @@ use crate::object::{Map, Value, meta};
 
 pub(in super::super) struct ReplicationController;
 
-fn pairs(object: &Value) -> Option<&Map> {
+fn selector_labels(object: &Value) -> Option<&Map> {
     meta::at(object, &["spec", "selector"])?.as_object()
 }
 
@@ -28,7 +28,7 @@ impl Strategy for ReplicationController {
         workload::default_template(object, &["spec", "template", "spec"]);
         let labels = meta::at(object, &["spec", "template", "metadata", "labels"]).cloned();
         if let Some(labels) = labels.filter(|labels| !labels.is_null()) {
-            if pairs(object).is_none_or(Map::is_empty) {
+            if selector_labels(object).is_none_or(Map::is_empty) {
                 meta::set(object, &["spec", "selector"], labels.clone());
             }
             if meta::labels(object).is_none_or(Map::is_empty) {
@@ -85,7 +85,7 @@ impl Strategy for ReplicationController {
     }
 
     fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {
-        cells(object, now, labels(pairs(object)).into())
+        cells(object, now, labels(selector_labels(object)).into())
     }
 }
 

@@ -1,7 +1,7 @@
-//! CustomResourceDefinition: defaults and validation. `api::custom` serves what it defines.
+//! CustomResourceDefinition defaulting and validation. `api::custom` serves the custom resources.
 //!
-//! Errors name the same fields as upstream's, which are those of its internal type: a schema that
-//! all versions share is `spec.validation`.
+//! Errors use upstream's field paths, which are those of its internal type: a schema that all versions
+//! share is reported as `spec.validation`.
 
 mod keywords;
 mod rules;
@@ -65,7 +65,8 @@ impl Strategy for CustomResourceDefinition {
     }
 
     fn prepare_update(&self, _write: &Write<'_>, new: &mut Value, _old: &Value) {
-        // A new storage version stays in `storedVersions` until its objects are migrated.
+        // Add a new storage version to `status.storedVersions`. A version stays there until its objects
+        // are migrated.
         let Some(version) = storage_version(new).map(Value::from) else { return };
         let used_in = meta::at_mut(new, &["status", "storedVersions"]);
         if let Some(list) = used_in.and_then(Value::as_array_mut)
@@ -120,7 +121,8 @@ impl Strategy for CustomResourceDefinition {
             spec::check_names(&Field::root(new).get("status").get("acceptedNames"), &mut out);
             return out;
         }
-        // A stored definition may be invalid, and its finalizers must still be removable.
+        // Validate the spec only if it changed: a stored CRD may be invalid, and its finalizers must
+        // still be removable.
         if new["spec"] != old["spec"] {
             spec::check(new, &mut out);
         }

@@ -58,15 +58,15 @@ fn validate_rule(rule: &Field, out: &mut Errors) {
     }
     for item in resources.items().chain(others.items()) {
         let verbs = item.get("verbs");
-        if is_explicit(&verbs, "verbs", out)
+        if validate_wildcard_list(&verbs, "verbs", out)
             && verbs.items().any(|verb| !VERBS.contains(&verb.text()))
         {
             out.push(verbs.not_supported(VERBS));
         }
     }
     for item in resources.items() {
-        is_explicit(&item.get("apiGroups"), "api groups", out);
-        is_explicit(&item.get("resources"), "resources", out);
+        validate_wildcard_list(&item.get("apiGroups"), "api groups", out);
+        validate_wildcard_list(&item.get("resources"), "resources", out);
         let namespaces = item.get("namespaces");
         if namespaces.is_empty() {
             if !item.get("clusterScope").flag() {
@@ -74,14 +74,14 @@ fn validate_rule(rule: &Field, out: &mut Errors) {
                     "resource rules that are not cluster scoped must supply at least one namespace",
                 ));
             }
-        } else if is_explicit(&namespaces, "namespaces", out) {
+        } else if validate_wildcard_list(&namespaces, "namespaces", out) {
             namespaces.items().for_each(|name| validate::format(&name, names::dns_label, out));
         }
     }
     for item in others.items() {
         let urls = item.get("nonResourceURLs");
-        if is_explicit(&urls, "non-resource URLs", out) {
-            urls.items().for_each(|url| validate::format(&url, url_path, out));
+        if validate_wildcard_list(&urls, "non-resource URLs", out) {
+            urls.items().for_each(|url| validate::format(&url, url_path_errors, out));
         }
     }
 }
@@ -97,7 +97,7 @@ fn validate_reserved_precedence(root: &Field, out: &mut Errors) {
 }
 
 /// Validates a required list in which `*` must be the only item. Returns whether it has no `*`.
-fn is_explicit(list: &Field, what: &str, out: &mut Errors) -> bool {
+fn validate_wildcard_list(list: &Field, what: &str, out: &mut Errors) -> bool {
     validate::required(list, out);
     let wildcard = list.items().any(|item| item.text() == "*");
     if wildcard && list.len() > 1 {
@@ -106,7 +106,7 @@ fn is_explicit(list: &Field, what: &str, out: &mut Errors) -> bool {
     !wildcard
 }
 
-fn url_path(path: &str) -> Vec<String> {
+fn url_path_errors(path: &str) -> Vec<String> {
     let rules = [
         (!path.starts_with('/'), "must start with slash"),
         (path.contains(' '), "must not contain white-space"),

@@ -223,7 +223,8 @@ fn validate_mounts(container: &Field, volumes: &Volumes, out: &mut Errors) {
         if device_paths.contains(path.text()) {
             out.push(path.invalid("must not already exist as a path in volumeDevices"));
         }
-        // Upstream omits the index from these three field paths.
+        // Upstream omits the mount's index from the field paths of `subPath`, `subPathExpr`,
+        // `mountPropagation` and `recursiveReadOnly`.
         let sub = list.named("subPath", mount.get("subPath").value());
         validate::descending_path(&sub, out);
         let expression = mount.get("subPathExpr");

@@ -33,7 +33,8 @@ pub(super) fn validate_probes_and_hooks(
         validate_probe(&field, out);
         let successes = field.get("successThreshold");
         if name != "readinessProbe" {
-            // Templates stored by earlier releases may contain 0, which defaults to 1 in their pods.
+            // Pod templates stored by earlier releases may have `successThreshold: 0`, which defaults to
+            // 1 in their pods.
             if !matches!(successes.int(), Some(0 | 1)) {
                 out.push(successes.invalid("must be 1"));
             }

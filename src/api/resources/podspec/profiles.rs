@@ -1,7 +1,7 @@
 //! The deprecated AppArmor and seccomp annotations.
 //!
-//! Nodes read only the fields. An AppArmor annotation is copied to its field when a Pod is created;
-//! a seccomp annotation has no effect, as upstream.
+//! The kubelet reads only the `securityContext` fields. An AppArmor annotation is copied to
+//! `appArmorProfile` when a Pod is created; a seccomp annotation has no effect, as upstream.
 
 use std::collections::HashSet;
 
@@ -93,7 +93,8 @@ pub(super) fn check_annotations(annotations: &Field, spec: &Field, out: &mut Err
     }
 }
 
-/// Checks that an annotation and its field name the same profile, if both are set.
+/// Checks that an annotation and the corresponding `securityContext` field name the same profile, if both
+/// are set.
 pub(in super::super) fn check_fields_match(annotations: &Field, spec: &Field, out: &mut Errors) {
     if annotations.is_empty() {
         return;

@@ -34,7 +34,8 @@ pub(super) fn validate_container(field: &Field, claims: &HashSet<&str>, out: &mu
             continue;
         }
         validate::optional_format(&request, names::dns_label, out);
-        // A claim is used either as a whole or by distinct requests.
+        // A container may list a resource claim either once without `request`, or once per distinct
+        // `request`.
         let overlaps = !used.insert(name) && (request.is_empty() || requests.contains(&(name, "")));
         if !requests.insert((name, request.text())) || overlaps {
             out.push(FieldError::duplicate(claim.path(), name));
@@ -326,8 +327,8 @@ pub(in super::super) fn quality_of_service(spec: &Value) -> &'static str {
     let (mut requests, mut limits) = (Amounts::new(), Amounts::new());
     let mut guaranteed = true;
     for owner in owners {
-        add_compute(owner, "requests", &mut requests);
-        let found = add_compute(owner, "limits", &mut limits);
+        add_cpu_and_memory(owner, "requests", &mut requests);
+        let found = add_cpu_and_memory(owner, "limits", &mut limits);
         guaranteed &= found == 2;
     }
     if requests.is_empty() && limits.is_empty() {
@@ -337,7 +338,7 @@ pub(in super::super) fn quality_of_service(spec: &Value) -> &'static str {
 }
 
 /// Adds the positive CPU and memory amounts of a pod or container to `sum`. Returns how many were set.
-fn add_compute(owner: &Value, which: &str, sum: &mut Amounts) -> usize {
+fn add_cpu_and_memory(owner: &Value, which: &str, sum: &mut Amounts) -> usize {
     let map = owner.get("resources").and_then(|resources| resources.get(which));
     let mut found = 0;
     for name in POD_LEVEL {

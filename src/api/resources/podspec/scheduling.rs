@@ -123,7 +123,8 @@ fn validate_label_keys(parent: &Field, out: &mut Errors) {
     }
     let matched: HashMap<&str, usize> =
         parent.get("matchLabelKeys").items().map(|key| key.text()).zip(0..).collect();
-    // A Pod's keys were merged into its selector already, so one occurrence is expected.
+    // A Pod's `matchLabelKeys` are already merged into its `labelSelector`, so only a second occurrence
+    // of a key is an error.
     let mut seen: HashSet<&str> =
         selector.get("matchLabels").entries().map(|(key, _)| key).collect();
     for expression in selector.get("matchExpressions").items() {

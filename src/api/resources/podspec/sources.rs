@@ -1,4 +1,5 @@
-//! Validation of the volume sources that describe storage. PersistentVolumes share many of them.
+//! Validation of storage-backed volume sources, such as NFS and iSCSI. PersistentVolumes share many of
+//! them.
 
 use super::super::field::{Errors, Field};
 use super::super::{names, validate};
@@ -107,7 +108,7 @@ pub(in super::super) fn validate_driver_name(field: &Field, out: &mut Errors) {
 
 /// Validates an iSCSI source, except for its required fields.
 pub(in super::super) fn validate_iscsi(source: &Field, out: &mut Errors) {
-    validate::optional_format(&source.get("iqn"), iscsi_name, out);
+    validate::optional_format(&source.get("iqn"), iscsi_name_errors, out);
     validate::in_range(&source.get("lun"), 0, 255, out);
     let secret = source.get("secretRef");
     if (source.get("chapAuthDiscovery").flag() || source.get("chapAuthSession").flag())
@@ -116,10 +117,10 @@ pub(in super::super) fn validate_iscsi(source: &Field, out: &mut Errors) {
         out.push(secret.required(""));
     }
     let initiator = source.named("initiatorname", source.get("initiatorName").value());
-    validate::format_if_set(&initiator, iscsi_name, out);
+    validate::format_if_set(&initiator, iscsi_name_errors, out);
 }
 
-fn iscsi_name(text: &str) -> Vec<String> {
+fn iscsi_name_errors(text: &str) -> Vec<String> {
     let is_id = |length: usize| {
         text.len() == 4 + length && text.bytes().skip(4).all(|byte| byte.is_ascii_alphanumeric())
     };

@@ -283,7 +283,7 @@ pub(in super::super) fn validate_pod_annotations(
         out.push(mirror.invalid("must set spec.nodeName if mirror pod annotation is set"));
     }
     let cost = annotations.key(DELETION_COST);
-    // Upstream rejects a plus sign and leading zeros.
+    // Upstream rejects a plus sign and leading zeros in the pod deletion cost.
     let plain = |text: &str| {
         let digits = text.strip_prefix('-').unwrap_or(text);
         !text.starts_with('+') && (digits == "0" || !digits.starts_with('0'))
@@ -298,7 +298,7 @@ pub(in super::super) fn validate_pod_annotations(
 pub(in super::super) fn validate_template(template: &Field, out: &mut Errors) {
     let metadata = template.get("metadata");
     let (labels, annotations) = (metadata.get("labels"), metadata.get("annotations"));
-    // Upstream omits "metadata" from these two field paths.
+    // Upstream omits "metadata" from the field paths of a template's labels and annotations.
     validate::labels(&template.named("labels", labels.value()), out);
     let annotations = template.named("annotations", annotations.value());
     validate::annotations(&annotations, out);

@@ -7,7 +7,8 @@ use super::super::{names, validate};
 use super::{Owner, each_container, profiles};
 use crate::object::{Value, meta};
 
-/// Warnings are sent as response headers, whose number and size clients limit.
+/// Maximum number of warnings per object. They are sent as response headers, whose number and size
+/// clients limit.
 const WARNINGS_MAX: usize = 50;
 const WARNING_CHARACTERS_MAX: usize = 1024;
 const REQUIRED: &str = "requiredDuringSchedulingIgnoredDuringExecution";
@@ -220,7 +221,7 @@ fn warn_duplicate_env(container: &Field, out: &mut Vec<String>) {
         if seen.insert(name) {
             continue;
         }
-        // Extending the earlier value, as in `$(PATH):/opt`, is deliberate.
+        // Do not warn if the duplicate variable extends the earlier value, as in `$(PATH):/opt`.
         let reference = format!("$({name})");
         if value == reference || !value.contains(&reference) {
             let text = format!(

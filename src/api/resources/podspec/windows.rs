@@ -52,10 +52,10 @@ pub(super) fn validate_options(field: &Field, out: &mut Errors) {
     } else if credential.text().len() > CREDENTIAL_BYTES_MAX {
         out.push(credential.invalid_omitting_value("gmsaCredentialSpec size must be under 64 KiB"));
     }
-    validate::format_if_set(&field.get("runAsUserName"), user_name, out);
+    validate::format_if_set(&field.get("runAsUserName"), user_name_errors, out);
 }
 
-fn user_name(text: &str) -> Vec<String> {
+fn user_name_errors(text: &str) -> Vec<String> {
     let (domain, user) = text.split_once('\\').unwrap_or(("", text));
     let has_reserved = user.contains(|c| r#""/:;|=,+*?<>@[]"#.contains(c));
     let rules = [

@@ -137,7 +137,8 @@ fn validate_selector(selector: &Field, out: &mut Errors) {
         match Expression::compile(expression.text(), Env { globals: &globals, ..Env::default() }) {
             Ok(compiled) if matches!(compiled.result_type(), Type::Bool | Type::Dyn(_)) => {}
             Ok(_) => out.push(expression.invalid("must evaluate to bool or the unknown type")),
-            // Only device selectors have this macro, and our compiler does not know it.
+            // Accept the `cel.bind` macro: Kubernetes allows it in device selectors, but our CEL compiler
+            // does not support it.
             Err(_) if expression.text().contains("cel.bind(") => {}
             Err(detail) => out.push(expression.invalid(format!("compilation failed: {detail}"))),
         }

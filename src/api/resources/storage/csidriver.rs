@@ -45,16 +45,16 @@ const DECLARED: DeclarativeStrategy = DeclarativeStrategy {
                 .iter()
                 .map(|request| meta::text(request, &["audience"]))
                 .collect();
-            or_unset(&audiences)
+            list_cell_or_placeholder(&audiences)
         }),
         Cell::Bool(&["spec", "requiresRepublish"]),
-        Cell::Computed(|object| or_unset(&texts(object, &["spec", "volumeLifecycleModes"]))),
+        Cell::Computed(|object| list_cell_or_placeholder(&texts(object, &["spec", "volumeLifecycleModes"]))),
         Cell::Age,
     ],
     ..DeclarativeStrategy::DEFAULT
 };
 
-fn or_unset(texts: &[&str]) -> Value {
+fn list_cell_or_placeholder(texts: &[&str]) -> Value {
     if texts.is_empty() { "<unset>".into() } else { texts.join(",").into() }
 }
 
@@ -108,7 +108,7 @@ fn validate_spec(spec: &Field, out: &mut Errors) {
 
 fn validate_update(new: &Field, old: &Field, out: &mut Errors) {
     let (new, old) = (new.get("spec"), old.get("spec"));
-    // The path is misspelled upstream.
+    // Upstream misspells `attachRequired` in this error's field path.
     let attach = new.named("attachedRequired", new.get("attachRequired").value());
     if old.get("attachRequired").is_set() {
         validate::immutable(&attach, &old.get("attachRequired"), out);

@@ -64,8 +64,8 @@ fn name(object: &Value) -> Value {
 }
 
 fn validate_update(new: &Field, old: &Field, out: &mut Errors) {
-    // The built-in class may be replaced, because manifests that define a class of the same name expect
-    // to create it.
+    // The built-in StorageClass is exempt from immutability, because manifests that define a class of the
+    // same name expect to create it.
     if is_built_in(old.value()) {
         return;
     }
@@ -75,7 +75,7 @@ fn validate_update(new: &Field, old: &Field, out: &mut Errors) {
 }
 
 fn validate_topologies(terms: &Field, out: &mut Errors) {
-    // Upstream counts an empty term as a duplicate.
+    // Upstream reports an empty `allowedTopologies` term as a duplicate.
     let mut seen = HashSet::from([BTreeMap::new()]);
     for term in terms.items() {
         let (expressions, mut labels) = (term.get("matchLabelExpressions"), BTreeMap::new());

@@ -326,7 +326,7 @@ pub(super) fn index_count(text: &str, total: i64) -> Result<i64, String> {
     Ok(count)
 }
 
-/// Validates the immutable fields of a Job update.
+/// Rejects changes to a Job's immutable fields.
 pub(super) fn check_update(new: &Value, old: &Value, out: &mut Errors) {
     let root = Field::root(new);
     let spec = root.get("spec");

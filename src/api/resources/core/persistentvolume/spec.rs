@@ -132,7 +132,7 @@ fn validate_source(volume: &str, name: &str, spec: &Field, out: &mut Errors) {
                 validate::required_format(&secret.get("namespace"), names::dns_label, out);
             }
         }
-        // Upstream reports it under this path.
+        // Upstream's field path for this volume source is `persistentDisk`.
         "gcePersistentDisk" => {
             sources::check(name, &spec.named("persistentDisk", source.value()), out)
         }

@@ -23,7 +23,7 @@ pub(super) const COLUMNS: &[Column] = &[
 
 /// Returns the table cells for [`COLUMNS`].
 pub(super) fn cells(pod: &Value, now: Timestamp) -> Vec<Value> {
-    let summary = Summary::of(pod);
+    let summary = Summary::from_pod(pod);
     let ip = list(pod, &["status", "podIPs"]).first().map_or("", |ip| meta::text(ip, &["ip"]));
     vec![
         format!("{}/{}", summary.ready, summary.containers).into(),
@@ -59,7 +59,7 @@ struct Summary {
 }
 
 impl Summary {
-    fn of(pod: &Value) -> Self {
+    fn from_pod(pod: &Value) -> Self {
         let phase = meta::text(pod, &["status", "phase"]);
         let mut summary = Self {
             ready: 0,

@@ -40,7 +40,8 @@ pub(super) fn check(root: &Field, has_status: bool, out: &mut Errors) {
             out.extend(node.get("default").is_set().then(|| node.get("default").forbidden(detail)));
         });
     }
-    // Generated schemas repeat a few patterns hundreds of times.
+    // Cache the checked `pattern` regexes, because generated schemas repeat a few of them hundreds of
+    // times.
     let mut patterns = HashMap::new();
     each_node(root, &mut |node| {
         node.entries().for_each(|(keyword, _)| check_keyword(node, keyword, out));
@@ -90,7 +91,7 @@ pub(super) fn each_operand<'v>(node: &Field<'_, 'v>, visit: &mut dyn FnMut(&Fiel
     }
 }
 
-/// Whether a keyword is neither empty nor false.
+/// Returns whether a schema keyword is set to a value that is neither empty nor false.
 pub(super) fn is_used(keyword: &Field) -> bool {
     !keyword.is_empty() && *keyword.value() != false
 }

@@ -5,14 +5,14 @@ use crate::object::Value;
 use crate::object::cel::{self, Expected};
 use crate::object::structural::{Schema, path};
 
-/// Limits of the estimated cost for the largest possible object.
+/// Limits of the estimated CEL cost, per rule and per schema, for the largest possible object.
 const RULE_COST_MAX: u64 = 10_000_000;
 const SCHEMA_COST_MAX: u64 = 100_000_000;
 
 const REASONS: [&str; 4] =
     ["FieldValueDuplicate", "FieldValueForbidden", "FieldValueInvalid", "FieldValueRequired"];
 
-/// Checks a rule without compiling it.
+/// Validates the fields of an `x-kubernetes-validations` rule without compiling its CEL.
 pub(super) fn check_fields(rule: &Field, node: &Value, out: &mut Errors) {
     let (expression, message) = (rule.get("rule"), rule.get("message"));
     let is_blank = |field: &Field| field.text().trim().is_empty();
@@ -39,7 +39,8 @@ pub(super) fn check_defaults(root: &Field, out: &mut Errors) {
     visit_defaults(root, &Schema::compile(root.value()), true, &mut { cel::COST_BUDGET }, out);
 }
 
-/// `prunes` is false in embedded metadata, whose fields the schema need not declare.
+/// Validates the `default` values in a schema node and its children. `prunes` is false in embedded
+/// metadata, whose fields the schema need not declare.
 fn visit_defaults(node: &Field, schema: &Schema, prunes: bool, budget: &mut u64, out: &mut Errors) {
     let default = node.get("default");
     if default.is_set() {
@@ -68,7 +69,7 @@ fn visit_defaults(node: &Field, schema: &Schema, prunes: bool, budget: &mut u64,
     }
 }
 
-/// Compiles every rule and checks its estimated cost.
+/// Compiles every CEL validation rule and checks its estimated cost.
 pub(super) fn check_expressions(root: &Field, out: &mut Errors) {
     let mut compiler = Compiler { total_cost: 0, out };
     compiler.visit(root, None, Position { is_root: true, count: Some(1), has_old_value: true });
@@ -79,9 +80,9 @@ pub(super) fn check_expressions(root: &Field, out: &mut Errors) {
 #[derive(Clone, Copy)]
 struct Position {
     is_root: bool,
-    /// How often the node can occur in one object, if the schema bounds it.
+    /// The maximum cardinality of the schema node in one object, if the schema bounds it.
     count: Option<u64>,
-    /// False below a list whose items have no keys.
+    /// Whether rules may use `oldSelf`. False below a list whose items have no map keys.
     has_old_value: bool,
 }
 

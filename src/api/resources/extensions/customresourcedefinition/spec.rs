@@ -1,4 +1,4 @@
-//! Validates a definition's names, versions, subresources, columns and conversion.
+//! Validates a CRD's names, versions, subresources, printer columns and conversion.
 
 use std::collections::HashSet;
 
@@ -36,21 +36,22 @@ pub(super) fn check(object: &Value, out: &mut Errors) {
              spec.versions[*].schema instead",
         ));
     }
-    per_version(&spec, "schema", "validation", |schema, version| {
+    check_per_version(&spec, "schema", "validation", |schema, version| {
         let has_status = version["subresources"]["status"].is_object();
         check_schema(&schema.get("openAPIV3Schema"), has_status, out);
     });
-    per_version(&spec, "subresources", "subresources", |of, _| check_scale(&of.get("scale"), out));
-    per_version(&spec, "additionalPrinterColumns", "additionalPrinterColumns", |columns, _| {
+    check_per_version(&spec, "subresources", "subresources", |of, _| check_scale(&of.get("scale"), out));
+    check_per_version(&spec, "additionalPrinterColumns", "additionalPrinterColumns", |columns, _| {
         columns.items().for_each(|column| check_column(&column, out));
     });
-    per_version(&spec, "selectableFields", "selectableFields", |fields, version| {
+    check_per_version(&spec, "selectableFields", "selectableFields", |fields, version| {
         check_selectable(fields, &version["schema"]["openAPIV3Schema"], out);
     });
 }
 
-/// Checks a field of each version; once, as `spec.{shared_name}`, if it is the same in all.
-fn per_version(spec: &Field, name: &str, shared_name: &str, mut check: impl FnMut(&Field, &Value)) {
+/// Calls `check` on the field `name` of each CRD version. If it is identical in all versions, checks it
+/// only once, under the field path `spec.{shared_name}`.
+fn check_per_version(spec: &Field, name: &str, shared_name: &str, mut check: impl FnMut(&Field, &Value)) {
     let versions = spec.get("versions");
     let first = &versions.value()[0];
     if versions.items().all(|version| version.value()[name] == first[name]) {

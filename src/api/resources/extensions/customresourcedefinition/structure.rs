@@ -1,4 +1,5 @@
-//! Checks that a schema is structural: every field has a type outside the logical operators.
+//! Checks that a CRD schema is structural: every field has a type outside `allOf`, `anyOf`, `oneOf` and
+//! `not`.
 
 use serde_json::json;
 
@@ -77,7 +78,7 @@ fn check_resource(node: &Field, condition: &str, out: &mut Errors) {
 }
 
 fn check_operands(node: &Field, out: &mut Errors) {
-    // The int-or-string pattern is the only case in which an operand may have a type.
+    // A subschema of `anyOf` or `allOf` may have a type only in the int-or-string pattern.
     let any_of = node.get("anyOf");
     let is_int_or_string =
         any_of.len() == 2 && *any_of.value() == json!([{"type": "integer"}, {"type": "string"}]);
@@ -111,7 +112,7 @@ fn check_only_constraints(node: &Field, out: &mut Errors) {
     check_operands(node, out);
 }
 
-/// Every field that an operand names must also be declared outside it.
+/// Every field named inside `allOf`, `anyOf`, `oneOf` or `not` must also be declared outside of it.
 fn check_declared(operand: &Field, declared: &Field, out: &mut Errors) {
     if !declared.is_set() {
         return out

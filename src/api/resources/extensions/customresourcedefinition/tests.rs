@@ -1,4 +1,4 @@
-//! Validation of definitions.
+//! Tests CustomResourceDefinition validation.
 
 use super::*;
 use crate::api::resources::testing::{create_errors, created, update_errors};
