@@ -49,8 +49,9 @@ const HEALTH_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The response header in which an API server reports its current revision.
 pub const REVISION: &str = "clusterd-revision";
-/// A master is superseded if it is this far behind the highest revision seen. Masters of one cluster
-/// never diverge this much, and a recovery advances the revision by at least twice as much.
+/// A master whose revision is this far behind the highest revision seen is superseded: it predates a
+/// restore or quorum-loss recovery. Masters of one cluster never diverge this much, and a recovery
+/// advances the revision by at least twice as much.
 const SUPERSEDED_REVISION_GAP: u64 = 500_000_000;
 
 type HttpResponse = Response<Incoming>;
@@ -244,8 +245,8 @@ impl Connections {
         final_result(failures)
     }
 
-    /// Waits for `sending` while health-checking its server. With a single server there is no
-    /// alternative, so it just waits.
+    /// Waits for the request `sending` to complete, and health-checks its server meanwhile. The checks
+    /// are skipped if there is no other server to fail over to.
     async fn wait_while_healthy<T>(
         &self,
         server: &Arc<Server>,
@@ -280,7 +281,8 @@ tracing::warn!(server = server.url, %error, "ignoring responses from an API serv
         superseded
     }
 
-    /// Makes `server` the first choice, and starts background health checks of the skipped servers.
+    /// Makes `server` the first one to try, and starts background health checks of the other servers that
+    /// still have open connections.
     fn prefer(self: &Arc<Self>, server: &Arc<Server>) {
         for (other, guard) in self.servers.prefer(server) {
             let (this, stop) = (self.clone(), self.tasks.stop_token());
@@ -291,13 +293,15 @@ tracing::warn!(server = server.url, %error, "ignoring responses from an API serv
         }
     }
 
-    /// Checks whether a skipped server is only slow or hangs.
+    /// Health-checks a server that the client has failed over from, and closes its connections if it is
+    /// unhealthy.
     async fn monitor(&self, server: &Arc<Server>) {
-        // Idle connections alone must not trigger further checks.
+        // Drop the server's idle connections, so that only open streams cause further health checks.
         self.idle.lock().retain(|pooled| !Arc::ptr_eq(&pooled.server, server));
         self.disconnect_if_unhealthy(server).await;
-        // The caller's guard blocks other checks during this sleep. Afterwards, the next success on
-        // another server starts a new check if streams are still open, because the server may hang later.
+        // The caller holds the server's monitor guard, so no other health check starts during this sleep.
+        // Afterwards, the next successful request to another server starts a new check if streams to this
+        // one are still open, because it may hang later.
         tokio::time::sleep(HEALTH_CHECK_INTERVAL).await;
     }
 

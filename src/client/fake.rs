@@ -157,7 +157,7 @@ impl FakeServer {
         Arc::new(FakeClient { server: self.clone(), user: user.to_owned() })
     }
 
-    /// Rejects the writes for which `gate` returns a Status.
+    /// Installs the hook `gate`, which sees each write request and rejects it by returning a Status.
     pub fn set_gate(
         &self,
         gate: impl Fn(&Request, &Value) -> Option<Status> + Send + Sync + 'static,
@@ -165,7 +165,7 @@ impl FakeServer {
         self.inner.state.lock().gate = Some(Arc::new(gate));
     }
 
-    /// Removes the gate, so that all writes are accepted.
+    /// Removes the hook installed by `set_gate`, so that it rejects no more writes.
     pub fn clear_gate(&self) {
         self.inner.state.lock().gate = None;
     }
@@ -311,7 +311,7 @@ struct FakeClient {
 }
 
 impl FakeClient {
-    /// Logs a write and runs the gate on it.
+    /// Logs a write request and returns the error of the [`Gate`] hook, if that rejects it.
     fn admit(&self, verb: &'static str, target: &Target, body: &Value) -> Result<()> {
         let request = Request { user: self.user.clone(), verb, target: target.clone() };
         let gate = {

@@ -1,7 +1,7 @@
 //! Traits that connect the kubelet, the pod network and the API server.
 //!
-//! They are defined here because `runtime` and `net` may not import each other, and `api` is below both.
-//! `roles` wires the implementations together.
+//! They are defined here because of the module layering: `runtime` and `net` may not import each other,
+//! and `api` may import neither. `roles` wires the implementations together.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::Path;
@@ -32,7 +32,7 @@ pub struct PodRef {
 /// The addresses of a pod; the first is `status.podIP`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PodAddresses {
-    /// In the order of `status.podIPs`; never empty after an attach.
+    /// The pod's IPs in the order of `status.podIPs`. Never empty once the pod's network is set up.
     pub ips: Vec<IpAddr>,
 }
 
@@ -76,7 +76,7 @@ pub trait PodNetwork: Send + Sync + 'static {
 /// A reference-counted [`PodNetwork`].
 pub type SharedPodNetwork = Arc<dyn PodNetwork>;
 
-/// A streaming body of a request to a node or of its response. A followed log never ends.
+/// The streaming body of a kubelet API request or response. It may never end, as with `logs --follow`.
 pub type NodeBody = UnsyncBoxBody<Bytes, std::io::Error>;
 
 /// Creates a body from a buffer.

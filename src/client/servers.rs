@@ -31,7 +31,8 @@ pub struct Server {
     pub(super) authority: HeaderValue,
     /// The name to verify in the server's certificate.
     pub name: ServerName<'static>,
-    /// Cloned by each pending write and health check, to count who is monitoring this server.
+    /// A reference count of the pending writes and health checks that are monitoring this server's
+    /// health.
     monitors: Arc<()>,
     /// Cancelled to close all open connections. Each connection holds a clone.
     disconnect_token: Mutex<Arc<CancellationToken>>,
@@ -66,7 +67,8 @@ impl Server {
         Ok(tcp)
     }
 
-    /// Returns the token that closes new connections. Each connection holds it while it is open.
+    /// Returns the cancellation token that [`Self::disconnect`] cancels. Each connection holds a clone
+    /// while it is open.
     pub(super) fn disconnect_token(&self) -> Arc<CancellationToken> {
         self.disconnect_token.lock().clone()
     }
@@ -76,12 +78,14 @@ impl Server {
         std::mem::take(&mut *self.disconnect_token.lock()).cancel();
     }
 
-    /// Marks the server as monitored by the caller until the guard is dropped.
+    /// Returns a guard that tells other tasks, until it is dropped, that the caller is health-checking
+    /// this server.
     pub(super) fn monitor_guard(&self) -> Arc<()> {
         self.monitors.clone()
     }
 
-    /// Returns a monitor guard if the server has open connections and is not monitored yet.
+    /// Returns the server and its [`Self::monitor_guard`] if it has open connections and no task is
+    /// health-checking it yet.
     fn start_monitoring(self: &Arc<Self>) -> Option<(Arc<Self>, Arc<()>)> {
         // Hold the lock until the guard is taken, so that only one check starts.
         let disconnect_token = self.disconnect_token.lock();

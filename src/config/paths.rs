@@ -23,10 +23,10 @@ impl LocalPaths {
     pub fn find() -> Result<Self, Error> {
         let file = default_file().map(|path| read_file(&path)).transpose()?;
         let from_env = std::env::var_os("CLUSTERD_DATA_DIR").map(PathBuf::from);
-        Ok(Self::of(&file.unwrap_or_default(), from_env))
+        Ok(Self::from_config(&file.unwrap_or_default(), from_env))
     }
 
-    fn of(file: &Map<String, Value>, from_env: Option<PathBuf>) -> Self {
+    fn from_config(file: &Map<String, Value>, from_env: Option<PathBuf>) -> Self {
         let text = |key: &str| file.get(key).and_then(Value::as_str);
         let data_dir = from_env.or_else(|| text("data-dir").map(PathBuf::from));
         Self {
@@ -48,8 +48,8 @@ mod tests {
             data_dir: data_dir.into(),
             snapshot_dir: snapshot_dir.map(str::to_owned),
         };
-        assert_eq!(LocalPaths::of(file, None), paths("/srv", Some("s3://b")));
-        assert_eq!(LocalPaths::of(file, Some("/mnt".into())), paths("/mnt", Some("s3://b")));
-        assert_eq!(LocalPaths::of(&Map::new(), None), paths(DATA_DIR, None));
+        assert_eq!(LocalPaths::from_config(file, None), paths("/srv", Some("s3://b")));
+        assert_eq!(LocalPaths::from_config(file, Some("/mnt".into())), paths("/mnt", Some("s3://b")));
+        assert_eq!(LocalPaths::from_config(&Map::new(), None), paths(DATA_DIR, None));
     }
 }

@@ -138,8 +138,8 @@ impl Planner<'_> {
         slice
     }
 
-    /// Distributes the endpoints of one port set. It first fills the slices that must be updated anyway,
-    /// then one with capacity for all remaining endpoints, then new slices.
+    /// Distributes endpoints that have the same ports over EndpointSlices. It first fills the slices that
+    /// must be updated anyway, then one with capacity for all remaining endpoints, then new slices.
     fn distribute(
         &mut self,
         present: Vec<Arc<EndpointSlice>>,

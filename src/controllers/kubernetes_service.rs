@@ -54,7 +54,7 @@ impl ApiServers {
 
     /// The sorted addresses in the Service's IP family. Loopback addresses are excluded, because the API
     /// rejects them as endpoints.
-    fn same_family(&self) -> Vec<String> {
+    fn endpoint_addresses(&self) -> Vec<String> {
         let mut addresses = self.addresses.borrow().clone();
         let family = self.service_ip.is_ipv4();
         addresses.retain(|address| address.is_ipv4() == family && !address.is_loopback());
@@ -64,7 +64,7 @@ impl ApiServers {
 
     fn endpoints(&self) -> Value {
         let addresses: Vec<Value> =
-            self.same_family().into_iter().map(|ip| json!({"ip": ip})).collect();
+            self.endpoint_addresses().into_iter().map(|ip| json!({"ip": ip})).collect();
         let port = json!({"name": "https", "port": self.port, "protocol": "TCP"});
         json!({"apiVersion": "v1", "kind": "Endpoints",
             "metadata": {"name": NAME, "namespace": NAMESPACE,
@@ -74,7 +74,7 @@ impl ApiServers {
 
     fn slice(&self) -> Value {
         let endpoints: Vec<Value> = self
-            .same_family()
+            .endpoint_addresses()
             .into_iter()
             .map(|ip| json!({"addresses": [ip], "conditions": {"ready": true}}))
             .collect();
@@ -94,7 +94,7 @@ pub struct KubernetesService {
 }
 
 impl KubernetesService {
-    /// The task that watches the addresses runs under `tasks`.
+    /// Creates the controller. The background task that watches the API server addresses runs in `tasks`.
     pub fn new(servers: ApiServers, tasks: &Tasks) -> Self {
         Self { servers, tasks: tasks.clone() }
     }
@@ -171,7 +171,7 @@ impl Controller for KubernetesService {
             ensure::<Namespace>(pass, wanted, &[]).await?;
         }
         ensure::<Service>(pass, self.servers.service(), &[]).await?;
-        if self.servers.same_family().is_empty() {
+        if self.servers.endpoint_addresses().is_empty() {
             return Ok(Action::Await);
         }
         ensure::<Endpoints>(pass, self.servers.endpoints(), &["subsets"]).await?;

@@ -41,9 +41,9 @@ static BY_SERVICE: IndexBy<EndpointSlice> = IndexBy(|slice| {
 /// Protocol and port number.
 type Port = (String, i32);
 
-/// The load balancer's view of a node.
+/// The fields of a Node that determine whether its address is published as a load balancer ingress.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Host {
+struct IngressNode {
     name: String,
     address: String,
     ready: bool,
@@ -51,7 +51,7 @@ struct Host {
     kubelet: Option<i32>,
 }
 
-fn host(node: &Node) -> Option<Host> {
+fn host(node: &Node) -> Option<IngressNode> {
     let excluded = node.label(EXCLUDED).is_some_and(|value| !FALSE_VALUES.contains(&value));
     let taints = node.spec.as_ref().and_then(|spec| spec.taints.as_ref()).into_iter().flatten();
     let leaving = node.is_deleting() || taints.into_iter().any(|taint| taint.key == TO_BE_DELETED);
@@ -63,7 +63,7 @@ fn host(node: &Node) -> Option<Host> {
     let address = of("ExternalIP").or_else(|| of("InternalIP"))?.clone();
     let endpoints = status.daemon_endpoints.as_ref();
     let conditions = status.conditions.iter().flatten();
-    (!excluded && !leaving).then(|| Host {
+    (!excluded && !leaving).then(|| IngressNode {
         name: node.name().to_owned(),
         address,
         ready: conditions.into_iter().any(|one| one.type_ == "Ready" && one.status == "True"),
@@ -98,7 +98,7 @@ struct PlanInput<'a> {
     service: &'a Service,
     /// All Services that this controller manages.
     others: &'a [Arc<Service>],
-    hosts: &'a [Host],
+    hosts: &'a [IngressNode],
     /// The nodes with ready endpoints of the Service.
     serving: BTreeSet<String>,
     /// The API server port, which is also bound on node addresses.
@@ -115,8 +115,8 @@ fn plan(input: &PlanInput<'_>) -> std::result::Result<Vec<String>, String> {
             return Err(format!("port {port}/TCP is reserved by the nodes; use another port"));
         }
     }
-    // If the Service has other ports too, the proxy just skips the reserved ones: a Git server has 22
-    // next to 80 and 443.
+    // A Service that also has unreserved ports is accepted, and the proxy skips the reserved ones. For
+    // example, a Git server exposes port 22 along with 80 and 443.
     let reserved = RESERVED_PORTS.map(|(protocol, port)| (protocol.to_owned(), i32::from(port)));
     if let Some((protocol, port)) =
         wanted.first().filter(|_| wanted.iter().all(|one| reserved.contains(one)))
@@ -133,7 +133,7 @@ fn plan(input: &PlanInput<'_>) -> std::result::Result<Vec<String>, String> {
         }
     }
     let local = spec.and_then(|spec| spec.external_traffic_policy.as_deref()) == Some("Local");
-    let serves = |host: &&Host| !local || input.serving.contains(&host.name);
+    let serves = |host: &&IngressNode| !local || input.serving.contains(&host.name);
     let any_ready = input.hosts.iter().any(|host| host.ready);
     let hosts = input.hosts.iter().filter(|host| host.ready || !any_ready).filter(serves);
     let addresses: Vec<String> = hosts.map(|host| host.address.clone()).collect();
@@ -164,7 +164,8 @@ pub struct LoadBalancers {
 }
 
 impl LoadBalancers {
-    /// No Service may use `api_port`.
+    /// Creates the controller. `api_port` is the API server's port, which no Service may use on node
+    /// addresses.
     pub fn new(informers: &Informers, api_port: u16) -> Self {
         let slices = informers.of::<EndpointSlice>();
         slices.add_index(&BY_SERVICE);
@@ -272,7 +273,7 @@ impl LoadBalancers {
         service: &Service,
         key: &ObjectKey,
     ) -> std::result::Result<Vec<String>, String> {
-        let hosts: Vec<Host> = self.nodes.list("").iter().filter_map(|node| host(node)).collect();
+        let hosts: Vec<IngressNode> = self.nodes.list("").iter().filter_map(|node| host(node)).collect();
         plan(&PlanInput {
             service,
             others: &managed_services(&self.services),
@@ -312,7 +313,7 @@ mod tests {
             node("c", "192.168.0.3", "Unknown", json!({})),
             node("d", "192.168.0.4", "True", labels),
         ];
-        let hosts: Vec<Host> = nodes.iter().filter_map(host).collect();
+        let hosts: Vec<IngressNode> = nodes.iter().filter_map(host).collect();
         let serving = BTreeSet::from(["b".to_owned()]);
         let input = PlanInput { service, others, hosts: &hosts, serving, api_port: 6443 };
         plan(&input).map(|addresses| addresses.join(" "))

@@ -119,7 +119,8 @@ pub struct Entry {
     pub controller: Arc<dyn Controller>,
 }
 
-/// An empty `component` defaults to the service account name.
+/// Pairs a controller with its service account and its event source `component`. An empty `component`
+/// defaults to the service account name.
 fn entry(account: &'static str, component: &'static str, controller: impl Controller) -> Entry {
     let user = format!("{ACCOUNTS}{account}");
     let component = if component.is_empty() { account } else { component };

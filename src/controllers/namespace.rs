@@ -329,7 +329,7 @@ impl Controller for Namespaces {
             return Err(status);
         }
         if remaining.estimate > 0 {
-            // Most finalizers complete quickly, so the first checks come early.
+            // Poll sooner while the deletion is recent, because most finalizers complete quickly.
             let seconds = remaining.estimate.min(self.seconds_deleting(&namespace)) / 2 + 1;
             return Ok(Action::After(duration::from_seconds(seconds)));
         }

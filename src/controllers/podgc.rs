@@ -49,7 +49,8 @@ fn is_out_of_service(node: &Node) -> bool {
     !ready && taints.any(|taint| taint.key == OUT_OF_SERVICE)
 }
 
-/// `deleted` has the nodes that are missing beyond the quarantine.
+/// Selects the pods to delete. `deleted` names the nodes that have been missing for at least
+/// [`QUARANTINE`].
 fn plan(
     pods: &[Arc<Pod>],
     deleted: &BTreeSet<String>,
@@ -166,7 +167,7 @@ impl Controller for PodGc {
         vec![Arc::new(self.pods.clone()), Arc::new(self.nodes.clone())]
     }
 
-    /// A single key represents all pods.
+    /// Returns a single work queue key, because one reconcile scans all pods.
     fn keys(&self) -> Vec<ObjectKey> {
         vec![ObjectKey::default()]
     }

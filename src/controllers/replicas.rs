@@ -31,7 +31,7 @@ use crate::stdx::clock::SharedClock;
 /// Maximum number of pods created or deleted in one reconcile (upstream's `BurstReplicas`).
 const BURST_PODS: usize = 500;
 
-/// A condition of either kind.
+/// A status condition of a ReplicaSet or ReplicationController.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Condition {
     kind: String,
@@ -41,7 +41,7 @@ pub struct Condition {
     since: Option<Time>,
 }
 
-/// The status of either kind.
+/// The status of a ReplicaSet or ReplicationController.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct ReplicaStatus {
     replicas: i32,
@@ -178,7 +178,8 @@ enum Plan {
     Delete(Vec<Arc<Pod>>),
 }
 
-/// `related` has the pods of all ReplicaSets with the same owner, for ranking.
+/// Plans the pod creations or deletions that leave `wanted` active pods. `related` has the pods of all
+/// ReplicaSets with the same owner, and is used to rank pods for deletion.
 fn plan(wanted: i32, mut active: Vec<Arc<Pod>>, related: &[Arc<Pod>], now: Timestamp) -> Plan {
     let wanted = usize::try_from(wanted).unwrap_or(0);
     if active.len() < wanted {

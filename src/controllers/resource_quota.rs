@@ -29,7 +29,8 @@ use crate::stdx::clock::SharedClock;
 
 /// The resync period (upstream's `ResourceQuotaSyncPeriod`).
 const PERIOD: Duration = Duration::from_secs(5 * 60);
-/// The delay before the second count.
+/// The delay before usage is recalculated a second time, to catch writes made before `status.hard` was
+/// updated.
 const SECOND_COUNT_DELAY: Duration = Duration::from_secs(1);
 /// The delay after a resource could not be listed.
 const LIST_RETRY: Duration = Duration::from_secs(30);
@@ -41,7 +42,8 @@ pub struct Quotas {
     quotas: Informer<ResourceQuota>,
     kinds: Kinds,
     clock: SharedClock,
-    /// The uid, limits and time of each quota's last count. Losing this costs one recount.
+    /// The uid, hard limits and time of each quota's last usage calculation. It is in memory only, so a
+    /// restart causes one extra calculation.
     counted: Mutex<HashMap<ObjectKey, (String, Hard, Duration)>>,
 }
 
@@ -175,7 +177,8 @@ impl Controller for Quotas {
         }
         let used = used.into_iter().map(|(name, amount)| (name, ApiQuantity(amount.to_string())));
         let status = ResourceQuotaStatus { hard: Some(hard(&quota)), used: Some(used.collect()) };
-        // The update has the cached resourceVersion, so any charge since then causes a conflict.
+        // The update carries the cached resourceVersion, so it conflicts if the API server has changed
+        // `status.used` since then.
         let changed = ResourceQuota { status: Some(status), ..(*quota).clone() };
         match pass.apply(Change::update_status(&changed)).await {
             Err(status) if status.is_not_found() => Ok(Action::Await),

@@ -17,7 +17,7 @@ use super::*;
 use crate::client::http::Http;
 use crate::client::kubeconfig::Access;
 
-/// Upper bound on the duration of a wait.
+/// The maximum time that a test waits for an expected result.
 const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How a mock master handles requests.

@@ -166,12 +166,12 @@ pub(super) fn merge_update(gvr: &Gvr, subresource: &str, old: &Value, new: Value
         // annotations. No controller under test relies on those exceptions.
         "status" => {
             let mut merged = old.clone();
-            copy(&new, &mut merged, &["status"]);
+            copy_field(&new, &mut merged, &["status"]);
             merged
         }
         "finalize" => {
             let mut merged = old.clone();
-            copy(&new, &mut merged, &["spec", "finalizers"]);
+            copy_field(&new, &mut merged, &["spec", "finalizers"]);
             merged
         }
         _ => return Err(Status::no_such_path()),
@@ -186,10 +186,10 @@ pub(super) fn merge_update(gvr: &Gvr, subresource: &str, old: &Value, new: Value
         "deletionGracePeriodSeconds",
         "generation",
     ] {
-        copy(old, &mut merged, &["metadata", preserved]);
+        copy_field(old, &mut merged, &["metadata", preserved]);
     }
     if subresource.is_empty() && WITH_STATUS.contains(&gvr.resource.as_str()) {
-        copy(old, &mut merged, &["status"]);
+        copy_field(old, &mut merged, &["status"]);
         if old.get("spec") != merged.get("spec") {
             meta::set(&mut merged, &["metadata", "generation"], meta::generation(old) + 1);
         }
@@ -197,7 +197,7 @@ pub(super) fn merge_update(gvr: &Gvr, subresource: &str, old: &Value, new: Value
     Ok(merged)
 }
 
-fn copy(from: &Value, to: &mut Value, path: &[&str]) {
+fn copy_field(from: &Value, to: &mut Value, path: &[&str]) {
     match meta::at(from, path) {
         Some(value) => meta::set(to, path, value.clone()),
         None => {

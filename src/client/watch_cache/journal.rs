@@ -45,7 +45,8 @@ fn corrupt(reason: &str) -> std::io::Error {
     std::io::Error::new(std::io::ErrorKind::InvalidData, reason.to_owned())
 }
 
-/// Removes the file that `error` has left stale, and returns `error`.
+/// Removes a cache file that is out of date because an operation on it failed with `error`. Returns
+/// `error`.
 fn discard_file(path: &Path, error: std::io::Error) -> std::io::Error {
     if let Err(remove_error) = std::fs::remove_file(path)
         && remove_error.kind() != std::io::ErrorKind::NotFound

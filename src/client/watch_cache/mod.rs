@@ -36,16 +36,18 @@ use crate::stdx::tasks::{RESTART, Tasks};
 
 /// How long to wait for a new watch to be established before replaying the cache.
 const WATCH_START_TIMEOUT: Duration = Duration::from_secs(3);
-/// Minimum interval between flushes of a file. It is short because a node that starts without a master
-/// prefers the cache to the rules that are still in the kernel.
+/// Minimum interval between flushes of a cache file. It is short because a node that restarts without a
+/// reachable master overwrites its kernel network rules from the cache, even if the cache is older.
 const FLUSH_INTERVAL: Duration = Duration::from_millis(500);
 /// Backoff between attempts to reach an unavailable server.
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(10));
 /// Interval between scans for unused files.
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(60);
-/// How long a file must be unused before it is removed. A watcher without a server retries more often.
+/// How long a cache file must be unused before it is removed. A watcher that cannot reach a server
+/// retries at shorter intervals, so its file is kept.
 const UNUSED_AGE_MAX: Duration = Duration::from_secs(5 * 60);
-/// Tokens are refreshed at least daily, so an older one belongs to a deleted pod.
+/// The age at which a cached service account token is removed. Tokens are refreshed at least daily, so an
+/// older one belongs to a deleted pod.
 const TOKEN_AGE_MAX: Duration = Duration::from_secs(2 * 86_400);
 
 /// A `Client` that persists watches and service account tokens, and serves them while offline.
@@ -381,8 +383,8 @@ impl Client for CachingClient {
     }
 }
 
-/// Reopens the journal, if any, of a watch that resumes at `revision`. A file that ends earlier is
-/// removed, because the gap can never be filled.
+/// Reopens the journal, if any, of a watch that resumes at `revision`. A journal whose last revision is
+/// older is removed, because the watch will never deliver the events in between.
 async fn resume(path: &Path, revision: &str) -> Option<Journal> {
     if !path.exists() {
         return None;

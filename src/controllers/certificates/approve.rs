@@ -28,7 +28,8 @@ use crate::reconcile::driver::{Action, Controller};
 use crate::reconcile::informer::{CacheSync, Subscription};
 use crate::reconcile::{Change, Informer, Informers, Object, ObjectKey, Queue};
 
-/// The namespace of queue keys that refer to a Node. The dot makes it invalid as a real namespace.
+/// A placeholder namespace that marks a work queue key as naming a Node instead of a CSR. The dot makes
+/// it invalid as a real namespace.
 const NODE: &str = "a.node";
 
 /// The CSR approval controller.

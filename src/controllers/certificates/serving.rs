@@ -21,7 +21,8 @@ use crate::reconcile::informer::{CacheSync, Subscription};
 use crate::reconcile::{Executor, Informer, Object, ObjectKey, Queue, Recorder};
 use crate::stdx::tasks::Tasks;
 
-/// Whether an address is reserved because clients may expect an API server there.
+/// A predicate for IP addresses that no kubelet serving certificate may contain, because clients may
+/// expect an API server there.
 pub(crate) type Reserved = Box<dyn Fn(Ipv4Addr) -> bool + Send + Sync>;
 
 struct Approver {

@@ -36,8 +36,9 @@ fn decide<C: Object, T: Object>(owner: &C, selector: &Selector, object: &T) -> C
     }
 }
 
-/// Adopts and releases among `objects`, which are in the owner's namespace, and returns the ones it then
-/// controls. `finalizer` is added on adoption and removed on release.
+/// Adopts the orphans in `objects` that match the selector and releases the owned objects that do not.
+/// Returns the objects that `owner` then controls. `objects` must be in the owner's namespace.
+/// `finalizer` is added on adoption and removed on release.
 pub async fn claim<C: Object, T: Object>(
     pass: &Pass,
     owner: &C,

@@ -17,14 +17,16 @@ use crate::reconcile::{EventType, Object};
 use crate::stdx::backoff::Backoff;
 use crate::stdx::clock::SharedClock;
 
-/// The delay from the second failure on; the first pod is replaced at once.
+/// The backoff before a failed pod is replaced. It applies from the second failure on; the first failed
+/// pod is replaced at once.
 const DELAY: Backoff =
     Backoff { base: Duration::from_secs(1), max: Duration::from_secs(300), jitter: 0.0 };
-/// Only pods younger than this count, since a later failure does not indicate a loop.
+/// A pod's failure counts only if the pod is younger than this, since a later failure does not indicate a
+/// create-and-fail loop.
 const EARLY_SECONDS: i64 = 120;
 /// Failures are forgotten this long after the last delay has ended.
 const FORGET_AFTER: Duration = Duration::from_secs(300);
-/// Failed pods that a ReplicaSet or ReplicationController keeps for inspection.
+/// The number of failed pods that a ReplicaSet or ReplicationController keeps for inspection.
 const FAILED_PODS_MAX: usize = 5;
 
 #[derive(Default)]
@@ -33,18 +35,18 @@ struct OwnerBackoff {
     until: Duration,
     /// The owner's generation. A spec change resets the backoff.
     generation: Option<i64>,
-    /// The last failure, until an event has reported it.
+    /// The reason of the last pod failure, until a BackOff event has reported it.
     unreported: Option<String>,
 }
 
-/// Early failures by owner uid. After a restart the delays are reset.
+/// The pod replacement backoff of each owner, by uid. It is in memory only, so a restart resets it.
 #[derive(Clone)]
 pub struct FailureBackoff {
     by_owner: Arc<Mutex<HashMap<String, OwnerBackoff>>>,
     clock: SharedClock,
 }
 
-/// The DisruptionTarget reason of a pod that a taint evicts.
+/// Returns the reason of the pod's DisruptionTarget condition if the pod is being evicted by a taint.
 pub fn eviction(pod: &Pod) -> Option<&str> {
     let reason = condition(pod, "DisruptionTarget")?.reason.as_deref();
     reason.filter(|reason| *reason == "DeletionByTaintManager")
@@ -56,7 +58,7 @@ pub fn failure(pod: &Pod) -> Option<&str> {
     status.and_then(|it| it.reason.as_deref().or(it.phase.as_deref())).or(eviction(pod))
 }
 
-/// An owner's failed pods, except the newest few.
+/// Returns the terminated pods of the owner with this uid, except the newest [`FAILED_PODS_MAX`].
 pub fn surplus(pods: &Informer<Pod>, owner: &str) -> Vec<Arc<Pod>> {
     let mut failed = pods.owned_by(owner);
     failed.retain(|pod| {
@@ -72,7 +74,8 @@ impl FailureBackoff {
         Self { by_owner: Arc::default(), clock }
     }
 
-    /// Records a failure whenever `cause` first returns a reason for a pod of a `kind` owner.
+    /// Subscribes to pods whose controller is of kind `kind`, and records a failure for that controller
+    /// the first time `cause` returns a reason for a recently created pod.
     pub fn watch(
         &self,
         pods: &Informer<Pod>,

@@ -93,7 +93,8 @@ pub fn is_ready(pod: &Pod) -> bool {
 pub fn until_available(pod: &Pod, min_ready_seconds: i32, now: Timestamp) -> Option<Duration> {
     let since = ready_since(pod)?;
     if min_ready_seconds <= 0 {
-        // Available even if the node's clock is ahead.
+        // Without `minReadySeconds`, a ready pod is available even if its node's clock is ahead of the
+        // local one.
         return Some(Duration::ZERO);
     }
     let at = since + duration::from_seconds(min_ready_seconds);
@@ -114,7 +115,7 @@ fn restarts(pod: &Pod) -> (i32, i32) {
 }
 
 /// The base-2 logarithm of an age, so that pods of similar age tie and are deleted in random order.
-fn log_age(since: Option<Timestamp>, now: Timestamp) -> i64 {
+fn log2_age(since: Option<Timestamp>, now: Timestamp) -> i64 {
     let Some(since) = since else { return -1 };
     let age = now.duration_since(since).as_nanos();
     if age <= 0 { -1 } else { i64::from(127 - age.leading_zeros()) }
@@ -144,11 +145,11 @@ pub fn rank_for_deletion(pods: &mut [Arc<Pod>], related: &[Arc<Pod>], now: Times
             .then_with(|| deletion_cost(a).cmp(&deletion_cost(b)))
             .then_with(|| Reverse(colocated(a)).cmp(&Reverse(colocated(b))))
             .then_with(|| match ready {
-                (true, true) => log_age(ready_since(a), now).cmp(&log_age(ready_since(b), now)),
+                (true, true) => log2_age(ready_since(a), now).cmp(&log2_age(ready_since(b), now)),
                 _ => Ordering::Equal,
             })
             .then_with(|| Reverse(restarts(a)).cmp(&Reverse(restarts(b))))
-            .then_with(|| log_age(created(a), now).cmp(&log_age(created(b), now)))
+            .then_with(|| log2_age(created(a), now).cmp(&log2_age(created(b), now)))
             .then_with(|| a.uid().cmp(b.uid()))
     });
 }

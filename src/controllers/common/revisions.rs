@@ -23,14 +23,14 @@ pub const HASH: &str = "controller-revision-hash";
 /// Maximum length of the owner's name within a revision's name.
 const PREFIX_BYTES_MAX: usize = 223;
 
-/// The patch that restores this template.
+/// Returns the `data` of a ControllerRevision: a patch that restores this pod template.
 pub fn data(template: &PodTemplateSpec) -> Value {
     let mut template = serde_json::to_value(template).unwrap_or_default();
     template["$patch"] = json!("replace");
     json!({"spec": {"template": template}})
 }
 
-/// Whether a revision contains this data.
+/// Whether the `data` field of a ControllerRevision equals `data`.
 pub fn has_data(revision: &ControllerRevision, data: &Value) -> bool {
     revision.data.as_ref().is_some_and(|stored| stored.0 == *data)
 }

@@ -38,7 +38,7 @@ pub fn publishes_not_ready(service: &Service) -> bool {
     service.spec.as_ref().and_then(|spec| spec.publish_not_ready_addresses).unwrap_or(false)
 }
 
-/// Whether a pod can be an endpoint at all, ready or not.
+/// Whether a pod is eligible to be listed as a Service endpoint, regardless of its readiness.
 pub fn can_be_endpoint(pod: &Pod, include_terminating: bool) -> bool {
     !is_terminal(pod) && !addresses(pod).is_empty() && (include_terminating || !pod.is_deleting())
 }
@@ -78,7 +78,7 @@ pub struct Port {
     pub port: i32,
     /// TCP, UDP or SCTP.
     pub protocol: String,
-    /// As in the Service port.
+    /// The `appProtocol` of the Service port.
     pub app_protocol: Option<String>,
 }
 

@@ -349,7 +349,8 @@ impl Controller for CronJobs {
         let crons = self.crons.subscribe(move |event| {
             let Some(cron) = event.newest() else { return };
             let times = |cron: &CronJob| (cron.spec.schedule.clone(), cron.spec.time_zone.clone());
-            // A changed schedule starts at its next time, not at one in the past.
+            // After a schedule change, wait for the next scheduled time instead of running a past time of
+            // the new schedule.
             let changed = event.old.is_some_and(|old| times(old) != times(cron));
             let wait = parse_schedule(cron).ok().and_then(|schedule| schedule.wait(clock.now()));
             match wait.filter(|_| changed && event.new.is_some()) {

@@ -249,7 +249,8 @@ impl Controller for DaemonSets {
         let pods = handlers::enqueue_owners(&self.pods, &self.sets, selector, queue);
         let (all, of_revisions) = (self.sets.clone(), queue.clone());
         let revisions = self.revisions.subscribe(move |event| {
-            // A new revision with a controller was created by this controller or belongs to another one.
+            // Ignore the creation of a ControllerRevision that has a ControllerRef: either this
+            // controller just created it, or it belongs to another controller.
             let owned = event.new.is_some_and(|revision| revision.controller().is_some());
             if event.old.is_none() && owned {
                 return;

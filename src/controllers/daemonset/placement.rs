@@ -39,11 +39,11 @@ const TOLERATED_ON_HOST_NETWORK: (&str, &str) =
 /// Whether a node should run a pod of the DaemonSet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fit {
-    /// It should run a pod.
+    /// The node should run a daemon pod.
     Run,
-    /// It gets no new pod, but an existing one keeps running.
+    /// The node gets no new daemon pod, but an existing one keeps running.
     Keep,
-    /// It must not run a pod.
+    /// The node must not run a daemon pod.
     None,
 }
 
@@ -65,7 +65,7 @@ fn tolerate(spec: &mut PodSpec, (key, effect): (&str, &str)) {
 
 /// The pod template of a DaemonSet, prepared for matching against nodes.
 pub struct Placement {
-    /// The pod without its node affinity.
+    /// The daemon pod, before the affinity that pins it to one node is added.
     pod: Pod,
     /// `spec.template.spec.nodeName`, or "".
     pinned_node: String,
@@ -74,7 +74,7 @@ pub struct Placement {
 }
 
 impl Placement {
-    /// `hash` is the hash of the current revision.
+    /// Prepares the DaemonSet's pod template. `hash` is the hash of its current ControllerRevision.
     pub fn new(set: &DaemonSet, hash: &str) -> Self {
         let template = set.spec.as_ref().map(|spec| spec.template.clone()).unwrap_or_default();
         let mut pod = pods::from_template(&template, set);

@@ -32,7 +32,8 @@ pub struct FailedPodBackoff {
 }
 
 impl FailedPodBackoff {
-    /// Records a replacement, or returns the remaining backoff as the error. `now` is monotonic.
+    /// Records that a failed pod is being replaced, or returns the remaining backoff as the error if it
+    /// is too early. `now` is monotonic time.
     fn try_replace(&mut self, key: FailureKey, now: Duration) -> Result<(), Duration> {
         self.entries.retain(|_, (_, last)| now.saturating_sub(*last) <= 2 * RETRY_MAX);
         let delay = match self.entries.get(&key) {
@@ -47,7 +48,7 @@ impl FailedPodBackoff {
     }
 }
 
-/// The changes of one reconcile.
+/// The pod creations, pod deletions and events planned by one DaemonSet reconcile.
 #[derive(Debug, Default)]
 pub struct Steps {
     /// The nodes to create a pod on.

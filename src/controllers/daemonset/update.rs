@@ -74,7 +74,8 @@ impl Planner<'_> {
                     steps.delete.push(old.clone());
                     unavailable += 1;
                 }
-                // No pod, both pods, too many pods, or a new pod that is not available yet.
+                // The node counts as unavailable: it has no pod, both an old and a new pod, too many
+                // pods, or a new pod that is not available yet.
                 _ => unavailable += 1,
             }
         }

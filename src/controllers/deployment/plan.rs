@@ -16,7 +16,7 @@ use super::scale::{self, replicas};
 use super::sets::{self, DESIRED_REPLICAS, REVISION, available, size};
 use crate::reconcile::{Change, Object};
 
-/// A write, and the event to record if it succeeds.
+/// A write to a ReplicaSet, and the event to record if it succeeds.
 #[derive(Debug, PartialEq)]
 pub struct Step {
     pub change: Change,
@@ -24,10 +24,10 @@ pub struct Step {
     pub event: Option<String>,
 }
 
-/// The changes of one reconcile.
+/// The ReplicaSet writes and Deployment updates planned by one reconcile.
 #[derive(Debug, Default)]
 pub struct Plan {
-    /// Applied in order, up to the first failure.
+    /// The ReplicaSet writes, applied in order until one fails.
     pub steps: Vec<Step>,
     /// The Deployment's new revision annotation.
     pub revision: Option<String>,
@@ -37,7 +37,8 @@ pub struct Plan {
     pub requeue_after: Option<Duration>,
 }
 
-/// Plans from the ReplicaSets that the Deployment owns. Only Recreate uses `old_pods_run`.
+/// Plans the next step of a Deployment from the ReplicaSets that it owns. `old_pods_run` tells whether
+/// old ReplicaSets still have running pods; only the Recreate strategy uses it.
 pub fn plan(
     deployment: &Deployment,
     owned: &[Arc<ReplicaSet>],
@@ -81,7 +82,7 @@ struct PlannedSet {
 struct Planner<'a> {
     deployment: &'a Deployment,
     now: Timestamp,
-    /// Oldest first.
+    /// The Deployment's ReplicaSets, oldest first.
     sets: Vec<PlannedSet>,
     newest: Option<usize>,
     /// The current status, with the conditions that this reconcile has set.
@@ -244,7 +245,8 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// The only active ReplicaSet, or the latest if none is active.
+    /// The index of the only ReplicaSet with replicas, or of the latest if none has any. `None` if
+    /// several have replicas.
     fn only_active_or_latest(&self) -> Option<usize> {
         let active: Vec<usize> =
             (0..self.sets.len()).filter(|index| self.size(*index) > 0).collect();

@@ -36,12 +36,12 @@ const NOT_COPIED: &[&str] = &[
     "deprecated.deployment.rollback.to",
 ];
 
-/// `spec.replicas` of a set.
+/// `spec.replicas` of a ReplicaSet.
 pub fn size(set: &ReplicaSet) -> i32 {
     set.spec.as_ref().and_then(|spec| spec.replicas).unwrap_or(1)
 }
 
-/// `status.availableReplicas` of a set.
+/// `status.availableReplicas` of a ReplicaSet.
 pub fn available(set: &ReplicaSet) -> i32 {
     set.status.as_ref().and_then(|status| status.available_replicas).unwrap_or(0)
 }
@@ -65,8 +65,8 @@ pub fn has_template(set: &ReplicaSet, deployment: &Deployment) -> bool {
     theirs.zip(ours).is_some_and(|(a, b)| is_same_template(&without_hash(a), &without_hash(b)))
 }
 
-/// A template stored by an earlier release can hold zero values, such as `hostPID: false`, that the
-/// API server drops from a new ReplicaSet.
+/// Compares pod templates, ignoring zero values such as `hostPID: false`. A template stored by an earlier
+/// release can contain them, but the API server drops them from a new ReplicaSet.
 fn is_same_template(a: &PodTemplateSpec, b: &PodTemplateSpec) -> bool {
     fn images(template: &PodTemplateSpec) -> impl Iterator<Item = &Option<String>> {
         template.spec.iter().flat_map(|spec| &spec.containers).map(|container| &container.image)
@@ -89,7 +89,7 @@ pub fn newest<'a>(deployment: &Deployment, sets: &'a [Arc<ReplicaSet>]) -> Optio
     matching.first().copied()
 }
 
-/// Oldest first, then by name.
+/// Orders ReplicaSets by creation time, oldest first, then by name.
 pub fn by_age(a: &ReplicaSet, b: &ReplicaSet) -> std::cmp::Ordering {
     let key = |set: &ReplicaSet| {
         (set.metadata.creation_timestamp.as_ref().map(|time| time.0), set.name().to_owned())
@@ -97,7 +97,7 @@ pub fn by_age(a: &ReplicaSet, b: &ReplicaSet) -> std::cmp::Ordering {
     key(a).cmp(&key(b))
 }
 
-/// A set's revision; 0 when it has none.
+/// The number in a ReplicaSet's revision annotation, or 0 if it has none.
 pub fn revision(set: &ReplicaSet) -> i64 {
     set.annotation(REVISION).and_then(|text| text.parse().ok()).unwrap_or(0)
 }

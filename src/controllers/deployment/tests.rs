@@ -22,7 +22,7 @@ fn deployment(replicas: i32, image: &str, more: Value) -> Deployment {
     serde_json::from_value(json!({"metadata": metadata, "spec": spec})).unwrap()
 }
 
-/// A stored ReplicaSet with the template of `of`.
+/// Builds an existing ReplicaSet with the pod template of the Deployment `of`.
 fn set(of: &Deployment, size: i32, available: i32, revision: i64) -> Arc<ReplicaSet> {
     let mut set = sets::new_replica_set(of, of.spec.as_ref().unwrap());
     sets::annotate_newest(of, &mut set, revision, true);
@@ -126,7 +126,8 @@ fn scaling_during_a_rollout_is_proportional() {
     let mut larger = deployment(20, "two", json!({}));
     larger.status = None;
     let plan = plan::plan(&larger, &sets, false, now());
-    // 25 replicas instead of 13, split 8 to 5.
+    // The total, including surge, grows from 13 to 25 replicas and keeps the ReplicaSets' ratio of 8 to
+    // 5.
     assert_eq!(summary(&plan), [("update", 15), ("update", 10)]);
 }
 

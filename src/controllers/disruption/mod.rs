@@ -183,7 +183,8 @@ fn status(
 }
 
 impl DisruptionController {
-    /// `kinds` lists the served kinds, for scale lookups.
+    /// Creates the controller. `kinds` provides API discovery, to find the scale subresource of a pod's
+    /// controller.
     pub fn new(informers: &Informers, kinds: Kinds, clock: SharedClock) -> Self {
         let (budgets, pods) = (informers.of(), informers.of());
         Self { budgets, pods, scales: ScaleFinder::new(informers, kinds), clock }

@@ -30,7 +30,7 @@ pub struct ScaleFinder {
 type Scale = (String, i32);
 
 impl ScaleFinder {
-    /// `kinds` lists the served kinds.
+    /// Creates a finder. `kinds` provides API discovery, to map an owner's kind to its resource.
     pub fn new(informers: &Informers, kinds: Kinds) -> Self {
         Self {
             replications: informers.of(),
@@ -112,7 +112,7 @@ impl ScaleFinder {
         }
     }
 
-    /// Reads the scale subresource of any other kind.
+    /// Reads the scale subresource of an owner whose kind has no informer cache here.
     async fn fetch_scale(
         &self,
         client: &SharedClient,

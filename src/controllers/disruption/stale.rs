@@ -36,7 +36,7 @@ impl StaleDisruptions {
     }
 }
 
-/// The time at which an active pod got the condition, unless the kubelet set it.
+/// The time at which an active pod got the DisruptionTarget condition, unless the kubelet set it.
 fn disruption_time(pod: &Pod) -> Option<Timestamp> {
     let condition = pods::condition(pod, "DisruptionTarget").filter(|it| it.status == "True")?;
     let by_kubelet = condition.reason.as_deref() == Some("TerminationByKubelet");

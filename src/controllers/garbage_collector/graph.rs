@@ -71,11 +71,11 @@ pub struct Node {
     pub identity: Identity,
     owners: Vec<Edge>,
     dependents: BTreeSet<Uid>,
-    /// It has a deletion timestamp.
+    /// Whether the object has a deletion timestamp.
     pub deleting: bool,
-    /// It is in foreground deletion and waits for its dependents.
+    /// Whether the object is in foreground deletion and waits for its dependents.
     pub foreground: bool,
-    /// It is being deleted and its dependents must be orphaned.
+    /// Whether the object is being deleted and its dependents must be orphaned.
     pub orphans: bool,
 }
 

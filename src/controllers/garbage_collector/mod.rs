@@ -69,7 +69,7 @@ impl DeletedOwners {
 struct Shared {
     graph: Mutex<Graph>,
     deleted: Mutex<DeletedOwners>,
-    /// Set while the controller runs.
+    /// The controller's work queue; `None` while the controller is not running.
     queue: Mutex<Option<Queue<ObjectKey>>>,
 }
 
@@ -89,11 +89,11 @@ impl Shared {
     }
 }
 
-/// The served kinds by [`unversioned`] resource.
+/// The kinds that the API server serves, keyed by group and resource (see [`unversioned`]).
 type Served = HashMap<Gvr, ServedKind>;
 
 /// The error for a kind that is not served or does not respond. It must not be taken as a deletion.
-fn no_match(text: String) -> Status {
+fn no_match_error(text: String) -> Status {
     Status::failure(503, "NoMatch", text)
 }
 
@@ -104,7 +104,8 @@ pub struct GarbageCollector {
     /// The last result of `kinds`, cached because every owner reference is resolved against it.
     served: ArcSwap<Served>,
     monitors: Mutex<Monitors>,
-    /// Resources whose read timed out, and when: they must not occupy all workers.
+    /// When a read of each resource last timed out, so that an unresponsive aggregated API or webhook
+    /// cannot tie up all workers.
     unresponsive: Mutex<HashMap<Gvr, Instant>>,
 }
 
@@ -120,7 +121,8 @@ struct Owners {
 }
 
 impl GarbageCollector {
-    /// Starts a monitor for each of `kinds`, through `client` and under `tasks`.
+    /// Creates the garbage collector and starts a watch for each resource in `kinds`. The watches use
+    /// `client` and run in `tasks`.
     pub fn new(client: SharedClient, kinds: Kinds, tasks: &Tasks) -> Self {
         let shared = Arc::new(Shared::default());
         let monitors = Mutex::new(Monitors::new(shared.clone(), client, tasks.child()));
@@ -147,12 +149,12 @@ impl GarbageCollector {
         }
         self.unresponsive.lock().retain(|_, since| since.elapsed() < DISCOVERY_PERIOD);
         if self.unresponsive.lock().contains_key(gvr) {
-            return Err(no_match(format!("{gvr} does not respond")));
+            return Err(no_match_error(format!("{gvr} does not respond")));
         }
         let has_no_name = |it: &Status| it.details.as_ref().is_none_or(|it| it.name.is_empty());
         match tokio::time::timeout(EXTENSION_READ_MAX, pass.client().get(target)).await {
             Ok(Err(status)) if status.is_not_found() && has_no_name(&status) => {
-                Err(no_match(format!("{gvr} is not served")))
+                Err(no_match_error(format!("{gvr} is not served")))
             }
             Ok(read) => read,
             Err(_) => {
@@ -177,7 +179,7 @@ impl GarbageCollector {
         let served = known.or_else(|| (self.kinds)().into_iter().find(matches));
         let Some(served) = served else {
             let text = format!("no matches for kind {kind:?} in version {api_version:?}");
-            return Err(no_match(text));
+            return Err(no_match_error(text));
         };
         Ok(match (served.namespaced, namespace) {
             (true, "") => None,
@@ -190,7 +192,7 @@ impl GarbageCollector {
         match &node.identity {
             Identity::Observed { gvr, namespace, name } => match self.served.load().get(&**gvr) {
                 Some(kind) => Ok(Some(Target::object(&kind.gvr, namespace, name))),
-                None => Err(no_match(format!("{} is not served", gvr.group_resource()))),
+                None => Err(no_match_error(format!("{} is not served", gvr.group_resource()))),
             },
             Identity::Virtual { api_version, kind, name, namespace } => {
                 self.resolve(api_version, kind, name, namespace)
@@ -275,7 +277,7 @@ impl GarbageCollector {
         let waits = !owners.waiting.is_empty() && !dependents.is_empty();
         if waits && dependents.iter().any(|(_, dependent)| dependent.foreground) {
             // Break a possible cycle of foreground deletions, which would deadlock.
-            unblock(pass, &target, &object).await?;
+            unblock_owner_references(pass, &target, &object).await?;
             let object = self.get(pass, &target).await?;
             return delete(pass, &target, &object, Propagation::Foreground).await;
         }
@@ -373,7 +375,7 @@ async fn remove_owners(
     patch(pass, target, object, json!({ "ownerReferences": remaining })).await
 }
 
-async fn unblock(pass: &Pass, target: &Target, object: &Value) -> Result<()> {
+async fn unblock_owner_references(pass: &Pass, target: &Target, object: &Value) -> Result<()> {
     let mut owners = meta::owners(object).to_vec();
     for owner in &mut owners {
         owner["blockOwnerDeletion"] = json!(false);

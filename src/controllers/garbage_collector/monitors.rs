@@ -36,7 +36,8 @@ struct Monitor {
     gvr: Arc<Gvr>,
     shared: Arc<Shared>,
     progress: watch::Sender<Progress>,
-    /// For an extension: when the collector stops waiting for its first list.
+    /// For a custom or aggregated resource: when the garbage collector stops waiting for the initial
+    /// list.
     deadline: Option<Instant>,
 }
 
@@ -65,7 +66,8 @@ impl Monitor {
 
 impl Sink for Monitor {
     fn replace(&self, items: Vec<Bytes>, revision: u64) {
-        // Before the collector starts no object can be missing, so skip the scan of the whole graph.
+        // `is_late` marks an initial list that arrives after the collector has started. An earlier
+        // initial list cannot reveal deleted objects, so it skips the scan of the whole graph.
         let is_late = self.revision() == 0 && self.shared.queue.lock().is_some();
         let known = || self.shared.graph.lock().of_resource(&self.gvr);
         let mut missing = (is_late || self.revision() > 0).then(known).unwrap_or_default();
@@ -176,8 +178,8 @@ impl Monitors {
         self.running.values().map(|it| it.monitor.clone() as Arc<dyn CacheSync>).collect()
     }
 
-    /// Starts and stops monitors to match `served`. Returns true while that of a removed resource is
-    /// draining.
+    /// Starts and stops monitors to match `served`. Returns true while the monitor of a removed resource
+    /// is still running to receive its last deletions.
     pub(super) fn sync<'a>(&mut self, served: impl Iterator<Item = &'a ServedKind>) -> bool {
         let mut wanted = HashSet::new();
         // Events have no owners or dependents, so they are not watched.
@@ -201,7 +203,8 @@ impl Monitors {
             running.tasks.stop_token().cancel();
             let known = shared.graph.lock().of_resource(gvr);
             for uid in known {
-                // An owner may still exist and be served again, so it keeps its edges.
+                // Keep objects with dependents in the graph: they may still exist, and their resource may
+                // be served again.
                 if shared.graph.lock().dependents(&uid).is_empty() {
                     let uids = shared.graph.lock().remove(&uid);
                     shared.enqueue(uids);
@@ -212,7 +215,8 @@ impl Monitors {
         self.running.len() > wanted.len()
     }
 
-    /// Starts watching a resource. A monitor of another version of it resumes from its revision.
+    /// Starts watching a resource. If another API version of it is being watched, that watch is stopped
+    /// and the new one resumes from its revision.
     fn start(&mut self, kind: &ServedKind) {
         let gvr = unversioned(&kind.gvr);
         let monitor = match self.running.remove(&gvr) {

@@ -22,7 +22,8 @@ const INDEX_VARIABLE: &str = "JOB_COMPLETION_INDEX";
 /// Maximum length of `generateName`.
 const PREFIX_BYTES_MAX: usize = 58;
 
-/// The numbers of counted and of ignored failures of the pod's index before this pod.
+/// Returns how many earlier pods with this pod's completion index failed: those counted towards the
+/// backoff limit, and those ignored by the pod failure policy.
 pub fn failures(pod: &Pod) -> (i32, i32) {
     let read = |key: &str| pod.annotation(key).and_then(|it| it.parse().ok()).unwrap_or(0);
     (read(FAILURES), read(IGNORED_FAILURES))

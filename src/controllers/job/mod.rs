@@ -43,7 +43,8 @@ const MANAGED_BY_US: &str = "kubernetes.io/job-controller";
 pub struct Jobs {
     jobs: Informer<Job>,
     pods: Informer<Pod>,
-    /// For evicted pods only: they are deleted, so the backoff of the plan cannot count them.
+    /// The backoff for replacing evicted pods. They are deleted, so the Job's regular backoff, which
+    /// counts existing failed pods, misses them.
     evictions: FailureBackoff,
     clock: SharedClock,
 }
@@ -58,8 +59,8 @@ impl Jobs {
         }
     }
 
-    /// Pods of this Job name whose tracking finalizer will never be removed by counting: their Job is
-    /// deleted or finished, or they were orphaned.
+    /// Returns the pods of the Job named by `key` that still have the tracking finalizer but will never
+    /// be counted, because the Job is deleted or finished, or they were orphaned.
     fn abandoned_pods(&self, key: &ObjectKey, job: Option<&Job>) -> Vec<Arc<Pod>> {
         let live = job.filter(|job| !is_finished(job)).map(|job| job.uid());
         let mut pods = self.pods.list(&key.namespace);
@@ -82,7 +83,8 @@ impl Jobs {
         if plan.uncounted_delete {
             failure = remove_finalizers(pass, &plan.delete).await;
         }
-        // On failure, skip the status, which assumes these deletions. The next reconcile recounts.
+        // If this fails, skip the status update, which assumes that these pods were deleted. The next
+        // reconcile counts them again.
         failure.and(pods::delete(pass, job, &plan.delete).await)?;
         let planned = plan.create.len();
         let results = pods::create(pass, job, plan.create).await;
@@ -191,7 +193,8 @@ impl Controller for Jobs {
     }
 }
 
-/// The Job that owns a pod, or that a tracked orphan's label names.
+/// The key of the Job that owns a pod. For an orphan with the tracking finalizer, the Job named in its
+/// job-name label.
 fn job_of(pod: &Pod) -> Option<ObjectKey> {
     let name = match pod.controller() {
         Some(owner) if owner.kind == "Job" => owner.name.as_str(),

@@ -31,8 +31,8 @@ const POD_BACKOFF: Backoff =
 pub struct Plan {
     /// Pods to delete.
     pub delete: Vec<Arc<Pod>>,
-    /// The Job keeps running, so the pods in `delete` lose their finalizer first and do not count as
-    /// failed.
+    /// Whether the pods in `delete` lose their tracking finalizer first, so that they do not count as
+    /// failed. Set if the Job keeps running.
     pub uncounted_delete: bool,
     /// Pods to create.
     pub create: Vec<Pod>,
@@ -304,7 +304,7 @@ impl<'a> Planner<'a> {
                 }
             }
             self.check_failed_indexes(&failed);
-            self.find_replaced(&tracked, &failed);
+            self.find_pods_to_replace(&tracked, &failed);
             self.failed_indexes = Some(failed);
         }
         if self.outcome.is_none()
@@ -328,7 +328,7 @@ impl<'a> Planner<'a> {
         }
     }
 
-    fn find_replaced(&mut self, tracked: &[(i32, Arc<Pod>)], failed: &Indexes) {
+    fn find_pods_to_replace(&mut self, tracked: &[(i32, Arc<Pod>)], failed: &Indexes) {
         let active: BTreeSet<i32> = self.active.iter().filter_map(|pod| index_of(pod)).collect();
         let mut replaced: BTreeMap<i32, Arc<Pod>> = BTreeMap::new();
         for (index, pod) in tracked.iter().filter(|(_, pod)| self.is_failed(pod)) {
@@ -425,7 +425,8 @@ impl<'a> Planner<'a> {
         pods::rank_for_deletion(&mut left, &[], self.now);
         if self.is_indexed() {
             let mut seen = BTreeSet::new();
-            // Iterate from the last to delete, so that the best pod of each index is kept.
+            // Iterate in reverse deletion order, so that each completion index keeps the pod that would
+            // be deleted last.
             left = left
                 .into_iter()
                 .rev()
@@ -453,10 +454,10 @@ impl<'a> Planner<'a> {
         let after: Vec<Timestamp> =
             failures.filter(|at| done.is_none_or(|done| *at > done)).collect();
         let Some(last) = after.iter().max() else { return Duration::ZERO };
-        self.wait_after(*last, saturating_i32(after.len()))
+        self.backoff_left_after(*last, saturating_i32(after.len()))
     }
 
-    fn wait_after(&self, last: Timestamp, failures: i32) -> Duration {
+    fn backoff_left_after(&self, last: Timestamp, failures: i32) -> Duration {
         let delay = POD_BACKOFF.exact(failures.unsigned_abs());
         let left = (last + delay).duration_since(self.now);
         Duration::try_from(left).unwrap_or(Duration::ZERO)
@@ -479,7 +480,7 @@ impl<'a> Planner<'a> {
             let replaced = self.replaced.get(&index).map(|pod| &**pod);
             let wait = replaced.map_or(Duration::ZERO, |pod| {
                 let (counted, ignored) = job_pods::failures(pod);
-                self.wait_after(job_pods::finished_at(pod), counted + ignored + 1)
+                self.backoff_left_after(job_pods::finished_at(pod), counted + ignored + 1)
             });
             if wait.is_zero() {
                 let pod = job_pods::pod(self.job, self.spec, Some(index), replaced);

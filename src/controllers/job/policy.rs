@@ -84,7 +84,8 @@ fn matching_container(
     all.find_map(matches)
 }
 
-/// The message of the first success rule that the succeeded indexes meet.
+/// Returns the condition message for the first `successPolicy` rule that the succeeded indexes satisfy,
+/// if any.
 pub fn success(job: &Job, succeeded: &Indexes) -> Option<String> {
     let spec = job.spec.as_ref()?;
     let policy = spec.success_policy.as_ref()?;

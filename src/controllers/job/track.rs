@@ -47,7 +47,8 @@ impl Planner<'_> {
         self.set_final_conditions(waits);
     }
 
-    /// Moves the uids of pods without the finalizer into the counters.
+    /// Removes the pods that no longer have the tracking finalizer from `uncountedTerminatedPods`, and
+    /// adds them to `status.succeeded` or `status.failed`.
     fn flush_uncounted(&mut self, tracked: &BTreeSet<String>) {
         let status = &mut self.plan.status;
         let uncounted = status.uncounted_terminated_pods.get_or_insert_default();
@@ -76,7 +77,7 @@ impl Planner<'_> {
         let failing = self.outcome.as_ref().is_some_and(|outcome| !outcome.success);
         for pod in self.pods.iter().filter(|pod| is_tracked(pod)) {
             let pod_failed = self.is_failed(pod);
-            if !self.may_release(pod, pod_failed) {
+            if !self.may_remove_finalizer(pod, pod_failed) {
                 continue;
             }
             self.plan.release.push(pod.clone());
@@ -111,7 +112,7 @@ impl Planner<'_> {
         full
     }
 
-    fn may_release(&self, pod: &Pod, pod_failed: bool) -> bool {
+    fn may_remove_finalizer(&self, pod: &Pod, pod_failed: bool) -> bool {
         if self.job.is_deleting() || self.outcome.is_some() || phase(pod) == "Succeeded" {
             return true;
         }

@@ -52,7 +52,7 @@ struct MonitorState {
     known: BTreeMap<String, String>,
 }
 
-/// The changes of one reconcile.
+/// The events, Node status updates and taint changes planned by one reconcile.
 #[derive(Default)]
 struct Plan {
     /// Node name, node uid, reason and message.
@@ -67,8 +67,8 @@ struct Plan {
     requeue_after: Option<Duration>,
 }
 
-/// The node's taints with `key` as the only not-ready or unreachable `NoExecute` taint; `None` if they
-/// are already so.
+/// Returns the node's taints with its not-ready or unreachable `NoExecute` taint replaced by `key`, or
+/// removed if `key` is `None`. Returns `None` if nothing changes.
 fn with_eviction_taint(node: &Node, key: Option<&str>, now: Timestamp) -> Option<Vec<Taint>> {
     let present = node.spec.as_ref().and_then(|spec| spec.taints.clone()).unwrap_or_default();
     let ours = |it: &Taint| it.effect == EFFECT && [NOT_READY, UNREACHABLE].contains(&&*it.key);
@@ -100,7 +100,8 @@ fn required_taint(node: &Node) -> Option<Option<&'static str>> {
 }
 
 impl MonitorState {
-    /// `lease` looks up a node's Lease. `now` is monotonic; `time` is the wall-clock time to write.
+    /// Plans the condition and taint changes of all nodes. `lease` looks up a node's Lease. `now` is
+    /// monotonic time; `time` is the wall-clock time for timestamps.
     fn plan(
         &mut self,
         nodes: &[Arc<Node>],
@@ -299,7 +300,7 @@ impl Controller for NodeLifecycle {
         ]
     }
 
-    /// A single key represents all nodes.
+    /// Returns a single work queue key, because one reconcile handles all nodes.
     fn keys(&self) -> Vec<ObjectKey> {
         vec![ObjectKey::default()]
     }

@@ -1,4 +1,5 @@
-//! Per-zone eviction rate limits: slower if much of a zone is down, and none if all nodes are.
+//! Per-zone eviction rate limits. Evictions slow down if much of a zone is down, and stop if all nodes
+//! are down.
 //!
 //! Many nodes that become unresponsive together are more likely partitioned than dead, and evicting all
 //! their pods would do more harm (upstream's `handleDisruption`).

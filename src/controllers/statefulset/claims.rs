@@ -27,7 +27,8 @@ fn refers_to<T: Object>(reference: &OwnerReference, object: &T) -> bool {
         && reference.name == object.name()
 }
 
-/// Whether the claim is owned by an earlier object of the same name, and so will be garbage collected.
+/// Whether the PVC is owned by an earlier pod or StatefulSet with the name of `object` but another uid,
+/// and so will be garbage collected.
 pub fn is_stale<T: Object>(claim: &PersistentVolumeClaim, object: &T) -> bool {
     let owners = claim.metadata.owner_references.as_deref().unwrap_or_default();
     let named = owners.iter().find(|owner| refers_to(owner, object));

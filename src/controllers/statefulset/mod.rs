@@ -250,7 +250,7 @@ impl Controller for StatefulSets {
         let failures = self.backoff.watch(&self.pods, "StatefulSet", failure_backoff::failure);
         let sets = handlers::enqueue_self(&self.sets, queue);
         let pods = handlers::enqueue_owners(&self.pods, &self.sets, selector, queue);
-        // A pod may be waiting for the claims of its predecessor to be deleted.
+        // A pod may be waiting for the PVCs of the previous pod with its name to be deleted.
         let (all, queue) = (self.sets.clone(), queue.clone());
         let claims = self.claims.subscribe(move |event| {
             if let (Some(deleted), None) = (event.old, event.new) {

@@ -37,7 +37,8 @@ pub enum Step {
 }
 
 impl Step {
-    /// Whether it is part of replacing a failed pod, which stays visible during a backoff.
+    /// Whether this step creates a pod or deletes a terminated one. Such steps are deferred during a
+    /// failure backoff, so the failed pod can still be inspected.
     pub fn replaces(&self) -> bool {
         matches!(self, Self::Create(_)) || matches!(self, Self::Delete(pod) if is_terminal(pod))
     }
@@ -52,13 +53,14 @@ pub struct Planner<'a> {
     pub update: &'a ControllerRevision,
     /// Whether the owner references of a pod's claims are up to date.
     pub owned: &'a dyn Fn(&Pod) -> bool,
-    /// Whether a pod must wait for the claims of its predecessor to be deleted.
+    /// Whether a pod must wait for the PVCs of the previous pod with its name to be deleted.
     pub stale: &'a dyn Fn(&Pod) -> bool,
     /// Wall-clock time.
     pub now: Timestamp,
 }
 
-/// The strategy's partition; `None` for OnDelete.
+/// Returns `rollingUpdate.partition`: `None` for the OnDelete strategy, and `Some(None)` if
+/// `rollingUpdate` is unset.
 fn partition(set: &StatefulSet) -> Option<Option<i32>> {
     let strategy = set.spec.as_ref().and_then(|spec| spec.update_strategy.as_ref());
     if strategy.and_then(|strategy| strategy.type_.as_deref()) == Some("OnDelete") {

@@ -1,7 +1,7 @@
 //! Creates and deletes the VolumeAttachments of CSI volumes, and lists them in the Nodes' status.
 //!
-//! The key is the volume's driver and handle, so that one pass sees all nodes that want it, even
-//! through several PersistentVolumes.
+//! The work queue key is the volume's CSI driver and handle, so that one reconcile sees all nodes that
+//! need the volume, even through several PersistentVolumes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -20,7 +20,8 @@ use crate::reconcile::storage::{Bindable, claim_key, claim_uid, claims_of, csi, 
 use crate::reconcile::{Change, InformerEvent, Object, ObjectKey, local_path};
 use crate::stdx::ids;
 
-/// How long a node that is not ready may keep a volume that no pod needs (upstream's value).
+/// How long to wait for a node that is not ready to unmount an unneeded volume before it is
+/// force-detached (upstream's value).
 const UNMOUNT_WAIT_MAX: Duration = Duration::from_secs(6 * 60);
 const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service";
 const PLUGIN: &str = "kubernetes.io/csi/";
@@ -84,11 +85,11 @@ fn all_keys(state: &State) -> Vec<ObjectKey> {
     state.volumes.list("").iter().filter_map(|volume| key_of(volume)).collect()
 }
 
-fn of_claim(state: &State, claim: &PersistentVolumeClaim) -> Vec<ObjectKey> {
+fn keys_for_claim(state: &State, claim: &PersistentVolumeClaim) -> Vec<ObjectKey> {
     Vec::from_iter(state.volume_of(claim).and_then(|volume| key_of(&volume)))
 }
 
-fn of_attachment(state: &State, attachment: &VolumeAttachment) -> Option<ObjectKey> {
+fn key_for_attachment(state: &State, attachment: &VolumeAttachment) -> Option<ObjectKey> {
     key_of(&*state.attached_volume(attachment)?)
 }
 
@@ -96,14 +97,14 @@ fn attachment_changed(state: &State, event: InformerEvent<'_, VolumeAttachment>)
     if let (Some(deleted), None) = (event.old, event.new) {
         state.unneeded_since.lock().remove(deleted.uid());
     }
-    Vec::from_iter(event.newest().and_then(|attachment| of_attachment(state, attachment)))
+    Vec::from_iter(event.newest().and_then(|attachment| key_for_attachment(state, attachment)))
 }
 
 fn watch(on: &mut Triggers) {
     on.state.volumes.add_index(&BY_UNIQUE_NAME);
     on.state.attachments.add_index(&BY_VOLUME);
     on.object(|state| &state.volumes, |_, volume| Vec::from_iter(key_of(volume)));
-    on.object(|state| &state.claims, of_claim);
+    on.object(|state| &state.claims, keys_for_claim);
     on.object(|state| &state.drivers, |state, _| all_keys(state));
     on.event(|state| &state.attachments, attachment_changed);
     on.object(
@@ -111,7 +112,7 @@ fn watch(on: &mut Triggers) {
         |state, pod| {
             let claims =
                 claims_of(pod).into_iter().filter_map(|(key, _)| state.claims.get_by_key(&key));
-            claims.flat_map(|claim| of_claim(state, &claim)).collect()
+            claims.flat_map(|claim| keys_for_claim(state, &claim)).collect()
         },
     );
     on.object(
@@ -120,7 +121,7 @@ fn watch(on: &mut Triggers) {
             state
                 .attachments_on(node.name())
                 .iter()
-                .filter_map(|it| of_attachment(state, it))
+                .filter_map(|it| key_for_attachment(state, it))
                 .collect()
         },
     );
@@ -150,7 +151,7 @@ fn plan(state: &State, key: &ObjectKey) -> Option<Plan> {
     let driver = state.drivers.get("", &csi(volumes.first()?)?.driver);
     let live = present.values().filter(|attachment| !attachment.is_deleting());
     if driver.is_some_and(|driver| driver.spec.attach_required == Some(false)) {
-        return Some(Plan::of(live.map(|attachment| Change::delete(&**attachment))));
+        return Some(Plan::from_changes(live.map(|attachment| Change::delete(&**attachment))));
     }
     let (mut plan, mut wanted) = (Plan::default(), BTreeSet::new());
     let mut occupied: BTreeSet<String> = present.keys().cloned().collect();
@@ -238,7 +239,8 @@ fn plan_status(state: &State, key: &ObjectKey) -> Option<Plan> {
             Some(volume) if attachment.status.as_ref().is_some_and(|it| it.attached) => {
                 attached.extend(unique_name(&volume).map(|name| (name, volume)));
             }
-            // Its PersistentVolume is gone, so the attachment loop cannot find it.
+            // The attachment's PersistentVolume is deleted, so the `ATTACHMENTS` controller cannot find
+            // it. Delete it here once the node no longer uses the volume.
             None if !in_use
                 .iter()
                 .any(|it| attachment_name(it, &key.name).as_deref() == Some(attachment.name())) =>
@@ -269,7 +271,8 @@ fn plan_status(state: &State, key: &ObjectKey) -> Option<Plan> {
     Some(plan)
 }
 
-/// The name of the attachment of a volume, given by its unique name, to a node.
+/// Returns the name of the VolumeAttachment for a volume and a node. `volume` is the volume's
+/// [`unique_name`].
 fn attachment_name(volume: &str, node: &str) -> Option<String> {
     let (driver, handle) = volume.strip_prefix(PLUGIN)?.split_once('^')?;
     Some(format!("csi-{}", ids::hex(&Sha256::digest(format!("{handle}{driver}{node}")))))

@@ -26,7 +26,7 @@ pub(super) const LOOP: Loop = Loop {
     plan,
 };
 
-/// Claims by their volume; unbound ones are under "".
+/// The index of PVCs by `spec.volumeName`; unbound ones are under "".
 static BY_VOLUME: IndexBy<PersistentVolumeClaim> =
     IndexBy(|claim| vec![volume_name(claim).to_owned()]);
 
@@ -49,14 +49,14 @@ fn affected_claims(state: &State, volume: &PersistentVolume) -> Vec<ObjectKey> {
 fn plan(state: &State, key: &ObjectKey) -> Option<Plan> {
     let claim = &*state.claims.get_by_key(key)?;
     if claim.annotation(BIND_COMPLETED).is_some() {
-        return verify(state, claim);
+        return sync_bound_claim(state, claim);
     }
     let change = match volume_name(claim) {
         _ if claim.is_deleting() => None,
         "" => find_volume(state, claim),
         name => bind_named(state, claim, name),
     };
-    Some(Plan::of(change))
+    Some(Plan::from_changes(change))
 }
 
 fn find_volume(state: &State, claim: &PersistentVolumeClaim) -> Option<Change> {
@@ -128,7 +128,7 @@ fn bind_named(state: &State, claim: &PersistentVolumeClaim, name: &str) -> Optio
 }
 
 /// Completes the status of a bound claim, or marks it as Lost.
-fn verify(state: &State, claim: &PersistentVolumeClaim) -> Option<Plan> {
+fn sync_bound_claim(state: &State, claim: &PersistentVolumeClaim) -> Option<Plan> {
     let name = volume_name(claim);
     match state.volumes.get("", name) {
         None if name.is_empty() => {
@@ -144,7 +144,7 @@ fn verify(state: &State, claim: &PersistentVolumeClaim) -> Option<Plan> {
             )
         }
         Some(volume) if claim_key(&volume).is_none() || is_for(&volume, claim) => {
-            Some(Plan::of(bind(&volume, claim)))
+            Some(Plan::from_changes(bind(&volume, claim)))
         }
         Some(_) => {
             let message = "Two claims are bound to the same volume, this one is bound incorrectly";
@@ -162,10 +162,11 @@ fn mark_lost(claim: &PersistentVolumeClaim, reason: &str, message: &str) -> Opti
     status.phase = Some("Lost".to_owned());
     (status.access_modes, status.capacity) = (None, None);
     status.current_volume_attributes_class_name = None;
-    Some(Plan::of([Change::update_status(&lost), warning(claim, reason, message)]))
+    Some(Plan::from_changes([Change::update_status(&lost), warning(claim, reason, message)]))
 }
 
-/// Returns the next write of a binding.
+/// Returns the next update that binding a PVC to a PV needs: the PV's `claimRef`, then the PVC's
+/// `volumeName` and annotations, then the PVC's status.
 fn bind(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> Option<Change> {
     if claim_uid(volume) != claim.uid() {
         return Some(Change::update(&bound_to(volume, claim)));
@@ -179,11 +180,13 @@ fn bind(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> Option<Chan
         annotate(&mut bound.metadata, BIND_COMPLETED, "yes");
         return Some(Change::update(&bound));
     }
-    // The volume is protected from deletion before any pod can use the claim.
+    // Wait for the PV's phase to be Bound, which protects it from deletion, before any pod can use the
+    // PVC.
     let spec = volume.spec.as_ref().filter(|_| volume.phase() == "Bound")?;
     let status = bound.status.get_or_insert_default();
     status.access_modes.clone_from(&spec.access_modes);
-    // Later changes of these fields are up to the resizer.
+    // Copy capacity and attributes class only on the initial binding; afterwards the volume resizer
+    // updates them.
     if claim.phase() != "Bound" {
         status.phase = Some("Bound".to_owned());
         status.capacity.clone_from(&spec.capacity);

@@ -49,5 +49,5 @@ fn plan(state: &State, key: &ObjectKey) -> Option<Plan> {
     });
     let on_failure =
         Some(warning(pod, "FailedBinding", "cannot create the claim of an ephemeral volume"));
-    Some(Plan { on_failure, ..Plan::of(changes) })
+    Some(Plan { on_failure, ..Plan::from_changes(changes) })
 }

@@ -32,19 +32,19 @@ fn plan(state: &State, key: &ObjectKey) -> Option<Plan> {
     if local_provision::node_of(volume).is_none() {
         let message = "waiting for an external controller to expand this PVC";
         let waits = capacity(volume) < wanted && allocated < wanted;
-        return waits.then(|| Plan::of([normal(claim, "ExternalExpanding", message)]));
+        return waits.then(|| Plan::from_changes([normal(claim, "ExternalExpanding", message)]));
     }
     let storage = json!({"storage": wanted.to_string()});
     // This may also shrink the volume: a user can lower a request that the node had no space for.
     if capacity(volume) != wanted {
-        return Some(Plan::of([Change::merge_exact(
+        return Some(Plan::from_changes([Change::merge_exact(
             volume,
             json!({"spec": {"capacity": storage}}),
         )]));
     }
     if local_provision::attribute(volume, ENFORCE_SIZE) != Some("true") {
         let done = normal(claim, "VolumeResizeSuccessful", "Resize volume succeeded");
-        return Some(Plan::of([patch_status(claim, &json!({"capacity": storage})), done]));
+        return Some(Plan::from_changes([patch_status(claim, &json!({"capacity": storage})), done]));
     }
     let pending = json!({
         "allocatedResources": storage,
@@ -53,7 +53,7 @@ fn plan(state: &State, key: &ObjectKey) -> Option<Plan> {
             "lastTransitionTime": time::seconds(state.clock.now()),
             "message": "The node resizes the file system while a pod uses the volume."}],
     });
-    (allocated != wanted).then(|| Plan::of([patch_status(claim, &pending)]))
+    (allocated != wanted).then(|| Plan::from_changes([patch_status(claim, &pending)]))
 }
 
 fn patch_status(claim: &PersistentVolumeClaim, status: &Value) -> Change {

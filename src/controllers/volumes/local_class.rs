@@ -19,7 +19,8 @@ const RECREATE_AFTER: Duration = Duration::from_secs(60);
 pub(super) const LOOP: Loop = Loop {
     name: "local-path-class-controller",
     account: super::local_provision::ACCOUNT,
-    // The event handler enqueues the key. A resync would cut the delay short.
+    // No periodic resync: it would recreate a deleted class before `RECREATE_AFTER` has passed. `watch`
+    // enqueues the key instead.
     keys: |_| Vec::new(),
     watch,
     plan,
@@ -41,7 +42,7 @@ fn plan(state: &State, key: &ObjectKey) -> Option<Plan> {
     match (state.classes.get_by_key(key), state.local_storage) {
         (None, true) => Some(create(state.default_class().is_none())),
         (Some(class), false) if class.provisioner == PROVISIONER => {
-            Some(Plan::of([Change::delete(&*class)]))
+            Some(Plan::from_changes([Change::delete(&*class)]))
         }
         _ => None,
     }
@@ -64,7 +65,7 @@ fn create(is_default: bool) -> Plan {
         "fieldsType": "FieldsV1", "fieldsV1": {"f:metadata": {"f:annotations": {}}},
     }]}});
     let gvr = StorageClass::gvr();
-    Plan::of([
+    Plan::from_changes([
         Change::Create { target: Target::all(&gvr, ""), object },
         Change::Patch { target: Target::object(&gvr, "", BUILT_IN), kind: PatchKind::Merge, body },
     ])

@@ -1,7 +1,8 @@
 //! Requests that nodes delete the data of released local-path volumes, then deletes the volumes.
 //!
-//! The key is the node. Its annotations are synced with the volumes to delete, so a request that the node
-//! has not seen yet is withdrawn when the policy changes to `Retain`.
+//! The work queue key is the node name. Each deletion request is an annotation on the Node, and the
+//! annotations are kept in sync with the volumes to delete. A request that the node has not seen yet is
+//! therefore withdrawn when the reclaim policy changes to `Retain`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -50,7 +51,7 @@ fn node_changed(_: &State, event: InformerEvent<'_, Node>) -> Vec<ObjectKey> {
     Vec::from_iter(event.newest().filter(|_| changed).map(|node| node.key()))
 }
 
-/// The state of each request, by volume handle.
+/// The state of each data deletion request in the Node's annotations, by volume handle.
 fn requests(node: &Node) -> BTreeMap<&str, &str> {
     let all = node.metadata.annotations.iter().flatten();
     all.filter_map(|(key, value)| Some((key.strip_prefix(DELETE_PREFIX)?, value.as_str())))
@@ -66,7 +67,8 @@ fn deletes_data(volume: &PersistentVolume) -> bool {
     policy(volume) == "Delete" && !claim_uid(volume).is_empty()
 }
 
-/// Whether the volume is released. The phase alone lags when an administrator assigns another claim.
+/// Whether the volume is Released and not reassigned to an existing PVC. The phase alone is not enough,
+/// because it lags when an administrator changes `claimRef`.
 fn is_released(state: &State, volume: &PersistentVolume) -> bool {
     let claim = claim_key(volume).and_then(|key| state.claims.get_by_key(&key));
     let wanted = claim.is_some_and(|claim| {
@@ -75,7 +77,7 @@ fn is_released(state: &State, volume: &PersistentVolume) -> bool {
     volume.phase() == "Released" && !wanted
 }
 
-/// Returns the next write that removes the PersistentVolume.
+/// Returns the next step in removing the PersistentVolume: deleting it, then removing its finalizer.
 fn remove(volume: &PersistentVolume) -> Option<Change> {
     if volume.is_deleting() {
         set_finalizer(volume, FINALIZER, false)
@@ -89,9 +91,9 @@ fn plan(state: &State, key: &ObjectKey) -> Option<Plan> {
     let (released, remaining): (Vec<&PersistentVolume>, Vec<_>) =
         volumes.iter().map(|it| &**it).partition(|it| deletes_data(it) && is_released(state, it));
     let retained = remaining.iter().filter(|it| it.is_deleting() && !deletes_data(it));
-    let mut plan = Plan::of(retained.filter_map(|volume| remove(volume)));
+    let mut plan = Plan::from_changes(retained.filter_map(|volume| remove(volume)));
     let Some(node) = state.nodes.get_by_key(key) else {
-        released.iter().for_each(|volume| abandon(state, volume, &key.name, &mut plan));
+        released.iter().for_each(|volume| delete_volume_of_missing_node(state, volume, &key.name, &mut plan));
         return Some(plan);
     };
     let remaining: BTreeSet<&str> = remaining.iter().map(|volume| handle(volume)).collect();
@@ -126,7 +128,7 @@ fn plan(state: &State, key: &ObjectKey) -> Option<Plan> {
 }
 
 /// Deletes a volume whose Node no longer exists, after [`NODE_WAIT`].
-fn abandon(state: &State, volume: &PersistentVolume, node: &str, plan: &mut Plan) {
+fn delete_volume_of_missing_node(state: &State, volume: &PersistentVolume, node: &str, plan: &mut Plan) {
     let since =
         volume.status.as_ref().and_then(|status| status.last_phase_transition_time.as_ref());
     let waited =

@@ -13,7 +13,8 @@ use crate::reconcile::{Change, Object, ObjectKey};
 
 /// The provisioner's service account.
 pub(super) const ACCOUNT: &str = "clusterd-local-path";
-/// Keeps a volume until its reclaim policy has been applied, even if it is deleted before its claim.
+/// The finalizer that keeps a PV until its reclaim policy has been applied, even if the PV is deleted
+/// before its PVC.
 pub(super) const FINALIZER: &str = "local-path.clusterd.io/reclaim";
 const HOSTNAME: &str = "kubernetes.io/hostname";
 
@@ -28,7 +29,7 @@ pub(super) const LOOP: Loop = Loop {
     plan,
 };
 
-/// An attribute of a local-path volume.
+/// Returns an entry of a local-path volume's `csi.volumeAttributes`.
 pub(super) fn attribute<'a>(volume: &'a PersistentVolume, name: &str) -> Option<&'a str> {
     let source = csi(volume).filter(|source| source.driver == DRIVER)?;
     source.volume_attributes.as_ref()?.get(name).map(String::as_str)
@@ -52,28 +53,29 @@ fn plan(state: &State, key: &ObjectKey) -> Option<Plan> {
     let class = state.classes.get("", claim.class()).filter(|class| class.provisioner == DRIVER)?;
     let failed = format!("failed to provision volume with StorageClass {:?}", class.name());
     let disabled = (!state.local_storage).then_some("the server runs with --disable local-storage");
-    if let Some(reason) = disabled.or(unsupported(claim)) {
-        return Some(Plan::of([warning(
+    if let Some(reason) = disabled.or(unsupported_reason(claim)) {
+        return Some(Plan::from_changes([warning(
             claim,
             "ProvisioningFailed",
             &format!("{failed}: {reason}"),
         )]));
     }
     let Some(node) = state.nodes.get("", claim.annotation(SELECTED_NODE)?) else {
-        // The scheduler then selects another node.
+        // The selected node does not exist. Remove the annotation, so that the scheduler selects another
+        // node.
         let body = json!({"metadata": {"annotations": {SELECTED_NODE: null}}});
-        return Some(Plan::of([Change::merge_exact(claim, body)]));
+        return Some(Plan::from_changes([Change::merge_exact(claim, body)]));
     };
     let message = format!("Successfully provisioned volume {name}");
     let changes =
         [create(&name, claim, &class, &node), normal(claim, "ProvisioningSucceeded", &message)];
     Some(Plan {
         on_failure: Some(warning(claim, "ProvisioningFailed", &failed)),
-        ..Plan::of(changes)
+        ..Plan::from_changes(changes)
     })
 }
 
-fn unsupported(claim: &PersistentVolumeClaim) -> Option<&'static str> {
+fn unsupported_reason(claim: &PersistentVolumeClaim) -> Option<&'static str> {
     let spec = claim.spec.as_ref()?;
     let selects = spec.selector.as_ref().is_some_and(|selector| *selector != Default::default());
     let checks = [
@@ -99,7 +101,8 @@ fn create(name: &str, claim: &PersistentVolumeClaim, class: &StorageClass, node:
     {
         attributes[ENFORCE_SIZE] = "true".into();
     }
-    // Tools expect the label, but only the name is certain to be unique.
+    // Tools expect node affinity on the hostname label, but only the node name is certain to be unique,
+    // so use the label only if it equals the name.
     let (list, key) = match node.label(HOSTNAME) == Some(node.name()) {
         true => ("matchExpressions", HOSTNAME),
         false => ("matchFields", "metadata.name"),

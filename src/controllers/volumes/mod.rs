@@ -1,7 +1,8 @@
 //! The PersistentVolume controllers.
 //!
-//! Each is a [`Loop`] whose plan is a function of the caches. A plan writes an object at most once; that
-//! write requeues the key, and the next reconcile takes the next step.
+//! Each is defined by a [`Loop`], whose `plan` function computes the API writes from the informer caches.
+//! One reconcile writes an object at most once; the resulting watch event requeues the key, and the next
+//! reconcile takes the next step.
 
 mod attach;
 mod bind;
@@ -36,21 +37,22 @@ use crate::reconcile::{
 };
 use crate::stdx::clock::SharedClock;
 
-/// On a claim: the provisioner that should create its volume.
+/// The PVC annotation that names the provisioner that should create its volume.
 const PROVISIONER: &str = "volume.kubernetes.io/storage-provisioner";
-/// On a volume: the provisioner that created it and will delete it.
+/// The PV annotation that names the provisioner that created it and will delete it.
 const PROVISIONED_BY: &str = "pv.kubernetes.io/provisioned-by";
 /// The requeue delay after a [`Guard`] has found a stale cache.
 const STALE_RETRY: Duration = Duration::from_secs(1);
 
-/// The caches and settings that plans read.
+/// The informer caches and settings that the volume controllers share.
 struct State {
     caches: Caches,
     attributes_classes: Informer<VolumeAttributesClass>,
     clock: SharedClock,
     /// Whether the built-in provisioner is enabled.
     local_storage: bool,
-    /// By attachment uid: when the last pod stopped needing it. Losing this delays a forced detach.
+    /// When each VolumeAttachment, by uid, stopped being needed by any pod. It is in memory only, so a
+    /// restart delays a forced detach.
     unneeded_since: Mutex<HashMap<String, Duration>>,
 }
 
@@ -68,9 +70,11 @@ impl State {
     }
 }
 
-/// A live check before a step that may lose data, since one cache can lag behind another.
+/// A precondition that is checked against the API server before a write that may lose data, since one
+/// informer cache can lag behind another.
 enum Guard {
-    /// The object of this uid ("" for any) does not exist.
+    /// The target object does not exist, or has a uid other than this one. With an empty uid, it must not
+    /// exist at all.
     Gone(Target, String),
     /// No scheduled pod uses the claim.
     Unused(Arc<PersistentVolumeClaim>),
@@ -92,11 +96,11 @@ impl Guard {
     }
 }
 
-/// The result of planning one key.
+/// The API writes that one reconcile should make.
 #[derive(Default)]
 struct Plan {
     guard: Option<Guard>,
-    /// Applied in order, up to the first failure.
+    /// The writes, applied in order until one fails.
     changes: Vec<Change>,
     /// An event to record if a write fails; the error is appended to its message.
     on_failure: Option<Change>,
@@ -104,7 +108,7 @@ struct Plan {
 }
 
 impl Plan {
-    fn of(changes: impl IntoIterator<Item = Change>) -> Self {
+    fn from_changes(changes: impl IntoIterator<Item = Change>) -> Self {
         Self { changes: changes.into_iter().collect(), ..Self::default() }
     }
 
@@ -120,12 +124,12 @@ impl Plan {
 /// The definition of one volume controller.
 struct Loop {
     name: &'static str,
-    /// Its service account.
+    /// The service account that the controller runs as.
     account: &'static str,
     keys: fn(&State) -> Vec<ObjectKey>,
-    /// Adds the indexes that it needs and subscribes to changes.
+    /// Adds the informer indexes that the controller needs and registers its event handlers.
     watch: fn(&mut Triggers),
-    /// Returns `None` if there is nothing to do.
+    /// Plans the writes for one key. Returns `None` if there is nothing to do.
     plan: fn(&State, &ObjectKey) -> Option<Plan>,
 }
 

@@ -51,7 +51,7 @@ fn plan(state: &State, key: &ObjectKey) -> Option<Plan> {
         "" => {
             let reason = mismatch(volume, &claim)?;
             let message = format!("Cannot bind PersistentVolume {:?}: {reason}", volume.name());
-            Some(Plan::of([warning(&*claim, "VolumeMismatch", &message)]))
+            Some(Plan::from_changes([warning(&*claim, "VolumeMismatch", &message)]))
         }
         name if name == volume.name() => set_phase(state, volume, "Bound", None),
         // The claim got another volume while this one was provisioned.
@@ -76,7 +76,7 @@ fn set_phase(
     status.phase = Some(phase.to_owned());
     status.message = message.map(str::to_owned);
     status.last_phase_transition_time = Some(Time(state.clock.now()));
-    Some(Plan::of([Change::update_status(&changed)]))
+    Some(Plan::from_changes([Change::update_status(&changed)]))
 }
 
 fn release(state: &State, volume: &PersistentVolume) -> Option<Plan> {
@@ -106,5 +106,5 @@ fn unbind(volume: &PersistentVolume) -> Option<Plan> {
         Some(_) => spec.claim_ref = None,
         None => spec.claim_ref.as_mut()?.uid = None,
     }
-    Some(Plan::of([Change::update(&freed)]))
+    Some(Plan::from_changes([Change::update(&freed)]))
 }

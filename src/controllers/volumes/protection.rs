@@ -40,8 +40,8 @@ pub(super) const ATTRIBUTES_CLASSES: Loop = Loop {
     keys: |state| state.attributes_classes.keys(),
     watch: |on| {
         on.object(|state| &state.attributes_classes, own_key);
-        on.object(|state| &state.claims, |_, claim| named(&attributes_classes(claim)));
-        on.object(|state| &state.volumes, |_, volume| named(&[volume.attributes_class()]));
+        on.object(|state| &state.claims, |_, claim| cluster_scoped_keys(&attributes_classes(claim)));
+        on.object(|state| &state.volumes, |_, volume| cluster_scoped_keys(&[volume.attributes_class()]));
     },
     plan: |state, key| {
         let name = key.name.as_str();
@@ -62,7 +62,7 @@ pub(super) const ATTRIBUTES_CLASSES: Loop = Loop {
 
 fn protect<T: Object>(object: &T, finalizer: &str, in_use: &dyn Fn() -> bool) -> Option<Plan> {
     let change = set_finalizer(object, finalizer, !object.is_deleting())?;
-    (!object.is_deleting() || !in_use()).then(|| Plan::of([change]))
+    (!object.is_deleting() || !in_use()).then(|| Plan::from_changes([change]))
 }
 
 fn plan_claim(state: &State, key: &ObjectKey) -> Option<Plan> {
@@ -74,14 +74,16 @@ fn plan_claim(state: &State, key: &ObjectKey) -> Option<Plan> {
 
 /// Whether a pod keeps a claim from being deleted.
 fn blocks_deletion(pod: &Pod, claim: &PersistentVolumeClaim) -> bool {
-    // In a foreground deletion the stopped pod waits for the claims that it owns.
+    // In a foreground deletion, a stopped pod waits for the PVCs that it owns to be deleted, so it must
+    // not block them in turn.
     let owners = claim.metadata.owner_references.as_deref().unwrap_or_default();
     let stopped = pod.is_deleting() && pod.metadata.deletion_grace_period_seconds == Some(0);
     let waits = stopped && owners.iter().any(|owner| owner.uid == pod.uid());
     !node_name(pod).is_empty() && !waits && uses(pod, claim)
 }
 
-/// [`blocks_deletion`] for a pod in JSON, which is decoded only if it mentions the claim or owns it.
+/// Like [`blocks_deletion`], for a pod serialized as JSON. The pod is decoded only if its text contains
+/// the PVC's name or the uid of the PVC's controller.
 pub(super) fn json_blocks_deletion(pod: &[u8], claim: &PersistentVolumeClaim) -> bool {
     let text = std::str::from_utf8(pod).unwrap_or("");
     (text.contains(claim.name()) || claim.controller().is_some_and(|it| text.contains(&it.uid)))
@@ -97,6 +99,6 @@ fn attributes_classes(claim: &PersistentVolumeClaim) -> [&str; 3] {
     [claim.attributes_class(), current.unwrap_or(""), target.unwrap_or("")]
 }
 
-fn named(names: &[&str]) -> Vec<ObjectKey> {
+fn cluster_scoped_keys(names: &[&str]) -> Vec<ObjectKey> {
     names.iter().filter(|name| !name.is_empty()).map(|name| ObjectKey::new("", *name)).collect()
 }

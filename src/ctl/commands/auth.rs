@@ -1,4 +1,4 @@
-//! `ctl auth`: `can_i-i` and `whoami`.
+//! `ctl auth`: `can-i` and `whoami`.
 //!
 //! Both use the self-subject review APIs, because only the server knows every authorizer.
 
