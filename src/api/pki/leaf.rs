@@ -200,13 +200,13 @@ impl Leaf {
         if super::common_name(certificate.subject()) != Some(common_name.as_str()) {
             return Some(format!("its common name is not {common_name}"));
         }
-        let covered = subject_alt_names(&certificate);
+        let covered = certificate_sans(&certificate);
         let missing = self.names(options).into_iter().find(|name| !covered.contains(name));
         missing.map(|name| format!("its SANs do not include {name}"))
     }
 }
 
-fn subject_alt_names(certificate: &X509Certificate<'_>) -> Vec<String> {
+fn certificate_sans(certificate: &X509Certificate<'_>) -> Vec<String> {
     let Ok(Some(names)) = certificate.subject_alternative_name() else { return Vec::new() };
     let text = |name: &GeneralName<'_>| match name {
         GeneralName::DNSName(name) => Some((*name).to_owned()),
