@@ -121,7 +121,8 @@ impl Session {
         Ok(all)
     }
 
-    /// Runs discovery, unless it has run, and adds the `declared` kinds that are not served.
+    /// Runs API discovery if it has not run yet, and adds the kinds in `declared` (from CRDs in the
+    /// manifests) that the server does not serve yet.
     pub(super) async fn discover_with(&self, mut declared: Vec<Kind>) -> Result<()> {
         let discover = || async move {
             let mut all = discovery::discover(self).await?;

@@ -53,8 +53,8 @@ struct Node {
     key: Vec<u8>,
 }
 
-/// Packs `count` elements into nodes, allocating pages from `page`. `key_and_size` describes each
-/// element.
+/// Groups `count` elements into B+ tree nodes. `page` is the next free page number and is advanced.
+/// `key_and_size` returns the key and encoded size of the element at an index.
 fn pack(
     count: usize,
     page: &mut u64,

@@ -50,7 +50,7 @@ async fn write_record(store: &Store, options: &Options) -> Result<(), Error> {
     store.txn(Txn::new(Keyspace::Internal).then(Op::put(key, record))).await.map(drop)
 }
 
-/// Returns a field of a member's record, if present.
+/// Reads one field of the record stored for member `id` under the key prefix `prefix`.
 fn member_field(view: &View, prefix: &str, id: u64, field: &str) -> Option<String> {
     let entry = view.get(record_key(prefix, id).as_bytes())?;
     let record: Value = serde_json::from_slice(&entry.value).ok()?;

@@ -127,7 +127,8 @@ async fn lease_or_new(etcd: &Arc<Etcd>, id: i64) -> Result<i64, Status> {
     Ok(lease::grant(etcd.clone(), request).await?.id)
 }
 
-/// Enqueues a key under `name` and waits until it is the oldest.
+/// Acquires a lock or wins an election: creates a key under the prefix `name` and waits until that key
+/// has the lowest create revision.
 ///
 /// This runs in its own task so that the key is deleted if the caller disconnects, even during the write.
 /// Otherwise later waiters would be blocked until the lease expires.
@@ -198,7 +199,8 @@ async fn wait_for_turn(etcd: &Etcd, queue: &KeyRange, own_key: &Entry) -> Result
     }
 }
 
-/// Returns the current revision, or `None` if the key was deleted, for example because its lease expired.
+/// Returns the store's current revision, or `None` if the waiter's key was deleted, for example because
+/// its lease expired.
 fn revision_if_held(etcd: &Etcd, own_key: &Entry) -> Option<u64> {
     let view = etcd.store.view(KEYSPACE);
     let current = view.get(&own_key.key)?;
@@ -235,7 +237,8 @@ async fn wait_for_change(etcd: &Etcd, range: KeyRange, revision: u64) -> Result<
     }
 }
 
-/// Returns the next events. An empty result means that they were compacted and the caller must re-read.
+/// Returns the next watch events. An empty result means that the watch's revision was compacted, so the
+/// caller must read the keys again.
 async fn next_events(watcher: &mut Watcher) -> Result<Vec<Event>, Status> {
     let events = watcher.next().await.ok_or_else(|| Status::unavailable(status::STOPPED))?;
     Ok(events.unwrap_or_default())
@@ -272,7 +275,7 @@ impl Observer {
         }
     }
 
-    /// Starts watching the current leader or, if there is none, waits for a candidate.
+    /// Starts watching the election leader's key or, if there is no leader, waits for a candidate.
     async fn watch_leader(&mut self) -> Result<(), Status> {
         let view = self.etcd.store.linearizable_view(KEYSPACE).await.map_err(status::from_store)?;
         let revision = view.revision();

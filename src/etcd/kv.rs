@@ -35,8 +35,8 @@ pub(super) fn key_range(key: &Bytes, range_end: &Bytes) -> KeyRange {
     }
 }
 
-/// Returns etcd's compact revision, below which reads fail, or 0 if nothing was compacted. The store
-/// retains one more revision, so that a watch can start at the compact revision.
+/// Returns etcd's compact revision, below which reads fail, or 0 if nothing was compacted. The store also
+/// retains the revision before it, so that a watch can start at the compact revision.
 pub(super) fn compact_revision(store: &Store) -> u64 {
     match store.oldest_revision(KEYSPACE) {
         oldest if oldest <= FIRST_REVISION => 0,
@@ -251,7 +251,8 @@ pub(super) async fn delete_range(
     Ok(DeleteRangeResponse { header: etcd.header(reply.revision), ..response })
 }
 
-/// Compacts the history. Always waits until it is dropped from memory; the disk is cleaned up later.
+/// Serves the Compact RPC. Always waits until the old revisions are dropped from memory; they are removed
+/// from disk later.
 pub(super) async fn compact(
     etcd: Arc<Etcd>,
     request: CompactionRequest,

@@ -79,7 +79,8 @@ pub(super) fn keep_alive(
         let etcd = etcd.clone();
         async move {
             let id = request?.id;
-            // Take the header before renewing, so that the lease can only expire at a later revision.
+            // Read the header's revision before renewing, so that any expiry of the lease has a later
+            // revision than the response.
             let header = etcd.current_header();
             let (lease, _) = apply_lease_op(&etcd, LeaseOp::Renew { id }).await?;
             let ttl = lease.map_or(0, |lease| to_i64(lease.ttl));

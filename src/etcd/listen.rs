@@ -50,7 +50,7 @@ pub struct Listener {
 /// TLS settings of the etcd endpoint.
 #[derive(Clone)]
 pub struct Tls {
-    /// Must request client certificates without verifying them.
+    /// The rustls configuration. It must request client certificates but leave verification to `judge`.
     pub config: Arc<rustls::ServerConfig>,
     /// Verifies the client's certificate chain after the handshake.
     pub judge: ClientVerifier,
@@ -101,14 +101,14 @@ async fn connection(
         }
     });
     let streams = InlineExecutor::default();
-    let builder = builder(streams.clone());
+    let builder = connection_builder(streams.clone());
     let running = builder.serve_connection(TokioIo::new(stream), service);
     if let Err(error) = streams.run(serve_until_shutdown(running, &stop)).await {
         tracing::debug!(%from, %error, "etcd client connection failed");
     }
 }
 
-fn builder(streams: InlineExecutor) -> auto::Builder<InlineExecutor> {
+fn connection_builder(streams: InlineExecutor) -> auto::Builder<InlineExecutor> {
     let mut builder = auto::Builder::new(streams);
     builder
         .http1()

@@ -78,7 +78,7 @@ fn dir_size(dir: &Path) -> u64 {
     entries.map(size).sum()
 }
 
-/// A no-op, because the store compacts its files in the background.
+/// Serves the Defragment RPC as a no-op, because the store compacts its files in the background.
 pub(super) async fn defragment(
     etcd: Arc<Etcd>,
     _: DefragmentRequest,
@@ -114,7 +114,7 @@ pub(super) async fn alarm(etcd: Arc<Etcd>, request: AlarmRequest) -> Result<Alar
 }
 
 /// Hashes the keyspace. The result is the same on all members at the same revision.
-async fn checksum(view: View) -> Result<u32, Status> {
+async fn hash_keyspace(view: View) -> Result<u32, Status> {
     let work = move || {
         let mut hasher = crc32fast::Hasher::new();
         for entry in view.range(&KeyRange::all(), None) {
@@ -128,7 +128,7 @@ async fn checksum(view: View) -> Result<u32, Status> {
 pub(super) async fn hash(etcd: Arc<Etcd>, _: HashRequest) -> Result<HashResponse, Status> {
     let view = etcd.store.view(KEYSPACE);
     let header = etcd.header(view.revision());
-    Ok(HashResponse { header, hash: checksum(view).await? })
+    Ok(HashResponse { header, hash: hash_keyspace(view).await? })
 }
 
 pub(super) async fn hash_kv(
@@ -143,7 +143,7 @@ pub(super) async fn hash_kv(
     };
     let hash_revision = to_i64(view.revision());
     let compact_revision = to_i64(compact_revision(&etcd.store));
-    Ok(HashKvResponse { header, hash: checksum(view).await?, compact_revision, hash_revision })
+    Ok(HashKvResponse { header, hash: hash_keyspace(view).await?, compact_revision, hash_revision })
 }
 
 /// Streams the current state as a bbolt file followed by its SHA-256. History is omitted, as if it had

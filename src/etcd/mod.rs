@@ -59,7 +59,8 @@ use rpc::ResponseHeader;
 
 /// The store keyspace that holds etcd clients' keys.
 const KEYSPACE: Keyspace = Keyspace::Etcd;
-/// How long a stream that requires a leader survives without one: three election timeouts, as in etcd.
+/// How long a stream with the `hasleader` metadata stays open while there is no Raft leader: three
+/// election timeouts, as in etcd.
 const NO_LEADER_TIMEOUT: Duration = Duration::from_secs(3);
 /// The etcd version reported to clients. The API's fields and semantics are those of 3.5.
 const VERSION: &str = "3.5.21";
@@ -82,7 +83,7 @@ pub(crate) struct Etcd {
     cluster_id: u64,
     leadership: latest::Receiver<Leadership>,
     stop: CancellationToken,
-    /// Runs work that outlives its request.
+    /// Runs background tasks that outlive the gRPC request that started them.
     tasks: Tasks,
 }
 

@@ -26,15 +26,16 @@ use crate::store::{Compare as Condition, Field, Nested, Op, OpResult, Relation, 
 const OPS_MAX: usize = 128;
 
 pub(super) async fn txn(etcd: Arc<Etcd>, request: TxnRequest) -> Result<TxnResponse, Status> {
-    check(&request, OPS_MAX)?;
+    validate_txn(&request, OPS_MAX)?;
     kv::check_size(&request)?;
     check_duplicate_keys(&request.success)?;
     check_duplicate_keys(&request.failure)?;
     let read_only = is_read_only(&request);
     let mut pinned = PinnedViews::default();
     pinned.collect(&etcd, &request);
-    // A write cannot be undone if a range turns out to be compacted, so fail before applying it. A
-    // read-only transaction fails only if the executed branch needs the compacted revision.
+    // Writes cannot be rolled back, so a writing transaction that reads a compacted revision must fail
+    // before it is applied. A read-only transaction fails only if the executed branch needs the compacted
+    // revision.
     if pinned.has_compacted && !read_only {
         return Err(status::compacted());
     }
@@ -70,7 +71,7 @@ fn is_serializable(op: &RequestOp) -> bool {
     matches!(&op.request, Some(Request::Range(range)) if range.serializable)
 }
 
-fn check(request: &TxnRequest, max_ops: usize) -> Result<(), Status> {
+fn validate_txn(request: &TxnRequest, max_ops: usize) -> Result<(), Status> {
     let count = request.compare.len().max(request.success.len()).max(request.failure.len());
     let Some(remaining) = max_ops.checked_sub(count) else {
         return Err(invalid(status::TOO_MANY_OPS));
@@ -85,7 +86,7 @@ fn check(request: &TxnRequest, max_ops: usize) -> Result<(), Status> {
             Err(invalid(status::EMPTY_KEY))
         }
         Some(Request::DeleteRange(_)) => Ok(()),
-        Some(Request::Txn(nested)) => check(nested, remaining),
+        Some(Request::Txn(nested)) => validate_txn(nested, remaining),
         None => Err(invalid(status::NO_KEY)),
     })
 }
@@ -344,10 +345,10 @@ mod tests {
     fn nested_operations_count_towards_the_limit() {
         let many =
             |count: usize| TxnRequest { success: vec![put("a"); count], ..TxnRequest::default() };
-        assert!(check(&many(OPS_MAX), OPS_MAX).is_ok());
-        assert!(check(&many(OPS_MAX + 1), OPS_MAX).is_err());
+        assert!(validate_txn(&many(OPS_MAX), OPS_MAX).is_ok());
+        assert!(validate_txn(&many(OPS_MAX + 1), OPS_MAX).is_err());
         let mut outer = many(OPS_MAX / 2);
         outer.success[0] = RequestOp { request: Some(Request::Txn(many(OPS_MAX / 2 + 1))) };
-        assert!(check(&outer, OPS_MAX).is_err());
+        assert!(validate_txn(&outer, OPS_MAX).is_err());
     }
 }

@@ -27,21 +27,23 @@ use crate::store::{self, EventKind, Watcher};
 
 /// The watch ID of responses that refer to no watch or to the whole stream.
 const NO_WATCH: i64 = -1;
-/// The interval of progress notifications for idle watches. The first interval after an event may pass
-/// without one, and the client must still be able to resume from the reported revision.
+/// The interval of progress notifications for idle watches: a third of the history retention. The first
+/// notification after an event may take two intervals, and the client must still be able to resume from
+/// the revision that it last saw.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(HISTORY_AGE_MAX.as_secs() / 3);
 /// Maximum number of attempts to bring all watches to the same revision for a progress request. If
-/// concurrent writes defeat them all, no response is sent and the client must retry.
+/// concurrent writes make every attempt fail, no response is sent and the client must retry.
 const PROGRESS_ATTEMPTS_MAX: usize = 16;
 /// The size at which a response is split: at a revision boundary, or anywhere if fragments are enabled.
 const RESPONSE_BYTES: usize = 1024 * 1024;
-/// Wakeups of cancelled watches are purged when all wakeups exceed twice the watch count plus this.
+/// Cancelled watches leave their futures in `WatchStream::wakeups`. These are purged once the number of
+/// futures exceeds twice the number of watches plus this margin.
 const STALE_WAKEUPS_SLACK: usize = 64;
 
 const EMPTY_RANGE: &str = "mvcc: watcher range is empty";
 const DUPLICATE_ID: &str = "mvcc: duplicate watch ID provided on the WatchStream";
 
-/// Serves a stream until the client resets it or the server ends it.
+/// Serves a Watch gRPC stream until the client resets it or the server ends it.
 pub(super) fn watch(
     etcd: Arc<Etcd>,
     requests: Streaming<WatchRequest>,
@@ -74,8 +76,8 @@ struct Watch {
     progress_notify: bool,
     /// Whether no events were sent since the last progress interval.
     idle: bool,
-    /// The token of the pending wakeup, if any. Distinguishes it from that of an earlier watch with this
-    /// ID.
+    /// The token of this watch's future in `WatchStream::wakeups`, if any. Watch IDs can be reused, so
+    /// the token identifies futures left by a cancelled watch with the same ID.
     wakeup: Option<u64>,
 }
 
@@ -226,11 +228,11 @@ impl WatchStream {
         self.enqueue(response);
     }
 
-    /// Queues a watch's new events, or registers a wakeup if there are none. Returns whether there were
-    /// any.
+    /// Queues a watch's new events or, if there are none, registers for the next change to its key range.
+    /// Returns whether there were events.
     fn poll_watch(&mut self, id: i64) -> bool {
         let Some(watch) = self.watches.get_mut(&id) else { return false };
-        // Register before polling, so that a concurrent change is not missed.
+        // Subscribe to changes before reading events, so that a concurrent write is not missed.
         let changed = watch.watcher.changed();
         match watch.watcher.take() {
             Ok(events) if events.is_empty() => {
@@ -259,7 +261,7 @@ impl WatchStream {
         }
     }
 
-    /// Drops the wakeups of cancelled watches once they outnumber the live ones.
+    /// Drops the change notification futures of cancelled watches once they outnumber the active watches.
     fn purge_stale_wakeups(&mut self) {
         if self.wakeups.len() > self.watches.len() * 2 + STALE_WAKEUPS_SLACK {
             self.wakeups.clear();

@@ -39,13 +39,13 @@ impl AddressBook {
         Ok(Self { file: Mutex::new(file), known: watch::Sender::new(known.collect()) })
     }
 
-    /// Subscribes to the current records and their changes.
+    /// Subscribes to the member records (name and URL of each master).
     pub fn watch(&self) -> watch::Receiver<MemberRecords> {
         self.known.subscribe()
     }
 
-    /// Applies the record from a peer's handshake. Returns `false`, and ignores it, if the peer was
-    /// removed.
+    /// Applies the name and URL from a peer's handshake. Returns `false` and changes nothing if the peer
+    /// was removed from the cluster.
     pub fn update_from_peer(&self, id: u64, record: MemberRecord) -> bool {
         let is_removed = self.known.borrow().get(&id).is_some_and(|known| known.removed);
         if !is_removed {
@@ -54,7 +54,7 @@ impl AddressBook {
         !is_removed
     }
 
-    /// Merges `updates` and persists the result if anything has changed.
+    /// Merges `updates` into the address book and rewrites the cache file if anything has changed.
     pub fn update(&self, updates: MemberRecords) {
         let changed = self.known.send_if_modified(|known| {
             let new = updates.into_iter().filter(|(id, record)| known.get(id) != Some(record));
@@ -91,7 +91,7 @@ impl AddressBook {
                         changed.iter().filter_map(|event| records::decode(&event.entry)).collect(),
                     );
                 }
-                // The store has shut down, and this task group is next.
+                // The store has shut down. Wait until this task is cancelled too.
                 std::future::pending().await
             }
         });
@@ -100,7 +100,7 @@ impl AddressBook {
 
 /// Returns the members with this name. There is more than one only after a misconfiguration.
 pub fn find_by_name(store: &Store, name: &str) -> Vec<u64> {
-    // A record may briefly outlive its member.
+    // Check the Raft membership too, because a removed member's record may briefly remain.
     let members = store.members();
     let known = records::list(store).into_iter();
     let named = known.filter(|(id, record)| record.name == name && members.contains(*id));
@@ -126,8 +126,8 @@ pub fn check_name(store: &Store, id: u64, name: &str) -> Result<(), NameConflict
     }
 }
 
-/// Stores the URL that a peer announced. The name is left alone: only its owner writes it, after checking
-/// that it is unique.
+/// Stores the URL that a peer announced. The peer's name is not updated: each master writes its own name,
+/// after checking that it is unique.
 pub async fn store_url(store: &Store, id: u64, url: &str) -> Result<(), store::Error> {
     let view = store.linearizable_view(Keyspace::Internal).await?;
     let Some(entry) = view.get(records::key(id).as_bytes()) else { return Ok(()) };
@@ -139,8 +139,9 @@ pub async fn store_url(store: &Store, id: u64, url: &str) -> Result<(), store::E
     store.txn(records::put_txn(id, &moved).when(unchanged)).await.map(drop)
 }
 
-/// Marks the records of former members as removed whenever this master is the leader. The process that
-/// removed a member or recovered from quorum loss may have exited before doing so.
+/// While this master is the leader, marks the records of masters that have left the Raft membership as
+/// removed. The process that removed a member or recovered from quorum loss may have exited before doing
+/// so.
 pub fn spawn_record_pruner(store: &Store, tasks: &Tasks) {
     let store = store.clone();
     tasks.spawn_loop("member record pruner", RESTART, move || {
@@ -163,7 +164,8 @@ pub fn spawn_record_pruner(store: &Store, tasks: &Tasks) {
 }
 
 async fn prune(store: &Store) -> Result<(), store::Error> {
-    // Read the records first: a member is always added before its record is written.
+    // Read the records before the Raft membership. A member is added before its record is written, so
+    // this order never mistakes a joining master for a removed one.
     let known = records::list(store);
     let members = member_ids(&store.members());
     for (id, record) in known {
@@ -201,7 +203,8 @@ mod tests {
         records::put(&store, 1, &record("https://10.0.0.1:6443")).await.unwrap();
         records::put(&store, 9, &record("https://10.0.0.9:6443")).await.unwrap();
         known.wait_for(|known| known.len() == 3).await.unwrap();
-        // Only 1 is a member, and the store has no record of 7 yet.
+        // Only ID 1 is a Raft member, so 9 is pruned. ID 7 is kept because the store has no record of it
+        // yet.
         prune(&store).await.unwrap();
         known.wait_for(|known| known[&9].removed).await.unwrap();
         assert!(!book.update_from_peer(9, record("https://10.0.0.99:6443")));

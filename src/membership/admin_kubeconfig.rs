@@ -24,13 +24,13 @@ pub struct AdminKubeconfig {
 }
 
 impl AdminKubeconfig {
-    /// Writes the file, preserving its list of other masters.
+    /// Writes the kubeconfig, keeping the other masters' URLs from the existing file.
     pub fn write(&self) -> anyhow::Result<()> {
         let before = kubeconfig::load(&self.path, None).map(|access| access.others);
-        self.put(&self.pki.admin_kubeconfig(&self.url, &before.unwrap_or_default())?)
+        self.write_file(&self.pki.admin_kubeconfig(&self.url, &before.unwrap_or_default())?)
     }
 
-    fn put(&self, kubeconfig: &pki::Kubeconfig) -> anyhow::Result<()> {
+    fn write_file(&self, kubeconfig: &pki::Kubeconfig) -> anyhow::Result<()> {
         pki::write_kubeconfig(&self.path, kubeconfig)
             .with_context(|| format!("cannot write {}", self.path.display()))
     }
@@ -48,7 +48,7 @@ impl AdminKubeconfig {
                     // Manual edits are preserved until the generated content changes.
                     let text = kubeconfig.to_yaml();
                     if !masters.is_empty() && text != written {
-                        this.put(&kubeconfig)?;
+                        this.write_file(&kubeconfig)?;
                         written = text;
                     }
                     tokio::select! {

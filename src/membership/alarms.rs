@@ -19,8 +19,8 @@ use crate::stdx::metrics::Family;
 use crate::stdx::tasks::{RESTART, Tasks};
 use crate::store::{Alarm, Consistency, Store};
 
-/// How long to wait for a consistency check to finish. Until all masters have reported, a correct one may
-/// appear to be inconsistent.
+/// How long to wait for all masters to report in a store consistency check. Until they have, a healthy
+/// master may appear to differ from the majority.
 const CONSISTENCY_CHECK_DELAY: Duration = Duration::from_secs(10);
 const REASON: &str = "StateDiffers";
 const MESSAGE: &str = "This master's state is inconsistent with the other masters: see \
@@ -114,7 +114,7 @@ mod tests {
         let compared = |index: u64, same: bool| {
             sender.send_replace(vec![Consistency { id: 1, index, agrees: Some(same) }]);
         };
-        // A mismatch after two reports is resolved by the third.
+        // A mismatch between the first two masters to report is cleared when the third master reports.
         compared(5, false);
         tokio::time::sleep(CONSISTENCY_CHECK_DELAY / 2).await;
         compared(5, true);

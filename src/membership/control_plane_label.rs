@@ -10,7 +10,7 @@ use crate::client::{PatchKind, SharedClient, Target, WriteOptions};
 use crate::reconcile::{Informer, Object};
 use crate::stdx::tasks::{RESTART, Tasks};
 
-/// Its value is empty, as with kubeadm.
+/// The control-plane role label. Its value is empty, as with kubeadm.
 const LABEL: &str = "node-role.kubernetes.io/control-plane";
 
 /// Adds the label whenever the Node `name` lacks it. A value set by an administrator is preserved.

@@ -20,13 +20,14 @@ pub const SLICE: (&str, &str) = ("default", "kubernetes");
 /// The masters' URLs, sorted; empty until they are known.
 pub type MasterUrls = watch::Receiver<Vec<String>>;
 
-/// Starts an informer for only this slice. Masters use it; nodes already watch all slices.
+/// Starts an informer for only the EndpointSlice `default/kubernetes`. Masters use it; nodes already
+/// watch all EndpointSlices.
 pub fn slice_informer(client: SharedClient, tasks: &Tasks) -> Informer<EndpointSlice> {
     let (namespace, name) = SLICE;
     Informer::start(tasks, client, namespace, "", &format!("metadata.name={name}"))
 }
 
-/// Publishes the URLs in the slice whenever it changes, except `own`.
+/// Publishes the masters' URLs whenever the EndpointSlice changes, omitting the caller's URL `own`.
 pub fn watch_masters(slices: Informer<EndpointSlice>, own: &str, tasks: &Tasks) -> MasterUrls {
     let (sender, known) = watch::channel(Vec::new());
     let (sender, own) = (Arc::new(sender), own.to_owned());

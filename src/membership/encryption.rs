@@ -20,9 +20,9 @@ use crate::store::{self, Encryption, KeyRange, Keyspace, Op, Store, Txn};
 
 /// The path of [`EncryptionEndpoint`].
 pub const PATH: &str = "/clusterd/v1/encryption";
-/// Key of the latest rotation request. The value is a unique ID.
+/// The store key of the latest key rotation request. The value is a unique request ID.
 const REQUEST_KEY: &str = "encryption/order";
-/// Key prefix of the masters' reports.
+/// The store key prefix of each master's encryption status ([`Report`]).
 const REPORT_PREFIX: &str = "encryption/masters/";
 
 /// The encryption status of one master.
@@ -34,11 +34,11 @@ pub struct Report {
     /// The ID of the last rotation request that it has executed.
     #[serde(rename = "order")]
     pub request_id: String,
-    /// The ID of the key that encrypts new rows.
+    /// The ID of the encryption key used for new writes.
     pub key: String,
     /// When that key was created (RFC 3339).
     pub since: String,
-    /// Whether all rows have been re-encrypted with that key.
+    /// Whether all stored data has been re-encrypted with the current key.
     pub settled: bool,
 }
 
@@ -63,7 +63,8 @@ pub fn spawn_key_rotator(store: &Store, member: &str, name: &str, tasks: &Tasks)
                 let previous =
                     serde_json::from_str::<Report>(&read_value(&store, &report_key)).ok();
                 let request_id = read_value(&store, REQUEST_KEY);
-                // A master that has never reported has a key that is newer than any request.
+                // A master with no stored status yet skips the rotation: its key is newer than any
+                // request.
                 if previous.as_ref().is_some_and(|previous| previous.request_id != request_id) {
                     tracing::info!("rotating the encryption key");
                     store.rotate_key().await?;
@@ -83,7 +84,7 @@ pub fn spawn_key_rotator(store: &Store, member: &str, name: &str, tasks: &Tasks)
     });
 }
 
-/// Writes this master's report if it has changed.
+/// Writes this master's encryption status to the store if it has changed.
 async fn report(
     store: &Store,
     report_key: &str,
@@ -106,7 +107,8 @@ async fn report(
     Ok(())
 }
 
-/// GET returns the status of all masters. POST requests a rotation first.
+/// The key rotation endpoint. GET returns the encryption status of all masters; POST requests a rotation
+/// and then returns the same.
 pub struct EncryptionEndpoint(pub Store);
 
 #[async_trait]

@@ -28,7 +28,7 @@ pub struct JoinRequest {
     pub record: MemberRecord,
 }
 
-/// Contains the cluster's private keys.
+/// The response to a master's join request. It contains the cluster's private keys.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct JoinResponse {
@@ -42,7 +42,7 @@ pub struct JoinResponse {
 }
 
 impl JoinResponse {
-    /// Returns the members with parsed IDs.
+    /// Returns `members` keyed by numeric member ID.
     pub fn records(&self) -> MemberRecords {
         let members = self.members.iter();
         members.filter_map(|(id, record)| Some((parse_id(id)?, record.clone()))).collect()

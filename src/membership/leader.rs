@@ -11,22 +11,23 @@ use tokio::sync::watch;
 use crate::stdx::tasks::{RESTART, Tasks};
 use crate::store::Leadership;
 
-/// Starts the leader's components for a term, in the given task group.
+/// A callback that starts the leader-only components for a Raft term. They stop with the given `Tasks`.
 pub type Start = Arc<dyn Fn(u64, Tasks) -> BoxFuture<'static, anyhow::Result<()>> + Send + Sync>;
 
 /// Returns the current term if this master is the leader.
-fn own_term(leadership: &Leadership) -> Option<u64> {
+fn term_if_leader(leadership: &Leadership) -> Option<u64> {
     leadership.is_self.then_some(leadership.term)
 }
 
-/// Reacts to leadership changes until `tasks` stop.
+/// Calls `start` whenever this master becomes the Raft leader, and stops the started components when it
+/// steps down. Runs until `tasks` stop.
 pub fn spawn(leadership: watch::Receiver<Leadership>, tasks: &Tasks, start: Start) {
     let parent = tasks.clone();
     tasks.spawn("leadership", RESTART, move |stop| {
         let (mut leadership, start, parent) = (leadership.clone(), start.clone(), parent.clone());
         async move {
             loop {
-                let term = own_term(&leadership.borrow_and_update());
+                let term = term_if_leader(&leadership.borrow_and_update());
                 let Some(term) = term else {
                     tokio::select! {
                         changed = leadership.changed() => changed?,
@@ -42,7 +43,7 @@ pub fn spawn(leadership: watch::Receiver<Leadership>, tasks: &Tasks, start: Star
                 };
                 let end = tokio::select! {
                     end = running => end,
-                    stepped_down = leadership.wait_for(|now| own_term(now) != Some(term)) => {
+                    stepped_down = leadership.wait_for(|now| term_if_leader(now) != Some(term)) => {
                         stepped_down.map(drop).map_err(Into::into)
                     }
                     () = stop.cancelled() => Ok(()),
@@ -81,7 +82,7 @@ mod tests {
                         Ok(())
                     }
                 });
-                // A start that never finishes must not block the shutdown of its group.
+                // In term 3 the `start` callback hangs. The tasks that it spawned must still be stopped.
                 if term == 3 { std::future::pending().await } else { Ok(()) }
             })
         });

@@ -30,7 +30,7 @@ impl PromotionError {
     }
 }
 
-/// Waits until this master is a voter, then writes its record.
+/// Waits until this master is a Raft voter, then writes its name and URL to the store.
 pub async fn become_voter(store: &Store, state: &MemberState, peers: &Peers) -> anyhow::Result<()> {
     let mut failures = 0;
     while let Err(error) = try_become_voter(store, state.member, peers.record()).await {
@@ -52,7 +52,7 @@ async fn try_become_voter(
 ) -> Result<(), PromotionError> {
     // A successful linearizable read proves that this master has caught up.
     store.linearizable_view(Keyspace::Internal).await?;
-    // Two masters with the same name would run the same Node.
+    // Two masters with the same name would both act as the kubelet of one Node.
     addresses::check_name(store, id, &own.name)?;
     if !store.members().voters.contains(&id) {
         store.promote(id).await?;

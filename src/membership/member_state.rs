@@ -31,7 +31,7 @@ pub struct MemberState {
     pub member: u64,
     /// The cluster ID.
     pub cluster: String,
-    /// The IDs of the clusters that this one has superseded.
+    /// The IDs of earlier clusters that this one replaced through a restore or quorum-loss recovery.
     pub former_clusters: BTreeSet<String>,
     /// The join was accepted, but the store has not been created yet.
     pub joining: bool,
@@ -78,8 +78,8 @@ impl MemberState {
         Ok(Self { member, cluster, former_clusters, joining, settings, dir })
     }
 
-    /// Removes the join response once the store exists; the store itself remembers that it awaits a
-    /// snapshot. If the store is lost after this, the master has to join as a new member.
+    /// Deletes the saved join response once the store exists; the store itself records that it awaits a
+    /// Raft snapshot. If the store is lost after this, the master has to join as a new member.
     pub fn finish_join(&self) -> anyhow::Result<()> {
         Ok(ignore_not_found(std::fs::remove_file(self.dir.join(JOINING)))?)
     }
@@ -245,7 +245,7 @@ mod tests {
     async fn a_master_that_lost_its_store_does_not_create_a_cluster() {
         let (dir, _, _keys) = temporary();
         let (data, own) = (dir.path(), MemberRecord::default());
-        // A directory with only keys is a user-provided CA.
+        // A directory that contains only keys is treated as a user-provided CA, not as a lost store.
         let first = MemberState::open(&options(data), &own).await.unwrap();
         for found in ["pki", STORE, "store/lost+found"] {
             std::fs::create_dir_all(data.join(found)).unwrap();

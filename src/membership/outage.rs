@@ -13,7 +13,7 @@ use tracing::Level;
 /// How long an outage may last before it is logged as a warning.
 const WARN_AFTER: Duration = Duration::from_secs(30);
 
-/// A series of consecutive failures. Replace it with the default value after a success.
+/// Tracks consecutive failures to reach a master. Reset it to `Outage::default()` after a success.
 #[derive(Default)]
 pub struct Outage {
     started_at: Option<Instant>,

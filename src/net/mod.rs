@@ -210,7 +210,8 @@ fn open_dns(
 /// The netlink multicast group for nftables changes (`NFNLGRP_NFTABLES`).
 const NFTABLES_GROUP: u32 = 7;
 
-/// Restores our rules after external changes, such as a ruleset flush or a recreated DOCKER-USER chain.
+/// Restores clusterd's nftables rules after external changes, such as a ruleset flush or a recreated
+/// DOCKER-USER chain.
 async fn watch_rules(
     notifications: Arc<tokio::sync::Mutex<Notifications>>,
     own_port: u32,

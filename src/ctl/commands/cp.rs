@@ -159,7 +159,7 @@ impl Cp {
             command.splice(1..1, ["--no-same-permissions", "--no-same-owner"]);
         }
         let code = container.run(&command, streams).await;
-        // After a connection error the packing task may still hold a clone of the bar.
+        // After a connection error, the task that writes the archive may still hold the progress bar.
         bar.finish_and_clear();
         let code = code?;
         match packing.await? {

@@ -146,7 +146,8 @@ impl Delete {
         Ok(code)
     }
 
-    /// Resolves the objects to delete. Named objects are not fetched: the delete reports NotFound.
+    /// Resolves the objects to delete. Named objects are not fetched first, because the DELETE request
+    /// itself reports NotFound.
     async fn find<'s>(&self, session: &'s Session) -> anyhow::Result<Vec<ObjectInfo<'s>>> {
         if !self.files.filename.is_empty() {
             anyhow::ensure!(

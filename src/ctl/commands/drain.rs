@@ -62,9 +62,9 @@ pub struct Drain {
 /// How a drain treats a pod.
 #[derive(Debug, PartialEq, Eq)]
 enum PodAction {
-    /// Evict the pod. Holds a warning, or "".
+    /// Evict the pod. The string is a warning to print, or empty.
     Evict(String),
-    /// Leave the pod on the node. Holds a warning, or "".
+    /// Leave the pod on the node. The string is a warning to print, or empty.
     Skip(String),
     /// The pod blocks the drain, for this reason.
     Block(String),
@@ -148,7 +148,7 @@ impl Drain {
         let mut warnings = BTreeMap::<String, Vec<String>>::new();
         let mut errors = BTreeMap::<String, Vec<String>>::new();
         for pod in pods {
-            let daemon_set_lookup = match daemon_set(&pod) {
+            let daemon_set_lookup = match owning_daemon_set(&pod) {
                 Some(name) => Some(get_daemon_set(session, &pod, name).await),
                 None => None,
             };
@@ -388,7 +388,7 @@ fn target(pod: &Value) -> Target {
 }
 
 /// Returns the name of the DaemonSet that controls a pod.
-fn daemon_set(pod: &Value) -> Option<&str> {
+fn owning_daemon_set(pod: &Value) -> Option<&str> {
     let owner = meta::controller_of(pod)?;
     let is_daemon_set =
         meta::gvk(owner).is_some_and(|gvk| gvk.kind == "DaemonSet" && gvk.group == "apps");

@@ -112,7 +112,8 @@ impl Edit {
         self.mutation.print_result(info.kind, &object, "edited")
     }
 
-    /// Sends `patch`, unless a list that it replaces has changed since `original`.
+    /// Sends the merge patch, unless it replaces a list field that another client has modified since
+    /// `original` was read.
     async fn patch(
         &self,
         session: &Session,
@@ -130,7 +131,8 @@ impl Edit {
             let mut patch = patch.clone();
             if !lists.is_empty() {
                 let current = without_managed_fields(session.get(&target).await?);
-                // Make the patch conditional on the version that was just compared.
+                // Add the resourceVersion as a precondition, so that a write after the conflict check is
+                // detected.
                 let revision = meta::resource_version(&current);
                 meta::set(&mut patch, &["metadata", "resourceVersion"], revision);
                 ListConflict::check(original, current, &patch, &lists)?;

@@ -102,7 +102,7 @@ impl<'d> Explainer<'d> {
             current = self.field(current, field).ok_or_else(missing)?;
             if index + 1 == fields.len() {
                 text += &format!("FIELD: {field} <{}>\n", self.type_of(current));
-                text += &long_enum(current);
+                text += &format_enum_block(current);
                 text += "\n\n";
             }
         }
@@ -131,7 +131,7 @@ impl<'d> Explainer<'d> {
     }
 
     /// Returns the subschemas in `allOf`, `items` and `additionalProperties`.
-    fn inner(schema: &'d Value) -> impl Iterator<Item = &'d Value> {
+    fn subschemas(schema: &'d Value) -> impl Iterator<Item = &'d Value> {
         let all = schema.get("allOf").and_then(Value::as_array).into_iter().flatten();
         let more = schema.get("additionalProperties").filter(|more| more.is_object());
         all.chain(schema.get("items")).chain(more)
@@ -140,7 +140,7 @@ impl<'d> Explainer<'d> {
     fn field(&self, schema: &'d Value, name: &str) -> Option<&'d Value> {
         let schema = self.resolve(schema);
         let own = schema.get("properties").and_then(|all| all.get(name));
-        own.or_else(|| Self::inner(schema).find_map(|inner| self.field(inner, name)))
+        own.or_else(|| Self::subschemas(schema).find_map(|inner| self.field(inner, name)))
     }
 
     fn description(&self, schema: &'d Value) -> String {
@@ -149,7 +149,7 @@ impl<'d> Explainer<'d> {
             "" => String::new(),
             text => format!("{text}\n"),
         };
-        Self::inner(schema).fold(own, |text, inner| text + &self.description(inner))
+        Self::subschemas(schema).fold(own, |text, inner| text + &self.description(inner))
     }
 
     fn type_of(&self, schema: &'d Value) -> String {
@@ -184,7 +184,7 @@ impl<'d> Explainer<'d> {
         out: &mut String,
     ) {
         let path = meta::text(schema, &["$ref"]).to_owned();
-        // Stop at recursive types.
+        // Do not expand a type inside itself: recursive schemas would loop forever.
         if !path.is_empty() && !ancestors.insert(path.clone()) {
             return;
         }
@@ -200,7 +200,7 @@ impl<'d> Explainer<'d> {
             if required.is_some_and(|all| all.iter().any(|item| item == name.as_str())) {
                 *out += " -required-";
             }
-            *out += &short_enum(field, &indent);
+            *out += &format_enum_summary(field, &indent);
             *out += "\n";
             if self.recursive {
                 self.fields(field, level + 1, ancestors, out);
@@ -214,7 +214,7 @@ impl<'d> Explainer<'d> {
             *out += &indent_lines(&wrap(description, width), level * INDENT + 2);
             *out += "\n\n";
         }
-        for inner in Self::inner(schema) {
+        for inner in Self::subschemas(schema) {
             self.fields(inner, level, ancestors, out);
         }
         ancestors.remove(&path);
@@ -231,14 +231,14 @@ fn values(schema: &Value) -> Vec<String> {
     shown.collect()
 }
 
-fn long_enum(schema: &Value) -> String {
+fn format_enum_block(schema: &Value) -> String {
     match values(schema) {
         values if values.is_empty() => String::new(),
         values => format!("ENUM:\n    {}", values.join("\n    ")),
     }
 }
 
-fn short_enum(schema: &Value, indent: &str) -> String {
+fn format_enum_summary(schema: &Value, indent: &str) -> String {
     let values = values(schema);
     let more = if values.len() > ENUM_SHOWN { ", ...." } else { "" };
     match values.is_empty() {

@@ -129,7 +129,8 @@ impl Get {
         session.target(kind, namespace, name)
     }
 
-    /// Fetches the objects of one query in the media type `accept`. Errors are printed and set `code`.
+    /// Fetches the objects of one query in the media type `accept`. Errors are printed and set the exit
+    /// code `code`.
     async fn fetch(
         &self,
         session: &Session,

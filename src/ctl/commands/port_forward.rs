@@ -1,4 +1,4 @@
-//! `ctl port-mapping`: forwards local ports to a pod over SPDY.
+//! `ctl port-forward`: forwards local ports to a pod over SPDY.
 //!
 //! The command fails on the first connection that the pod refuses, because the pod may be gone and the
 //! user needs to know. If only the API server connection is lost, it reconnects, possibly to another
@@ -246,7 +246,7 @@ async fn forward_connections(
                 Some(next) => next,
                 None => return Ok(()),
             },
-            // The server never opens streams, so this means that the connection has closed.
+            // The server never opens SPDY streams, so this branch fires only when the connection closes.
             _ = connection.next() => return Ok(()),
             Some(end) = running.next() => {
                 let end: anyhow::Result<()> = end;

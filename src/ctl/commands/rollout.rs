@@ -96,7 +96,7 @@ impl Rollout {
         | Action::Restart(workload)
         | Action::Pause(workload)
         | Action::Resume(workload)) = &self.action;
-        // A type without names selects all objects of that type.
+        // A resource type without names, such as `deploy`, selects all objects of that type.
         let found = workload
             .selection
             .find(session, &workload.files, !workload.selection.has_names(), false)
@@ -316,7 +316,7 @@ async fn history(
 }
 
 /// Returns the pod template without the `pod-template-hash` label.
-fn without_hash(template: &Value) -> Value {
+fn without_template_hash(template: &Value) -> Value {
     let mut template = template.clone();
     meta::remove(&mut template, &["metadata", "labels", HASH_LABEL]);
     template
@@ -339,7 +339,7 @@ fn rollback_target<'r>(
     }
 }
 
-/// Applies a ControllerRevision to its owner.
+/// Rolls a DaemonSet or StatefulSet back by applying the patch stored in a ControllerRevision.
 async fn restore(
     session: &Session,
     workload: &ObjectInfo<'_>,
@@ -367,8 +367,8 @@ async fn undo(session: &Session, workload: &ObjectInfo<'_>, desired: i64) -> any
         "you cannot rollback a paused deployment; resume it first with 'rollout resume' and try \
          again"
     );
-    let template = without_hash(&set["spec"]["template"]);
-    if template == without_hash(&workload.object["spec"]["template"]) {
+    let template = without_template_hash(&set["spec"]["template"]);
+    if template == without_template_hash(&workload.object["spec"]["template"]) {
         let reason = format!("(current template already matches revision {desired})");
         return output::print(&format!("{} skipped rollback {reason}\n", workload.display_name()));
     }

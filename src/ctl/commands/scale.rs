@@ -51,7 +51,8 @@ impl Scale {
                     current == expected,
                     "Expected replicas to be {expected}, was {current}"
                 );
-                // Make the patch conditional on the version that was checked.
+                // Add the resourceVersion as a precondition, so that `--current-replicas` still holds at
+                // the write.
                 meta::set(
                     &mut patch,
                     &["metadata", "resourceVersion"],

@@ -89,7 +89,8 @@ fn pod_spec(info: &ObjectInfo<'_>) -> anyhow::Result<&'static [&'static str]> {
 
 const CONTAINER_LISTS: [&str; 2] = ["containers", "initContainers"];
 
-/// Iterates over the names and specs of the containers in `list`.
+/// Iterates over the name and spec of each container in the pod spec field `list`, such as
+/// `initContainers`.
 fn containers<'a>(
     info: &'a ObjectInfo<'_>,
     path: &[&str],
@@ -279,7 +280,7 @@ fn list_env(info: &ObjectInfo<'_>, pattern: &str) -> anyhow::Result<()> {
                 let key = meta::text(variable, &["name"]);
                 text += &match variable.get("valueFrom") {
                     None => format!("{key}={}\n", meta::text(variable, &["value"])),
-                    Some(source) => format!("# {key} from {}\n", source_of(source)),
+                    Some(source) => format!("# {key} from {}\n", describe_value_from(source)),
                 };
             }
         }
@@ -287,7 +288,7 @@ fn list_env(info: &ObjectInfo<'_>, pattern: &str) -> anyhow::Result<()> {
     output::print(&text)
 }
 
-fn source_of(source: &Value) -> String {
+fn describe_value_from(source: &Value) -> String {
     let text = |path: &[&str]| meta::text(source, path).to_owned();
     let keyed = [("configMapKeyRef", "configmap"), ("secretKeyRef", "secret")];
     for (field, noun) in keyed {

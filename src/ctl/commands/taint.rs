@@ -67,7 +67,7 @@ impl TaintSpec {
         Ok(Self { key: key.to_owned(), value: value.to_owned(), effect: effect.to_owned() })
     }
 
-    fn read(taint: &Value) -> Self {
+    fn from_json(taint: &Value) -> Self {
         let text = |field| meta::text(taint, &[field]).to_owned();
         Self { key: text("key"), value: text("value"), effect: text("effect") }
     }
@@ -130,7 +130,7 @@ impl TaintChanges {
         old: &[Value],
         overwrite: bool,
     ) -> anyhow::Result<(Vec<Value>, &'static str)> {
-        let existing: Vec<TaintSpec> = old.iter().map(TaintSpec::read).collect();
+        let existing: Vec<TaintSpec> = old.iter().map(TaintSpec::from_json).collect();
         let duplicates: Vec<&str> = self
             .set
             .iter()
@@ -249,7 +249,7 @@ mod tests {
         let done = changes(text).unwrap().apply("n", &old, overwrite);
         let (new, operation) = done.map_err(|error| error.to_string())?;
         let label = new.iter().map(|item| {
-            let spec = TaintSpec::read(item);
+            let spec = TaintSpec::from_json(item);
             format!("{}={}:{}", spec.key, spec.value, spec.effect)
         });
         Ok((label.collect::<Vec<_>>().join(" "), operation))

@@ -71,7 +71,7 @@ struct Usage {
 }
 
 impl Usage {
-    fn read(usage: &Value) -> Self {
+    fn from_json(usage: &Value) -> Self {
         let quantity = |name| Quantity::parse(meta::text(usage, &[name])).unwrap_or(Quantity::ZERO);
         Self { millis: quantity("cpu").millis(), bytes: quantity("memory").units() }
     }
@@ -173,16 +173,16 @@ async fn nodes(session: &Session, common: &CommonArgs, capacity: bool) -> anyhow
     };
     let by = common.sort_by.as_deref();
     found.sort_by_cached_key(|item| {
-        (Usage::read(&item["usage"]).sort_key(by), meta::name(item).to_owned())
+        (Usage::from_json(&item["usage"]).sort_key(by), meta::name(item).to_owned())
     });
     let mut rows = Vec::new();
     for item in &found {
-        let usage = Usage::read(&item["usage"]);
+        let usage = Usage::from_json(&item["usage"]);
         let [cpu, memory] = usage.cells();
         let index = all.iter().position(|node| meta::name(node) == meta::name(item));
         let node = index.map(|index| all.swap_remove(index)).unwrap_or_default();
         let field = if capacity { "capacity" } else { "allocatable" };
-        let available = Usage::read(&node["status"][field]);
+        let available = Usage::from_json(&node["status"][field]);
         let percentage = |usage: i64, total: i64| match total {
             0 => "0%".to_owned(),
             total => format!("{}%", (usage as f64 / total as f64 * 100.0) as i64),
@@ -202,7 +202,7 @@ async fn nodes(session: &Session, common: &CommonArgs, capacity: bool) -> anyhow
 
 fn containers_of(pod: &Value) -> Vec<(String, Usage)> {
     let list = pod.get("containers").and_then(Value::as_array).into_iter().flatten();
-    list.map(|item| (meta::text(item, &["name"]).to_owned(), Usage::read(&item["usage"]))).collect()
+    list.map(|item| (meta::text(item, &["name"]).to_owned(), Usage::from_json(&item["usage"]))).collect()
 }
 
 fn total(pod: &Value) -> Usage {

@@ -240,8 +240,8 @@ impl Wait {
     }
 }
 
-/// Returns a handler that collects the listed objects. Unless `allow_empty` is set, it waits for at least
-/// one.
+/// Returns a watch event handler that collects the objects of the initial list. Unless `allow_empty` is
+/// set, the handler keeps watching until at least one object exists.
 fn collect(
     allow_empty: bool,
 ) -> impl FnMut(WatcherEvent) -> anyhow::Result<ControlFlow<Vec<(String, String)>>> {

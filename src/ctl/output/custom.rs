@@ -113,7 +113,7 @@ pub fn sort<T>(
         (Some(a), Some(b)) => compare_values(a, b),
         (a, b) => a.is_some().cmp(&b.is_some()),
     });
-    // Apply the permutation with swaps, so that `T` need not be `Clone`.
+    // Reorder `items` in place by swapping, so that `T` need not be `Clone`.
     let mut destinations = vec![0; keyed.len()];
     keyed.iter().enumerate().for_each(|(to, (_, from))| destinations[*from] = to);
     for index in 0..destinations.len() {

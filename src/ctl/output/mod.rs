@@ -124,7 +124,7 @@ impl Columns {
         line
     }
 
-    /// Fits and formats `rows`.
+    /// Widens the columns to fit `rows`, then formats each row as a line.
     pub fn lines(&mut self, rows: &[Vec<String>]) -> String {
         self.fit(rows);
         rows.iter().map(|row| self.line(row)).collect()

@@ -59,7 +59,7 @@ impl Kind {
 pub async fn discover(session: &Session) -> Result<Vec<Kind>> {
     let (core, named) =
         tokio::try_join!(session.json("/api", ACCEPT), session.json("/apis", ACCEPT))?;
-    Ok([core, named].iter().flat_map(read).collect())
+    Ok([core, named].iter().flat_map(parse_discovery).collect())
 }
 
 fn list<'a>(value: &'a Value, field: &str) -> impl Iterator<Item = &'a Value> {
@@ -70,7 +70,7 @@ fn strings(value: &Value, field: &str) -> Vec<String> {
     list(value, field).filter_map(Value::as_str).map(str::to_owned).collect()
 }
 
-fn read(document: &Value) -> Vec<Kind> {
+fn parse_discovery(document: &Value) -> Vec<Kind> {
     let mut kinds = Vec::new();
     for group in list(document, "items") {
         for version in list(group, "versions") {
@@ -138,7 +138,7 @@ mod tests {
             {"metadata": {"name": "apps"},
              "versions": [{"version": "v1", "resources": [deployment]}]},
         ]});
-        let kinds = read(&document);
+        let kinds = parse_discovery(&document);
         for type_name in ["deployments", "deployment", "deploy", "Deployment", "deploy.apps"] {
             assert_eq!(
                 find(&kinds, type_name).unwrap().qualified_name(),

@@ -1,6 +1,6 @@
 //! Parses the `KEY=VALUE` and `KEY-` arguments of `label`, `annotate` and `set`.
 
-/// Splits `args` into the leading resource arguments and the trailing changes.
+/// Splits `args` into the leading resource arguments and the trailing `KEY=VALUE` or `KEY-` arguments.
 pub fn split(args: &[String], noun: &str) -> anyhow::Result<(Vec<String>, Vec<String>)> {
     let is_pair = |arg: &String| {
         (arg.contains('=') && !arg.starts_with('=')) || (arg.ends_with('-') && arg != "-")
@@ -21,7 +21,7 @@ pub struct KeyValueChanges {
 }
 
 impl KeyValueChanges {
-    /// Parses changes. `noun` names them in error messages, such as "label".
+    /// Parses `KEY=VALUE` and `KEY-` arguments. `noun`, such as "label", is used in error messages.
     pub fn parse(args: &[String], noun: &str) -> anyhow::Result<Self> {
         let mut pairs = Self::default();
         let mut invalid = Vec::new();

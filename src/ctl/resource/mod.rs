@@ -130,7 +130,7 @@ impl Selection {
         }
     }
 
-    /// Fetches the selected objects. A type without names requires a selector or `all`.
+    /// Fetches the selected objects. A resource type without object names requires a selector or `--all`.
     pub async fn find<'s>(
         &self,
         session: &'s Session,

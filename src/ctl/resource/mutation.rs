@@ -120,8 +120,8 @@ impl MutationFlags {
     }
 }
 
-/// Prints the error in `result`, if any, and sets `code` so that the command can continue. Only a broken
-/// pipe is returned as an error.
+/// Prints the error in `result`, if any, and sets the exit code `code`, so that the command can go on to
+/// the next object. Only a broken pipe is returned as an error.
 pub fn report_error(code: &mut i32, result: anyhow::Result<()>) -> anyhow::Result<()> {
     let Err(error) = result else { return Ok(()) };
     let Some(text) = errors::format_error(&error) else { return Err(error) };

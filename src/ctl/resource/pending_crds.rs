@@ -1,4 +1,5 @@
-//! Custom resources whose CustomResourceDefinition is in the same files and not installed yet.
+//! Handles custom resources whose CustomResourceDefinition is in the same manifests and not installed
+//! yet.
 
 use std::time::Duration;
 
@@ -7,7 +8,8 @@ use crate::ctl::resource::discovery::Kind;
 use crate::ctl::session::Session;
 use crate::object::{Gvr, Value, meta};
 
-/// How many times, and at what interval, a new kind is polled before its objects are sent anyway.
+/// How many times, and at what interval, to check whether the server serves a new CRD's kind. After that,
+/// the custom resources are sent anyway.
 const ATTEMPTS: usize = 100;
 const INTERVAL: Duration = Duration::from_millis(100);
 
@@ -32,12 +34,12 @@ pub(super) fn kinds(object: &Value) -> Vec<Kind> {
     versions.filter(|version| version["served"] == true).map(kind).collect()
 }
 
-/// Returns whether `kind` came from [`kinds`] instead of discovery.
+/// Returns whether `kind` comes from a CRD in the manifests (see [`kinds`]) instead of API discovery.
 pub(super) fn is_pending(kind: &Kind) -> bool {
     kind.verbs.is_empty()
 }
 
-/// Waits for a pending kind to be served, provided that its CRD exists.
+/// Waits until the API server serves a kind defined in the manifests, provided that its CRD exists.
 pub async fn wait_until_served(session: &Session, kind: &Kind) {
     if !is_pending(kind) {
         return;

@@ -77,7 +77,7 @@ pub fn containers(pod: &Value) -> (Vec<&str>, Vec<&str>) {
 pub fn container(pod: &Value, requested: &str) -> anyhow::Result<String> {
     let (init, all) = containers(pod);
     if !requested.is_empty() {
-        let known: Vec<&str> = all.iter().chain(&init).copied().chain(ephemeral(pod)).collect();
+        let known: Vec<&str> = all.iter().chain(&init).copied().chain(ephemeral_container_names(pod)).collect();
         anyhow::ensure!(
             known.contains(&requested),
             "container {requested} is not valid for pod {} out of: {}",
@@ -99,7 +99,7 @@ pub fn container(pod: &Value, requested: &str) -> anyhow::Result<String> {
     Ok(first.to_owned())
 }
 
-fn ephemeral(pod: &Value) -> impl Iterator<Item = &str> {
+fn ephemeral_container_names(pod: &Value) -> impl Iterator<Item = &str> {
     let list = meta::at(pod, &["spec", "ephemeralContainers"]).and_then(Value::as_array);
     list.into_iter().flatten().map(|item| meta::text(item, &["name"]))
 }

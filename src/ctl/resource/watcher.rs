@@ -23,7 +23,7 @@ const RETRIES_MAX: u32 = 8;
 
 /// An event delivered by a [`Watcher`].
 pub enum WatcherEvent {
-    /// An object exists in this state: it was listed, added or modified.
+    /// An object was listed, added or modified. Holds its current state.
     Applied(Value),
     /// The list is complete. The following events come from the watch.
     InitDone,

@@ -32,7 +32,7 @@ const RENEW_BELOW_FRACTION: i64 = 3;
 const EXPIRED: &str = "the node's certificate expired before it could be renewed: restart the \
     agent with a join token in --token-file or $CLUSTERD_TOKEN; pods keep running";
 
-/// The files of an identity, readable only by their owner.
+/// The files that hold an agent's private key, client certificate and CA, readable only by their owner.
 #[derive(Clone, Debug)]
 pub struct Files {
     dir: PathBuf,
@@ -41,9 +41,9 @@ pub struct Files {
 /// The state of the stored certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CertificateState {
-    /// It is valid and belongs to this node.
+    /// The certificate is valid and was issued to this node.
     Valid,
-    /// It is missing or unusable, for this reason.
+    /// The certificate is missing or unusable. Holds the reason.
     Unusable(String),
 }
 
@@ -147,7 +147,7 @@ pub fn request(node: &str, key: &KeyPair) -> anyhow::Result<String> {
     Ok(params.serialize_request(key)?.pem()?)
 }
 
-/// The identity in use. The certificate is renewed while the agent runs.
+/// The client credentials of a running agent. The certificate is renewed in the background.
 pub struct Identity {
     files: Files,
     node: String,
@@ -227,7 +227,8 @@ impl Identity {
         http.set_credentials(&self.access())?;
         tracing::info!("renewed the node's client certificate");
         let left = self.info()?.until_renewal(clock.now());
-        // If a new certificate is already due, a clock is wrong and retrying sooner would not help.
+        // If the certificate just issued is already due for renewal, a clock is wrong and retrying sooner
+        // would not help.
         Ok(left.unwrap_or(RENEWAL_CHECK_INTERVAL).min(RENEWAL_CHECK_INTERVAL))
     }
 

@@ -37,9 +37,9 @@ const FAILOVER_DELAY: Duration = Duration::from_secs(1);
 const RETRY: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(15));
 /// Maximum clock skew relative to the master. Certificates are backdated by five minutes.
 const CLOCK_SKEW_MAX_SECONDS: i64 = 4 * 60;
-/// How long a request may be pending before a hint about manual approval is logged.
+/// How long a CertificateSigningRequest may be pending before a hint about manual approval is logged.
 const APPROVAL_HINT_DELAY: Duration = Duration::from_secs(10);
-/// The user agent of requests made before the node runs.
+/// The User-Agent header of the requests made during TLS bootstrap.
 const AGENT: &str = concat!("clusterd-agent/", env!("CARGO_PKG_VERSION"));
 
 /// The error of one join attempt.
@@ -102,7 +102,7 @@ async fn attempt<T>(
     what: &impl AsyncFn(&Http) -> anyhow::Result<T>,
 ) -> Result<(T, String), JoinError> {
     let probing = hedge(servers.to_vec(), FAILOVER_DELAY, |server| async move {
-        find_authority(&server, &token.pin).await.map(|ca_pem| (server, ca_pem))
+        fetch_pinned_ca(&server, &token.pin).await.map(|ca_pem| (server, ca_pem))
     });
     let (server, ca_pem) = probing.await.map_err(combine_errors)?;
     let access = Access {
@@ -119,7 +119,7 @@ async fn attempt<T>(
         what(&http).await
     };
     let result = result.await;
-    // Otherwise the shutdown would wait for the idle connection.
+    // Close the client's idle connection, which would otherwise delay the shutdown of its tasks.
     drop(http);
     tasks.shutdown().await;
     match result {
@@ -148,7 +148,7 @@ fn combine_errors(errors: Vec<JoinError>) -> JoinError {
 }
 
 /// Returns the server's CA certificate if it has the hash `pin`. Sends no credentials.
-async fn find_authority(server: &str, pin: &str) -> Result<String, JoinError> {
+async fn fetch_pinned_ca(server: &str, pin: &str) -> Result<String, JoinError> {
     let master = Server::parse(server, None).context("--join")?;
     let transient =
         |error: std::io::Error| JoinError::Transient(anyhow::anyhow!("{}: {error}", master.url));
@@ -241,7 +241,7 @@ pub async fn certificate(http: &Http, node: &str, key: &KeyPair) -> anyhow::Resu
         .await
 }
 
-/// Waits until the request `name` is signed, watching from `revision`.
+/// Waits until the CertificateSigningRequest `name` is signed, watching from resource version `revision`.
 pub(super) async fn wait_for_certificate(
     http: &Http,
     name: &str,
@@ -259,7 +259,7 @@ pub(super) async fn wait_for_certificate(
     waiting.await
 }
 
-/// Watches a request until it is issued, denied, failed or deleted.
+/// Watches a CertificateSigningRequest until it is issued, denied, failed or deleted.
 async fn watch_request(http: &Http, name: &str, mut revision: String) -> anyhow::Result<String> {
     let all = Target::all(&requests(), "");
     loop {
@@ -278,14 +278,14 @@ async fn watch_request(http: &Http, name: &str, mut revision: String) -> anyhow:
                 WatchEvent::Bookmark { .. } => continue,
             };
             meta::resource_version(&object).clone_into(&mut revision);
-            if let Some(end) = outcome(&object) {
+            if let Some(end) = issuance_result(&object) {
                 return end;
             }
         }
     }
 }
 
-fn outcome(request: &Value) -> Option<anyhow::Result<String>> {
+fn issuance_result(request: &Value) -> Option<anyhow::Result<String>> {
     let conditions = meta::at(request, &["status", "conditions"]).and_then(Value::as_array);
     let failure = conditions
         .into_iter()

@@ -27,7 +27,7 @@ pub struct MasterList {
 }
 
 impl MasterList {
-    /// `directory` is the agent's directory, and `join` the value of `--join`.
+    /// Opens the list of masters stored in the agent's `directory`. `join` is the value of `--join`.
     pub fn open(directory: &Path, join: &[String]) -> anyhow::Result<Self> {
         let join: anyhow::Result<_> =
             join.iter().map(|url| Ok(Server::parse(url, None)?.url)).collect();
@@ -39,10 +39,10 @@ impl MasterList {
     pub fn all(&self) -> anyhow::Result<Vec<String>> {
         let stored = pki::read_secret(&self.file)?.unwrap_or_default();
         let stored = stored.lines().filter(|url| Server::parse(url, None).is_ok());
-        Ok(self.with_join(stored.map(str::to_owned).collect()))
+        Ok(self.with_join_urls(stored.map(str::to_owned).collect()))
     }
 
-    fn with_join(&self, mut masters: Vec<String>) -> Vec<String> {
+    fn with_join_urls(&self, mut masters: Vec<String>) -> Vec<String> {
         masters.shuffle(&mut rand::rng());
         masters.extend(self.join.iter().cloned());
         masters
@@ -53,8 +53,9 @@ impl MasterList {
         super::remove(&self.file)
     }
 
-    /// Applies each discovered list to `http` and persists it. Returns the tunnel targets, with each
-    /// master once; until the first discovery these are the `--join` addresses.
+    /// Whenever the discovered masters change, updates the server list of `http` and persists it. Returns
+    /// the URLs to open tunnels to, one per master; until the first discovery these are the `--join`
+    /// addresses.
     pub fn spawn_updater(
         self,
         known: MasterUrls,
@@ -71,7 +72,7 @@ impl MasterList {
                     let masters = known.borrow_and_update().clone();
                     if !masters.is_empty() {
                         let text = masters.join("\n") + "\n";
-                        http.servers().replace(&this.with_join(masters.clone()))?;
+                        http.servers().replace(&this.with_join_urls(masters.clone()))?;
                         let others = unlisted_join_urls(&masters, &this.join).await;
                         tracing::info!(masters = masters.join(" "), "discovered masters");
                         sender.send_replace([masters, others].concat());

@@ -50,7 +50,7 @@ pub async fn load_or_bootstrap(
         let key = files.key()?;
         let joined = join::join(servers, &token, name, &key).await?;
         if files.authority()?.as_ref() != Some(&joined.ca_pem) {
-            // The cached state belongs to another cluster.
+            // The cached list of masters and other cached state belong to the previous cluster.
             masters.clear().context("cannot remove the previous cluster's list of masters")?;
             for path in [directory.join(CACHE), directory.join(CLUSTER)] {
                 remove(&path).with_context(|| format!("cannot remove {}", path.display()))?;
@@ -72,7 +72,8 @@ fn remove(path: &Path) -> std::io::Result<()> {
     }
 }
 
-/// Locks the directory. Two agents on it would manage the same pods.
+/// Takes an exclusive lock on the agent's directory, because two agents sharing it would manage the same
+/// pods.
 pub fn lock_directory(directory: &Path) -> anyhow::Result<()> {
     let lock = open_lock(directory)?;
     rustix::fs::flock(&lock, FlockOperation::NonBlockingLockExclusive)

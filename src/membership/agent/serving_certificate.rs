@@ -19,7 +19,7 @@ use crate::object::meta;
 use crate::object::node_identity::SERVING_SIGNER;
 use crate::stdx::clock::SharedClock;
 
-/// The node that serves the port.
+/// The node that the kubelet serving certificate is for, and the API client that requests it.
 pub struct Owner {
     pub name: String,
     pub ip: IpAddr,
@@ -28,14 +28,14 @@ pub struct Owner {
     pub clock: SharedClock,
 }
 
-/// The serving certificate.
+/// The TLS serving certificate of the kubelet port, with its private key.
 pub struct ServingCertificate {
     owner: Owner,
     key: KeyPair,
-    /// The name of the CertificateSigningRequest. It is derived from all inputs of the certificate, so a
-    /// restart finds a pending request again.
+    /// The name of the CertificateSigningRequest. It is a hash of the node's name, IP address, CA and
+    /// public key, so a restarted agent finds its pending request again.
     request: String,
-    /// Contains the request name on its first line, followed by the issued certificate.
+    /// The file that holds the CertificateSigningRequest's name on its first line, then the certificate.
     file: PathBuf,
     pub current: Arc<SwapCertificate>,
 }

@@ -69,12 +69,12 @@ impl Endpoint for JoinEndpoint {
         let id = id.ok_or_else(|| Status::bad_request("invalid member ID"))?;
         let record = MemberRecord { removed: false, ..join_request.record };
         let masters = &*self.0;
-        // The checks below must not run on stale state.
+        // Do a linearizable read first, so that the checks below see the current membership.
         masters.store.linearizable_view(Keyspace::Internal).await.map_err(failure)?;
         masters.check(id, &record)?;
         masters.store.admit_version(supports.unwrap_or(format::INITIAL)).map_err(forbidden)?;
         masters.store.add_learner(id).await.map_err(failure)?;
-        // Write the record after adding the member; otherwise it would be marked as removed.
+        // Add the learner before writing its record: the leader marks records of non-members as removed.
         records::put(&masters.store, id, &record).await.map_err(failure)?;
         tracing::info!(master = %record.name, url = %record.url, from = ?request.source, "master joined as a learner");
         let members = records::list(&masters.store).into_iter();

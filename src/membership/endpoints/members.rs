@@ -151,7 +151,7 @@ impl EndpointState {
             .body(Full::new(body))
             .map_err(Status::internal)?;
         let response = tokio::time::timeout(LEADER_TIMEOUT, http.call(request)).await;
-        // Otherwise the shutdown would wait for the idle connection.
+        // Close the client's idle connection, which would otherwise delay the shutdown of its tasks.
         drop(http);
         tasks.shutdown().await;
         let response = response.map_err(|elapsed| unreachable_leader(elapsed.to_string()))??;

@@ -20,7 +20,7 @@ pub struct EndpointState {
     pub objects: SharedObjects,
     /// The cluster settings to send to a joining master.
     pub settings: Value,
-    /// This master's own record.
+    /// This master's name and URL.
     pub own: MemberRecord,
 }
 

@@ -14,12 +14,13 @@ use crate::object::Value;
 use crate::object::status::{Result, Status};
 use crate::store::Store;
 
-/// A POST polls the masters; with `{"raise": true}` it also raises the cluster version.
+/// The path of [`VersionEndpoint`].
 pub(crate) const PATH: &str = "/clusterd/v1/version";
-/// How long a master may take to report.
+/// How long to wait for each master to report the newest cluster version that it supports.
 const POLL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Serves [`PATH`].
+/// A POST asks every master for the newest cluster version that it supports. With `{"raise": true}` it
+/// also raises the cluster version.
 pub(crate) struct VersionEndpoint(pub(crate) Store);
 
 #[async_trait]

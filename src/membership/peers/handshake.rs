@@ -24,16 +24,17 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout for the TLS and peer handshakes together.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long a starting master waits for a serving member of its own cluster after a peer has reported
-/// that cluster as superseded. It is shorter than the election timeout, so that two starting masters
-/// cannot elect a leader in the meantime.
+/// How long a starting master waits before it stops, after a peer reports that this master's cluster was
+/// replaced by a restore or recovery. Reaching a running member of its own cluster in that time cancels
+/// the stop. It is shorter than the election timeout, so that two starting masters cannot elect a leader
+/// in the meantime.
 const SUPERSEDED_GRACE: Duration = Duration::from_millis(500);
 
 /// The handshake message that both sides send.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Hello {
     pub(super) cluster: String,
-    /// The sender has finished startup, so its cluster is live.
+    /// Whether the sender has finished startup, which shows that its cluster is still running.
     #[serde(default, rename = "serves")]
     is_serving: bool,
     /// The newest cluster version that the sender supports.
@@ -50,7 +51,8 @@ pub(super) enum HelloResponse {
     Hello(Hello),
     /// The caller was removed from the cluster.
     Removed,
-    /// The responder belongs to another cluster, which may have superseded the caller's.
+    /// The responder belongs to another cluster, which may have replaced the caller's through a restore
+    /// or recovery.
     #[serde(rename = "foreign")]
     ClusterMismatch {
         cluster: String,
@@ -62,7 +64,7 @@ pub(super) enum HelloResponse {
     Rejected(String),
 }
 
-/// The peer has the same keys but another cluster ID.
+/// The peer has the same CA but a different cluster ID.
 #[derive(Debug, thiserror::Error)]
 #[error(
     "the peer belongs to cluster {theirs}, this master to {own}: one of them was created by \
@@ -87,9 +89,9 @@ impl Peers {
         self.started.get().map_or(Ok(()), |(store, _)| store.admit_version(supports))
     }
 
-    /// Connects and performs the handshake. `id` is the expected member, or `None` for any. The ID is
-    /// checked last, because an unexpected peer may report that the cluster was superseded, which assigns
-    /// new IDs.
+    /// Connects to a peer and performs the handshake. `id` is the expected member ID, or `None` for any.
+    /// The ID is checked last: a restore assigns new member IDs, so a peer with an unexpected ID may be
+    /// the one to report that this cluster was replaced.
     pub(super) async fn connect(
         &self,
         to: &MemberRecord,
@@ -144,9 +146,10 @@ impl Peers {
         timeout(HANDSHAKE_TIMEOUT, handshake).await.context("peer handshake timed out")?
     }
 
-    /// Stops this starting master because the peer at `url` has superseded its cluster. Otherwise two old
-    /// masters could form a quorum and serve stale data. It continues if its own cluster is still live:
-    /// the other one is then a mistake or a test restore.
+    /// Stops this master during startup because the cluster of the peer at `url` has replaced its own
+    /// through a restore or recovery. Otherwise two old masters could form a quorum and serve stale data.
+    /// The master keeps running if its own cluster is still serving: the other cluster is then a mistake
+    /// or a test restore.
     async fn stop_if_superseded(&self, url: &str, mismatch: &ClusterMismatch) {
         tokio::time::sleep(SUPERSEDED_GRACE).await;
         if !self.cluster_is_live.load(Ordering::Acquire) {

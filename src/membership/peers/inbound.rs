@@ -41,8 +41,9 @@ impl HandshakeError {
 }
 
 impl Peers {
-    /// Writes a peer's announced address to the store, with retries. If all addresses have changed, the
-    /// leader may be unable to reach that peer until a master connected to both has done this.
+    /// Writes a peer's announced address to the store, with retries. If all masters' addresses have
+    /// changed, the leader may be unable to reach that peer until a master connected to both has stored
+    /// the address.
     async fn store_peer_url(&self, store: &Store, id: u64, url: &str) {
         let mut leadership = store.leadership();
         let mut failures = 0;
@@ -104,7 +105,7 @@ impl Protocol for Peers {
         };
         let stop = self.tasks.stop_token();
         let mut known = self.book.watch();
-        // Only while the peer is connected: afterwards its address may be outdated.
+        // Retry storing the peer's URL only while it is connected: afterwards the URL may be outdated.
         let store_url = async {
             self.store_peer_url(store, id, &record.url).await;
             std::future::pending::<()>().await;
@@ -114,7 +115,7 @@ impl Protocol for Peers {
             end = wire::receive_frames(stream, deliver) => {
                 tracing::debug!(master = %self.name(id), result = ?end, "inbound peer connection closed");
             }
-            // The peer will reconnect and be rejected in the handshake.
+            // Disconnect a removed peer. It will reconnect and learn of its removal in the handshake.
             _ = known.wait_for(|all| all.get(&id).is_some_and(|one| one.removed)) => {}
             () = stop.cancelled() => {}
         }

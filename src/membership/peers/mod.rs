@@ -50,7 +50,7 @@ pub struct LocalMember {
     pub id: u64,
     /// The cluster ID.
     pub cluster: String,
-    /// The IDs of the clusters that this one has superseded.
+    /// The IDs of earlier clusters that this one replaced through a restore or quorum-loss recovery.
     pub former_clusters: BTreeSet<String>,
     pub record: MemberRecord,
 }
@@ -60,7 +60,7 @@ struct Link {
     queue: mpsc::Sender<Vec<u8>>,
     queued: AtomicUsize,
     up: AtomicBool,
-    /// Notified when the peer connects to us. It cannot get responses until we connect back.
+    /// Notified when the peer connects to this master, which must then connect back to send responses.
     inbound_connected: Notify,
     stop: CancellationToken,
 }
@@ -97,8 +97,8 @@ impl Transport for Peers {
 }
 
 impl Peers {
-    /// No connection is opened before [`Peers::start`]. `tasks` must outlive the store's tasks, because
-    /// the store transfers leadership when it shuts down.
+    /// Creates the transport. No connection is opened before [`Peers::start`]. `tasks` must outlive the
+    /// store's tasks, because the store transfers leadership when it shuts down.
     pub fn new(own: LocalMember, book: Arc<AddressBook>, tasks: &Tasks) -> Arc<Self> {
         Arc::new(Self {
             own,
@@ -142,9 +142,9 @@ impl Peers {
                     if records.get(&this.own.id).is_some_and(|own| own.removed) {
                         this.stop_as_removed();
                     }
-                    // Also connect to masters that have a record but are not in the local membership.
-                    // This master may have missed the change that added them, and may only learn of it
-                    // from them.
+                    // Also connect to masters that are in the address book but not in the local Raft
+                    // configuration. This master may have missed the configuration change that added
+                    // them, and may only learn of it from them.
                     for (id, record) in records.into_iter().filter(|(id, _)| *id != this.own.id) {
                         if record.removed {
                             wanted.remove(&id);
@@ -162,7 +162,7 @@ impl Peers {
         });
     }
 
-    /// Opens and closes links so that there is exactly one to each of `wanted`.
+    /// Opens and closes outbound connections so that there is exactly one to each member in `wanted`.
     fn sync_links(self: &Arc<Self>, wanted: &BTreeSet<u64>) {
         let mut links = self.links.write();
         links.retain(|id, link| {
@@ -237,8 +237,8 @@ impl Peers {
                 }
                 Err(error) => {
                     if std::mem::take(&mut was_connected) && is_connection_refused(&error) {
-                        // The host is up but the process has exited; the store need not wait for a
-                        // timeout.
+                        // Connection refused means that the peer's process has exited, so report it as
+                        // down without waiting for a timeout.
                         if let Some((store, _)) = self.started.get() {
                             store.report_member_down(id);
                         }

@@ -146,7 +146,8 @@ async fn a_join_url_of_another_cluster_is_rejected() {
     first.tasks.shutdown().await;
 }
 
-/// Returns a master of the cluster that `first` has superseded. It shares `first`'s store and keys.
+/// Returns a master of an old cluster that `first`'s cluster has replaced. It shares `first`'s store and
+/// keys.
 fn superseded_master(
     first: &Master,
     (id, record): (u64, &MemberRecord),
@@ -205,7 +206,7 @@ async fn a_peer_stores_the_address_announced_in_the_handshake() {
     second.tasks.shutdown().await;
     drop(second);
     let mut changes = first.store.watch(Keyspace::Internal, KeyRange::all(), 0).unwrap();
-    // It restarts on a new port and, in this test, does not update its own record.
+    // The second master restarts on a new port and does not write its new URL to the store itself.
     let second = Master::start(dirs[1].path(), 2, None).await;
     let updated = async {
         while records::list(&first.store)[&2] != second.record {

@@ -65,8 +65,8 @@ pub async fn read(
     Ok(frame)
 }
 
-/// Sends the frames in `queue` until it or the connection is closed. Calls `on_dequeue` with the size of each
-/// dequeued frame.
+/// Sends the frames in `queue` until the queue or the connection is closed. Calls `on_dequeue` with the
+/// size of each dequeued frame.
 pub async fn send_frames(
     stream: impl AsyncRead + AsyncWrite,
     queue: &mut Receiver<Vec<u8>>,
@@ -108,7 +108,7 @@ pub async fn send_frames(
     }
 }
 
-/// Passes each received frame to `on_frame` until that fails or the connection is closed.
+/// Passes each received frame to `on_frame` until the callback fails or the connection is closed.
 pub async fn receive_frames(
     stream: impl AsyncRead + AsyncWrite,
     mut on_frame: impl FnMut(&[u8]) -> std::io::Result<()>,

@@ -34,20 +34,20 @@ pub fn secret(token: &JoinToken) -> Value {
     token.to_secret("the cluster's own join token", None, json!({LABEL: "cluster"}))
 }
 
-/// An action to run whenever the token changes.
+/// A reconcile step that runs whenever the default join token changes.
 #[async_trait]
 trait Action: Send + Sync + 'static {
     async fn sync(&self, default_token: &DefaultToken) -> anyhow::Result<()>;
 }
 
-/// The default token, read through an informer.
+/// The cluster's default join token, read from a Secret informer.
 struct DefaultToken {
     informer: Informer<Secret>,
     pin: String,
 }
 
 impl DefaultToken {
-    async fn of(informers: &Informers, pin: &str) -> Self {
+    async fn from_informer(informers: &Informers, pin: &str) -> Self {
         let informer = informers.selected::<Secret>(&selection().label_selector, "");
         informer.synced().await;
         Self { informer, pin: pin.to_owned() }
@@ -81,7 +81,7 @@ impl DefaultToken {
     }
 }
 
-/// Creates the token whenever none exists. `client` writes as the leader.
+/// Creates the default join token whenever none exists. `client` must be the leader's API client.
 pub async fn ensure_exists(
     client: SharedClient,
     informers: &Informers,
@@ -99,7 +99,7 @@ pub async fn ensure_exists(
             let secret = secret(&JoinToken::generate(&default_token.pin));
             let target = Target::all(&secrets(), NAMESPACE);
             let created = self.0.create(&target, secret, &WriteOptions::default()).await?;
-            // Wait for the informer to see it, or the next sync would create another.
+            // Wait until the informer sees the new Secret, or the next sync would create a second token.
             default_token
                 .informer
                 .reached(meta::resource_version(&created).parse().unwrap_or(0))
@@ -108,7 +108,7 @@ pub async fn ensure_exists(
         }
     }
 
-    let (default_token, creator) = (DefaultToken::of(informers, pin).await, Creator(client));
+    let (default_token, creator) = (DefaultToken::from_informer(informers, pin).await, Creator(client));
     creator.sync(&default_token).await?;
     default_token.spawn("join token", creator, tasks);
     Ok(())
@@ -136,7 +136,7 @@ pub async fn mirror_to_file(
     }
 
     let (default_token, mirror) =
-        (DefaultToken::of(informers, pin).await, FileMirror(data_dir.join(FILE)));
+        (DefaultToken::from_informer(informers, pin).await, FileMirror(data_dir.join(FILE)));
     let mut changes = default_token.informer.changes();
     changes.wait_for(|_| default_token.token().is_some()).await?;
     mirror.sync(&default_token).await?;

@@ -27,7 +27,7 @@ const PIN_LENGTH: usize = 64;
 const ID_LENGTH: usize = 6;
 const SECRET_LENGTH: usize = 16;
 pub const SECRET_TYPE: &str = "bootstrap.kubernetes.io/token";
-/// Name prefix of the Secrets.
+/// Name prefix of bootstrap token Secrets.
 const SECRET_PREFIX: &str = "bootstrap-token-";
 pub const NAMESPACE: &str = "kube-system";
 
@@ -115,7 +115,7 @@ impl JoinToken {
     }
 
     /// Reads a token from its Secret.
-    fn of_secret(secret: &Value, pin: &str) -> Option<Self> {
+    fn from_secret(secret: &Value, pin: &str) -> Option<Self> {
         let token = Self {
             pin: pin.to_owned(),
             id: field(secret, "token-id")?,
@@ -162,6 +162,6 @@ mod tests {
         for (name, text) in data {
             secret["data"][name] = json!(STANDARD.encode(text.as_str().unwrap()));
         }
-        assert_eq!(JoinToken::of_secret(&secret, &token.pin), Some(token));
+        assert_eq!(JoinToken::from_secret(&secret, &token.pin), Some(token));
     }
 }

@@ -34,7 +34,7 @@ pub struct Tunnels {
 }
 
 impl Tunnels {
-    /// Connected nodes are registered in `nodes`.
+    /// Creates the tunnel handler, which registers each connected node in `nodes`.
     pub fn new(nodes: Arc<NodeRegistry>, tasks: Tasks) -> Self {
         Self { nodes, tasks }
     }

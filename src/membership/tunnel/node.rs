@@ -242,7 +242,7 @@ fn text_response(code: StatusCode, text: String) -> Response<NodeBody> {
     response
 }
 
-/// Encodes an error that the master returns to its client unchanged.
+/// Encodes an API `Status` error as a response, which the master passes to its client unchanged.
 fn status_response(status: &Status) -> Response<NodeBody> {
     let mut response = Response::new(full_body(status.to_value().to_string()));
     *response.status_mut() =

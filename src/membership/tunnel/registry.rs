@@ -17,7 +17,8 @@ use tokio::time::Instant;
 use crate::client::node::{Connection, NodeBody, NodeStreams, SharedNodeStreams, connect_directly};
 use crate::object::status::{Details, Result, Status};
 
-/// How long after startup requests wait for a node to connect. All nodes reconnect within this time.
+/// For this long after the master starts, a request to an unconnected node waits for the node's tunnel
+/// instead of failing. All nodes reconnect within this time.
 const STARTUP_GRACE: Duration = Duration::from_secs(5);
 
 /// The connections to nodes, by node name.
@@ -102,7 +103,7 @@ impl NodeStreams for NodeRegistry {
     async fn connect(&self, node: &str, to: SocketAddr) -> std::io::Result<Connection> {
         match self.wait_for(node).await {
             Some(streams) => streams.connect(node, to).await,
-            // The master may have a direct route to the address.
+            // Without a tunnel, try connecting directly: the master may have a route to the address.
             None => connect_directly(to).await,
         }
     }

@@ -66,7 +66,7 @@ pub fn answer(request: &[u8], snapshot: &Snapshot, transport: Transport) -> Outc
     }
     match snapshot.find(&question.name) {
         Lookup::Outside => return Outcome::Forward(question),
-        // Return SERVFAIL until the first sync, because clients would cache an NXDOMAIN.
+        // Return SERVFAIL until the initial sync of Services, because clients would cache an NXDOMAIN.
         Lookup::Nothing(_) if !snapshot.complete => {
             return Outcome::Send(response.finish(Code::ServFail));
         }
@@ -94,7 +94,7 @@ pub fn answer(request: &[u8], snapshot: &Snapshot, transport: Transport) -> Outc
 
 const OWNER: [u8; 2] = [0xc0, HEADER as u8];
 
-/// Returns the length in bytes of the name's suffix that owns the SOA record.
+/// Returns the length in bytes of the zone apex (the SOA owner name) at the end of the query name.
 fn apex_len(question: &Question, snapshot: &Snapshot) -> usize {
     if question.name.ends_with(&snapshot.zone) { snapshot.zone.len() } else { question.name.len() }
 }
@@ -121,7 +121,8 @@ fn follow_cnames(question: Question, snapshot: &Snapshot, mut response: Response
             response.append_sets(&node.sets, question.kind, owner);
             return Outcome::Send(response.finish(Code::NoError));
         };
-        // The record ends with the uncompressed target, so the next record's owner can point to it.
+        // The CNAME record ends with its uncompressed target name, so the next record can use a
+        // compression pointer to it as its owner name.
         let bytes = record_bytes(&owner, kind::CNAME, TTL_SECONDS, alias);
         response.record(&bytes);
         let target = (response.bytes.len() - alias.len()) as u16;
@@ -211,7 +212,8 @@ impl Response {
         }
     }
 
-    /// Appends the SOA record used for negative caching. Its owner is the last `zone` bytes of the name.
+    /// Appends the SOA record used for negative caching. Its owner name is the zone apex, which is the
+    /// last `zone` bytes of the query name.
     fn append_soa(&mut self, question: &Question, zone: usize, snapshot: &Snapshot) {
         let offset = HEADER + question.name.len() - zone.min(question.name.len());
         let owner = (0xc000 | offset as u16).to_be_bytes();

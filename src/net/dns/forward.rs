@@ -207,7 +207,7 @@ impl Forwarder {
         let mut cache = self.cache.lock();
         while cache.order.len() >= CACHE_ENTRIES_MAX {
             let Some((oldest, at)) = cache.order.pop_front() else { break };
-            // The entry may have been refreshed since it was queued.
+            // Skip the eviction if the cache entry was refreshed after it entered the eviction queue.
             if cache.answers.get(&oldest).is_some_and(|found| found.at == at) {
                 cache.answers.remove(&oldest);
             }

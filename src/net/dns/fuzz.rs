@@ -1,4 +1,4 @@
-//! Fuzz test of DNS request parsing, against hickory.
+//! Fuzz test that compares DNS request parsing with the hickory DNS library.
 
 use hickory_proto::op::Message;
 

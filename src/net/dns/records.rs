@@ -135,7 +135,7 @@ fn add_headless(records: &mut RecordsBuilder, state: &ServiceState, fqdn: &str) 
     }
 }
 
-/// Returns the host name of an endpoint that has none, such as `10-42-0-7`.
+/// Returns the IP-based host name, such as `10-42-0-7`, for an endpoint without a `hostname`.
 fn dashed_hostname(address: Ipv4Addr) -> String {
     address.to_string().replace('.', "-")
 }

@@ -127,7 +127,8 @@ async fn serve_udp(
     let mut buffer = vec![0; REQUEST_BYTES_MAX];
     loop {
         let (length, client) = tokio::select! {
-            // An error here comes from an earlier response whose client is gone. The socket still works.
+            // A receive error is left over from an earlier response to a client that is gone. The socket
+            // still works.
             received = socket.recv_from(&mut buffer) => match received {
                 Ok(received) => received,
                 Err(error) => {

@@ -76,7 +76,8 @@ pub enum Lookup {
     Pod(Ipv4Addr),
     /// The name exists but has no records.
     Empty,
-    /// The name does not exist (NXDOMAIN). Holds the length of the suffix that owns the SOA record.
+    /// The name does not exist (NXDOMAIN). Holds the length in bytes of the zone apex at the end of the
+    /// name, for the SOA record.
     Nothing(usize),
     /// The name is outside the cluster zone.
     Outside,
@@ -141,8 +142,8 @@ fn is_in_zone(name: &[u8], zone: &[u8]) -> bool {
 pub struct Zone {
     by_service: HashMap<Arc<ObjectKey>, Records>,
     owners: HashMap<Name, BTreeMap<Arc<ObjectKey>, BTreeSet<Record>>>,
-    /// The number of names below each name. A name with descendants exists even without records (an empty
-    /// non-terminal).
+    /// The number of subdomains of each name. A name with subdomains exists even without records (an
+    /// empty non-terminal).
     descendants: HashMap<Name, usize>,
     snapshot: Snapshot,
 }

@@ -26,7 +26,8 @@ const RECEIVE_BYTES: usize = 256 * 1024;
 const RECEIVE_QUEUE_BYTES: usize = 8 * 1024 * 1024;
 /// Maximum size of a transaction. The kernel rejects larger ones with EMSGSIZE.
 const BATCH_BYTES_MAX: usize = 256 * 1024 * 1024;
-/// Maximum number of attempts at a dump that concurrent changes keep interrupting.
+/// Maximum number of attempts at a netlink dump that is interrupted by concurrent changes
+/// (`NLM_F_DUMP_INTR`).
 pub const DUMP_ATTEMPTS_MAX: usize = 20;
 
 /// A netlink error.

@@ -214,21 +214,22 @@ impl<'a> Expr<'a> {
         self.payload(2, 0, 1, 1).compare(1, 0, &[number])
     }
 
-    /// Matches if the key is in a set.
+    /// Matches if the value in register `key` is in the named nftables set.
     pub fn member(&mut self, set: &str, key: u32) -> &mut Self {
         self.push("lookup", |data| {
             data.text(1, set).be32(2, key);
         })
     }
 
-    /// Matches if the key is in a map, and loads its value.
+    /// Looks up register `key` in the named map and loads the result into register `to`. Ends the rule if
+    /// there is no entry.
     pub fn find(&mut self, map: &str, key: u32, to: u32) -> &mut Self {
         self.push("lookup", |data| {
             data.text(1, map).be32(2, key).be32(3, to);
         })
     }
 
-    /// Looks up the key in a verdict map and applies the verdict.
+    /// Looks up register `key` in the named verdict map and applies the verdict.
     pub fn dispatch(&mut self, map: &str, key: u32) -> &mut Self {
         self.find(map, key, 0)
     }

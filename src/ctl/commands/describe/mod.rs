@@ -50,7 +50,7 @@ impl Describe {
                 "node" => node::describe(session, object).await?,
                 "service" => service::describe(session, object).await?,
                 "deployment.apps" => deployment::describe(session, object).await?,
-                _ => generic(object),
+                _ => describe_generic(object),
             };
             if self.show_events {
                 write_events(&mut out, list_events(session, info, object).await?);
@@ -127,7 +127,7 @@ fn write_events(out: &mut DescribeWriter, events: Vec<Value>) {
 }
 
 /// Describes a kind without a dedicated layout: common metadata, then the rest as YAML.
-fn generic(object: &Value) -> DescribeWriter {
+fn describe_generic(object: &Value) -> DescribeWriter {
     let mut out = DescribeWriter::default();
     out.line(0, &format!("Name:\t{}", meta::name(object)));
     if !meta::namespace(object).is_empty() {
@@ -172,7 +172,7 @@ mod tests {
     fn secret_values_are_replaced_by_their_size() {
         let secret = json!({"apiVersion": "v1", "kind": "Secret",
             "metadata": {"name": "s", "namespace": "n"}, "data": {"key": "aGVsbG8="}});
-        let text = generic(&secret).finish();
+        let text = describe_generic(&secret).finish();
         assert!(text.contains("key: 5 bytes") && !text.contains("aGVsbG8"), "{text}");
     }
 }

@@ -133,7 +133,8 @@ fn toleration(entry: &Value) -> String {
     line
 }
 
-/// Writes the containers in `spec.<list>`, with their state from `status.<statuses>` if present.
+/// Writes a container list of the pod spec, such as `initContainers`, with each container's state from
+/// the matching status list if there is one.
 fn containers(
     out: &mut DescribeWriter,
     object: &Value,

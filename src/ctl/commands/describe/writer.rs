@@ -83,7 +83,7 @@ impl DescribeWriter {
         self.list("Annotations", &lines);
     }
 
-    /// Aligns the lines written so far. Later lines are aligned independently.
+    /// Aligns the columns of the lines written so far. Later lines get their own column widths.
     pub fn flush_section(&mut self) {
         let mut writer = TabWriter::new(Vec::new()).minwidth(0).padding(2);
         // Writing to a `Vec` cannot fail.

@@ -18,7 +18,7 @@ pub struct Foreground {
     pub stdin: bool,
     /// Suppress informational messages.
     pub quiet: bool,
-    /// The container is not restarted indefinitely, so wait for its exit code.
+    /// Whether to wait for the container's exit code. Set unless the container restarts indefinitely.
     pub wait_for_exit: bool,
     /// Delete the pod afterwards.
     pub remove: bool,
