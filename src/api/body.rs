@@ -124,7 +124,7 @@ pub fn failure(status: &Status) -> Reply {
     reply
 }
 
-/// Marks a response that [`failure`] made.
+/// A response extension that holds the Status of a response built by [`failure`].
 #[derive(Clone)]
 struct Failure(Status);
 

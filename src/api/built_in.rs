@@ -52,13 +52,13 @@ pub(crate) fn built_in_priority(group: &str, version: &str) -> Option<(i64, i64)
     })
 }
 
-/// An Available condition without its time.
+/// Builds an APIService's Available condition, without `lastTransitionTime`.
 pub(crate) fn available_condition(available: bool, reason: &str, message: &str) -> Value {
     json!({"type": "Available", "status": if available { "True" } else { "False" },
         "reason": reason, "message": message})
 }
 
-/// The Available condition of a local APIService, without its time.
+/// Builds the Available condition of a local APIService, without `lastTransitionTime`.
 pub(crate) fn local_condition() -> Value {
     available_condition(true, "Local", "Local APIServices are always available")
 }

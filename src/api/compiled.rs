@@ -1,7 +1,7 @@
-//! The objects of one resource, compiled once per revision.
+//! Caches a compiled form of each object of one resource, such as webhook configurations.
 //!
-//! Each lookup compares revisions with the applied state. That needs no task, and a configuration
-//! applies to the first request after its write.
+//! Each lookup compares the cached revisions with the locally applied store state and recompiles what
+//! changed. No background task is needed, and a change applies to the first request after its write.
 
 use std::collections::HashMap;
 use std::sync::Arc;

@@ -21,11 +21,11 @@ pub struct Attributes {
     pub verb: String,
     /// The resource; `None` for other paths.
     pub gvr: Option<Gvr>,
-    /// "" or the subresource.
+    /// The subresource, or "".
     pub subresource: String,
-    /// "" for cluster scope.
+    /// The namespace, or "" for cluster scope.
     pub namespace: String,
-    /// "" for collections and creates.
+    /// The object's name, or "" for collections and creates.
     pub name: String,
     /// The path of the URL.
     pub path: String,

@@ -24,11 +24,11 @@ pub enum Subresource {
     Status,
     /// An `autoscaling/v1` Scale over these three paths.
     Scale {
-        /// As in ["spec", "replicas"].
+        /// The path of the desired replicas, such as `["spec", "replicas"]`.
         spec: &'static [&'static str],
-        /// As in ["status", "replicas"].
+        /// The path of the observed replicas, such as `["status", "replicas"]`.
         status: &'static [&'static str],
-        /// As in ["status", "selector"] or ["spec", "selector"].
+        /// The path of the label selector, such as `["status", "selector"]` or `["spec", "selector"]`.
         selector: &'static [&'static str],
     },
     /// A subresource with a dedicated handler, such as binding, eviction, log, exec, token, finalize or
@@ -50,7 +50,7 @@ pub struct Column {
     pub name: &'static str,
     /// "string", "integer", "number", "boolean" or "date".
     pub kind: &'static str,
-    /// "" or "name".
+    /// The OpenAPI format: "name" for the column with the object's name, otherwise "".
     pub format: &'static str,
     /// 0: always shown; 1: only with `-o wide`.
     pub priority: i32,
@@ -62,11 +62,11 @@ pub struct Kind {
     pub gvk: Gvk,
     /// The plural name.
     pub resource: String,
-    /// As in "pod".
+    /// The singular name, such as "pod".
     pub singular: String,
-    /// As in "po".
+    /// The short names, such as "po".
     pub short_names: Vec<String>,
-    /// As in "all".
+    /// The categories, such as "all".
     pub categories: Vec<String>,
     /// Whether objects are namespaced.
     pub namespaced: bool,
@@ -74,14 +74,15 @@ pub struct Kind {
     pub verbs: Vec<String>,
     /// The subresources that are served.
     pub subresources: Vec<Subresource>,
-    /// The resource and group in the store key. They differ from the kind's if it shares another's
-    /// objects.
+    /// The resource and group in the store key. They differ from the kind's own if it shares storage with
+    /// another kind.
     pub storage: (String, String),
     /// The version that is stored; others are converted by the strategy.
     pub storage_version: Gvk,
     /// The kind-specific defaulting, validation and columns.
     pub strategy: Arc<dyn Strategy>,
-    /// Why objects of this kind have no effect yet (its controller is not built); sent as a warning.
+    /// If set, a warning for clients that objects of this kind have no effect, because their controller
+    /// is not implemented.
     pub inert: Option<&'static str>,
 }
 
@@ -104,7 +105,7 @@ impl Kind {
         }
     }
 
-    /// The kind of its lists.
+    /// Returns the name of the list kind, such as "PodList".
     pub(crate) fn list_kind(&self) -> String {
         self.custom().map_or_else(|| format!("{}List", self.gvk.kind), |it| it.list_kind.clone())
     }
@@ -151,7 +152,7 @@ pub trait Strategy: Send + Sync {
         true
     }
 
-    /// Whether `metadata.generation` counts changes of everything but metadata and status.
+    /// Whether `metadata.generation` is incremented when anything other than metadata and status changes.
     fn counts_generation(&self) -> bool {
         true
     }
@@ -196,13 +197,13 @@ pub trait Strategy: Send + Sync {
         Vec::new()
     }
 
-    /// Returns the names of the fields in [`Strategy::selectable_fields`].
+    /// Returns the field names that field selectors may use, matching [`Strategy::selectable_fields`].
     fn selectable_names(&self) -> &'static [&'static str] {
         &[]
     }
 
-    /// Table columns after Name; the default is Age alone. Where one of them is itself called "Name",
-    /// the list is the whole table and no Name goes before it.
+    /// Returns the table columns that follow the implicit Name column; the default is Age only. If the
+    /// list has its own "Name" column, the implicit one is omitted.
     fn columns(&self) -> &'static [Column] {
         &[Column { name: "Age", kind: "string", format: "", priority: 0 }]
     }
@@ -226,8 +227,8 @@ pub trait Strategy: Send + Sync {
         Ok(Vec::new())
     }
 
-    /// Called when a delete leaves the object in place because of grace or finalizers;
-    /// `deletionTimestamp` is set already.
+    /// Called when a delete only marks the object as terminating, because of a grace period or
+    /// finalizers. `deletionTimestamp` is already set.
     fn prepare_delete(&self, _write: &Write<'_>, _object: &mut Value) {}
 
     /// Returns whether a terminating object without `metadata.finalizers` may be removed. A Namespace

@@ -35,7 +35,8 @@ pub fn validate_create(kind: &Kind, object: &Value) -> Vec<FieldError> {
         errors.push(FieldError::invalid("metadata.name", name, message));
     }
     let prefix = meta::text(object, &["metadata", "generateName"]);
-    // A prefix may be a name of full length and a dash, so the last two characters count as one.
+    // `generateName` may be a maximum-length name plus a dash, so replace the last two characters with
+    // one letter before validating it.
     let completed = prefix.strip_suffix('-').map(|stem| {
         let mut stem = stem.to_owned();
         stem.pop();

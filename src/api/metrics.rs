@@ -1,7 +1,7 @@
 //! The resource metrics API (`metrics.k8s.io`), for `kubectl top` and autoscalers.
 //!
-//! There is no collector. Each node measures on request and keeps its previous sample, so the data is as
-//! fresh as a collector's and costs nothing while it is not used.
+//! Unlike metrics-server, this does not scrape periodically. Each node measures on request and keeps its
+//! previous sample, so the data is just as fresh and costs nothing while it is not used.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;

@@ -58,11 +58,11 @@ impl Default for Negotiated {
     }
 }
 
-/// One clause of an `Accept` header.
+/// One media range of an `Accept` header.
 pub struct Clause<'a> {
-    /// As in "application".
+    /// The top-level media type, such as "application".
     pub kind: &'a str,
-    /// As in "json".
+    /// The media subtype, such as "json".
     pub subtype: &'a str,
     /// The media type parameters, except `q`.
     pub params: Vec<(&'a str, &'a str)>,

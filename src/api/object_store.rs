@@ -1,7 +1,7 @@
 //! The API server's interface to the store: cached and linearizable reads, watches and commits.
 //!
-//! This module also maps store errors to Statuses, and encodes objects with a slot into which the store
-//! writes the resourceVersion.
+//! This module also maps store errors to Statuses, and encodes objects with an empty `resourceVersion`
+//! that the store fills in on commit.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -51,7 +51,7 @@ impl Lookup for StoreView {
     }
 }
 
-/// A conditional write of one object and of the keys that belong to it.
+/// A conditional write of one object, with related keys such as its IP and port allocations.
 pub struct Change<'a> {
     /// The object's key.
     pub key: &'a Bytes,
@@ -77,7 +77,7 @@ pub enum Outcome {
     Removed(u64),
     /// The object was modified concurrently. Holds its current entry.
     Conflict(Option<Arc<Entry>>),
-    /// A companion key was modified concurrently.
+    /// One of the keys in `companions` was modified concurrently.
     Taken,
 }
 
@@ -109,7 +109,7 @@ impl ObjectStore {
         fresh.is_ok_and(|view| view.is_ok_and(|view| view.revision() > revision))
     }
 
-    /// A state at least as new as `revision`.
+    /// Returns a view at `revision` or newer.
     pub async fn not_older_than(&self, revision: u64) -> Result<View> {
         let view = self.cached();
         if view.revision() >= revision {
@@ -119,7 +119,7 @@ impl ObjectStore {
         Ok(self.cached())
     }
 
-    /// The state at exactly `revision`.
+    /// Returns a view at exactly `revision`.
     pub async fn at(&self, revision: u64) -> Result<View> {
         self.not_older_than(revision).await?;
         self.store.view_at(KEYSPACE, revision).map_err(failure)
@@ -256,7 +256,8 @@ pub fn value_of(entry: &Entry) -> Result<Value> {
     Ok(value)
 }
 
-/// The last bytes of a key that an event deleted or replaced, at the event's revision.
+/// Returns the previous value of a key that `event` deleted or replaced, with the event's revision as its
+/// `resourceVersion`.
 pub fn last_bytes(event: &Event, entry: &Entry) -> Bytes {
     entry.value_at_revision(event.revision)
 }

@@ -46,7 +46,7 @@ impl Reinvocation {
         !self.second_pass || self.outdated.contains(id)
     }
 
-    /// Records an invocation, and whether it changed the object.
+    /// Records that a policy or webhook was invoked, and whether it changed the object.
     pub(crate) fn record(&mut self, id: &str, if_needed: bool, changed: bool) {
         if changed {
             self.record_change();

@@ -25,7 +25,7 @@ impl LimitRanger {
         Self { objects }
     }
 
-    /// Returns the items of all LimitRanges in the request's namespace.
+    /// Returns the `spec.limits` entries of all LimitRanges in the request's namespace.
     fn items(&self, request: &Request) -> Vec<Value> {
         let namespace = &request.attributes.namespace;
         if namespace.is_empty() {
@@ -59,7 +59,8 @@ fn amounts(object: &Value, path: &[&str]) -> Amounts {
     .collect()
 }
 
-/// Defaults a container's missing requests and limits. Returns descriptions for the annotation.
+/// Defaults a container's missing requests and limits. Returns descriptions of the changes for the pod's
+/// `kubernetes.io/limit-ranger` annotation.
 fn default_container(
     container: &mut Value,
     defaults: [(&str, &Value); 2],

@@ -149,7 +149,7 @@ impl Matcher {
                     && rule.matches_version(&kind.gvk.group, &kind.gvk.version)
                     && (subresource.is_empty() || kind.subresource(subresource).is_some())
             })?;
-            // A Scale is the same kind in every version of its parent.
+            // The `scale` subresource has the kind Scale in every version of its parent resource.
             let gvk = if request.gvk == own.gvk { &other.gvk } else { &request.gvk };
             Some(Match { gvr: other.gvr(), gvk: gvk.clone() })
         })
@@ -157,7 +157,8 @@ impl Matcher {
 
     fn selects_object(&self, request: &Request) -> Result<bool> {
         let selector = self.objects.as_ref().map_err(Status::internal)?;
-        // The options of a CONNECT cannot have labels, so they match no selector.
+        // The object of a CONNECT request (such as PodExecOptions) has no labels, so it matches no
+        // `objectSelector`.
         let new = request.object.as_ref().filter(|_| request.operation != Operation::Connect);
         let mut objects = new.into_iter().chain(request.old.as_deref());
         Ok(selector.is_everything() || objects.any(|it| selector.matches(meta::labels(it))))

@@ -62,7 +62,7 @@ pub struct Request {
     pub object: Option<Value>,
     /// The stored object (`None` for creates).
     pub old: Option<Arc<Value>>,
-    /// The name it will be stored under (after generateName).
+    /// The object's name, after `generateName` has been resolved.
     pub name: String,
     /// Whether the request is a dry run, which persists nothing.
     pub dry_run: bool,
@@ -141,7 +141,8 @@ fn push(object: &mut Value, path: &[&str], item: Value) {
     }
 }
 
-/// Returns the newest class whose `annotation` is "true". Ties go to the first name, as upstream.
+/// Returns the newest IngressClass or StorageClass whose `annotation` is "true". As upstream, ties go to
+/// the name that sorts first.
 fn default_class(classes: Vec<Arc<Value>>, annotation: &str) -> Option<Arc<Value>> {
     let is_default =
         |class: &Arc<Value>| meta::text(class, &["metadata", "annotations", annotation]) == "true";

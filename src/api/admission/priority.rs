@@ -40,7 +40,8 @@ impl Priority {
         };
         let value = class.as_ref().and_then(|class| class.get("value")).and_then(Value::as_i64);
         let value = value.unwrap_or(0);
-        // Upstream defaults the policy of a class when it is read.
+        // Upstream defaults a PriorityClass's `preemptionPolicy` when it reads the object, so default it
+        // here too.
         let policy = class.as_ref().map(|class| meta::text(class, &["preemptionPolicy"]));
         let policy = policy.filter(|policy| !policy.is_empty()).unwrap_or("PreemptLowerPriority");
         if let Some(given) = meta::at(pod, &["spec", "priority"]).and_then(Value::as_i64)

@@ -57,13 +57,13 @@ async fn in_version<'a>(
     }
 }
 
-fn served(cx: &Context<'_>, gvk: &Gvk) -> Option<Arc<Kind>> {
+fn served_kind(cx: &Context<'_>, gvk: &Gvk) -> Option<Arc<Kind>> {
     cx.api.registry.load().kind(gvk).cloned()
 }
 
 async fn convert(cx: &Context<'_>, mut object: Value, from: &Gvk, to: &Gvk) -> Result<Value> {
     if from != to {
-        let (from, to) = served(cx, from).zip(served(cx, to)).ok_or_else(Status::no_such_path)?;
+        let (from, to) = served_kind(cx, from).zip(served_kind(cx, to)).ok_or_else(Status::no_such_path)?;
         object = Box::pin(handlers::convert::to_version(cx.api, object, &from, &to)).await?;
     }
     meta::set(&mut object, &["apiVersion"], to.api_version());
@@ -99,7 +99,7 @@ fn conform(cx: &Context<'_>, gvk: &Gvk, mut object: Value) -> std::result::Resul
     if let Some(managed_fields) = managed_fields {
         meta::set(&mut object, &["metadata", "managedFields"], managed_fields);
     }
-    if let Some(kind) = served(cx, gvk) {
+    if let Some(kind) = served_kind(cx, gvk) {
         return handlers::conform(&kind, object);
     }
     if let Some(root) = schema::builtin().root(gvk) {

@@ -38,7 +38,8 @@ impl Plugin for InUseProtection {
     }
 }
 
-/// Lets a claim grow only if its class allows expansion.
+/// PersistentVolumeClaimResize: allows expanding a claim only if its StorageClass sets
+/// `allowVolumeExpansion`.
 pub(super) struct ClaimResize(pub(super) SharedObjects);
 
 fn requested(claim: &Value) -> Quantity {

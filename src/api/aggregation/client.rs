@@ -28,9 +28,10 @@ use crate::client::{
 use crate::object::status::{Result, Status};
 use crate::object::{Value, meta};
 
-/// How long a controller waits for a backend.
+/// The timeout of a controller's request to an extension API server.
 const TIMEOUT: Duration = Duration::from_secs(15);
-/// A watch is renewed this often, which also ends one whose backend has silently gone.
+/// Watches are restarted at this interval, which also recovers from an extension API server that vanished
+/// without closing the connection.
 const WATCH_LIFETIME: Duration = Duration::from_secs(10 * 60);
 const JSON: &str = "application/json";
 
@@ -63,7 +64,7 @@ impl RoutingClient {
 }
 
 impl Remote<'_> {
-    /// The body of a successful response.
+    /// Sends the request and returns the response body if it succeeded.
     async fn open(&self, method: Method, path: String, content: Content) -> Result<Body> {
         authorize(self.api, &self.attributes).await?;
         let request = Request::builder().method(method).uri(path).header(header::ACCEPT, JSON);
@@ -111,7 +112,7 @@ impl Client for RoutingClient {
         let mut items = meta::remove(&mut list, &["items"]).unwrap_or_default();
         let kind = meta::text(&list, &["kind"]).strip_suffix("List").unwrap_or("");
         let items = items.as_array_mut().into_iter().flatten().map(|item| {
-            // Go servers leave these out of list items.
+            // Go API servers omit `kind` and `apiVersion` from list items.
             if item["kind"].is_null() {
                 meta::set(item, &["kind"], kind);
                 meta::set(item, &["apiVersion"], remote.service.version.to_string());
@@ -130,7 +131,8 @@ impl Client for RoutingClient {
             return self.local.watch(target, options).await;
         };
         if options.send_initial_events {
-            // Some backends ignore it and never send the closing bookmark. The caller lists instead.
+            // Some extension API servers ignore `sendInitialEvents` and never send the initial-events-end
+            // bookmark. The caller falls back to a list.
             return Err(Status::bad_request("sendInitialEvents is not used with aggregated APIs"));
         }
         let opening = Box::pin(remote.open(Method::GET, list_path(target, options, true), None));
@@ -142,7 +144,8 @@ impl Client for RoutingClient {
             line if line.starts_with('{') => event(line.as_bytes()),
             _ => Err(Status::internal("a watch event is not a JSON object")),
         });
-        // As an error, the end makes the caller back off from a backend that closes watches at once.
+        // Report the end of the stream as an error, so that the caller backs off if the server closes
+        // every watch immediately.
         let end = futures::stream::iter([Err(Status::unavailable("the backend closed the watch"))]);
         Ok(events.chain(end).take_until(tokio::time::sleep(WATCH_LIFETIME)).boxed())
     }

@@ -18,13 +18,13 @@ use crate::api::state::Api;
 use crate::object::status::{Result, Status};
 use crate::object::{GroupVersion, Gvr, Value};
 
-/// What a backend last reported.
+/// The discovery data last fetched from an extension API server.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Discovered {
     pub(super) resources: Vec<Resource>,
     /// The query (`?hash=…` or "") of its OpenAPI v3 document, if it has one.
     pub(super) openapi_query: Option<String>,
-    /// Whether the latest check succeeded.
+    /// Whether the latest availability check succeeded.
     pub(super) current: bool,
 }
 
@@ -50,7 +50,7 @@ impl Resource {
     }
 }
 
-/// The APIServices and their resources at one moment.
+/// A snapshot of the APIServices and their discovered resources.
 #[derive(Clone, Default)]
 pub(crate) struct Snapshot {
     services: Arc<[Arc<ApiService>]>,
@@ -110,13 +110,14 @@ impl Snapshot {
         let service = self.remote().find(|service| service.version == wanted)?;
         Some(match self.current(service) {
             Some(found) => json!({"version": version, "freshness": "Current",
-                "resources": nested(&wanted, &found.resources)}),
+                "resources": to_aggregated_discovery(&wanted, &found.resources)}),
             None => json!({"version": version, "freshness": "Stale"}),
         })
     }
 
-    /// Each aggregated resource in its preferred version. Those of a backend that has become
-    /// unavailable stay, so that a namespace is not removed while it may have objects there.
+    /// Returns each aggregated resource in its preferred version. The resources of an unavailable
+    /// extension API server are included, so that a namespace is not removed while it may still have
+    /// objects there.
     pub(crate) fn resources(&self) -> Vec<(Gvr, &Resource)> {
         let mut services: Vec<_> = self.remote().collect();
         services.sort_by_key(|it| {
@@ -153,8 +154,9 @@ impl Snapshot {
     }
 }
 
-/// Converts the flat list to `apidiscovery.k8s.io`, where subresources are inside their resource.
-fn nested(served: &GroupVersion, resources: &[Resource]) -> Vec<Value> {
+/// Converts APIResourceList entries to the `apidiscovery.k8s.io` format, which lists subresources under
+/// their parent resource.
+fn to_aggregated_discovery(served: &GroupVersion, resources: &[Resource]) -> Vec<Value> {
     let mut all: BTreeMap<&str, Value> = BTreeMap::new();
     for one in resources {
         let (name, subresource) = one.name.split_once('/').unwrap_or((&one.name, ""));

@@ -23,7 +23,7 @@ use crate::object::{GroupVersion, Gvr, Value, meta, time};
 pub(super) const AUTOMANAGED: &str = "kube-aggregator.kubernetes.io/automanaged";
 /// The group and version priority of custom resources.
 pub(super) const CUSTOM_PRIORITY: (i64, i64) = (1000, 100);
-/// APIServices that are created at the same time; they share the store's commits.
+/// The maximum number of APIServices created concurrently. Concurrent writes are committed in batches.
 const CONCURRENT_WRITES_MAX: usize = 32;
 
 /// A client for the current term, if this master is the leader.
@@ -38,7 +38,7 @@ fn target(name: &str) -> Target {
     Target::object(&Gvr::new(GROUP, "v1", RESOURCE), "", name)
 }
 
-/// Ignores NotFound and Conflict: the competing write triggers another pass.
+/// Ignores NotFound and Conflict errors, because the competing write triggers another reconciliation.
 fn ignore_race(result: Result<Value>) -> Result<()> {
     match result {
         Err(status) if !matches!(status.code, 404 | 409) => Err(status),

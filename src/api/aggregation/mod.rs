@@ -38,7 +38,7 @@ pub(crate) struct Aggregator {
     discovered: ArcSwap<BTreeMap<GroupVersion, Arc<Discovered>>>,
 }
 
-/// The fields of an APIService that are used.
+/// The fields of an APIService that this server reads.
 pub(crate) struct ApiService {
     version: GroupVersion,
     uid: String,
@@ -48,7 +48,7 @@ pub(crate) struct ApiService {
     version_priority: i64,
     /// Whether the Available condition is True.
     available: bool,
-    /// The reason of that condition.
+    /// The `reason` of the Available condition.
     reason: String,
     /// Whether the APIService was registered for a CustomResourceDefinition.
     automanaged: bool,

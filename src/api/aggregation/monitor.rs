@@ -30,13 +30,13 @@ use crate::store::{self, KeyRange};
 
 /// How often an available backend is checked.
 const CHECK_INTERVAL: Duration = Duration::from_secs(30);
-/// How soon an unavailable one is checked again.
+/// The backoff between checks of an unavailable extension API server.
 const RETRY: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(10));
-/// How long one request of a check may take.
+/// The timeout of each request in an availability check.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
-/// Failed requests in a row that make an available backend unavailable.
+/// The number of consecutive failures after which an APIService is marked unavailable.
 const FAILURE_THRESHOLD: u32 = 2;
-/// Pending changes that are handled by one pass.
+/// The maximum number of watch events batched into one reconciliation.
 const CHANGES_PER_PASS_MAX: usize = 1024;
 
 /// Starts aggregation on this master. `pki` has the front-proxy client certificate.
@@ -130,7 +130,8 @@ async fn monitor(api: Arc<Api>, service: Arc<ApiService>) -> anyhow::Result<()> 
                 status = available_condition(true, "Passed", "all checks passed");
             }
             Err(_) if endpoints.is_ok() && failures < FAILURE_THRESHOLD => {}
-            // The text of an error may differ each time, which must not cause a write each time.
+            // Keep the condition if its reason is unchanged: the error message may differ on every check,
+            // and must not cause a status write each time.
             Err(failed) if failed["reason"] == status["reason"] && failures > FAILURE_THRESHOLD => {
             }
             Err(failed) => {

@@ -79,7 +79,7 @@ pub(super) async fn send(
 
 /// Replaces all credentials and identity headers by those that name `user`.
 pub(super) fn set_identity(headers: &mut HeaderMap, user: &User) -> Result<()> {
-    // CGI-style servers do not tell `_` from `-`.
+    // CGI-style servers treat `_` and `-` in header names as the same character.
     let is_identity = |name: &&HeaderName| name.as_str().replace('_', "-").starts_with("x-remote-");
     let sent: Vec<HeaderName> = headers.keys().filter(is_identity).cloned().collect();
     for name in sent.into_iter().chain([header::AUTHORIZATION]) {
@@ -102,7 +102,8 @@ pub(super) fn set_identity(headers: &mut HeaderMap, user: &User) -> Result<()> {
     Ok(())
 }
 
-/// The receiver trims a header, which would turn " admin" into another user.
+/// Builds an identity header value. Rejects surrounding whitespace: the receiver trims it, so the user "
+/// admin" would become "admin".
 fn header_value(text: &str) -> Result<HeaderValue> {
     let value = HeaderValue::from_bytes(text.as_bytes()).ok().filter(|_| text.trim() == text);
     value.ok_or_else(|| {
@@ -119,8 +120,8 @@ fn remove_hop_by_hop(headers: &mut HeaderMap) {
     }
 }
 
-/// The backend must not read the path as another resource than the one that was authorized.
-/// `rest` is the part after the subresource.
+/// Rejects a path that the extension API server could resolve to a different resource than the authorized
+/// one. `rest` is the part after the subresource.
 fn check_path(path: &str, rest: &str) -> Result<()> {
     let resource = path.strip_suffix(rest).unwrap_or(path);
     let has_dots = percent_decode(path, false).split('/').any(|it| matches!(it, "." | ".."));
@@ -131,8 +132,8 @@ fn check_path(path: &str, rest: &str) -> Result<()> {
     Ok(())
 }
 
-/// A client would follow a redirect with its credentials (CVE-2022-3172). Only that to the current
-/// OpenAPI document passes.
+/// Rejects redirects, which a client would follow with its credentials (CVE-2022-3172). Only a redirect
+/// to the APIService's own OpenAPI document is allowed.
 fn check_redirect(response: &Reply, service: &ApiService) -> Result<()> {
     let location = response.headers().get(header::LOCATION);
     let Some(location) = location.filter(|_| response.status().is_redirection()) else {

@@ -20,7 +20,7 @@ pub(super) fn family_of(address: &str) -> Option<&'static str> {
     Some(if address.parse::<IpAddr>().ok()?.is_ipv4() { "IPv4" } else { "IPv6" })
 }
 
-fn other(family: &str) -> String {
+fn other_family(family: &str) -> String {
     if family == "IPv4" { "IPv6".to_owned() } else { "IPv4".to_owned() }
 }
 
@@ -50,7 +50,7 @@ pub(super) fn complete(
             new.families = vec![ranges.default_family().to_owned()];
         }
         if new.families.len() == 1 && new.policy != SINGLE {
-            new.families.push(other(&new.families[0]));
+            new.families.push(other_family(&new.families[0]));
         }
         return Ok(());
     }
@@ -75,7 +75,7 @@ pub(super) fn complete(
         new.families = vec![ranges.default_family().to_owned()];
     }
     if new.policy != SINGLE && new.families.len() == 1 && configured.len() == 2 {
-        new.families.push(other(&new.families[0]));
+        new.families.push(other_family(&new.families[0]));
     }
     Ok(())
 }

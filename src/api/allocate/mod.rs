@@ -57,13 +57,13 @@ pub fn companions(
     let mut changes = Vec::new();
     let Some(new) = new else {
         if let (Some(object), Some(before)) = (old, &before) {
-            let owner = Owner::of(object);
+            let owner = Owner::from_service(object);
             addresses::release(&owner, before.addresses(), view, &mut changes);
             ports::release(&owner, &before.node_ports(), view, &mut changes);
         }
         return Ok(changes);
     };
-    let owner = Owner::of(new);
+    let owner = Owner::from_service(new);
     let mut after = Spec::read(new);
     let ranges = Ranges::read(view);
     after.normalize(before.as_ref());
@@ -83,7 +83,7 @@ struct Owner {
 }
 
 impl Owner {
-    fn of(object: &Value) -> Self {
+    fn from_service(object: &Value) -> Self {
         let (namespace, name) = (meta::namespace(object), meta::name(object));
         Self { namespace: namespace.to_owned(), name: name.to_owned() }
     }

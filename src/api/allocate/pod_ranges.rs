@@ -19,7 +19,7 @@ fn ranges(node: Option<&Value>) -> Vec<&str> {
     list.and_then(Value::as_array).into_iter().flatten().filter_map(Value::as_str).collect()
 }
 
-/// The slash of the CIDR is replaced, because it separates the parts of a key.
+/// Returns the store key of a CIDR. Its slash is replaced, because slashes separate key segments.
 fn key(range: &str) -> Bytes {
     Bytes::from(format!("{PREFIX}{}", range.replace('/', "_")))
 }
@@ -67,7 +67,8 @@ pub fn companions(
         }
         if let Some(holder) = other_holder(range, name, view) {
             if held.contains(range) {
-                // The overlap predates these keys. It must not block other updates of the Node.
+                // The overlapping CIDR was assigned before reservation keys existed. It must not block
+                // other updates of the Node.
                 continue;
             }
             let reason = format!("the range is in use by node {holder:?}");

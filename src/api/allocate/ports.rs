@@ -29,7 +29,7 @@ fn holder(owner: &Owner) -> Value {
 struct PortAllocator<'a> {
     view: &'a dyn Lookup,
     held: BTreeSet<i64>,
-    /// The health check port that the Service keeps, or 0.
+    /// The `healthCheckNodePort` that the Service keeps across this update, or 0.
     health_port: i64,
     taken: BTreeSet<i64>,
 }

@@ -13,7 +13,7 @@ pub(super) struct Port {
     pub(super) name: String,
     pub(super) protocol: String,
     pub(super) port: i64,
-    /// 0 for none.
+    /// The `nodePort`, or 0 if unset.
     pub(super) node_port: i64,
 }
 
@@ -24,13 +24,13 @@ pub(super) struct Spec {
     pub(super) cluster_ip: String,
     pub(super) cluster_ips: Vec<String>,
     pub(super) families: Vec<String>,
-    /// "" for unset.
+    /// The `ipFamilyPolicy`, or "" if unset.
     pub(super) policy: String,
     pub(super) has_selector: bool,
     pub(super) ports: Vec<Port>,
     pub(super) allocates_for_balancer: Option<bool>,
     pub(super) traffic_policy: String,
-    /// 0 for none.
+    /// The `healthCheckNodePort`, or 0 if unset.
     pub(super) health_port: i64,
     balancer_class: String,
     has_external_ips: bool,
@@ -97,7 +97,8 @@ impl Spec {
             ("loadBalancerClass", text(&self.balancer_class)),
             ("healthCheckNodePort", (self.health_port != 0).then(|| self.health_port.into())),
         ] {
-            // These are pointers upstream, so an empty string is left for validation to reject.
+            // These fields are `*string` upstream, where empty differs from unset, so an empty string is
+            // kept for validation to reject.
             if matches!(field, "ipFamilyPolicy" | "loadBalancerClass")
                 && spec.get(field).is_some_and(|given| given == "")
             {

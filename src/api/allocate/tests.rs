@@ -43,7 +43,7 @@ impl Cluster {
         self.keys.insert(key, (value.to_string().into(), self.revision));
     }
 
-    /// Applies all companions, or none.
+    /// Applies the writes of all allocation keys atomically. Returns false on a conflict.
     fn commit(&mut self, companions: Vec<Companion>) -> bool {
         let holds = |one: &Companion| {
             self.keys.get(&one.key).map_or(0, |(_, revision)| *revision) == one.expected

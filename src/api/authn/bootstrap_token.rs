@@ -61,7 +61,7 @@ fn constant_time_eq(left: &[u8], right: &[u8]) -> bool {
         && left.iter().zip(right).fold(0, |seen, (left, right)| seen | (left ^ right)) == 0
 }
 
-/// `system:bootstrappers:[a-z0-9:-]{0,255}[a-z0-9]`.
+/// Returns whether `group` matches `system:bootstrappers:[a-z0-9:-]{0,255}[a-z0-9]`.
 fn is_bootstrap_group(group: &str) -> bool {
     let Some(rest) = group.strip_prefix("system:bootstrappers:") else { return false };
     let is_alphanumeric = |byte: &u8| byte.is_ascii_lowercase() || byte.is_ascii_digit();

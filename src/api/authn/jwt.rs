@@ -153,7 +153,7 @@ impl Signer {
 
     /// The public key as a JSON Web Key Set.
     pub fn key_set(&self) -> Value {
-        // An uncompressed point: 4, then 32 bytes each of x and y.
+        // An uncompressed EC point: the byte 0x04, then 32 bytes each of x and y.
         let point = self.pair.public_key().as_ref();
         let (x, y) = point[1..].split_at((point.len() - 1) / 2);
         json!({"keys": [{

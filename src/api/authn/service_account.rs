@@ -74,7 +74,7 @@ impl ServiceAccounts {
         &self.issuer
     }
 
-    /// `/.well-known/openid-configuration`.
+    /// Returns the OIDC discovery document for `/.well-known/openid-configuration`.
     pub fn openid_configuration(&self, jwks_uri: &str) -> Value {
         json!({
             "issuer": self.issuer,
@@ -85,7 +85,7 @@ impl ServiceAccounts {
         })
     }
 
-    /// `/openid/v1/jwks`.
+    /// Returns the JSON Web Key Set for `/openid/v1/jwks`.
     pub fn key_set(&self) -> Value {
         self.signer.key_set()
     }

@@ -1,7 +1,7 @@
-//! HTTPS requests from the API server to webhooks and aggregated API servers.
+//! HTTPS requests from the API server to its backends: webhooks and extension API servers.
 //!
-//! A Service is reached at one of its ready endpoints, through the tunnel of that endpoint's node,
-//! so a master needs neither the pod network nor Service rules.
+//! A Service is reached at one of its ready endpoints, through the tunnel to that endpoint's node, so a
+//! master needs neither the pod network nor Service proxy rules.
 
 mod pool;
 mod resolve;
@@ -23,13 +23,13 @@ use crate::object::{Value, meta};
 
 /// The size limit of a buffered response, in bytes.
 pub(crate) const RESPONSE_BYTES_MAX: usize = 64 * 1024 * 1024;
-/// Characters of an error response that are quoted in an error.
+/// The maximum number of characters of an error response to quote in an error message.
 const QUOTED_CHARS_MAX: usize = 512;
-/// Endpoints that are tried for one request while connecting fails.
+/// The maximum number of endpoints to try for one request when connections fail.
 const ENDPOINTS_TRIED_MAX: usize = 3;
 const HTTPS_PORT: u16 = 443;
 
-/// Where a backend is, and how its certificate is verified.
+/// The address and TLS settings of a webhook or extension API server.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct ClientConfig {
     address: Address,

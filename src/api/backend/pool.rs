@@ -26,12 +26,13 @@ use crate::stdx::tasks::Tasks;
 
 /// An idle connection is closed after one to two times this duration. Go servers usually allow 90 s.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(40);
-/// Connections kept per endpoint; beyond it the oldest is closed after its response.
+/// The maximum number of pooled connections per endpoint. Above it, the oldest is closed once its
+/// response is complete.
 const POOLED_MAX: usize = 32;
 /// How long connecting and the TLS handshake may take.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Requests with equal keys may share a connection.
+/// The connection pool key. Requests with equal keys may share a connection.
 #[derive(PartialEq, Eq, Hash)]
 pub(super) struct Key {
     pub(super) destination: Destination,
@@ -41,7 +42,7 @@ pub(super) struct Key {
 /// A failed request.
 pub(super) struct Failure {
     pub(super) reason: String,
-    /// The request, if none of it was sent.
+    /// The request, if no part of it was sent, so that it can be retried.
     pub(super) unsent: Option<Request<Body>>,
 }
 
@@ -54,7 +55,8 @@ pub(crate) struct Pool {
 
 #[derive(Default)]
 struct State {
-    /// With the time of the last request. A response body may still be in transit.
+    /// The pooled connections, each with the time of its last request. A connection may still be
+    /// receiving a response body.
     connections: HashMap<Key, Vec<(SendRequest<Body>, Instant)>>,
     /// Whether the task that closes idle connections runs.
     expiring: bool,

@@ -23,11 +23,11 @@ pub(crate) struct Service {
 pub(crate) enum Destination {
     /// A host name or address, reached from the master.
     Host(String, u16),
-    /// An endpoint, reached from its node ("" if it has none).
+    /// An endpoint's address, and the name of the node through which it is reached ("" if unknown).
     Endpoint(SocketAddr, String),
 }
 
-/// Why a Service has no destination.
+/// Why a Service could not be resolved to an endpoint.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Unresolved {
     /// The Service does not exist.
@@ -70,7 +70,7 @@ impl Service {
         }
     }
 
-    /// At least one destination, in random order.
+    /// Returns the Service's destinations in random order. The list is never empty.
     pub(crate) fn resolve(&self, view: &View) -> Result<Vec<Destination>, Unresolved> {
         let entry = view.get(&storage::key("services", "", &self.namespace, &self.name));
         let service = entry.and_then(|entry| object_store::decode(&entry.value).ok());
@@ -88,7 +88,8 @@ impl Service {
         }
         let mut found = endpoints(&slices, port_name, &|conditions| conditions["ready"] != false);
         if found.is_empty() {
-            // As the Service proxy does during a rollout.
+            // No endpoint is ready, so fall back to terminating endpoints that are still serving, as the
+            // Service proxy does.
             found = endpoints(&slices, port_name, &|conditions| {
                 conditions["serving"] == true && conditions["terminating"] == true
             });
@@ -116,7 +117,7 @@ fn endpoints(
     usable: &dyn Fn(&Value) -> bool,
 ) -> Vec<Destination> {
     let mut found = Vec::new();
-    // Validation does not keep loopback addresses out of FQDN slices.
+    // Skip FQDN EndpointSlices, because their validation does not reject loopback addresses.
     for slice in slices.iter().filter(|slice| slice["addressType"] != "FQDN") {
         let port = items(&slice["ports"]).find(|port| meta::text(port, &["name"]) == port_name);
         let Some(port) = port.and_then(port_number) else { continue };

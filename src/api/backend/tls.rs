@@ -25,7 +25,7 @@ static SYSTEM_ROOTS: LazyLock<Arc<[CertificateDer<'static>]>> =
 /// The TLS settings of a backend.
 #[derive(Debug, PartialEq, Eq, Hash)]
 pub(super) struct Settings {
-    /// The name that its certificate must have.
+    /// The name that the server's certificate must be valid for.
     pub(super) server_name: String,
     /// PEM in base64; empty for the host's CAs.
     pub(super) ca_bundle: String,
@@ -36,7 +36,8 @@ pub(super) struct Settings {
 }
 
 impl Settings {
-    /// Built for each new connection, so a renewed client certificate is used at once.
+    /// Builds a TLS connector. It is built per connection, so that a renewed client certificate takes
+    /// effect immediately.
     pub(super) fn connector(
         &self,
         pki: Option<&Pki>,
@@ -103,7 +104,7 @@ pub(super) fn describe(error: &std::io::Error) -> String {
 
 #[derive(Debug)]
 struct Verifier {
-    /// `None` accepts any certificate.
+    /// The trusted CA certificates. `None` accepts any server certificate.
     trusted: Option<Arc<[CertificateDer<'static>]>>,
     algorithms: WebPkiSupportedAlgorithms,
 }
@@ -112,16 +113,17 @@ fn parse(der: &[u8]) -> Option<X509Certificate<'_>> {
     parse_x509_certificate(der).ok().map(|(_, certificate)| certificate)
 }
 
-fn is_current(certificate: &X509Certificate<'_>, now: UnixTime) -> bool {
+fn is_within_validity_period(certificate: &X509Certificate<'_>, now: UnixTime) -> bool {
     let validity = certificate.validity();
     let period = validity.not_before.timestamp()..=validity.not_after.timestamp();
     i64::try_from(now.as_secs()).is_ok_and(|now| period.contains(&now))
 }
 
-/// webpki checks neither of these on a trust anchor.
+/// Returns whether the certificate is an unexpired CA. webpki checks neither the CA flag nor the validity
+/// period of a trust anchor.
 fn may_issue(certificate: &X509Certificate<'_>, now: UnixTime) -> bool {
     let is_ca = certificate.is_ca() || certificate.version() == X509Version::V1;
-    is_ca && is_current(certificate, now)
+    is_ca && is_within_validity_period(certificate, now)
 }
 
 fn has_issued(issuer: &X509Certificate<'_>, leaf: &X509Certificate<'_>) -> bool {
@@ -131,7 +133,7 @@ fn has_issued(issuer: &X509Certificate<'_>, leaf: &X509Certificate<'_>) -> bool 
 }
 
 fn check_leaf(leaf: &X509Certificate<'_>, now: UnixTime) -> Result<(), CertificateError> {
-    if !is_current(leaf, now) {
+    if !is_within_validity_period(leaf, now) {
         return Err(CertificateError::Expired);
     }
     match leaf.extended_key_usage() {
@@ -198,9 +200,9 @@ mod tests {
     use super::*;
     use rcgen::{BasicConstraints, Certificate, CertificateParams, IsCa, Issuer, KeyPair};
 
-    type Made = (Certificate, Issuer<'static, KeyPair>);
+    type TestCertificate = (Certificate, Issuer<'static, KeyPair>);
 
-    fn make(name: &str, is_ca: bool, until: i32, issuer: Option<&Made>) -> Made {
+    fn make(name: &str, is_ca: bool, until: i32, issuer: Option<&TestCertificate>) -> TestCertificate {
         let mut params = CertificateParams::new([name.to_owned()]).unwrap();
         params.distinguished_name.push(rcgen::DnType::CommonName, name);
         params.not_after = rcgen::date_time_ymd(until, 1, 1);
@@ -215,7 +217,7 @@ mod tests {
         (certificate.unwrap(), Issuer::new(params, key))
     }
 
-    fn accepts(bundle: &Made, leaf: &Made) -> bool {
+    fn accepts(bundle: &TestCertificate, leaf: &TestCertificate) -> bool {
         let ca_bundle = base64::engine::general_purpose::STANDARD.encode(bundle.0.pem());
         let settings =
             Settings { server_name: String::new(), ca_bundle, insecure: false, front_proxy: false };

@@ -21,7 +21,7 @@ use crate::object::status::Result;
 use crate::object::{Gvr, Status, Value, meta};
 
 const OBJECTS: &str = include_str!("../../../embedded/bootstrap/objects.yaml");
-/// Objects that are written at the same time; they share the store's commits.
+/// The maximum number of objects written concurrently. Concurrent writes are committed in batches.
 const CONCURRENT_WRITES_MAX: usize = 32;
 /// How often a conflicting write of one object is attempted before startup fails.
 const ATTEMPTS_MAX: usize = 5;
@@ -164,7 +164,7 @@ fn gvr(object: &Value) -> Result<Gvr> {
 async fn existing(client: &dyn Client, batch: &[Value]) -> Result<HashMap<Identity, Value>> {
     let mut resources: Vec<(Gvr, String)> = Vec::new();
     for object in batch {
-        // There may be many of these, so only the relevant namespace is listed.
+        // A cluster may have many objects of these kinds, so list only the bootstrap object's namespace.
         let namespace = match object["kind"].as_str() {
             Some("ConfigMap" | "Service") => meta::namespace(object).to_owned(),
             _ => String::new(),

@@ -151,7 +151,7 @@ mod tests {
     fn the_table_holds_upstreams_objects() {
         let objects = rbac_objects().unwrap();
         let count = |kind: &str| objects.iter().filter(|object| object["kind"] == kind).count();
-        // Upstream's, the one that a metrics server brings along, and the local-path provisioner's.
+        // Upstream's ClusterRoles, plus one for metrics-server and one for the local-path provisioner.
         assert_eq!(count("ClusterRole"), 31 + 1 + 38 + 1);
         assert_eq!(count("ClusterRoleBinding"), 12 + 38 + 1);
         assert_eq!((count("Role"), count("RoleBinding")), (7, 7));

@@ -1,4 +1,4 @@
-//! Plans the status of a definition: accepted names and conditions.
+//! Computes the status of a CustomResourceDefinition: `acceptedNames` and conditions.
 
 use std::collections::HashSet;
 
@@ -15,7 +15,7 @@ const APPROVAL_POLICY: &str = "https://github.com/kubernetes/enhancements/pull/1
 pub(super) type Cause = (&'static str, String);
 
 impl DefinitionStatus {
-    /// Sets a condition. Its time changes only with its status.
+    /// Sets a condition. `lastTransitionTime` changes only if the condition's status does.
     pub(super) fn set(&mut self, kind: &str, is_true: bool, cause: Cause, now: Timestamp) {
         let (reason, message) = cause;
         let status = if is_true { "True" } else { "False" };
@@ -33,7 +33,7 @@ impl DefinitionStatus {
     }
 }
 
-/// The status that a definition should have beside the accepted names of the others in its group.
+/// Computes the desired status of a CRD, given the accepted names of the other CRDs in its group.
 pub(super) fn plan(definition: &Definition, others: &[&Names], now: Timestamp) -> DefinitionStatus {
     let summary = &definition.summary;
     let mut status = summary.status.clone();
@@ -63,7 +63,7 @@ pub(super) fn plan(definition: &Definition, others: &[&Names], now: Timestamp) -
     status
 }
 
-/// Accepts each requested name that is free, and returns the last conflict.
+/// Accepts each requested name that no other CRD in the group uses. Returns the last name conflict.
 fn accept_names(wanted: &Names, accepted: &mut Names, others: &[&Names]) -> Option<Cause> {
     let (mut resources, mut kinds) = (HashSet::new(), HashSet::new());
     for names in others {

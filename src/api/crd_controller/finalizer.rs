@@ -1,4 +1,5 @@
-//! The cleanup finalizer: deletes the objects of a deleted definition, then releases it.
+//! The CRD cleanup finalizer: deletes the custom resources of a terminating CRD, then removes the
+//! finalizer.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,7 +19,7 @@ use crate::stdx::backoff::Backoff;
 use crate::store::{Entry, KeyRange};
 
 const FINALIZER: &str = "customresourcecleanup.apiextensions.k8s.io";
-/// Deletes in flight for one definition.
+/// The maximum number of concurrent deletes for one CRD.
 const CONCURRENT_DELETES_MAX: usize = 16;
 /// The backoff between passes while objects wait for their finalizers or cannot be deleted.
 const RECHECK: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(5));
@@ -28,7 +29,7 @@ pub(super) fn needs_finalizing(definition: &Definition) -> bool {
     definition.is_terminating() && finalizers.iter().any(|name| name == FINALIZER)
 }
 
-/// Works on the definition at `key` until it is released, and returns the key.
+/// Runs the cleanup of the CRD at `key` until its finalizer is removed. Returns `key`.
 pub(super) async fn finalize(leader: &Leader, key: Bytes) -> Bytes {
     let due =
         || custom::current(&leader.api, &key).filter(|definition| needs_finalizing(definition));
@@ -73,11 +74,13 @@ async fn pass(leader: &Leader, key: &Bytes, definition: &Definition) -> Result<(
     leader.write_status(definition, &status).await
 }
 
-/// Returns how many objects remain. None can be added: creates are conditional on the definition.
+/// Deletes the CRD's custom resources and returns how many remain. No new ones can appear, because
+/// creates are conditional on the CRD's revision.
 async fn delete_objects(leader: &Leader, kind: &Arc<Kind>) -> Result<usize> {
     let keys = KeyRange::prefix(storage::prefix(&kind.storage.0, &kind.storage.1));
     let mut entries: Vec<Arc<Entry>> = leader.api.data.cached().range(&keys, None).collect();
-    // A force-removed definition with the other scope may have left objects that no path reaches.
+    // Skip objects left by a force-deleted CRD of the same name but a different scope. No API path can
+    // address them.
     entries.retain(|entry| {
         storage::names(&entry.key).is_some_and(|(space, _)| space.is_empty() != kind.namespaced)
     });

@@ -1,8 +1,8 @@
 //! Watches CustomResourceDefinitions on every master. The leader also writes their status and finalizes
 //! them.
 //!
-//! This is part of the API server because it works on the registry's summaries: an informer would keep
-//! every schema decoded.
+//! This controller is part of the API server so that it can use the registry's partially decoded CRDs. An
+//! informer would keep every decoded schema in memory.
 
 mod conditions;
 mod finalizer;
@@ -95,8 +95,8 @@ struct Leader {
 }
 
 impl Leader {
-    /// Updates the status of one definition at a time, oldest first, so that no name is accepted twice.
-    /// Returns false if a write failed.
+    /// Updates the status of one CRD at a time, oldest first, so that two CRDs never get the same
+    /// accepted name. Returns false if a write failed.
     async fn update_statuses(&self) -> bool {
         let mut registry = refresh(&self.api);
         let mut all: Vec<_> = registry.definitions.values().cloned().collect();
@@ -122,7 +122,8 @@ impl Leader {
                     let name = &own.metadata.name;
                     log_failure(name, "update status", &error);
                     complete = false;
-                    // A write that timed out may have been stored.
+                    // A write that timed out may have been committed, so do a linearizable read before
+                    // continuing.
                     if self.api.data.fresh().await.is_err() {
                         break;
                     }
@@ -142,8 +143,8 @@ impl Leader {
         self.change(definition, &change).await
     }
 
-    /// Changes exactly this revision of a definition. It is not validated, because an invalid one from
-    /// an older release must get its status too.
+    /// Updates a CRD, conditional on its revision. Validation is skipped, because an invalid CRD stored
+    /// by an older release must get a status too.
     async fn change(
         &self,
         definition: &Definition,
@@ -161,7 +162,7 @@ impl Leader {
         write::rewrite(&call, name, false, &checked).await.map(drop)
     }
 
-    /// A request for the definition itself.
+    /// Builds an API call on the CRD object itself.
     fn call_on(&self, definition: &Definition, verb: &str) -> Result<Call> {
         let gvr = Gvr::new(custom::GROUP, "v1", custom::RESOURCE);
         let kind = self.api.registry.load().resource(&gvr).cloned();

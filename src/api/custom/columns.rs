@@ -8,7 +8,7 @@ use crate::api::kind::human_duration;
 use crate::object::jsonpath::{self, Template};
 use crate::object::{Value, time};
 
-/// A column as the definition declares it.
+/// An entry of a CRD's `additionalPrinterColumns`.
 #[derive(Clone, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub(super) struct PrinterColumn {
@@ -21,7 +21,7 @@ pub(super) struct PrinterColumn {
     json_path: String,
 }
 
-/// The columns after Name. One whose path does not parse has empty cells.
+/// The table columns after Name. A column with an invalid `jsonPath` has empty cells.
 pub(crate) struct Columns(Vec<(PrinterColumn, Option<Template>)>);
 
 impl Columns {

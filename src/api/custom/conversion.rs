@@ -1,7 +1,7 @@
 //! Converts custom objects between the stored and the requested version.
 //!
-//! Each write is conditional on the revision of the definition that pruned and defaulted it. An object
-//! that is newer than its definition is therefore served as stored; only older ones are decoded.
+//! Each write is conditional on the revision of the CRD whose schema pruned and defaulted the object. An
+//! object that is newer than its CRD can therefore be served as stored; only older objects are decoded.
 
 use std::sync::Arc;
 
@@ -17,7 +17,7 @@ use crate::object::status::{Result, Status};
 use crate::object::{Value, meta};
 use crate::store::Entry;
 
-/// Stored bytes after which a batch is converted.
+/// The size of a conversion batch, in bytes of stored objects.
 const BATCH_BYTES: usize = 2 * 1024 * 1024;
 
 /// An object's stored bytes and the revision that wrote them.
@@ -52,7 +52,8 @@ async fn convert(api: &Api, spec: &Spec, objects: &mut [Value], to: &str) -> Res
 }
 
 impl Version {
-    /// Stored objects in this version, in order. If one cannot be converted, none is returned.
+    /// Converts stored objects to this version, keeping their order. Fails if any object cannot be
+    /// converted.
     pub(crate) async fn read(&self, api: &Api, stored: Vec<Stored>) -> Result<Vec<Bytes>> {
         let count = stored.len();
         let mut out = Vec::with_capacity(count);
@@ -94,7 +95,7 @@ impl Version {
         Ok(stored["apiVersion"] != spec.storage || stored != load(spec, &entry.value)?)
     }
 
-    /// Returns the current definition, or an error if it forbids the write.
+    /// Returns the current CRD, or an error if its state forbids the write.
     pub(crate) fn check_writable(&self, call: &Call, creates: bool) -> Result<Arc<Definition>> {
         let definition = super::current(&call.api, &self.spec.key)
             .filter(|definition| definition.summary.metadata.uid == self.spec.uid)
@@ -106,7 +107,7 @@ impl Version {
         Ok(definition)
     }
 
-    /// Converts `object` to its stored form, and returns the precondition that its definition is
+    /// Converts `object` to the storage version. Returns a transaction precondition that the CRD is
     /// unchanged.
     pub(crate) async fn prepare_storage(
         &self,

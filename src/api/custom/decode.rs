@@ -6,7 +6,7 @@ use crate::object::schema::decode::{self, Decoded, Validation};
 use crate::object::status::{Result, Status};
 use crate::object::{Value, meta, schema};
 
-/// Unknown and duplicate fields that are reported for one object.
+/// The maximum number of unknown and duplicate fields reported for one object.
 const FINDINGS_MAX: usize = 100;
 
 /// Downgrades `Strict` to `Warn`, so that all violations can be collected and reported together.
@@ -46,7 +46,8 @@ impl Version {
         })
     }
 
-    /// Checks the metadata of an object that a patch or a component made, and prunes the rest.
+    /// Checks the metadata and prunes the unknown fields of an object that came from a patch or an
+    /// in-process client.
     pub(crate) fn conform(&self, value: Value, how: Validation) -> Conformed {
         self.prune(Decoded { value, warnings: Vec::new() }, how)
     }
@@ -80,5 +81,6 @@ impl Version {
     }
 }
 
-/// The error is a bare message, like that of [`decode::value`].
+/// The result of checking and pruning an object. The error is a plain message, like that of
+/// [`decode::value`].
 type Conformed = std::result::Result<Decoded, String>;

@@ -35,7 +35,7 @@ pub(crate) struct Names {
     pub categories: Vec<String>,
 }
 
-/// The fields of a definition that the server reads.
+/// The fields of a CRD that the server reads, without its schemas.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 pub(crate) struct Summary {
@@ -99,16 +99,17 @@ impl DefinitionStatus {
     }
 }
 
-/// One revision of a definition.
+/// One revision of a CRD.
 pub(crate) struct Definition {
     pub(crate) revision: u64,
     pub(crate) created: u64,
     pub(crate) summary: Summary,
-    /// A built-in resource has its name or kind: it is never served, and owns no objects.
+    /// Whether a built-in resource has the same name or kind. Such a CRD is never served and owns no
+    /// objects.
     pub(crate) shadowed: bool,
-    /// `None` until it is established.
+    /// The state needed to serve the CRD. `None` until the CRD is Established.
     pub(crate) spec: Option<Arc<Spec>>,
-    /// One for each of `spec.versions`, served or not; none until it is established.
+    /// A kind for each entry of `spec.versions`, served or not. Empty until the CRD is Established.
     pub(crate) kinds: Vec<Arc<Kind>>,
 }
 
@@ -141,7 +142,7 @@ impl Definition {
 
     fn identity(&self) -> String {
         let Summary { metadata, status, .. } = &self.summary;
-        // A delete raises the generation without changing the spec.
+        // Deleting a CRD increments `metadata.generation` without changing the spec.
         let generation = metadata.generation - i64::from(self.is_terminating());
         format!("{} {generation} {}", metadata.uid, json!(status.accepted_names))
     }
@@ -165,12 +166,12 @@ fn is_shadowed(api: &Api, spec: &DeclaredSpec) -> bool {
         || super::is_computed(api, group, &names.plural)
 }
 
-/// One generation of an established definition, shared by its versions.
+/// One generation of an Established CRD, shared by all its versions.
 pub(crate) struct Spec {
     /// The definition's key in the store.
     pub key: Bytes,
     pub uid: String,
-    /// Changes with anything that changes how objects are served.
+    /// The CRD's UID, generation and accepted names: everything that affects how its objects are served.
     pub identity: String,
     /// Objects written after this revision were pruned and defaulted with these schemas.
     pub since: u64,
@@ -181,9 +182,9 @@ pub(crate) struct Spec {
     pub replaced: CancellationToken,
     /// `spec.preserveUnknownFields`, which only definitions from older releases have.
     pub preserves_unknown_fields: bool,
-    /// The stored definition; shares its memory with the store.
+    /// The CRD's stored JSON. The buffer is shared with the store.
     source: Mutex<Bytes>,
-    /// By `apiVersion`.
+    /// The lazily compiled schemas, by `apiVersion`.
     schemas: BTreeMap<String, OnceLock<Schema>>,
 }
 
@@ -233,7 +234,8 @@ impl Spec {
     pub(crate) fn apply_defaults(&self, object: &mut Value) {
         let schema = self.schema(meta::text(object, &["apiVersion"]));
         if let Some(schema) = schema.filter(|schema| schema.has_defaults()) {
-            // An older release accepted defaults for metadata, which nothing would check afterwards.
+            // An older release accepted schema defaults for `metadata`. Do not apply them, because they
+            // would not be validated.
             let metadata = meta::remove(object, &["metadata"]);
             schema.apply_defaults(object);
             meta::set(object, &["metadata"], metadata.unwrap_or_else(|| json!({})));

@@ -1,8 +1,9 @@
-//! Custom resources: the kinds that CustomResourceDefinitions add to the registry.
+//! Custom resources: the kinds that CustomResourceDefinitions (CRDs, or "definitions") add to the
+//! registry.
 //!
-//! A request compares the registry with the definitions that this master has applied, so a kind is
-//! served from the moment that its `Established` condition can be read. Schemas stay in the stored
-//! bytes of their definition until an object needs them.
+//! Each request compares the registry with the CRDs in this master's applied state, so a kind is served
+//! as soon as its `Established` condition is visible. A schema is decoded from the stored CRD only when
+//! an object needs it.
 
 mod columns;
 pub(crate) mod conversion;
@@ -72,13 +73,14 @@ pub(crate) fn refresh(api: &Api) -> Arc<Registry> {
     new
 }
 
-/// [`refresh`], including definitions that another master acknowledged a moment ago.
+/// Like [`refresh`], but first catches up with the leader, to include CRDs just written through another
+/// master.
 pub(crate) async fn catch_up(api: &Api) -> Arc<Registry> {
     api.data.catch_up_past(0).await;
     refresh(api)
 }
 
-/// The definition at `key`, as this master has applied it.
+/// Returns the CRD at `key` in this master's applied state.
 pub(crate) fn current(api: &Api, key: &[u8]) -> Option<Arc<Definition>> {
     let revision = api.data.cached().get(key)?.mod_revision;
     let known = api.registry.load().definitions.get(key).cloned();

@@ -61,7 +61,8 @@ pub(crate) fn complete_paths(paths: &mut Value, kind: &Kind) {
     }
 }
 
-/// Adds the schemas of a custom kind and its list to a document's, which hold the common types.
+/// Adds the schemas of a custom kind and its list kind to `schemas`, which must already contain the
+/// common types.
 pub(crate) fn add_schemas(schemas: &mut Value, kind: &Kind, style: Style) {
     let Some(version) = kind.custom() else { return };
     let type_meta = schemas[format!("{META}.Status")]["properties"].clone();
@@ -86,7 +87,7 @@ pub(crate) fn add_schemas(schemas: &mut Value, kind: &Kind, style: Style) {
 
 struct Writer {
     style: Style,
-    /// Has the schemas of `apiVersion` and `kind`.
+    /// The source of the schemas for the `apiVersion` and `kind` properties.
     type_meta: Value,
 }
 
@@ -164,8 +165,8 @@ impl Writer {
     }
 }
 
-/// Removes what would make a client of v2, which knows neither `nullable` nor preserved fields, refuse
-/// a valid object.
+/// Relaxes a schema for OpenAPI v2, which supports neither `nullable` nor
+/// `x-kubernetes-preserve-unknown-fields`, so that client-side validation does not reject valid objects.
 fn loosen_for_v2(schema: &mut Value) {
     let (nullable, preserves) = (schema["nullable"] == true, schema[PRESERVE] == true);
     if nullable || preserves {

@@ -15,7 +15,7 @@ use crate::object::schema::{self, Root, Schemas};
 use crate::object::status::FieldError;
 use crate::object::{Gvk, Value, jsonpath, meta};
 
-/// In the order of upstream's discovery.
+/// The verbs of a custom resource, in the order that upstream's discovery lists them.
 const VERBS: [&str; 8] =
     ["delete", "deletecollection", "get", "list", "patch", "create", "update", "watch"];
 
@@ -82,7 +82,7 @@ fn deprecation(spec: &DeclaredSpec, version: &DeclaredVersion) -> String {
     }
 }
 
-fn steps(path: &str) -> Vec<&str> {
+fn path_segments(path: &str) -> Vec<&str> {
     path.trim_start_matches('.').split('.').collect()
 }
 
@@ -118,24 +118,24 @@ impl Version {
         self.merge_types.get_or_init(compile).root(&self.gvk)
     }
 
-    /// Changes whenever the published schema may have changed.
+    /// Returns a cache key that changes whenever the published OpenAPI schema may have changed.
     pub(crate) fn identity(&self) -> &str {
         &self.spec.identity
     }
 
-    /// Cancelled when the definition changes or is removed.
+    /// Returns a token that is cancelled when the CRD changes or is removed.
     pub(crate) fn replaced(&self) -> CancellationToken {
         self.spec.replaced.clone()
     }
 
-    /// Where desired replicas, observed replicas and the selector are.
+    /// Returns `specReplicasPath`, `statusReplicasPath` and `labelSelectorPath`, split into field names.
     pub(crate) fn scale_paths(&self) -> [Vec<&str>; 3] {
-        self.scale.each_ref().map(|path| steps(path))
+        self.scale.each_ref().map(|path| path_segments(path))
     }
 
     /// The value of a selectable field; "" if it is absent.
     pub(crate) fn select(object: &Value, field: &str) -> String {
-        let value = meta::at(object, &steps(field)).filter(|value| !value.is_null());
+        let value = meta::at(object, &path_segments(field)).filter(|value| !value.is_null());
         value.map(jsonpath::to_text).unwrap_or_default()
     }
 
@@ -156,9 +156,9 @@ impl Version {
 
     fn validate_scale(&self, new: &Value, old: Option<&Value>, errors: &mut Vec<FieldError>) {
         for (path, is_count) in self.scale.iter().zip([true, true, false]) {
-            let steps = steps(path);
-            let Some(value) = meta::at(new, &steps).filter(|_| !path.is_empty()) else { continue };
-            if old.and_then(|old| meta::at(old, &steps)) == Some(value) {
+            let path_segments = path_segments(path);
+            let Some(value) = meta::at(new, &path_segments).filter(|_| !path.is_empty()) else { continue };
+            if old.and_then(|old| meta::at(old, &path_segments)) == Some(value) {
                 continue;
             }
             let reason = match (is_count, value.as_i64()) {

@@ -11,7 +11,7 @@ use crate::api::{metadata, object_store};
 use crate::object::{Status, Value, meta};
 use crate::stdx::ids;
 
-/// Upstream's limit for one call.
+/// The timeout of one conversion webhook call, as upstream.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// `spec.conversion.webhook`.
@@ -22,7 +22,7 @@ pub(super) struct Webhook {
 }
 
 impl Webhook {
-    /// `None` unless the strategy is `Webhook`.
+    /// Parses a CRD's `spec.conversion`. Returns `None` unless the strategy is `Webhook`.
     pub(super) fn of(conversion: &Value) -> Option<Self> {
         let webhook = &conversion["webhook"];
         let versions = webhook["conversionReviewVersions"].as_array().into_iter().flatten();
@@ -52,7 +52,7 @@ impl Webhook {
             return Err(failure(format!("returned {got} objects, expected {expected}")));
         }
         for (index, (object, converted)) in objects.iter_mut().zip(converted).enumerate() {
-            **object = accept(object, converted, to).map_err(|reason| {
+            **object = check_converted(object, converted, to).map_err(|reason| {
                 failure(format!("returned invalid converted object at index {index}: {reason}"))
             })?;
         }
@@ -91,7 +91,7 @@ impl Webhook {
 }
 
 /// The converted object with the original's metadata, except for labels and annotations.
-fn accept(original: &Value, mut converted: Value, to: &str) -> Result<Value, String> {
+fn check_converted(original: &Value, mut converted: Value, to: &str) -> Result<Value, String> {
     let got = meta::text(&converted, &["apiVersion"]);
     if got != to {
         return Err(format!("invalid groupVersion (expected {to}, received {got})"));
@@ -143,13 +143,13 @@ mod tests {
     fn a_webhook_changes_no_metadata_but_valid_labels_and_annotations() {
         let object = |version: &str, metadata: Value| json!({"apiVersion": version, "kind": "K", "metadata": metadata});
         let original = object("a.b/v1", json!({"name": "n", "finalizers": ["a/b"]}));
-        let accept = |metadata| accept(&original, object("a.b/v2", metadata), "a.b/v2");
-        let accepted = accept(json!({"name": "n", "generation": 9, "labels": {"a": "b"}})).unwrap();
+        let check_converted = |metadata| check_converted(&original, object("a.b/v2", metadata), "a.b/v2");
+        let accepted = check_converted(json!({"name": "n", "generation": 9, "labels": {"a": "b"}})).unwrap();
         let expected = json!({"name": "n", "finalizers": ["a/b"], "labels": {"a": "b"}});
         assert_eq!(accepted["metadata"], expected);
-        assert_eq!(accept(json!({"name": "m"})).unwrap_err(), "must have the same name: n != m");
+        assert_eq!(check_converted(json!({"name": "m"})).unwrap_err(), "must have the same name: n != m");
         for labels in [json!({"a": 1}), json!({"a": "no spaces"}), json!([])] {
-            let error = accept(json!({"name": "n", "labels": labels})).unwrap_err();
+            let error = check_converted(json!({"name": "n", "labels": labels})).unwrap_err();
             assert!(error.starts_with("metadata.labels"), "{error}");
         }
     }

@@ -45,7 +45,8 @@ impl<'a> Admission<'a> {
         Self { call, context: Context { api: &call.api, options: Options::Default }, request }
     }
 
-    /// For a subresource whose body is of another kind than its parent.
+    /// Overrides the kind that admission sees, for a subresource whose body has a different kind than its
+    /// parent.
     pub(crate) fn of_kind(mut self, gvk: Gvk) -> Self {
         self.request.gvk = gvk;
         self
@@ -75,7 +76,7 @@ impl<'a> Admission<'a> {
             return Ok(scaled);
         }
         if patched && self.request.gvk == self.call.kind.gvk {
-            // A patch may do no more than the client could have done.
+            // A mutating webhook or policy is subject to the same metadata restrictions as the client.
             prepare::check_name_and_namespace(self.call, &mut object)?;
             if self.request.operation == Operation::Create {
                 prepare::wipe_system_fields(&mut object);

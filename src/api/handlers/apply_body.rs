@@ -9,7 +9,7 @@ use crate::object::schema::decode::{self, Decoded, Validation};
 use crate::object::status::{Result, Status};
 use crate::object::{Value, meta, schema};
 
-/// The applied configuration.
+/// Decodes the apply configuration in the request body.
 pub(super) fn read(call: &Call, bytes: &[u8], how: Validation) -> Result<Value> {
     let Decoded { value, warnings: duplicates } = decode::json(bytes, None, Validation::Warn)
         .or_else(|_| decode::yaml(bytes, None, Validation::Warn))
@@ -48,7 +48,8 @@ fn with_lines(text: &str, findings: Vec<String>) -> Vec<String> {
             continue;
         };
         let column = line.len() - content.len();
-        // A dash starts a new map in the same column.
+        // A YAML list item (`-`) starts a new mapping, so its keys are not duplicates of the previous
+        // item's.
         let outer = line.len() - line.trim_start_matches(' ').len();
         maps.truncate(maps.partition_point(|(indent, _)| *indent <= outer));
         if maps.last().is_none_or(|(indent, _)| *indent < column) {

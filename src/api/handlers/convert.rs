@@ -28,14 +28,14 @@ pub(super) fn built_in_value(kind: &Kind, stored: &[u8]) -> Result<Value> {
     if kind.is_stored() { Ok(value) } else { kind.strategy.convert(value, &kind.gvk) }
 }
 
-/// An entry's bytes in the call's version.
+/// Returns a stored object's JSON in the requested API version.
 pub(super) async fn bytes(call: &Call, entry: &Entry) -> Result<Bytes> {
     let Some(version) = call.kind.custom() else { return built_in_bytes(&call.kind, &entry.value) };
     let stored = vec![(entry.value.clone(), entry.mod_revision)];
     Ok(version.read(&call.api, stored).await?.pop().unwrap_or_default())
 }
 
-/// An entry as a value in the call's version.
+/// Returns a stored object, decoded, in the requested API version.
 pub(super) async fn value(call: &Call, entry: &Entry) -> Result<Value> {
     match call.kind.custom() {
         Some(_) => object_store::decode(&bytes(call, entry).await?),

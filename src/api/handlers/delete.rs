@@ -35,8 +35,8 @@ pub async fn delete(call: &Call, options: &DeleteOptions) -> Result<Deleted> {
     delete_with_retries(call, options, true).await
 }
 
-/// Deletes without admission, for the objects of a deleted CustomResourceDefinition: their webhooks are
-/// often removed with it.
+/// Deletes without admission. Used for the objects of a deleted CustomResourceDefinition, whose webhooks
+/// are often removed together with the CRD.
 pub(crate) async fn without_admission(call: &Call) -> Result<Deleted> {
     delete_with_retries(call, &DeleteOptions::default(), false).await
 }
@@ -74,7 +74,8 @@ async fn delete_once(
             .await?;
     }
     let plan = match object_store::is_unreadable(&old) {
-        // Kubelets and controllers cannot read it, so they would never complete a graceful deletion.
+        // Kubelets and controllers cannot decode this object, so they would never complete a graceful
+        // deletion.
         true => Plan::Remove,
         false => plan(call, options, &old),
     };
@@ -187,7 +188,7 @@ fn plan(call: &Call, options: &DeleteOptions, old: &Value) -> Plan {
             meta::set(&mut object, &["metadata", "finalizers"], finalizers.clone());
         }
     }
-    // A definition gets its cleanup finalizer from `prepare_delete`.
+    // A CRD gets its cleanup finalizer from `prepare_delete`.
     let cleans_up = custom::is_definition(&call.kind) && !meta::is_deleting(old);
     let waits = cleans_up || !finalizers.is_empty() || !strategy.may_vanish(&object);
     if !graceful && !waits {

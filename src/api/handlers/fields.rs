@@ -23,7 +23,7 @@ fn manager(call: &Call, options: &WriteOptions) -> Manager {
     };
     let splits = call.kind.has_status() && call.kind.strategy.splits_status();
     let reset = match call.attributes.subresource.as_str() {
-        // The spec of a certificate request never changes, so it has no owner.
+        // The spec of a CertificateSigningRequest is immutable, so no field manager owns it.
         "" if call.kind.gvk.group == "certificates.k8s.io" => vec![vec!["spec"], vec!["status"]],
         "" | "scale" if splits => vec![vec!["status"]],
         "status" if call.kind.custom().is_some() => vec![vec!["metadata"], vec!["spec"]],

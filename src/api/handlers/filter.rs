@@ -21,7 +21,7 @@ use crate::object::status::{Result, Status};
 use crate::object::{Value, meta};
 use crate::store::{Entry, KeyRange};
 
-/// Entries that are converted and matched together.
+/// The number of objects that are converted and filtered in one batch.
 const BATCH_OBJECTS: usize = 512;
 
 /// A key range with label and field selectors.
@@ -79,7 +79,7 @@ impl Filter {
 
     /// Returns the batch size for [`Filter::select`] when `wanted` more objects are needed.
     pub fn batch(&self, wanted: usize) -> usize {
-        // Each batch of custom objects may cost a call of a webhook.
+        // Each batch of custom objects may need a conversion webhook call.
         let is_sparse = self.kind.custom().is_some() && !self.is_everything();
         if is_sparse { BATCH_OBJECTS } else { wanted.min(BATCH_OBJECTS) }
     }

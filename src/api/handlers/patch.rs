@@ -74,10 +74,10 @@ pub fn changed(
         }
         _ => patch::merge::apply(old, body),
     };
-    checked(call, root, new, body, options)
+    check_patched(call, root, new, body, options)
 }
 
-fn checked(
+fn check_patched(
     call: &Call,
     root: Option<Root<'_>>,
     new: Value,

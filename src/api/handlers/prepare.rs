@@ -14,7 +14,7 @@ use crate::object::status::{FieldError, Result, Status};
 use crate::object::{Map, Value, meta, schema, time};
 use crate::stdx::ids;
 
-/// Fills in the schema table's defaults and the strategy's.
+/// Applies the defaults from the built-in schema and from the kind's strategy.
 pub fn defaults(call: &Call, object: &mut Value) {
     if let Some(root) = schema::builtin().root(&call.kind.gvk) {
         root.normalize(object);
@@ -25,7 +25,8 @@ pub fn defaults(call: &Call, object: &mut Value) {
 /// Applies [`defaults`] to an updated object. Unchanged values keep their stored form.
 pub fn defaults_of_changed(call: &Call, new: &mut Value, old: &Value) {
     let Some(root) = schema::builtin().root(&call.kind.gvk) else { return defaults(call, new) };
-    // A status keeps its zero values: its writer compares it with what is stored.
+    // Keep zero values in `status`, because controllers compare their computed status with the stored
+    // one.
     if call.attributes.subresource == "status" {
         root.default(new);
         return call.kind.strategy.default(new);
@@ -47,7 +48,7 @@ pub fn defaults_of_changed(call: &Call, new: &mut Value, old: &Value) {
     zeros::restore_unchanged(new, &normalized, old);
 }
 
-/// The validation errors of an update, without those that the stored object has already. An object
+/// Validates an update with ratcheting: errors that the stored object already has are ignored. An object
 /// that an earlier release accepted can then still be scaled, labelled and finalized.
 pub(crate) fn validate_update(call: &Call, new: &Value, old: &Value) -> Vec<FieldError> {
     let errors_of = |object: &Value, with_strategy: bool| {
@@ -68,7 +69,8 @@ pub(crate) fn validate_update(call: &Call, new: &Value, old: &Value) -> Vec<Fiel
     errors
 }
 
-/// Removing one finalizer moves the others, so their errors are compared by value alone.
+/// Returns the key by which ratcheting compares errors. Finalizer errors are compared by value, because
+/// removing a finalizer shifts the indexes of the others.
 fn ratchet_key(error: &FieldError) -> String {
     match error.field.starts_with("metadata.finalizers[") {
         true => error.value.to_string(),
@@ -206,8 +208,8 @@ fn keep_unwritable(kind: &Kind, subresource: &str, new: &mut Value, old: &Value)
     }
 }
 
-/// The metadata that `/status` cannot write. Upstream's older kinds allow it, and their controllers
-/// rely on that.
+/// Returns the metadata fields that a write to `/status` cannot change. Upstream's older kinds allow such
+/// changes, and their controllers rely on that.
 fn metadata_closed_to_status(kind: &Kind) -> &'static [&'static str] {
     const ALL: &[&str] =
         &["labels", "annotations", "finalizers", "ownerReferences", "generateName"];
@@ -272,14 +274,14 @@ pub fn update(call: &Call, new: &mut Value, old: &Value) {
         return;
     }
     kind.strategy.prepare_update(&write, new, old);
-    if kind.strategy.counts_generation() && differs(new, old) {
+    if kind.strategy.counts_generation() && changes_generation(new, old) {
         let generation = meta::generation(old) + 1;
         meta::set(new, &["metadata", "generation"], generation);
     }
 }
 
 /// Whether anything but metadata and status changed.
-fn differs(new: &Value, old: &Value) -> bool {
+fn changes_generation(new: &Value, old: &Value) -> bool {
     let (Some(new), Some(old)) = (new.as_object(), old.as_object()) else { return true };
     let counted = |name: &&String| !matches!(name.as_str(), "metadata" | "status");
     new.keys().chain(old.keys()).filter(counted).any(|name| new.get(name) != old.get(name))
@@ -300,7 +302,7 @@ pub fn keep_times_of_unchanged(new: &mut Value, old: &Value) {
     }
 }
 
-/// Compares regardless of order, because the entries are sorted by their timestamps.
+/// Compares two managedFields lists, ignoring timestamps and order (entries are sorted by timestamp).
 fn equal_ignoring_times(a: &Value, b: &Value) -> bool {
     let (Some(a), Some(b)) = (a.as_array(), b.as_array()) else { return false };
     let fields = ["manager", "operation", "apiVersion", "subresource", "fieldsType", "fieldsV1"];
@@ -330,9 +332,9 @@ mod tests {
         let mut new = old.clone();
         new["metadata"]["a"] = json!(2);
         new["status"]["y"] = json!(2);
-        assert!(!differs(&new, &old));
+        assert!(!changes_generation(&new, &old));
         new["spec"]["x"] = json!(2);
-        assert!(differs(&new, &old));
+        assert!(changes_generation(&new, &old));
     }
 
     #[test]

@@ -300,7 +300,7 @@ async fn starting_master_delays_a_request_before_returning_503() {
 async fn lease_renewal_shares_an_fsync_and_events_are_not_delayed() {
     let dir = tempfile::tempdir().unwrap();
     let tasks = Tasks::new();
-    // A long tick, so that no tick flushes the delayed write.
+    // Use a long Raft tick interval, so that no tick flushes the delayed write.
     let config = Config { tick: Duration::from_secs(3_600), ..Config::new(dir.path()) };
     let store = Store::open(config, &tasks).await.unwrap();
     let client = client(&store, &tasks);

@@ -160,7 +160,8 @@ impl WatchState {
         }
     }
 
-    /// Ends the watch after the pending events, such as the deletions before a definition was removed.
+    /// Ends the watch after sending pending events, such as the DELETED events that precede a CRD's
+    /// removal.
     async fn finish(&mut self) {
         let last = self.api.data.cached().revision();
         while !self.ended && self.last_revision < last {

@@ -23,7 +23,8 @@ use crate::stdx::ids;
 use crate::stdx::limits::PATCH_ATTEMPTS_MAX;
 use crate::store::Entry;
 
-/// Names that are tried for one `generateName` (upstream's `maxNameGenerationCreateAttempts`).
+/// The maximum number of names to try for one `generateName` (upstream's
+/// `maxNameGenerationCreateAttempts`).
 const GENERATED_NAMES_MAX: usize = 8;
 /// The maximum length of a generated name (upstream's `maxNameLength`). The prefix is cut to fit.
 const GENERATED_NAME_BYTES_MAX: usize = 63;
@@ -162,9 +163,9 @@ async fn create_once(
     Err(Status::conflict(&kind.gvr(), &name, reason))
 }
 
-/// Returns the precondition that the new object's Namespace is unchanged since `snapshot`. Admission
-/// checks it later, but it may have been deleted since, or in a write that this master has not applied
-/// yet.
+/// Returns a transaction precondition that the new object's Namespace is unchanged since `snapshot`. The
+/// NamespaceLifecycle check alone is not enough: the Namespace may be deleted after it, or by a write
+/// that this master has not applied yet.
 fn namespace_precondition(call: &Call, snapshot: &StoreView) -> Option<Companion> {
     call.kind.namespaced.then(|| {
         let key = storage::key("namespaces", "", "", &call.attributes.namespace);
@@ -360,7 +361,8 @@ async fn plan_update(
     dedup_owners(call, &mut new, "");
     let mut new = (rules.track)(Some(&old), new)?;
     if let Some(spec) = sent_spec {
-        // NodeRestriction rejects taints sent here. `prepare::update` restores the stored spec.
+        // Show the submitted spec to admission, so that NodeRestriction rejects taints sent to
+        // `nodes/status`. `prepare::update` restores the stored spec.
         new["spec"] = spec;
     }
     let mut admission = Admission::new(call, Operation::Update, name, Some(old.clone()), dry_run)

@@ -33,7 +33,7 @@ pub const ADDRESSES: &str = "members.json";
 /// The store's subdirectory.
 pub const STORE: &str = "store";
 
-/// The only entry on a freshly formatted file system.
+/// The directory that `mkfs` creates on an otherwise empty file system.
 const LOST_AND_FOUND: &str = "lost+found";
 
 /// The member ID of a store that was created before member IDs existed.

@@ -3,5 +3,6 @@
 pub(crate) mod files;
 pub(crate) mod records;
 
-/// Key prefix, in the internal keyspace, of key rotation requests and the masters' reports.
+/// The key prefix, in the internal keyspace, of encryption key rotation requests and each master's
+/// rotation status.
 pub(crate) const ENCRYPTION_PREFIX: &str = "encryption/";

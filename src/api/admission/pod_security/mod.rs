@@ -55,7 +55,7 @@ impl PodSecurity {
         let pods = self.objects.list("pods", "", namespace);
         let mut found: BTreeMap<String, (String, usize)> = BTreeMap::new();
         for pod in pods.iter().take(PODS_CHECKED_MAX) {
-            let violations = evaluate(standard, &view(pod));
+            let violations = evaluate(standard, &check_input(pod));
             if violations.is_empty() {
                 continue;
             }
@@ -93,7 +93,7 @@ impl PodSecurity {
     }
 }
 
-fn view(pod: &Value) -> Pod<'_> {
+fn check_input(pod: &Value) -> Pod<'_> {
     Pod { annotations: meta::annotations(pod), spec: pod.get("spec").unwrap_or(&Value::Null) }
 }
 
@@ -136,7 +136,7 @@ impl Plugin for PodSecurity {
         "PodSecurity"
     }
 
-    /// Only adds warnings. Upstream returns them in the validating phase.
+    /// Only adds warnings, which upstream's PodSecurity plug-in returns in the validating phase.
     async fn admit(&self, request: &mut Request) -> Result<()> {
         if request.is("", "namespaces") && request.operation == Operation::Update {
             let enforced = |object: &Value| policy::read(meta::labels(object)).0.enforce;
@@ -151,8 +151,8 @@ impl Plugin for PodSecurity {
         let Some((pod, is_pod)) = pod_of(request) else { return Ok(()) };
         let Policy { enforce, warn: standard } = self.policy(&request.attributes.namespace);
         // Skip the warning if the pod is about to be rejected.
-        let will_be_rejected = is_pod && !evaluate(enforce, &view(pod)).is_empty();
-        let violations = evaluate(standard, &view(pod));
+        let will_be_rejected = is_pod && !evaluate(enforce, &check_input(pod)).is_empty();
+        let violations = evaluate(standard, &check_input(pod));
         if !violations.is_empty() && !will_be_rejected {
             let (standard, details) = (standard.to_string(), details(&violations));
             let text = format!("would violate PodSecurity {standard:?}: {details}");
@@ -170,7 +170,7 @@ impl Plugin for PodSecurity {
             return Ok(());
         }
         let standard = self.policy(&request.attributes.namespace).enforce;
-        let violations = evaluate(standard, &view(pod));
+        let violations = evaluate(standard, &check_input(pod));
         if violations.is_empty() {
             return Ok(());
         }

@@ -39,7 +39,7 @@ pub(super) async fn decide(api: &Api, user: &Arc<User>, access: &Access) -> Verd
         namespace,
         name,
         path,
-        // An invalid selector does not narrow the request.
+        // An invalid field or label selector is left out of the authorization check.
         field_selector: Some(field_selector)
             .filter(|it| parse_fields(it).is_ok())
             .unwrap_or_default(),
@@ -58,8 +58,8 @@ pub(super) async fn decide(api: &Api, user: &Arc<User>, access: &Access) -> Verd
     Verdict { allowed: false, reason: reasons.join("\n") }
 }
 
-/// Requires the author of a policy or binding to have read access to its parameter, because a policy can
-/// copy the parameter into a message.
+/// Requires the author of a policy or binding to have read access to its parameter object (`paramKind`,
+/// `paramRef`), because a policy can copy that object into a denial message.
 pub(super) async fn check_param_access(api: &Api, request: &Request) -> Result<()> {
     let Some(spec) = request.object.as_ref().map(|object| &object["spec"]) else { return Ok(()) };
     let changed =
@@ -102,7 +102,8 @@ pub(super) async fn check_param_access(api: &Api, request: &Request) -> Result<(
     Ok(())
 }
 
-/// Builds the access check for a parameter. Unknown parts of the parameter kind are `*`.
+/// Builds the authorization check for reading a parameter object. Parts of `paramKind` that cannot be
+/// resolved become `*`.
 fn read_access(api: &Api, policy_spec: &Value, namespace: &str, name: &str) -> Access {
     let kind = params::kind(api, policy_spec).ok().flatten();
     Access {

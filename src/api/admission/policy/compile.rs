@@ -6,7 +6,8 @@ use crate::api::admission::list;
 use crate::object::cel::{AUTHORIZER, Env, Expression, RESOURCE_CHECK, Type, Variables};
 use crate::object::{Value, meta};
 
-/// Positions in [`Compiler::check`]'s globals.
+/// The indexes of `request` and `namespaceObject` among the CEL variables that [`Compiler::check`]
+/// declares.
 const REQUEST: usize = 3;
 const NAMESPACE: usize = 4;
 
@@ -22,14 +23,14 @@ pub(crate) enum Role {
     ApplyConfiguration,
 }
 
-/// A stored expression, or its compile error.
+/// A compiled CEL expression of a stored policy or webhook, or its compile error.
 pub(super) struct Program {
     pub source: String,
     pub role: Role,
     pub compiled: Result<Expression, String>,
 }
 
-/// The declarations of one policy, or of one list of match conditions.
+/// The CEL type-checking environment of one policy, or of one list of `matchConditions`.
 pub(crate) struct Compiler {
     object: Type,
     params: Option<Type>,
@@ -50,7 +51,8 @@ impl Compiler {
         }
     }
 
-    /// Declares the policy's variables. One that does not compile fails when it is read.
+    /// Creates a compiler with the policy's `spec.variables` declared. A variable that does not compile
+    /// causes an error only when an expression reads it.
     pub(super) fn of_policy(spec: &Value, object: Type, params: Type) -> Self {
         let params = spec["paramKind"].is_object().then_some(params);
         let mut compiler = Self { object, params, ..Self::new(false) };
@@ -61,7 +63,7 @@ impl Compiler {
         compiler
     }
 
-    /// Adds `variables.NAME` and returns its compile error.
+    /// Declares `variables.NAME`. Returns its compile error, if any.
     pub(crate) fn declare(&mut self, name: &str, source: &str) -> Option<String> {
         let compiled = self.compile(source, Role::Variable);
         let error = compiled.as_ref().err().cloned();

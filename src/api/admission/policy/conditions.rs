@@ -12,7 +12,7 @@ use crate::object::{Value, meta};
 /// The CEL cost budget of one list of match conditions.
 const BUDGET: u64 = 2_500_000;
 
-/// Compiled conditions. One that does not compile fails when it is evaluated.
+/// Compiled `matchConditions`. A condition that does not compile causes an error when it is evaluated.
 pub(crate) struct MatchConditions {
     programs: Vec<Program>,
     uses_request: bool,
@@ -35,7 +35,8 @@ impl MatchConditions {
         self.programs.is_empty()
     }
 
-    /// Returns false if any condition is false, and otherwise an error if any failed.
+    /// Returns false if any condition is false. Otherwise, returns an error if any condition could not be
+    /// evaluated.
     pub(crate) async fn evaluate(
         &self,
         cx: &Context<'_>,

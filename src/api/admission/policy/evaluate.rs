@@ -14,7 +14,7 @@ use crate::object::cel::{Access, EvalError, Evaluator, Val, Variables, Verdict};
 
 static NULL: Value = Value::Null;
 
-/// The values of the expressions' variables.
+/// The values of the CEL variables, such as `object`, `oldObject` and `params`.
 pub(super) struct Input<'a> {
     pub cx: &'a Context<'a>,
     pub request: &'a Request,
@@ -38,11 +38,11 @@ impl Compiler {
 }
 
 impl Input<'_> {
-    /// Calls `run`, which has no side effects, with `subject` and an evaluator.
+    /// Calls `run`, which must have no side effects, with `subject` and a CEL evaluator.
     ///
-    /// Authorizers are asynchronous and the interpreter is not. When an expression makes a new
-    /// authorization check, the check is decided and `run` starts over. The cost of a check keeps
-    /// the number of rounds small.
+    /// Authorizers are asynchronous and the CEL interpreter is not. When an expression makes a new
+    /// `authorizer` check, the decision is awaited and `run` is called again. Each check counts against
+    /// the CEL cost budget, which keeps the number of reruns small.
     pub(super) async fn evaluate<S, T>(
         &self,
         scope: Scope<'_>,
@@ -69,8 +69,8 @@ impl Input<'_> {
                 let result = run(subject, &mut evaluator);
                 (result, undecided.get().cloned(), evaluator.work())
             };
-            // After one expensive evaluation, the rest of this request's run off the async worker
-            // threads.
+            // After one expensive evaluation, this request's remaining evaluations run off the async
+            // worker threads.
             offload::if_large(work / 16).await;
             let Some(undecided) = undecided else { return result };
             let verdict =

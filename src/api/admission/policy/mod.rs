@@ -1,8 +1,8 @@
-//! ValidatingAdmissionPolicy and MutatingAdmissionPolicy: which policy runs on a request, with
-//! which binding and parameter.
+//! ValidatingAdmissionPolicy and MutatingAdmissionPolicy: which policy runs on a request, with which
+//! binding and parameter object.
 //!
-//! A policy is compiled when it first matches a request. A stored policy that does not compile
-//! fails like any other, so its `failurePolicy` decides.
+//! A policy is compiled when it first matches a request. A compile error in a stored policy is handled by
+//! its `failurePolicy`, like an evaluation error.
 
 mod access;
 pub(crate) mod compile;
@@ -97,7 +97,7 @@ struct Denial {
     policy: String,
     binding: Option<String>,
     message: String,
-    /// The status reason; empty for the phase's default.
+    /// The `reason` of the returned Status. Empty selects the default of the admission phase.
     reason: String,
 }
 

@@ -104,7 +104,7 @@ fn run<'e>(mutation: &'e Program, evaluator: &mut Evaluator<'e>) -> Result<Value
     mutation.run(evaluator).and_then(|patch| patch.to_json()).map_err(|error| error.to_string())
 }
 
-/// A failed `test` operation leaves the object as it is.
+/// Applies a JSON patch. A failed `test` operation leaves the object unchanged.
 fn json_patch(object: &Value, operations: &Value) -> Result<Value, String> {
     match json::try_apply(object, operations) {
         Err(json::Error::TestFailed(_)) => Ok(object.clone()),

@@ -17,7 +17,7 @@ use crate::store::{Entry, KeyRange};
 /// A binding's cache is emptied when this many bytes of JSON have been added to it.
 const CACHED_BYTES_MAX: usize = 4 << 20;
 
-/// The parameters that one binding has read, so that each revision is decoded and converted once.
+/// Caches the parameter objects of one binding, so that each revision is decoded and converted only once.
 #[derive(Default)]
 pub(super) struct Cache(Mutex<Decoded>);
 
@@ -98,7 +98,7 @@ impl Cache {
         entry: &Entry,
         selector: &Selector,
     ) -> Result<Option<Arc<Value>>, Status> {
-        if let Some((revision, param)) = self.of(kind).objects.get(&entry.key)
+        if let Some((revision, param)) = self.lock_for_kind(kind).objects.get(&entry.key)
             && *revision == entry.mod_revision
         {
             return Ok(param.clone());
@@ -113,7 +113,7 @@ impl Cache {
             None => kind.strategy.convert(object_store::decode(&entry.value)?, &kind.gvk)?,
         };
         let param = selector.matches(meta::labels(&object)).then(|| Arc::new(object));
-        let mut decoded = self.of(kind);
+        let mut decoded = self.lock_for_kind(kind);
         decoded.bytes += entry.key.len() + param.as_ref().map_or(0, |_| entry.value.len());
         decoded
             .objects
@@ -122,7 +122,7 @@ impl Cache {
     }
 
     /// Returns the cache, after clearing it if it is full or holds objects of another kind or schema.
-    fn of(&self, kind: &Arc<Kind>) -> parking_lot::MutexGuard<'_, Decoded> {
+    fn lock_for_kind(&self, kind: &Arc<Kind>) -> parking_lot::MutexGuard<'_, Decoded> {
         let mut decoded = self.0.lock();
         if decoded.bytes > CACHED_BYTES_MAX || decoded.kind.as_ptr() != Arc::as_ptr(kind) {
             *decoded = Decoded { kind: Arc::downgrade(kind), ..Decoded::default() };

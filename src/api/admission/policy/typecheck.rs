@@ -16,7 +16,7 @@ use crate::object::schema::{self, Schemas};
 use crate::object::{Gvk, Value, meta};
 
 const KINDS_MAX: usize = 10;
-/// Keeps the status well below the size limit of an object.
+/// The size limit of type-checking warnings, which keeps the policy well below the maximum object size.
 const WARNING_BYTES_MAX: usize = 256 * 1024;
 
 /// Computes the policy's `expressionWarnings`.

@@ -12,14 +12,16 @@ use crate::object::{Value, meta};
 const MESSAGE_BYTES_MAX: usize = 5 * 1024;
 const AUDIT_VALUE_MAX: usize = 10 * 1024;
 
-/// The result of one invocation.
+/// The result of evaluating a policy with one binding and parameter object.
 #[derive(Default)]
 struct Outcome {
-    /// The message and status reason of each failed validation. The binding's actions apply.
+    /// The message and Status reason of each failed validation. The binding's `validationActions` apply
+    /// to them.
     violations: Vec<(String, String)>,
     /// Audit annotations, as keys and values.
     annotations: Vec<(String, String)>,
-    /// An error that denies the request regardless of the actions, unless `failurePolicy` is `Ignore`.
+    /// An error that denies the request regardless of `validationActions`, unless `failurePolicy` is
+    /// `Ignore`.
     failure: Option<String>,
 }
 
@@ -173,7 +175,7 @@ fn apply_actions(
 
 /// There is no audit log, so audit annotations go to the server's log.
 fn audit(request: &Request, invocation: &Invocation, key: &str, value: &str) {
-    // An evaluation error can quote the object.
+    // An evaluation error can quote the object, and the data of a Secret must not be logged.
     let secret = request.is("", "secrets") || invocation.param["kind"] == "Secret";
     tracing::info!(
         policy = invocation.policy.name,

@@ -46,7 +46,7 @@ struct Webhook {
     timeout: Duration,
     ignore_failure: bool,
     reinvoke: bool,
-    /// Whether the last call failed. Only the first failure in a row is logged.
+    /// Whether the last call failed. Only the first of consecutive failures is logged.
     failing: AtomicBool,
 }
 
@@ -70,7 +70,7 @@ struct AdmissionRequest<'a> {
 
 /// Returns the configurations that may apply to `request`. Admission configuration itself is exempt, so
 /// that a broken webhook can always be removed.
-fn configured(cx: &Context<'_>, request: &Request, mutating: bool) -> Arc<[Arc<Vec<Webhook>>]> {
+fn webhook_configurations(cx: &Context<'_>, request: &Request, mutating: bool) -> Arc<[Arc<Vec<Webhook>>]> {
     if request.gvk.group == GROUP {
         return Arc::default();
     }
@@ -90,7 +90,7 @@ pub(super) async fn mutate(
     request: &mut Request,
     state: &mut Reinvocation,
 ) -> Result<()> {
-    let configurations = configured(cx, request, true);
+    let configurations = webhook_configurations(cx, request, true);
     for configuration in configurations.iter() {
         for webhook in configuration.iter() {
             if state.should_call(&webhook.id)
@@ -106,7 +106,7 @@ pub(super) async fn mutate(
 
 /// Calls the validating webhooks. Of several denials, the first in configuration order is returned.
 pub(super) async fn validate(cx: &Context<'_>, request: &mut Request) -> Result<()> {
-    let configurations = configured(cx, request, false);
+    let configurations = webhook_configurations(cx, request, false);
     let mut calls = Vec::new();
     for configuration in configurations.iter() {
         for webhook in configuration.iter() {
@@ -215,8 +215,8 @@ impl Webhook {
         })
     }
 
-    /// Calls the webhook and applies its failure policy. Validation allows only `sideEffects` that
-    /// are safe in a dry run, so a dry run calls it too.
+    /// Calls the webhook and applies its `failurePolicy`. Dry-run requests call it too, because
+    /// validation accepts only the `sideEffects` values that are safe in a dry run.
     async fn call(
         &self,
         cx: &Context<'_>,

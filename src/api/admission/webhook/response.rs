@@ -59,7 +59,7 @@ impl Response {
     }
 }
 
-/// Go decodes bytes from base64 and from an array of numbers; kube-rs sends the latter.
+/// Decodes `response.patch`. Like Go, accepts base64 or an array of numbers; kube-rs sends the latter.
 fn patch_bytes(patch: Value) -> Result<Vec<u8>, String> {
     match patch {
         Value::Null => Ok(Vec::new()),

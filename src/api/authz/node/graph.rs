@@ -29,7 +29,7 @@ pub enum ReferenceKind {
     Claim,
     /// A ResourceClaim.
     ResourceClaim,
-    /// Its ServiceAccount.
+    /// The pod's ServiceAccount.
     ServiceAccount,
 }
 

@@ -89,7 +89,7 @@ impl NodeAuthorizer {
                 ("coordination.k8s.io", "leases") => return lease(node, attrs),
                 ("storage.k8s.io", "csinodes") => return csi_node(node, attrs),
                 ("resource.k8s.io", "resourceslices") => return self.slice(node, attrs),
-                ("", "nodes") => return own_node(node, attrs),
+                ("", "nodes") => return check_own_node(node, attrs),
                 ("", "pods") => return self.pod(node, attrs),
                 _ => {}
             }
@@ -97,7 +97,7 @@ impl NodeAuthorizer {
         if self.rules.iter().any(|rule| rule.allows(attrs)) { Ok(()) } else { deny("") }
     }
 
-    fn related(
+    fn check_related(
         &self,
         node: &str,
         attrs: &Attributes,
@@ -122,7 +122,7 @@ impl NodeAuthorizer {
         if attrs.namespace.is_empty() {
             return deny("can only read namespaced object of this type");
         }
-        self.related(node, attrs, |graph| graph.needs(node, needs, &attrs.namespace, &attrs.name))
+        self.check_related(node, attrs, |graph| graph.needs(node, needs, &attrs.namespace, &attrs.name))
     }
 
     fn get(
@@ -141,14 +141,14 @@ impl NodeAuthorizer {
         if !attrs.subresource.is_empty() {
             return deny("cannot get subresource");
         }
-        self.related(node, attrs, is_related)
+        self.check_related(node, attrs, is_related)
     }
 
     fn claim_status(&self, node: &str, attrs: &Attributes) -> CheckResult {
         if !["update", "patch"].contains(&attrs.verb.as_str()) {
             return deny("can only get/update/patch this type");
         }
-        self.related(node, attrs, |graph| {
+        self.check_related(node, attrs, |graph| {
             graph.needs(node, ReferenceKind::Claim, &attrs.namespace, &attrs.name)
         })
     }
@@ -163,7 +163,7 @@ impl NodeAuthorizer {
         if attrs.subresource != "token" {
             return deny("can only create token subresource of serviceaccount");
         }
-        self.related(node, attrs, |graph| {
+        self.check_related(node, attrs, |graph| {
             graph.needs(node, ReferenceKind::ServiceAccount, &attrs.namespace, &attrs.name)
         })
     }
@@ -174,7 +174,7 @@ impl NodeAuthorizer {
         }
         match attrs.verb.as_str() {
             "create" => Ok(()),
-            "get" | "update" | "patch" | "delete" => self.related(node, attrs, |graph| {
+            "get" | "update" | "patch" | "delete" => self.check_related(node, attrs, |graph| {
                 graph.names_node(node, "resourceslices", "resource.k8s.io", "", &attrs.name)
             }),
             "watch" | "list" | "deletecollection" if selects(attrs, "spec.nodeName", node) => {
@@ -193,9 +193,9 @@ impl NodeAuthorizer {
     fn pod(&self, node: &str, attrs: &Attributes) -> CheckResult {
         let own = |graph: &Graph| graph.has_pod(node, &attrs.namespace, &attrs.name);
         match (attrs.subresource.as_str(), attrs.verb.as_str()) {
-            ("", "get") => self.related(node, attrs, own),
+            ("", "get") => self.check_related(node, attrs, own),
             ("", "list" | "watch") if selects(attrs, "spec.nodeName", node) => Ok(()),
-            ("", "list" | "watch") if !attrs.name.is_empty() => self.related(node, attrs, own),
+            ("", "list" | "watch") if !attrs.name.is_empty() => self.check_related(node, attrs, own),
             ("", "list" | "watch") => {
                 deny("can only list/watch pods with spec.nodeName field selector")
             }
@@ -212,7 +212,7 @@ fn selects(attrs: &Attributes, field: &str, value: &str) -> bool {
     parsed.iter().any(|one| one.field == field && one.value == value && !one.negated)
 }
 
-fn own_node(node: &str, attrs: &Attributes) -> CheckResult {
+fn check_own_node(node: &str, attrs: &Attributes) -> CheckResult {
     match (attrs.subresource.as_str(), attrs.verb.as_str()) {
         // The NodeRestriction admission plugin checks that this is the node's own object.
         ("", "create" | "update" | "patch") | ("status", "update" | "patch") => Ok(()),

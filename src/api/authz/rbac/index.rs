@@ -29,7 +29,7 @@ pub enum Source {
 }
 
 impl Source {
-    /// All four.
+    /// All four RBAC resources.
     pub const ALL: [Self; 4] =
         [Self::ClusterRoles, Self::Roles, Self::ClusterRoleBindings, Self::RoleBindings];
 
@@ -178,7 +178,8 @@ fn binding_of(object: &Value) -> Binding {
 
 /// The rules that one binding grants to one subject.
 pub struct Grant {
-    /// As in `ClusterRoleBinding "x" of ClusterRole "y" to Group "z"`.
+    /// The reason reported with the decision, such as `ClusterRoleBinding "x" of ClusterRole "y" to Group
+    /// "z"`.
     pub reason: String,
     /// The role's rules, or the error from resolving the role.
     pub rules: Result<Arc<[Rule]>, String>,

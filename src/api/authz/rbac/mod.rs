@@ -66,7 +66,8 @@ impl Rbac {
                         }
                         state.apply(source, change);
                     }
-                    // An index of only some of the four resources would deny permitted requests.
+                    // Publish the index only after all four RBAC resources have synced. A partial index
+                    // would deny permitted requests.
                     if synced.len() == Source::ALL.len() {
                         rbac.index.store(Arc::new(state.compile()));
                     }

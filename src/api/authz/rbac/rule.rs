@@ -24,7 +24,7 @@ pub struct Rule {
     /// Object names. An empty list allows all names.
     #[serde(skip_serializing_if = "Vec::is_empty", deserialize_with = "nullable")]
     pub resource_names: Vec<String>,
-    /// `pods`, `pods/log`, `*/scale`, `*`.
+    /// Resources, such as `pods`, `pods/log`, `*/scale` or `*`.
     #[serde(skip_serializing_if = "Vec::is_empty", deserialize_with = "nullable")]
     pub resources: Vec<String>,
     /// Verbs, "*" for all.
@@ -56,7 +56,8 @@ fn resource_matches(pattern: &str, resource: &str, subresource: &str) -> bool {
         return true;
     }
     if subresource.is_empty() {
-        // An access review may name both parts in `resource`, as prometheus-operator does.
+        // A SubjectAccessReview may put `resource/subresource` in its `resource` field, as
+        // prometheus-operator does.
         return pattern == resource;
     }
     let parts = pattern.split_once('/');

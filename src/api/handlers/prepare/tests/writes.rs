@@ -96,7 +96,8 @@ fn sample(ty: &Type, depth: usize) -> Value {
     }
 }
 
-/// The part of the body that an endpoint is for, and the metadata that it may write besides.
+/// Returns the fields that a subresource is meant to write, and the metadata fields that it may also
+/// write.
 fn writable(kind: &str, subresource: &str) -> (&'static [&'static str], &'static [&'static str]) {
     const ALL: &[&str] = &["annotations", "finalizers", "labels", "ownerReferences"];
     match (subresource, kind) {
@@ -222,7 +223,7 @@ async fn a_certificate_request_is_decided_only_through_approval() {
             .patch(&target, subresource, json!({"status": {"conditions": conditions}}))
             .await
         {
-            // The approval keeps its place and its text.
+            // The Approved condition stays first and keeps its reason.
             Ok(request) => assert_eq!(
                 (error, &request["status"]["conditions"][0]["reason"]),
                 ("", &json!("approval"))
@@ -247,7 +248,8 @@ async fn a_certificate_request_is_decided_only_through_approval() {
 #[tokio::test]
 async fn objects_of_an_earlier_release_keep_their_spec_and_stay_writable() {
     let server = Server::start().await;
-    // Zero values, missing defaults, and a volume and finalizers that are refused today.
+    // A pod with explicit zero values, missing defaults, and a volume and finalizers that current
+    // validation rejects.
     let pod = yaml(
         "{hostPID: false, volumes: [{name: v, csi: {driver: 'No Such!'}}],
         containers: [{name: c, image: i, livenessProbe: {tcpSocket: {port: 1}, periodSeconds: 0},
