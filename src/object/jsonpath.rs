@@ -14,7 +14,7 @@ const RANGE_DEPTH_MAX: usize = 32;
 const VISITS_MIN: usize = 10_000;
 const VISITS_PER_VALUE: usize = 32;
 
-/// Counts the visits of one evaluation.
+/// Limits the number of values that one JSONPath evaluation visits.
 struct Budget<'v> {
     root: &'v Value,
     spent: Cell<usize>,

@@ -1,7 +1,7 @@
 //! Lists nftables tables, chains, rules and set elements.
 //!
-//! Rules survive a process restart, so the first transaction is computed against the existing state.
-//! Docker's chain is also inspected before it is modified.
+//! Rules survive a process restart, so the proxy's first transaction is a diff against the existing
+//! ruleset. The DOCKER-USER chain is also listed before it is modified.
 
 use super::{Data, FAMILY_IP, SUBSYSTEM, kind};
 use crate::net::netlink::{Attr, Message, Result, Socket, attrs};

@@ -12,11 +12,11 @@ use crate::net::podnet::tunnel::{TUNNEL_LINK, VXLAN_OVERHEAD_BYTES, tunnel_mac};
 use crate::net::podnet::{self, PodSubnet, host};
 use crate::stdx::cidr::Cidr;
 
-/// Applies the desired state for `others` to the host.
+/// Programs the host's routes to the pods of the nodes in `others`.
 ///
-/// Returns this node's pod subnet and, separately, the result of programming the routes to other nodes. A
-/// peer address that the kernel rejects must not prevent local pods from starting. Set `cidr_changed` if
-/// the pod CIDR is new to this process, so that its gateway is configured first.
+/// Returns this node's pod subnet and, separately, the result of programming those routes: a peer address
+/// that the kernel rejects must not prevent local pods from starting. Set `cidr_changed` if this process
+/// has not configured the pod CIDR yet, so that the pod gateway address is assigned first.
 pub fn sync(
     settings: &Settings,
     range: Cidr,
@@ -82,7 +82,8 @@ fn sync_routes(
     Ok(())
 }
 
-/// Returns this node's tunnel MAC. Peers derive it from the node IP and send nothing until that is known.
+/// Returns the MAC of this node's VXLAN link. Other nodes derive it from this node's IP, and send no
+/// VXLAN traffic here until that IP is known.
 fn own_mac(local: &LocalNode) -> [u8; 6] {
     tunnel_mac(local.address.unwrap_or(local.gateway))
 }

@@ -2,8 +2,8 @@
 //! FDB entries.
 //!
 //! `plan` computes the desired state and [`kernel`] applies the difference. Syncs are rare (node and link
-//! changes), so each one reads the kernel state back. The same code then handles startup, a flapping link
-//! and an external `ip route flush`.
+//! changes), so each one reads the current state from the kernel. The same code therefore handles
+//! startup, a flapping link and an external `ip route flush`.
 
 pub mod kernel;
 pub mod plan;
@@ -138,7 +138,8 @@ impl RouteSync {
     /// Waits for a change or, after a failure, for the retry backoff.
     async fn wait_for_change(&self, failures: u32) {
         if failures > 0 {
-            // A partly applied change also causes notifications. Sleep to avoid a busy loop.
+            // A failed sync may have applied some changes, whose netlink notifications would trigger the
+            // next sync at once. Sleep to avoid a busy loop.
             tokio::time::sleep(RETRY.base).await;
         }
         tokio::select! {

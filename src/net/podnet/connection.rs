@@ -31,7 +31,7 @@ type Driver = rtnetlink::proto::Connection<RouteNetlinkMessage>;
 /// must not be called from an async task.
 pub struct Connection {
     handle: Handle,
-    /// Set when the connection's driver has exited, after which requests get no response.
+    /// Set when the task that drives the netlink socket has exited, after which requests get no response.
     ended: Arc<AtomicBool>,
     runtime: Runtime,
 }
@@ -158,7 +158,8 @@ impl Listener {
     }
 }
 
-/// Subscribes to rtnetlink multicast groups from async code. The stream ends when `tasks` stop.
+/// Subscribes to rtnetlink multicast groups from async code. The stream ends when the task group `tasks`
+/// is stopped.
 pub fn listen(groups: &[MulticastGroup], tasks: &Tasks) -> Result<NotificationStream> {
     let (mut driver, _, notifications) = rtnetlink::new_multicast_connection(groups)?;
     prepare(driver.socket_mut().socket_mut())?;
@@ -176,7 +177,8 @@ fn runtime() -> Result<Runtime> {
     Ok(Builder::new_current_thread().enable_io().enable_time().build()?)
 }
 
-/// Spawns the driver on the entered runtime. The returned flag is set when the driver exits.
+/// Spawns the netlink connection's I/O task on the current Tokio runtime. The returned flag is set when
+/// that task exits.
 fn spawn_driver(mut driver: Driver) -> Result<Arc<AtomicBool>> {
     prepare(driver.socket_mut().socket_mut())?;
     let ended = Arc::new(AtomicBool::new(false));

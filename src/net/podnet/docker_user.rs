@@ -4,7 +4,7 @@
 //! survive a Docker restart but not a firewall reload, so they are checked whenever the ruleset changes.
 //!
 //! The chain is either in nftables (including iptables-nft), which is managed over netlink, or in legacy
-//! x_tables, which has no netlink interface and is managed by running `iptables-run_iptables_legacy`.
+//! x_tables, which has no netlink interface and is managed by running `iptables-legacy`.
 
 use std::process::Command;
 
@@ -84,8 +84,8 @@ pub fn ensure() -> anyhow::Result<bool> {
     Ok(changed)
 }
 
-/// Adds missing rules if x_tables is in use. It has no change notifications, so this runs before each pod
-/// is attached. Costs one file read on hosts without x_tables.
+/// Adds missing rules if legacy x_tables is in use. x_tables has no change notifications, so this runs
+/// before each pod's network is set up. Costs one file read on hosts without x_tables.
 pub fn ensure_before_pod() -> anyhow::Result<()> {
     if legacy_used() {
         ensure()?;
@@ -184,7 +184,7 @@ fn legacy_rule(verb: &'static str, match_args: &[&'static str]) -> Vec<&'static 
     [&[verb, CHAIN], match_args, &label].concat()
 }
 
-/// Runs `iptables-run_iptables_legacy`. Returns its stdout, or `None` if it fails or is not installed.
+/// Runs `iptables-legacy`. Returns its stdout, or `None` if it fails or is not installed.
 fn run_iptables_legacy(arguments: &[&str]) -> anyhow::Result<Option<String>> {
     match Command::new(IPTABLES_LEGACY).arg("-w").args(arguments).output() {
         Ok(output) if output.status.success() => {

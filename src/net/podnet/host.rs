@@ -1,4 +1,5 @@
-//! Host setup before the first pod: IP forwarding, the node link and catch-all routes.
+//! Host setup before the first pod: IP forwarding, the `clusterd0` interface (the node link) and
+//! catch-all routes for the cluster and Service CIDRs.
 //!
 //! This runs first, so that packets for unknown pods or Services never leave through the default route,
 //! even if nothing else has started.
@@ -53,8 +54,8 @@ pub fn set_gateway(
     Ok(())
 }
 
-/// Returns the link to other nodes and its subnet. This is the link that has `address`, or else the link
-/// of the default route.
+/// Returns the network interface that leads to other nodes, and its subnet. This is the interface that
+/// has `address`, or else that of the default route.
 pub fn uplink(
     links: &mut Links,
     address: Option<Ipv4Addr>,
@@ -78,7 +79,7 @@ fn shadows(route: Cidr, range: Cidr) -> bool {
     route.length() >= range.length() && range.contains(route.base())
 }
 
-/// Fails if a foreign route lies within the cluster CIDR or the Service CIDR.
+/// Fails if a route that clusterd did not create lies within the cluster CIDR or the Service CIDR.
 pub fn check_route_overlap(links: &mut Links, ranges: &ClusterCidrs) -> anyhow::Result<()> {
     let names = links.links()?;
     for route in links.routes()? {
@@ -103,7 +104,7 @@ pub fn check_route_overlap(links: &mut Links, ranges: &ClusterCidrs) -> anyhow::
     Ok(())
 }
 
-/// Lists our links and routes, one per line.
+/// Describes the network interfaces and routes that clusterd created, one per line.
 pub fn inventory(links: &mut Links) -> anyhow::Result<Vec<String>> {
     let mut found = Vec::new();
     for link in links.links()? {
@@ -119,7 +120,7 @@ pub fn inventory(links: &mut Links) -> anyhow::Result<Vec<String>> {
     Ok(found)
 }
 
-/// Removes all of our links and routes.
+/// Removes all network interfaces and routes that clusterd created.
 pub fn remove(links: &mut Links) -> anyhow::Result<()> {
     for link in links.links()? {
         if is_ours(&link.name) && link.name != NODE_LINK_PEER {

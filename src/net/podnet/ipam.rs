@@ -1,7 +1,8 @@
 //! Pod IP address management (IPAM), with one atomically written lease file per address.
 //!
 //! An address is allocated exactly when its file exists, so a crash at any point is safe. At startup,
-//! files without a link are deleted, and missing files are restored from the link's alias.
+//! lease files without a veth interface are deleted, and missing files are restored from the interface's
+//! alias (`IFLA_IFALIAS`).
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -16,7 +17,8 @@ use crate::stdx::cidr::Cidr;
 
 /// The index of the first pod address: 0 is the network address and 1 is the gateway.
 const FIRST_POD_INDEX: u64 = 2;
-/// Maximum length of a link alias. Longer labels (they are ASCII) are truncated.
+/// Maximum length of the interface alias that identifies a pod. Longer aliases (they are ASCII) are
+/// truncated.
 const LABEL_BYTES_MAX: usize = 250;
 
 /// The pod that an address is allocated to.
@@ -52,7 +54,8 @@ impl Lease {
         label.chars().take(LABEL_BYTES_MAX).collect()
     }
 
-    /// Parses a link alias. It has no host ports; the kubelet supplies them when it reattaches the pod.
+    /// Parses a lease from an interface alias. The alias omits host ports; the kubelet supplies them when
+    /// it sets up the pod's network again.
     pub fn from_label(label: &str) -> Option<Self> {
         let mut words = label.strip_prefix("clusterd pod ")?.split(' ');
         let (uid, netns) = (words.next()?.to_owned(), words.next()?.parse().ok()?);

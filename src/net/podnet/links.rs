@@ -31,7 +31,8 @@ use super::connection::{Connection, Listener};
 
 /// The name prefix of host-side pod links. It is followed by the pod IP in hexadecimal.
 pub const POD_LINK_PREFIX: &str = "cld";
-/// The node link. It holds the gateway and DNS addresses, and the Service CIDR is routed to it.
+/// The name of the node link: the host interface that holds the pod gateway and cluster DNS addresses.
+/// The Service CIDR is routed to it.
 pub const NODE_LINK: &str = "clusterd0";
 /// The unused veth peer of [`NODE_LINK`].
 pub const NODE_LINK_PEER: &str = "clusterd1";
@@ -452,7 +453,8 @@ fn our_route(to: Cidr) -> RouteMessageBuilder<Ipv4Addr> {
         .protocol(RouteProtocol::from(ROUTE_PROTOCOL))
 }
 
-/// Encodes [`POD_LINK_SETTINGS`] by hand, because the crate's own type omits settings that are 0.
+/// Encodes [`POD_LINK_SETTINGS`] as raw netlink attributes, because the netlink crate's typed attribute
+/// omits settings that are 0.
 pub(super) fn link_settings() -> LinkAttribute {
     let settings = POD_LINK_SETTINGS
         .map(|(setting, value)| DefaultNla::new(setting, value.to_ne_bytes().to_vec()));

@@ -30,9 +30,9 @@ use crate::stdx::cidr::Cidr;
 use ipam::{Ipam, Lease};
 use links::{LinkMonitor, Links, POD_INTERFACE, address_of_link, host_mac, pod_link, pod_mac};
 
-/// How long an attach waits for the node's pod CIDR before it fails and is retried.
+/// How long pod network setup waits for the node's pod CIDR before it fails and is retried.
 const POD_CIDR_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long an attach waits for the next link notification while its link is not yet up.
+/// How long pod network setup waits for the next netlink notification while the pod's veth is not yet up.
 const LINK_UP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The network parameters of this node's pods.
@@ -72,7 +72,8 @@ impl Network {
             if Lease::from_label(&link.alias).is_some() {
                 live.push((address, link.alias));
             } else {
-                // Left over from an attach that was interrupted before it set the alias.
+                // This veth is left over from a pod network setup that was interrupted before it set the
+                // interface alias.
                 links.remove_link(&link.name)?;
             }
         }
@@ -131,7 +132,7 @@ impl Network {
         if !ports.is_empty() {
             self.ports_changed.notify_one();
         }
-        tracing::debug!(pod = %pod.name, namespace = %pod.namespace, %address, "pod attached");
+        tracing::debug!(pod = %pod.name, namespace = %pod.namespace, %address, "set up pod network");
         Ok(address)
     }
 
@@ -166,7 +167,7 @@ impl Network {
         if ports > 0 {
             self.ports_changed.notify_one();
         }
-        tracing::debug!(uid, %address, "pod detached");
+        tracing::debug!(uid, %address, "removed pod veth and released pod IP");
         Ok(())
     }
 }
@@ -224,7 +225,7 @@ fn connect(
         configure_pod_netns(address, gateway, mtu)
     })?;
     thread.join().map_err(|_| anyhow::anyhow!("the thread in the pod's namespace panicked"))??;
-    // The end that came up first drops packets until the kernel sees a carrier from its peer.
+    // The veth end that came up first drops packets until the kernel sees a carrier from the other end.
     let running = links.link(&name)?.is_some_and(|link| link.running);
     if !running && !monitor.wait_running(link.index, LINK_UP_TIMEOUT)? {
         tracing::warn!(link = %name, "timed out waiting for pod link to come up");

@@ -82,7 +82,7 @@ impl HealthChecks {
         });
         let tasks = self.tasks.child();
         let (task_check, clients) = (check.clone(), tasks.clone());
-        // If the port is in use, the task's restart retries the bind.
+        // If the port is in use, the task fails and is restarted, which retries the bind.
         tasks.spawn(format!("health check of {service}"), RESTART, move |stop| {
             listen(task_check.clone(), port, clients.clone(), stop)
         });

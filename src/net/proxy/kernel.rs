@@ -45,7 +45,10 @@ impl Kernel {
         transaction.delete_table();
         let result = transaction.commit(&mut self.socket, "probe the socket expression");
         result
-            .inspect_err(|error| tracing::warn!(%error, "DNS failover unavailable: no nft_socket"))
+            .inspect_err(|error| {
+                tracing::warn!(%error, "cluster DNS cannot fail over to other nodes: the kernel \
+                    rejected the nftables socket expression (is the nft_socket module missing?)");
+            })
             .is_ok()
     }
 

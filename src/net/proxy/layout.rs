@@ -34,7 +34,8 @@ use crate::stdx::cidr::Cidr;
 const LAYOUT_VERSION: u32 = 2;
 /// Maximum number of session affinity entries. Further clients are served without affinity.
 const AFFINITY_ENTRIES_MAX: u32 = 262_144;
-/// The first slot of the node-local endpoints used for `externalTrafficPolicy: Local`.
+/// The index in the `endpoints` map at which a Service's node-local endpoints start, for
+/// `externalTrafficPolicy: Local`.
 pub const LOCAL_SLOTS: u32 = 1 << 24;
 /// The conntrack mark bit set on connections that the proxy DNATed.
 pub const SERVICE_MARK: u32 = 1 << 21;
@@ -71,7 +72,8 @@ pub enum Set {
     Services,
     /// Maps a node port to its endpoint selection chain.
     NodePorts,
-    /// Maps a frontend and slot number to an endpoint.
+    /// Maps a Service address, protocol, port and endpoint index (slot) to the endpoint's address and
+    /// port.
     Endpoints,
     /// The current endpoints of Services with session affinity.
     Sticky,
@@ -137,7 +139,8 @@ pub struct PickChain {
     pub sticky: Option<u32>,
     /// Whether clients must be in the `allowed` set.
     pub ranged: bool,
-    /// Whether this is a failover chain, which applies only while no local socket is listening.
+    /// Whether this is a DNS failover chain, which applies only while no local socket listens on the
+    /// destination port.
     pub spare: bool,
 }
 

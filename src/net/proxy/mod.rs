@@ -71,8 +71,8 @@ impl Proxy {
 
     /// Sets the host port mappings. They are applied by the next [`Proxy::sync`].
     pub fn set_host_ports(&mut self, ports: &[(Ipv4Addr, PortMapping)]) {
-        // No Service has this key. It sorts first, so a host port wins over a node port with the same
-        // number.
+        // Host ports are stored under an empty key, which no Service has. It sorts first, so a host port
+        // takes precedence over a node port with the same number.
         self.table.set(ObjectKey::new("", ""), plan::host_ports(ports), &mut self.pending);
     }
 

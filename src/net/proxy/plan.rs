@@ -24,7 +24,7 @@ const AFFINITY_SECONDS_DEFAULT: i32 = 10_800;
 /// Services with this label are handled by another proxy.
 const OTHER_PROXY_LABEL: &str = "service.kubernetes.io/service-proxy-name";
 
-/// The node properties that affect a plan.
+/// The properties of this node that affect a Service's nftables elements.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeInfo {
     /// The node name, as in `endpoints[].nodeName`.
@@ -308,7 +308,8 @@ struct Backends {
     local: Vec<SocketAddrV4>,
 }
 
-/// The readiness of an endpoint. Only endpoints at the highest available level receive traffic.
+/// The readiness of an endpoint. Terminating endpoints that are still serving receive traffic only if no
+/// endpoint is ready.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Readiness {
     /// Terminating but still serving.
@@ -385,7 +386,7 @@ struct FrontendEndpoints<'a> {
     /// Whether the Service has endpoints on any node. If not, connections are rejected. If it has some
     /// but the traffic policy excludes them all, packets are dropped, as upstream.
     has_endpoints: bool,
-    /// The default endpoints.
+    /// The endpoints for all clients that `local` does not apply to.
     all: &'a [SocketAddrV4],
     /// The endpoints for external clients, with `externalTrafficPolicy: Local`.
     local: Option<&'a [SocketAddrV4]>,
@@ -435,7 +436,7 @@ fn add_frontend(
     }
 }
 
-/// Adds the hairpin and remote elements, which depend only on the endpoints.
+/// Adds the endpoints to the `Hairpin` and `Remote` sets, which decide what traffic is masqueraded.
 fn add_endpoint_elements(elements: &mut Elements, backends: &Backends, protocol: Protocol) {
     for endpoint in &backends.local {
         let octets = endpoint.ip().octets();

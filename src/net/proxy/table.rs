@@ -1,8 +1,9 @@
-//! Merges the set elements of all Services and computes diffs.
+//! Merges the nftables set elements of all Services and computes diffs.
 //!
-//! Each element tracks its owners, because several Services may share an element (a common endpoint) or
-//! conflict over one (the same external IP). The first owner in key order wins. When it is removed, the
-//! next owner's value applies without a full resync.
+//! Each element records the Services that want it (its owners), because several Services may share an
+//! element (a common endpoint) or conflict over one (the same external IP). The owner with the lowest
+//! namespace/name key takes precedence. When that Service is removed, the next owner's value applies
+//! without a full resync.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;

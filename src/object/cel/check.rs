@@ -11,7 +11,7 @@ use super::{DEPTH_MAX, Env, Expression, Type, go_regex};
 use crate::object::Value;
 
 pub(super) const VARIABLES: &str = "kubernetes.variables";
-/// The years 1 to 9999.
+/// The range of valid CEL timestamps (years 1 to 9999), in Unix seconds.
 const UNIX_SECONDS: std::ops::Range<i64> = -62_135_596_800..253_402_300_800;
 const TYPE_NAMES: &str = "bool int uint double string bytes list map null_type type optional_type \
                           google.protobuf.Duration google.protobuf.Timestamp net.IP net.CIDR";
@@ -19,11 +19,11 @@ const TYPE_NAMES: &str = "bool int uint double string bytes list map null_type t
 pub(super) struct Checker<'a> {
     env: Env<'a>,
     pub locals: Vec<(&'a str, Type)>,
-    /// Node ids and messages.
+    /// The type errors found so far, each with the id of its syntax tree node.
     issues: Vec<(u64, String)>,
     used: u32,
     depth: usize,
-    /// Inside a call of `format`, where literals may mix types.
+    /// Whether the checker is inside a `format` call, where list and map literals may mix element types.
     in_format: bool,
 }
 
@@ -92,9 +92,9 @@ impl<'a> Checker<'a> {
         node
     }
 
-    /// The variable or type that an identifier or a dotted name refers to.
+    /// Resolves an identifier or a qualified name to the variable or type that it refers to.
     fn name(&mut self, ast: &IdedExpr) -> Option<Node> {
-        let name = dotted(ast, 3)?;
+        let name = dotted_name(ast, 3)?;
         let mut locals = self.locals.iter().rev().enumerate();
         if let Some((at, (_, ty))) = locals.find(|(_, local)| local.0 == name) {
             return Some(Node { op: Op::Local(at), ty: ty.clone() });
@@ -149,17 +149,18 @@ impl<'a> Checker<'a> {
             Type::Object(object) if is_apply_type(&object.name) => Some(Type::DYN),
             Type::Object(object) => object.field(field).map(|(_, ty)| ty.clone()),
             Type::Opaque(VARIABLES) => (self.env.variables.and_then(|all| all.get(field)))
-                .map(|variable| variable.as_ref().map_or(Type::DYN, |it| erased(&it.root.ty))),
+                .map(|variable| variable.as_ref().map_or(Type::DYN, |it| erase_to_dyn(&it.root.ty))),
             _ if of.is_unknown() => Some(Type::DYN),
             _ => return self.error(id, format!("type '{of}' does not support field selection")).ty,
         };
         found.unwrap_or_else(|| self.error(id, format!("undefined field '{field}'")).ty)
     }
 
-    /// The function, and the receiver unless that is a namespace, as in `sets.contains(..)`.
+    /// Resolves a call to its function and receiver. A namespaced function such as `sets.contains(..)`
+    /// has no receiver.
     fn function(&self, call: &'a CallExpr) -> (Option<&'static Function>, Option<&'a IdedExpr>) {
         let target = call.target.as_deref();
-        let namespaced = (target.and_then(|target| dotted(target, 1)))
+        let namespaced = (target.and_then(|target| dotted_name(target, 1)))
             .filter(|namespace| self.env.patch_types || namespace != "jsonpatch")
             .and_then(|namespace| library::find(&format!("{namespace}.{}", call.func_name)));
         match namespaced {
@@ -193,10 +194,11 @@ impl<'a> Checker<'a> {
     ) -> Node {
         if let Some((ty, ambiguous)) = library::signature::resolve(function, member, &args) {
             if function.name == "sum" {
-                // The sum of an empty list depends on the static type.
+                // Pass the result type as an extra argument: it determines the zero value that an empty
+                // list sums to.
                 args.push(Node { op: Op::Constant(ty.to_string().into()), ty: Type::STRING });
             }
-            // cel-go knows the cost of `a.matches(b)`, but not that of `matches(a, b)`.
+            // cel-go charges by input size for `a.matches(b)`, but not for `matches(a, b)`.
             let ambiguous = ambiguous || (function.name == "matches" && !member);
             return Node { op: Op::Call { function, args: args.into(), ambiguous }, ty };
         }
@@ -246,7 +248,8 @@ impl<'a> Checker<'a> {
         }
     }
 
-    /// Checks a literal's entry, whose type must be `common`, the type of the entries before it.
+    /// Type-checks one element of a list, map or object literal. Its type must match `common`, the type
+    /// of the preceding elements.
     fn entry(&mut self, ast: &'a IdedExpr, optional: bool, common: &mut Type) -> Entry {
         let value = self.node(ast);
         let ty = if optional { self.unwrapped(ast.id, &value.ty) } else { value.ty.clone() };
@@ -259,7 +262,7 @@ impl<'a> Checker<'a> {
         Entry { value, optional }
     }
 
-    /// The type inside an optional.
+    /// Returns `T` for `optional<T>`. Reports a type error if `ty` cannot be an optional.
     pub(super) fn unwrapped(&mut self, id: u64, ty: &Type) -> Type {
         if let Type::Optional(inner) = ty {
             return (**inner).clone();
@@ -312,26 +315,28 @@ impl<'a> Checker<'a> {
     }
 }
 
-/// `Object` and `Object.spec` are the types of an apply configuration; they have every field.
+/// Returns whether `name` is an apply configuration type, such as `Object` or `Object.spec`. These types
+/// accept any field name.
 pub(super) fn is_apply_type(name: &str) -> bool {
     name.split('.').next() == Some("Object")
 }
 
-/// The type of a policy's variable: upstream keeps only scalars, lists and maps.
-fn erased(ty: &Type) -> Type {
+/// Returns the declared type of an admission policy variable. As upstream, types other than scalars,
+/// lists and maps become `dyn`.
+fn erase_to_dyn(ty: &Type) -> Type {
     match ty {
-        Type::List(list) => erased(&list.item).list(),
-        Type::Map(map) => Type::map(erased(&map.key), erased(&map.value)),
+        Type::List(list) => erase_to_dyn(&list.item).list(),
+        Type::Map(map) => Type::map(erase_to_dyn(&map.key), erase_to_dyn(&map.value)),
         Type::Object(_) | Type::Optional(_) | Type::Opaque(_) | Type::Free => Type::DYN,
         _ => ty.clone(),
     }
 }
 
-/// `a.b.c` as text, if it has at most `parts` parts.
-fn dotted(ast: &IdedExpr, parts: usize) -> Option<String> {
+/// Returns a qualified name such as `a.b.c` as a string, if it has at most `parts` components.
+fn dotted_name(ast: &IdedExpr, parts: usize) -> Option<String> {
     match &ast.expr {
         Expr::Ident(name) => Some(name.clone()),
-        Expr::Select(it) if parts > 1 => Some(dotted(&it.operand, parts - 1)? + "." + &it.field),
+        Expr::Select(it) if parts > 1 => Some(dotted_name(&it.operand, parts - 1)? + "." + &it.field),
         _ => None,
     }
 }

@@ -1,4 +1,4 @@
-//! Equality and order of values, and the semantics of set and map lists.
+//! Equality and ordering of CEL values, including lists with `x-kubernetes-list-type: set` or `map`.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -39,7 +39,7 @@ pub(super) fn order(a: &Val, b: &Val) -> Result<Ordering> {
 }
 
 impl<'a> Key<'a> {
-    /// Fails for a value that has no order.
+    /// Wraps `value` as a sortable key. Fails if its type is not orderable.
     pub(super) fn new(value: Val<'a>) -> Result<Self> {
         match partial_order(&value, &value) {
             Some(_) => Ok(Self(value)),
@@ -91,7 +91,8 @@ pub(super) fn equal<'a>(a: &Val<'a>, b: &Val<'a>, meter: &mut Meter) -> Result<b
     })
 }
 
-/// Both kinds of map iterate in the order of their keys.
+/// Compares two maps entry by entry. This works because JSON maps and computed maps both iterate in key
+/// order.
 fn equal_maps<'a>(a: &Val<'a>, b: &Val<'a>, meter: &mut Meter) -> Result<bool> {
     for (a, b) in a.entries()?.zip(b.entries()?) {
         let (a, b) = (a?, b?);
@@ -103,7 +104,7 @@ fn equal_maps<'a>(a: &Val<'a>, b: &Val<'a>, meter: &mut Meter) -> Result<bool> {
 }
 
 fn equal_lists<'a>(a: &Val<'a>, b: &Val<'a>, meter: &mut Meter) -> Result<bool> {
-    let index = list_keys(a).map(|(_, keys)| Index::new(a, keys, meter)).transpose()?;
+    let index = list_keys(a).map(|(_, keys)| ItemIndex::new(a, keys, meter)).transpose()?;
     for (at, item) in b.items()?.enumerate() {
         let item = item?;
         let at = match &index {
@@ -127,7 +128,7 @@ pub(super) fn contains<'a>(list: &Val<'a>, wanted: &Val<'a>, meter: &mut Meter) 
     Ok(false)
 }
 
-/// The type and key fields of a set or map list.
+/// Returns the type and key fields of a list with `x-kubernetes-list-type: set` or `map`.
 fn list_keys<'a>(list: &Val<'a>) -> Option<(&'a Type, &'a [String])> {
     let ty: &'a Type = match list {
         Val::JsonList(_, ty) => ty,
@@ -138,13 +139,14 @@ fn list_keys<'a>(list: &Val<'a>) -> Option<(&'a Type, &'a [String])> {
     Some((ty, declared.keys.as_deref()?))
 }
 
-/// The positions in a set or map list, by the items' identities.
-struct Index<'a> {
+/// Maps each list item to its index. Items are identified by value (list type `set`) or by their key
+/// fields (list type `map`).
+struct ItemIndex<'a> {
     keys: &'a [String],
     positions: BTreeMap<Vec<Key<'a>>, usize>,
 }
 
-impl<'a> Index<'a> {
+impl<'a> ItemIndex<'a> {
     fn new(list: &Val<'a>, keys: &'a [String], meter: &mut Meter) -> Result<Self> {
         let mut index = Self { keys, positions: BTreeMap::new() };
         for (at, item) in list.items()?.enumerate() {
@@ -167,7 +169,7 @@ impl<'a> Index<'a> {
     }
 }
 
-/// Appends the sizes, keys and scalars that make up `value`.
+/// Flattens `value` into a sequence of collection sizes, keys and scalars that can serve as a lookup key.
 fn scalars<'a>(value: Val<'a>, into: &mut Vec<Key<'a>>, meter: &mut Meter) -> Result<()> {
     meter.values(1 + value.weight() / 64)?;
     if !value.is_list() && !value.is_map() {
@@ -182,13 +184,14 @@ fn scalars<'a>(value: Val<'a>, into: &mut Vec<Key<'a>>, meter: &mut Meter) -> Re
     })
 }
 
-/// `a + b`: a union if `a` is a set, a merge if it is a map list.
+/// Evaluates `a + b` for lists: a union if `a` has list type `set`, a merge by key if it has list type
+/// `map`, otherwise a concatenation.
 pub(super) fn concatenate<'a>(a: &Val<'a>, b: &Val<'a>, meter: &mut Meter) -> Result<Val<'a>> {
     meter.values(a.weight() + b.weight())?;
     let Some((ty, keys)) = list_keys(a) else {
         return Val::list(a.items()?.chain(b.items()?).collect::<Result<_>>()?);
     };
-    let mut index = Index::new(a, keys, meter)?;
+    let mut index = ItemIndex::new(a, keys, meter)?;
     let mut items: Vec<Val> = a.items()?.collect::<Result<_>>()?;
     for item in b.items()? {
         let item = item?;

@@ -9,10 +9,11 @@ use super::meter::{Cost, regex_cost, traversal};
 use super::tree::{Loop, LoopKind, Node, Op, Selection};
 use crate::object::Value;
 
-/// The position of a value in the schema.
+/// The schema node that a value was read from, which gives its maximum size.
 #[derive(Clone, Copy, Default)]
 enum Origin<'a> {
-    /// A computed value. Upstream sizes its children as if they were `self`.
+    /// A value that the expression computed. Upstream estimates the size of its fields and items as if it
+    /// were `self`.
     #[default]
     Computed,
     At(&'a Type),
@@ -214,7 +215,7 @@ impl<'a> Estimator<'a> {
         it
     }
 
-    /// The size of a list's items, as far as the schema states it.
+    /// Returns the maximum size of a list's items according to the schema.
     fn declared_item_size(&self, list: &Estimate<'a>) -> u64 {
         match list.origin {
             Origin::Computed => u64::MAX,

@@ -1,4 +1,4 @@
-//! The interpreter.
+//! Evaluates type-checked CEL expressions.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -11,15 +11,15 @@ use super::value::{Key, Text};
 use super::{Access, DEPTH_MAX, EvalError, Expression, Result, Type, Val, Variables, Verdict};
 use super::{compare, failed, no_overload};
 
-/// Evaluates expressions on one input, within one budget.
+/// Evaluates CEL expressions on one input, with a shared cost budget.
 pub(crate) struct Evaluator<'a> {
-    /// The cost that may still be spent.
+    /// The remaining cost budget.
     pub budget: u64,
-    /// Each is evaluated once, when it is first read.
+    /// The admission policy's `variables`. Each is evaluated lazily, at most once.
     pub variables: Option<&'a Variables>,
     /// Answers the `check()` calls of the authorizer library.
     pub authorize: Option<&'a dyn Fn(Access) -> Verdict>,
-    /// The globals, then the loop variables.
+    /// The values of the global variables, followed by those of the enclosing comprehensions' variables.
     stack: Vec<Val<'a>>,
     /// The arguments of the calls in progress.
     arguments: Vec<Val<'a>>,
@@ -59,17 +59,18 @@ impl<'a> Evaluator<'a> {
     }
 
     fn eval(&mut self, node: &'a Node) -> Result<Val<'a>> {
-        // The checker bounds one expression, but variables can refer to each other.
+        // The type checker limits the depth of one expression, but policy variables can refer to each
+        // other.
         if self.depth > DEPTH_MAX {
             return Err(failed(super::parse::too_deep()));
         }
-        // Literals and logical operators have no cost, yet they take time.
+        // Literals and logical operators have no CEL cost but take CPU time, so count every node as work.
         self.meter.work += 4;
         self.depth += 1;
         let result = match &node.op {
             Op::Constant(value) => Ok(Val::json(value)),
             Op::Uint(number) => Ok(Val::Uint(*number)),
-            Op::Bytes(bytes) => self.decoded(Val::Bytes(Rc::from(&**bytes))),
+            Op::Bytes(bytes) => self.charge_if_bytes(Val::Bytes(Rc::from(&**bytes))),
             Op::Pattern(pattern) => Ok(Val::Pattern(pattern)),
             Op::TypeName(name) => Ok(Val::Type(name)),
             Op::Variables => Ok(Val::Variables),
@@ -97,8 +98,8 @@ impl<'a> Evaluator<'a> {
         Ok(self.stack[at].clone())
     }
 
-    /// Accounts for bytes, the only input that is copied when it is read.
-    fn decoded(&mut self, value: Val<'a>) -> Result<Val<'a>> {
+    /// Charges the meter for a `bytes` value, the only input type that is copied when it is read.
+    fn charge_if_bytes(&mut self, value: Val<'a>) -> Result<Val<'a>> {
         if let Val::Bytes(bytes) = &value {
             self.meter.bytes(bytes.len())?;
         }
@@ -113,7 +114,7 @@ impl<'a> Evaluator<'a> {
             Val::Optional(Some(inner)) => inner.get(&key),
             _ => of.get(&key),
         };
-        let found = found?.map(|value| self.decoded(value)).transpose()?;
+        let found = found?.map(|value| self.charge_if_bytes(value)).transpose()?;
         match (how, of) {
             (Selection::Presence, _) => Ok(found.is_some().into()),
             (Selection::Optional, _) | (_, Val::Optional(_)) => Val::optional(found),
@@ -140,19 +141,20 @@ impl<'a> Evaluator<'a> {
         result.map(Some)
     }
 
-    /// `&&` and `||`: the decisive value on either side wins over an error on the other.
+    /// Evaluates `&&` or `||`. If either operand is the short-circuit value `decisive`, an error in the
+    /// other is ignored.
     fn logic(&mut self, args: &'a [Node], decisive: bool) -> Result<Val<'a>> {
         let mut error = None;
         for arg in args {
             let value = self.eval(arg);
-            if self.decides(value, decisive, &mut error)? {
+            if self.short_circuits(value, decisive, &mut error)? {
                 return Ok(decisive.into());
             }
         }
         error.map_or(Ok((!decisive).into()), Err)
     }
 
-    fn decides(
+    fn short_circuits(
         &mut self,
         value: Result<Val>,
         decisive: bool,
@@ -210,7 +212,7 @@ impl<'a> Evaluator<'a> {
         {
             self.meter.bytes(text.len())?;
         }
-        self.decoded(value)
+        self.charge_if_bytes(value)
     }
 
     fn entry(&mut self, entry: &'a Entry) -> Result<Option<Val<'a>>> {
@@ -262,7 +264,8 @@ impl<'a> Evaluator<'a> {
         if it.kind == LoopKind::OptMap { Val::optional(Some(result?)) } else { result }
     }
 
-    /// The loop's body for one entry; `None` if the filter leaves it out.
+    /// Evaluates a comprehension's body for one element. Returns `None` if the filter excludes the
+    /// element.
     fn iterate(
         &mut self,
         it: &'a Loop,
@@ -296,7 +299,7 @@ impl<'a> Evaluator<'a> {
         let mut error = None;
         for entry in range.entries()? {
             let value = self.iterate(it, range, &entry?).map(|value| value.unwrap_or(Val::Null));
-            if self.decides(value, decisive, &mut error)? {
+            if self.short_circuits(value, decisive, &mut error)? {
                 return Ok(decisive.into());
             }
         }
@@ -314,12 +317,12 @@ impl<'a> Evaluator<'a> {
                 None => {}
             }
         }
-        assemble(it.kind, results, &mut self.meter)
+        build_loop_result(it.kind, results, &mut self.meter)
     }
 }
 
-/// The value of a loop, from the key and the result of each iteration.
-fn assemble<'a>(
+/// Builds a comprehension's result from the key and result of each iteration.
+fn build_loop_result<'a>(
     kind: LoopKind,
     results: Vec<(Val<'a>, Val<'a>)>,
     meter: &mut Meter,

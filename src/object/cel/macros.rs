@@ -6,7 +6,7 @@ use super::Type;
 use super::check::Checker;
 use super::tree::{Loop, LoopKind, Node, Op, Selection};
 
-/// The kind of loop and its number of variables.
+/// Returns the comprehension kind of a macro and its number of iteration variables.
 fn loop_shape(name: &str, args: usize) -> Option<(LoopKind, usize)> {
     Some(match (name, args) {
         ("all", 2 | 3) => (LoopKind::All, args - 1),

@@ -1,8 +1,8 @@
-//! Cost accounting during evaluation, in upstream's units.
+//! Runtime cost accounting for CEL, in the cost units of cel-go.
 
 use super::{CALL_COST_LIMIT, EvalError, Result, Val};
 
-/// Bytes of work that count as one unit of cost.
+/// The number of bytes allocated or compared that counts as one unit of cost.
 pub(super) const WORK_PER_COST: u64 = 100;
 
 /// The cost and work that an evaluation has used so far.
@@ -13,7 +13,7 @@ pub(crate) struct Meter {
     /// Bytes allocated or compared. Upstream charges little for some large operations (nested
     /// equality, list concatenation, `replace`), so cost alone bounds neither time nor memory.
     pub(super) work: u64,
-    /// The last computed regular expression, which a loop tends to use again.
+    /// The most recently compiled non-literal regex, cached because a comprehension often reuses it.
     pub(super) regex: Option<(String, regex::Regex)>,
 }
 
@@ -28,12 +28,12 @@ impl Meter {
         if self.work > CALL_COST_LIMIT * WORK_PER_COST { Err(EvalError::CostLimit) } else { Ok(()) }
     }
 
-    /// Accounts for `count` values that are about to be stored.
+    /// Charges for the memory of `count` values before they are allocated.
     pub(super) fn values(&mut self, count: usize) -> Result<()> {
         self.bytes(count.saturating_mul(size_of::<Val>()))
     }
 
-    /// Accounts for a call before it runs.
+    /// Charges the cost of a function call before it runs.
     pub(super) fn call(&mut self, cost: Cost, args: &[Val], ambiguous: bool) -> Result<()> {
         let size = |at: usize| args.get(at).map_or(0, Val::weight) as u64;
         let is_text = matches!(args.first(), Some(Val::Str(_) | Val::Bytes(_)));
@@ -41,7 +41,8 @@ impl Meter {
             self.bytes(size(0) as usize / 8)?;
         }
         self.charge(match cost {
-            // cel-go charges by overload, and 1 where the checker could not choose one.
+            // cel-go's costs are per overload. It charges 1 if the type checker could not select a single
+            // overload.
             Cost::Add | Cost::Order | Cost::In | Cost::Convert if ambiguous => 1,
             Cost::Add if !is_text => 1,
             Cost::In if !args[1].is_list() => 1,
@@ -55,11 +56,11 @@ impl Meter {
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum Cost {
     Fixed(u64),
-    /// Reads its first argument.
+    /// Linear in the size of the first argument.
     Scan,
-    /// Reads its first argument and writes as much.
+    /// Twice the cost of `Scan`: reads the first argument and writes a result of the same size.
     Rewrite,
-    /// Reads its second argument.
+    /// Linear in the size of the second argument, such as a prefix or suffix.
     Affix,
     /// Converts between string and bytes.
     Convert,
@@ -72,10 +73,10 @@ pub(super) enum Cost {
     /// One pass over a list or string.
     Search,
     Join,
-    /// Builds a list.
+    /// The base cost of creating a list.
     Build,
     Sort,
-    /// Compares each pair of items this many times.
+    /// The product of the two list sizes, multiplied by this factor.
     Sets(u64),
     Network,
     Validate,
@@ -95,7 +96,7 @@ impl Cost {
             Self::Contains => traversal(first).saturating_mul(traversal(second)),
             Self::Regex => regex_cost(first, second),
             Self::Search => first,
-            // The items are charged when their number is known.
+            // The list's items are charged later, once their number is known.
             Self::Build => 11,
             Self::Sort => first.saturating_mul(first).saturating_mul(2).saturating_add(11),
             Self::Sets(times) => {

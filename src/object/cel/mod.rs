@@ -40,8 +40,9 @@ pub(crate) const CALL_COST_LIMIT: u64 = 1_000_000;
 pub(crate) const COST_BUDGET: u64 = 10_000_000;
 /// The deepest nesting of an expression.
 const DEPTH_MAX: usize = 250;
-/// Without optimization the generated parser takes about 200 KB of stack per level, so it runs on
-/// a thread of its own. Only the pages that it touches take memory, and only until it returns.
+/// The stack size of the compiler thread. In unoptimized builds, the generated parser needs about 200 KB
+/// of stack per nesting level, so it runs on its own thread. Only the stack pages that it touches use
+/// memory, and only until the thread exits.
 const COMPILE_STACK_BYTES: usize = DEPTH_MAX * 512 * 1024;
 
 /// The reason that an evaluation failed.
@@ -50,12 +51,13 @@ pub(crate) enum EvalError {
     /// The expression exceeded [`CALL_COST_LIMIT`].
     #[error("operation cancelled: actual cost limit exceeded")]
     CostLimit,
-    /// The budget that it shares with other expressions is used up.
+    /// The cost budget shared with other expressions is exhausted.
     #[error(
         "validation failed due to running out of cost budget, no further validation rules will be run"
     )]
     Budget,
-    /// An error value, such as a missing key. Only these can be absorbed by `&&` and `||`.
+    /// A CEL error value, such as a missing key. This is the only kind of error that `&&` and `||` can
+    /// ignore.
     #[error("{0}")]
     Failed(String),
 }
@@ -70,18 +72,18 @@ fn no_overload() -> EvalError {
     failed("no such overload")
 }
 
-/// The fields of `variables`, each compiled or with its compile error.
+/// An admission policy's `variables` by name: each compiled expression or its compile error.
 pub(crate) type Variables = BTreeMap<String, Result<Expression, String>>;
 
 /// The declarations that an expression may refer to.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Env<'a> {
-    /// Names and types, in the order of the values given to [`Evaluator::new`]. A name without a
-    /// type keeps its position but is not declared.
+    /// The names and types of the global variables, in the order of the values passed to
+    /// [`Evaluator::new`]. A variable without a type keeps its index, but expressions cannot refer to it.
     pub globals: &'a [(&'a str, Option<Type>)],
-    /// Declares `variables`.
+    /// If set, expressions can refer to these admission policy `variables`.
     pub variables: Option<&'a Variables>,
-    /// Declares `Object`, `JSONPatch` and `jsonpatch.escapeKey`.
+    /// Whether expressions can use `Object`, `JSONPatch` and `jsonpatch.escapeKey`.
     pub patch_types: bool,
 }
 
@@ -89,12 +91,12 @@ pub(crate) struct Env<'a> {
 #[derive(Debug)]
 pub(crate) struct Expression {
     root: tree::Node,
-    /// One bit for each global that it reads.
+    /// A bit set of the global variables that the expression reads.
     used: u32,
 }
 
 impl Expression {
-    /// The error lists each problem with its position, as cel-go does.
+    /// Parses and type-checks `source`. The error lists each problem with its position, as cel-go does.
     pub(crate) fn compile(source: &str, env: Env) -> Result<Self, String> {
         let compile = || -> Result<Self, String> {
             let (ast, positions) = parse::parse(source)?;
@@ -115,13 +117,13 @@ impl Expression {
         &self.root.ty
     }
 
-    /// Whether it reads the global at this position.
+    /// Returns whether the expression reads the global variable with this index.
     pub(crate) fn uses(&self, global: usize) -> bool {
         self.used & (1 << global) != 0
     }
 }
 
-/// The part of a CRD's validation rule that is compiled.
+/// Which field of a CRD validation rule is compiled. This determines the required result type.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Expected {
     /// `rule`.
@@ -130,7 +132,7 @@ pub(crate) enum Expected {
     String,
 }
 
-/// An expression over `self` and `oldSelf`.
+/// A compiled expression of a CRD validation rule, which can refer to `self` and `oldSelf`.
 #[derive(Debug)]
 pub(crate) struct Program {
     expression: Expression,
@@ -162,12 +164,12 @@ pub(crate) fn compile_rule(
 }
 
 impl Program {
-    /// Whether it is a transition rule.
+    /// Returns whether the expression reads `oldSelf`, which makes the rule a transition rule.
     pub(crate) fn uses_old_self(&self) -> bool {
         self.expression.uses(1)
     }
 
-    /// Upstream's estimate of one evaluation on the largest value that the schema allows.
+    /// Returns upstream's worst-case cost estimate for one evaluation, based on the schema's size limits.
     pub(crate) fn estimated_cost(&self) -> u64 {
         estimate::cost(&self.expression.root, &self.self_type)
     }
@@ -182,7 +184,7 @@ impl Program {
         Ok(matches!(self.eval(this, old, budget)?, Val::Bool(true)))
     }
 
-    /// Evaluates a message and subtracts its cost from `budget`.
+    /// Evaluates a `messageExpression` and subtracts its cost from `budget`.
     pub(crate) fn eval_message(
         &self,
         this: &Value,

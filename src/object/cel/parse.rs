@@ -1,4 +1,4 @@
-//! Parsing within limits, and compile errors in cel-go's format.
+//! Parses CEL with limits on nesting depth, and formats compile errors like cel-go.
 
 use ::cel::common::ast::{IdedExpr, SourceInfo};
 use ::cel::parser::pratt_parser::{Lexer, TokenKind};
@@ -11,9 +11,9 @@ const SNIPPET_MAX: usize = 16_384;
 /// The most problems reported for one expression.
 pub(super) const ISSUES_MAX: usize = 20;
 
-/// The syntax tree, with macros left as calls.
+/// Parses `source` into a syntax tree, leaving macros unexpanded.
 ///
-/// Of the crate's two parsers, only the generated one returns positions.
+/// Uses the `cel` crate's generated parser, because its other parser returns no source positions.
 pub(super) fn parse(source: &str) -> Result<(IdedExpr, SourceInfo), String> {
     let size = source.chars().count();
     if size > CODE_POINTS_MAX {
@@ -31,32 +31,33 @@ pub(super) fn parse(source: &str) -> Result<(IdedExpr, SourceInfo), String> {
     })
 }
 
-/// The nesting inside one pair of brackets.
+/// Tracks the syntax tree depth of the expression inside one pair of brackets.
 #[derive(Default)]
-struct Level {
+struct BracketDepth {
     /// Operators in the current term: each is one level of the tree.
     operators: usize,
     /// Field selections in the current operand.
     selections: usize,
     conditionals: usize,
-    /// The deepest operand of the current term.
+    /// The depth of the deepest operand in the current term.
     operand: usize,
-    /// The deepest brackets of the current operand.
+    /// The depth of the deepest bracketed subexpression in the current operand.
     inner: usize,
     deepest: usize,
 }
 
-/// Rejects deep nesting before a tree exists: the parser builds `1 + 1 + ...` in a loop, but
-/// the result is dropped recursively.
+/// Rejects deeply nested expressions before parsing. The parser builds `1 + 1 + ...` iteratively, but
+/// dropping the tree recurses and could overflow the stack.
 fn check_tokens(source: &str) -> Result<(), String> {
     use TokenKind::*;
-    let (mut lexer, mut outer, mut level) = (Lexer::new(source), Vec::new(), Level::default());
+    let (mut lexer, mut outer, mut level) = (Lexer::new(source), Vec::new(), BracketDepth::default());
     let mut previous = TokComma;
     loop {
         let token = lexer.lex();
         match token.kind {
             TokEnd => return Ok(()),
-            // A short text cannot nest deeply, and the parser has upstream's wording.
+            // A short expression cannot nest deeply, so let the parser report the invalid token with
+            // upstream's message.
             TokError if source.len() < DEPTH_MAX / 2 => return Ok(()),
             TokError => {
                 let cause = lexer.get_error().map_or("invalid token", |error| &error.message);
@@ -71,14 +72,14 @@ fn check_tokens(source: &str) -> Result<(), String> {
             }
             TokRightParen | TokRightBracket | TokRightBrace => {
                 if let Some(parent) = outer.pop() {
-                    level = Level { inner: parent.inner.max(level.deepest + 1), ..parent };
+                    level = BracketDepth { inner: parent.inner.max(level.deepest + 1), ..parent };
                 }
             }
-            TokComma => level = Level { deepest: level.deepest, ..Level::default() },
+            TokComma => level = BracketDepth { deepest: level.deepest, ..BracketDepth::default() },
             TokQuestion if previous == TokDot => {}
             TokQuestion | TokColon | TokLogicalAnd | TokLogicalOr => {
                 let conditionals = level.conditionals + usize::from(token.kind == TokQuestion);
-                level = Level { conditionals, deepest: level.deepest, ..Level::default() };
+                level = BracketDepth { conditionals, deepest: level.deepest, ..BracketDepth::default() };
             }
             TokDot => level.selections += 1,
             TokNull | TokFalse | TokTrue | TokReservedWord | TokInt | TokUint | TokFloat
@@ -98,7 +99,7 @@ pub(super) fn too_deep() -> String {
     format!("expression recursion limit exceeded: {DEPTH_MAX}")
 }
 
-/// One problem at a byte offset.
+/// Formats a compile error at a byte offset of `source`.
 pub(super) fn issue_at(source: &str, offset: usize, message: &str) -> String {
     let before = source.char_indices().take_while(|(at, _)| *at < offset);
     let (line, column) = before.fold((1, 1), |(line, column), (_, character)| match character {

@@ -1,4 +1,4 @@
-//! Tests of the language, through the interface of CRD rules.
+//! Tests of CEL, compiled and evaluated as CRD validation rules.
 
 use rand::prelude::*;
 use serde_json::json;
@@ -134,7 +134,8 @@ fn expensive_expressions_are_stopped() {
     }
 }
 
-/// Half the stack of a worker thread is enough, without optimization too.
+/// The deepest allowed expressions must fit in half of a worker thread's stack, even in unoptimized
+/// builds.
 #[test]
 fn nesting_is_bounded() {
     let shapes = [

@@ -26,19 +26,20 @@ pub(super) enum Op {
     /// The identifier `variables`.
     Variables,
     Select(Box<Node>, Box<str>, Selection),
-    /// The receiver is the first argument. `ambiguous`: several overloads fit the static types.
+    /// A function call, with any receiver as the first argument. `ambiguous` is set if several overloads
+    /// match the static types.
     Call {
         function: &'static Function,
         args: Box<[Node]>,
         ambiguous: bool,
     },
     List(Box<[Entry]>),
-    /// A map, or an object if the node's type is one.
+    /// A map literal, or an object literal if the node has an object type.
     Map(Box<[(Node, Entry)]>),
     Loop(Box<Loop>),
 }
 
-/// A literal regular expression. It takes memory only once it has been used.
+/// A regex literal. It is compiled and cached on first use, to save memory.
 #[derive(Debug)]
 pub(crate) struct Pattern {
     pub source: String,
@@ -59,11 +60,11 @@ pub(super) enum Selection {
 #[derive(Debug)]
 pub(super) struct Entry {
     pub value: Node,
-    /// Written with `?`: left out if the optional is empty.
+    /// Whether the element has the `?` prefix, which omits it if its optional value is empty.
     pub optional: bool,
 }
 
-/// A macro that binds variables.
+/// A comprehension: a macro such as `all` or `map` that binds iteration variables.
 #[derive(Debug)]
 pub(super) struct Loop {
     pub kind: LoopKind,
@@ -88,7 +89,8 @@ pub(super) enum LoopKind {
 }
 
 impl LoopKind {
-    /// What the macro's expansion in cel-go costs besides the user's expressions: once, and per item.
+    /// Returns the cost that cel-go's macro expansion adds to the user's expressions, as (fixed cost,
+    /// cost per item).
     pub(super) fn overhead(self) -> (u64, u64) {
         match self {
             Self::All => (1, 3),

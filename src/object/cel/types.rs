@@ -9,10 +9,10 @@ use crate::object::Value;
 const REQUEST_BYTES: u64 = 3 * 1024 * 1024;
 const UNBOUNDED: u64 = REQUEST_BYTES - 2;
 
-/// A type. The numbers are the largest size of a value; only the cost estimate reads them.
+/// A CEL type. The `u64` fields hold the maximum size of a value, which only the cost estimator uses.
 #[derive(Clone, Debug)]
 pub(crate) enum Type {
-    /// Known at run time only.
+    /// `dyn`: the type is known only at run time.
     Dyn(u64),
     /// Not inferred yet, like the item type of `[]`. It unifies with any type.
     Free,
@@ -35,7 +35,7 @@ pub(crate) enum Type {
     Map(Arc<MapType>),
     Object(Arc<ObjectType>),
     Optional(Arc<Type>),
-    /// A library's type, or `type`.
+    /// A type defined by an extension library, such as `net.IP`, or CEL's `type` type.
     Opaque(&'static str),
 }
 
@@ -56,7 +56,7 @@ pub(crate) struct MapType {
 
 #[derive(Debug)]
 pub(crate) struct ObjectType {
-    /// Empty for a schema's object, which equals no other type.
+    /// The type name. Empty for an object type derived from a schema, which equals no other type.
     pub name: Box<str>,
     /// Sorted by JSON name.
     fields: Box<[(Box<str>, Type)]>,
@@ -86,7 +86,7 @@ pub(crate) fn is_identifier(name: &str) -> bool {
         && !RESERVED.split(' ').any(|word| word == name)
 }
 
-/// The property name behind `a__dash__b` or `__namespace__`.
+/// Converts an escaped CEL identifier such as `a__dash__b` or `__namespace__` to its property name.
 fn unescape(identifier: &str) -> Option<String> {
     const ESCAPES: [(&str, &str); 4] =
         [("__underscores__", "__"), ("__dot__", "."), ("__dash__", "-"), ("__slash__", "/")];
@@ -112,15 +112,15 @@ impl Type {
     pub(crate) const TIMESTAMP: Self = Self::Timestamp { date_only: false };
 
     pub(crate) fn list(self) -> Self {
-        Self::List(Arc::new(ListType { item: self.shallow(), max: UNBOUNDED, keys: None }))
+        Self::List(Arc::new(ListType { item: self.limit_size(), max: UNBOUNDED, keys: None }))
     }
 
     pub(crate) fn map(key: Self, value: Self) -> Self {
-        Self::Map(Arc::new(MapType { key: key.shallow(), value: value.shallow(), max: UNBOUNDED }))
+        Self::Map(Arc::new(MapType { key: key.limit_size(), value: value.limit_size(), max: UNBOUNDED }))
     }
 
     pub(crate) fn optional(self) -> Self {
-        Self::Optional(Arc::new(self.shallow()))
+        Self::Optional(Arc::new(self.limit_size()))
     }
 
     pub(crate) fn object(name: &str, fields: Vec<(&str, Self)>) -> Self {
@@ -133,8 +133,8 @@ impl Type {
         Self::Object(Arc::new(ObjectType { name: name.into(), fields, min_bytes }))
     }
 
-    /// Limits the size of a type, because each `.map(x, {x: x})` doubles it.
-    fn shallow(self) -> Self {
+    /// Replaces an oversized type with `Free`, because each `.map(x, {x: x})` doubles the size of a type.
+    fn limit_size(self) -> Self {
         fn parts(ty: &Type) -> usize {
             1 + match ty {
                 Type::List(list) => parts(&list.item),
@@ -146,7 +146,8 @@ impl Type {
         if parts(&self) > 32 { Self::Free } else { self }
     }
 
-    /// The type of a schema node, if CEL can read its values.
+    /// Converts an OpenAPI schema to a CEL type. Returns `None` if its values are not accessible from
+    /// CEL.
     pub(crate) fn from_schema(node: &Value, resource_root: bool) -> Option<Self> {
         let limit = |name: &str| node[name].as_i64().map(|limit| limit.max(0) as u64);
         let text_bytes = || limit("maxLength").map(|length| length.saturating_mul(4));
@@ -223,7 +224,8 @@ impl Type {
         matches!(self, Self::List(_) | Self::Map(_)).then(|| self.child("").clone())
     }
 
-    /// The type of the item or of the entry `name`; `dyn` if none is declared.
+    /// Returns the type of a list's items, a map's values or an object's property `name`; `dyn` if none
+    /// is declared.
     pub(super) fn child(&self, name: &str) -> &Self {
         match self {
             Self::List(list) => &list.item,
@@ -233,7 +235,7 @@ impl Type {
         }
     }
 
-    /// How many values of this type fit into a request.
+    /// Returns the maximum number of values of this type that fit in one request body.
     pub(crate) fn max_cardinality(&self) -> u64 {
         REQUEST_BYTES / (self.min_bytes() + 1)
     }
@@ -281,7 +283,7 @@ impl Type {
         }
     }
 
-    /// The type that covers both, if one is assignable to the other.
+    /// Returns the common supertype of two types, if one is assignable to the other.
     pub(super) fn join(&self, other: &Self) -> Option<Self> {
         use Type::*;
         Some(match (self, other) {

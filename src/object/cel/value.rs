@@ -30,13 +30,13 @@ pub(crate) enum Val<'a> {
     Double(f64),
     Str(Text<'a>),
     Bytes(Rc<[u8]>),
-    /// Nanoseconds.
+    /// A duration in nanoseconds.
     Duration(i64),
-    /// In UTC. `jiff::Timestamp` ends a day before CEL's range does.
+    /// A timestamp in UTC. `jiff::Timestamp` is not used because its range ends a day before CEL's.
     Timestamp(DateTime),
-    /// A list of the input, with its type.
+    /// A list borrowed from the input JSON, with its CEL type.
     JsonList(&'a [Value], &'a Type),
-    /// A map or object of the input, with its type.
+    /// A map or object borrowed from the input JSON, with its CEL type.
     JsonMap(&'a Map, &'a Type),
     List(Rc<Computed<'a, Vec<Val<'a>>>>),
     Map(Rc<Computed<'a, BTreeMap<Key<'a>, Val<'a>>>>),
@@ -55,7 +55,7 @@ pub(crate) enum Val<'a> {
     Verdict(Rc<Verdict>),
 }
 
-/// A collection that the expression built.
+/// A list or map created during evaluation rather than borrowed from the input.
 #[derive(Debug)]
 pub(crate) struct Computed<'a, T> {
     pub content: T,
@@ -81,7 +81,7 @@ impl std::ops::Deref for Text<'_> {
     }
 }
 
-/// A map's key, ordered as `compare` defines.
+/// A map key, with the ordering defined in the `compare` module.
 #[derive(Clone, Debug)]
 pub(crate) struct Key<'a>(pub Val<'a>);
 
@@ -101,7 +101,7 @@ fn nested(deepest: Option<u8>) -> Result<u8> {
 }
 
 impl<'a> Val<'a> {
-    /// JSON without a schema.
+    /// Converts a JSON value that has no schema to a CEL value.
     pub(crate) fn json(value: &'a Value) -> Self {
         match value {
             Value::Null => Self::Null,
@@ -116,7 +116,8 @@ impl<'a> Val<'a> {
         }
     }
 
-    /// JSON as its schema declares it.
+    /// Converts a JSON value to a CEL value of type `ty`. For example, a `date-time` string becomes a
+    /// timestamp.
     pub(super) fn typed(value: &'a Value, ty: &'a Type) -> Result<Self> {
         let invalid = |what: &str, text: &str| failed(format!("Invalid {what} {text:.100}"));
         Ok(match (Self::json(value), ty) {
@@ -214,7 +215,7 @@ impl<'a> Val<'a> {
         }
     }
 
-    /// The item of a list at a position below its length.
+    /// Returns the list item at index `at`. Panics if the index is out of bounds.
     pub(super) fn item(&self, at: usize) -> Result<Self> {
         match self {
             Self::JsonList(items, ty) => Self::typed(&items[at], ty.child("")),
@@ -289,13 +290,14 @@ impl<'a> Val<'a> {
         }
     }
 
-    /// The JSON of a patch. The name of each nested `Object` type must be the path to it.
+    /// Converts the result of a mutation expression to JSON. The type name of each nested object must
+    /// match its field path, as in `Object.spec`.
     pub(crate) fn to_json(&self) -> Result<Value> {
         self.export(None, &mut Meter::default())
     }
 
     fn export(&self, path: Option<&str>, meter: &mut Meter) -> Result<Value> {
-        // JSON takes several times the memory of a value.
+        // A JSON value takes several times the memory of a CEL value.
         meter.bytes(256 + 8 * self.weight() + path.map_or(0, str::len))?;
         Ok(match self {
             Self::Null => Value::Null,

@@ -197,7 +197,7 @@ fn merge_and_prune(
     transfer_ownership(&mut entries, &changes, force)?;
     own_entry.set = strip_unowned(own_entry.set);
     if object == *live {
-        // At most the ownership changed, so keep the previous timestamp.
+        // The object's content is unchanged, so keep the timestamp of the previous `managedFields` entry.
         own_entry.time = last.and_then(|entry| entry.time);
     }
     entries.push(own_entry);
@@ -270,7 +270,7 @@ fn prune_unapplied(walker: Walker, merged: Value, last: &Set, owned: &Set) -> Va
     walker.remove(&merged, &all.difference(&retained).intersection(&last))
 }
 
-/// Removes identity fields, which no manager may own.
+/// Removes the fields that no manager may own, such as `apiVersion`, `kind` and `metadata.name`.
 fn strip_unowned(mut set: Set) -> Set {
     for name in ["apiVersion", "kind", "metadata"] {
         set.remove_member(&[name]);

@@ -63,7 +63,8 @@ impl Set {
         set.0.entry(last.clone()).or_default().member = true;
     }
 
-    /// Sets a direct child, unless it is neither a member nor has children.
+    /// Sets the child node for the path element `step`. Does nothing if `member` is false and `children`
+    /// is empty.
     pub fn put(&mut self, step: impl FnOnce() -> String, member: bool, children: Set) {
         if member || !children.0.is_empty() {
             self.0.insert(step(), Node { member, children });

@@ -39,8 +39,8 @@ pub struct Entry {
 }
 
 impl Entry {
-    /// Returns whether both entries belong to the same manager. The API version distinguishes updaters,
-    /// but not appliers.
+    /// Returns whether both entries belong to the same field manager. `Update` entries must also have the
+    /// same API version; `Apply` entries need not.
     pub fn same_manager(&self, other: &Entry) -> bool {
         self.manager == other.manager
             && self.operation == other.operation
@@ -144,7 +144,8 @@ pub fn write(object: &mut Value, mut entries: Vec<Entry>) {
     meta::set(object, &["metadata", "managedFields"], values);
 }
 
-/// Merges the oldest updates of each API version until [`UPDATE_MANAGERS_MAX`] is met.
+/// Merges the oldest `Update` entries of each API version to reduce their number to
+/// [`UPDATE_MANAGERS_MAX`].
 pub fn cap(entries: &mut Vec<Entry>) {
     let mut updates: Vec<Entry> = Vec::new();
     let mut rest: Vec<Entry> = Vec::new();

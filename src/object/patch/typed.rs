@@ -575,7 +575,7 @@ fn implicit_zero<'s>(kind: Kind<'s>, name: &str) -> Option<&'s Value> {
     let Kind::Struct(definition) = kind else { return None };
     let field = definition.field(name)?;
     match &field.ty {
-        // `validationActions` is required, but `omitempty`.
+        // `validationActions` is excluded because Go marks it `omitempty` although it is required.
         Type::List(_) if field.required && field.name != "validationActions" => Some(&NULL),
         Type::Struct(_) if field.default.as_deref() == Some(&EMPTY) => Some(&EMPTY),
         // Custom resource types have no name and no Go struct.

@@ -1,4 +1,4 @@
-//! Converts a custom resource's OpenAPI schema to the types that server-side apply merges by.
+//! Converts a CRD's OpenAPI schema to the schema types that server-side apply uses for merging.
 
 use std::collections::BTreeMap;
 
@@ -84,7 +84,7 @@ impl Builder {
         let mut fields = BTreeMap::new();
         for (name, property) in schema["properties"].as_object().into_iter().flatten() {
             let mut one = field(name, self.ty(property, preserve));
-            // Merging needs the defaults of list keys only, which are scalars.
+            // Server-side apply needs defaults only for list map keys, which are scalars.
             let default = property.get("default").filter(|it| !it.is_object() && !it.is_array());
             one.default = default.cloned().map(Box::new);
             one.nullable = property["nullable"] == true;

@@ -4,15 +4,16 @@
 
 use super::wire::{put_bytes, put_fixed64, put_number};
 use crate::object::Value;
-use Form::{AdditionalProperties, Any, Double, Message, Named, Parameter, Plain, Schema, Wrapped};
+use Encoding::{AdditionalProperties, Any, Double, Message, Named, Parameter, Plain, Schema, Wrapped};
 
 /// JSON key, field number and encoding. The key [`EXTENSIONS`] matches every key with that prefix.
-type Fields = &'static [(&'static str, u16, Form)];
+type Fields = &'static [(&'static str, u16, Encoding)];
 
 const EXTENSIONS: &str = "x-";
 
-/// How a JSON value is written. Except for `Any` and `Wrapped`, an array repeats the field.
-enum Form {
+/// How a JSON value is encoded in protobuf. An array becomes a repeated field, except with `Any` and
+/// `Wrapped`.
+enum Encoding {
     /// A string, an integer or a boolean.
     Plain,
     Double,
@@ -20,9 +21,9 @@ enum Form {
     Any,
     Message(Fields),
     /// A message with this single field.
-    Wrapped(u16, &'static Form),
-    /// A map, as a message that repeats name-value pairs in this field.
-    Named(u16, &'static Form),
+    Wrapped(u16, &'static Encoding),
+    /// A map, encoded as a message whose repeated field with this number holds the name-value pairs.
+    Named(u16, &'static Encoding),
     Schema,
     AdditionalProperties,
     Parameter,
@@ -60,14 +61,14 @@ const OPERATION: Fields = &[
     (EXTENSIONS, 13, Any),
 ];
 const RESPONSE: Fields = &[("description", 1, Plain), ("schema", 2, Wrapped(1, &Schema))];
-const BODY_PARAMETER: Form = Message(&[
+const BODY_PARAMETER: Encoding = Message(&[
     ("description", 1, Plain),
     ("name", 2, Plain),
     ("in", 3, Plain),
     ("required", 4, Plain),
     ("schema", 5, Schema),
 ]);
-const QUERY_PARAMETER: Form = Message(&[
+const QUERY_PARAMETER: Encoding = Message(&[
     ("required", 1, Plain),
     ("in", 2, Plain),
     ("description", 3, Plain),
@@ -75,7 +76,7 @@ const QUERY_PARAMETER: Form = Message(&[
     ("type", 6, Plain),
     ("uniqueItems", 20, Plain),
 ]);
-const PATH_PARAMETER: Form = Message(&[
+const PATH_PARAMETER: Encoding = Message(&[
     ("required", 1, Plain),
     ("in", 2, Plain),
     ("description", 3, Plain),
@@ -135,14 +136,14 @@ fn message(fields: Fields, object: &Value) -> Vec<u8> {
     out
 }
 
-fn put_named(out: &mut Vec<u8>, number: u16, name: &str, form: &Form, value: &Value) {
+fn put_named(out: &mut Vec<u8>, number: u16, name: &str, form: &Encoding, value: &Value) {
     let mut pair = Vec::new();
     put_bytes(&mut pair, 1, name.as_bytes());
     put(&mut pair, 2, form, value);
     put_bytes(out, number, &pair);
 }
 
-fn put(out: &mut Vec<u8>, number: u16, form: &Form, value: &Value) {
+fn put(out: &mut Vec<u8>, number: u16, form: &Encoding, value: &Value) {
     let mut inner = Vec::new();
     match (form, value) {
         (Any, _) => put_bytes(&mut inner, 2, super::encode::yaml(value).as_bytes()),

@@ -78,7 +78,8 @@ fn keep_zeros(schemas: &Schemas, definition: &Struct, new: &mut Value, old: &Val
     }
 }
 
-/// List items are compared by index. If they moved, the list changed anyway.
+/// Applies `keep_zeros` to nested values. List items are paired by index: a reordered list counts as
+/// changed anyway.
 fn keep_zeros_within(schemas: &Schemas, ty: &Type, new: &mut Value, old: &Value) {
     match (ty, new, old) {
         (Type::Struct(id) | Type::SchemaOr(_, id), new, old) => {

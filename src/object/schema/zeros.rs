@@ -9,7 +9,8 @@ use super::{Field, Root, Schemas, Struct, Type};
 use crate::object::{Map, Value};
 
 impl Root<'_> {
-    /// Applies the table's defaults, drops the zero values that Go omits and adds those it writes.
+    /// Applies the schema table's defaults, removes the zero values that Go omits from JSON, and adds the
+    /// zero values that Go always serializes.
     pub(crate) fn normalize(&self, value: &mut Value) {
         normalize(self.schemas, &Type::Struct(self.id), value);
     }
@@ -69,7 +70,8 @@ fn is_pointer(owner: &str, field: &Field) -> bool {
 fn is_zero(owner: &str, field: &Field, value: &Value) -> bool {
     match (&field.ty, value) {
         (_, Value::Null) => true,
-        // Only a missing list gets the default policies; an empty one is invalid.
+        // In HPAScalingRules, an empty list differs from a missing one: only a missing list gets the
+        // default policies, and an empty one is invalid.
         (Type::List(_), _) if owner == "HPAScalingRules" => false,
         (Type::List(_), Value::Array(items)) => items.is_empty() && !field.required,
         (Type::Map(_), Value::Object(items)) => items.is_empty() && !field.required,

@@ -15,10 +15,11 @@ pub(crate) const RESOURCE_CHECK: &str = "kubernetes.authorization.ResourceCheck"
 /// The attributes of an authorization check.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Access {
-    /// Namespace and name; `None` for the user of the admitted request.
+    /// The namespace and name of the ServiceAccount to check, or `None` for the user who sent the
+    /// request.
     pub service_account: Option<(String, String)>,
     pub verb: String,
-    /// Empty for a resource request.
+    /// The non-resource URL path. Empty for a resource request.
     pub path: String,
     pub group: String,
     pub resource: String,
@@ -42,22 +43,22 @@ const CHECK: &str = ".PathCheck string > Decision; .ResourceCheck string > Decis
 pub(super) const FUNCTIONS: &[Function] = &[
     function("serviceAccount", ".Authorizer string string > Authorizer", UNIT, service_account),
     function("path", ".Authorizer string > PathCheck", UNIT, |a, meter| {
-        required(&a[1], "path").and(with(a, meter, |it| &mut it.path))
+        required(&a[1], "path").and(with_attribute(a, meter, |it| &mut it.path))
     }),
     function("group", ".Authorizer string > GroupCheck", UNIT, |a, meter| {
-        with(a, meter, |it| &mut it.group)
+        with_attribute(a, meter, |it| &mut it.group)
     }),
     function("resource", ".GroupCheck string > ResourceCheck", UNIT, |a, meter| {
-        required(&a[1], "resource").and(with(a, meter, |it| &mut it.resource))
+        required(&a[1], "resource").and(with_attribute(a, meter, |it| &mut it.resource))
     }),
-    function("subresource", NARROW, UNIT, |a, meter| with(a, meter, |it| &mut it.subresource)),
-    function("namespace", NARROW, UNIT, |a, meter| with(a, meter, |it| &mut it.namespace)),
-    function("name", NARROW, UNIT, |a, meter| with(a, meter, |it| &mut it.name)),
+    function("subresource", NARROW, UNIT, |a, meter| with_attribute(a, meter, |it| &mut it.subresource)),
+    function("namespace", NARROW, UNIT, |a, meter| with_attribute(a, meter, |it| &mut it.namespace)),
+    function("name", NARROW, UNIT, |a, meter| with_attribute(a, meter, |it| &mut it.name)),
     function("fieldSelector", NARROW, Cost::Selector, |a, meter| {
-        with(a, meter, |it| &mut it.field_selector)
+        with_attribute(a, meter, |it| &mut it.field_selector)
     }),
     function("labelSelector", NARROW, Cost::Selector, |a, meter| {
-        with(a, meter, |it| &mut it.label_selector)
+        with_attribute(a, meter, |it| &mut it.label_selector)
     }),
     special("check", CHECK, Cost::Fixed(350_000), Body::Authorize),
     function("allowed", ".Decision > bool", UNIT, |a, _| Ok(verdict(&a[0])?.allowed.into())),
@@ -76,7 +77,7 @@ fn required(value: &Val, what: &str) -> Result<()> {
     }
 }
 
-fn with<'a>(
+fn with_attribute<'a>(
     args: &[Val],
     meter: &mut Meter,
     field: fn(&mut Access) -> &mut String,

@@ -69,7 +69,7 @@ pub(in super::super) fn string(value: &Val) -> Result<String> {
     })
 }
 
-/// Go's `%g`.
+/// Formats a float like Go's `%g`.
 fn double(number: f64) -> String {
     if number.is_infinite() {
         return if number > 0.0 { "+Inf" } else { "-Inf" }.to_owned();

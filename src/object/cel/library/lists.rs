@@ -26,8 +26,8 @@ pub(super) const FUNCTIONS: &[Function] = &[
             _ => Val::Int(0),
         }))
     }),
-    function("min", ".[ORD] > ORD", Cost::Search, |a, _| extreme(&a[0], "min", Ordering::Less)),
-    function("max", ".[ORD] > ORD", Cost::Search, |a, _| extreme(&a[0], "max", Ordering::Greater)),
+    function("min", ".[ORD] > ORD", Cost::Search, |a, _| min_or_max(&a[0], "min", Ordering::Less)),
+    function("max", ".[ORD] > ORD", Cost::Search, |a, _| min_or_max(&a[0], "max", Ordering::Greater)),
     function("indexOf", INDEX_OF, Cost::Search, |a, meter| position(a, false, meter)),
     function("lastIndexOf", INDEX_OF, Cost::Search, |a, meter| position(a, true, meter)),
     function("slice", ".[A] int int > [A]", Cost::Build, slice),
@@ -65,7 +65,8 @@ pub(super) const FUNCTIONS: &[Function] = &[
     }),
 ];
 
-/// Whether an item of `list` is in `other` (`present`) or missing from it.
+/// Returns whether any item of `list` is in `other`, or, if `present` is false, whether any is missing
+/// from `other`.
 fn any<'a>(list: &Val<'a>, present: bool, other: &Val<'a>, meter: &mut Meter) -> Result<bool> {
     for item in list.items()? {
         meter.bytes(8)?;
@@ -76,7 +77,7 @@ fn any<'a>(list: &Val<'a>, present: bool, other: &Val<'a>, meter: &mut Meter) ->
     Ok(false)
 }
 
-fn extreme<'a>(list: &Val<'a>, name: &str, better: Ordering) -> Result<Val<'a>> {
+fn min_or_max<'a>(list: &Val<'a>, name: &str, better: Ordering) -> Result<Val<'a>> {
     let best = list.items()?.reduce(|best, item| {
         let (best, item) = (best?, item?);
         Ok(if order(&item, &best)? == better { item } else { best })

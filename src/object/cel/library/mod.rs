@@ -41,16 +41,17 @@ static LIBRARIES: &[&[Function]] = &[
 #[derive(Debug)]
 pub(super) struct Function {
     pub name: &'static str,
-    /// In the notation of [`signature`].
+    /// The overloads, in the notation described in [`signature`].
     pub signatures: &'static str,
     pub cost: Cost,
     pub body: Body,
 }
 
-/// Gets as many arguments as one of the signatures has, but of any type.
+/// A function whose arguments are evaluated before the call. Their number matches one of its signatures,
+/// but it must check their types.
 type Strict = for<'a> fn(&[Val<'a>], &mut Meter) -> Result<Val<'a>>;
 
-/// How a function is evaluated. The interpreter implements all but the first.
+/// How a function is evaluated. All variants except `Strict` are implemented in the interpreter itself.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Body {
     Strict(Strict),
@@ -85,7 +86,7 @@ pub(super) fn find(name: &str) -> Option<&'static Function> {
     all().find(|function| function.name == name)
 }
 
-/// An optional count such as that of `split`; a negative one means no limit.
+/// Reads an optional limit argument, such as that of `split`. A negative value means no limit.
 fn limit(arg: Option<&Val>) -> Result<usize> {
     Ok(usize::try_from(arg.map_or(Ok(-1), Val::int)?).unwrap_or(usize::MAX))
 }

@@ -18,8 +18,8 @@ pub(super) const FUNCTIONS: &[Function] = &[
     function("last", ".[A] > ?A", UNIT, |a, _| {
         Val::optional(a[0].items()?.next_back().transpose()?)
     }),
-    function("optional.unwrap", "[?A] > [A]", UNIT, present),
-    function("unwrapOpt", ".[?A] > [A]", UNIT, present),
+    function("optional.unwrap", "[?A] > [A]", UNIT, unwrap_optionals),
+    function("unwrapOpt", ".[?A] > [A]", UNIT, unwrap_optionals),
 ];
 
 fn is_zero(value: &Val) -> bool {
@@ -31,7 +31,7 @@ fn is_zero(value: &Val) -> bool {
     }
 }
 
-fn present<'a>(args: &[Val<'a>], meter: &mut Meter) -> Result<Val<'a>> {
+fn unwrap_optionals<'a>(args: &[Val<'a>], meter: &mut Meter) -> Result<Val<'a>> {
     meter.values(args[0].weight())?;
     let mut values = Vec::new();
     for item in args[0].items()? {

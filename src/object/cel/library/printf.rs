@@ -24,7 +24,7 @@ pub(super) fn format<'a>(args: &[Val<'a>], meter: &mut Meter) -> Result<Val<'a>>
     Ok(Val::string(out + rest))
 }
 
-/// The precision, the verb and the text after them.
+/// Parses a format specifier. Returns its precision, its verb and the rest of the format string.
 fn parse_clause(clause: &str) -> Option<(usize, char, &str)> {
     let (digits, rest) = match clause.strip_prefix('.') {
         Some(rest) => rest.split_at(rest.find(|c: char| !c.is_ascii_digit())?),
@@ -39,7 +39,7 @@ fn render(value: &Val, verb: char, precision: usize, meter: &mut Meter) -> Resul
     Ok(match (verb, value, compare::number(value)) {
         ('s', ..) => display(value, false, meter)?,
         ('X', ..) => render(value, 'x', precision, meter)?.to_ascii_uppercase(),
-        ('f', _, Some(number)) => grouped(format!("{number:.precision$}")),
+        ('f', _, Some(number)) => add_thousands_separators(format!("{number:.precision$}")),
         ('e', _, Some(number)) => scientific(number),
         (_, Val::Int(number), _) => {
             let digits = render(&Val::Uint(number.unsigned_abs()), verb, precision, meter)?;
@@ -59,7 +59,8 @@ fn render(value: &Val, verb: char, precision: usize, meter: &mut Meter) -> Resul
     })
 }
 
-/// `3.140000×10⁰⁰`, whatever the precision, as upstream prints it.
+/// Formats a number in scientific notation as upstream does (`3.140000×10⁰⁰`), ignoring the requested
+/// precision.
 fn scientific(number: f64) -> String {
     let text = convert::go_exponent(format!("{number:.6e}"));
     let Some((digits, power)) = text.split_once('e') else { return text };
@@ -68,7 +69,7 @@ fn scientific(number: f64) -> String {
 }
 
 /// Adds thousands separators: upstream formats for the locale en-US.
-fn grouped(mut number: String) -> String {
+fn add_thousands_separators(mut number: String) -> String {
     let mut at = number.find('.').unwrap_or(number.len());
     while at > 3 + usize::from(number.starts_with('-')) {
         at -= 3;
@@ -77,7 +78,7 @@ fn grouped(mut number: String) -> String {
     number
 }
 
-/// `%s`. Values inside a list or map are written as literals.
+/// Formats a value for `%s`. Values inside a list or map are written as CEL literals.
 fn display(value: &Val, nested: bool, meter: &mut Meter) -> Result<String> {
     let text = match value {
         Val::Null => "null".to_owned(),

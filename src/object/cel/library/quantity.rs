@@ -1,4 +1,5 @@
-//! Resource quantities, and the comparisons that they share with versions.
+//! CEL functions for resource quantities, and the comparison functions shared by quantities and semantic
+//! versions.
 
 use std::cmp::Ordering;
 
@@ -45,7 +46,8 @@ fn quantity(value: &Val) -> Result<Quantity> {
     }
 }
 
-/// Larger quantities are capped at `i64::MAX` when they are read, so that value is not exact.
+/// Returns the quantity as an exact integer, if it is one. `i64::MAX` does not count, because parsing
+/// clamps larger quantities to it.
 fn integer(value: &Val) -> Result<Option<i64>> {
     let quantity = quantity(value)?;
     Ok(Some(quantity.units())

@@ -28,13 +28,14 @@ fn compiled<'m>(pattern: &'m Val, meter: &'m mut Meter) -> Result<&'m Regex> {
     let source = pattern.text()?;
     let entry = match meter.regex.take().filter(|(last, _)| last == source) {
         Some(entry) => entry,
-        None => (source.to_owned(), metered(source, meter)?),
+        None => (source.to_owned(), compile_metered(source, meter)?),
     };
     Ok(&meter.regex.insert(entry).1)
 }
 
-/// Compiles with a growing size limit, so that the work charged follows the automaton's size.
-fn metered(source: &str, meter: &mut Meter) -> Result<Regex> {
+/// Compiles a pattern, retrying with larger size limits so that the meter is charged roughly for the size
+/// of the compiled regex.
+fn compile_metered(source: &str, meter: &mut Meter) -> Result<Regex> {
     meter.bytes(100 * source.len())?;
     for size in [8 << 10, 256 << 10] {
         meter.bytes(size)?;
@@ -46,7 +47,7 @@ fn metered(source: &str, meter: &mut Meter) -> Result<Regex> {
     go_regex(source).map_err(failed)
 }
 
-/// Compiles a pattern with the meaning that it has in Go.
+/// Compiles a pattern with the semantics of Go's `regexp` package.
 pub(crate) fn go_regex(pattern: &str) -> Result<Regex, String> {
     build(pattern, 32 << 20)
 }
@@ -64,7 +65,8 @@ fn build(pattern: &str, size_limit: usize) -> Result<Regex, String> {
     )
 }
 
-/// Go's classes are ASCII, and it reads as literals several characters that Rust reserves.
+/// Translates Go regex syntax to that of the `regex` crate. Go's character classes are ASCII-only, and Go
+/// treats as literals several characters that the crate reserves.
 fn translate(mut rest: &str) -> String {
     let mut out = String::with_capacity(rest.len());
     while let Some(character) = take(&mut rest) {
@@ -91,7 +93,8 @@ fn is_repetition(rest: &str) -> bool {
     rest.starts_with(digit) && after.starts_with('}')
 }
 
-/// Translates what follows a backslash. Returns whether it is a single character.
+/// Translates an escape sequence, starting after the backslash. Returns whether it denotes a single
+/// character.
 fn escape(rest: &mut &str, out: &mut String) -> bool {
     let Some(character) = take(rest) else {
         out.push('\\');
@@ -127,7 +130,7 @@ fn escape(rest: &mut &str, out: &mut String) -> bool {
     !"dDwWsSpP".contains(character)
 }
 
-/// Translates what follows `[`.
+/// Translates a character class, starting after the `[`.
 fn class(rest: &mut &str, out: &mut String) {
     out.push('[');
     if rest.starts_with('^') {

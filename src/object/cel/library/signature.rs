@@ -75,7 +75,8 @@ fn parse(text: &str) -> Type {
     }
 }
 
-/// The result type of a call, and whether several overloads fit.
+/// Resolves the overload of a call. Returns the result type, and whether several overloads match the
+/// argument types.
 pub(in super::super) fn resolve(
     function: &Function,
     member: bool,

@@ -49,7 +49,7 @@ pub(super) const FUNCTIONS: &[Function] = &[
     }),
 ];
 
-/// The byte offset of a position, which may be the end.
+/// Converts a code point index to a byte offset. The index may equal the length of the string.
 fn offset(text: &str, position: i64) -> Result<usize> {
     let mut rest = text.chars();
     if position < 0 || (position > 0 && rest.nth(position as usize - 1).is_none()) {

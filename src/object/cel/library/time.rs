@@ -11,8 +11,8 @@ use crate::stdx::duration::{parse_nanos, split_while};
 const EPOCH: DateTime = date(1970, 1, 1).at(0, 0, 0, 0);
 const SECOND: i64 = 1_000_000_000;
 const HOUR: i64 = 3600 * SECOND;
-/// Each unit: its Go names, extra names in the OpenAPI `duration` format, its word prefix, and its
-/// length.
+/// Duration units: Go's suffixes, extra suffixes of the OpenAPI `duration` format, the prefix of the
+/// spelled-out name, and the length in nanoseconds.
 const UNITS: &[(&[&str], &[&str], &str, i64)] = &[
     (&["ns"], &[], "nano", 1),
     (&["us", "µs", "μs"], &[], "micro", 1000),
@@ -38,13 +38,13 @@ pub(super) const FUNCTIONS: &[Function] = &[
         Val::Int(seconds) => add(EPOCH, SignedDuration::from_secs(*seconds)),
         other => parsed(timestamp(other.text()?).map(Val::Timestamp), "google.protobuf.Timestamp"),
     }),
-    function("getFullYear", DATE, UNIT, |a, _| part(a, |at| at.year().into())),
-    function("getMonth", DATE, UNIT, |a, _| part(a, |at| (at.month() - 1).into())),
-    function("getDate", DATE, UNIT, |a, _| part(a, |at| at.day().into())),
-    function("getDayOfMonth", DATE, UNIT, |a, _| part(a, |at| (at.day() - 1).into())),
-    function("getDayOfYear", DATE, UNIT, |a, _| part(a, |at| (at.day_of_year() - 1).into())),
+    function("getFullYear", DATE, UNIT, |a, _| timestamp_field(a, |at| at.year().into())),
+    function("getMonth", DATE, UNIT, |a, _| timestamp_field(a, |at| (at.month() - 1).into())),
+    function("getDate", DATE, UNIT, |a, _| timestamp_field(a, |at| at.day().into())),
+    function("getDayOfMonth", DATE, UNIT, |a, _| timestamp_field(a, |at| (at.day() - 1).into())),
+    function("getDayOfYear", DATE, UNIT, |a, _| timestamp_field(a, |at| (at.day_of_year() - 1).into())),
     function("getDayOfWeek", DATE, UNIT, |a, _| {
-        part(a, |at| at.weekday().to_sunday_zero_offset().into())
+        timestamp_field(a, |at| at.weekday().to_sunday_zero_offset().into())
     }),
     function("getHours", CLOCK, UNIT, |a, _| clock(a, HOUR, |at| at.hour().into())),
     function("getMinutes", CLOCK, UNIT, |a, _| clock(a, 60 * SECOND, |at| at.minute().into())),
@@ -57,11 +57,11 @@ pub(super) const FUNCTIONS: &[Function] = &[
 fn clock<'a>(args: &[Val], unit: i64, read: fn(DateTime) -> i64) -> Result<Val<'a>> {
     match args {
         [Val::Duration(nanos)] => Ok(Val::Int(nanos / unit)),
-        _ => part(args, read),
+        _ => timestamp_field(args, read),
     }
 }
 
-fn part<'a>(args: &[Val], read: fn(DateTime) -> i64) -> Result<Val<'a>> {
+fn timestamp_field<'a>(args: &[Val], read: fn(DateTime) -> i64) -> Result<Val<'a>> {
     let local = match args {
         [Val::Timestamp(at)] => *at,
         [Val::Timestamp(at), Val::Str(zone)] => {
@@ -79,7 +79,7 @@ fn in_zone(at: DateTime, zone: &str) -> Option<DateTime> {
     }
 }
 
-/// `+05:30`.
+/// Parses a UTC offset such as `+05:30`.
 fn offset(text: &str) -> Option<SignedDuration> {
     let (hours, minutes) = text.split_once(':')?;
     let minutes =
@@ -100,7 +100,7 @@ pub(super) fn unix_seconds(at: DateTime) -> i64 {
     at.duration_since(EPOCH).as_nanos().div_euclid(SECOND.into()) as i64
 }
 
-/// RFC 3339, converted to UTC.
+/// Parses an RFC 3339 timestamp and converts it to UTC.
 pub(in super::super) fn timestamp(text: &str) -> Option<DateTime> {
     let (local, zone) = text.split_at(19 + text.get(19..)?.find(['Z', 'z', '+', '-'])?);
     let offset = if zone.eq_ignore_ascii_case("Z") { SignedDuration::ZERO } else { offset(zone)? };
@@ -108,7 +108,7 @@ pub(in super::super) fn timestamp(text: &str) -> Option<DateTime> {
     local.checked_sub(offset).ok().filter(|at| at.year() >= 1 && !text.contains(' '))
 }
 
-/// The OpenAPI format `duration`: Go's syntax, or words as in `3 days`.
+/// Parses the OpenAPI `duration` format into nanoseconds. Accepts Go's syntax, or words as in `3 days`.
 pub(in super::super) fn schema_duration(text: &str) -> Option<i64> {
     if let Some(nanos) = parse_nanos(text) {
         return Some(nanos);

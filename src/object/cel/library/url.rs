@@ -1,7 +1,7 @@
-//! URLs as Go's `ParseRequestURI` reads them.
+//! CEL URL functions, which parse URLs like Go's `ParseRequestURI`.
 //!
-//! The `url` crate follows the WHATWG standard instead: it rejects `/path`, drops default ports
-//! and rewrites hosts, and rules would see all of that.
+//! The `url` crate follows the WHATWG standard instead: it rejects `/path`, drops default ports and
+//! rewrites hosts, which would change the results of CEL rules.
 
 use std::collections::BTreeMap;
 
@@ -24,13 +24,13 @@ pub(super) const FUNCTIONS: &[Function] = &[
         meter.bytes(a[0].weight())?;
         Ok(Url::parse(a[0].text()?).is_ok().into())
     }),
-    function("getScheme", PART, UNIT, |a, _| part(&a[0], |url| &url.scheme)),
-    function("getHost", PART, UNIT, |a, _| part(&a[0], |url| &url.host)),
+    function("getScheme", PART, UNIT, |a, _| url_component(&a[0], |url| &url.scheme)),
+    function("getHost", PART, UNIT, |a, _| url_component(&a[0], |url| &url.host)),
     function("getHostname", PART, UNIT, |a, _| {
-        part(&a[0], |url| split_port(&url.host).0.trim_matches(['[', ']']))
+        url_component(&a[0], |url| split_port(&url.host).0.trim_matches(['[', ']']))
     }),
-    function("getPort", PART, UNIT, |a, _| part(&a[0], |url| split_port(&url.host).1)),
-    function("getEscapedPath", PART, UNIT, |a, _| part(&a[0], |url| &url.path)),
+    function("getPort", PART, UNIT, |a, _| url_component(&a[0], |url| split_port(&url.host).1)),
+    function("getEscapedPath", PART, UNIT, |a, _| url_component(&a[0], |url| &url.path)),
     function("getQuery", ".URL > {string:[string]}", UNIT, query),
 ];
 
@@ -132,7 +132,7 @@ fn split_port(host: &str) -> (&str, &str) {
     host.rsplit_once(':').filter(|(_, port)| !port.contains(']')).unwrap_or((host, ""))
 }
 
-fn part<'a>(value: &Val, read: fn(&Url) -> &str) -> Result<Val<'a>> {
+fn url_component<'a>(value: &Val, read: fn(&Url) -> &str) -> Result<Val<'a>> {
     let Val::Url(url) = value else { return Err(no_overload()) };
     Ok(Val::string(read(url)))
 }

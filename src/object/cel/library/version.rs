@@ -6,11 +6,11 @@ use super::{Cost, Function, Result, UNIT, Val, failed, function, no_overload};
 
 pub(super) const FUNCTIONS: &[Function] = &[
     function("semver", "string > Semver; string bool > Semver", Cost::Scan, |a, _| {
-        let version = Version::parse(&source(a)?).map_err(|error| failed(error.to_string()))?;
+        let version = Version::parse(&version_text(a)?).map_err(|error| failed(error.to_string()))?;
         Ok(Val::Semver(version.into()))
     }),
     function("isSemver", "string > bool; string bool > bool", Cost::Scan, |a, _| {
-        Ok(Version::parse(&source(a)?).is_ok().into())
+        Ok(Version::parse(&version_text(a)?).is_ok().into())
     }),
     function("major", ".Semver > int", UNIT, |a, _| part(&a[0], |version| version.major)),
     function("minor", ".Semver > int", UNIT, |a, _| part(&a[0], |version| version.minor)),
@@ -22,8 +22,9 @@ fn part<'a>(value: &Val, read: fn(&Version) -> u64) -> Result<Val<'a>> {
     Ok(Val::Int(read(version) as i64))
 }
 
-/// The text to parse. A second argument `true` turns `v01.2` into `1.2.0`.
-fn source(args: &[Val]) -> Result<String> {
+/// Returns the version string to parse. If the second argument is `true`, normalizes it first: `v01.2`
+/// becomes `1.2.0`.
+fn version_text(args: &[Val]) -> Result<String> {
     let text = args[0].text()?;
     if !args.get(1).map_or(Ok(false), Val::bool)? {
         return Ok(text.to_owned());

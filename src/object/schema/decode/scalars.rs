@@ -67,8 +67,9 @@ fn time_parse_error(text: &str) -> String {
     }
 }
 
-/// Resolves a YAML 1.2 string that YAML 1.1, and so kubectl, reads as a boolean or integer. The schema
-/// type decides, because serde_yaml does not distinguish plain from quoted scalars.
+/// Converts a YAML 1.2 string to a boolean or integer if YAML 1.1 (which kubectl uses) reads it as one
+/// and the schema expects that type. The schema is needed because serde_yaml does not distinguish plain
+/// from quoted scalars.
 pub(super) fn resolve<'a>(text: Cow<'a, str>, ty: &Type) -> Node<'a> {
     match ty {
         Type::Bool => match text.as_ref() {

@@ -15,8 +15,9 @@ use super::yaml_guard;
 use crate::stdx::limits::{BODY_DEPTH_MAX, REQUEST_BODY_BYTES_MAX, YAML_ALIAS_NODES_MAX};
 use crate::stdx::text::to_utf8;
 
-/// Bytes of scalar text that a document may always expand to. A larger input, such as a manifest file,
-/// may expand to twice its size, because some escapes are shorter than their decoded form.
+/// The minimum limit on a document's scalar bytes after alias expansion. For a larger input, such as a
+/// manifest file, the limit is twice the input size, because some escapes are shorter than their decoded
+/// form.
 const TEXT_BYTES_MIN: usize = 2 * REQUEST_BODY_BYTES_MAX;
 
 /// Maximum number of tokens in a YAML request body. The parser buffers about 100 bytes for each.
@@ -67,7 +68,8 @@ pub(super) fn parse_all(text: &[u8]) -> Result<Vec<Node<'static>>, String> {
 
 /// Limits on the size of a document after alias expansion.
 struct Budget {
-    /// At least one node per input byte plus the document, so input without aliases always fits.
+    /// The maximum number of YAML nodes. It exceeds the input's length in bytes, so input without aliases
+    /// always fits.
     nodes: usize,
     bytes: usize,
     /// Bytes charged per number: the longest run of digits in the input. Each alias reparses the number,

@@ -34,8 +34,8 @@ pub(super) fn check(text: &[u8], tokens_max: usize) -> Result<(), String> {
     Ok(())
 }
 
-/// Gives each anchor its own name if any name is defined twice. serde_yaml 0.9 resolves an alias of a
-/// redefined anchor to the node of the next anchor in the text.
+/// Renames all anchors to unique names if any name is defined twice. This works around serde_yaml 0.9,
+/// which resolves an alias of a redefined anchor to the node of the next anchor in the text.
 pub(super) fn unique_anchors(text: &[u8]) -> Cow<'_, [u8]> {
     if !(text.contains(&b'&') && text.contains(&b'*')) {
         return Cow::Borrowed(text);
@@ -73,7 +73,7 @@ pub(super) fn unique_anchors(text: &[u8]) -> Cow<'_, [u8]> {
 struct Scanner<'a> {
     rest: &'a [u8],
     line: usize,
-    /// Counted in characters, not bytes.
+    /// The current column, in characters rather than bytes.
     column: usize,
     flow_depth: usize,
     /// The column of each open block collection.
@@ -115,7 +115,8 @@ impl Scanner<'_> {
         }
     }
 
-    /// Consumes input until `stop`, which never sees an empty slice, is true.
+    /// Consumes input until `stop` returns true for the remaining input. `stop` is never called with an
+    /// empty slice.
     fn skip_until(&mut self, stop: impl Fn(&[u8]) -> bool) {
         while !self.rest.is_empty() && !stop(self.rest) {
             self.advance();
