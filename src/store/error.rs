@@ -24,7 +24,7 @@ pub enum Error {
         /// The latest revision on this member.
         current: u64,
     },
-    /// The transaction was fenced to a term that has ended. Nothing was changed.
+    /// The transaction required a Raft term ([`super::Txn::term`]) that has ended. Nothing was changed.
     #[error(
         "leadership of term {expected} has ended (current term {current}); nothing was changed"
     )]
@@ -98,7 +98,7 @@ pub enum Error {
     /// An I/O operation failed. The text gives the operation, the path and the chain of causes.
     #[error("store I/O error: {0}")]
     Disk(String),
-    /// The described data is intact, but only a newer release can read it.
+    /// The data named in the text is intact, but only a newer clusterd release can read it.
     #[error("{}", crate::stdx::format::newer_release(.0))]
     UnsupportedVersion(String),
 }

@@ -73,8 +73,8 @@ pub(super) async fn start(
             Ok(())
         }
     });
-    // A sole voter becomes leader immediately. But the log may add members that the flushed state does
-    // not know yet. An election then needs their messages, so do not wait for it here.
+    // A sole voter becomes leader immediately. But replaying the log may add members that are missing
+    // from the state on disk. An election then needs their votes, so do not wait for it here.
     let mut leadership = shared.leadership.subscribe();
     let mut members = shared.members.subscribe();
     tokio::select! {
@@ -166,8 +166,8 @@ impl RaftThread {
     }
 }
 
-/// Opens and recovers a directory that the caller has locked. A corrupt state that the leader can
-/// replace, or a corrupt history, is recreated in new files.
+/// Opens and recovers a data directory that the caller has locked. If the state database is corrupt and
+/// the leader can send a snapshot, or only the event history is corrupt, the affected files are replaced.
 pub(super) fn open(config: &Config, salt: u64) -> Result<Recovery, Error> {
     let started = Instant::now();
     let disk = Arc::new(corruption::open(config)?);
@@ -228,7 +228,7 @@ pub(super) struct Recovery {
 pub(super) fn recover(config: &Config, disk: Arc<Disk>, salt: u64) -> Result<Recovery, Error> {
     let identity = match read_identity(&disk)? {
         Some(found) => check_identity(config, found)?,
-        // The state has advanced, so this is not a new directory: its log was lost.
+        // The state on disk has applied entries, so this is not a new directory: its Raft log was lost.
         None if disk.flushed_index()? > INITIAL_POSITION.0 => {
             return Err(Error::Corrupt("the log is missing".to_owned()));
         }
@@ -245,7 +245,7 @@ pub(super) fn recover(config: &Config, disk: Arc<Disk>, salt: u64) -> Result<Rec
     Ok(Recovery { disk, log, shared, state, has_corrupt_rows })
 }
 
-/// Runs helper jobs on operating system threads.
+/// Runs the Raft thread's background jobs, such as state hashing, on operating system threads.
 struct OsThreads;
 
 impl HelperThreads for OsThreads {
@@ -339,7 +339,8 @@ fn bootstrap_cluster(config: &Config, disk: &Disk, contents: State) -> Result<Id
     let (index, term) = INITIAL_POSITION;
     let state = State { index, term, members: encode_members(&members).into(), ..contents };
     disk.mark_version(version::of(&state))?;
-    // The identity is written last. Without it, the next start repeats the bootstrap.
+    // The cluster and member ids are written last. If they are missing after a crash, the next start
+    // repeats the bootstrap.
     let mut batch = Batch::default();
     disk.add_clear(&mut batch);
     disk.write_state(batch)?;

@@ -62,9 +62,9 @@ pub struct Consistency {
     pub id: u64,
     /// The log index at which its state was last hashed.
     pub index: u64,
-    /// Whether its hash matched that of a majority of the members. `None` if that is not known yet, or if
-    /// it matched earlier but sent no hash since. If hashes differ and none has a majority, this is
-    /// `false` for every member that was compared.
+    /// Whether the member's state hash matched that of a majority. `None` if that is not known yet, or if
+    /// it matched in an earlier check and the member sent no hash for the latest one. If hashes differ
+    /// and none has a majority, this is `false` for every member that was compared.
     pub agrees: Option<bool>,
 }
 
@@ -86,7 +86,8 @@ pub(super) enum MembershipGoal {
 pub(super) enum ChangeStatus {
     /// The goal is already met.
     Done,
-    /// A step was proposed or has to wait for another. Check the membership and retry.
+    /// A configuration change or leadership transfer was started, or must wait for an earlier one. The
+    /// caller checks the membership and retries.
     InProgress,
     /// The change is not allowed, for this reason.
     Rejected(String),
@@ -100,7 +101,8 @@ impl Store {
         self.shared.member
     }
 
-    /// Returns the membership as applied on this member. It is at least as recent as any earlier view.
+    /// Returns the membership as applied on this member. It is at least as recent as any [`super::View`]
+    /// obtained before the call.
     pub fn members(&self) -> Members {
         let state = self.shared.state.load();
         // A state is only published after its membership has been decoded successfully.
@@ -193,7 +195,7 @@ impl Store {
         tokio::time::timeout(self.txn_timeout, work).await.unwrap_or(Err(Error::Timeout))
     }
 
-    /// Sends one request. Returns `None` if no leader responded.
+    /// Asks the leader for the next step towards `goal`. Returns `None` if no leader responded.
     async fn request_step(&self, goal: MembershipGoal) -> Result<Option<ChangeStatus>, Error> {
         let (reply, response) = oneshot::channel();
         self.inputs.send(Input::MembershipRequest(goal, reply)).map_err(|_| Error::Closed)?;

@@ -111,7 +111,7 @@ use shared::{Shared, Waiter};
 use state::machine::{self, State};
 use state::{expiry, lease};
 
-/// Bytes of in-flight proposals per semaphore permit.
+/// The number of bytes that one permit represents in the semaphore that limits in-flight proposals.
 const PERMIT_BYTES: usize = 1024;
 
 /// A handle to the store. Clones are cheap and refer to the same store.
@@ -170,7 +170,8 @@ impl Store {
         let permits = ((bytes.len() / PERMIT_BYTES) as u32 + 1).min(self.budget_max);
         let deadline = tokio::time::Instant::now() + self.txn_timeout;
         let (only_deletes, deferrable) = (txn.only_deletes(), txn.patient);
-        // The transaction may hold a network buffer. Release it for reuse while we wait.
+        // The transaction may reference a connection's receive buffer. Drop it so that the buffer can be
+        // reused while the commit is awaited.
         drop(txn);
         let permit = match self.budget.clone().try_acquire_many_owned(permits) {
             Ok(permit) => permit,
@@ -290,8 +291,8 @@ impl Store {
         self.inputs.send(Input::Message(from, wire)).map_err(|_| Error::Closed.into())
     }
 
-    /// Reports that a member's process has exited, as observed from its machine. If it was the leader, a
-    /// new one is elected within a few ticks. A false report costs at most one election.
+    /// Reports that another member's process has exited while its host is still reachable. If it was the
+    /// leader, a new one is elected within a few ticks. A false report costs at most one election.
     pub fn report_member_down(&self, member: u64) {
         // If the Raft thread has stopped, there is no election to start.
         let _ = self.inputs.send(Input::MemberDown(member));

@@ -92,7 +92,7 @@ impl Alarm {
 /// A caller waiting for the result of a transaction.
 pub(super) struct Waiter {
     pub(super) reply: oneshot::Sender<Result<TxnReply, Error>>,
-    /// Its share of the in-flight proposal limit, released with the reply.
+    /// The transaction's share of the limit on in-flight proposal bytes, released when the reply is sent.
     pub(super) _permit: OwnedSemaphorePermit,
 }
 
@@ -102,11 +102,12 @@ pub(super) struct PendingGroup {
     pub(super) only_deletes: bool,
     /// The encoded command, for resending. `None` on a sole voter, where it cannot be lost.
     pub(super) data: Option<Arc<Vec<u8>>>,
-    /// How many times it was submitted to a leader.
+    /// How many times these transactions were submitted to a leader.
     pub(super) attempts: u64,
-    /// How many attempts in a row, starting with the first, were rejected.
+    /// How many consecutive attempts, counting from the first, were rejected. If this equals `attempts`,
+    /// the transactions are in no Raft log.
     pub(super) rejected: u64,
-    /// The tick at which it is resubmitted.
+    /// The Raft tick at which the transactions are resubmitted.
     pub(super) retry_at: u64,
 }
 
@@ -154,7 +155,7 @@ pub(super) struct Shared {
     /// The results of the latest consistency check.
     pub(super) consistency: watch::Sender<Vec<Consistency>>,
     pub(super) watchers: WatchRegistry,
-    /// Pending groups by group number.
+    /// Transaction batches that have been submitted but not applied, by sequence number.
     pub(super) pending: Mutex<BTreeMap<u64, PendingGroup>>,
     pub(super) expiry: ExpiryIndex,
     pub(super) lessor: Lessor,
@@ -257,9 +258,9 @@ impl Shared {
         self.counters.disk_full.load(Ordering::Relaxed)
     }
 
-    /// Returns whether free space is below half of the minimum. State writes are paused then: together
-    /// with the compactions that they trigger they could exceed the ballast, and the log has the same
-    /// data.
+    /// Returns whether free disk space is below half of the minimum. Writes to RocksDB are paused then:
+    /// with the compactions that they trigger they could need more space than the ballast file frees, and
+    /// the Raft log has the same data.
     pub(super) fn is_disk_critical(&self) -> bool {
         self.counters.disk_critical.load(Ordering::Relaxed)
     }
@@ -297,7 +298,7 @@ impl Shared {
 #[derive(Default)]
 pub(super) struct ExpiryIndex {
     due: Mutex<BTreeSet<(u64, Keyspace, Bytes)>>,
-    /// Notified when the earliest expiry time may have moved forward.
+    /// Notified when a key may now expire sooner than the previous earliest expiry time.
     pub(super) earlier: Notify,
 }
 

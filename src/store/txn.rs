@@ -173,7 +173,8 @@ pub enum Op {
         key: Bytes,
         /// The new value.
         value: Bytes,
-        /// The offset in the value at which the new revision is inserted as decimal digits.
+        /// The byte offset in `value` at which the store inserts the new revision as decimal digits, for
+        /// example to fill in `metadata.resourceVersion`.
         slot: Option<u32>,
         /// Unix time in milliseconds at which the leader proposes to delete the key.
         expires_at_ms: Option<u64>,
@@ -223,7 +224,8 @@ pub enum Op {
 pub struct Txn {
     /// The keyspace that all comparisons and operations refer to.
     pub keyspace: Keyspace,
-    /// A fencing token for leader-only writers: the transaction fails in any other term.
+    /// The Raft term in which the transaction must be applied; in any other it fails. Leader-only writers
+    /// use it as a fencing token.
     pub term: Option<u64>,
     /// Makes retries idempotent. A second transaction with this id changes nothing and returns the first
     /// one's outcome, with `repeated` set.
@@ -367,7 +369,7 @@ impl Compare {
 }
 
 impl Op {
-    /// Returns a put without a revision slot or an expiry time.
+    /// Returns a plain put: the revision is not inserted into the value, and the key does not expire.
     pub fn put(key: impl Into<Bytes>, value: impl Into<Bytes>) -> Self {
         Op::Put { key: key.into(), value: value.into(), slot: None, expires_at_ms: None }
     }
@@ -422,7 +424,8 @@ impl Op {
     }
 }
 
-/// The position of the revision's digits within a value.
+/// The position in a stored value at which the store inserted the revision as decimal digits, such as an
+/// object's `metadata.resourceVersion`.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct Slot {
     /// The offset of the first digit.
@@ -436,7 +439,7 @@ pub struct Slot {
 pub struct Entry {
     /// The key, without the keyspace byte.
     pub key: Bytes,
-    /// The value. If the put had a slot, the revision's digits are inserted there.
+    /// The value, with the revision inserted as decimal digits if the put set `slot`.
     pub value: Bytes,
     /// The position of the revision's digits in `value`.
     pub slot: Option<Slot>,
@@ -453,8 +456,9 @@ pub struct Entry {
 }
 
 impl Entry {
-    /// Returns the value with `revision` in its slot, or unchanged if it has no slot. A DELETED event
-    /// uses this to show the last value with the revision of the deletion.
+    /// Returns the value with its embedded revision (see [`Slot`]) replaced by `revision`, or unchanged
+    /// if it embeds none. A DELETED watch event uses this to show the last value with the revision of the
+    /// deletion.
     pub fn value_at_revision(&self, revision: u64) -> Bytes {
         let Some(slot) = self.slot else { return self.value.clone() };
         let start = slot.offset as usize;
@@ -467,7 +471,8 @@ impl Entry {
     }
 }
 
-/// Memory per entry in addition to key and value: two shared buffers, the struct and its map slot.
+/// Memory per entry in addition to key and value: the headers of two shared buffers, the struct and its
+/// share of a map node.
 const ENTRY_OVERHEAD_BYTES: usize = 200;
 
 /// Concatenates `before`, the digits of `revision` and `after`. Also returns the number of digits.

@@ -14,7 +14,7 @@ use crate::stdx::format::INITIAL;
 use crate::stdx::tasks::{RESTART, Tasks};
 
 const SPACE: Keyspace = Keyspace::Internal;
-/// Holds the cluster version; absent at the initial one.
+/// The key that holds the cluster version. It does not exist while the cluster is at the initial version.
 pub(super) const CLUSTER_KEY: &str = "version/cluster";
 /// A write to this key makes each member report the newest version that it supports.
 const POLL_KEY: &str = "version/poll";
@@ -99,7 +99,8 @@ impl Store {
         ))
     }
 
-    /// Starts the task that responds to polls. It writes nothing between polls.
+    /// Starts the task that reports this member's supported version each time [`POLL_KEY`] is written. It
+    /// writes nothing otherwise.
     pub(crate) fn spawn_version_reporter(&self, tasks: &Tasks) {
         let store = self.clone();
         tasks.spawn_loop("version reporter", RESTART, move || {

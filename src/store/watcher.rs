@@ -25,7 +25,7 @@ use super::txn::{Event, KeyRange, Keyspace};
 /// The maximum number of events per batch. The task that sends them yields between batches.
 const BATCH_EVENTS_MAX: usize = 1_000;
 
-/// Unwatched ranges are not cleaned up while there are fewer ranges than this.
+/// The number of registered key ranges below which those without watchers are not removed.
 const SWEEP_RANGES_MIN: usize = 64;
 
 /// The watchers of one range.
@@ -33,15 +33,16 @@ struct WatchGroup {
     keyspace: Keyspace,
     range: KeyRange,
     wake: Arc<Notify>,
-    /// The last batch that woke this group, so that it is woken once per batch.
+    /// The sequence number of the last event batch that woke these watchers, so that each batch wakes
+    /// them once.
     batch: AtomicU64,
     change_log: Mutex<ChangeLog>,
 }
 
 /// The revisions at which a range changed.
 struct ChangeLog {
-    /// The latest change that may have been compacted. Changes from before the group existed are not
-    /// recorded, so this starts at the revision at which it was created.
+    /// The revision of the range's latest change that may have been compacted. It starts at the revision
+    /// at which the range was first watched, because earlier changes are not recorded.
     last_compacted: u64,
     /// The revisions of all later changes.
     changes: VecDeque<u64>,
@@ -60,7 +61,8 @@ impl ChangeLog {
 #[derive(Default)]
 pub(super) struct WatchRegistry {
     groups: Mutex<Groups>,
-    /// Per keyspace, the revision up to which all events have been recorded in the groups.
+    /// Per keyspace, the revision up to which events have been added to the `ChangeLog` of each watched
+    /// range.
     recorded: [AtomicU64; 3],
 }
 
@@ -74,14 +76,14 @@ struct Groups {
     lengths: BTreeSet<usize>,
     /// All other ranges.
     others: Vec<Weak<WatchGroup>>,
-    /// The number of ranges at which unwatched ones are next removed.
+    /// The number of registered ranges at which `sweep` next removes those without watchers.
     sweep_at: usize,
     /// The number of batches published so far.
     batch: u64,
     closed: bool,
 }
 
-/// Collects the groups to wake for one published state.
+/// Collects the watched ranges whose watchers must be woken for one batch of events.
 struct Dispatch<'a> {
     state: &'a State,
     batch: u64,
@@ -158,8 +160,8 @@ impl WatchRegistry {
         for (recorded, space) in self.recorded.iter().zip(&state.spaces) {
             was_behind |= recorded.swap(space.revision, Ordering::AcqRel) < space.compacted;
         }
-        // A watcher that found `recorded` behind the compacted revision is waiting for this call, whether
-        // or not its range has changed.
+        // If compaction had overtaken `recorded`, watchers are waiting to learn whether they missed an
+        // event. Wake all of them, whether or not their ranges changed.
         match was_behind {
             true => groups.all().for_each(|group| group.wake.notify_waiters()),
             false => dispatch.woken.iter().for_each(|group| group.wake.notify_waiters()),
@@ -184,8 +186,8 @@ impl WatchRegistry {
         self.publish(state, events);
     }
 
-    /// Returns the latest change to the group's range that was lost by compacting to `compacted`, or
-    /// `None` if the events up to there have not all been recorded yet.
+    /// Returns the revision of the latest change in the watched range that compacting to `compacted`
+    /// discarded, or `None` if the events up to `compacted` have not all been recorded yet.
     fn last_compacted_change(&self, group: &WatchGroup, compacted: u64) -> Option<u64> {
         if self.recorded[group.keyspace.index()].load(Ordering::Acquire) < compacted {
             return None;

@@ -37,8 +37,8 @@ impl Disk {
         let Some(keyring) = &self.keyring else { return Ok(true) };
         while !keyring.describe().is_rotation_complete() {
             let cipher = keyring.current();
-            // A batch in flight may still write rows with an old key behind this pass. In that case
-            // another pass follows.
+            // A write batch that was started before the key rotation may still write rows with an old key
+            // into a range that this pass has already scanned. In that case the rows are scanned again.
             let old_key_in_use = keyring.old_key_in_use();
             for location in Location::ALL {
                 let mut next = Some(Vec::new());
@@ -63,7 +63,7 @@ impl Disk {
         Ok(true)
     }
 
-    /// Re-encrypts one bounded range of rows. Returns the key to continue from.
+    /// Re-encrypts one bounded range of rows. Returns the row key at which the next step continues.
     fn reencrypt_step(
         &self,
         location: Location,
@@ -124,7 +124,7 @@ mod tests {
         }
     }
 
-    fn check(store: &Store, keys: usize) {
+    fn assert_keys_readable(store: &Store, keys: usize) {
         let view = store.view(SPACE);
         for number in 0..keys {
             let entry = view.get(format!("secrets/{number:04}").as_bytes()).unwrap();
@@ -186,12 +186,12 @@ mod tests {
         copy_to_legacy_layout(&new, &old);
         assert!(contains_secret(&old));
         let (store, tasks) = open(&old).await;
-        check(&store, 600);
+        assert_keys_readable(&store, 600);
         rotation_complete(&store).await;
         tasks.shutdown().await;
         assert!(!contains_secret(&old));
         let (store, tasks) = open(&old).await;
-        check(&store, 600);
+        assert_keys_readable(&store, 600);
         tasks.shutdown().await;
     }
 
@@ -209,7 +209,7 @@ mod tests {
         assert_ne!(first.key, last.key);
         tasks.shutdown().await;
         let (store, tasks) = open(dir.path()).await;
-        check(&store, 600);
+        assert_keys_readable(&store, 600);
         assert_eq!(rotation_complete(&store).await, last);
         tasks.shutdown().await;
     }
@@ -234,7 +234,7 @@ mod tests {
         }
         std::fs::rename(&aside, &keys).unwrap();
         let (store, tasks) = open(dir.path()).await;
-        check(&store, 3);
+        assert_keys_readable(&store, 3);
         tasks.shutdown().await;
     }
 }

@@ -151,7 +151,7 @@ fn open_log(dir: &Path) -> Result<Journal, Error> {
 
 /// Migrates a legacy RocksDB log into the journal in one write, then deletes it.
 fn migrate_legacy_log(old: &Path, log: &Journal) -> Result<(), Error> {
-    // Without this file, the directory is only the remainder of an interrupted deletion.
+    // Without RocksDB's CURRENT file, the directory is only the remainder of an interrupted deletion.
     let current = old.join("CURRENT");
     if current.exists() {
         let database = open(old, &options(), Vec::new())?;
@@ -162,7 +162,7 @@ fn migrate_legacy_log(old: &Path, log: &Journal) -> Result<(), Error> {
         }
         log.write(changes, true)?;
         drop(database);
-        // The deletion must be durable before anything newer is written to the journal.
+        // The deletion of the legacy log must be durable before newer entries are written to the journal.
         fs::remove_file(&current).io_context("remove", &current)?;
         fs::File::open(old).and_then(|old| old.sync_all()).io_context("sync", old)?;
     }

@@ -29,27 +29,27 @@ pub(crate) struct SpaceMonitor {
     ballast: bool,
     /// The monotonic time of the last check.
     last_check: Option<Duration>,
-    /// The free bytes, if writes are being rejected.
+    /// The free bytes at the last check if writes are being rejected, and `None` otherwise.
     low: Option<u64>,
 }
 
 /// Whether to reject writes and whether the ballast should exist.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-struct Plan {
+struct SpacePlan {
     reject: bool,
     ballast: bool,
 }
 
-/// Rejects writes below the minimum and accepts them again at 125 % of it. Deletes the ballast below 25 %
-/// of the minimum and recreates it once it fits above the 125 % mark.
-fn plan(free: u64, min: u64, ballast_bytes: u64, now: Plan) -> Plan {
+/// Applies hysteresis to the free space. Writes are rejected below `min` and accepted again at 125 % of
+/// `min`. The ballast file is deleted below 25 % of `min`, and recreated once 125 % would remain free.
+fn plan(free: u64, min: u64, ballast_bytes: u64, now: SpacePlan) -> SpacePlan {
     let resume = min.saturating_add(min / 4);
     let reject = free < if now.reject { resume } else { min };
     let ballast = match now.ballast {
         true => free >= min / 4,
         false => free >= resume.saturating_add(ballast_bytes),
     };
-    Plan { reject, ballast: ballast && ballast_bytes > 0 }
+    SpacePlan { reject, ballast: ballast && ballast_bytes > 0 }
 }
 
 impl SpaceMonitor {
@@ -88,7 +88,7 @@ impl SpaceMonitor {
                 return;
             }
         };
-        let now = Plan { reject: self.low.is_some(), ballast: self.ballast };
+        let now = SpacePlan { reject: self.low.is_some(), ballast: self.ballast };
         let next = plan(free, self.min, self.ballast_bytes, now);
         if next.reject != now.reject {
             let needed = self.min;
@@ -112,7 +112,8 @@ impl SpaceMonitor {
         let flags = OFlags::CREATE | OFlags::WRONLY | OFlags::CLOEXEC;
         let file = rustix::fs::open(&path, flags, Mode::RUSR | Mode::WUSR)?;
         match rustix::fs::fallocate(&file, FallocateFlags::empty(), 0, self.ballast_bytes) {
-            // The file system cannot preallocate, so only the watermark protects the store.
+            // The file system does not support fallocate(2). Run without a ballast file and rely on the
+            // free-space minimum.
             Err(rustix::io::Errno::OPNOTSUPP) => Ok(()),
             other => other,
         }
@@ -132,17 +133,17 @@ mod tests {
 
     #[test]
     fn watermark_and_ballast_have_hysteresis() {
-        let healthy = Plan { reject: false, ballast: true };
+        let healthy = SpacePlan { reject: false, ballast: true };
         let plan = |free, now| plan(free, 1_000, 500, now);
         assert_eq!(plan(1_000, healthy), healthy);
-        let rejecting = Plan { reject: true, ballast: true };
+        let rejecting = SpacePlan { reject: true, ballast: true };
         assert_eq!(plan(999, healthy), rejecting);
         assert_eq!(plan(1_249, rejecting), rejecting);
         assert_eq!(plan(1_250, rejecting), healthy);
-        let no_ballast = Plan { reject: true, ballast: false };
+        let no_ballast = SpacePlan { reject: true, ballast: false };
         assert_eq!(plan(249, rejecting), no_ballast);
         assert_eq!(plan(1_249, no_ballast), no_ballast);
-        assert_eq!(plan(1_749, no_ballast), Plan { reject: false, ballast: false });
+        assert_eq!(plan(1_749, no_ballast), SpacePlan { reject: false, ballast: false });
         assert_eq!(plan(1_750, no_ballast), healthy);
     }
 }

@@ -16,7 +16,8 @@ pub(crate) const FORMAT_ENCRYPTED: u8 = 2;
 const KEY_NONE: u8 = 0;
 /// The initial buffer capacity of a row: enough for everything but the value.
 const ROW_BYTES: usize = 128;
-/// Extra capacity after a value, for a checksum, a few numbers or the log's hard state.
+/// Extra buffer capacity reserved after a value for what may follow it: a checksum, a few varints or the
+/// Raft hard state.
 const SPARE_BYTES: usize = 192;
 /// The overhead of the envelope in bytes.
 const ENVELOPE_BYTES: usize = 6;
@@ -124,7 +125,8 @@ impl<'a> Reader<'a> {
         self.take(usize::try_from(length).unwrap_or(usize::MAX))
     }
 
-    /// Reads a byte string into a new buffer. A slice would keep the whole record in memory.
+    /// Copies a byte string into a new buffer. A shared slice would keep the whole input buffer in
+    /// memory.
     pub(crate) fn bytes(&mut self) -> Result<Bytes, Error> {
         Ok(Bytes::copy_from_slice(self.slice()?))
     }

@@ -1,4 +1,5 @@
-//! The payload of a Raft log entry: a group of independent transactions, and history to compact.
+//! The payload of a Raft log entry: a batch ("group") of independent transactions, and the revisions to
+//! which the event history is compacted.
 //!
 //! Transactions that arrive during an fsync are grouped into one entry, so that many clients share the
 //! next fsync (group commit). The callers' tasks encode their transactions; the Raft thread only
@@ -16,7 +17,7 @@ const VERSION: u8 = 1;
 /// A decoded log entry.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Command {
-    /// History up to and including these revisions is compacted first.
+    /// Per keyspace, the revision up to which (inclusive) history is compacted before `txns` are applied.
     pub(crate) compact: Vec<(Keyspace, u64)>,
     /// Independent transactions, applied in order.
     pub(crate) txns: Vec<Txn>,
@@ -29,16 +30,18 @@ impl Command {
     }
 }
 
-/// Identifies the group of transactions in a log entry. Stored as the entry's context.
+/// Identifies the batch ("group") of transactions in a log entry, so that resent duplicates can be
+/// detected. Stored in the Raft entry's `context` field.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Origin {
     /// The member that received the transactions and responds to their callers.
     pub(crate) member: u64,
-    /// That member's session number, which increases with each start.
+    /// The session number of `member`, which increases each time its process starts.
     pub(crate) session: u64,
-    /// The group's sequence number within the session.
+    /// The sequence number of this transaction group within the session.
     pub(crate) group: u64,
-    /// All groups below this number are applied or abandoned, and will not be resent.
+    /// The lowest group number that `member` still waits for. All lower ones are applied or abandoned,
+    /// and will not be resent.
     pub(crate) oldest: u64,
 }
 
@@ -123,7 +126,7 @@ fn write_branches(writer: &mut Writer, compares: &[Compare], success: &[Op], fai
 }
 
 /// Reads comparisons and both branches. `depth` is the number of enclosing transactions.
-fn branches(reader: &mut Reader, depth: usize) -> Result<Nested, Error> {
+fn read_branches(reader: &mut Reader, depth: usize) -> Result<Nested, Error> {
     if depth > NESTING_MAX {
         return Err(Error::Corrupt("a transaction is nested too deep".to_owned()));
     }
@@ -145,7 +148,7 @@ fn txn(reader: &mut Reader) -> Result<Txn, Error> {
         0 => None,
         _ => Some(u128::from_be_bytes(reader.take(16)?.try_into().unwrap_or_default())),
     };
-    let Nested { compares, success, failure } = branches(reader, 0)?;
+    let Nested { compares, success, failure } = read_branches(reader, 0)?;
     Ok(Txn { keyspace, term, request_id, compares, success, failure, patient: false })
 }
 
@@ -327,7 +330,7 @@ fn op(reader: &mut Reader, depth: usize) -> Result<Op, Error> {
             Ok(Op::PutLeased { key, value, lease })
         }
         6 => Ok(Op::Look { at: reader.optional()? }),
-        7 => Ok(Op::Nested(Box::new(branches(reader, depth + 1)?))),
+        7 => Ok(Op::Nested(Box::new(read_branches(reader, depth + 1)?))),
         8 => Ok(Op::Compact { revision: reader.number()? }),
         tag @ 9..=11 => lease(tag, reader),
         tag => Err(Error::unknown_tag("a log entry with operation", tag)),

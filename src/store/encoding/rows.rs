@@ -1,8 +1,9 @@
-//! Converts the state to and from rows. The disk and Raft snapshots use the same rows.
+//! Converts the state machine's data to and from key-value records ("rows"). RocksDB and Raft snapshots
+//! use the same rows.
 //!
-//! A history row stores only the entry *before* its event. The entry after it is either the next event's
-//! previous entry or the current one, so each value is written once. Loading walks history backwards to
-//! reconstruct the events.
+//! A history row stores only the key's value *before* its event. The value after the event is either the
+//! previous value of the key's next event or the current value, so each value is written once. Loading
+//! walks history backwards to reconstruct the events.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::ops::Bound;
@@ -26,7 +27,8 @@ pub(crate) enum Table {
     State = 1,
     /// Events: keyspace byte, revision and sub-revision -> event.
     History = 2,
-    /// The log position, revisions, membership, request ids, applied groups and leases.
+    /// Metadata: the applied Raft index and term, revisions, membership, leases, and the request ids and
+    /// transaction groups recorded for deduplication.
     Meta = 3,
 }
 
@@ -38,12 +40,13 @@ pub(crate) enum Row {
     DeleteRange(Table, Vec<u8>, Vec<u8>),
 }
 
-/// The key of the metadata row that holds the log position of the state.
+/// The key of the position row: the metadata row that holds the index and term of the last applied Raft
+/// entry.
 pub(crate) const POSITION_KEY: &[u8] = b"position";
 /// The key prefix of the metadata rows for request ids.
 const REQUEST_PREFIX: u8 = b'r';
 const REQUEST_KEY_BYTES: usize = 17;
-/// The key prefix of the metadata rows for each member's applied groups.
+/// The key prefix of the metadata rows that hold each member's [`AppliedGroups`].
 const APPLIED_GROUPS_PREFIX: u8 = b's';
 const APPLIED_GROUPS_KEY_BYTES: usize = 9;
 /// The key prefix of the metadata rows for leases.
@@ -87,7 +90,7 @@ fn write_entry(writer: &mut Writer, entry: &Entry) {
     writer.optional(entry.slot.map(|slot| u64::from(slot.offset)));
     writer.byte(entry.slot.map_or(0, |slot| slot.digits));
     writer.bytes(&entry.value);
-    // Optional and last, so that rows written before leases existed still decode.
+    // The lease id is optional and last, so that rows written before leases existed still decode.
     if entry.lease != 0 {
         writer.number(entry.lease.cast_unsigned());
     }
@@ -174,7 +177,8 @@ fn position_row(state: &State) -> Row {
             writer.number(space.compacted);
         }
         writer.bytes(&state.members);
-        // Usually equal and then omitted, so that older releases can read the row and get the same hash.
+        // `logical_compacted` is omitted when it equals `compacted`, as it usually does, so that older
+        // releases can read the row and compute the same state hash.
         if state.spaces.iter().any(|space| space.logical_compacted != space.compacted) {
             state.spaces.iter().for_each(|space| writer.number(space.logical_compacted));
         }
@@ -261,7 +265,7 @@ pub(crate) fn page(
     if table == Table::Meta as u8 {
         lease = Some(lease_id(reader.0)?);
     } else if !reader.0.is_empty() {
-        first = keyspace_of(&mut reader)?;
+        first = read_keyspace(&mut reader)?;
         key = Some(reader.0);
     }
     if table == Table::State as u8 {
@@ -289,7 +293,8 @@ pub(crate) fn page(
         }
     }
     if lease.is_none() {
-        // These are not paginated: the numbers of request ids and of members are bounded.
+        // Request ids and applied transaction groups are emitted in one page, because their numbers are
+        // bounded.
         let requests = state.requests.iter();
         requests.for_each(|(id, outcome)| drop(push(request_row(*id, outcome))));
         let applied_groups = state.applied_groups.iter();
@@ -361,7 +366,7 @@ impl Loader {
         match table {
             Table::State => {
                 let mut row = Reader(key);
-                let keyspace = keyspace_of(&mut row)?;
+                let keyspace = read_keyspace(&mut row)?;
                 let entry = read_entry(Bytes::copy_from_slice(row.0), reader)?;
                 self.state.leases.attach(entry.lease, &entry.key);
                 let map = &mut self.state.space_mut(keyspace).map;
@@ -372,8 +377,8 @@ impl Loader {
             }
             Table::History => {
                 let mut row = Reader(key);
-                let keyspace = keyspace_of(&mut row)?;
-                self.events.push((keyspace, parse_event_id(row.0)?, raw_event(reader)?));
+                let keyspace = read_keyspace(&mut row)?;
+                self.events.push((keyspace, parse_event_id(row.0)?, read_raw_event(reader)?));
             }
             Table::Meta if key == POSITION_KEY => self.position(reader)?,
             Table::Meta if key.len() == REQUEST_KEY_BYTES && key[0] == REQUEST_PREFIX => {
@@ -451,7 +456,7 @@ impl Loader {
     }
 }
 
-fn keyspace_of(row: &mut Reader) -> Result<Keyspace, Error> {
+fn read_keyspace(row: &mut Reader) -> Result<Keyspace, Error> {
     let byte = row.byte()?;
     Keyspace::from_byte(byte).ok_or_else(|| Error::unknown_tag("a row of keyspace", byte))
 }
@@ -464,7 +469,7 @@ fn parse_event_id(row: &[u8]) -> Result<EventId, Error> {
     Ok((revision, sub))
 }
 
-fn raw_event(reader: &mut Reader) -> Result<RawEvent, Error> {
+fn read_raw_event(reader: &mut Reader) -> Result<RawEvent, Error> {
     let kind = if reader.byte()? == 0 { EventKind::Put } else { EventKind::Delete };
     let key = reader.bytes()?;
     let prev = match reader.byte()? {

@@ -34,7 +34,8 @@ const PURPOSE: &str = "clusterd store row";
 const ID_BYTES: usize = 4;
 /// The header of an encrypted value: format, key id, salt and nonce counter.
 const HEADER_BYTES: usize = 1 + ID_BYTES + SALT_BYTES + 8;
-/// The size of the cache of derived keys. One is needed for each process start whose rows still exist.
+/// The capacity of the cache of derived keys. Each process start derives a new key, which is needed for
+/// as long as rows encrypted with it exist.
 const DERIVED_MAX: usize = 1000;
 
 /// The first bytes of the key's SHA-256 hash, which also detect a corrupt key.
@@ -93,7 +94,7 @@ pub(crate) struct Keyring {
     path: PathBuf,
     keys: RwLock<Keys>,
     current: ArcSwap<RowCipher>,
-    /// Ciphers of older keys, which a batch in flight may still use.
+    /// Ciphers of rotated-out keys, which an unfinished write batch may still hold.
     retired: Mutex<Vec<Weak<RowCipher>>>,
     derived: Mutex<HashMap<(KeyId, Salt), Arc<aead::Key>>>,
 }
@@ -217,7 +218,8 @@ impl Keyring {
         }
     }
 
-    /// Returns the cipher for new rows. A batch holds it until written (see [`Self::old_key_in_use`]).
+    /// Returns the cipher for new rows. A write batch holds it until the batch is written (see
+    /// [`Self::old_key_in_use`]).
     pub(crate) fn current(&self) -> Arc<RowCipher> {
         self.current.load_full()
     }
@@ -348,7 +350,7 @@ impl RowCipher {
         stored
     }
 
-    /// Returns whether a stored value is encrypted with the same stored key, whatever the salt.
+    /// Returns whether `stored` was encrypted under the same key id as this cipher, with any salt.
     pub(crate) fn has_encrypted(&self, stored: &[u8]) -> bool {
         is_encrypted(stored) && stored.get(1..=ID_BYTES) == Some(&self.id[..])
     }

@@ -22,10 +22,11 @@ use crate::store::members::{ChangeStatus, Members, MembershipGoal, Progress};
 
 /// The limit on voters plus learners. The leader sends every entry to each of them.
 const MEMBERS_MAX: usize = 16;
-/// The maximum lag in entries at which a learner can be promoted. It catches up that much quickly.
+/// The maximum number of log entries by which a learner may trail the leader and still be promoted. A lag
+/// of this size is made up quickly.
 const PROMOTION_LAG_MAX: u64 = 500;
 
-/// The ticks of the first and the latest request to remove a voter.
+/// The Raft ticks at which the first and the latest request to remove a voter arrived.
 pub(super) struct PendingRemoval {
     first: u64,
     last: u64,
@@ -35,7 +36,8 @@ pub(super) struct PendingRemoval {
 enum RemovalBlocker {
     /// The request fails with this reason.
     Rejected(String),
-    /// Too few of the other voters have responded since the request, but they still have time.
+    /// Too few of the remaining voters have responded since the removal was requested, and the wait has
+    /// not timed out yet.
     AwaitingResponses,
 }
 
@@ -154,7 +156,8 @@ impl Node {
             self.raw.ping();
             PendingRemoval { first: now, last: now }
         });
-        // A message in the first tick after the request may have been sent before it.
+        // Ignore messages received in the first tick after the removal request: they may have been sent
+        // before it.
         let has_responded = |voter: &u64| {
             *voter == self_id
                 || self.last_heard.get(voter).is_some_and(|tick| *tick > removal.first + 1)
@@ -202,13 +205,15 @@ impl Node {
         Ok(ChangeStatus::InProgress)
     }
 
-    /// Guards against a lost log. Returns true if the message is a vote request that must be dropped
-    /// because the log is empty. Fails if the message proves that acknowledged entries are missing.
+    /// Detects that this member has lost its Raft log. Returns true if the message is a vote request that
+    /// must be dropped because the log is empty. Fails if the message proves that acknowledged entries
+    /// are missing.
     pub(super) fn check_lost_log(&self, message: &Message) -> Result<bool, Error> {
         let last = self.raw.raft.raft_log.last_index();
         match message.get_msg_type() {
             MessageType::MsgRequestVote | MessageType::MsgRequestPreVote => Ok(last == 0),
-            // A heartbeat never commits more than this member acknowledged. raft-rs would panic.
+            // A heartbeat's commit index never exceeds what this member has acknowledged, so entries were
+            // lost. raft-rs would panic on this message.
             MessageType::MsgHeartbeat if message.commit > last => Err(Error::Corrupt(format!(
                 "this member acknowledged log entry {}, but its log now ends at {last}; remove the \
                  member and rejoin it with an empty data directory",

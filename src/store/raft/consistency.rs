@@ -19,7 +19,7 @@ use crate::store::members::Consistency;
 use crate::store::raft::Input;
 use crate::store::state::machine::State;
 
-/// The context of the marker entry at which all members hash their state.
+/// The `context` field that marks the Raft entry at which all members hash their state.
 pub(super) const CONTEXT: &[u8] = b"check";
 /// The number of bytes of rows hashed at a time.
 const CHUNK_BYTES: usize = 256 * 1024;
@@ -44,8 +44,8 @@ pub(super) struct HashChecks {
     hashes: BTreeMap<u64, MemberHash>,
     /// This member's state differs from the majority's, so it needs a snapshot.
     pub(super) diverged: bool,
-    /// The last log index at startup. Earlier markers are skipped, because during replay this member may
-    /// have less history than it originally had (see `disk::deferred_writes`).
+    /// The last log index at startup. Checks at earlier indexes are skipped, because during log replay
+    /// this member may have less event history than it originally had (see `disk::deferred_writes`).
     startup_index: u64,
 }
 
@@ -73,7 +73,7 @@ fn hash(state: &State) -> Result<Hash, Error> {
 }
 
 impl Node {
-    /// Proposes a marker entry if a check is due.
+    /// Proposes the entry that makes all members hash their state, if a consistency check is due.
     pub(super) fn propose_check(&mut self) -> Result<(), Error> {
         if self.ticks - self.checks.last_check_tick < self.config.check_ticks {
             return Ok(());
@@ -130,7 +130,8 @@ impl Node {
         self.members().ids().collect()
     }
 
-    /// Records a member's hash and updates all verdicts. On the leader, also repairs diverged members.
+    /// Records a member's state hash and recomputes which members match the majority. On the leader, also
+    /// starts the repair of diverged members.
     pub(super) fn record_hash(&mut self, id: u64, index: u64, hash: Hash) -> Result<(), Error> {
         let members = self.checked_members();
         let hashes = &mut self.checks.hashes;
@@ -161,8 +162,8 @@ impl Node {
             if verdict == Some(false) {
                 mismatched.push(*id);
             }
-            // Reset a matching member to unknown if it sent no hash. A mismatch stays until it is
-            // disproved.
+            // For a member that sent no hash in this check, an earlier match becomes unknown, while an
+            // earlier mismatch stays until a later hash matches.
             reported.agrees = verdict.or(reported.agrees.filter(|same| !same));
         }
         let has_majority = majority.is_some();

@@ -1,10 +1,10 @@
-//! An election timeout that adapts to slow disks and starved machines.
+//! An election timeout that adapts to slow disks and CPU starvation.
 //!
 //! If disks stall for a second, a fixed one-second timeout causes endless elections. A member that
 //! repeatedly stalls itself, or sees long gaps between messages from a live leader, therefore raises its
-//! timeout by up to [`FACTOR_MAX`] times. The increase expires within two windows. It takes three delays,
-//! so that a single pause or leader failure does not slow down the next failover. A leader extends its
-//! quorum check by the same factor.
+//! timeout by up to [`FACTOR_MAX`] times. The increase expires after at most two sampling windows of
+//! [`WINDOW_TICKS`]. Three delays must be observed first, so that a single pause or leader failure does
+//! not slow down the next failover. A leader extends its CheckQuorum interval by the same factor.
 
 /// The maximum multiplier of the election timeout.
 pub(super) const FACTOR_MAX: u64 = 4;
@@ -12,7 +12,8 @@ pub(super) const FACTOR_MAX: u64 = 4;
 const MARGIN: u64 = 2;
 /// The number of delays that must be observed before the timeout grows.
 const SAMPLES: usize = 3;
-/// The length of a window in ticks. Delays count in their own window and the next.
+/// The length of a sampling window in Raft ticks. A recorded delay affects the timeout during its own
+/// window and the next.
 const WINDOW_TICKS: u64 = 300;
 
 /// Tracks recent delays to derive the election timeout multiplier.
@@ -28,7 +29,7 @@ impl AdaptiveTimeout {
     pub(super) fn record(&mut self, now: u64, delay: u64, base: u64) {
         self.advance_window(now);
         let longest = &mut self.longest[0];
-        // Longer delays are failures, not slowness.
+        // Ignore delays above the largest possible timeout: they indicate a failure, not a slow member.
         if delay <= base * FACTOR_MAX && delay > longest[SAMPLES - 1] {
             longest[SAMPLES - 1] = delay;
             longest.sort_unstable_by(|one, other| other.cmp(one));

@@ -8,7 +8,8 @@ use super::node::Node;
 use crate::store::error::Error;
 use crate::store::state::apply::Work;
 
-/// The number of flushed entries retained for followers that lag slightly.
+/// The number of log entries kept behind the flushed index, so that a slightly lagging follower needs no
+/// snapshot.
 const LOG_TAIL_ENTRIES: u64 = 1_000;
 /// The factor by which the log may exceed its limits during a snapshot transfer. The receiver needs the
 /// entries that follow the snapshot.
@@ -19,7 +20,7 @@ const METRICS_TICKS: u64 = 10;
 const IDLE_CHECK_TICKS: u64 = 100;
 /// The store is idle if it applies fewer transactions than this between two idle checks.
 const IDLE_TXNS_MAX: u64 = 1_000;
-/// The amount of unflushed memory that an idle store may retain.
+/// The RocksDB memory use in bytes above which an idle store flushes its memtables.
 const IDLE_MEMORY_BYTES: u64 = 3 * 1024 * 1024;
 
 impl Node {
@@ -37,7 +38,8 @@ impl Node {
         Ok(())
     }
 
-    /// Truncates the log up to the flushed index, and requests a flush if too little is flushed.
+    /// Truncates the Raft log up to the last entry whose effects RocksDB has flushed. Requests a flush if
+    /// that would leave the log too long.
     pub(super) fn truncate_log(&mut self) -> Result<(), Error> {
         let store = self.raw.store();
         let entries = store.last() + 1 - store.first();
@@ -76,7 +78,9 @@ impl Node {
         Ok(())
     }
 
-    /// If most of a long log is unflushed, has the apply thread write its rows and then starts a flush.
+    /// Advances the flushed index if more than half of the log's `entries` are applied but not flushed:
+    /// first asks the apply thread to write its deferred changes to RocksDB, then starts a memtable
+    /// flush.
     fn request_flush(&mut self, flushed: u64, entries: u64) -> Result<(), Error> {
         // Only applied entries can be flushed. A flush for later ones would not advance the flushed
         // index, and the next flush would wait for it forever.

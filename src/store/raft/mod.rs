@@ -45,9 +45,9 @@ pub(super) use ::raft::eraftpb::{Message, MessageType};
 pub(super) struct Proposal {
     /// The transaction, encoded by [`super::encoding::command::encode_txn`].
     pub(super) bytes: Vec<u8>,
-    /// It adds no data, so it is allowed on a nearly full disk.
+    /// Whether the transaction adds no data and is therefore allowed on a nearly full disk.
     pub(super) only_deletes: bool,
-    /// It may wait up to one tick to share an fsync with other writes.
+    /// Whether the transaction may wait up to one Raft tick to share an fsync with other writes.
     pub(super) deferrable: bool,
     pub(super) waiter: Waiter,
 }
@@ -63,9 +63,9 @@ pub(super) enum Input {
     MemberDown(u64),
     /// Requests the next step of a membership change, locally or from the leader.
     MembershipRequest(MembershipGoal, oneshot::Sender<ChangeStatus>),
-    /// The state at a consistency check's marker entry, to be hashed.
+    /// The state at the log index of a consistency check, to be hashed.
     HashState(Arc<State>),
-    /// The log index and hash of such a state.
+    /// The log index and the computed hash of a state from [`Input::HashState`].
     Hashed(u64, Result<consistency::Hash, Error>),
     /// The term or membership of the applied state has changed.
     Applied,

@@ -37,7 +37,7 @@ use crate::store::state::apply::Work;
 use crate::store::state::machine::State;
 use crate::store::state::retention::Retention;
 
-/// The maximum number of inputs handled before a round writes to disk.
+/// The maximum number of inputs that one iteration of the Raft loop handles before it writes to disk.
 const INPUTS_PER_ROUND_MAX: usize = 4096;
 /// The maximum size of the entries in one append message.
 const MESSAGE_BYTES_MAX: u64 = 1024 * 1024;
@@ -58,13 +58,14 @@ pub(in crate::store) struct Node {
     pub(super) space: SpaceMonitor,
     pub(super) retention: Retention,
     fragmenter: Fragmenter,
-    /// The transactions of the current round.
+    /// The transactions to propose in the current iteration of the Raft loop.
     pub(super) proposals: Vec<Proposal>,
     /// Deferrable transactions, which wait for another write or the next tick.
     pub(super) deferrable: Vec<Proposal>,
     /// The sequence number of the next group of transactions.
     pub(super) next_group: u64,
-    /// The term and leader to which all pending groups have been submitted.
+    /// The term and leader id for which the pending transactions were last submitted. A change triggers
+    /// resubmission.
     submitted_to: (u64, u64),
     pub(super) reads: Reads,
     /// Membership requests forwarded to the leader, by request id.
@@ -85,7 +86,8 @@ pub(in crate::store) struct Node {
     leader_heard: (u64, u64),
     pub(super) checks: HashChecks,
     timeout: AdaptiveTimeout,
-    /// The term and multiplier for which the election timeout was chosen, and that timeout in ticks.
+    /// `((term, multiplier), ticks)`: the randomized election timeout, and the term and timeout
+    /// multiplier for which it was computed.
     election: ((u64, u64), usize),
     /// Limits how often a leader with a nearly full disk transfers leadership.
     pub(super) transfer_backoff: TransferBackoff,
@@ -93,9 +95,10 @@ pub(in crate::store) struct Node {
     stop_deadline: Option<u64>,
     /// The transaction count at the last idle check.
     pub(super) idle_check_txns: u64,
-    /// The written index reaches at least this value once the requested write is done.
+    /// The value that `written_index` must reach before another [`Work::Write`] is sent to the apply
+    /// thread.
     pub(super) write_target: u64,
-    /// The flushed index reaches at least this value once the requested flush is done.
+    /// The value that the flushed index must reach before another memtable flush is started.
     pub(super) flush_target: u64,
 }
 
@@ -119,7 +122,8 @@ impl Node {
     pub(in crate::store) fn new(args: NodeArgs) -> Result<Self, Error> {
         let NodeArgs { config, disk, log, shared, work, inputs, helpers } = args;
         let applied = match shared.state.load().index {
-            // There is no state. The leader's snapshot will include the committed entries.
+            // This member has no state machine data yet. The leader's snapshot will include the committed
+            // entries.
             0 => log.skipped_index,
             index => index,
         };
@@ -344,7 +348,7 @@ impl Node {
             if applied != 0 {
                 self.raw.advance_apply_to(applied);
             }
-            // That may have proposed the entry that leaves joint consensus.
+            // `advance_apply_to` may have proposed the entry that leaves joint consensus.
             if !self.raw.has_ready() {
                 break;
             }
@@ -420,7 +424,8 @@ impl Node {
         let mut committed = ready.take_committed_entries();
         let is_change = |entry: &Entry| entry.get_entry_type() != EntryType::EntryNormal;
         if !committed.iter().any(is_change) {
-            // Apply these during the fsync. Membership changes must wait until this `Ready` is done.
+            // Let the apply thread process these entries during the fsync. A batch with a configuration
+            // change must wait until this `Ready` is persisted.
             self.dispatch_committed(std::mem::take(&mut committed))?;
         }
         self.persist(&ready)?;
@@ -433,7 +438,8 @@ impl Node {
         committed.append(&mut light.take_committed_entries());
         self.dispatch_committed(committed)?;
         if self.is_leader() && self.raw.raft.prs().get(self.config.node_id).is_none() {
-            // An earlier leader's entry removed this member. raft-rs would keep leading, and panic.
+            // An entry from an earlier leader removed this member from the cluster. Step down, because
+            // raft-rs would keep leading and then panic.
             let term = self.raw.raft.term;
             self.raw.raft.become_follower(term, ::raft::INVALID_ID);
         }
@@ -508,12 +514,12 @@ impl Node {
                 ConfChangeV2::decode(&entry.data[..]).map_err(unreadable)?
             }
         };
-        // Disable the local read path before other members can vote.
+        // Linearizable reads must go through ReadIndex again before other members can vote.
         self.shared.sole_member.store(false, Ordering::SeqCst);
         let members = match self.raw.apply_conf_change(&change) {
             Ok(members) => members,
             Err(error) => {
-                // All members see the same entry and membership, so they all skip it.
+                // Every member rejects this configuration change in the same way, so skipping it is safe.
                 tracing::error!(index = entry.index, %error, "membership change rejected");
                 return Ok(None);
             }
@@ -532,7 +538,8 @@ impl Node {
         self.timeout.record(self.ticks, u64::try_from(stall).unwrap_or(u64::MAX), base);
         let factor = self.timeout.factor(self.ticks, base);
         if self.is_leader() && !self.ticks.is_multiple_of(factor) {
-            // Slow down the quorum check by the same factor, to give followers more time.
+            // Stretch the leader's CheckQuorum interval by the election timeout multiplier, to give
+            // followers more time.
             let elapsed = &mut self.raw.raft.election_elapsed;
             *elapsed = elapsed.saturating_sub(1);
         }
@@ -550,9 +557,10 @@ impl Node {
         self.truncate_log()
     }
 
-    /// If the exited member was the leader, starts an election before the usual timeout. It is delayed by
-    /// a few heartbeats, because the others only vote once they have noticed too, and a leader that is
-    /// still alive gets time to respond. The delays are staggered to avoid split votes.
+    /// Handles a report that member `id` has exited. If it was the leader, starts an election before the
+    /// usual timeout. The election is delayed by a few heartbeats: the other members only vote once they
+    /// have noticed the exit too, and a leader that is still alive gets time to respond. The delay
+    /// differs per member to avoid split votes.
     fn handle_member_down(&mut self, id: u64) {
         let voters = self.members().voters;
         let others = voters.into_iter().filter(|voter| *voter != id);

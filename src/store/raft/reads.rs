@@ -25,7 +25,7 @@ struct ReadRequest {
 pub(super) struct Reads {
     /// Reads for which no request has been sent yet.
     pub(super) queued: Waiters,
-    /// Requests in flight, by counter.
+    /// ReadIndex requests in flight, by the counter in their context.
     in_flight: BTreeMap<u64, ReadRequest>,
     next: u64,
     /// A request could not be sent, for example because our connection to the leader is not up yet.
@@ -49,7 +49,7 @@ impl Node {
         }
         if self.leader().is_none() || (self.is_leader() && !self.raw.raft.commit_to_current_term())
         {
-            // Raft would silently drop the request, so wait until it can be served.
+            // raft-rs would silently drop the ReadIndex request now, so keep the reads queued.
             return;
         }
         let term = self.raw.raft.term;

@@ -1,4 +1,5 @@
-//! Snapshot transfer. Raft's snapshot message only offers a state; the receiver then pulls it in chunks.
+//! Snapshot transfer. Raft's `MsgSnapshot` carries only metadata (the "offer"); the receiver then pulls
+//! the data in chunks.
 //!
 //! Pulling gives flow control: neither side buffers more than one chunk beside its state, no message is
 //! large, and an interrupted transfer resumes at its cursor. Chunks consist of rows, which have their own
@@ -31,7 +32,7 @@ struct OutgoingSnapshot {
     last_request: u64,
     /// The last chunk was sent. The member may still request it again.
     sent_all: bool,
-    /// The outcome was reported to Raft.
+    /// Whether the transfer's success or failure has been reported to raft-rs.
     reported: bool,
 }
 
@@ -47,7 +48,7 @@ pub(super) struct OutgoingSnapshots {
 pub(in crate::store) struct Chunk {
     /// The log index of the snapshot.
     pub(in crate::store) index: u64,
-    /// The cursor of the request that this responds to.
+    /// The cursor from the chunk request that this chunk answers.
     pub(in crate::store) cursor: Vec<u8>,
     /// The cursor for the next request. `None` in the last chunk.
     pub(in crate::store) next: Option<Vec<u8>>,
@@ -61,7 +62,7 @@ pub(super) struct IncomingSnapshot {
     offer: Box<Message>,
     loader: Loader,
     cursor: Vec<u8>,
-    /// The ticks of the last chunk and of the last request.
+    /// The Raft ticks at which the last chunk arrived and the last chunk request was sent.
     last_chunk: u64,
     last_request: u64,
 }
@@ -114,7 +115,8 @@ impl OutgoingSnapshots {
 }
 
 impl Node {
-    /// Handles a snapshot message. Starts the transfer, unless Raft can respond without the data.
+    /// Handles the leader's `MsgSnapshot`. Starts pulling the chunks, unless raft-rs can respond without
+    /// the snapshot data.
     pub(super) fn handle_snapshot_offer(&mut self, message: Box<Message>) {
         let metadata = message.get_snapshot().get_metadata();
         let (index, term) = (metadata.index, metadata.term);
@@ -130,7 +132,7 @@ impl Node {
         }
         let now = self.ticks;
         match &mut self.incoming {
-            // The same offer again, after a lost chunk. Resume the transfer.
+            // The leader resent the same `MsgSnapshot` after a lost chunk. Resume the transfer.
             Some(incoming) if incoming.offer.from == message.from && incoming.index() == index => {
                 incoming.offer = message;
             }
@@ -283,8 +285,8 @@ impl Node {
         }
     }
 
-    /// Requests a snapshot if this member has no state or a diverged one. With a non-empty log, the
-    /// leader would not notice that it needs one.
+    /// Requests a snapshot if this member's state machine data is missing or has diverged. The leader
+    /// would not send one by itself, because this member's log is not empty.
     pub(super) fn request_snapshot_if_needed(&mut self) -> Result<(), Error> {
         if self.awaits_snapshot() && self.is_leader() {
             return self.transfer_to_member_with_state();
@@ -298,8 +300,8 @@ impl Node {
         Ok(())
     }
 
-    /// A member without state only leads because it has the longest log. This transfers leadership to a
-    /// member with state, which takes over once it has replicated that log.
+    /// Transfers leadership to a member that has state machine data. A member without that data is only
+    /// elected because it has the longest log; the target takes over once it has replicated that log.
     fn transfer_to_member_with_state(&mut self) -> Result<(), Error> {
         let (self_id, members) = (self.config.node_id, self.members());
         let candidate = |id: &u64| {
@@ -319,8 +321,8 @@ impl Node {
         self.shared.state.load().index == 0
     }
 
-    /// Returns whether this is a leadership transfer to drop because this member has no state. Such a
-    /// member should only lead if it has the longest log.
+    /// Returns whether `message` transfers leadership to this member and must be dropped because the
+    /// member has no state machine data. Such a member should only lead if it has the longest log.
     pub(super) fn rejects_leadership(&self, message: &Message) -> bool {
         message.get_msg_type() == MessageType::MsgTimeoutNow && self.awaits_snapshot()
     }
@@ -328,7 +330,8 @@ impl Node {
     /// Skips committed entries that the awaited snapshot will include. Membership changes are still
     /// applied, because this member may have to vote or lead.
     pub(super) fn skip_entries(&mut self, entries: &[Entry]) -> Result<(), Error> {
-        // Applying changes to an unknown membership would give a wrong one.
+        // Apply configuration changes only if the current membership is known. Otherwise the result would
+        // be wrong.
         if !self.members().voters.is_empty() {
             entries.iter().try_for_each(|entry| self.change_members(entry).map(drop))?;
         }

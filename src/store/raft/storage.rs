@@ -32,7 +32,7 @@ use crate::store::members::Members;
 use crate::store::shared::Shared;
 use crate::store::state::apply::Committed;
 
-/// The cache limit. Uncommitted entries stay cached even above it.
+/// The size limit of the in-memory cache of log entries. Uncommitted entries stay cached even above it.
 const CACHE_BYTES_MAX: usize = 1024 * 1024;
 /// The maximum number of entries read at once during offline replay.
 const REPLAY_ENTRIES: u64 = 1_000;
@@ -54,13 +54,15 @@ pub(in crate::store) struct LogStore {
     disk: Arc<Disk>,
     pub(super) hard_state: HardState,
     pub(super) members: ConfState,
-    /// The commit index at startup. Earlier states may lack history and must not be sent as snapshots.
+    /// The commit index at startup. Until replay reaches it, the state may lack event history and must
+    /// not be sent as a snapshot.
     replay_end: u64,
-    /// While there is no state: the last committed index that `members` reflects.
+    /// While this member waits for a snapshot: the last committed index whose configuration changes are
+    /// included in `members`.
     pub(super) skipped_index: u64,
     /// The index and term of the last truncated entry.
     truncated: (u64, u64),
-    /// The row size of each entry, oldest first.
+    /// The size on disk of each log entry, oldest first.
     sizes: VecDeque<u32>,
     bytes: u64,
     /// The newest entries.
@@ -134,14 +136,16 @@ pub(in crate::store) fn add_identity(disk: &Disk, batch: &mut Batch, identity: &
     disk.add_log(batch, IDENTITY_KEY, &row);
 }
 
-/// Adds the rows of an empty log that starts after the committed entry `truncated`.
+/// Adds to `batch` the records of an empty log that starts after the committed entry `truncated` (index,
+/// term).
 pub(in crate::store) fn add_log_start(disk: &Disk, batch: &mut Batch, truncated: (u64, u64)) {
     add_position(disk, batch, TRUNCATED_KEY, truncated);
     let hard_state = HardState { term: truncated.1, commit: truncated.0, ..HardState::default() };
     disk.add_log(batch, HARD_STATE_KEY, &encode(&hard_state));
 }
 
-/// Adds the membership as of index `at`. This copy is only used if the state is lost.
+/// Adds to `batch` the log's copy of the membership as of index `at`. This copy is only used if the state
+/// database is lost.
 pub(in crate::store) fn add_members(disk: &Disk, batch: &mut Batch, members: &ConfState, at: u64) {
     let row = envelope(|writer| {
         writer.bytes(&encode_members(members));
@@ -169,8 +173,8 @@ pub(in crate::store) fn add_snapshot_request(disk: &Disk, batch: &mut Batch) {
     add_position(disk, batch, INSTALL_KEY, (0, 0));
 }
 
-/// Increments and persists the session number, which distinguishes this run's proposals from earlier
-/// ones.
+/// Increments and persists the session number, which distinguishes this process's proposals from those
+/// made before a restart.
 pub(in crate::store) fn next_session(disk: &Disk) -> Result<u64, Error> {
     let session = match disk.log_row(SESSION_KEY)? {
         Some(row) => Reader(verify_envelope(&row)?).number()? + 1,
@@ -186,8 +190,8 @@ pub(in crate::store) fn add_session(disk: &Disk, batch: &mut Batch, session: u64
     disk.add_log(batch, SESSION_KEY, &envelope(|writer| writer.number(session)));
 }
 
-/// Returns whether the state on disk may be missing or incomplete, because this member never had one or
-/// crashed while installing a snapshot.
+/// Returns whether the state database may be missing or incomplete, because this member has never
+/// received a snapshot or crashed while installing one.
 pub(in crate::store) fn awaits_snapshot(disk: &Disk) -> Result<bool, Error> {
     Ok(disk.log_row(INSTALL_KEY)?.is_some())
 }
@@ -270,8 +274,8 @@ impl LogStore {
             cache_bytes: 0,
             offers: RefCell::new(OutgoingSnapshots::new(shared)),
         };
-        // If the log contains the state's position, it is complete. An install marker for that position
-        // may be left over from a snapshot that never arrived.
+        // If the log contains the last applied entry, log and state are consistent. A snapshot
+        // installation marker for that index is then a leftover from a snapshot that never arrived.
         let within = (log.truncated.0..=last).contains(&applied.0);
         if applied.0 == 0 {
             log.load_without_state()?;
@@ -301,10 +305,10 @@ impl LogStore {
         )))
     }
 
-    /// Loads the membership from the log when there is no state. A member cannot lead without it, and its
-    /// log may be the only one with all committed entries. Entries committed after the stored index are
-    /// scanned again for membership changes. A membership without an index may be outdated and is
-    /// ignored.
+    /// Loads the membership from the log when the state machine data is missing. A member cannot lead
+    /// without the membership, and its log may be the only one with all committed entries. Entries
+    /// committed after the stored membership's index are scanned again for configuration changes. A
+    /// membership stored without an index may be outdated and is ignored.
     fn load_without_state(&mut self) -> Result<(), Error> {
         self.hard_state.commit = self.hard_state.commit.max(self.truncated.0);
         self.skipped_index = self.hard_state.commit;
@@ -381,7 +385,8 @@ impl LogStore {
         }
     }
 
-    /// Truncates the log up to and including `index`, whose effects must be flushed.
+    /// Discards the log entries up to and including `index`. Their effects must already be flushed to the
+    /// state database.
     pub(super) fn truncate(&mut self, index: u64) -> Result<(), Error> {
         if index <= self.truncated.0 || index > self.last() {
             return Ok(());
@@ -402,7 +407,8 @@ impl LogStore {
         Ok(())
     }
 
-    /// Durably records that a snapshot at `at` is about to replace the state, ahead of the log.
+    /// Writes the snapshot installation marker: a durable record that the state is about to be replaced
+    /// by the snapshot at `at` (index, term), before the log is reset.
     pub(in crate::store) fn mark_installing(&self, at: (u64, u64)) -> Result<(), Error> {
         let mut batch = Batch::default();
         add_position(&self.disk, &mut batch, INSTALL_KEY, at);

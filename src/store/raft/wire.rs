@@ -31,7 +31,7 @@ pub(in crate::store) struct Write {
     pub(in crate::store) origin: Origin,
     /// The number of earlier attempts.
     pub(in crate::store) attempt: u64,
-    /// It adds no data, so it is allowed on a nearly full disk.
+    /// Whether the transactions add no data and are therefore allowed on a nearly full disk.
     pub(in crate::store) only_deletes: bool,
     /// The encoded command.
     pub(in crate::store) data: Arc<Vec<u8>>,
@@ -40,9 +40,9 @@ pub(in crate::store) struct Write {
 /// Why a member rejected a [`Write`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(in crate::store) enum RejectReason {
-    /// It is not the leader, or is transferring leadership.
+    /// The receiver is not the leader, or is transferring leadership.
     NotLeader,
-    /// Its disk is nearly full.
+    /// The receiver's disk is nearly full.
     DiskFull { free: u64, needed: u64 },
 }
 
@@ -208,11 +208,11 @@ impl PeerMessage {
         let malformed =
             |error: prost::DecodeError| Error::Invalid(format!("malformed raft message: {error}"));
         let decoded = match kind {
-            1 => PeerMessage::Raft(Box::new(Message::decode(rest(reader)).map_err(malformed)?)),
+            1 => PeerMessage::Raft(Box::new(Message::decode(read_remaining(reader)).map_err(malformed)?)),
             2 => {
                 let (origin, attempt) = (Origin::read(reader)?, reader.number()?);
                 let only_deletes = reader.byte()? != 0;
-                let data = Arc::new(rest(reader).to_vec());
+                let data = Arc::new(read_remaining(reader).to_vec());
                 command::decode(&data)?;
                 PeerMessage::Write(Write { origin, attempt, only_deletes, data })
             }
@@ -235,7 +235,7 @@ impl PeerMessage {
             5 => {
                 let (index, cursor) = (reader.number()?, reader.slice()?.to_vec());
                 let next = Some(reader.slice()?.to_vec()).filter(|next| !next.is_empty());
-                PeerMessage::Chunk(Chunk { index, cursor, next, rows: rest(reader).to_vec() })
+                PeerMessage::Chunk(Chunk { index, cursor, next, rows: read_remaining(reader).to_vec() })
             }
             6 => PeerMessage::ChunkUnavailable { index: reader.number()? },
             7 => PeerMessage::MembershipRequest {
@@ -248,12 +248,12 @@ impl PeerMessage {
             },
             9 => {
                 let (message, number) = (reader.number()?, reader.number()? as usize);
-                let (count, bytes) = (reader.number()? as usize, rest(reader).to_vec());
+                let (count, bytes) = (reader.number()? as usize, read_remaining(reader).to_vec());
                 PeerMessage::Fragment { message, number, count, bytes }
             }
             10 => {
                 let index = reader.number()?;
-                let hash = rest(reader).try_into();
+                let hash = read_remaining(reader).try_into();
                 let hash =
                     hash.map_err(|_| Error::Invalid("invalid state hash length".to_owned()))?;
                 PeerMessage::Hash { index, hash }
@@ -266,7 +266,7 @@ impl PeerMessage {
     }
 }
 
-fn rest<'a>(reader: &mut Reader<'a>) -> &'a [u8] {
+fn read_remaining<'a>(reader: &mut Reader<'a>) -> &'a [u8] {
     std::mem::take(&mut reader.0)
 }
 
@@ -345,7 +345,8 @@ impl Fragmenter {
         encoded.chunks(FRAGMENT_BYTES_MAX).enumerate().map(fragment).collect()
     }
 
-    /// Adds a fragment, and returns the message if it is complete. A gap discards the message.
+    /// Adds a fragment, and returns the message if it is complete. If a fragment is missing, the partial
+    /// message is discarded.
     pub(super) fn reassemble(
         &mut self,
         from: u64,

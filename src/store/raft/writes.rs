@@ -1,10 +1,10 @@
 //! Proposing transactions, on the leader or forwarded from a follower.
 //!
-//! The transactions of a round form a group, and each group becomes one log entry. A follower forwards
-//! its groups to the leader, and responds to its callers when it applies the entry itself. Writes survive
-//! leader changes: a group is resubmitted to a new leader, or after a timeout, until it is applied or its
-//! callers give up. The state machine records the applied groups (`machine::mark_group_applied`), so a
-//! duplicate has no effect.
+//! The transactions that arrive in one iteration of the Raft loop are batched into a "group", and each
+//! group becomes one log entry. A follower forwards its groups to the leader, and responds to its callers
+//! when it applies the entry itself. Writes survive leader changes: a group is resubmitted to a new
+//! leader, or after a timeout, until it is applied or its callers give up. The state machine records the
+//! applied groups (`machine::mark_group_applied`), so a duplicate has no effect.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -16,15 +16,16 @@ use crate::store::encoding::command::{self, Origin};
 use crate::store::error::Error;
 use crate::store::shared::PendingGroup;
 
-/// A group is closed once its transactions reach this size.
+/// The size at which a batch of transactions becomes a log entry and a new batch is started.
 const ENTRY_BYTES_MAX: usize = 1024 * 1024;
-/// How often the retry timeout of a forwarded group is doubled at most.
+/// The maximum exponent of the backoff for resending a forwarded write.
 const RETRY_DOUBLINGS_MAX: u64 = 3;
 /// The initial backoff in ticks between leadership transfers caused by a full disk.
 const TRANSFER_BACKOFF_TICKS: u64 = 600;
-/// The maximum of that backoff.
+/// The maximum backoff in ticks between leadership transfers caused by a full disk.
 const TRANSFER_BACKOFF_TICKS_MAX: u64 = 36_000;
-/// The retry tick of a group in this leader's own log. Only a leader change can lose it.
+/// A `retry_at` value that disables the retry timeout. Used for transactions in this leader's own log,
+/// which only a leader change can lose.
 const NEVER: u64 = u64::MAX;
 
 /// The backoff between leadership transfers caused by a full disk.
@@ -41,7 +42,7 @@ impl Default for TransferBackoff {
     }
 }
 
-/// One attempt to submit a group.
+/// One attempt to propose a batch of transactions or forward it to the leader.
 struct Submission {
     number: u64,
     /// The number of earlier attempts.
@@ -56,7 +57,7 @@ impl Node {
         self.is_leader() && self.raw.raft.lead_transferee.is_none() && !self.awaits_snapshot()
     }
 
-    /// Groups and submits the transactions of this round.
+    /// Batches the queued transactions into log entries, and proposes or forwards them.
     pub(super) fn propose(&mut self) -> Result<(), Error> {
         if self.proposals.is_empty() {
             return Ok(());
@@ -75,7 +76,8 @@ impl Node {
         self.group(others)
     }
 
-    /// Queues deferred proposals ahead of the others, so that a timely lease renewal precedes the expiry.
+    /// Queues the deferrable proposals ahead of the others, so that a lease renewal that arrived in time
+    /// is applied before the lease's expiry.
     pub(super) fn release_deferred(&mut self) {
         let later = std::mem::replace(&mut self.proposals, std::mem::take(&mut self.deferrable));
         self.proposals.extend(later);
@@ -105,7 +107,8 @@ impl Node {
         Ok(())
     }
 
-    /// Updates the disk flags. Returns the free bytes if the disk is too full to accept writes.
+    /// Updates the shared disk-full flags from the free space. Returns the free bytes if the disk is too
+    /// full to accept writes.
     pub(super) fn low_space(&mut self) -> Option<u64> {
         let low = self.space.low_space();
         self.shared.counters.disk_full.store(low.is_some(), Ordering::Relaxed);
@@ -144,7 +147,7 @@ impl Node {
 
     fn submit_new(&mut self, group: Vec<Proposal>) -> Result<(), Error> {
         let compact = match self.accepts_writes() {
-            // Piggyback any compaction that is due.
+            // Include any history compaction that is due in the same log entry.
             true => self.retention.due(&self.shared.state.load()),
             false => Vec::new(),
         };
@@ -164,17 +167,19 @@ impl Node {
             rejected: 0,
             retry_at: NEVER,
         };
-        // Register before proposing, because the apply thread may be faster than this one.
+        // Register the waiters before proposing, because the apply thread may apply the entry before this
+        // function returns.
         self.shared.pending.lock().insert(number, group);
         self.submit(Submission { number, attempt: 0, only_deletes, data })
     }
 
-    /// Proposes a group or forwards it to the leader, and schedules its retry.
+    /// Proposes a batch of transactions or forwards it to the leader, and schedules its retry.
     fn submit(&mut self, due: Submission) -> Result<(), Error> {
         let Submission { number, attempt, only_deletes, data } = due;
         let low = if only_deletes || !self.accepts_writes() { None } else { self.low_space() };
         if let Some(free) = low {
-            // The group was formed before this member accepted proposals, so it has not been checked.
+            // These transactions were batched before this member could accept proposals, so they have not
+            // been checked against the free disk space yet.
             let full = Error::DiskFull { free, needed: self.space.needed() };
             let group = self.shared.pending.lock().remove(&number);
             group.into_iter().for_each(|group| group.reject(attempt, &full));
@@ -199,7 +204,8 @@ impl Node {
         Ok(())
     }
 
-    /// Proposes a group on the leader. Returns false if Raft dropped the proposal.
+    /// Proposes a batch of transactions as one log entry on the leader. Returns false if Raft dropped the
+    /// proposal.
     fn append(&mut self, origin: &Origin, data: Arc<Vec<u8>>) -> Result<bool, Error> {
         match self.raw.propose(origin.encode(), Arc::unwrap_or_clone(data)) {
             Ok(()) => Ok(true),
@@ -222,8 +228,8 @@ impl Node {
         }
     }
 
-    /// Resubmits all pending groups after a leader change, or else those whose retry is due. Groups whose
-    /// callers have all gone are dropped.
+    /// Resubmits pending transaction batches: all of them if `new_leader` is set, otherwise those whose
+    /// retry is due. A batch that no caller waits for any more is dropped.
     pub(super) fn resubmit(&mut self, new_leader: bool) -> Result<(), Error> {
         let now = self.ticks;
         let is_accepting = self.accepts_writes();
@@ -240,7 +246,7 @@ impl Node {
                         due.push(Submission { number: *number, attempt, only_deletes, data });
                     }
                     None if !is_accepting => lost.push(*number),
-                    // It is in this leader's own log.
+                    // The entry is already in this leader's log and needs no resend.
                     None => {}
                 }
             }
@@ -251,7 +257,7 @@ impl Node {
         due.into_iter().try_for_each(|due| self.submit(due))
     }
 
-    /// Proposes a group forwarded by a follower, or responds with the reason for rejecting it.
+    /// Proposes a write forwarded by a follower, or responds with the reason for rejecting it.
     pub(super) fn handle_forwarded_write(&mut self, from: u64, write: Write) -> Result<(), Error> {
         let Write { origin, attempt, only_deletes, data } = write;
         let low = if only_deletes { None } else { self.low_space() };
@@ -269,7 +275,7 @@ impl Node {
         Ok(())
     }
 
-    /// Handles the rejection of a forwarded group.
+    /// Handles a `WriteRejected` response to a write that this member forwarded.
     pub(super) fn handle_write_rejected(
         &mut self,
         (session, number, attempt): (u64, u64, u64),

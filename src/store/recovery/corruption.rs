@@ -44,7 +44,8 @@ pub(crate) fn open(config: &Config) -> Result<Disk, Error> {
         false => Err(Error::Corrupt(text.clone())),
     });
     if reopened.is_err() {
-        // The log is corrupt, or no peer has the state. Undo the move.
+        // The log is corrupt, or no peer can send a snapshot. Move the state database back out of
+        // quarantine.
         if state.exists() {
             fs::remove_dir_all(&state).io_context("remove", &state)?;
         }
@@ -65,8 +66,9 @@ pub(crate) fn open_without_state(dir: &Path) -> Result<Disk, Error> {
 /// deleted, because compacting them would fail too.
 pub(crate) fn open_without_history(dir: &Path) -> Result<Disk, Error> {
     let disk = Disk::open_corrupt(dir)?;
-    let state = without_history(&disk)?;
-    // Persist the compacted revisions first, so that history never appears to cover the gap.
+    let state = load_without_history(&disk)?;
+    // Persist the compacted revisions before deleting the history, so that a crash cannot leave a store
+    // that serves watches with events missing.
     let mut batch = Batch::default();
     rows::changed(&state, &Applied::default(), |row| disk.add(&mut batch, row));
     disk.write_state(batch)?;
@@ -78,7 +80,7 @@ pub(crate) fn open_without_history(dir: &Path) -> Result<Disk, Error> {
 }
 
 /// Loads the state without its history.
-fn without_history(disk: &Disk) -> Result<State, Error> {
+fn load_without_history(disk: &Disk) -> Result<State, Error> {
     let mut loader = Loader::default();
     disk.load(false, &mut loader)?;
     let mut state = finish(loader)?;
@@ -93,12 +95,12 @@ fn finish(loader: Loader) -> Result<State, Error> {
     loader.finish()?.ok_or_else(missing)
 }
 
-/// Loads the state for a member without peers, omitting history if only that is corrupt. Intact but
-/// inconsistent rows are an error, because some may be missing.
+/// Loads the state for a member without peers, omitting the event history if nothing else is corrupt.
+/// Rows with valid checksums that contradict each other are an error, because other rows may be missing.
 pub(crate) fn load_local_state(disk: &Disk) -> Result<State, Error> {
     let mut loader = Loader::default();
     match disk.load(true, &mut loader) {
-        Err(Error::Corrupt(_)) => without_history(disk),
+        Err(Error::Corrupt(_)) => load_without_history(disk),
         read => read.and_then(|()| finish(loader)),
     }
 }
@@ -108,7 +110,8 @@ pub(crate) fn load_local_state(disk: &Disk) -> Result<State, Error> {
 pub(crate) fn load_state(config: &Config, disk: &Disk) -> Result<(State, bool), Error> {
     let mut loader = Loader::default();
     let read = disk.load(true, &mut loader);
-    // Intact rows that form no state are left by an interrupted snapshot installation.
+    // An interrupted snapshot installation leaves valid but incomplete rows, which do not count as
+    // corruption.
     let has_corrupt_rows = matches!(read, Err(Error::Corrupt(_)));
     let cause = match read.and_then(|()| finish(loader)) {
         Ok(state) => return Ok((state, false)),

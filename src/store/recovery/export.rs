@@ -46,7 +46,8 @@ impl Store {
         for space in &mut state.spaces {
             space.reset_history(space.revision);
         }
-        // Only members of the old cluster could retry these requests.
+        // Omit the request ids kept for deduplication: only members of the old cluster could retry those
+        // requests.
         (state.requests, state.requests_by_order) = (OrdMap::new(), OrdMap::new());
         state.applied_groups = OrdMap::new();
         Export { state, next: Some(Vec::new()) }

@@ -85,7 +85,7 @@ pub fn force_new_cluster(dir: &Path) -> Result<String, Error> {
         let text = format!("{} has no state; recover another member instead", dir.display());
         return Err(Error::Invalid(text));
     }
-    // Change the id first, to isolate this member from the old cluster.
+    // Change the cluster id first, to isolate this member from the old cluster.
     let cluster_id = ids::uid();
     let mut batch = Batch::default();
     add_identity(&disk, &mut batch, &Identity { cluster_id: cluster_id.clone(), node_id });
@@ -132,7 +132,8 @@ pub fn recover_without_log(dir: &Path, node_id: u64) -> Result<String, Error> {
     corruption::quarantine_log(dir)?;
     let config = Config { node_id, ..Config::new(dir) };
     let disk = corruption::open(&config)?;
-    // The session number was in the log. Writes of a lower session would be dropped as duplicates.
+    // The session number (the count of process starts) was lost with the log. Recover it from the state,
+    // because writes with a lower number would be dropped as duplicates.
     let applied_groups = corruption::load_local_state(&disk)?.applied_groups;
     let session = applied_groups.get(&node_id).map_or(0, |last| last.session);
     let members = ConfState { voters: vec![node_id], ..ConfState::default() };

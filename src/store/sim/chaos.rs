@@ -50,7 +50,7 @@ pub(super) struct Chaos {
     next_value: u64,
     kinds: Vec<Kind>,
     faults: Vec<Option<Fault>>,
-    /// Whether this run replaces members, and the replacement in progress.
+    /// Whether this run replaces members.
     replaces_members: bool,
     replacement: Option<Replacement>,
     removed: Vec<u64>,
@@ -67,7 +67,7 @@ struct Replacement {
 
 /// The result of a run.
 pub(super) struct Outcome {
-    /// A running checksum after each step.
+    /// A running checksum after each simulation step, used to test determinism.
     pub(super) trace: Vec<u32>,
     /// The numbers of answered requests and of all requests.
     pub(super) requests: (usize, usize),
@@ -170,7 +170,7 @@ impl Chaos {
         }
     }
 
-    fn any_member(&mut self) -> Option<u64> {
+    fn random_member(&mut self) -> Option<u64> {
         let mut running = self.world.running();
         if !self.injecting || self.world.chance(900) {
             // Exclude members that have not joined yet or have been removed.
@@ -185,7 +185,7 @@ impl Chaos {
     fn send_next_request(&mut self, client: usize) {
         let known = self.clients[client].member.filter(|id| self.world.store(*id).is_some());
         let same = if self.world.chance(700) { known } else { None };
-        let Some(member) = same.or_else(|| self.any_member()) else {
+        let Some(member) = same.or_else(|| self.random_member()) else {
             return self.world.set_timer(200, Timer::Client(client));
         };
         let request = self.request(member);
@@ -228,7 +228,7 @@ impl Chaos {
         }
     }
 
-    /// Handles the end of a call, with or without a response.
+    /// Handles the end of a client's request, with or without a response.
     fn call_ended(&mut self, call: u64) {
         if let Some(watch_client) = self.watch_clients.iter_mut().find(|one| one.call == Some(call))
         {
@@ -265,7 +265,7 @@ impl Chaos {
             self.world.cancel_call(call);
             self.watch_clients[number].call = None;
         }
-        let Some(member) = self.any_member() else { return };
+        let Some(member) = self.random_member() else { return };
         let Some(store) = self.world.store(member).cloned() else { return };
         let watch_client = &mut self.watch_clients[number];
         watch_client.relist_if_compacted(&store, self.keyspace);
@@ -276,7 +276,7 @@ impl Chaos {
 
     /// Starts or resumes the replacement of a member, as an operator would.
     fn replace_member(&mut self) {
-        let Some(target) = self.any_member() else { return };
+        let Some(target) = self.random_member() else { return };
         let Some(store) = self.world.store(target).cloned() else { return };
         let (old, new, done) = match self.replacement.take() {
             Some(Replacement { old, new, done, .. }) => (old, new, done),
@@ -298,7 +298,8 @@ impl Chaos {
         }
     }
 
-    /// Handles the end of a replacement call: it either finished, or its member went down.
+    /// Handles the end of a member replacement task: it either finished, or the member that ran it
+    /// crashed.
     fn replacement_ended(&mut self) {
         if let Some(replacement) = self.replacement.take_if(|replacement| replacement.done.get()) {
             // The removed member keeps running for a while, and must not disrupt the others.
@@ -326,7 +327,7 @@ impl Chaos {
         if let Some(call) = self.replacement.as_ref().map(|replacement| replacement.call)
             && self.world.chance(100)
         {
-            // The call may be stuck on the member that was removed.
+            // The replacement task may be stuck on the member that was removed.
             self.world.cancel_call(call);
         }
         let idle = self
@@ -353,7 +354,7 @@ impl Chaos {
                 self.world.call(id, put_expiring(store.clone(), self.keyspace, at));
             }
             let expires = async move {
-                // A failed pass is retried in the next period.
+                // A failed deletion of expired keys is retried at the next maintenance timer.
                 let _ = expiry::delete_expired(&store, leadership.term, now).await;
             };
             self.world.call(id, expires);
@@ -380,7 +381,7 @@ impl Chaos {
         while !self.records[first..].iter().any(written) {
             assert!(self.world.now < end, "no write {WRITABLE_TICKS} ticks after the last fault");
             self.run_for(TICK_MS);
-            if let Some(member) = self.any_member() {
+            if let Some(member) = self.random_member() {
                 let value = self.next_value;
                 self.next_value += 2;
                 self.send(0, member, Request::Put(0, value));

@@ -44,16 +44,16 @@ pub(super) enum Response {
     Failed(Error),
 }
 
-/// Where a call stores its response.
+/// The cell in which a simulated request stores its response.
 pub(super) type Reply = Rc<RefCell<Option<Response>>>;
 
 /// A request and its outcome.
 pub(super) struct Record {
     pub(super) request: Request,
     pub(super) invoked: u64,
-    /// [`NEVER`] if there was no response.
+    /// The logical time of the response, or [`NEVER`] if there was none.
     pub(super) ended: u64,
-    /// The id and run number of the member that received the request.
+    /// The id of the member that received the request, and how many times its process had been started.
     pub(super) target: (u64, u64),
     pub(super) response: Option<Response>,
 }
@@ -211,7 +211,7 @@ fn check_linearizable(records: &[Record]) {
             .iter()
             .filter(|(other, _)| other % KEYS.len() == number)
             .map(|(_, operation)| *operation)
-            .filter(|operation| operation.ended != NEVER || may_matter(operation, &seen))
+            .filter(|operation| operation.ended != NEVER || may_affect_linearizability(operation, &seen))
             .collect();
         if let Err(reason) = linearizability::order(&history) {
             panic!("key {name}: {reason}");
@@ -219,10 +219,10 @@ fn check_linearizable(records: &[Record]) {
     }
 }
 
-/// Returns whether an unacknowledged write can affect the result. It cannot if its value was never
-/// observed or expected, because later operations report what they found. Omitting it shortens the
+/// Returns whether an unacknowledged write can affect the linearizability check. It cannot if no
+/// operation read its value or expected it in a compare-and-swap. Omitting such writes shortens the
 /// search.
-fn may_matter(operation: &Operation, seen: &HashSet<Value>) -> bool {
+fn may_affect_linearizability(operation: &Operation, seen: &HashSet<Value>) -> bool {
     match operation.kind {
         OpKind::Write(new) | OpKind::Swap(_, new) => seen.contains(&new),
         OpKind::Read => false,

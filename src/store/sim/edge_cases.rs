@@ -126,8 +126,9 @@ fn snapshot_installation_is_atomic_across_crashes() {
     assert!(crashes > 0, "no crash happened during a snapshot installation");
 }
 
-/// A member writes an install marker before it installs a snapshot. If it never installs it and reaches
-/// the same index through the log, the later entries are acknowledged and must be retained.
+/// A member writes an installation marker before it installs a snapshot. If it instead reaches the
+/// snapshot's index through log replication, the stale marker must not make it discard later,
+/// acknowledged entries.
 #[test]
 fn stale_install_marker_does_not_discard_the_log() {
     let mut world = members(1, |_| {});
@@ -179,7 +180,8 @@ fn full_disk_serves_reads_and_recovers_without_a_restart() {
     assert!((1..=3).all(|id| world.member(id).run == 1), "a member was restarted");
 }
 
-/// Deferred writes become due by time alone, even without traffic. A flush to a full disk is fatal.
+/// Deferred RocksDB writes start on a timer, even without traffic. They must pause on a full disk, where
+/// a flush would be fatal.
 #[test]
 fn deferred_writes_pause_on_a_full_disk() {
     let mut world = members(1, |config| config.history_age_max = 50 * config.tick);
@@ -351,8 +353,9 @@ fn flipped_bit_never_reaches_a_response() {
     }
 }
 
-/// The only member with the latest entries has a corrupt state. The others need its vote, but it must not
-/// grant it because those entries may be committed. It leads until another member has them too.
+/// The only member with the latest log entries has a corrupt state database. It must not vote for the
+/// others, because those entries may be committed, yet they cannot win without its vote. So it leads
+/// until another member has replicated the entries.
 #[test]
 fn member_with_the_longest_log_but_no_state_does_not_block_elections() {
     let mut world = members(3, |_| {});
@@ -369,7 +372,8 @@ fn member_with_the_longest_log_but_no_state_does_not_block_elections() {
     world.run(300, |_| false);
     world.cut_power(gone);
     world.cut_power(longest);
-    // Avoid the position row, which is first: the simulation does not recreate a corrupt database.
+    // Corrupt the last metadata row, not the first, which holds the applied index: the simulation cannot
+    // recreate a corrupt database.
     let last = |choices| choices - 1;
     assert!(world.member(longest).sim_disk.flip_bit(Location::State(Table::Meta), last));
     world.network.cut.clear();

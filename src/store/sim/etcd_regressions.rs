@@ -58,7 +58,7 @@ fn crash_under_load_keeps_revisions_consistent() {
         let leader = world.leader();
         for number in 0..8 {
             world.put(leader, ["a", "b"][number % 2], "more");
-            // Some rows are flushed with their position. The rest is only in the log.
+            // Flush part of the state, so that the later writes exist only in the Raft log.
             world.begin_flush(1 + round % 3);
         }
         world.kill(1 + round % 3, round % 2 == 0);
@@ -146,7 +146,7 @@ fn bookmark_does_not_overtake_pending_events() {
     }
 }
 
-/// Starts a watch on a member that runs as long as `world` does.
+/// Starts a watch of all keys on `member`. It runs until the simulation ends.
 fn watch(world: &mut World, member: u64, after: u64) -> std::rc::Rc<std::cell::RefCell<Stream>> {
     let stream = Stream::after(after);
     let store = world.store(member).expect("the member is running");

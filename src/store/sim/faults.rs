@@ -29,7 +29,7 @@ pub(super) enum Kind {
     FullDisk,
     /// A wall clock jumps by an hour.
     Clock,
-    /// The state is flushed.
+    /// A member flushes its state to disk, which allows log truncation.
     Flush,
 }
 
@@ -66,8 +66,8 @@ pub(super) enum Fault {
 }
 
 impl Kind {
-    /// Picks the kinds for a run: each with a probability of 40 %, plus flushes so that the log is
-    /// truncated.
+    /// Picks the fault kinds for a run, each with a probability of 40 %. Flushes are always included, so
+    /// that the log is truncated.
     pub(super) fn choose(world: &mut World) -> Vec<Kind> {
         let mut kinds: Vec<Kind> = KINDS.into_iter().filter(|_| world.chance(400)).collect();
         kinds.push(Kind::Flush);

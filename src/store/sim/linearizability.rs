@@ -126,7 +126,7 @@ pub(super) fn order(history: &[Operation]) -> Result<Vec<usize>, String> {
 struct Step {
     number: usize,
     before: Value,
-    /// The untried alternatives for this step.
+    /// The candidate operations not yet tried at this point of the search.
     others: Vec<usize>,
 }
 

@@ -86,7 +86,7 @@ struct ApplyThread {
     work: Receiver<Work>,
     next: Option<Work>,
     oracle: Rc<RefCell<Oracle>>,
-    /// The last log index at startup. Until it is reached, the state may lack some history.
+    /// The last log index at startup. Until replay reaches it, the state may lack some event history.
     replay_end: u64,
 }
 
@@ -193,7 +193,7 @@ impl Process {
         self.apply_thread.borrow_mut().has_work()
     }
 
-    /// Writes all deferred changes, as happens when the log gets long.
+    /// Writes all deferred state changes to the simulated disk, as happens when the Raft log gets long.
     pub(super) fn write(&self) -> Result<(), Error> {
         self.apply_thread.borrow_mut().applier.write(true)
     }
@@ -246,7 +246,8 @@ pub(super) struct Member {
     pub(super) sync_ms: (u64, u64),
     /// The minimum and maximum delay before the apply thread handles a request.
     pub(super) apply_ms: (u64, u64),
-    /// Whether an event is scheduled for the Raft thread, the apply thread, a helper job and a flush.
+    /// Whether a simulation event is already scheduled for each of: the Raft thread, the apply thread, a
+    /// background job and a flush.
     pub(super) scheduled: [bool; 4],
 }
 

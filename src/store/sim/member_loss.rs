@@ -21,7 +21,8 @@ fn concurrent_removals_do_not_block_each_other() {
     assert!(matches!(removed, (Ok(()), Ok(()))), "{removed:?}");
 }
 
-/// A member that forgot a write could help to elect a leader that does not have it.
+/// A member that lost an acknowledged write must not vote: it could help to elect a leader that lacks the
+/// write.
 #[test]
 fn member_that_lost_its_log_does_not_vote() {
     let mut world = members(3, |_| {});
@@ -43,7 +44,8 @@ fn member_that_lost_its_log_does_not_vote() {
     world.assert_converged();
 }
 
-/// The flushed state still lists the removed member. By that membership, two of four are no quorum.
+/// After the power loss, the state on disk still lists four members, of which two are no quorum. The two
+/// that restart must recover the removal of the fourth from the Raft log.
 #[test]
 fn unflushed_membership_change_survives_a_restart() {
     let mut world = members(4, |_| {});

@@ -87,7 +87,8 @@ impl Oracle {
         }
     }
 
-    /// Checks a member's state, if its index is one of those that are compared.
+    /// Compares a member's state with the other members' if its applied index is a multiple of
+    /// [`COMPARE_EVERY`].
     pub(super) fn applied(&mut self, state: &State) {
         if state.index.is_multiple_of(COMPARE_EVERY) {
             self.compare(state);

@@ -60,7 +60,8 @@ pub(super) async fn run_watch(
         let next = {
             let next = std::pin::pin!(watcher.next());
             let requested_bookmark = std::pin::pin!(bookmark.notified());
-            // Prefer the bookmark, which must be correct even while events are pending.
+            // Poll the bookmark request first, to test that a bookmark is correct even while events are
+            // undelivered.
             match select(requested_bookmark, next).await {
                 Either::Left(_) => None,
                 Either::Right((next, _)) => Some(next),
@@ -89,7 +90,7 @@ pub(super) struct WatchClient {
     pub(super) ended: Vec<Rc<RefCell<Stream>>>,
     pub(super) stream: Rc<RefCell<Stream>>,
     pub(super) bookmark: Rc<Notify>,
-    /// The call that is running the watch.
+    /// The id of the simulated task that is running the watch.
     pub(super) call: Option<u64>,
 }
 
@@ -123,7 +124,7 @@ impl WatchClient {
         self.ended.push(std::mem::replace(&mut self.stream, stream));
     }
 
-    /// Relists if the last call ended because of compaction. Panics on any other error.
+    /// Relists if the watch ended because of compaction. Panics on any other error.
     pub(super) fn relist_if_compacted(&mut self, store: &Store, keyspace: Keyspace) {
         let end = self.stream.borrow_mut().end.take();
         match end {

@@ -28,14 +28,14 @@ pub(super) const TICK_MS: u64 = 100;
 /// The free bytes of a healthy disk.
 pub(super) const AMPLE_FREE_BYTES: u64 = 1 << 40;
 
-/// The step limit of a run. A long run needs about a hundredth of it.
+/// The maximum number of simulation steps per seed. A long run needs about 1 % of it.
 const STEPS_MAX: u64 = 2_000_000;
 
 /// A scheduled event.
 enum Event {
-    /// A member's Raft clock ticks (member, run).
+    /// A Raft tick: (member id, process start count).
     Tick(u64, u64),
-    /// One of a member's threads runs (member, run, thread).
+    /// One of a member's threads gets to run: (member id, process start count, thread).
     Thread(u64, u64, Thread),
     /// A message arrives (from, to).
     Message(u64, u64, Vec<u8>),
@@ -48,7 +48,7 @@ enum Event {
 pub(super) enum Timer {
     /// Sends this client's next request.
     Client(usize),
-    /// Times out this call.
+    /// Times out the client request with this call id.
     Timeout(u64),
     /// Runs this watcher's next action.
     Watcher(usize),
@@ -80,7 +80,7 @@ enum Thread {
 pub(super) enum Notification {
     /// A timer has fired.
     Timer(Timer),
-    /// A call has completed (true), or its member has crashed (false).
+    /// The client future with this call id has completed (true), or its member has crashed (false).
     CallEnded(u64, bool),
 }
 
@@ -485,7 +485,8 @@ impl World {
         }
     }
 
-    /// Returns whether this run of the member can proceed. If it is blocked, schedules `again` for later.
+    /// Returns whether member `id` is still in its `run`-th process start and can execute now. If it is
+    /// blocked, schedules `again` for later.
     fn can_run(&mut self, id: u64, run: u64, again: Event) -> bool {
         let member = self.members.get(&id);
         let Some(member) = member.filter(|one| one.run == run && one.process.is_some()) else {

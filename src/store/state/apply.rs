@@ -30,13 +30,13 @@ const INSTALL_BATCH_BYTES: usize = 4 * 1024 * 1024;
 pub(crate) struct Committed {
     pub(crate) index: u64,
     pub(crate) term: u64,
-    /// Identifies the group of transactions in the entry.
+    /// Identifies the entry's batch of transactions, for deduplication and to find the waiting callers.
     pub(crate) origin: Option<Origin>,
     /// The encoded command. Empty for an entry that does not change any keys.
     pub(crate) data: Vec<u8>,
     /// The new membership, if the entry changes it.
     pub(crate) members: Option<Bytes>,
-    /// Whether this is the marker entry of a consistency check.
+    /// Whether members hash their state at this entry for a consistency check.
     pub(crate) check: bool,
 }
 
@@ -155,7 +155,8 @@ impl Applier {
         Ok(())
     }
 
-    /// Writes one batch of deferred changes. Returns false if there was nothing to write.
+    /// Writes one batch of deferred state changes to RocksDB. Returns false if there was nothing to
+    /// write.
     fn write_batch(&mut self, all: bool) -> Result<bool, Error> {
         let taken = self.deferred_writes.take(&self.state, all);
         let Some((after, applied)) = taken else { return Ok(false) };
@@ -203,7 +204,8 @@ impl Applier {
         }
         drop(pending);
         for (group, outcomes) in ready {
-            // A duplicate has no outcomes. It only has waiters if the original was part of a snapshot.
+            // A resent duplicate entry is skipped and has no results. Callers still wait for it only if
+            // the original entry arrived inside a snapshot; they get `Error::Unknown`.
             let outcomes = outcomes.into_iter().chain(std::iter::repeat(Err(Error::Unknown)));
             for (waiter, outcome) in group.waiters.into_iter().zip(outcomes) {
                 // The caller may be gone. The write is applied regardless.
@@ -215,8 +217,8 @@ impl Applier {
     fn install(&mut self, state: State) -> Result<(), Error> {
         self.disk.mark_version(version::of(&state))?;
         self.state = state;
-        // The position row is written last. After a crash before that, the member requests a new
-        // snapshot.
+        // The row with the applied index is written last. After a crash before that, the member requests
+        // a new snapshot.
         let mut batch = Batch::default();
         self.disk.add_clear(&mut batch);
         let mut cursor = Some(Vec::new());

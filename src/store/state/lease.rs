@@ -62,7 +62,7 @@ pub enum LeaseOp {
 #[derive(Clone, PartialEq, Default)]
 pub(crate) struct Leases {
     all: OrdMap<i64, Lease>,
-    /// Derived from the entries and not persisted.
+    /// An index of (lease id, attached key). It is rebuilt from the keys' lease ids and not persisted.
     keys: OrdSet<(i64, Bytes)>,
 }
 
@@ -161,7 +161,7 @@ impl Lessor {
         self.changed.notify_one();
     }
 
-    /// Queues applied lease changes. Their TTLs start at the next check, which this triggers.
+    /// Queues applied lease changes and wakes the lease task, which starts their TTLs.
     pub(crate) fn update(&self, changes: &[(i64, Option<Lease>)]) {
         if !changes.is_empty() {
             self.deadlines.lock().pending.extend(changes.iter().copied());

@@ -35,9 +35,9 @@ pub(crate) struct KeyspaceState {
     pub(crate) revision: u64,
     /// History up to and including this revision is compacted.
     pub(crate) compacted: u64,
-    /// The compacted revision according to the log, which is the same on all members. Transactions are
-    /// validated against it. It is only below `compacted` during replay at startup, when some history is
-    /// already gone.
+    /// The compacted revision that results from the log entries applied so far, which is the same on all
+    /// members. Transactions are validated against it. It is lower than `compacted` only during log
+    /// replay at startup, when later compactions have already removed history.
     pub(crate) logical_compacted: u64,
     /// The current entries.
     pub(crate) map: OrdMap<Bytes, Arc<Entry>>,
@@ -50,7 +50,7 @@ pub(crate) struct KeyspaceState {
 /// The outcome of a transaction with a request id.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct RequestOutcome {
-    /// Its sequence number among all such transactions.
+    /// The transaction's sequence number among those with a request id. The oldest is evicted first.
     pub(crate) order: u64,
     /// Whether its comparisons held.
     pub(crate) succeeded: bool,
@@ -58,11 +58,11 @@ pub(crate) struct RequestOutcome {
     pub(crate) revision: u64,
 }
 
-/// Tracks which of a member's transaction groups have been applied. A member resends a group if it does
-/// not know whether a leader received it, so the log can contain duplicates.
+/// Tracks which of a member's transaction batches ("groups") have been applied. A member resends a batch
+/// if it does not know whether a leader received it, so the log can contain duplicates.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct AppliedGroups {
-    /// The member's latest session.
+    /// The member's latest session number, which increases each time its process starts.
     pub(crate) session: u64,
     /// All groups below this number are applied, or abandoned by their sender.
     pub(crate) below: u64,
@@ -79,7 +79,8 @@ pub(crate) struct State {
     pub(crate) term: u64,
     /// The membership as of that entry, encoded by the Raft layer.
     pub(crate) members: Bytes,
-    /// By member id. Entries of removed members are retained, so that late duplicates are still detected.
+    /// The applied transaction batches by member id. Removed members stay in the map, so that their late
+    /// duplicates are still detected.
     pub(crate) applied_groups: OrdMap<u64, AppliedGroups>,
     /// The keyspaces, by [`Keyspace::index`].
     pub(crate) spaces: [KeyspaceState; 3],
@@ -109,7 +110,8 @@ pub(crate) struct Applied {
 }
 
 impl Applied {
-    /// Appends later effects. Their outcomes are dropped, because the replies have been sent.
+    /// Merges in the effects of later entries. Their transaction results are dropped, because the replies
+    /// have been sent.
     pub(crate) fn append(&mut self, next: Self) {
         self.events.extend(next.events);
         self.compacted.extend(next.compacted);
@@ -120,7 +122,8 @@ impl Applied {
 }
 
 impl AppliedGroups {
-    /// Marks a group as applied. Returns false if it was already applied or abandoned.
+    /// Marks a transaction batch as applied. Returns false if it was already applied, or abandoned by its
+    /// sender.
     fn mark_applied(&mut self, origin: &Origin) -> bool {
         if origin.session > self.session {
             *self =
@@ -182,7 +185,7 @@ impl KeyspaceState {
         true
     }
 
-    /// Discards all history and marks `revision` as compacted, also for transactions.
+    /// Discards all history, and sets both `compacted` and `logical_compacted` to `revision`.
     pub(crate) fn reset_history(&mut self, revision: u64) {
         (self.history, self.history_bytes) = (OrdMap::new(), 0);
         (self.compacted, self.logical_compacted) = (revision, revision);
@@ -290,7 +293,8 @@ impl State {
     }
 }
 
-/// Marks a member's group as applied. Returns false for a duplicate, whose transactions must be skipped.
+/// Marks a member's transaction batch as applied. Returns false for a duplicate, whose transactions must
+/// be skipped.
 pub(crate) fn mark_group_applied(
     state: &mut State,
     origin: &Origin,
@@ -352,7 +356,7 @@ fn apply_txn(
             repeated: true,
         });
     }
-    // The proposer has validated it too, but may run a release with other limits.
+    // The proposing member has validated the transaction too, but may run a release with other limits.
     txn.check().map_err(Error::Invalid)?;
     let (index, leases) = (state.index, &mut state.leases);
     let space = &mut state.spaces[txn.keyspace.index()];
@@ -414,9 +418,10 @@ struct TxnExecutor<'a> {
     keyspace: Keyspace,
     /// The revision before the transaction.
     base: u64,
-    /// The next sub-revision, where all changes share one revision.
+    /// The next sub-revision. Only used in the etcd keyspace, where a transaction's changes share one
+    /// revision.
     sub: u32,
-    /// The log index.
+    /// The index of the Raft log entry being applied.
     index: u64,
     /// The branches that nested transactions take, in execution order.
     nested: VecDeque<bool>,

@@ -12,7 +12,8 @@ use crate::store::txn::Keyspace;
 
 /// The number of samples per retention period, which is the granularity of compaction by age.
 const SAMPLES: u32 = 30;
-/// How far below its size limit history is compacted at most. Writes wait while that much is freed.
+/// The maximum number of bytes by which a size-based compaction goes below the history limit. It is small
+/// because writes wait while the memory is freed.
 const STEP_BYTES_MAX: usize = 512 * 1024;
 
 /// Decides how far to compact each keyspace.
@@ -23,7 +24,7 @@ pub(crate) struct Retention {
     samples: VecDeque<(Duration, [u64; 3])>,
     /// The revisions for which a compaction has already been proposed.
     proposed: [u64; 3],
-    /// The latest revisions that are older than `age_max`.
+    /// Per keyspace, the newest revision that is older than `age_max`.
     aged: [u64; 3],
 }
 
@@ -72,12 +73,13 @@ impl Retention {
     fn compaction_target(&self, state: &State, keyspace: Keyspace) -> Option<u64> {
         let space = state.space(keyspace);
         let compacted_to = space.compacted.max(self.proposed[keyspace.index()]);
-        // etcd clients read at the last revision they saw and then watch from it. Its event is therefore
-        // retained until a later revision is old enough, and the latest event is always retained.
+        // etcd clients read at the last revision they saw and then watch from it. In the etcd keyspace,
+        // compaction therefore stops one revision short, and always keeps the latest event.
         let retained = u64::from(keyspace == Keyspace::Etcd);
         let last = space.revision.saturating_sub(retained);
         let mut revision = self.aged[keyspace.index()].saturating_sub(retained);
-        // Skip this while a proposed compaction is in flight: the bytes it frees are still counted.
+        // Compact by size only if no proposed compaction is in flight, because `history_bytes` still
+        // includes what that one will free.
         if space.history_bytes > self.bytes_max
             && compacted_to == space.compacted
             && compacted_to < last

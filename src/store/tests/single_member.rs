@@ -511,7 +511,8 @@ async fn member_without_a_log_recovers_as_a_new_cluster() {
     running.put("a", "2").await;
     running.close().await;
 
-    // A store that has never flushed would lose all its data.
+    // Recovery without the log must refuse a store that has never flushed, because all its data would be
+    // lost.
     std::fs::write(young.path().join("lock"), "").unwrap();
     let rejected = recover_without_log(young.path(), 1).unwrap_err().to_string();
     assert!(rejected.contains("no data was ever flushed"), "{rejected}");

@@ -9,7 +9,8 @@ fn frequent_checks(config: &mut Config) {
     config.check_ticks = 20;
 }
 
-/// Returns the members that `store` knows to match the majority (`same`), or to differ from it.
+/// Returns the members whose state hash, according to `store`, matches the majority (`same` is true) or
+/// differs from it.
 fn members_with_verdict(store: &Store, same: bool) -> Vec<u64> {
     let found = store.consistency().into_iter();
     found.filter(|member| member.agrees == Some(same)).map(|member| member.id).collect()

@@ -9,7 +9,7 @@ use crate::store::lifecycle::{Recovery, recover};
 use crate::store::state::machine::State;
 
 /// Modifies the state rows of a stopped member.
-fn change(dir: &Path, id: u64, rows: impl FnOnce(State) -> Vec<Row>) {
+fn modify_state_rows(dir: &Path, id: u64, rows: impl FnOnce(State) -> Vec<Row>) {
     let member_dir = dir.join(id.to_string());
     let disk = Arc::new(Disk::open(&member_dir).unwrap());
     let config = Config { node_id: id, ..Config::new(&member_dir) };
@@ -22,7 +22,7 @@ fn change(dir: &Path, id: u64, rows: impl FnOnce(State) -> Vec<Row>) {
 
 /// Changes the value of `a` on a stopped member, with valid checksums.
 fn change_value(dir: &Path, id: u64, value: &'static str) {
-    change(dir, id, |mut state| {
+    modify_state_rows(dir, id, |mut state| {
         let map = &mut state.space_mut(SPACE).map;
         let mut entry = Entry::clone(&map[&b"a"[..]]);
         entry.value = value.into();
@@ -78,7 +78,7 @@ async fn diverged_member_is_detected_and_repaired() {
 async fn corrupt_state_row_is_repaired_by_a_snapshot() {
     let dir = tempfile::tempdir().unwrap();
     let (cluster, leader, corrupted) = cluster_with_stopped_follower(dir.path()).await;
-    change(dir.path(), corrupted, |_| {
+    modify_state_rows(dir.path(), corrupted, |_| {
         vec![Row::Put(Table::State, b"\x01a".to_vec(), b"\x01\x00garbage".to_vec())]
     });
     let store = cluster.open(corrupted).await;
@@ -86,7 +86,7 @@ async fn corrupt_state_row_is_repaired_by_a_snapshot() {
     cluster.shutdown().await;
 }
 
-fn flip(file: &Path, byte: impl FnOnce(usize) -> usize) {
+fn corrupt_byte(file: &Path, byte: impl FnOnce(usize) -> usize) {
     let mut bytes = std::fs::read(file).unwrap();
     let byte = byte(bytes.len());
     bytes[byte] ^= 1;
@@ -99,9 +99,9 @@ async fn unopenable_state_is_quarantined_and_replaced() {
     let (cluster, leader, corrupted) = cluster_with_stopped_follower(dir.path()).await;
     let member_dir = dir.path().join(corrupted.to_string());
     let corruptions: [fn(&Path, &Path); 3] = [
-        |manifest, _| flip(manifest, |_| 20),
+        |manifest, _| corrupt_byte(manifest, |_| 20),
         // Corrupt the last digit of the manifest name in CURRENT, before the newline.
-        |_, current| flip(current, |length| length - 2),
+        |_, current| corrupt_byte(current, |length| length - 2),
         // Simulate a bad sector: reading this file at offset 0 fails with EIO.
         |manifest, _| {
             std::fs::remove_file(manifest).unwrap();

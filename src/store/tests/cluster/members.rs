@@ -140,7 +140,8 @@ async fn membership_survives_a_full_restart() {
     cluster.shutdown().await;
 }
 
-/// Isolates the leader during joint consensus, while the entry that leaves it is being dropped.
+/// The leader is isolated during joint consensus, before it can replicate the entry that ends joint
+/// consensus.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn next_leader_completes_an_interrupted_membership_change() {
     let dir = tempfile::tempdir().unwrap();
@@ -207,7 +208,8 @@ async fn leader_transfers_leadership_on_shutdown() {
     let (id, new) = cluster.leader(&[2, 3]).await;
     assert_ne!(id, 1);
     assert_eq!(value(&new.view(SPACE), "a"), "1");
-    // Otherwise shutdown would wait a whole (huge) election timeout for a leadership transfer.
+    // Remove the other members, or shutdown would wait for a leadership transfer for this test's very
+    // long election timeout.
     new.remove(1).await.unwrap();
     new.remove(5 - id).await.unwrap();
     cluster.shutdown().await;
@@ -277,7 +279,8 @@ async fn reported_leader_exit_triggers_an_immediate_election() {
     cluster.shutdown().await;
 }
 
-/// Only heartbeats reach the member. Otherwise the leader might send it a snapshot first.
+/// The test delivers only heartbeats to the member that lost its log. Otherwise the leader might send it
+/// a snapshot first.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn member_that_lost_its_log_stops() {
     let dir = tempfile::tempdir().unwrap();

@@ -110,7 +110,7 @@ async fn late_acknowledgements_do_not_confirm_a_later_read() {
     let (early, later) = tokio::join!(early, later);
     assert_eq!(value(&early.unwrap(), "a"), "before", "the first read started before the write");
     assert!(matches!(later, Err(Error::Timeout)), "{later:?}");
-    // It never ticks, so only messages can make it step down.
+    // Member 1 never ticks, so only messages can make it step down.
     *cluster.network.paused.lock() = None;
     paused.leadership().wait_for(|known| !known.is_self).await.unwrap();
     cluster.shutdown().await;

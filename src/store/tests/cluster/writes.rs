@@ -11,7 +11,7 @@ async fn write_all(store: Store, name: String, count: usize) {
     }
 }
 
-fn assert_once(store: &Store, name: &str, count: usize) {
+fn assert_written_once(store: &Store, name: &str, count: usize) {
     let view = store.view(SPACE);
     let range = KeyRange::prefix(format!("{name}/"));
     let entries = view.range(&range, None);
@@ -40,7 +40,7 @@ async fn writes_on_every_member_are_applied_once_while_leadership_moves() {
             let (id, leader) = cluster.leader(&[1, 2, 3]).await;
             let before = leader.view(SPACE).revision();
             let some = leader.wait_applied(SPACE, before + 80, Duration::from_secs(1));
-            // Fewer than 80 writes may remain.
+            // Ignore a timeout: the writers may have fewer than 80 writes left.
             let _ = some.await;
             match moved % 2 {
                 0 => leader.transfer_leadership(None).await.unwrap(),
@@ -58,7 +58,7 @@ async fn writes_on_every_member_are_applied_once_while_leadership_moves() {
     leader.linearizable_view(SPACE).await.unwrap();
     for id in 1..=3 {
         for part in 0..4 {
-            assert_once(&leader, &format!("{id}-{part}"), COUNT);
+            assert_written_once(&leader, &format!("{id}-{part}"), COUNT);
         }
         assert_same(&leader, &cluster.member(id)).await;
     }
@@ -85,7 +85,7 @@ async fn lost_or_duplicated_forwarded_write_is_applied_once() {
     let follower = cluster.member(others(id)[0]);
     write_all(follower.clone(), "w".to_owned(), 12).await;
     cluster.clear_filter();
-    assert_once(&follower, "w", 12);
+    assert_written_once(&follower, "w", 12);
     assert_same(&leader, &follower).await;
     cluster.shutdown().await;
 }
@@ -108,7 +108,7 @@ async fn leader_with_a_full_disk_transfers_leadership() {
     cluster.shutdown().await;
 }
 
-/// Sets the minimum so that the disk counts as nearly full, but not as critically full.
+/// Sets the free-space minimum so that the disk counts as nearly full, but not as critically full.
 fn low_disk_space(config: &mut Config) {
     let free = rustix::fs::statvfs(config.dir.parent().unwrap()).unwrap();
     config.disk_free_bytes_min = free.f_bavail * free.f_frsize / 2 * 3;
